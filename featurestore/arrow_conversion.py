@@ -102,10 +102,10 @@ def to_records(frame: "pd.DataFrame") -> list[dict[str, Any]]:
 
 
 def encode_strings(table: pa.Table) -> pa.Table:
-    """Combine a table's chunks, and dictionary-encode all string columns except the unique activation_id."""
+    """Combine a table's chunks, and dictionary-encode all string columns except the IDs of activations."""
     table = table.combine_chunks()
     for index, field in enumerate(table.schema):
-        if pa.types.is_string(field.type) and field.name != "activation_id":
+        if pa.types.is_string(field.type) and field.name not in ("activation_id", "parent_id"):
             table = table.set_column(index, field.name, table[index].dictionary_encode())
     return table
 

@@ -26,9 +26,6 @@ CERTAIN_METHODS = (EXACT, NODE, INFERRED, GIVEN, LOGGED)
 #: Activations without a certain pod are assigned in blocks of one clock hour, after a warm-up. Both are microseconds.
 ASSIGNMENT_BLOCK_US, ASSIGNMENT_WARM_UP_US = 3_600_000_000, 1_500_000_000
 
-#: Pairs of functions that belong to one workflow according to the recorded lineage. In a call, `first` is the caller.
-LINEAGE = make_schema(first=_STRING, second=_STRING, is_call=_FLAG)
-
 #: The usage windows of the pods that are not functions.
 OTHER_PODS = pa.schema(
     WINDOWS.field(name)
@@ -185,6 +182,7 @@ EXPORT_TABLES: Mapping[str, pa.Schema] = {
             *(("status_code", pa.int32()), ("memory_mb", pa.int32()), ("timeout_ms", pa.int64())),
             *(("composite", _FLAG), ("pod", _STRING), ("node_type", _STRING), ("concurrency", pa.int32())),
             ("logged", _FLAG),
+            ("parent_id", _STRING),
         ]
     ),
     "placements": pa.schema(
@@ -240,7 +238,6 @@ EXPORT_TABLES: Mapping[str, pa.Schema] = {
     "windows": pa.schema([WINDOWS.field("node"), *(field for field in WINDOWS if field.name != "node")]),
     "workloads": WORKLOADS,
     "workload_calls": WORKLOAD_CALLS,
-    "lineage": LINEAGE,
 }
 
 

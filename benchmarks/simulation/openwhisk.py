@@ -50,6 +50,7 @@ class Conditions:
     workflows: bool = False  #: synchronous calls, a sequence and a fan-out, each with a shared input size
     parent_ids: bool = True
     saturation: bool = False  #: processor sharing once a node's cores are full
+    additive: bool = False  #: slowdowns add to the effect of a full node instead of multiplying it
     bimodal: bool = False  #: 30 % of the activations take ten times as long, with a Pareto tail
     tail_only: bool = False
     final_wait: bool = False  #: a third of the duration is a wait that no neighbour slows down
@@ -331,6 +332,8 @@ class _Cluster:
         for activation in self.computing[node]:
             function = activation.pod.workload
             interference = self.slowdown[function] @ self.counts[node] - self.slowdown[function, function]
+            if self.conditions.additive:
+                interference /= overload
             factor = self.speed[function, node % 2] * (1.0 + activation.susceptibility * interference) * overload
             activation.rate = 1.0 / (factor * (self.backend if function in self.backend_users else 1.0))
         if self.computing[node]:

@@ -242,7 +242,8 @@ def _describe_estimate(facts: PairFacts) -> str:
     if status == PairStatus.RELATED:
         return (
             f"{victim} and {aggressor} belong to one workflow, or {victim} waits for a function that {aggressor}"
-            " slows down; their durations rise together, which is no evidence of interference"
+            " slows down; their durations rise together, which is no evidence of interference. Only overlaps between"
+            " different requests are, and telling them apart needs the activations' parent_id"
         )
     if status == PairStatus.UNKNOWN or pair["slowdown"] is None:
         return f"it is not known whether {aggressor} slows down {victim}"

@@ -38,7 +38,7 @@ class InterferenceModel:
 
     Attributes:
         options: Hyperparameters of the regression and of the classification of pairs.
-        related: The functions that belong to one workflow, and are no evidence against each other.
+        related: The functions that work on the same requests.
         fits_: The regression result of each function.
         prior_: Predicted probabilities of interfering, or None if too few pairs have data.
         calibration_: Calibration curves by pair status, as JSON values.

@@ -69,7 +69,7 @@ def decompose_naive_estimate(
         base: Baseline duration in seconds by node type, where it is known.
     """
     slowdown_by_function = np.zeros(design.functions)
-    slowdown_by_function[aggressors] = np.fmax(slowdown, 0.0)
+    slowdown_by_function[aggressors] = np.fmax(slowdown, 0.0) / design.work_share_of(aggressors)
     log_base = np.full(int(design.node_type.max(initial=-1)) + 2, np.nan)  # The last element is for type -1.
     for node_type, seconds in base.items():
         if node_type < len(log_base) - 1 and 0 < seconds < np.inf:

@@ -138,7 +138,7 @@ class VictimDesign:
     Attributes:
         victim: Function code of the victim.
         functions: Number of functions, F.
-        execution: Duration without initialisation, shape (n,).
+        execution: Duration without initialisation and without waits for callees, shape (n,).
         start: Start time since the epoch, shape (n,).
         end: End time since the epoch, shape (n,).
         cold: Whether each activation was a cold start, shape (n,).
@@ -156,6 +156,11 @@ class VictimDesign:
         saturation: Log of the factor by which a full node lengthened each activation, and its derivative with respect
             to the log duration, shape (n, 2). None if nodes are never full.
         node_draws: Equally likely nodes of each activation, shape (n, n_draws). None if `node` is certain.
+        dilution: See `features.saturation.NodeCapacity`.
+        input_size: Log size of each input as the rest of its request shows it, or NaN, shape (n,).
+        meets_own_request: See `features.exposure.Exposure`, shape (n,). Both are None without recorded parents.
+        work_share: The share of its duration in which each function does not wait for a callee, shape (F,).
+            Exposures count only that time, but fitted slowdowns refer to one running activation.
     """
 
     victim: int
@@ -176,6 +181,14 @@ class VictimDesign:
     end_counts: Counts | Floats | None = None
     saturation: Floats | None = None
     node_draws: Ids | None = None
+    dilution: float = 0.0
+    input_size: Floats | None = None
+    meets_own_request: Mask | None = None
+    work_share: Floats | float = 1.0
+
+    def work_share_of(self, functions: Ints) -> Floats:
+        """Return the `work_share` of the given function codes."""
+        return np.broadcast_to(self.work_share, self.functions)[functions]
 
 
 @dataclass(frozen=True, slots=True)
@@ -304,15 +317,17 @@ def to_sparse_fit(fit: VictimFit | SparseFit) -> SparseFit:
 
 @dataclass(frozen=True, slots=True)
 class RelatedPairs:
-    """The functions that belong to one workflow, and are therefore no evidence against each other.
+    """The functions that work on the same requests.
 
     Attributes:
-        pairs: Pairs of function codes, in both orders.
+        pairs: Pairs of function codes that only timing relates, in both orders. None of their overlaps is evidence.
         calls: The (caller, callee) pairs among them.
+        linked: The pairs that recorded parents relate. Their overlaps across requests are evidence.
     """
 
     pairs: Set[tuple[int, int]] = frozenset()
     calls: Set[tuple[int, int]] = frozenset()
+    linked: Set[tuple[int, int]] = frozenset()
 
 
 NO_RELATED_PAIRS = RelatedPairs()

@@ -1,8 +1,9 @@
 """Summarise the pair table as one interference profile per workload.
 
 A profile has two *sides*: the slowdown that the workload causes, and the slowdown that it suffers. The *score* of a
-side is the mean over the other workloads with which a slowdown was measured. The scores correspond to the pressure
-and the sensitivity of Bubble-Up, but real neighbours take the place of a synthetic stress test.
+side is the mean over the other workloads, and needs a measured pair. Predicted pairs count too, so that it depends
+less on which neighbours the workload happened to meet. The scores correspond to the pressure and the sensitivity of
+Bubble-Up, but real neighbours take the place of a synthetic stress test.
 
 References:
     Mars et al., Bubble-Up, MICRO (2011) 248. Delimitrou and Kozyrakis, Paragon, ASPLOS (2013) 77.
@@ -30,7 +31,7 @@ from featurestore.verdicts import PairStatus, Verdict
 
 #: A side is high from this score on. It is the smallest slowdown that counts as interference in a pair.
 MIN_SCORE = 0.05
-#: A side is low only if at least this many of its pairs, and half of them, are found or cleared.
+#: A side is low only if at least this many of its measured pairs, and half of them, are found or cleared.
 _MIN_DECIDED_PAIRS = 3
 #: A function's slowdowns are compared with the usage of at least this many neighbours.
 _MIN_NEIGHBOURS_FOR_RESOURCE = 5
@@ -77,13 +78,15 @@ def build_interference_profiles(pairs: pa.Table, window_pairs: pa.Table, functio
     """
     usage = to_frame(functions)
     usage = usage[usage["node_type"] == ""].set_index("function")
-    measured = _select_measured(pairs, window_pairs)
+    estimates = _select_estimates(pairs, window_pairs)
+    measured = estimates[estimates["status"] == PairStatus.OBSERVED].copy()
+    all_pairs = pd.concat([measured, _expect_slowdowns(estimates, measured)])
     from_activations = measured[measured["signal"].isna()]
     for _, own_pairs in from_activations.groupby("victim"):
         measured.loc[own_pairs.index, "resource"] = _infer_resources(own_pairs, usage)
 
-    caused = _summarize_sides(measured, "aggressor")
-    suffered = _summarize_sides(measured, "victim")
+    caused = _summarize_sides(measured, all_pairs, "aggressor")
+    suffered = _summarize_sides(measured, all_pairs, "victim")
     profiles = {}
     for name in caused.keys() | suffered.keys():
         profiles[name] = _combine_sides(caused.get(name, _Side()), suffered.get(name, _Side()))
@@ -92,14 +95,28 @@ def build_interference_profiles(pairs: pa.Table, window_pairs: pa.Table, functio
     return pa.Table.from_pylist(rows, INTERFERENCE_PROFILES)
 
 
-def _select_measured(pairs: pa.Table, window_pairs: pa.Table) -> pd.DataFrame:
-    """Return the observed pairs of two different workloads, with the resource that the window model names."""
+def _select_estimates(pairs: pa.Table, window_pairs: pa.Table) -> pd.DataFrame:
+    """Return the estimates for two different workloads, with the resource that the window model names."""
     keys = ["victim", "aggressor"]
-    rows = to_frame(pairs.select([*keys, "status", "verdict", "slowdown", "signal"]))
-    rows = rows[rows["status"] == PairStatus.OBSERVED]
+    rows = to_frame(pairs.select([*keys, "status", "verdict", "slowdown", "probability", "signal"]))
     rows = rows[rows["victim"] != rows["aggressor"]]
     resources = to_frame(window_pairs.select([*keys, "resource"]))
     return rows.dropna(subset="slowdown").merge(resources, how="left", on=keys)
+
+
+def _expect_slowdowns(estimates: pd.DataFrame, measured: pd.DataFrame) -> pd.DataFrame:
+    """Return the predicted pairs among the measured workloads, with an approximate expected slowdown.
+
+    The stored slowdown is a median, which is close to zero unless interference is more likely than not.
+    """
+    names = {*measured["victim"], *measured["aggressor"]}
+    pairs = estimates[estimates["status"] == PairStatus.PREDICTED]
+    pairs = pairs[pairs["victim"].isin(names) & pairs["aggressor"].isin(names)]
+    is_found = measured["verdict"].eq(Verdict.FOUND) & measured["signal"].isna()
+    if not is_found.any():
+        return pairs
+    typical = measured["slowdown"][is_found].median()
+    return pairs.assign(slowdown=np.maximum(pairs["slowdown"], pairs["probability"] * typical))
 
 
 def _infer_resources(pairs: pd.DataFrame, usage: pd.DataFrame) -> list[str]:
@@ -132,10 +149,11 @@ def _rises_with(slowdown: Floats, amount: Floats) -> bool:
     return bool(line.pvalue < _SIGNIFICANCE / len(RESOURCES))
 
 
-def _summarize_sides(pairs: pd.DataFrame, role: str) -> dict[str, _Side]:
+def _summarize_sides(measured: pd.DataFrame, all_pairs: pd.DataFrame, role: str) -> dict[str, _Side]:
+    scores = all_pairs.groupby(role)["slowdown"].mean().to_dict()
     sides = {}
-    for name, own_pairs in pairs.groupby(role):
-        score = max(float(own_pairs["slowdown"].mean()), 0.0)
+    for name, own_pairs in measured.groupby(role):
+        score = max(scores[name], 0.0)
         found = own_pairs[own_pairs["verdict"] == Verdict.FOUND]
         n_cleared = int(own_pairs["verdict"].eq(Verdict.CLEARED).sum())
         n_required = max(_MIN_DECIDED_PAIRS, len(own_pairs) / 2)

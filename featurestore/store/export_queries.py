@@ -8,7 +8,7 @@ import pyarrow as pa
 from duckdb import DuckDBPyConnection
 
 from featurestore.schemas import EXPORT_TABLES
-from featurestore.store import imported_pods, lineage_and_pods, queries, training_data
+from featurestore.store import imported_pods, queries, training_data
 from pipeline.records import Period
 
 
@@ -92,7 +92,6 @@ EXPORT_SOURCES: Mapping[str, ExportSource] = {
     "workflows": ExportSource(_read_workflows),
     "windows": ExportSource(_read_windows, 'SELECT "time" FROM windows WHERE cluster = $cluster'),
     "workloads": ExportSource(_read_workloads),
-    "lineage": ExportSource(lambda con, cluster, span: lineage_and_pods.read_lineage(con, cluster)),
     "workload_calls": ExportSource(_read_workload_calls),
 }
 

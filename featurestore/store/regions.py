@@ -112,7 +112,7 @@ SELECT '{REGION_PREFIX}' || namespace || '/' || stream_job || '/' || region || '
     started AS "start", ended AS "end", epoch_us(ended - started) / 1000.0 AS duration_ms,
     NULL::DOUBLE AS init_ms, 0::INTEGER AS status_code, NULL::INTEGER AS memory_mb, NULL::BIGINT AS timeout_ms,
     false AS composite, node, NULL::VARCHAR AS pod, NULL::VARCHAR AS node_type, NULL::INTEGER AS concurrency,
-    false AS logged
+    false AS logged, NULL::VARCHAR AS parent_id
 FROM places QUALIFY row_number() OVER (
     PARTITION BY namespace, stream_job, region, seq_id, started ORDER BY pe_count DESC, node) = 1
 ORDER BY "start", activation_id

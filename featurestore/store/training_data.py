@@ -18,7 +18,7 @@ from duckdb import DuckDBPyConnection
 from featurestore.array_types import Ints
 from featurestore.arrow_conversion import encode_strings, to_ints
 from featurestore.schemas import OTHER_PODS_MARGIN
-from featurestore.store import imported_pods, lineage_and_pods, queries, regions
+from featurestore.store import activation_pods, imported_pods, queries, regions
 from featurestore.store.database import Store
 from featurestore.store.queries import query_arrow
 from pipeline.records import Period
@@ -39,7 +39,7 @@ _TIME_COLUMNS: Mapping[str, str] = {"activations": '"start"', "windows": '"time"
 #: Activation columns that training reads.
 _TRAINING_COLUMNS = (
     'activation_id, function, version, "start", "end", duration_ms, init_ms, status_code, memory_mb, timeout_ms,'
-    " composite, node, pod, node_type, concurrency, false AS logged"
+    " composite, node, pod, node_type, concurrency, false AS logged, parent_id"
 )
 
 
@@ -120,7 +120,7 @@ WITH runs AS NOT MATERIALIZED (
     FROM node_specs WHERE cluster = $cluster AND coalesce(valid_to, $until) > $since
 )
 SELECT
-    (SELECT sum(hash("start", collected, node, node_type)) FROM runs),
+    (SELECT sum(hash("start", collected, node, node_type, parent_id)) FROM runs),
     (SELECT sum(hash(uid, node, function, function_from, started, least(ended, $until), cpu_limit_cores)) FROM pods),
     (SELECT sum(DISTINCT hash(node, node_type)) FROM specs
         WHERE node IN (SELECT node FROM runs UNION SELECT node FROM pods)),
@@ -160,7 +160,7 @@ def read_period(store: Store, cluster: str, span: Period, part: int = ROWS_PER_R
         "placements": store.read(lambda con: queries.read_placements(con, cluster, span.since, span.until)),
         "nodes": store.read(lambda con: queries.read_nodes(con, cluster, span.since)),
         **{name: read_large(read, name, span) for name, read in LARGE_TABLES.items()},
-        "other_pods": read_large(lineage_and_pods.read_other_pods, "windows", around),
+        "other_pods": read_large(activation_pods.read_other_pods, "windows", around),
     }
 
 
@@ -189,13 +189,13 @@ def read_activations(con: DuckDBPyConnection, cluster: str, span: Period) -> pa.
     query = f"""
     SELECT {_TRAINING_COLUMNS} FROM activations WHERE cluster = $cluster AND "start" >= $since AND "start" < $until
     """
-    if lineage_and_pods.has_logged_pods(con, cluster):
+    if activation_pods.has_logged_pods(con, cluster):
         # The join has only an equality, because further conditions would turn it into a nested loop.
         applies = "a.node IS NULL AND l.node IS NOT NULL AND coalesce(l.function, a.function) = a.function"
         query = f"""
         SELECT a.* REPLACE (if({applies}, l.node, a.node) AS node, if({applies}, l.pod, a.pod) AS pod,
             coalesce({applies}, false) AS logged)
-        FROM ({query}) AS a LEFT JOIN {lineage_and_pods.LOGGED_PODS} AS l USING (activation_id)
+        FROM ({query}) AS a LEFT JOIN {activation_pods.LOGGED_PODS} AS l USING (activation_id)
         """
     activations = query_arrow(con, query, {"cluster": cluster, "since": span.since, "until": span.until})
     if regions.has_regions(con, cluster):

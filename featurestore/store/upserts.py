@@ -12,7 +12,7 @@ from datetime import datetime
 import pyarrow as pa
 from duckdb import DuckDBPyConnection
 
-from featurestore.store import lineage_and_pods, regions
+from featurestore.store import activation_pods, regions
 from featurestore.store.database import Merge, StagedBatch, execute_counting, single_threaded
 from pipeline.records import Batch
 from pipeline.schemas import TABLES, WINDOW_MEASUREMENTS
@@ -424,7 +424,7 @@ MERGES: Mapping[str, Merge] = {
     "regions": regions.merge_regions,
     "profiles": merge_profiles,
     "disks": merge_disks,
-    "logged_pods": lineage_and_pods.merge_logged_pods,
+    "logged_pods": activation_pods.merge_logged_pods,
     "workloads": merge_workloads,
     "workload_calls": merge_workload_calls,
 }

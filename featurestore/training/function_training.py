@@ -16,12 +16,11 @@ from featurestore.numeric.linalg import single_threaded_blas
 from featurestore.registry import models, slices
 from featurestore.registry.models import Model
 from featurestore.registry.slices import Slice
-from featurestore.store import lineage_and_pods, queries, training_data
+from featurestore.store import queries, training_data
 from featurestore.store.activation_staging import split_resource_usage, write_resource_usage
 from featurestore.store.database import Store
 from featurestore.training.config import MICROSECOND, TrainingConfig, from_micros
 from featurestore.training.engines.base import Engine, Progress, SliceFit, SliceSummary, TrainingResult
-from featurestore.training.engines.cluster_traits import add_declared
 from featurestore.training.engines.output_tables import empty_tables
 from featurestore.training.engines.slice_pooling import (
     Declarations,
@@ -74,7 +73,7 @@ def train_functions(
         with slices.write_lock(store), single_threaded_blas():
             slices.delete_slices(store, plan.obsolete)
             try:
-                stored = _merge_oldest(store, cluster, plan, declarations, config)
+                stored = _merge_oldest(store, cluster, plan, config)
                 inputs = compute_fingerprint(
                     (stored, _describe(declarations), is_idle, config.period, options, slices.digest_code())
                 )
@@ -107,7 +106,6 @@ def read_declarations(con: DuckDBPyConnection, cluster: str, period: Period) -> 
         declared=queries.read_declared_profiles(con, cluster),
         workflows=queries.read_workflows(con, cluster),
         nodes=queries.read_nodes(con, cluster, period.since),
-        lineage=lineage_and_pods.read_lineage(con, cluster),
     )
 
 
@@ -117,7 +115,6 @@ def _describe(declarations: Declarations) -> object:
     return (
         declarations.declared.drop_columns("seen").to_pylist(),
         declarations.workflows["document"].to_pylist(),
-        declarations.lineage.to_pylist(),
         sorted(set(map(repr, capacities.to_pylist()))),
     )
 
@@ -143,9 +140,7 @@ def _save_fit(store: Store, cluster: str, part: Slice, fit: SliceFit) -> None:
         slices.save_slice(store, cluster, part, summary)
 
 
-def _merge_oldest(
-    store: Store, cluster: str, plan: SlicePlan, declarations: Declarations, config: TrainingConfig
-) -> list[Slice]:
+def _merge_oldest(store: Store, cluster: str, plan: SlicePlan, config: TrainingConfig) -> list[Slice]:
     """Merge the oldest slices that are final or too many, except the newest, and return the stored slices.
 
     Pooling runs from the oldest slice to the newest, so this does not change the evidence.
@@ -156,10 +151,8 @@ def _merge_oldest(
     if len(oldest) < 2:
         return stored
     summary = keep_evidence(_pool(store, oldest, config))
-    # The lineage expires with the activations.
-    traits = add_declared(summary.traits, summary.evidence.functions, Declarations().workflows, declarations.lineage)
     merged = replace(oldest[0], until=oldest[-1].until, fingerprint=compute_fingerprint(oldest), merged=True)
-    slices.save_slice(store, cluster, merged, replace(summary, traits=traits))
+    slices.save_slice(store, cluster, merged, summary)
     return [merged, *stored[len(oldest) :]]
 
 

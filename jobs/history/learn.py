@@ -9,9 +9,9 @@ from datetime import datetime
 from functools import partial
 
 from featurestore.store import decisions, imported_pods, queries, training_data
+from featurestore.store.activation_pods import count_cold_starts_and_pods, count_unmatched_pods
 from featurestore.store.control_store import ControlStore
 from featurestore.store.database import Store
-from featurestore.store.lineage_and_pods import count_cold_starts_and_pods, count_unmatched_pods
 from featurestore.training.config import TrainingConfig
 from featurestore.training.engines.base import Engine, Progress, no_progress
 from featurestore.training.engines.local import LocalEngine

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from benchmarks.interference.real_functions import METRICS, Outcome, import_history, learn_pairs, run_command
-from benchmarks.simulation.openwhisk import Conditions, simulate
+from benchmarks.simulation.openwhisk import Conditions, _Cluster, simulate
 
 pytestmark = pytest.mark.slow
 
@@ -39,19 +39,37 @@ def test_finds_the_true_pairs(tmp_path, conditions):
     assert len(np.unique(outcome.slowdown[outcome.flagged])) == outcome.flagged.sum(), "estimates lie on a grid"
 
 
-def test_slowdowns_keep_their_size_on_nodes_that_are_always_full(tmp_path):
-    outcome, _ = learn(tmp_path, Conditions(saturation=True, busy=2.5), seed=30)
+@pytest.mark.parametrize("additive", [False, True])
+def test_slowdowns_keep_their_size_on_nodes_that_are_always_full(tmp_path, additive):
+    outcome, _ = learn(tmp_path, Conditions(saturation=True, busy=2.5, additive=additive), seed=30)
     assert abs(METRICS["relative bias"](outcome)) < 0.15
     assert METRICS["coverage of 90 % intervals"](outcome) >= 0.8
 
 
 @pytest.mark.parametrize("parent_ids", [True, False])
-def test_workflows_are_related_and_not_flagged(tmp_path, parent_ids):
+def test_workflows_are_not_flagged(tmp_path, parent_ids):
     outcome, pairs = learn(tmp_path, replace(SMALL, workflows=True, parent_ids=parent_ids, interfering=0.0))
     assert not outcome.flagged.any()
-    # Two calls, a sequence, and a fan-out whose caller and three branches form six pairs, each in both orders.
-    # Timing can miss a call to a function that runs all the time anyway.
-    assert (18 if parent_ids else 14) <= sum(pair["status"] == "related" for pair in pairs) <= 18
+    # Two calls, and a fan-out whose caller and three branches form six pairs, each in both orders. Timing can miss a
+    # call to a function that runs all the time anyway. Recorded parents leave the pairs that rarely meet otherwise.
+    related = [pair for pair in pairs if pair["status"] == "related"]
+    if parent_ids:
+        assert all(pair["effective_overlaps"] < 30 for pair in related)
+    else:
+        assert 12 <= len(related) <= 16
+
+
+@pytest.mark.parametrize(
+    ("victim", "aggressor"), [(0, 1), (5, 6), (9, 8)], ids=["caller and callee", "branches", "sequence"]
+)
+def test_finds_a_slowdown_within_a_workflow(tmp_path, victim, aggressor):
+    cluster = _Cluster(1, replace(SMALL, workflows=True, interfering=0.0))
+    pair = [cluster.roles[victim], cluster.roles[aggressor]]
+    cluster.popularity[:] = 1.0
+    cluster.slowdown[*pair] = 0.6
+    history = cluster.run()
+    outcome = Outcome.from_pairs(history, learn_pairs(history, tmp_path))
+    assert np.argwhere(outcome.flagged).tolist() == [pair]
 
 
 def test_tail_effects_raise_the_95th_percentile_more_than_the_mean(tmp_path):

@@ -17,6 +17,7 @@ pytestmark = pytest.mark.slow
 BEGIN_MS = 1_714_521_600_000
 COLUMNS = (
     "activation_id", "function", "start", "end", "node", "duration_ms", "init_ms", "wait_ms", "status_code",
+    "parent_id",
 )  # fmt: skip
 
 
@@ -77,6 +78,14 @@ def mostly_once():
     return often + [row for f in range(108) for row in runs(f"once{f:03}", 1, hours=1.0)]
 
 
+def cycle():
+    """Build a history in which a and b are each other's parent, and every activation of c triggers the next."""
+    rows = []
+    for name, parent, lag in (("a", "b", 0), ("b", "a", 0), ("c", "c", 1)):
+        rows += [row | {"parent_id": f"{parent}{i - lag}"} for i, row in enumerate(busy(name))]
+    return rows
+
+
 #: Each history, and the victims for which it supports no estimate.
 HISTORIES = {
     "one function": (busy("a"), set()),
@@ -90,6 +99,8 @@ HISTORIES = {
     "negative waits": (changed(busy("a", "b"), wait_ms=-5), set()),
     "identical functions": (identical(), set()),
     "most ran once": (mostly_once(), {f"once{f:03}" for f in range(108)}),
+    "three activations": (busy("a", "b") + busy("c", n=3), {"c"}),
+    "a cycle in a workflow": (cycle(), set()),
     "nothing": ([], set()),
 }
 
@@ -144,6 +155,11 @@ def test_no_unsupported_estimate_is_reported(colocate, tmp_path, name):
         assert row["slowdown"] == "" or float(row["probability"]) < 0.9, pair
         if row["victim"].removeprefix("guest/") in without_estimate:
             assert row["status"] in ("unknown", "predicted"), pair
+    profiles = list(csv.DictReader(io.StringIO(colocate("workloads", "-o", "csv")[1])))
+    assert {profile["workload"] for profile in profiles} == {row["function"] for row in rows}
+    for profile in profiles:
+        outcome = (profile["interference_class"], bool(profile["class_reason"]))
+        assert outcome in (("neutral", False), ("unknown", True))
 
 
 @pytest.mark.parametrize("value", ["nan", "inf"])

@@ -81,6 +81,10 @@ class Activations:
         """Return the number of activations."""
         return len(self.start)
 
+    def training_rows_of(self, function: int) -> Ints:
+        """Return the positions of the activations that make up a function's design matrix."""
+        return np.flatnonzero(self.is_training_row & (self.function == function))
+
     def take(self, rows: npt.NDArray[np.integer]) -> "Activations":
         """Return the activations at the given positions. The name lists, and the indices into them, stay valid."""
         columns = (column.name for column in fields(self) if isinstance(getattr(self, column.name), np.ndarray))

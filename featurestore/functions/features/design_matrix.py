@@ -14,9 +14,13 @@ from featurestore.arrow_conversion import to_codes, to_floats, to_micros
 from featurestore.functions.features.activation_arrays import Activations
 from featurestore.functions.features.concurrency import ClusterActivity
 from featurestore.functions.features.exposure import Exposure, from_matrix, sweep_exposure, take_csr_rows, to_matrix
+from featurestore.functions.features.lineage import Lineage
 from featurestore.functions.features.saturation import measure_saturation
 from featurestore.functions.types import VictimDesign
 from featurestore.numeric.grouping import group_by_code, search_in_groups
+
+#: A function counts as working for at least this share of its duration, which bounds its effective overlaps.
+_MIN_WORK_SHARE = 0.1
 
 
 def compute_exposure(activations: Activations) -> Exposure:
@@ -55,6 +59,40 @@ def compute_exposure(activations: Activations) -> Exposure:
         if activations.other_pods is not None:
             total += activations.other_pods.measure_exposure(node, activations.start, activations.end, shape[1])
     return from_matrix(total / len(draws), placed, saturation)
+
+
+def compute_work_exposure(activations: Activations, lineage: Lineage) -> Exposure:
+    """Like `compute_exposure`, but count only the overlaps between work periods of different requests."""
+    n = len(activations)
+    periods = lineage.split(activations)
+    shape = (len(periods), len(activations.functions))
+    shift = lineage.shift[lineage.owner]
+    separated = replace(periods, start=periods.start + shift, end=periods.end + shift, other_pods=None, capacity=None)
+    exposure = compute_exposure(periods)
+    within_request = to_matrix(compute_exposure(separated), shape)
+    across_requests = to_matrix(exposure, shape) - within_request
+
+    length = np.maximum(periods.end - periods.start, 1)
+    weight = length / np.bincount(lineage.owner, length)[lineage.owner]
+    average = sparse.csr_array((weight, (lineage.owner, np.arange(len(periods)))))
+    matrix = sparse.csr_array(average @ across_requests.real + 1j * across_requests[:n].imag)
+
+    saturation = None
+    if exposure.saturation is not None:
+        by_period = np.zeros((len(periods), 2))
+        by_period[exposure.rows] = exposure.saturation
+        saturation = np.column_stack([average @ by_period[:, 0], by_period[:n, 1]])
+    placed = np.flatnonzero(activations.node >= 0).astype(np.int32)
+    meets_own_request = average @ within_request.real.sum(axis=1) > 0
+    return replace(from_matrix(matrix, placed, saturation), meets_own_request=meets_own_request[placed])
+
+
+def _measure_work_shares(activations: Activations, lineage: Lineage) -> Floats:
+    n_functions = len(activations.functions)
+    working = np.bincount(activations.function, lineage.work_time(), n_functions)
+    running = np.bincount(activations.function, activations.end - activations.start, n_functions)
+    share: Floats = np.divide(working, running, out=np.ones(n_functions), where=running > 0)
+    return np.maximum(share, _MIN_WORK_SHARE)
 
 
 def _sweep(activations: Activations, node: Ids) -> Exposure:
@@ -125,6 +163,32 @@ def iter_designs(activations: Activations, exposure: Exposure, min_overlaps: flo
         yield replace(design, concurrency=concurrency)
 
 
+def iter_work_designs(
+    activations: Activations, exposure: Exposure, min_overlaps: float, lineage: Lineage, input_size: Floats
+) -> Iterator[VictimDesign]:
+    """Like `iter_designs`, for the result of `compute_work_exposure`.
+
+    `input_size` is the log size of each activation's input as its relatives show it, or NaN, shape (n_activations,).
+    """
+    waited = activations.end - activations.start - lineage.work_time()
+    working = replace(activations, execution=np.maximum(activations.execution - waited / 1e6, 0.0))
+    start = activations.start + lineage.shift
+    end = activations.end + lineage.shift
+    within_request = ClusterActivity(activations.function, start, end)
+    work_share = _measure_work_shares(activations, lineage)
+    for design in iter_designs(working, exposure, min_overlaps):
+        rows = activations.training_rows_of(design.victim)
+        # The concurrency of its own request depends on the activation's duration, so it must not be a regressor.
+        assert design.concurrency is not None
+        own = within_request.measure(start[rows], end[rows], design.concurrency.columns)
+        concurrency = replace(
+            design.concurrency,
+            total=design.concurrency.total - own.total + 1.0,
+            per_function=design.concurrency.per_function - own.per_function,
+        )
+        yield replace(design, concurrency=concurrency, input_size=input_size[rows], work_share=work_share)
+
+
 def build_design(victim: int, activations: Activations, exposure: Exposure, rows: Ids) -> VictimDesign:
     """Build a victim's design matrix from the given rows of `exposure`, without the cluster-wide concurrency."""
     indptr, entries = take_csr_rows(rows, exposure.indptr)
@@ -147,6 +211,8 @@ def build_design(victim: int, activations: Activations, exposure: Exposure, rows
         version=_recode_versions(activations.version[selected]),
         saturation=None if exposure.saturation is None else exposure.saturation[rows],
         node_draws=None if activations.node_draws is None else activations.node_draws[selected],
+        meets_own_request=None if exposure.meets_own_request is None else exposure.meets_own_request[rows],
+        dilution=0.0 if activations.capacity is None else activations.capacity.dilution,
     )
 
 

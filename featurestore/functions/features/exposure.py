@@ -21,7 +21,7 @@ from typing import Any
 import numpy as np
 from scipy import sparse
 
-from featurestore.array_types import OPEN_END, Counts, Floats, Ids, Ints
+from featurestore.array_types import OPEN_END, Counts, Floats, Ids, Ints, Mask
 from featurestore.numeric.grouping import expand_ranges, group_by_code
 
 #: Longest supported time span in microseconds (36,000 years). Longer spans could overflow.
@@ -40,6 +40,7 @@ class Exposure:
         values: Exposure of each entry, greater than zero.
         end_counts: Number of other activations of the entry's function that ran just before the activation ended.
         saturation: Each row's result of `saturation.measure_saturation`, shape (n_rows, 2), if nodes can be full.
+        meets_own_request: Whether each row had an overlap that was left out because it lay within its request.
     """
 
     rows: Ids
@@ -48,6 +49,7 @@ class Exposure:
     values: Floats
     end_counts: Counts | Floats
     saturation: Floats | None = None
+    meets_own_request: Mask | None = None
 
 
 def sweep_exposure(

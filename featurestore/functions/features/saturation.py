@@ -7,6 +7,13 @@ activation is subtracted before the regression, so that the functions that happe
 Demands and capacities are fitted to the durations, because limits and requests are often missing or far from the real
 usage. All functions are pooled, and each one's response to its co-runners is removed first. What identifies a
 full node is therefore the bend: no effect up to the capacity, and a growing effect beyond it.
+
+An aggressor's slowdown S refers to a node that is not full. At a load L above 1, the duration grows by the factor::
+
+    L(1 + S / L**dilution)
+
+With a dilution of 0, the effects multiply, as when the aggressor makes the victim need more CPU time. With 1, they
+add up, as when it makes the victim wait for something else. The dilution is fitted too.
 """
 
 from collections.abc import Iterator
@@ -14,11 +21,13 @@ from dataclasses import dataclass, replace
 from itertools import pairwise
 
 import numpy as np
+from numpy.typing import NDArray
 from scipy import sparse, special
 
 from featurestore.array_types import Floats, Ids, Ints, Mask
 from featurestore.arrow_conversion import factorize_rows
 from featurestore.functions.features.exposure import sweep_exposure, to_matrix
+from featurestore.functions.regression.slowdown_model import measure_strength
 from featurestore.numeric.grouping import group_by_code
 from featurestore.numeric.linalg import Cholesky
 from featurestore.numeric.step_function import StepFunction
@@ -39,9 +48,13 @@ _MIN_RESPONSE = 0.9
 #: Prior standard deviations of a slowdown, and of the log of a demand or capacity.
 _SLOWDOWN_SD = 0.2
 _LOG_SIZE_SD = 0.4
-#: The response to one co-runner has the shape that this slowdown would give.
-_TYPICAL_SLOWDOWN = 0.5
+#: The prior of a slowdown narrows to this value if the pair looks harmless.
+_HARMLESS_SD = 0.05
+#: Prior mean and standard deviation of the dilution, which are those of a choice between 0 and 1.
+_DILUTION_MEAN = 0.5
+_DILUTION_SD = 0.5
 _ITERATIONS = 6
+_VICTIM_ITERATIONS = 3
 _MAX_STEP = 0.3
 
 
@@ -53,11 +66,13 @@ class NodeCapacity:
         demand: Demand of each function, relative to a typical one, shape (n_functions,).
         capacity: Capacity of each node type in the same unit. The last element is for an unknown type.
         response: The share of the predicted log factor by which durations actually grow.
+        dilution: Between 0 and 1.
     """
 
     demand: Floats
     capacity: Floats
     response: float = 1.0
+    dilution: float = 0.0
 
     def shares(self, function: Ids, node_type: Ids) -> Floats:
         """Return the share of its node that each activation demands."""
@@ -82,7 +97,7 @@ class NodeCapacity:
 
 @dataclass(frozen=True, slots=True)
 class Executions:
-    """The columns of `Activations` that `fit_capacity` needs, in order of start time."""
+    """The columns of `Activations` that `fit_capacity` needs."""
 
     function: Ids
     node: Ids
@@ -127,14 +142,15 @@ def fit_capacity(executions: Executions, n_functions: int, n_types: int) -> Node
     victims = _build_victims(sample, matrix)
     if not victims:
         return None
+    regressions = _regress_all(victims, np.zeros((len(sample.node), 2)), 0.0, 0.0)
     peak = 1.0 + np.quantile(matrix.sum(axis=1).imag, 0.99)
     best = None
     best_score = _MIN_RESPONSE_SE
     for capacity in _CAPACITIES[peak > _CAPACITIES]:
         candidate = NodeCapacity(np.ones(n_functions), np.full(n_types + 1, capacity))
-        [[information]], [score] = _pool(victims, *_measure(sample, candidate).T[:, :, None])
+        [[information]], [score] = _pool(regressions, *_measure(sample, candidate).T[:, :, None])
         if score > max(_MIN_START_RESPONSE * information, best_score * np.sqrt(information)):
-            best = replace(candidate, response=score / information)
+            best = replace(candidate, response=1.0, dilution=_DILUTION_MEAN)
             best_score = score / np.sqrt(information)
     if best is None:
         return None
@@ -157,52 +173,109 @@ def _sample_node_hours(executions: Executions) -> Executions:
 
 @dataclass(frozen=True, slots=True)
 class _Victim:
-    """One function's regression of its log duration on node types and exposures.
+    """One function's n training rows in the sample.
 
     Attributes:
         code: The function's code.
-        rows: Its training rows in the sample.
+        rows: Positions in the sample.
+        log_duration: Shape (n,).
+        node_types: Indicators, shape (n, n_types).
+        counts: Exposures and end counts as in `to_matrix`, shape (n, m). The first column is the total.
+    """
+
+    code: int
+    rows: Ints
+    log_duration: Floats
+    node_types: Mask
+    counts: NDArray[np.complex128]
+
+
+@dataclass(frozen=True, slots=True)
+class _Regression:
+    """A victim's regression of its log duration on node types and exposures, linearised at its solution.
+
+    Attributes:
+        rows: Positions in the sample.
         regressors: Shape (n, p).
         total_change: Sum over the rows of the regressors' derivatives by the log duration, shape (p,).
         cholesky: Factorisation of the penalised Gram matrix.
         residual: Residuals without outliers, shape (n,).
+        interference: The share of the duration that aggressors cause, and its derivative likewise, shape (n, 2).
     """
 
-    code: int
     rows: Ints
     regressors: Floats
     total_change: Floats
     cholesky: Cholesky
     residual: Floats
+    interference: Floats
 
 
 def _build_victims(sample: Executions, exposure: sparse.csr_array) -> list[_Victim]:
     usable = sample.is_training_row & (sample.execution > 0)
-    counts = np.bincount(sample.function[usable], minlength=exposure.shape[1])
-    frequent = np.argsort(-counts, kind="stable")[:_MAX_VICTIMS]
+    n_rows = np.bincount(sample.function[usable], minlength=exposure.shape[1])
+    frequent = np.argsort(-n_rows, kind="stable")[:_MAX_VICTIMS]
     victims = []
-    for code in frequent[counts[frequent] >= _MIN_VICTIM_ROWS].tolist():
+    for code in frequent[n_rows[frequent] >= _MIN_VICTIM_ROWS].tolist():
         rows = np.flatnonzero(usable & (sample.function == code))
         own_exposure = exposure[rows]
-        response = np.log(sample.execution[rows])
+        log_duration = np.log(sample.execution[rows])
         columns = np.flatnonzero(own_exposure.sum(axis=0).real >= 2.0)
         types = sample.node_type[rows, None] == np.unique(sample.node_type[rows])
-        # Slowdowns that add up make the log duration concave in the load and in each exposure. Capacities and demands
-        # must not stand in for that.
         counts = np.column_stack([own_exposure.sum(axis=1), own_exposure[:, columns].toarray()])
-        bend = np.append(1.0, np.full(len(columns), _TYPICAL_SLOWDOWN))
-        regressors = np.column_stack([types, np.log1p(bend * counts.real) / bend])
-        by_duration = (counts.imag - counts.real) / (1.0 + bend * counts.real)
-        change = np.append(np.zeros(types.shape[1]), by_duration.sum(axis=0))
-        penalty = np.repeat([1e-6, response.var() / _SLOWDOWN_SD**2 + 1e-6], [types.shape[1], 1 + len(columns)])
-        cholesky = Cholesky(regressors.T @ regressors, penalty)
-        residual = response - regressors @ cholesky.solve(response @ regressors)
-        if (spread := residual.std()) > 1e-6:
-            victims.append(_Victim(code, rows, regressors, change, cholesky, residual.clip(-3 * spread, 3 * spread)))
+        if any(log_duration[has_type].std() > 1e-6 for has_type in types.T):
+            victims.append(_Victim(code, rows, log_duration, types, counts))
     return victims
 
 
-def _pool(victims: list[_Victim], columns: Floats, change: Floats) -> tuple[Floats, Floats]:
+def _regress_all(victims: list[_Victim], saturation: Floats, response: float, dilution: float) -> list[_Regression]:
+    return [_regress(victim, saturation[victim.rows], response, dilution) for victim in victims]
+
+
+def _regress(victim: _Victim, saturation: Floats, response: float, dilution: float) -> _Regression:
+    """Fit the model of `regression.slowdown_model` by Gauss-Newton steps, given the effect of full nodes.
+
+    Each slowdown's prior follows its estimate (adaptive ridge). A common prior would shrink the few large slowdowns,
+    and the dilution would fall to make up for it.
+    """
+    strength, end_strength = measure_strength(saturation, dilution)
+    exposure = victim.counts.real * strength[:, None]
+    end_counts = victim.counts.imag * end_strength[:, None]
+    log_duration = victim.log_duration - response * saturation[:, 0]
+    n_types = victim.node_types.shape[1]
+    slowdown = np.zeros(exposure.shape[1])
+    residual = log_duration
+    prior_sd = np.full(len(slowdown), _SLOWDOWN_SD)
+    absence = np.maximum(strength[:, None] - exposure, 0.0)
+    for _ in range(_VICTIM_ITERATIONS):
+        correction = 1.0 / (1.0 + absence * np.maximum(slowdown, 0.0))
+        added = (exposure * correction) @ slowdown
+        factor = 1.0 + np.maximum(added, 0.0)
+        jacobian = exposure * correction**2 / factor[:, None]
+        regressors = np.column_stack([victim.node_types, jacobian])
+        working_response = log_duration - np.log(factor) - np.minimum(added, 0.0) + jacobian @ slowdown
+        penalty = np.append(np.zeros(n_types), residual.var() / prior_sd**2)
+        cholesky = Cholesky(regressors.T @ regressors, penalty + 1e-6)
+        coefficients = cholesky.solve(working_response @ regressors)
+        residual = working_response - regressors @ coefficients
+        slowdown = coefficients[n_types:]
+        prior_sd = np.hypot(_HARMLESS_SD, 2 * np.maximum(slowdown, 0.0))
+
+    end_factor = np.maximum(1.0 + end_counts @ slowdown, 1.0)
+    factor = np.maximum(1.0 + exposure @ slowdown, 1.0)
+    change = end_counts / factor[:, None] - exposure * (end_factor / factor**2)[:, None]
+    limit = 3 * residual.std()
+    return _Regression(
+        rows=victim.rows,
+        regressors=regressors,
+        total_change=np.append(np.zeros(n_types), change.sum(axis=0)),
+        cholesky=cholesky,
+        residual=residual.clip(-limit, limit),
+        interference=np.column_stack([jacobian @ slowdown, change @ slowdown]),
+    )
+
+
+def _pool(victims: list[_Regression], columns: Floats, change: Floats) -> tuple[Floats, Floats]:
     """Return the normal equations of coefficients that all victims share, after removing their own regressors.
 
     `columns` has one row per activation of the sample. `change` holds the derivatives of the first columns by the log
@@ -217,33 +290,48 @@ def _pool(victims: list[_Victim], columns: Floats, change: Floats) -> tuple[Floa
         variance = victim.residual.var()
         information += own.T @ remainder / variance
         score += victim.residual @ own / variance
-        score[: change.shape[1]] -= change[victim.rows].sum(axis=0) - (victim.total_change @ coefficients)[0]
+        score[: change.shape[1]] -= (
+            change[victim.rows].sum(axis=0) - (victim.total_change @ coefficients)[: change.shape[1]]
+        )
     return information, score
 
 
 def _refine(fit: NodeCapacity, sample: Executions, victims: list[_Victim]) -> NodeCapacity:
-    """Improve the demands of the frequent functions and the capacity of each node type by Gauss-Newton steps."""
+    """Improve the response, the dilution, the demands and the capacities by Gauss-Newton steps."""
     codes = np.array([victim.code for victim in victims])
     initial_capacity = fit.capacity
     n_types = len(fit.capacity)
     has_type = np.eye(n_types)[sample.node_type]
-    penalty = np.append(0.0, np.full(len(codes) + n_types, _LOG_SIZE_SD**-2))
+    penalty = np.append([0.0, _DILUTION_SD**-2], np.full(len(codes) + n_types, _LOG_SIZE_SD**-2))
     for _ in range(_ITERATIONS):
         saturation = _measure(sample, fit)
-        by_demand = _differentiate(sample, fit, saturation[:, 0])
+        regressions = _regress_all(victims, saturation, fit.response, fit.dilution)
+        interference = np.zeros(saturation.shape)
+        for regression in regressions:
+            interference[regression.rows] = regression.interference
+        log_factor, factor_change = saturation.T
+        share, share_change = interference.T
+
+        by_demand = _differentiate(sample, fit, log_factor)
         by_capacity = -by_demand.sum(axis=1)[:, None] * has_type
-        columns = np.column_stack([saturation[:, 0], by_demand[:, codes].toarray(), by_capacity])
-        columns[:, 1:] *= fit.response
-        information, score = _pool(victims, columns, saturation[:, 1:])
-        position = np.concatenate([[0.0], np.log(fit.demand[codes]), np.log(fit.capacity / initial_capacity)])
-        step = Cholesky(information, penalty).solve(score - information[:, 0] * fit.response - penalty * position)
+        columns = np.column_stack([log_factor, -share * log_factor, by_demand[:, codes].toarray(), by_capacity])
+        columns[:, 2:] *= fit.response - fit.dilution * share[:, None]
+        change = np.column_stack([factor_change, -share * factor_change - share_change * log_factor])
+        information, score = _pool(regressions, columns, change)
+
+        log_sizes = np.log(np.append(fit.demand[codes], fit.capacity / initial_capacity))
+        position = np.append([0.0, fit.dilution - _DILUTION_MEAN], log_sizes)
+        step = Cholesky(information, penalty).solve(score - penalty * position)
         step *= _MAX_STEP / max(_MAX_STEP, np.abs(step).max())
         demand = fit.demand.copy()
-        demand[codes] *= np.exp(step[1:-n_types])
+        demand[codes] *= np.exp(step[2:-n_types])
         fit = NodeCapacity(
-            demand, fit.capacity * np.exp(step[-n_types:]), max(fit.response + step[0], _MIN_START_RESPONSE)
+            demand=demand,
+            capacity=fit.capacity * np.exp(step[-n_types:]),
+            response=max(fit.response + step[0], _MIN_START_RESPONSE),
+            dilution=fit.dilution + step[1],
         )
-    return fit
+    return replace(fit, dilution=float(np.clip(fit.dilution, 0.0, 1.0)))
 
 
 def _differentiate(sample: Executions, fit: NodeCapacity, log_factor: Floats) -> sparse.csr_array:

@@ -212,9 +212,10 @@ def classify_pairs(
     is_observed = has_enough_data & np.isfinite(pairs.estimate)
     has_local_effect = discovered | (probability >= THRESHOLDS.likely)
     is_victim_fitted = np.isin(pairs.victim, [fit.victim for fit in fits if not fit.reason])
+    is_linked = np.isin(_pair_keys(pairs.victim, pairs.aggressor), [_pair_keys(*pair) for pair in related.linked])
     checks = PairChecks(
         probability=probability,
-        is_related=_find_related(pairs, related, probability, slowdown),
+        is_related=_find_related(pairs, related, probability, slowdown) | (is_linked & ~has_enough_data),
         has_shared_cause=is_observed & has_placebo_effect & ~has_local_effect,
         is_inseparable=has_enough_data & is_victim_fitted & ~is_observed,
         is_implausible_speedup=has_enough_data & is_implausible_speedup(pairs.estimate, pairs.error),

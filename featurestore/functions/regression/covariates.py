@@ -29,6 +29,7 @@ MEMORY_PRESSURE = "memory pressure"  # The pod's memory pressure.
 NODE_SLOWNESS = "pace of the node"  # How slow the function's earlier and later activations on the node were.
 NODE_LOAD = "load of the node"  # How many co-runners its previous and next activation on the node had.
 FULL_NODE = "full node"  # How much more than the typical function this one suffers on a full node.
+REQUEST = "rest of the request"  # How long the other activations of the request took, and whether they were near.
 TIME_OF_DAY = "time of day"  # A daily cycle, as sines and cosines.
 CLUSTER_LOAD = "load of the cluster"  # The number of activations running in the whole cluster.
 PLACEBO = "same neighbours on other nodes"  # Each aggressor's number of activations in the whole cluster.
@@ -41,6 +42,7 @@ PRIOR_SD = {
     NODE_SLOWNESS: 0.1,
     NODE_LOAD: 0.05,
     FULL_NODE: 0.03,
+    REQUEST: 0.5,
     TIME_OF_DAY: 0.05,
     CLUSTER_LOAD: 0.05,
     PLACEBO: 0.007,
@@ -142,6 +144,7 @@ def build_covariates(design: VictimDesign, rows: Ints, aggressors: Ints, n_block
 
     dense: dict[str, NDArray[np.floating]] = {
         **_pressure_columns(design, rows),
+        **_request_columns(design, rows),
         **_node_columns(design, rows, node_index, 2 * type_index + cold),
     }
     if design.saturation is not None and np.ptp(design.saturation[rows, 0]) > 1e-9:
@@ -278,6 +281,15 @@ def _pressure_columns(design: VictimDesign, rows: Ints) -> dict[str, Floats]:
         if len(measured) and np.ptp(measured) > 1e-9:
             columns[name] = np.where(np.isfinite(values), values, measured.mean())[:, None]
     return columns
+
+
+def _request_columns(design: VictimDesign, rows: Ints) -> dict[str, Floats]:
+    """Return what the rest of its request says about each activation, if that varies."""
+    if design.input_size is None or design.meets_own_request is None:
+        return {}
+    size = design.input_size[rows]
+    columns = np.column_stack([np.nan_to_num(size), np.isfinite(size), design.meets_own_request[rows]])
+    return {REQUEST: columns} if np.ptp(columns, axis=0).any() else {}
 
 
 def _node_columns(design: VictimDesign, rows: Ints, node_index: Ints, category: Ints) -> dict[str, Floats]:

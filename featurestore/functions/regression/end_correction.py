@@ -64,7 +64,9 @@ class EndCorrection:
 
     def gram(self, terms: SlowdownTerms, weight: Floats) -> Floats:
         """Return the term to add to the slowdowns' block of X'WX, shape (m, m). `weight` has shape (n,)."""
-        jacobian_at_end = self.end_counts / self._end_factor(terms)[self.exposures.entry_rows]
+        jacobian_at_end = (
+            self.exposures.end_strength * self.end_counts / self._end_factor(terms)[self.exposures.entry_rows]
+        )
         change = self.exposures.with_entries(jacobian_at_end - terms.jacobian.data)
         return weighted_product(change, change, weight)
 
@@ -79,9 +81,10 @@ class EndCorrection:
         exposure = self.exposures.matrix.data
         # Derivatives with respect to log time.
         d_exposure = self.end_counts - exposure
-        scaled = terms.correction**2 * d_exposure / terms.factor[exposures.entry_rows]
+        scaled = terms.correction**2 * (self._effective_end_counts - exposure) / terms.factor[exposures.entry_rows]
         d_log_factor = exposures.sum_rows(terms.slowdown * (1.0 + terms.corrected_slowdown) * scaled)
         d_jacobian = (1.0 + 2.0 * terms.corrected_slowdown * exposure * terms.correction) * scaled
+        d_jacobian *= exposures.strength
         d_jacobian -= terms.jacobian.data * d_log_factor[exposures.entry_rows]
 
         weight = -self._end_factor(terms) / terms.factor
@@ -96,8 +99,13 @@ class EndCorrection:
     def _single_group(self) -> csr_array:
         return indicator_matrix(np.zeros(len(self.load_change), np.int64), 1)
 
+    @cached_property
+    def _effective_end_counts(self) -> Floats:
+        """N, adjusted for the difference between the final and the mean strength."""
+        return self.end_counts * self.exposures.end_strength / self.exposures.strength
+
     def _end_factor(self, terms: SlowdownTerms) -> Floats:
-        return np.maximum(1.0 + self.exposures.sum_rows(terms.slowdown * self.end_counts), MIN_FACTOR)
+        return np.maximum(1.0 + self.exposures.sum_rows(terms.slowdown * self._effective_end_counts), MIN_FACTOR)
 
 
 def build_end_correction(

@@ -67,6 +67,7 @@ class RegressionProblem:
         random_effects: The penalised covariates. All others are fixed effects.
         end_correction: None fits without the correction.
         has_full_nodes: Whether a full node lengthened some of the activations.
+        has_input_size: The activations whose input size is a covariate, which lowers their noise, shape (n,).
     """
 
     log_duration: Floats
@@ -76,6 +77,7 @@ class RegressionProblem:
     random_effects: Sequence[RandomEffect] = ()
     end_correction: EndCorrection | None = None
     has_full_nodes: bool = False
+    has_input_size: Mask | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -87,7 +89,7 @@ class SolverResult:
         prior_precision: Prior precision of each coefficient, shape (q + m,).
         terms: The slowdown model at these coefficients.
         residual: Residuals divided by `relative_noise`, shape (n,).
-        relative_noise: Noise of each row relative to the more frequent of cold and warm starts, shape (n,).
+        relative_noise: Noise of each row relative to the most frequent kind of row, shape (n,).
         scale: Robust standard deviation of `residual`.
         null_scale: The same for a model with only the fixed effects.
         degrees_of_freedom: Residual degrees of freedom.
@@ -165,6 +167,8 @@ def run_irls(problem: RegressionProblem, options: EstimatorOptions) -> SolverRes
 
         if iteration == _WARM_UP_ITERATIONS:
             relative_noise = _relative_noise(residual, problem.cold)
+            if problem.has_input_size is not None:
+                relative_noise *= _relative_noise(residual / relative_noise, problem.has_input_size)
             residual = current.residual / relative_noise
             scale = _robust_scale(residual)
         elif iteration > _WARM_UP_ITERATIONS and np.all(
@@ -274,9 +278,9 @@ def _robust_scale(residual: Floats) -> float:
     return max(scale if scale > 0 else float(np.sqrt(np.mean(residual**2))), _MIN_SCALE)
 
 
-def _relative_noise(residual: Floats, cold: Mask) -> Floats:
-    """Return each row's residual standard deviation relative to the more frequent of cold and warm starts."""
-    minority = ~cold if 2 * np.count_nonzero(cold) > len(cold) else cold
+def _relative_noise(residual: Floats, in_class: Mask) -> Floats:
+    """Return each row's residual standard deviation relative to the larger of a class and the rest."""
+    minority = ~in_class if 2 * np.count_nonzero(in_class) > len(in_class) else in_class
     reference = _robust_scale(residual[~minority])
     if np.count_nonzero(minority) < _MIN_CLASS_ROWS or reference <= _MIN_SCALE:
         return np.ones(len(residual))

@@ -8,10 +8,12 @@ The duration of activation i, relative to its duration without interference, is:
 E_ib is the exposure: the mean number of activations of aggressor b on the node while i ran. S_b is the slowdown. The
 denominator is the exposure correction. It is needed because a slowdown lengthens the interval over which the exposure
 is averaged. g equals S E at E = 1, and to first order in S.
+
+On a full node, S is multiplied by a *strength* of at most 1. See the dilution in `features.saturation`.
 """
 
 from copy import copy
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 
 import numpy as np
@@ -34,10 +36,14 @@ class Exposures:
         matrix: Exposures with 64-bit indices, shape (n, m).
         end_counts: For each stored entry, the number of the aggressor's activations that were running just before the
             activation ended. None if unknown.
+        strength: The mean strength during the activation, for each stored entry.
+        end_strength: The strength just before the activation ended, likewise.
     """
 
     matrix: csr_array
     end_counts: Floats | None = None
+    strength: Floats | float = 1.0
+    end_strength: Floats | float = 1.0
 
     @cached_property
     def entry_rows(self) -> Ints:
@@ -62,7 +68,7 @@ class SlowdownTerms:
     Attributes:
         factor: Duration relative to the duration without interference, shape (n,).
         jacobian: Derivative of the log factor with respect to the slowdowns, shape (n, m).
-        slowdown: S for each stored exposure.
+        slowdown: S times the strength, for each stored exposure.
         corrected_slowdown: S for each stored exposure to which the exposure correction applies, otherwise 0.
         correction: 1 / (1 + S max(0, 1 - E)) for each stored exposure.
     """
@@ -77,11 +83,11 @@ class SlowdownTerms:
 def evaluate_slowdowns(exposures: Exposures, slowdowns: Floats, *, correct_exposure: bool) -> SlowdownTerms:
     """Compute each activation's factor and its derivatives for `slowdowns` of shape (m,)."""
     exposure = exposures.matrix.data
-    slowdown = slowdowns[exposures.matrix.indices]
+    slowdown = slowdowns[exposures.matrix.indices] * exposures.strength
     corrected_slowdown = slowdown * (exposure < 1.0) if correct_exposure else np.zeros(len(exposure))
     correction = 1.0 / (1.0 + corrected_slowdown * (1.0 - exposure))
     factor = np.maximum(1.0 + exposures.sum_rows(slowdown * exposure * correction), MIN_FACTOR)
-    jacobian = exposures.with_entries(exposure * correction**2 / factor[exposures.entry_rows])
+    jacobian = exposures.with_entries(exposures.strength * exposure * correction**2 / factor[exposures.entry_rows])
     return SlowdownTerms(factor, jacobian, slowdown, corrected_slowdown, correction)
 
 
@@ -127,9 +133,19 @@ def select_exposures(design: VictimDesign, rows: Ints, aggressors: Ints, *, pool
             m += 1
 
     indptr = np.concatenate([[0], np.cumsum(np.bincount(row, minlength=n))])
-    return Exposures(
-        csr_array((exposure, column, indptr), shape=(n, m)), None if design.end_counts is None else end_counts
-    )
+    matrix = csr_array((exposure, column, indptr), shape=(n, m))
+    exposures = Exposures(matrix, None if design.end_counts is None else end_counts)
+    if design.saturation is None:
+        return exposures
+    strength, end_strength = measure_strength(design.saturation[rows], design.dilution)
+    return replace(exposures, strength=strength[row], end_strength=end_strength[row])
+
+
+def measure_strength(saturation: Floats, dilution: float) -> tuple[Floats, Floats]:
+    """Return the mean and the final strength of each activation. The arguments are as in `VictimDesign`."""
+    log_factor, derivative = saturation.T
+    strength = np.exp(-dilution * log_factor)
+    return strength, strength * (1.0 - derivative) ** dilution
 
 
 def sum_design_rows(design: VictimDesign, entries: Floats) -> Floats:

@@ -38,6 +38,7 @@ from featurestore.functions.regression.irls import RandomEffect, RegressionProbl
 from featurestore.functions.regression.slowdown_model import (
     Exposures,
     count_overlaps,
+    evaluate_slowdowns,
     select_aggressors,
     select_exposures,
 )
@@ -50,6 +51,9 @@ _MODE_ROUNDS = 2
 #: exceeds this many standard errors.
 _MIN_NOISE_SHARE = 0.8
 _MAX_CHANCE_SE = 2.5
+#: Only slowdowns of this many standard errors are removed from an input size. Removing the others would pass their
+#: errors on to the rest of the request.
+_CLEAR_SE = 2.0
 
 
 def fit_victim(design: VictimDesign, options: EstimatorOptions | None = None) -> VictimFit:
@@ -95,7 +99,46 @@ def fit_victim(design: VictimDesign, options: EstimatorOptions | None = None) ->
     )
     if design.node_draws is not None:
         fit = replace(fit, node_doubt=float(np.mean(design.node_draws != design.node[:, None])))
-    return _with_estimates(replace(fit, tail=tail), estimate, aggressors, covariates, options)
+    fit = replace(fit, tail=tail, effective_overlaps=fit.effective_overlaps / design.work_share)
+    estimate = _scale_slowdowns(estimate, design.work_share_of(aggressors))
+    return _with_estimates(fit, estimate, aggressors, covariates, options)
+
+
+def estimate_input_sizes(design: VictimDesign, options: EstimatorOptions) -> Floats:
+    """Return the part of each log duration that neither the node nor an aggressor explains, shape (n,).
+
+    The activations of one request share an input, so this is a covariate for the others. It removes their common
+    noise, as in seemingly unrelated regressions (Zellner, J. Am. Statist. Assoc. 57 (1962) 348).
+    """
+    rows = np.arange(len(design.execution))
+    if len(rows) < options.min_rows:
+        return np.full(len(rows), np.nan)
+    fit = fit_victim(design, options)
+    log_error = fit.se / (1.0 + fit.slowdown)
+    aggressors = np.flatnonzero(np.log1p(fit.slowdown) > _CLEAR_SE * log_error)
+    exposures = select_exposures(design, rows, aggressors, pool_others=False)
+    slowdown = fit.slowdown / design.work_share
+    terms = evaluate_slowdowns(exposures, slowdown[aggressors], correct_exposure=options.stretch)
+    log_work = log_durations(design, rows) - np.log(terms.factor)
+    _, node_type = rank_codes(design.node_type)
+    typical = np.bincount(node_type, log_work) / np.bincount(node_type)
+    return log_work - typical[node_type]
+
+
+def _scale_slowdowns(estimate: RegressionEstimate, factors: Floats) -> RegressionEstimate:
+    """Multiply the first slowdowns by `factors`, and convert their uncertainty."""
+    scale = np.ones(len(estimate.slowdown))
+    scale[: len(factors)] = factors
+    squares = np.outer(scale, scale)
+    return replace(
+        estimate,
+        slowdown=estimate.slowdown * scale,
+        point=estimate.point * scale,
+        variance=estimate.variance * np.append(np.ones(len(estimate.beta)), scale**2),
+        precision=estimate.precision / squares,
+        prior_precision=estimate.prior_precision / scale**2,
+        halves=tuple((half * scale, precision / squares) for half, precision in estimate.halves),
+    )
 
 
 def _explains_little(estimate: RegressionEstimate, log_duration: Floats) -> bool:
@@ -119,6 +162,7 @@ def _regress(
         ],
         end_correction=build_end_correction(design, rows, exposures, covariates),
         has_full_nodes=FULL_NODE in covariates.groups,
+        has_input_size=None if design.input_size is None else np.isfinite(design.input_size[rows]),
     )
     _, error_cluster = rank_codes(design.node[rows] * options.blocks + covariates.time_block)
     return fit_regression(problem, error_cluster, covariates.time_block % 2, options), covariates

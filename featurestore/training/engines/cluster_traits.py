@@ -3,7 +3,7 @@
 Each slice of time has its own traits.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 
 import numpy as np
@@ -11,8 +11,9 @@ import pyarrow as pa
 
 from featurestore.arrow_conversion import to_codes, to_floats, unique_strings
 from featurestore.functions.features.activation_arrays import Activations, extend_names
+from featurestore.functions.features.lineage import Lineage
 from featurestore.functions.features.other_pods import build_other_pods, measure_busy_usage
-from featurestore.functions.features.related_pairs import find_related_by_declaration, find_related_by_timing
+from featurestore.functions.features.related_pairs import find_related_by_timing
 from featurestore.functions.features.saturation import Executions, NodeCapacity, fit_capacity
 from featurestore.functions.types import RelatedPairs
 
@@ -25,32 +26,49 @@ class ClusterTraits:
     """Cluster-wide properties that the regressions depend on.
 
     Attributes:
-        related: Pairs of functions that belong to one workflow, in both orders.
+        related: The names of `RelatedPairs.pairs`.
         calls: The (caller, callee) pairs among them.
+        linked: The names of `RelatedPairs.linked`.
         busy_usage: Busy CPU, network and disk usage of the workloads that are not functions but may be aggressors.
         demand: How much of a node an activation demands, relative to a typical one, by function. The default is 1.
         capacity: Capacity of each node type in the same unit, and under "" that of any other. Empty if never full.
         full_node_response: The share of the predicted log slowdown on a full node that actually occurs.
+        dilution: See `NodeCapacity`.
     """
 
     related: frozenset[tuple[str, str]] = frozenset()
     calls: frozenset[tuple[str, str]] = frozenset()
+    linked: frozenset[tuple[str, str]] = frozenset()
     busy_usage: Mapping[str, tuple[float, ...]] = field(default_factory=dict)
     demand: Mapping[str, float] = field(default_factory=dict)
     capacity: Mapping[str, float] = field(default_factory=dict)
     full_node_response: float = 0.0
+    dilution: float = 0.0
 
 
-def find_traits(activations: Activations, other_pods: pa.Table) -> ClusterTraits:
+def find_traits(activations: Activations, other_pods: pa.Table, lineage: Lineage | None) -> ClusterTraits:
     """Find the functions that timing relates, the nodes' capacity, and the other workloads that may be aggressors."""
     names = activations.functions.to_pylist()
     node_types = activations.node_types.to_pylist()
-    by_timing = find_related_by_timing(activations.function, activations.start, activations.end)
-    related, calls = (
-        frozenset((names[a], names[b]) for a, b in codes) for codes in (by_timing.pairs, by_timing.calls)
+    request = np.arange(len(activations), dtype=np.int32)
+    linked = set()
+    periods = activations
+    if lineage is not None:
+        request = lineage.request
+        linked = lineage.linked_functions(activations.function)
+        periods = lineage.split(activations)
+    by_timing = find_related_by_timing(activations.function, activations.start, activations.end, request)
+
+    def name_pairs(codes: Iterable[tuple[int, int]]) -> frozenset[tuple[str, str]]:
+        return frozenset((names[first], names[second]) for first, second in codes)
+
+    traits = ClusterTraits(
+        related=name_pairs(by_timing.pairs),
+        calls=name_pairs(by_timing.calls),
+        linked=name_pairs(linked),
+        busy_usage=measure_busy_usage(other_pods, set(names)),
     )
-    traits = ClusterTraits(related, calls, measure_busy_usage(other_pods, set(names)))
-    executions = Executions(*(getattr(activations, name) for name in Executions.__dataclass_fields__))
+    executions = Executions(*(getattr(periods, name) for name in Executions.__dataclass_fields__))
     if (fit := fit_capacity(executions, len(names), len(node_types))) is None:
         return traits
     return replace(
@@ -58,25 +76,15 @@ def find_traits(activations: Activations, other_pods: pa.Table) -> ClusterTraits
         demand={name: demand for name, demand in zip(names, fit.demand.tolist(), strict=True) if demand != 1.0},
         capacity=dict(zip([*node_types, ""], fit.capacity.tolist(), strict=True)),
         full_node_response=float(fit.response),
+        dilution=fit.dilution,
     )
 
 
 def pool_traits(old: ClusterTraits, new: ClusterTraits) -> ClusterTraits:
     """Return the newer traits, with the related pairs of both, because the older evidence is kept too."""
-    return replace(new, related=old.related | new.related, calls=old.calls | new.calls)
-
-
-def add_declared(
-    traits: ClusterTraits, functions: Sequence[str], workflows: pa.Table, lineage: pa.Table
-) -> ClusterTraits:
-    """Return the traits with the pairs that Workflow resources or the recorded lineage relate."""
-    pairs = find_related_by_declaration(workflows, functions)
-    calls = set()
-    for link in lineage.to_pylist():
-        pairs |= {(link["first"], link["second"]), (link["second"], link["first"])}
-        if link["is_call"]:
-            calls.add((link["first"], link["second"]))
-    return replace(traits, related=traits.related | pairs, calls=traits.calls | calls)
+    return replace(
+        new, related=old.related | new.related, calls=old.calls | new.calls, linked=old.linked | new.linked
+    )
 
 
 def apply_traits(activations: Activations, traits: ClusterTraits, other_pods: pa.Table) -> Activations:
@@ -94,7 +102,7 @@ def related_codes(traits: ClusterTraits, functions: pa.Array) -> RelatedPairs:
     return RelatedPairs(
         *(
             {(code[a], code[b]) for a, b in pairs if a in code and b in code}
-            for pairs in (traits.related, traits.calls)
+            for pairs in (traits.related, traits.calls, traits.linked)
         )
     )
 
@@ -128,4 +136,5 @@ def _to_capacity(traits: ClusterTraits, functions: pa.Array, node_types: pa.Arra
         np.array([traits.demand.get(name, 1.0) for name in functions.to_pylist()]),
         np.array([traits.capacity.get(name, traits.capacity[""]) for name in [*node_types.to_pylist(), ""]]),
         traits.full_node_response,
+        traits.dilution,
     )

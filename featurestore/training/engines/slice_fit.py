@@ -3,11 +3,11 @@
 Both engines call `fit_slice`. Its result is deterministic and independent of the order of the input rows.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Executor, ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 import numpy as np
 import pyarrow as pa
@@ -18,11 +18,19 @@ from featurestore.arrow_conversion import factorize_rows, to_mask, to_micros
 from featurestore.functions import diagnostic_tables
 from featurestore.functions.attribution.matching import attribute_activations, summarize_attribution
 from featurestore.functions.features.activation_arrays import Activations, build_activations, sort_by_start
-from featurestore.functions.features.design_matrix import add_pressure_covariates, compute_exposure, iter_designs
+from featurestore.functions.features.design_matrix import (
+    add_pressure_covariates,
+    compute_exposure,
+    compute_work_exposure,
+    iter_designs,
+    iter_work_designs,
+)
 from featurestore.functions.features.exposure import Exposure
+from featurestore.functions.features.lineage import Lineage, build_lineage
 from featurestore.functions.naive_estimate import NaiveComparison, fit_and_compare
 from featurestore.functions.pooling import Evidence
-from featurestore.functions.types import SparseFit
+from featurestore.functions.regression.victim_fit import estimate_input_sizes
+from featurestore.functions.types import SparseFit, VictimDesign
 from featurestore.numeric.linalg import single_threaded_blas
 from featurestore.numeric.parallel_map import map_ordered
 from featurestore.profiles import activation_usage, classifier, function_profiles
@@ -36,6 +44,8 @@ from featurestore.training.engines.base import (
     no_progress,
 )
 from featurestore.training.engines.cluster_traits import apply_traits, find_traits
+
+Result = TypeVar("Result")
 
 #: Victims prepared ahead of the workers. The largest victims take about 50 times as long as typical ones.
 _PREFETCH_VICTIMS = 16
@@ -53,6 +63,7 @@ class PreparedData(NamedTuple):
     resource_usage: pa.Table
     attribution: dict[str, float]
     n_records: int
+    lineage: Lineage | None
 
 
 def fit_slice(
@@ -67,9 +78,9 @@ def fit_slice(
         progress: Called after each victim with the number of fitted victims and their total.
         processes: Worker processes that several slices share, because starting them takes seconds.
     """
-    activations, usage, resource_usage, attribution, n_records = prepare_data(data, options)
+    activations, usage, resource_usage, attribution, n_records, lineage = prepare_data(data, options)
     with single_threaded_blas(), ThreadPoolExecutor(1) as pool:  # The descriptive tables do not need the fits.
-        traits = find_traits(activations, data.other_pods)
+        traits = find_traits(activations, data.other_pods, lineage)
         activations = apply_traits(activations, traits, data.other_pods)
         features = classifier.build_function_features(activations, data.activations)
         data = replace(data, activations=data.activations.schema.empty_table())
@@ -87,7 +98,7 @@ def fit_slice(
                 output_tables.build_concurrency_table, activations, last_start + 1_000_000, data.placements
             ),
         }
-        fits, comparisons = _fit_victims(activations, exposure, options, progress, processes)
+        fits, comparisons = _fit_victims(activations, exposure, lineage, options, progress, processes)
         tables = {name: table.result() for name, table in pending.items()}
 
     weight = np.bincount(activations.function, minlength=len(activations.functions))
@@ -135,6 +146,7 @@ def prepare_data(data: TrainingData, options: TrainingOptions) -> PreparedData:
         resource_usage.filter(in_slice[~to_mask(records["composite"])]),
         dict(summarize_attribution(attributed.filter(in_slice))),
         int(in_slice.sum()),
+        build_lineage(records, activations),
     )
 
 
@@ -145,22 +157,36 @@ def _started_in(start: Ints, data: TrainingData) -> Mask:
 def _fit_victims(
     activations: Activations,
     exposure: Exposure,
+    lineage: Lineage | None,
     options: TrainingOptions,
     progress: Progress,
     processes: Executor | None,
 ) -> tuple[list[SparseFit], list[NaiveComparison]]:
     size = len(activations) + _ACTIVATIONS_PER_VICTIM * len(activations.functions)
-    results = map_ordered(
-        partial(fit_and_compare, options=options.estimation),
-        iter_designs(activations, exposure, options.estimation.column_overlaps),
-        options.threads,
-        _PREFETCH_VICTIMS,
-        processes=size >= _MIN_ACTIVATIONS_FOR_PROCESSES,
-        pool=processes if size >= _MIN_ACTIVATIONS_FOR_PROCESSES else None,
-    )
+    uses_processes = size >= _MIN_ACTIVATIONS_FOR_PROCESSES
+
+    def map_victims(fit: Callable[..., Result], designs: Iterable[VictimDesign]) -> Iterator[Result]:
+        task = partial(fit, options=options.estimation)
+        pool = processes if uses_processes else None
+        return map_ordered(task, designs, options.threads, _PREFETCH_VICTIMS, processes=uses_processes, pool=pool)
+
+    min_overlaps = options.estimation.column_overlaps
+    if lineage is None:
+        designs = iter_designs(activations, exposure, min_overlaps)
+    else:
+        # The functions of a workflow are fitted twice. The first fit estimates the size of each request's input.
+        exposure = compute_work_exposure(activations, lineage)
+        build_designs = partial(iter_work_designs, activations, exposure, min_overlaps, lineage)
+        linked = {first for first, second in lineage.linked_functions(activations.function) if first != second}
+        sizes = np.full(len(activations), np.nan)
+        first_designs = (design for design in build_designs(sizes.copy()) if design.victim in linked)
+        for victim, own_sizes in zip(sorted(linked), map_victims(estimate_input_sizes, first_designs), strict=True):
+            sizes[activations.training_rows_of(victim)] = own_sizes
+        designs = build_designs(lineage.mean_of_relatives(activations.function, sizes))
+
     fits = []
     comparisons = []
-    for fit, comparison in results:
+    for fit, comparison in map_victims(fit_and_compare, designs):
         fits.append(fit)
         comparisons.append(comparison)
         progress(len(fits), len(activations.functions))

@@ -19,10 +19,10 @@ from featurestore.functions.estimator import InterferenceModel
 from featurestore.functions.pooling import pool_evidence
 from featurestore.functions.types import EstimatorOptions, SparseFit
 from featurestore.profiles import classifier, function_profiles
-from featurestore.schemas import EXPORT_TABLES, LINEAGE
+from featurestore.schemas import EXPORT_TABLES
 from featurestore.training.engines import output_tables
 from featurestore.training.engines.base import SliceSummary, TrainingResult
-from featurestore.training.engines.cluster_traits import add_declared, estimate_full_nodes, pool_traits, related_codes
+from featurestore.training.engines.cluster_traits import estimate_full_nodes, pool_traits, related_codes
 
 #: The key columns of the descriptive tables. Each table also has the column ``activations``.
 TABLE_KEYS: Mapping[str, tuple[str, ...]] = {
@@ -46,13 +46,11 @@ class Declarations:
         declared: Resource profiles declared in imported files.
         workflows: Workflow documents.
         nodes: Node specifications, for their capacity.
-        lineage: Pairs of functions that the recorded lineage relates.
     """
 
     declared: pa.Table = field(default_factory=EXPORT_TABLES["declared"].empty_table)
     workflows: pa.Table = field(default_factory=EXPORT_TABLES["workflows"].empty_table)
     nodes: pa.Table = field(default_factory=EXPORT_TABLES["nodes"].empty_table)
-    lineage: pa.Table = field(default_factory=LINEAGE.empty_table)
 
 
 def keep_evidence(summary: SliceSummary) -> SliceSummary:
@@ -110,7 +108,7 @@ def build_model(summary: SliceSummary, declarations: Declarations, options: Esti
     fits = evidence.fits
     functions = pa.array(names, pa.string())
     node_types = pa.array(evidence.node_types, pa.string())
-    traits = add_declared(summary.traits, names, declarations.workflows, declarations.lineage)
+    traits = summary.traits
     stats = {
         (row["function"], row["node_type"]): (row["activations"], row["p50_ms"], row["p95_ms"])
         for row in tables["function_stats"].to_pylist()

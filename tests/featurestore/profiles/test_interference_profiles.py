@@ -43,6 +43,14 @@ def test_scores_are_means_over_the_other_measured_workloads():
     )
 
 
+def test_a_predicted_pair_counts_with_its_probability_times_a_typical_slowdown():
+    profiles = build(
+        [pair("a", "b", 0.4), pair("b", "c", 0.0), pair("a", "c", 0.0, status="predicted", probability=0.4)]
+    )
+    assert profiles["a"]["slowdown_suffered"] == pytest.approx((0.4 + 0.4 * 0.4) / 2)
+    assert outcome(profiles["c"]) == ("unknown", "inconclusive")
+
+
 def test_weak_evidence_neither_accuses_nor_clears():
     suspected = [pair("a", other, 0.4, probability=0.7) for other in "bcd"]
     assert outcome(build(suspected)["a"]) == ("unknown", "inconclusive")

@@ -1,13 +1,11 @@
 """Test related pairs, full nodes and the exposure to other pods against worked cases."""
 
-import json
-
 import numpy as np
 import pyarrow as pa
 import pytest
 
 from featurestore.functions.features.other_pods import build_other_pods, measure_busy_usage
-from featurestore.functions.features.related_pairs import find_related_by_declaration, find_related_by_timing
+from featurestore.functions.features.related_pairs import find_related_by_timing
 from featurestore.functions.features.saturation import measure_saturation
 from featurestore.schemas import OTHER_PODS
 
@@ -32,14 +30,14 @@ def find_related(*functions):
     start = np.concatenate([starts for starts, _ in functions])
     end = np.concatenate([starts + duration for starts, duration in functions])
     order = np.argsort(start)
-    return find_related_by_timing(function[order], micros(start[order]), micros(end[order]))
+    return find_related_by_timing(function[order], micros(start[order]), micros(end[order]), np.arange(len(start)))
 
 
-def test_timing_relates_calls_and_sequences_but_not_strangers():
+def test_timing_relates_calls_but_not_sequences_or_strangers():
     rng = np.random.default_rng(1)
     caller, first_step, stranger = rng.uniform(0, 5000, (3, 300))
     related = find_related((caller, 3), (caller + 1, 1), (first_step, 2), (first_step + 2.05, 1), (stranger, 2))
-    assert related.pairs == {(0, 1), (1, 0), (2, 3), (3, 2)}
+    assert related.pairs == {(0, 1), (1, 0)}
     assert related.calls == {(0, 1)}
 
 
@@ -49,13 +47,6 @@ def test_shared_bursts_and_timers_are_not_related():
     timer = np.arange(200) * 60.0
     assert not find_related((bursts[0], 2), (bursts[1], 2)).pairs
     assert not find_related((timer, 2), (timer + 0.01, 2)).pairs
-
-
-def test_workflow_resource_relates_its_actions_within_a_namespace():
-    workflow = {"namespace": "n", "name": "flow", "actions": [{"name": name} for name in ("a", "b", "never-ran")]}
-    functions = ["shop/a", "shop/package/b", "shop/c", "other/b"]
-    related = find_related_by_declaration(pa.table({"document": [json.dumps(workflow)]}), functions)
-    assert related == {("shop/a", "shop/package/b"), ("shop/package/b", "shop/a")}
 
 
 def windows(**cores_by_workload):

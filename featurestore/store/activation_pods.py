@@ -1,40 +1,12 @@
-"""Queries for the activations' context: their lineage, their logged pods, and the pods that are not functions."""
+"""Queries for the activations' context: their logged pods, and the pods that are not functions."""
 
 import pyarrow as pa
 from duckdb import DuckDBPyConnection
 
-from featurestore.schemas import LINEAGE, OTHER_PODS
+from featurestore.schemas import OTHER_PODS
 from featurestore.store.database import StagedBatch, execute_counting
 from featurestore.store.queries import query_arrow
 from pipeline.records import Period
-
-# The newest 200,000 links are enough to know a cluster's workflows. A few stray calls do not relate two functions.
-# Some tracers record a root as its own parent, which is not a call.
-_LINEAGE = """
-WITH children AS MATERIALIZED (
-    SELECT activation_id, function, parent_id, "start" FROM activations
-    WHERE cluster = $cluster AND parent_id <> activation_id ORDER BY "start" DESC, activation_id LIMIT 200000
-), recent AS MATERIALIZED (
-    SELECT activation_id, function, parent_id FROM activations WHERE cluster = $cluster
-        AND "start" >= (SELECT min("start") - INTERVAL 1 HOUR FROM children)
-        AND "start" <= (SELECT max("start") FROM children)
-), branches AS (
-    SELECT parent_id, function, count(*) AS n FROM children GROUP BY ALL
-), calls AS (
-    SELECT c.function AS callee, p.function AS caller, p.parent_id
-    FROM children AS c JOIN recent AS p ON p.activation_id = c.parent_id
-), links AS (
-    SELECT caller AS first, callee AS second, true AS is_call FROM calls
-    UNION ALL SELECT g.function, callee, true FROM calls JOIN recent AS g ON g.activation_id = calls.parent_id
-    UNION ALL SELECT a.function, b.function, false FROM branches AS a JOIN branches AS b USING (parent_id)
-        WHERE a.function < b.function OR (a.function = b.function AND a.n > 1)
-), totals AS (
-    SELECT function, count(*) AS n FROM recent GROUP BY ALL
-)
-SELECT first, second, is_call
-FROM links JOIN totals AS a ON a.function = first JOIN totals AS b ON b.function = second
-GROUP BY ALL HAVING count(*) >= greatest(3, 0.02 * min(least(a.n, b.n))) ORDER BY ALL
-"""
 
 #: A subquery for the logged pods between ``$since`` and ``$until``, each with its node. The node is null if no
 #: recorded placement has that name at that time. The margins allow for different clocks.
@@ -46,13 +18,6 @@ FROM logged_pods AS l LEFT JOIN placements AS p ON p.cluster = l.cluster AND p.p
 WHERE l.cluster = $cluster AND l."at" >= $since - INTERVAL 10 MINUTE AND l."at" < $until + INTERVAL 10 MINUTE
 GROUP BY l.activation_id, l.pod, l.node
 )"""
-
-
-def read_lineage(con: DuckDBPyConnection, cluster: str) -> pa.Table:
-    """Return the pairs of functions that ``parent_id`` relates: up to two calls apart, or with the same parent."""
-    if not con.execute("FROM activations WHERE cluster = ? AND parent_id IS NOT NULL LIMIT 1", [cluster]).fetchall():
-        return LINEAGE.empty_table()
-    return query_arrow(con, _LINEAGE, {"cluster": cluster})
 
 
 def read_other_pods(con: DuckDBPyConnection, cluster: str, span: Period) -> pa.Table:
