@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from featurestore.verdicts import Verdict
+from featurestore.verdicts import Signal, Verdict
 
 
 class Cause(StrEnum):
@@ -107,6 +107,32 @@ class Breakdown(msgspec.Struct, frozen=True, kw_only=True):
     suspects: list[Suspect]
 
 
+class LostTime(msgspec.Struct, frozen=True):
+    """The seconds per day that sharing nodes costs, by cause.
+
+    Attributes:
+        total_s_per_day: The sum of the next three.
+        aggressors: The part of each aggressor that was found, the largest first.
+        crowding_s_per_day: The part of all other pods together.
+        unexplained_s_per_day: The part that no pod explains, such as slow nodes and work outside pods.
+        excluded: Waiting that is not in the total: for a pod's own ``cpu_limit`` (an upper bound), for its
+            ``own_threads``, and for ``memory``, whose cause is unknown.
+    """
+
+    total_s_per_day: float
+    aggressors: dict[str, float]
+    crowding_s_per_day: float
+    unexplained_s_per_day: float
+    excluded: dict[str, float] = {}
+
+
+class Account(msgspec.Struct, frozen=True):
+    """The lost time of the `cluster`, which is the sum over its `victims`. The worst victim comes first."""
+
+    cluster: LostTime
+    victims: dict[str, LostTime]
+
+
 class CpuUsage(msgspec.Struct, frozen=True, kw_only=True):
     """The CPU usage of one pod of a workload, against its current request and limit. Amounts are in cores.
 
@@ -167,6 +193,8 @@ class Latency(msgspec.Struct, frozen=True, kw_only=True):
 
 class Reference(Latency, frozen=True, kw_only=True):
     """The victim's latency while it was exposed to the cause of a finding.
+
+    For a finding from pressure, a CPU second counts as a request, and the time spent running or waiting as latency.
 
     Attributes:
         busy_level: The usage of a busy pod of the aggressor, or the victim's throttled ratio at its worst times.
@@ -248,6 +276,7 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
         change: Change in the victim's mean latency while the cause is active, at equal load: -0.5 means half.
         low: Lower end of its 90 % interval.
         high: Upper end of that interval.
+        signal: What was measured. For pressure, the change is that of the time spent running or waiting.
     """
 
     cause: Cause
@@ -259,6 +288,7 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
     change: float | None = None
     low: float | None = None
     high: float | None = None
+    signal: str = Signal.LATENCY
 
 
 class SideEffect(msgspec.Struct, frozen=True):

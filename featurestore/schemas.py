@@ -45,7 +45,7 @@ WINDOW_MIN_EFFECT = 0.05
 WINDOW_PAIRS = make_schema(
     victim=_STRING,
     aggressor=_STRING,
-    signal=_STRING,  # what was measured on the victim: latency or cpu_pressure
+    signal=_STRING,  # what was measured on the victim: latency, cpu_pressure or io_pressure
     resource=_STRING,  # the aggressor's usage that explains the slowdown: cpu, network, disk or ''
     shared_minutes=_NUMBER,
     last_met=TIME,  # the end of the last window in which they shared a node
@@ -55,6 +55,8 @@ WINDOW_PAIRS = make_schema(
     baseline_latency_s=_NUMBER,  # the mean latency of the exposed replicas without any neighbour's effect
     slow_request_increase=_NUMBER,  # like the slowdown, for the share of slow requests; null if they are not counted
     at_least=_FLAG,  # the aggressor's bursts are too short for the windows, so the slowdown in a burst is larger
+    added_wait=_NUMBER,  # for an estimate from pressure, the slowdown in seconds of waiting per CPU second
+    wait_s_per_day=_NUMBER,  # the waiting that the aggressor causes; null without pressure
 )
 
 #: The window estimator's result for each pair. `activations` is the number of windows that the pair shared.
@@ -71,6 +73,17 @@ WINDOW_ESTIMATES = pa.unify_schemas(
     ]
 )
 
+#: The seconds per day that a workload loses to other causes than its aggressors. See `finding_records.LostTime`.
+DAILY_LOSSES = (
+    "latency_crowding_s_per_day",
+    "latency_unexplained_s_per_day",
+    "wait_crowding_s_per_day",
+    "wait_unexplained_s_per_day",
+    "wait_cpu_limit_s_per_day",
+    "wait_own_threads_s_per_day",
+    "wait_memory_s_per_day",
+)
+
 #: The window estimator's result for each workload. The three slowdowns are no neighbour's fault, and are null unless
 #: the evidence is clear.
 WORKLOAD_ASSESSMENTS = make_schema(
@@ -85,6 +98,7 @@ WORKLOAD_ASSESSMENTS = make_schema(
     cpu_limit_slowdown=_NUMBER,
     own_load_slowdown=_NUMBER,
     shared_backend_slowdown=_NUMBER,
+    **dict.fromkeys(DAILY_LOSSES, _NUMBER),
 )
 
 #: The slowdowns that a node causes, and the replicas that are always slower than their peers.
@@ -120,6 +134,7 @@ INTERFERENCE_PROFILES = make_schema(
 #: Explanations of the codes in the `reason` of `WORKLOAD_ASSESSMENTS`.
 WINDOW_EXPLANATIONS: Mapping[str, str] = {
     "no_latency_signal": "it reports neither request latency nor CPU pressure",
+    "too_little_usage": "it reports no request latency, and its pressure says nothing below 1m of CPU usage",
     "too_little_history": "it has too little history",
     "no_neighbours": "it never shared a node with another workload",
 }

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 import pyarrow as pa
 
-from featurestore.schemas import NODE_CAUSES
+from featurestore.schemas import DAILY_LOSSES, NODE_CAUSES
 from pipeline.schemas import TIME, make_schema
 
 #: Rows that are converted to Python values at once. This holds the GIL for a millisecond or two.
@@ -125,7 +125,7 @@ TABLES: Mapping[str, pa.Schema] = {
         period_start=TIME,
         period_end=TIME,
         slowdown_p95=pa.float64(),  # Slowdown of the 95th percentile. Null if it was not estimated.
-        signal=_TEXT,  # For estimates from windows, latency or cpu_pressure. Null for those from activations.
+        signal=_TEXT,  # For estimates from windows, a `Signal`. Null for those from activations.
         verdict=_TEXT,  # See `featurestore.verdicts` for this column, the reason and the status.
         reason=_TEXT,
     ),
@@ -140,6 +140,8 @@ TABLES: Mapping[str, pa.Schema] = {
         baseline_latency_s=pa.float64(),
         slow_request_increase=pa.float64(),
         at_least=pa.bool_(),
+        added_wait=pa.float64(),
+        wait_s_per_day=pa.float64(),
         last_met=TIME,
     ),
     "workload_assessments": make_schema(  # Likewise for `featurestore.schemas.WORKLOAD_ASSESSMENTS`.
@@ -151,6 +153,7 @@ TABLES: Mapping[str, pa.Schema] = {
         cpu_limit_slowdown=pa.float64(),
         own_load_slowdown=pa.float64(),
         shared_backend_slowdown=pa.float64(),
+        **dict.fromkeys(DAILY_LOSSES, pa.float64()),
     ),
     "node_causes": NODE_CAUSES.insert(0, pa.field("cluster", _TEXT)),
     "pair_plots": make_schema(  # A `featurestore.findings.pair_plots.PairPlot` as JSON for each top finding.

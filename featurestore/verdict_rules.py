@@ -40,7 +40,9 @@ class PairChecks:
         exceeds_error: The slowdown exceeds its standard error.
         needs_exclusion: A low probability clears the pair only together with `excludes_harm`.
         excludes_harm: The data meets `Thresholds.excluded_slowdown` and `Thresholds.visible_slowdown`.
-        is_from_cpu_pressure: The victim reports no latency.
+        is_from_pressure: The estimate describes the victim's waiting, and not its latency.
+        waits_longer: The estimate describes the latency, and the victim's waiting finds the pair.
+        load_harms: By the victim's load curve, the aggressor's CPU usage causes the minimum effect.
     """
 
     probability: Floats
@@ -66,7 +68,9 @@ class PairChecks:
     exceeds_error: Flags = np.False_
     needs_exclusion: Flags = np.False_
     excludes_harm: Flags = np.False_
-    is_from_cpu_pressure: Flags = np.False_
+    is_from_pressure: Flags = np.False_
+    waits_longer: Flags = np.False_
+    load_harms: Flags = np.False_
 
 
 def decide(pairs: PairChecks) -> list[Reason]:
@@ -81,7 +85,9 @@ def decide(pairs: PairChecks) -> list[Reason]:
     is_likely = probability >= THRESHOLDS.likely
     is_unlikely = probability <= THRESHOLDS.unlikely
 
-    has_clear_effect = ~pairs.is_from_levels & (probability >= THRESHOLDS.found)
+    adds_waiting = pairs.is_from_pressure & (probability >= THRESHOLDS.found_from_levels)
+    is_from_changes = ~pairs.is_from_levels & ~pairs.is_from_pressure
+    has_clear_effect = is_from_changes & (probability >= THRESHOLDS.found)
     is_shown_twice = pairs.levels_agree & (probability >= THRESHOLDS.found_if_levels_agree)
     is_shown_by_nodes = pairs.is_steady & pairs.has_contrast & (probability >= THRESHOLDS.found_from_levels)
     is_convincing = has_clear_effect | is_shown_twice | is_shown_by_nodes
@@ -107,6 +113,8 @@ def decide(pairs: PairChecks) -> list[Reason]:
         Reason.USAGE_TOO_SMALL: is_likely & pairs.exceeds_usage,
         Reason.LIGHT_USER: is_convincing & pairs.is_light_user,
         # The slowdown is found.
+        Reason.SHARE_OF_WAIT: adds_waiting & pairs.is_steady,
+        Reason.WAIT_RISES: adds_waiting,
         Reason.CLEAR_EFFECT: has_clear_effect,
         Reason.LEVELS_AGREE: is_shown_twice,
         Reason.MANY_NODES: is_shown_by_nodes,
@@ -118,8 +126,10 @@ def decide(pairs: PairChecks) -> list[Reason]:
         # A slowdown is suspected.
         Reason.LEVELS_ONLY: is_likely & pairs.is_from_levels,
         Reason.LIKELY: is_likely,
+        Reason.WAITING_ONLY: pairs.waits_longer,
         # No slowdown was seen.
-        Reason.CPU_PRESSURE_ONLY: is_unlikely & pairs.is_from_cpu_pressure,
+        Reason.ADDS_LOAD: is_unlikely & pairs.load_harms,
+        Reason.CPU_PRESSURE_ONLY: is_unlikely & pairs.is_from_pressure,
         Reason.NO_EFFECT: is_unlikely & pairs.excludes_harm,
         Reason.UNLIKELY: is_unlikely,
         Reason.INCONCLUSIVE: np.True_,

@@ -4,6 +4,7 @@
 the pair table. Other code reads them there, and never derives a verdict from a probability.
 """
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final, NamedTuple
@@ -34,6 +35,11 @@ class Signal(StrEnum):
     LATENCY = "latency"
     SLOW_REQUESTS = "slow_requests"
     CPU_PRESSURE = "cpu_pressure"
+    IO_PRESSURE = "io_pressure"
+
+
+#: The signals that measure waiting and not latency, and what a pod waits for.
+PRESSURES: Final[Mapping[str, str]] = {Signal.CPU_PRESSURE: "a CPU", Signal.IO_PRESSURE: "I/O"}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -50,6 +56,7 @@ class Thresholds:
         excluded_slowdown: The window model clears a pair only if its own data excludes this slowdown with 95 %
             confidence. The prior alone, which says that most neighbours are harmless, must clear nobody.
         visible_slowdown: In addition, this slowdown must exceed two standard errors of the levels.
+        min_waiting: The minimum effect for waiting, which slows down only a part of a request.
         max_error: With a larger standard error, a pair is unknown unless it is found or stands out from that error.
     """
 
@@ -60,6 +67,7 @@ class Thresholds:
     unlikely: float = 0.1
     excluded_slowdown: float = 0.1
     visible_slowdown: float = 0.25
+    min_waiting: float = 0.1
     max_error: float = 0.2
 
 
@@ -83,6 +91,10 @@ class Reason(StrEnum):
     CLEAR_EFFECT = "clear_effect"
     LEVELS_AGREE = "levels_agree"
     MANY_NODES = "many_nodes"
+    WAIT_RISES = "wait_rises"
+    SHARE_OF_WAIT = "share_of_wait"
+    WAITING_ONLY = "waiting_only"
+    ADDS_LOAD = "adds_load"
     STEADY_USAGE = "steady_usage"
     LEVELS_DISAGREE = "levels_disagree"
     TOO_LITTLE_EVIDENCE = "too_little_evidence"
@@ -127,6 +139,16 @@ _MEANINGS: Final = {
     Reason.MANY_NODES: _Meaning(
         Verdict.FOUND, "replicas on many nodes with the neighbour are slower than those on many nodes without it"
     ),
+    Reason.WAIT_RISES: _Meaning(Verdict.FOUND, "the victim clearly waits longer when the neighbour is busy"),
+    Reason.SHARE_OF_WAIT: _Meaning(
+        Verdict.FOUND, "the victim waits for a CPU on a busy node, and this steady neighbour holds much of the CPU"
+    ),
+    Reason.WAITING_ONLY: _Meaning(
+        Verdict.SUSPECTED, "the victim waits longer next to the neighbour, but its latency metric does not show it"
+    ),
+    Reason.ADDS_LOAD: _Meaning(
+        Verdict.UNKNOWN, "the pair shows no effect by itself, but the victim slows down under as much load as it adds"
+    ),
     Reason.BUSY_EVERYWHERE: _Meaning(
         Verdict.SUSPECTED, "the neighbour is busy next to all replicas at once, so a shared cause would look the same"
     ),
@@ -146,7 +168,7 @@ _MEANINGS: Final = {
     Reason.UNLIKELY: _Meaning(Verdict.CLEARED, f"the probability of interference is at most {THRESHOLDS.unlikely}"),
     Reason.INCONCLUSIVE: _Meaning(Verdict.UNKNOWN, "the data neither shows nor rules out a slowdown"),
     Reason.CPU_PRESSURE_ONLY: _Meaning(
-        Verdict.UNKNOWN, "the victim's CPU pressure shows no effect, but other harm would only show in latency"
+        Verdict.UNKNOWN, "the victim's pressure shows no effect, but other harm would only show in latency"
     ),
     Reason.CALLS: _Meaning(
         Verdict.UNKNOWN,

@@ -80,7 +80,8 @@ IMPORTED_UID_PREFIX = "import:"
 #: One row per pod and time window. `time` is the start of the window and `seconds` its length. A collected pod is
 #: named ``namespace/name``. `node_type` and `zone` are '' if unknown. `requests`, `latency_sum_s` and `slow_requests`
 #: (those above a threshold that is fixed for the workload) are totals, and the other measurements are means.
-#: `node_steal_ratio` is the share of the node's CPU time that the hypervisor took. Null means missing, not zero.
+#: `node_steal_ratio` is the share of the node's CPU time that the hypervisor took, and `node_busy_ratio` the share
+#: that was not idle. Null means missing, not zero.
 WINDOWS = make_schema(
     time=TIME,
     seconds=pa.float64(),
@@ -103,7 +104,12 @@ WINDOWS = make_schema(
     cpu_limit_cores=pa.float64(),
     node_cpu_cores=pa.float64(),
     node_steal_ratio=pa.float64(),
+    io_pressure=pa.float64(),
+    node_busy_ratio=pa.float64(),
 )
+
+#: A measured share of the time can slightly exceed 1. Above this value, it is an error.
+MAX_RATIO = 1.5
 
 #: The columns of `WINDOWS` that hold measurements.
 WINDOW_MEASUREMENTS = tuple(WINDOWS.names[WINDOWS.names.index("requests") :])
@@ -232,6 +238,7 @@ METRICS: Mapping[str, tuple[str, ...]] = {
         "disk_write_bytes_per_s",
         "cpu_throttled",
         "cpu_pressure",
+        "io_pressure",
         "memory_pressure",
     ),
     "drive": (

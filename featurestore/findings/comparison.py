@@ -164,6 +164,8 @@ def _find_current_name(workload: str, current_names: Collection[str]) -> str:
 def _conclude(finding: Finding, verdict: FixVerdict, reason: str, change: Estimate | None = None) -> Outcome:
     """Build an outcome. `change` is that of the log latency."""
     outcome = Outcome(**finding.subject._asdict(), verdict=verdict, reason=reason)
+    if isinstance(finding, NoisyNeighbour):
+        outcome = replace(outcome, signal=finding.signal)
     if change is None:
         return outcome
     low = math.expm1(change.value - change.margin)

@@ -6,7 +6,7 @@ is throttled. It is *unexposed* if there is next to none of that, and *quiet* if
 """
 
 import math
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from datetime import timedelta
 from typing import Final, NamedTuple
 
@@ -23,9 +23,10 @@ from featurestore.findings.ranking import RESOURCE_NAMES, format_change
 from featurestore.findings.records import CpuLimit, Findings, NoisyNeighbour, OtherCause, OvercommittedNode
 from featurestore.schemas import WINDOW_MIN_EFFECT
 from featurestore.services.panel import HEAVY_USAGE, is_plausible_latency
+from featurestore.services.signals import MIN_CPU_CORES
 from featurestore.verdicts import Signal
 from pipeline.objects.workloads import is_batch
-from pipeline.schemas import WINDOWS
+from pipeline.schemas import MAX_RATIO, WINDOWS
 
 #: A window is exposed from this share of the busy level.
 EXPOSED: Final = 0.7
@@ -48,6 +49,7 @@ _HARDLY_WAITS: Final = 1 / 3
 _USAGE_COLUMNS: Final = dict(zip(RESOURCE_NAMES, HEAVY_USAGE, strict=True))
 _RECENT: Final = timedelta(minutes=15)
 _MAX_UNDERREQUESTED: Final = 8
+_MAX_NODE_NAMES: Final = 5
 _SETTINGS: Final = ["cpu_request_cores", "cpu_limit_cores"]
 _PLACE: Final = ["time", "node"]
 
@@ -91,14 +93,13 @@ class History:
     def measure_exposure(self, finding: NoisyNeighbour | CpuLimit, busy_level: float) -> pd.DataFrame:
         """Return the victim's windows with their `exposure` as a multiple of the busy level.
 
-        For a neighbour, they also say whether the cause `is_active`. Those with latency get its logarithms.
+        For a neighbour, they also say whether the cause `is_active`. All have the columns of `add_logarithms`.
         """
         rows = self.rows(finding.victim)
         if isinstance(finding, CpuLimit):
             rows = add_logarithms(rows)
             return rows.assign(exposure=rows["throttled_ratio"].fillna(0) / busy_level)
-        if finding.signal == Signal.LATENCY:
-            rows = add_logarithms(rows)
+        rows = _add_stretch(rows) if finding.is_from_pressure else add_logarithms(rows)
         column = _usage_column(finding)
         usage = self.rows(finding.aggressor).groupby(_PLACE)[column].sum()
         places = pd.MultiIndex.from_frame(rows[_PLACE])
@@ -165,7 +166,37 @@ def add_measurements(findings: Findings, windows: pa.Table) -> Findings:
         cpu_usage=cpu_usage,
         latencies=measure_latencies(windows),
         nodes=history.recent_nodes,
+        notes=[*findings.notes, *_list_pressure_gaps(windows)],
     )
+
+
+def _list_pressure_gaps(windows: pa.Table) -> Iterator[str]:
+    """Name the nodes on which waiting cannot be attributed, in a cluster that reports pressure."""
+    columns = ["cpu_pressure", "node_cpu_cores"]
+    maxima = [(name, "max") for name in columns if name in windows.column_names]
+    nodes = to_frame(windows.unify_dictionaries().group_by("node").aggregate(maxima)).set_index("node")
+    is_known = nodes.reindex(columns=[f"{name}_max" for name in columns]) > 0
+    has_pressure = is_known["cpu_pressure_max"]
+    if not has_pressure.any():
+        return
+    if names := _name_nodes(~has_pressure):
+        yield (
+            f"Pressure is missing or always zero on {names}, so waiting was not measured there. It needs cgroup v2"
+            " and a kernel with psi=1."
+        )
+    if names := _name_nodes(has_pressure & ~is_known["node_cpu_cores_max"]):
+        yield (
+            f"The number of CPUs of {names} is unknown, so waiting there is not attributed to steady neighbours."
+            " Scrape kube-state-metrics, or import node_cpu_cores."
+        )
+
+
+def _name_nodes(is_selected: "pd.Series[bool]") -> str:
+    names = sorted(filter(None, is_selected.index[is_selected].dropna()))
+    text = ", ".join(names[:_MAX_NODE_NAMES])
+    if len(names) > _MAX_NODE_NAMES:
+        text += f" and {len(names) - _MAX_NODE_NAMES:,} more nodes"
+    return text
 
 
 def add_logarithms(rows: pd.DataFrame) -> pd.DataFrame:
@@ -175,6 +206,14 @@ def add_logarithms(rows: pd.DataFrame) -> pd.DataFrame:
     latency = rows["latency_sum_s"] / rows["requests"]
     rate = rows["requests"] / rows["seconds"]
     return rows.assign(log_latency=np.log(latency), log_rate=np.log(rate))
+
+
+def _add_stretch(rows: pd.DataFrame) -> pd.DataFrame:
+    """Like `add_logarithms`, for the windows with pressure. See `Reference`."""
+    has_pressure = rows["cpu_pressure"].between(0, MAX_RATIO, "right")
+    rows = rows[has_pressure & (rows["cpu_cores"] >= MIN_CPU_CORES)]
+    waiting = rows["cpu_pressure"] + rows["io_pressure"].fillna(0)
+    return rows.assign(log_latency=np.log1p(waiting / rows["cpu_cores"]), log_rate=np.log(rows["cpu_cores"]))
 
 
 def estimate_mean(rows: pd.DataFrame, column: str) -> Estimate | None:
@@ -283,8 +322,7 @@ def _measure_neighbour(finding: NoisyNeighbour, history: History) -> NoisyNeighb
     if busy is None:
         return finding
     rows = history.measure_exposure(finding, busy)
-    if finding.signal == Signal.LATENCY:
-        finding = replace(finding, reference=_measure_reference(rows, busy))
+    finding = replace(finding, reference=_measure_reference(rows, busy))
     return replace(finding, contention=_diagnose(finding, rows, aggressor))
 
 
@@ -392,7 +430,11 @@ def _diagnose(finding: NoisyNeighbour, rows: pd.DataFrame, aggressor: pd.DataFra
     has_room = utilisation < _LOW_UTILISATION and not finding.at_least
     kind = ContentionKind.UNKNOWN
     wait_share = 0.0
-    if unexplained <= _HARDLY_WAITS or added_wait < _NO_WAIT or (has_room and not has_pressure):
+    if finding.signal == Signal.CPU_PRESSURE and finding.added_wait:
+        added_wait = finding.added_wait  # The model has separated it from the other neighbours' part.
+        kind = ContentionKind.CPU_WAIT
+        wait_share = 1.0
+    elif unexplained <= _HARDLY_WAITS or added_wait < _NO_WAIT or (has_room and not has_pressure):
         kind = ContentionKind.OTHER
     elif has_pressure or _is_full(exposed):
         kind = ContentionKind.CPU_WAIT

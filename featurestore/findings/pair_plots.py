@@ -53,7 +53,8 @@ class PairPlot(msgspec.Struct, frozen=True):
     """The plot data of one pair.
 
     Attributes:
-        signal: ``latency`` (mean, in seconds), or the fractions ``slow_requests`` and ``cpu_pressure``.
+        signal: ``latency`` (mean, in seconds), ``slow_requests`` (a fraction), or ``cpu_pressure`` and
+            ``io_pressure`` (seconds of waiting per CPU second).
         resource: ``cpu`` (cores), ``network`` or ``disk`` (bytes per second), or ``activations`` (running at once).
         levels: The whole period, by ascending usage.
         timeline: The excerpt in which the usage varies most.

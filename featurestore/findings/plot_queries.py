@@ -33,7 +33,8 @@ WITH pairs AS (
     SELECT workload, node, floor(epoch("time") / seconds) * seconds AS start, count(*) AS pods,
         sum(requests) FILTER (latency_sum_s IS NOT NULL) AS requests,
         sum(latency_sum_s) FILTER (requests > 0) AS latency_sum_s,
-        sum(slow_requests) AS slow_requests, count(cpu_pressure) AS pressure_count, sum(cpu_pressure) AS pressure_sum,
+        sum(slow_requests) AS slow_requests, sum(cpu_cores) FILTER (cpu_pressure > 0) AS running,
+        sum(cpu_pressure) AS cpu_wait, sum(io_pressure) AS io_wait,
         sum(cpu_cores) AS cpu, sum(network_bytes_per_s) AS network, sum(disk_bytes_per_s) AS disk
     FROM windows
     WHERE cluster = $cluster AND "time" >= $since AND "time" < $until AND workload IN (
@@ -52,13 +53,17 @@ WITH pairs AS (
         coalesce(bool_or(a.is_busy) OVER (PARTITION BY p.pair, v.start), false) AS in_burst,
         coalesce(aggressors, 0) = coalesce(a.is_busy, false)::INTEGER AS undisturbed,
         CASE signal WHEN 'latency' THEN v.latency_sum_s WHEN 'slow_requests' THEN v.slow_requests
-            ELSE v.pressure_sum END AS total,
-        if(signal = 'cpu_pressure', v.pressure_count, v.requests) AS weight
+            WHEN 'io_pressure' THEN v.io_wait ELSE v.cpu_wait END AS total,
+        if(signal LIKE '%pressure', v.running, v.requests) AS weight
     FROM pairs AS p JOIN nodes AS v ON v.workload = p.victim
     LEFT JOIN activity AS a ON a.pair = p.pair AND a.node = v.node AND a.start = v.start
     LEFT JOIN busy AS b ON b.victim = p.victim AND b.node = v.node AND b.start = v.start
-), marked AS (  -- Leave out the nodes on which another of the victim's aggressors is busy, unless too little remains.
-    SELECT *, undisturbed OR avg(undisturbed::INTEGER) OVER (PARTITION BY pair, together, in_burst) < 0.25 AS kept
+), marked AS (
+    -- Leave out the nodes on which another of the victim's aggressors is busy. They stay only if they also run this
+    -- aggressor and too little would remain, so "elsewhere" always shows quiet times.
+    SELECT *, undisturbed OR (
+        together AND avg(undisturbed::INTEGER) OVER (PARTITION BY pair, together, in_burst) < 0.25
+    ) AS kept
     FROM joined
 )
 SELECT pair, start,

@@ -13,6 +13,7 @@ import pyarrow as pa
 
 from featurestore.arrow_conversion import to_records
 from featurestore.finding_records import Cause
+from featurestore.findings.lost_time import account_for_latency, account_for_waiting
 from featurestore.findings.records import (
     CpuLimit,
     Findings,
@@ -29,7 +30,7 @@ from featurestore.findings.records import (
     SlowReplica,
 )
 from featurestore.schemas import NODE_CAUSES, WINDOW_EXPLANATIONS
-from featurestore.verdicts import PairStatus, Reason, Signal, Verdict
+from featurestore.verdicts import PRESSURES, PairStatus, Reason, Signal, Verdict
 from pipeline.objects.workloads import is_batch
 from pipeline.workload_names import WorkloadName
 
@@ -46,7 +47,8 @@ RESOURCE_NAMES: Final = {"cpu": "CPU", "network": "network", "disk": "disk"}
 #: The columns by which the noisy neighbours are ranked.
 _IS_ASCENDING: Final = {
     "is_weak": True,
-    "latency_cost_s_per_day": False,
+    "is_batch": True,
+    "lost_s_per_day": False,
     "slowdown": False,
     "victim": True,
     "aggressor": True,
@@ -96,10 +98,13 @@ def build_findings(
     notes = []
     if not knows_calls and _may_blame_callee(pairs):
         notes.append(NO_CALLS_NOTE)
+    neighbours = rank_neighbours(pairs)
     return Findings(
         workloads=len(workloads),
         assessed=len(workloads) - len(skipped),
-        findings=rank_neighbours(pairs),
+        findings=neighbours,
+        lost_time=account_for_latency(neighbours, workloads),
+        waiting=account_for_waiting(neighbours, workloads),
         other_causes=other_causes,
         neighbours=_group_neighbours(assessed_pairs),
         not_assessed=_list_not_assessed(skipped),
@@ -109,8 +114,12 @@ def build_findings(
 
 def rank_neighbours(pairs: pd.DataFrame) -> list[NoisyNeighbour]:
     """Return the noisy neighbours among the pairs of `build_findings`, in the order of `Findings.findings`."""
-    pairs = pairs[_is_finding(pairs)]
-    pairs = pairs.assign(is_weak=pairs["signal"].eq(Signal.CPU_PRESSURE))
+    with_latency = pairs.loc[~pairs["signal"].isin(PRESSURES), "victim"]
+    pairs = pairs[_is_finding(pairs)].copy()
+    # A second of waiting delays a request by about a second, but nobody may be waiting for other work.
+    pairs["is_weak"] = ~pairs["victim"].isin(with_latency)
+    pairs["is_batch"] = pairs["is_weak"] & pairs["victim"].map(is_batch).astype(bool)
+    pairs["lost_s_per_day"] = pairs["latency_cost_s_per_day"].fillna(pairs["wait_s_per_day"])
     ranked = pairs.sort_values(list(_IS_ASCENDING), ascending=list(_IS_ASCENDING.values()))
     return [_describe_neighbour(rank, row) for rank, row in enumerate(to_records(ranked), 1)]
 
@@ -127,6 +136,8 @@ def shorten_names(findings: Findings) -> dict[str, str]:
             names.add(finding.related)
     for group in findings.neighbours:
         names |= {group.victim, *group.workloads}
+    for account in filter(None, (findings.lost_time, findings.waiting)):
+        names |= account.victims.keys()
     if findings.breakdown:
         names |= {findings.breakdown.workload, *(suspect.workload for suspect in findings.breakdown.suspects)}
     return omit_kinds(names)

@@ -11,6 +11,7 @@ from typing import NamedTuple
 import msgspec
 
 from featurestore.finding_records import (
+    Account,
     Action,
     Breakdown,
     Cause,
@@ -21,7 +22,7 @@ from featurestore.finding_records import (
     Reference,
 )
 from featurestore.schemas import WINDOW_MIN_EFFECT
-from featurestore.verdicts import Reason, Signal, Verdict
+from featurestore.verdicts import PRESSURES, Reason, Signal, Verdict
 
 
 class Subject(NamedTuple):
@@ -88,7 +89,10 @@ class NoisyNeighbour(WorkloadFinding, frozen=True, kw_only=True, tag=Cause.NEIGH
         affected_share: Share of the victim's requests that ran next to the busy aggressor.
         last_met: When the two last shared a node; for functions, the end of that slice of time. A finding remains
             after they have been separated.
-        signal: What was measured on the victim: ``latency``, or ``cpu_pressure``, which is weaker evidence.
+        signal: What was measured on the victim: ``latency``, ``cpu_pressure`` or ``io_pressure``. For pressure, the
+            slowdown is the rise in the time that it spends running or waiting. Its clients may see more or less.
+        added_wait: For pressure, the same in seconds of waiting per CPU second.
+        wait_s_per_day: The waiting that the aggressor causes in all pods of the victim, if they report pressure.
         resource: The aggressor's usage that explains the slowdown: ``cpu``, ``network``, ``disk`` or "".
         remote_slowdown: Slowdown of the victim's replicas on other nodes, which moving them does not remove.
         contention: How the aggressor slows the victim down, if the windows show it.
@@ -107,6 +111,8 @@ class NoisyNeighbour(WorkloadFinding, frozen=True, kw_only=True, tag=Cause.NEIGH
     affected_share: float | None = None
     last_met: datetime | None = None
     signal: str = Signal.LATENCY
+    added_wait: float | None = None
+    wait_s_per_day: float | None = None
     resource: str = ""
     remote_slowdown: float | None = None
     contention: Contention | None = None
@@ -116,6 +122,11 @@ class NoisyNeighbour(WorkloadFinding, frozen=True, kw_only=True, tag=Cause.NEIGH
     def subject(self) -> Subject:
         """What identifies this finding."""
         return Subject(self.cause, self.victim, self.aggressor)
+
+    @property
+    def is_from_pressure(self) -> bool:
+        """Whether the finding describes waiting, and not latency."""
+        return self.signal in PRESSURES
 
     @property
     def is_tail_only(self) -> bool:
@@ -338,7 +349,9 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
         coverage: The same for services and requests. Only a scan has it.
         plan: What to do, by descending gain. The action for functions comes last.
         baseline: The answer to ``scan --baseline``.
-        findings: The noisy neighbours, by descending latency cost. Those from CPU pressure come last.
+        findings: The noisy neighbours, by the latency or waiting that they cost. Victims without latency come last.
+        lost_time: The request time that sharing nodes costs, if any is known.
+        waiting: The waiting that it causes. This overlaps with `lost_time`, so the two must not be added.
         other_causes: Slowdowns that are no neighbour's fault: those of nodes by their cost, then the largest first.
         cpu_usage: Usage, request and limit of the workloads that are involved in any of these.
         latencies: The latency of each service, with which ``scan --baseline`` compares.
@@ -360,6 +373,8 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
     plan: list[Action] = []
     baseline: Comparison | None = None
     findings: list[NoisyNeighbour] = []
+    lost_time: Account | None = None
+    waiting: Account | None = None
     other_causes: list[OtherCause] = []
     cpu_usage: list[CpuUsage] = []
     latencies: dict[str, Latency] = {}

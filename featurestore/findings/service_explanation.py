@@ -15,7 +15,7 @@ from featurestore.findings.function_explanation import (
 )
 from featurestore.findings.ranking import MIN_REMOTE_SLOWDOWN, RESOURCE_NAMES
 from featurestore.schemas import WINDOW_EXPLANATIONS, WINDOW_MIN_EFFECT
-from featurestore.verdicts import PairStatus, Reason, Signal, Verdict
+from featurestore.verdicts import PRESSURES, THRESHOLDS, PairStatus, Reason, Signal, Verdict
 
 #: The slowdowns that are no neighbour's fault, by column. They refer to the worst tenth of a workload's windows.
 OWN_CAUSES: Mapping[str, str] = {
@@ -24,8 +24,8 @@ OWN_CAUSES: Mapping[str, str] = {
     "shared_backend_slowdown": "a shared backend",
 }
 
-#: Printed with every estimate that is based on CPU pressure.
-WEAKER_EVIDENCE = "weaker evidence: based on CPU pressure, because the victim reports no request latency"
+#: Printed with every estimate that is based on pressure.
+WEAKER_EVIDENCE = "weaker evidence: pressure measures waiting, and clients may see a larger or smaller slowdown"
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,9 +101,11 @@ def _describe_estimate(facts: WindowPairFacts) -> str:
         return f"all replicas of {victim} slow down by {format_slowdown(pair['slowdown'])} while {aggressor} is busy"
     if pair["slowdown"] is None:
         return f"there is no estimate, which does not mean that {aggressor} is harmless"
-    uses_pressure = pair["signal"] == Signal.CPU_PRESSURE
-    subject = f"the time that {victim} needs for its work" if uses_pressure else f"the mean latency of {victim}"
-    effect = f"the slowdown exceeds {format_percent(WINDOW_MIN_EFFECT)}"
+    uses_pressure = pair["signal"] in PRESSURES
+    subject = (
+        f"the time that {victim} spends running or waiting" if uses_pressure else f"the mean latency of {victim}"
+    )
+    effect = f"the slowdown exceeds {_format_min_effect(pair)}"
     if facts.details.get("slow_request_increase") is not None:
         effect += " or, if that is better supported, that slow requests rise by a quarter"
     estimate = (
@@ -131,15 +133,17 @@ def _describe_observations(facts: WindowPairFacts) -> Iterator[str]:
     if pair["status"] != PairStatus.OBSERVED or pair["probability"] is None:
         return
     yield f"a pod counts as busy at the 90th percentile of the usage of {aggressor}"
-    if (workload.get("replicas") or 0) > 1:
+    if added_wait := details.get("added_wait"):
+        yield f"{victim} waits {added_wait:.2g} s longer for {PRESSURES[pair['signal']]} per CPU second"
+    if pair["signal"] not in PRESSURES and (workload.get("replicas") or 0) > 1:
         yield f"replicas of {victim} on other nodes served as the comparison at the same moments"
     if not _interferes(pair):
         return
     if resource := RESOURCE_NAMES.get(details.get("resource") or ""):
         yield f"the slowdown follows the {resource} usage of {aggressor} most closely"
-    if pair["signal"] != Signal.CPU_PRESSURE and details.get("affected_share") is not None:
+    if pair["signal"] not in PRESSURES and details.get("affected_share") is not None:
         yield f"{format_percent(details['affected_share'])} of the requests ran next to the busy aggressor"
-    if pair["signal"] != Signal.CPU_PRESSURE and (cost := details.get("latency_cost_s_per_day")):
+    if pair["signal"] not in PRESSURES and (cost := details.get("latency_cost_s_per_day")):
         yield f"this adds {_format_duration(cost)} of waiting per day, summed over all requests"
 
 
@@ -173,9 +177,9 @@ def _describe_missing_data(facts: WindowPairFacts) -> Iterator[str]:
     if pair["status"] != PairStatus.OBSERVED or pair["probability"] is None:
         return
     if pair["reason"] in (Reason.LIKELY, Reason.INCONCLUSIVE):
-        yield f"more time together would show whether the slowdown exceeds {format_percent(WINDOW_MIN_EFFECT)}"
-    if pair["signal"] == Signal.CPU_PRESSURE:
-        yield f"CPU pressure shows only competition for CPU time; export a request latency metric from {victim}"
+        yield f"more time together would show whether the slowdown exceeds {_format_min_effect(pair)}"
+    if pair["signal"] in PRESSURES and workload.get("signal") != Signal.LATENCY:
+        yield f"pressure shows only waiting; export a request latency metric from {victim}"
     if workload.get("replicas") == 1:
         yield f"{victim} has one replica; a second one on another node would give a direct comparison"
     if _interferes(pair) and victim != aggressor and not facts.knows_calls:
@@ -183,6 +187,10 @@ def _describe_missing_data(facts: WindowPairFacts) -> Iterator[str]:
             f"no service mesh metrics show which workloads call each other; if {victim} calls {aggressor}, it may"
             " only be waiting for its responses"
         )
+
+
+def _format_min_effect(pair: Row) -> str:
+    return format_percent(THRESHOLDS.min_waiting if pair["signal"] in PRESSURES else WINDOW_MIN_EFFECT)
 
 
 def _interferes(pair: Row) -> bool:

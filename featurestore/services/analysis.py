@@ -18,7 +18,7 @@ from featurestore.schemas import NODE_CAUSES, WINDOW_ESTIMATES, WORKLOAD_ASSESSM
 from featurestore.services.breakdown import Question, explain_latency
 from featurestore.services.cluster_fit import fit_cluster
 from featurestore.services.memory import drop_outdated
-from featurestore.services.pair_table import add_costs, judge_pairs
+from featurestore.services.pair_table import add_costs, add_losses, judge_pairs
 from featurestore.services.panel import build_panel
 from featurestore.services.slices import (
     SliceEstimates,
@@ -29,7 +29,7 @@ from featurestore.services.slices import (
     summarize_slice,
 )
 from featurestore.services.types import RESOURCES, WindowOptions
-from featurestore.verdicts import Signal, Verdict
+from featurestore.verdicts import Verdict
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,12 +83,13 @@ def analyze_windows(
     return replace(analysis, breakdown=breakdown)
 
 
-def fit_slice(windows: pa.Table) -> SliceEstimates | None:
+def fit_slice(windows: pa.Table, options: WindowOptions | None = None) -> SliceEstimates | None:
     """Run the regressions on one slice of time, or return None if it has no usable row."""
-    if (panel := build_panel(windows)) is None:
+    options = options or WindowOptions()
+    if (panel := build_panel(windows, options.window_s)) is None:
         return None
     with single_threaded_blas():
-        return summarize_slice(fit_cluster(panel, WindowOptions()))
+        return summarize_slice(fit_cluster(panel, options))
 
 
 def pool_slices(
@@ -114,11 +115,12 @@ def pool_slices(
     workloads = pool_workloads(slices)
     workloads["assessed"] = workloads["reason"] == ""
     workloads["mean_latency_s"] = workloads["latency_sum_s"] / workloads["requests"]
-    assessments = from_frame(workloads.reset_index(), WORKLOAD_ASSESSMENTS)
+    observed_s = measure_observed_s(slices).sum()
     node_causes = pool_node_causes(slices)
     current = [part.evidence for part in slices if len(part.evidence)]
     remembered = [_without_costs(table) for table in earlier or () if len(table)]
     if not current and not remembered:
+        assessments = _to_assessments(add_losses(workloads, None, observed_s))
         return WindowAnalysis(WINDOW_ESTIMATES.empty_table(), assessments, node_causes)
 
     rows = pd.concat(current + remembered, ignore_index=True)
@@ -126,9 +128,10 @@ def pool_slices(
         rows = drop_outdated(rows)
     window_s = workloads["window_s"].min()
     with single_threaded_blas():
-        evidence = pool_evidence(_select_best_signal(rows))
+        evidence = pool_evidence(rows)
         pairs = judge_pairs(evidence, calls, window_s, options or WindowOptions())
-    pairs = add_costs(pairs, workloads, measure_observed_s(slices).sum())
+    pairs = add_costs(pairs, workloads, observed_s)
+    assessments = _to_assessments(add_losses(workloads, pairs, observed_s))
     pairs = _keep_past_findings(pairs, current)
     pairs["last_met"] = pd.to_datetime(pairs["last_met"], unit="s", utc=True)
     return WindowAnalysis(from_frame(pairs, WINDOW_ESTIMATES), assessments, node_causes)
@@ -136,15 +139,11 @@ def pool_slices(
 
 def _without_costs(evidence: pd.DataFrame) -> pd.DataFrame:
     no_exposure = {f"exposed_s_{resource}": 0.0 for resource in RESOURCES}
-    return evidence.assign(affected_work=0.0, **no_exposure)
+    return evidence.assign(affected_work=0.0, lost_s=0.0, **no_exposure)
 
 
-def _select_best_signal(rows: pd.DataFrame) -> pd.DataFrame:
-    """Drop the rows on CPU pressure of the victims that have latency in another slice."""
-    is_latency = rows["signal"] == Signal.LATENCY
-    is_pressure = rows["signal"] == Signal.CPU_PRESSURE
-    has_latency = is_latency.groupby(rows["victim"]).transform("any")
-    return rows[~(is_pressure & has_latency)]
+def _to_assessments(workloads: pd.DataFrame) -> pa.Table:
+    return from_frame(workloads.reset_index(), WORKLOAD_ASSESSMENTS)
 
 
 def _keep_past_findings(pairs: pd.DataFrame, current: Sequence[pd.DataFrame]) -> pd.DataFrame:
@@ -153,5 +152,5 @@ def _keep_past_findings(pairs: pd.DataFrame, current: Sequence[pd.DataFrame]) ->
     is_past = pairs["last_met"] < min(meetings, default=np.inf)
     is_found = pairs["verdict"] == Verdict.FOUND
     kept = pairs[is_found | ~is_past].copy()
-    kept.loc[is_past, ["latency_cost_s_per_day", "affected_share"]] = np.nan
+    kept.loc[is_past, ["latency_cost_s_per_day", "wait_s_per_day", "affected_share"]] = np.nan
     return kept

@@ -42,9 +42,9 @@ def explain_latency(cluster: ClusterFit, pairs: pd.DataFrame, question: Question
     if question.workload not in panel.workloads:
         return None
     code = panel.workloads.index(question.workload)
-    if code not in cluster.fits or cluster.signals[code].name != Signal.LATENCY:
+    if code not in cluster.fits:
         return None
-    signal = cluster.best_signals[code]
+    signal = cluster.latencies[code]
     rows = signal.rows
     requests = panel.requests[rows].astype(np.float64)
     latency = panel.latency_sum[rows].astype(np.float64)
@@ -111,7 +111,8 @@ def _measure_neighbours(cluster: ClusterFit, pairs: pd.DataFrame, rows: Ints) ->
     neighbours = pairs.reindex(names)
     is_blamed = neighbours["verdict"].isin(BLAMED).to_numpy()
     neighbours["verdict"] = neighbours["verdict"].fillna(Verdict.UNKNOWN)
-    neighbours["slowdown"] = neighbours["slowdown"].where(is_blamed, 0.0)
+    is_latency = neighbours["signal"] == Signal.LATENCY
+    neighbours["slowdown"] = neighbours["slowdown"].where(is_latency & is_blamed, 0.0)
     neighbours["busy_cores"] = cluster.panel.busy_usage[nearby.workload, 0]
 
     columns = np.arange(len(names))

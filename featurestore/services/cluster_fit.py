@@ -13,11 +13,13 @@ from featurestore.services import nodes
 from featurestore.services.cpu_inflation import estimate_cpu_inflation
 from featurestore.services.design import Overlaps, build_design
 from featurestore.services.exposure import Activity
+from featurestore.services.load import LoadFit, fit_load
 from featurestore.services.panel import Panel
 from featurestore.services.regression import add_other_slowdowns, fit_window_victim
 from featurestore.services.shared_slowness import SharedSlowness
-from featurestore.services.signals import SignalRows, choose_signal, read_slow_requests
+from featurestore.services.signals import SignalRows, read_latency, read_pressure, read_slow_requests, select_for_fit
 from featurestore.services.types import POD_SD, Part, WindowDesign, WindowFit, WindowOptions
+from featurestore.services.waiting import WaitFit, fit_waiting
 from featurestore.verdicts import Signal
 
 #: If only one victim is of interest, the others serve as controls, and are adjusted for this many neighbours.
@@ -31,24 +33,28 @@ class ClusterFit:
     Attributes:
         panel: The windows.
         activity: The activity of all workloads.
-        best_signals: The best signal of each workload that has one, even if it is too short for a fit.
+        latencies: The latency of each service that has enough of it for a fit.
         signals: The rows that each victim's second fit used.
         overlaps: Each victim's overlaps with its neighbours.
         first_fits: Each victim's first fit.
-        fits: Its final fit, of the mean latency or the CPU pressure.
+        fits: Its final fit of the mean latency.
         tail_fits: The fit of its slow requests.
+        load_fits: Its load curve, if it has a clear one.
+        wait_fits: The waiting of each workload that has enough pressure for a fit.
         slow_nodes: The result of `nodes.find_slow_periods`.
         peers: The result of `nodes.compare_with_peers`. It is empty if no workload has latency.
     """
 
     panel: Panel
     activity: Activity
-    best_signals: Mapping[int, SignalRows]
+    latencies: Mapping[int, SignalRows]
     signals: Mapping[int, SignalRows]
     overlaps: Mapping[int, Overlaps]
     first_fits: Mapping[int, WindowFit]
     fits: Mapping[int, WindowFit]
     tail_fits: Mapping[int, WindowFit]
+    load_fits: Mapping[int, LoadFit]
+    wait_fits: Mapping[int, WaitFit]
     slow_nodes: Floats
     peers: pd.DataFrame
 
@@ -56,9 +62,7 @@ class ClusterFit:
         """Return the rows of `NODE_CAUSES`."""
         crowding_effects = []
         for code, fit in self.fits.items():
-            signal = self.signals[code]
-            if signal.name == Signal.LATENCY:
-                crowding_effects.append((signal.rows, fit.parts[Part.OVERCOMMITTED]))
+            crowding_effects.append((self.signals[code].rows, fit.parts[Part.OVERCOMMITTED]))
         if not crowding_effects:
             return []
         overcommitted = nodes.find_overcommitted_periods(self.panel, crowding_effects)
@@ -74,7 +78,7 @@ def fit_cluster(
     progress: Callable[[int, int], None] = lambda done, total: None,
     victim: str | None = None,
 ) -> ClusterFit:
-    """Fit each victim twice.
+    """Fit each service twice, then its load curve, and the waiting of all workloads.
 
     The residuals of the first fit show when a node or a shared backend was slow. The second fit adjusts for that,
     and leaves out the periods of slow nodes.
@@ -86,54 +90,55 @@ def fit_cluster(
         victim: If given, only this workload gets a second fit.
     """
     activity = Activity(panel, estimate_cpu_inflation(panel))
-    best_signals = {}
-    signals = {}
-    for code in range(len(panel.workloads)):
-        signal, is_enough = choose_signal(panel, code, options)
-        if signal:
-            best_signals[code] = signal
-            if is_enough:
-                signals[code] = signal
-    services = {code: signal for code, signal in signals.items() if signal.name == Signal.LATENCY}
+    services = _read_signals(panel, read_latency, options)
 
     peers = pd.DataFrame()
-    crowding = np.zeros((len(panel.nodes), panel.n_windows))
+    crowding = nodes.measure_crowding(panel, activity)
     pod_sd = POD_SD
     if services:
         peers = nodes.compare_with_peers(panel, services.values())
-        crowding = nodes.estimate_crowding(panel, activity, peers)
         pod_sd = nodes.estimate_pod_sd(peers)
     fitter = _VictimFitter(panel, activity, options, crowding, pod_sd, victim)
-    wanted = [code for code in signals if fitter.is_wanted(code)]
-    n_fits = len(signals) + len(wanted)
+    wanted = [code for code in services if fitter.is_wanted(code)]
+    n_fits = len(services) + len(wanted)
 
     first_fits = {}
-    for done, (code, signal) in enumerate(signals.items()):
+    for done, (code, signal) in enumerate(services.items()):
         progress(done, n_fits)
         first_fits[code] = fitter.fit_first(signal)
 
     residuals = {code: (signal.rows, first_fits[code].residual) for code, signal in services.items()}
     shared = SharedSlowness(panel, activity, residuals)
-    slow_nodes = _find_slow_nodes(panel, services, first_fits, shared)
-    signals = {code: _without_slow_nodes(panel, signal, slow_nodes) for code, signal in signals.items()}
+    slow_nodes = _find_slow_nodes(panel, activity, services, first_fits, shared)
+    signals = {code: _without_slow_nodes(panel, signal, slow_nodes) for code, signal in services.items()}
 
     fits = {}
     tail_fits = {}
-    for done, code in enumerate(wanted, len(signals)):
+    load_fits = {}
+    for done, code in enumerate(wanted, len(services)):
         progress(done, n_fits)
         fits[code] = fitter.fit_second(signals[code], first_fits[code], shared)
-        if code in services and (tail := read_slow_requests(panel, signals[code])):
+        if tail := read_slow_requests(panel, signals[code]):
             tail_fits[code] = fitter.fit_tail(tail, shared)
+        if load_fit := fit_load(panel, activity, signals[code], options):
+            load_fits[code] = load_fit
+
+    wait_fits = {}
+    for code, signal in _read_signals(panel, read_pressure, options).items():
+        if fitter.is_wanted(code):
+            wait_fits[code] = fit_waiting(panel, activity, _without_slow_nodes(panel, signal, slow_nodes), options)
     progress(1, 1)
     return ClusterFit(
         panel=panel,
         activity=activity,
-        best_signals=best_signals,
+        latencies=services,
         signals=signals,
         overlaps=fitter.overlaps,
         first_fits=first_fits,
         fits=fits,
         tail_fits=tail_fits,
+        load_fits=load_fits,
+        wait_fits=wait_fits,
         slow_nodes=slow_nodes,
         peers=peers,
     )
@@ -189,17 +194,31 @@ class _VictimFitter:
     def _build_design(self, signal: SignalRows, shared: SharedSlowness | None = None) -> WindowDesign:
         options = self.options
         if not self.is_wanted(self.panel.workload[signal.rows[0]]):
-            options = replace(options, max_neighbours=_CONTROL_NEIGHBOURS)
+            options = replace(options, max_neighbours=min(options.max_neighbours, _CONTROL_NEIGHBOURS))
         design, overlaps = build_design(self.panel, self.activity, signal, self.crowding, options, shared)
-        if signal.name != Signal.SLOW_REQUESTS:
-            self.overlaps[design.victim] = overlaps
         if signal.name == Signal.LATENCY:
+            self.overlaps[design.victim] = overlaps
             return replace(design, pod_sd=self.pod_sd)
         return design
 
 
+def _read_signals(
+    panel: Panel, read: Callable[[Panel, int], SignalRows | None], options: WindowOptions
+) -> dict[int, SignalRows]:
+    signals = {}
+    for code in range(len(panel.workloads)):
+        signal = read(panel, code)
+        if signal and (selected := select_for_fit(panel, signal, options)):
+            signals[code] = selected
+    return signals
+
+
 def _find_slow_nodes(
-    panel: Panel, services: Mapping[int, SignalRows], fits: Mapping[int, WindowFit], shared: SharedSlowness
+    panel: Panel,
+    activity: Activity,
+    services: Mapping[int, SignalRows],
+    fits: Mapping[int, WindowFit],
+    shared: SharedSlowness,
 ) -> Floats:
     if not services:
         return np.zeros((len(panel.nodes), panel.n_windows))
@@ -208,7 +227,7 @@ def _find_slow_nodes(
         parts = fits[code].parts
         explained = parts[Part.NEIGHBOURS] + parts[Part.OVERCOMMITTED]
         unexplained[code] = signal.rows, shared.local[signal.rows], explained
-    return nodes.find_slow_periods(panel, unexplained)
+    return nodes.find_slow_periods(panel, activity, unexplained)
 
 
 def _without_slow_nodes(panel: Panel, signal: SignalRows, slow_nodes: Floats) -> SignalRows:

@@ -45,7 +45,9 @@ _HARDWARE_SD = 0.3
 #: Prior standard deviation of a slowdown in the rough fit that estimates the noise.
 _SLOWDOWN_SD = 0.5
 #: The noise of a log latency is assumed to be at least this large.
-_MIN_NOISE_SD = 0.02
+MIN_NOISE_SD = 0.02
+#: The largest correlation of the noise between consecutive windows.
+MAX_PERSISTENCE = 0.95
 #: The measured usage may be wrong by this share for many windows.
 _LASTING_USAGE_ERROR = 0.05
 #: `WindowDesign.pod_sd` has the weight of this many pods.
@@ -134,10 +136,7 @@ class Comparison:
         # An effect that has not been fitted yet is no drift, so the noise is what remains after a rough fit.
         error, explained, n_slowdowns = self._fit_roughly(x, y)
         fitted = max(fitted, n_slowdowns)
-        # Users see the mean latency, and slow windows raise it more than the mean of its logarithm.
-        capped_error = np.minimum(error, 1.0)
-        skew = np.expm1(capped_error) - capped_error
-        y = y + skew - skew.mean()
+        y = y + measure_skew(error)
 
         scale = self.noise[:, None] ** -0.5
         x *= scale
@@ -172,8 +171,8 @@ class Comparison:
         def solve(huber: float, used: Mask | bool, inflation: float) -> Estimate:
             standardized = y * self.noise**-0.5
             weights = self._weigh(standardized, fitted, huber) / self.noise
-            scores = _summing(self.block, weights * y) @ x * used
-            information = _summing(self.block, weights) @ x**2 * used
+            scores = summing(self.block, weights * y) @ x * used
+            information = summing(self.block, weights) @ x**2 * used
             precision = np.diag(information.sum(axis=0))
             assumed = np.zeros(x.shape[1])
             score = scores.sum(axis=0)
@@ -186,7 +185,7 @@ class Comparison:
         x -= np.matmul(self.covariates, projection, dtype=x.dtype)
         lagged_product = follows @ (y[1:] * y[:-1])
         autocorrelation = lagged_product / (y @ y + 1e-12)
-        persistence = float(np.clip(autocorrelation, 0, 0.95))
+        persistence = float(np.clip(autocorrelation, 0, MAX_PERSISTENCE))
         drift_inflation = (1 + persistence) / (1 - persistence)
         levels = solve(_HUBER_LEVELS, varies, drift_inflation)
         carry = persistence * follows
@@ -201,7 +200,7 @@ class Comparison:
         slowdowns = slice(len(self.prior_sd), None)
         slowdown_sd = np.full(x.shape[1], _SLOWDOWN_SD)
         prior_variance = np.append(self.prior_sd, slowdown_sd) ** 2
-        ridge = max(y.var(), _MIN_NOISE_SD**2) / prior_variance
+        ridge = max(y.var(), MIN_NOISE_SD**2) / prior_variance
         gram = Cholesky(regressors.T @ regressors, ridge)
         coefficients = gram.solve(regressors.T @ y)
         error = y - regressors @ coefficients
@@ -260,22 +259,22 @@ class Comparison:
         score = (root_weight * error) @ x
         score += prior_part.T @ (effects / self.prior_sd)
         weighted_noise = root_weight * (error - explained)
-        block_scores = _summing(self.block, weighted_noise) @ x
-        block_information = _summing(self.block, np.ones(len(x))) @ x**2
+        block_scores = summing(self.block, weighted_noise) @ x
+        block_information = summing(self.block, np.ones(len(x))) @ x**2
         return Estimate(precision, assumed, score, block_scores, block_information, effects, covariance, projection)
 
     def _weigh(self, error: Floats, fitted: float, threshold: float) -> Floats:
         """Return Huber weights divided by the variance of the noise. `fitted` counts the fitted coefficients."""
         distance = np.abs(error)
         robust_sd = SD_PER_MAD * float(np.median(distance))
-        scale = max(robust_sd, 0.5 * float(error.std()), _MIN_NOISE_SD)
+        scale = max(robust_sd, 0.5 * float(error.std()), MIN_NOISE_SD)
         huber = 1 / np.maximum(distance / (threshold * scale), 1.0)
         # Subtracting 2 gives the variance of Student's t distribution, which matters for short histories.
         count = max(self.degrees_of_freedom - fitted + self.prior_weight - 2, 1.0)
         squares = np.sum(huber * error**2)
         prior_squares = self.prior_weight * self.noise_sd**2
         variance = (squares + prior_squares) / count
-        weight: Floats = huber / max(variance, _MIN_NOISE_SD**2)
+        weight: Floats = huber / max(variance, MIN_NOISE_SD**2)
         return weight
 
     def _fit_covariates(self, z: Floats, y: Floats, weight: Floats) -> tuple[Floats, Floats, float]:
@@ -332,25 +331,41 @@ def estimate_inflation(estimates: list[Estimate], usable: Mask) -> tuple[Floats,
     return inflation * penalize_coincidence(blocks), blocks
 
 
+def measure_skew(error: Floats) -> Floats:
+    """Return what to add to log latencies with these errors, so that a fit describes the mean latency.
+
+    Users see that mean, and slow windows raise it more than the mean of its logarithm.
+    """
+    capped_error = np.minimum(error, 1.0)
+    skew: Floats = np.expm1(capped_error) - capped_error
+    return skew - float(skew.mean())
+
+
 def penalize_coincidence(blocks: Floats) -> Floats:
     """Return the factor on the variance of an effect that was seen in so few blocks that it may be a coincidence."""
     return 1 + 1 / np.maximum(blocks, 1.0)
 
 
-def compare_replicas(design: WindowDesign, covariates: Floats) -> Comparison:
-    """Build the comparison between replicas, which removes pod and window effects."""
-    window = design.window_index
-    dummies = sparse.hstack([_indicator(window), _indicator(design.pod)], format="csr")
-    summing = dummies.T
+def build_effect_remover(pod: Ints, window: Ints) -> Callable[[Floats], Floats]:
+    """Return a function that removes pod and window effects from columns. Both are numbered from 0, shape (n,)."""
+    dummies = sparse.hstack([_indicator(window), _indicator(pod)], format="csr")
+    transposed = dummies.T
     # The normal equations determine only differences between pods, so a tiny ridge selects one solution.
-    normal = (summing @ dummies).astype(np.float64)
+    normal = (transposed @ dummies).astype(np.float64)
     normal.setdiag(normal.diagonal() + 1e-5)
     solve = splu(normal, diag_pivot_thresh=0, options={"SymmetricMode": True}).solve
 
     def remove_effects(columns: Floats) -> Floats:
-        effects: Floats = dummies @ solve(summing @ columns).astype(columns.dtype)
+        effects: Floats = dummies @ solve(transposed @ columns).astype(columns.dtype)
         return np.subtract(columns, effects, out=effects)
 
+    return remove_effects
+
+
+def compare_replicas(design: WindowDesign, covariates: Floats) -> Comparison:
+    """Build the comparison between replicas, which removes pod and window effects."""
+    window = design.window_index
+    remove_effects = build_effect_remover(design.pod, window)
     # A pod that is alone in its window has no replica to be compared with.
     has_peers = np.bincount(window)[window] > 1
     rows = slice(None) if has_peers.all() else has_peers  # A slice avoids copies.
@@ -467,7 +482,7 @@ def _indicator(group: Ints) -> sparse.csr_array:
     return sparse.csr_array((ones, group, row_starts))
 
 
-def _summing(group: Ints, weight: Floats) -> sparse.csc_array:
+def summing(group: Ints, weight: Floats) -> sparse.csc_array:
     """Return the matrix that computes the weighted sum of each group's rows, shape (n_groups, n)."""
     column_starts = np.arange(len(group) + 1)
     return sparse.csc_array((weight.astype(np.float32), group, column_starts))
@@ -475,4 +490,4 @@ def _summing(group: Ints, weight: Floats) -> sparse.csc_array:
 
 def averaging(group: Ints) -> sparse.csc_array:
     """Return the matrix that computes the mean of each group's rows, shape (n_groups, n)."""
-    return _summing(group, 1 / np.bincount(group)[group])
+    return summing(group, 1 / np.bincount(group)[group])

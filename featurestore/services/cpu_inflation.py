@@ -75,7 +75,12 @@ def _estimate_elasticity(panel: Panel, rows: Ints, node_inflation: Floats) -> fl
     values = pd.DataFrame({"x": node_inflation, "y": log_cpu})
     pod_means = values.groupby(panel.pod[rows]).transform("mean")
     x, y = np.nan_to_num(values - pod_means).T
-    prior_weight = 10 * y.var() / _ELASTICITY_SD**2 + 1e-9  # About ten consecutive errors are alike.
+    variance = 10 * y.var()  # About ten consecutive errors are alike.
+    # Usage that rises far more than a slow node can explain is the cause of the inflation, and is real.
+    excess = x @ (y - 2 * _MAX_ELASTICITY * x)
+    if excess > 2 * np.sqrt(variance * (x @ x)):
+        return 0.0
+    prior_weight = variance / _ELASTICITY_SD**2 + 1e-9
     slope = (x @ y + prior_weight) / (x @ x + prior_weight)
     return float(np.clip(slope, 0, _MAX_ELASTICITY))
 

@@ -84,7 +84,7 @@ def build_design(
         panel: The windows.
         activity: The activity of all workloads.
         signal: The victim's response.
-        crowding: The result of `nodes.estimate_crowding`.
+        crowding: The result of `nodes.measure_crowding`.
         options: Hyperparameters.
         shared: The slowness that workloads have in common, which is known only after a first fit.
     """
@@ -95,7 +95,7 @@ def build_design(
     window = panel.window[rows].astype(np.int64)
     windows = np.unique(window)
     nearby = activity.measure_exposure(rows)
-    overlaps = _summarize_overlaps(panel, activity, signal, nearby)
+    overlaps = summarize_overlaps(panel, activity, signal, nearby)
 
     usage = panel.busy_usage[nearby.workload] / list(HEAVY_USAGE.values())
     chosen = _choose_neighbours(overlaps, usage, options.max_neighbours)
@@ -105,8 +105,8 @@ def build_design(
     varies = usable & _find_varying(exposure, pod, overlaps.windows[chosen])
     neighbours = Neighbours(workload=workload, usable=usable, varies=varies, usage=usage[chosen])
 
-    covariates = _build_own_covariates(panel, activity, rows)
-    covariates[Part.OVERCOMMITTED] = crowding[node, window, None] ** [1, 2]
+    covariates = build_own_covariates(panel, activity, rows)
+    covariates[Part.OVERCOMMITTED] = crowding[node, window]
     peers = np.zeros((len(windows), 0))
     if shared is not None:
         covariates[Part.NODE] = shared.measure_node_slowness(rows)
@@ -115,7 +115,6 @@ def build_design(
         is_companion = overlaps.windows > np.sqrt(len(rows) * pod_windows) / 2
         peers = shared.find_peers(victim, nearby.workload[is_companion])[windows]
     placebos, placebo_workload, placebo_sd = _build_placebos(activity, victim, window, overlaps, chosen)
-    block_windows = min(panel.n_windows // _BLOCKS, int(_MAX_BLOCK_S / panel.window_s))
     design = WindowDesign(
         victim=victim,
         response=signal.response,
@@ -125,7 +124,7 @@ def build_design(
         window=window,
         node=node,
         node_classes=tuple(codes[node] for codes in panel.node_classes),
-        windows_per_block=max(block_windows, _MIN_BLOCK_WINDOWS),
+        windows_per_block=choose_block_length(panel),
         misalignment=estimate_misalignment(panel.window_s),
         neighbours=neighbours,
         exposure=exposure,
@@ -136,6 +135,12 @@ def build_design(
         placebo_sd=placebo_sd,
     )
     return design, overlaps
+
+
+def choose_block_length(panel: Panel) -> int:
+    """Return `WindowDesign.windows_per_block`."""
+    windows = min(panel.n_windows // _BLOCKS, int(_MAX_BLOCK_S / panel.window_s))
+    return max(windows, _MIN_BLOCK_WINDOWS)
 
 
 def estimate_misalignment(window_s: float) -> float:
@@ -168,7 +173,7 @@ def _find_varying(exposure: Singles, pod: Ints, shared_windows: Ints) -> Mask:
     return varies
 
 
-def _summarize_overlaps(panel: Panel, activity: Activity, signal: SignalRows, nearby: NodeExposure) -> Overlaps:
+def summarize_overlaps(panel: Panel, activity: Activity, signal: SignalRows, nearby: NodeExposure) -> Overlaps:
     """Sum the entries of `nearby`, which has one for each neighbour and each row next to it, in that order."""
     pods = nearby.pods
     row = pods.indices
@@ -213,7 +218,7 @@ def _summarize_overlaps(panel: Panel, activity: Activity, signal: SignalRows, ne
     )
 
 
-def _build_own_covariates(panel: Panel, activity: Activity, rows: Ints) -> dict[Part, Floats]:
+def build_own_covariates(panel: Panel, activity: Activity, rows: Ints) -> dict[Part, Floats]:
     """Return the victim's own causes of slowness. Its CPU usage is not one, because interference increases it."""
     rate = panel.request_rate[rows].astype(np.float64)
     if np.isfinite(rate).any():

@@ -2,22 +2,20 @@
 
 The changes (see `comparisons`) decide whether a neighbour is an aggressor. The levels, within and between pods,
 correct the size, must agree before a neighbour is cleared, and are the only evidence on a steady neighbour.
-
-References:
-    Hausman, Econometrica 46 (1978) 1251 (an efficient estimate is kept unless a consistent one contradicts it).
 """
 
 from collections.abc import Iterator
 
 import numpy as np
 import pandas as pd
+from scipy import special
 
 from featurestore.array_types import Floats
 from featurestore.services.design import estimate_misalignment
 from featurestore.services.posterior import SlowdownPosterior, spread_prior, update_prior
-from featurestore.services.prior import default_prior, fit_prior, largest_slowdown, sizing_prior
+from featurestore.services.prior import MIN_EFFECT, default_prior, fit_prior, largest_slowdown, sizing_prior
 from featurestore.services.slices import read_resources
-from featurestore.services.types import Neighbours, WindowOptions
+from featurestore.services.types import RESOURCES, Neighbours, WindowOptions
 from featurestore.verdicts import THRESHOLDS
 
 #: The columns that hold a slowdown and its interval.
@@ -31,7 +29,7 @@ _MIN_RELATIVE_ERROR = 0.15
 _SAMPLING_S = 30.0
 #: Changes say little about a neighbour that was busy in fewer separate periods.
 _MIN_EPISODES = 3.0
-#: The levels give the size if they exceed the changes by this factor, for the median pair or clearly for this one.
+#: The load gives the resource and the cost too if its estimate exceeds the pairwise one by this factor.
 _ATTENUATION = 1.25
 #: The 95th percentile of the standard normal distribution.
 _Z_95 = 1.645
@@ -79,6 +77,53 @@ def estimate_pairs(evidence: pd.DataFrame, window_s: float, options: WindowOptio
     return _combine_comparisons(changes, levels, evidence.assign(is_steady=is_steady, reacts=reacts), window_s)
 
 
+def estimate_waiting(evidence: pd.DataFrame, options: WindowOptions) -> pd.DataFrame:
+    """Like `estimate_pairs`, for rows on pressure. `added_wait` is the slowdown in seconds per CPU second."""
+    varies = evidence.filter(like="varies_").any(axis=1)
+
+    def read(name: str) -> "pd.Series[float]":
+        fitted = evidence.filter(like=f"changes_{name}").sum(axis=1)
+        shared = evidence.filter(like=f"pods_{name}").sum(axis=1)
+        return fitted.where(varies, shared)
+
+    error = read("information").clip(lower=1e-6) ** -0.5
+    slowdown = read("shift") * error**2
+    pairs = _build_interval(slowdown, error, options)
+    pairs["probability"] = special.ndtr((slowdown - THRESHOLDS.min_waiting) / error)
+    pairs["added_wait"] = pairs["slowdown"] * evidence["baseline_latency_s"]
+    pairs["resource"] = read_resources(evidence, "usable").argmax(axis=1)
+    pairs["is_steady"] = ~varies
+    pairs["is_noisy"] = error > THRESHOLDS.max_error
+    pairs["exceeds_error"] = slowdown > 2 * error
+    pairs["exceeds_usage"] = slowdown > largest_slowdown(read_resources(evidence, "usage"))
+    return pairs
+
+
+def add_load(pairs: pd.DataFrame, evidence: pd.DataFrame, options: WindowOptions) -> pd.DataFrame:
+    """Raise the sizes of the likely aggressors to what their load explains, and flag the harmful loads.
+
+    The pairwise fit adjusts for crowding and is nearly linear, so it misses most of the harm on a large, full node.
+    """
+    slowdown = evidence["load_slowdown"]
+    is_clear = slowdown > _Z_95 * evidence["load_error"]
+    is_likely = pairs["probability"] >= THRESHOLDS.likely
+    is_from_load = is_likely & is_clear & (slowdown > pairs["slowdown"])
+    mainly_load = is_from_load & (slowdown > _ATTENUATION * pairs["slowdown"])
+    sizes = _build_interval(slowdown, evidence["load_error"], options)
+    sizes["high"] = sizes["high"].clip(lower=pairs["high"])
+    pairs = pairs.assign(is_from_load=mainly_load, load_harms=is_clear & (slowdown >= MIN_EFFECT))
+    pairs[SIZES] = pairs[SIZES].mask(is_from_load, sizes, axis=0)
+    pairs["resource"] = pairs["resource"].mask(mainly_load, RESOURCES.index("cpu"))
+    return pairs
+
+
+def _build_interval(slowdown: "pd.Series[float]", error: "pd.Series[float]", options: WindowOptions) -> pd.DataFrame:
+    z_score = special.ndtri((1 + options.interval) / 2)
+    margin = z_score * np.hypot(error, _MIN_RELATIVE_ERROR * slowdown)
+    sizes = pd.DataFrame({"slowdown": slowdown, "low": slowdown - margin, "high": slowdown + margin})
+    return sizes.clip(lower=0.0)
+
+
 def _combine_comparisons(
     changes: pd.DataFrame, levels: pd.DataFrame, evidence: pd.DataFrame, window_s: float
 ) -> pd.DataFrame:
@@ -92,7 +137,7 @@ def _combine_comparisons(
     is_from_levels = is_steady | only_levels_show
     chosen = changes.mask(is_from_levels, levels, axis=0)
 
-    is_attenuated = _find_attenuated(changes, levels, reacts)
+    is_attenuated = reacts & (levels["slowdown"] > changes["slowdown"])
     sizes = chosen[SIZES].mask(is_attenuated, levels[SIZES], axis=0)
     pairs = _correct_for_sampling(sizes, evidence, window_s)
 
@@ -145,22 +190,10 @@ def _summarize(
     return summary.assign(error=error, upper_bound=estimate + _Z_95 * error)
 
 
-def _find_attenuated(changes: pd.DataFrame, levels: pd.DataFrame, reacts: "pd.Series[bool]") -> "pd.Series[bool]":
-    """Flag the likely aggressors whose slowdown the changes underestimate."""
-    ratio = levels["slowdown"] / changes["slowdown"]
-    is_clear = reacts & (changes["probability"] >= THRESHOLDS.found)
-    if ratio[is_clear].median() > _ATTENUATION:
-        return reacts & (ratio > 1)
-    return reacts & (levels["low"] > _ATTENUATION * changes["slowdown"])
-
-
 def _correct_for_sampling(sizes: pd.DataFrame, evidence: pd.DataFrame, window_s: float) -> pd.DataFrame:
     """Raise the sizes, because the sampling of usage and latency blurs up to one window of each burst."""
     burst_windows = evidence["burst_windows"]
     blurred_windows = min(_SAMPLING_S / window_s, 1) ** 2 / 2
     slowdown = sizes["slowdown"] * (1 + blurred_windows / burst_windows)
     high = sizes["high"] * (1 + 1 / burst_windows)
-    # On a full node, usage says little about the harm, and a fitted line can exceed all that was observed.
-    peak = evidence["peak_slowdown"]
-    credible_peak = peak.where(peak > sizes["low"])
-    return sizes.assign(slowdown=slowdown.clip(upper=credible_peak), high=high)
+    return sizes.assign(slowdown=slowdown, high=high)

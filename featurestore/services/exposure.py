@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 
 import numpy as np
+import pandas as pd
 from scipy import sparse
 
 from featurestore.array_types import Floats, Ints, Mask, Singles
@@ -25,11 +26,17 @@ class NodeExposure:
         workload: Workload codes, ascending, shape (N,).
         pods: Number of their pods, shape (n, N).
         activity: Their summed activity for each stored entry of `pods`, shape (n_entries, 3).
+        members: The panel rows that make up each entry, shape (n_entries, n_rows).
     """
 
     workload: Ints
     pods: sparse.csc_array
     activity: Singles
+    members: sparse.csr_array
+
+    def sum_pods(self, values: Singles) -> sparse.csc_array:
+        """Sum a value of the panel rows over each workload's pods, shape (n, N)."""
+        return sparse.csc_array((self.members @ values, self.pods.indices, self.pods.indptr), self.pods.shape)
 
     def to_dense(self, neighbours: Ints) -> Singles:
         """Return the activity of the workloads at A positions in `workload`, shape (n, A, 3)."""
@@ -50,6 +57,9 @@ class Activity:
         is_used: Whether each workload has activity for each resource, shape (W, 3).
         per_row: Activity of each panel row, shape (n_rows, 3).
         cpu_cores: Its CPU usage during the whole window, as it would be on a healthy node, shape (n_rows,).
+        usage: Its measured usage during the whole window, without gaps and spikes, shape (n_rows, 3).
+        node_cores: That CPU usage of all pods on each node, shape (n_nodes, n_windows).
+        capacity: The cores of each node or, if unknown, the highest usage of any node of its type, shape (n_nodes,).
         cluster_activity: Each workload's activity on all nodes, averaged over its resources, shape (W, n_windows).
         cluster_pods: Its number of pods, shape (W, n_windows).
         replicas: Its median number of pods while it has any, shape (W,).
@@ -66,10 +76,16 @@ class Activity:
         self.cluster_pods: Singles = np.zeros_like(self.cluster_activity)
         self.replicas: Floats = np.zeros(n_workloads)
         self.cpu_cores: Singles = np.nan_to_num(panel.usage[:, 0]) * panel.presence / cpu_inflation
+        self.usage: Singles = np.asfortranarray(np.nan_to_num(panel.usage) * panel.presence[:, None])
         for workload in range(n_workloads):
             if len(rows := panel.rows_of(workload)):
                 self._add_workload(workload, rows, cpu_inflation[rows])
         cells = panel.cells()
+        node_cores = np.bincount(cells, self.usage[:, 0], len(panel.nodes) * panel.n_windows)
+        self.node_cores: Floats = node_cores.reshape(-1, panel.n_windows).astype(np.float64)
+        node_peak = pd.Series(self.node_cores.max(axis=1))
+        type_peak = node_peak.groupby(panel.node_classes[0]).transform("max")
+        self.capacity: Floats = np.where(panel.node_cores > 0, panel.node_cores, type_peak + 1e-9)
         all_rows = np.arange(len(cells))
         self._rows_by_cell = sparse.csr_array((np.ones_like(cells, bool), (cells, all_rows)))
 
@@ -87,6 +103,9 @@ class Activity:
                 activity[is_spike] = np.nan
             activity = _fill_missing(np.minimum(activity, _MAX_ACTIVITY))
             self.per_row[rows, resource] = activity**CURVATURE * presence
+            self.usage[rows, resource] = activity * presence * np.nan_to_num(panel.busy_usage[workload, resource])
+        if self.is_used[workload, 0]:
+            self.usage[rows, 0] *= cpu_inflation
         mean_activity = self.per_row[rows].sum(axis=1) / max(len(used), 1)
         self.cluster_activity[workload] = np.bincount(window, mean_activity, panel.n_windows)
         pods = np.bincount(window, presence, panel.n_windows)
@@ -124,7 +143,14 @@ class Activity:
         workload_starts = np.append(np.flatnonzero(is_new_workload[first]), n_entries)
         presence = summing @ self._panel.presence
         pods = sparse.csc_array((presence, position[first], workload_starts), (len(rows), len(workloads)))
-        return NodeExposure(workloads, pods, summing @ self.per_row)
+        return NodeExposure(workloads, pods, summing @ self.per_row, summing)
+
+
+def find_heaviest(usage: sparse.csc_array, limit: int) -> Ints:
+    """Return the positions of at most `limit` columns with the largest positive sums, ascending."""
+    totals = usage.sum(axis=0)
+    heaviest = np.argsort(-totals, kind="stable")[:limit]
+    return np.sort(heaviest[totals[heaviest] > 0])
 
 
 def _fill_missing(activity: Floats) -> Floats:

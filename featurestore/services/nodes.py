@@ -12,14 +12,14 @@ from typing import Any
 
 import numpy as np
 import pandas as pd
-from scipy import ndimage, optimize
+from scipy import ndimage
 
 from featurestore.array_types import Floats, Ints, Mask, Singles
 from featurestore.finding_records import Cause
 from featurestore.services.exposure import Activity
 from featurestore.services.panel import Panel
 from featurestore.services.signals import SignalRows
-from featurestore.services.types import POD_SD, SD_PER_MAD
+from featurestore.services.types import BUSY_UTILISATION, POD_SD, SD_PER_MAD
 from pipeline.workload_names import WorkloadName
 
 #: A node is reported from this slowness on.
@@ -35,13 +35,7 @@ _MIN_INFLATION = 0.1
 #: So does this share of stolen CPU time.
 _MIN_STEAL = 0.05
 #: Crowding fades out between these shares of the largest workload in a node's CPU usage.
-_DOMINANT_SHARES = (0.3, 0.5)
-#: Crowding starts above this utilisation.
-_MIN_UTILISATION = 0.5
-#: The curve of slowness by utilisation has this many steps.
-_CROWDING_STEPS = 16
-#: Each step needs this many windows.
-_MIN_STEP_WINDOWS = 8
+_DOMINANT_SHARES = (0.2, 0.3)
 #: The median slowness of a slow replica exceeds this.
 _SLOW_REPLICA_MEDIAN = np.log(1.25)
 #: Its lower quartile exceeds this.
@@ -88,29 +82,21 @@ def estimate_pod_sd(peers: pd.DataFrame) -> float:
     return float(np.clip(np.sqrt(pooled), _MIN_POD_SD_SHARE * POD_SD, POD_SD))
 
 
-def estimate_crowding(panel: Panel, activity: Activity, peers: pd.DataFrame) -> Floats:
-    """Return a map of the slowness that the total CPU usage of many pods explains.
+def measure_crowding(panel: Panel, activity: Activity) -> Floats:
+    """Return the terms of a curve in the utilisation of nodes that many pods fill, shape (n_nodes, n_windows, 3).
 
-    One increasing curve in the utilisation is fitted to the median service of all nodes. It is zero unless it reaches
-    `_MIN_SLOWNESS`. If a node's capacity is unknown, the highest usage of any node of its type stands in for it.
+    Each victim's regression fits its own curve, so that no single one of those pods is accused.
     """
     usage = pd.Series(activity.cpu_cores).groupby([panel.cells(), panel.workload], sort=False).sum()
     by_cell = usage.groupby(level=0)
     total = _to_map(panel, by_cell.sum(), 0.0)
     largest = _to_map(panel, by_cell.max(), 0.0)
-    node_peak = pd.Series(total.max(axis=1))
-    type_peak = node_peak.groupby(panel.node_classes[0]).transform("max")
-    capacity = np.where(panel.node_cores > 0, panel.node_cores, type_peak)
-    utilisation = total / np.maximum(capacity, 1e-9)[:, None]
+    utilisation = total / activity.capacity[:, None]
     largest_share = largest / np.maximum(total, 1e-9)
     diffuse = np.interp(largest_share, _DOMINANT_SHARES, (1.0, 0.0))
-
-    peer_cells = panel.cells(peers.index.to_numpy())
-    median_service = _adjust_for_node_type(peers).groupby(peer_cells).median()
-    slowness = _to_map(panel, median_service, np.nan)
-    is_crowded = (diffuse > 0.5) & (utilisation > _MIN_UTILISATION)
-    cells = pd.DataFrame({"slowness": slowness[is_crowded], "load": utilisation[is_crowded]})
-    return _fit_crowding_curve(cells.dropna(), utilisation) * diffuse
+    knots = np.linspace(BUSY_UTILISATION, 1, 3, endpoint=False)
+    excess = np.maximum(utilisation[..., None] - knots, 0)
+    return np.asarray(excess * diffuse[..., None])
 
 
 def _adjust_for_node_type(peers: pd.DataFrame) -> "pd.Series[float]":
@@ -118,30 +104,14 @@ def _adjust_for_node_type(peers: pd.DataFrame) -> "pd.Series[float]":
     return peers["slowness"] - by_type.transform("median")
 
 
-def _fit_crowding_curve(cells: pd.DataFrame, utilisation: Floats) -> Floats:
-    """Fit `slowness` as an increasing function of `load`, and evaluate it at each utilisation."""
-    if len(cells) < 2 * _MIN_STEP_WINDOWS:
-        return np.zeros_like(utilisation)
-    step = pd.cut(cells["load"], _CROWDING_STEPS, labels=False)
-    by_step = cells.groupby(step)
-    steps = by_step.median().assign(windows=by_step.size())
-    steps = steps[steps["windows"] >= _MIN_STEP_WINDOWS]
-    curve = optimize.isotonic_regression(steps["slowness"], weights=steps["windows"]).x
-    if len(curve) < 2 or curve[-1] - curve[0] < _MIN_SLOWNESS:
-        return np.zeros_like(utilisation)
-    # The rare windows beyond the last step continue its slope.
-    load = steps["load"].to_numpy()
-    slopes = np.diff(curve) / np.diff(load)
-    excess_load = np.maximum(utilisation - load[-1], 0)
-    interpolated = np.interp(utilisation, load, curve - curve[0])
-    return np.asarray(interpolated + slopes[-1] * excess_load)
-
-
-def find_slow_periods(panel: Panel, unexplained: Mapping[int, tuple[Ints, Singles, Singles]]) -> Floats:
+def find_slow_periods(
+    panel: Panel, activity: Activity, unexplained: Mapping[int, tuple[Ints, Singles, Singles]]
+) -> Floats:
     """Return a map of the slowness of slow nodes, which is zero at all other times.
 
     Args:
         panel: The windows.
+        activity: The activity of all workloads.
         unexplained: For each service, its panel rows, their slowness against the other replicas that a first fit left
             unexplained, and the slowness that this fit attributed to neighbours and crowding.
     """
@@ -166,13 +136,19 @@ def find_slow_periods(panel: Panel, unexplained: Mapping[int, tuple[Ints, Single
     is_inflated = _measure_inflation_of_others(panel) > _MIN_INFLATION
     # A slow period hides the findings in it, so one tenant's services must not outvote all others on the node.
     tenants_agree = _measure_second_namespace(panel, services["slowness"]) > threshold / 4
-    pods_confirm = (has_several_services | is_inflated) & tenants_agree
+    pods_confirm = (has_several_services | is_inflated) & tenants_agree & ~_find_busy(panel, activity)
     is_confirmed = is_stolen | pods_confirm
     result = np.zeros_like(node)
     for period in _find_periods(is_slow, _min_windows(panel)):
         if is_confirmed[period].mean() > 0.5:
             result[period] = np.maximum(node[period], threshold)
     return result
+
+
+def _find_busy(panel: Panel, activity: Activity) -> Mask:
+    """Return a map of the nodes that their pods would keep busy at full speed. A node of unknown size never is."""
+    cores = pd.Series(activity.cpu_cores).groupby(panel.cells()).sum()
+    return _to_map(panel, cores, 0.0) > BUSY_UTILISATION * panel.node_cores[:, None]
 
 
 def _measure_inflation_of_others(panel: Panel) -> Floats:

@@ -3,11 +3,13 @@
 from dataclasses import dataclass
 
 import numpy as np
+import pandas as pd
 import pyarrow as pa
 
 from featurestore.array_types import Floats, Ids, Ints, Mask, Singles
 from featurestore.arrow_conversion import to_codes, to_floats, to_micros, unique_strings
 from featurestore.numeric.quantiles import grouped_quantiles
+from pipeline.schemas import MAX_RATIO
 
 #: The usage columns in the order of `featurestore.services.types.RESOURCES`, and a typical heavy user's usage.
 HEAVY_USAGE = {"cpu_cores": 0.5, "network_bytes_per_s": 2e7, "disk_bytes_per_s": 1e7}
@@ -65,8 +67,12 @@ class Panel:
         usage: Mean usage of each resource, shape (n, 3).
         throttled: Share of the CPU periods in which the pod was throttled.
         pressure: Share of the time in which it waited for a CPU, after it has warmed up.
+        io_pressure: The same for I/O.
+        memory_pressure: The same for memory.
+        node_busy: Share of the node's CPU time that was not idle.
         steal: Share of the node's CPU time that the hypervisor or processes outside pods took.
         busy_usage: Usage of a busy pod of each workload, shape (W, 3). Zero if it hardly uses the resource.
+        cpu_request: The median CPU request of its pods in cores, shape (W,).
         total_requests: All requests of each workload, shape (W,).
         total_latency: Their total latency in seconds, shape (W,).
     """
@@ -93,8 +99,12 @@ class Panel:
     usage: Singles
     throttled: Singles
     pressure: Singles
+    io_pressure: Singles
+    memory_pressure: Singles
+    node_busy: Singles
     steal: Singles
     busy_usage: Floats
+    cpu_request: Floats
     total_requests: Floats
     total_latency: Floats
 
@@ -221,6 +231,11 @@ def build_panel(windows: pa.Table, window_s: float | None = None) -> Panel | Non
     def mean_while_warm(values: Singles) -> Singles:
         return mean(np.where(is_warm, values, np.nan))
 
+    def read_pressure(name: str) -> Singles:
+        values = stored.read_delayed(name, delay_s)
+        values[values > MAX_RATIO] = np.nan
+        return mean_while_warm(np.minimum(values, 1))
+
     def total_by_workload(values: Singles) -> Floats:
         workload = stored.workload[has_latency]
         return np.bincount(workload, values[has_latency], len(names)).astype(float)
@@ -237,6 +252,12 @@ def build_panel(windows: pa.Table, window_s: float | None = None) -> Panel | Non
     _, zone_codes = np.unique(zones, return_inverse=True)
     node_cores = np.full(len(nodes), np.nan)
     np.fmax.at(node_cores, stored.node[first], mean(stored.read("node_cpu_cores")))
+    node_cores[node_cores == 0] = np.nan
+    pressure = read_pressure("cpu_pressure")
+    # A kernel that does not measure pressure reports zero.
+    node_pressure = np.bincount(stored.node[first], np.nan_to_num(pressure))
+    pressure[node_pressure[stored.node[first]] == 0] = np.nan
+    cpu_requests = pd.Series(stored.read("cpu_request_cores")).groupby(stored.workload).median()
     return Panel(
         workloads=names.to_pylist(),
         nodes=nodes,
@@ -259,9 +280,13 @@ def build_panel(windows: pa.Table, window_s: float | None = None) -> Panel | Non
         request_rate=mean(requests / stored.seconds),
         usage=usage,
         throttled=np.minimum(throttled, 1),
-        pressure=mean_while_warm(stored.read_delayed("cpu_pressure", delay_s)),
+        pressure=pressure,
+        io_pressure=read_pressure("io_pressure"),
+        memory_pressure=read_pressure("memory_pressure"),
+        node_busy=mean(stored.read_delayed("node_busy_ratio", delay_s)),
         steal=mean(stored.read("node_steal_ratio")),
         busy_usage=np.column_stack(busy_usage),
+        cpu_request=cpu_requests.reindex(range(len(names))).to_numpy(np.float64),
         total_requests=total_by_workload(requests),
         total_latency=total_by_workload(latency_sum),
     )

@@ -32,7 +32,6 @@ from featurestore.services.posterior import SlowdownPosterior, infer_slowdowns
 from featurestore.services.prior import default_prior, sizing_prior
 from featurestore.services.screening import Screening, screen_neighbours, screen_placebos
 from featurestore.services.types import (
-    BUSY_ACTIVITY,
     OWN_CAUSES,
     RESOURCES,
     Evidence,
@@ -232,7 +231,6 @@ def _build_fit(design: WindowDesign, effects: _Effects) -> WindowFit:
     exposed = np.array([undisturbed_s, requests], np.float32) @ design.exposure
     exposed_s, exposed_requests = exposed.reshape(2, *effects.sizes.shape).astype(np.float64)
     baseline_s = exposed_s.sum(axis=1) / np.maximum(exposed_requests.sum(axis=1), 1e-30)
-    peaks = _measure_peaks(design, effects.sizes, np.expm1(residual) * factor)
     changes, levels, pods = effects.evidence
     return WindowFit(
         victim=design.victim,
@@ -246,23 +244,9 @@ def _build_fit(design: WindowDesign, effects: _Effects) -> WindowFit:
         parts={name: values.astype(np.float32) for name, values in parts.items()},
         exposed_s=exposed_s,
         baseline_latency_s=baseline_s,
-        peak_slowdown=peaks,
         remote_slowdowns=effects.remote_slowdowns,
         other_slowdowns=effects.other_slowdowns,
     )
-
-
-def _measure_peaks(design: WindowDesign, sizes: Floats, unexplained: Floats) -> Floats:
-    """Return the 90th percentile of each likely aggressor's observed slowdown while it was busy, shape (A,)."""
-    peaks = np.full(len(sizes), np.nan)
-    for neighbour in np.flatnonzero(sizes.any(axis=1)):
-        resource = sizes[neighbour].argmax()
-        exposure = design.exposure[:, len(RESOURCES) * neighbour + resource]
-        is_busy = exposure >= BUSY_ACTIVITY
-        if is_busy.any():
-            observed = sizes[neighbour].sum() * exposure + unexplained
-            peaks[neighbour] = np.quantile(observed[is_busy], 0.9) / np.quantile(exposure[is_busy], 0.9)
-    return peaks
 
 
 def add_other_slowdowns(fit: WindowFit, design: WindowDesign) -> WindowFit:

@@ -1,9 +1,8 @@
-"""Choose what to measure on each victim: its mean latency and slow requests or, as a fallback, its CPU pressure."""
+"""Read what is measured on each victim: its mean latency, its slow requests and its pressure."""
 
 from dataclasses import dataclass
 
 import numpy as np
-from scipy import optimize
 
 from featurestore.array_types import Floats, Ints, Mask, Singles
 from featurestore.services.panel import Panel
@@ -20,10 +19,8 @@ _SPIKE_FACTOR = 20.0
 _MIN_SLOW_REQUESTS = 100
 #: It also needs this many rows beyond the first of each pod.
 _MIN_TAIL_ROWS = 15
-#: CPU pressure says nothing about a pod that uses fewer cores than this.
-_MIN_CPU_CORES = 0.005
-#: Pressure that never reaches this share of the time is no signal. Some kernels always report zero.
-_MIN_PRESSURE = 1e-4
+#: Pressure says nothing about a pod that uses fewer cores than this.
+MIN_CPU_CORES = 0.001
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,19 +50,14 @@ class SignalRows:
         return SignalRows(self.name, self.rows[kept], self.response[kept], self.noise[kept])
 
 
-def choose_signal(panel: Panel, workload: int, options: WindowOptions) -> tuple[SignalRows | None, bool]:
-    """Return a workload's best signal, or None if it has none, and whether there is enough of it for a fit."""
-    rows = panel.rows_of(workload)
-    signals = [signal for signal in (_read_latency(panel, rows), _read_pressure(panel, rows)) if signal]
-    for signal in signals:
-        # A pod's first row only determines its own baseline.
-        is_comparable = np.diff(panel.pod[signal.rows], prepend=-1) == 0
-        comparable = signal.rows[is_comparable]
-        if len(np.unique(panel.window[comparable])) + 1 >= options.min_windows:
-            return _limit_rows(panel, signal, options.max_rows), True
-    if signals:
-        return signals[0], False
-    return None, False
+def select_for_fit(panel: Panel, signal: SignalRows, options: WindowOptions) -> SignalRows | None:
+    """Return the part of a signal that is fitted, or None if there is too little of it."""
+    # A pod's first row only determines its own baseline.
+    is_comparable = np.diff(panel.pod[signal.rows], prepend=-1) == 0
+    windows = np.unique(panel.window[signal.rows[is_comparable]])
+    if not len(windows) or len(windows) + 1 < options.min_windows:
+        return None
+    return _limit_rows(panel, signal, options.max_rows)
 
 
 def read_slow_requests(panel: Panel, latency: SignalRows) -> SignalRows | None:
@@ -84,8 +76,10 @@ def read_slow_requests(panel: Panel, latency: SignalRows) -> SignalRows | None:
     return SignalRows(Signal.SLOW_REQUESTS, rows, response, latency.noise)
 
 
-def _read_latency(panel: Panel, rows: Ints) -> SignalRows | None:
-    if not len(rows) or not panel.total_requests[panel.workload[rows[0]]]:
+def read_latency(panel: Panel, workload: int) -> SignalRows | None:
+    """Return a workload's mean latency, or None if it reports none."""
+    rows = panel.rows_of(workload)
+    if not panel.total_requests[workload]:
         return None
     rows = rows[panel.requests[rows] > 0]
     mean_latency = panel.latency_sum[rows] / panel.requests[rows]
@@ -109,26 +103,20 @@ def _is_spike(log_latency: Floats) -> Mask:
     return is_spike
 
 
-def _read_pressure(panel: Panel, rows: Ints) -> SignalRows | None:
-    """Convert CPU pressure into a slowdown: a task that waits w seconds per CPU second takes 1 + w times as long."""
+def read_pressure(panel: Panel, workload: int) -> SignalRows | None:
+    """Return the factor by which waiting stretches a workload's CPU time, or None if that was not measured."""
+    rows = panel.rows_of(workload)
     has_pressure = np.isfinite(panel.pressure[rows])
-    uses_cpu = panel.usage[rows, 0] >= _MIN_CPU_CORES
+    uses_cpu = panel.usage[rows, 0] >= MIN_CPU_CORES
     rows = rows[has_pressure & uses_cpu]
-    if not len(rows) or panel.pressure[rows].max() < _MIN_PRESSURE:
+    if not len(rows):
         return None
-    pressure = panel.pressure[rows].astype(np.float64)
-    waiting = -np.log1p(-np.minimum(pressure, 0.99))
-    running = np.minimum(panel.usage[rows, 0].astype(np.float64), 1.0)
-    throttled = np.nan_to_num(panel.throttled[rows].astype(np.float64))
-    # Pressure includes the time for which the pod's own CPU limit stops it.
-    causes = np.column_stack([running, throttled])
-    effects, _ = optimize.nnls(causes, waiting)
-    own_waiting = throttled * effects[1]
-    stretch = np.maximum(1 + (waiting - own_waiting) / running, 0.5)
-    sampling_noise = (1 + np.median(running) / running) / 2
-    throttling_noise = 1 + (own_waiting / running / 0.1) ** 2
-    noise = sampling_noise * throttling_noise
-    return SignalRows(Signal.CPU_PRESSURE, rows, np.log(stretch), noise / np.median(noise))
+    cpu = panel.usage[rows, 0].astype(np.float64)
+    waiting = panel.pressure[rows] + np.nan_to_num(panel.io_pressure[rows])
+    # The wait in a throttled period is unknown, and can be far longer than the CPU time.
+    throttling = np.nan_to_num(panel.throttled[rows]) / cpu
+    noise = (1 + cpu.mean() / cpu) / 2 * (1 + throttling**2)
+    return SignalRows(Signal.CPU_PRESSURE, rows, np.log1p(waiting / cpu), noise / np.median(noise))
 
 
 def _limit_rows(panel: Panel, signal: SignalRows, max_rows: int) -> SignalRows:

@@ -1,7 +1,9 @@
 """Summarise the regressions of one slice of time in small tables, and pool the tables of several slices.
 
 The *evidence table* has one row per victim, neighbour and signal. A value per resource takes three columns, such as
-``usage_cpu``. Each of `COMPARISONS` has the fields of `Evidence`, such as ``changes_shift_cpu``.
+``usage_cpu``. Each of `COMPARISONS` has the fields of `Evidence`, such as ``changes_shift_cpu``. In a row on
+pressure, the changes hold the estimate for a neighbour whose usage varies, the pods that for a steady one, and
+``baseline_latency_s`` is the stretch. ``lost_s`` is the neighbour's part of the waiting, or of the load curve.
 """
 
 from collections.abc import Iterable, Sequence
@@ -20,6 +22,9 @@ from featurestore.finding_records import Cause
 from featurestore.schemas import NODE_CAUSES
 from featurestore.services.cluster_fit import ClusterFit
 from featurestore.services.comparisons import penalize_coincidence
+from featurestore.services.design import Overlaps
+from featurestore.services.panel import HEAVY_USAGE
+from featurestore.services.signals import read_pressure
 from featurestore.services.types import (
     CURVATURE,
     OWN_CAUSES,
@@ -27,12 +32,15 @@ from featurestore.services.types import (
     Evidence,
     WindowFit,
 )
+from featurestore.services.waiting import RESOURCE_OF, WAIT_PARTS
 from featurestore.verdicts import Signal
 
 #: The fields of `WindowFit` that hold evidence.
 COMPARISONS = ("changes", "levels", "pods")
 #: The columns that identify a row of the evidence table.
 KEY = ["victim", "aggressor", "signal"]
+#: The columns of the workloads that hold lost seconds. "pods" is the part of all other pods, named or not.
+LOSSES = ["latency_pods_s", "latency_unexplained_s", *(f"wait_{part}_s" for part in WAIT_PARTS)]
 
 _OTHER_SLOWDOWNS = {f"{cause}_slowdown": cause for cause in OWN_CAUSES}
 #: A neighbour was idle throughout a slice in which its busy activity was below this share of the usual one.
@@ -62,8 +70,10 @@ def read_resources(evidence: pd.DataFrame, name: str) -> Floats:
 
 def summarize_slice(cluster: ClusterFit) -> SliceEstimates:
     """Convert the regressions of one slice to tables."""
-    parts = [_describe_fit(cluster, fit, cluster.signals[code].name) for code, fit in cluster.fits.items()]
+    parts = [_describe_fit(cluster, fit, Signal.LATENCY) for fit in cluster.fits.values()]
     parts += [_describe_fit(cluster, fit, Signal.SLOW_REQUESTS) for fit in cluster.tail_fits.values()]
+    for code, fit in cluster.wait_fits.items():
+        parts += [_describe_waiting(cluster, code, kind) for kind in fit.effects]
     columns = {}
     if parts:
         for name in parts[0]:
@@ -80,26 +90,17 @@ def _describe_fit(cluster: ClusterFit, fit: WindowFit, signal: Signal) -> dict[s
     overlaps = cluster.overlaps[fit.victim]
     rows = cluster.signals[fit.victim].rows
     neighbours = overlaps.workload
-    count = len(overlaps.workload)
 
     # In the second fit, other services explain away the part of an effect that reaches all nodes.
     remote_slowdowns = cluster.first_fits[fit.victim].remote_slowdowns
     remote = np.array([remote_slowdowns.get(code, 0.0) for code in neighbours.tolist()])
-    columns: dict[str, Any] = {
-        "victim": np.full(count, panel.workloads[fit.victim], object),
-        "aggressor": np.array(panel.workloads, object)[neighbours],
-        "signal": np.full(count, signal.value, object),
-        "is_used": cluster.activity.is_used[neighbours].any(axis=1),
-        "is_everywhere": _reaches_all_replicas(cluster, fit.victim, remote),
-        "has_contrast": overlaps.has_contrast,
-        "activations": overlaps.windows,
-        "shared_minutes": overlaps.minutes,
-        "last_met": np.ceil(panel.window_start[overlaps.last_window] + panel.window_s),
-        "effective_overlaps": overlaps.exposure,
-        "affected_work": overlaps.affected_share * _measure_work(cluster, fit.victim),
-        "burst_windows": overlaps.burst_windows,
-        "remote_slowdown": remote,
-    }
+    columns = _describe_overlaps(cluster, fit.victim, overlaps, signal)
+    columns["is_everywhere"] = _reaches_all_replicas(cluster, fit.victim, remote)
+    columns["remote_slowdown"] = remote
+    if load := cluster.load_fits.get(fit.victim):
+        columns["load_slowdown"] = load.slowdown
+        columns["load_error"] = load.error
+        columns["lost_s"] = load.lost_share * panel.total_latency[fit.victim]
 
     # The fit may have used only some of the victim's rows, but the costs refer to all.
     fitted_latency_s = max(panel.latency_sum[rows].sum(), 1e-9)
@@ -107,7 +108,6 @@ def _describe_fit(cluster: ClusterFit, fit: WindowFit, signal: Signal) -> dict[s
     fitted: dict[str, Any] = {
         "exposed_s": exposed_s,
         "baseline_latency_s": fit.baseline_latency_s,
-        "peak_slowdown": fit.peak_slowdown,
         "usable": fit.neighbours.usable,
         "varies": fit.neighbours.varies,
         "usage": fit.neighbours.usage,
@@ -116,8 +116,62 @@ def _describe_fit(cluster: ClusterFit, fit: WindowFit, signal: Signal) -> dict[s
         evidence = getattr(fit, comparison)
         for field in fields(Evidence):
             fitted[f"{comparison}_{field.name}"] = getattr(evidence, field.name)
-    # The neighbours that were not fitted get zeros.
-    positions = np.searchsorted(neighbours, fit.neighbours.workload)
+    return columns | _fill_unfitted(fitted, fit.neighbours.workload, neighbours)
+
+
+def _describe_waiting(cluster: ClusterFit, victim: int, kind: Signal) -> dict[str, Any]:
+    """Like `_describe_fit`, for one kind of pressure."""
+    fit = cluster.wait_fits[victim]
+    effects = fit.effects[kind]
+    usable = np.zeros((len(effects.workload), len(RESOURCES)), bool)
+    usable[:, RESOURCE_OF[kind]] = True
+    varies = usable & effects.varies[:, None]
+    is_steady = usable & ~varies
+    usage = cluster.panel.busy_usage[effects.workload] / list(HEAVY_USAGE.values())
+    fitted: dict[str, Any] = {
+        "exposed_s": np.zeros(usable.shape),
+        "lost_s": effects.wait_s,
+        "baseline_latency_s": effects.stretch,
+        "usable": usable,
+        "varies": varies,
+        "usage": np.where(usable, usage, 0.0),
+    }
+    for comparison, applies in zip(COMPARISONS, (varies, np.zeros_like(usable), is_steady), strict=True):
+        information = applies / effects.error[:, None] ** 2
+        fitted[f"{comparison}_information"] = information
+        fitted[f"{comparison}_shift"] = information * effects.slowdown[:, None]
+        fitted[f"{comparison}_repeated"] = is_steady.astype(float)
+        fitted[f"{comparison}_blocks"] = effects.blocks
+    columns = _describe_overlaps(cluster, victim, fit.overlaps, kind)
+    return columns | _fill_unfitted(fitted, effects.workload, fit.overlaps.workload)
+
+
+def _describe_overlaps(cluster: ClusterFit, victim: int, overlaps: Overlaps, signal: Signal) -> dict[str, Any]:
+    """Return the columns that need no fit, and zeros for those that only some fits have."""
+    panel = cluster.panel
+    count = len(overlaps.workload)
+    return {
+        "victim": np.full(count, panel.workloads[victim], object),
+        "aggressor": np.array(panel.workloads, object)[overlaps.workload],
+        "signal": np.full(count, signal.value, object),
+        "is_used": cluster.activity.is_used[overlaps.workload].any(axis=1),
+        "has_contrast": overlaps.has_contrast,
+        "activations": overlaps.windows,
+        "shared_minutes": overlaps.minutes,
+        "last_met": np.ceil(panel.window_start[overlaps.last_window] + panel.window_s),
+        "effective_overlaps": overlaps.exposure,
+        "affected_work": overlaps.affected_share * _measure_work(cluster, victim),
+        "burst_windows": overlaps.burst_windows,
+        "is_everywhere": np.zeros(count, bool),
+        **dict.fromkeys(("remote_slowdown", "load_slowdown", "load_error", "lost_s"), np.zeros(count)),
+    }
+
+
+def _fill_unfitted(fitted: dict[str, Any], workloads: Ints, neighbours: Ints) -> dict[str, Any]:
+    """Extend the values of some workloads to all neighbours, with zeros."""
+    positions = np.searchsorted(neighbours, workloads)
+    count = len(neighbours)
+    columns = {}
     for name, values in fitted.items():
         dtype = bool if values.dtype == bool else np.float32
         columns[name] = np.zeros((count, *values.shape[1:]), dtype)
@@ -144,39 +198,66 @@ def _reaches_all_replicas(cluster: ClusterFit, victim: int, remote_slowdown: Flo
 
 
 def _measure_work(cluster: ClusterFit, code: int) -> float:
-    work = cluster.signals[code].measure_work(cluster.panel)
-    return float(work.sum())
+    """Return the fitted requests or, without any, the fitted windows."""
+    if signal := cluster.signals.get(code):
+        return float(cluster.panel.requests[signal.rows].sum())
+    if fit := cluster.wait_fits.get(code):
+        return float(cluster.panel.presence[fit.rows].sum())
+    return 0.0
 
 
-def _explain_unassessed(cluster: ClusterFit, code: int) -> str:
-    """Return the key of `WINDOW_EXPLANATIONS` that says why a workload was not assessed, or ""."""
-    if code not in cluster.best_signals:
-        return "no_latency_signal"
-    if code not in cluster.signals:
-        return "too_little_history"
-    if not len(cluster.overlaps[code].workload):
-        return "no_neighbours"
-    return ""
+def _assess(cluster: ClusterFit, code: int) -> tuple[str, str]:
+    """Return a workload's best signal, and the key of `WINDOW_EXPLANATIONS` if it was not assessed."""
+    panel = cluster.panel
+    if code in cluster.signals:
+        return Signal.LATENCY.value, _check_neighbours(cluster.overlaps[code])
+    if code in cluster.wait_fits:
+        return Signal.CPU_PRESSURE.value, _check_neighbours(cluster.wait_fits[code].overlaps)
+    if panel.total_requests[code]:
+        return Signal.LATENCY.value, "too_little_history"
+    if read_pressure(panel, code):
+        return Signal.CPU_PRESSURE.value, "too_little_history"
+    if np.isfinite(panel.pressure[panel.rows_of(code)]).any():
+        return "", "too_little_usage"
+    return "", "no_latency_signal"
+
+
+def _check_neighbours(overlaps: Overlaps) -> str:
+    return "" if len(overlaps.workload) else "no_neighbours"
+
+
+def _measure_losses(cluster: ClusterFit, code: int) -> dict[str, float]:
+    """Return one workload's `LOSSES`."""
+    panel = cluster.panel
+    rows = panel.rows_of(code)
+    losses = dict.fromkeys(LOSSES, 0.0)
+    lost_on_slow_nodes = -np.expm1(-panel.look_up(cluster.slow_nodes, rows))
+    losses["latency_unexplained_s"] = float(panel.latency_sum[rows] @ lost_on_slow_nodes)
+    if load := cluster.load_fits.get(code):
+        losses["latency_pods_s"] = load.lost_share.sum() * panel.total_latency[code]
+    if waiting := cluster.wait_fits.get(code):
+        losses |= {f"wait_{part}_s": seconds for part, seconds in waiting.totals_s.items()}
+    return losses
 
 
 def _describe_workload(cluster: ClusterFit, code: int) -> dict[str, Any]:
     """Return one row of `SliceEstimates.workloads`."""
     panel = cluster.panel
-    signal = cluster.best_signals.get(code)
     fit = cluster.fits.get(code)
-    reason = _explain_unassessed(cluster, code)
+    signal, reason = _assess(cluster, code)
     requests = panel.total_requests[code]
     others = fit.other_slowdowns if fit and requests else {}
     return {
         "workload": panel.workloads[code],
-        "signal": signal.name.value if signal else "",
+        "signal": signal,
         "reason": reason,
         "replicas": int(cluster.activity.replicas[code]),
         "requests": requests,
         "latency_sum_s": panel.total_latency[code],
-        "work": _measure_work(cluster, code) if fit else 0.0,
+        "work": _measure_work(cluster, code),
         "window_s": panel.window_s,
         "observed_s": panel.observed_s,
+        **_measure_losses(cluster, code),
         **{column: others.get(cause, np.nan) for column, cause in _OTHER_SLOWDOWNS.items()},
     }
 
@@ -240,13 +321,13 @@ def pool_evidence(rows: pd.DataFrame) -> pd.DataFrame:
     pooled["exposed_s"] = groups.sum(read_resources(rows, "exposed_s") * scale)
     pooled["effective_overlaps"] = groups.sum(rows["effective_overlaps"].to_numpy() * activity)
     pooled["affected_work"] = groups.sum(rows["affected_work"].to_numpy() * (activity > _IDLE))
-    # Slices that an earlier version stored lack the last two values.
-    averaged = rows.reindex(columns=["burst_windows", "baseline_latency_s", "peak_slowdown"]).fillna(0.0)
-    averaged["peak_slowdown"] /= np.maximum(activity, _IDLE)
+    # Slices that an earlier version stored lack the baseline.
+    averaged = rows.reindex(columns=["burst_windows", "baseline_latency_s"]).fillna(0.0)
     slice_weight = weight.max(axis=1) + 1e-12
     for name in averaged.columns:
         values = averaged[name].to_numpy()
         pooled[name] = groups.average(values, slice_weight * (values > 0))
+    pooled |= _pool_load(rows, groups, activity)
     for name in COMPARISONS:
         pooled |= _pool_comparison(rows, name, groups, scale)
 
@@ -258,6 +339,20 @@ def pool_evidence(rows: pd.DataFrame) -> pd.DataFrame:
     # An effect from other nodes counts if it is clear in a third of the slices.
     totals["remote_slowdown"] = pairs["remote_slowdown"].quantile(2 / 3, interpolation="higher")
     return totals.reset_index().join(_to_frame(pooled))
+
+
+def _pool_load(rows: pd.DataFrame, groups: _Groups, activity: Floats) -> dict[str, Floats]:
+    """Average the estimates of the slices that have a load curve by their exposure, and add up the lost time."""
+    values = rows.reindex(columns=["load_slowdown", "load_error", "lost_s"]).fillna(0.0)
+    slowdown, error, lost_s = values.to_numpy(np.float64).T
+    overlaps = rows["effective_overlaps"].to_numpy() * (error > 0)
+    exposure = groups.sum(overlaps * activity)
+    variance = groups.sum((overlaps * error) ** 2)
+    return {
+        "load_slowdown": _divide(groups.sum(overlaps * slowdown), exposure),
+        "load_error": _divide(np.sqrt(variance), exposure),
+        "lost_s": groups.sum(lost_s),
+    }
 
 
 def _pool_comparison(rows: pd.DataFrame, name: str, groups: _Groups, scale: Floats) -> dict[str, Floats]:
@@ -297,7 +392,8 @@ def pool_workloads(slices: Sequence[SliceEstimates]) -> pd.DataFrame:
     largest = best[["window_s", *_OTHER_SLOWDOWNS]].max()
     work = best[["work"]].sum()
     traffic = rows.groupby("workload")[["requests", "latency_sum_s"]].sum()
-    return latest.join([largest, work, traffic])
+    losses = rows.reindex(columns=LOSSES).groupby(rows["workload"]).sum()
+    return latest.join([largest, work, traffic, losses])
 
 
 def measure_observed_s(slices: Sequence[SliceEstimates]) -> Floats:

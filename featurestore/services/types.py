@@ -22,6 +22,9 @@ CURVATURE = 1.1
 #: A neighbour is busy from this activity on.
 BUSY_ACTIVITY = 0.5
 
+#: A node is busy from this utilisation on.
+BUSY_UTILISATION = 0.5
+
 #: Before any data is seen, replicas are expected to differ by this much in log latency for unknown reasons.
 POD_SD = 0.12
 
@@ -97,7 +100,7 @@ class WindowDesign:
 
     Attributes:
         victim: Workload code of the victim.
-        response: Log of the mean latency, or of its substitute from CPU pressure, shape (n,).
+        response: Log of the mean latency, or its substitute for the slow requests, shape (n,).
         noise: Relative variance of each response's measurement noise, shape (n,).
         latency_sum: Total latency of the requests in seconds, shape (n,).
         pod: Pod index, from 0, shape (n,).
@@ -220,7 +223,6 @@ class WindowFit:
         parts: The parts of the fitted log latency, each of shape (n,).
         exposed_s: The sum of the latency without the likely aggressors times each exposure, in seconds, shape (A, 3).
         baseline_latency_s: The mean of that latency next to each neighbour, shape (A,).
-        peak_slowdown: What each likely aggressor added in the worst of its busy windows, or NaN, shape (A,).
         remote_slowdowns: Clear slowdowns by workloads wherever they run, by workload code.
         other_slowdowns: Clear slowdowns by `OWN_CAUSES`.
     """
@@ -236,6 +238,5 @@ class WindowFit:
     parts: Mapping[Part, Singles]
     exposed_s: Floats
     baseline_latency_s: Floats
-    peak_slowdown: Floats
     remote_slowdowns: Mapping[int, float]
     other_slowdowns: Mapping[Part, float]

@@ -30,7 +30,8 @@ _PAIRS_LEGEND = (
 #: Legend lines for an optional column and for values of signal and status. They are printed if these occur.
 _VALUE_LEGENDS = {
     "slowdown_p95": "slowdown_p95: the slowdown of the victim's 95th percentile of latency.",
-    "cpu_pressure": "cpu_pressure: weaker evidence, because the victim reports no request latency.",
+    "cpu_pressure": "cpu_pressure: the slowdown is that of the time spent running or waiting, not of the latency.",
+    "io_pressure": "io_pressure: the victim waits for I/O; the slowdown is not that of its latency.",
     "related": "related: the two work on the same requests, so this is not counted as interference.",
 }
 #: Columns that the table of workloads shows without ``--wide``.

@@ -111,7 +111,7 @@ class _ScheduledCollector:
         self._source = source
         self._objects = objects
         self._functions = functions
-        self._options = replace(build_query_options(prometheus), memory_pressure=True)
+        self._options = build_query_options(prometheus)
 
     def __call__(self, window: Period, _spool: Path) -> Batch:
         store = self._store

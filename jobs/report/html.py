@@ -204,8 +204,8 @@ def _draw_interval(finding: NoisyNeighbour, scale: float) -> Element:
 
 
 def _render_badges(finding: NoisyNeighbour) -> Iterator[Element]:
-    if finding.signal == Signal.CPU_PRESSURE:
-        yield element("span", "badge", "weaker evidence")
+    if finding.is_from_pressure:
+        yield element("span", "badge", "waiting, not latency")
     if finding.remote_slowdown is not None:
         yield element("span", "badge", "crosses nodes")
 

@@ -5,10 +5,10 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final, Literal
 
-from featurestore.finding_records import Breakdown, CpuUsage, Outcome
+from featurestore.finding_records import Account, Breakdown, CpuUsage, Outcome
 from featurestore.findings.ranking import format_change, format_cores, shorten_names
 from featurestore.findings.records import Findings, NoisyNeighbour
-from featurestore.verdicts import Signal, Verdict
+from featurestore.verdicts import PRESSURES, Signal, Verdict
 from jobs.report import wording
 from jobs.report.blocks import Block, Item, Outline, Paragraph, Ranking, Section, Table
 from jobs.report.plan_outline import Detail, outline_action
@@ -28,6 +28,8 @@ _COLUMN_HELP: Final = (
     " short to measure fully), and Tail the rise in its slow requests. Time lost adds up the extra latency of all its"
     " requests."
 )
+_WAIT_HELP: Final = f"{wording.WAIT_UNIT}: seconds of waiting for a CPU or I/O per CPU second. It is not latency."
+_EXCLUDED_WAITS: Final = {"cpu_limit": "#Own limit", "own_threads": "#Own threads", "memory": "#Memory"}
 
 
 @dataclass(frozen=True)
@@ -71,6 +73,8 @@ def outline_report(findings: Findings, pairs: int, rows: int) -> Outline:
         _outline_other_causes(findings, names, rows),
         _outline_plan(findings, names, [Detail.EVERYTHING] * len(findings.plan)),
         _outline_evidence(findings, names, pairs),
+        _outline_account("Request time lost per day", findings.lost_time, names, rows),
+        _outline_account("Waiting per day", findings.waiting, names, rows),
         _outline_usage(findings, names, rows),
         _outline_suspects(findings, names, rows),
         _outline_neighbours(findings, names, rows),
@@ -100,7 +104,29 @@ def _outline_scope(findings: Findings) -> Section:
         blocks.append(Paragraph(wording.describe_scope(findings), is_quiet=True))
     if findings.coverage and findings.coverage.services:
         blocks.append(Paragraph(wording.describe_coverage(findings.coverage)))
+    costs = []
+    for measure, account in (("request time", findings.lost_time), ("waiting", findings.waiting)):
+        if account and account.cluster.total_s_per_day:
+            costs.append(wording.describe_lost_time(account.cluster, measure))
+    if costs:
+        blocks.append(Paragraph(f"Sharing nodes costs {', or '.join(costs)}."))
     return Section("", blocks)
+
+
+def _outline_account(title: str, account: Account | None, names: Names, limit: int) -> Section | None:
+    if account is None:
+        return None
+    excluded = [part for part in _EXCLUDED_WAITS if part in account.cluster.excluded]
+    headers = ["Victim", "#Neighbours", "#Crowding", "#Unexplained", "#Total"]
+    headers += [_EXCLUDED_WAITS[part] for part in excluded]
+    rows = []
+    for victim, lost in account.victims.items():
+        named = sum(lost.aggressors.values())
+        seconds = [named, lost.crowding_s_per_day, lost.unexplained_s_per_day, lost.total_s_per_day]
+        seconds += [lost.excluded.get(part, 0.0) for part in excluded]
+        cells = [wording.format_duration(each) if each else "-" for each in seconds]
+        rows.append((names[victim], *cells))
+    return _tabulate(title, headers, rows, limit)
 
 
 def _outline_breakdown(breakdown: Breakdown | None, names: Names) -> Section | None:
@@ -152,7 +178,8 @@ def _format_outcome(outcome: Outcome, names: Names) -> tuple[str, ...]:
     result = outcome.reason
     if outcome.change is not None:
         interval = f"{format_change(outcome.low)} to {format_change(outcome.high)}"
-        result = f"Latency {format_change(outcome.change)} (90 % interval {interval}). {result}"
+        measure = "Time running or waiting" if outcome.signal in PRESSURES else "Latency"
+        result = f"{measure} {format_change(outcome.change)} (90 % interval {interval}). {result}"
     return wording.OUTCOMES[outcome.verdict], subject, result
 
 
@@ -164,11 +191,17 @@ def _outline_aggressors(findings: Findings, names: Names, limit: int, victims_wi
     for group in sorted(by_aggressor.values(), key=sum_costs, reverse=True):
         aggressor = names[group[0].aggressor]
         victims = _list_victims(group, names, victims_width)
-        if lost_s := sum_costs(group):
-            rows.append((aggressor, victims, wording.format_daily(lost_s)))
-        else:
-            rows.append((aggressor, victims, wording.format_cost(group[0])))
-    return _tabulate(AGGRESSORS_TITLE, ("Aggressor", "Victims", "#Time lost"), rows, limit)
+        rows.append((aggressor, victims, _format_costs(group)))
+    section = _tabulate(AGGRESSORS_TITLE, ("Aggressor", "Victims", "#Time lost"), rows, limit)
+    if section and any(finding.added_wait for finding in findings.findings):
+        return Section(section.title, [*section.blocks, Paragraph(_WAIT_HELP, is_quiet=True)])
+    return section
+
+
+def _format_costs(group: Sequence[NoisyNeighbour]) -> str:
+    if lost_s := sum_costs(group):
+        return wording.format_daily(lost_s)
+    return wording.format_waiting(sum(finding.wait_s_per_day or 0.0 for finding in group))
 
 
 def sum_costs_by(role: Literal["victim", "aggressor"], findings: Iterable[NoisyNeighbour]) -> dict[str, float]:

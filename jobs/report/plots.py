@@ -27,7 +27,12 @@ _TICKS: Final = (0, 0.5, 1)
 _WIDTH: Final = 1000
 _TIME_STEPS_S: Final = (10, 30, 60, 120, 300, 600, 900, 1800, *(3600 * hours for hours in (1, 2, 3, 6, 12, 24, 48)))
 _MAX_TIME_LABELS: Final = 6
-_SIGNAL_NAMES: Final = {"latency": "Latency", "slow_requests": "Slow requests", "cpu_pressure": "CPU pressure"}
+_SIGNAL_NAMES: Final = {
+    "latency": "Latency",
+    "slow_requests": "Slow requests",
+    "cpu_pressure": "Wait per CPU second",
+    "io_pressure": "I/O wait per CPU second",
+}
 _USAGE_NAMES: Final = {
     "cpu": "CPU usage",
     "network": "network traffic",
@@ -228,7 +233,7 @@ def _usage_chart(plot: PairPlot, description: str) -> Element:
 
 
 def _signal_format(signal: str) -> Callable[[float], str]:
-    return format_duration if signal == "latency" else lambda share: f"{100 * share:g} %"
+    return format_duration if signal != "slow_requests" else lambda share: f"{100 * share:g} %"
 
 
 def _timeline_chart(plot: PairPlot, description: str) -> Element:

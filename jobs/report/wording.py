@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Final
 
-from featurestore.finding_records import Breakdown, Comparison, Suspect
+from featurestore.finding_records import Breakdown, Comparison, LostTime, Suspect
 from featurestore.findings.ranking import format_change
 from featurestore.findings.records import (
     Coverage,
@@ -17,7 +17,7 @@ from featurestore.findings.records import (
     SharedCause,
     SlowReplica,
 )
-from featurestore.verdicts import Reason, Signal, Verdict
+from featurestore.verdicts import Reason, Verdict
 from pipeline.timestamp_format import format_minute
 
 #: The short name of each workload.
@@ -34,6 +34,9 @@ CAUSES: Final = {
     "shared_cause": "a shared cause",
     "unexplained": "unexplained",
 }
+
+#: Seconds of waiting per second of CPU time.
+WAIT_UNIT: Final = "s/CPU-s"
 
 OUTCOMES: Final = {"still_there": "still there", "fixed": "fixed", "too_early": "too early to tell"}
 
@@ -58,6 +61,8 @@ def format_daily(seconds: float) -> str:
 
 def format_slowdown(finding: Finding) -> str:
     """Format a slowdown, with a qualifier if it is a bound. A workload's own causes refer to its worst periods."""
+    if isinstance(finding, NoisyNeighbour) and finding.added_wait:
+        return f"waits +{_two_digits(finding.added_wait)} {WAIT_UNIT}"
     change = format_change(finding.slowdown)
     if isinstance(finding, OwnCause):
         return f"up to {change}"
@@ -142,12 +147,28 @@ def describe_comparison(comparison: Comparison) -> str:
 
 
 def format_cost(finding: Finding) -> str:
-    """Format the latency that a finding costs per day, or name the weaker signal that stands in for latency."""
-    if isinstance(finding, NoisyNeighbour | SharedCause) and finding.signal == Signal.CPU_PRESSURE:
-        return "CPU pressure"
+    """Format the latency that a finding costs per day or, if it rests on pressure, the waiting."""
+    if isinstance(finding, NoisyNeighbour) and finding.is_from_pressure:
+        return format_waiting(finding.wait_s_per_day)
     if finding.latency_cost_s_per_day is None:
         return "-"
     return format_daily(max(finding.latency_cost_s_per_day, 0.0))
+
+
+def format_waiting(seconds: float | None) -> str:
+    """Format the time for which pods wait each day: "2.1 h/day waiting"."""
+    return f"{format_daily(seconds)} waiting" if seconds else "-"
+
+
+def describe_lost_time(lost: LostTime, measure: str) -> str:
+    """Give a total, which must not be zero, and its parts: "2 h/day of waiting (75 % noisy neighbours, ...)"."""
+    parts = {
+        "noisy neighbours": sum(lost.aggressors.values()),
+        "crowding": lost.crowding_s_per_day,
+        "unexplained": lost.unexplained_s_per_day,
+    }
+    shares = [f"{format_share(part / lost.total_s_per_day)} {cause}" for cause, part in parts.items() if part]
+    return f"{format_daily(lost.total_s_per_day)} of {measure} ({', '.join(shares)})"
 
 
 def format_share(share: float | None) -> str:
@@ -163,6 +184,9 @@ def format_interval(finding: NoisyNeighbour) -> str:
     """Format the 90 % interval of a slowdown: "60 to 95 %"."""
     if finding.low is None or finding.high is None:
         return "-"
+    if finding.added_wait:
+        stretch = finding.added_wait / finding.slowdown
+        return f"{_two_digits(stretch * finding.low)} to {_two_digits(stretch * finding.high)} s"
     low = round(100 * finding.low)
     high = round(100 * finding.high)
     return f"{low:,} to {high:,} %"

@@ -33,7 +33,7 @@ def list_notes(
     yield from sorted(state.notes)
     if not summary.serving:
         consequence = (
-            "The results rest on CPU pressure, which is weaker evidence and shows only competition for CPU time."
+            "The results rest on pressure, which is weaker evidence and shows only waiting for a CPU or for I/O."
             if summary.has_pressure
             else "CPU pressure is missing or always zero too (it needs cgroup v2), so no slowdown can be measured."
         )

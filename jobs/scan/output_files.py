@@ -37,6 +37,8 @@ CSV_COLUMNS: Final = (
     "latency_cost_s_per_day",
     "last_met",
     "signal",
+    "added_wait",
+    "wait_s_per_day",
     "resource",
     "remote_slowdown",
     "related",

@@ -16,7 +16,7 @@ import pyarrow.compute as pc
 from pipeline.errors import BadInput
 from pipeline.importers import sanity_checks, table_conversion
 from pipeline.importers.table_reader import RawTable, read_table
-from pipeline.schemas import WINDOW_MEASUREMENTS, WINDOWS
+from pipeline.schemas import MAX_RATIO, WINDOW_MEASUREMENTS, WINDOWS
 
 _Ints = npt.NDArray[np.int64]
 
@@ -151,6 +151,7 @@ def _check_measurements(rows: pa.Table) -> Iterator[str]:
     if has_requests != has_latency:
         missing = "latency_sum_s" if has_requests else "requests"
         yield f"there are no values for {missing}, so the file gives no latency; it needs both totals"
-    for name in ("throttled_ratio", "cpu_pressure", "memory_pressure", "node_steal_ratio"):
-        if (largest := pc.max(rows[name]).as_py() or 0.0) > 1.5:  # rates can slightly exceed 1
+    ratios = [name for name in WINDOW_MEASUREMENTS if name.endswith(("_ratio", "_pressure"))]
+    for name in ratios:
+        if (largest := pc.max(rows[name]).as_py() or 0.0) > MAX_RATIO:
             yield f"{name} reaches {largest:g}; it should be a fraction between 0 and 1, not a percentage"

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from datetime import datetime
 
-from featurestore.verdicts import PairStatus, Signal
+from featurestore.verdicts import PRESSURES, PairStatus
 from pipeline.timestamp_format import format_minute
 from rules.framework.advice import Reason
 from rules.framework.request import Request
@@ -31,8 +31,8 @@ def describe_evidence(evidence: Evidence, *, per_pod: bool = False) -> str:
     unit = "busy pod" if per_pod else "concurrent activation"
     node_types = f"node type {evidence.node_type}" if evidence.node_type else "all node types"
     source = "predicted from similar functions" if evidence.status == PairStatus.PREDICTED else "observed"
-    if evidence.signal == Signal.CPU_PRESSURE:
-        source += " in CPU pressure only, which is weaker evidence than latency"
+    if evidence.signal in PRESSURES:
+        source += " in pressure only, which is weaker evidence than latency"
     slowdown, low, high = (f"{100 * value:+.0f} %" for value in (evidence.slowdown, evidence.low, evidence.high))
     return (
         f"{evidence.aggressor} slows {evidence.victim} by {slowdown} per {unit} "

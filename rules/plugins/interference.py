@@ -21,7 +21,7 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from featurestore.array_types import Floats, Mask
-from featurestore.verdicts import Signal
+from featurestore.verdicts import PRESSURES
 from pipeline.records import Labels
 from rules.affinity.pod_terms import (
     DISTINCT_HARM_RATIO,
@@ -265,7 +265,7 @@ def _functions_to_exclude(request: Request, view: View, pairs: FunctionPairs, po
     """Return the functions that the pod must avoid through required, not merely preferred, anti-affinity.
 
     A required term applies on every node, so the slowdown must hold for all node types.
-    It must not rest on CPU pressure. The victim must have declared the goal Performance and the importance High.
+    It must not rest on pressure. The victim must have declared the goal Performance and the importance High.
     The term also keeps later pods of the other function away, so a node must remain for them.
     """
     if request.mode != "require" or not request.constraints.strict:
@@ -273,7 +273,7 @@ def _functions_to_exclude(request: Request, view: View, pairs: FunctionPairs, po
     all_types = (view.pairs.type_of[pairs.rows] == ALL_NODE_TYPES) | (len(view.nodes.types) == 1)
     strict_victim = (np.arange(len(pairs.rows)) < pairs.victim_count) | view.functions.strict[pairs.other]
     selected = _is_confident(view, pairs, policy) & all_types & strict_victim
-    from_latency = np.array([signal != Signal.CPU_PRESSURE for signal in view.pairs.signals])
+    from_latency = np.array([signal not in PRESSURES for signal in view.pairs.signals])
     selected &= from_latency[view.pairs.signal_of[pairs.rows]] & ~view.functions.is_workload[pairs.other]
     others = sorted(set(pairs.other[selected].tolist()))
     return [other for other in others if leaves_node_for(other, request, view, policy)]

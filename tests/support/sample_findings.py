@@ -36,7 +36,7 @@ def build_snapshot(web: str = WEB, encode: str = ENCODE) -> Snapshot:
     pairs = [
         pair(CART, BACKUP, 0.8, 0.99, latency_cost_s_per_day=90.0, affected_share=0.02, remote_slowdown=0.2),
         pair(web, encode, 0.3, 0.95, latency_cost_s_per_day=7560.0, affected_share=0.34, baseline_latency_s=0.02),
-        pair(CACHE, LOGS, 0.9, 0.99, latency_cost_s_per_day=1e6, signal="cpu_pressure"),
+        pair(CACHE, LOGS, 0.9, 0.99, wait_s_per_day=86_400.0, added_wait=1.8, signal="cpu_pressure"),
         pair(web, LOGS, 0.0, 0.02),
         pair(web, BACKUP, 0.2, 0.89),
         pair(web, CACHE, None, None, status="unknown", reason="steady_usage"),

@@ -24,7 +24,7 @@ def with_verdict(pair: Mapping[str, Any]) -> dict[str, Any]:
         has_few_overlaps=np.bool_(status in ("unknown", "predicted")),
         has_prediction=np.bool_(status == "predicted"),
         excludes_harm=np.bool_(pair.get("signal") == "latency"),
-        is_from_cpu_pressure=np.bool_(pair.get("signal") == "cpu_pressure"),
+        is_from_pressure=np.bool_(pair.get("signal") == "cpu_pressure"),
     )
     reason = Reason(pair.get("reason") or decide(checks)[0])
     return {**pair, "verdict": reason.verdict.value, "reason": reason.value}

@@ -83,7 +83,7 @@ def evidence_row(slowdown: float, error: float = 0.01, **changes: Any) -> dict[s
         "victim": "web", "aggressor": "hog", "signal": "latency", "is_used": True, "is_everywhere": False,
         "has_contrast": False, "activations": 10, "shared_minutes": 50.0, "last_met": 0.0, "effective_overlaps": 4.0,
         "affected_work": 30.0, "burst_windows": 100.0, "remote_slowdown": 0.0, "baseline_latency_s": 0.02,
-        "peak_slowdown": np.nan,
+        "load_slowdown": 0.0, "load_error": 0.0, "lost_s": 0.0,
     }  # fmt: skip
     cpu = {"usable": 1.0, "varies": 1.0, "usage": 1.0, "exposed_s": 100.0}
     for name in COMPARISONS:

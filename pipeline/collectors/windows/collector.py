@@ -5,6 +5,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from datetime import timedelta
+from functools import partial
 from typing import Final, Literal, NamedTuple
 
 import numpy as np
@@ -69,6 +70,7 @@ _USAGE_COLUMNS: Final = {
     ),
     "throttled_ratio": _UsageColumn(metrics.THROTTLING, ("pod.cpu_throttled",), combine="divide"),
     "cpu_pressure": _UsageColumn((metrics.PRESSURE,), ("pod.cpu_pressure",), prefers_pod_series=True),
+    "io_pressure": _UsageColumn((metrics.IO_PRESSURE,), ("pod.io_pressure",), prefers_pod_series=True),
     "memory_pressure": _UsageColumn((metrics.MEMORY_PRESSURE,), ("pod.memory_pressure",), prefers_pod_series=True),
 }
 
@@ -194,8 +196,12 @@ def _collect_part(
     # On a node without usage, a pod would seem to have no neighbours.
     measured = {node for by_node in usage.values() for node in by_node}
     latency = {pod: columns for pod, columns in latency.items() if pod in usage or history.find_node(pod) in measured}
-    steal = _read_steal(WindowReader(source, grid, survey.steal_interval_s), genuine, history, hosts)
-    windows = _build_table(grid, usage, latency, history, history.read_nodes(hosts), steal)
+    node_reader = WindowReader(source, grid, survey.steal_interval_s)
+    read_mode = partial(_read_cpu_mode, node_reader, genuine, history, hosts)
+    node_usage = {"node_steal_ratio": read_mode("steal")}
+    if survey.has_pressure:  # Only the attribution of waiting needs the work outside pods.
+        node_usage["node_busy_ratio"] = _subtract_idle(read_mode("idle"), read_mode("iowait"))
+    windows = _build_table(grid, usage, latency, history, history.read_nodes(hosts), node_usage)
     at = to_datetime(grid.end)
     calls = [(caller, callee, at) for caller, callee in sorted(history.read_calls())]
     workloads = [
@@ -275,13 +281,17 @@ def _read_usage(
     return usage, {host: nodes.pop() for host, nodes in hosts.items() if len(nodes) == 1}
 
 
-def _read_steal(
-    reader: WindowReader, options: QueryOptions, history: PodHistory, hosts: Mapping[str, str]
+def _subtract_idle(idle: Mapping[str, Floats], iowait: Mapping[str, Floats]) -> dict[str, Floats]:
+    return {node: np.maximum(1 - share - iowait.get(node, 0.0), 0.0) for node, share in idle.items()}
+
+
+def _read_cpu_mode(
+    reader: WindowReader, options: QueryOptions, history: PodHistory, hosts: Mapping[str, str], mode: str
 ) -> dict[str, Floats]:
-    """Read the share of each node's CPU time that the hypervisor took."""
+    """Read the share of each node's CPU time in one of node-exporter's modes."""
     by = (*options.node_labels, *ORIGIN_LABELS)
     rates = WindowValues()
-    selector = build_selector(metrics.NODE_CPU, options.match, 'mode="steal"')
+    selector = build_selector(metrics.NODE_CPU, options.match, f'mode="{mode}"')
     if reader.interval_s:
         with skip_if_refused(metrics.NODE_CPU, history.notes):
             rates = reader.read_rates([Counter(f"avg by ({join_labels(by)}) ({selector})")], [Aggregation("max", by)])
@@ -300,8 +310,8 @@ def _read_usage_column(reader: WindowReader, column: str, survey: Survey, option
         return _add_queries(reader, filter(None, parts), options.match)
     if survey.cpu_metric != metrics.CPU:
         return kubeletstats.read_column(reader, column, survey.cpu_metric, options.match)
-    if column == "memory_pressure":
-        if not (options.memory_pressure and survey.has_pressure):
+    if column in ("io_pressure", "memory_pressure"):
+        if not survey.has_pressure:
             return {}
         per_pod = metrics.PRESSURE in survey.per_pod
         return _read_level(reader, column, list(definition.metrics), options, per_pod=per_pod)
@@ -346,7 +356,7 @@ def _read_level(
     if column == "memory_bytes":
         return reader.read_means(selectors[0], aggregations)
     counters = [Counter(selector) for selector in selectors]
-    is_ratio = column in ("throttled_ratio", "cpu_pressure", "memory_pressure")
+    is_ratio = column.endswith(("_ratio", "_pressure"))
     reader = replace(reader, counts_from_start=not is_ratio)
     rates = reader.read_rates(counters, aggregations, definition.combine, precise=column == "cpu_cores")
     if is_ratio:
@@ -373,7 +383,7 @@ def _build_table(
     latency: Mapping[PodName, Columns],
     history: PodHistory,
     nodes: Mapping[str, NodeFacts],
-    steal: Mapping[str, Floats],
+    node_usage: Mapping[str, Mapping[str, Floats]],
 ) -> pa.Table:
     """Build one row for each pod and window in which its usage or latency was measured."""
     missing = np.full(len(grid), np.nan)
@@ -391,7 +401,7 @@ def _build_table(
             rows = np.flatnonzero((node_index == index) & np.isfinite(list(measured.values())).any(axis=0))
             constants = {"cpu_request_cores": request, "cpu_limit_cores": limit, "node_cpu_cores": facts.cpu_cores}
             measured |= {column: np.full(len(grid), value) for column, value in constants.items()}
-            measured["node_steal_ratio"] = steal.get(node, missing)
+            measured |= {column: values.get(node, missing) for column, values in node_usage.items()}
             subjects.append((history.find_workload(pod), "/".join(pod), node, facts.node_type, facts.zone))
             positions.append(rows)
             blocks.append(np.stack([measured.get(column, missing)[rows] for column in WINDOW_MEASUREMENTS]))

@@ -35,6 +35,7 @@ DISK: Final = ("container_fs_reads_bytes_total", "container_fs_writes_bytes_tota
 THROTTLING: Final = ("container_cpu_cfs_throttled_periods_total", "container_cpu_cfs_periods_total")
 PRESSURE: Final = "container_pressure_cpu_waiting_seconds_total"
 MEMORY_PRESSURE: Final = "container_pressure_memory_waiting_seconds_total"
+IO_PRESSURE: Final = "container_pressure_io_waiting_seconds_total"
 _CADVISOR: Final = (CPU, MEMORY, *NETWORK, *DISK, *THROTTLING, PRESSURE)
 #: The counters of the pods' CPU time, in order of preference.
 CPU_METRICS: Final = (CPU, *kubeletstats.SPELLINGS)
@@ -114,7 +115,6 @@ class QueryOptions:
         node_labels: Labels of cAdvisor's series that identify the node, in order of preference.
         replica_labels: Labels that differ between replicas of the server.
         queries: The user's replacements for usage queries, keyed like ``pod.cpu_cores``. An empty one is not sent.
-        memory_pressure: Whether to read memory pressure, which only the model of functions uses.
         monitoring_namespaces: Further namespaces whose pods may report on others. See `provenance`.
         nodes: If not empty, only the pods on these nodes are read.
         node_match: A matcher for cAdvisor's series of these nodes, if one is known.
@@ -125,7 +125,6 @@ class QueryOptions:
     node_labels: tuple[str, ...] = ("node", "kubernetes_node", "instance")
     replica_labels: tuple[str, ...] = ("replica", "prometheus_replica", "__replica__")
     queries: Mapping[str, str] = field(default_factory=dict)
-    memory_pressure: bool = False
     monitoring_namespaces: tuple[str, ...] = ()
     nodes: tuple[str, ...] = ()
     node_match: str = ""

@@ -5,6 +5,7 @@ from datetime import timedelta
 import pandas as pd
 import pyarrow as pa
 import pytest
+from msgspec.structs import replace
 
 from featurestore.finding_records import Outcome
 from featurestore.findings.comparison import compare_scans
@@ -81,3 +82,23 @@ def test_absurd_latency_does_not_enter_the_baseline() -> None:
     rows.loc[::50, ["requests", "latency_sum_s"]] = 1e-300, 1e300
     [finding] = add_measurements(FINDINGS, pa.Table.from_pandas(rows, preserve_index=False)).findings
     assert finding.reference.latency_s == pytest.approx(0.03, rel=0.05)
+
+
+@pytest.mark.parametrize(("slowdown", "verdict"), [(0.0, "fixed"), (SLOWDOWN, "still_there")])
+def test_a_finding_from_pressure_is_checked_by_its_waiting(slowdown: float, verdict: str) -> None:
+    def to_pressure(rows: pd.DataFrame) -> pa.Table:
+        rows = rows.eval("cpu_pressure = cpu_cores * (latency_sum_s / requests / 0.015 - 1)")
+        return pa.Table.from_pandas(rows.drop(columns=["requests", "latency_sum_s"]))
+
+    findings = replace(FINDINGS, findings=[replace(FINDING, signal="cpu_pressure")])
+    before = add_measurements(findings, to_pressure(simulate_windows(2).to_pandas()))
+    [outcome] = compare_scans(before, Findings(), to_pressure(later(slowdown))).outcomes
+    assert (outcome.verdict, outcome.signal) == (verdict, "cpu_pressure")
+
+
+def test_nodes_without_pressure_or_size_are_named() -> None:
+    rows = simulate_windows(1).to_pandas()
+    rows["cpu_pressure"] = rows["node"].map({"n0": 0.1, "n1": 0.0})
+    without_pressure, without_size = add_measurements(Findings(), pa.Table.from_pandas(rows)).notes
+    assert "on n1, n2," in without_pressure
+    assert "of n0 is unknown" in without_size

@@ -30,7 +30,7 @@ def store_rows(tmp_path: Path, windows: Sequence[tuple[Any, ...]]) -> Store:
     columns = ("pod", "node", "requests", "latency_sum_s", "cpu_pressure", "disk_bytes_per_s")
     rows = [
         {"time": START + timedelta(minutes=minute), "seconds": 60.0, "workload": values[0][0], "node_type": ""}
-        | dict(zip(columns, values, strict=True))
+        | dict(zip(columns, values, strict=True), cpu_cores=0.5)
         for minute, *values in windows
     ]
     store = Store(tmp_path / "store.duckdb")
@@ -49,7 +49,7 @@ def test_series_of_a_worked_example(tmp_path: Path) -> None:
     series = plots["v", "a"].timeline
     assert (series.together, series.elsewhere, series.usage) == ([0.2, None], [0.1, 0.3], [7.0, None])
     series = plots["v", "v"].timeline
-    assert (series.together, series.elsewhere) == ([0.4, None], [0.1, 0.2])
+    assert (series.together, series.elsewhere) == ([0.8, None], [0.2, 0.4])
 
 
 def test_leaves_out_the_windows_in_which_another_aggressor_is_busy(tmp_path: Path) -> None:

@@ -88,7 +88,12 @@ def test_estimate_has_its_interval_and_says_what_the_probability_means():
         ),
         ("missing", "did not share", {"pair": {"activations": 0}}, {}),
         ("missing", "more time together", {"pair": {"probability": 0.6}}, {}),
-        ("missing", "export a request latency", {"pair": {"signal": "cpu_pressure"}}, {}),
+        (
+            "missing",
+            "export a request latency",
+            {"pair": {"signal": "cpu_pressure"}, "victim": {"signal": "cpu_pressure"}},
+            {},
+        ),
         (
             "missing",
             "one replica",

@@ -84,10 +84,11 @@ def test_names_the_aggressor_and_clears_a_heavier_neighbour(other_nodes: str) ->
     )
     assert hog["probability"] > 0.99
     assert hog["low"] < 0.5 < hog["high"]
-    assert hog["slowdown"] == pytest.approx(0.5, abs=0.05)
+    # The estimate allows for half a window of blur in each burst, which these windows do not have.
+    assert hog["slowdown"] == pytest.approx(0.55, abs=0.03)
     assert hog["affected_share"] == pytest.approx(HOG.mean() / (1 + len(replicas)))
     # While the hog is busy, each of 100 requests per window loses 10 ms.
-    assert hog["latency_cost_s_per_day"] == pytest.approx(HOG.mean() * 86_400 / WINDOW_S, rel=0.1)
+    assert hog["latency_cost_s_per_day"] == pytest.approx(1.1 * HOG.mean() * 86_400 / WINDOW_S, rel=0.1)
     assert pairs["innocent"]["probability"] < 0.05
     assert assessments["web"]["replicas"] == 1 + len(replicas)
 
@@ -96,6 +97,11 @@ def test_names_the_resource_that_explains_the_latency() -> None:
     backup = pod("backup", "a", cpu_cores=INNOCENT, disk_bytes_per_s=5e7 * HOG)
     pairs, _ = analyze(service("web", "a", 1 + 0.3 * HOG), backup)
     assert (pairs["backup"]["resource"], round(pairs["backup"]["slowdown"], 1)) == ("disk", 0.3)
+
+
+def test_a_trickle_of_network_traffic_is_not_named_as_the_cause() -> None:
+    job = pod("job", "a", cpu_cores=HOG * noise(3, 0.2), network_bytes_per_s=2e5 * HOG)
+    assert analyze(service("web", "a", 1 + 0.3 * HOG), job)[0]["job"]["resource"] == "cpu"
 
 
 def test_a_steady_neighbour_of_few_replicas_is_only_suspected() -> None:
@@ -254,10 +260,10 @@ def test_callers_and_callees_are_related(call: tuple[str, str]) -> None:
 
 def test_cpu_pressure_replaces_latency_without_counting_own_throttling() -> None:
     waiting = (0.2 * (0.02 + 0.5 * HOG) + 0.3 * INNOCENT) * noise(4)
-    web = pod("web", "a", cpu_cores=0.2, cpu_pressure=-np.expm1(-waiting), throttled_ratio=0.5 * INNOCENT)
+    web = pod("web", "a", cpu_cores=0.2, cpu_pressure=waiting, throttled_ratio=0.5 * INNOCENT)
     pairs, _ = analyze(web, *neighbours())
     assert (blamed(pairs), pairs["hog"]["signal"]) == ({"hog"}, "cpu_pressure")
-    assert pairs["hog"]["slowdown"] == pytest.approx(0.5, abs=0.1)
+    assert pairs["hog"]["added_wait"] == pytest.approx(0.5, abs=0.1)
 
 
 @pytest.mark.parametrize(
@@ -395,3 +401,10 @@ def test_steady_aggressors_that_each_slow_half_of_the_replicas_are_not_cleared()
     steady = [pod(f"steady-{ord(node) % 2}", node, cpu_cores=2.0) for node in nodes]
     pairs, _ = analyze(*(service("web", node, 1.35) for node in nodes), *steady)
     assert [pair["reason"] for pair in pairs.values()] == ["steady_usage"] * 2
+
+
+def test_the_size_is_right_if_the_victim_also_needs_more_cpu_time() -> None:
+    factor = 1 + 0.5 * HOG
+    replicas = [service("web", "a", factor, cpu_cores=0.1 * factor), service("web", "b")]
+    pairs, _ = analyze(*replicas, pod("hog", "a", cpu_cores=0.05 + 3 * HOG))
+    assert pairs["hog"]["slowdown"] == pytest.approx(0.5, abs=0.07)

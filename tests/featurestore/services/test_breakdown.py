@@ -24,6 +24,7 @@ PAIRS = pd.DataFrame(
         "verdict": VERDICTS.values(),
         "status": ["observed", "observed", "observed", "related", "observed"],
         "resource": "disk",
+        "signal": "latency",
         "slowdown": 0.25,
         "probability": np.nan,
     }

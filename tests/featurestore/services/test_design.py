@@ -5,7 +5,7 @@ import pytest
 
 from featurestore.services.design import build_design
 from featurestore.services.exposure import Activity
-from featurestore.services.signals import choose_signal
+from featurestore.services.signals import read_latency
 from featurestore.services.types import Part, WindowOptions
 from tests.support.window_model import (
     activity_of,
@@ -17,8 +17,8 @@ from tests.support.window_model import (
 
 def build(*pods, window_s=None, **options):
     panel = to_panel(*pods, window_s=window_s)
-    signal, _ = choose_signal(panel, 0, WindowOptions())
-    crowding = np.full((len(panel.nodes), panel.n_windows), 0.5)
+    signal = read_latency(panel, 0)
+    crowding = np.full((len(panel.nodes), panel.n_windows, 2), [0.5, 0.25])
     return build_design(panel, activity_of(panel), signal, crowding, WindowOptions(**options))
 
 

@@ -6,8 +6,7 @@ import pytest
 
 from featurestore.finding_records import Cause
 from featurestore.services import nodes
-from featurestore.services.signals import choose_signal
-from featurestore.services.types import WindowOptions
+from featurestore.services.signals import read_latency
 from tests.support.window_model import (
     activity_of,
     pod,
@@ -20,7 +19,7 @@ INCIDENT = np.repeat([0.0, 1, 0], [4, 3, 5])
 
 def compare(*pods):
     panel = to_panel(*pods)
-    signals = [choose_signal(panel, code, WindowOptions())[0] for code in range(len(panel.workloads))]
+    signals = [read_latency(panel, code) for code in range(len(panel.workloads))]
     return panel, nodes.compare_with_peers(panel, filter(None, signals))
 
 
@@ -38,19 +37,12 @@ def test_the_difference_between_replicas_is_shrunk_and_bounded(replicas, slownes
     assert nodes.estimate_pod_sd(peers) == pytest.approx(expected)
 
 
-@pytest.mark.parametrize(("workloads", "slope", "explained"), [(4, 1.0, 1.0), (2, 1.0, 0.0), (4, 0.3, 0.0)])
-def test_crowding_needs_many_workloads_and_a_clear_curve(workloads, slope, explained):
-    load = np.repeat([0.2, 0.6, 0.8, 0.9, 1.0], [8, 8, 8, 8, 1])
-    excess = np.maximum(load - 0.6, 0)
-    fillers = [
-        pod(str(number), "a", cpu_cores=8 * load / workloads, node_cpu_cores=8.0) for number in range(workloads)
-    ]
-    panel, peers = compare(
-        service("web", "a", slope * excess + 0.05 * (load > 0.5)),
-        *(service("web", node, 0 * load) for node in "bc"),
-        *fillers,
-    )
-    assert nodes.estimate_crowding(panel, activity_of(panel), peers)[0] == pytest.approx(explained * excess, abs=1e-5)
+@pytest.mark.parametrize(("workloads", "share"), [(8, 1.0), (4, 0.5), (2, 0.0)])
+def test_crowding_needs_many_workloads_and_a_busy_node(workloads, share):
+    cores = np.array([2, 6]) / workloads
+    panel = to_panel(*(pod(str(number), "a", cpu_cores=cores, node_cpu_cores=8.0) for number in range(workloads)))
+    terms = nodes.measure_crowding(panel, activity_of(panel))[0]
+    assert terms == pytest.approx(share * np.array([[0, 0, 0], [1 / 4, 1 / 12, 0]]))
 
 
 @pytest.mark.parametrize(
@@ -64,6 +56,8 @@ def test_crowding_needs_many_workloads_and_a_clear_curve(workloads, slope, expla
         ({"x/a": 0.3}, {"cpu_cores": 2 + 0.1 * INCIDENT}, 0, False),
         ({"x/a": 0.3}, {"cpu_cores": 2 + 0.4 * INCIDENT}, 0, True),
         ({"x/a": 0.3}, {"node_steal_ratio": 0.06 * INCIDENT}, 0, True),
+        ({"x/a": 0.3, "y/b": 0.5}, {"cpu_cores": 4 * INCIDENT, "node_cpu_cores": 8.0}, 0, False),
+        ({"x/a": 0.3, "y/b": 0.5}, {"cpu_cores": 4 * INCIDENT, "node_cpu_cores": 16.0}, 0, True),
     ],
 )
 def test_a_slow_node_needs_a_second_witness(services, other_pod, explained, is_slow):
@@ -73,7 +67,9 @@ def test_a_slow_node_needs_a_second_witness(services, other_pod, explained, is_s
         code: (panel.rows_of(code), 1 + services[name] * INCIDENT, explained * INCIDENT)
         for code, name in enumerate(sorted(services))
     }
-    assert nodes.find_slow_periods(panel, unexplained)[0] == pytest.approx(0.3 * INCIDENT * is_slow)
+    assert nodes.find_slow_periods(panel, activity_of(panel), unexplained)[0] == pytest.approx(
+        0.3 * INCIDENT * is_slow
+    )
 
 
 def test_overcommitted_periods_are_joined_and_priced():

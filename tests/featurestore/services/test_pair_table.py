@@ -16,7 +16,9 @@ def measured(comparison, slowdown, error=0.01):
 
 
 def judge(rows, window_s=300):
-    return judge_pairs(pd.DataFrame(rows), [("web", "web")], window_s, WindowOptions()).set_index("aggressor")
+    evidence = pd.DataFrame(rows)
+    pairs = judge_pairs(evidence, [("web", "web")], window_s, WindowOptions())
+    return pairs.set_index("aggressor").loc[evidence["aggressor"].unique()]
 
 
 def test_each_kind_of_evidence_gets_its_reason():
@@ -35,6 +37,8 @@ def test_each_kind_of_evidence_gets_its_reason():
         ("shared_cause", evidence_row(0.0, remote_slowdown=0.2)),
         ("too_many_neighbours", evidence_row(0.0, usable_cpu=0)),
         ("cpu_pressure_only", evidence_row(0.0, signal="cpu_pressure", victim="db")),
+        ("adds_load", evidence_row(0.0, load_slowdown=0.06, load_error=0.02)),
+        ("no_effect", evidence_row(0.0, load_slowdown=0.06, load_error=0.05)),
         ("light_user", evidence_row(0.2, usage_cpu=0.24)),
         ("clear_effect", evidence_row(0.2, usage_cpu=0.26)),
         ("clear_effect", evidence_row(0.2, usage_cpu=0.24, usage_disk=0.6)),
@@ -52,6 +56,18 @@ def test_agreeing_levels_change_the_verdict_but_not_the_probability():
     alone = judge([evidence_row(0.17, 0.05, **measured("levels", 0.15, 0.1))]).iloc[0]
     assert (agreed["reason"], alone["reason"]) == ("levels_agree", "likely")
     assert agreed["probability"] == alone["probability"]
+
+
+def test_the_load_curve_raises_a_size_but_never_lowers_one():
+    rows = [evidence_row(0.3, aggressor=str(size), load_slowdown=size, load_error=0.01) for size in (0.1, 0.6)]
+    assert judge(rows)["slowdown"].tolist() == pytest.approx([0.3, 0.6], rel=0.03)
+
+
+def test_waiting_decides_only_what_latency_leaves_open():
+    rows = []
+    for name, error in (("clear", 0.01), ("noisy", 0.5)):
+        rows += [evidence_row(0.3, error, aggressor=name), evidence_row(0.9, aggressor=name, signal="cpu_pressure")]
+    assert judge(rows)["reason"].tolist() == ["clear_effect", "wait_rises"]
 
 
 def test_the_tail_can_blame_but_not_clear():
@@ -72,17 +88,12 @@ def test_the_tail_can_blame_but_not_clear():
     assert pairs.loc["tail", ["slowdown", "slow_request_increase"]].tolist() == pytest.approx([0, 1], abs=0.03)
 
 
-@pytest.mark.parametrize(
-    ("levels", "expected"),
-    [([0.4, 0.4, 0.4, 0.55, 0.8], [0.4, 0.4, 0.4, 0.4, 0.8]), ([0.3, 0.55, 0.55], [0.4, 0.55, 0.55])],
-)
-def test_the_levels_give_the_size_if_they_are_clearly_or_usually_larger(levels, expected):
-    rows = [evidence_row(0.4, aggressor=str(index), **measured("levels", size)) for index, size in enumerate(levels)]
-    assert judge(rows)["slowdown"].tolist() == pytest.approx(expected, rel=0.03)
+def test_the_levels_give_the_size_if_they_are_larger():
+    rows = [evidence_row(0.4, aggressor=str(size), **measured("levels", size)) for size in (0.3, 0.55)]
+    assert judge(rows)["slowdown"].tolist() == pytest.approx([0.4, 0.55], rel=0.03)
 
 
-def test_short_bursts_raise_the_size_up_to_a_credible_peak():
-    rows = [evidence_row(0.4, aggressor=str(peak), burst_windows=2, peak_slowdown=peak) for peak in (9, 0.35, 0.2)]
-    pairs = judge(rows, window_s=60)
-    assert pairs["slowdown"].tolist() == pytest.approx([0.4 * 17 / 16, 0.35, 0.4 * 17 / 16], rel=0.015)
+def test_short_bursts_raise_the_size():
+    pairs = judge([evidence_row(0.4, burst_windows=2)], window_s=60)
+    assert pairs["slowdown"].tolist() == pytest.approx([0.4 * 17 / 16], rel=0.015)
     assert pairs["high"].to_numpy() == pytest.approx(0.4 * np.exp(1.645 * 0.15) * 1.5, rel=0.03)

@@ -66,7 +66,7 @@ def test_an_effect_that_recurs_is_penalised_less_as_a_coincidence():
 def test_slices_are_converted_to_one_busy_usage():
     """The activities 1 and 5 have the weights 1 and 25. In both slices, each unit of activity adds 10 %."""
     idle = evidence_row(0.1, burst_windows=27.0, has_contrast=True, is_everywhere=True, is_used=False)
-    busy = evidence_row(0.5, usage_cpu=5 ** (1 / 1.1), varies_cpu=0, burst_windows=1.0, peak_slowdown=1.0, last_met=9)
+    busy = evidence_row(0.5, usage_cpu=5 ** (1 / 1.1), varies_cpu=0, burst_windows=1.0, last_met=9)
     level = 126 / 26
     expected = {
         "usage_cpu": level ** (1 / 1.1),
@@ -74,7 +74,6 @@ def test_slices_are_converted_to_one_busy_usage():
         "effective_overlaps": 24 / level,
         "affected_work": 30,
         "burst_windows": 2,
-        "peak_slowdown": level / 5,
         "varies_cpu": False,
         "has_contrast": True,
         "is_everywhere": False,

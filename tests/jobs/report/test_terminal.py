@@ -16,7 +16,7 @@ from tests.support.sample_findings import build_snapshot
 def test_row_shows_slowdown_interval_latency_and_cost() -> None:
     lines = [" ".join(line.split()) for line in render_details(read_findings(build_snapshot(), "c1")).splitlines()]
     assert "1 shop/web batch/encode +30 % 24 to 38 % 20 → 26 ms 2.1 h/day" in lines
-    assert "3 shop/cache ops/logs +90 % 72 to 112 % - CPU pressure" in lines
+    assert "3 shop/cache ops/logs waits +1.8 s/CPU-s 1.4 to 2.2 s - 24 h/day waiting" in lines
 
 
 def test_summary_adds_up_the_time_that_an_aggressor_costs() -> None:

@@ -144,7 +144,7 @@ def server(tmp_path_factory):
 
 def read(client, seconds=300, **options) -> dict[tuple[str, str], list[float]]:
     """Return the values from the fifth to the tenth minute by pod and column."""
-    queries = QueryOptions(memory_pressure=True, **options)
+    queries = QueryOptions(**options)
     survey = survey_server(client, T0 + 300, T0 + 600, queries)
     values = defaultdict(list)
     for part in collect_windows(client, Grid(T0 + 300, T0 + 600, seconds), survey, queries, KnownCluster(), {}):
