@@ -286,7 +286,7 @@ def build_panel(windows: pa.Table, window_s: float | None = None) -> Panel | Non
         node_busy=mean(stored.read_delayed("node_busy_ratio", delay_s)),
         steal=mean(stored.read("node_steal_ratio")),
         busy_usage=np.column_stack(busy_usage),
-        cpu_request=cpu_requests.reindex(range(len(names))).to_numpy(np.float64),
+        cpu_request=np.asarray(cpu_requests.reindex(range(len(names))), np.float64),
         total_requests=total_by_workload(requests),
         total_latency=total_by_workload(latency_sum),
     )

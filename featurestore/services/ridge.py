@@ -75,7 +75,7 @@ def _solve(precision: Floats, shift: Floats, n_signed: int) -> Floats:
 
 def _estimate_long_run_variance(residual: Floats, n_fitted: float) -> float:
     """Return the variance of independent noise that would make a mean as uncertain as this residual does."""
-    squares = residual @ residual + 1e-12
+    squares = float(residual @ residual) + 1e-12
     autocorrelation = residual[1:] @ residual[:-1] / squares
     persistence = np.clip(autocorrelation, 0, MAX_PERSISTENCE)
     count = max(len(residual) - n_fitted - 2, 1.0)  # Subtracting 2 gives the variance of Student's t distribution.

@@ -8,6 +8,8 @@ import pytest
 from benchmarks.simulation import cluster
 from benchmarks.simulation.cluster import ScenarioConfig
 
+pytestmark = pytest.mark.slow
+
 PLAIN = ScenarioConfig(
     functions=6, nodes=4, activations=4000, noisy=0, throttled=0, renewed=0, skew=0, ambiguous=0, capacity=50, hosts=0
 )

@@ -61,7 +61,8 @@ def test_documented_job_is_planned_submitted_and_cancelled(api: KubeApi, page: s
         api.put(NODES, tagged)
     Path("job.yaml").write_text(example(f"docs/how-to/{page}.md", "job: ex"))
     before = api.all(NODES)
-    [planned], [dry_run, submitted, _] = documented("streams plan"), documented("streams submit")
+    [planned] = [words for words in documented("streams plan") if "--nodes" not in words]
+    dry_run, submitted, _ = documented("streams submit")
     run(planned)
     run(dry_run)
     assert (api.all(NODES), api.all(PODS)) == (before, {})

@@ -194,7 +194,7 @@ def _concatenate(parts: deque[Exposure], functions: int) -> Exposure:
     stacked = Exposure(
         rows=np.empty(n_rows, np.int32),
         indptr=np.zeros(n_rows + 1, np.int64),
-        indices=np.empty(n_entries, _index_type(functions)),  # type: ignore[arg-type]
+        indices=np.empty(n_entries, _index_type(functions)),
         values=np.empty(n_entries),
         end_counts=np.empty(n_entries, np.uint16),
     )

@@ -79,11 +79,11 @@ def build_lineage(records: pa.Table, activations: Activations) -> Lineage | None
     if "parent_id" not in records.column_names or records["parent_id"].null_count == len(records):
         return None
     has_pod = ~to_mask(records["composite"])
-    request = _find_requests(records)[has_pod]
-    codes, request = np.unique(request, return_inverse=True)
-    if len(codes) == len(request):
+    components = _find_requests(records)[has_pod]
+    codes, positions = np.unique(components, return_inverse=True)
+    if len(codes) == len(positions):
         return None
-    request = request.astype(np.int32)
+    request = positions.astype(np.int32)
     waits = _find_waits(activations, _find_parents(records))
 
     # A work period lies before each wait that begins after all earlier waits of its caller have ended.

@@ -17,6 +17,8 @@ from benchmarks.placement.replay.scheduling import Cluster, Measurement, replay_
 from featurestore.snapshot import TABLES, Snapshot
 from rules.view.policy_settings import Policy
 
+pytestmark = pytest.mark.slow
+
 SINCE = datetime(2026, 1, 5, tzinfo=UTC)
 GIB = 2.0**30
 NAMES = ("guest/a", "guest/b", "guest/c")

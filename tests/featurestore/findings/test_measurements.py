@@ -66,6 +66,11 @@ def test_usage_and_reference() -> None:
     assert "94 % busy" in finding.contention.evidence
 
 
+def test_bursts_that_the_period_cuts_off_have_no_run_time() -> None:
+    windows = table(web(), hog(busy=BUSY | np.isin(MINUTES, (0, 59))))
+    assert add_measurements(NEIGHBOUR, windows).cpu_usage[0].run_s == 240
+
+
 def test_interval_of_a_mean_is_that_of_student() -> None:
     rows = pd.DataFrame({"time": range(4), "value": [1.0, 2, 3, 4]})
     assert estimate_mean(rows, "value") == pytest.approx((2.5, 2.353 * math.sqrt(5 / 12)), rel=1e-3)

@@ -104,6 +104,7 @@ def test_a_sliding_period_fits_only_its_new_day(store):
     assert sizes == [len(windows) * 24 // 80] * 3
 
 
+@pytest.mark.slow
 def test_late_data_and_a_crash_give_the_result_of_a_fresh_fit(settings, store, tmp_path, monkeypatch):
     days = [simulate_windows(hours=8, seed=day, day=day) for day in (0, 2, 4)]
     is_late, at = pc.field("time") < BEGIN + HOUR, BEGIN + 120 * HOUR
@@ -165,6 +166,7 @@ def add_day_and_train(settings, store, day, **options):
     return published_pairs(settings)[CART, REPORT]
 
 
+@pytest.mark.slow
 def test_a_pair_is_remembered_after_sixty_days_apart_until_it_proves_harmless(settings, store):
     together = add_day_and_train(settings, store, 0)
     assert together["probability"] > 0.9

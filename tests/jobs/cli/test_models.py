@@ -19,6 +19,8 @@ from jobs.cli import main
 from pipeline.records import Batch
 from pipeline.schemas import TABLES
 
+pytestmark = pytest.mark.slow
+
 NOW = dt.datetime(2024, 5, 1, tzinfo=dt.UTC)
 
 #: A cluster exists only if it has data.

@@ -184,7 +184,8 @@ def test_baseline_checks_earlier_findings_and_fails_only_on_new_ones(scan: Scan,
 def test_namespace_selects_victims_but_not_aggressors(scan: Scan) -> None:
     report = scan_json(scan, "complete", "--namespace", "shop")
     assert ([finding["aggressor"] for finding in report["findings"]], report["not_assessed"]) == ([HOG], [])
-    assert scan_json(scan, "complete", "--namespace", "batch")["findings"] == []
+    result = scan("complete", "-o", "json", "--namespace", "batch")
+    assert (result.code, json.loads(result.out)["findings"]) == (3, [])
     result = scan("complete", "-n", "shpo")
     assert (result.code, result.out, "did you mean shop?" in result.err) == (2, "", True)
 

@@ -70,6 +70,7 @@ def test_output_shows_every_part_in_60_lines(demo_run: tuple[DemoResult, str]) -
     assert "processing > draining > processing > unhealthy > resetting > processing" in text
 
 
+@pytest.mark.slow
 def test_verbose_output_adds_the_details(
     result: DemoResult, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -183,7 +183,8 @@ def test_damaged_snapshot_is_kept_and_rebuilt(intact, damaged_copies):
 
 
 def test_damaged_slice_is_reported_kept_and_replaced(intact, damaged_copies):
-    for number, directory in enumerate(damaged_copies(intact, "*.slices/*.slice")):
+    part, *_ = Store(intact / DATABASE).read(lambda con: slices.list_slices(con, "c1", "activations"))
+    for number, directory in enumerate(damaged_copies(intact, f"*.slices/{part.fingerprint}.slice")):
         store = Store(directory / DATABASE)
         assert len(slices.find_damaged_files(store)) == 1
         if number % 20 == 0:

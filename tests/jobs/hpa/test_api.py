@@ -16,6 +16,8 @@ from rules.hpa import model
 from tests.support.intents import GROUP, allocatable, create_parents, example_documents, label, meta, post_example
 from tests.support.service import FakeBackend, serve_app
 
+pytestmark = pytest.mark.slow
+
 INTENTS = "/v2/projects/p1/composite-apps/ca1/v1/deployment-intent-groups/dig1/hpa-intents"
 CONSUMERS = f"{INTENTS}/i1/hpa-resource-consumers"
 REQUIREMENTS = f"{CONSUMERS}/c1/resource-requirements"

@@ -15,6 +15,8 @@ from jobs.runtime import http_limits
 from jobs.runtime.http_limits import MAX_BODY_BYTES, MAX_REVIEW_BYTES
 from tests.support.service import FakeBackend, encode_json, review, serve_app
 
+pytestmark = pytest.mark.slow
+
 HEAD = b"POST /mutate HTTP/1.1\r\nHost: x\r\n"
 
 

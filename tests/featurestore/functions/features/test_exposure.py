@@ -152,6 +152,7 @@ def test_input_order_does_not_matter(runs, data):
     assert (second == first[order]).all()
 
 
+@pytest.mark.slow
 def test_many_functions_that_always_overlap():
     n, functions = 2_000, 200
     rng = np.random.default_rng(5)

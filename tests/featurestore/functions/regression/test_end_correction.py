@@ -27,6 +27,7 @@ def fit_history(seed, spread, median, aggressor_s, slowdown, count=1_500):
 @pytest.mark.parametrize(
     ("spread", "median", "aggressor_s"), [(0.25, 5, 1), (0.8, 5, 1), (0.8, 1, 5), (0.8, 5, 5), (1.3, 2, 1)]
 )
+@pytest.mark.slow
 def test_slowdowns_are_unbiased(spread, median, aggressor_s, slowdown):
     """Without the correction, a slowdown of 1.5 is estimated as 0.6 for spread 0.8 and a short aggressor.
 

@@ -21,6 +21,8 @@ from tests.support.sample_snapshot import make_sample_snapshot, node_row
 from tests.support.service import review, serve_app, wait_until
 from tests.support.stream_jobs import APART, TOGETHER, term
 
+pytestmark = pytest.mark.slow
+
 REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"
 JOB = {
     "job": "ex",

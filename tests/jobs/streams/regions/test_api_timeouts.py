@@ -14,6 +14,8 @@ from jobs.streams.regions.pe_notifier import NotificationStore
 from jobs.streams.regions.work_queue import WorkQueue
 from rules.regions.events import CheckpointDone
 
+pytestmark = pytest.mark.slow
+
 #: Larger than all buffers between the two ends.
 BIG = 32 * 1024 * 1024
 HEAD = f"PUT {BASE_PATH}/region/0/pe/1/checkpoint HTTP/1.1\r\nHost: x\r\nContent-Length: ".encode()
