@@ -63,10 +63,10 @@ def describe_profile(profile: Mapping[str, Any]) -> str:
     if profile["class_source"] == ClassSource.MEASURED:
         if profile["slowdown_caused"] is not None:
             size = _describe_size(profile["slowdown_caused"], profile["caused_through"])
-            clauses.append(f"slows a typical neighbour by {size}")
+            clauses.append(f"slows a typical measured neighbour by {size}")
         if profile["slowdown_suffered"] is not None:
             size = _describe_size(profile["slowdown_suffered"], profile["suffered_through"])
-            clauses.append(f"a typical neighbour slows it by {size}")
+            clauses.append(f"a typical measured neighbour slows it by {size}")
     if profile["class_reason"]:
         clauses.append(_EXPLANATIONS[profile["class_reason"]])
     if not clauses:

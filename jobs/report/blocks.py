@@ -27,6 +27,7 @@ class Command:
     """A shell command. It is never wrapped, so that it can be copied."""
 
     text: str
+    is_undo: bool = False
 
 
 @dataclass(frozen=True)

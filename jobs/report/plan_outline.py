@@ -117,5 +117,5 @@ def _describe_undo(changes: list[Change]) -> Iterator[Block]:
         is_command = step.startswith(("kubectl ", "KUBECONFIG="))
         if is_command and not follows_command:
             yield Item("Undo", "To revert, run:")
-        yield Command(step) if is_command else Item("Undo", step)
+        yield Command(step, is_undo=True) if is_command else Item("Undo", step)
         follows_command = is_command

@@ -118,6 +118,8 @@ def _render_block(block: Block) -> Iterator[RenderableType]:
             yield _text(block.text, "dim" if block.is_quiet else "")
         case Item():
             yield _render_item(block)
+        case Command(is_undo=True):  # As a comment, it does not revert a change that is pasted with it.
+            yield _code(f"   # {block.text}")
         case Command():
             yield _code(f"   $ {block.text}")
         case Patch():

@@ -166,7 +166,7 @@ def _describe_arm(arm: ArmSummary) -> dict[str, str]:
         "Pods enrolled": f"{arm.enrolled:,}",
         "Pods measured": f"{arm.scored:,}",
         "Stayed Pending": f"{arm.pending:,}{share}",
-        "Median time to schedule": "-" if wait is None else format_duration(wait) if wait > 0 else "0 s",
+        "Median time to schedule": _format_wait(wait),
         "Nodes used": "-" if arm.nodes_used is None else f"{arm.nodes_used:,.1f}".removesuffix(".0"),
     }
 
@@ -198,3 +198,11 @@ def _format_time(at: datetime) -> str:
 
 def _as_sentence(text: str) -> str:
     return f"{capitalize(text).rstrip('.')}." if text else ""
+
+
+def _format_wait(seconds: float | None) -> str:
+    if seconds is None:
+        return "-"
+    if seconds > 0:
+        return format_duration(seconds)
+    return "0 s"

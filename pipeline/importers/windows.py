@@ -151,6 +151,9 @@ def _check_measurements(rows: pa.Table) -> Iterator[str]:
     if has_requests != has_latency:
         missing = "latency_sum_s" if has_requests else "requests"
         yield f"there are no values for {missing}, so the file gives no latency; it needs both totals"
+    usage = ("cpu_cores", "network_bytes_per_s", "disk_bytes_per_s")
+    if has_requests and has_latency and all(rows[name].null_count == rows.num_rows for name in usage):
+        yield "there are no values for cpu_cores, so a neighbour's bursts cannot be seen; add that column"
     ratios = [name for name in WINDOW_MEASUREMENTS if name.endswith(("_ratio", "_pressure"))]
     for name in ratios:
         if (largest := pc.max(rows[name]).as_py() or 0.0) > MAX_RATIO:

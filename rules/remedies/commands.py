@@ -26,7 +26,6 @@ _TYPES: Final = {
 _CUSTOM_RESOURCES: Final = {"rollout": "rollout.argoproj.io", "verticalpodautoscaler": "verticalpodautoscaler"}
 #: Inside a cluster, the reader's name for it is unknown. With this, the shell refuses to run until they give it.
 _UNKNOWN_CONTEXT: Final = '"${CONTEXT:?set it to the context of this cluster}"'
-_UNDO_BY_HAND: Final = "Revert it there."
 _SPEC_PATH: Final = ("spec", "template", "spec")
 
 
@@ -96,12 +95,12 @@ def describe_patch(cluster: Cluster, target: str, manifest: Json, patch: Json, s
 def describe_setting(target: str, summary: str, manager: Manager, patch: Json | list[Json] | None = None) -> Change:
     """Describe a change that is made in a manager."""
     instruction = f"{summary}; set it in {manager.name}"
-    return Change(target, instruction, patch=patch, undo=_UNDO_BY_HAND, manager=manager.name)
+    return Change(target, instruction, patch=patch, undo=f"Revert it in {manager.name}.", manager=manager.name)
 
 
 def without_command(change: Change) -> Change:
     """Return a change that must not be pasted. Its patch is kept."""
-    return Change(change.target, change.summary, patch=change.patch, undo=_UNDO_BY_HAND, manager=change.manager)
+    return Change(change.target, change.summary, patch=change.patch, undo="Revert the patch.", manager=change.manager)
 
 
 def _build_patches(kind: str, manifest: Json, patch: Json) -> tuple[Json | list[Json], Json | list[Json]]:

@@ -29,7 +29,7 @@ EXPECTED = {
     "cron": r"(?s)batch/report.*report\.html",
     "sql": r"batch/cronjob/report\W+1 ",
     "python": r"shop/deployment/cart batch/cronjob/report +0\.[45]",
-    "imports": r"nodes\.yaml",
+    "imports": r"nodes\W+1\W+0\W+0\W+edge",
 }
 #: Commands that need a cluster or another server, or that run until they are interrupted.
 ONLINE = re.compile(r"colocate (-v )?(scan|collect|doctor|serve|streams(?!.*--nodes))|--serve|://")

@@ -46,16 +46,23 @@ _MAX_EXTRA_NODES: Final = 3
 def propose(state: PlanState, findings: Sequence[NoisyNeighbour]) -> Option | None:
     """Propose the fewest new nodes on which all pods of one side end up."""
     aggressor = findings[0].aggressor
-    separable = [each for each in findings if each.victim != aggressor and kind_of(each.victim) != "DaemonSet"]
-    if not separable or kind_of(aggressor) == "DaemonSet":
+    separable = _select_separable(findings)
+    if not separable:
         return None
-    worst = separable[0]
     try:
         return _dedicate(state, aggressor, list_victims(separable), separable)
     except Blocked:
+        victim = separable[0].victim
+        suffered = _select_separable(state.list_suffered_by(victim))
         with suppress(Blocked):
-            return _dedicate(state, worst.victim, [aggressor], [worst])
+            return _dedicate(state, victim, [each.aggressor for each in suffered], suffered)
         raise
+
+
+def _select_separable(findings: Sequence[NoisyNeighbour]) -> list[NoisyNeighbour]:
+    """Leave out the pairs that would meet on the new nodes too."""
+    distinct = [each for each in findings if each.victim != each.aggressor]
+    return [each for each in distinct if "DaemonSet" not in (kind_of(each.victim), kind_of(each.aggressor))]
 
 
 def _dedicate(state: PlanState, workload: str, avoid: Sequence[str], findings: Sequence[NoisyNeighbour]) -> Option:

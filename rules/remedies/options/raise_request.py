@@ -85,7 +85,7 @@ def _build_option(state: PlanState, requests: Mapping[str, float]) -> Option:
         try:
             draft = set_request(draft, victim, cores)
         except Blocked as reason:
-            rejected.append(str(reason))
+            rejected.append(f"for {victim}, {reason}")
         else:
             raised[victim] = draft.state.request_of(victim)
     helped = [finding for victim in raised for finding in state.list_suffered_by(victim)]

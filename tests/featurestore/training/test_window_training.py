@@ -210,7 +210,7 @@ def test_commands_find_the_noisy_neighbour_in_old_imported_windows(tmp_path, mon
 
     [explanation] = json.loads(run("interference", CART, REPORT, "-o", "json").out)
     assert (explanation["windows"]["resource"], explanation["windows"]["shared_minutes"]) == ("cpu", 720)
-    assert f"keep {CART} and" in run("interference", CART, REPORT).out
+    assert "Keep shop/cart off the nodes of batch/report" in run("interference", CART, REPORT).out
     short = ["/".join(name.split("/")[::2]) for name in (CART, REPORT)]
     assert run("interference", *short).out == run("interference", CART, REPORT).out
     table = run("interference", short[0]).out

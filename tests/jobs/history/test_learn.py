@@ -364,7 +364,7 @@ def test_region_that_drains_slower_next_to_a_function_is_its_victim(settings, st
     pairs_of_region = json.loads(run_command("regions:streams/j/0", "-o", "json"))
     assert (pairs_of_region[0]["aggressor"], pairs_of_region[0]["slowdown"]) == ("guest/f1", actual["slowdown"])
     assert run_command("regions:streams/j/0", "guest/f1").startswith(
-        "Effect of guest/f1 on regions:streams/j/0: observed\n"
+        "Effect of guest/f1 on regions:streams/j/0: found\n"
     )
     [explained] = json.loads(run_command("regions:streams/j/0", "guest/f1", "-o", "json"))
     assert sum(item["runs"] for item in explained["evidence"]["nodes"]) == explained["evidence"]["activations"] > 0

@@ -189,6 +189,14 @@ def test_own_nodes_go_to_the_victim_if_the_aggressor_cannot_move() -> None:
     assert propose(dedicate_nodes, FINDINGS, workload(WEB, ["n1"]), pinned).draft.restarts == (WEB,)
 
 
+def test_victim_gets_own_nodes_once_for_all_its_aggressors() -> None:
+    pairs = [replace(FINDINGS.findings[0], aggressor=name, contention=None) for name in (HOG, CART)]
+    pinned = [workload(name, ["n1"], nodeSelector={HOSTNAME: "n1"}) for name in (HOG, CART)]
+    cluster = build_cluster({"n1": "4"}, workload(WEB, ["n1"]), *pinned)
+    [action] = add_plan(replace(FINDINGS, findings=pairs), cluster).plan
+    assert (action.kind, action.gain_s_per_day) == ("dedicate_nodes", 2000)
+
+
 def test_existing_pool_is_used_with_a_command() -> None:
     key = "colocation.internal/dedicated"
     cluster = build_cluster(THREE, SPREAD_WEB, ONE_HOG)
