@@ -39,7 +39,8 @@ def test_scores_are_means_over_the_other_measured_workloads():
     assert outcome(profiles["a"]) == ("noisy", "")
     assert outcome(profiles["d"]) == ("neutral", "single_pairs")
     assert describe_profile(profiles["c"]) == (
-        "noisy and sensitive: slows a typical measured neighbour by 6 %; a typical measured neighbour slows it by 19 %"
+        "noisy and sensitive: slows a typical measured neighbour by 6 %;"
+        " a typical measured neighbour slows it by 19 %"
     )
 
 
