@@ -24,7 +24,7 @@ from tests.support.scheduler_oracle import REQUIRED
 pytestmark = pytest.mark.cluster
 
 PODS_PER_CLUSTER = 20
-POLICY = Policy(mode="require")
+POLICY = Policy(mode="require", workflow_namespaces=frozenset({"ow"}))
 
 
 def schedule(cluster: Cluster, pod: dict[str, Any], *, keep: bool = False) -> str:
