@@ -28,6 +28,7 @@ BENCHMARKS = {
     "slices": "interference.slices",
     "windows": "interference.windows",
     "situations": "interference.situations",
+    "ablation": "interference.ablation",
     "learning": "training.refit",
     "learning_at_once": "training.full_fit",
     "learning_at_rate": "training.sustained_rate",

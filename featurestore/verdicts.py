@@ -56,7 +56,6 @@ class Thresholds:
         excluded_slowdown: The window model clears a pair only if its own data excludes this slowdown with 95 %
             confidence. The prior alone, which says that most neighbours are harmless, must clear nobody.
         visible_slowdown: In addition, this slowdown must exceed two standard errors of the levels.
-        min_waiting: The minimum effect for waiting, which slows down only a part of a request.
         max_error: With a larger standard error, a pair is unknown unless it is found or stands out from that error.
     """
 
@@ -67,7 +66,6 @@ class Thresholds:
     unlikely: float = 0.1
     excluded_slowdown: float = 0.1
     visible_slowdown: float = 0.25
-    min_waiting: float = 0.1
     max_error: float = 0.2
 
 

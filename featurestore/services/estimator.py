@@ -89,7 +89,7 @@ def estimate_waiting(evidence: pd.DataFrame, options: WindowOptions) -> pd.DataF
     error = read("information").clip(lower=1e-6) ** -0.5
     slowdown = read("shift") * error**2
     pairs = _build_interval(slowdown, error, options)
-    pairs["probability"] = special.ndtr((slowdown - THRESHOLDS.min_waiting) / error)
+    pairs["probability"] = special.ndtr((slowdown - MIN_EFFECT) / error)
     pairs["added_wait"] = pairs["slowdown"] * evidence["baseline_latency_s"]
     pairs["resource"] = read_resources(evidence, "usable").argmax(axis=1)
     pairs["is_steady"] = ~varies
@@ -105,13 +105,14 @@ def add_load(pairs: pd.DataFrame, evidence: pd.DataFrame, options: WindowOptions
     The pairwise fit adjusts for crowding and is nearly linear, so it misses most of the harm on a large, full node.
     """
     slowdown = evidence["load_slowdown"]
-    is_clear = slowdown > _Z_95 * evidence["load_error"]
+    margin = _Z_95 * evidence["load_error"]
+    is_clear = slowdown > margin
     is_likely = pairs["probability"] >= THRESHOLDS.likely
     is_from_load = is_likely & is_clear & (slowdown > pairs["slowdown"])
     mainly_load = is_from_load & (slowdown > _ATTENUATION * pairs["slowdown"])
     sizes = _build_interval(slowdown, evidence["load_error"], options)
     sizes["high"] = sizes["high"].clip(lower=pairs["high"])
-    pairs = pairs.assign(is_from_load=mainly_load, load_harms=is_clear & (slowdown >= MIN_EFFECT))
+    pairs = pairs.assign(is_from_load=mainly_load, load_harms=slowdown + margin >= MIN_EFFECT)
     pairs[SIZES] = pairs[SIZES].mask(is_from_load, sizes, axis=0)
     pairs["resource"] = pairs["resource"].mask(mainly_load, RESOURCES.index("cpu"))
     return pairs
@@ -186,7 +187,8 @@ def _summarize(
     shift = read_resources(evidence, f"{comparison}_shift")
     best_measured = np.arange(len(summary)), information.argmax(axis=1)
     error = information[best_measured] ** -0.5
-    estimate = shift[best_measured] * error**2
+    # A speed-up is noise, and must not make up for a large error.
+    estimate = np.maximum(shift[best_measured] * error**2, 0.0)
     return summary.assign(error=error, upper_bound=estimate + _Z_95 * error)
 
 

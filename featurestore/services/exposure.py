@@ -8,7 +8,7 @@ from scipy import sparse
 
 from featurestore.array_types import Floats, Ints, Mask, Singles
 from featurestore.services.panel import Panel
-from featurestore.services.types import CURVATURE, RESOURCES
+from featurestore.services.types import BUSY_ACTIVITY, CURVATURE, RESOURCES
 
 #: Activity is capped at this multiple of the busy usage, so that a few windows cannot decide a fit.
 _MAX_ACTIVITY = 4.0
@@ -95,6 +95,11 @@ class Activity:
         presence = panel.presence[rows]
         window = panel.window[rows]
         usage = panel.usage[rows]
+        # The busy usage includes the inflation that a pod itself causes, so only the deviations from that count.
+        is_busy = usage[:, 0] >= BUSY_ACTIVITY * panel.busy_usage[workload, 0]
+        while_busy = pd.Series(cpu_inflation).where(is_busy)
+        usual_inflation = while_busy.groupby(panel.pod[rows]).transform("median")
+        cpu_inflation = cpu_inflation / usual_inflation.to_numpy(np.float32, na_value=1.0)
         usage[:, 0] /= cpu_inflation
         for resource in used:
             activity = usage[:, resource] / panel.busy_usage[workload, resource]

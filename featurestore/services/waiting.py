@@ -34,7 +34,7 @@ WAIT_PARTS = ("pods", "unexplained", "cpu_limit", "own_threads", "memory")
 #: changes show what the others left over, and not what it asked for.
 _MIN_VARIATION = 0.3
 #: Relative standard error of a steady neighbour's share, which is computed and not fitted.
-_SHARE_ERROR = 0.25
+_SHARE_ERROR = 1 / 3
 #: The kubelet gives a pod without a CPU request the weight of this many cores.
 _MIN_REQUEST = 0.002
 
@@ -196,19 +196,28 @@ class _Victim:
             capacity = np.median(self._activity.capacity[self._panel.node[self._rows]])
             share_of_node = self._panel.busy_usage[workload, resource] / capacity
             prior_sd[:count] *= np.minimum(share_of_node / BUSY_UTILISATION, 1.0)
+            # A pod of low weight gets the time that the others leave, so its usage mirrors theirs.
+            prior_sd[:count] *= np.minimum(self._measure_priority(workload), 1.0)
         fit = fit_ridge(x, columns[:, -1], prior_sd, self._block, n_signed=count, n_removed=self._pod[-1] + 1)
         return fit.effects[:count], fit.measure_errors(np.eye(count, x.shape[1]))
+
+    def _measure_priority(self, workload: Ints) -> Floats:
+        """Return the CPU time that each neighbour wins against the victim, relative to a pod of equal weight."""
+        requests = np.maximum(self._panel.cpu_request, _MIN_REQUEST)
+        rivals = requests[workload]
+        share = rivals / (rivals + requests[self._code])
+        return np.asarray(np.nan_to_num(2 * share, nan=1.0))
 
     def _share_out(self, wait: Floats, workload: Ints, cores: Floats, is_charged: Mask) -> Floats:
         """Split the wait for a CPU that follows no neighbour's usage. Return the neighbours' parts, shape (n, A)."""
         # The throttled seconds are rarely kept, so a throttled period may explain a wait of its whole length.
         from_limit = np.minimum(wait, self._throttled)
-        possible = self._cpu * predict_queue_wait(self._pod_cores + self._outside_cores, self._capacity)
+        priority = self._measure_priority(workload)
+        yielding_cores = cores @ np.maximum(1 - priority, 0.0)
+        competing_cores = np.maximum(self._pod_cores + self._outside_cores - yielding_cores, 0.0)
+        possible = self._cpu * predict_queue_wait(competing_cores, self._capacity)
         queued = np.minimum(wait - from_limit, possible)
 
-        requests = np.maximum(self._panel.cpu_request, _MIN_REQUEST)
-        rivals = requests[workload]
-        priority = np.nan_to_num(2 * rivals / (rivals + requests[self._code]), nan=1.0)
         claims = cores * priority * ~is_charged
         small_pods = np.maximum(self._pod_cores - self._cpu - cores.sum(axis=1), 0.0)
         all_pods = claims.sum(axis=1) + small_pods

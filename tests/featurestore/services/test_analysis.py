@@ -408,3 +408,16 @@ def test_the_size_is_right_if_the_victim_also_needs_more_cpu_time() -> None:
     replicas = [service("web", "a", factor, cpu_cores=0.1 * factor), service("web", "b")]
     pairs, _ = analyze(*replicas, pod("hog", "a", cpu_cores=0.05 + 3 * HOG))
     assert pairs["hog"]["slowdown"] == pytest.approx(0.5, abs=0.07)
+
+
+@pytest.mark.parametrize("victim_nodes", ["ac", "abcd"])
+def test_the_size_is_right_if_a_job_makes_the_victim_need_more_cpu_time(victim_nodes: str) -> None:
+    pods = []
+    for node in "abcd":
+        busy = bursts(ord(node)) * (node in "ab")
+        factor = 1 + 0.5 * busy
+        if node in victim_nodes:
+            pods.append(service("web", node, factor, cpu_cores=0.1 * factor))
+        pods.append(pod("job", node, cpu_cores=3 * noise(ord(node)))[busy > 0])
+    pairs, _ = analyze(*pods)
+    assert pairs["job"]["slowdown"] == pytest.approx(0.5, abs=0.07)

@@ -58,7 +58,8 @@ def test_waiting_for_io_is_attributed_by_disk_usage():
         ({}, {"pods": 0.1, "own_threads": 0.02}),
         ({"throttled_ratio": 0.06}, {"pods": 0.05, "own_threads": 0.01, "cpu_limit": 0.06}),
         ({"node_busy_ratio": 1.0}, {"pods": 0.06, "own_threads": 0.012, "unexplained": 0.048}),
-        ({"hog_request": 0.025}, {"pods": 0.08, "own_threads": 0.04}),
+        # The hog competes with 0.2 of its 0.5 cores, and a queue at 30 % utilisation waits 3/7 s per CPU second.
+        ({"hog_request": 0.025}, {"pods": 0.2 / 7, "own_threads": 0.1 / 7, "unexplained": 0.12 - 0.3 / 7}),
         ({"node_cpu_cores": 32.0}, {"unexplained": 0.12}),
         ({"node_cpu_cores": np.nan, "memory_pressure": 0.3}, {"unexplained": 0.12, "memory": 0.3}),
     ],
@@ -87,3 +88,20 @@ def test_a_slice_obeys_the_options_and_gives_the_true_reason():
     windows = to_windows(*steady_pair(), pod("idle", "a", cpu_cores=1e-4, cpu_pressure=1e-4 * ALWAYS))
     workloads = fit_slice(windows, WindowOptions(window_s=600, min_windows=21)).workloads
     assert workloads["reason"].tolist() == ["no_latency_signal", "too_little_usage", "too_little_history"]
+
+
+def test_a_pod_of_low_weight_that_takes_the_idle_time_does_not_hide_the_aggressor():
+    noise = np.random.default_rng(0).lognormal(0, 0.1, 40)
+    wait = 0.1 * (0.3 + 2 * BUSY) * noise
+    pairs = judge(
+        pod("web", "a", cpu_cores=0.1, cpu_pressure=wait, cpu_request_cores=0.1, node_cpu_cores=1.0),
+        pod("hog", "a", cpu_cores=0.85 * BUSY, cpu_request_cores=0.3),
+        pod("filler", "a", cpu_cores=0.9 - 0.85 * BUSY, cpu_request_cores=0.0),
+    )
+    assert pairs["verdict"].to_dict() == {"hog": "found", "filler": "unknown"}
+    assert pairs.loc["hog", "added_wait"] == pytest.approx(2, rel=0.1)
+
+
+def test_a_steady_pod_of_low_weight_is_not_blamed_for_a_long_wait():
+    pairs = judge(*steady_pair(hog_request=0.005, cpu_cores=0.02, cpu_pressure=0.02 * ALWAYS))
+    assert pairs.loc["hog", "verdict"] == "unknown"
