@@ -42,7 +42,7 @@ class PairChecks:
         excludes_harm: The data meets `Thresholds.excluded_slowdown` and `Thresholds.visible_slowdown`.
         is_from_pressure: The estimate describes the victim's waiting, and not its latency.
         waits_longer: The estimate describes the latency, and the victim's waiting finds the pair.
-        load_harms: By the victim's load curve, the aggressor's CPU usage causes the minimum effect.
+        load_harms: By the victim's load curve, the aggressor's CPU usage may cause the minimum effect.
     """
 
     probability: Floats

@@ -145,7 +145,8 @@ _MEANINGS: Final = {
         Verdict.SUSPECTED, "the victim waits longer next to the neighbour, but its latency metric does not show it"
     ),
     Reason.ADDS_LOAD: _Meaning(
-        Verdict.UNKNOWN, "the pair shows no effect by itself, but the victim slows down under as much load as it adds"
+        Verdict.UNKNOWN,
+        "the pair shows no effect by itself, but the victim may slow down under the load that it adds",
     ),
     Reason.BUSY_EVERYWHERE: _Meaning(
         Verdict.SUSPECTED, "the neighbour is busy next to all replicas at once, so a shared cause would look the same"

@@ -26,13 +26,10 @@ from jobs.demo import service_scan
 FIT_RULES: Mapping[str, tuple[str, object]] = {
     "curvature": ("exposure.CURVATURE", 1.0),
     "skew": ("comparisons.measure_skew", np.zeros_like),
-    "the spread between pods": ("nodes._MIN_POD_SD_SHARE", 1.0),
     "a service's own CPU inflation": ("cpu_inflation._CORRELATIONS", (2.0, 3.0)),
     "the node's CPU inflation": ("cpu_inflation._MIN_NODE_INFLATION", np.inf),
     "the wide placebo": ("design._WIDE_PLACEBO_SD", 0.1),
     "the narrow placebo": ("design._NARROW_PLACEBO_SD", 0.1),
-    "lasting errors of usage": ("comparisons._LASTING_USAGE_ERROR", 0.0),
-    "the timing error": ("design._TIMING_ERROR_S", 0.0),
     "outlier weights in the levels": ("comparisons._HUBER_LEVELS", np.inf),
     "extra neighbours in the joint fit": ("regression._MIN_JOINT_NEIGHBOURS", 1),
     "inflation as a sign of a slow node": ("nodes._MIN_INFLATION", np.inf),
@@ -45,8 +42,6 @@ FIT_RULES: Mapping[str, tuple[str, object]] = {
 VERDICT_RULES: Mapping[str, tuple[str, object]] = {
     "the learned prior": ("estimator.fit_prior", lambda victim, neighbours, likelihood: default_prior(neighbours)),
     "the sampling correction": ("estimator._SAMPLING_S", 0.0),
-    "changes that refute levels": ("estimator._MIN_EPISODES", np.inf),
-    "the minimum of episodes": ("estimator._MIN_EPISODES", 0.0),
     "the limit for small pods": ("prior._MAX_SLOWDOWN", 1e9),
     "light users": ("pair_table._LIGHT_USAGE", 0.0),
     "the tail": ("pair_table._add_tail", lambda mean, tail: mean),

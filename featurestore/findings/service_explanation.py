@@ -15,7 +15,7 @@ from featurestore.findings.function_explanation import (
 )
 from featurestore.findings.ranking import MIN_REMOTE_SLOWDOWN, RESOURCE_NAMES
 from featurestore.schemas import WINDOW_EXPLANATIONS, WINDOW_MIN_EFFECT
-from featurestore.verdicts import PRESSURES, THRESHOLDS, PairStatus, Reason, Signal, Verdict
+from featurestore.verdicts import PRESSURES, PairStatus, Reason, Signal, Verdict
 
 #: The slowdowns that are no neighbour's fault, by column. They refer to the worst tenth of a workload's windows.
 OWN_CAUSES: Mapping[str, str] = {
@@ -105,7 +105,7 @@ def _describe_estimate(facts: WindowPairFacts) -> str:
     subject = (
         f"the time that {victim} spends running or waiting" if uses_pressure else f"the mean latency of {victim}"
     )
-    effect = f"the slowdown exceeds {_format_min_effect(pair)}"
+    effect = f"the slowdown exceeds {format_percent(WINDOW_MIN_EFFECT)}"
     if facts.details.get("slow_request_increase") is not None:
         effect += " or, if that is better supported, that slow requests rise by a quarter"
     estimate = (
@@ -177,7 +177,7 @@ def _describe_missing_data(facts: WindowPairFacts) -> Iterator[str]:
     if pair["status"] != PairStatus.OBSERVED or pair["probability"] is None:
         return
     if pair["reason"] in (Reason.LIKELY, Reason.INCONCLUSIVE):
-        yield f"more time together would show whether the slowdown exceeds {_format_min_effect(pair)}"
+        yield f"more time together would show whether the slowdown exceeds {format_percent(WINDOW_MIN_EFFECT)}"
     if pair["signal"] in PRESSURES and workload.get("signal") != Signal.LATENCY:
         yield f"pressure shows only waiting; export a request latency metric from {victim}"
     if workload.get("replicas") == 1:
@@ -187,10 +187,6 @@ def _describe_missing_data(facts: WindowPairFacts) -> Iterator[str]:
             f"no service mesh metrics show which workloads call each other; if {victim} calls {aggressor}, it may"
             " only be waiting for its responses"
         )
-
-
-def _format_min_effect(pair: Row) -> str:
-    return format_percent(THRESHOLDS.min_waiting if pair["signal"] in PRESSURES else WINDOW_MIN_EFFECT)
 
 
 def _interferes(pair: Row) -> bool:

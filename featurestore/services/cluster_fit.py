@@ -18,7 +18,7 @@ from featurestore.services.panel import Panel
 from featurestore.services.regression import add_other_slowdowns, fit_window_victim
 from featurestore.services.shared_slowness import SharedSlowness
 from featurestore.services.signals import SignalRows, read_latency, read_pressure, read_slow_requests, select_for_fit
-from featurestore.services.types import POD_SD, Part, WindowDesign, WindowFit, WindowOptions
+from featurestore.services.types import Part, WindowDesign, WindowFit, WindowOptions
 from featurestore.services.waiting import WaitFit, fit_waiting
 from featurestore.verdicts import Signal
 
@@ -94,11 +94,9 @@ def fit_cluster(
 
     peers = pd.DataFrame()
     crowding = nodes.measure_crowding(panel, activity)
-    pod_sd = POD_SD
     if services:
         peers = nodes.compare_with_peers(panel, services.values())
-        pod_sd = nodes.estimate_pod_sd(peers)
-    fitter = _VictimFitter(panel, activity, options, crowding, pod_sd, victim)
+    fitter = _VictimFitter(panel, activity, options, crowding, victim)
     wanted = [code for code in services if fitter.is_wanted(code)]
     n_fits = len(services) + len(wanted)
 
@@ -152,7 +150,6 @@ class _VictimFitter:
     activity: Activity
     options: WindowOptions
     crowding: Floats
-    pod_sd: float
     only_victim: str | None
     overlaps: dict[int, Overlaps] = field(default_factory=dict)
     quiet_designs: dict[int, WindowDesign] = field(default_factory=dict)
@@ -198,7 +195,6 @@ class _VictimFitter:
         design, overlaps = build_design(self.panel, self.activity, signal, self.crowding, options, shared)
         if signal.name == Signal.LATENCY:
             self.overlaps[design.victim] = overlaps
-            return replace(design, pod_sd=self.pod_sd)
         return design
 
 

@@ -48,9 +48,9 @@ _SLOWDOWN_SD = 0.5
 MIN_NOISE_SD = 0.02
 #: The largest correlation of the noise between consecutive windows.
 MAX_PERSISTENCE = 0.95
-#: The measured usage may be wrong by this share for many windows.
-_LASTING_USAGE_ERROR = 0.05
-#: `WindowDesign.pod_sd` has the weight of this many pods.
+#: Before any data is seen, replicas are expected to differ by this much in log latency for unknown reasons.
+_POD_SD = 0.12
+#: That guess has the weight of this many pods.
 _POD_SD_WEIGHT = 5.0
 #: A neighbour's variance inflation is shrunk towards the victim's average with the weight of this many blocks.
 _PRIOR_BLOCKS = 8.0
@@ -227,8 +227,7 @@ class Comparison:
         lasting = continues @ (x[1:] * x[:-1])
         beyond_errors = squares - USAGE_ERROR**2 * level
         reliable = np.maximum(lasting, beyond_errors)
-        required = np.maximum(squares / 2, _LASTING_USAGE_ERROR**2 * level)
-        return np.asarray(reliable > required)
+        return np.asarray(reliable > squares / 2)
 
     def _solve(
         self,
@@ -465,7 +464,7 @@ def compare_pods(design: WindowDesign) -> Comparison:
         noise=noise[pods],
         block=design.node[first_rows],
         degrees_of_freedom=float(has_peers[pods].sum()),
-        noise_sd=design.pod_sd,
+        noise_sd=_POD_SD,
         prior_weight=_POD_SD_WEIGHT,
     )
 

@@ -30,10 +30,6 @@ _BLOCKS = 24
 _MIN_BLOCK_WINDOWS = 3
 #: Otherwise it lasts at most this long.
 _MAX_BLOCK_S = 7_200.0
-#: Usage and latency are sampled at times that differ by about this many seconds.
-_TIMING_ERROR_S = 3.0
-#: Relative error of an exposure for other reasons, such as an effect that is not proportional to the usage.
-_EXPOSURE_ERROR = 0.08
 
 #: Prior standard deviation of a workload's effect from any node.
 _PLACEBO_SD = 0.1
@@ -125,7 +121,6 @@ def build_design(
         node=node,
         node_classes=tuple(codes[node] for codes in panel.node_classes),
         windows_per_block=choose_block_length(panel),
-        misalignment=estimate_misalignment(panel.window_s),
         neighbours=neighbours,
         exposure=exposure,
         covariates=covariates,
@@ -141,11 +136,6 @@ def choose_block_length(panel: Panel) -> int:
     """Return `WindowDesign.windows_per_block`."""
     windows = min(panel.n_windows // _BLOCKS, int(_MAX_BLOCK_S / panel.window_s))
     return max(windows, _MIN_BLOCK_WINDOWS)
-
-
-def estimate_misalignment(window_s: float) -> float:
-    """Return `WindowDesign.misalignment` for windows of a given length."""
-    return float(np.hypot(_EXPOSURE_ERROR, _TIMING_ERROR_S / window_s))
 
 
 def _choose_neighbours(overlaps: Overlaps, usage: Floats, limit: int) -> Ints:

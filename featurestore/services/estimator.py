@@ -11,7 +11,6 @@ import pandas as pd
 from scipy import special
 
 from featurestore.array_types import Floats
-from featurestore.services.design import estimate_misalignment
 from featurestore.services.posterior import SlowdownPosterior, spread_prior, update_prior
 from featurestore.services.prior import MIN_EFFECT, default_prior, fit_prior, largest_slowdown, sizing_prior
 from featurestore.services.slices import read_resources
@@ -24,11 +23,9 @@ SIZES = ["slowdown", "low", "high"]
 #: Pairs whose posteriors are in memory at a time.
 _BATCH = 500
 #: The slowdown at the busy usage is extrapolated from other usage levels, with about this relative error.
-_MIN_RELATIVE_ERROR = 0.15
+_RELATIVE_ERROR = 0.15
 #: The usual time between two samples of a counter. Longer windows are hardly blurred.
 _SAMPLING_S = 30.0
-#: Changes say little about a neighbour that was busy in fewer separate periods.
-_MIN_EPISODES = 3.0
 #: The load gives the resource and the cost too if its estimate exceeds the pairwise one by this factor.
 _ATTENUATION = 1.25
 #: The 95th percentile of the standard normal distribution.
@@ -57,10 +54,9 @@ def estimate_pairs(evidence: pd.DataFrame, window_s: float, options: WindowOptio
     usage = read_resources(evidence, "usage")
     neighbours = Neighbours(workload=aggressor, usable=usable, varies=varies, usage=usage)
     is_steady = ~evidence.filter(like="varies_").any(axis=1)
-    relative_error = max(estimate_misalignment(window_s), _MIN_RELATIVE_ERROR)
 
     def summarize(comparison: str, prior: Floats) -> pd.DataFrame:
-        return _summarize(evidence, comparison, prior, options.interval, relative_error)
+        return _summarize(evidence, comparison, prior, options.interval)
 
     default = default_prior(neighbours)
     likelihoods = [batch.class_likelihood for batch in _update_in_batches(evidence, "changes", default)]
@@ -120,7 +116,7 @@ def add_load(pairs: pd.DataFrame, evidence: pd.DataFrame, options: WindowOptions
 
 def _build_interval(slowdown: "pd.Series[float]", error: "pd.Series[float]", options: WindowOptions) -> pd.DataFrame:
     z_score = special.ndtri((1 + options.interval) / 2)
-    margin = z_score * np.hypot(error, _MIN_RELATIVE_ERROR * slowdown)
+    margin = z_score * np.hypot(error, _RELATIVE_ERROR * slowdown)
     sizes = pd.DataFrame({"slowdown": slowdown, "low": slowdown - margin, "high": slowdown + margin})
     return sizes.clip(lower=0.0)
 
@@ -131,8 +127,7 @@ def _combine_comparisons(
     """Return the table of `estimate_pairs`, given two summaries and the evidence with `is_steady` and `reacts`."""
     is_steady = evidence["is_steady"]
     reacts = evidence["reacts"]
-    has_episodes = ~is_steady & (evidence["changes_blocks"] >= _MIN_EPISODES)
-    changes_refute = has_episodes & (changes["probability"] <= THRESHOLDS.unlikely)
+    changes_refute = ~is_steady & (changes["probability"] <= THRESHOLDS.unlikely)
     required_of_levels = np.where(changes_refute, THRESHOLDS.found_from_levels, THRESHOLDS.likely)
     only_levels_show = ~reacts & (levels["probability"] >= required_of_levels)
     is_from_levels = is_steady | only_levels_show
@@ -169,13 +164,11 @@ def _update_in_batches(evidence: pd.DataFrame, comparison: str, prior: Floats) -
         yield update_prior(spread_prior(prior[rows]), information[rows], shift[rows], usable[rows])
 
 
-def _summarize(
-    evidence: pd.DataFrame, comparison: str, prior: Floats, interval: float, relative_error: float
-) -> pd.DataFrame:
+def _summarize(evidence: pd.DataFrame, comparison: str, prior: Floats, interval: float) -> pd.DataFrame:
     """Summarise one comparison's posterior, and add the standard `error` and the `upper_bound` without a prior."""
     batches = []
     for posterior in _update_in_batches(evidence, comparison, prior):
-        sizes = posterior.summarize(interval, relative_error)
+        sizes = posterior.summarize(interval, _RELATIVE_ERROR)
         batch = pd.DataFrame(sizes.T, columns=SIZES)
         batch["probability"] = posterior.probability
         batch["resource"] = posterior.mean.argmax(axis=1)

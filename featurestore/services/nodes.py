@@ -19,7 +19,7 @@ from featurestore.finding_records import Cause
 from featurestore.services.exposure import Activity
 from featurestore.services.panel import Panel
 from featurestore.services.signals import SignalRows
-from featurestore.services.types import BUSY_UTILISATION, POD_SD, SD_PER_MAD
+from featurestore.services.types import BUSY_UTILISATION, SD_PER_MAD
 from pipeline.workload_names import WorkloadName
 
 #: A node is reported from this slowness on.
@@ -40,10 +40,6 @@ _DOMINANT_SHARES = (0.2, 0.3)
 _SLOW_REPLICA_MEDIAN = np.log(1.25)
 #: Its lower quartile exceeds this.
 _SLOW_REPLICA_QUARTILE = np.log(1.1)
-#: `POD_SD` has the weight of this many replicas.
-_POD_SD_REPLICAS = 8
-#: The estimate is at least this share of `POD_SD`.
-_MIN_POD_SD_SHARE = 0.5
 #: The number of neighbours that are named for a slow replica.
 _MAX_NAMES = 3
 _DAY_S = 86_400
@@ -71,15 +67,6 @@ def compare_with_peers(panel: Panel, signals: Iterable[SignalRows]) -> pd.DataFr
     rows["has_peers"] = count > 1
     rows["slowness"] = slowness.where(rows["has_peers"], response - usual)
     return rows
-
-
-def estimate_pod_sd(peers: pd.DataFrame) -> float:
-    """Return `WindowDesign.pod_sd`. It is never above `POD_SD`, so that no tenant's erratic pods hide a finding."""
-    replicas = peers[peers["has_peers"]].groupby(["workload", "node"])
-    slowness = replicas["slowness"].median().abs()
-    variance = np.nan_to_num(slowness.quantile(0.68)) ** 2
-    pooled = np.average([variance, POD_SD**2], weights=[len(slowness), _POD_SD_REPLICAS])
-    return float(np.clip(np.sqrt(pooled), _MIN_POD_SD_SHARE * POD_SD, POD_SD))
 
 
 def measure_crowding(panel: Panel, activity: Activity) -> Floats:

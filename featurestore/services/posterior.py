@@ -32,6 +32,8 @@ QUIET = 0.4
 _LASTING_CORRELATION = 0.4
 #: Standard deviation of the error in a slowdown that more data does not reduce.
 SYSTEMATIC_ERROR = 0.008
+#: Share of an exposure's effect that may be misplaced, because usage is measured imprecisely.
+_EXPOSURE_ERROR = 0.08
 #: Smallest precision of a site, which keeps the joint precision positive definite.
 _MIN_SITE_PRECISION = 1.0
 #: Added to the variance of a posterior, so that it can be inverted.
@@ -135,7 +137,7 @@ def infer_slowdowns(likelihood: Likelihood, prior: Floats, *, screen: bool) -> t
     prior_masses = limit_prior(prior, likelihood.neighbours)
 
     def update(information: Floats, shift: Floats, mean: Floats) -> tuple[SlowdownPosterior, Floats]:
-        bias = _estimate_bias(likelihood, precision.reshape(blocks), information, mean)
+        bias = _estimate_bias(precision.reshape(blocks), information, mean)
         inflation = (likelihood.inflation + bias)[:, None]
         posterior = update_prior(prior_masses, information / inflation, shift / inflation, usable)
         return posterior, inflation
@@ -190,13 +192,13 @@ def _make_positive_definite(precisions: Floats) -> Floats:
     return np.asarray(scaled_vectors @ vectors.transpose(0, 2, 1))
 
 
-def _estimate_bias(likelihood: Likelihood, precision: Floats, information: Floats, mean: Floats) -> Floats:
+def _estimate_bias(precision: Floats, information: Floats, mean: Floats) -> Floats:
     """Return the variance of each neighbour's systematic error as a multiple of the regression's, shape (A,).
 
     If an aggressor's usage is measured imprecisely, part of its effect leaks to the neighbours whose usage is
     correlated with it. These include innocent ones, whose usage merely reacts to the aggressor.
     """
-    leak = likelihood.misalignment * np.einsum("arbs,bs->arb", precision, mean)
+    leak = _EXPOSURE_ERROR * np.einsum("arbs,bs->arb", precision, mean)
     leak[np.arange(len(mean)), :, np.arange(len(mean))] = 0.0
     from_leaks = (leak**2).sum(axis=2) / np.maximum(information, 1.0)
     systematic = SYSTEMATIC_ERROR**2 * information

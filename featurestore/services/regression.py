@@ -335,7 +335,6 @@ def _combine(design: WindowDesign, estimates: list[Estimate], point: Floats) -> 
         inflation=inflation,
         blocks=blocks,
         assumed=assumed.reshape(design.neighbours.usable.shape),
-        misalignment=design.misalignment,
     )
 
 

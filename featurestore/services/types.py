@@ -25,8 +25,6 @@ BUSY_ACTIVITY = 0.5
 #: A node is busy from this utilisation on.
 BUSY_UTILISATION = 0.5
 
-#: Before any data is seen, replicas are expected to differ by this much in log latency for unknown reasons.
-POD_SD = 0.12
 
 #: The measured usage may be wrong by this share in each window.
 USAGE_ERROR = 0.12
@@ -108,7 +106,6 @@ class WindowDesign:
         node: Node code, shape (n,).
         node_classes: Codes of the node's type and of its zone, each of shape (n,).
         windows_per_block: Errors may be correlated in any way within blocks of this many windows.
-        misalignment: Share of an exposure's effect that may be misplaced because usage is measured imprecisely.
         neighbours: The candidate aggressors.
         exposure: Usage on the victim's node as a multiple of one busy pod's, shape (n, 3 A). Column ``3 a + r``
             belongs to neighbour a and resource r.
@@ -117,7 +114,6 @@ class WindowDesign:
         placebos: Activity of other workloads anywhere in the cluster, shape (T, m).
         placebo_workload: Workload code of each placebo column, shape (m,).
         placebo_sd: Prior standard deviation of each placebo's effect, shape (m,).
-        pod_sd: The typical difference between the log latencies of replicas in this cluster.
         start: Slowdowns from which the iterations start, shape (A, 3).
         needs_levels: Whether to fit more than the changes even if no neighbour is a likely aggressor.
     """
@@ -131,7 +127,6 @@ class WindowDesign:
     node: Ints
     node_classes: tuple[Ints, ...]
     windows_per_block: int
-    misalignment: float
     neighbours: Neighbours
     exposure: Singles
     covariates: Mapping[Part, Floats]
@@ -139,7 +134,6 @@ class WindowDesign:
     placebos: Floats
     placebo_workload: Ints
     placebo_sd: Floats
-    pod_sd: float = POD_SD
     start: Floats | None = None
     needs_levels: bool = False
 
@@ -178,7 +172,6 @@ class Likelihood:
         inflation: Factor by which correlated errors increase the variance of each neighbour's estimate, shape (A,).
         blocks: Effective number of periods and nodes that the information on each neighbour comes from, shape (A,).
         assumed: Share of the precision's diagonal that rests on the priors of the covariates, shape (A, 3).
-        misalignment: See `WindowDesign`.
     """
 
     neighbours: Neighbours
@@ -187,7 +180,6 @@ class Likelihood:
     inflation: Floats
     blocks: Floats
     assumed: Floats
-    misalignment: float
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -65,7 +65,6 @@ def make_design(pods: int, response: Floats, exposure: Floats, **changes: Any) -
         "node": pod_index,
         "node_classes": (np.zeros_like(pod_index),),
         "windows_per_block": 5,
-        "misalignment": 0.0,
         "neighbours": cpu_users(exposure.shape[1]),
         "exposure": np.kron(exposure, [1, 0, 0]).astype(np.float32),
         "covariates": {Part.OWN_LOAD: np.zeros((len(response), 1))},

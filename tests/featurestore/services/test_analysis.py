@@ -420,4 +420,5 @@ def test_the_size_is_right_if_a_job_makes_the_victim_need_more_cpu_time(victim_n
             pods.append(service("web", node, factor, cpu_cores=0.1 * factor))
         pods.append(pod("job", node, cpu_cores=3 * noise(ord(node)))[busy > 0])
     pairs, _ = analyze(*pods)
-    assert pairs["job"]["slowdown"] == pytest.approx(0.5, abs=0.07)
+    # The estimate allows for a blur of up to half a window in bursts of four.
+    assert pairs["job"]["low"] < 0.5 < pairs["job"]["slowdown"] < 0.6

@@ -50,7 +50,7 @@ def test_overlaps_and_covariates():
     assert design.covariates[Part.OWN_LOAD][0] == pytest.approx([0.5, 0, 0, 0.25, 0, 0])
     assert design.covariates[Part.CPU_LIMIT][0] == pytest.approx([0.25, np.log(2) / 2, 0.0625])
     assert design.covariates[Part.OVERCOMMITTED][0].tolist() == [0.5, 0.25]
-    assert (design.windows_per_block, design.misalignment) == pytest.approx((3, np.hypot(0.08, 0.01)))
+    assert design.windows_per_block == 3
 
 
 def test_contrast_needs_four_nodes_on_each_side():

@@ -1,7 +1,6 @@
 """Slow nodes, overcommitted nodes and slow replicas."""
 
 import numpy as np
-import pandas as pd
 import pytest
 
 from featurestore.finding_records import Cause
@@ -27,14 +26,6 @@ def test_slowness_is_relative_to_the_other_replicas_or_else_to_the_median():
     _, peers = compare(service("web", "a", [1, 1, 2]), service("web", "b", [0.5, 0.5]), service("web", "c", [0.25]))
     assert peers["slowness"].tolist() == pytest.approx([0.5, 0.5, 1.25, 0, -0.5, -0.25], abs=1e-6)
     assert peers["has_peers"].tolist() == [True, True, False, True, True, True]
-
-
-@pytest.mark.parametrize(
-    ("replicas", "slowness", "expected"), [(8, -0.05, 0.13 / np.sqrt(2)), (8, 0.5, 0.12), (99, 0.0, 0.06)]
-)
-def test_the_difference_between_replicas_is_shrunk_and_bounded(replicas, slowness, expected):
-    peers = pd.DataFrame({"workload": 0, "node": range(replicas), "slowness": slowness, "has_peers": True})
-    assert nodes.estimate_pod_sd(peers) == pytest.approx(expected)
 
 
 @pytest.mark.parametrize(("workloads", "share"), [(8, 1.0), (4, 0.5), (2, 0.0)])

@@ -30,7 +30,7 @@ def measure(estimates, error):
 PRIOR = spread_prior(default_prior(cpu_users(1)))[0, 0]
 
 
-def infer(precision, estimates, inflation=1.0, misalignment=0.0, assumed=0.0):
+def infer(precision, estimates, inflation=1.0, assumed=0.0):
     neighbours = cpu_users(len(estimates))
     full = np.kron(precision, np.diag([1.0, 0, 0]))
     likelihood = Likelihood(
@@ -40,7 +40,6 @@ def infer(precision, estimates, inflation=1.0, misalignment=0.0, assumed=0.0):
         inflation=np.full(len(estimates), inflation),
         blocks=np.ones(len(estimates)),
         assumed=assumed * neighbours.usable,
-        misalignment=misalignment,
     )
     return infer_slowdowns(likelihood, default_prior(neighbours), screen=False)
 
@@ -86,15 +85,15 @@ def test_competing_neighbours_get_the_exact_posterior():
 
 
 def test_inflation_and_the_systematic_error_add_variance():
-    _, evidence = infer([[2500.0]], [0.3], inflation=2.0, misalignment=0.5, assumed=0.1)
+    _, evidence = infer([[2500.0]], [0.3], inflation=2.0, assumed=0.1)
     variance = 2 / 2500 + 0.008**2
     assert (evidence.information[0, 0], evidence.shift[0, 0]) == pytest.approx((1 / variance, 0.3 / variance))
     assert evidence.repeated[0, 0] == pytest.approx(0.008**2 / variance + 0.1)
 
 
 def test_part_of_an_aggressors_effect_leaks_to_a_correlated_neighbour():
-    _, evidence = infer([[1e6, 1e5], [1e5, 1e6]], [2.0, 0.0], misalignment=0.2)
-    assert evidence.information[1, 0] ** -0.5 == pytest.approx(np.hypot(0.2 * 0.1 * 2.0, 0.008), rel=0.03)
+    _, evidence = infer([[1e6, 1e5], [1e5, 1e6]], [2.0, 0.0])
+    assert evidence.information[1, 0] ** -0.5 == pytest.approx(np.hypot(0.08 * 0.1 * 2.0, 0.008), rel=0.03)
 
 
 def test_usage_shifts_and_limits_the_prior():

@@ -75,7 +75,6 @@ def test_a_steady_neighbour_is_measured_between_pods():
         np.column_stack([bursts, steady]),
         neighbours=neighbours,
         needs_levels=True,
-        pod_sd=0.02,
     )
     fit = fit_window_victim(design, may_be_quiet=False)
     assert fit.pods.shift[1, 0] / fit.pods.information[1, 0] == pytest.approx(0.6, abs=0.03)
