@@ -73,7 +73,7 @@ class Result:
         return render_report(self._findings, self._result.plots, self._result.source)
 
     def __repr__(self) -> str:
-        return render_summary(self._findings).rstrip()
+        return render_summary(self._findings, report_hint="Call to_html()").rstrip()
 
     def _repr_html_(self) -> str:
         # The frame keeps the report's style sheet away from the notebook.

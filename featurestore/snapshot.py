@@ -166,6 +166,7 @@ TABLES: Mapping[str, pa.Schema] = {
         **dict.fromkeys(("first_seen", "last_seen", "resolved_at"), TIME),
         slowdown=pa.float64(),
         latency_cost_s_per_day=pa.float64(),
+        wait_s_per_day=pa.float64(),
     ),
     "time_lost": make_schema(cluster=_TEXT, at=TIME, s_per_day=pa.float64()),
     "placements": make_schema(

@@ -21,14 +21,14 @@ groups:
 
 - name: colocation-findings
   rules:
-  # Request seconds per day. The chart replaces this number, and the address of the web UI below.
+  # Seconds per day. The chart replaces this number, and the address of the web UI below.
   - record: colocation:time_lost_seconds:threshold
     expr: vector(600)
-  # last_over_time() bridges a restart of the server.
+  # Request time and waiting overlap, so the larger one counts. last_over_time() bridges a restart of the server.
   - record: colocation:aggressor_time_lost_seconds:max
     expr: >-
       max by (cluster, aggressor, aggressor_namespace, victim_namespace)
-      (last_over_time(colocation_aggressor_time_lost_seconds[15m]))
+      (last_over_time({__name__=~"colocation_aggressor_time_lost_seconds|colocation_aggressor_waiting_seconds"}[15m]))
   # A firing alert lasts down to half the threshold, so that an estimate near the threshold does not flap.
   - alert: ColocationNoisyNeighbour
     expr: >-
@@ -41,7 +41,7 @@ groups:
       namespace: "{{ $labels.victim_namespace }}"
     annotations:
       summary: "{{ $labels.cluster }}: {{ $labels.aggressor }} slows down workloads in {{ $labels.victim_namespace }}"
-      description: "Their requests lose {{ $value | humanizeDuration }} a day in total. The linked page has the evidence and the fix."
+      description: "They lose {{ $value | humanizeDuration }} a day in request time or in waiting, whichever is more. The linked page has the evidence and the fix."
       runbook_url: "http://localhost:8080/ui/workload?cluster={{ $labels.cluster | urlquery }}&name={{ $labels.aggressor | urlquery }}"
 
 - name: colocation-alerts

@@ -17,9 +17,36 @@ tests:
     - exp_labels: {severity: warning, cluster: c1, aggressor: ci/job/a&b, aggressor_namespace: ci, victim_namespace: shop, namespace: shop}
       exp_annotations:
         summary: "c1: ci/job/a&b slows down workloads in shop"
-        description: "Their requests lose 9m 0s a day in total. The linked page has the evidence and the fix."
+        description: "They lose 9m 0s a day in request time or in waiting, whichever is more. The linked page has the evidence and the fix."
         runbook_url: "http://localhost:8080/ui/workload?cluster=c1&name=ci%2Fjob%2Fa%26b"
   - {alertname: ColocationNoisyNeighbour, eval_time: 110m, exp_alerts: []}
+- name: waiting alone alerts, both measures give one alert, and they are not added
+  interval: 1m
+  input_series:
+  - series: 'colocation_aggressor_waiting_seconds{cluster="c1", aggressor="ci/job/a", aggressor_namespace="ci", victim_namespace="shop"}'
+    values: '900x40'
+  - series: 'colocation_aggressor_waiting_seconds{cluster="c1", aggressor="ci/job/b", aggressor_namespace="ci", victim_namespace="shop"}'
+    values: '1200x40'
+  - series: 'colocation_aggressor_time_lost_seconds{cluster="c1", aggressor="ci/job/b", aggressor_namespace="ci", victim_namespace="shop"}'
+    values: '660x40'
+  - series: 'colocation_aggressor_waiting_seconds{cluster="c1", aggressor="ci/job/c", aggressor_namespace="ci", victim_namespace="shop"}'
+    values: '400x40'
+  - series: 'colocation_aggressor_time_lost_seconds{cluster="c1", aggressor="ci/job/c", aggressor_namespace="ci", victim_namespace="shop"}'
+    values: '400x40'
+  alert_rule_test:
+  - alertname: ColocationNoisyNeighbour
+    eval_time: 35m
+    exp_alerts:
+    - exp_labels: {severity: warning, cluster: c1, aggressor: ci/job/a, aggressor_namespace: ci, victim_namespace: shop, namespace: shop}
+      exp_annotations:
+        summary: "c1: ci/job/a slows down workloads in shop"
+        description: "They lose 15m 0s a day in request time or in waiting, whichever is more. The linked page has the evidence and the fix."
+        runbook_url: "http://localhost:8080/ui/workload?cluster=c1&name=ci%2Fjob%2Fa"
+    - exp_labels: {severity: warning, cluster: c1, aggressor: ci/job/b, aggressor_namespace: ci, victim_namespace: shop, namespace: shop}
+      exp_annotations:
+        summary: "c1: ci/job/b slows down workloads in shop"
+        description: "They lose 20m 0s a day in request time or in waiting, whichever is more. The linked page has the evidence and the fix."
+        runbook_url: "http://localhost:8080/ui/workload?cluster=c1&name=ci%2Fjob%2Fb"
 - name: sources that went silent, and one that did not
   interval: 1m
   input_series:

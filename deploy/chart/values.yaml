@@ -132,7 +132,7 @@ serviceMonitor: false
 # Create a PrometheusRule with the alerts.
 prometheusRule:
   enabled: false
-  # An aggressor raises an alert if it costs one namespace more request seconds a day than this.
+  # An aggressor raises an alert if it costs one namespace more seconds a day than this, in request time or in waiting.
   timeLostThreshold: 600
 
 # The labels by which your Prometheus selects ServiceMonitors and rules, such as {release: kube-prometheus-stack}.

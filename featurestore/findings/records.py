@@ -260,7 +260,8 @@ class TrackedFinding(msgspec.Struct, frozen=True, kw_only=True):
         resolved_at: The same for the fit that resolved it, or None while it is open.
         resolution: Why it is resolved, or None.
         slowdown: Its slowdown when it was last reported.
-        latency_cost_s_per_day: Its cost at that time.
+        latency_cost_s_per_day: Its cost in request time at that time.
+        wait_s_per_day: The waiting that a noisy neighbour caused then. The two overlap, and must not be added.
     """
 
     id: str
@@ -275,6 +276,7 @@ class TrackedFinding(msgspec.Struct, frozen=True, kw_only=True):
     resolution: Resolution | None = None
     slowdown: float | None = None
     latency_cost_s_per_day: float | None = None
+    wait_s_per_day: float | None = None
 
     @property
     def subject(self) -> Subject:

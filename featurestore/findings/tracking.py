@@ -95,6 +95,8 @@ def _update(entry: Entry, finding: Finding | None, verdict: FixVerdict | None, u
         baseline = finding
     cost = finding.latency_cost_s_per_day
     record = replace(record, last_seen=until, slowdown=finding.slowdown, latency_cost_s_per_day=cost)
+    if isinstance(finding, NoisyNeighbour):
+        record = replace(record, wait_s_per_day=finding.wait_s_per_day)
     return Entry(record, baseline)
 
 

@@ -22,7 +22,8 @@ _OF_ACTIVE_MODEL: Final = "SEMI JOIN (FROM models WHERE active) AS m USING (mode
 VIEWS: Final[Mapping[str, str]] = {
     "findings": """
         SELECT cluster, id, cause, victim, aggressor, node, state, slowdown,
-            latency_cost_s_per_day AS time_lost_s_per_day, first_seen, last_seen, resolved_at, resolution
+            latency_cost_s_per_day AS time_lost_s_per_day, wait_s_per_day,
+            first_seen, last_seen, resolved_at, resolution
         FROM tracked_findings ORDER BY cluster, state, time_lost_s_per_day DESC NULLS LAST, id
     """,
     "pairs": f"""

@@ -26,7 +26,10 @@ class FindingsFormat(StrEnum):
 
 Html = Annotated[Path | None, typer.Option("--html", metavar="FILE", help="write a self-contained report with plots")]
 Patches = Annotated[Path | None, typer.Option("--patches", metavar="DIR", help="write the plan as Kustomize patches")]
-Rows = Annotated[int | None, typer.Option("--limit", min=1, help="number of rows in a table; default: up to 10")]
+Rows = Annotated[
+    int | None,
+    typer.Option("--limit", min=1, help="rows in a table; default: up to 10, and all pairs with --verbose"),
+]
 Verbose = Annotated[bool, typer.Option("--verbose", "-v", help="print the whole plan and the evidence")]
 FindingsOutput = Annotated[FindingsFormat, typer.Option("--output", "-o", help="output format")]
 
@@ -68,7 +71,7 @@ def _render(findings: "Findings", output: FindingsFormat, limit: int | None, ver
 
     match output:
         case FindingsFormat.table if verbose:
-            return render_details(findings, limit or DEFAULT_LIMIT)
+            return render_details(findings, limit)
         case FindingsFormat.table:
             return render_summary(findings, limit)
         case FindingsFormat.markdown:

@@ -124,6 +124,8 @@ def interference(
 
 def _print_compact_pairs(pairs: "pa.Table", snapshot: "Snapshot") -> None:
     """Print the pairs with short names, and without the cluster and the signal where these are obvious."""
+    from jobs.report.pair_evidence import list_short_names
+
     hidden = set(_WIDE_COLUMNS)
     if len(snapshot.clusters) <= 1:
         hidden.add("cluster")
@@ -132,7 +134,7 @@ def _print_compact_pairs(pairs: "pa.Table", snapshot: "Snapshot") -> None:
     if _is_narrow_terminal():
         hidden.update(("slowdown_p95", "status"))
     columns = [column for column in pairs.column_names if column not in hidden]
-    short = _short_names(snapshot)
+    short = list_short_names(snapshot)
     rows = (
         row | {role: short.get(row[role], row[role]) for role in ("victim", "aggressor")}
         for row in pairs.select(columns).to_pylist()
@@ -142,18 +144,6 @@ def _print_compact_pairs(pairs: "pa.Table", snapshot: "Snapshot") -> None:
 
 def _is_narrow_terminal() -> bool:
     return sys.stdout.isatty() and shutil.get_terminal_size().columns < 100
-
-
-def _short_names(snapshot: "Snapshot") -> dict[str, str]:
-    from featurestore.findings.ranking import omit_kinds
-    from jobs.report.pair_evidence import names_by_cluster
-
-    return omit_kinds({name for names in names_by_cluster(snapshot).values() for name in names})
-
-
-def _full_name(name: str, snapshot: "Snapshot") -> str:
-    """Expand ``namespace/name`` to the only workload that it can mean. Other names are returned unchanged."""
-    return next((full for full, short in _short_names(snapshot).items() if short == name), name)
 
 
 def _explain_pair(
@@ -166,8 +156,6 @@ def _explain_pair(
     snapshot = read_snapshot(settings)
     if cluster is not None:
         require_cluster(cluster, settings, snapshot)
-    victim = _full_name(victim, snapshot)
-    aggressor = _full_name(aggressor, snapshot)
     explanations = explain(settings, snapshot, victim, aggressor, cluster, node_type)
     if output is Format.table:
         typer.echo("\n".join(map(render_explanation, explanations)), nl=False)
@@ -370,7 +358,7 @@ def _query(
 
     If no row matches, raise `BadInput` for any function in `required_names` that does not exist.
     """
-    from jobs.report.pair_evidence import names_by_cluster, require_names
+    from jobs.report.pair_evidence import expand_filters, expand_name, names_by_cluster, require_names
     from jobs.report.tables import TABLE_SPECS, select_rows
 
     settings = read_settings(context)
@@ -378,11 +366,10 @@ def _query(
     if (cluster := filters.get("cluster")) is not None:
         require_cluster(cluster, settings, snapshot)
     active_filters = {key: value for key, value in filters.items() if value is not None}
-    for key in active_filters.keys() & {"victim", "aggressor", "workload"}:
-        active_filters[key] = _full_name(active_filters[key], snapshot)
+    active_filters = expand_filters(active_filters, snapshot)
     table = select_rows(TABLE_SPECS[table_name], snapshot, active_filters, wide=wide)
     if not len(table):
-        names = [_full_name(name, snapshot) for name in required_names if name is not None]
+        names = [expand_name(name, snapshot) for name in required_names if name is not None]
         require_names(names, names_by_cluster(snapshot), cluster)
     if len(table) > limit:
         warn(f"{limit:,} of {len(table):,} rows are shown; --limit {len(table)} shows all")

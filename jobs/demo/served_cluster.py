@@ -89,14 +89,20 @@ def collect_and_learn(recording: ServiceRecording, windows: pa.Table, settings: 
         _learn_until(recording.until + shift - timedelta(minutes=minutes), windows, store, settings)
     now = datetime.now(UTC)
     collect.run(settings, now=lambda: now, only=("disks", "regions"), clusters=[CLUSTER])
-    ingest(store, CLUSTER, _build_drive_usage(now), collected=now, overlap=timedelta(0))
+    ingest(store, CLUSTER, _build_usage(windows, now), collected=now, overlap=timedelta(0))
     publish_snapshot(store, settings.store.snapshot, now)
     start_trial(settings, CLUSTER, "platform", TrialOptions(), now)
     update_trials(settings, now)
 
 
-def _build_drive_usage(at: datetime) -> Batch:
+def _build_usage(windows: pa.Table, at: datetime) -> Batch:
+    """Return the usage of the example drives, and for each node the mean usage of its recorded pods together."""
     rows = [("drive", node, device, "busy_ratio", at, ratio) for node, device, ratio in _DRIVE_USAGE]
+    for metric in ("cpu_cores", "memory_bytes"):
+        pods = windows.select(["node", "time", metric]).to_pandas()
+        totals = pods.groupby(["node", "time"], observed=True)[metric].sum()
+        means = totals.groupby("node", observed=True).mean()
+        rows += [("node", "", node, metric, at, mean) for node, mean in means.items()]
     return Batch("usage", rows_to_table(USAGE, list(rows)))
 
 

@@ -3,32 +3,41 @@
 import base64
 import hashlib
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from importlib import resources
 from typing import Final
 from xml.etree.ElementTree import Element
 
+from featurestore.finding_records import Cause, LostTime
 from featurestore.findings.pair_plots import PairPlot
 from featurestore.findings.ranking import format_change, shorten_names
 from featurestore.findings.records import (
     Findings,
     NoisyNeighbour,
+    Subject,
 )
-from featurestore.verdicts import Signal, Verdict
+from featurestore.verdicts import Verdict
 from jobs.report import wording
 from jobs.report.blocks import Block, Command, Item, Paragraph, Patch, Ranking, Step, Table
 from jobs.report.markup import element, to_html
-from jobs.report.outline import AGGRESSORS_TITLE, outline_report, sum_costs_by
+from jobs.report.outline import AGGRESSORS_TITLE, outline_report
 from jobs.report.plots import render_meter, render_plot
 from jobs.runtime.json_conversion import escape_unprintable
 
 Plots = Mapping[tuple[str, str], PairPlot]
+#: Returns the text or the link that stands for a workload.
+Label = Callable[[str], Element | str]
+_Bar = tuple[Element | str, float]
 
 #: The report lists at most this many findings, and as many rows in each other table.
 MAX_ROWS: Final = 100
 _TOP_ROWS: Final = 10
 _MAX_BARS: Final = 5
 _MAX_NAMES_IN_CARD: Final = 8
+_ESTIMATE_HELP: Final = (
+    " of the mean effect while the aggressor is fully busy, adjusted for load and other neighbours. A plot can show"
+    " less, because it has medians of windows that mix busy and quiet moments."
+)
 
 
 def read_style_sheet() -> str:
@@ -82,14 +91,26 @@ def build_table(
     return element("div", "scroll", table, role="region", aria_label=label, tabindex=0)
 
 
-def render_costs(pairs: Sequence[NoisyNeighbour], label: Callable[[str], Element | str]) -> list[Element]:
-    """Draw the time lost by aggressor and by victim, if any was measured. Each chart adds up to the total."""
-    if not (by_aggressor := sum_costs_by("aggressor", pairs)):
-        return []
-    return [
-        _render_bars("Time lost by aggressor", by_aggressor, label),
-        _render_bars("Time lost by victim", sum_costs_by("victim", pairs), label),
-    ]
+def render_costs(findings: Findings, label: Label, victim: str = "") -> Iterator[Element]:
+    """Draw the cluster's accounts by cause and by victim, or those of one `victim` by cause.
+
+    Each chart adds up to the account's total. That includes the resolved findings, which get a bar of their own.
+    """
+    for title, account in (("Request time lost", findings.lost_time), ("Waiting", findings.waiting)):
+        if account is None:
+            continue
+        losses = account.victims
+        if victim:
+            losses = {name: lost for name, lost in losses.items() if name == victim}
+        if not any(lost.total_s_per_day for lost in losses.values()):
+            continue
+        by_cause, by_victim = _split_losses(losses, findings.resolved_subjects, label)
+        chart = _render_bars(f"{title} by cause", by_cause)
+        if victim and losses[victim].crowding_s_per_day:
+            chart.append(element("p", "quiet", wording.CROWDING_HELP))
+        yield chart
+        if not victim:
+            yield _render_bars(f"{title} by victim", by_victim)
 
 
 def render_card(finding: NoisyNeighbour, plots: Plots, names: wording.Names) -> Element:
@@ -99,24 +120,52 @@ def render_card(finding: NoisyNeighbour, plots: Plots, names: wording.Names) -> 
         card.append(render_plot(plot, names[finding.victim], names[finding.aggressor]))
     else:
         card.append(element("p", "quiet", "No plot was saved for this finding."))
-    explanation = (
-        "Estimate for the time in which the aggressor is fully busy, adjusted for load and other neighbours:"
-    )
-    card.append(element("div", "estimate", element("p", "quiet", explanation), _render_figures(finding)))
+    explanation = element("p", "quiet", element("strong", "", "Model estimate"), _ESTIMATE_HELP)
+    card.append(element("div", "estimate", explanation, _render_figures(finding)))
     return card
 
 
-def _render_bars(title: str, costs: Mapping[str, float], label: Callable[[str], Element | str]) -> Element:
-    names = list(costs)
+def _split_losses(
+    losses: Mapping[str, LostTime], resolved: Collection[Subject], label: Label
+) -> tuple[list[_Bar], list[_Bar]]:
+    """Return the bars by cause and the bars by victim, given each victim's loss."""
+    by_aggressor = defaultdict[str, float](float)
+    by_victim = {}
+    resolved_s = 0.0
+    for victim, lost in losses.items():
+        by_victim[victim] = lost.crowding_s_per_day + lost.unexplained_s_per_day
+        for aggressor, cost in lost.aggressors.items():
+            if Subject(Cause.NEIGHBOUR, victim, aggressor) in resolved:
+                resolved_s += cost
+            else:
+                by_aggressor[aggressor] += cost
+                by_victim[victim] += cost
+    crowding = ("crowding", sum(lost.crowding_s_per_day for lost in losses.values()))
+    unexplained = ("unexplained", sum(lost.unexplained_s_per_day for lost in losses.values()))
+    past = ("resolved by now", resolved_s)
+    causes = [*_list_largest(by_aggressor, label, "other aggressor"), crowding, unexplained, past]
+    victims = [*_list_largest(by_victim, label, "other victim"), past]
+    return causes, victims
+
+
+def _list_largest(costs: Mapping[str, float], label: Label, noun: str) -> list[_Bar]:
+    names = [name for name, cost in costs.items() if cost]
+    names.sort(key=lambda name: -costs[name])
     bars = [(label(name), costs[name]) for name in names[:_MAX_BARS]]
     if others := names[_MAX_BARS:]:
-        bars.append((wording.count_noun(len(others), "other"), sum(costs[name] for name in others)))
+        bars.append((wording.count_noun(len(others), noun), sum(costs[name] for name in others)))
+    return bars
+
+
+def _render_bars(title: str, bars: Sequence[_Bar]) -> Element:
     longest = max(cost for _, cost in bars)
+    total = wording.format_daily(sum(cost for _, cost in bars))
     chart = element("ul", "bars")
     for name, cost in bars:
-        value = element("span", "number", wording.format_daily(cost))
-        chart.append(element("li", "", element("span", "", name), render_meter(cost / longest), value))
-    return element("section", "panel", element("h2", "", title), chart)
+        if cost:
+            value = element("span", "number", wording.format_daily(cost))
+            chart.append(element("li", "", element("span", "", name), render_meter(cost / longest), value))
+    return element("section", "panel", element("h2", "", f"{title}: {total}"), chart)
 
 
 def _render_findings(findings: Findings, plots: Plots) -> Element:
@@ -127,7 +176,7 @@ def _render_findings(findings: Findings, plots: Plots) -> Element:
     page = element("div", "findings", element("p", "result", outline.headline))
     for section in outline.sections:
         if section.title == AGGRESSORS_TITLE:
-            page.append(element("div", "columns", *render_costs(findings.findings, names.__getitem__)))
+            page.append(element("div", "columns", *render_costs(findings, names.__getitem__)))
             page.append(cards.pop(0))
         if section.title:
             page.append(element("h2", "part", section.title))
@@ -234,11 +283,10 @@ def _render_title(finding: NoisyNeighbour) -> Iterator[Element | str]:
 def _render_figures(finding: NoisyNeighbour) -> Element:
     figures = {
         f"slowdown (90 % interval {wording.format_interval(finding)})": wording.format_slowdown(finding),
-        "mean latency": wording.format_latency_change(finding),
         "slow requests": format_change(finding.slow_request_increase),
         "of requests affected": wording.format_share(finding.affected_share),
     }
-    if finding.signal == Signal.LATENCY:
+    if not finding.is_from_pressure:
         figures["lost"] = wording.format_cost(finding)
     line = element("p", "figures")
     for label, value in figures.items():

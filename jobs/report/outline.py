@@ -44,8 +44,11 @@ class Extent:
     third_action: Detail = Detail.TITLE
 
 
-def outline_summary(findings: Findings, extent: Extent, rows: int) -> Outline:
-    """Outline who is to blame and what to do first. `rows` limits the verdicts on a baseline."""
+def outline_summary(findings: Findings, extent: Extent, rows: int, report_hint: str) -> Outline:
+    """Outline who is to blame and what to do first.
+
+    `rows` limits the verdicts on a baseline, and `report_hint` says how to get the whole report.
+    """
     names = shorten_names(findings)
     details = (extent.first_action, extent.second_action, extent.third_action)
     return _assemble(
@@ -57,7 +60,7 @@ def outline_summary(findings: Findings, extent: Extent, rows: int) -> Outline:
         _outline_other_causes(findings, names, extent.other_causes),
         _outline_plan(findings, names, details),
         _outline_notes(findings.notes[: extent.notes]),
-        _outline_omissions(findings, len(details), extent.notes),
+        _outline_omissions(findings, len(details), extent.notes, report_hint),
     )
 
 
@@ -104,12 +107,8 @@ def _outline_scope(findings: Findings) -> Section:
         blocks.append(Paragraph(wording.describe_scope(findings), is_quiet=True))
     if findings.coverage and findings.coverage.services:
         blocks.append(Paragraph(wording.describe_coverage(findings.coverage)))
-    costs = []
-    for measure, account in (("request time", findings.lost_time), ("waiting", findings.waiting)):
-        if account and account.cluster.total_s_per_day:
-            costs.append(wording.describe_lost_time(account.cluster, measure))
-    if costs:
-        blocks.append(Paragraph(f"Sharing nodes costs {', or '.join(costs)}."))
+    if costs := wording.describe_accounts(findings):
+        blocks.append(Paragraph(costs))
     return Section("", blocks)
 
 
@@ -184,32 +183,38 @@ def _format_outcome(outcome: Outcome, names: Names) -> tuple[str, ...]:
 
 
 def _outline_aggressors(findings: Findings, names: Names, limit: int, victims_width: int) -> Section | None:
-    by_aggressor = defaultdict(list)
-    for finding in findings.findings:
-        by_aggressor[finding.aggressor].append(finding)
+    by_aggressor = group_pairs("aggressor", findings.findings)
     rows = []
     for group in sorted(by_aggressor.values(), key=sum_costs, reverse=True):
         aggressor = names[group[0].aggressor]
         victims = _list_victims(group, names, victims_width)
-        rows.append((aggressor, victims, _format_costs(group)))
+        rows.append((aggressor, victims, format_costs(group)))
     section = _tabulate(AGGRESSORS_TITLE, ("Aggressor", "Victims", "#Time lost"), rows, limit)
     if section and any(finding.added_wait for finding in findings.findings):
         return Section(section.title, [*section.blocks, Paragraph(_WAIT_HELP, is_quiet=True)])
     return section
 
 
-def _format_costs(group: Sequence[NoisyNeighbour]) -> str:
+def group_pairs(
+    role: Literal["victim", "aggressor"], findings: Iterable[NoisyNeighbour]
+) -> defaultdict[str, list[NoisyNeighbour]]:
+    """Return the findings of each victim or of each aggressor."""
+    groups = defaultdict(list)
+    for finding in findings:
+        groups[getattr(finding, role)].append(finding)
+    return groups
+
+
+def format_costs(group: Sequence[NoisyNeighbour]) -> str:
+    """Format the request time that some findings cost or, if none is known, their waiting."""
     if lost_s := sum_costs(group):
         return wording.format_daily(lost_s)
-    return wording.format_waiting(sum(finding.wait_s_per_day or 0.0 for finding in group))
+    return wording.format_waiting(sum_waiting(group))
 
 
-def sum_costs_by(role: Literal["victim", "aggressor"], findings: Iterable[NoisyNeighbour]) -> dict[str, float]:
-    """Apply `sum_costs` to each victim or aggressor. Return the totals above zero, the largest first."""
-    totals = defaultdict[str, float](float)
-    for finding in findings:
-        totals[getattr(finding, role)] += sum_costs([finding])
-    return {name: total for name, total in sorted(totals.items(), key=lambda item: -item[1]) if total}
+def sum_waiting(group: Iterable[NoisyNeighbour]) -> float:
+    """Return the pod seconds per day for which some findings make their victims wait."""
+    return sum(finding.wait_s_per_day or 0.0 for finding in group)
 
 
 def sum_costs(group: Iterable[NoisyNeighbour]) -> float:
@@ -350,7 +355,7 @@ def _outline_notes(notes: Sequence[str]) -> Section:
     return Section("Missing data and limitations", [Item("", note) for note in notes])
 
 
-def _outline_omissions(findings: Findings, shown_actions: int, shown_notes: int) -> Section | None:
+def _outline_omissions(findings: Findings, shown_actions: int, shown_notes: int, report_hint: str) -> Section | None:
     """Say what the summary leaves out, and how to see it."""
     if not findings.workloads and len(findings.notes) <= shown_notes:
         return None
@@ -363,5 +368,5 @@ def _outline_omissions(findings: Findings, shown_actions: int, shown_notes: int)
     if any(action.changes for action in findings.plan):
         parts.append("each change with its undo")
     parts += [wording.count_noun(count, noun) for noun, count in counts.items() if count > 0]
-    text = f"Add --verbose or --html FILE for: {', '.join(parts)}."
+    text = f"{report_hint} for the whole report: {', '.join(parts)}."
     return Section("", [Paragraph(text, is_quiet=True)])

@@ -13,6 +13,7 @@ from duckdb import DuckDBPyConnection
 from featurestore.finding_records import Cause
 from featurestore.findings.function_explanation import PairFacts, count_overlaps_by_node, explain_pair
 from featurestore.findings.published import read_plan
+from featurestore.findings.ranking import omit_kinds
 from featurestore.findings.records import Findings, Subject
 from featurestore.findings.service_explanation import WindowPairFacts, explain_window_pair
 from featurestore.functions.types import EstimatorOptions
@@ -48,6 +49,23 @@ def names_by_cluster(snapshot: Snapshot) -> dict[str, set[str]]:
             regions.region_function_name(row["namespace"], row["stream_job"], row["region"])
         )
     return names
+
+
+def list_short_names(snapshot: Snapshot) -> dict[str, str]:
+    """Apply `omit_kinds` to the names of all clusters."""
+    return omit_kinds({name for names in names_by_cluster(snapshot).values() for name in names})
+
+
+def expand_name(name: str, snapshot: Snapshot) -> str:
+    """Expand ``namespace/name`` to the only workload that it can mean. Other names are returned unchanged."""
+    return next((full for full, short in list_short_names(snapshot).items() if short == name), name)
+
+
+def expand_filters(filters: Mapping[str, str], snapshot: Snapshot) -> dict[str, str]:
+    """Apply `expand_name` to those filters of a table that name a workload."""
+    keys = filters.keys() & {"victim", "aggressor", "workload"}
+    full_names = {key: expand_name(filters[key], snapshot) for key in keys}
+    return {**filters, **full_names}
 
 
 def require_names(names: Sequence[str], existing: Mapping[str, Collection[str]], cluster: str | None) -> None:
@@ -99,6 +117,8 @@ def explain(
     Raises:
         BadInput: If a function or the node type is unknown, or the store cannot be read.
     """
+    victim = expand_name(victim, snapshot)
+    aggressor = expand_name(aggressor, snapshot)
     store_exists = settings.store.path.exists()
     store = Store(settings.store.path, timeout or settings.store.deadline) if store_exists else None
     explanations = []

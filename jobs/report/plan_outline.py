@@ -71,7 +71,7 @@ def _describe_trial(action: Action, names: Names, detail: Detail) -> Iterator[Bl
     if trial is None:
         return
     if detail < Detail.REASON:
-        yield Item("Try first", "--verbose shows how to resize one pod without a restart.")
+        yield Item("Try first", "The whole report shows how to resize one pod without a restart.")
         return
     yield Item("Try first", _summarize_change(trial, names))
     if trial.command:
@@ -102,7 +102,7 @@ def _summarize_change(change: Change, names: Names) -> str:
 
 
 def _refer_to_changes(action: Action) -> Item:
-    text = f"--verbose shows the {wording.count_noun(len(action.changes), 'change')} to make."
+    text = f"The whole report shows the {wording.count_noun(len(action.changes), 'change')} to make."
     managers = {change.manager for change in action.changes if change.manager}
     if managers:
         text += f" This involves {wording.join_names(sorted(managers), _MAX_MANAGERS)}."

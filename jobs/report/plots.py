@@ -127,7 +127,7 @@ def _describe_levels(plot: PairPlot) -> Element | None:
         medians = [quartiles[1] for level in plot.levels if (quartiles := getattr(level, name))]
         if len(medians) > 1:
             ends = map(_signal_format(plot.signal), (medians[0], medians[-1]))
-            line.append(element("span", "", element("strong", "", " → ".join(ends)), f" measured {place}"))
+            line.append(element("span", "", element("strong", "", " → ".join(ends)), f" median {place}"))
     return line if len(line) else None
 
 

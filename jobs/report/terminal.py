@@ -51,19 +51,22 @@ _ADDITIONS: Final[tuple[dict[str, Any], ...]] = (
 )
 
 
-def render_summary(findings: Findings, limit: int | None = None) -> str:
+def render_summary(
+    findings: Findings, limit: int | None = None, report_hint: str = "Add --verbose or --html FILE"
+) -> str:
     """Render the summary. It fits on one screen, unless a `limit` on rows, a baseline or a breakdown adds to it."""
     width = _choose_width()
-    extent = _choose_extent(findings, width)
+    extent = _choose_extent(findings, width, report_hint)
     if limit is not None:
         extent = dataclasses.replace(extent, aggressors=limit, other_causes=limit)
-    outline = outline_summary(findings, extent, limit or DEFAULT_LIMIT)
+    outline = outline_summary(findings, extent, limit or DEFAULT_LIMIT, report_hint)
     return _render(outline, width, has_colours=sys.stdout.isatty())
 
 
-def render_details(findings: Findings, limit: int = DEFAULT_LIMIT) -> str:
-    """Render the whole report, with at most `limit` rows in a table."""
-    outline = outline_report(findings, limit, limit)
+def render_details(findings: Findings, limit: int | None = None) -> str:
+    """Render the whole report, with at most `limit` rows in a table. By default, it lists every noisy neighbour."""
+    pairs = limit or len(findings.findings)
+    outline = outline_report(findings, pairs, limit or DEFAULT_LIMIT)
     return _render(outline, _choose_width(), has_colours=sys.stdout.isatty())
 
 
@@ -74,12 +77,12 @@ def _choose_width() -> int:
     return min(max(columns, _MIN_WIDTH), _MAX_WIDTH)
 
 
-def _choose_extent(findings: Findings, width: int) -> Extent:
+def _choose_extent(findings: Findings, width: int, report_hint: str) -> Extent:
     findings = msgspec.structs.replace(findings, baseline=None, breakdown=None)
     extent = Extent()
     for addition in _ADDITIONS:
         larger = dataclasses.replace(extent, **addition)
-        outline = outline_summary(findings, larger, DEFAULT_LIMIT)
+        outline = outline_summary(findings, larger, DEFAULT_LIMIT, report_hint)
         if _measure_height(outline, width) <= _MAX_SUMMARY_LINES:
             extent = larger
     return extent

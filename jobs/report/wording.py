@@ -38,6 +38,8 @@ CAUSES: Final = {
 #: Seconds of waiting per second of CPU time.
 WAIT_UNIT: Final = "s/CPU-s"
 
+CROWDING_HELP: Final = "Crowding is the combined load of all other pods."
+
 OUTCOMES: Final = {"still_there": "still there", "fixed": "fixed", "too_early": "too early to tell"}
 
 
@@ -160,7 +162,21 @@ def format_waiting(seconds: float | None) -> str:
     return f"{format_daily(seconds)} waiting" if seconds else "-"
 
 
-def describe_lost_time(lost: LostTime, measure: str) -> str:
+def describe_accounts(findings: Findings) -> str:
+    """Say what sharing nodes costs the cluster, or return "" if no cost is known."""
+    costs = []
+    explanation = ""
+    for measure, account in (("request time", findings.lost_time), ("waiting", findings.waiting)):
+        if account and account.cluster.total_s_per_day:
+            costs.append(_describe_lost_time(account.cluster, measure))
+            if account.cluster.crowding_s_per_day:
+                explanation = f" {CROWDING_HELP}"
+    if not costs:
+        return ""
+    return f"Sharing nodes costs {', or '.join(costs)}.{explanation}"
+
+
+def _describe_lost_time(lost: LostTime, measure: str) -> str:
     """Give a total, which must not be zero, and its parts: "2 h/day of waiting (75 % noisy neighbours, ...)"."""
     parts = {
         "noisy neighbours": sum(lost.aggressors.values()),

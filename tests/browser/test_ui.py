@@ -21,7 +21,7 @@ PICTURES = os.environ.get("COLOCATION_PICTURES")
 VICTIM = "platform/deployment/meilisearch"
 #: The URL of each page, and a text that it must show.
 PAGES = {
-    "overview": "Time lost by aggressor",
+    "overview": "Request time lost by cause",
     "findings": "batch/archiver",
     "action?name=1": "To revert",
     "workloads": "platform/meilisearch",
@@ -69,6 +69,11 @@ def test_total_agrees_with_the_api_and_the_trend(demo: Demo, tab: BrowserTab) ->
     total = format_daily(sum(finding["latency_cost_s_per_day"] for finding in findings))
     assert tab.page.locator(".tiles dd").first.inner_text() == total
     assert f"to {total}," in tab.page.inner_text("figcaption")
+
+
+def test_nodes_show_their_usage(demo: Demo, tab: BrowserTab) -> None:
+    tab.page.goto(f"{demo.url}/ui/node?name=node-1")
+    expect(tab.page.locator(".tiles")).to_contain_text("CPU used")
 
 
 def test_one_click_leads_to_the_evidence_and_a_command_to_copy(demo: Demo, tab: BrowserTab) -> None:

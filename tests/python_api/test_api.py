@@ -85,4 +85,5 @@ def test_too_little_data_is_displayed_as_unknown() -> None:
     assert list(result.not_assessed) == [CART]
     assert result.verdicts.empty
     assert "not known" in repr(result)
+    assert "to_html()" in repr(result) and "--verbose" not in repr(result)
     assert "not known" in result._repr_html_()

@@ -22,6 +22,8 @@ If a token is configured (`serve.token` or `serve.token_file`), every route that
 `Authorization: Bearer TOKEN`. `/mutate` and `/extender/*` also accept a certificate from the configured client CA.
 With `serve.kubernetes_auth`, a Kubernetes token with [the right role](../../deploy/README.md#access) is accepted too.
 Errors are problem documents (RFC 9457, `application/problem+json`) with `title`, `status` and `detail`.
+In `/v1/workloads`, `/v1/interference` and `/v1/evidence`, a workload's name may omit the kind if it is unique:
+`shop/web` stands for `shop/deployment/web`.
 
 | Limit | Value |
 |---|---|

@@ -13,6 +13,7 @@ from litestar import Response, Router, get
 
 from featurestore.snapshot import Snapshot
 from jobs.config.client_factories import require_known_cluster
+from jobs.report.pair_evidence import expand_filters
 from jobs.report.tables import TABLE_SPECS, select_rows
 from jobs.runtime.filter_validation import parse_count
 from jobs.runtime.litestar_setup import HttpRequest, read_query, with_query
@@ -63,7 +64,8 @@ def create_router(
             snapshot = with_latest_regions(get_snapshot(), directory) if name == "regions" else get_snapshot()
             if "cluster" in query:
                 require_known_cluster(query["cluster"], configured_clusters, snapshot.clusters)
-            return table_response(select_rows(spec, snapshot, without_paging(query)), snapshot.version, query)
+            filters = expand_filters(without_paging(query), snapshot)
+            return table_response(select_rows(spec, snapshot, filters), snapshot.version, query)
 
         equal = {key: f"Only rows with this {column}" for key, column in spec.filters.items()}
         minimum = {key: f"Only rows with at least this {column}" for key, column in spec.minimum_filters.items()}

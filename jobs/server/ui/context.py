@@ -64,6 +64,11 @@ class Context:
             raise BadInput(f"{parameter}: parameter is required")
         return self.query[parameter]
 
+    def require_workload(self, parameter: str) -> str:
+        """Like `require`, for a workload's name. A short name is expanded."""
+        name = self.require(parameter)
+        return next((full for full, short in self.names.items() if short == name), name)
+
     def table(self, name: str, **equal: str) -> pa.Table:
         """Return the cluster's rows of a snapshot table whose columns have the given values."""
         table = self.snapshot[name]

@@ -27,6 +27,8 @@ def render_nodes(context: Context) -> Content:
     rows = [_describe_node(name, nodes.get(name, {}), pods[name], pairs[name]) for name in names]
     yield element("h1", "", "Nodes")
     yield note("A victim counts on the nodes where it met its busy aggressor, or shares a node with it now.")
+    if nodes and all(node["cpu_used_cores"] is None for node in nodes.values()):
+        yield note("No node usage was collected in the last hour. Check the source usage on the Health page.")
     yield from render_listings(
         context, Listing("Victims and load", _HEADERS, rows, "No node has been collected yet.")
     )

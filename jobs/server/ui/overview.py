@@ -12,11 +12,11 @@ from featurestore.findings.records import TrackedFinding
 from jobs.report import wording
 from jobs.report.html import render_costs
 from jobs.report.markup import element
-from jobs.report.outline import sum_costs
+from jobs.report.outline import format_costs
 from jobs.report.plan_outline import Detail
 from jobs.report.plots import render_trend
 from jobs.server.ui.context import Content, Context
-from jobs.server.ui.listing import Cell, Listing, count_cell, render_listings
+from jobs.server.ui.listing import MISSING, Cell, Listing, count_cell, render_listings
 from jobs.server.ui.parts import bullets, cost_cell, list_other_causes, list_pairs, note, panel, render_action, tiles
 
 _NEWS_PERIOD: Final = timedelta(days=7)
@@ -35,23 +35,25 @@ def render_overview(context: Context) -> Content:
         return
     yield element("h1", "", _describe_result(context))
     yield note(wording.describe_scope(findings))
+    if costs := wording.describe_accounts(findings):
+        yield element("p", "", costs)
     news = [record for record in findings.tracked if context.now - _changed_at(record) <= _NEWS_PERIOD]
     resolved = sum(record.state != "open" for record in news)
-    lost_s = sum_costs(context.open_pairs)
+    lost = format_costs(context.open_pairs)
     yield tiles(
         {
-            "Time lost to neighbours": wording.format_daily(lost_s) if lost_s else "none measured",
+            "Lost to noisy neighbours": "none measured" if lost == MISSING.text else lost,
             "Open findings": f"{sum(map(context.is_open, findings.all_causes)):,}",
             "New in 7 days": f"{len(news) - resolved:,}",
             "Resolved in 7 days": f"{resolved:,}",
         }
     )
-    charts = render_costs(context.open_pairs, context.link_workload)
+    charts = render_costs(findings, context.link_workload)
     yield element(
         "div",
         "columns",
         *charts,
-        panel("Trend of the time lost", _render_trend(context)),
+        panel("Trend of the request time lost to noisy neighbours", _render_trend(context)),
         panel("Next action", *_render_next_action(context)),
     )
     yield panel(
@@ -101,6 +103,8 @@ def _render_trend(context: Context) -> Element:
     history = read_time_lost(context.snapshot, context.cluster)
     if len(history) < 2:
         return note("The trend has one point for each hour in which a model was trained. It appears with the second.")
+    if not any(point.s_per_day for point in history):
+        return note("No such loss was measured. The trend needs a latency metric, and does not include waiting.")
     return render_trend([point.at.timestamp() for point in history], [point.s_per_day for point in history])
 
 

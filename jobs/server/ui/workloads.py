@@ -13,9 +13,9 @@ from featurestore.findings.service_explanation import describe_workload
 from featurestore.interference_classes import describe_profile
 from featurestore.verdicts import Reason, Verdict
 from jobs.report import wording
-from jobs.report.html import render_card
+from jobs.report.html import render_card, render_costs
 from jobs.report.markup import element
-from jobs.report.outline import sum_costs, sum_costs_by
+from jobs.report.outline import format_costs, group_pairs, sum_costs, sum_waiting
 from jobs.report.pair_wording import describe_checks, describe_evidence
 from jobs.report.plan_outline import Detail
 from jobs.server.ui.context import Content, Context, Row
@@ -50,28 +50,31 @@ _VERDICT_ORDER: Final = (Verdict.SUSPECTED, Verdict.UNKNOWN, Verdict.CLEARED)
 
 def render_workloads(context: Context) -> Content:
     """List the profiles, beginning with the workloads that lose or cost the most time."""
-    lost = sum_costs_by("victim", context.open_pairs)
-    caused = sum_costs_by("aggressor", context.open_pairs)
-    largest_s = max([0.0, *lost.values(), *caused.values()])
+    suffered = group_pairs("victim", context.open_pairs)
+    caused = group_pairs("aggressor", context.open_pairs)
+    largest_s = max(map(_measure_loss, [*suffered.values(), *caused.values()]), default=0.0)
     profiles = {row["workload"]: row for row in context.rows("workload_summaries")}
     rows = []
-    for name in sorted(profiles, key=lambda name: -lost.get(name, 0.0) - caused.get(name, 0.0)):
+    for name in sorted(profiles, key=lambda name: -_measure_loss(suffered[name] + caused[name])):
         profile = profiles[name]
         rows.append(
             [
                 workload_cell(context, name),
                 Cell(profile["interference_class"] or "unknown"),
-                cost_cell(lost.get(name), largest_s),
-                cost_cell(caused.get(name), largest_s),
+                _loss_cell(suffered[name], largest_s),
+                _loss_cell(caused[name], largest_s),
                 Cell(profile["dominant"] or "-"),
                 _cores_cell(profile["cpu_cores"]),
                 _memory_cell(profile["memory_bytes"]),
                 Cell("yes" if profile["assessed"] else (profile["reason"] or "no").replace("_", " ")),
             ]
         )
-    headers = ("Workload", "Class", "#Loses", "#Costs others", "Main resource", "#Busy CPU", "#Memory", "Assessed")
+    headers = ("Workload", "Class", "#Loses", "#Costs others", "Main resource", "#CPU", "#Memory", "Assessed")
     yield element("h1", "", "Workloads")
-    yield note("A noisy workload slows down its neighbours, and a sensitive one is slowed down by them.")
+    yield note(
+        "A noisy workload slows down its neighbours, and a sensitive one is slowed down by them. The times are"
+        " those of open noisy neighbours. CPU and memory are a pod's 90th percentile, or one activation's usage."
+    )
     yield from render_listings(
         context, Listing("Profiles", headers, rows, "Profiles appear after the first training.")
     )
@@ -79,8 +82,7 @@ def render_workloads(context: Context) -> Content:
 
 def render_workload(context: Context) -> Content:
     """Show who slows a workload and whom it slows, with the evidence, the fix and its placement."""
-    name = context.require("name")
-    name = next((full for full, short in context.names.items() if short == name), name)
+    name = context.require_workload("name")
     pods = context.rows("placements", function=name) or context.rows("placements", workload=name)
     decisions = list_decisions(context, _SHORT_PAGE, function=name)
     if name not in context.names and not pods and not decisions.rows:
@@ -97,6 +99,8 @@ def render_workload(context: Context) -> Content:
         yield element("p", "warning", "No pod of this workload is running. This page shows what was learned earlier.")
     yield from _warn_of_earlier_findings(context, name)
     yield from _render_profile(context, name, suffered, caused)
+    if charts := list(render_costs(context.findings, context.link_workload, name)):
+        yield element("div", "columns", *charts)
     yield render_history(context, workload=name, first=[pair.aggressor for pair in suffered])
     leading = [list_pairs(context, "Who slows it", suffered), list_pairs(context, "Whom it slows", caused)]
     leading.append(list_other_causes(context, other_causes))
@@ -112,8 +116,8 @@ def render_workload(context: Context) -> Content:
 
 def render_pair(context: Context) -> Content:
     """Explain the verdict on one victim and one aggressor."""
-    victim = context.require("victim")
-    aggressor = context.require("aggressor")
+    victim = context.require_workload("victim")
+    aggressor = context.require_workload("aggressor")
     explanations = context.backend.explain(context.snapshot, victim, aggressor, context.cluster, None)
     yield element("h1", "", "Effect of ", context.link_workload(aggressor), " on ", context.link_workload(victim))
     pairs = [pair for pair in context.findings.findings if pair.victim == victim and pair.aggressor == aggressor]
@@ -155,15 +159,19 @@ def _render_explanation(explanation: Row) -> Content:
 def _render_profile(
     context: Context, name: str, suffered: Sequence[NoisyNeighbour], caused: Sequence[NoisyNeighbour]
 ) -> Content:
+    suffered = list(filter(context.is_open, suffered))
+    caused = list(filter(context.is_open, caused))
     figures = {
-        "Loses to neighbours": cost_cell(sum_costs(filter(context.is_open, suffered))).text,
-        "Costs its neighbours": cost_cell(sum_costs(filter(context.is_open, caused))).text,
+        "Lost to noisy neighbours": format_costs(suffered),
+        "Costs its neighbours": cost_cell(sum_costs(caused)).text,
+        "Makes its neighbours wait": cost_cell(sum_waiting(caused)).text,
     }
     for profile in context.rows("workload_summaries", workload=name):
         clauses = filter(None, [describe_profile(profile), describe_workload(profile)])
         yield note(" ".join(f"{wording.capitalize(clause)}." for clause in clauses))
         figures["Main resource"] = profile["dominant"] or "-"
-        figures["CPU of a busy pod"] = _cores_cell(profile["cpu_cores"]).text
+        cpu_label = "CPU of an activation" if profile["signal"] == "activations" else "CPU, 90th percentile"
+        figures[cpu_label] = _cores_cell(profile["cpu_cores"]).text
         figures["Memory"] = _memory_cell(profile["memory_bytes"]).text
         figures["Network usage"] = profile["network"] or "-"
         figures["Disk usage"] = profile["disk"] or "-"
@@ -220,6 +228,15 @@ def _list_pods(pods: Sequence[Row]) -> Listing:
         for pod in pods
     ]
     return Listing("Pods", ("Pod", "Node", "#CPU request", "#Started"), rows, page_size=_SHORT_PAGE)
+
+
+def _measure_loss(pairs: Sequence[NoisyNeighbour]) -> float:
+    return sum_costs(pairs) or sum_waiting(pairs)
+
+
+def _loss_cell(pairs: Sequence[NoisyNeighbour], largest_s: float) -> Cell:
+    cell = cost_cell(_measure_loss(pairs), largest_s)
+    return cell._replace(text=format_costs(pairs))
 
 
 def _cores_cell(cores: float | None) -> Cell:

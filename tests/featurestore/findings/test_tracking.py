@@ -63,3 +63,9 @@ def test_the_baseline_follows_only_a_confirmed_finding():
 
 def test_a_finding_is_forgotten_after_thirty_days():
     assert [len(fit(fit([], 0), hour, "absent")) for hour in (720, 721)] == [1, 0]
+
+
+def test_waiting_is_kept_through_a_fit_that_misses_the_finding():
+    entries = fit([], 0, finding=replace(PAIR, signal="cpu_pressure", wait_s_per_day=900.0))
+    [(record, _)] = fit(entries, 1, "absent")
+    assert (record.wait_s_per_day, record.latency_cost_s_per_day) == (900, None)

@@ -73,3 +73,10 @@ def test_headline_does_not_count_idle_neighbours_as_undecided() -> None:
 def test_nothing_assessed_is_not_reported_as_healthy() -> None:
     assert "not known" in render_summary(Findings(workloads=3))
     assert "No victim" in render_summary(Findings(workloads=3, assessed=1))
+
+
+@pytest.mark.parametrize(("limit", "rows"), [(None, 15), (3, 3)])
+def test_whole_report_lists_every_pair_unless_limited(limit: int | None, rows: int) -> None:
+    pairs = [NoisyNeighbour(rank=rank, victim=f"web-{rank}", aggressor="hog", slowdown=0.2) for rank in range(1, 16)]
+    _, evidence = render_details(Findings(findings=pairs), limit).split("Evidence")
+    assert evidence.count("hog") == rows

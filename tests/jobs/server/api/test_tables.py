@@ -9,6 +9,7 @@ from datetime import UTC, datetime
 import httpx
 import pytest
 
+from tests.support.sample_findings import BACKUP, CART, build_snapshot
 from tests.support.service import AT, FakeBackend, encode_json, make_decision, review, serve_app
 from tests.support.snapshots import snapshot
 
@@ -69,6 +70,12 @@ def test_non_finite_numbers_are_null_or_empty(client: httpx.Client) -> None:
     assert (row["slowdown"], row["low"], row["high"], row["effective_overlaps"]) == (None, None, None, 3.0)
     [row] = _rows(client.get("/v1/interference?victim=b&format=csv"))
     assert (row["slowdown"], row["low"], row["high"]) == ("", "", "")
+
+
+def test_names_may_omit_the_kind() -> None:
+    with serve_app(FakeBackend(build_snapshot()).app()) as url:
+        [row] = httpx.get(f"{url}/v1/interference?victim=shop/cart&aggressor=batch/backup").json()["items"]
+    assert (row["victim"], row["aggressor"], row["slowdown"]) == (CART, BACKUP, 0.8)
 
 
 def test_filters_are_combined(client: httpx.Client) -> None:

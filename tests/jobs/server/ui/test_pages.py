@@ -13,7 +13,7 @@ from featurestore.finding_records import Action, ActionKind, Cause
 from featurestore.findings.published import encode_plan, rank_model
 from featurestore.findings.records import Resolution, Subject
 from featurestore.snapshot import TABLES, empty_snapshot
-from tests.support.sample_findings import CART, ENCODE, UNTIL, WEB, build_snapshot
+from tests.support.sample_findings import CART, ENCODE, UNTIL, WEB, assessment, build_snapshot
 from tests.support.service import FakeBackend, serve_app
 from tests.support.snapshots import table
 
@@ -35,8 +35,9 @@ def test_total_leaves_out_pressure_and_resolved_findings(
     client: httpx.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     text = read_text(client, "overview")
-    assert "Time lost to neighbours 2.1 h/day" in text  # 7,560 s and 90 s
-    assert "by aggressor batch/encode 2.1 h/day batch/backup 90 s/day Time lost by victim" in text
+    assert "Lost to noisy neighbours 2.1 h/day" in text  # 7,560 s and 90 s
+    assert "by cause: 2.1 h/day batch/encode 2.1 h/day batch/backup 90 s/day Request time" in text
+    assert "Waiting by cause: 24 h/day ops/logs 24 h/day" in text
     subject = Subject(Cause.NEIGHBOUR, WEB, ENCODE)
     record = {**subject._asdict(), "id": subject.id, "cluster": "c1", "state": "resolved"}
     record.update(first_seen=UNTIL, last_seen=UNTIL, resolved_at=UNTIL, resolution=next(iter(Resolution)))
@@ -44,8 +45,32 @@ def test_total_leaves_out_pressure_and_resolved_findings(
     monkeypatch.setattr(
         BACKEND, "snapshot", replace(SNAPSHOT, tables={**SNAPSHOT.tables, "tracked_findings": tracked})
     )
-    assert "Time lost to neighbours 90 s/day" in read_text(client, "overview")
+    text = read_text(client, "overview")
+    assert "Lost to noisy neighbours 90 s/day" in text
+    assert "by cause: 2.1 h/day batch/backup 90 s/day resolved by now 2.1 h/day" in text
+    assert "by victim: 2.1 h/day shop/cart 90 s/day resolved by now 2.1 h/day" in text
     assert "Resolved." in read_text(client, f"workload?name={WEB}")
+
+
+def test_account_includes_crowding_and_unexplained_time(
+    client: httpx.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rows = [
+        assessment(WEB, latency_crowding_s_per_day=2640.0, latency_unexplained_s_per_day=600.0),  # With 7,560 s: 3 h
+        assessment(CART, latency_crowding_s_per_day=3510.0),  # With 90 s: 1 h
+    ]
+    tables = {**SNAPSHOT.tables, "workload_assessments": table("workload_assessments", rows)}
+    monkeypatch.setattr(BACKEND, "snapshot", replace(SNAPSHOT, tables=tables))
+    text = read_text(client, "overview")
+    assert "4 h/day of request time (53 % noisy neighbours, 43 % crowding, 4 % unexplained). Crowding is" in text
+    assert "by victim: 4 h/day shop/web 3 h/day shop/cart 60 min/day" in text
+    text = read_text(client, f"workload?name={WEB}")
+    assert "by cause: 3 h/day batch/encode 2.1 h/day crowding 44 min/day unexplained 10 min/day" in text
+
+
+def test_pages_of_a_finding_from_pressure_show_the_waiting(client: httpx.Client) -> None:
+    assert "Makes its neighbours wait 24 h/day" in read_text(client, "workload?name=ops/logs")
+    assert "Lost to noisy neighbours 24 h/day waiting" in read_text(client, "workload?name=shop/cache")
 
 
 def test_open_finding_of_an_earlier_fit_is_named(client: httpx.Client, monkeypatch: pytest.MonkeyPatch) -> None:

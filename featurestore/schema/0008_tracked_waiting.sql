@@ -1,0 +1,1 @@
+ALTER TABLE tracked_findings ADD COLUMN wait_s_per_day DOUBLE;
