@@ -85,14 +85,22 @@ class SlowdownPosterior:
         the standard deviation of an additional error in its log.
         """
         middle = np.where(self.is_likely, 1 - self.probability / 2, 0.5)
-        levels = (middle[:, None], (1 - interval) / 2, (1 + interval) / 2)
+        levels = (middle, (1 - interval) / 2, (1 + interval) / 2)
         log_grid = np.log(GRID + 1e-3)
         distance = (log_grid[:, None] - log_grid) / relative_error
         blur = np.exp(-0.5 * distance**2) * np.gradient(log_grid)
         blur /= blur.sum(axis=1, keepdims=True)
         blurred_masses = self.masses.sum(axis=1) @ blur
-        cumulative = np.cumsum(blurred_masses, axis=1)
-        return np.array([GRID[np.argmax(cumulative >= level, axis=1)] for level in levels])
+        return np.array([_find_quantile(blurred_masses, level) for level in levels])
+
+
+def _find_quantile(masses: Floats, level: Floats | float) -> Floats:
+    """Interpolate within a cell of `GRID`, so that a size does not jump from one point to the next."""
+    excess = np.cumsum(masses, axis=1) - np.reshape(level, (-1, 1))
+    cell = np.argmax(excess >= 0, axis=1)
+    rows = np.arange(len(masses))
+    position = cell + 0.5 - excess[rows, cell] / masses[rows, cell]
+    return np.asarray(np.interp(position, np.arange(len(GRID)), GRID))
 
 
 def update_prior(prior_masses: Floats, information: Floats, shift: Floats, usable: Mask) -> SlowdownPosterior:
