@@ -145,6 +145,7 @@ class CpuUsage(msgspec.Struct, frozen=True, kw_only=True):
         limit_cores: The limit, or None if there is none or it is unknown.
         run_s: The mean length of a batch pod's run or of another pod's burst, if any was observed in full.
         other_cores: For an aggressor, what all other workloads use on each node.
+        unrequested_cores: The CPU that no pod requested on the fullest of its nodes when it last ran, if known.
     """
 
     workload: str
@@ -155,6 +156,7 @@ class CpuUsage(msgspec.Struct, frozen=True, kw_only=True):
     limit_cores: float | None
     run_s: float | None = None
     other_cores: dict[str, float] = {}
+    unrequested_cores: float | None = None
 
 
 class Contention(msgspec.Struct, frozen=True, kw_only=True):
@@ -239,7 +241,8 @@ class Action(msgspec.Struct, frozen=True, kw_only=True):
         reason: Why this is the remedy.
         victims: The workloads that gain.
         findings: The ranks of the noisy neighbours that it resolves.
-        gain_s_per_day: The time lost that it is expected to recover, or None if that is unknown.
+        gain_s_per_day: The request time that it is expected to recover, or None if that is unknown.
+        wait_gain_s_per_day: The same for waiting. The two overlap, and must not be added.
         gain_share: That time as a share of what its findings cost, or None if no share is predicted.
         cost: What it costs.
         reserved_cores: The change in the CPU that the cluster reserves.
@@ -257,6 +260,7 @@ class Action(msgspec.Struct, frozen=True, kw_only=True):
     victims: list[str]
     findings: list[int] = []
     gain_s_per_day: float | None = None
+    wait_gain_s_per_day: float | None = None
     gain_share: float | None = None
     cost: str = ""
     reserved_cores: float = 0.0

@@ -70,10 +70,12 @@ class History:
     """The windows of some workloads. Each also has `busy_cpus`, its node's usage in cores, including CPU steal."""
 
     def __init__(self, windows: pa.Table, workloads: Collection[str]) -> None:
-        if "cpu_cores" not in windows.column_names:
-            windows = windows.append_column("cpu_cores", pa.nulls(len(windows), pa.float64()))
+        summed = ("cpu_cores", "cpu_request_cores")
+        for name in summed:
+            if name not in windows.column_names:
+                windows = windows.append_column(name, pa.nulls(len(windows), pa.float64()))
         by_place = windows.unify_dictionaries().group_by(_PLACE)
-        totals = to_frame(by_place.aggregate([("cpu_cores", "sum")]))
+        totals = to_frame(by_place.aggregate([(name, "sum") for name in summed]))
         rows = to_frame(_select(windows, "workload", workloads))
         rows = rows.reindex(columns=WINDOWS.names).merge(totals, on=_PLACE)
         stolen = rows["node_steal_ratio"] * rows["node_cpu_cores"]
@@ -257,6 +259,8 @@ def measure_usage(workload: str, history: History, after: "pd.Timestamp | None" 
         return None
     request, limit = rows[_SETTINGS].iloc[-1]
     pod_counts = rows.groupby("time").size()
+    latest = rows[rows["time"] == rows["time"].max()]
+    unrequested = latest["node_cpu_cores"] - latest["cpu_request_cores_sum"].fillna(0)
     working = rows
     if not is_batch(workload):
         working = rows[rows["cpu_cores"] > busy / 4]
@@ -268,6 +272,7 @@ def measure_usage(workload: str, history: History, after: "pd.Timestamp | None" 
         request_cores=_finite(request),
         limit_cores=_finite(limit),
         run_s=_measure_run_time(working, first_time, history.last_time),
+        unrequested_cores=_finite(round(unrequested.min(), 3)),
     )
 
 

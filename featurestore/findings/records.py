@@ -91,6 +91,7 @@ class NoisyNeighbour(WorkloadFinding, frozen=True, kw_only=True, tag=Cause.NEIGH
             after they have been separated.
         signal: What was measured on the victim: ``latency``, ``cpu_pressure`` or ``io_pressure``. For pressure, the
             slowdown is the rise in the time that it spends running or waiting. Its clients may see more or less.
+        reason: The `Reason` for which the pair was found.
         added_wait: For pressure, the same in seconds of waiting per CPU second.
         wait_s_per_day: The waiting that the aggressor causes in all pods of the victim, if they report pressure.
         resource: The aggressor's usage that explains the slowdown: ``cpu``, ``network``, ``disk`` or "".
@@ -111,6 +112,7 @@ class NoisyNeighbour(WorkloadFinding, frozen=True, kw_only=True, tag=Cause.NEIGH
     affected_share: float | None = None
     last_met: datetime | None = None
     signal: str = Signal.LATENCY
+    reason: str = ""
     added_wait: float | None = None
     wait_s_per_day: float | None = None
     resource: str = ""

@@ -74,7 +74,10 @@ def _judge_waiting(evidence: pd.DataFrame, options: WindowOptions) -> pd.DataFra
     is_fitted = evidence.filter(like="usable_").any(axis=1)
     pairs["probability"] = pairs["probability"].where(is_fitted)
     pairs["lost_s"] = pairs.groupby(["victim", "aggressor"])["lost_s"].transform("sum")
-    pairs = _apply_rules(pairs.assign(is_from_pressure=True, is_left_out=~is_fitted, has_shared_cause=False))
+    pairs["is_steady"] &= is_fitted
+    n_fitted = is_fitted.groupby([evidence["victim"], evidence["signal"]]).transform("sum")
+    pairs["is_left_out"] = ~is_fitted & (n_fitted >= options.max_neighbours)
+    pairs = _apply_rules(pairs.assign(is_from_pressure=True, has_shared_cause=False))
     is_found = pairs["verdict"] == Verdict.FOUND
     order = np.lexsort((-pairs["low"], ~is_fitted, ~is_found))
     return pairs.iloc[order].drop_duplicates(["victim", "aggressor"])

@@ -107,7 +107,11 @@ def read_pressure(panel: Panel, workload: int) -> SignalRows | None:
     """Return the factor by which waiting stretches a workload's CPU time, or None if that was not measured."""
     rows = panel.rows_of(workload)
     has_pressure = np.isfinite(panel.pressure[rows])
-    uses_cpu = panel.usage[rows, 0] >= MIN_CPU_CORES
+    usage = panel.usage[rows, 0]
+    uses_cpu = usage >= MIN_CPU_CORES
+    if uses_cpu.any():
+        is_starving = (usage >= MIN_CPU_CORES / 10) & (panel.pressure[rows] >= MIN_CPU_CORES)
+        uses_cpu |= is_starving
     rows = rows[has_pressure & uses_cpu]
     if not len(rows):
         return None

@@ -35,6 +35,8 @@ WAIT_PARTS = ("pods", "unexplained", "cpu_limit", "own_threads", "memory")
 _MIN_VARIATION = 0.3
 #: Relative standard error of a steady neighbour's share, which is computed and not fitted.
 _SHARE_ERROR = 1 / 3
+#: This share of a workload's rows, with the lowest load by others, counts as quiet.
+_QUIET_SHARE = 0.25
 #: The kubelet gives a pod without a CPU request the weight of this many cores.
 _MIN_REQUEST = 0.002
 
@@ -186,7 +188,8 @@ class _Victim:
         own_usage = self._activity.per_row[self._rows, resource]
         throttling = self._throttled[:, None] ** [1, 2] / self._cpu[:, None]
         outside_load = np.nan_to_num(self._outside_cores / self._capacity)
-        columns = np.column_stack([exposure, own_usage, throttling, outside_load, wait / self._cpu])
+        elsewhere = self._measure_wait_elsewhere(wait, resource)
+        columns = np.column_stack([exposure, own_usage, throttling, outside_load, elsewhere, wait / self._cpu])
         columns = self._centre(columns) * np.sqrt(self._weight[:, None])
         x = columns[:, :-1]
         count = exposure.shape[1]
@@ -201,6 +204,19 @@ class _Victim:
         fit = fit_ridge(x, columns[:, -1], prior_sd, self._block, n_signed=count, n_removed=self._pod[-1] + 1)
         return fit.effects[:count], fit.measure_errors(np.eye(count, x.shape[1]))
 
+    def _measure_wait_elsewhere(self, wait: Floats, resource: int) -> Floats:
+        """Return the wait per CPU second on other nodes that their load cannot explain. It reveals a common cause."""
+        if RESOURCES[resource] == "cpu":
+            queue_wait = predict_queue_wait(self._pod_cores + self._outside_cores, self._capacity)
+            wait = np.maximum(wait - self._cpu * queue_wait, 0.0)
+        window = self._panel.window[self._rows]
+        cell = self._panel.cells(self._rows)
+
+        def sum_other_nodes(values: Floats) -> Floats:
+            return np.asarray(np.bincount(window, values)[window] - np.bincount(cell, values)[cell], np.float64)
+
+        return _divide(sum_other_nodes(wait), sum_other_nodes(self._cpu))
+
     def _measure_priority(self, workload: Ints) -> Floats:
         """Return the CPU time that each neighbour wins against the victim, relative to a pod of equal weight."""
         requests = np.maximum(self._panel.cpu_request, _MIN_REQUEST)
@@ -210,13 +226,18 @@ class _Victim:
 
     def _share_out(self, wait: Floats, workload: Ints, cores: Floats, is_charged: Mask) -> Floats:
         """Split the wait for a CPU that follows no neighbour's usage. Return the neighbours' parts, shape (n, A)."""
-        # The throttled seconds are rarely kept, so a throttled period may explain a wait of its whole length.
-        from_limit = np.minimum(wait, self._throttled)
         priority = self._measure_priority(workload)
         yielding_cores = cores @ np.maximum(1 - priority, 0.0)
         competing_cores = np.maximum(self._pod_cores + self._outside_cores - yielding_cores, 0.0)
         possible = self._cpu * predict_queue_wait(competing_cores, self._capacity)
-        queued = np.minimum(wait - from_limit, possible)
+
+        # The quietest nodes and times show what the workload does to itself.
+        other_load = np.nan_to_num((competing_cores - self._cpu) / self._capacity)
+        is_quiet = other_load <= np.quantile(other_load, _QUIET_SHARE)
+        from_limit = self._estimate_throttled_wait(wait, is_quiet)
+        beyond_queue = np.maximum(wait - from_limit - possible, 0.0)
+        usual_wait = self._cpu * np.median(beyond_queue[is_quiet] / self._cpu[is_quiet])
+        queued = np.clip(wait - from_limit - usual_wait, 0.0, possible)
 
         claims = cores * priority * ~is_charged
         small_pods = np.maximum(self._pod_cores - self._cpu - cores.sum(axis=1), 0.0)
@@ -227,6 +248,16 @@ class _Victim:
         self.charge("pods", per_claim * all_pods)
         self.charge("unexplained", wait - from_limit - queued + per_claim * self._outside_cores)
         return np.asarray(claims * per_claim[:, None])
+
+    def _estimate_throttled_wait(self, wait: Floats, is_quiet: Mask) -> Floats:
+        """Estimate the throttled time, which is rarely kept, from the share of throttled periods."""
+        upper_bound = np.minimum(wait, self._throttled)
+        # A period can explain a wait of its whole length, unless quiet rows with as much throttling wait less.
+        is_reference = is_quiet & (self._throttled >= self._throttled.mean()) & (self._throttled > 0)
+        if not is_reference.any():
+            return upper_bound
+        share_of_period = np.max(upper_bound[is_reference] / self._throttled[is_reference])
+        return np.asarray(np.minimum(wait, share_of_period * self._throttled))
 
 
 def _divide(numerator: Floats, denominator: Floats) -> Floats:

@@ -16,7 +16,7 @@ from featurestore.findings.records import (
     NoisyNeighbour,
     Subject,
 )
-from featurestore.verdicts import Verdict
+from featurestore.verdicts import Reason, Verdict
 from jobs.report import wording
 from jobs.report.blocks import Block, Command, Item, Paragraph, Patch, Ranking, Step, Table
 from jobs.report.markup import element, to_html
@@ -255,6 +255,8 @@ def _draw_interval(finding: NoisyNeighbour, scale: float) -> Element:
 def _render_badges(finding: NoisyNeighbour) -> Iterator[Element]:
     if finding.is_from_pressure:
         yield element("span", "badge", "waiting, not latency")
+    if finding.reason == Reason.SHARE_OF_WAIT:
+        yield element("span", "badge", "steady usage: computed share")
     if finding.remote_slowdown is not None:
         yield element("span", "badge", "crosses nodes")
 
@@ -281,10 +283,11 @@ def _render_title(finding: NoisyNeighbour) -> Iterator[Element | str]:
 
 
 def _render_figures(finding: NoisyNeighbour) -> Element:
+    affected = "of the time" if finding.is_from_pressure else "of requests"
     figures = {
         f"slowdown (90 % interval {wording.format_interval(finding)})": wording.format_slowdown(finding),
         "slow requests": format_change(finding.slow_request_increase),
-        "of requests affected": wording.format_share(finding.affected_share),
+        f"{affected} affected": wording.format_share(finding.affected_share),
     }
     if not finding.is_from_pressure:
         figures["lost"] = wording.format_cost(finding)

@@ -26,9 +26,10 @@ _MIN_SHARE: Final = 0.01
 _COLUMN_HELP: Final = (
     "Slowdown is the rise in the victim's mean latency next to one busy pod of the aggressor (≥ if the bursts are too"
     " short to measure fully), and Tail the rise in its slow requests. Time lost adds up the extra latency of all its"
-    " requests."
+    " requests, or else the waiting of all its pods."
 )
 _WAIT_HELP: Final = f"{wording.WAIT_UNIT}: seconds of waiting for a CPU or I/O per CPU second. It is not latency."
+_EXCLUDED_HELP: Final = "The columns after Total are not part of it. Own limit is an upper bound."
 _EXCLUDED_WAITS: Final = {"cpu_limit": "#Own limit", "own_threads": "#Own threads", "memory": "#Memory"}
 
 
@@ -53,7 +54,7 @@ def outline_summary(findings: Findings, extent: Extent, rows: int, report_hint: 
     details = (extent.first_action, extent.second_action, extent.third_action)
     return _assemble(
         findings,
-        _outline_scope(findings),
+        _outline_scope(findings, names),
         _outline_breakdown(findings.breakdown, names),
         _outline_baseline(findings, names, rows),
         _outline_aggressors(findings, names, extent.aggressors, _VICTIMS_WIDTH),
@@ -69,7 +70,7 @@ def outline_report(findings: Findings, pairs: int, rows: int) -> Outline:
     names = shorten_names(findings)
     return _assemble(
         findings,
-        _outline_scope(findings),
+        _outline_scope(findings, names),
         _outline_breakdown(findings.breakdown, names),
         _outline_baseline(findings, names, rows),
         _outline_aggressors(findings, names, pairs, 3 * _VICTIMS_WIDTH),
@@ -101,7 +102,7 @@ def _tabulate(title: str, headers: Sequence[str], rows: Sequence[Sequence[str]],
     return Section(title, [table])
 
 
-def _outline_scope(findings: Findings) -> Section:
+def _outline_scope(findings: Findings, names: Names) -> Section:
     blocks = []
     if findings.workloads:
         blocks.append(Paragraph(wording.describe_scope(findings), is_quiet=True))
@@ -109,6 +110,8 @@ def _outline_scope(findings: Findings) -> Section:
         blocks.append(Paragraph(wording.describe_coverage(findings.coverage)))
     if costs := wording.describe_accounts(findings):
         blocks.append(Paragraph(costs))
+    if throttling := wording.describe_throttled_waiting(findings.waiting, names):
+        blocks.append(Paragraph(throttling))
     return Section("", blocks)
 
 
@@ -125,7 +128,10 @@ def _outline_account(title: str, account: Account | None, names: Names, limit: i
         seconds += [lost.excluded.get(part, 0.0) for part in excluded]
         cells = [wording.format_duration(each) if each else "-" for each in seconds]
         rows.append((names[victim], *cells))
-    return _tabulate(title, headers, rows, limit)
+    section = _tabulate(title, headers, rows, limit)
+    if section and excluded:
+        return Section(title, [*section.blocks, Paragraph(_EXCLUDED_HELP, is_quiet=True)])
+    return section
 
 
 def _outline_breakdown(breakdown: Breakdown | None, names: Names) -> Section | None:
@@ -185,7 +191,7 @@ def _format_outcome(outcome: Outcome, names: Names) -> tuple[str, ...]:
 def _outline_aggressors(findings: Findings, names: Names, limit: int, victims_width: int) -> Section | None:
     by_aggressor = group_pairs("aggressor", findings.findings)
     rows = []
-    for group in sorted(by_aggressor.values(), key=sum_costs, reverse=True):
+    for group in sorted(by_aggressor.values(), key=measure_loss, reverse=True):
         aggressor = names[group[0].aggressor]
         victims = _list_victims(group, names, victims_width)
         rows.append((aggressor, victims, format_costs(group)))
@@ -205,11 +211,23 @@ def group_pairs(
     return groups
 
 
+def measure_loss(group: Sequence[NoisyNeighbour]) -> float:
+    """Return the request seconds per day that some findings cost or, if most rest on pressure, their waiting."""
+    if _is_mainly_waiting(group):
+        return sum_waiting(group)
+    return sum_costs(group)
+
+
 def format_costs(group: Sequence[NoisyNeighbour]) -> str:
-    """Format the request time that some findings cost or, if none is known, their waiting."""
-    if lost_s := sum_costs(group):
-        return wording.format_daily(lost_s)
-    return wording.format_waiting(sum_waiting(group))
+    """Format `measure_loss` with its unit."""
+    if _is_mainly_waiting(group):
+        return wording.format_waiting(sum_waiting(group))
+    return wording.format_daily(sum_costs(group))
+
+
+def _is_mainly_waiting(group: Sequence[NoisyNeighbour]) -> bool:
+    from_pressure = [finding for finding in group if finding.is_from_pressure]
+    return sum_waiting(from_pressure) >= sum_costs(group)
 
 
 def sum_waiting(group: Iterable[NoisyNeighbour]) -> float:

@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Final
 
-from featurestore.finding_records import Breakdown, Comparison, LostTime, Suspect
+from featurestore.finding_records import Account, Breakdown, Comparison, LostTime, Suspect
 from featurestore.findings.ranking import format_change
 from featurestore.findings.records import (
     Coverage,
@@ -166,14 +166,30 @@ def describe_accounts(findings: Findings) -> str:
     """Say what sharing nodes costs the cluster, or return "" if no cost is known."""
     costs = []
     explanation = ""
-    for measure, account in (("request time", findings.lost_time), ("waiting", findings.waiting)):
+    for measure, account in (("request time", findings.lost_time), ("waiting in all pods", findings.waiting)):
         if account and account.cluster.total_s_per_day:
             costs.append(_describe_lost_time(account.cluster, measure))
             if account.cluster.crowding_s_per_day:
                 explanation = f" {CROWDING_HELP}"
     if not costs:
         return ""
-    return f"Sharing nodes costs {', or '.join(costs)}.{explanation}"
+    return f"Sharing nodes costs {', and overlapping with that '.join(costs)}.{explanation}"
+
+
+def describe_throttled_waiting(waiting: Account | None, names: Names) -> str:
+    """Name the workloads that may wait longer for their own CPU limit than for other pods, or return ""."""
+    if waiting is None:
+        return ""
+    throttled = {}
+    for victim, lost in waiting.victims.items():
+        seconds = lost.excluded.get("cpu_limit", 0.0)
+        if seconds > lost.total_s_per_day:
+            throttled[victim] = seconds
+    if not throttled:
+        return ""
+    worst = sorted(throttled, key=lambda victim: -throttled[victim])
+    total = format_daily(sum(throttled.values()))
+    return f"Own CPU limits cause at most {total} of waiting in {join_workloads(worst, names, 2)}."
 
 
 def _describe_lost_time(lost: LostTime, measure: str) -> str:

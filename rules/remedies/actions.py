@@ -45,9 +45,11 @@ def build_action(state: PlanState, option: Option, rank: int) -> Action:
     neighbours = [each for each in resolved if isinstance(each, NoisyNeighbour)]
     share = None
     gain_s = None
+    wait_gain_s = None
     if option.is_predicted:
         share = option.sum_gain(resolved) / sum(map(importance, resolved))
-        gain_s = share * sum(map(lost_seconds, resolved))
+        gain_s = sum(option.shares[each.subject] * lost_seconds(each) for each in resolved)
+        wait_gain_s = sum(option.shares[each.subject] * (each.wait_s_per_day or 0.0) for each in neighbours)
     reason = option.reason
     notes = [*_warn_of_stalls(state, draft), *draft.notes]
     if neighbours:
@@ -63,6 +65,7 @@ def build_action(state: PlanState, option: Option, rank: int) -> Action:
         victims=list_victims(resolved),
         findings=[each.rank for each in neighbours],
         gain_s_per_day=gain_s or None,
+        wait_gain_s_per_day=wait_gain_s or None,
         gain_share=share,
         cost=" ".join(costs).strip(),
         reserved_cores=round(draft.reserved_cores, 3),

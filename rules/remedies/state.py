@@ -8,6 +8,7 @@ from featurestore.finding_records import ActionKind, Change, ContentionKind, Cpu
 from featurestore.findings.ranking import format_cores
 from featurestore.findings.records import Finding, Findings, NoisyNeighbour, Subject
 from featurestore.verdicts import Signal
+from pipeline.objects.workloads import is_batch
 from rules.framework.advice import Json
 from rules.remedies.cluster import Cluster
 from rules.remedies.pod_cpu import Amounts, build_cpu_patch, read_total
@@ -135,9 +136,15 @@ def lost_seconds(finding: Finding) -> float:
 
 
 def importance(finding: Finding) -> float:
-    """Return the time that a finding costs. Those without one come last, in the order of their slowdowns."""
+    """Return the request time that a finding costs or else its waiting, unless only batch work waits.
+
+    Findings without either come last, in the order of their slowdowns.
+    """
+    seconds = lost_seconds(finding)
+    if isinstance(finding, NoisyNeighbour) and finding.is_from_pressure and not is_batch(finding.victim):
+        seconds = finding.wait_s_per_day or 0.0
     slowdown = max(finding.slowdown or 0.0, 0.01)
-    return max(lost_seconds(finding), 1e-6 * slowdown)
+    return max(seconds, 1e-6 * slowdown)
 
 
 def is_cpu_wait(finding: NoisyNeighbour) -> bool:

@@ -15,7 +15,7 @@ from featurestore.verdicts import Reason, Verdict
 from jobs.report import wording
 from jobs.report.html import render_card, render_costs
 from jobs.report.markup import element
-from jobs.report.outline import format_costs, group_pairs, sum_costs, sum_waiting
+from jobs.report.outline import format_costs, group_pairs, measure_loss, sum_costs, sum_waiting
 from jobs.report.pair_wording import describe_checks, describe_evidence
 from jobs.report.plan_outline import Detail
 from jobs.server.ui.context import Content, Context, Row
@@ -52,10 +52,10 @@ def render_workloads(context: Context) -> Content:
     """List the profiles, beginning with the workloads that lose or cost the most time."""
     suffered = group_pairs("victim", context.open_pairs)
     caused = group_pairs("aggressor", context.open_pairs)
-    largest_s = max(map(_measure_loss, [*suffered.values(), *caused.values()]), default=0.0)
+    largest_s = max(map(measure_loss, [*suffered.values(), *caused.values()]), default=0.0)
     profiles = {row["workload"]: row for row in context.rows("workload_summaries")}
     rows = []
-    for name in sorted(profiles, key=lambda name: -_measure_loss(suffered[name] + caused[name])):
+    for name in sorted(profiles, key=lambda name: -measure_loss(suffered[name] + caused[name])):
         profile = profiles[name]
         rows.append(
             [
@@ -230,12 +230,8 @@ def _list_pods(pods: Sequence[Row]) -> Listing:
     return Listing("Pods", ("Pod", "Node", "#CPU request", "#Started"), rows, page_size=_SHORT_PAGE)
 
 
-def _measure_loss(pairs: Sequence[NoisyNeighbour]) -> float:
-    return sum_costs(pairs) or sum_waiting(pairs)
-
-
 def _loss_cell(pairs: Sequence[NoisyNeighbour], largest_s: float) -> Cell:
-    cell = cost_cell(_measure_loss(pairs), largest_s)
+    cell = cost_cell(measure_loss(pairs), largest_s)
     return cell._replace(text=format_costs(pairs))
 
 

@@ -73,7 +73,9 @@ def _dedicate(state: PlanState, workload: str, avoid: Sequence[str], findings: S
         per_node = _count_pods_per_node(state, workload, examples[0])
         count, draft = _fit_pool(state, workload, avoid, examples, math.ceil(pods / per_node))
         most = math.ceil(count_max_replicas(state.cluster, workload) / per_node)
-        cost = f"{count_nodes(count)} with {format_cores(examples[0].capacity['cpu'])} CPUs each."
+        cpus = examples[0].capacity["cpu"]
+        unit = "CPU" if cpus == 1 else "CPUs"
+        cost = f"{count_nodes(count)} with {format_cores(cpus)} {unit} each."
         if most > count:
             cost += f" At its autoscaler's maximum it needs {most:,}; pods that do not fit run on shared nodes."
     else:

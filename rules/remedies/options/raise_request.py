@@ -53,6 +53,8 @@ def propose(state: PlanState, findings: Sequence[NoisyNeighbour]) -> Option | No
 
 def _is_service(state: PlanState, workload: str) -> bool:
     """Return whether a victim answers requests. Batch work would use more weight to take CPU from other pods."""
+    if workload in state.findings.latency_metrics and not is_batch(workload):
+        return True
     if any(each.signal == Signal.LATENCY for each in state.list_suffered_by(workload)):
         return True
     containers = list_containers(state.next_pod(workload)["spec"])
@@ -67,7 +69,12 @@ def _choose_requests(
     requests = {}
     for victim, model in models.items():
         current = state.request_of(victim)
-        highest = max(1, _MAX_OVERSIZE * state.usage[victim].busy_cores)
+        usage = state.usage[victim]
+        highest = max(1, _MAX_OVERSIZE * usage.busy_cores)
+        if not state.cluster.has_manifest(victim) and usage.unrequested_cores is not None:
+            # The rollout cannot be played, so the victims share the room that the metrics show.
+            room = usage.unrequested_cores / len(models)
+            highest = min(highest, (usage.request_cores or 0.0) + room)
         for value in ROUND_VALUES:
             if current < value <= highest:
                 requests[victim] = value

@@ -58,6 +58,7 @@ def test_usage_and_reference() -> None:
     aggressor, victim = BEFORE.cpu_usage
     assert (aggressor.mean_cores, aggressor.busy_cores, aggressor.run_s) == pytest.approx((14 / 3, 14, 240))
     assert (aggressor.pods, aggressor.request_cores, aggressor.other_cores) == (1, 2, {"n1": 1})
+    assert victim.unrequested_cores == 16 - 2 - 0.5
     assert (victim.run_s, victim.limit_cores, victim.other_cores) == (None, None, {})
     [finding] = BEFORE.findings
     expected = {"latency_s": 0.02, "request_rate": 10, "load_slope": 1, "busy_level": 14, "exposed_share": 1}

@@ -105,3 +105,37 @@ def test_a_pod_of_low_weight_that_takes_the_idle_time_does_not_hide_the_aggresso
 def test_a_steady_pod_of_low_weight_is_not_blamed_for_a_long_wait():
     pairs = judge(*steady_pair(hog_request=0.005, cpu_cores=0.02, cpu_pressure=0.02 * ALWAYS))
     assert pairs.loc["hog", "verdict"] == "unknown"
+
+
+def replicas(waits, **values):
+    return [pod("web", node, cpu_cores=0.2, cpu_pressure=wait, **values) for node, wait in waits.items()]
+
+
+def test_a_steady_neighbour_is_not_blamed_if_the_replicas_without_it_wait_as_long():
+    web = replicas(dict.fromkeys("abc", 0.2 * ALWAYS), node_cpu_cores=2.0)
+    assert judge(*web, pod("hog", "a", cpu_cores=1.4 * ALWAYS)).loc["hog", "verdict"] == "unknown"
+
+
+@pytest.mark.parametrize(("hog_nodes", "cores", "verdict"), [("a", 4, "unknown"), ("abc", 15.7, "found")])
+def test_waiting_on_all_nodes_at_once_is_blamed_only_on_a_neighbour_that_fills_them(hog_nodes, cores, verdict):
+    web = replicas(dict.fromkeys("abc", 0.01 + 0.4 * BUSY), node_cpu_cores=16.0)
+    hogs = [pod("hog", node, cpu_cores=cores * BUSY) for node in hog_nodes]
+    assert judge(*web, *hogs).loc["hog", "verdict"] == verdict
+
+
+def test_throttling_explains_only_as_much_waiting_as_on_a_quiet_node():
+    web = replicas({"a": 0.25 * ALWAYS, "b": 0.01 * ALWAYS}, node_cpu_cores=2.0, throttled_ratio=0.25)
+    totals = fit(*web, pod("hog", "a", cpu_cores=1.75 * ALWAYS)).totals_s
+    assert totals["cpu_limit"] == pytest.approx(2 * 0.01 * 12_000)
+
+
+def test_the_waiting_of_a_starving_pod_counts():
+    web = pod("web", "a", cpu_cores=0.003 - 0.0025 * BUSY, cpu_pressure=0.9 * BUSY)
+    totals = fit(web, pod("hog", "a", cpu_cores=2 * BUSY)).totals_s
+    assert sum(totals.values()) == pytest.approx(0.45 * 12_000)
+
+
+def test_a_neighbour_without_cpu_usage_is_not_called_one_too_many():
+    web, _ = steady_pair()
+    pairs = judge(web, pod("proxy", "a", cpu_cores=0.001, network_bytes_per_s=1e7 * BUSY))
+    assert pairs.loc["proxy", "reason"] == "too_little_evidence"

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 from rich.text import Text
 
-from featurestore.finding_records import Action, Change
+from featurestore.finding_records import Account, Action, Change, LostTime
 from featurestore.findings.published import read_findings
 from featurestore.findings.records import Findings, Neighbours, NoisyNeighbour, OwnLoad
 from jobs.report.terminal import render_details, render_summary
@@ -80,3 +80,10 @@ def test_whole_report_lists_every_pair_unless_limited(limit: int | None, rows: i
     pairs = [NoisyNeighbour(rank=rank, victim=f"web-{rank}", aggressor="hog", slowdown=0.2) for rank in range(1, 16)]
     _, evidence = render_details(Findings(findings=pairs), limit).split("Evidence")
     assert evidence.count("hog") == rows
+
+
+def test_summary_names_a_workload_that_mainly_waits_for_its_own_limit() -> None:
+    throttled = LostTime(60.0, {}, 60.0, 0.0, {"cpu_limit": 10_800.0})
+    crowded = LostTime(9000.0, {}, 9000.0, 0.0, {"cpu_limit": 3600.0})
+    waiting = Account(crowded, {"worker": throttled, "web": crowded})
+    assert "at most 3 h/day of waiting in worker." in render_summary(Findings(waiting=waiting))

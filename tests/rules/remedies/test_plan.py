@@ -320,6 +320,22 @@ def test_no_command_without_the_api() -> None:
     assert "API was not read" in action.notes[0]
 
 
+def test_request_is_not_raised_without_the_api_if_the_metrics_show_a_full_node() -> None:
+    findings = replace(build_findings(), nodes=["n1"])
+    full = [replace(each, unrequested_cores=0.0) for each in findings.cpu_usage]
+    [action] = add_plan(replace(findings, cpu_usage=full)).plan
+    assert action.kind == "dedicate_nodes"
+
+
+def test_findings_from_pressure_are_planned_in_the_order_of_their_waiting() -> None:
+    findings = build_findings(kind="other")
+    pair = replace(findings.findings[0], signal="cpu_pressure", latency_cost_s_per_day=None)
+    rare = replace(pair, victim="a/deployment/x", aggressor="b/deployment/y", slowdown=3.0, wait_s_per_day=60.0)
+    constant = replace(pair, slowdown=0.3, wait_s_per_day=7200.0)
+    plan = add_plan(replace(findings, findings=[rare, constant], nodes=["n1"])).plan
+    assert [(action.wait_gain_s_per_day, action.gain_s_per_day) for action in plan] == [(7200, None), (60, None)]
+
+
 @pytest.mark.parametrize(("priority", "kind"), [(0, "dedicate_nodes"), (-1, "lower_request")])
 def test_full_cluster_gets_new_nodes_unless_the_aggressor_is_expendable(priority: int, kind: str) -> None:
     hog = edited(workload(HOG, ["n1"], priority=priority))
