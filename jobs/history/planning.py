@@ -187,7 +187,8 @@ def plan_model(
     findings = published.rank_model(snapshot, cluster)
     functions = published.list_functions(snapshot, cluster)
     windows = WINDOWS.empty_table()
-    if baseline or findings.other_causes or any(finding.victim not in functions for finding in findings.findings):
+    has_service_pairs = any(finding.victim not in functions for finding in findings.findings)
+    if baseline or findings.other_causes or findings.waiting or has_service_pairs:
         windows = _read_model_windows(store, cluster)
     mode = _find_function_mode(snapshot, cluster, policy) if policy.is_served else None
     read_state = partial(_read_state, api)

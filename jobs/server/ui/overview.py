@@ -39,7 +39,9 @@ def render_overview(context: Context) -> Content:
         yield element("p", "", costs)
     news = [record for record in findings.tracked if context.now - _changed_at(record) <= _NEWS_PERIOD]
     resolved = sum(record.state != "open" for record in news)
-    lost = format_costs(context.open_pairs)
+    # The trend below shows request time, so this figure does too if any was measured.
+    with_latency = [pair for pair in context.open_pairs if not pair.is_from_pressure]
+    lost = format_costs(with_latency or context.open_pairs)
     yield tiles(
         {
             "Lost to noisy neighbours": "none measured" if lost == MISSING.text else lost,

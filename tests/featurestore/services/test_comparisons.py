@@ -117,11 +117,9 @@ def test_a_covariate_cannot_make_the_victim_faster():
 
 
 def test_usage_that_varies_only_by_errors_of_measurement_gives_no_levels():
-    exposure = np.column_stack(
-        [1 + 0.13 * (-1) ** WINDOW, 1 + 0.04 * np.sign(WINDOW - 49.5), 1 + 0.07 * np.sign(WINDOW - 49.5)]
-    )
+    exposure = np.column_stack([1 + 0.13 * (-1) ** WINDOW, 1 + 0.07 * np.sign(WINDOW - 49.5)])
     estimate = compare_within_pods(DESIGN, LOAD).estimate_levels(2 * exposure, Y, 0)
-    assert (estimate.precision.diagonal() > 0).tolist() == [False, False, True]
+    assert (estimate.precision.diagonal() > 0).tolist() == [False, True]
 
 
 def test_over_time_averages_the_replicas_and_restarts_when_all_are_replaced():

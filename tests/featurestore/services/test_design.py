@@ -27,7 +27,10 @@ def test_activity_is_relative_capped_and_filled():
     activity = activity_of(panel)
     assert activity.per_row[:6, 0] == pytest.approx(np.array([0, 0.5, 1, 1, 1, 4]) ** 1.1)
     assert activity.per_row[-1].tolist() == [1, 0, 0]  # Without any usage, the presence counts.
-    deflated = Activity(panel, 2 * panel.presence)
+    assert Activity(panel, 2 * panel.presence).per_row[2, 0] == 1  # The busy usage has the same inflation.
+    inflation = np.ones_like(panel.presence)
+    inflation[2] = 2
+    deflated = Activity(panel, inflation)
     assert (deflated.per_row[2, 0], deflated.cpu_cores[2]) == pytest.approx((0.5**1.1, 1))
 
 

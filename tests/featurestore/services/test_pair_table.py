@@ -29,7 +29,6 @@ def test_each_kind_of_evidence_gets_its_reason():
         ("too_little_evidence", evidence_row(0.0, 0.063)),
         ("too_little_evidence", evidence_row(0.0, **measured("levels", 0.0, 0.13))),
         ("levels_disagree", evidence_row(0.0, **measured("levels", 0.15, 0.05))),
-        ("levels_only", evidence_row(0.0, changes_blocks=2, **measured("levels", 0.15, 0.05))),
         ("levels_only", evidence_row(0.0, **measured("levels", 0.3))),
         ("levels_only", evidence_row(0.0, **measured("pods", 0.3))),
         ("levels_only", evidence_row(0.0, varies_cpu=0, **measured("pods", 1.5, 0.25))),

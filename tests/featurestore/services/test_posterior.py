@@ -55,15 +55,12 @@ def test_the_update_is_bayes_rule():
 
 def test_intervals_and_probabilities_are_calibrated_under_the_prior():
     rng = np.random.default_rng(0)
-    truth = rng.choice(GRID, 3000, p=PRIOR)
+    truth = rng.choice(GRID, 12_000, p=PRIOR)
     posterior = measure(rng.normal(truth, 0.05), 0.05)
     median, low, high = posterior.summarize(0.9, relative_error=0.001)
     clear = posterior.probability > 0.9
-    # The truth lies on the grid, so it can equal an end of the interval.
     is_covered = (low <= truth) & (truth <= high)
-    is_inside = (low < truth) & (truth < high)
-    assert is_inside[clear].mean() < 0.93
-    assert is_covered[clear].mean() > 0.87
+    assert is_covered[clear].mean() == pytest.approx(0.9, abs=0.03)
     assert (truth < median)[clear].mean() == pytest.approx(0.5, abs=0.1)
     assert posterior.probability.mean() == pytest.approx(0.12, abs=0.015)
 
@@ -73,7 +70,8 @@ def test_an_exact_estimate_keeps_the_relative_error():
     assert sizes.ravel() == pytest.approx(0.4 * np.exp([0, -0.329, 0.329]), rel=0.03)
 
 
-def test_competing_neighbours_get_the_exact_posterior():
+def test_competing_neighbours_get_the_exact_posterior(monkeypatch):
+    monkeypatch.setattr("featurestore.services.posterior._EXPOSURE_ERROR", 0.0)
     precision = np.array([[900.0, 600], [600, 900]])
     grid = np.stack(np.meshgrid(GRID, GRID, indexing="ij"), axis=-1)
     joint = np.outer(PRIOR, PRIOR) * stats.multivariate_normal.pdf(grid, [0.4, 0.2], np.linalg.inv(precision))

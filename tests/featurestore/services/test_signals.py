@@ -31,7 +31,7 @@ def test_spikes_are_dropped_but_steps_are_kept():
 
 
 def test_pressure_is_the_time_running_or_waiting_per_cpu_second():
-    web = pod("web", "a", cpu_cores=[0.25, 0.5, 0.75, 1e-4], cpu_pressure=[0.1, 0.1, 1.2, 0.1], io_pressure=0.5)
+    web = pod("web", "a", cpu_cores=[0.25, 0.5, 0.75, 1e-5], cpu_pressure=[0.1, 0.1, 1.2, 0.1], io_pressure=0.5)
     signal = read_pressure(to_panel(web, pod("web", "b", cpu_cores=[1.0], cpu_pressure=0.0)), 0)
     assert np.exp(signal.response) == pytest.approx([3.4, 2.2, 3])
     assert signal.noise == pytest.approx([1.5, 1, 5 / 6])

@@ -375,7 +375,9 @@ def test_aggressor_moves_if_the_victim_would_be_down() -> None:
 def test_batch_victim_gets_no_more_weight() -> None:
     findings = build_findings()
     findings = replace(findings, findings=[replace(findings.findings[0], signal="cpu_pressure")])
-    assert first_action(findings, build_cluster(TWO, SPREAD_WEB, SERVER)).kind != "raise_request"
+    cluster = build_cluster(TWO, SPREAD_WEB, SERVER)
+    assert first_action(findings, cluster).kind == "raise_request"
+    assert first_action(replace(findings, latency_metrics={}), cluster).kind != "raise_request"
 
 
 def test_requests_that_cadvisor_misreads_are_corrected() -> None:
