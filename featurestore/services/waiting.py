@@ -159,6 +159,8 @@ class _Victim:
         added = np.where(varies, added, _divide(caused.sum(axis=0), exposed_total))
         error = np.where(varies, error * np.sqrt(penalize_coincidence(blocks)), _SHARE_ERROR * added)
         remaining = self._stretch @ exposed_cpu - np.sum(caused * exposure, axis=0)
+        # A steady neighbour shares only the wait without the others' bursts, so it is compared with that.
+        remaining -= (explained @ exposure) * ~varies
         stretch = np.maximum(_divide(remaining, exposed_total), 1.0)
         return WaitEffects(
             workload=workload,

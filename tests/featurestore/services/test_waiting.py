@@ -139,3 +139,9 @@ def test_a_neighbour_without_cpu_usage_is_not_called_one_too_many():
     web, _ = steady_pair()
     pairs = judge(web, pod("proxy", "a", cpu_cores=0.001, network_bytes_per_s=1e7 * BUSY))
     assert pairs.loc["proxy", "reason"] == "too_little_evidence"
+
+
+def test_another_neighbours_bursts_do_not_shrink_a_steady_slowdown():
+    pods = steady_pair(cpu_pressure=0.12 + 0.5 * BUSY)
+    pairs = judge(*pods, pod("job", "a", cpu_cores=0.4 * BUSY))
+    assert pairs.loc["hog", "slowdown"] == pytest.approx(1 / 1.2, rel=0.02)
