@@ -99,7 +99,7 @@ class Activity:
         is_busy = usage[:, 0] >= BUSY_ACTIVITY * panel.busy_usage[workload, 0]
         while_busy = pd.Series(cpu_inflation).where(is_busy)
         usual_inflation = while_busy.groupby(panel.pod[rows]).transform("median")
-        cpu_inflation = cpu_inflation / usual_inflation.to_numpy(np.float32, na_value=1.0)
+        cpu_inflation = np.asarray(cpu_inflation / usual_inflation.fillna(1.0), np.float32)
         usage[:, 0] /= cpu_inflation
         for resource in used:
             activity = usage[:, resource] / panel.busy_usage[workload, resource]

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 import numpy as np
 from scipy import special
 
-from featurestore.array_types import Floats, Ints
+from featurestore.array_types import Floats, Ints, Singles
 from featurestore.services.comparisons import averaging, build_effect_remover, measure_skew
 from featurestore.services.design import build_own_covariates, choose_block_length
 from featurestore.services.exposure import Activity, find_heaviest
@@ -71,7 +71,10 @@ def fit_load(panel: Panel, activity: Activity, signal: SignalRows, options: Wind
     entries = cores.tocoo()
     row, neighbour = entries.coords
     added_load = entries.data / capacity[row]
-    added_terms = terms[row] - _expand(load[row] - added_load)
+    # Pods share cores and caches, so without the neighbour the others would need less CPU time too.
+    inflation = problem.estimate_cpu_inflation(panel.usage[rows, 0], panel.request_rate[rows], load)
+    load_without = (load[row] - added_load) * np.exp(-inflation * added_load)
+    added_terms = terms[row] - _expand(load_without)
     own_effect = deviation[neighbour] * added_load
     latency = panel.latency_sum[rows].astype(np.float64)
 
@@ -133,6 +136,17 @@ class _Problem:
         error = self._response - regressors @ rough.effects
         skew = self._transform(measure_skew(error[:, None] / self._scale))
         return self._solve(regressors, self._response + skew[:, 0], loads.shape[1])
+
+    def estimate_cpu_inflation(self, cpu: Singles, request_rate: Singles, load: Floats) -> float:
+        """Return the rise in the service's log CPU usage for the load of a whole node, at the same request rate."""
+        is_known = (cpu > 0) & (request_rate > 0)
+        if not is_known.any():
+            return 0.0
+        values = np.column_stack([request_rate, cpu]).astype(np.float64)
+        values[~is_known] = np.median(values[is_known], axis=0)
+        columns = self._transform(np.column_stack([load, np.log(values)]))
+        fit = self._solve(columns[:, :-1], columns[:, -1], 0)
+        return float(fit.effects[0])
 
     def _transform(self, columns: Floats) -> Floats:
         return self._remove_effects(columns) * self._scale

@@ -46,3 +46,18 @@ def test_ridge_agrees_with_least_squares_and_whites_errors():
     error = np.linalg.norm(first * (y - slope * first)) / (first @ first)
     assert result.effects == pytest.approx([slope, 0])
     assert result.measure_errors(np.eye(2)) == pytest.approx([error, 0], rel=1e-4)
+
+
+def test_a_neighbour_is_also_credited_with_the_cpu_time_that_it_costs_the_others():
+    inflation = 1 + 0.5 * FIRST
+    others = (0.15 + 0.15 * SECOND) * inflation
+    load = 0.5 * FIRST + others
+    panel = to_panel(
+        service("web", "a", load, cpu_cores=0.01 * inflation, node_cpu_cores=1.0),
+        service("web", "b", 0 * load, cpu_cores=0.01),
+        pod("x", "a", cpu_cores=0.5 * FIRST),
+        pod("y", "a", cpu_cores=others),
+    )
+    result = fit_load(panel, activity_of(panel), read_latency(panel, 0), WindowOptions())
+    # x adds its own 0.5 cores, and on average 0.11 to y. Its own cores alone would give 0.65.
+    assert result.slowdown[0] == pytest.approx(np.expm1(0.61), abs=0.07)
