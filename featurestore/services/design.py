@@ -101,7 +101,7 @@ def build_design(
     varies = usable & _find_varying(exposure, pod, overlaps.windows[chosen])
     neighbours = Neighbours(workload=workload, usable=usable, varies=varies, usage=usage[chosen])
 
-    covariates = build_own_covariates(panel, activity, rows)
+    covariates = build_own_covariates(panel, rows, activity.per_row[rows, 1:])
     covariates[Part.OVERCOMMITTED] = crowding[node, window]
     peers = np.zeros((len(windows), 0))
     if shared is not None:
@@ -208,14 +208,16 @@ def summarize_overlaps(panel: Panel, activity: Activity, signal: SignalRows, nea
     )
 
 
-def build_own_covariates(panel: Panel, activity: Activity, rows: Ints) -> dict[Part, Floats]:
-    """Return the victim's own causes of slowness. Its CPU usage is not one, because interference increases it."""
+def build_own_covariates(panel: Panel, rows: Ints, own_io: Singles) -> dict[Part, Floats]:
+    """Return the victim's own causes of slowness. Its CPU usage is not one, because interference increases it.
+
+    `own_io` is the activity that counts as load besides the requests, shape (n, k).
+    """
     rate = panel.request_rate[rows].astype(np.float64)
     if np.isfinite(rate).any():
         rate[np.isnan(rate)] = np.nanmean(rate)
     rate = np.nan_to_num(rate)
     busy_rate = max(np.quantile(rate, 0.9), 1e-9)
-    own_io = activity.per_row[rows, 1:]
     load = np.column_stack([rate / busy_rate, own_io])
     load[:, 1:] /= panel.presence[rows, None]
     throttled = np.nan_to_num(panel.throttled[rows].astype(np.float64))

@@ -20,7 +20,7 @@ from featurestore.services.exposure import Activity, find_heaviest
 from featurestore.services.panel import Panel
 from featurestore.services.ridge import RidgeFit, fit_ridge
 from featurestore.services.signals import SignalRows
-from featurestore.services.types import BUSY_ACTIVITY, WindowOptions
+from featurestore.services.types import BUSY_ACTIVITY, Part, WindowOptions
 
 #: The curve is a sum of the load to the powers 1, 2, 4 and so on, with this many terms.
 _TERMS = 5
@@ -110,7 +110,9 @@ class _Problem:
         rows = signal.rows
         pods, pod = np.unique(panel.pod[rows], return_inverse=True)
         windows, window = np.unique(panel.window[rows], return_inverse=True)
-        covariates = list(build_own_covariates(panel, activity, rows).values())
+        # The node's load changes the service's I/O and throttling, so adjusting for them would hide part of the loss.
+        own_causes = build_own_covariates(panel, rows, own_io=np.zeros((len(rows), 0), np.float32))
+        covariates = [own_causes[Part.OWN_LOAD], own_causes[Part.WARM_UP]]
         self._n_removed = len(pods)
         if round(len(rows) / len(windows)) > 1:
             self._n_removed += len(windows)
