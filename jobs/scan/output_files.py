@@ -37,6 +37,7 @@ CSV_COLUMNS: Final = (
     "latency_cost_s_per_day",
     "last_met",
     "signal",
+    "reason",
     "added_wait",
     "wait_s_per_day",
     "resource",
