@@ -127,7 +127,7 @@ def _analyze(history: ScanHistory, options: ScanOptions, start_task: StartTask) 
         analysis = analyze_windows(windows, calls, question=question, progress=start_task("analysing", "regressions"))
     else:
         slices = _fit_slices(history, plan, options.processes, start_task("analysing", "slices"))
-        analysis = pool_slices(slices, calls, earlier=[])
+        analysis = pool_slices(slices, calls)
         windows = window_queries.read_windows(store, cluster, newest)
     if question and analysis.breakdown is None:
         notes.append(f"{question.workload} has too little latency data in the period or before it to split its time.")
