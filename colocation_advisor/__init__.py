@@ -1,20 +1,24 @@
 """Find out which workloads slow each other down on Kubernetes nodes, and what to do about it.
 
-This package is the public Python API. Slowdowns are fractions: 0.25 means 25 % more latency.
+The names in ``__all__`` are the public Python API. Each is imported on first use (PEP 562), because the command line
+and the server are in this package too, and must start without the numerical libraries.
 """
 
-from colocation_advisor import _shadowing  # noqa: F401 (must come first)
+from importlib import import_module
+from typing import TYPE_CHECKING
 
-# isort: split
-from colocation_advisor import datasets
-from colocation_advisor._analysis import ScanOptions, analyze, scan
-from colocation_advisor._estimators import FunctionInterferenceModel, NoisyNeighbourModel
-from colocation_advisor._recommend import recommend
-from colocation_advisor._result import Result
-from featurestore.finding_records import Action, Cause, Change
-from featurestore.verdicts import Reason, Verdict
-from pipeline.errors import BadInput, ColocationError, SourceError
-from rules.recommend import Recommendation
+from colocation_advisor import _shadowing  # noqa: F401 (checks the import path)
+
+if TYPE_CHECKING:
+    from colocation_advisor import datasets
+    from colocation_advisor._analysis import ScanOptions, analyze, scan
+    from colocation_advisor._estimators import FunctionInterferenceModel, NoisyNeighbourModel
+    from colocation_advisor._recommend import recommend
+    from colocation_advisor._result import Result
+    from featurestore.finding_records import Action, Cause, Change
+    from featurestore.verdicts import Reason, Verdict
+    from pipeline.errors import BadInput, ColocationError, SourceError
+    from rules.recommend import Recommendation
 
 __all__ = [
     "Action",
@@ -35,3 +39,34 @@ __all__ = [
     "recommend",
     "scan",
 ]
+
+_MODULE_BY_NAME = {
+    "Action": "featurestore.finding_records",
+    "BadInput": "pipeline.errors",
+    "Cause": "featurestore.finding_records",
+    "Change": "featurestore.finding_records",
+    "ColocationError": "pipeline.errors",
+    "FunctionInterferenceModel": "colocation_advisor._estimators",
+    "NoisyNeighbourModel": "colocation_advisor._estimators",
+    "Reason": "featurestore.verdicts",
+    "Recommendation": "rules.recommend",
+    "Result": "colocation_advisor._result",
+    "ScanOptions": "colocation_advisor._analysis",
+    "SourceError": "pipeline.errors",
+    "Verdict": "featurestore.verdicts",
+    "analyze": "colocation_advisor._analysis",
+    "recommend": "colocation_advisor._recommend",
+    "scan": "colocation_advisor._analysis",
+}
+
+
+def __getattr__(name: str) -> object:
+    if name == "datasets":
+        return import_module(f"{__name__}.datasets")
+    if name not in _MODULE_BY_NAME:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return getattr(import_module(_MODULE_BY_NAME[name]), name)
+
+
+def __dir__() -> list[str]:
+    return __all__
