@@ -10,13 +10,13 @@ from msgspec.structs import replace
 
 from colocation_advisor._result import Result
 from colocation_advisor._training import CLUSTER, train_model
+from colocation_advisor.scanner import options as scan_options
+from colocation_advisor.scanner.analysis import ScanResult, run_scan
 from featurestore.arrow_conversion import to_frame
 from featurestore.findings.published import read_plots
 from jobs.config import KubernetesSettings
 from jobs.history.planning import plan_model
 from jobs.runtime import logs
-from jobs.scan import options as scan_options
-from jobs.scan.analysis import ScanResult, run_scan
 from pipeline.clients.prometheus_auth import CloudAuth
 from pipeline.collectors.kubernetes_helpers import rows_to_table
 from pipeline.errors import BadInput

@@ -7,11 +7,11 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
+from colocation_advisor.manifest_evaluation import evaluate_pods
 from featurestore.registry.snapshot_file import load_snapshot
 from jobs.config import load_settings
 from jobs.config.client_factories import ServedCluster, configured_clusters, require_known_cluster
 from jobs.disks.inputs import read_pods
-from jobs.recommend import evaluate_pods
 from jobs.runtime import logs
 from pipeline.errors import BadInput
 from rules.recommend import Recommendation

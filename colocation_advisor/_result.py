@@ -6,13 +6,13 @@ from typing import Any
 
 import pandas as pd
 
+from colocation_advisor.report.html import render_report
+from colocation_advisor.report.terminal import render_summary
+from colocation_advisor.scanner.analysis import ScanResult
 from featurestore.arrow_conversion import to_frame
 from featurestore.finding_records import Action
 from featurestore.findings.records import Finding, NoisyNeighbour
-from jobs.report.html import render_report
-from jobs.report.terminal import render_summary
 from jobs.runtime.json_conversion import to_jsonable
-from jobs.scan.analysis import ScanResult
 
 PAIR_COLUMNS = ["victim", "aggressor", "verdict", "reason", "slowdown", "low", "high", "probability"]
 _CAUSE_COLUMNS = ["cause", "victims", "node", "related", "slowdown", "latency_cost_s_per_day", "periods", "detail"]

@@ -10,11 +10,11 @@ import numpy as np
 import pandas as pd
 
 from colocation_advisor._analysis import ScanOptions
+from colocation_advisor.demo import run, service_scan
+from colocation_advisor.demo.recording import load_recording
+from colocation_advisor.demo.replay_environment import replay
+from colocation_advisor.demo.run import new_pod
 from jobs.config import load_settings
-from jobs.demo import run, service_scan
-from jobs.demo.recording import load_recording
-from jobs.demo.replay_environment import replay
-from jobs.demo.run import new_pod
 
 _START = pd.Timestamp("2025-01-06", tz="UTC")
 _WINDOWS = 720

@@ -1,1 +1,1 @@
-"""The commands, servers and scheduled jobs, which connect the other packages to each other."""
+"""The scheduler, the jobs that it runs, and the controllers."""

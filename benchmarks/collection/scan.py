@@ -97,7 +97,18 @@ def _scan(url: str, home: Path, first_block: int, blocks: int, *options: str) ->
 
     until = START + timedelta(seconds=(first_block + blocks) * _BLOCK_S)
     period = ("--days", str(blocks * _BLOCK_S / 86_400), "--until", until.isoformat())
-    command = [sys.executable, "-m", "jobs.cli", "scan", "--prometheus", url, *period, "-o", "json", *options]
+    command = [
+        sys.executable,
+        "-m",
+        "colocation_advisor.cli",
+        "scan",
+        "--prometheus",
+        url,
+        *period,
+        "-o",
+        "json",
+        *options,
+    ]
     environment = {**os.environ, "XDG_CACHE_HOME": str(home / "cache"), "KUBECONFIG": str(home / "absent")}
     before, started = read_cpu_times(), time.perf_counter()
     with (path := home / "result.json").open("wb") as output:

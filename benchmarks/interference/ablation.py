@@ -16,11 +16,11 @@ import pyarrow as pa
 from benchmarks.reporting import Figure
 from benchmarks.simulation.services import SHORT_RECORDING, Scenario, simulate_services
 from benchmarks.simulation.situations import simulate_situation
+from colocation_advisor.demo import service_scan
 from featurestore.services.analysis import analyze_windows, fit_slice, pool_slices
 from featurestore.services.prior import MIN_EFFECT, default_prior
 from featurestore.services.slices import SliceEstimates
 from featurestore.verdicts import Verdict
-from jobs.demo import service_scan
 
 #: For each rule of the regressions, a name in `featurestore.services` and the value that switches it off.
 FIT_RULES: Mapping[str, tuple[str, object]] = {

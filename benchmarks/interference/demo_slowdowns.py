@@ -12,13 +12,13 @@ import numpy as np
 from scipy import stats
 
 from benchmarks.reporting import Figure
+from colocation_advisor.demo import recording as demo_recording
+from colocation_advisor.demo.replay_environment import CLUSTER, replay
+from colocation_advisor.demo.results import PairComparison, count_consistent
+from colocation_advisor.demo.run import run_pipeline
 from featurestore.registry import models
 from featurestore.store.database import Store
 from jobs import config
-from jobs.demo import recording as demo_recording
-from jobs.demo.replay_environment import CLUSTER, replay
-from jobs.demo.results import PairComparison, count_consistent
-from jobs.demo.run import run_pipeline
 
 
 def run(scale: float = 1.0) -> list[Figure]:

@@ -23,8 +23,8 @@ from pyarrow import csv
 from benchmarks.interference.metrics import Bools, Floats
 from benchmarks.reporting import Figure
 from benchmarks.simulation.openwhisk import Conditions, History, simulate
+from colocation_advisor.cli.main import main
 from featurestore.verdicts import Verdict
-from jobs.cli.main import main
 
 #: Tuning used the seeds 1 to 9.
 SEEDS = (101, 102, 103, 104, 105)

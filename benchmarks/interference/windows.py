@@ -84,7 +84,7 @@ def _run_commands(windows: Path) -> pd.DataFrame:
     environment["PYTHONPATH"] = str(Path(__file__).parents[2])
     with tempfile.TemporaryDirectory() as directory:
         for arguments in (["import", "windows", str(windows)], ["learn"], ["interference", "-o", "csv"]):
-            command = [sys.executable, "-m", "jobs.cli", *arguments, "--cluster", "benchmark"]
+            command = [sys.executable, "-m", "colocation_advisor.cli", *arguments, "--cluster", "benchmark"]
             output = subprocess.check_output(command, cwd=directory, env=environment, text=True)
     columns = ["victim", "aggressor", "slowdown", "low", "high", "verdict"]
     return pd.read_csv(io.StringIO(output), usecols=columns).assign(method=MODEL)

@@ -32,12 +32,12 @@ from benchmarks.placement.cluster import (
 )
 from benchmarks.reporting import ROUNDS, Figure, summarize
 from benchmarks.serving.scenario import CLUSTER, build_snapshot, function_name
+from colocation_advisor.server.state.assumed_pods import AssumedPods
+from colocation_advisor.server.state.snapshot_loader import StateLoader
+from colocation_advisor.server.webhook import admission_review
+from colocation_advisor.server.webhook.advisor import Advisor
+from colocation_advisor.server.webhook.decider import Decider
 from featurestore.snapshot import Snapshot
-from jobs.server.state.assumed_pods import AssumedPods
-from jobs.server.state.snapshot_loader import StateLoader
-from jobs.server.webhook import admission_review
-from jobs.server.webhook.advisor import Advisor
-from jobs.server.webhook.decider import Decider
 from rules.view.labels import label_value
 from rules.view.policy_settings import Policy
 from rules.view.view import View, load_view

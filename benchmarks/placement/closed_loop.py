@@ -39,7 +39,7 @@ from featurestore.array_types import Floats, Ints
 from featurestore.registry.snapshot_file import write_snapshot
 from featurestore.snapshot import Snapshot, empty_snapshot
 from featurestore.verdicts import Verdict
-from jobs.server.certificates.issue import issue_ca, issue_server_certificate
+from jobs.certificates.issue import issue_ca, issue_server_certificate
 from rules.view.policy_settings import Policy
 
 #: The rules were tuned on seeds below 100.
@@ -282,7 +282,7 @@ def _serve(scenario: Scenario, kubeconfig: Path, directory: Path) -> Iterator[_W
         f"port = 0\nhost = '127.0.0.1'\ntls_cert = '{certificate}'\ntls_key = '{key}'\n"
         f"[[clusters]]\nname = '{CLUSTER}'\n[clusters.kubernetes]\nkubeconfig = '{kubeconfig.resolve()}'\n",
     )
-    command = [sys.executable, "-m", "jobs.cli", "--config", str(config), "serve", "--no-schedule"]
+    command = [sys.executable, "-m", "colocation_advisor.cli", "--config", str(config), "serve", "--no-schedule"]
     with log.open("wb") as stderr, subprocess.Popen(command, stderr=stderr) as process:
         try:
             _wait_for(lambda: '"listening"' in log.read_text(encoding="utf-8"), "colocate serve did not start")

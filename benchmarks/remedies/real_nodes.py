@@ -45,10 +45,10 @@ import pandas as pd
 from benchmarks.placement.cluster import find_disposable_cluster
 from benchmarks.remedies import client
 from benchmarks.reporting import Figure
+from colocation_advisor.report.terminal import render_summary
 from featurestore.finding_records import Action, FixVerdict
 from featurestore.findings.records import Findings
 from jobs.history.window_collection import SCRAPE_DELAY
-from jobs.report.terminal import render_summary
 from tools.service_recorder import pods
 from tools.service_recorder.kubectl import kubectl, list_objects
 from tools.service_recorder.scenario import Interval

@@ -28,7 +28,7 @@ from benchmarks.serving.scenario import ClusterSize, function_name, review_templ
 from benchmarks.training import refit
 from featurestore.store.database import Store
 from featurestore.store.ingest import ingest
-from jobs.server.supervisor import processes
+from jobs.scheduler import processes
 from pipeline.collectors import nodes as node_collector
 from pipeline.collectors import placements, workflows
 from pipeline.records import Batch

@@ -9,10 +9,10 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.serving import cpu_affinity
+from colocation_advisor.server import main
+from colocation_advisor.server import supervisor as supervisor_main
 from jobs.config import load_settings
-from jobs.server import main
-from jobs.server.supervisor import main as supervisor_main
-from jobs.server.supervisor import processes
+from jobs.scheduler import processes
 
 
 def run_supervisor(config: Path) -> int:
@@ -20,7 +20,7 @@ def run_supervisor(config: Path) -> int:
     original = processes.start_child
 
     def start_child(module: str, arguments: list[str], *args: Any, **kwargs: Any) -> processes.Process:
-        is_worker = module == "jobs.server.main"
+        is_worker = module == "colocation_advisor.server.main"
         return original("benchmarks.serving.server" if is_worker else module, arguments, *args, **kwargs)
 
     processes.start_child = start_child  # type: ignore[assignment]

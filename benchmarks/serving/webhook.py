@@ -19,7 +19,7 @@ from benchmarks.serving import cpu_affinity
 from benchmarks.serving.client import Client, Workload, unpatched_figure
 from benchmarks.serving.reload_latency import measure_reload_latency
 from benchmarks.serving.scenario import ClusterSize, review_templates, write_config, write_snapshot
-from jobs.server.supervisor import processes
+from jobs.scheduler import processes
 
 FULL_SIZE = ClusterSize(nodes=5_000, pods=50_000, functions=10_000)
 MAX_MEDIAN_MS = 5

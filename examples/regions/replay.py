@@ -4,7 +4,7 @@ import sys
 from datetime import UTC, datetime
 from pathlib import Path
 
-from jobs.demo.example_inputs import read_stream_job, run_region
+from colocation_advisor.demo.example_inputs import read_stream_job, run_region
 
 region = read_stream_job(Path(sys.argv[1])).regions[0]
 print(f"{'EVENT':45} {'STATE':11} MESSAGE TO THE PROCESSING ELEMENTS")

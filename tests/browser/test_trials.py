@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import Browser, expect
 
-from jobs.report.trial_html import render_trial_report
+from colocation_advisor.report.trial_html import render_trial_report
 from tests.support.browser import needs_chromium, open_tab
 from tests.support.sample_trials import NOW, halted_status, sample_result, sample_status
 from tests.support.service import FakeBackend, serve_app

@@ -9,8 +9,8 @@ import jsonschema
 import pytest
 from playwright.sync_api import Browser, expect
 
-from jobs.demo import example_inputs
-from jobs.report.wording import format_daily
+from colocation_advisor.demo import example_inputs
+from colocation_advisor.report.wording import format_daily
 from tests.support.browser import BrowserTab, needs_chromium, open_tab
 from tests.support.served_demo import Demo
 

@@ -7,7 +7,7 @@ from playwright.sync_api import Browser, Route, expect
 
 from benchmarks.serving.web_ui import PAGES
 from benchmarks.serving.web_ui import build_snapshot as build_large_snapshot
-from jobs.server.auth import AuthPolicy
+from colocation_advisor.server.auth import AuthPolicy
 from tests.support.browser import needs_chromium, open_tab
 from tests.support.sample_findings import WEB, build_snapshot
 from tests.support.service import FakeBackend, serve_app

@@ -7,7 +7,7 @@ from typing import Any
 import httpx
 import pytest
 
-from jobs.server.certificates.secret_controller import CertificateConfig, CertificateController
+from jobs.certificates.secret_controller import CertificateConfig, CertificateController
 from pipeline.clients.kubernetes import KubernetesClient
 from tests.cluster.conftest import ControlPlane
 from tests.support import installed

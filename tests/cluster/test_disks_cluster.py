@@ -116,7 +116,8 @@ def disks(
     def start() -> "subprocess.Popen[bytes]":
         log = (tmp_path / "serve.log").open("ab")
         process = subprocess.Popen(
-            [sys.executable, "-m", "jobs.cli", "--config", str(config), "serve", "--no-schedule"], stderr=log
+            [sys.executable, "-m", "colocation_advisor.cli", "--config", str(config), "serve", "--no-schedule"],
+            stderr=log,
         )
         wait_for(lambda: _has_cached(url, small), 60)
         return process

@@ -6,10 +6,10 @@ from pathlib import Path
 import pytest
 import yaml
 
+from colocation_advisor.doctor import kubernetes_checks
+from colocation_advisor.doctor.check_runner import run_checks
 from jobs.config import ClusterSettings, DiskSettings, KubernetesSettings, ServeSettings, Settings
 from jobs.config.feature_settings import StreamsSettings
-from jobs.doctor import kubernetes_checks
-from jobs.doctor.check_runner import run_checks
 from jobs.trial.lifecycle import TrialOptions, start_trial
 from tests.support.cluster import Cluster
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from jobs.cli import main
+from colocation_advisor.cli import main
 from jobs.hpa.input_files import read_nodes
 from rules.hpa.bin_packing import YES
 from rules.hpa.cluster_placement import place_applications

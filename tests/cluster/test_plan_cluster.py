@@ -12,13 +12,13 @@ from typing import Any
 
 import pytest
 
+from colocation_advisor.scanner.connection import read_cluster
+from colocation_advisor.scanner.options import ScanOptions
 from featurestore.arrow_conversion import to_frame
 from featurestore.finding_records import Action
 from featurestore.findings.ranking import build_findings
 from featurestore.services.analysis import analyze_windows
 from jobs.history.planning import complete_findings
-from jobs.scan.connection import read_cluster
-from jobs.scan.options import ScanOptions
 from pipeline.objects.cluster_state import ClusterState
 from tests.support.cluster import Cluster
 from tests.support.history import BEGIN

@@ -83,7 +83,7 @@ def crds(client: KubernetesClient) -> None:
 def colocate(kubeconfig: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
     """Run the command."""
     return subprocess.run(
-        [sys.executable, "-m", "jobs.cli", *arguments],
+        [sys.executable, "-m", "colocation_advisor.cli", *arguments],
         env={**os.environ, "KUBECONFIG": str(kubeconfig)},
         capture_output=True,
         text=True,

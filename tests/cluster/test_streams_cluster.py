@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 import yaml
 
-from jobs.cli import main
+from colocation_advisor.cli import main
 from jobs.streams import lifecycle, processing_elements
 from jobs.streams.api_objects import delete_object
 from jobs.streams.pod_security import restrict_pod

@@ -9,8 +9,8 @@ import pytest
 from featurestore.store import queries
 from featurestore.store.database import Store
 from jobs.config import ClusterSettings, KubernetesSettings, Settings, StoreSettings
-from jobs.server.supervisor.placement_recorder import HistoryWatches
-from jobs.server.supervisor.status_writer import StatusWriter
+from jobs.scheduler.status_writer import StatusWriter
+from jobs.watches.placement_recorder import HistoryWatches
 from tests.support.cluster import PODS, Cluster, wait_for
 
 pytestmark = pytest.mark.cluster

@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 import yaml
 
+from colocation_advisor.server.metrics import model
 from dashboards.generate import DIRECTORY, documents, render_files
 from dashboards.registry import DASHBOARDS
-from jobs.server.metrics import model
 from tests.support.dashboards import panels, queries, variables
 from tools.docgen import metrics
 

@@ -11,10 +11,10 @@ import kubernetes_validate
 import pytest
 import yaml
 
+from colocation_advisor.server.metrics import pipeline_health
 from jobs.config import Settings
 from jobs.runtime.request_counters import ServerCounters
 from jobs.runtime.status_files import WriterStatus
-from jobs.server.metrics import pipeline_health
 from pipeline.objects import parse_workflow_yaml
 from rules.recommend import recommend
 from rules.view.policy_settings import Policy

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from jobs.doctor import kubernetes_checks
+from colocation_advisor.doctor import kubernetes_checks
 from tests.support.renderers import read_component
 
 

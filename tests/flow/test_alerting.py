@@ -13,6 +13,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pytest
 
+from colocation_advisor.server.metrics.exposition import CONTENT_TYPE, MetricsExporter
 from dashboards.generate import RULES
 from featurestore.findings.published import read_findings, read_time_lost
 from featurestore.registry.snapshot_file import load_snapshot
@@ -20,7 +21,6 @@ from featurestore.store.database import Store
 from jobs.config import Settings
 from jobs.history.learn import run_training
 from jobs.runtime.request_counters import ServerCounters
-from jobs.server.metrics.exposition import CONTENT_TYPE, MetricsExporter
 from pipeline.clients.prometheus import PrometheusClient
 from tests.support import ports
 from tests.support.history import BEGIN, ingest_rows

@@ -8,8 +8,8 @@ from datetime import timedelta
 import numpy as np
 import pytest
 
+from colocation_advisor.cli import main
 from featurestore.store import database
-from jobs.cli import main
 from tests.support.strict_warnings import warnings_as_errors
 
 pytestmark = pytest.mark.slow

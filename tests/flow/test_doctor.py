@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
+from colocation_advisor.doctor import check_runner, kubernetes_checks
+from colocation_advisor.doctor.finding import Finding
 from jobs import config
 from jobs.config import DiskSettings, ServeSettings
 from jobs.config.feature_settings import StreamsSettings
-from jobs.doctor import check_runner, kubernetes_checks
-from jobs.doctor.finding import Finding
 from tests.support.fake_cluster import FakeCluster, fake_cluster, node
 from tests.support.http_server import Reply
 from tests.support.kube_server import status

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from jobs.cli.main import main
+from colocation_advisor.cli.main import main
 from pipeline.clients import api_paths
 from pipeline.clients.kubernetes import KubernetesClient
 from tests.support.documented_commands import DOCUMENTED, ROOT, split_command

@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 import typer
 
-from jobs.cli.main import app, main
+from colocation_advisor.cli.main import app, main
 from tests.support.documented_commands import COMMANDS, DOCUMENTED, ROOT, split_command
 from tests.support.fake_cluster import FakeCluster, fake_cluster
 from tools.docgen.commands import OUTPUT_FIELDS

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from jobs.cli.main import main
-from jobs.demo import example_inputs
+from colocation_advisor.cli.main import main
+from colocation_advisor.demo import example_inputs
 from tests.support.documented_commands import ROOT, list_code_lines
 
 EXAMPLES = ROOT / "examples"

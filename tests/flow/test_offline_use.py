@@ -7,7 +7,7 @@ import numpy as np
 
 from benchmarks.simulated import function_name, write_history
 from benchmarks.simulation import cluster
-from jobs.cli import main
+from colocation_advisor.cli import main
 
 SETTING = cluster.ScenarioConfig(functions=10, nodes=3, activations=6_000, hosts=2, renewed=0.0, throttled=0.0)
 

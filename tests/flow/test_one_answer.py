@@ -12,11 +12,11 @@ import pytest
 from typer.testing import CliRunner
 
 from colocation_advisor import analyze, scan
+from colocation_advisor.cli.main import app
+from colocation_advisor.demo import service_scan
+from colocation_advisor.scanner.options import ScanOptions
 from featurestore.registry.snapshot_file import load_snapshot
-from jobs.cli.main import app
 from jobs.config import load_settings
-from jobs.demo import service_scan
-from jobs.scan.options import ScanOptions
 from tests.support.openmetrics import MetricHistory
 from tests.support.prometheus import needs_prometheus, start_prometheus
 from tests.support.service import FakeBackend, serve_app

@@ -17,14 +17,14 @@ import kubernetes_validate
 import pytest
 import yaml
 
-from jobs.cli import main
+from colocation_advisor.cli import main
 from jobs.streams.regions.api import create_rest_app
 from jobs.streams.regions.pe_notifier import NotificationStore
 from jobs.streams.regions.work_queue import WorkQueue
 from rules.disks.annotations import parse_affinities
 from rules.disks.reservations import requested_spec
 from rules.regions.events import Notification
-from tests.jobs.disks.test_api import snapshot
+from tests.colocation_advisor.server.api.test_disks import snapshot
 from tests.support.disks import capacity, pod, pod_with_volume, storage_classes
 from tests.support.service import FakeBackend, serve_app
 

@@ -89,8 +89,10 @@ def test_wheel_contains_only_the_packages_and_their_data(wheel: Path) -> None:
     names = zipfile.ZipFile(wheel).namelist()
     assert {name.split("/")[0] for name in names if ".dist-info/" not in name} == set(PACKAGES)
     assert any(name.startswith("featurestore/schema/") and name.endswith(".sql") for name in names)
-    assert any(name.startswith("jobs/demo/recording/") for name in names)
-    assert {"jobs/server/ui/static/index.html", "jobs/server/ui/static/page.css"} <= set(names)
+    assert any(name.startswith("colocation_advisor/demo/recording/") for name in names)
+    assert {"colocation_advisor/server/ui/static/index.html", "colocation_advisor/server/ui/static/page.css"} <= set(
+        names
+    )
 
 
 def test_no_other_distribution_ships_our_packages(installed: Path, tmp_path: Path) -> None:

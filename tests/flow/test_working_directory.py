@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from featurestore.numeric.parallel_map import map_ordered
-from jobs.server.supervisor.processes import start_child
+from jobs.scheduler.processes import start_child
 
 pytestmark = pytest.mark.slow
 
@@ -24,7 +24,7 @@ def plant(name):
 
 def test_children_of_the_server_ignore_them():
     plant("jobs.py")
-    assert start_child("jobs.cli", ["--help"], quiet=True).wait(60) == 0
+    assert start_child("colocation_advisor.cli", ["--help"], quiet=True).wait(60) == 0
     assert not Path("executed").exists()
 
 

@@ -1,6 +1,6 @@
 """One test for each statement in the published description of data collection and rule generation, in its order.
 
-The statements about interception are in `tests/jobs/server/webhook/test_published_interception.py`.
+The statements about interception are in `tests/colocation_advisor/server/webhook/test_published_interception.py`.
 """
 
 from dataclasses import replace

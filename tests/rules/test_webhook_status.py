@@ -4,10 +4,10 @@ from datetime import timedelta
 
 import pytest
 
+from colocation_advisor.doctor.webhook_checks import check_findings
 from featurestore.findings.records import CpuLimit, NoisyNeighbour
 from jobs.config import Settings
 from jobs.config.client_factories import build_policy
-from jobs.doctor.webhook_checks import check_findings
 from rules.view.policy_settings import Policy
 from rules.webhook_status import check_webhook
 from tests.support.scenarios import NOW, Scenario, node, replica

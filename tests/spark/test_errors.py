@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
+from colocation_advisor.cli import main
+from colocation_advisor.cli.common import EXIT_BAD_INPUT
 from featurestore.store.database import Store
-from jobs.cli import main
-from jobs.cli.common import EXIT_BAD_INPUT
 from jobs.history.parquet_export import export_parquet
 from tests.support.history import ingest_history, simulate_history
 

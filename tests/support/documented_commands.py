@@ -7,8 +7,8 @@ from pathlib import Path
 
 import typer
 
-from jobs.cli.help_examples import walk_commands
-from jobs.cli.main import app
+from colocation_advisor.cli.help_examples import walk_commands
+from colocation_advisor.cli.main import app
 from tools.docgen.__main__ import PAGES as GENERATED
 
 ROOT = Path(__file__).resolve().parents[2]

@@ -17,8 +17,8 @@ from typing import Any
 
 import structlog
 
-from jobs.cli.main import main
-from jobs.demo.fake_openwhisk import FakeOpenWhisk, Fault
+from colocation_advisor.cli.main import main
+from colocation_advisor.demo.fake_openwhisk import FakeOpenWhisk, Fault
 from tests.support.forked import ForkedCommand
 from tests.support.http_server import ReceivedRequest, Reply, serve_http
 from tests.support.kube_server import KubeServer
@@ -124,7 +124,7 @@ class FakeCluster:
     def serve(self) -> "subprocess.Popen[str]":
         """Start ``colocate serve`` in a new process."""
         return subprocess.Popen(
-            [sys.executable, "-m", "jobs.cli", "serve"], cwd=self.home, env=self.environment(),
+            [sys.executable, "-m", "colocation_advisor.cli", "serve"], cwd=self.home, env=self.environment(),
             stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True,
         )  # fmt: skip
 

@@ -14,7 +14,7 @@ from pathlib import Path
 CONTEXT = multiprocessing.get_context("forkserver")
 #: Modules that the fork server imports. One server is shared by all tests of a pytest worker.
 PRELOADED_MODULES = (
-    "jobs.cli.main",
+    "colocation_advisor.cli.main",
     "jobs.history.collect",
     "benchmarks.collection.crash_recovery",
     "tests.support.region_operators",
@@ -53,7 +53,7 @@ class ForkedCommand:
 
 
 def _run(home: Path, arguments: Sequence[str], environment: Mapping[str, str], out: Path, err: Path) -> None:
-    from jobs.cli.main import main
+    from colocation_advisor.cli.main import main
 
     os.chdir(home)
     os.environ.clear()

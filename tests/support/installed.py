@@ -146,7 +146,7 @@ class Installation:
         )
         log = root / "log"
         with log.open("wb") as stderr:
-            command = [sys.executable, "-m", "jobs.cli", *self.container(kind, name)["args"]]
+            command = [sys.executable, "-m", "colocation_advisor.cli", *self.container(kind, name)["args"]]
             process = subprocess.Popen(command, env=environment, stderr=stderr, stdout=subprocess.DEVNULL)
         try:
             yield SupervisorProcess(process, log)
@@ -157,7 +157,7 @@ class Installation:
         """Run ``colocate bootstrap`` once, with localhost added to the certificate."""
         arguments = [*self.container("Deployment", BOOTSTRAP)["args"], "--host", "localhost", "--once"]
         environment = self.environment("Deployment", BOOTSTRAP, self.directory)
-        command = [sys.executable, "-m", "jobs.cli", *arguments]
+        command = [sys.executable, "-m", "colocation_advisor.cli", *arguments]
         return subprocess.run(command, env=environment, check=False).returncode
 
     def register_webhook(self, url: str, **labels: str) -> None:

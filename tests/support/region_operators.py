@@ -117,7 +117,17 @@ class ProcessOperator(OperatorClient):
     ) -> None:
         self.ports, self._log = ports, log
         self._command = [
-            *(sys.executable, "-m", "jobs.cli", "streams", "operator", "--job", job.name, "--host", "127.0.0.1"),
+            *(
+                sys.executable,
+                "-m",
+                "colocation_advisor.cli",
+                "streams",
+                "operator",
+                "--job",
+                job.name,
+                "--host",
+                "127.0.0.1",
+            ),
             *("--port", str(ports[0]), "--metrics-port", str(ports[1]), "--notify-port", str(notify_port)),
             *("--pe-address", ADDRESS, "--identity", "the-pod"),
         ]

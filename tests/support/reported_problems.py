@@ -40,7 +40,7 @@ def replay_scenario(scenario: dict, directory: Path, prometheus_url: str = "") -
                     scenario.update(step)
                     continue
                 _configure(scenario, directory, f"http://127.0.0.1:{server.server_port}")
-                command = [sys.executable, "-m", "jobs.cli", *step["run"].split()]
+                command = [sys.executable, "-m", "colocation_advisor.cli", *step["run"].split()]
                 environment = os.environ | scenario.get("env", {})
                 runs.append(subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True))
         finally:

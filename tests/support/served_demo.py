@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 import httpx
 
+from colocation_advisor.demo.replay_environment import CLUSTER
 from featurestore.registry import snapshot_builder, snapshot_file
 from featurestore.store import decisions
 from featurestore.store.control_store import ControlStore
@@ -20,7 +21,6 @@ from featurestore.store.database import Store
 from featurestore.store.decision_spool import Spool, flush_spool
 from featurestore.store.decisions import Decision
 from featurestore.trial_records import TrialStatus
-from jobs.demo.replay_environment import CLUSTER
 from jobs.trial.trial_store import StoredTrial, delete_trial, put_result, put_trial
 from tests.support.processes import terminate_process
 from tests.support.sample_trials import halted_status, sample_result, sample_status
@@ -52,7 +52,17 @@ class Demo(NamedTuple):
 @contextmanager
 def serve_demo(directory: Path, **environment: str) -> Iterator[Demo]:
     """Start the demo, wait until it is ready, and stop it when the context ends."""
-    command = [sys.executable, "-m", "jobs.cli", "demo", "--serve", "--port", "0", "--directory", str(directory)]
+    command = [
+        sys.executable,
+        "-m",
+        "colocation_advisor.cli",
+        "demo",
+        "--serve",
+        "--port",
+        "0",
+        "--directory",
+        str(directory),
+    ]
     directory.mkdir(parents=True, exist_ok=True)
     log = directory / "log"
     with (directory / "stdout").open("wb") as stdout, log.open("wb") as errors:

@@ -16,19 +16,7 @@ from typing import Any
 import msgspec
 import uvicorn
 
-from featurestore.snapshot import Snapshot, empty_snapshot
-from featurestore.store.control_store import ControlStore
-from featurestore.store.decisions import Decision
-from featurestore.trial_records import TrialStatus
-from jobs.config import DiskSettings, Settings, StoreSettings
-from jobs.config.client_factories import ServedCluster
-from jobs.disks import api as disks_api
-from jobs.disks.planning_service import DiskPlanner
-from jobs.hpa import api as hpa_api
-from jobs.hpa.intent_store import IntentStore
-from jobs.runtime.http_errors import ASGIApp
-from jobs.runtime.http_limits import ServerProtocol, uvicorn_config
-from jobs.server.api import (
+from colocation_advisor.server.api import (
     decisions,
     evidence,
     findings,
@@ -38,18 +26,30 @@ from jobs.server.api import (
     sources,
     tables,
 )
-from jobs.server.app import create_app
-from jobs.server.auth import AuthPolicy, Token
-from jobs.server.metrics.exposition import MetricsExporter
-from jobs.server.schemas import Readiness, RecommendationRequest
-from jobs.server.state.snapshot_loader import ServingState
-from jobs.server.ui import routes as ui_routes
-from jobs.server.ui.context import Backend
-from jobs.server.webhook.admission_review import AdmissionRequest
-from jobs.server.webhook.handler import AdmissionHandler, AdmissionResult
-from jobs.streams.hosts import api as hosts_api
+from colocation_advisor.server.api import disks as disks_api
+from colocation_advisor.server.api import hardware_intents as hpa_api
+from colocation_advisor.server.api import host_constraints as hosts_api
+from colocation_advisor.server.api import trials as trial_api
+from colocation_advisor.server.app import create_app
+from colocation_advisor.server.auth import AuthPolicy, Token
+from colocation_advisor.server.metrics.exposition import MetricsExporter
+from colocation_advisor.server.schemas import Readiness, RecommendationRequest
+from colocation_advisor.server.state.snapshot_loader import ServingState
+from colocation_advisor.server.ui import routes as ui_routes
+from colocation_advisor.server.ui.context import Backend
+from colocation_advisor.server.webhook.admission_review import AdmissionRequest
+from colocation_advisor.server.webhook.handler import AdmissionHandler, AdmissionResult
+from featurestore.snapshot import Snapshot, empty_snapshot
+from featurestore.store.control_store import ControlStore
+from featurestore.store.decisions import Decision
+from featurestore.trial_records import TrialStatus
+from jobs.config import DiskSettings, Settings, StoreSettings
+from jobs.config.client_factories import ServedCluster
+from jobs.disks.planning_service import DiskPlanner
+from jobs.hpa.intent_store import IntentStore
+from jobs.runtime.http_errors import ASGIApp
+from jobs.runtime.http_limits import ServerProtocol, uvicorn_config
 from jobs.streams.hosts.job_service import HostJobs
-from jobs.trial import api as trial_api
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.errors import BadInput
 from rules.view.view import View

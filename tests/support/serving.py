@@ -77,7 +77,7 @@ def run_supervisor(config: Path, *arguments: str) -> Iterator[SupervisorProcess]
     """Run ``colocate serve`` and terminate it when the block exits."""
     log = config.with_suffix(".log")
     with log.open("wb") as stderr:
-        command = [sys.executable, "-m", "jobs.cli", "--config", str(config), "serve", *arguments]
+        command = [sys.executable, "-m", "colocation_advisor.cli", "--config", str(config), "serve", *arguments]
         process = subprocess.Popen(command, stderr=stderr, stdout=subprocess.DEVNULL)
     served = SupervisorProcess(process, log)
     try:

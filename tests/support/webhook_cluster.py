@@ -112,7 +112,7 @@ def serving(cluster: Cluster, tmp_path: Path, snapshot: Snapshot | None = None) 
     )
     log = tmp_path / "serve.log"
     with log.open("wb") as stderr:
-        command = [sys.executable, "-m", "jobs.cli", "--config", str(config), "serve", "--no-schedule"]
+        command = [sys.executable, "-m", "colocation_advisor.cli", "--config", str(config), "serve", "--no-schedule"]
         process = subprocess.Popen(command, stderr=stderr)
     try:
         wait_for(lambda: '"listening"' in log.read_text())

@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
+from colocation_advisor.server.metrics.exposition import MetricsExporter
 from featurestore.snapshot import empty_snapshot
 from jobs.runtime import status_files
 from jobs.runtime.request_counters import ServerCounters
 from jobs.runtime.status_files import Status
-from jobs.server.metrics.exposition import MetricsExporter
 from tests.support.service import AT
 from tools.docgen import metrics as docgen_metrics
 

@@ -7,18 +7,18 @@ from typing import Any
 
 import typer
 
+from colocation_advisor.cli import export, trial
+from colocation_advisor.cli.help_examples import EXAMPLES, walk_commands
+from colocation_advisor.cli.main import app
+from colocation_advisor.cli.regions import REQUEST_COLUMNS
+from colocation_advisor.doctor.finding import Finding
+from colocation_advisor.report.tables import DECISION_SCHEMA, TABLE_SPECS
+from colocation_advisor.scanner.output_files import CSV_COLUMNS
 from featurestore.findings.records import Findings
 from featurestore.training.report import TrainingReport
 from featurestore.trial_records import Trial, TrialResult, TrialStatus
-from jobs.cli import export, trial
-from jobs.cli.help_examples import EXAMPLES, walk_commands
-from jobs.cli.main import app
-from jobs.cli.regions import REQUEST_COLUMNS
-from jobs.doctor.finding import Finding
 from jobs.history import collect as collection
 from jobs.history import importing, model_selection
-from jobs.report.tables import DECISION_SCHEMA, TABLE_SPECS
-from jobs.scan.output_files import CSV_COLUMNS
 from jobs.streams import lifecycle, status
 from jobs.streams.regions import cli_client
 from rules.disks.plan import Plan

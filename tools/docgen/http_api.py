@@ -8,10 +8,10 @@ from typing import Any
 
 import httpx
 
+from colocation_advisor.server.main import Worker
 from jobs.config import Settings
 from jobs.runtime.http_limits import MAX_BODY_BYTES, MAX_HEADER_BYTES, MAX_REVIEW_BYTES, REQUEST_TIMEOUT_S
 from jobs.runtime.litestar_setup import MAX_YAML_BYTES
-from jobs.server.main import Worker
 
 _INTRODUCTION = f"""\
 # HTTP API

@@ -5,11 +5,11 @@ from datetime import UTC, datetime
 
 from prometheus_client.metrics_core import Metric
 
+from colocation_advisor.server.metrics import cluster, decision_outcomes, pipeline_health, trials
+from colocation_advisor.server.metrics.exposition import snapshot_families
 from featurestore.snapshot import TABLES, empty_snapshot
 from jobs.runtime.request_counters import ServerCounters
 from jobs.runtime.status_files import Status, WriterStatus
-from jobs.server.metrics import cluster, decision_outcomes, pipeline_health, trials
-from jobs.server.metrics.exposition import snapshot_families
 from jobs.streams.regions import metrics
 
 _INTRODUCTION = """\

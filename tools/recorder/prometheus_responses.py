@@ -1,6 +1,6 @@
 """Record the responses of a real Prometheus server that holds the recording's history.
 
-The collectors send their queries through a proxy that stores each response. ``jobs/demo/recording/README.md``
+The collectors send their queries through a proxy that stores each response. ``colocation_advisor/demo/recording/README.md``
 explains how to start the server.
 """
 
@@ -13,10 +13,10 @@ from collections.abc import Mapping
 from pathlib import Path
 from urllib.parse import urlencode
 
+from colocation_advisor.demo import recording as demo_recording
+from colocation_advisor.demo import replay_environment
+from colocation_advisor.demo.fake_servers import parse_range_query, serve_json
 from jobs import config
-from jobs.demo import recording as demo_recording
-from jobs.demo import replay_environment
-from jobs.demo.fake_servers import parse_range_query, serve_json
 from jobs.history import collect
 from pipeline.errors import ColocationError
 from tools.recorder import assemble

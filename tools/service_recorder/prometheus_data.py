@@ -8,9 +8,9 @@ from typing import Any
 
 import httpx
 
-from jobs.demo import service_scan
-from jobs.demo.fake_servers import JsonHandler
-from jobs.demo.service_scan import ServiceRecording
+from colocation_advisor.demo import service_scan
+from colocation_advisor.demo.fake_servers import JsonHandler
+from colocation_advisor.demo.service_scan import ServiceRecording
 from pipeline.promql import quote_string
 from tools.recorder.assemble import write_json, write_lines
 from tools.service_recorder.scenario import BATCH_NAMESPACE, SERVICE_NAMESPACE

@@ -9,7 +9,7 @@ import pyarrow as pa
 import pytest
 
 from benchmarks.placement.replay.run import replay_history
-from jobs.cli.main import main
+from colocation_advisor.cli.main import main
 from jobs.config.settings import load_settings
 from pipeline.records import Period
 

@@ -4,8 +4,8 @@ import json
 
 import pytest
 
+from colocation_advisor.cli import main
 from featurestore.store.database import Store
-from jobs.cli import main
 from tests.support.history import BEGIN_US
 
 

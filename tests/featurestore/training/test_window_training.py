@@ -9,6 +9,8 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pytest
 
+from colocation_advisor.cli import main
+from colocation_advisor.server.metrics.exposition import render_families, snapshot_families
 from featurestore.findings.published import read_findings
 from featurestore.registry import slices
 from featurestore.registry.snapshot_file import load_snapshot
@@ -19,10 +21,8 @@ from featurestore.training import slicing, window_slices
 from featurestore.training.engines.base import TrainingResult
 from featurestore.training.engines.output_tables import table_schema
 from featurestore.training.window_training import WindowResult, combine_results
-from jobs.cli import main
 from jobs.config import Settings, StoreSettings
 from jobs.history import learn
-from jobs.server.metrics.exposition import render_families, snapshot_families
 from tests.support import history
 from tests.support.history import BEGIN, ingest_rows
 from tests.support.pod_windows import CART, IDLE, REPORT, SLOWDOWN, simulate_windows

@@ -9,18 +9,18 @@ import jsonpatch
 import msgspec
 import pytest
 
+from colocation_advisor.server.schemas import RecommendationRequest
+from colocation_advisor.server.state.assumed_pods import AssumedPods
+from colocation_advisor.server.state.snapshot_loader import ServingState
+from colocation_advisor.server.webhook import admission_review
+from colocation_advisor.server.webhook.advisor import Advisor
+from colocation_advisor.server.webhook.decider import Decider
 from featurestore.snapshot import empty_snapshot
 from jobs.config import DiskSettings
 from jobs.config.client_factories import ServedCluster
 from jobs.disks.inventory_cache import DiskCache
 from jobs.disks.planning_service import DiskPlanner
 from jobs.disks.scheduler_extender import ExtenderArgs, prioritize_nodes
-from jobs.server.schemas import RecommendationRequest
-from jobs.server.state.assumed_pods import AssumedPods
-from jobs.server.state.snapshot_loader import ServingState
-from jobs.server.webhook import admission_review
-from jobs.server.webhook.advisor import Advisor
-from jobs.server.webhook.decider import Decider
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.collectors.disks import PATHS
 from rules.view.policy_settings import Policy

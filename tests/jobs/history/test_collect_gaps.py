@@ -9,13 +9,13 @@ from pathlib import Path
 import pyarrow as pa
 import pytest
 
+from colocation_advisor.doctor import storage, usage_checks
+from colocation_advisor.server.metrics.pipeline_health import gap_metrics
 from featurestore.store import gaps, queries
 from featurestore.store.database import Store
 from featurestore.store.ingest import ingest
 from jobs.config import Settings
-from jobs.doctor import storage, usage_checks
 from jobs.history import collect
-from jobs.server.metrics.pipeline_health import gap_metrics
 from pipeline.collectors import nodes, placements
 from pipeline.records import Batch, Gap, Listing, Period
 from pipeline.schemas import WINDOWS

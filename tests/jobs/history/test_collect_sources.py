@@ -10,7 +10,7 @@ from featurestore.store.database import Store
 from jobs.config import Settings
 from jobs.history import collect
 from jobs.history.sources import configured_sources
-from jobs.server.supervisor.scheduler import plan_jobs
+from jobs.scheduler.schedule import plan_jobs
 
 ALL = {"nodes", "workflows", "placements", "workloads", "disks", "regions"}
 

@@ -4,8 +4,8 @@ import datetime as dt
 
 import pytest
 
+from colocation_advisor.cli import main
 from featurestore.store.database import Store
-from jobs.cli import main
 from jobs.config import Settings
 from jobs.history import importing
 from pipeline.errors import BadInput

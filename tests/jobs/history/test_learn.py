@@ -9,17 +9,17 @@ import pyarrow.compute
 import pyarrow.csv
 import pytest
 
+from colocation_advisor.cli import main
+from colocation_advisor.doctor import check_runner
+from colocation_advisor.report.pair_evidence import explain
 from featurestore.registry import models, snapshot_file
 from featurestore.snapshot import empty_snapshot
 from featurestore.store import queries, regions, training_data
 from featurestore.store.database import Store
 from featurestore.store.ingest import ingest
-from jobs.cli import main
 from jobs.config import Settings, StoreSettings
-from jobs.doctor import check_runner
 from jobs.history import importing, learn
 from jobs.history import model_selection as jobs_models
-from jobs.report.pair_evidence import explain
 from pipeline.collectors import regions as collected
 from pipeline.errors import BadInput
 from pipeline.records import Batch, Period

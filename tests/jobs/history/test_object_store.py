@@ -7,9 +7,9 @@ import httpx
 import pytest
 from pyarrow import dataset, fs
 
+from colocation_advisor.cli import main
 from featurestore.store.database import Store
 from featurestore.training.spark.parquet_reader import ExportReader
-from jobs.cli import main
 from tests.support import ports
 from tests.support.history import BEGIN, ingest_rows
 from tests.support.pod_windows import simulate_windows

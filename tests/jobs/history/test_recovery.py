@@ -18,16 +18,16 @@ from pathlib import Path
 import duckdb
 import pytest
 
+from colocation_advisor.cli.common import read_snapshot
+from colocation_advisor.cli.main import main
+from colocation_advisor.doctor import storage
 from featurestore.registry import slices
 from featurestore.registry.snapshot_file import load_snapshot
 from featurestore.store import control_store, decision_spool, queries, recovery
 from featurestore.store.control_store import ControlStore
 from featurestore.store.database import Store
 from featurestore.store.decisions import Decision
-from jobs.cli.common import read_snapshot
-from jobs.cli.main import main
 from jobs.config import Settings, StoreSettings
-from jobs.doctor import storage
 from jobs.history import learn
 from jobs.history.backup import restore_backup, write_backup
 from jobs.history.damaged_files import find_kept_files

@@ -5,10 +5,10 @@ from functools import partial
 
 import pytest
 
+from colocation_advisor.scanner.connection import ClusterView
 from featurestore.findings.records import Findings, NoisyNeighbour
 from featurestore.findings.tracking import list_resolved, track_findings
 from jobs.history.planning import complete_findings
-from jobs.scan.connection import ClusterView
 from pipeline.schemas import WINDOWS
 from tests.support.pod_windows import CART, REPORT
 from tests.support.stores import NOON

@@ -9,10 +9,10 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
+from colocation_advisor.cli import main
 from featurestore.store import database
 from featurestore.store.analyst_views import VIEWS
 from featurestore.store.database import Store
-from jobs.cli import main
 from jobs.history.sql_access import export_duckdb, run_query
 from pipeline.errors import TemporaryError
 from tests.support.history import BEGIN, ingest_rows

@@ -11,13 +11,13 @@ import jsonpatch
 import msgspec
 import pytest
 
+from colocation_advisor.server.state.assumed_pods import AssumedPods
+from colocation_advisor.server.state.snapshot_loader import ServingState
+from colocation_advisor.server.webhook.advisor import Advisor
+from colocation_advisor.server.webhook.decider import Decider
+from colocation_advisor.server.webhook.handler import AdmissionHandler, AdmissionResult
 from featurestore.store.control_store import ControlStore
 from jobs.hpa.intent_store import IntentStore, IntentWatcher
-from jobs.server.state.assumed_pods import AssumedPods
-from jobs.server.state.snapshot_loader import ServingState
-from jobs.server.webhook.advisor import Advisor
-from jobs.server.webhook.decider import Decider
-from jobs.server.webhook.handler import AdmissionHandler, AdmissionResult
 from pipeline.records import Node
 from rules.hpa.plugin import candidate_owners
 from rules.view.policy_settings import Policy

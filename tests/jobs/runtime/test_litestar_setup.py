@@ -5,7 +5,7 @@ from collections.abc import Iterator
 import httpx
 import pytest
 
-from jobs.server.auth import Token
+from colocation_advisor.server.auth import Token
 from tests.support.service import FakeBackend, serve_app
 
 

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from jobs.config import Settings
-from jobs.server.supervisor.scheduler import plan_jobs
+from jobs.scheduler.schedule import plan_jobs
 from jobs.streams import lifecycle
 from jobs.streams.job_file import parse_definition
 from pipeline.errors import BadInput, PermanentError

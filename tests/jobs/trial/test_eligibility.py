@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
+from colocation_advisor.cli.main import main
+from colocation_advisor.doctor.storage import check_files
 from featurestore.registry import snapshot_file
 from featurestore.trial_records import Trial
-from jobs.cli.main import main
 from jobs.config import Settings
-from jobs.doctor.storage import check_files
 from jobs.trial.eligibility import check_eligibility
 from tests.support.sample_snapshot import AGGRESSOR, VICTIM, make_sample_snapshot, placement_row
 from tests.support.snapshots import snapshot

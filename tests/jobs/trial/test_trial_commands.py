@@ -10,16 +10,16 @@ import httpx
 import pytest
 from duckdb import DuckDBPyConnection
 
+from colocation_advisor.cli.main import main
+from colocation_advisor.doctor import storage
+from colocation_advisor.server.auth import Token
+from colocation_advisor.server.main import Worker
 from featurestore.registry import snapshot_file
 from featurestore.store.control_store import ControlStore, dump_control_store, restore_control_store
 from featurestore.store.database import Store
 from featurestore.trial_records import Trial, TrialResult
-from jobs.cli.main import main
 from jobs.config import Settings, load_settings
-from jobs.doctor import storage
 from jobs.history import learn
-from jobs.server.auth import Token
-from jobs.server.main import Worker
 from jobs.trial.assignment import draw_enrolment
 from jobs.trial.lifecycle import TrialOptions, start_trial
 from jobs.trial.trial_store import list_trials

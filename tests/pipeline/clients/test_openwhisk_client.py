@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from jobs.demo.fake_openwhisk import FakeOpenWhisk, Fault, LateRecords
+from colocation_advisor.demo.fake_openwhisk import FakeOpenWhisk, Fault, LateRecords
 from pipeline.clients.openwhisk import ApiKey, OpenWhiskClient, read_key
 from pipeline.collectors import activations
 from pipeline.errors import BadInput, PermanentError, SourceError, TemporaryError

@@ -12,9 +12,9 @@ from typing import Any
 import duckdb
 import pytest
 
+from colocation_advisor.demo import recording as demo_recording
+from colocation_advisor.demo import replay_environment
 from jobs import config
-from jobs.demo import recording as demo_recording
-from jobs.demo import replay_environment
 from jobs.history import collect
 from tests.support.prometheus import needs_prometheus, start_prometheus
 from tools.recorder import __main__, assemble, prometheus_responses

@@ -5,7 +5,7 @@ import json
 import pytest
 import yaml
 
-from jobs.cli import main
+from colocation_advisor.cli import main
 
 JOB = """
 job: ex

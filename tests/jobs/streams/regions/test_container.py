@@ -9,7 +9,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from jobs.cli.regions import run_operator
+from colocation_advisor.cli.regions import run_operator
 from jobs.streams.regions import kubernetes_resources, operator_deployer
 from pipeline.clients import api_paths
 from pipeline.clients.kubernetes import KubernetesClient

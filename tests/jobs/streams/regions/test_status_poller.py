@@ -8,12 +8,12 @@ import httpx
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
+from colocation_advisor.server.metrics.exposition import MetricsExporter
 from featurestore.store import regions as stored
 from featurestore.store.database import Store
 from jobs.config import ClusterSettings, KubernetesSettings, Settings, StoreSettings
 from jobs.runtime import request_counters
 from jobs.runtime.status_files import REGIONS_FILE, read_latest_regions
-from jobs.server.metrics.exposition import MetricsExporter
 from jobs.streams.regions.status_poller import RegionPoller
 from pipeline.clients import api_paths
 from tests.pipeline.collectors.test_regions_collector import STATUS, resource

@@ -1,0 +1,125 @@
+"""The commands ``export`` and ``sql``, which open the stored history to other programs and to analysts."""
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from colocation_advisor.cli.common import Clusters, Output, parse_time, progress_bar, read_settings, report
+from colocation_advisor.cli.output import Format, render_rows
+from pipeline.errors import BadInput
+
+_export = typer.Typer(help="Export the stored history.", no_args_is_help=True)
+
+#: Output columns, with one row per written file.
+PARQUET_COLUMNS = ("file", "rows")
+DUCKDB_COLUMNS = ("view", "rows")
+
+_Since = Annotated[
+    str | None,
+    typer.Option("--since", metavar="TIME", help="omit older windows, activations and decisions: RFC 3339, or 24h"),
+]
+
+
+def _parse_directory(text: str) -> str:
+    """Reject an empty path, which usually comes from an unset shell variable."""
+    if not text.strip():
+        raise BadInput(f"DIR: {text!r} is not a directory name")
+    return text
+
+
+def register(app: typer.Typer) -> None:
+    """Add the commands of this module to the application."""
+    app.add_typer(_export, name="export")
+    app.command()(sql)
+
+
+@_export.command()
+def parquet(
+    context: typer.Context,
+    directory: Annotated[
+        str,
+        typer.Argument(
+            metavar="DIR", parser=_parse_directory, help="output directory, or a URL such as s3://bucket/dir"
+        ),
+    ],
+    cluster: Clusters = None,
+    since: Annotated[
+        str | None,
+        typer.Option("--since", help="first day of activations and usage, as a date or an RFC 3339 time"),
+    ] = None,
+    output: Output = Format.table,
+) -> None:
+    """Export the training tables as Parquet.
+
+    The files are partitioned by cluster, day and node. Each day is written atomically and replaces any earlier
+    export. In an object store, only each file is written atomically.
+    """
+    from featurestore.store.database import Store
+    from jobs.history.parquet_export import ExportedPartition, export_parquet, upload_parquet
+
+    settings = read_settings(context)
+    store = Store(settings.store.path, settings.store.deadline)
+    start = parse_time("--since", since)
+    written = []
+    with progress_bar() as bar:
+        task = bar.add_task("exporting tables by day", total=None)
+
+        def report_written(location: str, rows: int) -> None:
+            written.append({"file": location, "rows": rows})
+            bar.advance(task)
+            if bar.disable:
+                report(f"{location}: {rows:,} rows")
+
+        def report_partition(partition: ExportedPartition) -> None:
+            report_written(str(partition.path), partition.rows)
+
+        if "://" in directory:
+            upload_parquet(store, directory, clusters=cluster or (), since=start, on_upload=report_written)
+        else:
+            export_parquet(store, Path(directory), clusters=cluster or (), since=start, on_partition=report_partition)
+    typer.echo(render_rows(PARQUET_COLUMNS, written, output, title="files"), nl=False)
+
+
+@_export.command()
+def duckdb(
+    context: typer.Context,
+    file: Annotated[Path, typer.Argument(metavar="FILE", help="DuckDB file to create or replace")],
+    since: _Since = None,
+    output: Output = Format.table,
+) -> None:
+    """Copy the views for analysts to a DuckDB file.
+
+    The file has the tables findings, pairs, profiles, windows, activations and decisions. Unlike the store, it can
+    stay open for any length of time.
+    """
+    from featurestore.store.database import Store
+    from jobs.history.sql_access import export_duckdb
+
+    settings = read_settings(context)
+    counts = export_duckdb(Store(settings.store.path, settings.store.deadline), file, parse_time("--since", since))
+    rows = [{"view": name, "rows": count} for name, count in counts.items()]
+    typer.echo(render_rows(DUCKDB_COLUMNS, rows, output), nl=False)
+
+
+def sql(
+    context: typer.Context,
+    query: Annotated[str, typer.Argument(metavar="QUERY", help="a query in DuckDB's SQL")],
+    since: _Since = None,
+    output: Output = Format.table,
+) -> None:
+    """Query the results and the history with SQL.
+
+    The views are findings, pairs, profiles, windows, activations and decisions. The query runs on a copy of them, so
+    it can neither change the store nor delay a scheduled job.
+    """
+    from featurestore.store.database import Store
+    from jobs.history.sql_access import run_query
+
+    settings = read_settings(context)
+    result = run_query(Store(settings.store.path, settings.store.deadline), query, parse_time("--since", since))
+    try:
+        text = render_rows(result.column_names, result.to_pylist(), output)
+    except (OverflowError, ValueError, TypeError) as error:  # For example, Python has no infinite timestamp.
+        raise BadInput(f"QUERY: a value cannot be shown ({error}); cast its column to VARCHAR") from None
+    typer.echo(text, nl=False)

@@ -1,0 +1,307 @@
+"""The ``learn``, ``import``, ``store purge`` and ``doctor`` commands."""
+
+from collections.abc import Callable, Sequence
+from enum import StrEnum
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+from urllib.parse import urlsplit
+
+import typer
+
+from colocation_advisor.cli.common import (
+    EXIT_OK,
+    EXIT_PARTIAL,
+    Clusters,
+    Output,
+    progress_bar,
+    read_settings,
+    report,
+    track_progress,
+    utc_now,
+    validate_cluster_option,
+    warn,
+)
+from colocation_advisor.cli.output import Format, render_document, render_rows
+from colocation_advisor.cli.trial import update_trials
+from jobs.runtime.json_conversion import escape_unprintable
+from pipeline.errors import BadInput
+
+if TYPE_CHECKING:
+    from featurestore.store.database import Store
+    from featurestore.training.report import TrainingReport
+    from jobs.config import Settings
+
+
+#: The output columns of ``learn`` that describe only one kind of training data.
+_ACTIVATION_COLUMNS = ("activations", "training_rows", "functions", "attribution")
+_WINDOW_COLUMNS = ("windows", "workloads", "assessed")
+
+#: Run Spark on all local cores.
+_DEFAULT_MASTER = "local[*]"
+
+#: Maximum number of ignored columns that a warning names.
+_MAX_LISTED_COLUMNS = 10
+
+
+class Engine(StrEnum):
+    """The values of ``--engine``."""
+
+    local = "local"
+    spark = "spark"
+
+
+def register(app: typer.Typer) -> None:
+    """Add the commands of this module to the application."""
+    app.command()(learn)
+    app.command(name="import")(import_)
+    app.command()(doctor)
+
+
+def learn(
+    context: typer.Context,
+    cluster: Clusters = None,
+    full: Annotated[
+        bool, typer.Option("--full", help="fit all stored data again, even if it has not changed")
+    ] = False,
+    list_models: Annotated[
+        bool, typer.Option("--list", help="list the saved models instead of training; -o json shows all columns")
+    ] = False,
+    use: Annotated[
+        str | None,
+        typer.Option(
+            "--use", metavar="N", help="activate a saved model by number or name, or the newest one with 'newest'"
+        ),
+    ] = None,
+    engine: Annotated[Engine, typer.Option("--engine", help="compute engine")] = Engine.local,
+    master: Annotated[
+        str | None, typer.Option("--master", metavar="URL", help=f"Spark master; default: {_DEFAULT_MASTER}")
+    ] = None,
+    tables: Annotated[
+        str | None, typer.Option("--from", metavar="DIR", help="path or URL of the exported tables for Spark")
+    ] = None,
+    output: Output = Format.table,
+) -> None:
+    """Train a model on the history and publish a snapshot.
+
+    The command learns from activations, from latency and usage windows, or from both. The snapshot holds the resource
+    profiles and the interference estimates that recommendations use.
+
+    If the new model has no pairs although the active one has some, it is saved but not selected, and the exit code
+    is 3. A model selected with --use stays active until you run --use newest. With --engine spark, all activations
+    are fitted on Spark from the output of `colocate export parquet`, and the results are saved locally.
+    """
+    from featurestore.store.database import Store
+    from jobs.config import client_factories
+    from jobs.history import learn as learn_job
+    from jobs.runtime.heap import limit_heap_growth
+
+    modes = (("--full", full), ("--list", list_models), ("--use", use is not None))
+    if conflicts := [name for name, enabled in modes if enabled][1:]:
+        raise BadInput(f"{conflicts[0]}: use only one of {', '.join(name for name, _ in modes)}")
+    if engine is Engine.spark:
+        if conflicts := [name for name, enabled in modes[1:] if enabled]:
+            raise BadInput(f"{conflicts[0]}: cannot be combined with --engine spark")
+        if tables is None:
+            raise BadInput("--engine spark: requires --from with the output of colocate export parquet")
+        if urlsplit(tables).password is not None:
+            raise BadInput("--from: the URL contains a password; put credentials in the Spark configuration instead")
+    elif conflicts := [name for name, value in (("--from", tables), ("--master", master)) if value is not None]:
+        raise BadInput(f"{conflicts[0]}: requires --engine spark")
+    settings = read_settings(context)
+    store = Store(settings.store.path, settings.store.deadline)
+    available = learn_job.list_clusters(settings, store) if settings.clusters or settings.store.path.exists() else []
+    for name in cluster or ():
+        client_factories.require_known_cluster(name, available, ())
+    if not available:
+        raise BadInput("nothing to learn from; configure a cluster in colocate.toml or run colocate import")
+    if list_models:
+        _list_models(store, cluster or available, output)
+        return
+    if use is not None:
+        _select_model(settings, store, cluster or available, use, output)
+        return
+    limit_heap_growth()
+    outcomes = []
+    with progress_bar() as bar:
+        for name in cluster or available:
+            if tables is not None:
+                steps = track_progress(bar, f"learning {name}", "tasks")
+                outcomes.append(_train_on_spark(settings, store, name, master or _DEFAULT_MASTER, tables, steps))
+                continue
+            progress = track_progress(bar, f"learning {name}", "fits")
+            outcomes.append(
+                learn_job.run_training(settings, name, now=utc_now, full=full, store=store, progress=progress)
+            )
+    learn_job.join_decision_outcomes(store, utc_now())
+    update_trials(settings)
+    learn_job.apply_retention(settings, store, utc_now())
+    for outcome in outcomes:
+        if outcome.message:
+            unchanged = not outcome.changed and not outcome.held_back
+            (report if unchanged else warn)(f"{outcome.cluster}: {outcome.message}")
+    _print_reports(outcomes, output)
+    raise typer.Exit(EXIT_PARTIAL if any(outcome.held_back == "empty" for outcome in outcomes) else EXIT_OK)
+
+
+def _list_models(store: "Store", clusters: Sequence[str], output: Format) -> None:
+    from jobs.history import model_selection
+
+    columns = model_selection.DEFAULT_COLUMNS if output is Format.table else model_selection.COLUMNS
+    typer.echo(
+        render_rows(columns, model_selection.list_model_rows(store, clusters), output, title="models"), nl=False
+    )
+
+
+def _select_model(settings: "Settings", store: "Store", clusters: Sequence[str], model: str, output: Format) -> None:
+    from jobs.history import model_selection
+
+    if len(clusters) != 1:
+        raise BadInput(f"--use: select a cluster with --cluster; available clusters: {', '.join(clusters)}")
+    selection = model_selection.select_model(settings, store, clusters[0], model, utc_now)
+    if output in (Format.json, Format.yaml):
+        typer.echo(render_document(selection, output), nl=False)
+    elif output is Format.csv:
+        columns = ("number", "model", "snapshot", "cluster")
+        typer.echo(render_rows(columns, [{name: getattr(selection, name) for name in columns}], output), nl=False)
+    else:
+        typer.echo(selection.words)
+
+
+def _train_on_spark(
+    settings: "Settings", store: "Store", cluster: str, master: str, tables: str, progress: Callable[[int, int], None]
+) -> "TrainingReport":
+    from jobs.history import learn as jobs_learn
+
+    return jobs_learn.run_spark_training(
+        settings, cluster, master=master, tables=tables, now=utc_now, store=store, progress=progress
+    )
+
+
+def _print_reports(outcomes: "list[TrainingReport]", output: Format) -> None:
+    if output in (Format.json, Format.yaml):
+        typer.echo(render_document(outcomes, output), nl=False)
+        return
+    columns: tuple[str, ...] = (
+        "model",
+        "snapshot",
+        "activations",
+        "training_rows",
+        "functions",
+        "pairs",
+        "attribution",
+        "seconds",
+        *_WINDOW_COLUMNS,
+        "cluster",
+    )
+    if output is Format.table:  # hide the kind of data that no cluster has
+        has_windows = any(outcome.windows for outcome in outcomes)
+        has_activations = any(outcome.activations for outcome in outcomes)
+        hidden: tuple[str, ...] = ()
+        if not has_windows:
+            hidden = _WINDOW_COLUMNS
+        elif not has_activations:
+            hidden = _ACTIVATION_COLUMNS
+        columns = tuple(name for name in columns if name not in hidden)
+    thousands = "," if output is Format.table else ""
+    rows = ({name: _format_counts(getattr(outcome, name), thousands) for name in columns} for outcome in outcomes)
+    typer.echo(render_rows(columns, rows, output), nl=False)
+
+
+def import_(
+    context: typer.Context,
+    kind: Annotated[
+        str, typer.Argument(metavar="KIND", help="activations, profiles, nodes, windows, placements or invoker-logs")
+    ],
+    files: Annotated[
+        list[Path],
+        typer.Argument(
+            metavar="FILE...", help="CSV or Parquet; also JSON for activations; JSON or YAML for nodes; text for logs"
+        ),
+    ],
+    cluster: Annotated[
+        str, typer.Option("--cluster", callback=validate_cluster_option, help="cluster that the data belongs to")
+    ],
+    output: Output = Format.table,
+) -> None:
+    """Import history from files.
+
+    Importing the same data again adds nothing. If a file is unreadable or a table has an invalid row, nothing is
+    imported. Invalid OpenWhisk records and Kubernetes objects are skipped, and the exit code is 3.
+    """
+    from jobs.history import importing
+
+    with progress_bar() as bar:
+        progress = track_progress(bar, f"importing {escape_unprintable(kind)}", "steps")
+        result = importing.import_files(
+            read_settings(context), kind, files, cluster=cluster, now=utc_now, progress=progress
+        )
+    for rejection in result.refusals:
+        warn(f"{rejection.what}: {rejection.why}")
+    for note in result.notes:
+        warn(note)
+    if result.ignored:
+        names = ", ".join(result.ignored[:_MAX_LISTED_COLUMNS])
+        more = (
+            f" and {len(result.ignored) - _MAX_LISTED_COLUMNS:,} more"
+            if len(result.ignored) > _MAX_LISTED_COLUMNS
+            else ""
+        )
+        warn(f"ignored unknown columns: {names}{more}")
+    if output in (Format.json, Format.yaml):
+        typer.echo(render_document(result, output), nl=False)
+    else:
+        columns = ("kind", "rows", "duplicates", "refused", "cluster")
+        typer.echo(render_rows(columns, [{name: getattr(result, name) for name in columns}], output), nl=False)
+    raise typer.Exit(EXIT_PARTIAL if result.refused else EXIT_OK)
+
+
+def purge(
+    context: typer.Context,
+    cluster: Annotated[str, typer.Argument(help="cluster name; it must no longer be in the settings")],
+    output: Output = Format.table,
+) -> None:
+    """Delete all stored data of a cluster.
+
+    The command then publishes a snapshot without the cluster. Use it to remove a test cluster or a wrong import.
+    """
+    from jobs.history import importing
+
+    with progress_bar() as bar:
+        progress = track_progress(bar, f"deleting {escape_unprintable(cluster)}", "tables")
+        purged = importing.purge_cluster(read_settings(context), cluster, now=utc_now, progress=progress)
+    rows = [{"table": table.table, "rows": table.rows, "cluster": table.cluster} for table in purged]
+    typer.echo(render_rows(("table", "rows", "cluster"), rows, output), nl=False)
+
+
+def doctor(context: typer.Context, output: Output = Format.table) -> None:
+    """Check the data sources and suggest fixes.
+
+    The command checks connections, permissions, metrics and labels, and ends with a verdict on what can be learned.
+    Exits with code 3 if a check fails or nothing can be learned.
+    """
+    from colocation_advisor.doctor import check_runner
+    from colocation_advisor.doctor.text_output import render_findings
+
+    findings = list(check_runner.run_checks(read_settings(context), utc_now()))
+    if output in (Format.json, Format.yaml):
+        typer.echo(render_document(findings, output), nl=False)
+    elif output is Format.csv:
+        columns = ("verdict", "source", "check", "said", "fix", "cluster")
+        rows = ({name: getattr(item, name) for name in columns} for item in findings)
+        typer.echo(render_rows(columns, rows, output), nl=False)
+    else:
+        typer.echo(render_findings(findings))
+    raise typer.Exit(EXIT_PARTIAL if any(finding.verdict == "failed" for finding in findings) else EXIT_OK)
+
+
+def _format_counts(value: object, thousands: str) -> object:
+    if isinstance(value, dict):
+        # "usable" is an expected number of activations, so it can be a fraction.
+        counts = {name: round(count) if name == "usable" else count for name, count in value.items()}
+        parts = (f"{name} {_format_count(count, thousands)}" for name, count in counts.items() if count)
+        return ", ".join(parts) or "none"
+    return value
+
+
+def _format_count(count: float, thousands: str) -> str:
+    return f"{int(count):{thousands}}" if count == int(count) else f"{count:g}"

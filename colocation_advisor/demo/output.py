@@ -1,0 +1,311 @@
+"""Print the results of the demo."""
+
+import os
+import shutil
+import sys
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from datetime import UTC, datetime
+from itertools import groupby
+from pathlib import Path
+
+from colocation_advisor.demo import example_inputs, served_cluster
+from colocation_advisor.demo.recording import Recording
+from colocation_advisor.demo.replay_environment import CLUSTER
+from colocation_advisor.demo.results import (
+    DemoResult,
+    PairComparison,
+    count_consistent,
+    count_detections,
+    most_harmless_pair,
+)
+from colocation_advisor.demo.service_scan import THRESHOLD, ServiceRecording, count_scan_detections
+from colocation_advisor.report.host_rules import describe_pod_rules
+from colocation_advisor.report.recommendation import format_recommendation
+from colocation_advisor.report.terminal import render_summary
+from colocation_advisor.report.wording import join_names
+from featurestore.findings.ranking import shorten_names
+from featurestore.findings.records import Findings
+from featurestore.profiles.function_profiles import RESOURCES
+from jobs.runtime.text_wrapping import wrap_text
+
+#: Number of interfering pairs in the table, by default and with ``--verbose``.
+_PAIRS = 2
+_VERBOSE_PAIRS = 10
+#: Number of findings of the scan in the table.
+_FINDINGS = 4
+
+
+def print_line(text: str = "") -> None:
+    """Print a wrapped line immediately, even if standard output is a pipe."""
+    _write(wrap_text(text))
+
+
+def print_scan_introduction(recording: ServiceRecording) -> None:
+    """Say what the demo is about to scan."""
+    nodes = sum(item["kind"] == "Node" for item in recording.objects)
+    minutes = (recording.until - recording.since).total_seconds() / 60
+    print_line(f"1. Findings for services (recorded: {minutes:.0f} minutes of real programs on {nodes} nodes)")
+
+
+def print_scan(recording: ServiceRecording, findings: Findings, html: Path | None, *, verbose: bool) -> None:
+    """Print the scan's most costly findings next to the directly measured slowdowns."""
+    if verbose:
+        _write(f"\n{render_summary(findings).rstrip()}\n")
+    names = shorten_names(findings)
+    rows = []
+    for finding in findings.findings if verbose else findings.findings[:_FINDINGS]:
+        measured = recording.measured.get((finding.victim, finding.aggressor))
+        learned = (_percent(finding.slowdown or 0.0), _interval(finding.low or 0.0, finding.high or 0.0))
+        truth = "-" if measured is None else _percent(measured["slowdown"])
+        rows.append((names[finding.victim], names[finding.aggressor], *learned, truth))
+    _print_table("", ("victim", "aggressor", "slowdown", "90 % interval", "measured directly"), rows, range(2, 5))
+    holds = [
+        (each.low or 0.0) <= measured["slowdown"] <= (each.high or 0.0)
+        for each in findings.findings
+        if (measured := recording.measured.get((each.victim, each.aggressor)))
+    ]
+    detections = _describe_detections(count_scan_detections(recording, findings.findings), THRESHOLD)
+    _write(wrap_text(f"{detections} {sum(holds)} of {len(holds)} intervals hold the measurement.", "  "))
+    report = "Add --html FILE for a report with plots." if html is None else f"Report with plots: {html}"
+    first = f"First action: {findings.plan[0].title} " if findings.plan else ""
+    _write(wrap_text(first + report, "  "))
+
+
+def print_introduction(recording: Recording) -> None:
+    """Say which recording of functions the demo is about to analyse."""
+    print_line()
+    print_line(
+        f"2. Findings for functions (recorded: {len(recording.activations):,} activations of"
+        f" {len(recording.manifest['functions'])} real functions)"
+    )
+    _write("  Our own recorder wrote them in OpenWhisk's format; no OpenWhisk was running.")
+
+
+def print_details(result: DemoResult) -> None:
+    """Print the origin of the recording, the collected data and the function profiles."""
+    manifest = result.recording.manifest
+    machine = manifest["machine"]
+    start, end = (datetime.fromisoformat(text) for text in manifest["recorded"])
+    print_line()
+    print_line(
+        f"Recorded on {machine['processor']} ({machine['cores']} cores, Linux {machine['kernel']}) from"
+        f" {start:%Y-%m-%d %H:%M} to {end:%H:%M} UTC, and dated {manifest['shown'][0][:10]}. {manifest['how']}"
+    )
+    _print_collection(result)
+    _print_profile_table(result)
+
+
+def print_pairs(result: DemoResult, *, verbose: bool) -> None:
+    """Print the strongest pairs and one harmless pair, with their learned and directly measured slowdowns."""
+    threshold = result.policy.min_slowdown
+    pairs = [pair for pair in result.pairs if pair.interferes][: _VERBOSE_PAIRS if verbose else _PAIRS]
+    if (harmless := most_harmless_pair(result.pairs, threshold)) is not None:
+        pairs.append(harmless)
+    _print_table(
+        "The strongest pairs and a harmless one:" if verbose else "",
+        ("victim", "aggressor", "slowdown", "90 % interval", "measured directly", *(("90 % interval",) * verbose)),
+        [_pair_row(pair, verbose) for pair in pairs],
+        right_aligned=range(2, 6),
+    )
+    _write(wrap_text(_describe_detections(count_detections(result.pairs, threshold), threshold), "  "))
+    if verbose:
+        consistent, compared = count_consistent(result.pairs)
+        print_line(f"{consistent} of {compared} estimates agree with the measurement within the 90 % intervals.")
+
+
+def print_recommendation(result: DemoResult, *, verbose: bool) -> None:
+    """Print where the new pod should run and why. With `verbose`, print the patch and all reasons first."""
+    recommendation = result.recommendation
+    if verbose:
+        import yaml
+
+        from jobs.runtime.json_conversion import to_jsonable
+
+        patch = yaml.safe_dump(to_jsonable(recommendation.patch), sort_keys=False, default_flow_style=None, width=96)
+        _write(f"\nJSON patch for the new pod, shown as YAML:\n{patch}\n{format_recommendation(recommendation)}")
+    print_line()
+    print_line(f"4. Affinity for a new pod of {recommendation.function} (recorded)")
+    if not recommendation.nodes:
+        _write("  No node meets its requirements.")
+        return
+    best = recommendation.nodes[0]
+    worst = recommendation.nodes[-1]
+    ranking = ", ".join(node.name for node in recommendation.nodes)
+    _write(wrap_text(f"{best.name} (ranking: {ranking})", "  Best node:   "))
+    as_victim = [
+        reason.evidence
+        for reason in recommendation.reasons
+        if reason.evidence is not None and reason.evidence.victim == recommendation.function
+    ]
+    if not as_victim:
+        return
+    as_victim.sort(key=lambda evidence: -evidence.slowdown)
+    aggressors = [evidence.aggressor for evidence in as_victim]
+    others = f" and {len(aggressors) - 3} more" if len(aggressors) > 3 else ""
+    _write(wrap_text(f"{', '.join(aggressors[:3])}{others} (pod anti-affinity)", "  Avoid:       "))
+    strongest = as_victim[0]
+    reason = f"{strongest.aggressor} slows {strongest.victim} by {_percent(strongest.slowdown)}"
+    hosts = result.recording.nodes_running(strongest.aggressor)
+    _write(wrap_text(reason + (f" and runs on {worst.name}." if worst.name in hosts else "."), "  Reason:      "))
+
+
+def print_profiles(result: DemoResult) -> None:
+    """Print the functions by their interference class, each with the resource that it uses most."""
+    by_class = defaultdict(list)
+    for row in result.snapshot["workload_summaries"].to_pylist():
+        by_class[row["interference_class"]].append(f"{row['workload']} ({row['dominant']})")
+    lines = [f"{name}: {join_names(functions, 3)}" for name, functions in sorted(by_class.items())]
+    _print_part("3. Profiles: noisy, sensitive, both or neutral, and the main resource (recorded)", lines)
+
+
+def print_examples() -> None:
+    """Run the planners for hardware, hosts, disks and regions on the example inputs, and print their results."""
+    _print_part("5. Hardware intents (example)", _describe_intents())
+    _print_part("6. Host constraints of a stream job's processing elements (example)", _describe_hosts())
+    _print_part("7. Disks (example)", _describe_disks())
+    _print_part("8. Consistent region (example: scripted PEs, of which one fails)", _describe_region())
+
+
+def _describe_intents() -> Iterator[str]:
+    placement = example_inputs.place_intents()
+    for app, scores in placement.scores().items():
+        for cluster, score in scores.items():
+            granted = [str(requirement) for _, requirement in placement.granted_requirements(cluster)[app]]
+            yield f"{app} fits on {cluster} with score {score}; optional hardware: {', '.join(granted) or 'none'}"
+
+
+def _describe_hosts() -> Iterator[str]:
+    plan = example_inputs.place_stream_job().plan
+    assert plan is not None
+    job = {str(pe): rules for pe, rules in plan.rules.items()}
+    for pe in job:
+        yield f"PE {pe}: {describe_pod_rules(pe, job)}"
+
+
+def _describe_disks() -> Iterator[str]:
+    for replica in example_inputs.plan_disks():
+        volumes = [f"{claim} on {drive}" for claim, drive in replica.plan.plan[replica.node].items()]
+        yield f"{replica.pod} on {replica.node}: {', '.join(volumes)}"
+
+
+def _describe_region() -> Iterator[str]:
+    steps = example_inputs.run_region(example_inputs.read_stream_job().regions[0], datetime.now(UTC))
+    statuses = [step.outcome.region.status for step in steps]
+    yield " > ".join(state.value.lower() for state, _ in groupby(status.state for status in statuses))
+    last = statuses[-1]
+    yield (
+        f"Checkpoint {last.last_completed_seq_id} took {last.avg_drain_time_metric} ms,"
+        f" and the reset to it {last.avg_reset_time_metric} ms."
+    )
+
+
+def _print_part(title: str, lines: Iterable[str]) -> None:
+    print_line()
+    print_line(title)
+    for line in lines:
+        _write(wrap_text(line, "  "))
+
+
+def print_next_steps(settings_file: Path | None) -> None:
+    """Say how to see more. `settings_file` is None if the demo's files are temporary."""
+    print_line()
+    _write(f"Web UI: {colocate_command()} demo --serve. Details: --verbose. Inputs to edit: examples/.")
+    if settings_file is not None:
+        _write(f"Explore the stored results: {colocate_command()} --config {settings_file} interference")
+
+
+def print_serving(url: str, settings_file: Path) -> None:
+    """Say where the server listens, and which of its data is real."""
+    print_line()
+    print_line(
+        f"Both recordings now end at the present: the services as cluster {served_cluster.CLUSTER}, and the functions"
+        f" as cluster {CLUSTER}. The intents, the stream job, the disks and the region are examples. Copies of the"
+        " recorded pods go through the webhook. They never run, so their trial gets no verdict."
+    )
+    _write(f"\nThe web UI is at {url}/ and the metrics are at {url}/metrics.")
+    _write(f"Settings: {settings_file}. Press Ctrl-C to stop.")
+
+
+def colocate_command() -> str:
+    """Return ``colocate`` if it is on the PATH, or else its relative path."""
+    return "colocate" if shutil.which("colocate") else os.path.relpath(Path(sys.executable).with_name("colocate"))
+
+
+def _describe_detections(counts: tuple[int, int, int, int], threshold: float) -> str:
+    detected, harmful, false_alarms, harmless = counts
+    flagged = f", and flagged {false_alarms} of the {harmless} clearly below" if harmless else ""
+    return f"Found {detected} of the {harmful} pairs measured clearly above {_percent(threshold)}{flagged}."
+
+
+def _print_collection(result: DemoResult) -> None:
+    _print_table(
+        "Collected data:",
+        ("source", "scope", "outcome", "new rows", "rejected"),
+        [(row.source, row.scope, row.outcome, f"{row.rows:,}", str(row.refused)) for row in result.collection],
+        right_aligned=(3, 4),
+    )
+    print_line()
+    for row in result.collection:
+        if row.message:
+            print_line(f"{row.source}/{row.scope}: {row.message}")
+    counts = result.snapshot.attribution.get(CLUSTER, {})
+    summary = ", ".join(f"{name} {count:,.0f}" for name, count in counts.items() if count)
+    print_line(f"Attribution of activations to pods and nodes: {summary or 'none'}")
+
+
+def _print_profile_table(result: DemoResult) -> None:
+    workloads = result.recording.manifest["functions"]
+    _print_table(
+        "Function profiles:",
+        ("function", "designed to use", "main resource", *RESOURCES),
+        [
+            (
+                row["function"],
+                workloads.get(row["function"], "-"),
+                *(row[key] or "-" for key in ("dominant", *RESOURCES)),
+            )
+            for row in result.snapshot["functions"].to_pylist()
+            if row["cluster"] == CLUSTER and not row["node_type"]
+        ],
+    )
+
+
+def _pair_row(pair: PairComparison, verbose: bool) -> list[str]:
+    learned = pair.evidence
+    measured = pair.measured
+    row = [learned.victim, learned.aggressor, _percent(learned.slowdown), _interval(learned.low, learned.high)]
+    row.append("-" if measured is None else _percent(measured["slowdown"]))
+    if verbose:
+        row.append("-" if measured is None else _interval(measured["low"], measured["high"]))
+    return row
+
+
+def _percent(slowdown: float) -> str:
+    text = f"{100 * slowdown:+.0f} %"
+    return "0 %" if text in ("+0 %", "-0 %") else text
+
+
+def _interval(low: float, high: float) -> str:
+    return f"{_percent(low)} to {_percent(high)}"
+
+
+def _print_table(
+    title: str, headers: Sequence[str], rows: Sequence[Sequence[str]], right_aligned: Collection[int] = ()
+) -> None:
+    if title:
+        print_line()
+        print_line(title)
+        print_line()
+    widths = [max(map(len, column)) for column in zip(headers, *rows, strict=True)]
+    for row in (headers, *rows):
+        cells = (
+            cell.rjust(width) if index in right_aligned else cell.ljust(width)
+            for index, (cell, width) in enumerate(zip(row, widths, strict=True))
+        )
+        _write(f"  {'  '.join(cells)}".rstrip())
+
+
+def _write(text: str) -> None:
+    sys.stdout.write(f"{text}\n")
+    sys.stdout.flush()

@@ -1,0 +1,116 @@
+"""Serve the recording from fake servers, and write a settings file that points to them."""
+
+import json
+import threading
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from datetime import datetime, timedelta
+from pathlib import Path
+
+from colocation_advisor.demo import fake_openwhisk, fake_servers
+from colocation_advisor.demo.fake_servers import serve_json
+from colocation_advisor.demo.recording import Recording
+from pipeline.errors import BadInput
+
+#: The name of the recorded cluster.
+CLUSTER = "recorded"
+
+_SETTINGS = """\
+# Written by the demo. A real cluster is configured in the same way.
+advice.stale_after = "36500d"
+{more_settings}
+[store]
+path = {path}
+# The recording is old, so disable retention.
+retention = "36500d"
+
+[schedule]
+backfill = "{hours}h"
+# The recorded sessions last only seconds. With a longer step they would look idle.
+step = "1m"
+
+[[clusters]]
+name = "{cluster}"
+
+[clusters.kubernetes]
+kubeconfig = {kubeconfig}
+
+[clusters.prometheus]
+url = "{prometheus}"
+
+[clusters.openwhisk]
+url = "{openwhisk}"
+"""
+
+_NAMESPACE = """
+[[clusters.openwhisk.namespaces]]
+name = "{name}"
+key = "{key}"
+"""
+
+
+def collection_time(recording: Recording) -> datetime:
+    """Return the simulated time of the collection, just after the recording ends."""
+    return recording.end + timedelta(seconds=5)
+
+
+def check_directory(directory: Path) -> None:
+    """Raise `BadInput` if a directory has settings or a store that are not the demo's, which would replace them."""
+    settings = directory / "colocate.toml"
+    first_line = _SETTINGS.splitlines()[0].encode()
+    if settings.is_file() and settings.read_bytes().startswith(first_line):
+        return
+    for path in (settings, directory / "colocation.duckdb"):
+        if path.exists():
+            raise BadInput(f"--directory: {path} was not written by the demo; choose another directory")
+
+
+@contextmanager
+def replay(
+    recording: Recording, directory: Path, *, prometheus: str | None = None, more_settings: str = ""
+) -> Iterator[Path]:
+    """Run the fake servers on loopback for the duration of the context.
+
+    Args:
+        recording: The data to serve.
+        directory: Directory for the settings, the kubeconfig and the store.
+        prometheus: URL of a Prometheus server to use instead of the recorded responses.
+        more_settings: TOML for the beginning of the settings file.
+
+    Yields:
+        The path of the settings file.
+    """
+    keys = {name: f"{name}:recorded" for name in recording.namespaces}
+    closing = threading.Event()
+    with ExitStack() as servers:
+        servers.callback(closing.set)
+        cluster = servers.enter_context(serve_json(fake_servers.kubernetes_handler(recording, closing)))
+        if prometheus is None:
+            prometheus = servers.enter_context(
+                serve_json(fake_servers.prometheus_handler(recording.prometheus_responses))
+            )
+        platform = servers.enter_context(fake_openwhisk.serve(recording.activations, keys))
+        kubeconfig = fake_servers.write_kubeconfig(directory, cluster)
+        settings = directory / "colocate.toml"
+        text = _SETTINGS.format(
+            path=_toml_string(directory / "colocation.duckdb"),
+            hours=_window_hours(recording),
+            more_settings=more_settings,
+            cluster=CLUSTER,
+            kubeconfig=_toml_string(kubeconfig),
+            prometheus=prometheus,
+            openwhisk=platform,
+        )
+        text += "".join(_NAMESPACE.format(name=name, key=key) for name, key in keys.items())
+        settings.write_text(text, encoding="utf-8")
+        yield settings
+
+
+def _window_hours(recording: Recording) -> int:
+    begin = datetime.fromisoformat(recording.manifest["shown"][0])
+    return 1 + -(-(recording.end - begin) // timedelta(hours=1))
+
+
+def _toml_string(path: Path) -> str:
+    """Quote a path for TOML, which accepts JSON's escape sequences."""
+    return json.dumps(str(path.resolve()))

@@ -1,0 +1,171 @@
+"""Run the demo: scan a recording of services, learn from a recording of functions, and plan the example inputs."""
+
+import os
+import tempfile
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+from colocation_advisor.demo import output, served_cluster, service_scan, time_shift
+from colocation_advisor.demo.recording import Recording, load_recording
+from colocation_advisor.demo.replay_environment import CLUSTER, check_directory, collection_time, replay
+from colocation_advisor.demo.results import DemoResult, compare_pairs, strongest_pair
+from colocation_advisor.demo.service_scan import ServiceRecording
+from colocation_advisor.report.recommendation import evaluate_manifest
+from colocation_advisor.scanner import output_files
+from colocation_advisor.scanner.analysis import ScanResult
+from featurestore.registry import snapshot_file
+from featurestore.store import queries
+from featurestore.store.database import Store
+from jobs import config
+from jobs.config import client_factories
+from jobs.history import collect, learn
+from jobs.runtime import listen_socket
+from jobs.runtime.manifest_pods import Manifest
+
+
+def run_demo(
+    *,
+    directory: Path | None = None,
+    serve: bool = False,
+    port: int | None = None,
+    swap: tuple[str, str] | None = None,
+    html: Path | None = None,
+    verbose: bool = False,
+) -> int:
+    """Run the demo, print its results and return the exit code.
+
+    Args:
+        directory: Directory for the store and the settings, or None for a temporary one.
+        serve: Whether to run the server afterwards, until it is interrupted.
+        port: Port of the server, or None for the default.
+        swap: Two functions whose names are swapped in the recording, to show that the results come from the data.
+        html: File for the report of the scan. Defaults to ``report.html`` in `directory`, or no report.
+        verbose: Whether to print details.
+    """
+    functions = load_recording(swap)
+    services = service_scan.load_service_recording()
+    with _work_directory(directory) as home, without_setting_variables(), ExitStack() as servers:
+        more_settings = ""
+        shift = timedelta(0)
+        if serve:
+            more_settings = servers.enter_context(served_cluster.serve_objects(services, home, _check_port(port)))
+            shift = time_shift.measure_age(collection_time(functions))
+        path = servers.enter_context(replay(functions, home, more_settings=more_settings))
+        settings = config.load_settings(path)
+        _forget_earlier_run(settings)
+        scan = _scan_services(services, html or (directory and directory / "report.html"), verbose=verbose)
+        output.print_introduction(functions)
+        result = run_pipeline(functions, settings, shift)
+        if verbose:
+            output.print_details(result)
+        output.print_pairs(result, verbose=verbose)
+        output.print_profiles(result)
+        output.print_recommendation(result, verbose=verbose)
+        output.print_examples()
+        if serve:
+            served_cluster.collect_and_learn(services, scan.windows, settings)
+            return _serve(services, settings, path)
+        output.print_next_steps(path if directory is not None else None)
+    return collect.exit_code(result.collection)
+
+
+def run_pipeline(recording: Recording, settings: config.Settings, shift: timedelta = timedelta(0)) -> DemoResult:
+    """Collect from the replayed cluster, train a model, and place a new pod of the most affected function.
+
+    The collected history is moved by `shift` before the training.
+    """
+    collection = collect.run(settings, now=lambda: collection_time(recording), clusters=[CLUSTER])
+    if shift:
+        Store(settings.store.path).write(lambda con: time_shift.shift_history(con, CLUSTER, shift))
+    now = collection_time(recording) + shift
+    # Training only reads data that was collected before it started.
+    learn.run_training(settings, CLUSTER, now=lambda: now + timedelta(seconds=1))
+    snapshot = snapshot_file.load_snapshot(settings.store.snapshot)
+    policy = client_factories.build_policy(settings, CLUSTER, mode="prefer")
+    pairs = compare_pairs(snapshot, CLUSTER, recording.measured)
+    strongest = strongest_pair(pairs)
+    pod = new_pod(strongest.evidence.victim if strongest is not None else min(recording.manifest["functions"]))
+    manifest = Manifest("Pod", pod["metadata"]["name"], "openwhisk", (), pod)
+    recommendation = evaluate_manifest(
+        manifest, snapshot, policy, cluster=CLUSTER, namespace=None, at=now
+    ).to_recommendation()
+    return DemoResult(recording, collection, snapshot, policy, pairs, recommendation)
+
+
+def new_pod(function: str) -> Mapping[str, Any]:
+    """Build a pod as OpenWhisk creates it. It has no function labels yet, but its name identifies the function."""
+    name = f"wskrecorded-invoker-00-999-{function.replace('/', '-')}"
+    resources = {"cpu": "100m", "memory": "256Mi"}
+    return {
+        "apiVersion": "v1",
+        "kind": "Pod",
+        "metadata": {
+            "name": name,
+            "namespace": "openwhisk",
+            "labels": {"name": name, "user-action-pod": "true", "invoker": "invoker0", "release": "recorded"},
+        },
+        "spec": {
+            "containers": [
+                {"name": "user-action", "image": "recorded/runtime", "resources": {"requests": resources}},
+            ]
+        },
+    }
+
+
+def _check_port(port: int | None) -> int:
+    """Return the port to serve on. Raise `BadInput` before any work is done if it is in use."""
+    with listen_socket.bind_socket(config.ServeSettings.model_validate({"port": port})) as sock:
+        return int(sock.getsockname()[1])
+
+
+def _forget_earlier_run(settings: config.Settings) -> None:
+    """Delete the demo's clusters from a directory that is used again, because their times may have been moved."""
+    if not settings.store.path.exists():
+        return
+    with Store(settings.store.path).session() as session:
+        for cluster in (CLUSTER, served_cluster.CLUSTER):
+            queries.purge_cluster(session, cluster)
+
+
+def _scan_services(recording: ServiceRecording, html: Path | None, *, verbose: bool) -> ScanResult:
+    output_files.check_destinations(html, None)
+    output.print_scan_introduction(recording)
+    result = replace(service_scan.scan_recording(recording), source="the demo's recording")
+    if html is not None:
+        output_files.write_report(result, html)
+    output.print_scan(recording, result.findings, html, verbose=verbose)
+    return result
+
+
+def _serve(services: ServiceRecording, settings: config.Settings, path: Path) -> int:
+    from colocation_advisor.server.supervisor import serve
+
+    url = f"http://127.0.0.1:{settings.serve.port}"
+    output.print_serving(url, path)
+    with served_cluster.send_requests(services, url):
+        return serve(settings, path, schedule=False)
+
+
+@contextmanager
+def _work_directory(directory: Path | None) -> Iterator[Path]:
+    if directory is not None:
+        check_directory(directory)
+        directory.mkdir(parents=True, exist_ok=True)
+        yield directory
+        return
+    with tempfile.TemporaryDirectory(prefix="colocate-demo-") as name:
+        yield Path(name)
+
+
+@contextmanager
+def without_setting_variables() -> Iterator[None]:
+    """Hide ``COLOCATE_*`` variables, which could point the demo at a real store."""
+    saved = {name: os.environ.pop(name) for name in list(os.environ) if name.upper().startswith("COLOCATE_")}
+    try:
+        yield
+    finally:
+        os.environ.update(saved)

@@ -1,0 +1,130 @@
+"""Run ``colocate scan`` on the recording of real services, and compare its findings with direct measurements."""
+
+import gzip
+import json
+import shlex
+import tempfile
+import threading
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from datetime import datetime, timedelta
+from pathlib import Path
+from typing import Any, Final
+from urllib.parse import urlencode
+
+import msgspec
+
+from colocation_advisor.demo.fake_servers import JsonHandler, list_handler, serve_json, write_kubeconfig
+from colocation_advisor.scanner.analysis import ScanResult, run_scan
+from colocation_advisor.scanner.options import ScanOptions
+from featurestore.findings.records import (
+    Findings,
+    NoisyNeighbour,
+)
+from pipeline.clients import api_paths
+from pipeline.collectors.workloads import OWNER_PATHS
+
+DIRECTORY: Final = Path(__file__).parent / "service_recording"
+RESPONSES_FILE: Final = "prometheus_responses.json.gz"
+
+#: A pair counts as harmful if its measured slowdown is certainly above this, and as harmless if certainly below.
+THRESHOLD: Final = 0.05
+
+LIST_PATHS: Final = {"Node": api_paths.NODES.path(), "Pod": api_paths.PODS.path(), **OWNER_PATHS}
+
+
+@dataclass(frozen=True, slots=True)
+class ServiceRecording:
+    """Real servers and batch programs that ran on real Kubernetes nodes.
+
+    Attributes:
+        directory: The directory that holds the files.
+        since: Start of the recorded period.
+        until: End of the recorded period.
+        objects: The Kubernetes objects.
+        measured: The directly measured `slowdown`, `low` and `high` of each victim and aggressor.
+    """
+
+    directory: Path
+    since: datetime
+    until: datetime
+    objects: list[dict[str, Any]]
+    measured: Mapping[tuple[str, str], Mapping[str, Any]]
+
+    def read_responses(self) -> dict[str, str]:
+        """Return the body of each recorded Prometheus response by `request_key`."""
+        responses: dict[str, str] = json.loads(gzip.decompress((self.directory / RESPONSES_FILE).read_bytes()))
+        return responses
+
+
+def load_service_recording(directory: Path = DIRECTORY) -> ServiceRecording:
+    """Load a recording that ``python -m tools.service_recorder`` wrote."""
+    since, until = map(datetime.fromisoformat, json.loads((directory / "manifest.json").read_bytes())["period"])
+    objects = json.loads(gzip.decompress((directory / "objects.json.gz").read_bytes()))
+    rows = json.loads((directory / "measured.json").read_bytes())
+    measured = {(row["victim"], row["aggressor"]): row for row in rows}
+    return ServiceRecording(directory, since, until, objects, measured)
+
+
+def request_key(path: str, parameters: Mapping[str, str]) -> str:
+    """Return the key under which the response to a Prometheus request is recorded."""
+    return f"{path}?{urlencode(sorted(parameters.items()))}"
+
+
+def scan_recording(recording: ServiceRecording, prometheus: JsonHandler | None = None) -> ScanResult:
+    """Serve the recording on loopback and scan it with the default options.
+
+    Args:
+        recording: The recording.
+        prometheus: Answers the requests to Prometheus. By default, the recorded responses are replayed.
+    """
+    with serve_recording(recording, prometheus) as options:
+        result = run_scan(options)
+    # The kubeconfig is gone, so the commands keep only the name of its context.
+    option = f"--kubeconfig {shlex.quote(str(options.kubeconfig))} "
+    document = msgspec.json.encode(result.findings).replace(option.encode(), b"")
+    return replace(result, findings=msgspec.json.decode(document, type=Findings))
+
+
+@contextmanager
+def serve_recording(recording: ServiceRecording, prometheus: JsonHandler | None = None) -> Iterator[ScanOptions]:
+    """Start the servers for `scan_recording`, and yield the options that scan them."""
+    lists = {
+        path: (kind, [item for item in recording.objects if item["kind"] == kind])
+        for kind, path in LIST_PATHS.items()
+    }
+    with (
+        tempfile.TemporaryDirectory(prefix="colocate-demo-") as directory,
+        serve_json(list_handler(lists, threading.Event())) as kubernetes_url,
+        serve_json(prometheus or _replay_handler(recording.read_responses())) as prometheus_url,
+    ):
+        yield ScanOptions(
+            url=prometheus_url,
+            kubeconfig=write_kubeconfig(Path(directory), kubernetes_url),
+            days=(recording.until - recording.since) / timedelta(days=1),
+            until=recording.until,
+            cache_directory=Path(directory, "cache"),
+        )
+
+
+def count_scan_detections(recording: ServiceRecording, findings: list[NoisyNeighbour]) -> tuple[int, int, int, int]:
+    """Count the findings among the pairs that the direct measurement shows to be harmful or harmless.
+
+    Returns:
+        The number of harmful pairs that were found and their total, then the same counts for the harmless pairs.
+    """
+    flagged = {(finding.victim, finding.aggressor) for finding in findings}
+    harmful = {pair for pair, row in recording.measured.items() if row["low"] > THRESHOLD}
+    harmless = {pair for pair, row in recording.measured.items() if row["high"] < THRESHOLD}
+    return len(flagged & harmful), len(harmful), len(flagged & harmless), len(harmless)
+
+
+def _replay_handler(responses: Mapping[str, str]) -> JsonHandler:
+    def handle(path: str, parameters: Mapping[str, str]) -> tuple[int, bytes]:
+        if (body := responses.get(request_key(path, parameters))) is not None:
+            return 200, body.encode()
+        message = "this request was not recorded; see colocation_advisor/demo/service_recording/README.md"
+        return 400, json.dumps({"status": "error", "errorType": "bad_data", "error": message}).encode()
+
+    return handle

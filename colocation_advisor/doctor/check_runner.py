@@ -1,0 +1,342 @@
+"""Run all checks of ``colocate doctor``: connect to each source and verify the required metrics and labels."""
+
+import json
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from datetime import UTC, datetime, timedelta
+from functools import partial
+
+import pyarrow as pa
+import pyarrow.compute as pc
+import structlog
+
+from colocation_advisor.doctor import endpoint_checks, kubernetes_checks, learnability, storage, usage_checks
+from colocation_advisor.doctor.endpoint_checks import T, call_with_timeout
+from colocation_advisor.doctor.finding import Finding, Verdict, suggest_fix
+from featurestore.store import queries
+from featurestore.store.database import Store
+from jobs.config import ClusterSettings, Settings, StoreSettings, client_factories
+from pipeline.collectors import node_usage, nodes, placements, regions, workflows, workloads
+from pipeline.errors import ColocationError, SourceError, TemporaryError
+from pipeline.records import Batch, Period
+from rules.affinity.recommendation_warnings import AUTOSCALER_WARNING, detect_autoscalers
+
+_log = structlog.get_logger(__name__)
+
+
+#: Maximum number of malformed objects that a finding describes.
+_MAX_LISTED_ERRORS = 3
+_HTTP_DATE_RESOLUTION = timedelta(seconds=1)
+#: These errors show that the API server is reachable, so the remaining checks still run.
+_REACHABLE_REASONS = ("status_403", "status_404")
+
+
+def _utc_now() -> datetime:
+    return datetime.now(UTC)
+
+
+def run_checks(settings: Settings, now: datetime, clock: endpoint_checks.Clock = _utc_now) -> Iterator[Finding]:
+    """Check the files and all configured sources. An unreachable source does not affect other checks.
+
+    The last findings are the verdicts on what can be learned in each cluster. `now` is the reference time for data
+    freshness and queries, and `clock` is compared with each server's clock.
+    """
+    findings = list(_check_everything(settings, now, clock))
+    yield from findings
+    yield from learnability.give_verdicts(settings, findings)
+
+
+def _check_everything(settings: Settings, now: datetime, clock: endpoint_checks.Clock) -> Iterator[Finding]:
+    file_findings = list(storage.check_files(settings, now))
+    yield from file_findings
+    for cluster in settings.clusters:
+        seen = usage_checks.Observations()
+        for source, check in _SOURCE_CHECKS.items():
+            yield from _run_guarded(cluster.name, source, partial(check, settings, cluster, now, clock, seen))
+    yield from endpoint_checks.check_writer(settings.replica)
+    if not settings.clusters and settings.replica.writer is None:
+        cluster_findings = _run_guarded("", "settings", partial(storage.check_without_clusters, settings.store))
+        failed = {(finding.source, finding.check) for finding in file_findings if finding.verdict == "failed"}
+        yield from (finding for finding in cluster_findings if (finding.source, finding.check) not in failed)
+
+
+def _run_guarded(cluster: str, source: str, check: Callable[[], Iterator[Finding]]) -> Iterator[Finding]:
+    try:
+        yield from check()
+    except SourceError as error:
+        yield Finding(cluster, source, "reach", "failed", str(error), suggest_fix(error.reason, source))
+    except ColocationError as error:
+        yield Finding(cluster, source, "settings", "failed", str(error), "correct the setting")
+    except Exception as error:  # a bug in one check must not prevent the others
+        _log.exception("check failed", cluster=cluster, source=source)
+        yield Finding(
+            cluster, source, "check", "failed", f"{type(error).__name__} in the check itself", "report this bug"
+        )
+
+
+def _check_kubernetes(
+    settings: Settings,
+    cluster: ClusterSettings,
+    now: datetime,
+    clock: endpoint_checks.Clock,
+    seen: usage_checks.Observations,
+) -> Iterator[Finding]:
+    source_settings = cluster.kubernetes
+    if source_settings is None:
+        yield Finding(
+            cluster.name, "kubernetes", "settings", "warning", "not configured", "add [clusters.kubernetes]"
+        )
+        return
+    client = client_factories.connect_kubernetes(source_settings)
+    signs = _AutoscalerSigns()
+    try:
+        reading = _probe(
+            "kubernetes",
+            source_settings.timeout,
+            client.host,
+            lambda: endpoint_checks.read_server_clock(client.server_time, clock, _HTTP_DATE_RESOLUTION),
+        )
+    except SourceError as error:
+        if error.reason not in _REACHABLE_REASONS:
+            raise
+        reading = None
+    for name, check in (
+        (
+            "nodes",
+            lambda: nodes.collect(
+                client.list,
+                now,
+                bandwidth_label=source_settings.bandwidth_label,
+                disk_label=source_settings.disk_label,
+            ),
+        ),
+        ("pods", lambda: placements.collect(client.list, now, function_labels=source_settings.function_labels)),
+        ("workflows", lambda: workflows.collect(client.list, now)),
+        *([("regions", lambda: regions.collect(client.list, now))] if settings.streams.collect else []),
+    ):
+        for finding in _check_listing(cluster.name, name, partial(seen.keep, check), signs):
+            if finding.check != "function labels" or cluster.openwhisk is not None:
+                yield finding
+    yield _check_owners(cluster.name, partial(workloads.collect, client.list, now))
+    yield from kubernetes_checks.check_namespace_modes(client.list, cluster.name, settings.advice.label_prefix)
+    yield from kubernetes_checks.check_permissions(client, cluster.name, settings)
+    yield from endpoint_checks.check_clock(cluster.name, "kubernetes", reading, settings.learn.skew)
+    if autoscalers := detect_autoscalers(*signs.decode()):
+        message = f"{' and '.join(autoscalers)} found: {AUTOSCALER_WARNING}"
+        fix = (
+            "keep advice.mode at observe until you have reviewed the recommendations"
+            if settings.advice.mode == "observe"
+            else "start with advice.mode set to observe"
+        )
+        yield Finding(cluster.name, "kubernetes", "node autoscaler", "warning", message, fix)
+
+
+def _check_owners(cluster: str, collect: Callable[[], Batch]) -> Finding:
+    """Check that the owners of pods can be listed. Without their selectors, no pod can be kept away from them."""
+    try:
+        batch = collect()
+    except SourceError as error:
+        batch = Batch("workloads", failures=(error,))
+    if not batch.failures:
+        message = f"{batch.rows.num_rows if batch.rows is not None else 0} found{_describe_unreadable(batch)}"
+        return Finding(cluster, "kubernetes", "list workloads", "ok", message)
+    failure = batch.failures[0]
+    kinds = ", ".join(f"{kind}s" for kind in workloads.OWNER_PATHS)
+    fix = f"allow this account to list {kinds}" if failure.reason == "status_403" else suggest_fix(failure.reason)
+    return Finding(cluster, "kubernetes", "list workloads", "failed", str(failure), fix)
+
+
+@dataclass(slots=True)
+class _AutoscalerSigns:
+    """Distinct labels and taints of nodes and pods, as JSON strings, for detecting node autoscalers."""
+
+    labels: set[str] = field(default_factory=set)
+    taints: set[str] = field(default_factory=set)
+    pods: set[str] = field(default_factory=set)
+
+    def decode(self) -> tuple[set[str], set[str], list[dict[str, str]]]:
+        """Return the keys of node labels and of taints, and the distinct labels of pods."""
+        keys = {key for text in self.labels for key in json.loads(text)}
+        taints = {taint["key"] for text in self.taints for taint in json.loads(text)}
+        return keys, taints, [json.loads(text) for text in self.pods]
+
+
+def _check_listing(cluster: str, name: str, check: Callable[[], Batch], signs: _AutoscalerSigns) -> Iterator[Finding]:
+    try:
+        batch = check()
+    except SourceError as error:
+        if name == "nodes" and error.reason not in _REACHABLE_REASONS:
+            raise
+        fix = suggest_fix(error.reason, "kubernetes")
+        if error.reason == "status_403":
+            fix = f"allow this account to list {name} (deploy/ has the roles)"
+        yield Finding(cluster, "kubernetes", f"list {name}", "failed", str(error), fix)
+        return
+    count = batch.rows.num_rows if batch.rows is not None else 0
+    message = f"{count} found{_describe_unreadable(batch)}"
+    no_nodes = name == "nodes" and not count
+    verdict: Verdict
+    if no_nodes:
+        verdict = "failed"
+    elif batch.rejected:
+        verdict = "warning"
+    else:
+        verdict = "ok"
+    fix = "check that the kubeconfig points to the right cluster" if no_nodes else ""
+    yield Finding(
+        cluster,
+        "kubernetes",
+        f"list {name}",
+        verdict,
+        message,
+        fix or ("fix the malformed objects" if batch.rejected else ""),
+    )
+    if name == "pods" and batch.rows is not None:
+        signs.pods |= _distinct_strings(batch.rows["labels"])
+    if name == "nodes" and batch.rows is not None:
+        signs.labels |= _distinct_strings(batch.rows["labels"])
+        signs.taints |= _distinct_strings(batch.rows["taints"])
+    if name == "pods" and batch.rows is not None and count:
+        labelled = count - batch.rows["function"].null_count
+        hint = (
+            ""
+            if labelled
+            else "no pod has the function labels; check that kubernetes.function_labels matches your installation"
+        )
+        yield Finding(
+            cluster,
+            "kubernetes",
+            "function labels",
+            "ok" if labelled else "warning",
+            f"{labelled:,} of {count:,} pods",
+            hint,
+        )
+    if name == "nodes" and batch.rows is not None and count:
+        for column, setting in (("disk_type", "disk_label"), ("network_bytes_per_s", "bandwidth_label")):
+            labelled_nodes = (
+                pc.sum(pc.fill_null(pc.not_equal(batch.rows[column].cast("string"), ""), False)).as_py() or 0
+            )
+            hint = "" if labelled_nodes else f"label the nodes, or set kubernetes.{setting} to an existing label"
+            yield Finding(
+                cluster,
+                "kubernetes",
+                column,
+                "ok" if labelled_nodes else "warning",
+                f"set on {labelled_nodes:,} of {count:,} nodes",
+                hint,
+            )
+
+
+def _describe_unreadable(batch: Batch) -> str:
+    """Describe the collected objects that could not be parsed, for a check's message. Return "" if there are none."""
+    if not batch.rejected:
+        return ""
+    reasons = "; ".join(rejection.why for rejection in batch.rejected[:_MAX_LISTED_ERRORS])
+    more = (
+        f"; and {len(batch.rejected) - _MAX_LISTED_ERRORS} more" if len(batch.rejected) > _MAX_LISTED_ERRORS else ""
+    )
+    return f", {len(batch.rejected)} unreadable: {reasons}{more}"
+
+
+def _distinct_strings(column: pa.ChunkedArray) -> set[str]:
+    return {text for text in pc.unique(column).to_pylist() if text}
+
+
+def _check_prometheus(
+    settings: Settings,
+    cluster: ClusterSettings,
+    now: datetime,
+    clock: endpoint_checks.Clock,
+    seen: usage_checks.Observations,
+) -> Iterator[Finding]:
+    source_settings = cluster.prometheus
+    if source_settings is None:
+        yield Finding(
+            cluster.name, "prometheus", "settings", "warning", "not configured", "add [clusters.prometheus]"
+        )
+        return
+    client = client_factories.connect_prometheus(source_settings)
+    try:
+        _probe("prometheus", source_settings.timeout, client.url, lambda: client.instant("vector(1)", now))
+        yield Finding(cluster.name, "prometheus", "reach", "ok", client.url)
+        reading = endpoint_checks.read_server_clock(client.server_time, clock)
+        yield from endpoint_checks.check_clock(cluster.name, "prometheus", reading, settings.learn.skew)
+        step = settings.schedule.step
+        yield from endpoint_checks.check_scrape_interval(cluster.name, client, step, now)
+        if client.instant(f"count(up) unless count(up offset {int(step.total_seconds())}s)", now):
+            # Samples are taken at multiples of the step, and a new Prometheus may not have reached one yet.
+            step = min(step, timedelta(minutes=1))
+        window = Period(now - 3 * step, now)
+        addresses = _node_addresses(settings.store, cluster.name)
+        collect_nodes = partial(
+            node_usage.collect_node_usage,
+            client,
+            window,
+            addresses=addresses,
+            node_labels=source_settings.node_label,
+            step=step,
+            queries=source_settings.queries,
+            match=source_settings.match,
+        )
+        yield from endpoint_checks.check_node_metrics(cluster.name, collect_nodes)
+        yield from learnability.check_signals(cluster.name, client, source_settings, now, seen)
+    finally:
+        client.close()
+
+
+def _probe(source: str, timeout: timedelta, url: str, request: Callable[[], T]) -> T:
+    """Send the first request to a source, with an overall timeout."""
+    try:
+        return call_with_timeout(timeout, request)
+    except TimeoutError as error:
+        raise TemporaryError(source, "timeout", f"{url}: {error}") from None
+
+
+def _check_openwhisk(
+    settings: Settings,
+    cluster: ClusterSettings,
+    now: datetime,
+    clock: endpoint_checks.Clock,
+    seen: usage_checks.Observations,
+) -> Iterator[Finding]:
+    source_settings = cluster.openwhisk
+    if source_settings is None:
+        yield Finding(cluster.name, "openwhisk", "settings", "ok", "not configured; it is optional")
+        return
+    for namespace in source_settings.namespaces:
+        check = f"namespace {namespace.name}"
+        try:
+            with client_factories.connect_openwhisk(source_settings, namespace, attempts=1) as client:
+                count_activations = partial(client.count, now - timedelta(hours=1), now)
+                before = clock()
+                count = _probe("openwhisk", source_settings.timeout, client.url, count_activations)
+                after = clock()
+                date = client.date
+        except ColocationError as error:
+            reason = error.reason if isinstance(error, SourceError) else ""
+            if isinstance(error, SourceError) and not reason.startswith("status_4"):
+                raise  # a host-level error affects all namespaces
+            yield Finding(cluster.name, "openwhisk", check, "failed", str(error), suggest_fix(reason))
+            continue
+        yield usage_checks.check_activations(cluster.name, namespace.name, count, seen)
+        if namespace is source_settings.namespaces[0] and date is not None:
+            reading = endpoint_checks.ClockReading(before, date, after, _HTTP_DATE_RESOLUTION)
+            yield from endpoint_checks.check_clock(cluster.name, "openwhisk", reading, settings.learn.skew)
+
+
+_Check = Callable[
+    [Settings, ClusterSettings, datetime, endpoint_checks.Clock, usage_checks.Observations], Iterator[Finding]
+]
+
+_SOURCE_CHECKS: dict[str, _Check] = {
+    "kubernetes": _check_kubernetes,
+    "prometheus": _check_prometheus,
+    "openwhisk": _check_openwhisk,
+}
+
+
+def _node_addresses(store: StoreSettings, cluster: str) -> dict[str, str]:
+    path = store.path
+    if not path.exists():
+        return {}
+    return Store(path, store.deadline).read(lambda con: queries.read_node_addresses(con, cluster))

@@ -1,0 +1,214 @@
+"""Doctor checks of local files: the database, free disk space and the snapshot."""
+
+import shutil
+from collections.abc import Iterator, Mapping
+from datetime import datetime, timedelta
+from pathlib import Path
+from typing import Any
+
+from colocation_advisor.doctor.finding import Finding, Verdict, suggest_fix
+from colocation_advisor.doctor.webhook_checks import check_findings
+from featurestore.registry import slices, snapshot_file
+from featurestore.schemas import compute_usable_share, describe_usable_share
+from featurestore.store import gaps, queries, training_data
+from featurestore.store.control_store import ControlStore
+from featurestore.store.database import Store
+from featurestore.store.recovery import RESTORE_ADVICE
+from jobs.config import Settings, StoreSettings
+from jobs.history.damaged_files import find_kept_files
+from jobs.trial.eligibility import check_eligibility
+from jobs.trial.lifecycle import describe_halt, describe_scope
+from jobs.trial.trial_store import list_trials
+from pipeline.errors import ColocationError, CorruptFileError, TemporaryError
+from pipeline.timestamp_format import format_minute
+
+#: A slice of 1,000 functions can take a part of the first; DuckDB's log alone can take the second.
+_LOW_DISK_BYTES = 256 * 1024**2
+_CRITICAL_DISK_BYTES = 16 * 1024**2
+
+
+def check_files(settings: Settings, now: datetime) -> Iterator[Finding]:
+    """Check the database, the disk space and the snapshot. A replica has only a snapshot."""
+    replica = settings.replica.writer is not None
+    if not replica:
+        try:
+            yield from _check_history(settings, now)
+        except ColocationError as error:
+            yield _unreadable_store(error)
+        yield from _check_disk_space(settings.store.path)
+    yield from _check_trials(settings, now)
+    snapshot_fix = "see the writer below" if replica else "run colocate learn"
+    try:
+        yield from _check_snapshot(settings, now, snapshot_fix)
+    except ColocationError as error:
+        yield Finding("", "store", "snapshot", "failed", str(error), snapshot_fix)
+    yield from _list_kept_files(settings.store)
+
+
+def _check_trials(settings: Settings, now: datetime) -> Iterator[Finding]:
+    """Check that the control store is readable, and warn about trials that are halted or can enrol no pod."""
+    try:
+        control = ControlStore(settings.store.control, settings.store.deadline)
+        trials = [stored.trial for stored in list_trials(control)]
+    except ColocationError as error:
+        yield Finding("", "store", "control store", "failed", str(error), "see the message")
+        return
+    for trial in trials:
+        if trial.state == "halted":
+            fix = "run colocate trial status to see the evidence"
+            yield Finding(trial.cluster, "trial", "guardrail", "warning", describe_halt(trial), fix)
+        elif trial.state == "running" and not (eligibility := check_eligibility(settings, trial, now)).workloads:
+            message = f"no workload is known whose pods take part in {describe_scope(trial.cluster, trial.namespace)}"
+            yield Finding(trial.cluster, "trial", "enrolment", "warning", message, eligibility.problems[0])
+
+
+def _list_kept_files(settings: StoreSettings) -> Iterator[Finding]:
+    try:
+        kept = find_kept_files(settings)
+    except (OSError, RuntimeError):  # the other checks report inaccessible paths and symlink loops
+        return
+    for kind, files in kept.items():
+        if files:
+            more = f" (and {len(files) - 1:,} more)" if len(files) > 1 else ""
+            fix = "check the disk, then delete the kept files (*.damaged-*) to clear this warning"
+            message = f"{files[-1].path}{more}: kept from a recovery, which reported: {files[-1].report}"
+            yield Finding("", "store", f"damaged {kind}", "warning", message, fix)
+
+
+def _check_disk_space(path: Path) -> Iterator[Finding]:
+    """Warn if the database's disk is almost full. Inaccessible paths are reported by the database check."""
+    try:
+        directory = path.resolve().parent
+        free = shutil.disk_usage(directory).free
+    except (OSError, RuntimeError):  # RuntimeError means a symlink loop
+        return
+    if free < _LOW_DISK_BYTES:
+        message = f"{directory}: {free // 1024**2:,} MiB are free"
+        fix = "free some disk space, or shorten store.retention"
+        yield Finding("", "store", "disk", "failed" if free < _CRITICAL_DISK_BYTES else "warning", message, fix)
+
+
+def _unreadable_store(error: ColocationError) -> Finding:
+    return Finding("", "store", "file", "failed", str(error), _store_fix(error))
+
+
+def _store_fix(error: ColocationError) -> str:
+    if isinstance(error, TemporaryError):
+        return "wait for the other process"
+    if isinstance(error, CorruptFileError):
+        if RESTORE_ADVICE in str(error):
+            return RESTORE_ADVICE
+        return (
+            "if rows were lost, run colocate store restore with a backup, or colocate collect before colocate learn"
+        )
+    return "correct store.path, or see the message"
+
+
+def _check_history(settings: Settings, now: datetime) -> Iterator[Finding]:
+    store = Store(settings.store.path, settings.store.deadline)
+    empty_fix = "run colocate collect" if settings.clusters else "run colocate import, or configure a cluster"
+    if not store.path.exists():
+        yield Finding("", "store", "history", "warning", f"{store.path}: does not exist yet", empty_fix)
+        return
+    store.verify()
+    for error in slices.find_damaged_files(store)[:1]:
+        yield Finding("", "store", "slice", "warning", str(error), "run colocate learn --full")
+    collected = {cluster.name for cluster in settings.clusters}
+    sources = store.read(queries.read_source_health).to_pylist()
+    if not sources and not store.read(training_data.list_clusters):
+        yield Finding("", "store", "history", "warning", f"{store.path}: nothing is stored", empty_fix)
+    for row in sources:
+        late = row["watermark"] is not None and now - row["watermark"] > timedelta(hours=1)
+        late = late and row["cluster"] in collected
+        verdict: Verdict = "ok" if row["outcome"] == "ok" and not late else "warning"
+        message = _describe_last_run(row)
+        if row["watermark"] is not None:
+            message += f", collected up to {format_minute(row['watermark'])} UTC"
+        yield Finding(row["cluster"], row["source"], "history", verdict, message, _history_fix(row, verdict))
+    for gap in store.read(gaps.summarize_gaps):
+        if not gap.lost or now - gap.until < settings.learn.period:
+            yield _describe_gap(gap)
+
+
+def _describe_gap(gap: gaps.GapSummary) -> Finding:
+    ranges = f"{gap.count:,} gap{'' if gap.count == 1 else 's'} of {_format_age(timedelta(seconds=gap.seconds))}"
+    period = f"between {format_minute(gap.since)} and {format_minute(gap.until)} UTC"
+    message = f"{ranges} {period}, {'given up' if gap.lost else 'retried by each collection'}: {gap.message}"
+    return Finding(gap.cluster, gap.source, f"gaps {gap.scope}".strip(), "warning", message, suggest_fix(gap.reason))
+
+
+def _check_snapshot(settings: Settings, now: datetime, snapshot_fix: str) -> Iterator[Finding]:
+    snapshot = settings.store.snapshot
+    if not snapshot.exists():
+        yield Finding("", "store", "snapshot", "warning", f"{snapshot}: does not exist yet", snapshot_fix)
+        return
+    loaded = snapshot_file.load_snapshot(snapshot)
+    age = now - loaded.created
+    stale = age > settings.advice.stale_after
+    message = f"{snapshot}: {_format_age(age)} old"
+    yield Finding("", "store", "snapshot", "warning" if stale else "ok", message, snapshot_fix if stale else "")
+    for cluster in loaded.models:
+        yield from check_findings(settings, loaded, cluster, now)
+    for cluster, counts in loaded.attribution.items():
+        problem, advice = describe_usable_share(counts)
+        if problem:
+            yield Finding(cluster, "learn", "attribution", "warning", problem, advice)
+        elif (share := compute_usable_share(counts)) is not None:
+            yield Finding(cluster, "learn", "attribution", "ok", f"usable share {int(100 * share)} %", "")
+
+
+def _describe_last_run(row: Mapping[str, Any]) -> str:
+    """Describe the last collection or training run, with its number of rows or activations."""
+    if not row["outcome"]:
+        return "never run"
+    volume = (
+        f"{row['rows']:,} activations or windows"
+        if row["source"] == "learn"
+        else f"{row['rows_total']:,} rows in total"
+    )
+    return f"last run {row['outcome']}, {volume}"
+
+
+def _format_age(span: timedelta) -> str:
+    """Format a duration in the largest unit that gives a value of at least two."""
+    seconds = span.total_seconds()
+    unit, name = next(
+        (candidate for candidate in ((86400, "day"), (3600, "hour")) if abs(seconds) >= 2 * candidate[0]),
+        (60, "minute"),
+    )
+    number = f"{seconds / unit:,.0f}"
+    return f"{number} {name}{'' if number == '1' else 's'}"
+
+
+def _history_fix(row: Mapping[str, str], verdict: Verdict) -> str:
+    """Tell the user which command to run if collection or training is overdue or failed. Return "" if all is well."""
+    if verdict == "ok":
+        return ""
+    if row["source"] == "learn":
+        return "run colocate learn"
+    return "run colocate collect" if row["outcome"] == "ok" else "see the failures below, then run colocate collect"
+
+
+def check_without_clusters(store: StoreSettings) -> Iterator[Finding]:
+    """Check an installation without configured clusters, which is valid only with imported data."""
+    path = store.path
+    try:
+        imported = Store(path, store.deadline).read(training_data.list_clusters) if path.exists() else []
+    except ColocationError as error:  # the damage may be limited to the tables that are read here
+        yield _unreadable_store(error)
+        return
+    if imported:
+        message = f"none is configured; imported from files: {', '.join(imported)}"
+        yield Finding("", "settings", "clusters", "ok", message)
+    elif _has_snapshot(store.snapshot):
+        yield Finding("", "settings", "clusters", "ok", "none is configured; the existing snapshot is served")
+    else:
+        yield Finding("", "settings", "clusters", "failed", "none is configured", "add a [[clusters]] section")
+
+
+def _has_snapshot(path: Path) -> bool:
+    """Return whether the snapshot contains a cluster. An unreadable snapshot is reported by another check."""
+    try:
+        return path.exists() and bool(snapshot_file.load_snapshot(path).clusters)
+    except ColocationError:
+        return True

@@ -1,0 +1,31 @@
+"""The doctor's check of what the webhook does about each noisy neighbour."""
+
+from collections import defaultdict
+from collections.abc import Iterator
+from datetime import datetime
+
+from colocation_advisor.doctor.finding import Finding
+from featurestore.findings.published import read_findings
+from featurestore.snapshot import Snapshot
+from jobs.config import Settings
+from jobs.config.client_factories import build_policy
+from rules.webhook_status import check_webhook
+
+
+def check_findings(settings: Settings, snapshot: Snapshot, cluster: str, now: datetime) -> Iterator[Finding]:
+    """List the open noisy neighbours on which the webhook acts, and the others by what prevents that."""
+    findings = read_findings(snapshot, cluster)
+    resolved = findings.resolved_subjects
+    neighbours = [finding for finding in findings.findings if finding.subject not in resolved]
+    statuses = check_webhook(neighbours, snapshot, cluster, build_policy(settings, cluster), now)
+    pairs_by_obstacle = defaultdict[str, list[str]](list)
+    for finding in neighbours:
+        status = statuses[finding.subject.id]
+        obstacle = "" if status.acts else status.explanation
+        pairs_by_obstacle[obstacle].append(f"{finding.aggressor} slows {finding.victim}")
+    for obstacle, pairs in pairs_by_obstacle.items():
+        listed = f"{len(pairs):,} of {len(neighbours):,}: {'; '.join(pairs)}"
+        if obstacle:
+            yield Finding(cluster, "webhook", "findings", "warning", f"does not act on {listed}", obstacle)
+        else:
+            yield Finding(cluster, "webhook", "findings", "ok", f"acts on {listed}")

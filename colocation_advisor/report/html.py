@@ -1,0 +1,298 @@
+"""Render the outline of the findings as a self-contained HTML report. The web UI uses the same parts."""
+
+import base64
+import hashlib
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from importlib import resources
+from typing import Final
+from xml.etree.ElementTree import Element
+
+from colocation_advisor.report import wording
+from colocation_advisor.report.blocks import Block, Command, Item, Paragraph, Patch, Ranking, Step, Table
+from colocation_advisor.report.markup import element, to_html
+from colocation_advisor.report.outline import AGGRESSORS_TITLE, outline_report
+from colocation_advisor.report.plots import render_meter, render_plot
+from featurestore.finding_records import Cause, LostTime
+from featurestore.findings.pair_plots import PairPlot
+from featurestore.findings.ranking import format_change, shorten_names
+from featurestore.findings.records import (
+    Findings,
+    NoisyNeighbour,
+    Subject,
+)
+from featurestore.verdicts import Reason, Verdict
+from jobs.runtime.json_conversion import escape_unprintable
+
+Plots = Mapping[tuple[str, str], PairPlot]
+#: Returns the text or the link that stands for a workload.
+Label = Callable[[str], Element | str]
+_Bar = tuple[Element | str, float]
+
+#: The report lists at most this many findings, and as many rows in each other table.
+MAX_ROWS: Final = 100
+_TOP_ROWS: Final = 10
+_MAX_BARS: Final = 5
+_MAX_NAMES_IN_CARD: Final = 8
+_ESTIMATE_HELP: Final = (
+    " of the mean effect while the aggressor is fully busy, adjusted for load and other neighbours. A plot can show"
+    " less, because it has medians of windows that mix busy and quiet moments."
+)
+
+
+def read_style_sheet() -> str:
+    """Return the style sheet of the findings, which also defines the colour themes of the web UI."""
+    return resources.files("colocation_advisor.report").joinpath("findings.css").read_text(encoding="utf-8")
+
+
+def render_report(findings: Findings, plots: Plots, source: str) -> str:
+    """Render a complete HTML document without scripts, whose security policy forbids all network requests.
+
+    Args:
+        findings: The findings to show.
+        plots: Plot data by victim and aggressor.
+        source: Where the data came from, for the subtitle. It must not contain credentials.
+    """
+    content = _render_findings(findings, plots)
+    return render_document("Noisy neighbour report", source, content, "colocate scan")
+
+
+def render_document(title: str, subtitle: str, content: Element, command: str) -> str:
+    """Wrap `content` in a self-contained HTML document, whose footer names the `command` that wrote it."""
+    style = read_style_sheet()
+    digest = base64.b64encode(hashlib.sha256(style.encode()).digest()).decode()
+    policy = f"default-src 'none'; style-src 'sha256-{digest}'; base-uri 'none'; form-action 'none'"
+    header = element("header", "", element("h1", "", title), element("p", "quiet", subtitle))
+    footer = element("footer", "quiet", f"Written by {command}, a command of Co-location Advisor.")
+    body = element("body", "report", header, element("main", "", content), footer)
+    return (
+        '<!doctype html>\n<html lang="en"><head><meta charset="utf-8">\n'
+        f'<meta http-equiv="Content-Security-Policy" content="{policy}">\n'
+        '<meta name="viewport" content="width=device-width, initial-scale=1">\n'
+        f"{to_html(element('title', '', title))}\n<style>{style}</style></head>\n{to_html(body)}</html>\n"
+    )
+
+
+def build_table(
+    label: str, headers: Sequence[str], rows: Iterable[Iterable[Element | str]], total: int = 0
+) -> Element:
+    """Build a table. A header that starts with "#" marks a numeric column, and `total` counts omitted rows too."""
+    classes = ["number" if header.startswith("#") else "" for header in headers]
+    head = element("tr")
+    for kind, header in zip(classes, headers, strict=True):
+        head.append(element("th", kind, header.removeprefix("#"), scope="col"))
+    body = element("tbody")
+    for row in rows:
+        cells = [element("td", kind, cell) for kind, cell in zip(classes, row, strict=True)]
+        body.append(element("tr", "", *cells))
+    table = element("table", "", element("thead", "", head), body)
+    if total > len(body):
+        table.insert(0, element("caption", "", f"The first {len(body):,} of {total:,}"))
+    return element("div", "scroll", table, role="region", aria_label=label, tabindex=0)
+
+
+def render_costs(findings: Findings, label: Label, victim: str = "") -> Iterator[Element]:
+    """Draw the cluster's accounts by cause and by victim, or those of one `victim` by cause.
+
+    Each chart adds up to the account's total. That includes the resolved findings, which get a bar of their own.
+    """
+    for title, account in (("Request time lost", findings.lost_time), ("Waiting", findings.waiting)):
+        if account is None:
+            continue
+        losses = account.victims
+        if victim:
+            losses = {name: lost for name, lost in losses.items() if name == victim}
+        if not any(lost.total_s_per_day for lost in losses.values()):
+            continue
+        by_cause, by_victim = _split_losses(losses, findings.resolved_subjects, label)
+        chart = _render_bars(f"{title} by cause", by_cause)
+        if victim and losses[victim].crowding_s_per_day:
+            chart.append(element("p", "quiet", wording.CROWDING_HELP))
+        yield chart
+        if not victim:
+            yield _render_bars(f"{title} by victim", by_victim)
+
+
+def render_card(finding: NoisyNeighbour, plots: Plots, names: wording.Names) -> Element:
+    """Show what was measured for one finding, and below it what the model estimates."""
+    card = element("article", "finding", element("h2", "", *_render_title(finding)), id=f"finding-{finding.rank}")
+    if plot := plots.get((finding.victim, finding.aggressor)):
+        card.append(render_plot(plot, names[finding.victim], names[finding.aggressor]))
+    else:
+        card.append(element("p", "quiet", "No plot was saved for this finding."))
+    explanation = element("p", "quiet", element("strong", "", "Model estimate"), _ESTIMATE_HELP)
+    card.append(element("div", "estimate", explanation, _render_figures(finding)))
+    return card
+
+
+def _split_losses(
+    losses: Mapping[str, LostTime], resolved: Collection[Subject], label: Label
+) -> tuple[list[_Bar], list[_Bar]]:
+    """Return the bars by cause and the bars by victim, given each victim's loss."""
+    by_aggressor = defaultdict[str, float](float)
+    by_victim = {}
+    resolved_s = 0.0
+    for victim, lost in losses.items():
+        by_victim[victim] = lost.crowding_s_per_day + lost.unexplained_s_per_day
+        for aggressor, cost in lost.aggressors.items():
+            if Subject(Cause.NEIGHBOUR, victim, aggressor) in resolved:
+                resolved_s += cost
+            else:
+                by_aggressor[aggressor] += cost
+                by_victim[victim] += cost
+    crowding = ("crowding", sum(lost.crowding_s_per_day for lost in losses.values()))
+    unexplained = ("unexplained", sum(lost.unexplained_s_per_day for lost in losses.values()))
+    past = ("resolved by now", resolved_s)
+    causes = [*_list_largest(by_aggressor, label, "other aggressor"), crowding, unexplained, past]
+    victims = [*_list_largest(by_victim, label, "other victim"), past]
+    return causes, victims
+
+
+def _list_largest(costs: Mapping[str, float], label: Label, noun: str) -> list[_Bar]:
+    names = [name for name, cost in costs.items() if cost]
+    names.sort(key=lambda name: -costs[name])
+    bars = [(label(name), costs[name]) for name in names[:_MAX_BARS]]
+    if others := names[_MAX_BARS:]:
+        bars.append((wording.count_noun(len(others), noun), sum(costs[name] for name in others)))
+    return bars
+
+
+def _render_bars(title: str, bars: Sequence[_Bar]) -> Element:
+    longest = max(cost for _, cost in bars)
+    total = wording.format_daily(sum(cost for _, cost in bars))
+    chart = element("ul", "bars")
+    for name, cost in bars:
+        if cost:
+            value = element("span", "number", wording.format_daily(cost))
+            chart.append(element("li", "", element("span", "", name), render_meter(cost / longest), value))
+    return element("section", "panel", element("h2", "", f"{title}: {total}"), chart)
+
+
+def _render_findings(findings: Findings, plots: Plots) -> Element:
+    """Render the outline. The costs and the first finding are drawn before it lists the aggressors."""
+    outline = outline_report(findings, MAX_ROWS, MAX_ROWS)
+    names = shorten_names(findings)
+    cards = list(_render_cards(findings, plots, names))
+    page = element("div", "findings", element("p", "result", outline.headline))
+    for section in outline.sections:
+        if section.title == AGGRESSORS_TITLE:
+            page.append(element("div", "columns", *render_costs(findings, names.__getitem__)))
+            page.append(cards.pop(0))
+        if section.title:
+            page.append(element("h2", "part", section.title))
+        for block in section.blocks:
+            page.append(render_block(block))
+            if isinstance(block, Ranking):
+                page.extend(cards)
+    return page
+
+
+def render_block(block: Block) -> Element:
+    """Render a block of an outline."""
+    match block:
+        case Paragraph():
+            return element("p", "help" if block.is_quiet else "", block.text)
+        case Item():
+            label = f"{block.label}: " if block.label else "• "
+            return element("p", "", element("span", "quiet", label), block.text)
+        case Command():
+            return element("code", "", block.text)
+        case Patch():
+            code = element("code")
+            code.text = "\n".join(map(escape_unprintable, block.lines))
+            return code
+        case Ranking():
+            return _render_ranking(block)
+        case Table():
+            table = build_table(block.label, block.headers, block.rows, block.total)
+            return collapse(block.label, table) if block.is_collapsed else table
+        case Step():
+            title = element("p", "title", block.title)
+            entry = element("li", "", title, *map(render_block, block.blocks))
+            return element("ol", "plan", entry, start=block.rank)
+
+
+def collapse(summary: str, content: Element) -> Element:
+    """Hide content until the reader opens its summary."""
+    return element("details", "", element("summary", "", summary), content)
+
+
+def _render_ranking(ranking: Ranking) -> Element:
+    """Render the top findings, and collapse the rest, so that the first plot stays near."""
+    scale = max(max(finding.high or 0.0, finding.slowdown, 0.01) for finding in ranking.findings)
+    rows = [_decorate_row(row, finding, scale) for row, finding in zip(ranking.rows, ranking.findings, strict=True)]
+    if len(rows) <= _TOP_ROWS:
+        table = build_table(ranking.label, ranking.headers, rows, ranking.total)
+        return element("div", "ranking", table)
+    summary = f"Findings {_TOP_ROWS + 1} to {len(rows)} of {ranking.total:,}"
+    top = build_table(ranking.label, ranking.headers, rows[:_TOP_ROWS])
+    rest = build_table(summary, ranking.headers, rows[_TOP_ROWS:])
+    return element("div", "ranking", top, collapse(summary, rest))
+
+
+def _decorate_row(row: Sequence[str], finding: NoisyNeighbour, scale: float) -> Iterator[Element | str]:
+    rank, victim, aggressor, slowdown, interval, *others = row
+    yield element("a", "", rank, href=f"#finding-{rank}")
+    yield element("span", "name", victim, title=finding.victim)
+    yield element("span", "", element("span", "name", aggressor, title=finding.aggressor), *_render_badges(finding))
+    yield element("strong", "", slowdown)
+    yield element("span", "range", interval, _draw_interval(finding, scale))
+    yield from others
+
+
+def _draw_interval(finding: NoisyNeighbour, scale: float) -> Element:
+    def locate(slowdown: float | None) -> str:
+        share = max(slowdown or 0.0, 0.0) / scale
+        return f"{share:.1%}"
+
+    bar = element("svg", "interval", aria_hidden="true")
+    bar.append(element("line", "grid", x1=0, x2="100%", y1=6, y2=6))
+    bar.append(element("line", "together", x1=locate(finding.low), x2=locate(finding.high), y1=6, y2=6))
+    bar.append(element("circle", "", cx=locate(finding.slowdown), cy=6, r=3.5))
+    return bar
+
+
+def _render_badges(finding: NoisyNeighbour) -> Iterator[Element]:
+    if finding.is_from_pressure:
+        yield element("span", "badge", "waiting, not latency")
+    if finding.reason == Reason.SHARE_OF_WAIT:
+        yield element("span", "badge", "steady usage: computed share")
+    if finding.remote_slowdown is not None:
+        yield element("span", "badge", "crosses nodes")
+
+
+def _render_cards(findings: Findings, plots: Plots, names: wording.Names) -> Iterator[Element]:
+    cleared = defaultdict[str, list[str]](list)
+    for group in findings.neighbours:
+        if group.verdict == Verdict.CLEARED:
+            cleared[group.victim] += group.workloads
+    for finding in findings.findings[:MAX_ROWS]:
+        card = render_card(finding, plots, names)
+        if harmless := wording.join_workloads(cleared[finding.victim], names, _MAX_NAMES_IN_CARD):
+            card.append(element("p", "quiet", f"Cleared for this victim: {harmless}."))
+        yield card
+
+
+def _render_title(finding: NoisyNeighbour) -> Iterator[Element | str]:
+    yield element("span", "rank", str(finding.rank))
+    yield " "
+    yield element("span", "name", finding.aggressor)
+    yield element("span", "verb", " slows down ")
+    yield element("span", "name", finding.victim)
+    yield from _render_badges(finding)
+
+
+def _render_figures(finding: NoisyNeighbour) -> Element:
+    affected = "of the time" if finding.is_from_pressure else "of requests"
+    figures = {
+        f"slowdown (90 % interval {wording.format_interval(finding)})": wording.format_slowdown(finding),
+        "slow requests": format_change(finding.slow_request_increase),
+        f"{affected} affected": wording.format_share(finding.affected_share),
+    }
+    if not finding.is_from_pressure:
+        figures["lost"] = wording.format_cost(finding)
+    line = element("p", "figures")
+    for label, value in figures.items():
+        if value != "-":
+            line.append(element("span", "", element("strong", "", value), f" {label}"))
+    return line

@@ -1,0 +1,390 @@
+"""Decide what a report says, and in which order. `terminal`, `markdown` and `html` only render the outline."""
+
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Final, Literal
+
+from colocation_advisor.report import wording
+from colocation_advisor.report.blocks import Block, Item, Outline, Paragraph, Ranking, Section, Table
+from colocation_advisor.report.plan_outline import Detail, outline_action
+from colocation_advisor.report.wording import Names
+from featurestore.finding_records import Account, Breakdown, CpuUsage, Outcome
+from featurestore.findings.ranking import format_change, format_cores, shorten_names
+from featurestore.findings.records import Findings, NoisyNeighbour
+from featurestore.verdicts import PRESSURES, Signal, Verdict
+from pipeline.objects.workloads import is_batch
+
+AGGRESSORS_TITLE: Final = "Noisy neighbours"
+#: A cell of the report lists at most this many workloads.
+_MAX_NAMES: Final = 30
+#: The summary lists as many of an aggressor's victims as have this many characters, but at least one.
+_VICTIMS_WIDTH: Final = 80
+#: Causes with a smaller share of a service's lost time are left out.
+_MIN_SHARE: Final = 0.01
+
+_COLUMN_HELP: Final = (
+    "Slowdown is the rise in the victim's mean latency next to one busy pod of the aggressor (≥ if the bursts are too"
+    " short to measure fully), and Tail the rise in its slow requests. Time lost adds up the extra latency of all its"
+    " requests, or else the waiting of all its pods."
+)
+_WAIT_HELP: Final = f"{wording.WAIT_UNIT}: seconds of waiting for a CPU or I/O per CPU second. It is not latency."
+_EXCLUDED_HELP: Final = "The columns after Total are not part of it. Own limit is an upper bound."
+_EXCLUDED_WAITS: Final = {"cpu_limit": "#Own limit", "own_threads": "#Own threads", "memory": "#Memory"}
+
+
+@dataclass(frozen=True)
+class Extent:
+    """How much the summary shows: numbers of rows and notes, and the detail of each of its three actions."""
+
+    aggressors: int = 1
+    other_causes: int = 1
+    notes: int = 0
+    first_action: Detail = Detail.TITLE
+    second_action: Detail = Detail.TITLE
+    third_action: Detail = Detail.TITLE
+
+
+def outline_summary(findings: Findings, extent: Extent, rows: int, report_hint: str) -> Outline:
+    """Outline who is to blame and what to do first.
+
+    `rows` limits the verdicts on a baseline, and `report_hint` says how to get the whole report.
+    """
+    names = shorten_names(findings)
+    details = (extent.first_action, extent.second_action, extent.third_action)
+    return _assemble(
+        findings,
+        _outline_scope(findings, names),
+        _outline_breakdown(findings.breakdown, names),
+        _outline_baseline(findings, names, rows),
+        _outline_aggressors(findings, names, extent.aggressors, _VICTIMS_WIDTH),
+        _outline_other_causes(findings, names, extent.other_causes),
+        _outline_plan(findings, names, details),
+        _outline_notes(findings.notes[: extent.notes]),
+        _outline_omissions(findings, len(details), extent.notes, report_hint),
+    )
+
+
+def outline_report(findings: Findings, pairs: int, rows: int) -> Outline:
+    """Outline the whole report, with at most `pairs` noisy neighbours, and `rows` entries in each other table."""
+    names = shorten_names(findings)
+    return _assemble(
+        findings,
+        _outline_scope(findings, names),
+        _outline_breakdown(findings.breakdown, names),
+        _outline_baseline(findings, names, rows),
+        _outline_aggressors(findings, names, pairs, 3 * _VICTIMS_WIDTH),
+        _outline_other_causes(findings, names, rows),
+        _outline_plan(findings, names, [Detail.EVERYTHING] * len(findings.plan)),
+        _outline_evidence(findings, names, pairs),
+        _outline_account("Request time lost per day", findings.lost_time, names, rows),
+        _outline_account("Waiting per day", findings.waiting, names, rows),
+        _outline_usage(findings, names, rows),
+        _outline_suspects(findings, names, rows),
+        _outline_neighbours(findings, names, rows),
+        _outline_not_assessed(findings, names, rows),
+        _outline_metrics(findings, names, rows),
+        _outline_candidates(findings, names, rows),
+        _outline_notes(findings.notes),
+    )
+
+
+def _assemble(findings: Findings, *sections: Section | None) -> Outline:
+    filled = [section for section in sections if section and section.blocks]
+    return Outline(wording.describe_result(findings), filled)
+
+
+def _tabulate(title: str, headers: Sequence[str], rows: Sequence[Sequence[str]], limit: int) -> Section | None:
+    """Return a section that consists of a table, or None if there are no rows."""
+    if not rows:
+        return None
+    table = Table(title, headers, rows[:limit], len(rows))
+    return Section(title, [table])
+
+
+def _outline_scope(findings: Findings, names: Names) -> Section:
+    blocks = []
+    if findings.workloads:
+        blocks.append(Paragraph(wording.describe_scope(findings), is_quiet=True))
+    if findings.coverage and findings.coverage.services:
+        blocks.append(Paragraph(wording.describe_coverage(findings.coverage)))
+    if costs := wording.describe_accounts(findings):
+        blocks.append(Paragraph(costs))
+    if throttling := wording.describe_throttled_waiting(findings.waiting, names):
+        blocks.append(Paragraph(throttling))
+    return Section("", blocks)
+
+
+def _outline_account(title: str, account: Account | None, names: Names, limit: int) -> Section | None:
+    if account is None:
+        return None
+    excluded = [part for part in _EXCLUDED_WAITS if part in account.cluster.excluded]
+    headers = ["Victim", "#Neighbours", "#Crowding", "#Unexplained", "#Total"]
+    headers += [_EXCLUDED_WAITS[part] for part in excluded]
+    rows = []
+    for victim, lost in account.victims.items():
+        named = sum(lost.aggressors.values())
+        seconds = [named, lost.crowding_s_per_day, lost.unexplained_s_per_day, lost.total_s_per_day]
+        seconds += [lost.excluded.get(part, 0.0) for part in excluded]
+        cells = [wording.format_duration(each) if each else "-" for each in seconds]
+        rows.append((names[victim], *cells))
+    section = _tabulate(title, headers, rows, limit)
+    if section and excluded:
+        return Section(title, [*section.blocks, Paragraph(_EXCLUDED_HELP, is_quiet=True)])
+    return section
+
+
+def _outline_breakdown(breakdown: Breakdown | None, names: Names) -> Section | None:
+    if breakdown is None:
+        return None
+    blocks: list[Block] = [Paragraph(wording.describe_breakdown(breakdown, names))]
+    total_s = sum(breakdown.lost_s.values())
+    for cause, lost_s in sorted(breakdown.lost_s.items(), key=lambda item: -item[1]):
+        if lost_s > _MIN_SHARE * total_s:
+            share = wording.format_share(lost_s / total_s)
+            blocks.append(Item(share, f"{wording.CAUSES[cause]}: {wording.format_duration(lost_s)} lost"))
+    if not total_s:
+        blocks.append(Paragraph("No time was lost."))
+    for rank, suspect in enumerate(breakdown.suspects, 1):
+        blocks.append(Item(f"Suspect {rank}", wording.describe_suspect(suspect, names)))
+    return Section("Why the service was slow", blocks)
+
+
+def _outline_baseline(findings: Findings, names: Names, limit: int) -> Section | None:
+    comparison = findings.baseline
+    if comparison is None:
+        return None
+    title = wording.describe_comparison(comparison)
+    new = [finding for finding in findings.findings if finding.rank in comparison.new_findings]
+    rows = [_format_new_finding(finding, names) for finding in new]
+    rows += [_format_outcome(outcome, names) for outcome in comparison.outcomes]
+    blocks: list[Block] = []
+    if rows:
+        blocks.append(Table(title, ("Verdict", "Finding", "Result"), rows[:limit], len(rows)))
+    else:
+        blocks.append(Paragraph("The earlier scan had no findings."))
+    for effect in comparison.side_effects:
+        workload = names.get(effect.workload, effect.workload)
+        blocks.append(Item("Side effect", f"{workload}: {effect.description}"))
+    return Section(title, blocks)
+
+
+def _format_new_finding(finding: NoisyNeighbour, names: Names) -> tuple[str, ...]:
+    subject = f"{names[finding.victim]} next to {names[finding.aggressor]}"
+    return "new", subject, wording.format_harm(finding)
+
+
+def _format_outcome(outcome: Outcome, names: Names) -> tuple[str, ...]:
+    subject = names[outcome.victim] or outcome.node
+    if outcome.aggressor:
+        subject += f" next to {names[outcome.aggressor]}"
+    else:
+        subject += f" ({wording.CAUSES[outcome.cause]})"
+    result = outcome.reason
+    if outcome.change is not None:
+        interval = f"{format_change(outcome.low)} to {format_change(outcome.high)}"
+        measure = "Time running or waiting" if outcome.signal in PRESSURES else "Latency"
+        result = f"{measure} {format_change(outcome.change)} (90 % interval {interval}). {result}"
+    return wording.OUTCOMES[outcome.verdict], subject, result
+
+
+def _outline_aggressors(findings: Findings, names: Names, limit: int, victims_width: int) -> Section | None:
+    by_aggressor = group_pairs("aggressor", findings.findings)
+    rows = []
+    for group in sorted(by_aggressor.values(), key=measure_loss, reverse=True):
+        aggressor = names[group[0].aggressor]
+        victims = _list_victims(group, names, victims_width)
+        rows.append((aggressor, victims, format_costs(group)))
+    section = _tabulate(AGGRESSORS_TITLE, ("Aggressor", "Victims", "#Time lost"), rows, limit)
+    if section and any(finding.added_wait for finding in findings.findings):
+        return Section(section.title, [*section.blocks, Paragraph(_WAIT_HELP, is_quiet=True)])
+    return section
+
+
+def group_pairs(
+    role: Literal["victim", "aggressor"], findings: Iterable[NoisyNeighbour]
+) -> defaultdict[str, list[NoisyNeighbour]]:
+    """Return the findings of each victim or of each aggressor."""
+    groups = defaultdict(list)
+    for finding in findings:
+        groups[getattr(finding, role)].append(finding)
+    return groups
+
+
+def measure_loss(group: Sequence[NoisyNeighbour]) -> float:
+    """Return the request seconds per day that some findings cost or, if most rest on pressure, their waiting."""
+    if _is_mainly_waiting(group):
+        return sum_waiting(group)
+    return sum_costs(group)
+
+
+def format_costs(group: Sequence[NoisyNeighbour]) -> str:
+    """Format `measure_loss` with its unit."""
+    if _is_mainly_waiting(group):
+        return wording.format_waiting(sum_waiting(group))
+    return wording.format_daily(sum_costs(group))
+
+
+def _is_mainly_waiting(group: Sequence[NoisyNeighbour]) -> bool:
+    from_pressure = [finding for finding in group if finding.is_from_pressure]
+    return sum_waiting(from_pressure) >= sum_costs(group)
+
+
+def sum_waiting(group: Iterable[NoisyNeighbour]) -> float:
+    """Return the pod seconds per day for which some findings make their victims wait."""
+    return sum(finding.wait_s_per_day or 0.0 for finding in group)
+
+
+def sum_costs(group: Iterable[NoisyNeighbour]) -> float:
+    """Return the request seconds that some findings cost per day. Only those from latency count."""
+    costs = [finding.latency_cost_s_per_day for finding in group if finding.signal == Signal.LATENCY]
+    return sum(max(cost, 0.0) for cost in costs if cost)
+
+
+def _list_victims(group: Sequence[NoisyNeighbour], names: Names, width: int) -> str:
+    victims = [f"{names[finding.victim]} {wording.format_harm(finding)}" for finding in group]
+    shown = min(len(victims), _MAX_NAMES)
+    while shown > 1 and len(wording.join_names(victims, shown)) > width:
+        shown -= 1
+    return wording.join_names(victims, shown)
+
+
+def _outline_other_causes(findings: Findings, names: Names, limit: int) -> Section | None:
+    rows = []
+    for finding in findings.other_causes:
+        cause = wording.capitalize(wording.CAUSES[finding.cause])
+        place = wording.describe_other_cause(finding, names)
+        rows.append((cause, place, wording.format_slowdown(finding), wording.format_cost(finding)))
+    return _tabulate("Slow for other reasons", ("Cause", "Where", "#Slowdown", "#Time lost"), rows, limit)
+
+
+def _outline_plan(findings: Findings, names: Names, details: Sequence[Detail]) -> Section:
+    shown = zip(findings.plan, details, strict=False)
+    steps = [outline_action(action, names, detail) for action, detail in shown]
+    return Section("What to do", steps)
+
+
+def _outline_evidence(findings: Findings, names: Names, limit: int) -> Section | None:
+    shown = findings.findings[:limit]
+    if not shown:
+        return None
+    has_tail = any(finding.slow_request_increase is not None for finding in shown)
+    cells = [dict(_format_pair(finding, names, has_tail)) for finding in shown]
+    headers = list(cells[0])
+    rows = [list(row.values()) for row in cells]
+    ranking = Ranking("Pairs by the latency that they cost", headers, rows, len(findings.findings), findings=shown)
+    return Section("Evidence", [Paragraph(_COLUMN_HELP, is_quiet=True), ranking])
+
+
+def _format_pair(finding: NoisyNeighbour, names: Names, has_tail: bool) -> Iterator[tuple[str, str]]:
+    yield "#No.", str(finding.rank)
+    yield "Victim", names[finding.victim]
+    yield "Aggressor", names[finding.aggressor]
+    yield "#Slowdown", wording.format_slowdown(finding)
+    yield "#90 % interval", wording.format_interval(finding)
+    yield "#Latency", wording.format_latency_change(finding)
+    if has_tail:
+        yield "#Tail", format_change(finding.slow_request_increase)
+    yield "#Time lost", wording.format_cost(finding)
+
+
+def _outline_usage(findings: Findings, names: Names, limit: int) -> Section | None:
+    rows = []
+    for usage in sorted(findings.cpu_usage, key=_measure_excess, reverse=True):
+        used = map(format_cores, (usage.mean_cores, usage.busy_cores))
+        cpu_limit = format_cores(usage.limit_cores) if usage.limit_cores else "-"
+        rows.append((names[usage.workload], f"{usage.pods:,}", *used, _format_request(usage), cpu_limit))
+    headers = ("Workload", "#Pods", "#Mean CPU", "#Busy CPU", "#Request", "#Limit")
+    return _tabulate("CPU usage of one pod", headers, rows, limit)
+
+
+def _measure_excess(usage: CpuUsage) -> float:
+    return usage.busy_cores - (usage.request_cores or 0.0)
+
+
+def _format_request(usage: CpuUsage) -> str:
+    if usage.request_cores is None:
+        return "unknown"
+    if usage.request_cores == 0:
+        return "none"
+    return format_cores(usage.request_cores)
+
+
+def _outline_suspects(findings: Findings, names: Names, limit: int) -> Section | None:
+    rows = []
+    for group in findings.neighbours:
+        if group.verdict == Verdict.SUSPECTED:
+            suspects = wording.join_workloads(group.workloads, names, _MAX_NAMES)
+            rows.append((names[group.victim], suspects, group.explanation))
+    return _tabulate("Suspected neighbours", ("Victim", "Suspects", "Why"), rows, limit)
+
+
+def _outline_neighbours(findings: Findings, names: Names, limit: int) -> Section | None:
+    """Count the remaining verdicts, and list those of the first `limit` victims."""
+    groups = [group for group in findings.neighbours if group.verdict != Verdict.SUSPECTED]
+    if not groups:
+        return None
+    victims = sorted({group.victim for group in groups})[:limit]
+    counts: Counter[tuple[str, str, str]] = Counter()
+    rows = []
+    for group in groups:
+        reason = group.reason.replace("_", " ")
+        counts[group.verdict, reason, group.explanation] += len(group.workloads)
+        if group.victim in victims:
+            workloads = wording.join_workloads(group.workloads, names, _MAX_NAMES)
+            rows.append((names[group.victim], f"{group.verdict} ({reason})", workloads))
+    blocks: list[Block] = []
+    for (verdict, reason, explanation), count in sorted(counts.items()):
+        blocks.append(Item(verdict.capitalize(), f"{wording.count_noun(count, 'pair')} ({reason}): {explanation}."))
+    headers = ("Victim", "Verdict", "Neighbours")
+    blocks.append(Table("Verdicts by victim", headers, rows, len(groups), is_collapsed=True))
+    return Section("Other neighbours", blocks)
+
+
+def _outline_not_assessed(findings: Findings, names: Names, limit: int) -> Section | None:
+    by_reason = defaultdict(list)
+    for entry in findings.not_assessed:
+        by_reason[wording.capitalize(entry.explanation)].append(entry.workload)
+    rows = list(_count_workloads(by_reason, names, limit))
+    return _tabulate("Not assessed as victims", ("Reason", "#Count", "Workloads"), rows, len(rows))
+
+
+def _outline_metrics(findings: Findings, names: Names, limit: int) -> Section | None:
+    by_metric = defaultdict(list)
+    for workload, metric in findings.latency_metrics.items():
+        by_metric[metric].append(workload)
+    rows = list(_count_workloads(by_metric, names, limit))
+    return _tabulate("Latency metrics used", ("Metric", "#Count", "Workloads"), rows, limit)
+
+
+def _count_workloads(groups: dict[str, list[str]], names: Names, limit: int) -> Iterator[tuple[str, str, str]]:
+    """Yield the label, size and first members of each group. Groups of services come first, then the largest."""
+    for label, group in sorted(groups.items(), key=lambda item: (is_batch(item[1][0]), -len(item[1]))):
+        yield label, f"{len(group):,}", wording.join_workloads(group, names, limit)
+
+
+def _outline_candidates(findings: Findings, names: Names, limit: int) -> Section | None:
+    entries = [entry for entry in findings.not_assessed if entry.candidates]
+    rows = [(names[entry.workload], ", ".join(entry.candidates)) for entry in entries]
+    return _tabulate("Candidates for --latency-metric", ("Workload", "Timers"), rows, limit)
+
+
+def _outline_notes(notes: Sequence[str]) -> Section:
+    return Section("Missing data and limitations", [Item("", note) for note in notes])
+
+
+def _outline_omissions(findings: Findings, shown_actions: int, shown_notes: int, report_hint: str) -> Section | None:
+    """Say what the summary leaves out, and how to see it."""
+    if not findings.workloads and len(findings.notes) <= shown_notes:
+        return None
+    counts = {
+        "more action": len(findings.plan) - shown_actions,
+        "suspected pair": findings.count_pairs(Verdict.SUSPECTED),
+        "further limitation": len(findings.notes) - shown_notes,
+    }
+    parts = ["the evidence"]
+    if any(action.changes for action in findings.plan):
+        parts.append("each change with its undo")
+    parts += [wording.count_noun(count, noun) for noun, count in counts.items() if count > 0]
+    text = f"{report_hint} for the whole report: {', '.join(parts)}."
+    return Section("", [Paragraph(text, is_quiet=True)])

@@ -1,0 +1,303 @@
+"""Gather the data that explains the estimated slowdown of one workload (victim) by another (aggressor)."""
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
+from datetime import datetime, timedelta
+from functools import partial
+from typing import Any
+
+import pyarrow as pa
+import pyarrow.compute as pc
+from duckdb import DuckDBPyConnection
+
+from colocation_advisor.report.tables import TABLE_SPECS, select_rows
+from featurestore.finding_records import Cause
+from featurestore.findings.function_explanation import PairFacts, count_overlaps_by_node, explain_pair
+from featurestore.findings.published import read_plan
+from featurestore.findings.ranking import omit_kinds
+from featurestore.findings.records import Findings, Subject
+from featurestore.findings.service_explanation import WindowPairFacts, explain_window_pair
+from featurestore.functions.types import EstimatorOptions
+from featurestore.registry import models
+from featurestore.registry.models import Model
+from featurestore.schemas import describe_usable_share
+from featurestore.snapshot import Snapshot
+from featurestore.store import activation_staging, queries, regions
+from featurestore.store.database import Store
+from featurestore.verdicts import PairStatus, Reason, Verdict
+from jobs.config import Settings
+from jobs.runtime.json_conversion import to_jsonable
+from pipeline.errors import BadInput
+
+_LIST_COMMANDS: Mapping[str, str] = {
+    "workload": "colocate workloads",
+    "region": "colocate streams regions",
+}
+
+
+def names_by_cluster(snapshot: Snapshot) -> dict[str, set[str]]:
+    """Return the names of the functions, workloads and consistent regions of each cluster."""
+    names: dict[str, set[str]] = {}
+    for row in snapshot["functions"].select(["cluster", "function"]).to_pylist():
+        names.setdefault(row["cluster"], set()).add(row["function"])
+    for row in snapshot["workload_summaries"].select(["cluster", "workload"]).to_pylist():
+        names.setdefault(row["cluster"], set()).add(row["workload"])
+    for row in snapshot["pairs"].group_by(["cluster", "aggressor"]).aggregate([]).to_pylist():
+        names.setdefault(row["cluster"], set()).add(row["aggressor"])
+    for row in snapshot["regions"].select(["cluster", "namespace", "stream_job", "region"]).to_pylist():
+        names.setdefault(row["cluster"], set()).add(
+            regions.region_function_name(row["namespace"], row["stream_job"], row["region"])
+        )
+    return names
+
+
+def list_short_names(snapshot: Snapshot) -> dict[str, str]:
+    """Apply `omit_kinds` to the names of all clusters."""
+    return omit_kinds({name for names in names_by_cluster(snapshot).values() for name in names})
+
+
+def expand_name(name: str, snapshot: Snapshot) -> str:
+    """Expand ``namespace/name`` to the only workload that it can mean. Other names are returned unchanged."""
+    return next((full for full, short in list_short_names(snapshot).items() if short == name), name)
+
+
+def expand_filters(filters: Mapping[str, str], snapshot: Snapshot) -> dict[str, str]:
+    """Apply `expand_name` to those filters of a table that name a workload."""
+    keys = filters.keys() & {"victim", "aggressor", "workload"}
+    full_names = {key: expand_name(filters[key], snapshot) for key in keys}
+    return {**filters, **full_names}
+
+
+def require_names(names: Sequence[str], existing: Mapping[str, Collection[str]], cluster: str | None) -> None:
+    """Raise `BadInput` if a workload or region does not exist in `cluster`, or in any cluster if that is None."""
+    clusters = existing if cluster is None else (cluster,)
+    for name in names:
+        if not any(name in existing.get(candidate, ()) for candidate in clusters):
+            kind = "region" if name.startswith(regions.REGION_PREFIX) else "workload"
+            where = "" if cluster is None else f" in cluster {cluster}"
+            raise BadInput(f"{kind} {name!r}: no such {kind}{where} ({_LIST_COMMANDS[kind]} lists them)")
+
+
+_UNKNOWN_PAIR: Mapping[str, Any] = {
+    "status": PairStatus.UNKNOWN.value,
+    "verdict": Verdict.UNKNOWN.value,
+    "reason": Reason.TOO_FEW_OVERLAPS.value,
+    "node_type": "",
+    "effective_overlaps": 0.0,
+    "activations": 0,
+    **dict.fromkeys(("slowdown", "low", "high", "probability", "period_start", "period_end")),
+    **dict.fromkeys(("slowdown_p95", "signal")),
+}
+
+
+def explain(
+    settings: Settings,
+    snapshot: Snapshot,
+    victim: str,
+    aggressor: str,
+    cluster: str | None,
+    node_type: str | None,
+    timeout: timedelta | None = None,
+) -> list[dict[str, Any]]:
+    """Explain the effect of an aggressor on a victim.
+
+    Args:
+        settings: The settings that locate the store.
+        snapshot: The published estimates.
+        victim: Name of a workload or a consistent region.
+        aggressor: Name of a workload.
+        cluster: Only this cluster, or None for all clusters that have both functions.
+        node_type: Only this node type. If it has no separate estimate, the estimate for all types is explained.
+        timeout: Maximum wait for a busy store. The default is ``store.deadline``.
+
+    Returns:
+        One explanation per cluster and per node type that has a separate estimate. Its ``plan`` holds the actions
+        of the published plan that resolve the pair, and ``advice`` names them in sentences.
+
+    Raises:
+        BadInput: If a function or the node type is unknown, or the store cannot be read.
+    """
+    victim = expand_name(victim, snapshot)
+    aggressor = expand_name(aggressor, snapshot)
+    store_exists = settings.store.path.exists()
+    store = Store(settings.store.path, timeout or settings.store.deadline) if store_exists else None
+    explanations = []
+    for name in _clusters_with_pair(snapshot, victim, aggressor, cluster):
+        node_types = set(_node_types(snapshot, name).values())
+        if node_type and node_type not in node_types:
+            raise BadInput(
+                f"node type {node_type!r}: not found in cluster {name}; {_describe_node_types(node_types)}"
+            )
+        advice = _quote_plan(read_plan(snapshot, name), victim, aggressor)
+        for row in _pair_rows(snapshot, victim, aggressor, name, node_type):
+            one_way = victim == aggressor or victim.startswith(regions.REGION_PREFIX)
+            reverse = None if one_way else _pair_rows(snapshot, aggressor, victim, name, row["node_type"])[0]
+            summary = _workload_summary(snapshot, name, victim)
+            if row["signal"] is not None or summary.get("signal", "activations") != "activations":
+                facts = _gather_window_facts(snapshot, store, row, reverse, summary)
+                explanations.append(explain_window_pair(facts) | advice)
+            else:
+                explanations.append(explain_pair(_gather_facts(settings, snapshot, store, row, reverse)) | advice)
+    return explanations
+
+
+def _quote_plan(planned: Findings | None, victim: str, aggressor: str) -> dict[str, Any]:
+    planned = planned or Findings()
+    ranks = {finding.subject: finding.rank for finding in planned.findings}
+    rank = ranks.get(Subject(Cause.NEIGHBOUR, victim, aggressor))
+    actions = [action for action in planned.plan if rank in action.findings]
+    advice = [f"Action {action.rank} of the plan: {action.title}" for action in actions]
+    if actions:
+        advice.append("colocate findings --verbose shows the changes, their cost and how to undo them.")
+    elif rank is not None:
+        advice.append("The plan has no action for this pair; see the notes of colocate findings --verbose.")
+    return {"plan": to_jsonable(actions), "advice": advice}
+
+
+def _clusters_with_pair(snapshot: Snapshot, victim: str, aggressor: str, cluster: str | None) -> list[str]:
+    if aggressor.startswith(regions.REGION_PREFIX):
+        raise BadInput(f"{aggressor!r}: a consistent region can only be a victim, not an aggressor")
+    names = names_by_cluster(snapshot)
+    candidates = sorted(names) if cluster is None else [cluster]
+    matching = [name for name in candidates if {victim, aggressor} <= names.get(name, set())]
+    if not matching:
+        require_names((victim, aggressor), names, cluster)
+        raise BadInput(f"{victim!r} and {aggressor!r} are not in the same cluster")
+    return matching
+
+
+def _pair_rows(
+    snapshot: Snapshot, victim: str, aggressor: str, cluster: str, node_type: str | None
+) -> list[Mapping[str, Any]]:
+    """Return the snapshot's slowdown estimates for a victim and an aggressor, or one row with status "unknown"."""
+    filters = {"victim": victim, "aggressor": aggressor, "cluster": cluster}
+    rows: list[Mapping[str, Any]] = select_rows(TABLE_SPECS["interference"], snapshot, filters).to_pylist()
+    if node_type is not None:
+        specific = [row for row in rows if row["node_type"] == node_type]
+        rows = specific or [row for row in rows if not row["node_type"]]
+    return rows or [{"victim": victim, "aggressor": aggressor, **_UNKNOWN_PAIR, "cluster": cluster}]
+
+
+def _gather_facts(
+    settings: Settings,
+    snapshot: Snapshot,
+    store: Store | None,
+    pair: Mapping[str, Any],
+    reverse: Mapping[str, Any] | None,
+) -> PairFacts:
+    cluster = pair["cluster"]
+    node_types = _node_types(snapshot, cluster)
+    name = snapshot.models.get(cluster, "")
+    facts: dict[str, Any] = {"model": {"model": name}, "has_details": False}
+    if store is not None:
+        facts |= store.read(partial(_read_model_details, cluster=cluster, model=name, pair=pair))
+        if pair["period_start"] is not None:
+            overlaps = _overlaps_by_node(store, pair, cluster, pair["period_start"])
+            facts["overlaps_by_node"] = [{**row, "node_type": node_types.get(row["node"], "")} for row in overlaps]
+    return PairFacts(
+        pair=pair,
+        reverse=reverse,
+        min_overlaps=settings.learn.min_overlaps,
+        min_effect=settings.learn.min_effect,
+        min_runs=EstimatorOptions().min_rows,
+        node_types=sorted({node_type for node_type in node_types.values() if node_type}),
+        nodes=len(node_types),
+        aggressor_is_workload=bool(_workload_summary(snapshot, cluster, pair["aggressor"]))
+        and pair["aggressor"] not in snapshot["latencies"]["function"].unique().to_pylist(),
+        unattributed=": ".join(filter(None, describe_usable_share(snapshot.attribution.get(cluster, {})))),
+        **facts,
+    )
+
+
+def _workload_summary(snapshot: Snapshot, cluster: str, workload: str) -> dict[str, Any]:
+    filters = {"cluster": cluster, "workload": workload}
+    return _first_row(select_rows(TABLE_SPECS["workloads"], snapshot, filters).to_pylist())
+
+
+def _gather_window_facts(
+    snapshot: Snapshot,
+    store: Store | None,
+    pair: Mapping[str, Any],
+    reverse: Mapping[str, Any] | None,
+    victim: Mapping[str, Any],
+) -> WindowPairFacts:
+    cluster = pair["cluster"]
+    name = snapshot.models.get(cluster, "")
+    facts = WindowPairFacts(pair, {"model": name}, reverse, victim=victim)
+
+    def add_details(con: DuckDBPyConnection) -> WindowPairFacts:
+        saved = next((model for model in models.list_models(con, cluster) if model.model == name), None)
+        if saved is None:
+            return facts
+        details = models.read_table(
+            con, saved, "window_pairs", {role: pair[role] for role in ("victim", "aggressor")}
+        )
+        return replace(
+            facts,
+            model=_describe_model(saved),
+            details=_first_row(details.to_pylist()),
+            knows_calls=bool(queries.read_workload_calls(con, cluster)),
+        )
+
+    return facts if store is None else store.read(add_details)
+
+
+def _describe_model(saved: Model) -> dict[str, Any]:
+    names = ("model", "number", "created", "reason", "period_start", "period_end", "code_version")
+    return {name: getattr(saved, name) for name in names}
+
+
+def _node_types(snapshot: Snapshot, cluster: str) -> dict[str, str]:
+    """Map each node of a cluster to its type, or to "" if the type is unknown."""
+    node_types: dict[str, str] = {}
+    for table in ("latencies", "nodes"):  # Imported history may name nodes only in its activations.
+        rows = snapshot[table].filter(pc.equal(snapshot[table]["cluster"].cast(pa.string()), cluster))
+        node_types |= dict(zip(rows["node"].to_pylist(), rows["node_type"].to_pylist(), strict=True))
+    node_types.pop("", None)
+    return node_types
+
+
+def _describe_node_types(node_types: set[str]) -> str:
+    named = sorted(node_types - {""})
+    return f"available node types: {', '.join(named)}" if named else "no node has a type"
+
+
+def _read_model_details(con: DuckDBPyConnection, cluster: str, model: str, pair: Mapping[str, Any]) -> dict[str, Any]:
+    matching = [candidate for candidate in models.list_models(con, cluster) if candidate.model == model]
+    if not matching:
+        return {}
+    [saved] = matching
+    victim_filter = {"function": pair["victim"]}
+    pair_filter = {name: pair[name] for name in ("victim", "aggressor")}
+
+    def read_rows(name: str, filters: Mapping[str, str]) -> list[dict[str, Any]]:
+        records: list[dict[str, Any]] = models.read_table(con, saved, name, filters).to_pylist()
+        return records
+
+    return {
+        "model": _describe_model(saved),
+        "has_details": True,
+        "evidence": _first_row(read_rows("pair_evidence", pair_filter)),
+        "comparison": _first_row(read_rows("comparisons", pair_filter)),
+        "fit": _first_row(read_rows("fits", victim_filter)),
+        "covariates": {row["covariate"]: row["effect"] for row in read_rows("covariates", victim_filter)},
+        "baseline_ms": {row["node_type"]: row["baseline_ms"] for row in read_rows("baselines", victim_filter)},
+    }
+
+
+def _first_row(rows: list[dict[str, Any]]) -> dict[str, Any]:
+    return rows[0] if rows else {}
+
+
+def _overlaps_by_node(store: Store, pair: Mapping[str, Any], cluster: str, since: datetime) -> list[dict[str, Any]]:
+    """Count, per node, the victim's activations that ran at the same time as the aggressor."""
+    victim, aggressor = (
+        store.read(
+            partial(activation_staging.read_function_intervals, cluster=cluster, function=pair[role], since=since)
+        )
+        for role in ("victim", "aggressor")
+    )
+    overlaps: list[dict[str, Any]] = count_overlaps_by_node(
+        victim, aggressor, same=pair["victim"] == pair["aggressor"]
+    ).to_pylist()
+    return overlaps

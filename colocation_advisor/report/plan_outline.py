@@ -1,0 +1,123 @@
+"""Outline an action of the plan. It shows all of its changes, in order and after its warnings, or none of them."""
+
+from collections.abc import Iterator
+from enum import IntEnum, auto
+from typing import Final
+
+import yaml
+
+from colocation_advisor.report import wording
+from colocation_advisor.report.blocks import Block, Command, Item, Patch, Step
+from colocation_advisor.report.wording import Names
+from featurestore.finding_records import Action, Change
+from jobs.runtime.json_conversion import to_jsonable
+
+_MAX_RESTARTS: Final = 4
+_MAX_MANAGERS: Final = 2
+
+
+class Detail(IntEnum):
+    """How much of an action is shown. Each level adds to the one before it."""
+
+    TITLE = auto()
+    GAIN_AND_COST = auto()
+    CHANGES = auto()
+    REASON = auto()
+    EVERYTHING = auto()
+
+
+def outline_action(action: Action, names: Names, detail: Detail) -> Step:
+    """Describe an action at one level of detail."""
+    blocks: list[Block] = []
+    if detail >= Detail.REASON:
+        blocks.append(Item("Why", action.reason))
+    if detail >= Detail.GAIN_AND_COST:
+        blocks += _describe_gain(action, detail)
+        blocks += _describe_cost(action, names)
+    if detail >= Detail.CHANGES:
+        blocks += [Item("Note", note) for note in action.notes]
+        blocks += _describe_trial(action, names, detail)
+        blocks += _describe_changes(action, names, detail)
+    elif action.changes:
+        blocks.append(_refer_to_changes(action))
+    if detail is Detail.EVERYTHING:
+        blocks += _describe_undo(action.changes)
+        blocks += [Item("Rejected", reason) for reason in action.rejected]
+    return Step(action.rank, action.title, blocks)
+
+
+def _describe_gain(action: Action, detail: Detail) -> Iterator[Item]:
+    parts = []
+    if action.gain_s_per_day:
+        parts.append(wording.format_daily(action.gain_s_per_day))
+    if action.wait_gain_s_per_day:
+        parts.append(wording.format_waiting(action.wait_gain_s_per_day))
+    if action.gain_share is not None:
+        parts.append(f"{wording.format_share(action.gain_share)} of the slowdown")
+    if parts:
+        yield Item("Gain", f"About {', '.join(parts)}.")
+    if action.findings and detail is Detail.EVERYTHING:
+        yield Item("Findings", wording.format_ranks(action.findings))
+
+
+def _describe_cost(action: Action, names: Names) -> Iterator[Item]:
+    cost = action.cost
+    if action.restarts:
+        cost += f" Restarts {wording.join_workloads(action.restarts, names, _MAX_RESTARTS)}."
+    if cost:
+        yield Item("Cost", cost.strip())
+
+
+def _describe_trial(action: Action, names: Names, detail: Detail) -> Iterator[Block]:
+    trial = action.try_first
+    if trial is None:
+        return
+    if detail < Detail.REASON:
+        yield Item("Try first", "The whole report shows how to resize one pod without a restart.")
+        return
+    yield Item("Try first", _summarize_change(trial, names))
+    if trial.command:
+        yield Command(trial.command)
+    if detail is Detail.EVERYTHING:
+        yield from _describe_undo([trial])
+    else:
+        yield Item("Then", "If that helps, make the change last:")
+
+
+def _describe_changes(action: Action, names: Names, detail: Detail) -> Iterator[Block]:
+    is_complete = detail is Detail.EVERYTHING
+    for change in action.changes:
+        if is_complete or not change.command:
+            yield Item("Change", _summarize_change(change, names))
+        if change.command:
+            yield Command(change.command)
+        elif change.patch and is_complete:
+            document = yaml.safe_dump(to_jsonable(change.patch), sort_keys=False)
+            yield Patch(document.splitlines())
+
+
+def _summarize_change(change: Change, names: Names) -> str:
+    target = names.get(change.target, change.target)
+    if change.manager.lower() not in change.summary.lower():
+        target += f", in {change.manager}"
+    return f"{target}: {change.summary}"
+
+
+def _refer_to_changes(action: Action) -> Item:
+    text = f"The whole report shows the {wording.count_noun(len(action.changes), 'change')} to make."
+    managers = {change.manager for change in action.changes if change.manager}
+    if managers:
+        text += f" This involves {wording.join_names(sorted(managers), _MAX_MANAGERS)}."
+    return Item("How", text)
+
+
+def _describe_undo(changes: list[Change]) -> Iterator[Block]:
+    """Yield the steps that revert the changes, the last change first."""
+    steps = dict.fromkeys(change.undo for change in reversed(changes) if change.undo)
+    follows_command = False
+    for step in steps:
+        is_command = step.startswith(("kubectl ", "KUBECONFIG="))
+        if is_command and not follows_command:
+            yield Item("Undo", "To revert, run:")
+        yield Command(step, is_undo=True) if is_command else Item("Undo", step)
+        follows_command = is_command

@@ -1,0 +1,367 @@
+"""Draw plots as inline SVG: a victim's latency against its aggressor's usage, timelines, and the gain of a trial.
+
+Horizontal positions are percentages, so a plot fills any width while its text keeps its size. Colours come from
+``findings.css``.
+"""
+
+import math
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from datetime import UTC, datetime
+from typing import Final
+from xml.etree.ElementTree import Element
+
+from colocation_advisor.report.markup import element
+from colocation_advisor.report.wording import format_daily, format_duration
+from featurestore.findings.pair_plots import PairPlot, Series
+from featurestore.store.timelines import OTHERS, Timeline
+from featurestore.trial_records import GainPoint
+
+#: Vertical layout in pixels: (top, height) of the two panels, and the baseline of the time labels.
+_SIGNAL_PANEL, _USAGE_PANEL, _TIME_LABELS_Y = (8, 124), (150, 48), 215
+_WHOLE_PANEL: Final = (8, 190)
+_UPPER_HALF: Final = (8, 86)
+_LOWER_HALF: Final = (112, 86)
+#: The shares of a panel's height that get a grid line.
+_TICKS: Final = (0, 0.5, 1)
+#: Width of a panel's own coordinate system, which is stretched to the available width.
+_WIDTH: Final = 1000
+_TIME_STEPS_S: Final = (10, 30, 60, 120, 300, 600, 900, 1800, *(3600 * hours for hours in (1, 2, 3, 6, 12, 24, 48)))
+_MAX_TIME_LABELS: Final = 6
+_SIGNAL_NAMES: Final = {
+    "latency": "Latency",
+    "slow_requests": "Slow requests",
+    "cpu_pressure": "Wait per CPU second",
+    "io_pressure": "I/O wait per CPU second",
+}
+_USAGE_NAMES: Final = {
+    "cpu": "CPU usage",
+    "network": "network traffic",
+    "disk": "disk traffic",
+    "activations": "overlapping activations",
+}
+
+Values = Sequence[float | None]
+
+
+def render_plot(plot: PairPlot, victim: str, aggressor: str) -> Element:
+    """Return a figure with a legend, the signal by usage, and the timeline."""
+    signal = _SIGNAL_NAMES[plot.signal]
+    usage = _USAGE_NAMES.get(plot.resource, "usage")
+    has_elsewhere = any(value is not None for value in plot.timeline.elsewhere)
+    legend = element(
+        "figcaption",
+        "key",
+        element("span", "together", f"{signal} next to {aggressor}"),
+        element("span", "elsewhere", f"{signal} elsewhere") if has_elsewhere else None,
+        element("span", "usage", f"{aggressor}: {usage}"),
+    )
+    description = f"{signal} of {victim} next to {aggressor} and elsewhere"
+    views = [("Over time, where the usage varies most", _timeline_chart(plot, f"{description}, over time"))]
+    if plot.levels:
+        title = f"By the aggressor's {usage}: median and middle half of all windows"
+        views.insert(0, (title, _usage_chart(plot, f"{description}, by the aggressor's {usage}")))
+    charts = (element("div", "", element("p", "quiet", title), chart) for title, chart in views)
+    return element("figure", "plot", _describe_levels(plot), element("div", "charts", *charts), legend)
+
+
+def render_meter(share: float) -> Element:
+    """Return a bar that is filled to a share from 0 to 1. It only decorates a number."""
+    track = element("rect", "track", width="100%", height="100%", rx=2)
+    filled = element("rect", width=f"{min(share, 1.0):.1%}", height="100%", rx=2)
+    return element("svg", "meter", track, filled, aria_hidden="true")
+
+
+def render_trend(times: list[float], lost_s: Sequence[float]) -> Element:
+    """Draw the time lost per day at two or more times, which are in epoch seconds."""
+    unit_s = next((unit_s for unit_s in (86_400, 3600, 60) if max(lost_s) >= 2 * unit_s), 1)
+    maximum = unit_s * _axis_maximum([[max(lost_s) / unit_s]])
+    [run] = _runs(Series(times, [], [], [], math.inf), lost_s, maximum, _WHOLE_PANEL[1])
+    paths = [
+        element("path", "together spread", d=f"M0 {_WHOLE_PANEL[1]}L{_points(run)}V{_WHOLE_PANEL[1]}Z"),
+        element("path", "together", d=f"M{_points(run)}"),
+        element("path", "together dots", d=f"M{_points(run[-1:])}h.01"),
+    ]
+    description = f"From {format_daily(lost_s[0])} to {format_daily(lost_s[-1])}, as each model estimated it"
+    parts = _frame(paths, _WHOLE_PANEL, maximum, format_duration)
+    return element(
+        "figure", "plot", _time_chart(times, parts, description), element("figcaption", "quiet", description)
+    )
+
+
+def render_timeline(timeline: Timeline, label: Callable[[str], Element]) -> Element:
+    """Draw the CPU usage stacked by workload, below the latency if there is any. `label` names a workload."""
+    series = Series(timeline.times, [], [], [], math.inf)
+    legend = element("figcaption", "key")
+    parts: list[Element] = []
+    box = _WHOLE_PANEL
+    if any(timeline.latency_s):
+        legend.append(element("span", "latency", "Mean latency"))
+        parts += _panel(series, {"latency": timeline.latency_s}, _UPPER_HALF, format_duration, _TICKS)
+        box = _LOWER_HALF
+    tops = {}
+    totals = [0.0 for _ in timeline.times]
+    for number, (name, cores) in enumerate(timeline.cpu_cores.items()):
+        style = "layer" if name == OTHERS else f"layer layer-{number}"
+        legend.append(element("span", style, "others" if name == OTHERS else label(name)))
+        totals = [total + (value or 0.0) for total, value in zip(totals, cores, strict=True)]
+        tops[style] = totals
+    maximum = _axis_maximum([[max(totals)]])
+    areas = []
+    for style, values in reversed(tops.items()):  # Each layer covers the lower part of the one before it.
+        [run] = _runs(series, values, maximum, box[1])
+        areas.append(element("path", style, d=f"M0 {box[1]}L{_points(run)}V{box[1]}Z"))
+    parts += _frame(areas, box, maximum, _usage_format("cpu"))
+    return element("figure", "plot", _time_chart(timeline.times, parts, "CPU usage by workload over time"), legend)
+
+
+def _time_chart(times: Sequence[float], parts: Iterable[Element], description: str) -> Element:
+    axis = _time_axis(times[0], times[-1])
+    chart = element("svg", "chart", *axis, *parts, role="img", aria_label=description, height=_TIME_LABELS_Y + 5)
+    return element("div", "charts", element("div", "", chart))
+
+
+def _describe_levels(plot: PairPlot) -> Element | None:
+    """Give the first and the last point of each line in the chart by usage."""
+    line = element("p", "figures measured")
+    for name, place in (("together", "next to it, as it gets busy"), ("elsewhere", "elsewhere")):
+        medians = [quartiles[1] for level in plot.levels if (quartiles := getattr(level, name))]
+        if len(medians) > 1:
+            ends = map(_signal_format(plot.signal), (medians[0], medians[-1]))
+            line.append(element("span", "", element("strong", "", " → ".join(ends)), f" median {place}"))
+    return line if len(line) else None
+
+
+def render_gain_plot(history: Sequence[GainPoint]) -> Element:
+    """Return a figure of a trial's gain over time, with its interval as a band, and a line at zero.
+
+    Args:
+        history: At least one point, oldest first.
+    """
+    top = _SIGNAL_PANEL[0]
+    height = sum(_USAGE_PANEL) - _SIGNAL_PANEL[0]
+    points = [(point.at.timestamp(), point.gain) for point in history]
+    if points[0][0] == points[-1][0]:  # A band needs a width.
+        points = [(points[-1][0] - 60, points[-1][1]), points[-1]]
+    first = points[0][0]
+    last = points[-1][0]
+    ticks = _gain_ticks(history)
+
+    def to_y(gain: float) -> float:
+        return round(height * (ticks[-1] - gain) / (ticks[-1] - ticks[0]), 1)
+
+    def trace(field: str) -> list[tuple[float, float]]:
+        return [
+            (round(_WIDTH * (at - first) / (last - first), 1), min(height, max(0, to_y(getattr(gain, field)))))
+            for at, gain in points
+        ]
+
+    axis = []
+    for tick in ticks:
+        y = round(top + to_y(tick))
+        axis.append(element("line", "grid" if tick else "zero", x1=0, x2="100%", y1=y, y2=y))
+        axis.append(element("text", "value", f"{100 * tick:+g} %" if tick else "0", x=-6, y=y + 4))
+    band = element("path", "band", d=f"M{_points([*trace('high'), *reversed(trace('low'))])}Z")
+    line = element("path", "gain", d=f"M{_points(trace('estimate'))}")
+    view_box = f"0 0 {_WIDTH} {height}"
+    chart = element(
+        "svg",
+        "chart",
+        *_time_axis(first, last),
+        *axis,
+        element(
+            "svg", "", band, line, y=top, width="100%", height=height, viewBox=view_box, preserveAspectRatio="none"
+        ),
+        role="img",
+        aria_label="The gain over time with its 95 % interval. A table follows.",
+        height=_TIME_LABELS_Y + 5,
+    )
+    legend = element(
+        "figcaption",
+        "key",
+        element("span", "gain", "Gain (above zero, advised pods are faster)"),
+        element("span", "band", "95 % interval, valid whenever you read it"),
+    )
+    return element("figure", "plot", legend, element("div", "charts", element("div", "", chart)))
+
+
+def _gain_ticks(history: Sequence[GainPoint]) -> list[float]:
+    """Return round values that span zero and the later intervals. The first ones are too wide to show in full."""
+    gains = [point.gain for point in history[len(history) // 4 :]]
+    low = max(-2.0, min(-0.01, *(gain.low for gain in gains)))
+    high = min(1.0, max(0.01, *(gain.high for gain in gains)))
+    step = next(step for step in (0.01, 0.02, 0.05, 0.1, 0.2, 0.5) if high - low <= 6 * step)
+    return [number * step for number in range(math.floor(low / step), math.ceil(high / step) + 1)]
+
+
+def _usage_chart(plot: PairPlot, description: str) -> Element:
+    top = _SIGNAL_PANEL[0]
+    height = sum(_USAGE_PANEL) - _SIGNAL_PANEL[0]
+    widest = _axis_maximum([[level.usage for level in plot.levels]])
+    highest = _axis_maximum([[value] for level in plot.levels for value in (*level.together, *level.elsewhere)])
+    parts = []
+    for share in (0, 0.5, 1):
+        x = f"{100 * share:g}%"
+        y = round(top + height * (1 - share))
+        parts += [
+            element("line", "grid", x1=0, x2="100%", y1=y, y2=y),
+            element("text", "value", _signal_format(plot.signal)(share * highest) if share else "0", x=-6, y=y + 4),
+            element(
+                "text", "time", _usage_format(plot.resource)(share * widest) if share else "0", x=x, y=_TIME_LABELS_Y
+            ),
+        ]
+    paths = []
+    for name in ("elsewhere", "together"):
+        levels = [(level.usage, quartiles) for level in plot.levels if (quartiles := getattr(level, name))]
+        low, median, high = (
+            [
+                (round(_WIDTH * usage / widest, 1), round(height * (1 - values[part] / highest), 1))
+                for usage, values in levels
+            ]
+            for part in range(3)
+        )
+        if levels:
+            paths += [
+                element("path", f"{name} spread", d=f"M{_points([*high, *reversed(low)])}Z"),
+                element("path", name, d=f"M{_points(median)}"),
+                element("path", f"{name} dots", d="".join(f"M{_points([point])}h.01" for point in median)),
+            ]
+    view_box = f"0 0 {_WIDTH} {height}"
+    lines = element(
+        "svg", "", *paths, y=top, width="100%", height=height, viewBox=view_box, preserveAspectRatio="none"
+    )
+    return element("svg", "chart", *parts, lines, role="img", aria_label=description, height=_TIME_LABELS_Y + 5)
+
+
+def _signal_format(signal: str) -> Callable[[float], str]:
+    return format_duration if signal != "slow_requests" else lambda share: f"{100 * share:g} %"
+
+
+def _timeline_chart(plot: PairPlot, description: str) -> Element:
+    series = plot.timeline
+    first = series.times[0]
+    last = series.times[-1]
+    signals = {"elsewhere": series.elsewhere, "together": series.together}
+    return element(
+        "svg",
+        "chart",
+        *_busy_bands(series),
+        *_time_axis(first, last),
+        *_panel(series, signals, _SIGNAL_PANEL, _signal_format(plot.signal), ticks=(0, 0.5, 1)),
+        *_panel(series, {"usage": series.usage}, _USAGE_PANEL, _usage_format(plot.resource), ticks=(0, 1)),
+        role="img",
+        aria_label=description,
+        height=_TIME_LABELS_Y + 5,
+    )
+
+
+def _busy_bands(series: Series) -> Iterator[Element]:
+    """Shade the times at which the aggressor used over half of its peak, unless that was most of the time."""
+    threshold = max((value or 0.0 for value in series.usage), default=0.0) / 2
+    busy = [value if (value or 0.0) > threshold else None for value in series.usage]
+    if 2 * busy.count(None) < len(busy):
+        return
+    margin = _WIDTH / len(busy) / 2
+    for run in _runs(series, busy, 1.0, 1):
+        left, right = (100 * x / _WIDTH for x in (max(0.0, run[0][0] - margin), min(_WIDTH, run[-1][0] + margin)))
+        top = _SIGNAL_PANEL[0]
+        height = sum(_USAGE_PANEL) - _SIGNAL_PANEL[0]
+        yield element("rect", "busy", x=f"{left:.1f}%", width=f"{right - left:.1f}%", y=top, height=height)
+
+
+def _panel(
+    series: Series,
+    lines: Mapping[str, Values],
+    box: tuple[int, int],
+    format_value: Callable[[float], str],
+    ticks: Sequence[float],
+) -> Iterator[Element]:
+    _, height = box
+    maximum = _axis_maximum(list(lines.values()))
+    paths = []
+    for name, values in lines.items():
+        runs = list(_runs(series, values, maximum, height))
+        if name == "usage":
+            outlines = (f"M{run[0][0]} {height}L{_points(run)}V{height}" for run in runs)
+            paths.append(element("path", name, d="".join(outlines)))
+            continue
+        paths.append(element("path", name, d="".join(f"M{_points(run)}" for run in runs if len(run) > 1)))
+        if dots := "".join(f"M{_points(run)}h.01" for run in runs if len(run) == 1):
+            paths.append(element("path", f"{name} dots", d=dots))
+    return _frame(paths, box, maximum, format_value, ticks)
+
+
+def _frame(
+    paths: Iterable[Element],
+    box: tuple[int, int],
+    maximum: float,
+    format_value: Callable[[float], str],
+    ticks: Sequence[float] = _TICKS,
+) -> Iterator[Element]:
+    """Yield a panel's axis, and its paths stretched to the chart's width."""
+    top, height = box
+    for share in ticks:
+        y = round(top + height * (1 - share))
+        yield element("line", "grid", x1=0, x2="100%", y1=y, y2=y)
+        yield element("text", "value", format_value(share * maximum) if share else "0", x=-6, y=y + 4)
+    view_box = f"0 0 {_WIDTH} {height}"
+    yield element("svg", "", *paths, y=top, width="100%", height=height, viewBox=view_box, preserveAspectRatio="none")
+
+
+def _runs(series: Series, values: Values, maximum: float, height: int) -> Iterator[list[tuple[float, float]]]:
+    """Yield the coordinates of each stretch of consecutive values. Values above the axis are drawn at its top."""
+    first = series.times[0]
+    span = series.times[-1] - series.times[0]
+    run: list[tuple[float, float]] = []
+    previous = first
+    for time, value in zip(series.times, values, strict=True):
+        if run and (value is None or time - previous > series.max_gap_s):
+            yield run
+            run = []
+        if value is not None:
+            share = min(1.0, max(0.0, value / maximum))
+            run.append((round(_WIDTH * (time - first) / span, 1), round(height * (1 - share), 1)))
+        previous = time
+    if run:
+        yield run
+
+
+def _points(run: Sequence[tuple[float, float]]) -> str:
+    return " ".join(f"{x:g} {y:g}" for x, y in run)
+
+
+def _axis_maximum(lines: Sequence[Values]) -> float:
+    """Return a round upper end for an axis. A few extreme values do not flatten the rest."""
+    top = 0.0
+    for values in lines:
+        if present := sorted(value for value in values if value is not None and value > 0):
+            top = max(top, min(present[-1], 1.5 * present[math.ceil(0.97 * len(present)) - 1]))
+    if not top:
+        return 1.0
+    power = 10.0 ** math.floor(math.log10(top))
+    return next(step * power for step in (1, 1.2, 1.6, 2, 3, 4, 5, 6, 8, 10, 12) if step * power >= top)
+
+
+def _usage_format(resource: str) -> Callable[[float], str]:
+    def format_usage(value: float) -> str:
+        if resource == "cpu":
+            return f"{value:g} {'core' if value == 1 else 'cores'}"
+        if resource == "activations":
+            return f"{value:g}"
+        power = min(3, max(0, math.floor(math.log10(value) / 3)))
+        return f"{value / 1000**power:g} {('B', 'kB', 'MB', 'GB')[power]}/s"
+
+    return format_usage
+
+
+def _time_axis(first: float, last: float) -> Iterator[Element]:
+    span = last - first
+    days = 86_400 * math.ceil(span / _MAX_TIME_LABELS / 86_400)
+    step = next((step for step in _TIME_STEPS_S if span / step <= _MAX_TIME_LABELS), days)
+    for number, seconds in enumerate(range(math.ceil(first / step) * step, math.floor(last) + 1, step)):
+        at = datetime.fromtimestamp(seconds, UTC)
+        day = f"{at:%b} {at.day}"
+        clock = f"{at:%H:%M:%S}" if step < 60 else f"{at:%H:%M}"
+        label = day if seconds % 86_400 == 0 else f"{day} {clock}" if number == 0 else clock
+        x = f"{100 * (seconds - first) / span:.2f}%"
+        yield element("line", "grid", x1=x, x2=x, y1=_SIGNAL_PANEL[0], y2=sum(_USAGE_PANEL) + 4)
+        yield element("text", "time", label, x=x, y=_TIME_LABELS_Y)

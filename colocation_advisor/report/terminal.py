@@ -1,0 +1,170 @@
+"""Render the outline of the findings for a terminal. Other destinations get 100 columns and no colours."""
+
+import dataclasses
+import io
+import math
+import shutil
+import sys
+from collections.abc import Iterator
+from typing import Any, Final
+
+import msgspec
+import rich.table
+from rich.console import Console, RenderableType
+from rich.padding import Padding
+from rich.text import Text
+
+from colocation_advisor.report.blocks import Block, Command, Item, Outline, Paragraph, Patch, Ranking, Step, Table
+from colocation_advisor.report.outline import Extent, outline_report, outline_summary
+from colocation_advisor.report.plan_outline import Detail
+from featurestore.findings.records import Findings
+from jobs.runtime.json_conversion import escape_unprintable
+
+DEFAULT_LIMIT: Final = 10
+#: This leaves three of 50 lines for the messages of the command.
+_MAX_SUMMARY_LINES: Final = 47
+_MIN_WIDTH: Final = 72
+_MAX_WIDTH: Final = 100
+_LABEL_WIDTH: Final = 9
+#: Stands for a space until the text is wrapped, because Rich also breaks lines at a no-break space.
+_UNBREAKABLE_SPACE: Final = "\ue000"
+
+#: Changes to the smallest `Extent`, the most useful first. The summary takes each one that still fits.
+_ADDITIONS: Final[tuple[dict[str, Any], ...]] = (
+    {"aggressors": 3},
+    {"first_action": Detail.GAIN_AND_COST},
+    {"aggressors": 5},
+    {"first_action": Detail.CHANGES},
+    {"second_action": Detail.GAIN_AND_COST},
+    {"third_action": Detail.GAIN_AND_COST},
+    {"aggressors": DEFAULT_LIMIT},
+    {"notes": 1},
+    {"other_causes": 3},
+    {"first_action": Detail.REASON},
+    {"second_action": Detail.CHANGES},
+    {"third_action": Detail.CHANGES},
+    {"notes": 3},
+    {"second_action": Detail.REASON},
+    {"third_action": Detail.REASON},
+    {"other_causes": DEFAULT_LIMIT},
+    {"notes": DEFAULT_LIMIT},
+)
+
+
+def render_summary(
+    findings: Findings, limit: int | None = None, report_hint: str = "Add --verbose or --html FILE"
+) -> str:
+    """Render the summary. It fits on one screen, unless a `limit` on rows, a baseline or a breakdown adds to it."""
+    width = _choose_width()
+    extent = _choose_extent(findings, width, report_hint)
+    if limit is not None:
+        extent = dataclasses.replace(extent, aggressors=limit, other_causes=limit)
+    outline = outline_summary(findings, extent, limit or DEFAULT_LIMIT, report_hint)
+    return _render(outline, width, has_colours=sys.stdout.isatty())
+
+
+def render_details(findings: Findings, limit: int | None = None) -> str:
+    """Render the whole report, with at most `limit` rows in a table. By default, it lists every noisy neighbour."""
+    pairs = limit or len(findings.findings)
+    outline = outline_report(findings, pairs, limit or DEFAULT_LIMIT)
+    return _render(outline, _choose_width(), has_colours=sys.stdout.isatty())
+
+
+def _choose_width() -> int:
+    if not sys.stdout.isatty():
+        return _MAX_WIDTH
+    columns = shutil.get_terminal_size().columns
+    return min(max(columns, _MIN_WIDTH), _MAX_WIDTH)
+
+
+def _choose_extent(findings: Findings, width: int, report_hint: str) -> Extent:
+    findings = msgspec.structs.replace(findings, baseline=None, breakdown=None)
+    extent = Extent()
+    for addition in _ADDITIONS:
+        larger = dataclasses.replace(extent, **addition)
+        outline = outline_summary(findings, larger, DEFAULT_LIMIT, report_hint)
+        if _measure_height(outline, width) <= _MAX_SUMMARY_LINES:
+            extent = larger
+    return extent
+
+
+def _measure_height(outline: Outline, width: int) -> int:
+    """Count the lines on the screen, where a long command takes several."""
+    lines = _render(outline, width, has_colours=False).splitlines()
+    return sum(math.ceil(len(line) / width) or 1 for line in lines)
+
+
+def _render(outline: Outline, width: int, *, has_colours: bool) -> str:
+    buffer = io.StringIO()
+    console = Console(file=buffer, width=width, force_terminal=has_colours, force_jupyter=False)
+    for part in _render_sections(outline):
+        is_code = isinstance(part, Text) and part.no_wrap
+        console.print(part, soft_wrap=is_code)
+    text = buffer.getvalue().replace(_UNBREAKABLE_SPACE, " ")
+    return "".join(f"{line.rstrip()}\n" for line in text.splitlines())
+
+
+def _render_sections(outline: Outline) -> Iterator[RenderableType]:
+    yield _text(outline.headline, "bold")
+    for position, section in enumerate(outline.sections):
+        if position or section.title:
+            yield ""
+        if section.title:
+            yield _text(section.title, "bold underline")
+        for block in section.blocks:
+            yield from _render_block(block)
+
+
+def _render_block(block: Block) -> Iterator[RenderableType]:
+    match block:
+        case Paragraph():
+            yield _text(block.text, "dim" if block.is_quiet else "")
+        case Item():
+            yield _render_item(block)
+        case Command(is_undo=True):  # As a comment, it does not revert a change that is pasted with it.
+            yield _code(f"   # {block.text}")
+        case Command():
+            yield _code(f"   $ {block.text}")
+        case Patch():
+            yield from (_code(f"     {line}") for line in block.lines)
+        case Table():
+            yield _render_table(block)
+            if block.omission:
+                yield _text(block.omission, "dim")
+        case Step():
+            if block.rank > 1:
+                yield ""
+            yield _text(f"{block.rank}. {block.title}", "bold")
+            for child in block.blocks:
+                yield from _render_block(child)
+
+
+def _render_item(item: Item) -> RenderableType:
+    label = item.label.ljust(_LABEL_WIDTH) if item.label else "-"
+    grid = rich.table.Table.grid(padding=(0, 1))
+    grid.add_column(no_wrap=True)
+    grid.add_column(overflow="fold")
+    grid.add_row(_text(label, "cyan"), _text(item.text))
+    return Padding.indent(grid, 3)
+
+
+def _render_table(table: Table) -> RenderableType:
+    is_crowded = isinstance(table, Ranking)
+    grid = rich.table.Table(box=None, pad_edge=False, collapse_padding=is_crowded, header_style="bold")
+    for header in table.headers:
+        if header.startswith("#"):
+            grid.add_column(header.removeprefix("#"), justify="right", no_wrap=True)
+        else:
+            grid.add_column(header, overflow="fold")
+    for row in table.rows:
+        grid.add_row(*map(_text, row))
+    return grid
+
+
+def _text(text: str, style: str = "") -> Text:
+    printable = escape_unprintable(text)
+    return Text(printable.replace(" %", f"{_UNBREAKABLE_SPACE}%"), style, overflow="fold")
+
+
+def _code(line: str) -> Text:
+    return Text(escape_unprintable(line), "green", no_wrap=True)

@@ -1,0 +1,181 @@
+"""Run a scan: read the history, estimate the slowdowns, and build the findings."""
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field, replace
+from datetime import UTC, datetime, timedelta
+from difflib import get_close_matches
+from functools import partial
+from typing import Final
+
+import msgspec
+import pandas as pd
+import pyarrow as pa
+
+from colocation_advisor.scanner.baseline import check_baseline, read_baseline
+from colocation_advisor.scanner.cache import Progress
+from colocation_advisor.scanner.coverage import add_coverage
+from colocation_advisor.scanner.history import ScanHistory, open_history
+from colocation_advisor.scanner.options import MAX_DAYS, ScanOptions
+from featurestore.arrow_conversion import to_frame
+from featurestore.findings.pair_plots import PairPlot
+from featurestore.findings.plot_queries import MAX_PLOTS, build_plots
+from featurestore.findings.ranking import build_findings
+from featurestore.findings.records import Findings
+from featurestore.numeric.parallel_map import map_ordered
+from featurestore.services.analysis import analyze_windows, pool_slices
+from featurestore.services.breakdown import Question
+from featurestore.services.slices import SliceEstimates
+from featurestore.store import queries, window_queries
+from featurestore.training import window_slices
+from jobs.history.planning import MAX_WINDOWS, complete_findings
+from pipeline.cpu_limit import available_cpus
+from pipeline.errors import BadInput
+from pipeline.records import Period
+from pipeline.schemas import WINDOWS
+
+#: A history with more windows or pod days is fitted day by day. That bounds the memory and can be cached, but misses
+#: a few of the smallest slowdowns.
+_MAX_WINDOWS: Final = MAX_WINDOWS
+_MAX_POD_DAYS: Final = 3_500
+_MAX_PROCESSES: Final = 4
+#: An incident is compared with the time before it: this multiple of its length, and at least this long.
+_REFERENCE_MULTIPLE, _MIN_REFERENCE = 3, timedelta(hours=6)
+
+#: Starts a task, given its name and the unit of its work, and returns its progress callback.
+StartTask = Callable[[str, str], Progress]
+
+
+@dataclass(frozen=True, slots=True)
+class ScanResult:
+    """The result of a scan.
+
+    Attributes:
+        findings: The findings, with notes on missing data.
+        source: The URL of Prometheus or the name of its Service, without credentials.
+        plots: Plot data by victim and aggressor.
+        windows: The analysed rows of `pipeline.schemas.WINDOWS`, or the newest few million of them.
+        pairs: The rows of the pair table whose victims are reported.
+        unreported: The findings for the other victims, if a filter has left any out.
+    """
+
+    findings: Findings
+    source: str
+    plots: Mapping[tuple[str, str], PairPlot] = field(default_factory=dict)
+    windows: pa.Table = field(default_factory=WINDOWS.empty_table)
+    pairs: pd.DataFrame = field(default_factory=pd.DataFrame)
+    unreported: Findings | None = None
+
+
+def run_scan(
+    options: ScanOptions,
+    start_task: StartTask = lambda name, unit: lambda done, total: None,
+    announce: Callable[[str], None] = lambda message: None,
+) -> ScanResult:
+    """Read a cluster's history from Prometheus and analyse it. `announce` receives the size of a long scan.
+
+    Raises:
+        BadInput: If an option is invalid, Prometheus cannot be found, or the cache cannot be written.
+        SourceError: If a query fails.
+    """
+    if options.since is not None:
+        length = (options.until or datetime.now(UTC)) - options.since
+        if not timedelta(0) < length <= timedelta(days=MAX_DAYS):
+            raise BadInput(f"--since: must be before the end of the period, by at most {MAX_DAYS} days")
+        if options.workload is not None:
+            length += max(_REFERENCE_MULTIPLE * length, _MIN_REFERENCE)
+        options = replace(options, days=min(length / timedelta(days=1), MAX_DAYS))
+    baseline = read_baseline(options.baseline) if options.baseline else None
+    reading = start_task("reading Prometheus", "minutes")
+    with open_history(options, lambda done_s, total_s: reading(done_s // 60, total_s // 60), announce) as history:
+        result = _analyze(history, options, start_task)
+        if not result.windows.num_rows:
+            return result
+        findings = msgspec.structs.replace(result.findings, source=history.source)
+        if baseline:
+            check_baseline(baseline, findings, result.windows)
+        findings = complete_findings(
+            findings,
+            result.windows,
+            history.read_state,
+            history.read_throttling,
+            baseline=baseline,
+            unreported=result.unreported,
+        )
+    return replace(result, findings=findings)
+
+
+def _analyze(history: ScanHistory, options: ScanOptions, start_task: StartTask) -> ScanResult:
+    store = history.store
+    cluster = history.cluster
+    notes = list(history.notes)
+    length = history.until - history.since
+    newest = store.read(lambda con: window_queries.choose_period(con, cluster, history.until, length, _MAX_WINDOWS))
+    if newest is None:
+        return ScanResult(Findings(notes=notes), history.source)
+    query = "SELECT DISTINCT split_part(workload, '/', 1) FROM windows"
+    present = {name for (name,) in store.read(lambda con: con.execute(query).fetchall())}
+    if options.namespaces and present.isdisjoint(options.namespaces):
+        closest = " or ".join(get_close_matches(options.namespaces[0], present, 1, 0))
+        raise BadInput(f"--namespace: no pod ran in {options.namespaces[0]} in this period; did you mean {closest}?")
+    period = Period(history.since, history.until)
+    calls = store.read(lambda con: queries.read_workload_calls(con, cluster))
+
+    question = Question(history.workload, options.since) if history.workload else None
+    plan = _plan_slices(history)
+    if question or (len(plan.wanted) == 1 and history.windows <= _MAX_WINDOWS):
+        windows = window_queries.read_windows(store, cluster, period)
+        analysis = analyze_windows(windows, calls, question=question, progress=start_task("analysing", "regressions"))
+    else:
+        slices = _fit_slices(history, plan, options.processes, start_task("analysing", "slices"))
+        analysis = pool_slices(slices, calls)
+        windows = window_queries.read_windows(store, cluster, newest)
+    if question and analysis.breakdown is None:
+        notes.append(f"{question.workload} has too little latency data in the period or before it to split its time.")
+
+    def is_reported(workload: str) -> bool:
+        namespace = workload.partition("/")[0]
+        return history.workload in (None, workload) and (not options.namespaces or namespace in options.namespaces)
+
+    pairs = to_frame(analysis.pairs)
+    workloads = to_frame(analysis.workload_assessments)
+    findings = build_findings(
+        pairs,
+        workloads,
+        analysis.node_causes,
+        knows_calls=bool(calls),
+        is_reported=is_reported,
+    )
+    findings = add_coverage(findings, history, workloads[[is_reported(name) for name in workloads["workload"]]])
+    findings = msgspec.structs.replace(
+        findings, since=period.since, until=period.until, notes=notes + findings.notes, breakdown=analysis.breakdown
+    )
+    plots = build_plots(store, cluster, period, findings.findings[:MAX_PLOTS])
+    reported_pairs = pairs.loc[[is_reported(name) for name in pairs["victim"]]]
+    unreported = None
+    if history.workload or options.namespaces:
+        unreported = build_findings(
+            pairs, workloads, analysis.node_causes, is_reported=lambda name: not is_reported(name)
+        )
+        unreported = msgspec.structs.replace(unreported, latency_metrics=dict(history.latency_metrics))
+    return ScanResult(findings, history.source, plots, windows, reported_pairs, unreported)
+
+
+def _plan_slices(history: ScanHistory) -> window_slices.SlicePlan:
+    """Cut the history as training does, so that both agree. A large one is cut into days that can be cached."""
+    pod_days = history.windows * history.window_s / 86_400
+    by_day = history.windows > _MAX_WINDOWS or pod_days > _MAX_POD_DAYS
+    day_start = history.day_start if by_day else timedelta(0)
+    plan = partial(window_slices.plan_slices, sliding=True, by_day=by_day, day_start=day_start)
+    return history.store.read(lambda con: plan(con, history.cluster, history.until))
+
+
+def _fit_slices(
+    history: ScanHistory, plan: window_slices.SlicePlan, processes: bool, progress: Progress
+) -> list[SliceEstimates]:
+    """Return the estimates of each slice, from the cache if its windows have not changed."""
+    store = history.store
+    cluster = history.cluster
+    workers = max(min(available_cpus(), _MAX_PROCESSES, len(plan.to_fit)), 1)
+    map_slices = partial(map_ordered, workers=workers, processes=processes)
+    window_slices.fit_slices(store, cluster, plan, map_slices, progress)
+    return list(window_slices.load_slices(store, cluster, plan.wanted))

@@ -1,0 +1,298 @@
+"""The private cache of the windows that scans have read.
+
+The cache has one directory for each combination of server, tenant and query options, named after their hash. It holds
+a store and a small state file, and neither contains credentials.
+"""
+
+import os
+import shutil
+import sys
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from datetime import datetime, timedelta
+from pathlib import Path
+from typing import Final
+
+import msgspec
+from duckdb import DuckDBPyConnection
+from filelock import FileLock
+
+from colocation_advisor.scanner.connection import ClusterView
+from featurestore.store import collected_windows, damaged_files, ingest
+from featurestore.store.database import Store
+from jobs.history.window_collection import read_known_cluster
+from pipeline.collectors import workloads
+from pipeline.collectors.windows import survey as surveys
+from pipeline.collectors.windows.collector import collect_windows
+from pipeline.collectors.windows.counters import Grid, to_datetime
+from pipeline.collectors.windows.survey import QueryOptions, Survey, choose_window_length
+from pipeline.errors import BadInput, CorruptFileError
+from pipeline.objects.workloads import map_guesses_to_owners
+from pipeline.records import Batch
+from pipeline.source_interfaces import MetricsSource
+
+#: Name of the cluster in the cached store.
+CLUSTER: Final = "default"
+#: Raise this number when the meaning of cached rows changes.
+CACHE_VERSION: Final = 2
+#: Samples may arrive this late, so the next scan reads the most recent windows again.
+_LATE_SAMPLES_S: Final = 300
+#: At most this many timers are considered as candidates for workloads without a latency metric.
+_MAX_TIMERS: Final = 1000
+_LOCK_FILE: Final = "lock"
+#: Called with the seconds of history that have been read, and the total.
+Progress = Callable[[int, int], None]
+
+
+class CacheState(msgspec.Struct):
+    """The period in epoch seconds that the cached store covers completely, and what was found while reading it."""
+
+    window_s: int
+    since: int
+    until: int
+    resolution_s: int
+    samples_per_pod_second: float
+    guessed_pods: set[str] = set()
+    found_families: set[str] = set()
+    unmatched_families: set[str] = set()
+    nodes_without_usage: set[str] = set()
+    notes: set[str] = set()
+    timers: dict[str, list[str]] = {}
+    nodes: tuple[str, ...] = ()
+    day_start_s: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class CacheSummary:
+    """A summary of the stored windows.
+
+    Times are in epoch seconds, and `periods` counts distinct start times. `pods` maps each pod to its workload, and
+    `serving` holds the workloads that have requests.
+    """
+
+    windows: int
+    periods: int
+    first: float | None
+    last: float | None
+    has_pressure: bool
+    has_disk: bool
+    pods: Mapping[str, str]
+    nodes: frozenset[str]
+    serving: frozenset[str]
+
+
+def default_cache_directory() -> Path:
+    """Return the directory for scans in the user's cache, following the XDG Base Directory Specification."""
+    return Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")) / "colocate" / "scan"  # noqa: PTH111
+
+
+@contextmanager
+def lock_cache(root: Path, key: str) -> Iterator[Path]:
+    """Yield a directory that only its owner can enter, once no other scan is writing to it."""
+    directory = root / key
+    try:
+        root.mkdir(mode=0o700, parents=True, exist_ok=True)
+        directory.mkdir(mode=0o700, exist_ok=True)
+        if directory.is_symlink() or (sys.platform != "win32" and directory.stat().st_uid != os.geteuid()):
+            raise BadInput(f"cache directory {directory}: is a link or belongs to another user; delete it")
+        directory.chmod(0o700)
+        with FileLock(directory / _LOCK_FILE):
+            for path in directory.iterdir():  # temporary files of a scan that was killed
+                is_scratch_directory = path.is_dir() and path.suffix != ".slices"
+                if path.name.startswith(".") or path.suffix == ".tmp" or is_scratch_directory:
+                    _delete(path)
+            try:
+                yield directory
+            finally:
+                for path in directory.iterdir():
+                    path.chmod(0o700 if path.is_dir() else 0o600)
+    except OSError as error:
+        raise BadInput(f"cache directory {root}: {error.strerror}; set XDG_CACHE_HOME to a writable one") from None
+
+
+def _delete(path: Path) -> None:
+    if path.is_dir():
+        shutil.rmtree(path)
+    else:
+        path.unlink()
+
+
+class Cache:
+    """The cached store of one server. Call `plan`, `confirm_guesses`, `fill` and `summarise` in this order."""
+
+    def __init__(
+        self,
+        directory: Path,
+        source: MetricsSource,
+        survey_period: Callable[[float, float], Survey],
+        queries: QueryOptions,
+        now: datetime,
+    ) -> None:
+        self._survey_period = survey_period
+        self._directory = directory
+        self._source = source
+        self._queries = queries
+        self._now = now
+        self.store = Store(directory / "history.duckdb")
+        self._state_file = directory / "state.json"
+        self.state = CacheState(0, 0, 0, 0, 0.0)
+        self._confirmed: dict[workloads.PodName, str] = {}  # outlasts a restart, because the pods may be gone
+
+    def plan(self, since: float, until: float) -> list[tuple[Grid, Survey]]:
+        """Choose the window length, drop what lies outside the period, and return the parts that are missing."""
+        try:
+            state = msgspec.json.decode(self._state_file.read_bytes(), type=CacheState)
+            if self._is_intact() and (missing := self._plan_extension(state, since, until)) is not None:
+                return missing
+        except (FileNotFoundError, CorruptFileError, msgspec.DecodeError):
+            pass
+        return self.restart(since, until)
+
+    def restart(self, since: float, until: float) -> list[tuple[Grid, Survey]]:
+        """Empty the cache, choose the window length, and return the whole period as missing."""
+        survey = self._survey_period(since, until)
+        for path in self._directory.iterdir():
+            if path.name != _LOCK_FILE:
+                _delete(path)
+        seconds = choose_window_length(survey.pod_seconds, survey.resolution_s, survey.samples_per_pod_second)
+        grid = Grid.within(since, until, seconds)
+        self.state = CacheState(seconds, grid.start, grid.start, survey.resolution_s, survey.samples_per_pod_second)
+        self.state.nodes = self._queries.nodes
+        self.state.day_start_s = grid.start % 86_400
+        return [(grid, survey)]
+
+    def confirm_guesses(self, objects: workloads.ClusterObjects) -> bool:
+        """Compare the workloads that earlier scans guessed from pod names with the Kubernetes objects.
+
+        Returns:
+            False if a guess was wrong, so that the cached windows must be read again. Correct guesses no longer count
+            as guessed.
+        """
+        state = self.state
+        if not state.guessed_pods or not (objects.pods or objects.selectors):
+            return True
+        since = to_datetime(state.since)
+        cached = self.store.read(lambda con: collected_windows.read_pod_workloads(con, CLUSTER, since))
+        existing = {workload.key for workload in objects.selectors}
+        self._confirmed = {pod: name for pod, name in cached.items() if "/".join(pod) not in state.guessed_pods}
+        listed = {name: pod.workload.key for name, pod in objects.pods.items()}
+        owners = map_guesses_to_owners(self._confirmed | listed)
+        for pod, guess in cached.items():
+            name = "/".join(pod)
+            current = objects.pods.get(pod)
+            is_wrong = guess != current.workload.key if current else guess in owners and guess not in existing
+            if name in state.guessed_pods and is_wrong:
+                return False
+            if current or guess in existing:
+                state.guessed_pods.discard(name)
+        self._save_state()
+        return True
+
+    def _is_intact(self) -> bool:
+        """Return whether the store exists and has never lost its log. Raises `CorruptFileError` if it is damaged."""
+        if not self.store.path.exists():
+            return False
+        self.store.verify()
+        return not any(damaged_files.list_kept(self._directory, "*"))
+
+    def _plan_extension(self, state: CacheState, since: float, until: float) -> list[tuple[Grid, Survey]] | None:
+        """Return the parts before and after the cached period, or None if the cached windows are of no use."""
+        wanted = Grid.within(since, until, state.window_s)
+        state.since = max(state.since, wanted.start)
+        state.until = min(state.until, wanted.end)
+        if state.since >= state.until or state.nodes != self._queries.nodes:
+            return None
+        kept = (CLUSTER, to_datetime(state.since), to_datetime(state.until))
+        query = 'SELECT count(*) FROM windows WHERE cluster = ? AND "time" >= ? AND "time" < ?'
+        [[rows]] = self.store.read(lambda con: con.execute(query, kept).fetchall())
+        if not rows:
+            return None
+        grids = (replace(wanted, start=state.until), replace(wanted, end=state.since))
+        missing = [(grid, self._survey_period(grid.start, grid.end)) for grid in grids if grid]
+        pod_seconds = rows * state.window_s + sum(survey.pod_seconds for _, survey in missing)
+        # The margin keeps the cache when the amount of data is close to a threshold.
+        shortest, longest = (
+            choose_window_length(pod_seconds * margin, state.resolution_s, state.samples_per_pod_second)
+            for margin in (2 / 3, 3 / 2)
+        )
+        if not (shortest <= state.window_s <= longest or state.nodes):
+            return None
+        self.state = state
+        self._save_state()
+        self.store.write(lambda con: collected_windows.keep_only_period(con, *kept))
+        return missing
+
+    def fill(self, grids: Sequence[tuple[Grid, Survey]], view: ClusterView, progress: Progress) -> None:
+        """Read the missing parts. An interrupted scan resumes after the last part that was stored."""
+        state = self.state
+        store = self.store
+        if view.nodes is not None:
+            self._ingest(view.nodes)
+        known = store.read(lambda con: read_known_cluster(con, CLUSTER, to_datetime(state.since), view.objects))
+        known = replace(known, pod_workloads={**self._confirmed, **known.pod_workloads})
+        sources = store.read(lambda con: collected_windows.read_latency_sources(con, CLUSTER))
+        complete_until = (self._now.timestamp() - _LATE_SAMPLES_S) // state.window_s * state.window_s
+        done = 0
+        total = sum(part.end - part.start for grid, survey in grids for part in survey.split_for_queries(grid))
+        progress(done, total)
+        for grid, survey in grids:
+            state.timers |= _find_timers(self._source, survey, self._queries.match)
+            state.found_families.update(signal.family.name for signal in survey.latency)
+            for part in collect_windows(self._source, grid, survey, self._queries, known, sources):
+                for batch in (*part.build_workload_batches(), Batch("windows", part.windows)):
+                    self._ingest(batch)
+                state.guessed_pods.update("/".join(pod) for pod in part.guessed_pods)
+                state.unmatched_families |= part.unmatched_families
+                state.notes |= part.notes
+                state.nodes_without_usage |= part.nodes_without_usage
+                sources |= part.latency_sources
+                state.until = max(state.until, int(min(part.grid.end, complete_until)))
+                self._save_state()
+                done += part.grid.end - part.grid.start
+                progress(done, total)
+            state.since = min(state.since, grid.start)
+            with_data = survey.until // state.window_s * state.window_s  # later samples may still be on their way
+            state.until = max(state.until, int(min(grid.end, complete_until, with_data)))
+            self._save_state()
+
+    def summarise(self) -> CacheSummary:
+        """Summarise the stored windows."""
+        return self.store.read(_summarise)
+
+    def _ingest(self, batch: Batch) -> None:
+        ingest.ingest(self.store, CLUSTER, batch, collected=self._now, overlap=timedelta(0))
+
+    def _save_state(self) -> None:
+        temporary = self._state_file.with_suffix(".tmp")
+        temporary.write_bytes(msgspec.json.encode(self.state))
+        temporary.replace(self._state_file)
+
+
+def _find_timers(source: MetricsSource, survey: Survey, match: str) -> dict[str, list[str]]:
+    """Return the three busiest timers of each pod, at the end of a survey's period."""
+    metrics = {timer.count_series: timer.metric for timer in survey.timers[:_MAX_TIMERS]}
+    at = max(survey.since, survey.until - 300)
+    counts = surveys.query_by_name(source, "sum", ("namespace", "pod"), list(metrics), match, at)
+    timers: dict[str, list[str]] = {}
+    for name, labels, count in sorted(counts, key=lambda row: (-row[2], row[0])):
+        if count > 0 and len(listed := timers.setdefault(f"{labels.get('namespace')}/{labels.get('pod')}", [])) < 3:
+            listed.append(metrics[name])
+    return timers
+
+
+def _summarise(con: DuckDBPyConnection) -> CacheSummary:
+    [[windows, periods, first, last, has_pressure, has_disk]] = con.execute(
+        """
+        SELECT count(*), count(DISTINCT "time"), epoch(min("time")), epoch(max("time")) + max(seconds),
+            count(cpu_pressure) > 0, count(disk_bytes_per_s) > 0
+        FROM windows
+        """
+    ).fetchall()
+    rows = con.execute(
+        "SELECT pod, workload, node, max(requests) > 0 FROM windows GROUP BY ALL ORDER BY ALL"
+    ).fetchall()
+    pods = {pod: workload for pod, workload, *_ in rows}
+    node_names = frozenset(node for _, _, node, _ in rows)
+    serving = frozenset(workload for _, workload, _, has_requests in rows if has_requests)
+    return CacheSummary(windows, periods, first, last, has_pressure, has_disk, pods, node_names, serving)

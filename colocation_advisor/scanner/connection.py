@@ -1,0 +1,95 @@
+"""A scan's connections to Prometheus and the Kubernetes API."""
+
+from dataclasses import dataclass, field, replace
+from datetime import datetime, timedelta
+from functools import lru_cache
+from typing import Final
+
+from colocation_advisor.scanner.discovery import discover_prometheus
+from colocation_advisor.scanner.options import ScanOptions
+from pipeline.clients.kubeconfig import resolve_context
+from pipeline.clients.kubernetes import KubernetesClient
+from pipeline.clients.prometheus import PrometheusClient
+from pipeline.collectors import nodes, workloads
+from pipeline.collectors.cluster_state import read_cluster_state
+from pipeline.errors import BadInput, ColocationError
+from pipeline.objects.cluster_state import ClusterState
+from pipeline.records import Batch, KubeContext
+from pipeline.source_interfaces import ListObjects
+
+_KUBERNETES_TIMEOUT: Final = timedelta(seconds=15)
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterView:
+    """The objects read from the Kubernetes API. If there are none, `problem` says why."""
+
+    objects: workloads.ClusterObjects = field(default_factory=workloads.ClusterObjects)
+    nodes: Batch | None = None
+    problem: str = ""
+    list_objects: ListObjects | None = None
+    context: KubeContext = field(default_factory=KubeContext)
+
+    def read_state(self) -> ClusterState:
+        """Read the objects that a plan needs. Raises `BadInput` if the API is not available."""
+        if self.list_objects is None:
+            raise BadInput(self.problem)
+        return read_cluster_state(self.list_objects, self.objects, self.context)
+
+
+def connect_to_url(url: str, options: ScanOptions, headers: dict[str, str]) -> PrometheusClient:
+    """Create a client for the Prometheus at `url`, with the login that the options name."""
+    certificate = None
+    if options.cert_file:
+        certificate = (str(options.cert_file), str(options.key_file or options.cert_file))
+    return PrometheusClient(
+        url,
+        token_file=options.token_file,
+        username=options.username,
+        password_file=options.password_file,
+        cloud=options.auth,
+        client_certificate=certificate,
+        ca_file=options.ca_file,
+        insecure=options.insecure,
+        headers=headers,
+        ignore_warnings=options.ignore_warnings,
+    )
+
+
+def connect_through_cluster(
+    options: ScanOptions, headers: dict[str, str], at: datetime
+) -> tuple[PrometheusClient, str, list[str]]:
+    """Find Prometheus through the Kubernetes API. Return a client, the name of the Service, and notes."""
+    try:
+        kubernetes = _connect_kubernetes(options)
+    except BadInput as error:
+        problem = str(error).partition(" (set ")[0]
+        raise BadInput(f"{problem}; pass --prometheus URL, or set KUBECONFIG to find Prometheus") from None
+    trusted = options.monitoring_namespaces
+    return discover_prometheus(kubernetes, headers, at, trusted, options.ca_file, options.ignore_warnings)
+
+
+def _connect_kubernetes(options: ScanOptions) -> KubernetesClient:
+    return KubernetesClient(
+        kubeconfig=options.kubeconfig, context=options.context, timeout=_KUBERNETES_TIMEOUT, attempts=2
+    )
+
+
+def read_cluster(options: ScanOptions, now: datetime) -> ClusterView:
+    """Read owners, pods and nodes. Only a kubeconfig or context that the user named has to work."""
+    try:
+        client = _connect_kubernetes(options)
+    except BadInput as error:
+        if options.kubeconfig or options.context:
+            raise
+        return ClusterView(problem="no usable kubeconfig was found" if "not found" in str(error) else str(error))
+    context = resolve_context(options.kubeconfig, options.context)
+    list_objects = lru_cache(client.list)  # The plan needs the same lists again.
+    try:
+        view = ClusterView(workloads.read_objects(list_objects), list_objects=list_objects, context=context)
+    except ColocationError as error:
+        return ClusterView(problem=str(error))
+    try:
+        return replace(view, nodes=nodes.collect(client.list, now))
+    except ColocationError:  # nodes add only their hardware types
+        return view

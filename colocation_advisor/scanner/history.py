@@ -1,0 +1,217 @@
+"""Reads the history that ``colocate scan`` analyses. Nothing is written to the cluster."""
+
+import difflib
+import hashlib
+import math
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager
+from dataclasses import dataclass, field, replace
+from datetime import UTC, datetime, timedelta
+from functools import lru_cache, partial
+from typing import Final
+
+from colocation_advisor.report.wording import join_names
+from colocation_advisor.scanner.cache import (
+    CACHE_VERSION,
+    CLUSTER,
+    Cache,
+    Progress,
+    default_cache_directory,
+    lock_cache,
+)
+from colocation_advisor.scanner.connection import ClusterView, connect_through_cluster, connect_to_url, read_cluster
+from colocation_advisor.scanner.notes import format_span, list_notes
+from colocation_advisor.scanner.options import ScanOptions, parse_headers, validate_options
+from featurestore.store import collected_windows
+from featurestore.store.database import Store
+from jobs.history.planning import ReadThrottling
+from jobs.history.window_collection import SCRAPE_DELAY
+from pipeline.collectors.throttling import read_throttling
+from pipeline.collectors.windows.collector import locate_workloads
+from pipeline.collectors.windows.counters import Grid, to_datetime
+from pipeline.collectors.windows.pod_history import KnownCluster
+from pipeline.collectors.windows.survey import QueryOptions, Survey, survey_server
+from pipeline.errors import BadInput, SourceError
+from pipeline.objects.cluster_state import ClusterState
+from pipeline.objects.workloads import guess_workload
+from pipeline.source_interfaces import MetricsSource
+from pipeline.workload_names import WorkloadName
+
+#: The speed of a scan on two cores, from the benchmark ``scan``.
+_POD_DAYS_PER_MINUTE: Final = 2_500
+
+
+@dataclass(frozen=True, slots=True)
+class ScanHistory:
+    """The history of one cluster.
+
+    Attributes:
+        store: Holds exactly the windows of the period, with their workloads and calls.
+        cluster: Name of the cluster in the store.
+        source: The URL of Prometheus or the name of its Service, without credentials.
+        since: Start of the first window. It is later than requested if Prometheus has less history.
+        until: End of the last window.
+        window_s: Length of the windows in seconds.
+        windows: Number of windows of all pods. If it is 0, the first note says why.
+        notes: Sentences that say what is missing.
+        read_state: Reads the cluster's current objects, or raises a `ColocationError` that says why it cannot.
+        read_throttling: Asks Prometheus which containers of a pod were throttled.
+        workload: The full name of `ScanOptions.workload`, if that is set.
+        latency_metrics: The latency metric of each workload that has one.
+        candidates: For workloads without one, the busiest timers that they expose.
+        day_start: The time of day at which the first scan's period began. A daily scan adds one whole day from there.
+    """
+
+    store: Store
+    cluster: str
+    source: str
+    since: datetime
+    until: datetime
+    window_s: int
+    windows: int
+    notes: tuple[str, ...]
+    read_state: Callable[[], ClusterState]
+    read_throttling: ReadThrottling
+    workload: str | None = None
+    latency_metrics: Mapping[str, str] = field(default_factory=dict)
+    candidates: Mapping[str, list[str]] = field(default_factory=dict)
+    day_start: timedelta = timedelta(0)
+
+
+@contextmanager
+def open_history(
+    options: ScanOptions,
+    progress: Progress,
+    announce: Callable[[str], None] = lambda message: None,
+    *,
+    now: datetime | None = None,
+) -> Iterator[ScanHistory]:
+    """Read a cluster's windows from Prometheus, except those that an earlier scan has cached.
+
+    Other scans that use the same cache wait until the context ends. `announce` receives the size of a long scan.
+
+    For a fixed `options.until` in the past and an empty cache, the requests are the same in every run.
+
+    Raises:
+        BadInput: If an option is invalid, Prometheus cannot be found, or the cache cannot be written.
+        SourceError: If a query fails. What was read before remains in the cache.
+    """
+    now = now or datetime.now(UTC)
+    queries = validate_options(options)
+    end = min(options.until or now, now - SCRAPE_DELAY)
+    since = min(options.until or now, now).timestamp() - round(options.days * 86_400)
+    until = end.timestamp()
+    headers = parse_headers(options)
+    if options.url is None:
+        client, source, notes = connect_through_cluster(options, headers, end)
+        # The namespace of the server can forge all series anyway.
+        trusted = (*queries.monitoring_namespaces, WorkloadName.parse(source).namespace)
+        queries = replace(queries, monitoring_namespaces=trusted)
+    else:
+        client = connect_to_url(options.url, options, headers)
+        source = client.url
+        notes = []
+    for text in options.ignore_warnings:
+        notes.append(f'Responses with the warning "{text}" were accepted as complete.')
+    server = (client.url, options.username, sorted(headers.items()), *options.ignore_warnings)
+    identity = (CACHE_VERSION, *server, queries, options.workload)
+    key = hashlib.sha256(repr(identity).encode()).hexdigest()[:16]
+    with closing(client), lock_cache(options.cache_directory or default_cache_directory(), key) as directory:
+        view = read_cluster(options, now)
+        workload = None
+        survey_period = lru_cache(partial(survey_server, client, options=queries))
+        try:
+            if options.workload is not None:
+                workload, queries = _locate(client, options.workload, survey_period(since, until), queries, view)
+            cache = Cache(directory, client, survey_period, queries, now)
+            grids = cache.plan(since, until)
+        except SourceError as error:
+            if error.reason == "bad_query" and (queries.match or queries.families):
+                raise BadInput(f"--match or --latency-metric: {error}") from None
+            raise
+        if not cache.confirm_guesses(view.objects):
+            grids = cache.restart(since, until)
+        pod_days = sum(survey.pod_seconds for _, survey in grids) / 86_400
+        if pod_days > _POD_DAYS_PER_MINUTE and workload is None:
+            announce(
+                f"Reading {format_span(sum(survey.until - survey.since for _, survey in grids))} of up to"
+                f" {max(survey.peak_pods for _, survey in grids):,} pods. With the analysis, this takes about"
+                f" {math.ceil(pod_days / _POD_DAYS_PER_MINUTE)} minutes; --days shortens it."
+            )
+        cache.fill(grids, view, progress)
+        history = _describe(client, cache, queries, source, since, until, view, options.namespaces)
+        yield replace(history, workload=workload, notes=(*history.notes, *notes))
+
+
+def _locate(
+    source: MetricsSource, name: str, survey: Survey, queries: QueryOptions, view: ClusterView
+) -> tuple[str, QueryOptions]:
+    """Return a workload's full name and the options that select its nodes. Raises `BadInput` if it is unknown."""
+    grid = Grid.within(survey.since, survey.until, 60)
+    wanted = WorkloadName.parse(name.lower())
+    known = KnownCluster(view.objects)
+    located = locate_workloads(source, grid, survey, queries, known, wanted.namespace)
+    matches = [key for key in sorted(located) if str(wanted) in (key, WorkloadName.parse(key).without_kind)]
+    if len(matches) == 1:
+        return matches[0], located[matches[0]]
+    if matches:
+        raise BadInput(f"--workload: {name} is ambiguous; use one of {', '.join(matches)}")
+    owner = guess_workload(wanted.namespace, wanted.name).key
+    if owner in located:
+        raise BadInput(f"--workload: {name} does not name a workload; did you mean {owner}?")
+    recent = Grid.within(max(survey.since, survey.until - 3600), survey.until, 60)
+    keys = located or locate_workloads(source, recent, survey, queries, known, "")
+    spellings: dict[str, str] = {}
+    for key in keys:
+        parts = WorkloadName.parse(key)
+        spellings |= dict.fromkeys((key, parts.without_kind, parts.name), key)
+    close = dict.fromkeys(spellings[spelling] for spelling in difflib.get_close_matches(str(wanted), spellings))
+    advice = f"did you mean {' or '.join(close)}?" if close else "use namespace/name or namespace/kind/name"
+    raise BadInput(f"--workload: no pod of {name} ran in this period; {advice}")
+
+
+def _describe(
+    client: MetricsSource,
+    cache: Cache,
+    queries: QueryOptions,
+    source: str,
+    since: float,
+    until: float,
+    view: ClusterView,
+    namespaces: Sequence[str],
+) -> ScanHistory:
+    """Summarise the cached period."""
+    summary = cache.summarise()
+    # A kubeconfig that leads to another cluster must not supply the selectors.
+    if view.objects.pods and summary.pods and summary.pods.keys().isdisjoint(map("/".join, view.objects.pods)):
+        current_nodes = {pod.node for pod in view.objects.pods.values()}
+        if summary.nodes.isdisjoint(current_nodes):
+            view = ClusterView(problem="the kubeconfig leads to a cluster with other pods and nodes")
+    first = summary.first or since
+    last = summary.last or until
+    notes = list(list_notes(summary, cache.state, view, (since, until), namespaces))
+    absent = [family.name for family in queries.families if family.name not in cache.state.found_families]
+    sources = cache.store.read(lambda con: collected_windows.read_latency_sources(con, CLUSTER))
+    metrics = {workload: source.metric for workload, source in sources.items() if workload in summary.serving}
+    if idle := sorted({source.metric for source in sources.values()} - set(metrics.values())):
+        notes.append(f"No successful request other than a health check was counted by {join_names(idle, 3)}.")
+    candidates = {
+        workload: timers
+        for pod, timers in sorted(cache.state.timers.items())
+        if (workload := summary.pods.get(pod)) and workload not in metrics
+    }
+    return ScanHistory(
+        cache.store,
+        CLUSTER,
+        source,
+        to_datetime(first),
+        to_datetime(last),
+        cache.state.window_s,
+        summary.windows,
+        (*notes, *(f"Prometheus has no histogram or summary named {name} in this period." for name in absent)),
+        view.read_state,
+        partial(read_throttling, client, queries.match),
+        latency_metrics=metrics,
+        candidates=candidates,
+        day_start=timedelta(seconds=cache.state.day_start_s),
+    )

@@ -1,0 +1,134 @@
+"""Write the files that a scan produces: the HTML report, the Kustomize patches and the rows of a CSV file."""
+
+import hashlib
+import os
+import re
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import yaml
+
+from colocation_advisor.report.html import render_report
+from colocation_advisor.scanner.analysis import ScanResult
+from featurestore.finding_records import Action
+from featurestore.findings.records import (
+    Findings,
+    NoisyNeighbour,
+)
+from jobs.runtime.json_conversion import escape_unprintable, to_jsonable
+from pipeline.errors import BadInput
+from pipeline.file_io import atomic_write
+
+#: The columns of ``scan -o csv``. `action` is the title of the action that resolves a noisy neighbour.
+CSV_COLUMNS: Final = (
+    "rank",
+    "cause",
+    "victim",
+    "aggressor",
+    "slowdown",
+    "at_least",
+    "low",
+    "high",
+    "probability",
+    "baseline_latency_s",
+    "slow_request_increase",
+    "affected_share",
+    "latency_cost_s_per_day",
+    "last_met",
+    "signal",
+    "reason",
+    "added_wait",
+    "wait_s_per_day",
+    "resource",
+    "remote_slowdown",
+    "related",
+    "node",
+    "detail",
+    "action",
+)
+_MAX_STEM_LENGTH: Final = 160
+
+
+class WrittenPatches(NamedTuple):
+    """The patch files, and one message for each change or noisy neighbour that has no patch."""
+
+    files: list[Path]
+    problems: list[str]
+
+
+def check_destinations(report: Path | None, patches: Path | None) -> None:
+    """Raise `BadInput` if the report or the patches cannot be written, so that a long scan is not wasted."""
+    if report is not None:
+        if report.exists() and not report.is_file():
+            raise BadInput(f"--html: {report}: is not a regular file; name a file such as report.html")
+        _check_directory("--html", Path(os.path.realpath(report)).parent)
+    if patches is not None:
+        _check_directory("--patches", next(path for path in (patches, *patches.absolute().parents) if path.exists()))
+
+
+def write_report(result: ScanResult, path: Path) -> None:
+    """Write the HTML report of a scan atomically. Raises `BadInput` if that fails."""
+    write_html(render_report(result.findings, result.plots, result.source), path)
+
+
+def write_html(document: str, path: Path) -> None:
+    """Write a document atomically, following symbolic links. Raises `BadInput` if that fails."""
+    _write(Path(os.path.realpath(path)), document)
+
+
+def list_csv_rows(findings: Findings) -> Iterator[dict[str, object]]:
+    """Yield the `CSV_COLUMNS` of each noisy neighbour and other cause. Those that a cause lacks are None."""
+    titles = {rank: action.title for action in reversed(findings.plan) for rank in action.findings}
+    for finding in findings.all_causes:
+        row: dict[str, object] = {name: getattr(finding, name, None) for name in CSV_COLUMNS}
+        if isinstance(finding, NoisyNeighbour):
+            row["action"] = titles.get(finding.rank)
+        yield row
+
+
+def write_patches(plan: Sequence[Action], directory: Path) -> WrittenPatches:
+    """Write each patch of a plan atomically, under the rank of its action. Other files are left as they are.
+
+    Raises:
+        BadInput: If the directory or a file cannot be written.
+    """
+    try:
+        directory.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        raise BadInput(f"{directory}: cannot be created: {error.strerror}") from None
+    written = WrittenPatches([], [])
+    for action in plan:
+        if action.findings and not action.changes:
+            written.problems.append(f"action {action.rank} has no patch: {action.title}")
+        for change in action.changes:
+            if change.patch is not None:
+                header = "".join(f"# {escape_unprintable(line)}\n" for line in (action.title, action.reason))
+                written.files.append(directory / f"{action.rank}-{patch_file_name(change.target)}")
+                _write(written.files[-1], header + yaml.safe_dump(to_jsonable(change.patch), sort_keys=False))
+            elif action.kind != "drain_node":
+                written.problems.append(f"action {action.rank} has no patch for {change.target}: {change.summary}")
+    return written
+
+
+def patch_file_name(workload: str) -> str:
+    """Return a safe and distinct file name: ``shop/deployment/web`` becomes ``shop_deployment_web.yaml``."""
+    if len(workload) <= _MAX_STEM_LENGTH and re.fullmatch(r"[a-z0-9][a-z0-9./-]*", workload):
+        return f"{workload.replace('/', '_')}.yaml"
+    stem = re.sub(r"[^a-z0-9]+", "_", workload.lower()).strip("_")[:_MAX_STEM_LENGTH]
+    return f"{stem}+{hashlib.sha256(workload.encode()).hexdigest()[:12]}.yaml"
+
+
+def _check_directory(option: str, directory: Path) -> None:
+    if not directory.is_dir():
+        raise BadInput(f"{option}: {directory}: no such directory")
+    if not os.access(directory, os.W_OK | os.X_OK):
+        raise BadInput(f"{option}: {directory}: no permission to write to this directory")
+
+
+def _write(path: Path, text: str) -> None:
+    try:
+        with atomic_write(path) as file:
+            file.write(text.encode())
+    except OSError as error:
+        raise BadInput(f"{path}: cannot be written: {error.strerror}") from None

@@ -1,0 +1,84 @@
+"""The ``GET /v1/findings`` route."""
+
+import dataclasses
+from collections.abc import Callable
+from datetime import UTC, datetime, timedelta
+
+import msgspec
+from litestar import Router, get
+
+from colocation_advisor.server.api.sources import MAX_DATA_DELAY
+from featurestore.findings.published import read_findings
+from featurestore.findings.records import Findings
+from featurestore.snapshot import Snapshot
+from jobs.config import Settings, client_factories
+from jobs.runtime.litestar_setup import HttpRequest, read_query, with_query
+from pipeline.errors import BadInput
+from rules.webhook_status import WebhookStatus, check_webhook
+
+
+class ClusterFindings(Findings, frozen=True, kw_only=True):
+    """The findings of one cluster.
+
+    `stale` says that the data behind them should have been replaced by now. `webhook` says for the ID of each
+    finding, which `tracked` gives, whether the webhook acts on it.
+    """
+
+    snapshot: str
+    cluster: str
+    stale: bool
+    webhook: dict[str, WebhookStatus]
+
+
+def create_router(get_snapshot: Callable[[], Snapshot], settings: Settings) -> Router:
+    """Create the route."""
+
+    @get(
+        "/v1/findings",
+        operation_id="findings",
+        summary="List the noisy neighbours by the latency that they cost, with a plan and what could not be assessed",
+        sync_to_thread=True,
+    )
+    def get_findings(request: HttpRequest) -> ClusterFindings:
+        snapshot = get_snapshot()
+        cluster = select_cluster(read_query(request).get("cluster"), snapshot, settings)
+        if cluster is None:
+            raise BadInput(f"cluster: parameter is required; choose one of {', '.join(snapshot.clusters)}")
+        findings = read_findings(snapshot, cluster)
+        now = datetime.now(UTC)
+        return ClusterFindings(
+            snapshot=snapshot.version,
+            cluster=cluster,
+            stale=is_stale(findings, settings, now),
+            webhook=check_own_webhook(findings, snapshot, cluster, settings, now),
+            **msgspec.structs.asdict(findings),
+        )
+
+    return with_query(
+        get_findings, {"cluster": "The default is the only cluster, or the one that the webhook serves"}
+    )
+
+
+def select_cluster(name: str | None, snapshot: Snapshot, settings: Settings) -> str | None:
+    """Return the named cluster, or else the only or the served one, if any. Raise `BadInput` for an unknown name."""
+    if name:
+        configured = client_factories.configured_clusters(settings)
+        return client_factories.require_known_cluster(name, configured, snapshot.clusters)
+    if len(snapshot.clusters) == 1:
+        return snapshot.clusters[0]
+    return client_factories.ServedCluster.from_settings(settings).resolve(snapshot.clusters)
+
+
+def is_stale(findings: Findings, settings: Settings, now: datetime) -> bool:
+    """Return whether a newer fit is overdue. A long history may be fitted only once a day."""
+    interval = max(settings.schedule.learn, timedelta(days=1))
+    return findings.until is not None and now - findings.until > interval + MAX_DATA_DELAY
+
+
+def check_own_webhook(
+    findings: Findings, snapshot: Snapshot, cluster: str, settings: Settings, now: datetime
+) -> dict[str, WebhookStatus]:
+    """Apply `check_webhook` to this server, whose webhook serves only one cluster."""
+    served = client_factories.ServedCluster.from_settings(settings).resolve(snapshot.clusters)
+    policy = dataclasses.replace(client_factories.build_policy(settings, cluster), is_served=cluster == served)
+    return check_webhook(findings.all_causes, snapshot, cluster, policy, now)

@@ -1,0 +1,88 @@
+"""The ``POST /v1/recommendations`` route, which recommends a placement without creating or recording anything."""
+
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+from litestar import Router, post
+from litestar.params import RawBody
+
+from colocation_advisor.server.schemas import RecommendationRequest
+from jobs.disks.inputs import PodInput, read_pods
+from jobs.runtime.filter_validation import check_parameters
+from jobs.runtime.litestar_setup import HttpRequest, parse_object, read_query, with_query
+from pipeline.errors import BadInput
+from rules.recommend import Recommendation
+
+PARAMETERS: Final = {
+    "cluster": "Cluster to run the pod in, unless the body names one",
+    "mode": "Advice mode, unless the body names one",
+}
+_FIELDS: Final = RecommendationRequest.__struct_fields__
+_MAX_WORKLOADS: Final = 100
+
+#: Takes a request for one Pod, and the manifest with its claims if the body held more than that Pod.
+Recommend = Callable[[RecommendationRequest, PodInput | None], Recommendation]
+
+
+def create_router(recommend: Recommend) -> Router:
+    """Create the route. The `recommend` function raises `BadInput` for an invalid pod."""
+
+    @post(
+        "/v1/recommendations",
+        operation_id="recommendations",
+        summary="Recommend where a Pod or a workload should run, with a patch and reasons; several give a list",
+        status_code=200,
+        body_types=(RecommendationRequest, dict[str, Any]),
+        response_type=Recommendation | list[Recommendation],
+        accepts_yaml=True,
+        read_only=True,
+        sync_to_thread=True,
+    )
+    def create_recommendation(request: HttpRequest, body: RawBody) -> Any:
+        results = recommend_all(recommend, body, read_query(request))
+        return results[0] if len(results) == 1 else results
+
+    return with_query(create_recommendation, PARAMETERS)
+
+
+def recommend_all(recommend: Recommend, body: bytes, query: Mapping[str, str]) -> list[Recommendation]:
+    """Evaluate each pod or workload in a body, which ``colocate recommend`` would accept as a file.
+
+    Raises:
+        BadInput: If the body is invalid, or holds no pod or too many.
+    """
+    request = parse_recommendation_request(body, query)
+    if request.pod.get("kind", "Pod") == "Pod" and "items" not in request.pod:
+        if not isinstance(request.pod.get("spec"), Mapping):
+            raise BadInput("body: expected a Pod, but spec is missing or not an object")
+        return [recommend(request, None)]
+    sources = read_pods(Path("body"), msgspec.json.encode(request.pod).decode())
+    if len(sources) > _MAX_WORKLOADS:
+        raise BadInput(f"body: {len(sources):,} pods and workloads; send at most {_MAX_WORKLOADS} at a time")
+    return [recommend(msgspec.structs.replace(request, pod=dict(source.manifest.pod)), source) for source in sources]
+
+
+def parse_recommendation_request(body: bytes, query: Mapping[str, str]) -> RecommendationRequest:
+    """Parse a body that is either manifests or an object with the fields ``pod``, ``cluster`` and ``mode``.
+
+    Args:
+        body: JSON or YAML.
+        query: Defaults for the cluster and the mode.
+
+    Raises:
+        BadInput: With the name of the invalid field.
+    """
+    document = parse_object(body, allow_several=True)
+    if "pod" not in document or "kind" in document:
+        document = {"pod": document}
+    for name in document:
+        if name not in _FIELDS:
+            raise BadInput(f"body: unknown field {name!r:.60}; valid fields: {', '.join(_FIELDS)}")
+    if document.get("mode") is not None:
+        check_parameters({"mode": document["mode"]}, PARAMETERS)
+    try:
+        return msgspec.convert({**query, **document}, RecommendationRequest)
+    except msgspec.ValidationError as error:
+        raise BadInput(f"body: {error}") from None

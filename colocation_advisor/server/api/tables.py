@@ -1,0 +1,119 @@
+"""Routes that list snapshot tables (functions, workloads, interference, nodes, regions) as paged JSON or CSV."""
+
+import csv
+import io
+import math
+from collections.abc import Callable, Collection, Mapping
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+import pyarrow as pa
+from litestar import Response, Router, get
+
+from colocation_advisor.report.pair_evidence import expand_filters
+from colocation_advisor.report.tables import TABLE_SPECS, select_rows
+from colocation_advisor.server.api.response_types import TABLE_PAGES
+from featurestore.snapshot import Snapshot
+from jobs.config.client_factories import require_known_cluster
+from jobs.runtime.filter_validation import parse_count
+from jobs.runtime.litestar_setup import HttpRequest, read_query, with_query
+from jobs.runtime.status_files import with_latest_regions
+
+DEFAULT_LIMIT = 1000
+MAX_LIMIT = 100_000
+
+PAGING_PARAMETERS: Final = {
+    "format": "Response format; the default is json",
+    "limit": "Maximum number of rows",
+    "offset": "Number of rows to skip",
+}
+
+
+class Page(msgspec.Struct, frozen=True):
+    """One page of rows. `total` counts the matching rows on all pages."""
+
+    snapshot: str
+    total: int
+    items: list[dict[str, Any]]
+
+
+def create_router(
+    get_snapshot: Callable[[], Snapshot], configured_clusters: Collection[str], directory: Path | None
+) -> Router:
+    """Create the ``GET /v1/<table>`` routes.
+
+    Args:
+        get_snapshot: Returns the current snapshot.
+        configured_clusters: Clusters that are valid filter values even if the snapshot has no data for them.
+        directory: The supervisor's shared directory, which has fresher region data than the snapshot.
+    """
+
+    def create_route(name: str) -> Router:
+        spec = TABLE_SPECS[name]
+
+        @get(
+            f"/v1/{name}",
+            operation_id=name,
+            summary=spec.summary,
+            response_type=TABLE_PAGES[name],
+            sync_to_thread=True,
+        )
+        def list_rows(request: HttpRequest) -> Response[Any]:
+            query = read_query(request)
+            snapshot = with_latest_regions(get_snapshot(), directory) if name == "regions" else get_snapshot()
+            if "cluster" in query:
+                require_known_cluster(query["cluster"], configured_clusters, snapshot.clusters)
+            filters = expand_filters(without_paging(query), snapshot)
+            return table_response(select_rows(spec, snapshot, filters), snapshot.version, query)
+
+        equal = {key: f"Only rows with this {column}" for key, column in spec.filters.items()}
+        minimum = {key: f"Only rows with at least this {column}" for key, column in spec.minimum_filters.items()}
+        return with_query(list_rows, {**equal, **minimum, **PAGING_PARAMETERS})
+
+    return Router("/", route_handlers=[create_route(name) for name in TABLE_SPECS])
+
+
+def without_paging(query: Mapping[str, str]) -> dict[str, str]:
+    """Return the query parameters without the paging ones, which leaves those that filter the table's rows."""
+    return {name: value for name, value in query.items() if name not in PAGING_PARAMETERS}
+
+
+def parse_paging(query: Mapping[str, str]) -> tuple[int, int]:
+    """Return the limit and offset of a query, or raise `BadInput`."""
+    return parse_count(query, "limit", DEFAULT_LIMIT, MAX_LIMIT), parse_count(query, "offset", 0)
+
+
+def table_response(table: pa.Table, snapshot_version: str, query: Mapping[str, str]) -> Response[Any]:
+    """Return the page of a table that the query selects, as JSON or CSV."""
+    limit, offset = parse_paging(query)
+    rows = json_rows(table.slice(offset, limit))
+    if query.get("format") == "csv":
+        return Response(_format_csv(table.column_names, rows), media_type="text/csv")
+    return Response(Page(snapshot_version, table.num_rows, rows))
+
+
+def json_rows(table: pa.Table) -> list[dict[str, Any]]:
+    """Convert a table to dictionaries, with None in place of NaN and infinity."""
+    rows: list[dict[str, Any]] = table.to_pylist()
+    for row in rows:
+        for name, value in row.items():
+            if isinstance(value, float) and not math.isfinite(value):
+                row[name] = None
+    return rows
+
+
+def _format_csv(columns: list[str], rows: list[dict[str, Any]]) -> str:
+    output = io.StringIO()
+    writer = csv.writer(output, lineterminator="\n")
+    writer.writerow(columns)
+    writer.writerows([_format_cell(row[column]) for column in columns] for row in rows)
+    return output.getvalue()
+
+
+def _format_cell(value: Any) -> Any:
+    if value is None:
+        return ""
+    if isinstance(value, bool):
+        return str(value).lower()
+    return value.isoformat().replace("+00:00", "Z") if hasattr(value, "isoformat") else value

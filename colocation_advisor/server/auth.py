@@ -1,0 +1,204 @@
+"""Authentication with bearer tokens and client certificates."""
+
+import hmac
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from http import HTTPStatus
+from pathlib import Path
+from typing import Final
+
+import structlog
+from pydantic import SecretStr
+
+from colocation_advisor.server.access_review import AccessReviewer, Right
+from jobs.config import ServeSettings
+from jobs.runtime.digest_headers import REPLICATION_PREFIX
+from jobs.runtime.http_errors import ASGIApp, Receive, Scope, Send, problem_response
+from jobs.runtime.periodic import file_signature
+from pipeline.clients.kubernetes import KubernetesApi
+from pipeline.errors import BadInput
+
+WEBHOOK_PATH: Final = "/mutate"
+#: The API server and the scheduler call these paths with a client certificate and cannot send a token.
+_CERTIFICATE_PREFIXES: Final = (WEBHOOK_PATH, "/extender/")
+
+_REJECTIONS: Final = {
+    HTTPStatus.UNAUTHORIZED: "a bearer token or client certificate is required",
+    HTTPStatus.FORBIDDEN: "this account lacks the permission; ask for the advisor's ClusterRole {role}",
+    HTTPStatus.SERVICE_UNAVAILABLE: "cannot check the token with the Kubernetes API server; try again",
+}
+_ROLES: Final[dict[Right, str]] = {"metrics": "metrics-reader", "read": "viewer", "change": "editor"}
+
+_log = structlog.get_logger(__name__)
+
+
+def is_public(path: str) -> bool:
+    """Return whether a path needs no credentials. This holds for the probes and the web UI's static files."""
+    return path in ("/healthz", "/readyz", "/") or path.startswith(("/page/", "/ui/"))
+
+
+def _required_right(scope: Scope) -> Right:
+    """Return the right that a request needs. Replication needs the highest, because it has the trials' secrets."""
+    path = scope["path"]
+    if path == "/metrics":
+        return "metrics"
+    reads = scope["method"] in ("GET", "HEAD") or path in ("/v1/recommendations", "/v1/pages/recommendations")
+    return "read" if reads and not path.startswith(REPLICATION_PREFIX) else "change"
+
+
+class Token:
+    """A bearer token from the settings, or from a file that can be reloaded.
+
+    Args:
+        value: The token, or None.
+        file: A file that contains the token, or None.
+        setting: Name of the setting, for error messages.
+
+    Raises:
+        BadInput: If the file is unreadable or empty.
+    """
+
+    def __init__(self, value: str | None = None, file: Path | None = None, setting: str = "serve.token") -> None:
+        self._file = file
+        self._signature = file_signature([file])
+        self._value = value.encode() if value else None
+        if file is not None:
+            try:
+                self._value = _read_token(file)
+            except (OSError, ValueError) as error:
+                raise BadInput(f"{setting}_file: {file}: {error}") from None
+
+    @property
+    def is_configured(self) -> bool:
+        """Whether a token is set."""
+        return self._value is not None
+
+    def refresh(self) -> None:
+        """Reload the file if it changed. If it is unreadable or empty, the previous token stays valid."""
+        if self._file is None or (signature := file_signature([self._file])) == self._signature:
+            return
+        try:
+            self._value = _read_token(self._file)
+        except (OSError, ValueError) as error:
+            _log.warning(
+                "cannot reload token file; keeping the previous token", file=str(self._file), error=str(error)
+            )
+            return
+        self._signature = signature
+
+    def matches(self, presented: bytes) -> bool:
+        """Compare the token with a presented one in constant time."""
+        return self._value is not None and hmac.compare_digest(presented, self._value)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AuthPolicy:
+    """Decides which requests are allowed. Without a token, a reviewer and a client CA, all of them are.
+
+    Attributes:
+        token: If configured, it grants access to all paths.
+        reviewer: If set, Kubernetes tokens grant access according to their permissions.
+        replica_token: If configured, the replication routes require a token, and this one is sufficient.
+        admission_token: If configured, the webhook is served without credentials at ``/mutate/TOKEN``. The API server
+            cannot send a header, but tenants cannot read the path in its webhook configuration.
+        client_ca: Whether client certificates are verified. A certificate is sufficient for the webhook and the
+            scheduler extender. If no token is accepted, it is required and sufficient for all other paths too.
+        client_names: If not empty, a certificate counts only if it has one of these names.
+        open_admission: Whether the webhook is public.
+    """
+
+    token: Token = field(default_factory=Token)
+    replica_token: Token = field(default_factory=Token)
+    admission_token: Token = field(default_factory=Token)
+    reviewer: AccessReviewer | None = None
+    client_ca: bool = False
+    client_names: frozenset[str] = frozenset()
+    open_admission: bool = False
+
+    @classmethod
+    def from_settings(cls, settings: ServeSettings, connect: Callable[[], KubernetesApi]) -> "AuthPolicy":
+        """Create the policy, or raise `BadInput` if a token file or the API server's credentials are unusable."""
+        return cls(
+            token=Token(_reveal(settings.token), settings.token_file),
+            replica_token=Token(None, settings.replica_token_file, "serve.replica_token"),
+            admission_token=Token(None, settings.admission_token_file, "serve.admission_token"),
+            reviewer=AccessReviewer(connect()) if settings.kubernetes_auth else None,
+            client_ca=settings.client_ca is not None,
+            client_names=frozenset(settings.client_names),
+            open_admission=settings.open_admission,
+        )
+
+    def refresh(self) -> None:
+        """Reload the token files if they changed."""
+        self.token.refresh()
+        self.replica_token.refresh()
+        self.admission_token.refresh()
+
+    @property
+    def accepts_tokens(self) -> bool:
+        """Whether clients of the API authenticate with bearer tokens."""
+        return self.token.is_configured or self.reviewer is not None
+
+    async def check(self, scope: Scope) -> HTTPStatus:
+        """Return 200 if a request has the credentials that it requires, and otherwise the status of the error."""
+        token = _bearer_token(scope)
+        if self._allows(scope, token):
+            return HTTPStatus.OK
+        if self.reviewer is None or not token:
+            return HTTPStatus.UNAUTHORIZED
+        return await self.reviewer.check(token, _required_right(scope))
+
+    def _allows(self, scope: Scope, token: bytes) -> bool:
+        path = scope["path"]
+        if self.replica_token.is_configured and path.startswith(REPLICATION_PREFIX):
+            return self.replica_token.matches(token) or self.token.matches(token)
+        if not (self.accepts_tokens or self.client_ca):
+            return True
+        if is_public(path) or (self.open_admission and path == WEBHOOK_PATH):
+            return True
+        names = scope.get("state", {}).get("client_names")
+        has_certificate = (
+            self.client_ca and names is not None and (not self.client_names or self.client_names & names)
+        )
+        if has_certificate and (not self.accepts_tokens or path.startswith(_CERTIFICATE_PREFIXES)):
+            return True
+        return self.token.matches(token)
+
+
+class AuthMiddleware:
+    """ASGI middleware that rejects the requests that the policy does not allow."""
+
+    def __init__(self, app: ASGIApp, policy: AuthPolicy, on_unauthorized: Callable[[], None]) -> None:
+        self._app = app
+        self._policy = policy
+        self._on_unauthorized = on_unauthorized
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Handle one request."""
+        parent, _, last_segment = scope["path"].rpartition("/")
+        if parent == WEBHOOK_PATH and self._policy.admission_token.matches(last_segment.encode()):
+            await self._app({**scope, "path": WEBHOOK_PATH}, receive, send)
+        elif (status := await self._policy.check(scope)) is HTTPStatus.OK:
+            await self._app(scope, receive, send)
+        else:
+            self._on_unauthorized()
+            detail = _REJECTIONS[status].format(role=_ROLES[_required_right(scope)])
+            challenge = {"WWW-Authenticate": "Bearer"} if self._policy.accepts_tokens else {}
+            await problem_response(status.value, detail, challenge)(scope, receive, send)
+
+
+def _read_token(file: Path) -> bytes:
+    value = file.read_bytes().strip()
+    if not value:
+        raise ValueError("the file is empty")
+    return value
+
+
+def _reveal(secret: SecretStr | None) -> str | None:
+    return None if secret is None else secret.get_secret_value()
+
+
+def _bearer_token(scope: Scope) -> bytes:
+    header: bytes = next((value for name, value in scope["headers"] if name == b"authorization"), b"")
+    scheme, _, token = header.partition(b" ")
+    return token.strip() if scheme.lower() == b"bearer" else b""

@@ -1,0 +1,305 @@
+"""Prometheus metrics about the active interference model: slowdowns, function profiles and model quality.
+
+Only the function pairs with the largest slowdowns and the most active functions are exported, which bounds the number
+of series.
+"""
+
+import math
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import islice
+from typing import Any, Final
+
+import pyarrow as pa
+import pyarrow.compute as pc
+from prometheus_client.core import GaugeMetricFamily, InfoMetricFamily
+from prometheus_client.metrics_core import Metric
+
+from colocation_advisor.server.metrics.gauge_builders import gauges_from_rows
+from featurestore.schemas import ATTRIBUTION_METHODS, compute_usable_share
+from featurestore.snapshot import Snapshot, iter_rows
+from featurestore.verdicts import PairStatus
+
+
+def attribution_metrics(snapshot: Snapshot) -> Iterator[Metric]:
+    """Yield gauges for the attribution of activations: counts by method, the usable share and the clock skew."""
+    family = GaugeMetricFamily(
+        "colocation_attributed_activations",
+        "Activations in the last training run, by the method that attributed them to a node",
+        labels=("cluster", "method"),
+    )
+    skew = GaugeMetricFamily(
+        "colocation_attribution_skew_seconds",
+        "Largest clock skew tolerated in the last training run",
+        labels=("cluster",),
+    )
+    usable = GaugeMetricFamily(
+        "colocation_usable_activations_ratio",
+        "Expected share of the activations in the last training run that were placed on the right node",
+        labels=("cluster",),
+    )
+    for cluster, counts in snapshot.attribution.items():
+        if (share := compute_usable_share(counts)) is not None:
+            usable.add_metric((cluster,), share)
+        for method, count in counts.items():
+            if method == "skew_max_ms":
+                skew.add_metric((cluster,), count / 1000)
+            elif method in ATTRIBUTION_METHODS:
+                family.add_metric((cluster, method), count)
+    yield family
+    yield usable
+    yield skew
+
+
+def training_metrics(snapshot: Snapshot, limit: int) -> Iterator[Metric]:
+    """Yield gauges for the quality of the model.
+
+    They show how far recent durations drift from the predictions, and how well the
+    probabilities of interference are calibrated.
+    """
+    drift = GaugeMetricFamily(
+        "colocation_function_drift",
+        "Mean residual of recent activations, in standard deviations of the daily mean (largest values only)",
+        labels=("cluster", "function"),
+    )
+    for cluster, report in snapshot.learning.items():
+        drifting = sorted(report.get("drift", {}).items(), key=lambda item: (-abs(item[1]), item[0]))
+        for function, value in drifting[:limit]:
+            drift.add_metric((cluster, function), value)
+    yield drift
+    yield from _calibration_metrics(snapshot)
+
+
+def _calibration_metrics(snapshot: Snapshot) -> Iterator[Metric]:
+    """Yield predicted probabilities and observed frequencies of interference, in bins of width 0.1."""
+    labels = ("cluster", "status", "bin")
+    predicted = GaugeMetricFamily(
+        "colocation_model_stated_probability_ratio",
+        "Mean predicted probability of interference for the pairs in the bin",
+        labels=labels,
+    )
+    observed = GaugeMetricFamily(
+        "colocation_model_found_ratio",
+        "Fraction of the pairs in the bin that interfere in the other half of the data",
+        labels=labels,
+    )
+    error = GaugeMetricFamily(
+        "colocation_model_calibration_error_ratio",
+        "Mean difference between predicted probability and observed frequency, by pair status",
+        labels=("cluster", "status"),
+    )
+    for cluster, report in snapshot.learning.items():
+        for status, value in report.get("calibration_error", {}).items():
+            error.add_metric((cluster, status), value)
+        for family, name in ((predicted, "stated"), (observed, "found")):
+            for key, value in report.get(name, {}).items():
+                family.add_metric((cluster, *key.split("/")), value)
+    yield from (predicted, observed, error)
+
+
+def version_metrics(snapshot: Snapshot) -> Iterator[Metric]:
+    """Yield Prometheus info metrics that identify the loaded training results (snapshot) and each cluster's model."""
+    yield InfoMetricFamily(
+        "colocation_snapshot",
+        "Version of the snapshot in use",
+        value={"version": snapshot.version},
+    )
+    yield _model_info(snapshot)
+
+
+def _model_info(snapshot: Snapshot) -> Metric:
+    """Return the name of each cluster's active model."""
+    family = InfoMetricFamily("colocation_model", "Name of the active model", labels=("cluster",))
+    for cluster, model in snapshot.models.items():
+        family.add_metric((cluster,), {"model": model})
+    return family
+
+
+_ESTIMATED_STATUSES = pa.array([PairStatus.OBSERVED, PairStatus.PREDICTED])
+_PAIR_LABELS = ("cluster", "victim", "aggressor", "node_type", "status", "verdict")
+_PAIR_GAUGES = (
+    (
+        "slowdown",
+        "colocation_pair_slowdown_ratio",
+        "Relative slowdown of the victim next to one running activation or busy pod (strongest pairs only)",
+    ),
+    ("slowdown_p95", "colocation_pair_slowdown_p95_ratio", "Relative slowdown of the victim's 95th percentile"),
+    ("low", "colocation_pair_slowdown_low_ratio", "Lower bound of the slowdown's 90 % interval"),
+    ("high", "colocation_pair_slowdown_high_ratio", "Upper bound of the slowdown's 90 % interval"),
+    ("probability", "colocation_pair_interference_probability_ratio", "Probability that the pair interferes"),
+    (
+        "effective_overlaps",
+        "colocation_pair_effective_overlaps",
+        "Effective number of independent overlaps behind the estimate",
+    ),
+)
+
+
+def pair_metrics(snapshot: Snapshot, limit: int) -> Iterator[Metric]:
+    """Yield gauges for the `limit` function pairs with the largest slowdowns, and pair counts by status."""
+    yield from strongest_pair_metrics(snapshot["pairs"], limit)
+    yield pair_counts(snapshot["pairs"].group_by(["cluster", "status"]).aggregate([([], "count_all")]).to_pylist())
+
+
+def strongest_pair_metrics(table: pa.Table, limit: int) -> Iterator[Metric]:
+    """Yield gauges for the slowdown, interval and probability of the `limit` most interfering function pairs."""
+    estimated = pc.is_in(table["status"].cast("string"), value_set=_ESTIMATED_STATUSES)
+    columns = [*_PAIR_LABELS, "signal", *(column for column, _, _ in _PAIR_GAUGES)]
+    table = table.filter(pc.and_(estimated, pc.fill_null(pc.is_finite(table["slowdown"]), False)))
+    rows = list(iter_rows(table.sort_by([("slowdown", "descending")]).slice(0, limit), columns))
+    yield from gauges_from_rows(_PAIR_GAUGES, _PAIR_LABELS, rows)
+    signals = InfoMetricFamily(
+        "colocation_pair_signal",
+        "For pairs estimated from windows, what was measured in the label signal; cpu_pressure is weaker evidence",
+        labels=_PAIR_LABELS,
+    )
+    for row in rows:
+        if row["signal"]:
+            signals.add_metric([row[label] or "" for label in _PAIR_LABELS], {"signal": row["signal"]})
+    yield signals
+
+
+def pair_counts(rows: Iterable[Mapping[str, Any]]) -> Metric:
+    """Return a gauge of the number of (victim, aggressor) pairs by status, such as observed or unknown."""
+    family = GaugeMetricFamily("colocation_pairs", "Pairs of workloads by status", labels=("cluster", "status"))
+    for row in rows:
+        family.add_metric((row["cluster"], row["status"]), row["count_all"])
+    return family
+
+
+_FUNCTION_LABELS = ("cluster", "function")
+_ROWS_PER_CHUNK: Final = 250
+_CLASSES = ("dominant", "cpu", "memory", "network", "disk", "source")
+_USAGE_GAUGES = (
+    ("cpu_cores", "colocation_function_cpu_used_cores", "CPU cores used by a running activation"),
+    ("memory_bytes", "colocation_function_memory_used_bytes", "Memory used by a running activation"),
+    (
+        "network_bytes_per_s",
+        "colocation_function_network_bytes_per_second",
+        "Network throughput of a running activation",
+    ),
+    ("disk_bytes_per_s", "colocation_function_disk_bytes_per_second", "Disk throughput of a running activation"),
+    ("activations", "colocation_function_activations", "Activations from which the function's profile was computed"),
+)
+_QUANTILES = (("p50_ms", "0.5"), ("p95_ms", "0.95"))
+
+
+def function_metrics(snapshot: Snapshot, limit: int) -> Iterator[Metric]:
+    """Yield gauges for the resource usage and latency of the `limit` most active functions.
+
+    The latency family is large, so it is yielded in consecutive chunks.
+    """
+    rows = snapshot["functions"].filter(pc.equal(snapshot["functions"]["node_type"].cast("string"), ""))
+    ranked = rows.sort_by([("activations", "descending"), ("function", "ascending")])
+    most_active = list(
+        iter_rows(ranked.slice(0, limit), [*_FUNCTION_LABELS, *_CLASSES, *(column for column, _, _ in _USAGE_GAUGES)])
+    )
+    yield from profile_metrics(most_active)
+    names = {(row["cluster"], row["function"]) for row in most_active}
+    table = snapshot["latencies"]
+    wanted = pc.is_in(table["function"].cast("string"), value_set=pa.array([name for _, name in names], pa.string()))
+    table = table.filter(pc.and_(wanted, pc.equal(table["node"].cast("string"), "")))
+    latency_rows = iter_rows(table, [*_FUNCTION_LABELS, "node_type", *(column for column, _ in _QUANTILES)])
+    selected = (row for row in latency_rows if (row["cluster"], row["function"]) in names)
+    yield latency_quantiles(islice(selected, _ROWS_PER_CHUNK))
+    yield from map(latency_quantiles, iter(lambda: list(islice(selected, _ROWS_PER_CHUNK)), []))
+
+
+def profile_metrics(rows: Iterable[Mapping[str, Any]]) -> Iterator[Metric]:
+    """Yield gauges for each function's resource usage, and an info metric with its levels and dominant resource."""
+    rows = list(rows)
+    yield from gauges_from_rows(_USAGE_GAUGES, _FUNCTION_LABELS, rows)
+    classes = InfoMetricFamily(
+        "colocation_function_class",
+        "Resource usage classes of the function, in the labels dominant, cpu, memory, network, disk and source",
+        labels=_FUNCTION_LABELS,
+    )
+    for row in rows:
+        classes.add_metric((row["cluster"], row["function"]), {name: row[name] or "" for name in _CLASSES})
+    yield classes
+
+
+def latency_quantiles(rows: Iterable[Mapping[str, Any]]) -> Metric:
+    """Return the median and 95th percentile duration per function and node type."""
+    family = GaugeMetricFamily(
+        "colocation_function_latency_seconds",
+        "Duration of the function's activations on a node type, excluding initialisation",
+        labels=(*_FUNCTION_LABELS, "node_type", "quantile"),
+    )
+    for row in rows:
+        for column, quantile in _QUANTILES:
+            if (value := row[column]) is not None and math.isfinite(value):
+                family.add_metric((row["cluster"], row["function"], row["node_type"], quantile), value / 1000)
+    return family
+
+
+_WORKLOAD_LABELS = ("cluster", "workload")
+_WORKLOAD_CLASSES = ("dominant", "cpu", "memory", "network", "disk", "signal")
+_WORKLOAD_GAUGES = (
+    ("cpu_cores", "colocation_workload_cpu_used_cores", "CPU cores used by one busy pod or running activation"),
+    ("memory_bytes", "colocation_workload_memory_used_bytes", "Memory used by one busy pod or running activation"),
+    (
+        "network_bytes_per_s",
+        "colocation_workload_network_bytes_per_second",
+        "Network throughput of one busy pod or running activation",
+    ),
+    (
+        "disk_bytes_per_s",
+        "colocation_workload_disk_bytes_per_second",
+        "Disk throughput of one busy pod or running activation",
+    ),
+    (
+        "slowdown_caused",
+        "colocation_workload_slowdown_caused_ratio",
+        "Mean relative slowdown that the workload causes in a neighbour",
+    ),
+    (
+        "slowdown_suffered",
+        "colocation_workload_slowdown_suffered_ratio",
+        "Mean relative slowdown that a neighbour causes in the workload",
+    ),
+)
+_OWN_CAUSES = ("cpu_limit", "own_load", "shared_backend")
+
+
+def workload_metrics(snapshot: Snapshot, limit: int) -> Iterator[Metric]:
+    """Yield counts of the workloads, and gauges for the `limit` workloads that use the most CPU."""
+    table = snapshot["workload_summaries"]
+    counts = GaugeMetricFamily(
+        "colocation_workloads",
+        "Workloads by their signal and by the reason why they were not assessed, which is empty if they were",
+        labels=("cluster", "signal", "reason"),
+    )
+    for row in table.group_by(["cluster", "signal", "reason"]).aggregate([([], "count_all")]).to_pylist():
+        counts.add_metric((row["cluster"], row["signal"] or "", row["reason"] or ""), row["count_all"])
+    yield counts
+
+    rows = list(iter_rows(table.sort_by([("cpu_cores", "descending"), ("workload", "ascending")]).slice(0, limit)))
+    yield from gauges_from_rows(_WORKLOAD_GAUGES, _WORKLOAD_LABELS, rows)
+    classes = InfoMetricFamily(
+        "colocation_workload_class",
+        "Resource usage classes of the workload, in the labels dominant, cpu, memory, network, disk and signal",
+        labels=_WORKLOAD_LABELS,
+    )
+    own_slowdowns = GaugeMetricFamily(
+        "colocation_workload_own_slowdown_ratio",
+        "Relative slowdown in the worst tenth of the time from cpu_limit, own_load or shared_backend",
+        labels=(*_WORKLOAD_LABELS, "cause"),
+    )
+    for row in rows:
+        classes.add_metric((row["cluster"], row["workload"]), {name: row[name] or "" for name in _WORKLOAD_CLASSES})
+        for cause in _OWN_CAUSES:
+            if (slowdown := row[f"{cause}_slowdown"]) is not None:
+                own_slowdowns.add_metric((row["cluster"], row["workload"], cause), slowdown)
+    yield from (classes, own_slowdowns, _interference_classes(rows))
+
+
+def _interference_classes(rows: Iterable[Mapping[str, Any]]) -> Metric:
+    family = GaugeMetricFamily(
+        "colocation_workload_interference_class",
+        "1 for the workload's class (noisy, sensitive, both, neutral or unknown), which is measured or predicted",
+        labels=(*_WORKLOAD_LABELS, "interference_class", "source"),
+    )
+    for row in rows:
+        columns = (*_WORKLOAD_LABELS, "interference_class", "class_source")
+        family.add_metric([row[column] or "" for column in columns], 1)
+    return family

@@ -1,0 +1,75 @@
+"""The health of the data sources, and the warnings that every page shows."""
+
+from colocation_advisor.report import wording
+from colocation_advisor.report.markup import element
+from colocation_advisor.report.trial_wording import describe_halt
+from colocation_advisor.server.api.findings import is_stale
+from colocation_advisor.server.api.sources import Source
+from colocation_advisor.server.ui.context import Content, Context
+from colocation_advisor.server.ui.listing import MISSING, Cell, Listing, count_cell, render_listings, time_cell
+from colocation_advisor.server.ui.parts import note, tiles
+from jobs.trial.lifecycle import format_reset_command
+from pipeline.errors import ColocationError
+
+
+def render_health(context: Context) -> Content:
+    """Show whether the data and the model are current."""
+    report = context.backend.get_sources()
+    sources = [source for source in report.items if source.cluster == context.cluster]
+    working = sum(source.outcome == "ok" and not source.stale for source in sources)
+    yield element("h1", "", "Health")
+    if report.stale:
+        yield element("p", "warning", "The snapshot is stale, so the webhook applies only declared requirements.")
+    yield tiles(
+        {
+            "Sources that work": f"{working} of {len(sources)}",
+            "Age of the snapshot": _age_cell(report.age_s).text,
+            "Workloads assessed": f"{context.findings.assessed:,} of {context.findings.workloads:,}",
+        }
+    )
+    rows = [
+        [
+            Cell(source.source),
+            _describe_outcome(source),
+            _age_cell(source.staleness_s),
+            time_cell(source.last_success),
+            count_cell(source.rows_total),
+            count_cell(source.refused),
+            count_cell(source.errors_total),
+        ]
+        for source in sources
+    ]
+    headers = ("Source", "Last run", "#Age of the data", "#Last success", "#Rows", "#Rejected", "#Failed runs")
+    yield from render_listings(context, Listing("Data sources", headers, rows, "Nothing has been collected yet."))
+    yield note("colocate doctor checks each source and suggests a fix.")
+    yield note(f"Snapshot {report.snapshot}, model {report.models.get(context.cluster, 'none')}.")
+
+
+def render_warnings(context: Context) -> Content:
+    """Warn of stale findings, and of halted trials in any cluster."""
+    findings = context.findings
+    if findings.until and is_stale(findings, context.backend.settings, context.now):
+        age = wording.format_duration((context.now - findings.until).total_seconds())
+        yield element(
+            "p", "warning", f"The newest data behind the findings is {age} old. ", context.link("See why", "health")
+        )
+    try:
+        trials = [status.trial for status in context.backend.get_trials()]
+    except ColocationError as error:
+        yield element("p", "warning", f"It is not known whether a trial was halted: {error}")
+        return
+    for trial in trials:
+        if trial.state == "halted":
+            yield element(
+                "p", "problem", f"{describe_halt(trial)} ", element("code", "", format_reset_command(trial))
+            )
+
+
+def _age_cell(age_s: float | None) -> Cell:
+    return MISSING if age_s is None else Cell(wording.format_duration(age_s), age_s)
+
+
+def _describe_outcome(source: Source) -> Cell:
+    if source.outcome != "ok":
+        return Cell(f"{source.outcome}: {source.reason}", tone="bad")
+    return Cell("stale", tone="fair") if source.stale else Cell("ok", tone="good")

@@ -1,0 +1,154 @@
+"""The overview, the list of all findings with the plan, and the page of one action."""
+
+from datetime import datetime, timedelta
+from typing import Final
+from xml.etree.ElementTree import Element
+
+from litestar.exceptions import NotFoundException
+from msgspec.structs import replace
+
+from colocation_advisor.report import wording
+from colocation_advisor.report.html import render_costs
+from colocation_advisor.report.markup import element
+from colocation_advisor.report.outline import format_costs
+from colocation_advisor.report.plan_outline import Detail
+from colocation_advisor.report.plots import render_trend
+from colocation_advisor.server.ui.context import Content, Context
+from colocation_advisor.server.ui.listing import MISSING, Cell, Listing, count_cell, render_listings
+from colocation_advisor.server.ui.parts import (
+    bullets,
+    cost_cell,
+    list_other_causes,
+    list_pairs,
+    note,
+    panel,
+    render_action,
+    tiles,
+)
+from featurestore.findings.published import read_time_lost
+from featurestore.findings.records import TrackedFinding
+
+_NEWS_PERIOD: Final = timedelta(days=7)
+_MAX_NEWS: Final = 5
+
+
+def render_overview(context: Context) -> Content:
+    """Say how much time is lost, to whom, what to do next, and what has changed."""
+    findings = context.findings
+    if not findings.workloads and not findings.all_causes:
+        yield element("h1", "", "Nothing has been learned yet")
+        yield note(
+            "Findings appear after colocate collect and colocate learn, which the server runs on its schedule."
+        )
+        yield element("p", "", context.link("Check the data sources", "health"))
+        return
+    yield element("h1", "", _describe_result(context))
+    yield note(wording.describe_scope(findings))
+    if costs := wording.describe_accounts(findings):
+        yield element("p", "", costs)
+    news = [record for record in findings.tracked if context.now - _changed_at(record) <= _NEWS_PERIOD]
+    resolved = sum(record.state != "open" for record in news)
+    # The trend below shows request time, so this figure does too if any was measured.
+    with_latency = [pair for pair in context.open_pairs if not pair.is_from_pressure]
+    lost = format_costs(with_latency or context.open_pairs)
+    yield tiles(
+        {
+            "Lost to noisy neighbours": "none measured" if lost == MISSING.text else lost,
+            "Open findings": f"{sum(map(context.is_open, findings.all_causes)):,}",
+            "New in 7 days": f"{len(news) - resolved:,}",
+            "Resolved in 7 days": f"{resolved:,}",
+        }
+    )
+    charts = render_costs(findings, context.link_workload)
+    yield element(
+        "div",
+        "columns",
+        *charts,
+        panel("Trend of the request time lost to noisy neighbours", _render_trend(context)),
+        panel("Next action", *_render_next_action(context)),
+    )
+    yield panel(
+        "What is new", _render_news(context, news), element("p", "", context.link("All findings", "findings"))
+    )
+
+
+def render_findings(context: Context) -> Content:
+    """List all findings, the plan, and what the data could not show."""
+    findings = context.findings
+    yield element("h1", "", "Findings")
+    yield note("Select a slowdown to see its evidence. Time lost adds up the extra latency of all requests.")
+    pairs = list_pairs(context, "Noisy neighbours", findings.findings, wording.describe_result(findings))
+    yield from render_listings(context, pairs, list_other_causes(context, findings.other_causes), _list_plan(context))
+    if findings.notes:
+        yield panel("Missing data and limitations", bullets(findings.notes))
+
+
+def render_step(context: Context) -> Content:
+    """Show one action of the plan in full."""
+    plan = {str(action.rank): action for action in context.findings.plan}
+    action = plan.get(context.require("name"))
+    if action is None:
+        raise NotFoundException("The current plan has no such action. The Findings page lists the plan.")
+    yield element("h1", "", f"Action {action.rank} of {len(plan)}")
+    yield note("Each action assumes that those before it have been applied. Each training renews the plan.")
+    if not context.is_needed(action):
+        yield element("p", "warning", "The findings behind this action are resolved. Do not apply it.")
+    yield panel(action.title, render_action(context, action, Detail.EVERYTHING))
+
+
+def _list_plan(context: Context) -> Listing:
+    rows = []
+    for action in filter(context.is_needed, context.findings.plan):
+        title = Cell(action.title, link=("action", {"name": str(action.rank)}))
+        rows.append([count_cell(action.rank), title, cost_cell(action.gain_s_per_day)])
+    return Listing("What to do", ("#Step", "Action", "#Gain"), rows)
+
+
+def _describe_result(context: Context) -> str:
+    if context.findings.findings and not context.open_pairs:
+        return "No finding of a noisy neighbour is open."
+    return wording.describe_result(replace(context.findings, findings=context.open_pairs))
+
+
+def _render_trend(context: Context) -> Element:
+    history = read_time_lost(context.snapshot, context.cluster)
+    if len(history) < 2:
+        return note("The trend has one point for each hour in which a model was trained. It appears with the second.")
+    if not any(point.s_per_day for point in history):
+        return note("No such loss was measured. The trend needs a latency metric, and does not include waiting.")
+    return render_trend([point.at.timestamp() for point in history], [point.s_per_day for point in history])
+
+
+def _render_next_action(context: Context) -> Content:
+    action = next(filter(context.is_needed, context.findings.plan), None)
+    if action is None:
+        yield note("The plan has no action. The Findings page lists what the data could not show.")
+        return
+    yield element("p", "lead", action.title)
+    yield render_action(context, replace(action, changes=[]), Detail.GAIN_AND_COST)
+    url = context.url("workload", name=action.victims[0]) if action.victims else context.url("findings")
+    yield element("p", "", element("a", "button", "See the evidence and the fix", href=url))
+
+
+def _changed_at(record: TrackedFinding) -> datetime:
+    return record.resolved_at or record.first_seen
+
+
+def _render_news(context: Context, news: list[TrackedFinding]) -> Element:
+    if not news:
+        return note("No finding was opened or resolved in the last 7 days.")
+    news = sorted(news, key=lambda record: (_changed_at(record), record.latency_cost_s_per_day or 0.0), reverse=True)
+    return element("ul", "news", *(_render_change(context, record) for record in news[:_MAX_NEWS]))
+
+
+def _render_change(context: Context, record: TrackedFinding) -> Element:
+    badge = element("span", "badge", "new" if record.state == "open" else "resolved")
+    place = (
+        context.link_workload(record.victim) if record.victim else context.link(record.node, "node", name=record.node)
+    )
+    cause = context.link_workload(record.aggressor) if record.aggressor else wording.CAUSES[record.cause]
+    age_s = max((context.now - _changed_at(record)).total_seconds(), 1.0)
+    detail = f" {wording.format_duration(age_s)} ago."
+    if record.resolution:
+        detail += f" {record.resolution.explanation}"
+    return element("li", "", badge, " ", place, ", slowed down by ", cause, ".", element("span", "quiet", detail))

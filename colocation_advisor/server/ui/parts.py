@@ -1,0 +1,131 @@
+"""Elements and tables that several pages share."""
+
+from collections.abc import Iterable, Mapping, Sequence
+from xml.etree.ElementTree import Element
+
+from colocation_advisor.report import wording
+from colocation_advisor.report.html import render_block
+from colocation_advisor.report.markup import element
+from colocation_advisor.report.plan_outline import Detail, outline_action
+from colocation_advisor.report.plots import render_timeline
+from colocation_advisor.server.ui.context import Context
+from colocation_advisor.server.ui.listing import MISSING, Cell, Listing, node_cell, time_cell, workload_cell
+from colocation_advisor.server.webhook.decision_log import STORE_TIMEOUT
+from featurestore.finding_records import Action
+from featurestore.findings.records import Finding, NoisyNeighbour, OtherCause
+from featurestore.store.database import Store
+from featurestore.store.timelines import read_timeline
+from pipeline.errors import ColocationError
+from rules.webhook_status import WebhookStatus
+
+
+def panel(title: str, *content: Element | None) -> Element:
+    """Put content into a box with a heading."""
+    return element("section", "panel", element("h2", "", title), *content)
+
+
+def note(text: str) -> Element:
+    """Return a paragraph that explains the content, or its absence."""
+    return element("p", "quiet", text)
+
+
+def bullets(items: Iterable[str]) -> Element:
+    """Return a list of sentences."""
+    return element("ul", "", *(element("li", "", item) for item in items))
+
+
+def tiles(figures: Mapping[str, str]) -> Element:
+    """Show a few labelled figures in large type."""
+    row = element("dl", "tiles")
+    for label, value in figures.items():
+        row.append(element("div", "", element("dt", "", label), element("dd", "", value)))
+    return row
+
+
+def cost_cell(lost_s: float | None, largest_s: float = 0.0) -> Cell:
+    """Show a time lost per day, with a bar if the column's largest value is given."""
+    if not lost_s:
+        return MISSING
+    return Cell(wording.format_daily(lost_s), lost_s, share=lost_s / largest_s if largest_s else None)
+
+
+def render_action(context: Context, action: Action, detail: Detail) -> Element:
+    """Show an action without its title. The page's script adds a copy button to each command."""
+    step = outline_action(action, context.names, detail)
+    return element("div", "plan", *map(render_block, step.blocks))
+
+
+def render_history(context: Context, *, node: str = "", workload: str = "", first: Sequence[str] = ()) -> Element:
+    """Draw the result of `read_timeline`, or say why there is none."""
+    title = "CPU usage by workload" if node else "CPU usage on its nodes"
+    store = Store(context.backend.settings.store.path, STORE_TIMEOUT)
+    if not store.path.exists():
+        return panel(
+            title, note("This server has no stored history. If it is a replica, open this page on the writer.")
+        )
+    try:
+        timeline = store.read(
+            lambda con: read_timeline(con, context.cluster, node=node, workload=workload, first=first)
+        )
+    except ColocationError as error:
+        return panel(title, note(f"The history cannot be read now ({error}). Reload the page to try again."))
+    if timeline is None:
+        return panel(title, note("No usage is stored for it. The Health page shows whether windows are collected."))
+    if any(timeline.latency_s):
+        title = "Latency, and the CPU usage of the neighbours on its nodes"
+    return panel(title, render_timeline(timeline, context.link_workload))
+
+
+def list_pairs(context: Context, title: str, pairs: Sequence[NoisyNeighbour], empty: str = "") -> Listing:
+    """List noisy neighbours with their state. The slowdown links to the evidence."""
+    rows = []
+    for pair in pairs:
+        evidence = ("pair", {"victim": pair.victim, "aggressor": pair.aggressor})
+        rows.append(
+            [
+                workload_cell(context, pair.victim),
+                workload_cell(context, pair.aggressor),
+                Cell(wording.format_harm(pair), pair.slowdown, evidence),
+                *_describe_state(context, pair),
+                _describe_webhook(context.webhook[pair.subject.id]),
+            ]
+        )
+    return Listing(
+        title, ("Victim", "Aggressor", "#Slowdown", "#Time lost", "#First seen", "State", "Webhook"), rows, empty
+    )
+
+
+def list_other_causes(context: Context, findings: Sequence[OtherCause]) -> Listing:
+    """List the slowdowns for which no neighbour is to blame."""
+    rows = []
+    for finding in findings:
+        subject = finding.subject
+        place = workload_cell(context, subject.victim) if subject.victim else node_cell(subject.node)
+        cause = wording.capitalize(wording.CAUSES[finding.cause])
+        rows.append(
+            [
+                place._replace(text=wording.describe_other_cause(finding, context.names)),
+                Cell(cause),
+                Cell(wording.format_slowdown(finding), finding.slowdown),
+                *_describe_state(context, finding),
+                _describe_webhook(context.webhook[subject.id]),
+            ]
+        )
+    headers = ("Where", "Cause", "#Slowdown", "#Time lost", "#First seen", "State", "Webhook")
+    return Listing("Slow for other reasons", headers, rows)
+
+
+def _describe_state(context: Context, finding: Finding) -> list[Cell]:
+    record = context.tracked.get(finding.subject.id)
+    first_seen = time_cell(record.first_seen if record else None)
+    if not context.is_open(finding):
+        return [MISSING, first_seen, Cell("resolved", tone="good")]
+    return [Cell(wording.format_cost(finding), finding.latency_cost_s_per_day), first_seen, Cell("open")]
+
+
+def _describe_webhook(status: WebhookStatus) -> Cell:
+    if status.acts:
+        return Cell("acts", tone="good")
+    if status.setting:
+        return Cell(f"does not act; see {status.setting}", tone="fair")
+    return Cell(status.explanation)

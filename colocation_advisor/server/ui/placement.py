@@ -1,0 +1,159 @@
+"""The webhook's decisions, the form that asks for a recommendation, and the trials."""
+
+from typing import Final
+from xml.etree.ElementTree import Element
+
+import msgspec
+import yaml
+
+from colocation_advisor.report import wording
+from colocation_advisor.report.blocks import Patch
+from colocation_advisor.report.html import build_table, collapse, render_block
+from colocation_advisor.report.markup import element
+from colocation_advisor.report.trial_html import render_trials
+from colocation_advisor.server.api.recommendations import recommend_all
+from colocation_advisor.server.ui.context import Content, Context, Row
+from colocation_advisor.server.ui.listing import (
+    Cell,
+    Listing,
+    node_cell,
+    render_filters,
+    render_listing,
+    render_select,
+    time_cell,
+    workload_cell,
+)
+from colocation_advisor.server.ui.parts import bullets, note, panel, tiles
+from jobs.runtime.json_conversion import to_jsonable
+from pipeline.errors import ColocationError
+from pipeline.workload_names import WorkloadName
+from rules.framework.score_scaling import format_score
+from rules.view.policy_settings import MODES
+
+#: Only this many of the newest decisions can be searched and sorted.
+_MAX_DECISIONS: Final = 500
+_PAGE_SIZE: Final = 10
+_MAX_NODES: Final = 20
+_EXAMPLE_KINDS: Final = {"deployment": "Deployment", "statefulset": "StatefulSet", "job": "Job"}
+
+
+def render_placement(context: Context) -> Content:
+    """Show what the webhook did, what it would do, and whether that helps."""
+    advice = context.backend.settings.advice
+    modes = [f"{mode} in {namespace}" for namespace, mode in advice.namespaces.items()]
+    yield element("h1", "", "Placement")
+    yield note(
+        f"The webhook's mode is {wording.join_names([f'{advice.mode} by default', *modes], _PAGE_SIZE)}."
+        " In mode observe, it records its advice and changes no pod."
+    )
+    namespace = context.query.get("namespace")
+    filters = {"namespace": namespace} if namespace else {}
+    decisions = list_decisions(context, _PAGE_SIZE, **filters)
+    yield render_filters(context, [decisions], context.table("placements")["namespace"].unique().to_pylist())
+    yield render_listing(context, decisions)
+    yield panel("Ask for a recommendation", _render_form(context), element("div", id="answer", aria_live="polite"))
+    yield element("section", "", element("h2", "", "Trials"), _render_trials(context))
+
+
+def list_decisions(context: Context, page_size: int, **filters: str) -> Listing:
+    """List the newest admission decisions that match the filters."""
+    rows = [
+        [
+            time_cell(row["at"]),
+            Cell(f"{row['namespace']}/{row['pod']}", namespace=row["namespace"]),
+            workload_cell(context, row["function"])._replace(namespace=""),
+            Cell(row["mode"]),
+            Cell(_describe_outcome(row), link=("decision", {"name": row["decision"]})),
+            node_cell(row.get("node")),
+        ]
+        for row in context.backend.decisions.find({"cluster": context.cluster, **filters}, _MAX_DECISIONS)[
+            :_MAX_DECISIONS
+        ]
+    ]
+    headers = ("Time", "Pod", "Workload", "Mode", "Outcome", "Ran on")
+    empty = "No decision was found. On a replica, and while the store is busy, older ones can be missing."
+    return Listing("Latest decisions", headers, rows, empty, page_size)
+
+
+def render_decision(context: Context) -> Content:
+    """Show one decision with its reasons."""
+    row = context.backend.decisions.get(context.require("name"))
+    yield element("h1", "", f"Decision for {row['namespace']}/{row['pod']}")
+    figures = {"Time": time_cell(row["at"]).text, "Mode": row["mode"], "Outcome": _describe_outcome(row)}
+    figures["Ran on"] = row.get("node") or "not known"
+    if row.get("harm") is not None:
+        figures["Expected slowdown there"] = wording.format_share(row["harm"])
+        figures["On an average node"] = wording.format_share(row["baseline_harm"])
+    yield tiles(figures)
+    if row["function"]:
+        yield element("p", "", "Workload: ", context.link_workload(row["function"]))
+    document = msgspec.json.decode(msgspec.json.encode(row["document"]))  # A stored document is raw JSON.
+    yield panel("Reasons", *_render_reasons(context, document))
+
+
+def render_recommendations(context: Context, body: bytes) -> Content:
+    """Answer the form, whose body is what ``POST /v1/recommendations`` accepts."""
+    for result in recommend_all(context.backend.recommend, body, context.query):
+        document = to_jsonable(result)
+        yield element(
+            "h3", "", f"{result.namespace}/{result.pod} in mode {result.mode}: {_describe_outcome(document)}"
+        )
+        yield from _render_reasons(context, document)
+
+
+def _describe_outcome(decision: Row) -> str:
+    return str(decision["outcome"]) if decision["satisfiable"] else f"{decision['outcome']}; no node fits"
+
+
+def _render_reasons(context: Context, document: Row) -> Content:
+    """Render a recommendation in JSON form. That of a decision may be empty, if its namespace exceeded its quota."""
+    sentences = [reason["sentence"] for reason in document.get("reasons", ())]
+    yield bullets(sentences) if sentences else note("No reasons were recorded.")
+    if skipped := document.get("skipped_rules"):
+        yield element("p", "warning", f"Rules that were late or failed: {', '.join(skipped)}.")
+    if nodes := document.get("nodes"):
+        rows = [_describe_ranked_node(context, node) for node in nodes[:_MAX_NODES]]
+        yield build_table("Nodes, best first", ("Node, best first", "#Score", "Why"), rows, len(nodes))
+    for key, title in (("affinity", "Affinity"), ("patch", "JSON patch, as YAML")):
+        if document.get(key):
+            lines = yaml.safe_dump(document[key], sort_keys=False).splitlines()
+            yield collapse(title, element("div", "plan", render_block(Patch(lines))))
+
+
+def _describe_ranked_node(context: Context, node: Row) -> list[Element | str]:
+    link = context.link(node["name"], "node", name=node["name"])
+    return [link, format_score(node["score"]), "; ".join(node.get("reasons", ()))]
+
+
+def _render_form(context: Context) -> Element:
+    manifest = element("textarea", id="manifest", rows=10, spellcheck="false", required="")
+    manifest.text = yaml.safe_dump(_build_example(context), sort_keys=False, default_flow_style=None)
+    label = element("label", "", "A Pod or workloads, as YAML or JSON. Nothing is created or recorded.", manifest)
+    mode = render_select("mode", {mode: mode for mode in MODES}, "prefer")
+    controls = element("p", "controls", mode, element("button", "button", "Recommend"))
+    return element("form", "", label, controls, id="recommend", data_cluster=context.cluster)
+
+
+def _build_example(context: Context) -> Row:
+    """Return a manifest of the victim that loses the most time."""
+    victim = context.open_pairs[0].victim if context.open_pairs else "default/deployment/example"
+    namespace, kind, name = WorkloadName.parse(victim)
+    spec = {"containers": [{"name": "main", "image": "example"}]}
+    if kind in _EXAMPLE_KINDS:
+        return {
+            "apiVersion": "batch/v1" if kind == "job" else "apps/v1",
+            "kind": _EXAMPLE_KINDS[kind],
+            "metadata": {"name": name, "namespace": namespace},
+            "spec": {"template": {"metadata": {"labels": {"app": name}}, "spec": spec}},
+        }
+    labels = {"openwhisk/namespace": namespace, "openwhisk/action": name}
+    metadata = {"name": "example", "namespace": "openwhisk", "labels": labels}
+    return {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec}
+
+
+def _render_trials(context: Context) -> Element:
+    try:
+        statuses = context.backend.get_trials()
+    except ColocationError as error:
+        return note(f"The trials cannot be read: {error}")
+    return render_trials([status for status in statuses if status.trial.cluster == context.cluster], context.now, 3)

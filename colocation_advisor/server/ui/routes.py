@@ -1,0 +1,171 @@
+"""Routes of the web UI.
+
+Every page's URL, ``/ui/PAGE``, returns the same public file without data. Its script fetches the content from
+``/v1/pages/PAGE`` with the user's token, so the server needs no cookies or sessions.
+"""
+
+from collections.abc import Callable, Iterable, Mapping
+from datetime import UTC, datetime
+from importlib import resources
+from pathlib import PurePath
+from typing import Final
+from xml.etree.ElementTree import Element
+
+from litestar import MediaType, Response, Router, get, post
+from litestar.exceptions import NotFoundException
+from litestar.params import FromPath, RawBody
+
+from colocation_advisor.report.html import read_style_sheet
+from colocation_advisor.report.markup import element, to_html
+from colocation_advisor.server.api import recommendations
+from colocation_advisor.server.api.findings import select_cluster
+from colocation_advisor.server.ui import health, nodes, overview, placement, requirements, workloads
+from colocation_advisor.server.ui.context import Backend, Content, Context
+from colocation_advisor.server.ui.listing import render_select
+from jobs.runtime.digest_headers import etag_matches, sha256_bytes
+from jobs.runtime.litestar_setup import HttpRequest, as_problem, read_query, with_query
+from pipeline.errors import CorruptFileError, SourceError
+
+PAGES: Final[Mapping[str, Callable[[Context], Content]]] = {
+    "overview": overview.render_overview,
+    "findings": overview.render_findings,
+    "action": overview.render_step,
+    "workloads": workloads.render_workloads,
+    "workload": workloads.render_workload,
+    "pair": workloads.render_pair,
+    "nodes": nodes.render_nodes,
+    "node": nodes.render_node,
+    "placement": placement.render_placement,
+    "decision": placement.render_decision,
+    "requirements": requirements.render_requirements,
+    "health": health.render_health,
+}
+_PARAMETERS: Final = {
+    "cluster": "The default is the cluster that the webhook serves",
+    "name": "The workload, node, action or decision to show",
+    "victim": "For the page of a pair",
+    "aggressor": "For the page of a pair",
+    "search": "Only rows that contain this text",
+    "namespace": "Only rows of this namespace",
+    "table": "Title of the table to which sort and offset apply",
+    "sort": "Header of a column, after a minus sign for descending order",
+    "offset": "Number of rows to skip",
+}
+_MEDIA_TYPES: Final = {".html": "text/html", ".css": "text/css", ".js": "text/javascript", ".svg": "image/svg+xml"}
+_HEADERS: Final = {
+    # Allow only this server as an origin, and no inline scripts or styles.
+    "Content-Security-Policy": (
+        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self';"
+        " base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
+    ),
+    "X-Content-Type-Options": "nosniff",
+    "Referrer-Policy": "no-referrer",
+    "Cross-Origin-Resource-Policy": "same-origin",
+    # Always revalidate, so that a browser never mixes files of different versions.
+    "Cache-Control": "no-cache",
+}
+
+
+def create_router(backend: Backend) -> Router:
+    """Create the routes of the pages and of their static files."""
+
+    @get(
+        "/v1/pages/{page:str}",
+        operation_id="page_content",
+        summary="Get the content of a page of the web UI; its markup can change",
+        media_type=MediaType.HTML,
+        problems=(404, 503),
+        sync_to_thread=True,
+    )
+    def get_content(request: HttpRequest, page: FromPath[str]) -> Response[str]:
+        if page not in PAGES:
+            raise NotFoundException(f"There is no page {page!r:.60}.")
+        # Mail and chat programs add parameters to the links in alerts.
+        query = {
+            name: value for name, value in read_query(request, allow_unknown=True).items() if name in _PARAMETERS
+        }
+        context = _build_context(backend, page, query)
+        return respond_with_html(
+            [*_render_clusters(context), *health.render_warnings(context), *PAGES[page](context)]
+        )
+
+    @post(
+        "/v1/pages/recommendations",
+        operation_id="page_recommendations",
+        summary="Get the result of POST /v1/recommendations as HTML for the web UI",
+        status_code=200,
+        media_type=MediaType.HTML,
+        read_only=True,
+        sync_to_thread=True,
+    )
+    def recommend(request: HttpRequest, body: RawBody) -> Response[str]:
+        context = _build_context(backend, "placement", read_query(request))
+        return respond_with_html(placement.render_recommendations(context, body))
+
+    return Router(
+        "/",
+        route_handlers=[
+            _create_static_router(),
+            with_query(get_content, _PARAMETERS),
+            with_query(recommend, recommendations.PARAMETERS),
+        ],
+        exception_handlers={SourceError: as_problem(503), CorruptFileError: as_problem(503)},
+    )
+
+
+def respond_with_html(content: Iterable[Element]) -> Response[str]:
+    """Return the content of a page, which no cache may keep."""
+    headers = {**_HEADERS, "Cache-Control": "no-store"}
+    return Response("".join(map(to_html, content)), headers=headers, media_type=MediaType.HTML)
+
+
+def _build_context(backend: Backend, page: str, query: Mapping[str, str]) -> Context:
+    snapshot = backend.get_snapshot()
+    cluster = select_cluster(query.get("cluster"), snapshot, backend.settings) or snapshot.clusters[0]
+    return Context(backend, snapshot, cluster, page, query, datetime.now(UTC))
+
+
+def _render_clusters(context: Context) -> Content:
+    clusters = {name: name for name in sorted({context.cluster, *context.snapshot.clusters})}
+    if len(clusters) > 1:
+        yield element("div", "clusters", render_select("cluster", clusters, context.cluster))
+
+
+def _create_static_router() -> Router:
+    files = {
+        file.name: file.read_bytes()
+        for file in resources.files("colocation_advisor.server.ui").joinpath("static").iterdir()
+        if PurePath(file.name).suffix in _MEDIA_TYPES
+    }
+    files["findings.css"] = read_style_sheet().encode()
+    # All URLs are relative, so that a proxy can serve the UI under a prefix.
+    files["root.html"] = files["index.html"].replace(b'"../page/', b'"page/')
+    digests = {name: sha256_bytes(content)[:32] for name, content in files.items()}
+
+    def respond(request: HttpRequest, name: str) -> Response[bytes]:
+        if name not in files:
+            raise NotFoundException(f"file {name!r} not found")
+        headers = {**_HEADERS, "ETag": f'"{digests[name]}"'}
+        if etag_matches(request.headers.get("if-none-match", ""), digests[name]):
+            return Response(b"", status_code=304, headers=headers)
+        return Response(files[name], headers=headers, media_type=_MEDIA_TYPES[PurePath(name).suffix])
+
+    @get("/", operation_id="home", summary="Open the web UI", media_type=MediaType.HTML)
+    async def get_home(request: HttpRequest) -> Response[bytes]:
+        return respond(request, "root.html")
+
+    @get("/ui/{page:str}", operation_id="page", summary="Open a page of the web UI", media_type=MediaType.HTML)
+    async def get_page(request: HttpRequest) -> Response[bytes]:
+        return respond(request, "index.html")
+
+    @get(
+        "/page/{file:str}",
+        operation_id="page_file",
+        summary="Get a script, style sheet or image of the web UI",
+        media_type="*/*",
+        problems=(404,),
+    )
+    async def get_file(request: HttpRequest, file: FromPath[str]) -> Response[bytes]:
+        return respond(request, file)
+
+    return Router("/", route_handlers=[get_home, get_page, get_file])

@@ -1,0 +1,243 @@
+"""The list of workloads, the page of one workload, and the evidence on one pair."""
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Final
+
+from litestar.exceptions import NotFoundException
+
+from colocation_advisor.report import wording
+from colocation_advisor.report.html import render_card, render_costs
+from colocation_advisor.report.markup import element
+from colocation_advisor.report.outline import format_costs, group_pairs, measure_loss, sum_costs, sum_waiting
+from colocation_advisor.report.pair_wording import describe_checks, describe_evidence
+from colocation_advisor.report.plan_outline import Detail
+from colocation_advisor.server.ui.context import Content, Context, Row
+from colocation_advisor.server.ui.listing import (
+    MISSING,
+    Cell,
+    Listing,
+    node_cell,
+    render_filters,
+    render_listing,
+    render_listings,
+    time_cell,
+    workload_cell,
+)
+from colocation_advisor.server.ui.parts import (
+    bullets,
+    cost_cell,
+    list_other_causes,
+    list_pairs,
+    note,
+    panel,
+    render_action,
+    render_history,
+    tiles,
+)
+from colocation_advisor.server.ui.placement import list_decisions
+from featurestore.findings.published import read_plots
+from featurestore.findings.ranking import format_cores
+from featurestore.findings.records import NoisyNeighbour
+from featurestore.findings.service_explanation import describe_workload
+from featurestore.interference_classes import describe_profile
+from featurestore.verdicts import Reason, Verdict
+
+_MAX_ACTIONS: Final = 5
+_SHORT_PAGE: Final = 10
+_VERDICT_ORDER: Final = (Verdict.SUSPECTED, Verdict.UNKNOWN, Verdict.CLEARED)
+
+
+def render_workloads(context: Context) -> Content:
+    """List the profiles, beginning with the workloads that lose or cost the most time."""
+    suffered = group_pairs("victim", context.open_pairs)
+    caused = group_pairs("aggressor", context.open_pairs)
+    largest_s = max(map(measure_loss, [*suffered.values(), *caused.values()]), default=0.0)
+    profiles = {row["workload"]: row for row in context.rows("workload_summaries")}
+    rows = []
+    for name in sorted(profiles, key=lambda name: -measure_loss(suffered[name] + caused[name])):
+        profile = profiles[name]
+        rows.append(
+            [
+                workload_cell(context, name),
+                Cell(profile["interference_class"] or "unknown"),
+                _loss_cell(suffered[name], largest_s),
+                _loss_cell(caused[name], largest_s),
+                Cell(profile["dominant"] or "-"),
+                _cores_cell(profile["cpu_cores"]),
+                _memory_cell(profile["memory_bytes"]),
+                Cell("yes" if profile["assessed"] else (profile["reason"] or "no").replace("_", " ")),
+            ]
+        )
+    headers = ("Workload", "Class", "#Loses", "#Costs others", "Main resource", "#CPU", "#Memory", "Assessed")
+    yield element("h1", "", "Workloads")
+    yield note(
+        "A noisy workload slows down its neighbours, and a sensitive one is slowed down by them. The times are"
+        " those of open noisy neighbours. CPU and memory are a pod's 90th percentile, or one activation's usage."
+    )
+    yield from render_listings(
+        context, Listing("Profiles", headers, rows, "Profiles appear after the first training.")
+    )
+
+
+def render_workload(context: Context) -> Content:
+    """Show who slows a workload and whom it slows, with the evidence, the fix and its placement."""
+    name = context.require_workload("name")
+    pods = context.rows("placements", function=name) or context.rows("placements", workload=name)
+    decisions = list_decisions(context, _SHORT_PAGE, function=name)
+    if name not in context.names and not pods and not decisions.rows:
+        raise NotFoundException(
+            f"There is no workload {name} in cluster {context.cluster}. It may have been deleted, or it has"
+            " not been collected yet. Look for it under Workloads."
+        )
+    suffered = [pair for pair in context.findings.findings if pair.victim == name]
+    caused = [pair for pair in context.findings.findings if pair.aggressor == name]
+    involved = [pair for pair in context.findings.findings if name in (pair.victim, pair.aggressor)]
+    other_causes = [finding for finding in context.findings.other_causes if name in finding.victims]
+    yield element("h1", "", name)
+    if not pods and context.table("placements").num_rows:
+        yield element("p", "warning", "No pod of this workload is running. This page shows what was learned earlier.")
+    yield from _warn_of_earlier_findings(context, name)
+    yield from _render_profile(context, name, suffered, caused)
+    if charts := list(render_costs(context.findings, context.link_workload, name)):
+        yield element("div", "columns", *charts)
+    yield render_history(context, workload=name, first=[pair.aggressor for pair in suffered])
+    leading = [list_pairs(context, "Who slows it", suffered), list_pairs(context, "Whom it slows", caused)]
+    leading.append(list_other_causes(context, other_causes))
+    trailing = [_list_other_neighbours(context, name), _list_pods(pods), decisions]
+    yield render_filters(context, leading + trailing)
+    yield from (
+        render_listing(context, replace(listing, page_size=_SHORT_PAGE)) for listing in leading if listing.rows
+    )
+    yield from _render_cards(context, involved[:1])
+    yield from _render_actions(context, name, involved)
+    yield from (render_listing(context, listing) for listing in trailing if listing.rows or listing.empty)
+
+
+def render_pair(context: Context) -> Content:
+    """Explain the verdict on one victim and one aggressor."""
+    victim = context.require_workload("victim")
+    aggressor = context.require_workload("aggressor")
+    explanations = context.backend.explain(context.snapshot, victim, aggressor, context.cluster, None)
+    yield element("h1", "", "Effect of ", context.link_workload(aggressor), " on ", context.link_workload(victim))
+    pairs = [pair for pair in context.findings.findings if pair.victim == victim and pair.aggressor == aggressor]
+    yield from _render_cards(context, pairs)
+    for explanation in explanations:
+        node_type = f" on node type {explanation['node_type']}" if explanation["node_type"] else ""
+        yield panel(f"Verdict{node_type}: {explanation['verdict']}", *_render_explanation(explanation))
+    yield from _render_actions(context, "", pairs)
+
+
+def _warn_of_earlier_findings(context: Context, name: str) -> Content:
+    """Name the findings that are still open, and so can raise an alert, although the last fit did not show them."""
+    current = {finding.subject.id for finding in context.findings.all_causes}
+    phrases = []
+    for record in context.findings.tracked:
+        if record.state == "open" and record.id not in current and name in (record.victim, record.aggressor):
+            cause = context.shorten(record.aggressor) or wording.CAUSES[record.cause]
+            last_seen = time_cell(record.last_seen).text
+            phrases.append(f"{cause} slowed down {context.shorten(record.victim)}, last seen {last_seen}")
+    if phrases:
+        text = wording.join_names(phrases, _SHORT_PAGE, "; ")
+        yield element("p", "warning", f"Still open, but not confirmed by the last fit: {text}.")
+
+
+def _render_explanation(explanation: Row) -> Content:
+    yield element("p", "", f"Result: {explanation['summary']}.")
+    yield element("p", "", f"Meaning: {explanation['meaning']}.")
+    sections = {
+        "Evidence": list(describe_evidence(explanation)),
+        "Checks": list(describe_checks(explanation)),
+        "To improve the estimate": explanation["missing"],
+    }
+    for title, sentences in sections.items():
+        if sentences:
+            yield element("h3", "", title)
+            yield bullets(sentences)
+
+
+def _render_profile(
+    context: Context, name: str, suffered: Sequence[NoisyNeighbour], caused: Sequence[NoisyNeighbour]
+) -> Content:
+    suffered = list(filter(context.is_open, suffered))
+    caused = list(filter(context.is_open, caused))
+    figures = {
+        "Lost to noisy neighbours": format_costs(suffered),
+        "Costs its neighbours": cost_cell(sum_costs(caused)).text,
+        "Makes its neighbours wait": cost_cell(sum_waiting(caused)).text,
+    }
+    for profile in context.rows("workload_summaries", workload=name):
+        clauses = filter(None, [describe_profile(profile), describe_workload(profile)])
+        yield note(" ".join(f"{wording.capitalize(clause)}." for clause in clauses))
+        figures["Main resource"] = profile["dominant"] or "-"
+        cpu_label = "CPU of an activation" if profile["signal"] == "activations" else "CPU, 90th percentile"
+        figures[cpu_label] = _cores_cell(profile["cpu_cores"]).text
+        figures["Memory"] = _memory_cell(profile["memory_bytes"]).text
+        figures["Network usage"] = profile["network"] or "-"
+        figures["Disk usage"] = profile["disk"] or "-"
+    yield tiles({label: value for label, value in figures.items() if value != "-"})
+
+
+def _render_actions(context: Context, victim: str, pairs: Sequence[NoisyNeighbour]) -> Content:
+    """Show the actions that help a victim or resolve one of the pairs."""
+    ranks = {pair.rank for pair in pairs}
+    plan = [action for action in context.findings.plan if victim in action.victims or ranks & set(action.findings)]
+    plan = list(filter(context.is_needed, plan))
+    if not plan:
+        if any(map(context.is_open, pairs)):
+            yield panel("What to do", note("The plan has no action for this. See the notes on the Findings page."))
+        return
+    first, *later = plan[:_MAX_ACTIONS]
+    section = panel("What to do", element("p", "lead", first.title))
+    if first.rank > 1:
+        earlier = context.link("the earlier steps", "findings")
+        section.append(element("p", "", f"This is step {first.rank} of the plan. Apply ", earlier, " first."))
+    section.append(render_action(context, first, Detail.REASON))
+    section.append(element("p", "", context.link("Patches, undo and rejected remedies", "action", name=first.rank)))
+    for action in later:
+        section.append(
+            element("p", "", f"Step {action.rank}: ", context.link(action.title, "action", name=action.rank))
+        )
+    yield section
+
+
+def _render_cards(context: Context, pairs: Sequence[NoisyNeighbour]) -> Content:
+    plots = read_plots(context.snapshot, context.cluster)
+    for pair in pairs:
+        card = render_card(pair, plots, context.names)
+        record = context.tracked.get(pair.subject.id)
+        if record and record.resolution:
+            card.insert(1, element("p", "good", f"Resolved. {record.resolution.explanation}"))
+        card.append(note(context.webhook[pair.subject.id].explanation))
+        yield card
+
+
+def _list_other_neighbours(context: Context, victim: str) -> Listing:
+    pairs = context.rows("pairs", victim=victim, node_type="")
+    pairs = [pair for pair in pairs if pair["activations"] and pair["verdict"] in _VERDICT_ORDER]
+    rows = []
+    for pair in sorted(pairs, key=lambda pair: _VERDICT_ORDER.index(pair["verdict"])):
+        verdict = Cell(pair["verdict"], link=("pair", {"victim": victim, "aggressor": pair["aggressor"]}))
+        rows.append([workload_cell(context, pair["aggressor"]), verdict, Cell(Reason(pair["reason"]).explanation)])
+    return Listing("Other neighbours", ("Neighbour", "Verdict", "Why"), rows, page_size=_SHORT_PAGE)
+
+
+def _list_pods(pods: Sequence[Row]) -> Listing:
+    rows = [
+        [Cell(pod["pod"]), node_cell(pod["node"]), _cores_cell(pod["cpu_request_cores"]), time_cell(pod["started"])]
+        for pod in pods
+    ]
+    return Listing("Pods", ("Pod", "Node", "#CPU request", "#Started"), rows, page_size=_SHORT_PAGE)
+
+
+def _loss_cell(pairs: Sequence[NoisyNeighbour], largest_s: float) -> Cell:
+    cell = cost_cell(measure_loss(pairs), largest_s)
+    return cell._replace(text=format_costs(pairs))
+
+
+def _cores_cell(cores: float | None) -> Cell:
+    return MISSING if cores is None else Cell(format_cores(cores), cores)
+
+
+def _memory_cell(size: float | None) -> Cell:
+    return MISSING if size is None else Cell(f"{size / 2**20:,.0f} MiB", size)

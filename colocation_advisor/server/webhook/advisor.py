@@ -1,0 +1,158 @@
+"""The advisor, which runs the placement rules for a pod to decide on which nodes it should run."""
+
+import uuid
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from datetime import UTC, datetime
+from typing import Any, Final
+
+from colocation_advisor.server.schemas import RecommendationRequest
+from colocation_advisor.server.state.snapshot_loader import StateLoader
+from featurestore.trial_records import ARM_LABEL
+from jobs.config.client_factories import ServedCluster
+from jobs.runtime.rule_runners import ADMISSION_DEADLINE_S, OnRuleSkipped, SequentialRunner, ThreadedRunner
+from jobs.trial.assignment import TrialIndex
+from jobs.trial.lifecycle import describe_halt
+from pipeline.errors import BadInput
+from pipeline.objects import pod_from_mapping
+from rules.disks.volume_requests import PodVolumes
+from rules.framework.advice import Reason
+from rules.framework.request import Request
+from rules.framework.result_combination import SparseScores
+from rules.framework.score_scaling import to_display_score
+from rules.hpa.plugin import ConsumerIndex
+from rules.plugins.interference import score_interference
+from rules.recommend import Evaluation, Recommendation, evaluate, is_stale, recommend
+from rules.request_builder import build_request
+from rules.view.policy_settings import Policy
+from rules.view.view import View
+
+#: Timeout of an API request for volume claims that are still being created. Admission never waits.
+_CLAIM_TIMEOUT_S: Final = 1.0
+
+#: Returns the volumes of a pod, given its manifest, its namespace and a timeout in seconds for missing claims.
+VolumeLookup = Callable[[Mapping[str, Any], str, float], PodVolumes | None]
+
+
+class Advisor:
+    """Runs the rules for the webhook, the HTTP API and the scheduler extender.
+
+    It keeps no state between calls, so any thread may use it.
+    """
+
+    def __init__(
+        self,
+        state: StateLoader[View],
+        policy: Policy,
+        *,
+        intents: Callable[[], ConsumerIndex] = ConsumerIndex,
+        trials: Callable[[], TrialIndex] = TrialIndex,
+        volumes: VolumeLookup | None = None,
+        served: ServedCluster | None = None,
+        deadline: float = ADMISSION_DEADLINE_S,
+        on_rule_skipped: OnRuleSkipped = lambda rule, cause: None,
+        now: Callable[[], datetime] = lambda: datetime.now(UTC),
+    ) -> None:
+        """Create an advisor.
+
+        Args:
+            state: Source of the current view.
+            policy: Limits and modes of the rules.
+            intents: Returns the current hardware intents.
+            trials: Returns the current trials.
+            volumes: Looks up a pod's volumes. None disables the disk rule.
+            served: Selects the cluster if an API request names none. The default is the state's cluster.
+            deadline: Seconds after which an admission skips the remaining optional rules.
+            on_rule_skipped: Called for each rule that missed its deadline or failed.
+            now: Returns the current time.
+        """
+        self.state = state
+        self.policy = policy
+        self.intents = intents
+        self.trials = trials
+        self.volumes = volumes
+        self._served = served or ServedCluster(state.cluster)
+        self._admission_runner = SequentialRunner(on_rule_skipped, deadline)
+        self._api_runner = ThreadedRunner(on_rule_skipped)
+        self._now = now
+
+    def build_request(self, pod: dict[str, Any], namespace: str, view: View, claim_timeout: float = 0.0) -> Request:
+        """Build the rules' input for a pod, waiting up to `claim_timeout` seconds for missing volume claims.
+
+        Raises:
+            BadInput: If the pod is malformed.
+        """
+        request = self._parse_request(pod, namespace, view)
+        if self.volumes is None or request.skip_reason or request.cluster != self.state.cluster:
+            return request
+        volumes = self.volumes(request.pod.manifest, request.pod.namespace, claim_timeout)
+        return request if volumes is None else request.with_input(volumes)
+
+    def evaluate(self, request: Request, view: View, *, decision: str, at: datetime) -> Evaluation:
+        """Run the rules within the webhook's deadline."""
+        return evaluate(request, view, self.policy, decision=decision, at=at, runner=self._admission_runner)
+
+    def recommend(self, body: RecommendationRequest, volumes: PodVolumes | None = None) -> Recommendation:
+        """Recommend nodes for the pod in a ``POST /v1/recommendations`` request.
+
+        Mode ``observe`` never changes a pod. Unless the request names a mode, such a pod is evaluated in mode
+        ``prefer`` (preferred affinity), so that the caller sees the patch. If a trial has switched off learned
+        terms in the pod's namespace, the first reason warns of that. `volumes` includes claims that do not exist yet.
+
+        Raises:
+            BadInput: If the pod is malformed, or the cluster is unknown or ambiguous.
+        """
+        view = self.state.view_of(self.select_cluster(body.cluster))
+        metadata = body.pod.get("metadata") or {}
+        namespace = metadata.get("namespace") if isinstance(metadata, dict) else None
+        if volumes is None:
+            request = self.build_request(body.pod, namespace or "default", view, _CLAIM_TIMEOUT_S)
+        else:
+            request = self._parse_request(body.pod, namespace or "default", view).with_input(volumes)
+        request = replace(request, mode=body.mode or ("prefer" if request.mode == "observe" else request.mode))
+        decision = str(uuid.uuid4())
+        result = recommend(request, view, self.policy, decision=decision, at=self._now(), runner=self._api_runner)
+        if (halted := self.trials().halted(view.cluster, request.pod.namespace)) is None:
+            return result
+        return replace(result, reasons=(Reason("trial", describe_halt(halted)), *result.reasons))
+
+    def interference_scores(self, pod: dict[str, Any]) -> Mapping[str, float]:
+        """Score each node for a pod by the expected interference there, from 0 (worst) to 1 (none).
+
+        The result is empty if the snapshot is stale or has no slowdown estimates for the pod's function, or if a
+        trial withholds learned advice from the pod.
+
+        Raises:
+            BadInput: If the pod is malformed.
+        """
+        view = self.state.current.view
+        if is_stale(view, self.policy, self._now()):
+            return {}
+        namespace = str((pod.get("metadata") or {}).get("namespace") or "default")
+        request = self._parse_request(pod, namespace, view)
+        trials = self.trials()
+        held_out = trials.has_trial(view.cluster) and request.pod.labels.get(self.policy.key(ARM_LABEL)) == "held-out"
+        if held_out or trials.is_unreadable or trials.halted(view.cluster, namespace) is not None:
+            return {}
+        scores = score_interference(request, view, self.policy).scores
+        if scores is None:
+            return {}
+        dense = scores.dense(len(view.nodes)) if isinstance(scores, SparseScores) else scores
+        return dict(zip(view.nodes.names, (to_display_score(dense) / 100.0).tolist(), strict=True))
+
+    def select_cluster(self, requested: str | None) -> str:
+        """Return the requested cluster, or else the served one. Raise `BadInput` if it is unknown or ambiguous."""
+        in_snapshot = self.state.current.snapshot.clusters
+        cluster = requested or self._served.resolve(in_snapshot)
+        if cluster is None:
+            raise BadInput(f"cluster: the snapshot has several clusters; specify one of {', '.join(in_snapshot)}")
+        available = tuple(dict.fromkeys((self.state.cluster, *in_snapshot)))
+        if cluster not in available:
+            raise BadInput(f"cluster: unknown cluster {cluster!r}; specify one of {', '.join(available)}")
+        return cluster
+
+    def _parse_request(self, pod: dict[str, Any], namespace: str, view: View) -> Request:
+        return build_request(
+            pod, pod_from_mapping(pod), view, namespace=namespace, cluster=view.cluster, policy=self.policy,
+            intents=self.intents(),
+        )  # fmt: skip

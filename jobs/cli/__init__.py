@@ -1,8 +1,0 @@
-"""The ``colocate`` command line, with one module per group of commands.
-
-Commands import their dependencies when they run, so that ``colocate --help`` stays fast.
-"""
-
-from jobs.cli.main import main
-
-__all__ = ["main"]

@@ -1,0 +1,1 @@
+"""The schedule of ``colocate serve``, and the child processes that run its jobs."""

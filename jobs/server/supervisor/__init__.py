@@ -1,1 +1,0 @@
-"""The parent process of ``colocate serve``: runs the HTTP worker, scheduled jobs and watches."""

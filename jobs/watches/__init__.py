@@ -1,0 +1,1 @@
+"""The Kubernetes watches that record nodes and placements between collections."""

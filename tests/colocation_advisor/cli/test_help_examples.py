@@ -1,0 +1,131 @@
+"""``--help`` is fast and shows valid examples, and shell completion works."""
+
+import os
+import shlex
+import subprocess
+import sys
+from collections.abc import Iterator
+
+import pytest
+import typer
+
+from colocation_advisor.cli import main
+from colocation_advisor.cli.help_examples import EXAMPLES, walk_commands
+from colocation_advisor.cli.main import app
+
+COMMANDS = dict(walk_commands(typer.main.get_command(app)))
+
+#: Modules that are slow to import.
+HEAVY = {
+    "jobs.config",
+    "duckdb",
+    "pandas",
+    "pydantic",
+    "pyarrow",
+    "numpy",
+    "scipy",
+    "sklearn",
+    "numba",
+    "kubernetes",
+    "prometheus_client",
+    "rich",
+    "structlog",
+    "uvicorn",
+    "yaml",
+}
+
+
+@pytest.fixture(autouse=True)
+def narrow_terminal(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    monkeypatch.setenv("COLUMNS", "80")
+    yield
+
+
+def test_help_imports_no_heavy_module() -> None:
+    program = (
+        "import sys, io\nfrom contextlib import redirect_stdout\nfrom colocation_advisor.cli import main\n"
+        f"for words in {[*COMMANDS, '']!r}:\n"
+        "    with redirect_stdout(io.StringIO()):\n"
+        "        assert main([*words.split(), '--help']) == 0, words\n"
+        f"print(sorted({HEAVY!r} & set(sys.modules)))\n"
+    )
+    result = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
+    assert (result.returncode, result.stdout) == (0, "[]\n"), result.stderr
+
+
+@pytest.mark.parametrize("words", ["", "streams", "hpa", "disks", "export"])
+def test_command_summaries_are_not_truncated(words: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main([*words.split(), "--help"]) == 0
+    output = capsys.readouterr().out.split("Options:")[1]
+    assert "..." not in output
+    if not words:
+        assert "  learn         Train a model on the history and publish a snapshot.\n" in output
+
+
+def test_help_lists_every_command_that_is_not_hidden(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["--help"]) == 0
+    lines = capsys.readouterr().out.split("Get started:")[1].splitlines()
+    listed = [line.split()[0] for line in lines if line.startswith("  ")]
+    assert sorted(listed) == sorted({name.split()[0] for name, command in COMMANDS.items() if not command.hidden})
+
+
+@pytest.mark.parametrize("name", COMMANDS)
+def test_help_ends_with_examples(name: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main([*name.split(), "--help"]) == 0
+    output = capsys.readouterr().out.split("Examples:")[1]
+    assert [item.strip() for item in output.splitlines() if item.strip()] == [
+        f"colocate {item}" for item in EXAMPLES[name]
+    ]
+
+
+@pytest.mark.parametrize("words", ["", "learn", "disks", "disks plan"])
+def test_fast_help_matches_typer_help(words: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["--verbose", *words.split(), "--help"]) == 0
+    ordinary = capsys.readouterr().out
+    assert main([*words.split(), "-h"]) == 0
+    assert capsys.readouterr().out == ordinary
+
+
+def test_help_for_unknown_command_fails(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["disk", "--help"]) == 2
+    assert "disk" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("line", [line for lines in EXAMPLES.values() for line in lines])
+def test_example_parses(line: str) -> None:
+    words = shlex.split(line)
+    name = max((item for item in COMMANDS if f"{line} ".startswith(f"{item} ")), key=len)
+    assert line in EXAMPLES[name]
+    COMMANDS[name].make_context(name, words[len(name.split()) :])
+
+
+def test_every_command_has_examples() -> None:
+    assert set(EXAMPLES) == set(COMMANDS)
+
+
+@pytest.mark.slow
+def test_shell_completes_commands_and_options() -> None:
+    def complete(words: str) -> list[str]:
+        variables = {"_COLOCATE_COMPLETE": "complete_bash", "COMP_WORDS": words, "COMP_CWORD": str(words.count(" "))}
+        command = [sys.executable, "-m", "colocation_advisor.cli"]
+        result = subprocess.run(command, env={**os.environ, **variables}, capture_output=True, text=True, check=True)
+        return result.stdout.split()
+
+    assert complete("colocate inter") == ["interference"]
+    assert complete("colocate disks plan --sy") == ["--symmetric"]
+
+
+@pytest.mark.parametrize("words", ["", "disks", "export"])
+def test_group_without_command_prints_help(words: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main([*words.split(), "--help"]) == 0
+    help_text = capsys.readouterr().out
+    assert main(words.split()) == 2
+    output = capsys.readouterr()
+    assert output.out == ""
+    assert output.err.strip() == help_text.strip()
+
+
+def test_invalid_choice_lists_valid_values(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["interference", "--status", "foo"]) == 2
+    output = capsys.readouterr().err
+    assert output.startswith("colocate: Invalid value for '--status': 'foo' is not one of 'observed', 'predicted', ")

@@ -1,0 +1,235 @@
+"""The demo's results match the direct measurements, and its output fits one screen."""
+
+import io
+import re
+import socket
+from contextlib import redirect_stdout
+from pathlib import Path
+from typing import Any
+
+import pytest
+from scipy import stats
+
+from colocation_advisor.cli import main
+from colocation_advisor.demo import output, replay_environment, run
+from colocation_advisor.demo import recording as demo_recording
+from colocation_advisor.demo.results import DemoResult, count_consistent, most_harmless_pair, strongest_pair
+from jobs import config
+from pipeline.errors import BadInput
+
+_SWAP = ("shop/journal", "shop/poll")
+
+
+def _run(directory: Path, swap: tuple[str, str] | None = None) -> DemoResult:
+    recording = demo_recording.load_recording(swap)
+    with replay_environment.replay(recording, directory) as settings:
+        return run.run_pipeline(recording, config.load_settings(settings))
+
+
+@pytest.fixture(scope="module")
+def demo_run() -> tuple[DemoResult, str]:
+    """Run ``colocate demo`` once, and return its result and its output."""
+    results = []
+    run_pipeline = run.run_pipeline
+
+    def run_and_remember(*args: Any) -> DemoResult:
+        results.append(run_pipeline(*args))
+        return results[0]
+
+    with pytest.MonkeyPatch.context() as patch, redirect_stdout(io.StringIO()) as stdout:
+        patch.setenv("COLUMNS", "100")
+        patch.setattr(run, "run_pipeline", run_and_remember)
+        assert main(["demo"]) == 0
+    return results[0], stdout.getvalue()
+
+
+@pytest.fixture(scope="module")
+def result(demo_run: tuple[DemoResult, str]) -> DemoResult:
+    return demo_run[0]
+
+
+@pytest.fixture(scope="module")
+def swapped(tmp_path_factory: pytest.TempPathFactory) -> DemoResult:
+    return _run(tmp_path_factory.mktemp("swapped"), _SWAP)
+
+
+def test_output_shows_every_part_in_60_lines(demo_run: tuple[DemoResult, str]) -> None:
+    result, text = demo_run
+    lines = text.splitlines()
+    assert len(lines) <= 60
+    assert max(map(len, lines)) <= 100
+    assert re.findall(r"^\d\. .*\((recorded|example)", text, re.MULTILINE) == 4 * ["recorded"] + 4 * ["example"]
+    assert f"Best node:   {result.recommendation.nodes[0].name}" in text
+    assert re.search(r"Reason: +media/transcode slows shop/journal by \+\d+ % and runs on worker-2\.", text)
+    assert "fwall fits on edge with score 9; optional hardware: nvidia.com/gpu 1" in text
+    assert re.search(r"PE 1: .*with PE 0; apart from PE 2", text)
+    assert set(re.findall(r"data-web-\d on (ssd-.), logs-web-\d on \1", text)) == {
+        "ssd-a",
+        "ssd-c",
+    }  # ssd-b is too full.
+    assert "processing > draining > processing > unhealthy > resetting > processing" in text
+
+
+@pytest.mark.slow
+def test_verbose_output_adds_the_details(
+    result: DemoResult, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(run, "run_pipeline", lambda *_: result)
+    assert main(["demo", "--verbose"]) == 0
+    text = capsys.readouterr().out
+    sections = (
+        "Recorded on",
+        "Collected data",
+        "Function profiles",
+        "podAntiAffinity",
+        "Reasons:",
+    )
+    positions = [text.index(section) for section in (*sections, "Affinity for")]
+    assert positions == sorted(positions)
+
+
+def test_suggested_command_can_be_found_by_the_shell(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    home = tmp_path / "clone"
+    (home / ".venv" / "bin").mkdir(parents=True)
+    monkeypatch.chdir(home)
+    monkeypatch.setattr("sys.executable", str(home / ".venv/bin/python"))
+    monkeypatch.setenv("PATH", str(tmp_path))
+    assert output.colocate_command() == ".venv/bin/colocate"
+    executable = tmp_path / "colocate"
+    executable.touch(0o755)
+    assert output.colocate_command() == "colocate"
+
+
+def test_every_source_is_collected(result: DemoResult) -> None:
+    assert {item.outcome for item in result.collection} == {"ok"}
+    assert sum(item.rows for item in result.collection if item.source == "activations") == len(
+        result.recording.activations
+    )
+
+
+def test_strongest_pair_matches_the_measurement(result: DemoResult) -> None:
+    strongest = strongest_pair(result.pairs)
+    assert strongest is not None
+    most = max(result.recording.measured, key=lambda row: row["slowdown"])
+    assert (strongest.evidence.victim, strongest.evidence.aggressor) == (most["victim"], most["aggressor"])
+    assert strongest.evidence.low < most["high"]
+    assert most["low"] < strongest.evidence.high
+
+
+def test_harmless_pair_is_not_flagged(result: DemoResult) -> None:
+    harmless = most_harmless_pair(result.pairs, 0.05)
+    assert harmless is not None
+    assert harmless.measured is not None
+    assert -0.05 < harmless.measured["low"] < harmless.measured["high"] < 0.05
+    assert not harmless.interferes
+    assert harmless.evidence.aggressor not in str(result.recommendation.affinity) or harmless.evidence.victim != (
+        result.recommendation.function
+    )
+
+
+def test_intervals_have_90_percent_coverage(result: DemoResult) -> None:
+    """The number of consistent pairs must reach the 1 % quantile of a binomial with p = 0.9."""
+    inside, compared = count_consistent(result.pairs)
+    assert compared == len(result.recording.measured)
+    assert inside >= stats.binom.ppf(0.01, compared, 0.9)
+
+
+def test_anti_affinity_names_the_strongest_aggressor(result: DemoResult) -> None:
+    strongest = strongest_pair(result.pairs)
+    assert strongest is not None
+    recommendation = result.recommendation
+    assert recommendation.function == strongest.evidence.victim
+    terms = recommendation.affinity["podAntiAffinity"]["preferredDuringSchedulingIgnoredDuringExecution"]
+    namespace, action = strongest.evidence.aggressor.split("/")
+    matched = [
+        {e["key"]: e.get("values") for e in term["podAffinityTerm"]["labelSelector"]["matchExpressions"]}
+        for term in terms
+    ]
+    assert any(
+        action in (keys.get("openwhisk/action") or ()) and namespace in (keys.get("openwhisk/namespace") or ())
+        for keys in matched
+    )
+    [sentence] = [
+        reason.sentence
+        for reason in recommendation.reasons
+        if reason.evidence is not None
+        and (reason.evidence.victim, reason.evidence.aggressor)
+        == (strongest.evidence.victim, strongest.evidence.aggressor)
+    ]
+    assert strongest.evidence.victim in sentence
+    assert strongest.evidence.aggressor in sentence
+    assert f"by {100 * strongest.evidence.slowdown:+.0f} %" in sentence
+    assert f"interval {100 * strongest.evidence.low:+.0f} % to {100 * strongest.evidence.high:+.0f} %" in sentence
+    assert f"{strongest.evidence.effective_overlaps:.0f} effective overlaps" in sentence
+
+
+def test_nodes_with_the_strongest_aggressor_rank_lower(result: DemoResult) -> None:
+    strongest = strongest_pair(result.pairs)
+    assert strongest is not None
+    aggressor_nodes = {
+        pod["spec"]["nodeName"]
+        for pod in result.recording.pods
+        if pod["status"]["phase"] == "Running"
+        and pod["metadata"]["labels"]["openwhisk/action"] == strongest.evidence.aggressor.split("/")[1]
+    }
+    scores = {node.name: node.score for node in result.recommendation.nodes}
+    assert aggressor_nodes
+    assert max(scores[name] for name in aggressor_nodes) < max(scores.values())
+    assert result.recommendation.nodes[0].name not in aggressor_nodes
+
+
+def test_dominant_resources_match_the_workloads(result: DemoResult) -> None:
+    measured = {row["function"]: row for row in result.snapshot["functions"].to_pylist() if not row["node_type"]}
+    expected_by_workload = {"disk bandwidth": "disk", "network over loopback": "network", "cpu": "cpu"}
+    checked = 0
+    for function, purpose in result.recording.manifest["functions"].items():
+        expected = expected_by_workload.get(purpose, expected_by_workload.get(purpose.split(",")[0]))
+        if expected is not None:
+            checked += 1
+            assert measured[function]["dominant"] == expected, function
+    assert checked == 4
+    assert all(row[name] for row in measured.values() for name in ("cpu", "memory", "network", "disk"))
+
+
+@pytest.mark.slow
+def test_results_follow_swapped_names(result: DemoResult, swapped: DemoResult) -> None:
+    other = {_SWAP[0]: _SWAP[1], _SWAP[1]: _SWAP[0]}
+    before = {
+        (
+            other.get(item.evidence.victim, item.evidence.victim),
+            other.get(item.evidence.aggressor, item.evidence.aggressor),
+        ): item
+        for item in result.pairs
+    }
+    after = {(item.evidence.victim, item.evidence.aggressor): item for item in swapped.pairs}
+    assert set(before) == set(after)
+    for pair, item in after.items():
+        assert item.interferes == before[pair].interferes, pair
+        assert item.evidence.effective_overlaps == pytest.approx(before[pair].evidence.effective_overlaps, rel=1e-9)
+        if item.interferes:
+            assert item.evidence.slowdown == pytest.approx(before[pair].evidence.slowdown, rel=0.02, abs=0.01), pair
+    first, second = strongest_pair(result.pairs), strongest_pair(swapped.pairs)
+    assert first is not None
+    assert second is not None
+    assert (second.evidence.victim, second.evidence.aggressor) == (
+        other.get(first.evidence.victim, first.evidence.victim),
+        other.get(first.evidence.aggressor, first.evidence.aggressor),
+    )
+    assert second.evidence.victim != first.evidence.victim
+    assert swapped.recommendation.function == second.evidence.victim
+
+
+def test_port_in_use_fails_before_any_output(capsys: pytest.CaptureFixture[str]) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        port = listener.getsockname()[1]
+        with pytest.raises(BadInput, match=f"serve.port: 127.0.0.1:{port} is in use by another program"):
+            run.run_demo(directory=None, serve=True, port=port)
+    assert capsys.readouterr().out == ""
+
+
+@pytest.mark.parametrize("name", ["colocate.toml", "colocation.duckdb"])
+def test_directory_of_a_real_installation_is_left_alone(name: str, tmp_path: Path) -> None:
+    (tmp_path / name).write_text("mine")
+    with pytest.raises(BadInput, match="not written by the demo"):
+        run.run_demo(directory=tmp_path)
+    assert [file.read_text() for file in tmp_path.iterdir()] == ["mine"]

@@ -1,0 +1,185 @@
+"""``colocate demo --serve`` provides data for the dashboards through a real Prometheus server."""
+
+import json
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import httpx
+import pytest
+import yaml
+from prometheus_client.parser import text_string_to_metric_families
+
+from colocation_advisor.server.metrics import model
+from colocation_advisor.server.metrics.exposition import CONTENT_TYPE, MetricsExporter
+from dashboards.generate import documents
+from dashboards.registry import DASHBOARDS
+from featurestore.registry import snapshot_file
+from jobs.runtime.request_counters import ServerCounters
+from tests.support.alert_link import check_link_leads_to_fix
+from tests.support.dashboards import panels
+from tests.support.http_server import Reply, serve_http
+from tests.support.panels import PanelChecker
+from tests.support.prometheus import needs_prometheus, start_prometheus
+from tests.support.served_demo import DEMO_TIMEOUT_S, Demo, enrich, serve_demo
+from tests.support.service import encode_json, review, wait_until
+from tools.docgen import metrics
+
+pytestmark = pytest.mark.slow
+
+DOCUMENTS = {name.removesuffix(".json"): json.loads(text) for name, text in documents().items()}
+
+#: The demo runs no schedule.
+ALWAYS_EMPTY = {"Scheduled jobs"}
+#: The pods that the demo sends through the webhook never run.
+EMPTY_WITHOUT_OUTCOMES = {
+    "Estimated harm avoided",
+    "Gain of advised pods against held-out pods",
+    "Pods and cost by arm",
+}
+
+
+@pytest.fixture(scope="module")
+def demo(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Demo]:
+    directory = tmp_path_factory.mktemp("served")
+    with serve_demo(directory / "kept", COLOCATE_STORE__PATH=str(directory / "real.duckdb")) as served:
+        yield served
+
+
+@pytest.fixture(scope="module")
+def prometheus(demo: Demo) -> Iterator[PanelChecker]:
+    # Scrape the server twice, as if two replicas served the same snapshot.
+    pages = [f"{demo.url}/metrics", f"{demo.url.replace('127.0.0.1', 'localhost')}/metrics"]
+    with start_prometheus(scrape=pages, interval="2s") as url:
+        yield PanelChecker(url)
+
+
+def find_empty(prometheus: PanelChecker, expected: set[str]) -> set[str]:
+    """Return the panels with an empty query. A rate needs two scrapes, so wait for any that are not `expected`."""
+    until = time.monotonic() + 60
+    while True:
+        empty = {title for document in DOCUMENTS.values() for title in prometheus.empty(document)}
+        if empty <= expected or time.monotonic() > until:
+            return empty
+        time.sleep(2)
+
+
+@pytest.fixture(scope="module")
+def empty_at_first(prometheus: PanelChecker) -> set[str]:
+    return find_empty(prometheus, ALWAYS_EMPTY | EMPTY_WITHOUT_OUTCOMES)
+
+
+@pytest.fixture(scope="module")
+def scraped(demo: Demo, prometheus: PanelChecker, empty_at_first: set[str]) -> PanelChecker:
+    enrich(demo)
+    httpx.post(f"{demo.url}/mutate", content=encode_json(review(namespace=1)))
+    wait_until(lambda: prometheus.series('colocation_decided_latency_ratio{compliant="no"}'), DEMO_TIMEOUT_S)
+    return prometheus
+
+
+def test_prints_recommendation_and_ignores_store_variable(demo: Demo) -> None:
+    output = demo.output
+    assert output.index("Affinity for a new pod") < output.index("The web UI is")
+    assert not (demo.directory.parent / "real.duckdb").exists()
+    assert (demo.directory / "colocation.duckdb").exists()
+
+
+def test_every_exposed_metric_is_in_the_reference(demo: Demo) -> None:
+    documented = {metrics.name(family) for family in metrics.families()}
+    for family in text_string_to_metric_families(httpx.get(f"{demo.url}/metrics").text):
+        assert family.name + {"counter": "_total"}.get(family.type, "") in documented
+
+
+@needs_prometheus
+@pytest.mark.prometheus
+def test_few_panels_are_empty_on_the_unchanged_demo(empty_at_first: set[str]) -> None:
+    assert empty_at_first <= ALWAYS_EMPTY | EMPTY_WITHOUT_OUTCOMES
+    assert len(empty_at_first) <= sum(len(list(panels(document))) for document in DOCUMENTS.values()) / 10
+
+
+@needs_prometheus
+@pytest.mark.prometheus
+def test_outcomes_fill_the_other_panels(scraped: PanelChecker) -> None:
+    assert find_empty(scraped, ALWAYS_EMPTY) == ALWAYS_EMPTY
+
+
+@pytest.mark.parametrize("cluster", ["services", "recorded"])
+def test_an_alert_links_to_the_fix(demo: Demo, cluster: str) -> None:
+    check_link_leads_to_fix(lambda path: httpx.get(demo.url + path, timeout=60).raise_for_status().text, cluster)
+
+
+@needs_prometheus
+@pytest.mark.prometheus
+@pytest.mark.parametrize("name", DASHBOARDS)
+def test_every_variable_has_values(scraped: PanelChecker, name: str) -> None:
+    choices = scraped.choices(DOCUMENTS[name])
+    assert all(choices.values()), choices
+    if "cluster" in choices:
+        assert choices["cluster"] == ["recorded", "services"]
+
+
+@needs_prometheus
+@pytest.mark.prometheus
+def test_makes_only_recorded_requests(scraped: PanelChecker, demo: Demo) -> None:
+    log = (demo.directory / "log").read_text(encoding="utf-8")
+    assert "snapshot loaded" in log
+    assert "was not recorded" not in log
+
+
+@needs_prometheus
+@pytest.mark.prometheus
+def test_two_replicas_do_not_double_the_time_lost(scraped: PanelChecker, demo: Demo) -> None:
+    wait_until(lambda: len(scraped.series("up == 1")) == 2, DEMO_TIMEOUT_S)
+    findings = httpx.get(f"{demo.url}/v1/findings?cluster=services", timeout=60).json()["findings"]
+    panel = next(panels(DOCUMENTS["findings"]))
+    [result] = scraped.series(panel["targets"][0]["expr"].replace("$cluster", "services"))
+    assert float(result["value"][1]) == pytest.approx(sum(each["latency_cost_s_per_day"] or 0 for each in findings))
+
+
+@needs_prometheus
+@pytest.mark.prometheus
+@pytest.mark.parametrize(
+    ("dashboard", "metric", "panel"),
+    [
+        ("findings", "colocation_pair_slowdown_ratio", "Victim by aggressor"),
+        ("workloads", "colocation_function_latency_seconds", "Duration of functions by node type"),
+        ("health", "colocation_webhook_duration_seconds", "Webhook latency"),
+        ("requirements", "colocation_region_state", "States"),
+    ],
+)
+def test_renaming_a_metric_in_a_dashboard_empties_its_panel(
+    scraped: PanelChecker, dashboard: str, metric: str, panel: str
+) -> None:
+    renamed = json.loads(json.dumps(DOCUMENTS[dashboard]).replace(metric, f"{metric}_renamed"))
+    assert panel in set(scraped.empty(renamed))
+
+
+@needs_prometheus
+@pytest.mark.prometheus
+def test_renaming_a_metric_in_the_code_empties_only_its_panels(demo: Demo, monkeypatch: pytest.MonkeyPatch) -> None:
+    metric, dashboard = "colocation_pair_slowdown_ratio", DOCUMENTS["findings"]
+    renamed = tuple(
+        (column, f"{name}_renamed" if name == metric else name, text) for column, name, text in model._PAIR_GAUGES
+    )
+    monkeypatch.setattr(model, "_PAIR_GAUGES", renamed)
+    exporter = MetricsExporter(ServerCounters(), None, 100)
+    exporter.update_snapshot(snapshot_file.load_snapshot(demo.directory / "colocation.snapshot"))
+    reply = Reply(exporter.render(), headers={"Content-Type": CONTENT_TYPE})
+    with serve_http(lambda _: reply) as page, start_prometheus(scrape=[f"{page}/metrics"], interval="1s") as url:
+        asking = PanelChecker(url)
+        wait_until(lambda: asking.series(f"{metric}_renamed"), DEMO_TIMEOUT_S)
+        empty = set(asking.empty(dashboard))
+    using_metric = {item["title"] for item in panels(dashboard) if metric in json.dumps(item["targets"])}
+    assert "Victim by aggressor" in using_metric
+    assert using_metric <= empty
+    assert not {"Pairs by status", "Who slows whom"} & (using_metric | empty)
+
+
+@needs_prometheus
+@pytest.mark.prometheus
+def test_every_rule_expression_is_valid(scraped: PanelChecker, repository: Path) -> None:
+    groups = yaml.safe_load((repository / "dashboards" / "prometheus" / "rules.yaml").read_text())["groups"]
+    for rule in (rule for group in groups for rule in group["rules"]):
+        result = scraped.series(rule["expr"])
+        if "record" in rule:
+            assert result, rule["record"]

@@ -1,0 +1,73 @@
+"""The terminal, Markdown and HTML say the same, and the summary leaves out only the details."""
+
+from collections.abc import Callable
+
+import pytest
+
+from colocation_advisor.report.html import render_report
+from colocation_advisor.report.markdown import render_markdown
+from colocation_advisor.report.terminal import render_details, render_summary
+from featurestore.finding_records import Action, Change, Comparison, SideEffect
+from featurestore.findings.records import Findings, Neighbours, NotAssessed
+from tests.support.sample_findings import UNTIL
+
+ACTION = Action(
+    rank=1,
+    kind="raise_request",
+    title="Raise it.",
+    reason="It waits.",
+    victims=["web"],
+    try_first=Change("web-1", "resize", "kubectl try", undo="kubectl untry"),
+    changes=[
+        Change("web", "request 1", "kubectl apply", undo="kubectl unapply"),
+        Change("api", "request 2", patch={"spec": {"cpu": "```"}}, undo="Roll back.", manager="the Helm release api"),
+    ],
+    notes=["Mind the quota."],
+    rejected=["Too few nodes."],
+)
+FINDINGS = Findings(
+    plan=[ACTION],
+    baseline=Comparison(UNTIL, [], [], [SideEffect("batch", "cpu", 2, 1, "It gets half the CPU.")]),
+    neighbours=[Neighbours("web", "suspected", "likely", "", ["backup"])],
+    not_assessed=[NotAssessed("queue", "no_latency_signal", "")],
+)
+PHRASES = [
+    "half the CPU",
+    "Mind the quota.",
+    "kubectl try",
+    "kubectl untry",
+    "kubectl apply",
+    "the Helm release api: request 2",
+    "spec:\n",
+    "Roll back.",
+    "kubectl unapply",
+    "Too few nodes.",
+    "backup",
+    "queue",
+]
+
+
+def render_html(findings: Findings, limit: int) -> str:
+    return render_report(findings, {}, "").partition("<body")[2]
+
+
+@pytest.mark.parametrize("render", [render_details, render_markdown, render_html])
+def test_each_format_has_everything_in_order(render: Callable[..., str]) -> None:
+    text = render(FINDINGS, limit=10)
+    assert sorted(PHRASES, key=text.index) == PHRASES
+    assert "%" not in text
+
+
+def test_summary_has_the_changes_their_warnings_and_the_side_effects() -> None:
+    text = render_summary(FINDINGS)
+    assert [phrase for phrase in PHRASES if phrase in text] == [
+        "half the CPU",
+        "Mind the quota.",
+        "kubectl try",
+        "kubectl apply",
+        "the Helm release api: request 2",
+    ]
+
+
+def test_patch_cannot_end_its_markdown_fence() -> None:
+    assert "````yaml\nspec:\n  cpu: '```'\n````" in render_markdown(FINDINGS, 10)

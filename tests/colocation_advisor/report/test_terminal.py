@@ -1,0 +1,89 @@
+"""The terminal summary is complete, fits 100 columns and stays short."""
+
+import sys
+
+import pytest
+from msgspec.structs import replace
+from rich.text import Text
+
+from colocation_advisor.report.terminal import render_details, render_summary
+from featurestore.finding_records import Account, Action, Change, LostTime
+from featurestore.findings.published import read_findings
+from featurestore.findings.records import Findings, Neighbours, NoisyNeighbour, OwnLoad
+from tests.support.sample_findings import build_snapshot
+
+
+def test_row_shows_slowdown_interval_latency_and_cost() -> None:
+    lines = [" ".join(line.split()) for line in render_details(read_findings(build_snapshot(), "c1")).splitlines()]
+    assert "1 shop/web batch/encode +30 % 24 to 38 % 20 → 26 ms 2.1 h/day" in lines
+    assert "3 shop/cache ops/logs waits +1.8 s/CPU-s 1.4 to 2.2 s - 24 h/day waiting" in lines
+
+
+def test_summary_adds_up_the_time_that_an_aggressor_costs() -> None:
+    costs = [("a", "hog", 50.0), ("a", "batch", 40.0), ("b", "batch", 30.0)]
+    pairs = [
+        NoisyNeighbour(rank=rank, victim=victim, aggressor=aggressor, slowdown=0.2, latency_cost_s_per_day=cost)
+        for rank, (victim, aggressor, cost) in enumerate(costs, 1)
+    ]
+    text = " ".join(render_summary(Findings(findings=pairs)).split())
+    assert "batch a +20 %, b +20 % 70 s/day hog a +20 % 50 s/day" in text
+
+
+@pytest.mark.parametrize("columns", [80, 100])
+def test_summary_of_1000_workloads_fits_50_lines_with_whole_actions(
+    columns: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    monkeypatch.setenv("COLUMNS", str(columns))
+    names = [f"a-long-namespace/deployment/a-service-with-a-long-name-{number}" for number in range(1000)]
+    commands = [f"kubectl patch {name} {'--flag value ' * 9}--last" for name in names[:14]]
+    changes = [Change("target", "summary", command) for command in commands]
+    first = Action(rank=1, kind="separate", title="Do it. " * 20, reason="", victims=[], changes=changes[:2])
+    findings = Findings(
+        workloads=1000,
+        findings=[
+            NoisyNeighbour(rank=rank, victim=name, aggressor=names[rank % 40], slowdown=0.5)
+            for rank, name in enumerate(names[:200], 1)
+        ],
+        other_causes=[OwnLoad(victim=name, slowdown=0.2) for name in names[:30]],
+        neighbours=[Neighbours(names[0], "suspected", "likely", "", names)],
+        plan=[first, *(replace(first, rank=rank, changes=changes[2:]) for rank in range(2, 11))],
+        notes=["Something is missing. " * 12] * 6,
+    )
+    lines = Text.from_ansi(render_summary(findings)).plain.splitlines()
+    assert len(lines) <= 47
+    assert [line for line in lines if "kubectl" in line or len(line) > columns] == [
+        f"   $ {command}" for command in commands[:2]
+    ]
+    assert sum("12 changes" in line for line in lines) == 2
+    assert "7 more actions, 1,000 suspected pairs" in " ".join(map(str.strip, lines))
+
+
+def test_names_cannot_control_the_terminal() -> None:
+    text = render_details(read_findings(build_snapshot(web="\x1b[2J[bold]x\n"), "c1"))
+    assert "\x1b" not in text
+    assert "\\x1b[2J[bold]x\\n" in text
+
+
+def test_headline_does_not_count_idle_neighbours_as_undecided() -> None:
+    groups = [Neighbours("web", "unknown", reason, "", [reason]) for reason in ("low_usage", "inconclusive")]
+    assert "decide 1 pair." in " ".join(render_summary(Findings(workloads=3, assessed=1, neighbours=groups)).split())
+
+
+def test_nothing_assessed_is_not_reported_as_healthy() -> None:
+    assert "not known" in render_summary(Findings(workloads=3))
+    assert "No victim" in render_summary(Findings(workloads=3, assessed=1))
+
+
+@pytest.mark.parametrize(("limit", "rows"), [(None, 15), (3, 3)])
+def test_whole_report_lists_every_pair_unless_limited(limit: int | None, rows: int) -> None:
+    pairs = [NoisyNeighbour(rank=rank, victim=f"web-{rank}", aggressor="hog", slowdown=0.2) for rank in range(1, 16)]
+    _, evidence = render_details(Findings(findings=pairs), limit).split("Evidence")
+    assert evidence.count("hog") == rows
+
+
+def test_summary_names_a_workload_that_mainly_waits_for_its_own_limit() -> None:
+    throttled = LostTime(60.0, {}, 60.0, 0.0, {"cpu_limit": 10_800.0})
+    crowded = LostTime(9000.0, {}, 9000.0, 0.0, {"cpu_limit": 3600.0})
+    waiting = Account(crowded, {"worker": throttled, "web": crowded})
+    assert "at most 3 h/day of waiting in worker." in render_summary(Findings(waiting=waiting))

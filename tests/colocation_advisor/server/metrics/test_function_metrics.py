@@ -1,0 +1,68 @@
+"""Tests for the function profile and latency metrics."""
+
+from datetime import UTC, datetime
+
+from colocation_advisor.server.metrics.model import function_metrics, workload_metrics
+from tests.support.metrics import samples
+from tests.support.snapshots import snapshot
+
+AT = datetime(2026, 3, 1, 12, tzinfo=UTC)
+ACTIVATIONS = {"guest/a": 500, "guest/b": 900, "guest/c": 100}
+SNAPSHOT = snapshot(
+    AT,
+    {
+        "functions": [
+            {"cluster": "c1", "function": name, "node_type": kind, "dominant": "cpu", "cpu": "high", "memory": "low",
+             "network": "low", "disk": "low", "source": "measured", "cpu_cores": 0.75, "memory_bytes": None,
+             "activations": number}
+            for name, number in ACTIVATIONS.items() for kind in ("", "t1")
+        ],
+        "latencies": [
+            {"cluster": "c1", "function": name, "node_type": kind, "node": node, "activations": 9,
+             "p50_ms": base, "p95_ms": 3 * base}
+            for name in ACTIVATIONS
+            for kind, node, base in (("t1", "", 40.0), ("t2", "", 80.0), ("t2", "n1", 81.0))
+        ],
+    },
+)  # fmt: skip
+
+
+def test_only_most_active_functions_are_exported() -> None:
+    values = samples(function_metrics(SNAPSHOT, 2))
+    shown = {name for (metric, labels) in values for key, name in labels if key == "function"}
+    assert shown == {"guest/a", "guest/b"}
+    labels_b = {"cluster": "c1", "function": "guest/b"}
+    assert values["colocation_function_activations", frozenset(labels_b.items())] == 900
+    assert values["colocation_function_cpu_used_cores", frozenset(labels_b.items())] == 0.75
+    assert ("colocation_function_memory_used_bytes", frozenset(labels_b.items())) not in values
+    classes = labels_b | {
+        "dominant": "cpu", "cpu": "high", "memory": "low", "network": "low", "disk": "low", "source": "measured"
+    }  # fmt: skip
+    assert values["colocation_function_class_info", frozenset(classes.items())] == 1
+
+
+def test_latency_is_exported_by_node_type_in_seconds() -> None:
+    latency = {
+        labels: value
+        for (metric, labels), value in samples(function_metrics(SNAPSHOT, 3)).items()
+        if metric == "colocation_function_latency_seconds" and ("function", "guest/c") in labels
+    }
+    by_type_and_quantile = {
+        (dict(labels)["node_type"], dict(labels)["quantile"]): value for labels, value in latency.items()
+    }
+    assert by_type_and_quantile == {
+        ("t1", "0.5"): 0.04,
+        ("t1", "0.95"): 0.12,
+        ("t2", "0.5"): 0.08,
+        ("t2", "0.95"): 0.24,
+    }
+
+
+def test_interference_profile_is_exported_without_its_unknown_score() -> None:
+    labels = {"cluster": "c1", "workload": "guest/a"}
+    row = labels | {"interference_class": "noisy", "class_source": "measured", "slowdown_caused": 0.3}
+    values = samples(workload_metrics(snapshot(AT, {"workload_summaries": [row]}), 1))
+    assert values["colocation_workload_slowdown_caused_ratio", frozenset(labels.items())] == 0.3
+    assert ("colocation_workload_slowdown_suffered_ratio", frozenset(labels.items())) not in values
+    labels |= {"interference_class": "noisy", "source": "measured"}
+    assert values["colocation_workload_interference_class", frozenset(labels.items())] == 1

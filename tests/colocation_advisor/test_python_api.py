@@ -1,0 +1,89 @@
+"""The public API rejects bad input by name, and its estimators follow scikit-learn. The wheel runs its examples."""
+
+import dataclasses
+import pickle
+from datetime import datetime
+
+import numpy as np
+import pandas as pd
+import pytest
+from sklearn.base import clone
+from sklearn.exceptions import NotFittedError
+
+from colocation_advisor import (
+    BadInput,
+    FunctionInterferenceModel,
+    NoisyNeighbourModel,
+    ScanOptions,
+    analyze,
+    datasets,
+    scan,
+)
+from colocation_advisor.scanner import options
+
+WINDOWS = datasets.make_windows(slowdown=0.3)
+CART = "shop/deployment/cart"
+REPORT = "batch/deployment/report"
+
+
+@pytest.mark.parametrize(
+    ("windows", "message"),
+    [
+        (WINDOWS.drop(columns="node"), "missing column node"),
+        (WINDOWS.drop(columns="requests"), "missing column requests"),
+        (WINDOWS.assign(time=WINDOWS["time"].dt.tz_localize(None)), "time: has no time zone"),
+        (WINDOWS.assign(time="2025-01-06 10:00:00"), "row 0: time"),
+        (WINDOWS.assign(requests=-1), "requests '-1': is negative"),
+        (WINDOWS.assign(cpu_cores="many"), "cpu_cores"),
+        (WINDOWS.assign(pod=None), "row 0: pod"),
+        (WINDOWS[:2].assign(pod=["a", 1]), "pod: has mixed"),
+        (pd.concat([WINDOWS, WINDOWS["pod"]], axis=1), "pod: occurs more than once"),
+        (WINDOWS[:0], "no rows"),
+        ("windows.csv", "expected a pandas DataFrame"),
+    ],
+)
+def test_bad_windows_raise_bad_input(windows: pd.DataFrame, message: str) -> None:
+    for function in (analyze, NoisyNeighbourModel().fit):
+        with pytest.raises(BadInput, match=message):
+            function(windows)
+
+
+def test_bad_arguments_are_named() -> None:
+    with pytest.raises(BadInput, match="missing column activation_id"):
+        FunctionInterferenceModel().fit(WINDOWS)
+    with pytest.raises(BadInput, match="min_effect"):
+        FunctionInterferenceModel(min_effect=-1).fit(WINDOWS)
+    with pytest.raises(BadInput, match="until"):
+        scan(until=datetime.fromisoformat("2025-01-06"))
+
+
+def test_scan_accepts_every_option_of_the_command() -> None:
+    fields = {field.name for field in dataclasses.fields(options.ScanOptions)}
+    assert set(ScanOptions.__annotations__) == fields - {"url", "processes"}
+
+
+def test_estimator_can_be_cloned_configured_and_pickled() -> None:
+    pairs = pd.DataFrame({"victim": CART, "aggressor": ["stranger", REPORT]})
+    model = pickle.loads(pickle.dumps(NoisyNeighbourModel().fit(WINDOWS)))
+    assert model.predict(pairs) == pytest.approx([np.nan, 0.3], abs=0.03, nan_ok=True)
+    strict = clone(model).set_params(min_windows=10_000)
+    with pytest.raises(NotFittedError):
+        strict.predict(pairs)
+    assert np.isnan(strict.fit(WINDOWS).predict(pairs)).all()
+
+
+@pytest.mark.slow
+def test_callee_is_not_blamed() -> None:
+    result = analyze(WINDOWS, calls=[(CART, REPORT)])
+    assert list(result.verdicts["reason"]) == ["no_effect", "calls"]
+    assert result.findings.empty and result.other_causes.empty and not result.plan
+
+
+@pytest.mark.slow
+def test_too_little_data_is_displayed_as_unknown() -> None:
+    result = analyze(WINDOWS[:1])
+    assert list(result.not_assessed) == [CART]
+    assert result.verdicts.empty
+    assert "not known" in repr(result)
+    assert "to_html()" in repr(result) and "--verbose" not in repr(result)
+    assert "not known" in result._repr_html_()
