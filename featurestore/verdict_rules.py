@@ -1,7 +1,7 @@
 """Decide the verdict on each pair, for both estimators.
 
 An estimator reports what it measured as `PairChecks`. The first rule in `decide` that applies gives the pair its
-`Reason`. `featurestore.services.comparisons` defines the terms *changes* and *levels*.
+`Reason`. `featurestore.windows.latency.comparisons` defines the terms *changes* and *levels*.
 """
 
 from dataclasses import dataclass

@@ -17,12 +17,12 @@ from benchmarks.reporting import Figure
 from benchmarks.simulation.services import SHORT_RECORDING, Scenario, simulate_services
 from benchmarks.simulation.situations import simulate_situation
 from colocation_advisor.demo import service_scan
-from featurestore.services.analysis import analyze_windows, fit_slice, pool_slices
-from featurestore.services.prior import MIN_EFFECT, default_prior
-from featurestore.services.slices import SliceEstimates
 from featurestore.verdicts import Verdict
+from featurestore.windows.analysis import analyze_windows, fit_slice, pool_slices
+from featurestore.windows.latency.prior import MIN_EFFECT, default_prior
+from featurestore.windows.pooling.slices import SliceEstimates
 
-#: For each rule of the regressions, a name in `featurestore.services` and the value that switches it off.
+#: For each rule of the regressions, a name in `featurestore.windows` and the value that switches it off.
 FIT_RULES: Mapping[str, tuple[str, object]] = {
     "curvature": ("exposure.CURVATURE", 1.0),
     "skew": ("comparisons.measure_skew", np.zeros_like),
@@ -73,7 +73,7 @@ def run(scale: float = 1.0) -> list[Figure]:
     fits = _fit(clusters)
     figures = [_score("all rules", clusters, fits)]
     for rule, (name, value) in {**VERDICT_RULES, **FIT_RULES}.items():
-        with mock.patch(f"featurestore.services.{name}", value):
+        with mock.patch(f"featurestore.windows.{name}", value):
             changed_fits = _fit(clusters) if rule in FIT_RULES else fits
             figures.append(_score(f"without {rule}", clusters, changed_fits))
     return [*figures, _measure_stability(recorded)]

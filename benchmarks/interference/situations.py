@@ -8,9 +8,9 @@ import pyarrow.compute as pc
 
 from benchmarks.reporting import Figure
 from benchmarks.simulation.situations import SITUATIONS, START_S, WINDOW_S, Situation, simulate_situation
-from featurestore.services.analysis import analyze_windows
-from featurestore.services.breakdown import Question
 from featurestore.verdicts import Verdict
+from featurestore.windows.analysis import analyze_windows
+from featurestore.windows.breakdown import Question
 
 _FIRST_SEED = 101
 

@@ -7,10 +7,10 @@ import pandas as pd
 import pyarrow as pa
 from scipy import special
 
-from featurestore.services.exposure import Activity
-from featurestore.services.panel import Panel, build_panel
-from featurestore.services.prior import MIN_EFFECT
 from featurestore.verdict_rules import PairChecks, decide
+from featurestore.windows.latency.prior import MIN_EFFECT
+from featurestore.windows.panel.exposure import Activity
+from featurestore.windows.panel.panel import Panel, build_panel
 
 BASELINES = ("correlation", "top CPU user", "with and without")
 _COLUMNS = ["method", "victim", "aggressor", "slowdown", "low", "high", "probability"]

@@ -19,7 +19,7 @@ from featurestore.findings.comparison import compare_scans
 from featurestore.findings.measurements import add_measurements
 from featurestore.findings.ranking import build_findings
 from featurestore.findings.records import CpuLimit
-from featurestore.services.analysis import analyze_windows
+from featurestore.windows.analysis import analyze_windows
 
 CLUSTERS, _SEED = 30, 500
 _SCENARIO = Scenario(nodes=6, services=10, workers=3, jobs=2, duration_s=24 * 3600, harmful_share=0.4)

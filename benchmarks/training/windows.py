@@ -12,7 +12,7 @@ import pyarrow.parquet as pq
 from benchmarks.processes import peak_memory_mib, run_in_subprocess
 from benchmarks.reporting import Figure
 from benchmarks.simulation.services import Scenario, simulate_services
-from featurestore.services.analysis import fit_slice, pool_slices
+from featurestore.windows.analysis import fit_slice, pool_slices
 
 PODS = 5_000
 _PODS_PER_NODE = 20

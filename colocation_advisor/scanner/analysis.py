@@ -22,11 +22,11 @@ from featurestore.findings.plot_queries import MAX_PLOTS, build_plots
 from featurestore.findings.ranking import build_findings
 from featurestore.findings.records import Findings
 from featurestore.numeric.parallel_map import map_ordered
-from featurestore.services.analysis import analyze_windows, pool_slices
-from featurestore.services.breakdown import Question
-from featurestore.services.slices import SliceEstimates
 from featurestore.store import queries, window_queries
 from featurestore.training import window_slices
+from featurestore.windows.analysis import analyze_windows, pool_slices
+from featurestore.windows.breakdown import Question
+from featurestore.windows.pooling.slices import SliceEstimates
 from jobs.history.planning import MAX_WINDOWS, complete_findings
 from pipeline.cpu_limit import available_cpus
 from pipeline.errors import BadInput

@@ -22,9 +22,9 @@ from featurestore.finding_records import Contention, ContentionKind, CpuUsage, L
 from featurestore.findings.ranking import RESOURCE_NAMES, format_change
 from featurestore.findings.records import CpuLimit, Findings, NoisyNeighbour, OtherCause, OvercommittedNode
 from featurestore.schemas import WINDOW_MIN_EFFECT
-from featurestore.services.panel import HEAVY_USAGE, is_plausible_latency
-from featurestore.services.signals import MIN_CPU_CORES
 from featurestore.verdicts import Signal
+from featurestore.windows.panel.panel import HEAVY_USAGE, is_plausible_latency
+from featurestore.windows.panel.signals import MIN_CPU_CORES
 from pipeline.objects.workloads import is_batch
 from pipeline.schemas import MAX_RATIO, WINDOWS
 

@@ -17,13 +17,13 @@ from duckdb import DuckDBPyConnection
 
 from featurestore.registry import slices
 from featurestore.registry.slices import Slice, digest_code
-from featurestore.services.analysis import fit_slice
-from featurestore.services.memory import find_suspects
-from featurestore.services.slices import KEY, SliceEstimates
 from featurestore.store import window_queries
 from featurestore.store.database import Store
 from featurestore.training.config import MICROSECOND, to_micros
 from featurestore.training.slicing import compute_fingerprint, read_range
+from featurestore.windows.analysis import fit_slice
+from featurestore.windows.pooling.outdated_evidence import find_suspects
+from featurestore.windows.pooling.slices import KEY, SliceEstimates
 
 #: Applies a picklable function to the windows of each slice and yields the results in order, like the built-in `map`.
 MapSlices: TypeAlias = Callable[

@@ -21,7 +21,6 @@ from featurestore.registry import models
 from featurestore.registry.models import Model
 from featurestore.registry.slices import digest_code, list_slices, write_lock
 from featurestore.schemas import DETAIL_TABLES, WINDOW_PAIRS
-from featurestore.services.analysis import pool_slices
 from featurestore.store import queries, window_queries
 from featurestore.store.database import Store
 from featurestore.training import window_slices
@@ -30,6 +29,7 @@ from featurestore.training.engines.base import Engine, Progress, TrainingResult
 from featurestore.training.engines.output_tables import table_schema
 from featurestore.training.slicing import compute_fingerprint
 from featurestore.verdicts import PairStatus
+from featurestore.windows.analysis import pool_slices
 
 #: Key of the window estimator's entries in a model's metrics.
 WINDOWS_METRIC = "windows"

@@ -9,7 +9,7 @@ import pytest
 
 from benchmarks.interference.windows import build_figures, estimate_cluster, score_pairs
 from benchmarks.simulation.services import SHORT_RECORDING, Scenario, simulate_services
-from featurestore.services.analysis import analyze_windows
+from featurestore.windows.analysis import analyze_windows
 
 
 def test_scores_of_a_worked_example() -> None:

@@ -17,7 +17,7 @@ from colocation_advisor.scanner.options import ScanOptions
 from featurestore.arrow_conversion import to_frame
 from featurestore.finding_records import Action
 from featurestore.findings.ranking import build_findings
-from featurestore.services.analysis import analyze_windows
+from featurestore.windows.analysis import analyze_windows
 from jobs.history.planning import complete_findings
 from pipeline.objects.cluster_state import ClusterState
 from tests.support.cluster import Cluster

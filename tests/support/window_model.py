@@ -7,10 +7,10 @@ import pandas as pd
 import pyarrow as pa
 
 from featurestore.array_types import Floats
-from featurestore.services.exposure import Activity
-from featurestore.services.panel import Panel, build_panel
-from featurestore.services.slices import COMPARISONS
-from featurestore.services.types import RESOURCES, Neighbours, Part, WindowDesign
+from featurestore.windows.panel.exposure import Activity
+from featurestore.windows.panel.panel import Panel, build_panel
+from featurestore.windows.pooling.slices import COMPARISONS
+from featurestore.windows.types import RESOURCES, Neighbours, Part, WindowDesign
 
 WINDOW_S = 300
 Rows = list[dict[str, Any]]

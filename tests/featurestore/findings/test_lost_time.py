@@ -5,8 +5,8 @@ import pandas as pd
 from featurestore.finding_records import LostTime
 from featurestore.findings.lost_time import account_for_latency, account_for_waiting
 from featurestore.findings.records import NoisyNeighbour
-from featurestore.services.pair_table import add_losses
-from featurestore.services.slices import LOSSES
+from featurestore.windows.pooling.pair_table import add_losses
+from featurestore.windows.pooling.slices import LOSSES
 
 
 def test_crowding_is_what_the_found_aggressors_leave():

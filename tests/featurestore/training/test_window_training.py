@@ -237,7 +237,7 @@ def test_commands_find_the_noisy_neighbour_in_old_imported_windows(tmp_path, mon
     assert f'colocation_pair_slowdown_ratio{{aggressor="{REPORT}"' in metrics
 
 
-@pytest.mark.parametrize("module", ["featurestore/services/prior.py", "pipeline/records.py"])
+@pytest.mark.parametrize("module", ["featurestore/windows/latency/prior.py", "pipeline/records.py"])
 def test_the_digest_follows_the_code_and_not_its_location(tmp_path, module):
     for name, code in {"first": "A = 1", "copy": "A = 1", "changed": "A = 2"}.items():
         (tmp_path / name / module).parent.mkdir(parents=True)

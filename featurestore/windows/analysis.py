@@ -1,0 +1,156 @@
+"""Find out from time windows which workloads slow each other down.
+
+`analyze_windows` fits a history at once. A long one is cut into slices of time, for `fit_slice` and `pool_slices`.
+``docs/explanation/window-model.md`` explains the method and its limits.
+"""
+
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, replace
+
+import numpy as np
+import pandas as pd
+import pyarrow as pa
+
+from featurestore.arrow_conversion import from_frame, to_frame
+from featurestore.finding_records import Breakdown
+from featurestore.numeric.linalg import single_threaded_blas
+from featurestore.schemas import NODE_CAUSES, WINDOW_ESTIMATES, WORKLOAD_ASSESSMENTS
+from featurestore.verdicts import Verdict
+from featurestore.windows.breakdown import Question, explain_latency
+from featurestore.windows.cluster_fit import fit_cluster
+from featurestore.windows.panel.panel import build_panel
+from featurestore.windows.pooling.outdated_evidence import drop_outdated
+from featurestore.windows.pooling.pair_table import add_costs, add_losses, judge_pairs
+from featurestore.windows.pooling.slices import (
+    SliceEstimates,
+    measure_observed_s,
+    pool_evidence,
+    pool_node_causes,
+    pool_workloads,
+    summarize_slice,
+)
+from featurestore.windows.types import RESOURCES, WindowOptions
+
+
+@dataclass(frozen=True, slots=True)
+class WindowAnalysis:
+    """The result of `analyze_windows`. The schemas are in `featurestore.schemas`.
+
+    Attributes:
+        pairs: The estimate for each pair that shared a node (`WINDOW_ESTIMATES`).
+        workload_assessments: One row per workload (`WORKLOAD_ASSESSMENTS`).
+        node_causes: Slow nodes, overcommitted nodes and slow replicas (`NODE_CAUSES`).
+        breakdown: The answer to the question, or None if there was none or its workload has no latency in the period.
+    """
+
+    pairs: pa.Table
+    workload_assessments: pa.Table
+    node_causes: pa.Table
+    breakdown: Breakdown | None = None
+
+
+def analyze_windows(
+    windows: pa.Table,
+    calls: Iterable[tuple[str, str]] = (),
+    options: WindowOptions | None = None,
+    *,
+    question: Question | None = None,
+    progress: Callable[[int, int], None] = lambda done, total: None,
+) -> WindowAnalysis:
+    """Estimate how much each workload is slowed down by each workload with which it shared a node.
+
+    Args:
+        windows: Rows of `pipeline.schemas.WINDOWS` from one cluster, in any order.
+        calls: Names of workloads that call each other, as (caller, callee). Such pairs are never blamed.
+        options: Hyperparameters.
+        question: Asks why one workload was slow. Only its pairs are then estimated.
+        progress: Called with the number of regressions that are done, and their total.
+
+    Returns:
+        The estimates. Missing or insufficient data gives a reason for each workload, never an error.
+    """
+    options = options or WindowOptions()
+    panel = build_panel(windows, options.window_s)
+    if panel is None:
+        return pool_slices([])
+    victim = question.workload if question else None
+    with single_threaded_blas():
+        cluster = fit_cluster(panel, options, progress, victim)
+    analysis = pool_slices([summarize_slice(cluster)], calls, options)
+    if question is None:
+        return analysis
+    breakdown = explain_latency(cluster, to_frame(analysis.pairs), question)
+    return replace(analysis, breakdown=breakdown)
+
+
+def fit_slice(windows: pa.Table, options: WindowOptions | None = None) -> SliceEstimates | None:
+    """Run the regressions on one slice of time, or return None if it has no usable row."""
+    options = options or WindowOptions()
+    if (panel := build_panel(windows, options.window_s)) is None:
+        return None
+    with single_threaded_blas():
+        return summarize_slice(fit_cluster(panel, options))
+
+
+def pool_slices(
+    slices: Sequence[SliceEstimates],
+    calls: Iterable[tuple[str, str]] = (),
+    options: WindowOptions | None = None,
+    *,
+    earlier: Sequence[pd.DataFrame] | None = None,
+) -> WindowAnalysis:
+    """Combine the slices of a period into the result of `analyze_windows`.
+
+    Args:
+        slices: The slices of the period, in time order.
+        calls: See `analyze_windows`.
+        options: Hyperparameters.
+        earlier: Evidence tables from before the period. If this is given, the result describes the present
+            instead of the period: it includes earlier findings, but no evidence that newer slices contradict.
+    """
+    if not slices:
+        return WindowAnalysis(
+            WINDOW_ESTIMATES.empty_table(), WORKLOAD_ASSESSMENTS.empty_table(), NODE_CAUSES.empty_table()
+        )
+    workloads = pool_workloads(slices)
+    workloads["assessed"] = workloads["reason"] == ""
+    workloads["mean_latency_s"] = workloads["latency_sum_s"] / workloads["requests"]
+    observed_s = measure_observed_s(slices).sum()
+    node_causes = pool_node_causes(slices)
+    current = [part.evidence for part in slices if len(part.evidence)]
+    remembered = [_without_costs(table) for table in earlier or () if len(table)]
+    if not current and not remembered:
+        assessments = _to_assessments(add_losses(workloads, None, observed_s))
+        return WindowAnalysis(WINDOW_ESTIMATES.empty_table(), assessments, node_causes)
+
+    rows = pd.concat(current + remembered, ignore_index=True)
+    if earlier is not None:
+        rows = drop_outdated(rows)
+    window_s = workloads["window_s"].min()
+    with single_threaded_blas():
+        evidence = pool_evidence(rows)
+        pairs = judge_pairs(evidence, calls, window_s, options or WindowOptions())
+    pairs = add_costs(pairs, workloads, observed_s)
+    assessments = _to_assessments(add_losses(workloads, pairs, observed_s))
+    pairs = _keep_past_findings(pairs, current)
+    pairs["last_met"] = pd.to_datetime(pairs["last_met"], unit="s", utc=True)
+    return WindowAnalysis(from_frame(pairs, WINDOW_ESTIMATES), assessments, node_causes)
+
+
+def _without_costs(evidence: pd.DataFrame) -> pd.DataFrame:
+    no_exposure = {f"exposed_s_{resource}": 0.0 for resource in RESOURCES}
+    return evidence.assign(affected_work=0.0, lost_s=0.0, **no_exposure)
+
+
+def _to_assessments(workloads: pd.DataFrame) -> pa.Table:
+    return from_frame(workloads.reset_index(), WORKLOAD_ASSESSMENTS)
+
+
+def _keep_past_findings(pairs: pd.DataFrame, current: Sequence[pd.DataFrame]) -> pd.DataFrame:
+    """Of the pairs that last met before the `current` evidence, keep only the found ones, without a cost."""
+    meetings = [table["last_met"].min() for table in current]
+    is_past = pairs["last_met"] < min(meetings, default=np.inf)
+    is_found = pairs["verdict"] == Verdict.FOUND
+    kept = pairs[is_found | ~is_past].copy()
+    kept.loc[is_past, ["latency_cost_s_per_day", "wait_s_per_day", "affected_share"]] = np.nan
+    return kept

@@ -1,0 +1,1 @@
+"""The regression of a victim's latency on the resource usage of its neighbours."""

@@ -1,0 +1,1 @@
+"""Slowdowns that come from a node as a whole: its load, or slower hardware."""

@@ -1,0 +1,179 @@
+"""Fit each service's latency as a curve in the load of its node, and credit that load to the neighbours.
+
+The *load* is the share of the node's CPUs that other pods use. The model for pod p in window t is::
+
+    log latency = curve(load) + neighbours' loads @ deviations + covariates @ effects + pod_p + common_t + noise
+
+The curve is convex and starts at zero. The deviations let one neighbour's cores do more or less harm than another's.
+Load also rises for reasons that slow a service down by themselves, so this model never accuses a neighbour.
+"""
+
+from dataclasses import dataclass
+
+import numpy as np
+from scipy import special
+
+from featurestore.array_types import Floats, Ints, Singles
+from featurestore.windows.latency.comparisons import averaging, build_effect_remover, measure_skew
+from featurestore.windows.latency.design import build_own_covariates, choose_block_length
+from featurestore.windows.panel.exposure import Activity, find_heaviest
+from featurestore.windows.panel.panel import Panel
+from featurestore.windows.panel.signals import SignalRows
+from featurestore.windows.ridge import RidgeFit, fit_ridge
+from featurestore.windows.types import BUSY_ACTIVITY, Part, WindowOptions
+
+#: The curve is a sum of the load to the powers 1, 2, 4 and so on, with this many terms.
+_TERMS = 5
+#: A curve counts if its rise over the observed loads has this many standard errors.
+_MIN_Z = 3.0
+#: Prior standard deviation of a deviation, in log latency for the load of a whole node.
+_DEVIATION_SD = 0.3
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LoadFit:
+    """What the load of its N neighbours does to one service. Shapes are (N,), in the order of `Overlaps`.
+
+    Attributes:
+        slowdown: The slowdown next to one busy pod of the neighbour, at the loads at which they met.
+        error: Its standard error.
+        lost_share: The neighbour's part of the service's total latency. Unlike the slowdowns, these parts add up.
+    """
+
+    slowdown: Floats
+    error: Floats
+    lost_share: Floats
+
+
+def fit_load(panel: Panel, activity: Activity, signal: SignalRows, options: WindowOptions) -> LoadFit | None:
+    """Fit one service's load curve, or return None unless its latency clearly rises with the load."""
+    rows = signal.rows
+    capacity = activity.capacity[panel.node[rows]]
+    node_cores = panel.look_up(activity.node_cores, rows)
+    load = (node_cores - activity.usage[rows, 0]) / capacity
+    highest = max(load.max(), 1.0)  # Imported usage can exceed the stated capacity.
+    load /= highest
+    capacity = capacity * highest
+    terms = _expand(load)
+    problem = _Problem(panel, activity, signal, terms)
+    if not problem.has_clear_rise(np.ptp(terms, axis=0)):
+        return None
+
+    nearby = activity.measure_exposure(rows)
+    cores = nearby.sum_pods(activity.usage[:, 0])
+    chosen = find_heaviest(cores, options.max_neighbours)
+    fit = problem.fit(cores[:, chosen].toarray() / capacity[:, None])
+    curve = fit.effects[-_TERMS:]
+    deviation = np.zeros(len(nearby.workload))
+    deviation[chosen] = fit.effects[: len(chosen)]
+
+    # From here on, arrays have one entry for each neighbour and each row next to it.
+    entries = cores.tocoo()
+    row, neighbour = entries.coords
+    added_load = entries.data / capacity[row]
+    # Pods share cores and caches, so without the neighbour the others would need less CPU time too.
+    inflation = problem.estimate_cpu_inflation(panel.usage[rows, 0], panel.request_rate[rows], load)
+    load_without = (load[row] - added_load) * np.exp(-inflation * added_load)
+    added_terms = terms[row] - _expand(load_without)
+    own_effect = deviation[neighbour] * added_load
+    latency = panel.latency_sum[rows].astype(np.float64)
+
+    def total(values: Floats) -> Floats:
+        return np.add.reduceat(values, cores.indptr[:-1])
+
+    effect = added_terms @ curve + own_effect
+    busy_cores = np.fmax(panel.busy_usage[nearby.workload, 0], 1e-9)
+    busy_pods = entries.data / busy_cores[neighbour]
+    weight = latency[row] * np.exp(-effect) * _weigh_near_busy(busy_pods)
+    weight /= total(weight * busy_pods + 1e-30)[neighbour]
+    slope = weight * np.exp(effect)
+    gradient = np.zeros((len(deviation), len(fit.effects)))
+    gradient[chosen, np.arange(len(chosen))] = total(slope * added_load)[chosen]
+    gradient[:, -_TERMS:] = total(slope[:, None] * added_terms)
+
+    # Removing any one neighbour relieves a full node, so the effects overlap. The curve is shared out by usage.
+    per_load = terms @ curve / np.maximum(load, 1e-9)
+    part = per_load[row] * added_load + own_effect
+    slowness = np.bincount(row, part, len(rows))
+    lost_per_slowness = latency * special.exprel(-slowness)
+    return LoadFit(
+        slowdown=total(weight * np.expm1(effect)),
+        error=fit.measure_errors(gradient),
+        lost_share=total(part * lost_per_slowness[row]) / latency.sum(),
+    )
+
+
+class _Problem:
+    """The regression of one service. Its effects are the deviations, those of the covariates, and the curve."""
+
+    def __init__(self, panel: Panel, activity: Activity, signal: SignalRows, terms: Floats) -> None:
+        rows = signal.rows
+        pods, pod = np.unique(panel.pod[rows], return_inverse=True)
+        windows, window = np.unique(panel.window[rows], return_inverse=True)
+        # The node's load changes the service's I/O and throttling, so adjusting for them would hide part of the loss.
+        own_causes = build_own_covariates(panel, rows, own_io=np.zeros((len(rows), 0), np.float32))
+        covariates = [own_causes[Part.OWN_LOAD], own_causes[Part.WARM_UP]]
+        self._n_removed = len(pods)
+        if round(len(rows) / len(windows)) > 1:
+            self._n_removed += len(windows)
+            self._remove_effects = build_effect_remover(pod, window)
+        else:
+            covariates.append(_measure_load_elsewhere(panel, activity, rows))
+            self._remove_effects = lambda columns: columns - (averaging(pod) @ columns)[pod]
+        self._scale = signal.noise[:, None] ** -0.5
+        self._block = window // choose_block_length(panel)
+        self._constrained = self._transform(np.column_stack([*covariates, terms]))
+        self._response = self._transform(signal.response[:, None])[:, 0]
+
+    def has_clear_rise(self, range_of_terms: Floats) -> bool:
+        fit = self._solve(self._constrained, self._response, 0)
+        contrast = np.zeros((1, len(fit.effects)))
+        contrast[0, -_TERMS:] = range_of_terms
+        is_clear = contrast @ fit.effects > _MIN_Z * fit.measure_errors(contrast)
+        return bool(is_clear.item())
+
+    def fit(self, loads: Floats) -> RidgeFit:
+        regressors = np.hstack([self._transform(loads), self._constrained])
+        rough = self._solve(regressors, self._response, loads.shape[1])
+        error = self._response - regressors @ rough.effects
+        skew = self._transform(measure_skew(error[:, None] / self._scale))
+        return self._solve(regressors, self._response + skew[:, 0], loads.shape[1])
+
+    def estimate_cpu_inflation(self, cpu: Singles, request_rate: Singles, load: Floats) -> float:
+        """Return the rise in the service's log CPU usage for the load of a whole node, at the same request rate."""
+        is_known = (cpu > 0) & (request_rate > 0)
+        if not is_known.any():
+            return 0.0
+        values = np.column_stack([request_rate, cpu]).astype(np.float64)
+        values[~is_known] = np.median(values[is_known], axis=0)
+        columns = self._transform(np.column_stack([load, np.log(values)]))
+        fit = self._solve(columns[:, :-1], columns[:, -1], 0)
+        return float(fit.effects[0])
+
+    def _transform(self, columns: Floats) -> Floats:
+        return self._remove_effects(columns) * self._scale
+
+    def _solve(self, x: Floats, y: Floats, n_neighbours: int) -> RidgeFit:
+        prior_sd = np.ones(x.shape[1])
+        prior_sd[:n_neighbours] = _DEVIATION_SD
+        return fit_ridge(x, y, prior_sd, self._block, n_signed=n_neighbours, n_removed=self._n_removed)
+
+
+def _expand(load: Floats) -> Floats:
+    terms = [load]
+    for _ in range(_TERMS - 1):
+        terms.append(terms[-1] ** 2)
+    return np.column_stack(terms)
+
+
+def _weigh_near_busy(busy_pods: Floats) -> Floats:
+    """Prefer the rows next to about one busy pod. The others count only if there are no such rows."""
+    distance = np.abs(busy_pods - 1) / (1 - BUSY_ACTIVITY)
+    return np.maximum(1 - distance, 1e-6)
+
+
+def _measure_load_elsewhere(panel: Panel, activity: Activity, rows: Ints) -> Floats:
+    """Return the relative CPU usage of all other nodes, which stands in for the other replicas of a single pod."""
+    cluster_cores = activity.node_cores.sum(axis=0)
+    elsewhere = cluster_cores[panel.window[rows]] - panel.look_up(activity.node_cores, rows)
+    return np.asarray(elsewhere / max(cluster_cores.max(), 1e-9))

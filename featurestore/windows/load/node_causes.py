@@ -1,0 +1,286 @@
+"""Find the nodes that slow their pods down although no single neighbour is to blame.
+
+A *slow* node takes longer for the same work, because of the hypervisor, the hardware or a process outside pods. An
+*overcommitted* node is filled by many pods, none of which stands out. A *slow replica* is slower than its peers for
+most of its life, for whatever reason.
+
+A *map* has one value per node and window, shape (n_nodes, n_windows). *Slowness* is the excess of a log latency.
+"""
+
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any
+
+import numpy as np
+import pandas as pd
+from scipy import ndimage
+
+from featurestore.array_types import Floats, Ints, Mask, Singles
+from featurestore.finding_records import Cause
+from featurestore.windows.panel.exposure import Activity
+from featurestore.windows.panel.panel import Panel
+from featurestore.windows.panel.signals import SignalRows
+from featurestore.windows.types import BUSY_UTILISATION, SD_PER_MAD
+from pipeline.workload_names import WorkloadName
+
+#: A node is reported from this slowness on.
+_MIN_SLOWNESS = 0.12
+#: The slowness must last for this long.
+_MIN_PERIOD_S = 600.0
+#: It must also last for this many windows.
+_MIN_PERIOD_WINDOWS = 3
+#: The slowness must also be this many standard deviations above that of healthy nodes.
+_MIN_SLOWNESS_Z = 3.5
+#: Pods without requests confirm a slow node if their log CPU usage is this much higher than usual.
+_MIN_INFLATION = 0.1
+#: So does this share of stolen CPU time.
+_MIN_STEAL = 0.05
+#: Crowding fades out between these shares of the largest workload in a node's CPU usage.
+_DOMINANT_SHARES = (0.2, 0.3)
+#: The median slowness of a slow replica exceeds this.
+_SLOW_REPLICA_MEDIAN = np.log(1.25)
+#: Its lower quartile exceeds this.
+_SLOW_REPLICA_QUARTILE = np.log(1.1)
+#: The number of neighbours that are named for a slow replica.
+_MAX_NAMES = 3
+_DAY_S = 86_400
+
+
+def compare_with_peers(panel: Panel, signals: Iterable[SignalRows]) -> pd.DataFrame:
+    """Compare each row of the latency signals with the other replicas in its window.
+
+    Returns:
+        Indexed by panel row: the `workload`, `node`, `window` and `node_type` codes, the `slowness`, and whether
+        there were peers (`has_peers`). Without them, the slowness is relative to the workload's median.
+    """
+    response = pd.concat([pd.Series(signal.response, signal.rows) for signal in signals])
+    rows = pd.DataFrame(index=response.index)
+    rows["workload"] = panel.workload[rows.index]
+    rows["node"] = panel.node[rows.index]
+    rows["window"] = panel.window[rows.index]
+    rows["node_type"] = panel.node_classes[0][rows["node"]]
+    replicas = response.groupby([rows["workload"], rows["window"]])
+    count = replicas.transform("size")
+    median = replicas.transform("median")
+    # The median of two replicas lies halfway between them.
+    slowness = (response - median) * np.where(count == 2, 2, 1)
+    usual = response.groupby(rows["workload"]).transform("median")
+    rows["has_peers"] = count > 1
+    rows["slowness"] = slowness.where(rows["has_peers"], response - usual)
+    return rows
+
+
+def measure_crowding(panel: Panel, activity: Activity) -> Floats:
+    """Return the terms of a curve in the utilisation of nodes that many pods fill, shape (n_nodes, n_windows, 3).
+
+    Each victim's regression fits its own curve, so that no single one of those pods is accused.
+    """
+    usage = pd.Series(activity.cpu_cores).groupby([panel.cells(), panel.workload], sort=False).sum()
+    by_cell = usage.groupby(level=0)
+    total = _to_map(panel, by_cell.sum(), 0.0)
+    largest = _to_map(panel, by_cell.max(), 0.0)
+    utilisation = total / activity.capacity[:, None]
+    largest_share = largest / np.maximum(total, 1e-9)
+    diffuse = np.interp(largest_share, _DOMINANT_SHARES, (1.0, 0.0))
+    knots = np.linspace(BUSY_UTILISATION, 1, 3, endpoint=False)
+    excess = np.maximum(utilisation[..., None] - knots, 0)
+    return np.asarray(excess * diffuse[..., None])
+
+
+def _adjust_for_node_type(peers: pd.DataFrame) -> "pd.Series[float]":
+    by_type = peers.groupby(["workload", "node_type"])["slowness"]
+    return peers["slowness"] - by_type.transform("median")
+
+
+def find_slow_periods(
+    panel: Panel, activity: Activity, unexplained: Mapping[int, tuple[Ints, Singles, Singles]]
+) -> Floats:
+    """Return a map of the slowness of slow nodes, which is zero at all other times.
+
+    Args:
+        panel: The windows.
+        activity: The activity of all workloads.
+        unexplained: For each service, its panel rows, their slowness against the other replicas that a first fit left
+            unexplained, and the slowness that this fit attributed to neighbours and crowding.
+    """
+    rows, slowness, explained = (np.concatenate(parts) for parts in zip(*unexplained.values(), strict=True))
+    values = pd.DataFrame({"slowness": slowness, "explained": explained})
+    values -= values.groupby(panel.pod[rows]).transform("median")
+    services = values.groupby([panel.cells(rows), panel.workload[rows]]).mean()
+    by_service = services.groupby(level=0)
+    median_service = by_service["slowness"].quantile(0.5, interpolation="lower")
+    node = _to_map(panel, median_service, np.nan)
+    deviation = np.abs(node - np.nanmedian(node))
+    healthy_sd = SD_PER_MAD * float(np.nanmedian(deviation))
+    threshold = max(_MIN_SLOWNESS, _MIN_SLOWNESS_Z * healthy_sd)
+    # If the neighbours explain as much, the rest is probably an error in the size of their effect.
+    from_neighbours = _to_map(panel, by_service["explained"].mean(), 0.0)
+    node = np.where(node > from_neighbours, node, 0.0)
+    is_slow = ndimage.median_filter(node, (1, 3)) > threshold
+
+    steal = pd.Series(panel.steal).groupby(panel.cells()).max()
+    is_stolen = _to_map(panel, steal, 0.0) > _MIN_STEAL
+    has_several_services = _to_map(panel, by_service.size(), 0.0) > 1
+    is_inflated = _measure_inflation_of_others(panel) > _MIN_INFLATION
+    # A slow period hides the findings in it, so one tenant's services must not outvote all others on the node.
+    tenants_agree = _measure_second_namespace(panel, services["slowness"]) > threshold / 4
+    pods_confirm = (has_several_services | is_inflated) & tenants_agree & ~_find_busy(panel, activity)
+    is_confirmed = is_stolen | pods_confirm
+    result = np.zeros_like(node)
+    for period in _find_periods(is_slow, _min_windows(panel)):
+        if is_confirmed[period].mean() > 0.5:
+            result[period] = np.maximum(node[period], threshold)
+    return result
+
+
+def _find_busy(panel: Panel, activity: Activity) -> Mask:
+    """Return a map of the nodes that their pods would keep busy at full speed. A node of unknown size never is."""
+    cores = pd.Series(activity.cpu_cores).groupby(panel.cells()).sum()
+    return _to_map(panel, cores, 0.0) > BUSY_UTILISATION * panel.node_cores[:, None]
+
+
+def _measure_inflation_of_others(panel: Panel) -> Floats:
+    """Return a map of the median excess in the log CPU usage of the pods that serve no requests."""
+    cpu = panel.usage[:, 0]
+    has_no_requests = panel.total_requests[panel.workload] == 0
+    rows = np.flatnonzero(has_no_requests & (cpu > 0))
+    log_cpu = pd.Series(np.log(cpu[rows]))
+    usual = log_cpu.groupby(panel.pod[rows]).transform("median")
+    by_cell = (log_cpu - usual).groupby(panel.cells(rows))
+    return _to_map(panel, by_cell.quantile(0.5, interpolation="lower"), 0.0)
+
+
+def _measure_second_namespace(panel: Panel, slowness: "pd.Series[float]") -> Floats:
+    """Return a map of the second slowest namespace's slowness, or infinity. `slowness` is by cell and workload."""
+    cell = slowness.index.get_level_values(0)
+    workload = slowness.index.get_level_values(1)
+    # A workload whose name has no namespace is a tenant of its own.
+    tenants = [WorkloadName.parse(name).namespace or name for name in panel.workloads]
+    _, tenant = np.unique(tenants, return_inverse=True)
+    by_tenant = slowness.groupby([cell, tenant[workload]]).max()
+    ranked = by_tenant.droplevel(1).sort_values(ascending=False)
+    without_slowest = ranked[ranked.index.duplicated()]
+    return _to_map(panel, without_slowest.groupby(level=0).max(), np.inf)
+
+
+def find_overcommitted_periods(panel: Panel, effects: Iterable[tuple[Ints, Singles]]) -> Floats:
+    """Return a map of the slowness of overcommitted nodes, given each service's rows and effects of crowding."""
+    rows, slowness = (np.concatenate(parts) for parts in zip(*effects, strict=True))
+    by_cell = pd.Series(slowness).groupby(panel.cells(rows))
+    node = _to_map(panel, by_cell.mean(), 0.0)
+    is_slow = node > _MIN_SLOWNESS
+    # Usage fluctuates around the threshold, so the windows need not be consecutive.
+    is_often_slow = is_slow.sum(axis=1, keepdims=True) >= _min_windows(panel)
+    return np.where(is_slow & is_often_slow, node, 0.0)
+
+
+def describe_periods(panel: Panel, cause: Cause, slowness: Floats) -> Iterator[dict[str, Any]]:
+    """Yield a row of `NODE_CAUSES` for each node that has any slowness in a map."""
+    row_slowness = slowness[panel.node, panel.window]
+    affected = np.flatnonzero((row_slowness > 0) & (panel.requests > 0))
+    periods: dict[int, list[tuple[float, float]]] = {}
+    without_short_gaps = ndimage.grey_closing(slowness, (1, 3))
+    for nodes, windows in _find_periods(without_short_gaps > 0, min_windows=1):
+        starts = panel.window_start[windows]
+        periods.setdefault(nodes.start, []).append((np.nanmin(starts), np.nanmax(starts) + panel.window_s))
+    for node in np.unique(panel.node[affected]).tolist():
+        rows = affected[panel.node[affected] == node]
+        steal = np.nan_to_num(panel.steal[rows]).mean()
+        detail = ""
+        if steal > _MIN_STEAL:
+            detail = f"{100 * steal:.0f} % of its CPU time was not available to pods"
+        yield {
+            "cause": cause.value,
+            "node": panel.nodes[node],
+            "victims": [panel.workloads[code] for code in np.unique(panel.workload[rows])],
+            "periods": periods[node],
+            "detail": detail,
+            **_measure_loss(panel, rows, row_slowness[rows]),
+        }
+
+
+def describe_slow_replicas(panel: Panel, activity: Activity, peers: pd.DataFrame) -> Iterator[dict[str, Any]]:
+    """Yield a row of `NODE_CAUSES` for each slow replica. Those that their node type explains share one row."""
+    peers = peers[peers["has_peers"]]
+    slow = _find_slow_replicas(panel, peers)
+    slow["group"] = slow["node"].mask(slow["by_type"], -1 - slow["node_type"])
+    for _, group in slow.groupby(["workload", "group"]):
+        workload = group["workload"].iloc[0]
+        nodes = group["node"].to_numpy()
+        own = peers[peers["workload"] == workload]
+        is_here = own["node"].isin(nodes).to_numpy()
+        differences = []
+        if group["by_type"].iloc[0]:
+            differences.append(f"the node type is {panel.node_types[nodes[0]] or 'unknown'}")
+        elif n_others := slow["node"].eq(nodes[0]).sum() - 1:
+            verb = "is" if n_others == 1 else "are"
+            differences.append(f"{n_others} more of the node's services {verb} slow too")
+        if names := _find_distinct_neighbours(panel, activity, own.index.to_numpy(), is_here):
+            differences.append(f"unlike most replicas, it runs next to {', '.join(names)}")
+        rows = own.index.to_numpy()[is_here]
+        starts = panel.window_start[panel.window[rows]]
+        yield {
+            "cause": Cause.SLOW_REPLICA.value,
+            "node": ", ".join(panel.nodes[node] for node in nodes),
+            "victims": [panel.workloads[workload]],
+            "periods": [(starts.min(), starts.max() + panel.window_s)],
+            "detail": "; ".join(differences) or "nothing in the data sets its node apart",
+            **_measure_loss(panel, rows, np.full(len(rows), group["slowness"].mean())),
+        }
+
+
+def _find_slow_replicas(panel: Panel, peers: pd.DataFrame) -> pd.DataFrame:
+    """Return the medians of each slow replica's rows, and whether its node type explains it (`by_type`)."""
+    peers = peers.assign(within_type=_adjust_for_node_type(peers))
+    by_replica = peers.groupby(["workload", "node"])
+    replicas = by_replica[["slowness", "within_type", "node_type"]].median()
+    is_slow = replicas["slowness"] > _SLOW_REPLICA_MEDIAN
+    is_rarely_fast = by_replica["slowness"].quantile(0.25) > _SLOW_REPLICA_QUARTILE
+    min_windows = max(panel.n_windows // 5, _min_windows(panel))
+    is_long_lived = by_replica.size() >= min_windows
+    slow: pd.DataFrame = replicas[is_slow & is_rarely_fast & is_long_lived].reset_index()
+    n_types = peers.groupby("workload")["node_type"].nunique()
+    has_other_types = slow["workload"].map(n_types) > 1
+    is_usual_for_type = slow["within_type"] < _SLOW_REPLICA_QUARTILE
+    return slow.assign(by_type=is_usual_for_type & has_other_types)
+
+
+def _find_distinct_neighbours(panel: Panel, activity: Activity, rows: Ints, is_here: Mask) -> list[str]:
+    """Return the heaviest workloads that are nearly always next to some of a victim's rows, but not the others."""
+    nearby = activity.measure_exposure(rows)
+    is_present = (nearby.pods > 0).astype(float)
+
+    def share_of(selected: Mask) -> Floats:
+        return np.asarray(selected @ is_present / max(selected.sum(), 1))
+
+    is_distinct = (share_of(is_here) > 0.8) & (share_of(~is_here) < 0.5)
+    is_active = activity.is_used[nearby.workload].any(axis=1)
+    distinct = nearby.workload[is_distinct & is_active]
+    cores = np.nan_to_num(panel.busy_usage[distinct, 0])
+    heaviest = np.argsort(-cores, kind="stable")[:_MAX_NAMES]
+    return [panel.workloads[code] for code in distinct[heaviest]]
+
+
+def _measure_loss(panel: Panel, rows: Ints, slowness: Floats) -> dict[str, float]:
+    latency = panel.latency_sum[rows].astype(np.float64)
+    undisturbed = float(latency @ np.exp(-slowness))
+    lost = latency.sum() - undisturbed
+    return {"slowdown": lost / undisturbed, "latency_cost_s_per_day": lost * _DAY_S / panel.observed_s}
+
+
+def _find_periods(is_slow: Mask, min_windows: int) -> list[tuple[slice, slice]]:
+    """Return the node and the windows of each run of consecutive windows in a map that is long enough."""
+    along_time = [[0, 0, 0], [1, 1, 1], [0, 0, 0]]
+    labels, _ = ndimage.label(is_slow, along_time)
+    runs = ndimage.find_objects(labels)
+    return [(node, windows) for node, windows in runs if windows.stop - windows.start >= min_windows]
+
+
+def _min_windows(panel: Panel) -> int:
+    return max(_MIN_PERIOD_WINDOWS, round(_MIN_PERIOD_S / panel.window_s))
+
+
+def _to_map(panel: Panel, by_cell: "pd.Series[Any]", missing: float) -> Floats:
+    """Convert values that are indexed by `Panel.cells` to a map."""
+    values = np.full(len(panel.nodes) * panel.n_windows, missing)
+    values[by_cell.index.to_numpy(np.int64)] = by_cell.to_numpy()
+    return values.reshape(len(panel.nodes), panel.n_windows)

@@ -1,0 +1,214 @@
+"""Build the window model's pair table: the estimate, the verdict and the cost of each pair.
+
+This module and `estimator` fill in the columns that are named like the fields of `PairChecks`. The rules in
+`featurestore.verdict_rules` turn them into a verdict.
+"""
+
+from collections.abc import Iterable
+from dataclasses import fields
+
+import numpy as np
+import pandas as pd
+
+from featurestore.array_types import Ints
+from featurestore.verdict_rules import PairChecks, decide
+from featurestore.verdicts import PRESSURES, PairStatus, Reason, Signal, Verdict
+from featurestore.windows.latency.prior import largest_slowdown
+from featurestore.windows.panel.signals import TAIL_SCALE
+from featurestore.windows.pooling.estimator import SIZES, add_load, estimate_pairs, estimate_waiting
+from featurestore.windows.pooling.slices import LOSSES, read_resources
+from featurestore.windows.types import RESOURCES, WindowOptions
+
+#: The verdicts that name an aggressor.
+BLAMED = (Verdict.FOUND, Verdict.SUSPECTED)
+
+#: A light user has less than this `Neighbours.usage`.
+_LIGHT_USAGE = 0.5
+#: A much heavier user has this many times its CPU usage.
+_MUCH_HEAVIER = 4.0
+#: With shorter bursts, in windows, the slowdown within a burst is larger than the windows show.
+_MIN_BURST_WINDOWS = 2.0
+_DAY_S = 86_400
+_FLAGS = [field.name for field in fields(PairChecks) if field.name != "probability"]
+
+
+def judge_pairs(
+    evidence: pd.DataFrame, calls: Iterable[tuple[str, str]], window_s: float, options: WindowOptions
+) -> pd.DataFrame:
+    """Return one row per pair, with its evidence, its estimate and its verdict.
+
+    The row describes the victim's latency, unless it has none or only its waiting finds the pair. `load_s` and
+    `wait_s` are the neighbour's parts of the load curve and of all waiting.
+
+    Args:
+        evidence: The result of `slices.pool_evidence`.
+        calls: Names of workloads that call each other.
+        window_s: Length of the windows in seconds.
+        options: Hyperparameters.
+    """
+    evidence = evidence.set_index(["victim", "aggressor"], drop=False)
+    evidence = evidence.rename_axis([None, None])
+    related = {frozenset(call) for call in calls if call[0] != call[1]}
+    evidence["is_related"] = [frozenset(pair) in related for pair in evidence.index]
+    evidence["has_low_usage"] = ~evidence["is_used"]
+    is_pressure = evidence["signal"].isin(PRESSURES)
+    latency = _judge_latency(evidence[~is_pressure], window_s, options)
+    waiting = _judge_waiting(evidence[is_pressure], options)
+
+    found_waiting = waiting.index[waiting["verdict"] == Verdict.FOUND]
+    latency["waits_longer"] = latency.index.isin(found_waiting)
+    is_decided = latency["verdict"].isin([Verdict.FOUND, Verdict.CLEARED])
+    kept = _apply_rules(latency[is_decided | ~latency["waits_longer"]])
+    pairs = pd.concat([kept, waiting[~waiting.index.isin(kept.index)]]).sort_index()
+    pairs["load_s"] = latency["lost_s"].reindex(pairs.index)
+    pairs["wait_s"] = waiting["lost_s"].reindex(pairs.index)
+    pairs["remote_slowdown"] = pairs["remote_slowdown"].where(pairs["remote_slowdown"] > 0)
+    pairs = pairs.reset_index(drop=True)
+    _withhold_estimates(pairs)
+    return pairs
+
+
+def _judge_waiting(evidence: pd.DataFrame, options: WindowOptions) -> pd.DataFrame:
+    """Judge each pair by the kind of waiting that it adds most surely."""
+    pairs = pd.concat([evidence, estimate_waiting(evidence, options)], axis=1)
+    is_fitted = evidence.filter(like="usable_").any(axis=1)
+    pairs["probability"] = pairs["probability"].where(is_fitted)
+    pairs["lost_s"] = pairs.groupby(["victim", "aggressor"])["lost_s"].transform("sum")
+    pairs["is_steady"] &= is_fitted
+    n_fitted = is_fitted.groupby([evidence["victim"], evidence["signal"]]).transform("sum")
+    pairs["is_left_out"] = ~is_fitted & (n_fitted >= options.max_neighbours)
+    pairs = _apply_rules(pairs.assign(is_from_pressure=True, has_shared_cause=False))
+    is_found = pairs["verdict"] == Verdict.FOUND
+    order = np.lexsort((-pairs["low"], ~is_fitted, ~is_found))
+    return pairs.iloc[order].drop_duplicates(["victim", "aggressor"])
+
+
+def _judge_latency(evidence: pd.DataFrame, window_s: float, options: WindowOptions) -> pd.DataFrame:
+    is_tail = evidence["signal"] == Signal.SLOW_REQUESTS
+    is_fitted = evidence.filter(like="usable_").any(axis=1)
+    mean_evidence = evidence[~is_tail & is_fitted]
+    tail_evidence = evidence[is_tail & is_fitted]
+
+    estimates = pd.DataFrame(columns=[*SIZES, "probability", "resource", "reacts", "is_from_load"], dtype=float)
+    if len(mean_evidence):
+        estimates = _apply_rules(estimate_pairs(mean_evidence, window_s, options))
+        if len(tail_evidence):
+            tail = _apply_rules(estimate_pairs(tail_evidence, window_s, options))
+            estimates = _add_tail(estimates, tail)
+        estimates["is_light_user"] = _find_light_users(estimates, mean_evidence)
+        estimates = add_load(estimates, mean_evidence, options)
+
+    pairs = evidence[~is_tail].drop(columns="has_contrast")
+    pairs = pd.concat([pairs, estimates.reindex(pairs.index)], axis=1)
+    has_remote_effect = pairs["remote_slowdown"] > 0
+    pairs["has_shared_cause"] = has_remote_effect & pairs["reacts"].ne(True)
+    pairs["is_left_out"] = pairs["probability"].isna()
+    return _apply_rules(pairs)
+
+
+def add_costs(pairs: pd.DataFrame, workloads: pd.DataFrame, observed_s: float) -> pd.DataFrame:
+    """Add the request seconds per day that each pair of `judge_pairs` costs, and name the resource to blame."""
+    pairs = pairs.copy()
+    resource = pairs["resource"].fillna(0).to_numpy(np.int64)
+    resource_names = _name_resources(pairs, resource)
+    is_measured = pairs.filter(like="usage_").notna().any(axis=1)
+    has_estimate = pairs["probability"].notna()
+    is_blamed = pairs["verdict"].isin(BLAMED)
+    pairs["resource"] = np.where(is_blamed & has_estimate & is_measured, resource_names, "")
+    pairs["at_least"] = has_estimate & (pairs["burst_windows"] < _MIN_BURST_WINDOWS)
+
+    victim_work = pairs["victim"].map(workloads["work"])
+    pairs["affected_share"] = pairs["affected_work"] / victim_work
+    has_latency = pairs["signal"] == Signal.LATENCY
+    baseline_s = pairs["baseline_latency_s"]
+    pairs["baseline_latency_s"] = baseline_s.where(has_latency & (baseline_s > 0))
+    exposed_s = np.choose(resource, read_resources(pairs, "exposed_s").T)
+    lost_s = pairs["load_s"].where(pairs["is_from_load"].eq(True), pairs["slowdown"] * exposed_s)
+    days = observed_s / _DAY_S
+    pairs["latency_cost_s_per_day"] = lost_s.where(has_latency & has_estimate) / days
+    pairs["wait_s_per_day"] = pairs["wait_s"] / days
+    return pairs
+
+
+def add_losses(workloads: pd.DataFrame, pairs: pd.DataFrame | None, observed_s: float) -> pd.DataFrame:
+    """Add the seconds per day that each workload loses to other causes than the aggressors that were found."""
+    losses = workloads[LOSSES].rename(columns=lambda name: name.replace("_pods_", "_crowding_"))
+    if pairs is not None:
+        found = pairs[pairs["verdict"] == Verdict.FOUND]
+        load_s = found["load_s"].where(found["signal"] == Signal.LATENCY)
+        named = pd.DataFrame({"latency_crowding_s": load_s, "wait_crowding_s": found["wait_s"]})
+        losses = losses.sub(named.groupby(found["victim"]).sum(), fill_value=0.0)
+    daily = losses.clip(lower=0.0) * _DAY_S / observed_s
+    return workloads.join(daily.add_suffix("_per_day"))
+
+
+def _name_resources(pairs: pd.DataFrame, resource: Ints) -> list[str]:
+    """Name the resource that fits best or, if its usage is too small to be the cause, the most heavily used one."""
+    usage = np.nan_to_num(read_resources(pairs, "usage"))
+    fitted_usage = np.choose(resource, usage.T)
+    is_too_small = pairs["slowdown"] > largest_slowdown(fitted_usage[:, None])
+    named = np.where(is_too_small, usage.argmax(axis=1), resource)
+    return [RESOURCES[index] for index in named]
+
+
+def _apply_rules(pairs: pd.DataFrame) -> pd.DataFrame:
+    """Set `reason`, `verdict` and `status` from the checks that the table has so far. A missing check is false."""
+    flags = pairs.reindex(columns=_FLAGS).eq(True)
+    flags["needs_exclusion"] = ~flags["is_from_pressure"]
+    arrays = {name: flags[name].to_numpy() for name in _FLAGS}
+    probability = pairs["probability"].to_numpy(np.float64)
+    reasons = decide(PairChecks(probability=probability, **arrays))
+    verdicts = [reason.verdict for reason in reasons]
+    statuses = [reason.status for reason in reasons]
+    return pairs.assign(reason=reasons, verdict=verdicts, status=statuses)
+
+
+def _add_tail(mean: pd.DataFrame, tail: pd.DataFrame) -> pd.DataFrame:
+    """Judge each pair by its mean latency or by its slow requests, whichever shows more harm.
+
+    The sizes always describe the mean.
+    """
+    # Differences between pods are magnified in the tail, so they say too little about a steady neighbour.
+    is_reliable = ~tail["is_steady"] & tail["status"].eq(PairStatus.OBSERVED)
+    tail = tail[is_reliable].reindex(mean.index)
+    tail_blames = tail["verdict"].isin(BLAMED)
+    tail_finds = tail["verdict"] == Verdict.FOUND
+    mean_finds = mean["verdict"] == Verdict.FOUND
+    is_more_probable = tail["probability"] > mean["probability"]
+    shows_more = is_more_probable.where(tail_finds == mean_finds, tail_finds)
+    mean_is_observed = mean["status"] == PairStatus.OBSERVED
+    tail_decides = shows_more.where(mean_is_observed, tail_blames)
+    tail_decides &= mean["reason"] != Reason.USAGE_TOO_SMALL
+
+    pairs = mean.mask(tail_decides, tail, axis=0)
+    is_blamed_for_tail = tail_decides & tail_blames
+    pairs[SIZES] = mean[SIZES]
+    pairs["resource"] = mean["resource"].mask(is_blamed_for_tail, tail["resource"])
+    pairs["reacts"] = mean["reacts"] | is_blamed_for_tail
+    pairs["slow_request_increase"] = TAIL_SCALE * tail["slowdown"]
+    return pairs
+
+
+def _find_light_users(estimates: pd.DataFrame, evidence: pd.DataFrame) -> "pd.Series[bool]":
+    """Flag the light users that act through the CPU, although their victim tolerates a much heavier user of it.
+
+    Timing cannot tell such an aggressor from a log shipper that works harder next to a slow pod.
+    """
+    cpu = evidence["usage_cpu"]
+    harmless_cpu = cpu.where(estimates["verdict"] == Verdict.CLEARED)
+    tolerated_cpu = harmless_cpu.groupby(evidence["victim"]).transform("max")
+    heaviest_usage = np.fmax.reduce(read_resources(evidence, "usage"), axis=1)
+    is_light = pd.Series(heaviest_usage < _LIGHT_USAGE, evidence.index)
+    acts_through_cpu = estimates["resource"] == RESOURCES.index("cpu")
+    return acts_through_cpu & is_light & (_MUCH_HEAVIER * cpu < tolerated_cpu)
+
+
+def _withhold_estimates(pairs: pd.DataFrame) -> None:
+    """Remove, in place, the estimates that do not measure the effect of sharing a node."""
+    is_unknown = pairs["status"] == PairStatus.UNKNOWN
+    is_meaningless = is_unknown | pairs["is_related"] | pairs["has_shared_cause"]
+    pairs.loc[is_meaningless, [*SIZES, "probability", "added_wait"]] = np.nan
+    pairs.loc[pairs["is_related"], "remote_slowdown"] = np.nan
+    # Without a control group, only the effect on all replicas together is known.
+    is_everywhere = pairs["reason"] == Reason.BUSY_EVERYWHERE
+    pairs.loc[is_everywhere, "slowdown"] = pairs["remote_slowdown"]

@@ -1,0 +1,1 @@
+"""The attribution of the time that pods waited for a CPU or for I/O."""

@@ -1,0 +1,266 @@
+"""Attribute the time for which a workload's pods waited for a CPU or for I/O, as the kernel's pressure measures it.
+
+A neighbour whose usage varies is charged with the waiting that rises with its usage. What then remains of the wait
+for a CPU goes to the pod's own limit first. The rest, as far as the node was busy enough to cause it, is shared
+among the steady neighbours, the pod's own threads and the work outside pods, by their usage and CPU weight.
+
+The *stretch* is the time spent running or waiting per CPU second. A slowdown is the relative rise in the stretch.
+
+References:
+    Sakasegawa, Ann. Inst. Statist. Math. 29 (1977) 67 (the mean wait in a queue with several servers).
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+import numpy as np
+
+from featurestore.array_types import Floats, Ints, Mask
+from featurestore.verdicts import Signal
+from featurestore.windows.latency.comparisons import MIN_NOISE_SD, penalize_coincidence, summing
+from featurestore.windows.latency.design import Overlaps, choose_block_length, summarize_overlaps
+from featurestore.windows.panel.exposure import Activity, NodeExposure, find_heaviest
+from featurestore.windows.panel.panel import Panel
+from featurestore.windows.panel.signals import SignalRows
+from featurestore.windows.ridge import fit_ridge
+from featurestore.windows.types import BUSY_UTILISATION, RESOURCES, WindowOptions
+
+#: The position in `RESOURCES` of the usage that causes each kind of waiting.
+RESOURCE_OF = {Signal.CPU_PRESSURE: RESOURCES.index("cpu"), Signal.IO_PRESSURE: RESOURCES.index("disk")}
+#: The causes into which all waiting is split.
+WAIT_PARTS = ("pods", "unexplained", "cpu_limit", "own_threads", "memory")
+
+#: A neighbour is steady if its usage varies by less than this share of its root mean square. On a full node, such
+#: changes show what the others left over, and not what it asked for.
+_MIN_VARIATION = 0.3
+#: Relative standard error of a steady neighbour's share, which is computed and not fitted.
+_SHARE_ERROR = 1 / 3
+#: This share of a workload's rows, with the lowest load by others, counts as quiet.
+_QUIET_SHARE = 0.25
+#: The kubelet gives a pod without a CPU request the weight of this many cores.
+_MIN_REQUEST = 0.002
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WaitEffects:
+    """What A neighbours add to one kind of waiting. Shapes are (A,).
+
+    Attributes:
+        workload: Workload codes, ascending.
+        varies: Whether the neighbour's usage varies.
+        slowdown: The slowdown next to one of its busy pods.
+        error: Its standard error.
+        blocks: The effective number of periods in which the neighbour was busy.
+        stretch: The stretch at those times without the neighbour.
+        wait_s: The seconds of waiting that it caused.
+    """
+
+    workload: Ints
+    varies: Mask
+    slowdown: Floats
+    error: Floats
+    blocks: Floats
+    stretch: Floats
+    wait_s: Floats
+
+
+@dataclass(frozen=True, slots=True)
+class WaitFit:
+    """One workload's waiting in the `rows` of the panel. `totals_s` splits all of it into `WAIT_PARTS`."""
+
+    rows: Ints
+    overlaps: Overlaps
+    effects: Mapping[Signal, WaitEffects]
+    totals_s: Mapping[str, float]
+
+
+def fit_waiting(panel: Panel, activity: Activity, signal: SignalRows, options: WindowOptions) -> WaitFit:
+    """Attribute one workload's waiting, given the result of `signals.read_pressure`."""
+    rows = signal.rows
+    nearby = activity.measure_exposure(rows)
+    victim = _Victim(panel, activity, signal, nearby, options)
+    effects = {}
+    for kind, pressure in ((Signal.CPU_PRESSURE, panel.pressure), (Signal.IO_PRESSURE, panel.io_pressure)):
+        wait = np.nan_to_num(pressure[rows].astype(np.float64))
+        if kind == Signal.CPU_PRESSURE or wait.any():
+            effects[kind] = victim.attribute(kind, wait)
+    victim.charge("memory", np.nan_to_num(panel.memory_pressure[rows].astype(np.float64)))
+    return WaitFit(rows, summarize_overlaps(panel, activity, signal, nearby), effects, victim.totals_s)
+
+
+def predict_queue_wait(busy_cores: Floats, capacity: Floats) -> Floats:
+    """Return the mean wait per CPU second on a node, or 0 if its capacity is unknown."""
+    utilisation = np.minimum(busy_cores / capacity, 0.99)
+    exponent = np.sqrt(2 * (capacity + 1)) - 1
+    idle_cores = capacity * (1 - utilisation)
+    return np.asarray(np.nan_to_num(utilisation**exponent / idle_cores))
+
+
+class _Victim:
+    """One workload's n rows. A wait is a share of a row's time, and an exposure a number of busy pods."""
+
+    def __init__(
+        self, panel: Panel, activity: Activity, signal: SignalRows, nearby: NodeExposure, options: WindowOptions
+    ) -> None:
+        rows = signal.rows
+        self.totals_s: dict[str, float] = dict.fromkeys(WAIT_PARTS, 0.0)
+        self._panel = panel
+        self._activity = activity
+        self._nearby = nearby
+        self._max_neighbours = options.max_neighbours
+        self._rows = rows
+        self._code = int(panel.workload[rows[0]])
+        self._pod = np.unique(panel.pod[rows], return_inverse=True)[1]
+        self._block = panel.window[rows].astype(np.int64) // choose_block_length(panel)
+        self._cpu = panel.usage[rows, 0].astype(np.float64)
+        self._stretch = np.exp(signal.response)
+        self._weight = 1 / signal.noise
+        self._throttled = np.nan_to_num(panel.throttled[rows].astype(np.float64))
+        self._capacity = panel.node_cores[panel.node[rows]]
+        self._pod_cores = panel.look_up(activity.node_cores, rows)
+        unaccounted = panel.node_busy[rows] * self._capacity - self._pod_cores
+        stolen = panel.steal[rows] * self._capacity
+        self._outside_cores = np.fmax(np.fmax(unaccounted, stolen), 0.0)
+        # The rows may be those of only some nodes, but the totals refer to all.
+        n_measured = np.isfinite(panel.pressure[panel.rows_of(self._code)]).sum()
+        on_fitted_nodes = np.isin(panel.node[panel.rows_of(self._code)], panel.node[rows]).sum()
+        self._seconds = panel.presence[rows] * panel.window_s * max(n_measured / on_fitted_nodes, 1.0)
+
+    def charge(self, part: str, wait: Floats) -> None:
+        self.totals_s[part] += float(self._seconds @ wait)
+
+    def attribute(self, kind: Signal, wait: Floats) -> WaitEffects:
+        """Split one kind of waiting among the neighbours, and add it to `totals_s`."""
+        resource = RESOURCE_OF[kind]
+        workload, usage = self._measure_neighbours(resource)
+        exposure = usage / self._panel.busy_usage[workload, resource]
+        squares = self._weight @ exposure**2
+        varies = self._weight @ self._centre(exposure) ** 2 > _MIN_VARIATION**2 * squares
+        added = np.zeros(len(workload))
+        error = np.zeros_like(added)
+        added[varies], error[varies] = self._regress(wait, exposure[:, varies], workload[varies], resource)
+
+        exposed_cpu = exposure * self._cpu[:, None]
+        caused = exposed_cpu * np.where(added > 2 * error, added, 0.0)
+        fitted = caused.sum(axis=1)
+        explained = np.minimum(fitted, wait)
+        caused *= _divide(explained, fitted)[:, None]
+        rest = wait - explained
+        if kind == Signal.CPU_PRESSURE:
+            shares = self._share_out(rest, workload, usage, is_charged=caused.any(axis=0))
+            caused[:, ~varies] = shares[:, ~varies]
+        else:
+            self.charge("unexplained", rest)
+        self.charge("pods", explained)
+
+        by_block = summing(self._block, self._weight) @ exposure**2
+        blocks = _divide(squares**2, np.sum(by_block**2, axis=0))
+        exposed_total = exposed_cpu.sum(axis=0)
+        added = np.where(varies, added, _divide(caused.sum(axis=0), exposed_total))
+        error = np.where(varies, error * np.sqrt(penalize_coincidence(blocks)), _SHARE_ERROR * added)
+        remaining = self._stretch @ exposed_cpu - np.sum(caused * exposure, axis=0)
+        # A steady neighbour shares only the wait without the others' bursts, so it is compared with that.
+        remaining -= (explained @ exposure) * ~varies
+        stretch = np.maximum(_divide(remaining, exposed_total), 1.0)
+        return WaitEffects(
+            workload=workload,
+            varies=varies,
+            slowdown=added / stretch,
+            error=np.maximum(error / stretch, MIN_NOISE_SD),
+            blocks=blocks,
+            stretch=stretch,
+            wait_s=self._seconds @ caused,
+        )
+
+    def _measure_neighbours(self, resource: int) -> tuple[Ints, Floats]:
+        """Return the heaviest users of a resource, and their usage next to each row, shape (n, A)."""
+        usage = self._nearby.sum_pods(self._activity.usage[:, resource])
+        chosen = find_heaviest(usage, self._max_neighbours)
+        busy_usage = self._panel.busy_usage[self._nearby.workload, resource]
+        chosen = chosen[busy_usage[chosen] > 0]
+        return self._nearby.workload[chosen], usage[:, chosen].toarray().astype(np.float64)
+
+    def _centre(self, columns: Floats) -> Floats:
+        share_of_pod = self._weight / np.bincount(self._pod, self._weight)[self._pod]
+        means = summing(self._pod, share_of_pod) @ columns
+        return np.asarray(columns - means[self._pod])
+
+    def _regress(self, wait: Floats, exposure: Floats, workload: Ints, resource: int) -> tuple[Floats, Floats]:
+        """Return the wait per CPU second that each exposure adds within pods, and its standard error."""
+        own_usage = self._activity.per_row[self._rows, resource]
+        throttling = self._throttled[:, None] ** [1, 2] / self._cpu[:, None]
+        outside_load = np.nan_to_num(self._outside_cores / self._capacity)
+        elsewhere = self._measure_wait_elsewhere(wait, resource)
+        columns = np.column_stack([exposure, own_usage, throttling, outside_load, elsewhere, wait / self._cpu])
+        columns = self._centre(columns) * np.sqrt(self._weight[:, None])
+        x = columns[:, :-1]
+        count = exposure.shape[1]
+        prior_sd = np.full(x.shape[1], np.average(self._stretch, weights=self._weight))
+        if RESOURCES[resource] == "cpu":
+            # Otherwise a small pod that happens to arrive when a large node fills up is charged with all the waiting.
+            capacity = np.median(self._activity.capacity[self._panel.node[self._rows]])
+            share_of_node = self._panel.busy_usage[workload, resource] / capacity
+            prior_sd[:count] *= np.minimum(share_of_node / BUSY_UTILISATION, 1.0)
+            # A pod of low weight gets the time that the others leave, so its usage mirrors theirs.
+            prior_sd[:count] *= np.minimum(self._measure_priority(workload), 1.0)
+        fit = fit_ridge(x, columns[:, -1], prior_sd, self._block, n_signed=count, n_removed=self._pod[-1] + 1)
+        return fit.effects[:count], fit.measure_errors(np.eye(count, x.shape[1]))
+
+    def _measure_wait_elsewhere(self, wait: Floats, resource: int) -> Floats:
+        """Return the wait per CPU second on other nodes that their load cannot explain. It reveals a common cause."""
+        if RESOURCES[resource] == "cpu":
+            queue_wait = predict_queue_wait(self._pod_cores + self._outside_cores, self._capacity)
+            wait = np.maximum(wait - self._cpu * queue_wait, 0.0)
+        window = self._panel.window[self._rows]
+        cell = self._panel.cells(self._rows)
+
+        def sum_other_nodes(values: Floats) -> Floats:
+            return np.asarray(np.bincount(window, values)[window] - np.bincount(cell, values)[cell], np.float64)
+
+        return _divide(sum_other_nodes(wait), sum_other_nodes(self._cpu))
+
+    def _measure_priority(self, workload: Ints) -> Floats:
+        """Return the CPU time that each neighbour wins against the victim, relative to a pod of equal weight."""
+        requests = np.maximum(self._panel.cpu_request, _MIN_REQUEST)
+        rivals = requests[workload]
+        share = rivals / (rivals + requests[self._code])
+        return np.asarray(np.nan_to_num(2 * share, nan=1.0))
+
+    def _share_out(self, wait: Floats, workload: Ints, cores: Floats, is_charged: Mask) -> Floats:
+        """Split the wait for a CPU that follows no neighbour's usage. Return the neighbours' parts, shape (n, A)."""
+        priority = self._measure_priority(workload)
+        yielding_cores = cores @ np.maximum(1 - priority, 0.0)
+        competing_cores = np.maximum(self._pod_cores + self._outside_cores - yielding_cores, 0.0)
+        possible = self._cpu * predict_queue_wait(competing_cores, self._capacity)
+
+        # The quietest nodes and times show what the workload does to itself.
+        other_load = np.nan_to_num((competing_cores - self._cpu) / self._capacity)
+        is_quiet = other_load <= np.quantile(other_load, _QUIET_SHARE)
+        from_limit = self._estimate_throttled_wait(wait, is_quiet)
+        beyond_queue = np.maximum(wait - from_limit - possible, 0.0)
+        usual_wait = self._cpu * np.median(beyond_queue[is_quiet] / self._cpu[is_quiet])
+        queued = np.clip(wait - from_limit - usual_wait, 0.0, possible)
+
+        claims = cores * priority * ~is_charged
+        small_pods = np.maximum(self._pod_cores - self._cpu - cores.sum(axis=1), 0.0)
+        all_pods = claims.sum(axis=1) + small_pods
+        per_claim = queued / (all_pods + self._cpu + self._outside_cores)
+        self.charge("cpu_limit", from_limit)
+        self.charge("own_threads", per_claim * self._cpu)
+        self.charge("pods", per_claim * all_pods)
+        self.charge("unexplained", wait - from_limit - queued + per_claim * self._outside_cores)
+        return np.asarray(claims * per_claim[:, None])
+
+    def _estimate_throttled_wait(self, wait: Floats, is_quiet: Mask) -> Floats:
+        """Estimate the throttled time, which is rarely kept, from the share of throttled periods."""
+        upper_bound = np.minimum(wait, self._throttled)
+        # A period can explain a wait of its whole length, unless quiet rows with as much throttling wait less.
+        is_reference = is_quiet & (self._throttled >= self._throttled.mean()) & (self._throttled > 0)
+        if not is_reference.any():
+            return upper_bound
+        share_of_period = np.max(upper_bound[is_reference] / self._throttled[is_reference])
+        return np.asarray(np.minimum(wait, share_of_period * self._throttled))
+
+
+def _divide(numerator: Floats, denominator: Floats) -> Floats:
+    return numerator / np.maximum(denominator, 1e-30)

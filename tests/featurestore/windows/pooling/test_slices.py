@@ -1,0 +1,167 @@
+"""Pooling and remembering the evidence of several slices of time."""
+
+import numpy as np
+import pandas as pd
+import pytest
+import statsmodels.api as sm
+
+from featurestore.windows.analysis import pool_slices
+from featurestore.windows.pooling.outdated_evidence import drop_outdated, find_suspects
+from featurestore.windows.pooling.slices import (
+    SliceEstimates,
+    pool_evidence,
+    pool_node_causes,
+    pool_workloads,
+)
+from tests.support.window_model import (
+    evidence_row,
+)
+
+DAY_S = 86_400.0
+
+
+def pool(*rows):
+    [pooled] = pool_evidence(pd.DataFrame(rows)).to_dict("records")
+    return pooled
+
+
+def make_slice(evidence=(), causes=(), **changes):
+    workload = {
+        "workload": "web",
+        "signal": "latency",
+        "reason": "",
+        "replicas": 2,
+        "requests": 100.0,
+        "latency_sum_s": 5.0,
+        "work": 100.0,
+        "window_s": 300.0,
+        "observed_s": DAY_S,
+    }
+    workload |= {f"{cause}_slowdown": np.nan for cause in ("cpu_limit", "own_load", "shared_backend")}
+    return SliceEstimates(pd.DataFrame(evidence), pd.DataFrame([workload | changes]), pd.DataFrame(causes))
+
+
+def test_independent_slices_are_pooled_like_a_fixed_effect_meta_analysis():
+    estimates = np.array([0.2, 0.5, 0.3])
+    errors = np.array([0.1, 0.2, 0.05])
+    reference = sm.WLS(estimates, np.ones(3), errors**-2).fit(cov_type="fixed scale")
+    pooled = pool(*map(evidence_row, estimates, errors))
+    assert pooled["changes_shift_cpu"] / pooled["changes_information_cpu"] == pytest.approx(reference.params[0])
+    assert pooled["changes_information_cpu"] ** -0.5 == pytest.approx(reference.bse[0])
+
+
+@pytest.mark.parametrize(("repeated", "variance"), [(1.0, 0.01), (0.2, 0.002 + 0.008 / 4)])
+def test_errors_that_each_slice_repeats_do_not_average_out(repeated, variance):
+    pooled = pool(*[evidence_row(0.3, 0.1, changes_repeated_cpu=repeated)] * 4)
+    assert (pooled["changes_information_cpu"], pooled["changes_shift_cpu"]) == pytest.approx(
+        (1 / variance, 0.3 / variance)
+    )
+
+
+def test_an_effect_that_recurs_is_penalised_less_as_a_coincidence():
+    pooled = pool(*[evidence_row(0.3, 0.1, changes_blocks=2)] * 2)
+    assert (pooled["changes_blocks"], pooled["changes_information_cpu"]) == pytest.approx((4, 200 * 1.5 / 1.25))
+
+
+def test_slices_are_converted_to_one_busy_usage():
+    """The activities 1 and 5 have the weights 1 and 25. In both slices, each unit of activity adds 10 %."""
+    idle = evidence_row(0.1, burst_windows=27.0, has_contrast=True, is_everywhere=True, is_used=False)
+    busy = evidence_row(0.5, usage_cpu=5 ** (1 / 1.1), varies_cpu=0, burst_windows=1.0, last_met=9)
+    level = 126 / 26
+    expected = {
+        "usage_cpu": level ** (1 / 1.1),
+        "exposed_s_cpu": 600 / level,
+        "effective_overlaps": 24 / level,
+        "affected_work": 30,
+        "burst_windows": 2,
+        "varies_cpu": False,
+        "has_contrast": True,
+        "is_everywhere": False,
+        "is_used": True,
+        "last_met": 9,
+        "activations": 20,
+    }
+    pooled = pool(idle, busy)
+    assert {name: pooled[name] for name in expected} == pytest.approx(expected)
+    assert pooled["changes_shift_cpu"] / pooled["changes_information_cpu"] == pytest.approx(0.1 * level)
+
+
+@pytest.mark.parametrize(("without", "expected"), [(2, 0.4), (4, 0.0)])
+def test_a_remote_effect_needs_a_third_of_the_slices(without, expected):
+    assert pool(evidence_row(0, remote_slowdown=0.4), *[evidence_row(0)] * without)["remote_slowdown"] == expected
+
+
+def test_a_workload_is_described_by_its_best_slices():
+    pressure = make_slice(signal="cpu_pressure")
+    slices = [make_slice(own_load_slowdown=0.3), make_slice(replicas=5, own_load_slowdown=0.1), pressure]
+    web = pool_workloads(slices).loc["web"]
+    assert web[["signal", "replicas", "work", "requests", "own_load_slowdown"]].tolist() == [
+        "latency",
+        5,
+        200,
+        300,
+        0.3,
+    ]
+    assert pool_workloads([pressure, make_slice(reason="no_neighbours")]).loc["web", "signal"] == "cpu_pressure"
+
+
+def test_node_causes_are_weighted_by_time_and_their_periods_joined():
+    node = {"cause": "slow_node", "node": "a", "detail": "", "latency_cost_s_per_day": 40.0}
+    first = node | {"victims": ["x"], "slowdown": 0.25, "periods": [[0, 5]]}
+    second = node | {"victims": ["y"], "slowdown": 0.5, "periods": [[5, 7], [8, 9]]}
+    table = pool_node_causes([make_slice(causes=[first]), make_slice(causes=[second], observed_s=3 * DAY_S)])
+    assert table.to_pylist() == [
+        node | {"victims": ["x", "y"], "slowdown": 40 / (40 + 60), "periods": [[0, 7], [8, 9]]}
+    ]
+
+
+def test_only_findings_outlast_the_period_and_only_the_period_has_costs():
+    earlier = [
+        evidence_row(0.4),
+        evidence_row(0.4, aggressor="gone"),
+        evidence_row(0, aggressor="harmless"),
+        evidence_row(0.4, aggressor="fixed"),
+        evidence_row(0.4, signal="cpu_pressure"),
+    ]
+    current = [evidence_row(0.4, last_met=9 * DAY_S), evidence_row(0, aggressor="fixed", last_met=8 * DAY_S)]
+    result = pool_slices([make_slice(current, observed_s=2 * DAY_S)], earlier=[pd.DataFrame(earlier)])
+    fixed, gone, hog = result.pairs.to_pylist()
+    assert (fixed["verdict"], fixed["resource"], gone["verdict"], gone["affected_share"]) == (
+        "cleared",
+        "",
+        "found",
+        None,
+    )
+    assert (hog["latency_cost_s_per_day"], hog["affected_share"], hog["at_least"]) == pytest.approx(
+        (20, 0.3, False), rel=0.03
+    )
+    assert result.workload_assessments.select(["assessed", "mean_latency_s"]).to_pylist() == [
+        {"assessed": True, "mean_latency_s": 0.05}
+    ]
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "error", "hours", "usage", "kept"),
+    [
+        (0.6, 0.0, 0.1, 24, 1, 1),  # 4.2 standard errors
+        (0.55, 0.0, 0.1, 24, 1, 2),  # 3.9 standard errors
+        (0.1, 0.35, 0.01, 24, 1, 1),
+        (0.1, 0.25, 0.01, 24, 1, 2),
+        (0.25, 0.1, 0.01, 24, 1, 2),
+        (0.6, 0.0, 0.01, 22, 1, 2),
+        (0.6, 0.0, 0.01, 24, 0.2, 2),  # The neighbour was idle.
+        (0.6, 0.15, 0.01, 24, 0.4, 2),  # Its lower usage explains most of the difference.
+    ],
+)
+def test_old_evidence_is_dropped_only_if_clearly_contradicted(old, new, error, hours, usage, kept):
+    rows = pd.DataFrame([evidence_row(old, error), evidence_row(new, error, last_met=3600 * hours, usage_cpu=usage)])
+    assert drop_outdated(rows)["last_met"].tolist() == [3600 * hours, 0][:kept]
+
+
+def test_only_large_and_significant_estimates_are_remembered():
+    rows = [
+        evidence_row(0.31, 0.1),
+        evidence_row(0.29, 0.1, aggressor="noisy"),
+        evidence_row(0.04, aggressor="small"),
+    ]
+    assert find_suspects(pd.DataFrame(rows)) == {("web", "hog")}

@@ -1,0 +1,27 @@
+"""The two fits of a cluster, and their summary."""
+
+import numpy as np
+import pytest
+
+from featurestore.windows.cluster_fit import fit_cluster
+from featurestore.windows.pooling.slices import (
+    summarize_slice,
+)
+from featurestore.windows.types import WindowOptions
+from tests.support.window_model import (
+    service,
+    to_panel,
+)
+
+
+def test_a_slow_period_is_left_out_of_the_second_fit_but_not_of_the_costs():
+    slow = np.repeat([0.0, np.log(2), 0], [12, 6, 12])
+    pods = [service(name, node, slow * (node == "a"), cpu_cores=1.0) for name in ("api", "web") for node in "abc"]
+    calls = []
+    cluster = fit_cluster(to_panel(*pods), WindowOptions(), lambda *call: calls.append(call), victim="web")
+    assert calls == [(0, 3), (1, 3), (2, 3), (1, 1)]
+    assert list(cluster.fits) == [1]
+    assert cluster.signals[1].rows.tolist() == [*range(90, 102), *range(108, 180)]
+    [pair] = summarize_slice(cluster).evidence.to_dict("records")
+    assert (pair["activations"], pair["last_met"], pair["is_everywhere"]) == (84, 9000, True)
+    assert (pair["affected_work"], pair["exposed_s_cpu"]) == pytest.approx((840, 960))
