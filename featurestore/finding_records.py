@@ -271,7 +271,7 @@ class Action(msgspec.Struct, frozen=True, kw_only=True):
     rejected: list[str] = []
 
 
-class Outcome(msgspec.Struct, frozen=True, kw_only=True):
+class FindingOutcome(msgspec.Struct, frozen=True, kw_only=True):
     """What became of a finding of an earlier scan, which `cause`, `victim`, `aggressor` and `node` identify.
 
     Attributes:
@@ -313,10 +313,10 @@ class SideEffect(msgspec.Struct, frozen=True):
     description: str
 
 
-class Comparison(msgspec.Struct, frozen=True):
+class BaselineCheck(msgspec.Struct, frozen=True):
     """The result of ``scan --baseline``: the end of the earlier scan, its findings, and the ranks of the new ones."""
 
     since: datetime
-    outcomes: list[Outcome]
+    outcomes: list[FindingOutcome]
     new_findings: list[int]
     side_effects: list[SideEffect] = []

@@ -136,7 +136,7 @@ class Pod(msgspec.Struct, frozen=True):
         return self.phase in ("Succeeded", "Failed")
 
 
-class Action(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True):
+class WorkflowAction(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True):
     """One function of a workflow, as declared by the workflow's author.
 
     CPU is in cores and memory in bytes. The optimisation goal, the importance and the profile levels are lower case.
@@ -182,7 +182,7 @@ class Workflow(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True):
     native: bool = False
     platform: str = ""
     order: tuple[str, ...] = ()
-    actions: tuple[Action, ...] = ()
+    actions: tuple[WorkflowAction, ...] = ()
     annotations: dict[str, object] = {}
 
 

@@ -1,1 +1,1 @@
-"""The tools package."""
+"""Programs for maintainers: generators of documents and manifests, and recorders of real clusters."""

@@ -15,7 +15,7 @@ import pyarrow.compute as pc
 from benchmarks.reporting import Figure
 from benchmarks.simulation.services import Scenario, simulate_services
 from featurestore.arrow_conversion import to_frame
-from featurestore.findings.comparison import compare_scans
+from featurestore.findings.baseline_check import compare_scans
 from featurestore.findings.measurements import add_measurements
 from featurestore.findings.ranking import build_findings
 from featurestore.findings.records import CpuLimit

@@ -22,7 +22,7 @@ from featurestore.array_types import Floats, Ints, Mask
 from featurestore.arrow_conversion import TIME
 from featurestore.store.database import Store
 from featurestore.trial.analysis import analyze_trial
-from featurestore.trial.confidence_sequence import PERIOD_TUNING, POD_TUNING, Comparison, compare_arms
+from featurestore.trial.confidence_sequence import PERIOD_TUNING, POD_TUNING, ArmDifference, compare_arms
 from featurestore.trial.event_excess import compute_log_evidence
 from featurestore.trial.scores import LatencySeries, list_reference_lags, score_period, score_pods
 from featurestore.trial.verdict import FALSE_PENDING_RATE
@@ -44,7 +44,7 @@ class Readings:
         days_to_pending: The same for ``pending``. It is not computed for a switchback.
     """
 
-    latency: Comparison
+    latency: ArmDifference
     days_to_faster: float
     days_to_slower: float
     days_to_pending: float

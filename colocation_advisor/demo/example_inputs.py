@@ -34,7 +34,7 @@ class RegionStep(NamedTuple):
     """An event of a consistent region, and what its state machine made of it."""
 
     event: events.Event
-    outcome: events.Outcome
+    outcome: events.TransitionResult
 
 
 def place_intents() -> PlacementResult:
@@ -63,7 +63,7 @@ def plan_disks() -> list[ReplicaPlan]:
 
 def run_region(spec: RegionSpec, start: datetime) -> Iterator[RegionStep]:
     """Take a periodic region through a checkpoint, the failure of a PE, and the reset to that checkpoint."""
-    outcome = events.Outcome(create_region(spec))
+    outcome = events.TransitionResult(create_region(spec))
     now_ms = round(1000 * start.timestamp())
 
     def apply(event: events.Event, delay_ms: int = _REPLY_MS) -> RegionStep:

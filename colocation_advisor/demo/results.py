@@ -10,7 +10,7 @@ from featurestore.snapshot import Snapshot
 from featurestore.verdicts import Verdict
 from jobs.history.collect import CollectionResult
 from rules.recommend import Recommendation
-from rules.view.function_arrays import Evidence
+from rules.view.function_arrays import PairSlowdown
 from rules.view.policy_settings import Policy
 
 
@@ -24,7 +24,7 @@ class PairComparison:
         measured: The pair's row in ``measured.json``, or None.
     """
 
-    evidence: Evidence
+    evidence: PairSlowdown
     interferes: bool
     measured: Mapping[str, Any] | None
 
@@ -39,9 +39,9 @@ def compare_pairs(snapshot: Snapshot, cluster: str, measured: Sequence[Mapping[s
     for row in snapshot["pairs"].to_pylist():
         if row["cluster"] != cluster or row["node_type"] or row["victim"] == row["aggressor"]:
             continue
-        fields = {name: row[name] for name in Evidence.__struct_fields__}
+        fields = {name: row[name] for name in PairSlowdown.__struct_fields__}
         fields |= {name: float("nan") for name in ("slowdown", "low", "high", "probability") if row[name] is None}
-        evidence = Evidence(**fields)
+        evidence = PairSlowdown(**fields)
         pair = (evidence.victim, evidence.aggressor)
         pairs.append(PairComparison(evidence, row["verdict"] == Verdict.FOUND, measurements.get(pair)))
     return sorted(pairs, key=_sort_key)

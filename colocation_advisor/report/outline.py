@@ -9,7 +9,7 @@ from colocation_advisor.report import wording
 from colocation_advisor.report.blocks import Block, Item, Outline, Paragraph, Ranking, Section, Table
 from colocation_advisor.report.plan_outline import Detail, outline_action
 from colocation_advisor.report.wording import Names
-from featurestore.finding_records import Account, Breakdown, CpuUsage, Outcome
+from featurestore.finding_records import Account, Breakdown, CpuUsage, FindingOutcome
 from featurestore.findings.ranking import format_change, format_cores, shorten_names
 from featurestore.findings.records import Findings, NoisyNeighbour
 from featurestore.verdicts import PRESSURES, Signal, Verdict
@@ -174,7 +174,7 @@ def _format_new_finding(finding: NoisyNeighbour, names: Names) -> tuple[str, ...
     return "new", subject, wording.format_harm(finding)
 
 
-def _format_outcome(outcome: Outcome, names: Names) -> tuple[str, ...]:
+def _format_outcome(outcome: FindingOutcome, names: Names) -> tuple[str, ...]:
     subject = names[outcome.victim] or outcome.node
     if outcome.aggressor:
         subject += f" next to {names[outcome.aggressor]}"

@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Final
 
-from featurestore.finding_records import Account, Breakdown, Comparison, LostTime, Suspect
+from featurestore.finding_records import Account, BaselineCheck, Breakdown, LostTime, Suspect
 from featurestore.findings.ranking import format_change
 from featurestore.findings.records import (
     Coverage,
@@ -138,7 +138,7 @@ def describe_suspect(suspect: Suspect, names: Names) -> str:
     return f"{text}. One coincidence is not proof."
 
 
-def describe_comparison(comparison: Comparison) -> str:
+def describe_comparison(comparison: BaselineCheck) -> str:
     """Count the verdicts on an earlier scan's findings, and the new findings."""
     counts = Counter[str](outcome.verdict for outcome in comparison.outcomes)
     parts = [f"{counts[code]:,} {text}" for code, text in OUTCOMES.items() if code in counts]

@@ -54,16 +54,16 @@ _SETTINGS: Final = ["cpu_request_cores", "cpu_limit_cores"]
 _PLACE: Final = ["time", "node"]
 
 
-class Estimate(NamedTuple):
+class MeasuredValue(NamedTuple):
     """A value, and half the width of its 90 % interval."""
 
     value: float
     margin: float
 
-    def minus(self, other: "Estimate") -> "Estimate":
+    def minus(self, other: "Estimate") -> "MeasuredValue":
         """Subtract an independent estimate."""
         margin = float(np.hypot(self.margin, other.margin))
-        return Estimate(self.value - other.value, margin)
+        return MeasuredValue(self.value - other.value, margin)
 
 
 class History:
@@ -218,7 +218,7 @@ def _add_stretch(rows: pd.DataFrame) -> pd.DataFrame:
     return rows.assign(log_latency=np.log1p(waiting / rows["cpu_cores"]), log_rate=np.log(rows["cpu_cores"]))
 
 
-def estimate_mean(rows: pd.DataFrame, column: str) -> Estimate | None:
+def estimate_mean(rows: pd.DataFrame, column: str) -> MeasuredValue | None:
     """Estimate a column's mean over time by the method of batch means. Return None if there are too few windows."""
     by_time = rows.groupby("time")[column].mean().dropna()
     if len(by_time) < MIN_WINDOWS:
@@ -227,7 +227,7 @@ def estimate_mean(rows: pd.DataFrame, column: str) -> Estimate | None:
     blocks = np.array_split(by_time.to_numpy(), n_blocks)
     error = stats.sem([block.mean() for block in blocks])
     margin = stats.t.ppf(0.95, n_blocks - 1) * error
-    return Estimate(float(by_time.mean()), float(margin))
+    return MeasuredValue(float(by_time.mean()), float(margin))
 
 
 def measure_latencies(windows: pa.Table) -> dict[str, Latency]:

@@ -13,9 +13,9 @@ import msgspec
 from featurestore.finding_records import (
     Account,
     Action,
+    BaselineCheck,
     Breakdown,
     Cause,
-    Comparison,
     Contention,
     CpuUsage,
     Latency,
@@ -375,7 +375,7 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
     assessed: int = 0
     coverage: Coverage | None = None
     plan: list[Action] = []
-    baseline: Comparison | None = None
+    baseline: BaselineCheck | None = None
     findings: list[NoisyNeighbour] = []
     lost_time: Account | None = None
     waiting: Account | None = None

@@ -38,7 +38,7 @@ _MAX_OLD_ROWS = 1_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Evidence:
+class FunctionEvidence:
     """The regressions of one slice, or of several pooled slices.
 
     Attributes:
@@ -59,7 +59,7 @@ class Evidence:
     os_kernels: frozenset[str] = frozenset()
 
 
-def pool_evidence(old: Evidence, new: Evidence, options: EstimatorOptions) -> Evidence:
+def pool_evidence(old: FunctionEvidence, new: FunctionEvidence, options: EstimatorOptions) -> FunctionEvidence:
     """Add a newer slice to the evidence so far. The codes of `old` stay valid."""
     if not old.functions:
         return new
@@ -81,7 +81,7 @@ def pool_evidence(old: Evidence, new: Evidence, options: EstimatorOptions) -> Ev
         fit = _pool_fits(before, after, is_changed[before.columns] | is_changed[victim], options)
         fits.append(replace(fit, victim=victim, functions=len(functions)))
         periods.append(_pool_periods(fit, before, old_period, after, new_period))
-    return Evidence(
+    return FunctionEvidence(
         functions=functions,
         node_types=node_types,
         fits=fits,

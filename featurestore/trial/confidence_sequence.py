@@ -44,7 +44,7 @@ PERIOD_TUNING: Final = Tuning(min_samples=12, min_per_arm=3, effect=1.5, rho=0.7
 
 
 @dataclass(frozen=True, slots=True)
-class Comparison:
+class ArmDifference:
     """The advised arm's mean minus the held-out arm's mean after each sample. All arrays have shape (n_samples,).
 
     Attributes:
@@ -83,7 +83,7 @@ def compute_radius(t: Floats, alpha: float, tuning: Tuning) -> Floats:
 
 def compare_arms(
     values: Floats, advised: Mask, holdout_share: Floats, tuning: Tuning, *, prior_squares: float = 0.0
-) -> Comparison:
+) -> ArmDifference:
     """Compute the confidence sequence for the difference between the arms' means.
 
     Each sample is weighted by the inverse probability of its arm, and by ``p (1 - p)``, where p is its hold-out
@@ -114,7 +114,7 @@ def compare_arms(
         enough = (n >= tuning.min_samples) & (np.minimum(n_advised, n - n_advised) >= tuning.min_per_arm)
         difference = np.where(enough, mean_a - mean_h, np.nan)
         sigma = np.where(enough, sigma, np.nan)
-        return Comparison(
+        return ArmDifference(
             difference,
             low=difference - sigma * compute_radius(information, FALSE_HARM_RATE, tuning),
             high=difference + sigma * compute_radius(information, FALSE_GAIN_RATE, tuning),

@@ -12,7 +12,7 @@ from featurestore.array_types import Floats, Mask
 from featurestore.trial.confidence_sequence import (
     PERIOD_TUNING,
     POD_TUNING,
-    Comparison,
+    ArmDifference,
     Tuning,
     compare_arms,
     find_required_information,
@@ -115,11 +115,11 @@ def _choose_tuning(trial: Trial) -> Tuning:
     return POD_TUNING if trial.design == "holdout" else PERIOD_TUNING
 
 
-def _compare(samples: Samples, tuning: Tuning, prior_squares: float = 0.0) -> Comparison:
+def _compare(samples: Samples, tuning: Tuning, prior_squares: float = 0.0) -> ArmDifference:
     return compare_arms(samples.values, samples.advised, samples.holdout_share, tuning, prior_squares=prior_squares)
 
 
-def _to_gain(comparison: Comparison, index: int) -> Interval | None:
+def _to_gain(comparison: ArmDifference, index: int) -> Interval | None:
     """Convert a difference of log latencies to a relative reduction."""
     if not len(comparison.difference) or isnan(comparison.difference[index]):
         return None
@@ -135,7 +135,7 @@ def _estimate_pending_excess(pending: Samples, tuning: Tuning) -> Interval | Non
     return Interval(*np.clip([excess.difference[-1], excess.low[-1], excess.high[-1]], -1, 1).tolist())
 
 
-def _sample_history(latency: Comparison, measured_at: Floats) -> tuple[GainPoint, ...]:
+def _sample_history(latency: ArmDifference, measured_at: Floats) -> tuple[GainPoint, ...]:
     defined = np.flatnonzero(~np.isnan(latency.difference))
     picks = np.linspace(0, len(defined) - 1, min(len(defined), _MAX_HISTORY_POINTS)).round().astype(int)
     times = np.maximum.accumulate(measured_at)
@@ -239,7 +239,9 @@ def _explain_too_few(trial: Trial, measurements: Measurements, units: str) -> st
     return f"{reason}."
 
 
-def _forecast_seconds(trial: Trial, measurements: Measurements, latency: Comparison, now: datetime) -> float | None:
+def _forecast_seconds(
+    trial: Trial, measurements: Measurements, latency: ArmDifference, now: datetime
+) -> float | None:
     """Estimate the time to a verdict if the gain, the noise and the enrolment rate stay as they are.
 
     Before there is an estimate, assume the effect for which the sequence is tuned.

@@ -183,7 +183,7 @@ class Likelihood:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Evidence:
+class MarginalLikelihoods:
     """The likelihood of each neighbour's slowdown by itself, after the others have explained what they can.
 
     Attributes:
@@ -221,9 +221,9 @@ class WindowFit:
 
     victim: int
     neighbours: Neighbours
-    changes: Evidence
-    levels: Evidence
-    pods: Evidence
+    changes: MarginalLikelihoods
+    levels: MarginalLikelihoods
+    pods: MarginalLikelihoods
     is_quiet: bool
     slowdown: Floats
     residual: Singles

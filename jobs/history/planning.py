@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from featurestore.arrow_conversion import to_frame
 from featurestore.findings import published
-from featurestore.findings.comparison import compare_scans
+from featurestore.findings.baseline_check import compare_scans
 from featurestore.findings.measurements import add_measurements
 from featurestore.findings.records import CpuLimit, Findings, TrackedFinding
 from featurestore.findings.tracking import build_baseline, list_resolved

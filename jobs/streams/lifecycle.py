@@ -65,7 +65,7 @@ class Options:
     change_nodes: bool
 
 
-class Outcome(NamedTuple):
+class LaunchResult(NamedTuple):
     """The placement or rejection of a job, and how many pods were launched and nodes changed."""
 
     evaluation: JobEvaluation
@@ -111,7 +111,7 @@ def find_namespace(client: KubernetesClient, name: str) -> str:
 
 def submit(
     client: KubernetesClient, definition: JobDefinition, options: Options, *, dry_run: bool = False
-) -> Outcome:
+) -> LaunchResult:
     """Create all objects of a job, or none. Submitting a job again repairs it and updates its regions.
 
     Args:
@@ -139,9 +139,9 @@ def submit(
     if problems:
         if not dry_run:
             _record_rejection(client, existing or definition.resource, problems, options.now)
-        return Outcome(JobEvaluation(job, None, conflicts=tuple(problems)))
+        return LaunchResult(JobEvaluation(job, None, conflicts=tuple(problems)))
     if dry_run:
-        return Outcome(evaluation)
+        return LaunchResult(evaluation)
     resource = put_object(client, api_paths.STREAM_JOBS, definition.resource)
     try:
         outcome = _synchronize(client, definition, resource, options, (evaluation, state))
@@ -253,7 +253,7 @@ def _synchronize(
     resource: Json,
     options: Options,
     first_attempt: tuple[JobEvaluation, ClusterState] | None = None,
-) -> Outcome:
+) -> LaunchResult:
     """Place a job in the current cluster, and bring its nodes, pools, PEs and pods in line with that placement."""
     job = definition.job
     for attempt in range(1, _MAX_ATTEMPTS + 1):
@@ -264,7 +264,7 @@ def _synchronize(
             evaluation = evaluate_job(job, state, options.time_limit)
         problems = tuple(_placement_problems(evaluation, state, options))
         if problems or evaluation.plan is None:
-            return Outcome(replace(evaluation, plan=None, conflicts=problems))
+            return LaunchResult(replace(evaluation, plan=None, conflicts=problems))
         nodes = evaluation.pending_actions(state)
         try:
             pool_nodes.change_nodes(client, nodes, state, job.name, job.namespace)
@@ -273,7 +273,9 @@ def _synchronize(
                 raise
             continue
         pool_nodes.publish_host_pools(client, evaluation.plan, resource)
-        return Outcome(evaluation, _launch_pods(client, definition, resource, evaluation, state, options), len(nodes))
+        return LaunchResult(
+            evaluation, _launch_pods(client, definition, resource, evaluation, state, options), len(nodes)
+        )
     raise AssertionError("unreachable")
 
 

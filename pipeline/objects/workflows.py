@@ -18,7 +18,7 @@ from pipeline.errors import JSON_ERRORS, BadInput
 from pipeline.function_names import normalize_key
 from pipeline.objects import quantity, yaml_loader
 from pipeline.objects.api_structs import describe_error, object_name
-from pipeline.records import Action, Workflow
+from pipeline.records import Workflow, WorkflowAction
 
 Scalar = bool | int | float | str
 
@@ -97,7 +97,7 @@ def _action_ids(items: Iterable[Any], context: str) -> Iterator[str]:
         yield _get_string(item, "id", context) if isinstance(item, Mapping) else str(item)
 
 
-def _parse_action(mapping: Any, context: str) -> Action:
+def _parse_action(mapping: Any, context: str) -> WorkflowAction:
     if not isinstance(mapping, Mapping):
         raise BadInput(f"{context} must be an object")
     name = _get_string(mapping, "name", context)
@@ -119,7 +119,7 @@ def _parse_action(mapping: Any, context: str) -> Action:
         extra = {key: value for key, value in mapping.items() if _is_extra_resource(key, value)}
     resources = _get_mapping(mapping, "resources", context)
     amounts = {side: _parse_amounts(mapping, resources, side, context) for side in ("requests", "limits")}
-    return Action(
+    return WorkflowAction(
         name=name,
         id=_get_string(mapping, "id", context),
         version=_get_string(mapping, "version", context),

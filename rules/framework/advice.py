@@ -12,7 +12,7 @@ import numpy.typing as npt
 
 from featurestore.array_types import Floats, Mask
 from rules.framework.result_combination import Candidates, Scores, SparseScores
-from rules.view.function_arrays import Evidence
+from rules.view.function_arrays import PairSlowdown
 from rules.view.workloads import LabelSelector
 
 Operator = Literal["In", "NotIn", "Exists", "DoesNotExist", "Gt", "Lt"]
@@ -214,7 +214,7 @@ class Reason(msgspec.Struct, frozen=True, gc=False):
 
     rule: str
     sentence: str
-    evidence: Evidence | None = None
+    evidence: PairSlowdown | None = None
 
 
 @dataclass(frozen=True, slots=True, eq=False)

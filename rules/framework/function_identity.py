@@ -4,7 +4,7 @@ import re
 from dataclasses import dataclass, replace
 
 from pipeline.function_names import mangle
-from pipeline.records import Action, Pod, Workflow
+from pipeline.records import Pod, Workflow, WorkflowAction
 from rules.view.function_arrays import Functions, action_of, namespace_of
 from rules.view.labels import MAX_FUNCTION_LENGTH, MAX_NAME_LENGTH, truncate
 from rules.view.policy_settings import Policy
@@ -39,7 +39,7 @@ class Identity:
     ambiguous: tuple[str, ...] = ()
     workflow_name: str = ""
     workflow: Workflow | None = None
-    action: Action | None = None
+    action: WorkflowAction | None = None
 
     @property
     def workflow_missing(self) -> bool:
@@ -158,7 +158,7 @@ def _find_workflow(reference: str, view: View, namespace: str, policy: Policy) -
     return matches[0] if len(matches) == 1 else None
 
 
-def _find_action(workflow: Workflow, reference: str, pod_name: str) -> Action | None:
+def _find_action(workflow: Workflow, reference: str, pod_name: str) -> WorkflowAction | None:
     """Return the action (function) of a workflow that a pod runs, or None.
 
     `reference` is the action's name or ID. If it is empty, use the action whose name ends the pod's name, or else the

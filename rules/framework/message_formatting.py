@@ -7,7 +7,7 @@ from featurestore.verdicts import PRESSURES, PairStatus
 from pipeline.timestamp_format import format_minute
 from rules.framework.advice import Reason
 from rules.framework.request import Request
-from rules.view.function_arrays import Evidence
+from rules.view.function_arrays import PairSlowdown
 
 
 def format_number(value: float) -> str:
@@ -23,7 +23,7 @@ def format_slowdown(slowdown: float) -> str:
     return f"{percent:+.1f}".removesuffix(".0") + " %"
 
 
-def describe_evidence(evidence: Evidence, *, per_pod: bool = False) -> str:
+def describe_evidence(evidence: PairSlowdown, *, per_pod: bool = False) -> str:
     """Describe in one sentence how much one workload slows another, and the data that supports it.
 
     `per_pod` is set if the aggressor is not a function, so that the slowdown refers to one of its pods.

@@ -6,7 +6,7 @@ from typing import Any, Final, Literal
 
 from msgspec import structs
 
-from pipeline.records import Action, Labels, Pod, PodSelection, SpreadConstraint, Workflow
+from pipeline.records import Labels, Pod, PodSelection, SpreadConstraint, Workflow, WorkflowAction
 from pipeline.workload_names import WorkloadName
 from rules.framework.function_identity import Identity, identify
 from rules.framework.pod_schema import validate_pod_schema
@@ -228,7 +228,7 @@ def parse_request(
     )
 
 
-def services_used_by(workflow: Workflow, action: Action) -> tuple[str, ...]:
+def services_used_by(workflow: Workflow, action: WorkflowAction) -> tuple[str, ...]:
     """Return the services that an action, or its whole workflow, declares that it uses (``usesService``)."""
     shared = (name for value in workflow_annotation_values(workflow, "usesService") for name in _parse_names(value))
     return tuple(dict.fromkeys((*action.uses_service, *shared)))

@@ -13,7 +13,7 @@ import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
-from pipeline.records import Action, Workflow
+from pipeline.records import Workflow, WorkflowAction
 
 _IS_REQUIRED = {"must": True, "required": True, "require": True, "should": False, "preferred": False, "prefer": False}
 _KEY = re.compile(
@@ -38,7 +38,7 @@ class ActionGroup:
     source: str
 
 
-def find_action_groups(workflow: Workflow, action: Action) -> tuple[ActionGroup, ...]:
+def find_action_groups(workflow: Workflow, action: WorkflowAction) -> tuple[ActionGroup, ...]:
     """Return the groups of actions that an action runs together with or apart from, required ones first.
 
     Without annotations, the actions of a native sequence prefer to run together.

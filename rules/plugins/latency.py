@@ -65,7 +65,7 @@ Sources = npt.NDArray[np.int8]
 _NO_MATCHES: Final[tuple[Ids, Ints, Sources]] = (np.zeros(0, np.int32), np.zeros(0, np.int64), np.zeros(0, np.int8))
 
 
-class Estimate(NamedTuple):
+class DurationEstimate(NamedTuple):
     """A duration in milliseconds, how it was estimated, and the standard error of its logarithm."""
 
     milliseconds: float
@@ -97,7 +97,7 @@ class LatencyEstimates:
     node_error: Floats
     spread: float
 
-    def for_nodes(self, nodes: Indices, view: View) -> Iterator[Estimate]:
+    def for_nodes(self, nodes: Indices, view: View) -> Iterator[DurationEstimate]:
         """Yield the function's estimated duration on each node."""
         row_of = np.full(len(view.nodes), -1)
         row_of[self.nodes] = np.arange(len(self.nodes))
@@ -105,14 +105,18 @@ class LatencyEstimates:
             if row < 0:
                 yield self.for_type(node_type)
             else:
-                yield Estimate(float(self.by_node[row]), int(self.node_source[row]), float(self.node_error[row]))
+                yield DurationEstimate(
+                    float(self.by_node[row]), int(self.node_source[row]), float(self.node_error[row])
+                )
 
-    def for_type(self, index: int) -> Estimate:
+    def for_type(self, index: int) -> DurationEstimate:
         """Return the function's estimated duration on a node type."""
-        return Estimate(float(self.by_type[index]), int(self.type_source[index]), float(self.type_error[index]))
+        return DurationEstimate(
+            float(self.by_type[index]), int(self.type_source[index]), float(self.type_error[index])
+        )
 
 
-def _to_columns(estimates: Sequence[Estimate]) -> tuple[Floats, Sources, Floats]:
+def _to_columns(estimates: Sequence[DurationEstimate]) -> tuple[Floats, Sources, Floats]:
     milliseconds, sources, errors = np.array(estimates, dtype=np.float64).reshape(-1, 3).T
     return milliseconds, sources.astype(np.int8), errors
 
@@ -162,7 +166,7 @@ def _is_clearly_longer(ratio: Floats | float, error: Floats | float) -> Mask:
     return longer
 
 
-def _is_slower(first: Estimate, second: Estimate) -> bool:
+def _is_slower(first: DurationEstimate, second: DurationEstimate) -> bool:
     return bool(_is_clearly_longer(first.milliseconds / second.milliseconds, math.hypot(first.error, second.error)))
 
 
@@ -176,8 +180,8 @@ def get_baseline(function: int, view: View) -> LatencyEstimates:
 
     A median measured without co-runners is preferred to a general one, and then a node's median to that of its type.
     """
-    by_type = [Estimate(math.nan, _ON_TYPE, 0.0)] * max(len(view.nodes.types), 1)
-    by_node: dict[int, Estimate] = {}
+    by_type = [DurationEstimate(math.nan, _ON_TYPE, 0.0)] * max(len(view.nodes.types), 1)
+    by_node: dict[int, DurationEstimate] = {}
 
     # A function has few rows, so Python loops are faster than NumPy here.
     medians = view.latency.medians
@@ -188,9 +192,9 @@ def get_baseline(function: int, view: View) -> LatencyEstimates:
     columns = (column[rows].tolist() for column in (medians.node, medians.type_of, medians.activations, medians.p50))
     for node, node_type, activations, median in zip(*columns, strict=True):
         if median > 0 and node >= 0 and activations >= _MIN_NODE_ACTIVATIONS:
-            by_node[node] = Estimate(median, _ON_NODE, _standard_error(spread, activations))
+            by_node[node] = DurationEstimate(median, _ON_NODE, _standard_error(spread, activations))
         elif median > 0 and node < 0 <= node_type:
-            by_type[node_type] = Estimate(median, _ON_TYPE, _standard_error(spread, activations))
+            by_type[node_type] = DurationEstimate(median, _ON_TYPE, _standard_error(spread, activations))
 
     table = view.latency.by_co_runners
     rows = table.rows_of(function)
@@ -198,9 +202,9 @@ def get_baseline(function: int, view: View) -> LatencyEstimates:
     columns = (column[alone].tolist() for column in (table.node, table.type_of, table.activations, table.p50))
     for node, node_type, activations, median in zip(*columns, strict=True):
         if node >= 0:
-            by_node[node] = Estimate(median, _ALONE_ON_NODE, _standard_error(spread, activations))
+            by_node[node] = DurationEstimate(median, _ALONE_ON_NODE, _standard_error(spread, activations))
         else:
-            by_type[node_type] = Estimate(median, _ALONE_ON_TYPE, _standard_error(spread, activations))
+            by_type[node_type] = DurationEstimate(median, _ALONE_ON_TYPE, _standard_error(spread, activations))
 
     nodes = sorted(node for node in by_node if _replaces(by_node[node], by_type[view.nodes.type_of[node]]))
     if not nodes and all(math.isnan(estimate.milliseconds) for estimate in by_type):
@@ -209,7 +213,7 @@ def get_baseline(function: int, view: View) -> LatencyEstimates:
     return LatencyEstimates(*_to_columns(by_type), np.array(nodes, dtype=np.intp), *node_columns, spread)
 
 
-def _replaces(on_node: Estimate, on_type: Estimate) -> bool:
+def _replaces(on_node: DurationEstimate, on_type: DurationEstimate) -> bool:
     """Return whether a node's own baseline is used instead of that of its type."""
     if on_node.source == _ON_NODE and on_type.source == _ALONE_ON_TYPE:
         return False
@@ -330,7 +334,9 @@ def _compare_with_first(
         yield Reason(NAME, compare(0, slower[0]))
 
 
-def _node_metrics(current: Sequence[Estimate], baseline: Sequence[Estimate], default: float) -> Iterator[NodeMetric]:
+def _node_metrics(
+    current: Sequence[DurationEstimate], baseline: Sequence[DurationEstimate], default: float
+) -> Iterator[NodeMetric]:
     """Yield the estimated durations that explain the node scores, grouped by how they were estimated.
 
     A prediction also shows the baseline that it is based on.

@@ -119,7 +119,7 @@ class Notification(NamedTuple):
     message: str
 
 
-class Outcome(NamedTuple):
+class TransitionResult(NamedTuple):
     """The region after an event, with the notification to send to its PEs and the timer to start.
 
     Attributes:

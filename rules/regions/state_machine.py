@@ -19,13 +19,13 @@ from rules.regions.events import (
     Event,
     OperatorDrain,
     OperatorReset,
-    Outcome,
     Report,
     ResetDone,
     ResetTimeout,
+    TransitionResult,
 )
 from rules.regions.model import Mark, Region, RegionSpec, RegionStatus, State
-from rules.regions.transition_actions import Action
+from rules.regions.transition_actions import TransitionAction
 from rules.regions.transition_guards import Guard
 
 STARTED = State.STARTED
@@ -49,7 +49,7 @@ class Transition(NamedTuple):
     states: tuple[State, ...]
     event: type[Any]
     guard: Guard
-    action: Action
+    action: TransitionAction
     next: tuple[State, ...] = ()
 
 
@@ -145,10 +145,10 @@ def find_transition(region: Region, event: Event) -> Transition | None:
     return None
 
 
-def step(region: Region, event: Event, now: int) -> Outcome:
+def step(region: Region, event: Event, now: int) -> TransitionResult:
     """Apply an event to a region at time `now` (epoch milliseconds)."""
     row = find_transition(region, event)
-    return Outcome(region, ignored=True) if row is None else row.action.apply(region, event, now)
+    return TransitionResult(region, ignored=True) if row is None else row.action.apply(region, event, now)
 
 
 #: Marks that every PE must have before the region leaves the state.

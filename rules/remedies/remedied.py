@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from featurestore.finding_records import FixVerdict, Outcome
+from featurestore.finding_records import FindingOutcome, FixVerdict
 from featurestore.findings.records import CpuLimit, Finding, NoisyNeighbour, SlowNode, SlowReplica, Subject
 from pipeline.objects.workloads import is_batch
 from rules.remedies.cpu_weights import Demand, build_model
@@ -35,7 +35,7 @@ def is_remedied(state: PlanState, finding: Finding) -> bool:
     return _is_separated(state, finding)
 
 
-def _list_outcomes(state: PlanState) -> list[Outcome]:
+def _list_outcomes(state: PlanState) -> list[FindingOutcome]:
     if baseline := state.findings.baseline:
         return baseline.outcomes
     return []

@@ -12,7 +12,7 @@ import numpy.typing as npt
 from featurestore.array_types import Floats, Hashes, Ids, Ints, Mask
 from featurestore.co_runner_hashes import hash_functions
 from pipeline.function_names import FunctionIndex, mangle, normalize_key
-from pipeline.records import Action, Workflow
+from pipeline.records import Workflow, WorkflowAction
 from pipeline.workload_names import WorkloadName
 from rules.view.memo import Memo
 
@@ -74,12 +74,12 @@ def workflow_annotation_values(workflow: Workflow, key: str) -> list[object]:
     return [value for name, value in workflow.annotations.items() if normalize_key(name) == normalized]
 
 
-def declared_goal(workflow: Workflow, action: Action) -> str:
+def declared_goal(workflow: Workflow, action: WorkflowAction) -> str:
     """Return the optimization goal of an action, or else of its workflow, in lower case. It may be empty."""
     return action.optimization_goal or _first_annotation_value(workflow, "optimizationGoal")
 
 
-def declared_importance(workflow: Workflow, action: Action) -> str:
+def declared_importance(workflow: Workflow, action: WorkflowAction) -> str:
     """Return the importance of an action, or else of its workflow, in lower case. It may be empty."""
     return action.importance or _first_annotation_value(workflow, "importance")
 
@@ -321,7 +321,7 @@ def _median_by_type(type_of: Ids, values: Floats, selected: Mask, n_types: int) 
     return medians
 
 
-class Evidence(msgspec.Struct, frozen=True, gc=False):
+class PairSlowdown(msgspec.Struct, frozen=True, gc=False):
     """The estimated slowdown of one function (the victim) by another (the aggressor), with its supporting data.
 
     A slowdown of 0.25 means 25 % longer. An empty node type means all node types. `signal` is ``latency`` or
@@ -425,9 +425,9 @@ class Pairs:
         probable = self.usable & (self.probability >= _INTERFERENCE_PROBABILITY)
         return float(np.maximum(self.slowdown[probable], 0.0).mean()) if probable.any() else DEFAULT_SLOWDOWN
 
-    def evidence(self, row: int) -> Evidence:
+    def evidence(self, row: int) -> PairSlowdown:
         """Return one row's slowdown estimate, with its interval and supporting data, for use in explanations."""
-        return Evidence(
+        return PairSlowdown(
             victim=self.names[self.victim[row]],
             aggressor=self.names[self.aggressor[row]],
             status=self.status[self.status_of[row]],

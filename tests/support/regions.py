@@ -12,10 +12,10 @@ from rules.regions.events import (
     Event,
     OperatorDrain,
     OperatorReset,
-    Outcome,
     ResetDone,
     ResetTimeout,
     TimerKind,
+    TransitionResult,
     timeout_event,
 )
 from rules.regions.model import Mark, Region, RegionSpec, State, Trigger, create_region
@@ -88,16 +88,16 @@ class RegionDriver:
 
     def __init__(self, region: Region, now: int = START_MS) -> None:
         self.region, self.now = region, now
-        self.outcome = Outcome(region)
+        self.outcome = TransitionResult(region)
 
-    def __call__(self, event: Event) -> Outcome:
+    def __call__(self, event: Event) -> TransitionResult:
         """Advance the clock by one second and apply an event."""
         self.now += 1000
         self.outcome = step(self.region, event, self.now)
         self.region = self.outcome.region
         return self.outcome
 
-    def expire_timer(self) -> Outcome:
+    def expire_timer(self) -> TransitionResult:
         """Let the timer that the last event started run out."""
         timer = self.outcome.timer
         assert timer is not None

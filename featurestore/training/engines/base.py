@@ -7,7 +7,7 @@ from typing import Any, Protocol, TypeVar
 import pyarrow as pa
 
 from featurestore.functions.attribution.matching import DEFAULT_STEP_US
-from featurestore.functions.pooling import Evidence
+from featurestore.functions.pooling import FunctionEvidence
 from featurestore.functions.types import EstimatorOptions
 from featurestore.registry.slices import Slice
 from featurestore.schemas import OTHER_PODS
@@ -80,7 +80,7 @@ class SliceSummary:
         tables: The descriptive tables of `slice_pooling.TABLE_KEYS`, and the table ``concurrency``.
     """
 
-    evidence: Evidence = field(default_factory=Evidence)
+    evidence: FunctionEvidence = field(default_factory=FunctionEvidence)
     traits: ClusterTraits = field(default_factory=ClusterTraits)
     first_start: int | None = None
     last_end: int | None = None

@@ -28,7 +28,7 @@ from featurestore.functions.diagnostic_tables import build_comparison_table
 from featurestore.functions.features.activation_arrays import Activations
 from featurestore.functions.features.exposure import Exposure
 from featurestore.functions.pairs.classify import PairTable
-from featurestore.functions.pooling import Evidence
+from featurestore.functions.pooling import FunctionEvidence
 from featurestore.numeric.quantiles import grouped_quantiles
 from featurestore.profiles import function_profiles
 from featurestore.profiles.function_profiles import AMOUNTS, RESOURCES, Profiles
@@ -229,7 +229,7 @@ def _mean_pod_counts(
     return pa.array(pods, mask=pods <= 0)
 
 
-def build_pair_table(table: PairTable, evidence: Evidence, first: int | None, last: int | None) -> pa.Table:
+def build_pair_table(table: PairTable, evidence: FunctionEvidence, first: int | None, last: int | None) -> pa.Table:
     """Build the Arrow table of the pairs that ran together or were predicted. Unknown values are null.
 
     A pair's period covers the slices in which it met. If it never met, the period is that of all training rows:

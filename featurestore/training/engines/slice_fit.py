@@ -28,7 +28,7 @@ from featurestore.functions.features.design_matrix import (
 from featurestore.functions.features.exposure import Exposure
 from featurestore.functions.features.lineage import Lineage, build_lineage
 from featurestore.functions.naive_estimate import NaiveComparison, fit_and_compare
-from featurestore.functions.pooling import Evidence
+from featurestore.functions.pooling import FunctionEvidence
 from featurestore.functions.regression.victim_fit import estimate_input_sizes
 from featurestore.functions.types import SparseFit, VictimDesign
 from featurestore.numeric.linalg import single_threaded_blas
@@ -195,14 +195,14 @@ def _fit_victims(
 
 def _collect_evidence(
     activations: Activations, fits: Sequence[SparseFit], span: Sequence[int], data: TrainingData
-) -> Evidence:
+) -> FunctionEvidence:
     names = activations.functions.to_pylist()
     rows = activations.is_training_row
     versions: dict[str, list[str]] = {}
     for function, version in factorize_rows(activations.function[rows], activations.version[rows])[0].tolist():
         versions.setdefault(names[function], []).append(activations.versions[version])
     is_valid = (to_micros(data.nodes["valid_from"]) < data.until) & (to_micros(data.nodes["valid_to"]) > data.since)
-    return Evidence(
+    return FunctionEvidence(
         functions=tuple(names),
         node_types=tuple(activations.node_types.to_pylist()),
         fits=fits,

@@ -57,7 +57,7 @@ _PRIOR_BLOCKS = 8.0
 
 
 @dataclass(frozen=True, slots=True)
-class Estimate:
+class ComparisonResult:
     """The result of one comparison at given slowdowns.
 
     Attributes:
@@ -116,7 +116,7 @@ class Comparison:
     noise_sd: float = 0.0
     prior_weight: float = 0.0
 
-    def estimate_changes(self, jacobian: Floats, residual: Floats, fitted: float) -> Estimate:
+    def estimate_changes(self, jacobian: Floats, residual: Floats, fitted: float) -> ComparisonResult:
         """Compute the normal equations of the slowdowns by generalised least squares."""
         y = self.transform(residual[:, None])
         effects, _, _ = self._fit_covariates(self.covariates, y[:, 0], _weigh_equally(y))
@@ -128,7 +128,7 @@ class Comparison:
         y = whitener.apply(y)
         return self._solve(x, z, y[:, 0], fitted, _HUBER_CHANGES)
 
-    def estimate_levels(self, jacobian: Floats, residual: Floats, fitted: float) -> Estimate:
+    def estimate_levels(self, jacobian: Floats, residual: Floats, fitted: float) -> ComparisonResult:
         """Compute the normal equations by weighted least squares."""
         x = self.transform(jacobian)
         y = self.transform(residual[:, None])[:, 0]
@@ -151,7 +151,7 @@ class Comparison:
         estimate = self._solve(x, z, y, fitted, _HUBER_LEVELS, typical, explained)
         return replace(estimate, inflation=inflation / typical)
 
-    def estimate_separately(self, exposure: Singles, response: Floats) -> tuple[Estimate, Estimate]:
+    def estimate_separately(self, exposure: Singles, response: Floats) -> tuple[ComparisonResult, ComparisonResult]:
         """Regress on each exposure by itself, and return the changes and the levels. Their precisions are diagonal.
 
         The drift is removed by subtracting a multiple of the previous row (Cochrane and Orcutt, J. Am. Statist.
@@ -168,7 +168,7 @@ class Comparison:
         varies = self._varies(x, exposure)
         follows = self.gap[1:] == 1
 
-        def solve(huber: float, used: Mask | bool, inflation: float) -> Estimate:
+        def solve(huber: float, used: Mask | bool, inflation: float) -> ComparisonResult:
             standardized = y * self.noise**-0.5
             weights = self._weigh(standardized, fitted, huber) / self.noise
             scores = summing(self.block, weights * y) @ x * used
@@ -178,7 +178,7 @@ class Comparison:
             score = scores.sum(axis=0)
             # The effect of a single incident lies in one block, and must not count as noise between the blocks.
             scores -= information * score / (precision.diagonal() + 1e-12)
-            return Estimate(
+            return ComparisonResult(
                 precision, assumed, score, scores, information, effects, covariance, projection, inflation
             )
 
@@ -238,7 +238,7 @@ class Comparison:
         huber: float,
         inflation: float = 1.0,
         explained: Floats | float = 0.0,
-    ) -> Estimate:
+    ) -> ComparisonResult:
         """Form the normal equations. `explained` is the part of y that counts neither as noise nor as an outlier."""
         effects, covariance, n_effects = self._fit_covariates(z, y, _weigh_equally(y))
         for _ in range(2):
@@ -260,7 +260,9 @@ class Comparison:
         weighted_noise = root_weight * (error - explained)
         block_scores = summing(self.block, weighted_noise) @ x
         block_information = summing(self.block, np.ones(len(x))) @ x**2
-        return Estimate(precision, assumed, score, block_scores, block_information, effects, covariance, projection)
+        return ComparisonResult(
+            precision, assumed, score, block_scores, block_information, effects, covariance, projection
+        )
 
     def _weigh(self, error: Floats, fitted: float, threshold: float) -> Floats:
         """Return Huber weights divided by the variance of the noise. `fitted` counts the fitted coefficients."""
@@ -302,7 +304,7 @@ class Comparison:
         return covariance @ shift, covariance, n_effects
 
 
-def estimate_inflation(estimates: list[Estimate], usable: Mask) -> tuple[Floats, Floats]:
+def estimate_inflation(estimates: list[ComparisonResult], usable: Mask) -> tuple[Floats, Floats]:
     """Return each neighbour's variance inflation, and the effective number of blocks in which it was seen.
 
     The inflation compares the variation of its score between blocks with what the noise model predicts. A neighbour

@@ -18,7 +18,7 @@ from featurestore.functions.pairs.mixture import GRID
 from featurestore.numeric.linalg import Cholesky
 from featurestore.verdicts import THRESHOLDS
 from featurestore.windows.latency.prior import CLASS_MASSES, MIN_EFFECT, largest_slowdown
-from featurestore.windows.types import RESOURCES, Evidence, Likelihood, Neighbours
+from featurestore.windows.types import RESOURCES, Likelihood, MarginalLikelihoods, Neighbours
 
 #: The largest number of updates of the sites.
 _ITERATIONS = 8
@@ -104,7 +104,7 @@ def _find_quantile(masses: Floats, level: Floats | float) -> Floats:
 
 
 def update_prior(prior_masses: Floats, information: Floats, shift: Floats, usable: Mask) -> SlowdownPosterior:
-    """Multiply the result of `spread_prior` by a normal likelihood. See `Evidence` for the arguments."""
+    """Multiply the result of `spread_prior` by a normal likelihood. See `MarginalLikelihoods` for the arguments."""
     log_likelihood = np.stack([shift, -information / 2], axis=-1) @ _GRID_POWERS
     log_likelihood[~usable] = -np.inf
     log_likelihood -= log_likelihood.max(axis=(1, 2), keepdims=True)
@@ -126,7 +126,9 @@ def limit_prior(prior: Floats, neighbours: Neighbours) -> Floats:
     return spread_prior(prior) * is_possible
 
 
-def infer_slowdowns(likelihood: Likelihood, prior: Floats, *, screen: bool) -> tuple[SlowdownPosterior, Evidence]:
+def infer_slowdowns(
+    likelihood: Likelihood, prior: Floats, *, screen: bool
+) -> tuple[SlowdownPosterior, MarginalLikelihoods]:
     """Combine one victim's regression result with a prior, by expectation propagation.
 
     Args:
@@ -189,7 +191,7 @@ def infer_slowdowns(likelihood: Likelihood, prior: Floats, *, screen: bool) -> t
     repeated = 1 - likelihood.inflation[:, None] / inflation + likelihood.assumed
     repeated += information * _estimate_confusion(precision, posterior.sd)
     repeated = np.minimum(repeated, 1.0)
-    cavities = Evidence(information=information, shift=shift, repeated=repeated, blocks=likelihood.blocks)
+    cavities = MarginalLikelihoods(information=information, shift=shift, repeated=repeated, blocks=likelihood.blocks)
     return replace(posterior, is_quiet=is_quiet), cavities
 
 

@@ -20,7 +20,7 @@ from scipy.sparse.csgraph import connected_components
 
 from featurestore.array_types import Floats, Mask
 from featurestore.windows.latency.comparisons import (
-    Estimate,
+    ComparisonResult,
     averaging,
     compare_over_time,
     compare_pods,
@@ -34,8 +34,8 @@ from featurestore.windows.latency.screening import Screening, screen_neighbours,
 from featurestore.windows.types import (
     OWN_CAUSES,
     RESOURCES,
-    Evidence,
     Likelihood,
+    MarginalLikelihoods,
     Part,
     WindowDesign,
     WindowFit,
@@ -66,10 +66,10 @@ _SAME_SCHEDULE = 0.9
 class _Solution:
     """The last iteration of a fit. `point` holds the usable slowdowns at which the estimates were computed."""
 
-    evidence: Evidence
+    evidence: MarginalLikelihoods
     posterior: SlowdownPosterior
     slowdown: Floats
-    estimates: list[Estimate]
+    estimates: list[ComparisonResult]
     point: Floats
 
 
@@ -77,7 +77,7 @@ class _Solution:
 class _Effects:
     """The estimates for one victim, with the shapes of `WindowFit`. `sizes` is zero except for likely aggressors."""
 
-    evidence: Sequence[Evidence]
+    evidence: Sequence[MarginalLikelihoods]
     slowdown: Floats
     sizes: Floats
     interference: Floats
@@ -138,7 +138,7 @@ def _fit_candidates(design: WindowDesign, screening: Screening, placebos: Mask) 
             break
         is_joint |= screening.is_candidate
     for separate, together in zip(screening.evidence, joint.evidence, strict=True):
-        for field in fields(Evidence):
+        for field in fields(MarginalLikelihoods):
             getattr(separate, field.name)[is_joint] = getattr(together, field.name)
     slowdown = np.zeros(design.neighbours.usable.shape)
     sizes = np.zeros_like(slowdown)
@@ -204,7 +204,7 @@ def _fit_jointly(design: WindowDesign) -> _Effects:
     )
 
 
-def _update_covariates(changes: _Solution, usable: Mask) -> Estimate:
+def _update_covariates(changes: _Solution, usable: Mask) -> ComparisonResult:
     """Move the covariates' effects over time to the final slowdowns, and add the uncertainty of these."""
     over_time = changes.estimates[0]
     last_step = changes.slowdown.ravel()[usable] - changes.point
@@ -254,7 +254,7 @@ def add_other_slowdowns(fit: WindowFit, design: WindowDesign) -> WindowFit:
     return replace(fit, other_slowdowns=_find_other_slowdowns(design, _fit_common(design)))
 
 
-def _fit_common(design: WindowDesign) -> Estimate:
+def _fit_common(design: WindowDesign) -> ComparisonResult:
     """Explain the mean of the replicas over time without the neighbours."""
     comparison = compare_over_time(design, design.stack_covariates())
     no_exposure = np.zeros((len(design.response), 0))
@@ -277,7 +277,7 @@ def _has_controls(design: WindowDesign) -> bool:
 def _iterate(
     design: WindowDesign,
     exposure: Floats,
-    estimators: Sequence[Callable[[Floats, Floats, float], Estimate]],
+    estimators: Sequence[Callable[[Floats, Floats, float], ComparisonResult]],
     prior: Floats,
     start: Floats,
 ) -> _Solution:
@@ -311,7 +311,7 @@ def _iterate(
     return _Solution(evidence, posterior, slowdown, estimates, point)
 
 
-def _combine(design: WindowDesign, estimates: list[Estimate], point: Floats) -> Likelihood:
+def _combine(design: WindowDesign, estimates: list[ComparisonResult], point: Floats) -> Likelihood:
     """Add the information of the comparisons, which were linearised at the slowdowns `point`."""
     usable = design.neighbours.usable.ravel()
     precision = np.zeros((len(usable), len(usable)), np.float32)
@@ -338,7 +338,7 @@ def _combine(design: WindowDesign, estimates: list[Estimate], point: Floats) -> 
     )
 
 
-def _find_remote_slowdowns(design: WindowDesign, over_time: Estimate) -> Mapping[int, float]:
+def _find_remote_slowdowns(design: WindowDesign, over_time: ComparisonResult) -> Mapping[int, float]:
     """Return the slowdowns that the placebos show clearly, by workload. Those on one schedule are tested together."""
     first = len(over_time.effects) - len(design.placebo_workload)
     workloads, columns, owner = np.unique(design.placebo_workload, return_index=True, return_inverse=True)
@@ -353,7 +353,7 @@ def _find_remote_slowdowns(design: WindowDesign, over_time: Estimate) -> Mapping
     return slowdowns
 
 
-def _find_other_slowdowns(design: WindowDesign, over_time: Estimate) -> Mapping[Part, float]:
+def _find_other_slowdowns(design: WindowDesign, over_time: ComparisonResult) -> Mapping[Part, float]:
     """Return the clear slowdowns by groups of covariates, from their best to their worst tenth of the windows."""
     slowdowns = {}
     first = 0
@@ -373,7 +373,7 @@ def _find_other_slowdowns(design: WindowDesign, over_time: Estimate) -> Mapping[
     return slowdowns
 
 
-def _clear_slowdown(estimate: Estimate, first: int, change: Floats) -> float:
+def _clear_slowdown(estimate: ComparisonResult, first: int, change: Floats) -> float:
     """Return the slowdown when the covariates from index `first` change by `change`, or 0 if it is not clear."""
     columns = slice(first, first + len(change))
     effect = change @ estimate.effects[columns]

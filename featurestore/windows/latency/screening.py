@@ -12,7 +12,7 @@ import numpy as np
 
 from featurestore.array_types import Floats, Mask
 from featurestore.windows.latency.comparisons import (
-    Estimate,
+    ComparisonResult,
     averaging,
     compare_pods,
     compare_replicas,
@@ -20,7 +20,7 @@ from featurestore.windows.latency.comparisons import (
 )
 from featurestore.windows.latency.posterior import QUIET, SYSTEMATIC_ERROR, limit_prior, update_prior
 from featurestore.windows.latency.prior import default_prior
-from featurestore.windows.types import Evidence, Neighbours, WindowDesign
+from featurestore.windows.types import MarginalLikelihoods, Neighbours, WindowDesign
 
 #: A placebo is kept if it rises with the latency by this many standard errors.
 _MIN_PLACEBO_Z = 2.5
@@ -39,7 +39,7 @@ class Screening:
         z_score: Its largest estimate from the changes, in standard errors, shape (A,).
     """
 
-    evidence: tuple[Evidence, Evidence, Evidence]
+    evidence: tuple[MarginalLikelihoods, MarginalLikelihoods, MarginalLikelihoods]
     effects: Floats
     is_candidate: Mask
     z_score: Floats
@@ -86,7 +86,7 @@ def screen_placebos(design: WindowDesign) -> Mask:
     return is_kept
 
 
-def _to_evidence(estimate: Estimate, usable: Mask) -> Evidence:
+def _to_evidence(estimate: ComparisonResult, usable: Mask) -> MarginalLikelihoods:
     information = np.full(usable.shape, 1e-6)
     shift = np.zeros(usable.shape)
     information[usable] += estimate.precision.diagonal()
@@ -95,14 +95,16 @@ def _to_evidence(estimate: Estimate, usable: Mask) -> Evidence:
     systematic = SYSTEMATIC_ERROR**2 * information.max(axis=1)
     inflation = (random + systematic)[:, None]
     repeated = np.ones_like(shift) - random[:, None] / inflation
-    return Evidence(information=information / inflation, shift=shift / inflation, repeated=repeated, blocks=blocks)
+    return MarginalLikelihoods(
+        information=information / inflation, shift=shift / inflation, repeated=repeated, blocks=blocks
+    )
 
 
-def _measure_z_score(evidence: Evidence) -> Floats:
+def _measure_z_score(evidence: MarginalLikelihoods) -> Floats:
     return np.asarray((evidence.shift / np.sqrt(evidence.information)).max(axis=1))
 
 
-def _is_candidate(evidence: Evidence, neighbours: Neighbours) -> Mask:
+def _is_candidate(evidence: MarginalLikelihoods, neighbours: Neighbours) -> Mask:
     is_candidate = _measure_z_score(evidence) > 1
     if is_candidate.any():
         some = neighbours.select(is_candidate)

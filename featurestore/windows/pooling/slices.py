@@ -1,7 +1,7 @@
 """Summarise the regressions of one slice of time in small tables, and pool the tables of several slices.
 
 The *evidence table* has one row per victim, neighbour and signal. A value per resource takes three columns, such as
-``usage_cpu``. Each of `COMPARISONS` has the fields of `Evidence`, such as ``changes_shift_cpu``. In a row on
+``usage_cpu``. Each of `COMPARISONS` has the fields of `MarginalLikelihoods`, such as ``changes_shift_cpu``. In a row on
 pressure, the changes hold the estimate for a neighbour whose usage varies, the pods that for a steady one, and
 ``baseline_latency_s`` is the stretch. ``lost_s`` is the neighbour's part of the waiting, or of the load curve.
 """
@@ -30,7 +30,7 @@ from featurestore.windows.types import (
     CURVATURE,
     OWN_CAUSES,
     RESOURCES,
-    Evidence,
+    MarginalLikelihoods,
     WindowFit,
 )
 from featurestore.windows.waiting.attribution import RESOURCE_OF, WAIT_PARTS
@@ -114,7 +114,7 @@ def _describe_fit(cluster: ClusterFit, fit: WindowFit, signal: Signal) -> dict[s
     }
     for comparison in COMPARISONS:
         evidence = getattr(fit, comparison)
-        for field in fields(Evidence):
+        for field in fields(MarginalLikelihoods):
             fitted[f"{comparison}_{field.name}"] = getattr(evidence, field.name)
     return columns | _fill_unfitted(fitted, fit.neighbours.workload, neighbours)
 

@@ -31,7 +31,15 @@ from jobs.streams.regions.work_queue import (
     WatchEvent,
     WorkQueue,
 )
-from rules.regions.events import BecameHealthy, BecameUnhealthy, Event, OperatorReset, Outcome, Timer, timeout_event
+from rules.regions.events import (
+    BecameHealthy,
+    BecameUnhealthy,
+    Event,
+    OperatorReset,
+    Timer,
+    TransitionResult,
+    timeout_event,
+)
 from rules.regions.health import Health
 from rules.regions.model import Region, RegionStatus, State, restart_region
 from rules.regions.state_machine import step, update_spec
@@ -156,7 +164,7 @@ class Reconciler:
         if timer is not None:
             self._submit(entry, timeout_event(timer))
         elif entry.pending is None:
-            self._write(entry, Outcome(entry.region))
+            self._write(entry, TransitionResult(entry.region))
         elif kind == "write":
             self._flush_pending(entry)
 
@@ -203,7 +211,7 @@ class Reconciler:
         if ("marks", entry.index) not in self._deadlines:
             self._deadlines.set(("marks", entry.index), self._clock() + MARK_WRITE_DELAY_S, None)
 
-    def _write(self, entry: RegionEntry, outcome: Outcome) -> None:
+    def _write(self, entry: RegionEntry, outcome: TransitionResult) -> None:
         """Write a region's new status to the API server, then send notifications and set timers.
 
         A failed write is retried later.
@@ -259,7 +267,7 @@ class Reconciler:
             if (timer := next_drain_timer(entry.region)) is not None:
                 self._deadlines.set(("timer", entry.index), self._clock() + timer.seconds, timer)
 
-    def _apply_effects(self, entry: RegionEntry, outcome: Outcome) -> None:
+    def _apply_effects(self, entry: RegionEntry, outcome: TransitionResult) -> None:
         """Notify the processing elements and update the timers after a region's new status has been saved."""
         region = outcome.region
         before = entry.written
@@ -335,7 +343,7 @@ class Reconciler:
                 observed_version=resource.version,
             )
             self._entries[entry.index] = entry
-            self._write(entry, Outcome(region))
+            self._write(entry, TransitionResult(region))
             if self.started:
                 self._submit(entry, None)
 

@@ -9,7 +9,7 @@ import structlog
 
 from jobs.streams.regions.kubernetes_resources import Conflict, RegionResource
 from pipeline.errors import BadInput, SourceError
-from rules.regions.events import Event, Outcome
+from rules.regions.events import Event, TransitionResult
 from rules.regions.model import Region, RegionSpec, RegionStatus, restart_region
 
 _log = structlog.get_logger(__name__)
@@ -45,7 +45,7 @@ class RegionEntry:
     restarted: bool
     observed: RegionStatus
     observed_version: str
-    pending: Outcome | None = None
+    pending: TransitionResult | None = None
     failures: int = 0
     catching_up: bool = False
     deferred: deque[Event | None] = field(default_factory=lambda: deque(maxlen=MAX_DEFERRED_EVENTS))
@@ -75,7 +75,7 @@ def _is_older(version: str, other: str) -> bool:
     return version.isdecimal() and other.isdecimal() and int(version) < int(other)
 
 
-def changes_only_marks(before: RegionStatus, outcome: Outcome) -> bool:
+def changes_only_marks(before: RegionStatus, outcome: TransitionResult) -> bool:
     """Return whether a state transition only records one processing element's progress in a drain or reset.
 
     Such a transition sends no notification and sets no timer, so writing it to the API server can wait.
@@ -144,7 +144,9 @@ class RegionStatusWriter:
             return WriteResult.ACCEPTED
         return self._retry_later(entry, "too many conflicting updates")
 
-    def _resolve_conflict(self, entry: RegionEntry, outcome: Outcome, conflict: SourceError) -> WriteResult | None:
+    def _resolve_conflict(
+        self, entry: RegionEntry, outcome: TransitionResult, conflict: SourceError
+    ) -> WriteResult | None:
         """Reread a ConsistentRegion after Kubernetes rejected a status update with a version conflict.
 
         Return None if the update should be retried now, and otherwise its result.
@@ -165,7 +167,7 @@ class RegionStatusWriter:
             region = restart_region(current.region)
             entry.restarted = True
             entry.written = status
-            entry.pending = Outcome(region, clear_notifications=True)
+            entry.pending = TransitionResult(region, clear_notifications=True)
             entry.defer(None)
         return None
 

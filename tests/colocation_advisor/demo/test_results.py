@@ -5,12 +5,12 @@ import pytest
 from scipy import stats
 
 from colocation_advisor.demo.results import PairComparison, count_consistent, is_consistent
-from rules.view.function_arrays import Evidence
+from rules.view.function_arrays import PairSlowdown
 
 
 def make_pair(learned, measured):
     slowdown, low, high = learned
-    evidence = Evidence(
+    evidence = PairSlowdown(
         victim="a", aggressor="b", node_type="", status="observed", slowdown=slowdown, low=low, high=high,
         probability=1.0, effective_overlaps=99.0, period_start=None, period_end=None,
     )  # fmt: skip

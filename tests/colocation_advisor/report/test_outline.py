@@ -7,7 +7,7 @@ import pytest
 from colocation_advisor.report.html import render_report
 from colocation_advisor.report.markdown import render_markdown
 from colocation_advisor.report.terminal import render_details, render_summary
-from featurestore.finding_records import Action, Change, Comparison, SideEffect
+from featurestore.finding_records import Action, BaselineCheck, Change, SideEffect
 from featurestore.findings.records import Findings, Neighbours, NotAssessed
 from tests.support.sample_findings import UNTIL
 
@@ -27,7 +27,7 @@ ACTION = Action(
 )
 FINDINGS = Findings(
     plan=[ACTION],
-    baseline=Comparison(UNTIL, [], [], [SideEffect("batch", "cpu", 2, 1, "It gets half the CPU.")]),
+    baseline=BaselineCheck(UNTIL, [], [], [SideEffect("batch", "cpu", 2, 1, "It gets half the CPU.")]),
     neighbours=[Neighbours("web", "suspected", "likely", "", ["backup"])],
     not_assessed=[NotAssessed("queue", "no_latency_signal", "")],
 )

@@ -9,9 +9,9 @@ import pyarrow as pa
 import pytest
 from msgspec.structs import asdict, replace
 
-from featurestore.finding_records import Comparison
-from featurestore.findings.comparison import compare_scans, judge_fix
-from featurestore.findings.measurements import Estimate, add_measurements, estimate_mean
+from featurestore.finding_records import BaselineCheck
+from featurestore.findings.baseline_check import compare_scans, judge_fix
+from featurestore.findings.measurements import MeasuredValue, add_measurements, estimate_mean
 from featurestore.findings.records import CpuLimit, Findings, NoisyNeighbour, OvercommittedNode, SlowNode
 from tests.support.history import BEGIN
 
@@ -50,7 +50,7 @@ def table(*pods: pd.DataFrame, start=BEGIN, node_cores: float = 16.0) -> pa.Tabl
 BEFORE = add_measurements(NEIGHBOUR, table(web(), hog()))
 
 
-def compare(*pods: pd.DataFrame, before: Findings = BEFORE) -> Comparison:
+def compare(*pods: pd.DataFrame, before: Findings = BEFORE) -> BaselineCheck:
     return compare_scans(before, Findings(), table(*pods, start=END))
 
 
@@ -187,4 +187,4 @@ def test_slow_node_is_fixed_only_when_it_is_empty(after: Findings, verdict: str)
 )
 def test_thresholds_for_a_doubled_latency(change, remaining, verdict: str) -> None:
     """The logarithms of 2, 3/2, 4/3 and 5/4 are 0.693, 0.405, 0.288 and 0.223."""
-    assert judge_fix(1.0, Estimate(*change), Estimate(*remaining)) == verdict
+    assert judge_fix(1.0, MeasuredValue(*change), MeasuredValue(*remaining)) == verdict

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from featurestore.finding_records import Action, Breakdown, Cause, Comparison, Outcome
+from featurestore.finding_records import Action, BaselineCheck, Breakdown, Cause, FindingOutcome
 from featurestore.findings.published import NO_PLAN_NOTE, encode_plan, list_functions, read_findings, read_plots
 from featurestore.findings.ranking import format_change, format_cores, omit_kinds, shorten_names
 from featurestore.findings.records import Findings, Neighbours, NoisyNeighbour, NotAssessed, SharedCause
@@ -94,9 +94,9 @@ def test_functions_and_plots_are_read() -> None:
 
 
 def test_every_mentioned_workload_has_a_short_name() -> None:
-    outcome = Outcome(cause=Cause.NEIGHBOUR, victim="a", aggressor="b", node="", verdict="fixed", reason="")
+    outcome = FindingOutcome(cause=Cause.NEIGHBOUR, victim="a", aggressor="b", node="", verdict="fixed", reason="")
     findings = Findings(
-        baseline=Comparison(UNTIL, [outcome], []),
+        baseline=BaselineCheck(UNTIL, [outcome], []),
         other_causes=[SharedCause(victim="c", related="d", slowdown=None)],
         neighbours=[Neighbours("e", "cleared", "no_effect", "", ["f"])],
         breakdown=Breakdown(workload="g", since=None, mean_latency_s=1, usual_latency_s=1, lost_s={}, suspects=[]),

@@ -5,7 +5,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from msgspec.structs import replace
 
-from featurestore.finding_records import Comparison, FixVerdict, Outcome, Reference
+from featurestore.finding_records import BaselineCheck, FindingOutcome, FixVerdict, Reference
 from featurestore.findings.records import Findings, NoisyNeighbour, SlowNode
 from featurestore.findings.tracking import build_baseline, track_findings
 
@@ -20,8 +20,8 @@ PAIR = NoisyNeighbour(rank=1, victim="web", aggressor="hog", slowdown=0.5, refer
 def fit(entries, hour, verdict="too_early", finding=PAIR):
     if verdict == "absent":
         return track_findings(entries, Findings(), START + hour * HOUR)
-    outcome = Outcome(**finding.subject._asdict(), verdict=FixVerdict(verdict), reason="")
-    findings = Findings(findings=[finding], baseline=Comparison(START, [outcome], []))
+    outcome = FindingOutcome(**finding.subject._asdict(), verdict=FixVerdict(verdict), reason="")
+    findings = Findings(findings=[finding], baseline=BaselineCheck(START, [outcome], []))
     return track_findings(entries, findings, START + hour * HOUR)
 
 

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from scipy.sparse import csr_array
 
-from featurestore.functions.pooling import Evidence, pool_evidence
+from featurestore.functions.pooling import FunctionEvidence, pool_evidence
 from featurestore.functions.regression.slowdown_model import Exposures
 from featurestore.functions.regression.tail_effects import find_tail_effects, pool_tail_effects
 from featurestore.functions.regression.victim_fit import fit_victim
@@ -43,11 +43,11 @@ def make_slice(day, estimates, overlaps=100.0, **fields):
 
     fits = [make_fit(0, len(mean)), *(make_fit(code + 1, 0) for code in range(len(mean)))]
     periods = [np.tile([day, day + 1], (len(fit.co_runners), 1)) for fit in fits]
-    return Evidence(functions=("v", *estimates), fits=fits, periods=periods, **fields)
+    return FunctionEvidence(functions=("v", *estimates), fits=fits, periods=periods, **fields)
 
 
 def pool(*slices):
-    pooled = Evidence()
+    pooled = FunctionEvidence()
     for evidence in slices:
         pooled = pool_evidence(pooled, evidence, OPTIONS)
     return pooled

@@ -8,7 +8,7 @@ import yaml
 
 from pipeline.errors import BadInput
 from pipeline.objects import parse_workflow, parse_workflow_yaml, workflow_from_mapping
-from pipeline.records import Action, Workflow
+from pipeline.records import Workflow, WorkflowAction
 
 MIB = 2.0**20
 
@@ -114,7 +114,7 @@ actions:
         memory: 256
 """
 
-FIRST = Action(
+FIRST = WorkflowAction(
     name="first",
     id="a1",
     version="1.0.0",
@@ -142,7 +142,7 @@ def test_indented_and_flat_forms_are_equivalent(text: str) -> None:
     assert {name: getattr(first, name) for name in FIRST.__struct_fields__ if name != "annotations"} == {
         name: getattr(FIRST, name) for name in FIRST.__struct_fields__ if name != "annotations"
     }
-    assert second == Action(name="second", id="b2", memory_limit=256 * MIB)
+    assert second == WorkflowAction(name="second", id="b2", memory_limit=256 * MIB)
 
 
 def test_flat_form_does_not_depend_on_key_order() -> None:

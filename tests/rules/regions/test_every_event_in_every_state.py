@@ -4,7 +4,7 @@ import functools
 from collections.abc import Iterator
 from itertools import product
 
-from rules.regions.events import Event, Outcome
+from rules.regions.events import Event, TransitionResult
 from rules.regions.model import Mark, Region, State
 from rules.regions.state_machine import TRANSITIONS, find_transition, step
 from tests.support.regions import (
@@ -66,7 +66,7 @@ def events() -> Iterator[Event]:
 
 
 @functools.cache
-def all_outcomes() -> list[tuple[Region, Event, Outcome]]:
+def all_outcomes() -> list[tuple[Region, Event, TransitionResult]]:
     """Return the outcome of every event for every region."""
     return [
         (region, event, step(region, event, START_MS)) for region, event in product(list(regions()), list(events()))

@@ -4,7 +4,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from rules.regions.events import Event, Notification, Outcome, Timer, timeout_event
+from rules.regions.events import Event, Notification, Timer, TransitionResult, timeout_event
 from rules.regions.model import Mark, Region, RegionStatus, State, restart_region
 from rules.regions.state_machine import step
 from tests.support.fake_pes import parse_notification
@@ -42,7 +42,7 @@ class RegionMachine(RuleBasedStateMachine):
         self.checkpointed: dict[int, set[int]] = {}
         self.highest = self.region.status.current_seq_id
 
-    def apply(self, event: Event) -> Outcome:
+    def apply(self, event: Event) -> TransitionResult:
         self.now += 500
         before = self.region.status
         outcome = step(self.region, event, self.now)

@@ -3,7 +3,7 @@
 import pytest
 
 from rules.regions import transition_actions as actions
-from rules.regions.events import BecameHealthy, BecameUnhealthy, CheckpointDone, Outcome, Timer, TimerKind
+from rules.regions.events import BecameHealthy, BecameUnhealthy, CheckpointDone, Timer, TimerKind, TransitionResult
 from rules.regions.model import Average, Mark, Span, State
 from tests.support.regions import periodic_region, with_status
 
@@ -55,7 +55,7 @@ def test_recovery_is_recorded(action, changes):
 )
 def test_failure_is_recorded(action, changes, clears):
     outcome = action.apply(with_status(REGION, region_healthy=True, clean_start=True), BecameUnhealthy(), NOW)
-    assert outcome == Outcome(with_status(REGION, **changes), clear_notifications=clears)
+    assert outcome == TransitionResult(with_status(REGION, **changes), clear_notifications=clears)
 
 
 @pytest.mark.parametrize(
@@ -68,13 +68,13 @@ def test_failure_is_recorded(action, changes, clears):
 )
 def test_a_reset_starts_the_next_attempt(action, changes):
     expected = with_status(REGION, **RESETTING, **changes)
-    assert action.apply(REGION, None, NOW) == Outcome(expected, RESET_MESSAGE, RESET_TIMER)
+    assert action.apply(REGION, None, NOW) == TransitionResult(expected, RESET_MESSAGE, RESET_TIMER)
 
 
 def test_a_reset_fails_when_no_attempt_is_left():
     region = with_status(REGION, current_reset_attempt=9)
     expected = with_status(region, state=State.MAXIMUM_RESET_ATTEMPTS_REACHED, **CLEARED)
-    assert actions.RESET.apply(region, None, NOW) == Outcome(expected, ("resetFailed", "seqId=15"))
+    assert actions.RESET.apply(region, None, NOW) == TransitionResult(expected, ("resetFailed", "seqId=15"))
 
 
 @pytest.mark.parametrize(
@@ -88,7 +88,7 @@ def test_a_reset_fails_when_no_attempt_is_left():
 )
 def test_a_reset_that_must_wait_notifies_nobody(action, changes):
     region = with_status(REGION, region_healthy=True)
-    assert action.apply(region, None, NOW) == Outcome(with_status(region, **changes))
+    assert action.apply(region, None, NOW) == TransitionResult(with_status(region, **changes))
 
 
 @pytest.mark.parametrize(
@@ -96,7 +96,9 @@ def test_a_reset_that_must_wait_notifies_nobody(action, changes):
 )
 def test_a_drain_starts_its_timeout(action, message):
     expected = with_status(REGION, state=State.DRAINING, drain_start_timestamp=NOW)
-    assert action.apply(REGION, None, NOW) == Outcome(expected, message, Timer(TimerKind.DRAIN_TIMEOUT, 40, 70))
+    assert action.apply(REGION, None, NOW) == TransitionResult(
+        expected, message, Timer(TimerKind.DRAIN_TIMEOUT, 40, 70)
+    )
 
 
 @pytest.mark.parametrize(
@@ -123,7 +125,7 @@ def test_a_completed_checkpoint_restores_all_attempts(action, completed, current
         last_completed_drain=completed,
         recent_drains=(Span(completed, 700, 300),),
     )
-    assert action.apply(REGION, CheckpointDone(0, completed), NOW) == Outcome(expected, message, NEXT_DRAIN)
+    assert action.apply(REGION, CheckpointDone(0, completed), NOW) == TransitionResult(expected, message, NEXT_DRAIN)
 
 
 def test_a_completed_reset_keeps_the_attempts_counted():
@@ -139,7 +141,7 @@ def test_a_completed_reset_keeps_the_attempts_counted():
         recent_resets=(Span(15, 900, 100),),
     )
     message = ("resumeSubmission", "seqId=20;retId=13;pendCkpt=0")
-    assert actions.COMPLETE_RESET.apply(REGION, None, NOW) == Outcome(expected, message, NEXT_DRAIN)
+    assert actions.COMPLETE_RESET.apply(REGION, None, NOW) == TransitionResult(expected, message, NEXT_DRAIN)
 
 
 def test_a_clock_that_went_back_gives_a_duration_of_zero():

@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from featurestore.finding_records import Action, Cause, Comparison, FixVerdict, Outcome
+from featurestore.finding_records import Action, BaselineCheck, Cause, FindingOutcome, FixVerdict
 from featurestore.findings.records import (
     CpuLimit,
     Finding,
@@ -402,10 +402,10 @@ def test_only_victims_leave_a_node_with_a_pod_that_may_not_be_evicted() -> None:
 def test_fixed_aggressor_gets_another_action_only_for_what_surely_remains(other: FixVerdict, planned) -> None:
     verdicts = {WEB: FixVerdict.FIXED, "shop/deployment/cart": other}
     outcomes = [
-        Outcome(cause=Cause.NEIGHBOUR, victim=victim, aggressor=HOG, node="", verdict=verdict, reason="")
+        FindingOutcome(cause=Cause.NEIGHBOUR, victim=victim, aggressor=HOG, node="", verdict=verdict, reason="")
         for victim, verdict in verdicts.items()
     ]
-    findings = replace(build_findings(list(verdicts)), baseline=Comparison(EPOCH, outcomes, []))
+    findings = replace(build_findings(list(verdicts)), baseline=BaselineCheck(EPOCH, outcomes, []))
     assert [action.findings for action in add_plan(findings).plan] == planned
 
 
@@ -438,8 +438,8 @@ def test_victim_that_may_not_be_evicted_leaves_a_slow_node_by_a_rollout() -> Non
 
 def test_raised_request_is_no_remedy_if_the_slowdown_is_still_measured() -> None:
     findings = build_findings()
-    outcome = Outcome(**findings.findings[0].subject._asdict(), verdict=FixVerdict.STILL_THERE, reason="")
-    findings = replace(findings, baseline=Comparison(EPOCH, [outcome], []))
+    outcome = FindingOutcome(**findings.findings[0].subject._asdict(), verdict=FixVerdict.STILL_THERE, reason="")
+    findings = replace(findings, baseline=BaselineCheck(EPOCH, [outcome], []))
     cluster = build_cluster(THREE, workload(WEB, TWO, container(request="800m")), SERVER)
     assert first_action(findings, cluster).kind == "separate"
 

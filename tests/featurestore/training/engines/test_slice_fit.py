@@ -302,10 +302,10 @@ def test_progress_counts_the_victims(simulated):
 def test_declarations_apply_until_a_profile_is_measured(simulated):
     import msgspec
 
-    from pipeline.records import Action, Workflow
+    from pipeline.records import Workflow, WorkflowAction
 
     document = msgspec.json.encode(
-        Workflow("wf", "w", actions=(Action("f4", performance_profile={"cpu": "high", "memory": "low"}),))
+        Workflow("wf", "w", actions=(WorkflowAction("f4", performance_profile={"cpu": "high", "memory": "low"}),))
     ).decode()
     declared = pa.table(
         {

@@ -8,7 +8,7 @@ import statsmodels.api as sm
 from scipy import signal as filters
 
 from featurestore.windows.latency.comparisons import (
-    Estimate,
+    ComparisonResult,
     compare_over_time,
     compare_pods,
     compare_replicas,
@@ -158,7 +158,7 @@ def test_few_pods_borrow_the_usual_difference_between_replicas():
 def test_inflation_is_shrunk_to_the_average_and_is_never_below_that_of_the_drift():
     # The squared scores are 4 and 1 times the information, in 4 and 2 blocks. The weighted average is 3.
     information = np.array([[4.0, 4], [4, 4], [4, 0], [4, 0]])
-    estimate = Estimate(None, None, None, np.sqrt(information * [4, 1]), information, None, None, None)
+    estimate = ComparisonResult(None, None, None, np.sqrt(information * [4, 1]), information, None, None, None)
     usable = cpu_users(2).usable.ravel()
     inflation, blocks = estimate_inflation([estimate], usable)
     assert blocks == pytest.approx([4, 2])

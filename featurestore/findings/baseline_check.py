@@ -15,13 +15,13 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from msgspec.structs import replace
 
-from featurestore.finding_records import Cause, Comparison, FixVerdict, Outcome, Reference, SideEffect
+from featurestore.finding_records import BaselineCheck, Cause, FindingOutcome, FixVerdict, Reference, SideEffect
 from featurestore.findings.measurements import (
     EXPOSED,
     MIN_WINDOWS,
     UNEXPOSED,
-    Estimate,
     History,
+    MeasuredValue,
     estimate_mean,
     measure_latencies,
     measure_usage,
@@ -84,7 +84,7 @@ _WORDING: Final = {
 
 def compare_scans(
     before: Findings, after: Findings, windows: pa.Table, is_kept_apart: IsKeptApart = lambda victim, aggressor: None
-) -> Comparison:
+) -> BaselineCheck:
     """Give a verdict on each finding of an earlier scan, which must have a period. `windows` are those of `after`."""
     since = before.until
     assert since is not None
@@ -104,7 +104,7 @@ def compare_scans(
             outcomes.append(_check_recurrence(finding, after, since))
     new_ranks = [finding.rank for finding in after.findings if finding.subject not in subjects]
     side_effects = [*_compare_aggressors(before, history, current_names), *_find_slower_services(before, windows)]
-    return Comparison(since, outcomes, new_ranks, side_effects)
+    return BaselineCheck(since, outcomes, new_ranks, side_effects)
 
 
 def _compare_aggressors(before: Findings, history: History, current_names: Collection[str]) -> Iterator[SideEffect]:
@@ -161,9 +161,11 @@ def _find_current_name(workload: str, current_names: Collection[str]) -> str:
     return workload
 
 
-def _conclude(finding: Finding, verdict: FixVerdict, reason: str, change: Estimate | None = None) -> Outcome:
+def _conclude(
+    finding: Finding, verdict: FixVerdict, reason: str, change: MeasuredValue | None = None
+) -> FindingOutcome:
     """Build an outcome. `change` is that of the log latency."""
-    outcome = Outcome(**finding.subject._asdict(), verdict=verdict, reason=reason)
+    outcome = FindingOutcome(**finding.subject._asdict(), verdict=verdict, reason=reason)
     if isinstance(finding, NoisyNeighbour):
         outcome = replace(outcome, signal=finding.signal)
     if change is None:
@@ -173,11 +175,11 @@ def _conclude(finding: Finding, verdict: FixVerdict, reason: str, change: Estima
     return replace(outcome, change=math.expm1(change.value), low=low, high=high)
 
 
-def _too_early(finding: Finding, reason: str) -> Outcome:
+def _too_early(finding: Finding, reason: str) -> FindingOutcome:
     return _conclude(finding, FixVerdict.TOO_EARLY, reason)
 
 
-def _check_recurrence(finding: Finding, after: Findings, since: datetime) -> Outcome:
+def _check_recurrence(finding: Finding, after: Findings, since: datetime) -> FindingOutcome:
     """Judge a finding that the mean latency cannot check by whether the new scan reports it too."""
     repeats = [each for each in after.all_causes if each.subject == finding.subject]
     is_later_period = after.since is not None and after.since >= since
@@ -194,7 +196,7 @@ def _check_recurrence(finding: Finding, after: Findings, since: datetime) -> Out
 
 def _check_latency(
     finding: NoisyNeighbour | CpuLimit, reference: Reference, history: History, is_kept_apart: IsKeptApart
-) -> Outcome:
+) -> FindingOutcome:
     """Compare the reference with the exposed windows or, if the exposure has ended, with the active ones since."""
     wording = _WORDING[finding.cause]
     rows = _read_since_last_change(finding, reference, history)
@@ -227,8 +229,8 @@ def _check_latency(
         return _too_early(finding, "The victim's load has been too low for a comparison.")
 
     slowdown = finding.slowdown or 0.0
-    change = level.minus(Estimate(0.0, reference.margin))
-    remaining = Estimate(math.log1p(slowdown) + change.value, change.margin)
+    change = level.minus(MeasuredValue(0.0, reference.margin))
+    remaining = MeasuredValue(math.log1p(slowdown) + change.value, change.margin)
     if control:  # No drift between the two periods can affect this comparison.
         remaining = level.minus(control)
     verdict = judge_fix(slowdown, change, remaining)
@@ -277,7 +279,7 @@ def _chance_of_no_exposure(finding: Finding, reference: Reference, history: Hist
     return (1 - reference.exposed_share) ** placements
 
 
-def judge_fix(slowdown: float, change: Estimate, remaining: Estimate) -> FixVerdict:
+def judge_fix(slowdown: float, change: MeasuredValue, remaining: MeasuredValue) -> FixVerdict:
     """Judge an earlier slowdown by the `change` in the log latency, and by the log of the slowdown that remains."""
     half = math.log1p(_SURELY_FIXED * slowdown)
     has_fallen = change.value + change.margin < 0

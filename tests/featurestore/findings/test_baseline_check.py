@@ -7,8 +7,8 @@ import pyarrow as pa
 import pytest
 from msgspec.structs import replace
 
-from featurestore.finding_records import Outcome
-from featurestore.findings.comparison import compare_scans
+from featurestore.finding_records import FindingOutcome
+from featurestore.findings.baseline_check import compare_scans
 from featurestore.findings.measurements import add_measurements
 from featurestore.findings.records import (
     Findings,
@@ -22,7 +22,7 @@ FINDINGS = Findings(findings=[FINDING], since=BEGIN, until=BEGIN + timedelta(hou
 BEFORE = add_measurements(FINDINGS, simulate_windows(6))
 
 
-def check(rows: pd.DataFrame, is_kept_apart: bool | None = None) -> Outcome:
+def check(rows: pd.DataFrame, is_kept_apart: bool | None = None) -> FindingOutcome:
     windows = pa.Table.from_pandas(rows, preserve_index=False)
     return compare_scans(BEFORE, Findings(), windows, lambda victim, aggressor: is_kept_apart).outcomes[0]
 
