@@ -60,7 +60,7 @@ class MeasuredValue(NamedTuple):
     value: float
     margin: float
 
-    def minus(self, other: "Estimate") -> "MeasuredValue":
+    def minus(self, other: "MeasuredValue") -> "MeasuredValue":
         """Subtract an independent estimate."""
         margin = float(np.hypot(self.margin, other.margin))
         return MeasuredValue(self.value - other.value, margin)

@@ -13,7 +13,7 @@ from featurestore.verdicts import Signal
 from featurestore.windows.latency.design import Overlaps, build_design
 from featurestore.windows.latency.regression import add_other_slowdowns, fit_window_victim
 from featurestore.windows.latency.shared_slowness import SharedSlowness
-from featurestore.windows.load import node_causes as nodes
+from featurestore.windows.load import node_causes
 from featurestore.windows.load.cpu_inflation import estimate_cpu_inflation
 from featurestore.windows.load.curve import LoadFit, fit_load
 from featurestore.windows.panel.exposure import Activity
@@ -47,8 +47,8 @@ class ClusterFit:
         tail_fits: The fit of its slow requests.
         load_fits: Its load curve, if it has a clear one.
         wait_fits: The waiting of each workload that has enough pressure for a fit.
-        slow_nodes: The result of `nodes.find_slow_periods`.
-        peers: The result of `nodes.compare_with_peers`. It is empty if no workload has latency.
+        slow_nodes: The result of `node_causes.find_slow_periods`.
+        peers: The result of `node_causes.compare_with_peers`. It is empty if no workload has latency.
     """
 
     panel: Panel
@@ -71,10 +71,10 @@ class ClusterFit:
             crowding_effects.append((self.signals[code].rows, fit.parts[Part.OVERCOMMITTED]))
         if not crowding_effects:
             return []
-        overcommitted = nodes.find_overcommitted_periods(self.panel, crowding_effects)
-        causes = list(nodes.describe_periods(self.panel, Cause.SLOW_NODE, self.slow_nodes))
-        causes += nodes.describe_periods(self.panel, Cause.OVERCOMMITTED_NODE, overcommitted)
-        causes += nodes.describe_slow_replicas(self.panel, self.activity, self.peers)
+        overcommitted = node_causes.find_overcommitted_periods(self.panel, crowding_effects)
+        causes = list(node_causes.describe_periods(self.panel, Cause.SLOW_NODE, self.slow_nodes))
+        causes += node_causes.describe_periods(self.panel, Cause.OVERCOMMITTED_NODE, overcommitted)
+        causes += node_causes.describe_slow_replicas(self.panel, self.activity, self.peers)
         return causes
 
 
@@ -99,9 +99,9 @@ def fit_cluster(
     services = _read_signals(panel, read_latency, options)
 
     peers = pd.DataFrame()
-    crowding = nodes.measure_crowding(panel, activity)
+    crowding = node_causes.measure_crowding(panel, activity)
     if services:
-        peers = nodes.compare_with_peers(panel, services.values())
+        peers = node_causes.compare_with_peers(panel, services.values())
     fitter = _VictimFitter(panel, activity, options, crowding, victim)
     wanted = [code for code in services if fitter.is_wanted(code)]
     n_fits = len(services) + len(wanted)
@@ -229,7 +229,7 @@ def _find_slow_nodes(
         parts = fits[code].parts
         explained = parts[Part.NEIGHBOURS] + parts[Part.OVERCOMMITTED]
         unexplained[code] = signal.rows, shared.local[signal.rows], explained
-    return nodes.find_slow_periods(panel, activity, unexplained)
+    return node_causes.find_slow_periods(panel, activity, unexplained)
 
 
 def _without_slow_nodes(panel: Panel, signal: SignalRows, slow_nodes: Floats) -> SignalRows:

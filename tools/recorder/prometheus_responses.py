@@ -1,7 +1,7 @@
 """Record the responses of a real Prometheus server that holds the recording's history.
 
-The collectors send their queries through a proxy that stores each response. ``colocation_advisor/demo/recording/README.md``
-explains how to start the server.
+The collectors send their queries through a proxy that stores each response.
+``colocation_advisor/demo/recording/README.md`` explains how to start the server.
 """
 
 import argparse

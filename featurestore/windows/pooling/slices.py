@@ -1,8 +1,8 @@
 """Summarise the regressions of one slice of time in small tables, and pool the tables of several slices.
 
 The *evidence table* has one row per victim, neighbour and signal. A value per resource takes three columns, such as
-``usage_cpu``. Each of `COMPARISONS` has the fields of `MarginalLikelihoods`, such as ``changes_shift_cpu``. In a row on
-pressure, the changes hold the estimate for a neighbour whose usage varies, the pods that for a steady one, and
+``usage_cpu``. Each of `COMPARISONS` has the fields of `MarginalLikelihoods`, such as ``changes_shift_cpu``.
+In a row on pressure, the changes hold the estimate for a varying neighbour, the pods that for a steady one, and
 ``baseline_latency_s`` is the stretch. ``lost_s`` is the neighbour's part of the waiting, or of the load curve.
 """
 

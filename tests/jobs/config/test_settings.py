@@ -260,7 +260,7 @@ def test_deleted_working_directory_is_reported(tmp_path: Path, monkeypatch: pyte
 
 @pytest.mark.slow
 def test_command_reports_deleted_working_directory(tmp_path: Path) -> None:
-    script = "import os; os.rmdir(os.getcwd()); from colocation_advisor.cli.main import main; raise SystemExit(main(['doctor']))"
+    script = "import os; os.rmdir(os.getcwd()); from colocation_advisor.cli import main; exit(main(['doctor']))"
     root = Path(config.__file__).parents[2]
     result = subprocess.run(
         [sys.executable, "-c", script], cwd=tmp_path, env={"PYTHONPATH": str(root)}, capture_output=True, text=True

@@ -11,8 +11,7 @@ import pytest
 
 from jobs.runtime import status_files
 from jobs.runtime.status_files import Status
-from jobs.scheduler import processes
-from jobs.scheduler import schedule as scheduler
+from jobs.scheduler import processes, schedule
 from jobs.scheduler.processes import ExitStatus
 from jobs.scheduler.schedule import ScheduledJob, Scheduler, job_names
 from jobs.scheduler.status_writer import StatusWriter, job_outcome
@@ -90,8 +89,8 @@ def test_overlapping_run_is_counted_as_overrun(run: Run, path: Path, tmp_path: P
 
 @pytest.mark.slow
 def test_late_run_is_counted_as_missed(run: Run, path: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(scheduler, "_MAX_CONCURRENT_JOBS", 1)
-    monkeypatch.setattr(scheduler, "_MISFIRE_GRACE_TIME", timedelta(seconds=1))
+    monkeypatch.setattr(schedule, "_MAX_CONCURRENT_JOBS", 1)
+    monkeypatch.setattr(schedule, "_MISFIRE_GRACE_TIME", timedelta(seconds=1))
     run(_job("first", "hang", str(tmp_path / "pids"), limit=2.5), _job("second", "exit", "0"))
     wait_until(lambda: sum(job.missed for job in _status(path).jobs.values()) == 1)
 

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from featurestore.finding_records import Cause
-from featurestore.windows.load import node_causes as nodes
+from featurestore.windows.load import node_causes
 from featurestore.windows.panel.signals import read_latency
 from tests.support.window_model import (
     activity_of,
@@ -19,7 +19,7 @@ INCIDENT = np.repeat([0.0, 1, 0], [4, 3, 5])
 def compare(*pods):
     panel = to_panel(*pods)
     signals = [read_latency(panel, code) for code in range(len(panel.workloads))]
-    return panel, nodes.compare_with_peers(panel, filter(None, signals))
+    return panel, node_causes.compare_with_peers(panel, filter(None, signals))
 
 
 def test_slowness_is_relative_to_the_other_replicas_or_else_to_the_median():
@@ -32,7 +32,7 @@ def test_slowness_is_relative_to_the_other_replicas_or_else_to_the_median():
 def test_crowding_needs_many_workloads_and_a_busy_node(workloads, share):
     cores = np.array([2, 6]) / workloads
     panel = to_panel(*(pod(str(number), "a", cpu_cores=cores, node_cpu_cores=8.0) for number in range(workloads)))
-    terms = nodes.measure_crowding(panel, activity_of(panel))[0]
+    terms = node_causes.measure_crowding(panel, activity_of(panel))[0]
     assert terms == pytest.approx(share * np.array([[0, 0, 0], [1 / 4, 1 / 12, 0]]))
 
 
@@ -58,7 +58,7 @@ def test_a_slow_node_needs_a_second_witness(services, other_pod, explained, is_s
         code: (panel.rows_of(code), 1 + services[name] * INCIDENT, explained * INCIDENT)
         for code, name in enumerate(sorted(services))
     }
-    assert nodes.find_slow_periods(panel, activity_of(panel), unexplained)[0] == pytest.approx(
+    assert node_causes.find_slow_periods(panel, activity_of(panel), unexplained)[0] == pytest.approx(
         0.3 * INCIDENT * is_slow
     )
 
@@ -70,8 +70,8 @@ def test_overcommitted_periods_are_joined_and_priced():
     )
     slowness = np.full(24, 0.1)
     slowness[[2, 4, 8, 15, 16]] = np.log(1.25)
-    periods = nodes.find_overcommitted_periods(panel, [(panel.rows_of(1), slowness)])
-    [row] = nodes.describe_periods(panel, Cause.OVERCOMMITTED_NODE, periods)
+    periods = node_causes.find_overcommitted_periods(panel, [(panel.rows_of(1), slowness)])
+    [row] = node_causes.describe_periods(panel, Cause.OVERCOMMITTED_NODE, periods)
     assert (row["node"], row["victims"], row["periods"]) == ("a", ["web"], [(600, 1500), (2400, 2700)])
     assert (row["slowdown"], row["latency_cost_s_per_day"]) == pytest.approx((0.25, 3 * 2 * 24))
     assert row["detail"].startswith("20 %")
@@ -88,7 +88,7 @@ def test_slow_replicas_are_grouped_by_what_explains_them():
         for name, cores in {"h1": [1] * 8, "h2": [2] * 8, "idle": [0] * 8, "job": [1] * 4}.items()
     ]
     panel, peers = compare(*usual, *slow, *old, *others)
-    api, by_type, web = nodes.describe_slow_replicas(panel, activity_of(panel), peers)
+    api, by_type, web = node_causes.describe_slow_replicas(panel, activity_of(panel), peers)
     assert api["detail"] == "1 more of the node's services is slow too; unlike most replicas, it runs next to h2, h1"
     assert (by_type["node"], by_type["detail"]) == ("b, c", "the node type is old")
     assert (web["node"], web["periods"], web["slowdown"]) == ("a", [(0, 2400)], pytest.approx(np.expm1(0.4)))
