@@ -10,7 +10,7 @@ from colocation_advisor.cli.common import read_settings, report, utc_now
 from colocation_advisor.cli.learn import purge
 from pipeline.errors import BadInput
 from pipeline.file_io import atomic_write
-from pipeline.timestamp_format import format_minute
+from pipeline.formats import format_minute
 
 _PREFIX = "colocation-backup-"
 _SUFFIX = ".tar"

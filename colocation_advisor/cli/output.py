@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from jobs.runtime.json_conversion import escape_unprintable, to_jsonable
-from pipeline.timestamp_format import format_minute
+from pipeline.formats import format_minute, format_slowdown
 
 if TYPE_CHECKING:
     from rich.table import Table
@@ -177,8 +177,6 @@ def _format_cell(column: str, value: object) -> str:
     if not isinstance(value, float):
         return escape_unprintable(str(value))
     if column in _SLOWDOWN_FIELDS:
-        from featurestore.findings.function_explanation import format_slowdown
-
         return format_slowdown(value)
     if column == "probability":
         return f"{value:.2f}"

@@ -5,9 +5,9 @@ from typing import Any
 
 from colocation_advisor.cli.output import render_table
 from colocation_advisor.report.pair_wording import Explanation, describe_checks, describe_evidence
-from featurestore.findings.function_explanation import format_slowdown
 from jobs.runtime.json_conversion import escape_unprintable
 from jobs.runtime.text_wrapping import format_list, wrap_text
+from pipeline.formats import format_slowdown
 
 #: Maximum number of nodes in the table of overlaps.
 _MAX_NODES = 5

@@ -31,7 +31,7 @@ from featurestore.verdicts import PairStatus, Signal, Verdict
 from jobs.runtime.filter_validation import Dominant
 from jobs.runtime.text_wrapping import wrap_text
 from pipeline.errors import BadInput
-from pipeline.timestamp_format import format_minute
+from pipeline.formats import format_minute
 
 if TYPE_CHECKING:
     import pyarrow as pa

@@ -18,8 +18,8 @@ from pipeline.clients.http_helpers import CertificateProblem, find_certificate_p
 from pipeline.clients.prometheus import PrometheusClient
 from pipeline.collectors import node_usage
 from pipeline.errors import BadInput, SourceError
+from pipeline.formats import format_duration
 from pipeline.records import Batch
-from rules.framework.message_formatting import format_number
 
 _MIN_SCRAPES_PER_STEP: Final = 4
 _OPTIONAL_METRIC_FIX: Final = "optional: scrape it, or replace the query under prometheus.queries"
@@ -157,16 +157,18 @@ def check_clock(cluster: str, source: str, reading: ClockReading | None, limit: 
         return
     offset = clock_offset(reading)
     if abs(offset) <= limit:
-        yield Finding(cluster, source, "clock", "ok", f"agrees with this machine's within {_format_seconds(limit)}")
+        yield Finding(
+            cluster,
+            source,
+            "clock",
+            "ok",
+            f"agrees with this machine's within {format_duration(limit.total_seconds())}",
+        )
         return
     direction = "ahead of" if offset > timedelta(0) else "behind"
-    message = f"at least {_format_seconds(abs(offset))} {direction} this machine's"
+    message = f"at least {format_duration(abs(offset).total_seconds())} {direction} this machine's"
     fix = "synchronise both clocks (NTP)"
     yield Finding(cluster, source, "clock", "warning", message, fix)
-
-
-def _format_seconds(span: timedelta) -> str:
-    return f"{format_number(span.total_seconds())} s"
 
 
 #: This endpoint has a small response and requires the replica token.

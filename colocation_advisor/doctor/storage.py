@@ -20,7 +20,7 @@ from jobs.trial.eligibility import check_eligibility
 from jobs.trial.lifecycle import describe_halt, describe_scope
 from jobs.trial.trial_store import list_trials
 from pipeline.errors import ColocationError, CorruptFileError, TemporaryError
-from pipeline.timestamp_format import format_minute
+from pipeline.formats import format_duration, format_minute
 
 #: A slice of 1,000 functions can take a part of the first; DuckDB's log alone can take the second.
 _LOW_DISK_BYTES = 256 * 1024**2
@@ -131,7 +131,7 @@ def _check_history(settings: Settings, now: datetime) -> Iterator[Finding]:
 
 
 def _describe_gap(gap: gaps.GapSummary) -> Finding:
-    ranges = f"{gap.count:,} gap{'' if gap.count == 1 else 's'} of {_format_age(timedelta(seconds=gap.seconds))}"
+    ranges = f"{gap.count:,} gap{'' if gap.count == 1 else 's'} of {format_duration(gap.seconds)}"
     period = f"between {format_minute(gap.since)} and {format_minute(gap.until)} UTC"
     message = f"{ranges} {period}, {'given up' if gap.lost else 'retried by each collection'}: {gap.message}"
     return Finding(gap.cluster, gap.source, f"gaps {gap.scope}".strip(), "warning", message, suggest_fix(gap.reason))
@@ -145,7 +145,7 @@ def _check_snapshot(settings: Settings, now: datetime, snapshot_fix: str) -> Ite
     loaded = snapshot_file.load_snapshot(snapshot)
     age = now - loaded.created
     stale = age > settings.advice.stale_after
-    message = f"{snapshot}: {_format_age(age)} old"
+    message = f"{snapshot}: {format_duration(age.total_seconds())} old"
     yield Finding("", "store", "snapshot", "warning" if stale else "ok", message, snapshot_fix if stale else "")
     for cluster in loaded.models:
         yield from check_findings(settings, loaded, cluster, now)
@@ -167,17 +167,6 @@ def _describe_last_run(row: Mapping[str, Any]) -> str:
         else f"{row['rows_total']:,} rows in total"
     )
     return f"last run {row['outcome']}, {volume}"
-
-
-def _format_age(span: timedelta) -> str:
-    """Format a duration in the largest unit that gives a value of at least two."""
-    seconds = span.total_seconds()
-    unit, name = next(
-        (candidate for candidate in ((86400, "day"), (3600, "hour")) if abs(seconds) >= 2 * candidate[0]),
-        (60, "minute"),
-    )
-    number = f"{seconds / unit:,.0f}"
-    return f"{number} {name}{'' if number == '1' else 's'}"
 
 
 def _history_fix(row: Mapping[str, str], verdict: Verdict) -> str:

@@ -15,7 +15,7 @@ from colocation_advisor.report.outline import AGGRESSORS_TITLE, outline_report
 from colocation_advisor.report.plots import render_meter, render_plot
 from featurestore.finding_records import Cause, LostTime
 from featurestore.findings.pair_plots import PairPlot
-from featurestore.findings.ranking import format_change, shorten_names
+from featurestore.findings.ranking import shorten_names
 from featurestore.findings.records import (
     Findings,
     NoisyNeighbour,
@@ -23,6 +23,7 @@ from featurestore.findings.records import (
 )
 from featurestore.verdicts import Reason, Verdict
 from jobs.runtime.json_conversion import escape_unprintable
+from pipeline.formats import format_change, format_share
 
 Plots = Mapping[tuple[str, str], PairPlot]
 #: Returns the text or the link that stands for a workload.
@@ -285,9 +286,9 @@ def _render_title(finding: NoisyNeighbour) -> Iterator[Element | str]:
 def _render_figures(finding: NoisyNeighbour) -> Element:
     affected = "of the time" if finding.is_from_pressure else "of requests"
     figures = {
-        f"slowdown (90 % interval {wording.format_interval(finding)})": wording.format_slowdown(finding),
+        f"slowdown (90 % interval {wording.format_interval(finding)})": wording.describe_size(finding),
         "slow requests": format_change(finding.slow_request_increase),
-        f"{affected} affected": wording.format_share(finding.affected_share),
+        f"{affected} affected": format_share(finding.affected_share),
     }
     if not finding.is_from_pressure:
         figures["lost"] = wording.format_cost(finding)

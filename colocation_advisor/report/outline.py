@@ -10,9 +10,10 @@ from colocation_advisor.report.blocks import Block, Item, Outline, Paragraph, Ra
 from colocation_advisor.report.plan_outline import Detail, outline_action
 from colocation_advisor.report.wording import Names
 from featurestore.finding_records import Account, Breakdown, CpuUsage, FindingOutcome
-from featurestore.findings.ranking import format_change, format_cores, shorten_names
+from featurestore.findings.ranking import shorten_names
 from featurestore.findings.records import Findings, NoisyNeighbour
 from featurestore.verdicts import PRESSURES, Signal, Verdict
+from pipeline.formats import format_change, format_cores, format_duration, format_share
 from pipeline.objects.workloads import is_batch
 
 AGGRESSORS_TITLE: Final = "Noisy neighbours"
@@ -126,7 +127,7 @@ def _outline_account(title: str, account: Account | None, names: Names, limit: i
         named = sum(lost.aggressors.values())
         seconds = [named, lost.crowding_s_per_day, lost.unexplained_s_per_day, lost.total_s_per_day]
         seconds += [lost.excluded.get(part, 0.0) for part in excluded]
-        cells = [wording.format_duration(each) if each else "-" for each in seconds]
+        cells = [format_duration(each) if each else "-" for each in seconds]
         rows.append((names[victim], *cells))
     section = _tabulate(title, headers, rows, limit)
     if section and excluded:
@@ -141,8 +142,8 @@ def _outline_breakdown(breakdown: Breakdown | None, names: Names) -> Section | N
     total_s = sum(breakdown.lost_s.values())
     for cause, lost_s in sorted(breakdown.lost_s.items(), key=lambda item: -item[1]):
         if lost_s > _MIN_SHARE * total_s:
-            share = wording.format_share(lost_s / total_s)
-            blocks.append(Item(share, f"{wording.CAUSES[cause]}: {wording.format_duration(lost_s)} lost"))
+            share = format_share(lost_s / total_s)
+            blocks.append(Item(share, f"{wording.CAUSES[cause]}: {format_duration(lost_s)} lost"))
     if not total_s:
         blocks.append(Paragraph("No time was lost."))
     for rank, suspect in enumerate(breakdown.suspects, 1):
@@ -254,7 +255,7 @@ def _outline_other_causes(findings: Findings, names: Names, limit: int) -> Secti
     for finding in findings.other_causes:
         cause = wording.capitalize(wording.CAUSES[finding.cause])
         place = wording.describe_other_cause(finding, names)
-        rows.append((cause, place, wording.format_slowdown(finding), wording.format_cost(finding)))
+        rows.append((cause, place, wording.describe_size(finding), wording.format_cost(finding)))
     return _tabulate("Slow for other reasons", ("Cause", "Where", "#Slowdown", "#Time lost"), rows, limit)
 
 
@@ -280,7 +281,7 @@ def _format_pair(finding: NoisyNeighbour, names: Names, has_tail: bool) -> Itera
     yield "#No.", str(finding.rank)
     yield "Victim", names[finding.victim]
     yield "Aggressor", names[finding.aggressor]
-    yield "#Slowdown", wording.format_slowdown(finding)
+    yield "#Slowdown", wording.describe_size(finding)
     yield "#90 % interval", wording.format_interval(finding)
     yield "#Latency", wording.format_latency_change(finding)
     if has_tail:

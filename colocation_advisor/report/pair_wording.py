@@ -3,8 +3,7 @@
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from featurestore.findings.function_explanation import format_percent, format_slowdown
-from rules.framework.message_formatting import format_number
+from pipeline.formats import format_number, format_percent, format_slowdown
 
 Explanation = Mapping[str, Any]
 

@@ -11,6 +11,7 @@ from colocation_advisor.report.blocks import Block, Command, Item, Patch, Step
 from colocation_advisor.report.wording import Names
 from featurestore.finding_records import Action, Change
 from jobs.runtime.json_conversion import to_jsonable
+from pipeline.formats import format_share
 
 _MAX_RESTARTS: Final = 4
 _MAX_MANAGERS: Final = 2
@@ -53,7 +54,7 @@ def _describe_gain(action: Action, detail: Detail) -> Iterator[Item]:
     if action.wait_gain_s_per_day:
         parts.append(wording.format_waiting(action.wait_gain_s_per_day))
     if action.gain_share is not None:
-        parts.append(f"{wording.format_share(action.gain_share)} of the slowdown")
+        parts.append(f"{format_share(action.gain_share)} of the slowdown")
     if parts:
         yield Item("Gain", f"About {', '.join(parts)}.")
     if action.findings and detail is Detail.EVERYTHING:

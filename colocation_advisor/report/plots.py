@@ -11,10 +11,11 @@ from typing import Final
 from xml.etree.ElementTree import Element
 
 from colocation_advisor.report.markup import element
-from colocation_advisor.report.wording import format_daily, format_duration
+from colocation_advisor.report.wording import format_daily
 from featurestore.findings.pair_plots import PairPlot, Series
 from featurestore.store.timelines import OTHERS, Timeline
 from featurestore.trial_records import GainPoint
+from pipeline.formats import format_duration
 
 #: Vertical layout in pixels: (top, height) of the two panels, and the baseline of the time labels.
 _SIGNAL_PANEL, _USAGE_PANEL, _TIME_LABELS_Y = (8, 124), (150, 48), 215

@@ -8,10 +8,10 @@ from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime, timedelta
 from typing import Final, NamedTuple
 
-from colocation_advisor.report.wording import capitalize, count_noun, format_duration
+from colocation_advisor.report.wording import capitalize, count_noun
 from featurestore.trial_records import ArmSummary, Interval, Trial, TrialResult, TrialStatus
 from jobs.trial.lifecycle import describe_scope
-from pipeline.timestamp_format import format_minute
+from pipeline.formats import format_duration, format_minute
 
 NO_TRIALS: Final = (
     "There is no trial. A trial withholds the learned advice from a random share of new pods, and measures"
@@ -166,7 +166,7 @@ def _describe_arm(arm: ArmSummary) -> dict[str, str]:
         "Pods enrolled": f"{arm.enrolled:,}",
         "Pods measured": f"{arm.scored:,}",
         "Stayed Pending": f"{arm.pending:,}{share}",
-        "Median time to schedule": _format_wait(wait),
+        "Median time to schedule": "-" if wait is None else format_duration(wait),
         "Nodes used": "-" if arm.nodes_used is None else f"{arm.nodes_used:,.1f}".removesuffix(".0"),
     }
 
@@ -198,11 +198,3 @@ def _format_time(at: datetime) -> str:
 
 def _as_sentence(text: str) -> str:
     return f"{capitalize(text).rstrip('.')}." if text else ""
-
-
-def _format_wait(seconds: float | None) -> str:
-    if seconds is None:
-        return "-"
-    if seconds > 0:
-        return format_duration(seconds)
-    return "0 s"

@@ -6,7 +6,6 @@ from datetime import UTC, datetime
 from typing import Final
 
 from featurestore.finding_records import Account, BaselineCheck, Breakdown, LostTime, Suspect
-from featurestore.findings.ranking import format_change
 from featurestore.findings.records import (
     Coverage,
     Finding,
@@ -18,7 +17,7 @@ from featurestore.findings.records import (
     SlowReplica,
 )
 from featurestore.verdicts import Reason, Verdict
-from pipeline.timestamp_format import format_minute
+from pipeline.formats import format_change, format_duration, format_minute, format_share, format_two_digits
 
 #: The short name of each workload.
 Names = Mapping[str, str]
@@ -48,23 +47,15 @@ def count_noun(count: int, noun: str) -> str:
     return f"{count:,} {noun}{'' if count == 1 else 's'}"
 
 
-def format_duration(seconds: float) -> str:
-    """Format a duration in one unit: "850 ms", "42 s", "20 min", "2.1 h", "7 d"."""
-    for unit, length, limit in (("ms", 0.001, 1), ("s", 1, 100), ("min", 60, 6000), ("h", 3600, 172_800)):
-        if seconds < limit:
-            return f"{_two_digits(seconds / length)} {unit}"
-    return f"{_two_digits(seconds / 86_400)} d"
-
-
 def format_daily(seconds: float) -> str:
     """Format a time that is lost or gained each day: "2.1 h/day"."""
     return f"{format_duration(seconds)}/day"
 
 
-def format_slowdown(finding: Finding) -> str:
+def describe_size(finding: Finding) -> str:
     """Format a slowdown, with a qualifier if it is a bound. A workload's own causes refer to its worst periods."""
     if isinstance(finding, NoisyNeighbour) and finding.added_wait:
-        return f"waits +{_two_digits(finding.added_wait)} {WAIT_UNIT}"
+        return f"waits +{format_two_digits(finding.added_wait)} {WAIT_UNIT}"
     change = format_change(finding.slowdown)
     if isinstance(finding, OwnCause):
         return f"up to {change}"
@@ -77,7 +68,7 @@ def format_harm(finding: NoisyNeighbour) -> str:
     """Format the slowdown, or the rise in slow requests if the mean latency hardly changes."""
     if finding.is_tail_only:
         return f"{format_change(finding.slow_request_increase)} slow requests"
-    return format_slowdown(finding)
+    return describe_size(finding)
 
 
 def format_latency_change(finding: NoisyNeighbour) -> str:
@@ -203,22 +194,13 @@ def _describe_lost_time(lost: LostTime, measure: str) -> str:
     return f"{format_daily(lost.total_s_per_day)} of {measure} ({', '.join(shares)})"
 
 
-def format_share(share: float | None) -> str:
-    """Format a share of requests in whole percent."""
-    if share is None:
-        return "-"
-    if 0 < share < 0.005:
-        return "<1 %"
-    return f"{100 * share:.0f} %"
-
-
 def format_interval(finding: NoisyNeighbour) -> str:
     """Format the 90 % interval of a slowdown: "60 to 95 %"."""
     if finding.low is None or finding.high is None:
         return "-"
     if finding.added_wait:
         stretch = finding.added_wait / finding.slowdown
-        return f"{_two_digits(stretch * finding.low)} to {_two_digits(stretch * finding.high)} s"
+        return f"{format_two_digits(stretch * finding.low)} to {format_two_digits(stretch * finding.high)} s"
     low = round(100 * finding.low)
     high = round(100 * finding.high)
     return f"{low:,} to {high:,} %"
@@ -299,7 +281,3 @@ def format_ranks(ranks: Sequence[int]) -> str:
             last += 1
         ranges.append(str(first) if first == last else f"{first}-{last}")
     return ", ".join(ranges)
-
-
-def _two_digits(value: float) -> str:
-    return f"{value:,.0f}" if value >= 9.95 else f"{value:.2g}"

@@ -20,7 +20,7 @@ from colocation_advisor.scanner.cache import (
     lock_cache,
 )
 from colocation_advisor.scanner.connection import ClusterView, connect_through_cluster, connect_to_url, read_cluster
-from colocation_advisor.scanner.notes import format_span, list_notes
+from colocation_advisor.scanner.notes import list_notes
 from colocation_advisor.scanner.options import ScanOptions, parse_headers, validate_options
 from featurestore.store import collected_windows
 from featurestore.store.database import Store
@@ -32,6 +32,7 @@ from pipeline.collectors.windows.counters import Grid, to_datetime
 from pipeline.collectors.windows.pod_history import KnownCluster
 from pipeline.collectors.windows.survey import QueryOptions, Survey, survey_server
 from pipeline.errors import BadInput, SourceError
+from pipeline.formats import format_duration
 from pipeline.objects.cluster_state import ClusterState
 from pipeline.objects.workloads import guess_workload
 from pipeline.source_interfaces import MetricsSource
@@ -134,7 +135,7 @@ def open_history(
         pod_days = sum(survey.pod_seconds for _, survey in grids) / 86_400
         if pod_days > _POD_DAYS_PER_MINUTE and workload is None:
             announce(
-                f"Reading {format_span(sum(survey.until - survey.since for _, survey in grids))} of up to"
+                f"Reading {format_duration(sum(survey.until - survey.since for _, survey in grids))} of up to"
                 f" {max(survey.peak_pods for _, survey in grids):,} pods. With the analysis, this takes about"
                 f" {math.ceil(pod_days / _POD_DAYS_PER_MINUTE)} minutes; --days shortens it."
             )

@@ -11,6 +11,7 @@ from colocation_advisor.scanner.cache import (
 from colocation_advisor.scanner.connection import ClusterView
 from pipeline.collectors.windows import survey as surveys
 from pipeline.collectors.windows.counters import to_datetime
+from pipeline.formats import format_duration
 
 
 def list_notes(
@@ -44,7 +45,8 @@ def list_notes(
     requested = period[1] - period[0]
     if observed < 0.9 * requested - 2 * state.window_s:
         yield (
-            f"Prometheus has data for {format_span(observed)} of the {format_span(requested)} requested. Small or"
+            f"Prometheus has data for {format_duration(observed)} of the {format_duration(requested)} requested."
+            " Small or"
             " rare slowdowns may be missed."
         )
     if len(summary.nodes) == 1 and state.nodes:
@@ -60,7 +62,7 @@ def list_notes(
     if state.resolution_s >= 60:
         yield (
             f"Prometheus has only one sample in {state.resolution_s} s, so a slowdown of 25 % can be missed if it"
-            f" lasts less than {format_span(3 * state.resolution_s)} at a time. Scrape cAdvisor and the services"
+            f" lasts less than {format_duration(3 * state.resolution_s)} at a time. Scrape cAdvisor and the services"
             " every 15 s."
         )
     if not summary.has_disk:
@@ -78,11 +80,3 @@ def list_notes(
     present = {pod.partition("/")[0] for pod in summary.pods}
     for namespace in sorted(set(namespaces) - present):
         yield f"No pod ran in the namespace {namespace} during the period."
-
-
-def format_span(seconds: float) -> str:
-    """Format a duration in days, hours or minutes."""
-    for unit, length in (("days", 86_400), ("hours", 3_600)):
-        if seconds >= 1.99 * length:
-            return f"{round(seconds / length, 1):g} {unit}"
-    return f"{seconds / 60:.0f} minutes"

@@ -27,7 +27,6 @@ from featurestore.findings.measurements import (
     measure_usage,
     select_active,
 )
-from featurestore.findings.ranking import format_change
 from featurestore.findings.records import (
     CpuLimit,
     Finding,
@@ -38,6 +37,7 @@ from featurestore.findings.records import (
     SlowReplica,
     WorkloadFinding,
 )
+from pipeline.formats import format_change
 from pipeline.workload_names import WorkloadName
 
 #: Returns whether a scheduling rule keeps a victim and an aggressor apart, or None if that is unknown.

@@ -17,6 +17,7 @@ import pyarrow as pa
 from featurestore.arrow_conversion import TEXT, TIME, from_codes, to_codes, to_micros, unique_strings
 from featurestore.functions.pairs.systematic_error import SYSTEMATIC_ERROR, Z_90, evidence_factor_to_halve
 from featurestore.verdicts import PairStatus, Reason, Verdict
+from pipeline.formats import format_percent, format_slowdown
 
 Row = Mapping[str, Any]
 
@@ -76,18 +77,6 @@ class PairFacts:
     unattributed: str = ""
     has_details: bool = True
     aggressor_is_workload: bool = False
-
-
-def format_percent(share: float, *, sign: bool = False) -> str:
-    """Format a fraction as a percentage, with one decimal below 100 % unless it is zero: "12.3 %", "5 %"."""
-    decimals = 1 if abs(share) < 1 else 0
-    number = f"{100 * share:{'+' if sign else ''}.{decimals}f}".removesuffix(".0")
-    return "0 %" if number in ("-0", "+0") else f"{number} %"
-
-
-def format_slowdown(slowdown: float) -> str:
-    """Format a slowdown with its sign: 5.706 becomes "+571 %"."""
-    return format_percent(slowdown, sign=True)
 
 
 def format_verdict(pair: Row) -> str:

@@ -19,12 +19,13 @@ from scipy import stats
 
 from featurestore.arrow_conversion import to_frame
 from featurestore.finding_records import Contention, ContentionKind, CpuUsage, Latency, Reference, has_idle_cpus
-from featurestore.findings.ranking import RESOURCE_NAMES, format_change
+from featurestore.findings.ranking import RESOURCE_NAMES
 from featurestore.findings.records import CpuLimit, Findings, NoisyNeighbour, OtherCause, OvercommittedNode
 from featurestore.schemas import WINDOW_MIN_EFFECT
 from featurestore.verdicts import Signal
 from featurestore.windows.panel.panel import HEAVY_USAGE, is_plausible_latency
 from featurestore.windows.panel.signals import MIN_CPU_CORES
+from pipeline.formats import format_change
 from pipeline.objects.workloads import is_batch
 from pipeline.schemas import MAX_RATIO, WINDOWS
 

@@ -153,17 +153,6 @@ def omit_kinds(names: set[str]) -> dict[str, str]:
     return short
 
 
-def format_change(slowdown: float | None) -> str:
-    """Format a slowdown in whole percent, with its sign: 0.784 becomes "+78 %"."""
-    return "-" if slowdown is None else f"{round(100 * slowdown):+,} %"
-
-
-def format_cores(cores: float) -> str:
-    """Format an amount of CPU as a Kubernetes quantity: "250m", "2"."""
-    millicores = round(1000 * cores)
-    return f"{millicores}m" if millicores % 1000 else str(millicores // 1000)
-
-
 def _omit_kind(workload: str) -> str:
     name = WorkloadName.parse(workload)
     if name.kind in _KINDS or is_batch(workload):

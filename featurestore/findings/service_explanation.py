@@ -7,15 +7,11 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from featurestore.findings.function_explanation import (
-    Row,
-    format_percent,
-    format_slowdown,
-    start_explanation,
-)
+from featurestore.findings.function_explanation import Row, start_explanation
 from featurestore.findings.ranking import MIN_REMOTE_SLOWDOWN, RESOURCE_NAMES
 from featurestore.schemas import WINDOW_EXPLANATIONS, WINDOW_MIN_EFFECT
 from featurestore.verdicts import PRESSURES, PairStatus, Reason, Signal, Verdict
+from pipeline.formats import format_duration, format_percent, format_slowdown
 
 #: The slowdowns that are no neighbour's fault, by column. They refer to the worst tenth of a workload's windows.
 OWN_CAUSES: Mapping[str, str] = {
@@ -124,11 +120,11 @@ def _describe_observations(facts: WindowPairFacts) -> Iterator[str]:
     aggressor = pair["aggressor"]
     if minutes := details.get("shared_minutes"):
         length = f", measured in windows of {workload['window_s']:g} s" if workload.get("window_s") else ""
-        yield f"the two shared a node for {_format_duration(60 * minutes)}{length}"
+        yield f"the two shared a node for {format_duration(60 * minutes)}{length}"
     if workload.get("mean_latency_s") and workload.get("requests"):
         yield (
             f"{victim} served {workload['requests']:,.0f} requests with a mean latency of"
-            f" {_format_duration(workload['mean_latency_s'])}"
+            f" {format_duration(workload['mean_latency_s'])}"
         )
     if pair["status"] != PairStatus.OBSERVED or pair["probability"] is None:
         return
@@ -144,7 +140,7 @@ def _describe_observations(facts: WindowPairFacts) -> Iterator[str]:
     if pair["signal"] not in PRESSURES and details.get("affected_share") is not None:
         yield f"{format_percent(details['affected_share'])} of the requests ran next to the busy aggressor"
     if pair["signal"] not in PRESSURES and (cost := details.get("latency_cost_s_per_day")):
-        yield f"this adds {_format_duration(cost)} of waiting per day, summed over all requests"
+        yield f"this adds {format_duration(cost)} of waiting per day, summed over all requests"
 
 
 def _describe_other_causes(facts: WindowPairFacts) -> Iterator[str]:
@@ -191,11 +187,3 @@ def _describe_missing_data(facts: WindowPairFacts) -> Iterator[str]:
 
 def _interferes(pair: Row) -> bool:
     return bool(pair["verdict"] == Verdict.FOUND)
-
-
-def _format_duration(seconds: float) -> str:
-    """Format a duration in the largest unit of which it has at least two: "36 hours", "4.2 ms"."""
-    units = ((86_400.0, "days"), (3600.0, "hours"), (60.0, "minutes"), (1.0, "s"))
-    size, unit = next(((size, unit) for size, unit in units if seconds >= 2 * size), (0.001, "ms"))
-    amount = seconds / size
-    return f"{amount:,.0f} {unit}" if amount >= 10 else f"{amount:.2g} {unit}"

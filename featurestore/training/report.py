@@ -12,7 +12,7 @@ from featurestore.training.acceptance import HeldBack
 from featurestore.training.engines.base import TrainingResult
 from featurestore.training.window_training import WINDOWS_METRIC
 from featurestore.verdicts import PairStatus
-from pipeline.timestamp_format import format_minute
+from pipeline.formats import format_minute
 
 #: The usable share of the activations is mentioned if it is lower than this.
 _REPORTED_BELOW = 0.99

@@ -19,7 +19,7 @@ from featurestore.verdicts import Verdict
 from jobs.config import Settings
 from jobs.config.client_factories import build_policy
 from pipeline.errors import ColocationError
-from pipeline.timestamp_format import format_minute
+from pipeline.formats import format_minute
 from rules.affinity.pod_terms import explain_missing_selector
 from rules.view.function_arrays import namespace_of
 from rules.view.snapshot_conversion import read_workloads, select_cluster

@@ -4,7 +4,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 
 from featurestore.snapshot import NEVER
-from pipeline.timestamp_format import format_minute
+from pipeline.formats import format_minute
 from rules.framework.advice import Reason
 from rules.framework.request import Request
 from rules.framework.result_combination import Combined

@@ -4,18 +4,13 @@ from collections.abc import Iterator
 from datetime import datetime
 
 from featurestore.verdicts import PRESSURES, PairStatus
-from pipeline.timestamp_format import format_minute
+from pipeline.formats import format_minute
 from rules.framework.advice import Reason
 from rules.framework.request import Request
 from rules.view.function_arrays import PairSlowdown
 
 
-def format_number(value: float) -> str:
-    """Format a number with three significant digits, without rounding its integer part: 0.0123, 28.9, 1,536."""
-    return f"{value:.3g}" if abs(value) < 999.5 else f"{value:,.0f}"
-
-
-def format_slowdown(slowdown: float) -> str:
+def describe_slowdown(slowdown: float) -> str:
     """Format a non-negative slowdown in whole percent, or in tenths below one percent: +571 %, +0.4 %."""
     if slowdown < 0.0005:
         return "less than 0.1 %"

@@ -22,6 +22,7 @@ import numpy as np
 
 from featurestore.array_types import Floats, Mask
 from featurestore.verdicts import PRESSURES
+from pipeline.formats import format_number
 from pipeline.records import Labels
 from rules.affinity.pod_terms import (
     DISTINCT_HARM_RATIO,
@@ -32,12 +33,7 @@ from rules.affinity.pod_terms import (
     workload_term,
 )
 from rules.framework.advice import Advice, EncodedTerm, Expression, NodeMetric, PodTerm, Reason, Term, empty_advice
-from rules.framework.message_formatting import (
-    describe_evidence,
-    explain_preferred_only,
-    format_number,
-    format_slowdown,
-)
+from rules.framework.message_formatting import describe_evidence, describe_slowdown, explain_preferred_only
 from rules.framework.request import Request
 from rules.framework.result_combination import Candidates, Indices, SparseScores
 from rules.framework.score_scaling import grades_to_scores
@@ -437,7 +433,7 @@ def _node_metrics(function: int, view: View, profile: InterferenceProfile, nodes
     if view.snapshot.full_nodes:
         slowdowns = _full_node_slowdowns(view).take(nodes)
         yield NodeMetric(
-            lambda slowdown: f"the node is often full, which would slow it by {format_slowdown(slowdown)}",
+            lambda slowdown: f"the node is often full, which would slow it by {describe_slowdown(slowdown)}",
             np.where(slowdowns > 0, slowdowns, np.nan),
         )
 
@@ -457,8 +453,8 @@ def _node_metrics(function: int, view: View, profile: InterferenceProfile, nodes
         direction[positions[int(co_runners.node[entry])]].append(contribution)
 
     for direction, describe in (
-        (suffered, lambda slowdown: f"co-runners would slow it by {format_slowdown(slowdown)}"),
-        (caused, lambda slowdown: f"would slow its co-runners by {format_slowdown(slowdown)} in total"),
+        (suffered, lambda slowdown: f"co-runners would slow it by {describe_slowdown(slowdown)}"),
+        (caused, lambda slowdown: f"would slow its co-runners by {describe_slowdown(slowdown)} in total"),
     ):
         totals = np.full(len(nodes), np.nan)
         notes = [""] * len(nodes)

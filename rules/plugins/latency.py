@@ -23,8 +23,9 @@ import numpy.typing as npt
 
 from featurestore.array_types import Floats, Ids, Ints, Mask
 from featurestore.co_runner_hashes import NO_CO_RUNNERS
+from pipeline.formats import format_number
 from rules.framework.advice import Advice, NodeMetric, Reason, empty_advice
-from rules.framework.message_formatting import format_number, format_slowdown
+from rules.framework.message_formatting import describe_slowdown
 from rules.framework.request import Request
 from rules.framework.result_combination import Indices, SparseScores
 from rules.framework.score_scaling import grades_to_scores
@@ -353,4 +354,4 @@ def _node_metrics(
 
 
 def _describe_increase(estimate: float, baseline: float) -> str:
-    return f" ({format_slowdown(estimate / baseline - 1.0)} over the baseline of {format_number(baseline)} ms)"
+    return f" ({describe_slowdown(estimate / baseline - 1.0)} over the baseline of {format_number(baseline)} ms)"

@@ -6,8 +6,8 @@ from typing import Final
 import numpy as np
 
 from featurestore.array_types import Floats
+from pipeline.formats import format_number
 from rules.framework.advice import Advice, NodeMetric, empty_advice
-from rules.framework.message_formatting import format_number
 from rules.framework.request import Request
 from rules.framework.score_scaling import grades_to_scores
 from rules.view.node_arrays import Nodes

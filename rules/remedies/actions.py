@@ -10,9 +10,9 @@ from typing import Final
 from msgspec.structs import replace
 
 from featurestore.finding_records import Action, ActionKind, ContentionKind
-from featurestore.findings.ranking import format_change, format_cores
 from featurestore.findings.records import NoisyNeighbour
 from featurestore.verdicts import Signal
+from pipeline.formats import format_change, format_cores
 from rules.remedies.autoscalers import count_max_replicas
 from rules.remedies.cpu_weights import build_model
 from rules.remedies.rollout import stalls_rollout

@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from typing import Final
 
-from featurestore.findings.ranking import format_cores
+from pipeline.formats import format_cores
 from pipeline.workload_names import WorkloadName
 from rules.framework.advice import Json
 from rules.remedies.cluster import Cluster

@@ -12,7 +12,7 @@ from typing import Final
 from msgspec import structs
 
 from featurestore.finding_records import Change
-from featurestore.findings.ranking import format_cores
+from pipeline.formats import format_cores
 from pipeline.objects.workloads import is_batch
 from pipeline.workload_names import WorkloadName
 from rules.affinity.pod_terms import MAX_TOTAL_WEIGHT, explain_missing_selector, split_weight, workload_term

@@ -5,8 +5,8 @@ from collections.abc import Mapping
 from enum import StrEnum
 from typing import Final, NamedTuple
 
-from featurestore.findings.ranking import format_cores
 from pipeline.errors import BadInput
+from pipeline.formats import format_cores
 from pipeline.objects import pod_from_mapping
 from pipeline.objects.quantity import parse_amount
 from rules.framework.advice import Json

@@ -11,8 +11,8 @@ from typing import Final
 
 import numpy as np
 
-from featurestore.findings.ranking import format_cores
 from featurestore.findings.records import CpuLimit, OvercommittedNode
+from pipeline.formats import format_cores
 from pipeline.objects.workloads import is_batch
 from pipeline.records import Pod
 from pipeline.workload_names import WorkloadName

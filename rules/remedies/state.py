@@ -5,9 +5,9 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from featurestore.finding_records import ActionKind, Change, ContentionKind, CpuUsage
-from featurestore.findings.ranking import format_cores
 from featurestore.findings.records import Finding, Findings, NoisyNeighbour, Subject
 from featurestore.verdicts import Signal
+from pipeline.formats import format_cores
 from pipeline.objects.workloads import is_batch
 from rules.framework.advice import Json
 from rules.remedies.cluster import Cluster

@@ -26,8 +26,8 @@ from featurestore.snapshot import TABLES, Snapshot
 from featurestore.training.engines.base import TrainingResult
 from featurestore.training.engines.output_tables import HOUR
 from pipeline.errors import BadInput
+from pipeline.formats import format_minute
 from pipeline.records import Period
-from pipeline.timestamp_format import format_minute
 
 #: OpenWhisk's idle timeout. A synthetic pod ends when it has been idle for this long.
 IDLE_US = 600_000_000

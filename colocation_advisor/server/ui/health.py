@@ -1,6 +1,5 @@
 """The health of the data sources, and the warnings that every page shows."""
 
-from colocation_advisor.report import wording
 from colocation_advisor.report.markup import element
 from colocation_advisor.report.trial_wording import describe_halt
 from colocation_advisor.server.api.findings import is_stale
@@ -10,6 +9,7 @@ from colocation_advisor.server.ui.listing import MISSING, Cell, Listing, count_c
 from colocation_advisor.server.ui.parts import note, tiles
 from jobs.trial.lifecycle import format_reset_command
 from pipeline.errors import ColocationError
+from pipeline.formats import format_duration
 
 
 def render_health(context: Context) -> Content:
@@ -49,7 +49,7 @@ def render_warnings(context: Context) -> Content:
     """Warn of stale findings, and of halted trials in any cluster."""
     findings = context.findings
     if findings.until and is_stale(findings, context.backend.settings, context.now):
-        age = wording.format_duration((context.now - findings.until).total_seconds())
+        age = format_duration((context.now - findings.until).total_seconds())
         yield element(
             "p", "warning", f"The newest data behind the findings is {age} old. ", context.link("See why", "health")
         )
@@ -66,7 +66,7 @@ def render_warnings(context: Context) -> Content:
 
 
 def _age_cell(age_s: float | None) -> Cell:
-    return MISSING if age_s is None else Cell(wording.format_duration(age_s), age_s)
+    return MISSING if age_s is None else Cell(format_duration(age_s), age_s)
 
 
 def _describe_outcome(source: Source) -> Cell:

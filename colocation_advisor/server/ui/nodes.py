@@ -5,7 +5,6 @@ from collections.abc import Mapping, Sequence
 
 from litestar.exceptions import NotFoundException
 
-from colocation_advisor.report import wording
 from colocation_advisor.report.markup import element
 from colocation_advisor.server.ui.context import Content, Context, Row
 from colocation_advisor.server.ui.listing import (
@@ -18,9 +17,9 @@ from colocation_advisor.server.ui.listing import (
     workload_cell,
 )
 from colocation_advisor.server.ui.parts import list_other_causes, list_pairs, note, render_history, tiles
-from featurestore.findings.ranking import format_cores
 from featurestore.findings.records import NoisyNeighbour
 from featurestore.snapshot import iter_rows
+from pipeline.formats import format_cores, format_share
 
 _HEADERS = ("Node", "State", "Type", "#Victims", "#Pods", "#CPUs", "#CPU requested", "#CPU used", "#Memory used")
 _POD_COLUMNS = ("node", "function", "workload", "cpu_request_cores")
@@ -123,4 +122,4 @@ def _share_cell(amount: float | None, capacity: float | None) -> Cell:
     if amount is None or not capacity:
         return MISSING
     share = amount / capacity
-    return Cell(wording.format_share(share), share, share=share)
+    return Cell(format_share(share), share, share=share)

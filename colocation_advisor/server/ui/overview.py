@@ -27,6 +27,7 @@ from colocation_advisor.server.ui.parts import (
 )
 from featurestore.findings.published import read_time_lost
 from featurestore.findings.records import TrackedFinding
+from pipeline.formats import format_duration
 
 _NEWS_PERIOD: Final = timedelta(days=7)
 _MAX_NEWS: Final = 5
@@ -148,7 +149,7 @@ def _render_change(context: Context, record: TrackedFinding) -> Element:
     )
     cause = context.link_workload(record.aggressor) if record.aggressor else wording.CAUSES[record.cause]
     age_s = max((context.now - _changed_at(record)).total_seconds(), 1.0)
-    detail = f" {wording.format_duration(age_s)} ago."
+    detail = f" {format_duration(age_s)} ago."
     if record.resolution:
         detail += f" {record.resolution.explanation}"
     return element("li", "", badge, " ", place, ", slowed down by ", cause, ".", element("span", "quiet", detail))

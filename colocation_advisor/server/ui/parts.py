@@ -106,7 +106,7 @@ def list_other_causes(context: Context, findings: Sequence[OtherCause]) -> Listi
             [
                 place._replace(text=wording.describe_other_cause(finding, context.names)),
                 Cell(cause),
-                Cell(wording.format_slowdown(finding), finding.slowdown),
+                Cell(wording.describe_size(finding), finding.slowdown),
                 *_describe_state(context, finding),
                 _describe_webhook(context.webhook[subject.id]),
             ]

@@ -26,6 +26,7 @@ from colocation_advisor.server.ui.listing import (
 from colocation_advisor.server.ui.parts import bullets, note, panel, tiles
 from jobs.runtime.json_conversion import to_jsonable
 from pipeline.errors import ColocationError
+from pipeline.formats import format_share
 from pipeline.workload_names import WorkloadName
 from rules.framework.score_scaling import format_score
 from rules.view.policy_settings import MODES
@@ -82,8 +83,8 @@ def render_decision(context: Context) -> Content:
     figures = {"Time": time_cell(row["at"]).text, "Mode": row["mode"], "Outcome": _describe_outcome(row)}
     figures["Ran on"] = row.get("node") or "not known"
     if row.get("harm") is not None:
-        figures["Expected slowdown there"] = wording.format_share(row["harm"])
-        figures["On an average node"] = wording.format_share(row["baseline_harm"])
+        figures["Expected slowdown there"] = format_share(row["harm"])
+        figures["On an average node"] = format_share(row["baseline_harm"])
     yield tiles(figures)
     if row["function"]:
         yield element("p", "", "Workload: ", context.link_workload(row["function"]))

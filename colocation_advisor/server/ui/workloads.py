@@ -37,11 +37,11 @@ from colocation_advisor.server.ui.parts import (
 )
 from colocation_advisor.server.ui.placement import list_decisions
 from featurestore.findings.published import read_plots
-from featurestore.findings.ranking import format_cores
 from featurestore.findings.records import NoisyNeighbour
 from featurestore.findings.service_explanation import describe_workload
 from featurestore.interference_classes import describe_profile
 from featurestore.verdicts import Reason, Verdict
+from pipeline.formats import format_cores
 
 _MAX_ACTIONS: Final = 5
 _SHORT_PAGE: Final = 10

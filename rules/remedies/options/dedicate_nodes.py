@@ -12,8 +12,8 @@ from typing import Final
 from msgspec import structs
 
 from featurestore.finding_records import ActionKind, Change
-from featurestore.findings.ranking import format_cores
 from featurestore.findings.records import NoisyNeighbour
+from pipeline.formats import format_cores
 from pipeline.records import Node, Taint
 from pipeline.workload_names import WorkloadName
 from rules.affinity.node_terms import HOSTNAME

@@ -5,8 +5,8 @@ from dataclasses import replace
 from typing import Final
 
 from featurestore.finding_records import ActionKind
-from featurestore.findings.ranking import format_cores
 from featurestore.findings.records import NoisyNeighbour
+from pipeline.formats import format_cores
 from rules.remedies.cpu_weights import build_model, predict_shares
 from rules.remedies.edits import set_request
 from rules.remedies.pod_cpu import ROUND_VALUES

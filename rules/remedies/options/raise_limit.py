@@ -5,8 +5,8 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 
 from featurestore.finding_records import ActionKind
-from featurestore.findings.ranking import format_change
 from featurestore.findings.records import CpuLimit
+from pipeline.formats import format_change
 from pipeline.objects.cluster_state import Throttling
 from rules.remedies.edits import set_cpu
 from rules.remedies.pod_cpu import (

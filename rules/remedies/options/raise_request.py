@@ -5,9 +5,9 @@ from dataclasses import replace
 from typing import Final
 
 from featurestore.finding_records import ActionKind, Change
-from featurestore.findings.ranking import format_cores
 from featurestore.findings.records import NoisyNeighbour
 from featurestore.verdicts import Signal
+from pipeline.formats import format_cores
 from pipeline.objects.cluster_state import ScheduledPod
 from pipeline.objects.workloads import is_batch
 from rules.remedies import autoscalers

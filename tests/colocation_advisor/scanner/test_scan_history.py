@@ -260,7 +260,7 @@ def test_a_short_history_in_a_long_period_gets_short_windows(options: ScanOption
     history = read_history(replace(options, days=7, until=END + timedelta(days=2), namespaces=["absent"]))
     assert history.window_s == 15
     assert _rows(history.store, "SELECT count(DISTINCT split_part(pod, '/', 1)) FROM windows") == [(3,)]
-    assert any("of the 7 days" in note for note in history.notes)
+    assert any("of the 7 d " in note for note in history.notes)
     assert any("namespace absent" in note for note in history.notes)
 
 

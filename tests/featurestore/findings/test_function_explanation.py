@@ -4,7 +4,8 @@ import datetime as dt
 
 import pytest
 
-from featurestore.findings.function_explanation import PairFacts, describe_missing_data, explain_pair, format_percent
+from featurestore.findings.function_explanation import PairFacts, describe_missing_data, explain_pair
+from pipeline.formats import format_percent
 from tests.support.snapshots import with_verdict
 
 BEGIN = dt.datetime(2024, 5, 1, tzinfo=dt.UTC)

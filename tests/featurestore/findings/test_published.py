@@ -8,8 +8,9 @@ from msgspec.structs import replace
 
 from featurestore.finding_records import Action, BaselineCheck, Breakdown, Cause, FindingOutcome
 from featurestore.findings.published import NO_PLAN_NOTE, encode_plan, list_functions, read_findings, read_plots
-from featurestore.findings.ranking import format_change, format_cores, omit_kinds, shorten_names
+from featurestore.findings.ranking import omit_kinds, shorten_names
 from featurestore.findings.records import Findings, Neighbours, NoisyNeighbour, NotAssessed, SharedCause
+from pipeline.formats import format_change, format_cores
 from tests.support.sample_findings import BACKUP, CART, ENCODE, UNTIL, WEB, assessment, build_snapshot, pair
 from tests.support.snapshots import snapshot
 

@@ -24,7 +24,7 @@ def explain(pair=(), details=(), victim=(), **others):
 
 def test_a_noisy_neighbour_is_explained_with_its_cost():
     result = explain()
-    assert all(text in result["observations"] for text in ("36 hours", "disk usage", "12.5 %", "15 minutes"))
+    assert all(text in result["observations"] for text in ("36 h", "disk usage", "12.5 %", "15 min"))
     assert "service mesh" in result["missing"]
     assert explain(knows_calls=True)["missing"] == ""
 

@@ -3,7 +3,8 @@
 import numpy as np
 import pytest
 
-from rules.framework.message_formatting import format_number, format_slowdown
+from pipeline.formats import format_number
+from rules.framework.message_formatting import describe_slowdown
 from rules.framework.score_scaling import CRITERIA, format_score, grades_to_scores, to_display_score
 
 
@@ -30,7 +31,7 @@ def test_number_has_three_significant_digits_and_its_whole_integer_part(value, e
     ],
 )
 def test_slowdown_has_tenths_below_one_percent(slowdown, expected):
-    assert format_slowdown(slowdown) == expected
+    assert describe_slowdown(slowdown) == expected
 
 
 @pytest.mark.parametrize(
