@@ -152,13 +152,6 @@ DETAIL_TABLES: Mapping[str, pa.Schema] = {
     ),
     "baselines": pa.schema([("function", TEXT), ("node_type", TEXT), ("baseline_ms", _NUMBER), ("runs", pa.int64())]),
     "covariates": pa.schema([("function", TEXT), ("covariate", TEXT), ("effect", _NUMBER)]),
-    "comparisons": pa.schema(
-        [
-            *(("victim", TEXT), ("aggressor", TEXT), ("alone", pa.int64()), ("naive", _NUMBER)),
-            *((f"{part}_part", _NUMBER) for part in ("own", "others", "node_types", "rest")),
-            *(("cold_beside", _NUMBER), ("cold_without", _NUMBER)),
-        ]
-    ),
     "window_pairs": WINDOW_PAIRS,
     "workload_assessments": WORKLOAD_ASSESSMENTS,
     "node_causes": NODE_CAUSES,
@@ -262,8 +255,7 @@ def compute_usable_share(counts: Mapping[str, float]) -> float | None:
     `counts` holds the number of activations for each of `ATTRIBUTION_METHODS`, and the expected number as "usable".
     """
     by_method = [counts.get(name, 0.0) for name in ATTRIBUTION_METHODS]
-    usable = counts.get("usable", sum(by_method[code] for code in CERTAIN_METHODS))  # Old models lack the entry.
-    return usable / sum(by_method) if any(by_method) else None
+    return counts["usable"] / sum(by_method) if any(by_method) else None
 
 
 def describe_usable_share(counts: Mapping[str, float], below: float = MIN_USABLE_SHARE) -> tuple[str, str]:

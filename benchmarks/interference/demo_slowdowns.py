@@ -1,7 +1,7 @@
 """Compare the slowdowns learned from the demo's recording with those that the recorder measured directly.
 
 The recorder ran each ordered pair alone and together on a real machine, within seconds of each other. The model
-learns from the records of those and other sessions. The two baselines are the naive estimate and a constant
+learns from the records of those and other sessions. The baseline is a constant
 slowdown, the median of all measurements.
 """
 
@@ -13,11 +13,9 @@ from scipy import stats
 
 from benchmarks.reporting import Figure
 from colocation_advisor.demo import recording as demo_recording
-from colocation_advisor.demo.replay_environment import CLUSTER, replay
+from colocation_advisor.demo.replay_environment import replay
 from colocation_advisor.demo.results import PairComparison, count_consistent
 from colocation_advisor.demo.run import run_pipeline
-from featurestore.registry import models
-from featurestore.store.database import Store
 from jobs import config
 
 
@@ -27,15 +25,11 @@ def run(scale: float = 1.0) -> list[Figure]:
     with tempfile.TemporaryDirectory() as home, replay(recording, Path(home)) as path:
         settings = config.load_settings(path)
         findings = [finding for finding in run_pipeline(recording, settings).pairs if finding.measured is not None]
-        naive_slowdowns = _naive_slowdowns(Store(settings.store.path))
     inside, compared = count_consistent(findings)
     required = int(stats.binom.ppf(0.01, compared, 0.9))
     truth = np.log1p([_measured(finding, "slowdown") for finding in findings])
     ours = np.log1p([finding.evidence.slowdown for finding in findings])
-    naive = np.log1p([naive_slowdowns[finding.evidence.victim, finding.evidence.aggressor] for finding in findings])
-    errors = {
-        name: float(np.mean(np.abs(truth - estimates))) for name, estimates in (("ours", ours), ("naive", naive))
-    }
+    errors = {name: float(np.mean(np.abs(truth - estimates))) for name, estimates in (("ours", ours),)}
     constant = float(np.mean(np.abs(truth - np.median(truth))))
     strict = sum(
         finding.evidence.low <= _measured(finding, "slowdown") <= finding.evidence.high for finding in findings
@@ -55,9 +49,8 @@ def run(scale: float = 1.0) -> list[Figure]:
             "",
             constant,
             errors["ours"] / constant,
-            goal="< constant and naive",
-            met=errors["ours"] < min(constant, errors["naive"]),
-            note=f"naive {errors['naive']:.3f}, constant {constant:.3f}",
+            goal="< constant",
+            met=errors["ours"] < constant,
         ),
     ]
 
@@ -66,11 +59,3 @@ def _measured(finding: PairComparison, name: str) -> float:
     """Return a measured value, counting a speed-up as no slowdown."""
     assert finding.measured is not None
     return max(0.0, float(finding.measured[name]))
-
-
-def _naive_slowdowns(store: Store) -> dict[tuple[str, str], float]:
-    """Return the naive estimate of each pair."""
-    model = store.read(lambda con: models.get_active_model(con, CLUSTER))
-    assert model is not None
-    rows = store.read(lambda con: models.read_table(con, model, "comparisons")).to_pylist()
-    return {(row["victim"], row["aggressor"]): row["naive"] for row in rows}

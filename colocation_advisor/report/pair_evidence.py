@@ -278,7 +278,6 @@ def _read_model_details(con: DuckDBPyConnection, cluster: str, model: str, pair:
         "model": _describe_model(saved),
         "has_details": True,
         "evidence": _first_row(read_rows("pair_evidence", pair_filter)),
-        "comparison": _first_row(read_rows("comparisons", pair_filter)),
         "fit": _first_row(read_rows("fits", victim_filter)),
         "covariates": {row["covariate"]: row["effect"] for row in read_rows("covariates", victim_filter)},
         "baseline_ms": {row["node_type"]: row["baseline_ms"] for row in read_rows("baselines", victim_filter)},

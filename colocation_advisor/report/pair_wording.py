@@ -28,8 +28,6 @@ def describe_evidence(explanation: Explanation) -> Iterator[str]:
         f"{evidence['activations']:,}{total} activations of {victim} overlapped with {explanation['aggressor']}"
         f" ({evidence['effective_overlaps']:,.1f} effective overlaps)."
     )
-    if evidence["alone"] is not None:
-        yield f"{evidence['alone']:,} activations ran alone."
     if explanation["baseline_ms"]:
         durations = ", ".join(
             f"{format_number(ms)} ms on {f'node type {node_type}' if node_type else 'any node'}"
@@ -45,13 +43,12 @@ def describe_evidence(explanation: Explanation) -> Iterator[str]:
 
 
 def describe_checks(explanation: Explanation) -> Iterator[str]:
-    """Describe the covariates, the placebo test and the naive comparison."""
+    """Describe the covariates and the placebo test."""
     if explanation["covariates"]:
         covariates = ", ".join(
             f"{_COVARIATE_LABELS.get(name, name)} {format_percent(effect)}"
             for name, effect in explanation["covariates"].items()
         )
         yield f"The estimate is adjusted for these factors (with their effect on the run time): {covariates}."
-    for key, label in (("placebo", "Placebo test"), ("naive", "Naive comparison")):
-        if explanation[key] is not None:
-            yield f"{label}: {explanation[key]['meaning']}."
+    if placebo := explanation["placebo"]:
+        yield f"Placebo test: {placebo['meaning']}."

@@ -19,7 +19,7 @@ from duckdb import DuckDBPyConnection
 from filelock import FileLock
 
 from colocation_advisor.scanner.connection import ClusterView
-from featurestore.store import collected_windows, damaged_files, ingest
+from featurestore.store import collected_windows, damaged_files, ingest, migrations
 from featurestore.store.database import Store
 from jobs.history.window_collection import read_known_cluster
 from pipeline.collectors import workloads
@@ -34,8 +34,8 @@ from pipeline.source_interfaces import MetricsSource
 
 #: Name of the cluster in the cached store.
 CLUSTER: Final = "default"
-#: Raise this number when the meaning of cached rows changes.
-CACHE_VERSION: Final = 2
+#: Raise the first number when the meaning of cached rows changes. A cache of another version is not opened.
+CACHE_VERSION: Final = (3, migrations.latest_version())
 #: Samples may arrive this late, so the next scan reads the most recent windows again.
 _LATE_SAMPLES_S: Final = 300
 #: At most this many timers are considered as candidates for workloads without a latency metric.

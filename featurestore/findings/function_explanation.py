@@ -1,6 +1,6 @@
 """Explain the estimate of how much one function slows down another, for the user.
 
-The explanation covers the supporting data, the covariates, the placebo test, the naive estimate and the missing data.
+The explanation covers the supporting data, the covariates, the placebo test and the missing data.
 
 This module does no input or output.
 """
@@ -27,13 +27,6 @@ OVERLAP_SCHEMA = pa.schema([("node", TEXT), ("from", TIME), ("to", TIME), ("runs
 #: Effects beyond this many standard errors are reported as significant.
 _SIGNIFICANT_Z = 2.0
 _DAY_S = 86_400.0
-#: The parts of the naive estimate, by column. These names are keys in the JSON output.
-_NAIVE_PARTS = {
-    "own_part": "the aggressor",
-    "others_part": "other co-runners",
-    "node_types_part": "node types",
-    "rest_part": "all else",
-}
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,7 +41,6 @@ class PairFacts:
         reverse: The row with victim and aggressor swapped.
         evidence: The pair's row in the detail table pair_evidence.
         fit: The victim's row in the detail table fits.
-        comparison: The pair's row in the detail table comparisons.
         covariates: The effect of each covariate on the victim.
         baseline_ms: The victim's baseline duration by node type.
         overlaps_by_node: Rows of `OVERLAP_SCHEMA`, each with its node_type.
@@ -67,7 +59,6 @@ class PairFacts:
     reverse: Row | None = None
     evidence: Row = field(default_factory=dict)
     fit: Row = field(default_factory=dict)
-    comparison: Row = field(default_factory=dict)
     covariates: Mapping[str, float] = field(default_factory=dict)
     baseline_ms: Mapping[str, float] = field(default_factory=dict)
     overlaps_by_node: Sequence[Row] = ()
@@ -95,10 +86,10 @@ def format_verdict(pair: Row) -> str:
 def start_explanation(pair: Row, model: Row, reverse: Row | None) -> dict[str, Any]:
     """Return the keys that every explanation has: the pair's row in the snapshot, its verdict, and empty details."""
     evidence = {name: pair[name] for name in ("effective_overlaps", "activations")}
-    evidence.update(runs=None, alone=None, node_types={}, nodes=[])
+    evidence.update(runs=None, node_types={}, nodes=[])
     document = dict(pair, summary=format_verdict(pair), meaning="", model=dict(model), evidence=evidence)
     document["estimate"] = dict.fromkeys(("slowdown", "error", "widened", "beyond_chance"))
-    document.update(covariates={}, placebo=None, naive=None, baseline_ms={})
+    document.update(covariates={}, placebo=None, baseline_ms={})
     document["other_direction"] = dict(reverse) if reverse else None
     return document
 
@@ -109,7 +100,6 @@ def explain_pair(facts: PairFacts) -> dict[str, Any]:
     document["meaning"] = _describe_estimate(facts)
     document["covariates"] = dict(facts.covariates)
     document["placebo"] = _explain_placebo(facts)
-    document["naive"] = _explain_naive_estimate(facts.comparison)
     document["baseline_ms"] = dict(facts.baseline_ms)
     document["missing"] = list(describe_missing_data(facts))
 
@@ -118,7 +108,6 @@ def explain_pair(facts: PairFacts) -> dict[str, Any]:
         by_node_type[node["node_type"]] += node["runs"]
     evidence = document["evidence"]
     evidence["runs"] = _victim_activations(facts)
-    evidence["alone"] = facts.comparison.get("alone")
     evidence["node_types"] = dict(by_node_type)
     evidence["nodes"] = [dict(node) for node in facts.overlaps_by_node]
 
@@ -138,7 +127,7 @@ def describe_missing_data(facts: PairFacts) -> Iterator[str]:
     victim = facts.pair["victim"]
     aggressor = facts.pair["aggressor"]
     if not facts.has_details:
-        yield "the store has no details for this model, so the evidence, placebo test and naive estimate are omitted"
+        yield "the store has no details for this model, so the evidence and the placebo test are omitted"
     yield from _describe_missing_fit(facts)
     overlaps = float(pair["effective_overlaps"] or 0.0)
     if (shortfall := facts.min_overlaps - overlaps) > 0:
@@ -163,8 +152,6 @@ def describe_missing_data(facts: PairFacts) -> Iterator[str]:
             yield f"undecided: the slowdown may be below or above {format_percent(facts.min_effect)}"
     if not facts.fit.get("reason") and pair["activations"] == (_victim_activations(facts) or 0) > 0:
         yield f"{victim} never ran without {aggressor}, so the estimate relies on how much the overlaps varied"
-    if facts.comparison.get("alone") == 0:
-        yield f"{victim} never ran alone on a node, so its baseline duration is extrapolated from partial overlaps"
     yield from _describe_missing_coverage(facts)
 
 
@@ -215,12 +202,11 @@ def _is_testable(facts: PairFacts) -> bool:
 def _victim_activations(facts: PairFacts) -> int | None:
     """Return the number of activations that the slowed function was trained on, for display in an explanation.
 
-    Return None if it is unknown, or lower than the counts with the aggressor and alone added together. That can
+    Return None if it is unknown, or lower than the count with the aggressor. That can
     happen because only the total down-weights older versions of the function.
     """
     total: int | None = facts.fit.get("runs")
-    counted = facts.pair["activations"] + (facts.comparison.get("alone") or 0)
-    return None if total is None or counted > total else total
+    return None if total is None or facts.pair["activations"] > total else total
 
 
 def _describe_estimate(facts: PairFacts) -> str:
@@ -265,29 +251,6 @@ def _explain_placebo(facts: PairFacts) -> dict[str, Any] | None:
         f" {facts.pair['victim']} changes by {format_slowdown(effect)} ± {format_percent(Z_90 * error)}: {conclusion}"
     )
     return {"effect": effect, "error": error, "meaning": meaning}
-
-
-def _explain_naive_estimate(comparison: Row) -> dict[str, Any] | None:
-    if comparison.get("naive") is None:
-        return None
-    parts = {
-        name: math.expm1(part) for key, name in _NAIVE_PARTS.items() if (part := comparison.get(key)) is not None
-    }
-    meaning = f"durations with the aggressor differ by {format_slowdown(comparison['naive'])} from those without it"
-    if parts:
-        meaning += "; the model attributes this to "
-        meaning += ", ".join(f"{name} {format_slowdown(part)}" for name, part in parts.items())
-    cold_with = comparison["cold_beside"]
-    cold_without = comparison["cold_without"]
-    if None not in (cold_with, cold_without) and max(cold_with, cold_without) > 0:
-        meaning += f" (cold starts: {format_percent(cold_with)} with it, {format_percent(cold_without)} without it)"
-    return {
-        "slowdown": comparison["naive"],
-        "parts": parts,
-        "cold_beside": cold_with,
-        "cold_without": cold_without,
-        "meaning": meaning,
-    }
 
 
 def _describe_missing_fit(facts: PairFacts) -> Iterator[str]:

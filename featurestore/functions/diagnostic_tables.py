@@ -1,7 +1,6 @@
 """Build the diagnostic tables that are saved with a model and later explain each slowdown estimate.
 
-The schemas are in `featurestore.schemas.DETAIL_TABLES`. Slowdowns are fractions, and the ``*_part`` columns are
-differences of logarithms.
+The schemas are in `featurestore.schemas.DETAIL_TABLES`. Slowdowns are fractions.
 """
 
 from collections.abc import Sequence
@@ -9,22 +8,20 @@ from collections.abc import Sequence
 import numpy as np
 import pyarrow as pa
 
-from featurestore.array_types import Floats
-from featurestore.arrow_conversion import from_codes, from_floats, to_floats
-from featurestore.functions.naive_estimate import NaiveComparison
+from featurestore.arrow_conversion import from_codes, from_floats
 from featurestore.functions.pairs.classify import PairTable
 from featurestore.functions.regression.reverse_causation import correct_reverse_causation
 from featurestore.functions.types import SparseFit
 from featurestore.schemas import DETAIL_TABLES
 
 #: The diagnostic tables of the model of functions.
-FIT_TABLES = ("pair_evidence", "fits", "baselines", "covariates", "comparisons")
+FIT_TABLES = ("pair_evidence", "fits", "baselines", "covariates")
 
 
 def build_fit_tables(
-    functions: pa.Array, node_types: pa.Array, fits: Sequence[SparseFit], pairs: PairTable, comparisons: pa.Table
+    functions: pa.Array, node_types: pa.Array, fits: Sequence[SparseFit], pairs: PairTable
 ) -> dict[str, pa.Table]:
-    """Build the `FIT_TABLES` from one fit per function, and from the pooled results of `build_comparison_table`."""
+    """Build the `FIT_TABLES` from one fit per function."""
     if not fits:
         return {name: DETAIL_TABLES[name].empty_table() for name in FIT_TABLES}
     fits = correct_reverse_causation(fits)
@@ -37,7 +34,6 @@ def build_fit_tables(
 
     baselines = [(fit.victim, node_type, seconds) for fit in fits for node_type, seconds in fit.baselines.items()]
     effects = [(fit.victim, name, float(effect)) for fit in fits for name, effect in fit.covariate_effects.items()]
-    naive = np.expm1(to_floats(comparisons["log_naive"]))
     type_names = [*node_types.to_pylist(), ""]  # The last element is for type -1.
     return {
         "pair_evidence": _build_table(
@@ -72,34 +68,7 @@ def build_fit_tables(
             covariate=pa.array([name for _, name, _ in effects], pa.string()),
             effect=pa.array([effect for _, _, effect in effects], pa.float64()),
         ),
-        "comparisons": _build_table(
-            "comparisons",
-            naive=pa.array(naive),
-            **dict(zip(comparisons.column_names, comparisons.columns, strict=True)),
-        ),
     }
-
-
-def build_comparison_table(
-    functions: pa.Array, fits: Sequence[SparseFit], comparisons: Sequence[NaiveComparison]
-) -> pa.Table:
-    """Build a slice's naive estimates, with one comparison for each of `fits`, in a form that can be averaged."""
-    n_aggressors = [len(comparison.aggressor) for comparison in comparisons]
-
-    def concatenate(name: str) -> Floats:
-        return np.concatenate([np.zeros(0), *(getattr(comparison, name) for comparison in comparisons)])
-
-    return pa.table(
-        {
-            "victim": from_codes(np.repeat([fit.victim for fit in fits], n_aggressors), functions),
-            "aggressor": from_codes(concatenate("aggressor").astype(np.int64), functions),
-            "activations": concatenate("activations"),
-            "alone": np.repeat([comparison.alone for comparison in comparisons], n_aggressors).astype(np.int64),
-            "log_naive": np.log1p(concatenate("naive")),
-            **{name: from_floats(concatenate(name)) for name in ("cold_beside", "cold_without")},
-            **{f"{part}_part": from_floats(concatenate(part)) for part in ("own", "others", "node_types", "rest")},
-        }
-    )
 
 
 def _build_table(name: str, **columns: pa.Array) -> pa.Table:

@@ -30,7 +30,13 @@ def latest_version(folder: str = "") -> int:
 
 
 def check_version(path: Path, version: int, folder: str = "") -> None:
-    """Raise `BadInput` if a file's schema version is newer than the latest migration."""
+    """Raise `BadInput` if a file's schema version is outside the range of the scripts. 0 means a new file."""
+    oldest, _ = load_scripts(folder)[0]
+    if 0 < version < oldest:
+        raise BadInput(
+            f"{path}: written by an earlier build (schema {version}) and cannot be upgraded; use it with that build,"
+            " or move it away and collect or import the history again"
+        )
     if version > (latest := latest_version(folder)):
         raise BadInput(f"{path}: written by a newer version (schema {version}, supported up to {latest})")
 

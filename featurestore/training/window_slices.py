@@ -4,7 +4,6 @@ The cuts and the fingerprints depend only on the stored windows, so late data an
 slices as a fresh fit. A slice has *expired* if retention has deleted some of its windows. It is never fitted again.
 """
 
-import io
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
@@ -175,16 +174,3 @@ def load_memory(store: Store, cluster: str, parts: Sequence[Slice], plan: SliceP
         slices.save_slice(store, cluster, merged, estimates, replaces=expired)
         old = [evidence]
     return old + read([part for part in parts if part not in expired])
-
-
-def migrate_slices(store: Store, cluster: str) -> None:
-    """Move the slices that schema 1 kept in the table ``window_slices``, because expired ones cannot be refitted."""
-    query = "SELECT * EXCLUDE (cluster) FROM window_slices WHERE cluster = ?"
-    with slices.write_lock(store):
-        old = store.read(lambda con: con.execute(query, [cluster]).fetchall())
-        for first_day, last_day, rows, digest, *blobs in old:
-            part = _span_days(first_day * _DAY_US, last_day * _DAY_US, rows, compute_fingerprint((cluster, digest)))
-            tables = [pd.read_parquet(io.BytesIO(blob)) for blob in blobs]
-            slices.save_slice(store, cluster, part, SliceEstimates(*tables))
-        if old:
-            store.write(lambda con: con.execute("DELETE FROM window_slices WHERE cluster = ?", [cluster]))

@@ -76,7 +76,6 @@ def train_windows(
     period = store.read(lambda con: window_queries.choose_period(con, cluster, now, config.period))
     if period is None:
         return WindowResult({}, {}, "the windows have expired" if before else "")
-    window_slices.migrate_slices(store, cluster)
     plan = store.read(lambda con: window_slices.plan_slices(con, cluster, now))
     calls = store.read(lambda con: queries.read_workload_calls(con, cluster))
     inputs = compute_fingerprint((plan.wanted, digest_code(), period, calls))

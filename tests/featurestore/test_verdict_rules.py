@@ -1,10 +1,8 @@
-"""The verdict rules, and the verdicts of models that were saved without them."""
+"""The verdict rules."""
 
-import duckdb
 import numpy as np
 import pytest
 
-from featurestore.store import migrations
 from featurestore.verdict_rules import PairChecks, decide
 from featurestore.verdicts import Reason
 
@@ -59,34 +57,3 @@ def test_the_first_rule_that_applies_decides(probability, flags, expected):
 
 def test_each_reason_has_a_case():
     assert {expected.split()[1] for _, _, expected in CASES} == set(Reason)
-
-
-def test_an_earlier_store_gets_the_verdicts_that_its_probabilities_encoded(tmp_path):
-    pairs = [  # The aggressor is named after the expected reason.
-        ("clear_effect", "observed", 0.9, None),
-        ("likely", "observed", 0.85, "latency"),
-        ("busy_everywhere", "observed", 0.5, "latency"),
-        ("inconclusive", "observed", 0.3, "latency"),
-        ("no_effect", "observed", 0.1, "latency"),
-        ("cpu_pressure_only", "observed", 0.1, "cpu_pressure"),
-        ("unlikely", "observed", 0.1, None),
-        ("predicted", "predicted", 0.95, None),
-        ("calls", "related", None, None),
-        ("steady_usage", "unknown", None, "latency"),
-    ]
-    path = tmp_path / "store.duckdb"
-    with duckdb.connect(path) as con:
-        con.execute(migrations.load_scripts()[0][1])
-        con.execute("CREATE TABLE schema_version AS SELECT 1 AS version, now() AS applied")
-        con.executemany(
-            "INSERT INTO pairs (model, cluster, victim, node_type, effective_overlaps, activations, aggressor,"
-            " status, probability, signal) VALUES ('m', 'c', 'v', '', 1, 1, ?, ?, ?, ?)",
-            pairs,
-        )
-        con.execute(
-            "INSERT INTO window_pairs (model, cluster, victim, aggressor, note)"
-            " VALUES ('m', 'c', 'v', 'steady_usage', 'steady_usage')"
-        )
-        migrations.migrate(con, path)
-        rows = con.execute("SELECT aggressor, reason, verdict FROM pairs").fetchall()
-    assert set(rows) == {(name, name, Reason(name).verdict) for name, *_ in pairs}

@@ -20,12 +20,11 @@ _PYTHON_TYPES: Final = (
 
 
 class Overlaps(msgspec.Struct):
-    """How often the victim met the aggressor. `runs` counts all its activations, and `alone` the lone ones."""
+    """How often the victim met the aggressor. `runs` counts all its activations."""
 
     effective_overlaps: float
     activations: int
     runs: int | None
-    alone: int | None
     node_types: dict[str, int]
     nodes: list[dict[str, Any]]
 
@@ -44,16 +43,6 @@ class PlaceboTest(msgspec.Struct):
 
     effect: float
     error: float
-    meaning: str
-
-
-class NaiveEstimate(msgspec.Struct):
-    """The durations with the aggressor against those without it, and what explains the difference."""
-
-    slowdown: float
-    parts: dict[str, float]
-    cold_beside: float | None
-    cold_without: float | None
     meaning: str
 
 
@@ -85,7 +74,6 @@ _EXPLANATION_FIELDS: Final[list[Any]] = [
     ("estimate", OwnEstimate),
     ("covariates", dict[str, float]),
     ("placebo", PlaceboTest | None),
-    ("naive", NaiveEstimate | None),
     ("baseline_ms", dict[str, float]),
     ("other_direction", _ROWS["interference"] | None),
     ("missing", list[str]),

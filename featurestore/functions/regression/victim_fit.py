@@ -43,7 +43,14 @@ from featurestore.functions.regression.slowdown_model import (
     select_exposures,
 )
 from featurestore.functions.regression.tail_effects import find_tail_effects
-from featurestore.functions.types import EstimatorOptions, VictimDesign, VictimFit, is_informative
+from featurestore.functions.types import (
+    EstimatorOptions,
+    SparseFit,
+    VictimDesign,
+    VictimFit,
+    is_informative,
+    to_sparse_fit,
+)
 
 #: Activations are assigned to modes again after a fit without the modes, whose residuals are more precise.
 _MODE_ROUNDS = 2
@@ -102,6 +109,11 @@ def fit_victim(design: VictimDesign, options: EstimatorOptions | None = None) ->
     fit = replace(fit, tail=tail, effective_overlaps=fit.effective_overlaps / design.work_share)
     estimate = _scale_slowdowns(estimate, design.work_share_of(aggressors))
     return _with_estimates(fit, estimate, aggressors, covariates, options)
+
+
+def fit_sparse(design: VictimDesign, options: EstimatorOptions) -> SparseFit:
+    """Fit a victim, and keep only the entries of its co-runners, which are cheaper to send between processes."""
+    return to_sparse_fit(fit_victim(design, options))
 
 
 def estimate_input_sizes(design: VictimDesign, options: EstimatorOptions) -> Floats:

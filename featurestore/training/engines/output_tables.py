@@ -24,7 +24,6 @@ from featurestore.arrow_conversion import (
     to_micros,
 )
 from featurestore.co_runner_hashes import MIN_CONCURRENCY, hash_functions
-from featurestore.functions.diagnostic_tables import build_comparison_table
 from featurestore.functions.features.activation_arrays import Activations
 from featurestore.functions.features.exposure import Exposure
 from featurestore.functions.pairs.classify import PairTable
@@ -74,8 +73,7 @@ def empty_slice_tables() -> dict[str, pa.Table]:
     """Return the descriptive tables of a cluster without recent slices."""
     features = pa.schema([("function", pa.string()), ("activations", pa.int64())])
     schemas = {"function_stats": _FUNCTION_STATS, "profiles": _PROFILES, "features": features}
-    comparisons = build_comparison_table(pa.array([], pa.string()), [], [])
-    return {**empty_tables(), "comparisons": comparisons, **{name: schemas[name].empty_table() for name in schemas}}
+    return {**empty_tables(), **{name: schemas[name].empty_table() for name in schemas}}
 
 
 def build_latency_table(activations: Activations) -> pa.Table:

@@ -15,7 +15,6 @@ import pyarrow.compute as pc
 
 from featurestore.array_types import Ints, Mask
 from featurestore.arrow_conversion import factorize_rows, to_mask, to_micros
-from featurestore.functions import diagnostic_tables
 from featurestore.functions.attribution.matching import attribute_activations, summarize_attribution
 from featurestore.functions.features.activation_arrays import Activations, build_activations, sort_by_start
 from featurestore.functions.features.design_matrix import (
@@ -27,9 +26,8 @@ from featurestore.functions.features.design_matrix import (
 )
 from featurestore.functions.features.exposure import Exposure
 from featurestore.functions.features.lineage import Lineage, build_lineage
-from featurestore.functions.naive_estimate import NaiveComparison, fit_and_compare
 from featurestore.functions.pooling import FunctionEvidence
-from featurestore.functions.regression.victim_fit import estimate_input_sizes
+from featurestore.functions.regression.victim_fit import estimate_input_sizes, fit_sparse
 from featurestore.functions.types import SparseFit, VictimDesign
 from featurestore.numeric.linalg import single_threaded_blas
 from featurestore.numeric.parallel_map import map_ordered
@@ -98,7 +96,7 @@ def fit_slice(
                 output_tables.build_concurrency_table, activations, last_start + 1_000_000, data.placements
             ),
         }
-        fits, comparisons = _fit_victims(activations, exposure, lineage, options, progress, processes)
+        fits = _fit_victims(activations, exposure, lineage, options, progress, processes)
         tables = {name: table.result() for name, table in pending.items()}
 
     weight = np.bincount(activations.function, minlength=len(activations.functions))
@@ -106,7 +104,6 @@ def fit_slice(
     tables["features"] = pa.table(
         {"function": activations.functions, "activations": weight, **{str(i): v for i, v in enumerate(features.T)}}
     )
-    tables["comparisons"] = diagnostic_tables.build_comparison_table(activations.functions, fits, comparisons)
     rows = activations.is_training_row
     span = [int(activations.start[rows].min()), int(activations.end[rows].max())] if rows.any() else None
     summary = SliceSummary(
@@ -161,7 +158,7 @@ def _fit_victims(
     options: TrainingOptions,
     progress: Progress,
     processes: Executor | None,
-) -> tuple[list[SparseFit], list[NaiveComparison]]:
+) -> list[SparseFit]:
     size = len(activations) + _ACTIVATIONS_PER_VICTIM * len(activations.functions)
     uses_processes = size >= _MIN_ACTIVATIONS_FOR_PROCESSES
 
@@ -185,12 +182,10 @@ def _fit_victims(
         designs = build_designs(lineage.mean_of_relatives(activations.function, sizes))
 
     fits = []
-    comparisons = []
-    for fit, comparison in map_victims(fit_and_compare, designs):
+    for fit in map_victims(fit_sparse, designs):
         fits.append(fit)
-        comparisons.append(comparison)
         progress(len(fits), len(activations.functions))
-    return fits, comparisons
+    return fits
 
 
 def _collect_evidence(

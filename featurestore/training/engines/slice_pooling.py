@@ -31,10 +31,8 @@ TABLE_KEYS: Mapping[str, tuple[str, ...]] = {
     "features": ("function",),
     "latencies": ("function", "node_type", "node"),
     "co_runner_sets": ("function", "node_type", "node", "co_runner_set"),
-    "comparisons": ("victim", "aggressor"),
 }
-#: The columns and entries that are added up, and those of which the largest value counts. All others are averaged.
-_SUMS = ("activations", "alone")
+#: The entries of the attribution of which the largest value counts. All others are added up.
 _MAXIMA = ("skew_max_ms", "skew_median_ms")
 
 
@@ -85,12 +83,12 @@ def _average_tables(old: pa.Table, new: pa.Table, keys: Sequence[str]) -> pa.Tab
     rows = decode_dictionaries(pa.concat_tables([old, new]))
     weight = to_floats(rows["activations"])
     terms = {}
-    means = [name for name in rows.column_names if name not in (*keys, *_SUMS)]
+    means = [name for name in rows.column_names if name not in (*keys, "activations")]
     for name in means:
         values = to_floats(rows[name])
         terms[name] = np.nan_to_num(values) * weight
         terms[f"{name} weight"] = np.isfinite(values) * weight
-    terms |= {name: rows[name] for name in _SUMS if name in rows.column_names}
+    terms["activations"] = rows["activations"]
     groups = pa.table({**{name: rows[name] for name in keys}, **terms}).group_by(keys, use_threads=False)
     sums = groups.aggregate([(name, "sum") for name in terms])
     columns = {name.removesuffix("_sum"): sums[name] for name in sums.column_names}
@@ -144,7 +142,7 @@ def build_model(summary: SliceSummary, declarations: Declarations, options: Esti
         "full_nodes": estimate_full_nodes(traits, tables["concurrency"], tables["latencies"]),
     }
     published = {name: tables[name] for name in ("latencies", "concurrency", "co_runner_sets")}
-    details = diagnostic_tables.build_fit_tables(functions, node_types, fits, pair_table, tables["comparisons"])
+    details = diagnostic_tables.build_fit_tables(functions, node_types, fits, pair_table)
     return TrainingResult({"pairs": pairs, "functions": function_table, **published}, metrics, details=details)
 
 

@@ -78,10 +78,6 @@ def test_explanation_lists_overlaps_by_node(config, capsys):
         assert any(node in line and str(number) in line.split("│")[4] for line in below.splitlines() if "│" in line)
 
 
-def execution_ms(row):
-    return row["duration_ms"] - (row["init_ms"] or 0.0)
-
-
 def overlaps(row, others):
     """Return whether an activation overlaps another on its node.
 
@@ -102,15 +98,9 @@ def test_explanation_matches_independent_count(config, capsys):
     victim_rows = [row for row in rows if row["function"] == "guest/f0"]
     aggressor = [row for row in rows if row["function"] == "guest/f1"]
     overlapping = [row for row in victim_rows if overlaps(row, aggressor)]
-    without = [row for row in victim_rows if not overlaps(row, aggressor)]
-    evidence, naive = explanation["evidence"], explanation["naive"]
+    evidence = explanation["evidence"]
     assert evidence["runs"] == len(victim_rows)
     assert evidence["activations"] == len(overlapping) == sum(evidence["node_types"].values())
-    assert evidence["alone"] == sum(not overlaps(row, rows) for row in victim_rows)
-    typical = [np.log([execution_ms(row) for row in part]).mean() for part in (overlapping, without)]
-    assert naive["slowdown"] == pytest.approx(np.expm1(typical[0] - typical[1]))
-    assert math.prod(1 + part for part in naive["parts"].values()) == pytest.approx(1 + naive["slowdown"])
-    assert naive["cold_beside"] == pytest.approx(np.mean([row["init_ms"] is not None for row in overlapping]))
     assert explanation["baseline_ms"] == {
         "": pytest.approx(1000, rel=0.05)
     }  # No nodes were imported, so the type is unknown.

@@ -91,7 +91,6 @@ def test_too_few_overlaps_report_how_many_are_needed():
     [
         ({"fit": {"reason": "too few activations", "runs": 7}}, "a has 7 usable activations; 13 more are needed"),
         ({"fit": {"reason": "constant duration", "runs": 50}}, "nothing can be estimated for a: constant duration"),
-        ({"comparison": {"alone": 0}}, "a never ran alone on a node"),
         ({"fit": {"reason": "", "runs": 90}}, "a never ran without b, so the estimate relies on"),
         ({"nodes": 1}, "the cluster has one node"),
         ({"fit": {"reason": "", "runs": 50}, "baseline_ms": {"t1": 9.0}}, "a never ran on node type t2"),
@@ -133,12 +132,10 @@ def test_significance_is_reported_only_for_directly_estimated_slowdowns(pair, es
     assert explain_pair(PairFacts(pair, {}, 30.0, 0.05, evidence=evidence))["estimate"]["beyond_chance"] is expected
 
 
-@pytest.mark.parametrize(
-    ("runs", "alone", "expected"), [(90, 0, 90), (120, 30, 120), (89, None, None), (119, 30, None)]
-)
-def test_inconsistent_activation_count_is_omitted(runs, alone, expected):
+@pytest.mark.parametrize(("runs", "expected"), [(90, 90), (120, 120), (89, None)])
+def test_inconsistent_activation_count_is_omitted(runs, expected):
     # 90 activations overlapped. The total can be lower, because it discounts older versions.
-    facts = {"fit": {"reason": "", "runs": runs}, "comparison": {"alone": alone}}
+    facts = {"fit": {"reason": "", "runs": runs}}
     assert explain_pair(PairFacts(PAIR, {}, 30.0, 0.05, **facts))["evidence"]["runs"] == expected
     assert any("never ran without" in line for line in missing_data(**facts)) is (expected == 90)
 

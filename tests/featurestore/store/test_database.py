@@ -320,6 +320,19 @@ def test_rejects_newer_schema(tmp_path: Path) -> None:
         assert "written by a newer version (schema 9001" in error_detail(caught, store.path)
 
 
+@pytest.mark.parametrize("version", [1, 8])
+def test_store_of_an_earlier_build_is_rejected_and_left_unchanged(tmp_path: Path, version: int) -> None:
+    store = Store(tmp_path / "s.duckdb")
+    store.write(lambda con: con.execute("UPDATE schema_version SET version = ?", [version]))
+    content = store.path.read_bytes()
+    for action in (store.read, store.write):
+        with pytest.raises(BadInput, match=r"earlier build.*move it away") as caught:
+            action(lambda con: None)
+        assert caught.type is BadInput, "it must not be treated as damaged"
+    assert store.path.read_bytes() == content
+    assert list(tmp_path.iterdir()) == [store.path]
+
+
 def test_migration_preserves_rows(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     store = Store(tmp_path / "s.duckdb")
     store.write(insert_marker("old"))

@@ -237,15 +237,6 @@ def test_commands_find_the_noisy_neighbour_in_old_imported_windows(tmp_path, mon
     assert f'colocation_pair_slowdown_ratio{{aggressor="{REPORT}"' in metrics
 
 
-@pytest.mark.parametrize("module", ["featurestore/windows/latency/prior.py", "pipeline/records.py"])
-def test_the_digest_follows_the_code_and_not_its_location(tmp_path, module):
-    for name, code in {"first": "A = 1", "copy": "A = 1", "changed": "A = 2"}.items():
-        (tmp_path / name / module).parent.mkdir(parents=True)
-        (tmp_path / name / module).write_text(code)
-    assert slices.digest_code(tmp_path / "first") == slices.digest_code(tmp_path / "copy")
-    assert slices.digest_code(tmp_path / "first") != slices.digest_code(tmp_path / "changed")
-
-
 def move_to_first_schema(store):
     for part in store.read(lambda con: slices.list_slices(con, "c1", "windows")):
         [estimates] = window_slices.load_slices(store, "c1", [part])

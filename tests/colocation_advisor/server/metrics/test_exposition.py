@@ -41,7 +41,9 @@ PAIRS = [
 SNAPSHOT = snapshot(
     AT,
     {"health": HEALTH, "nodes": NODES, "pairs": PAIRS},
-    attribution={"c1": {"exact": 90.0, "ambiguous": 10.0, "skew_max_ms": 300.0, "skew_median_ms": 20.0}},
+    attribution={
+        "c1": {"exact": 90.0, "usable": 90.0, "ambiguous": 10.0, "skew_max_ms": 300.0, "skew_median_ms": 20.0}
+    },
 )
 
 

@@ -1,4 +1,5 @@
 -- The DuckDB store. All times are TIMESTAMPTZ, and every connection sets TimeZone = 'UTC'.
+-- The numbers below this file's belong to development builds, whose stores are rejected.
 -- The tables have no primary keys. Batches are deduplicated and anti-joined before they are inserted.
 
 -- Collected history
@@ -75,7 +76,8 @@ CREATE TABLE windows (               -- one row per pod and window; NULL means m
     cpu_cores DOUBLE, memory_bytes DOUBLE, network_bytes_per_s DOUBLE, disk_bytes_per_s DOUBLE,
     throttled_ratio DOUBLE, cpu_pressure DOUBLE, memory_pressure DOUBLE,
     cpu_request_cores DOUBLE, cpu_limit_cores DOUBLE, node_cpu_cores DOUBLE, node_steal_ratio DOUBLE,
-    collected TIMESTAMPTZ NOT NULL                                   -- when the row was inserted or last changed
+    collected TIMESTAMPTZ NOT NULL,                                  -- when the row was inserted or last changed
+    io_pressure DOUBLE, node_busy_ratio DOUBLE
 );
 
 CREATE TABLE workloads (             -- top owners of pods, named namespace/kind/name
@@ -168,7 +170,8 @@ CREATE TABLE pairs (                 -- slowdown 0.25 = 25 % slower next to one 
     effective_overlaps DOUBLE NOT NULL, activations BIGINT NOT NULL,
     period_start TIMESTAMPTZ, period_end TIMESTAMPTZ,
     slowdown_p95 DOUBLE,                                             -- slowdown of the 95th percentile
-    signal VARCHAR                                                   -- latency | cpu_pressure; NULL: activations
+    signal VARCHAR,                                                  -- latency | cpu_pressure; NULL: activations
+    reason VARCHAR NOT NULL, verdict VARCHAR NOT NULL                -- featurestore/verdicts.py lists the values
 );
 
 CREATE TABLE function_profiles (     -- node_type '' = all node types together
@@ -228,19 +231,17 @@ CREATE TABLE covariates (             -- covariates and the size of their effect
     effect DOUBLE NOT NULL
 );
 
-CREATE TABLE comparisons (           -- naive estimate: typical duration with the aggressor / without it, minus 1
-    model VARCHAR NOT NULL, cluster VARCHAR NOT NULL, victim VARCHAR NOT NULL, aggressor VARCHAR NOT NULL,
-    alone BIGINT NOT NULL,                                           -- victim activations without any co-runner
-    naive DOUBLE NOT NULL,
-    own_part DOUBLE, others_part DOUBLE, node_types_part DOUBLE, rest_part DOUBLE,   -- these sum to log(1 + naive)
-    cold_beside DOUBLE, cold_without DOUBLE                          -- cold start share with and without the aggressor
+CREATE TABLE interference_profiles ( -- see INTERFERENCE_PROFILES in featurestore/schemas.py
+    model VARCHAR NOT NULL, cluster VARCHAR NOT NULL, workload VARCHAR NOT NULL, interference_class VARCHAR NOT NULL,
+    slowdown_caused DOUBLE, slowdown_suffered DOUBLE, caused_through VARCHAR, suffered_through VARCHAR,
+    class_source VARCHAR, class_reason VARCHAR
 );
 
 CREATE TABLE window_pairs (          -- featurestore/schemas.py describes the columns
     model VARCHAR NOT NULL, cluster VARCHAR NOT NULL, victim VARCHAR NOT NULL, aggressor VARCHAR NOT NULL,
     signal VARCHAR, resource VARCHAR, shared_minutes DOUBLE, affected_share DOUBLE, latency_cost_s_per_day DOUBLE,
-    remote_slowdown DOUBLE, baseline_latency_s DOUBLE, slow_request_increase DOUBLE, at_least BOOLEAN, note VARCHAR,
-    last_met TIMESTAMPTZ
+    remote_slowdown DOUBLE, baseline_latency_s DOUBLE, slow_request_increase DOUBLE, at_least BOOLEAN,
+    last_met TIMESTAMPTZ, added_wait DOUBLE, wait_s_per_day DOUBLE
 );
 
 CREATE TABLE node_causes (           -- featurestore/schemas.py describes the columns
@@ -252,7 +253,10 @@ CREATE TABLE workload_assessments (  -- featurestore/schemas.py describes the co
     model VARCHAR NOT NULL, cluster VARCHAR NOT NULL, workload VARCHAR NOT NULL,
     signal VARCHAR, assessed BOOLEAN NOT NULL, reason VARCHAR, replicas BIGINT,
     requests DOUBLE, mean_latency_s DOUBLE, window_s DOUBLE,
-    cpu_limit_slowdown DOUBLE, own_load_slowdown DOUBLE, shared_backend_slowdown DOUBLE
+    cpu_limit_slowdown DOUBLE, own_load_slowdown DOUBLE, shared_backend_slowdown DOUBLE,
+    latency_crowding_s_per_day DOUBLE, latency_unexplained_s_per_day DOUBLE,
+    wait_crowding_s_per_day DOUBLE, wait_unexplained_s_per_day DOUBLE, wait_cpu_limit_s_per_day DOUBLE,
+    wait_own_threads_s_per_day DOUBLE, wait_memory_s_per_day DOUBLE
 );
 
 CREATE TABLE pair_plots (            -- plot data of the top findings, as the JSON of PairPlot
@@ -263,12 +267,26 @@ CREATE TABLE pair_plots (            -- plot data of the top findings, as the JS
 CREATE TABLE slices (                -- featurestore/registry/slices.py describes the columns and the files
     cluster VARCHAR NOT NULL, since BIGINT NOT NULL, until BIGINT NOT NULL,
     read_since BIGINT NOT NULL, read_until BIGINT NOT NULL, rows BIGINT NOT NULL,
-    fingerprint VARCHAR NOT NULL, merged BOOLEAN NOT NULL
+    fingerprint VARCHAR NOT NULL, merged BOOLEAN NOT NULL, source VARCHAR NOT NULL
 );
 
-CREATE TABLE window_slices (         -- featurestore/training/window_slices.py describes the columns
-    cluster VARCHAR NOT NULL, first_day INTEGER NOT NULL, last_day INTEGER NOT NULL, rows BIGINT NOT NULL,
-    fingerprint VARCHAR NOT NULL, evidence BLOB NOT NULL, workloads BLOB NOT NULL, node_causes BLOB NOT NULL
+-- Findings
+
+CREATE TABLE plans (                 -- a model's measured findings and their plan, as the JSON of Findings
+    model VARCHAR NOT NULL, cluster VARCHAR NOT NULL, document VARCHAR NOT NULL
+);
+
+CREATE TABLE tracked_findings (      -- TrackedFinding in featurestore/findings/records.py describes the columns
+    cluster VARCHAR NOT NULL, id VARCHAR NOT NULL,
+    cause VARCHAR NOT NULL, victim VARCHAR NOT NULL, aggressor VARCHAR NOT NULL, node VARCHAR NOT NULL,
+    state VARCHAR NOT NULL, first_seen TIMESTAMPTZ NOT NULL, last_seen TIMESTAMPTZ NOT NULL,
+    resolved_at TIMESTAMPTZ, resolution VARCHAR, slowdown DOUBLE, latency_cost_s_per_day DOUBLE,
+    baseline VARCHAR NOT NULL,                                       -- JSON of the finding before any fix
+    wait_s_per_day DOUBLE
+);
+
+CREATE TABLE time_lost (             -- what the open noisy neighbours cost; at most one row per hour
+    cluster VARCHAR NOT NULL, "at" TIMESTAMPTZ NOT NULL, s_per_day DOUBLE NOT NULL
 );
 
 -- Decisions and trials

@@ -1,1 +1,0 @@
-ALTER TABLE tracked_findings ADD COLUMN wait_s_per_day DOUBLE;
