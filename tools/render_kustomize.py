@@ -1,7 +1,6 @@
 """Render the Kustomize manifests from the Helm chart: ``make manifests``.
 
-The base is the chart with every option turned off. A component holds the objects that one option adds. The
-``kustomization.yaml`` files are written by hand.
+They are the chart with its default values. ``kustomization.yaml`` is written by hand.
 """
 
 import subprocess
@@ -13,35 +12,7 @@ import yaml
 
 DEPLOY: Final = Path(__file__).parents[1] / "deploy"
 
-_BASE_VALUES: Final = "certificates=none,networkPolicies=false"
-#: The kinds of objects in each file of the base.
-_BASE_FILES: Final = {
-    "rbac": ("ServiceAccount", "ClusterRole", "ClusterRoleBinding", "Role", "RoleBinding"),
-    "settings": ("ConfigMap",),
-    "writer": ("PersistentVolumeClaim", "StatefulSet"),
-    "replicas": ("Deployment", "PodDisruptionBudget"),
-    "services": ("Service",),
-    "webhook": ("MutatingWebhookConfiguration",),
-}
-_STREAMS_VALUES: Final = "features.streams=true,streams.namespaces={default}"
-#: The values that enable each component, and the values of what it depends on.
-COMPONENTS: Final = {
-    "certificates": ("certificates=own", ""),
-    "cert-manager": ("certificates=certManager", ""),
-    "client-certificates": ("clientCertificates=true", ""),
-    "cronjobs": ("schedule=cron", ""),
-    "network-policies": ("networkPolicies=true", ""),
-    "service-monitor": ("serviceMonitor=true", ""),
-    "invoker-logs": (
-        "features.invokerLogs=true",
-        "openwhisk.url=https://x,openwhisk.namespaces={x},existingSecret=x",
-    ),
-    "disks": ("features.disks=true", ""),
-    "disk-reservations": ("features.diskReservations=true", "features.disks=true"),
-    "streams": (_STREAMS_VALUES, ""),
-    "host-pools": ("streams.poolNamespaces={default}", _STREAMS_VALUES),
-}
-#: Kustomize cannot read files outside its directory, so it gets copies of the custom resource definitions.
+#: Copies of the custom resource definitions, for installing them without Helm.
 _CRD_COPIES: Final = {
     "crds/workflows.yaml": "workflows/crd.yaml",
     "files/crds/hosts.yaml": "hosts/crd.yaml",
@@ -73,34 +44,16 @@ def strip_helm_fields(value: Any) -> Any:
     return {key: item for key, item in stripped.items() if item or key != "annotations"}
 
 
-def _render_chart(helm: str, *values: str) -> dict[tuple[str, str], Any]:
-    """Return the chart's objects by kind and name, except the custom resource definitions."""
-    command = [
-        helm,
-        "template",
-        "colocation-advisor",
-        str(DEPLOY / "chart"),
-        "-n",
-        "colocation-system",
-        "--skip-tests",
-    ]
-    command += ["--set", ",".join(filter(None, (_BASE_VALUES, *values)))]
-    output = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout
-    objects = [item for item in yaml.safe_load_all(output) if item and item["kind"] != "CustomResourceDefinition"]
-    return {(item["kind"], item["metadata"]["name"]): strip_helm_fields(item) for item in objects}
-
-
 def render_files(helm: str) -> dict[Path, str]:
     """Return the content of each generated file, using the Helm program at the given path."""
-    base = _render_chart(helm)
+    command = [helm, "template", "colocation-advisor", str(DEPLOY / "chart")]
+    command += ["-n", "colocation-system", "--skip-tests"]
+    output = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout
+    rendered = [strip_helm_fields(item) for item in yaml.safe_load_all(output) if item]
     objects = {
-        f"base/{name}.yaml": [item for (kind, _), item in base.items() if kind in kinds]
-        for name, kinds in _BASE_FILES.items()
+        "settings.yaml": [item for item in rendered if item["kind"] == "ConfigMap"],
+        "manifests.yaml": [item for item in rendered if item["kind"] != "ConfigMap"],
     }
-    for name, (values, dependency) in COMPONENTS.items():
-        before = _render_chart(helm, dependency) if dependency else base
-        after = _render_chart(helm, dependency, values)
-        objects[f"components/{name}/{name}.yaml"] = [item for key, item in after.items() if key not in before]
     files = {
         DEPLOY / "kustomize" / name: _HEADER + yaml.dump_all(items, Dumper=_Dumper, sort_keys=False, width=118)
         for name, items in objects.items()

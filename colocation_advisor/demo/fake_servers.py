@@ -6,7 +6,7 @@ They support only the requests that the collectors make, and reject requests tha
 import json
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
@@ -19,9 +19,14 @@ from pipeline.clients import api_paths
 JsonHandler = Callable[[str, Mapping[str, str]], tuple[int, bytes]]
 
 
-@contextmanager
-def serve_json(handle: JsonHandler) -> Iterator[str]:
+def serve_json(handle: JsonHandler) -> AbstractContextManager[str]:
     """Serve GET and POST requests on a free loopback port, and yield the URL."""
+    return serve_with_login(lambda path, parameters, _: handle(path, parameters))
+
+
+@contextmanager
+def serve_with_login(handle: Callable[[str, Mapping[str, str], str], tuple[int, bytes]]) -> Iterator[str]:
+    """Serve like `serve_json`, and also pass the Authorization header to the handler."""
 
     class Handler(BaseHTTPRequestHandler):
         protocol_version = "HTTP/1.1"
@@ -38,7 +43,7 @@ def serve_json(handle: JsonHandler) -> Iterator[str]:
             self._send(parts.path, dict(parse_qsl(parts.query) + parse_qsl(body)))
 
         def _send(self, path: str, parameters: Mapping[str, str]) -> None:
-            status, body = handle(path, parameters)
+            status, body = handle(path, parameters, self.headers.get("Authorization", ""))
             self.send_response(status)
             self.send_header("Content-Type", "application/json")
             self.send_header("Content-Length", str(len(body)))

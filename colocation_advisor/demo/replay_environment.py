@@ -89,7 +89,8 @@ def replay(
             prometheus = servers.enter_context(
                 serve_json(fake_servers.prometheus_handler(recording.prometheus_responses))
             )
-        platform = servers.enter_context(fake_openwhisk.serve(recording.activations, keys))
+        activations = fake_openwhisk.ActivationsApi(recording.activations, keys)
+        platform = servers.enter_context(fake_servers.serve_with_login(activations.respond))
         kubeconfig = fake_servers.write_kubeconfig(directory, cluster)
         settings = directory / "colocate.toml"
         text = _SETTINGS.format(

@@ -186,8 +186,7 @@ def _training_metrics(metrics: Mapping[str, Any]) -> dict[str, dict[str, float]]
     """Flatten a trained model's nested quality metrics into ``{metric: {key: number}}`` for the snapshot file.
 
     ``drift`` measures how far recent durations deviate from the model.
-    ``calibration_error`` is keyed by the status of the function pairs (observed or
-    predicted). The bins of the calibration curve are keyed ``status/number``: ``stated`` is a bin's predicted
+    The bins of the calibration curve are keyed ``status/number``: ``stated`` is a bin's predicted
     probability, and ``found`` its observed frequency. ``full_nodes`` holds, by node, the slowdown that a new
     activation can expect because the node is full.
     """
@@ -195,8 +194,6 @@ def _training_metrics(metrics: Mapping[str, Any]) -> dict[str, dict[str, float]]
     if calls := metrics.get("windows", {}).get("calls"):  # the number of known calls between workloads
         flat["windows"] = {"calls": calls}
     for status, status_metrics in metrics.get("calibration", {}).items():
-        if status_metrics.get("error") is not None:
-            flat.setdefault("calibration_error", {})[status] = status_metrics["error"]
         for number, bin_metrics in enumerate(status_metrics.get("bins", ())):
             for name in ("stated", "found"):
                 flat.setdefault(name, {})[f"{status}/{number}"] = bin_metrics[name]

@@ -22,8 +22,9 @@ from pipeline.clients.kubernetes import KubernetesClient
 from tests.support import ports
 from tests.support.cluster import Cluster
 from tests.support.installed import NAME, SYSTEM, Installation
-from tests.support.renderers import render_kustomize
+from tests.support.renderers import ALL_FEATURES, render_chart, render_kustomize
 from tests.support.webhook_cluster import WebhookCluster, serving
+from tools.render_kustomize import strip_helm_fields
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 TOOL = Path(os.environ.get("COLOCATION_SHARED", REPOSITORY.parent / "shared")) / "tools" / "cluster"
@@ -146,17 +147,18 @@ def cluster(kubeconfig: Path) -> Iterator[Cluster]:
 @pytest.fixture(scope="module")
 def documents() -> list[dict[str, Any]]:
     """All objects of an installation with every feature enabled."""
-    return render_kustomize("overlays/everything")
+    namespaces = [item for item in render_kustomize() if item["kind"] == "Namespace"]
+    return [*namespaces, *strip_helm_fields(render_chart(ALL_FEATURES))]
 
 
 @pytest.fixture(scope="module")
 def installation(
     control_plane: ControlPlane, documents: list[dict[str, Any]], tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Installation]:
-    """An installation of the default overlay. Tests register the webhook themselves once a server is running."""
+    """An installation with the default values. Tests register the webhook themselves once a server is running."""
     cluster = Cluster(control_plane.kubeconfig, f"t{uuid.uuid4().hex[:8]}")
     deployed = Installation(cluster, documents, tmp_path_factory.mktemp("installed"))
-    base = {(document["kind"], document["metadata"]["name"]) for document in render_kustomize("overlays/default")}
+    base = {(document["kind"], document["metadata"]["name"]) for document in render_kustomize()}
     deployed.apply(
         [
             document

@@ -14,7 +14,7 @@ from tests.support.installed import PATHS
 from tests.support.renderers import DEPLOY, find_program, render_chart, render_kustomize
 
 pytestmark = pytest.mark.cluster
-OVERLAY = str(DEPLOY / "kustomize" / "overlays" / "everything")
+KUSTOMIZATION = str(DEPLOY / "kustomize")
 SYSTEM = "colocation-system"
 EVERYTHING = (
     *("schedule=cron", "features.disks=true", "features.diskReservations=true"),
@@ -87,21 +87,21 @@ def namespace(cluster: Cluster) -> Iterator[str]:
 def system(cluster: Cluster) -> Iterator[str]:
     """The namespace of the Kustomize manifests. It is deleted afterwards."""
     yield SYSTEM
-    _run(cluster, "kubectl", "delete", "-k", OVERLAY, "--ignore-not-found", "--wait=false")
+    _run(cluster, "kubectl", "delete", "-k", KUSTOMIZATION, "--ignore-not-found", "--wait=false")
     _finalize(cluster, SYSTEM)
 
 
 def test_kubectl_apply_is_idempotent_and_delete_removes_everything(cluster: Cluster, system: str) -> None:
-    documents = render_kustomize(OVERLAY)
-    first = _run(cluster, "kubectl", "apply", "-k", OVERLAY).splitlines()
+    documents = render_kustomize()
+    first = _run(cluster, "kubectl", "apply", "-k", KUSTOMIZATION).splitlines()
     assert len(first) == len(documents)
     assert all(_existing(cluster, documents, system).values())
-    again = _run(cluster, "kubectl", "apply", "-k", OVERLAY).splitlines()
+    again = _run(cluster, "kubectl", "apply", "-k", KUSTOMIZATION).splitlines()
     assert len(again) == len(documents)
     assert [line for line in again if line.endswith(" created")] == []
 
     # Without controllers, waiting for the claim and the namespace would hang.
-    _run(cluster, "kubectl", "delete", "-k", OVERLAY, "--wait=false")
+    _run(cluster, "kubectl", "delete", "-k", KUSTOMIZATION, "--wait=false")
     _finalize(cluster, system)
     # The server removes a CRD once its objects are gone.
     wait_for(lambda: not any(_existing(cluster, documents, system).values()))

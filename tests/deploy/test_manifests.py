@@ -19,14 +19,12 @@ from pipeline.objects import parse_workflow_yaml
 from rules.recommend import recommend
 from rules.view.policy_settings import Policy
 from rules.view.view import load_view
-from tests.support.renderers import read_component
+from tests.support.renderers import CHART_OPTIONS, render_option
 from tests.support.scenarios import NOW, Scenario, node
 from tools.docgen import metrics
 
 DEPLOY = Path(__file__).parents[2] / "deploy"
-COMPONENTS = {
-    name: read_component(name) for name in ("base", *(path.name for path in DEPLOY.glob("kustomize/components/*")))
-}
+COMPONENTS = {name: render_option(name) for name in ("base", *CHART_OPTIONS)}
 [SETTINGS] = [item["data"]["colocate.toml"] for item in COMPONENTS["base"] if item["kind"] == "ConfigMap"]
 [WEBHOOK] = [item["webhooks"][0] for item in COMPONENTS["base"] if "webhooks" in item]
 WORKFLOW_CRD = yaml.safe_load((DEPLOY / "workflows" / "crd.yaml").read_text(encoding="utf-8"))
@@ -341,12 +339,6 @@ def test_there_is_one_writer_and_cron_jobs_run_on_its_node() -> None:
         source["configMapRef"]["name"] for source in writer["spec"]["template"]["spec"]["containers"][0]["envFrom"]
     ]
     assert cron_config["metadata"]["name"] in used
-
-
-def test_every_overlay_has_exactly_one_certificate_source() -> None:
-    for file in DEPLOY.glob("kustomize/overlays/*/kustomization.yaml"):
-        components = [Path(path).name for path in yaml.safe_load(file.read_text())["components"]]
-        assert len({"certificates", "cert-manager"} & set(components)) == 1
 
 
 def test_only_per_process_metrics_are_scraped_from_replicas() -> None:

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from colocation_advisor.doctor import kubernetes_checks
-from tests.support.renderers import read_component
+from tests.support.renderers import render_option
 
 
 def granted_permissions(rules: Iterable[Any]) -> set[tuple[str, str, str]]:
@@ -30,13 +30,13 @@ def checked_permissions(*features: str) -> set[tuple[str, str, str]]:
 
 def role_rules(component: str, kind: str = "ClusterRole") -> list[Any]:
     name = "colocation-advisor" if component == "base" else f"colocation-advisor-{component}"
-    [role] = [item for item in read_component(component) if (item["kind"], item["metadata"]["name"]) == (kind, name)]
+    [role] = [item for item in render_option(component) if (item["kind"], item["metadata"]["name"]) == (kind, name)]
     return list(role["rules"])
 
 
 ROLES = {
     ("answering", "workloads", "authentication"): role_rules("base"),
-    ("trials",): next(item["rules"] for item in read_component("base") if item["kind"] == "Role"),
+    ("trials",): next(item["rules"] for item in render_option("base") if item["kind"] == "Role"),
     ("disks",): role_rules("disks"),
     ("disk reservations",): role_rules("disk-reservations"),
     ("lease of disk reservations",): role_rules("disk-reservations", "Role"),

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from colocation_advisor.demo.fake_openwhisk import Fault
 from featurestore.store.database import Store
 from tests.support.fake_cluster import KEY, FakeCluster, fake_cluster
+from tests.support.faulty_openwhisk import Fault
 from tests.support.http_server import Reply
 from tests.support.kube_server import HTML, status
 

@@ -18,7 +18,7 @@ from typing import Any
 import structlog
 
 from colocation_advisor.cli.main import main
-from colocation_advisor.demo.fake_openwhisk import FakeOpenWhisk, Fault
+from tests.support.faulty_openwhisk import FakeOpenWhisk, Fault
 from tests.support.forked import ForkedCommand
 from tests.support.http_server import ReceivedRequest, Reply, serve_http
 from tests.support.kube_server import KubeServer

@@ -21,16 +21,11 @@ from featurestore.verdicts import PairStatus
 
 
 def attribution_metrics(snapshot: Snapshot) -> Iterator[Metric]:
-    """Yield gauges for the attribution of activations: counts by method, the usable share and the clock skew."""
+    """Yield gauges for the attribution of activations: counts by method and the usable share."""
     family = GaugeMetricFamily(
         "colocation_attributed_activations",
         "Activations in the last training run, by the method that attributed them to a node",
         labels=("cluster", "method"),
-    )
-    skew = GaugeMetricFamily(
-        "colocation_attribution_skew_seconds",
-        "Largest clock skew tolerated in the last training run",
-        labels=("cluster",),
     )
     usable = GaugeMetricFamily(
         "colocation_usable_activations_ratio",
@@ -41,13 +36,10 @@ def attribution_metrics(snapshot: Snapshot) -> Iterator[Metric]:
         if (share := compute_usable_share(counts)) is not None:
             usable.add_metric((cluster,), share)
         for method, count in counts.items():
-            if method == "skew_max_ms":
-                skew.add_metric((cluster,), count / 1000)
-            elif method in ATTRIBUTION_METHODS:
+            if method in ATTRIBUTION_METHODS:
                 family.add_metric((cluster, method), count)
     yield family
     yield usable
-    yield skew
 
 
 def training_metrics(snapshot: Snapshot, limit: int) -> Iterator[Metric]:
@@ -82,18 +74,11 @@ def _calibration_metrics(snapshot: Snapshot) -> Iterator[Metric]:
         "Fraction of the pairs in the bin that interfere in the other half of the data",
         labels=labels,
     )
-    error = GaugeMetricFamily(
-        "colocation_model_calibration_error_ratio",
-        "Mean difference between predicted probability and observed frequency, by pair status",
-        labels=("cluster", "status"),
-    )
     for cluster, report in snapshot.learning.items():
-        for status, value in report.get("calibration_error", {}).items():
-            error.add_metric((cluster, status), value)
         for family, name in ((predicted, "stated"), (observed, "found")):
             for key, value in report.get(name, {}).items():
                 family.add_metric((cluster, *key.split("/")), value)
-    yield from (predicted, observed, error)
+    yield from (predicted, observed)
 
 
 def version_metrics(snapshot: Snapshot) -> Iterator[Metric]:
@@ -122,7 +107,6 @@ _PAIR_GAUGES = (
         "colocation_pair_slowdown_ratio",
         "Relative slowdown of the victim next to one running activation or busy pod (strongest pairs only)",
     ),
-    ("slowdown_p95", "colocation_pair_slowdown_p95_ratio", "Relative slowdown of the victim's 95th percentile"),
     ("low", "colocation_pair_slowdown_low_ratio", "Lower bound of the slowdown's 90 % interval"),
     ("high", "colocation_pair_slowdown_high_ratio", "Upper bound of the slowdown's 90 % interval"),
     ("probability", "colocation_pair_interference_probability_ratio", "Probability that the pair interferes"),
@@ -258,7 +242,6 @@ _WORKLOAD_GAUGES = (
         "Mean relative slowdown that a neighbour causes in the workload",
     ),
 )
-_OWN_CAUSES = ("cpu_limit", "own_load", "shared_backend")
 
 
 def workload_metrics(snapshot: Snapshot, limit: int) -> Iterator[Metric]:
@@ -280,17 +263,9 @@ def workload_metrics(snapshot: Snapshot, limit: int) -> Iterator[Metric]:
         "Resource usage classes of the workload, in the labels dominant, cpu, memory, network, disk and signal",
         labels=_WORKLOAD_LABELS,
     )
-    own_slowdowns = GaugeMetricFamily(
-        "colocation_workload_own_slowdown_ratio",
-        "Relative slowdown in the worst tenth of the time from cpu_limit, own_load or shared_backend",
-        labels=(*_WORKLOAD_LABELS, "cause"),
-    )
     for row in rows:
         classes.add_metric((row["cluster"], row["workload"]), {name: row[name] or "" for name in _WORKLOAD_CLASSES})
-        for cause in _OWN_CAUSES:
-            if (slowdown := row[f"{cause}_slowdown"]) is not None:
-                own_slowdowns.add_metric((row["cluster"], row["workload"], cause), slowdown)
-    yield from (classes, own_slowdowns, _interference_classes(rows))
+    yield from (classes, _interference_classes(rows))
 
 
 def _interference_classes(rows: Iterable[Mapping[str, Any]]) -> Metric:

@@ -25,11 +25,6 @@ def source_metrics(health: Sequence[SourceHealth], now: float) -> Iterator[Metri
         "Time of the last successful collection",
         labels=_SOURCE_LABELS,
     )
-    attempt = GaugeMetricFamily(
-        "colocation_source_last_attempt_timestamp_seconds",
-        "Time of the last collection attempt",
-        labels=_SOURCE_LABELS,
-    )
     rows = CounterMetricFamily("colocation_source_rows", "Rows collected from the source", labels=_SOURCE_LABELS)
     errors = CounterMetricFamily(
         "colocation_source_errors", "Collections that failed or were partial", labels=_SOURCE_LABELS
@@ -55,8 +50,6 @@ def source_metrics(health: Sequence[SourceHealth], now: float) -> Iterator[Metri
         labels = (entry.cluster, entry.source)
         if entry.last_success is not None:
             success.add_metric(labels, entry.last_success)
-        if entry.last_attempt is not None:
-            attempt.add_metric(labels, entry.last_attempt)
         if entry.watermark is not None:
             lag.add_metric(labels, max(0.0, now - entry.watermark))
         if entry.source != "learn":  # Training rereads rows, so its total would be misleading.
@@ -65,25 +58,21 @@ def source_metrics(health: Sequence[SourceHealth], now: float) -> Iterator[Metri
         rejected.add_metric(labels, entry.refused)
         if entry.outcome not in ("", "ok"):
             failing.add_metric((*labels, entry.reason or entry.outcome), 1)
-    yield from (success, attempt, rows, errors, rejected, lag, failing, held_back)
+    yield from (success, rows, errors, rejected, lag, failing, held_back)
 
 
 def gap_metrics(gaps: Iterable[GapSummary]) -> Iterator[Metric]:
-    """Yield the number and length of the time ranges that each source did not deliver completely."""
+    """Yield the total length of the time ranges that each source did not deliver completely."""
     label_names = (*_SOURCE_LABELS, "scope", "reason", "state")
-    count = GaugeMetricFamily(
-        "colocation_source_gaps",
-        "Time ranges with missing data that are still retried (state open) or were given up (state lost)",
-        labels=label_names,
-    )
     seconds = GaugeMetricFamily(
-        "colocation_source_gap_seconds", "Total length of the time ranges with missing data", labels=label_names
+        "colocation_source_gap_seconds",
+        "Total length of missing data that is still retried (state open) or was given up (state lost)",
+        labels=label_names,
     )
     for gap in gaps:
         labels = (gap.cluster, gap.source, gap.scope, gap.reason, "lost" if gap.lost else "open")
-        count.add_metric(labels, gap.count)
         seconds.add_metric(labels, gap.seconds)
-    yield from (count, seconds)
+    yield seconds
 
 
 def damage_metrics(status: Status) -> Iterator[Metric]:
@@ -159,14 +148,10 @@ class SnapshotLoadStatus:
 
 def snapshot_load_metrics(status: SnapshotLoadStatus, now: float) -> Iterator[Metric]:
     """Yield the snapshot's age and load statistics. `now` is in epoch seconds."""
-    created = GaugeMetricFamily(
-        "colocation_snapshot_created_timestamp_seconds", "Creation time of the snapshot in use"
-    )
     age = GaugeMetricFamily(
         "colocation_snapshot_age_seconds", "Age of the snapshot in use; absent if no snapshot could be read"
     )
     if status.created is not None:
-        created.add_metric((), status.created.timestamp())
         age.add_metric((), max(0.0, now - status.created.timestamp()))
     loaded = CounterMetricFamily("colocation_snapshot_loads", "Snapshots loaded by the scraped worker")
     loaded.add_metric((), status.loads)
@@ -176,7 +161,7 @@ def snapshot_load_metrics(status: SnapshotLoadStatus, now: float) -> Iterator[Me
     failed.add_metric((), status.failures)
     unreadable = GaugeMetricFamily("colocation_snapshot_failing", "1 if the current snapshot file failed to load")
     unreadable.add_metric((), status.unreadable)
-    yield from (created, age, loaded, failed, unreadable)
+    yield from (age, loaded, failed, unreadable)
 
 
 def watch_metrics(watches: Iterable[WatchStatus], now: float) -> Iterator[Metric]:

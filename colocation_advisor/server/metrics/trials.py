@@ -7,7 +7,7 @@ import msgspec
 from prometheus_client.metrics_core import Metric
 
 from colocation_advisor.server.metrics.gauge_builders import gauges_from_rows
-from featurestore.trial_records import Interval, Trial, TrialResult, TrialStatus
+from featurestore.trial_records import Trial, TrialResult, TrialStatus
 
 #: The ``namespace`` label of a trial in the whole cluster. No namespace can have this name, and Prometheus would drop
 #: an empty label.
@@ -22,9 +22,6 @@ _TRIAL_GAUGES: Final = (
         "colocation_trial_halted",
         "1 if the guardrail returned the trial's scope to observe mode, otherwise 0",
     ),
-    ("holdout_share", "colocation_trial_holdout_ratio", "Probability that the next pod or period is held out"),
-    ("samples", "colocation_trial_samples", "Pods, or switchback periods, on which the gain rests"),
-    ("wait", "colocation_trial_time_to_verdict_seconds", "Expected time until a running trial has a verdict"),
     ("analysed", "colocation_trial_analysis_timestamp_seconds", "Time of the trial's latest analysis"),
 )
 _INFO_GAUGE: Final = (
@@ -49,13 +46,15 @@ _ARM_GAUGES: Final = (
         " the mean number of nodes in use during the arm's periods",
     ),
 )
-_UNSCORED_GAUGE: Final = ("pods", "colocation_trial_unscored_pods", "Enrolled pods without a latency measurement")
-#: The estimates that have an interval, by their field in `TrialResult`, which is also part of the metric's name.
-_ESTIMATES: Final = {
-    "gain": "Relative reduction of the mean latency of advised pods against held-out pods",
-    "p95_gain": "Relative reduction of the 95th percentile latency of advised pods against held-out pods",
-    "pending_excess": "Share of advised pods that stayed Pending, minus that of held-out pods",
-}
+_GAIN_GAUGES: Final = (
+    (
+        "estimate",
+        "colocation_trial_gain_ratio",
+        "Relative reduction of the mean latency of advised pods against held-out pods",
+    ),
+    ("low", "colocation_trial_gain_low_ratio", "Lower bound of the gain's 95 % confidence sequence"),
+    ("high", "colocation_trial_gain_high_ratio", "Upper bound of the gain's 95 % confidence sequence"),
+)
 
 
 def trial_metrics(statuses: Iterable[TrialStatus]) -> Iterator[Metric]:
@@ -65,36 +64,16 @@ def trial_metrics(statuses: Iterable[TrialStatus]) -> Iterator[Metric]:
     rows = [_trial_row(status.trial, status.result) for status in exported]
     yield from gauges_from_rows([_INFO_GAUGE], (*_LABELS, "state", "verdict", "reason"), rows)
     yield from gauges_from_rows(_TRIAL_GAUGES, _LABELS, rows)
-    for name in _ESTIMATES:
-        yield from estimate_metrics(name, [(trial, getattr(result, name)) for trial, result in results])
+    gains = [
+        {**_label_values(trial), **msgspec.structs.asdict(result.gain)} for trial, result in results if result.gain
+    ]
+    yield from gauges_from_rows(_GAIN_GAUGES, _LABELS, gains)
     arms = [
         {**_label_values(trial), "arm": arm, **msgspec.structs.asdict(summary)}
         for trial, result in results
         for arm, summary in (("advised", result.advised), ("held-out", result.held_out))
     ]
     yield from gauges_from_rows(_ARM_GAUGES, (*_LABELS, "arm"), arms)
-    unscored = [
-        {**_label_values(trial), "cause": cause, "pods": pods}
-        for trial, result in results
-        for cause, pods in result.unscored.items()
-    ]
-    yield from gauges_from_rows([_UNSCORED_GAUGE], (*_LABELS, "cause"), unscored)
-
-
-def estimate_metrics(name: str, intervals: Iterable[tuple[Trial, Interval | None]]) -> Iterator[Metric]:
-    """Yield three gauges for a field of `TrialResult`, such as ``gain``: its estimate and its bounds."""
-    metric = f"colocation_trial_{name}"
-    columns = (
-        ("estimate", f"{metric}_ratio", _ESTIMATES[name]),
-        ("low", f"{metric}_low_ratio", f"Lower bound of the 95 % confidence sequence of {metric}_ratio"),
-        ("high", f"{metric}_high_ratio", f"Upper bound of the 95 % confidence sequence of {metric}_ratio"),
-    )
-    rows = [
-        {**_label_values(trial), **msgspec.structs.asdict(interval)}
-        for trial, interval in intervals
-        if interval is not None
-    ]
-    yield from gauges_from_rows(columns, _LABELS, rows)
 
 
 def _label_values(trial: Trial) -> Mapping[str, str]:
@@ -102,7 +81,6 @@ def _label_values(trial: Trial) -> Mapping[str, str]:
 
 
 def _trial_row(trial: Trial, result: TrialResult | None) -> Mapping[str, Any]:
-    is_waiting = trial.state == "running" and result is not None and result.verdict == "none"
     return {
         **_label_values(trial),
         "info": 1,
@@ -110,9 +88,6 @@ def _trial_row(trial: Trial, result: TrialResult | None) -> Mapping[str, Any]:
         "verdict": result.verdict if result else "none",
         "reason": _classify_reason(result),
         "halted": int(trial.state == "halted"),
-        "holdout_share": trial.holdout_share,
-        "samples": result.samples if result else None,
-        "wait": result.seconds_to_verdict if result and is_waiting else None,
         "analysed": result.at.timestamp() if result else None,
     }
 

@@ -18,7 +18,6 @@ from colocation_advisor.server.api.evidence import Explain
 from colocation_advisor.server.api.findings import check_own_webhook
 from colocation_advisor.server.api.recommendations import Recommend
 from colocation_advisor.server.api.sources import Sources
-from featurestore.finding_records import Action
 from featurestore.findings.published import read_findings
 from featurestore.findings.ranking import omit_kinds
 from featurestore.findings.records import Finding, Findings, NoisyNeighbour, TrackedFinding
@@ -99,13 +98,6 @@ class Context:
     def open_pairs(self) -> list[NoisyNeighbour]:
         """The open noisy neighbours, the most costly first."""
         return list(filter(self.is_open, self.findings.findings))
-
-    def is_needed(self, action: Action) -> bool:
-        """Return whether an action helps with an open finding. The plan also covers the resolved ones."""
-        if action.findings:
-            return any(pair.rank in action.findings for pair in self.open_pairs)
-        open_causes = filter(self.is_open, self.findings.other_causes)
-        return not action.victims or any(set(cause.victims) & set(action.victims) for cause in open_causes)
 
     @cached_property
     def webhook(self) -> Mapping[str, WebhookStatus]:

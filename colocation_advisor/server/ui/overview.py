@@ -92,14 +92,12 @@ def render_step(context: Context) -> Content:
         raise NotFoundException("The current plan has no such action. The Findings page lists the plan.")
     yield element("h1", "", f"Action {action.rank} of {len(plan)}")
     yield note("Each action assumes that those before it have been applied. Each training renews the plan.")
-    if not context.is_needed(action):
-        yield element("p", "warning", "The findings behind this action are resolved. Do not apply it.")
     yield panel(action.title, render_action(context, action, Detail.EVERYTHING))
 
 
 def _list_plan(context: Context) -> Listing:
     rows = []
-    for action in filter(context.is_needed, context.findings.plan):
+    for action in context.findings.plan:
         title = Cell(action.title, link=("action", {"name": str(action.rank)}))
         rows.append([count_cell(action.rank), title, cost_cell(action.gain_s_per_day)])
     return Listing("What to do", ("#Step", "Action", "#Gain"), rows)
@@ -121,7 +119,7 @@ def _render_trend(context: Context) -> Element:
 
 
 def _render_next_action(context: Context) -> Content:
-    action = next(filter(context.is_needed, context.findings.plan), None)
+    action = next(iter(context.findings.plan), None)
     if action is None:
         yield note("The plan has no action. The Findings page lists what the data could not show.")
         return

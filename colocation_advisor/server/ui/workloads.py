@@ -182,7 +182,6 @@ def _render_actions(context: Context, victim: str, pairs: Sequence[NoisyNeighbou
     """Show the actions that help a victim or resolve one of the pairs."""
     ranks = {pair.rank for pair in pairs}
     plan = [action for action in context.findings.plan if victim in action.victims or ranks & set(action.findings)]
-    plan = list(filter(context.is_needed, plan))
     if not plan:
         if any(map(context.is_open, pairs)):
             yield panel("What to do", note("The plan has no action for this. See the notes on the Findings page."))

@@ -1,14 +1,12 @@
 """The fake OpenWhisk server behaves like the real activations API."""
 
 import json
-from datetime import timedelta
 
 import httpx
 import pytest
 
-from colocation_advisor.demo.fake_openwhisk import FakeOpenWhisk, LateRecords, serve
-from pipeline.errors import BadInput
 from tests.support.activations import activation
+from tests.support.faulty_openwhisk import FakeOpenWhisk
 
 KEYS = {"guest": "user:secret", "other": "someone:else"}
 PATH = "/api/v1/namespaces/_/activations"
@@ -93,12 +91,6 @@ def test_trigger_summary_has_no_end_duration_or_status(own_inputs):
     assert not {"end", "duration", "statusCode"} & set(short)
 
 
-def test_name_filter():
-    with FakeOpenWhisk([activation(n, n, name="ab"[n % 2]) for n in range(6)], KEYS) as running:
-        assert numbers(get(running, name="a")) == [4, 2, 0]
-        assert get(running, name="b", since=2, count="true").json() == {"activations": 2}
-
-
 def test_each_namespace_has_its_own_key(server):
     assert numbers(get(server, key=KEYS["other"])) == [900]
     assert numbers(get(server, "/api/v1/namespaces/other/activations", KEYS["other"])) == [900]
@@ -113,50 +105,3 @@ def test_each_namespace_has_its_own_key(server):
 def test_namespace_is_url_decoded():
     with FakeOpenWhisk([activation(1, 5, namespace="a b@c/d.e")], {"a b@c/d.e": "k:v"}) as running:
         assert numbers(get(running, "/api/v1/namespaces/a%20b%40c%2Fd.e/activations", "k:v")) == [1]
-
-
-def test_late_records():
-    late = [LateRecords([activation(2, 1001)], requests=2), LateRecords([activation(3, 1000)], seconds=3600)]
-    with FakeOpenWhisk([activation(1, 1000), activation(9, 1002)], KEYS, late=late) as running:
-        assert [numbers(get(running)) for _ in range(3)] == [[9, 1], [9, 1], [9, 2, 1]]
-        running.add([activation(0, 1000), activation(5, 1002), activation(4, 1000)])
-        assert numbers(get(running)) == [9, 5, 2, 4, 1, 0], "ties are ordered by ID"
-
-
-def test_faults_are_applied_in_order():
-    faults = ["error", None, "html", "forbidden", "busy", "half"]
-    with FakeOpenWhisk([activation(1, 1000)], KEYS, faults=faults) as running:
-        assert get(running).status_code == 500
-        assert numbers(get(running)) == [1]
-        assert get(running).headers["content-type"] == "text/html"
-        assert [get(running).status_code, get(running).status_code] == [403, 429]
-        with pytest.raises(httpx.RemoteProtocolError):
-            get(running)
-        assert numbers(get(running)) == [1]
-
-
-def test_hanging_server_can_be_stopped():
-    with FakeOpenWhisk([], KEYS, faults=["hang"]) as running, pytest.raises(httpx.ReadTimeout):
-        httpx.get(running.url + PATH, timeout=timedelta(milliseconds=100).total_seconds())
-
-
-def test_file_is_served_like_a_list(tmp_path):
-    records = [activation(number, 1000 + number % 7) for number in range(50)]
-    file = tmp_path / "activations.jsonl"
-    file.write_text("\n".join(json.dumps(record) for record in records) + "\n\n")
-    with FakeOpenWhisk(file, KEYS) as running, FakeOpenWhisk(records, KEYS) as same:
-        responses = [get(fake, docs="true", since=1002, upto=1005, limit=40) for fake in (running, same)]
-        assert responses[0].json() == responses[1].json()
-        assert len(responses[0].json()) == 28, "starts 1002 to 1005, seven each"
-
-
-def test_invalid_record_names_its_line(tmp_path):
-    file = tmp_path / "activations.jsonl"
-    file.write_text(json.dumps(activation(1, 2)) + '\n{"start": 3}\n')
-    with pytest.raises(BadInput, match="line 2"):
-        FakeOpenWhisk(file, KEYS)
-
-
-def test_serve_yields_the_url():
-    with serve([activation(1, 1000)], KEYS) as url:
-        assert httpx.get(url + PATH, auth=httpx.BasicAuth("user", "secret")).json()[0]["start"] == 1000

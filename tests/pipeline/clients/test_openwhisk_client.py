@@ -10,7 +10,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from colocation_advisor.demo.fake_openwhisk import FakeOpenWhisk, Fault, LateRecords
 from pipeline.clients.openwhisk import ApiKey, OpenWhiskClient, read_key
 from pipeline.collectors import activations
 from pipeline.errors import BadInput, PermanentError, SourceError, TemporaryError
@@ -18,6 +17,7 @@ from pipeline.records import Period
 from pipeline.retry import MAX_ATTEMPTS
 from tests.support.activations import activation, read_back
 from tests.support.certificate import make_certificate
+from tests.support.faulty_openwhisk import FakeOpenWhisk, Fault, LateRecords
 from tests.support.http_server import ReceivedRequest, Reply, serve_http
 
 KEY = ApiKey("user:hunter2", "the settings")
@@ -80,8 +80,7 @@ def test_short_page_does_not_end_pagination():
 
         def truncate(request: ReceivedRequest) -> Reply:
             parameters = {**request.query, "limit": str(min(int(request.query["limit"]), 7))}
-            target = request.path + "?" + "&".join(f"{name}={value}" for name, value in parameters.items())
-            status, body = server.respond(target, request.headers["authorization"])
+            status, body = server.respond(request.path, parameters, request.headers["authorization"])
             return Reply(body, status)
 
         with serve_http(truncate) as url, connect(url) as client, tempfile.TemporaryDirectory() as spool:

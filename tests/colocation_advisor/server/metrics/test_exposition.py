@@ -86,7 +86,6 @@ def test_source_metrics() -> None:
     values = _samples(_metrics().render())
     usage = {"cluster": "c1", "source": "usage"}
     assert values[key("source_last_success_timestamp_seconds", **usage)] == AT.timestamp()
-    assert values[key("source_last_attempt_timestamp_seconds", **usage)] == AT.timestamp() + 300
     assert values[key("source_rows_total", **usage)] == 1200
     assert values[key("source_errors_total", **usage)] == 4
     assert values[key("source_refused", **usage)] == 3
@@ -115,7 +114,6 @@ def test_only_strongest_pairs_are_exported_with_escaped_names() -> None:
 def test_attribution_is_counted_by_method() -> None:
     values = _samples(_metrics().render())
     assert values[key("attributed_activations", cluster="c1", method="exact")] == 90
-    assert values[key("attribution_skew_seconds", cluster="c1")] == 0.3
     assert sum(value for name, value in values.items() if "attributed_activations" in str(name)) == 100
 
 
@@ -133,7 +131,6 @@ def test_snapshot_version_age_and_failures() -> None:
     metrics = _metrics(get_load_status=lambda: pipeline_health.SnapshotLoadStatus(AT, 3, 2, unreadable=True))
     values = _samples(metrics.render())
     assert values[key("snapshot_info", version="v1")] == 1
-    assert values[key("snapshot_created_timestamp_seconds")] == AT.timestamp()
     assert values[key("snapshot_age_seconds")] > 0
     assert (values[key("snapshot_loads_total")], values[key("snapshot_load_failures_total")]) == (3, 2)
     assert values[key("snapshot_failing")] == 1
@@ -143,7 +140,6 @@ def test_unreadable_snapshot_has_no_age() -> None:
     metrics = _metrics(get_load_status=lambda: pipeline_health.SnapshotLoadStatus(None, 0, 1, unreadable=True))
     values = _samples(metrics.render())
     assert key("snapshot_age_seconds") not in values
-    assert key("snapshot_created_timestamp_seconds") not in values
     assert values[key("snapshot_failing")] == 1
 
 

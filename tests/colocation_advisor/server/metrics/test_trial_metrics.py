@@ -23,14 +23,13 @@ def read_samples(*statuses: TrialStatus) -> dict[str, float]:
 def test_values_of_a_running_and_a_halted_trial() -> None:
     samples = read_samples(sample_status(sample_result(0.04)), halted_status())
     expected = {
-        "info _all running none inconclusive": 1, "halted _all": 0, "time_to_verdict_seconds _all": 259_200,
+        "info _all running none inconclusive": 1, "halted _all": 0,
         "gain_ratio _all": 0.04, "gain_low_ratio _all": -0.02, "gain_high_ratio _all": 0.1,
         "pods _all advised": 208, "pods _all held-out": 52, "pending_pods _all advised": 2,
         "nodes_used _all held-out": 12, "time_to_schedule_seconds _all advised": 1.5,
         "info shop halted slower": 1, "halted shop": 1, "gain_high_ratio shop": -0.06,
     }  # fmt: skip
     assert {name: samples[name] for name in expected} == pytest.approx(expected)
-    assert "time_to_verdict_seconds shop" not in samples
 
 
 @pytest.mark.parametrize(

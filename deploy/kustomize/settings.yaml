@@ -2,6 +2,17 @@
 apiVersion: v1
 kind: ConfigMap
 metadata:
+  name: colocation-advisor-admission-token
+  namespace: colocation-system
+  labels:
+    app.kubernetes.io/name: colocation-advisor
+data:
+  COLOCATE_SERVE__ADMISSION_TOKEN_FILE: /etc/colocate/tokens/admission
+  COLOCATE_SERVE__OPEN_ADMISSION: 'false'
+---
+apiVersion: v1
+kind: ConfigMap
+metadata:
   name: colocation-advisor
   namespace: colocation-system
   labels:

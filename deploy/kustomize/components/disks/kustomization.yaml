@@ -1,5 +1,0 @@
-# Disks: read csi-baremetal's objects
-apiVersion: kustomize.config.k8s.io/v1alpha1
-kind: Component
-resources:
-- disks.yaml

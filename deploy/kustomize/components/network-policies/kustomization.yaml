@@ -1,5 +1,0 @@
-# Only the serving port can be reached
-apiVersion: kustomize.config.k8s.io/v1alpha1
-kind: Component
-resources:
-- network-policies.yaml
