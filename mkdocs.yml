@@ -72,6 +72,7 @@ nav:
       - reference/settings.md
       - reference/http.md
       - reference/metrics.md
+      - reference/accuracy.md
       - reference/tested-integrations.md
       - reference/workflows.md
       - reference/region-protocol.md

@@ -14,13 +14,12 @@ from hypothesis import settings
 
 from featurestore.store import migrations
 from pipeline import retry
+from tests.support.locations import REPOSITORY, SHARED
 
 # Deadlines would fail on a busy machine. CI always tries the same examples.
 settings.register_profile("steady", deadline=None, derandomize="CI" in os.environ)
 settings.load_profile("steady")
 
-REPOSITORY = Path(__file__).resolve().parent.parent
-SHARED = Path(os.environ.get("COLOCATION_SHARED", REPOSITORY.parent / "shared"))
 
 #: Tests with one of these markers or fixtures, or in one of these directories, need more than Python and make.
 _SLOW_MARKERS = {"cluster", "prometheus", "spark", "wheel"}

@@ -6,7 +6,8 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from benchmarks.interference.real_functions import METRICS, Outcome, import_history, learn_pairs, run_command
+from benchmarks.accuracy.functions import import_history, learn_pairs, score_history
+from benchmarks.accuracy.inputs import run_command
 from benchmarks.simulation.openwhisk import Conditions, _Cluster, simulate
 
 pytestmark = pytest.mark.slow
@@ -17,7 +18,11 @@ SMALL = Conditions(activations=6_000, functions=12)
 def learn(directory, conditions, seed=1):
     history = simulate(seed, conditions)
     pairs = learn_pairs(history, directory)
-    return Outcome.from_pairs(history, pairs), pairs.to_pylist()
+    return history, pairs, score_history(history, pairs)
+
+
+def select_found(pairs):
+    return pairs[pairs["verdict"] == "found"]
 
 
 @pytest.mark.parametrize(
@@ -31,30 +36,32 @@ def learn(directory, conditions, seed=1):
     ids=["no node", "bimodal", "saturation", "other pods"],
 )
 def test_finds_the_true_pairs(tmp_path, conditions):
-    outcome, _ = learn(tmp_path, conditions)
-    assert METRICS["precision"](outcome) >= 0.9
-    assert METRICS["recall"](outcome) >= 0.65
+    history, pairs, scores = learn(tmp_path, conditions)
+    assert scores["precision"].value >= 0.9
+    assert scores["recall"].value >= 0.65
     if conditions.other_pods:
-        assert METRICS["recall of pod effects"](outcome) >= 0.5
-    assert len(np.unique(outcome.slowdown[outcome.flagged])) == outcome.flagged.sum(), "estimates lie on a grid"
+        overlaps_with_pods = history.overlaps.copy()
+        overlaps_with_pods[:, : conditions.functions] = 0
+        assert score_history(replace(history, overlaps=overlaps_with_pods), pairs)["recall"].value >= 0.5
+    assert select_found(pairs)["slowdown"].is_unique, "estimates lie on a grid"
 
 
 @pytest.mark.parametrize("additive", [False, True])
 def test_slowdowns_keep_their_size_on_nodes_that_are_always_full(tmp_path, additive):
-    outcome, _ = learn(tmp_path, Conditions(saturation=True, busy=2.5, additive=additive), seed=30)
-    assert abs(METRICS["relative bias"](outcome)) < 0.15
-    assert METRICS["coverage of 90 % intervals"](outcome) >= 0.8
+    _, _, scores = learn(tmp_path, Conditions(saturation=True, busy=2.5, additive=additive), seed=30)
+    assert abs(scores["size"].value - 1) < 0.15
+    assert scores["coverage"].value >= 0.8
 
 
 @pytest.mark.parametrize("parent_ids", [True, False])
 def test_workflows_are_not_flagged(tmp_path, parent_ids):
-    outcome, pairs = learn(tmp_path, replace(SMALL, workflows=True, parent_ids=parent_ids, interfering=0.0))
-    assert not outcome.flagged.any()
+    _, pairs, _ = learn(tmp_path, replace(SMALL, workflows=True, parent_ids=parent_ids, interfering=0.0))
+    assert select_found(pairs).empty
     # Two calls, and a fan-out whose caller and three branches form six pairs, each in both orders. Timing can miss a
     # call to a function that runs all the time anyway. Recorded parents leave the pairs that rarely meet otherwise.
-    related = [pair for pair in pairs if pair["status"] == "related"]
+    related = pairs[pairs["status"] == "related"]
     if parent_ids:
-        assert all(pair["effective_overlaps"] < 30 for pair in related)
+        assert (related["effective_overlaps"] < 30).all()
     else:
         assert 12 <= len(related) <= 16
 
@@ -68,15 +75,15 @@ def test_finds_a_slowdown_within_a_workflow(tmp_path, victim, aggressor):
     cluster.popularity[:] = 1.0
     cluster.slowdown[*pair] = 0.6
     history = cluster.run()
-    outcome = Outcome.from_pairs(history, learn_pairs(history, tmp_path))
-    assert np.argwhere(outcome.flagged).tolist() == [pair]
+    found = select_found(learn_pairs(history, tmp_path))
+    assert found[["victim", "aggressor"]].to_numpy().tolist() == [[history.names[code] for code in pair]]
 
 
 def test_tail_effects_raise_the_95th_percentile_more_than_the_mean(tmp_path):
-    outcome, pairs = learn(tmp_path, replace(SMALL, tail_only=True))
-    flagged = [pair for pair in pairs if (pair["probability"] or 0) >= 0.9]
-    assert flagged and METRICS["precision"](outcome) >= 0.9
-    assert np.median([pair["slowdown_p95"] / pair["slowdown"] for pair in flagged]) > 1.2
+    _, pairs, scores = learn(tmp_path, replace(SMALL, tail_only=True))
+    flagged = select_found(pairs)
+    assert scores["precision"].value >= 0.9
+    assert np.median(flagged["slowdown_p95"] / flagged["slowdown"]) > 1.2
 
 
 def test_logs_imported_after_training_raise_the_usable_share(tmp_path):

@@ -11,7 +11,7 @@ from typing import Any
 import pyarrow as pa
 import pytest
 
-from benchmarks.interference.real_functions import CONDITIONS, import_history
+from benchmarks.accuracy.functions import CONDITIONS, import_history
 from benchmarks.simulation.openwhisk import simulate
 from featurestore.registry import models, slices
 from featurestore.schemas import DETAIL_TABLES
@@ -44,7 +44,7 @@ def assert_engines_agree(directory: Path, name: str, master: str, tables: str) -
 
 
 def test_spark_matches_local_under_all_conditions_of_real_clusters(tmp_path: Path, cluster: Cluster) -> None:
-    conditions = replace(CONDITIONS["all together, no logs"], activations=4_000, functions=12, busy=0.3)
+    conditions = replace(CONDITIONS["all together"], invoker_logs=False, activations=4_000, functions=12, busy=0.3)
     import_history(simulate(2, conditions), tmp_path)
     (tmp_path / "store.duckdb").rename(tmp_path / "local.duckdb")
     export_parquet(Store(tmp_path / "local.duckdb"), tmp_path / "tables")

@@ -50,7 +50,16 @@ def start_prometheus(
         data = blocks or home / "data"
         data.mkdir(exist_ok=True)
         if history is not None:
-            _run("promtool", "tsdb", "create-blocks-from", "openmetrics", str(history), str(data))
+            # promtool reads the whole file again for each block.
+            _run(
+                "promtool",
+                "tsdb",
+                "create-blocks-from",
+                "--max-block-duration=1000h",
+                "openmetrics",
+                str(history),
+                str(data),
+            )
         (home / "prometheus.yml").write_text(_config(scrape, interval, query_log) + config, encoding="utf-8")
         for attempt in range(3):  # Another process may take the port before Prometheus binds it.
             port = ports.free_port()

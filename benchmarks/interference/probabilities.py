@@ -1,11 +1,9 @@
-"""Measure detection accuracy on simulated clusters: ``python -m benchmarks.interference.accuracy``.
+"""Measure how well the function model's probabilities are calibrated, and how it ranks pairs that never met.
 
 Each figure is a mean over seeds that were not used for tuning. The table also shows the worst seed and the results
 of the reference methods in `benchmarks.interference.methods`.
 """
 
-import os
-import platform
 import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -13,7 +11,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from benchmarks.interference import demo_slowdowns, dominant_resource
+from benchmarks.interference import dominant_resource
 from benchmarks.interference.methods import evaluate_methods, observe
 from benchmarks.interference.metrics import (
     Bools,
@@ -30,11 +28,9 @@ from benchmarks.interference.metrics import (
     seen_pairs,
     unseen_pairs,
 )
-from benchmarks.interference.upper_bounds import explain_missed_aims
 from benchmarks.placement import feedback
-from benchmarks.reporting import Figure, format_table
+from benchmarks.reporting import Figure
 from benchmarks.simulation import cluster
-from benchmarks.training import refit
 from featurestore.functions.types import VictimFit
 
 #: Seeds of the reported scenarios, chosen in advance. Tuning used seeds below 1,000 and 70,001 to 70,030. Earlier
@@ -149,32 +145,3 @@ def summarize_measure(measure: Measure, results: Sequence[Mapping[str, ScoredPai
             **{name: mean for name, mean in means.items() if name != "ours"},
         },
     )
-
-
-def main(arguments: Sequence[str]) -> int:
-    """Print each section as it finishes, and return 1 if any figure missed its goal.
-
-    The sections cover simulated clusters, training time, and the slowdowns learned from the demo's recording.
-    """
-    scale = float(arguments[0]) if arguments else 1.0
-    machine = f"{platform.machine()}, {os.cpu_count()} CPUs, Python {platform.python_version()}"
-    print(f"{machine}; seeds {SEEDS[0]} to {SEEDS[-1]}, scale {scale:g}")
-    figures: list[Figure] = []
-    for name, part in PARTS.items():
-        section = part(scale)
-        print("\n".join(["", f"## {name}", format_table(section), *explain_missed_aims(section)]), flush=True)
-        figures += section
-    missed = [figure.name for figure in figures if figure.met is False]
-    print(f"\n{len(figures)} figures, {len(missed)} missed their goal{': ' if missed else ''}{'; '.join(missed)}")
-    return 1 if missed else 0
-
-
-#: The sections of the output, in order.
-PARTS: Mapping[str, Callable[[float], list[Figure]]] = {
-    "simulated clusters": run,
-    "learning through the store": refit.run,
-    "the demo's recorded contention": demo_slowdowns.run,
-}
-
-if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))

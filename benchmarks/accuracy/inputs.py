@@ -1,0 +1,75 @@
+"""Find the inputs of the scorecard, and pass them to the product."""
+
+import contextlib
+import io
+import json
+import lzma
+import os
+import runpy
+import tempfile
+from datetime import UTC, datetime
+from itertools import accumulate
+from pathlib import Path
+from typing import Any, Final
+from unittest import mock
+
+from colocation_advisor import Result, scan
+from colocation_advisor.cli import main
+from tests.support import prometheus
+from tests.support.locations import REPOSITORY, SHARED
+
+OWN_INPUTS: Final = REPOSITORY / "tests" / "inputs"
+
+
+class MissingInput(Exception):
+    """A row cannot be measured on this machine."""
+
+
+def find_external(name: str) -> Path:
+    """Return the path of a file or directory that is not in the repository, or raise `MissingInput`."""
+    path = SHARED / name
+    if not path.exists():
+        raise MissingInput(f"needs {name} in the directory COLOCATION_SHARED")
+    return path
+
+
+def load_simulator(name: str) -> dict[str, Any]:
+    """Return the functions of an external simulator, or raise `MissingInput`."""
+    return runpy.run_path(str(find_external(f"tools/{name}.py")))
+
+
+def read_recording(path: Path, since: int, until: int) -> list[str]:
+    """Convert a period of a recording to OpenMetrics samples. Each of its lines is ``[labels, steps_ms, values]``."""
+    samples = []
+    with lzma.open(path, "rt") as lines:
+        for labels, steps_ms, values in map(json.loads, lines):
+            name = labels.pop("__name__")
+            selector = ",".join(f"{key}={json.dumps(value)}" for key, value in labels.items())
+            for time_ms, value in zip(accumulate(steps_ms), values.split(), strict=True):
+                if since <= time_ms / 1000 <= until:
+                    samples.append(f"{name}{{{selector}}} {value} {time_ms / 1000:.3f}")
+    return samples
+
+
+def scan_samples(samples: list[str], since: int, until: int) -> Result:
+    """Load OpenMetrics samples into Prometheus and scan a period, or raise `MissingInput` if it is not installed."""
+    if prometheus.MISSING:
+        raise MissingInput(f"needs the program {prometheus.MISSING[0]}")
+    with tempfile.TemporaryDirectory() as home, mock.patch.dict(os.environ, KUBECONFIG=f"{home}/missing"):
+        history = Path(home, "history")
+        history.write_text("\n".join([*samples, "# EOF", ""]))
+        with prometheus.start_prometheus(history) as url:
+            days = (until - since) / 86_400
+            return scan(url, days=days, until=datetime.fromtimestamp(until, UTC), cache_directory=f"{home}/cache")
+
+
+def run_command(directory: Path, *arguments: str) -> str:
+    """Run a ``colocate`` command with the settings and the store in a directory, and return its output."""
+    config = directory / "colocate.toml"
+    if not config.exists():
+        config.write_text(f'[store]\npath = "{directory / "store.duckdb"}"\n')
+    output = io.BytesIO()
+    with contextlib.redirect_stdout(io.TextIOWrapper(output, write_through=True)):
+        if code := main(["--config", str(config), *arguments]):
+            raise RuntimeError(f"colocate {' '.join(arguments)} failed with exit code {code}")
+        return output.getvalue().decode()

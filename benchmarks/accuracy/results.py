@@ -1,0 +1,103 @@
+"""Summarise scores over seeds, compare them with the committed results, and format them as a table."""
+
+import math
+import statistics
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from benchmarks.accuracy.scoring import Best, Scores
+
+RESULTS: Final = Path(__file__).with_name("results.json")
+PAGE: Final = Path(__file__).parents[2] / "docs" / "reference" / "accuracy.md"
+
+_COLUMNS: Final = ("precision", "recall", "size", "coverage", "wrong acquittals", "naive precision", "naive recall")
+_DECIMALS: Final = 4
+_TABLE_MARKER: Final = "<!-- make accuracy ARGS=--update writes the rest of this page. -->\n"
+
+
+class Summary(msgspec.Struct, frozen=True):
+    """A figure, where it is best, and by how much a later run may be worse."""
+
+    value: float
+    best: Best
+    tolerance: float
+
+
+Summaries = Mapping[str, Summary]
+
+
+def summarize(runs: Sequence[Scores]) -> dict[str, Summary]:
+    """Average the runs of a row, and leave out the figures that have no case.
+
+    The tolerance is two standard errors of the mean, or one case if only one run has the figure.
+    """
+    summaries = {}
+    for name in dict.fromkeys(name for run in runs for name in run):
+        scores = [run[name] for run in runs if name in run and not math.isnan(run[name].value)]
+        if not scores:
+            continue
+        values = [float(score.value) for score in scores]
+        tolerance = float(scores[0].one_case)
+        if len(values) > 1:
+            tolerance = 2 * statistics.stdev(values) / math.sqrt(len(values))
+        summaries[name] = Summary(
+            round(statistics.mean(values), _DECIMALS), scores[0].best, round(tolerance, _DECIMALS)
+        )
+    return summaries
+
+
+def find_regressions(current: Summaries, committed: Summaries) -> list[str]:
+    """Describe each committed figure of a row that is now missing, or worse by more than its tolerance."""
+    rounding_error = 2 * 10.0**-_DECIMALS
+    regressions = []
+    for name, before in committed.items():
+        if before.best is Best.UNCHECKED:
+            continue
+        now = current.get(name)
+        if now is None:
+            regressions.append(f"{name} was {before.value:g}, and now has no case")
+        elif _measure_error(now) - _measure_error(before) > before.tolerance + rounding_error:
+            regressions.append(f"{name} went from {before.value:g} to {now.value:g} (tolerance {before.tolerance:g})")
+    return regressions
+
+
+def _measure_error(summary: Summary) -> float:
+    if summary.best is Best.ONE:
+        return abs(summary.value - 1)
+    return -summary.value if summary.best is Best.HIGH else summary.value
+
+
+def format_table(current: Mapping[str, Summaries], committed: Mapping[str, Summaries]) -> str:
+    """Format a Markdown table in which each committed figure follows the current one in parentheses."""
+    lines = [["Data", *map(str.capitalize, _COLUMNS), "Other figures"]]
+    for row, summaries in current.items():
+        cells = {name: f"{summary.value:.2f}" for name, summary in summaries.items()}
+        for name, before in committed.get(row, {}).items():
+            if before.best is not Best.UNCHECKED:
+                cells[name] = f"{cells.get(name, '-')} ({before.value:.2f})"
+        others = "; ".join(f"{name} {cell}" for name, cell in cells.items() if name not in _COLUMNS)
+        lines.append([row, *(cells.get(name, "-") for name in _COLUMNS), others])
+    widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
+    widths[-1] = len(lines[0][-1])
+    lines.insert(1, ["-" * width for width in widths])
+    return "".join(f"| {' | '.join(map(str.ljust, line, widths))} |\n" for line in lines)
+
+
+def read_results() -> dict[str, dict[str, Summary]]:
+    """Return the committed figures by row and name."""
+    return msgspec.json.decode(RESULTS.read_bytes(), type=dict[str, dict[str, Summary]])
+
+
+def write_results(results: Mapping[str, Summaries]) -> None:
+    """Replace the committed figures, and the table in the documentation."""
+    RESULTS.write_bytes(msgspec.json.format(msgspec.json.encode(results, order="deterministic"), indent=1) + b"\n")
+    PAGE.write_text(render_page(read_results()), encoding="utf-8")
+
+
+def render_page(results: Mapping[str, Summaries]) -> str:
+    """Return the page of the documentation with these results."""
+    introduction = PAGE.read_text(encoding="utf-8").partition(_TABLE_MARKER)[0]
+    return f"{introduction}{_TABLE_MARKER}\n{format_table(results, {})}"

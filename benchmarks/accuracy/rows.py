@@ -1,0 +1,19 @@
+"""All rows of the scorecard."""
+
+from typing import Final
+
+from benchmarks.accuracy import functions, services
+from benchmarks.accuracy.results import Summaries, summarize
+from benchmarks.accuracy.scoring import ScorecardRow
+
+ROWS: Final = (
+    *services.ROWS,
+    *functions.ROWS,
+)
+
+
+def measure_row(row: ScorecardRow) -> Summaries:
+    """Measure a recording once, or a simulation with each of its seeds."""
+    if not row.seeds:
+        return summarize([row.measure()])
+    return summarize([row.measure(seed) for seed in row.seeds])

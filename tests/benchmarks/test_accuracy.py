@@ -1,0 +1,75 @@
+"""The scorecard's figures and tolerances, on worked examples."""
+
+import numpy as np
+import pandas as pd
+import pytest
+
+from benchmarks.accuracy import results
+from benchmarks.accuracy.__main__ import main
+from benchmarks.accuracy.results import Summary, find_regressions, summarize
+from benchmarks.accuracy.rows import ROWS
+from benchmarks.accuracy.scoring import Best, Score, label_measured, label_simulated, score_pairs
+
+
+def test_scores_of_a_worked_example() -> None:
+    slowdowns = pd.DataFrame(
+        {"victim": "v", "aggressor": list("abcd"), "slowdown": [0.5, 0.2, 0.3, 0.4], "has_met": [True] * 3 + [False]}
+    )
+    estimates = pd.DataFrame(
+        [("a", "found", 0.45), ("b", "found", 0.4), ("c", "cleared", 0), ("d", "cleared", 0), ("e", "found", 0.3)],
+        columns=["aggressor", "verdict", "slowdown"],
+    )
+    estimates = estimates.assign(victim="v", low=estimates["slowdown"] - 0.1, high=estimates["slowdown"] + 0.1)
+    usage = pd.DataFrame({"node": "n", "workload": list("vab"), "pod": list("vab"), "cpu_cores": [1, 3, 2]})
+
+    scores = score_pairs(estimates, label_simulated(slowdowns, list("vabcde")), usage)
+
+    assert {name: score.value for name, score in scores.items()} == pytest.approx(
+        {
+            "precision": 2 / 3,
+            "recall": 2 / 3,
+            "size": (0.9 + 2) / 2,
+            "coverage": 1 / 2,
+            "wrong acquittals": 1,
+            "naive precision": 1 / 2,
+            "naive recall": 1 / 3,
+        }
+    )
+    assert summarize([scores])["recall"].tolerance == 0.3333
+
+
+def test_an_uncertain_measurement_is_no_target() -> None:
+    measured = pd.DataFrame({"victim": "v", "aggressor": list("abc"), "slowdown": 0.3, "low": [0.1, 0.01, -0.1]})
+    truth = label_measured(measured)
+    assert list(truth["is_target"]) == [True, False, False]
+    assert list(truth["is_harmful"]) == [True, True, False]
+
+
+def test_the_tolerance_of_a_simulation_is_two_standard_errors() -> None:
+    runs = [{"recall": Score(value, Best.HIGH)} for value in (0.7, 0.9, np.nan)]
+    assert summarize(runs) == {"recall": Summary(0.8, Best.HIGH, 0.2)}
+
+
+@pytest.mark.parametrize(
+    ("best", "tolerated", "worse"), [(Best.HIGH, 0.7, 0.69), (Best.LOW, 0.9, 0.91), (Best.ONE, 1.3, 1.31)]
+)
+def test_a_figure_may_fall_by_its_committed_tolerance(best: Best, tolerated: float, worse: float) -> None:
+    committed = {"figure": Summary(0.8, best, 0.1)}
+    assert not find_regressions({"figure": Summary(tolerated, best, 0.0)}, committed)
+    assert find_regressions({"figure": Summary(worse, best, 9.0)}, committed)
+    assert find_regressions({}, committed)
+
+
+def test_every_row_has_committed_results_and_the_documentation_shows_them() -> None:
+    committed = results.read_results()
+    assert set(committed) == {row.name for row in ROWS}
+    assert results.PAGE.read_text(encoding="utf-8") == results.render_page(committed)
+
+
+@pytest.mark.slow
+def test_names_the_rows_that_lack_their_input(monkeypatch, tmp_path, capsys) -> None:
+    monkeypatch.setenv("COLOCATION_SHARED", str(tmp_path))
+    assert main(["--jobs", "1", "servicesim", "recorded: two cores"]) == 0
+    output = capsys.readouterr().out
+    assert "Left out: services: servicesim needs tools/servicesim.py" in output
+    assert "| services, recorded: two cores" in output

@@ -1,0 +1,7 @@
+"""The checkout, and the directory of the inputs that are not part of it."""
+
+import os
+from pathlib import Path
+
+REPOSITORY = Path(__file__).resolve().parents[2]
+SHARED = Path(os.environ.get("COLOCATION_SHARED", REPOSITORY.parent / "shared"))
