@@ -67,6 +67,7 @@ nav:
       - project/ARCHITECTURE.md
       - adr/README.md
   - Reference:
+      - reference/stability.md
       - reference/commands.md
       - reference/python.md
       - reference/settings.md

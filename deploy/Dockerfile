@@ -4,7 +4,8 @@ FROM python:3.11-slim AS requirements
 WORKDIR /src
 COPY pyproject.toml ./
 RUN python -c "import tomllib; project = tomllib.load(open('pyproject.toml', 'rb'))['project']; \
-print(*project['dependencies'], sep='\n')" > requirements.txt
+extras = project['optional-dependencies']; \
+print(*project['dependencies'], *extras['aws'], *extras['azure'], *extras['google'], sep='\n')" > requirements.txt
 
 FROM python:3.11-slim AS dependencies
 WORKDIR /src

@@ -87,6 +87,10 @@ bootstrap:
     requests: {cpu: 10m, memory: 96Mi}
     limits: {memory: 256Mi}
 
+serviceAccount:
+  # For the account that reads Prometheus: the cloud identity with which it logs in to a hosted service.
+  annotations: {}
+
 # These values apply to all pods.
 podAnnotations: {}
 podLabels: {}

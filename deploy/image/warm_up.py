@@ -11,6 +11,9 @@ import tempfile
 PACKAGES = ("pipeline", "featurestore", "rules", "jobs", "colocation_advisor")
 #: Libraries that the advisor imports only inside functions.
 LAZY_IMPORTS = (
+    "azure.identity",
+    "botocore.session",
+    "google.auth.transport.requests",
     "ortools.sat.python.cp_model",
     "uvicorn.protocols.http.httptools_impl",
 )

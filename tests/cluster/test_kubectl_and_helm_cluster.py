@@ -4,7 +4,6 @@ import json
 import os
 import subprocess
 from collections.abc import Iterator, Mapping, Sequence
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -148,27 +147,20 @@ def _writer_claim(cluster: Cluster, namespace: str) -> dict[str, Any]:
     [
         ("advisor", "mode=prefer"),
         ("colocation-advisor", "persistence.existingClaim=colocation-advisor"),
-        ("advisor", "fullnameOverride=renamed"),
     ],
 )
-def test_the_history_survives_an_upgrade_from_the_first_chart_and_a_reinstallation(
+def test_the_history_survives_an_upgrade_and_a_reinstallation(
     cluster: Cluster, namespace: str, release: str, value: str
 ) -> None:
     def helm(command: str, *arguments: str) -> str:
         return _run(cluster, "helm", command, release, *arguments, "-n", namespace)
 
     chart = str(DEPLOY / "chart")
-    helm("install", str(Path(__file__).parent / "chart-0.1"), "--create-namespace", "--set", "storage=50Gi")
+    helm("install", chart, "--create-namespace", "--set", "persistence.size=50Gi")
     try:
         [old] = cluster.call("GET", PATHS["PersistentVolumeClaim"].replace(SYSTEM, namespace))[1]["items"]
-        for options, advice in (
-            ((), "set persistence.size"),
-            (("--reuse-values",), "set image.repository"),
-            (("--set", "persistence.existingClaim=other"), "would delete the claim"),
-            (("--set", "persistence.storageClass=other"), "cannot be changed"),
-        ):
-            with pytest.raises(AssertionError, match=advice):
-                helm("upgrade", chart, *options)
+        with pytest.raises(AssertionError, match="cannot be changed"):
+            helm("upgrade", chart, "--set", "persistence.storageClass=other")
         assert len(json.loads(helm("history", "-o", "json"))) == 1, "a rejected upgrade changes nothing"
 
         helm("upgrade", chart, "--set", value)
@@ -181,7 +173,7 @@ def test_the_history_survives_an_upgrade_from_the_first_chart_and_a_reinstallati
         helm("uninstall", "--ignore-not-found")
 
 
-@pytest.mark.parametrize("were_installed", [False, True], ids=["new cluster", "after chart 0.2"])
+@pytest.mark.parametrize("were_installed", [False, True], ids=["new cluster", "installed by other software"])
 def test_stream_definitions_come_with_the_feature_and_then_stay(
     cluster: Cluster, namespace: str, were_installed: bool
 ) -> None:

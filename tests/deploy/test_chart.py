@@ -174,16 +174,22 @@ def test_an_existing_claim_replaces_the_charts_own() -> None:
         ("existingSecret=keys,prometheus.tokenKey=a/b", "prometheus/tokenKey"),
         ("prometheus.url=http://a,settings.clusters[0].prometheus.url=http://b", "set only prometheus/url"),
         ("settings.store.path=/tmp/history.duckdb", "settings/store/path"),
-        # The forms of chart 0.1 name their replacement.
-        ("image=advisor:1", "image/repository"),
-        ("storage=50Gi", "persistence/size"),
-        ("settings=[advice]", "YAML map"),
+        ("image=advisor:1", "image"),
+        ("settings=[advice]", "settings"),
     ],
 )
 def test_invalid_values_are_rejected_by_name(setting: str, expected_name: str) -> None:
     result = helm_template({}, "--set", setting)
     assert result.returncode != 0
     assert expected_name in result.stderr.replace(".", "/")
+
+
+@pytest.mark.parametrize(("mode", "suffix"), [("observe", ""), ("scan", "-scan")])
+def test_only_the_account_that_reads_prometheus_gets_the_cloud_identity(mode: str, suffix: str) -> None:
+    objects = render(mode=mode, prometheus={"url": "http://a"}, serviceAccount={"annotations": {"role": "reader"}})
+    accounts = [item["metadata"] for item in objects if item["kind"] == "ServiceAccount"]
+    annotations = {account["name"]: account["annotations"] for account in accounts if "annotations" in account}
+    assert annotations == {f"advisor-colocation-advisor{suffix}": {"role": "reader"}}
 
 
 def test_a_digest_and_a_large_number_are_written_as_kubernetes_expects() -> None:
@@ -196,7 +202,7 @@ def test_a_digest_and_a_large_number_are_written_as_kubernetes_expects() -> None
 def test_every_value_has_a_schema() -> None:
     schema = json.loads((CHART / "values.schema.json").read_text())
     values = yaml.safe_load((CHART / "values.yaml").read_text())
-    assert set(schema["properties"]) == {*values, "global", "replicas", "storage"}
+    assert set(schema["properties"]) == {*values, "global", "replicas"}
     assert set(schema["properties"]["features"]["properties"]) == set(values["features"])
 
 

@@ -3,15 +3,7 @@
 {{- end }}
 
 {{/*
-"true" if this release owns a claim with the chart's name. Chart 0.1 used that name whatever the release was called.
-*/}}
-{{- define "advisor.ownsUnprefixedClaim" -}}
-{{- $claim := lookup "v1" "PersistentVolumeClaim" .Release.Namespace .Chart.Name }}
-{{- if eq (dig "metadata" "annotations" "meta.helm.sh/release-name" "" $claim) .Release.Name }}true{{ end }}
-{{- end }}
-
-{{/*
-The prefix of all object names. A release that started with chart 0.1 keeps its names, and so its Secrets and addresses.
+The prefix of all object names.
 The limit of 41 characters leaves room for the suffix of a CronJob, whose name can have 52.
 
 Every template starts with this name, so invalid values are reported here, before they can cause an obscure error.
@@ -21,8 +13,6 @@ Every template starts with this name, so invalid values are reported here, befor
 {{- $name := include "advisor.name" . }}
 {{- if .Values.fullnameOverride }}
 {{- $name = .Values.fullnameOverride }}
-{{- else if and (not .Values.nameOverride) (include "advisor.ownsUnprefixedClaim" .) }}
-{{- $name = .Chart.Name }}
 {{- else if contains $name .Release.Name }}
 {{- $name = .Release.Name }}
 {{- else }}
@@ -35,13 +25,7 @@ Every template starts with this name, so invalid values are reported here, befor
 {{- end }}
 
 {{- define "advisor.claimName" -}}
-{{- if .Values.persistence.existingClaim }}
-{{- .Values.persistence.existingClaim }}
-{{- else if include "advisor.ownsUnprefixedClaim" . }}
-{{- .Chart.Name }}
-{{- else }}
-{{- include "advisor.fullname" . }}
-{{- end }}
+{{- .Values.persistence.existingClaim | default (include "advisor.fullname" .) }}
 {{- end }}
 
 {{- define "advisor.labels" -}}
@@ -54,7 +38,7 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 
 {{/*
 The labels that select the pods of a component. Takes (list ROOT COMPONENT).
-Selectors are immutable, so objects that are named as in chart 0.1 keep its selector, which has no instance.
+Under the default name, which the Kustomize manifests use too, the selector has no instance.
 */}}
 {{- define "advisor.selectorLabels" -}}
 {{- $root := first . -}}
@@ -81,6 +65,16 @@ labels:
 name: {{ last . }}
 labels:
   {{- include "advisor.labels" (first .) | nindent 2 }}
+{{- end }}
+
+{{/* The annotations of a service account that reads Prometheus. */}}
+{{- define "advisor.cloudIdentity" -}}
+{{- with (.Values.serviceAccount | default dict).annotations }}
+  annotations:
+    {{- range $key, $value := . }}
+    {{ $key }}: {{ $value | quote }}
+    {{- end }}
+{{- end }}
 {{- end }}
 
 {{/* The address of the web UI. */}}

@@ -1,26 +1,10 @@
 {{/* Checks that values.schema.json cannot express, or not with a useful message. */}}
 {{- define "advisor.validate" -}}
 {{- $errors := list }}
-{{- if kindIs "string" .Values.image }}
-{{- $errors = append $errors "image is no longer a string: set image.repository and image.tag" }}
-{{- end }}
-{{- if hasKey .Values "storage" }}
-{{- $errors = append $errors "storage was renamed: set persistence.size" }}
-{{- end }}
-{{- if kindIs "string" .Values.settings }}
-{{- $errors = append $errors "settings is no longer TOML text: set mode, prometheus.url and clusterName, and write other settings as a YAML map (see values.yaml)" }}
-{{- end }}
-{{- if not .Values.persistence }}
-{{- $errors = append $errors "persistence is missing: if you used --reuse-values, use --reset-then-reuse-values" }}
-{{- else if not (and .Values.ingress .Values.dashboards .Values.prometheusRule) }}
-{{- $errors = append $errors "ingress, dashboards or prometheusRule is missing: if you used --reuse-values, use --reset-then-reuse-values" }}
-{{- end }}
-{{- if not $errors }}
 {{- /* Helm deletes a value that is set to null, including its default. */}}
-{{- range list "mode" "prometheus" "openwhisk" "clusterName" "image" "replicaCount" "webhook" "bootstrap" "certificates" "schedule" "features" "streams" }}
+{{- range list "mode" "prometheus" "openwhisk" "clusterName" "image" "replicaCount" "webhook" "bootstrap" "certificates" "schedule" "features" "streams" "persistence" "ingress" "dashboards" "prometheusRule" }}
 {{- if not (hasKey $.Values .) }}
 {{- $errors = append $errors (printf "%s must not be null" .) }}
-{{- end }}
 {{- end }}
 {{- end }}
 {{- if not $errors }}

@@ -6,6 +6,7 @@ apiVersion: v1
 kind: ServiceAccount
 metadata:
   {{- include "advisor.metadata" (list $ $account) | nindent 2 }}
+  {{- if eq $account $name }}{{ include "advisor.cloudIdentity" $ }}{{ end }}
 automountServiceAccountToken: false
 ---
 apiVersion: rbac.authorization.k8s.io/v1

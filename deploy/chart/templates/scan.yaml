@@ -32,6 +32,7 @@ apiVersion: v1
 kind: ServiceAccount
 metadata:
   {{- include "advisor.metadata" (list $ (print $name "-scan")) | nindent 2 }}
+  {{- include "advisor.cloudIdentity" $ }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
