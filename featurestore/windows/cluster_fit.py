@@ -10,13 +10,14 @@ import pandas as pd
 from featurestore.array_types import Floats
 from featurestore.finding_records import Cause
 from featurestore.verdicts import Signal
-from featurestore.windows.latency.design import Overlaps, build_design
+from featurestore.windows.latency.design import build_design
 from featurestore.windows.latency.regression import add_other_slowdowns, fit_window_victim
 from featurestore.windows.latency.shared_slowness import SharedSlowness
 from featurestore.windows.load import node_causes
 from featurestore.windows.load.cpu_inflation import estimate_cpu_inflation
 from featurestore.windows.load.curve import LoadFit, fit_load
 from featurestore.windows.panel.exposure import Activity
+from featurestore.windows.panel.overlaps import Overlaps
 from featurestore.windows.panel.panel import Panel
 from featurestore.windows.panel.signals import (
     SignalRows,

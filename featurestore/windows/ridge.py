@@ -12,7 +12,7 @@ import numpy as np
 from scipy import linalg, optimize
 
 from featurestore.array_types import Floats, Ints
-from featurestore.windows.latency.comparisons import MAX_PERSISTENCE, MIN_NOISE_SD, summing
+from featurestore.windows.least_squares import MAX_PERSISTENCE, MIN_NOISE_SD, summing
 
 
 @dataclass(frozen=True, slots=True)

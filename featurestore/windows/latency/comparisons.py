@@ -26,12 +26,21 @@ from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
-from scipy import linalg, optimize, sparse
-from scipy.sparse.linalg import splu
+from scipy import linalg, optimize
 
 from featurestore.array_types import Floats, Ints, Mask, Singles
 from featurestore.numeric.linalg import Cholesky
 from featurestore.windows.latency.noise import Whitener, find_gaps, fit_noise_model
+from featurestore.windows.least_squares import (
+    MAX_PERSISTENCE,
+    MIN_NOISE_SD,
+    averaging,
+    build_effect_remover,
+    indicator,
+    measure_skew,
+    penalize_coincidence,
+    summing,
+)
 from featurestore.windows.types import RESOURCES, SD_PER_MAD, USAGE_ERROR, WindowDesign
 
 #: Residuals of the changes beyond this many standard deviations are down-weighted.
@@ -44,10 +53,6 @@ _COVARIATE_SD = 1.0
 _HARDWARE_SD = 0.3
 #: Prior standard deviation of a slowdown in the rough fit that estimates the noise.
 _SLOWDOWN_SD = 0.5
-#: The noise of a log latency is assumed to be at least this large.
-MIN_NOISE_SD = 0.02
-#: The largest correlation of the noise between consecutive windows.
-MAX_PERSISTENCE = 0.95
 #: Before any data is seen, replicas are expected to differ by this much in log latency for unknown reasons.
 _POD_SD = 0.12
 #: That guess has the weight of this many pods.
@@ -332,37 +337,6 @@ def estimate_inflation(estimates: list[ComparisonResult], usable: Mask) -> tuple
     return inflation * penalize_coincidence(blocks), blocks
 
 
-def measure_skew(error: Floats) -> Floats:
-    """Return what to add to log latencies with these errors, so that a fit describes the mean latency.
-
-    Users see that mean, and slow windows raise it more than the mean of its logarithm.
-    """
-    capped_error = np.minimum(error, 1.0)
-    skew: Floats = np.expm1(capped_error) - capped_error
-    return skew - float(skew.mean())
-
-
-def penalize_coincidence(blocks: Floats) -> Floats:
-    """Return the factor on the variance of an effect that was seen in so few blocks that it may be a coincidence."""
-    return 1 + 1 / np.maximum(blocks, 1.0)
-
-
-def build_effect_remover(pod: Ints, window: Ints) -> Callable[[Floats], Floats]:
-    """Return a function that removes pod and window effects from columns. Both are numbered from 0, shape (n,)."""
-    dummies = sparse.hstack([_indicator(window), _indicator(pod)], format="csr")
-    transposed = dummies.T
-    # The normal equations determine only differences between pods, so a tiny ridge selects one solution.
-    normal = (transposed @ dummies).astype(np.float64)
-    normal.setdiag(normal.diagonal() + 1e-5)
-    solve = splu(normal, diag_pivot_thresh=0, options={"SymmetricMode": True}).solve
-
-    def remove_effects(columns: Floats) -> Floats:
-        effects: Floats = dummies @ solve(transposed @ columns).astype(columns.dtype)
-        return np.subtract(columns, effects, out=effects)
-
-    return remove_effects
-
-
 def compare_replicas(design: WindowDesign, covariates: Floats) -> Comparison:
     """Build the comparison between replicas, which removes pod and window effects."""
     window = design.window_index
@@ -391,14 +365,14 @@ def compare_over_time(design: WindowDesign, covariates: Floats) -> Comparison:
     windows, window = np.unique(design.window, return_inverse=True)
     pod_mean = averaging(design.pod)
     window_mean = averaging(window)
-    pod_shares = window_mean @ _indicator(design.pod)
+    pod_shares = window_mean @ indicator(design.pod)
 
     def transform(columns: Floats) -> Floats:
         means: Floats = window_mean @ columns - pod_shares @ (pod_mean @ columns)
         return means
 
     common = np.hstack([design.peers, design.placebos])
-    window_shares = pod_mean @ _indicator(window)
+    window_shares = pod_mean @ indicator(window)
     common = common - pod_shares @ (window_shares @ common)
     # A new series starts where all pods were replaced.
     has_previous_row = np.isfinite(find_gaps(design.pod, design.window))
@@ -444,8 +418,8 @@ def compare_pods(design: WindowDesign) -> Comparison:
     pod_mean = averaging(design.pod)
     window_mean = averaging(window)
     # A pod is compared only with those that ran at the same time, because a new version changes the latency.
-    window_shares = pod_mean @ _indicator(window)
-    pod_shares = window_shares @ (window_mean @ _indicator(design.pod))
+    window_shares = pod_mean @ indicator(window)
+    pod_shares = window_shares @ (window_mean @ indicator(design.pod))
     has_peers = 1 - pod_shares.diagonal()
     pods = np.flatnonzero(has_peers > 0.2)
 
@@ -453,7 +427,7 @@ def compare_pods(design: WindowDesign) -> Comparison:
         differences: Floats = pod_mean @ columns - window_shares @ (window_mean @ columns)
         return differences[pods]
 
-    hardware = np.hstack([_indicator(codes).toarray() for codes in design.node_classes])
+    hardware = np.hstack([indicator(codes).toarray() for codes in design.node_classes])
     noise = 1 + pod_mean.power(2) @ design.noise
     first_rows = np.searchsorted(design.pod, pods)
     return Comparison(
@@ -474,21 +448,3 @@ def compare_pods(design: WindowDesign) -> Comparison:
 def _weigh_equally(y: Floats) -> Floats:
     variance = max(y.var(), 1e-6)
     return np.full(len(y), 1 / variance)
-
-
-def _indicator(group: Ints) -> sparse.csr_array:
-    """Return the matrix with a 1 in each row at the column of its group, shape (n, n_groups)."""
-    ones = np.ones(len(group), np.float32)
-    row_starts = np.arange(len(group) + 1)
-    return sparse.csr_array((ones, group, row_starts))
-
-
-def summing(group: Ints, weight: Floats) -> sparse.csc_array:
-    """Return the matrix that computes the weighted sum of each group's rows, shape (n_groups, n)."""
-    column_starts = np.arange(len(group) + 1)
-    return sparse.csc_array((weight.astype(np.float32), group, column_starts))
-
-
-def averaging(group: Ints) -> sparse.csc_array:
-    """Return the matrix that computes the mean of each group's rows, shape (n_groups, n)."""
-    return summing(group, 1 / np.bincount(group)[group])

@@ -1,16 +1,15 @@
 """Build the window model's regression input for one victim."""
 
-from dataclasses import dataclass
-
 import numpy as np
 
 from featurestore.array_types import Floats, Ints, Mask, Singles
 from featurestore.windows.latency.shared_slowness import SharedSlowness
-from featurestore.windows.panel.exposure import Activity, NodeExposure
+from featurestore.windows.panel.covariates import build_own_covariates, choose_block_length
+from featurestore.windows.panel.exposure import Activity
+from featurestore.windows.panel.overlaps import Overlaps, summarize_overlaps
 from featurestore.windows.panel.panel import HEAVY_USAGE, Panel
 from featurestore.windows.panel.signals import SignalRows
 from featurestore.windows.types import (
-    BUSY_ACTIVITY,
     RESOURCES,
     USAGE_ERROR,
     Neighbours,
@@ -21,15 +20,7 @@ from featurestore.windows.types import (
 
 #: An exposure is steady if it varies less than this within the victim's pods, in multiples of the busy usage.
 _MIN_VARIATION = 0.08
-#: See `Overlaps.has_contrast`.
-_MANY_NODES = 4
 
-#: Errors are clustered in about this many blocks of time.
-_BLOCKS = 24
-#: A block has at least this many windows.
-_MIN_BLOCK_WINDOWS = 3
-#: Otherwise it lasts at most this long.
-_MAX_BLOCK_S = 7_200.0
 
 #: Prior standard deviation of a workload's effect from any node.
 _PLACEBO_SD = 0.1
@@ -39,31 +30,6 @@ _WIDE_PLACEBO_SD = 0.2
 _NARROW_PLACEBO_SD = 0.04
 #: Workloads that were never neighbours get a placebo while there are fewer than this many.
 _MAX_PLACEBOS = 50
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Overlaps:
-    """The overlap of one victim with each of the N workloads with which it shared a node. Shapes are (N,).
-
-    Attributes:
-        workload: Workload codes, ascending.
-        windows: Number of the victim's rows next to the workload.
-        minutes: The time for which they shared a node, summed over the victim's pods.
-        exposure: Sum of the workload's activity over these rows.
-        affected_share: Share of the victim's requests that ran next to the busy workload.
-        burst_windows: Mean number of consecutive rows in which it was busy.
-        has_contrast: Whether the victim ran on many nodes with it, and on many without it.
-        last_window: The last window in which they shared one.
-    """
-
-    workload: Ints
-    windows: Ints
-    minutes: Floats
-    exposure: Floats
-    affected_share: Floats
-    burst_windows: Floats
-    has_contrast: Mask
-    last_window: Ints
 
 
 def build_design(
@@ -132,12 +98,6 @@ def build_design(
     return design, overlaps
 
 
-def choose_block_length(panel: Panel) -> int:
-    """Return `WindowDesign.windows_per_block`."""
-    windows = min(panel.n_windows // _BLOCKS, int(_MAX_BLOCK_S / panel.window_s))
-    return max(windows, _MIN_BLOCK_WINDOWS)
-
-
 def _choose_neighbours(overlaps: Overlaps, usage: Floats, limit: int) -> Ints:
     """Return the positions of the neighbours that used the most next to the victim, ascending."""
     heaviest_usage = np.fmax.reduce(usage, axis=1)
@@ -161,72 +121,6 @@ def _find_varying(exposure: Singles, pod: Ints, shared_windows: Ints) -> Mask:
     variation = (within_pods - errors).reshape(-1, len(RESOURCES))
     varies: Mask = variation > _MIN_VARIATION**2 * shared_windows[:, None]
     return varies
-
-
-def summarize_overlaps(panel: Panel, activity: Activity, signal: SignalRows, nearby: NodeExposure) -> Overlaps:
-    """Sum the entries of `nearby`, which has one for each neighbour and each row next to it, in that order."""
-    pods = nearby.pods
-    row = pods.indices
-    first = pods.indptr[:-1]
-    windows = np.diff(pods.indptr).astype(np.int64)
-    neighbour = np.arange(len(windows)).repeat(windows)
-    panel_row = signal.rows[row]
-    n_used = np.maximum(activity.is_used[nearby.workload].sum(axis=1), 1)
-    mean_activity = nearby.activity @ np.ones(len(RESOURCES), np.float32) / n_used[neighbour]
-
-    def total(values: Floats | Singles | Mask) -> Floats:
-        return np.add.reduceat(values, first, dtype=np.float64)
-
-    shared_presence = panel.presence[panel_row] * np.minimum(pods.data, 1)
-    minutes = total(shared_presence) * panel.window_s / 60
-    last_window = np.maximum.reduceat(panel.window[panel_row], first)
-    work = signal.measure_work(panel).astype(np.float64)
-    is_busy = mean_activity >= BUSY_ACTIVITY
-    affected_share = total(work[row] * is_busy) / work.sum()
-
-    is_next_row = np.diff(row, prepend=-2) == 1
-    is_same_neighbour = np.diff(neighbour, prepend=-1) == 0
-    follows_busy_row = np.roll(is_busy, 1) & is_next_row & is_same_neighbour
-    n_bursts = total(is_busy & ~follows_busy_row).clip(min=1)
-    n_busy_rows = total(is_busy).clip(min=1)
-
-    has_met = np.zeros((len(windows), len(panel.nodes)), bool)
-    has_met[neighbour, panel.node[panel_row]] = True
-    victim_nodes = np.unique(panel.node[signal.rows])
-    nodes_with = has_met.sum(axis=1)
-    nodes_without = len(victim_nodes) - nodes_with
-    has_contrast = np.minimum(nodes_with, nodes_without) >= _MANY_NODES
-    return Overlaps(
-        workload=nearby.workload,
-        windows=windows,
-        minutes=minutes,
-        exposure=total(mean_activity),
-        affected_share=affected_share,
-        burst_windows=n_busy_rows / n_bursts,
-        last_window=last_window.astype(np.int64),
-        has_contrast=has_contrast,
-    )
-
-
-def build_own_covariates(panel: Panel, rows: Ints, own_io: Singles) -> dict[Part, Floats]:
-    """Return the victim's own causes of slowness. Its CPU usage is not one, because interference increases it.
-
-    `own_io` is the activity that counts as load besides the requests, shape (n, k).
-    """
-    rate = panel.request_rate[rows].astype(np.float64)
-    if np.isfinite(rate).any():
-        rate[np.isnan(rate)] = np.nanmean(rate)
-    rate = np.nan_to_num(rate)
-    busy_rate = max(np.quantile(rate, 0.9), 1e-9)
-    load = np.column_stack([rate / busy_rate, own_io])
-    load[:, 1:] /= panel.presence[rows, None]
-    throttled = np.nan_to_num(panel.throttled[rows].astype(np.float64))
-    warm_up = panel.warm_up[rows, None].astype(np.float64)
-    # Each cause gets several increasing curves, because the shape of its effect is unknown.
-    load_curves = np.hstack([load, load**2])
-    saturating = np.log1p(4 * throttled) / 2
-    throttling_curves = np.column_stack([throttled, saturating, throttled**2])
-    return {Part.OWN_LOAD: load_curves, Part.CPU_LIMIT: throttling_curves, Part.WARM_UP: warm_up ** [1, 3]}
 
 
 def _build_placebos(

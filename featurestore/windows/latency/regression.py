@@ -21,7 +21,6 @@ from scipy.sparse.csgraph import connected_components
 from featurestore.array_types import Floats, Mask
 from featurestore.windows.latency.comparisons import (
     ComparisonResult,
-    averaging,
     compare_over_time,
     compare_pods,
     compare_replicas,
@@ -31,6 +30,7 @@ from featurestore.windows.latency.comparisons import (
 from featurestore.windows.latency.posterior import SlowdownPosterior, infer_slowdowns
 from featurestore.windows.latency.prior import default_prior, sizing_prior
 from featurestore.windows.latency.screening import Screening, screen_neighbours, screen_placebos
+from featurestore.windows.least_squares import averaging
 from featurestore.windows.types import (
     OWN_CAUSES,
     RESOURCES,

@@ -13,13 +13,13 @@ import numpy as np
 from featurestore.array_types import Floats, Mask
 from featurestore.windows.latency.comparisons import (
     ComparisonResult,
-    averaging,
     compare_pods,
     compare_replicas,
     estimate_inflation,
 )
 from featurestore.windows.latency.posterior import QUIET, SYSTEMATIC_ERROR, limit_prior, update_prior
 from featurestore.windows.latency.prior import default_prior
+from featurestore.windows.least_squares import averaging
 from featurestore.windows.types import MarginalLikelihoods, Neighbours, WindowDesign
 
 #: A placebo is kept if it rises with the latency by this many standard errors.

@@ -14,8 +14,8 @@ import numpy as np
 from scipy import special
 
 from featurestore.array_types import Floats, Ints, Singles
-from featurestore.windows.latency.comparisons import averaging, build_effect_remover, measure_skew
-from featurestore.windows.latency.design import build_own_covariates, choose_block_length
+from featurestore.windows.least_squares import averaging, build_effect_remover, measure_skew
+from featurestore.windows.panel.covariates import build_own_covariates, choose_block_length
 from featurestore.windows.panel.exposure import Activity, find_heaviest
 from featurestore.windows.panel.panel import Panel
 from featurestore.windows.panel.signals import SignalRows

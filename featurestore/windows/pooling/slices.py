@@ -22,8 +22,8 @@ from featurestore.finding_records import Cause
 from featurestore.schemas import NODE_CAUSES
 from featurestore.verdicts import Signal
 from featurestore.windows.cluster_fit import ClusterFit
-from featurestore.windows.latency.comparisons import penalize_coincidence
-from featurestore.windows.latency.design import Overlaps
+from featurestore.windows.least_squares import penalize_coincidence
+from featurestore.windows.panel.overlaps import Overlaps
 from featurestore.windows.panel.panel import HEAVY_USAGE
 from featurestore.windows.panel.signals import read_pressure
 from featurestore.windows.types import (

@@ -17,9 +17,10 @@ import numpy as np
 
 from featurestore.array_types import Floats, Ints, Mask
 from featurestore.verdicts import Signal
-from featurestore.windows.latency.comparisons import MIN_NOISE_SD, penalize_coincidence, summing
-from featurestore.windows.latency.design import Overlaps, choose_block_length, summarize_overlaps
+from featurestore.windows.least_squares import MIN_NOISE_SD, penalize_coincidence, summing
+from featurestore.windows.panel.covariates import choose_block_length
 from featurestore.windows.panel.exposure import Activity, NodeExposure, find_heaviest
+from featurestore.windows.panel.overlaps import Overlaps, summarize_overlaps
 from featurestore.windows.panel.panel import Panel
 from featurestore.windows.panel.signals import SignalRows
 from featurestore.windows.ridge import fit_ridge
