@@ -134,4 +134,5 @@ def analyze(
         findings = plan_model(store, snapshot, CLUSTER, api, Policy())
     findings = replace(findings, notes=notes + findings.notes)
     plots = read_plots(snapshot, CLUSTER)
-    return Result(ScanResult(findings, "DataFrame", plots, rows, to_frame(snapshot["pairs"])))
+    pairs = to_frame(snapshot["pairs"]).merge(to_frame(snapshot["window_pairs"]), on=["victim", "aggressor"])
+    return Result(ScanResult(findings, "DataFrame", plots, rows, pairs))

@@ -66,6 +66,9 @@ class NoisyNeighbourModel(_PairEstimator):
     Attributes:
         pairs_: One row per ``victim`` and ``aggressor`` that shared a node, with the ``verdict``, its ``reason``,
             the ``slowdown``, its 90 % interval from ``low`` to ``high``, and the ``probability`` of interference.
+            The ``signal`` says what rose by that fraction: the ``latency`` or, for ``cpu_pressure`` and
+            ``io_pressure``, the time spent running or waiting. Only the latter have ``added_wait``, in seconds of
+            waiting per CPU second. It says nothing about latency.
         workloads_: One row per workload, which says whether it was ``assessed``, or else the ``reason``.
 
     Examples:

@@ -14,7 +14,18 @@ from featurestore.finding_records import Action
 from featurestore.findings.records import Finding, NoisyNeighbour
 from jobs.runtime.json_conversion import to_jsonable
 
-PAIR_COLUMNS = ["victim", "aggressor", "verdict", "reason", "slowdown", "low", "high", "probability"]
+PAIR_COLUMNS = [
+    "victim",
+    "aggressor",
+    "verdict",
+    "reason",
+    "signal",
+    "slowdown",
+    "low",
+    "high",
+    "probability",
+    "added_wait",
+]
 _CAUSE_COLUMNS = ["cause", "victims", "node", "related", "slowdown", "latency_cost_s_per_day", "periods", "detail"]
 
 
@@ -85,7 +96,9 @@ class Result:
 
 def select_pairs(pairs: pd.DataFrame) -> pd.DataFrame:
     """Return the public columns of a pair table, sorted by victim and aggressor."""
-    return pairs.reindex(columns=PAIR_COLUMNS).sort_values(["victim", "aggressor"], ignore_index=True)
+    pairs = pairs.reindex(columns=PAIR_COLUMNS)
+    pairs["signal"] = pairs["signal"].astype(object).fillna("activations")
+    return pairs.sort_values(["victim", "aggressor"], ignore_index=True)
 
 
 def _tabulate(findings: Iterable[Finding], columns: Sequence[str]) -> pd.DataFrame:

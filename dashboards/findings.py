@@ -7,6 +7,7 @@ from dashboards.panels import Query, heat_map_panel, merge_replicas, stat_panel,
 
 _VICTIMS = f'{CLUSTER}, victim=~"($namespace)(/.*)?"'
 _IN_NAMESPACE = f'{CLUSTER}, victim_namespace=~"$namespace"'
+_WITHOUT_WAITING = 'unless on (cluster, victim, aggressor) colocation_pair_signal_info{signal=~".+_pressure"}'
 _NO_NEIGHBOUR = "No noisy neighbour is open. The workloads dashboard shows what was assessed."
 _NO_COST = "No open noisy neighbour has a known cost, which needs a latency metric."
 _NO_PAIR = "No pair has shared a node for long enough."
@@ -23,7 +24,7 @@ def _other_causes(name: str) -> str:
 
 
 def _pairs(name: str) -> str:
-    selector = f'colocation_pair_{name}{{{_VICTIMS}, node_type=""}}'
+    selector = f'colocation_pair_{name}{{{_VICTIMS}, node_type=""}} {_WITHOUT_WAITING}'
     return merge_replicas(selector, "cluster", "victim", "aggressor", "verdict")
 
 
@@ -88,6 +89,14 @@ def findings() -> Dashboard:
             empty=_NO_COST,
         ),
         table_panel(
+            "Who makes whom wait",
+            "The open noisy neighbours that were found from pressure. Waiting is not latency.",
+            Query(_neighbours("added_wait_ratio"), "wait per CPU second"),
+            units={"wait per CPU second": "s"},
+            width=24,
+            empty="No open finding rests on pressure.",
+        ),
+        table_panel(
             "Other causes",
             "Slowdowns from a node, or from a workload's own limit, load or backend.",
             Query(_other_causes("slowdown_ratio"), "slowdown"),
@@ -96,12 +105,13 @@ def findings() -> Dashboard:
             empty="No slowdown with another cause than a neighbour is open.",
         ),
     )
+    found = f'colocation_pair_slowdown_ratio{{{_VICTIMS}, verdict="found"}}'
     by_status = merge_replicas(f"colocation_pairs{{{CLUSTER}}}", "cluster", "status")
     evidence = (
         heat_map_panel(
             "Victim by aggressor",
             "Slowdown of the victim (row) while the aggressor (column) runs on its node, for the verdict found.",
-            Query(f'max by (victim, aggressor) (colocation_pair_slowdown_ratio{{{_VICTIMS}, verdict="found"}})'),
+            Query(f"max by (victim, aggressor) ({found} {_WITHOUT_WAITING})"),
             row="victim",
             column="aggressor",
             unit="percentunit",
@@ -136,7 +146,7 @@ def findings() -> Dashboard:
     return build_dashboard(
         "findings",
         "Which workloads slow down which, what that costs, and the evidence.",
-        (cluster_variable(), namespace_variable("colocation_finding_slowdown_ratio", "victim")),
+        (cluster_variable(), namespace_variable("colocation_finding_first_seen_timestamp_seconds", "victim")),
         ("Cost", summary),
         ("Evidence", evidence),
         page="/",

@@ -164,6 +164,7 @@ TABLES: Mapping[str, pa.Schema] = {
         cluster=_TEXT,
         **dict.fromkeys(("id", "cause", "victim", "aggressor", "node", "state", "resolution"), pa.string()),
         **dict.fromkeys(("first_seen", "last_seen", "resolved_at"), TIME),
+        added_wait=pa.float64(),
         slowdown=pa.float64(),
         latency_cost_s_per_day=pa.float64(),
         wait_s_per_day=pa.float64(),

@@ -24,28 +24,34 @@ from featurestore.windows.pooling.slices import SliceEstimates
 
 #: For each rule of the regressions, a name in `featurestore.windows` and the value that switches it off.
 FIT_RULES: Mapping[str, tuple[str, object]] = {
-    "curvature": ("exposure.CURVATURE", 1.0),
-    "skew": ("comparisons.measure_skew", np.zeros_like),
-    "a service's own CPU inflation": ("cpu_inflation._CORRELATIONS", (2.0, 3.0)),
-    "the node's CPU inflation": ("cpu_inflation._MIN_NODE_INFLATION", np.inf),
-    "the wide placebo": ("design._WIDE_PLACEBO_SD", 0.1),
-    "the narrow placebo": ("design._NARROW_PLACEBO_SD", 0.1),
-    "outlier weights in the levels": ("comparisons._HUBER_LEVELS", np.inf),
-    "extra neighbours in the joint fit": ("regression._MIN_JOINT_NEIGHBOURS", 1),
-    "inflation as a sign of a slow node": ("nodes._MIN_INFLATION", np.inf),
-    "the crowding covariate": ("nodes._DOMINANT_SHARES", (-2.0, -1.0)),
+    "curvature": ("panel.exposure.CURVATURE", 1.0),
+    "skew": ("latency.comparisons.measure_skew", np.zeros_like),
+    "a service's own CPU inflation": ("load.cpu_inflation._CORRELATIONS", (2.0, 3.0)),
+    "the node's CPU inflation": ("load.cpu_inflation._MIN_NODE_INFLATION", np.inf),
+    "the wide placebo": ("latency.design._WIDE_PLACEBO_SD", 0.1),
+    "the narrow placebo": ("latency.design._NARROW_PLACEBO_SD", 0.1),
+    "outlier weights in the levels": ("latency.comparisons._HUBER_LEVELS", np.inf),
+    "extra neighbours in the joint fit": ("latency.regression._MIN_JOINT_NEIGHBOURS", 1),
+    "inflation as a sign of a slow node": ("load.node_causes._MIN_INFLATION", np.inf),
+    "the crowding covariate": ("load.node_causes._DOMINANT_SHARES", (-2.0, -1.0)),
     "dropping slow periods": ("cluster_fit._without_slow_nodes", lambda panel, signal, slow_nodes: signal),
-    "other services as controls": ("shared_slowness._MAX_PEERS", 0),
-    "the delay of usage": ("panel._MAX_DELAY_S", 0.0),
+    "other services as controls": ("latency.shared_slowness._MAX_PEERS", 0),
+    "the delay of usage": ("panel.panel._MAX_DELAY_S", 0.0),
 }
 #: The same for the rules that apply to the results of the regressions.
 VERDICT_RULES: Mapping[str, tuple[str, object]] = {
-    "the learned prior": ("estimator.fit_prior", lambda victim, neighbours, likelihood: default_prior(neighbours)),
-    "the sampling correction": ("estimator._SAMPLING_S", 0.0),
-    "the limit for small pods": ("prior._MAX_SLOWDOWN", 1e9),
-    "light users": ("pair_table._LIGHT_USAGE", 0.0),
-    "the tail": ("pair_table._add_tail", lambda mean, tail: mean),
-    "the load curve": ("pair_table.add_load", lambda pairs, evidence, options: pairs.assign(is_from_load=False)),
+    "the learned prior": (
+        "pooling.estimator.fit_prior",
+        lambda victim, neighbours, likelihood: default_prior(neighbours),
+    ),
+    "the sampling correction": ("pooling.estimator._SAMPLING_S", 0.0),
+    "the limit for small pods": ("latency.prior._MAX_SLOWDOWN", 1e9),
+    "light users": ("pooling.pair_table._LIGHT_USAGE", 0.0),
+    "the tail": ("pooling.pair_table._add_tail", lambda mean, tail: mean),
+    "the load curve": (
+        "pooling.pair_table.add_load",
+        lambda pairs, evidence, options: pairs.assign(is_from_load=False, load_harms=False),
+    ),
 }
 _SITUATIONS = ("slow_nodes", "overcommitted", "log_shipper", "steady")
 _FIRST_SEED = 101

@@ -261,7 +261,8 @@ class TrackedFinding(msgspec.Struct, frozen=True, kw_only=True):
         last_seen: The same for the latest such fit. Fits keep reporting a finding after it is resolved.
         resolved_at: The same for the fit that resolved it, or None while it is open.
         resolution: Why it is resolved, or None.
-        slowdown: Its slowdown when it was last reported.
+        slowdown: The rise in latency when it was last reported, or None if it rests on pressure.
+        added_wait: In that case, the added seconds of waiting per CPU second.
         latency_cost_s_per_day: Its cost in request time at that time.
         wait_s_per_day: The waiting that a noisy neighbour caused then. The two overlap, and must not be added.
     """
@@ -276,6 +277,7 @@ class TrackedFinding(msgspec.Struct, frozen=True, kw_only=True):
     last_seen: datetime
     resolved_at: datetime | None = None
     resolution: Resolution | None = None
+    added_wait: float | None = None
     slowdown: float | None = None
     latency_cost_s_per_day: float | None = None
     wait_s_per_day: float | None = None

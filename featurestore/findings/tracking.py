@@ -96,7 +96,9 @@ def _update(entry: Entry, finding: Finding | None, verdict: FixVerdict | None, u
     cost = finding.latency_cost_s_per_day
     record = replace(record, last_seen=until, slowdown=finding.slowdown, latency_cost_s_per_day=cost)
     if isinstance(finding, NoisyNeighbour):
-        record = replace(record, wait_s_per_day=finding.wait_s_per_day)
+        record = replace(record, wait_s_per_day=finding.wait_s_per_day, added_wait=finding.added_wait)
+        if finding.is_from_pressure:
+            record = replace(record, slowdown=None)
     return Entry(record, baseline)
 
 

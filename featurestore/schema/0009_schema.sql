@@ -282,7 +282,7 @@ CREATE TABLE tracked_findings (      -- TrackedFinding in featurestore/findings/
     state VARCHAR NOT NULL, first_seen TIMESTAMPTZ NOT NULL, last_seen TIMESTAMPTZ NOT NULL,
     resolved_at TIMESTAMPTZ, resolution VARCHAR, slowdown DOUBLE, latency_cost_s_per_day DOUBLE,
     baseline VARCHAR NOT NULL,                                       -- JSON of the finding before any fix
-    wait_s_per_day DOUBLE
+    wait_s_per_day DOUBLE, added_wait DOUBLE
 );
 
 CREATE TABLE time_lost (             -- what the open noisy neighbours cost; at most one row per hour

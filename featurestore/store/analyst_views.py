@@ -21,15 +21,16 @@ _OF_ACTIVE_MODEL: Final = "SEMI JOIN (FROM models WHERE active) AS m USING (mode
 #: The query of each view.
 VIEWS: Final[Mapping[str, str]] = {
     "findings": """
-        SELECT cluster, id, cause, victim, aggressor, node, state, slowdown,
+        SELECT cluster, id, cause, victim, aggressor, node, state, slowdown, added_wait,
             latency_cost_s_per_day AS time_lost_s_per_day, wait_s_per_day,
             first_seen, last_seen, resolved_at, resolution
         FROM tracked_findings ORDER BY cluster, state, time_lost_s_per_day DESC NULLS LAST, id
     """,
     "pairs": f"""
         SELECT cluster, victim, aggressor, verdict, reason, slowdown, low, high, probability,
-            coalesce(signal, 'activations') AS signal, period_start, period_end
-        FROM pairs {_OF_ACTIVE_MODEL} WHERE node_type = ''
+            coalesce(pairs.signal, 'activations') AS signal, added_wait, period_start, period_end
+        FROM pairs {_OF_ACTIVE_MODEL} LEFT JOIN window_pairs USING (model, cluster, victim, aggressor)
+        WHERE node_type = ''
     """,
     "profiles": f"""
         WITH functions AS (

@@ -21,8 +21,9 @@ from featurestore.store.database import Store
 from featurestore.training.config import MICROSECOND, to_micros
 from featurestore.training.slicing import compute_fingerprint, read_range
 from featurestore.windows.analysis import fit_slice
+from featurestore.windows.pooling.evidence import KEY
 from featurestore.windows.pooling.outdated_evidence import find_suspects
-from featurestore.windows.pooling.slices import KEY, SliceEstimates
+from featurestore.windows.pooling.slices import SliceEstimates, join_evidence
 
 #: Applies a picklable function to the windows of each slice and yields the results in order, like the built-in `map`.
 MapSlices: TypeAlias = Callable[
@@ -123,7 +124,7 @@ def fit_slices(
     """Fit the planned and the damaged slices, store each when it is done, and delete those that are not planned."""
     to_fit = [part for part in plan.wanted if part in plan.to_fit or not slices.is_intact(store, part)]
     windows = (window_queries.read_windows(store, cluster, read_range(part)) for part in to_fit)
-    empty = SliceEstimates(pd.DataFrame(), pd.DataFrame(), pd.DataFrame())
+    empty = SliceEstimates()
     progress(0, len(to_fit))
     for done, (part, estimates) in enumerate(zip(to_fit, map_slices(fit_slice, windows), strict=True), 1):
         with slices.write_lock(store):
@@ -147,30 +148,34 @@ def load_slices(store: Store, cluster: str, parts: Iterable[Slice]) -> Iterator[
         except slices.DamagedSlice as error:
             _log.warning("slice skipped", cluster=cluster, error=str(error))
             continue
-        if len(estimates.evidence) or len(estimates.workloads):
+        if len(estimates.latency) or len(estimates.waiting) or len(estimates.workloads):
             yield estimates
 
 
-def load_memory(store: Store, cluster: str, parts: Sequence[Slice], plan: SlicePlan) -> list[pd.DataFrame]:
+def load_memory(store: Store, cluster: str, parts: Sequence[Slice], plan: SlicePlan) -> list[SliceEstimates]:
     """Read the evidence on suspicious pairs from old slices, and merge the expired ones to bound their size.
 
     Requires `write_lock`.
     """
     suspects: set[tuple[str, str]] = set()
     for estimates in load_slices(store, cluster, parts):
-        suspects |= find_suspects(estimates.evidence) if len(estimates.evidence) else set()
+        suspects |= find_suspects(estimates)
 
-    def read(selected: Sequence[Slice]) -> list[pd.DataFrame]:
-        tables = (estimates.evidence for estimates in load_slices(store, cluster, selected))
-        return [table[table.set_index(_PAIR).index.isin(suspects)] for table in tables if len(table)]
+    def keep_suspects(evidence: pd.DataFrame) -> pd.DataFrame:
+        return evidence[evidence.set_index(_PAIR).index.isin(suspects)]
+
+    def keep_newest(evidence: pd.DataFrame) -> pd.DataFrame:
+        return evidence.groupby(KEY).tail(_KEPT_SLICES)
+
+    def read(selected: Sequence[Slice]) -> list[SliceEstimates]:
+        return [part.map_evidence(keep_suspects, keep_suspects) for part in load_slices(store, cluster, selected)]
 
     expired_starts = {part.since for part in plan.expired}
     expired = [part for part in parts if part.since in expired_starts]
     old = read(expired)
     if old and len(expired) > 1:
-        evidence = pd.concat(old, ignore_index=True).groupby(KEY).tail(_KEPT_SLICES)
+        estimates = join_evidence(old).map_evidence(keep_newest, keep_newest)
         merged = replace(expired[-1], fingerprint=compute_fingerprint(expired))
-        estimates = SliceEstimates(evidence, pd.DataFrame(), pd.DataFrame())
         slices.save_slice(store, cluster, merged, estimates, replaces=expired)
-        old = [evidence]
+        old = [estimates]
     return old + read([part for part in parts if part not in expired])

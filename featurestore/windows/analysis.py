@@ -19,16 +19,18 @@ from featurestore.verdicts import Verdict
 from featurestore.windows.breakdown import Question, explain_latency
 from featurestore.windows.cluster_fit import fit_cluster
 from featurestore.windows.panel.panel import build_panel
-from featurestore.windows.pooling.outdated_evidence import drop_outdated
+from featurestore.windows.pooling.latency_evidence import pool_latency
+from featurestore.windows.pooling.outdated_evidence import drop_outdated_latency, drop_outdated_waiting
 from featurestore.windows.pooling.pair_table import add_costs, add_losses, judge_pairs
 from featurestore.windows.pooling.slices import (
     SliceEstimates,
+    join_evidence,
     measure_observed_s,
-    pool_evidence,
     pool_node_causes,
     pool_workloads,
     summarize_slice,
 )
+from featurestore.windows.pooling.waiting_evidence import pool_waiting
 from featurestore.windows.types import RESOURCES, WindowOptions
 
 
@@ -97,7 +99,7 @@ def pool_slices(
     calls: Iterable[tuple[str, str]] = (),
     options: WindowOptions | None = None,
     *,
-    earlier: Sequence[pd.DataFrame] | None = None,
+    earlier: Sequence[SliceEstimates] | None = None,
 ) -> WindowAnalysis:
     """Combine the slices of a period into the result of `analyze_windows`.
 
@@ -105,7 +107,7 @@ def pool_slices(
         slices: The slices of the period, in time order.
         calls: See `analyze_windows`.
         options: Hyperparameters.
-        earlier: Evidence tables from before the period. If this is given, the result describes the present
+        earlier: Evidence from before the period. If this is given, the result describes the present
             instead of the period: it includes earlier findings, but no evidence that newer slices contradict.
     """
     if not slices:
@@ -117,29 +119,30 @@ def pool_slices(
     workloads["mean_latency_s"] = workloads["latency_sum_s"] / workloads["requests"]
     observed_s = measure_observed_s(slices).sum()
     node_causes = pool_node_causes(slices)
-    current = [part.evidence for part in slices if len(part.evidence)]
-    remembered = [_without_costs(table) for table in earlier or () if len(table)]
-    if not current and not remembered:
+    current = [table for part in slices for table in (part.latency, part.waiting) if len(table)]
+    evidence = join_evidence([*slices, *map(_without_costs, earlier or ())])
+    if evidence.latency.empty and evidence.waiting.empty:
         assessments = _to_assessments(add_losses(workloads, None, observed_s))
         return WindowAnalysis(WINDOW_ESTIMATES.empty_table(), assessments, node_causes)
 
-    rows = pd.concat(current + remembered, ignore_index=True)
     if earlier is not None:
-        rows = drop_outdated(rows)
+        evidence = evidence.map_evidence(drop_outdated_latency, drop_outdated_waiting)
     window_s = workloads["window_s"].min()
     with single_threaded_blas():
-        evidence = pool_evidence(rows)
-        pairs = judge_pairs(evidence, calls, window_s, options or WindowOptions())
+        pooled = evidence.map_evidence(pool_latency, pool_waiting)
+        pairs = judge_pairs(pooled.latency, pooled.waiting, calls, window_s, options or WindowOptions())
     pairs = add_costs(pairs, workloads, observed_s)
     assessments = _to_assessments(add_losses(workloads, pairs, observed_s))
     pairs = _keep_past_findings(pairs, current)
+    pairs["activations"] = pairs["shared_windows"]
     pairs["last_met"] = pd.to_datetime(pairs["last_met"], unit="s", utc=True)
     return WindowAnalysis(from_frame(pairs, WINDOW_ESTIMATES), assessments, node_causes)
 
 
-def _without_costs(evidence: pd.DataFrame) -> pd.DataFrame:
+def _without_costs(part: SliceEstimates) -> SliceEstimates:
     no_exposure = {f"exposed_s_{resource}": 0.0 for resource in RESOURCES}
-    return evidence.assign(affected_work=0.0, lost_s=0.0, **no_exposure)
+    latency = part.latency.assign(affected_work=0.0, load_s=0.0, **no_exposure)
+    return SliceEstimates(latency, part.waiting.assign(affected_work=0.0, wait_s=0.0))
 
 
 def _to_assessments(workloads: pd.DataFrame) -> pa.Table:

@@ -65,6 +65,14 @@ class ClusterFit:
     slow_nodes: Floats
     peers: pd.DataFrame
 
+    def measure_work(self, code: int) -> float:
+        """Return a workload's fitted requests or, without any, its fitted windows."""
+        if signal := self.signals.get(code):
+            return float(self.panel.requests[signal.rows].sum())
+        if fit := self.wait_fits.get(code):
+            return float(self.panel.presence[fit.rows].sum())
+        return 0.0
+
     def describe_nodes(self) -> list[dict[str, Any]]:
         """Return the rows of `NODE_CAUSES`."""
         crowding_effects = []

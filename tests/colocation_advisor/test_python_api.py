@@ -20,6 +20,7 @@ from colocation_advisor import (
     scan,
 )
 from colocation_advisor.scanner import options
+from tests.support.window_model import pod, to_windows
 
 WINDOWS = datasets.make_windows(slowdown=0.3)
 CART = "shop/deployment/cart"
@@ -87,3 +88,12 @@ def test_too_little_data_is_displayed_as_unknown() -> None:
     assert "not known" in repr(result)
     assert "to_html()" in repr(result) and "--verbose" not in repr(result)
     assert "not known" in result._repr_html_()
+
+
+def test_waiting_is_reported_with_its_signal_and_in_its_own_unit() -> None:
+    busy = np.tile([0.0, 0, 1, 1], 10)
+    web = pod("web", "a", cpu_cores=0.1, cpu_pressure=0.1 + 0.3 * busy)
+    windows = to_windows(web, pod("hog", "a", cpu_cores=busy)).to_pandas()
+    windows["time"] += pd.Timedelta(days=20_000)
+    [pair] = NoisyNeighbourModel().fit(windows).pairs_.to_dict("records")
+    assert (pair["signal"], pair["added_wait"]) == ("cpu_pressure", pytest.approx(3, rel=0.01))

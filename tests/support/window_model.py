@@ -9,7 +9,7 @@ import pyarrow as pa
 from featurestore.array_types import Floats
 from featurestore.windows.panel.exposure import Activity
 from featurestore.windows.panel.panel import Panel, build_panel
-from featurestore.windows.pooling.slices import COMPARISONS
+from featurestore.windows.pooling.latency_evidence import COMPARISONS
 from featurestore.windows.types import RESOURCES, Neighbours, Part, WindowDesign
 
 WINDOW_S = 300
@@ -80,9 +80,9 @@ def evidence_row(slowdown: float, error: float = 0.01, **changes: Any) -> dict[s
     """Return a row of an evidence table in which changes and levels measure the same slowdown through the CPU."""
     row: dict[str, Any] = {
         "victim": "web", "aggressor": "hog", "signal": "latency", "is_used": True, "is_everywhere": False,
-        "has_contrast": False, "activations": 10, "shared_minutes": 50.0, "last_met": 0.0, "effective_overlaps": 4.0,
-        "affected_work": 30.0, "burst_windows": 100.0, "remote_slowdown": 0.0, "baseline_latency_s": 0.02,
-        "load_slowdown": 0.0, "load_error": 0.0, "lost_s": 0.0,
+        "has_contrast": False, "shared_windows": 10, "shared_minutes": 50.0, "last_met": 0.0,
+        "effective_overlaps": 4.0, "affected_work": 30.0, "burst_windows": 100.0, "remote_slowdown": 0.0,
+        "baseline_latency_s": 0.02, "load_slowdown": 0.0, "load_error": 0.0, "load_s": 0.0,
     }  # fmt: skip
     cpu = {"usable": 1.0, "varies": 1.0, "usage": 1.0, "exposed_s": 100.0}
     for name in COMPARISONS:
@@ -92,4 +92,15 @@ def evidence_row(slowdown: float, error: float = 0.01, **changes: Any) -> dict[s
     for name, value in cpu.items():
         row |= {f"{name}_{resource}": 0.0 for resource in RESOURCES}
         row[f"{name}_cpu"] = value
+    return row | changes
+
+
+def waiting_row(rise: float, error: float = 0.01, **changes: Any) -> dict[str, Any]:
+    """Return a row of the evidence on waiting, for a neighbour whose usage varies."""
+    row: dict[str, Any] = {
+        "victim": "web", "aggressor": "hog", "signal": "cpu_pressure", "is_used": True, "shared_windows": 10,
+        "shared_minutes": 50.0, "last_met": 0.0, "effective_overlaps": 4.0, "affected_work": 30.0,
+        "burst_windows": 100.0, "is_fitted": True, "varies": True, "usage": 1.0, "stretch": 1.5,
+        "stretch_rise": rise, "stretch_rise_error": error, "blocks": 1e9, "wait_s": 0.0,
+    }  # fmt: skip
     return row | changes

@@ -20,7 +20,12 @@ from pipeline.workload_names import WorkloadName
 
 _FINDING_LABELS: Final = ("cluster", "id", "cause", "victim", "aggressor", "node")
 _FINDING_GAUGES: Final = (
-    ("slowdown", "colocation_finding_slowdown_ratio", "Relative slowdown of an open finding"),
+    ("slowdown", "colocation_finding_slowdown_ratio", "Relative rise in latency of an open finding"),
+    (
+        "added_wait",
+        "colocation_finding_added_wait_ratio",
+        "Seconds of waiting per CPU second that an open finding from pressure adds",
+    ),
     (
         "latency_cost_s_per_day",
         "colocation_finding_time_lost_seconds",

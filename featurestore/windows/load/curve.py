@@ -81,6 +81,8 @@ def fit_load(panel: Panel, activity: Activity, signal: SignalRows, options: Wind
     def total(values: Floats) -> Floats:
         return np.add.reduceat(values, cores.indptr[:-1])
 
+    # effect = curve(load) - curve(load without the neighbour) + deviation * its load
+    # slowdown = sum(w * (exp(effect) - 1)) / sum(w * busy pods), where w is the latency without the neighbour
     effect = added_terms @ curve + own_effect
     busy_cores = np.fmax(panel.busy_usage[nearby.workload, 0], 1e-9)
     busy_pods = entries.data / busy_cores[neighbour]

@@ -1,4 +1,4 @@
-"""Turn the pooled evidence on each pair into an estimate, and check how far it can be trusted.
+"""Turn the pooled evidence on latency into an estimate, and check how far it can be trusted.
 
 The changes (see `comparisons`) decide whether a neighbour is an aggressor. The levels, within and between pods,
 correct the size, must agree before a neighbour is cleared, and are the only evidence on a steady neighbour.
@@ -8,13 +8,13 @@ from collections.abc import Iterator
 
 import numpy as np
 import pandas as pd
-from scipy import special
 
 from featurestore.array_types import Floats
 from featurestore.verdicts import THRESHOLDS
 from featurestore.windows.latency.posterior import SlowdownPosterior, spread_prior, update_prior
 from featurestore.windows.latency.prior import MIN_EFFECT, default_prior, fit_prior, largest_slowdown, sizing_prior
-from featurestore.windows.pooling.slices import read_resources
+from featurestore.windows.pooling.evidence import RELATIVE_ERROR, build_interval
+from featurestore.windows.pooling.latency_evidence import read_resources
 from featurestore.windows.types import RESOURCES, Neighbours, WindowOptions
 
 #: The columns that hold a slowdown and its interval.
@@ -22,8 +22,6 @@ SIZES = ["slowdown", "low", "high"]
 
 #: Pairs whose posteriors are in memory at a time.
 _BATCH = 500
-#: The slowdown at the busy usage is extrapolated from other usage levels, with about this relative error.
-_RELATIVE_ERROR = 0.15
 #: The usual time between two samples of a counter. Longer windows are hardly blurred.
 _SAMPLING_S = 30.0
 #: The load gives the resource and the cost too if its estimate exceeds the pairwise one by this factor.
@@ -36,14 +34,14 @@ def estimate_pairs(evidence: pd.DataFrame, window_s: float, options: WindowOptio
     """Estimate the slowdown of all pairs together, by empirical Bayes.
 
     Args:
-        evidence: Rows of `slices.pool_evidence`, either all of the mean or all of the tail. There must be some, and
+        evidence: Rows of `pool_latency`, either all of the mean or all of the tail. There must be some, and
             each must have a usable resource.
         window_s: Length of the windows in seconds.
         options: Hyperparameters.
 
     Returns:
         A table with the same index. It has `SIZES`, and the fields of `PairChecks` that depend on the estimate.
-        `resource` is the index in `RESOURCES` of the usage that explains the slowdown best, and `reacts` says
+        `resource_index` is the index in `RESOURCES` of the usage that explains the slowdown best, and `reacts` says
         whether the victim follows the changes of that usage.
     """
     names = pd.concat([evidence["victim"], evidence["aggressor"]])
@@ -53,7 +51,7 @@ def estimate_pairs(evidence: pd.DataFrame, window_s: float, options: WindowOptio
     varies = read_resources(evidence, "varies") > 0
     usage = read_resources(evidence, "usage")
     neighbours = Neighbours(workload=aggressor, usable=usable, varies=varies, usage=usage)
-    is_steady = ~evidence.filter(like="varies_").any(axis=1)
+    is_steady = pd.Series(~varies.any(axis=1), evidence.index)
 
     def summarize(comparison: str, prior: Floats) -> pd.DataFrame:
         return _summarize(evidence, comparison, prior, options.interval)
@@ -64,35 +62,13 @@ def estimate_pairs(evidence: pd.DataFrame, window_s: float, options: WindowOptio
     changes = summarize("changes", learned_prior)
     reacts = changes["probability"].ge(THRESHOLDS.likely) & ~is_steady
 
-    resource = changes["resource"].to_numpy(np.int64)
+    resource = changes["resource_index"].to_numpy(np.int64)
     within_pods = summarize("levels", sizing_prior(neighbours, resource, reacts.to_numpy()))
     between_pods = summarize("pods", default)
     pods_show_more = between_pods["probability"] > within_pods["probability"].clip(lower=THRESHOLDS.likely)
     uses_pods = (pods_show_more & ~reacts) | is_steady
     levels = within_pods.mask(uses_pods, between_pods, axis=0)
     return _combine_comparisons(changes, levels, evidence.assign(is_steady=is_steady, reacts=reacts), window_s)
-
-
-def estimate_waiting(evidence: pd.DataFrame, options: WindowOptions) -> pd.DataFrame:
-    """Like `estimate_pairs`, for rows on pressure. `added_wait` is the slowdown in seconds per CPU second."""
-    varies = evidence.filter(like="varies_").any(axis=1)
-
-    def read(name: str) -> "pd.Series[float]":
-        fitted = evidence.filter(like=f"changes_{name}").sum(axis=1)
-        shared = evidence.filter(like=f"pods_{name}").sum(axis=1)
-        return fitted.where(varies, shared)
-
-    error = read("information").clip(lower=1e-6) ** -0.5
-    slowdown = read("shift") * error**2
-    pairs = _build_interval(slowdown, error, options)
-    pairs["probability"] = special.ndtr((slowdown - MIN_EFFECT) / error)
-    pairs["added_wait"] = pairs["slowdown"] * evidence["baseline_latency_s"]
-    pairs["resource"] = read_resources(evidence, "usable").argmax(axis=1)
-    pairs["is_steady"] = ~varies
-    pairs["is_noisy"] = error > THRESHOLDS.max_error
-    pairs["exceeds_error"] = slowdown > 2 * error
-    pairs["exceeds_usage"] = slowdown > largest_slowdown(read_resources(evidence, "usage"))
-    return pairs
 
 
 def add_load(pairs: pd.DataFrame, evidence: pd.DataFrame, options: WindowOptions) -> pd.DataFrame:
@@ -106,19 +82,12 @@ def add_load(pairs: pd.DataFrame, evidence: pd.DataFrame, options: WindowOptions
     is_likely = pairs["probability"] >= THRESHOLDS.likely
     is_from_load = is_likely & is_clear & (slowdown > pairs["slowdown"])
     mainly_load = is_from_load & (slowdown > _ATTENUATION * pairs["slowdown"])
-    sizes = _build_interval(slowdown, evidence["load_error"], options)
+    sizes = build_interval(slowdown, evidence["load_error"], options)
     sizes["high"] = sizes["high"].clip(lower=pairs["high"])
     pairs = pairs.assign(is_from_load=mainly_load, load_harms=slowdown + margin >= MIN_EFFECT)
     pairs[SIZES] = pairs[SIZES].mask(is_from_load, sizes, axis=0)
-    pairs["resource"] = pairs["resource"].mask(mainly_load, RESOURCES.index("cpu"))
+    pairs["resource_index"] = pairs["resource_index"].mask(mainly_load, RESOURCES.index("cpu"))
     return pairs
-
-
-def _build_interval(slowdown: "pd.Series[float]", error: "pd.Series[float]", options: WindowOptions) -> pd.DataFrame:
-    z_score = special.ndtri((1 + options.interval) / 2)
-    margin = z_score * np.hypot(error, _RELATIVE_ERROR * slowdown)
-    sizes = pd.DataFrame({"slowdown": slowdown, "low": slowdown - margin, "high": slowdown + margin})
-    return sizes.clip(lower=0.0)
 
 
 def _combine_comparisons(
@@ -141,7 +110,7 @@ def _combine_comparisons(
     levels_are_precise = 2 * levels["error"] < THRESHOLDS.visible_slowdown
     is_bounded = chosen["upper_bound"] < THRESHOLDS.excluded_slowdown
     pairs["probability"] = chosen["probability"]
-    pairs["resource"] = chosen["resource"]
+    pairs["resource_index"] = chosen["resource_index"]
     pairs["reacts"] = reacts
     pairs["is_steady"] = is_steady
     pairs["has_contrast"] = evidence["has_contrast"]
@@ -151,6 +120,7 @@ def _combine_comparisons(
     pairs["is_noisy"] = chosen["error"] > THRESHOLDS.max_error
     pairs["exceeds_error"] = pairs["slowdown"] > chosen["error"]
     pairs["exceeds_usage"] = pairs["slowdown"] > largest_slowdown(read_resources(evidence, "usage"))
+    pairs["needs_exclusion"] = True
     pairs["excludes_harm"] = is_bounded & levels_are_precise & ~levels_suspect
     return pairs
 
@@ -168,10 +138,10 @@ def _summarize(evidence: pd.DataFrame, comparison: str, prior: Floats, interval:
     """Summarise one comparison's posterior, and add the standard `error` and the `upper_bound` without a prior."""
     batches = []
     for posterior in _update_in_batches(evidence, comparison, prior):
-        sizes = posterior.summarize(interval, _RELATIVE_ERROR)
+        sizes = posterior.summarize(interval, RELATIVE_ERROR)
         batch = pd.DataFrame(sizes.T, columns=SIZES)
         batch["probability"] = posterior.probability
-        batch["resource"] = posterior.mean.argmax(axis=1)
+        batch["resource_index"] = posterior.mean.argmax(axis=1)
         batches.append(batch)
     summary = pd.concat(batches).set_axis(evidence.index)
 
@@ -187,6 +157,7 @@ def _summarize(evidence: pd.DataFrame, comparison: str, prior: Floats, interval:
 
 def _correct_for_sampling(sizes: pd.DataFrame, evidence: pd.DataFrame, window_s: float) -> pd.DataFrame:
     """Raise the sizes, because the sampling of usage and latency blurs up to one window of each burst."""
+    # slowdown *= 1 + min(sampling interval / window, 1) ** 2 / (2 * windows per burst)
     burst_windows = evidence["burst_windows"]
     blurred_windows = min(_SAMPLING_S / window_s, 1) ** 2 / 2
     slowdown = sizes["slowdown"] * (1 + blurred_windows / burst_windows)

@@ -7,8 +7,12 @@ a workload discount it: most versions behave like the last one, and one that doe
 import numpy as np
 import pandas as pd
 
+from featurestore.array_types import Floats
 from featurestore.windows.latency.prior import MIN_EFFECT
-from featurestore.windows.pooling.slices import COMPARISONS, KEY, read_resources
+from featurestore.windows.pooling.evidence import KEY, NormalEvidence
+from featurestore.windows.pooling.latency_evidence import COMPARISONS, read_comparison, read_resources
+from featurestore.windows.pooling.slices import SliceEstimates
+from featurestore.windows.pooling.waiting_evidence import read_rise
 from featurestore.windows.types import CURVATURE
 
 #: Only slices that ended this long before the neighbour was last busy next to the victim can be outdated.
@@ -23,19 +27,29 @@ _MIN_FACTOR = 3.0
 _SUSPECT_Z = 3.0
 
 
-def drop_outdated(rows: pd.DataFrame) -> pd.DataFrame:
-    """Drop a pair's rows of the evidence tables before the latest time at which its slowdown clearly changed."""
+def drop_outdated_latency(rows: pd.DataFrame) -> pd.DataFrame:
+    """Drop a pair's evidence on latency before the latest time at which its slowdown clearly changed."""
     rows = rows.sort_values("last_met", ascending=False, kind="stable", ignore_index=True)
-    pair = rows.groupby(KEY).ngroup()
     usage = np.nan_to_num(read_resources(rows, "usage"), nan=1.0)
+    return _drop_outdated(rows, usage, read_comparison(rows, "changes"))
+
+
+def drop_outdated_waiting(rows: pd.DataFrame) -> pd.DataFrame:
+    """Drop a pair's evidence on waiting before the latest time at which its regression clearly changed."""
+    rows = rows.sort_values("last_met", ascending=False, kind="stable", ignore_index=True)
+    return _drop_outdated(rows, rows[["usage"]].to_numpy(np.float64), read_rise(rows, rows["varies"]))
+
+
+def _drop_outdated(rows: pd.DataFrame, usage: Floats, estimates: NormalEvidence) -> pd.DataFrame:
+    pair = rows.groupby(KEY).ngroup()
     level = pd.DataFrame(usage**CURVATURE)
 
     def sum_both_sides(values: pd.DataFrame) -> tuple[pd.DataFrame, pd.DataFrame]:
         newer = values.groupby(pair).cumsum() - values
         return newer, values.groupby(pair).transform("sum") - newer
 
-    new_information, old_information = sum_both_sides(level**2 * read_resources(rows, "changes_information") + 1e-6)
-    new_shift, old_shift = sum_both_sides(level * read_resources(rows, "changes_shift"))
+    new_information, old_information = sum_both_sides(level**2 * estimates.information + 1e-6)
+    new_shift, old_shift = sum_both_sides(level * estimates.shift)
     new = new_shift / new_information
     old = old_shift / old_information
     variance = 1 / old_information + 1 / new_information
@@ -52,17 +66,22 @@ def drop_outdated(rows: pd.DataFrame) -> pd.DataFrame:
     return rows[~is_outdated]
 
 
-def find_suspects(evidence: pd.DataFrame) -> set[tuple[str, str]]:
+def find_suspects(part: SliceEstimates) -> set[tuple[str, str]]:
     """Return the victims and aggressors for which one slice hints at a slowdown.
 
     This is no verdict. It selects the evidence that is worth storing, because pooling may turn it into a finding.
     """
-    is_suspect = np.zeros(len(evidence), bool)
-    for name in COMPARISONS:
-        information = read_resources(evidence, f"{name}_information")
-        shift = read_resources(evidence, f"{name}_shift")
-        is_significant = shift > _SUSPECT_Z * np.sqrt(information)
-        is_large = shift > MIN_EFFECT * information
-        is_suspect |= (is_significant & is_large).any(axis=1)
-    suspects = evidence[is_suspect]
+    suspects: set[tuple[str, str]] = set()
+    if len(part.latency):
+        for name in COMPARISONS:
+            suspects |= _select_suspects(part.latency, read_comparison(part.latency, name))
+    if len(part.waiting):
+        suspects |= _select_suspects(part.waiting, read_rise(part.waiting, part.waiting["is_fitted"]))
+    return suspects
+
+
+def _select_suspects(evidence: pd.DataFrame, estimates: NormalEvidence) -> set[tuple[str, str]]:
+    is_significant = estimates.shift > _SUSPECT_Z * np.sqrt(estimates.information)
+    is_large = estimates.shift > MIN_EFFECT * estimates.information
+    suspects = evidence[(is_significant & is_large).any(axis=1)]
     return set(zip(suspects["victim"], suspects["aggressor"], strict=True))

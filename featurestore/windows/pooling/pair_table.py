@@ -5,19 +5,21 @@ This module and `estimator` fill in the columns that are named like the fields o
 """
 
 from collections.abc import Iterable
-from dataclasses import fields
 
 import numpy as np
 import pandas as pd
 
 from featurestore.array_types import Ints
 from featurestore.verdict_rules import PairChecks, decide
-from featurestore.verdicts import PRESSURES, PairStatus, Reason, Signal, Verdict
+from featurestore.verdicts import PairStatus, Reason, Signal, Verdict
 from featurestore.windows.latency.prior import largest_slowdown
 from featurestore.windows.panel.signals import TAIL_SCALE
-from featurestore.windows.pooling.estimator import SIZES, add_load, estimate_pairs, estimate_waiting
-from featurestore.windows.pooling.slices import LOSSES, read_resources
+from featurestore.windows.pooling.estimator import SIZES, add_load, estimate_pairs
+from featurestore.windows.pooling.latency_evidence import read_resources
+from featurestore.windows.pooling.slices import LOSSES
+from featurestore.windows.pooling.waiting_evidence import estimate_waiting
 from featurestore.windows.types import RESOURCES, WindowOptions
+from featurestore.windows.waiting.attribution import RESOURCE_OF
 
 #: The verdicts that name an aggressor.
 BLAMED = (Verdict.FOUND, Verdict.SUSPECTED)
@@ -29,11 +31,22 @@ _MUCH_HEAVIER = 4.0
 #: With shorter bursts, in windows, the slowdown within a burst is larger than the windows show.
 _MIN_BURST_WINDOWS = 2.0
 _DAY_S = 86_400
-_FLAGS = [field.name for field in fields(PairChecks) if field.name != "probability"]
+#: The columns that only latency has, or only waiting. They are NaN in the rows of the other.
+_OF_ONE_SIGNAL = ["baseline_latency_s", "remote_slowdown", "request_s", "load_s", "added_wait", "wait_s"]
+_SIZE_CHECKS = ("is_steady", "is_noisy", "exceeds_error", "exceeds_usage")
+_PAIR_CHECKS = ("is_related", "has_low_usage", "has_shared_cause", "is_left_out")
+_LEVEL_CHECKS = ("has_contrast", "is_from_levels", "levels_agree", "levels_disagree")
+_ESTIMATE_CHECKS = (*_SIZE_CHECKS, *_LEVEL_CHECKS, "needs_exclusion", "excludes_harm")
+_LATENCY_CHECKS = (*_ESTIMATE_CHECKS, *_PAIR_CHECKS, "is_everywhere", "is_light_user", "load_harms")
+_WAITING_CHECKS = (*_SIZE_CHECKS, *_PAIR_CHECKS, "is_from_pressure")
 
 
 def judge_pairs(
-    evidence: pd.DataFrame, calls: Iterable[tuple[str, str]], window_s: float, options: WindowOptions
+    latency: pd.DataFrame,
+    waiting: pd.DataFrame,
+    calls: Iterable[tuple[str, str]],
+    window_s: float,
+    options: WindowOptions,
 ) -> pd.DataFrame:
     """Return one row per pair, with its evidence, its estimate and its verdict.
 
@@ -41,43 +54,58 @@ def judge_pairs(
     `wait_s` are the neighbour's parts of the load curve and of all waiting.
 
     Args:
-        evidence: The result of `slices.pool_evidence`.
+        latency: The result of `pool_latency`, or an empty table.
+        waiting: The result of `pool_waiting`, or an empty table.
         calls: Names of workloads that call each other.
         window_s: Length of the windows in seconds.
         options: Hyperparameters.
     """
-    evidence = evidence.set_index(["victim", "aggressor"], drop=False)
-    evidence = evidence.rename_axis([None, None])
     related = {frozenset(call) for call in calls if call[0] != call[1]}
-    evidence["is_related"] = [frozenset(pair) in related for pair in evidence.index]
-    evidence["has_low_usage"] = ~evidence["is_used"]
-    is_pressure = evidence["signal"].isin(PRESSURES)
-    latency = _judge_latency(evidence[~is_pressure], window_s, options)
-    waiting = _judge_waiting(evidence[is_pressure], options)
-
-    found_waiting = waiting.index[waiting["verdict"] == Verdict.FOUND]
-    latency["waits_longer"] = latency.index.isin(found_waiting)
-    is_decided = latency["verdict"].isin([Verdict.FOUND, Verdict.CLEARED])
-    kept = _apply_rules(latency[is_decided | ~latency["waits_longer"]])
-    pairs = pd.concat([kept, waiting[~waiting.index.isin(kept.index)]]).sort_index()
-    pairs["load_s"] = latency["lost_s"].reindex(pairs.index)
-    pairs["wait_s"] = waiting["lost_s"].reindex(pairs.index)
+    candidates = []
+    if len(waiting):
+        waiting = _judge_waiting(_start_checks(waiting, related), options)
+        candidates.append(waiting)
+    if len(latency):
+        latency = _judge_latency(_start_checks(latency, related), window_s, options)
+        candidates.insert(0, _defer_to_waiting(latency, waiting))
+    pairs = pd.concat(candidates).drop_duplicates(["victim", "aggressor"]).sort_index()
+    pairs = pairs.reindex(columns=pairs.columns.union(_OF_ONE_SIGNAL))
+    if len(waiting):
+        pairs["wait_s"] = waiting["wait_s"].reindex(pairs.index)
     pairs["remote_slowdown"] = pairs["remote_slowdown"].where(pairs["remote_slowdown"] > 0)
     pairs = pairs.reset_index(drop=True)
     _withhold_estimates(pairs)
     return pairs
 
 
+def _start_checks(evidence: pd.DataFrame, related: set[frozenset[str]]) -> pd.DataFrame:
+    """Index the evidence by victim and aggressor, and add the checks that need no estimate."""
+    evidence = evidence.set_index(["victim", "aggressor"], drop=False)
+    evidence = evidence.rename_axis([None, None])
+    evidence["is_related"] = [frozenset(pair) in related for pair in evidence.index]
+    evidence["has_low_usage"] = ~evidence["is_used"]
+    return evidence
+
+
+def _defer_to_waiting(latency: pd.DataFrame, waiting: pd.DataFrame) -> pd.DataFrame:
+    """Drop the undecided pairs that the waiting finds, and clear none of those that it finds."""
+    if waiting.empty:
+        return latency
+    found = waiting.index[waiting["verdict"] == Verdict.FOUND]
+    latency = latency.assign(waits_longer=latency.index.isin(found))
+    is_decided = latency["verdict"].isin([Verdict.FOUND, Verdict.CLEARED])
+    return _apply_rules(latency[is_decided | ~latency["waits_longer"]], [*_LATENCY_CHECKS, "waits_longer"])
+
+
 def _judge_waiting(evidence: pd.DataFrame, options: WindowOptions) -> pd.DataFrame:
     """Judge each pair by the kind of waiting that it adds most surely."""
     pairs = pd.concat([evidence, estimate_waiting(evidence, options)], axis=1)
-    is_fitted = evidence.filter(like="usable_").any(axis=1)
-    pairs["probability"] = pairs["probability"].where(is_fitted)
-    pairs["lost_s"] = pairs.groupby(["victim", "aggressor"])["lost_s"].transform("sum")
-    pairs["is_steady"] &= is_fitted
+    is_fitted = evidence["is_fitted"]
+    pairs["wait_s"] = pairs.groupby(["victim", "aggressor"])["wait_s"].transform("sum")
+    pairs["resource"] = [RESOURCES[RESOURCE_OF[kind]] for kind in pairs["signal"]]
     n_fitted = is_fitted.groupby([evidence["victim"], evidence["signal"]]).transform("sum")
     pairs["is_left_out"] = ~is_fitted & (n_fitted >= options.max_neighbours)
-    pairs = _apply_rules(pairs.assign(is_from_pressure=True, has_shared_cause=False))
+    pairs = _apply_rules(pairs.assign(is_from_pressure=True, has_shared_cause=False), _WAITING_CHECKS)
     is_found = pairs["verdict"] == Verdict.FOUND
     order = np.lexsort((-pairs["low"], ~is_fitted, ~is_found))
     return pairs.iloc[order].drop_duplicates(["victim", "aggressor"])
@@ -85,15 +113,16 @@ def _judge_waiting(evidence: pd.DataFrame, options: WindowOptions) -> pd.DataFra
 
 def _judge_latency(evidence: pd.DataFrame, window_s: float, options: WindowOptions) -> pd.DataFrame:
     is_tail = evidence["signal"] == Signal.SLOW_REQUESTS
-    is_fitted = evidence.filter(like="usable_").any(axis=1)
+    is_fitted = read_resources(evidence, "usable").any(axis=1)
     mean_evidence = evidence[~is_tail & is_fitted]
     tail_evidence = evidence[is_tail & is_fitted]
 
-    estimates = pd.DataFrame(columns=[*SIZES, "probability", "resource", "reacts", "is_from_load"], dtype=float)
+    columns = [*SIZES, *_ESTIMATE_CHECKS, "probability", "resource_index", "reacts"]
+    estimates = pd.DataFrame(columns=[*columns, "is_light_user", "is_from_load", "load_harms"], dtype=float)
     if len(mean_evidence):
-        estimates = _apply_rules(estimate_pairs(mean_evidence, window_s, options))
+        estimates = _apply_rules(estimate_pairs(mean_evidence, window_s, options), _ESTIMATE_CHECKS)
         if len(tail_evidence):
-            tail = _apply_rules(estimate_pairs(tail_evidence, window_s, options))
+            tail = _apply_rules(estimate_pairs(tail_evidence, window_s, options), _ESTIMATE_CHECKS)
             estimates = _add_tail(estimates, tail)
         estimates["is_light_user"] = _find_light_users(estimates, mean_evidence)
         estimates = add_load(estimates, mean_evidence, options)
@@ -103,29 +132,27 @@ def _judge_latency(evidence: pd.DataFrame, window_s: float, options: WindowOptio
     has_remote_effect = pairs["remote_slowdown"] > 0
     pairs["has_shared_cause"] = has_remote_effect & pairs["reacts"].ne(True)
     pairs["is_left_out"] = pairs["probability"].isna()
-    return _apply_rules(pairs)
+    resource = pairs["resource_index"].fillna(0).to_numpy(np.int64)
+    is_measured = np.isfinite(read_resources(pairs, "usage")).any(axis=1)
+    pairs["resource"] = np.where(is_measured, _name_resources(pairs, resource), "")
+    exposed_s = np.choose(resource, read_resources(pairs, "exposed_s").T)
+    pairs["request_s"] = pairs["load_s"].where(pairs["is_from_load"].eq(True), pairs["slowdown"] * exposed_s)
+    return _apply_rules(pairs, _LATENCY_CHECKS)
 
 
 def add_costs(pairs: pd.DataFrame, workloads: pd.DataFrame, observed_s: float) -> pd.DataFrame:
     """Add the request seconds per day that each pair of `judge_pairs` costs, and name the resource to blame."""
     pairs = pairs.copy()
-    resource = pairs["resource"].fillna(0).to_numpy(np.int64)
-    resource_names = _name_resources(pairs, resource)
-    is_measured = pairs.filter(like="usage_").notna().any(axis=1)
     has_estimate = pairs["probability"].notna()
     is_blamed = pairs["verdict"].isin(BLAMED)
-    pairs["resource"] = np.where(is_blamed & has_estimate & is_measured, resource_names, "")
+    pairs["resource"] = pairs["resource"].where(is_blamed & has_estimate, "")
     pairs["at_least"] = has_estimate & (pairs["burst_windows"] < _MIN_BURST_WINDOWS)
 
     victim_work = pairs["victim"].map(workloads["work"])
     pairs["affected_share"] = pairs["affected_work"] / victim_work
-    has_latency = pairs["signal"] == Signal.LATENCY
-    baseline_s = pairs["baseline_latency_s"]
-    pairs["baseline_latency_s"] = baseline_s.where(has_latency & (baseline_s > 0))
-    exposed_s = np.choose(resource, read_resources(pairs, "exposed_s").T)
-    lost_s = pairs["load_s"].where(pairs["is_from_load"].eq(True), pairs["slowdown"] * exposed_s)
+    pairs["baseline_latency_s"] = pairs["baseline_latency_s"].where(pairs["baseline_latency_s"] > 0)
     days = observed_s / _DAY_S
-    pairs["latency_cost_s_per_day"] = lost_s.where(has_latency & has_estimate) / days
+    pairs["latency_cost_s_per_day"] = pairs["request_s"].where(has_estimate) / days
     pairs["wait_s_per_day"] = pairs["wait_s"] / days
     return pairs
 
@@ -151,11 +178,9 @@ def _name_resources(pairs: pd.DataFrame, resource: Ints) -> list[str]:
     return [RESOURCES[index] for index in named]
 
 
-def _apply_rules(pairs: pd.DataFrame) -> pd.DataFrame:
-    """Set `reason`, `verdict` and `status` from the checks that the table has so far. A missing check is false."""
-    flags = pairs.reindex(columns=_FLAGS).eq(True)
-    flags["needs_exclusion"] = ~flags["is_from_pressure"]
-    arrays = {name: flags[name].to_numpy() for name in _FLAGS}
+def _apply_rules(pairs: pd.DataFrame, checks: Iterable[str]) -> pd.DataFrame:
+    """Set `reason`, `verdict` and `status` from some columns, each of which is a field of `PairChecks`."""
+    arrays = {name: pairs[name].eq(True).to_numpy() for name in checks}
     probability = pairs["probability"].to_numpy(np.float64)
     reasons = decide(PairChecks(probability=probability, **arrays))
     verdicts = [reason.verdict for reason in reasons]
@@ -183,7 +208,7 @@ def _add_tail(mean: pd.DataFrame, tail: pd.DataFrame) -> pd.DataFrame:
     pairs = mean.mask(tail_decides, tail, axis=0)
     is_blamed_for_tail = tail_decides & tail_blames
     pairs[SIZES] = mean[SIZES]
-    pairs["resource"] = mean["resource"].mask(is_blamed_for_tail, tail["resource"])
+    pairs["resource_index"] = mean["resource_index"].mask(is_blamed_for_tail, tail["resource_index"])
     pairs["reacts"] = mean["reacts"] | is_blamed_for_tail
     pairs["slow_request_increase"] = TAIL_SCALE * tail["slowdown"]
     return pairs
@@ -199,7 +224,7 @@ def _find_light_users(estimates: pd.DataFrame, evidence: pd.DataFrame) -> "pd.Se
     tolerated_cpu = harmless_cpu.groupby(evidence["victim"]).transform("max")
     heaviest_usage = np.fmax.reduce(read_resources(evidence, "usage"), axis=1)
     is_light = pd.Series(heaviest_usage < _LIGHT_USAGE, evidence.index)
-    acts_through_cpu = estimates["resource"] == RESOURCES.index("cpu")
+    acts_through_cpu = estimates["resource_index"] == RESOURCES.index("cpu")
     return acts_through_cpu & is_light & (_MUCH_HEAVIER * cpu < tolerated_cpu)
 
 

@@ -4,7 +4,7 @@ A neighbour whose usage varies is charged with the waiting that rises with its u
 for a CPU goes to the pod's own limit first. The rest, as far as the node was busy enough to cause it, is shared
 among the steady neighbours, the pod's own threads and the work outside pods, by their usage and CPU weight.
 
-The *stretch* is the time spent running or waiting per CPU second. A slowdown is the relative rise in the stretch.
+The *stretch* is the time spent running or waiting per CPU second.
 
 References:
     Sakasegawa, Ann. Inst. Statist. Math. 29 (1977) 67 (the mean wait in a queue with several servers).
@@ -49,8 +49,8 @@ class WaitEffects:
     Attributes:
         workload: Workload codes, ascending.
         varies: Whether the neighbour's usage varies.
-        slowdown: The slowdown next to one of its busy pods.
-        error: Its standard error.
+        stretch_rise: The relative rise in the stretch next to one of its busy pods.
+        stretch_rise_error: Its standard error.
         blocks: The effective number of periods in which the neighbour was busy.
         stretch: The stretch at those times without the neighbour.
         wait_s: The seconds of waiting that it caused.
@@ -58,8 +58,8 @@ class WaitEffects:
 
     workload: Ints
     varies: Mask
-    slowdown: Floats
-    error: Floats
+    stretch_rise: Floats
+    stretch_rise_error: Floats
     blocks: Floats
     stretch: Floats
     wait_s: Floats
@@ -91,6 +91,7 @@ def fit_waiting(panel: Panel, activity: Activity, signal: SignalRows, options: W
 
 def predict_queue_wait(busy_cores: Floats, capacity: Floats) -> Floats:
     """Return the mean wait per CPU second on a node, or 0 if its capacity is unknown."""
+    # wait = u ** (sqrt(2 (c + 1)) - 1) / (c (1 - u)), for c cores at the utilisation u
     utilisation = np.minimum(busy_cores / capacity, 0.99)
     exponent = np.sqrt(2 * (capacity + 1)) - 1
     idle_cores = capacity * (1 - utilisation)
@@ -135,12 +136,14 @@ class _Victim:
         resource = RESOURCE_OF[kind]
         workload, usage = self._measure_neighbours(resource)
         exposure = usage / self._panel.busy_usage[workload, resource]
+        # varies = sd(exposure within pods) > MIN_VARIATION * rms(exposure)
         squares = self._weight @ exposure**2
         varies = self._weight @ self._centre(exposure) ** 2 > _MIN_VARIATION**2 * squares
         added = np.zeros(len(workload))
         error = np.zeros_like(added)
         added[varies], error[varies] = self._regress(wait, exposure[:, varies], workload[varies], resource)
 
+        # caused[row, neighbour] = added * exposure * cpu, scaled down in the rows in which the sum exceeds the wait
         exposed_cpu = exposure * self._cpu[:, None]
         caused = exposed_cpu * np.where(added > 2 * error, added, 0.0)
         fitted = caused.sum(axis=1)
@@ -154,11 +157,14 @@ class _Victim:
             self.charge("unexplained", rest)
         self.charge("pods", explained)
 
+        # blocks = sum(x) ** 2 / sum(x ** 2), where x is a block's squared exposure (Kish's effective sample size)
         by_block = summing(self._block, self._weight) @ exposure**2
         blocks = _divide(squares**2, np.sum(by_block**2, axis=0))
+        # For a steady neighbour, added = sum(caused) / sum(exposure * cpu)
         exposed_total = exposed_cpu.sum(axis=0)
         added = np.where(varies, added, _divide(caused.sum(axis=0), exposed_total))
         error = np.where(varies, error * np.sqrt(penalize_coincidence(blocks)), _SHARE_ERROR * added)
+        # stretch = sum(exposure * (cpu + wait - caused)) / sum(exposure * cpu)
         remaining = self._stretch @ exposed_cpu - np.sum(caused * exposure, axis=0)
         # A steady neighbour shares only the wait without the others' bursts, so it is compared with that.
         remaining -= (explained @ exposure) * ~varies
@@ -166,8 +172,8 @@ class _Victim:
         return WaitEffects(
             workload=workload,
             varies=varies,
-            slowdown=added / stretch,
-            error=np.maximum(error / stretch, MIN_NOISE_SD),
+            stretch_rise=added / stretch,
+            stretch_rise_error=np.maximum(error / stretch, MIN_NOISE_SD),
             blocks=blocks,
             stretch=stretch,
             wait_s=self._seconds @ caused,
@@ -188,6 +194,7 @@ class _Victim:
 
     def _regress(self, wait: Floats, exposure: Floats, workload: Ints, resource: int) -> tuple[Floats, Floats]:
         """Return the wait per CPU second that each exposure adds within pods, and its standard error."""
+        # wait / cpu = exposure @ added + covariates @ effects + pod + noise
         own_usage = self._activity.per_row[self._rows, resource]
         throttling = self._throttled[:, None] ** [1, 2] / self._cpu[:, None]
         outside_load = np.nan_to_num(self._outside_cores / self._capacity)
@@ -242,6 +249,7 @@ class _Victim:
         usual_wait = self._cpu * np.median(beyond_queue[is_quiet] / self._cpu[is_quiet])
         queued = np.clip(wait - from_limit - usual_wait, 0.0, possible)
 
+        # A pod's part = queued * claim / sum(claims), where claim = cores * priority
         claims = cores * priority * ~is_charged
         small_pods = np.maximum(self._pod_cores - self._cpu - cores.sum(axis=1), 0.0)
         all_pods = claims.sum(axis=1) + small_pods

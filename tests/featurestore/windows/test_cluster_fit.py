@@ -22,6 +22,6 @@ def test_a_slow_period_is_left_out_of_the_second_fit_but_not_of_the_costs():
     assert calls == [(0, 3), (1, 3), (2, 3), (1, 1)]
     assert list(cluster.fits) == [1]
     assert cluster.signals[1].rows.tolist() == [*range(90, 102), *range(108, 180)]
-    [pair] = summarize_slice(cluster).evidence.to_dict("records")
+    [pair] = summarize_slice(cluster).latency.to_dict("records")
     assert (pair["activations"], pair["last_met"], pair["is_everywhere"]) == (84, 9000, True)
     assert (pair["affected_work"], pair["exposed_s_cpu"]) == pytest.approx((840, 960))

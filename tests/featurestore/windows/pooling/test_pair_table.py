@@ -6,9 +6,7 @@ import pytest
 
 from featurestore.windows.pooling.pair_table import judge_pairs
 from featurestore.windows.types import WindowOptions
-from tests.support.window_model import (
-    evidence_row,
-)
+from tests.support.window_model import evidence_row, waiting_row
 
 
 def measured(comparison, slowdown, error=0.01):
@@ -17,7 +15,9 @@ def measured(comparison, slowdown, error=0.01):
 
 def judge(rows, window_s=300):
     evidence = pd.DataFrame(rows)
-    pairs = judge_pairs(evidence, [("web", "web")], window_s, WindowOptions())
+    latency = pd.DataFrame([row for row in rows if "stretch" not in row])
+    waiting = pd.DataFrame([row for row in rows if "stretch" in row])
+    pairs = judge_pairs(latency, waiting, [("web", "web")], window_s, WindowOptions())
     return pairs.set_index("aggressor").loc[evidence["aggressor"].unique()]
 
 
@@ -35,7 +35,7 @@ def test_each_kind_of_evidence_gets_its_reason():
         ("steady_usage", evidence_row(0.3, varies_cpu=0)),
         ("shared_cause", evidence_row(0.0, remote_slowdown=0.2)),
         ("too_many_neighbours", evidence_row(0.0, usable_cpu=0)),
-        ("cpu_pressure_only", evidence_row(0.0, signal="cpu_pressure", victim="db")),
+        ("cpu_pressure_only", waiting_row(0.0, victim="db")),
         ("adds_load", evidence_row(0.0, load_slowdown=0.06, load_error=0.02)),
         ("adds_load", evidence_row(0.0, load_slowdown=0.02, load_error=0.02)),
         ("no_effect", evidence_row(0.0, load_slowdown=0.02, load_error=0.01)),
@@ -67,7 +67,7 @@ def test_the_load_curve_raises_a_size_but_never_lowers_one():
 def test_waiting_decides_only_what_latency_leaves_open():
     rows = []
     for name, error in (("clear", 0.01), ("noisy", 0.5)):
-        rows += [evidence_row(0.3, error, aggressor=name), evidence_row(0.9, aggressor=name, signal="cpu_pressure")]
+        rows += [evidence_row(0.3, error, aggressor=name), waiting_row(0.9, aggressor=name)]
     assert judge(rows)["reason"].tolist() == ["clear_effect", "wait_rises"]
 
 

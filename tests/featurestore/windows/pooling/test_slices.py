@@ -6,13 +6,9 @@ import pytest
 import statsmodels.api as sm
 
 from featurestore.windows.analysis import pool_slices
-from featurestore.windows.pooling.outdated_evidence import drop_outdated, find_suspects
-from featurestore.windows.pooling.slices import (
-    SliceEstimates,
-    pool_evidence,
-    pool_node_causes,
-    pool_workloads,
-)
+from featurestore.windows.pooling.latency_evidence import pool_latency
+from featurestore.windows.pooling.outdated_evidence import drop_outdated_latency, find_suspects
+from featurestore.windows.pooling.slices import SliceEstimates, pool_node_causes, pool_workloads
 from tests.support.window_model import (
     evidence_row,
 )
@@ -21,7 +17,7 @@ DAY_S = 86_400.0
 
 
 def pool(*rows):
-    [pooled] = pool_evidence(pd.DataFrame(rows)).to_dict("records")
+    [pooled] = pool_latency(pd.DataFrame(rows)).to_dict("records")
     return pooled
 
 
@@ -38,7 +34,9 @@ def make_slice(evidence=(), causes=(), **changes):
         "observed_s": DAY_S,
     }
     workload |= {f"{cause}_slowdown": np.nan for cause in ("cpu_limit", "own_load", "shared_backend")}
-    return SliceEstimates(pd.DataFrame(evidence), pd.DataFrame([workload | changes]), pd.DataFrame(causes))
+    return SliceEstimates(
+        pd.DataFrame(evidence), pd.DataFrame(), pd.DataFrame([workload | changes]), pd.DataFrame(causes)
+    )
 
 
 def test_independent_slices_are_pooled_like_a_fixed_effect_meta_analysis():
@@ -60,7 +58,7 @@ def test_errors_that_each_slice_repeats_do_not_average_out(repeated, variance):
 
 def test_an_effect_that_recurs_is_penalised_less_as_a_coincidence():
     pooled = pool(*[evidence_row(0.3, 0.1, changes_blocks=2)] * 2)
-    assert (pooled["changes_blocks"], pooled["changes_information_cpu"]) == pytest.approx((4, 200 * 1.5 / 1.25))
+    assert pooled["changes_information_cpu"] == pytest.approx(200 * (1 + 1 / 2) / (1 + 1 / 4))
 
 
 def test_slices_are_converted_to_one_busy_usage():
@@ -79,7 +77,7 @@ def test_slices_are_converted_to_one_busy_usage():
         "is_everywhere": False,
         "is_used": True,
         "last_met": 9,
-        "activations": 20,
+        "shared_windows": 20,
     }
     pooled = pool(idle, busy)
     assert {name: pooled[name] for name in expected} == pytest.approx(expected)
@@ -121,10 +119,9 @@ def test_only_findings_outlast_the_period_and_only_the_period_has_costs():
         evidence_row(0.4, aggressor="gone"),
         evidence_row(0, aggressor="harmless"),
         evidence_row(0.4, aggressor="fixed"),
-        evidence_row(0.4, signal="cpu_pressure"),
     ]
     current = [evidence_row(0.4, last_met=9 * DAY_S), evidence_row(0, aggressor="fixed", last_met=8 * DAY_S)]
-    result = pool_slices([make_slice(current, observed_s=2 * DAY_S)], earlier=[pd.DataFrame(earlier)])
+    result = pool_slices([make_slice(current, observed_s=2 * DAY_S)], earlier=[make_slice(earlier)])
     fixed, gone, hog = result.pairs.to_pylist()
     assert (fixed["verdict"], fixed["resource"], gone["verdict"], gone["affected_share"]) == (
         "cleared",
@@ -155,7 +152,7 @@ def test_only_findings_outlast_the_period_and_only_the_period_has_costs():
 )
 def test_old_evidence_is_dropped_only_if_clearly_contradicted(old, new, error, hours, usage, kept):
     rows = pd.DataFrame([evidence_row(old, error), evidence_row(new, error, last_met=3600 * hours, usage_cpu=usage)])
-    assert drop_outdated(rows)["last_met"].tolist() == [3600 * hours, 0][:kept]
+    assert drop_outdated_latency(rows)["last_met"].tolist() == [3600 * hours, 0][:kept]
 
 
 def test_only_large_and_significant_estimates_are_remembered():
@@ -164,4 +161,4 @@ def test_only_large_and_significant_estimates_are_remembered():
         evidence_row(0.29, 0.1, aggressor="noisy"),
         evidence_row(0.04, aggressor="small"),
     ]
-    assert find_suspects(pd.DataFrame(rows)) == {("web", "hog")}
+    assert find_suspects(make_slice(rows)) == {("web", "hog")}
