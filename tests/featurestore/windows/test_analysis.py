@@ -27,6 +27,11 @@ def noise(seed: int, sd: float = 0.03) -> Floats:
     return np.random.default_rng(seed).lognormal(0, sd, WINDOW_COUNT)
 
 
+def blur(values: Floats) -> Floats:
+    """Return what the windows show of a counter that is scraped in the middle of each, and interpolated."""
+    return np.convolve(values, [0.25, 0.5, 0.25], "same")
+
+
 HOG, INNOCENT = bursts(1), bursts(2)
 
 
@@ -74,7 +79,7 @@ def test_clears_the_neighbours_of_alike_replicas_without_a_joint_fit(monkeypatch
 @pytest.mark.parametrize("other_nodes", ["", "b"], ids=["one replica on one node", "two replicas"])
 def test_names_the_aggressor_and_clears_a_heavier_neighbour(other_nodes: str) -> None:
     replicas = [service("web", node) for node in other_nodes]
-    pairs, assessments = analyze(service("web", "a", 1 + 0.5 * HOG), *replicas, *neighbours())
+    pairs, assessments = analyze(service("web", "a", 1 + 0.5 * blur(HOG)), *replicas, *neighbours())
     hog = pairs["hog"]
     assert (hog["status"], hog["resource"], hog["signal"], hog["shared_minutes"]) == (
         "observed",
@@ -84,11 +89,10 @@ def test_names_the_aggressor_and_clears_a_heavier_neighbour(other_nodes: str) ->
     )
     assert hog["probability"] > 0.99
     assert hog["low"] < 0.5 < hog["high"]
-    # The estimate allows for half a window of blur in each burst, which these windows do not have.
-    assert hog["slowdown"] == pytest.approx(0.55, abs=0.03)
+    assert hog["slowdown"] == pytest.approx(0.5, abs=0.05)
     assert hog["affected_share"] == pytest.approx(HOG.mean() / (1 + len(replicas)))
     # While the hog is busy, each of 100 requests per window loses 10 ms.
-    assert hog["latency_cost_s_per_day"] == pytest.approx(1.1 * HOG.mean() * 86_400 / WINDOW_S, rel=0.1)
+    assert hog["latency_cost_s_per_day"] == pytest.approx(HOG.mean() * 86_400 / WINDOW_S, rel=0.1)
     assert pairs["innocent"]["probability"] < 0.05
     assert assessments["web"]["replicas"] == 1 + len(replicas)
 
@@ -190,9 +194,8 @@ def test_a_single_incident_with_noisy_usage_is_not_cleared_and_its_culprit_is_th
 
 def test_a_workload_that_is_rarely_busy_is_measured_within_its_bursts() -> None:
     rare = (np.arange(WINDOW_COUNT) % 40 < 3).astype(float)
-    pairs, _ = analyze(service("web", "a", 1 + 0.6 * rare), pod("rare", "a", cpu_cores=rare))
-    # The estimate allows for the blur of sampling, a sixth of such short bursts, which these windows do not have.
-    assert pairs["rare"]["slowdown"] == pytest.approx(0.6 * 7 / 6, abs=0.08)
+    pairs, _ = analyze(service("web", "a", 1 + 0.6 * blur(rare)), pod("rare", "a", cpu_cores=rare))
+    assert pairs["rare"]["slowdown"] == pytest.approx(0.6, abs=0.08)
     assert pairs["rare"]["low"] < 0.6 < pairs["rare"]["high"]
 
 
@@ -415,10 +418,9 @@ def test_the_size_is_right_if_a_job_makes_the_victim_need_more_cpu_time(victim_n
     pods = []
     for node in "abcd":
         busy = bursts(ord(node)) * (node in "ab")
-        factor = 1 + 0.5 * busy
+        factor = 1 + 0.5 * blur(busy)
         if node in victim_nodes:
             pods.append(service("web", node, factor, cpu_cores=0.1 * factor))
         pods.append(pod("job", node, cpu_cores=3 * noise(ord(node)))[busy > 0])
     pairs, _ = analyze(*pods)
-    # The estimate allows for a blur of up to half a window in bursts of four.
-    assert pairs["job"]["low"] < 0.5 < pairs["job"]["slowdown"] < 0.6
+    assert pairs["job"]["slowdown"] == pytest.approx(0.5, abs=0.05)
