@@ -113,7 +113,7 @@ def _judge_waiting(evidence: pd.DataFrame, options: WindowOptions) -> pd.DataFra
 
 def _judge_latency(evidence: pd.DataFrame, window_s: float, options: WindowOptions) -> pd.DataFrame:
     is_tail = evidence["signal"] == Signal.SLOW_REQUESTS
-    is_fitted = read_resources(evidence, "usable").any(axis=1)
+    is_fitted = read_resources(evidence, "usable").sum(axis=1) > 0
     mean_evidence = evidence[~is_tail & is_fitted]
     tail_evidence = evidence[is_tail & is_fitted]
 

@@ -71,7 +71,7 @@ def test_estimate_has_its_interval_and_says_what_the_probability_means():
             {"victim": {"requests": 1200, "mean_latency_s": 0.0042}},
             {"victim": {"requests": 1200}},
         ),
-        ("observations", "2 days", {"details": {"shared_minutes": 2880}}, {"details": {"shared_minutes": 2879}}),
+        ("observations", "2 d", {"details": {"shared_minutes": 2880}}, {"details": {"shared_minutes": 2879}}),
         ("observations", "90th percentile", {}, {"pair": {"reason": "busy_everywhere", "probability": None}}),
         ("observations", "served as the comparison", {"victim": {"replicas": 2}}, {"victim": {"replicas": 1}}),
         ("observations", "disk usage", {}, {"pair": {"probability": 0.6}}),

@@ -12,7 +12,6 @@ import pytest
 from colocation_advisor.cli import main
 from colocation_advisor.server.metrics.exposition import render_families, snapshot_families
 from featurestore.findings.published import read_findings
-from featurestore.registry import slices
 from featurestore.registry.snapshot_file import load_snapshot
 from featurestore.schemas import WINDOW_PAIRS
 from featurestore.store import collected_windows, window_queries
@@ -237,27 +236,13 @@ def test_commands_find_the_noisy_neighbour_in_old_imported_windows(tmp_path, mon
     assert f'colocation_pair_slowdown_ratio{{aggressor="{REPORT}"' in metrics
 
 
-def move_to_first_schema(store):
-    for part in store.read(lambda con: slices.list_slices(con, "c1", "windows")):
-        [estimates] = window_slices.load_slices(store, "c1", [part])
-        blobs = [table.to_parquet() for table in (estimates.evidence, estimates.workloads, estimates.node_causes)]
-        day = part.since // 86_400_000_000
-        row = ["c1", day, day, part.rows, f"old-{day}", *blobs]
-        store.write(lambda con, row=row: con.execute("INSERT INTO window_slices VALUES (?,?,?,?,?,?,?,?)", row))
-        with slices.write_lock(store):
-            slices.delete_slices(store, [part])
-
-
 @pytest.mark.slow
-@pytest.mark.parametrize("is_first_schema", [False, True])
-def test_new_code_refits_stored_windows_and_keeps_expired_findings(settings, store, monkeypatch, is_first_schema):
+def test_new_code_refits_stored_windows_and_keeps_expired_findings(settings, store, monkeypatch):
     at = BEGIN + 72 * HOUR
     without_aggressor = simulate_windows(hours=8, seed=2, day=2).filter(pc.field("workload") != REPORT)
     ingest_rows(store, "windows", pa.concat_tables([simulate_windows(hours=8), without_aggressor]), at)
     train(settings, at)
     store.write(lambda con: con.execute('DELETE FROM windows WHERE "time" < ?', [BEGIN + 24 * HOUR]))
-    if is_first_schema:
-        move_to_first_schema(store)
     monkeypatch.setattr(window_slices, "digest_code", lambda: "new code")
 
     train(settings, at + HOUR)

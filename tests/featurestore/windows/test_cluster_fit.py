@@ -23,5 +23,5 @@ def test_a_slow_period_is_left_out_of_the_second_fit_but_not_of_the_costs():
     assert list(cluster.fits) == [1]
     assert cluster.signals[1].rows.tolist() == [*range(90, 102), *range(108, 180)]
     [pair] = summarize_slice(cluster).latency.to_dict("records")
-    assert (pair["activations"], pair["last_met"], pair["is_everywhere"]) == (84, 9000, True)
+    assert (pair["shared_windows"], pair["last_met"], pair["is_everywhere"]) == (84, 9000, True)
     assert (pair["affected_work"], pair["exposed_s_cpu"]) == pytest.approx((840, 960))
