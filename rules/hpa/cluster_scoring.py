@@ -1,7 +1,8 @@
 """Filter and score clusters by how well they meet the hardware intents of one application.
 
 A cluster passes if all mandatory requirements fit. Its score is the largest total weight of optional requirements
-that fit in addition. The score is exact for up to `MAX_EXACT_OPTIONAL` optional requirements and greedy beyond.
+that fit in addition. Every combination of the `MAX_EXACT_OPTIONAL` heaviest ones is tried. Each of the others is
+then added if it still fits, the heaviest first.
 """
 
 from collections.abc import Iterator, Sequence
@@ -90,29 +91,28 @@ def _grant_optional(
     for index in range(len(weights)):
         alone = pack_with(1 << index)
         possible |= np.where(feasible & (alone == YES), 1 << index, 0)
+    by_weight = sorted(range(len(weights)), key=lambda index: -weights[index])
     for pattern in np.unique(possible).tolist():
-        pending: Mask = feasible & (possible == pattern)
-        for bits in subsets_by_weight(pattern, weights):
-            if not bits or not pending.any():
+        members = [index for index in by_weight if pattern >> index & 1]
+        in_group: Mask = feasible & (possible == pattern)
+        pending = in_group.copy()
+        for bits in subsets_by_weight(sorted(members[:MAX_EXACT_OPTIONAL]), weights):
+            if not pending.any():
                 break
             fits = pending & (pack_with(bits) == YES)
             scored.granted[fits] = bits
-            scored.scores[fits] = sum(weight for index, weight in enumerate(weights) if bits >> index & 1)
             pending &= ~fits
+        for index in members[MAX_EXACT_OPTIONAL:]:
+            for bits in np.unique(scored.granted[in_group]).tolist():
+                extended = bits | 1 << index
+                fits = in_group & (scored.granted == bits) & (pack_with(extended) == YES)
+                scored.granted[fits] = extended
+    for index, weight in enumerate(weights):
+        scored.scores[scored.granted >> index & 1 == 1] += weight
 
 
-def subsets_by_weight(pattern: int, weights: Sequence[int]) -> Iterator[int]:
-    """Yield the non-empty subsets of the bit mask `pattern`, highest total weight first.
-
-    With more than `MAX_EXACT_OPTIONAL` requirements, only the sets of the k highest weights are yielded.
-    """
-    members = [index for index in range(len(weights)) if pattern >> index & 1]
-    if len(members) > MAX_EXACT_OPTIONAL:
-        # Too many subsets: start with all members and drop the lightest one at a time.
-        ordered = sorted(members, key=lambda index: -weights[index])
-        for count in range(len(ordered), 0, -1):
-            yield sum(1 << index for index in ordered[:count])
-        return
+def subsets_by_weight(members: Sequence[int], weights: Sequence[int]) -> Iterator[int]:
+    """Yield the bit mask of each non-empty subset of `members`, highest total weight first."""
     subsets = [subset for count in range(len(members), 0, -1) for subset in combinations(members, count)]
     subsets.sort(key=lambda subset: -sum(weights[index] for index in subset))
     for subset in subsets:

@@ -16,7 +16,7 @@ from rules.framework.advice import Advice, Reason, empty_advice
 from rules.framework.request import Request
 from rules.framework.result_combination import Candidates
 from rules.hpa import manifest_mutation
-from rules.hpa.cluster_scoring import subsets_by_weight
+from rules.hpa.cluster_scoring import MAX_EXACT_OPTIONAL, subsets_by_weight
 from rules.hpa.model import DEFAULT_NAMESPACE, Consumer, Intents
 from rules.hpa.requirement_merging import ConsumerRequirement, PodRequirements, build_workload, merge_requirements
 from rules.hpa.resource_quantities import Contradiction
@@ -209,11 +209,14 @@ def _grant_optional(
             mask &= scale_to_units(resource, free) >= amount - 1e-6
         return bool(mask.any())
 
-    possible = sum(1 << position for position in range(len(optional)) if is_feasible(1 << position))
-    for bits in subsets_by_weight(possible, [requirement.weight for _, requirement in optional]):
-        if is_feasible(bits):
-            return tuple(pair for position, pair in enumerate(optional) if bits >> position & 1)
-    return ()
+    weights = [requirement.weight for _, requirement in optional]
+    possible = [position for position in range(len(optional)) if is_feasible(1 << position)]
+    possible.sort(key=lambda position: -weights[position])
+    granted = next(filter(is_feasible, subsets_by_weight(sorted(possible[:MAX_EXACT_OPTIONAL]), weights)), 0)
+    for position in possible[MAX_EXACT_OPTIONAL:]:
+        if is_feasible(granted | 1 << position):
+            granted |= 1 << position
+    return tuple(pair for position, pair in enumerate(optional) if granted >> position & 1)
 
 
 def _effective_requests(request: Request, requirements: PodRequirements) -> dict[str, float]:

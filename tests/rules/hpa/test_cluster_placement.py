@@ -270,3 +270,12 @@ def test_shorter_list_is_used_if_all_scores_are_equal() -> None:
     assert place_applications(intents(consumer(allocatable("cpu", 2))), clusters).candidates() == {
         "app": {"replication-count": 1, "deny": ["c3"]}
     }
+
+
+@pytest.mark.parametrize("n_small", [8, 9, 12])
+def test_each_further_optional_requirement_that_fits_raises_the_score(n_small: int) -> None:
+    small = {f"feature-{number}": "y" for number in range(n_small)}
+    clusters = fleet(A=[node("n1", {"gpu": "y", **small}), node("n2", {"fpga": "y", "rare": "y", **small})])
+    weights = {"gpu": 10, "fpga": 8, **dict.fromkeys(small, 5), "rare": 1}
+    wishes = [label(name, "y", mandatory=False, weight=weight) for name, weight in weights.items()]
+    assert place_applications(intents(consumer(*wishes)), clusters).scores() == {"app": {"A": 10 + 5 * n_small}}
