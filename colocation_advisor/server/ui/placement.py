@@ -35,7 +35,13 @@ from rules.view.policy_settings import MODES
 _MAX_DECISIONS: Final = 500
 _PAGE_SIZE: Final = 10
 _MAX_NODES: Final = 20
-_EXAMPLE_KINDS: Final = {"deployment": "Deployment", "statefulset": "StatefulSet", "job": "Job"}
+_EXAMPLE_POD_SPEC: Final = {"containers": [{"name": "main", "image": "example"}]}
+_EXAMPLE_KINDS: Final = {
+    "deployment": ("apps/v1", "Deployment"),
+    "statefulset": ("apps/v1", "StatefulSet"),
+    "job": ("batch/v1", "Job"),
+    "rollout": ("argoproj.io/v1alpha1", "Rollout"),
+}
 
 
 def render_placement(context: Context) -> Content:
@@ -136,20 +142,31 @@ def _render_form(context: Context) -> Element:
 
 
 def _build_example(context: Context) -> Row:
-    """Return a manifest of the victim that loses the most time."""
-    victim = context.open_pairs[0].victim if context.open_pairs else "default/deployment/example"
-    namespace, kind, name = WorkloadName.parse(victim)
-    spec = {"containers": [{"name": "main", "image": "example"}]}
-    if kind in _EXAMPLE_KINDS:
-        return {
-            "apiVersion": "batch/v1" if kind == "job" else "apps/v1",
-            "kind": _EXAMPLE_KINDS[kind],
-            "metadata": {"name": name, "namespace": namespace},
-            "spec": {"template": {"metadata": {"labels": {"app": name}}, "spec": spec}},
-        }
-    labels = {"openwhisk/namespace": namespace, "openwhisk/action": name}
+    """Return a manifest of the first victim for whose kind one can be written."""
+    functions = set(context.table("functions")["function"].to_pylist())
+    for pair in context.open_pairs:
+        victim = WorkloadName.parse(pair.victim)
+        if pair.victim in functions:
+            return _build_function_pod(victim)
+        if victim.kind in _EXAMPLE_KINDS:
+            return _build_workload(victim)
+    return _build_workload(WorkloadName("default", "deployment", "example"))
+
+
+def _build_workload(workload: WorkloadName) -> Row:
+    api_version, kind = _EXAMPLE_KINDS[workload.kind]
+    return {
+        "apiVersion": api_version,
+        "kind": kind,
+        "metadata": {"name": workload.name, "namespace": workload.namespace},
+        "spec": {"template": {"metadata": {"labels": {"app": workload.name}}, "spec": _EXAMPLE_POD_SPEC}},
+    }
+
+
+def _build_function_pod(function: WorkloadName) -> Row:
+    labels = {"openwhisk/namespace": function.namespace, "openwhisk/action": function.name}
     metadata = {"name": "example", "namespace": "openwhisk", "labels": labels}
-    return {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec}
+    return {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": _EXAMPLE_POD_SPEC}
 
 
 def _render_trials(context: Context) -> Element:

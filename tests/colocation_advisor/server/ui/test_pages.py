@@ -143,3 +143,14 @@ def test_empty_store_is_explained(client: httpx.Client, monkeypatch: pytest.Monk
         "health": "Nothing has been collected",
     }.items():
         assert text in read_text(client, page)
+
+
+@pytest.mark.parametrize(
+    ("victim", "example"),
+    [("shop/rollout/web", "Rollout metadata: {name: web"), ("shop/cluster/db", "Deployment metadata: {name: cart")],
+)
+def test_example_manifest_has_the_kind_of_a_victim(
+    client: httpx.Client, monkeypatch: pytest.MonkeyPatch, victim: str, example: str
+) -> None:
+    monkeypatch.setattr(BACKEND, "snapshot", build_snapshot(web=victim))
+    assert f"kind: {example}" in read_text(client, "placement")
