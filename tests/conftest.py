@@ -2,6 +2,7 @@
 
 import contextlib
 import functools
+import gc
 import inspect
 import os
 import shutil
@@ -25,6 +26,15 @@ settings.load_profile("steady")
 _SLOW_MARKERS = {"cluster", "prometheus", "spark", "wheel"}
 _SLOW_FIXTURES = {"external_inputs"}
 _SLOW_DIRECTORIES = [REPOSITORY / "tests" / name for name in ("browser", "cluster", "e2e", "spark")]
+
+
+def pytest_configure() -> None:
+    # The tests load thousands of modules, whose objects each full garbage collection would visit again.
+    gc.set_threshold(50_000, 20, 20)
+
+
+def pytest_collection_finish() -> None:
+    gc.freeze()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

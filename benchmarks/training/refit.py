@@ -13,11 +13,11 @@ import pyarrow as pa
 
 from benchmarks.reporting import ROUNDS, Figure, summarize
 from benchmarks.simulation import cluster
+from featurestore.microseconds import to_micros
 from featurestore.numeric.linalg import single_threaded_blas
 from featurestore.store.database import Store
 from featurestore.store.ingest import ingest
 from featurestore.store.training_data import read_period
-from featurestore.training.config import to_micros
 from featurestore.training.engines.base import TrainingData, TrainingOptions, TrainingResult
 from featurestore.training.engines.slice_fit import fit_slice
 from featurestore.training.engines.slice_pooling import build_model

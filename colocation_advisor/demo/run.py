@@ -22,7 +22,7 @@ from featurestore.store import queries
 from featurestore.store.database import Store
 from jobs import config
 from jobs.config import client_factories
-from jobs.history import collect, learn
+from jobs.history import collect
 from jobs.runtime import listen_socket
 from jobs.runtime.manifest_pods import Manifest
 
@@ -78,6 +78,8 @@ def run_pipeline(recording: Recording, settings: config.Settings, shift: timedel
 
     The collected history is moved by `shift` before the training.
     """
+    from jobs.history import learn  # It loads Numba and scikit-learn, for which the scan should not wait.
+
     collection = collect.run(settings, now=lambda: collection_time(recording), clusters=[CLUSTER])
     if shift:
         Store(settings.store.path).write(lambda con: time_shift.shift_history(con, CLUSTER, shift))

@@ -23,7 +23,7 @@ from featurestore.store.database import Store
 from featurestore.store.ingest import ingest
 from jobs.config import Settings
 from jobs.disks.inputs import read_state_directory
-from jobs.history import collect, learn
+from jobs.history import collect
 from jobs.runtime.periodic import PeriodicTask
 from jobs.streams.job_file import read_job_file
 from jobs.trial.guardrail import update_trials
@@ -108,6 +108,8 @@ def _build_usage(windows: pa.Table, at: datetime) -> Batch:
 
 def _learn_until(at: datetime, windows: pa.Table, store: Store, settings: Settings) -> None:
     batch = Batch("windows", windows.filter(pc.field("time") < at), watermark=at)
+    from jobs.history import learn  # It loads Numba and scikit-learn, for which the scan should not wait.
+
     ingest(store, CLUSTER, batch, collected=at, overlap=timedelta(0), started=at)
     learn.run_training(settings, CLUSTER, now=lambda: at + timedelta(seconds=1), full=True)
 

@@ -23,10 +23,12 @@ import pyarrow as pa
 from duckdb import DuckDBPyConnection
 from filelock import FileLock
 
+from featurestore.microseconds import from_micros
 from featurestore.store import damaged_files
 from featurestore.store.database import Store
 from pipeline.errors import BadInput, CorruptFileError
 from pipeline.file_io import atomic_write
+from pipeline.records import Period
 
 Summary = TypeVar("Summary")
 #: The data that a slice was fitted on.
@@ -237,3 +239,13 @@ def _decode(code: int, content: memoryview) -> object:
     lower = np.tri(shape[0], dtype=bool)
     matrix[lower] = matrix.T[lower] = elements
     return matrix
+
+
+def read_range(part: Slice) -> Period:
+    """Return the period of the data that a slice's fit reads."""
+    return Period(from_micros(part.read_since), from_micros(part.read_until))
+
+
+def compute_fingerprint(inputs: object) -> str:
+    """Return a digest of the `repr` of some values."""
+    return hashlib.blake2b(repr(inputs).encode(), digest_size=16).hexdigest()

@@ -1,14 +1,12 @@
-"""The settings that training depends on, and conversions to the microsecond times that the engines use."""
+"""The settings that training depends on."""
 
 from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta
+from datetime import timedelta
 from pathlib import Path
 
 from featurestore.functions.types import EstimatorOptions
+from featurestore.microseconds import MICROSECOND
 from featurestore.training.engines.base import TrainingOptions
-
-_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
-MICROSECOND = timedelta(microseconds=1)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -43,13 +41,3 @@ class TrainingConfig:
             step_us=self.usage_step // MICROSECOND,
             estimation=EstimatorOptions(min_overlaps=self.min_overlaps, min_effect=self.min_effect),
         )
-
-
-def to_micros(at: datetime) -> int:
-    """Convert a time to epoch microseconds."""
-    return (at - _EPOCH) // MICROSECOND
-
-
-def from_micros(us: int) -> datetime:
-    """Convert epoch microseconds to a time in UTC."""
-    return _EPOCH + timedelta(microseconds=us)

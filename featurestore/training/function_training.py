@@ -12,14 +12,15 @@ from functools import partial
 from duckdb import DuckDBPyConnection
 
 from featurestore.functions.diagnostic_tables import FIT_TABLES
+from featurestore.microseconds import MICROSECOND, from_micros
 from featurestore.numeric.linalg import single_threaded_blas
 from featurestore.registry import models, slices
 from featurestore.registry.models import Model
-from featurestore.registry.slices import Slice
+from featurestore.registry.slices import Slice, compute_fingerprint
 from featurestore.store import queries, training_data
 from featurestore.store.activation_staging import split_resource_usage, write_resource_usage
 from featurestore.store.database import Store
-from featurestore.training.config import MICROSECOND, TrainingConfig, from_micros
+from featurestore.training.config import TrainingConfig
 from featurestore.training.engines.base import Engine, Progress, SliceFit, SliceSummary, TrainingResult
 from featurestore.training.engines.output_tables import empty_tables
 from featurestore.training.engines.slice_pooling import (
@@ -29,7 +30,7 @@ from featurestore.training.engines.slice_pooling import (
     keep_evidence,
     pool_slices,
 )
-from featurestore.training.slicing import SlicePlan, compute_fingerprint, plan_slices
+from featurestore.training.slicing import SlicePlan, plan_slices
 from pipeline.records import Period
 
 #: Beyond this number, the oldest slices are merged, which bounds the disk space and the time for pooling.

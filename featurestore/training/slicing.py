@@ -7,7 +7,6 @@ A stored slice is final if retention has deleted some of its activations, or if 
 fitted again, and activations that arrive for its period are not used.
 """
 
-import hashlib
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
@@ -15,13 +14,13 @@ from functools import partial
 
 import numpy as np
 
-from featurestore.registry.slices import Slice, digest_code, list_slices
+from featurestore.microseconds import to_micros
+from featurestore.registry.slices import Slice, compute_fingerprint, digest_code, list_slices, read_range
 from featurestore.store import training_data
 from featurestore.store.database import Store
 from featurestore.store.training_data import BUCKET_US, Histogram
-from featurestore.training.config import TrainingConfig, from_micros, to_micros
+from featurestore.training.config import TrainingConfig
 from featurestore.training.engines.base import TrainingOptions
-from pipeline.records import Period
 
 _HOUR = 3_600_000_000
 _DAY = 24 * _HOUR
@@ -107,13 +106,3 @@ def _add_context(histogram: Histogram, since: int, until: int) -> Slice:
     # Two more buckets give the last activations their usage samples.
     read_until = (max(until, int(last_end[first - earliest :].max())) // BUCKET_US + 3) * BUCKET_US
     return Slice(since, until, read_since, read_until, histogram.count(read_since, read_until))
-
-
-def read_range(part: Slice) -> Period:
-    """Return the period of the data that a slice's fit reads."""
-    return Period(from_micros(part.read_since), from_micros(part.read_until))
-
-
-def compute_fingerprint(inputs: object) -> str:
-    """Return a digest of the `repr` of some values."""
-    return hashlib.blake2b(repr(inputs).encode(), digest_size=16).hexdigest()

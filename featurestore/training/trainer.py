@@ -11,6 +11,7 @@ from datetime import UTC, datetime
 
 from duckdb import DuckDBPyConnection
 
+from featurestore.microseconds import from_micros
 from featurestore.profiles.interference_profiles import build_interference_profiles
 from featurestore.registry import models
 from featurestore.registry.models import Model
@@ -19,7 +20,7 @@ from featurestore.store import queries, training_data
 from featurestore.store.database import Store
 from featurestore.training import window_training
 from featurestore.training.acceptance import EMPTY, HeldBack, check_new_model, check_newest_model
-from featurestore.training.config import TrainingConfig, from_micros
+from featurestore.training.config import TrainingConfig
 from featurestore.training.engines.base import Engine, Progress, SliceSummary, TrainingResult, no_progress
 from featurestore.training.engines.slice_pooling import Declarations, build_model
 from featurestore.training.function_training import train_functions

@@ -14,12 +14,11 @@ import pyarrow as pa
 import structlog
 from duckdb import DuckDBPyConnection
 
+from featurestore.microseconds import MICROSECOND, to_micros
 from featurestore.registry import slices
-from featurestore.registry.slices import Slice, digest_code
+from featurestore.registry.slices import Slice, compute_fingerprint, digest_code, read_range
 from featurestore.store import window_queries
 from featurestore.store.database import Store
-from featurestore.training.config import MICROSECOND, to_micros
-from featurestore.training.slicing import compute_fingerprint, read_range
 from featurestore.windows.analysis import fit_slice
 from featurestore.windows.pooling.evidence import KEY
 from featurestore.windows.pooling.outdated_evidence import find_suspects

@@ -16,18 +16,18 @@ import pyarrow.compute as pc
 from duckdb import DuckDBPyConnection
 
 from featurestore.arrow_conversion import from_frame, to_frame
+from featurestore.microseconds import from_micros, to_micros
 from featurestore.profiles.workload_profiles import build_workload_profiles
 from featurestore.registry import models
 from featurestore.registry.models import Model
-from featurestore.registry.slices import digest_code, list_slices, write_lock
+from featurestore.registry.slices import compute_fingerprint, digest_code, list_slices, write_lock
 from featurestore.schemas import DETAIL_TABLES, WINDOW_PAIRS
 from featurestore.store import queries, window_queries
 from featurestore.store.database import Store
 from featurestore.training import window_slices
-from featurestore.training.config import TrainingConfig, from_micros, to_micros
+from featurestore.training.config import TrainingConfig
 from featurestore.training.engines.base import Engine, Progress, TrainingResult
 from featurestore.training.engines.output_tables import table_schema
-from featurestore.training.slicing import compute_fingerprint
 from featurestore.verdicts import PairStatus
 from featurestore.windows.analysis import pool_slices
 

@@ -8,12 +8,11 @@ from functools import partial
 import pyarrow as pa
 
 from featurestore.numeric.parallel_map import create_pool
-from featurestore.registry.slices import Slice
+from featurestore.registry.slices import Slice, read_range
 from featurestore.store import training_data
 from featurestore.store.database import Store
 from featurestore.training.engines.base import Fit, Progress, SliceFit, TrainingData, TrainingOptions
 from featurestore.training.engines.slice_fit import fit_slice
-from featurestore.training.slicing import read_range
 
 
 @dataclass(frozen=True, slots=True)

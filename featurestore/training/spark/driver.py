@@ -9,14 +9,13 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from featurestore.registry.slices import Slice
+from featurestore.registry.slices import Slice, read_range
 from featurestore.store import training_data
 from featurestore.store.database import Store
 from featurestore.store.regions import REGION_PREFIX
 from featurestore.training.engines.base import Fit, Progress, SliceFit, TrainingOptions, no_progress
 from featurestore.training.engines.local import LocalEngine
 from featurestore.training.engines.slice_fit import fit_slice
-from featurestore.training.slicing import read_range
 from featurestore.training.spark.parquet_reader import ExportReader
 from pipeline.errors import BadInput
 

@@ -9,10 +9,9 @@ import pyarrow.compute as pc
 from pyarrow import dataset, fs
 
 from featurestore.arrow_conversion import encode_strings
-from featurestore.registry.slices import Slice
+from featurestore.registry.slices import Slice, read_range
 from featurestore.schemas import EXPORT_TABLES, OTHER_PODS, OTHER_PODS_MARGIN
 from featurestore.training.engines.base import TrainingData
-from featurestore.training.slicing import read_range
 from pipeline.errors import BadInput
 from pipeline.hive_partitions import format_partition
 from pipeline.records import Period
