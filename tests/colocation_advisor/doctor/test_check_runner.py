@@ -146,12 +146,12 @@ def test_each_damaged_file_is_reported_with_a_fix(tmp_path: Path, monkeypatch: p
 @pytest.mark.parametrize(
     ("age", "expected"),
     [
-        (timedelta(minutes=3), "3 minutes old"),
-        (timedelta(seconds=61), ": 1 minute old"),
-        (timedelta(minutes=119), "119 minutes old"),
-        (timedelta(days=3270), "3,270 days old"),
-        (timedelta(hours=47), "47 hours old"),
-        (timedelta(days=327), "327 days old"),
+        (timedelta(minutes=3), "3 min old"),
+        (timedelta(seconds=61), ": 61 s old"),
+        (timedelta(minutes=119), "2 h old"),
+        (timedelta(days=3270), "3,270 d old"),
+        (timedelta(hours=47), "47 h old"),
+        (timedelta(days=327), "327 d old"),
     ],
 )
 def test_snapshot_age_is_human_readable(

@@ -40,7 +40,7 @@ def test_offset_beyond_limit_is_a_warning(off: float, verdict: str) -> None:
 def test_large_offset_is_formatted_without_exponent() -> None:
     reading = endpoint_checks.ClockReading(NOON, at(36_000), NOON, timedelta(0))
     [finding] = endpoint_checks.check_clock("c", "kubernetes", reading, timedelta(seconds=1))
-    assert finding.said == "at least 36,000 s ahead of this machine's"
+    assert finding.said == "at least 10 h ahead of this machine's"
 
 
 def test_server_without_time_gives_no_finding() -> None:
