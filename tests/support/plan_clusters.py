@@ -20,6 +20,7 @@ from rules.remedies.cluster import Cluster
 
 WEB, HOG = "shop/deployment/web", "batch/deployment/hog"
 HOSTNAME = "kubernetes.io/hostname"
+ZONE = "topology.kubernetes.io/zone"
 Json = dict[str, Any]
 
 
@@ -56,12 +57,12 @@ def policy(kind: str, namespace: str, **spec: Any) -> list[Json]:
     return [{"kind": kind, "metadata": {"name": "policy", "namespace": namespace}, "spec": spec}]
 
 
-def build_cluster(nodes: Mapping[str, str], *groups: list[Json]) -> Cluster:
+def build_cluster(nodes: Mapping[str, str], *groups: list[Json], zones: Mapping[str, str] = {}) -> Cluster:
     """Return a cluster with nodes of the given CPU capacities, as a scan would read it."""
     objects = [item for group in groups for item in group] + [
         {
             "kind": "Node",
-            "metadata": {"name": name, "labels": {HOSTNAME: name}},
+            "metadata": {"name": name, "labels": {HOSTNAME: name} | ({ZONE: zones[name]} if zones else {})},
             "status": {
                 "capacity": {"cpu": cores, "memory": "8Gi", "pods": "110"},
                 "conditions": [{"type": "Ready", "status": "True"}],

@@ -230,3 +230,11 @@ def test_only_this_rule_stops_the_change(rule, build, monkeypatch: pytest.Monkey
 @pytest.mark.parametrize("build", SAFE)
 def test_safe_change_passes(build) -> None:
     assert safety.check_safety(build()) == []
+
+
+@pytest.mark.parametrize(("zone_of_n3", "keeps_its_zones"), [("a", True), ("b", False)])
+def test_replicas_may_leave_a_node_but_not_a_zone(zone_of_n3: str, keeps_its_zones: bool) -> None:
+    zones = {"n1": "a", "n2": "b", "n3": zone_of_n3}
+    cluster = build_cluster(dict.fromkeys(zones, "4"), TWO_PODS, EXPENDABLE, zones=zones)
+    move = Transition(build_state(FINDINGS, cluster), WEB, placement={"affinity": AVOIDS_HOG})
+    assert is_safe(move) == keeps_its_zones
