@@ -16,7 +16,8 @@ PIP := $(BIN)/python -m pip --quiet --disable-pip-version-check
 # uv installs much faster than pip, but ignores pip.conf, so pip is the fallback.
 UV := $(BIN)/uv pip install --quiet --python $(BIN)/python
 PINS := --constraint constraints.txt
-PYTEST := $(BIN)/python -m pytest -q $(PYTEST_ARGS)
+# The tests run in several processes, so the threads of numerical libraries would only wait for each other.
+PYTEST := OPENBLAS_NUM_THREADS=1 OMP_NUM_THREADS=1 $(BIN)/python -m pytest -q $(PYTEST_ARGS)
 INSTALLED := .venv/.installed
 INSTALLED_DEV := .venv/.installed-dev
 INSTALLED_SPARK := .venv-spark/.installed
@@ -65,7 +66,7 @@ types: $(INSTALLED_DEV)
 	$(BIN)/mypy
 
 unit: $(INSTALLED_DEV)
-	$(PYTEST) -m "not slow" -n 2 --dist loadfile
+	$(PYTEST) -m "not slow" -n 2 --dist loadfile $(addprefix --ignore tests/,browser cluster e2e spark)
 
 test: lint
 	@$(MAKE) --no-print-directory --jobs 2 types unit

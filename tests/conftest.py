@@ -11,6 +11,8 @@ from collections.abc import Generator, Iterator
 from pathlib import Path
 
 import pytest
+import typer.main
+from httpx._transports import default as httpx_transports
 from hypothesis import settings
 
 from featurestore.store import migrations
@@ -123,6 +125,15 @@ def _retry_quickly() -> Iterator[None]:
     """Shorten the backoff between the attempts of a failed request."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(retry, "INITIAL_BACKOFF_S", 0.002)
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _share_setup_of_libraries() -> Iterator[None]:
+    """Parse the system's certificates and the commands' signatures once, not for each client and each command."""
+    with pytest.MonkeyPatch.context() as patch:
+        for module, name in ((httpx_transports, "create_ssl_context"), (typer.main, "get_params_from_function")):
+            patch.setattr(module, name, functools.cache(getattr(module, name)))
         yield
 
 

@@ -17,7 +17,7 @@ from rules.recommend import Recommendation, recommend
 from rules.request_builder import build_request
 from rules.view.policy_settings import Mode, Policy
 from rules.view.view import AssumedPod, View, load_view
-from tests.support.snapshots import with_verdict
+from tests.support.snapshots import EMPTY_TABLES, with_verdict
 
 NOW = datetime(2024, 5, 6, 12, 0, tzinfo=UTC)
 GIB = 2.0**30
@@ -184,7 +184,8 @@ class Scenario:
             clusters=("c1",),
             models={},
             attribution={},
-            tables={name: pa.Table.from_pylist(tables.get(name, []), schema) for name, schema in TABLES.items()},
+            tables=EMPTY_TABLES
+            | {name: pa.Table.from_pylist(rows, TABLES[name]) for name, rows in tables.items() if rows},
         )
 
     def _node(self, record: Node) -> dict[str, Any]:

@@ -13,6 +13,8 @@ from featurestore.snapshot import TABLES, Snapshot
 from featurestore.verdict_rules import PairChecks, decide
 from featurestore.verdicts import Reason
 
+EMPTY_TABLES = {name: schema.empty_table() for name, schema in TABLES.items()}
+
 
 def with_verdict(pair: Mapping[str, Any]) -> dict[str, Any]:
     """Complete a row of the pair table with the verdict and reason that its other columns imply."""
@@ -32,6 +34,8 @@ def with_verdict(pair: Mapping[str, Any]) -> dict[str, Any]:
 
 def table(name: str, rows: Sequence[Mapping[str, Any]]) -> pa.Table:
     """Build a snapshot table from rows. Missing columns are null."""
+    if not rows:
+        return EMPTY_TABLES[name]
     schema = TABLES[name]
     if name == "pairs":
         rows = [with_verdict(row) for row in rows]

@@ -67,10 +67,7 @@ def test_explanation_lists_overlaps_by_node(config, capsys):
     aggressors = [row for row in rows if row["function"] == "guest/f1"]
     counts = {}
     for row in rows:
-        if row["function"] == "guest/f0" and any(
-            other["node"] == row["node"] and other["start"] < row["end"] and other["end"] > row["start"]
-            for other in aggressors
-        ):
+        if row["function"] == "guest/f0" and overlaps(row, aggressors):
             counts[row["node"]] = counts.get(row["node"], 0) + 1
     assert counts
     below = text[text.index("Overlaps by node") :]
