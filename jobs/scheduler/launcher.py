@@ -30,6 +30,17 @@ def main() -> None:
     parent, niceness, module, *arguments = sys.argv[1:]
     exit_with_parent(int(parent))
     os.nice(int(niceness))
+    _run_module(module, arguments)
+
+
+def run_job(parent: int, module: str, arguments: list[str]) -> None:
+    """Run a module in a process of `fork_server`, as the leader of a new process group."""
+    os.setsid()
+    exit_with_parent(parent)
+    _run_module(module, arguments)
+
+
+def _run_module(module: str, arguments: list[str]) -> None:
     sys.argv = [module, *arguments]
     runpy.run_module(module, run_name="__main__", alter_sys=True)
 

@@ -3,14 +3,18 @@
 Each child runs in its own process group and exits when the supervisor does.
 """
 
+import json
 import os
 import signal
+import socket
 import subprocess
 import sys
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
-from threading import Event, Lock
+from multiprocessing.connection import wait
+from threading import Condition, Event
 
 import structlog
 
@@ -18,6 +22,7 @@ _log = structlog.get_logger(__name__)
 
 #: Time between SIGTERM and SIGKILL.
 GRACE_PERIOD_S = 5.0
+_STOP_CHECK_INTERVAL_S = 0.1
 
 #: Background jobs run at a lower CPU priority, so that they do not delay webhook requests.
 _JOB_NICENESS = 10
@@ -97,40 +102,91 @@ def _signal_group(process: Process, number: signal.Signals) -> None:
 
 
 class JobRunner:
-    """Runs child processes with a timeout. Several threads may share one runner."""
+    """Runs jobs with a timeout, each in a process of its own. Several threads may share one runner.
 
-    def __init__(self) -> None:
-        self._running: set[Process] = set()
+    The jobs are forked from a `fork_server`, which imports the `preloaded` modules once. It is started by the first
+    job, and again if it has died.
+    """
+
+    def __init__(self, preloaded: Sequence[str] = ()) -> None:
+        self._preloaded = preloaded
+        self._server: tuple[Process, socket.socket] | None = None
+        self._running = 0
         self._stopped = Event()
-        self._lock = Lock()
+        self._changed = Condition()
 
     def run(self, module: str, arguments: Sequence[str], timeout: float) -> ExitStatus | None:
         """Run a module and wait for it to exit. Return None if the runner was stopped."""
-        with self._lock:
+        began = time.monotonic()
+        with self._changed:
             if self._stopped.is_set():
                 return None
-            began = time.monotonic()
-            process = start_child(module, arguments, quiet=True)
-            self._running.add(process)
-        timed_out = False
+            replies = self._request(module, arguments)
+            self._running += 1
         try:
-            process.wait(timeout)
-        except subprocess.TimeoutExpired:
-            timed_out = True
-            terminate_children([process])
+            code, timed_out = self._supervise(replies, began + timeout)
+        except (EOFError, ConnectionError):  # The kernel kills the jobs of a server that has died.
+            code = -signal.SIGKILL
+            timed_out = False
         finally:
-            with self._lock:
-                self._running.discard(process)
+            replies.close()
+            with self._changed:
+                self._running -= 1
+                self._changed.notify_all()
         if self._stopped.is_set():
             return None
-        return ExitStatus(process.returncode, time.monotonic() - began, timed_out)
+        return ExitStatus(code, time.monotonic() - began, timed_out)
 
     def stop(self) -> None:
-        """Terminate all running children and prevent new ones from starting."""
-        with self._lock:
+        """Terminate all running jobs and prevent new ones from starting."""
+        with self._changed:
             self._stopped.set()
-            running = list(self._running)
-        terminate_children(running)
+            self._changed.wait_for(lambda: not self._running, GRACE_PERIOD_S + 1)
+            self._stop_server()
+
+    def _stop_server(self) -> None:
+        if self._server is not None:
+            process, requests = self._server
+            terminate_children([process])
+            requests.close()
+
+    def _request(self, module: str, arguments: Sequence[str]) -> socket.socket:
+        """Ask the server to start a job, and return the socket of its replies."""
+        if self._server is None or self._server[0].poll() is not None:
+            self._stop_server()
+            requests, remote = socket.socketpair(type=socket.SOCK_DGRAM)
+            with remote:
+                options = [str(remote.fileno()), *self._preloaded]
+                process = start_child("jobs.scheduler.fork_server", options, [remote.fileno()], quiet=True)
+            self._server = process, requests
+        _, requests = self._server
+        replies, remote = socket.socketpair()
+        with remote, suppress(ConnectionError):  # If the server has just died, the replies end at once.
+            socket.send_fds(requests, [json.dumps([module, arguments]).encode()], [remote.fileno()])
+        return replies
+
+    def _supervise(self, replies: socket.socket, deadline: float) -> tuple[int, bool]:
+        """Wait for a job, and return its exit code and whether it had to be terminated."""
+        pid = _receive_number(replies)
+        while time.monotonic() < deadline and not self._stopped.is_set():
+            if wait([replies], _STOP_CHECK_INTERVAL_S):
+                return _receive_number(replies), False
+        for number in (signal.SIGTERM, signal.SIGKILL):
+            with suppress(ProcessLookupError):
+                try:
+                    os.killpg(pid, number)
+                except ProcessLookupError:  # It has not created its group yet.
+                    os.kill(pid, number)
+            if wait([replies], GRACE_PERIOD_S):
+                break
+        return _receive_number(replies), True
+
+
+def _receive_number(replies: socket.socket) -> int:
+    content = replies.recv(4, socket.MSG_WAITALL)
+    if not content:
+        raise EOFError
+    return int.from_bytes(content, signed=True)
 
 
 class WorkerProcess:

@@ -29,10 +29,23 @@ _MAX_CONCURRENT_JOBS = 3
 #: A run that is later than this is skipped and counted as missed.
 _MISFIRE_GRACE_TIME = timedelta(hours=1)
 
+#: What every collection needs. The modules of training would double the memory, and it runs rarely.
+_COLLECTION_IMPORTS = (
+    "colocation_advisor.cli.main",
+    "jobs.history.collect",
+    "jobs.trial.guardrail",
+    "pandas",
+    "pyarrow.dataset",
+    "rich.progress",
+)
+
 
 @dataclass(frozen=True, slots=True)
 class ScheduledJob:
-    """A periodic command. With `after_first`, its first run waits until all other jobs have run once."""
+    """A periodic command. With `after_first`, its first run waits until all other jobs have run once.
+
+    The modules in `imports` are loaded once for all runs, and stay in memory.
+    """
 
     name: str
     module: str
@@ -40,6 +53,7 @@ class ScheduledJob:
     interval: timedelta
     timeout: timedelta
     after_first: bool = False
+    imports: tuple[str, ...] = ()
 
 
 class Scheduler:
@@ -51,7 +65,7 @@ class Scheduler:
         self._jobs = {job.name: job for job in jobs}
         self._status_writer = status_writer
         self._after_run = after_run
-        self._runner = JobRunner()
+        self._runner = JobRunner(sorted({module for job in jobs for module in job.imports}))
         self._lock = Lock()
         self._first_run_pending = {job.name for job in jobs if not job.after_first}
         self._scheduler = BackgroundScheduler(
@@ -164,4 +178,6 @@ def plan_jobs(settings: Settings, config_path: Path | None) -> list[ScheduledJob
 def _cli_job(
     name: str, arguments: Sequence[str], interval: timedelta, timeout: timedelta, after_first: bool = False
 ) -> ScheduledJob:
-    return ScheduledJob(name, "colocation_advisor.cli", tuple(arguments), interval, timeout, after_first)
+    return ScheduledJob(
+        name, "colocation_advisor.cli", tuple(arguments), interval, timeout, after_first, _COLLECTION_IMPORTS
+    )
