@@ -196,6 +196,10 @@ TABLES: Mapping[str, pa.Schema] = {
     "selectors": make_schema(  # Each top owner's LabelSelector as JSON, without revision hashes. Null if unknown.
         cluster=_TEXT, workload=pa.string(), selector=pa.string()
     ),
+    # The Kubernetes namespace of each function's pods, and the other OpenWhisk namespaces that invoked it.
+    "function_origins": make_schema(
+        cluster=_TEXT, function=pa.string(), namespace=pa.string(), callers=pa.list_(pa.string())
+    ),
     "workflows": make_schema(cluster=_TEXT, namespace=_TEXT, workflow=pa.string(), document=pa.string()),
     "disks": make_schema(  # records of `pipeline.disk_records` as JSON
         cluster=_TEXT, kind=_TEXT, namespace=_TEXT, name=pa.string(), document=pa.string()
@@ -296,3 +300,12 @@ def iter_rows(table: pa.Table, columns: Sequence[str] | None = None) -> Iterator
     ]
     for batch in selected.cast(pa.schema(fields)).to_batches(max_chunksize=_ROWS_PER_BATCH):
         yield from batch.to_pylist()
+
+
+def map_function_namespaces(snapshot: Snapshot, cluster: str) -> dict[str, str]:
+    """Return the Kubernetes namespace that each function belongs to, for access and alerts, if it is known.
+
+    The first part of a function's name is an OpenWhisk namespace, which is unrelated to Kubernetes.
+    """
+    rows = iter_rows(snapshot["function_origins"], ["cluster", "function", "namespace"])
+    return {row["function"]: row["namespace"] for row in rows if row["cluster"] == cluster and row["namespace"]}

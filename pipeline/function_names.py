@@ -1,25 +1,59 @@
-"""Maps OpenWhisk pod names and labels to function names.
+"""Decide which OpenWhisk function a pod runs, from its labels, the invoker's log and its name.
 
-OpenWhisk names a pod ``{prefix}-{invoker}-{n}-{namespace}-{action}``. It keeps only the letters and digits of the
-namespace and the action, in lower case, and truncates the name to 63 characters (see ``KubernetesContainer`` and
-``ContainerProxy.containerName`` in OpenWhisk). Different functions can therefore have the same pod name.
+OpenWhisk names a pod ``wsk{invoker}-{n}-{namespace}-{action}``. The namespace is the caller's, and the package is
+omitted. Both parts keep their letters and digits in lower case, an underscore becomes a dash, and the name is cut to
+63 characters (see ``KubernetesContainer`` and ``ContainerProxy.containerName`` in OpenWhisk). Different functions can
+therefore have the same pod name. A prewarmed pod is named after its runtime.
+
+The invoker labels a pod once it has started, unless the action is in a package or a name is no valid label value.
 """
 
+import copy
 import re
 from bisect import bisect_left
-from collections.abc import Iterable, Iterator
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from typing import Final
 
-MAX_POD_NAME_LENGTH = 63
+MAX_POD_NAME_LENGTH: Final = 63
+#: The Kubernetes namespace that OpenWhisk's documentation installs it in.
+DEFAULT_NAMESPACES: Final = ("openwhisk",)
+ALL_NAMESPACES: Final = "*"
+#: The keys of the labels that hold an action's namespace and name.
+FUNCTION_LABELS: Final = ("openwhisk/namespace", "openwhisk/action")
+#: The names of action pods. DuckDB evaluates this pattern too.
+ACTION_POD_PATTERN: Final = r"wsk.*-[0-9]+-[a-z0-9].*"
+
 _NON_ALPHANUMERIC = re.compile(r"[^a-z0-9]+")
-_FULL_NAME = re.compile(r".+-[0-9]+-([a-z0-9]+)-([a-z0-9]+)")
-_TRUNCATED_IN_ACTION = re.compile(r".+-[0-9]+-([a-z0-9]+-[a-z0-9]*)")
-_TRUNCATED_IN_NAMESPACE = re.compile(r".+-[0-9]+-([a-z0-9]+)")
-_PREWARM = "prewarm"
+_CHART_PREFIX = re.compile(r"(?:wsk|.*?invoker-)[0-9]+-[0-9]+-")
+_COUNTER = re.compile(r"(?<=-)[0-9]+-")
+_PREWARM = re.compile(r"prewarm(?:-[a-z0-9]*)?")
+_UNIDENTIFIED = "/pods/unidentified-actions"
 
 
 def mangle(name: str) -> str:
-    """Reduce a namespace or action name to lower-case letters and digits, as OpenWhisk does in pod names."""
+    """Reduce a name to its letters and digits, in lower case."""
     return _NON_ALPHANUMERIC.sub("", name.lower())
+
+
+def spell_in_pod_name(name: str) -> str:
+    """Return a namespace or action as it appears in pod names: ``Make.Report_v2`` becomes ``makereport-v2``."""
+    return "-".join(map(mangle, name.split("_")))
+
+
+def is_prewarm_pod(pod: str) -> bool:
+    """Return whether a name is that of a prewarmed pod, which starts before its function is chosen."""
+    return any(map(_PREWARM.fullmatch, _strip_prefix(pod)))
+
+
+def name_unidentified(namespace: str) -> str:
+    """Return the name that stands for all action pods of a Kubernetes namespace whose function is unknown."""
+    return namespace + _UNIDENTIFIED
+
+
+def is_unidentified(workload: str) -> bool:
+    """Return whether a name comes from `name_unidentified`. Such pods can be suspected, but never blamed."""
+    return workload.endswith(_UNIDENTIFIED)
 
 
 def normalize_key(key: object) -> str:
@@ -32,11 +66,27 @@ def normalize_key(key: object) -> str:
 
 
 class FunctionIndex:
-    """Finds functions (``namespace/[package/]action``) by the names and labels of their pods."""
+    """Finds the function (``namespace/[package/]action``) of a pod.
 
-    def __init__(self, functions: Iterable[str] = ()) -> None:
+    Args:
+        functions: The known functions.
+        callers: Pairs of a shared function and another OpenWhisk namespace that invoked it.
+        namespaces: The Kubernetes namespaces of OpenWhisk. Anyone can imitate an action pod elsewhere.
+    """
+
+    def __init__(
+        self,
+        functions: Iterable[str] = (),
+        callers: Iterable[tuple[str, str]] = (),
+        namespaces: Collection[str] = DEFAULT_NAMESPACES,
+    ) -> None:
+        self._namespaces = namespaces
+        self._callers = defaultdict[str, list[str]](list)
+        for function, caller in callers:
+            self._callers[function].append(caller)
         self._functions: set[str] = set()
-        self._by_mangled_name: dict[str, tuple[str, ...]] = {}
+        self._by_name: dict[str, tuple[str, ...]] = {}
+        self._by_loose_name: dict[str, tuple[str, ...]] = {}
         self._by_label: dict[str, tuple[str, ...]] = {}
         self._sorted_names: list[str] = []
         self._add(functions)
@@ -46,30 +96,67 @@ class FunctionIndex:
 
     def extended(self, functions: Iterable[str]) -> "FunctionIndex":
         """Return a copy of the index that also contains the given functions."""
-        index = FunctionIndex()
+        index = copy.copy(self)
         index._functions = set(self._functions)
-        index._by_mangled_name = dict(self._by_mangled_name)
+        index._by_name = dict(self._by_name)
+        index._by_loose_name = dict(self._by_loose_name)
         index._by_label = dict(self._by_label)
         index._add(functions)
         return index
 
+    def covers(self, namespace: str) -> bool:
+        """Return whether OpenWhisk runs actions in a Kubernetes namespace."""
+        return namespace in self._namespaces or ALL_NAMESPACES in self._namespaces
+
+    def is_action_pod(self, namespace: str, pod: str) -> bool:
+        """Return whether a pod without an owner was created by an invoker, even if its function is unknown."""
+        return self.covers(namespace) and re.fullmatch(ACTION_POD_PATTERN, pod) is not None
+
+    def identify(
+        self,
+        namespace: str,
+        pod: str,
+        labels: Mapping[str, str],
+        label_keys: tuple[str, str] = FUNCTION_LABELS,
+        logged: Collection[str] = (),
+    ) -> str | None:
+        """Return a pod's function, or None if it has none or the evidence leaves several.
+
+        The labels come first, because only the invoker can set them. The log may quote an action's output, so it
+        only chooses among the functions that the pod's name allows. Without a log, the name must be unambiguous.
+
+        Args:
+            namespace: The pod's Kubernetes namespace.
+            pod: Its name.
+            labels: Its labels, if they are known.
+            label_keys: The keys of OpenWhisk's namespace and action labels.
+            logged: The functions of the activations that the invoker's log sent to the pod.
+        """
+        if not self.covers(namespace):
+            return None
+        owner, action = (labels.get(key, "") for key in label_keys)
+        if owner == "whisk.system" and action.startswith("invokerHealthTestAction"):
+            return None
+        if owner and action:
+            return self.function_for_labels(owner, action)
+        allowed = frozenset(logged) if logged and is_prewarm_pod(pod) else self.candidates(pod)
+        return _only(allowed.intersection(logged) or allowed)
+
     def candidates(self, pod: str) -> frozenset[str]:
-        """Return every function that a pod with this name could belong to."""
-        full = _FULL_NAME.fullmatch(pod)
-        if full and full[1] == _PREWARM:
-            return frozenset()
-        functions = set(self._by_mangled_name.get(f"{full[1]}-{full[2]}", ()) if full else ())
-        # A truncated name is one character shorter if it would have ended in a dash.
-        if len(pod) >= MAX_POD_NAME_LENGTH - 1:
-            for pattern in (_TRUNCATED_IN_ACTION, _TRUNCATED_IN_NAMESPACE):
-                if truncated := pattern.fullmatch(pod):
-                    functions.update(self._find_by_prefix(truncated[1]))
+        """Return every function that a pod with this name could have been created for."""
+        functions = set[str]()
+        for name in _strip_prefix(pod):
+            if _PREWARM.fullmatch(name):
+                return frozenset()
+            functions.update(self._by_name.get(name) or self._by_loose_name.get(name, ()))
+            # A truncated name is one character shorter if it would have ended in a dash.
+            if len(pod) >= MAX_POD_NAME_LENGTH - 1:
+                functions.update(self._find_by_prefix(name))
         return frozenset(functions)
 
     def function_for_pod(self, pod: str) -> str | None:
         """Return the function of a pod name, or None if no function or several functions match."""
-        functions = self.candidates(pod)
-        return next(iter(functions)) if len(functions) == 1 else None
+        return _only(self.candidates(pod))
 
     def function_for_labels(self, namespace: str, action: str) -> str:
         """Return the function for OpenWhisk's labels, which omit the package.
@@ -91,17 +178,33 @@ class FunctionIndex:
             if not path:
                 continue
             action = path.rpartition("/")[2]
-            # Some invokers include the package in the pod name and some do not.
-            for name in {f"{mangle(namespace)}-{mangle(part)}" for part in {path, action}}:
-                self._by_mangled_name[name] = (*self._by_mangled_name.get(name, ()), function)
+            for caller in (namespace, *self._callers.get(function, ())):
+                _append(self._by_name, spell_in_pod_name(f"{caller}_{action}").rstrip("-"), function)
+            # A modified invoker may drop the underscores or keep the package. These spellings are tried last.
+            for part in {path, action}:
+                _append(self._by_loose_name, f"{spell_in_pod_name(namespace)}-{mangle(part)}", function)
             if action != path:
-                label = f"{namespace}/{action}"
-                self._by_label[label] = (*self._by_label.get(label, ()), function)
-        self._sorted_names = sorted(self._by_mangled_name)
+                _append(self._by_label, f"{namespace}/{action}", function)
+        self._sorted_names = sorted(self._by_name)
 
     def _find_by_prefix(self, prefix: str) -> Iterator[str]:
         for position in range(bisect_left(self._sorted_names, prefix), len(self._sorted_names)):
             name = self._sorted_names[position]
             if not name.startswith(prefix):
                 return
-            yield from self._by_mangled_name[name]
+            yield from self._by_name[name]
+
+
+def _strip_prefix(pod: str) -> list[str]:
+    """Return what follows the counter in a pod's name. Outside the Helm chart, any number could be the counter."""
+    if prefix := _CHART_PREFIX.match(pod):
+        return [pod[prefix.end() :]]
+    return [pod[counter.end() :] for counter in _COUNTER.finditer(pod[:MAX_POD_NAME_LENGTH])]
+
+
+def _append(groups: dict[str, tuple[str, ...]], key: str, function: str) -> None:
+    groups[key] = (*groups.get(key, ()), function)
+
+
+def _only(functions: Collection[str]) -> str | None:
+    return next(iter(functions)) if len(functions) == 1 else None

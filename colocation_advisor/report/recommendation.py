@@ -54,7 +54,13 @@ def evaluate_manifest(
     labels = policy.function_labels
     prefix = policy.label_prefix
     view = load_view(
-        snapshot, cluster, at, function_labels=labels, label_prefix=prefix, overwritten=policy.overwrites_labels
+        snapshot,
+        cluster,
+        at,
+        function_labels=labels,
+        function_namespaces=policy.function_namespaces,
+        label_prefix=prefix,
+        overwritten=policy.overwrites_labels,
     )
     view = view.with_input(StreamJobRules(hosts or {}))
     pod_namespace = namespace or manifest.namespace

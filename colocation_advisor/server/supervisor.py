@@ -60,14 +60,15 @@ def serve(settings: Settings, config_path: Path | None, *, schedule: bool) -> in
     logs.configure(logs.LEVELS[settings.log.level])
     served_cluster_name(settings)
     create_tls_context(settings.serve)
-    schedule = schedule and settings.schedule.built_in and settings.replica.writer is None
-    jobs = plan_jobs(settings, config_path) if schedule else []
+    collects = schedule and settings.replica.writer is None
+    jobs = plan_jobs(settings, config_path) if collects and settings.schedule.built_in else []
     with (
         listen_socket.bind_socket(settings.serve) as sock,
         # Files that are still being written must not make the shutdown fail.
         tempfile.TemporaryDirectory(prefix=f"colocate-serve-{os.getpid()}-", ignore_cleanup_errors=True) as name,
     ):
-        return _Supervisor(settings, config_path, jobs, sock.fileno(), Path(name)).run(sock.getsockname())
+        supervisor = _Supervisor(settings, config_path, jobs, sock.fileno(), Path(name), watch=collects)
+        return supervisor.run(sock.getsockname())
 
 
 class _Supervisor:
@@ -78,6 +79,8 @@ class _Supervisor:
         jobs: Sequence[ScheduledJob],
         descriptor: int,
         directory: Path,
+        *,
+        watch: bool,
     ) -> None:
         self._config_path = config_path
         self._descriptor = descriptor
@@ -90,7 +93,7 @@ class _Supervisor:
         self._scheduler = Scheduler(jobs, self._status_writer, self._report_source_health) if jobs else None
         self._watches = (
             HistoryWatches(settings.clusters, settings.store, self._status_writer, self._report_source_health)
-            if jobs
+            if watch
             else None
         )
         self._regions: RegionServices | None = None

@@ -20,6 +20,7 @@ from featurestore.snapshot import TABLES, Snapshot
 from featurestore.store import damaged_files, queries, regions
 from featurestore.store.database import Store
 from pipeline.errors import BadInput
+from pipeline.function_names import name_unidentified
 
 #: Older usage samples do not count as a node's current load.
 MAX_USAGE_AGE = timedelta(hours=1)
@@ -42,7 +43,7 @@ WHERE valid_to IS NULL ORDER BY s.cluster, s.node
 
 _PLACEMENTS = """
 SELECT cluster, uid, namespace, pod, node, function, phase, started, cpu_request_cores, memory_request_bytes,
-    other_requests, anti_affinity, labels, workload
+    other_requests, anti_affinity, labels, coalesce(function, workload) AS workload
 FROM placements WHERE ended IS NULL AND phase NOT IN ('Succeeded', 'Failed') ORDER BY cluster, node, namespace, pod
 """
 
@@ -74,6 +75,24 @@ LEFT JOIN workloads AS w USING (cluster, workload) ORDER BY s.cluster, s.workloa
 _SELECTORS = """
 SELECT cluster, workload, selector FROM workloads
 WHERE workload = concat_ws('/', namespace, lower(kind), name) ORDER BY cluster, workload
+"""
+
+# A function none of whose pods was identified gets the namespace of most action pods.
+_FUNCTION_ORIGINS = f"""
+WITH pods AS (
+    FROM placements WHERE namespace <> ''
+        AND (function IS NOT NULL OR workload = namespace || '{name_unidentified("")}')
+), own AS (
+    SELECT cluster, function, arg_max(namespace, started) AS namespace
+    FROM pods WHERE function IS NOT NULL GROUP BY ALL
+), usual AS (
+    SELECT cluster, mode(namespace) AS namespace FROM pods GROUP BY ALL
+), invoked AS (
+    SELECT cluster, function, list(caller ORDER BY caller) FILTER (caller IS NOT NULL) AS callers
+    FROM (SELECT DISTINCT cluster, function, caller FROM activations WHERE NOT composite) GROUP BY ALL
+)
+SELECT cluster, function, coalesce(own.namespace, usual.namespace) AS namespace, callers
+FROM invoked FULL JOIN own USING (cluster, function) LEFT JOIN usual USING (cluster) ORDER BY cluster, function
 """
 
 _WORKFLOWS = "SELECT cluster, namespace, workflow, document FROM workflows ORDER BY cluster, namespace, workflow"
@@ -131,6 +150,7 @@ def build_snapshot(con: DuckDBPyConnection, at: datetime) -> Snapshot:
         "nodes": queries.query_arrow(con, _NODES, {"since": at - MAX_USAGE_AGE, "at": at}),
         "placements": queries.query_arrow(con, _PLACEMENTS),
         "selectors": queries.query_arrow(con, _SELECTORS),
+        "function_origins": queries.query_arrow(con, _FUNCTION_ORIGINS),
         "workflows": queries.query_arrow(con, _WORKFLOWS),
         "workload_summaries": queries.query_arrow(con, _WORKLOAD_SUMMARIES),
         "tracked_findings": queries.query_arrow(con, _TRACKED_FINDINGS),

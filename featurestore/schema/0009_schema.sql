@@ -49,7 +49,8 @@ CREATE TABLE activations (           -- one row per execution of a function
     caused_by VARCHAR NOT NULL,
     node VARCHAR, pod VARCHAR, node_type VARCHAR,                    -- set only by imported files
     collected TIMESTAMPTZ NOT NULL,
-    parent_id VARCHAR                                                -- the activation that called or triggered this one
+    parent_id VARCHAR,                                               -- the activation that called or triggered this one
+    caller VARCHAR                                                   -- invoking namespace; NULL: the function's own
 );
 
 CREATE TABLE logged_pods (           -- identifiers only, because log lines can contain user data

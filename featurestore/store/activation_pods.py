@@ -6,18 +6,34 @@ from duckdb import DuckDBPyConnection
 from featurestore.schemas import OTHER_PODS
 from featurestore.store.database import StagedBatch, execute_counting
 from featurestore.store.queries import query_arrow
+from pipeline.function_names import name_unidentified
 from pipeline.records import Period
 
-#: A subquery for the logged pods between ``$since`` and ``$until``, each with its node. The node is null if no
-#: recorded placement has that name at that time. The margins allow for different clocks.
-LOGGED_PODS = """(
-SELECT l.activation_id, l.pod, coalesce(l.node, arg_max(p.node, p.started)) AS node,
-    arg_max(p.function, p.started) AS function
-FROM logged_pods AS l LEFT JOIN placements AS p ON p.cluster = l.cluster AND p.pod = l.pod
-    AND p.started <= l."at" + INTERVAL 5 MINUTE AND coalesce(p.ended, l."at") >= l."at" - INTERVAL 5 MINUTE
-WHERE l.cluster = $cluster AND l."at" >= $since - INTERVAL 10 MINUTE AND l."at" < $until + INTERVAL 10 MINUTE
-GROUP BY l.activation_id, l.pod, l.node
-)"""
+#: A subquery for the logged pods between ``$since`` and ``$until``, each with the node, UID and function of its
+#: placement, or nulls. Names repeat after an invoker restarts, so the placement that is nearest in time counts. A pod
+#: that the API server has listed before and after the time is certain. Otherwise, the lifetimes are estimates, and no
+#: namesake on another node may be near. Namesakes with an ordinary workload are imitations.
+LOGGED_PODS = f"""(
+SELECT activation_id, pod, coalesce(invoker_node, placement.node) AS node, placement.uid, placement.function FROM (
+    SELECT activation_id, pod, invoker_node, CASE
+        WHEN bool_or(is_certain)
+            OR min(node) FILTER (distance_s < 30) IS NOT DISTINCT FROM max(node) FILTER (distance_s < 30)
+        THEN arg_min(struct_pack(node, uid, function), (NOT is_certain, distance_s, -epoch(started)))
+    END AS placement
+    FROM (
+        SELECT l.activation_id, l.pod, l.node AS invoker_node, p.node, p.uid, p.function, p.started,
+            greatest(0, epoch(p.started) - epoch(l."at"), epoch(l."at") - epoch(p.ended)) AS distance_s,
+            distance_s = 0 AND (l."at" < p.last_seen OR p.ended IS NULL) AS is_certain
+        FROM logged_pods AS l LEFT JOIN (
+            FROM placements WHERE cluster = $cluster AND (
+                function IS NOT NULL OR workload = namespace || '{name_unidentified("")}'
+                OR NOT starts_with(coalesce(workload, ''), namespace || '/')
+            )
+        ) AS p ON p.pod = l.pod AND p.started <= l."at" + INTERVAL 5 MINUTE
+            AND coalesce(p.ended, l."at") >= l."at" - INTERVAL 5 MINUTE
+        WHERE l.cluster = $cluster AND l."at" >= $since - INTERVAL 10 MINUTE AND l."at" < $until + INTERVAL 10 MINUTE
+    ) GROUP BY activation_id, pod, invoker_node
+))"""
 
 
 def read_other_pods(con: DuckDBPyConnection, cluster: str, span: Period) -> pa.Table:

@@ -91,14 +91,15 @@ SELECT activationId AS activation_id, coalesce(path, namespace || '/' || nullif(
     TRY_CAST(l[3] AS INTEGER) AS concurrency,
     coalesce(kind = 'sequence', false) OR conductor OR (endless AND kind IS NULL AND limits IS NULL) AS composite,
     caused_by, nullif(trim(node), '') AS node, nullif(trim(pod), '') AS pod, nullif(trim(node_type), '') AS node_type,
-    coalesce(parent_id, cause) AS parent_id
+    coalesce(parent_id, cause) AS parent_id,
+    CASE WHEN namespace <> split_part(path, '/', 1) THEN namespace END AS caller
 FROM limited
 """
 
 _SELECT_IMPORTED = """
 SELECT activation_id, function, version, kind, epoch_us("start") AS start_us, epoch_us("end") AS end_us, duration_ms,
     init_ms, wait_ms, status_code, memory_mb, timeout_ms, concurrency, composite, caused_by, node, pod, node_type,
-    parent_id
+    parent_id, NULL::VARCHAR AS caller
 FROM imported
 """
 
@@ -116,7 +117,7 @@ SELECT activation_id, function, coalesce(version, '') AS version, coalesce(kind,
     duration_ms, CASE WHEN isfinite(init_ms) AND init_ms >= 0 THEN init_ms END AS init_ms,
     CASE WHEN isfinite(wait_ms) THEN wait_ms END AS wait_ms, coalesce(status_code, -1) AS status_code,
     memory_mb, timeout_ms, concurrency, coalesce(composite, false) AS composite,
-    coalesce(caused_by, '') AS caused_by, node, pod, node_type, nullif(trim(parent_id), '') AS parent_id,
+    coalesce(caused_by, '') AS caused_by, node, pod, node_type, nullif(trim(parent_id), '') AS parent_id, caller,
     CASE
         WHEN coalesce(activation_id, '') = '' THEN 'missing activation id'
         WHEN coalesce(function, '') = '' THEN 'missing function name'
@@ -139,7 +140,7 @@ def stage_files(con: DuckDBPyConnection, files: Sequence[Path]) -> None:
     """Load files of OpenWhisk records into the temporary table ``staged``, in order.
 
     A file contains an array of records, one record per line, a single record, or the output of ``wsk``. The table has
-    the columns of `pipeline.schemas.ACTIVATIONS` plus ``verdict``, which is null for a valid record,
+    the columns of `pipeline.schemas.ACTIVATIONS` plus ``caller`` and ``verdict``, which is null for a valid record,
     `HEALTH_CHECK_VERDICT`, or the reason for rejection.
 
     Raises:

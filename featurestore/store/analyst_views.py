@@ -53,7 +53,8 @@ VIEWS: Final[Mapping[str, str]] = {
     "activations": """
         SELECT cluster, "start" AS "time", activation_id, a.function, coalesce(a.node, u.node) AS node,
             coalesce(a.pod, u.pod) AS pod, duration_ms, init_ms, wait_ms, status_code,
-            cpu_seconds, memory_bytes, network_bytes, disk_bytes
+            cpu_seconds, memory_bytes, network_bytes, disk_bytes,
+            if(a.node IS NULL, u.method, 'given') AS node_source
         FROM activations AS a LEFT JOIN activation_usage AS u USING (cluster, activation_id, "start")
     """,
     "decisions": """

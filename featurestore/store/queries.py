@@ -12,7 +12,7 @@ import pyarrow as pa
 from duckdb import DuckDBPyConnection
 
 from featurestore.store.database import Store, execute_counting
-from pipeline.records import NodeAddress
+from pipeline.records import NodeAddress, Period
 from pipeline.schemas import IMPORTED_UID_PREFIX
 
 _FAR_FUTURE = datetime(9999, 1, 1, tzinfo=UTC)
@@ -114,6 +114,26 @@ def list_functions(con: DuckDBPyConnection, cluster: str) -> list[str]:
         "SELECT DISTINCT function FROM activations WHERE cluster = ? AND NOT composite ORDER BY function", [cluster]
     ).fetchall()
     return [row[0] for row in rows]
+
+
+def count_invocations(con: DuckDBPyConnection, cluster: str, namespace: str, period: Period) -> int:
+    """Count the stored activations that an OpenWhisk namespace started in a period. ``_`` stands for any."""
+    query = """
+        SELECT count(*) FROM activations WHERE cluster = ? AND "start" >= ? AND "start" < ?
+            AND ? IN ('_', coalesce(caller, split_part(function, '/', 1)))
+    """
+    [[count]] = con.execute(query, [cluster, period.since, period.until, namespace]).fetchall()
+    return int(count)
+
+
+def read_run_starts(con: DuckDBPyConnection, cluster: str, source: str) -> tuple[datetime | None, datetime | None]:
+    """Return the start of a source's first run, and of the last but one that succeeded."""
+    query = """
+        SELECT min(started), (max(started, 2) FILTER (outcome = 'ok'))[2] FROM runs
+        WHERE cluster = ? AND source = ?
+    """
+    [[first, last_but_one]] = con.execute(query, [cluster, source]).fetchall()
+    return first, last_but_one
 
 
 def read_node_addresses(con: DuckDBPyConnection, cluster: str) -> dict[str, str]:

@@ -21,6 +21,7 @@ from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.clients.openwhisk import OpenWhiskClient, read_key
 from pipeline.clients.prometheus import PrometheusClient
 from pipeline.errors import BadInput
+from pipeline.function_names import ALL_NAMESPACES
 from pipeline.retry import MAX_ATTEMPTS
 from rules.view.policy_settings import Mode, Policy
 
@@ -89,14 +90,20 @@ def build_policy(settings: Settings, cluster: str, mode: Mode | None = None) -> 
     If `mode` is given, it overrides the configured mode in all namespaces.
     """
     advice = settings.advice
-    api_settings = next((entry.kubernetes for entry in settings.clusters if entry.name == cluster), None)
+    sources = next((entry for entry in settings.clusters if entry.name == cluster), None)
+    api_settings = (sources.kubernetes if sources else None) or KubernetesSettings()
+    # Without OpenWhisk, functions come from imported files, and may run anywhere.
+    function_namespaces = api_settings.function_namespaces or (ALL_NAMESPACES,)
+    if sources and sources.openwhisk:
+        function_namespaces = sources.function_namespaces
     served = (settings.serve.cluster,) if settings.serve.cluster else configured_clusters(settings)
     return Policy(
         mode=mode or advice.mode,
         namespaces={} if mode else advice.namespaces,
         min_slowdown=settings.learn.min_effect,
         label_prefix=advice.label_prefix,
-        function_labels=(api_settings or KubernetesSettings()).function_labels,
+        function_labels=api_settings.function_labels,
+        function_namespaces=function_namespaces,
         stale_after=advice.stale_after,
         excluded_namespaces=advice.excluded_namespaces,
         across_namespaces=frozenset(advice.across_namespaces),

@@ -7,6 +7,7 @@ from pydantic import Field, SecretStr, model_validator
 
 from jobs.config.field_types import BearerToken, Duration, File, Headers, SettingsGroup, base_url_validator
 from pipeline.errors import BadInput
+from pipeline.function_names import DEFAULT_NAMESPACES, FUNCTION_LABELS
 from pipeline.latency_families import LatencyFamily, define_family
 
 
@@ -24,8 +25,13 @@ class KubernetesSettings(SettingsGroup):
     )
     disk_label: str = Field("disktype", description="node label that holds the disk type")
     function_labels: tuple[str, str] = Field(
-        ("openwhisk/namespace", "openwhisk/action"),
+        FUNCTION_LABELS,
         description="pod labels that hold the function's namespace and action",
+    )
+    function_namespaces: tuple[str, ...] = Field(
+        (),
+        description="Kubernetes namespaces of OpenWhisk's action pods, or `*`; default: openwhisk.invoker_namespace,"
+        " else openwhisk",
     )
 
 
@@ -179,6 +185,13 @@ class ClusterSettings(SettingsGroup):
     def invoker_namespace(self) -> str | None:
         """The Kubernetes namespace from which invoker logs are collected, if any."""
         return None if self.openwhisk is None else self.openwhisk.invoker_namespace
+
+    @property
+    def function_namespaces(self) -> tuple[str, ...]:
+        """The Kubernetes namespaces whose pods can be action pods."""
+        if self.kubernetes is not None and self.kubernetes.function_namespaces:
+            return self.kubernetes.function_namespaces
+        return (self.invoker_namespace,) if self.invoker_namespace else DEFAULT_NAMESPACES
 
     @model_validator(mode="after")
     def _check_invoker_logs(self) -> "ClusterSettings":

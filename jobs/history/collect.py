@@ -22,7 +22,7 @@ from featurestore.store import decision_spool, gaps, ingest, queries
 from featurestore.store.database import Store
 from featurestore.store.ingest import IngestResult
 from jobs.config import ClusterSettings, Settings
-from jobs.history.sources import SOURCES, Collector, Source, configured_sources
+from jobs.history.sources import SOURCES, Collector, Source, configured_sources, reconcile_action_pods
 from jobs.history.window_collection import configured_window_sources
 from pipeline.errors import BadInput, ColocationError, SourceError
 from pipeline.records import Batch, Gap, Period
@@ -121,6 +121,9 @@ def run(
             futures.append(pool.submit(collect_one, cluster.name, source, after))
         outcomes = [future.result() for future in futures]
     _record_runs(store, outcomes, started, now())
+    for cluster in selected:
+        if cluster.openwhisk is not None and (not only or "windows" in only):
+            reconcile_action_pods(store, cluster, started)
     decision_spool.flush_spool(store, settings.store.spool)  # in case no supervisor is running
     return outcomes
 
@@ -281,6 +284,8 @@ class _SourceCollection:
                 gaps.read_open_gaps(con, self.key),
             )
         )
+        if progress is not None:
+            progress = self.source.resume_from(progress)
         windows = list(plan_windows(progress, self.started, schedule.backfill, schedule.overlap, self.source.slice))
         for window in windows:
             failure = self._collect(window, last=window is windows[-1])

@@ -8,6 +8,7 @@ from dataclasses import replace
 from datetime import datetime
 from functools import partial
 
+from featurestore.registry import models
 from featurestore.store import decisions, imported_pods, queries, training_data
 from featurestore.store.activation_pods import count_cold_starts_and_pods, count_unmatched_pods
 from featurestore.store.control_store import ControlStore
@@ -19,6 +20,7 @@ from featurestore.training.report import TrainingReport
 from featurestore.training.trainer import Trainer
 from jobs.config import Settings
 from jobs.history.planning import update_plan
+from jobs.history.sources import reconcile_action_pods
 from jobs.trial.trial_store import list_trials
 from pipeline.errors import ColocationError
 from pipeline.records import Period
@@ -51,6 +53,7 @@ def run_training(
     """
     store = store or Store(settings.store.path, settings.store.deadline)
     with store.session() as session:
+        _reconcile_since_last_model(settings, session, cluster)
         config = training_config(settings)
         if step := session.read(lambda con: imported_pods.read_usage_step(con, cluster)):
             config = replace(config, usage_step=step)
@@ -62,6 +65,15 @@ def run_training(
             counts = session.read(lambda con: count_cold_starts_and_pods(con, cluster, period))
             report = report.with_missing_pods(*counts)
         return report
+
+
+def _reconcile_since_last_model(settings: Settings, store: Store, cluster: str) -> None:
+    """Apply imports, and sources that were collected separately, to the action pods."""
+    model = store.read(lambda con: models.get_newest_model(con, cluster))
+    since = model.created - settings.schedule.job_limit if model else training_data.EARLIEST_TIME
+    for sources in settings.clusters:
+        if sources.name == cluster:
+            reconcile_action_pods(store, sources, since)
 
 
 def run_spark_training(

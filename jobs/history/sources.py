@@ -1,13 +1,13 @@
 """The sources that ``colocate collect`` reads, each with the collector and the client that it needs."""
 
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from functools import partial
 from pathlib import Path
 
-from featurestore.store import queries
+from featurestore.store import action_pods, queries
 from featurestore.store.database import Store
 from jobs.config import (
     ClusterSettings,
@@ -31,6 +31,7 @@ from pipeline.collectors import (
     workloads,
 )
 from pipeline.collectors.windows.provenance import NodeSeriesFilter
+from pipeline.errors import SourceError
 from pipeline.function_names import FunctionIndex
 from pipeline.records import Batch, Period
 
@@ -47,6 +48,7 @@ class Source:
         slice: Maximum time range per transaction, or None if the source reports only the current state.
         open_collector: Returns a context manager that connects and yields the collector.
         skip_reason: Why the source is not queried, or "" if it is.
+        resume_from: Takes the time up to which the source was read, and returns an earlier one if data was missed.
     """
 
     name: str
@@ -54,6 +56,7 @@ class Source:
     slice: timedelta | None
     open_collector: Callable[[], AbstractContextManager[Collector]]
     skip_reason: str = ""
+    resume_from: Callable[[datetime], datetime] = lambda progress: progress
 
 
 #: All sources of ``colocate collect``. They run concurrently, and some read what others stored earlier.
@@ -73,6 +76,8 @@ SOURCES = (
 #: Maximum time range per transaction.
 _USAGE_SLICE = timedelta(hours=6)
 _ACTIVATIONS_SLICE = timedelta(hours=1)
+#: Limits what is read again while one failing namespace keeps all runs from succeeding.
+_MAX_REREAD = timedelta(days=2)
 #: A log can only be read up to its end, so it is not divided into slices.
 _LOG_SLICE = timedelta(days=3650)
 
@@ -87,7 +92,7 @@ def configured_sources(settings: Settings, cluster: ClusterSettings, store: Stor
         for name, collector in _KUBERNETES_COLLECTORS.items():
             if disabled.get(name):
                 continue
-            client = partial(_kubernetes_source, cluster.kubernetes, collector, store, cluster.name)
+            client = partial(_kubernetes_source, cluster.kubernetes, collector, store, cluster)
             yield Source(name, "", None, client)
     if cluster.prometheus is not None:
         drives = store.read(lambda con: queries.has_drives(con, cluster.name))
@@ -106,48 +111,60 @@ def configured_sources(settings: Settings, cluster: ClusterSettings, store: Stor
     if cluster.openwhisk is not None:
         for namespace in cluster.openwhisk.namespaces:
             pages = partial(_activations_source, cluster.openwhisk, namespace)
-            yield Source("activations", namespace.name, _ACTIVATIONS_SLICE, pages)
+            resume = partial(_resume_activations, settings, cluster.name, cluster.openwhisk, namespace, store)
+            yield Source("activations", namespace.name, _ACTIVATIONS_SLICE, pages, resume_from=resume)
     if cluster.kubernetes is not None and cluster.invoker_namespace:
         logs = partial(_invoker_log_source, cluster.kubernetes, cluster.invoker_namespace, settings.schedule.overlap)
         yield Source("invoker-logs", "", _LOG_SLICE, logs)
 
 
-_KubernetesCollector = Callable[[KubernetesClient, KubernetesSettings, datetime, Store, str], Batch]
+def read_functions(store: Store, cluster: ClusterSettings) -> FunctionIndex:
+    """Return the index that identifies the cluster's action pods."""
+    return store.read(lambda con: action_pods.read_function_index(con, cluster.name, cluster.function_namespaces))
+
+
+def reconcile_action_pods(store: Store, cluster: ClusterSettings, collected: datetime) -> None:
+    """Apply the data that was collected since a time to the cluster's action pods."""
+    labels = (cluster.kubernetes or KubernetesSettings()).function_labels
+    store.write(lambda con: action_pods.reconcile(con, cluster.name, collected, cluster.function_namespaces, labels))
+
+
+_KubernetesCollector = Callable[[KubernetesClient, KubernetesSettings, datetime, Store, ClusterSettings], Batch]
 
 
 def _collect_nodes(
-    client: KubernetesClient, settings: KubernetesSettings, at: datetime, store: Store, cluster: str
+    client: KubernetesClient, settings: KubernetesSettings, at: datetime, store: Store, cluster: ClusterSettings
 ) -> Batch:
     return nodes.collect(client.list, at, bandwidth_label=settings.bandwidth_label, disk_label=settings.disk_label)
 
 
 def _collect_placements(
-    client: KubernetesClient, settings: KubernetesSettings, at: datetime, store: Store, cluster: str
+    client: KubernetesClient, settings: KubernetesSettings, at: datetime, store: Store, cluster: ClusterSettings
 ) -> Batch:
-    functions = FunctionIndex(store.read(lambda con: queries.list_functions(con, cluster)))
+    functions = read_functions(store, cluster)
     return placements.collect(client.list, at, function_labels=settings.function_labels, functions=functions)
 
 
 def _collect_workflows(
-    client: KubernetesClient, settings: KubernetesSettings, at: datetime, store: Store, cluster: str
+    client: KubernetesClient, settings: KubernetesSettings, at: datetime, store: Store, cluster: ClusterSettings
 ) -> Batch:
     return workflows.collect(client.list, at)
 
 
 def _collect_workloads(
-    client: KubernetesClient, settings: KubernetesSettings, at: datetime, store: Store, cluster: str
+    client: KubernetesClient, settings: KubernetesSettings, at: datetime, store: Store, cluster: ClusterSettings
 ) -> Batch:
     return workloads.collect(client.list, at)
 
 
 def _collect_disks(
-    client: KubernetesClient, settings: KubernetesSettings, at: datetime, store: Store, cluster: str
+    client: KubernetesClient, settings: KubernetesSettings, at: datetime, store: Store, cluster: ClusterSettings
 ) -> Batch:
     return disks.collect(client.list, at)
 
 
 def _collect_regions(
-    client: KubernetesClient, settings: KubernetesSettings, at: datetime, store: Store, cluster: str
+    client: KubernetesClient, settings: KubernetesSettings, at: datetime, store: Store, cluster: ClusterSettings
 ) -> Batch:
     return regions.collect(client.list, at)
 
@@ -165,7 +182,7 @@ _KUBERNETES_COLLECTORS: Mapping[str, _KubernetesCollector] = {
 
 @contextmanager
 def _kubernetes_source(
-    settings: KubernetesSettings, collect: _KubernetesCollector, store: Store, cluster: str
+    settings: KubernetesSettings, collect: _KubernetesCollector, store: Store, cluster: ClusterSettings
 ) -> Iterator[Collector]:
     client = connect_kubernetes(settings)
     yield lambda window, spool: collect(client, settings, window.until, store, cluster)
@@ -226,3 +243,27 @@ def _empty_drive_source() -> Iterator[Collector]:
 def _activations_source(settings: OpenWhiskSettings, namespace: OpenWhiskNamespace) -> Iterator[Collector]:
     with connect_openwhisk(settings, namespace) as client:
         yield lambda window, spool: activations.collect(client, window, spool, scope=namespace.name)
+
+
+def _resume_activations(
+    settings: Settings,
+    cluster: str,
+    api: OpenWhiskSettings,
+    namespace: OpenWhiskNamespace,
+    store: Store,
+    progress: datetime,
+) -> datetime:
+    """Go back to where the previous collection began, unless OpenWhisk counts as many records there as are stored.
+
+    CouchDB answers from its index as of the previous query, so that collection may have missed any of its records.
+    """
+    overlap = settings.schedule.overlap
+    first, complete = store.read(lambda con: queries.read_run_starts(con, cluster, "activations"))
+    since = complete - overlap if complete else (first or progress) - settings.schedule.backfill
+    since = max(since, progress - _MAX_REREAD)
+    previous = Period(since, max(since, progress - overlap))
+    stored = store.read(lambda con: queries.count_invocations(con, cluster, namespace.name, previous))
+    with suppress(SourceError), connect_openwhisk(api, namespace, attempts=1) as client:
+        if previous.since == previous.until or client.count(previous.since, previous.until) == stored:
+            return progress
+    return since + overlap

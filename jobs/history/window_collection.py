@@ -16,7 +16,7 @@ from featurestore.store import collected_windows, gaps, ingest, queries
 from featurestore.store.database import Store
 from jobs.config import ClusterSettings, PrometheusSettings, Settings
 from jobs.config.client_factories import connect_kubernetes, connect_prometheus, expects_usage_of_all_pods
-from jobs.history.sources import Collector, Source
+from jobs.history.sources import Collector, Source, read_functions
 from pipeline.collectors import missing_usage, workloads
 from pipeline.collectors.kubernetes_helpers import rows_to_table
 from pipeline.collectors.windows.collector import collect_windows
@@ -77,7 +77,7 @@ def configured_window_sources(settings: Settings, cluster: ClusterSettings, stor
 def _open_collector(
     settings: Settings, cluster: ClusterSettings, prometheus: PrometheusSettings, store: Store
 ) -> Iterator[Collector]:
-    functions = FunctionIndex(store.read(lambda con: queries.list_functions(con, cluster.name)))
+    functions = read_functions(store, cluster)
     objects = workloads.ClusterObjects()
     if (kubernetes := cluster.kubernetes) is not None:
         try:

@@ -15,6 +15,7 @@ import structlog
 from duckdb import DuckDBPyConnection
 
 from featurestore.store import queries
+from featurestore.store.action_pods import read_function_index
 from featurestore.store.database import Store
 from featurestore.store.ingest import ingest
 from jobs.config import ClusterSettings, KubernetesSettings, StoreSettings, client_factories
@@ -193,6 +194,7 @@ class HistoryWatches:
         self._status_writer = status_writer
         self._after_record = after_record
         self._writer = PeriodicTask("watches", interval, self._write_changes, run_on_close=True)
+        self._namespaces = {cluster.name: cluster.function_namespaces for cluster in clusters}
         self._pods: dict[str, PodBatcher] = {}
         self._watches: list[HistoryWatch] = []
         self._functions_read_at: datetime | None = None
@@ -200,6 +202,7 @@ class HistoryWatches:
         for cluster in clusters:
             if cluster.kubernetes is not None:
                 self._add(cluster.name, cluster.kubernetes)
+                self._pods[cluster.name].functions = FunctionIndex(namespaces=cluster.function_namespaces)
 
     def start(self) -> None:
         """Start watching in background threads."""
@@ -246,7 +249,8 @@ class HistoryWatches:
         ):
             return
         for cluster, batcher in self._pods.items():
-            batcher.functions = FunctionIndex(self._store.read(partial(queries.list_functions, cluster=cluster)))
+            read = partial(read_function_index, cluster=cluster, namespaces=self._namespaces[cluster])
+            batcher.functions = self._store.read(read)
         self._functions_read_at = now
 
     def _record_runs(self) -> None:

@@ -90,9 +90,17 @@ def collect(
             continue
         tables.append(log.to_table(pod.spec.node_name))
         problems = log.describe_problems(is_excerpt=True)
-        needed_from = max(window.since + overlap, pod.metadata.creation_timestamp + _STARTUP)
-        if head.first_time is not None and head.first_time > needed_from:
-            problems.insert(0, f"the rotated log starts at {head.first_time:%Y-%m-%d %H:%M} UTC")
+        needed_from = max(window.since + overlap, pod.metadata.creation_timestamp)
+        # The first lines of an invoker that has just started are not about activations.
+        is_from_start = not head.containers and not head.incomplete
+        latest_start = max(needed_from, pod.metadata.creation_timestamp + is_from_start * _STARTUP)
+        if head.first_time is not None and head.first_time > latest_start:
+            lost = (
+                f"the rotated log starts at {head.first_time:%Y-%m-%d %H:%M} UTC, so its lines since"
+                f" {needed_from:%Y-%m-%d %H:%M} are lost; run colocate collect invoker-logs more often, or raise the"
+                " kubelet's containerLogMaxSize"
+            )
+            problems.insert(0, lost)
         if problems:
             why = "; ".join([*problems, "activations that no log covers are inferred"])
             incomplete.append(Rejection(f"pods/{namespace}/{name}", why))

@@ -6,7 +6,7 @@ import msgspec
 
 from pipeline.clients import api_paths
 from pipeline.collectors.kubernetes_helpers import canonical_json, parse_items, rows_to_table
-from pipeline.function_names import FunctionIndex
+from pipeline.function_names import FUNCTION_LABELS, FunctionIndex, name_unidentified
 from pipeline.objects import parse_pod
 from pipeline.objects.workloads import workload_of_pod
 from pipeline.records import Batch, Pod
@@ -14,7 +14,6 @@ from pipeline.schemas import PLACEMENTS
 from pipeline.source_interfaces import ListObjects
 
 PATH = api_paths.PODS.path()
-FUNCTION_LABELS = ("openwhisk/namespace", "openwhisk/action")
 _MAX_ID_LENGTH = 128
 
 
@@ -56,7 +55,11 @@ def placement_row(
     If `deleted` is set, a pod that had not terminated is recorded as ending at time `at`. The column `function_from`
     (since when the pod has run its function) is null, because a pod object does not show when its labels were added.
     """
-    function, named = identify_function(pod, function_labels, index)
+    function = index.identify(pod.namespace, pod.name, pod.labels, function_labels)
+    named = function is not None and function == index.function_for_pod(pod.name)
+    workload = function or workload_of_pod(pod).key
+    if not function and not pod.owner_kind and index.is_action_pod(pod.namespace, pod.name):
+        workload = name_unidentified(pod.namespace)
     started = pod.started or pod.created
     others = {name: amount for name, amount in pod.requests.items() if amount and name not in ("cpu", "memory")}
     # A pod that failed without any container or condition timestamp never ran, so it ends when it starts.
@@ -85,7 +88,7 @@ def placement_row(
         msgspec.json.encode(pod.anti_affinity).decode() if pod.anti_affinity else None,
         canonical_json(pod.labels),
         None,
-        function or workload_of_pod(pod).key,
+        workload,
         _read_decision_id(pod),
     )
 
@@ -100,14 +103,3 @@ def _read_decision_id(pod: Pod) -> str | None:
         ),
         None,
     )
-
-
-def identify_function(pod: Pod, function_labels: tuple[str, str], index: FunctionIndex) -> tuple[str | None, bool]:
-    """Return the OpenWhisk function that a pod runs (or None), and whether the pod's name alone identifies it.
-
-    Labels take precedence over the name, because OpenWhisk also adds them to prewarmed pods when it initialises them.
-    """
-    from_name = index.function_for_pod(pod.name)
-    namespace, action = (pod.labels.get(label) for label in function_labels)
-    function = index.function_for_labels(namespace, action) if namespace and action else from_name
-    return function, function is not None and function == from_name

@@ -13,7 +13,7 @@ from pipeline.clients import api_paths
 from pipeline.collectors import placements
 from pipeline.collectors.kubernetes_helpers import canonical_json, parse_items, rows_to_table
 from pipeline.errors import SourceError
-from pipeline.function_names import FunctionIndex
+from pipeline.function_names import FUNCTION_LABELS, FunctionIndex
 from pipeline.objects import api_structs, parse_pod
 from pipeline.objects.workloads import (
     LONG_RUNNING_KINDS,
@@ -120,7 +120,7 @@ def read_objects(
     list_objects: ListObjects,
     *,
     with_pods: bool = True,
-    function_labels: tuple[str, str] = placements.FUNCTION_LABELS,
+    function_labels: tuple[str, str] = FUNCTION_LABELS,
     functions: FunctionIndex | None = None,
 ) -> ClusterObjects:
     """Read the objects that own pods, and optionally the pods.
@@ -183,7 +183,7 @@ def read_objects(
     def parse_current_pod(item: msgspec.Raw) -> tuple[PodName, CurrentPod]:
         pod = parse_pod(item)
         network = api_structs.decode(_NETWORK_DECODER, "pod", item).spec or _Network()
-        function, _ = placements.identify_function(pod, function_labels, index)
+        function = index.identify(pod.namespace, pod.name, pod.labels, function_labels)
         current = CurrentPod(workload_of_pod(pod, owners), pod.node, bool(network.host_network), function)
         if pod.owner_kind != "Job":  # its template is a member
             add_member(current.workload, pod.name, pod.labels)

@@ -9,6 +9,9 @@ Since 2019, the first line also names the container if one exists already. With 
 container ID is the name of the pod. With the Docker factory, it is a hash, and the container runs on the invoker's
 own node. The steps of a sequence can share a transaction ID.
 
+With the newer scheduler, the first line is ``received a message ID for NAMESPACE/NAME[@VERSION] in STATE``. This
+format was taken from OpenWhisk's source, and is untested against a running invoker.
+
 Log lines can contain user data. Only activation IDs, pod names and times leave this module.
 """
 
@@ -38,7 +41,12 @@ _SEND = re.compile(
     r"sending arguments to (?P<action>.+?) at (?:ContainerId\(|(?!.*ContainerId\())(?P<container>[\w.-]+)[) ]"
 )
 _DOCKER_ID = re.compile(r"[0-9a-f]{64}")
-_HEALTH_CHECK = "invokerHealthTestAction"
+_RECEIVED = re.compile(r"received a message (?P<id>[0-9a-f]{32}) for (?P<action>.+?)(?:@\d+\.\d+\.\d+)? in \w+\s*$")
+_HEALTH_CHECK = re.compile(
+    r"whisk\.system/invokerHealthTestAction|invokerHealthTestAction\d* namespace: whisk\.system"
+)
+#: The logging libraries of a healthy invoker report on themselves.
+_LIBRARY_MESSAGE = re.compile(r"(?:\[pod/\S+\] )?(?:\d{4}-\S+ ?)?(?:[\d:,]+ \|-|log4j:|SLF4J|\s*$)")
 
 
 class _Start(NamedTuple):
@@ -100,15 +108,17 @@ class InvokerLog:
             line = _COLORS.sub("", raw_line) if "\x1b" in raw_line else raw_line
             header = _HEADER.match(line)
             if header is None or (time := _parse_time(header["time"])) is None:
-                self.unknown_lines += bool(line.strip())
+                self.unknown_lines += not _LIBRARY_MESSAGE.match(line)
                 continue
             self.recognized_lines += 1
             self.first_time = self.first_time or time
             self.last_time = time
-            if _HEALTH_CHECK in line:
+            if _HEALTH_CHECK.search(line):
                 continue
             if start := _START.match(line, header.end()):
                 self._add_start(header["transaction"], _Start(start["id"], time, start["action"], start["container"]))
+            elif received := _RECEIVED.match(line, header.end()):
+                self._add_start(header["transaction"], _Start(received["id"], time, received["action"], None))
             elif send := _SEND.match(line, header.end()):
                 self._add_send(
                     header["transaction"], time, WorkloadName.parse(send["action"]).name, send["container"]

@@ -3,7 +3,7 @@
 import re
 from dataclasses import dataclass, replace
 
-from pipeline.function_names import mangle
+from pipeline.function_names import mangle, spell_in_pod_name
 from pipeline.records import Pod, Workflow, WorkflowAction
 from rules.view.function_arrays import Functions, action_of, namespace_of
 from rules.view.labels import MAX_FUNCTION_LENGTH, MAX_NAME_LENGTH, truncate
@@ -12,7 +12,7 @@ from rules.view.view import View
 
 #: The suffix that a Deployment adds to its ReplicaSets, or a CronJob to its Jobs.
 _OWNER_SUFFIX = re.compile(r"-(?:[bcdfghjklmnpqrstvwxz2456789]{5,10}|[0-9]{6,})")
-_OPENWHISK_POD_NAME = re.compile(r".+-[0-9]+-[a-z0-9]+-([a-z0-9]+)")
+_OPENWHISK_POD_NAME = re.compile(r".+-[0-9]+-[a-z0-9]+-([-a-z0-9]+)")
 #: OpenWhisk sets this label when it creates a pod. It adds the action's name only after the pod is scheduled.
 OPENWHISK_POD_LABEL = "user-action-pod"
 
@@ -56,7 +56,11 @@ def identify(pod: Pod, view: View, namespace: str, policy: Policy) -> Identity:
     if workflow is not None:
         action = _find_action(workflow, annotated_action or pod.labels.get(policy.function_labels[1], ""), pod.name)
 
-    if action_name := (action.name if action else annotated_action):
+    if workflow is None and not view.functions.name_index.covers(namespace):
+        owned = _identify_by_owner(pod, namespace, view.functions)
+        workload = owned if owned and not owned.is_function else _identify_workload(pod, namespace, view)
+        identity = workload or Identity(is_function=False)
+    elif action_name := (action.name if action else annotated_action):
         identity = _identify_by_action(pod, action_name, view.functions, policy)
         identity = replace(identity, named_by="workflow" if action else "annotation")
     else:
@@ -105,7 +109,7 @@ def _identify_by_labels(pod: Pod, functions: Functions, policy: Policy) -> Ident
 def _identify_by_pod_name(pod: Pod, functions: Functions) -> Identity | None:
     matches = tuple(sorted(functions.index[name] for name in functions.name_index.candidates(pod.name)))
     if not matches and (parsed := _OPENWHISK_POD_NAME.fullmatch(pod.name)):
-        matches = functions.by_pod_suffix.get(parsed[1], ())
+        matches = functions.by_pod_suffix.get(mangle(parsed[1]), ())
     return _from_matches(matches, functions, "name") if matches else None
 
 
@@ -167,7 +171,12 @@ def _find_action(workflow: Workflow, reference: str, pod_name: str) -> WorkflowA
     actions = workflow.actions
     if reference:
         return next((a for a in actions if reference in (a.name, a.id, action_of(a.name))), None)
-    matches = [action for action in actions if pod_name.endswith(f"-{mangle(action_of(action.name))}")]
+    matches = [action for action in actions if pod_name.endswith(_pod_name_endings(action))]
     if len(matches) == 1:
         return matches[0]
     return actions[0] if len(actions) == 1 else None
+
+
+def _pod_name_endings(action: WorkflowAction) -> tuple[str, str]:
+    name = action_of(action.name)
+    return f"-{spell_in_pod_name(name)}", f"-{mangle(name)}"

@@ -6,6 +6,7 @@ from typing import Any, Final, Literal
 
 from msgspec import structs
 
+from pipeline.function_names import is_prewarm_pod
 from pipeline.records import Labels, Pod, PodSelection, SpreadConstraint, Workflow, WorkflowAction
 from pipeline.workload_names import WorkloadName
 from rules.framework.function_identity import Identity, identify
@@ -30,7 +31,6 @@ from rules.view.labels import (
     ADVISOR_APP_NAME,
     APP_NAME_LABEL,
     MAX_NAME_LENGTH,
-    is_prewarm_pod,
     label_value,
     quote_truncated,
     truncate,

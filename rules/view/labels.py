@@ -3,7 +3,7 @@
 import hashlib
 import operator as op
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 from pipeline.records import Labels, Pod
@@ -14,7 +14,6 @@ _VALUE = re.compile(r"(?:[A-Za-z0-9](?:[-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?)?")
 _NAME = re.compile(r"[A-Za-z0-9](?:[-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?")
 _PREFIX = re.compile(r"[a-z0-9](?:[-a-z0-9]*[a-z0-9])?(?:\.[a-z0-9](?:[-a-z0-9]*[a-z0-9])?)*")
 _HASHED = re.compile(r"h-[0-9a-f]{40}")
-_PREWARM = re.compile(r".+-[0-9]+-prewarm(?:-[a-z0-9]*)?")
 
 #: Maximum length of a Kubernetes name. The API server checks it only after admission.
 MAX_NAME_LENGTH: Final = 253
@@ -97,13 +96,10 @@ def quote_truncated(text: str) -> str:
     return repr(truncate(text, _MAX_QUOTED_LENGTH + len("...")))
 
 
-def is_prewarm_pod(name: str) -> bool:
-    """Return whether a pod name is that of an OpenWhisk prewarm pod, which starts before its function is chosen."""
-    return _PREWARM.fullmatch(name) is not None
-
-
 class FunctionResolver:
     """Finds the function of a running pod from its labels or its name, or else its workload.
+
+    `stored` has the functions of the snapshot's pods by UID, which includes what only the invoker's log reveals.
 
     Anyone who creates a pod can set the advisor's function label. The label is therefore trusted only if the webhook
     overwrites it in the pod's namespace and mode, and the pod carries a decision ID.
@@ -116,7 +112,9 @@ class FunctionResolver:
         label_prefix: str,
         overwritten: OverwritesLabels,
         find_workload: WorkloadLookup,
+        stored: Mapping[str, str],
     ) -> None:
+        self._stored = stored
         self._names = [name for name, other in zip(functions.names, functions.is_workload, strict=True) if not other]
         self._find_workload = find_workload
         self._name_index = functions.name_index
@@ -136,7 +134,7 @@ class FunctionResolver:
             labels = {key: value for key, value in labels.items() if key != self._function_label}
         function = self.function_from_labels(labels, pod.namespace, pod.annotations.get(self._mode_key))
         if function is None:
-            function = self._name_index.function_for_pod(pod.name)
+            function = self._stored.get(pod.uid) or self._name_index.identify(pod.namespace, pod.name, {})
         return function or self._find_workload(pod.namespace, pod.name, labels, pod.owner_kind, pod.owner_name)
 
     def function_from_labels(self, labels: Labels, namespace: str, mode: str | None = None) -> str | None:
@@ -148,7 +146,7 @@ class FunctionResolver:
             The function. An action without a namespace resolves to the only function with that action, if there is
             one. The result is empty for the hash of an unknown function, and None if no trusted label is present.
         """
-        if action := labels.get(self._action_label):
+        if (action := labels.get(self._action_label)) and self._name_index.covers(namespace):
             key = (labels.get(self._namespace_label, ""), action)
             function = self._cache.get(key)
             if function is None:

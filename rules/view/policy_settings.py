@@ -6,6 +6,8 @@ from datetime import timedelta
 from types import MappingProxyType
 from typing import Literal, get_args
 
+from pipeline.function_names import ALL_NAMESPACES, FUNCTION_LABELS
+
 Mode = Literal["observe", "prefer", "require"]
 MODES: tuple[Mode, ...] = get_args(Mode)
 
@@ -21,6 +23,7 @@ class Policy:
         topology_key: Topology key of the pod affinity terms.
         label_prefix: Prefix of the advisor's labels and annotations.
         function_labels: Keys of OpenWhisk's namespace and action labels.
+        function_namespaces: The Kubernetes namespaces whose pods can be action pods.
         stale_after: Age at which a snapshot is no longer used.
         excluded_namespaces: Namespaces whose pods are never changed.
         across_namespaces: Namespaces whose pod terms also match pods in other namespaces. ``*`` stands for all.
@@ -37,7 +40,8 @@ class Policy:
     min_slowdown: float = 0.05
     topology_key: str = "kubernetes.io/hostname"
     label_prefix: str = "colocation.internal"
-    function_labels: tuple[str, str] = ("openwhisk/namespace", "openwhisk/action")
+    function_labels: tuple[str, str] = FUNCTION_LABELS
+    function_namespaces: tuple[str, ...] = (ALL_NAMESPACES,)
     stale_after: timedelta = timedelta(hours=1)
     excluded_namespaces: tuple[str, ...] = ("kube-system", "colocation-system")
     across_namespaces: frozenset[str] = frozenset()

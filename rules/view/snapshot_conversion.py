@@ -167,6 +167,17 @@ def read_workloads(tables: Mapping[str, pa.Table]) -> Workloads:
     return Workloads(frozenset(names), selectors)
 
 
+def _read_callers(origins: pa.Table) -> list[tuple[str, str]]:
+    shared = origins.filter(pc.is_valid(origins["callers"])).to_pylist()
+    return [(row["function"], caller) for row in shared for caller in row["callers"]]
+
+
+def read_pod_functions(placements: pa.Table) -> dict[str, str]:
+    """Return the function that the store has given each pod, by UID."""
+    pods = placements.select(["uid", "function"]).filter(pa.array(~_is_empty(placements["function"])))
+    return {row["uid"]: row["function"] for row in iter_rows(pods) if row["uid"]}
+
+
 def find_unlearned_functions(placements: pa.Table, functions: Mapping[str, int]) -> list[str]:
     """Return the functions that have pods in the snapshot but are not in the model."""
     return [name for name in unique_strings(placements["function"]).to_pylist() if name and name not in functions]
@@ -235,7 +246,9 @@ def read_concurrency(table: pa.Table, nodes: Sequence[str], functions: Sequence[
     return Concurrency(start, node[order], to_floats(table["running"])[order], to_floats(table["pods"])[order])
 
 
-def read_functions(tables: Mapping[str, pa.Table], workflows: Iterable[Workflow], workloads: Workloads) -> Functions:
+def read_functions(
+    tables: Mapping[str, pa.Table], workflows: Iterable[Workflow], workloads: Workloads, namespaces: Sequence[str]
+) -> Functions:
     """Collect the name, resource usage profile and importance of every function in the snapshot's tables.
 
     A function's profile comes from its row for all node types, or else from the row of its first node type.
@@ -260,7 +273,11 @@ def read_functions(tables: Mapping[str, pa.Table], workflows: Iterable[Workflow]
     p50[profiled] = to_floats(table["p50_ms"])[rows]
     return index_functions(
         names,
-        name_index=FunctionIndex(name for name in names if name not in workloads.names),
+        name_index=FunctionIndex(
+            (name for name in names if name not in workloads.names),
+            _read_callers(tables["function_origins"]),
+            namespaces,
+        ),
         levels=levels,
         dominant=dominant,
         activations=activations,

@@ -145,12 +145,18 @@ def load_view(
     services: Services = MappingProxyType({}),
     namespace_labels: NamespaceLabels = MappingProxyType({}),
     function_labels: tuple[str, str] = _DEFAULT_POLICY.function_labels,
+    function_namespaces: tuple[str, ...] = _DEFAULT_POLICY.function_namespaces,
     label_prefix: str = _DEFAULT_POLICY.label_prefix,
     overwritten: OverwritesLabels = _always_overwritten,
 ) -> View:
     """Build the view of one cluster from a snapshot. See `index_snapshot` and `build_view` for the arguments."""
     index = index_snapshot(
-        snapshot, cluster, function_labels=function_labels, label_prefix=label_prefix, overwritten=overwritten
+        snapshot,
+        cluster,
+        function_labels=function_labels,
+        function_namespaces=function_namespaces,
+        label_prefix=label_prefix,
+        overwritten=overwritten,
     )
     return build_view(
         index,
@@ -168,19 +174,21 @@ def index_snapshot(
     cluster: str,
     *,
     function_labels: tuple[str, str] = _DEFAULT_POLICY.function_labels,
+    function_namespaces: tuple[str, ...] = _DEFAULT_POLICY.function_namespaces,
     label_prefix: str = _DEFAULT_POLICY.label_prefix,
     overwritten: OverwritesLabels = _always_overwritten,
 ) -> SnapshotIndex:
     """Index one cluster's functions, pairs and workflows.
 
-    `function_labels` holds the keys of OpenWhisk's namespace and action labels. `label_prefix` is that of the
+    `function_labels` and `function_namespaces` are as in `Policy`. `label_prefix` is that of the
     advisor's labels, and `overwritten` decides on which pods they can be trusted.
     """
     tables = snapshot_conversion.select_cluster(snapshot, cluster)
     workflows = MappingProxyType(snapshot_conversion.read_workflows(tables["workflows"]))
     workloads = snapshot_conversion.read_workloads(tables)
-    functions = snapshot_conversion.read_functions(tables, workflows.values(), workloads)
-    resolver = FunctionResolver(functions, function_labels, label_prefix, overwritten, workloads.find)
+    functions = snapshot_conversion.read_functions(tables, workflows.values(), workloads, function_namespaces)
+    stored = snapshot_conversion.read_pod_functions(tables["placements"])
+    resolver = FunctionResolver(functions, function_labels, label_prefix, overwritten, workloads.find, stored)
     placements = snapshot_conversion.fill_placement_functions(tables["placements"], resolver.function_from_labels)
     tables["placements"] = snapshot_conversion.fill_placement_workloads(placements, workloads)
     return SnapshotIndex(

@@ -100,6 +100,7 @@ class ViewUpdater:
             snapshot,
             cluster,
             function_labels=policy.function_labels,
+            function_namespaces=policy.function_namespaces,
             label_prefix=policy.label_prefix,
             overwritten=policy.overwrites_labels,
         )

@@ -27,7 +27,7 @@ from pipeline.collectors.windows.survey import (
     skip_if_refused,
 )
 from pipeline.collectors.workloads import ClusterObjects, PodName
-from pipeline.function_names import FunctionIndex
+from pipeline.function_names import FunctionIndex, name_unidentified
 from pipeline.objects.workloads import (
     Workload,
     guess_workload,
@@ -149,12 +149,14 @@ class PodHistory:
         stored = self._known.pod_workloads.get(pod)
         workload = current.workload if current else self._owned.get(pod)
         if workload is None or workload.kind == "Pod":  # the pods of functions have no owner
-            function = (current.function if current else None) or self._known.functions.function_for_pod(name)
+            function = (current.function if current else None) or self._known.functions.identify(namespace, name, {})
             if function and self._may_claim(namespace, function):
                 return function
             guess = workload or guess_workload(namespace, name, self._by_name)
             if stored and stored != guess.key and self._may_claim(namespace, stored):
                 return stored
+            if guess.kind != "Deployment" and self._known.functions.is_action_pod(namespace, name):
+                return name_unidentified(namespace)
             if workload is None and guess not in self._known.objects.selectors:
                 self.guessed.add(pod)
                 if owner := self._owners_of_guesses.get(guess.key):
