@@ -47,6 +47,7 @@ class ActionKind(StrEnum):
     CHECK_BACKEND = "check_backend"
     ENABLE_WEBHOOK = "enable_webhook"
     USE_WEBHOOK = "use_webhook"
+    LEAVE_PREWARMED_PODS = "leave_prewarmed_pods"
 
 
 class FixVerdict(StrEnum):
@@ -207,6 +208,24 @@ class Reference(Latency, frozen=True, kw_only=True):
     busy_level: float
     exposed_share: float
     limit_cores: float | None
+
+
+class PodStarts(msgspec.Struct, frozen=True, kw_only=True):
+    """How a function gets its pods.
+
+    Attributes:
+        own_share: The share of its activations in pods that were created for it, which the webhook can reach.
+        prewarmed_share: The share in prewarmed pods. For the rest, no pod is known.
+        memory_mb: Its memory size.
+        unshared_memory_mb: A slightly larger size that no prewarmed pod has, or None if OpenWhisk may allow none.
+        saved_s_per_day: The time that prewarmed pods save its cold starts, or None if that was not measured.
+    """
+
+    own_share: float
+    prewarmed_share: float
+    memory_mb: int
+    unshared_memory_mb: int | None
+    saved_s_per_day: float | None
 
 
 class Change(msgspec.Struct, frozen=True):

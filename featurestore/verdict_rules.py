@@ -4,12 +4,14 @@ An estimator reports what it measured as `PairChecks`. The first rule in `decide
 `Reason`. `featurestore.windows.latency.comparisons` defines the terms *changes* and *levels*.
 """
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 
 import numpy as np
 
 from featurestore.array_types import Floats, Mask
-from featurestore.verdicts import THRESHOLDS, Reason
+from featurestore.verdicts import THRESHOLDS, Reason, Verdict
+from pipeline.function_names import is_unidentified
 
 Flags = Mask | np.bool_
 
@@ -137,3 +139,12 @@ def decide(pairs: PairChecks) -> list[Reason]:
     reasons = list(rules)
     applies = np.broadcast_arrays(*rules.values())
     return [reasons[first] for first in np.argmax(applies, axis=0)]
+
+
+def spare_unidentified(reasons: Iterable[Reason], victims: Iterable[str], aggressors: Iterable[str]) -> list[Reason]:
+    """Limit the pairs that involve action pods of unknown functions to a suspicion, because they name nobody."""
+    spared = []
+    for reason, *pair in zip(reasons, victims, aggressors, strict=True):
+        accuses = reason.verdict in (Verdict.FOUND, Verdict.SUSPECTED)
+        spared.append(Reason.UNIDENTIFIED_PODS if accuses and any(map(is_unidentified, pair)) else reason)
+    return spared

@@ -86,6 +86,7 @@ class Reason(StrEnum):
     TOO_MANY_NEIGHBOURS = "too_many_neighbours"
     USAGE_TOO_SMALL = "usage_too_small"
     LIGHT_USER = "light_user"
+    UNIDENTIFIED_PODS = "unidentified_pods"
     CLEAR_EFFECT = "clear_effect"
     LEVELS_AGREE = "levels_agree"
     MANY_NODES = "many_nodes"
@@ -153,6 +154,10 @@ _MEANINGS: Final = {
     ),
     Reason.LIGHT_USER: _Meaning(
         Verdict.SUSPECTED, "the victim tolerates a much heavier CPU user, so this neighbour may only react to it"
+    ),
+    Reason.UNIDENTIFIED_PODS: _Meaning(
+        Verdict.SUSPECTED,
+        "the function of these action pods is unknown; set openwhisk.invoker_namespace to read it from the logs",
     ),
     Reason.LEVELS_ONLY: _Meaning(
         Verdict.SUSPECTED, "the victim is slower next to the neighbour, but no change in its usage confirms the cause"

@@ -15,6 +15,8 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Final
 
+from pipeline.workload_names import WorkloadName
+
 MAX_POD_NAME_LENGTH: Final = 63
 #: The Kubernetes namespace that OpenWhisk's documentation installs it in.
 DEFAULT_NAMESPACES: Final = ("openwhisk",)
@@ -157,6 +159,12 @@ class FunctionIndex:
     def function_for_pod(self, pod: str) -> str | None:
         """Return the function of a pod name, or None if no function or several functions match."""
         return _only(self.candidates(pod))
+
+    def has_unique_name(self, function: str) -> bool:
+        """Return whether the name of a new pod would identify a function, with the chart's usual prefix."""
+        namespace, _, action = WorkloadName.parse(function)
+        pod = f"wskowdev-invoker-00-1000-{spell_in_pod_name(f'{namespace}_{action}')}"
+        return self.candidates(pod[:MAX_POD_NAME_LENGTH].rstrip("-")) <= {function}
 
     def function_for_labels(self, namespace: str, action: str) -> str:
         """Return the function for OpenWhisk's labels, which omit the package.

@@ -211,6 +211,8 @@ _REMOTE: Final = _any_word(
     "client outbound outgoing egress upstream downstream backend remote external dependency forward proxy ingress"
     " traefik envoy haproxy dnsdist kong apisix hubble istio cilium probe prober temporal"
 )
+#: OpenWhisk has a timer for each HTTP method. Invocations are POSTs; the others time probes, scrapes and management.
+_OPENWHISK_MANAGEMENT: Final = re.compile(r"histogram_http_(?!post_)[a-z]+_counter_seconds")
 #: Parts of a program, and phases of a request. They may also be the program's name, as in ``storage_api_``.
 _COMPONENT: Final = _any_word(
     "queue queued queuing queueing workqueue wait waiting pending active idle lag delay age ttl timeout backoff retry"
@@ -307,6 +309,8 @@ def select_by_name(names: Collection[str], custom: Sequence[LatencyFamily]) -> l
         if _REMOTE.search(words) or _COMPONENT.search(_PROGRAM_NAME.sub("", words)):
             continue
         if re.fullmatch(_PROBES, words.split()[-1]):  # one timer for each path
+            continue
+        if _OPENWHISK_MANAGEMENT.fullmatch(timer.metric):
             continue
         if _REQUEST.search(words) and names_time(timer.metric):
             discovered.append(replace(timer, tier=Tier.LIKELY))

@@ -17,7 +17,15 @@ import numpy.typing as npt
 from rules.affinity.json_patch import json_patch, pointer_to
 from rules.affinity.merge import collect_additions, merge_into_pod
 from rules.affinity.node_terms import is_implied, limit_required_terms, name_best_nodes, uses_node_names
-from rules.affinity.patch_agreement import Agreement, PodBurst, pod_terms_suffice, reconcile, sum_pod_weights
+from rules.affinity.patch_agreement import (
+    Agreement,
+    PodBurst,
+    overrules_terms,
+    pod_terms_suffice,
+    reconcile,
+    sum_node_weights,
+    sum_pod_weights,
+)
 from rules.affinity.ranking_terms import Ranking, encode_ranking
 from rules.affinity.recommendation_warnings import (
     general_reasons,
@@ -366,6 +374,7 @@ def _conclude(
     request: Request, results: "_RuleOutcome", view: View, policy: Policy, decision: str, *, stale: bool
 ) -> Evaluation:
     """Turn the rules' advice into terms and a patch."""
+    results = _accept_best_node(request, results, view, policy)
     plan = _plan_terms(request, results, view, policy, stale=stale)
     affinity, patch = _build_patch(request, plan, view, policy, decision)
     return Evaluation(
@@ -489,6 +498,24 @@ def _relax_unsafe_terms(request: Request, results: RuleResults) -> tuple[Mapping
     }
     note = Reason("preferred_only", f"the mode is require, but the learned terms are only preferred: {cause}")
     return {**results.advice_by_rule, **relaxed}, (note,)
+
+
+def _accept_best_node(request: Request, outcome: _RuleOutcome, view: View, policy: Policy) -> _RuleOutcome:
+    """Leave out the terms that would keep a function's pod from a node that is clearly the best."""
+    advice = outcome.advice_by_rule.get("interference")
+    if advice is None or not outcome.combined.order.size or not request.identity.is_function or request.static:
+        return outcome
+    pod_weights = advice.encoded_weights()
+    if pod_weights is None:
+        return outcome
+    node_terms = (term for term in advice.terms if isinstance(term, PreferredNodeTerm))
+    penalties = -pod_weights - sum_node_weights(node_terms, view.nodes)
+    if not overrules_terms(outcome.combined, penalties, is_burst=view.inputs.get(PodBurst) is not None):
+        return outcome
+    if uses_karpenter(view.nodes) or _find_spreadings(request, view, policy):  # No term could name that node.
+        return outcome
+    accepted = advice.accepting(int(outcome.combined.order[0])) or advice
+    return replace(outcome, advice_by_rule={**outcome.advice_by_rule, advice.rule: accepted})
 
 
 def _plan_terms(request: Request, outcome: _RuleOutcome, view: View, policy: Policy, *, stale: bool) -> _TermPlan:

@@ -6,13 +6,14 @@ annotations, can still change what one pod gets.
 
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
+from dataclasses import replace
 from datetime import datetime
 
 import msgspec
 import pyarrow as pa
 
 from featurestore.findings.records import Finding, NoisyNeighbour
-from featurestore.snapshot import Snapshot, iter_rows
+from featurestore.snapshot import Snapshot, iter_rows, map_function_namespaces
 from pipeline.workload_names import WorkloadName
 from rules.affinity.pod_terms import explain_missing_selector
 from rules.view.function_arrays import namespace_of
@@ -41,8 +42,25 @@ def check_webhook(
     """Return the status of each of a cluster's findings by its ID, for a webhook that has the given policy."""
     tables = select_cluster(snapshot, cluster)
     is_stale = now - snapshot.created > policy.stale_after
-    checker = _Checker(read_workloads(tables), find_function_namespaces(tables["placements"]), policy, is_stale)
+    checker = _Checker(read_workloads(tables), _find_namespaces(snapshot, cluster, tables), policy, is_stale)
     return {finding.subject.id: checker.check(finding) for finding in findings}
+
+
+def list_avoidable(
+    findings: Iterable[NoisyNeighbour], snapshot: Snapshot, cluster: str, policy: Policy
+) -> set[tuple[str, str]]:
+    """Return the victims and aggressors that an enabled webhook would separate when the victim gets a new pod."""
+    tables = select_cluster(snapshot, cluster)
+    if len(tables["nodes"]) == 1:
+        return set()
+    enabled = replace(policy, mode="prefer", namespaces={}, is_served=True)
+    checker = _Checker(read_workloads(tables), _find_namespaces(snapshot, cluster, tables), enabled, is_stale=False)
+    return {(finding.victim, finding.aggressor) for finding in findings if checker.protects_victim(finding)}
+
+
+def _find_namespaces(snapshot: Snapshot, cluster: str, tables: Mapping[str, pa.Table]) -> dict[str, set[str]]:
+    past = {function: {namespace} for function, namespace in map_function_namespaces(snapshot, cluster).items()}
+    return {**past, **find_function_namespaces(tables["placements"])}
 
 
 def find_function_namespaces(placements: pa.Table) -> Mapping[str, set[str]]:
@@ -75,6 +93,12 @@ class _Checker:
         for name, other in ((finding.victim, finding.aggressor), (finding.aggressor, finding.victim)):
             sides += [self._check_pods(name, namespace, other) for namespace in sorted(self._namespaces_of(name))]
         return max(sides, key=lambda status: (status.acts, bool(status.setting)))
+
+    def protects_victim(self, finding: NoisyNeighbour) -> bool:
+        """Return whether all new pods of the victim get a term against the aggressor."""
+        namespaces = self._namespaces_of(finding.victim)
+        acts = all(self._check_pods(finding.victim, namespace, finding.aggressor).acts for namespace in namespaces)
+        return acts and finding.slowdown >= self._policy.min_slowdown
 
     def _namespaces_of(self, name: str) -> set[str]:
         if name in self._workloads.names:

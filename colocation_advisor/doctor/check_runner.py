@@ -1,6 +1,7 @@
 """Run all checks of ``colocate doctor``: connect to each source and verify the required metrics and labels."""
 
 import json
+import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
@@ -18,10 +19,13 @@ from featurestore.store.database import Store
 from jobs.config import ClusterSettings, Settings, StoreSettings, client_factories
 from pipeline.collectors import node_usage, nodes, placements, regions, workflows, workloads
 from pipeline.errors import ColocationError, SourceError, TemporaryError
+from pipeline.function_names import FunctionIndex
 from pipeline.records import Batch, Period
 from rules.affinity.recommendation_warnings import AUTOSCALER_WARNING, detect_autoscalers
 
 _log = structlog.get_logger(__name__)
+
+_INDEX_UPDATE_S = 0.5
 
 
 #: Maximum number of malformed objects that a finding describes.
@@ -89,6 +93,7 @@ def _check_kubernetes(
         return
     client = client_factories.connect_kubernetes(source_settings)
     signs = _AutoscalerSigns()
+    functions = FunctionIndex(namespaces=cluster.function_namespaces)
     try:
         reading = _probe(
             "kubernetes",
@@ -110,7 +115,12 @@ def _check_kubernetes(
                 disk_label=source_settings.disk_label,
             ),
         ),
-        ("pods", lambda: placements.collect(client.list, now, function_labels=source_settings.function_labels)),
+        (
+            "pods",
+            lambda: placements.collect(
+                client.list, now, function_labels=source_settings.function_labels, functions=functions
+            ),
+        ),
         ("workflows", lambda: workflows.collect(client.list, now)),
         *([("regions", lambda: regions.collect(client.list, now))] if settings.streams.collect else []),
     ):
@@ -118,7 +128,9 @@ def _check_kubernetes(
             if finding.check != "function labels" or cluster.openwhisk is not None:
                 yield finding
     yield _check_owners(cluster.name, partial(workloads.collect, client.list, now))
-    yield from kubernetes_checks.check_namespace_modes(client.list, cluster.name, settings.advice.label_prefix)
+    yield from kubernetes_checks.check_namespace_modes(
+        client.list, cluster.name, settings.advice.label_prefix, settings.advice.namespaces
+    )
     yield from kubernetes_checks.check_permissions(client, cluster.name, settings)
     yield from endpoint_checks.check_clock(cluster.name, "kubernetes", reading, settings.learn.skew)
     if autoscalers := detect_autoscalers(*signs.decode()):
@@ -201,7 +213,7 @@ def _check_listing(cluster: str, name: str, check: Callable[[], Batch], signs: _
         hint = (
             ""
             if labelled
-            else "no pod has the function labels; check that kubernetes.function_labels matches your installation"
+            else "no pod has the function labels; check kubernetes.function_namespaces and function_labels"
         )
         yield Finding(
             cluster,
@@ -312,6 +324,9 @@ def _check_openwhisk(
                 count = _probe("openwhisk", source_settings.timeout, client.url, count_activations)
                 after = clock()
                 date = client.date
+                if not count:  # CouchDB updates its index after a query, so the first answer may be stale.
+                    time.sleep(_INDEX_UPDATE_S)
+                    count = _probe("openwhisk", source_settings.timeout, client.url, count_activations)
         except ColocationError as error:
             reason = error.reason if isinstance(error, SourceError) else ""
             if isinstance(error, SourceError) and not reason.startswith("status_4"):

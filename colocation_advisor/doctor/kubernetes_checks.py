@@ -1,6 +1,6 @@
 """Kubernetes checks of ``colocate doctor``: RBAC permissions, and pod labels put on namespaces by mistake."""
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 
 import msgspec
@@ -244,10 +244,12 @@ class _Namespace(msgspec.Struct):
 _NAMESPACE_DECODER = msgspec.json.Decoder(_Namespace)
 
 
-def check_namespace_modes(list_objects: ListObjects, cluster: str, label_prefix: str) -> Iterator[Finding]:
+def check_namespace_modes(
+    list_objects: ListObjects, cluster: str, label_prefix: str, configured: Iterable[str]
+) -> Iterator[Finding]:
     """Warn about namespaces that have the advisor's ``mode`` label or annotation, which works only on pods.
 
-    The mode controls how strongly the webhook changes a pod. Yields nothing if namespaces cannot be listed, because
+    Also warn if a mode is `configured` for no namespace. Yields nothing if namespaces cannot be listed, because
     only the server needs that permission.
     """
     key = f"{label_prefix}/mode"
@@ -256,13 +258,19 @@ def check_namespace_modes(list_objects: ListObjects, cluster: str, label_prefix:
     except SourceError:
         return
     names = []
+    unknown = set(configured)
     for raw in items:
         try:
             metadata = _NAMESPACE_DECODER.decode(raw).metadata
         except JSON_ERRORS:
             continue
+        unknown.discard(metadata.name)
         if key in (metadata.labels or {}) or key in (metadata.annotations or {}):
             names.append(metadata.name)
+    if unknown:
+        message = f"advice.namespaces has keys that are no Kubernetes namespace: {', '.join(sorted(unknown))}"
+        fix = "for functions, name the Kubernetes namespace of the action pods, and not an OpenWhisk namespace"
+        yield Finding(cluster, "kubernetes", "advice.namespaces", "warning", message, fix)
     if names:
         more = f" and {len(names) - 3} more" if len(names) > 3 else ""
         message = f"{key} only affects pods, but is set on {', '.join(sorted(names)[:3])}{more}"

@@ -117,7 +117,7 @@ def _describe_undo(changes: list[Change]) -> Iterator[Block]:
     steps = dict.fromkeys(change.undo for change in reversed(changes) if change.undo)
     follows_command = False
     for step in steps:
-        is_command = step.startswith(("kubectl ", "KUBECONFIG="))
+        is_command = step.startswith(("kubectl ", "KUBECONFIG=", "wsk "))
         if is_command and not follows_command:
             yield Item("Undo", "To revert, run:")
         yield Command(step, is_undo=True) if is_command else Item("Undo", step)

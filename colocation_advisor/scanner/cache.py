@@ -61,6 +61,7 @@ class CacheState(msgspec.Struct):
     timers: dict[str, list[str]] = {}
     nodes: tuple[str, ...] = ()
     day_start_s: int = 0
+    series_counts: dict[int, int] = {}
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,10 +138,12 @@ class Cache:
         self.store = Store(directory / "history.duckdb")
         self._state_file = directory / "state.json"
         self.state = CacheState(0, 0, 0, 0, 0.0)
+        self._series_counts: dict[int, int] = {}
         self._confirmed: dict[workloads.PodName, str] = {}  # outlasts a restart, because the pods may be gone
 
     def plan(self, since: float, until: float) -> list[tuple[Grid, Survey]]:
         """Choose the window length, drop what lies outside the period, and return the parts that are missing."""
+        self._series_counts = surveys.count_series(self._source, since, until, self._queries)
         try:
             state = msgspec.json.decode(self._state_file.read_bytes(), type=CacheState)
             if self._is_intact() and (missing := self._plan_extension(state, since, until)) is not None:
@@ -158,6 +161,7 @@ class Cache:
         seconds = choose_window_length(survey.pod_seconds, survey.resolution_s, survey.samples_per_pod_second)
         grid = Grid.within(since, until, seconds)
         self.state = CacheState(seconds, grid.start, grid.start, survey.resolution_s, survey.samples_per_pod_second)
+        self.state.series_counts = self._series_counts
         self.state.nodes = self._queries.nodes
         self.state.day_start_s = grid.start % 86_400
         return [(grid, survey)]
@@ -201,6 +205,11 @@ class Cache:
         wanted = Grid.within(since, until, state.window_s)
         state.since = max(state.since, wanted.start)
         state.until = min(state.until, wanted.end)
+        for at, count in sorted(self._series_counts.items()):
+            if state.since <= at <= state.until and count > state.series_counts.get(at, 0):
+                state.until = (at - _LATE_SAMPLES_S) // state.window_s * state.window_s  # The server has more now.
+                break
+        state.series_counts = self._series_counts
         if state.since >= state.until or state.nodes != self._queries.nodes:
             return None
         kept = (CLUSTER, to_datetime(state.since), to_datetime(state.until))

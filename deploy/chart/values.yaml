@@ -28,9 +28,10 @@ prometheus:
 # Only for clusters that run OpenWhisk.
 openwhisk:
   url: ""
-  # OpenWhisk namespaces to collect. `existingSecret` holds the API key of each one under its name.
+  # OpenWhisk namespaces to collect. `existingSecret` holds the API key of each one under its name,
+  # with _ for each @ or space.
   namespaces: []
-  # The Kubernetes namespace of the invokers, for `features.invokerLogs`.
+  # The Kubernetes namespace of the invokers and their action pods.
   invokerNamespace: openwhisk
 
 # A Secret with credentials for the data sources. Its keys become files in /etc/colocate/secrets.
@@ -97,6 +98,7 @@ podLabels: {}
 priorityClassName: ""
 nodeSelector: {}
 tolerations: []
+# By default, the pods prefer nodes that run no OpenWhisk actions.
 affinity: {}
 extraEnv: []
 podSecurityContext:

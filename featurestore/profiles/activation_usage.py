@@ -8,10 +8,12 @@ its function on that node. In the steps that it touches, the usage of the whole 
 of the pool. This assumes that all pods are sampled on the same time grid, as they are by one range query.
 
 Memory is a level, not a rate: an activation gets the mean working set of its pod, or of an average pod of its pool.
-A metric is unknown if its samples do not cover the whole activation.
+A metric is unknown if its samples do not cover the whole activation. So are the rates of a warm activation in a step
+that is dominated by its pod's start.
 """
 
 from collections.abc import Mapping
+from functools import partial
 from typing import NamedTuple
 
 import numpy as np
@@ -22,7 +24,7 @@ from featurestore.array_types import OPEN_END, Floats, Ints, Mask
 from featurestore.arrow_conversion import from_floats, to_codes, to_floats, to_mask, to_micros, unique_strings
 from featurestore.functions.attribution.pod_usage_samples import PodSamples, build_pod_samples
 from featurestore.numeric.grouping import expand_ranges, join_as_of, search_in_groups
-from featurestore.profiles.function_profiles import AMOUNT_METRICS
+from featurestore.profiles.function_profiles import AMOUNT_METRICS, MIN_BUSY_S_PER_START
 from featurestore.schemas import RESOURCE_USAGE
 
 #: The key in `AMOUNT_METRICS` from which each output column is computed.
@@ -92,7 +94,8 @@ def measure_usage(
     amounts: dict[str, Floats | None] = {}
     if len(pods):
         intervals, pool_of_pod = _locate(activations, attributed, pods, start, last_seen)
-        amounts = _measure_pods(intervals, end != OPEN_END, pool_of_pod, pods, usage, step_us)
+        is_cold = to_floats(activations["init_ms"]) > 0
+        amounts = _measure_pods(intervals, end != OPEN_END, is_cold, pool_of_pod, pods, usage, step_us)
     amounts["latency_ms"] = _latency_ms(activations, start, end)
     amounts["memory_limit_bytes"] = _memory_limit(activations, amounts.get("memory_limit_bytes"))
 
@@ -130,7 +133,13 @@ def _locate(
 
 
 def _measure_pods(
-    intervals: _Intervals, has_ended: Mask, pool_of_pod: Ints, pods: pa.Table, usage: pa.Table, step_us: int
+    intervals: _Intervals,
+    has_ended: Mask,
+    is_cold: Mask,
+    pool_of_pod: Ints,
+    pods: pa.Table,
+    usage: pa.Table,
+    step_us: int,
 ) -> dict[str, Floats | None]:
     """Return the activations' limits and usage by output column, with None for a column without any data."""
     columns = {
@@ -143,7 +152,7 @@ def _measure_pods(
     for column, source in _COLUMN_SOURCES.items():
         rows = usage.filter(pc.is_in(usage["metric"], value_set=pa.array(AMOUNT_METRICS[source])))
         samples = build_pod_samples(pods, rows, step_us)
-        measure = _mean_level if column == "memory_bytes" else _share_of_rate
+        measure = _mean_level if column == "memory_bytes" else partial(_share_without_start, is_cold=is_cold)
         columns[column] = measure(finished, samples, pool_of_pod) if len(samples.value) else None
     return columns
 
@@ -161,6 +170,17 @@ def _mean_level(intervals: _Intervals, samples: PodSamples, pool_of_pod: Ints) -
     average_pod = pool_samples._replace(value=pool_samples.value / np.bincount(pool_sample))
     uncertain_pool = np.where(intervals.pod < 0, intervals.pool, -1)
     return np.where(intervals.pod >= 0, mean(samples, intervals.pod), mean(average_pod, uncertain_pool))
+
+
+def _share_without_start(intervals: _Intervals, samples: PodSamples, pool_of_pod: Ints, is_cold: Mask) -> Floats:
+    """Return `_share_of_rate`, or NaN for a warm activation that would mostly be charged for its pod's start."""
+    shares = _share_of_rate(intervals, samples, pool_of_pod)
+    overlaps = _find_overlaps(samples, intervals.pod, intervals)
+    busy_s = np.bincount(overlaps.sample, overlaps.micros) / 1e6
+    starts = np.bincount(overlaps.sample, is_cold[overlaps.activation])
+    is_dominated = busy_s < MIN_BUSY_S_PER_START * starts
+    shares[overlaps.activation[is_dominated[overlaps.sample] & ~is_cold[overlaps.activation]]] = np.nan
+    return shares
 
 
 def _share_of_rate(intervals: _Intervals, samples: PodSamples, pool_of_pod: Ints) -> Floats:

@@ -72,8 +72,8 @@ def classify_unmeasured(
     targets: dict[str, list[str]] = {name: [""] * n_functions for name in ("dominant", *RESOURCES)}
     for row in np.flatnonzero(measured.node_type < 0):
         function = int(measured.function[row])
-        targets["dominant"][function] = find_dominant_resource(measured.share[row])
-        for resource, level in zip(RESOURCES, classify_levels(measured.share[row], thresholds), strict=True):
+        targets["dominant"][function] = find_dominant_resource(measured.notable_share(row))
+        for resource, level in zip(RESOURCES, classify_levels(measured.notable_share(row), thresholds), strict=True):
             targets[resource][function] = level
     interference = interference_features(_log_slowdowns(fits, n_functions), targets["dominant"])
     return fit_predict_levels(np.concatenate([features, interference], axis=1), targets)

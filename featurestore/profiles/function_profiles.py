@@ -10,6 +10,7 @@ observed usage stands in for it. A level rates a share as "low", "medium" or "hi
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 
 import msgspec
 import numpy as np
@@ -21,6 +22,7 @@ from featurestore.arrow_conversion import to_codes, to_floats, to_ints, to_micro
 from featurestore.functions.attribution.pod_usage_samples import join_usage_to_pods
 from featurestore.functions.features.activation_arrays import Activations
 from featurestore.functions.features.concurrency import build_integrals
+from featurestore.numeric.grouping import search_in_groups
 from pipeline.records import Workflow
 from pipeline.workload_names import WorkloadName
 
@@ -38,6 +40,13 @@ _METRIC_NAMES = pa.array([metric for metrics in AMOUNT_METRICS.values() for metr
 
 #: Steps in which a function ran for a smaller share of the time are ignored, because they mostly measure idling.
 _MIN_BUSY_SHARE = 0.02
+#: Smaller `AMOUNTS` are low on any node: a tenth of a core, OpenWhisk's smallest memory size, and 1 MB/s.
+_SMALL_AMOUNTS = np.array([0.1, 128 * 2**20, 1e6, 1e6])
+#: Starting a runtime takes up to about a CPU second. In a step with this much running time for each cold start, that
+#: adds at most half of a small amount. Other steps with a cold start say nothing about the rates of warm activations.
+MIN_BUSY_S_PER_START = 20.0
+#: The usage of a pod's start can appear this much before or after its first activation.
+_START_BLUR_US = 15_000_000
 #: Lower bounds for bandwidths that nodes do not report: gigabit Ethernet and a basic solid-state disk.
 _MIN_CAPACITY: Mapping[str, float] = {"network_bytes_per_s": 125e6, "disk_bytes_per_s": 200e6}
 #: Level thresholds are fitted to an evenly spaced sample of at most this many shares.
@@ -65,6 +74,15 @@ class Profiles:
     p95: Floats
     invocation: Floats
     share: Floats
+
+    def notable_share(self, row: int | np.integer) -> Floats:
+        """Return one row of `share` after `drop_small_amounts`."""
+        return drop_small_amounts(self.share[row], self.p50[row])
+
+
+def drop_small_amounts(share: Floats, amounts: Floats) -> Floats:
+    """Set the share of each small amount to zero, so that it is neither dominant nor high among smaller ones."""
+    return np.where(amounts < _SMALL_AMOUNTS, 0.0, share)
 
 
 def empty_profiles() -> Profiles:
@@ -113,11 +131,14 @@ def add_node_shares(profiles: Profiles, peak_usage: Floats, specs: pa.Table, nod
 
 
 def find_dominant_resource(share: Sequence[float] | Floats) -> str:
-    """Return the resource whose share is at least 1.5 times every other, else "mixed", or "" if nothing was used."""
+    """Return the resource whose share is at least 1.5 times every other, or else "mixed".
+
+    The result is "none" if all measured shares are zero, and "" (unknown) if not even the CPU was measured then.
+    """
     ranked = [(float(value), name) for value, name in zip(share, RESOURCES, strict=True) if np.isfinite(value)]
     ranked.sort(key=lambda pair: -pair[0])
     if not ranked or ranked[0][0] <= 0:
-        return ""
+        return "none" if np.isfinite(share[0]) else ""
     if len(ranked) > 1 and ranked[0][0] < 1.5 * ranked[1][0] * (1 - 1e-9):  # Allow for rounding: 0.3 is 1.5 x 0.2.
         return "mixed"
     return ranked[0][1]
@@ -189,7 +210,7 @@ def find_declared_mismatches(
     mismatches = []
     for row in np.flatnonzero(measured.node_type < 0):
         name = functions[int(measured.function[row])].as_py()
-        for resource, level in zip(RESOURCES, classify_levels(measured.share[row], thresholds), strict=True):
+        for resource, level in zip(RESOURCES, classify_levels(measured.notable_share(row), thresholds), strict=True):
             expected = declared.get(name, {}).get(resource, "")
             if expected and level and expected != level:
                 mismatches.append({"function": name, "resource": resource, "declared": expected, "measured": level})
@@ -242,15 +263,27 @@ def _usage_by_step(
         function, node, time = (to_ints(sums[name], 0) for name in ("function", "node", "at"))
         total = to_floats(sums["value_sum"])
         seconds = busy_time.between(function, node, time - step_us, time)
+        busy = seconds >= _MIN_BUSY_SHARE * step_us / 1e6
         if amount == "memory_bytes":
             value = total / to_floats(sums["pod_count_distinct"])
         else:
             value = total * (step_us / 1e6) / np.maximum(seconds, 1e-9)
-        busy = seconds >= _MIN_BUSY_SHARE * step_us / 1e6
+            starts = _count_cold_starts(activations, function, node, time - step_us, time)
+            busy &= seconds >= MIN_BUSY_S_PER_START * starts
         by_amount[amount] = _StepUsage(
             function[busy], type_of_node[node[busy]], value[busy], total[busy], seconds[busy]
         )
     return by_amount
+
+
+def _count_cold_starts(activations: Activations, function: Ints, node: Ints, since: Ints, until: Ints) -> Ints:
+    """Count the cold starts of a function on a node whose usage may fall into a period, per query."""
+    cold = np.flatnonzero(activations.cold & (activations.node >= 0))
+    keys = activations.function[cold].astype(np.int64) * len(activations.nodes) + activations.drawn_node[cold]
+    order = np.argsort(keys, kind="stable")
+    wanted = function * len(activations.nodes) + node
+    search = partial(search_in_groups, keys[order], activations.start[cold][order], wanted)
+    return search(until + _START_BLUR_US, "left") - search(since - _START_BLUR_US, "left")
 
 
 def _function_samples(activations: Activations, placements: pa.Table, usage: pa.Table) -> pa.Table:

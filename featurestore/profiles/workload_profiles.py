@@ -37,6 +37,7 @@ def build_workload_profiles(windows: pa.Table, specs: pa.Table) -> pa.Table:
 
     share = busy.to_numpy() / _typical_capacity(specs, node_peak.to_numpy())
     thresholds = function_profiles.fit_level_thresholds(share)
+    share = function_profiles.drop_small_amounts(share, busy.to_numpy())
     busy[list(RESOURCES)] = [function_profiles.classify_levels(row, thresholds) for row in share] or ""
     busy["dominant"] = [function_profiles.find_dominant_resource(row) for row in share] or ""
     return from_frame(busy.reset_index(), WORKLOAD_PROFILES)

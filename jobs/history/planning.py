@@ -25,9 +25,11 @@ from featurestore.findings.records import CpuLimit, Findings, TrackedFinding
 from featurestore.findings.tracking import build_baseline, list_resolved
 from featurestore.registry import models, tracked_findings
 from featurestore.registry.snapshot_builder import build_snapshot
-from featurestore.snapshot import Snapshot, iter_rows
+from featurestore.snapshot import Snapshot, iter_rows, map_function_namespaces
 from featurestore.store import window_queries
+from featurestore.store.action_pods import read_function_index
 from featurestore.store.database import Store
+from featurestore.store.pod_starts import read_pod_starts
 from jobs.config import KubernetesSettings, PrometheusSettings, Settings, client_factories
 from pipeline.clients.kubeconfig import resolve_context
 from pipeline.collectors import throttling, workloads
@@ -40,6 +42,7 @@ from rules.remedies import functions as function_remedy
 from rules.remedies.cluster import Cluster
 from rules.remedies.plan import add_plan
 from rules.view.policy_settings import MODES, Mode, Policy
+from rules.webhook_status import list_avoidable
 
 #: The findings are measured in at most this many of the newest windows.
 MAX_WINDOWS: Final = 2_500_000
@@ -64,6 +67,7 @@ def complete_findings(
     unreported: Findings | None = None,
     functions: Collection[str] = (),
     mode: Mode | None = "observe",
+    reach: function_remedy.WebhookReach | None = None,
     find_resolved: FindResolved = lambda findings: [],
 ) -> Findings:
     """Add the measurements, the comparison with a baseline, and the plan.
@@ -77,6 +81,7 @@ def complete_findings(
         unreported: The findings that a filter has left out. The plan must not harm their victims.
         functions: The workloads that are functions. The webhook is their remedy.
         mode: The webhook's mode for their pods, or None if it serves another cluster.
+        reach: Which of their activations the webhook can help.
         find_resolved: Selects findings that get no action. The safety rules still protect their victims.
     """
     of_functions = [finding for finding in findings.findings if finding.victim in functions]
@@ -86,7 +91,7 @@ def complete_findings(
     resolved = {record.subject for record in find_resolved(Findings(findings=of_functions))}
     unresolved = [finding for finding in of_functions if finding.subject not in resolved]
     plan = list(findings.plan)
-    for action in function_remedy.propose(unresolved, functions, mode):
+    for action in function_remedy.propose(unresolved, functions, mode, reach):
         plan.append(replace(action, rank=len(plan) + 1))
     ranked = sorted(findings.findings + of_functions, key=lambda finding: finding.rank)
     return replace(findings, findings=ranked, plan=plan)
@@ -201,6 +206,7 @@ def plan_model(
         baseline=baseline,
         functions=functions,
         mode=mode,
+        reach=_measure_reach(store, snapshot, cluster, findings, policy) if functions and findings.findings else None,
         find_resolved=find_resolved,
     )
 
@@ -214,6 +220,18 @@ def _read_model_windows(store: Store, cluster: str) -> pa.Table:
     if period is None:
         return WINDOWS.empty_table()
     return window_queries.read_windows(store, cluster, period)
+
+
+def _measure_reach(
+    store: Store, snapshot: Snapshot, cluster: str, findings: Findings, policy: Policy
+) -> function_remedy.WebhookReach:
+    model = store.read(lambda con: models.get_active_model(con, cluster))
+    assert model and model.period_start and model.period_end
+    period = Period(model.period_start, model.period_end)
+    starts = store.read(lambda con: read_pod_starts(con, cluster, period))
+    index = store.read(lambda con: read_function_index(con, cluster, policy.function_namespaces))
+    recognised = [finding for finding in findings.findings if index.has_unique_name(finding.victim)]
+    return function_remedy.WebhookReach(starts, list_avoidable(recognised, snapshot, cluster, policy))
 
 
 def _read_state(api: KubernetesSettings | None) -> ClusterState:
@@ -235,5 +253,6 @@ def _find_function_mode(snapshot: Snapshot, cluster: str, policy: Policy) -> Mod
     """Return the weakest mode among the namespaces in which function pods run, or else the default mode."""
     pods = iter_rows(snapshot["placements"], ["cluster", "namespace", "function"])
     namespaces = {pod["namespace"] for pod in pods if pod["cluster"] == cluster and pod["function"]}
+    namespaces = namespaces or set(map_function_namespaces(snapshot, cluster).values())
     modes = [policy.mode_of(namespace, None) for namespace in namespaces]
     return min(modes, key=MODES.index, default=policy.mode)

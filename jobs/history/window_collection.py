@@ -1,7 +1,7 @@
 """The ``windows`` source of scheduled collection, and the parts of it that ``colocate scan`` shares."""
 
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
 from datetime import datetime, timedelta
 from functools import partial
@@ -22,8 +22,15 @@ from pipeline.collectors.kubernetes_helpers import rows_to_table
 from pipeline.collectors.windows.collector import collect_windows
 from pipeline.collectors.windows.counters import Grid, to_datetime
 from pipeline.collectors.windows.pod_history import KnownCluster
-from pipeline.collectors.windows.survey import WINDOW_LENGTHS_S, QueryOptions, choose_window_length, survey_server
-from pipeline.errors import ColocationError, PermanentError
+from pipeline.collectors.windows.survey import (
+    CPU_METRICS,
+    WINDOW_LENGTHS_S,
+    QueryOptions,
+    choose_window_length,
+    select_pod_cpu,
+    survey_server,
+)
+from pipeline.errors import ColocationError, PermanentError, SourceError
 from pipeline.function_names import FunctionIndex
 from pipeline.records import Batch, Gap, NodeAddress, Period, Rejection
 from pipeline.schemas import WINDOWS, WORKLOADS
@@ -70,7 +77,27 @@ def read_known_cluster(
 def configured_window_sources(settings: Settings, cluster: ClusterSettings, store: Store) -> Iterator[Source]:
     """Yield the ``windows`` source, if the cluster has a Prometheus server and the source is enabled."""
     if cluster.prometheus is not None and cluster.prometheus.windows:
-        yield Source("windows", "", _SLICE, partial(_open_collector, settings, cluster, cluster.prometheus, store))
+        arguments = (settings, cluster, cluster.prometheus, store)
+        resume = partial(_resume_windows, *arguments)
+        yield Source("windows", "", _SLICE, partial(_open_collector, *arguments), resume_from=resume)
+
+
+def _resume_windows(
+    settings: Settings, cluster: ClusterSettings, prometheus: PrometheusSettings, store: Store, progress: datetime
+) -> datetime:
+    """Repeat the backfill if the server now has pods before the first window, as after an outage of a Thanos store.
+
+    Later holes are gaps and are retried, but the first collection takes an empty beginning for the start of the data.
+    """
+    first = store.read(lambda con: collected_windows.read_first_window(con, cluster.name))
+    since = progress - settings.schedule.backfill
+    if first is None or first - settings.schedule.overlap <= since:
+        return progress
+    promql = " or ".join(f"count({select_pod_cpu(metric, prometheus.match)})" for metric in CPU_METRICS)
+    with suppress(SourceError), closing(connect_prometheus(prometheus)) as source:  # The collection reports errors.
+        if earlier := source(promql, since, first - settings.schedule.overlap, _LONGEST_WINDOW):
+            return to_datetime(earlier[0].times[0])
+    return progress
 
 
 @contextmanager

@@ -9,7 +9,7 @@ from pipeline.errors import BadInput
 from rules.regions.model import State
 from rules.view.policy_settings import MODES
 
-Dominant = Literal["cpu", "memory", "network", "disk", "mixed"]
+Dominant = Literal["cpu", "memory", "network", "disk", "mixed", "none"]
 Outcome = Literal["patched", "unchanged", "skipped"]
 
 #: Valid values, by parameter name.

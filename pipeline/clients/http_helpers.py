@@ -42,9 +42,10 @@ def parse_http_date(text: str | None) -> datetime | None:
 
 
 def one_line(text: str, limit: int = 200) -> str:
-    """Collapse text to a single line of at most `limit` characters."""
+    """Collapse text to a single line of at most `limit` characters. The end is kept, as it names the cause."""
     line = " ".join(text.split())
-    return line if len(line) <= limit else line[: limit - 1] + "…"
+    tail = limit // 2
+    return line if len(line) <= limit else f"{line[: limit - tail - 1]}…{line[-tail:]}"
 
 
 def is_header_safe(text: str) -> bool:

@@ -53,10 +53,12 @@ MAX_POINTS = 11_000
 
 #: How Prometheus, Thanos, Mimir, VictoriaMetrics and proxies say that a query needs too much data.
 _SIZE_LIMIT = re.compile(
-    r"too many (samples|points|series|chunks)|too (large|long|big)|larger than|exceed|limit.*violated"
+    r"too many (samples|points|series|chunks)|too (large|long|big)|larger than|limit.*violated"
+    r"|(?<!deadline)(?<!deadline )exceed"
     r"|cannot select more than|not enough memory|resource ?exhausted",
     re.IGNORECASE,
 )
+_STORE_LIMIT = re.compile(r"code = ResourceExhausted|limit \d+ violated")
 #: Failures that the size of the range may have caused. A query for a single step shows whether it did.
 _SPLIT_REASONS = ("too_large", "bad_query", "timeout", "half_page", "status_500", "status_502", "status_504")
 #: Prometheus comments on a query with these prefixes. They do not mean that data is missing.
@@ -310,6 +312,9 @@ class PrometheusClient:
             raise self._response_error(reply, envelope, secrets)
         if not reply.body[:256].lstrip().startswith(b"{"):
             raise not_json_error(SOURCE, self.url, reply.body)
+        for text in envelope.warnings or ():  # Thanos reports a store's limit as a warning, which is never harmless.
+            if _STORE_LIMIT.search(text):
+                raise PermanentError(SOURCE, "too_large", f"{self.url}: {redact(text, secrets)}")
         warnings = [
             text for text in envelope.warnings or () if not any(part in text for part in self._harmless_warnings)
         ]
@@ -327,7 +332,7 @@ class PrometheusClient:
         explanation = envelope.error or reply.body[:1000].decode(errors="replace")
         if reply.status == 413 or (reply.status in (200, 400, 422) and _SIZE_LIMIT.search(explanation)):
             return PermanentError(SOURCE, "too_large", message)
-        if envelope.error_type == "timeout":
+        if envelope.error_type == "timeout" or re.search("deadline ?exceeded", envelope.error, re.IGNORECASE):
             return TemporaryError(SOURCE, "timeout", message)
         if reply.status in (400, 422) and not reply.is_html:
             return PermanentError(SOURCE, "bad_query", message)

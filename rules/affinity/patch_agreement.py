@@ -8,8 +8,11 @@ The patch agrees with the ranking if no node gets more than the best-ranked one 
 - The sum of the weights of the node terms that it matches, and of the pod terms once for each matching pod.
 - kube-scheduler's score, which scales node affinity and inter-pod affinity to equal ranges before it adds them.
 
-If they disagree, the node terms are strengthened where that is safe and worthwhile. Otherwise the ranking changes, so
-that it shows what the scheduler will do.
+If the best node is clearly better although it has an aggressor, the terms against that aggressor are left out
+(`overrules_terms`). Node affinity cannot outweigh them, because after scaling the two would cancel.
+
+If they still disagree, the node terms are strengthened where that is safe and worthwhile. Otherwise the ranking
+changes, so that it shows what the scheduler will do.
 """
 
 from collections.abc import Iterable, Sequence
@@ -81,6 +84,21 @@ def pod_terms_suffice(combined: Combined, pod_weights: Floats) -> bool:
     return bool(scores[0] - scores[by_pods == by_pods.max()].min() < _MIN_LEAD_IN_BURST)
 
 
+def overrules_terms(combined: Combined, penalties: Floats, *, is_burst: bool) -> bool:
+    """Return whether the best node clearly leads all nodes that have the lowest `penalties`, shape (n_nodes,)."""
+    ranked = penalties.take(combined.order)
+    lead = combined.sorted_scores[0] - combined.sorted_scores[ranked.argmin()]
+    return bool(lead >= (_MIN_LEAD_IN_BURST if is_burst else _MIN_LEAD))
+
+
+def sum_node_weights(terms: Iterable[PreferredNodeTerm], nodes: Nodes) -> Floats:
+    """Sum the weights of the terms that each node matches, shape (n_nodes,)."""
+    weights = np.zeros(len(nodes))
+    for term in dict.fromkeys(terms):  # The patch has equal terms only once.
+        weights += term.weight * expressions_mask(nodes, term.expressions)
+    return weights
+
+
 def reconcile(
     combined: Combined,
     ranking: Ranking,
@@ -110,7 +128,7 @@ def reconcile(
 
     def weigh(candidate: Ranking) -> tuple[Indices, Floats]:
         """Return the positions in the ranking of the scheduler's choices, and each node's sum of weights."""
-        by_nodes = _sum_node_weights((*node_terms, *candidate.terms), nodes).take(order)
+        by_nodes = sum_node_weights((*node_terms, *candidate.terms), nodes).take(order)
         return _find_scheduler_choices(by_nodes, by_pods), by_nodes + by_pods
 
     original = ranking
@@ -119,6 +137,11 @@ def reconcile(
         while choices[0]:  # Ends at the latest when only the best node has a term, and so the full node score.
             ranking = _narrow(ranking, nodes.names[order[0]])
             choices, totals = weigh(ranking)
+
+    if np.ptp(by_pods[choices]):  # The node terms cancel the pod terms, which would leave the choice to chance.
+        favoured = nodes.names[order[by_pods.argmax()]]
+        ranking = replace(ranking, tiers=(prefer_node(favoured, 1),) if may_name_nodes else ())
+        choices, totals = weigh(ranking)
 
     missing = int(totals.max() - totals[choices[0]])
     if missing > MAX_TOTAL_WEIGHT:
@@ -145,13 +168,6 @@ def _to_selection(term: PodTerm, request: Request) -> PodSelection:
     )
     everywhere = term.all_namespaces and not term.namespace
     return PodSelection(requirements, "", (term.namespace or request.pod.namespace,), () if everywhere else None)
-
-
-def _sum_node_weights(terms: Iterable[PreferredNodeTerm], nodes: Nodes) -> Floats:
-    weights = np.zeros(len(nodes))
-    for term in dict.fromkeys(terms):  # The patch has equal terms only once.
-        weights += term.weight * expressions_mask(nodes, term.expressions)
-    return weights
 
 
 def _find_scheduler_choices(by_nodes: Floats, by_pods: Floats) -> Indices:

@@ -251,6 +251,8 @@ class Advice:
             pods there, with anti-affinity counted as negative.
         comparisons: Returns explanations that compare the listed nodes. Its arguments are those nodes, best first,
             and a function that says why a node ranks below the first one.
+        accepting: Returns the same advice without the preferred terms against the pods on a node, or None if it
+            has none.
     """
 
     rule: str
@@ -265,6 +267,7 @@ class Advice:
     penalties: Callable[[], Floats | None] = lambda: None
     encoded_weights: Callable[[], Floats | None] = lambda: None
     comparisons: Callable[[npt.NDArray[np.intp], Callable[[int], str]], Iterable[Reason]] = lambda nodes, why: ()
+    accepting: Callable[[int], "Advice | None"] = lambda node: None
 
 
 @lru_cache(maxsize=64)  # The memoised combination of rules is keyed by the identity of their advice.

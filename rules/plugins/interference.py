@@ -32,7 +32,18 @@ from rules.affinity.pod_terms import (
     harms_to_weights,
     workload_term,
 )
-from rules.framework.advice import Advice, EncodedTerm, Expression, NodeMetric, PodTerm, Reason, Term, empty_advice
+from rules.framework.advice import (
+    Advice,
+    EncodedTerm,
+    Expression,
+    NodeMetric,
+    PodTerm,
+    PreferredNodeTerm,
+    Reason,
+    Term,
+    empty_advice,
+)
+from rules.framework.function_identity import OPENWHISK_POD_LABEL
 from rules.framework.message_formatting import describe_evidence, describe_slowdown, explain_preferred_only
 from rules.framework.request import Request
 from rules.framework.result_combination import Candidates, Indices, SparseScores
@@ -115,7 +126,16 @@ def score_interference(request: Request, view: View, policy: Policy) -> Advice:
     if not len(profile.pairs.rows) and not view.snapshot.full_nodes:
         return empty_advice(NAME)
 
-    preferred = _useful_terms(profile.terms, view, policy)
+    return _advise(request, view, policy, profile)
+
+
+def _advise(
+    request: Request, view: View, policy: Policy, profile: InterferenceProfile, notes: Sequence[Reason] = ()
+) -> Advice:
+    function = request.identity.function
+    unlabelled = {} if request.static else _find_unlabelled(profile.weights, view, policy)
+    node_terms = tuple(_avoid_nodes(unlabelled, profile.weights, view, policy))
+    preferred = (*_useful_terms(profile.terms, view, policy), *node_terms)
     terms = preferred
     candidates = None
     if excluded := _functions_to_exclude(request, view, profile.pairs, policy):
@@ -134,7 +154,11 @@ def score_interference(request: Request, view: View, policy: Policy) -> Advice:
             )
         )
         remaining = {other: weight for other, weight in profile.weights.items() if other not in excluded}
-        terms = (*required, *_useful_terms(_preferred_terms(request, view, remaining, policy), view, policy))
+        terms = (
+            *required,
+            *_useful_terms(_preferred_terms(request, view, remaining, policy), view, policy),
+            *node_terms,
+        )
         candidates = Candidates.from_mask(allowed_nodes(excluded, required, request, view, policy))
 
     def reasons() -> Iterator[Reason]:
@@ -146,6 +170,28 @@ def score_interference(request: Request, view: View, policy: Policy) -> Advice:
             if obstacle := _explain_unselectable(other, request, view, policy):
                 yield Reason("no_term", obstacle)
         yield from explain_preferred_only(NAME, request, bool(profile.weights), bool(excluded))
+        for other, counts in unlabelled.items():
+            nodes = ", ".join(view.nodes.names[node] for node in np.flatnonzero(counts)[: policy.max_named_nodes])
+            name = view.functions.names[other]
+            yield Reason(NAME, f"no label selects the pods of {name} on {nodes}, so node affinity avoids them")
+        yield from notes
+
+    def encoded_weights() -> Floats | None:
+        totals = _sum_over_pods({other: -weight for other, weight in profile.weights.items()}, view, policy)
+        for other, counts in unlabelled.items():
+            assert totals is not None
+            totals += view.nodes.sum_by_domain(policy.topology_key, profile.weights[other] * counts)
+        return totals
+
+    def accepting(node: int) -> Advice | None:
+        accepted = [other for other in profile.weights if node in view.pods.running.for_function(other).node]
+        if not accepted:
+            return None
+        weights = {other: weight for other, weight in profile.weights.items() if other not in accepted}
+        reduced = replace(profile, weights=weights, terms=_preferred_terms(request, view, weights, policy))
+        names = ", ".join(view.functions.names[other] for other in accepted)
+        message = f"no term avoids {names}, because {view.nodes.names[node]} is the best node even with their pods"
+        return _advise(request, view, policy, reduced, [Reason("patch", message)])
 
     return Advice(
         NAME,
@@ -159,10 +205,52 @@ def score_interference(request: Request, view: View, policy: Policy) -> Advice:
         penalties=lambda: _sum_over_pods(
             {other: weight for other, weight in profile.mutual_weights.items() if other != function}, view, policy
         ),
-        encoded_weights=lambda: _sum_over_pods(
-            {other: -weight for other, weight in profile.weights.items()}, view, policy
-        ),
+        encoded_weights=encoded_weights,
+        accepting=accepting,
     )
+
+
+def _find_unlabelled(functions: Iterable[int], view: View, policy: Policy) -> dict[int, Floats]:
+    """Count, by node, the pods of those functions that have neither OpenWhisk's labels nor the advisor's."""
+    groups = _group_unlabelled(view, policy)
+    counts = {}
+    for function in functions:
+        if members := groups.get(view.functions.names[function]):
+            selected = np.zeros(len(view.pods.groups.index), dtype=np.bool_)
+            selected[members] = True
+            # A name may have passed to another function's pod since the snapshot.
+            nodes = view.pods.running.for_function(function).node
+            counts[function] = np.zeros(len(view.nodes))
+            counts[function][nodes] = view.pods.groups.count_by_node(selected, len(view.nodes))[nodes]
+    return {function: by_node for function, by_node in counts.items() if by_node.any()}
+
+
+def _group_unlabelled(view: View, policy: Policy) -> Mapping[str, list[int]]:
+    """Return the pod groups without a function label, by function. OpenWhisk labels each pod with its name."""
+    keys = (policy.function_labels[1], policy.key("function"))
+    index = view.pods.groups.index
+
+    def extract(labels: Labels) -> Label | None:
+        is_unlabelled = OPENWHISK_POD_LABEL in labels and labels.keys().isdisjoint(keys)
+        return ("name", labels.get("name", "")) if is_unlabelled else None
+
+    def compute() -> Mapping[str, list[int]]:
+        groups = defaultdict(list)
+        for (_, name), group in index.extract_labels(("unlabelled", *keys), extract):
+            groups[view.snapshot.resolver.function_by_name(index.namespaces[group], name)].append(group)
+        return groups
+
+    return index.memo.get_or_compute(("unlabelled", *keys), compute)
+
+
+def _avoid_nodes(
+    unlabelled: Mapping[int, Floats], weights: Mapping[int, int], view: View, policy: Policy
+) -> Iterator[PreferredNodeTerm]:
+    """Yield one term for each function, which prefers the nodes without its unlabelled pods."""
+    for other, counts in unlabelled.items():
+        names = (view.nodes.names[node] for node in np.flatnonzero(counts)[: policy.max_named_nodes])
+        expressions = tuple(Expression("metadata.name", "NotIn", (name,), field=True) for name in names)
+        yield PreferredNodeTerm(weights[other], expressions)
 
 
 def get_profile(request: Request, view: View, policy: Policy) -> InterferenceProfile:

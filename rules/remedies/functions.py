@@ -1,12 +1,15 @@
 """The remedy for functions. Their pods have no manifest to patch, so only the webhook can keep them apart."""
 
-from collections.abc import Collection, Sequence
+import shlex
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Final
 
 from msgspec.structs import replace
 
-from featurestore.finding_records import Action, ActionKind, Change
+from featurestore.finding_records import Action, ActionKind, Change, PodStarts
 from featurestore.findings.records import NoisyNeighbour
+from pipeline.formats import format_duration, format_share
 from rules.view.policy_settings import Mode
 
 _ENABLE: Final = Change(
@@ -25,15 +28,39 @@ _WORKLOAD_NOTE: Final = (
     "An aggressor that is no function is avoided only if its selector is known and, if it runs in another namespace,"
     " advice.across_namespaces lists that of the function pods."
 )
+_RESIZE_NOTE: Final = (
+    "The update replaces the action's warm pods. Put the size into the action's manifest too, or the next deployment"
+    " reverts it."
+)
+_GAIN_NOTE: Final = "The gain assumes that a node without the aggressor has room."
 
 
-def propose(findings: Sequence[NoisyNeighbour], functions: Collection[str], mode: Mode | None) -> list[Action]:
-    """Say what the webhook will do, or how to enable it. No gain is predicted, as the scheduler has the last word.
+@dataclass(frozen=True, slots=True)
+class WebhookReach:
+    """What the webhook can do for functions once it is enabled.
+
+    Attributes:
+        starts: How each function gets its pods, if that is known.
+        avoidable: The victims and aggressors for which a pod that is created for the victim would get a term.
+    """
+
+    starts: Mapping[str, PodStarts] = field(default_factory=dict)
+    avoidable: Collection[tuple[str, str]] = ()
+
+
+def propose(
+    findings: Sequence[NoisyNeighbour],
+    functions: Collection[str],
+    mode: Mode | None,
+    reach: WebhookReach | None = None,
+) -> list[Action]:
+    """Say what the webhook will do, or how to enable it, and how to bring prewarmed functions within its reach.
 
     Args:
         findings: The findings whose victim is a function, the most costly first.
         functions: The names of all functions.
         mode: The webhook's mode for their pods, or None if it serves another cluster.
+        reach: Without it, no gain is predicted.
     """
     if not findings:
         return []
@@ -66,7 +93,76 @@ def propose(findings: Sequence[NoisyNeighbour], functions: Collection[str], mode
     if mode is None:
         reason = "Function pods have no manifest to patch, and the configured webhook serves another cluster."
         action = replace(action, reason=reason, changes=[_SERVE, _ENABLE])
-    return [action]
+    return _add_reach(action, findings, reach or WebhookReach())
+
+
+def _add_reach(action: Action, findings: Sequence[NoisyNeighbour], reach: WebhookReach) -> list[Action]:
+    """Scale the webhook's gain by the activations that it reaches, and append the resizes that pay off."""
+    victims = [victim for victim in action.victims if victim in reach.starts]
+    if not victims:
+        return [action]
+    gain = 0.0
+    notes = []
+    resizes = []
+    for victim in victims:
+        starts = reach.starts[victim]
+        avoidable = [
+            each for each in findings if each.victim == victim and (victim, each.aggressor) in reach.avoidable
+        ]
+        gain += starts.own_share * _total_cost(avoidable)
+        note = f"The webhook can reach {format_share(starts.own_share)} of the activations of {victim}."
+        if starts.prewarmed_share:
+            note += f" {format_share(starts.prewarmed_share)} ran in prewarmed pods, which bypass it."
+            if objection := _object_to_resize(starts, avoidable, is_enabled=action.kind is ActionKind.USE_WEBHOOK):
+                note += f" Another memory size would avoid them, but {objection}."
+            else:
+                resizes.append(_resize(victim, starts, avoidable))
+        notes.append(note)
+    action = replace(action, notes=[*notes, *action.notes])
+    if total := _total_cost(findings):
+        action = replace(action, gain_s_per_day=gain, gain_share=gain / total, notes=[*action.notes, _GAIN_NOTE])
+    return [action, *resizes]
+
+
+def _total_cost(findings: Sequence[NoisyNeighbour]) -> float:
+    return sum(finding.latency_cost_s_per_day or 0.0 for finding in findings)
+
+
+def _object_to_resize(starts: PodStarts, avoidable: Sequence[NoisyNeighbour], *, is_enabled: bool) -> str:
+    if not avoidable:
+        return "the webhook could not keep the new pods from the aggressor"
+    if starts.unshared_memory_mb is None:
+        return "OpenWhisk may not allow a larger one"
+    if starts.saved_s_per_day is None:
+        return "the cost of the slower starts has not been measured"
+    if starts.prewarmed_share * _total_cost(avoidable) <= starts.saved_s_per_day:
+        return "the slower starts would cost more than it gains"
+    return "" if is_enabled else "that helps only once the webhook is enabled"
+
+
+def _resize(function: str, starts: PodStarts, avoidable: Sequence[NoisyNeighbour]) -> Action:
+    assert starts.saved_s_per_day is not None
+    gain = starts.prewarmed_share * _total_cost(avoidable) - starts.saved_s_per_day
+    update = f"wsk action update {shlex.quote(f'/{function}')} --memory"
+    change = Change(
+        target=function,
+        summary=f"raise the memory from {starts.memory_mb} to {starts.unshared_memory_mb} MB",
+        command=f"{update} {starts.unshared_memory_mb}",
+        undo=f"{update} {starts.memory_mb}",
+    )
+    return Action(
+        kind=ActionKind.LEAVE_PREWARMED_PODS,
+        title=f"Give {function} {starts.unshared_memory_mb} MB, so that the webhook can place its pods.",
+        reason="No prewarmed pod has this size, so OpenWhisk creates each pod for the function.",
+        victims=[function],
+        findings=[finding.rank for finding in avoidable],
+        gain_s_per_day=gain,
+        gain_share=gain / _total_cost(avoidable),
+        cost=f"Slower cold starts take {format_duration(starts.saved_s_per_day)} a day, which the gain allows for.",
+        restarts=[function],
+        changes=[change],
+        notes=[_RESIZE_NOTE, _GAIN_NOTE],
+    )
 
 
 def _describe_effect(findings: Sequence[NoisyNeighbour]) -> str:

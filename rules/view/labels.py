@@ -99,7 +99,8 @@ def quote_truncated(text: str) -> str:
 class FunctionResolver:
     """Finds the function of a running pod from its labels or its name, or else its workload.
 
-    `stored` has the functions of the snapshot's pods by UID, which includes what only the invoker's log reveals.
+    `stored` has the UID and function of the snapshot's pods by namespace and name. It includes what only the
+    invoker's log reveals.
 
     Anyone who creates a pod can set the advisor's function label. The label is therefore trusted only if the webhook
     overwrites it in the pod's namespace and mode, and the pod carries a decision ID.
@@ -112,7 +113,7 @@ class FunctionResolver:
         label_prefix: str,
         overwritten: OverwritesLabels,
         find_workload: WorkloadLookup,
-        stored: Mapping[str, str],
+        stored: Mapping[tuple[str, str], tuple[str, str]],
     ) -> None:
         self._stored = stored
         self._names = [name for name, other in zip(functions.names, functions.is_workload, strict=True) if not other]
@@ -134,8 +135,15 @@ class FunctionResolver:
             labels = {key: value for key, value in labels.items() if key != self._function_label}
         function = self.function_from_labels(labels, pod.namespace, pod.annotations.get(self._mode_key))
         if function is None:
-            function = self._stored.get(pod.uid) or self._name_index.identify(pod.namespace, pod.name, {})
+            function = self.function_by_name(pod.namespace, pod.name, pod.uid)
         return function or self._find_workload(pod.namespace, pod.name, labels, pod.owner_kind, pod.owner_name)
+
+    def function_by_name(self, namespace: str, name: str, uid: str = "") -> str:
+        """Return the function of a pod without labels, or "". A `uid` tells it from an earlier pod of that name."""
+        stored_uid, function = self._stored.get((namespace, name), ("", ""))
+        if function and uid in ("", stored_uid):
+            return function
+        return self._name_index.identify(namespace, name, {}) or ""
 
     def function_from_labels(self, labels: Labels, namespace: str, mode: str | None = None) -> str | None:
         """Return the function named by OpenWhisk's labels, or else by the advisor's function label.

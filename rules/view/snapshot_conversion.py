@@ -172,10 +172,11 @@ def _read_callers(origins: pa.Table) -> list[tuple[str, str]]:
     return [(row["function"], caller) for row in shared for caller in row["callers"]]
 
 
-def read_pod_functions(placements: pa.Table) -> dict[str, str]:
-    """Return the function that the store has given each pod, by UID."""
-    pods = placements.select(["uid", "function"]).filter(pa.array(~_is_empty(placements["function"])))
-    return {row["uid"]: row["function"] for row in iter_rows(pods) if row["uid"]}
+def read_pod_functions(placements: pa.Table) -> dict[tuple[str, str], tuple[str, str]]:
+    """Return the UID and the function that the store has for each function pod, by namespace and name."""
+    pods = placements.select(["namespace", "pod", "uid", "function"])
+    rows = iter_rows(pods.filter(pa.array(~_is_empty(pods["function"]))))
+    return {(row["namespace"], row["pod"]): (row["uid"], row["function"]) for row in rows}
 
 
 def find_unlearned_functions(placements: pa.Table, functions: Mapping[str, int]) -> list[str]:

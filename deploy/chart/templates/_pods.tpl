@@ -162,3 +162,17 @@ containers:
 volumes:
   {{- include "advisor.writerVolumes" $root | nindent 2 }}
 {{- end }}
+
+{{/* Action pods request no CPU, so the advisor would outweigh them. OpenWhisk's chart selects their nodes by this label. */}}
+{{- define "advisor.defaultNodeAffinity" -}}
+nodeAffinity:
+  preferredDuringSchedulingIgnoredDuringExecution:
+    - weight: 100
+      preference:
+        matchExpressions:
+          - {key: openwhisk-role, operator: NotIn, values: [invoker]}
+{{- end }}
+
+{{- define "advisor.affinity" -}}
+{{ .Values.affinity | default (include "advisor.defaultNodeAffinity" . | fromYaml) | toYaml }}
+{{- end }}

@@ -22,7 +22,12 @@ streams:
   collect: false
 clusters:
   - name: {{ .Values.clusterName | quote }}
+    {{- if and .Values.openwhisk.url .Values.openwhisk.invokerNamespace }}
+    kubernetes:
+      function_namespaces: [{{ .Values.openwhisk.invokerNamespace | quote }}]
+    {{- else }}
     kubernetes: {}
+    {{- end }}
     {{- if .Values.prometheus.url }}
     prometheus:
       url: {{ .Values.prometheus.url | quote }}
@@ -42,7 +47,7 @@ clusters:
       namespaces:
         {{- range .Values.openwhisk.namespaces }}
         - name: {{ . | quote }}
-          key_file: /etc/colocate/secrets/{{ . }}
+          key_file: /etc/colocate/secrets/{{ regexReplaceAll "[@ ]" . "_" }}
         {{- end }}
     {{- end }}
 {{- end }}

@@ -68,10 +68,8 @@ spec:
     spec:
       serviceAccountName: {{ $bootstrap }}
       {{- include "advisor.podSpec" . | nindent 6 }}
-      {{- with .Values.affinity }}
       affinity:
-        {{- toYaml . | nindent 8 }}
-      {{- end }}
+        {{- include "advisor.affinity" . | nindent 8 }}
       containers:
         - name: bootstrap
           {{- include "advisor.container" . | nindent 10 }}

@@ -8,7 +8,6 @@ metadata:
 data:
   COLOCATE_SCHEDULE__BUILT_IN: "false"
 {{- range list
-  (dict "name" "placements" "schedule" "* * * * *" "args" (list "collect" "placements"))
   (dict "name" "collect" "schedule" "*/5 * * * *" "args" (list "collect"))
   (dict "name" "learn" "schedule" "*/15 * * * *" "args" (list "learn"))
 }}

@@ -77,9 +77,8 @@ spec:
           restartPolicy: Never
           serviceAccountName: {{ $name }}-scan
           {{- include "advisor.podSpec" . | nindent 10 }}
-          {{- with .Values.affinity }}
-          affinity: {{ toJson . }}
-          {{- end }}
+          affinity:
+            {{- include "advisor.affinity" . | nindent 12 }}
           containers:
             - name: scan
               {{- include "advisor.container" . | nindent 14 }}

@@ -20,10 +20,8 @@ spec:
     spec:
       serviceAccountName: {{ $name }}
       {{- include "advisor.podSpec" . | nindent 6 }}
-      {{- with .Values.affinity }}
       affinity:
-        {{- toYaml . | nindent 8 }}
-      {{- end }}
+        {{- include "advisor.affinity" . | nindent 8 }}
       terminationGracePeriodSeconds: 60
       containers:
         - name: writer

@@ -32,6 +32,7 @@ from featurestore.numeric.quantiles import grouped_quantiles
 from featurestore.profiles import function_profiles
 from featurestore.profiles.function_profiles import AMOUNTS, RESOURCES, Profiles
 from featurestore.snapshot import TABLES
+from featurestore.verdict_rules import spare_unidentified
 from featurestore.verdicts import PairStatus
 
 #: Period over which mean concurrency is measured, in microseconds.
@@ -241,6 +242,8 @@ def build_pair_table(table: PairTable, evidence: FunctionEvidence, first: int | 
     status = np.array(table.status, dtype=object)
     selected = np.flatnonzero((status != PairStatus.UNKNOWN) | (table.effective_overlaps > 0))
     p95 = np.full(len(status), np.nan) if table.slowdown_p95 is None else table.slowdown_p95
+    victims, aggressors = (names.take(codes).to_pylist() for codes in (table.victim, table.aggressor))
+    reasons = spare_unidentified(table.reason, victims, aggressors)
     columns = {
         "victim": from_codes(table.victim[selected], names),
         "aggressor": from_codes(table.aggressor[selected], names),
@@ -253,8 +256,8 @@ def build_pair_table(table: PairTable, evidence: FunctionEvidence, first: int | 
         "period_end": pa.array(period[selected, 1], TIME),
         "slowdown_p95": from_floats(p95[selected]),
         "signal": pa.nulls(len(selected), TEXT),
-        "verdict": pa.array(table.verdict, TEXT).take(selected),
-        "reason": pa.array(table.reason, TEXT).take(selected),
+        "verdict": pa.array([reason.verdict for reason in reasons], TEXT).take(selected),
+        "reason": pa.array(reasons, TEXT).take(selected),
     }
     return pa.table(columns).cast(table_schema("pairs"))
 
@@ -298,7 +301,7 @@ def build_function_table(
         code = int(measured.node_type[row])
         node_type = node_types[code] if code >= 0 else ""
         entry = rows.setdefault((function, node_type), _function_row(function, node_type, "", 0, None, None))
-        measured_levels = function_profiles.classify_levels(measured.share[row], limits)
+        measured_levels = function_profiles.classify_levels(measured.notable_share(row), limits)
         entry |= dict(zip(RESOURCES, measured_levels, strict=True)) | {
             name: _finite_or_none(value) for name, value in zip(AMOUNTS, measured.p50[row], strict=True)
         }
@@ -306,7 +309,10 @@ def build_function_table(
         entry |= dict(
             zip(_PER_RUN_COLUMNS, map(_finite_or_none, (cpu, measured.p95[row, 1], network, disk)), strict=True)
         )
-        entry |= {"source": "measured", "dominant": function_profiles.find_dominant_resource(measured.share[row])}
+        entry |= {
+            "source": "measured",
+            "dominant": function_profiles.find_dominant_resource(measured.notable_share(row)),
+        }
     for declaration in declared.to_pylist():
         entry = rows.setdefault(
             (declaration["function"], declaration["node_type"]),

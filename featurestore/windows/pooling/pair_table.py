@@ -10,7 +10,7 @@ import numpy as np
 import pandas as pd
 
 from featurestore.array_types import Ints
-from featurestore.verdict_rules import PairChecks, decide
+from featurestore.verdict_rules import PairChecks, decide, spare_unidentified
 from featurestore.verdicts import PairStatus, Reason, Signal, Verdict
 from featurestore.windows.latency.prior import largest_slowdown
 from featurestore.windows.panel.signals import TAIL_SCALE
@@ -183,6 +183,8 @@ def _apply_rules(pairs: pd.DataFrame, checks: Iterable[str]) -> pd.DataFrame:
     arrays = {name: pairs[name].eq(True).to_numpy() for name in checks}
     probability = pairs["probability"].to_numpy(np.float64)
     reasons = decide(PairChecks(probability=probability, **arrays))
+    named = pairs.reset_index()
+    reasons = spare_unidentified(reasons, named["victim"], named["aggressor"])
     verdicts = [reason.verdict for reason in reasons]
     statuses = [reason.status for reason in reasons]
     return pairs.assign(reason=reasons, verdict=verdicts, status=statuses)

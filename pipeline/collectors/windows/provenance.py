@@ -192,12 +192,13 @@ def build_cluster_query(cpu_metric: str, match: str) -> str:
 
 
 def check_single_cluster(
-    source: MetricsSource, cluster_query: str, match: str, probes: Mapping[float, ScrapeTargets]
+    source: MetricsSource, cluster_query: str, cpu_selector: str, match: str, probes: Mapping[float, ScrapeTargets]
 ) -> None:
     """Raise `PermanentError` if the series come from several clusters at two or more of the times `probes`.
 
     A label separates clusters if it is named like that, if one node name occurs with several of its values, or if
-    kube-state-metrics, of which a cluster has one, reports several of its values.
+    kube-state-metrics, of which a cluster has one, reports several of its values. Two servers may scrape the same
+    node, so the label ``prometheus`` counts only if they see different pods there.
     """
     votes = Counter[str]()
     examples = dict[str, list[str]]()
@@ -212,6 +213,8 @@ def check_single_cluster(
             reported = {labels.get(label) for labels in infos if targets.is_monitoring(labels, "")}
             shares_nodes = sum(map(len, nodes.values())) > len(set[str]().union(*nodes.values()))
             is_split = not _SCRAPE_LABEL.search(label) if shares_nodes else len(reported & nodes.keys()) > 1
+            if shares_nodes and label == "prometheus":
+                is_split = _have_different_pods(source, cpu_selector, label, at, targets)
             if is_split or _CLUSTER_LABEL.fullmatch(label):
                 votes[label] += 1
                 examples[label] = sorted(nodes)
@@ -226,11 +229,34 @@ def check_single_cluster(
         )
 
 
+def _have_different_pods(
+    source: MetricsSource, cpu_selector: str, label: str, at: float, targets: ScrapeTargets
+) -> bool:
+    """Return whether, on at least half of the shared nodes, no value of a label has all the pods.
+
+    Two scrapes of one cluster differ in this way only where a pod has just been replaced.
+    """
+    pods = defaultdict[str, dict[str, set[str]]](dict)
+    for series in source.instant(
+        f"count without (id, name, image, container, cpu) ({cpu_selector})", to_datetime(at)
+    ):
+        labels = series.labels
+        if label in labels and not targets.is_tenant(labels):
+            pods[_find_node(labels)].setdefault(labels[label], set()).add(labels.get("pod", ""))
+    shared = [list(by_value.values()) for by_value in pods.values() if len(by_value) > 1]
+    differing = sum(set[str]().union(*sets) not in sets for sets in shared)
+    return differing > 0 and 2 * differing >= len(shared)
+
+
+def _find_node(labels: Labels) -> str:
+    return labels.get("node") or labels.get("kubernetes_io_hostname") or labels.get("instance", "")
+
+
 def _group_nodes(rows: Iterable[Labels]) -> dict[str, dict[str, set[str]]]:
     """Return the nodes that have each value of each label, for the labels that have several values."""
     groups = defaultdict[str, dict[str, set[str]]](dict)
     for labels in rows:
-        node = labels.get("node") or labels.get("kubernetes_io_hostname") or labels.get("instance")
+        node = _find_node(labels)
         for label, value in labels.items():
             if not _IGNORED_LABEL.search(label):
                 groups[label].setdefault(value, set()).update([node] if node else [])

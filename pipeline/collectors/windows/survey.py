@@ -276,7 +276,7 @@ def survey_server(source: MetricsSource, since: float, until: float, options: Qu
     without_impostors = _exclude_impostors(source, cluster_metrics, options.match, targets)
     match = join_matchers(options.match, without_impostors)
     build_query = build_cluster_query if cpu_metric == CPU else kubeletstats.build_cluster_query
-    check_single_cluster(source, build_query(cpu_metric, match), match, targets)
+    check_single_cluster(source, build_query(cpu_metric, match), select_pod_cpu(cpu_metric, match), match, targets)
     notes.update(note for each in targets.values() for note in each.list_notes())
 
     families = select_by_name(names, options.families)
@@ -351,6 +351,29 @@ def survey_server(source: MetricsSource, since: float, until: float, options: Qu
         without_impostors=without_impostors,
         cpu_metric=cpu_metric,
     )
+
+
+def count_series(source: MetricsSource, since: float, until: float, options: QueryOptions) -> dict[int, int]:
+    """Count the series of CPU usage and latency every five minutes, by epoch second.
+
+    Thanos answers without a warning while one of its stores is down. A later, higher count reveals that.
+
+    Raises:
+        SourceError: If a query fails. One that the server rejects counts as zero.
+    """
+    names = _list_names(source, since, until, options, set())
+    metrics = {*CPU_METRICS, *(family.count_series for family in select_by_name(names, options.families))} & names
+    counts = defaultdict[int, int](int)
+    step = timedelta(seconds=_LOOKBACK_S)
+    ordered = sorted(metrics)
+    for start in range(0, len(ordered), _NAMES_PER_QUERY):
+        selector = build_selector("", match_any("__name__", ordered[start : start + _NAMES_PER_QUERY]), options.match)
+        with skip_if_refused(selector, set(), too_large=True):
+            for series in source(f"count({selector})", to_datetime(since), to_datetime(until), step):
+                is_finite = np.isfinite(series.times + series.values)
+                for at, count in zip(series.times[is_finite], series.values[is_finite], strict=True):
+                    counts[int(at)] += int(count)
+    return dict(counts)
 
 
 def select_pod_cpu(cpu_metric: str, match: str, namespace: str = "") -> str:

@@ -11,8 +11,7 @@ import pytest
 
 from jobs.watches.watch_batches import BacklogOverflowError, NodeBatcher, PodBatcher, TimedBatch
 from pipeline import objects
-from pipeline.collectors.placements import FUNCTION_LABELS
-from pipeline.function_names import FunctionIndex
+from pipeline.function_names import FUNCTION_LABELS, FunctionIndex
 from tests.support import kube_objects
 
 T0 = datetime(2026, 1, 1, 0, 10, tzinfo=UTC)
