@@ -37,6 +37,7 @@ nav:
       - how-to/latency-metrics.md
       - how-to/import-history.md
       - how-to/import-windows.md
+      - how-to/openwhisk.md
       - how-to/invoker-logs.md
       - how-to/apply-recommendations.md
       - how-to/gitops-patches.md

@@ -13,7 +13,6 @@ from colocation_advisor._analysis import ScanOptions
 from colocation_advisor.demo import run, service_scan
 from colocation_advisor.demo.recording import load_recording
 from colocation_advisor.demo.replay_environment import replay
-from colocation_advisor.demo.run import new_pod
 from jobs.config import load_settings
 
 _START = pd.Timestamp("2025-01-06", tz="UTC")
@@ -91,7 +90,7 @@ def demo_cluster() -> Iterator[tuple[str, ScanOptions]]:
 
 @contextmanager
 def demo_store() -> Iterator[tuple[Path, dict[str, Any]]]:
-    """Learn from a recording of real functions in a temporary store, and yield its settings file and a new pod."""
+    """Learn from a recording of a real OpenWhisk in a temporary store, and yield its settings file and a new pod."""
     recording = load_recording()
     with (
         tempfile.TemporaryDirectory(prefix="colocate-demo-") as directory,
@@ -99,4 +98,4 @@ def demo_store() -> Iterator[tuple[Path, dict[str, Any]]]:
         replay(recording, Path(directory)) as config,
     ):
         result = run.run_pipeline(recording, load_settings(config))
-        yield config, dict(new_pod(result.recommendation.function))
+        yield config, recording.new_pods[result.recommendation.function]

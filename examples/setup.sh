@@ -11,7 +11,7 @@ trap 'rm -rf "$work"' EXIT
 trap 'exit 130' INT TERM
 export COLOCATE_STORE__PATH="$work/colocation.duckdb"
 
-# Fills the store from the demo's recording of nine functions.
+# Fills the store from the demo's recording of OpenWhisk.
 learn_from_recording() {
   echo "Learning from the demo's recording; this takes about 20 seconds." >&2
   colocate demo --directory "$work" >/dev/null

@@ -12,7 +12,7 @@ import numpy as np
 import pandas as pd
 from pyarrow import csv
 
-from benchmarks.accuracy.inputs import load_simulator, run_command
+from benchmarks.accuracy.inputs import OWN_INPUTS, load_simulator, run_command
 from benchmarks.accuracy.scoring import (
     PAIR,
     SEEDS,
@@ -23,9 +23,12 @@ from benchmarks.accuracy.scoring import (
     score_pairs,
 )
 from benchmarks.simulation.openwhisk import Conditions, History, simulate
-from colocation_advisor import FunctionInterferenceModel, datasets
+from colocation_advisor import FunctionInterferenceModel
 from colocation_advisor.demo import recording
+from colocation_advisor.demo.replay_environment import replay
+from colocation_advisor.demo.run import collect_and_learn
 from featurestore.array_types import Floats
+from jobs.config import load_settings
 
 #: A simulated pair should be found if it has this many effective overlaps.
 _MIN_OVERLAPS: Final = 30
@@ -87,13 +90,15 @@ def _estimate_usage(activations: pd.DataFrame) -> pd.DataFrame:
     return activations.assign(workload=function, pod=function, cpu_cores=activations["end"] - activations["start"])
 
 
-def _measure_recording() -> Scores:
-    with datasets.demo_store() as (config, _):
+def _measure_recording(directory: Path) -> Scores:
+    recorded = recording.load_recording(directory=directory)
+    with tempfile.TemporaryDirectory() as home, replay(recorded, Path(home)) as config:
+        collect_and_learn(recorded, load_settings(config))
         pairs = _read_pairs(config.parent)
-    recorded = recording.load_recording()
     activations = pd.DataFrame(recorded.activations)
-    activations = activations.assign(function=activations["namespace"] + "/" + activations["name"], node="")
-    truth = label_measured(pd.read_json(recording.DIRECTORY / "measured.json"))
+    functions = {name.rpartition("/")[2]: name for name in recorded.manifest["functions"]}
+    activations = activations.assign(function=activations["name"].map(functions), node="")
+    truth = label_measured(pd.DataFrame(recorded.measured))
     return score_pairs(pairs, truth, _estimate_usage(activations))
 
 
@@ -138,7 +143,8 @@ def _measure_cosim(seed: int) -> Scores:
 
 
 ROWS: Final = (
-    ScorecardRow("functions, recorded: nine programs", _measure_recording),
+    ScorecardRow("functions, recorded: nine programs", partial(_measure_recording, OWN_INPUTS / "nine_functions")),
+    ScorecardRow("functions, recorded: OpenWhisk", partial(_measure_recording, recording.DIRECTORY)),
     *(
         ScorecardRow(f"functions: {name}", partial(_measure_conditions, conditions), SEEDS)
         for name, conditions in CONDITIONS.items()

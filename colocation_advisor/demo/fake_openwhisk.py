@@ -2,6 +2,7 @@
 
 Like the real API, it returns the newest records first, 30 by default and 200 at most. ``since`` and ``upto`` are
 inclusive epoch milliseconds, records are abbreviated unless ``docs=true``, and each namespace has its own key.
+The filter ``name`` is not supported.
 """
 
 import base64
@@ -21,6 +22,7 @@ Record = Mapping[str, Any]
 DEFAULT_LIMIT = 30
 MAX_LIMIT = 200
 
+_STATUS_CODES = {"application error": 1, "action developer error": 2, "whisk internal error": 3}
 _PATH = re.compile(r"/api/v1/namespaces/([^/]+)/activations/?")
 
 
@@ -75,6 +77,10 @@ class ActivationsApi:
             raise _malformed("limit", f"The value '{limit}' is not in the range of 0 to {self._max_limit}.")
         since = _int_parameter(parameters, "since", 0)
         upto = _int_parameter(parameters, "upto", 2**62)
+        if _bool_parameter(parameters, "count") and _bool_parameter(parameters, "docs"):
+            raise _ApiError(400, "The parameter 'docs' is not permitted with 'count'.")
+        if since > upto:
+            raise _ApiError(500, "There was an internal server error.")
         records = self._records[own_namespace]
         first = bisect_left(records, since, key=itemgetter("start"))
         last = bisect_right(records, upto, key=itemgetter("start"))
@@ -106,9 +112,9 @@ def _int_parameter(parameters: Mapping[str, str], name: str, default: int) -> in
 
 def _bool_parameter(parameters: Mapping[str, str], name: str) -> bool:
     text = parameters.get(name, "false")
-    if text not in ("true", "false"):
+    if text not in ("true", "yes", "false", "no"):
         raise _malformed(name, f"'{text}' is neither true nor false.")
-    return text == "true"
+    return text in ("true", "yes")
 
 
 def _malformed(name: str, reason: str) -> _ApiError:
@@ -121,5 +127,6 @@ def _summary(full: Record) -> Record:
     short = {field: full[field] for field in fields if field in full}
     if full.get("end"):
         short |= {field: full[field] for field in ("end", "duration") if field in full}
-        short["statusCode"] = full.get("response", {}).get("statusCode", 0)
+        response = full.get("response", {})
+        short["statusCode"] = response.get("statusCode") or _STATUS_CODES.get(response.get("status"), 0)
     return short

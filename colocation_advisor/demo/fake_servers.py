@@ -73,18 +73,29 @@ _NAMESPACES = api_paths.NAMESPACES.path()
 
 
 def kubernetes_handler(recording: Recording, closing: threading.Event) -> JsonHandler:
-    """Create a `list_handler` for the recorded nodes, pods and namespaces."""
+    """Create a handler for the recorded nodes, pods, namespaces and invoker log."""
     namespaces = sorted({pod["metadata"]["namespace"] for pod in recording.pods})
     lists: Mapping[str, tuple[str, Sequence[Any]]] = {
         _NODES: ("Node", recording.nodes),
         _PODS: ("Pod", recording.pods),
+        api_paths.PODS.path("openwhisk"): (
+            "Pod",
+            [pod for pod in recording.pods if pod["status"]["phase"] == "Running"],
+        ),
         _SERVICES: ("Service", ()),
         _NAMESPACES: (
             "Namespace",
             [{"metadata": {"name": name, "labels": {"kubernetes.io/metadata.name": name}}} for name in namespaces],
         ),
     }
-    return list_handler(lists, closing)
+    list_objects = list_handler(lists, closing)
+
+    def handle(path: str, parameters: Mapping[str, str]) -> tuple[int, bytes]:
+        if path.endswith("/log"):
+            return 200, recording.invoker_log.encode()[: int(parameters["limitBytes"])]
+        return list_objects(path, parameters)
+
+    return handle
 
 
 def list_handler(lists: Mapping[str, tuple[str, Sequence[Any]]], closing: threading.Event) -> JsonHandler:

@@ -28,9 +28,10 @@ from featurestore.findings.ranking import shorten_names
 from featurestore.findings.records import Findings
 from featurestore.profiles.function_profiles import RESOURCES
 from jobs.runtime.text_wrapping import wrap_text
+from rules.view.labels import label_value
 
 #: Number of interfering pairs in the table, by default and with ``--verbose``.
-_PAIRS = 2
+_PAIRS = 3
 _VERBOSE_PAIRS = 10
 #: Number of findings of the scan in the table.
 _FINDINGS = 4
@@ -77,21 +78,14 @@ def print_introduction(recording: Recording) -> None:
     print_line()
     print_line(
         f"2. Findings for functions (recorded: {len(recording.activations):,} activations of"
-        f" {len(recording.manifest['functions'])} real functions)"
+        f" {len(recording.manifest['functions'])} functions on a real OpenWhisk)"
     )
-    _write("  Our own recorder wrote them in OpenWhisk's format; no OpenWhisk was running.")
 
 
 def print_details(result: DemoResult) -> None:
     """Print the origin of the recording, the collected data and the function profiles."""
-    manifest = result.recording.manifest
-    machine = manifest["machine"]
-    start, end = (datetime.fromisoformat(text) for text in manifest["recorded"])
     print_line()
-    print_line(
-        f"Recorded on {machine['processor']} ({machine['cores']} cores, Linux {machine['kernel']}) from"
-        f" {start:%Y-%m-%d %H:%M} to {end:%H:%M} UTC, and dated {manifest['shown'][0][:10]}. {manifest['how']}"
-    )
+    print_line(result.recording.manifest["how"])
     _print_collection(result)
     _print_profile_table(result)
 
@@ -99,7 +93,9 @@ def print_details(result: DemoResult) -> None:
 def print_pairs(result: DemoResult, *, verbose: bool) -> None:
     """Print the strongest pairs and one harmless pair, with their learned and directly measured slowdowns."""
     threshold = result.policy.min_slowdown
-    pairs = [pair for pair in result.pairs if pair.interferes][: _VERBOSE_PAIRS if verbose else _PAIRS]
+    pairs = [pair for pair in result.pairs if pair.interferes and (verbose or pair.measured)][
+        : _VERBOSE_PAIRS if verbose else _PAIRS
+    ]
     if (harmless := most_harmless_pair(result.pairs, threshold)) is not None:
         pairs.append(harmless)
     _print_table(
@@ -125,36 +121,37 @@ def print_recommendation(result: DemoResult, *, verbose: bool) -> None:
         patch = yaml.safe_dump(to_jsonable(recommendation.patch), sort_keys=False, default_flow_style=None, width=96)
         _write(f"\nJSON patch for the new pod, shown as YAML:\n{patch}\n{format_recommendation(recommendation)}")
     print_line()
-    print_line(f"4. Affinity for a new pod of {recommendation.function} (recorded)")
+    print_line(f"4. Affinity for a new pod of {recommendation.function} (recorded: {recommendation.pod})")
     if not recommendation.nodes:
         _write("  No node meets its requirements.")
         return
     best = recommendation.nodes[0]
-    worst = recommendation.nodes[-1]
     ranking = ", ".join(node.name for node in recommendation.nodes)
     _write(wrap_text(f"{best.name} (ranking: {ranking})", "  Best node:   "))
-    as_victim = [
-        reason.evidence
-        for reason in recommendation.reasons
-        if reason.evidence is not None and reason.evidence.victim == recommendation.function
-    ]
-    if not as_victim:
-        return
-    as_victim.sort(key=lambda evidence: -evidence.slowdown)
-    aggressors = [evidence.aggressor for evidence in as_victim]
-    others = f" and {len(aggressors) - 3} more" if len(aggressors) > 3 else ""
-    _write(wrap_text(f"{', '.join(aggressors[:3])}{others} (pod anti-affinity)", "  Avoid:       "))
-    strongest = as_victim[0]
-    reason = f"{strongest.aggressor} slows {strongest.victim} by {_percent(strongest.slowdown)}"
-    hosts = result.recording.nodes_running(strongest.aggressor)
-    _write(wrap_text(reason + (f" and runs on {worst.name}." if worst.name in hosts else "."), "  Reason:      "))
+    _write(wrap_text("; ".join(dict.fromkeys(_describe_terms(result))), "  Patch:       "))
+    worst = recommendation.nodes[-1]
+    _write(wrap_text(f"on {worst.name}, {worst.reasons[0]}", "  Reason:      "))
+
+
+def _describe_terms(result: DemoResult) -> Iterator[str]:
+    """Name what the patch's preferred terms select."""
+    affinity = result.recommendation.affinity
+    preferred = "preferredDuringSchedulingIgnoredDuringExecution"
+    pod_terms = str(affinity.get("podAntiAffinity", {}).get(preferred))
+    if avoided := [name for name in result.recording.manifest["functions"] if label_value(name) in pod_terms]:
+        yield f"avoid the pods of {join_names(avoided, 3)}"
+    for term in affinity.get("nodeAffinity", {}).get(preferred, ()):
+        for selectors in term["preference"].values():
+            verb = "prefer" if selectors[0]["operator"] == "In" else "avoid"
+            yield f"{verb} {', '.join(value for selector in selectors for value in selector['values'])}"
 
 
 def print_profiles(result: DemoResult) -> None:
     """Print the functions by their interference class, each with the resource that it uses most."""
     by_class = defaultdict(list)
     for row in result.snapshot["workload_summaries"].to_pylist():
-        by_class[row["interference_class"]].append(f"{row['workload']} ({row['dominant']})")
+        if row["workload"] in result.recording.manifest["functions"]:
+            by_class[row["interference_class"]].append(f"{row['workload']} ({row['dominant']})")
     lines = [f"{name}: {join_names(functions, 3)}" for name, functions in sorted(by_class.items())]
     _print_part("3. Profiles: noisy, sensitive, both or neutral, and the main resource (recorded)", lines)
 

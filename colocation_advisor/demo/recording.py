@@ -26,13 +26,15 @@ class Recording:
     """The recorded data of Kubernetes, Prometheus and OpenWhisk, and the directly measured slowdowns.
 
     Attributes:
-        manifest: Description of the machine, the functions and the sessions.
+        manifest: How and when the recording was made, and what each function does.
         nodes: Kubernetes Node objects.
         pods: Kubernetes Pod objects.
         activations: OpenWhisk activation records.
         prometheus_responses: Response body for each range query.
-        measured: Directly measured slowdown of each ordered pair.
+        measured: Directly measured slowdown of the pairs for which it is reliable.
         end: Time at which the recording ends.
+        invoker_log: The invoker's lines about activations, or "".
+        new_pods: One pod of each function, as the invoker submitted it to the API server.
     """
 
     manifest: Mapping[str, Any]
@@ -42,16 +44,13 @@ class Recording:
     prometheus_responses: Mapping[RangeQuery, str]
     measured: list[dict[str, Any]]
     end: datetime
+    invoker_log: str
+    new_pods: Mapping[str, dict[str, Any]]
 
     @property
     def namespaces(self) -> list[str]:
         """The OpenWhisk namespaces of the recorded functions."""
         return sorted({WorkloadName.parse(name).namespace for name in self.manifest["functions"]})
-
-    def nodes_running(self, function: str) -> set[str]:
-        """Return the nodes on which a pod of the function runs when the recording ends."""
-        running = (pod for pod in self.pods if pod["status"]["phase"] == "Running")
-        return {pod["spec"]["nodeName"] for pod in running if _function_name(pod) == function}
 
 
 def load_recording(
@@ -74,6 +73,7 @@ def load_recording(
     responses = json.loads(_read(directory / RESPONSES_FILE)) if with_responses else []
     records = _read(directory / "activations.ndjson.gz").splitlines()
     measured = json.loads(_read(directory / "measured.json"))
+    log = directory / "invoker.log.gz"
     return Recording(
         manifest={
             **manifest,
@@ -83,13 +83,18 @@ def load_recording(
         pods=[_swap_in_pod(pod, swaps, renamed) for pod in objects["pods"]],
         activations=[_swap_in_activation(json.loads(record), swaps) for record in records],
         prometheus_responses={
-            (entry["query"], entry["start"], entry["end"], entry["step"]): _swap_in_response(entry["body"], renamed)
+            (entry["query"], entry["start"], entry["end"], entry["step"]): _swap_pod_names(entry["body"], renamed)
             for entry in responses
         },
         measured=[
             {**row, **{role: swaps.get(row[role], row[role]) for role in ("victim", "aggressor")}} for row in measured
         ],
         end=datetime.fromisoformat(manifest["shown"][1]),
+        invoker_log=_swap_pod_names(_read(log), renamed) if log.exists() else "",
+        new_pods={
+            swaps.get(name, name): _swap_in_pod(pod, swaps, renamed)
+            for name, pod in objects.get("new_pods", {}).items()
+        },
     )
 
 
@@ -110,32 +115,27 @@ def _swap_mapping(swap: tuple[str, str] | None, functions: list[str]) -> dict[st
     return {swap[0]: swap[1], swap[1]: swap[0]}
 
 
-def _function_name(pod: Mapping[str, Any]) -> str:
-    labels = pod["metadata"]["labels"]
-    return f"{labels['openwhisk/namespace']}/{labels['openwhisk/action']}"
-
-
 def _swapped_pod_name(pod: Mapping[str, Any], swaps: Mapping[str, str]) -> str:
     name = str(pod["metadata"]["name"])
-    function = _function_name(pod)
-    if function not in swaps:
-        return name
-    return name.removesuffix(function.replace("/", "-")) + swaps[function].replace("/", "-")
+    for pair in swaps.items():
+        old, new = (WorkloadName.parse(function).without_kind.replace("/", "-") for function in pair)
+        if name.endswith(old):
+            return name.removesuffix(old) + new
+    return name
 
 
 def _swap_in_pod(pod: dict[str, Any], swaps: Mapping[str, str], renamed: Mapping[str, str]) -> dict[str, Any]:
-    function = _function_name(pod)
-    if function not in swaps:
-        return pod
-    namespace, _, action = WorkloadName.parse(swaps[function])
     name = renamed[pod["metadata"]["name"]]
-    labels = {"name": name, "openwhisk/namespace": namespace, "openwhisk/action": action}
-    metadata = {**pod["metadata"], "name": name, "labels": {**pod["metadata"]["labels"], **labels}}
-    return {**pod, "metadata": metadata}
+    labels = {key: renamed.get(value, value) for key, value in pod["metadata"].get("labels", {}).items()}
+    function = f"{labels.get('openwhisk/namespace')}/{labels.get('openwhisk/action')}"
+    if function in swaps:
+        namespace, _, action = WorkloadName.parse(swaps[function])
+        labels |= {"openwhisk/namespace": namespace, "openwhisk/action": action}
+    return {**pod, "metadata": {**pod["metadata"], "name": name, "labels": labels}}
 
 
 def _swap_in_activation(record: dict[str, Any], swaps: Mapping[str, str]) -> dict[str, Any]:
-    function = f"{record['namespace']}/{record['name']}"
+    function = next(entry["value"] for entry in record["annotations"] if entry["key"] == "path")
     if function not in swaps:
         return record
     namespace, _, action = WorkloadName.parse(swaps[function])
@@ -146,5 +146,5 @@ def _swap_in_activation(record: dict[str, Any], swaps: Mapping[str, str]) -> dic
     return {**record, "namespace": namespace, "subject": namespace, "name": action, "annotations": annotations}
 
 
-def _swap_in_response(body: str, renamed: Mapping[str, str]) -> str:
-    return re.sub(r'"(wskrecorded-[a-z0-9-]+)"', lambda match: f'"{renamed.get(match[1], match[1])}"', body)
+def _swap_pod_names(body: str, renamed: Mapping[str, str]) -> str:
+    return re.sub(r"wsk[a-z0-9-]+", lambda match: renamed.get(match[0], match[0]), body)

@@ -26,7 +26,7 @@ retention = "36500d"
 
 [schedule]
 backfill = "{hours}h"
-# The recorded sessions last only seconds. With a longer step they would look idle.
+# The recording is short.
 step = "1m"
 
 [[clusters]]
@@ -102,6 +102,8 @@ def replay(
             prometheus=prometheus,
             openwhisk=platform,
         )
+        if recording.invoker_log:
+            text += 'invoker_namespace = "openwhisk"\n'
         text += "".join(_NAMESPACE.format(name=name, key=key) for name, key in keys.items())
         settings.write_text(text, encoding="utf-8")
         yield settings

@@ -54,8 +54,8 @@ def _sort_key(pair: PairComparison) -> tuple[bool, float, str, str]:
 
 
 def strongest_pair(pairs: Sequence[PairComparison]) -> PairComparison | None:
-    """Return the interfering pair with the largest learned slowdown, from the sorted pairs."""
-    return next((pair for pair in pairs if pair.interferes), None)
+    """Return the found and measured pair with the largest learned slowdown, from the sorted pairs."""
+    return next((pair for pair in pairs if pair.interferes and pair.measured), None)
 
 
 def most_harmless_pair(pairs: Sequence[PairComparison], limit: float) -> PairComparison | None:

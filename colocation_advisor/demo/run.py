@@ -2,12 +2,11 @@
 
 import os
 import tempfile
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
-from typing import Any
 
 from colocation_advisor.demo import output, served_cluster, service_scan, time_shift
 from colocation_advisor.demo.recording import Recording, load_recording
@@ -18,6 +17,7 @@ from colocation_advisor.report.recommendation import evaluate_manifest
 from colocation_advisor.scanner import output_files
 from colocation_advisor.scanner.analysis import ScanResult
 from featurestore.registry import snapshot_file
+from featurestore.snapshot import Snapshot
 from featurestore.store import queries
 from featurestore.store.database import Store
 from jobs import config
@@ -78,19 +78,12 @@ def run_pipeline(recording: Recording, settings: config.Settings, shift: timedel
 
     The collected history is moved by `shift` before the training.
     """
-    from jobs.history import learn  # It loads Numba and scikit-learn, for which the scan should not wait.
-
-    collection = collect.run(settings, now=lambda: collection_time(recording), clusters=[CLUSTER])
-    if shift:
-        Store(settings.store.path).write(lambda con: time_shift.shift_history(con, CLUSTER, shift))
+    collection, snapshot = collect_and_learn(recording, settings, shift)
     now = collection_time(recording) + shift
-    # Training only reads data that was collected before it started.
-    learn.run_training(settings, CLUSTER, now=lambda: now + timedelta(seconds=1))
-    snapshot = snapshot_file.load_snapshot(settings.store.snapshot)
     policy = client_factories.build_policy(settings, CLUSTER, mode="prefer")
     pairs = compare_pairs(snapshot, CLUSTER, recording.measured)
     strongest = strongest_pair(pairs)
-    pod = new_pod(strongest.evidence.victim if strongest is not None else min(recording.manifest["functions"]))
+    pod = recording.new_pods[strongest.evidence.victim if strongest is not None else min(recording.new_pods)]
     manifest = Manifest("Pod", pod["metadata"]["name"], "openwhisk", (), pod)
     recommendation = evaluate_manifest(
         manifest, snapshot, policy, cluster=CLUSTER, namespace=None, at=now
@@ -98,24 +91,18 @@ def run_pipeline(recording: Recording, settings: config.Settings, shift: timedel
     return DemoResult(recording, collection, snapshot, policy, pairs, recommendation)
 
 
-def new_pod(function: str) -> Mapping[str, Any]:
-    """Build a pod as OpenWhisk creates it. It has no function labels yet, but its name identifies the function."""
-    name = f"wskrecorded-invoker-00-999-{function.replace('/', '-')}"
-    resources = {"cpu": "100m", "memory": "256Mi"}
-    return {
-        "apiVersion": "v1",
-        "kind": "Pod",
-        "metadata": {
-            "name": name,
-            "namespace": "openwhisk",
-            "labels": {"name": name, "user-action-pod": "true", "invoker": "invoker0", "release": "recorded"},
-        },
-        "spec": {
-            "containers": [
-                {"name": "user-action", "image": "recorded/runtime", "resources": {"requests": resources}},
-            ]
-        },
-    }
+def collect_and_learn(
+    recording: Recording, settings: config.Settings, shift: timedelta = timedelta(0)
+) -> tuple[list[collect.CollectionResult], Snapshot]:
+    """Collect from the replayed cluster, move its history by `shift`, and train a model."""
+    from jobs.history import learn  # It loads Numba and scikit-learn, for which the scan should not wait.
+
+    collection = collect.run(settings, now=lambda: collection_time(recording), clusters=[CLUSTER])
+    if shift:
+        Store(settings.store.path).write(lambda con: time_shift.shift_history(con, CLUSTER, shift))
+    # Training only reads data that was collected before it started.
+    learn.run_training(settings, CLUSTER, now=lambda: collection_time(recording) + shift + timedelta(seconds=1))
+    return collection, snapshot_file.load_snapshot(settings.store.snapshot)
 
 
 def _check_port(port: int | None) -> int:

@@ -1,10 +1,10 @@
 apiVersion: apps/v1
 kind: Deployment
-metadata: {name: journal, namespace: openwhisk}
+metadata: {name: thumbnail, namespace: openwhisk}
 spec:
-  selector: {matchLabels: {app: journal}}
+  selector: {matchLabels: {app: thumbnail}}
   template:
     metadata:
-      labels: {app: journal, openwhisk/namespace: shop, openwhisk/action: journal}
+      labels: {app: thumbnail, openwhisk/namespace: shop, openwhisk/action: thumbnail}
     spec:
       containers: [{name: main, image: example}]

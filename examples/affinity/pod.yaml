@@ -1,8 +1,8 @@
 apiVersion: v1
 kind: Pod
 metadata:
-  name: journal
+  name: thumbnail
   namespace: openwhisk
-  labels: {openwhisk/namespace: shop, openwhisk/action: journal}  # The function that it runs.
+  labels: {openwhisk/namespace: shop, openwhisk/action: thumbnail}  # The function that it runs.
 spec:
   containers: [{name: main, image: example}]

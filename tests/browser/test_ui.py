@@ -27,8 +27,8 @@ PAGES = {
     "workloads": "platform/meilisearch",
     f"workload?name={VICTIM}": "Who slows it",
     "workload?name=batch/archiver": "What to do",
-    "workload?cluster=recorded&name=shop/journal": "media/transcode slows down shop/journal",
-    "pair?cluster=recorded&victim=shop/journal&aggressor=media/transcode": "Verdict: found",
+    "workload?cluster=recorded&name=shop/thumbnail": "shop/transcode slows down shop/thumbnail",
+    "pair?cluster=recorded&victim=shop/thumbnail&aggressor=shop/transcode": "Verdict: found",
     "nodes": "node-2",
     "node?name=node-1": "batch/archiver",
     "placement": "patched",
@@ -105,7 +105,7 @@ def test_filters_and_order_are_in_the_url_and_keep_the_focus(demo: Demo, tab: Br
 
 def test_selected_cluster_stays_selected(tab: BrowserTab) -> None:
     tab.page.select_option("#cluster", "recorded")
-    expect(tab.page.locator(".bars").first).to_contain_text("media/transcode")
+    expect(tab.page.locator(".bars").first).to_contain_text("shop/transcode")
     tab.page.get_by_role("link", name="Nodes").click()
     expect(tab.page.locator("tbody tr")).to_have_count(5)
 
@@ -131,7 +131,7 @@ def test_responses_match_their_schemas(demo: Demo) -> None:
             schema.setdefault("additionalProperties", False)
         tables = ("functions", "workloads", "interference", "nodes", "regions", "decisions", "findings", "sources")
         responses = [client.get(f"/v1/{name}") for name in (*tables, "trials", "replication/control")]
-        for victim, aggressor in ((VICTIM, "batch/deployment/archiver"), ("shop/journal", "media/transcode")):
+        for victim, aggressor in ((VICTIM, "batch/deployment/archiver"), ("shop/thumbnail", "shop/transcode")):
             responses.append(client.get("/v1/evidence", params={"victim": victim, "aggressor": aggressor}))
         for name in ("disk-plans", "recommendations"):
             response = client.post(f"/v1/{name}", content=example_inputs.STATEFUL_SET.read_bytes())

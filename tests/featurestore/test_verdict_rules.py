@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from featurestore.verdict_rules import PairChecks, decide
+from featurestore.verdict_rules import PairChecks, decide, spare_unidentified
 from featurestore.verdicts import Reason
 
 CASES = [
@@ -56,4 +56,11 @@ def test_the_first_rule_that_applies_decides(probability, flags, expected):
 
 
 def test_each_reason_has_a_case():
-    assert {expected.split()[1] for _, _, expected in CASES} == set(Reason)
+    assert {expected.split()[1] for _, _, expected in CASES} == set(Reason) - {Reason.UNIDENTIFIED_PODS}
+
+
+def test_action_pods_of_unknown_function_are_at_most_suspected():
+    reasons = [Reason.CLEAR_EFFECT, Reason.NO_EFFECT, Reason.CLEAR_EFFECT]
+    unknown = "openwhisk/pods/unidentified-actions"
+    spared = spare_unidentified(reasons, ["a/f"] * 3, [unknown, unknown, "a/g"])
+    assert [reason.verdict for reason in spared] == ["suspected", "cleared", "found"]

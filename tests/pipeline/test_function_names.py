@@ -49,10 +49,10 @@ def test_identifies_function_from_pod_name(pod: str, function: str | None) -> No
 
 
 def test_ambiguous_name_identifies_no_function() -> None:
-    index = FunctionIndex(["guest/Model_training", "guest/model-training"])
+    index = FunctionIndex(["guest/Model.training", "guest/model-training"])
     pod = "wskowdev-invoker-00-19-guest-modeltraining"
     assert index.function_for_pod(pod) is None
-    assert index.candidates(pod) == {"guest/Model_training", "guest/model-training"}
+    assert index.candidates(pod) == {"guest/Model.training", "guest/model-training"}
 
 
 def test_prewarm_pod_has_no_function() -> None:
@@ -122,3 +122,28 @@ def test_extended_index_equals_index_built_at_once(parts: int) -> None:
     for action in ("hello", "resize", "twice", "none", "a/twice"):
         assert grown.function_for_labels("guest", action) == whole.function_for_labels("guest", action)
     assert whole.function_for_labels("guest", "resize") == "guest/tools/resize"
+
+
+@pytest.mark.parametrize(
+    ("name", "logged", "function"),
+    [
+        ("guest-makereport-v2", [], "guest/Make.Report_v2"),
+        ("guest-echo", [], "system/utils/echo"),
+        ("other-echo", [], None),
+        ("a-b-c", [], None),
+        ("a-b-c", ["a_b/c"], "a_b/c"),
+        ("evil-x-1-guest-makereport-v2", [], None),
+        ("guest-echo", ["a_b/c"], "system/utils/echo"),
+        ("prewarm-nodejs20", ["a_b/c"], "a_b/c"),
+        ("prewarm-nodejs20", ["a_b/c", "a/b_c"], None),
+    ],
+)
+def test_no_pod_goes_to_another_tenant(name: str, logged: list[str], function: str | None) -> None:
+    functions = ["guest/Make.Report_v2", "system/utils/echo", "a_b/c", "a/b_c"]
+    index = FunctionIndex(functions, [("system/utils/echo", "guest")])
+    pod = f"wskowdev-invoker-00-5-{name}"
+    labels = {"openwhisk/namespace": "shop", "openwhisk/action": "cart"}
+    assert index.identify("openwhisk", pod, {}, logged=logged) == function
+    assert index.identify("openwhisk", pod, labels, logged=logged) == "shop/cart"
+    assert index.identify("tenant", pod, labels, logged=logged) is None
+    assert [index.has_unique_name(each) for each in functions] == [True, True, False, False]

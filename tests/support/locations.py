@@ -5,3 +5,5 @@ from pathlib import Path
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 SHARED = Path(os.environ.get("COLOCATION_SHARED", REPOSITORY.parent / "shared"))
+
+NINE_FUNCTIONS = REPOSITORY / "tests" / "inputs" / "nine_functions"

@@ -13,11 +13,17 @@ from scipy import stats
 from colocation_advisor.cli import main
 from colocation_advisor.demo import output, replay_environment, run
 from colocation_advisor.demo import recording as demo_recording
-from colocation_advisor.demo.results import DemoResult, count_consistent, most_harmless_pair, strongest_pair
+from colocation_advisor.demo.results import (
+    DemoResult,
+    count_consistent,
+    count_detections,
+    most_harmless_pair,
+    strongest_pair,
+)
 from jobs import config
 from pipeline.errors import BadInput
 
-_SWAP = ("shop/journal", "shop/poll")
+_SWAP = ("shop/thumbnail", "shop/lookup")
 
 
 def _run(directory: Path, swap: tuple[str, str] | None = None) -> DemoResult:
@@ -60,7 +66,7 @@ def test_output_shows_every_part_in_60_lines(demo_run: tuple[DemoResult, str]) -
     assert max(map(len, lines)) <= 100
     assert re.findall(r"^\d\. .*\((recorded|example)", text, re.MULTILINE) == 4 * ["recorded"] + 4 * ["example"]
     assert f"Best node:   {result.recommendation.nodes[0].name}" in text
-    assert re.search(r"Reason: +media/transcode slows shop/journal by \+\d+ % and runs on worker-2\.", text)
+    assert re.search(r"Patch: +avoid the pods of .*shop/transcode", text)
     assert "fwall fits on edge with score 9; optional hardware: nvidia.com/gpu 1" in text
     assert re.search(r"PE 1: .*with PE 0; apart from PE 2", text)
     assert set(re.findall(r"data-web-\d on (ssd-.), logs-web-\d on \1", text)) == {
@@ -107,13 +113,9 @@ def test_every_source_is_collected(result: DemoResult) -> None:
     )
 
 
-def test_strongest_pair_matches_the_measurement(result: DemoResult) -> None:
-    strongest = strongest_pair(result.pairs)
-    assert strongest is not None
-    most = max(result.recording.measured, key=lambda row: row["slowdown"])
-    assert (strongest.evidence.victim, strongest.evidence.aggressor) == (most["victim"], most["aggressor"])
-    assert strongest.evidence.low < most["high"]
-    assert most["low"] < strongest.evidence.high
+def test_strong_pairs_are_found_and_every_activation_has_its_node(result: DemoResult) -> None:
+    assert count_detections(result.pairs, 0.05) == (3, 3, 0, 1)
+    assert result.snapshot.attribution["recorded"]["logged"] == len(result.recording.activations)
 
 
 def test_harmless_pair_is_not_flagged(result: DemoResult) -> None:
@@ -163,32 +165,16 @@ def test_anti_affinity_names_the_strongest_aggressor(result: DemoResult) -> None
     assert f"{strongest.evidence.effective_overlaps:.0f} effective overlaps" in sentence
 
 
-def test_nodes_with_the_strongest_aggressor_rank_lower(result: DemoResult) -> None:
-    strongest = strongest_pair(result.pairs)
-    assert strongest is not None
-    aggressor_nodes = {
-        pod["spec"]["nodeName"]
-        for pod in result.recording.pods
-        if pod["status"]["phase"] == "Running"
-        and pod["metadata"]["labels"]["openwhisk/action"] == strongest.evidence.aggressor.split("/")[1]
-    }
-    scores = {node.name: node.score for node in result.recommendation.nodes}
-    assert aggressor_nodes
-    assert max(scores[name] for name in aggressor_nodes) < max(scores.values())
-    assert result.recommendation.nodes[0].name not in aggressor_nodes
-
-
-def test_dominant_resources_match_the_workloads(result: DemoResult) -> None:
+def test_only_functions_that_compute_have_a_dominant_resource(result: DemoResult) -> None:
     measured = {row["function"]: row for row in result.snapshot["functions"].to_pylist() if not row["node_type"]}
-    expected_by_workload = {"disk bandwidth": "disk", "network over loopback": "network", "cpu": "cpu"}
-    checked = 0
-    for function, purpose in result.recording.manifest["functions"].items():
-        expected = expected_by_workload.get(purpose, expected_by_workload.get(purpose.split(",")[0]))
-        if expected is not None:
-            checked += 1
-            assert measured[function]["dominant"] == expected, function
-    assert checked == 4
-    assert all(row[name] for row in measured.values() for name in ("cpu", "memory", "network", "disk"))
+    expected = {
+        "shop/transcode": "cpu",
+        "shop/reports/aggregate": "cpu",
+        "shop/notify": "none",
+        "shop/lookup": "none",
+    }
+    assert {name: measured[name]["dominant"] for name in expected} == expected
+    assert {row["disk"] for row in measured.values()} == {""}, "the recording has no disk series"
 
 
 @pytest.mark.slow

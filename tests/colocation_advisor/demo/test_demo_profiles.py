@@ -1,4 +1,4 @@
-"""The interference profiles of the demo's functions agree with the slowdowns that were measured directly."""
+"""The interference profiles of the nine recorded functions agree with the slowdowns that were measured directly."""
 
 import numpy as np
 import pandas as pd
@@ -8,18 +8,21 @@ from colocation_advisor.demo import replay_environment, run
 from colocation_advisor.demo.recording import load_recording
 from featurestore.arrow_conversion import to_frame
 from jobs import config
+from tests.support.locations import NINE_FUNCTIONS
 
 pytestmark = pytest.mark.slow
 
 
 def test_profiles_agree_with_the_direct_measurements(tmp_path):
-    recording = load_recording()
+    recording = load_recording(directory=NINE_FUNCTIONS)
     with replay_environment.replay(recording, tmp_path) as settings:
-        snapshot = run.run_pipeline(recording, config.load_settings(settings)).snapshot
+        _, snapshot = run.collect_and_learn(recording, config.load_settings(settings))
     profiles = (
         to_frame(snapshot["workload_summaries"]).set_index("workload").loc[sorted(recording.manifest["functions"])]
     )
     assert profiles["class_source"].tolist() == ["measured"] * 9
+    expected = {"data/backup": "disk", "media/stream": "network", "media/thumbnail": "cpu", "media/transcode": "cpu"}
+    assert profiles["dominant"][list(expected)].to_dict() == expected
 
     pairs = pd.DataFrame(recording.measured)
     pairs["squared_margin"] = ((pairs["slowdown"] - pairs["low"]) / 8) ** 2

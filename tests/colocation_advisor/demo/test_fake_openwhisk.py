@@ -1,6 +1,8 @@
 """The fake OpenWhisk server behaves like the real activations API."""
 
 import json
+import lzma
+from urllib.parse import parse_qsl, urlsplit
 
 import httpx
 import pytest
@@ -47,7 +49,7 @@ def test_limit_above_200_is_rejected(server):
 
 
 @pytest.mark.parametrize(
-    "wrong", [{"limit": -1}, {"limit": "x"}, {"skip": -1}, {"since": "now"}, {"upto": 1.5}, {"docs": "yes"}]
+    "wrong", [{"limit": -1}, {"limit": "x"}, {"skip": -1}, {"since": "now"}, {"upto": 1.5}, {"docs": "perhaps"}]
 )
 def test_malformed_parameter_is_named(server, wrong):
     response = get(server, **wrong)
@@ -59,7 +61,7 @@ def test_since_and_upto_are_milliseconds_and_both_inclusive(server):
     assert numbers(get(server, since=1010, upto=1012)) == [12, 11, 10]
     assert numbers(get(server, since=1249, upto=1249)) == [254, 253, 252, 251, 250, 249]
     assert numbers(get(server, since=1300)) == []
-    assert numbers(get(server, since=1012, upto=1010)) == []
+    assert get(server, since=1012, upto=1010).status_code == 500
 
 
 def test_skip_omits_the_newest(server):
@@ -105,3 +107,25 @@ def test_each_namespace_has_its_own_key(server):
 def test_namespace_is_url_decoded():
     with FakeOpenWhisk([activation(1, 5, namespace="a b@c/d.e")], {"a b@c/d.e": "k:v"}) as running:
         assert numbers(get(running, "/api/v1/namespaces/a%20b%40c%2Fd.e/activations", "k:v")) == [1]
+
+
+@pytest.mark.slow
+def test_responses_equal_those_of_a_real_openwhisk(external_inputs):
+    def read(name):
+        with lzma.open(external_inputs / "data/openwhisk" / name) as lines:
+            return [json.loads(line) for line in lines]
+
+    exchanges = read("api.jsonl.xz")
+    records = [record for record in read("cases/activations.jsonl.xz") if record["start"] < 1000 * exchanges[0]["at"]]
+    keys = {name: f"{name}:key" for name in ("guest", "shop", "whisk.system", "Team_B@example.org")}
+    compared = 0
+    with FakeOpenWhisk(records, keys) as fake:
+        for real in exchanges:
+            url = urlsplit(real["get"])
+            if url.path.endswith("/activations") and "name=" not in url.query:
+                response = get(fake, url.path, keys.get(real["key"]), **dict(parse_qsl(url.query)))
+                assert response.status_code == real["status"], real["get"]
+                if response.is_success:
+                    assert response.json() == real["body"], real["get"]
+                compared += 1
+    assert compared > 25

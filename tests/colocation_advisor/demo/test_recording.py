@@ -1,4 +1,4 @@
-"""The shipped recording is complete and consistent, and it matches a real Prometheus server."""
+"""The recordings of functions are complete and consistent, and match a real Prometheus server."""
 
 import gzip
 import json
@@ -16,13 +16,14 @@ from colocation_advisor.demo import replay_environment
 from jobs import config
 from jobs.history import collect
 from pipeline.errors import BadInput
+from tests.support.locations import NINE_FUNCTIONS
 from tests.support.prometheus import needs_prometheus, start_prometheus
 from tools.recorder import prometheus_responses
 
 
 @pytest.fixture(scope="module")
 def recording() -> demo_recording.Recording:
-    return demo_recording.load_recording()
+    return demo_recording.load_recording(directory=NINE_FUNCTIONS)
 
 
 def test_is_small_and_describes_its_origin(recording: demo_recording.Recording) -> None:
@@ -111,9 +112,11 @@ def test_collection_stores_exactly_the_recorded_data(recording: demo_recording.R
 
 @needs_prometheus
 @pytest.mark.prometheus
-def test_recorded_responses_match_real_prometheus(recording: demo_recording.Recording, tmp_path: Path) -> None:
+@pytest.mark.parametrize("directory", [NINE_FUNCTIONS, demo_recording.DIRECTORY], ids=["nine", "demo"])
+def test_recorded_responses_match_real_prometheus(directory: Path, tmp_path: Path) -> None:
+    recording = demo_recording.load_recording(directory=directory)
     history = tmp_path / "history.openmetrics"
-    history.write_bytes(gzip.decompress((demo_recording.DIRECTORY / "history.openmetrics.gz").read_bytes()))
+    history.write_bytes(gzip.decompress((directory / "history.openmetrics.gz").read_bytes()))
     with start_prometheus(history) as url:
         now = prometheus_responses.record_responses(recording, url)
     assert set(now) == set(recording.prometheus_responses)
@@ -128,7 +131,7 @@ def test_swap_rejects_unknown_function() -> None:
 
 @pytest.mark.slow
 def test_swap_exchanges_names_everywhere(recording: demo_recording.Recording) -> None:
-    swapped = demo_recording.load_recording(("media/transcode", "shop/poll"))
+    swapped = demo_recording.load_recording(("media/transcode", "shop/poll"), NINE_FUNCTIONS)
     other = {"media/transcode": "shop/poll", "shop/poll": "media/transcode"}
     for before, after in zip(recording.activations, swapped.activations, strict=True):
         name = f"{before['namespace']}/{before['name']}"
@@ -141,7 +144,7 @@ def test_swap_exchanges_names_everywhere(recording: demo_recording.Recording) ->
     assert len(queried_pods) == len(
         {name for body in recording.prometheus_responses.values() for name in _pods(body)}
     )
-    assert demo_recording.load_recording(("shop/poll", "media/transcode")) == swapped
+    assert demo_recording.load_recording(("shop/poll", "media/transcode"), NINE_FUNCTIONS) == swapped
 
 
 def _ms(text: str) -> int:

@@ -19,7 +19,7 @@ NAN = float("nan")
         ([0.1, 0.1, 0.4, 0.1], "network"),
         ([NAN, 0.1, NAN, NAN], "memory"),  # the only one known
         ([NAN, NAN, NAN, NAN], ""),
-        ([0, 0, 0, 0], ""),
+        ([0, 0, 0, 0], "none"),
         ([0, 0, 0, 0.01], "disk"),
     ],
 )

@@ -214,6 +214,9 @@ def test_partial_response_is_an_error_but_notes_on_the_query_are_not(extra, part
     "rejection",
     [
         Reply("response larger than the max", 413),
+        Reply(
+            json.dumps(json.loads(EMPTY) | {"warnings": ["code = ResourceExhausted desc = exceeded chunks limit"]})
+        ),
         Reply('{"status":"error","error":"the query exceeded the maximum number of chunks"}', 422),
         Reply('{"status":"error","error":"a limit that nobody has heard of"}', 400),
         Reply('{"status":"error","errorType":"timeout","error":"query timed out"}', 503),
@@ -322,3 +325,10 @@ def test_invalid_argument_error_hides_secret(tmp_path):
     assert "hunter2" not in str(caught.value)
     with pytest.raises(BadInput, match="no such file"):
         PrometheusClient("https://host", ca_file=tmp_path / "none.crt")
+
+
+def test_long_warning_keeps_its_end_and_a_deadline_is_no_size_limit():
+    reply = Reply(json.dumps(json.loads(EMPTY) | {"warnings": ["store " * 50 + "code = DeadlineExceeded"]}))
+    with pytest.raises(SourceError, match="DeadlineExceeded") as caught:
+        run_query(lambda _: reply)
+    assert caught.value.reason == "partial_response"

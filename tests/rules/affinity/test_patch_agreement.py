@@ -5,6 +5,7 @@ import random
 from dataclasses import replace
 
 import jsonpatch
+import msgspec
 import pytest
 
 from tests.support import scheduler_oracle
@@ -86,10 +87,10 @@ IDLE_AGGRESSORS = Scenario(
 )
 
 
-def test_node_terms_make_up_for_idle_aggressors_on_the_best_node():
+def test_idle_aggressors_on_the_best_node_are_accepted():
     """Anti-affinity gives A -200 and B -50, although the four pods on A are mostly idle."""
     assert ranked_names(IDLE_AGGRESSORS.advise(pod("f"))) == ["A", "B"]
-    assert sums(IDLE_AGGRESSORS, pod("f")) == [-50, -50]
+    assert sums(IDLE_AGGRESSORS, pod("f")) == [41, 0]
 
 
 def test_ranking_follows_a_patch_that_keeps_replicas_apart():
@@ -164,3 +165,27 @@ def test_spreading_allows_for_the_heavier_term_of_the_aggressor():
         weights[app] = weights.get(app, 0) + term["weight"]
     assert (weights["w1"], weights["w2"]) == (10, 100)
     assert weights["w0"] > 10 + 50
+
+
+def test_best_node_with_an_aggressor_gets_no_term_against_it():
+    """No term can select the worse aggressor on the other node."""
+    scenario = Scenario(
+        [node("A"), node("B")],
+        pods=[running_pod("guest/f1", "A"), running_replica(HOG, "B")],
+        slowdowns={("guest/f0", "guest/f1"): 0.3, ("guest/f0", HOG): 0.9},
+        selectors=SELECTORS,
+    )
+    recommendation = scenario.advise(pod("guest/f0"))
+    assert ranked_names(recommendation) == ["A", "B"]
+    assert list(recommendation.affinity) == ["nodeAffinity"]
+    assert any("no term avoids guest/f1, because A" in reason.sentence for reason in recommendation.reasons)
+
+
+def test_aggressor_without_labels_is_avoided_through_its_node():
+    name = "wskowdev-invoker-00-3-guest-crop"
+    labels = {"name": name, "user-action-pod": "true"}
+    aggressor = msgspec.structs.replace(running_pod("guest/crop", "A"), name=name, labels=labels)
+    scenario = Scenario([node("A"), node("B")], pods=[aggressor], slowdowns={("guest/f0", "guest/images/crop"): 1.0})
+    terms = scenario.advise(pod("guest/f0")).affinity["nodeAffinity"][PREFERRED]
+    away = {"matchFields": [{"key": "metadata.name", "operator": "NotIn", "values": ["A"]}]}
+    assert {"weight": 50, "preference": away} in terms

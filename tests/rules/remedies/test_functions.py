@@ -1,11 +1,13 @@
 """The plan for functions speaks of the webhook, and never of a manifest."""
 
 import pytest
+from msgspec.structs import replace
 
+from featurestore.finding_records import PodStarts
 from featurestore.findings.records import Findings, NoisyNeighbour
 from jobs.history.planning import complete_findings
 from pipeline.schemas import WINDOWS
-from rules.remedies.functions import propose
+from rules.remedies.functions import WebhookReach, propose
 
 LOOKUP = "data/lookup"
 ITSELF = NoisyNeighbour(rank=1, victim=LOOKUP, aggressor=LOOKUP, slowdown=0.3)
@@ -35,3 +37,35 @@ def test_all_functions_share_one_action_for_which_no_manifest_is_read() -> None:
     assert (action.rank, action.findings, action.victims) == (1, [1, 2], [LOOKUP])
     assert "2 pairs" in action.title
     assert planned.findings == [ITSELF, BATCH]
+
+
+MAIL = "a@b.org/send mail"
+STARTS = PodStarts(own_share=0.25, prewarmed_share=0.5, memory_mb=256, unshared_memory_mb=272, saved_s_per_day=100)
+COSTLY = [
+    NoisyNeighbour(rank=1, victim=MAIL, aggressor=LOOKUP, slowdown=1, latency_cost_s_per_day=800),
+    NoisyNeighbour(rank=2, victim=MAIL, aggressor="ci/job/build", slowdown=1, latency_cost_s_per_day=200),
+]
+
+
+def test_gain_is_scaled_by_the_reach_and_a_larger_size_recovers_the_prewarmed_share() -> None:
+    webhook, resize = propose(COSTLY, {MAIL, LOOKUP}, "prefer", WebhookReach({MAIL: STARTS}, {(MAIL, LOOKUP)}))
+    assert (webhook.gain_s_per_day, webhook.gain_share) == (200, 0.2)
+    assert "reach 25 %" in webhook.notes[0]
+    assert (resize.gain_s_per_day, resize.gain_share, resize.findings) == (300, 0.375, [1])
+    assert resize.changes[0].command == "wsk action update '/a@b.org/send mail' --memory 272"
+    assert resize.changes[0].undo == "wsk action update '/a@b.org/send mail' --memory 256"
+
+
+@pytest.mark.parametrize(
+    ("changes", "mode", "aggressor", "objection"),
+    [
+        ({"saved_s_per_day": 400}, "prefer", LOOKUP, "cost more"),
+        ({"saved_s_per_day": None}, "prefer", LOOKUP, "not been measured"),
+        ({"unshared_memory_mb": None}, "prefer", LOOKUP, "may not allow"),
+        ({}, "observe", LOOKUP, "once the webhook is enabled"),
+        ({}, "prefer", "other", "could not keep"),
+    ],
+)
+def test_larger_size_is_offered_only_if_it_pays(changes, mode, aggressor, objection) -> None:
+    [action] = propose(COSTLY, {MAIL}, mode, WebhookReach({MAIL: replace(STARTS, **changes)}, {(MAIL, aggressor)}))
+    assert objection in action.notes[0]
