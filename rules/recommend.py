@@ -509,8 +509,10 @@ def _accept_best_node(request: Request, outcome: _RuleOutcome, view: View, polic
     if pod_weights is None:
         return outcome
     node_terms = (term for term in advice.terms if isinstance(term, PreferredNodeTerm))
-    penalties = -pod_weights - sum_node_weights(node_terms, view.nodes)
-    if not overrules_terms(outcome.combined, penalties, is_burst=view.inputs.get(PodBurst) is not None):
+    node_weights = sum_node_weights(node_terms, view.nodes)
+    if not overrules_terms(
+        outcome.combined, pod_weights, node_weights, is_burst=view.inputs.get(PodBurst) is not None
+    ):
         return outcome
     if uses_karpenter(view.nodes) or _find_spreadings(request, view, policy):  # No term could name that node.
         return outcome

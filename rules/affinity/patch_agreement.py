@@ -84,10 +84,15 @@ def pod_terms_suffice(combined: Combined, pod_weights: Floats) -> bool:
     return bool(scores[0] - scores[by_pods == by_pods.max()].min() < _MIN_LEAD_IN_BURST)
 
 
-def overrules_terms(combined: Combined, penalties: Floats, *, is_burst: bool) -> bool:
-    """Return whether the best node clearly leads all nodes that have the lowest `penalties`, shape (n_nodes,)."""
-    ranked = penalties.take(combined.order)
-    lead = combined.sorted_scores[0] - combined.sorted_scores[ranked.argmin()]
+def overrules_terms(combined: Combined, pod_weights: Floats, node_weights: Floats, *, is_burst: bool) -> bool:
+    """Return whether the terms against the aggressors on the best node must go. Weights have shape (n_nodes,).
+
+    They must if it clearly leads the nodes that the terms favour, or if only node terms make it their favourite.
+    """
+    favourite = (pod_weights + node_weights).take(combined.order).argmax()
+    if not favourite:
+        return bool(pod_weights.take(combined.order).argmax())
+    lead = combined.sorted_scores[0] - combined.sorted_scores[favourite]
     return bool(lead >= (_MIN_LEAD_IN_BURST if is_burst else _MIN_LEAD))
 
 

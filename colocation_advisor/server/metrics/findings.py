@@ -5,7 +5,7 @@ Request time and waiting overlap, so they have separate metrics.
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
 from msgspec.structs import asdict
@@ -14,7 +14,7 @@ from prometheus_client.metrics_core import Metric
 from colocation_advisor.server.metrics.gauge_builders import gauge_from_counts, gauges_from_rows
 from featurestore.findings.published import read_time_lost, read_tracked
 from featurestore.findings.records import FindingState, TrackedFinding
-from featurestore.snapshot import Snapshot
+from featurestore.snapshot import Snapshot, map_function_namespaces
 from pipeline.objects.workloads import is_batch
 from pipeline.workload_names import WorkloadName
 
@@ -46,10 +46,11 @@ def finding_metrics(snapshot: Snapshot, limit: int) -> Iterator[Metric]:
     totals: dict[tuple[str, ...], float] = {}
     rows = []
     for cluster in snapshot.clusters:
+        namespaces = map_function_namespaces(snapshot, cluster)
         for record in read_tracked(snapshot, cluster):
             counts[cluster, record.cause.value, record.state.value] += 1
             if record.state is FindingState.OPEN:
-                rows.append(_describe(cluster, record))
+                rows.append(_describe(cluster, record, namespaces))
         if history := read_time_lost(snapshot, cluster):
             totals[cluster,] = history[-1].s_per_day
     rows.sort(key=lambda row: -max(row["cost"], row["waiting"]))
@@ -94,15 +95,15 @@ def finding_metrics(snapshot: Snapshot, limit: int) -> Iterator[Metric]:
     )
 
 
-def _describe(cluster: str, record: TrackedFinding) -> dict[str, Any]:
+def _describe(cluster: str, record: TrackedFinding, namespaces: Mapping[str, str]) -> dict[str, Any]:
     return {
         **asdict(record),
         "cluster": cluster,
         "cost": record.open_cost_s_per_day,
         "waiting": record.wait_s_per_day or 0.0,
         "first_seen_s": record.first_seen.timestamp(),
-        "aggressor_namespace": WorkloadName.parse(record.aggressor).namespace,
-        "victim_namespace": WorkloadName.parse(record.victim).namespace,
+        "aggressor_namespace": namespaces.get(record.aggressor) or WorkloadName.parse(record.aggressor).namespace,
+        "victim_namespace": namespaces.get(record.victim) or WorkloadName.parse(record.victim).namespace,
     }
 
 

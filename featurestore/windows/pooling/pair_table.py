@@ -183,8 +183,8 @@ def _apply_rules(pairs: pd.DataFrame, checks: Iterable[str]) -> pd.DataFrame:
     arrays = {name: pairs[name].eq(True).to_numpy() for name in checks}
     probability = pairs["probability"].to_numpy(np.float64)
     reasons = decide(PairChecks(probability=probability, **arrays))
-    named = pairs.reset_index()
-    reasons = spare_unidentified(reasons, named["victim"], named["aggressor"])
+    if "aggressor" in pairs:  # The preliminary estimates have no names.
+        reasons = spare_unidentified(reasons, pairs["victim"], pairs["aggressor"])
     verdicts = [reason.verdict for reason in reasons]
     statuses = [reason.status for reason in reasons]
     return pairs.assign(reason=reasons, verdict=verdicts, status=statuses)

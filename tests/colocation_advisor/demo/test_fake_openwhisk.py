@@ -126,6 +126,6 @@ def test_responses_equal_those_of_a_real_openwhisk(external_inputs):
                 response = get(fake, url.path, keys.get(real["key"]), **dict(parse_qsl(url.query)))
                 assert response.status_code == real["status"], real["get"]
                 if response.is_success:
-                    assert response.json() == real["body"], real["get"]
+                    assert response.json() == json.loads(real["body"]), real["get"]
                 compared += 1
     assert compared > 25

@@ -88,7 +88,7 @@ IDLE_AGGRESSORS = Scenario(
 
 
 def test_idle_aggressors_on_the_best_node_are_accepted():
-    """Anti-affinity gives A -200 and B -50, although the four pods on A are mostly idle."""
+    """Anti-affinity would give A -200 and B -50, but its idle pods leave A a lead of 100 / 1.1 - 100 / 2 = 41."""
     assert ranked_names(IDLE_AGGRESSORS.advise(pod("f"))) == ["A", "B"]
     assert sums(IDLE_AGGRESSORS, pod("f")) == [41, 0]
 
@@ -189,3 +189,7 @@ def test_aggressor_without_labels_is_avoided_through_its_node():
     terms = scenario.advise(pod("guest/f0")).affinity["nodeAffinity"][PREFERRED]
     away = {"matchFields": [{"key": "metadata.name", "operator": "NotIn", "values": ["A"]}]}
     assert {"weight": 50, "preference": away} in terms
+    # Anti-affinity to a weaker aggressor on the other node would cancel this term.
+    scenario.pods.append(running_pod("guest/f1", "B"))
+    scenario.slowdowns["guest/f0", "guest/f1"] = 0.3
+    assert "'f1'" not in str(scenario.advise(pod("guest/f0")).affinity)
