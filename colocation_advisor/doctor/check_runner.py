@@ -213,7 +213,7 @@ def _check_listing(cluster: str, name: str, check: Callable[[], Batch], signs: _
         hint = (
             ""
             if labelled
-            else "no pod has the function labels; check kubernetes.function_namespaces and function_labels"
+            else "no action pod was found; check kubernetes.function_namespaces and kubernetes.function_labels"
         )
         yield Finding(
             cluster,

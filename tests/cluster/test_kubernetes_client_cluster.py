@@ -14,6 +14,7 @@ from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.clients.watch import Watcher
 from pipeline.collectors import nodes, placements, workflows
 from pipeline.errors import PermanentError, TemporaryError
+from pipeline.function_names import FunctionIndex
 from tests.support.cluster import Cluster, create_many, wait_for
 
 pytestmark = pytest.mark.cluster
@@ -43,7 +44,7 @@ def test_collects_bound_pod_as_placement(client: KubernetesClient, cluster: Clus
     pod = cluster.pod("p", {"nodeSelector": {"kubernetes.io/hostname": node}}, labels=labels)
     assert cluster.wait_bound(pod) == node
     cluster.run(pod)
-    batch = placements.collect(client.list, AT)
+    batch = placements.collect(client.list, AT, functions=FunctionIndex(namespaces=["*"]))
     assert batch.rows is not None
     [row] = [row for row in batch.rows.to_pylist() if row["pod"] == pod]
     assert (row["node"], row["function"], row["phase"]) == (node, "guest/Model_training", "Running")

@@ -21,7 +21,11 @@ def test_supervisor_records_short_lived_pod_and_node_change(
 ) -> None:
     settings = Settings(
         store=StoreSettings(path=tmp_path / "s.duckdb"),
-        clusters=[ClusterSettings(name="c1", kubernetes=KubernetesSettings(kubeconfig=kubeconfig))],
+        clusters=[
+            ClusterSettings(
+                name="c1", kubernetes=KubernetesSettings(kubeconfig=kubeconfig, function_namespaces=("*",))
+            )
+        ],
     )
     store = Store(settings.store.path)
     ever = datetime(2000, 1, 1, tzinfo=UTC), datetime(2100, 1, 1, tzinfo=UTC)

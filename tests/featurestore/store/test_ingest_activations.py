@@ -124,7 +124,7 @@ def test_real_records_have_the_right_columns(store: Store, real: Path, name: str
 
 def test_columns_match_schema(store: Store, tmp_path: Path) -> None:
     put_pages(store, write_page(tmp_path / "p.json", [record(1)]))
-    assert stored(store).schema.equals(ACTIVATIONS)
+    assert stored(store).drop_columns("caller").schema.equals(ACTIVATIONS)
 
 
 @pytest.mark.parametrize(

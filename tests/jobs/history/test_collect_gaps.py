@@ -17,6 +17,7 @@ from featurestore.store.ingest import ingest
 from jobs.config import Settings
 from jobs.history import collect
 from pipeline.collectors import nodes, placements
+from pipeline.function_names import FunctionIndex
 from pipeline.records import Batch, Gap, Listing, Period
 from pipeline.schemas import WINDOWS
 from tests.support.http_server import ReceivedRequest, Reply, serve_http
@@ -185,7 +186,13 @@ def test_pod_ends_when_its_name_is_reused(installation):
 def test_doctor_points_to_openwhisks_settings_if_action_pods_are_busy(cores, blames_storage):
     seen = usage_checks.Observations()
     labels = {"openwhisk/namespace": "guest", "openwhisk/action": "hello"}
-    seen.keep(lambda: placements.collect(listing(pod("a", "n1", labels=labels), pod("b", "n2")), at(6)))
+    seen.keep(
+        lambda: placements.collect(
+            listing(pod("a", "n1", labels=labels), pod("b", "n2")),
+            at(6),
+            functions=FunctionIndex(namespaces=["shop"]),
+        )
+    )
     window, row = Period(at(1), at(6)), {"time": at(0), "pod": "shop/a", "cpu_cores": cores}
     seen.tables["windows"] = pa.Table.from_pylist([row], WINDOWS)
     assert ("not storing" in usage_checks.check_activations("c", "guest", 0, seen).said) == blames_storage
