@@ -59,6 +59,7 @@ nav:
       - explanation/interference.md
       - explanation/function-model.md
       - explanation/window-model.md
+      - explanation/hourly-loss.md
       - explanation/profiles.md
       - explanation/recommendations.md
       - explanation/scheduler-model.md

@@ -13,7 +13,8 @@ from colocation_advisor._training import CLUSTER, train_model
 from colocation_advisor.scanner import options as scan_options
 from colocation_advisor.scanner.analysis import ScanResult, run_scan
 from featurestore.arrow_conversion import to_frame
-from featurestore.findings.published import read_plots
+from featurestore.findings.plot_queries import MAX_PLOTS, build_plots
+from featurestore.hourly_loss import RETENTION
 from jobs.config import KubernetesSettings
 from jobs.history.planning import plan_model
 from jobs.runtime import logs
@@ -21,7 +22,7 @@ from pipeline.clients.prometheus_auth import CloudAuth
 from pipeline.collectors.kubernetes_helpers import rows_to_table
 from pipeline.errors import BadInput
 from pipeline.importers.frames import convert_windows
-from pipeline.records import Batch
+from pipeline.records import Batch, Period
 from pipeline.schemas import WORKLOAD_CALLS
 from rules.view.policy_settings import Policy
 
@@ -100,6 +101,8 @@ def analyze(
 ) -> Result:
     """Find the noisy neighbours in your own data, as ``colocate import windows``, ``learn`` and ``findings`` do.
 
+    Like a scan, the result reports the whole period of the data.
+
     Args:
         windows: One row per pod and window, with the columns of ``colocate import windows``: ``time``, ``workload``,
             ``pod``, ``node``, and measurements such as ``requests``, ``latency_sum_s`` and ``cpu_cores``.
@@ -131,8 +134,9 @@ def analyze(
     call_rows = rows_to_table(WORKLOAD_CALLS, [(caller, callee, seen) for caller, callee in set(calls)])
     batches = [Batch("windows", rows=rows), Batch("workload_calls", rows=call_rows)]
     with train_model(batches, rows["time"]) as (store, snapshot):
-        findings = plan_model(store, snapshot, CLUSTER, api, Policy())
+        findings = plan_model(store, snapshot, CLUSTER, api, Policy(), length=RETENTION)
+        period = Period(findings.since or seen, findings.until or seen)
+        plots = build_plots(store, CLUSTER, period, findings.findings[:MAX_PLOTS])
     findings = replace(findings, notes=notes + findings.notes)
-    plots = read_plots(snapshot, CLUSTER)
     pairs = to_frame(snapshot["pairs"]).merge(to_frame(snapshot["window_pairs"]), on=["victim", "aggressor"])
-    return Result(ScanResult(findings, "DataFrame", plots, rows, pairs))
+    return Result(ScanResult(findings, "DataFrame", plots, rows, pairs, loss=snapshot["hourly_loss"]))

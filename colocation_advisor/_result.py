@@ -12,6 +12,7 @@ from colocation_advisor.scanner.analysis import ScanResult
 from featurestore.arrow_conversion import to_frame
 from featurestore.finding_records import Action
 from featurestore.findings.records import Finding, NoisyNeighbour
+from featurestore.hourly_loss import EVENTS, SUBJECT
 from jobs.runtime.json_conversion import to_jsonable
 
 PAIR_COLUMNS = [
@@ -41,7 +42,7 @@ class Result:
 
     @property
     def findings(self) -> pd.DataFrame:
-        """One row per victim and noisy neighbour, the most costly first, with the fields of ``scan -o json``."""
+        """One row per victim and noisy neighbour, the most harmful first, with the fields of ``scan -o json``."""
         columns = dict.fromkeys(("rank", "victim", "aggressor", *NoisyNeighbour.__struct_fields__))
         return _tabulate(self._findings.findings, list(columns))
 
@@ -49,6 +50,11 @@ class Result:
     def other_causes(self) -> pd.DataFrame:
         """One row per slowdown that is no neighbour's fault, with its ``cause``, ``victims`` and ``slowdown``."""
         return _tabulate(self._findings.other_causes, _CAUSE_COLUMNS)
+
+    @property
+    def hourly_loss(self) -> pd.DataFrame:
+        """What each ``victim`` lost in each ``hour`` to each ``cause``, like the SQL view of this name."""
+        return to_frame(self._result.loss.select(["hour", *SUBJECT, "resource", "request_s", "wait_s", *EVENTS]))
 
     @property
     def verdicts(self) -> pd.DataFrame:

@@ -38,11 +38,11 @@ def findings() -> Dashboard:
     """Build the dashboard."""
     total = merge_replicas(f"colocation_time_lost_seconds{{{CLUSTER}}}", "cluster")
     counts = merge_replicas(f'colocation_findings{{{CLUSTER}, cause="neighbour"}}', "cluster", "state")
-    first_seen = _neighbours("first_seen_timestamp_seconds")
+    last_seen = _neighbours("last_seen_timestamp_seconds")
     summary = (
         stat_panel(
-            "Time lost per day, in all namespaces",
-            "Extra latency from the open noisy neighbours, summed over all requests of a day.",
+            "Time lost in the last day, in all namespaces",
+            "Extra latency from noisy neighbours, summed over all requests.",
             Query(f"sum({total})"),
             unit="s",
             width=8,
@@ -65,16 +65,16 @@ def findings() -> Dashboard:
         ),
         table_panel(
             "Who slows whom",
-            "The open noisy neighbours. A name leads to its evidence and its fix.",
-            Query(_neighbours("time_lost_seconds"), "lost per day"),
+            "The noisy neighbours of the last day. A name leads to its evidence and its fix.",
+            Query(_neighbours("time_lost_seconds"), "lost in the last day"),
             Query(_neighbours("slowdown_ratio"), "slowdown"),
-            Query(f"1000 * {first_seen}", "first seen"),
-            units={"lost per day": "s", "slowdown": "percentunit", "first seen": "dateTimeFromNow"},
+            Query(f"1000 * {last_seen}", "last seen"),
+            units={"lost in the last day": "s", "slowdown": "percentunit", "last seen": "dateTimeFromNow"},
             width=24,
             empty=_NO_NEIGHBOUR,
         ),
         time_series_panel(
-            "Time lost per day, by aggressor",
+            "Time lost in the last day, by aggressor",
             "The ten most costly aggressors.",
             Query(f"topk(10, {_time_lost_by('aggressor')})", "{{aggressor}}"),
             unit="s",
@@ -82,10 +82,10 @@ def findings() -> Dashboard:
             empty=_NO_COST,
         ),
         table_panel(
-            "Time lost per day, by victim",
+            "Time lost in the last day, by victim",
             "What each workload loses to all of its aggressors.",
-            Query(_time_lost_by("victim"), "lost per day"),
-            units={"lost per day": "s"},
+            Query(_time_lost_by("victim"), "lost in the last day"),
+            units={"lost in the last day": "s"},
             empty=_NO_COST,
         ),
         table_panel(

@@ -108,16 +108,80 @@ class Breakdown(msgspec.Struct, frozen=True, kw_only=True):
     suspects: list[Suspect]
 
 
+class Harm(msgspec.Struct, frozen=True, kw_only=True):
+    """What one victim lost to one cause in a period. `featurestore.hourly_loss` defines the terms. None is unknown.
+
+    Attributes:
+        last_seen: The end of the last harm in the period.
+        request_s: Extra latency, summed over all requests.
+        wait_s: Waiting, summed over all pods.
+        usual_latency_s: The mean latency that the affected requests would have had.
+        latency_s: Their mean latency with this cause.
+        request_share: Their share of the victim's requests.
+        latency_share: `request_s` as a share of the latency of all requests.
+        usual_wait: The share of the time for which the affected pods would have waited.
+        wait: That share with this cause.
+        time_share: The share of the pods' time that was affected.
+        slowdown: The rise in the latency or, if none was seen, in the time spent running or waiting.
+    """
+
+    cause: Cause
+    victim: str
+    aggressor: str = ""
+    node: str = ""
+    resource: str = ""
+    last_seen: datetime | None = None
+    request_s: float | None = None
+    wait_s: float | None = None
+    errors: float | None = None
+    kills: float | None = None
+    evictions: float | None = None
+    restarts: float | None = None
+    usual_latency_s: float | None = None
+    latency_s: float | None = None
+    request_share: float | None = None
+    latency_share: float | None = None
+    usual_wait: float | None = None
+    wait: float | None = None
+    time_share: float | None = None
+    slowdown: float | None = None
+
+
+class Circumstances(msgspec.Struct, frozen=True, kw_only=True):
+    """A finding before or after its fix, while the cause was active. None is unknown.
+
+    Attributes:
+        latency_s: The victim's mean latency.
+        is_together: Whether the victim and the aggressor shared a node.
+        settings: Those of `featurestore.hourly_loss.SETTINGS` that are known.
+        aggressor_cores: The CPU usage of a busy pod of the aggressor.
+    """
+
+    latency_s: float | None = None
+    is_together: bool = True
+    settings: dict[str, float] = {}
+    aggressor_cores: float | None = None
+
+
+class Receipt(msgspec.Struct, frozen=True):
+    """The proof of a fix: by when it had happened, what was measured, and the same in sentences."""
+
+    at: datetime
+    before: Circumstances
+    after: Circumstances
+    description: str
+
+
 class LostTime(msgspec.Struct, frozen=True):
-    """The seconds per day that sharing nodes costs, by cause.
+    """The seconds per day that were lost in a period, by cause.
 
     Attributes:
         total_s_per_day: The sum of the next three.
         aggressors: The part of each aggressor that was found, the largest first.
-        crowding_s_per_day: The part of all other pods together.
-        unexplained_s_per_day: The part that no pod explains, such as slow nodes and work outside pods.
+        crowding_s_per_day: The part that the load of all other pods together explains.
+        unexplained_s_per_day: Request time that no pod explains, such as that on slow nodes.
         excluded: Waiting that is not in the total: for a pod's own ``cpu_limit`` (an upper bound), for its
-            ``own_threads``, and for ``memory``, whose cause is unknown.
+            ``own_threads``, for ``memory``, and the ``unexplained`` rest.
     """
 
     total_s_per_day: float
@@ -203,11 +267,13 @@ class Reference(Latency, frozen=True, kw_only=True):
         busy_level: The usage of a busy pod of the aggressor, or the victim's throttled ratio at its worst times.
         exposed_share: Share of the time with an active cause in which a pod of the victim was exposed to it.
         limit_cores: The victim's CPU limit in the exposed windows, if it had one.
+        circumstances: What a receipt compares with.
     """
 
     busy_level: float
     exposed_share: float
     limit_cores: float | None
+    circumstances: Circumstances = Circumstances()
 
 
 class PodStarts(msgspec.Struct, frozen=True, kw_only=True):
@@ -300,6 +366,7 @@ class FindingOutcome(msgspec.Struct, frozen=True, kw_only=True):
         low: Lower end of its 90 % interval.
         high: Upper end of that interval.
         signal: What was measured. For pressure, the change is that of the time spent running or waiting.
+        receipt: The proof, if it is fixed.
     """
 
     cause: Cause
@@ -312,6 +379,7 @@ class FindingOutcome(msgspec.Struct, frozen=True, kw_only=True):
     low: float | None = None
     high: float | None = None
     signal: str = Signal.LATENCY
+    receipt: Receipt | None = None
 
 
 class SideEffect(msgspec.Struct, frozen=True):

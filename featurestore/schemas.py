@@ -50,13 +50,12 @@ WINDOW_PAIRS = make_schema(
     shared_minutes=_NUMBER,
     last_met=TIME,  # the end of the last window in which they shared a node
     affected_share=_NUMBER,  # share of the victim's requests that ran next to the busy aggressor
-    latency_cost_s_per_day=_NUMBER,  # request seconds lost per day
+    busy_usage=_NUMBER,  # a busy pod's usage of the resource, to which the slowdown refers
     remote_slowdown=_NUMBER,  # the part that also hits replicas on other nodes, or null
     baseline_latency_s=_NUMBER,  # the mean latency of the exposed replicas without any neighbour's effect
     slow_request_increase=_NUMBER,  # like the slowdown, for the share of slow requests; null if they are not counted
     at_least=_FLAG,  # the aggressor's bursts are too short for the windows, so the slowdown in a burst is larger
     added_wait=_NUMBER,  # for an estimate from pressure, the slowdown in seconds of waiting per CPU second
-    wait_s_per_day=_NUMBER,  # the waiting that the aggressor causes; null without pressure
 )
 
 #: The window estimator's result for each pair. `activations` is the number of windows that the pair shared.
@@ -73,16 +72,6 @@ WINDOW_ESTIMATES = pa.unify_schemas(
     ]
 )
 
-#: The seconds per day that a workload loses to other causes than its aggressors. See `finding_records.LostTime`.
-DAILY_LOSSES = (
-    "latency_crowding_s_per_day",
-    "latency_unexplained_s_per_day",
-    "wait_crowding_s_per_day",
-    "wait_unexplained_s_per_day",
-    "wait_cpu_limit_s_per_day",
-    "wait_own_threads_s_per_day",
-    "wait_memory_s_per_day",
-)
 
 #: The window estimator's result for each workload. The three slowdowns are no neighbour's fault, and are null unless
 #: the evidence is clear.
@@ -98,7 +87,6 @@ WORKLOAD_ASSESSMENTS = make_schema(
     cpu_limit_slowdown=_NUMBER,
     own_load_slowdown=_NUMBER,
     shared_backend_slowdown=_NUMBER,
-    **dict.fromkeys(DAILY_LOSSES, _NUMBER),
 )
 
 #: The slowdowns that a node causes, and the replicas that are always slower than their peers.
@@ -107,7 +95,6 @@ NODE_CAUSES = make_schema(
     node=_STRING,  # for slow replicas that their node type explains, several names with commas
     victims=pa.list_(_STRING),
     slowdown=_NUMBER,  # mean over the affected requests
-    latency_cost_s_per_day=_NUMBER,
     periods=pa.list_(pa.list_(_NUMBER)),  # start and end in epoch seconds
     detail=_STRING,  # what is different about the node, as a phrase, or ''
 )

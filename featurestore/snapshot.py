@@ -10,7 +10,8 @@ from typing import Any, Final
 
 import pyarrow as pa
 
-from featurestore.schemas import DAILY_LOSSES, NODE_CAUSES
+from featurestore.hourly_loss import HOURLY_LOSS
+from featurestore.schemas import NODE_CAUSES
 from pipeline.schemas import TIME, make_schema
 
 #: Rows that are converted to Python values at once. This holds the GIL for a millisecond or two.
@@ -135,13 +136,11 @@ TABLES: Mapping[str, pa.Schema] = {
         aggressor=_TEXT,
         resource=_TEXT,
         affected_share=pa.float64(),
-        latency_cost_s_per_day=pa.float64(),
         remote_slowdown=pa.float64(),
         baseline_latency_s=pa.float64(),
         slow_request_increase=pa.float64(),
         at_least=pa.bool_(),
         added_wait=pa.float64(),
-        wait_s_per_day=pa.float64(),
         last_met=TIME,
     ),
     "workload_assessments": make_schema(  # Likewise for `featurestore.schemas.WORKLOAD_ASSESSMENTS`.
@@ -153,23 +152,13 @@ TABLES: Mapping[str, pa.Schema] = {
         cpu_limit_slowdown=pa.float64(),
         own_load_slowdown=pa.float64(),
         shared_backend_slowdown=pa.float64(),
-        **dict.fromkeys(DAILY_LOSSES, pa.float64()),
     ),
     "node_causes": NODE_CAUSES.insert(0, pa.field("cluster", _TEXT)),
     "pair_plots": make_schema(  # A `featurestore.findings.pair_plots.PairPlot` as JSON for each top finding.
         cluster=_TEXT, victim=_TEXT, aggressor=_TEXT, document=pa.string()
     ),
     "plans": make_schema(cluster=_TEXT, document=pa.string()),  # See `featurestore.findings.published`.
-    "tracked_findings": make_schema(  # See `featurestore.findings.records.TrackedFinding`.
-        cluster=_TEXT,
-        **dict.fromkeys(("id", "cause", "victim", "aggressor", "node", "state", "resolution"), pa.string()),
-        **dict.fromkeys(("first_seen", "last_seen", "resolved_at"), TIME),
-        added_wait=pa.float64(),
-        slowdown=pa.float64(),
-        latency_cost_s_per_day=pa.float64(),
-        wait_s_per_day=pa.float64(),
-    ),
-    "time_lost": make_schema(cluster=_TEXT, at=TIME, s_per_day=pa.float64()),
+    "hourly_loss": HOURLY_LOSS.insert(0, pa.field("cluster", _TEXT)),
     "placements": make_schema(
         cluster=_TEXT,
         uid=pa.string(),

@@ -45,6 +45,11 @@ class PairChecks:
         is_from_pressure: The estimate describes the victim's waiting, and not its latency.
         waits_longer: The estimate describes the latency, and the victim's waiting finds the pair.
         load_harms: By the victim's load curve, the aggressor's CPU usage may cause the minimum effect.
+        had_idle_cpus: The victim waited for a CPU while many were idle.
+        may_be_pinned: It waited for a CPU, but may have exclusive ones.
+        uses_other_resource: The aggressor hardly uses the resource that the victim waits for.
+        has_no_control: No replica of the victim ran without the steady aggressor.
+        is_brief: The aggressor was busy next to the victim in only a few windows.
     """
 
     probability: Floats
@@ -73,6 +78,11 @@ class PairChecks:
     is_from_pressure: Flags = np.False_
     waits_longer: Flags = np.False_
     load_harms: Flags = np.False_
+    had_idle_cpus: Flags = np.False_
+    may_be_pinned: Flags = np.False_
+    uses_other_resource: Flags = np.False_
+    has_no_control: Flags = np.False_
+    is_brief: Flags = np.False_
 
 
 def decide(pairs: PairChecks) -> list[Reason]:
@@ -111,9 +121,12 @@ def decide(pairs: PairChecks) -> list[Reason]:
         Reason.TOO_FEW_OVERLAPS: pairs.has_few_overlaps,
         Reason.LOW_USAGE: pairs.has_low_usage,
         Reason.TOO_MANY_NEIGHBOURS: pairs.is_left_out,
+        Reason.OTHER_RESOURCE: pairs.uses_other_resource,
         # The neighbour may only react to the victim.
         Reason.USAGE_TOO_SMALL: is_likely & pairs.exceeds_usage,
         Reason.LIGHT_USER: is_convincing & pairs.is_light_user,
+        Reason.IDLE_CPUS: is_likely & pairs.had_idle_cpus,
+        Reason.EXCLUSIVE_CPUS: adds_waiting & pairs.may_be_pinned,
         # The slowdown is found.
         Reason.SHARE_OF_WAIT: adds_waiting & pairs.is_steady,
         Reason.WAIT_RISES: adds_waiting,
@@ -122,8 +135,12 @@ def decide(pairs: PairChecks) -> list[Reason]:
         Reason.MANY_NODES: is_shown_by_nodes,
         # The data is too weak. Replicas without a steady neighbour may have an aggressor of their own, so they
         # cannot clear it.
+        Reason.MODEST_SHARE: pairs.is_steady & pairs.is_from_pressure & is_likely,
+        Reason.SMALL_SHARE: pairs.is_steady & pairs.is_from_pressure,
+        Reason.NO_CONTROL: pairs.is_steady & pairs.has_no_control,
         Reason.STEADY_USAGE: pairs.is_steady & (is_undecided | is_unlikely),
         Reason.LEVELS_DISAGREE: is_undecided & pairs.levels_disagree,
+        Reason.BRIEF_OVERLAP: is_undecided & pairs.is_brief,
         Reason.TOO_LITTLE_EVIDENCE: is_undecided,
         # A slowdown is suspected.
         Reason.LEVELS_ONLY: is_likely & pairs.is_from_levels,

@@ -94,6 +94,13 @@ class Reason(StrEnum):
     SHARE_OF_WAIT = "share_of_wait"
     WAITING_ONLY = "waiting_only"
     ADDS_LOAD = "adds_load"
+    OTHER_RESOURCE = "other_resource"
+    IDLE_CPUS = "idle_cpus"
+    EXCLUSIVE_CPUS = "exclusive_cpus"
+    MODEST_SHARE = "modest_share"
+    SMALL_SHARE = "small_share"
+    NO_CONTROL = "no_control"
+    BRIEF_OVERLAP = "brief_overlap"
     STEADY_USAGE = "steady_usage"
     LEVELS_DISAGREE = "levels_disagree"
     TOO_LITTLE_EVIDENCE = "too_little_evidence"
@@ -140,8 +147,29 @@ _MEANINGS: Final = {
     ),
     Reason.WAIT_RISES: _Meaning(Verdict.FOUND, "the victim clearly waits longer when the neighbour is busy"),
     Reason.SHARE_OF_WAIT: _Meaning(
-        Verdict.FOUND, "the victim waits for a CPU on a busy node, and this steady neighbour holds much of the CPU"
+        Verdict.FOUND,
+        "the victim waits for a CPU, of which this steady neighbour holds much; its share is computed, not tested",
     ),
+    Reason.MODEST_SHARE: _Meaning(
+        Verdict.SUSPECTED, "this steady neighbour's computed share of the victim's waiting is too small for a finding"
+    ),
+    Reason.EXCLUSIVE_CPUS: _Meaning(
+        Verdict.SUSPECTED,
+        "the victim waits for a CPU, but may have exclusive ones; check the kubelet's cpuManagerPolicy",
+    ),
+    Reason.IDLE_CPUS: _no_estimate(
+        "the victim waits while many CPUs are idle, so only bursts shorter than a window could be the cause"
+    ),
+    Reason.SMALL_SHARE: _no_estimate(
+        "the neighbour's usage hardly changes, and explains little or none of the victim's waiting"
+    ),
+    Reason.OTHER_RESOURCE: _no_estimate(
+        "only the victim's waiting is measured, and the neighbour hardly uses what it waits for"
+    ),
+    Reason.NO_CONTROL: _no_estimate(
+        "the neighbour's usage hardly changes, and no replica of the victim ran without it"
+    ),
+    Reason.BRIEF_OVERLAP: _no_estimate("the neighbour was busy next to the victim too briefly"),
     Reason.WAITING_ONLY: _Meaning(
         Verdict.SUSPECTED, "the victim waits longer next to the neighbour, but its latency metric does not show it"
     ),
@@ -208,6 +236,6 @@ _MEANINGS: Final = {
         "the victim is slower next to it, but does not react when its usage changes"
     ),
     Reason.TOO_LITTLE_EVIDENCE: _no_estimate(
-        "the two shared a node too briefly, or the neighbour's usage changed too little"
+        "the neighbour's effect cannot be told from the victim's noise and from other neighbours"
     ),
 }

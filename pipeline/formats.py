@@ -28,6 +28,14 @@ def format_duration(seconds: float) -> str:
     return f"{format_two_digits(seconds / 86_400)} d"
 
 
+def format_duration_change(before_s: float, after_s: float) -> str:
+    """Format two durations, with their unit once if it is the same: "8 → 28 ms"."""
+    after = format_duration(after_s)
+    _, unit = after.split()
+    before = format_duration(before_s).removesuffix(f" {unit}")
+    return f"{before} → {after}"
+
+
 def format_share(share: float | None) -> str:
     """Format a share of requests in whole percent."""
     if share is None:

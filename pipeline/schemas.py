@@ -106,6 +106,7 @@ WINDOWS = make_schema(
     node_steal_ratio=pa.float64(),
     io_pressure=pa.float64(),
     node_busy_ratio=pa.float64(),
+    cpu_full_pressure=pa.float64(),
 )
 
 #: A measured share of the time can slightly exceed 1. Above this value, it is an error.
@@ -238,6 +239,7 @@ METRICS: Mapping[str, tuple[str, ...]] = {
         "disk_write_bytes_per_s",
         "cpu_throttled",
         "cpu_pressure",
+        "cpu_full_pressure",
         "io_pressure",
         "memory_pressure",
     ),

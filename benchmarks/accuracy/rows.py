@@ -2,12 +2,13 @@
 
 from typing import Final
 
-from benchmarks.accuracy import functions, services
+from benchmarks.accuracy import functions, services, weeks
 from benchmarks.accuracy.results import Summaries, summarize
 from benchmarks.accuracy.scoring import ScorecardRow
 
 ROWS: Final = (
     *services.ROWS,
+    *weeks.ROWS,
     *functions.ROWS,
 )
 

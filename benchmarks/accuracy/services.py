@@ -149,6 +149,7 @@ ROWS: Final = (
     ScorecardRow("services, recorded: demo", _measure_demo),
     ScorecardRow("services, recorded: two nodes", partial(_measure_pressure, "two-nodes")),
     ScorecardRow("services, recorded: two cores", partial(_measure_pressure, "two-cores")),
+    ScorecardRow("services, recorded: threads", partial(_measure_pressure, "threads")),
     ScorecardRow("services, recorded: application", partial(_measure_external_recording, "application", "client")),
     ScorecardRow("services, recorded: six programs", partial(_measure_external_recording, "real-programs", "server")),
     ScorecardRow("services: calm weekend", _measure_calm_weekend, SEEDS),

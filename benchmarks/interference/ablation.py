@@ -50,7 +50,7 @@ VERDICT_RULES: Mapping[str, tuple[str, object]] = {
     "the tail": ("pooling.pair_table._add_tail", lambda mean, tail: mean),
     "the load curve": (
         "pooling.pair_table.add_load",
-        lambda pairs, evidence, options: pairs.assign(is_from_load=False, load_harms=False),
+        lambda pairs, evidence, options: pairs.assign(load_harms=False),
     ),
 }
 _SITUATIONS = ("slow_nodes", "overcommitted", "log_shipper", "steady")

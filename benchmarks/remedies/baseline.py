@@ -19,6 +19,7 @@ from featurestore.findings.baseline_check import compare_scans
 from featurestore.findings.measurements import add_measurements
 from featurestore.findings.ranking import build_findings
 from featurestore.findings.records import CpuLimit
+from featurestore.hourly_loss import HOURLY_LOSS
 from featurestore.windows.analysis import analyze_windows
 
 CLUSTERS, _SEED = 30, 500
@@ -37,7 +38,11 @@ def run(scale: float) -> list[Figure]:
         earlier = history.windows.filter(pc.field("time") < until)
         analysis = analyze_windows(earlier, history.calls)
         findings = build_findings(
-            to_frame(analysis.pairs), to_frame(analysis.workload_assessments), analysis.node_causes
+            to_frame(analysis.pairs),
+            to_frame(analysis.workload_assessments),
+            analysis.node_causes,
+            HOURLY_LOSS.empty_table(),
+            None,
         )
         before = add_measurements(msgspec.structs.replace(findings, until=until), earlier)
         before = msgspec.structs.replace(

@@ -49,7 +49,7 @@ def _describe_reverse(pair: Mapping[str, Any] | None) -> str:
     if pair is None:
         return ""
     text = f"Reverse effect of {pair['aggressor']} on {pair['victim']}: {pair['verdict']}"
-    if pair["low"] is not None:
+    if pair["probability"] is not None:
         slowdown, low, high = (format_slowdown(pair[name]) for name in ("slowdown", "low", "high"))
         text += f", {slowdown} ({low} to {high}), probability {pair['probability']:.2f}"
     return wrap_text(f"{text}.")

@@ -3,6 +3,7 @@
 import shutil
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from datetime import timedelta
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -70,6 +71,7 @@ def findings(
     cluster: Cluster = None,
     html: Html = None,
     patches: Patches = None,
+    days: Annotated[int, typer.Option("--days", min=1, max=90, help="report the loss of this many days")] = 1,
     limit: Rows = None,
     verbose: Verbose = False,
     output: FindingsOutput = FindingsFormat.table,
@@ -81,13 +83,14 @@ def findings(
     """
     from colocation_advisor.scanner.analysis import ScanResult
     from colocation_advisor.scanner.output_files import check_destinations
-    from featurestore.findings.published import read_findings, read_plots
+    from featurestore.findings.published import find_recent_period, read_findings, read_plots
 
     check_destinations(html, patches)
     settings = read_settings(context)
     snapshot = read_snapshot(settings)
     cluster = select_cluster(cluster, settings, snapshot)
-    result = ScanResult(read_findings(snapshot, cluster), f"Cluster {cluster}", read_plots(snapshot, cluster))
+    period = find_recent_period(snapshot, cluster, timedelta(days=days))
+    result = ScanResult(read_findings(snapshot, cluster, period), f"Cluster {cluster}", read_plots(snapshot, cluster))
     raise typer.Exit(write_result(result, output, html=html, patches=patches, limit=limit, verbose=verbose))
 
 

@@ -3,23 +3,25 @@
 import base64
 import hashlib
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from importlib import resources
 from typing import Final
 from xml.etree.ElementTree import Element
 
 from colocation_advisor.report import wording
 from colocation_advisor.report.blocks import Block, Command, Item, Paragraph, Patch, Ranking, Step, Table
+from colocation_advisor.report.harm_list import (
+    describe_pair,
+)
 from colocation_advisor.report.markup import element, to_html
 from colocation_advisor.report.outline import AGGRESSORS_TITLE, outline_report
 from colocation_advisor.report.plots import render_meter, render_plot
-from featurestore.finding_records import Cause, LostTime
+from featurestore.finding_records import LostTime
 from featurestore.findings.pair_plots import PairPlot
 from featurestore.findings.ranking import shorten_names
 from featurestore.findings.records import (
     Findings,
     NoisyNeighbour,
-    Subject,
 )
 from featurestore.verdicts import Reason, Verdict
 from jobs.runtime.json_conversion import escape_unprintable
@@ -36,8 +38,8 @@ _TOP_ROWS: Final = 10
 _MAX_BARS: Final = 5
 _MAX_NAMES_IN_CARD: Final = 8
 _ESTIMATE_HELP: Final = (
-    " of the mean effect while the aggressor is fully busy, adjusted for load and other neighbours. A plot can show"
-    " less, because it has medians of windows that mix busy and quiet moments."
+    " of the mean effect while the aggressor is fully busy, adjusted for load and other neighbours. The measured"
+    " harm can be less, because it includes windows in which the aggressor was only partly busy."
 )
 
 
@@ -95,7 +97,7 @@ def build_table(
 def render_costs(findings: Findings, label: Label, victim: str = "") -> Iterator[Element]:
     """Draw the cluster's accounts by cause and by victim, or those of one `victim` by cause.
 
-    Each chart adds up to the account's total. That includes the resolved findings, which get a bar of their own.
+    Each chart adds up to the account's total in the period.
     """
     for title, account in (("Request time lost", findings.lost_time), ("Waiting", findings.waiting)):
         if account is None:
@@ -105,47 +107,40 @@ def render_costs(findings: Findings, label: Label, victim: str = "") -> Iterator
             losses = {name: lost for name, lost in losses.items() if name == victim}
         if not any(lost.total_s_per_day for lost in losses.values()):
             continue
-        by_cause, by_victim = _split_losses(losses, findings.resolved_subjects, label)
-        chart = _render_bars(f"{title} by cause", by_cause)
+        by_cause, by_victim = _split_losses(losses, label)
+        chart = _render_bars(f"{title} by cause", by_cause, findings.days)
         if victim and losses[victim].crowding_s_per_day:
             chart.append(element("p", "quiet", wording.CROWDING_HELP))
         yield chart
         if not victim:
-            yield _render_bars(f"{title} by victim", by_victim)
+            yield _render_bars(f"{title} by victim", by_victim, findings.days)
 
 
 def render_card(finding: NoisyNeighbour, plots: Plots, names: wording.Names) -> Element:
     """Show what was measured for one finding, and below it what the model estimates."""
     card = element("article", "finding", element("h2", "", *_render_title(finding)), id=f"finding-{finding.rank}")
+    if finding.harm:
+        card.append(element("p", "figures measured", element("strong", "", describe_pair(finding))))
     if plot := plots.get((finding.victim, finding.aggressor)):
-        card.append(render_plot(plot, names[finding.victim], names[finding.aggressor]))
+        card.append(render_plot(plot, names[finding.victim], names[finding.aggressor], finding.harm))
     else:
         card.append(element("p", "quiet", "No plot was saved for this finding."))
     explanation = element("p", "quiet", element("strong", "", "Model estimate"), _ESTIMATE_HELP)
-    card.append(element("div", "estimate", explanation, _render_figures(finding)))
+    card.append(collapse("Long-term estimate", element("div", "estimate", explanation, _render_figures(finding))))
     return card
 
 
-def _split_losses(
-    losses: Mapping[str, LostTime], resolved: Collection[Subject], label: Label
-) -> tuple[list[_Bar], list[_Bar]]:
+def _split_losses(losses: Mapping[str, LostTime], label: Label) -> tuple[list[_Bar], list[_Bar]]:
     """Return the bars by cause and the bars by victim, given each victim's loss."""
     by_aggressor = defaultdict[str, float](float)
-    by_victim = {}
-    resolved_s = 0.0
-    for victim, lost in losses.items():
-        by_victim[victim] = lost.crowding_s_per_day + lost.unexplained_s_per_day
+    by_victim = {victim: lost.total_s_per_day for victim, lost in losses.items()}
+    for lost in losses.values():
         for aggressor, cost in lost.aggressors.items():
-            if Subject(Cause.NEIGHBOUR, victim, aggressor) in resolved:
-                resolved_s += cost
-            else:
-                by_aggressor[aggressor] += cost
-                by_victim[victim] += cost
+            by_aggressor[aggressor] += cost
     crowding = ("crowding", sum(lost.crowding_s_per_day for lost in losses.values()))
     unexplained = ("unexplained", sum(lost.unexplained_s_per_day for lost in losses.values()))
-    past = ("resolved by now", resolved_s)
-    causes = [*_list_largest(by_aggressor, label, "other aggressor"), crowding, unexplained, past]
-    victims = [*_list_largest(by_victim, label, "other victim"), past]
+    causes = [*_list_largest(by_aggressor, label, "other aggressor"), crowding, unexplained]
+    victims = _list_largest(by_victim, label, "other victim")
     return causes, victims
 
 
@@ -158,33 +153,34 @@ def _list_largest(costs: Mapping[str, float], label: Label, noun: str) -> list[_
     return bars
 
 
-def _render_bars(title: str, bars: Sequence[_Bar]) -> Element:
+def _render_bars(title: str, bars: Sequence[_Bar], days: float) -> Element:
     longest = max(cost for _, cost in bars)
-    total = wording.format_daily(sum(cost for _, cost in bars))
+    total = wording.format_lost(days * sum(cost for _, cost in bars))
     chart = element("ul", "bars")
     for name, cost in bars:
         if cost:
-            value = element("span", "number", wording.format_daily(cost))
+            value = element("span", "number", wording.format_lost(days * cost))
             chart.append(element("li", "", element("span", "", name), render_meter(cost / longest), value))
     return element("section", "panel", element("h2", "", f"{title}: {total}"), chart)
 
 
 def _render_findings(findings: Findings, plots: Plots) -> Element:
-    """Render the outline. The costs and the first finding are drawn before it lists the aggressors."""
+    """Render the outline. The costs and the first finding are drawn below the list of the aggressors."""
     outline = outline_report(findings, MAX_ROWS, MAX_ROWS)
     names = shorten_names(findings)
     cards = list(_render_cards(findings, plots, names))
     page = element("div", "findings", element("p", "result", outline.headline))
     for section in outline.sections:
-        if section.title == AGGRESSORS_TITLE:
-            page.append(element("div", "columns", *render_costs(findings, names.__getitem__)))
-            page.append(cards.pop(0))
         if section.title:
             page.append(element("h2", "part", section.title))
         for block in section.blocks:
             page.append(render_block(block))
             if isinstance(block, Ranking):
                 page.extend(cards)
+        if section.title == AGGRESSORS_TITLE:
+            page.extend(cards[:1])
+            del cards[:1]
+            page.append(element("div", "columns", *render_costs(findings, names.__getitem__)))
     return page
 
 

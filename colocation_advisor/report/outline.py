@@ -3,35 +3,46 @@
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from datetime import datetime
 from typing import Final, Literal
 
 from colocation_advisor.report import wording
 from colocation_advisor.report.blocks import Block, Item, Outline, Paragraph, Ranking, Section, Table
+from colocation_advisor.report.harm_list import (
+    describe_pair,
+    describe_result,
+    describe_state,
+    format_last_seen,
+    list_harms,
+)
 from colocation_advisor.report.plan_outline import Detail, outline_action
 from colocation_advisor.report.wording import Names
 from featurestore.finding_records import Account, Breakdown, CpuUsage, FindingOutcome
-from featurestore.findings.ranking import shorten_names
-from featurestore.findings.records import Findings, NoisyNeighbour
-from featurestore.verdicts import PRESSURES, Signal, Verdict
+from featurestore.findings.ranking import RESOURCE_NAMES, shorten_names
+from featurestore.findings.records import Findings, FindingState, NoisyNeighbour, TrackedFinding
+from featurestore.verdicts import PRESSURES, Verdict
 from pipeline.formats import format_change, format_cores, format_duration, format_share
 from pipeline.objects.workloads import is_batch
 
 AGGRESSORS_TITLE: Final = "Noisy neighbours"
 #: A cell of the report lists at most this many workloads.
 _MAX_NAMES: Final = 30
-#: The summary lists as many of an aggressor's victims as have this many characters, but at least one.
-_VICTIMS_WIDTH: Final = 80
 #: Causes with a smaller share of a service's lost time are left out.
 _MIN_SHARE: Final = 0.01
 
 _COLUMN_HELP: Final = (
     "Slowdown is the rise in the victim's mean latency next to one busy pod of the aggressor (≥ if the bursts are too"
     " short to measure fully), and Tail the rise in its slow requests. Time lost adds up the extra latency of all its"
-    " requests, or else the waiting of all its pods."
+    " requests in the period, or else the waiting of all its pods."
 )
 _WAIT_HELP: Final = f"{wording.WAIT_UNIT}: seconds of waiting for a CPU or I/O per CPU second. It is not latency."
 _EXCLUDED_HELP: Final = "The columns after Total are not part of it. Own limit is an upper bound."
-_EXCLUDED_WAITS: Final = {"cpu_limit": "#Own limit", "own_threads": "#Own threads", "memory": "#Memory"}
+_EXCLUDED_WAITS: Final = {
+    "cpu_limit": "#Own limit",
+    "own_threads": "#Own threads",
+    "memory": "#Memory",
+    "unexplained": "#Unexplained",
+}
 
 
 @dataclass(frozen=True)
@@ -58,7 +69,8 @@ def outline_summary(findings: Findings, extent: Extent, rows: int, report_hint: 
         _outline_scope(findings, names),
         _outline_breakdown(findings.breakdown, names),
         _outline_baseline(findings, names, rows),
-        _outline_aggressors(findings, names, extent.aggressors, _VICTIMS_WIDTH),
+        _outline_aggressors(findings, names, extent.aggressors),
+        _outline_states(findings, names, extent.other_causes),
         _outline_other_causes(findings, names, extent.other_causes),
         _outline_plan(findings, names, details),
         _outline_notes(findings.notes[: extent.notes]),
@@ -74,12 +86,13 @@ def outline_report(findings: Findings, pairs: int, rows: int) -> Outline:
         _outline_scope(findings, names),
         _outline_breakdown(findings.breakdown, names),
         _outline_baseline(findings, names, rows),
-        _outline_aggressors(findings, names, pairs, 3 * _VICTIMS_WIDTH),
+        _outline_aggressors(findings, names, max(pairs, rows)),
+        _outline_states(findings, names, rows),
         _outline_other_causes(findings, names, rows),
         _outline_plan(findings, names, [Detail.EVERYTHING] * len(findings.plan)),
         _outline_evidence(findings, names, pairs),
-        _outline_account("Request time lost per day", findings.lost_time, names, rows),
-        _outline_account("Waiting per day", findings.waiting, names, rows),
+        _outline_account("Request time lost", findings.lost_time, findings.days, names, rows),
+        _outline_account("Waiting", findings.waiting, findings.days, names, rows),
         _outline_usage(findings, names, rows),
         _outline_suspects(findings, names, rows),
         _outline_neighbours(findings, names, rows),
@@ -92,7 +105,7 @@ def outline_report(findings: Findings, pairs: int, rows: int) -> Outline:
 
 def _assemble(findings: Findings, *sections: Section | None) -> Outline:
     filled = [section for section in sections if section and section.blocks]
-    return Outline(wording.describe_result(findings), filled)
+    return Outline(describe_result(findings), filled)
 
 
 def _tabulate(title: str, headers: Sequence[str], rows: Sequence[Sequence[str]], limit: int) -> Section | None:
@@ -109,26 +122,25 @@ def _outline_scope(findings: Findings, names: Names) -> Section:
         blocks.append(Paragraph(wording.describe_scope(findings), is_quiet=True))
     if findings.coverage and findings.coverage.services:
         blocks.append(Paragraph(wording.describe_coverage(findings.coverage)))
-    if costs := wording.describe_accounts(findings):
-        blocks.append(Paragraph(costs))
-    if throttling := wording.describe_throttled_waiting(findings.waiting, names):
+    if throttling := wording.describe_throttled_waiting(findings, names):
         blocks.append(Paragraph(throttling))
     return Section("", blocks)
 
 
-def _outline_account(title: str, account: Account | None, names: Names, limit: int) -> Section | None:
+def _outline_account(title: str, account: Account | None, days: float, names: Names, limit: int) -> Section | None:
     if account is None:
         return None
     excluded = [part for part in _EXCLUDED_WAITS if part in account.cluster.excluded]
-    headers = ["Victim", "#Neighbours", "#Crowding", "#Unexplained", "#Total"]
-    headers += [_EXCLUDED_WAITS[part] for part in excluded]
     rows = []
     for victim, lost in account.victims.items():
-        named = sum(lost.aggressors.values())
-        seconds = [named, lost.crowding_s_per_day, lost.unexplained_s_per_day, lost.total_s_per_day]
-        seconds += [lost.excluded.get(part, 0.0) for part in excluded]
-        cells = [format_duration(each) if each else "-" for each in seconds]
+        daily = {"#Neighbours": sum(lost.aggressors.values()), "#Crowding": lost.crowding_s_per_day}
+        if account.cluster.unexplained_s_per_day:
+            daily["#Unexplained"] = lost.unexplained_s_per_day
+        daily["#Total"] = lost.total_s_per_day
+        daily |= {_EXCLUDED_WAITS[part]: lost.excluded.get(part, 0.0) for part in excluded}
+        cells = [wording.format_lost(days * each) if each else "-" for each in daily.values()]
         rows.append((names[victim], *cells))
+    headers = ["Victim", *daily]
     section = _tabulate(title, headers, rows, limit)
     if section and excluded:
         return Section(title, [*section.blocks, Paragraph(_EXCLUDED_HELP, is_quiet=True)])
@@ -158,7 +170,7 @@ def _outline_baseline(findings: Findings, names: Names, limit: int) -> Section |
     title = wording.describe_comparison(comparison)
     new = [finding for finding in findings.findings if finding.rank in comparison.new_findings]
     rows = [_format_new_finding(finding, names) for finding in new]
-    rows += [_format_outcome(outcome, names) for outcome in comparison.outcomes]
+    rows += [_format_outcome(outcome, names, findings.until) for outcome in comparison.outcomes]
     blocks: list[Block] = []
     if rows:
         blocks.append(Table(title, ("Verdict", "Finding", "Result"), rows[:limit], len(rows)))
@@ -172,34 +184,53 @@ def _outline_baseline(findings: Findings, names: Names, limit: int) -> Section |
 
 def _format_new_finding(finding: NoisyNeighbour, names: Names) -> tuple[str, ...]:
     subject = f"{names[finding.victim]} next to {names[finding.aggressor]}"
-    return "new", subject, wording.format_harm(finding)
+    return "new", subject, describe_pair(finding)
 
 
-def _format_outcome(outcome: FindingOutcome, names: Names) -> tuple[str, ...]:
-    subject = names[outcome.victim] or outcome.node
-    if outcome.aggressor:
-        subject += f" next to {names[outcome.aggressor]}"
-    else:
-        subject += f" ({wording.CAUSES[outcome.cause]})"
+def _format_outcome(outcome: FindingOutcome, names: Names, until: datetime | None) -> tuple[str, ...]:
     result = outcome.reason
     if outcome.change is not None:
         interval = f"{format_change(outcome.low)} to {format_change(outcome.high)}"
         measure = "Time running or waiting" if outcome.signal in PRESSURES else "Latency"
         result = f"{measure} {format_change(outcome.change)} (90 % interval {interval}). {result}"
-    return wording.OUTCOMES[outcome.verdict], subject, result
+    if receipt := outcome.receipt:
+        result += f" Fixed by {format_last_seen(receipt.at, until)} UTC. {receipt.description}"
+    return wording.OUTCOMES[outcome.verdict], _name_subject(outcome, names), result
 
 
-def _outline_aggressors(findings: Findings, names: Names, limit: int, victims_width: int) -> Section | None:
-    by_aggressor = group_pairs("aggressor", findings.findings)
+def _outline_aggressors(findings: Findings, names: Names, limit: int) -> Section | None:
+    """List the harm by aggressor. With few rows, each aggressor's worst victim comes before anyone's second."""
+    entries = list_harms(findings)
+    by_aggressor = defaultdict(list)
+    for entry in entries:
+        by_aggressor[entry.aggressor].append(entry)
+    worst = [group[0] for group in by_aggressor.values()]
+    shown = set(list(dict.fromkeys(worst + entries))[:limit])
     rows = []
-    for group in sorted(by_aggressor.values(), key=measure_loss, reverse=True):
-        aggressor = names[group[0].aggressor]
-        victims = _list_victims(group, names, victims_width)
-        rows.append((aggressor, victims, format_costs(group)))
-    section = _tabulate(AGGRESSORS_TITLE, ("Aggressor", "Victims", "#Time lost"), rows, limit)
-    if section and any(finding.added_wait for finding in findings.findings):
-        return Section(section.title, [*section.blocks, Paragraph(_WAIT_HELP, is_quiet=True)])
-    return section
+    for aggressor, group in by_aggressor.items():
+        label = names[aggressor]
+        for entry in filter(shown.__contains__, group):
+            resource = RESOURCE_NAMES.get(entry.resource) or entry.resource.replace("_", " ") or "-"
+            rows.append((label, resource, names[entry.victim], entry.harm, entry.last_seen))
+            label = ""
+    if not rows:
+        return None
+    headers = ("Aggressor", "Resource", "Victim", "Harm", "#Last seen")
+    return Section(AGGRESSORS_TITLE, [Table(AGGRESSORS_TITLE, headers, rows, len(entries))])
+
+
+def _outline_states(findings: Findings, names: Names, limit: int) -> Section | None:
+    changed = [record for record in findings.tracked if record.state is not FindingState.ACTIVE]
+    changed.sort(key=lambda record: (record.state.is_open, record.since), reverse=True)
+    rows = [(_name_subject(record, names), describe_state(record)) for record in changed]
+    return _tabulate("Not seen lately", ("Finding", "State"), rows, limit)
+
+
+def _name_subject(finding: TrackedFinding | FindingOutcome, names: Names) -> str:
+    place = names[finding.victim] if finding.victim else finding.node
+    if finding.aggressor:
+        return f"{place} next to {names[finding.aggressor]}"
+    return f"{place} ({wording.CAUSES[finding.cause]})"
 
 
 def group_pairs(
@@ -213,7 +244,7 @@ def group_pairs(
 
 
 def measure_loss(group: Sequence[NoisyNeighbour]) -> float:
-    """Return the request seconds per day that some findings cost or, if most rest on pressure, their waiting."""
+    """Return the request seconds that some findings cost or, if most rest on pressure, their waiting."""
     if _is_mainly_waiting(group):
         return sum_waiting(group)
     return sum_costs(group)
@@ -223,36 +254,30 @@ def format_costs(group: Sequence[NoisyNeighbour]) -> str:
     """Format `measure_loss` with its unit."""
     if _is_mainly_waiting(group):
         return wording.format_waiting(sum_waiting(group))
-    return wording.format_daily(sum_costs(group))
+    return wording.format_lost(sum_costs(group))
 
 
 def _is_mainly_waiting(group: Sequence[NoisyNeighbour]) -> bool:
-    from_pressure = [finding for finding in group if finding.is_from_pressure]
+    from_pressure = [finding for finding in group if finding.is_from_pressure and not finding.request_s]
     return sum_waiting(from_pressure) >= sum_costs(group)
 
 
 def sum_waiting(group: Iterable[NoisyNeighbour]) -> float:
-    """Return the pod seconds per day for which some findings make their victims wait."""
-    return sum(finding.wait_s_per_day or 0.0 for finding in group)
+    """Return the pod seconds for which some findings make their victims wait."""
+    return sum(finding.wait_s or 0.0 for finding in group)
 
 
 def sum_costs(group: Iterable[NoisyNeighbour]) -> float:
-    """Return the request seconds that some findings cost per day. Only those from latency count."""
-    costs = [finding.latency_cost_s_per_day for finding in group if finding.signal == Signal.LATENCY]
-    return sum(max(cost, 0.0) for cost in costs if cost)
-
-
-def _list_victims(group: Sequence[NoisyNeighbour], names: Names, width: int) -> str:
-    victims = [f"{names[finding.victim]} {wording.format_harm(finding)}" for finding in group]
-    shown = min(len(victims), _MAX_NAMES)
-    while shown > 1 and len(wording.join_names(victims, shown)) > width:
-        shown -= 1
-    return wording.join_names(victims, shown)
+    """Return the request seconds that some findings cost in the period."""
+    return sum(finding.request_s or 0.0 for finding in group)
 
 
 def _outline_other_causes(findings: Findings, names: Names, limit: int) -> Section | None:
     rows = []
+    past = {record.subject for record in findings.tracked if not record.state.is_open}
     for finding in findings.other_causes:
+        if finding.subject in past and not finding.request_s:
+            continue
         cause = wording.capitalize(wording.CAUSES[finding.cause])
         place = wording.describe_other_cause(finding, names)
         rows.append((cause, place, wording.describe_size(finding), wording.format_cost(finding)))
@@ -273,8 +298,13 @@ def _outline_evidence(findings: Findings, names: Names, limit: int) -> Section |
     cells = [dict(_format_pair(finding, names, has_tail)) for finding in shown]
     headers = list(cells[0])
     rows = [list(row.values()) for row in cells]
-    ranking = Ranking("Pairs by the latency that they cost", headers, rows, len(findings.findings), findings=shown)
-    return Section("Evidence", [Paragraph(_COLUMN_HELP, is_quiet=True), ranking])
+    ranking = Ranking("Pairs by their harm", headers, rows, len(findings.findings), findings=shown)
+    blocks: list[Block] = [Paragraph(_COLUMN_HELP, is_quiet=True)]
+    if any(finding.added_wait for finding in shown):
+        blocks.append(Paragraph(_WAIT_HELP, is_quiet=True))
+    if costs := wording.describe_accounts(findings):
+        blocks.insert(0, Paragraph(costs))
+    return Section("Evidence", [*blocks, ranking])
 
 
 def _format_pair(finding: NoisyNeighbour, names: Names, has_tail: bool) -> Iterator[tuple[str, str]]:
@@ -283,7 +313,6 @@ def _format_pair(finding: NoisyNeighbour, names: Names, has_tail: bool) -> Itera
     yield "Aggressor", names[finding.aggressor]
     yield "#Slowdown", wording.describe_size(finding)
     yield "#90 % interval", wording.format_interval(finding)
-    yield "#Latency", wording.format_latency_change(finding)
     if has_tail:
         yield "#Tail", format_change(finding.slow_request_increase)
     yield "#Time lost", wording.format_cost(finding)

@@ -52,7 +52,7 @@ def _describe_gain(action: Action, detail: Detail) -> Iterator[Item]:
     if action.gain_s_per_day:
         parts.append(wording.format_daily(action.gain_s_per_day))
     if action.wait_gain_s_per_day:
-        parts.append(wording.format_waiting(action.wait_gain_s_per_day))
+        parts.append(f"{wording.format_daily(action.wait_gain_s_per_day)} waiting")
     if action.gain_share is not None:
         parts.append(f"{format_share(action.gain_share)} of the slowdown")
     if parts:

@@ -11,7 +11,8 @@ from typing import Final
 from xml.etree.ElementTree import Element
 
 from colocation_advisor.report.markup import element
-from colocation_advisor.report.wording import format_daily
+from colocation_advisor.report.wording import format_lost
+from featurestore.finding_records import Harm
 from featurestore.findings.pair_plots import PairPlot, Series
 from featurestore.store.timelines import OTHERS, Timeline
 from featurestore.trial_records import GainPoint
@@ -44,8 +45,11 @@ _USAGE_NAMES: Final = {
 Values = Sequence[float | None]
 
 
-def render_plot(plot: PairPlot, victim: str, aggressor: str) -> Element:
-    """Return a figure with a legend, the signal by usage, and the timeline."""
+def render_plot(plot: PairPlot, victim: str, aggressor: str, harm: Harm | None = None) -> Element:
+    """Return a figure with a legend, the signal by usage, and the timeline. It marks both latencies of the harm."""
+    marks = {}
+    if harm and harm.latency_s and harm.usual_latency_s and plot.signal == "latency":
+        marks = {"usual mean": harm.usual_latency_s, "affected mean": harm.latency_s}
     signal = _SIGNAL_NAMES[plot.signal]
     usage = _USAGE_NAMES.get(plot.resource, "usage")
     has_elsewhere = any(value is not None for value in plot.timeline.elsewhere)
@@ -60,9 +64,9 @@ def render_plot(plot: PairPlot, victim: str, aggressor: str) -> Element:
     views = [("Over time, where the usage varies most", _timeline_chart(plot, f"{description}, over time"))]
     if plot.levels:
         title = f"By the aggressor's {usage}: median and middle half of all windows"
-        views.insert(0, (title, _usage_chart(plot, f"{description}, by the aggressor's {usage}")))
+        views.insert(0, (title, _usage_chart(plot, marks, f"{description}, by the aggressor's {usage}")))
     charts = (element("div", "", element("p", "quiet", title), chart) for title, chart in views)
-    return element("figure", "plot", _describe_levels(plot), element("div", "charts", *charts), legend)
+    return element("figure", "plot", element("div", "charts", *charts), legend)
 
 
 def render_meter(share: float) -> Element:
@@ -73,17 +77,16 @@ def render_meter(share: float) -> Element:
 
 
 def render_trend(times: list[float], lost_s: Sequence[float]) -> Element:
-    """Draw the time lost per day at two or more times, which are in epoch seconds."""
-    unit_s = next((unit_s for unit_s in (86_400, 3600, 60) if max(lost_s) >= 2 * unit_s), 1)
+    """Draw the time lost in two or more hours, which start at `times` in epoch seconds. Gaps stay empty."""
+    unit_s = next((unit_s for unit_s in (3600, 60) if max(lost_s) >= 2 * unit_s), 1)
     maximum = unit_s * _axis_maximum([[max(lost_s) / unit_s]])
-    [run] = _runs(Series(times, [], [], [], math.inf), lost_s, maximum, _WHOLE_PANEL[1])
-    paths = [
-        element("path", "together spread", d=f"M0 {_WHOLE_PANEL[1]}L{_points(run)}V{_WHOLE_PANEL[1]}Z"),
-        element("path", "together", d=f"M{_points(run)}"),
-        element("path", "together dots", d=f"M{_points(run[-1:])}h.01"),
-    ]
-    description = f"From {format_daily(lost_s[0])} to {format_daily(lost_s[-1])}, as each model estimated it"
-    parts = _frame(paths, _WHOLE_PANEL, maximum, format_duration)
+    height = _WHOLE_PANEL[1]
+    paths = []
+    for run in _runs(Series(times, [], [], [], 3600), lost_s, maximum, height):
+        paths.append(element("path", "together spread", d=f"M{run[0][0]} {height}L{_points(run)}V{height}Z"))
+        paths.append(element("path", "together", d=f"M{_points(run)}h.01"))
+    description = f"By hour; {format_lost(sum(lost_s))} in all"
+    parts = _frame(paths, _WHOLE_PANEL, maximum, format_lost)
     return element(
         "figure", "plot", _time_chart(times, parts, description), element("figcaption", "quiet", description)
     )
@@ -119,17 +122,6 @@ def _time_chart(times: Sequence[float], parts: Iterable[Element], description: s
     axis = _time_axis(times[0], times[-1])
     chart = element("svg", "chart", *axis, *parts, role="img", aria_label=description, height=_TIME_LABELS_Y + 5)
     return element("div", "charts", element("div", "", chart))
-
-
-def _describe_levels(plot: PairPlot) -> Element | None:
-    """Give the first and the last point of each line in the chart by usage."""
-    line = element("p", "figures measured")
-    for name, place in (("together", "next to it, as it gets busy"), ("elsewhere", "elsewhere")):
-        medians = [quartiles[1] for level in plot.levels if (quartiles := getattr(level, name))]
-        if len(medians) > 1:
-            ends = map(_signal_format(plot.signal), (medians[0], medians[-1]))
-            line.append(element("span", "", element("strong", "", " → ".join(ends)), f" median {place}"))
-    return line if len(line) else None
 
 
 def render_gain_plot(history: Sequence[GainPoint]) -> Element:
@@ -194,12 +186,17 @@ def _gain_ticks(history: Sequence[GainPoint]) -> list[float]:
     return [number * step for number in range(math.floor(low / step), math.ceil(high / step) + 1)]
 
 
-def _usage_chart(plot: PairPlot, description: str) -> Element:
+def _usage_chart(plot: PairPlot, marks: Mapping[str, float], description: str) -> Element:
     top = _SIGNAL_PANEL[0]
     height = sum(_USAGE_PANEL) - _SIGNAL_PANEL[0]
     widest = _axis_maximum([[level.usage for level in plot.levels]])
-    highest = _axis_maximum([[value] for level in plot.levels for value in (*level.together, *level.elsewhere)])
+    drawn = [value for level in plot.levels for value in (*level.together, *level.elsewhere)]
+    highest = _axis_maximum([[value] for value in (*drawn, *marks.values())])
     parts = []
+    for (label, value), offset in zip(marks.items(), (13, -4), strict=False):
+        y = round(top + height * (1 - value / highest))
+        parts.append(element("line", "mean", x1=0, x2="100%", y1=y, y2=y))
+        parts.append(element("text", "", f"{label} {format_duration(value)}", x="3%", y=y + offset))
     for share in (0, 0.5, 1):
         x = f"{100 * share:g}%"
         y = round(top + height * (1 - share))

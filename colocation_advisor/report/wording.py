@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Final
 
-from featurestore.finding_records import Account, BaselineCheck, Breakdown, LostTime, Suspect
+from featurestore.finding_records import BaselineCheck, Breakdown, LostTime, Suspect
 from featurestore.findings.records import (
     Coverage,
     Finding,
@@ -47,9 +47,14 @@ def count_noun(count: int, noun: str) -> str:
     return f"{count:,} {noun}{'' if count == 1 else 's'}"
 
 
+def format_lost(seconds: float) -> str:
+    """Format a time that is summed over requests or pods. It can exceed its period, so it is never given in days."""
+    return format_duration(seconds) if seconds < 86_400 else f"{seconds / 3600:,.0f} h"
+
+
 def format_daily(seconds: float) -> str:
     """Format a time that is lost or gained each day: "2.1 h/day"."""
-    return f"{format_duration(seconds)}/day"
+    return f"{format_lost(seconds)}/day"
 
 
 def describe_size(finding: Finding) -> str:
@@ -69,17 +74,6 @@ def format_harm(finding: NoisyNeighbour) -> str:
     if finding.is_tail_only:
         return f"{format_change(finding.slow_request_increase)} slow requests"
     return describe_size(finding)
-
-
-def format_latency_change(finding: NoisyNeighbour) -> str:
-    """Format the mean latency without and with the aggressor: "40 → 60 ms"."""
-    baseline_s = finding.baseline_latency_s
-    if not baseline_s:
-        return "-"
-    after = format_duration(baseline_s * (1 + finding.slowdown))
-    _, unit = after.split()
-    before = format_duration(baseline_s).removesuffix(f" {unit}")
-    return f"{before} → {after}"
 
 
 def describe_other_cause(finding: OtherCause, names: Names) -> str:
@@ -140,35 +134,34 @@ def describe_comparison(comparison: BaselineCheck) -> str:
 
 
 def format_cost(finding: Finding) -> str:
-    """Format the latency that a finding costs per day or, if it rests on pressure, the waiting."""
-    if isinstance(finding, NoisyNeighbour) and finding.is_from_pressure:
-        return format_waiting(finding.wait_s_per_day)
-    if finding.latency_cost_s_per_day is None:
-        return "-"
-    return format_daily(max(finding.latency_cost_s_per_day, 0.0))
+    """Format the latency that a finding cost in the period or, if it rests on pressure, the waiting."""
+    if isinstance(finding, NoisyNeighbour) and finding.is_from_pressure and not finding.request_s:
+        return format_waiting(finding.wait_s)
+    return "-" if finding.request_s is None else format_lost(finding.request_s)
 
 
 def format_waiting(seconds: float | None) -> str:
-    """Format the time for which pods wait each day: "2.1 h/day waiting"."""
-    return f"{format_daily(seconds)} waiting" if seconds else "-"
+    """Format the time for which pods waited: "2.1 h waiting"."""
+    return f"{format_lost(seconds)} waiting" if seconds else "-"
 
 
 def describe_accounts(findings: Findings) -> str:
-    """Say what sharing nodes costs the cluster, or return "" if no cost is known."""
+    """Say how much time the cluster lost in the period, or return "" if no cost is known."""
     costs = []
     explanation = ""
     for measure, account in (("request time", findings.lost_time), ("waiting in all pods", findings.waiting)):
         if account and account.cluster.total_s_per_day:
-            costs.append(_describe_lost_time(account.cluster, measure))
+            costs.append(_describe_lost_time(account.cluster, measure, findings.days))
             if account.cluster.crowding_s_per_day:
                 explanation = f" {CROWDING_HELP}"
     if not costs:
         return ""
-    return f"Sharing nodes costs {', and overlapping with that '.join(costs)}.{explanation}"
+    return f"Lost in this period: {', and overlapping with that '.join(costs)}.{explanation}"
 
 
-def describe_throttled_waiting(waiting: Account | None, names: Names) -> str:
+def describe_throttled_waiting(findings: Findings, names: Names) -> str:
     """Name the workloads that may wait longer for their own CPU limit than for other pods, or return ""."""
+    waiting = findings.waiting
     if waiting is None:
         return ""
     throttled = {}
@@ -179,23 +172,25 @@ def describe_throttled_waiting(waiting: Account | None, names: Names) -> str:
     if not throttled:
         return ""
     worst = sorted(throttled, key=lambda victim: -throttled[victim])
-    total = format_daily(sum(throttled.values()))
-    return f"Own CPU limits cause at most {total} of waiting in {join_workloads(worst, names, 2)}."
+    total = format_lost(sum(throttled.values()) * findings.days)
+    return f"Own CPU limits caused at most {total} of waiting in {join_workloads(worst, names, 2)}."
 
 
-def _describe_lost_time(lost: LostTime, measure: str) -> str:
-    """Give a total, which must not be zero, and its parts: "2 h/day of waiting (75 % noisy neighbours, ...)"."""
+def _describe_lost_time(lost: LostTime, measure: str, days: float) -> str:
+    """Give a total, which must not be zero, and its parts: "2 h of waiting (75 % noisy neighbours, ...)"."""
     parts = {
         "noisy neighbours": sum(lost.aggressors.values()),
         "crowding": lost.crowding_s_per_day,
         "unexplained": lost.unexplained_s_per_day,
     }
     shares = [f"{format_share(part / lost.total_s_per_day)} {cause}" for cause, part in parts.items() if part]
-    return f"{format_daily(lost.total_s_per_day)} of {measure} ({', '.join(shares)})"
+    return f"{format_lost(lost.total_s_per_day * days)} of {measure} ({', '.join(shares)})"
 
 
 def format_interval(finding: NoisyNeighbour) -> str:
     """Format the 90 % interval of a slowdown: "60 to 95 %"."""
+    if finding.reason == Reason.SHARE_OF_WAIT:
+        return "not tested"
     if finding.low is None or finding.high is None:
         return "-"
     if finding.added_wait:
@@ -214,13 +209,8 @@ def format_period(since: datetime, until: datetime) -> str:
     return f"{format_minute(since)} to {end} UTC ({format_duration((until - since).total_seconds())})"
 
 
-def describe_result(findings: Findings) -> str:
-    """Summarise the findings in one sentence, without claiming more than was assessed."""
-    if findings.findings:
-        aggressors = len({finding.aggressor for finding in findings.findings})
-        victims = len({finding.victim for finding in findings.findings})
-        verb = "slows" if aggressors == 1 else "slow"
-        return f"{count_noun(aggressors, 'noisy neighbour')} {verb} down {count_noun(victims, 'workload')}."
+def describe_empty_result(findings: Findings) -> str:
+    """Say what it means that no noisy neighbour was found."""
     if not findings.workloads:
         return "There is no data on any workload."
     if not findings.assessed:
@@ -238,6 +228,8 @@ def describe_scope(findings: Findings) -> str:
     text = f"Assessed {findings.assessed:,} of {workloads}"
     if findings.since and findings.until:
         text += f", {format_period(findings.since, findings.until)}"
+    if findings.gaps:
+        text += f". The loss is unknown in a gap in the data: {_describe_periods(findings.gaps)}"
     return f"{text}."
 
 

@@ -21,9 +21,13 @@ from featurestore.findings.pair_plots import PairPlot
 from featurestore.findings.plot_queries import MAX_PLOTS, build_plots
 from featurestore.findings.ranking import build_findings
 from featurestore.findings.records import Findings
+from featurestore.hourly_loss import HOURLY_LOSS
+from featurestore.loss.attribution import KnownCause, list_causes
 from featurestore.numeric.parallel_map import map_ordered
-from featurestore.store import queries, window_queries
+from featurestore.registry.slices import read_range
+from featurestore.store import loss_queries, queries, window_queries
 from featurestore.training import window_slices
+from featurestore.training.loss_update import measure_stored_windows
 from featurestore.windows.analysis import analyze_windows, pool_slices
 from featurestore.windows.breakdown import Question
 from featurestore.windows.pooling.slices import SliceEstimates
@@ -56,6 +60,7 @@ class ScanResult:
         windows: The analysed rows of `pipeline.schemas.WINDOWS`, or the newest few million of them.
         pairs: The rows of the pair table whose victims are reported.
         unreported: The findings for the other victims, if a filter has left any out.
+        loss: The rows of `HOURLY_LOSS` of all victims.
     """
 
     findings: Findings
@@ -64,6 +69,7 @@ class ScanResult:
     windows: pa.Table = field(default_factory=WINDOWS.empty_table)
     pairs: pd.DataFrame = field(default_factory=pd.DataFrame)
     unreported: Findings | None = None
+    loss: pa.Table = field(default_factory=HOURLY_LOSS.empty_table)
 
 
 def run_scan(
@@ -125,9 +131,10 @@ def _analyze(history: ScanHistory, options: ScanOptions, start_task: StartTask) 
     if question or (len(plan.wanted) == 1 and history.windows <= _MAX_WINDOWS):
         windows = window_queries.read_windows(store, cluster, period)
         analysis = analyze_windows(windows, calls, question=question, progress=start_task("analysing", "regressions"))
+        slices = dict(zip([period], analysis.slices, strict=False))
     else:
         slices = _fit_slices(history, plan, options.processes, start_task("analysing", "slices"))
-        analysis = pool_slices(slices, calls)
+        analysis = pool_slices(list(slices.values()), calls)
         windows = window_queries.read_windows(store, cluster, newest)
     if question and analysis.breakdown is None:
         notes.append(f"{question.workload} has too little latency data in the period or before it to split its time.")
@@ -138,26 +145,27 @@ def _analyze(history: ScanHistory, options: ScanOptions, start_task: StartTask) 
 
     pairs = to_frame(analysis.pairs)
     workloads = to_frame(analysis.workload_assessments)
+    loss = _measure_loss(history, slices, list_causes(pairs, workloads))
     findings = build_findings(
         pairs,
         workloads,
         analysis.node_causes,
+        loss,
+        period,
         knows_calls=bool(calls),
         is_reported=is_reported,
     )
     findings = add_coverage(findings, history, workloads[[is_reported(name) for name in workloads["workload"]]])
-    findings = msgspec.structs.replace(
-        findings, since=period.since, until=period.until, notes=notes + findings.notes, breakdown=analysis.breakdown
-    )
+    findings = msgspec.structs.replace(findings, notes=notes + findings.notes, breakdown=analysis.breakdown)
     plots = build_plots(store, cluster, period, findings.findings[:MAX_PLOTS])
     reported_pairs = pairs.loc[[is_reported(name) for name in pairs["victim"]]]
     unreported = None
     if history.workload or options.namespaces:
         unreported = build_findings(
-            pairs, workloads, analysis.node_causes, is_reported=lambda name: not is_reported(name)
+            pairs, workloads, analysis.node_causes, loss, period, is_reported=lambda name: not is_reported(name)
         )
         unreported = msgspec.structs.replace(unreported, latency_metrics=dict(history.latency_metrics))
-    return ScanResult(findings, history.source, plots, windows, reported_pairs, unreported)
+    return ScanResult(findings, history.source, plots, windows, reported_pairs, unreported, loss)
 
 
 def _plan_slices(history: ScanHistory) -> window_slices.SlicePlan:
@@ -171,11 +179,25 @@ def _plan_slices(history: ScanHistory) -> window_slices.SlicePlan:
 
 def _fit_slices(
     history: ScanHistory, plan: window_slices.SlicePlan, processes: bool, progress: Progress
-) -> list[SliceEstimates]:
+) -> dict[Period, SliceEstimates]:
     """Return the estimates of each slice, from the cache if its windows have not changed."""
     store = history.store
     cluster = history.cluster
     workers = max(min(available_cpus(), _MAX_PROCESSES, len(plan.to_fit)), 1)
     map_slices = partial(map_ordered, workers=workers, processes=processes)
     window_slices.fit_slices(store, cluster, plan, map_slices, progress)
-    return list(window_slices.load_slices(store, cluster, plan.wanted))
+    slices = {}
+    for part in plan.wanted:
+        for estimates in window_slices.load_slices(store, cluster, [part]):
+            slices[read_range(part)] = estimates
+    return slices
+
+
+def _measure_loss(
+    history: ScanHistory, slices: Mapping[Period, SliceEstimates], causes: list[KnownCause]
+) -> pa.Table:
+    store = history.store
+    cluster = history.cluster
+    parts = [measure_stored_windows(store, cluster, span, estimates, causes) for span, estimates in slices.items()]
+    gaps = store.read(lambda con: loss_queries.find_gaps(con, cluster, Period(history.since, history.until)))
+    return pa.concat_tables([*parts, gaps]).unify_dictionaries()

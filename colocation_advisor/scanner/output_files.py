@@ -40,6 +40,8 @@ CSV_COLUMNS: Final = (
     "reason",
     "added_wait",
     "wait_s_per_day",
+    "request_s",
+    "wait_s",
     "resource",
     "remote_slowdown",
     "related",

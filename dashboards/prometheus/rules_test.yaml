@@ -2,13 +2,19 @@
 rule_files: [rules.yaml]
 evaluation_interval: 1m
 tests:
-- name: a cost that wavers around the threshold, a restart, and the fix; and a cost that stays below
+- name: a slowdown that wavers around the threshold, a restart, and the fix; and a slowdown that stays below
   interval: 1m
   input_series:
+  - series: 'colocation_aggressor_slowdown_ratio{cluster="c1", aggressor="ci/job/a&b", aggressor_namespace="ci", victim_namespace="shop"}'
+    values: '0.3x40 0.2x20 stale _x9 0.2x20 stale'
+  - series: 'colocation_aggressor_slowdown_ratio{cluster="c1", aggressor="ci/job/c", aggressor_namespace="ci", victim_namespace="shop"}'
+    values: '0.2x120'
   - series: 'colocation_aggressor_time_lost_seconds{cluster="c1", aggressor="ci/job/a&b", aggressor_namespace="ci", victim_namespace="shop"}'
-    values: '660x40 540x20 stale _x9 540x20 stale'
+    values: '54x120'
+  - series: 'colocation_aggressor_waiting_seconds{cluster="c1", aggressor="ci/job/a&b", aggressor_namespace="ci", victim_namespace="shop"}'
+    values: '70x120'
   - series: 'colocation_aggressor_time_lost_seconds{cluster="c1", aggressor="ci/job/c", aggressor_namespace="ci", victim_namespace="shop"}'
-    values: '540x120'
+    values: '9000x120'
   alert_rule_test:
   - {alertname: ColocationNoisyNeighbour, eval_time: 29m, exp_alerts: []}
   - alertname: ColocationNoisyNeighbour
@@ -17,36 +23,9 @@ tests:
     - exp_labels: {severity: warning, cluster: c1, aggressor: ci/job/a&b, aggressor_namespace: ci, victim_namespace: shop, namespace: shop}
       exp_annotations:
         summary: "c1: ci/job/a&b slows down workloads in shop"
-        description: "They lose 9m 0s a day in request time or in waiting, whichever is more. The linked page has the evidence and the fix."
+        description: "They take up to 20% longer next to it. Request time lost in the last day: 54 s. Waiting in the last day: 70 s. The linked page has the evidence and the fix."
         runbook_url: "http://localhost:8080/ui/workload?cluster=c1&name=ci%2Fjob%2Fa%26b"
   - {alertname: ColocationNoisyNeighbour, eval_time: 110m, exp_alerts: []}
-- name: waiting alone alerts, both measures give one alert, and they are not added
-  interval: 1m
-  input_series:
-  - series: 'colocation_aggressor_waiting_seconds{cluster="c1", aggressor="ci/job/a", aggressor_namespace="ci", victim_namespace="shop"}'
-    values: '900x40'
-  - series: 'colocation_aggressor_waiting_seconds{cluster="c1", aggressor="ci/job/b", aggressor_namespace="ci", victim_namespace="shop"}'
-    values: '1200x40'
-  - series: 'colocation_aggressor_time_lost_seconds{cluster="c1", aggressor="ci/job/b", aggressor_namespace="ci", victim_namespace="shop"}'
-    values: '660x40'
-  - series: 'colocation_aggressor_waiting_seconds{cluster="c1", aggressor="ci/job/c", aggressor_namespace="ci", victim_namespace="shop"}'
-    values: '400x40'
-  - series: 'colocation_aggressor_time_lost_seconds{cluster="c1", aggressor="ci/job/c", aggressor_namespace="ci", victim_namespace="shop"}'
-    values: '400x40'
-  alert_rule_test:
-  - alertname: ColocationNoisyNeighbour
-    eval_time: 35m
-    exp_alerts:
-    - exp_labels: {severity: warning, cluster: c1, aggressor: ci/job/a, aggressor_namespace: ci, victim_namespace: shop, namespace: shop}
-      exp_annotations:
-        summary: "c1: ci/job/a slows down workloads in shop"
-        description: "They lose 15m 0s a day in request time or in waiting, whichever is more. The linked page has the evidence and the fix."
-        runbook_url: "http://localhost:8080/ui/workload?cluster=c1&name=ci%2Fjob%2Fa"
-    - exp_labels: {severity: warning, cluster: c1, aggressor: ci/job/b, aggressor_namespace: ci, victim_namespace: shop, namespace: shop}
-      exp_annotations:
-        summary: "c1: ci/job/b slows down workloads in shop"
-        description: "They lose 20m 0s a day in request time or in waiting, whichever is more. The linked page has the evidence and the fix."
-        runbook_url: "http://localhost:8080/ui/workload?cluster=c1&name=ci%2Fjob%2Fb"
 - name: sources that went silent, and one that did not
   interval: 1m
   input_series:

@@ -138,8 +138,8 @@ serviceMonitor: false
 # Create a PrometheusRule with the alerts.
 prometheusRule:
   enabled: false
-  # An aggressor raises an alert if it costs one namespace more seconds a day than this, in request time or in waiting.
-  timeLostThreshold: 600
+  # An aggressor raises an alert if it slows the affected requests or pods down by more than this fraction.
+  slowdownThreshold: 0.25
 
 # The labels by which your Prometheus selects ServiceMonitors and rules, such as {release: kube-prometheus-stack}.
 monitoringLabels: {}

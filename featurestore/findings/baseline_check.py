@@ -16,13 +16,14 @@ import pyarrow.compute as pc
 from msgspec.structs import replace
 
 from featurestore.finding_records import BaselineCheck, Cause, FindingOutcome, FixVerdict, Reference, SideEffect
+from featurestore.findings.fixes import MIN_LOAD, MeasuredValue, judge_fix, write_receipt
 from featurestore.findings.measurements import (
     EXPOSED,
     MIN_WINDOWS,
     UNEXPOSED,
     History,
-    MeasuredValue,
     estimate_mean,
+    measure_circumstances,
     measure_latencies,
     measure_usage,
     select_active,
@@ -43,16 +44,8 @@ from pipeline.workload_names import WorkloadName
 #: Returns whether a scheduling rule keeps a victim and an aggressor apart, or None if that is unknown.
 IsKeptApart = Callable[[str, str], bool | None]
 
-#: In a fixed finding, at most this share of the slowdown remains.
-_FIXED: Final = 1 / 3
-#: In a fixed finding, surely less than this share remains.
-_SURELY_FIXED: Final = 1 / 2
-#: In one that is still there, surely more than this share remains.
-_STILL_THERE: Final = 1 / 4
 #: Without a known rule, the exposure must have ended with at most this probability of a coincidence.
 _MAX_CHANCE: Final = 0.01
-#: Lower loads than this share of the earlier one cannot be compared with it.
-_MIN_LOAD: Final = 0.6
 #: A service became slower if its latency surely rose by this much.
 _SLOWER: Final = 0.1
 
@@ -225,7 +218,7 @@ def _check_latency(
         return _too_early(finding, f"{wording.inactive} for long enough since the earlier scan or the last change.")
     if level is None:
         return _too_early(finding, wording.spared_by_chance)
-    if compared["load"].mean() < math.log(_MIN_LOAD):
+    if compared["load"].mean() < math.log(MIN_LOAD):
         return _too_early(finding, "The victim's load has been too low for a comparison.")
 
     slowdown = finding.slowdown or 0.0
@@ -238,7 +231,12 @@ def _check_latency(
     result = f"the slowdown was {format_change(slowdown)} and is now {format_change(slowdown_now)}"
     if verdict is FixVerdict.TOO_EARLY:
         result = "the measurements are too few or too noisy to decide"
-    return _conclude(finding, verdict, f"{situation}, and {result}.", change)
+    outcome = _conclude(finding, verdict, f"{situation}, and {result}.", change)
+    if verdict is not FixVerdict.FIXED:
+        return outcome
+    after = measure_circumstances(compared, history.rows(finding.subject.aggressor))
+    at = compared["time"].min().to_pydatetime()
+    return replace(outcome, receipt=write_receipt(at, reference.circumstances, after))
 
 
 def _read_since_last_change(
@@ -277,17 +275,3 @@ def _chance_of_no_exposure(finding: Finding, reference: Reference, history: Hist
     meanwhile = aggressor[aggressor["time"].isin(spared["time"])]
     placements = max(meanwhile["pod"].nunique(), 1)
     return (1 - reference.exposed_share) ** placements
-
-
-def judge_fix(slowdown: float, change: MeasuredValue, remaining: MeasuredValue) -> FixVerdict:
-    """Judge an earlier slowdown by the `change` in the log latency, and by the log of the slowdown that remains."""
-    half = math.log1p(_SURELY_FIXED * slowdown)
-    has_fallen = change.value + change.margin < 0
-    has_fallen_enough = math.log1p(slowdown) + change.value < half
-    is_small = remaining.value < math.log1p(_FIXED * slowdown)
-    is_surely_small = remaining.value + remaining.margin < half
-    if has_fallen and has_fallen_enough and is_small and is_surely_small:
-        return FixVerdict.FIXED
-    if remaining.value - remaining.margin > math.log1p(_STILL_THERE * slowdown):
-        return FixVerdict.STILL_THERE
-    return FixVerdict.TOO_EARLY

@@ -8,7 +8,7 @@ is throttled. It is *unexposed* if there is next to none of that, and *quiet* if
 import math
 from collections.abc import Collection, Iterator
 from datetime import timedelta
-from typing import Final, NamedTuple
+from typing import Final
 
 import numpy as np
 import pandas as pd
@@ -18,7 +18,16 @@ from msgspec.structs import asdict, replace
 from scipy import stats
 
 from featurestore.arrow_conversion import to_frame
-from featurestore.finding_records import Contention, ContentionKind, CpuUsage, Latency, Reference, has_idle_cpus
+from featurestore.finding_records import (
+    Circumstances,
+    Contention,
+    ContentionKind,
+    CpuUsage,
+    Latency,
+    Reference,
+    has_idle_cpus,
+)
+from featurestore.findings.fixes import MeasuredValue
 from featurestore.findings.ranking import RESOURCE_NAMES
 from featurestore.findings.records import CpuLimit, Findings, NoisyNeighbour, OtherCause, OvercommittedNode
 from featurestore.schemas import WINDOW_MIN_EFFECT
@@ -53,18 +62,6 @@ _MAX_UNDERREQUESTED: Final = 8
 _MAX_NODE_NAMES: Final = 5
 _SETTINGS: Final = ["cpu_request_cores", "cpu_limit_cores"]
 _PLACE: Final = ["time", "node"]
-
-
-class MeasuredValue(NamedTuple):
-    """A value, and half the width of its 90 % interval."""
-
-    value: float
-    margin: float
-
-    def minus(self, other: "MeasuredValue") -> "MeasuredValue":
-        """Subtract an independent estimate."""
-        margin = float(np.hypot(self.margin, other.margin))
-        return MeasuredValue(self.value - other.value, margin)
 
 
 class History:
@@ -142,7 +139,7 @@ class History:
 
 
 def add_measurements(findings: Findings, windows: pa.Table) -> Findings:
-    """Add CPU usage, latencies, nodes, each finding's contention and reference, and the cost of limits."""
+    """Add CPU usage, latencies, nodes, and each finding's contention and reference."""
     aggressors = {finding.aggressor for finding in findings.findings}
     involved = aggressors | {finding.subject.victim for finding in findings.all_causes}
     crowded = [each.node for each in findings.other_causes if isinstance(each, OvercommittedNode)]
@@ -151,7 +148,6 @@ def add_measurements(findings: Findings, windows: pa.Table) -> Findings:
 
     neighbours = [_measure_neighbour(finding, history) for finding in findings.findings]
     others = [_measure_other_cause(finding, history) for finding in findings.other_causes]
-    others.sort(key=lambda finding: -(finding.latency_cost_s_per_day or 0))
     for finding in others:
         if isinstance(finding, OvercommittedNode):
             involved.update(finding.underrequested)
@@ -215,7 +211,8 @@ def _add_stretch(rows: pd.DataFrame) -> pd.DataFrame:
     """Like `add_logarithms`, for the windows with pressure. See `Reference`."""
     has_pressure = rows["cpu_pressure"].between(0, MAX_RATIO, "right")
     rows = rows[has_pressure & (rows["cpu_cores"] >= MIN_CPU_CORES)]
-    waiting = rows["cpu_pressure"] + rows["io_pressure"].fillna(0)
+    waiting = rows["cpu_full_pressure"].where(rows["cpu_full_pressure"] > 0, rows["cpu_pressure"])
+    waiting += rows["io_pressure"].fillna(0)
     return rows.assign(log_latency=np.log1p(waiting / rows["cpu_cores"]), log_rate=np.log(rows["cpu_cores"]))
 
 
@@ -328,7 +325,7 @@ def _measure_neighbour(finding: NoisyNeighbour, history: History) -> NoisyNeighb
     if busy is None:
         return finding
     rows = history.measure_exposure(finding, busy)
-    finding = replace(finding, reference=_measure_reference(rows, busy))
+    finding = replace(finding, reference=_measure_reference(rows, aggressor, busy))
     return replace(finding, contention=_diagnose(finding, rows, aggressor))
 
 
@@ -341,14 +338,7 @@ def _measure_other_cause(finding: OtherCause, history: History) -> OtherCause:
     if worst is None:
         return finding
     rows = history.measure_exposure(finding, worst)
-    if rows.empty:
-        return finding
-    worst_factor = 1 + (finding.slowdown or 0.0)
-    factor = worst_factor ** rows["exposure"].clip(upper=1)
-    lost_s = rows["latency_sum_s"] @ (1 - 1 / factor)
-    observed_s = rows.groupby("time")["seconds"].max().sum()
-    cost = float(lost_s * 86_400 / observed_s)
-    return replace(finding, reference=_measure_reference(rows, worst), latency_cost_s_per_day=cost)
+    return replace(finding, reference=_measure_reference(rows, history.rows(""), worst))
 
 
 def _fit_load_slope(rows: pd.DataFrame, *covariates: "pd.Series[float]") -> float:
@@ -374,7 +364,23 @@ def select_active(rows: pd.DataFrame, exposed_rate: float) -> pd.DataFrame:
     return rows[rows["log_rate"] >= math.log(EXPOSED * exposed_rate)]
 
 
-def _measure_reference(rows: pd.DataFrame, busy_level: float) -> Reference | None:
+def measure_circumstances(rows: pd.DataFrame, aggressor: pd.DataFrame) -> Circumstances:
+    """Describe some windows of a victim, and those of its aggressor at the same times."""
+    meanwhile = aggressor[aggressor["time"].isin(rows["time"])]
+    settings = {}
+    for role, own in (("victim", rows), ("aggressor", meanwhile)):
+        for request, limit in own[_SETTINGS].dropna(subset="cpu_request_cores").tail(1).fillna(0).to_numpy():
+            settings[f"{role}_request"] = round(float(request), 3)
+            settings[f"{role}_limit"] = round(float(limit), 3)
+    return Circumstances(
+        latency_s=_finite(_divide(rows["latency_sum_s"], rows["requests"])),
+        is_together=not rows[_PLACE].merge(meanwhile[_PLACE]).empty,
+        settings=settings,
+        aggressor_cores=_find_busy_level(meanwhile["cpu_cores"]),
+    )
+
+
+def _measure_reference(rows: pd.DataFrame, aggressor: pd.DataFrame, busy_level: float) -> Reference | None:
     exposed = rows[rows["exposure"] >= EXPOSED]
     if exposed.empty:
         return None
@@ -385,7 +391,13 @@ def _measure_reference(rows: pd.DataFrame, busy_level: float) -> Reference | Non
     active = select_active(rows, latency.request_rate)
     share = exposed["time"].nunique() / active["time"].nunique()
     limit = _finite(_quantile(exposed, "cpu_limit_cores"))
-    return Reference(**asdict(latency), busy_level=busy_level, exposed_share=min(share, 1.0), limit_cores=limit)
+    return Reference(
+        **asdict(latency),
+        busy_level=busy_level,
+        exposed_share=min(share, 1.0),
+        limit_cores=limit,
+        circumstances=measure_circumstances(exposed, aggressor),
+    )
 
 
 def _measure_utilisation(rows: pd.DataFrame) -> float:

@@ -34,7 +34,7 @@ WITH pairs AS (
         sum(requests) FILTER (latency_sum_s IS NOT NULL) AS requests,
         sum(latency_sum_s) FILTER (requests > 0) AS latency_sum_s,
         sum(slow_requests) AS slow_requests, sum(cpu_cores) FILTER (cpu_pressure > 0) AS running,
-        sum(cpu_pressure) AS cpu_wait, sum(io_pressure) AS io_wait,
+        sum(if(cpu_full_pressure > 0, cpu_full_pressure, cpu_pressure)) AS cpu_wait, sum(io_pressure) AS io_wait,
         sum(cpu_cores) AS cpu, sum(network_bytes_per_s) AS network, sum(disk_bytes_per_s) AS disk
     FROM windows
     WHERE cluster = $cluster AND "time" >= $since AND "time" < $until AND workload IN (

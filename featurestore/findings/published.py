@@ -5,7 +5,7 @@ neighbours, whose number grows with the square of the workloads, and which the p
 """
 
 from collections.abc import Mapping
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Final
 
 import msgspec
@@ -15,53 +15,66 @@ import pyarrow.compute as pc
 from msgspec.structs import replace
 
 from featurestore.arrow_conversion import to_frame
+from featurestore.findings.harm import add_harm, select_loss
 from featurestore.findings.pair_plots import PairPlot
 from featurestore.findings.ranking import build_findings
-from featurestore.findings.records import Findings, TimeLost, TrackedFinding
+from featurestore.findings.records import Findings
+from featurestore.hourly_loss import DAY, HOURLY_LOSS, floor_hour
 from featurestore.schemas import describe_usable_share
 from featurestore.snapshot import Snapshot, iter_rows
 from featurestore.verdicts import Signal
+from pipeline.records import Period
 
 NO_PLAN_NOTE: Final = "This model has no plan. Run colocate learn, which makes one or logs why it cannot."
 
-_DAY: Final = pd.Timedelta(days=1)
 #: Two functions count as separated if the model has this much data after their last overlap.
-_SEPARATED_AFTER: Final = 3 * _DAY
-_TABLES: Final = ("pairs", "window_pairs", "workload_assessments", "node_causes", "functions", "baselines", "nodes")
+_SEPARATED_AFTER: Final = 3 * DAY
+_TABLES: Final = ("pairs", "window_pairs", "workload_assessments", "node_causes", "functions", "baselines")
 
 
-def read_findings(snapshot: Snapshot, cluster: str, *, with_neighbours: bool = True) -> Findings:
+def read_findings(
+    snapshot: Snapshot, cluster: str, period: Period | None = None, *, with_neighbours: bool = True
+) -> Findings:
     """Return a cluster's findings with their states and their plan, or with a note if that is missing.
 
-    The field `neighbours` takes a pass over the whole pair table, and may be empty without `with_neighbours`.
+    Args:
+        snapshot: The snapshot.
+        cluster: The cluster's name.
+        period: The period whose loss is reported, in whole hours. By default it is that of `find_recent_period`.
+        with_neighbours: Whether to fill in `neighbours`, which takes a pass over the whole pair table.
     """
-    planned = read_plan(snapshot, cluster)
-    findings = planned or rank_model(snapshot, cluster)
-    if planned and with_neighbours:
-        findings = replace(planned, neighbours=rank_model(snapshot, cluster).neighbours)
-    notes = []
-    if not planned and findings.all_causes:
-        notes.append(NO_PLAN_NOTE)
-    tracked = read_tracked(snapshot, cluster)
-    resolved = {record.subject for record in tracked if record.resolution}
-    if count := sum(finding.subject in resolved for finding in findings.all_causes):
-        notes.append(
-            f"Resolved by now: {count:,} of these findings. Their figures include the time before that."
-            ' To list the states, run colocate sql "FROM findings".'
-        )
-    return replace(findings, tracked=tracked, notes=notes + findings.notes)
+    findings = read_plan(snapshot, cluster)
+    if findings is None:
+        findings = rank_model(snapshot, cluster)
+        if findings.all_causes:
+            findings = replace(findings, notes=[NO_PLAN_NOTE, *findings.notes])
+    elif with_neighbours:
+        findings = replace(findings, neighbours=_build(snapshot, cluster, None).neighbours)
+    period = period or find_recent_period(snapshot, cluster)
+    if period is None:
+        return findings
+    return add_harm(findings, read_loss(snapshot, cluster, period), period)
 
 
-def read_tracked(snapshot: Snapshot, cluster: str) -> list[TrackedFinding]:
-    """Return the states of a cluster's current and recent findings: the open ones first, by descending cost."""
-    rows = iter_rows(_select_cluster(snapshot, "tracked_findings", cluster))
-    return [msgspec.convert(row, TrackedFinding) for row in rows]
+def read_loss(snapshot: Snapshot, cluster: str, period: Period, namespace: str | None = None) -> pa.Table:
+    """Apply `select_loss` to a cluster's hourly loss."""
+    rows = select_loss(snapshot["hourly_loss"], period, namespace)
+    return rows.filter(pc.field("cluster") == cluster).drop_columns(["cluster"])
 
 
-def read_time_lost(snapshot: Snapshot, cluster: str) -> list[TimeLost]:
-    """Return the total time lost in the last 30 days, with one point for each hour that had a fit, oldest first."""
-    rows = iter_rows(_select_cluster(snapshot, "time_lost", cluster))
-    return [TimeLost(**row) for row in rows]
+def find_recent_period(snapshot: Snapshot, cluster: str, length: timedelta = DAY) -> Period | None:
+    """Return the end of a cluster's data, from a full hour on or from its start, or None if it has no data."""
+    loss = snapshot["hourly_loss"].select(["cluster", "hour", "last_seen"]).filter(pc.field("cluster") == cluster)
+    last_harm = pc.max(loss["last_seen"]).as_py()
+    end = find_data_end(snapshot, cluster) or last_harm
+    if end is None:
+        return None
+    start = pc.min(_select_cluster(snapshot, "pairs", cluster)["period_start"]).as_py()
+    first_hour = pc.min(loss["hour"]).as_py()
+    if start is None or (first_hour and first_hour < floor_hour(start)):
+        start = first_hour
+    # An incident can be newer than the model.
+    return Period(max(floor_hour(end - length), start), max(end, last_harm or end))
 
 
 def encode_plan(findings: Findings) -> str:
@@ -102,32 +115,30 @@ def find_data_end(snapshot: Snapshot, cluster: str) -> datetime | None:
     return end
 
 
-def rank_model(snapshot: Snapshot, cluster: str) -> Findings:
-    """Build the findings of a cluster from its model, without measurements and plan."""
+def _build(snapshot: Snapshot, cluster: str, period: Period | None) -> Findings:
     tables = {name: _select_cluster(snapshot, name, cluster) for name in _TABLES}
-    window_metrics = snapshot.learning.get(cluster, {}).get("windows", {})
-    knows_calls = bool(window_metrics.get("calls"))
-    pairs = join_pair_details(tables)
-    findings = build_findings(pairs, _list_workloads(tables), tables["node_causes"], knows_calls=knows_calls)
+    knows_calls = bool(snapshot.learning.get(cluster, {}).get("windows", {}).get("calls"))
+    loss = _select_cluster(snapshot, "hourly_loss", cluster) if period else HOURLY_LOSS.empty_table()
+    pairs = _join_pair_details(tables)
+    return build_findings(
+        pairs, _list_workloads(tables), tables["node_causes"], loss, period, knows_calls=knows_calls
+    )
 
+
+def rank_model(snapshot: Snapshot, cluster: str, length: timedelta = DAY) -> Findings:
+    """Build a cluster's findings for the end of its data, without measurements and plan."""
+    findings = _build(snapshot, cluster, find_recent_period(snapshot, cluster, length))
     notes = list(findings.notes)
     problem, advice = describe_usable_share(snapshot.attribution.get(cluster, {}), below=0.99)
     if problem:
         notes.append(f"{problem.capitalize()}. To raise the share, {advice}.")
-    since = pc.min(tables["pairs"]["period_start"]).as_py()
-    until = find_data_end(snapshot, cluster)
-    nodes = tables["nodes"]["node"].to_pylist()
+    nodes = _select_cluster(snapshot, "nodes", cluster)["node"].to_pylist()
     metrics = _list_latency_metrics(snapshot, cluster)
-    return replace(findings, since=since, until=until, nodes=nodes, notes=notes, latency_metrics=metrics)
+    return replace(findings, nodes=nodes, notes=notes, latency_metrics=metrics)
 
 
-def join_pair_details(tables: Mapping[str, pa.Table]) -> pd.DataFrame:
-    """Return the pairs for `build_findings`, given a model's pairs, window_pairs, functions and baselines.
-
-    For a pair of functions, an activation loses its baseline duration times the slowdown times its exposure to the
-    aggressor, and ``effective_overlaps`` is the sum of these exposures. Two functions that have been separated cost
-    nothing now.
-    """
+def _join_pair_details(tables: Mapping[str, pa.Table]) -> pd.DataFrame:
+    """Return the pairs for `build_findings`, given a model's pairs, window_pairs, functions and baselines."""
     details = to_frame(tables["window_pairs"]).drop(columns="signal", errors="ignore")
     pairs = _for_all_node_types(tables["pairs"])
     pairs = pairs.merge(details, "left", ["victim", "aggressor"])
@@ -140,13 +151,7 @@ def join_pair_details(tables: Mapping[str, pa.Table]) -> pd.DataFrame:
     is_recent = last_met >= last_met.max() - _SEPARATED_AFTER
     share = pairs["activations"] / profiles["activations"]
     share = share.clip(upper=1.0).where(is_recent)
-
-    length = pairs["period_end"] - pairs["period_start"]
-    days = length.dt.total_seconds() / _DAY.total_seconds()
-    baseline_s = profiles["baseline_ms"] / 1000
-    lost_s = baseline_s * pairs["slowdown"] * overlaps
-    daily_cost_s = lost_s / days.where(is_recent & (days > 0))
-    return pairs.fillna({"last_met": last_met, "affected_share": share, "latency_cost_s_per_day": daily_cost_s})
+    return pairs.fillna({"last_met": last_met, "affected_share": share})
 
 
 def _list_workloads(tables: Mapping[str, pa.Table]) -> pd.DataFrame:
@@ -168,14 +173,13 @@ def _list_latency_metrics(snapshot: Snapshot, cluster: str) -> dict[str, str]:
 
 
 def _profile_functions(tables: Mapping[str, pa.Table]) -> pd.DataFrame:
-    """Return the `activations` and the baseline duration `baseline_ms` of each function that ran, indexed by name."""
+    """Return the `activations` of each function that ran, indexed by name."""
     functions = _for_all_node_types(tables["functions"]).set_index("function")
     functions = functions[functions["activations"] > 0]
     baselines = to_frame(tables["baselines"]).groupby("function")
-    fitted = baselines[["baseline_ms", "runs"]].mean().reindex(functions.index)
-    baseline_ms = fitted["baseline_ms"].fillna(functions["p50_ms"])
+    fitted = baselines[["runs"]].mean().reindex(functions.index)
     activations = fitted["runs"].fillna(functions["activations"])  # Like a pair's count, it covers all slices.
-    return functions.assign(baseline_ms=baseline_ms, activations=activations)
+    return functions.assign(activations=activations)
 
 
 def _for_all_node_types(table: pa.Table) -> pd.DataFrame:

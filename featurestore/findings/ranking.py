@@ -10,10 +10,12 @@ from typing import Any, Final
 
 import pandas as pd
 import pyarrow as pa
+import pyarrow.compute as pc
+from msgspec.structs import replace
 
 from featurestore.arrow_conversion import to_records
 from featurestore.finding_records import Cause
-from featurestore.findings.lost_time import account_for_latency, account_for_waiting
+from featurestore.findings.harm import add_harm, measure_severity
 from featurestore.findings.records import (
     CpuLimit,
     Findings,
@@ -29,9 +31,11 @@ from featurestore.findings.records import (
     SlowNode,
     SlowReplica,
 )
+from featurestore.findings.tracking import track_findings
 from featurestore.schemas import NODE_CAUSES, WINDOW_EXPLANATIONS
-from featurestore.verdicts import PRESSURES, PairStatus, Reason, Signal, Verdict
+from featurestore.verdicts import PairStatus, Reason, Signal, Verdict
 from pipeline.objects.workloads import is_batch
+from pipeline.records import Period
 from pipeline.workload_names import WorkloadName
 
 #: Smaller slowdowns on other nodes are not mentioned.
@@ -44,15 +48,6 @@ NO_CALLS_NOTE: Final = (
 
 RESOURCE_NAMES: Final = {"cpu": "CPU", "network": "network", "disk": "disk"}
 
-#: The columns by which the noisy neighbours are ranked.
-_IS_ASCENDING: Final = {
-    "is_weak": True,
-    "is_batch": True,
-    "lost_s_per_day": False,
-    "slowdown": False,
-    "victim": True,
-    "aggressor": True,
-}
 #: The kinds that a short name omits, besides those of batch workloads. Any other might be a function's package.
 _KINDS: Final = (
     "deployment",
@@ -71,16 +66,20 @@ def build_findings(
     pairs: pd.DataFrame,
     workloads: pd.DataFrame,
     node_causes: pa.Table,
+    loss: pa.Table,
+    period: Period | None,
     *,
     knows_calls: bool = False,
     is_reported: Callable[[str], bool] = lambda workload: True,
 ) -> Findings:
-    """Build the findings from an estimator's tables. The period is left empty.
+    """Build the findings from an estimator's tables.
 
     Args:
         pairs: The columns of `WINDOW_ESTIMATES`. The signal is null for pairs of functions.
         workloads: The columns of `WORKLOAD_ASSESSMENTS`.
         node_causes: Rows of `NODE_CAUSES`.
+        loss: All known rows of `HOURLY_LOSS`.
+        period: The period to report, which ends with the data, or None if there is no data.
         knows_calls: Whether any calls between workloads are known.
         is_reported: Selects the workloads that are reported as victims.
     """
@@ -94,34 +93,34 @@ def build_findings(
     other_causes = list(_list_node_causes(node_causes, is_reported))
     other_causes += _list_own_causes(workloads)
     other_causes += _list_shared_causes(pairs)
-    other_causes.sort(key=_order_of_cause)
     notes = []
     if not knows_calls and _may_blame_callee(pairs):
         notes.append(NO_CALLS_NOTE)
-    neighbours = rank_neighbours(pairs)
-    return Findings(
+    found = pairs[_is_finding(pairs)].sort_values(["victim", "aggressor"])
+    findings = Findings(
         workloads=len(workloads),
         assessed=len(workloads) - len(skipped),
-        findings=neighbours,
-        lost_time=account_for_latency(neighbours, workloads),
-        waiting=account_for_waiting(neighbours, workloads),
+        findings=[_describe_neighbour(row) for row in to_records(found)],
         other_causes=other_causes,
         neighbours=_group_neighbours(assessed_pairs),
         not_assessed=_list_not_assessed(skipped),
         notes=notes,
     )
+    if period is not None:
+        victims = [name for name in loss["victim"].unique().to_pylist() if not name or is_reported(name)]
+        loss = loss.filter(pc.is_in(loss["victim"], pa.array(victims, pa.string())))
+        findings = add_harm(findings, loss, period)
+    ordered = sorted(findings.findings, key=_order_of_pair, reverse=True)
+    ranked = [replace(finding, rank=rank) for rank, finding in enumerate(ordered, 1)]
+    findings = replace(findings, findings=ranked, other_causes=sorted(findings.other_causes, key=_order_of_cause))
+    if period is None:
+        return findings
+    return replace(findings, tracked=track_findings(findings, loss, period.until))
 
 
-def rank_neighbours(pairs: pd.DataFrame) -> list[NoisyNeighbour]:
-    """Return the noisy neighbours among the pairs of `build_findings`, in the order of `Findings.findings`."""
-    with_latency = pairs.loc[~pairs["signal"].isin(PRESSURES), "victim"]
-    pairs = pairs[_is_finding(pairs)].copy()
-    # A second of waiting delays a request by about a second, but nobody may be waiting for other work.
-    pairs["is_weak"] = ~pairs["victim"].isin(with_latency)
-    pairs["is_batch"] = pairs["is_weak"] & pairs["victim"].map(is_batch).astype(bool)
-    pairs["lost_s_per_day"] = pairs["latency_cost_s_per_day"].fillna(pairs["wait_s_per_day"])
-    ranked = pairs.sort_values(list(_IS_ASCENDING), ascending=list(_IS_ASCENDING.values()))
-    return [_describe_neighbour(rank, row) for rank, row in enumerate(to_records(ranked), 1)]
+def _order_of_pair(finding: NoisyNeighbour) -> tuple[object, ...]:
+    severity = measure_severity(finding.harm) if finding.harm else ()
+    return severity, not finding.is_from_pressure, finding.slowdown
 
 
 def shorten_names(findings: Findings) -> dict[str, str]:
@@ -134,6 +133,8 @@ def shorten_names(findings: Findings) -> dict[str, str]:
         names |= {finding.subject.aggressor, *finding.victims}
         if isinstance(finding, SharedCause):
             names.add(finding.related)
+    for harm in findings.harms:
+        names |= {harm.victim, harm.aggressor}
     for group in findings.neighbours:
         names |= {group.victim, *group.workloads}
     for account in filter(None, (findings.lost_time, findings.waiting)):
@@ -187,12 +188,12 @@ def _is_finding(pairs: pd.DataFrame) -> "pd.Series[bool]":
     return pairs["verdict"] == Verdict.FOUND
 
 
-def _describe_neighbour(rank: int, row: Mapping[str, Any]) -> NoisyNeighbour:
+def _describe_neighbour(row: Mapping[str, Any]) -> NoisyNeighbour:
     """Copy the columns that a `NoisyNeighbour` has. A null leaves the field's default."""
     fields = {name: row[name] for name in NoisyNeighbour.__struct_fields__ if row.get(name) is not None}
     if fields.get("remote_slowdown", 0.0) < MIN_REMOTE_SLOWDOWN:
         fields["remote_slowdown"] = None
-    return NoisyNeighbour(rank=rank, **fields)
+    return NoisyNeighbour(rank=0, **fields)
 
 
 def _list_node_causes(node_causes: pa.Table, is_reported: Callable[[str], bool]) -> Iterator[OtherCause]:

@@ -18,7 +18,9 @@ from featurestore.finding_records import (
     Cause,
     Contention,
     CpuUsage,
+    Harm,
     Latency,
+    Receipt,
     Reference,
 )
 from featurestore.schemas import WINDOW_MIN_EFFECT
@@ -45,11 +47,13 @@ class _Slowdown(msgspec.Struct, frozen=True, kw_only=True, tag_field="cause"):
 
     Attributes:
         slowdown: The rise in the mean latency. Each record says under which conditions.
-        latency_cost_s_per_day: Extra latency, summed over the victims' requests of one day, if it is known.
+        latency_cost_s_per_day: `request_s` divided by the length of the period in days.
+        request_s: Extra latency in the reported period, summed over the victims' requests, if it is known.
     """
 
     slowdown: float | None
     latency_cost_s_per_day: float | None = None
+    request_s: float | None = None
 
     @property
     def cause(self) -> Cause:
@@ -83,7 +87,8 @@ class NoisyNeighbour(WorkloadFinding, frozen=True, kw_only=True, tag=Cause.NEIGH
         at_least: Whether the aggressor's bursts are too short for the windows, so that the true slowdown is larger.
         low: Lower end of the 90 % interval.
         high: Upper end of the 90 % interval.
-        probability: Probability that the slowdown exceeds the minimum effect.
+        probability: Probability that the slowdown exceeds the minimum effect. A computed share has none.
+        harm: What the victim lost in the reported period, if anything. The slowdown covers the whole history.
         baseline_latency_s: The mean latency of the affected replicas without their noisy neighbours.
         slow_request_increase: Like `slowdown`, for the share of slow requests. None without a histogram.
         affected_share: Share of the victim's requests that ran next to the busy aggressor.
@@ -93,7 +98,8 @@ class NoisyNeighbour(WorkloadFinding, frozen=True, kw_only=True, tag=Cause.NEIGH
             slowdown is the rise in the time that it spends running or waiting. Its clients may see more or less.
         reason: The `Reason` for which the pair was found.
         added_wait: For pressure, the same in seconds of waiting per CPU second.
-        wait_s_per_day: The waiting that the aggressor causes in all pods of the victim, if they report pressure.
+        wait_s: The waiting that the aggressor caused in the period, if the victim reports pressure.
+        wait_s_per_day: The same per day.
         resource: The aggressor's usage that explains the slowdown: ``cpu``, ``network``, ``disk`` or "".
         remote_slowdown: Slowdown of the victim's replicas on other nodes, which moving them does not remove.
         contention: How the aggressor slows the victim down, if the windows show it.
@@ -107,6 +113,7 @@ class NoisyNeighbour(WorkloadFinding, frozen=True, kw_only=True, tag=Cause.NEIGH
     low: float | None = None
     high: float | None = None
     probability: float | None = None
+    harm: Harm | None = None
     baseline_latency_s: float | None = None
     slow_request_increase: float | None = None
     affected_share: float | None = None
@@ -114,6 +121,7 @@ class NoisyNeighbour(WorkloadFinding, frozen=True, kw_only=True, tag=Cause.NEIGH
     signal: str = Signal.LATENCY
     reason: str = ""
     added_wait: float | None = None
+    wait_s: float | None = None
     wait_s_per_day: float | None = None
     resource: str = ""
     remote_slowdown: float | None = None
@@ -225,30 +233,18 @@ Finding = NoisyNeighbour | OtherCause
 
 
 class FindingState(StrEnum):
-    """Whether a finding still needs attention. `featurestore.findings.tracking` decides it."""
+    """What is true of a finding at the end of the data. `featurestore.findings.tracking` decides it."""
 
-    OPEN = "open"
-    RESOLVED = "resolved"
-
-
-class Resolution(StrEnum):
-    """Why a finding is resolved."""
-
+    ACTIVE = "active"
+    QUIET = "quiet"
     FIXED = "fixed"
-    ENDED = "ended"
-    NOT_FOUND = "not_found"
+    APART = "apart"
+    NOT_MEASURED = "not_measured"
 
     @property
-    def explanation(self) -> str:
-        """The meaning in one sentence."""
-        return _RESOLUTIONS[self]
-
-
-_RESOLUTIONS = {
-    Resolution.FIXED: "The latency has fallen, although the cause was active.",
-    Resolution.ENDED: "It has not been observed for three days.",
-    Resolution.NOT_FOUND: "No fit has reported it for a day.",
-}
+    def is_open(self) -> bool:
+        """Whether the harm may be going on."""
+        return self in (FindingState.ACTIVE, FindingState.NOT_MEASURED)
 
 
 class TrackedFinding(msgspec.Struct, frozen=True, kw_only=True):
@@ -256,15 +252,13 @@ class TrackedFinding(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         id: A digest of those four.
-        state: Whether it is open or resolved.
-        first_seen: End of the data of the first fit that reported it.
-        last_seen: The same for the latest such fit. Fits keep reporting a finding after it is resolved.
-        resolved_at: The same for the fit that resolved it, or None while it is open.
-        resolution: Why it is resolved, or None.
-        slowdown: The rise in latency when it was last reported, or None if it rests on pressure.
-        added_wait: In that case, the added seconds of waiting per CPU second.
-        latency_cost_s_per_day: Its cost in request time at that time.
-        wait_s_per_day: The waiting that a noisy neighbour caused then. The two overlap, and must not be added.
+        state: What is true of it now.
+        since: When that state began. All three times are None for a cause whose loss is not measured.
+        first_seen: The first harm in the stored history.
+        last_seen: The last one.
+        needs_action: Whether it belongs in the plan.
+        may_alert: Whether its victim still runs, and it was active when it was last measured.
+        receipt: The proof, if it is fixed or the two run apart.
     """
 
     id: str
@@ -272,34 +266,18 @@ class TrackedFinding(msgspec.Struct, frozen=True, kw_only=True):
     victim: str
     aggressor: str
     node: str
-    state: FindingState = FindingState.OPEN
-    first_seen: datetime
-    last_seen: datetime
-    resolved_at: datetime | None = None
-    resolution: Resolution | None = None
-    added_wait: float | None = None
-    slowdown: float | None = None
-    latency_cost_s_per_day: float | None = None
-    wait_s_per_day: float | None = None
+    state: FindingState = FindingState.ACTIVE
+    since: datetime | None = None
+    first_seen: datetime | None = None
+    last_seen: datetime | None = None
+    needs_action: bool = True
+    may_alert: bool = True
+    receipt: Receipt | None = None
 
     @property
     def subject(self) -> Subject:
         """What identifies this finding."""
         return Subject(self.cause, self.victim, self.aggressor, self.node)
-
-    @property
-    def open_cost_s_per_day(self) -> float:
-        """What it adds to a total of the time lost, which is 0 if it is resolved or its cost is unknown."""
-        if self.state is FindingState.RESOLVED:
-            return 0.0
-        return max(self.latency_cost_s_per_day or 0.0, 0.0)
-
-
-class TimeLost(msgspec.Struct, frozen=True):
-    """The request seconds per day that a cluster's open noisy neighbours cost, as estimated at one time."""
-
-    at: datetime
-    s_per_day: float
 
 
 class Neighbours(msgspec.Struct, frozen=True):
@@ -348,14 +326,16 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
     """Everything that a model says about one cluster.
 
     Attributes:
-        since: Start of the analysed period, or None without data.
+        since: Start of the reported period, or None without data.
         until: End of that period.
         workloads: Number of workloads and functions.
         assessed: Number of those that were assessed as victims.
         coverage: The same for services and requests. Only a scan has it.
         plan: What to do, by descending gain. The action for functions comes last.
         baseline: The answer to ``scan --baseline``.
-        findings: The noisy neighbours, by the latency or waiting that they cost. Victims without latency come last.
+        findings: The noisy neighbours, the most harmful in the period first.
+        harms: What each victim lost to each neighbour in the period, including in incidents, the worst first.
+        gaps: The times of an hour or more in the period that have no data.
         lost_time: The request time that sharing nodes costs, if any is known.
         waiting: The waiting that it causes. This overlaps with `lost_time`, so the two must not be added.
         other_causes: Slowdowns that are no neighbour's fault: those of nodes by their cost, then the largest first.
@@ -368,7 +348,7 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
         breakdown: The answer to ``scan --workload``.
         source: The Prometheus server that a scan read, without credentials.
         nodes: The nodes at the end of the period, if they are known.
-        tracked: The state of each current or recent finding. A scan has no history, and leaves this empty.
+        tracked: The state of each finding at the end of the data.
     """
 
     since: datetime | None = None
@@ -379,6 +359,8 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
     plan: list[Action] = []
     baseline: BaselineCheck | None = None
     findings: list[NoisyNeighbour] = []
+    harms: list[Harm] = []
+    gaps: list[tuple[datetime, datetime]] = []
     lost_time: Account | None = None
     waiting: Account | None = None
     other_causes: list[OtherCause] = []
@@ -394,14 +376,21 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
     tracked: list[TrackedFinding] = []
 
     @property
+    def days(self) -> float:
+        """The length of the period, which converts a loss per day to its total."""
+        if self.since is None or self.until is None:
+            return 1.0
+        return max((self.until - self.since).total_seconds(), 1.0) / 86_400
+
+    @property
     def all_causes(self) -> list[Finding]:
         """The noisy neighbours, followed by the other causes."""
         return [*self.findings, *self.other_causes]
 
     @property
     def resolved_subjects(self) -> set[Subject]:
-        """The findings that `tracked` lists as resolved."""
-        return {record.subject for record in self.tracked if record.resolution}
+        """The findings that need no action, according to `tracked`."""
+        return {record.subject for record in self.tracked if not record.needs_action}
 
     def count_pairs(self, verdict: str) -> int:
         """Return the number of pairs that have a verdict of `Neighbours`."""

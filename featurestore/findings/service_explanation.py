@@ -101,6 +101,11 @@ def _describe_estimate(facts: WindowPairFacts) -> str:
     subject = (
         f"the time that {victim} spends running or waiting" if uses_pressure else f"the mean latency of {victim}"
     )
+    if pair["probability"] is None:
+        return (
+            f"by its usage and CPU weight, {aggressor} raises {subject} by {format_slowdown(pair['slowdown'])}; this"
+            " share of the measured waiting is computed and not tested, so it has no probability"
+        )
     effect = f"the slowdown exceeds {format_percent(WINDOW_MIN_EFFECT)}"
     if facts.details.get("slow_request_increase") is not None:
         effect += " or, if that is better supported, that slow requests rise by a quarter"
@@ -126,7 +131,7 @@ def _describe_observations(facts: WindowPairFacts) -> Iterator[str]:
             f"{victim} served {workload['requests']:,.0f} requests with a mean latency of"
             f" {format_duration(workload['mean_latency_s'])}"
         )
-    if pair["status"] != PairStatus.OBSERVED or pair["probability"] is None:
+    if pair["status"] != PairStatus.OBSERVED or pair["reason"] == Reason.BUSY_EVERYWHERE:
         return
     yield f"a pod counts as busy at the 90th percentile of the usage of {aggressor}"
     if added_wait := details.get("added_wait"):
@@ -139,8 +144,6 @@ def _describe_observations(facts: WindowPairFacts) -> Iterator[str]:
         yield f"the slowdown follows the {resource} usage of {aggressor} most closely"
     if pair["signal"] not in PRESSURES and details.get("affected_share") is not None:
         yield f"{format_percent(details['affected_share'])} of the requests ran next to the busy aggressor"
-    if pair["signal"] not in PRESSURES and (cost := details.get("latency_cost_s_per_day")):
-        yield f"this adds {format_duration(cost)} of waiting per day, summed over all requests"
 
 
 def _describe_other_causes(facts: WindowPairFacts) -> Iterator[str]:
@@ -170,7 +173,7 @@ def _describe_missing_data(facts: WindowPairFacts) -> Iterator[str]:
         yield "the effect of a workload on its own replicas was not estimated"
     elif not pair["activations"]:
         yield "the two did not share a node while both were measured"
-    if pair["status"] != PairStatus.OBSERVED or pair["probability"] is None:
+    if pair["status"] != PairStatus.OBSERVED or pair["reason"] == Reason.BUSY_EVERYWHERE:
         return
     if pair["reason"] in (Reason.LIKELY, Reason.INCONCLUSIVE):
         yield f"more time together would show whether the slowdown exceeds {format_percent(WINDOW_MIN_EFFECT)}"

@@ -1,135 +1,249 @@
-"""Follow the findings from one fit to the next, and decide whether each is open or resolved.
+"""Derive each finding's state from its hourly loss.
 
-A model covers weeks, so it reports a finding long after the fix. The state therefore comes from the check of
-``scan --baseline``, which compares the last day with a *baseline*: the finding when it was last known to be there.
-All times are those of the data, so a collection that has stopped resolves nothing.
+Nothing is latched: every call reads the whole history, so one wrong check is undone by the next hour. Only hours in
+which the victim was measured count towards an improvement, so missing data is never good news.
 """
 
-from collections.abc import Sequence
-from datetime import datetime, timedelta
-from typing import Final, NamedTuple
+import math
+from datetime import datetime
+from typing import Final
 
+import numpy as np
+import pandas as pd
+import pyarrow as pa
+import pyarrow.compute as pc
 from msgspec.structs import replace
 
-from featurestore.finding_records import FixVerdict
-from featurestore.findings.records import (
-    CpuLimit,
-    Finding,
-    Findings,
-    FindingState,
-    NodeFinding,
-    NoisyNeighbour,
-    Resolution,
-    Subject,
-    TrackedFinding,
-)
+from featurestore.arrow_conversion import to_frame
+from featurestore.finding_records import Cause, Circumstances, FixVerdict
+from featurestore.findings.fixes import MIN_LOAD, MeasuredValue, judge_fix, write_receipt
+from featurestore.findings.harm import SEVERE_SLOWDOWN
+from featurestore.findings.records import Findings, FindingState, NodeFinding, NoisyNeighbour, TrackedFinding
+from featurestore.hourly_loss import DAY, HOUR, SETTINGS, SUBJECT, Remainder, floor_hour
 
-#: A fix is checked in this much of the newest data. A finding that fits stop reporting stays open for as long.
-CHECKED_PERIOD: Final = timedelta(days=1)
-#: A cause has ended if it has not occurred for this long, which outlasts a daily job's pause over a weekend.
-ENDED_AFTER: Final = timedelta(days=3)
-#: How long the history of the time lost is kept, and a finding that is no longer reported.
-RETENTION: Final = timedelta(days=30)
-
-
-class Entry(NamedTuple):
-    """What is stored about one finding. The baseline is None if this version cannot read it."""
-
-    record: TrackedFinding
-    baseline: Finding | None
+#: A finding is quiet after more measured hours without harm than this, or twice as many if some were not measured.
+_QUIET_HOURS: Final = 24
+#: It leaves the plan after this many, or after twice its longest earlier pause.
+_PLANNED_HOURS: Final = 72
+#: Without a known change, a fix must hold until the same time of the next day, whatever the daily cycle is.
+_CONFIRMING_HOURS: Final = 23
+#: Two workloads are apart sooner than that if the aggressor was busy elsewhere in this many hours.
+_APART_HOURS: Final = 3
+#: The harm before a fix is measured in this much time.
+_REFERENCE_PERIOD: Final = 7 * DAY
+#: An hour can contradict a finding if these columns reach these shares of their values during the harm.
+_COMPARABLE_SHARES: Final = {"request_rate": MIN_LOAD, "aggressor_cores": 0.7, "node_cores": 0.85}
+#: The margin of a slowdown in standard errors. It is wide because the check is repeated after every fit.
+_Z: Final = 3.0
 
 
-def build_baseline(entries: Sequence[Entry], until: datetime) -> Findings | None:
-    """Return the earlier scan against which to check the data that ends at `until`, or None if none is needed."""
-    measured = [entry.baseline for entry in entries if _has_reference(entry.baseline)]
-    if not measured:
-        return None
-    return Findings(
-        until=until - CHECKED_PERIOD,
-        findings=[finding for finding in measured if isinstance(finding, NoisyNeighbour)],
-        other_causes=[finding for finding in measured if isinstance(finding, CpuLimit)],
+def track_findings(findings: Findings, loss: pa.Table, until: datetime) -> list[TrackedFinding]:
+    """Return the state of each finding at the end of the data, given all stored rows of `HOURLY_LOSS`."""
+    rows = to_frame(loss.filter(pc.field("is_measured").is_valid())).sort_values("hour")
+    rows["request_rate"] = rows["requests"] / rows["pod_s"]
+    by_subject = dict(iter(rows.groupby(SUBJECT)))
+    gaps = loss.filter(pc.field("cause") == Remainder.NO_DATA.value)["hour"].to_pylist()
+    records = []
+    for finding in findings.all_causes:
+        subject = finding.subject
+        record = TrackedFinding(id=subject.id, **subject._asdict())
+        if subject in by_subject:
+            record = _track(record, by_subject[subject], until)
+        elif isinstance(finding, NodeFinding) and finding.periods:
+            record = _track_periods(record, finding.periods, gaps, until)
+        elif isinstance(finding, NoisyNeighbour) and finding.last_met:
+            record = _track_periods(record, [(finding.last_met, finding.last_met)], gaps, until)
+        records.append(record)
+    return records
+
+
+def _track(record: TrackedFinding, rows: pd.DataFrame, until: datetime) -> TrackedFinding:
+    last_day = floor_hour(until - DAY)
+    is_running = bool(rows["hour"].iloc[-1] >= last_day)
+    measured = rows[rows["is_measured"]].reset_index(drop=True)
+    if measured.empty:
+        return replace(
+            record, state=FindingState.NOT_MEASURED, since=_read_time(rows, "hour", 0), may_alert=is_running
+        )
+    if measured["last_seen"].isna().all():
+        # The model can find a slowdown that is too small to show in single hours. Each meeting then counts.
+        is_meeting = measured["slowdown"].notna()
+        is_meeting.iloc[0] |= not is_meeting.any()
+        measured["last_seen"] = measured["hour"].where(is_meeting)
+
+    fix = _find_fix(measured) if record.cause is Cause.NEIGHBOUR else _find_new_limit(measured)
+    separation = _find_separation(measured)
+    harmful = measured.iloc[:fix].dropna(subset="last_seen")
+    last_seen = _read_time(harmful, "last_seen", -1)
+    calm_hours = len(measured) - 1 - harmful.index[-1]
+    elapsed_hours = (measured["hour"].iloc[-1] - harmful["hour"].iloc[-1]) / HOUR
+    quiet_hours = _QUIET_HOURS if calm_hours >= elapsed_hours else 2 * _QUIET_HOURS
+    pauses = np.diff(harmful.index, prepend=harmful.index[0])
+
+    transitions = {
+        FindingState.FIXED: fix is not None,
+        FindingState.APART: separation is not None,
+        FindingState.QUIET: calm_hours >= quiet_hours and last_seen <= last_day,
+        FindingState.ACTIVE: True,
+    }
+    state = next(state for state, applies in transitions.items() if applies)
+    since = last_seen
+    receipt = None
+    if change := fix or separation:
+        since = _read_time(measured, "hour", change)
+        receipt = write_receipt(since, *_compare(measured, change))
+    elif state is FindingState.ACTIVE:
+        returns = np.flatnonzero(pauses > _QUIET_HOURS + 1)
+        since = _read_time(harmful, "last_seen", returns.max(initial=0))
+    record = replace(
+        record,
+        state=state,
+        since=since,
+        first_seen=_read_time(harmful, "last_seen", 0),
+        last_seen=last_seen,
+        needs_action=fix is None and bool(calm_hours <= max(_PLANNED_HOURS, 2 * pauses.max())),
+        may_alert=is_running and state is FindingState.ACTIVE,
+        receipt=receipt,
     )
+    known_until = last_seen if state is FindingState.ACTIVE else _read_time(measured, "hour", -1) + HOUR
+    if known_until <= last_day:
+        return replace(record, state=FindingState.NOT_MEASURED, since=known_until)
+    return record
 
 
-def track_findings(entries: Sequence[Entry], findings: Findings, until: datetime) -> list[Entry]:
-    """Return the entries after a fit, whose `findings` have been compared with the result of `build_baseline`."""
-    verdicts = {}
-    if findings.baseline:
-        for outcome in findings.baseline.outcomes:
-            subject = Subject(outcome.cause, outcome.victim, outcome.aggressor, outcome.node)
-            verdicts[subject] = outcome.verdict
-    reported = {finding.subject: finding for finding in findings.all_causes}
-    known = {entry.record.subject: entry for entry in entries}
-    for subject, finding in reported.items():
-        record = TrackedFinding(id=subject.id, **subject._asdict(), first_seen=until, last_seen=until)
-        known.setdefault(subject, Entry(record, finding))
-
-    updated = []
-    for subject, entry in known.items():
-        if subject in reported or until - entry.record.last_seen <= RETENTION:
-            updated.append(_update(entry, reported.get(subject), verdicts.get(subject), until))
-    return updated
+def _track_periods(
+    record: TrackedFinding, periods: list[tuple[datetime, datetime]], gaps: list[datetime], until: datetime
+) -> TrackedFinding:
+    """Track a finding that has no row for each hour, by the periods in which it occurred."""
+    start, end = periods[-1]
+    record = replace(record, first_seen=periods[0][0], last_seen=end)
+    if until - end <= DAY:
+        return replace(record, since=start)
+    calm_hours = (until - end) / HOUR - sum(hour >= end for hour in gaps)
+    state = FindingState.QUIET if calm_hours > _QUIET_HOURS else FindingState.NOT_MEASURED
+    return replace(record, state=state, since=end, needs_action=calm_hours <= _PLANNED_HOURS, may_alert=False)
 
 
-def list_resolved(entries: Sequence[Entry], until: datetime, findings: Findings) -> list[TrackedFinding]:
-    """Return those of the `entries` that `track_findings` leaves resolved although the fit reports them."""
-    known = {entry.record.subject for entry in entries}
-    repeated = known & {finding.subject for finding in findings.all_causes}
-    records = [entry.record for entry in track_findings(entries, findings, until)]
-    return [record for record in records if record.resolution and record.subject in repeated]
+def _read_time(rows: pd.DataFrame, column: str, position: int) -> datetime:
+    at: datetime = rows[column].iloc[position].to_pydatetime()
+    return at
 
 
-def _update(entry: Entry, finding: Finding | None, verdict: FixVerdict | None, until: datetime) -> Entry:
-    record, baseline = entry
-    resolution = _find_resolution(record, finding, verdict, until)
-    if resolution:
-        resolved_at = record.resolved_at or until
-        record = replace(record, state=FindingState.RESOLVED, resolution=resolution, resolved_at=resolved_at)
-    else:
-        record = replace(record, state=FindingState.OPEN, resolution=None, resolved_at=None)
-    if finding is None:
-        return Entry(record, baseline)
+def _find_fix(hours: pd.DataFrame) -> int | None:
+    """Return the position of the first hour after a fix, if the busy aggressor has done little harm since then."""
+    exposed = hours.dropna(subset="slowdown")
+    harmful = exposed.dropna(subset="last_seen")
+    if harmful.empty:
+        return None
+    weight = _weigh(exposed)
+    harm = (weight * exposed["slowdown"].clip(lower=1e-9))[harmful.index]
+    # Weights by the harm keep a long time with a small remaining slowdown from hiding the earlier size.
+    half = min(np.average(harmful["slowdown"], weights=harm) / 2, 2 * SEVERE_SLOWDOWN)
+    # The cumulative sum peaks where the slowdown falls below half (Page, Biometrika 41 (1954) 100).
+    last_harm = exposed.index[(weight * (exposed["slowdown"] - half)).cumsum().argmax()]
+    is_relapse = exposed["slowdown"] - _Z * exposed["slowdown_error"] > half / 2
+    is_relapse &= exposed["slowdown"] > half
+    last_harm = max(last_harm, harmful.index[0], *exposed.index[is_relapse][-1:])
 
-    is_confirmed = resolution is None and verdict is FixVerdict.STILL_THERE
-    if _has_reference(finding) and (is_confirmed or not _has_reference(baseline)):
-        baseline = finding
-    cost = finding.latency_cost_s_per_day
-    record = replace(record, last_seen=until, slowdown=finding.slowdown, latency_cost_s_per_day=cost)
-    if isinstance(finding, NoisyNeighbour):
-        record = replace(record, wait_s_per_day=finding.wait_s_per_day, added_wait=finding.added_wait)
-        if finding.is_from_pressure:
-            record = replace(record, slowdown=None)
-    return Entry(record, baseline)
+    before = _select_reference(exposed.loc[:last_harm])
+    after = _select_comparable(exposed.loc[last_harm + 1 :], before, _COMPARABLE_SHARES)
+    if after.empty:
+        return None
+    change = _find_new_settings(hours, last_harm)
+    old = _estimate_log_slowdown(before)
+    new = _estimate_log_slowdown(after)
+    if change is None:
+        held_hours = (after["hour"].iloc[-1] - before["hour"].iloc[-1]) / HOUR
+        has_held = hours["hour"].iloc[-1] - before["hour"].iloc[-1] >= _CONFIRMING_HOURS * HOUR
+        # A daily run must have been seen to its end, and a slowdown that comes and goes needs a longer calm.
+        is_harm = exposed["slowdown"].loc[:last_harm] > half
+        needed = 2 * _count_longest_run(~is_harm[is_harm.cummax()].loc[before.index[0] :])
+        is_confirmed = has_held and held_hours >= _CONFIRMING_HOURS / 2 and len(after) > needed
+        if not is_confirmed or math.expm1(new.value) >= SEVERE_SLOWDOWN:
+            return None
+    if old.value <= 0 or judge_fix(math.expm1(old.value), new.minus(old), new) is not FixVerdict.FIXED:
+        return None
+    return change or int(after.index[0])
 
 
-def _find_resolution(
-    record: TrackedFinding, finding: Finding | None, verdict: FixVerdict | None, until: datetime
-) -> Resolution | None:
-    """Return why a finding is resolved, or None if it is open. `finding` is None if the fit did not report it."""
-    if verdict is FixVerdict.FIXED:
-        return Resolution.FIXED
-    if finding is None:
-        if record.resolution is None and until - record.last_seen > CHECKED_PERIOD:
-            return Resolution.NOT_FOUND
-        return record.resolution
-    if record.resolution is Resolution.FIXED and record.resolved_at:
-        checks_only_later_data = until - record.resolved_at >= CHECKED_PERIOD
-        is_back = checks_only_later_data and verdict is FixVerdict.STILL_THERE
-        if not is_back:
-            return Resolution.FIXED
-    last_occurrence = _find_last_occurrence(finding)
-    if last_occurrence and until - last_occurrence > ENDED_AFTER:
-        return Resolution.ENDED
+def _find_new_limit(hours: pd.DataFrame) -> int | None:
+    """Return the position of the first hour with a new CPU limit, if that has since carried as high a load."""
+    harmful = hours.dropna(subset="last_seen")
+    change = _find_new_settings(hours, harmful.index[-1])
+    if change is None or _select_comparable(hours.iloc[change:-1], harmful, {"request_rate": 0.9}).empty:
+        return None
+    return change
+
+
+def _find_new_settings(hours: pd.DataFrame, last_harm: int) -> int | None:
+    """Return the first position after the last harm whose CPU settings differ from those before that hour."""
+    settings = hours[SETTINGS].ffill().to_numpy()
+    differences = np.abs(settings[last_harm + 1 :] - settings[max(last_harm - 1, 0)])
+    changed = np.flatnonzero(np.any(differences > 0, axis=1))
+    return int(last_harm + 1 + changed[0]) if len(changed) else None
+
+
+def _find_separation(hours: pd.DataFrame) -> int | None:
+    """Return the position of the first hour apart, if the aggressor has missed the victim for longer than ever."""
+    together = hours.index[hours["is_together"]]
+    if together.empty:
+        return None
+    busy = hours[hours["is_busy"]]
+    elsewhere = busy.loc[together[-1] + 1 :]
+    earlier_misses = _count_longest_run(~busy.loc[together[0] : together[-1], "is_together"])
+    has_lasted = len(elsewhere) >= _APART_HOURS or hours.index[-1] - together[-1] >= _CONFIRMING_HOURS
+    if has_lasted and len(elsewhere) > 2 * earlier_misses:
+        return int(elsewhere.index[0])
     return None
 
 
-def _has_reference(finding: Finding | None) -> bool:
-    return isinstance(finding, NoisyNeighbour | CpuLimit) and finding.reference is not None
+def _count_longest_run(flags: "pd.Series[bool]") -> int:
+    breaks = np.flatnonzero(np.concatenate([[True], ~flags, [True]]))
+    return int(np.diff(breaks).max()) - 1
 
 
-def _find_last_occurrence(finding: Finding) -> datetime | None:
-    if isinstance(finding, NoisyNeighbour):
-        return finding.last_met
-    if isinstance(finding, NodeFinding):
-        return max((end for _, end in finding.periods), default=None)
-    return None
+def _select_reference(hours: pd.DataFrame) -> pd.DataFrame:
+    return hours[hours["hour"].gt(hours["hour"].max() - _REFERENCE_PERIOD)]
+
+
+def _select_comparable(hours: pd.DataFrame, before: pd.DataFrame, shares: dict[str, float]) -> pd.DataFrame:
+    usual = before.dropna(subset="last_seen")[list(shares)].dropna(axis=1, how="all").median()
+    is_lower = hours[usual.index] < usual * pd.Series(shares)[usual.index]
+    return hours[~is_lower.any(axis=1)]
+
+
+def _weigh(hours: pd.DataFrame) -> "pd.Series[float]":
+    return hours["affected_pod_s"].fillna(hours["affected_requests"])
+
+
+def _estimate_log_slowdown(hours: pd.DataFrame) -> MeasuredValue:
+    """Average the hours. The error is that of their measurements or, if it is larger, that of their scatter."""
+    weight = _weigh(hours).to_numpy() / _weigh(hours).sum()
+    slowdown = hours["slowdown"].to_numpy()
+    mean = weight @ slowdown
+    measured = np.linalg.norm(weight * hours["slowdown_error"].to_numpy())
+    scatter = np.linalg.norm(weight * (slowdown - mean))
+    factor = 1 + max(mean, 0.0)
+    return MeasuredValue(math.log(factor), float(_Z * max(measured, scatter) / factor))
+
+
+def _compare(hours: pd.DataFrame, change: int) -> tuple[Circumstances, Circumstances]:
+    """Describe the last harmful hours before a change, and the first week after it."""
+    harmful = _select_reference(hours.iloc[:change].dropna(subset="last_seen"))
+    later = hours.iloc[change : change + _REFERENCE_PERIOD // HOUR]
+    # The last harmful hour may already end with the new settings.
+    return _describe(harmful, harmful.tail(2)), _describe(later, later)
+
+
+def _describe(hours: pd.DataFrame, for_settings: pd.DataFrame) -> Circumstances:
+    latency_s, requests = hours[["affected_latency_s", "affected_requests"]].sum()
+    if not requests:
+        latency_s, requests = hours[["latency_s", "requests"]].sum()
+    cores = hours["aggressor_cores"].dropna()
+    settings = for_settings[SETTINGS].bfill().head(1).max().dropna()
+    return Circumstances(
+        latency_s=latency_s / requests if requests else None,
+        is_together=bool(hours["is_together"].any()),
+        settings={str(name): float(value) for name, value in settings.items()},
+        aggressor_cores=float(cores.mean()) if len(cores) else None,
+    )

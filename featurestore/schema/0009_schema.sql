@@ -78,7 +78,7 @@ CREATE TABLE windows (               -- one row per pod and window; NULL means m
     throttled_ratio DOUBLE, cpu_pressure DOUBLE, memory_pressure DOUBLE,
     cpu_request_cores DOUBLE, cpu_limit_cores DOUBLE, node_cpu_cores DOUBLE, node_steal_ratio DOUBLE,
     collected TIMESTAMPTZ NOT NULL,                                  -- when the row was inserted or last changed
-    io_pressure DOUBLE, node_busy_ratio DOUBLE
+    io_pressure DOUBLE, node_busy_ratio DOUBLE, cpu_full_pressure DOUBLE
 );
 
 CREATE TABLE workloads (             -- top owners of pods, named namespace/kind/name
@@ -240,24 +240,21 @@ CREATE TABLE interference_profiles ( -- see INTERFERENCE_PROFILES in featurestor
 
 CREATE TABLE window_pairs (          -- featurestore/schemas.py describes the columns
     model VARCHAR NOT NULL, cluster VARCHAR NOT NULL, victim VARCHAR NOT NULL, aggressor VARCHAR NOT NULL,
-    signal VARCHAR, resource VARCHAR, shared_minutes DOUBLE, affected_share DOUBLE, latency_cost_s_per_day DOUBLE,
+    signal VARCHAR, resource VARCHAR, shared_minutes DOUBLE, affected_share DOUBLE, busy_usage DOUBLE,
     remote_slowdown DOUBLE, baseline_latency_s DOUBLE, slow_request_increase DOUBLE, at_least BOOLEAN,
-    last_met TIMESTAMPTZ, added_wait DOUBLE, wait_s_per_day DOUBLE
+    last_met TIMESTAMPTZ, added_wait DOUBLE
 );
 
 CREATE TABLE node_causes (           -- featurestore/schemas.py describes the columns
     model VARCHAR NOT NULL, cluster VARCHAR NOT NULL, cause VARCHAR NOT NULL, node VARCHAR NOT NULL,
-    victims VARCHAR[], slowdown DOUBLE, latency_cost_s_per_day DOUBLE, periods DOUBLE[][], detail VARCHAR
+    victims VARCHAR[], slowdown DOUBLE, periods DOUBLE[][], detail VARCHAR
 );
 
 CREATE TABLE workload_assessments (  -- featurestore/schemas.py describes the columns
     model VARCHAR NOT NULL, cluster VARCHAR NOT NULL, workload VARCHAR NOT NULL,
     signal VARCHAR, assessed BOOLEAN NOT NULL, reason VARCHAR, replicas BIGINT,
     requests DOUBLE, mean_latency_s DOUBLE, window_s DOUBLE,
-    cpu_limit_slowdown DOUBLE, own_load_slowdown DOUBLE, shared_backend_slowdown DOUBLE,
-    latency_crowding_s_per_day DOUBLE, latency_unexplained_s_per_day DOUBLE,
-    wait_crowding_s_per_day DOUBLE, wait_unexplained_s_per_day DOUBLE, wait_cpu_limit_s_per_day DOUBLE,
-    wait_own_threads_s_per_day DOUBLE, wait_memory_s_per_day DOUBLE
+    cpu_limit_slowdown DOUBLE, own_load_slowdown DOUBLE, shared_backend_slowdown DOUBLE
 );
 
 CREATE TABLE pair_plots (            -- plot data of the top findings, as the JSON of PairPlot
@@ -277,17 +274,28 @@ CREATE TABLE plans (                 -- a model's measured findings and their pl
     model VARCHAR NOT NULL, cluster VARCHAR NOT NULL, document VARCHAR NOT NULL
 );
 
-CREATE TABLE tracked_findings (      -- TrackedFinding in featurestore/findings/records.py describes the columns
-    cluster VARCHAR NOT NULL, id VARCHAR NOT NULL,
+CREATE TABLE findings (              -- a copy of the latest plan's findings for SQL; see docs/how-to/query.md
+    cluster VARCHAR NOT NULL, id VARCHAR NOT NULL, rank BIGINT,
     cause VARCHAR NOT NULL, victim VARCHAR NOT NULL, aggressor VARCHAR NOT NULL, node VARCHAR NOT NULL,
-    state VARCHAR NOT NULL, first_seen TIMESTAMPTZ NOT NULL, last_seen TIMESTAMPTZ NOT NULL,
-    resolved_at TIMESTAMPTZ, resolution VARCHAR, slowdown DOUBLE, latency_cost_s_per_day DOUBLE,
-    baseline VARCHAR NOT NULL,                                       -- JSON of the finding before any fix
-    wait_s_per_day DOUBLE, added_wait DOUBLE
+    state VARCHAR NOT NULL, since TIMESTAMPTZ, first_seen TIMESTAMPTZ, last_seen TIMESTAMPTZ,
+    slowdown DOUBLE, added_wait DOUBLE, time_lost_s DOUBLE, wait_s DOUBLE,
+    time_lost_s_per_day DOUBLE, wait_s_per_day DOUBLE, receipt VARCHAR
 );
 
-CREATE TABLE time_lost (             -- what the open noisy neighbours cost; at most one row per hour
-    cluster VARCHAR NOT NULL, "at" TIMESTAMPTZ NOT NULL, s_per_day DOUBLE NOT NULL
+CREATE TABLE hourly_loss (           -- featurestore/hourly_loss.py describes the columns
+    cluster VARCHAR NOT NULL, hour TIMESTAMPTZ NOT NULL, source VARCHAR NOT NULL,
+    cause VARCHAR NOT NULL, victim VARCHAR NOT NULL, aggressor VARCHAR NOT NULL, node VARCHAR NOT NULL,
+    resource VARCHAR NOT NULL, last_seen TIMESTAMPTZ,
+    request_s DOUBLE, wait_s DOUBLE, errors DOUBLE, kills DOUBLE, evictions DOUBLE, restarts DOUBLE,
+    requests DOUBLE, latency_s DOUBLE, affected_requests DOUBLE, affected_latency_s DOUBLE, usual_latency_s DOUBLE,
+    pod_s DOUBLE, affected_pod_s DOUBLE, affected_wait_s DOUBLE, usual_wait_s DOUBLE,
+    is_measured BOOLEAN, is_together BOOLEAN, is_busy BOOLEAN, slowdown DOUBLE, slowdown_error DOUBLE,
+    node_cores DOUBLE, aggressor_cores DOUBLE,
+    victim_request DOUBLE, victim_limit DOUBLE, aggressor_request DOUBLE, aggressor_limit DOUBLE
+);
+
+CREATE TABLE measured_slices (       -- the slices whose loss is stored, and the JSON of each victim's causes then
+    cluster VARCHAR NOT NULL, fingerprint VARCHAR NOT NULL, causes VARCHAR NOT NULL
 );
 
 -- Decisions and trials

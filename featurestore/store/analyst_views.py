@@ -14,17 +14,18 @@ from duckdb import DuckDBPyConnection
 
 from featurestore.store import queries, training_data
 from featurestore.store.database import Store
+from featurestore.store.loss_queries import COUNTED_ONCE
 from pipeline.records import Period
 
 _OF_ACTIVE_MODEL: Final = "SEMI JOIN (FROM models WHERE active) AS m USING (model, cluster)"
 
 #: The query of each view.
 VIEWS: Final[Mapping[str, str]] = {
-    "findings": """
-        SELECT cluster, id, cause, victim, aggressor, node, state, slowdown, added_wait,
-            latency_cost_s_per_day AS time_lost_s_per_day, wait_s_per_day,
-            first_seen, last_seen, resolved_at, resolution
-        FROM tracked_findings ORDER BY cluster, state, time_lost_s_per_day DESC NULLS LAST, id
+    "findings": "FROM findings ORDER BY cluster, rank NULLS LAST, id",
+    "hourly_loss": f"""
+        SELECT cluster, hour, cause, victim, aggressor, node, resource,
+            request_s, wait_s, errors, kills, evictions, restarts
+        FROM ({COUNTED_ONCE})
     """,
     "pairs": f"""
         SELECT cluster, victim, aggressor, verdict, reason, slowdown, low, high, probability,

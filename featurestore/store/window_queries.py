@@ -1,11 +1,13 @@
 """Choose the period of latency and usage windows to train on, and read its rows."""
 
+from collections.abc import Collection
 from datetime import UTC, datetime, timedelta
 from functools import partial
 
 import pyarrow as pa
 from duckdb import DuckDBPyConnection
 
+from featurestore.arrow_conversion import encode_strings
 from featurestore.store import training_data
 from featurestore.store.database import Store
 from featurestore.store.queries import query_arrow
@@ -86,3 +88,19 @@ def read_windows(store: Store, cluster: str, period: Period) -> pa.Table:
     slices = store.read(lambda con: training_data.split_period(con, "windows", cluster, period))
     tables = training_data.read_and_compact(store, (partial(read_slice, part=part) for part in slices))
     return pa.concat_tables(tables).unify_dictionaries()
+
+
+def count_windows(con: DuckDBPyConnection, cluster: str, period: Period) -> int:
+    """Count the windows that start in a period."""
+    [(count,)] = con.execute(f"SELECT count(*) {_IN_PERIOD}", [cluster, period.since, period.until]).fetchall()
+    return int(count)
+
+
+def read_workloads(con: DuckDBPyConnection, cluster: str, period: Period, workloads: Collection[str]) -> pa.Table:
+    """Read the windows of some workloads. Rows without a workload hold the CPU usage of all others on each node."""
+    query = f"""
+        SELECT {_COLUMNS} {_IN_PERIOD} AND workload IN (SELECT unnest(?)) UNION ALL BY NAME
+        SELECT "time", seconds, node, sum(cpu_cores) AS cpu_cores {_IN_PERIOD} AND workload NOT IN (SELECT unnest(?))
+        GROUP BY ALL
+    """
+    return encode_strings(query_arrow(con, query, 2 * [cluster, period.since, period.until, list(workloads)]))

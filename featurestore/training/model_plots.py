@@ -1,48 +1,45 @@
 """Save the plots of a model's findings with it, so that a server can show them without the database."""
 
-from functools import partial
+from collections.abc import Sequence
 
 import msgspec
 import pyarrow as pa
-from duckdb import DuckDBPyConnection
 
 from featurestore.findings.plot_queries import MAX_FUNCTION_PLOTS, MAX_PLOTS, build_plots
-from featurestore.findings.published import join_pair_details
-from featurestore.findings.ranking import rank_neighbours
+from featurestore.findings.published import list_functions, read_plots
+from featurestore.findings.records import Findings, NoisyNeighbour
+from featurestore.hourly_loss import RETENTION
 from featurestore.registry import models
-from featurestore.registry.models import Model
-from featurestore.snapshot import iter_rows
+from featurestore.snapshot import Snapshot
 from featurestore.store.database import Store
-from featurestore.store.queries import query_arrow
-from featurestore.verdicts import Verdict
 from pipeline.records import Period
 
+_LATEST_PLOTS = "SELECT victim, aggressor, arg_max(document, model) FROM pair_plots WHERE cluster = ? GROUP BY ALL"
 
-def save_plots(store: Store, model: Model) -> None:
-    """Compute the plots of a saved model's top findings, and add them to the model as the table ``pair_plots``."""
-    if model.period_start is None or model.period_end is None:
+
+def save_plots(store: Store, snapshot: Snapshot, cluster: str, findings: Findings) -> None:
+    """Add the plots of the top findings to the active model, unless it has some.
+
+    A plot shows the reported period. A finding that did no harm in it keeps its last plot.
+    """
+    if findings.since is None or findings.until is None or read_plots(snapshot, cluster):
         return
-    tables = store.read(partial(_read_finding_tables, model=model))
-    from_windows = {(row["victim"], row["aggressor"]) for row in iter_rows(tables["pairs"]) if row["signal"]}
-    findings = rank_neighbours(join_pair_details(tables))[:MAX_PLOTS]
-    workloads = [finding for finding in findings if (finding.victim, finding.aggressor) in from_windows]
-    functions = [finding for finding in findings if (finding.victim, finding.aggressor) not in from_windows]
+    functions = list_functions(snapshot, cluster)
+    top = findings.findings[:MAX_PLOTS]
+    earlier = store.read(lambda con: con.execute(_LATEST_PLOTS, [cluster]).fetchall())
+    documents = {(victim, aggressor): document for victim, aggressor, document in earlier}
 
-    plots = build_plots(
-        store, model.cluster, Period(model.period_start, model.period_end), workloads, functions[:MAX_FUNCTION_PLOTS]
-    )
-    rows = [
-        {"victim": victim, "aggressor": aggressor, "document": msgspec.json.encode(plot).decode()}
-        for (victim, aggressor), plot in plots.items()
-    ]
+    def draw(selected: Sequence[NoisyNeighbour], period: Period) -> None:
+        of_services = [finding for finding in selected if finding.victim not in functions]
+        of_functions = [finding for finding in selected if finding.victim in functions]
+        plots = build_plots(store, cluster, period, of_services, of_functions[:MAX_FUNCTION_PLOTS])
+        documents.update({pair: msgspec.json.encode(plot).decode() for pair, plot in plots.items()})
+
+    draw([finding for finding in top if finding.harm], Period(findings.since, findings.until))
+    missing = [each for each in top if not each.harm and (each.victim, each.aggressor) not in documents]
+    draw(missing, Period(findings.until - RETENTION, findings.until))
+    pairs = {(finding.victim, finding.aggressor) for finding in top} & documents.keys()
+    rows = [{"victim": pair[0], "aggressor": pair[1], "document": documents[pair]} for pair in sorted(pairs)]
     if rows:
-        table = pa.Table.from_pylist(rows)
-        store.write(lambda con: models.insert_tables(con, model.cluster, model.model, {"pair_plots": table}))
-
-
-def _read_finding_tables(con: DuckDBPyConnection, model: Model) -> dict[str, pa.Table]:
-    query = "SELECT * FROM pairs WHERE cluster = ? AND model = ? AND verdict = ?"
-    return {
-        "pairs": query_arrow(con, query, [model.cluster, model.model, Verdict.FOUND.value]),
-        **{name: models.read_table(con, model, name) for name in ("window_pairs", "functions", "baselines")},
-    }
+        tables = {"pair_plots": pa.Table.from_pylist(rows)}
+        store.write(lambda con: models.insert_tables(con, cluster, snapshot.models[cluster], tables))

@@ -24,7 +24,7 @@ from featurestore.training.config import TrainingConfig
 from featurestore.training.engines.base import Engine, Progress, SliceSummary, TrainingResult, no_progress
 from featurestore.training.engines.slice_pooling import Declarations, build_model
 from featurestore.training.function_training import train_functions
-from featurestore.training.model_plots import save_plots
+from featurestore.training.loss_update import update_loss
 from featurestore.training.report import TrainingReport, build_report
 from featurestore.training.window_training import WINDOWS_METRIC
 from pipeline.records import Period
@@ -100,8 +100,8 @@ class Trainer:
             metrics=result.metrics,
         )
         self._save(result, model, held_back, finished)
-        if result.changed:
-            save_plots(self.store, model)
+        if active := self.store.read(lambda con: models.get_active_model(con, self.cluster)):
+            update_loss(self.store, active)
         self.before_publishing(finished)
         snapshot = publish_snapshot(self.store, self.config.snapshot_path, finished)
         current_model = model if result.changed else previous or model

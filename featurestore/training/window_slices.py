@@ -21,8 +21,8 @@ from featurestore.store import window_queries
 from featurestore.store.database import Store
 from featurestore.windows.analysis import fit_slice
 from featurestore.windows.pooling.evidence import KEY
-from featurestore.windows.pooling.outdated_evidence import find_suspects
 from featurestore.windows.pooling.slices import SliceEstimates, join_evidence
+from featurestore.windows.pooling.suspects import find_suspects
 
 #: Applies a picklable function to the windows of each slice and yields the results in order, like the built-in `map`.
 MapSlices: TypeAlias = Callable[

@@ -20,18 +20,16 @@ from featurestore.windows.breakdown import Question, explain_latency
 from featurestore.windows.cluster_fit import fit_cluster
 from featurestore.windows.panel.panel import build_panel
 from featurestore.windows.pooling.latency_evidence import pool_latency
-from featurestore.windows.pooling.outdated_evidence import drop_outdated_latency, drop_outdated_waiting
-from featurestore.windows.pooling.pair_table import add_costs, add_losses, judge_pairs
+from featurestore.windows.pooling.pair_table import add_details, judge_pairs
 from featurestore.windows.pooling.slices import (
     SliceEstimates,
     join_evidence,
-    measure_observed_s,
     pool_node_causes,
     pool_workloads,
     summarize_slice,
 )
 from featurestore.windows.pooling.waiting_evidence import pool_waiting
-from featurestore.windows.types import RESOURCES, WindowOptions
+from featurestore.windows.types import WindowOptions
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,12 +40,14 @@ class WindowAnalysis:
         pairs: The estimate for each pair that shared a node (`WINDOW_ESTIMATES`).
         workload_assessments: One row per workload (`WORKLOAD_ASSESSMENTS`).
         node_causes: Slow nodes, overcommitted nodes and slow replicas (`NODE_CAUSES`).
+        slices: The slices of the period, from which `featurestore.loss` measures the loss.
         breakdown: The answer to the question, or None if there was none or its workload has no latency in the period.
     """
 
     pairs: pa.Table
     workload_assessments: pa.Table
     node_causes: pa.Table
+    slices: Sequence[SliceEstimates] = ()
     breakdown: Breakdown | None = None
 
 
@@ -99,7 +99,7 @@ def pool_slices(
     calls: Iterable[tuple[str, str]] = (),
     options: WindowOptions | None = None,
     *,
-    earlier: Sequence[SliceEstimates] | None = None,
+    earlier: Sequence[SliceEstimates] = (),
 ) -> WindowAnalysis:
     """Combine the slices of a period into the result of `analyze_windows`.
 
@@ -107,8 +107,7 @@ def pool_slices(
         slices: The slices of the period, in time order.
         calls: See `analyze_windows`.
         options: Hyperparameters.
-        earlier: Evidence from before the period. If this is given, the result describes the present
-            instead of the period: it includes earlier findings, but no evidence that newer slices contradict.
+        earlier: Evidence from before the period, whose findings are kept.
     """
     if not slices:
         return WindowAnalysis(
@@ -117,43 +116,34 @@ def pool_slices(
     workloads = pool_workloads(slices)
     workloads["assessed"] = workloads["reason"] == ""
     workloads["mean_latency_s"] = workloads["latency_sum_s"] / workloads["requests"]
-    observed_s = measure_observed_s(slices).sum()
+    assessments = from_frame(workloads.reset_index(), WORKLOAD_ASSESSMENTS)
     node_causes = pool_node_causes(slices)
     current = [table for part in slices for table in (part.latency, part.waiting) if len(table)]
-    evidence = join_evidence([*slices, *map(_without_costs, earlier or ())])
+    evidence = join_evidence([*slices, *map(_without_work, earlier)])
     if evidence.latency.empty and evidence.waiting.empty:
-        assessments = _to_assessments(add_losses(workloads, None, observed_s))
-        return WindowAnalysis(WINDOW_ESTIMATES.empty_table(), assessments, node_causes)
+        return WindowAnalysis(WINDOW_ESTIMATES.empty_table(), assessments, node_causes, slices)
 
-    if earlier is not None:
-        evidence = evidence.map_evidence(drop_outdated_latency, drop_outdated_waiting)
     window_s = workloads["window_s"].min()
     with single_threaded_blas():
         pooled = evidence.map_evidence(pool_latency, pool_waiting)
         pairs = judge_pairs(pooled.latency, pooled.waiting, calls, window_s, options or WindowOptions())
-    pairs = add_costs(pairs, workloads, observed_s)
-    assessments = _to_assessments(add_losses(workloads, pairs, observed_s))
+    pairs = add_details(pairs, workloads)
     pairs = _keep_past_findings(pairs, current)
     pairs["activations"] = pairs["shared_windows"]
     pairs["last_met"] = pd.to_datetime(pairs["last_met"], unit="s", utc=True)
-    return WindowAnalysis(from_frame(pairs, WINDOW_ESTIMATES), assessments, node_causes)
+    return WindowAnalysis(from_frame(pairs, WINDOW_ESTIMATES), assessments, node_causes, slices)
 
 
-def _without_costs(part: SliceEstimates) -> SliceEstimates:
-    no_exposure = {f"exposed_s_{resource}": 0.0 for resource in RESOURCES}
-    latency = part.latency.assign(affected_work=0.0, load_s=0.0, **no_exposure)
-    return SliceEstimates(latency, part.waiting.assign(affected_work=0.0, wait_s=0.0))
-
-
-def _to_assessments(workloads: pd.DataFrame) -> pa.Table:
-    return from_frame(workloads.reset_index(), WORKLOAD_ASSESSMENTS)
+def _without_work(part: SliceEstimates) -> SliceEstimates:
+    latency = part.latency.assign(affected_work=0.0)
+    return SliceEstimates(latency, part.waiting.assign(affected_work=0.0))
 
 
 def _keep_past_findings(pairs: pd.DataFrame, current: Sequence[pd.DataFrame]) -> pd.DataFrame:
-    """Of the pairs that last met before the `current` evidence, keep only the found ones, without a cost."""
+    """Of the pairs that last met before the `current` evidence, keep only the found ones."""
     meetings = [table["last_met"].min() for table in current]
     is_past = pairs["last_met"] < min(meetings, default=np.inf)
     is_found = pairs["verdict"] == Verdict.FOUND
     kept = pairs[is_found | ~is_past].copy()
-    kept.loc[is_past, ["latency_cost_s_per_day", "wait_s_per_day", "affected_share"]] = np.nan
+    kept.loc[is_past, "affected_share"] = np.nan
     return kept

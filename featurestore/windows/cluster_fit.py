@@ -26,7 +26,7 @@ from featurestore.windows.panel.signals import (
     read_slow_requests,
     select_for_fit,
 )
-from featurestore.windows.types import Part, WindowDesign, WindowFit, WindowOptions
+from featurestore.windows.types import POD_SD, Part, WindowDesign, WindowFit, WindowOptions
 from featurestore.windows.waiting.attribution import WaitFit, fit_waiting
 
 #: If only one victim is of interest, the others serve as controls, and are adjusted for this many neighbours.
@@ -109,9 +109,10 @@ def fit_cluster(
 
     peers = pd.DataFrame()
     crowding = node_causes.measure_crowding(panel, activity)
+    fitter = _VictimFitter(panel, activity, options, crowding, victim)
     if services:
         peers = node_causes.compare_with_peers(panel, services.values())
-    fitter = _VictimFitter(panel, activity, options, crowding, victim)
+        fitter.pod_sd = node_causes.estimate_pod_sd(peers)
     wanted = [code for code in services if fitter.is_wanted(code)]
     n_fits = len(services) + len(wanted)
 
@@ -133,7 +134,7 @@ def fit_cluster(
         fits[code] = fitter.fit_second(signals[code], first_fits[code], shared)
         if tail := read_slow_requests(panel, signals[code]):
             tail_fits[code] = fitter.fit_tail(tail, shared)
-        if load_fit := fit_load(panel, activity, signals[code], options):
+        if load_fit := fit_load(panel, activity, signals[code], options, fits[code].is_exposed):
             load_fits[code] = load_fit
 
     wait_fits = {}
@@ -166,6 +167,7 @@ class _VictimFitter:
     options: WindowOptions
     crowding: Floats
     only_victim: str | None
+    pod_sd: float = POD_SD
     overlaps: dict[int, Overlaps] = field(default_factory=dict)
     quiet_designs: dict[int, WindowDesign] = field(default_factory=dict)
 
@@ -210,6 +212,7 @@ class _VictimFitter:
         design, overlaps = build_design(self.panel, self.activity, signal, self.crowding, options, shared)
         if signal.name == Signal.LATENCY:
             self.overlaps[design.victim] = overlaps
+            return replace(design, pod_sd=self.pod_sd)
         return design
 
 

@@ -25,6 +25,12 @@ BUSY_ACTIVITY = 0.5
 #: A node is busy from this utilisation on.
 BUSY_UTILISATION = 0.5
 
+#: This share of a workload's rows, with the lowest load by others, counts as quiet.
+QUIET_LOAD = 0.25
+
+
+#: Before any data is seen, replicas are expected to differ by this much in log latency for unknown reasons.
+POD_SD = 0.12
 
 #: The measured usage may be wrong by this share in each window.
 USAGE_ERROR = 0.12
@@ -114,6 +120,7 @@ class WindowDesign:
         placebos: Activity of other workloads anywhere in the cluster, shape (T, m).
         placebo_workload: Workload code of each placebo column, shape (m,).
         placebo_sd: Prior standard deviation of each placebo's effect, shape (m,).
+        pod_sd: The typical difference between the log latencies of replicas in this cluster.
         start: Slowdowns from which the iterations start, shape (A, 3).
         needs_levels: Whether to fit more than the changes even if no neighbour is a likely aggressor.
     """
@@ -134,6 +141,7 @@ class WindowDesign:
     placebos: Floats
     placebo_workload: Ints
     placebo_sd: Floats
+    pod_sd: float = POD_SD
     start: Floats | None = None
     needs_levels: bool = False
 
@@ -213,6 +221,7 @@ class WindowFit:
         slowdown: Posterior means from the changes under the default prior, shape (A, 3).
         residual: The response without the effects of neighbours, covariates and pods, shape (n,).
         parts: The parts of the fitted log latency, each of shape (n,).
+        is_exposed: Whether the likely aggressors slow each row down, shape (n,).
         exposed_s: The sum of the latency without the likely aggressors times each exposure, in seconds, shape (A, 3).
         baseline_latency_s: The mean of that latency next to each neighbour, shape (A,).
         remote_slowdowns: Clear slowdowns by workloads wherever they run, by workload code.
@@ -228,6 +237,7 @@ class WindowFit:
     slowdown: Floats
     residual: Singles
     parts: Mapping[Part, Singles]
+    is_exposed: Mask
     exposed_s: Floats
     baseline_latency_s: Floats
     remote_slowdowns: Mapping[int, float]

@@ -21,15 +21,16 @@ from featurestore.arrow_conversion import to_frame
 from featurestore.findings import published
 from featurestore.findings.baseline_check import compare_scans
 from featurestore.findings.measurements import add_measurements
-from featurestore.findings.records import CpuLimit, Findings, TrackedFinding
-from featurestore.findings.tracking import build_baseline, list_resolved
-from featurestore.registry import models, tracked_findings
+from featurestore.findings.records import CpuLimit, Findings
+from featurestore.hourly_loss import DAY
+from featurestore.registry import findings_table, models
 from featurestore.registry.snapshot_builder import build_snapshot
 from featurestore.snapshot import Snapshot, iter_rows, map_function_namespaces
 from featurestore.store import window_queries
 from featurestore.store.action_pods import read_function_index
 from featurestore.store.database import Store
 from featurestore.store.pod_starts import read_pod_starts
+from featurestore.training.model_plots import save_plots
 from jobs.config import KubernetesSettings, PrometheusSettings, Settings, client_factories
 from pipeline.clients.kubeconfig import resolve_context
 from pipeline.collectors import throttling, workloads
@@ -51,8 +52,6 @@ _THROTTLING_PERIOD: Final = timedelta(hours=1)
 
 #: Reads the throttling by container of one pod in a period, or raises a `ColocationError`.
 ReadThrottling = Callable[[str, Period], Mapping[str, Throttling]]
-#: Returns those of the findings that their history shows to be resolved.
-FindResolved = Callable[[Findings], list[TrackedFinding]]
 
 _log = structlog.get_logger(__name__)
 
@@ -68,7 +67,6 @@ def complete_findings(
     functions: Collection[str] = (),
     mode: Mode | None = "observe",
     reach: function_remedy.WebhookReach | None = None,
-    find_resolved: FindResolved = lambda findings: [],
 ) -> Findings:
     """Add the measurements, the comparison with a baseline, and the plan.
 
@@ -82,13 +80,12 @@ def complete_findings(
         functions: The workloads that are functions. The webhook is their remedy.
         mode: The webhook's mode for their pods, or None if it serves another cluster.
         reach: Which of their activations the webhook can help.
-        find_resolved: Selects findings that get no action. The safety rules still protect their victims.
     """
     of_functions = [finding for finding in findings.findings if finding.victim in functions]
     of_services = [finding for finding in findings.findings if finding.victim not in functions]
     findings = replace(findings, findings=of_services)
-    findings = _plan_services(findings, windows, read_state, read_throttling, baseline, find_resolved, unreported)
-    resolved = {record.subject for record in find_resolved(Findings(findings=of_functions))}
+    findings = _plan_services(findings, windows, read_state, read_throttling, baseline, unreported)
+    resolved = findings.resolved_subjects
     unresolved = [finding for finding in of_functions if finding.subject not in resolved]
     plan = list(findings.plan)
     for action in function_remedy.propose(unresolved, functions, mode, reach):
@@ -103,7 +100,6 @@ def _plan_services(
     read_state: Callable[[], ClusterState],
     read_throttling: ReadThrottling,
     baseline: Findings | None,
-    find_resolved: FindResolved,
     unreported: Findings | None,
 ) -> Findings:
     if windows.num_rows:
@@ -125,7 +121,6 @@ def _plan_services(
     if baseline:
         checks = [cluster.is_kept_apart] if cluster else []
         findings = replace(findings, baseline=compare_scans(baseline, findings, windows, *checks))
-    findings = replace(findings, tracked=find_resolved(findings))
     findings = add_plan(findings, cluster, unreported)
     if not findings.plan:
         return findings
@@ -150,19 +145,15 @@ def _find_throttled_containers(
 
 
 def update_plan(settings: Settings, store: Store, cluster: str, at: datetime) -> None:
-    """Plan for the cluster's active model and its current objects, and save the plan and the findings' states."""
+    """Plan for the cluster's active model and its current objects, and save the plan and the plots."""
     snapshot = store.read(lambda con: build_snapshot(con, at))
     if cluster not in snapshot.models:
         return
     api = next((entry.kubernetes for entry in settings.clusters if entry.name == cluster), None)
     prometheus = next((entry.prometheus for entry in settings.clusters if entry.name == cluster), None)
     policy = client_factories.build_policy(settings, cluster)
-    entries = store.read(lambda con: tracked_findings.read_entries(con, cluster))
-    until = published.find_data_end(snapshot, cluster) or at
-    baseline = build_baseline(entries, until)
-    find_resolved = partial(list_resolved, entries, until)
     try:
-        findings = plan_model(store, snapshot, cluster, api, policy, prometheus, baseline, find_resolved)
+        findings = plan_model(store, snapshot, cluster, api, policy, prometheus)
         document = published.encode_plan(findings)
     except Exception:  # The plan reads every tenant's manifests. None of them may keep a model from being published.
         _log.exception("failed to make the plan", cluster=cluster)
@@ -171,11 +162,10 @@ def update_plan(settings: Settings, store: Store, cluster: str, at: datetime) ->
 
     def save(con: DuckDBPyConnection) -> None:
         models.replace_plan(con, cluster, snapshot.models[cluster], document)
-        model = models.get_active_model(con, cluster)
-        if model and not model.pinned:  # An older model would reopen what has been resolved since.
-            tracked_findings.record_fit(con, cluster, findings, until)
+        findings_table.replace_findings(con, cluster, findings)
 
     store.write(save)
+    save_plots(store, snapshot, cluster, findings)
 
 
 def plan_model(
@@ -185,15 +175,17 @@ def plan_model(
     api: KubernetesSettings | None,
     policy: Policy,
     prometheus: PrometheusSettings | None = None,
-    baseline: Findings | None = None,
-    find_resolved: FindResolved = lambda findings: [],
+    length: timedelta = DAY,
 ) -> Findings:
-    """Apply `complete_findings` to a cluster's model in the snapshot and its windows in the store."""
-    findings = published.rank_model(snapshot, cluster)
+    """Apply `complete_findings` to a cluster's model in the snapshot and its windows in the store.
+
+    The findings report the last `length` of the data.
+    """
+    findings = published.rank_model(snapshot, cluster, length)
     functions = published.list_functions(snapshot, cluster)
     windows = WINDOWS.empty_table()
     has_service_pairs = any(finding.victim not in functions for finding in findings.findings)
-    if baseline or findings.other_causes or findings.waiting or has_service_pairs:
+    if findings.other_causes or findings.waiting or has_service_pairs:
         windows = _read_model_windows(store, cluster)
     mode = _find_function_mode(snapshot, cluster, policy) if policy.is_served else None
     read_state = partial(_read_state, api)
@@ -203,11 +195,9 @@ def plan_model(
         windows,
         read_state,
         read_throttling,
-        baseline=baseline,
         functions=functions,
         mode=mode,
         reach=_measure_reach(store, snapshot, cluster, findings, policy) if functions and findings.findings else None,
-        find_resolved=find_resolved,
     )
 
 

@@ -1,5 +1,6 @@
 """Formats numbers and evidence for the explanations in a recommendation."""
 
+import math
 from collections.abc import Iterator
 from datetime import datetime
 
@@ -29,9 +30,12 @@ def describe_evidence(evidence: PairSlowdown, *, per_pod: bool = False) -> str:
     if evidence.signal in PRESSURES:
         source += " in pressure only, which is weaker evidence than latency"
     slowdown, low, high = (f"{100 * value:+.0f} %" for value in (evidence.slowdown, evidence.low, evidence.high))
+    certainty = "a computed share, not tested"
+    if not math.isnan(evidence.probability):
+        certainty = f"interval {low} to {high}, probability {evidence.probability:.2f}"
     return (
         f"{evidence.aggressor} slows {evidence.victim} by {slowdown} per {unit} "
-        f"({source}; interval {low} to {high}, probability {evidence.probability:.2f}, "
+        f"({source}; {certainty}, "
         f"{evidence.effective_overlaps:,.0f} effective overlaps, on {node_types}"
         f"{_describe_period(evidence.period_start, evidence.period_end)})"
     )

@@ -10,7 +10,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from featurestore.finding_records import Action, ActionKind, ContentionKind
-from featurestore.findings.records import NoisyNeighbour
+from featurestore.findings.records import FindingState, NoisyNeighbour
 from featurestore.verdicts import Signal
 from pipeline.formats import format_change, format_cores
 from rules.remedies.autoscalers import count_max_replicas
@@ -129,7 +129,8 @@ def _list_warnings(state: PlanState, option: Option, findings: Sequence[NoisyNei
             f"Replicas on other nodes also slow down, by {format_change(remote)}. That part will remain: look for"
             " a disk, network link or backend that the nodes share."
         )
-    if worst.last_met and worst.signal == Signal.LATENCY and worst.latency_cost_s_per_day is None:
-        yield f"{worst.victim} and {worst.aggressor} have not shared a node since {worst.last_met:%Y-%m-%d}."
+    for record in state.findings.tracked:
+        if record.subject == worst.subject and record.state is not FindingState.ACTIVE and record.last_seen:
+            yield f"The slowdown of {worst.victim} was last seen on {record.last_seen:%Y-%m-%d}."
     if all(each.signal != Signal.LATENCY for each in findings):
         yield "This rests on pressure, which is weaker evidence than latency."

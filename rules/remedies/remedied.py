@@ -19,7 +19,7 @@ _MIN_RELIEF: Final = 0.5
 def is_remedied(state: PlanState, finding: Finding) -> bool:
     """Return whether a finding's cause is fixed or gone."""
     subject = finding.subject
-    if subject in state.findings.resolved_subjects or _is_fixed(state, subject):
+    if subject in state.findings.resolved_subjects or _find_verdict(state, subject) is FixVerdict.FIXED:
         return True
     if state.cluster.is_deleted(subject.victim) or state.cluster.is_deleted(subject.aggressor):
         return True
@@ -46,15 +46,6 @@ def _find_verdict(state: PlanState, subject: Subject) -> FixVerdict:
         if subject == (outcome.cause, outcome.victim, outcome.aggressor, outcome.node):
             return outcome.verdict
     return FixVerdict.TOO_EARLY
-
-
-def _is_fixed(state: PlanState, subject: Subject) -> bool:
-    """Once a baseline shows that an aggressor was fixed, only a slowdown that surely remains gets another action."""
-    verdict = _find_verdict(state, subject)
-    if verdict is not FixVerdict.TOO_EARLY or not subject.aggressor:
-        return verdict is FixVerdict.FIXED
-    verdicts = [each.verdict for each in _list_outcomes(state) if each.aggressor == subject.aggressor]
-    return FixVerdict.FIXED in verdicts
 
 
 def _has_left_node(state: PlanState, finding: SlowNode | SlowReplica) -> bool:

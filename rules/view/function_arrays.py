@@ -356,7 +356,7 @@ class Pairs:
         signals: The signal names that `signal_of` indexes. The first is empty, for estimates from activations.
         period_start: Start of the training period in epoch microseconds, or `MISSING_TIME`.
         period_end: End of the training period, likewise.
-        usable: Whether the pair is observed or predicted, with a finite slowdown and probability.
+        usable: Whether the pair is observed or predicted, with a finite slowdown that is tested or computed.
         found: Whether its verdict is found.
         victim_start: The first row of each victim.
         by_aggressor: The rows, ordered by aggressor.
@@ -411,7 +411,7 @@ class Pairs:
         its estimated slowdown if it does not interfere, and at least `typical_slowdown` if it does.
         """
         slowdown = np.maximum(self.slowdown[rows], 0.0)
-        probability = self.probability[rows]
+        probability = np.nan_to_num(self.probability[rows], nan=1.0)  # A computed share counts in full.
         probable = probability >= _INTERFERENCE_PROBABILITY
         if_interfering = np.where(probable, slowdown, np.maximum(slowdown, self.typical_slowdown))
         return if_interfering * probability + np.where(probable, 0.0, slowdown) * (1.0 - probability)

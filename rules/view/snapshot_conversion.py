@@ -13,7 +13,7 @@ from featurestore.array_types import Floats, Ids, Ints, Mask
 from featurestore.arrow_conversion import to_codes, to_floats, to_ints, unique_strings
 from featurestore.schemas import INTERFERENCE_PROFILES
 from featurestore.snapshot import FUNCTION_COLUMNS, Snapshot, iter_rows
-from featurestore.verdicts import PairStatus, Verdict
+from featurestore.verdicts import PairStatus, Reason, Verdict
 from pipeline.function_names import FunctionIndex
 from pipeline.records import Node, PodSelection, Taint, Workflow
 from rules.view.function_arrays import (
@@ -366,6 +366,7 @@ def read_pairs(table: pa.Table, functions: Sequence[str]) -> Pairs:
     signals, signal_of = _factorize(table["signal"])
     slowdown = to_floats(table["slowdown"])[order]
     probability = to_floats(table["probability"])[order]
+    is_computed = _lookup(table["reason"], [Reason.SHARE_OF_WAIT, Reason.MODEST_SHARE])[order] >= 0
     usable_status = np.array([status in _USABLE_STATUSES for status in statuses])[status_of]
     by_aggressor = np.argsort(aggressor, kind="stable")
     return Pairs(
@@ -386,7 +387,7 @@ def read_pairs(table: pa.Table, functions: Sequence[str]) -> Pairs:
         overlaps=to_floats(table["effective_overlaps"])[order],
         period_start=to_ints(table["period_start"], MISSING_TIME)[order],
         period_end=to_ints(table["period_end"], MISSING_TIME)[order],
-        usable=usable_status & np.isfinite(slowdown) & np.isfinite(probability),
+        usable=usable_status & np.isfinite(slowdown) & (np.isfinite(probability) | is_computed),
         found=_lookup(table["verdict"], [Verdict.FOUND])[order] == 0,
         victim_start=_first_rows(victim, len(functions)),
         aggressor_start=_first_rows(aggressor[by_aggressor], len(functions)),

@@ -29,7 +29,7 @@ def test_report_shows_ranking_and_plots_in_every_medium(chromium: Browser, tmp_p
     url = write_report(tmp_path)
     with open_tab(chromium, url, color_scheme="light") as tab:
         page = tab.page
-        first = ["1", "shop/web", "batch/encode", "+30 %", "24 to 38 %", "20 → 26 ms", "2.1 h/day"]
+        first = ["1", "shop/web", "batch/encode", "+30 %", "24 to 38 %", "2.1 h"]
         assert tab.texts(".ranking tbody tr")[0] == first
         expect(page.locator(".plan .title").first).to_have_text("Keep shop/web off the nodes of batch/encode.")
         expect(page.locator(".bars").first).to_be_in_viewport(ratio=1)

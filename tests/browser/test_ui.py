@@ -10,7 +10,7 @@ import pytest
 from playwright.sync_api import Browser, expect
 
 from colocation_advisor.demo import example_inputs
-from colocation_advisor.report.wording import format_daily
+from colocation_advisor.report.wording import format_lost
 from tests.support.browser import BrowserTab, needs_chromium, open_tab
 from tests.support.served_demo import Demo
 
@@ -66,7 +66,7 @@ def test_page_is_current_accessible_and_fits_a_phone(demo: Demo, tab: BrowserTab
 
 def test_total_agrees_with_the_api_and_the_trend(demo: Demo, tab: BrowserTab) -> None:
     findings = httpx.get(f"{demo.url}/v1/findings").json()["findings"]
-    total = format_daily(sum(finding["latency_cost_s_per_day"] for finding in findings))
+    total = format_lost(sum(finding["request_s"] for finding in findings))
     assert tab.page.locator(".tiles dd").first.inner_text() == total
     assert f"to {total}," in tab.page.inner_text("figcaption")
 

@@ -89,7 +89,7 @@ def test_there_are_few_panels_and_each_explains_missing_data() -> None:
 def test_the_first_screen_ranks_the_findings_by_cost_and_links_to_the_ui() -> None:
     [table] = [panel for panel in panels(BUILT["findings.json"]) if panel["title"] == "Who slows whom"]
     assert table["gridPos"]["y"] + table["gridPos"]["h"] <= 16
-    assert table["options"]["sortBy"] == [{"displayName": "lost per day", "desc": True}]
+    assert table["options"]["sortBy"] == [{"displayName": "lost in the last day", "desc": True}]
     linked = {
         each["matcher"]["options"] for each in table["fieldConfig"]["overrides"] if "/ui/workload?" in str(each)
     }

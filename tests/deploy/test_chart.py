@@ -262,13 +262,13 @@ def test_alerts_and_dashboards_link_to_the_ingress() -> None:
     objects = render(
         ingress={"enabled": True, "host": "advisor.example"},
         dashboards={"enabled": True},
-        prometheusRule={"enabled": True, "timeLostThreshold": 2_000_000},
+        prometheusRule={"enabled": True, "slowdownThreshold": 1.5},
         monitoringLabels={"release": "stack"},
     )
     [rules] = [item for item in objects if item["kind"] == "PrometheusRule"]
     assert rules["metadata"]["labels"]["release"] == "stack"
     threshold, _, alert = rules["spec"]["groups"][1]["rules"]
-    assert threshold["expr"] == "vector(2000000)"
+    assert threshold["expr"] == "vector(1.5)"
     assert alert["annotations"]["runbook_url"].startswith("https://advisor.example/ui/workload?")
     [boards] = [item["data"] for item in objects if item["metadata"]["labels"].get("grafana_dashboard") == "1"]
     addresses = [json.loads(text)["templating"]["list"][-1]["query"] for text in boards.values()]

@@ -15,13 +15,14 @@ import pytest
 
 from colocation_advisor.server.metrics.exposition import CONTENT_TYPE, MetricsExporter
 from dashboards.generate import RULES
-from featurestore.findings.published import read_findings, read_time_lost
+from featurestore.findings.published import read_findings
 from featurestore.registry.snapshot_file import load_snapshot
 from featurestore.store.database import Store
 from jobs.config import Settings
 from jobs.history.learn import run_training
 from jobs.runtime.request_counters import ServerCounters
 from pipeline.clients.prometheus import PrometheusClient
+from pipeline.records import Period
 from tests.support import ports
 from tests.support.history import BEGIN, ingest_rows
 from tests.support.http_server import Reply, serve_http
@@ -115,8 +116,7 @@ def test_a_new_aggressor_alerts_once_and_resolves_after_the_fix(fix, exporter, r
 
     snapshot = load_snapshot(settings.store.snapshot)
     [record] = [record for record in read_findings(snapshot, "c1").tracked if record.aggressor]
-    assert (record.first_seen - BEGIN, record.resolved_at - BEGIN) == (timedelta(hours=6), timedelta(hours=15))
-    assert not any(action.findings for action in read_findings(snapshot, "c1").plan)
-    # For a third of nine hours in twelve, ten requests a second lose 10 ms each.
-    history = [point.s_per_day for point in read_time_lost(snapshot, "c1")]
-    assert history[3:] == pytest.approx([86_400 / 3 * 9 / 12 * 10 * 0.01, 0, 0, 0], rel=0.3)
+    assert (record.state, record.since - BEGIN) == ("fixed" if "request" in fix else "apart", timedelta(hours=12))
+    # For a third of nine hours, ten requests a second lose 10 ms each.
+    [finding] = read_findings(snapshot, "c1", Period(BEGIN, BEGIN + timedelta(days=2))).findings
+    assert finding.request_s == pytest.approx(3 * 3600 * 10 * 0.01, rel=0.3)

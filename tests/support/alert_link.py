@@ -10,11 +10,11 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from dashboards.generate import RULES
 
-METRIC = "colocation_aggressor_time_lost_seconds"
+METRIC = "colocation_aggressor_slowdown_ratio"
 
 
 def check_link_leads_to_fix(get: Callable[[str], str], cluster: str) -> None:
-    """Check the page of a cluster's most costly aggressor. `get` returns the server's response for a path."""
+    """Check the page of a cluster's worst aggressor. `get` returns the server's response for a path."""
     [family] = [each for each in text_string_to_metric_families(get("/metrics")) if each.name == METRIC]
     in_cluster = [sample for sample in family.samples if sample.labels["cluster"] == cluster]
     labels = max(in_cluster, key=lambda sample: sample.value).labels

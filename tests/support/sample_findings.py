@@ -27,6 +27,42 @@ def pair(
     }  # fmt: skip
 
 
+def hour_row(victim: str, aggressor: str, hours_ago: int = 1, **more: Any) -> dict[str, Any]:
+    """Return a row of ``hourly_loss`` in which the aggressor did harm until the end of the hour."""
+    return {
+        "cluster": "c1", "source": "windows", "cause": "neighbour", "victim": victim, "aggressor": aggressor,
+        "node": "", "resource": "cpu", "hour": UNTIL - timedelta(hours=hours_ago),
+        "last_seen": UNTIL - timedelta(hours=hours_ago - 1), "is_measured": True, "is_together": True,
+        "is_busy": True, "slowdown_error": 0.01, **more,
+    }  # fmt: skip
+
+
+def loss_row(
+    victim: str,
+    aggressor: str,
+    lost_s: float,
+    usual_s: float = 0.01,
+    slowdown: float = 1.0,
+    share: float = 0.5,
+    **more: Any,
+) -> dict[str, Any]:
+    """Return an hour in which a `share` of the requests, which usually take `usual_s`, was slowed down."""
+    total_s = lost_s / slowdown
+    return hour_row(
+        victim, aggressor, request_s=lost_s, requests=total_s / usual_s / share, latency_s=total_s / share + lost_s,
+        affected_requests=total_s / usual_s, usual_latency_s=total_s, affected_latency_s=total_s + lost_s,
+        slowdown=slowdown, **more,
+    )  # fmt: skip
+
+
+def wait_row(victim: str, aggressor: str, wait_s: float, **more: Any) -> dict[str, Any]:
+    """Return an hour in which half of the pods waited for 30 % of the time instead of 10 %."""
+    return hour_row(
+        victim, aggressor, wait_s=wait_s, pod_s=10 * wait_s, affected_pod_s=5 * wait_s, usual_wait_s=0.5 * wait_s,
+        affected_wait_s=1.5 * wait_s, slowdown=0.9, **more,
+    )  # fmt: skip
+
+
 def assessment(workload: str, reason: str = "", **more: Any) -> dict[str, Any]:
     return {"cluster": "c1", "workload": workload, "assessed": not reason, "reason": reason, **more}
 
@@ -34,9 +70,9 @@ def assessment(workload: str, reason: str = "", **more: Any) -> dict[str, Any]:
 def build_snapshot(web: str = WEB, encode: str = ENCODE) -> Snapshot:
     """Build the model, optionally with other names for the first victim and its aggressor."""
     pairs = [
-        pair(CART, BACKUP, 0.8, 0.99, latency_cost_s_per_day=90.0, affected_share=0.02, remote_slowdown=0.2),
-        pair(web, encode, 0.3, 0.95, latency_cost_s_per_day=7560.0, affected_share=0.34, baseline_latency_s=0.02),
-        pair(CACHE, LOGS, 0.9, 0.99, wait_s_per_day=86_400.0, added_wait=1.8, signal="cpu_pressure"),
+        pair(CART, BACKUP, 0.8, 0.99, affected_share=0.02, remote_slowdown=0.2),
+        pair(web, encode, 0.3, 0.95, affected_share=0.34, baseline_latency_s=0.02),
+        pair(CACHE, LOGS, 0.9, 0.99, added_wait=1.8, signal="cpu_pressure"),
         pair(web, LOGS, 0.0, 0.02),
         pair(web, BACKUP, 0.2, 0.89),
         pair(web, CACHE, None, None, status="unknown", reason="steady_usage"),
@@ -59,4 +95,9 @@ def build_snapshot(web: str = WEB, encode: str = ENCODE) -> Snapshot:
     plot = build_plot("latency", "cpu", times, elsewhere * (1 + 0.15 * usage), elsewhere, usage)
     plots = [{"cluster": "c1", "victim": web, "aggressor": encode, "document": msgspec.json.encode(plot).decode()}]
     tables = {"pairs": pairs, "window_pairs": pairs, "workload_assessments": assessments, "pair_plots": plots}
+    tables["hourly_loss"] = [
+        loss_row(CART, BACKUP, 90.0, 0.1, 0.8, 0.02),
+        loss_row(web, encode, 7560.0, 0.02, 0.3, 0.34),
+        wait_row(CACHE, LOGS, 86_400.0),
+    ]
     return snapshot(UNTIL, tables)

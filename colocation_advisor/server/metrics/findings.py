@@ -1,120 +1,146 @@
-"""Prometheus metrics about the findings: who slows whom, and the time that it costs.
+"""Prometheus metrics about the findings: who harmed whom in the last day.
 
-Only open findings have series of their own, and only the most costly ones, which bounds the number of series.
-Request time and waiting overlap, so they have separate metrics.
+Only the worst findings have series of their own, which bounds the number of series. Request time and waiting
+overlap, so they have separate metrics.
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any, Final
 
 from msgspec.structs import asdict
 from prometheus_client.metrics_core import Metric
 
 from colocation_advisor.server.metrics.gauge_builders import gauge_from_counts, gauges_from_rows
-from featurestore.findings.published import read_time_lost, read_tracked
-from featurestore.findings.records import FindingState, TrackedFinding
+from featurestore.findings.published import read_findings
+from featurestore.findings.records import Findings, NoisyNeighbour, TrackedFinding
 from featurestore.snapshot import Snapshot, map_function_namespaces
 from pipeline.objects.workloads import is_batch
 from pipeline.workload_names import WorkloadName
 
+_Row = dict[str, Any]
+
 _FINDING_LABELS: Final = ("cluster", "id", "cause", "victim", "aggressor", "node")
 _FINDING_GAUGES: Final = (
-    ("slowdown", "colocation_finding_slowdown_ratio", "Relative rise in latency of an open finding"),
+    ("slowdown", "colocation_finding_slowdown_ratio", "Long-term relative rise in latency of a finding"),
     (
         "added_wait",
         "colocation_finding_added_wait_ratio",
-        "Seconds of waiting per CPU second that an open finding from pressure adds",
+        "Seconds of waiting per CPU second that a finding from pressure adds",
+    ),
+    ("request_s", "colocation_finding_time_lost_seconds", "Request time that a finding cost in the last day"),
+    ("wait_s", "colocation_finding_waiting_seconds", "Waiting that a finding caused in the last day"),
+    ("first_seen_s", "colocation_finding_first_seen_timestamp_seconds", "When a finding first did harm"),
+    ("last_seen_s", "colocation_finding_last_seen_timestamp_seconds", "When a finding last did harm"),
+)
+_BY_AGGRESSOR: Final = ("cluster", "aggressor", "aggressor_namespace", "victim_namespace")
+_BY_VICTIM: Final = ("cluster", "victim", "victim_namespace")
+_SUMS: Final = (
+    (
+        "request_s",
+        _BY_AGGRESSOR,
+        "colocation_aggressor_time_lost_seconds",
+        "Request time that an aggressor cost one namespace in the last day",
     ),
     (
-        "latency_cost_s_per_day",
-        "colocation_finding_time_lost_seconds",
-        "Request seconds per day that an open finding costs, if that is known",
+        "wait_s",
+        _BY_AGGRESSOR,
+        "colocation_aggressor_waiting_seconds",
+        "Waiting that an aggressor caused in one namespace in the last day",
     ),
     (
-        "wait_s_per_day",
-        "colocation_finding_waiting_seconds",
-        "Pod seconds per day for which an open finding makes its victim wait, if that reports pressure",
+        "request_s",
+        _BY_VICTIM,
+        "colocation_victim_time_lost_seconds",
+        "Request time that a victim lost to its aggressors in the last day",
     ),
-    ("first_seen_s", "colocation_finding_first_seen_timestamp_seconds", "When an open finding was first reported"),
+    (
+        "wait_s",
+        _BY_VICTIM,
+        "colocation_victim_waiting_seconds",
+        "Waiting that a victim's aggressors caused in the last day",
+    ),
 )
 
 
 def finding_metrics(snapshot: Snapshot, limit: int) -> Iterator[Metric]:
-    """Yield the totals of each cluster, and gauges for the `limit` most costly findings, aggressors and victims."""
+    """Yield the totals of each cluster, and gauges for the `limit` worst findings, aggressors and victims."""
     counts = Counter[tuple[str, ...]]()
     totals: dict[tuple[str, ...], float] = {}
-    rows = []
+    rows: list[_Row] = []
+    harms: list[_Row] = []
     for cluster in snapshot.clusters:
-        namespaces = map_function_namespaces(snapshot, cluster)
-        for record in read_tracked(snapshot, cluster):
-            counts[cluster, record.cause.value, record.state.value] += 1
-            if record.state is FindingState.OPEN:
-                rows.append(_describe(cluster, record, namespaces))
-        if history := read_time_lost(snapshot, cluster):
-            totals[cluster,] = history[-1].s_per_day
-    rows.sort(key=lambda row: -max(row["cost"], row["waiting"]))
+        findings = read_findings(snapshot, cluster, with_neighbours=False)
+        counts.update((cluster, record.cause.value, record.state.value) for record in findings.tracked)
+        label = partial(_add_labels, cluster, map_function_namespaces(snapshot, cluster))
+        rows += map(label, _describe_findings(findings))
+        harms += [label(asdict(harm)) for harm in findings.harms]
+        if findings.assessed:  # Otherwise the time lost is unknown, not zero.
+            totals[cluster,] = sum(harm.request_s or 0.0 for harm in findings.harms)
+    rows.sort(key=lambda row: row["position"])
 
-    yield gauge_from_counts(
-        "colocation_findings", "Open and resolved findings", ("cluster", "cause", "state"), counts
-    )
-    yield gauge_from_counts(
-        "colocation_time_lost_seconds",
-        "Request seconds per day that all open noisy neighbours cost",
-        ("cluster",),
-        totals,
-    )
+    yield gauge_from_counts("colocation_findings", "Findings by state", ("cluster", "cause", "state"), counts)
+    description = "Request time that all noisy neighbours cost in the last day"
+    yield gauge_from_counts("colocation_time_lost_seconds", description, ("cluster",), totals)
     yield from gauges_from_rows(_FINDING_GAUGES, _FINDING_LABELS, rows[:limit])
-    by_aggressor = ("cluster", "aggressor", "aggressor_namespace", "victim_namespace")
+    for measure, labels, name, description in _SUMS:
+        yield gauge_from_counts(name, description, labels, _keep_largest(harms, measure, sum, labels, limit))
+    by_measure = (*_BY_AGGRESSOR, "measure")
     yield gauge_from_counts(
-        "colocation_aggressor_time_lost_seconds",
-        "Request seconds per day that an aggressor costs its victims in one namespace",
-        by_aggressor,
-        _sum_largest(rows, "cost", by_aggressor, limit),
-    )
-    # This metric raises the alert, and batch workloads are expected to wait.
-    service_rows = [row for row in rows if not is_batch(row["victim"])]
-    yield gauge_from_counts(
-        "colocation_aggressor_waiting_seconds",
-        "Pod seconds per day for which an aggressor makes its victims in one namespace wait, except batch workloads",
-        by_aggressor,
-        _sum_largest(service_rows, "waiting", by_aggressor, limit),
-    )
-    by_victim = ("cluster", "victim", "victim_namespace")
-    yield gauge_from_counts(
-        "colocation_victim_time_lost_seconds",
-        "Request seconds per day that a victim loses to all of its aggressors",
-        by_victim,
-        _sum_largest(rows, "cost", by_victim, limit),
-    )
-    yield gauge_from_counts(
-        "colocation_victim_waiting_seconds",
-        "Pod seconds per day for which a victim waits because of all of its aggressors",
-        by_victim,
-        _sum_largest(rows, "waiting", by_victim, limit),
+        "colocation_aggressor_slowdown_ratio",
+        "Largest rise in latency, or in the time running or waiting, from an active aggressor in one namespace",
+        by_measure,
+        _keep_largest(rows, "alerting_slowdown", max, by_measure, limit),
     )
 
 
-def _describe(cluster: str, record: TrackedFinding, namespaces: Mapping[str, str]) -> dict[str, Any]:
-    return {
-        **asdict(record),
-        "cluster": cluster,
-        "cost": record.open_cost_s_per_day,
-        "waiting": record.wait_s_per_day or 0.0,
-        "first_seen_s": record.first_seen.timestamp(),
-        "aggressor_namespace": namespaces.get(record.aggressor) or WorkloadName.parse(record.aggressor).namespace,
-        "victim_namespace": namespaces.get(record.victim) or WorkloadName.parse(record.victim).namespace,
-    }
+def _describe_findings(findings: Findings) -> Iterator[_Row]:
+    """Yield the findings that are open or did harm in the last day."""
+    records = {record.subject: record for record in findings.tracked}
+    for position, finding in enumerate(findings.all_causes):
+        record = records.get(finding.subject)
+        if record is None:
+            continue
+        row = asdict(record) | dict.fromkeys(("added_wait", "wait_s", "alerting_slowdown"))
+        row |= {"position": position, "slowdown": finding.slowdown, "request_s": finding.request_s}
+        row["first_seen_s"] = record.first_seen and record.first_seen.timestamp()
+        row["last_seen_s"] = record.last_seen and record.last_seen.timestamp()
+        if isinstance(finding, NoisyNeighbour):
+            row |= _describe_pair(finding, record)
+        if record.state.is_open or row["request_s"] or row["wait_s"]:
+            yield row
 
 
-def _sum_largest(
-    rows: Sequence[dict[str, Any]], measure: str, labels: Sequence[str], limit: int
+def _describe_pair(finding: NoisyNeighbour, record: TrackedFinding) -> _Row:
+    row: _Row = {"added_wait": finding.added_wait, "wait_s": finding.wait_s}
+    if finding.is_from_pressure:
+        row["slowdown"] = None
+    slowdown = finding.slowdown
+    is_waiting = finding.is_from_pressure
+    if finding.harm and finding.harm.slowdown is not None:
+        slowdown = finding.harm.slowdown
+        is_waiting = finding.harm.latency_s is None
+    is_expected = is_waiting and is_batch(finding.victim)
+    if record.may_alert and not is_expected:
+        row |= {"alerting_slowdown": slowdown, "measure": "waiting" if is_waiting else "latency"}
+    return row
+
+
+def _add_labels(cluster: str, namespaces: Mapping[str, str], row: _Row) -> _Row:
+    labels = {"cluster": cluster}
+    for role in ("aggressor", "victim"):
+        labels[f"{role}_namespace"] = namespaces.get(row[role]) or WorkloadName.parse(row[role]).namespace
+    return row | labels
+
+
+def _keep_largest(
+    rows: Sequence[_Row], measure: str, combine: Callable[[list[float]], float], labels: Sequence[str], limit: int
 ) -> dict[tuple[str, ...], float]:
-    """Sum one measure of the noisy neighbours by some labels, and keep the largest sums."""
-    sums = defaultdict[tuple[str, ...], float](float)
+    """Combine one measure by some labels, and keep the largest results."""
+    groups = defaultdict(list)
     for row in rows:
-        if row["aggressor"] and row[measure] > 0:
-            key = tuple(row[label] for label in labels)
-            sums[key] += row[measure]
-    ranked = sorted(sums.items(), key=lambda item: -item[1])
-    return dict(ranked[:limit])
+        if row[measure]:
+            groups[tuple(row[label] for label in labels)].append(row[measure])
+    results = {key: combine(values) for key, values in groups.items()}
+    return dict(sorted(results.items(), key=lambda item: -item[1])[:limit])

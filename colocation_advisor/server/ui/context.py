@@ -92,7 +92,7 @@ class Context:
     def is_open(self, finding: Finding) -> bool:
         """Return whether a finding still costs time. The model remembers a pair after it has been resolved."""
         record = self.tracked.get(finding.subject.id)
-        return record is None or record.state == "open"
+        return record is None or record.state.is_open
 
     @cached_property
     def open_pairs(self) -> list[NoisyNeighbour]:

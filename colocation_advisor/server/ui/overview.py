@@ -1,6 +1,6 @@
 """The overview, the list of all findings with the plan, and the page of one action."""
 
-from datetime import datetime, timedelta
+from datetime import timedelta
 from typing import Final
 from xml.etree.ElementTree import Element
 
@@ -8,7 +8,12 @@ from litestar.exceptions import NotFoundException
 from msgspec.structs import replace
 
 from colocation_advisor.report import wording
-from colocation_advisor.report.html import render_costs
+from colocation_advisor.report.harm_list import (
+    describe_result,
+    describe_state,
+    list_harms,
+)
+from colocation_advisor.report.html import build_table, render_costs
 from colocation_advisor.report.markup import element
 from colocation_advisor.report.outline import format_costs
 from colocation_advisor.report.plan_outline import Detail
@@ -25,9 +30,10 @@ from colocation_advisor.server.ui.parts import (
     render_action,
     tiles,
 )
-from featurestore.findings.published import read_time_lost
-from featurestore.findings.records import TrackedFinding
-from pipeline.formats import format_duration
+from featurestore.findings.harm import sum_by_hour
+from featurestore.findings.published import read_loss
+from featurestore.findings.records import FindingState, TrackedFinding
+from pipeline.records import Period
 
 _NEWS_PERIOD: Final = timedelta(days=7)
 _MAX_NEWS: Final = 5
@@ -43,29 +49,31 @@ def render_overview(context: Context) -> Content:
         )
         yield element("p", "", context.link("Check the data sources", "health"))
         return
-    yield element("h1", "", _describe_result(context))
+    yield element("h1", "", describe_result(findings))
     yield note(wording.describe_scope(findings))
     if costs := wording.describe_accounts(findings):
         yield element("p", "", costs)
-    news = [record for record in findings.tracked if context.now - _changed_at(record) <= _NEWS_PERIOD]
-    resolved = sum(record.state != "open" for record in news)
+    until = findings.until or context.now
+    news = [record for record in findings.tracked if record.since and until - record.since <= _NEWS_PERIOD]
+    resolved = sum(not record.state.is_open for record in news)
     # The trend below shows request time, so this figure does too if any was measured.
-    with_latency = [pair for pair in context.open_pairs if not pair.is_from_pressure]
-    lost = format_costs(with_latency or context.open_pairs)
+    request_s = sum(harm.request_s or 0.0 for harm in findings.harms)
+    lost = wording.format_lost(request_s) if request_s else format_costs(findings.findings)
     yield tiles(
         {
             "Lost to noisy neighbours": "none measured" if lost == MISSING.text else lost,
             "Open findings": f"{sum(map(context.is_open, findings.all_causes)):,}",
             "New in 7 days": f"{len(news) - resolved:,}",
-            "Resolved in 7 days": f"{resolved:,}",
+            "Ended in 7 days": f"{resolved:,}",
         }
     )
+    yield from _render_harms(context)
     charts = render_costs(findings, context.link_workload)
     yield element(
         "div",
         "columns",
         *charts,
-        panel("Trend of the request time lost to noisy neighbours", _render_trend(context)),
+        panel("Request time lost to noisy neighbours in 7 days", _render_trend(context)),
         panel("Next action", *_render_next_action(context)),
     )
     yield panel(
@@ -77,8 +85,8 @@ def render_findings(context: Context) -> Content:
     """List all findings, the plan, and what the data could not show."""
     findings = context.findings
     yield element("h1", "", "Findings")
-    yield note("Select a slowdown to see its evidence. Time lost adds up the extra latency of all requests.")
-    pairs = list_pairs(context, "Noisy neighbours", findings.findings, wording.describe_result(findings))
+    yield note("Select a harm to see its evidence. Time lost adds up the extra latency of all requests.")
+    pairs = list_pairs(context, "Noisy neighbours", findings.findings, describe_result(findings))
     yield from render_listings(context, pairs, list_other_causes(context, findings.other_causes), _list_plan(context))
     if findings.notes:
         yield panel("Missing data and limitations", bullets(findings.notes))
@@ -103,19 +111,23 @@ def _list_plan(context: Context) -> Listing:
     return Listing("What to do", ("#Step", "Action", "#Gain"), rows)
 
 
-def _describe_result(context: Context) -> str:
-    if context.findings.findings and not context.open_pairs:
-        return "No finding of a noisy neighbour is open."
-    return wording.describe_result(replace(context.findings, findings=context.open_pairs))
+def _render_harms(context: Context) -> Content:
+    entries = list_harms(context.findings)
+    link = context.link_workload
+    rows = [(link(each.aggressor), link(each.victim), each.harm, each.last_seen) for each in entries[:_MAX_NEWS]]
+    if rows:
+        yield build_table("Worst harm", ("Aggressor", "Victim", "Harm", "#Last seen"), rows, len(entries))
 
 
 def _render_trend(context: Context) -> Element:
-    history = read_time_lost(context.snapshot, context.cluster)
-    if len(history) < 2:
-        return note("The trend has one point for each hour in which a model was trained. It appears with the second.")
-    if not any(point.s_per_day for point in history):
+    until = context.findings.until or context.now
+    loss = read_loss(context.snapshot, context.cluster, Period(until - _NEWS_PERIOD, until))
+    history = sum_by_hour(loss, "request_s")
+    if not history.any():
         return note("No such loss was measured. The trend needs a latency metric, and does not include waiting.")
-    return render_trend([point.at.timestamp() for point in history], [point.s_per_day for point in history])
+    if len(history) < 2:
+        return note("The trend has one point for each hour. It appears with the second.")
+    return render_trend([hour.timestamp() for hour in history.index], history.tolist())
 
 
 def _render_next_action(context: Context) -> Content:
@@ -129,25 +141,21 @@ def _render_next_action(context: Context) -> Content:
     yield element("p", "", element("a", "button", "See the evidence and the fix", href=url))
 
 
-def _changed_at(record: TrackedFinding) -> datetime:
-    return record.resolved_at or record.first_seen
-
-
 def _render_news(context: Context, news: list[TrackedFinding]) -> Element:
     if not news:
-        return note("No finding was opened or resolved in the last 7 days.")
-    news = sorted(news, key=lambda record: (_changed_at(record), record.latency_cost_s_per_day or 0.0), reverse=True)
+        return note("No finding changed its state in the last 7 days.")
+    news = sorted(news, key=lambda record: record.since or context.now, reverse=True)
     return element("ul", "news", *(_render_change(context, record) for record in news[:_MAX_NEWS]))
 
 
 def _render_change(context: Context, record: TrackedFinding) -> Element:
-    badge = element("span", "badge", "new" if record.state == "open" else "resolved")
+    label = record.state.replace("_", " ")
+    if record.state is FindingState.ACTIVE:
+        label = "new" if record.since == record.first_seen else "back"
+    badge = element("span", "badge", label)
     place = (
         context.link_workload(record.victim) if record.victim else context.link(record.node, "node", name=record.node)
     )
     cause = context.link_workload(record.aggressor) if record.aggressor else wording.CAUSES[record.cause]
-    age_s = max((context.now - _changed_at(record)).total_seconds(), 1.0)
-    detail = f" {format_duration(age_s)} ago."
-    if record.resolution:
-        detail += f" {record.resolution.explanation}"
+    detail = f" {describe_state(record)}"
     return element("li", "", badge, " ", place, ", slowed down by ", cause, ".", element("span", "quiet", detail))

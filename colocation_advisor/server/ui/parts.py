@@ -4,15 +4,19 @@ from collections.abc import Iterable, Mapping, Sequence
 from xml.etree.ElementTree import Element
 
 from colocation_advisor.report import wording
+from colocation_advisor.report.harm_list import (
+    describe_pair,
+)
 from colocation_advisor.report.html import render_block
 from colocation_advisor.report.markup import element
+from colocation_advisor.report.outline import measure_loss
 from colocation_advisor.report.plan_outline import Detail, outline_action
 from colocation_advisor.report.plots import render_timeline
 from colocation_advisor.server.ui.context import Context
 from colocation_advisor.server.ui.listing import MISSING, Cell, Listing, node_cell, time_cell, workload_cell
 from colocation_advisor.server.webhook.decision_log import STORE_TIMEOUT
 from featurestore.finding_records import Action
-from featurestore.findings.records import Finding, NoisyNeighbour, OtherCause
+from featurestore.findings.records import Finding, FindingState, NoisyNeighbour, OtherCause
 from featurestore.store.database import Store
 from featurestore.store.timelines import read_timeline
 from pipeline.errors import ColocationError
@@ -77,7 +81,7 @@ def render_history(context: Context, *, node: str = "", workload: str = "", firs
 
 
 def list_pairs(context: Context, title: str, pairs: Sequence[NoisyNeighbour], empty: str = "") -> Listing:
-    """List noisy neighbours with their state. The slowdown links to the evidence."""
+    """List noisy neighbours with their state. The harm links to the evidence."""
     rows = []
     for pair in pairs:
         evidence = ("pair", {"victim": pair.victim, "aggressor": pair.aggressor})
@@ -85,13 +89,13 @@ def list_pairs(context: Context, title: str, pairs: Sequence[NoisyNeighbour], em
             [
                 workload_cell(context, pair.victim),
                 workload_cell(context, pair.aggressor),
-                Cell(wording.format_harm(pair), pair.slowdown, evidence),
+                Cell(describe_pair(pair), pair.rank, evidence),
                 *_describe_state(context, pair),
                 _describe_webhook(context.webhook[pair.subject.id]),
             ]
         )
     return Listing(
-        title, ("Victim", "Aggressor", "#Slowdown", "#Time lost", "#First seen", "State", "Webhook"), rows, empty
+        title, ("Victim", "Aggressor", "Harm", "#Time lost", "#Last seen", "State", "Webhook"), rows, empty
     )
 
 
@@ -111,16 +115,19 @@ def list_other_causes(context: Context, findings: Sequence[OtherCause]) -> Listi
                 _describe_webhook(context.webhook[subject.id]),
             ]
         )
-    headers = ("Where", "Cause", "#Slowdown", "#Time lost", "#First seen", "State", "Webhook")
+    headers = ("Where", "Cause", "#Slowdown", "#Time lost", "#Last seen", "State", "Webhook")
     return Listing("Slow for other reasons", headers, rows)
 
 
 def _describe_state(context: Context, finding: Finding) -> list[Cell]:
     record = context.tracked.get(finding.subject.id)
-    first_seen = time_cell(record.first_seen if record else None)
-    if not context.is_open(finding):
-        return [MISSING, first_seen, Cell("resolved", tone="good")]
-    return [Cell(wording.format_cost(finding), finding.latency_cost_s_per_day), first_seen, Cell("open")]
+    state = record.state if record else FindingState.ACTIVE
+    lost_s = measure_loss([finding]) if isinstance(finding, NoisyNeighbour) else finding.request_s
+    return [
+        Cell(wording.format_cost(finding), lost_s),
+        time_cell(record.last_seen if record else None),
+        Cell(state.replace("_", " "), tone="" if state.is_open else "good"),
+    ]
 
 
 def _describe_webhook(status: WebhookStatus) -> Cell:

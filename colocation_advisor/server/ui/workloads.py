@@ -7,6 +7,9 @@ from typing import Final
 from litestar.exceptions import NotFoundException
 
 from colocation_advisor.report import wording
+from colocation_advisor.report.harm_list import (
+    describe_state,
+)
 from colocation_advisor.report.html import render_card, render_costs
 from colocation_advisor.report.markup import element
 from colocation_advisor.report.outline import format_costs, group_pairs, measure_loss, sum_costs, sum_waiting
@@ -37,7 +40,7 @@ from colocation_advisor.server.ui.parts import (
 )
 from colocation_advisor.server.ui.placement import list_decisions
 from featurestore.findings.published import read_plots
-from featurestore.findings.records import NoisyNeighbour
+from featurestore.findings.records import FindingState, NoisyNeighbour
 from featurestore.findings.service_explanation import describe_workload
 from featurestore.interference_classes import describe_profile
 from featurestore.verdicts import Reason, Verdict
@@ -50,8 +53,8 @@ _VERDICT_ORDER: Final = (Verdict.SUSPECTED, Verdict.UNKNOWN, Verdict.CLEARED)
 
 def render_workloads(context: Context) -> Content:
     """List the profiles, beginning with the workloads that lose or cost the most time."""
-    suffered = group_pairs("victim", context.open_pairs)
-    caused = group_pairs("aggressor", context.open_pairs)
+    suffered = group_pairs("victim", context.findings.findings)
+    caused = group_pairs("aggressor", context.findings.findings)
     largest_s = max(map(measure_loss, [*suffered.values(), *caused.values()]), default=0.0)
     profiles = {row["workload"]: row for row in context.rows("workload_summaries")}
     rows = []
@@ -73,7 +76,7 @@ def render_workloads(context: Context) -> Content:
     yield element("h1", "", "Workloads")
     yield note(
         "A noisy workload slows down its neighbours, and a sensitive one is slowed down by them. The times are"
-        " those of open noisy neighbours. CPU and memory are a pod's 90th percentile, or one activation's usage."
+        " those of the last day. CPU and memory are a pod's 90th percentile, or one activation's usage."
     )
     yield from render_listings(
         context, Listing("Profiles", headers, rows, "Profiles appear after the first training.")
@@ -97,7 +100,6 @@ def render_workload(context: Context) -> Content:
     yield element("h1", "", name)
     if not pods and context.table("placements").num_rows:
         yield element("p", "warning", "No pod of this workload is running. This page shows what was learned earlier.")
-    yield from _warn_of_earlier_findings(context, name)
     yield from _render_profile(context, name, suffered, caused)
     if charts := list(render_costs(context.findings, context.link_workload, name)):
         yield element("div", "columns", *charts)
@@ -128,20 +130,6 @@ def render_pair(context: Context) -> Content:
     yield from _render_actions(context, "", pairs)
 
 
-def _warn_of_earlier_findings(context: Context, name: str) -> Content:
-    """Name the findings that are still open, and so can raise an alert, although the last fit did not show them."""
-    current = {finding.subject.id for finding in context.findings.all_causes}
-    phrases = []
-    for record in context.findings.tracked:
-        if record.state == "open" and record.id not in current and name in (record.victim, record.aggressor):
-            cause = context.shorten(record.aggressor) or wording.CAUSES[record.cause]
-            last_seen = time_cell(record.last_seen).text
-            phrases.append(f"{cause} slowed down {context.shorten(record.victim)}, last seen {last_seen}")
-    if phrases:
-        text = wording.join_names(phrases, _SHORT_PAGE, "; ")
-        yield element("p", "warning", f"Still open, but not confirmed by the last fit: {text}.")
-
-
 def _render_explanation(explanation: Row) -> Content:
     yield element("p", "", f"Result: {explanation['summary']}.")
     yield element("p", "", f"Meaning: {explanation['meaning']}.")
@@ -159,12 +147,10 @@ def _render_explanation(explanation: Row) -> Content:
 def _render_profile(
     context: Context, name: str, suffered: Sequence[NoisyNeighbour], caused: Sequence[NoisyNeighbour]
 ) -> Content:
-    suffered = list(filter(context.is_open, suffered))
-    caused = list(filter(context.is_open, caused))
     figures = {
         "Lost to noisy neighbours": format_costs(suffered),
-        "Costs its neighbours": cost_cell(sum_costs(caused)).text,
-        "Makes its neighbours wait": cost_cell(sum_waiting(caused)).text,
+        "Costs its neighbours": _format_total(sum_costs(caused)),
+        "Makes its neighbours wait": _format_total(sum_waiting(caused)),
     }
     for profile in context.rows("workload_summaries", workload=name):
         clauses = filter(None, [describe_profile(profile), describe_workload(profile)])
@@ -205,8 +191,8 @@ def _render_cards(context: Context, pairs: Sequence[NoisyNeighbour]) -> Content:
     for pair in pairs:
         card = render_card(pair, plots, context.names)
         record = context.tracked.get(pair.subject.id)
-        if record and record.resolution:
-            card.insert(1, element("p", "good", f"Resolved. {record.resolution.explanation}"))
+        if record and record.state is not FindingState.ACTIVE:
+            card.insert(1, element("p", "warning" if record.state.is_open else "good", describe_state(record)))
         card.append(note(context.webhook[pair.subject.id].explanation))
         yield card
 
@@ -227,6 +213,10 @@ def _list_pods(pods: Sequence[Row]) -> Listing:
         for pod in pods
     ]
     return Listing("Pods", ("Pod", "Node", "#CPU request", "#Started"), rows, page_size=_SHORT_PAGE)
+
+
+def _format_total(lost_s: float) -> str:
+    return wording.format_lost(lost_s) if lost_s else "-"
 
 
 def _loss_cell(pairs: Sequence[NoisyNeighbour], largest_s: float) -> Cell:

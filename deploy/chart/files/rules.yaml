@@ -22,19 +22,19 @@ groups:
 
 - name: colocation-findings
   rules:
-  # Seconds per day. The chart replaces this number, and the address of the web UI below.
-  - record: colocation:time_lost_seconds:threshold
-    expr: vector(600)
-  # Request time and waiting overlap, so the larger one counts. last_over_time() bridges a restart of the server.
-  - record: colocation:aggressor_time_lost_seconds:max
+  # 0.25 is 25 % slower. The chart replaces this number, and the address of the web UI below.
+  - record: colocation:slowdown_ratio:threshold
+    expr: vector(0.25)
+  # last_over_time() bridges a restart of the server.
+  - record: colocation:aggressor_slowdown_ratio:max
     expr: >-
       max by (cluster, aggressor, aggressor_namespace, victim_namespace)
-      (last_over_time({__name__=~"colocation_aggressor_time_lost_seconds|colocation_aggressor_waiting_seconds"}[15m]))
+      (last_over_time(colocation_aggressor_slowdown_ratio[15m]))
   # A firing alert lasts down to half the threshold, so that an estimate near the threshold does not flap.
   - alert: ColocationNoisyNeighbour
     expr: >-
-      colocation:aggressor_time_lost_seconds:max > scalar(max(colocation:time_lost_seconds:threshold))
-      or colocation:aggressor_time_lost_seconds:max > scalar(max(colocation:time_lost_seconds:threshold)) / 2
+      colocation:aggressor_slowdown_ratio:max > scalar(max(colocation:slowdown_ratio:threshold))
+      or colocation:aggressor_slowdown_ratio:max > scalar(max(colocation:slowdown_ratio:threshold)) / 2
       and on (cluster, aggressor, victim_namespace) ALERTS{alertname="ColocationNoisyNeighbour", alertstate="firing"}
     for: 30m
     labels:
@@ -42,7 +42,12 @@ groups:
       namespace: "{{ $labels.victim_namespace }}"
     annotations:
       summary: "{{ $labels.cluster }}: {{ $labels.aggressor }} slows down workloads in {{ $labels.victim_namespace }}"
-      description: "They lose {{ $value | humanizeDuration }} a day in request time or in waiting, whichever is more. The linked page has the evidence and the fix."
+      description: >-
+        {{ $pair := printf "{cluster=%q, aggressor=%q, victim_namespace=%q}" $labels.cluster $labels.aggressor $labels.victim_namespace -}}
+        They take up to {{ $value | humanizePercentage }} longer next to it.
+        {{- with printf "max(colocation_aggressor_time_lost_seconds%s)" $pair | query }} Request time lost in the last day: {{ . | first | value | printf "%.0f" }} s.{{ end }}
+        {{- with printf "max(colocation_aggressor_waiting_seconds%s)" $pair | query }} Waiting in the last day: {{ . | first | value | printf "%.0f" }} s.{{ end }}
+        The linked page has the evidence and the fix.
       runbook_url: "http://localhost:8080/ui/workload?cluster={{ $labels.cluster | urlquery }}&name={{ $labels.aggressor | urlquery }}"
 
 - name: colocation-alerts

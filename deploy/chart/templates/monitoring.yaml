@@ -4,7 +4,7 @@
 {{- $local := "http://localhost:8080" }}
 {{- $url := include "advisor.url" . }}
 {{- if .Values.prometheusRule.enabled }}
-{{- $threshold := printf "vector(%d)" (int64 .Values.prometheusRule.timeLostThreshold) }}
+{{- $threshold := printf "vector(%g)" (float64 .Values.prometheusRule.slowdownThreshold) }}
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
@@ -13,7 +13,7 @@ metadata:
     {{- toYaml . | nindent 4 }}
     {{- end }}
 spec:
-  {{- .Files.Get "files/rules.yaml" | replace $local $url | replace "vector(600)" $threshold | nindent 2 }}
+  {{- .Files.Get "files/rules.yaml" | replace $local $url | replace "vector(0.25)" $threshold | nindent 2 }}
 {{- end }}
 {{- if .Values.dashboards.enabled }}
 ---

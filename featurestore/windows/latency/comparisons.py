@@ -53,9 +53,7 @@ _COVARIATE_SD = 1.0
 _HARDWARE_SD = 0.3
 #: Prior standard deviation of a slowdown in the rough fit that estimates the noise.
 _SLOWDOWN_SD = 0.5
-#: Before any data is seen, replicas are expected to differ by this much in log latency for unknown reasons.
-_POD_SD = 0.12
-#: That guess has the weight of this many pods.
+#: `WindowDesign.pod_sd` has the weight of this many pods.
 _POD_SD_WEIGHT = 5.0
 #: A neighbour's variance inflation is shrunk towards the victim's average with the weight of this many blocks.
 _PRIOR_BLOCKS = 8.0
@@ -440,7 +438,7 @@ def compare_pods(design: WindowDesign) -> Comparison:
         noise=noise[pods],
         block=design.node[first_rows],
         degrees_of_freedom=float(has_peers[pods].sum()),
-        noise_sd=_POD_SD,
+        noise_sd=design.pod_sd,
         prior_weight=_POD_SD_WEIGHT,
     )
 

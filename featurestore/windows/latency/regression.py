@@ -215,7 +215,7 @@ def _update_covariates(changes: _Solution, usable: Mask) -> ComparisonResult:
 
 
 def _build_fit(design: WindowDesign, effects: _Effects) -> WindowFit:
-    """Split the latency into its parts, and sum what the costs of each neighbour are computed from."""
+    """Split the latency into its parts, and sum the exposure to each neighbour."""
     parts = {Part.NEIGHBOURS: effects.interference}
     first = 0
     for part, columns in design.covariates.items():
@@ -242,6 +242,7 @@ def _build_fit(design: WindowDesign, effects: _Effects) -> WindowFit:
         slowdown=effects.slowdown,
         residual=residual.astype(np.float32),
         parts={name: values.astype(np.float32) for name, values in parts.items()},
+        is_exposed=factor > 1 + _MIN_CLEAR_EFFECT,
         exposed_s=exposed_s,
         baseline_latency_s=baseline_s,
         remote_slowdowns=effects.remote_slowdowns,

@@ -11,16 +11,17 @@ Load also rises for reasons that slow a service down by themselves, so this mode
 from dataclasses import dataclass
 
 import numpy as np
-from scipy import special
+from scipy import ndimage
 
-from featurestore.array_types import Floats, Ints, Singles
+from featurestore.array_types import Floats, Ints, Mask, Singles
 from featurestore.windows.least_squares import averaging, build_effect_remover, measure_skew
+from featurestore.windows.load.node_causes import MIN_STEAL
 from featurestore.windows.panel.covariates import build_own_covariates, choose_block_length
 from featurestore.windows.panel.exposure import Activity, find_heaviest
 from featurestore.windows.panel.panel import Panel
 from featurestore.windows.panel.signals import SignalRows
 from featurestore.windows.ridge import RidgeFit, fit_ridge
-from featurestore.windows.types import BUSY_ACTIVITY, Part, WindowOptions
+from featurestore.windows.types import BUSY_ACTIVITY, BUSY_UTILISATION, QUIET_LOAD, Part, WindowOptions
 
 #: The curve is a sum of the load to the powers 1, 2, 4 and so on, with this many terms.
 _TERMS = 5
@@ -37,16 +38,21 @@ class LoadFit:
     Attributes:
         slowdown: The slowdown next to one busy pod of the neighbour, at the loads at which they met.
         error: Its standard error.
-        lost_share: The neighbour's part of the service's total latency. Unlike the slowdowns, these parts add up.
+        crowding: The log latency that crowding adds to each row of the signal, shape (n,).
     """
 
     slowdown: Floats
     error: Floats
-    lost_share: Floats
+    crowding: Floats
 
 
-def fit_load(panel: Panel, activity: Activity, signal: SignalRows, options: WindowOptions) -> LoadFit | None:
-    """Fit one service's load curve, or return None unless its latency clearly rises with the load."""
+def fit_load(
+    panel: Panel, activity: Activity, signal: SignalRows, options: WindowOptions, is_exposed: Mask
+) -> LoadFit | None:
+    """Fit one service's load curve, or return None unless its latency clearly rises with the load.
+
+    `is_exposed` flags the rows that a likely aggressor slows down.
+    """
     rows = signal.rows
     capacity = activity.capacity[panel.node[rows]]
     node_cores = panel.look_up(activity.node_cores, rows)
@@ -56,7 +62,7 @@ def fit_load(panel: Panel, activity: Activity, signal: SignalRows, options: Wind
     capacity = capacity * highest
     terms = _expand(load)
     problem = _Problem(panel, activity, signal, terms)
-    if not problem.has_clear_rise(np.ptp(terms, axis=0)):
+    if problem.fit_clear_curve(np.ptp(terms, axis=0)) is None:
         return None
 
     nearby = activity.measure_exposure(rows)
@@ -93,16 +99,35 @@ def fit_load(panel: Panel, activity: Activity, signal: SignalRows, options: Wind
     gradient[chosen, np.arange(len(chosen))] = total(slope * added_load)[chosen]
     gradient[:, -_TERMS:] = total(slope[:, None] * added_terms)
 
-    # Removing any one neighbour relieves a full node, so the effects overlap. The curve is shared out by usage.
-    per_load = terms @ curve / np.maximum(load, 1e-9)
-    part = per_load[row] * added_load + own_effect
-    slowness = np.bincount(row, part, len(rows))
-    lost_per_slowness = latency * special.exprel(-slowness)
     return LoadFit(
         slowdown=total(weight * np.expm1(effect)),
         error=fit.measure_errors(gradient),
-        lost_share=total(part * lost_per_slowness[row]) / latency.sum(),
+        crowding=_measure_crowding(panel, activity, signal, is_exposed, options),
     )
+
+
+def _measure_crowding(
+    panel: Panel, activity: Activity, signal: SignalRows, is_exposed: Mask, options: WindowOptions
+) -> Floats:
+    """Return ``curve(load) - curve(quiet load)`` on busy nodes, if the curve needs no aggressor and no slow node.
+
+    The curve is fitted again without the rows that have either, and without the CPU time that a slow node adds.
+    """
+    rows = signal.rows
+    crowding = np.zeros(len(rows))
+    is_plain = ~ndimage.binary_dilation(is_exposed) & ~(panel.steal[rows] > MIN_STEAL)
+    rows = rows[is_plain]
+    capacity = activity.capacity[panel.node[rows]]
+    utilisation = panel.look_up(activity.healthy_node_cores, rows) / capacity
+    is_busy = utilisation >= BUSY_UTILISATION
+    if is_busy.sum() < options.min_windows:
+        return crowding
+    terms = _expand(np.clip(utilisation - activity.cpu_cores[rows] / capacity, 0, 1))
+    curve = _Problem(panel, activity, signal.select(is_plain), terms).fit_clear_curve(np.ptp(terms, axis=0))
+    if curve is not None:
+        slowness = terms @ curve
+        crowding[is_plain] = np.maximum(slowness - np.quantile(slowness, QUIET_LOAD), 0.0) * is_busy
+    return crowding
 
 
 class _Problem:
@@ -127,12 +152,12 @@ class _Problem:
         self._constrained = self._transform(np.column_stack([*covariates, terms]))
         self._response = self._transform(signal.response[:, None])[:, 0]
 
-    def has_clear_rise(self, range_of_terms: Floats) -> bool:
+    def fit_clear_curve(self, range_of_terms: Floats) -> Floats | None:
         fit = self._solve(self._constrained, self._response, 0)
         contrast = np.zeros((1, len(fit.effects)))
         contrast[0, -_TERMS:] = range_of_terms
         is_clear = contrast @ fit.effects > _MIN_Z * fit.measure_errors(contrast)
-        return bool(is_clear.item())
+        return fit.effects[-_TERMS:] if is_clear.item() else None
 
     def fit(self, loads: Floats) -> RidgeFit:
         regressors = np.hstack([self._transform(loads), self._constrained])

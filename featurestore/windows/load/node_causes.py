@@ -19,7 +19,7 @@ from featurestore.finding_records import Cause
 from featurestore.windows.panel.exposure import Activity
 from featurestore.windows.panel.panel import Panel
 from featurestore.windows.panel.signals import SignalRows
-from featurestore.windows.types import BUSY_UTILISATION, SD_PER_MAD
+from featurestore.windows.types import BUSY_UTILISATION, POD_SD, SD_PER_MAD
 from pipeline.workload_names import WorkloadName
 
 #: A node is reported from this slowness on.
@@ -33,16 +33,17 @@ _MIN_SLOWNESS_Z = 3.5
 #: Pods without requests confirm a slow node if their log CPU usage is this much higher than usual.
 _MIN_INFLATION = 0.1
 #: So does this share of stolen CPU time.
-_MIN_STEAL = 0.05
+MIN_STEAL = 0.05
 #: Crowding fades out between these shares of the largest workload in a node's CPU usage.
 _DOMINANT_SHARES = (0.2, 0.3)
 #: The median slowness of a slow replica exceeds this.
 _SLOW_REPLICA_MEDIAN = np.log(1.25)
 #: Its lower quartile exceeds this.
 _SLOW_REPLICA_QUARTILE = np.log(1.1)
+#: `POD_SD` has the weight of this many replicas.
+_POD_SD_REPLICAS = 8
 #: The number of neighbours that are named for a slow replica.
 _MAX_NAMES = 3
-_DAY_S = 86_400
 
 
 def compare_with_peers(panel: Panel, signals: Iterable[SignalRows]) -> pd.DataFrame:
@@ -67,6 +68,15 @@ def compare_with_peers(panel: Panel, signals: Iterable[SignalRows]) -> pd.DataFr
     rows["has_peers"] = count > 1
     rows["slowness"] = slowness.where(rows["has_peers"], response - usual)
     return rows
+
+
+def estimate_pod_sd(peers: pd.DataFrame) -> float:
+    """Return `WindowDesign.pod_sd`. It is never above `POD_SD`, so that no tenant's erratic pods hide a finding."""
+    replicas = peers[peers["has_peers"]].groupby(["workload", "node"])
+    slowness = replicas["slowness"].median().abs()
+    variance = np.nan_to_num(slowness.quantile(0.68)) ** 2
+    pooled = np.average([variance, POD_SD**2], weights=[len(slowness), _POD_SD_REPLICAS])
+    return float(np.clip(np.sqrt(pooled), POD_SD / 2, POD_SD))
 
 
 def measure_crowding(panel: Panel, activity: Activity) -> Floats:
@@ -118,7 +128,7 @@ def find_slow_periods(
     is_slow = ndimage.median_filter(node, (1, 3)) > threshold
 
     steal = pd.Series(panel.steal).groupby(panel.cells()).max()
-    is_stolen = _to_map(panel, steal, 0.0) > _MIN_STEAL
+    is_stolen = _to_map(panel, steal, 0.0) > MIN_STEAL
     has_several_services = _to_map(panel, by_service.size(), 0.0) > 1
     is_inflated = _measure_inflation_of_others(panel) > _MIN_INFLATION
     # A slow period hides the findings in it, so one tenant's services must not outvote all others on the node.
@@ -134,8 +144,7 @@ def find_slow_periods(
 
 def _find_busy(panel: Panel, activity: Activity) -> Mask:
     """Return a map of the nodes that their pods would keep busy at full speed. A node of unknown size never is."""
-    cores = pd.Series(activity.cpu_cores).groupby(panel.cells()).sum()
-    return _to_map(panel, cores, 0.0) > BUSY_UTILISATION * panel.node_cores[:, None]
+    return activity.healthy_node_cores > BUSY_UTILISATION * panel.node_cores[:, None]
 
 
 def _measure_inflation_of_others(panel: Panel) -> Floats:
@@ -186,7 +195,7 @@ def describe_periods(panel: Panel, cause: Cause, slowness: Floats) -> Iterator[d
         rows = affected[panel.node[affected] == node]
         steal = np.nan_to_num(panel.steal[rows]).mean()
         detail = ""
-        if steal > _MIN_STEAL:
+        if steal > MIN_STEAL:
             detail = f"{100 * steal:.0f} % of its CPU time was not available to pods"
         yield {
             "cause": cause.value,
@@ -194,7 +203,7 @@ def describe_periods(panel: Panel, cause: Cause, slowness: Floats) -> Iterator[d
             "victims": [panel.workloads[code] for code in np.unique(panel.workload[rows])],
             "periods": periods[node],
             "detail": detail,
-            **_measure_loss(panel, rows, row_slowness[rows]),
+            **_measure_slowdown(panel, rows, row_slowness[rows]),
         }
 
 
@@ -224,7 +233,7 @@ def describe_slow_replicas(panel: Panel, activity: Activity, peers: pd.DataFrame
             "victims": [panel.workloads[workload]],
             "periods": [(starts.min(), starts.max() + panel.window_s)],
             "detail": "; ".join(differences) or "nothing in the data sets its node apart",
-            **_measure_loss(panel, rows, np.full(len(rows), group["slowness"].mean())),
+            **_measure_slowdown(panel, rows, np.full(len(rows), group["slowness"].mean())),
         }
 
 
@@ -260,11 +269,11 @@ def _find_distinct_neighbours(panel: Panel, activity: Activity, rows: Ints, is_h
     return [panel.workloads[code] for code in distinct[heaviest]]
 
 
-def _measure_loss(panel: Panel, rows: Ints, slowness: Floats) -> dict[str, float]:
+def _measure_slowdown(panel: Panel, rows: Ints, slowness: Floats) -> dict[str, float]:
     latency = panel.latency_sum[rows].astype(np.float64)
     undisturbed = float(latency @ np.exp(-slowness))
     lost = latency.sum() - undisturbed
-    return {"slowdown": lost / undisturbed, "latency_cost_s_per_day": lost * _DAY_S / panel.observed_s}
+    return {"slowdown": lost / undisturbed, "undisturbed_s": undisturbed}
 
 
 def _find_periods(is_slow: Mask, min_windows: int) -> list[tuple[slice, slice]]:

@@ -11,7 +11,7 @@ from featurestore.windows.panel.panel import Panel
 from featurestore.windows.types import BUSY_ACTIVITY, CURVATURE, RESOURCES
 
 #: Activity is capped at this multiple of the busy usage, so that a few windows cannot decide a fit.
-_MAX_ACTIVITY = 4.0
+MAX_ACTIVITY = 4.0
 #: Usage above this multiple may be a measurement error, such as a counter reset.
 _SPIKE_ACTIVITY = 10.0
 #: It is real if it occurs in more windows than this.
@@ -59,6 +59,7 @@ class Activity:
         cpu_cores: Its CPU usage during the whole window, as it would be on a healthy node, shape (n_rows,).
         usage: Its measured usage during the whole window, without gaps and spikes, shape (n_rows, 3).
         node_cores: That CPU usage of all pods on each node, shape (n_nodes, n_windows).
+        healthy_node_cores: The same sum of `cpu_cores`.
         capacity: The cores of each node or, if unknown, the highest usage of any node of its type, shape (n_nodes,).
         cluster_activity: Each workload's activity on all nodes, averaged over its resources, shape (W, n_windows).
         cluster_pods: Its number of pods, shape (W, n_windows).
@@ -83,6 +84,8 @@ class Activity:
         cells = panel.cells()
         node_cores = np.bincount(cells, self.usage[:, 0], len(panel.nodes) * panel.n_windows)
         self.node_cores: Floats = node_cores.reshape(-1, panel.n_windows).astype(np.float64)
+        healthy = np.bincount(cells, self.cpu_cores, len(node_cores))
+        self.healthy_node_cores: Floats = healthy.reshape(-1, panel.n_windows).astype(np.float64)
         node_peak = pd.Series(self.node_cores.max(axis=1))
         type_peak = node_peak.groupby(panel.node_classes[0]).transform("max")
         self.capacity: Floats = np.where(panel.node_cores > 0, panel.node_cores, type_peak + 1e-9)
@@ -106,7 +109,7 @@ class Activity:
             is_spike = activity > _SPIKE_ACTIVITY
             if is_spike.sum() <= _MAX_FAULTY_WINDOWS:
                 activity[is_spike] = np.nan
-            activity = _fill_missing(np.minimum(activity, _MAX_ACTIVITY))
+            activity = _fill_missing(np.minimum(activity, MAX_ACTIVITY))
             self.per_row[rows, resource] = activity**CURVATURE * presence
             self.usage[rows, resource] = activity * presence * np.nan_to_num(panel.busy_usage[workload, resource])
         if self.is_used[workload, 0]:

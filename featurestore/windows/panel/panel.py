@@ -52,8 +52,8 @@ class Panel:
         node_cores: The CPU capacity of each node, shape (n_nodes,).
         window_s: Length of a window in seconds.
         window_start: Start of each window in epoch seconds, or NaN if it has no data, shape (n_windows,).
+        hours: Start of each hour that has data, in epoch seconds.
         n_windows: Number of windows.
-        observed_s: The time for which there is any data, in seconds.
         workload: Workload code.
         pod: Pod code.
         node: Node code.
@@ -67,8 +67,11 @@ class Panel:
         usage: Mean usage of each resource, shape (n, 3).
         throttled: Share of the CPU periods in which the pod was throttled.
         pressure: Share of the time in which it waited for a CPU, after it has warmed up.
-        io_pressure: The same for I/O.
+        full_pressure: The part of that in which none of its own threads had the CPU.
+        io_pressure: Like `pressure`, for I/O.
         memory_pressure: The same for memory.
+        pod_request: The pod's CPU request in cores.
+        pod_limit: Its CPU limit in cores.
         node_busy: Share of the node's CPU time that was not idle.
         steal: Share of the node's CPU time that the hypervisor or processes outside pods took.
         busy_usage: Usage of a busy pod of each workload, shape (W, 3). Zero if it hardly uses the resource.
@@ -84,8 +87,8 @@ class Panel:
     node_cores: Floats
     window_s: float
     window_start: Floats
+    hours: Floats
     n_windows: int
-    observed_s: float
     workload: Ids
     pod: Ids
     node: Ids
@@ -99,8 +102,11 @@ class Panel:
     usage: Singles
     throttled: Singles
     pressure: Singles
+    full_pressure: Singles
     io_pressure: Singles
     memory_pressure: Singles
+    pod_request: Singles
+    pod_limit: Singles
     node_busy: Singles
     steal: Singles
     busy_usage: Floats
@@ -137,7 +143,7 @@ class _StoredRows:
 
     def read(self, name: str) -> Singles:
         """Return a measurement. Negative and infinite values, which counter resets can cause, become NaN."""
-        if name not in self.table.column_names:
+        if name not in self.table.column_names or self.table[name].null_count == len(self.table):
             return np.full(len(self.index), np.nan, np.float32)
         values = to_floats(self.table[name])
         is_valid = (values >= 0) & (values < 1e30)
@@ -183,12 +189,13 @@ def is_plausible_latency(requests: Floats | Singles, latency_sum_s: Floats | Sin
     return has_requests & has_duration
 
 
-def build_panel(windows: pa.Table, window_s: float | None = None) -> Panel | None:
+def build_panel(windows: pa.Table, window_s: float | None = None, *, lengthen: bool = True) -> Panel | None:
     """Sum stored windows to windows of one length.
 
     Args:
         windows: Rows of `pipeline.schemas.WINDOWS`, in any order. Duplicates are ignored.
         window_s: The length in seconds. By default, it is the longest that does not blur bursts of CPU usage.
+        lengthen: If false, the default is the stored length.
 
     Returns:
         The panel, or None if no row has a time, a workload, a pod and a node.
@@ -198,7 +205,8 @@ def build_panel(windows: pa.Table, window_s: float | None = None) -> Panel | Non
     if not len(stored.index):
         return None
     stored_s = _find_stored_length(stored)
-    window_s = window_s or _choose_window_length(stored, stored_s)
+    if window_s is None:
+        window_s = _choose_window_length(stored, stored_s) if lengthen else stored_s
     delay_s = _estimate_usage_delay(stored, stored_s)
     window = _number_windows(stored.time, window_s)
     is_first = _differs_from_previous(stored.pod) | _differs_from_previous(window)
@@ -236,6 +244,13 @@ def build_panel(windows: pa.Table, window_s: float | None = None) -> Panel | Non
         values[values > MAX_RATIO] = np.nan
         return mean_while_warm(np.minimum(values, 1))
 
+    def read_cpu_pressure(name: str) -> Singles:
+        # A kernel that does not measure it reports zero.
+        values = read_pressure(name)
+        on_node = np.bincount(stored.node[first], np.nan_to_num(values))
+        values[on_node[stored.node[first]] == 0] = np.nan
+        return values
+
     def total_by_workload(values: Singles) -> Floats:
         workload = stored.workload[has_latency]
         return np.bincount(workload, values[has_latency], len(names)).astype(float)
@@ -253,10 +268,6 @@ def build_panel(windows: pa.Table, window_s: float | None = None) -> Panel | Non
     node_cores = np.full(len(nodes), np.nan)
     np.fmax.at(node_cores, stored.node[first], mean(stored.read("node_cpu_cores")))
     node_cores[node_cores == 0] = np.nan
-    pressure = read_pressure("cpu_pressure")
-    # A kernel that does not measure pressure reports zero.
-    node_pressure = np.bincount(stored.node[first], np.nan_to_num(pressure))
-    pressure[node_pressure[stored.node[first]] == 0] = np.nan
     cpu_requests = pd.Series(stored.read("cpu_request_cores")).groupby(stored.workload).median()
     return Panel(
         workloads=names.to_pylist(),
@@ -266,8 +277,8 @@ def build_panel(windows: pa.Table, window_s: float | None = None) -> Panel | Non
         node_cores=node_cores,
         window_s=window_s,
         window_start=window_start,
+        hours=np.unique(window_start[fullest > 0] // 3600) * 3600,
         n_windows=len(fullest),
-        observed_s=float(fullest.sum()),
         workload=stored.workload[first],
         pod=stored.pod[first],
         node=stored.node[first],
@@ -280,7 +291,10 @@ def build_panel(windows: pa.Table, window_s: float | None = None) -> Panel | Non
         request_rate=mean(requests / stored.seconds),
         usage=usage,
         throttled=np.minimum(throttled, 1),
-        pressure=pressure,
+        pressure=read_cpu_pressure("cpu_pressure"),
+        full_pressure=read_cpu_pressure("cpu_full_pressure"),
+        pod_request=stored.read("cpu_request_cores")[first],
+        pod_limit=stored.read("cpu_limit_cores")[first],
         io_pressure=read_pressure("io_pressure"),
         memory_pressure=read_pressure("memory_pressure"),
         node_busy=mean(stored.read_delayed("node_busy_ratio", delay_s)),

@@ -116,7 +116,7 @@ def read_pressure(panel: Panel, workload: int) -> SignalRows | None:
     if not len(rows):
         return None
     cpu = panel.usage[rows, 0].astype(np.float64)
-    waiting = panel.pressure[rows] + np.nan_to_num(panel.io_pressure[rows])
+    waiting = np.fmin(panel.pressure[rows], panel.full_pressure[rows]) + np.nan_to_num(panel.io_pressure[rows])
     # The wait in a throttled period is unknown, and can be far longer than the CPU time.
     throttling = np.nan_to_num(panel.throttled[rows]) / cpu
     noise = (1 + cpu.mean() / cpu) / 2 * (1 + throttling**2)

@@ -24,8 +24,10 @@ SIZES = ["slowdown", "low", "high"]
 _BATCH = 500
 #: The usual time between two samples of a counter. Longer windows are hardly blurred.
 _SAMPLING_S = 30.0
-#: The load gives the resource and the cost too if its estimate exceeds the pairwise one by this factor.
+#: The load gives the resource too if its estimate exceeds the pairwise one by this factor.
 _ATTENUATION = 1.25
+#: A comparison with a larger standard error had nothing to compare.
+_NO_INFORMATION_ERROR = 10.0
 #: The 95th percentile of the standard normal distribution.
 _Z_95 = 1.645
 
@@ -84,7 +86,7 @@ def add_load(pairs: pd.DataFrame, evidence: pd.DataFrame, options: WindowOptions
     mainly_load = is_from_load & (slowdown > _ATTENUATION * pairs["slowdown"])
     sizes = build_interval(slowdown, evidence["load_error"], options)
     sizes["high"] = sizes["high"].clip(lower=pairs["high"])
-    pairs = pairs.assign(is_from_load=mainly_load, load_harms=slowdown + margin >= MIN_EFFECT)
+    pairs = pairs.assign(load_harms=slowdown + margin >= MIN_EFFECT)
     pairs[SIZES] = pairs[SIZES].mask(is_from_load, sizes, axis=0)
     pairs["resource_index"] = pairs["resource_index"].mask(mainly_load, RESOURCES.index("cpu"))
     return pairs
@@ -114,6 +116,7 @@ def _combine_comparisons(
     pairs["reacts"] = reacts
     pairs["is_steady"] = is_steady
     pairs["has_contrast"] = evidence["has_contrast"]
+    pairs["has_no_control"] = levels["error"] > _NO_INFORMATION_ERROR
     pairs["is_from_levels"] = is_from_levels
     pairs["levels_agree"] = reacts & (levels["slowdown"] > 2 * levels["error"])
     pairs["levels_disagree"] = changes_refute & levels_suspect

@@ -12,7 +12,8 @@ import numpy as np
 import pandas as pd
 from scipy import sparse, special
 
-from featurestore.array_types import Floats, Ints
+from featurestore.array_types import Floats, Ints, Mask
+from featurestore.schemas import WINDOW_MIN_EFFECT
 from featurestore.verdicts import Signal
 from featurestore.windows.cluster_fit import ClusterFit
 from featurestore.windows.least_squares import divide, penalize_coincidence
@@ -25,6 +26,10 @@ KEY = ["victim", "aggressor", "signal"]
 IDLE_SCALE = 0.3
 #: The slowdown at the busy usage is extrapolated from other usage levels, with about this relative error.
 RELATIVE_ERROR = 0.15
+#: One slice shows harm by itself from this many standard errors on.
+_HARM_Z = 4.0
+#: Calm slices hide the harm if they leave less than this share of its size.
+_MIN_KEPT_SHARE = 1 / 3
 
 
 class NormalEvidence(NamedTuple):
@@ -104,32 +109,73 @@ def pool_overlaps(rows: pd.DataFrame, groups: PairGroups, scale: Floats, weight:
     return pooled
 
 
-def pool_estimates(groups: PairGroups, estimates: NormalEvidence, repeated: Floats, blocks: Floats) -> NormalEvidence:
-    """Average the estimates of each pair by their information I.
+def show_harm(estimates: NormalEvidence, min_size: float) -> Mask:
+    """Flag the rows whose estimate is above `min_size`, and clearly above the minimum effect, shape (n,)."""
+    information, shift = estimates
+    is_clear = shift - WINDOW_MIN_EFFECT * information > _HARM_Z * np.sqrt(information)
+    return np.asarray(np.any(is_clear & (shift > min_size * information), axis=1))
 
-    Independent errors add their variances, and repeated ones their standard deviations::
 
-        estimate = sum(shift) / sum(I)
-        variance = (sum(I * (1 - repeated)) + sum(sqrt(I * repeated)) ** 2) / sum(I) ** 2
+def weigh_by_exposure(
+    groups: PairGroups, estimates: NormalEvidence, exposure: Floats, is_harmful: Mask, min_size: float
+) -> Floats:
+    """Return the factor on each row's information that makes it its weight, shape (n, R).
+
+    Calm days have the least noise, so weights by information alone would let them outvote the harm. If any slice of
+    a pair shows harm of the size s, its slices are weighted by their exposure, unless their error nears s::
+
+        weight = exposure / (1 + variance / (s / 2) ** 2)
+
+    If the calm slices would still hide the harm, they are left out. They then only affect the finding's state.
 
     Args:
         groups: The pair of each row.
         estimates: The estimates at the pooled busy usage.
+        exposure: The victim's work times the neighbour's activity, shape (n, R).
+        is_harmful: Whether each slice shows harm by itself, shape (n,).
+        min_size: A smaller pooled size hides the harm.
+    """
+
+    def average(factor: Floats) -> Floats:
+        return divide(groups.sum(factor * estimates.shift), groups.sum(factor * estimates.information))[groups.number]
+
+    harmful = is_harmful[:, None].astype(np.float64)
+    size = np.maximum(average(harmful), WINDOW_MIN_EFFECT)
+    factor = (exposure + 1e-9) / (estimates.information + (size / 2) ** -2)
+    is_hidden = average(factor) < np.maximum(_MIN_KEPT_SHARE * size, min_size)
+    factor = np.where(is_hidden, factor * harmful, factor)
+    return np.where(groups.sum(harmful)[groups.number] > 0, factor, 1.0)
+
+
+def pool_estimates(
+    groups: PairGroups, estimates: NormalEvidence, factor: Floats, repeated: Floats, blocks: Floats
+) -> NormalEvidence:
+    """Average the estimates of each pair, with the weights f * I, where I is their information.
+
+    Independent errors add their variances, and repeated ones their standard deviations::
+
+        estimate = sum(f * shift) / sum(f * I)
+        variance = (sum(f**2 * I * (1 - repeated)) + sum(f * sqrt(I * repeated)) ** 2) / sum(f * I) ** 2
+
+    Args:
+        groups: The pair of each row.
+        estimates: The estimates at the pooled busy usage.
+        factor: f, the result of `weigh_by_exposure`.
         repeated: Share of each variance that other slices repeat, shape (n, R).
         blocks: Effective number of periods behind each row, shape (n,).
     """
     information, shift = estimates
     # An effect that recurs in several slices is less likely to be a coincidence than each slice assumed.
-    per_slice = information.max(axis=1)
+    per_slice = (information * (factor > 0)).max(axis=1)
     per_block = per_slice / np.maximum(blocks, 1e-3)
     all_blocks = divide(groups.sum(per_slice), groups.average(per_block, per_slice))
     relief = penalize_coincidence(all_blocks)[groups.number] / penalize_coincidence(blocks)
 
-    independent_variance = groups.sum(information * (1 - repeated) * relief[:, None])
-    repeated_sd = groups.sum(np.sqrt(information * repeated))
-    total = np.maximum(groups.sum(information), 1e-300)
+    independent_variance = groups.sum(factor**2 * information * (1 - repeated) * relief[:, None])
+    repeated_sd = groups.sum(factor * np.sqrt(information * repeated))
+    total = np.maximum(groups.sum(factor * information), 1e-300)
     retained = divide(total, independent_variance + repeated_sd**2)
-    return NormalEvidence(total * retained, groups.sum(shift) * retained)
+    return NormalEvidence(total * retained, groups.sum(factor * shift) * retained)
 
 
 def build_interval(slowdown: "pd.Series[float]", error: "pd.Series[float]", options: WindowOptions) -> pd.DataFrame:

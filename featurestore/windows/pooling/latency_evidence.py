@@ -11,7 +11,7 @@ import numpy as np
 import pandas as pd
 
 from featurestore.array_types import Floats, Mask
-from featurestore.verdicts import Signal
+from featurestore.verdicts import THRESHOLDS, Signal
 from featurestore.windows.cluster_fit import ClusterFit
 from featurestore.windows.least_squares import divide
 from featurestore.windows.pooling.evidence import (
@@ -24,6 +24,8 @@ from featurestore.windows.pooling.evidence import (
     join_columns,
     pool_estimates,
     pool_overlaps,
+    show_harm,
+    weigh_by_exposure,
 )
 from featurestore.windows.types import (
     CURVATURE,
@@ -68,13 +70,12 @@ def _describe_fit(cluster: ClusterFit, fit: WindowFit, signal: Signal) -> dict[s
     columns["is_everywhere"] = _reaches_all_replicas(cluster, fit.victim, remote)
     columns["remote_slowdown"] = remote
     columns["has_contrast"] = overlaps.has_contrast
-    columns |= dict.fromkeys(("load_slowdown", "load_error", "load_s"), np.zeros(len(neighbours)))
+    columns |= dict.fromkeys(("load_slowdown", "load_error"), np.zeros(len(neighbours)))
     if load := cluster.load_fits.get(fit.victim):
         columns["load_slowdown"] = load.slowdown
         columns["load_error"] = load.error
-        columns["load_s"] = load.lost_share * panel.total_latency[fit.victim]
 
-    # The fit may have used only some of the victim's rows, but the costs refer to all.
+    # The fit may have used only some of the victim's rows, but the exposure refers to all.
     fitted_latency_s = max(panel.latency_sum[rows].sum(), 1e-9)
     exposed_s = fit.exposed_s * panel.total_latency[fit.victim] / fitted_latency_s
     fitted: dict[str, Any] = {
@@ -142,13 +143,17 @@ def pool_latency(rows: pd.DataFrame) -> pd.DataFrame:
     pooled["usable"] = groups.sum(usable) > 0
     pooled["varies"] = groups.sum(varies_while_busy) > 0
     pooled["usage"] = np.where(is_measured, reference ** (1 / CURVATURE), np.nan)
-    pooled["exposed_s"] = groups.sum(read_resources(rows, "exposed_s") * scale)
     pooled["baseline_latency_s"] = groups.average(baseline_s, slice_weight * (baseline_s > 0))
     pooled |= _pool_load(rows, groups, activity)
+    exposure = read_resources(rows, "exposed_s") * scale
+    min_size = THRESHOLDS.excluded_slowdown
     for name in COMPARISONS:
+        # The levels only give the size of what the changes show.
+        is_harmful = show_harm(read_comparison(rows, "changes" if name == "levels" else name), min_size)
         estimates = read_comparison(rows, name).rescale(scale)
+        factor = weigh_by_exposure(groups, estimates, exposure, is_harmful, min_size)
         repeated = read_resources(rows, f"{name}_repeated")
-        result = pool_estimates(groups, estimates, repeated, rows[f"{name}_blocks"].to_numpy(np.float64))
+        result = pool_estimates(groups, estimates, factor, repeated, rows[f"{name}_blocks"].to_numpy(np.float64))
         pooled[f"{name}_information"] = result.information
         pooled[f"{name}_shift"] = result.shift
 
@@ -162,13 +167,12 @@ def pool_latency(rows: pd.DataFrame) -> pd.DataFrame:
 
 
 def _pool_load(rows: pd.DataFrame, groups: PairGroups, activity: Floats) -> dict[str, Floats]:
-    """Average the estimates of the slices that have a load curve by their exposure, and add up the lost time."""
-    slowdown, error, lost_s = rows[["load_slowdown", "load_error", "load_s"]].to_numpy(np.float64).T
+    """Average the estimates of the slices that have a load curve by their exposure."""
+    slowdown, error = rows[["load_slowdown", "load_error"]].to_numpy(np.float64).T
     overlaps = rows["effective_overlaps"].to_numpy() * (error > 0)
     exposure = groups.sum(overlaps * activity)
     variance = groups.sum((overlaps * error) ** 2)
     return {
         "load_slowdown": divide(groups.sum(overlaps * slowdown), exposure),
         "load_error": divide(np.sqrt(variance), exposure),
-        "load_s": groups.sum(lost_s),
     }

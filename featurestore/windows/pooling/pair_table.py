@@ -1,4 +1,4 @@
-"""Build the window model's pair table: the estimate, the verdict and the cost of each pair.
+"""Build the window model's pair table: the estimate and the verdict of each pair.
 
 This module and `estimator` fill in the columns that are named like the fields of `PairChecks`. The rules in
 `featurestore.verdict_rules` turn them into a verdict.
@@ -11,12 +11,12 @@ import pandas as pd
 
 from featurestore.array_types import Ints
 from featurestore.verdict_rules import PairChecks, decide, spare_unidentified
-from featurestore.verdicts import PairStatus, Reason, Signal, Verdict
+from featurestore.verdicts import PRESSURES, PairStatus, Reason, Signal, Verdict
 from featurestore.windows.latency.prior import largest_slowdown
+from featurestore.windows.panel.panel import HEAVY_USAGE
 from featurestore.windows.panel.signals import TAIL_SCALE
 from featurestore.windows.pooling.estimator import SIZES, add_load, estimate_pairs
 from featurestore.windows.pooling.latency_evidence import read_resources
-from featurestore.windows.pooling.slices import LOSSES
 from featurestore.windows.pooling.waiting_evidence import estimate_waiting
 from featurestore.windows.types import RESOURCES, WindowOptions
 from featurestore.windows.waiting.attribution import RESOURCE_OF
@@ -30,15 +30,23 @@ _LIGHT_USAGE = 0.5
 _MUCH_HEAVIER = 4.0
 #: With shorter bursts, in windows, the slowdown within a burst is larger than the windows show.
 _MIN_BURST_WINDOWS = 2.0
-_DAY_S = 86_400
+#: A neighbour that was busy next to fewer windows of the victim met it only briefly.
+_BRIEF_WINDOWS = 10
 #: The columns that only latency has, or only waiting. They are NaN in the rows of the other.
-_OF_ONE_SIGNAL = ["baseline_latency_s", "remote_slowdown", "request_s", "load_s", "added_wait", "wait_s"]
+_OF_ONE_SIGNAL = ["baseline_latency_s", "remote_slowdown", "added_wait"]
 _SIZE_CHECKS = ("is_steady", "is_noisy", "exceeds_error", "exceeds_usage")
-_PAIR_CHECKS = ("is_related", "has_low_usage", "has_shared_cause", "is_left_out")
-_LEVEL_CHECKS = ("has_contrast", "is_from_levels", "levels_agree", "levels_disagree")
+_PAIR_CHECKS = ("is_related", "has_low_usage", "has_shared_cause", "is_left_out", "is_brief")
+_LEVEL_CHECKS = ("has_contrast", "is_from_levels", "levels_agree", "levels_disagree", "has_no_control")
 _ESTIMATE_CHECKS = (*_SIZE_CHECKS, *_LEVEL_CHECKS, "needs_exclusion", "excludes_harm")
 _LATENCY_CHECKS = (*_ESTIMATE_CHECKS, *_PAIR_CHECKS, "is_everywhere", "is_light_user", "load_harms")
-_WAITING_CHECKS = (*_SIZE_CHECKS, *_PAIR_CHECKS, "is_from_pressure")
+_WAITING_CHECKS = (
+    *_SIZE_CHECKS,
+    *_PAIR_CHECKS,
+    "is_from_pressure",
+    "had_idle_cpus",
+    "may_be_pinned",
+    "uses_other_resource",
+)
 
 
 def judge_pairs(
@@ -50,8 +58,7 @@ def judge_pairs(
 ) -> pd.DataFrame:
     """Return one row per pair, with its evidence, its estimate and its verdict.
 
-    The row describes the victim's latency, unless it has none or only its waiting finds the pair. `load_s` and
-    `wait_s` are the neighbour's parts of the load curve and of all waiting.
+    The row describes the victim's latency, unless it has none or only its waiting finds the pair.
 
     Args:
         latency: The result of `pool_latency`, or an empty table.
@@ -70,8 +77,6 @@ def judge_pairs(
         candidates.insert(0, _defer_to_waiting(latency, waiting))
     pairs = pd.concat(candidates).drop_duplicates(["victim", "aggressor"]).sort_index()
     pairs = pairs.reindex(columns=pairs.columns.union(_OF_ONE_SIGNAL))
-    if len(waiting):
-        pairs["wait_s"] = waiting["wait_s"].reindex(pairs.index)
     pairs["remote_slowdown"] = pairs["remote_slowdown"].where(pairs["remote_slowdown"] > 0)
     pairs = pairs.reset_index(drop=True)
     _withhold_estimates(pairs)
@@ -84,6 +89,7 @@ def _start_checks(evidence: pd.DataFrame, related: set[frozenset[str]]) -> pd.Da
     evidence = evidence.rename_axis([None, None])
     evidence["is_related"] = [frozenset(pair) in related for pair in evidence.index]
     evidence["has_low_usage"] = ~evidence["is_used"]
+    evidence["is_brief"] = evidence["effective_overlaps"] < _BRIEF_WINDOWS
     return evidence
 
 
@@ -94,6 +100,8 @@ def _defer_to_waiting(latency: pd.DataFrame, waiting: pd.DataFrame) -> pd.DataFr
     found = waiting.index[waiting["verdict"] == Verdict.FOUND]
     latency = latency.assign(waits_longer=latency.index.isin(found))
     is_decided = latency["verdict"].isin([Verdict.FOUND, Verdict.CLEARED])
+    # With the first reason, the latency is unharmed. With the second, the neighbour may react to the waiting too.
+    is_decided |= latency["reason"].isin([Reason.ADDS_LOAD, Reason.LIGHT_USER])
     return _apply_rules(latency[is_decided | ~latency["waits_longer"]], [*_LATENCY_CHECKS, "waits_longer"])
 
 
@@ -101,8 +109,10 @@ def _judge_waiting(evidence: pd.DataFrame, options: WindowOptions) -> pd.DataFra
     """Judge each pair by the kind of waiting that it adds most surely."""
     pairs = pd.concat([evidence, estimate_waiting(evidence, options)], axis=1)
     is_fitted = evidence["is_fitted"]
-    pairs["wait_s"] = pairs.groupby(["victim", "aggressor"])["wait_s"].transform("sum")
+    heavy_usage = dict(zip(RESOURCES, HEAVY_USAGE.values(), strict=True))
     pairs["resource"] = [RESOURCES[RESOURCE_OF[kind]] for kind in pairs["signal"]]
+    pairs["busy_usage"] = pairs["usage"] * pairs["resource"].map(heavy_usage)
+    pairs["uses_other_resource"] = ~is_fitted
     n_fitted = is_fitted.groupby([evidence["victim"], evidence["signal"]]).transform("sum")
     pairs["is_left_out"] = ~is_fitted & (n_fitted >= options.max_neighbours)
     pairs = _apply_rules(pairs.assign(is_from_pressure=True, has_shared_cause=False), _WAITING_CHECKS)
@@ -118,7 +128,7 @@ def _judge_latency(evidence: pd.DataFrame, window_s: float, options: WindowOptio
     tail_evidence = evidence[is_tail & is_fitted]
 
     columns = [*SIZES, *_ESTIMATE_CHECKS, "probability", "resource_index", "reacts"]
-    estimates = pd.DataFrame(columns=[*columns, "is_light_user", "is_from_load", "load_harms"], dtype=float)
+    estimates = pd.DataFrame(columns=[*columns, "is_light_user", "load_harms"], dtype=float)
     if len(mean_evidence):
         estimates = _apply_rules(estimate_pairs(mean_evidence, window_s, options), _ESTIMATE_CHECKS)
         if len(tail_evidence):
@@ -132,18 +142,17 @@ def _judge_latency(evidence: pd.DataFrame, window_s: float, options: WindowOptio
     has_remote_effect = pairs["remote_slowdown"] > 0
     pairs["has_shared_cause"] = has_remote_effect & pairs["reacts"].ne(True)
     pairs["is_left_out"] = pairs["probability"].isna()
-    resource = pairs["resource_index"].fillna(0).to_numpy(np.int64)
-    is_measured = np.isfinite(read_resources(pairs, "usage")).any(axis=1)
-    pairs["resource"] = np.where(is_measured, _name_resources(pairs, resource), "")
-    exposed_s = np.choose(resource, read_resources(pairs, "exposed_s").T)
-    pairs["request_s"] = pairs["load_s"].where(pairs["is_from_load"].eq(True), pairs["slowdown"] * exposed_s)
+    resource = _choose_resource(pairs)
+    busy_usage = read_resources(pairs, "usage") * list(HEAVY_USAGE.values())
+    pairs["busy_usage"] = np.choose(resource, busy_usage.T)
+    pairs["resource"] = np.where(pairs["busy_usage"].notna(), np.take(RESOURCES, resource), "")
     return _apply_rules(pairs, _LATENCY_CHECKS)
 
 
-def add_costs(pairs: pd.DataFrame, workloads: pd.DataFrame, observed_s: float) -> pd.DataFrame:
-    """Add the request seconds per day that each pair of `judge_pairs` costs, and name the resource to blame."""
+def add_details(pairs: pd.DataFrame, workloads: pd.DataFrame) -> pd.DataFrame:
+    """Complete the columns of `WINDOW_PAIRS` in the result of `judge_pairs`."""
     pairs = pairs.copy()
-    has_estimate = pairs["probability"].notna()
+    has_estimate = pairs["low"].notna()
     is_blamed = pairs["verdict"].isin(BLAMED)
     pairs["resource"] = pairs["resource"].where(is_blamed & has_estimate, "")
     pairs["at_least"] = has_estimate & (pairs["burst_windows"] < _MIN_BURST_WINDOWS)
@@ -151,31 +160,16 @@ def add_costs(pairs: pd.DataFrame, workloads: pd.DataFrame, observed_s: float) -
     victim_work = pairs["victim"].map(workloads["work"])
     pairs["affected_share"] = pairs["affected_work"] / victim_work
     pairs["baseline_latency_s"] = pairs["baseline_latency_s"].where(pairs["baseline_latency_s"] > 0)
-    days = observed_s / _DAY_S
-    pairs["latency_cost_s_per_day"] = pairs["request_s"].where(has_estimate) / days
-    pairs["wait_s_per_day"] = pairs["wait_s"] / days
     return pairs
 
 
-def add_losses(workloads: pd.DataFrame, pairs: pd.DataFrame | None, observed_s: float) -> pd.DataFrame:
-    """Add the seconds per day that each workload loses to other causes than the aggressors that were found."""
-    losses = workloads[LOSSES].rename(columns=lambda name: name.replace("_pods_", "_crowding_"))
-    if pairs is not None:
-        found = pairs[pairs["verdict"] == Verdict.FOUND]
-        load_s = found["load_s"].where(found["signal"] == Signal.LATENCY)
-        named = pd.DataFrame({"latency_crowding_s": load_s, "wait_crowding_s": found["wait_s"]})
-        losses = losses.sub(named.groupby(found["victim"]).sum(), fill_value=0.0)
-    daily = losses.clip(lower=0.0) * _DAY_S / observed_s
-    return workloads.join(daily.add_suffix("_per_day"))
-
-
-def _name_resources(pairs: pd.DataFrame, resource: Ints) -> list[str]:
-    """Name the resource that fits best or, if its usage is too small to be the cause, the most heavily used one."""
+def _choose_resource(pairs: pd.DataFrame) -> Ints:
+    """Pick the resource that fits best or, if its usage is too small to be the cause, the most heavily used one."""
     usage = np.nan_to_num(read_resources(pairs, "usage"))
+    resource = pairs["resource_index"].fillna(0).to_numpy(np.int64)
     fitted_usage = np.choose(resource, usage.T)
     is_too_small = pairs["slowdown"] > largest_slowdown(fitted_usage[:, None])
-    named = np.where(is_too_small, usage.argmax(axis=1), resource)
-    return [RESOURCES[index] for index in named]
+    return np.where(is_too_small, usage.argmax(axis=1), resource)
 
 
 def _apply_rules(pairs: pd.DataFrame, checks: Iterable[str]) -> pd.DataFrame:
@@ -236,6 +230,8 @@ def _withhold_estimates(pairs: pd.DataFrame) -> None:
     is_meaningless = is_unknown | pairs["is_related"] | pairs["has_shared_cause"]
     pairs.loc[is_meaningless, [*SIZES, "probability", "added_wait"]] = np.nan
     pairs.loc[pairs["is_related"], "remote_slowdown"] = np.nan
+    is_computed = pairs["signal"].isin(PRESSURES) & pairs["is_steady"].eq(True)
+    pairs.loc[is_computed, "probability"] = np.nan
     # Without a control group, only the effect on all replicas together is known.
     is_everywhere = pairs["reason"] == Reason.BUSY_EVERYWHERE
     pairs.loc[is_everywhere, "slowdown"] = pairs["remote_slowdown"]

@@ -9,12 +9,12 @@ import numpy as np
 import pandas as pd
 import pyarrow as pa
 
-from featurestore.array_types import Floats
 from featurestore.arrow_conversion import from_frame
 from featurestore.finding_records import Cause
 from featurestore.schemas import NODE_CAUSES
 from featurestore.verdicts import Signal
 from featurestore.windows.cluster_fit import ClusterFit
+from featurestore.windows.other_loss import measure_other_loss
 from featurestore.windows.panel.overlaps import Overlaps
 from featurestore.windows.panel.signals import read_pressure
 from featurestore.windows.pooling.latency_evidence import describe_latency
@@ -22,10 +22,6 @@ from featurestore.windows.pooling.waiting_evidence import describe_waiting
 from featurestore.windows.types import (
     OWN_CAUSES,
 )
-from featurestore.windows.waiting.attribution import WAIT_PARTS
-
-#: The columns of the workloads that hold lost seconds. "pods" is the part of all other pods, named or not.
-LOSSES = ["latency_pods_s", "latency_unexplained_s", *(f"wait_{part}_s" for part in WAIT_PARTS)]
 
 _Transform = Callable[[pd.DataFrame], pd.DataFrame]
 _OTHER_SLOWDOWNS = {f"{cause}_slowdown": cause for cause in OWN_CAUSES}
@@ -38,14 +34,16 @@ class SliceEstimates:
     Attributes:
         latency: The table of `latency_evidence`.
         waiting: The table of `waiting_evidence`.
-        workloads: One row per workload, with its totals and the time for which the slice has data (`observed_s`).
-        node_causes: Rows of `NODE_CAUSES`.
+        workloads: One row per workload, with its totals.
+        node_causes: Rows of `NODE_CAUSES`, with the latency that the victims would have had (`undisturbed_s`).
+        other_loss: The result of `measure_other_loss`.
     """
 
     latency: pd.DataFrame = field(default_factory=pd.DataFrame)
     waiting: pd.DataFrame = field(default_factory=pd.DataFrame)
     workloads: pd.DataFrame = field(default_factory=pd.DataFrame)
     node_causes: pd.DataFrame = field(default_factory=pd.DataFrame)
+    other_loss: pd.DataFrame = field(default_factory=pd.DataFrame)
 
     def map_evidence(self, on_latency: _Transform, on_waiting: _Transform) -> "SliceEstimates":
         """Return only the two evidence tables, each passed through a function unless it is empty."""
@@ -69,8 +67,10 @@ def summarize_slice(cluster: ClusterFit) -> SliceEstimates:
     """Convert the regressions of one slice to tables."""
     n_workloads = len(cluster.panel.workloads)
     workloads = pd.DataFrame([_describe_workload(cluster, code) for code in range(n_workloads)])
-    node_causes = pd.DataFrame(cluster.describe_nodes(), columns=NODE_CAUSES.names)
-    return SliceEstimates(describe_latency(cluster), describe_waiting(cluster), workloads, node_causes)
+    causes = cluster.describe_nodes()
+    node_causes = pd.DataFrame(causes, columns=[*NODE_CAUSES.names, "undisturbed_s"])
+    other_loss = measure_other_loss(cluster, causes)
+    return SliceEstimates(describe_latency(cluster), describe_waiting(cluster), workloads, node_causes, other_loss)
 
 
 def _assess(cluster: ClusterFit, code: int) -> tuple[str, str]:
@@ -93,20 +93,6 @@ def _check_neighbours(overlaps: Overlaps) -> str:
     return "" if len(overlaps.workload) else "no_neighbours"
 
 
-def _measure_losses(cluster: ClusterFit, code: int) -> dict[str, float]:
-    """Return one workload's `LOSSES`."""
-    panel = cluster.panel
-    rows = panel.rows_of(code)
-    losses = dict.fromkeys(LOSSES, 0.0)
-    lost_on_slow_nodes = -np.expm1(-panel.look_up(cluster.slow_nodes, rows))
-    losses["latency_unexplained_s"] = float(panel.latency_sum[rows] @ lost_on_slow_nodes)
-    if load := cluster.load_fits.get(code):
-        losses["latency_pods_s"] = load.lost_share.sum() * panel.total_latency[code]
-    if waiting := cluster.wait_fits.get(code):
-        losses |= {f"wait_{part}_s": seconds for part, seconds in waiting.totals_s.items()}
-    return losses
-
-
 def _describe_workload(cluster: ClusterFit, code: int) -> dict[str, Any]:
     """Return one row of `SliceEstimates.workloads`."""
     panel = cluster.panel
@@ -123,8 +109,6 @@ def _describe_workload(cluster: ClusterFit, code: int) -> dict[str, Any]:
         "latency_sum_s": panel.total_latency[code],
         "work": cluster.measure_work(code),
         "window_s": panel.window_s,
-        "observed_s": panel.observed_s,
-        **_measure_losses(cluster, code),
         **{column: others.get(cause, np.nan) for column, cause in _OTHER_SLOWDOWNS.items()},
     }
 
@@ -141,27 +125,15 @@ def pool_workloads(slices: Sequence[SliceEstimates]) -> pd.DataFrame:
     largest = best[["window_s", *_OTHER_SLOWDOWNS]].max()
     work = best[["work"]].sum()
     traffic = rows.groupby("workload")[["requests", "latency_sum_s"]].sum()
-    losses = rows.reindex(columns=LOSSES).groupby(rows["workload"]).sum()
-    return latest.join([largest, work, traffic, losses])
-
-
-def measure_observed_s(slices: Sequence[SliceEstimates]) -> Floats:
-    """Return the time for which each slice has data."""
-    return np.array([part.workloads["observed_s"].max() for part in slices])
+    return latest.join([largest, work, traffic])
 
 
 def pool_node_causes(slices: Sequence[SliceEstimates]) -> pa.Table:
     """Merge the rows of `NODE_CAUSES` that have the same cause and node and, for replicas, the same victim."""
-    observed_s = measure_observed_s(slices)
-    parts = []
-    for part, share in zip(slices, observed_s / observed_s.sum(), strict=True):
-        if len(part.node_causes):
-            cost = part.node_causes["latency_cost_s_per_day"] * share
-            parts.append(part.node_causes.assign(cost=cost))
-    if not parts:
+    rows = _concatenate(part.node_causes for part in slices)
+    if rows.empty:
         return NODE_CAUSES.empty_table()
-    rows = pd.concat(parts, ignore_index=True)
-    rows["undisturbed"] = rows["cost"] / rows["slowdown"]
+    rows["added_s"] = rows["slowdown"] * rows["undisturbed_s"]
     is_replica = rows["cause"] == Cause.SLOW_REPLICA
     rows["replica"] = rows["victims"].str[0].where(is_replica, "")
     groups = rows.groupby(["cause", "node", "replica"], sort=False)
@@ -169,10 +141,10 @@ def pool_node_causes(slices: Sequence[SliceEstimates]) -> pa.Table:
         victims=("victims", _join_names),
         periods=("periods", _join_periods),
         detail=("detail", "last"),
-        latency_cost_s_per_day=("cost", "sum"),
-        undisturbed=("undisturbed", "sum"),
+        added_s=("added_s", "sum"),
+        undisturbed_s=("undisturbed_s", "sum"),
     )
-    causes["slowdown"] = causes["latency_cost_s_per_day"] / causes["undisturbed"]
+    causes["slowdown"] = causes["added_s"] / causes["undisturbed_s"]
     return from_frame(causes.reset_index(), NODE_CAUSES)
 
 

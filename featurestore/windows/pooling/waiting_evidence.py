@@ -16,7 +16,6 @@ from featurestore.windows.latency.prior import MIN_EFFECT, largest_slowdown
 from featurestore.windows.least_squares import divide
 from featurestore.windows.panel.panel import HEAVY_USAGE
 from featurestore.windows.pooling.evidence import (
-    IDLE_SCALE,
     NormalEvidence,
     PairGroups,
     build_interval,
@@ -25,6 +24,8 @@ from featurestore.windows.pooling.evidence import (
     join_columns,
     pool_estimates,
     pool_overlaps,
+    show_harm,
+    weigh_by_exposure,
 )
 from featurestore.windows.types import (
     CURVATURE,
@@ -58,8 +59,8 @@ def read_rise(rows: pd.DataFrame, is_counted: "pd.Series[bool]") -> NormalEviden
 def pool_waiting(rows: pd.DataFrame) -> pd.DataFrame:
     """Pool the rows of several slices into one row for each `KEY`, in sorted order.
 
-    If a neighbour's usage varies in any slice in which it is busy, the regressions decide. Otherwise its shares do,
-    whose errors each slice repeats.
+    The regressions decide if one of them shows harm, or if they cover half of the exposure. Otherwise the shares of
+    the steady slices do, whose errors each slice repeats.
     """
     groups = PairGroups(rows)
     is_fitted = rows["is_fitted"]
@@ -67,21 +68,29 @@ def pool_waiting(rows: pd.DataFrame) -> pd.DataFrame:
     weight = read_rise(rows, is_fitted).information[:, 0] * level**2
     reference = groups.average(level, weight)
     scale = np.where(is_fitted, divide(level, reference[groups.number]), 1.0)
-    varies = groups.sum(rows["varies"].to_numpy() * (scale > IDLE_SCALE)) > 0
+    exposure = rows["exposed_cpu_s"].to_numpy() * scale
+    min_size = THRESHOLDS.visible_slowdown
+    is_tested = rows["varies"].to_numpy()
+    is_harmful = show_harm(read_rise(rows, rows["varies"]), min_size)
+    varies = (groups.average(is_tested, exposure) >= 0.5) | (groups.sum(is_harmful.astype(float)) > 0)
+    is_harmful |= ~varies[groups.number] & ~is_tested & (rows["stretch_rise"].to_numpy() > min_size)
     is_counted = is_fitted & (rows["varies"] == varies[groups.number])
     estimates = read_rise(rows, is_counted).rescale(scale[:, None])
     repeated = 1 - rows[["varies"]].to_numpy(np.float64)
-    information, shift = pool_estimates(groups, estimates, repeated, rows["blocks"].to_numpy(np.float64))
+    factor = weigh_by_exposure(groups, estimates, exposure[:, None], is_harmful, min_size)
+    information, shift = pool_estimates(groups, estimates, factor, repeated, rows["blocks"].to_numpy(np.float64))
     variance = 1 / np.maximum(information[:, 0], 1e-6)
 
     pooled = pool_overlaps(rows, groups, scale, weight + 1e-12)
     pooled["is_fitted"] = reference > 0
     pooled["varies"] = varies
     pooled["usage"] = reference ** (1 / CURVATURE)
-    pooled["stretch"] = groups.average(rows["stretch"].to_numpy(), weight)
+    pooled["stretch"] = groups.average(rows["stretch"].to_numpy(), (factor * estimates.information)[:, 0])
     pooled["stretch_rise"] = shift[:, 0] * variance
     pooled["stretch_rise_error"] = np.sqrt(variance)
-    pooled["wait_s"] = groups.sum(rows["wait_s"].to_numpy())
+    caused = np.maximum(factor * estimates.shift, 0.0)[:, 0]
+    for name in ("had_idle_cpus", "may_be_pinned"):
+        pooled[name] = groups.average(rows[name].to_numpy(), caused) > 0.5
     return pooled.reset_index()
 
 

@@ -1,8 +1,9 @@
 """Attribute the time for which a workload's pods waited for a CPU or for I/O, as the kernel's pressure measures it.
 
-A neighbour whose usage varies is charged with the waiting that rises with its usage. What then remains of the wait
-for a CPU goes to the pod's own limit first. The rest, as far as the node was busy enough to cause it, is shared
-among the steady neighbours, the pod's own threads and the work outside pods, by their usage and CPU weight.
+The wait for a CPU that another thread of the same pod holds is the pod's own. Of the rest, a neighbour whose usage
+varies is charged with the waiting that rises with its usage. What then remains goes to the pod's own limit first.
+The rest, as far as the node was busy enough to cause it, is shared among the steady neighbours and the work outside
+pods, by their usage and CPU weight.
 
 The *stretch* is the time spent running or waiting per CPU second.
 
@@ -16,28 +17,33 @@ from dataclasses import dataclass
 import numpy as np
 
 from featurestore.array_types import Floats, Ints, Mask
+from featurestore.finding_records import Cause
+from featurestore.hourly_loss import Remainder
 from featurestore.verdicts import Signal
 from featurestore.windows.least_squares import MIN_NOISE_SD, penalize_coincidence, summing
 from featurestore.windows.panel.covariates import choose_block_length
 from featurestore.windows.panel.exposure import Activity, NodeExposure, find_heaviest
 from featurestore.windows.panel.overlaps import Overlaps, summarize_overlaps
 from featurestore.windows.panel.panel import Panel
+from featurestore.windows.panel.quiet_times import index_rows
 from featurestore.windows.panel.signals import SignalRows
 from featurestore.windows.ridge import fit_ridge
-from featurestore.windows.types import BUSY_UTILISATION, RESOURCES, WindowOptions
+from featurestore.windows.types import BUSY_UTILISATION, QUIET_LOAD, RESOURCES, WindowOptions
 
 #: The position in `RESOURCES` of the usage that causes each kind of waiting.
 RESOURCE_OF = {Signal.CPU_PRESSURE: RESOURCES.index("cpu"), Signal.IO_PRESSURE: RESOURCES.index("disk")}
-#: The causes into which all waiting is split.
-WAIT_PARTS = ("pods", "unexplained", "cpu_limit", "own_threads", "memory")
 
 #: A neighbour is steady if its usage varies by less than this share of its root mean square. On a full node, such
 #: changes show what the others left over, and not what it asked for.
 _MIN_VARIATION = 0.3
 #: Relative standard error of a steady neighbour's share, which is computed and not fitted.
 _SHARE_ERROR = 1 / 3
-#: This share of a workload's rows, with the lowest load by others, counts as quiet.
-_QUIET_SHARE = 0.25
+#: From this chance of finding all CPUs busy, short requests may wait for whole time slices.
+_OFTEN_FULL = 0.2
+#: A pod that uses fewer cores than this hardly waits for its own threads.
+_TINY_CORES = 0.05
+#: A pod on exclusive CPUs cannot exceed its limit, so it is throttled in a smaller share of the periods than this.
+_MAX_PINNED_THROTTLING = 0.01
 #: The kubelet gives a pod without a CPU request the weight of this many cores.
 _MIN_REQUEST = 0.002
 
@@ -53,7 +59,9 @@ class WaitEffects:
         stretch_rise_error: Its standard error.
         blocks: The effective number of periods in which the neighbour was busy.
         stretch: The stretch at those times without the neighbour.
-        wait_s: The seconds of waiting that it caused.
+        exposed_cpu_s: The victim's CPU seconds times the neighbour's busy pods.
+        had_idle_cpus: Whether the victim waited for a CPU although many were idle while the neighbour was busy.
+        may_be_pinned: Whether it waited for a CPU although it may have exclusive ones.
     """
 
     workload: Ints
@@ -62,17 +70,22 @@ class WaitEffects:
     stretch_rise_error: Floats
     blocks: Floats
     stretch: Floats
-    wait_s: Floats
+    exposed_cpu_s: Floats
+    had_idle_cpus: Mask
+    may_be_pinned: Mask
 
 
 @dataclass(frozen=True, slots=True)
 class WaitFit:
-    """One workload's waiting in the `rows` of the panel. `totals_s` splits all of it into `WAIT_PARTS`."""
+    """One workload's waiting in the `rows` of the panel.
+
+    `hourly_s` splits all of it by cause, for each of `Panel.hours`. Crowding is the part of all other pods.
+    """
 
     rows: Ints
     overlaps: Overlaps
     effects: Mapping[Signal, WaitEffects]
-    totals_s: Mapping[str, float]
+    hourly_s: Mapping[str, Floats]
 
 
 def fit_waiting(panel: Panel, activity: Activity, signal: SignalRows, options: WindowOptions) -> WaitFit:
@@ -80,22 +93,33 @@ def fit_waiting(panel: Panel, activity: Activity, signal: SignalRows, options: W
     rows = signal.rows
     nearby = activity.measure_exposure(rows)
     victim = _Victim(panel, activity, signal, nearby, options)
-    effects = {}
-    for kind, pressure in ((Signal.CPU_PRESSURE, panel.pressure), (Signal.IO_PRESSURE, panel.io_pressure)):
-        wait = np.nan_to_num(pressure[rows].astype(np.float64))
-        if kind == Signal.CPU_PRESSURE or wait.any():
-            effects[kind] = victim.attribute(kind, wait)
-    victim.charge("memory", np.nan_to_num(panel.memory_pressure[rows].astype(np.float64)))
-    return WaitFit(rows, summarize_overlaps(panel, activity, signal, nearby), effects, victim.totals_s)
+    some = panel.pressure[rows].astype(np.float64)
+    full = np.fmin(some, panel.full_pressure[rows])
+    victim.charge(Remainder.OWN_THREADS, some - full)
+    effects = {Signal.CPU_PRESSURE: victim.attribute(Signal.CPU_PRESSURE, full)}
+    io_wait = np.nan_to_num(panel.io_pressure[rows].astype(np.float64))
+    if io_wait.any():
+        effects[Signal.IO_PRESSURE] = victim.attribute(Signal.IO_PRESSURE, io_wait)
+    victim.charge(Remainder.MEMORY, np.nan_to_num(panel.memory_pressure[rows].astype(np.float64)))
+    return WaitFit(rows, summarize_overlaps(panel, activity, signal, nearby), effects, victim.hourly_s)
 
 
 def predict_queue_wait(busy_cores: Floats, capacity: Floats) -> Floats:
     """Return the mean wait per CPU second on a node, or 0 if its capacity is unknown."""
-    # wait = u ** (sqrt(2 (c + 1)) - 1) / (c (1 - u)), for c cores at the utilisation u
+    idle_cores = np.maximum(capacity - busy_cores, 0.01 * capacity)
+    return np.asarray(np.nan_to_num(_predict_full(busy_cores, capacity) / idle_cores))
+
+
+def _predict_full(busy_cores: Floats, capacity: Floats) -> Floats:
+    """Return the chance that all c CPUs are busy at the utilisation u: ``u ** (sqrt(2 (c + 1)) - 1)``."""
     utilisation = np.minimum(busy_cores / capacity, 0.99)
-    exponent = np.sqrt(2 * (capacity + 1)) - 1
-    idle_cores = capacity * (1 - utilisation)
-    return np.asarray(np.nan_to_num(utilisation**exponent / idle_cores))
+    return np.asarray(utilisation ** (np.sqrt(2 * (capacity + 1)) - 1))
+
+
+def has_many_idle_cpus(busy_cores: Floats, capacity: Floats) -> Mask:
+    """Flag the nodes that have more than two idle CPUs, and half of all or twice the square root of their number."""
+    many = np.minimum(capacity / 2, 2 * np.sqrt(capacity))
+    return np.asarray(capacity - busy_cores > np.maximum(many, 2.0))
 
 
 class _Victim:
@@ -105,14 +129,15 @@ class _Victim:
         self, panel: Panel, activity: Activity, signal: SignalRows, nearby: NodeExposure, options: WindowOptions
     ) -> None:
         rows = signal.rows
-        self.totals_s: dict[str, float] = dict.fromkeys(WAIT_PARTS, 0.0)
+        self.hourly_s: dict[str, Floats] = {}
+        self._index = index_rows(panel, rows)
         self._panel = panel
         self._activity = activity
         self._nearby = nearby
         self._max_neighbours = options.max_neighbours
         self._rows = rows
         self._code = int(panel.workload[rows[0]])
-        self._pod = np.unique(panel.pod[rows], return_inverse=True)[1]
+        self._pod = self._index.pod
         self._block = panel.window[rows].astype(np.int64) // choose_block_length(panel)
         self._cpu = panel.usage[rows, 0].astype(np.float64)
         self._stretch = np.exp(signal.response)
@@ -123,16 +148,13 @@ class _Victim:
         unaccounted = panel.node_busy[rows] * self._capacity - self._pod_cores
         stolen = panel.steal[rows] * self._capacity
         self._outside_cores = np.fmax(np.fmax(unaccounted, stolen), 0.0)
-        # The rows may be those of only some nodes, but the totals refer to all.
-        n_measured = np.isfinite(panel.pressure[panel.rows_of(self._code)]).sum()
-        on_fitted_nodes = np.isin(panel.node[panel.rows_of(self._code)], panel.node[rows]).sum()
-        self._seconds = panel.presence[rows] * panel.window_s * max(n_measured / on_fitted_nodes, 1.0)
+        self._seconds = panel.presence[rows].astype(np.float64) * panel.window_s
 
     def charge(self, part: str, wait: Floats) -> None:
-        self.totals_s[part] += float(self._seconds @ wait)
+        self.hourly_s[part] = self.hourly_s.get(part, 0.0) + self._index.sum_by_hour(self._seconds * wait)
 
     def attribute(self, kind: Signal, wait: Floats) -> WaitEffects:
-        """Split one kind of waiting among the neighbours, and add it to `totals_s`."""
+        """Split one kind of waiting among the neighbours, and add it to `hourly_s`."""
         resource = RESOURCE_OF[kind]
         workload, usage = self._measure_neighbours(resource)
         exposure = usage / self._panel.busy_usage[workload, resource]
@@ -150,12 +172,20 @@ class _Victim:
         explained = np.minimum(fitted, wait)
         caused *= _divide(explained, fitted)[:, None]
         rest = wait - explained
-        if kind == Signal.CPU_PRESSURE:
-            shares = self._share_out(rest, workload, usage, is_charged=caused.any(axis=0))
+        is_cpu = kind == Signal.CPU_PRESSURE
+        is_idle = has_many_idle_cpus(self._pod_cores + self._outside_cores, self._capacity) & is_cpu
+        is_pinned = self._flag_pinned() & is_cpu
+        from_pods = explained
+        if is_cpu:
+            shares, shared, from_limit = self._share_out(rest, workload, usage, is_charged=caused.any(axis=0))
             caused[:, ~varies] = shares[:, ~varies]
-        else:
-            self.charge("unexplained", rest)
-        self.charge("pods", explained)
+            self.charge(Cause.CPU_LIMIT, from_limit)
+            wait = wait - from_limit
+            from_pods = explained + shared
+        from_pods = from_pods * ~(is_idle | is_pinned)
+        self.charge(Remainder.CROWDING, from_pods)
+        self.charge(Remainder.UNEXPLAINED, wait - from_pods)
+        exposed_wait = exposure**2 * wait[:, None]
 
         # blocks = sum(x) ** 2 / sum(x ** 2), where x is a block's squared exposure (Kish's effective sample size)
         by_block = summing(self._block, self._weight) @ exposure**2
@@ -176,8 +206,17 @@ class _Victim:
             stretch_rise_error=np.maximum(error / stretch, MIN_NOISE_SD),
             blocks=blocks,
             stretch=stretch,
-            wait_s=self._seconds @ caused,
+            exposed_cpu_s=self._seconds @ exposed_cpu,
+            had_idle_cpus=is_idle @ exposed_wait > ~is_idle @ exposed_wait,
+            may_be_pinned=is_pinned @ exposed_wait > ~is_pinned @ exposed_wait,
         )
+
+    def _flag_pinned(self) -> Mask:
+        """Flag the rows that the kubelet's static CPU policy would give exclusive CPUs."""
+        request = self._panel.pod_request[self._rows]
+        is_whole = (request >= 1) & (request % 1 == 0)
+        is_guaranteed = request == self._panel.pod_limit[self._rows]
+        return np.asarray(is_whole & is_guaranteed & (self._throttled.mean() < _MAX_PINNED_THROTTLING))
 
     def _measure_neighbours(self, resource: int) -> tuple[Ints, Floats]:
         """Return the heaviest users of a resource, and their usage next to each row, shape (n, A)."""
@@ -234,16 +273,27 @@ class _Victim:
         share = rivals / (rivals + requests[self._code])
         return np.asarray(np.nan_to_num(2 * share, nan=1.0))
 
-    def _share_out(self, wait: Floats, workload: Ints, cores: Floats, is_charged: Mask) -> Floats:
-        """Split the wait for a CPU that follows no neighbour's usage. Return the neighbours' parts, shape (n, A)."""
+    def _share_out(
+        self, wait: Floats, workload: Ints, cores: Floats, is_charged: Mask
+    ) -> tuple[Floats, Floats, Floats]:
+        """Split the wait for a CPU that follows no neighbour's usage.
+
+        Returns:
+            The part of each neighbour, shape (n, A), that of all other pods, and that of the limit, shape (n,).
+        """
         priority = self._measure_priority(workload)
         yielding_cores = cores @ np.maximum(1 - priority, 0.0)
         competing_cores = np.maximum(self._pod_cores + self._outside_cores - yielding_cores, 0.0)
         possible = self._cpu * predict_queue_wait(competing_cores, self._capacity)
+        # A short request waits for a neighbour's whole time slice, so only the time with all CPUs busy bounds that.
+        excludes_own = np.isfinite(self._panel.full_pressure[self._rows])
+        full_share = _predict_full(competing_cores, self._capacity)
+        waits_for_slices = (excludes_own | (self._cpu < _TINY_CORES)) & (full_share >= _OFTEN_FULL)
+        possible = np.where(waits_for_slices, np.maximum(possible, full_share), possible)
 
         # The quietest nodes and times show what the workload does to itself.
         other_load = np.nan_to_num((competing_cores - self._cpu) / self._capacity)
-        is_quiet = other_load <= np.quantile(other_load, _QUIET_SHARE)
+        is_quiet = other_load <= np.quantile(other_load, QUIET_LOAD)
         from_limit = self._estimate_throttled_wait(wait, is_quiet)
         beyond_queue = np.maximum(wait - from_limit - possible, 0.0)
         usual_wait = self._cpu * np.median(beyond_queue[is_quiet] / self._cpu[is_quiet])
@@ -253,12 +303,9 @@ class _Victim:
         claims = cores * priority * ~is_charged
         small_pods = np.maximum(self._pod_cores - self._cpu - cores.sum(axis=1), 0.0)
         all_pods = claims.sum(axis=1) + small_pods
-        per_claim = queued / (all_pods + self._cpu + self._outside_cores)
-        self.charge("cpu_limit", from_limit)
-        self.charge("own_threads", per_claim * self._cpu)
-        self.charge("pods", per_claim * all_pods)
-        self.charge("unexplained", wait - from_limit - queued + per_claim * self._outside_cores)
-        return np.asarray(claims * per_claim[:, None])
+        # The pod's own threads keep a claim, which stays unexplained, unless the kernel has measured their part.
+        per_claim = queued / np.maximum(all_pods + self._cpu * ~excludes_own + self._outside_cores, self._cpu)
+        return claims * per_claim[:, None], all_pods * per_claim, from_limit
 
     def _estimate_throttled_wait(self, wait: Floats, is_quiet: Mask) -> Floats:
         """Estimate the throttled time, which is rarely kept, from the share of throttled periods."""

@@ -70,6 +70,7 @@ _USAGE_COLUMNS: Final = {
     ),
     "throttled_ratio": _UsageColumn(metrics.THROTTLING, ("pod.cpu_throttled",), combine="divide"),
     "cpu_pressure": _UsageColumn((metrics.PRESSURE,), ("pod.cpu_pressure",), prefers_pod_series=True),
+    "cpu_full_pressure": _UsageColumn((metrics.FULL_PRESSURE,), ("pod.cpu_full_pressure",), prefers_pod_series=True),
     "io_pressure": _UsageColumn((metrics.IO_PRESSURE,), ("pod.io_pressure",), prefers_pod_series=True),
     "memory_pressure": _UsageColumn((metrics.MEMORY_PRESSURE,), ("pod.memory_pressure",), prefers_pod_series=True),
 }
@@ -310,7 +311,7 @@ def _read_usage_column(reader: WindowReader, column: str, survey: Survey, option
         return _add_queries(reader, filter(None, parts), options.match)
     if survey.cpu_metric != metrics.CPU:
         return kubeletstats.read_column(reader, column, survey.cpu_metric, options.match)
-    if column in ("io_pressure", "memory_pressure"):
+    if column in ("cpu_full_pressure", "io_pressure", "memory_pressure"):
         if not survey.has_pressure:
             return {}
         per_pod = metrics.PRESSURE in survey.per_pod

@@ -34,6 +34,7 @@ NETWORK: Final = ("container_network_receive_bytes_total", "container_network_tr
 DISK: Final = ("container_fs_reads_bytes_total", "container_fs_writes_bytes_total")
 THROTTLING: Final = ("container_cpu_cfs_throttled_periods_total", "container_cpu_cfs_periods_total")
 PRESSURE: Final = "container_pressure_cpu_waiting_seconds_total"
+FULL_PRESSURE: Final = "container_pressure_cpu_stalled_seconds_total"
 MEMORY_PRESSURE: Final = "container_pressure_memory_waiting_seconds_total"
 IO_PRESSURE: Final = "container_pressure_io_waiting_seconds_total"
 _CADVISOR: Final = (CPU, MEMORY, *NETWORK, *DISK, *THROTTLING, PRESSURE)

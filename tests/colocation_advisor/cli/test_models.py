@@ -114,14 +114,6 @@ def test_use_newest_clears_the_selection(home, store, capsys):
     assert not any(model.pinned for model in store.read(lambda con: models.list_models(con, "c1")))
 
 
-def test_pinned_model_leaves_the_tracked_findings_alone(home, store):
-    save_model(store, 1, slowdown=0.25)
-    save_model(store, 2, slowdown=0.75)
-    assert run(home, "--use", "newest") == 0
-    assert run(home, "--use", "1") == 0
-    assert store.read(lambda con: con.execute("SELECT slowdown FROM tracked_findings").fetchall()) == [(0.75,)]
-
-
 def test_model_numbers_are_not_reused(store):
     for number in range(1, 9):
         save_model(store, number)

@@ -133,7 +133,7 @@ def test_two_replicas_do_not_double_the_time_lost(scraped: PanelChecker, demo: D
     findings = httpx.get(f"{demo.url}/v1/findings?cluster=services", timeout=60).json()["findings"]
     panel = next(panels(DOCUMENTS["findings"]))
     [result] = scraped.series(panel["targets"][0]["expr"].replace("$cluster", "services"))
-    assert float(result["value"][1]) == pytest.approx(sum(each["latency_cost_s_per_day"] or 0 for each in findings))
+    assert float(result["value"][1]) == pytest.approx(sum(each["request_s"] or 0 for each in findings))
 
 
 @needs_prometheus

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from rich.text import Text
 
 from colocation_advisor.report.terminal import render_details, render_summary
-from featurestore.finding_records import Account, Action, Change, LostTime
+from featurestore.finding_records import Account, Action, Cause, Change, Harm, LostTime
 from featurestore.findings.published import read_findings
 from featurestore.findings.records import Findings, Neighbours, NoisyNeighbour, OwnLoad
 from tests.support.sample_findings import build_snapshot
@@ -15,18 +15,18 @@ from tests.support.sample_findings import build_snapshot
 
 def test_row_shows_slowdown_interval_latency_and_cost() -> None:
     lines = [" ".join(line.split()) for line in render_details(read_findings(build_snapshot(), "c1")).splitlines()]
-    assert "1 shop/web batch/encode +30 % 24 to 38 % 20 → 26 ms 2.1 h/day" in lines
-    assert "3 shop/cache ops/logs waits +1.8 s/CPU-s 1.4 to 2.2 s - 24 h/day waiting" in lines
+    assert "1 shop/web batch/encode +30 % 24 to 38 % 2.1 h" in lines
+    assert "batch/encode CPU shop/web 20 → 26 ms for 34 % of requests (9 % of its latency) 12:00" in lines
+    assert "ops/logs CPU shop/cache waits 10 → 30 % of the time 12:00" in lines
+    assert "3 shop/cache ops/logs waits +1.8 s/CPU-s 1.4 to 2.2 s 24 h waiting" in lines
 
 
-def test_summary_adds_up_the_time_that_an_aggressor_costs() -> None:
-    costs = [("a", "hog", 50.0), ("a", "batch", 40.0), ("b", "batch", 30.0)]
-    pairs = [
-        NoisyNeighbour(rank=rank, victim=victim, aggressor=aggressor, slowdown=0.2, latency_cost_s_per_day=cost)
-        for rank, (victim, aggressor, cost) in enumerate(costs, 1)
-    ]
-    text = " ".join(render_summary(Findings(findings=pairs)).split())
-    assert "batch a +20 %, b +20 % 70 s/day hog a +20 % 50 s/day" in text
+def test_a_short_list_has_each_aggressors_worst_victim() -> None:
+    pairs = [("a", "hog"), ("b", "hog"), ("c", "hog"), ("d", "job")]
+    harms = [Harm(cause=Cause.NEIGHBOUR, victim=victim, aggressor=name, kills=1) for victim, name in pairs]
+    text = " ".join(render_summary(Findings(harms=harms), limit=3).split())
+    assert text.startswith("2 noisy neighbours harmed 4 workloads")
+    assert "hog - a killed once - - b killed once - job - d killed once - ... and 1 more" in text
 
 
 @pytest.mark.parametrize("columns", [80, 100])
@@ -86,4 +86,4 @@ def test_summary_names_a_workload_that_mainly_waits_for_its_own_limit() -> None:
     throttled = LostTime(60.0, {}, 60.0, 0.0, {"cpu_limit": 10_800.0})
     crowded = LostTime(9000.0, {}, 9000.0, 0.0, {"cpu_limit": 3600.0})
     waiting = Account(crowded, {"worker": throttled, "web": crowded})
-    assert "at most 3 h/day of waiting in worker." in render_summary(Findings(waiting=waiting))
+    assert "at most 3 h of waiting in worker." in render_summary(Findings(waiting=waiting))

@@ -10,8 +10,9 @@ import pytest
 from msgspec.structs import asdict, replace
 
 from featurestore.finding_records import BaselineCheck
-from featurestore.findings.baseline_check import compare_scans, judge_fix
-from featurestore.findings.measurements import MeasuredValue, add_measurements, estimate_mean
+from featurestore.findings.baseline_check import compare_scans
+from featurestore.findings.fixes import MeasuredValue, judge_fix
+from featurestore.findings.measurements import add_measurements, estimate_mean
 from featurestore.findings.records import CpuLimit, Findings, NoisyNeighbour, OvercommittedNode, SlowNode
 from tests.support.history import BEGIN
 
@@ -146,8 +147,6 @@ def test_price_of_a_change_is_reported() -> None:
 @pytest.mark.parametrize(("limit", "verdict"), [(2.0, "fixed"), (1.0, "too_early")])
 def test_throttling_must_end_through_a_higher_limit(limit: float, verdict: str) -> None:
     before = add_measurements(LIMIT, table(web(throttled_ratio=0.5 * BUSY, cpu_limit_cores=1.0)))
-    # Ten throttled minutes lose 1.5 s each, and ten lose 24 s.
-    assert before.other_causes[0].latency_cost_s_per_day == pytest.approx(24 * 255)
     assert compare(web(0, throttled_ratio=0.0, cpu_limit_cores=limit), before=before).outcomes[0].verdict == verdict
 
 

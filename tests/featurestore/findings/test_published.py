@@ -11,7 +11,7 @@ from featurestore.findings.published import NO_PLAN_NOTE, encode_plan, list_func
 from featurestore.findings.ranking import omit_kinds, shorten_names
 from featurestore.findings.records import Findings, Neighbours, NoisyNeighbour, NotAssessed, SharedCause
 from pipeline.formats import format_change, format_cores
-from tests.support.sample_findings import BACKUP, CART, ENCODE, UNTIL, WEB, assessment, build_snapshot, pair
+from tests.support.sample_findings import BACKUP, CART, ENCODE, UNTIL, WEB, assessment, build_snapshot, hour_row, pair
 from tests.support.snapshots import snapshot
 
 
@@ -25,7 +25,7 @@ def test_plan_is_saved_without_the_neighbours_and_read_with_them() -> None:
     pairs = [pair(WEB, ENCODE, 0.3, 0.95), pair(WEB, CART, 0.0, 0.01, activations=1), pair(WEB, BACKUP, 0.0, 0.01)]
     unplanned = read(pairs=pairs, plans=[{"document": '{"plan": "of another version"}'}])
     assert unplanned.notes[0] == NO_PLAN_NOTE
-    assert (unplanned.since, unplanned.until) == (UNTIL - timedelta(days=7), UNTIL)
+    assert (unplanned.since, unplanned.until) == (UNTIL - timedelta(days=1), UNTIL)
     assert (unplanned.neighbours[0].workloads, unplanned.count_pairs("cleared")) == ([BACKUP, CART], 2)
     planned = replace(unplanned, notes=[], plan=[Action(kind="separate", title="", reason="", victims=[WEB])])
     assert BACKUP not in encode_plan(planned)
@@ -56,11 +56,14 @@ def test_causes_of_nodes_get_their_own_records_by_cost() -> None:
         "slowdown": 0.2,
         "periods": [[UNTIL.timestamp() - 60, UNTIL.timestamp()]],
     }
-    rows = [
-        common | {"cause": cause, "latency_cost_s_per_day": cost}
-        for cause, cost in (("slow_node", 0.5), ("slow_replica", 3), ("overcommitted_node", 2))
+    costs = {"slow_node": 0.5, "slow_replica": 3, "overcommitted_node": 2}
+    rows = [common | {"cause": cause} for cause in costs]
+    loss = [
+        hour_row(WEB, "", cause=cause, node="n1", request_s=cost, is_measured=None) for cause, cost in costs.items()
     ]
-    causes = read(node_causes=rows, workload_assessments=[assessment(CART, own_load_slowdown=0.9)]).other_causes
+    causes = read(
+        hourly_loss=loss, node_causes=rows, workload_assessments=[assessment(CART, own_load_slowdown=0.9)]
+    ).other_causes
     assert [each.subject for each in causes] == [
         ("slow_replica", WEB, "", "n1"),
         ("overcommitted_node", "", "", "n1"),

@@ -2,11 +2,8 @@
 
 from datetime import timedelta
 
-import pytest
-
 from featurestore.findings.published import rank_model
 from featurestore.findings.ranking import NO_CALLS_NOTE, shorten_names
-from featurestore.findings.records import Findings
 from rules.remedies.plan import add_plan
 from tests.support.sample_findings import (
     BACKUP,
@@ -72,14 +69,13 @@ def test_missing_mesh_metrics_and_a_single_node_are_stated() -> None:
     assert FINDINGS.notes == []
 
 
-def test_cost_of_a_function_pair_follows_from_its_exposure() -> None:
-    """700 full overlaps of a 200 ms function at +50 % lose 70 s in 7 days."""
+def test_affected_share_of_a_function_refers_to_all_slices() -> None:
     row = pair("a/f", "a/g", 0.5, 0.99, signal=None, effective_overlaps=700.0, activations=1000)
     profile = {"cluster": "c1", "function": "a/f", "node_type": "", "activations": 2000, "p50_ms": 260.0}
     tables = {"pairs": [row], "functions": [profile], "baselines": [profile | {"baseline_ms": 200.0, "runs": 4000}]}
     findings = rank_model(snapshot(UNTIL, tables), "c1")
     [finding] = findings.findings
-    assert (finding.latency_cost_s_per_day, finding.affected_share) == pytest.approx((10.0, 0.25))
+    assert finding.affected_share == 0.25
     assert findings.notes == []
 
 
@@ -91,9 +87,10 @@ def test_separated_functions_remain_a_finding_with_its_age() -> None:
         pair("a/f", "a/h", 0.0, 0.01, **common),
     ]
     profile = {"cluster": "c1", "function": "a/f", "node_type": "", "activations": 4000, "p50_ms": 260.0}
-    [finding] = rank_model(snapshot(UNTIL, {"pairs": rows, "functions": [profile]}), "c1").findings
+    findings = rank_model(snapshot(UNTIL, {"pairs": rows, "functions": [profile]}), "c1")
+    [finding] = findings.findings
     assert (finding.last_met, finding.latency_cost_s_per_day, finding.affected_share) == (met, None, None)
-    assert f"{met:%Y-%m-%d}" in str(add_plan(Findings(findings=[finding])).plan[0].notes)
+    assert (findings.tracked[0].state, findings.tracked[0].since, add_plan(findings).plan) == ("quiet", met, [])
 
 
 def test_other_clusters_are_ignored() -> None:

@@ -22,9 +22,9 @@ def explain(pair=(), details=(), victim=(), **others):
     )}}  # fmt: skip
 
 
-def test_a_noisy_neighbour_is_explained_with_its_cost():
+def test_a_noisy_neighbour_is_explained():
     result = explain()
-    assert all(text in result["observations"] for text in ("36 h", "disk usage", "12.5 %", "15 min"))
+    assert all(text in result["observations"] for text in ("36 h", "disk usage", "12.5 %"))
     assert "service mesh" in result["missing"]
     assert explain(knows_calls=True)["missing"] == ""
 
@@ -76,7 +76,6 @@ def test_estimate_has_its_interval_and_says_what_the_probability_means():
         ("observations", "served as the comparison", {"victim": {"replicas": 2}}, {"victim": {"replicas": 1}}),
         ("observations", "disk usage", {}, {"pair": {"probability": 0.6}}),
         ("observations", "12.5 %", {}, {"pair": {"signal": "cpu_pressure"}}),
-        ("observations", "waiting per day", {}, {"pair": {"signal": "cpu_pressure"}}),
         ("observations", "also slow down", {"details": {"remote_slowdown": 0.05}}, {}),
         ("observations", "CPU limit (+80 %)", {"victim": {"cpu_limit_slowdown": 0.8}}, {}),
         ("missing", "not assessed", {"victim": {"assessed": False, "reason": "x"}}, {"victim": {"reason": "x"}}),

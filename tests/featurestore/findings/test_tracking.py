@@ -1,71 +1,113 @@
-"""The state of a finding over a series of fits."""
-
-from datetime import UTC, datetime, timedelta
+"""A finding's state follows from its hourly loss. Each letter of a story is one hour."""
 
 import pytest
-from msgspec.structs import replace
 
-from featurestore.finding_records import BaselineCheck, FindingOutcome, FixVerdict, Reference
-from featurestore.findings.records import Findings, NoisyNeighbour, SlowNode
-from featurestore.findings.tracking import build_baseline, track_findings
+from featurestore.findings.records import CpuLimit, Findings, NoisyNeighbour, SlowNode
+from featurestore.findings.tracking import track_findings
+from featurestore.hourly_loss import HOUR
+from tests.support.sample_findings import UNTIL, hour_row
+from tests.support.snapshots import table
 
-START = datetime(2026, 3, 1, tzinfo=UTC)
-HOUR = timedelta(hours=1)
-REFERENCE = Reference(
-    latency_s=0.03, margin=0.01, request_rate=10, load_slope=0, busy_level=3, exposed_share=1, limit_cores=None
-)
-PAIR = NoisyNeighbour(rank=1, victim="web", aggressor="hog", slowdown=0.5, reference=REFERENCE)
+PAIR = NoisyNeighbour(rank=1, victim="web", aggressor="hog", slowdown=1.0)
+BUSY = {
+    "requests": 100, "latency_s": 1.2, "pod_s": 10, "affected_pod_s": 5, "affected_requests": 50, "node_cores": 4,
+    "aggressor_cores": 3, "victim_request": 0.1,
+}  # fmt: skip
+CALM = BUSY | {"slowdown": 0.0, "affected_latency_s": 0.5, "last_seen": None}
+IDLE = CALM | {"slowdown": None, "affected_requests": 0, "is_busy": False}
+HOURS = {
+    "H": BUSY | {"slowdown": 1.0, "affected_latency_s": 1.0},  # harm
+    "h": BUSY | {"slowdown": 0.3},  # less harm
+    "c": CALM,  # busy and harmless
+    "r": CALM | {"victim_request": 1.0, "aggressor_cores": 2.5},  # the same with a higher request
+    "w": CALM | {"requests": 55},  # little traffic
+    "n": CALM | {"node_cores": 3.3},  # an emptier node
+    "a": CALM | {"aggressor_cores": 2},  # a calmer aggressor
+    "~": CALM | {"slowdown_error": 1.0},  # too noisy
+    ".": IDLE,
+    "e": IDLE | {"is_busy": True, "is_together": False},  # busy elsewhere
+    "?": IDLE | {"is_measured": False},
+    " ": {"cause": "no_data", "is_measured": None},
+}
+NIGHT = "." * 23
 
 
-def fit(entries, hour, verdict="too_early", finding=PAIR):
-    if verdict == "absent":
-        return track_findings(entries, Findings(), START + hour * HOUR)
-    outcome = FindingOutcome(**finding.subject._asdict(), verdict=FixVerdict(verdict), reason="")
-    findings = Findings(findings=[finding], baseline=BaselineCheck(START, [outcome], []))
-    return track_findings(entries, findings, START + hour * HOUR)
+def track(story, finding=PAIR):
+    rows = []
+    for position, letter in enumerate(story):
+        rows.append(hour_row("", "", len(story) - position) | finding.subject._asdict() | HOURS[letter])
+    [record] = track_findings(Findings(findings=[finding]), table("hourly_loss", rows), UNTIL)
+    return record
 
 
 @pytest.mark.parametrize(
-    "fits",
+    ("story", "expected"),
     [
-        [(1, "absent", None), (2, "too_early", None), (26, "absent", None), (27, "absent", "not_found")],
-        [(25, "absent", "not_found"), (26, "too_early", None)],
-        [(1, "fixed", "fixed"), (24, "still_there", "fixed"), (25, "still_there", None)],
-        [(1, "fixed", "fixed"), (50, "absent", "fixed"), (51, "too_early", "fixed")],
+        ("H" + NIGHT, "active plan alert"),
+        ("H" + "." * 24, "quiet plan"),
+        ("H" + "." * 72, "quiet plan"),
+        ("H" + "." * 73, "quiet"),
+        ("H" + "." * 49 + "H" + "." * 100, "quiet plan"),
+        ("H" + "." * 49 + "H" + "." * 101, "quiet"),
+        ("HH" + "c" * 22, "active plan alert"),
+        ("HH" + "c" * 23, "fixed"),
+        ("HHr", "fixed"),
+        ("H" + NIGHT + "c", "fixed"),
+        ("Hc" + "." * 30, "quiet plan"),
+        ("HHcHH" + NIGHT + "cc", "quiet plan"),
+        ("HHcHH" + NIGHT + "ccc", "fixed"),
+        ("H" * 30 + "h" * 30, "active plan alert"),
+        ("HH" + "c" * 99 + "H", "active plan alert"),
+        *(("HH" + letter * 30, "quiet plan") for letter in "wna~"),
+        ("Hee", "active plan alert"),
+        ("Heee", "apart plan"),
+        ("HeeHeeee", "active plan alert"),
+        ("H" + "?" * 96, "not_measured plan alert"),
+        ("H" + " " * 96, "not_measured plan"),
+        ("H" + " " * 72 + "." * 47, "not_measured plan alert"),
+        ("H" + " " * 72 + "." * 48, "quiet plan"),
+        ("HHr" + "?" * 24, "not_measured"),
+        ("??", "not_measured plan alert"),
+        ("~~", "active plan alert"),
     ],
-    ids=["a missed fit", "found again", "a reverted fix", "an idle aggressor"],
 )
-def test_states(fits):
-    entries = fit([], 0)
-    for hour, verdict, resolution in fits:
-        entries = fit(entries, hour, verdict)
-        [(record, _)] = entries
-        assert (record.resolution, record.state) == (resolution, "resolved" if resolution else "open")
-        assert (record.id, record.first_seen) == (
-            "2ce71db2e37ecd92",
-            START,
-        )  # printf 'neighbour\nweb\nhog\n' | sha256sum
+def test_state(story, expected):
+    record = track(story)
+    assert record.state + " plan" * record.needs_action + " alert" * record.may_alert == expected
+
+
+def test_a_relapse_begins_a_new_episode():
+    record = track("H" + "c" * 30 + "H.H.")
+    assert [(UNTIL - at) / HOUR for at in (record.first_seen, record.since, record.last_seen)] == [34, 3, 1]
 
 
 @pytest.mark.parametrize(
-    "finding", [replace(PAIR, last_met=START), SlowNode(node="n1", slowdown=0.2, periods=[(START - HOUR, START)])]
+    ("story", "description"),
+    [
+        ("HH.rrr", "The victim's CPU request: 100m → 1. Latency: 20 → 10 ms. The busy aggressor: 3.00 → 2.50 cores."),
+        ("HHeee", "The two no longer share a node. Latency: 20 → 12 ms. The busy aggressor: 3.00 → 3.00 cores."),
+    ],
 )
-def test_a_cause_ends_after_three_days(finding):
-    assert [fit([], hour, finding=finding)[0].record.resolution for hour in (72, 73)] == [None, "ended"]
+def test_receipt(story, description):
+    receipt = track(story).receipt
+    assert (receipt.at, receipt.description) == (UNTIL - 3 * HOUR, description)
 
 
-def test_the_baseline_follows_only_a_confirmed_finding():
-    later = replace(PAIR, slowdown=0.4)
-    for verdict, expected in (("too_early", PAIR), ("fixed", PAIR), ("still_there", later)):
-        baseline = build_baseline(fit(fit([], 0), 1, verdict, later), START + 24 * HOUR)
-        assert (baseline.until, baseline.findings) == (START, [expected])
+@pytest.mark.parametrize(("story", "state"), [("HHrr", "fixed"), ("HHr", "active"), ("HHcc", "active")])
+def test_a_limit_is_fixed_after_a_whole_hour_with_new_settings(story, state):
+    assert track(story, CpuLimit(victim="web", slowdown=1.0)).state == state
 
 
-def test_a_finding_is_forgotten_after_thirty_days():
-    assert [len(fit(fit([], 0), hour, "absent")) for hour in (720, 721)] == [1, 0]
-
-
-def test_waiting_is_kept_through_a_fit_that_misses_the_finding():
-    entries = fit([], 0, finding=replace(PAIR, signal="cpu_pressure", wait_s_per_day=900.0))
-    [(record, _)] = fit(entries, 1, "absent")
-    assert (record.wait_s_per_day, record.latency_cost_s_per_day) == (900, None)
+@pytest.mark.parametrize(
+    ("hours", "gap", "expected"),
+    [
+        (24, 0, ("active", True)),
+        (72, 0, ("quiet", True)),
+        (73, 0, ("quiet", False)),
+        (73, 50, ("not_measured", True)),
+    ],
+)
+def test_a_node_is_tracked_by_its_last_period(hours, gap, expected):
+    periods = [(UNTIL - (ago + 1) * HOUR, UNTIL - ago * HOUR) for ago in (200, hours)]
+    record = track(" " * gap, SlowNode(node="a", slowdown=1.0, periods=periods))
+    assert (record.state, record.needs_action) == expected

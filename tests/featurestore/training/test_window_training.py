@@ -166,7 +166,7 @@ def add_day_and_train(settings, store, day, **options):
 
 
 @pytest.mark.slow
-def test_a_pair_is_remembered_after_sixty_days_apart_until_it_proves_harmless(settings, store):
+def test_a_pair_is_remembered_after_sixty_days_apart(settings, store):
     together = add_day_and_train(settings, store, 0)
     assert together["probability"] > 0.9
     add_day_and_train(settings, store, 2)
@@ -174,18 +174,20 @@ def test_a_pair_is_remembered_after_sixty_days_apart_until_it_proves_harmless(se
     apart = add_day_and_train(settings, store, 60, report_node=9)
     assert (apart["probability"] > 0.9, apart["slowdown"]) == (True, pytest.approx(SLOWDOWN, rel=0.2))
     [finding] = read_findings(load_snapshot(settings.store.snapshot), "c1").findings
-    assert (finding.last_met, finding.latency_cost_s_per_day) == (BEGIN + 54 * HOUR, None)
-    assert add_day_and_train(settings, store, 61, slowdown=0.0)["probability"] < 0.1
+    assert (finding.last_met, finding.latency_cost_s_per_day) == (BEGIN + 54 * HOUR, 0)
+    assert select(store, "SELECT state FROM findings") == [("apart",)]
 
 
-@pytest.mark.parametrize("harmful_hours", [48, 54, pytest.param(72, marks=pytest.mark.slow)])
-def test_an_aggressor_that_has_become_harmless_is_cleared_within_three_days(settings, store, harmful_hours):
+@pytest.mark.parametrize("harmful_hours", [54, pytest.param(72, marks=pytest.mark.slow)])
+def test_an_aggressor_that_has_become_harmless_is_fixed_but_not_cleared(settings, store, harmful_hours):
     change, hours = BEGIN + harmful_hours * HOUR, harmful_hours + 72
     harmful, harmless = (simulate_windows(hours=hours, slowdown=slowdown) for slowdown in (SLOWDOWN, 0.0))
     windows = [harmful.filter(pc.field("time") < change), harmless.filter(pc.field("time") >= change)]
     ingest_rows(store, "windows", pa.concat_tables(windows), BEGIN + hours * HOUR)
     train(settings, BEGIN + hours * HOUR)
-    assert published_pairs(settings)[CART, REPORT]["probability"] < 0.5
+    assert published_pairs(settings)[CART, REPORT]["verdict"] == "found"
+    [record] = read_findings(load_snapshot(settings.store.snapshot), "c1").tracked
+    assert (record.state, record.since) == ("fixed", change)
 
 
 @pytest.mark.slow

@@ -91,8 +91,6 @@ def test_names_the_aggressor_and_clears_a_heavier_neighbour(other_nodes: str) ->
     assert hog["low"] < 0.5 < hog["high"]
     assert hog["slowdown"] == pytest.approx(0.5, abs=0.05)
     assert hog["affected_share"] == pytest.approx(HOG.mean() / (1 + len(replicas)))
-    # While the hog is busy, each of 100 requests per window loses 10 ms.
-    assert hog["latency_cost_s_per_day"] == pytest.approx(HOG.mean() * 86_400 / WINDOW_S, rel=0.1)
     assert pairs["innocent"]["probability"] < 0.05
     assert assessments["web"]["replicas"] == 1 + len(replicas)
 
@@ -153,7 +151,8 @@ def test_a_slow_node_is_reported_instead_of_the_pods_that_need_more_cpu_time_on_
     start = pd.Timestamp("2026-01-01", tz="UTC").timestamp()
     assert (cause["cause"], cause["node"], cause["periods"]) == ("slow_node", "a", [[start + 1200, start + 2400]])
     # Two services lose 12 ms on 100 requests in a third of the windows.
-    assert cause["latency_cost_s_per_day"] == pytest.approx(2 * 1.2 * 86_400 / WINDOW_S / 3, rel=0.1)
+    loss = result.slices[0].other_loss.groupby("cause")["request_s"].sum()
+    assert loss.to_dict() == pytest.approx({"slow_node": 2 * 1.2 * 80}, rel=0.1)
     assert not any((value or 0) >= 0.5 for value in result.pairs["probability"].to_pylist())
 
 
@@ -386,7 +385,7 @@ def test_one_short_burst_in_noisy_latency_is_too_little_to_clear_a_neighbour() -
     replicas = [service("web", node, noise(ord(node), 0.1)) for node in "abcd"]
     crowd = [pod(f"other-{number}", "b", cpu_cores=bursts(10 + number)) for number in range(10)]
     pairs, _ = analyze(*replicas, *crowd, pod("once", "a", cpu_cores=burst))
-    assert (pairs["once"]["status"], pairs["once"]["reason"]) == ("unknown", "too_little_evidence")
+    assert (pairs["once"]["status"], pairs["once"]["reason"]) == ("unknown", "brief_overlap")
 
 
 def test_an_aggressor_that_stopped_does_not_hide_the_loss_to_one_that_started() -> None:

@@ -5,7 +5,6 @@ from msgspec.structs import replace
 
 from featurestore.findings.records import CpuLimit, Findings, Neighbours, OvercommittedNode, SlowNode
 from featurestore.verdicts import Reason, Verdict
-from pipeline.objects.pods import EPOCH
 from pipeline.records import Taint
 from rules.remedies.cpu_weights import Demand, predict_wait
 from rules.remedies.options import (
@@ -240,12 +239,6 @@ def test_plan_has_the_ten_costliest_actions() -> None:
     planned = add_plan(Findings(other_causes=causes))
     assert [int(action.victims[0]) for action in planned.plan] == list(range(10, 0, -1))
     assert "ends after 10" in planned.notes[0]
-
-
-@pytest.mark.parametrize(("cost", "warns"), [(None, True), (1.0, False)])
-def test_warns_of_a_pair_that_has_not_met_lately(cost: float | None, warns: bool) -> None:
-    [action] = add_plan(with_finding(last_met=EPOCH, latency_cost_s_per_day=cost)).plan
-    assert any("since 1970-01-01" in note for note in action.notes) == warns
 
 
 def test_usage_shows_the_settings_of_the_manifests() -> None:

@@ -398,8 +398,8 @@ def test_only_victims_leave_a_node_with_a_pod_that_may_not_be_evicted() -> None:
     assert change.undo == "kubectl --context prod uncordon n1"
 
 
-@pytest.mark.parametrize(("other", "planned"), [(FixVerdict.TOO_EARLY, []), (FixVerdict.STILL_THERE, [[2]])])
-def test_fixed_aggressor_gets_another_action_only_for_what_surely_remains(other: FixVerdict, planned) -> None:
+@pytest.mark.parametrize(("other", "planned"), [(FixVerdict.TOO_EARLY, [[2]]), (FixVerdict.STILL_THERE, [[2]])])
+def test_fixing_one_victim_keeps_the_others_in_the_plan(other: FixVerdict, planned) -> None:
     verdicts = {WEB: FixVerdict.FIXED, "shop/deployment/cart": other}
     outcomes = [
         FindingOutcome(cause=Cause.NEIGHBOUR, victim=victim, aggressor=HOG, node="", verdict=verdict, reason="")

@@ -6,14 +6,12 @@ from dataclasses import replace
 
 import httpx
 import msgspec
-import pyarrow as pa
 import pytest
 
-from featurestore.finding_records import Action, ActionKind, Cause
+from featurestore.finding_records import Action, ActionKind
 from featurestore.findings.published import encode_plan, rank_model
-from featurestore.findings.records import Resolution, Subject
-from featurestore.snapshot import TABLES, empty_snapshot
-from tests.support.sample_findings import CART, ENCODE, UNTIL, WEB, assessment, build_snapshot
+from featurestore.snapshot import empty_snapshot
+from tests.support.sample_findings import CART, ENCODE, UNTIL, WEB, build_snapshot, hour_row, loss_row
 from tests.support.service import FakeBackend, serve_app
 from tests.support.snapshots import table
 
@@ -31,61 +29,51 @@ def read_text(client: httpx.Client, path: str) -> str:
     return " ".join(re.sub(r"<[^>]*>", " ", client.get(path).raise_for_status().text).split())
 
 
-def test_total_leaves_out_pressure_and_resolved_findings(
-    client: httpx.Client, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def add_loss(monkeypatch: pytest.MonkeyPatch, *rows: dict) -> None:
+    loss = table("hourly_loss", [*SNAPSHOT["hourly_loss"].to_pylist(), *rows])
+    monkeypatch.setattr(BACKEND, "snapshot", replace(SNAPSHOT, tables={**SNAPSHOT.tables, "hourly_loss": loss}))
+
+
+def test_total_is_the_request_time_of_the_last_day(client: httpx.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    add_loss(monkeypatch, loss_row(WEB, ENCODE, 3150, hours_ago=25))
     text = read_text(client, "overview")
-    assert "Lost to noisy neighbours 2.1 h/day" in text  # 7,560 s and 90 s
-    assert "by cause: 2.1 h/day batch/encode 2.1 h/day batch/backup 90 s/day Request time" in text
-    assert "Waiting by cause: 24 h/day ops/logs 24 h/day" in text
-    subject = Subject(Cause.NEIGHBOUR, WEB, ENCODE)
-    record = {**subject._asdict(), "id": subject.id, "cluster": "c1", "state": "resolved"}
-    record.update(first_seen=UNTIL, last_seen=UNTIL, resolved_at=UNTIL, resolution=next(iter(Resolution)))
-    tracked = pa.Table.from_pylist([record], TABLES["tracked_findings"])
-    monkeypatch.setattr(
-        BACKEND, "snapshot", replace(SNAPSHOT, tables={**SNAPSHOT.tables, "tracked_findings": tracked})
-    )
-    text = read_text(client, "overview")
-    assert "Lost to noisy neighbours 90 s/day" in text
-    assert "by cause: 2.1 h/day batch/backup 90 s/day resolved by now 2.1 h/day" in text
-    assert "by victim: 2.1 h/day shop/cart 90 s/day resolved by now 2.1 h/day" in text
-    assert "Resolved." in read_text(client, f"workload?name={WEB}")
+    assert "Lost to noisy neighbours 2.1 h" in text  # 7,560 s and 90 s
+    assert "by cause: 2.1 h batch/encode 2.1 h batch/backup 90 s Request time" in text
+    assert "Waiting by cause: 24 h ops/logs 24 h" in text
+    assert "By hour; 3 h in all" in text
+    assert "batch/encode shop/web 20 → 26 ms for 34 % of requests" in text
 
 
 def test_account_includes_crowding_and_unexplained_time(
     client: httpx.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    rows = [
-        assessment(WEB, latency_crowding_s_per_day=2640.0, latency_unexplained_s_per_day=600.0),  # With 7,560 s: 3 h
-        assessment(CART, latency_crowding_s_per_day=3510.0),  # With 90 s: 1 h
-    ]
-    tables = {**SNAPSHOT.tables, "workload_assessments": table("workload_assessments", rows)}
-    monkeypatch.setattr(BACKEND, "snapshot", replace(SNAPSHOT, tables=tables))
+    # With the 7,560 s and 90 s of their neighbours, the two lose 3 h and 1 h.
+    parts = [(WEB, "crowding", 2640.0), (WEB, "unexplained", 600.0), (CART, "crowding", 3510.0)]
+    add_loss(monkeypatch, *(hour_row(victim, "", cause=cause, request_s=lost_s) for victim, cause, lost_s in parts))
     text = read_text(client, "overview")
-    assert "4 h/day of request time (53 % noisy neighbours, 43 % crowding, 4 % unexplained). Crowding is" in text
-    assert "by victim: 4 h/day shop/web 3 h/day shop/cart 60 min/day" in text
+    assert "4 h of request time (53 % noisy neighbours, 43 % crowding, 4 % unexplained)" in text
+    assert "by victim: 4 h shop/web 3 h shop/cart 60 min" in text
     text = read_text(client, f"workload?name={WEB}")
-    assert "by cause: 3 h/day batch/encode 2.1 h/day crowding 44 min/day unexplained 10 min/day" in text
+    assert "by cause: 3 h batch/encode 2.1 h crowding 44 min unexplained 10 min" in text
 
 
 def test_pages_of_a_finding_from_pressure_show_the_waiting(client: httpx.Client) -> None:
-    assert "Makes its neighbours wait 24 h/day" in read_text(client, "workload?name=ops/logs")
-    assert "Lost to noisy neighbours 24 h/day waiting" in read_text(client, "workload?name=shop/cache")
+    assert "Makes its neighbours wait 24 h" in read_text(client, "workload?name=ops/logs")
+    assert "Lost to noisy neighbours 24 h waiting" in read_text(client, "workload?name=shop/cache")
 
 
-def test_open_finding_of_an_earlier_fit_is_named(client: httpx.Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    subject = Subject(Cause.NEIGHBOUR, WEB, "ci/job/build")
-    record = {**subject._asdict(), "id": subject.id, "cluster": "c1", "state": "open"}
-    record.update(first_seen=UNTIL, last_seen=UNTIL)
-    tables = {**SNAPSHOT.tables, "tracked_findings": pa.Table.from_pylist([record], TABLES["tracked_findings"])}
-    monkeypatch.setattr(BACKEND, "snapshot", replace(SNAPSHOT, tables=tables))
-    assert "last fit: ci/build slowed down shop/web" in read_text(client, "workload?name=ci/job/build")
+def test_a_finding_that_is_back_is_news(client: httpx.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    calm = [hour_row(WEB, ENCODE, hours, last_seen=None) for hours in range(2, 240)]
+    add_loss(monkeypatch, loss_row(WEB, ENCODE, 5, hours_ago=240), *calm)
+    news = read_text(client, "overview").partition("What is new")[2]
+    assert re.findall(r"(\w+) shop/(\w+)", news) == [("back", "web"), ("new", "cart"), ("new", "cache")]
 
 
 @pytest.mark.parametrize(
     ("query", "victims"),
     [
-        ("sort=-Slowdown", ["cache", "cart", "web"]),
+        ("sort=-Harm", ["cache", "cart", "web"]),
+        ("sort=-Time+lost", ["cache", "web", "cart"]),
         ("sort=Aggressor", ["cart", "web", "cache"]),
         ("sort=nothing&offset=1&utm_source=mail", ["cart", "cache"]),
         ("namespace=ops", ["cache"]),
@@ -119,12 +107,9 @@ def test_action_is_shown_with_its_victim(
 ) -> None:
     action = Action(rank=1, kind=ActionKind.RAISE_LIMIT, title="Fix it.", reason="", victims=[victim], findings=ranks)
     findings = msgspec.structs.replace(rank_model(SNAPSHOT, "c1"), plan=[action])
-    common = {"cluster": "c1", "state": "open", "first_seen": UNTIL, "last_seen": UNTIL}
-    records = [{**each.subject._asdict(), "id": each.subject.id, **common} for each in findings.all_causes]
     tables = {
         **SNAPSHOT.tables,
         "plans": table("plans", [{"cluster": "c1", "document": encode_plan(findings)}]),
-        "tracked_findings": table("tracked_findings", records),
     }
     monkeypatch.setattr(BACKEND, "snapshot", replace(SNAPSHOT, tables=tables))
     for page in ("overview", "findings", f"workload?name={victim}"):

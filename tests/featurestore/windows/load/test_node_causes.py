@@ -1,10 +1,12 @@
 """Slow nodes, overcommitted nodes and slow replicas."""
 
 import numpy as np
+import pandas as pd
 import pytest
 
 from featurestore.finding_records import Cause
 from featurestore.windows.load import node_causes
+from featurestore.windows.load.node_causes import estimate_pod_sd
 from featurestore.windows.panel.signals import read_latency
 from tests.support.window_model import (
     activity_of,
@@ -73,7 +75,7 @@ def test_overcommitted_periods_are_joined_and_priced():
     periods = node_causes.find_overcommitted_periods(panel, [(panel.rows_of(1), slowness)])
     [row] = node_causes.describe_periods(panel, Cause.OVERCOMMITTED_NODE, periods)
     assert (row["node"], row["victims"], row["periods"]) == ("a", ["web"], [(600, 1500), (2400, 2700)])
-    assert (row["slowdown"], row["latency_cost_s_per_day"]) == pytest.approx((0.25, 3 * 2 * 24))
+    assert (row["slowdown"], row["undisturbed_s"]) == pytest.approx((0.25, 3 * 8))
     assert row["detail"].startswith("20 %")
 
 
@@ -92,3 +94,9 @@ def test_slow_replicas_are_grouped_by_what_explains_them():
     assert api["detail"] == "1 more of the node's services is slow too; unlike most replicas, it runs next to h2, h1"
     assert (by_type["node"], by_type["detail"]) == ("b, c", "the node type is old")
     assert (web["node"], web["periods"], web["slowdown"]) == ("a", [(0, 2400)], pytest.approx(np.expm1(0.4)))
+
+
+@pytest.mark.parametrize(("spread", "count", "expected"), [(0.0, 8, 0.12 / 2**0.5), (0.0, 99, 0.06), (0.5, 8, 0.12)])
+def test_the_spread_between_pods_is_estimated_within_bounds(spread, count, expected):
+    peers = pd.DataFrame({"workload": 0, "node": range(count), "has_peers": True, "slowness": -spread})
+    assert estimate_pod_sd(peers) == pytest.approx(expected)

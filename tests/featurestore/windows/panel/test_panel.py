@@ -31,7 +31,7 @@ def test_counts_are_summed_and_rates_averaged():
     assert panel.throttled[:2] == pytest.approx([0.3, 1])
     assert panel.busy_usage[:, 0] == pytest.approx([2.8, 0])
     assert (panel.total_requests.tolist(), panel.total_latency.tolist()) == ([1200, 0], [9, 0])
-    assert (panel.window_start.tolist(), panel.observed_s) == ([0, 600], 1200)
+    assert (panel.window_start.tolist(), panel.hours.tolist()) == ([0, 600], [0])
     assert (panel.node_types, panel.node_cores[1]) == (["", "big"], 8)
 
 

@@ -7,10 +7,12 @@ import statsmodels.api as sm
 
 from featurestore.windows.analysis import pool_slices
 from featurestore.windows.pooling.latency_evidence import pool_latency
-from featurestore.windows.pooling.outdated_evidence import drop_outdated_latency, find_suspects
 from featurestore.windows.pooling.slices import SliceEstimates, pool_node_causes, pool_workloads
+from featurestore.windows.pooling.suspects import find_suspects
+from featurestore.windows.pooling.waiting_evidence import pool_waiting
 from tests.support.window_model import (
     evidence_row,
+    waiting_row,
 )
 
 DAY_S = 86_400.0
@@ -31,7 +33,6 @@ def make_slice(evidence=(), causes=(), **changes):
         "latency_sum_s": 5.0,
         "work": 100.0,
         "window_s": 300.0,
-        "observed_s": DAY_S,
     }
     workload |= {f"{cause}_slowdown": np.nan for cause in ("cpu_limit", "own_load", "shared_backend")}
     return SliceEstimates(
@@ -39,8 +40,8 @@ def make_slice(evidence=(), causes=(), **changes):
     )
 
 
-def test_independent_slices_are_pooled_like_a_fixed_effect_meta_analysis():
-    estimates = np.array([0.2, 0.5, 0.3])
+def test_inconclusive_slices_are_pooled_like_a_fixed_effect_meta_analysis():
+    estimates = np.array([0.2, 0.5, 0.1])
     errors = np.array([0.1, 0.2, 0.05])
     reference = sm.WLS(estimates, np.ones(3), errors**-2).fit(cov_type="fixed scale")
     pooled = pool(*map(evidence_row, estimates, errors))
@@ -68,7 +69,6 @@ def test_slices_are_converted_to_one_busy_usage():
     level = 126 / 26
     expected = {
         "usage_cpu": level ** (1 / 1.1),
-        "exposed_s_cpu": 600 / level,
         "effective_overlaps": 24 / level,
         "affected_work": 30,
         "burst_windows": 2,
@@ -104,16 +104,16 @@ def test_a_workload_is_described_by_its_best_slices():
 
 
 def test_node_causes_are_weighted_by_time_and_their_periods_joined():
-    node = {"cause": "slow_node", "node": "a", "detail": "", "latency_cost_s_per_day": 40.0}
-    first = node | {"victims": ["x"], "slowdown": 0.25, "periods": [[0, 5]]}
-    second = node | {"victims": ["y"], "slowdown": 0.5, "periods": [[5, 7], [8, 9]]}
-    table = pool_node_causes([make_slice(causes=[first]), make_slice(causes=[second], observed_s=3 * DAY_S)])
+    node = {"cause": "slow_node", "node": "a", "detail": ""}
+    first = node | {"victims": ["x"], "slowdown": 0.25, "undisturbed_s": 40, "periods": [[0, 5]]}
+    second = node | {"victims": ["y"], "slowdown": 0.5, "undisturbed_s": 60, "periods": [[5, 7], [8, 9]]}
+    table = pool_node_causes([make_slice(causes=[first]), make_slice(causes=[second])])
     assert table.to_pylist() == [
         node | {"victims": ["x", "y"], "slowdown": 40 / (40 + 60), "periods": [[0, 7], [8, 9]]}
     ]
 
 
-def test_only_findings_outlast_the_period_and_only_the_period_has_costs():
+def test_only_findings_outlast_the_period():
     earlier = [
         evidence_row(0.4),
         evidence_row(0.4, aggressor="gone"),
@@ -121,38 +121,34 @@ def test_only_findings_outlast_the_period_and_only_the_period_has_costs():
         evidence_row(0.4, aggressor="fixed"),
     ]
     current = [evidence_row(0.4, last_met=9 * DAY_S), evidence_row(0, aggressor="fixed", last_met=8 * DAY_S)]
-    result = pool_slices([make_slice(current, observed_s=2 * DAY_S)], earlier=[make_slice(earlier)])
+    result = pool_slices([make_slice(current)], earlier=[make_slice(earlier)])
     fixed, gone, hog = result.pairs.to_pylist()
     assert (fixed["verdict"], fixed["resource"], gone["verdict"], gone["affected_share"]) == (
-        "cleared",
-        "",
+        "found",
+        "cpu",
         "found",
         None,
     )
-    assert (hog["latency_cost_s_per_day"], hog["affected_share"], hog["at_least"]) == pytest.approx(
-        (20, 0.3, False), rel=0.03
-    )
+    assert (hog["affected_share"], hog["at_least"]) == pytest.approx((0.3, False), rel=0.03)
     assert result.workload_assessments.select(["assessed", "mean_latency_s"]).to_pylist() == [
         {"assessed": True, "mean_latency_s": 0.05}
     ]
 
 
 @pytest.mark.parametrize(
-    ("old", "new", "error", "hours", "usage", "kept"),
-    [
-        (0.6, 0.0, 0.1, 24, 1, 1),  # 4.2 standard errors
-        (0.55, 0.0, 0.1, 24, 1, 2),  # 3.9 standard errors
-        (0.1, 0.35, 0.01, 24, 1, 1),
-        (0.1, 0.25, 0.01, 24, 1, 2),
-        (0.25, 0.1, 0.01, 24, 1, 2),
-        (0.6, 0.0, 0.01, 22, 1, 2),
-        (0.6, 0.0, 0.01, 24, 0.2, 2),  # The neighbour was idle.
-        (0.6, 0.15, 0.01, 24, 0.4, 2),  # Its lower usage explains most of the difference.
-    ],
+    ("size", "calm_exposure", "expected"), [(0.6, 20, 0.5), (0.6, 150, 0.24), (0.6, 250, 0.6), (0.15, 100, 0.15)]
 )
-def test_old_evidence_is_dropped_only_if_clearly_contradicted(old, new, error, hours, usage, kept):
-    rows = pd.DataFrame([evidence_row(old, error), evidence_row(new, error, last_met=3600 * hours, usage_cpu=usage)])
-    assert drop_outdated_latency(rows)["last_met"].tolist() == [3600 * hours, 0][:kept]
+def test_calm_slices_count_by_their_exposure_unless_they_would_hide_the_harm(size, calm_exposure, expected):
+    pooled = pool(evidence_row(size, 0.02), evidence_row(0.0, 0.001, exposed_s_cpu=calm_exposure))
+    for name in ("changes", "levels"):
+        assert pooled[f"{name}_shift_cpu"] / pooled[f"{name}_information_cpu"] == pytest.approx(expected, rel=0.01)
+    assert pooled["changes_information_cpu"] ** -0.5 == pytest.approx(0.02 * expected / size, rel=0.01)
+
+
+@pytest.mark.parametrize("varies", [True, False])
+def test_two_calm_days_do_not_hide_six_days_of_waiting(varies):
+    rows = [waiting_row(0.0, 0.02, varies=varies), *[waiting_row(0.9, 0.1, varies=varies)] * 3]
+    assert pool_waiting(pd.DataFrame(rows))["stretch_rise"].item() == pytest.approx(0.9 * 3 / 4, rel=0.02)
 
 
 def test_only_large_and_significant_estimates_are_remembered():

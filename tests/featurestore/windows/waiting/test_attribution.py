@@ -6,13 +6,12 @@ import pytest
 from featurestore.windows.analysis import analyze_windows, fit_slice, pool_slices
 from featurestore.windows.panel.signals import read_pressure
 from featurestore.windows.types import WindowOptions
-from featurestore.windows.waiting.attribution import fit_waiting, predict_queue_wait
+from featurestore.windows.waiting.attribution import fit_waiting, has_many_idle_cpus, predict_queue_wait
 from tests.support.window_model import activity_of, pod, service, to_panel, to_windows
 
 BUSY = np.tile([0.0, 0, 1, 1], 10)
 OTHER = np.tile([0.0, 1], 20)
 ALWAYS = np.ones(40)
-DAY_S = 86_400
 
 
 def judge(*pods):
@@ -22,7 +21,8 @@ def judge(*pods):
 def fit(*pods):
     panel = to_panel(*pods)
     signal = read_pressure(panel, panel.workloads.index("web"))
-    return fit_waiting(panel, activity_of(panel), signal, WindowOptions())
+    hourly_s = fit_waiting(panel, activity_of(panel), signal, WindowOptions()).hourly_s
+    return {part: seconds.sum() for part, seconds in hourly_s.items()}
 
 
 def steady_pair(hog_request=0.1, **changes):
@@ -41,8 +41,8 @@ def test_a_pod_of_3m_waits_for_one_neighbour_and_not_for_a_heavier_one():
     web[9]["cpu_pressure"] = -5.0
     pairs = judge(web, pod("hog", "a", cpu_cores=BUSY), pod("innocent", "a", cpu_cores=2 * OTHER))
     assert pairs["reason"].to_dict() == {"hog": "wait_rises", "innocent": "cpu_pressure_only"}
-    sizes = pairs.loc["hog", ["added_wait", "slowdown", "wait_s_per_day"]].tolist()
-    assert sizes == pytest.approx([3, 3 / 1.5, 0.009 * DAY_S / 2], rel=0.01)
+    sizes = pairs.loc["hog", ["added_wait", "slowdown"]].tolist()
+    assert sizes == pytest.approx([3, 3 / 1.5], rel=0.01)
 
 
 def test_waiting_for_io_is_attributed_by_disk_usage():
@@ -55,19 +55,32 @@ def test_waiting_for_io_is_attributed_by_disk_usage():
 @pytest.mark.parametrize(
     ("changes", "parts"),
     [
-        ({}, {"pods": 0.1, "own_threads": 0.02}),
-        ({"throttled_ratio": 0.06}, {"pods": 0.05, "own_threads": 0.01, "cpu_limit": 0.06}),
-        ({"node_busy_ratio": 1.0}, {"pods": 0.06, "own_threads": 0.012, "unexplained": 0.048}),
+        ({}, {"crowding": 0.1, "unexplained": 0.02}),
+        ({"throttled_ratio": 0.06}, {"crowding": 0.05, "unexplained": 0.01, "cpu_limit": 0.06}),
+        ({"node_busy_ratio": 1.0}, {"crowding": 0.06, "unexplained": 0.06}),
         # The hog competes with 0.2 of its 0.5 cores, and a queue at 30 % utilisation waits 3/7 s per CPU second.
-        ({"hog_request": 0.025}, {"pods": 0.2 / 7, "own_threads": 0.1 / 7, "unexplained": 0.12 - 0.3 / 7}),
+        ({"hog_request": 0.025}, {"crowding": 0.2 / 7, "unexplained": 0.12 - 0.2 / 7}),
         ({"node_cpu_cores": 32.0}, {"unexplained": 0.12}),
         ({"node_cpu_cores": np.nan, "memory_pressure": 0.3}, {"unexplained": 0.12, "memory": 0.3}),
+        ({"cpu_full_pressure": 0.03}, {"crowding": 0.03, "own_threads": 0.09}),
+        ({"cpu_cores": 0.005}, {"crowding": 0.12 * 0.5 / 0.505, "unexplained": 0.12 * 0.005 / 0.505}),
     ],
-    ids=["by usage", "own limit", "outside pods", "low weight", "idle node", "unknown size"],
+    ids=[
+        "by usage",
+        "own limit",
+        "outside pods",
+        "low weight",
+        "idle node",
+        "unknown size",
+        "threads",
+        "tiny requests",
+    ],
 )
 def test_a_steady_wait_is_shared_out(changes, parts):
-    totals = fit(*steady_pair(**changes)).totals_s
-    assert {part: seconds / 12_000 for part, seconds in totals.items() if seconds > 1} == pytest.approx(parts)
+    totals = fit(*steady_pair(**changes))
+    assert {part: seconds / 12_000 for part, seconds in totals.items() if seconds > 1} == pytest.approx(
+        parts, rel=1e-4
+    )
 
 
 def test_a_steady_neighbour_is_found_and_more_slices_do_not_narrow_its_interval():
@@ -75,7 +88,7 @@ def test_a_steady_neighbour_is_found_and_more_slices_do_not_narrow_its_interval(
     [once] = pool_slices([part]).pairs.to_pylist()
     [twice] = pool_slices([part, part]).pairs.to_pylist()
     assert (once["reason"], once["slowdown"]) == ("share_of_wait", pytest.approx(1 / 1.2))
-    assert (twice["low"], twice["wait_s_per_day"]) == pytest.approx((once["low"], 0.1 * DAY_S))
+    assert (twice["low"], twice["probability"]) == (pytest.approx(once["low"]), None)
 
 
 def test_waiting_keeps_a_latency_metric_from_clearing_a_pair():
@@ -125,23 +138,48 @@ def test_waiting_on_all_nodes_at_once_is_blamed_only_on_a_neighbour_that_fills_t
 
 def test_throttling_explains_only_as_much_waiting_as_on_a_quiet_node():
     web = replicas({"a": 0.25 * ALWAYS, "b": 0.01 * ALWAYS}, node_cpu_cores=2.0, throttled_ratio=0.25)
-    totals = fit(*web, pod("hog", "a", cpu_cores=1.75 * ALWAYS)).totals_s
+    totals = fit(*web, pod("hog", "a", cpu_cores=1.75 * ALWAYS))
     assert totals["cpu_limit"] == pytest.approx(2 * 0.01 * 12_000)
 
 
 def test_the_waiting_of_a_starving_pod_counts():
     web = pod("web", "a", cpu_cores=0.003 - 0.0025 * BUSY, cpu_pressure=0.9 * BUSY)
-    totals = fit(web, pod("hog", "a", cpu_cores=2 * BUSY)).totals_s
+    totals = fit(web, pod("hog", "a", cpu_cores=2 * BUSY))
     assert sum(totals.values()) == pytest.approx(0.45 * 12_000)
 
 
 def test_a_neighbour_without_cpu_usage_is_not_called_one_too_many():
     web, _ = steady_pair()
     pairs = judge(web, pod("proxy", "a", cpu_cores=0.001, network_bytes_per_s=1e7 * BUSY))
-    assert pairs.loc["proxy", "reason"] == "too_little_evidence"
+    assert pairs.loc["proxy", "reason"] == "other_resource"
 
 
 def test_another_neighbours_bursts_do_not_shrink_a_steady_slowdown():
     pods = steady_pair(cpu_pressure=0.12 + 0.5 * BUSY)
     pairs = judge(*pods, pod("job", "a", cpu_cores=0.4 * BUSY))
     assert pairs.loc["hog", "slowdown"] == pytest.approx(1 / 1.2, rel=0.02)
+
+
+@pytest.mark.parametrize(
+    ("busy", "cores", "expected"), [(0, 2, False), (1.9, 4, True), (4.1, 8, False), (47, 64, True), (49, 64, False)]
+)
+def test_many_idle_cpus(busy, cores, expected):
+    assert has_many_idle_cpus(busy, cores) == expected
+
+
+@pytest.mark.parametrize(
+    ("values", "reason"),
+    [
+        ({}, "wait_rises"),
+        ({"node_cpu_cores": 32.0}, "idle_cpus"),
+        ({"cpu_request_cores": 1.0, "cpu_limit_cores": 1.0}, "exclusive_cpus"),
+        ({"cpu_request_cores": 1.0, "cpu_limit_cores": 2.0}, "wait_rises"),
+        ({"cpu_request_cores": 1.5, "cpu_limit_cores": 1.5}, "wait_rises"),
+        ({"cpu_request_cores": 1.0, "cpu_limit_cores": 1.0, "throttled_ratio": 0.02}, "wait_rises"),
+    ],
+)
+def test_a_neighbour_is_accused_only_if_it_can_have_taken_the_cpu(values, reason):
+    web = pod("web", "a", **{"cpu_cores": 0.5, "cpu_pressure": 0.4 * BUSY, "node_cpu_cores": 4.0} | values)
+    hog = pod("hog", "a", cpu_cores=3 * BUSY)
+    assert judge(web, hog).loc["hog", "reason"] == reason
+    assert fit(web, hog)["crowding"] == pytest.approx(0.2 * 12_000 * (reason == "wait_rises"), rel=0.02)

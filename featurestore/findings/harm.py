@@ -1,0 +1,191 @@
+"""Sum the hourly loss of any period: the harm to each victim, its rank, and the accounts of lost time."""
+
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+from datetime import datetime
+from typing import Any, Final, TypeVar
+
+import msgspec
+import pandas as pd
+import pyarrow as pa
+import pyarrow.compute as pc
+from msgspec.structs import replace
+
+from featurestore.arrow_conversion import to_frame, to_records
+from featurestore.finding_records import Account, Cause, Harm, LostTime
+from featurestore.findings.records import Finding, Findings, NoisyNeighbour, Subject
+from featurestore.hourly_loss import EVENTS, HOUR, SUBJECT, Remainder, floor_hour
+from pipeline.objects.workloads import is_batch
+from pipeline.records import Period
+
+#: Harm is severe from this slowdown on, however few requests it affects. The alert has the same default.
+SEVERE_SLOWDOWN: Final = 0.25
+
+_LOSSES: Final = ["request_s", "wait_s", *EVENTS]
+_AFFECTED: Final = [
+    "affected_requests",
+    "affected_latency_s",
+    "usual_latency_s",
+    "affected_pod_s",
+    "affected_wait_s",
+    "usual_wait_s",
+]
+_CROWDING: Final = (Remainder.CROWDING, Cause.OVERCOMMITTED_NODE)
+_SomeFinding = TypeVar("_SomeFinding", bound=Finding)
+
+
+def select_loss(loss: pa.Table, period: Period, namespace: str | None = None) -> pa.Table:
+    """Return the rows of `HOURLY_LOSS` in the hours that a period touches, optionally of one namespace's victims."""
+    is_selected = pc.and_(
+        pc.greater_equal(loss["hour"], floor_hour(period.since)), pc.less(loss["hour"], period.until)
+    )
+    loss = loss.filter(is_selected)
+    if namespace is None:
+        return loss
+    victim = loss["victim"].cast(pa.string())
+    return loss.filter(pc.or_(pc.starts_with(victim, f"{namespace}/"), pc.equal(victim, "")))
+
+
+def summarize_harm(loss: pa.Table) -> list[Harm]:
+    """Sum rows of `HOURLY_LOSS` for each victim and finding, the worst first, including those that lost nothing."""
+    rows = to_frame(loss.filter(pc.is_in(loss["cause"], pa.array(list(Cause)))))
+    if rows.empty:
+        return []
+    subject = rows.groupby(SUBJECT).ngroup()
+    # The hours before a relapse or after a fix must not dilute the harm.
+    harmful_hours = rows["hour"].where(rows["last_seen"].notna()).groupby(subject)
+    is_within = rows["hour"].between(harmful_hours.transform("min"), harmful_hours.transform("max"))
+    rows["weighted_slowdown"] = rows["slowdown"] * rows["affected_pod_s"]
+    affected = rows[[*_AFFECTED, "weighted_slowdown"]].where(is_within, axis=0).groupby(subject).sum()
+    affected = affected.where(affected > 0)
+    totals = rows.groupby([subject, "hour"])[["requests", "latency_s", "pod_s"]].max().groupby(level=0).sum()
+    totals = totals.where(totals > 0)
+
+    worst_first = rows.sort_values([*EVENTS, "request_s", "wait_s"], ascending=False)
+    harms = worst_first.groupby(subject)[[*SUBJECT, "resource"]].first()
+    harms[_LOSSES] = rows.groupby(subject)[_LOSSES].sum(min_count=1)
+    harms["last_seen"] = rows.groupby(subject)["last_seen"].max()
+    requests = affected["affected_requests"].where(harms["request_s"] > 0)
+    harms["usual_latency_s"] = affected["usual_latency_s"] / requests
+    harms["latency_s"] = affected["affected_latency_s"] / requests
+    harms["request_share"] = requests / totals["requests"]
+    harms["latency_share"] = harms["request_s"] / totals["latency_s"]
+    pod_s = affected["affected_pod_s"].where(harms["wait_s"] > 0)
+    harms["usual_wait"] = affected["usual_wait_s"].fillna(0.0) / pod_s
+    harms["wait"] = affected["affected_wait_s"] / pod_s
+    harms["time_share"] = pod_s / totals["pod_s"]
+    slower = harms["latency_s"] / harms["usual_latency_s"] - 1
+    harms["slowdown"] = slower.fillna(affected["weighted_slowdown"] / pod_s)
+    return sorted(msgspec.convert(to_records(harms), list[Harm]), key=measure_severity, reverse=True)
+
+
+def measure_severity(harm: Harm) -> tuple[float, ...]:
+    """Return the key by which harm is ranked. It is relative to the victim, so that a quiet service counts too."""
+    lost_pods = (harm.kills or 0.0) + (harm.evictions or 0.0)
+    is_awaited = bool(harm.request_s) or not is_batch(harm.victim)
+    is_severe = is_awaited and (harm.slowdown or 0.0) >= SEVERE_SLOWDOWN
+    added_wait = (harm.wait or 0.0) - (harm.usual_wait or 0.0)
+    wait_share = added_wait * (harm.time_share or 0.0)
+    key = (
+        lost_pods,
+        harm.errors,
+        harm.restarts,
+        is_severe,
+        is_awaited,
+        harm.latency_share,
+        wait_share,
+        harm.request_s,
+        harm.wait_s,
+    )
+    return tuple(value or 0.0 for value in key)
+
+
+def add_harm(findings: Findings, loss: pa.Table, period: Period) -> Findings:
+    """Make the findings report a period, given rows of `HOURLY_LOSS`. Their ranks, states and plan stay the same."""
+    loss = select_loss(loss, period)
+    findings = replace(findings, since=period.since, until=period.until)
+    harms = summarize_harm(loss)
+    by_subject = defaultdict(list)
+    for harm in harms:
+        is_of_node = harm.cause in (Cause.SLOW_NODE, Cause.OVERCOMMITTED_NODE)
+        by_subject[Subject(harm.cause, "" if is_of_node else harm.victim, harm.aggressor, harm.node)].append(harm)
+
+    def add_cost(finding: _SomeFinding) -> _SomeFinding:
+        known = [harm.request_s for harm in by_subject[finding.subject] if harm.request_s is not None]
+        if not known:
+            return replace(finding, request_s=None, latency_cost_s_per_day=None)
+        return replace(finding, request_s=sum(known), latency_cost_s_per_day=sum(known) / findings.days)
+
+    def add_own_harm(finding: NoisyNeighbour) -> NoisyNeighbour:
+        finding = replace(add_cost(finding), harm=None, wait_s=None, wait_s_per_day=None)
+        for harm in by_subject[finding.subject]:
+            if _has_loss(harm):
+                finding = replace(finding, harm=harm)
+            if harm.wait_s is not None:
+                finding = replace(finding, wait_s=harm.wait_s, wait_s_per_day=harm.wait_s / findings.days)
+        return finding
+
+    return replace(
+        findings,
+        findings=[add_own_harm(finding) for finding in findings.findings],
+        other_causes=[add_cost(finding) for finding in findings.other_causes],
+        harms=[harm for harm in harms if harm.aggressor and _has_loss(harm)],
+        lost_time=_build_account(loss, "request_s", findings.days),
+        waiting=_build_account(loss, "wait_s", findings.days),
+        gaps=_join_gaps(loss),
+    )
+
+
+def sum_by_hour(loss: pa.Table, measure: str) -> "pd.Series[float]":
+    """Return one column's loss to noisy neighbours in each hour in which it is known, in time order."""
+    rows = to_frame(loss.filter(pc.field("aggressor") != "").select(["hour", measure]))
+    return rows.dropna().groupby("hour")[measure].sum()
+
+
+def _has_loss(harm: Harm) -> bool:
+    return any(getattr(harm, name) for name in (*_LOSSES, "last_seen"))
+
+
+def _join_gaps(loss: pa.Table) -> list[tuple[datetime, datetime]]:
+    gaps: list[tuple[datetime, datetime]] = []
+    for hour in sorted(loss.filter(pc.field("cause") == Remainder.NO_DATA.value)["hour"].to_pylist()):
+        start = hour
+        if gaps and gaps[-1][1] == hour:
+            start, _ = gaps.pop()
+        gaps.append((start, hour + HOUR))
+    return gaps
+
+
+def _build_account(loss: pa.Table, measure: str, days: float) -> Account | None:
+    key = ["victim", "cause", "aggressor"]
+    lost = loss.select([*key, measure]).filter(pc.field(measure) > 0)
+    sums = lost.unify_dictionaries().group_by(key, use_threads=False).aggregate([(measure, "sum")]).to_pylist()
+    if not sums:
+        return None
+    by_victim = defaultdict(list)
+    for row in sums:
+        by_victim[row["victim"]].append(row)
+    victims = {victim: _split(rows, measure, days) for victim, rows in by_victim.items()}
+    ranked = sorted(victims.items(), key=lambda item: (-item[1].total_s_per_day, item[0]))
+    return Account(_split(sums, measure, days), dict(ranked))
+
+
+def _split(rows: Iterable[Mapping[str, Any]], measure: str, days: float) -> LostTime:
+    """Add up sums by cause. Pods also wait on a node of their own, so unexplained waiting is no cost of sharing."""
+    aggressors = defaultdict[str, float](float)
+    excluded = defaultdict[str, float](float)
+    crowding = 0.0
+    unexplained = 0.0
+    for row in rows:
+        daily = row[f"{measure}_sum"] / days
+        if row["aggressor"]:
+            aggressors[row["aggressor"]] += daily
+        elif row["cause"] in _CROWDING:
+            crowding += daily
+        elif measure == "wait_s" or row["cause"] == Cause.CPU_LIMIT:
+            excluded[row["cause"]] += daily
+        else:
+            unexplained += daily
+    ranked = sorted(aggressors.items(), key=lambda item: -item[1])
+    total = sum(aggressors.values()) + crowding + unexplained
+    return LostTime(total, dict(ranked), crowding, unexplained, dict(excluded))

@@ -1,0 +1,85 @@
+"""The table of hourly loss: what each victim lost in each hour, and to what.
+
+A pair says how much an aggressor *can* harm. This table says how much it *did*. Costs, ranks, states, trends and
+alerts are all derived from it. A null loss is unknown, not zero. Request time and waiting overlap, so they must not
+be added. A request or a pod is *affected* while the cause is busy on its node.
+"""
+
+from datetime import UTC, datetime, timedelta
+from enum import StrEnum
+from typing import TYPE_CHECKING, Final
+
+import pyarrow as pa
+
+from featurestore.arrow_conversion import TEXT, TIME, from_frame
+from pipeline.schemas import make_schema
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+HOUR: Final = timedelta(hours=1)
+DAY: Final = timedelta(days=1)
+#: How long the rows are stored.
+RETENTION: Final = 90 * DAY
+
+#: The columns that identify a cause of loss. Those that do not apply are empty.
+SUBJECT: Final = ["cause", "victim", "aggressor", "node"]
+#: The losses that are counted, not timed.
+EVENTS: Final = ["errors", "kills", "evictions", "restarts"]
+#: The CPU settings of a pod of each side at the end of the hour, in cores. A limit of 0 means none.
+SETTINGS: Final = ["victim_request", "victim_limit", "aggressor_request", "aggressor_limit"]
+
+
+class Remainder(StrEnum):
+    """The values of ``cause`` that are no finding. A row of `NO_DATA` marks an hour without any window."""
+
+    CROWDING = "crowding"
+    UNEXPLAINED = "unexplained"
+    OWN_THREADS = "own_threads"
+    MEMORY = "memory"
+    NO_DATA = "no_data"
+
+
+_NUMBER = pa.float64()
+
+#: A noisy neighbour or a CPU limit has a row for each hour of its victim. Other causes have one if there is a loss.
+HOURLY_LOSS: Final = make_schema(
+    hour=TIME,
+    source=TEXT,  # windows, activations, incidents or gaps
+    **dict.fromkeys(SUBJECT, TEXT),  # the cause is a `Cause` or a `Remainder`
+    resource=TEXT,
+    last_seen=TIME,  # the end of the last harm in this hour, or null
+    request_s=_NUMBER,  # extra latency, summed over all requests
+    wait_s=_NUMBER,  # waiting, summed over all pods
+    **dict.fromkeys(EVENTS, _NUMBER),
+    requests=_NUMBER,  # all requests of the victim
+    latency_s=_NUMBER,  # their total latency
+    affected_requests=_NUMBER,
+    affected_latency_s=_NUMBER,  # their total latency, without the parts of other causes
+    usual_latency_s=_NUMBER,  # the same without this cause
+    pod_s=_NUMBER,  # the time for which the victim's pods ran
+    affected_pod_s=_NUMBER,
+    affected_wait_s=_NUMBER,  # their waiting, without the parts of other causes
+    usual_wait_s=_NUMBER,  # the same without this cause
+    is_measured=pa.bool_(),  # whether harm would have been seen
+    is_together=pa.bool_(),  # whether the two shared a node
+    is_busy=pa.bool_(),  # whether the cause was busy on any node
+    slowdown=_NUMBER,  # the pair's slowdown as this hour alone shows it; noise can make it negative
+    slowdown_error=_NUMBER,  # its standard error
+    node_cores=_NUMBER,  # the CPU usage of the affected pods' nodes
+    aggressor_cores=_NUMBER,  # that of a busy pod of the aggressor
+    **dict.fromkeys(SETTINGS, _NUMBER),
+)
+
+
+def to_loss_table(rows: "pd.DataFrame") -> pa.Table:
+    """Convert rows to `HOURLY_LOSS`. Missing names become empty, and other missing values null."""
+    names = [*SUBJECT, "resource"]
+    rows = rows.reindex(columns=HOURLY_LOSS.names)
+    rows[names] = rows[names].astype(object).fillna("")
+    return from_frame(rows, HOURLY_LOSS)
+
+
+def floor_hour(at: datetime) -> datetime:
+    """Return the start of the hour that contains a time."""
+    return at.astimezone(UTC).replace(minute=0, second=0, microsecond=0)

@@ -1,0 +1,189 @@
+"""Split what one victim lost against its quiet times among the causes that a model has found.
+
+The *activity* of a cause is 1 next to one busy pod or one running activation. In shapes, n is the number of the
+victim's rows and C that of the causes. A row's excess is shared in proportion to ``size * activity``. The sizes are
+fitted to the same rows, so that an aggressor that has been fixed gets no part of another one's harm.
+"""
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import NamedTuple
+
+import numpy as np
+import pandas as pd
+import pyarrow as pa
+from scipy import optimize
+
+from featurestore.array_types import Floats, Mask
+from featurestore.arrow_conversion import to_records
+from featurestore.finding_records import Cause
+from featurestore.hourly_loss import HOURLY_LOSS, to_loss_table
+from featurestore.schemas import WINDOW_MIN_EFFECT
+from featurestore.verdicts import Signal, Verdict
+from featurestore.windows.least_squares import divide
+from featurestore.windows.panel.quiet_times import VictimRows, expect_quiet, remove_noise
+from featurestore.windows.types import BUSY_ACTIVITY
+
+#: A row is quiet while no cause is further above its idle level than this.
+_QUIET_ACTIVITY = 0.1
+#: The idle level is this quantile of the activity. At least this share of the rows is quiet, unless they are busy.
+_QUIET_SHARE = 0.1
+
+
+class KnownCause(NamedTuple):
+    """A noisy neighbour or a CPU limit, whose loss is to be measured. The fields are those of `WINDOW_PAIRS`."""
+
+    cause: Cause
+    victim: str
+    aggressor: str = ""
+    signal: str = "latency"
+    resource: str = "cpu"
+    busy_usage: float | None = None
+    added_wait: float | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class LossSplit:
+    """One measurement of a victim, such as its latency, split among the causes.
+
+    Attributes:
+        work: The requests or CPU seconds of each row, or 0 if it was not measured, shape (n,).
+        usual: The measurement without each cause, shape (n, C).
+        excess: What each cause added, or NaN where that is unknown, shape (n, C).
+        variance: The variance of that, shape (n, C).
+    """
+
+    work: Floats
+    usual: Floats
+    excess: Floats
+    variance: Floats
+
+
+class HourlySums(NamedTuple):
+    """One cause's part of a `LossSplit`, shape (n_hours,). All but `loss` refer to the affected rows."""
+
+    loss: Floats
+    work: Floats
+    total: Floats
+    usual: Floats
+    slowdown: Floats
+    slowdown_error: Floats
+
+
+def split_loss(
+    rows: VictimRows, total: Floats, work: Floats, covariates: Floats, activity: Floats, reach: Floats
+) -> LossSplit:
+    """Split a measurement. The part of a cause that is busy in nearly all rows is unknown.
+
+    Args:
+        rows: See `expect_quiet`.
+        total: Likewise.
+        work: Likewise.
+        covariates: Likewise.
+        activity: The activity of each cause, shape (n, C).
+        reach: The same, extended to the rows into which sampling may have moved its effect.
+    """
+    unknown = np.where((activity > _QUIET_ACTIVITY) & (work[:, None] > 0), np.nan, 0.0)
+    no_reference = LossSplit(work, np.zeros_like(activity), unknown, np.zeros_like(activity))
+    if not work.any():
+        return no_reference
+    idle = np.quantile(activity[work > 0], _QUIET_SHARE, axis=0)
+    varies = idle < BUSY_ACTIVITY
+    exposure = np.maximum(reach - idle, 0.0) * varies
+    level = exposure.max(axis=1)
+    is_quiet = level <= max(np.quantile(level[work > 0], _QUIET_SHARE), _QUIET_ACTIVITY)
+    is_quiet &= np.all(activity[:, varies] < BUSY_ACTIVITY, axis=1)
+    expected = expect_quiet(rows, total, work, covariates, is_quiet, is_local=True)
+    if expected is None:
+        return no_reference
+
+    excess = total - expected.total
+    exposure *= (exposure > _QUIET_ACTIVITY) & ~is_quiet[:, None]
+    sizes, _ = optimize.nnls(exposure * work[:, None], excess, maxiter=1_000)
+    claims = exposure * (sizes + 1e-3 * sizes.max() + 1e-30)
+    shares = divide(claims, claims.sum(axis=1, keepdims=True))
+    # Next to another cause, the noise is as large as the row's, however small this cause's share is.
+    variance = expected.variance[:, None] * (shares > 0)
+    usual = expected.total[:, None].repeat(len(sizes), axis=1)
+    return LossSplit(work, usual, np.where(varies, shares * excess[:, None], unknown), variance)
+
+
+def sum_hours(
+    rows: VictimRows, split: LossSplit, cause: int, activity: Floats, base: Floats | float = 0.0
+) -> HourlySums:
+    """Sum the part of one cause, given its activity in each row.
+
+    The slowdown is ``sum(excess) / sum((usual + base) * activity)``. For waiting, `base` is the CPU time.
+    """
+    excess = split.excess[:, cause]
+    variance = split.variance[:, cause]
+    usual = split.usual[:, cause]
+    hourly = rows.sum_by_hour(excess)
+    loss = remove_noise(np.nan_to_num(hourly), rows.sum_by_hour(variance))
+    loss[np.isnan(hourly)] = np.nan
+    is_affected = (activity >= BUSY_ACTIVITY) & np.isfinite(excess)
+
+    def sum_affected(values: Floats) -> Floats:
+        return rows.sum_by_hour(np.where(is_affected, values, 0.0))
+
+    exposed = sum_affected((usual + base) * activity)
+    exposed[exposed == 0] = np.nan
+    return HourlySums(
+        loss=loss,
+        work=sum_affected(split.work),
+        total=sum_affected(usual + excess),
+        usual=sum_affected(usual),
+        slowdown=sum_affected(excess) / exposed,
+        slowdown_error=np.sqrt(sum_affected(variance)) / exposed,
+    )
+
+
+def describe_latency_loss(sums: HourlySums) -> dict[str, Floats]:
+    """Return the columns of `HOURLY_LOSS` on a cause's request time."""
+    return {
+        "request_s": sums.loss,
+        "affected_requests": sums.work,
+        "affected_latency_s": sums.total,
+        "usual_latency_s": sums.usual,
+    }
+
+
+def describe_slowdown(rows: VictimRows, sums: HourlySums, is_affected: Mask, end_s: Floats) -> dict[str, Floats]:
+    """Return the columns from which a finding's state follows, given the end of each row in epoch seconds."""
+    last_seen = np.full(rows.n_hours, np.nan)
+    np.fmax.at(last_seen, rows.hour[is_affected], end_s[is_affected])
+    is_harmed = (sums.loss > 0) & (sums.slowdown >= WINDOW_MIN_EFFECT)
+    last_seen[~is_harmed] = np.nan
+    return {"slowdown": sums.slowdown, "slowdown_error": sums.slowdown_error, "last_seen": last_seen}
+
+
+def join_rows(parts: Iterable[pd.DataFrame], source: str) -> pa.Table:
+    """Convert rows whose times are in epoch seconds to `HOURLY_LOSS`."""
+    filled = [part for part in parts if len(part)]
+    if not filled:
+        return HOURLY_LOSS.empty_table()
+    rows = pd.concat(filled, ignore_index=True)
+    for name in ("hour", "last_seen"):
+        rows[name] = pd.to_datetime(np.floor(rows[name]), unit="s", utc=True)
+    return to_loss_table(rows.assign(source=source))
+
+
+def list_causes(pairs: pd.DataFrame, workloads: pd.DataFrame) -> list[KnownCause]:
+    """Return the causes in rows of `WINDOW_ESTIMATES` and `WORKLOAD_ASSESSMENTS`. Functions have no signal."""
+    causes = []
+    for row in to_records(pairs[pairs["verdict"] == Verdict.FOUND]):
+        signal = row["signal"] or ""
+        if (row["slow_request_increase"] or 0.0) > 0 and row["slowdown"] < WINDOW_MIN_EFFECT:
+            signal = Signal.SLOW_REQUESTS.value
+        names = (row["victim"], row["aggressor"], signal, row["resource"] or "")
+        causes.append(KnownCause(Cause.NEIGHBOUR, *names, row["busy_usage"], row["added_wait"]))
+    throttled = workloads.dropna(subset="cpu_limit_slowdown")["workload"]
+    return causes + [KnownCause(Cause.CPU_LIMIT, victim) for victim in throttled]
+
+
+def group_causes(causes: Iterable[KnownCause]) -> dict[str, list[KnownCause]]:
+    """Return the causes of each victim."""
+    by_victim: dict[str, list[KnownCause]] = {}
+    for cause in causes:
+        by_victim.setdefault(cause.victim, []).append(cause)
+    return by_victim

@@ -1,0 +1,73 @@
+"""Sums over the hourly loss."""
+
+import pytest
+from msgspec.structs import asdict
+
+from featurestore.finding_records import LostTime
+from featurestore.findings.harm import add_harm, select_loss, summarize_harm
+from featurestore.findings.records import Findings, NoisyNeighbour
+from featurestore.hourly_loss import DAY, HOUR
+from featurestore.store.loss_queries import count_once
+from pipeline.records import Period
+from tests.support.sample_findings import UNTIL, hour_row, loss_row, wait_row
+from tests.support.snapshots import table
+
+
+def to_loss(*rows):
+    return table("hourly_loss", rows).drop_columns("cluster")
+
+
+def test_the_hours_after_a_fix_do_not_dilute_the_harm():
+    harmful = wait_row("web", "hog", 60) | loss_row(
+        "web", "hog", 20, usual_s=0.008, slowdown=2.5, share=0.25, hours_ago=2
+    )
+    fixed = harmful | {"hour": UNTIL - HOUR, "last_seen": None, "request_s": 0, "wait_s": 0, "latency_s": 28}
+    [harm] = summarize_harm(to_loss(harmful, fixed))
+    expected = {"usual_latency_s": 0.008, "latency_s": 0.028, "request_share": 0.125, "latency_share": 20 / 80}
+    expected |= {"usual_wait": 0.1, "wait": 0.3, "time_share": 0.25, "slowdown": 2.5, "kills": None}
+    assert {name: asdict(harm)[name] for name in expected} == pytest.approx(expected)
+
+
+def test_kills_and_errors_come_first_and_a_quiet_login_before_a_busy_cache():
+    rows = [
+        hour_row("killed", "hog", kills=1),
+        hour_row("failing", "hog", errors=50),
+        loss_row("web", "hog", 1, slowdown=0.3),
+        loss_row("login", "hog", 2, usual_s=0.05, slowdown=3, share=0.01),
+        wait_row("dns", "hog", 10),
+        loss_row("cache", "hog", 9000, usual_s=0.001, slowdown=0.1, share=1),
+        wait_row("ci/job/build", "hog", 9000),
+    ]
+    assert [harm.victim for harm in summarize_harm(to_loss(*rows))] == [row["victim"] for row in rows]
+
+
+def test_a_period_has_its_own_costs_accounts_and_gaps():
+    rows = [hour_row("web", "hog", hours, request_s=10, wait_s=4) for hours in (0, 1, 48, 49)]
+    causes = ("crowding", "unexplained", "cpu_limit")
+    rows += [hour_row("web", "", cause=cause, request_s=2, wait_s=6) for cause in causes]
+    rows += [hour_row("", "", hours, cause="no_data") for hours in (9, 4, 3)]
+    pairs = [NoisyNeighbour(rank=1, victim=victim, aggressor="hog", slowdown=1) for victim in ("web", "unmeasured")]
+    findings = add_harm(Findings(findings=pairs), to_loss(*rows), Period(UNTIL - 2 * DAY, UNTIL))
+    costs = [(each.request_s, each.latency_cost_s_per_day, each.wait_s_per_day) for each in findings.findings]
+    assert costs == [(20, 10, 4), (None, None, None)]
+    assert findings.lost_time.cluster == LostTime(12, {"hog": 10}, 1, 1, {"cpu_limit": 1})
+    assert findings.waiting.cluster == LostTime(7, {"hog": 4}, 3, 0, {"cpu_limit": 3, "unexplained": 3})
+    assert [[(UNTIL - at) / HOUR for at in gap] for gap in findings.gaps] == [[9, 8], [4, 2]]
+
+
+def test_a_namespace_has_its_victims_and_the_gaps():
+    loss = to_loss(*(hour_row(victim, "shop/hog") for victim in ("shop/web", "shopping/web", "")))
+    assert select_loss(loss, Period(UNTIL - DAY, UNTIL), "shop")["victim"].to_pylist() == ["shop/web", ""]
+
+
+def test_an_incident_counts_no_second_twice():
+    loss = to_loss(
+        hour_row("web", "hog", request_s=10),
+        hour_row("web", "hog", source="incidents", request_s=8, kills=1),
+        hour_row("web", "job", source="incidents", request_s=5),
+        hour_row("web", "", cause="unexplained", request_s=7),
+        hour_row("web", "", 2, cause="unexplained", request_s=100),
+    )
+    sums = count_once(loss).to_pandas().groupby("aggressor")[["request_s", "kills"]].sum()
+    assert sums["request_s"].to_dict() == pytest.approx({"": 102, "hog": 10, "job": 5})
+    assert sums["kills"].sum() == 1

@@ -1,0 +1,114 @@
+"""The hourly loss in exact data. A request usually takes 1 s, and a window has ten."""
+
+import numpy as np
+import pandas as pd
+import pytest
+
+from featurestore.arrow_conversion import to_frame
+from featurestore.finding_records import Cause
+from featurestore.loss.activations import measure_activations
+from featurestore.loss.attribution import KnownCause
+from featurestore.loss.windows import measure_windows, subtract_named
+from featurestore.windows.analysis import fit_slice
+from featurestore.windows.panel.quiet_times import VictimRows, expect_quiet, remove_noise
+from tests.support.window_model import pod, service, to_windows
+
+#: Three hours, each with six busy windows.
+BUSY = np.tile([0.0, 1, 1, 0], 9)
+OTHER = np.tile([0.0, 0, 1, 1], 9)
+ALWAYS = np.ones(36)
+HOG = KnownCause(Cause.NEIGHBOUR, "web", "hog", busy_usage=2.0)
+
+
+def by_hour(*values):
+    return np.repeat(values, 12)
+
+
+def measure(*pods, causes=(HOG,), usage=2 * BUSY):
+    windows = to_windows(*pods, pod("hog", "a", cpu_cores=usage, cpu_request_cores=by_hour(1, 1, 0.1)))
+    return to_frame(measure_windows(windows, fit_slice(windows), causes))
+
+
+def web(factor, node="a", **values):
+    return service("web", node, np.log(factor), cpu_cores=0.1, **values)
+
+
+def test_each_hour_has_its_own_loss_even_if_the_windows_are_repeated():
+    replica = web(1 + by_hour(0.5, 0, 2) * BUSY)
+    loss = measure(replica, replica, web(ALWAYS, "b"))
+    expected = {"request_s": [30, 0, 120], "slowdown": [0.5, 0, 2], "affected_latency_s": [90, 60, 180]}
+    expected |= {"usual_latency_s": [60] * 3, "requests": [240] * 3, "aggressor_request": [1, 1, 0.1]}
+    for name, values in expected.items():
+        assert loss[name].tolist() == pytest.approx(values), name
+    assert loss["last_seen"].dropna().dt.strftime("%H:%M").tolist() == ["00:55", "02:55"]
+
+
+def test_slowness_that_the_replicas_elsewhere_share_is_no_loss():
+    loss = measure(web(1 + 2 * BUSY), web(1 + BUSY, "b"), web(1 + BUSY, "c"))
+    assert loss["request_s"].tolist() == pytest.approx([60] * 3, rel=0.1)
+
+
+def test_a_fixed_aggressor_gets_no_part_of_another_ones_harm():
+    loss = measure(web(1 + OTHER), pod("job", "a", cpu_cores=2 * OTHER), causes=[HOG, HOG._replace(aggressor="job")])
+    assert loss.groupby("aggressor")["request_s"].sum().to_dict() == pytest.approx({"hog": 0, "job": 180}, rel=0.01)
+
+
+@pytest.mark.parametrize(("others", "expected"), [([], np.nan), ([web(ALWAYS, "b")], 120)])
+def test_a_steady_neighbour_needs_a_replica_elsewhere(others, expected):
+    loss = measure(web(2 * ALWAYS), *others, usage=2 * ALWAYS)
+    assert loss["request_s"].tolist() == pytest.approx([expected] * 3, nan_ok=True)
+
+
+def test_an_hour_without_requests_loses_nothing_and_one_without_the_metric_is_unknown():
+    requests = by_hour(10, 0, np.nan)
+    loss = measure(pod("web", "a", requests=requests, latency_sum_s=requests * (1 + BUSY)))
+    assert loss["request_s"].tolist() == pytest.approx([60, 0, np.nan], nan_ok=True)
+    assert loss["is_measured"].tolist() == [True, True, False]
+
+
+def test_a_computed_share_never_exceeds_the_measured_waiting():
+    replica = pod("web", "a", cpu_cores=0.1, cpu_pressure=by_hour(0.3, 0.1, 0), node_cpu_cores=2.2)
+    loss = measure(replica, causes=[HOG._replace(signal="cpu_pressure", added_wait=2.0)], usage=2 * ALWAYS)
+    assert loss.query("aggressor == 'hog'")["wait_s"].tolist() == pytest.approx([720, 360, 0])
+    assert loss["wait_s"].sum() == pytest.approx(0.4 * 3600)
+
+
+def test_a_limit_costs_what_the_throttled_windows_lose():
+    loss = measure(web(1 + OTHER, throttled_ratio=0.3 * OTHER), causes=[KnownCause(Cause.CPU_LIMIT, "web")])
+    assert loss["request_s"].tolist() == pytest.approx([60] * 3)
+
+
+def test_the_loss_to_a_pair_that_is_not_found_is_unexplained():
+    loss = measure(web(1 + BUSY), web(ALWAYS, "b"), causes=[])
+    assert loss.groupby("cause")["request_s"].sum().to_dict() == pytest.approx({"unexplained": 180})
+
+
+def test_the_named_loss_is_taken_from_the_unexplained_first():
+    other = pd.DataFrame({"victim": "web", "hour": 0, "cause": ["crowding", "unexplained", "slow_node"]})
+    named = other.head(1).assign(request_s=7.0, wait_s=np.nan)
+    rest = subtract_named(other.assign(request_s=5.0, wait_s=np.nan), named)
+    assert rest[["cause", "request_s"]].to_numpy().tolist() == [["crowding", 3], ["slow_node", 5]]
+
+
+@pytest.mark.parametrize(("excess", "loss"), [([5, 3, -1, 2], [5, 0, 0, 0]), ([5, 3, -1, 3], [5, 2.5, 0, 2.5])])
+def test_noise_is_no_loss(excess, loss):
+    assert remove_noise(np.array(excess, float), np.ones(4)).tolist() == loss
+
+
+def test_the_reference_follows_the_load_but_is_not_extrapolated():
+    load = np.append(np.tile([0.0, 1], 30), 5)
+    rows = VictimRows(np.zeros(61, int), np.arange(61), np.zeros(61, int), 1)
+    expected = expect_quiet(rows, 2**load, np.ones(61), load[:, None], load < 5, is_local=True)
+    assert expected.total[-3:] == pytest.approx([1, 2, 2], rel=0.01)
+    assert expected.variance[-1] == pytest.approx(0.04**2, rel=0.01)
+
+
+def test_a_function_loses_what_its_overlapped_activations_take_longer():
+    start = 300.0 * np.arange(36)
+    latency = 1 + by_hour(0.5, 0, 2) * BUSY
+    victim = pd.DataFrame(
+        {"workload": "web", "node": "a", "start": start, "end": start + latency, "latency_s": latency}
+    )
+    hog = pd.DataFrame({"workload": "hog", "node": np.where(BUSY, "a", "b"), "start": start, "end": start + 9})
+    loss = measure_activations(pd.concat([victim, hog], ignore_index=True).assign(level=1.0), [HOG])
+    assert loss["request_s"].to_pylist() == pytest.approx([3, 0, 12])
