@@ -84,8 +84,10 @@ def _simulate(name: str, story: Story, rng: np.random.Generator) -> pd.DataFrame
         )
         return rows.assign(node=f"{name}-{node}", pod=f"{name}/{workload}-{node}-" + rows["pod"].astype(str))
 
-    is_busy, decoy_is_busy = map(pd.Series, np.repeat(rng.random((2, count // 2)) < 0.3, 2, axis=1))
-    is_busy = is_busy.mask(during((ARRIVAL, THIRD_BURST)), pd.Series(hour.index % 6 >= 4))
+    draws = np.repeat(rng.random((2, count // 2)), 2, axis=1)
+    decoy_is_busy = draws[1] < 0.3
+    is_busy = pd.Series(draws[0]).lt(0.3)
+    is_busy = is_busy.mask(during((ARRIVAL, THIRD_BURST)), pd.Series(hour.index % 6).ge(4))
     exists = ~during(story.absent)
     if story.is_nightly:
         exists = (hour % 24).between(2.25, 3.2)
@@ -101,7 +103,7 @@ def _simulate(name: str, story: Story, rng: np.random.Generator) -> pd.DataFrame
     is_weekend = hour % 168 >= 120
     traffic = (1 - 0.4 * np.cos(2 * np.pi * hour / 24)) * np.where(is_weekend, 1 / 3, 1.0)
     is_harmed = is_busy & ~is_away & ~during(story.harmless) & ~(is_weekend & story.has_calm_weekends)
-    revision = ((hour + rng.integers(120)) // 120).astype(int)
+    revision = ((hour + int(rng.integers(120))) // 120).astype(int)
     common = story.latency_s * drift(0.1) * rng.lognormal(0, 0.1, 8)[revision] * (1 + 0.03 * traffic)
     cpu_request = np.where(during(_AFTER_FIX) & story.raises_request, 1.0, 0.1)
     for node in range(3):

@@ -140,7 +140,8 @@ def _find_fix(hours: pd.DataFrame) -> int | None:
     # Weights by the harm keep a long time with a small remaining slowdown from hiding the earlier size.
     half = min(np.average(harmful["slowdown"], weights=harm) / 2, 2 * SEVERE_SLOWDOWN)
     # The cumulative sum peaks where the slowdown falls below half (Page, Biometrika 41 (1954) 100).
-    last_harm = exposed.index[(weight * (exposed["slowdown"] - half)).cumsum().argmax()]
+    surplus = (weight * (exposed["slowdown"] - half)).cumsum()
+    last_harm = exposed.index[int(surplus.argmax())]
     is_relapse = exposed["slowdown"] - _Z * exposed["slowdown_error"] > half / 2
     is_relapse &= exposed["slowdown"] > half
     last_harm = max(last_harm, harmful.index[0], *exposed.index[is_relapse][-1:])
