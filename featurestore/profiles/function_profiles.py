@@ -43,7 +43,8 @@ _MIN_BUSY_SHARE = 0.02
 #: Smaller `AMOUNTS` are low on any node: a tenth of a core, OpenWhisk's smallest memory size, and 1 MB/s.
 _SMALL_AMOUNTS = np.array([0.1, 128 * 2**20, 1e6, 1e6])
 #: Starting a runtime takes up to about a CPU second. In a step with this much running time for each cold start, that
-#: adds at most half of a small amount. Other steps with a cold start say nothing about the rates of warm activations.
+#: adds at most half of a small amount. A shorter step counts only if it used twice what its starts can explain, or
+#: little even with them.
 MIN_BUSY_S_PER_START = 20.0
 #: The usage of a pod's start can appear this much before or after its first activation.
 _START_BLUR_US = 15_000_000
@@ -269,7 +270,10 @@ def _usage_by_step(
         else:
             value = total * (step_us / 1e6) / np.maximum(seconds, 1e-9)
             starts = _count_cold_starts(activations, function, node, time - step_us, time)
-            busy &= seconds >= MIN_BUSY_S_PER_START * starts
+            small = _SMALL_AMOUNTS[AMOUNTS.index(amount)]
+            runs_long = seconds >= MIN_BUSY_S_PER_START * starts
+            exceeds_starts = value * seconds >= small * MIN_BUSY_S_PER_START * starts
+            busy &= runs_long | exceeds_starts | (value < small)
         by_amount[amount] = _StepUsage(
             function[busy], type_of_node[node[busy]], value[busy], total[busy], seconds[busy]
         )
