@@ -93,9 +93,9 @@ def print_details(result: DemoResult) -> None:
 def print_pairs(result: DemoResult, *, verbose: bool) -> None:
     """Print the strongest pairs and one harmless pair, with their learned and directly measured slowdowns."""
     threshold = result.policy.min_slowdown
-    pairs = [pair for pair in result.pairs if pair.interferes and (verbose or pair.measured)][
-        : _VERBOSE_PAIRS if verbose else _PAIRS
-    ]
+    found = [pair for pair in result.pairs if pair.interferes]
+    measured = [pair for pair in found if pair.measured]
+    pairs = found[:_VERBOSE_PAIRS] if verbose else measured[:_PAIRS]
     if (harmless := most_harmless_pair(result.pairs, threshold)) is not None:
         pairs.append(harmless)
     _print_table(

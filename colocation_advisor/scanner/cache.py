@@ -207,7 +207,7 @@ class Cache:
         state.until = min(state.until, wanted.end)
         for at, count in sorted(self._series_counts.items()):
             if state.since <= at <= state.until and count > state.series_counts.get(at, 0):
-                state.until = (at - _LATE_SAMPLES_S) // state.window_s * state.window_s  # The server has more now.
+                state.until = at - surveys.SERIES_COUNT_STEP_S  # The server has more now.
                 break
         state.series_counts = self._series_counts
         if state.since >= state.until or state.nodes != self._queries.nodes:

@@ -89,6 +89,9 @@ def _resume_windows(
 
     Later holes are gaps and are retried, but the first collection takes an empty beginning for the start of the data.
     """
+    first_run, _ = store.read(lambda con: queries.read_run_starts(con, cluster.name, "windows"))
+    if progress - (first_run or progress) > settings.schedule.retry_gaps_for:  # given up, like any other gap
+        return progress
     first = store.read(lambda con: collected_windows.read_first_window(con, cluster.name))
     since = progress - settings.schedule.backfill
     if first is None or first - settings.schedule.overlap <= since:

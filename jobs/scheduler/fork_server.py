@@ -5,6 +5,9 @@ Usage: ``python -m jobs.scheduler.fork_server SOCKET_DESCRIPTOR MODULE_TO_IMPORT
 A request is a datagram with the command as JSON, and the descriptor of a socket for two replies: the job's process ID
 and later its exit code. The server runs no job itself, so a job that hangs or crashes affects no other. Unlike the
 standard library's fork server, it can be used from several threads, and it never outlives the supervisor.
+
+Forking is safe because the server only imports. Arrow and DuckDB start their workers on first use, and jemalloc and
+OpenBLAS have fork handlers. The limits of the thread pools come with the supervisor's environment.
 """
 
 import gc

@@ -23,6 +23,8 @@ _log = structlog.get_logger(__name__)
 #: Time between SIGTERM and SIGKILL.
 GRACE_PERIOD_S = 5.0
 _STOP_CHECK_INTERVAL_S = 0.1
+#: The fork server is stuck if a reply takes longer. The first one waits for its imports, at a low priority.
+_REPLY_TIMEOUT_S = 300.0
 
 #: Background jobs run at a lower CPU priority, so that they do not delay webhook requests.
 _JOB_NICENESS = 10
@@ -122,9 +124,16 @@ class JobRunner:
             if self._stopped.is_set():
                 return None
             replies = self._request(module, arguments)
+            server = self._server
             self._running += 1
+        replies.settimeout(_REPLY_TIMEOUT_S)
         try:
             code, timed_out = self._supervise(replies, began + timeout)
+        except TimeoutError:  # The next job gets a new server.
+            assert server is not None
+            terminate_children([server[0]])
+            code = -signal.SIGKILL
+            timed_out = True
         except (EOFError, ConnectionError):  # The kernel kills the jobs of a server that has died.
             code = -signal.SIGKILL
             timed_out = False

@@ -93,7 +93,9 @@ def collect(
         needed_from = max(window.since + overlap, pod.metadata.creation_timestamp)
         # The first lines of an invoker that has just started are not about activations.
         is_from_start = not head.containers and not head.incomplete
-        latest_start = max(needed_from, pod.metadata.creation_timestamp + is_from_start * _STARTUP)
+        latest_start = needed_from
+        if is_from_start:
+            latest_start = max(needed_from, pod.metadata.creation_timestamp + _STARTUP)
         if head.first_time is not None and head.first_time > latest_start:
             lost = (
                 f"the rotated log starts at {head.first_time:%Y-%m-%d %H:%M} UTC, so its lines since"

@@ -1,6 +1,7 @@
 """Check in a real browser that the served demo's web UI shows what its API and its store contain."""
 
 import os
+import re
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -107,7 +108,8 @@ def test_selected_cluster_stays_selected(tab: BrowserTab) -> None:
     tab.page.select_option("#cluster", "recorded")
     expect(tab.page.locator(".bars").first).to_contain_text("shop/transcode")
     tab.page.get_by_role("link", name="Nodes").click()
-    expect(tab.page.locator("tbody tr")).to_have_count(5)
+    expect(tab.page).to_have_url(re.compile("cluster=recorded"))
+    expect(tab.page.locator("tbody tr")).to_have_count(2)
 
 
 def test_form_recommends_or_names_the_error_and_decisions_have_reasons(demo: Demo, tab: BrowserTab) -> None:

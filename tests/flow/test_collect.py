@@ -44,7 +44,7 @@ def test_the_second_collection_adds_nothing(cluster: FakeCluster) -> None:
     assert first.returncode == 0, first.stderr
     counts = count_rows(cluster)
     assert counts["node_specs"] == 2
-    assert counts["placements"] == 6 + 6, "Prometheus also reports namesakes from before the listed pods started"
+    assert counts["placements"] == 6
     assert counts["activations"] == counts["distinct"] == 500
     assert set(outcomes(first.stdout)) == {
         "nodes", "workflows", "placements", "disks", "regions", "usage/node", "usage/drive",

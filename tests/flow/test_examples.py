@@ -19,8 +19,8 @@ EXAMPLES = ROOT / "examples"
 #: What the output of each example must match.
 EXPECTED = {
     "findings": r"batch/report +shop/cart \+(4[5-9]|5[0-5]) %",
-    "profiles": r"data/backup .*disk",
-    "affinity": r"(?s)Best node: worker.*podAntiAffinity.*transcode",
+    "profiles": r"shop/transcode .*cpu",
+    "affinity": r"(?s)Best node: node-1.*podAntiAffinity.*transcode",
     "hardware-intents": r"(?s)edge: 9.*1500m",
     "host-constraints": r"clicks-0 .*node-1",
     "disks": r"data-web-0 -> ssd-a",

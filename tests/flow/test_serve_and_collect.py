@@ -78,9 +78,7 @@ def test_manual_collection_while_serving(environment: tuple[FakeCluster, int]) -
         wait_until(lambda: bool(json.loads(fetch(port, "/v1/nodes"))["items"]), "a snapshot that knows the nodes")
         counts = count_rows(cluster)
         assert counts["activations"] == counts["distinct"] == 500
-        assert (counts["node_specs"], counts["placements"]) == (2, 6 + 6), (
-            "each pod has an earlier namesake in Prometheus"
-        )
+        assert (counts["node_specs"], counts["placements"]) == (2, 6)
         pod = {
             "metadata": {"name": "wskx-invoker-00-7-guest-alpha", "namespace": "openwhisk"},
             "spec": {"containers": []},

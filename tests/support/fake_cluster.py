@@ -170,7 +170,7 @@ def fake_cluster(
     now = datetime.now(UTC)
     begin = now - timedelta(minutes=30)
     names = [f"n{number}" for number in range(nodes)]
-    pods = [pod(action, node_name, begin - timedelta(hours=1)) for action in actions for node_name in names]
+    pods = [pod(action, node_name, begin - timedelta(days=2)) for action in actions for node_name in names]
     step = timedelta(minutes=29) / max(records, 1)
     activations = [
         activation(number, actions[number % len(actions)], begin + number * step, 0.2) for number in range(records)

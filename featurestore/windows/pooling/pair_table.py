@@ -79,6 +79,8 @@ def judge_pairs(
     pairs = pairs.reindex(columns=pairs.columns.union(_OF_ONE_SIGNAL))
     pairs["remote_slowdown"] = pairs["remote_slowdown"].where(pairs["remote_slowdown"] > 0)
     pairs = pairs.reset_index(drop=True)
+    reasons = spare_unidentified(map(Reason, pairs["reason"]), pairs["victim"], pairs["aggressor"])
+    pairs = pairs.assign(reason=reasons, verdict=[reason.verdict for reason in reasons])
     _withhold_estimates(pairs)
     return pairs
 
@@ -177,8 +179,6 @@ def _apply_rules(pairs: pd.DataFrame, checks: Iterable[str]) -> pd.DataFrame:
     arrays = {name: pairs[name].eq(True).to_numpy() for name in checks}
     probability = pairs["probability"].to_numpy(np.float64)
     reasons = decide(PairChecks(probability=probability, **arrays))
-    if "aggressor" in pairs:  # The preliminary estimates have no names.
-        reasons = spare_unidentified(reasons, pairs["victim"], pairs["aggressor"])
     verdicts = [reason.verdict for reason in reasons]
     statuses = [reason.status for reason in reasons]
     return pairs.assign(reason=reasons, verdict=verdicts, status=statuses)

@@ -93,6 +93,8 @@ _MAX_PROBES: Final = 6
 _DEFAULT_INTERVAL_S: Final = 15
 _USUAL_INTERVALS_S: Final = (5, 10, 15, 20, 30, 45, 60, 120, 300)
 
+#: Shorter holes in a cached period may go unnoticed. A block of Thanos covers two hours.
+SERIES_COUNT_STEP_S: Final = 900
 #: Possible window lengths in seconds.
 WINDOW_LENGTHS_S: Final = (15, 30, 60, 120, 300)
 #: Windows shorter than a minute are used up to this number of rows and of raw samples.
@@ -355,7 +357,7 @@ def survey_server(source: MetricsSource, since: float, until: float, options: Qu
 
 
 def count_series(source: MetricsSource, since: float, until: float, options: QueryOptions) -> dict[int, int]:
-    """Count the series of CPU usage and latency every five minutes, by epoch second.
+    """Count the series of CPU usage and latency every `SERIES_COUNT_STEP_S`, by epoch second.
 
     Thanos answers without a warning while one of its stores is down. A later, higher count reveals that.
 
@@ -365,7 +367,7 @@ def count_series(source: MetricsSource, since: float, until: float, options: Que
     names = _list_names(source, since, until, options, set())
     metrics = {*CPU_METRICS, *(family.count_series for family in select_by_name(names, options.families))} & names
     counts = defaultdict[int, int](int)
-    step = timedelta(seconds=_LOOKBACK_S)
+    step = timedelta(seconds=SERIES_COUNT_STEP_S)
     ordered = sorted(metrics)
     for start in range(0, len(ordered), _NAMES_PER_QUERY):
         selector = build_selector("", match_any("__name__", ordered[start : start + _NAMES_PER_QUERY]), options.match)

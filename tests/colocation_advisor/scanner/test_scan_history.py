@@ -86,7 +86,9 @@ class Cluster:
         return Reply(json.dumps({"items": self.objects.get(plural, [])}))
 
     def queries(self) -> list[dict[str, str]]:
-        return [dict(request.query) for request in self.requests if "query" in request.query]
+        sent = [dict(request.query) for request in self.requests if "query" in request.query]
+        # Every scan counts the series of its whole period, to notice holes that have been filled.
+        return [query for query in sent if not query.get("query", "").startswith("count({__name__")]
 
 
 def read_history(options: ScanOptions) -> ScanHistory:

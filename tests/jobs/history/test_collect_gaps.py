@@ -144,8 +144,8 @@ def test_running_pod_without_usage_is_retried_and_reported(installation):
         assert "node n2" in installation.collect(url, 61).message
         installation.collect(url, 91)
     assert installation.watermark() is None
-    count, seconds = ([sample.value for sample in family.samples] for family in gap_metrics(installation.gaps()))
-    assert len(count) == 1 and seconds == pytest.approx([90 * 60], abs=45)  # the last 45 s are not collected yet
+    [seconds] = ([sample.value for sample in family.samples] for family in gap_metrics(installation.gaps()))
+    assert seconds == pytest.approx([90 * 60], abs=45)  # the last 45 s are not collected yet
     [finding] = [f for f in storage.check_files(installation.settings(url), at(91)) if f.check == "gaps"]
     assert finding.verdict == "warning" and "node n2" in finding.said
     with fake_usage({"near": 0, "far": 0}) as url:
