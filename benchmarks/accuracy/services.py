@@ -109,6 +109,7 @@ def _measure_situation(name: str, seed: int) -> Scores:
     truth = label_simulated(slowdowns.assign(has_met=True), sorted(windows["workload"].unique()))
     if situation.targets:
         truth["is_target"] = pd.MultiIndex.from_frame(truth[PAIR]).isin(list(situation.targets))
+        truth["is_harmful"] |= truth["is_target"]  # An aggressor of the tail can add less than 5 % to the mean.
     scores = score_pairs(result.verdicts, truth, windows)
     if situation.nodes:
         causes = result.other_causes
