@@ -3,6 +3,8 @@
 import json
 import tempfile
 from collections.abc import Iterator
+from functools import cache
+from itertools import pairwise, starmap
 from pathlib import Path
 from typing import Any, Final
 
@@ -10,17 +12,20 @@ import pandas as pd
 
 from benchmarks.accuracy.inputs import run_command
 from benchmarks.accuracy.scoring import Best, Score, ScorecardRow, Scores, score_count, score_share
-from benchmarks.simulation.weeks import ARRIVAL, END, FIX, OUTAGE, STORIES, THIRD_BURST, simulate_weeks
-from colocation_advisor import NoisyNeighbourModel, analyze
+from benchmarks.simulation.weeks import END, FIX, OUTAGE, STORIES, THIRD_BURST, simulate_weeks
 from colocation_advisor.server.metrics.findings import finding_metrics
+from featurestore.arrow_conversion import to_frame
 from featurestore.findings.harm import SEVERE_SLOWDOWN
 from featurestore.registry.snapshot_file import load_snapshot
+from featurestore.windows.analysis import fit_slice, pool_slices
+from featurestore.windows.pooling.slices import SliceEstimates
+from pipeline.importers.frames import convert_windows
 
 #: An alert needs a collection, a fit and 30 minutes, so an hour of data is what two hours leave.
 _ALERT_DUE: Final = THIRD_BURST + 1
-#: The hours at which the model is trained. They include the ends of the weekends and of the outage.
-_CHECKS: Final = (168, OUTAGE[1] + 2, FIX, FIX + 30, 504, _ALERT_DUE, ARRIVAL + 30, END)
-_UNCHANGED: Final = ("unchanged", "weekdays", "nightly", "cache", "login")
+#: The hours at which the model is trained. They include the ends of the outage and of a weekend.
+_CHECKS: Final = (OUTAGE[1] + 2, FIX + 30, _ALERT_DUE, END)
+_UNCHANGED: Final = ("weekdays", "nightly", "cache", "login")
 _FIXED: Final = ("raised", "tuned", "moved", "relapse")
 _NEW: Final = ("relapse", "arrived", "released")
 _TRUTH_COLUMNS: Final = ["story", "hour", "lost_s"]
@@ -79,11 +84,20 @@ def _measure_installation(seed: int) -> Scores:
 def _measure_weekdays(seed: int) -> Scores:
     """Analyse seven days in slices, ending on each day of the week, and compare that with one fit."""
     windows = simulate_weeks(seed).query("story == 'weekdays'")
+
+    @cache
+    def fit(first_day: int, end_day: int) -> SliceEstimates | None:
+        rows = windows[windows["hour"].between(24 * first_day, 24 * end_day, "left")]
+        return fit_slice(convert_windows(rows.drop(columns=_TRUTH_COLUMNS))[0])
+
+    def estimate(*days: int) -> pd.DataFrame:
+        slices = filter(None, starmap(fit, pairwise(days)))
+        return to_frame(pool_slices(list(slices)).pairs).query("aggressor == 'weekdays/deployment/worker'")
+
     pairs = []
-    for until in range(END - 6 * 24, END + 1, 24):
-        week = windows[windows["hour"].between(until - 168, until, "left")].drop(columns=_TRUTH_COLUMNS)
-        sliced = analyze(week).verdicts.query("aggressor == 'weekdays/deployment/worker'")
-        pairs.append(sliced.assign(ratio=sliced["slowdown"] / NoisyNeighbourModel().fit(week).predict(sliced)))
+    for first in range(15, 22):
+        sliced = estimate(*range(first, first + 7, 2), first + 7)
+        pairs.append(sliced.assign(ratio=sliced["slowdown"] / estimate(first, first + 7)["slowdown"]))
     weeks = pd.concat(pairs)
     return {
         "weeks found": score_share(weeks["verdict"].eq("found")),

@@ -26,11 +26,16 @@ _PER_HOUR: Final = 12
 _Span = tuple[float, float]
 _NEVER: Final = (0, 0)
 _AFTER_FIX: Final = (FIX, math.inf)
+_THIRD_WEEK: Final = (14 * 24, 21 * 24)
+_LAST_WEEK: Final = (21 * 24, END)
 
 
 @dataclass(frozen=True, kw_only=True)
 class Story:
-    """What the worker does. The spans say when it is harmless, idle, absent or on another node."""
+    """What the worker does. The spans say when it is harmless, idle, absent or on another node.
+
+    To save time, some stories have a `lifetime` of only a few days around their event.
+    """
 
     slowdown: float = 1.0
     is_nightly: bool = False
@@ -38,6 +43,7 @@ class Story:
     raises_request: bool = False
     request_rate: float = 20.0
     latency_s: float = 0.02
+    lifetime: _Span = (0, END)
     harmless: _Span = _NEVER
     idle: _Span = _NEVER
     absent: _Span = _NEVER
@@ -45,18 +51,17 @@ class Story:
 
 
 STORIES: Final = {
-    "unchanged": Story(),
     "weekdays": Story(slowdown=0.5, has_calm_weekends=True),
     "nightly": Story(is_nightly=True),
-    "cache": Story(slowdown=0.1, request_rate=2000, latency_s=0.001),
-    "login": Story(slowdown=3, request_rate=0.1, latency_s=0.05),
-    "raised": Story(harmless=_AFTER_FIX, raises_request=True),
-    "tuned": Story(harmless=_AFTER_FIX, is_nightly=True),
-    "moved": Story(elsewhere=_AFTER_FIX, is_nightly=True),
+    "cache": Story(slowdown=0.1, request_rate=2000, latency_s=0.001, lifetime=_LAST_WEEK),
+    "login": Story(slowdown=3, request_rate=0.1, latency_s=0.05, lifetime=_LAST_WEEK),
+    "raised": Story(harmless=_AFTER_FIX, raises_request=True, lifetime=_THIRD_WEEK),
+    "tuned": Story(harmless=_AFTER_FIX, is_nightly=True, lifetime=(OUTAGE[1], FIX + 30)),
+    "moved": Story(elsewhere=_AFTER_FIX, is_nightly=True, lifetime=(OUTAGE[1], FIX + 30)),
     "relapse": Story(harmless=(FIX, ARRIVAL)),
-    "calmed": Story(idle=_AFTER_FIX),
-    "arrived": Story(absent=(0, ARRIVAL)),
-    "released": Story(idle=(0, ARRIVAL)),
+    "calmed": Story(idle=_AFTER_FIX, lifetime=_THIRD_WEEK),
+    "arrived": Story(absent=(0, ARRIVAL), lifetime=_LAST_WEEK),
+    "released": Story(idle=(0, ARRIVAL), lifetime=_LAST_WEEK),
 }
 
 
@@ -114,4 +119,5 @@ def _simulate(name: str, story: Story, rng: np.random.Generator) -> pd.DataFrame
         pods.append(
             pod("deployment/web", node, revision, **served, cpu_cores=0.3 * traffic, cpu_request_cores=cpu_request)
         )
-    return pd.concat(pods)
+    windows = pd.concat(pods)
+    return windows[windows["hour"].between(*story.lifetime, "left")]

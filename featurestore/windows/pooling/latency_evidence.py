@@ -167,12 +167,19 @@ def pool_latency(rows: pd.DataFrame) -> pd.DataFrame:
 
 
 def _pool_load(rows: pd.DataFrame, groups: PairGroups, activity: Floats) -> dict[str, Floats]:
-    """Average the estimates of the slices that have a load curve by their exposure."""
-    slowdown, error = rows[["load_slowdown", "load_error"]].to_numpy(np.float64).T
-    overlaps = rows["effective_overlaps"].to_numpy() * (error > 0)
-    exposure = groups.sum(overlaps * activity)
-    variance = groups.sum((overlaps * error) ** 2)
+    """Average the estimates of the load curves by their exposure.
+
+    Calm slices have no curve. Their pairwise estimate stands in, up to the average of the curves.
+    """
+    slowdown, error, exposed_s = rows[["load_slowdown", "load_error", "exposed_s_cpu"]].to_numpy(np.float64).T
+    has_curve = error > 0
+    weight = exposed_s + 1e-9
+    curve_exposure = groups.sum(weight * activity * has_curve)
+    of_curves = divide(groups.sum(weight * slowdown), curve_exposure)
+    pairwise = divide(rows["levels_shift_cpu"].to_numpy(np.float64), rows["levels_information_cpu"].to_numpy() + 1e-6)
+    stand_in = np.clip(pairwise, 0.0, np.maximum(of_curves[groups.number] * activity, 0.0))
+    total = groups.sum(weight * np.where(has_curve, slowdown, stand_in))
     return {
-        "load_slowdown": divide(groups.sum(overlaps * slowdown), exposure),
-        "load_error": divide(np.sqrt(variance), exposure),
+        "load_slowdown": divide(total, groups.sum(weight * activity)),
+        "load_error": divide(np.sqrt(groups.sum((weight * error) ** 2)), curve_exposure),
     }

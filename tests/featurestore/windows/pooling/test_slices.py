@@ -158,3 +158,9 @@ def test_only_large_and_significant_estimates_are_remembered():
         evidence_row(0.04, aggressor="small"),
     ]
     assert find_suspects(make_slice(rows)) == {("web", "hog")}
+
+
+@pytest.mark.parametrize(("pairwise", "expected"), [(-0.1, 0.4), (0.2, 0.44), (0.9, 0.5)])
+def test_a_slice_without_a_load_curve_counts_with_its_pairwise_estimate(pairwise, expected):
+    pooled = pool(evidence_row(0.3, load_slowdown=0.5, load_error=0.1), evidence_row(pairwise, exposed_s_cpu=25))
+    assert (pooled["load_slowdown"], pooled["load_error"]) == pytest.approx((expected, 0.1))
