@@ -15,6 +15,8 @@ from colocation_advisor.scanner.analysis import ScanResult, run_scan
 from featurestore.arrow_conversion import to_frame
 from featurestore.findings.plot_queries import MAX_PLOTS, build_plots
 from featurestore.hourly_loss import RETENTION
+from featurestore.store.loss_queries import COUNTED_ONCE
+from featurestore.store.queries import query_arrow
 from jobs.config import KubernetesSettings
 from jobs.history.planning import plan_model
 from jobs.runtime import logs
@@ -136,7 +138,8 @@ def analyze(
     with train_model(batches, rows["time"]) as (store, snapshot):
         findings = plan_model(store, snapshot, CLUSTER, api, Policy(), length=RETENTION)
         period = Period(findings.since or seen, findings.until or seen)
+        loss = store.read(lambda con: query_arrow(con, f"FROM ({COUNTED_ONCE}) ORDER BY ALL"))
         plots = build_plots(store, CLUSTER, period, findings.findings[:MAX_PLOTS])
     findings = replace(findings, notes=notes + findings.notes)
     pairs = to_frame(snapshot["pairs"]).merge(to_frame(snapshot["window_pairs"]), on=["victim", "aggressor"])
-    return Result(ScanResult(findings, "DataFrame", plots, rows, pairs, loss=snapshot["hourly_loss"]))
+    return Result(ScanResult(findings, "DataFrame", plots, rows, pairs, loss=loss))

@@ -26,6 +26,15 @@ RETENTION: Final = 90 * DAY
 SUBJECT: Final = ["cause", "victim", "aggressor", "node"]
 #: The losses that are counted, not timed.
 EVENTS: Final = ["errors", "kills", "evictions", "restarts"]
+#: The sums over the affected requests and pods.
+AFFECTED: Final = [
+    "affected_requests",
+    "affected_latency_s",
+    "usual_latency_s",
+    "affected_pod_s",
+    "affected_wait_s",
+    "usual_wait_s",
+]
 #: The CPU settings of a pod of each side at the end of the hour, in cores. A limit of 0 means none.
 SETTINGS: Final = ["victim_request", "victim_limit", "aggressor_request", "aggressor_limit"]
 

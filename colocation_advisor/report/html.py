@@ -10,19 +10,14 @@ from xml.etree.ElementTree import Element
 
 from colocation_advisor.report import wording
 from colocation_advisor.report.blocks import Block, Command, Item, Paragraph, Patch, Ranking, Step, Table
-from colocation_advisor.report.harm_list import (
-    describe_pair,
-)
+from colocation_advisor.report.harm_list import describe_pair
 from colocation_advisor.report.markup import element, to_html
 from colocation_advisor.report.outline import AGGRESSORS_TITLE, outline_report
 from colocation_advisor.report.plots import render_meter, render_plot
 from featurestore.finding_records import LostTime
 from featurestore.findings.pair_plots import PairPlot
 from featurestore.findings.ranking import shorten_names
-from featurestore.findings.records import (
-    Findings,
-    NoisyNeighbour,
-)
+from featurestore.findings.records import Findings, NoisyNeighbour
 from featurestore.verdicts import Reason, Verdict
 from jobs.runtime.json_conversion import escape_unprintable
 from pipeline.formats import format_change, format_share

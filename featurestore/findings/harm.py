@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from featurestore.arrow_conversion import to_frame, to_records
 from featurestore.finding_records import Account, Cause, Harm, LostTime
 from featurestore.findings.records import Finding, Findings, NoisyNeighbour, Subject
-from featurestore.hourly_loss import EVENTS, HOUR, SUBJECT, Remainder, floor_hour
+from featurestore.hourly_loss import AFFECTED, EVENTS, HOUR, SUBJECT, Remainder, floor_hour
 from pipeline.objects.workloads import is_batch
 from pipeline.records import Period
 
@@ -22,28 +22,16 @@ from pipeline.records import Period
 SEVERE_SLOWDOWN: Final = 0.25
 
 _LOSSES: Final = ["request_s", "wait_s", *EVENTS]
-_AFFECTED: Final = [
-    "affected_requests",
-    "affected_latency_s",
-    "usual_latency_s",
-    "affected_pod_s",
-    "affected_wait_s",
-    "usual_wait_s",
-]
 _CROWDING: Final = (Remainder.CROWDING, Cause.OVERCOMMITTED_NODE)
 _SomeFinding = TypeVar("_SomeFinding", bound=Finding)
 
 
-def select_loss(loss: pa.Table, period: Period, namespace: str | None = None) -> pa.Table:
-    """Return the rows of `HOURLY_LOSS` in the hours that a period touches, optionally of one namespace's victims."""
+def select_loss(loss: pa.Table, period: Period) -> pa.Table:
+    """Return the rows of `HOURLY_LOSS` in the hours that a period touches."""
     is_selected = pc.and_(
         pc.greater_equal(loss["hour"], floor_hour(period.since)), pc.less(loss["hour"], period.until)
     )
-    loss = loss.filter(is_selected)
-    if namespace is None:
-        return loss
-    victim = loss["victim"].cast(pa.string())
-    return loss.filter(pc.or_(pc.starts_with(victim, f"{namespace}/"), pc.equal(victim, "")))
+    return loss.filter(is_selected)
 
 
 def summarize_harm(loss: pa.Table) -> list[Harm]:
@@ -56,7 +44,7 @@ def summarize_harm(loss: pa.Table) -> list[Harm]:
     harmful_hours = rows["hour"].where(rows["last_seen"].notna()).groupby(subject)
     is_within = rows["hour"].between(harmful_hours.transform("min"), harmful_hours.transform("max"))
     rows["weighted_slowdown"] = rows["slowdown"] * rows["affected_pod_s"]
-    affected = rows[[*_AFFECTED, "weighted_slowdown"]].where(is_within, axis=0).groupby(subject).sum()
+    affected = rows[[*AFFECTED, "weighted_slowdown"]].where(is_within, axis=0).groupby(subject).sum()
     affected = affected.where(affected > 0)
     totals = rows.groupby([subject, "hour"])[["requests", "latency_s", "pod_s"]].max().groupby(level=0).sum()
     totals = totals.where(totals > 0)

@@ -56,9 +56,9 @@ def read_findings(
     return add_harm(findings, read_loss(snapshot, cluster, period), period)
 
 
-def read_loss(snapshot: Snapshot, cluster: str, period: Period, namespace: str | None = None) -> pa.Table:
+def read_loss(snapshot: Snapshot, cluster: str, period: Period) -> pa.Table:
     """Apply `select_loss` to a cluster's hourly loss."""
-    rows = select_loss(snapshot["hourly_loss"], period, namespace)
+    rows = select_loss(snapshot["hourly_loss"], period)
     return rows.filter(pc.field("cluster") == cluster).drop_columns(["cluster"])
 
 

@@ -6,7 +6,7 @@ which the victim was measured count towards an improvement, so missing data is n
 
 import math
 from datetime import datetime
-from typing import Final
+from typing import Final, NamedTuple
 
 import numpy as np
 import pandas as pd
@@ -37,6 +37,36 @@ _COMPARABLE_SHARES: Final = {"request_rate": MIN_LOAD, "aggressor_cores": 0.7, "
 _Z: Final = 3.0
 
 
+class _Course(NamedTuple):
+    """What a finding's measured hours show. Positions refer to those hours.
+
+    Attributes:
+        harmful: The hours with harm, before any fix.
+        fix: The position of the first hour after a fix.
+        separation: The position of the first hour apart.
+        is_calm: Whether enough hours have passed without harm.
+        is_forgotten: Whether enough have passed for the finding to leave the plan.
+    """
+
+    harmful: pd.DataFrame
+    fix: int | None
+    separation: int | None
+    is_calm: bool
+    is_forgotten: bool
+
+
+def _choose_state(course: _Course, *, is_outdated: bool) -> FindingState:
+    """Return the first state that applies."""
+    transitions = {
+        FindingState.NOT_MEASURED: is_outdated,
+        FindingState.FIXED: course.fix is not None,
+        FindingState.APART: course.separation is not None,
+        FindingState.QUIET: course.is_calm,
+        FindingState.ACTIVE: True,
+    }
+    return next(state for state, applies in transitions.items() if applies)
+
+
 def track_findings(findings: Findings, loss: pa.Table, until: datetime) -> list[TrackedFinding]:
     """Return the state of each finding at the end of the data, given all stored rows of `HOURLY_LOSS`."""
     rows = to_frame(loss.filter(pc.field("is_measured").is_valid())).sort_values("hour")
@@ -48,7 +78,7 @@ def track_findings(findings: Findings, loss: pa.Table, until: datetime) -> list[
         subject = finding.subject
         record = TrackedFinding(id=subject.id, **subject._asdict())
         if subject in by_subject:
-            record = _track(record, by_subject[subject], until)
+            record = _track(record, by_subject[subject], finding.slowdown or 0.0, until)
         elif isinstance(finding, NodeFinding) and finding.periods:
             record = _track_periods(record, finding.periods, gaps, until)
         elif isinstance(finding, NoisyNeighbour) and finding.last_met:
@@ -57,58 +87,74 @@ def track_findings(findings: Findings, loss: pa.Table, until: datetime) -> list[
     return records
 
 
-def _track(record: TrackedFinding, rows: pd.DataFrame, until: datetime) -> TrackedFinding:
+def _track(record: TrackedFinding, rows: pd.DataFrame, size: float, until: datetime) -> TrackedFinding:
     last_day = floor_hour(until - DAY)
     is_running = bool(rows["hour"].iloc[-1] >= last_day)
-    measured = rows[rows["is_measured"]].reset_index(drop=True)
-    if measured.empty:
-        return replace(
-            record, state=FindingState.NOT_MEASURED, since=_read_time(rows, "hour", 0), may_alert=is_running
-        )
-    if measured["last_seen"].isna().all():
-        # The model can find a slowdown that is too small to show in single hours. Each meeting then counts.
-        is_meeting = measured["slowdown"].notna()
-        is_meeting.iloc[0] |= not is_meeting.any()
-        measured["last_seen"] = measured["hour"].where(is_meeting)
+    hours = rows[rows["is_measured"]].reset_index(drop=True)
+    if hours.empty:
+        since = _read_time(rows, "hour", 0)
+        return replace(record, state=FindingState.NOT_MEASURED, since=since, may_alert=is_running)
 
-    fix = _find_fix(measured) if record.cause is Cause.NEIGHBOUR else _find_new_limit(measured)
-    separation = _find_separation(measured)
-    harmful = measured.iloc[:fix].dropna(subset="last_seen")
-    last_seen = _read_time(harmful, "last_seen", -1)
-    calm_hours = len(measured) - 1 - harmful.index[-1]
-    elapsed_hours = (measured["hour"].iloc[-1] - harmful["hour"].iloc[-1]) / HOUR
-    quiet_hours = _QUIET_HOURS if calm_hours >= elapsed_hours else 2 * _QUIET_HOURS
-    pauses = np.diff(harmful.index, prepend=harmful.index[0])
-
-    transitions = {
-        FindingState.FIXED: fix is not None,
-        FindingState.APART: separation is not None,
-        FindingState.QUIET: calm_hours >= quiet_hours and last_seen <= last_day,
-        FindingState.ACTIVE: True,
-    }
-    state = next(state for state, applies in transitions.items() if applies)
-    since = last_seen
-    receipt = None
-    if change := fix or separation:
-        since = _read_time(measured, "hour", change)
-        receipt = write_receipt(since, *_compare(measured, change))
-    elif state is FindingState.ACTIVE:
-        returns = np.flatnonzero(pauses > _QUIET_HOURS + 1)
-        since = _read_time(harmful, "last_seen", returns.max(initial=0))
-    record = replace(
+    hours = _assume_hidden_harm(hours, size)
+    course = _read_course(hours, record.cause, last_day)
+    record = _add_dates(record, hours, course)
+    was_active = _choose_state(course, is_outdated=False) is FindingState.ACTIVE
+    known_until = _read_time(hours, "hour", -1) + HOUR
+    if was_active:
+        known_until = _read_time(course.harmful, "last_seen", -1)
+    is_outdated = known_until <= last_day
+    return replace(
         record,
-        state=state,
-        since=since,
-        first_seen=_read_time(harmful, "last_seen", 0),
-        last_seen=last_seen,
-        needs_action=fix is None and bool(calm_hours <= max(_PLANNED_HOURS, 2 * pauses.max())),
-        may_alert=is_running and state is FindingState.ACTIVE,
-        receipt=receipt,
+        state=_choose_state(course, is_outdated=is_outdated),
+        since=known_until if is_outdated else record.since,
+        needs_action=course.fix is None and not course.is_forgotten,
+        may_alert=is_running and was_active,
     )
-    known_until = last_seen if state is FindingState.ACTIVE else _read_time(measured, "hour", -1) + HOUR
-    if known_until <= last_day:
-        return replace(record, state=FindingState.NOT_MEASURED, since=known_until)
-    return record
+
+
+def _assume_hidden_harm(hours: pd.DataFrame, size: float) -> pd.DataFrame:
+    """If no hour shows harm, count each meeting as harm, unless together they rule out half of the model's size."""
+    is_meeting = hours["slowdown"].notna()
+    if hours["last_seen"].notna().any() or not is_meeting.any():
+        return hours
+    seen = _estimate_log_slowdown(hours[is_meeting])
+    if seen.value + seen.margin < math.log1p(size / 2):
+        return hours
+    return hours.assign(last_seen=hours["hour"].where(is_meeting))
+
+
+def _read_course(hours: pd.DataFrame, cause: Cause, last_day: datetime) -> _Course:
+    if hours["last_seen"].isna().all():
+        return _Course(hours.iloc[:0], None, None, is_calm=True, is_forgotten=len(hours) > _PLANNED_HOURS)
+    fix = _find_fix(hours) if cause is Cause.NEIGHBOUR else _find_new_limit(hours)
+    harmful = hours.iloc[:fix].dropna(subset="last_seen")
+    calm_hours = len(hours) - 1 - harmful.index[-1]
+    has_gaps = calm_hours < _count_hours_between(harmful, hours)
+    needed_hours = 2 * _QUIET_HOURS if has_gaps else _QUIET_HOURS
+    is_calm = calm_hours >= needed_hours and _read_time(harmful, "last_seen", -1) <= last_day
+    longest_pause = np.diff(harmful.index).max(initial=0)
+    is_forgotten = calm_hours > max(_PLANNED_HOURS, 2 * longest_pause)
+    return _Course(harmful, fix, _find_separation(hours), is_calm, is_forgotten)
+
+
+def _add_dates(record: TrackedFinding, hours: pd.DataFrame, course: _Course) -> TrackedFinding:
+    """Add the first and the last harm, the start of the state, and the receipt."""
+    harmful = course.harmful
+    if harmful.empty:
+        return replace(record, since=_read_time(hours, "hour", 0))
+    last_seen = _read_time(harmful, "last_seen", -1)
+    record = replace(record, first_seen=_read_time(harmful, "last_seen", 0), last_seen=last_seen)
+    if change := course.fix or course.separation:
+        since = _read_time(hours, "hour", change)
+        return replace(record, since=since, receipt=write_receipt(since, *_compare(hours, change)))
+    if course.is_calm:
+        return replace(record, since=last_seen)
+    returns = 1 + np.flatnonzero(np.diff(harmful.index) > _QUIET_HOURS + 1)
+    return replace(record, since=_read_time(harmful, "last_seen", returns.max(initial=0)))
+
+
+def _count_hours_between(earlier: pd.DataFrame, later: pd.DataFrame) -> float:
+    return (_read_time(later, "hour", -1) - _read_time(earlier, "hour", -1)) / HOUR
 
 
 def _track_periods(
@@ -132,39 +178,52 @@ def _read_time(rows: pd.DataFrame, column: str, position: int) -> datetime:
 def _find_fix(hours: pd.DataFrame) -> int | None:
     """Return the position of the first hour after a fix, if the busy aggressor has done little harm since then."""
     exposed = hours.dropna(subset="slowdown")
-    harmful = exposed.dropna(subset="last_seen")
-    if harmful.empty:
+    if exposed["last_seen"].isna().all():
         return None
-    weight = _weigh(exposed)
-    harm = (weight * exposed["slowdown"].clip(lower=1e-9))[harmful.index]
-    # Weights by the harm keep a long time with a small remaining slowdown from hiding the earlier size.
-    half = min(np.average(harmful["slowdown"], weights=harm) / 2, 2 * SEVERE_SLOWDOWN)
-    # The cumulative sum peaks where the slowdown falls below half (Page, Biometrika 41 (1954) 100).
-    surplus = (weight * (exposed["slowdown"] - half)).cumsum()
-    last_harm = exposed.index[int(surplus.argmax())]
-    is_relapse = exposed["slowdown"] - _Z * exposed["slowdown_error"] > half / 2
-    is_relapse &= exposed["slowdown"] > half
-    last_harm = max(last_harm, harmful.index[0], *exposed.index[is_relapse][-1:])
-
+    threshold = _choose_harm_threshold(exposed.dropna(subset="last_seen"))
+    last_harm = _find_last_harm(exposed, threshold)
     before = _select_reference(exposed.loc[:last_harm])
     after = _select_comparable(exposed.loc[last_harm + 1 :], before, _COMPARABLE_SHARES)
     if after.empty:
         return None
-    change = _find_new_settings(hours, last_harm)
     old = _estimate_log_slowdown(before)
     new = _estimate_log_slowdown(after)
-    if change is None:
-        held_hours = (after["hour"].iloc[-1] - before["hour"].iloc[-1]) / HOUR
-        has_held = hours["hour"].iloc[-1] - before["hour"].iloc[-1] >= _CONFIRMING_HOURS * HOUR
-        # A daily run must have been seen to its end, and a slowdown that comes and goes needs a longer calm.
-        is_harm = exposed["slowdown"].loc[:last_harm] > half
-        needed = 2 * _count_longest_run(~is_harm[is_harm.cummax()].loc[before.index[0] :])
-        is_confirmed = has_held and held_hours >= _CONFIRMING_HOURS / 2 and len(after) > needed
-        if not is_confirmed or math.expm1(new.value) >= SEVERE_SLOWDOWN:
-            return None
-    if old.value <= 0 or judge_fix(math.expm1(old.value), new.minus(old), new) is not FixVerdict.FIXED:
+    if judge_fix(math.expm1(old.value), new.minus(old), new) is not FixVerdict.FIXED:
         return None
-    return change or int(after.index[0])
+    first_calm = int(after.index[0])
+    if change := _find_new_settings(hours.loc[:first_calm], last_harm):
+        return change
+    if math.expm1(new.value) < SEVERE_SLOWDOWN and _has_lasted(hours, before, after, threshold):
+        return first_calm
+    return None
+
+
+def _choose_harm_threshold(harmful: pd.DataFrame) -> float:
+    """Return half of the slowdown. It is weighted by the harm, so that weeks with a small rest do not lower it."""
+    harm = _weigh(harmful) * harmful["slowdown"].clip(lower=1e-9)
+    size = float(np.average(harmful["slowdown"], weights=harm))
+    return min(size / 2, 2 * SEVERE_SLOWDOWN)
+
+
+def _find_last_harm(exposed: pd.DataFrame, threshold: float) -> int:
+    """Return the position after which the slowdown stays below the threshold, apart from noise."""
+    slowdown = exposed["slowdown"]
+    # The cumulative sum peaks where the mean falls below the threshold (Page, Biometrika 41 (1954) 100).
+    surplus = (_weigh(exposed) * (slowdown - threshold)).cumsum()
+    peak = exposed.index[int(surplus.argmax())]
+    is_clear = slowdown - _Z * exposed["slowdown_error"] > threshold / 2
+    relapses = exposed.index[is_clear & (slowdown > threshold)]
+    first_harm = exposed.dropna(subset="last_seen").index[0]
+    return int(max(peak, first_harm, *relapses[-1:]))
+
+
+def _has_lasted(hours: pd.DataFrame, before: pd.DataFrame, after: pd.DataFrame, threshold: float) -> bool:
+    """Return whether a calm has lasted for a day, was tested in a later run, and is twice as long as any before."""
+    is_a_day = _count_hours_between(before, hours) >= _CONFIRMING_HOURS
+    is_another_run = _count_hours_between(before, after) >= _CONFIRMING_HOURS / 2
+    is_harm = before["slowdown"] > threshold
+    longest_calm = _count_longest_run(~is_harm[is_harm.cummax()])
+    return is_a_day and is_another_run and len(after) > 2 * longest_calm
 
 
 def _find_new_limit(hours: pd.DataFrame) -> int | None:

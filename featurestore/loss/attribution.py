@@ -39,7 +39,6 @@ class KnownCause(NamedTuple):
     signal: str = "latency"
     resource: str = "cpu"
     busy_usage: float | None = None
-    added_wait: float | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -176,7 +175,7 @@ def list_causes(pairs: pd.DataFrame, workloads: pd.DataFrame) -> list[KnownCause
         if (row["slow_request_increase"] or 0.0) > 0 and row["slowdown"] < WINDOW_MIN_EFFECT:
             signal = Signal.SLOW_REQUESTS.value
         names = (row["victim"], row["aggressor"], signal, row["resource"] or "")
-        causes.append(KnownCause(Cause.NEIGHBOUR, *names, row["busy_usage"], row["added_wait"]))
+        causes.append(KnownCause(Cause.NEIGHBOUR, *names, row["busy_usage"]))
     throttled = workloads.dropna(subset="cpu_limit_slowdown")["workload"]
     return causes + [KnownCause(Cause.CPU_LIMIT, victim) for victim in throttled]
 

@@ -64,7 +64,7 @@ def measure_windows(windows: pa.Table, estimates: SliceEstimates, causes: Sequen
         is_slow = _flag_slow_nodes(estimates.node_causes, panel)
         for victim, own_causes in group_causes(causes).items():
             if len(rows := _find_rows(panel, victim)):
-                parts += _VictimLoss(panel, rows, own_causes, node_cores, is_slow).describe()
+                parts += _VictimLoss(panel, rows, own_causes, node_cores, is_slow).describe(estimates)
     rest = estimates.other_loss
     named = pd.DataFrame(join_columns(parts))
     if parts:
@@ -142,7 +142,7 @@ class _VictimLoss:
         self._activity = np.nan_to_num(activity)
         self._covariates = self._build_covariates()
 
-    def describe(self) -> list[dict[str, Any]]:
+    def describe(self, estimates: SliceEstimates) -> list[dict[str, Any]]:
         """Return the columns of `HOURLY_LOSS` for each cause. Times are in epoch seconds."""
         panel = self._panel
         rows = self._rows
@@ -152,7 +152,7 @@ class _VictimLoss:
         has_latency = (requests > 0) | (panel.request_rate[rows] == 0)
         has_pressure = np.isfinite(panel.pressure[rows])
         latency = self._split(panel.latency_sum[rows], requests)
-        waiting = self._split_waiting()
+        waiting = self._split_waiting(estimates)
         pod_s = index.sum_by_hour(self._seconds)
         end_s = panel.window_start[index.window] + panel.window_s
         totals = {
@@ -231,22 +231,40 @@ class _VictimLoss:
         known_total, known_work = np.where(is_known, [total, work], 0.0).astype(np.float64)
         return split_loss(self._index, known_total, known_work, self._covariates, self._activity, reach)
 
-    def _split_waiting(self) -> LossSplit:
-        """Split the waiting. A neighbour that is always busy gets its computed share, as far as that was measured."""
+    def _split_waiting(self, estimates: SliceEstimates) -> LossSplit:
+        """Split the waiting. A neighbour that is always busy gets the share that this slice computed for it."""
         panel = self._panel
         rows = self._rows
         pressure = np.fmin(panel.pressure[rows], panel.full_pressure[rows]) + np.nan_to_num(panel.io_pressure[rows])
         wait_s = pressure * self._seconds
         split = self._split(wait_s, panel.usage[rows, 0] * self._seconds)
-        added_wait = np.array([cause.added_wait or 0.0 for cause in self._causes])
-        is_computed = np.isnan(split.excess) & (added_wait > 0)
-        # The excess over the quiet times is taken, so only the expected wait is left, or the measured one if less.
+        is_computed = np.isnan(split.excess) & np.array(
+            [cause.signal == Signal.CPU_PRESSURE for cause in self._causes]
+        )
+        if not is_computed.any() or estimates.waiting.empty:
+            return split
+        added_wait, from_pods_s = self._read_computed_shares(estimates)
+        is_computed &= np.isfinite(added_wait)
         left = np.nan_to_num(wait_s - np.nansum(np.maximum(split.excess, 0.0), axis=1))[:, None]
-        claims = added_wait * self._activity * split.work[:, None] * is_computed
+        claims = np.nan_to_num(added_wait) * self._activity * split.work[:, None] * is_computed
         claimed = claims.sum(axis=1, keepdims=True)
         shares = claims * divide(np.minimum(left, claimed), claimed)
+        hourly_s = self._index.sum_by_hour(shares.sum(axis=1))
+        shares *= divide(np.minimum(from_pods_s, hourly_s), hourly_s)[self._index.hour, None]
         usual = np.where(is_computed, left - shares, split.usual)
         return replace(split, usual=usual, excess=np.where(is_computed, shares, split.excess))
+
+    def _read_computed_shares(self, estimates: SliceEstimates) -> tuple[Floats, Floats]:
+        """Return each cause's wait per CPU second, or NaN, and the waiting that the pods' load explains by hour."""
+        victim = self._causes[0].victim
+        evidence = estimates.waiting[estimates.waiting["victim"] == victim]
+        evidence = evidence[evidence["signal"] == Signal.CPU_PRESSURE].set_index("aggressor")
+        added_wait = (evidence["stretch_rise"] * evidence["stretch"]).clip(lower=0.0)
+        added_wait = added_wait.where(evidence["is_fitted"]).reindex([cause.aggressor for cause in self._causes])
+        other = estimates.other_loss
+        from_pods = other[other["victim"].eq(victim) & other["cause"].eq(Remainder.CROWDING)]
+        hourly_s = from_pods.set_index("hour")["wait_s"].reindex(self._panel.hours).fillna(0.0)
+        return added_wait.to_numpy(np.float64), hourly_s.to_numpy(np.float64)
 
     def _sum(self, split: LossSplit, number: int, is_measured: Mask, base: Floats | float = 0.0) -> HourlySums:
         """Apply `sum_hours`. An hour without a loss is unknown unless most of its rows that matter were measured."""

@@ -17,9 +17,8 @@ from featurestore.interference_classes import ClassReason, InterferenceClass
 from featurestore.registry.models import PUBLISHED_TABLES
 from featurestore.registry.snapshot_file import is_damaged, write_snapshot
 from featurestore.snapshot import TABLES, Snapshot
-from featurestore.store import damaged_files, queries, regions
+from featurestore.store import damaged_files, loss_queries, queries, regions
 from featurestore.store.database import Store
-from featurestore.store.loss_queries import COUNTED_ONCE
 from pipeline.errors import BadInput
 from pipeline.function_names import name_unidentified
 
@@ -99,8 +98,6 @@ FROM invoked FULL JOIN own USING (cluster, function) LEFT JOIN usual USING (clus
 _WORKFLOWS = "SELECT cluster, namespace, workflow, document FROM workflows ORDER BY cluster, namespace, workflow"
 
 
-_LOSS_KEY = "cluster, hour, victim, cause, aggressor, node, source"
-
 _DISKS = "SELECT cluster, kind, namespace, name, document FROM disks ORDER BY ALL"
 
 _DRIVES = """
@@ -155,7 +152,7 @@ def build_snapshot(con: DuckDBPyConnection, at: datetime) -> Snapshot:
         "function_origins": queries.query_arrow(con, _FUNCTION_ORIGINS),
         "workflows": queries.query_arrow(con, _WORKFLOWS),
         "workload_summaries": queries.query_arrow(con, _WORKLOAD_SUMMARIES),
-        "hourly_loss": queries.query_arrow(con, f"FROM ({COUNTED_ONCE}) ORDER BY {_LOSS_KEY}"),
+        "hourly_loss": queries.query_arrow(con, loss_queries.PUBLISHED),
         "disks": queries.query_arrow(con, _DISKS),
         "drives": queries.query_arrow(con, _DRIVES, {"since": at - MAX_USAGE_AGE, "at": at}),
         "regions": regions.read_regions(con),

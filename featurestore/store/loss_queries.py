@@ -7,7 +7,7 @@ import duckdb
 import pyarrow as pa
 from duckdb import DuckDBPyConnection
 
-from featurestore.hourly_loss import HOURLY_LOSS, RETENTION, Remainder, floor_hour, to_loss_table
+from featurestore.hourly_loss import AFFECTED, HOURLY_LOSS, RETENTION, Remainder, floor_hour, to_loss_table
 from featurestore.store.queries import query_arrow
 from pipeline.records import Period
 
@@ -45,6 +45,28 @@ COUNTED_ONCE: Final = f"""
     SELECT * REPLACE ({_count_seconds_once("request_s")}, {_count_seconds_once("wait_s")})
     FROM without_repeats WINDOW victim_hour AS (PARTITION BY cluster, hour, victim)
     UNION ALL FROM hourly_loss ANTI JOIN incident_hours USING (cluster, hour, victim)
+"""
+
+
+_SUMMED: Final = ("request_s", "wait_s", "requests", "latency_s", "pod_s", *AFFECTED)
+
+#: `COUNTED_ONCE` for the snapshot, where old rows are summed by day and dated to their first hour. Every workload
+#: can have rows that belong to no finding, so those are old after the last day. The others are after a month.
+PUBLISHED: Final = f"""
+    WITH dated AS NOT MATERIALIZED (
+        SELECT *, source IN ('windows', 'activations')
+            AND epoch(newest) - epoch(hour) > 3600 * if(is_measured IS NULL AND node = '', 26, 31 * 24) AS is_old
+        FROM ({COUNTED_ONCE}) LEFT JOIN (
+            SELECT cluster, max(hour) AS newest FROM hourly_loss WHERE source != 'incidents' GROUP BY cluster
+        ) USING (cluster)
+    )
+    FROM (
+        FROM dated WHERE NOT is_old UNION ALL BY NAME
+        SELECT cluster, source, cause, victim, aggressor, node, resource, floor(epoch(hour) / 86400) AS day,
+            min(hour) AS hour, max(last_seen) AS last_seen, avg(slowdown) AS slowdown,
+            {", ".join(f"sum({name}) AS {name}" for name in _SUMMED)}
+        FROM dated WHERE is_old GROUP BY ALL
+    ) ORDER BY cluster, hour, victim, cause, aggressor, node, source
 """
 
 

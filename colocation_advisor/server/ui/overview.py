@@ -8,11 +8,7 @@ from litestar.exceptions import NotFoundException
 from msgspec.structs import replace
 
 from colocation_advisor.report import wording
-from colocation_advisor.report.harm_list import (
-    describe_result,
-    describe_state,
-    list_harms,
-)
+from colocation_advisor.report.harm_list import describe_result, describe_state, list_harms
 from colocation_advisor.report.html import build_table, render_costs
 from colocation_advisor.report.markup import element
 from colocation_advisor.report.outline import format_costs

@@ -4,9 +4,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from xml.etree.ElementTree import Element
 
 from colocation_advisor.report import wording
-from colocation_advisor.report.harm_list import (
-    describe_pair,
-)
+from colocation_advisor.report.harm_list import describe_pair
 from colocation_advisor.report.html import render_block
 from colocation_advisor.report.markup import element
 from colocation_advisor.report.outline import measure_loss

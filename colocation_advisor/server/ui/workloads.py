@@ -7,9 +7,7 @@ from typing import Final
 from litestar.exceptions import NotFoundException
 
 from colocation_advisor.report import wording
-from colocation_advisor.report.harm_list import (
-    describe_state,
-)
+from colocation_advisor.report.harm_list import describe_state
 from colocation_advisor.report.html import render_card, render_costs
 from colocation_advisor.report.markup import element
 from colocation_advisor.report.outline import format_costs, group_pairs, measure_loss, sum_costs, sum_waiting

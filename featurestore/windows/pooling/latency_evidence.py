@@ -27,12 +27,7 @@ from featurestore.windows.pooling.evidence import (
     show_harm,
     weigh_by_exposure,
 )
-from featurestore.windows.types import (
-    CURVATURE,
-    RESOURCES,
-    MarginalLikelihoods,
-    WindowFit,
-)
+from featurestore.windows.types import CURVATURE, RESOURCES, MarginalLikelihoods, WindowFit
 
 #: The fields of `WindowFit` that hold evidence.
 COMPARISONS = ("changes", "levels", "pods")

@@ -19,9 +19,7 @@ from featurestore.windows.panel.overlaps import Overlaps
 from featurestore.windows.panel.signals import read_pressure
 from featurestore.windows.pooling.latency_evidence import describe_latency
 from featurestore.windows.pooling.waiting_evidence import describe_waiting
-from featurestore.windows.types import (
-    OWN_CAUSES,
-)
+from featurestore.windows.types import OWN_CAUSES
 
 _Transform = Callable[[pd.DataFrame], pd.DataFrame]
 _OTHER_SLOWDOWNS = {f"{cause}_slowdown": cause for cause in OWN_CAUSES}

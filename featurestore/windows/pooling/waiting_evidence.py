@@ -27,10 +27,7 @@ from featurestore.windows.pooling.evidence import (
     show_harm,
     weigh_by_exposure,
 )
-from featurestore.windows.types import (
-    CURVATURE,
-    WindowOptions,
-)
+from featurestore.windows.types import CURVATURE, WindowOptions
 from featurestore.windows.waiting.attribution import RESOURCE_OF
 
 

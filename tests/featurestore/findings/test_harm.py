@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import asdict
 
 from featurestore.finding_records import LostTime
-from featurestore.findings.harm import add_harm, select_loss, summarize_harm
+from featurestore.findings.harm import add_harm, summarize_harm
 from featurestore.findings.records import Findings, NoisyNeighbour
 from featurestore.hourly_loss import DAY, HOUR
 from featurestore.store.loss_queries import count_once
@@ -53,11 +53,6 @@ def test_a_period_has_its_own_costs_accounts_and_gaps():
     assert findings.lost_time.cluster == LostTime(12, {"hog": 10}, 1, 1, {"cpu_limit": 1})
     assert findings.waiting.cluster == LostTime(7, {"hog": 4}, 3, 0, {"cpu_limit": 3, "unexplained": 3})
     assert [[(UNTIL - at) / HOUR for at in gap] for gap in findings.gaps] == [[9, 8], [4, 2]]
-
-
-def test_a_namespace_has_its_victims_and_the_gaps():
-    loss = to_loss(*(hour_row(victim, "shop/hog") for victim in ("shop/web", "shopping/web", "")))
-    assert select_loss(loss, Period(UNTIL - DAY, UNTIL), "shop")["victim"].to_pylist() == ["shop/web", ""]
 
 
 def test_an_incident_counts_no_second_twice():

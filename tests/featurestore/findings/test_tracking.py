@@ -68,6 +68,8 @@ def track(story, finding=PAIR):
         ("H" + " " * 72 + "." * 48, "quiet plan"),
         ("HHr" + "?" * 24, "not_measured"),
         ("??", "not_measured plan alert"),
+        ("cc", "quiet plan"),
+        ("c" * 73, "quiet"),
         ("~~", "active plan alert"),
     ],
 )

@@ -66,11 +66,14 @@ def test_an_hour_without_requests_loses_nothing_and_one_without_the_metric_is_un
     assert loss["is_measured"].tolist() == [True, True, False]
 
 
-def test_a_computed_share_never_exceeds_the_measured_waiting():
-    replica = pod("web", "a", cpu_cores=0.1, cpu_pressure=by_hour(0.3, 0.1, 0), node_cpu_cores=2.2)
-    loss = measure(replica, causes=[HOG._replace(signal="cpu_pressure", added_wait=2.0)], usage=2 * ALWAYS)
-    assert loss.query("aggressor == 'hog'")["wait_s"].tolist() == pytest.approx([720, 360, 0])
-    assert loss["wait_s"].sum() == pytest.approx(0.4 * 3600)
+@pytest.mark.parametrize(("cores", "expected"), [(2.2, [720, 360, 0]), (32.0, [0, 0, 0])])
+def test_a_computed_share_is_bounded_by_the_measured_waiting_and_the_nodes_load(cores, expected):
+    """On average the pod waits for 20 % of the time, which is 720 s an hour."""
+    wait = by_hour(0.5, 0.1, 0)
+    replica = pod("web", "a", cpu_cores=0.1, cpu_pressure=wait, cpu_full_pressure=wait, node_cpu_cores=cores)
+    loss = measure(replica, causes=[HOG._replace(signal="cpu_pressure")], usage=2 * ALWAYS)
+    assert loss.query("aggressor == 'hog'")["wait_s"].tolist() == pytest.approx(expected)
+    assert loss["wait_s"].sum() == pytest.approx(0.6 * 3600)
 
 
 def test_a_limit_costs_what_the_throttled_windows_lose():

@@ -4,14 +4,9 @@ import numpy as np
 import pytest
 
 from featurestore.windows.cluster_fit import fit_cluster
-from featurestore.windows.pooling.slices import (
-    summarize_slice,
-)
+from featurestore.windows.pooling.slices import summarize_slice
 from featurestore.windows.types import WindowOptions
-from tests.support.window_model import (
-    service,
-    to_panel,
-)
+from tests.support.window_model import service, to_panel
 
 
 def test_a_slow_period_is_left_out_of_the_second_fit_but_not_of_the_costs():

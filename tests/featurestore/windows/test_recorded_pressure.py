@@ -4,7 +4,7 @@ import pandas as pd
 import pyarrow.parquet as pq
 import pytest
 
-from featurestore.windows.analysis import analyze_windows
+from featurestore.windows.analysis import analyze_windows, fit_slice
 
 PAIR = ["victim", "aggressor"]
 
@@ -24,5 +24,14 @@ def test_finds_the_aggressors_but_not_the_heavy_user_of_low_weight(own_inputs, r
 
     assert set(expected["verdict"]) == {"found"}
     assert "cleared" not in set(strong["verdict"])
-    assert found["low"].min() > (0.0 if recording == "threads" else 0.05)  # There, one true pair has only +13 %.
+    assert found["slowdown"].min() >= 0.05
+    assert found["low"].min() > 0
     assert "batch/deployment/scavenger" not in set(found["aggressor"])
+
+
+def test_only_the_pod_of_eight_threads_waits_for_its_own(own_inputs):
+    """With all aggressors paused, the renderer waited for 6.3 % of the time, and the others for 0.5 % at most."""
+    windows = pq.read_table(own_inputs / "pressure" / "threads" / "windows.parquet")
+    loss = fit_slice(windows).other_loss.query("cause == 'own_threads' and not victim.str.startswith('batch')")
+    shares = loss.groupby("victim")["wait_s"].sum() / (15 * len(windows["time"].unique()))
+    assert shares.to_dict() == pytest.approx({"shop/deployment/renderer": 0.063}, rel=0.25)

@@ -8,12 +8,7 @@ from featurestore.finding_records import Cause
 from featurestore.windows.load import node_causes
 from featurestore.windows.load.node_causes import estimate_pod_sd
 from featurestore.windows.panel.signals import read_latency
-from tests.support.window_model import (
-    activity_of,
-    pod,
-    service,
-    to_panel,
-)
+from tests.support.window_model import activity_of, pod, service, to_panel
 
 INCIDENT = np.repeat([0.0, 1, 0], [4, 3, 5])
 

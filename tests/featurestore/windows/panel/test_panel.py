@@ -4,11 +4,7 @@ import numpy as np
 import pytest
 
 from featurestore.windows.panel.panel import is_plausible_latency
-from tests.support.window_model import (
-    pod,
-    service,
-    to_panel,
-)
+from tests.support.window_model import pod, service, to_panel
 
 
 def test_counts_are_summed_and_rates_averaged():

@@ -10,10 +10,7 @@ from featurestore.windows.pooling.latency_evidence import pool_latency
 from featurestore.windows.pooling.slices import SliceEstimates, pool_node_causes, pool_workloads
 from featurestore.windows.pooling.suspects import find_suspects
 from featurestore.windows.pooling.waiting_evidence import pool_waiting
-from tests.support.window_model import (
-    evidence_row,
-    waiting_row,
-)
+from tests.support.window_model import evidence_row, waiting_row
 
 DAY_S = 86_400.0
 
