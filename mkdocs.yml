@@ -60,6 +60,7 @@ nav:
       - explanation/function-model.md
       - explanation/window-model.md
       - explanation/hourly-loss.md
+      - explanation/incidents.md
       - explanation/profiles.md
       - explanation/recommendations.md
       - explanation/scheduler-model.md

@@ -47,6 +47,16 @@ class Result:
         return _tabulate(self._findings.findings, list(columns))
 
     @property
+    def incidents(self) -> pd.DataFrame:
+        """One row per occurrence of harm on a node, with lists of its ``culprits``, ``suspects`` and ``victims``."""
+        incidents = self._findings.incidents
+        fields = ("node", "resource", "start", "end", "cause", "reason", "worst_harm")
+        columns = {name: [getattr(incident, name) for incident in incidents] for name in fields}
+        for role in ("culprits", "suspects", "victims"):
+            columns[role] = [[each.workload for each in getattr(incident, role)] for incident in incidents]
+        return pd.DataFrame(columns)
+
+    @property
     def other_causes(self) -> pd.DataFrame:
         """One row per slowdown that is no neighbour's fault, with its ``cause``, ``victims`` and ``slowdown``."""
         return _tabulate(self._findings.other_causes, _CAUSE_COLUMNS)

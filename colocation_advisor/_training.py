@@ -18,6 +18,7 @@ from featurestore.store.ingest import IMPORT_SOURCE, ingest
 from featurestore.training.engines.local import LocalEngine
 from featurestore.training.trainer import Trainer
 from jobs.config import Settings
+from jobs.history.incident_search import search_import
 from jobs.history.learn import training_config
 from jobs.runtime import logs
 from pipeline.records import Batch
@@ -41,5 +42,6 @@ def train_model(batches: list[Batch], times: pa.ChunkedArray, **options: Any) ->
         with store.session() as session:
             for batch in batches:
                 ingest(session, CLUSTER, batch, collected=now, overlap=timedelta(0), source=IMPORT_SOURCE)
+                search_import(session, CLUSTER, batch)
             Trainer(session, config, CLUSTER, lambda: now + _MARGIN, LocalEngine(processes=False)).train()
             yield session, session.read(lambda con: build_snapshot(con, now))

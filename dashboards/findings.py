@@ -39,6 +39,8 @@ def findings() -> Dashboard:
     total = merge_replicas(f"colocation_time_lost_seconds{{{CLUSTER}}}", "cluster")
     counts = merge_replicas(f'colocation_findings{{{CLUSTER}, cause="neighbour"}}', "cluster", "state")
     last_seen = _neighbours("last_seen_timestamp_seconds")
+    incidents = f"colocation_incident_last_seen_timestamp_seconds{{{_VICTIMS}}}"
+    incidents = merge_replicas(incidents, "cluster", "node", "resource", "cause", "aggressor", "victim", "harm")
     summary = (
         stat_panel(
             "Time lost in the last day, in all namespaces",
@@ -72,6 +74,14 @@ def findings() -> Dashboard:
             units={"lost in the last day": "s", "slowdown": "percentunit", "last seen": "dateTimeFromNow"},
             width=24,
             empty=_NO_NEIGHBOUR,
+        ),
+        table_panel(
+            "Incidents in the last day",
+            "What ran short on which node, who took it, and who was hurt.",
+            Query(f"1000 * {incidents}", "last seen"),
+            units={"last seen": "dateTimeFromNow"},
+            width=24,
+            empty="No shortage on a node hurt a workload in the last day.",
         ),
         time_series_panel(
             "Time lost in the last day, by aggressor",

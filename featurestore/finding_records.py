@@ -407,3 +407,10 @@ class BaselineCheck(msgspec.Struct, frozen=True):
     outcomes: list[FindingOutcome]
     new_findings: list[int]
     side_effects: list[SideEffect] = []
+    #: The victims and culprits of later incidents, unless the earlier scan or `new_findings` has that pair.
+    new_incidents: list[tuple[str, str]] = []
+
+    @property
+    def has_news(self) -> bool:
+        """Whether a neighbour harms a workload that it did not harm in the earlier scan."""
+        return bool(self.new_findings or self.new_incidents)

@@ -159,6 +159,9 @@ TABLES: Mapping[str, pa.Schema] = {
     ),
     "plans": make_schema(cluster=_TEXT, document=pa.string()),  # See `featurestore.findings.published`.
     "hourly_loss": HOURLY_LOSS.insert(0, pa.field("cluster", _TEXT)),
+    "incidents": make_schema(  # A `featurestore.incident_records.Incident` as JSON.
+        cluster=_TEXT, id=pa.string(), last_seen=TIME, document=pa.string()
+    ),
     "placements": make_schema(
         cluster=_TEXT,
         uid=pa.string(),

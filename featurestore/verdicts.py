@@ -110,6 +110,12 @@ class Reason(StrEnum):
     NO_EFFECT = "no_effect"
     UNLIKELY = "unlikely"
     INCONCLUSIVE = "inconclusive"
+    # `featurestore.incidents.pair_revision` gives these.
+    REPEATED_INCIDENTS = "repeated_incidents"
+    INCIDENT = "incident"
+    INCIDENT_SUSPECT = "incident_suspect"
+    UNEXPLAINED_INCIDENT = "unexplained_incident"
+    SYMPTOM = "symptom"
 
     @property
     def verdict(self) -> Verdict:
@@ -215,6 +221,17 @@ _MEANINGS: Final = {
         "the two rarely or never ran together, so the estimate comes from similar functions",
         PairStatus.PREDICTED,
     ),
+    Reason.REPEATED_INCIDENTS: _Meaning(
+        Verdict.FOUND, "the neighbour caused several incidents; a kill or errors count as a slowdown of 100 %"
+    ),
+    Reason.INCIDENT: _Meaning(
+        Verdict.SUSPECTED, "the neighbour caused one incident, and may do so again", PairStatus.UNKNOWN
+    ),
+    Reason.INCIDENT_SUSPECT: _Meaning(
+        Verdict.SUSPECTED, "the neighbour's usage grew during an incident of the victim", PairStatus.UNKNOWN
+    ),
+    Reason.UNEXPLAINED_INCIDENT: _no_estimate("the two shared a node during an incident that no usage explains"),
+    Reason.SYMPTOM: _no_estimate("the neighbour only read from the disk because both had lost their page cache"),
     Reason.INSEPARABLE: _no_estimate(
         "the neighbour only ran together with others, so their effects cannot be separated"
     ),

@@ -66,3 +66,10 @@ def format_cores(cores: float) -> str:
     """Format an amount of CPU as a Kubernetes quantity: "250m", "2"."""
     millicores = round(1000 * cores)
     return f"{millicores}m" if millicores % 1000 else str(millicores // 1000)
+
+
+def format_bytes(amount: float) -> str:
+    """Format a number of bytes: "0.5 MiB", "771 MiB", "29.5 GiB"."""
+    if amount >= 1000 * 2**20:
+        return f"{format_number(amount / 2**30)} GiB"
+    return f"{format_two_digits(round(amount / 2**20, 1))} MiB"

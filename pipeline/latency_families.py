@@ -26,6 +26,7 @@ _PROBE_ENDPOINTS = f'endpoint!~"(?i).*/{_PROBES}|{_PROBE_PREFIXES}"'
 #: Errors often return early, and a switch of protocols (101) lasts as long as its connection. Envoy reports 0 if
 #: there was no response.
 _FAILED_STATUS = "0|101|[45].."
+_FAILED_OUTCOME = "(?i)101|[45]..|(.*_)?error|fail(ed|ure)?"
 _GRPC_PROBES = "/?grpc[.](health|reflection)[.].*"
 _GRPC_UNARY = 'grpc_type=~"|unary|UNARY"'
 #: Operations that monitor a server, or that wait for an event.
@@ -176,7 +177,7 @@ _GENERIC_MATCHERS: Final = (
     _PROBE_ENDPOINTS,
     *_exclude(
         f"{_STATUS_LABELS} http_code response_code http_status_code http_response_status_code outcome result",
-        "(?i)101|[45]..|(.*_)?error|fail(ed|ure)?",
+        _FAILED_OUTCOME,
     ),
     *_exclude("cmd command operation op verb method", _IDLE_OPERATIONS),
     *_exclude(
@@ -343,6 +344,15 @@ def refine_by_labels(family: LatencyFamily, sample: Sequence[tuple[Labels, float
         r'(^|",)(\w+)', lambda found: found[1] + quote_label(spellings.get(found[2], found[2])), family.matchers
     )
     return replace(family, matchers=respelled)
+
+
+def include_failures(family: LatencyFamily) -> LatencyFamily:
+    """Return a timer that also counts the requests that failed, except for HTTP's client errors."""
+    matchers = family.matchers
+    for failures in (_FAILED_STATUS, _FAILED_OUTCOME):
+        matchers = matchers.replace(f'!~"{failures}"', '!~"101|4.."')
+    only_successes = r'(error.type"?)=""|=~"\|(0|OK|0\|OK|\[Nn\]one)"'
+    return replace(family, matchers=re.sub(only_successes, r'\1=~".*"', matchers))
 
 
 def _find_stage_label(sample: Sequence[tuple[Labels, float]]) -> str:

@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from benchmarks.accuracy import functions, services, weeks
+from benchmarks.accuracy import functions, incidents, services, weeks
 from benchmarks.accuracy.results import Summaries, summarize
 from benchmarks.accuracy.scoring import ScorecardRow
 
@@ -10,6 +10,7 @@ ROWS: Final = (
     *services.ROWS,
     *weeks.ROWS,
     *functions.ROWS,
+    *incidents.ROWS,
 )
 
 

@@ -123,6 +123,7 @@ def scan(
     """Find noisy neighbours in Prometheus's history.
 
     The command finds the workloads that slow each other down, and ranks the remedies by the time that they recover.
+    It also explains incidents, such as kills and evictions; for those, --since 15m is enough.
     It prints a summary; --verbose adds the evidence and the workloads that it could not assess. It only reads the
     cluster, and ignores the settings file.
 
@@ -170,9 +171,12 @@ def scan(
     exit_code = write_result(result, output, html=html, patches=patches, limit=limit, verbose=verbose)
     if output is FindingsFormat.table and findings.plan and baseline is None:
         report("To check a fix later, save -o json now and pass it to --baseline.")
-    if not findings.assessed:
+    has_culprit = findings.findings or any(incident.culprits for incident in findings.incidents)
+    if fail_on_new and (findings.baseline.has_news if findings.baseline else has_culprit):
+        raise typer.Exit(EXIT_NEGATIVE)
+    # A few minutes are too short for the pairs, but they have been searched for incidents.
+    has_answer = findings.assessed or findings.incidents or (since and findings.workloads)
+    if not has_answer:
         warn("no workload could be assessed, so nothing was checked")
         raise typer.Exit(EXIT_PARTIAL)
-    if fail_on_new and (findings.baseline.new_findings if findings.baseline else findings.findings):
-        raise typer.Exit(EXIT_NEGATIVE)
     raise typer.Exit(exit_code)

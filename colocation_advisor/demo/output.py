@@ -21,11 +21,13 @@ from colocation_advisor.demo.results import (
 )
 from colocation_advisor.demo.service_scan import THRESHOLD, ServiceRecording, count_scan_detections
 from colocation_advisor.report.host_rules import describe_pod_rules
+from colocation_advisor.report.incidents import tell_incident
 from colocation_advisor.report.recommendation import format_recommendation
 from colocation_advisor.report.terminal import render_summary
 from colocation_advisor.report.wording import join_names
-from featurestore.findings.ranking import shorten_names
+from featurestore.findings.ranking import omit_kinds, shorten_names
 from featurestore.findings.records import Findings
+from featurestore.incident_records import Incident
 from featurestore.profiles.function_profiles import RESOURCES
 from jobs.runtime.text_wrapping import wrap_text
 from rules.view.labels import label_value
@@ -40,6 +42,14 @@ _FINDINGS = 4
 def print_line(text: str = "") -> None:
     """Print a wrapped line immediately, even if standard output is a pipe."""
     _write(wrap_text(text))
+
+
+def print_incident(incident: Incident) -> None:
+    """Tell the recorded incident."""
+    print_line("An incident (recorded: an OOM kill on a real node)")
+    story = " ".join(tell_incident(incident, omit_kinds(incident.workloads), is_brief=True))
+    print_line(f"{incident.start:%H:%M}, {story}")
+    print_line("")
 
 
 def print_scan_introduction(recording: ServiceRecording) -> None:

@@ -8,7 +8,10 @@ from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
 
+import msgspec
+
 from colocation_advisor.demo import output, served_cluster, service_scan, time_shift
+from colocation_advisor.demo.memory_incident import explain_recorded_kill
 from colocation_advisor.demo.recording import Recording, load_recording
 from colocation_advisor.demo.replay_environment import CLUSTER, check_directory, collection_time, replay
 from colocation_advisor.demo.results import DemoResult, compare_pairs, strongest_pair
@@ -122,10 +125,13 @@ def _forget_earlier_run(settings: config.Settings) -> None:
 
 def _scan_services(recording: ServiceRecording, html: Path | None, *, verbose: bool) -> ScanResult:
     output_files.check_destinations(html, None)
+    incident = explain_recorded_kill()
+    output.print_incident(incident)
     output.print_scan_introduction(recording)
     result = replace(service_scan.scan_recording(recording), source="the demo's recording")
     if html is not None:
-        output_files.write_report(result, html)
+        findings = msgspec.structs.replace(result.findings, incidents=[incident, *result.findings.incidents])
+        output_files.write_report(replace(result, findings=findings), html)
     output.print_scan(recording, result.findings, html, verbose=verbose)
     return result
 

@@ -16,9 +16,11 @@ import pyarrow.compute as pc
 
 from colocation_advisor.demo import example_inputs, time_shift
 from colocation_advisor.demo.fake_servers import list_handler, serve_json, write_kubeconfig
+from colocation_advisor.demo.memory_incident import explain_recorded_kill
 from colocation_advisor.demo.service_scan import LIST_PATHS, ServiceRecording
 from colocation_advisor.server.webhook import admission_review
 from featurestore.registry.snapshot_builder import publish_snapshot
+from featurestore.store import incident_queries
 from featurestore.store.database import Store
 from featurestore.store.ingest import ingest
 from jobs.config import Settings
@@ -90,6 +92,8 @@ def collect_and_learn(recording: ServiceRecording, windows: pa.Table, settings: 
     now = datetime.now(UTC)
     collect.run(settings, now=lambda: now, only=("disks", "regions"), clusters=[CLUSTER])
     ingest(store, CLUSTER, _build_usage(windows, now), collected=now, overlap=timedelta(0))
+    incident = explain_recorded_kill(recording.until + shift)
+    store.write(lambda con: incident_queries.replace_incidents(con, CLUSTER, incident.start, [incident]))
     publish_snapshot(store, settings.store.snapshot, now)
     start_trial(settings, CLUSTER, "platform", TrialOptions(), now)
     update_trials(settings, now)

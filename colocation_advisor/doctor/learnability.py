@@ -12,6 +12,7 @@ from duckdb import DuckDBPyConnection
 from colocation_advisor.doctor import usage_checks
 from colocation_advisor.doctor.endpoint_checks import describe_metric
 from colocation_advisor.doctor.finding import PRESSURE_FIX, Finding, Verdict
+from colocation_advisor.doctor.incident_checks import check_incident_series
 from featurestore.store.database import Store
 from jobs.config import ClusterSettings, PrometheusSettings, Settings
 from jobs.config.client_factories import expects_usage_of_all_pods
@@ -97,6 +98,7 @@ def check_signals(
     else:
         message = "the series exist, but are always zero" if PRESSURE in survey.series else "no series"
         yield Finding(cluster, "prometheus", _PRESSURE_CHECK, "warning", message, PRESSURE_FIX)
+    yield check_incident_series(cluster, survey)
 
 
 def give_verdicts(settings: Settings, findings: Sequence[Finding]) -> Iterator[Finding]:

@@ -1,9 +1,10 @@
 """The blocks that an outline consists of. They hold plain text, which each renderer escapes."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from featurestore.findings.records import NoisyNeighbour
+from featurestore.incident_records import Incident
 
 
 @dataclass(frozen=True)
@@ -20,6 +21,14 @@ class Item:
 
     label: str
     text: str
+
+
+@dataclass(frozen=True)
+class IncidentStory(Item):
+    """The time and the story of an incident. It has the record and the short names, so that a page can draw it."""
+
+    incident: Incident
+    names: Mapping[str, str]
 
 
 @dataclass(frozen=True)

@@ -6,6 +6,7 @@ from typing import NamedTuple
 from colocation_advisor.report import wording
 from featurestore.finding_records import Cause, FixVerdict, Harm
 from featurestore.findings.records import Findings, FindingState, NoisyNeighbour, Subject, TrackedFinding
+from featurestore.incident_records import IncidentCause
 from pipeline.formats import format_duration, format_duration_change, format_minute, format_share, format_two_digits
 
 
@@ -50,6 +51,8 @@ def describe_result(findings: Findings) -> str:
         if not findings.harms:
             return f"{aggressors} can slow down {victims}, but the loss in this period is unknown."
         return f"{aggressors} harmed {victims} in {format_duration(86_400 * findings.days)}."
+    if count := sum(incident.cause is not IncidentCause.OWN for incident in findings.incidents):
+        return f"{wording.count_noun(count, 'incident')} occurred, but no neighbour can be named as the culprit."
     if findings.findings:
         return "No known noisy neighbour did harm in this period."
     return wording.describe_empty_result(findings)
@@ -73,7 +76,9 @@ def describe_harm(harm: Harm) -> str:
     if harm.latency_s and harm.usual_latency_s:
         change = format_duration_change(harm.usual_latency_s, harm.latency_s)
         share = format_share(harm.latency_share)
-        parts.append(f"{change} for {format_share(harm.request_share)} of requests ({share} of its latency)")
+        if harm.request_share is not None:  # An incident does not count the victim's other requests.
+            change += f" for {format_share(harm.request_share)} of requests ({share} of its latency)"
+        parts.append(change)
     elif harm.wait:
         change = " → ".join(format_two_digits(round(100 * share, 1)) for share in (harm.usual_wait or 0.0, harm.wait))
         parts.append(f"waits {change} % of the time")

@@ -9,11 +9,24 @@ from typing import Final
 from xml.etree.ElementTree import Element
 
 from colocation_advisor.report import wording
-from colocation_advisor.report.blocks import Block, Command, Item, Paragraph, Patch, Ranking, Step, Table
-from colocation_advisor.report.harm_list import describe_pair
+from colocation_advisor.report.blocks import (
+    Block,
+    Command,
+    IncidentStory,
+    Item,
+    Paragraph,
+    Patch,
+    Ranking,
+    Step,
+    Table,
+)
+from colocation_advisor.report.harm_list import (
+    describe_pair,
+)
+from colocation_advisor.report.incidents import describe_shortage
 from colocation_advisor.report.markup import element, to_html
 from colocation_advisor.report.outline import AGGRESSORS_TITLE, outline_report
-from colocation_advisor.report.plots import render_meter, render_plot
+from colocation_advisor.report.plots import render_incident, render_meter, render_plot
 from featurestore.finding_records import LostTime
 from featurestore.findings.pair_plots import PairPlot
 from featurestore.findings.ranking import shorten_names
@@ -172,7 +185,7 @@ def _render_findings(findings: Findings, plots: Plots) -> Element:
             page.append(render_block(block))
             if isinstance(block, Ranking):
                 page.extend(cards)
-        if section.title == AGGRESSORS_TITLE:
+        if section.title == AGGRESSORS_TITLE and cards:
             page.extend(cards[:1])
             del cards[:1]
             page.append(element("div", "columns", *render_costs(findings, names.__getitem__)))
@@ -184,6 +197,10 @@ def render_block(block: Block) -> Element:
     match block:
         case Paragraph():
             return element("p", "help" if block.is_quiet else "", block.text)
+        case IncidentStory():
+            title = element("h2", "", f"{block.label} UTC: {describe_shortage(block.incident)}")
+            figure = render_incident(block.incident, block.names)
+            return element("article", "panel incident", title, element("p", "", block.text), figure)
         case Item():
             label = f"{block.label}: " if block.label else "• "
             return element("p", "", element("span", "quiet", label), block.text)

@@ -15,6 +15,7 @@ from colocation_advisor.report.harm_list import (
     format_last_seen,
     list_harms,
 )
+from colocation_advisor.report.incidents import outline_incidents
 from colocation_advisor.report.plan_outline import Detail, outline_action
 from colocation_advisor.report.wording import Names
 from featurestore.finding_records import Account, Breakdown, CpuUsage, FindingOutcome
@@ -50,6 +51,7 @@ class Extent:
     """How much the summary shows: numbers of rows and notes, and the detail of each of its three actions."""
 
     aggressors: int = 1
+    incidents: int = 1
     other_causes: int = 1
     notes: int = 0
     first_action: Detail = Detail.TITLE
@@ -70,6 +72,7 @@ def outline_summary(findings: Findings, extent: Extent, rows: int, report_hint: 
         _outline_breakdown(findings.breakdown, names),
         _outline_baseline(findings, names, rows),
         _outline_aggressors(findings, names, extent.aggressors),
+        outline_incidents(findings, names, extent.incidents, is_brief=True),
         _outline_states(findings, names, extent.other_causes),
         _outline_other_causes(findings, names, extent.other_causes),
         _outline_plan(findings, names, details),
@@ -87,6 +90,7 @@ def outline_report(findings: Findings, pairs: int, rows: int) -> Outline:
         _outline_breakdown(findings.breakdown, names),
         _outline_baseline(findings, names, rows),
         _outline_aggressors(findings, names, max(pairs, rows)),
+        outline_incidents(findings, names, rows, is_brief=False),
         _outline_states(findings, names, rows),
         _outline_other_causes(findings, names, rows),
         _outline_plan(findings, names, [Detail.EVERYTHING] * len(findings.plan)),
@@ -157,7 +161,7 @@ def _outline_breakdown(breakdown: Breakdown | None, names: Names) -> Section | N
             share = format_share(lost_s / total_s)
             blocks.append(Item(share, f"{wording.CAUSES[cause]}: {format_duration(lost_s)} lost"))
     if not total_s:
-        blocks.append(Paragraph("No time was lost."))
+        blocks.append(Paragraph("Its successful requests lost no time."))
     for rank, suspect in enumerate(breakdown.suspects, 1):
         blocks.append(Item(f"Suspect {rank}", wording.describe_suspect(suspect, names)))
     return Section("Why the service was slow", blocks)
@@ -170,6 +174,8 @@ def _outline_baseline(findings: Findings, names: Names, limit: int) -> Section |
     title = wording.describe_comparison(comparison)
     new = [finding for finding in findings.findings if finding.rank in comparison.new_findings]
     rows = [_format_new_finding(finding, names) for finding in new]
+    for victim, culprit in comparison.new_incidents:
+        rows.append(("new", f"{names[victim]} next to {names[culprit]}", "See the incidents below."))
     rows += [_format_outcome(outcome, names, findings.until) for outcome in comparison.outcomes]
     blocks: list[Block] = []
     if rows:

@@ -10,19 +10,26 @@ from datetime import UTC, datetime
 from typing import Final
 from xml.etree.ElementTree import Element
 
+from colocation_advisor.report.incidents import DISRUPTION_VERBS, format_usage
 from colocation_advisor.report.markup import element
 from colocation_advisor.report.wording import format_lost
 from featurestore.finding_records import Harm
 from featurestore.findings.pair_plots import PairPlot, Series
+from featurestore.incident_records import NO_POD, OTHER_PODS, HarmLine, Incident, IncidentVictim, SharedResource
 from featurestore.store.timelines import OTHERS, Timeline
 from featurestore.trial_records import GainPoint
-from pipeline.formats import format_duration
+from pipeline.formats import format_duration, format_share, format_two_digits
 
 #: Vertical layout in pixels: (top, height) of the two panels, and the baseline of the time labels.
 _SIGNAL_PANEL, _USAGE_PANEL, _TIME_LABELS_Y = (8, 124), (150, 48), 215
 _WHOLE_PANEL: Final = (8, 190)
 _UPPER_HALF: Final = (8, 86)
 _LOWER_HALF: Final = (112, 86)
+#: An incident has its usage in this panel, and below it a labelled row for each of the first victims.
+_STACK_PANEL: Final = (26, 150)
+_LABEL_HEIGHT: Final = 28
+_HARM_HEIGHT: Final = 34
+_MAX_VICTIM_ROWS: Final = 4
 #: The shares of a panel's height that get a grid line.
 _TICKS: Final = (0, 0.5, 1)
 #: Width of a panel's own coordinate system, which is stretched to the available width.
@@ -116,6 +123,80 @@ def render_timeline(timeline: Timeline, label: Callable[[str], Element]) -> Elem
         areas.append(element("path", style, d=f"M0 {box[1]}L{_points(run)}V{box[1]}Z"))
     parts += _frame(areas, box, maximum, _usage_format("cpu"))
     return element("figure", "plot", _time_chart(timeline.times, parts, "CPU usage by workload over time"), legend)
+
+
+def render_incident(incident: Incident, names: Mapping[str, str]) -> Element | None:
+    """Draw the node's usage stacked by workload with its capacity, and the victims' harm on the same time axis."""
+    plot = incident.plot
+    resource = incident.resource
+    if plot is None or resource is None:
+        return None
+    series = Series(list(plot.times), [], [], [], math.inf)
+    roles = {victim.workload: " (victim)" for victim in incident.victims}
+    roles |= {suspect.workload: " (suspect)" for suspect in incident.suspects}
+    roles |= {culprit.workload: " (culprit)" for culprit in incident.culprits}
+    workloads = [name for name in reversed(plot.usage) if name not in (OTHER_PODS, NO_POD)]
+    first_colour = 0 if incident.culprits else 1  # The first colour is red.
+    styles = {name: f"layer layer-{number}" for number, name in enumerate(workloads, first_colour)}
+    styles |= {OTHER_PODS: "layer", NO_POD: "layer unattributed"}
+    legend = element("figcaption", "key")
+    tops = {}
+    totals = [0.0 for _ in plot.times]
+    for name, usage in plot.usage.items():
+        legend.insert(0, element("span", styles[name], names.get(name, name) + roles.get(name, "")))
+        totals = [total + value for total, value in zip(totals, usage, strict=True)]
+        tops[styles[name]] = totals
+
+    top, height = _STACK_PANEL
+    highest = 1.05 * max(*totals, plot.capacity or 0.0)
+    unit = next((unit for unit in (2**30, 2**20) if highest >= unit and resource is not SharedResource.CONNTRACK), 1)
+    maximum = unit * _axis_maximum([[highest / unit]])
+    areas = []
+    for style, values in reversed(tops.items()):
+        [run] = _runs(series, values, maximum, height)
+        areas.append(element("path", style, d=f"M0 {height}L{_points(run)}V{height}Z"))
+    title = f"{'Added' if resource is SharedResource.DISK_SPACE else 'Used'} {resource.label} on {incident.node}"
+    parts = [element("text", "label", title, x=0, y=top - 10)]
+    parts += _frame(
+        areas, _STACK_PANEL, maximum, lambda value: format_usage(value, resource).removesuffix("connections")
+    )
+    if plot.capacity:
+        y = round(top + height * (1 - plot.capacity / maximum))
+        is_inferred = resource in (SharedResource.DISK, SharedResource.DISK_SPACE)
+        parts.append(element("line", "capacity", x1=0, x2="100%", y1=y, y2=y))
+        text = f"{'full at' if is_inferred else 'capacity'} {format_usage(plot.capacity, resource)}"
+        legend.append(element("span", "capacity", text))
+
+    bottom = top + height
+    lines = {line.workload: line for line in plot.harm}
+    for victim in incident.victims[:_MAX_VICTIM_ROWS]:
+        box = (bottom + _LABEL_HEIGHT, _HARM_HEIGHT)
+        parts += _draw_harm(
+            series, victim, lines.get(victim.workload), names.get(victim.workload, victim.workload), box
+        )
+        bottom = sum(box)
+    axis = _time_axis(plot.times[0], plot.times[-1], bottom)
+    description = f"{title} by workload, and the harm to the victims"
+    chart = element("svg", "chart", *axis, *parts, role="img", aria_label=description, height=bottom + 22)
+    return element("figure", "plot", legend, element("div", "charts", element("div", "", chart)))
+
+
+def _draw_harm(
+    series: Series, victim: IncidentVictim, line: HarmLine | None, name: str, box: tuple[int, int]
+) -> Iterator[Element]:
+    top, height = box
+    yield element("text", "label", f"{name}: {line.measure}" if line else name, x=0, y=top - 7)
+    if line:
+        formats = {"latency": format_duration, "failed probes": format_two_digits}
+        yield from _panel(series, {"latency": line.values}, box, formats.get(line.measure, format_share), (0, 1))
+    else:
+        yield element("line", "grid", x1=0, x2="100%", y1=top + height, y2=top + height)
+    for number, disruption in enumerate(victim.disruptions):
+        position = (disruption.at.timestamp() - series.times[0]) / (series.times[-1] - series.times[0])
+        x = f"{min(max(position, 0), 1):.2%}"
+        yield element("line", "disruption", x1=x, x2=x, y1=top, y2=top + height)
+        if not number:
+            yield element("text", "disruption", DISRUPTION_VERBS[disruption.harm], x=x, dx=-6, y=top + height - 12)
 
 
 def _time_chart(times: Sequence[float], parts: Iterable[Element], description: str) -> Element:
@@ -340,7 +421,7 @@ def _axis_maximum(lines: Sequence[Values]) -> float:
 
 
 def _usage_format(resource: str) -> Callable[[float], str]:
-    def format_usage(value: float) -> str:
+    def format_value(value: float) -> str:
         if resource == "cpu":
             return f"{value:g} {'core' if value == 1 else 'cores'}"
         if resource == "activations":
@@ -348,10 +429,10 @@ def _usage_format(resource: str) -> Callable[[float], str]:
         power = min(3, max(0, math.floor(math.log10(value) / 3)))
         return f"{value / 1000**power:g} {('B', 'kB', 'MB', 'GB')[power]}/s"
 
-    return format_usage
+    return format_value
 
 
-def _time_axis(first: float, last: float) -> Iterator[Element]:
+def _time_axis(first: float, last: float, bottom: int = sum(_USAGE_PANEL)) -> Iterator[Element]:
     span = last - first
     days = 86_400 * math.ceil(span / _MAX_TIME_LABELS / 86_400)
     step = next((step for step in _TIME_STEPS_S if span / step <= _MAX_TIME_LABELS), days)
@@ -361,5 +442,5 @@ def _time_axis(first: float, last: float) -> Iterator[Element]:
         clock = f"{at:%H:%M:%S}" if step < 60 else f"{at:%H:%M}"
         label = day if seconds % 86_400 == 0 else f"{day} {clock}" if number == 0 else clock
         x = f"{100 * (seconds - first) / span:.2f}%"
-        yield element("line", "grid", x1=x, x2=x, y1=_SIGNAL_PANEL[0], y2=sum(_USAGE_PANEL) + 4)
-        yield element("text", "time", label, x=x, y=_TIME_LABELS_Y)
+        yield element("line", "grid", x1=x, x2=x, y1=_SIGNAL_PANEL[0], y2=bottom + 4)
+        yield element("text", "time", label, x=x, y=bottom + _TIME_LABELS_Y - sum(_USAGE_PANEL))

@@ -32,6 +32,7 @@ _UNBREAKABLE_SPACE: Final = "\ue000"
 #: Changes to the smallest `Extent`, the most useful first. The summary takes each one that still fits.
 _ADDITIONS: Final[tuple[dict[str, Any], ...]] = (
     {"aggressors": 3},
+    *({"incidents": count} for count in (2, 3, 5, 7)),
     {"first_action": Detail.GAIN_AND_COST},
     {"aggressors": 5},
     {"first_action": Detail.CHANGES},
@@ -58,7 +59,7 @@ def render_summary(
     width = _choose_width()
     extent = _choose_extent(findings, width, report_hint)
     if limit is not None:
-        extent = dataclasses.replace(extent, aggressors=limit, other_causes=limit)
+        extent = dataclasses.replace(extent, aggressors=limit, incidents=limit, other_causes=limit)
     outline = outline_summary(findings, extent, limit or DEFAULT_LIMIT, report_hint)
     return _render(outline, width, has_colours=sys.stdout.isatty())
 

@@ -127,7 +127,7 @@ def describe_comparison(comparison: BaselineCheck) -> str:
     """Count the verdicts on an earlier scan's findings, and the new findings."""
     counts = Counter[str](outcome.verdict for outcome in comparison.outcomes)
     parts = [f"{counts[code]:,} {text}" for code, text in OUTCOMES.items() if code in counts]
-    new = len(comparison.new_findings) or "none"
+    new = len(comparison.new_findings) + len(comparison.new_incidents) or "none"
     parts.append(f"{new} new")
     start = format_minute(comparison.since.astimezone(UTC))
     return f"Findings since {start} UTC: {', '.join(parts)}"

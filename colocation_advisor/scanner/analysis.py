@@ -22,6 +22,9 @@ from featurestore.findings.plot_queries import MAX_PLOTS, build_plots
 from featurestore.findings.ranking import build_findings
 from featurestore.findings.records import Findings
 from featurestore.hourly_loss import HOURLY_LOSS
+from featurestore.incidents.loss import tabulate_loss
+from featurestore.incidents.occurrences import select_period
+from featurestore.incidents.pair_revision import revise_pairs
 from featurestore.loss.attribution import KnownCause, list_causes
 from featurestore.numeric.parallel_map import map_ordered
 from featurestore.registry.slices import read_range
@@ -143,20 +146,26 @@ def _analyze(history: ScanHistory, options: ScanOptions, start_task: StartTask) 
         namespace = workload.partition("/")[0]
         return history.workload in (None, workload) and (not options.namespaces or namespace in options.namespaces)
 
-    pairs = to_frame(analysis.pairs)
+    incidents = select_period(history.incidents, options.since) if options.since else history.incidents
+    pairs = to_frame(revise_pairs(analysis.pairs, history.incidents))
     workloads = to_frame(analysis.workload_assessments)
     loss = _measure_loss(history, slices, list_causes(pairs, workloads))
+    if incidents:
+        loss = loss_queries.count_once(pa.concat_tables([loss, tabulate_loss(incidents)]).unify_dictionaries())
     findings = build_findings(
         pairs,
         workloads,
         analysis.node_causes,
         loss,
         period,
+        incidents=incidents,
         knows_calls=bool(calls),
         is_reported=is_reported,
     )
     findings = add_coverage(findings, history, workloads[[is_reported(name) for name in workloads["workload"]]])
-    findings = msgspec.structs.replace(findings, notes=notes + findings.notes, breakdown=analysis.breakdown)
+    findings = msgspec.structs.replace(
+        findings, notes=notes + findings.notes, breakdown=analysis.breakdown, workload=history.workload or ""
+    )
     plots = build_plots(store, cluster, period, findings.findings[:MAX_PLOTS])
     reported_pairs = pairs.loc[[is_reported(name) for name in pairs["victim"]]]
     unreported = None

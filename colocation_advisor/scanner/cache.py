@@ -19,8 +19,11 @@ from duckdb import DuckDBPyConnection
 from filelock import FileLock
 
 from colocation_advisor.scanner.connection import ClusterView
-from featurestore.store import collected_windows, damaged_files, ingest, migrations
+from featurestore.incident_records import Incident
+from featurestore.incidents.occurrences import select_period
+from featurestore.store import collected_windows, damaged_files, incident_queries, ingest, migrations
 from featurestore.store.database import Store
+from jobs.history.incident_search import OVERLAP_S, IncidentSearch
 from jobs.history.window_collection import read_known_cluster
 from pipeline.collectors import workloads
 from pipeline.collectors.windows import survey as surveys
@@ -62,6 +65,9 @@ class CacheState(msgspec.Struct):
     nodes: tuple[str, ...] = ()
     day_start_s: int = 0
     series_counts: dict[int, int] = {}
+    #: The period that has been searched for incidents, and the notes of that search.
+    searched: tuple[float, float] = (0, 0)
+    search_notes: set[str] = set()
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,7 +126,7 @@ def _delete(path: Path) -> None:
 
 
 class Cache:
-    """The cached store of one server. Call `plan`, `confirm_guesses`, `fill` and `summarise` in this order."""
+    """The cached store of one server. Call `plan`, `confirm_guesses` and `fill` first, in this order."""
 
     def __init__(
         self,
@@ -236,6 +242,8 @@ class Cache:
         """Read the missing parts. An interrupted scan resumes after the last part that was stored."""
         state = self.state
         store = self.store
+        for grid, _ in grids:  # What is read now has to be searched again.
+            state.searched = (state.searched[0], min(state.searched[1], grid.start))
         if view.nodes is not None:
             self._ingest(view.nodes)
         known = store.read(lambda con: read_known_cluster(con, CLUSTER, to_datetime(state.since), view.objects))
@@ -264,6 +272,29 @@ class Cache:
             with_data = survey.until // state.window_s * state.window_s  # later samples may still be on their way
             state.until = max(state.until, int(min(grid.end, complete_until, with_data)))
             self._save_state()
+
+    def find_incidents(self, since: float, until: float, view: ClusterView) -> list[Incident]:
+        """Return the incidents of the period, and search only the time that no earlier scan has."""
+        state = self.state
+        store = self.store
+        start = since
+        if state.searched[0] <= since < state.searched[1] <= until:
+            start = until if state.searched[1] == until else max(state.searched[1] - OVERLAP_S, since)
+        else:
+            state.searched = (0, 0)
+            state.search_notes = set()
+            self._save_state()
+            store.write(lambda con: incident_queries.replace_incidents(con, CLUSTER, to_datetime(0), []))
+        if start < until:
+            known = store.read(lambda con: read_known_cluster(con, CLUSTER, to_datetime(start), view.objects))
+            survey = self._survey_period(start, until)
+            search = IncidentSearch(store, CLUSTER, self._source, survey, self._queries, known)
+            state.search_notes |= search.run(start, until)
+            state.searched = (since, min(until, self._now.timestamp() - _LATE_SAMPLES_S))
+            self._save_state()
+            store.write(lambda con: incident_queries.expire_incidents(con, CLUSTER, to_datetime(since)))
+        incidents = store.read(lambda con: incident_queries.read_incidents(con, CLUSTER, to_datetime(since)))
+        return select_period(incidents, to_datetime(since))
 
     def summarise(self) -> CacheSummary:
         """Summarise the stored windows."""

@@ -22,6 +22,7 @@ from colocation_advisor.scanner.cache import (
 from colocation_advisor.scanner.connection import ClusterView, connect_through_cluster, connect_to_url, read_cluster
 from colocation_advisor.scanner.notes import list_notes
 from colocation_advisor.scanner.options import ScanOptions, parse_headers, validate_options
+from featurestore.incident_records import Incident
 from featurestore.store import collected_windows
 from featurestore.store.database import Store
 from jobs.history.planning import ReadThrottling
@@ -61,6 +62,7 @@ class ScanHistory:
         latency_metrics: The latency metric of each workload that has one.
         candidates: For workloads without one, the busiest timers that they expose.
         day_start: The time of day at which the first scan's period began. A daily scan adds one whole day from there.
+        incidents: The incidents on the nodes that were read, in time order.
     """
 
     store: Store
@@ -77,6 +79,7 @@ class ScanHistory:
     latency_metrics: Mapping[str, str] = field(default_factory=dict)
     candidates: Mapping[str, list[str]] = field(default_factory=dict)
     day_start: timedelta = timedelta(0)
+    incidents: Sequence[Incident] = ()
 
 
 @contextmanager
@@ -140,8 +143,10 @@ def open_history(
                 f" {math.ceil(pod_days / _POD_DAYS_PER_MINUTE)} minutes; --days shortens it."
             )
         cache.fill(grids, view, progress)
+        incidents = cache.find_incidents(since, until, view)
+        notes += sorted(cache.state.search_notes - cache.state.notes)
         history = _describe(client, cache, queries, source, since, until, view, options.namespaces)
-        yield replace(history, workload=workload, notes=(*history.notes, *notes))
+        yield replace(history, workload=workload, incidents=incidents, notes=(*history.notes, *notes))
 
 
 def _locate(

@@ -48,6 +48,18 @@ groups:
         {{- with printf "max(colocation_aggressor_waiting_seconds%s)" $pair | query }} Waiting in the last day: {{ . | first | value | printf "%.0f" }} s.{{ end }}
         The linked page has the evidence and the fix.
       runbook_url: "http://localhost:8080/ui/workload?cluster={{ $labels.cluster | urlquery }}&name={{ $labels.aggressor | urlquery }}"
+  # It fires at once, and ends 30 minutes after the harm. A pod's own crashes and limits have no series.
+  - alert: ColocationIncident
+    expr: >-
+      time() - max by (cluster, node, resource, cause, aggressor, victim_namespace)
+      (last_over_time(colocation_incident_last_seen_timestamp_seconds[5m])) < 1800
+    labels:
+      severity: warning
+      namespace: "{{ $labels.victim_namespace }}"
+    annotations:
+      summary: "{{ $labels.cluster }}: an incident on {{ $labels.node }} hurt workloads in {{ $labels.victim_namespace }}"
+      description: 'Resource: {{ or $labels.resource "unknown" }}. Cause: {{ or $labels.aggressor $labels.cause }}. The linked page has the victims and the usage.'
+      runbook_url: "http://localhost:8080/ui/incidents?cluster={{ $labels.cluster | urlquery }}&search={{ $labels.node | urlquery }}"
 
 - name: colocation-alerts
   rules:

@@ -26,6 +26,23 @@ tests:
         description: "They take up to 20% longer next to it. Request time lost in the last day: 54 s. Waiting in the last day: 70 s. The linked page has the evidence and the fix."
         runbook_url: "http://localhost:8080/ui/workload?cluster=c1&name=ci%2Fjob%2Fa%26b"
   - {alertname: ColocationNoisyNeighbour, eval_time: 110m, exp_alerts: []}
+- name: an incident alerts with its first sample, once for two victims, and for 30 minutes
+  interval: 1m
+  input_series:
+  - series: 'colocation_incident_last_seen_timestamp_seconds{cluster="c1", node="n1", resource="memory", cause="neighbour", aggressor="ci/job/a", victim="shop/pod/a", victim_namespace="shop"}'
+    values: '_x6 60x60'
+  - series: 'colocation_incident_last_seen_timestamp_seconds{cluster="c1", node="n1", resource="memory", cause="neighbour", aggressor="ci/job/a", victim="shop/pod/b", victim_namespace="shop"}'
+    values: '_x6 60x60'
+  alert_rule_test:
+  - alertname: ColocationIncident
+    eval_time: 6m
+    exp_alerts:
+    - exp_labels: {severity: warning, cluster: c1, node: n1, resource: memory, cause: neighbour, aggressor: ci/job/a, victim_namespace: shop, namespace: shop}
+      exp_annotations:
+        summary: "c1: an incident on n1 hurt workloads in shop"
+        description: "Resource: memory. Cause: ci/job/a. The linked page has the victims and the usage."
+        runbook_url: "http://localhost:8080/ui/incidents?cluster=c1&search=n1"
+  - {alertname: ColocationIncident, eval_time: 31m, exp_alerts: []}
 - name: sources that went silent, and one that did not
   interval: 1m
   input_series:

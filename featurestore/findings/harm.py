@@ -49,7 +49,9 @@ def summarize_harm(loss: pa.Table) -> list[Harm]:
     totals = rows.groupby([subject, "hour"])[["requests", "latency_s", "pod_s"]].max().groupby(level=0).sum()
     totals = totals.where(totals > 0)
 
-    worst_first = rows.sort_values([*EVENTS, "request_s", "wait_s"], ascending=False)
+    worst_first = rows.sort_values(
+        ["kills", "evictions", "errors", "restarts", "request_s", "wait_s"], ascending=False
+    )
     harms = worst_first.groupby(subject)[[*SUBJECT, "resource"]].first()
     harms[_LOSSES] = rows.groupby(subject)[_LOSSES].sum(min_count=1)
     harms["last_seen"] = rows.groupby(subject)["last_seen"].max()

@@ -34,7 +34,7 @@ from featurestore.schemas import WINDOW_MIN_EFFECT
 from featurestore.verdicts import Signal
 from featurestore.windows.panel.panel import HEAVY_USAGE, is_plausible_latency
 from featurestore.windows.panel.signals import MIN_CPU_CORES
-from pipeline.formats import format_change
+from pipeline.formats import format_change, format_share
 from pipeline.objects.workloads import is_batch
 from pipeline.schemas import MAX_RATIO, WINDOWS
 
@@ -141,7 +141,10 @@ class History:
 def add_measurements(findings: Findings, windows: pa.Table) -> Findings:
     """Add CPU usage, latencies, nodes, and each finding's contention and reference."""
     aggressors = {finding.aggressor for finding in findings.findings}
+    blamed = [incident for incident in findings.incidents if incident.culprits]
+    aggressors.update(culprit.workload for incident in blamed for culprit in incident.culprits)
     involved = aggressors | {finding.subject.victim for finding in findings.all_causes}
+    involved.update(victim.workload for incident in blamed for victim in incident.victims)
     crowded = [each.node for each in findings.other_causes if isinstance(each, OvercommittedNode)]
     on_crowded_nodes = _select(windows, "node", crowded)["workload"].cast(pa.string())
     history = History(windows, involved.union(on_crowded_nodes.unique().to_pylist()))
@@ -435,6 +438,9 @@ def _diagnose(finding: NoisyNeighbour, rows: pd.DataFrame, aggressor: pd.DataFra
     nodes = sorted(exposed["node"].unique())
     if finding.resource in ("network", "disk"):
         evidence = f"it follows the aggressor's {finding.resource} usage"
+        io_waits = [_quantile(part, "io_pressure") for part in (exposed, _select_quiet(rows))]
+        if finding.resource == "disk" and io_waits[0] > io_waits[1]:
+            evidence += ", and waits for I/O {} of the time instead of {}".format(*map(format_share, io_waits))
         return Contention(kind=ContentionKind.OTHER, wait_share=0.0, evidence=evidence, nodes=nodes)
 
     # Each of these is NaN if it was not measured, and then no comparison with it holds.

@@ -20,6 +20,8 @@ from featurestore.findings.pair_plots import PairPlot
 from featurestore.findings.ranking import build_findings
 from featurestore.findings.records import Findings
 from featurestore.hourly_loss import DAY, HOURLY_LOSS, floor_hour
+from featurestore.incident_records import Incident
+from featurestore.incidents.occurrences import drop_repeated_plots, select_period
 from featurestore.schemas import describe_usable_share
 from featurestore.snapshot import Snapshot, iter_rows
 from featurestore.verdicts import Signal
@@ -53,7 +55,18 @@ def read_findings(
     period = period or find_recent_period(snapshot, cluster)
     if period is None:
         return findings
+    incidents = [each for each in read_incidents(snapshot, cluster, period.since) if each.start <= period.until]
+    findings = replace(findings, incidents=drop_repeated_plots(incidents))
     return add_harm(findings, read_loss(snapshot, cluster, period), period)
+
+
+def read_incidents(snapshot: Snapshot, cluster: str, since: datetime | None = None) -> list[Incident]:
+    """Return a cluster's incidents with their plots, in time order, optionally from a time on."""
+    rows = _select_cluster(snapshot, "incidents", cluster)
+    if since:
+        rows = rows.filter(pc.field("last_seen") >= since)
+    incidents = [msgspec.json.decode(document, type=Incident) for document in rows["document"].to_pylist()]
+    return select_period(incidents, since) if since else incidents
 
 
 def read_loss(snapshot: Snapshot, cluster: str, period: Period) -> pa.Table:
@@ -65,21 +78,24 @@ def read_loss(snapshot: Snapshot, cluster: str, period: Period) -> pa.Table:
 def find_recent_period(snapshot: Snapshot, cluster: str, length: timedelta = DAY) -> Period | None:
     """Return the end of a cluster's data, from a full hour on or from its start, or None if it has no data."""
     loss = snapshot["hourly_loss"].select(["cluster", "hour", "last_seen"]).filter(pc.field("cluster") == cluster)
-    last_harm = pc.max(loss["last_seen"]).as_py()
+    incidents = _select_cluster(snapshot, "incidents", cluster)
+    last_harm = max(filter(None, (pc.max(rows["last_seen"]).as_py() for rows in (loss, incidents))), default=None)
+    if last_harm and last_harm == pc.max(incidents["last_seen"]).as_py():
+        last_harm += timedelta(seconds=1)  # A period excludes its end, and a kill has no duration.
     end = find_data_end(snapshot, cluster) or last_harm
     if end is None:
         return None
     start = pc.min(_select_cluster(snapshot, "pairs", cluster)["period_start"]).as_py()
     first_hour = pc.min(loss["hour"]).as_py()
     if start is None or (first_hour and first_hour < floor_hour(start)):
-        start = first_hour
+        start = first_hour or end - length
     # An incident can be newer than the model.
     return Period(max(floor_hour(end - length), start), max(end, last_harm or end))
 
 
 def encode_plan(findings: Findings) -> str:
     """Return the document that `read_plan` reads."""
-    return msgspec.json.encode(replace(findings, neighbours=[], baseline=None)).decode()
+    return msgspec.json.encode(replace(findings, neighbours=[], incidents=[], baseline=None)).decode()
 
 
 def read_plan(snapshot: Snapshot, cluster: str) -> Findings | None:
@@ -120,8 +136,15 @@ def _build(snapshot: Snapshot, cluster: str, period: Period | None) -> Findings:
     knows_calls = bool(snapshot.learning.get(cluster, {}).get("windows", {}).get("calls"))
     loss = _select_cluster(snapshot, "hourly_loss", cluster) if period else HOURLY_LOSS.empty_table()
     pairs = _join_pair_details(tables)
+    incidents = read_incidents(snapshot, cluster) if period else []  # The plan looks further back than the period.
     return build_findings(
-        pairs, _list_workloads(tables), tables["node_causes"], loss, period, knows_calls=knows_calls
+        pairs,
+        _list_workloads(tables),
+        tables["node_causes"],
+        loss,
+        period,
+        incidents=incidents,
+        knows_calls=knows_calls,
     )
 
 

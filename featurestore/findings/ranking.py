@@ -4,7 +4,7 @@
 """
 
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any, Final
 
@@ -32,6 +32,8 @@ from featurestore.findings.records import (
     SlowReplica,
 )
 from featurestore.findings.tracking import track_findings
+from featurestore.incident_records import Incident, SharedResource
+from featurestore.incidents.occurrences import drop_repeated_plots, select_victims
 from featurestore.schemas import NODE_CAUSES, WINDOW_EXPLANATIONS
 from featurestore.verdicts import PairStatus, Reason, Signal, Verdict
 from pipeline.objects.workloads import is_batch
@@ -41,6 +43,8 @@ from pipeline.workload_names import WorkloadName
 #: Smaller slowdowns on other nodes are not mentioned.
 MIN_REMOTE_SLOWDOWN: Final = 0.05
 
+#: Incidents explain a slow node if they cover this share of its periods, which include the pauses between bursts.
+_INCIDENT_SHARE: Final = 0.2
 NO_CALLS_NOTE: Final = (
     "No service mesh metrics show which workloads call each other. A workload that waits for a busy callee on its"
     " node looks like that callee's victim, so check whether a victim calls its aggressor before you separate them."
@@ -69,6 +73,7 @@ def build_findings(
     loss: pa.Table,
     period: Period | None,
     *,
+    incidents: Sequence[Incident] = (),
     knows_calls: bool = False,
     is_reported: Callable[[str], bool] = lambda workload: True,
 ) -> Findings:
@@ -80,18 +85,24 @@ def build_findings(
         node_causes: Rows of `NODE_CAUSES`.
         loss: All known rows of `HOURLY_LOSS`.
         period: The period to report, which ends with the data, or None if there is no data.
+        incidents: The incidents of the period.
         knows_calls: Whether any calls between workloads are known.
         is_reported: Selects the workloads that are reported as victims.
     """
     names = {*workloads["workload"], *pairs["victim"].unique()}
     reported = list(filter(is_reported, names))
-    pairs = pairs[pairs["victim"].isin(reported)]
+    # A pair that only incidents have found is listed with its harm, and has no estimate to show.
+    pairs = pairs[pairs["victim"].isin(reported) & pairs["reason"].ne(Reason.REPEATED_INCIDENTS)]
     workloads = workloads[workloads["workload"].isin(reported)]
     skipped = workloads[~workloads["assessed"]]
     assessed_pairs = pairs[~pairs["victim"].isin(skipped["workload"])]
 
-    other_causes = list(_list_node_causes(node_causes, is_reported))
-    other_causes += _list_own_causes(workloads)
+    other_causes = [each for each in _list_node_causes(node_causes, is_reported) if not _is_incident(each, incidents)]
+    # The reads of a pod that has lost its cache look like load of its own.
+    starved = {name for incident in incidents for name in incident.excused}
+    other_causes += [
+        each for each in _list_own_causes(workloads) if not (isinstance(each, OwnLoad) and each.victim in starved)
+    ]
     other_causes += _list_shared_causes(pairs)
     notes = []
     if not knows_calls and _may_blame_callee(pairs):
@@ -102,6 +113,7 @@ def build_findings(
         assessed=len(workloads) - len(skipped),
         findings=[_describe_neighbour(row) for row in to_records(found)],
         other_causes=other_causes,
+        incidents=drop_repeated_plots(select_victims(incidents, is_reported)),
         neighbours=_group_neighbours(assessed_pairs),
         not_assessed=_list_not_assessed(skipped),
         notes=notes,
@@ -116,6 +128,22 @@ def build_findings(
     if period is None:
         return findings
     return replace(findings, tracked=track_findings(findings, loss, period.until))
+
+
+def _is_incident(finding: OtherCause, incidents: Sequence[Incident]) -> bool:
+    """Return whether a node only seemed slow because of shortages that the regression cannot see."""
+    if not isinstance(finding, SlowNode) or not finding.periods:
+        return False
+    shortages = [each for each in incidents if each.node == finding.node and not each.may_be_coincidence]
+    shortages = [
+        each for each in shortages if each.plot and (each.culprits or each.resource is not SharedResource.CPU)
+    ]
+    covered_s = 0.0
+    for start, end in finding.periods:
+        covered_s += sum(
+            max((min(end, each.last_seen) - max(start, each.start)).total_seconds(), 0) for each in shortages
+        )
+    return covered_s >= _INCIDENT_SHARE * sum((end - start).total_seconds() for start, end in finding.periods)
 
 
 def _order_of_pair(finding: NoisyNeighbour) -> tuple[object, ...]:
@@ -135,6 +163,8 @@ def shorten_names(findings: Findings) -> dict[str, str]:
             names.add(finding.related)
     for harm in findings.harms:
         names |= {harm.victim, harm.aggressor}
+    for incident in findings.incidents:
+        names |= incident.workloads
     for group in findings.neighbours:
         names |= {group.victim, *group.workloads}
     for account in filter(None, (findings.lost_time, findings.waiting)):

@@ -23,6 +23,7 @@ from featurestore.finding_records import (
     Receipt,
     Reference,
 )
+from featurestore.incident_records import Incident, IncidentConsumer, IncidentVictim
 from featurestore.schemas import WINDOW_MIN_EFFECT
 from featurestore.verdicts import PRESSURES, Reason, Signal, Verdict
 
@@ -143,6 +144,24 @@ class NoisyNeighbour(WorkloadFinding, frozen=True, kw_only=True, tag=Cause.NEIGH
         """Whether the aggressor adds slow requests but hardly changes the mean latency."""
         adds_slow_requests = (self.slow_request_increase or 0.0) > 0
         return adds_slow_requests and self.slowdown < WINDOW_MIN_EFFECT
+
+
+class IncidentPair(NoisyNeighbour, frozen=True, kw_only=True, tag=Cause.NEIGHBOUR.value):
+    """A culprit and a victim of incidents, in the form that the planner takes. It is in no output.
+
+    Attributes:
+        culprit: The aggressor's part in their worst incident.
+        injury: The victim's part in it.
+        node: Its node.
+        times: The end of each of their incidents, in order.
+        disruptions: The victim's kills, evictions and restarts in all of them, plus those incidents that had errors.
+    """
+
+    culprit: IncidentConsumer
+    injury: IncidentVictim
+    node: str
+    times: list[datetime]
+    disruptions: int
 
 
 class CpuLimit(WorkloadFinding, frozen=True, kw_only=True, tag=Cause.CPU_LIMIT.value):
@@ -339,6 +358,7 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
         lost_time: The request time that sharing nodes costs, if any is known.
         waiting: The waiting that it causes. This overlaps with `lost_time`, so the two must not be added.
         other_causes: Slowdowns that are no neighbour's fault: those of nodes by their cost, then the largest first.
+        incidents: Each occurrence of harm on one node in the period, in time order.
         cpu_usage: Usage, request and limit of the workloads that are involved in any of these.
         latencies: The latency of each service, with which ``scan --baseline`` compares.
         neighbours: The verdicts on all other pairs that shared a node.
@@ -346,6 +366,7 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
         latency_metrics: The metric that was used for each workload.
         notes: Missing data and limitations, in sentences.
         breakdown: The answer to ``scan --workload``.
+        workload: The workload that ``scan --workload`` names, or "".
         source: The Prometheus server that a scan read, without credentials.
         nodes: The nodes at the end of the period, if they are known.
         tracked: The state of each finding at the end of the data.
@@ -364,6 +385,7 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
     lost_time: Account | None = None
     waiting: Account | None = None
     other_causes: list[OtherCause] = []
+    incidents: list[Incident] = []
     cpu_usage: list[CpuUsage] = []
     latencies: dict[str, Latency] = {}
     neighbours: list[Neighbours] = []
@@ -371,6 +393,7 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
     latency_metrics: dict[str, str] = {}
     notes: list[str] = []
     breakdown: Breakdown | None = None
+    workload: str = ""
     source: str = ""
     nodes: list[str] = []
     tracked: list[TrackedFinding] = []

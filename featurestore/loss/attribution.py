@@ -19,7 +19,7 @@ from featurestore.arrow_conversion import to_records
 from featurestore.finding_records import Cause
 from featurestore.hourly_loss import HOURLY_LOSS, to_loss_table
 from featurestore.schemas import WINDOW_MIN_EFFECT
-from featurestore.verdicts import Signal, Verdict
+from featurestore.verdicts import Reason, Signal, Verdict
 from featurestore.windows.least_squares import divide
 from featurestore.windows.panel.quiet_times import VictimRows, expect_quiet, remove_noise
 from featurestore.windows.types import BUSY_ACTIVITY
@@ -170,7 +170,8 @@ def join_rows(parts: Iterable[pd.DataFrame], source: str) -> pa.Table:
 def list_causes(pairs: pd.DataFrame, workloads: pd.DataFrame) -> list[KnownCause]:
     """Return the causes in rows of `WINDOW_ESTIMATES` and `WORKLOAD_ASSESSMENTS`. Functions have no signal."""
     causes = []
-    for row in to_records(pairs[pairs["verdict"] == Verdict.FOUND]):
+    is_modelled = pairs["reason"] != Reason.REPEATED_INCIDENTS  # Incidents measure their own loss.
+    for row in to_records(pairs[pairs["verdict"].eq(Verdict.FOUND) & is_modelled]):
         signal = row["signal"] or ""
         if (row["slow_request_increase"] or 0.0) > 0 and row["slowdown"] < WINDOW_MIN_EFFECT:
             signal = Signal.SLOW_REQUESTS.value

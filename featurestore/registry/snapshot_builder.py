@@ -17,7 +17,7 @@ from featurestore.interference_classes import ClassReason, InterferenceClass
 from featurestore.registry.models import PUBLISHED_TABLES
 from featurestore.registry.snapshot_file import is_damaged, write_snapshot
 from featurestore.snapshot import TABLES, Snapshot
-from featurestore.store import damaged_files, loss_queries, queries, regions
+from featurestore.store import damaged_files, incident_queries, loss_queries, queries, regions
 from featurestore.store.database import Store
 from pipeline.errors import BadInput
 from pipeline.function_names import name_unidentified
@@ -153,6 +153,7 @@ def build_snapshot(con: DuckDBPyConnection, at: datetime) -> Snapshot:
         "workflows": queries.query_arrow(con, _WORKFLOWS),
         "workload_summaries": queries.query_arrow(con, _WORKLOAD_SUMMARIES),
         "hourly_loss": queries.query_arrow(con, loss_queries.PUBLISHED),
+        "incidents": incident_queries.read_published(con),
         "disks": queries.query_arrow(con, _DISKS),
         "drives": queries.query_arrow(con, _DRIVES, {"since": at - MAX_USAGE_AGE, "at": at}),
         "regions": regions.read_regions(con),

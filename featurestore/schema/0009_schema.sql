@@ -343,3 +343,12 @@ CREATE TABLE trial_scores (          -- one row per pod of a hold-out, or per pe
     nodes DOUBLE,                                                    -- periods only: mean number of nodes in use
     stopped_early BOOLEAN            -- pods only: latency ended well before the follow-up, without a completion
 );
+
+-- `document` is a featurestore.incident_records.Incident as JSON.
+CREATE TABLE incidents (
+    cluster VARCHAR NOT NULL, id VARCHAR NOT NULL, start TIMESTAMPTZ NOT NULL, last_seen TIMESTAMPTZ NOT NULL,
+    cause VARCHAR NOT NULL, worst_harm VARCHAR NOT NULL, document VARCHAR NOT NULL
+);
+
+-- The time up to which the scheduled collection has searched Prometheus for incidents.
+CREATE TABLE incident_searches (cluster VARCHAR PRIMARY KEY, until TIMESTAMPTZ NOT NULL);

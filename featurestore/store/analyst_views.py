@@ -27,6 +27,13 @@ VIEWS: Final[Mapping[str, str]] = {
             request_s, wait_s, errors, kills, evictions, restarts
         FROM ({COUNTED_ONCE})
     """,
+    "incidents": """
+        SELECT cluster, id, document ->> 'node' AS node, document ->> 'resource' AS resource, start,
+            (document ->> 'end')::TIMESTAMPTZ AS "end", cause, document ->> 'reason' AS reason,
+            document ->> '$.culprits[*].workload' AS culprits, document ->> '$.suspects[*].workload' AS suspects,
+            document ->> '$.victims[*].workload' AS victims, worst_harm, document
+        FROM incidents ORDER BY cluster, start, id
+    """,
     "pairs": f"""
         SELECT cluster, victim, aggressor, verdict, reason, slowdown, low, high, probability,
             coalesce(pairs.signal, 'activations') AS signal, added_wait, period_start, period_end

@@ -16,13 +16,15 @@ import pyarrow.compute as pc
 from duckdb import DuckDBPyConnection
 
 from featurestore.arrow_conversion import from_frame, to_frame
+from featurestore.hourly_loss import RETENTION
+from featurestore.incidents.pair_revision import revise_pairs
 from featurestore.microseconds import from_micros, to_micros
 from featurestore.profiles.workload_profiles import build_workload_profiles
 from featurestore.registry import models
 from featurestore.registry.models import Model
 from featurestore.registry.slices import compute_fingerprint, digest_code, list_slices, write_lock
 from featurestore.schemas import DETAIL_TABLES, WINDOW_PAIRS
-from featurestore.store import queries, window_queries
+from featurestore.store import incident_queries, queries, window_queries
 from featurestore.store.database import Store
 from featurestore.training import window_slices
 from featurestore.training.config import TrainingConfig
@@ -78,7 +80,10 @@ def train_windows(
         return WindowResult({}, {}, "the windows have expired" if before else "")
     plan = store.read(lambda con: window_slices.plan_slices(con, cluster, now))
     calls = store.read(lambda con: queries.read_workload_calls(con, cluster))
-    inputs = compute_fingerprint((plan.wanted, digest_code(), period, calls))
+    # A culprit is remembered after the training period, like a finding.
+    incidents = store.read(lambda con: incident_queries.read_incidents(con, cluster, period.until - RETENTION))
+    incidents = [incident for incident in incidents if incident.culprits or incident.last_seen >= period.since]
+    inputs = compute_fingerprint((plan.wanted, digest_code(), period, calls, len(incidents)))
     if before and before["inputs"] == inputs and not full:
         return store.read(lambda con: read_previous_result(con, previous))
     plan = replace(plan, to_fit=plan.wanted) if full else plan
@@ -90,7 +95,8 @@ def train_windows(
         earlier = window_slices.load_memory(store, cluster, parts[: -len(recent)], plan)
         slices = [each for each in window_slices.load_slices(store, cluster, recent) if len(each.workloads)]
     analysis = pool_slices(slices, calls, earlier=earlier)
-    pairs = to_frame(analysis.pairs).assign(period_start=period.since, period_end=period.until, node_type="")
+    pairs = to_frame(revise_pairs(analysis.pairs, incidents))
+    pairs = pairs.assign(period_start=period.since, period_end=period.until, node_type="")
     is_past = pairs["last_met"] < period.since
     pairs.loc[is_past, "period_start"] = from_micros(parts[0].since)
     pairs.loc[is_past, "period_end"] = pairs["last_met"]

@@ -25,6 +25,7 @@ from featurestore.store.control_store import ControlStore
 from featurestore.store.database import Store, staging_connection
 from featurestore.store.ingest import IMPORT_SOURCE, ingest
 from jobs.config import Settings, client_factories
+from jobs.history.incident_search import search_import
 from jobs.trial.trial_store import delete_cluster_trials
 from pipeline.collectors import nodes
 from pipeline.collectors.kubernetes_helpers import rows_to_table
@@ -126,6 +127,8 @@ def import_files(
             imported_pods.add_node_types(con, cluster, parsed.node_types, at)
 
     store.write(complete_pods)
+    for batch in parsed.batches:
+        search_import(store, cluster, batch)
     progress(steps, steps)
     parse_rejections = tuple(rejection for batch in parsed.batches for rejection in batch.rejected)
     store_rejections = tuple(

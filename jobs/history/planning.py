@@ -18,7 +18,7 @@ from duckdb import DuckDBPyConnection
 from msgspec.structs import replace
 
 from featurestore.arrow_conversion import to_frame
-from featurestore.findings import published
+from featurestore.findings import incident_pairs, published
 from featurestore.findings.baseline_check import compare_scans
 from featurestore.findings.measurements import add_measurements
 from featurestore.findings.records import CpuLimit, Findings
@@ -104,7 +104,12 @@ def _plan_services(
 ) -> Findings:
     if windows.num_rows:
         findings = add_measurements(findings, windows)
-    if not findings.all_causes and not baseline:
+    finished = incident_pairs.list_finished_jobs(findings, windows)
+    if finished:
+        note = f"The plan omits {', '.join(finished)}, because a Job that ran once and has finished needs no action."
+        findings = replace(findings, notes=[note, *findings.notes])
+    pairs = incident_pairs.list_planned_pairs(findings, finished)
+    if not pairs and not findings.other_causes and not baseline:
         return findings
     cluster = None
     notes = []
@@ -120,8 +125,12 @@ def _plan_services(
         cluster = Cluster.load(dataclasses.replace(state, throttling=by_container))
     if baseline:
         checks = [cluster.is_kept_apart] if cluster else []
-        findings = replace(findings, baseline=compare_scans(baseline, findings, windows, *checks))
-    findings = add_plan(findings, cluster, unreported)
+        check = compare_scans(baseline, findings, windows, *checks)
+        findings = replace(findings, baseline=incident_pairs.compare_incidents(check, baseline, findings, windows))
+    has_memory_incident = any(pair.resource == "memory" for pair in pairs)
+    peaks = incident_pairs.measure_peaks(windows, "memory_bytes") if has_memory_incident else {}
+    planned = add_plan(replace(findings, findings=pairs), cluster, unreported, peaks)
+    findings = replace(planned, findings=findings.findings)
     if not findings.plan:
         return findings
     return replace(findings, notes=notes + findings.notes)
@@ -185,7 +194,8 @@ def plan_model(
     functions = published.list_functions(snapshot, cluster)
     windows = WINDOWS.empty_table()
     has_service_pairs = any(finding.victim not in functions for finding in findings.findings)
-    if findings.other_causes or findings.waiting or has_service_pairs:
+    has_culprits = any(incident.culprits for incident in findings.incidents)
+    if findings.other_causes or findings.waiting or has_service_pairs or has_culprits:
         windows = _read_model_windows(store, cluster)
     mode = _find_function_mode(snapshot, cluster, policy) if policy.is_served else None
     read_state = partial(_read_state, api)

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -12,10 +12,13 @@ import pyarrow as pa
 import structlog
 from duckdb import DuckDBPyConnection
 
-from featurestore.store import collected_windows, gaps, ingest, queries
+from featurestore.incident_records import IncidentCause
+from featurestore.registry.snapshot_builder import publish_snapshot
+from featurestore.store import collected_windows, gaps, incident_queries, ingest, queries
 from featurestore.store.database import Store
 from jobs.config import ClusterSettings, PrometheusSettings, Settings
 from jobs.config.client_factories import connect_kubernetes, connect_prometheus, expects_usage_of_all_pods
+from jobs.history.incident_search import IncidentSearch
 from jobs.history.sources import Collector, Source, read_functions
 from pipeline.collectors import missing_usage, workloads
 from pipeline.collectors.kubernetes_helpers import rows_to_table
@@ -26,6 +29,7 @@ from pipeline.collectors.windows.survey import (
     CPU_METRICS,
     WINDOW_LENGTHS_S,
     QueryOptions,
+    Survey,
     choose_window_length,
     select_pod_cpu,
     survey_server,
@@ -118,7 +122,9 @@ def _open_collector(
         except ColocationError as error:  # the Kubernetes sources report the failure
             _log.debug("owners come from earlier collections", cluster=cluster.name, error=str(error))
     with closing(connect_prometheus(prometheus)) as source:
-        yield _ScheduledCollector(settings, cluster.name, prometheus, store, source, objects, functions)
+        collector = _ScheduledCollector(settings, cluster.name, prometheus, store, source, objects, functions)
+        yield collector
+        collector.update_incidents()  # The windows are stored by now.
 
 
 class _ScheduledCollector:
@@ -142,6 +148,7 @@ class _ScheduledCollector:
         self._objects = objects
         self._functions = functions
         self._options = build_query_options(prometheus)
+        self._surveys: dict[datetime, Survey] = {}
 
     def __call__(self, window: Period, _spool: Path) -> Batch:
         store = self._store
@@ -198,9 +205,35 @@ class _ScheduledCollector:
             for name in sorted(unmatched)
         )
         rows = pa.concat_tables(tables)
+        self._surveys[window.until] = survey
         return Batch(
             "windows", rows, rejected=rejected, watermark=window.until, gaps=self._find_gaps(rows, grid, window)
         )
+
+    def update_incidents(self) -> None:
+        """Search the time since the last search. Publish recent incidents at once, because they raise an alert."""
+        if not self._surveys:
+            return
+        store = self._store
+        cluster = self._cluster
+        schedule = self._settings.schedule
+        now = max(self._surveys)
+        until = now - SCRAPE_DELAY
+        since = until - schedule.backfill
+        if searched := store.read(lambda con: incident_queries.read_searched_until(con, cluster)):
+            if until < searched <= datetime.now(UTC):
+                return  # Only an earlier gap was collected.
+            since = max(since, min(searched, until) - schedule.overlap)
+        known = store.read(lambda con: read_known_cluster(con, cluster, since, self._objects))
+        known = replace(known, functions=self._functions)
+        survey = replace(self._surveys[now], since=since.timestamp())
+        search = IncidentSearch(store, cluster, self._source, survey, self._options, known)
+        for note in sorted(search.run(since.timestamp(), until.timestamp())):
+            _log.info("limitation of the incidents", cluster=cluster, note=note)
+        store.write(lambda con: incident_queries.write_searched_until(con, cluster, until))
+        recent = store.read(lambda con: incident_queries.read_incidents(con, cluster, since))
+        if any(incident.cause is not IncidentCause.OWN for incident in recent):
+            publish_snapshot(store, self._settings.store.snapshot, now)
 
     def _find_missing_usage(self, samples: pa.Table, period: Period) -> missing_usage.MissingUsage | None:
         """Compare the CPU samples with the pods that the store knows to have been running."""

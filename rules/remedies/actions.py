@@ -10,7 +10,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from featurestore.finding_records import Action, ActionKind, ContentionKind
-from featurestore.findings.records import FindingState, NoisyNeighbour
+from featurestore.findings.records import FindingState, IncidentPair, NoisyNeighbour
 from featurestore.verdicts import Signal
 from pipeline.formats import format_change, format_cores
 from rules.remedies.autoscalers import count_max_replicas
@@ -32,6 +32,13 @@ _REASONS: Final = {
     ContentionKind.OTHER: "{victim} does not mainly wait for a CPU, so requests would not help: {evidence}.",
     ContentionKind.UNKNOWN: "The data cannot tell whether {victim} waits for a CPU: {evidence}.",
 }
+#: What the plan leaves to others after an incident, by resource.
+_OTHER_CHOICES: Final = {
+    "memory": "A memory limit on {} would protect all its neighbours, but kill it at that size. Its owner decides.",
+    "disk_space": "A storage limit on {} would evict it instead, and delete its emptyDir. Its owner decides.",
+    "conntrack": "All its neighbours gain if {} reuses connections, or kube-proxy's conntrack.maxPerCore is raised.",
+    "disk": "Kubernetes cannot limit I/O. A volume on another device for {} would help too.",
+}
 _WORKLOAD_NAME: Final = re.compile(r"[\w.-]+/[\w.-]+/[\w.-]*\w")
 #: A sizing tool's request for an aggressor earns a warning if it adds this share to the victim's wait.
 _HARMFUL_WAIT: Final = 0.5
@@ -46,15 +53,17 @@ def build_action(state: PlanState, option: Option, rank: int) -> Action:
     share = None
     gain_s = None
     wait_gain_s = None
-    if option.is_predicted:
+    incidents = [each for each in neighbours if isinstance(each, IncidentPair)]
+    if option.is_predicted and not incidents:  # How often an incident would recur is unknown.
         share = option.sum_gain(resolved) / sum(map(importance, resolved))
         gain_s = sum(option.shares[each.subject] * lost_seconds(each) for each in resolved)
         wait_gain_s = sum(option.shares[each.subject] * (each.wait_s_per_day or 0.0) for each in neighbours)
     reason = option.reason
     notes = [*_warn_of_stalls(state, draft), *draft.notes]
     if neighbours:
-        reason = _explain(neighbours)
+        reason = option.reason or _explain(neighbours)
         notes += _list_warnings(state, option, neighbours)
+    notes += [_OTHER_CHOICES[each.resource].format(each.aggressor) for each in incidents if each.resource != "cpu"]
     costs = [*_list_reservation_costs(draft), option.cost]
     changes = [replace(change, summary=shorten(change.summary)) for change in draft.changes]
     return Action(
@@ -63,7 +72,7 @@ def build_action(state: PlanState, option: Option, rank: int) -> Action:
         title=shorten(option.title),
         reason=shorten(reason),
         victims=list_victims(resolved),
-        findings=[each.rank for each in neighbours],
+        findings=[each.rank for each in neighbours if each.rank],
         gain_s_per_day=gain_s or None,
         wait_gain_s_per_day=wait_gain_s or None,
         gain_share=share,
@@ -83,6 +92,8 @@ def _shorten_names(state: PlanState, text: str) -> str:
 
 def _explain(findings: Sequence[NoisyNeighbour]) -> str:
     worst = findings[0]
+    if isinstance(worst, IncidentPair) and worst.contention:
+        return f"{worst.contention.evidence}."
     if contention := worst.contention:
         return _REASONS[contention.kind].format(victim=worst.victim, evidence=contention.evidence)
     return f"{worst.aggressor} slows down {join_names(list_victims(findings))}."

@@ -46,6 +46,14 @@ def read_threshold(metric: Json, spec: Json) -> float | None:
     return max(sum(requests) * percent / 100, 0.001)
 
 
+def scales_by_utilization(autoscaler: Json, resource: str) -> bool:
+    """Return whether a HorizontalPodAutoscaler has a target that is relative to the request for a resource."""
+    sources = (read_mapping(metric, _find_source_key(metric)) for metric in autoscaler["spec"].get("metrics") or ())
+    return any(
+        each.get("name") == resource and "averageUtilization" in read_mapping(each, "target") for each in sources
+    )
+
+
 def find_moved_thresholds(autoscaler: Json, old_spec: Json, new_spec: Json) -> dict[int, float]:
     """Return the old value of each threshold that a new spec would change, by the position of its metric."""
     moved = {}
@@ -67,13 +75,13 @@ def pin_thresholds(autoscaler: Json, thresholds: Mapping[int, float]) -> Json:
     return {"spec": {"metrics": metrics}}
 
 
-def find_vertical(cluster: Cluster, workload: str, container: str) -> Json | None:
-    """Return the VerticalPodAutoscaler that sets a container's CPU request in new pods, if there is one."""
+def find_vertical(cluster: Cluster, workload: str, container: str, resource: str = "cpu") -> Json | None:
+    """Return the VerticalPodAutoscaler that sets a container's request in new pods, if there is one."""
     for autoscaler in _list_by_target(cluster, workload, VERTICAL, "targetRef"):
         update_mode = read_mapping(autoscaler, "spec", "updatePolicy").get("updateMode")
         policy = read_container_policy(autoscaler, container)
         is_off = "Off" in (update_mode, policy.get("mode"))
-        if not is_off and "cpu" in policy.get("controlledResources", ["cpu"]):
+        if not is_off and resource in policy.get("controlledResources", ["cpu", "memory"]):
             return autoscaler
     return None
 

@@ -116,7 +116,7 @@ def _build_patches(kind: str, manifest: Json, patch: Json) -> tuple[Json | list[
 
 
 def _shortest_command(cluster: Cluster, target: str, patch: Json | list[Json]) -> str:
-    """Prefer ``kubectl set resources``, which is easier to read, if the patch only sets the CPU of one container."""
+    """Prefer ``kubectl set resources``, which is easier to read, if the patch sets one resource of one container."""
     general = patch_command(cluster, target, patch)
     if isinstance(patch, list) or read_mapping(patch, "spec", "template", "metadata"):
         return general
@@ -126,8 +126,9 @@ def _shortest_command(cluster: Cluster, target: str, patch: Json | list[Json]) -
     [container] = spec["containers"]
     options = ["-c", container["name"]]
     for field, quantities in container["resources"].items():
-        if quantities["cpu"] in (None, "0"):
+        [(resource, quantity)] = quantities.items()
+        if quantity in (None, "0"):
             return general
-        options.append(f"--{field}=cpu={quantities['cpu']}")
+        options.append(f"--{field}={resource}={quantity}")
     namespace, kind, name = WorkloadName.parse(target)
     return kubectl(cluster, "-n", namespace, "set", "resources", f"{kind}/{name}", *options)

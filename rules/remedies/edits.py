@@ -29,8 +29,11 @@ from rules.remedies.pod_cpu import (
     build_cpu_patch,
     list_containers,
     may_have_exclusive_cores,
+    read_amounts,
     read_settings,
+    read_total,
 )
+from rules.remedies.reservations import ContainerRequest, format_quantity
 from rules.remedies.rollout import PREFERRED, restart
 from rules.remedies.safety import check_safety
 from rules.remedies.state import Blocked, Draft, PlanState, describe_step, join_names
@@ -89,6 +92,26 @@ def set_cpu(draft: Draft, workload: str, settings: Mapping[str, Amounts]) -> Dra
     """Change requests and limits, which are given by container name or `WHOLE_POD`."""
     transition = Transition(draft.state, workload, cpu=settings)
     return _add(draft, transition, _describe_cpu(transition))
+
+
+def reserve_bytes(draft: Draft, workload: str, resource: str, amount: float) -> Draft:
+    """Raise a pod's request for memory or storage, by adding the difference to its own largest container."""
+    state = draft.state
+    spec = state.next_pod(workload)["spec"]
+    template = state.cluster.template(workload) or state.next_pod(workload)
+    own_names = {container["name"] for container in template["spec"]["containers"]}
+    amounts = {each["name"]: read_amounts(each, resource) for each in spec["containers"] if each["name"] in own_names}
+    name = max(amounts, key=lambda name: amounts[name].request)
+    old, limit = amounts[name]
+    new = old + amount - read_total(spec, resource).request
+    if spec.get("resources") or 0 < limit < new:
+        raise Blocked(
+            f"the limits or pod-level resources of {workload} leave no room for a higher {resource} request"
+        )
+    summary = f"{resource} request {format_quantity(amount)} for the whole pod"
+    if state.cluster.has_manifest(workload):
+        summary = f"{resource} request {format_quantity(old)} → {format_quantity(new)} for the container {name}"
+    return _add(draft, Transition(state, workload, request=ContainerRequest(name, resource, new)), summary)
 
 
 def set_placement(draft: Draft, workload: str, placement: Json, avoid: Collection[str], summary: str) -> Draft:
@@ -207,6 +230,8 @@ def _patch_template(step: Draft, transition: Transition, summary: str) -> Draft:
     own = {name: cpu for name, cpu in transition.cpu.items() if name not in injected}
     template_patch = build_cpu_patch(transition.old_spec, own)
     template_patch["spec"] |= transition.placement
+    if transition.request:
+        template_patch["spec"] |= transition.request.to_patch()
     for name, container in injected.items():
         # The JSON patch for the containers of a Rollout cannot also carry annotations.
         if name not in _INJECTOR_ANNOTATIONS or (own and kind_of(workload) == "Rollout"):

@@ -33,6 +33,7 @@ from rules.remedies.options import (
     move_victims,
     raise_limit,
     raise_request,
+    reserve,
 )
 from rules.remedies.pod_cpu import read_total
 from rules.remedies.remedied import is_remedied
@@ -55,9 +56,11 @@ class Remedy(NamedTuple):
 
 REMEDIES: Final[Mapping[Cause, Sequence[Remedy]]] = {
     Cause.NEIGHBOUR: (
+        Remedy(reserve.propose, "Memory not requested", 1.0),
         Remedy(move_victims.propose, "Victim not moved", 0.9),
         Remedy(move_aggressor.propose, "Aggressor not moved", 0.9),
         Remedy(raise_request.propose, "Request not raised", 0.8),
+        Remedy(reserve.propose_storage, "Storage not requested", 0.8),
         Remedy(honest_requests.propose, "Requests not set to the usage", 0.7),
         Remedy(lower_request.propose, "Request not lowered", 0.5),
         Remedy(dedicate_nodes.propose, "No nodes of its own", 0.2),
@@ -81,12 +84,18 @@ _ADVICE_ONLY: Final = 1e-3
 _MANIFEST_ERRORS: Final = (BadInput, ArithmeticError, ValueError, LookupError, TypeError)
 
 
-def add_plan(findings: Findings, cluster: Cluster | None = None, unreported: Findings | None = None) -> Findings:
+def add_plan(
+    findings: Findings,
+    cluster: Cluster | None = None,
+    unreported: Findings | None = None,
+    memory_peaks: Mapping[str, float] | None = None,
+) -> Findings:
     """Add the plan to the findings. Without the `cluster`, nothing can be checked, so the plan has no commands.
 
     The `unreported` findings, which a filter has left out, get no action. Their victims are still protected.
+    See `PlanState` for `memory_peaks`.
     """
-    state = build_state(findings, cluster)
+    state = build_state(findings, cluster, memory_peaks)
     if unreported:
         state = replace(state, findings=_merge(findings, unreported))
     usage = [_with_current_settings(state, each) for each in findings.cpu_usage]
@@ -105,11 +114,13 @@ def add_plan(findings: Findings, cluster: Cluster | None = None, unreported: Fin
     return structs.replace(findings, plan=plan, cpu_usage=usage, notes=notes + findings.notes)
 
 
-def build_state(findings: Findings, cluster: Cluster | None) -> PlanState:
+def build_state(
+    findings: Findings, cluster: Cluster | None, memory_peaks: Mapping[str, float] | None = None
+) -> PlanState:
     """Return the state before the first action."""
     cluster = cluster or Cluster.load(ClusterState())
     usage = {each.workload: each for each in findings.cpu_usage}
-    state = PlanState(findings, cluster, usage, shorten_names(findings))
+    state = PlanState(findings, cluster, usage, shorten_names(findings), memory_peaks=memory_peaks or {})
     unresolved = []
     for finding in findings.all_causes:
         with suppress(*_MANIFEST_ERRORS):

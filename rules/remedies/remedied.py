@@ -3,10 +3,19 @@
 from typing import Final
 
 from featurestore.finding_records import FindingOutcome, FixVerdict
-from featurestore.findings.records import CpuLimit, Finding, NoisyNeighbour, SlowNode, SlowReplica, Subject
+from featurestore.findings.records import (
+    CpuLimit,
+    Finding,
+    IncidentPair,
+    NoisyNeighbour,
+    SlowNode,
+    SlowReplica,
+    Subject,
+)
 from pipeline.objects.workloads import is_batch
 from rules.remedies.cpu_weights import Demand, build_model
 from rules.remedies.options.raise_limit import MIN_RISE, find_throttling_limits, read_throttling
+from rules.remedies.options.reserve import is_reserved
 from rules.remedies.pod_cpu import WHOLE_POD, read_settings, read_total
 from rules.remedies.rollout import restart
 from rules.remedies.state import PlanState
@@ -29,6 +38,8 @@ def is_remedied(state: PlanState, finding: Finding) -> bool:
         return _has_higher_limit(state, finding)
     if not isinstance(finding, NoisyNeighbour):
         return False
+    if isinstance(finding, IncidentPair) and is_reserved(state, finding):
+        return True
     # A measurement overrules the model of the weights.
     if _find_verdict(state, subject) is not FixVerdict.STILL_THERE and _has_better_weights(state, finding):
         return True

@@ -36,10 +36,12 @@ from rules.remedies.pod_cpu import (
     classify_qos,
     may_have_exclusive_cores,
     read_amount,
+    read_amounts,
     read_settings,
     read_total,
     reads_own_request,
 )
+from rules.remedies.reservations import list_overfull_nodes
 from rules.remedies.rollout import find_tie_to_node, restart, roll_out, stalls_rollout
 from rules.remedies.state import Blocked, is_cpu_wait
 from rules.remedies.transition import Transition
@@ -130,6 +132,10 @@ def policies_are_readable(change: Transition) -> None:
     needed = set()
     if change.cpu:
         needed |= {"limitranges", "resourcequotas"}
+    if change.request:
+        needed |= {"limitranges", "resourcequotas", autoscalers.HORIZONTAL}
+        if autoscalers.has_vertical_updates(change.cluster, change.workload):
+            needed.add(autoscalers.VERTICAL)
     if change.added_cores:
         needed.add(autoscalers.HORIZONTAL)
     if change.unavailable_pods:
@@ -208,6 +214,18 @@ def vertical_autoscaler_agrees(change: Transition) -> None:
         raise Blocked(f"{problem}, but would not raise its limit")
 
 
+def autoscalers_ignore_request(change: Transition) -> None:
+    """A request for memory or storage changes only if no autoscaler sets it or scales by it."""
+    if change.request is None:
+        return
+    container, resource, _ = change.request
+    if autoscalers.find_vertical(change.cluster, change.workload, container, resource):
+        raise Blocked(f"a VerticalPodAutoscaler sets the {resource} of {change.workload}; raise its minAllowed")
+    for autoscaler in autoscalers.list_horizontal(change.cluster, change.workload):
+        if autoscalers.scales_by_utilization(autoscaler, resource):
+            raise Blocked(f"{change.workload} scales relative to its {resource} request")
+
+
 def one_replica_keeps_running(change: Transition) -> None:
     """No workload loses all its pods at once. Unlike a rollout, an eviction does not wait for others to be ready."""
     pods = change.cluster.pods_of(change.workload)
@@ -245,16 +263,20 @@ def eviction_loses_nothing(change: Transition) -> None:
 
 def limit_ranges_allow(change: Transition) -> None:
     """The API server must accept the new values."""
-    if not change.cpu:
+    if not change.cpu and not change.request:
         return
+    resource = change.resource
     containers = [cpu for name, cpu in change.cpu.items() if name != WHOLE_POD]
-    values = {"Container": containers, "Pod": [read_total(change.new_spec)]}
+    if change.request:
+        changed = [each for each in change.new_spec["containers"] if each["name"] == change.request.container]
+        containers = [read_amounts(container, resource) for container in changed]
+    values = {"Container": containers, "Pod": [read_total(change.new_spec, resource)]}
     for name, bounds in _list_limit_ranges(change):
-        lowest = read_amount(bounds.get("min"))
-        highest = read_amount(bounds.get("max")) or math.inf
-        ratio = read_amount(bounds.get("maxLimitRequestRatio")) or math.inf
+        lowest = read_amount(bounds.get("min"), resource)
+        highest = read_amount(bounds.get("max"), resource) or math.inf
+        ratio = read_amount(bounds.get("maxLimitRequestRatio"), resource) or math.inf
         for request, limit in values.get(bounds["type"], ()):
-            limit = limit or read_amount(bounds.get("default")) or request
+            limit = limit or read_amount(bounds.get("default"), resource) or request
             if not lowest <= request <= limit <= highest or limit > ratio * request:
                 raise Blocked(f"the LimitRange {name} forbids the new value for {change.workload}")
 
@@ -262,18 +284,19 @@ def limit_ranges_allow(change: Transition) -> None:
 def quotas_allow(change: Transition) -> None:
     """The quota must cover the rollout, and an autoscaler's maximum if it does so today."""
     cluster = change.cluster
-    old = read_total(change.old_spec)
-    new = read_total(change.new_spec)
+    resource = change.resource
+    old = read_total(change.old_spec, resource)
+    new = read_total(change.new_spec, resource)
     for quota in cluster.list_policies("resourcequotas", change.workload):
         # The quota's own status would miss the earlier changes of the plan.
         pods = _list_namespace_pods(change)
-        requested = sum(pod.requests.get("cpu", 0.0) for pod in pods)
-        limited = sum(pod.limits.get("cpu", 0.0) for pod in pods)
+        requested = sum(pod.requests.get(resource, 0.0) for pod in pods)
+        limited = sum(pod.limits.get(resource, 0.0) for pod in pods)
         hard = read_mapping(quota, "spec", "hard")
         for key, used, before, after in (
-            ("cpu", requested, old.request, new.request),
-            ("requests.cpu", requested, old.request, new.request),
-            ("limits.cpu", limited, old.limit, new.limit),
+            (resource, requested, old.request, new.request),
+            (f"requests.{resource}", requested, old.request, new.request),
+            (f"limits.{resource}", limited, old.limit, new.limit),
         ):
             if key in hard and not _fits_quota(change, read_amount(hard, key) - used, before, after):
                 name = quota["metadata"]["name"]
@@ -357,6 +380,17 @@ def no_node_gets_overfull(change: Transition) -> None:
             raise Blocked(f"the new nodes of {change.workload} would have too little CPU for its usage")
 
 
+def no_node_runs_out_of_memory(change: Transition) -> None:
+    """After a shortage of memory, pods are not sent to a further node that cannot hold the peaks of all its pods."""
+    peaks = change.state.memory_peaks
+    if not peaks:
+        return
+    today = list_overfull_nodes(change.cluster, change.workload, peaks)
+    for result in change.results:
+        for node in sorted(list_overfull_nodes(result, change.workload, peaks) - today):
+            raise Blocked(f"{change.workload} could move to {node}, which has too little memory for it")
+
+
 def room_remains_to_scale_out(change: Transition) -> None:
     """If the nodes can hold an autoscaler's maximum today, they still can, for the workload and for its rivals."""
     if change.added_cores <= 0:
@@ -405,6 +439,7 @@ SAFETY_RULES: Sequence[Callable[[Transition], None]] = (
     exclusive_cores_stay,
     scaling_threshold_stays,
     vertical_autoscaler_agrees,
+    autoscalers_ignore_request,
     disruption_budgets_hold,
     one_replica_keeps_running,
     eviction_loses_nothing,
@@ -417,6 +452,7 @@ SAFETY_RULES: Sequence[Callable[[Transition], None]] = (
     replicas_stay_spread,
     aggressor_gains_no_cpu,
     no_node_gets_overfull,
+    no_node_runs_out_of_memory,
     room_remains_to_scale_out,
     room_remains_to_roll_out,
     room_remains_for_runs,

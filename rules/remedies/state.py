@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from featurestore.finding_records import ActionKind, Change, ContentionKind, CpuUsage
-from featurestore.findings.records import Finding, Findings, NoisyNeighbour, Subject
+from featurestore.findings.records import Finding, Findings, IncidentPair, NoisyNeighbour, Subject
 from featurestore.verdicts import Signal
 from pipeline.formats import format_cores
 from pipeline.objects.workloads import is_batch
@@ -16,6 +16,8 @@ from rules.remedies.rollout import count_replicas
 
 #: An option resolves a finding if it removes this share of its slowdown.
 MIN_SHARE: Final = 0.2
+#: Puts kills and errors before any loss of time, even if they only get advice.
+_DISRUPTION_S: Final = 1e12
 _MAX_NAMES: Final = 3
 
 
@@ -33,6 +35,7 @@ class PlanState:
         usage: The measured CPU usage of the workloads in the findings.
         short_names: The name under which each workload is shown.
         unresolved: The findings that still need an action.
+        memory_peaks: The most memory that a pod of each workload used. It is empty unless a node ran out of memory.
     """
 
     findings: Findings
@@ -40,6 +43,7 @@ class PlanState:
     usage: Mapping[str, CpuUsage]
     short_names: Mapping[str, str]
     unresolved: Sequence[Finding] = ()
+    memory_peaks: Mapping[str, float] = field(default_factory=dict)
 
     def next_pod(self, workload: str) -> Json:
         """Return a workload's next pod. Without a manifest, it has only the totals that the metrics show."""
@@ -141,6 +145,8 @@ def importance(finding: Finding) -> float:
     Findings without either come last, in the order of their slowdowns.
     """
     seconds = lost_seconds(finding)
+    if isinstance(finding, IncidentPair):
+        seconds += _DISRUPTION_S * finding.disruptions
     if isinstance(finding, NoisyNeighbour) and finding.is_from_pressure and not is_batch(finding.victim):
         seconds = finding.wait_s_per_day or 0.0
     slowdown = max(finding.slowdown or 0.0, 0.01)

@@ -12,13 +12,14 @@ from rules.remedies.autoscalers import find_vertical
 from rules.remedies.cluster import Cluster
 from rules.remedies.patches import apply_patch, read_mapping
 from rules.remedies.pod_cpu import Amounts, build_cpu_patch, read_settings, read_total
+from rules.remedies.reservations import ContainerRequest
 from rules.remedies.rollout import evict, restart, roll_out
 from rules.remedies.state import PlanState
 
 
 @dataclass(frozen=True)
 class Transition:
-    """A change of a workload's CPU settings or placement, the eviction of some of its pods, or else a restart.
+    """A change of a workload's resources or placement, the eviction of some of its pods, or else a restart.
 
     Attributes:
         state: The state before the change.
@@ -27,6 +28,7 @@ class Transition:
         placement: A patch for the affinity and the tolerations in the pod's spec.
         avoid: The workloads that it must no longer share a node with.
         evicted_from: The node from which its pods are evicted, or "".
+        request: A new request for memory or storage, instead of `cpu`.
     """
 
     state: PlanState
@@ -35,11 +37,17 @@ class Transition:
     placement: Json = field(default_factory=dict)
     avoid: Collection[str] = ()
     evicted_from: str = ""
+    request: ContainerRequest | None = None
 
     @property
     def cluster(self) -> Cluster:
         """The cluster before the change."""
         return self.state.cluster
+
+    @property
+    def resource(self) -> str:
+        """The resource to which limit ranges and quotas are applied."""
+        return self.request.resource if self.request else "cpu"
 
     @cached_property
     def old_pod(self) -> Json:
@@ -51,6 +59,8 @@ class Transition:
         """The change as a strategic merge patch for a pod."""
         patch = build_cpu_patch(self.old_spec, self.cpu)
         patch["spec"] |= self.placement
+        if self.request:
+            patch["spec"] |= self.request.to_patch()
         return patch
 
     @cached_property

@@ -11,7 +11,15 @@ from prometheus_client import generate_latest
 from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
-from colocation_advisor.server.metrics import cluster, decision_outcomes, findings, model, pipeline_health, trials
+from colocation_advisor.server.metrics import (
+    cluster,
+    decision_outcomes,
+    findings,
+    incidents,
+    model,
+    pipeline_health,
+    trials,
+)
 from featurestore.snapshot import Snapshot
 from featurestore.trial_records import TrialStatus
 from jobs.runtime.request_counters import ServerCounters
@@ -106,6 +114,7 @@ def snapshot_families(snapshot: Snapshot, limit: int) -> Iterator[Metric]:
     """
     yield from model.version_metrics(snapshot)
     yield from cluster.node_metrics(snapshot)
+    yield from incidents.incident_metrics(snapshot, limit)
     yield from findings.finding_metrics(snapshot, limit)
     yield from model.pair_metrics(snapshot, limit)
     yield from model.function_metrics(snapshot, limit)

@@ -18,9 +18,10 @@ from colocation_advisor.server.api.evidence import Explain
 from colocation_advisor.server.api.findings import check_own_webhook
 from colocation_advisor.server.api.recommendations import Recommend
 from colocation_advisor.server.api.sources import Sources
-from featurestore.findings.published import read_findings
+from featurestore.findings.published import read_findings, read_incidents
 from featurestore.findings.ranking import omit_kinds
 from featurestore.findings.records import Finding, Findings, NoisyNeighbour, TrackedFinding
+from featurestore.incident_records import Incident
 from featurestore.snapshot import Snapshot, iter_rows
 from featurestore.trial_records import TrialStatus
 from jobs.config import Settings
@@ -85,6 +86,11 @@ class Context:
         return read_findings(self.snapshot, self.cluster, with_neighbours=False)
 
     @cached_property
+    def incidents(self) -> list[Incident]:
+        """The cluster's incidents, including those before the period of the findings."""
+        return read_incidents(self.snapshot, self.cluster)
+
+    @cached_property
     def tracked(self) -> dict[str, TrackedFinding]:
         """The state of each finding, by its ID."""
         return {record.id: record for record in self.findings.tracked}
@@ -112,6 +118,8 @@ class Context:
             names.update(finding.victims, [finding.subject.aggressor, getattr(finding, "related", "")])
         for record in self.findings.tracked:
             names.update([record.victim, record.aggressor])
+        for incident in self.incidents:
+            names |= incident.workloads
         return omit_kinds(names - {""})
 
     def shorten(self, workload: str) -> str:

@@ -7,6 +7,7 @@ from litestar.exceptions import NotFoundException
 
 from colocation_advisor.report.markup import element
 from colocation_advisor.server.ui.context import Content, Context, Row
+from colocation_advisor.server.ui.incidents import list_incidents
 from colocation_advisor.server.ui.listing import (
     MISSING,
     Cell,
@@ -48,7 +49,8 @@ def render_node(context: Context) -> Content:
     pairs = _locate_pairs(context, pods)[name]
     causes = [finding for finding in context.findings.other_causes if name in finding.subject.node.split(", ")]
     specifications = context.rows("nodes", node=name)
-    if not (specifications or pods[name] or pairs or causes):
+    incidents = [incident for incident in context.incidents if incident.node == name]
+    if not (specifications or pods[name] or pairs or causes or incidents):
         raise NotFoundException(f"There is no node {name} in cluster {context.cluster}. It may have been removed.")
     cells = _describe_node(name, specifications[0] if specifications else {}, pods[name], pairs)
     figures = zip(_HEADERS[1:], cells[1:], strict=True)
@@ -60,6 +62,7 @@ def render_node(context: Context) -> Content:
     yield from render_listings(
         context,
         list_pairs(context, "Who suffers here (figures for all nodes)", pairs, "No open finding involves this node."),
+        list_incidents(context, incidents),
         list_other_causes(context, causes),
         Listing("Running here", ("Workload", "#Pods"), rows),
     )

@@ -38,7 +38,7 @@ _MAX_NEWS: Final = 5
 def render_overview(context: Context) -> Content:
     """Say how much time is lost, to whom, what to do next, and what has changed."""
     findings = context.findings
-    if not findings.workloads and not findings.all_causes:
+    if not (findings.workloads or findings.all_causes or findings.incidents):
         yield element("h1", "", "Nothing has been learned yet")
         yield note(
             "Findings appear after colocate collect and colocate learn, which the server runs on its schedule."

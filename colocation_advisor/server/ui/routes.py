@@ -19,7 +19,7 @@ from colocation_advisor.report.html import read_style_sheet
 from colocation_advisor.report.markup import element, to_html
 from colocation_advisor.server.api import recommendations
 from colocation_advisor.server.api.findings import select_cluster
-from colocation_advisor.server.ui import health, nodes, overview, placement, requirements, workloads
+from colocation_advisor.server.ui import health, incidents, nodes, overview, placement, requirements, workloads
 from colocation_advisor.server.ui.context import Backend, Content, Context
 from colocation_advisor.server.ui.listing import render_select
 from jobs.runtime.digest_headers import etag_matches, sha256_bytes
@@ -30,6 +30,8 @@ PAGES: Final[Mapping[str, Callable[[Context], Content]]] = {
     "overview": overview.render_overview,
     "findings": overview.render_findings,
     "action": overview.render_step,
+    "incidents": incidents.render_incidents,
+    "incident": incidents.render_incident_page,
     "workloads": workloads.render_workloads,
     "workload": workloads.render_workload,
     "pair": workloads.render_pair,
@@ -42,7 +44,7 @@ PAGES: Final[Mapping[str, Callable[[Context], Content]]] = {
 }
 _PARAMETERS: Final = {
     "cluster": "The default is the cluster that the webhook serves",
-    "name": "The workload, node, action or decision to show",
+    "name": "The workload, node, incident, action or decision to show",
     "victim": "For the page of a pair",
     "aggressor": "For the page of a pair",
     "search": "Only rows that contain this text",

@@ -14,6 +14,7 @@ from colocation_advisor.report.outline import format_costs, group_pairs, measure
 from colocation_advisor.report.pair_wording import describe_checks, describe_evidence
 from colocation_advisor.report.plan_outline import Detail
 from colocation_advisor.server.ui.context import Content, Context, Row
+from colocation_advisor.server.ui.incidents import list_incidents
 from colocation_advisor.server.ui.listing import (
     MISSING,
     Cell,
@@ -103,6 +104,7 @@ def render_workload(context: Context) -> Content:
         yield element("div", "columns", *charts)
     yield render_history(context, workload=name, first=[pair.aggressor for pair in suffered])
     leading = [list_pairs(context, "Who slows it", suffered), list_pairs(context, "Whom it slows", caused)]
+    leading.append(list_incidents(context, (each for each in context.incidents if each.involves(name))))
     leading.append(list_other_causes(context, other_causes))
     trailing = [_list_other_neighbours(context, name), _list_pods(pods), decisions]
     yield render_filters(context, leading + trailing)

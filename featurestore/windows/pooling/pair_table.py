@@ -101,6 +101,9 @@ def _defer_to_waiting(latency: pd.DataFrame, waiting: pd.DataFrame) -> pd.DataFr
         return latency
     found = waiting.index[waiting["verdict"] == Verdict.FOUND]
     latency = latency.assign(waits_longer=latency.index.isin(found))
+    # A neighbour's CPU usage often rises with its I/O. What the victim waited for tells them apart.
+    for column in ("resource", "busy_usage"):
+        latency[column] = latency[column].mask(latency["waits_longer"], waiting[column].reindex(latency.index))
     is_decided = latency["verdict"].isin([Verdict.FOUND, Verdict.CLEARED])
     # With the first reason, the latency is unharmed. With the second, the neighbour may react to the waiting too.
     is_decided |= latency["reason"].isin([Reason.ADDS_LOAD, Reason.LIGHT_USER])

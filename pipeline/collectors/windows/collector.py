@@ -150,6 +150,37 @@ def collect_windows(
         yield collected
 
 
+class PodLocation(NamedTuple):
+    """A pod on a node, which is "" if it is unknown.
+
+    Its usage series have the value `host` of `label`, and come from `instance`. They were visible at `times`, which
+    are five minutes apart.
+    """
+
+    pod: PodName
+    node: str
+    label: str
+    host: str
+    instance: str
+    times: Floats
+
+
+def locate_pods(
+    source: MetricsSource, grid: Grid, survey: Survey, options: QueryOptions, history: PodHistory, namespace: str = ""
+) -> Iterator[PodLocation]:
+    """Find the pods that have usage, in one namespace or in all. Raises `SourceError` if a query fails."""
+    cpu = metrics.select_pod_cpu(survey.cpu_metric, join_matchers(options.match, options.node_match), namespace)
+    by = (*ORIGIN_LABELS, *options.node_labels) if survey.cpu_metric == metrics.CPU else kubeletstats.LABELS
+    promql = f"count by ({join_labels(by)}) (last_over_time({cpu}[300s]))"
+    result = source(promql, to_datetime(grid.start), to_datetime(grid.end + 300), timedelta(seconds=300))
+    rows = [(*row, series) for series in result if (row := _identify_usage(series.labels, options, history))]
+    names = history.name_nodes({(pod, host) for pod, label, host, _ in rows if label == "instance" and host}, {})
+    for pod, label, host, series in rows:
+        node = history.find_node_by_address(pod, host, to_datetime(grid.end)) if label == "instance" else host
+        node = node or names.get(host) or history.find_node(pod)
+        yield PodLocation(pod, node, label, host, series.labels.get("instance", ""), series.times)
+
+
 def locate_workloads(
     source: MetricsSource, grid: Grid, survey: Survey, options: QueryOptions, known: KnownCluster, namespace: str
 ) -> dict[str, QueryOptions]:
@@ -160,19 +191,12 @@ def locate_workloads(
     """
     nodes = defaultdict[str, set[str]](set)
     hosts = defaultdict[str, set[tuple[str, str]]](set)
-    cpu = metrics.select_pod_cpu(survey.cpu_metric, options.match, namespace)
-    by = (*ORIGIN_LABELS, *options.node_labels) if survey.cpu_metric == metrics.CPU else kubeletstats.LABELS
-    promql = f"count by ({join_labels(by)}) ({cpu})"
     for part in survey.split_for_queries(grid):
         history = PodHistory(source, part, survey, options, known)
-        result = source(promql, to_datetime(part.start), to_datetime(part.end + 300), timedelta(seconds=300))
-        rows = [row for series in result if (row := _identify_usage(series.labels, options, history))]
-        names = history.name_nodes({(pod, host) for pod, label, host in rows if label == "instance" and host}, {})
-        for pod, label, host in rows:
-            workload = history.find_workload(pod)
-            node = history.find_node_by_address(pod, host, to_datetime(part.end)) if label == "instance" else host
-            nodes[workload] |= {node or names.get(host) or history.find_node(pod), *history.read_moves(pod)} - {""}
-            hosts[workload].add((label, host))
+        for location in locate_pods(source, part, survey, options, history, namespace):
+            workload = history.find_workload(location.pod)
+            nodes[workload] |= {location.node, *history.read_moves(location.pod)} - {""}
+            hosts[workload].add((location.label, location.host))
     located = {}
     for workload, pairs in hosts.items():
         labels, values = map(set, zip(*pairs, strict=True))

@@ -30,7 +30,7 @@ from pipeline.collectors.windows.survey import (
 from pipeline.collectors.workloads import PodName
 from pipeline.latency_families import Tier, describe_unit_problem, times_own_requests
 from pipeline.promql import Counter, build_selector, join_labels, join_matchers, match_any
-from pipeline.records import LatencySource
+from pipeline.records import Labels, LatencySource
 from pipeline.source_interfaces import MetricsSource
 
 #: Values of each window by column of `pipeline.schemas.WINDOWS`.
@@ -98,13 +98,20 @@ class LatencyReader:
         self.unmatched: set[str] = set()
         self.notes: set[str] = set()
 
-    def read(self, signals: Sequence[LatencySignal], previous: Mapping[str, LatencySource]) -> dict[PodName, Columns]:
+    def read(
+        self,
+        signals: Sequence[LatencySignal],
+        previous: Mapping[str, LatencySource],
+        *,
+        with_slow_requests: bool = True,
+    ) -> dict[PodName, Columns]:
         """Return each pod's requests, latency sum and slow requests. Raises `SourceError` if a query fails.
 
         Args:
             signals: The server's latency metrics, in order of preference.
             previous: The source that each workload had so far. It is kept while it has data, because a change of the
                 metric or the bucket would look like a change in latency.
+            with_slow_requests: Whether to read the buckets of histograms.
         """
         candidates = defaultdict[str, list[_Scrape]](list)
         for signal in signals:
@@ -121,7 +128,7 @@ class LatencyReader:
             self.notes.update(
                 filter(None, [describe_unit_problem(family), "" if scrapes[0].is_own else _RELAYED_NOTE])
             )
-        for signal in filter(lambda signal: signal.has_buckets, signals):
+        for signal in filter(lambda signal: signal.has_buckets and with_slow_requests, signals):
             users = {name: [each for each in scrapes if each.signal is signal] for name, scrapes in chosen.items()}
             with skip_if_refused(f"{signal.family.metric}_bucket", self.notes):
                 self._add_slow_requests(signal, {name: scrapes for name, scrapes in users.items() if scrapes})
@@ -138,6 +145,20 @@ class LatencyReader:
                 for column in first.keys() & scrape.columns.keys():
                     first[column][missing] = scrape.columns[column][missing]
         return latency
+
+    def list_labels(self, signal: LatencySignal) -> dict[PodName, list[Labels]]:
+        """Return the labels that identify each pod's series of a metric. Raises `SourceError` if the query fails."""
+        count, _ = signal.family.build_counters(self._options.match)
+        by_pod = defaultdict[PodName, list[Labels]](list)
+        if signal.family.metric:
+            by = join_labels(self._list_group_labels(signal))
+            promql = f"count by ({by}) (count_over_time({count.promql}[{self._grid.end - self._grid.start}s]))"
+            with skip_if_refused(signal.family, self.notes, too_large=True):
+                for series in self._source.instant(promql, to_datetime(self._grid.end)):
+                    labels = {label.replace(".", "_"): value for label, value in series.labels.items()}
+                    if pod := self._find_pod(signal, labels):
+                        by_pod[pod].append(series.labels)
+        return by_pod
 
     def _list_target_labels(self, signal: LatencySignal) -> tuple[str, ...]:
         return (*_TARGET_LABELS, *self._options.replica_labels, *filter(None, [signal.family.stage_label]))

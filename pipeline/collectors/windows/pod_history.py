@@ -94,6 +94,7 @@ class PodHistory:
         host_network: Pods whose network series show the traffic of the whole node.
         guessed: Pods whose workload had to be guessed from their name.
         workloads: The workloads that `find_workload` has returned, by name, except functions.
+        pod_label: The label in which kube-state-metrics names a pod.
         targets: Decides which series are believed.
         notes: Limitations, in sentences.
 
@@ -124,6 +125,7 @@ class PodHistory:
         infos = list(self._list_pods("kube_pod_info", ("node", "exported_node", "host_network")))
         # Next to ``exported_node``, ``node`` is the node of kube-state-metrics, also for a pod that is still pending.
         self._node_label = "exported_node" if any("exported_node" in labels for _, labels in infos) else "node"
+        self.pod_label = "exported_pod" if any("exported_pod" in labels for _, labels in infos) else "pod"
         for pod, labels in infos:
             if is_valid_name(node := labels.get(self._node_label, "")):
                 self._nodes[pod].add(node)

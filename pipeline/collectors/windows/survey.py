@@ -79,6 +79,9 @@ IDENTITY_LABELS: Final = (*POD_LABELS, *NAMESPACE_LABELS)
 
 #: The errors with which a server declines one request, although it answers others.
 _REFUSALS: Final = ("bad_query", "status_404", "status_405", "not_prometheus")
+_UNLISTED_NOTE: Final = (
+    "The server does not list its metric names, so only well-known latency metrics were searched for."
+)
 _NAMES_PER_QUERY: Final = 60
 #: These limits keep one tenant from making a scan arbitrarily slow.
 _MAX_TIMERS_PER_NAMESPACE: Final = 40
@@ -177,6 +180,7 @@ class Survey:
         notes: What could not be read, in sentences.
         without_impostors: Matchers that exclude the tenants' pods that expose metrics of cAdvisor or the cluster.
         cpu_metric: The first of `CPU_METRICS` that the server has.
+        names: The names of all metrics, or None if the server does not list them.
     """
 
     since: float
@@ -195,6 +199,7 @@ class Survey:
     notes: frozenset[str] = frozenset()
     without_impostors: str = ""
     cpu_metric: str = CPU
+    names: frozenset[str] | None = None
 
     @property
     def resolution_s(self) -> int:
@@ -353,6 +358,7 @@ def survey_server(source: MetricsSource, since: float, until: float, options: Qu
         has_bare_pods=CPU in per_pod & per_container and _has_bare_pods(source, match, since, last_step),
         without_impostors=without_impostors,
         cpu_metric=cpu_metric,
+        names=None if _UNLISTED_NOTE in notes else frozenset(names),
     )
 
 
@@ -491,7 +497,7 @@ def _list_names(
     except SourceError as error:
         if error.reason not in (*_REFUSALS, "too_large", "status_403"):
             raise
-    notes.add("The server does not list its metric names, so only well-known latency metrics were searched for.")
+    notes.add(_UNLISTED_NOTE)
     metrics = [family.metric for family in (*options.families, *LATENCY_FAMILIES) if family.metric]
     parts = ("", "_count", "_sum", "_bucket")
     return {*_CLUSTER_METRICS, *_POD_METRICS, *(name + part for name in metrics for part in parts)}

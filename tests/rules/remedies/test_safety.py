@@ -9,6 +9,7 @@ from featurestore.findings.records import Findings
 from rules.remedies import safety
 from rules.remedies.plan import build_state
 from rules.remedies.pod_cpu import Amounts
+from rules.remedies.reservations import ContainerRequest
 from rules.remedies.rollout import PREFERRED
 from rules.remedies.state import Blocked
 from rules.remedies.transition import Transition
@@ -84,7 +85,23 @@ def rise_next_to_run(request: str) -> Transition:
     return rise(TWO_PODS, workload(JOB, [], container(request=request)), findings=build_findings(aggressor=JOB))
 
 
+def reserve(*groups: list[Json], **more: Any) -> Transition:
+    return change(WEB, TWO_PODS, *groups, request=ContainerRequest("app", "memory", 2**30), **more)
+
+
+def move_with_peak(gibibytes: int) -> Transition:
+    peaks = {WEB: 2 * 2**30, HOG: gibibytes * 2**30}
+    cluster = build_cluster(NODES, EXPENDABLE, workload(WEB, ["n2"]))
+    return Transition(build_state(FINDINGS, cluster, peaks), HOG, placement=TO_N2)
+
+
+BY_MEMORY = {"type": "Resource", "resource": {"name": "memory", "target": {"averageUtilization": 70}}}
 UNSAFE = {
+    safety.autoscalers_ignore_request: [
+        lambda: reserve(vertical_autoscaler()),
+        lambda: reserve(autoscaler(metrics=[BY_MEMORY])),
+    ],
+    safety.no_node_runs_out_of_memory: [lambda: move_with_peak(7)],
     safety.cut_needs_consent: [
         lambda: cut(workload(HOG, ["n1"], priority=0)),
         lambda: cut(edited(workload(HOG, ["n1"]), {"annotations": {safety.CONSENT_ANNOTATION: "false"}})),
@@ -106,6 +123,7 @@ UNSAFE = {
     ],
     safety.manifest_is_known: [lambda: change(WEB), lambda: Transition(build_state(FINDINGS, None), WEB)],
     safety.policies_are_readable: [
+        lambda: reserve(unreadable="resourcequotas"),
         lambda: rise(TWO_PODS, unreadable="horizontalpodautoscalers"),
         lambda: rise(TWO_PODS, unreadable="resourcequotas"),
         lambda: rise(FOUR_PODS, unreadable="poddisruptionbudgets"),
@@ -143,12 +161,14 @@ UNSAFE = {
         lambda: eviction(workload(JOB, NODES), name=JOB),
     ],
     safety.limit_ranges_allow: [
+        lambda: reserve(policy("LimitRange", "shop", limits=[{"type": "Container", "max": {"memory": "900Mi"}}])),
         lambda: rise(TWO_PODS, limit_range(max="499m")),
         lambda: rise(TWO_PODS, limit_range(min="501m")),
         lambda: rise(TWO_PODS, limit_range(default="400m")),
         lambda: rise(TWO_PODS, limit_range(maxLimitRequestRatio="2"), to=(0.5, 1.1)),
     ],
     safety.quotas_allow: [
+        lambda: reserve(quota("requests.memory", "2Gi")),
         lambda: rise(TWO_PODS, quota("cpu", "1499m")),
         lambda: rise(FOUR_PODS, quota("limits.cpu", "3999m"), to=(0.5, 1)),
         lambda: rise(TWO_PODS, quota("requests.cpu", "2"), autoscaler(maxReplicas=5)),
@@ -204,6 +224,8 @@ SAFE = [
     lambda: rise(TWO_PODS, workload(HOG, NODES, container(request="1750m"))),
     lambda: rise(workload(WEB, ["n2"] * 4, affinity=AVOIDS_HOG), EXPENDABLE),
     lambda: move_next_to(1.3),
+    lambda: move_with_peak(6),
+    lambda: reserve(autoscaler(), vertical_autoscaler(controlledResources=["cpu"]), quota("requests.memory", "3Gi")),
     lambda: rise_next_to_run("3400m"),
 ]
 

@@ -1,0 +1,105 @@
+"""The scorecard's rows for incidents."""
+
+import contextlib
+import io
+import re
+import runpy
+from collections.abc import Callable
+from functools import partial
+from itertools import groupby
+from typing import Any, Final
+
+from benchmarks.accuracy.incident_stories import STORIES, Story, is_told_right, play_story
+from benchmarks.accuracy.inputs import find_external, read_recording, scan_samples
+from benchmarks.accuracy.messy_week import generate_nodes
+from benchmarks.accuracy.scoring import SEEDS, Best, Score, ScorecardRow, Scores
+from featurestore.incidents.procedure import find_incidents
+from tests.support.incident_nodes import PRESSURES, START, drop_series, export_series, format_samples
+
+RECORDED_SINCE: Final = 1_798_455_075
+RECORDED_UNTIL: Final = RECORDED_SINCE + 900
+#: The series that the chart kube-prometheus-stack drops by default, which include all cgroups without a pod.
+_DROPPED_BY_CHART: Final = (
+    "container_(spec|cpu_(cfs_throttled_seconds|load_average|system|user)|fs_(io_|.*merged|sector)"
+    '|memory_(mapped_file|swap)|file_descriptors|tasks_state|threads_max)|container_(?!.*[{,]pod=")'
+)
+
+Variant = Callable[[list[str]], list[str]]
+
+
+def drop_samples(pattern: str, samples: list[str]) -> list[str]:
+    """Leave out the lines that start with a pattern."""
+    expression = re.compile(pattern)
+    return [line for line in samples if not expression.match(line)]
+
+
+def thin_samples(every: int, first: int, samples: list[str]) -> list[str]:
+    """Keep one in `every` samples of each series."""
+    by_series = groupby(samples, lambda line: line.rpartition("}")[0])
+    return [line for _, lines in by_series for line in list(lines)[first::every]]
+
+
+VARIANTS: Final[dict[str, Variant]] = {
+    "all series": list,
+    "every second sample": partial(thin_samples, 2, 0),
+    "kube-prometheus-stack": partial(drop_samples, _DROPPED_BY_CHART),
+    "no pressure": partial(drop_samples, "(container|node)_pressure"),
+    "no kube-state-metrics": partial(drop_samples, "kube_"),
+}
+
+
+def scan_recording(variant: Variant) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return the JSON of a scan of the recorded incidents, and the result of the recording's own scorer."""
+    directory = find_external("data/incidents")
+    samples = variant(read_recording(directory / "recording.jsonl.xz", RECORDED_SINCE, RECORDED_UNTIL))
+    scan = scan_samples(samples, RECORDED_SINCE, RECORDED_UNTIL).to_dict()
+    scorer = runpy.run_path(str(directory / "score.py"))
+    return scan, scorer["score"](scorer["read_truth"](directory / "truth.csv"), scan["incidents"])
+
+
+def scan_story(story: Story, seed: int) -> dict[str, Any]:
+    """Return the JSON of a scan of a story's 12 hours."""
+    samples = [line for timeline in play_story(story, seed) for line in format_samples(export_series(timeline))]
+    return scan_samples(samples, START, START + 12 * 3600).to_dict()
+
+
+def _measure_recording(variant: Variant) -> Scores:
+    _, result = scan_recording(variant)
+    right = [event["group"] for event in result["events"] if event["verdict"] == "right"]
+    return {
+        "explained of 7": Score(right.count("neighbour"), Best.HIGH),
+        "decoys right of 3": Score(len(right) - right.count("neighbour"), Best.HIGH),
+        "wrong accusations": Score(len(result["wrong_accusations"]), Best.LOW),
+    }
+
+
+def _measure_stories(seed: int) -> Scores:
+    right = sum(is_told_right(story, scan_story(story, seed)) for story in STORIES.values())
+    return {"right of 6": Score(right, Best.HIGH)}
+
+
+def _measure_one_job() -> Scores:
+    program = find_external("cases/incidents/one_job.py")
+    with contextlib.redirect_stdout(io.StringIO()) as output, contextlib.suppress(SystemExit):
+        runpy.run_path(str(program))
+    return {"right of 6": Score(int(output.getvalue().splitlines()[-1].split()[0]), Best.HIGH)}
+
+
+def _measure_messy_week(seed: int) -> Scores:
+    """Apply the procedure to every step of every node. A scan examines only a part of them, at far greater cost."""
+    counts = {"accusations": 0, "without pressure": 0}
+    for timeline in generate_nodes(seed):
+        for name, variant in zip(counts, (timeline, drop_series(timeline, PRESSURES)), strict=True):
+            counts[name] += sum(bool(incident.culprits) for incident in find_incidents(variant))
+    return {name: Score(count, Best.LOW, 1) for name, count in counts.items()}
+
+
+ROWS: Final = (
+    *(
+        ScorecardRow(f"incidents, recorded: {name}", partial(_measure_recording, each))
+        for name, each in VARIANTS.items()
+    ),
+    ScorecardRow("incidents: six stories", _measure_stories, SEEDS[:1]),
+    ScorecardRow("incidents: one Job", _measure_one_job),
+    ScorecardRow("incidents: harmless week", _measure_messy_week, SEEDS[:1]),
+)

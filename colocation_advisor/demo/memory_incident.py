@@ -1,0 +1,35 @@
+"""Explain a real OOM kill.
+
+``memory_incident.json`` holds five minutes of one node of Kubernetes 1.34 with 2,400 MiB for its pods, as
+`pipeline.collectors.incidents` read them from Prometheus. The kernel's log confirms that it killed Redis
+(``shop/sessions``) at the limit for all pods, after the recorder had let ``data/importer`` allocate memory.
+"""
+
+import json
+from datetime import datetime
+from pathlib import Path
+
+import numpy as np
+from msgspec.structs import replace
+
+from featurestore.incident_records import Incident
+from featurestore.incidents.procedure import find_incidents
+from pipeline.node_timeline import NodeSeries, NodeTimeline, PodExit, PodSeries, ReportedStatus, TimelinePod
+
+
+def explain_recorded_kill(until: datetime | None = None) -> Incident:
+    """Find the incident in the measurements, which are first moved so that they end at `until`."""
+    data = json.loads(Path(__file__).with_suffix(".json").read_bytes())
+    start = until.timestamp() - data["n_steps"] * data["step_s"] if until else data["start"]
+    pods = [TimelinePod(name, workload, *map(float, settings)) for name, workload, *settings in data["pods"]]
+    pod_series = {PodSeries[name]: np.array(values, float) for name, values in data["pod_series"].items()}
+    node_series = {NodeSeries[name]: np.array(values, float) for name, values in data["node_series"].items()}
+    exits = [
+        PodExit(pod, start + offset_s, ReportedStatus[status], code, float(limit))
+        for pod, offset_s, status, code, limit in data["exits"]
+    ]
+    timeline = NodeTimeline(
+        data["node"], start, data["step_s"], data["n_steps"], pods, pod_series, node_series, exits
+    )
+    [incident] = find_incidents(timeline)
+    return replace(incident, caveats=[*incident.caveats, "This incident comes from a separate recording."])

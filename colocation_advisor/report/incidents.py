@@ -1,0 +1,175 @@
+"""Tell an incident in a few sentences: what ran short, who took it, and who was hurt."""
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from datetime import UTC, datetime
+from typing import Final
+
+from colocation_advisor.report.blocks import Block, IncidentStory, Paragraph, Section
+from colocation_advisor.report.wording import Names, count_noun, join_names
+from featurestore.findings.records import Findings
+from featurestore.incident_records import (
+    HarmKind,
+    Incident,
+    IncidentCause,
+    IncidentConsumer,
+    IncidentVictim,
+    SharedResource,
+)
+from featurestore.incidents.occurrences import group_repeats
+from pipeline.formats import format_bytes, format_duration, format_duration_change, format_share, format_two_digits
+
+_SHORTAGES: Final = {
+    SharedResource.MEMORY: "{} ran out of memory",
+    SharedResource.DISK_SPACE: "{} ran out of disk space",
+    SharedResource.CONNTRACK: "{} had a full conntrack table",
+    SharedResource.DISK: "{} had a saturated disk",
+    SharedResource.CPU: "{} ran out of CPU",
+}
+DISRUPTION_VERBS: Final = {
+    HarmKind.OOM_KILL: "killed",
+    HarmKind.EVICTION: "evicted",
+    HarmKind.RESTART: "restarted",
+    HarmKind.UNAVAILABLE: "lost with the node",
+}
+#: What to do if no neighbour can be named.
+_NEXT_STEPS: Final = {
+    SharedResource.MEMORY: "The node's kernel log lists every process at a kill.",
+    SharedResource.DISK_SPACE: "Check the sizes of the logs, images and emptyDir volumes on the node.",
+    SharedResource.CONNTRACK: "Run conntrack -L on the node, or raise kube-proxy's conntrack.maxPerCore.",
+    SharedResource.DISK: "Check the disk's burst credits, and run pidstat -d on the node when it recurs.",
+    SharedResource.CPU: "Run top on the node when it recurs.",
+}
+_MAX_NAMES: Final = 3
+_SLOW_GROWTH_S: Final = 600
+
+
+def outline_incidents(findings: Findings, names: Names, limit: int, *, is_brief: bool) -> Section:
+    """Tell the worst occurrence of the first groups of repeats. Pods' own failures get one line in all."""
+    own = [each for each in findings.incidents if each.cause is IncidentCause.OWN and not findings.workload]
+    others = [each for each in findings.incidents if each.cause is not IncidentCause.OWN or findings.workload]
+    groups = group_repeats(others)
+    if is_brief:  # Mere suspects must not crowd out the plan.
+        limit = min(limit, sum(not group[0].may_be_coincidence for group in groups) + _MAX_NAMES)
+    blocks: list[Block] = []
+    for group in groups[:limit]:
+        sentences = [*tell_incident(group[0], names, is_brief=is_brief), *_describe_repeats(group)]
+        blocks.append(
+            IncidentStory(_format_start(group[0].start, findings.until), " ".join(sentences), group[0], names)
+        )
+    if omitted := sum(map(len, groups[limit:])):
+        blocks.append(Paragraph(f"... and {omitted:,} more; use --verbose or -o json to see them.", is_quiet=True))
+    if own:
+        blocks.append(Paragraph(describe_own_failures(own, names), is_quiet=True))
+    return Section("Incidents", blocks)
+
+
+def describe_own_failures(incidents: Sequence[Incident], names: Names) -> str:
+    """Count the exits for which no neighbour is to blame."""
+    counts = Counter[str]()
+    for incident in incidents:
+        for victim in incident.victims:
+            counts[names.get(victim.workload, victim.workload)] += len(victim.disruptions)
+    workloads = join_names([f"{name} ({count:,})" for name, count in counts.most_common()], _MAX_NAMES)
+    return f"Own crashes and limits: {workloads}."
+
+
+def describe_shortage(incident: Incident) -> str:
+    """Say what ran short, without a full stop."""
+    if incident.cause is IncidentCause.OWN:
+        return f"A pod on {incident.node} failed by itself"
+    if incident.resource is None:
+        return f"{incident.node} lost pods"
+    if incident.resource is SharedResource.MEMORY and incident.cause is IncidentCause.UNKNOWN:
+        return f"{incident.node} may have run out of memory"
+    return _SHORTAGES[incident.resource].format(incident.node)
+
+
+def tell_incident(incident: Incident, names: Names, *, is_brief: bool = False) -> Iterator[str]:
+    """Yield the sentences. A brief story omits the caveats if it has a culprit."""
+    resource = incident.resource
+    duration_s = (incident.last_seen - incident.start).total_seconds()
+    if incident.end is None:
+        yield f"{describe_shortage(incident)}, and it is not over."
+    elif duration_s and incident.cause is not IncidentCause.OWN:
+        yield f"{describe_shortage(incident)} for {format_duration(duration_s)}."
+    else:
+        yield f"{describe_shortage(incident)}."
+    yield from (f"{_describe_growth(culprit, resource, names)}." for culprit in incident.culprits)
+    yield from (_describe_victim(victim, resource, names) for victim in incident.victims[:_MAX_NAMES])
+    if others := [names.get(victim.workload, victim.workload) for victim in incident.victims[_MAX_NAMES:]]:
+        yield f"Also hurt: {join_names(others, _MAX_NAMES)}."
+    if not incident.culprits:
+        yield incident.reason
+    yield from (f"Suspect: {_describe_growth(suspect, resource, names)}." for suspect in incident.suspects)
+    if not is_brief or incident.cause is IncidentCause.UNKNOWN:
+        yield from incident.caveats
+    if not is_brief and resource is SharedResource.DISK:
+        yield "Each I/O operation counts as 64 KiB besides its bytes."
+    if resource and (incident.not_cleared or incident.cause is IncidentCause.NODE):
+        yield _NEXT_STEPS[resource]
+
+
+def format_usage(amount: float, resource: SharedResource | None) -> str:
+    """Format the usage of a resource with its unit."""
+    if resource is SharedResource.CPU:
+        return "1 core" if amount == 1 else f"{format_two_digits(round(amount, 2))} cores"
+    if resource is SharedResource.CONNTRACK:
+        return f"{amount:,.0f} connections"
+    return format_bytes(amount) + ("/s" if resource is SharedResource.DISK else "")
+
+
+def _describe_growth(consumer: IncidentConsumer, resource: SharedResource | None, names: Names) -> str:
+    name = names.get(consumer.workload, consumer.workload)
+    if consumer.before is None or consumer.after is None:
+        hints = {SharedResource.CONNTRACK: "sent more traffic", SharedResource.DISK_SPACE: "wrote to the disk"}
+        return f"{name} {hints.get(resource or SharedResource.MEMORY, 'filled more page cache')}"
+    after = format_usage(consumer.after, resource)
+    if resource is SharedResource.DISK_SPACE:
+        return f"{name} wrote {after}"
+    before = format_usage(consumer.before, resource).removesuffix(f" {after.split()[-1]}")
+    text = f"{name} grew from {before} to {after}"
+    if consumer.growth_s and consumer.growth_s >= _SLOW_GROWTH_S:
+        text += f" in {format_duration(consumer.growth_s)}"
+    if consumer.request is None:
+        return text
+    if not consumer.request:
+        return f"{text}, without a request"
+    relation = "within" if consumer.after <= consumer.request else "above"
+    return f"{text}, {relation} its request of {format_usage(consumer.request, resource)}"
+
+
+def _describe_victim(victim: IncidentVictim, resource: SharedResource | None, names: Names) -> str:
+    parts = []
+    if victim.lost_cache:
+        parts.append("lost its page cache")
+    if victim.error_share:
+        usual, during = map(format_share, victim.error_share)
+        parts.append(f"failed {during} of its requests" + (f" instead of {usual}" if victim.error_share[0] else ""))
+    elif victim.failed_probes:
+        parts.append(f"failed {count_noun(victim.failed_probes, 'probe')}")
+    if victim.latency_s:
+        parts.append(f"slowed down ({format_duration_change(*victim.latency_s)})")
+    elif victim.wait_share and not victim.error_share:
+        parts.append(f"waited {format_share(victim.wait_share[1])} of the time")
+    for harm, verb in DISRUPTION_VERBS.items():
+        if count := victim.count(harm):
+            parts.append(
+                f"was {verb}" if count == 1 or harm is HarmKind.UNAVAILABLE else f"was {verb} {count:,} times"
+            )
+    subject = names.get(victim.workload, victim.workload)
+    if victim.request == 0 and (victim.disruptions or resource is SharedResource.CPU):
+        subject += ", which requests none,"
+    return f"{subject} {' and '.join(parts)}."
+
+
+def _describe_repeats(group: Sequence[Incident]) -> Iterator[str]:
+    if len(group) > 1:
+        nodes = join_names(sorted({incident.node for incident in group}), _MAX_NAMES)
+        yield f"This is one of {len(group):,} such incidents on {nodes}."
+
+
+def _format_start(at: datetime, until: datetime | None) -> str:
+    at = at.astimezone(UTC)
+    is_today = until is not None and at.date() == until.astimezone(UTC).date()
+    return f"{at:%H:%M}" if is_today else f"{at:%b %d %H:%M}"

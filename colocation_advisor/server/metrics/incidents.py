@@ -1,0 +1,33 @@
+"""The Prometheus metric about the incidents of the last day, on which their alert rests."""
+
+from collections.abc import Iterator
+from typing import Final
+
+from prometheus_client.metrics_core import Metric
+
+from colocation_advisor.server.metrics.gauge_builders import gauge_from_counts
+from featurestore.findings.published import read_incidents
+from featurestore.hourly_loss import DAY
+from featurestore.incident_records import IncidentCause
+from featurestore.snapshot import Snapshot, map_function_namespaces
+from pipeline.workload_names import WorkloadName
+
+_LABELS: Final = ("cluster", "node", "resource", "cause", "aggressor", "victim", "victim_namespace", "harm")
+
+
+def incident_metrics(snapshot: Snapshot, limit: int) -> Iterator[Metric]:
+    """Yield the `limit` latest victims, except those of their own failures and of what may be a coincidence."""
+    last_seen: dict[tuple[str, ...], float] = {}
+    for cluster in snapshot.clusters:
+        of_functions = map_function_namespaces(snapshot, cluster)
+        for incident in read_incidents(snapshot, cluster, snapshot.created - DAY):
+            if incident.cause is IncidentCause.OWN or incident.may_be_coincidence:
+                continue
+            aggressor = incident.culprits[0].workload if incident.culprits else ""
+            subject = (cluster, incident.node, str(incident.resource or ""), incident.cause.value, aggressor)
+            for victim in incident.victims:
+                namespace = of_functions.get(victim.workload) or WorkloadName.parse(victim.workload).namespace
+                last_seen[*subject, victim.workload, namespace, victim.harm[0].value] = incident.last_seen.timestamp()
+    latest = dict(sorted(last_seen.items(), key=lambda item: -item[1])[:limit])
+    description = "When a shortage on a node last hurt a workload, within the last day"
+    yield gauge_from_counts("colocation_incident_last_seen_timestamp_seconds", description, _LABELS, latest)

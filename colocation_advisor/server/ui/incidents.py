@@ -1,0 +1,58 @@
+"""The list of incidents, and the page of one incident."""
+
+from collections.abc import Iterable
+
+from litestar.exceptions import NotFoundException
+
+from colocation_advisor.report.incidents import describe_own_failures, describe_shortage, tell_incident
+from colocation_advisor.report.markup import element
+from colocation_advisor.report.plots import render_incident
+from colocation_advisor.server.ui.context import Content, Context
+from colocation_advisor.server.ui.listing import Cell, Listing, node_cell, render_listings, time_cell, workload_cell
+from colocation_advisor.server.ui.parts import note
+from featurestore.findings.ranking import omit_kinds
+from featurestore.incident_records import Incident, IncidentCause
+from pipeline.formats import format_minute
+
+_HEADERS = ("Start", "Node", "Resource", "Culprit or cause", "Victim", "Harm")
+
+
+def render_incidents(context: Context) -> Content:
+    """List the incidents, the latest first. Pods' own failures get one line."""
+    own = [incident for incident in context.incidents if incident.cause is IncidentCause.OWN]
+    others = [incident for incident in context.incidents if incident.cause is not IncidentCause.OWN]
+    yield element("h1", "", "Incidents")
+    yield note("Select a start time to see who took the resource. colocate sql lists all incidents of 90 days.")
+    empty = "No node has run short of a resource in a way that hurt a pod. colocate doctor says what can be seen."
+    yield from render_listings(context, list_incidents(context, others, empty))
+    if own:
+        yield note(describe_own_failures(own, context.names))
+
+
+def render_incident_page(context: Context) -> Content:
+    """Tell and draw one incident."""
+    name = context.require("name")
+    incident = next((each for each in context.incidents if each.id == name), None)
+    if incident is None:
+        raise NotFoundException("There is no such incident. Later data can revise one; see the Incidents page.")
+    names = omit_kinds({*incident.workloads, *context.names})
+    yield element("h1", "", f"{format_minute(incident.start)}: {describe_shortage(incident)}")
+    story = element("p", "", " ".join(tell_incident(incident, names)))
+    yield element("section", "panel", story, render_incident(incident, names))
+    yield from render_listings(context, list_incidents(context, [incident]))
+    if incident.culprits:
+        yield element("p", "", context.link("See the plan", "findings"), ", which each training renews.")
+
+
+def list_incidents(context: Context, incidents: Iterable[Incident], empty: str = "") -> Listing:
+    """Return a table with a row for each victim and culprit."""
+    rows = []
+    for incident in sorted(incidents, key=lambda each: each.start, reverse=True):
+        start = time_cell(incident.start)._replace(link=("incident", {"name": incident.id}))
+        resource = Cell(incident.resource.label if incident.resource else "-")
+        causes = [workload_cell(context, culprit.workload) for culprit in incident.culprits] or [Cell(incident.cause)]
+        for victim in incident.victims:
+            harm = Cell(", ".join(victim.harm).replace("oom_kill", "OOM kill"))
+            victim_cell = workload_cell(context, victim.workload)
+            rows += [[start, node_cell(incident.node), resource, cause, victim_cell, harm] for cause in causes]
+    return Listing("Incidents by victim", _HEADERS, rows, empty)

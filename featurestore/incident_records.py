@@ -1,0 +1,221 @@
+"""The record of an incident: what ran short on one node at one time, who took it, and who was hurt.
+
+Usage is in cores for the CPU, in bytes for memory and disk space, in connections for the conntrack table, and for a
+disk in bytes per second, to which each operation adds 64 KiB.
+"""
+
+import hashlib
+from datetime import datetime
+from enum import StrEnum, auto
+
+import msgspec
+
+#: The layers of a plot that are no single workload.
+OTHER_PODS = "other pods"
+NO_POD = "not attributed"
+
+
+class SharedResource(StrEnum):
+    """What the pods of a node compete for."""
+
+    MEMORY = auto()
+    DISK_SPACE = auto()
+    CONNTRACK = auto()
+    DISK = auto()
+    CPU = auto()
+
+    @property
+    def label(self) -> str:
+        """Its name in a sentence."""
+        labels = {"disk_space": "disk space", "conntrack": "conntrack entries", "disk": "disk I/O", "cpu": "CPU"}
+        return labels.get(self.value, self.value)
+
+
+class IncidentCause(StrEnum):
+    """Who is responsible for an incident."""
+
+    NEIGHBOUR = auto()
+    #: The victim's own limit, crash or usage.
+    OWN = auto()
+    #: Less capacity, or work outside pods.
+    NODE = auto()
+    #: Many workloads grew together.
+    CROWDING = auto()
+    UNKNOWN = auto()
+
+
+class HarmKind(StrEnum):
+    """What happened to a victim, the worst first. Errors include failed probes."""
+
+    OOM_KILL = auto()
+    EVICTION = auto()
+    UNAVAILABLE = auto()
+    ERRORS = auto()
+    RESTART = auto()
+    LATENCY = auto()
+    WAITING = auto()
+
+
+class IncidentConsumer(msgspec.Struct, frozen=True):
+    """A workload whose usage on the node grew.
+
+    Attributes:
+        workload: Its name.
+        share: Its share of the growth of all usage.
+        before: Its usage before it grew, or None if only a related measurement grew.
+        after: Its usage during the incident, or None likewise.
+        request: What its pods on the node requested together, or None if that is unknown or does not apply.
+        pods: The number of those pods.
+        growth_s: For an amount such as memory, how long it grew.
+    """
+
+    workload: str
+    share: float
+    before: float | None = None
+    after: float | None = None
+    request: float | None = None
+    pods: int = 1
+    growth_s: float | None = None
+
+
+class Disruption(msgspec.Struct, frozen=True, order=True):
+    """A kill, eviction or restart of one pod, or the loss of its node."""
+
+    at: datetime
+    harm: HarmKind
+    pod: str
+
+
+class IncidentVictim(msgspec.Struct, frozen=True, kw_only=True):
+    """A workload that was hurt. Measurements are None if they show no harm.
+
+    Attributes:
+        workload: Its name.
+        harm: The kinds of harm, the worst first.
+        disruptions: Its kills, evictions and restarts, in time order.
+        latency_s: Its mean latency before and during the incident.
+        error_share: The same for the share of its requests that failed.
+        wait_share: The same for the share of the time in which it waited for the resource.
+        lost_cache: Whether it had to read its files again for lack of memory.
+        slow_requests: The number of requests behind `latency_s` during the incident.
+        failed_requests: The additional requests that failed, as far as the pod itself counted them.
+        failed_probes: The liveness and readiness probes that failed.
+        wait_s: The additional time that its pods waited.
+        usage: The most that one of its pods used, if that is known. For disk space, it is all that the pod wrote.
+        request: That pod's request, if it is known.
+    """
+
+    workload: str
+    harm: list[HarmKind]
+    disruptions: list[Disruption] = []
+    latency_s: tuple[float, float] | None = None
+    error_share: tuple[float, float] | None = None
+    wait_share: tuple[float, float] | None = None
+    lost_cache: bool = False
+    slow_requests: float = 0.0
+    failed_requests: int = 0
+    failed_probes: int = 0
+    wait_s: float = 0.0
+    usage: float | None = None
+    request: float | None = None
+
+    def count(self, harm: HarmKind) -> int:
+        """Return the number of disruptions of one kind."""
+        return sum(disruption.harm is harm for disruption in self.disruptions)
+
+    @property
+    def request_s(self) -> float:
+        """The additional time that its requests took."""
+        before, during = self.latency_s or (0.0, 0.0)
+        return self.slow_requests * (during - before)
+
+
+class HarmLine(msgspec.Struct, frozen=True):
+    """A victim's latency in seconds, or its share of failures or of waiting, at the times of a plot."""
+
+    workload: str
+    measure: str
+    values: list[float | None]
+
+
+class IncidentPlot(msgspec.Struct, frozen=True):
+    """The node's usage by workload, from the bottom of the stack to its top, at `times` in epoch seconds."""
+
+    times: list[int]
+    usage: dict[str, list[float]]
+    capacity: float | None
+    harm: list[HarmLine]
+
+
+class Incident(msgspec.Struct, frozen=True, kw_only=True):
+    """One occurrence of harm on one node. A crash loop is one occurrence.
+
+    Attributes:
+        node: The node's name.
+        resource: What ran short, or None.
+        start: Start of the harm.
+        end: Its end, or None while it lasts.
+        last_seen: Its end, or the end of the data while it lasts.
+        cause: Who is responsible.
+        reason: The evidence for that, in a sentence.
+        culprits: The neighbours whose growth accounts for the shortage, the largest first.
+        suspects: Those that grew, if the evidence is too weak to accuse them.
+        victims: Those that were hurt, the worst first.
+        excused: The workloads whose disk reads were a symptom of the shortage.
+        not_cleared: If the usage does not add up, all workloads on the node.
+        caveats: What makes the answer less certain, such as missing series.
+        plot: The data of its plot. A report keeps it only for the worst occurrence of each kind.
+    """
+
+    node: str
+    resource: SharedResource | None
+    start: datetime
+    end: datetime | None
+    last_seen: datetime
+    cause: IncidentCause
+    reason: str
+    culprits: list[IncidentConsumer] = []
+    suspects: list[IncidentConsumer] = []
+    victims: list[IncidentVictim]
+    excused: list[str] = []
+    not_cleared: list[str] = []
+    caveats: list[str] = []
+    plot: IncidentPlot | None = None
+
+    @property
+    def id(self) -> str:
+        """A digest of its node, resource, start and first victim."""
+        text = f"{self.node} {self.resource} {self.start.timestamp()} {self.victims[0].workload}"
+        return hashlib.sha256(text.encode()).hexdigest()[:16]
+
+    @property
+    def workloads(self) -> set[str]:
+        """The workloads that its story and its plot name."""
+        names = {consumer.workload for consumer in self.culprits + self.suspects}
+        names.update(victim.workload for victim in self.victims)
+        return names.union(self.plot.usage if self.plot else ()) - {OTHER_PODS, NO_POD}
+
+    def involves(self, workload: str) -> bool:
+        """Return whether a workload is one of its victims or culprits."""
+        return any(victim.workload == workload for victim in self.victims) or any(
+            each.workload == workload for each in self.culprits
+        )
+
+    @property
+    def may_be_coincidence(self) -> bool:
+        """Whether no pod ended, and nothing but the time links the harm to the shortage."""
+        return (
+            self.cause is IncidentCause.UNKNOWN
+            and not self.not_cleared
+            and not any(victim.disruptions for victim in self.victims)
+        )
+
+    @property
+    def worst_harm(self) -> HarmKind:
+        """The worst harm to any victim."""
+        return self.victims[0].harm[0]
+
+
+def rank_harm(harm: HarmKind) -> int:
+    """Return a sort key that puts the worst harm first."""
+    return list(HarmKind).index(harm)

@@ -1,0 +1,235 @@
+"""Measures whose usage grew before a shortage. Size alone accuses nobody: the largest pod is often a steady one."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final
+
+import numpy as np
+
+from featurestore.array_types import Floats, Mask
+from featurestore.incidents.exits import SKEW_S, Casualty, find_running
+from featurestore.incidents.resources import ResourceModel
+from featurestore.incidents.steps import (
+    divide,
+    fill_forward,
+    find_runs,
+    first_known,
+    highest,
+    mean,
+    quantile,
+    sum_rows,
+    widen,
+)
+from featurestore.incidents.victims import Episode
+from pipeline.node_timeline import NodeTimeline
+
+#: An amount is compared with the last time at which the node held this share less. A rise by the second share within
+#: `_RECENT_S` explains a shortage too, so that a pod that arrived hours ago is not blamed for it.
+_LARGE_RISE: Final = 0.25
+_CLEAR_RISE: Final = 0.1
+_RECENT_S: Final = 3600
+_DAY_S: Final = 86_400
+#: A smaller change, as a share of the node's usage, is noise.
+_NOISE: Final = 0.02
+#: A steady workload may take this long to fill its memory again after an exit.
+_REFILL_S: Final = 900
+
+
+@dataclass(frozen=True, slots=True)
+class UsageLedger:
+    """The usage of one resource by workload, including the earlier day of an amount.
+
+    Attributes:
+        workloads: The names, in the order of the rows.
+        times: Start of each column, shape (n_times,). Only times at which the node reported are included.
+        usage: The measured usage, shape (n_workloads, n_times).
+        claimed: The same, but a steady workload keeps its amount after an exit, so that refilling is no growth.
+        total: The usage of the whole node, or NaN, shape (n_times,).
+    """
+
+    workloads: list[str]
+    times: Floats
+    usage: Floats
+    claimed: Floats
+    total: Floats
+
+    def between(self, since: float, until: float) -> slice:
+        """Return the columns that start in a period."""
+        first, stop = np.searchsorted(self.times, [since, until])
+        return slice(int(first), int(stop))
+
+
+@dataclass(frozen=True, slots=True)
+class UsageGrowth:
+    """How the usage grew. Arrays have shape (n_workloads,).
+
+    Attributes:
+        before: Each workload's usage before it grew.
+        after: Its usage during the shortage.
+        own: Its growth, less the growth that all workloads share.
+        seconds: How long an amount grew, or NaN.
+        shared: The growth that all workloads share.
+        outside: The node's growth that no pod accounts for.
+        since: The time with which the shortage was compared.
+    """
+
+    before: Floats
+    after: Floats
+    own: Floats
+    seconds: Floats
+    shared: float
+    outside: float
+    since: float
+
+    @property
+    def total(self) -> float:
+        """All growth."""
+        return float(self.own.sum()) + self.shared + self.outside
+
+    def is_clear(self, minimum: float) -> bool:
+        """Return whether the growth exceeds a minimum and the noise."""
+        return self.total > max(minimum, 2 * _NOISE * float(self.after.sum()))
+
+
+def build_ledger(timeline: NodeTimeline, resource: ResourceModel, casualties: Sequence[Casualty]) -> UsageLedger:
+    """Add up the pods of each workload, so that a replaced pod is no growth."""
+    parts = [timeline]
+    if timeline.earlier and resource.is_amount and not resource.is_cumulative:
+        parts.insert(0, timeline.earlier)
+    workloads = sorted({pod.workload for part in parts for pod in part.pods})
+    by_workload = []
+    for part in parts:
+        filled = _fill_gaps(part, resource.usage(part))
+        by_workload.append(sum_rows(filled, [pod.workload for pod in part.pods], workloads))
+    is_reported = np.concatenate([find_running(part).any(axis=0) for part in parts])
+    times = np.concatenate([part.times for part in parts])[is_reported]
+    total = np.concatenate([resource.total(part) for part in parts])[is_reported]
+    usage = np.hstack(by_workload)[:, is_reported]
+    ledger = UsageLedger(workloads, times, usage, usage.copy(), total)
+    for casualty in casualties if resource.is_amount else ():
+        claimed = ledger.claimed[workloads.index(timeline.pods[casualty.row].workload)]
+        earlier = claimed[ledger.between(casualty.at - _REFILL_S, casualty.at - timeline.step_s)]
+        refilling = ledger.between(casualty.at - 2 * timeline.step_s, casualty.at + _REFILL_S)
+        level = quantile(earlier, 0.25)
+        if level >= (1 - _CLEAR_RISE) * highest(earlier):
+            claimed[refilling] = np.maximum(claimed[refilling], level)
+    return ledger
+
+
+def _fill_gaps(timeline: NodeTimeline, usage: Floats) -> Floats:
+    """Fill the steps in which a pod probably ran but has no sample: in its life, and next to a gap of the node."""
+    forward = fill_forward(usage)
+    backward = fill_forward(usage[:, ::-1])[:, ::-1]
+    is_silent = np.r_[True, ~find_running(timeline).any(axis=0), True]
+    skew = timeline.count_steps(SKEW_S)
+    is_near_gap = widen(is_silent, skew, skew)[1:-1]
+    is_near_sample = widen(np.isfinite(usage), skew, skew)
+    is_alive = np.isfinite(forward) & np.isfinite(backward)
+    return np.where(is_alive | (is_near_gap & is_near_sample), first_known(forward, backward), np.nan)
+
+
+def measure_rate_growth(ledger: UsageLedger, episode: Episode, is_harmful: Mask) -> UsageGrowth:
+    """Compare the steps of an episode in which somebody suffered with the calm steps before it.
+
+    With the median ratio g of all workloads' usage, a workload's own growth is ``after - g * before``.
+    """
+    times = episode.timeline.times
+    is_short = episode.shortage.steps[episode.steps]
+    is_acute = is_harmful & is_short if (is_harmful & is_short).any() else is_short
+    calm = np.isin(ledger.times, times[episode.calm])
+    during = np.isin(ledger.times, times[episode.steps][is_acute])
+    before = quantile(ledger.usage[:, calm], 0.5)
+    after = mean(ledger.usage[:, during])
+    ratios = divide(after, before)
+    common = max(float(quantile(ratios, 0.5)), 1.0) if np.isfinite(ratios).sum() >= 3 else 1.0
+    own = np.fmax(after - common * before, 0)
+    of_pods = float(np.fmax(after - before, 0).sum())
+    # Pods and the node are sampled at different times, which evens out only over the whole episode.
+    whole = ledger.between(episode.start - episode.timeline.step_s, episode.end + episode.timeline.step_s)
+    usual_total = quantile(ledger.total[calm], 0.5)
+    of_node = mean(ledger.total[during]) - usual_total
+    coverage = divide(
+        np.fmax(mean(ledger.usage[:, whole]) - before, 0).sum(), mean(ledger.total[whole]) - usual_total
+    )
+    outside = float(np.fmax(of_node - of_pods, 0))
+    if of_pods and coverage > 0:
+        outside = min(outside, of_pods * max(1 / float(coverage) - 1, 0))
+    since = times[episode.calm[0]] if len(episode.calm) else episode.start
+    return UsageGrowth(before, after, own, np.full(len(own), np.nan), of_pods - float(own.sum()), outside, since)
+
+
+def measure_amount_growth(ledger: UsageLedger, episode: Episode) -> UsageGrowth:
+    """Compare the peak of an episode with the last time at which the node held clearly less."""
+    steps = ledger.between(episode.start - SKEW_S, episode.end)
+    if steps.start == steps.stop:
+        nothing = np.zeros(len(ledger.workloads))
+        return UsageGrowth(nothing, nothing, nothing, nothing, 0.0, 0.0, episode.start)
+    level = ledger.claimed.sum(axis=0)
+    total = ledger.total if episode.resource.limits_node(episode.timeline, episode.steps) else level * np.nan
+    if np.isfinite(total[steps]).any():
+        total = fill_forward(total) + (ledger.claimed - ledger.usage).sum(axis=0)
+        level = total
+    if episode.resource.is_cumulative:
+        level = level - quantile(level[: steps.stop], 0)
+    peak = steps.start + int(np.nanargmax(level[steps]))
+    # Pods are sampled at other times than the node, and an exit ends the shortage.
+    margin_s = max(SKEW_S / 2, episode.timeline.step_s)
+    near_peak = ledger.between(ledger.times[peak] - margin_s, ledger.times[peak] + margin_s + 1)
+    after = highest(ledger.claimed[:, near_peak])
+
+    base = _find_base(ledger, level, peak)
+    own = np.fmax(after - ledger.claimed[:, base], 0)
+    precedent = _find_precedent(ledger, after, int(own.argmax()), base)
+    if precedent is not None:
+        base = precedent
+        own = np.fmax(after - ledger.claimed[:, base], 0)
+    outside = float(np.fmax(total[peak] - total[base] - own.sum(), 0))
+    starts = [_find_start(row, base, peak) for row in ledger.claimed]
+    if episode.resource.is_cumulative:
+        return UsageGrowth(0 * own, own, own, own * np.nan, 0.0, outside, ledger.times[base])
+    before = ledger.claimed[np.arange(len(starts)), starts]
+    seconds = ledger.times[peak] - ledger.times[starts]
+    return UsageGrowth(before, after, own, seconds, 0.0, outside, ledger.times[min(base, starts[own.argmax()])])
+
+
+def _find_base(ledger: UsageLedger, level: Floats, peak: int) -> int:
+    """Return the column at which the rise to a peak began."""
+    now = ledger.times[peak]
+    noise = _NOISE * level[peak]
+    lowest = quantile(level[ledger.between(now - _RECENT_S, now + 1)], 0)
+    if lowest > (1 - _CLEAR_RISE) * level[peak]:
+        lowest = quantile(level[ledger.between(now - _DAY_S, now + 1)], 0)
+    target = max(float(lowest + noise / 2), (1 - _LARGE_RISE) * level[peak])
+    base = int(np.flatnonzero(level[: peak + 1] <= target)[-1])
+    while True:  # Include all of a steep rise, in which one workload may have followed another.
+        previous = ledger.between(ledger.times[base] - SKEW_S, ledger.times[base])
+        if not (level[previous] < level[base] - noise).any():
+            return base
+        base = previous.start + int(np.nanargmin(level[previous]))
+
+
+def _find_start(usage: Floats, base: int, peak: int) -> int:
+    """Return the last column at which a workload was as low as before its own rise, which may precede `base`."""
+    backwards = usage[base::-1]
+    lows = np.minimum.accumulate(backwards)
+    top = usage[base : peak + 1].max()
+    has_fallen = np.logical_or.accumulate((backwards > lows + _CLEAR_RISE * top) | (backwards == 0))
+    lowest = lows[~has_fallen].min(initial=usage[base])
+    return int(np.flatnonzero(usage[: peak + 1] <= lowest + _NOISE / 2 * (top - lowest))[-1])
+
+
+def _find_precedent(ledger: UsageLedger, after: Floats, burster: int, base: int) -> int | None:
+    """If a workload's usual burst only tops up another's leak, return the column of an earlier burst that fitted.
+
+    A leak is a clear rise that goes on in each third of the time since that burst.
+    """
+    is_recent = ledger.times[:base] >= ledger.times[base] - _DAY_S
+    bursts = find_runs(is_recent & (ledger.claimed[burster, :base] >= (1 - _CLEAR_RISE) * after[burster]))
+    for burst in bursts[:-1]:
+        column = int(burst.start) + int(ledger.claimed[burster, burst].argmax())
+        thirds = np.searchsorted(ledger.times, np.linspace(ledger.times[column], ledger.times[base], 4))
+        rises = np.diff(ledger.claimed[:, thirds])
+        growth = rises.sum(axis=1)
+        if ((growth >= _CLEAR_RISE * after.sum()) & (rises.min(axis=1) >= growth / 6)).any():
+            return column
+    return None

@@ -1,0 +1,62 @@
+"""Converts incidents to rows of `featurestore.hourly_loss`, in which they are ranked with the pairs."""
+
+from collections.abc import Iterable, Iterator
+from typing import Any, Final
+
+import pandas as pd
+import pyarrow as pa
+
+from featurestore.finding_records import Cause
+from featurestore.hourly_loss import HOUR, HOURLY_LOSS, floor_hour, to_loss_table
+from featurestore.incident_records import HarmKind, Incident, IncidentVictim
+
+SOURCE: Final = "incidents"
+#: Kubernetes evicts the pods of a lost node.
+_EVENT_COLUMNS: Final = {
+    HarmKind.OOM_KILL: "kills",
+    HarmKind.EVICTION: "evictions",
+    HarmKind.UNAVAILABLE: "evictions",
+    HarmKind.RESTART: "restarts",
+}
+
+
+def tabulate_loss(incidents: Iterable[Incident]) -> pa.Table:
+    """Return the loss of the incidents that have culprits, who share all of it in proportion to their growth."""
+    rows = []
+    for incident in incidents:
+        total = sum(culprit.share for culprit in incident.culprits)
+        for culprit in incident.culprits:
+            for victim in incident.victims:
+                names = {"victim": victim.workload, "aggressor": culprit.workload, "resource": str(incident.resource)}
+                rows += [names | row for row in _split_by_hour(incident, victim, culprit.share / total)]
+    if not rows:
+        return HOURLY_LOSS.empty_table()
+    groups = pd.DataFrame(rows).groupby(["hour", "victim", "aggressor", "resource"])
+    sums = groups.sum(numeric_only=True, min_count=1).join(groups["last_seen"].max()).reset_index()
+    return to_loss_table(sums.assign(source=SOURCE, cause=Cause.NEIGHBOUR.value))
+
+
+def _split_by_hour(incident: Incident, victim: IncidentVictim, share: float) -> Iterator[dict[str, Any]]:
+    """Count each disruption in its hour, and spread the other losses evenly over the incident."""
+    for disruption in victim.disruptions:
+        yield {"hour": floor_hour(disruption.at), "last_seen": disruption.at, _EVENT_COLUMNS[disruption.harm]: share}
+    losses: dict[str, float] = {}
+    if errors := victim.failed_requests + victim.failed_probes:
+        losses["errors"] = errors
+    if victim.latency_s:
+        usual_s, slow_s = victim.latency_s
+        losses["request_s"] = victim.request_s
+        losses["affected_requests"] = victim.slow_requests
+        losses["usual_latency_s"] = usual_s * victim.slow_requests
+        losses["affected_latency_s"] = slow_s * victim.slow_requests
+    if victim.wait_share:
+        usual, during = victim.wait_share
+        pod_s = victim.wait_s / (during - usual)
+        losses |= {"wait_s": victim.wait_s, "affected_pod_s": pod_s}
+        losses |= {"usual_wait_s": usual * pod_s, "affected_wait_s": during * pod_s}
+    since = incident.start
+    while losses and since < incident.last_seen:
+        until = min(floor_hour(since) + HOUR, incident.last_seen)
+        part = share * ((until - since) / (incident.last_seen - incident.start))
+        yield {"hour": floor_hour(since), "last_seen": until, **{name: part * loss for name, loss in losses.items()}}
+        since = until

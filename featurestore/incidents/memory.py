@@ -1,0 +1,175 @@
+"""Finds when a node ran out of memory.
+
+Full memory alone is normal. It is a shortage only when the kernel or the kubelet takes memory back: by dropping cache
+that a pod needs, by a kill, or by an eviction. The samples usually miss the peak.
+"""
+
+from collections.abc import Sequence
+from typing import Final
+
+import numpy as np
+
+from featurestore.array_types import Floats, Mask
+from featurestore.incidents.exits import SKEW_S, Casualty, ExitKind, find_running
+from featurestore.incidents.shortages import Shortage, mark_casualties, measure_io
+from featurestore.incidents.steps import divide, fill_forward, first_known, highest, quantile, trailing_max, widen
+from pipeline.node_timeline import NodeSeries, NodeTimeline, PodSeries
+
+#: Shares of a node's memory or of a limit: from which a peak between samples is plausible, from which it is full, and
+#: from which nothing is left.
+_NEARLY_FULL: Final = 0.8
+FULL: Final = 0.9
+_EXHAUSTED: Final = 0.97
+#: A pod has lost its cache if it lacks this share, and this many bytes, of what it had within `_CACHE_MEMORY_S`.
+_LOST_CACHE_SHARE: Final = 0.2
+_MIN_LOST_CACHE: Final = 16 * 2**20
+_CACHE_MEMORY_S: Final = 3600
+#: A rate has surged if it exceeds this multiple of its lowest decile by a minimum.
+_SURGE: Final = 3
+_MIN_FAULTS: Final = 2
+_MIN_THRASHING_FAULTS: Final = 50
+_MIN_READ_BYTES: Final = 2**18
+_MIN_WAIT: Final = 0.05
+#: A container reads its program and its data for this long after it starts.
+_WARM_UP_S: Final = 120
+
+
+def measure_held(timeline: NodeTimeline) -> Floats:
+    """Return the memory of each pod that the kernel cannot reclaim, including spikes between samples.
+
+    The working set without active files is preferred, because the RSS lacks tmpfs and shared memory.
+    """
+    working_set = timeline[PodSeries.WORKING_SET]
+    held = first_known(working_set - timeline[PodSeries.ACTIVE_FILES], timeline[PodSeries.RSS], working_set)
+    peak = timeline[PodSeries.PEAK_MEMORY]
+    is_new_peak = np.diff(peak, prepend=np.nan) > 0
+    spike = peak - trailing_max(timeline[PodSeries.CACHE], 1)
+    return np.asarray(np.fmax(held, np.where(is_new_peak & (FULL * spike > held), spike, np.nan)).clip(min=0))
+
+
+def measure_charged(timeline: NodeTimeline) -> Floats:
+    """Return the memory of each pod including its cache."""
+    return np.asarray(np.fmax(timeline[PodSeries.RSS] + timeline[PodSeries.CACHE], timeline[PodSeries.WORKING_SET]))
+
+
+def measure_machine(timeline: NodeTimeline) -> Floats:
+    """Return the memory in use on the whole machine."""
+    return timeline[NodeSeries.MEMORY_TOTAL] - timeline[NodeSeries.MEMORY_AVAILABLE]
+
+
+def is_machine_full(timeline: NodeTimeline, steps: slice) -> bool:
+    """Return whether the machine was nearly full in some steps or just before them."""
+    share = divide(measure_machine(timeline), timeline[NodeSeries.MEMORY_TOTAL])
+    first = max(steps.start - timeline.count_steps(SKEW_S), 0)
+    return bool(highest(share[first : steps.stop]) >= _NEARLY_FULL)
+
+
+def measure_capacity(timeline: NodeTimeline) -> Floats:
+    """Return the memory that the pods can use."""
+    return first_known(timeline[NodeSeries.ALLOCATABLE], timeline[NodeSeries.MEMORY_TOTAL])
+
+
+def measure_fullness(timeline: NodeTimeline, usage: Floats) -> Floats:
+    """Return the used share of the pods' memory or of the machine's, whichever is higher."""
+    # Each pod is sampled at its own times, so a victim can have shrunk before the culprit is seen to have grown.
+    total = np.nansum(trailing_max(usage, 1), axis=0)
+    of_machine = divide(measure_machine(timeline), timeline[NodeSeries.MEMORY_TOTAL])
+    return np.asarray(np.fmax(divide(total, measure_capacity(timeline)), of_machine))
+
+
+def find_memory_shortage(timeline: NodeTimeline, casualties: Sequence[Casualty]) -> Shortage:
+    """Find when pods lost their cache, were killed or were evicted because the node lacked memory."""
+    held = measure_held(timeline)
+    fullness = measure_fullness(timeline, np.fmax(held, timeline[PodSeries.WORKING_SET]))
+    unreclaimable = measure_fullness(timeline, held)
+    is_starved = _find_starved(timeline, casualties, held, fullness)
+    kinds = (ExitKind.KILL, ExitKind.MEMORY_EVICTION, ExitKind.UNEXPLAINED_EVICTION, ExitKind.LOST_NODE)
+    candidates = [each for each in casualties if each.kind in kinds and not reached_own_limit(timeline, each, held)]
+    certain = []
+    doubtful = []
+    for position, casualty in enumerate(candidates):
+        nearby = candidates[max(position - len(timeline.pods), 0) : position + len(timeline.pods)]
+        steps = timeline.around(casualty.at, SKEW_S, timeline.step_s)
+        level = highest(fullness[steps])
+        next_level = highest(unreclaimable[steps]) + np.fmax(highest(np.diff(unreclaimable[steps])), 0)
+        has_witness = np.delete(is_starved[:, steps], casualty.row, axis=0).any()
+        has_witness |= (timeline[NodeSeries.MEMORY_PRESSURE][steps] > 0).any()
+        has_witness |= bool(level >= FULL) and _has_other_kill(timeline, casualty, nearby)
+        is_exhausted = has_witness or (level >= _NEARLY_FULL and next_level >= _EXHAUSTED)
+        is_by_node = _was_below_limit(timeline, casualty)
+        if casualty.kind is ExitKind.MEMORY_EVICTION or is_exhausted or (is_by_node and level >= _NEARLY_FULL):
+            certain.append(casualty)
+        elif is_by_node or level >= FULL:
+            doubtful.append(casualty)
+    is_short = is_starved.any(axis=0) | mark_casualties(timeline, certain + doubtful)
+    return Shortage(is_short, certain + doubtful, doubtful, is_starved)
+
+
+def reached_own_limit(timeline: NodeTimeline, casualty: Casualty, held: Floats) -> bool:
+    """Return whether a killed container was seen at its limit. That is unknown if it shares its pod's usage."""
+    if casualty.kind is not ExitKind.KILL or timeline.pods[casualty.row].memory_limit > casualty.memory_limit:
+        return False
+    steps = timeline.around(casualty.at, SKEW_S, SKEW_S / 2)
+    peak = timeline[PodSeries.PEAK_MEMORY][casualty.row, steps]
+    new_peaks = peak[1:][np.diff(peak) > 0]
+    if (new_peaks >= _EXHAUSTED * casualty.memory_limit).any():
+        return True
+    is_close = highest(held[casualty.row, steps]) >= FULL * casualty.memory_limit
+    return bool(is_close) and not _was_below_limit(timeline, casualty)
+
+
+def _was_below_limit(timeline: NodeTimeline, casualty: Casualty) -> bool:
+    """Return whether a kill cannot be due to the container's limit: it has none, or its pod never held as much."""
+    if casualty.kind is not ExitKind.KILL:
+        return False
+    peaks = timeline[PodSeries.PEAK_MEMORY][casualty.row, timeline.around(casualty.at, 0, SKEW_S)]
+    peak_afterwards = highest(peaks[2:])
+    return bool(casualty.memory_limit == np.inf or 0 < peak_afterwards < FULL * casualty.memory_limit)
+
+
+def _has_other_kill(timeline: NodeTimeline, casualty: Casualty, candidates: Sequence[Casualty]) -> bool:
+    """Return whether another workload, which is not in a crash loop, was killed at the same time."""
+    workload = timeline.pods[casualty.row].workload
+    others = [
+        each for each in candidates if each.kind is ExitKind.KILL and timeline.pods[each.row].workload != workload
+    ]
+    looping = {each.row for each in others if SKEW_S < casualty.at - each.at <= 600}
+    return any(abs(each.at - casualty.at) <= SKEW_S and each.row not in looping for each in others)
+
+
+def _find_starved(timeline: NodeTimeline, casualties: Sequence[Casualty], held: Floats, fullness: Floats) -> Mask:
+    """Return when each pod read its files again, or waited for memory, because of the node and not its own limit."""
+    charged = measure_charged(timeline)
+    cache = timeline[PodSeries.CACHE]
+    n_steps = timeline.count_steps(_CACHE_MEMORY_S)
+    former_cache = trailing_max(cache, n_steps)
+    lost = former_cache - cache
+    has_lost = lost >= np.maximum(_LOST_CACHE_SHARE * former_cache, _MIN_LOST_CACHE)
+    faults = timeline[PodSeries.MAJOR_FAULTS]
+    reads = measure_io(timeline, PodSeries.READ_BYTES)
+    reads_again = _surges(faults, _MIN_FAULTS) | _surges(reads, _MIN_READ_BYTES)
+    if not timeline.has(PodSeries.READ_BYTES):  # read() causes no major faults, so only the latency shows it.
+        reads_again |= _surges(divide(timeline[PodSeries.REQUEST_TIME], timeline[PodSeries.REQUESTS]), 0)
+
+    is_reclaiming = measure_fullness(timeline, charged) >= FULL
+    if not timeline.has(NodeSeries.ALLOCATABLE):  # The machine's memory is only an upper bound.
+        total = np.nansum(fill_forward(held), axis=0)
+        growth = total + trailing_max(-total, timeline.count_steps(SKEW_S))
+        is_reclaiming |= (has_lost & (np.diff(lost, prepend=0) >= _MIN_LOST_CACHE) & (growth >= lost)).any(axis=0)
+    skew = timeline.count_steps(SKEW_S)
+    misses_cache = has_lost & widen(reads_again, 1, 1) & widen(is_reclaiming, 1, skew)
+    is_thrashing = _surges(timeline[PodSeries.MEMORY_WAIT], _MIN_WAIT) | _surges(faults, _MIN_THRASHING_FAULTS)
+    is_starved = misses_cache | (is_thrashing & widen(fullness >= FULL, 1, 1))
+
+    limits = np.array([pod.memory_limit for pod in timeline.pods])
+    is_at_limit = charged >= FULL * limits[:, np.newaxis]
+    is_starting = ~np.logical_or.accumulate(find_running(timeline), axis=1)
+    for casualty in casualties:
+        if casualty.kind is not ExitKind.LOST_NODE:
+            is_starting[casualty.row, timeline.find_step(casualty.at)] = True
+    return np.asarray(is_starved & ~is_at_limit & ~widen(is_starting, 1, timeline.count_steps(_WARM_UP_S)))
+
+
+def _surges(rates: Floats, minimum: float) -> Mask:
+    usual = quantile(rates, 0.1)
+    return rates > _SURGE * usual[:, np.newaxis] + minimum

@@ -1,0 +1,132 @@
+"""Combines incidents over time: updates of stored ones, crash loops, and repeats."""
+
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Sequence
+from datetime import datetime, timedelta
+from typing import Final
+
+from msgspec.structs import replace
+
+from featurestore.incident_records import Disruption, HarmKind, Incident, IncidentCause, rank_harm
+
+#: Exits of one workload on one node that are at most this far apart are one crash loop.
+LOOP_GAP: Final = timedelta(minutes=30)
+#: Two readings of the same incident agree on its times this closely.
+_TOLERANCE: Final = timedelta(minutes=1)
+_MAX_PLOTS: Final = 20
+_CAUSE_ORDER: Final = ("neighbour", "crowding", "node", "unknown", "own")
+
+
+def update_occurrences(stored: Iterable[Incident], found: Iterable[Incident], since: datetime) -> list[Incident]:
+    """Replace what was known from a time on with a new reading, which also saw a limited time before it.
+
+    Repeating an update changes nothing. The result is in time order.
+    """
+    new = [incident for incident in found if incident.last_seen >= since]
+    kept = []
+    for old in stored:
+        if old.start >= since:
+            continue
+        if _is_plain_exit(old):
+            explained = {each for incident in new for victim in incident.victims for each in victim.disruptions}
+            earlier = [each for each in old.victims[0].disruptions if each.at < since and each not in explained]
+            kept += [_with_disruptions(old, earlier)] if earlier else []
+            continue
+        again = next((incident for incident in new if _is_same(old, incident)), None)
+        if again is None:
+            kept.append(replace(old, end=old.last_seen))
+        elif again.start > old.start + _TOLERANCE:  # The new reading has missed the beginning.
+            new.remove(again)
+            kept.append(replace(old, end=again.end, last_seen=again.last_seen))
+    return join_crash_loops(kept + new)
+
+
+def join_crash_loops(incidents: Iterable[Incident]) -> list[Incident]:
+    """Join the repeated exits of a workload on a node for which nobody else is blamed, and sort by time."""
+    groups: list[list[Incident]] = []
+    loops: dict[tuple[object, ...], list[Incident]] = {}
+    for incident in sorted(incidents, key=lambda incident: (incident.start, incident.node)):
+        key = (incident.node, incident.resource, incident.cause, incident.victims[0].workload)
+        if not _is_plain_exit(incident):
+            groups.append([incident])
+        elif key in loops and incident.start - loops[key][-1].last_seen <= LOOP_GAP:
+            loops[key].append(incident)
+        else:
+            loops[key] = [incident]
+            groups.append(loops[key])
+    joined = []
+    for group in groups:
+        disruptions = sorted({each for incident in group for each in incident.victims[0].disruptions})
+        joined.append(_with_disruptions(group[0], disruptions) if len(group) > 1 else group[0])
+    return joined
+
+
+def select_period(incidents: Iterable[Incident], since: datetime) -> list[Incident]:
+    """Keep the incidents that ended at or after a time, and of a crash loop the exits since then."""
+    selected = []
+    for incident in incidents:
+        if incident.last_seen < since:
+            continue
+        recent = [each for each in incident.victims[0].disruptions if each.at >= since]
+        selected.append(_with_disruptions(incident, recent) if _is_plain_exit(incident) and recent else incident)
+    return selected
+
+
+def select_victims(incidents: Iterable[Incident], is_reported: Callable[[str], bool]) -> list[Incident]:
+    """Keep the victims that a filter accepts, and the incidents that have any."""
+    selected = []
+    for incident in incidents:
+        victims = [victim for victim in incident.victims if is_reported(victim.workload)]
+        plot = incident.plot
+        if plot:
+            plot = replace(plot, harm=[line for line in plot.harm if is_reported(line.workload)])
+        if victims:
+            selected.append(replace(incident, victims=victims, plot=plot))
+    return selected
+
+
+def group_repeats(incidents: Iterable[Incident]) -> list[list[Incident]]:
+    """Group incidents by resource, cause, whether any pod ended, and the responsible workloads, or else by node.
+
+    The groups are ordered by cause and harm. In each, the latest of the worst incidents comes first.
+    """
+    groups = defaultdict[tuple[object, ...], list[Incident]](list)
+    for incident in sorted(incidents, key=lambda each: (rank_harm(each.worst_harm), -each.start.timestamp())):
+        names = frozenset(consumer.workload for consumer in incident.culprits or incident.suspects[:1])
+        if incident.cause is IncidentCause.OWN:
+            names = frozenset([incident.victims[0].workload])
+        has_exits = any(victim.disruptions for victim in incident.victims)
+        groups[incident.resource, incident.cause, has_exits, names or incident.node].append(incident)
+    return sorted(groups.values(), key=_rank_group)
+
+
+def _rank_group(group: Sequence[Incident]) -> tuple[int, ...]:
+    worst = group[0]
+    exits = sum(len(victim.disruptions) for incident in group for victim in incident.victims)
+    return worst.may_be_coincidence, _CAUSE_ORDER.index(worst.cause), rank_harm(worst.worst_harm), -exits, -len(group)
+
+
+def drop_repeated_plots(incidents: Sequence[Incident]) -> list[Incident]:
+    """Keep only the plots that a report shows: one for each of the first groups of `group_repeats`."""
+    shown = {group[0].id for group in group_repeats(incidents)[:_MAX_PLOTS]}
+    return [incident if incident.id in shown else replace(incident, plot=None) for incident in incidents]
+
+
+def _is_plain_exit(incident: Incident) -> bool:
+    """Return whether an incident consists only of exits of one workload, and names nobody else."""
+    victim, *others = incident.victims
+    has_only_exits = set(victim.harm) <= {HarmKind.OOM_KILL, HarmKind.EVICTION, HarmKind.RESTART}
+    is_blameless = incident.cause in (IncidentCause.OWN, IncidentCause.UNKNOWN) and not incident.suspects
+    return has_only_exits and is_blameless and not others
+
+
+def _with_disruptions(incident: Incident, disruptions: list[Disruption]) -> Incident:
+    harm = sorted({disruption.harm for disruption in disruptions}, key=rank_harm)
+    victim = replace(incident.victims[0], harm=harm, disruptions=disruptions)
+    last = disruptions[-1].at
+    return replace(incident, start=disruptions[0].at, end=last, last_seen=last, victims=[victim])
+
+
+def _is_same(old: Incident, new: Incident) -> bool:
+    overlaps = new.start <= old.last_seen and old.start <= new.last_seen
+    return overlaps and (old.node, old.resource) == (new.node, new.resource) and not _is_plain_exit(new)

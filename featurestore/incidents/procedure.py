@@ -1,0 +1,260 @@
+"""Finds the incidents in one node's timeline.
+
+For each resource in turn:
+
+1. Find its shortages (`shortages`, `memory`). A shortage alone is no incident.
+2. Find who suffered from it (`victims`).
+3. Measure whose usage grew (`accounting`), and decide the cause (`blame`).
+
+The exits that no shortage explains are reported last, without a culprit.
+"""
+
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from datetime import UTC, datetime
+from typing import Final
+
+import numpy as np
+
+from featurestore.incident_records import Incident, IncidentCause, IncidentVictim, SharedResource, rank_harm
+from featurestore.incidents import accounting, memory
+from featurestore.incidents.accounting import UsageGrowth, UsageLedger
+from featurestore.incidents.blame import Blame, assign_blame, exclude_takers, has_failed_scrape, list_growers
+from featurestore.incidents.exits import SKEW_S, Casualty, ExitKind, find_outages, find_running, list_casualties
+from featurestore.incidents.plot_data import build_plot
+from featurestore.incidents.resources import RESOURCES, ResourceModel
+from featurestore.incidents.steps import find_runs, list_true, widen
+from featurestore.incidents.victims import Episode, PodHarm, Symptoms, describe_victim, find_harm, list_disruptions
+from pipeline.formats import format_bytes
+from pipeline.node_timeline import NodeSeries, NodeTimeline
+
+#: A shortage that pauses for at most this long is one episode.
+_MAX_PAUSE_S: Final = 45
+#: An episode is compared with this much calm time before it.
+_CALM_S: Final = 600
+#: A victim's usage is a symptom for this long after its incident.
+_RECOVERY_S: Final = 90
+#: With steps of this length, a whole incident can fall between two samples.
+_COARSE_STEP_S: Final = 60
+
+
+def find_incidents(timeline: NodeTimeline, only: SharedResource | None = None) -> list[Incident]:
+    """Return the incidents of a node in time order, for all resources or `only` one."""
+    investigation = _Investigation(timeline)
+    incidents = []
+    for resource in RESOURCES:
+        if timeline.pod_series and only in (None, resource.name):
+            incidents += investigation.examine(resource)
+    incidents += _explain_exits(timeline, investigation.unexplained)
+    return sorted(incidents, key=lambda incident: incident.start)
+
+
+def needs_earlier_day(timeline: NodeTimeline) -> bool:
+    """Return whether an amount ran short, which may have built up before the timeline began."""
+    casualties = list_casualties(timeline)
+    amounts = [resource for resource in RESOURCES if resource.is_amount and not resource.is_cumulative]
+    return any(resource.find_shortage(timeline, casualties).steps.any() for resource in amounts)
+
+
+class _Investigation:
+    """Remembers what the incidents so far explain, so that harm is counted once and no victim is accused."""
+
+    def __init__(self, timeline: NodeTimeline) -> None:
+        self._timeline = timeline
+        self._casualties = list_casualties(timeline)
+        self.unexplained = list(self._casualties)
+        self._explained = np.zeros((len(timeline.pods), timeline.n_steps), bool)
+
+    def examine(self, resource: ResourceModel) -> list[Incident]:
+        """Return the incidents of one resource."""
+        timeline = self._timeline
+        shortage = resource.find_shortage(timeline, self.unexplained)
+        if not shortage.steps.any():
+            return []
+        symptoms = Symptoms.measure(timeline, resource)
+        usage = resource.usage(timeline)
+        ledger = accounting.build_ledger(timeline, resource, self._casualties)
+        is_disturbed = widen(shortage.steps | self._explained.any(axis=0), 1, 1)
+        calm_steps = np.flatnonzero(~is_disturbed & find_running(timeline).any(axis=0))
+        is_recovering = widen(self._explained, 0, timeline.count_steps(_RECOVERY_S))
+        incidents = []
+        for run in find_runs(shortage.steps, max(timeline.count_steps(_MAX_PAUSE_S), 2)):
+            steps = slice(max(run.start - 1, 0), min(run.stop + 1, timeline.n_steps))
+            calm = calm_steps[calm_steps < run.start][-max(timeline.count_steps(_CALM_S), 5) :]
+            episode = Episode(timeline, resource, shortage, usage, steps, calm)
+            excused = {timeline.pods[row].workload for row in list_true(is_recovering[:, steps].any(axis=1))}
+            if incident := self._explain(episode, symptoms, ledger, excused):
+                incidents.append(incident)
+        return incidents
+
+    def _explain(
+        self, episode: Episode, symptoms: Symptoms, ledger: UsageLedger, excused: set[str]
+    ) -> Incident | None:
+        harms = find_harm(episode, symptoms, self.unexplained, self._explained)
+        if not harms:
+            return None
+        ledger, growth = self._measure_growth(episode, ledger, harms)
+        growers = list_growers(episode, ledger, growth)
+        victims = exclude_takers(episode, harms, growers)
+        blame = assign_blame(episode, symptoms, victims, growth, growers, excused)
+        victims = victims or [harm for harm in harms if harm.casualties]
+        is_vague = blame.cause is IncidentCause.UNKNOWN and blame.adds_up and not blame.suspects
+        if not victims or (is_vague and not any(harm.casualties or harm.is_linked for harm in victims)):
+            return None
+
+        starved = _list_starved(episode, blame)
+        if blame.cause is not IncidentCause.OWN and not is_vague:
+            self._explained[[*starved, *(harm.row for harm in victims)], episode.steps] = True
+        for harm in harms:
+            for casualty in harm.casualties:
+                self.unexplained.remove(casualty)
+        return _describe_incident(episode, symptoms, ledger, growth, victims, blame)
+
+    def _measure_growth(
+        self, episode: Episode, ledger: UsageLedger, harms: Sequence[PodHarm]
+    ) -> tuple[UsageLedger, UsageGrowth]:
+        resource = episode.resource
+        if not resource.is_amount:
+            is_harmful = np.logical_or.reduce([harm.steps for harm in harms])
+            return ledger, accounting.measure_rate_growth(ledger, episode, is_harmful)
+        if resource.name is SharedResource.MEMORY and not any(harm.casualties for harm in harms):
+            # Cache kills nobody, but a pod that streams files displaces the cache of others.
+            with_cache = replace(resource, usage=memory.measure_charged)
+            charged = accounting.build_ledger(self._timeline, with_cache, self._casualties)
+            is_short = episode.shortage.steps[episode.steps]
+            growth = accounting.measure_rate_growth(charged, episode, is_short)
+            held = accounting.measure_rate_growth(ledger, episode, is_short)
+            if growth.is_clear(resource.min_growth) and growth.own.sum() > 4 * held.total:
+                return charged, growth
+        return ledger, accounting.measure_amount_growth(ledger, episode)
+
+
+def _list_starved(episode: Episode, blame: Blame) -> list[int]:
+    """Return the rows of the pods that lost their cache, whether or not that harmed them measurably."""
+    exposed = episode.shortage.exposed
+    if episode.resource.name is not SharedResource.MEMORY or exposed is None:
+        return []
+    culprits = {culprit.workload for culprit in blame.culprits}
+    rows = list_true(exposed[:, episode.steps].any(axis=1))
+    return [row for row in rows if episode.timeline.pods[row].workload not in culprits]
+
+
+def _describe_incident(
+    episode: Episode,
+    symptoms: Symptoms,
+    ledger: UsageLedger,
+    growth: UsageGrowth,
+    harms: Sequence[PodHarm],
+    blame: Blame,
+) -> Incident:
+    timeline = episode.timeline
+    by_workload = defaultdict[str, list[PodHarm]](list)
+    for harm in harms:
+        by_workload[timeline.pods[harm.row].workload].append(harm)
+    victims = [describe_victim(episode, symptoms, of_workload) for of_workload in by_workload.values()]
+    victims.sort(key=lambda victim: (rank_harm(victim.harm[0]), -len(victim.disruptions), -victim.request_s))
+
+    casualties = [casualty for harm in harms for casualty in harm.casualties]
+    harmed_at = timeline.times[episode.steps][np.logical_or.reduce([harm.steps for harm in harms])]
+    start = min([*harmed_at, *(casualty.at for casualty in casualties)])
+    end = max([*(harmed_at + timeline.step_s), *(_find_recovery(timeline, casualty) for casualty in casualties)])
+    is_running = find_running(timeline)[:, episode.steps].any(axis=1)
+    on_node = sorted({timeline.pods[row].workload for row in list_true(is_running)})
+    accused = [consumer.workload for consumer in blame.culprits + blame.suspects]
+    is_own = blame.cause is IncidentCause.OWN
+    return Incident(
+        node=timeline.node,
+        resource=episode.resource.name,
+        start=_to_time(start),
+        end=_find_end(timeline, start, end),
+        last_seen=_to_time(end),
+        cause=blame.cause,
+        reason=blame.reason,
+        culprits=blame.culprits,
+        suspects=blame.suspects,
+        victims=victims,
+        excused=sorted({timeline.pods[row].workload for row in _list_starved(episode, blame)}),
+        not_cleared=[] if blame.adds_up else on_node,
+        caveats=list(_list_caveats(episode)),
+        plot=None if is_own else build_plot(episode, symptoms, ledger, growth.since, accused, harms),
+    )
+
+
+def _list_caveats(episode: Episode) -> Iterator[str]:
+    timeline = episode.timeline
+    if missing := [metric for series, metric in episode.resource.metrics.items() if not timeline.has(series)]:
+        yield f"Not measured on this node: {', '.join(missing)}."
+    if has_failed_scrape(episode):
+        yield "A scrape of the node failed, so the peak may be missing."
+    if timeline.step_s >= _COARSE_STEP_S:
+        yield f"The samples are {timeline.step_s:g} s apart, so a shorter burst may be missing."
+
+
+def _explain_exits(timeline: NodeTimeline, casualties: Sequence[Casualty]) -> Iterator[Incident]:
+    """Yield one incident for each exit, and one for all the pods that were lost with the node."""
+    groups = defaultdict[tuple[float, int], list[Casualty]](list)
+    for casualty in casualties:
+        groups[casualty.at, -1 if casualty.kind is ExitKind.LOST_NODE else casualty.row].append(casualty)
+    for group in groups.values():
+        first = group[0]
+        resource, cause, reason = _explain_exit(timeline, first)
+        victims = []
+        for workload in sorted({timeline.pods[casualty.row].workload for casualty in group}):
+            exits = [casualty for casualty in group if timeline.pods[casualty.row].workload == workload]
+            disruptions = list_disruptions(timeline, exits)
+            victims.append(IncidentVictim(workload=workload, harm=[first.kind.harm], disruptions=disruptions))
+        end = _find_recovery(timeline, first)
+        yield Incident(
+            node=timeline.node,
+            resource=resource,
+            start=_to_time(first.at),
+            end=_find_end(timeline, first.at, end),
+            last_seen=_to_time(end),
+            cause=cause,
+            reason=reason,
+            victims=victims,
+        )
+
+
+def _explain_exit(timeline: NodeTimeline, casualty: Casualty) -> tuple[SharedResource | None, IncidentCause, str]:
+    own = IncidentCause.OWN
+    unknown = IncidentCause.UNKNOWN
+    match casualty.kind:
+        case ExitKind.KILL if np.isfinite(casualty.memory_limit):
+            return SharedResource.MEMORY, own, f"It reached its own limit of {format_bytes(casualty.memory_limit)}."
+        case ExitKind.KILL if np.isnan(casualty.memory_limit):
+            return SharedResource.MEMORY, own, "The node was not seen to be full, so it probably reached its limit."
+        case ExitKind.KILL | ExitKind.MEMORY_EVICTION:
+            return SharedResource.MEMORY, unknown, "It keeps failing, or the usage at that time was not read."
+        case ExitKind.SPACE_EVICTION:
+            return SharedResource.DISK_SPACE, unknown, "It keeps failing, or the usage at that time was not read."
+        case ExitKind.OTHER_EVICTION:
+            return None, unknown, "The node ran out of inodes or process IDs, whose usage is not analysed."
+        case ExitKind.UNEXPLAINED_EVICTION if timeline.has(NodeSeries.READY):
+            return SharedResource.DISK_SPACE, own, "The node had no pressure, so it exceeded its own storage limit."
+        case ExitKind.UNEXPLAINED_EVICTION:
+            return None, unknown, "Neither kubelet_evictions nor kube_node_status_condition says why."
+        case ExitKind.LOST_NODE:
+            return None, IncidentCause.NODE, "The node stopped reporting, and its last samples do not show why."
+        case _:
+            return None, own, "It exited or failed its probes, and no shortage on the node explains that."
+
+
+def _find_recovery(timeline: NodeTimeline, casualty: Casualty) -> float:
+    """Return the end of the outage in which a pod was lost, or else the time of its exit."""
+    if casualty.kind is not ExitKind.LOST_NODE:
+        return casualty.at
+    ends = (timeline.start + int(outage.stop) * timeline.step_s for outage in find_outages(timeline))
+    return next(end for end in ends if end >= casualty.at)
+
+
+def _find_end(timeline: NodeTimeline, start: float, end: float) -> datetime | None:
+    """Return None for harm that lasts until the newest samples."""
+    data_end = timeline.start + timeline.n_steps * timeline.step_s
+    is_lasting = start < end and data_end - end <= max(SKEW_S / 2, timeline.step_s)
+    return None if is_lasting else _to_time(end)
+
+
+def _to_time(epoch_s: float) -> datetime:
+    return datetime.fromtimestamp(int(epoch_s), UTC)

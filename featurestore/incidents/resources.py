@@ -1,0 +1,142 @@
+"""The resources that an incident can be about. `procedure` treats them all alike."""
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from operator import attrgetter, itemgetter
+from typing import Final
+
+import numpy as np
+
+from featurestore.array_types import Floats
+from featurestore.incident_records import SharedResource
+from featurestore.incidents import memory, shortages
+from featurestore.incidents.exits import Casualty
+from pipeline.node_timeline import NodeSeries, NodeTimeline, PodSeries, TimelinePod
+
+_Measure = Callable[[NodeTimeline], Floats]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ResourceModel:
+    """How one resource runs short, and how its usage is measured.
+
+    Attributes:
+        name: The resource.
+        find_shortage: Finds when the node lacked it, given the exits that are not explained yet.
+        usage: Each pod's usage, shape (n_pods, n_steps).
+        total: The usage of the whole node, including that outside pods, shape (n_steps,).
+        limits_node: Whether `total`, and not a limit on all pods together, is what ran short in some steps.
+        capacity: What the node has, shape (n_steps,).
+        min_growth: Less growth than this explains nothing.
+        is_amount: Whether usage builds up, like memory. Otherwise it is a rate.
+        is_cumulative: Whether `usage` is only what was added since the start of the timeline.
+        wait: The time that a pod waits for it, if the kernel measures that.
+        own_limit: The share of the time in which a pod's own limit makes it wait.
+        request: A pod's request for it.
+        related_usage: What makes a pod a suspect if `usage` does not explain the shortage.
+        blind_spot: The usage by pods that `usage` can miss. Without one, the rest is work outside pods.
+        metrics: The series that the answer rests on, with the names of their metrics.
+    """
+
+    name: SharedResource
+    find_shortage: Callable[[NodeTimeline, Sequence[Casualty]], shortages.Shortage]
+    usage: _Measure
+    total: _Measure
+    limits_node: Callable[[NodeTimeline, slice], bool] = lambda timeline, steps: True
+    capacity: _Measure = lambda timeline: np.full(timeline.n_steps, np.nan)
+    min_growth: float
+    is_amount: bool = False
+    is_cumulative: bool = False
+    wait: PodSeries | None = None
+    own_limit: PodSeries | None = None
+    request: Callable[[TimelinePod], float] = lambda pod: math.nan
+    related_usage: _Measure | None = None
+    blind_spot: Callable[[NodeTimeline], str] = lambda timeline: ""
+    metrics: Mapping[PodSeries | NodeSeries, str]
+
+
+def _describe_uncounted_io(timeline: NodeTimeline) -> str:
+    has_cgroup_v2 = timeline.has(PodSeries.IO_WAIT)
+    return "" if has_cgroup_v2 else "with cgroup v1, buffered writes are charged to no pod"
+
+
+#: A shortage can cause those below it: a pod that loses its cache reads from the disk, and a restart takes CPU time.
+RESOURCES: Final = (
+    ResourceModel(
+        name=SharedResource.MEMORY,
+        find_shortage=memory.find_memory_shortage,
+        usage=memory.measure_held,
+        total=memory.measure_machine,
+        limits_node=memory.is_machine_full,
+        capacity=memory.measure_capacity,
+        min_growth=32 * 2**20,
+        is_amount=True,
+        wait=PodSeries.MEMORY_WAIT,
+        request=attrgetter("memory_request"),
+        related_usage=memory.measure_charged,
+        metrics={
+            PodSeries.WORKING_SET: "container_memory_working_set_bytes",
+            NodeSeries.ALLOCATABLE: "kube_node_status_allocatable",
+            NodeSeries.MEMORY_AVAILABLE: "node_memory_MemAvailable_bytes",
+        },
+    ),
+    ResourceModel(
+        name=SharedResource.DISK_SPACE,
+        find_shortage=shortages.find_space_shortage,
+        usage=shortages.estimate_space,
+        total=itemgetter(NodeSeries.SPACE_USED),
+        capacity=itemgetter(NodeSeries.SPACE_TOTAL),
+        min_growth=32 * 2**20,
+        is_amount=True,
+        is_cumulative=True,
+        related_usage=lambda timeline: np.nancumsum(timeline[PodSeries.WRITTEN_BYTES], axis=1),
+        blind_spot=lambda timeline: "logs, images and steady writes are not counted for any pod",
+        metrics={
+            PodSeries.WRITTEN_BYTES: "container_fs_writes_bytes_total",
+            NodeSeries.SPACE_USED: "node_filesystem_avail_bytes",
+        },
+    ),
+    ResourceModel(
+        name=SharedResource.CONNTRACK,
+        find_shortage=shortages.find_conntrack_shortage,
+        usage=itemgetter(PodSeries.SOCKETS),
+        total=itemgetter(NodeSeries.CONNECTIONS),
+        capacity=itemgetter(NodeSeries.CONNECTION_LIMIT),
+        min_growth=50,
+        is_amount=True,
+        related_usage=itemgetter(PodSeries.SENT_BYTES),
+        blind_spot=lambda timeline: "a closed connection stays in the table, but has no socket",
+        metrics={PodSeries.SOCKETS: "container_sockets"},
+    ),
+    ResourceModel(
+        name=SharedResource.DISK,
+        find_shortage=shortages.find_disk_shortage,
+        usage=lambda timeline: shortages.measure_io(timeline, PodSeries.DISK_WORK),
+        total=itemgetter(NodeSeries.DISK_WORK),
+        min_growth=2**20,
+        wait=PodSeries.IO_WAIT,
+        related_usage=itemgetter(PodSeries.CACHE),
+        blind_spot=_describe_uncounted_io,
+        metrics={
+            PodSeries.DISK_WORK: "container_fs_writes_bytes_total",
+            PodSeries.IO_WAIT: "container_pressure_io_stalled_seconds_total",
+            NodeSeries.DISK_BUSY: "node_disk_io_time_seconds_total",
+        },
+    ),
+    ResourceModel(
+        name=SharedResource.CPU,
+        find_shortage=shortages.find_cpu_shortage,
+        usage=itemgetter(PodSeries.CPU),
+        total=lambda timeline: timeline[NodeSeries.CPU_BUSY] * timeline[NodeSeries.CORES],
+        capacity=itemgetter(NodeSeries.CORES),
+        min_growth=0.1,
+        wait=PodSeries.CPU_WAIT,
+        own_limit=PodSeries.THROTTLED,
+        request=attrgetter("cpu_request"),
+        metrics={
+            PodSeries.CPU_WAIT: "container_pressure_cpu_stalled_seconds_total",
+            NodeSeries.CPU_BUSY: "node_cpu_seconds_total",
+        },
+    ),
+)

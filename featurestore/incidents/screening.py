@@ -1,0 +1,211 @@
+"""Chooses the nodes and times whose raw samples are worth reading, from the overview and the stored windows."""
+
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import replace
+from enum import IntEnum
+from typing import Final, NamedTuple
+
+import numpy as np
+import pandas as pd
+import pyarrow as pa
+
+from featurestore.array_types import Floats, Mask
+from featurestore.incidents import memory, shortages
+from featurestore.incidents.exits import EVICTION_SIGNALS, ExitKind, find_outages, find_running, list_casualties
+from featurestore.incidents.steps import divide, find_runs, highest, quantile, trailing_max, widen
+from featurestore.incidents.victims import LOOP_GAP_S, MIN_RISE, SLOW
+from pipeline.node_timeline import NodeSeries, NodeTimeline, PodSeries, TimelinePod
+
+_POD_COLUMNS: Final = {
+    PodSeries.CPU: "cpu_cores",
+    PodSeries.WORKING_SET: "memory_bytes",
+    PodSeries.THROTTLED: "throttled_ratio",
+    PodSeries.CPU_WAIT: "cpu_pressure",
+    PodSeries.IO_WAIT: "io_pressure",
+    PodSeries.MEMORY_WAIT: "memory_pressure",
+    PodSeries.REQUESTS: "requests",
+    PodSeries.REQUEST_TIME: "latency_sum_s",
+    PodSeries.LATENCY_ELSEWHERE: "elsewhere",
+}
+_NODE_COLUMNS: Final = {
+    NodeSeries.CORES: "node_cpu_cores",
+    NodeSeries.CPU_BUSY: "node_busy_ratio",
+    NodeSeries.CPU_STEAL: "node_steal_ratio",
+}
+#: With fewer seconds of windows, a node's usual state is unknown, so all of them are read in detail.
+_MIN_REFERENCE_S: Final = 3600
+#: A clue includes this much time on each side.
+_MARGIN_S: Final = 240
+#: The working sets of a node have risen if they are this multiple of their recent minimum.
+_MEMORY_RISE: Final = 1.1
+#: One read has a fixed cost of about as much as the samples of this many seconds.
+_READ_COST_S: Final = 4 * 3600
+
+
+class Urgency(IntEnum):
+    """How likely a clue is to lead to an incident, the most likely first."""
+
+    DISRUPTION = 0
+    HARM_AND_SHORTAGE = 1
+    HINT = 2
+
+
+class Clue(NamedTuple):
+    """Steps of a node's overview that may hold an incident, and the largest slowdown or rise in waiting in them."""
+
+    node: str
+    steps: slice
+    urgency: Urgency
+    size: float
+
+
+class WindowTimelines:
+    """Rows of `pipeline.schemas.WINDOWS` as timelines. Their step is the longest window."""
+
+    def __init__(self, windows: pa.Table) -> None:
+        rows = windows.to_pandas()
+        self._step_s = float(rows["seconds"].max())
+        epoch_s = windows["time"].cast(pa.int64()).to_numpy() / 1e6
+        self._start = float(epoch_s.min(initial=np.inf))
+        rows["step"] = ((epoch_s - self._start) // self._step_s).astype(np.intp)
+        for column in ("requests", "latency_sum_s"):
+            rows[column] = rows[column] / rows["seconds"]
+        rows["elsewhere"] = _compare_other_nodes(rows)
+        self._n_steps = int(rows["step"].to_numpy().max(initial=0)) + 1
+        self._rows = {str(node): of_node for node, of_node in rows.groupby("node", observed=True)}
+
+    @property
+    def nodes(self) -> list[str]:
+        """The nodes that have windows."""
+        return sorted(self._rows)
+
+    def build(self, node: str) -> NodeTimeline:
+        """Return the timeline of a node, which has no pods if the node has no windows."""
+        if node not in self._rows:
+            return NodeTimeline(node, 0.0, 1.0, 1)
+        rows = self._rows[node]
+        pod_rows, _ = pd.factorize(rows["pod"])
+        steps = rows["step"].to_numpy()
+        described = rows.drop_duplicates("pod")[["pod", "workload", "cpu_request_cores"]]
+        pods = [TimelinePod(*values) for values in described.to_numpy().tolist()]
+
+        def spread(column: str) -> Floats:
+            values = np.full((len(pods), self._n_steps), np.nan)
+            values[pod_rows, steps] = rows[column].to_numpy()
+            return values
+
+        pod_series = {series: spread(column) for series, column in _POD_COLUMNS.items()}
+        if not (pod_series[PodSeries.CPU_WAIT] > 0).any():  # cgroup v1
+            del pod_series[PodSeries.CPU_WAIT]
+        node_series = {series: highest(spread(column).T) for series, column in _NODE_COLUMNS.items()}
+        return NodeTimeline(node, self._start, self._step_s, self._n_steps, pods, pod_series, node_series)
+
+    def add_other_nodes(self, timeline: NodeTimeline) -> NodeTimeline:
+        """Return a detailed timeline with `PodSeries.LATENCY_ELSEWHERE`."""
+        coarse = self.build(timeline.node)
+        resampled = _resample(coarse[PodSeries.LATENCY_ELSEWHERE], coarse, timeline)
+        by_pod = {pod.name: values for pod, values in zip(coarse.pods, resampled, strict=True)}
+        elsewhere = timeline[PodSeries.LATENCY_ELSEWHERE].copy()
+        for row, pod in enumerate(timeline.pods):
+            elsewhere[row] = by_pod.get(pod.name, np.nan)
+        return replace(timeline, pod_series={**timeline.pod_series, PodSeries.LATENCY_ELSEWHERE: elsewhere})
+
+
+def _compare_other_nodes(rows: pd.DataFrame) -> Floats:
+    """Return the geometric mean of the relative latency of each row's workload on the other nodes."""
+    latency = pd.Series(divide(rows["latency_sum_s"], rows["requests"]))
+    logs = pd.Series(np.log(latency.where(latency > 0)))
+    excess = logs - logs.groupby(rows["pod"], observed=True).transform("median")
+    everywhere = excess.groupby([rows["workload"], rows["step"]], observed=True)
+    here = excess.groupby([rows["workload"], rows["step"], rows["node"]], observed=True)
+    total = everywhere.transform("sum") - here.transform("sum")
+    count = everywhere.transform("count") - here.transform("count")
+    return np.exp(divide(total, count))
+
+
+def _resample(values: Floats | Mask, source: NodeTimeline, target: NodeTimeline) -> Floats:
+    steps = ((target.times + target.step_s / 2 - source.start) // source.step_s).astype(np.intp)
+    inside = steps.clip(0, source.n_steps - 1)
+    return np.where(steps == inside, values[..., inside], np.nan)
+
+
+def find_clues(overview: NodeTimeline, windows: NodeTimeline, since: float) -> Iterator[Clue]:
+    """Yield the clues from a time on, given a node's overview and the timeline of its windows."""
+
+    def align(values: Floats | Mask) -> Floats:
+        return np.nan_to_num(_resample(values, windows, overview))
+
+    margin = overview.count_steps(_MARGIN_S)
+    latency = divide(windows[PodSeries.REQUEST_TIME], windows[PodSeries.REQUESTS])
+    relative = divide(latency, quantile(latency, 0.25)[:, np.newaxis])
+    slowdown = align(highest((relative / np.fmax(windows[PodSeries.LATENCY_ELSEWHERE], 1)).T) - 1)
+    waits = np.vstack([windows[series] for series in (PodSeries.CPU_WAIT, PodSeries.IO_WAIT, PodSeries.MEMORY_WAIT)])
+    added_wait = align(highest((waits - quantile(waits, 0.25)[:, np.newaxis]).T))
+    is_harmed = (slowdown >= SLOW - 1) | (added_wait >= MIN_RISE)
+
+    working_sets = np.nansum(windows[PodSeries.WORKING_SET], axis=0)
+    recent_low = -trailing_max(-working_sets, windows.count_steps(LOOP_GAP_S))
+    has_more_memory = align(working_sets > _MEMORY_RISE * recent_low) > 0
+    is_memory_full = memory.measure_fullness(overview, align(working_sets)[np.newaxis]) >= memory.FULL
+    is_saturated = np.zeros(overview.n_steps, bool)
+    for find_shortage in (shortages.find_cpu_shortage, shortages.find_disk_shortage):
+        is_saturated |= find_shortage(overview, ()).steps | (align(find_shortage(windows, ()).steps) > 0)
+    has_reference = find_running(windows).any(axis=0).sum() * windows.step_s > _MIN_REFERENCE_S
+    may_lack_cache = is_harmed & has_more_memory & overview.has(NodeSeries.MEMORY_TOTAL)
+
+    kills, disruptions = _find_disruptions(overview, widen(is_saturated, 1, margin), widen(is_memory_full, 1, margin))
+    masks = {
+        Urgency.DISRUPTION: disruptions,
+        Urgency.HARM_AND_SHORTAGE: kills | (is_harmed & (is_saturated | is_memory_full)),
+        Urgency.HINT: is_saturated | may_lack_cache | (not has_reference),
+    }
+    size = np.where(kills, np.inf, slowdown + added_wait)
+    for urgency, mask in masks.items():
+        for run in find_runs(widen(mask & (overview.times + overview.step_s > since), margin, margin)):
+            yield Clue(overview.node, run, urgency, float(size[run].max()))
+
+
+def _find_disruptions(overview: NodeTimeline, is_saturated: Mask, is_memory_full: Mask) -> tuple[Mask, Mask]:
+    """Return the kills that the pod's own limit may explain, and other events that a neighbour may have caused."""
+    kills = np.zeros(overview.n_steps, bool)
+    disruptions = shortages.find_conntrack_shortage(overview, ()).steps.copy()
+    for series in EVICTION_SIGNALS:
+        disruptions |= overview[series] > 0
+    disruptions[[outage.start for outage in find_outages(overview)]] = True
+    earlier: dict[int, list[float]] = {}
+    for casualty in list_casualties(overview):
+        times = earlier.setdefault(casualty.row, [-np.inf, -np.inf])
+        is_looping = casualty.at - times[-2] <= LOOP_GAP_S
+        times.append(casualty.at)
+        step = overview.find_step(casualty.at)
+        if casualty.kind is ExitKind.KILL:
+            is_likely = is_memory_full[step] or casualty.memory_limit == np.inf
+            # In a loop, only kills on a full node get a second look.
+            disruptions[step] |= is_likely and not is_looping
+            kills[step] |= is_memory_full[step] or not is_looping
+        elif casualty.kind in (ExitKind.CRASH, ExitKind.FAILED_PROBE):
+            disruptions[step] |= is_saturated[step] and not is_looping
+        else:
+            disruptions[step] = True
+    return kills, disruptions
+
+
+def select_clues(
+    clues: Iterable[Clue], overviews: Mapping[str, NodeTimeline], budgets: Mapping[Urgency, float]
+) -> tuple[dict[str, Mask], list[Clue]]:
+    """Return the steps to read on each node, and the clues that were left out.
+
+    The largest clues of each urgency are read until its budget, a number of short reads, is used up.
+    """
+    selected = {node: np.zeros(overview.n_steps, bool) for node, overview in overviews.items()}
+    remaining = dict(budgets)
+    left_out = []
+    for clue in sorted(clues, key=lambda clue: (clue.urgency, -clue.size, -clue.steps.start)):
+        steps = selected[clue.node][clue.steps]
+        if remaining[clue.urgency] > 0:
+            added_s = (~steps).sum() * overviews[clue.node].step_s
+            remaining[clue.urgency] -= (not steps.any()) + added_s / _READ_COST_S
+            steps[:] = True
+        elif not steps.all():
+            left_out.append(clue)
+    return selected, left_out

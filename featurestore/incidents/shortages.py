@@ -1,0 +1,96 @@
+"""Finds when a node ran short of CPU, disk I/O, disk space or conntrack entries. `memory` does so for memory."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final
+
+import numpy as np
+
+from featurestore.array_types import Floats, Mask
+from featurestore.incidents.exits import SKEW_S, Casualty, ExitKind, find_running
+from featurestore.incidents.steps import divide, highest, quantile
+from pipeline.node_timeline import SATURATED_DISK_QUEUE, SATURATED_DISK_SHARE, NodeSeries, NodeTimeline, PodSeries
+
+FULL_CPU: Final = 0.85
+HIGH_STEAL: Final = 0.1
+#: A pod that waits for this share of the time can fail its probes.
+SEVERE_WAIT: Final = 0.2
+_FULL_TABLE: Final = 0.95
+#: By default, the kubelet evicts pods when the file system of the images is this full.
+_FULL_SPACE: Final = 0.85
+
+
+@dataclass(frozen=True, slots=True)
+class Shortage:
+    """When a node lacked one resource.
+
+    Attributes:
+        steps: When it did, shape (n_steps,).
+        casualties: The exits that were due to the lack of this resource.
+        doubtful: Those among them that may have had another cause.
+        exposed: When each pod is known to have lacked it, shape (n_pods, n_steps). If None, its waiting decides.
+    """
+
+    steps: Mask
+    casualties: Sequence[Casualty] = ()
+    doubtful: Sequence[Casualty] = ()
+    exposed: Mask | None = None
+
+
+def mark_casualties(timeline: NodeTimeline, casualties: Sequence[Casualty]) -> Mask:
+    """Return the steps at which exits occurred."""
+    steps = np.zeros(timeline.n_steps, bool)
+    steps[[timeline.find_step(casualty.at) for casualty in casualties]] = True
+    return steps
+
+
+def find_cpu_shortage(timeline: NodeTimeline, casualties: Sequence[Casualty]) -> Shortage:
+    """Find when few CPUs were idle, or the hypervisor took them."""
+    of_pods = divide(np.nansum(timeline[PodSeries.CPU], axis=0), timeline[NodeSeries.CORES])
+    is_full = np.fmax(timeline[NodeSeries.CPU_BUSY], of_pods) >= FULL_CPU
+    return Shortage(is_full | (timeline[NodeSeries.CPU_STEAL] >= HIGH_STEAL))
+
+
+def find_disk_shortage(timeline: NodeTimeline, casualties: Sequence[Casualty]) -> Shortage:
+    """Find when a disk was saturated. Without node-exporter, several pods must wait for I/O at once."""
+    busy = timeline[NodeSeries.DISK_BUSY]
+    is_saturated = (busy >= SATURATED_DISK_SHARE) | (timeline[NodeSeries.DISK_QUEUE] >= SATURATED_DISK_QUEUE)
+    n_waiting = (timeline[PodSeries.IO_WAIT] >= SEVERE_WAIT).sum(axis=0)
+    return Shortage(is_saturated | (np.isnan(busy) & (n_waiting >= 2)))
+
+
+def find_conntrack_shortage(timeline: NodeTimeline, casualties: Sequence[Casualty]) -> Shortage:
+    """Find when the table was full. The kernel then drops new connections of every pod."""
+    is_full = timeline[NodeSeries.CONNECTIONS] >= _FULL_TABLE * timeline[NodeSeries.CONNECTION_LIMIT]
+    return Shortage(is_full, exposed=np.broadcast_to(is_full, (len(timeline.pods), timeline.n_steps)))
+
+
+def find_space_shortage(timeline: NodeTimeline, casualties: Sequence[Casualty]) -> Shortage:
+    """Find the evictions for disk space. The kubelet evicts before writes fail, so nothing else is harmed."""
+    used = divide(timeline[NodeSeries.SPACE_USED], timeline[NodeSeries.SPACE_TOTAL])
+    certain = [casualty for casualty in casualties if casualty.kind is ExitKind.SPACE_EVICTION]
+    unexplained = [casualty for casualty in casualties if casualty.kind is ExitKind.UNEXPLAINED_EVICTION]
+    doubtful = [each for each in unexplained if highest(used[timeline.around(each.at, SKEW_S, 0)]) >= _FULL_SPACE]
+    nobody = np.zeros((len(timeline.pods), timeline.n_steps), bool)
+    return Shortage(mark_casualties(timeline, certain + doubtful), certain + doubtful, doubtful, nobody)
+
+
+def measure_io(timeline: NodeTimeline, series: PodSeries) -> Floats:
+    """Return a rate of disk I/O. Its counter is absent until a pod's first operation, which means zero."""
+    rates = timeline[series]
+    has_begun = np.logical_or.accumulate(np.isfinite(rates), axis=1)
+    return np.where(find_running(timeline) & ~has_begun & timeline.has(series), 0.0, rates)
+
+
+def estimate_space(timeline: NodeTimeline) -> Floats:
+    """Estimate the space that each pod has added, which containerd does not report, from its writes.
+
+    A database overwrites its files, so a pod's usual rate of writes does not count.
+    """
+    rates = measure_io(timeline, PodSeries.WRITTEN_BYTES)
+    is_running = find_running(timeline)
+    usual = quantile(np.nan_to_num(rates[:, is_running.any(axis=0)]), 0.25)
+    added = (rates - 2 * usual[:, np.newaxis]).clip(min=0)
+    return np.where(
+        is_running & timeline.has(PodSeries.WRITTEN_BYTES), np.nancumsum(added, axis=1) * timeline.step_s, np.nan
+    )

@@ -1,0 +1,334 @@
+"""Decides who suffered during a shortage, and whether the shortage is the reason.
+
+Something is always slow somewhere, so a coincidence in time is not enough. Harm is *linked* to the shortage if the
+pod is known to have lacked the resource, or waited for it. Without such evidence, the harm must begin and end with
+the shortage, spare the replicas on other nodes, and hit several workloads.
+"""
+
+from bisect import bisect_left
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from operator import attrgetter
+from typing import Final
+
+import numpy as np
+
+from featurestore.array_types import Floats, Ints, Mask
+from featurestore.incident_records import Disruption, HarmKind, IncidentVictim, SharedResource, rank_harm
+from featurestore.incidents.exits import PROBE_DELAY_S, SKEW_S, Casualty, ExitKind
+from featurestore.incidents.resources import ResourceModel
+from featurestore.incidents.shortages import SEVERE_WAIT, Shortage
+from featurestore.incidents.steps import divide, highest, list_true, mean, quantile, to_optional, widen
+from pipeline.node_timeline import NodeTimeline, PodSeries
+from pipeline.objects.workloads import is_batch
+
+#: A pod suffers if its latency is this multiple of the usual one, or its share of errors or of waiting rises by this.
+SLOW: Final = 1.5
+MIN_RISE: Final = 0.05
+#: That must last this long. If the pod is known to have lacked the resource, the second duration is enough.
+MIN_HARM_S: Final = 45
+_MIN_EXPOSED_HARM_S: Final = 30
+_MIN_REQUESTS: Final = 10
+_MIN_FAILURES: Final = 3
+#: Waiting that is too short to count as harm still links a slowdown if it is this share of the added request time.
+_EXPLAINED_SHARE: Final = 0.3
+#: A pod that exited this often, for no known shortage, within `LOOP_GAP_S` is in a crash loop.
+_LOOP_EXITS: Final = 2
+LOOP_GAP_S: Final = 1800
+
+
+@dataclass(frozen=True, slots=True)
+class Episode:
+    """One run of a shortage.
+
+    Attributes:
+        timeline: The node's measurements.
+        resource: What ran short.
+        shortage: All its runs in the timeline.
+        usage: The result of `ResourceModel.usage`.
+        steps: This run, and one step on each side.
+        calm: The last steps before it without a shortage.
+    """
+
+    timeline: NodeTimeline
+    resource: ResourceModel
+    shortage: Shortage
+    usage: Floats
+    steps: slice
+    calm: Ints
+
+    @property
+    def start(self) -> float:
+        """The start of `steps` in epoch seconds."""
+        return self.timeline.start + int(self.steps.start) * self.timeline.step_s
+
+    @property
+    def end(self) -> float:
+        """The end of `steps` in epoch seconds."""
+        return self.timeline.start + int(self.steps.stop) * self.timeline.step_s
+
+
+@dataclass(slots=True)
+class PodHarm:
+    """What one pod suffered in an episode. Masks cover `Episode.steps`, and are false if there was no such harm."""
+
+    row: int
+    slow: Mask
+    failing: Mask
+    unresponsive: Mask
+    waiting: Mask
+    casualties: list[Casualty] = field(default_factory=list)
+    is_linked: bool = False
+
+    @property
+    def steps(self) -> Mask:
+        """When it suffered in any of these ways."""
+        return self.slow | self.failing | self.unresponsive | self.waiting
+
+
+@dataclass(frozen=True, slots=True)
+class Symptoms:
+    """The measurements that show harm, shape (n_pods, n_steps). `failed_probes` is a number for each step."""
+
+    latency: Floats
+    error_share: Floats
+    failed_probes: Floats
+    wait: Floats
+
+    @classmethod
+    def measure(cls, timeline: NodeTimeline, resource: ResourceModel) -> "Symptoms":
+        """Derive them from a timeline."""
+        requests = timeline[PodSeries.REQUESTS]
+        failed = timeline[PodSeries.FAILED_REQUESTS]
+        probes = timeline[PodSeries.FAILED_LIVENESS] + timeline[PodSeries.FAILED_READINESS]
+        wait = timeline[resource.wait] if resource.wait else np.full(requests.shape, np.nan)
+        if resource.name is SharedResource.MEMORY:  # A pod without its cache mostly waits for the disk.
+            wait = np.fmax(wait, timeline[PodSeries.IO_WAIT])
+        latency = divide(timeline[PodSeries.REQUEST_TIME], requests)
+        return cls(latency, divide(failed, failed + requests), probes * timeline.step_s, wait)
+
+
+def find_harm(episode: Episode, symptoms: Symptoms, casualties: Sequence[Casualty], explained: Mask) -> list[PodHarm]:
+    """Return the pods that the shortage harmed or may have harmed.
+
+    Args:
+        episode: The shortage.
+        symptoms: The pods' measurements.
+        casualties: The exits that no incident explains yet, in time order.
+        explained: When another incident explains a pod's harm, shape (n_pods, n_steps).
+    """
+    masks = _find_suffering(episode, symptoms, explained)
+    first = bisect_left(casualties, episode.start - LOOP_GAP_S, key=attrgetter("at"))
+    stop = bisect_left(casualties, episode.end + SKEW_S, key=attrgetter("at"))
+    nearby = casualties[first:stop]
+    rows = {*list_true(masks.any(axis=(0, 2))), *(casualty.row for casualty in nearby)}
+    harms = []
+    for row in sorted(rows):
+        exits = [casualty for casualty in nearby if casualty.row == row]
+        if sum(casualty.at < episode.start for casualty in exits) >= _LOOP_EXITS:
+            continue
+        recent = [casualty for casualty in exits if casualty.at >= episode.start - PROBE_DELAY_S]
+        harm = PodHarm(row, *masks[:, row])
+        if not _link_symptoms(episode, symptoms, harm, recent):
+            harm = PodHarm(row, *np.zeros_like(masks[:, row]))
+        for casualty in recent:
+            if episode.start <= casualty.at < episode.end and casualty in episode.shortage.casualties:
+                harm.casualties.append(casualty)
+                harm.is_linked |= casualty not in episode.shortage.doubtful
+        if harm.casualties or harm.steps.any():
+            harms.append(harm)
+    return harms
+
+
+def _find_suffering(episode: Episode, symptoms: Symptoms, explained: Mask) -> Mask:
+    """Compare each pod with its calm steps. Return the masks of `PodHarm`, shape (4, n_pods, n_episode_steps)."""
+    timeline = episode.timeline
+    steps = episode.steps
+    min_s = MIN_HARM_S if episode.shortage.exposed is None else _MIN_EXPOSED_HARM_S
+    min_steps = timeline.count_steps(min_s)
+
+    def exceeds(values: Floats, factor: float, rise: float) -> Mask:
+        calm = values[:, episode.calm]
+        threshold = np.maximum(factor * quantile(calm, 0.5) + rise, quantile(calm, 0.75))
+        return np.asarray((values[:, steps] > threshold[:, np.newaxis]) & ~explained[:, steps])
+
+    def require(mask: Mask, amounts: Floats | float, minimum: float) -> Mask:
+        is_enough = np.nansum(mask * amounts, axis=1, keepdims=True).round() >= minimum
+        return np.asarray(mask & is_enough)
+
+    def lasting(mask: Mask) -> Mask:
+        # Keep the runs of `min_steps`, because scattered steps of a long episode are noise.
+        is_broken = widen(np.pad(~mask, ((0, 0), (0, 1)), constant_values=True), min_steps - 1, 0)[:, :-1]
+        return widen(~is_broken, 0, min_steps - 1)
+
+    requests = timeline[PodSeries.REQUESTS][:, steps] * timeline.step_s
+    failures = timeline[PodSeries.FAILED_REQUESTS][:, steps] * timeline.step_s
+    slow = require(lasting(exceeds(symptoms.latency, SLOW, 0)), requests, _MIN_REQUESTS)
+    usual_failures = np.nan_to_num(mean(timeline[PodSeries.FAILED_REQUESTS][:, episode.calm])) * timeline.step_s
+    added_failures = failures - 2 * usual_failures[:, np.newaxis]
+    failing = require(exceeds(symptoms.error_share, 1, MIN_RISE), added_failures, _MIN_FAILURES)
+    failing &= np.nansum(added_failures, axis=1, keepdims=True) > 0
+    unresponsive = require(exceeds(symptoms.failed_probes, 1, 0), symptoms.failed_probes[:, steps], _MIN_FAILURES)
+    waiting = lasting(exceeds(symptoms.wait, SLOW, MIN_RISE))
+    # If a pod's requests show no harm, only severe waiting counts.
+    looks_fine = np.isfinite(symptoms.latency[:, steps]).any(axis=1) & ~(slow | failing | unresponsive).any(axis=1)
+    waiting[looks_fine] = lasting(exceeds(symptoms.wait, SLOW, SEVERE_WAIT))[looks_fine]
+    waiting[[row for row in list_true(waiting.any(axis=1)) if is_batch(timeline.pods[row].workload)]] = False
+    return np.stack([slow, failing, unresponsive, waiting])
+
+
+def _link_symptoms(episode: Episode, symptoms: Symptoms, harm: PodHarm, exits: Sequence[Casualty]) -> bool:
+    """Return whether the shortage may have caused a pod's symptoms. Set `is_linked`, and add the resulting exits."""
+    row = harm.row
+    exposed = episode.shortage.exposed
+    stops = [each for each in exits if each.kind in (ExitKind.FAILED_PROBE, ExitKind.LOST_NODE)]
+    stops = [each for each in stops if each.at >= episode.start and each not in episode.shortage.casualties]
+    has_own_exit = any(each not in stops and each not in episode.shortage.casualties for each in exits)
+    if has_own_exit or not harm.steps.any() or _is_new(episode, row):
+        return False
+
+    can_fail_probes = True
+    if exposed is not None:
+        if not (widen(exposed[row, episode.steps], 1, 1) & harm.steps).any():
+            return False
+        harm.is_linked = True
+    elif _has_own_reason(episode, harm):
+        return False
+    elif np.isfinite(symptoms.wait[row, episode.steps]).any():
+        if not _waited(episode, symptoms, harm):
+            return False
+        harm.is_linked = True
+        # A pod that hangs by itself is not runnable, so it does not wait.
+        stalls = harm.unresponsive if harm.unresponsive.any() else harm.steps
+        can_fail_probes = bool(highest(symptoms.wait[row, episode.steps][stalls]) >= SEVERE_WAIT)
+    elif not _follows_shortage(episode, symptoms, harm):
+        return False
+
+    just_before = episode.timeline.around(episode.start - SKEW_S / 2, SKEW_S / 2, 0)
+    if can_fail_probes and not (symptoms.failed_probes[row, just_before] > 0).any():
+        harm.casualties += stops
+    else:
+        harm.unresponsive[:] = False
+    return True
+
+
+def _is_new(episode: Episode, row: int) -> bool:
+    """Return whether a pod started too recently to have a usual state."""
+    n_measured = np.isfinite(episode.timeline[PodSeries.CPU][row, episode.calm]).sum()
+    return bool(n_measured < episode.timeline.count_steps(MIN_HARM_S))
+
+
+def _compare(episode: Episode, values: Floats, during: Mask) -> tuple[float, float]:
+    """Return the median of one pod's values in the calm steps, and their mean in some steps of the episode."""
+    return float(quantile(values[episode.calm], 0.5)), float(mean(values[episode.steps][during]))
+
+
+def _has_own_reason(episode: Episode, harm: PodHarm) -> bool:
+    """Return whether a pod reached its own limit, or did much more work than before."""
+    if episode.resource.own_limit:
+        before, during = _compare(episode, episode.timeline[episode.resource.own_limit][harm.row], harm.steps)
+        if during > before + 2 * MIN_RISE:
+            return True
+    before, during = _compare(episode, episode.usage[harm.row], harm.steps)
+    return during > 2 * before + episode.resource.min_growth
+
+
+def _waited(episode: Episode, symptoms: Symptoms, harm: PodHarm) -> bool:
+    """Return whether a pod's added waiting can explain its harm."""
+    before, during = _compare(episode, symptoms.wait[harm.row], harm.steps)
+    if harm.waiting.any() or during >= SLOW * before + MIN_RISE:
+        return True
+    usual_s, slow_s = _compare(episode, symptoms.latency[harm.row], harm.slow)
+    _, request_rate = _compare(episode, episode.timeline[PodSeries.REQUESTS][harm.row], harm.slow)
+    return during >= SLOW * before and during - before >= _EXPLAINED_SHARE * request_rate * (slow_s - usual_s)
+
+
+def _follows_shortage(episode: Episode, symptoms: Symptoms, harm: PodHarm) -> bool:
+    """Return whether harm lasted through much of the shortage, and occurred neither around it nor on other nodes."""
+    timeline = episode.timeline
+    is_short = episode.shortage.steps[episode.steps]
+    if (harm.steps & is_short).sum() < is_short.sum() / 2:
+        return False
+    before = timeline.around(episode.start - timeline.step_s, SKEW_S, 0)
+    first_after = episode.steps.stop + timeline.count_steps(SKEW_S / 2)
+    after = slice(first_after, first_after + timeline.count_steps(SKEW_S))
+    for values, mask in ((symptoms.latency, harm.slow), (symptoms.error_share, harm.failing)):
+        usual, during = _compare(episode, values[harm.row], mask)
+        for steps in (before, after):
+            outside = values[harm.row, steps][~episode.shortage.steps[steps]]
+            if quantile(outside, 0.5) > (usual + during) / 2:
+                return False
+    usual, during = _compare(episode, symptoms.latency[harm.row], harm.slow)
+    usual_elsewhere, elsewhere = _compare(episode, timeline[PodSeries.LATENCY_ELSEWHERE][harm.row], harm.slow)
+    return not elsewhere / np.fmax(usual_elsewhere, 1) >= (1 + divide(during, usual)) / 2
+
+
+def is_confirmed(episode: Episode, symptoms: Symptoms, harms: Sequence[PodHarm]) -> bool:
+    """Return whether the harm is certain enough to accuse a neighbour of it."""
+    if any(harm.is_linked for harm in harms):
+        return True
+    pods = episode.timeline.pods
+    suffering = {pods[harm.row].workload for harm in harms if harm.steps.any()}
+    uses_resource = ~(mean(episode.usage[:, episode.calm]) == 0)
+    is_measured = np.isfinite(symptoms.latency[:, episode.calm]).any(axis=1)
+    at_risk = {pods[row].workload for row in list_true(is_measured & uses_resource)}
+    if len(suffering) >= max(2, len(at_risk) / 3):
+        return True
+    # The only service that uses a disk has no second victim. The kubelet's probes are then the second witness.
+    is_only_user = suffering == at_risk and (is_measured & ~uses_resource).any()
+    return bool(is_only_user and any(harm.unresponsive.any() for harm in harms))
+
+
+def list_disruptions(timeline: NodeTimeline, casualties: Sequence[Casualty]) -> list[Disruption]:
+    """Convert exits to records, in time order."""
+    return sorted(
+        Disruption(datetime.fromtimestamp(int(each.at), UTC), each.kind.harm, timeline.pods[each.row].name)
+        for each in casualties
+    )
+
+
+def describe_victim(episode: Episode, symptoms: Symptoms, harms: Sequence[PodHarm]) -> IncidentVictim:
+    """Sum up the harm to the pods of one workload."""
+    timeline = episode.timeline
+    rows = [harm.row for harm in harms]
+    slow = np.stack([harm.slow for harm in harms])
+    failing = np.stack([harm.failing for harm in harms])
+    unresponsive = np.stack([harm.unresponsive for harm in harms])
+    waiting = np.stack([harm.waiting for harm in harms])
+    requests = timeline[PodSeries.REQUESTS][rows, episode.steps] * timeline.step_s
+    answers = requests + timeline[PodSeries.FAILED_REQUESTS][rows, episode.steps] * timeline.step_s
+
+    def compare(values: Floats, weights: Floats) -> tuple[tuple[float, float] | None, float]:
+        """Return the weighted means before and during the harm, and the weighted sum of the difference."""
+        total = float(np.nansum(weights))
+        if not total:
+            return None, 0.0
+        usual = quantile(values[rows][:, episode.calm], 0.5)
+        before = float(np.nansum(usual[:, np.newaxis] * weights))
+        during = float(np.nansum(values[rows, episode.steps] * weights))
+        return (round(before / total, 6), round(during / total, 6)), during - before
+
+    latency_s, _ = compare(symptoms.latency, slow * requests)
+    error_share, failed_requests = compare(symptoms.error_share, failing * answers)
+    wait_share, wait_s = compare(symptoms.wait, np.where(waiting, timeline.step_s, 0.0))
+    disruptions = list_disruptions(timeline, [casualty for harm in harms for casualty in harm.casualties])
+    masks = {HarmKind.LATENCY: slow, HarmKind.ERRORS: failing | unresponsive, HarmKind.WAITING: waiting}
+    kinds = {kind for kind, mask in masks.items() if mask.any()} | {each.harm for each in disruptions}
+    sizes = timeline[PodSeries.LIFETIME_WRITES] if episode.resource.is_cumulative else episode.usage
+    usage = highest(sizes[rows, : episode.steps.stop].ravel())
+    return IncidentVictim(
+        workload=timeline.pods[rows[0]].workload,
+        harm=sorted(kinds, key=rank_harm),
+        disruptions=disruptions,
+        latency_s=latency_s,
+        error_share=error_share,
+        wait_share=wait_share,
+        lost_cache=episode.resource.name is SharedResource.MEMORY and any(harm.steps.any() for harm in harms),
+        slow_requests=round(float(np.nansum(slow * requests)), 1),
+        failed_requests=round(failed_requests),
+        failed_probes=round(float(np.nansum(unresponsive * symptoms.failed_probes[rows, episode.steps]))),
+        wait_s=round(wait_s, 3),
+        usage=to_optional(usage),
+        request=to_optional(episode.resource.request(timeline.pods[rows[0]])),
+    )

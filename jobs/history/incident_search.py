@@ -1,0 +1,195 @@
+"""Searches a period for incidents and stores them. A scan and the scheduled collection share this code.
+
+Raw samples of all pods would cost several times as much as the windows. So the search reads an overview of all nodes,
+looks for clues in it and in the stored windows, and reads a node's pods only around those.
+"""
+
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from datetime import timedelta
+from functools import partial
+from typing import Final
+
+import msgspec
+import pyarrow.compute as pc
+from duckdb import DuckDBPyConnection
+
+from featurestore.array_types import Mask
+from featurestore.hourly_loss import HOUR, RETENTION, floor_hour
+from featurestore.incident_records import Incident, SharedResource
+from featurestore.incidents import loss
+from featurestore.incidents.occurrences import LOOP_GAP, update_occurrences
+from featurestore.incidents.procedure import find_incidents, needs_earlier_day
+from featurestore.incidents.screening import Urgency, WindowTimelines, find_clues, select_clues
+from featurestore.incidents.steps import find_runs
+from featurestore.store import collected_windows, incident_queries, loss_queries, window_queries
+from featurestore.store.database import Store
+from pipeline.collectors.incidents.cluster_series import ClusterSeries
+from pipeline.collectors.incidents.node_details import NodeDetailReader
+from pipeline.collectors.incidents.overview import read_overview
+from pipeline.collectors.windows.counters import Grid, to_datetime
+from pipeline.collectors.windows.pod_history import KnownCluster
+from pipeline.collectors.windows.survey import CPU, QueryOptions, Survey
+from pipeline.node_timeline import NodeTimeline
+from pipeline.records import Batch, Period
+from pipeline.source_interfaces import MetricsSource
+
+_DAY_S: Final = 86_400
+_MIN_STEP_S: Final = 15
+#: The time that is read before a period, for a shortage that had already begun, and before any other clue.
+_CONTEXT_S: Final = 2 * 3600
+_LEAD_S: Final = 1800
+#: Each day is searched from this long before its start, because the day before could not see how its end turned out.
+OVERLAP_S: Final = 600
+#: Bounds the memory for a node with many short-lived pods.
+_MAX_READ_S: Final = 6 * 3600
+#: The number of short reads in a search of up to a week. The days share them equally.
+_BUDGETS: Final = {Urgency.DISRUPTION: 700, Urgency.HARM_AND_SHORTAGE: 70, Urgency.HINT: 35}
+_LEFT_OUT_NOTES: Final = {
+    Urgency.DISRUPTION: "There were too many kills and evictions to examine each. To see all, scan a shorter period.",
+    Urgency.HARM_AND_SHORTAGE: (
+        "Shortages were frequent, so only the worst were examined as incidents. For more, use --since or --workload."
+    ),
+}
+
+
+@dataclass(frozen=True, slots=True)
+class IncidentSearch:
+    """A search in one Prometheus server, for a cluster whose windows are already in the store."""
+
+    store: Store
+    cluster: str
+    source: MetricsSource
+    survey: Survey
+    options: QueryOptions
+    known: KnownCluster
+
+    def run(self, since: float, until: float) -> set[str]:
+        """Update the stored incidents between two times in epoch seconds, and return notes on what was left out.
+
+        Raises:
+            SourceError: If a query fails. The days before it are stored.
+        """
+        if self.survey.cpu_metric != CPU:
+            search_windows(self.store, self.cluster, Period(to_datetime(since), to_datetime(until)))
+            return {"Without cAdvisor's series, only incidents of the CPU can be found."}
+        step_s = max(self.survey.interval_s, _MIN_STEP_S)
+        first = max(since, self.survey.since) // step_s * step_s
+        days = list(Grid.within(first, min(until, self.survey.until), step_s).split(_DAY_S))
+        notes = set[str]()
+        for day in days:
+            budgets = {urgency: reads / min(len(days), 7) for urgency, reads in _BUDGETS.items()}
+            start = max(day.start - OVERLAP_S, since)
+            found = self._search_day(day, start, budgets, notes)
+            period = Period(to_datetime(start), to_datetime(day.end))
+            self.store.write(partial(_save, cluster=self.cluster, found=found, period=period))
+        return notes
+
+    def _search_day(
+        self, day: Grid, since: float, budgets: Mapping[Urgency, float], notes: set[str]
+    ) -> list[Incident]:
+        grid = Grid.within(day.start - _CONTEXT_S, day.end, day.seconds)
+        series = ClusterSeries(self.source, grid, self.survey, self.options, self.known)
+        overview = read_overview(series)
+        windows = _read_windows(self.store, self.cluster, Period(to_datetime(grid.start), to_datetime(grid.end)))
+        clues = []
+        for node, timeline in overview.timelines.items():
+            clues += list(find_clues(timeline, windows.build(node), since))
+        selected, left_out = select_clues(clues, overview.timelines, budgets)
+
+        sources = self.store.read(lambda con: collected_windows.read_latency_sources(con, self.cluster))
+        reader = NodeDetailReader(series, overview, sources)
+        incidents = []
+        for node, timeline in overview.timelines.items():
+            detailed = _examine_steps(reader, windows, timeline, selected[node], since)
+            incidents += detailed + _explain_other_exits(timeline, detailed)
+        notes.update(series.history.notes)
+        notes.update(_LEFT_OUT_NOTES[clue.urgency] for clue in left_out if clue.urgency in _LEFT_OUT_NOTES)
+        return incidents
+
+
+def _examine_steps(
+    reader: NodeDetailReader, windows: WindowTimelines, overview: NodeTimeline, selected: Mask, since: float
+) -> list[Incident]:
+    """Return the incidents in the selected steps of one node."""
+    lead = overview.count_steps(_LEAD_S)
+    length = overview.count_steps(_MAX_READ_S)
+    incidents: list[Incident] = []
+    for run in find_runs(selected, 2 * lead):
+        for first in range(run.start, run.stop, length):
+            start = overview.times[first] - (OVERLAP_S if first > run.start else 0)
+            may_have_begun = first > run.start or start <= since
+            context = overview.count_steps(_CONTEXT_S) if may_have_begun else lead
+            stop = min(first + length, run.stop)
+            timeline = windows.add_other_nodes(reader.read(overview.node, slice(max(first - context, 0), stop)))
+            if needs_earlier_day(timeline):
+                timeline = reader.read_earlier(timeline)
+            found = find_incidents(timeline)
+            if stop < overview.n_steps:
+                found = [msgspec.structs.replace(incident, end=incident.last_seen) for incident in found]
+            incidents = update_occurrences(incidents, found, to_datetime(max(start, since)))
+    return incidents
+
+
+def _explain_other_exits(overview: NodeTimeline, detailed: Sequence[Incident]) -> list[Incident]:
+    """Return the incidents of the exits that were not read in detail, from the overview alone."""
+    disruptions = [each for incident in detailed for victim in incident.victims for each in victim.disruptions]
+    explained = {(each.pod, each.at.timestamp()) for each in disruptions}
+    exits = [each for each in overview.exits if (each.pod, math.floor(each.at)) not in explained]
+    return find_incidents(replace(overview, exits=exits))
+
+
+def search_import(store: Store, cluster: str, batch: Batch) -> None:
+    """Update the incidents from the first of some imported windows on, unless they come from Prometheus."""
+    windows = batch.rows
+    if batch.table != "windows" or windows is None:
+        return
+    if all(windows[column].null_count == len(windows) for column in ("node_cpu_cores", "node_busy_ratio")):
+        return  # Without the capacity, no shortage can be seen.
+    if store.read(lambda con: incident_queries.read_searched_until(con, cluster)):
+        return
+    query = 'SELECT max("time") FROM windows WHERE cluster = ?'
+    [[last]] = store.read(lambda con: con.execute(query, [cluster]).fetchall())
+    if last is not None:
+        first = max(pc.min(windows["time"]).as_py(), last - RETENTION)
+        search_windows(store, cluster, Period(first, last + timedelta(seconds=1)))
+
+
+def search_windows(store: Store, cluster: str, period: Period) -> None:
+    """Update the stored incidents of a period from its windows alone. They show only shortages of CPU."""
+    for day in _list_days(period):
+        since = day.since - timedelta(seconds=OVERLAP_S)
+        windows = _read_windows(store, cluster, Period(day.since - timedelta(seconds=_CONTEXT_S), day.until))
+        found = []
+        for node in windows.nodes:
+            found += find_incidents(windows.build(node), only=SharedResource.CPU)
+        store.write(partial(_save, cluster=cluster, found=found, period=Period(since, day.until)))
+
+
+def _list_days(period: Period) -> Iterator[Period]:
+    since = period.since
+    while since < period.until:
+        until = min(since + timedelta(days=1), period.until)
+        yield Period(since, until)
+        since = until
+
+
+def _read_windows(store: Store, cluster: str, period: Period) -> WindowTimelines:
+    return WindowTimelines(window_queries.read_windows(store, cluster, period))
+
+
+def _save(con: DuckDBPyConnection, cluster: str, found: Sequence[Incident], period: Period) -> None:
+    """Update the incidents from the start of a period on, and the hourly loss of those that have changed."""
+    stored = incident_queries.read_incidents(con, cluster, period.since - LOOP_GAP)
+    updated = update_occurrences(stored, found, period.since)
+    incident_queries.expire_incidents(con, cluster, period.until - RETENTION)
+    if updated == stored:
+        return
+    incident_queries.replace_incidents(con, cluster, period.since - LOOP_GAP, updated)
+    if blamed := [incident for incident in stored + updated if incident.culprits]:
+        first_hour = floor_hour(min(incident.start for incident in blamed))
+        until = floor_hour(max(period.until, *(incident.last_seen for incident in blamed))) + HOUR
+        rows = loss.tabulate_loss(incident_queries.read_incidents(con, cluster, first_hour))
+        rows = rows.filter(pc.field("hour") >= first_hour)
+        loss_queries.replace_loss(con, cluster, loss.SOURCE, Period(first_hour, until), rows)

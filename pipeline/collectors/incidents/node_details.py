@@ -1,0 +1,364 @@
+"""Reads the raw samples of one node's pods around a possible incident."""
+
+import math
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import replace
+from typing import Final
+
+import numpy as np
+
+from pipeline.collectors.incidents.cluster_series import (
+    ClusterSeries,
+    ContainerName,
+    resample_counter,
+    resample_gauge,
+)
+from pipeline.collectors.incidents.overview import PHYSICAL_DISKS, RATE, ClusterOverview
+from pipeline.collectors.usage_query_runner import VIRTUAL_INTERFACES
+from pipeline.collectors.windows import survey as metrics
+from pipeline.collectors.windows.counters import Floats, Grid, add_observed
+from pipeline.collectors.windows.latency import LatencyReader
+from pipeline.collectors.windows.survey import LatencySignal
+from pipeline.collectors.workloads import PodName
+from pipeline.latency_families import include_failures
+from pipeline.node_timeline import (
+    OPERATION_BYTES,
+    SATURATED_DISK_QUEUE,
+    SATURATED_DISK_SHARE,
+    NodeSeries,
+    NodeTimeline,
+    PodSeries,
+    TimelinePod,
+)
+from pipeline.objects.workloads import is_valid_name
+from pipeline.promql import join_matchers, match_any
+from pipeline.records import Labels, LatencySource, Series
+
+#: The cgroup of a pod outlives its containers, so it is preferred.
+_WHOLE_POD: Final = 'container="",image=""'
+_CONTAINERS: Final = 'container!~"|POD"'
+_AMOUNTS: Final = {
+    PodSeries.WORKING_SET: metrics.MEMORY,
+    PodSeries.RSS: "container_memory_rss",
+    PodSeries.CACHE: "container_memory_cache",
+    PodSeries.ACTIVE_FILES: "container_memory_total_active_file_bytes",
+}
+_PRESSURES: Final = {PodSeries.CPU_WAIT: "cpu", PodSeries.IO_WAIT: "io", PodSeries.MEMORY_WAIT: "memory"}
+_PROBES: Final = {PodSeries.FAILED_LIVENESS: "Liveness", PodSeries.FAILED_READINESS: "Readiness"}
+#: The parts of a disk's work: the metric of a pod, that of the node, and their weight in bytes.
+_DISK_WORK: Final = (
+    (metrics.DISK[0], "node_disk_read_bytes_total", 1),
+    (metrics.DISK[1], "node_disk_written_bytes_total", 1),
+    ("container_fs_reads_total", "node_disk_reads_completed_total", OPERATION_BYTES),
+    ("container_fs_writes_total", "node_disk_writes_completed_total", OPERATION_BYTES),
+)
+_REQUESTS: Final = "kube_pod_container_resource_requests"
+_EARLIER_S: Final = 86_400
+_EARLIER_STEP_S: Final = 300
+
+_ByPod = dict[PodName, Floats]
+
+
+class NodeDetailReader:
+    """Adds the pods' measurements to the timelines of an overview. Methods raise `SourceError` if a query fails."""
+
+    def __init__(
+        self, cluster: ClusterSeries, overview: ClusterOverview, latency_sources: Mapping[str, LatencySource]
+    ) -> None:
+        self._cluster = cluster
+        self._overview = overview
+        self._latency_sources = latency_sources
+        self._latency_labels: dict[str, dict[PodName, list[Labels]]] = {}
+
+    def read(self, node: str, steps: slice) -> NodeTimeline:
+        """Read some steps of a node's timeline in the overview."""
+        whole = self._overview.timelines[node]
+        step_s = self._cluster.grid.seconds
+        times = whole.times[steps]
+        grid = Grid(int(times[0]), int(times[-1]) + step_s, step_s)
+        node_series = {series: values[steps] for series, values in whole.node_series.items()}
+        exits = [pod_exit for pod_exit in whole.exits if grid.start <= pod_exit.at < grid.end]
+
+        kubelet = _KubeletReader(self._cluster, node, grid)
+        measured = kubelet.read_usage()
+        exited = {pod_exit.pod for pod_exit in exits}
+        pods = {*measured[PodSeries.CPU], *measured[PodSeries.WORKING_SET]}
+        pods.update(each.pod for each in self._cluster.locations[node] if "/".join(each.pod) in exited)
+        measured |= kubelet.read_probes(pods)
+        measured |= self._read_requests(node, pods, grid)
+
+        exporter = _ExporterReader(self._cluster, self._overview.exporters[node], grid)
+        is_disk_calm = whole[NodeSeries.DISK_BUSY][steps] < SATURATED_DISK_SHARE
+        idle_disks = None
+        if not is_disk_calm.all() or (whole[NodeSeries.DISK_QUEUE][steps] >= SATURATED_DISK_QUEUE).any():
+            idle_disks = exporter.find_idle_disks()
+            node_series[NodeSeries.DISK_WORK] = exporter.read_disk_work(idle_disks)
+        measured |= kubelet.read_disks(idle_disks)
+        if exits or whole.has(NodeSeries.SPACE_EVICTIONS) or whole.has(NodeSeries.DISK_PRESSURE):
+            node_series |= exporter.read_space()
+
+        rows = sorted(pods)
+        described = self._describe_pods(rows, grid)
+        pod_series = _stack(measured, rows, grid)
+        return NodeTimeline(node, grid.start, step_s, len(grid), described, pod_series, node_series, exits)
+
+    def read_earlier(self, timeline: NodeTimeline) -> NodeTimeline:
+        """Return a timeline with `NodeTimeline.earlier`."""
+        grid = Grid.within(timeline.start - _EARLIER_S, timeline.start, _EARLIER_STEP_S)
+        measured = _KubeletReader(self._cluster, timeline.node, grid).read_amounts()
+        rows = sorted(measured[PodSeries.WORKING_SET])
+        pods = [TimelinePod("/".join(pod), self._cluster.history.find_workload(pod)) for pod in rows]
+        node_series = _ExporterReader(self._cluster, self._overview.exporters[timeline.node], grid).read_amounts()
+        pod_series = _stack(measured, rows, grid)
+        earlier = NodeTimeline(timeline.node, grid.start, grid.seconds, len(grid), pods, pod_series, node_series)
+        return replace(timeline, earlier=earlier)
+
+    def _describe_pods(self, pods: list[PodName], grid: Grid) -> list[TimelinePod]:
+        cluster = self._cluster
+        no_request = 0.0 if _REQUESTS in cluster.survey.series else math.nan
+        cpu = _sum_containers(cluster.read_settings(_REQUESTS, pods, 'resource="cpu"', grid))
+        memory = _sum_containers(cluster.read_settings(_REQUESTS, pods, 'resource="memory"', grid))
+        container_limits, no_limit = cluster.read_memory_limits(pods, grid)
+        limits = _sum_containers(container_limits)
+        return [
+            TimelinePod(
+                "/".join(pod),
+                cluster.history.find_workload(pod),
+                cpu.get(pod, no_request),
+                memory.get(pod, no_request),
+                limits.get(pod, no_limit),
+            )
+            for pod in pods
+        ]
+
+    def _read_requests(self, node: str, pods: Collection[PodName], grid: Grid) -> dict[PodSeries, _ByPod]:
+        """Read the successful requests, and then all requests, from the metrics that the windows use."""
+        cluster = self._cluster
+        sources = self._latency_sources
+        workloads = {cluster.history.find_workload(pod) for pod in pods}
+        in_use = {sources[workload].metric for workload in workloads & sources.keys()}
+        signals = [self._narrow(signal, pods) for signal in cluster.survey.latency if signal.family.name in in_use]
+        reader = LatencyReader(cluster.source, grid, replace(cluster.options, nodes=(node,)), cluster.history, pods)
+        succeeded = reader.read(signals, sources, with_slow_requests=False)
+        signals = [replace(signal, family=include_failures(signal.family)) for signal in signals]
+        answered = reader.read(signals, sources, with_slow_requests=False)
+
+        measured = defaultdict[PodSeries, _ByPod](dict)
+        for pod, columns in succeeded.items():
+            failed = answered.get(pod, columns)["requests"] - columns["requests"]
+            measured[PodSeries.REQUESTS][pod] = columns["requests"] / grid.seconds
+            measured[PodSeries.REQUEST_TIME][pod] = columns["latency_sum_s"] / grid.seconds
+            measured[PodSeries.FAILED_REQUESTS][pod] = failed.clip(min=0) / grid.seconds
+        return measured
+
+    def _narrow(self, signal: LatencySignal, pods: Collection[PodName]) -> LatencySignal:
+        """Limit a metric that has no plain label ``pod`` to the series of some pods."""
+        if signal.names_pod_directly:
+            return signal
+        cluster = self._cluster
+        family = signal.family
+        if family.name not in self._latency_labels:
+            running = {location.pod for locations in cluster.locations.values() for location in locations}
+            reader = LatencyReader(cluster.source, cluster.grid, cluster.options, cluster.history, running)
+            self._latency_labels[family.name] = reader.list_labels(signal)
+        series = [labels for pod in pods for labels in self._latency_labels[family.name].get(pod, ())]
+        matchers = [family.matchers]
+        for label in (*signal.pod_labels, *metrics.POD_LABELS, "exported_instance", "instance"):
+            values = {labels.get(label, "") for labels in series}
+            if any(values) and len("".join(values)) <= 8 * metrics.MAX_LABEL_LENGTH:
+                matchers.append(match_any(label, values))
+        return replace(signal, family=replace(family, matchers=join_matchers(*matchers)))
+
+
+class _KubeletReader:
+    """Reads the series of one node's cAdvisor and probes."""
+
+    def __init__(self, cluster: ClusterSeries, node: str, grid: Grid) -> None:
+        self._cluster = cluster
+        self._grid = grid
+        locations = cluster.locations[node]
+        label = locations[0].label
+        self._on_node = match_any(label, {location.host for location in locations if location.label == label})
+        # An address can pass to another node, or belong to a proxy for all nodes.
+        self._elsewhere = set[PodName]()
+        if label == "instance":
+            everywhere = {location.pod for of_node in cluster.locations.values() for location in of_node}
+            self._elsewhere = everywhere - {location.pod for location in locations}
+        self._scraped_since = math.inf
+
+    def read_amounts(self) -> dict[PodSeries, _ByPod]:
+        """Read memory and sockets."""
+        measured = {series: self._read(metric) for series, metric in _AMOUNTS.items()}
+        # cAdvisor counts only the sockets of a cgroup's own processes, and that of a pod has none.
+        measured[PodSeries.SOCKETS] = self._read("container_sockets", levels=(_CONTAINERS, _WHOLE_POD))
+        return measured
+
+    def read_usage(self) -> dict[PodSeries, _ByPod]:
+        """Read everything except disks and probes."""
+        measured = self.read_amounts()
+        measured[PodSeries.CPU] = self._read(metrics.CPU, 'cpu=~"|total"') or self._read(metrics.CPU)
+        measured[PodSeries.PEAK_MEMORY] = self._read("container_memory_max_usage_bytes", levels=(_WHOLE_POD,))
+        measured[PodSeries.MAJOR_FAULTS] = self._read("container_memory_failures_total", 'failure_type="pgmajfault"')
+        sent = self._read(
+            metrics.NETWORK[1], f'interface!~"{VIRTUAL_INTERFACES}"', ('container=~"|POD"', _CONTAINERS)
+        )
+        measured[PodSeries.SENT_BYTES] = {pod: sent[pod] for pod in sent.keys() - self._cluster.history.host_network}
+        throttled, periods = (self._read(metric, levels=(_CONTAINERS, _WHOLE_POD)) for metric in metrics.THROTTLING)
+        limited = throttled.keys() & periods.keys()
+        measured[PodSeries.THROTTLED] = {pod: throttled[pod] / periods[pod].clip(min=1e-9) for pod in limited}
+        return measured | self._read_pressure()
+
+    def read_probes(self, pods: Iterable[PodName]) -> dict[PodSeries, _ByPod]:
+        """Read the failed probes, or nothing if the server has no probes."""
+        metric = "prober_probe_total"
+        if not self._cluster.has(metric):
+            return {}
+        containers = self._cluster.read_containers("{0}", metric, pods, 'result="failed"', grid=self._grid)
+        failures = [series for of_container in containers.values() for series in of_container]
+        measured = {}
+        for name, probe in _PROBES.items():
+            rates = self._combine(metric, [each for each in failures if each.labels.get("probe_type") == probe])
+            measured[name] = {pod: np.nan_to_num(rates.get(pod, np.zeros(len(self._grid)))) for pod in pods}
+        return measured
+
+    def read_disks(self, idle_disks: Collection[str] | None) -> dict[PodSeries, _ByPod]:
+        """Read the bytes on all disks, and the work on the busy ones. None stands for all disks being idle."""
+        parts = _DISK_WORK[:2] if idle_disks is None else _DISK_WORK
+        samples = {metric: self._query(metric, PHYSICAL_DISKS) for metric, _, _ in parts}
+        read, written = (self._combine(metric, samples[metric]) for metric in metrics.DISK)
+        work: _ByPod = {}
+        if idle_disks is not None:
+            for metric, _, weight in parts:
+                on_busy = [series for series in samples[metric] if _name_disk(series.labels) not in idle_disks]
+                for pod, rates in self._combine(metric, on_busy).items():
+                    work[pod] = add_observed(work[pod], weight * rates) if pod in work else weight * rates
+        return {
+            PodSeries.READ_BYTES: read,
+            PodSeries.WRITTEN_BYTES: written,
+            PodSeries.DISK_WORK: work,
+            PodSeries.LIFETIME_WRITES: self._combine("lifetime_writes", samples[metrics.DISK[1]]),
+        }
+
+    def _read_pressure(self) -> dict[PodSeries, _ByPod]:
+        """Prefer the time in which all of a pod's tasks waited, because its own threads cannot cause that."""
+        measured = {}
+        for series, resource in _PRESSURES.items():
+            for kind in ("stalled", "waiting"):
+                measured[series] = self._read(f"container_pressure_{resource}_{kind}_seconds_total")
+                if _has_positive(measured[series]):
+                    break
+        # With cgroup v1, the series exist and are always zero.
+        return measured if any(map(_has_positive, measured.values())) else {}
+
+    def _read(self, metric: str, matcher: str = "", levels: tuple[str, ...] = (_WHOLE_POD, _CONTAINERS)) -> _ByPod:
+        return self._combine(metric, self._query(metric, matcher, levels))
+
+    def _query(self, metric: str, matcher: str, levels: tuple[str, ...] = (_WHOLE_POD, _CONTAINERS)) -> list[Series]:
+        """Return the raw samples of the first level that has any."""
+        for level in levels:
+            matchers = (self._on_node, 'pod!="",exported_pod=""', level, matcher)
+            if result := self._cluster.read_period("{0}", metric, *matchers, grid=self._grid):
+                self._scraped_since = min(self._scraped_since, *(series.times[0] for series in result))
+                return result
+        return []
+
+    def _combine(self, metric: str, samples: Iterable[Series]) -> _ByPod:
+        """Add up the parts of each pod. The maximum counts a part once if it was restarted or is scraped twice."""
+        parts: dict[tuple[PodName, tuple[str, ...]], Floats] = {}
+        for series in samples:
+            pod = (series.labels.get("namespace", ""), series.labels.get("pod", ""))
+            if pod in self._elsewhere or not all(map(is_valid_name, pod)):
+                continue
+            if metric.endswith("_total"):
+                values = resample_counter(series, self._grid, self._scraped_since)
+            else:
+                values = resample_gauge(series, self._grid)
+            part = tuple(series.labels.get(label, "") for label in ("container", "device", "interface", "cpu"))
+            parts[pod, part] = np.fmax(parts.get((pod, part), values), values)
+        add = np.fmax if "_pressure_" in metric else add_observed
+        totals: _ByPod = {}
+        for (pod, _), values in parts.items():
+            totals[pod] = add(totals[pod], values) if pod in totals else values
+        return totals
+
+
+class _ExporterReader:
+    """Reads the series of one node's node-exporter that the overview lacks."""
+
+    def __init__(self, cluster: ClusterSeries, instances: Collection[str], grid: Grid) -> None:
+        self._cluster = cluster
+        self._instances = instances
+        self._grid = grid
+
+    def find_idle_disks(self) -> set[str]:
+        """Return the disks that were never saturated."""
+        shares = self._read(RATE, "node_disk_io_time_seconds_total", PHYSICAL_DISKS)
+        queues = self._read(RATE, "node_disk_io_time_weighted_seconds_total", PHYSICAL_DISKS)
+        busy = {disk for disk, share in shares.items() if (share >= SATURATED_DISK_SHARE).any()}
+        busy |= {disk for disk, queue in queues.items() if (queue >= SATURATED_DISK_QUEUE).any()}
+        return shares.keys() - busy
+
+    def read_disk_work(self, idle_disks: Collection[str]) -> Floats:
+        """Return `NodeSeries.DISK_WORK`, from those parts that are also known for pods."""
+        work: Floats = np.full(len(self._grid), np.nan)
+        for pod_metric, metric, weight in _DISK_WORK:
+            if pod_metric in metrics.DISK or self._cluster.has(pod_metric):
+                for disk, rates in self._read(RATE, metric, PHYSICAL_DISKS).items():
+                    if disk not in idle_disks:
+                        work = add_observed(work, weight * rates)
+        return work
+
+    def read_space(self) -> dict[NodeSeries, Floats]:
+        """Read the fullest file system whose usage changes."""
+        on_disk = 'fstype!~"tmpfs|ramfs|overlay|squashfs|nfs.*",mountpoint!~".*/(pods|plugins)/.*"'
+        available = self._read("{0}", "node_filesystem_avail_bytes", on_disk)
+        sizes = self._read("{0} > 0", "node_filesystem_size_bytes", on_disk)
+        written = [disk for disk in sizes if disk in available and (np.diff(available[disk]) < 0).any()]
+        if not written:
+            return {}
+        fullest = min(written, key=lambda disk: np.fmin.reduce(available[disk] / sizes[disk]))
+        return {NodeSeries.SPACE_USED: sizes[fullest] - available[fullest], NodeSeries.SPACE_TOTAL: sizes[fullest]}
+
+    def read_amounts(self) -> dict[NodeSeries, Floats]:
+        """Read memory and connections."""
+        names = {
+            NodeSeries.MEMORY_TOTAL: "node_memory_MemTotal_bytes",
+            NodeSeries.MEMORY_AVAILABLE: "node_memory_MemAvailable_bytes",
+            NodeSeries.CONNECTIONS: "node_nf_conntrack_entries",
+        }
+        return {series: values for series, metric in names.items() for values in self._read("{0}", metric).values()}
+
+    def _read(self, template: str, metric: str, matcher: str = "") -> dict[str, Floats]:
+        """Return the values by device."""
+        devices: dict[str, Floats] = {}
+        if any(self._instances):
+            of_node = match_any("instance", self._instances)
+            for labels, values in self._cluster.read_steps(template, metric, of_node, matcher, grid=self._grid):
+                disk = _name_disk(labels)
+                devices[disk] = np.fmax(devices.get(disk, values), values)
+        return devices
+
+
+def _name_disk(labels: Labels) -> str:
+    return labels.get("device", "").removeprefix("/dev/")
+
+
+def _has_positive(by_pod: _ByPod) -> bool:
+    return any((values > 0).any() for values in by_pod.values())
+
+
+def _sum_containers(values: Mapping[ContainerName, float]) -> dict[PodName, float]:
+    totals = defaultdict[PodName, float](float)
+    for (pod, _), value in values.items():
+        totals[pod] += value
+    return totals
+
+
+def _stack(measured: Mapping[PodSeries, _ByPod], pods: list[PodName], grid: Grid) -> dict[PodSeries, Floats]:
+    missing = np.full(len(grid), np.nan)
+    return {
+        series: np.stack([by_pod.get(pod, missing) for pod in pods])
+        for series, by_pod in measured.items()
+        if by_pod and pods
+    }

@@ -1,0 +1,175 @@
+"""What one node and its pods did in a period, in steps of equal length. Incidents are found in these records.
+
+Times are epoch seconds, amounts are bytes or cores, and rates are per second. NaN means not measured, never zero.
+"""
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from enum import Enum, auto
+from typing import NamedTuple
+
+import numpy as np
+import numpy.typing as npt
+
+_Floats = npt.NDArray[np.float64]
+
+
+class PodSeries(Enum):
+    """A measurement of each pod."""
+
+    CPU = auto()
+    #: The share of the CPU periods in which the pod reached its limit.
+    THROTTLED = auto()
+    #: The share of the time in which the pod waited, from the kernel's pressure.
+    CPU_WAIT = auto()
+    IO_WAIT = auto()
+    MEMORY_WAIT = auto()
+    WORKING_SET = auto()
+    RSS = auto()
+    CACHE = auto()
+    ACTIVE_FILES = auto()
+    #: The most memory, including cache, that the pod has ever held.
+    PEAK_MEMORY = auto()
+    MAJOR_FAULTS = auto()
+    READ_BYTES = auto()
+    WRITTEN_BYTES = auto()
+    #: All bytes that the pod has ever written, which bounds the disk space that it uses.
+    LIFETIME_WRITES = auto()
+    #: Bytes read and written on the node's busy disks, plus `OPERATION_BYTES` for each operation.
+    DISK_WORK = auto()
+    SOCKETS = auto()
+    SENT_BYTES = auto()
+    #: The rate of successful requests, and of the seconds that they took.
+    REQUESTS = auto()
+    REQUEST_TIME = auto()
+    FAILED_REQUESTS = auto()
+    FAILED_LIVENESS = auto()
+    FAILED_READINESS = auto()
+    #: The latency of the workload's replicas on other nodes, as a multiple of their usual latency.
+    LATENCY_ELSEWHERE = auto()
+
+
+class NodeSeries(Enum):
+    """A measurement of the whole node. Conditions are 0 or 1."""
+
+    CORES = auto()
+    #: Shares of the CPU time. Steal counts as busy, and waiting for I/O as idle.
+    CPU_BUSY = auto()
+    CPU_STEAL = auto()
+    #: The memory that all pods together may use.
+    ALLOCATABLE = auto()
+    MEMORY_TOTAL = auto()
+    MEMORY_AVAILABLE = auto()
+    #: The share of the time in which the busiest disk worked, and the longest mean queue of a disk.
+    DISK_BUSY = auto()
+    DISK_QUEUE = auto()
+    DISK_WORK = auto()
+    #: The fullest file system that is written to.
+    SPACE_USED = auto()
+    SPACE_TOTAL = auto()
+    CONNECTIONS = auto()
+    CONNECTION_LIMIT = auto()
+    MEMORY_PRESSURE = auto()
+    DISK_PRESSURE = auto()
+    READY = auto()
+    #: Whether the scrape of the kubelet's cAdvisor succeeded.
+    SCRAPED = auto()
+    #: Numbers of events in each step. Other evictions are those for inodes or process IDs.
+    OOM_KILLS = auto()
+    MEMORY_EVICTIONS = auto()
+    SPACE_EVICTIONS = auto()
+    OTHER_EVICTIONS = auto()
+
+
+#: Disks limit both bytes and operations. One operation costs about as much as this many bytes.
+OPERATION_BYTES = 65_536
+#: A disk is saturated above this share of the time, or above this mean length of its queue.
+SATURATED_DISK_SHARE = 0.8
+SATURATED_DISK_QUEUE = 10
+
+
+class TimelinePod(NamedTuple):
+    """A pod, named ``namespace/name``. Without a request it has 0, and without a limit infinity."""
+
+    name: str
+    workload: str
+    cpu_request: float = math.nan
+    memory_request: float = math.nan
+    memory_limit: float = math.nan
+
+
+class ReportedStatus(Enum):
+    """What Kubernetes reported about an exit. Each can mislead; `featurestore.incidents.exits` interprets them."""
+
+    RESTARTED = auto()
+    OOM_KILLED = auto()
+    EVICTED = auto()
+    #: The pod of a service has finished, and was not deleted.
+    COMPLETED = auto()
+
+
+class PodExit(NamedTuple):
+    """The end of a pod or of one of its containers, with that container's exit code and memory limit."""
+
+    pod: str
+    at: float
+    status: ReportedStatus
+    code: float = math.nan
+    memory_limit: float = math.nan
+
+
+@dataclass(frozen=True, slots=True)
+class NodeTimeline:
+    """The measurements of one node.
+
+    Attributes:
+        node: Its name.
+        start: Start of the first step.
+        step_s: Length of a step.
+        n_steps: Number of steps.
+        pods: The pods, in the order of the rows.
+        pod_series: Arrays of shape (n_pods, n_steps).
+        node_series: Arrays of shape (n_steps,).
+        exits: The exits of `pods` in the period.
+        earlier: The memory and the connections of the day before, in longer steps. It shows slow leaks.
+    """
+
+    node: str
+    start: float
+    step_s: float
+    n_steps: int
+    pods: Sequence[TimelinePod] = ()
+    pod_series: Mapping[PodSeries, _Floats] = field(default_factory=dict)
+    node_series: Mapping[NodeSeries, _Floats] = field(default_factory=dict)
+    exits: Sequence[PodExit] = ()
+    earlier: "NodeTimeline | None" = None
+
+    def __getitem__(self, series: PodSeries | NodeSeries) -> _Floats:
+        """Return a measurement, which is all NaN if it is missing."""
+        if isinstance(series, PodSeries):
+            return self.pod_series.get(series, np.broadcast_to(np.nan, (len(self.pods), self.n_steps)))
+        return self.node_series.get(series, np.broadcast_to(np.nan, self.n_steps))
+
+    def has(self, series: PodSeries | NodeSeries) -> bool:
+        """Return whether a measurement has any value."""
+        return bool(np.isfinite(self[series]).any())
+
+    @property
+    def times(self) -> _Floats:
+        """The start of each step."""
+        return self.start + self.step_s * np.arange(self.n_steps, dtype=np.float64)
+
+    def count_steps(self, seconds: float) -> int:
+        """Return the number of steps that cover a duration."""
+        return math.ceil(seconds / self.step_s)
+
+    def find_step(self, at: float) -> int:
+        """Return the step that contains a time, or the nearest one."""
+        step = int((at - self.start) // self.step_s)
+        return min(max(step, 0), self.n_steps - 1)
+
+    def around(self, at: float, before_s: float, after_s: float) -> slice:
+        """Return the steps from `before_s` seconds before a time to `after_s` seconds after it."""
+        step = self.find_step(at)
+        return slice(max(step - self.count_steps(before_s), 0), step + self.count_steps(after_s) + 1)

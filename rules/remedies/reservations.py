@@ -1,0 +1,48 @@
+"""Requests for memory and ephemeral storage, and whether a node's memory covers its pods' peaks."""
+
+import math
+from collections.abc import Mapping
+from typing import Final, NamedTuple
+
+from rules.framework.advice import Json
+from rules.remedies.cluster import Cluster
+
+MEMORY: Final = "memory"
+STORAGE: Final = "ephemeral-storage"
+_MIB: Final = 2**20
+
+
+class ContainerRequest(NamedTuple):
+    """A new request of one container for `MEMORY` or `STORAGE`. Limits never change, because they kill."""
+
+    container: str
+    resource: str
+    amount: float
+
+    def to_patch(self) -> Json:
+        """Return it as a strategic merge patch for a pod's spec."""
+        resources = {"requests": {self.resource: format_quantity(self.amount)}}
+        return {"containers": [{"name": self.container, "resources": resources}]}
+
+
+def format_quantity(amount: float) -> str:
+    """Format bytes as a Kubernetes quantity, rounded down to a mebibyte."""
+    mebibytes = int(amount // _MIB)
+    return f"{mebibytes // 1024}Gi" if mebibytes and not mebibytes % 1024 else f"{mebibytes}Mi"
+
+
+def round_up_bytes(amount: float) -> int:
+    """Round up by at most an eighth, or to a multiple of 16 MiB."""
+    unit: int = 2 ** (int(max(amount, 128 * _MIB)).bit_length() - 4)
+    return math.ceil(amount / unit) * unit
+
+
+def list_overfull_nodes(cluster: Cluster, workload: str, peaks: Mapping[str, float]) -> set[str]:
+    """Return the workload's nodes that lack memory if all pods reach their `peaks`, or else their requests."""
+    demand = dict.fromkeys(cluster.nodes_of(workload), 0.0)
+    for name, pods in cluster.state.pods.items():
+        for pod in pods:
+            if pod.record.node in demand:
+                demand[pod.record.node] += peaks.get(name, pod.record.requests.get(MEMORY, 0.0))
+    nodes = cluster.state.nodes
+    return {node.name for node in nodes if demand.get(node.name, 0.0) > node.allocatable.get(MEMORY, math.inf)}

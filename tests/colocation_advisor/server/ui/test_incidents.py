@@ -1,0 +1,73 @@
+"""Incidents on the pages and in the metrics."""
+
+import re
+from collections.abc import Iterator
+from dataclasses import replace
+
+import httpx
+import msgspec
+import pytest
+
+from colocation_advisor.demo.memory_incident import explain_recorded_kill
+from colocation_advisor.server.metrics.incidents import incident_metrics
+from featurestore.incident_records import IncidentCause
+from featurestore.snapshot import Snapshot
+from tests.support.sample_findings import UNTIL, build_snapshot
+from tests.support.sample_incidents import build_kill
+from tests.support.service import FakeBackend, serve_app
+from tests.support.snapshots import table
+
+RECORDED = explain_recorded_kill(UNTIL)
+
+
+@pytest.fixture(scope="module")
+def snapshot() -> Snapshot:
+    base = build_snapshot()
+    own = build_kill(cause=IncidentCause.OWN, culprits=[])
+    cluster = base.clusters[0]
+    rows = [
+        {"cluster": name, "id": each.id, "last_seen": each.last_seen, "document": msgspec.json.encode(each).decode()}
+        for name, each in ((cluster, build_kill(3000)), (cluster, own), (cluster, RECORDED), ("other", build_kill(5)))
+    ]
+    return replace(base, created=UNTIL, tables={**base.tables, "incidents": table("incidents", rows)})
+
+
+@pytest.fixture(scope="module")
+def client(snapshot: Snapshot) -> Iterator[httpx.Client]:
+    with serve_app(FakeBackend(snapshot).app()) as url, httpx.Client(base_url=f"{url}/v1/pages") as client:
+        yield client
+
+
+def read_rows(client: httpx.Client, path: str) -> list[str]:
+    """Return the cells of each incident's row after its time."""
+    rows = re.findall(r'href="incident\?.*?</td>(.*?)</tr>', client.get(path).raise_for_status().text)
+    return [" ".join(re.sub(r"<[^>]*>", " ", row).split()) for row in rows]
+
+
+def test_each_page_lists_its_incidents_with_the_latest_first(client: httpx.Client) -> None:
+    recorded = [
+        "node-1 memory data/importer shop/sessions OOM kill",
+        "node-1 memory data/importer shop/catalog latency",
+    ]
+    old = "n1 memory batch/hog shop/web OOM kill"
+    assert read_rows(client, "incidents") == [*recorded, old]
+    assert "Own crashes and limits: shop/web (1)." in client.get("incidents").text
+    assert read_rows(client, "node?name=node-1") == read_rows(client, "workload?name=data/importer") == recorded
+    assert read_rows(client, "workload?name=shop/web") == ["n1 memory own shop/web OOM kill", old]
+
+
+def test_an_incident_is_told_and_drawn(client: httpx.Client) -> None:
+    page = client.get(f"incident?name={RECORDED.id}").text
+    assert (
+        "grew from 25 to 771 MiB, within its request of 850 MiB. shop/sessions, which requests none, was killed."
+        in page
+    )
+    for text in ("data/importer (culprit)", "capacity 2.3 GiB", "shop/catalog: latency", ">killed<", "See the plan"):
+        assert text in page
+    assert client.get("incident?name=0").status_code == 404
+
+
+def test_own_failures_and_old_incidents_have_no_series(snapshot: Snapshot) -> None:
+    [metric] = incident_metrics(snapshot, 10)
+    series = [(each.labels["victim_namespace"], each.labels["harm"], each.value) for each in metric.samples]
+    assert series == [("shop", harm, RECORDED.last_seen.timestamp()) for harm in ("latency", "oom_kill")]

@@ -1,0 +1,199 @@
+"""Who is blamed for what, on hand-made timelines of one hour in steps of 30 s."""
+
+import math
+
+import numpy as np
+import pytest
+
+from colocation_advisor.demo.memory_incident import explain_recorded_kill
+from featurestore.incidents.occurrences import join_crash_loops
+from featurestore.incidents.procedure import find_incidents
+from pipeline.node_timeline import NodeSeries as N
+from pipeline.node_timeline import PodSeries as P
+from pipeline.node_timeline import ReportedStatus
+from tests.support.incident_nodes import GIB, PRESSURES, SketchedNode, SketchedPod
+
+BURST = slice(80, 90)
+
+
+def sketch(limit: float = math.inf, n_steps: int = 120) -> tuple[SketchedNode, SketchedPod, SketchedPod, SketchedPod]:
+    """Return a node, the service web, and the pods hog and big. Together they hold 17.6 GiB."""
+    node = SketchedNode(n_steps=n_steps)
+    web = node.add("a/deployment/web", limit=limit)
+    hog, big = (node.add(f"b/deployment/{name}", is_service=False) for name in ("hog", "big"))
+    big[P.RSS][:] = 16 * GIB
+    return node, web, hog, big
+
+
+def tell(node: SketchedNode, *without: P | N) -> list[str]:
+    """Return each incident as "RESOURCE CAUSE CULPRIT SUSPECT? VICTIM:HARM"."""
+    lines = []
+    for each in join_crash_loops(find_incidents(node.build(without))):
+        words = [culprit.workload for culprit in each.culprits] + [f"{one.workload}?" for one in each.suspects]
+        words += [f"{victim.workload}:{'+'.join(victim.harm)}" for victim in each.victims]
+        lines.append(" ".join([str(each.resource), each.cause, *(word.rpartition("/")[2] for word in words)]))
+    return lines
+
+
+def slow_down(pod: SketchedPod, wait: P = P.CPU_WAIT, steps: slice = BURST) -> None:
+    pod[P.REQUEST_TIME][steps] *= 3
+    pod[wait][steps] = 0.4
+
+
+def test_the_recorded_kill_agrees_with_the_kernel_log() -> None:
+    incident = explain_recorded_kill()
+    [culprit] = incident.culprits
+    assert (culprit.workload, round(culprit.before / 2**20), round(culprit.after / 2**20)) == (
+        "data/deployment/importer",
+        25,
+        771,
+    )
+    assert [victim.harm for victim in incident.victims] == [["oom_kill"], ["latency"]]
+
+
+def test_growth_is_blamed_and_not_size_or_a_late_first_sample() -> None:
+    node, web, hog, big = sketch()
+    hog[P.RSS][BURST] = 14 * GIB
+    big.remove(slice(2))
+    assert tell(node) == []
+    node.end(web, 82)
+    assert tell(node) == ["memory neighbour hog web:oom_kill"]
+
+
+def test_two_culprits_share_the_growth() -> None:
+    node, web, hog, big = sketch()
+    hog[P.RSS][78:] += 4 * GIB
+    big[P.RSS][80:] += 9 * GIB
+    node.end(web, 82)
+    [incident] = find_incidents(node.build())
+    assert [culprit.share for culprit in incident.culprits] == [round(9 / 13, 3), round(4 / 13, 3)]
+
+
+def test_a_usual_burst_that_tops_up_a_leak_is_not_blamed() -> None:
+    node, web, hog, big = sketch(n_steps=1200)
+    big[P.RSS] = np.linspace(4, 21, 1200) * GIB
+    hog[P.RSS][np.arange(1200) % 200 >= 190] = 9.5 * GIB
+    node.end(web, 1195)
+    assert tell(node) == ["memory neighbour big web:oom_kill"]
+
+
+def test_a_pod_that_refills_after_its_kill_is_no_culprit() -> None:
+    node, web, hog, big = sketch()
+    hog[P.RSS][80:] = 14 * GIB
+    node.end(big, 81)
+    big[P.RSS][82:92] = np.linspace(0, 16, 10) * GIB
+    node.end(web, 92)
+    assert tell(node) == ["memory neighbour hog big:oom_kill", "memory neighbour hog web:oom_kill"]
+
+
+@pytest.mark.parametrize(("peak", "expected"), [(2, "own"), (1, "neighbour hog"), (math.nan, "unknown hog?")])
+def test_the_peak_tells_an_unseen_spike_from_a_kill_by_a_full_node(peak: float, expected: str) -> None:
+    node, web, hog, _ = sketch(limit=2 * GIB)
+    hog[P.RSS][60:] = 12.5 * GIB
+    web[P.PEAK_MEMORY] = np.where(np.arange(120) > 82, peak, 1) * GIB
+    node.end(web, 82)
+    assert tell(node) == [f"memory {expected} web:oom_kill"]
+
+
+def test_a_stale_reason_and_a_crash_loop_accuse_nobody() -> None:
+    node, web, hog, big = sketch(n_steps=4000)
+    hog[P.RSS][BURST] = 14 * GIB
+    node.end(big, 82, ReportedStatus.OOM_KILLED, 1)
+    for step in range(0, 4000, 2):
+        node.end(web, step, ReportedStatus.RESTARTED, 1)
+    assert tell(node) == ["None own web:restart", "None own big:restart"]
+
+
+@pytest.mark.parametrize("status", [ReportedStatus.EVICTED, ReportedStatus.COMPLETED, None])
+def test_an_eviction_is_found_in_each_of_its_forms(status: ReportedStatus | None) -> None:
+    node, web, hog, _ = sketch()
+    hog[P.RSS][BURST] = 14 * GIB
+    web.remove(slice(83, None))
+    if status:
+        node.end(web, 82, status)
+    assert tell(node) == (["memory neighbour hog web:eviction"] if status is ReportedStatus.EVICTED else [])
+    node.series[N.MEMORY_EVICTIONS] = 1.0 * (np.arange(120) == 84)
+    assert tell(node) == ["memory neighbour hog web:eviction"]
+
+
+@pytest.mark.parametrize("taken", [P.RSS, P.CACHE])
+def test_reads_after_lost_cache_are_a_symptom(taken: P) -> None:
+    node, web, hog, _ = sketch()
+    web[P.CACHE][:] = 10 * GIB
+    web[P.CACHE][BURST] = GIB
+    web[P.READ_BYTES][BURST] = 120e6
+    hog[taken][BURST] += 12 * GIB
+    slow_down(web, P.IO_WAIT)
+    assert tell(node) == ["memory neighbour hog web:latency+waiting"]
+
+
+@pytest.mark.parametrize(("gibibytes", "expected"), [(14.5, "memory neighbour hog"), (1, "None node")])
+def test_a_lost_node_is_explained_by_its_last_minutes(gibibytes: float, expected: str) -> None:
+    node, _, hog, _ = sketch()
+    hog[P.RSS][78:] = gibibytes * GIB
+    for pod in node.pods:
+        pod.remove(slice(80, None))
+    node.series[N.READY][82:] = 0
+    [line] = tell(node)
+    assert line.startswith(expected) and "web:unavailable" in line
+    assert find_incidents(node.build())[0].end is None
+
+
+def test_without_pressure_one_slow_pod_gives_a_suspect_and_two_a_culprit() -> None:
+    node, web, hog, _ = sketch()
+    hog[P.CPU][BURST] = 7.5
+    slow_down(web)
+    assert tell(node) == ["cpu neighbour hog web:latency+waiting"]
+    assert find_incidents(node.build())[0].victims[0].request_s == pytest.approx(20 * 300 * 0.08)
+    assert tell(node, *PRESSURES) == ["cpu unknown hog? web:latency"]
+    slow_down(node.add("a/deployment/cart"))
+    assert tell(node, *PRESSURES) == ["cpu neighbour hog web:latency cart:latency"]
+
+
+def test_a_slow_dependency_or_an_own_limit_during_a_burst_is_no_incident() -> None:
+    node, web, hog, _ = sketch()
+    hog[P.CPU][BURST] = 7.5
+    web[P.REQUEST_TIME][BURST] *= 3
+    web[P.LATENCY_ELSEWHERE] = web[P.REQUEST_TIME] / 0.8
+    assert tell(node) == tell(node, *PRESSURES) == []
+    web[P.CPU_WAIT][BURST] = web[P.THROTTLED][BURST] = 0.4
+    assert tell(node) == []
+
+
+def test_a_pod_that_hangs_without_waiting_restarts_by_its_own_fault() -> None:
+    node, web, hog, _ = sketch()
+    hog[P.CPU][BURST] = 7.5
+    slow_down(web)
+    web[P.FAILED_LIVENESS][85:88] = 0.1
+    node.end(web, 87, ReportedStatus.RESTARTED)
+    assert tell(node) == ["cpu neighbour hog web:errors+restart+latency+waiting"]
+    web[P.CPU_WAIT][85:88] = 0
+    assert tell(node) == ["cpu neighbour hog web:latency+waiting", "None own web:restart"]
+
+
+def test_work_outside_pods_is_the_nodes_unless_a_scrape_failed() -> None:
+    node, web, _, _ = sketch()
+    node.outside[P.CPU][BURST] = 7
+    slow_down(web)
+    assert tell(node) == ["cpu node web:latency+waiting"]
+    node.series[N.SCRAPED][85] = 0
+    [incident] = find_incidents(node.build())
+    assert (incident.cause, len(incident.not_cleared)) == ("unknown", 3)
+    assert "scrape" in incident.caveats[0]
+
+
+def test_a_disk_that_saturates_without_growth_has_lost_capacity() -> None:
+    node, web, hog, _ = sketch()
+    hog[P.WRITTEN_BYTES][:] = 30e6
+    node.series[N.DISK_BUSY] = np.full(120, 0.2)
+    node.series[N.DISK_BUSY][BURST] = 1
+    slow_down(web, P.IO_WAIT)
+    assert tell(node) == ["disk node web:latency+waiting"]
+
+
+def test_many_small_growers_are_crowding() -> None:
+    node, web, _, _ = sketch()
+    for number in range(6):
+        node.add(f"c/deployment/w{number}", is_service=False)[P.CPU][BURST] = 1.2
+    slow_down(web)
+    assert tell(node) == ["cpu crowding web:latency+waiting"]
