@@ -32,6 +32,8 @@ _MIN_READ_BYTES: Final = 2**18
 _MIN_WAIT: Final = 0.05
 #: A container reads its program and its data for this long after it starts.
 _WARM_UP_S: Final = 120
+#: Kills of one pod that are at most this far apart are a crash loop.
+_LOOP_S: Final = 600
 
 
 def measure_held(timeline: NodeTimeline) -> Floats:
@@ -87,6 +89,7 @@ def find_memory_shortage(timeline: NodeTimeline, casualties: Sequence[Casualty])
     candidates = [each for each in casualties if each.kind in kinds and not reached_own_limit(timeline, each, held)]
     certain = []
     doubtful = []
+    unproven: dict[int, float] = {}
     for position, casualty in enumerate(candidates):
         nearby = candidates[max(position - len(timeline.pods), 0) : position + len(timeline.pods)]
         steps = timeline.around(casualty.at, SKEW_S, timeline.step_s)
@@ -97,10 +100,15 @@ def find_memory_shortage(timeline: NodeTimeline, casualties: Sequence[Casualty])
         has_witness |= bool(level >= FULL) and _has_other_kill(timeline, casualty, nearby)
         is_exhausted = has_witness or (level >= _NEARLY_FULL and next_level >= _EXHAUSTED)
         is_by_node = _was_below_limit(timeline, casualty)
-        if casualty.kind is ExitKind.MEMORY_EVICTION or is_exhausted or (is_by_node and level >= _NEARLY_FULL):
+        is_repeat = casualty.at - unproven.pop(casualty.row, -np.inf) <= _LOOP_S
+        if is_repeat and casualty.kind is ExitKind.KILL and not is_by_node:
+            unproven[casualty.row] = casualty.at  # It was already being killed while the node had memory left.
+        elif casualty.kind is ExitKind.MEMORY_EVICTION or is_exhausted or (is_by_node and level >= _NEARLY_FULL):
             certain.append(casualty)
-        elif is_by_node or level >= FULL:
-            doubtful.append(casualty)
+        else:
+            unproven[casualty.row] = casualty.at
+            if is_by_node or level >= FULL:
+                doubtful.append(casualty)
     is_short = is_starved.any(axis=0) | mark_casualties(timeline, certain + doubtful)
     return Shortage(is_short, certain + doubtful, doubtful, is_starved)
 
@@ -133,7 +141,7 @@ def _has_other_kill(timeline: NodeTimeline, casualty: Casualty, candidates: Sequ
     others = [
         each for each in candidates if each.kind is ExitKind.KILL and timeline.pods[each.row].workload != workload
     ]
-    looping = {each.row for each in others if SKEW_S < casualty.at - each.at <= 600}
+    looping = {each.row for each in others if SKEW_S < casualty.at - each.at <= _LOOP_S}
     return any(abs(each.at - casualty.at) <= SKEW_S and each.row not in looping for each in others)
 
 

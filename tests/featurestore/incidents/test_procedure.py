@@ -197,3 +197,12 @@ def test_many_small_growers_are_crowding() -> None:
         node.add(f"c/deployment/w{number}", is_service=False)[P.CPU][BURST] = 1.2
     slow_down(web)
     assert tell(node) == ["cpu crowding web:latency+waiting"]
+
+
+def test_a_loop_of_kills_on_a_full_node_does_not_accuse_the_next_burst() -> None:
+    node, web, hog, _ = sketch(limit=2 * GIB)
+    hog[P.RSS][:] = 12 * GIB
+    hog[P.RSS][BURST] = 14 * GIB
+    for step in range(30, 120, 10):
+        node.end(web, step)
+    assert tell(node) == ["memory unknown web:oom_kill", "memory own web:oom_kill"]
