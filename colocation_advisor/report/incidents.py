@@ -48,7 +48,8 @@ def outline_incidents(findings: Findings, names: Names, limit: int, *, is_brief:
     """Tell the worst occurrence of the first groups of repeats. Pods' own failures get one line in all."""
     own = [each for each in findings.incidents if each.cause is IncidentCause.OWN and not findings.workload]
     others = [each for each in findings.incidents if each.cause is not IncidentCause.OWN or findings.workload]
-    groups = group_repeats(others)
+    found = {(pair.victim, pair.aggressor) for pair in findings.findings}
+    groups = group_repeats(each for each in others if not _only_suspects(each, found))
     if is_brief:  # Mere suspects must not crowd out the plan.
         limit = min(limit, sum(not group[0].may_be_coincidence for group in groups) + _MAX_NAMES)
     blocks: list[Block] = []
@@ -62,6 +63,13 @@ def outline_incidents(findings: Findings, names: Names, limit: int, *, is_brief:
     if own:
         blocks.append(Paragraph(describe_own_failures(own, names), is_quiet=True))
     return Section("Incidents", blocks)
+
+
+def _only_suspects(incident: Incident, found: set[tuple[str, str]]) -> bool:
+    """Return whether an incident merely suspects what the pair model has found for each of its victims."""
+    suspects = {suspect.workload for suspect in incident.suspects}
+    explained = {victim for victim, aggressor in found if aggressor in suspects}
+    return incident.may_be_coincidence and all(victim.workload in explained for victim in incident.victims)
 
 
 def describe_own_failures(incidents: Sequence[Incident], names: Names) -> str:

@@ -28,7 +28,7 @@ PAGES = {
     "workloads": "platform/meilisearch",
     f"workload?name={VICTIM}": "Who slows it",
     "workload?name=batch/archiver": "What to do",
-    "workload?cluster=recorded&name=shop/thumbnail": "shop/transcode slows down shop/thumbnail",
+    "workload?cluster=recorded&name=shop/thumbnail": "slows down shop/thumbnail",
     "pair?cluster=recorded&victim=shop/thumbnail&aggressor=shop/transcode": "Verdict: found",
     "nodes": "node-2",
     "node?name=node-1": "batch/archiver",

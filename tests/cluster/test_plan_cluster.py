@@ -17,9 +17,12 @@ from colocation_advisor.scanner.options import ScanOptions
 from featurestore.arrow_conversion import to_frame
 from featurestore.finding_records import Action
 from featurestore.findings.ranking import build_findings
+from featurestore.loss.attribution import list_causes
+from featurestore.loss.windows import measure_windows
 from featurestore.windows.analysis import analyze_windows
 from jobs.history.planning import complete_findings
 from pipeline.objects.cluster_state import ClusterState
+from pipeline.records import Period
 from tests.support.cluster import Cluster
 from tests.support.history import BEGIN
 from tests.support.plan_judge import judge_action, limits_of
@@ -185,7 +188,11 @@ def test_plan_is_right(name: str, stage: Stage) -> None:
 
     windows = simulate_windows(scenario, before)
     analysis = analyze_windows(windows, [])
-    findings = build_findings(to_frame(analysis.pairs), to_frame(analysis.workload_assessments), analysis.node_causes)
+    pairs = to_frame(analysis.pairs)
+    workloads = to_frame(analysis.workload_assessments)
+    loss = measure_windows(windows, analysis.slices[0], list_causes(pairs, workloads))
+    period = Period(BEGIN, max(windows["time"].to_pylist()))
+    findings = build_findings(pairs, workloads, analysis.node_causes, loss, period)
     scan = partial(complete_findings, findings, windows, read_state, partial(measure_throttling, scenario))
     plan = scan().plan
 

@@ -267,7 +267,7 @@ def test_alerts_and_dashboards_link_to_the_ingress() -> None:
     )
     [rules] = [item for item in objects if item["kind"] == "PrometheusRule"]
     assert rules["metadata"]["labels"]["release"] == "stack"
-    threshold, _, alert = rules["spec"]["groups"][1]["rules"]
+    threshold, _, alert, _ = rules["spec"]["groups"][1]["rules"]
     assert threshold["expr"] == "vector(1.5)"
     assert alert["annotations"]["runbook_url"].startswith("https://advisor.example/ui/workload?")
     [boards] = [item["data"] for item in objects if item["metadata"]["labels"].get("grafana_dashboard") == "1"]

@@ -63,7 +63,17 @@ def test_the_first_rule_that_applies_decides(probability, flags, expected):
 
 
 def test_each_reason_has_a_case():
-    assert {expected.split()[1] for _, _, expected in CASES} == set(Reason) - {Reason.UNIDENTIFIED_PODS}
+    # test_incidents_revise_a_verdict has the cases for these.
+    of_incidents = {
+        Reason.REPEATED_INCIDENTS,
+        Reason.INCIDENT,
+        Reason.INCIDENT_SUSPECT,
+        Reason.UNEXPLAINED_INCIDENT,
+        Reason.SYMPTOM,
+    }
+    assert {expected.split()[1] for _, _, expected in CASES} == set(Reason) - of_incidents - {
+        Reason.UNIDENTIFIED_PODS
+    }
 
 
 def test_action_pods_of_unknown_function_are_at_most_suspected():
