@@ -163,7 +163,8 @@ def join_rows(parts: Iterable[pd.DataFrame], source: str) -> pa.Table:
         return HOURLY_LOSS.empty_table()
     rows = pd.concat(filled, ignore_index=True)
     for name in ("hour", "last_seen"):
-        rows[name] = pd.to_datetime(np.floor(rows[name]), unit="s", utc=True)
+        seconds = rows[name].fillna(0).astype(np.int64)  # pandas 2 can overflow when it converts NaN.
+        rows[name] = pd.to_datetime(seconds, unit="s", utc=True).where(rows[name].notna())
     return to_loss_table(rows.assign(source=source))
 
 

@@ -69,7 +69,7 @@ def test_total_agrees_with_the_api_and_the_trend(demo: Demo, tab: BrowserTab) ->
     findings = httpx.get(f"{demo.url}/v1/findings").json()["findings"]
     total = format_lost(sum(finding["request_s"] for finding in findings))
     assert tab.page.locator(".tiles dd").first.inner_text() == total
-    assert f"to {total}," in tab.page.inner_text("figcaption")
+    assert f"{total} in all" in tab.page.inner_text("figcaption")
 
 
 def test_nodes_show_their_usage(demo: Demo, tab: BrowserTab) -> None:

@@ -18,7 +18,9 @@ def check_link_leads_to_fix(get: Callable[[str], str], cluster: str) -> None:
     [family] = [each for each in text_string_to_metric_families(get("/metrics")) if each.name == METRIC]
     in_cluster = [sample for sample in family.samples if sample.labels["cluster"] == cluster]
     labels = max(in_cluster, key=lambda sample: sample.value).labels
-    [template] = re.findall(r'runbook_url: "http://localhost:8080(.*)"', RULES.read_text(encoding="utf-8"))
+    [template] = re.findall(
+        r'runbook_url: "http://localhost:8080(/ui/workload.*)"', RULES.read_text(encoding="utf-8")
+    )
     link = re.sub(r"{{ \$labels\.(\w+) \| urlquery }}", lambda match: quote_plus(labels[match[1]]), template)
     assert "<html" in get(link)
 
