@@ -48,8 +48,15 @@ def test_finds_the_true_pairs(tmp_path, conditions):
 
 @pytest.mark.parametrize("additive", [False, True])
 def test_slowdowns_keep_their_size_on_nodes_that_are_always_full(tmp_path, additive):
-    _, _, scores = learn(tmp_path, Conditions(saturation=True, busy=2.5, additive=additive), seed=30)
-    assert abs(scores["size"].value - 1) < 0.15
+    history, pairs, scores = learn(tmp_path, Conditions(saturation=True, busy=2.5, additive=additive), seed=30)
+    # Unlike the scorecard's size, this includes the true pairs that were not found.
+    estimates = pairs.set_index(["victim", "aggressor"])["slowdown"]
+    targets = np.argwhere((history.slowdown >= 0.1) & (history.overlaps >= 30))
+    ratios = [
+        estimates[history.names[victim], history.names[aggressor]] / history.slowdown[victim, aggressor]
+        for victim, aggressor in targets
+    ]
+    assert abs(np.nanmedian(ratios) - 1) < 0.15
     assert scores["coverage"].value >= 0.8
 
 

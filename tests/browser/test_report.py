@@ -32,9 +32,9 @@ def test_report_shows_ranking_and_plots_in_every_medium(chromium: Browser, tmp_p
         first = ["1", "shop/web", "batch/encode", "+30 %", "24 to 38 %", "2.1 h"]
         assert tab.texts(".ranking tbody tr")[0] == first
         expect(page.locator(".plan .title").first).to_have_text("Keep shop/web off the nodes of batch/encode.")
-        expect(page.locator(".bars").first).to_be_in_viewport(ratio=1)
+        expect(page.locator("table").first).to_be_in_viewport(ratio=1)
         expect(page.locator("#finding-1 .chart").first).to_be_in_viewport()
-        assert page.locator("#finding-1 .measured strong").all_inner_texts() == ["20 ms → 26 ms", "20 ms → 20 ms"]
+        assert page.locator("#finding-1 .measured strong").all_text_contents() == ["20 ms → 26 ms", "20 ms → 20 ms"]
         # The sample's latency is 26 ms in a burst and at most 21 ms elsewhere, on an axis that ends at 30 ms.
         chart = page.locator("#finding-1 .chart").last
         assert chart.locator("text.value").all_text_contents() == ["0", "15 ms", "30 ms", "0", "2 cores"]
@@ -42,12 +42,12 @@ def test_report_shows_ranking_and_plots_in_every_medium(chromium: Browser, tmp_p
             chart.locator(f"path.{name}").evaluate("path => path.getBBox().y") for name in ("together", "elsewhere")
         ]
         assert [30 * (1 - top / 124) for top in tops] == pytest.approx([26.5, 21], abs=1)
-        page.click("summary")
+        page.click("details:has(table) summary")
         assert tab.violations() == []
         page.emulate_media(color_scheme="dark")
         expect(page.locator("body")).to_have_css("background-color", "rgb(20, 23, 27)")
         assert tab.violations("color-contrast") == []
-        page.click("summary")
+        page.click("details:has(table) summary")
         page.emulate_media(media="print")
         expect(page.locator("body")).to_have_css("background-color", "rgb(255, 255, 255)")
         assert page.locator("details table").evaluate("table => table.checkVisibility()")

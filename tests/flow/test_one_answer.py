@@ -17,6 +17,9 @@ from colocation_advisor.demo import service_scan
 from colocation_advisor.scanner.options import ScanOptions
 from featurestore.registry.snapshot_file import load_snapshot
 from jobs.config import load_settings
+from jobs.history.incident_search import IncidentSearch, search_windows
+from pipeline.collectors.windows.counters import to_datetime
+from pipeline.records import Period
 from tests.support.openmetrics import MetricHistory
 from tests.support.prometheus import needs_prometheus, start_prometheus
 from tests.support.service import FakeBackend, serve_app
@@ -50,6 +53,18 @@ def select_answer(document: dict[str, Any]) -> dict[str, Any]:
     return json.loads(json.dumps(answer), parse_float=lambda text: float(f"{float(text):.5g}"))
 
 
+@pytest.fixture
+def incidents_from_windows(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Give the scan the same input as an import. In the finer series of Prometheus, it finds more incidents."""
+
+    def search(self: IncidentSearch, since: float, until: float) -> set[str]:
+        search_windows(self.store, self.cluster, Period(to_datetime(since), to_datetime(until)))
+        return set()
+
+    monkeypatch.setattr(IncidentSearch, "run", search)
+
+
+@pytest.mark.usefixtures("incidents_from_windows")
 def test_scan_findings_http_and_python_agree(cluster: ScanOptions, tmp_path: Path) -> None:
     options = {"days": cluster.days, "until": cluster.until, "kubeconfig": cluster.kubeconfig}
     flags = [f"--{name}={value}".replace(" ", "T") for name, value in options.items()]

@@ -33,7 +33,7 @@ def to_timestamps(seconds):
     return pa.array([None if not np.isfinite(s) else int(w) for s, w in zip(seconds, whole, strict=True)], TIME)
 
 
-def simulate_history(*, slowdown=0.6, functions=5, nodes=3, hours=36, an_hour=90, seed=1):
+def simulate_history(*, slowdown=0.6, functions=5, nodes=3, hours=36, an_hour=90, cold_share=0.05, seed=1):
     """Simulate a history in which f0 takes ``1 + slowdown * n`` times as long next to n activations of f1.
 
     No other pair interferes. Every hour, each function's only pod moves to a random node. Durations are lognormal,
@@ -57,7 +57,7 @@ def simulate_history(*, slowdown=0.6, functions=5, nodes=3, hours=36, an_hour=90
                     rows.append((f, node, s, finish_time(s, w, busy, slowdown) if f == 0 else s + w))
     rows.sort(key=lambda row: row[2])
     function, node, start, end = (np.array(column) for column in zip(*rows, strict=True))
-    cold = rng.random(len(rows)) < 0.05
+    cold = rng.random(len(rows)) < cold_share
     end = end + np.where(cold, 0.5, 0.0)
     names = [f"guest/f{f}" for f in range(functions)]
     return History(

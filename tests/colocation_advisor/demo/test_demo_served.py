@@ -29,8 +29,8 @@ pytestmark = pytest.mark.slow
 
 DOCUMENTS = {name.removesuffix(".json"): json.loads(text) for name, text in documents().items()}
 
-#: The demo runs no schedule, and its recording has no pressure.
-ALWAYS_EMPTY = {"Scheduled jobs", "Who makes whom wait"}
+#: The demo runs no schedule, and its recording has no pressure, and no disk series for that column of the profiles.
+ALWAYS_EMPTY = {"Resource profiles", "Scheduled jobs", "Who makes whom wait"}
 #: The pods that the demo sends through the webhook never run.
 EMPTY_WITHOUT_OUTCOMES = {
     "Estimated harm avoided",

@@ -19,6 +19,7 @@ from colocation_advisor.scanner.options import ScanOptions
 from featurestore.store.database import Store
 from jobs import config
 from jobs.history import collect
+from jobs.history.incident_search import IncidentSearch
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.collectors.workloads import read_objects
 from pipeline.errors import BadInput
@@ -215,12 +216,25 @@ def test_ignores_a_kubeconfig_of_another_cluster(cluster: Cluster, options: Scan
     assert any("other pods and nodes" in note for note in history.notes)
 
 
-def test_a_second_scan_reads_only_what_is_new(cluster: Cluster, options: ScanOptions, tmp_path: Path) -> None:
+def test_a_second_scan_reads_only_what_is_new(
+    cluster: Cluster, options: ScanOptions, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    n_window_queries = []
+    search = IncidentSearch.run
+
+    def count_and_search(self: IncidentSearch, since: float, until: float) -> set[str]:
+        n_window_queries.append(len(cluster.queries()))
+        return search(self, since, until)
+
+    monkeypatch.setattr(IncidentSearch, "run", count_and_search)
     twenty_minutes = replace(options, days=1200 / 86_400)
     read_history(replace(twenty_minutes, until=END - timedelta(minutes=5)))
     cluster.requests.clear()
     extended = read_history(twenty_minutes)
-    assert min(float(query.get("start") or query["time"]) for query in cluster.queries()) >= END.timestamp() - 300
+    ages_s = [END.timestamp() - float(query.get("start") or query["time"]) for query in cluster.queries()]
+    assert max(ages_s[: n_window_queries[-1]]) <= 300
+    # The search for incidents repeats ten minutes, and compares them with the two hours before.
+    assert max(ages_s) <= 300 + 600 + 7200
     assert _windows(extended.store) == _windows(
         read_history(replace(twenty_minutes, cache_directory=tmp_path / "other")).store
     )

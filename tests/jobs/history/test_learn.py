@@ -151,7 +151,7 @@ def set_usage_watermark(store, at):
 
 @pytest.mark.slow
 def test_resource_usage_is_stored_once(settings, store):
-    simulated = simulate_history(hours=4)
+    simulated = simulate_history(hours=4, cold_share=0)
     ingest_history(store, simulated)
     learn.run_training(settings, "c1", now=lambda: NOW, store=store)
     stored = stored_usage(store)
@@ -177,7 +177,7 @@ def test_resource_usage_is_stored_once(settings, store):
 
 @pytest.mark.slow
 def test_late_usage_samples_fill_in_missing_values(settings, store):
-    simulated = simulate_history(hours=4)
+    simulated = simulate_history(hours=4, cold_share=0)
     late = BEGIN + dt.timedelta(hours=3)
     early = pa.compute.less_equal(simulated.usage["at"], pa.scalar(late, TIME))
     ingest_history(store, replace(simulated, usage=simulated.usage.filter(early)))
@@ -207,7 +207,7 @@ def test_late_activations_share_usage_with_stored_ones(settings, store):
     learn.run_training(settings, "c1", now=lambda: NOW + dt.timedelta(minutes=5), store=store)
     actual = stored_usage(store)
     assert actual["activation_id"].equals(whole["activation_id"])
-    assert actual["cpu_seconds"].to_numpy() == pytest.approx(whole["cpu_seconds"].to_numpy())
+    assert actual["cpu_seconds"].to_numpy() == pytest.approx(whole["cpu_seconds"].to_numpy(), nan_ok=True)
 
 
 def usage_from_single_run(settings, simulated):

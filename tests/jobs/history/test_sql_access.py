@@ -70,7 +70,7 @@ def test_views_hold_the_results_and_the_history(store, tmp_path, capsys):
     decision = "INSERT INTO decisions VALUES ('d', now(), 'c1', 'shop', 'p', ?, 'prefer', '', true, 'patched', '{}')"
     store.write(lambda con: con.execute(decision, [CART]))
 
-    assert sql("SELECT victim, aggressor, state FROM findings") == [[CART, REPORT, "open"]]
+    assert sql("SELECT victim, aggressor, state FROM findings") == [[CART, REPORT, "active"]]
     assert sql("SELECT victim, aggressor FROM Pairs WHERE verdict = 'found'") == [[CART, REPORT]]
     assert sql(f"SELECT cpu_cores, interference_class FROM profiles WHERE workload = '{REPORT}'") == [[3.0, "noisy"]]
     assert sql("SELECT sum(1) FROM windows", "--since", (BEGIN + timedelta(hours=2)).isoformat()) == [[7 * 60]]
@@ -92,7 +92,7 @@ def test_the_guide_lists_every_column(store, repository):
 @pytest.mark.parametrize(
     ("arguments", "expected"),
     [
-        (["sql", "FROM models"], "findings, pairs"),
+        (["sql", "FROM models"], "findings, hourly_loss, incidents, pairs"),
         (["sql", "SELECT 'infinity'::TIMESTAMPTZ"], "VARCHAR"),
         (["sql", " "], "is empty"),
         (["export", "duckdb", "colocation.duckdb"], "the store itself"),
