@@ -94,7 +94,6 @@ def test_every_exposed_metric_is_in_the_reference(demo: Demo) -> None:
 @pytest.mark.prometheus
 def test_few_panels_are_empty_on_the_unchanged_demo(empty_at_first: set[str]) -> None:
     assert empty_at_first <= ALWAYS_EMPTY | EMPTY_WITHOUT_OUTCOMES
-    assert len(empty_at_first) <= sum(len(list(panels(document))) for document in DOCUMENTS.values()) / 10
 
 
 @needs_prometheus

@@ -14,12 +14,12 @@ from urllib.parse import urlencode
 import pytest
 
 from colocation_advisor.doctor import check_runner
+from colocation_advisor.scanner.cache import Cache
 from colocation_advisor.scanner.history import ScanHistory, open_history
 from colocation_advisor.scanner.options import ScanOptions
 from featurestore.store.database import Store
 from jobs import config
 from jobs.history import collect
-from jobs.history.incident_search import IncidentSearch
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.collectors.workloads import read_objects
 from pipeline.errors import BadInput
@@ -220,13 +220,13 @@ def test_a_second_scan_reads_only_what_is_new(
     cluster: Cluster, options: ScanOptions, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     n_window_queries = []
-    search = IncidentSearch.run
+    search = Cache.find_incidents
 
-    def count_and_search(self: IncidentSearch, since: float, until: float) -> set[str]:
+    def count_and_search(*arguments: Any) -> object:
         n_window_queries.append(len(cluster.queries()))
-        return search(self, since, until)
+        return search(*arguments)
 
-    monkeypatch.setattr(IncidentSearch, "run", count_and_search)
+    monkeypatch.setattr(Cache, "find_incidents", count_and_search)
     twenty_minutes = replace(options, days=1200 / 86_400)
     read_history(replace(twenty_minutes, until=END - timedelta(minutes=5)))
     cluster.requests.clear()

@@ -175,6 +175,15 @@ def test_a_pair_is_remembered_after_sixty_days_apart(settings, store):
     assert (apart["probability"] > 0.9, apart["slowdown"]) == (True, pytest.approx(SLOWDOWN, rel=0.2))
     [finding] = read_findings(load_snapshot(settings.store.snapshot), "c1").findings
     assert (finding.last_met, finding.latency_cost_s_per_day) == (BEGIN + 54 * HOUR, 0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "day", [20, pytest.param(60, marks=pytest.mark.xfail(reason="states see only 31 days", strict=True))]
+)
+def test_a_pair_that_no_longer_meets_is_apart(settings, store, day):
+    add_day_and_train(settings, store, 0)
+    add_day_and_train(settings, store, day, report_node=9)
     assert select(store, "SELECT state FROM findings") == [("apart",)]
 
 
