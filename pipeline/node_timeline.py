@@ -97,6 +97,7 @@ class TimelinePod(NamedTuple):
     cpu_request: float = math.nan
     memory_request: float = math.nan
     memory_limit: float = math.nan
+    has_cpu_limit: bool = False
 
 
 class ReportedStatus(Enum):

@@ -14,6 +14,7 @@ from benchmarks.accuracy.inputs import find_external, read_recording, scan_sampl
 from benchmarks.accuracy.messy_week import generate_nodes
 from benchmarks.accuracy.scoring import SEEDS, Best, Score, ScorecardRow, Scores
 from featurestore.incidents.procedure import find_incidents
+from pipeline.node_timeline import PodSeries
 from tests.support.incident_nodes import PRESSURES, START, drop_series, export_series, format_samples
 
 RECORDED_SINCE: Final = 1_798_455_075
@@ -87,9 +88,11 @@ def _measure_one_job() -> Scores:
 
 def _measure_messy_week(seed: int) -> Scores:
     """Apply the procedure to every step of every node. A scan examines only a part of them, at far greater cost."""
-    counts = {"accusations": 0, "without pressure": 0}
+    variants = {"accusations": (), "without pressure": PRESSURES, "without throttling": (PodSeries.THROTTLED,)}
+    counts = dict.fromkeys(variants, 0)
     for timeline in generate_nodes(seed):
-        for name, variant in zip(counts, (timeline, drop_series(timeline, PRESSURES)), strict=True):
+        for name, missing in variants.items():
+            variant = drop_series(timeline, missing)
             counts[name] += sum(bool(incident.culprits) for incident in find_incidents(variant))
     return {name: Score(count, Best.LOW, 1) for name, count in counts.items()}
 

@@ -38,6 +38,7 @@ def generate_nodes(seed: int, nodes: int = 50, days: int = 7) -> Iterator[NodeTi
 def _add_service(rng: np.random.Generator, node: SketchedNode, workload: str, load: Floats, slow: Floats) -> None:
     n_steps = node.n_steps
     pod = node.add(workload, limit=2 * GIB)
+    pod.record = pod.record._replace(has_cpu_limit=True)
     is_throttled = draw_bursts(rng, n_steps, (2, 10), (60, 3000))
     has_hiccup = draw_bursts(rng, n_steps, (1, 10), (60, 1500))
     pod[P.REQUESTS] *= load
@@ -69,7 +70,8 @@ def _add_service(rng: np.random.Generator, node: SketchedNode, workload: str, lo
 
 
 def _replace_pod(node: SketchedNode, old: SketchedPod, step: int) -> None:
-    new = node.add(old.record.workload, limit=old.record.memory_limit)
+    new = node.add(old.record.workload)
+    new.record = old.record._replace(name=new.record.name)
     new.update({series: values.copy() for series, values in old.items()})
     warm_up = slice(step, step + 4)
     new[P.CPU][warm_up] = 1.5

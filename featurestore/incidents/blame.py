@@ -12,7 +12,7 @@ from featurestore.incidents.accounting import UsageGrowth, UsageLedger
 from featurestore.incidents.exits import find_running
 from featurestore.incidents.shortages import HIGH_STEAL
 from featurestore.incidents.steps import divide, mean, quantile, sum_rows, to_optional
-from featurestore.incidents.victims import SLOW, Episode, PodHarm, Symptoms, is_confirmed
+from featurestore.incidents.victims import SLOW, Episode, PodHarm, Symptoms, is_confirmed, may_wait_for_own_limit
 from pipeline.formats import format_share
 from pipeline.function_names import is_unidentified
 from pipeline.node_timeline import NodeSeries, PodSeries
@@ -122,6 +122,8 @@ def _find_doubt(
     if any(is_unidentified(culprit.workload) for culprit in culprits):
         return "The pods that grew ran functions that could not be identified."
     if not is_confirmed(episode, symptoms, victims):
+        if any(may_wait_for_own_limit(episode, harm.row) for harm in victims):
+            return "The pod's own CPU limit may be the cause, because container_cpu_cfs_periods_total is missing."
         if any(harm.steps.any() for harm in victims):
             return "Few workloads suffered, and no pressure shows that they waited, so it may be a coincidence."
         return "No sample shows that nothing was left, so the pod's own spike or limit may be the cause."

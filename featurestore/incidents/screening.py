@@ -86,8 +86,11 @@ class WindowTimelines:
         rows = self._rows[node]
         pod_rows, _ = pd.factorize(rows["pod"])
         steps = rows["step"].to_numpy()
-        described = rows.drop_duplicates("pod")[["pod", "workload", "cpu_request_cores"]]
-        pods = [TimelinePod(*values) for values in described.to_numpy().tolist()]
+        described = rows.drop_duplicates("pod")[["pod", "workload", "cpu_request_cores", "cpu_limit_cores"]]
+        pods = [
+            TimelinePod(pod, workload, request, has_cpu_limit=limit > 0)
+            for pod, workload, request, limit in described.to_numpy().tolist()
+        ]
 
         def spread(column: str) -> Floats:
             values = np.full((len(pods), self._n_steps), np.nan)

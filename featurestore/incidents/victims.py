@@ -198,7 +198,9 @@ def _link_symptoms(episode: Episode, symptoms: Symptoms, harm: PodHarm, exits: S
     elif np.isfinite(symptoms.wait[row, episode.steps]).any():
         if not _waited(episode, symptoms, harm):
             return False
-        harm.is_linked = True
+        harm.is_linked = not may_wait_for_own_limit(episode, row)
+        if not (harm.is_linked or _follows_shortage(episode, symptoms, harm)):
+            return False
         # A pod that hangs by itself is not runnable, so it does not wait.
         stalls = harm.unresponsive if harm.unresponsive.any() else harm.steps
         can_fail_probes = bool(highest(symptoms.wait[row, episode.steps][stalls]) >= SEVERE_WAIT)
@@ -211,6 +213,14 @@ def _link_symptoms(episode: Episode, symptoms: Symptoms, harm: PodHarm, exits: S
     else:
         harm.unresponsive[:] = False
     return True
+
+
+def may_wait_for_own_limit(episode: Episode, row: int) -> bool:
+    """Return whether a pod has a limit whose throttling was not measured. The kernel counts that as waiting too."""
+    throttling = episode.resource.own_limit
+    if throttling is None or not episode.timeline.pods[row].has_cpu_limit:
+        return False
+    return not np.isfinite(episode.timeline[throttling][row, episode.steps]).any()
 
 
 def _is_new(episode: Episode, row: int) -> bool:

@@ -121,6 +121,9 @@ class NodeDetailReader:
         memory = _sum_containers(cluster.read_settings(_REQUESTS, pods, 'resource="memory"', grid))
         container_limits, no_limit = cluster.read_memory_limits(pods, grid)
         limits = _sum_containers(container_limits)
+        cpu_limits = cluster.read_settings("kube_pod_container_resource_limits", pods, 'resource="cpu"', grid)
+        cpu_limits = cpu_limits or cluster.read_settings("container_spec_cpu_quota", pods, "", grid)
+        cpu_limited = {pod for pod, _ in cpu_limits}
         return [
             TimelinePod(
                 "/".join(pod),
@@ -128,6 +131,7 @@ class NodeDetailReader:
                 cpu.get(pod, no_request),
                 memory.get(pod, no_request),
                 limits.get(pod, no_limit),
+                pod in cpu_limited,
             )
             for pod in pods
         ]

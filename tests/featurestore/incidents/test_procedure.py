@@ -160,6 +160,16 @@ def test_a_slow_dependency_or_an_own_limit_during_a_burst_is_no_incident() -> No
     assert tell(node) == []
 
 
+def test_a_limit_whose_throttling_is_not_measured_leaves_only_a_suspect() -> None:
+    node, web, hog, _ = sketch()
+    hog[P.CPU][BURST] = 7.5
+    slow_down(web)
+    assert tell(node, P.THROTTLED) == ["cpu neighbour hog web:latency+waiting"]
+    web.record = web.record._replace(has_cpu_limit=True)
+    assert tell(node) == ["cpu neighbour hog web:latency+waiting"]
+    assert tell(node, P.THROTTLED) == ["cpu unknown hog? web:latency+waiting"]
+
+
 def test_a_pod_that_hangs_without_waiting_restarts_by_its_own_fault() -> None:
     node, web, hog, _ = sketch()
     hog[P.CPU][BURST] = 7.5
