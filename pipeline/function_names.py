@@ -120,29 +120,39 @@ class FunctionIndex:
         pod: str,
         labels: Mapping[str, str],
         label_keys: tuple[str, str] = FUNCTION_LABELS,
-        logged: Collection[str] = (),
+        logged: Collection[str] | None = None,
     ) -> str | None:
-        """Return a pod's function, or None if it has none or the evidence leaves several.
-
-        The labels come first, because only the invoker can set them. The log may quote an action's output, so it
-        only chooses among the functions that the pod's name allows. Without a log, the name must be unambiguous.
-
-        Args:
-            namespace: The pod's Kubernetes namespace.
-            pod: Its name.
-            labels: Its labels, if they are known.
-            label_keys: The keys of OpenWhisk's namespace and action labels.
-            logged: The functions of the activations that the invoker's log sent to the pod.
-        """
+        """Return the only result of `list_matches` for a pod in one of OpenWhisk's Kubernetes namespaces, or None."""
         if not self.covers(namespace):
             return None
+        return _only(self.list_matches(pod, labels, label_keys, logged))
+
+    def list_matches(
+        self, pod: str, labels: Mapping[str, str], label_keys: tuple[str, str], logged: Collection[str] | None = None
+    ) -> frozenset[str]:
+        """Return the functions that a pod may run.
+
+        The labels come first, because only the invoker can set them. The log may quote an action's output, so it
+        only chooses among the functions that the pod's name allows. If it names none of them, the pod may belong to
+        a tenant whose activations are not collected.
+
+        Args:
+            pod: The pod's name.
+            labels: Its labels, if they are known.
+            label_keys: The keys of OpenWhisk's namespace and action labels.
+            logged: The functions of the collected activations that the invoker's log sent to the pod, or None if the
+                log does not mention the pod.
+        """
         owner, action = (labels.get(key, "") for key in label_keys)
         if owner == "whisk.system" and action.startswith("invokerHealthTestAction"):
-            return None
+            return frozenset()
         if owner and action:
-            return self.function_for_labels(owner, action)
-        allowed = frozenset(logged) if logged and is_prewarm_pod(pod) else self.candidates(pod)
-        return _only(allowed.intersection(logged) or allowed)
+            return frozenset([self.function_for_labels(owner, action)])
+        if logged is None:
+            return self.candidates(pod)
+        if is_prewarm_pod(pod):
+            return frozenset(logged)
+        return self.candidates(pod).intersection(logged)
 
     def candidates(self, pod: str) -> frozenset[str]:
         """Return every function that a pod with this name could have been created for."""

@@ -31,6 +31,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         parser.error("--jobs must be at least 1")
     if args.seeds:
         rows = [replace(row, seeds=args.seeds) for row in rows if row.seeds]
+        if not rows:
+            parser.error("--seeds applies only to simulated rows, and none is selected")
 
     committed = {} if args.seeds else read_results()
     current, left_out = _measure_rows(rows, args.jobs)

@@ -77,11 +77,22 @@ def read_snapshot(settings: "Settings") -> "Snapshot":
             return snapshot_file.load_snapshot(settings.store.snapshot)
         except CorruptFileError as error:
             return _rebuild_snapshot(settings, error)
+        except BadInput:
+            _check_store_version(settings)
+            raise
     warn(
         f"{settings.store.snapshot}: no snapshot yet, so no cluster data or model is used;"
         " run colocate collect or colocate import, then colocate learn"
     )
     return empty_snapshot(utc_now())
+
+
+def _check_store_version(settings: "Settings") -> None:
+    """Raise `BadInput` for a store of an earlier build, from which no new snapshot can be published."""
+    from featurestore.store.database import Store
+
+    if settings.store.path.exists():
+        Store(settings.store.path, settings.store.deadline).read(lambda con: None)
 
 
 def _rebuild_snapshot(settings: "Settings", error: CorruptFileError) -> "Snapshot":

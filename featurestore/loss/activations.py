@@ -45,7 +45,7 @@ def measure_activations(runs: pd.DataFrame, causes: Sequence[KnownCause]) -> pa.
     position = elapsed + node * (elapsed.max() + 2 * length.max() + 1)
     hour, hours = pd.factorize(runs["start"] // 3600 * 3600, sort=True)
     runs = runs.assign(node=node, position=position, length=length, hour=hour).sort_values(["position", "length"])
-    by_workload = {str(name): _Runs(rows) for name, rows in runs.groupby("workload")}
+    by_workload = {str(name): _Runs(rows) for name, rows in runs.groupby("workload", observed=True)}
     parts: list[pd.DataFrame] = []
     for victim, own_causes in group_causes(causes).items():
         if victim in by_workload:

@@ -77,10 +77,12 @@ FROM placements WHERE cluster = $cluster AND coalesce(ended, $since) >= $since A
     AND regexp_full_match(pod, '{ACTION_POD_PATTERN}') AND (function IS NOT NULL OR workload = {_UNIDENTIFIED})
 """
 
+# `list_distinct` drops nulls, so the list is empty if none of the activations was collected.
 _LOGGED_FUNCTIONS: Final = f"""
-SELECT l.uid, list(DISTINCT a.function), min(a."start")
-FROM (FROM {LOGGED_PODS} WHERE pod IN (SELECT unnest($pods))) AS l JOIN activations AS a USING (activation_id)
-WHERE a.cluster = $cluster AND a."start" >= $since - INTERVAL 10 MINUTE AND NOT a.composite GROUP BY l.uid
+SELECT l.uid, list_distinct(list(DISTINCT a.function)), min(a."start")
+FROM (FROM {LOGGED_PODS} WHERE pod IN (SELECT unnest($pods))) AS l LEFT JOIN (
+    FROM activations WHERE cluster = $cluster AND "start" >= $since - INTERVAL 10 MINUTE AND NOT composite
+) AS a USING (activation_id) GROUP BY l.uid
 """
 
 _SAVE_FUNCTIONS: Final = f"""
@@ -147,7 +149,7 @@ def _identify_pods(con: DuckDBPyConnection, cluster: str, pods: list[dict[str, A
     logged = {uid: rest for uid, *rest in con.execute(_LOGGED_FUNCTIONS, values).fetchall()}
     changes = []
     for pod in pods:
-        functions, first_use = logged.get(pod["uid"], ((), None))
+        functions, first_use = logged.get(pod["uid"], (None, None))
         function = index.identify(pod["namespace"], pod["pod"], {}, logged=functions)
         has_evidence = functions or index.candidates(pod["pod"])
         if has_evidence and function != pod["function"]:

@@ -44,9 +44,11 @@ def read_nodes(con: DuckDBPyConnection, cluster: str) -> dict[str, NodeFacts]:
     return {node: NodeFacts(*facts) for node, *facts in rows}
 
 
-def read_first_window(con: DuckDBPyConnection, cluster: str) -> datetime | None:
-    """Return the start of the oldest stored window, or None if there is none."""
-    [[first]] = con.execute('SELECT min("time") FROM windows WHERE cluster = ?', [cluster]).fetchall()
+def read_first_window(con: DuckDBPyConnection, cluster: str, *, with_latency: bool = False) -> datetime | None:
+    """Return the start of the oldest stored window, or of the oldest with latency, or None if there is none."""
+    condition = "requests IS NOT NULL" if with_latency else "true"
+    query = f'SELECT min("time") FROM windows WHERE cluster = ? AND {condition}'
+    [[first]] = con.execute(query, [cluster]).fetchall()
     return None if first is None else first.astimezone(UTC)
 
 

@@ -31,7 +31,7 @@ class KubernetesSettings(SettingsGroup):
     function_namespaces: tuple[str, ...] = Field(
         (),
         description="Kubernetes namespaces of OpenWhisk's action pods, or `*`; default: openwhisk.invoker_namespace,"
-        " else openwhisk",
+        " else openwhisk. Without an openwhisk section, imported functions get advice in every namespace",
     )
 
 

@@ -36,6 +36,7 @@ from pipeline.collectors.windows.survey import (
 )
 from pipeline.errors import ColocationError, PermanentError, SourceError
 from pipeline.function_names import FunctionIndex
+from pipeline.promql import build_selector
 from pipeline.records import Batch, Gap, NodeAddress, Period, Rejection
 from pipeline.schemas import WINDOWS, WORKLOADS
 from pipeline.source_interfaces import MetricsSource
@@ -89,21 +90,31 @@ def configured_window_sources(settings: Settings, cluster: ClusterSettings, stor
 def _resume_windows(
     settings: Settings, cluster: ClusterSettings, prometheus: PrometheusSettings, store: Store, progress: datetime
 ) -> datetime:
-    """Repeat the backfill if the server now has pods before the first window, as after an outage of a Thanos store.
+    """Repeat the backfill if the server now has earlier usage or latency, as after an outage of a Thanos store.
 
     Later holes are gaps and are retried, but the first collection takes an empty beginning for the start of the data.
     """
     first_run, _ = store.read(lambda con: queries.read_run_starts(con, cluster.name, "windows"))
     if progress - (first_run or progress) > settings.schedule.retry_gaps_for:  # given up, like any other gap
         return progress
-    first = store.read(lambda con: collected_windows.read_first_window(con, cluster.name))
+    first_usage, first_latency, sources = store.read(
+        lambda con: (
+            collected_windows.read_first_window(con, cluster.name),
+            collected_windows.read_first_window(con, cluster.name, with_latency=True),
+            collected_windows.read_latency_sources(con, cluster.name),
+        )
+    )
     since = progress - settings.schedule.backfill
-    if first is None or first - settings.schedule.overlap <= since:
-        return progress
-    promql = " or ".join(f"count({select_pod_cpu(metric, prometheus.match)})" for metric in CPU_METRICS)
-    with suppress(SourceError), closing(connect_prometheus(prometheus)) as source:  # The collection reports errors.
-        if earlier := source(promql, since, first - settings.schedule.overlap, _LONGEST_WINDOW):
-            return to_datetime(earlier[0].times[0])
+    usage = [f"count({select_pod_cpu(metric, prometheus.match)})" for metric in CPU_METRICS]
+    counters = sorted({f"{source.metric}_count" for source in sources.values()})
+    latency = [f"count({build_selector(counter, prometheus.match)})" for counter in counters]
+    for first, counts in ((first_usage, usage), (first_latency, latency)):
+        if first is None or first - settings.schedule.overlap <= since or not counts:
+            continue
+        with suppress(SourceError), closing(connect_prometheus(prometheus)) as source:  # reported later
+            if earlier := source(" or ".join(counts), since, first - settings.schedule.overlap, _LONGEST_WINDOW):
+                return to_datetime(earlier[0].times[0])
+        since = first  # Latency without usage gives no window.
     return progress
 
 

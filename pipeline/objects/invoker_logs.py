@@ -76,6 +76,7 @@ class InvokerLog:
     first_time: datetime | None = None
     last_time: datetime | None = None
     _waiting: dict[str, list[_Start]] = field(default_factory=dict)
+    _first_sent_to: dict[str, str] = field(default_factory=dict)
 
     @property
     def incomplete(self) -> int:
@@ -131,7 +132,14 @@ class InvokerLog:
         if start.container is None:
             self.containers.pop(start.activation_id, None)
         else:
-            self.containers[start.activation_id] = start.time, start.container
+            self._assign(start.activation_id, start.time, start.container)
+
+    def _assign(self, activation_id: str, time: datetime, container: str) -> None:
+        # Once an action has its arguments, it can print lines of its own. They cannot be told from a second attempt.
+        if self._first_sent_to.get(activation_id, container) == container:
+            self.containers[activation_id] = time, container
+        else:
+            self.containers.pop(activation_id, None)
 
     def _add_send(self, transaction: str, time: datetime, action: str, container: str) -> None:
         waiting = self._waiting.get(transaction, [])
@@ -142,7 +150,8 @@ class InvokerLog:
         if len(matches) != 1:  # Parallel cold starts of one action in one transaction cannot be told apart.
             self.unmatched_lines += not matches
             return
-        self.containers[matches[0].activation_id] = time, container
+        self._first_sent_to.setdefault(matches[0].activation_id, container)
+        self._assign(matches[0].activation_id, time, container)
         waiting.remove(matches[0])
         if not waiting:
             del self._waiting[transaction]

@@ -65,8 +65,7 @@ def identify(pod: Pod, view: View, namespace: str, policy: Policy) -> Identity:
         identity = replace(identity, named_by="workflow" if action else "annotation")
     else:
         identity = (
-            _identify_by_labels(pod, view.functions, policy)
-            or _identify_by_pod_name(pod, view.functions)
+            _identify_action_pod(pod, view.functions, policy)
             or _identify_by_owner(pod, namespace, view.functions)
             or _identify_workload(pod, namespace, view)
             or Identity(is_function=workflow is not None or _is_openwhisk_pod(pod))
@@ -97,17 +96,15 @@ def _identify_by_action(pod: Pod, action: str, functions: Functions, policy: Pol
     return _from_matches(matches, functions, "", fallback_name=f"{namespace}/{action}" if namespace else action)
 
 
-def _identify_by_labels(pod: Pod, functions: Functions, policy: Policy) -> Identity | None:
+def _identify_action_pod(pod: Pod, functions: Functions, policy: Policy) -> Identity | None:
+    """Ask the `FunctionIndex`, and then look for an imported function whose name has no namespace."""
+    names = functions.name_index.list_matches(pod.name, pod.labels, policy.function_labels)
+    matches = tuple(sorted(functions.index[name] for name in names if name in functions.index))
     namespace, action = (pod.labels.get(key, "") for key in policy.function_labels)
-    if not action:
-        return None
-    name = functions.name_index.function_for_labels(namespace, action) if namespace else action
-    matches = (functions.index[name],) if name in functions.index else functions.find_by_action(action, namespace)
-    return _from_matches(matches, functions, "labels", fallback_name=name)
-
-
-def _identify_by_pod_name(pod: Pod, functions: Functions) -> Identity | None:
-    matches = tuple(sorted(functions.index[name] for name in functions.name_index.candidates(pod.name)))
+    if action:
+        matches = matches or functions.find_by_action(action, namespace)
+        labelled_name = f"{namespace}/{action}" if namespace else action
+        return _from_matches(matches, functions, "labels", fallback_name=labelled_name)
     if not matches and (parsed := _OPENWHISK_POD_NAME.fullmatch(pod.name)):
         matches = functions.by_pod_suffix.get(mangle(parsed[1]), ())
     return _from_matches(matches, functions, "name") if matches else None

@@ -49,6 +49,8 @@ def server(tmp_path_factory):
     states = ["complete"]
 
     def forward(path, parameters):
+        if parameters.get("query", "").startswith("count({__name__") and "needs_exact_names" in states:
+            return 400, b'{"status": "error", "errorType": "bad_data", "error": "unsupported matcher"}'
         selected = {key: value.replace(MATCH, f'state="{states[-1]}"') for key, value in parameters.items()}
         response = client.get(path, params=selected)
         return response.status_code, response.content
@@ -70,18 +72,30 @@ def test_scan_reads_a_cached_hole_again(server, outage, tmp_path):
     assert count_latency_windows(server, "complete", tmp_path) >= 118
 
 
+def test_scan_finds_the_hole_on_a_server_that_needs_exact_names(server, tmp_path):
+    _, states = server
+    states.append("needs_exact_names")
+    try:
+        assert count_latency_windows(server, "no_latency", tmp_path) <= 31
+        assert count_latency_windows(server, "complete", tmp_path) >= 118
+    finally:
+        states.remove("needs_exact_names")
+
+
 def test_different_pods_on_one_node_reveal_two_clusters(server, tmp_path):
     assert count_latency_windows(server, "two_scrapes", tmp_path / "one") >= 118
     with pytest.raises(SourceError, match="--match 'prometheus="):
         count_latency_windows(server, "two_clusters", tmp_path / "two")
 
 
-def test_collection_repeats_its_backfill_when_older_data_appears(server, tmp_path):
+@pytest.mark.parametrize("outage", ["no_history", "no_latency"])
+def test_collection_repeats_its_backfill_when_older_data_appears(server, outage, tmp_path):
     url, states = server
     cluster = {"name": "c", "prometheus": {"url": url, "match": MATCH}}
     settings = Settings.model_validate({"store": {"path": tmp_path / "s.duckdb"}, "clusters": [cluster]})
-    for state, minute in (("no_history", 90), ("complete", 0)):
+    query = "SELECT min(time) FROM windows WHERE requests > 0"
+    for state, minute in ((outage, 90), ("complete", 0)):
         states.append(state)
         collect.run(settings, now=lambda: END, only=["windows"])
-        [[first]] = Store(settings.store.path).read(lambda con: con.sql("SELECT min(time) FROM windows").fetchall())
+        [[first]] = Store(settings.store.path).read(lambda con: con.sql(query).fetchall())
         assert first.timestamp() == pytest.approx(START + 60 * minute, abs=60)

@@ -127,18 +127,19 @@ def test_extended_index_equals_index_built_at_once(parts: int) -> None:
 @pytest.mark.parametrize(
     ("name", "logged", "function"),
     [
-        ("guest-makereport-v2", [], "guest/Make.Report_v2"),
-        ("guest-echo", [], "system/utils/echo"),
-        ("other-echo", [], None),
-        ("a-b-c", [], None),
+        ("guest-makereport-v2", None, "guest/Make.Report_v2"),
+        ("guest-echo", None, "system/utils/echo"),
+        ("other-echo", None, None),
+        ("a-b-c", None, None),
         ("a-b-c", ["a_b/c"], "a_b/c"),
-        ("evil-x-1-guest-makereport-v2", [], None),
-        ("guest-echo", ["a_b/c"], "system/utils/echo"),
+        ("evil-x-1-guest-makereport-v2", None, None),
+        ("guest-echo", ["a_b/c"], None),
+        ("guest-echo", [], None),
         ("prewarm-nodejs20", ["a_b/c"], "a_b/c"),
         ("prewarm-nodejs20", ["a_b/c", "a/b_c"], None),
     ],
 )
-def test_no_pod_goes_to_another_tenant(name: str, logged: list[str], function: str | None) -> None:
+def test_no_pod_goes_to_another_tenant(name: str, logged: list[str] | None, function: str | None) -> None:
     functions = ["guest/Make.Report_v2", "system/utils/echo", "a_b/c", "a/b_c"]
     index = FunctionIndex(functions, [("system/utils/echo", "guest")])
     pod = f"wskowdev-invoker-00-5-{name}"

@@ -368,20 +368,28 @@ def count_series(source: MetricsSource, since: float, until: float, options: Que
     Thanos answers without a warning while one of its stores is down. A later, higher count reveals that.
 
     Raises:
-        SourceError: If a query fails. One that the server rejects counts as zero.
+        SourceError: If a query fails. A metric that the server rejects counts as zero.
     """
     names = _list_names(source, since, until, options, set())
     metrics = {*CPU_METRICS, *(family.count_series for family in select_by_name(names, options.families))} & names
     counts = defaultdict[int, int](int)
     step = timedelta(seconds=SERIES_COUNT_STEP_S)
-    ordered = sorted(metrics)
-    for start in range(0, len(ordered), _NAMES_PER_QUERY):
-        selector = build_selector("", match_any("__name__", ordered[start : start + _NAMES_PER_QUERY]), options.match)
+
+    def add_counts(selector: str) -> bool:
         with skip_if_refused(selector, set(), too_large=True):
             for series in source(f"count({selector})", to_datetime(since), to_datetime(until), step):
                 is_finite = np.isfinite(series.times + series.values)
                 for at, count in zip(series.times[is_finite], series.values[is_finite], strict=True):
                     counts[int(at)] += int(count)
+            return True
+        return False
+
+    ordered = sorted(metrics)
+    for start in range(0, len(ordered), _NAMES_PER_QUERY):
+        batch = ordered[start : start + _NAMES_PER_QUERY]
+        if not add_counts(build_selector("", match_any("__name__", batch), options.match)):
+            for metric in batch:  # The server needs exact names, or one of the metrics is too large.
+                add_counts(build_selector(metric, options.match))
     return dict(counts)
 
 

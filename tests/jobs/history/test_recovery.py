@@ -164,6 +164,15 @@ def test_backup_of_an_earlier_build_is_rejected(copy, monkeypatch):
         restore_backup(settings, io.BytesIO(archive.getvalue()), "backup.tar", NOW)
 
 
+def test_old_snapshot_next_to_an_old_store_gives_the_advice_for_the_store(copy):
+    Store(copy / DATABASE).write(lambda con: con.execute("UPDATE schema_version SET version = 8"))
+    with (copy / SNAPSHOT).open("r+b") as snapshot:
+        snapshot.seek(7)  # the version of the format
+        snapshot.write(b"0")
+    with pytest.raises(BadInput, match=r"earlier build.*move it away"):
+        read_snapshot(settings_in(copy))
+
+
 def test_damaged_spool_file_is_kept_and_only_intact_decisions_are_stored(intact, damaged_copies):
     expected = {(f"d{n}", NOW, "c1", "apps", "web", "f", "observe", "v", True, "x", f'{{"n":{n}}}') for n in range(9)}
     for directory in damaged_copies(intact, "*.spool/*.jsonl"):

@@ -99,6 +99,13 @@ def test_rescheduled_activation_gets_its_last_pod():
     assert pods(read(start("a1", container="Some(ContainerId(dead))"), start("a1"), send("new"))) == {"a1": "new"}
 
 
+def test_an_action_that_ran_cannot_claim_another_pod():
+    ran = (start("a1"), send("own"))
+    assert pods(read(*ran, start("a1", container="Some(ContainerId(foreign))"))) == {}
+    assert pods(read(*ran, start("a1"), send("foreign"))) == {}
+    assert pods(read(*ran, *ran)) == {"a1": "own"}
+
+
 def test_counts_what_a_rotated_and_truncated_log_lacks():
     log = read(send("pod-0", "t0"), "\tat scala.concurrent.Future", start("a1"), send("pod-1")[:-70])
     assert (pods(log), log.unknown_lines, log.incomplete) == ({}, 1, 2)
