@@ -261,6 +261,7 @@ class Snapshot:
         learning: Model metrics by cluster: ``drift`` by function,
             ``calibration_error`` by status, and the ``stated`` and ``found`` probabilities by ``status/bin``.
             ``full_nodes`` holds the expected slowdown on each node that is often full.
+        alias_key: The secret behind the aliases of `featurestore.findings.namespaces`.
     """
 
     version: str
@@ -270,6 +271,7 @@ class Snapshot:
     attribution: Mapping[str, Mapping[str, float]]
     tables: Mapping[str, pa.Table]
     learning: Mapping[str, Mapping[str, Mapping[str, float]]] = field(default_factory=dict)
+    alias_key: str = field(default="", repr=False, compare=False)
 
     def __getitem__(self, table: str) -> pa.Table:
         return self.tables[table]

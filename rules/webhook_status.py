@@ -12,6 +12,7 @@ from datetime import datetime
 import msgspec
 import pyarrow as pa
 
+from featurestore.finding_records import Action
 from featurestore.findings.records import Finding, NoisyNeighbour
 from featurestore.snapshot import Snapshot, iter_rows, map_function_namespaces
 from pipeline.workload_names import WorkloadName
@@ -29,21 +30,41 @@ class WebhookStatus(msgspec.Struct, frozen=True):
         acts: Whether new pods of the victim or of the aggressor get anti-affinity to the other.
         explanation: What it does, or all that prevents it, in sentences.
         setting: The first setting that prevents it, or "" if it acts or no setting would help.
+        is_futile: Whether it acts, although the plan found no safe way to separate the two.
     """
 
     acts: bool
     explanation: str
     setting: str = ""
+    is_futile: bool = False
 
 
 def check_webhook(
-    findings: Iterable[Finding], snapshot: Snapshot, cluster: str, policy: Policy, now: datetime
+    findings: Iterable[Finding],
+    snapshot: Snapshot,
+    cluster: str,
+    policy: Policy,
+    now: datetime,
+    plan: Iterable[Action] = (),
 ) -> dict[str, WebhookStatus]:
     """Return the status of each of a cluster's findings by its ID, for a webhook that has the given policy."""
     tables = select_cluster(snapshot, cluster)
     is_stale = now - snapshot.created > policy.stale_after
     checker = _Checker(read_workloads(tables), _find_namespaces(snapshot, cluster, tables), policy, is_stale)
-    return {finding.subject.id: checker.check(finding) for finding in findings}
+    inseparable = {rank for action in plan if _rejects_separation(action) for rank in action.findings}
+    statuses = {}
+    for finding in findings:
+        status = checker.check(finding)
+        if status.acts and isinstance(finding, NoisyNeighbour) and finding.rank in inseparable:
+            explanation = f"{status.explanation} The plan found no safe way to separate them, so this may not help."
+            status = WebhookStatus(True, explanation, is_futile=True)
+        statuses[finding.subject.id] = status
+    return statuses
+
+
+def _rejects_separation(action: Action) -> bool:
+    remedies = {reason.partition(":")[0] for reason in action.notes + action.rejected}
+    return {"Victim not moved", "Aggressor not moved"} <= remedies
 
 
 def list_avoidable(

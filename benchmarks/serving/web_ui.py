@@ -1,6 +1,6 @@
 """Size of the web UI's pages for 1,000 workloads, and the webhook's latency while two users browse without a pause.
 
-The server runs on one core. Its store has a day of five-minute windows.
+The server runs on one core. Its store has 30 days of five-minute windows, and each page shows all of them.
 """
 
 import tempfile
@@ -8,7 +8,9 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
 
+import duckdb
 import httpx
+import pyarrow as pa
 
 from benchmarks.reporting import ROUNDS, Figure
 from benchmarks.serving import cpu_affinity, scenario
@@ -36,9 +38,15 @@ PAGES = (
 _USERS = 2
 _WINDOWS = """
 INSERT INTO windows BY NAME
-SELECT cluster, function AS workload, pod, node, '' AS node_type, to_timestamp(300 * step) AS "time", 300 AS seconds,
+SELECT cluster, function AS workload, pod, node, '' AS node_type, 300 AS seconds,
+    to_timestamp(300 * (epoch(now())::BIGINT // 300 - step)) AS "time",
     random() AS cpu_cores, 100 AS requests, 1 + random() AS latency_sum_s, now() AS collected
-FROM pods, range(288) AS steps(step)
+FROM range(30 * 288) AS steps(step), pods
+"""
+_LOSS = """
+SELECT cluster, victim, aggressor, 'windows' AS source, 'neighbour' AS cause, '' AS node, 'cpu' AS resource,
+    to_timestamp(3600 * (epoch(now())::BIGINT // 3600 - step)) AS hour, hour AS last_seen, random() AS request_s
+FROM pairs, range(1, 30 * 24) AS steps(step) WHERE verdict = 'found'
 """
 
 
@@ -61,6 +69,10 @@ def run(scale: float = 1.0, rounds: int = ROUNDS) -> list[Figure]:
     """Let each user open every page once per round."""
     workloads = max(20, int(1000 * scale))
     snapshot = build_snapshot(workloads)
+    loss = duckdb.connect().register("pairs", snapshot["pairs"]).execute(_LOSS).fetch_arrow_table()
+    schema = snapshot["hourly_loss"].schema
+    columns = {name: loss[name] if name in loss.column_names else pa.nulls(len(loss)) for name in schema.names}
+    snapshot = replace(snapshot, tables={**snapshot.tables, "hourly_loss": pa.table(columns).cast(schema)})
     reviews = Workload(scenario.review_templates(range(workloads), 2), 2)
     latencies: list[float] = []
     with tempfile.TemporaryDirectory() as name, cpu_affinity.avoid_server_core():
@@ -92,4 +104,6 @@ def run(scale: float = 1.0, rounds: int = ROUNDS) -> list[Figure]:
 
 def _browse(port: int, rounds: int) -> list[httpx.Response]:
     with httpx.Client(base_url=f"http://127.0.0.1:{port}/v1/pages", timeout=60) as client:
-        return [client.get(page).raise_for_status() for page in PAGES * rounds]
+        return [
+            client.get(httpx.URL(page).copy_add_param("since", "30d")).raise_for_status() for page in PAGES * rounds
+        ]

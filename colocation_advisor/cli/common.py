@@ -3,7 +3,7 @@
 import os
 import sys
 from collections.abc import Callable
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 from pathlib import Path
 from time import monotonic
 from typing import TYPE_CHECKING, Annotated, Any
@@ -12,7 +12,7 @@ import typer
 
 from colocation_advisor.cli.output import Format
 from jobs.runtime.json_conversion import escape_unprintable
-from pipeline.errors import BadInput, CorruptFileError
+from pipeline.errors import CorruptFileError
 
 if TYPE_CHECKING:
     from rich.progress import Progress
@@ -130,27 +130,10 @@ def utc_now() -> datetime:
 
 
 def parse_time(option: str, text: str | None) -> datetime | None:
-    """Parse the value of a time option: an RFC 3339 time, a date (midnight UTC), or an age such as ``1h``.
+    """Call `jobs.config.field_types.parse_time`, whose import would slow down ``--help``."""
+    from jobs.config import field_types
 
-    Raises:
-        BadInput: If the value is malformed or has no time zone.
-    """
-    from jobs.config.field_types import parse_duration
-
-    if text is None:
-        return None
-    try:
-        if isinstance(age := parse_duration(text), timedelta):
-            return datetime.now(UTC) - age
-        time = datetime.fromisoformat(text)
-        if time.tzinfo is not None:
-            return time.astimezone(UTC)
-        if time.date().isoformat() == text:
-            return time.replace(tzinfo=UTC)
-        missing = " with a time zone"
-    except (ValueError, OverflowError):  # Conversion to UTC can leave the years 1 to 9999.
-        missing = ""
-    raise BadInput(f"{option}: {text!r} is not an age (1h) or an RFC 3339 time{missing} (2026-05-01T12:00:00Z)")
+    return field_types.parse_time(option, text)
 
 
 def warn(message: str) -> None:

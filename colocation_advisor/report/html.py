@@ -26,24 +26,28 @@ from colocation_advisor.report.harm_list import (
 from colocation_advisor.report.incidents import describe_shortage
 from colocation_advisor.report.markup import element, to_html
 from colocation_advisor.report.outline import AGGRESSORS_TITLE, outline_report
-from colocation_advisor.report.plots import render_incident, render_meter, render_plot
+from colocation_advisor.report.plots import DrawTimeline, render_incident, render_meter, render_plot
 from featurestore.finding_records import LostTime
 from featurestore.findings.pair_plots import PairPlot
 from featurestore.findings.ranking import shorten_names
 from featurestore.findings.records import Findings, NoisyNeighbour
 from featurestore.verdicts import Reason, Verdict
 from jobs.runtime.json_conversion import escape_unprintable
-from pipeline.formats import format_change, format_share
+from pipeline.formats import format_change, format_share, format_two_digits
 
 Plots = Mapping[tuple[str, str], PairPlot]
 #: Returns the text or the link that stands for a workload.
 Label = Callable[[str], Element | str]
-_Bar = tuple[Element | str, float]
+#: A label, its cost, and whether it is drawn. The sum of many small costs would flatten the other bars.
+_Bar = tuple[Element | str, float, bool]
 
 #: The report lists at most this many findings, and as many rows in each other table.
 MAX_ROWS: Final = 100
 _TOP_ROWS: Final = 10
+_OPEN_CARDS: Final = 3
 _MAX_BARS: Final = 5
+#: A smaller loss is a rounding error.
+_MIN_LOST_S: Final = 1e-4
 _MAX_NAMES_IN_CARD: Final = 8
 _ESTIMATE_HELP: Final = (
     " of the mean effect while the aggressor is fully busy, adjusted for load and other neighbours. The measured"
@@ -95,6 +99,8 @@ def build_table(
     body = element("tbody")
     for row in rows:
         cells = [element("td", kind, cell) for kind, cell in zip(classes, row, strict=True)]
+        for cell, header in zip(cells, headers, strict=True):
+            cell.set("data-label", header.removeprefix("#"))
         body.append(element("tr", "", *cells))
     table = element("table", "", element("thead", "", head), body)
     if total > len(body):
@@ -124,13 +130,15 @@ def render_costs(findings: Findings, label: Label, victim: str = "") -> Iterator
             yield _render_bars(f"{title} by victim", by_victim, findings.days)
 
 
-def render_card(finding: NoisyNeighbour, plots: Plots, names: wording.Names) -> Element:
+def render_card(
+    finding: NoisyNeighbour, plots: Plots, names: wording.Names, draw_timeline: DrawTimeline | None = None
+) -> Element:
     """Show what was measured for one finding, and below it what the model estimates."""
     card = element("article", "finding", element("h2", "", *_render_title(finding)), id=f"finding-{finding.rank}")
     if finding.harm:
         card.append(element("p", "figures measured", element("strong", "", describe_pair(finding))))
     if plot := plots.get((finding.victim, finding.aggressor)):
-        card.append(render_plot(plot, names[finding.victim], names[finding.aggressor], finding.harm))
+        card.append(render_plot(plot, names[finding.victim], names[finding.aggressor], finding.harm, draw_timeline))
     else:
         card.append(element("p", "quiet", "No plot was saved for this finding."))
     explanation = element("p", "quiet", element("strong", "", "Model estimate"), _ESTIMATE_HELP)
@@ -145,8 +153,8 @@ def _split_losses(losses: Mapping[str, LostTime], label: Label) -> tuple[list[_B
     for lost in losses.values():
         for aggressor, cost in lost.aggressors.items():
             by_aggressor[aggressor] += cost
-    crowding = ("crowding", sum(lost.crowding_s_per_day for lost in losses.values()))
-    unexplained = ("unexplained", sum(lost.unexplained_s_per_day for lost in losses.values()))
+    crowding = ("crowding", sum(lost.crowding_s_per_day for lost in losses.values()), True)
+    unexplained = ("unexplained", sum(lost.unexplained_s_per_day for lost in losses.values()), True)
     causes = [*_list_largest(by_aggressor, label, "other aggressor"), crowding, unexplained]
     victims = _list_largest(by_victim, label, "other victim")
     return causes, victims
@@ -155,21 +163,27 @@ def _split_losses(losses: Mapping[str, LostTime], label: Label) -> tuple[list[_B
 def _list_largest(costs: Mapping[str, float], label: Label, noun: str) -> list[_Bar]:
     names = [name for name, cost in costs.items() if cost]
     names.sort(key=lambda name: -costs[name])
-    bars = [(label(name), costs[name]) for name in names[:_MAX_BARS]]
+    bars = [(label(name), costs[name], True) for name in names[:_MAX_BARS]]
     if others := names[_MAX_BARS:]:
-        bars.append((wording.count_noun(len(others), noun), sum(costs[name] for name in others)))
+        bars.append((wording.count_noun(len(others), noun), sum(costs[name] for name in others), False))
     return bars
 
 
 def _render_bars(title: str, bars: Sequence[_Bar], days: float) -> Element:
-    longest = max(cost for _, cost in bars)
-    total = wording.format_lost(days * sum(cost for _, cost in bars))
+    longest = max(cost for _, cost, is_drawn in bars if is_drawn)
+    total = wording.format_lost(days * sum(cost for _, cost, _ in bars))
+    unit, unit_s = wording.choose_time_unit(days * longest)
     chart = element("ul", "bars")
-    for name, cost in bars:
-        if cost:
-            value = element("span", "number", wording.format_lost(days * cost))
-            chart.append(element("li", "", element("span", "", name), render_meter(cost / longest), value))
+    for name, cost, is_drawn in bars:
+        if days * cost >= _MIN_LOST_S:
+            meter = render_meter(cost / longest) if is_drawn else element("span")
+            value = element("span", "number", _format_in_unit(days * cost / unit_s, unit))
+            chart.append(element("li", "", element("span", "", name), meter, value))
     return element("section", "panel", element("h2", "", f"{title}: {total}"), chart)
+
+
+def _format_in_unit(amount: float, unit: str) -> str:
+    return f"<0.01 {unit}" if amount < 0.01 else f"{format_two_digits(amount)} {unit}"
 
 
 def _render_findings(findings: Findings, plots: Plots) -> Element:
@@ -279,7 +293,8 @@ def _render_cards(findings: Findings, plots: Plots, names: wording.Names) -> Ite
         card = render_card(finding, plots, names)
         if harmless := wording.join_workloads(cleared[finding.victim], names, _MAX_NAMES_IN_CARD):
             card.append(element("p", "quiet", f"Cleared for this victim: {harmless}."))
-        yield card
+        title = f"{finding.rank}. {names[finding.aggressor]} slows down {names[finding.victim]}"
+        yield card if finding.rank <= _OPEN_CARDS else collapse(title, card)
 
 
 def _render_title(finding: NoisyNeighbour) -> Iterator[Element | str]:

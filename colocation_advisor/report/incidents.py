@@ -7,6 +7,7 @@ from typing import Final
 
 from colocation_advisor.report.blocks import Block, IncidentStory, Paragraph, Section
 from colocation_advisor.report.wording import Names, count_noun, join_names
+from featurestore.findings.namespaces import FOREIGN_WORKLOAD
 from featurestore.findings.records import Findings
 from featurestore.incident_records import (
     HarmKind,
@@ -129,6 +130,8 @@ def format_usage(amount: float, resource: SharedResource | None) -> str:
 
 def _describe_growth(consumer: IncidentConsumer, resource: SharedResource | None, names: Names) -> str:
     name = names.get(consumer.workload, consumer.workload)
+    if name.startswith(FOREIGN_WORKLOAD):
+        return f"{name.capitalize()} used more"
     if consumer.before is None or consumer.after is None:
         hints = {SharedResource.CONNTRACK: "sent more traffic", SharedResource.DISK_SPACE: "wrote to the disk"}
         return f"{name} {hints.get(resource or SharedResource.MEMORY, 'filled more page cache')}"
@@ -168,7 +171,7 @@ def _describe_victim(victim: IncidentVictim, resource: SharedResource | None, na
     subject = names.get(victim.workload, victim.workload)
     if victim.request == 0 and (victim.disruptions or resource is SharedResource.CPU):
         subject += ", which requests none,"
-    return f"{subject} {' and '.join(parts)}."
+    return f"{subject} {' and '.join(parts) or 'was hurt'}."
 
 
 def _describe_repeats(group: Sequence[Incident]) -> Iterator[str]:

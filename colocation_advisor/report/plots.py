@@ -12,19 +12,14 @@ from xml.etree.ElementTree import Element
 
 from colocation_advisor.report.incidents import DISRUPTION_VERBS, format_usage
 from colocation_advisor.report.markup import element
-from colocation_advisor.report.wording import format_lost
 from featurestore.finding_records import Harm
 from featurestore.findings.pair_plots import PairPlot, Series
 from featurestore.incident_records import NO_POD, OTHER_PODS, HarmLine, Incident, IncidentVictim, SharedResource
-from featurestore.store.timelines import OTHERS, Timeline
 from featurestore.trial_records import GainPoint
 from pipeline.formats import format_duration, format_share, format_two_digits
 
 #: Vertical layout in pixels: (top, height) of the two panels, and the baseline of the time labels.
 _SIGNAL_PANEL, _USAGE_PANEL, _TIME_LABELS_Y = (8, 124), (150, 48), 215
-_WHOLE_PANEL: Final = (8, 190)
-_UPPER_HALF: Final = (8, 86)
-_LOWER_HALF: Final = (112, 86)
 #: An incident has its usage in this panel, and below it a labelled row for each of the first victims.
 _STACK_PANEL: Final = (26, 150)
 _LABEL_HEIGHT: Final = 28
@@ -50,9 +45,13 @@ _USAGE_NAMES: Final = {
 }
 
 Values = Sequence[float | None]
+#: Draws the timeline of a plot, given its description.
+DrawTimeline = Callable[[PairPlot, str], Element]
 
 
-def render_plot(plot: PairPlot, victim: str, aggressor: str, harm: Harm | None = None) -> Element:
+def render_plot(
+    plot: PairPlot, victim: str, aggressor: str, harm: Harm | None = None, draw_timeline: DrawTimeline | None = None
+) -> Element:
     """Return a figure with a legend, the signal by usage, and the timeline. It marks both latencies of the harm."""
     marks = {}
     if harm and harm.latency_s and harm.usual_latency_s and plot.signal == "latency":
@@ -65,10 +64,11 @@ def render_plot(plot: PairPlot, victim: str, aggressor: str, harm: Harm | None =
         "key",
         element("span", "together", f"{signal} next to {aggressor}"),
         element("span", "elsewhere", f"{signal} elsewhere") if has_elsewhere else None,
-        element("span", "usage", f"{aggressor}: {usage}"),
+        element("span", "usage", f"{aggressor}: {usage}") if any(plot.timeline.usage) else None,
     )
     description = f"{signal} of {victim} next to {aggressor} and elsewhere"
-    views = [("Over time, where the usage varies most", _timeline_chart(plot, f"{description}, over time"))]
+    draw_timeline = draw_timeline or _timeline_chart
+    views = [("Over time, where the usage varies most", draw_timeline(plot, f"{description}, over time"))]
     if plot.levels:
         title = f"By the aggressor's {usage}: median and middle half of all windows"
         views.insert(0, (title, _usage_chart(plot, marks, f"{description}, by the aggressor's {usage}")))
@@ -81,48 +81,6 @@ def render_meter(share: float) -> Element:
     track = element("rect", "track", width="100%", height="100%", rx=2)
     filled = element("rect", width=f"{min(share, 1.0):.1%}", height="100%", rx=2)
     return element("svg", "meter", track, filled, aria_hidden="true")
-
-
-def render_trend(times: list[float], lost_s: Sequence[float]) -> Element:
-    """Draw the time lost in two or more hours, which start at `times` in epoch seconds. Gaps stay empty."""
-    unit_s = next((unit_s for unit_s in (3600, 60) if max(lost_s) >= 2 * unit_s), 1)
-    maximum = unit_s * _axis_maximum([[max(lost_s) / unit_s]])
-    height = _WHOLE_PANEL[1]
-    paths = []
-    for run in _runs(Series(times, [], [], [], 3600), lost_s, maximum, height):
-        paths.append(element("path", "together spread", d=f"M{run[0][0]} {height}L{_points(run)}V{height}Z"))
-        paths.append(element("path", "together", d=f"M{_points(run)}h.01"))
-    description = f"By hour; {format_lost(sum(lost_s))} in all"
-    parts = _frame(paths, _WHOLE_PANEL, maximum, format_lost)
-    return element(
-        "figure", "plot", _time_chart(times, parts, description), element("figcaption", "quiet", description)
-    )
-
-
-def render_timeline(timeline: Timeline, label: Callable[[str], Element]) -> Element:
-    """Draw the CPU usage stacked by workload, below the latency if there is any. `label` names a workload."""
-    series = Series(timeline.times, [], [], [], math.inf)
-    legend = element("figcaption", "key")
-    parts: list[Element] = []
-    box = _WHOLE_PANEL
-    if any(timeline.latency_s):
-        legend.append(element("span", "latency", "Mean latency"))
-        parts += _panel(series, {"latency": timeline.latency_s}, _UPPER_HALF, format_duration, _TICKS)
-        box = _LOWER_HALF
-    tops = {}
-    totals = [0.0 for _ in timeline.times]
-    for number, (name, cores) in enumerate(timeline.cpu_cores.items()):
-        style = "layer" if name == OTHERS else f"layer layer-{number}"
-        legend.append(element("span", style, "others" if name == OTHERS else label(name)))
-        totals = [total + (value or 0.0) for total, value in zip(totals, cores, strict=True)]
-        tops[style] = totals
-    maximum = _axis_maximum([[max(totals)]])
-    areas = []
-    for style, values in reversed(tops.items()):  # Each layer covers the lower part of the one before it.
-        [run] = _runs(series, values, maximum, box[1])
-        areas.append(element("path", style, d=f"M0 {box[1]}L{_points(run)}V{box[1]}Z"))
-    parts += _frame(areas, box, maximum, _usage_format("cpu"))
-    return element("figure", "plot", _time_chart(timeline.times, parts, "CPU usage by workload over time"), legend)
 
 
 def render_incident(incident: Incident, names: Mapping[str, str]) -> Element | None:
@@ -197,12 +155,6 @@ def _draw_harm(
         yield element("line", "disruption", x1=x, x2=x, y1=top, y2=top + height)
         if not number:
             yield element("text", "disruption", DISRUPTION_VERBS[disruption.harm], x=x, dx=-6, y=top + height - 12)
-
-
-def _time_chart(times: Sequence[float], parts: Iterable[Element], description: str) -> Element:
-    axis = _time_axis(times[0], times[-1])
-    chart = element("svg", "chart", *axis, *parts, role="img", aria_label=description, height=_TIME_LABELS_Y + 5)
-    return element("div", "charts", element("div", "", chart))
 
 
 def render_gain_plot(history: Sequence[GainPoint]) -> Element:

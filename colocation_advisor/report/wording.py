@@ -52,6 +52,12 @@ def format_lost(seconds: float) -> str:
     return format_duration(seconds) if seconds < 86_400 else f"{seconds / 3600:,.0f} h"
 
 
+def choose_time_unit(largest_s: float) -> tuple[str, float]:
+    """Return one unit for all times of a chart, and its length in seconds."""
+    unit = format_lost(largest_s).split()[-1]
+    return unit, {"ms": 0.001, "s": 1.0, "min": 60.0, "h": 3600.0}[unit]
+
+
 def format_daily(seconds: float) -> str:
     """Format a time that is lost or gained each day: "2.1 h/day"."""
     return f"{format_lost(seconds)}/day"

@@ -2,11 +2,12 @@
 
 import asyncio
 import hashlib
+import re
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from http import HTTPStatus
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, NamedTuple
 
 import msgspec
 import structlog
@@ -19,7 +20,7 @@ _log = structlog.get_logger(__name__)
 
 Right = Literal["metrics", "read", "change"]
 
-#: The permission that each right needs. None has a namespace, so a tenant's RoleBinding cannot grant it.
+#: The permission that each right needs. A RoleBinding can grant only reading, and only in its namespace.
 _ATTRIBUTES: Final[dict[Right, dict[str, dict[str, str]]]] = {
     "metrics": {"nonResourceAttributes": {"verb": "get", "path": "/metrics"}},
     "read": {"resourceAttributes": {"verb": "get", "group": "colocation.internal", "resource": "findings"}},
@@ -35,6 +36,18 @@ _MAX_WAITING = 128
 _MAX_TOKEN_BYTES: Final = 16 * 1024
 
 
+class Access(NamedTuple):
+    """The result of a check.
+
+    Attributes:
+        status: 200 if a token has the right, 401 if it is invalid, 403 if it lacks the right, or 503 if unknown.
+        namespace: The only namespace in which the right was granted, or "" for all.
+    """
+
+    status: HTTPStatus
+    namespace: str = ""
+
+
 class AccessReviewer:
     """Checks tokens with the API server. Use it from one event loop."""
 
@@ -43,40 +56,47 @@ class AccessReviewer:
         self._clock = clock
         self._executor = ThreadPoolExecutor(_THREADS, "access review")
         self._waiting = 0
-        self._allowed_until: dict[tuple[bytes, Right], float] = {}
+        self._grants: dict[tuple[bytes, Right, str | None], tuple[float, Access]] = {}
 
-    async def check(self, token: bytes, right: Right) -> HTTPStatus:
-        """Return 200 if a token has a right, 401 if it is invalid, 403 if it lacks the right, or 503 if unknown."""
-        key = (hashlib.sha256(token).digest(), right)
-        if self._clock() < self._allowed_until.get(key, 0.0):
-            return HTTPStatus.OK
+    async def check(self, token: bytes, right: Right, namespace: str | None = None) -> Access:
+        """Check a right in the whole cluster, and then in `namespace`, where "" means a ServiceAccount's own."""
+        key = (hashlib.sha256(token).digest(), right, namespace)
+        expiry, access = self._grants.get(key, (0.0, None))
+        if access and self._clock() < expiry:
+            return access
         if len(token) > _MAX_TOKEN_BYTES or not token.isascii():
-            return HTTPStatus.UNAUTHORIZED
+            return Access(HTTPStatus.UNAUTHORIZED)
         if self._waiting >= _MAX_WAITING:
-            return HTTPStatus.SERVICE_UNAVAILABLE
+            return Access(HTTPStatus.SERVICE_UNAVAILABLE)
         self._waiting += 1
         try:
-            status = await asyncio.wrap_future(self._executor.submit(self._review, token.decode(), right))
+            access = await asyncio.wrap_future(self._executor.submit(self._review, token.decode(), right, namespace))
+        except (ColocationError, msgspec.MsgspecError) as error:
+            _log.warning("cannot check a token with the API server", error=str(error).replace(token.decode(), "***"))
+            return Access(HTTPStatus.SERVICE_UNAVAILABLE)
         finally:
             self._waiting -= 1
-        if status is HTTPStatus.OK:
-            if len(self._allowed_until) >= _MAX_CACHED:
-                self._allowed_until.clear()
-            self._allowed_until[key] = self._clock() + CACHE_TTL_S
-        return status
+        if access.status is HTTPStatus.OK:
+            if len(self._grants) >= _MAX_CACHED:
+                self._grants.clear()
+            self._grants[key] = (self._clock() + CACHE_TTL_S, access)
+        return access
 
-    def _review(self, token: str, right: Right) -> HTTPStatus:
-        try:
-            identity = self._create(api_paths.TOKEN_REVIEWS, {"token": token})
-            if not identity.get("authenticated"):
-                return HTTPStatus.UNAUTHORIZED
-            user = identity["user"]
-            subject = {"user": user.get("username"), **{key: user.get(key) for key in ("uid", "groups", "extra")}}
-            access = self._create(api_paths.SUBJECT_ACCESS_REVIEWS, {**subject, **_ATTRIBUTES[right]})
-        except (ColocationError, msgspec.MsgspecError) as error:
-            _log.warning("cannot check a token with the API server", error=str(error).replace(token, "***"))
-            return HTTPStatus.SERVICE_UNAVAILABLE
-        return HTTPStatus.OK if access.get("allowed") else HTTPStatus.FORBIDDEN
+    def _review(self, token: str, right: Right, namespace: str | None) -> Access:
+        identity = self._create(api_paths.TOKEN_REVIEWS, {"token": token})
+        if not identity.get("authenticated"):
+            return Access(HTTPStatus.UNAUTHORIZED)
+        user = identity["user"]
+        subject = {"user": user.get("username"), **{key: user.get(key) for key in ("uid", "groups", "extra")}}
+        if self._create(api_paths.SUBJECT_ACCESS_REVIEWS, subject | _ATTRIBUTES[right]).get("allowed"):
+            return Access(HTTPStatus.OK)
+        if namespace == "" and (account := re.match("system:serviceaccount:([^:]+):", subject["user"] or "")):
+            namespace = account[1]
+        if namespace and right == "read":
+            attributes = {"resourceAttributes": _ATTRIBUTES[right]["resourceAttributes"] | {"namespace": namespace}}
+            if self._create(api_paths.SUBJECT_ACCESS_REVIEWS, subject | attributes).get("allowed"):
+                return Access(HTTPStatus.OK, namespace)
+        return Access(HTTPStatus.FORBIDDEN)
 
     def _create(self, resource: api_paths.Resource, spec: dict[str, Any]) -> dict[str, Any]:
         """Create a review and return its status."""

@@ -10,6 +10,7 @@ from litestar.exceptions import HTTPException
 from litestar.handlers import BaseRouteHandler, HTTPRouteHandler
 from litestar.openapi import ResponseSpec
 
+from colocation_advisor.server.api import session
 from colocation_advisor.server.auth import WEBHOOK_PATH, AuthMiddleware, AuthPolicy
 from colocation_advisor.server.middleware import RequestIdMiddleware, add_version_prefix
 from colocation_advisor.server.openapi import build_openapi
@@ -57,7 +58,13 @@ def create_app(
     def openapi_document() -> dict[str, Any]:
         return build_openapi(routes)
 
-    routes: list[types.ControllerRouterHandler] = [_describe_webhook(webhook), *routers, get_openapi, get_reference]
+    routes: list[types.ControllerRouterHandler] = [
+        _describe_webhook(webhook),
+        *routers,
+        session.create_router(),
+        get_openapi,
+        get_reference,
+    ]
     api = Api(
         routes,
         guards=[] if writer_url is None else [_reject_writes(writer_url)],

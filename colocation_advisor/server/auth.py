@@ -1,16 +1,18 @@
-"""Authentication with bearer tokens and client certificates."""
+"""Authentication with bearer tokens, session cookies and client certificates."""
 
 import hmac
+import re
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from http import HTTPStatus
 from pathlib import Path
 from typing import Final
+from urllib.parse import parse_qsl, unquote_to_bytes
 
 import structlog
 from pydantic import SecretStr
 
-from colocation_advisor.server.access_review import AccessReviewer, Right
+from colocation_advisor.server.access_review import Access, AccessReviewer, Right
 from jobs.config import ServeSettings
 from jobs.runtime.digest_headers import REPLICATION_PREFIX
 from jobs.runtime.http_errors import ASGIApp, Receive, Scope, Send, problem_response
@@ -21,6 +23,16 @@ from pipeline.errors import BadInput
 WEBHOOK_PATH: Final = "/mutate"
 #: The API server and the scheduler call these paths with a client certificate and cannot send a token.
 _CERTIFICATE_PREFIXES: Final = (WEBHOOK_PATH, "/extender/")
+SESSION_PATH: Final = "/v1/session"
+SESSION_COOKIE: Final = "colocate_session"
+#: The key in a request's scope for `Access.namespace`.
+GRANTED_NAMESPACE: Final = "granted_namespace"
+NAMESPACE_PAGES: Final = ("overview", "findings", "action", "incidents", "incident", "workloads", "workload", "pair")
+#: All that a RoleBinding grants. These routes read their data through `colocation_advisor.server.selection`.
+NAMESPACE_PATHS: Final = frozenset(
+    ["/v1/findings", "/v1/workloads", "/v1/functions", "/v1/interference"]
+    + [f"/v1/pages/{page}" for page in NAMESPACE_PAGES]
+)
 
 _REJECTIONS: Final = {
     HTTPStatus.UNAUTHORIZED: "a bearer token or client certificate is required",
@@ -42,6 +54,8 @@ def _required_right(scope: Scope) -> Right:
     path = scope["path"]
     if path == "/metrics":
         return "metrics"
+    if path == SESSION_PATH:
+        return "read"
     reads = scope["method"] in ("GET", "HEAD") or path in ("/v1/recommendations", "/v1/pages/recommendations")
     return "read" if reads and not path.startswith(REPLICATION_PREFIX) else "change"
 
@@ -139,14 +153,25 @@ class AuthPolicy:
         """Whether clients of the API authenticate with bearer tokens."""
         return self.token.is_configured or self.reviewer is not None
 
-    async def check(self, scope: Scope) -> HTTPStatus:
-        """Return 200 if a request has the credentials that it requires, and otherwise the status of the error."""
-        token = _bearer_token(scope)
-        if self._allows(scope, token):
-            return HTTPStatus.OK
+    async def check(self, scope: Scope) -> Access:
+        """Check a request's credentials. No header that names a user or a group counts."""
+        right = _required_right(scope)
+        token = read_bearer_token(scope) or _read_header(scope, b"x-forwarded-access-token")
+        if not token and right == "read":
+            token = _read_session(scope)
+        is_of_session = scope["path"] == SESSION_PATH
+        signs_out = is_of_session and scope["method"] == "DELETE" and bool(_read_session(scope))
+        if signs_out or self._allows(scope, token):
+            return Access(HTTPStatus.OK)
         if self.reviewer is None or not token:
-            return HTTPStatus.UNAUTHORIZED
-        return await self.reviewer.check(token, _required_right(scope))
+            return Access(HTTPStatus.UNAUTHORIZED)
+        namespace = None
+        if scope["path"] in NAMESPACE_PATHS:
+            namespace = dict(parse_qsl(scope["query_string"].decode("latin-1"))).get("namespace", "")
+        access = await self.reviewer.check(token, right, namespace)
+        if is_of_session and access.status is HTTPStatus.FORBIDDEN:  # Signing in grants nothing by itself.
+            return Access(HTTPStatus.OK)
+        return access
 
     def _allows(self, scope: Scope, token: bytes) -> bool:
         path = scope["path"]
@@ -178,11 +203,19 @@ class AuthMiddleware:
         parent, _, last_segment = scope["path"].rpartition("/")
         if parent == WEBHOOK_PATH and self._policy.admission_token.matches(last_segment.encode()):
             await self._app({**scope, "path": WEBHOOK_PATH}, receive, send)
-        elif (status := await self._policy.check(scope)) is HTTPStatus.OK:
-            await self._app(scope, receive, send)
+        elif _is_from_another_site(scope) and not is_public(scope["path"]):
+            self._on_unauthorized()
+            await problem_response(403, "requests from other sites are not accepted")(scope, receive, send)
+        elif (access := await self._policy.check(scope)).status is HTTPStatus.OK:
+            await self._app({**scope, GRANTED_NAMESPACE: access.namespace}, receive, send)
         else:
             self._on_unauthorized()
+            status = access.status
             detail = _REJECTIONS[status].format(role=_ROLES[_required_right(scope)])
+            if status is HTTPStatus.FORBIDDEN and scope["path"] in NAMESPACE_PATHS:
+                detail += ", or select a namespace in which a RoleBinding grants it (?namespace=NAME)"
+            if status is HTTPStatus.UNAUTHORIZED and _read_session(scope):
+                detail = "the session has expired; sign in again"
             challenge = {"WWW-Authenticate": "Bearer"} if self._policy.accepts_tokens else {}
             await problem_response(status.value, detail, challenge)(scope, receive, send)
 
@@ -198,7 +231,24 @@ def _reveal(secret: SecretStr | None) -> str | None:
     return None if secret is None else secret.get_secret_value()
 
 
-def _bearer_token(scope: Scope) -> bytes:
-    header: bytes = next((value for name, value in scope["headers"] if name == b"authorization"), b"")
-    scheme, _, token = header.partition(b" ")
+def read_bearer_token(scope: Scope) -> bytes:
+    """Return the token in a request's Authorization header, which may be empty."""
+    scheme, _, token = _read_header(scope, b"authorization").partition(b" ")
     return token.strip() if scheme.lower() == b"bearer" else b""
+
+
+def _read_header(scope: Scope, header: bytes) -> bytes:
+    return next((value for name, value in scope["headers"] if name == header), b"")
+
+
+def _read_session(scope: Scope) -> bytes:
+    cookie = re.search(f"(?:^|; ?){SESSION_COOKIE}=([^;]*)".encode(), _read_header(scope, b"cookie"))
+    return unquote_to_bytes(cookie[1]) if cookie else b""
+
+
+def _is_from_another_site(scope: Scope) -> bool:
+    """Detect a forged browser request. SameSite is not enough, because a proxy adds the token to any request."""
+    if site := _read_header(scope, b"sec-fetch-site"):
+        return site not in (b"same-origin", b"none")
+    origin = _read_header(scope, b"origin")
+    return bool(origin) and origin.partition(b"://")[2] != _read_header(scope, b"host")

@@ -237,7 +237,7 @@ class Worker:
         starting_until = 0.0 if settings.replica.writer is None else time.monotonic() + _FIRST_SNAPSHOT_TIMEOUT_S
         return [
             recommendations.create_router(backend.recommend),
-            tables.create_router(self._snapshot, clusters, self._directory),
+            tables.create_router(self._snapshot, clusters, self._directory, settings),
             decisions.create_router(backend.decisions, self._snapshot, clusters),
             sources.create_router(backend.get_sources),
             evidence.create_router(self._snapshot, clusters, backend.explain),

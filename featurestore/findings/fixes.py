@@ -18,6 +18,7 @@ _SURELY_FIXED: Final = 1 / 2
 _STILL_THERE: Final = 1 / 4
 #: Lower loads than this share of the earlier one cannot be compared with it.
 MIN_LOAD: Final = 0.6
+_UNCHANGED: Final = "No change to requests, limits or placement was seen."
 
 
 class MeasuredValue(NamedTuple):
@@ -46,9 +47,9 @@ def judge_fix(slowdown: float, change: MeasuredValue, remaining: MeasuredValue) 
     return FixVerdict.TOO_EARLY
 
 
-def write_receipt(at: datetime, before: Circumstances, after: Circumstances) -> Receipt:
+def write_receipt(at: datetime, before: Circumstances, after: Circumstances, unchanged: str = _UNCHANGED) -> Receipt:
     """Describe what changed, the latency before and after, and the effect on the aggressor."""
-    sentences = list(_list_changes(before, after)) or ["No change to requests, limits or placement was seen."]
+    sentences = list(_list_changes(before, after)) or [unchanged]
     if before.latency_s and after.latency_s:
         sentences.append(f"Latency: {format_duration_change(before.latency_s, after.latency_s)}.")
     if before.aggressor_cores and after.aggressor_cores:

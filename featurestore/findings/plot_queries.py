@@ -17,10 +17,10 @@ from pipeline.records import Period
 #: Runs a query on the model's cluster and period, with further parameters.
 _Read = Callable[[str, Mapping[str, object]], pa.Table]
 
-#: Number of findings, from the top, that get a plot.
+#: Number of findings, from the top, that get a plot in a scan's report.
 MAX_PLOTS: Final = 100
-#: Fewer pairs of functions are plotted, and only from the latest activations, to keep training fast.
-MAX_FUNCTION_PLOTS: Final = 40
+_VICTIMS_PER_QUERY: Final = 50
+#: Functions are plotted only from the latest activations, to keep training fast.
 _MAX_ACTIVATIONS: Final = 50_000
 
 _WINDOW_SERIES = """
@@ -104,7 +104,11 @@ def build_plots(
         scope = {"cluster": cluster, "since": period.since, "until": period.until}
         return store.read(lambda con: query_arrow(con, query, {**scope, **values}))
 
-    plots = [*_plot_functions(read, functions), *_plot_windows(read, workloads)]
+    plots = list(_plot_functions(read, functions))
+    victims = sorted({finding.victim for finding in workloads})
+    for first in range(0, len(victims), _VICTIMS_PER_QUERY):
+        batch = victims[first : first + _VICTIMS_PER_QUERY]
+        plots += _plot_windows(read, [finding for finding in workloads if finding.victim in batch])
     return {(finding.victim, finding.aggressor): plot for finding, plot in plots if plot is not None}
 
 

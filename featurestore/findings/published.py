@@ -109,10 +109,11 @@ def read_plan(snapshot: Snapshot, cluster: str) -> Findings | None:
         return None
 
 
-def read_plots(snapshot: Snapshot, cluster: str) -> dict[tuple[str, str], PairPlot]:
+def read_plots(snapshot: Snapshot, cluster: str, victim: str = "") -> dict[tuple[str, str], PairPlot]:
     """Return the plots that were saved with the cluster's model, by victim and aggressor."""
     plots = {}
-    for row in iter_rows(_select_cluster(snapshot, "pair_plots", cluster)):
+    rows = _select_cluster(snapshot, "pair_plots", cluster)
+    for row in iter_rows(rows.filter(pc.field("victim") == victim) if victim else rows):
         plots[row["victim"], row["aggressor"]] = msgspec.json.decode(row["document"], type=PairPlot)
     return plots
 

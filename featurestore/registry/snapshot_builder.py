@@ -161,6 +161,7 @@ def build_snapshot(con: DuckDBPyConnection, at: datetime) -> Snapshot:
         **{name: _read_model_table(con, name, store_table) for name, store_table in PUBLISHED_TABLES.items()},
     }
     tables = {name: raw_tables[name].select(schema.names).cast(schema) for name, schema in TABLES.items()}
+    [(alias_key,)] = con.execute("SELECT coalesce(min(secret), '') FROM alias_key").fetchall()
     return Snapshot(
         version=f"{at.astimezone(UTC):%Y%m%dT%H%M%SZ}-{_content_digest(tables)}",
         created=at,
@@ -168,6 +169,7 @@ def build_snapshot(con: DuckDBPyConnection, at: datetime) -> Snapshot:
         models={cluster: model for cluster, model, _ in models},
         attribution={cluster: json.loads(metrics).get("attribution", {}) for cluster, _, metrics in models},
         tables=tables,
+        alias_key=alias_key,
         learning={
             cluster: _training_metrics(parsed) for cluster, _, metrics in models if (parsed := json.loads(metrics))
         },

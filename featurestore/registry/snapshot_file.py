@@ -50,6 +50,7 @@ class _Header(msgspec.Struct, frozen=True):
     size: int
     checksum: int
     learning: dict[str, dict[str, dict[str, float]]]
+    alias_key: str = ""
 
 
 class TruncatedFile(OSError):
@@ -80,6 +81,7 @@ def write_snapshot(snapshot: Snapshot, path: Path) -> None:
                 cluster: {name: dict(values) for name, values in metrics.items()}
                 for cluster, metrics in snapshot.learning.items()
             },
+            snapshot.alias_key,
         )
     )
     start = _body_offset(len(header))
@@ -148,6 +150,7 @@ def load_snapshot(path: Path, directory: Path | None = None) -> Snapshot:
         header.attribution,
         tables,
         header.learning,
+        header.alias_key,
     )
 
 

@@ -156,6 +156,7 @@ def list_decisions(
     function: str | None = None,
     mode: str | None = None,
     outcome: str | None = None,
+    until: str | None = None,
 ) -> pa.Table:
     """Return the newest stored decisions that match all the specified filters.
 
@@ -170,6 +171,7 @@ def list_decisions(
         "function": function,
         "mode": mode,
         "outcome": outcome,
+        "until": until,
     }
     return query_arrow(
         con,
@@ -178,6 +180,7 @@ def list_decisions(
         WHERE ($cluster IS NULL OR cluster = $cluster) AND ($namespace IS NULL OR namespace = $namespace)
             AND ($pod IS NULL OR pod = $pod) AND ($function IS NULL OR function = $function)
             AND ($mode IS NULL OR mode = $mode) AND ($outcome IS NULL OR outcome = $outcome)
+            AND ($until IS NULL OR "at" < $until::TIMESTAMPTZ)
         ORDER BY "at" DESC, decision LIMIT $limit
         """,
         {**filters, "limit": limit},

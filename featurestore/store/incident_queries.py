@@ -13,6 +13,8 @@ from featurestore.store.queries import query_arrow
 
 #: A snapshot has this many incidents of each cluster, cause and worst harm, so that repeats displace nothing worse.
 _MAX_PUBLISHED: Final = 200
+#: It also has this many for each set of namespaces, so that one team's incidents do not displace another's.
+_MIN_PER_NAMESPACE: Final = 5
 
 
 def read_incidents(con: DuckDBPyConnection, cluster: str, since: datetime) -> list[Incident]:
@@ -64,7 +66,11 @@ def read_published(con: DuckDBPyConnection) -> pa.Table:
     query = f"""
         SELECT cluster, id, last_seen, document FROM incidents
         QUALIFY row_number() OVER (PARTITION BY cluster, cause, worst_harm ORDER BY last_seen DESC, id)
-            <= {_MAX_PUBLISHED}
+            <= {_MAX_PUBLISHED} OR row_number() OVER (
+                PARTITION BY cluster, cause,
+                    list_sort(list_distinct(regexp_extract_all(document, '"workload":"([^/"]*)', 1)))
+                ORDER BY last_seen DESC, id
+            ) <= {_MIN_PER_NAMESPACE}
         ORDER BY cluster, start, id
     """
     return query_arrow(con, query)

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 import msgspec
 import pyarrow as pa
 
-from featurestore.findings.plot_queries import MAX_FUNCTION_PLOTS, MAX_PLOTS, build_plots
+from featurestore.findings.plot_queries import build_plots
 from featurestore.findings.published import list_functions, read_plots
 from featurestore.findings.records import Findings, NoisyNeighbour
 from featurestore.hourly_loss import RETENTION
@@ -18,27 +18,26 @@ _LATEST_PLOTS = "SELECT victim, aggressor, arg_max(document, model) FROM pair_pl
 
 
 def save_plots(store: Store, snapshot: Snapshot, cluster: str, findings: Findings) -> None:
-    """Add the plots of the top findings to the active model, unless it has some.
+    """Add the plots of all findings to the active model, unless it has some.
 
     A plot shows the reported period. A finding that did no harm in it keeps its last plot.
     """
     if findings.since is None or findings.until is None or read_plots(snapshot, cluster):
         return
     functions = list_functions(snapshot, cluster)
-    top = findings.findings[:MAX_PLOTS]
     earlier = store.read(lambda con: con.execute(_LATEST_PLOTS, [cluster]).fetchall())
     documents = {(victim, aggressor): document for victim, aggressor, document in earlier}
 
     def draw(selected: Sequence[NoisyNeighbour], period: Period) -> None:
         of_services = [finding for finding in selected if finding.victim not in functions]
         of_functions = [finding for finding in selected if finding.victim in functions]
-        plots = build_plots(store, cluster, period, of_services, of_functions[:MAX_FUNCTION_PLOTS])
+        plots = build_plots(store, cluster, period, of_services, of_functions)
         documents.update({pair: msgspec.json.encode(plot).decode() for pair, plot in plots.items()})
 
-    draw([finding for finding in top if finding.harm], Period(findings.since, findings.until))
-    missing = [each for each in top if not each.harm and (each.victim, each.aggressor) not in documents]
+    draw([finding for finding in findings.findings if finding.harm], Period(findings.since, findings.until))
+    missing = [each for each in findings.findings if not each.harm and (each.victim, each.aggressor) not in documents]
     draw(missing, Period(findings.until - RETENTION, findings.until))
-    pairs = {(finding.victim, finding.aggressor) for finding in top} & documents.keys()
+    pairs = {(finding.victim, finding.aggressor) for finding in findings.findings} & documents.keys()
     rows = [{"victim": pair[0], "aggressor": pair[1], "document": documents[pair]} for pair in sorted(pairs)]
     if rows:
         tables = {"pair_plots": pa.Table.from_pylist(rows)}

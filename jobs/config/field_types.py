@@ -1,7 +1,7 @@
 """Validated field types for settings: durations, files, URLs, secrets and headers."""
 
 import re
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Annotated
 
@@ -112,3 +112,25 @@ class SettingsGroup(BaseModel):
     """Base class for immutable groups of settings. Unknown fields are errors."""
 
     model_config = ConfigDict(extra="forbid", frozen=True)
+
+
+def parse_time(option: str, text: str | None) -> datetime | None:
+    """Parse the value of a time option: an RFC 3339 time, a date (midnight UTC), or an age such as ``1h``.
+
+    Raises:
+        BadInput: If the value is malformed or has no time zone.
+    """
+    if text is None:
+        return None
+    try:
+        if isinstance(age := parse_duration(text), timedelta):
+            return datetime.now(UTC) - age
+        time = datetime.fromisoformat(text)
+        if time.tzinfo is not None:
+            return time.astimezone(UTC)
+        if time.date().isoformat() == text:
+            return time.replace(tzinfo=UTC)
+        missing = " with a time zone"
+    except (ValueError, OverflowError):  # Conversion to UTC can leave the years 1 to 9999.
+        missing = ""
+    raise BadInput(f"{option}: {text!r} is not an age (1h) or an RFC 3339 time{missing} (2026-05-01T12:00:00Z)")

@@ -185,7 +185,7 @@ class FakeBackend:
         )
         routers = [
             recommendations.create_router(backend.recommend),
-            tables.create_router(get_snapshot, configured, self._directory),
+            tables.create_router(get_snapshot, configured, self._directory, settings),
             decisions.create_router(backend.decisions, get_snapshot, configured),
             sources.create_router(backend.get_sources),
             evidence.create_router(get_snapshot, configured, backend.explain),

@@ -11,12 +11,14 @@ from litestar.params import FromPath
 
 from colocation_advisor.report.tables import DECISION_SCHEMA
 from colocation_advisor.server.api.response_types import DECISION, DECISIONS_PAGE
-from colocation_advisor.server.api.tables import PAGING_PARAMETERS, parse_paging, table_response, without_paging
+from colocation_advisor.server.api.tables import PAGING_PARAMETERS, parse_paging, table_response
+from colocation_advisor.server.selection import RANGE_PARAMETERS, parse_range
 from colocation_advisor.server.webhook.handler import AdmissionResult
 from featurestore.snapshot import Snapshot
 from jobs.config.client_factories import require_known_cluster
 from jobs.runtime.litestar_setup import HttpRequest, as_problem, read_query, with_query
 from pipeline.errors import ColocationError, SourceError
+from pipeline.records import Period
 
 _FILTERS: Final = {
     name: f"Only decisions with this {name}" for name in ("cluster", "namespace", "function", "mode", "outcome")
@@ -48,13 +50,15 @@ class DecisionReader:
     stored: StoredDecisions
     queue: RecentDecisions
 
-    def find(self, filters: Mapping[str, str], limit: int) -> list[Mapping[str, Any]]:
+    def find(self, filters: Mapping[str, str], limit: int, period: Period | None = None) -> list[Mapping[str, Any]]:
         """Return the recent and at most `limit` stored decisions that match all filters, newest first."""
         recent = [_to_row(result.decision) for result in self.queue.recent]
+        bounds = {"until": period.until.isoformat()} if period else {}
         rows: dict[object, Mapping[str, Any]] = {
             row["decision"]: row
-            for row in (*recent, *self.stored.read(filters, limit))
+            for row in (*recent, *self.stored.read({**filters, **bounds}, limit))
             if all(row[name] == value for name, value in filters.items())
+            and (period is None or period.since <= row["at"] < period.until)
         }
         return sorted(rows.values(), key=lambda row: row["at"], reverse=True)
 
@@ -86,9 +90,9 @@ def create_router(
     )
     def list_decisions(request: HttpRequest) -> Response[Any]:
         query = read_query(request)
-        filters = without_paging(query)
+        filters = {name: value for name, value in query.items() if name in _FILTERS}
         limit, offset = parse_paging(query)
-        rows = reader.find(filters, limit + offset)
+        rows = reader.find(filters, limit + offset, parse_range(query))
         snapshot = get_snapshot()
         # Old decisions may belong to a cluster that has since been removed.
         if "cluster" in filters and not rows:
@@ -108,7 +112,7 @@ def create_router(
     def get_decision(decision: FromPath[str]) -> dict[str, Any]:
         return reader.get(decision)
 
-    routes = with_query(list_decisions, {**_FILTERS, **PAGING_PARAMETERS})
+    routes = with_query(list_decisions, {**_FILTERS, **RANGE_PARAMETERS, **PAGING_PARAMETERS})
     return Router("/v1/decisions", route_handlers=[routes, get_decision])
 
 

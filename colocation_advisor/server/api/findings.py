@@ -8,7 +8,13 @@ import msgspec
 from litestar import Router, get
 
 from colocation_advisor.server.api.sources import MAX_DATA_DELAY
-from featurestore.findings.published import read_findings
+from colocation_advisor.server.selection import (
+    NAMESPACE_PARAMETER,
+    RANGE_PARAMETERS,
+    Selection,
+    select,
+    select_cluster,
+)
 from featurestore.findings.records import Findings
 from featurestore.snapshot import Snapshot
 from jobs.config import Settings, client_factories
@@ -40,45 +46,45 @@ def create_router(get_snapshot: Callable[[], Snapshot], settings: Settings) -> R
         sync_to_thread=True,
     )
     def get_findings(request: HttpRequest) -> ClusterFindings:
-        snapshot = get_snapshot()
-        cluster = select_cluster(read_query(request).get("cluster"), snapshot, settings)
-        if cluster is None:
+        query = read_query(request)
+        selection = select(request, get_snapshot(), settings)
+        snapshot = selection.snapshot
+        if select_cluster(query.get("cluster"), snapshot, settings) is None:
             raise BadInput(f"cluster: parameter is required; choose one of {', '.join(snapshot.clusters)}")
-        findings = read_findings(snapshot, cluster)
+        findings = selection.read_findings(with_neighbours=True)
         now = datetime.now(UTC)
         return ClusterFindings(
             snapshot=snapshot.version,
-            cluster=cluster,
-            stale=is_stale(findings, settings, now),
-            webhook=check_own_webhook(findings, snapshot, cluster, settings, now),
+            cluster=selection.cluster,
+            stale=is_stale(selection.data_end, settings, now),
+            webhook=check_own_webhook(findings, selection, settings, now),
             **msgspec.structs.asdict(findings),
         )
 
     return with_query(
-        get_findings, {"cluster": "The default is the only cluster, or the one that the webhook serves"}
+        get_findings,
+        {
+            "cluster": "The default is the only cluster, or the one that the webhook serves",
+            **NAMESPACE_PARAMETER,
+            **RANGE_PARAMETERS,
+        },
     )
 
 
-def select_cluster(name: str | None, snapshot: Snapshot, settings: Settings) -> str | None:
-    """Return the named cluster, or else the only or the served one, if any. Raise `BadInput` for an unknown name."""
-    if name:
-        configured = client_factories.configured_clusters(settings)
-        return client_factories.require_known_cluster(name, configured, snapshot.clusters)
-    if len(snapshot.clusters) == 1:
-        return snapshot.clusters[0]
-    return client_factories.ServedCluster.from_settings(settings).resolve(snapshot.clusters)
-
-
-def is_stale(findings: Findings, settings: Settings, now: datetime) -> bool:
+def is_stale(data_end: datetime | None, settings: Settings, now: datetime) -> bool:
     """Return whether a newer fit is overdue. A long history may be fitted only once a day."""
     interval = max(settings.schedule.learn, timedelta(days=1))
-    return findings.until is not None and now - findings.until > interval + MAX_DATA_DELAY
+    return data_end is not None and now - data_end > interval + MAX_DATA_DELAY
 
 
 def check_own_webhook(
-    findings: Findings, snapshot: Snapshot, cluster: str, settings: Settings, now: datetime
+    findings: Findings, selection: Selection, settings: Settings, now: datetime
 ) -> dict[str, WebhookStatus]:
-    """Apply `check_webhook` to this server, whose webhook serves only one cluster."""
+    """Apply `check_webhook` to this server, whose webhook serves only one cluster. Only operators see that."""
+    if selection.is_restricted:
+        return {}
+    snapshot = selection.snapshot
+    cluster = selection.cluster
     served = client_factories.ServedCluster.from_settings(settings).resolve(snapshot.clusters)
     policy = dataclasses.replace(client_factories.build_policy(settings, cluster), is_served=cluster == served)
-    return check_webhook(findings.all_causes, snapshot, cluster, policy, now)
+    return check_webhook(findings.all_causes, snapshot, cluster, policy, now, findings.plan)

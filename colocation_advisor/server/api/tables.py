@@ -14,7 +14,10 @@ from litestar import Response, Router, get
 from colocation_advisor.report.pair_evidence import expand_filters
 from colocation_advisor.report.tables import TABLE_SPECS, select_rows
 from colocation_advisor.server.api.response_types import TABLE_PAGES
+from colocation_advisor.server.auth import NAMESPACE_PATHS
+from colocation_advisor.server.selection import NAMESPACE_PARAMETER, select_snapshot
 from featurestore.snapshot import Snapshot
+from jobs.config import Settings
 from jobs.config.client_factories import require_known_cluster
 from jobs.runtime.filter_validation import parse_count
 from jobs.runtime.litestar_setup import HttpRequest, read_query, with_query
@@ -39,7 +42,10 @@ class Page(msgspec.Struct, frozen=True):
 
 
 def create_router(
-    get_snapshot: Callable[[], Snapshot], configured_clusters: Collection[str], directory: Path | None
+    get_snapshot: Callable[[], Snapshot],
+    configured_clusters: Collection[str],
+    directory: Path | None,
+    settings: Settings,
 ) -> Router:
     """Create the ``GET /v1/<table>`` routes.
 
@@ -47,10 +53,12 @@ def create_router(
         get_snapshot: Returns the current snapshot.
         configured_clusters: Clusters that are valid filter values even if the snapshot has no data for them.
         directory: The supervisor's shared directory, which has fresher region data than the snapshot.
+        settings: Name the cluster whose RoleBindings count.
     """
 
     def create_route(name: str) -> Router:
         spec = TABLE_SPECS[name]
+        by_namespace = NAMESPACE_PARAMETER if f"/v1/{name}" in NAMESPACE_PATHS else {}
 
         @get(
             f"/v1/{name}",
@@ -62,6 +70,9 @@ def create_router(
         def list_rows(request: HttpRequest) -> Response[Any]:
             query = read_query(request)
             snapshot = with_latest_regions(get_snapshot(), directory) if name == "regions" else get_snapshot()
+            if by_namespace:
+                snapshot = select_snapshot(request, snapshot, settings)
+                query.pop("namespace", None)
             if "cluster" in query:
                 require_known_cluster(query["cluster"], configured_clusters, snapshot.clusters)
             filters = expand_filters(without_paging(query), snapshot)
@@ -69,7 +80,7 @@ def create_router(
 
         equal = {key: f"Only rows with this {column}" for key, column in spec.filters.items()}
         minimum = {key: f"Only rows with at least this {column}" for key, column in spec.minimum_filters.items()}
-        return with_query(list_rows, {**equal, **minimum, **PAGING_PARAMETERS})
+        return with_query(list_rows, {**equal, **minimum, **by_namespace, **PAGING_PARAMETERS})
 
     return Router("/", route_handlers=[create_route(name) for name in TABLE_SPECS])
 

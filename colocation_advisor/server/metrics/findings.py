@@ -1,6 +1,6 @@
 """Prometheus metrics about the findings: who harmed whom in the last day.
 
-Only the worst findings have series of their own, which bounds the number of series. Request time and waiting
+Only the worst findings of each namespace have series, which bounds their number. Request time and waiting
 overlap, so they have separate metrics.
 """
 
@@ -12,7 +12,7 @@ from typing import Any, Final
 from msgspec.structs import asdict
 from prometheus_client.metrics_core import Metric
 
-from colocation_advisor.server.metrics.gauge_builders import gauge_from_counts, gauges_from_rows
+from colocation_advisor.server.metrics.gauge_builders import gauge_from_counts, gauges_from_rows, limit_by_namespace
 from featurestore.findings.published import read_findings
 from featurestore.findings.records import Findings, NoisyNeighbour, TrackedFinding
 from featurestore.snapshot import Snapshot, map_function_namespaces
@@ -65,7 +65,7 @@ _SUMS: Final = (
 
 
 def finding_metrics(snapshot: Snapshot, limit: int) -> Iterator[Metric]:
-    """Yield the totals of each cluster, and gauges for the `limit` worst findings, aggressors and victims."""
+    """Yield the totals of each cluster, and gauges for the `limit` worst of each kind in each namespace."""
     counts = Counter[tuple[str, ...]]()
     totals: dict[tuple[str, ...], float] = {}
     rows: list[_Row] = []
@@ -79,20 +79,30 @@ def finding_metrics(snapshot: Snapshot, limit: int) -> Iterator[Metric]:
         if findings.assessed:  # Otherwise the time lost is unknown, not zero.
             totals[cluster,] = sum(harm.request_s or 0.0 for harm in findings.harms)
     rows.sort(key=lambda row: row["position"])
+    by_namespace = defaultdict(list)
+    for row in rows:
+        by_namespace[row["cluster"], row["victim_namespace"]].append(row)
+    worst_rows = [row for group in by_namespace.values() for row in group[:limit]]
 
     yield gauge_from_counts("colocation_findings", "Findings by state", ("cluster", "cause", "state"), counts)
     description = "Request time that all noisy neighbours cost in the last day"
     yield gauge_from_counts("colocation_time_lost_seconds", description, ("cluster",), totals)
-    yield from gauges_from_rows(_FINDING_GAUGES, _FINDING_LABELS, rows[:limit])
+    yield from gauges_from_rows(_FINDING_GAUGES, _FINDING_LABELS, worst_rows)
     for measure, labels, name, description in _SUMS:
         yield gauge_from_counts(name, description, labels, _keep_largest(harms, measure, sum, labels, limit))
-    by_measure = (*_BY_AGGRESSOR, "measure")
+    by_measure = (*_BY_AGGRESSOR, "measure", "victim")
     yield gauge_from_counts(
         "colocation_aggressor_slowdown_ratio",
         "Largest rise in latency, or in the time running or waiting, from an active aggressor in one namespace",
         by_measure,
-        _keep_largest(rows, "alerting_slowdown", max, by_measure, limit),
+        _keep_largest(_select_worst_victims(rows), "alerting_slowdown", max, by_measure, limit),
     )
+
+
+def _select_worst_victims(rows: Sequence[_Row]) -> list[_Row]:
+    """Return the row to whose victim the alert links, for each aggressor, namespace and measure."""
+    alerting = sorted((row for row in rows if row["alerting_slowdown"]), key=lambda row: row["alerting_slowdown"])
+    return list({tuple(row[label] for label in (*_BY_AGGRESSOR, "measure")): row for row in alerting}.values())
 
 
 def _describe_findings(findings: Findings) -> Iterator[_Row]:
@@ -143,4 +153,4 @@ def _keep_largest(
         if row[measure]:
             groups[tuple(row[label] for label in labels)].append(row[measure])
     results = {key: combine(values) for key, values in groups.items()}
-    return dict(sorted(results.items(), key=lambda item: -item[1])[:limit])
+    return limit_by_namespace(results, labels, limit)

@@ -1,6 +1,7 @@
 """Build Prometheus gauges from counts and from table rows."""
 
 import math
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -28,3 +29,17 @@ def gauges_from_rows(
             if (value := row[column]) is not None and math.isfinite(value):
                 family.add_metric([row[label] or "" for label in labels], value)
         yield family
+
+
+def limit_by_namespace(
+    values: Mapping[tuple[str, ...], float], labels: Sequence[str], limit: int
+) -> dict[tuple[str, ...], float]:
+    """Keep the `limit` largest values of each ``cluster`` and ``victim_namespace``, so that every team can alert."""
+    counts = Counter[tuple[str, str]]()
+    largest = {}
+    for key, value in sorted(values.items(), key=lambda item: -item[1]):
+        namespace = (key[labels.index("cluster")], key[labels.index("victim_namespace")])
+        counts[namespace] += 1
+        if counts[namespace] <= limit:
+            largest[key] = value
+    return largest

@@ -5,7 +5,7 @@ from typing import Final
 
 from prometheus_client.metrics_core import Metric
 
-from colocation_advisor.server.metrics.gauge_builders import gauge_from_counts
+from colocation_advisor.server.metrics.gauge_builders import gauge_from_counts, limit_by_namespace
 from featurestore.findings.published import read_incidents
 from featurestore.hourly_loss import DAY
 from featurestore.incident_records import IncidentCause
@@ -16,7 +16,7 @@ _LABELS: Final = ("cluster", "node", "resource", "cause", "aggressor", "victim",
 
 
 def incident_metrics(snapshot: Snapshot, limit: int) -> Iterator[Metric]:
-    """Yield the `limit` latest victims, except those of their own failures and of what may be a coincidence."""
+    """Yield each namespace's `limit` latest victims, except those of own failures and possible coincidences."""
     last_seen: dict[tuple[str, ...], float] = {}
     for cluster in snapshot.clusters:
         of_functions = map_function_namespaces(snapshot, cluster)
@@ -28,6 +28,6 @@ def incident_metrics(snapshot: Snapshot, limit: int) -> Iterator[Metric]:
             for victim in incident.victims:
                 namespace = of_functions.get(victim.workload) or WorkloadName.parse(victim.workload).namespace
                 last_seen[*subject, victim.workload, namespace, victim.harm[0].value] = incident.last_seen.timestamp()
-    latest = dict(sorted(last_seen.items(), key=lambda item: -item[1])[:limit])
+    latest = limit_by_namespace(last_seen, _LABELS, limit)
     description = "When a shortage on a node last hurt a workload, within the last day"
     yield gauge_from_counts("colocation_incident_last_seen_timestamp_seconds", description, _LABELS, latest)

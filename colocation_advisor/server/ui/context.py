@@ -1,5 +1,6 @@
 """What a page is rendered from: the server's components, and the request with its snapshot and cluster."""
 
+import hashlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
@@ -11,18 +12,26 @@ from xml.etree.ElementTree import Element
 
 import pyarrow as pa
 import pyarrow.compute as pc
+from litestar.exceptions import PermissionDeniedException
 
 from colocation_advisor.report.markup import element
 from colocation_advisor.server.api.decisions import DecisionReader
 from colocation_advisor.server.api.evidence import Explain
-from colocation_advisor.server.api.findings import check_own_webhook
+from colocation_advisor.server.api.findings import check_own_webhook, is_stale
 from colocation_advisor.server.api.recommendations import Recommend
 from colocation_advisor.server.api.sources import Sources
-from featurestore.findings.published import read_findings, read_incidents
+from colocation_advisor.server.auth import NAMESPACE_PAGES
+from colocation_advisor.server.selection import Selection
+from colocation_advisor.server.webhook.decision_log import STORE_TIMEOUT
+from featurestore.finding_records import Action
+from featurestore.findings.namespaces import FOREIGN_WORKLOAD, make_alias
+from featurestore.findings.published import read_incidents
 from featurestore.findings.ranking import omit_kinds
 from featurestore.findings.records import Finding, Findings, NoisyNeighbour, TrackedFinding
 from featurestore.incident_records import Incident
 from featurestore.snapshot import Snapshot, iter_rows
+from featurestore.store.database import Store
+from featurestore.store.timelines import Timeline, read_timeline
 from featurestore.trial_records import TrialStatus
 from jobs.config import Settings
 from pipeline.errors import BadInput
@@ -51,12 +60,69 @@ class Backend:
 class Context:
     """One request for the page named `page`."""
 
-    backend: Backend
-    snapshot: Snapshot
-    cluster: str
+    _backend: Backend
+    selection: Selection
     page: str
     query: Mapping[str, str]
     now: datetime
+
+    @property
+    def backend(self) -> Backend:
+        """The server's components. They know all namespaces, so a restricted request cannot use them."""
+        if self.selection.is_restricted:
+            raise PermissionDeniedException("this page needs access to all namespaces")
+        return self._backend
+
+    @property
+    def snapshot(self) -> Snapshot:
+        """The part of the snapshot that the request selects and may see."""
+        return self.selection.snapshot
+
+    @property
+    def cluster(self) -> str:
+        """The selected cluster."""
+        return self.selection.cluster
+
+    @property
+    def is_stale(self) -> bool:
+        """Whether a newer fit is overdue."""
+        return is_stale(self.selection.data_end, self._backend.settings, self.now)
+
+    def owns(self, workload: str) -> bool:
+        """Return whether a workload is in the selected namespace, or none is selected."""
+        return self.selection.namespace is None or self.selection.namespace.owns(workload)
+
+    def read_timeline(self, node: str, workload: str, first: Sequence[str]) -> Timeline | None:
+        """Read the stored usage in the range, with other namespaces in one layer for a restricted request.
+
+        Raises:
+            FileNotFoundError: If this server has no store.
+        """
+        store = Store(self._backend.settings.store.path, STORE_TIMEOUT)
+        if not store.path.exists():
+            raise FileNotFoundError(store.path)
+        visible = None
+        if self.selection.is_restricted:
+            visible = list(filter(self.owns, self.names))
+            if node or workload not in visible:
+                return None
+        period = self.selection.time_range
+        return store.read(
+            lambda con: read_timeline(
+                con, self.cluster, node=node, workload=workload, first=first, period=period, visible=visible
+            )
+        )
+
+    def identify(self, action: Action) -> str:
+        """Return the name of an action's page, which does not depend on its rank."""
+        subjects = [self._subject_ids.get(rank, "") for rank in action.findings]
+        targets = [change.target for change in action.changes]
+        text = " ".join([action.kind, *sorted(action.victims + subjects + targets)])
+        return hashlib.sha256(text.encode()).hexdigest()[:16]
+
+    @cached_property
+    def _subject_ids(self) -> dict[int, str]:
+        return {pair.rank: pair.subject.id for pair in self.findings.findings}
 
     def require(self, parameter: str) -> str:
         """Return a query parameter, or raise `BadInput`."""
@@ -67,6 +133,8 @@ class Context:
     def require_workload(self, parameter: str) -> str:
         """Like `require`, for a workload's name. A short name is expanded."""
         name = self.require(parameter)
+        if name.startswith(FOREIGN_WORKLOAD) and not self.selection.is_restricted:  # A team has sent this link.
+            return next((full for full in self.names if make_alias(self.snapshot, full) == name), name)
         return next((full for full, short in self.names.items() if short == name), name)
 
     def table(self, name: str, **equal: str) -> pa.Table:
@@ -83,12 +151,16 @@ class Context:
     @cached_property
     def findings(self) -> Findings:
         """The cluster's findings and plan."""
-        return read_findings(self.snapshot, self.cluster, with_neighbours=False)
+        return self.selection.read_findings(with_neighbours=False)
 
     @cached_property
     def incidents(self) -> list[Incident]:
-        """The cluster's incidents, including those before the period of the findings."""
-        return read_incidents(self.snapshot, self.cluster)
+        """The incidents in the range. Without a range, they include those before the period of the findings."""
+        period = self.selection.time_range
+        if period is None:
+            return read_incidents(self.snapshot, self.cluster)
+        incidents = read_incidents(self.snapshot, self.cluster, period.since)
+        return [incident for incident in incidents if incident.start <= period.until]
 
     @cached_property
     def tracked(self) -> dict[str, TrackedFinding]:
@@ -108,7 +180,7 @@ class Context:
     @cached_property
     def webhook(self) -> Mapping[str, WebhookStatus]:
         """Whether the webhook acts on each finding, by its ID."""
-        return check_own_webhook(self.findings, self.snapshot, self.cluster, self.backend.settings, self.now)
+        return check_own_webhook(self.findings, self.selection, self._backend.settings, self.now)
 
     @cached_property
     def names(self) -> dict[str, str]:
@@ -127,12 +199,18 @@ class Context:
         return self.names.get(workload, workload)
 
     def url(self, page: str, **parameters: object) -> str:
-        """Return the relative URL of a page of this cluster."""
-        query = {name: value for name, value in {"cluster": self.cluster, **parameters}.items() if value}
+        """Return the relative URL of a page with the same cluster, namespace and range."""
+        scope = {name: self.query.get(name) for name in ("namespace", "since", "until")}
+        query = {name: value for name, value in {"cluster": self.cluster, **scope, **parameters}.items() if value}
         return f"{page}?{urlencode(query, safe='/')}"
 
     def link(self, text: str, page: str, **parameters: object) -> Element:
-        """Link to a page of this cluster."""
+        """Link to a page of this cluster, or return the text if the user cannot open that page."""
+        is_foreign = page == "workload" and not self.owns(str(parameters["name"]))
+        if self.selection.is_restricted and (is_foreign or page not in NAMESPACE_PAGES):
+            return element("span", "", text)
+        if is_foreign:
+            parameters["namespace"] = ""
         return element("a", "", text, href=self.url(page, **parameters))
 
     def link_workload(self, workload: str) -> Element:

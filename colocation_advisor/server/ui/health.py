@@ -2,7 +2,6 @@
 
 from colocation_advisor.report.markup import element
 from colocation_advisor.report.trial_wording import describe_halt
-from colocation_advisor.server.api.findings import is_stale
 from colocation_advisor.server.api.sources import Source
 from colocation_advisor.server.ui.context import Content, Context
 from colocation_advisor.server.ui.listing import MISSING, Cell, Listing, count_cell, render_listings, time_cell
@@ -47,12 +46,13 @@ def render_health(context: Context) -> Content:
 
 def render_warnings(context: Context) -> Content:
     """Warn of stale findings, and of halted trials in any cluster."""
-    findings = context.findings
-    if findings.until and is_stale(findings, context.backend.settings, context.now):
-        age = format_duration((context.now - findings.until).total_seconds())
-        yield element(
-            "p", "warning", f"The newest data behind the findings is {age} old. ", context.link("See why", "health")
-        )
+    data_end = context.selection.data_end
+    if data_end and context.is_stale:
+        age = format_duration((context.now - data_end).total_seconds())
+        advice = "Tell the platform team." if context.selection.is_restricted else context.link("See why", "health")
+        yield element("p", "warning", f"The newest data behind the findings is {age} old. ", advice)
+    if context.selection.is_restricted:
+        return
     try:
         trials = [status.trial for status in context.backend.get_trials()]
     except ColocationError as error:

@@ -6,10 +6,11 @@ from litestar.exceptions import NotFoundException
 
 from colocation_advisor.report.incidents import describe_own_failures, describe_shortage, tell_incident
 from colocation_advisor.report.markup import element
-from colocation_advisor.report.plots import render_incident
+from colocation_advisor.server.ui.charts import render_incident
 from colocation_advisor.server.ui.context import Content, Context
 from colocation_advisor.server.ui.listing import Cell, Listing, node_cell, render_listings, time_cell, workload_cell
 from colocation_advisor.server.ui.parts import note
+from featurestore.findings.published import read_incidents
 from featurestore.findings.ranking import omit_kinds
 from featurestore.incident_records import Incident, IncidentCause
 from pipeline.formats import format_minute
@@ -22,7 +23,7 @@ def render_incidents(context: Context) -> Content:
     own = [incident for incident in context.incidents if incident.cause is IncidentCause.OWN]
     others = [incident for incident in context.incidents if incident.cause is not IncidentCause.OWN]
     yield element("h1", "", "Incidents")
-    yield note("Select a start time to see who took the resource. colocate sql lists all incidents of 90 days.")
+    yield note("Select a start time to see who took the resource. Without a range, older incidents are listed too.")
     empty = "No node has run short of a resource in a way that hurt a pod. colocate doctor says what can be seen."
     yield from render_listings(context, list_incidents(context, others, empty))
     if own:
@@ -32,15 +33,21 @@ def render_incidents(context: Context) -> Content:
 def render_incident_page(context: Context) -> Content:
     """Tell and draw one incident."""
     name = context.require("name")
-    incident = next((each for each in context.incidents if each.id == name), None)
+    incident = next((each for each in read_incidents(context.snapshot, context.cluster) if each.id == name), None)
     if incident is None:
         raise NotFoundException("There is no such incident. Later data can revise one; see the Incidents page.")
     names = omit_kinds({*incident.workloads, *context.names})
     yield element("h1", "", f"{format_minute(incident.start)}: {describe_shortage(incident)}")
     story = element("p", "", " ".join(tell_incident(incident, names)))
-    yield element("section", "panel", story, render_incident(incident, names))
+    yield element("section", "panel", story, render_incident(context, incident))
     yield from render_listings(context, list_incidents(context, [incident]))
     if incident.culprits:
+        victims = {victim.workload for victim in incident.victims}
+        for action in context.findings.plan:
+            if victims.intersection(action.victims):
+                yield element(
+                    "p", "", "For its victims: ", context.link(action.title, "action", name=context.identify(action))
+                )
         yield element("p", "", context.link("See the plan", "findings"), ", which each training renews.")
 
 

@@ -4,7 +4,7 @@ The parameters ``search`` and ``namespace`` apply to all tables of a page, and `
 ``table`` names.
 """
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any, Final, NamedTuple
@@ -15,7 +15,6 @@ from colocation_advisor.report.markup import element
 from colocation_advisor.report.plots import render_meter
 from colocation_advisor.server.ui.context import Content, Context
 from jobs.runtime.filter_validation import parse_count
-from pipeline.workload_names import WorkloadName
 
 PAGE_SIZE: Final = 50
 
@@ -59,8 +58,7 @@ def workload_cell(context: Context, workload: str | None) -> Cell:
     """Link to a workload."""
     if not workload:
         return MISSING
-    namespace = WorkloadName.parse(workload).namespace
-    return Cell(context.shorten(workload), link=("workload", {"name": workload}), namespace=namespace)
+    return Cell(context.shorten(workload), link=("workload", {"name": workload}))
 
 
 def node_cell(node: str | None) -> Cell:
@@ -91,23 +89,18 @@ def render_select(name: str, options: Mapping[str, str], selected: str) -> Eleme
     return element("label", "", name.capitalize(), select)
 
 
-def render_filters(context: Context, listings: Iterable[Listing], more_namespaces: Collection[str] = ()) -> Element:
-    """Render the search field and the choice of a namespace."""
-    selected = context.query.get("namespace", "")
-    namespaces = {cell.namespace for listing in listings for row in listing.rows for cell in row}
-    namespaces.update(more_namespaces, ["", selected])
+def render_filters(context: Context) -> Element:
+    """Render the search field."""
     search = element("input", id="search", name="search", type="search", value=context.query.get("search", ""))
     form = element("form", "filters", element("label", "", "Search", search), role="search")
-    if len(namespaces) > 1:
-        form.append(render_select("namespace", {name: name or "all" for name in sorted(namespaces)}, selected))
-    form.append(element("button", "", "Apply", id="apply"))
+    form.append(element("button", "", "Search", id="apply"))
     return form
 
 
 def render_listings(context: Context, *listings: Listing) -> Content:
     """Render the filters, and each table that has rows or a text for their absence."""
     if any(listing.rows for listing in listings):
-        yield render_filters(context, listings)
+        yield render_filters(context)
     for listing in listings:
         if listing.rows or listing.empty:
             yield render_listing(context, listing)

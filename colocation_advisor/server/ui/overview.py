@@ -13,7 +13,7 @@ from colocation_advisor.report.html import build_table, render_costs
 from colocation_advisor.report.markup import element
 from colocation_advisor.report.outline import format_costs
 from colocation_advisor.report.plan_outline import Detail
-from colocation_advisor.report.plots import render_trend
+from colocation_advisor.server.ui.charts import render_trend
 from colocation_advisor.server.ui.context import Content, Context
 from colocation_advisor.server.ui.listing import MISSING, Cell, Listing, count_cell, render_listings
 from colocation_advisor.server.ui.parts import (
@@ -26,7 +26,7 @@ from colocation_advisor.server.ui.parts import (
     render_action,
     tiles,
 )
-from featurestore.findings.harm import sum_by_hour
+from featurestore.findings.harm import select_loss, sum_by_hour
 from featurestore.findings.published import read_loss
 from featurestore.findings.records import FindingState, TrackedFinding
 from pipeline.records import Period
@@ -50,11 +50,12 @@ def render_overview(context: Context) -> Content:
     if costs := wording.describe_accounts(findings):
         yield element("p", "", costs)
     until = findings.until or context.now
-    news = [record for record in findings.tracked if record.since and until - record.since <= _NEWS_PERIOD]
+    news = [record for record in findings.tracked if record.since and until - _NEWS_PERIOD <= record.since <= until]
     resolved = sum(not record.state.is_open for record in news)
     # The trend below shows request time, so this figure does too if any was measured.
-    request_s = sum(harm.request_s or 0.0 for harm in findings.harms)
-    lost = wording.format_lost(request_s) if request_s else format_costs(findings.findings)
+    request_s = sum(harm.request_s or 0.0 for harm in findings.harms if context.owns(harm.victim))
+    suffered = [pair for pair in findings.findings if context.owns(pair.victim)]
+    lost = wording.format_lost(request_s) if request_s else format_costs(suffered)
     yield tiles(
         {
             "Lost to noisy neighbours": "none measured" if lost == MISSING.text else lost,
@@ -69,7 +70,7 @@ def render_overview(context: Context) -> Content:
         "div",
         "columns",
         *charts,
-        panel("Request time lost to noisy neighbours in 7 days", _render_trend(context)),
+        panel("Request time lost to noisy neighbours", _render_trend(context)),
         panel("Next action", *_render_next_action(context)),
     )
     yield panel(
@@ -90,50 +91,70 @@ def render_findings(context: Context) -> Content:
 
 def render_step(context: Context) -> Content:
     """Show one action of the plan in full."""
-    plan = {str(action.rank): action for action in context.findings.plan}
+    plan = {context.identify(action): action for action in context.findings.plan}
     action = plan.get(context.require("name"))
     if action is None:
         raise NotFoundException("The current plan has no such action. The Findings page lists the plan.")
-    yield element("h1", "", f"Action {action.rank} of {len(plan)}")
-    yield note("Each action assumes that those before it have been applied. Each training renews the plan.")
+    yield element("h1", "", f"Action {action.rank}")
+    yield note("It was checked with the earlier actions applied. Each training renews the plan.")
     yield panel(action.title, render_action(context, action, Detail.EVERYTHING))
 
 
 def _list_plan(context: Context) -> Listing:
     rows = []
     for action in context.findings.plan:
-        title = Cell(action.title, link=("action", {"name": str(action.rank)}))
+        title = Cell(action.title, link=("action", {"name": context.identify(action)}))
         rows.append([count_cell(action.rank), title, cost_cell(action.gain_s_per_day)])
     return Listing("What to do", ("#Step", "Action", "#Gain"), rows)
 
 
 def _render_harms(context: Context) -> Content:
     entries = list_harms(context.findings)
+    groups = {"Worst harm": entries}
+    if namespace := context.selection.namespace:
+        groups = {
+            f"Who harms {namespace.name}": [entry for entry in entries if namespace.owns(entry.victim)],
+            f"Whom {namespace.name} harms": [entry for entry in entries if not namespace.owns(entry.victim)],
+        }
     link = context.link_workload
-    rows = [(link(each.aggressor), link(each.victim), each.harm, each.last_seen) for each in entries[:_MAX_NEWS]]
-    if rows:
-        yield build_table("Worst harm", ("Aggressor", "Victim", "Harm", "#Last seen"), rows, len(entries))
+    for title, group in groups.items():
+        rows = [
+            (link(entry.aggressor), link(entry.victim), entry.harm, entry.last_seen) for entry in group[:_MAX_NEWS]
+        ]
+        if rows:
+            table = build_table(title, ("Aggressor", "Victim", "Harm", "#Last seen"), rows, len(group))
+            yield element("section", "", element("h2", "", title), table)
 
 
 def _render_trend(context: Context) -> Element:
     until = context.findings.until or context.now
-    loss = read_loss(context.snapshot, context.cluster, Period(until - _NEWS_PERIOD, until))
+    period = context.selection.time_range or Period(until - _NEWS_PERIOD, until)
+    if namespace := context.selection.namespace:
+        loss = select_loss(namespace.select_rows(context.snapshot["hourly_loss"], "victim"), period)
+    else:
+        loss = read_loss(context.snapshot, context.cluster, period)
     history = sum_by_hour(loss, "request_s")
     if not history.any():
         return note("No such loss was measured. The trend needs a latency metric, and does not include waiting.")
     if len(history) < 2:
         return note("The trend has one point for each hour. It appears with the second.")
-    return render_trend([hour.timestamp() for hour in history.index], history.tolist())
+    return render_trend(
+        context, {int(hour.timestamp()): lost_s for hour, lost_s in zip(history.index, history, strict=True)}
+    )
 
 
 def _render_next_action(context: Context) -> Content:
-    action = next(iter(context.findings.plan), None)
+    plan = context.findings.plan
+    if namespace := context.selection.namespace:
+        plan = sorted(plan, key=lambda action: not (action.changes and namespace.can_apply(action)))
+    action = next(iter(plan), None)
     if action is None:
         yield note("The plan has no action. The Findings page lists what the data could not show.")
         return
     yield element("p", "lead", action.title)
     yield render_action(context, replace(action, changes=[]), Detail.GAIN_AND_COST)
-    url = context.url("workload", name=action.victims[0]) if action.victims else context.url("findings")
+    victims = list(filter(context.owns, action.victims))
+    url = context.url("workload", name=victims[0]) if victims else context.url("findings")
     yield element("p", "", element("a", "button", "See the evidence and the fix", href=url))
 
 

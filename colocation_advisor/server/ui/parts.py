@@ -9,14 +9,11 @@ from colocation_advisor.report.html import render_block
 from colocation_advisor.report.markup import element
 from colocation_advisor.report.outline import measure_loss
 from colocation_advisor.report.plan_outline import Detail, outline_action
-from colocation_advisor.report.plots import render_timeline
+from colocation_advisor.server.ui.charts import render_timeline
 from colocation_advisor.server.ui.context import Context
 from colocation_advisor.server.ui.listing import MISSING, Cell, Listing, node_cell, time_cell, workload_cell
-from colocation_advisor.server.webhook.decision_log import STORE_TIMEOUT
 from featurestore.finding_records import Action
 from featurestore.findings.records import Finding, FindingState, NoisyNeighbour, OtherCause
-from featurestore.store.database import Store
-from featurestore.store.timelines import read_timeline
 from pipeline.errors import ColocationError
 from rules.webhook_status import WebhookStatus
 
@@ -60,22 +57,19 @@ def render_action(context: Context, action: Action, detail: Detail) -> Element:
 def render_history(context: Context, *, node: str = "", workload: str = "", first: Sequence[str] = ()) -> Element:
     """Draw the result of `read_timeline`, or say why there is none."""
     title = "CPU usage by workload" if node else "CPU usage on its nodes"
-    store = Store(context.backend.settings.store.path, STORE_TIMEOUT)
-    if not store.path.exists():
+    try:
+        timeline = context.read_timeline(node, workload, first)
+    except FileNotFoundError:
         return panel(
             title, note("This server has no stored history. If it is a replica, open this page on the writer.")
-        )
-    try:
-        timeline = store.read(
-            lambda con: read_timeline(con, context.cluster, node=node, workload=workload, first=first)
         )
     except ColocationError as error:
         return panel(title, note(f"The history cannot be read now ({error}). Reload the page to try again."))
     if timeline is None:
-        return panel(title, note("No usage is stored for it. The Health page shows whether windows are collected."))
+        return panel(title, note("Too little usage is stored for it in this range."))
     if any(timeline.latency_s):
         title = "Latency, and the CPU usage of the neighbours on its nodes"
-    return panel(title, render_timeline(timeline, context.link_workload))
+    return panel(title, render_timeline(context, timeline, node, workload))
 
 
 def list_pairs(context: Context, title: str, pairs: Sequence[NoisyNeighbour], empty: str = "") -> Listing:
@@ -89,12 +83,10 @@ def list_pairs(context: Context, title: str, pairs: Sequence[NoisyNeighbour], em
                 workload_cell(context, pair.aggressor),
                 Cell(describe_pair(pair), pair.rank, evidence),
                 *_describe_state(context, pair),
-                _describe_webhook(context.webhook[pair.subject.id]),
+                *_describe_webhook(context.webhook.get(pair.subject.id)),
             ]
         )
-    return Listing(
-        title, ("Victim", "Aggressor", "Harm", "#Time lost", "#Last seen", "State", "Webhook"), rows, empty
-    )
+    return Listing(title, ("Victim", "Aggressor", "Harm", *_list_state_headers(context)), rows, empty)
 
 
 def list_other_causes(context: Context, findings: Sequence[OtherCause]) -> Listing:
@@ -110,10 +102,10 @@ def list_other_causes(context: Context, findings: Sequence[OtherCause]) -> Listi
                 Cell(cause),
                 Cell(wording.describe_size(finding), finding.slowdown),
                 *_describe_state(context, finding),
-                _describe_webhook(context.webhook[subject.id]),
+                *_describe_webhook(context.webhook.get(subject.id)),
             ]
         )
-    headers = ("Where", "Cause", "#Slowdown", "#Time lost", "#Last seen", "State", "Webhook")
+    headers = ("Where", "Cause", "#Slowdown", *_list_state_headers(context))
     return Listing("Slow for other reasons", headers, rows)
 
 
@@ -128,9 +120,18 @@ def _describe_state(context: Context, finding: Finding) -> list[Cell]:
     ]
 
 
-def _describe_webhook(status: WebhookStatus) -> Cell:
+def _list_state_headers(context: Context) -> list[str]:
+    headers = ["#Time lost", "#Last seen", "State"]
+    return [*headers, "Webhook"] if context.webhook else headers
+
+
+def _describe_webhook(status: WebhookStatus | None) -> list[Cell]:
+    if status is None:
+        return []
+    if status.is_futile:
+        return [Cell("may not help; follow the plan", tone="fair")]
     if status.acts:
-        return Cell("acts", tone="good")
+        return [Cell("acts", tone="good")]
     if status.setting:
-        return Cell(f"does not act; see {status.setting}", tone="fair")
-    return Cell(status.explanation)
+        return [Cell(f"does not act; see {status.setting}", tone="fair")]
+    return [Cell(status.explanation)]

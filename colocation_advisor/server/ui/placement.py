@@ -56,7 +56,7 @@ def render_placement(context: Context) -> Content:
     namespace = context.query.get("namespace")
     filters = {"namespace": namespace} if namespace else {}
     decisions = list_decisions(context, _PAGE_SIZE, **filters)
-    yield render_filters(context, [decisions], context.table("placements")["namespace"].unique().to_pylist())
+    yield render_filters(context)
     yield render_listing(context, decisions)
     yield panel("Ask for a recommendation", _render_form(context), element("div", id="answer", aria_live="polite"))
     yield element("section", "", element("h2", "", "Trials"), _render_trials(context))
@@ -68,14 +68,14 @@ def list_decisions(context: Context, page_size: int, **filters: str) -> Listing:
         [
             time_cell(row["at"]),
             Cell(f"{row['namespace']}/{row['pod']}", namespace=row["namespace"]),
-            workload_cell(context, row["function"])._replace(namespace=""),
+            workload_cell(context, row["function"]),
             Cell(row["mode"]),
             Cell(_describe_outcome(row), link=("decision", {"name": row["decision"]})),
             node_cell(row.get("node")),
         ]
-        for row in context.backend.decisions.find({"cluster": context.cluster, **filters}, _MAX_DECISIONS)[
-            :_MAX_DECISIONS
-        ]
+        for row in context.backend.decisions.find(
+            {"cluster": context.cluster, **filters}, _MAX_DECISIONS, context.selection.time_range
+        )[:_MAX_DECISIONS]
     ]
     headers = ("Time", "Pod", "Workload", "Mode", "Outcome", "Ran on")
     empty = "No decision was found. On a replica, and while the store is busy, older ones can be missing."

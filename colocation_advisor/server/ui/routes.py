@@ -1,7 +1,7 @@
 """Routes of the web UI.
 
 Every page's URL, ``/ui/PAGE``, returns the same public file without data. Its script fetches the content from
-``/v1/pages/PAGE`` with the user's token, so the server needs no cookies or sessions.
+``/v1/pages/PAGE`` with the session's cookie. A browser sends that even if a link on another site led to the page.
 """
 
 from collections.abc import Callable, Iterable, Mapping
@@ -18,7 +18,8 @@ from litestar.params import FromPath, RawBody
 from colocation_advisor.report.html import read_style_sheet
 from colocation_advisor.report.markup import element, to_html
 from colocation_advisor.server.api import recommendations
-from colocation_advisor.server.api.findings import select_cluster
+from colocation_advisor.server.auth import NAMESPACE_PAGES, SESSION_COOKIE
+from colocation_advisor.server.selection import NAMESPACE_PARAMETER, RANGE_PARAMETERS, select
 from colocation_advisor.server.ui import health, incidents, nodes, overview, placement, requirements, workloads
 from colocation_advisor.server.ui.context import Backend, Content, Context
 from colocation_advisor.server.ui.listing import render_select
@@ -48,7 +49,8 @@ _PARAMETERS: Final = {
     "victim": "For the page of a pair",
     "aggressor": "For the page of a pair",
     "search": "Only rows that contain this text",
-    "namespace": "Only rows of this namespace",
+    **NAMESPACE_PARAMETER,
+    **RANGE_PARAMETERS,
     "table": "Title of the table to which sort and offset apply",
     "sort": "Header of a column, after a minus sign for descending order",
     "offset": "Number of rows to skip",
@@ -86,9 +88,14 @@ def create_router(backend: Backend) -> Router:
         query = {
             name: value for name, value in read_query(request, allow_unknown=True).items() if name in _PARAMETERS
         }
-        context = _build_context(backend, page, query)
+        context = _build_context(backend, request, page, query)
         return respond_with_html(
-            [*_render_clusters(context), *health.render_warnings(context), *PAGES[page](context)]
+            [
+                _describe_scope(context, request),
+                *_render_clusters(context),
+                *health.render_warnings(context),
+                *PAGES[page](context),
+            ]
         )
 
     @post(
@@ -101,7 +108,7 @@ def create_router(backend: Backend) -> Router:
         sync_to_thread=True,
     )
     def recommend(request: HttpRequest, body: RawBody) -> Response[str]:
-        context = _build_context(backend, "placement", read_query(request))
+        context = _build_context(backend, request, "placement", read_query(request))
         return respond_with_html(placement.render_recommendations(context, body))
 
     return Router(
@@ -121,10 +128,25 @@ def respond_with_html(content: Iterable[Element]) -> Response[str]:
     return Response("".join(map(to_html, content)), headers=headers, media_type=MediaType.HTML)
 
 
-def _build_context(backend: Backend, page: str, query: Mapping[str, str]) -> Context:
-    snapshot = backend.get_snapshot()
-    cluster = select_cluster(query.get("cluster"), snapshot, backend.settings) or snapshot.clusters[0]
-    return Context(backend, snapshot, cluster, page, query, datetime.now(UTC))
+def _build_context(backend: Backend, request: HttpRequest, page: str, query: Mapping[str, str]) -> Context:
+    selection = select(request, backend.get_snapshot(), backend.settings)
+    if selection.namespace:
+        query = {**query, "namespace": selection.namespace.name}
+    return Context(backend, selection, page, query, datetime.now(UTC))
+
+
+def _describe_scope(context: Context, request: HttpRequest) -> Element:
+    """Tell the script which namespaces and pages to offer."""
+    names = sorted(filter(None, context.table("placements")["namespace"].unique().to_pylist()))
+    return element(
+        "datalist",
+        "",
+        *(element("option", value=name) for name in names),
+        id="namespaces",
+        data_selected=context.query.get("namespace", ""),
+        data_pages=" ".join(NAMESPACE_PAGES) if context.selection.is_restricted else "",
+        data_session="yes" if SESSION_COOKIE in request.cookies else "",
+    )
 
 
 def _render_clusters(context: Context) -> Content:
@@ -136,7 +158,8 @@ def _render_clusters(context: Context) -> Content:
 def _create_static_router() -> Router:
     files = {
         file.name: file.read_bytes()
-        for file in resources.files("colocation_advisor.server.ui").joinpath("static").iterdir()
+        for folder in ("static", "uplot")
+        for file in resources.files("colocation_advisor.server.ui").joinpath(folder).iterdir()
         if PurePath(file.name).suffix in _MEDIA_TYPES
     }
     files["findings.css"] = read_style_sheet().encode()

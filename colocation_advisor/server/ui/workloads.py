@@ -13,6 +13,7 @@ from colocation_advisor.report.markup import element
 from colocation_advisor.report.outline import format_costs, group_pairs, measure_loss, sum_costs, sum_waiting
 from colocation_advisor.report.pair_wording import describe_checks, describe_evidence
 from colocation_advisor.report.plan_outline import Detail
+from colocation_advisor.server.ui.charts import render_excerpt
 from colocation_advisor.server.ui.context import Content, Context, Row
 from colocation_advisor.server.ui.incidents import list_incidents
 from colocation_advisor.server.ui.listing import (
@@ -45,7 +46,6 @@ from featurestore.interference_classes import describe_profile
 from featurestore.verdicts import Reason, Verdict
 from pipeline.formats import format_cores
 
-_MAX_ACTIONS: Final = 5
 _SHORT_PAGE: Final = 10
 _VERDICT_ORDER: Final = (Verdict.SUSPECTED, Verdict.UNKNOWN, Verdict.CLEARED)
 
@@ -75,7 +75,7 @@ def render_workloads(context: Context) -> Content:
     yield element("h1", "", "Workloads")
     yield note(
         "A noisy workload slows down its neighbours, and a sensitive one is slowed down by them. The times are"
-        " those of the last day. CPU and memory are a pod's 90th percentile, or one activation's usage."
+        " those of the range. CPU and memory are a pod's 90th percentile, or one activation's usage."
     )
     yield from render_listings(
         context, Listing("Profiles", headers, rows, "Profiles appear after the first training.")
@@ -86,10 +86,10 @@ def render_workload(context: Context) -> Content:
     """Show who slows a workload and whom it slows, with the evidence, the fix and its placement."""
     name = context.require_workload("name")
     pods = context.rows("placements", function=name) or context.rows("placements", workload=name)
-    decisions = list_decisions(context, _SHORT_PAGE, function=name)
-    if name not in context.names and not pods and not decisions.rows:
+    decisions = [] if context.selection.is_restricted else [list_decisions(context, _SHORT_PAGE, function=name)]
+    if name not in context.names and not pods and not any(listing.rows for listing in decisions):
         raise NotFoundException(
-            f"There is no workload {name} in cluster {context.cluster}. It may have been deleted, or it has"
+            f"There is no such workload in cluster {context.cluster}. It may have been deleted, or it has"
             " not been collected yet. Look for it under Workloads."
         )
     suffered = [pair for pair in context.findings.findings if pair.victim == name]
@@ -106,12 +106,12 @@ def render_workload(context: Context) -> Content:
     leading = [list_pairs(context, "Who slows it", suffered), list_pairs(context, "Whom it slows", caused)]
     leading.append(list_incidents(context, (each for each in context.incidents if each.involves(name))))
     leading.append(list_other_causes(context, other_causes))
-    trailing = [_list_other_neighbours(context, name), _list_pods(pods), decisions]
-    yield render_filters(context, leading + trailing)
+    trailing = [_list_other_neighbours(context, name), _list_pods(pods), *decisions]
+    yield render_filters(context)
     yield from (
         render_listing(context, replace(listing, page_size=_SHORT_PAGE)) for listing in leading if listing.rows
     )
-    yield from _render_cards(context, involved[:1])
+    yield from _render_cards(context, (suffered or caused)[:1])
     yield from _render_actions(context, name, involved)
     yield from (render_listing(context, listing) for listing in trailing if listing.rows or listing.empty)
 
@@ -120,10 +120,23 @@ def render_pair(context: Context) -> Content:
     """Explain the verdict on one victim and one aggressor."""
     victim = context.require_workload("victim")
     aggressor = context.require_workload("aggressor")
-    explanations = context.backend.explain(context.snapshot, victim, aggressor, context.cluster, None)
+    explanations: Sequence[Row] = ()
+    if not context.selection.is_restricted:
+        explanations = context.backend.explain(
+            context.backend.get_snapshot(), victim, aggressor, context.cluster, None
+        )
+    elif not {victim, aggressor} <= context.names.keys():
+        raise NotFoundException("There is no such pair in this namespace. The Findings page lists them.")
     yield element("h1", "", "Effect of ", context.link_workload(aggressor), " on ", context.link_workload(victim))
     pairs = [pair for pair in context.findings.findings if pair.victim == victim and pair.aggressor == aggressor]
     yield from _render_cards(context, pairs)
+    if pairs and context.owns(victim):
+        yield render_history(context, workload=victim, first=[aggressor])
+    if context.selection.is_restricted:
+        for row in context.rows("pairs", victim=victim, aggressor=aggressor, node_type=""):
+            yield panel(
+                f"Verdict: {row['verdict']}", note(f"{wording.capitalize(Reason(row['reason']).explanation)}.")
+            )
     for explanation in explanations:
         node_type = f" on node type {explanation['node_type']}" if explanation["node_type"] else ""
         yield panel(f"Verdict{node_type}: {explanation['verdict']}", *_render_explanation(explanation))
@@ -172,28 +185,35 @@ def _render_actions(context: Context, victim: str, pairs: Sequence[NoisyNeighbou
         if any(map(context.is_open, pairs)):
             yield panel("What to do", note("The plan has no action for this. See the notes on the Findings page."))
         return
-    first, *later = plan[:_MAX_ACTIONS]
+    first, *later = plan
     section = panel("What to do", element("p", "lead", first.title))
-    if first.rank > 1:
-        earlier = context.link("the earlier steps", "findings")
-        section.append(element("p", "", f"This is step {first.rank} of the plan. Apply ", earlier, " first."))
+    targets = {change.target for change in first.changes}
+    for earlier in context.findings.plan:
+        if earlier.rank < first.rank and any(change.target in targets for change in earlier.changes):
+            link = context.link(f"step {earlier.rank}", "action", name=context.identify(earlier))
+            section.append(element("p", "", "Apply ", link, " first, because it changes the same workload."))
     section.append(render_action(context, first, Detail.REASON))
-    section.append(element("p", "", context.link("Patches, undo and rejected remedies", "action", name=first.rank)))
+    section.append(
+        element("p", "", context.link("Patches, undo and rejected remedies", "action", name=context.identify(first)))
+    )
     for action in later:
         section.append(
-            element("p", "", f"Step {action.rank}: ", context.link(action.title, "action", name=action.rank))
+            element(
+                "p", "", f"Step {action.rank}: ", context.link(action.title, "action", name=context.identify(action))
+            )
         )
     yield section
 
 
 def _render_cards(context: Context, pairs: Sequence[NoisyNeighbour]) -> Content:
-    plots = read_plots(context.snapshot, context.cluster)
     for pair in pairs:
-        card = render_card(pair, plots, context.names)
+        plots = read_plots(context.snapshot, context.cluster, pair.victim)
+        card = render_card(pair, plots, context.names, render_excerpt)
         record = context.tracked.get(pair.subject.id)
         if record and record.state is not FindingState.ACTIVE:
             card.insert(1, element("p", "warning" if record.state.is_open else "good", describe_state(record)))
-        card.append(note(context.webhook[pair.subject.id].explanation))
+        if status := context.webhook.get(pair.subject.id):
+            card.append(note(status.explanation))
         yield card
 
 

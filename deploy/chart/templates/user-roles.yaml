@@ -1,6 +1,6 @@
 {{- $name := include "advisor.fullname" . }}
 {{- if ne .Values.mode "scan" }}
-{{- /* Roles for the clients of the API. The resources exist only in access reviews. */}}
+{{- /* Roles for the clients of the API. The resources exist only in access reviews. A RoleBinding to the viewer grants one namespace. */}}
 {{- $metrics := dict "nonResourceURLs" (list "/metrics") "verbs" (list "get") }}
 {{- $read := dict "apiGroups" (list "colocation.internal") "resources" (list "findings") "verbs" (list "get") }}
 {{- $change := dict "apiGroups" (list "colocation.internal") "resources" (list "controls") "verbs" (list "update") }}

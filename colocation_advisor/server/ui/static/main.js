@@ -1,21 +1,22 @@
-// Fetches the content of the current URL with the user's token, and handles the forms. The server renders all data.
+// Fetches the content of the current URL, and handles the forms. The server renders all data.
 
-const TOKEN_KEY = "colocate.token";
+import { drawCharts } from "./charts.js";
+
+const SCOPE = ["namespace", "since", "until"];
 const TIMEOUT_MS = 30_000;
 const ROOT = new URL("..", import.meta.url);
 
 const byId = (id) => document.getElementById(id);
 const currentPage = () => location.pathname.split("/").at(-1);
 let latestLoad = 0;
+let loadedQuery = "";
 
 /** Request HTML from the server. Returns its `nodes`, or else a `problem` and whether a token would help. */
 async function request(path, options = {}) {
-  const token = sessionStorage.getItem(TOKEN_KEY);
-  const headers = token ? { Authorization: `Bearer ${token}` } : {};
   try {
     const signal = AbortSignal.timeout(TIMEOUT_MS);
-    const response = await fetch(new URL(`v1/pages/${path}`, ROOT), { ...options, headers, signal });
-    if (!response.ok) return await describeFailure(response, token);
+    const response = await fetch(new URL(`v1/${path}`, ROOT), { ...options, signal });
+    if (!response.ok) return await describeFailure(response);
     const { body } = new DOMParser().parseFromString(await response.text(), "text/html");
     body.querySelectorAll(".plan code").forEach(addCopyButton);
     return { nodes: [...body.childNodes] };
@@ -25,12 +26,12 @@ async function request(path, options = {}) {
   }
 }
 
-async function describeFailure(response, token) {
+async function describeFailure(response) {
+  const { detail = "" } = await response.json().catch(() => ({}));
   if (response.status === 401) {
     if (!response.headers.has("WWW-Authenticate")) return { problem: "The service requires a client certificate." };
-    return { problem: token ? "The service rejected this token." : "", needsToken: true };
+    return { problem: detail.includes("session") ? "Your session has expired. Sign in again." : "", needsToken: true };
   }
-  const { detail } = await response.json().catch(() => ({}));
   return { problem: detail || `The service responded with status ${response.status}.`, needsToken: response.status === 403 };
 }
 
@@ -52,16 +53,18 @@ function addCopyButton(code) {
 
 async function load() {
   const thisLoad = ++latestLoad;
+  loadedQuery = location.search;
   const content = byId("content");
   content.ariaBusy = "true";
-  const { nodes = [], problem = "", needsToken = false } = await request(currentPage() + location.search);
+  const { nodes = [], problem = "", needsToken = false } = await request(`pages/${currentPage()}${location.search}`);
   if (thisLoad !== latestLoad) return;
   const focused = document.activeElement.id;
   content.replaceChildren(...nodes);
+  drawCharts(content, (since, until) => selectScope(Object.entries({ since, until })));
   content.ariaBusy = "false";
   Object.assign(byId("problem"), { textContent: problem, hidden: !problem });
   byId("sign-in").hidden = !needsToken;
-  byId("sign-out").hidden = !sessionStorage.getItem(TOKEN_KEY);
+  byId("sign-out").hidden = nodes.length ? !byId("namespaces")?.dataset.session : !problem;
   document.title = [content.querySelector("h1")?.textContent, "Co-location Advisor"].filter(Boolean).join(" · ");
   byId(needsToken ? "token" : focused)?.focus({ preventScroll: true });
   updateNavigation();
@@ -69,11 +72,17 @@ async function load() {
 }
 
 function updateNavigation() {
-  const cluster = byId("cluster")?.value;
+  const query = new URLSearchParams(location.search);
+  const { selected, pages: allowed } = byId("namespaces")?.dataset ?? {};
+  if (selected) query.set("namespace", selected);
+  if (byId("cluster")) query.set("cluster", byId("cluster").value);
+  for (const name of SCOPE) byId(name).value = query.get(name) ?? "";
+  const scope = new URLSearchParams([...query].filter(([name]) => ["cluster", ...SCOPE].includes(name)));
   for (const link of document.querySelectorAll("nav a")) {
     const pages = [link.pathname.split("/").at(-1), ...(link.dataset.children ?? "").split(" ")];
     link.ariaCurrent = pages.includes(currentPage()) ? "page" : null;
-    if (cluster) link.search = new URLSearchParams({ cluster });
+    link.search = scope;
+    link.hidden = Boolean(allowed) && !allowed.split(" ").includes(pages[0]);
   }
 }
 
@@ -90,38 +99,47 @@ function reloadWith(url) {
   load();
 }
 
-function applyFilters(form) {
+const applyFilters = (form) => reloadWith(withParameters(new FormData(form)));
+
+/** Show another namespace or range. The browser's Back button returns to this one. */
+function selectScope(parameters) {
+  history.pushState(null, "", withParameters(parameters));
+  load();
+}
+
+function withParameters(parameters) {
   const url = new URL(location);
   url.searchParams.delete("offset");
-  for (const [name, value] of new FormData(form)) {
+  for (const [name, value] of parameters) {
     if (value) url.searchParams.set(name, value);
     else url.searchParams.delete(name);
   }
-  reloadWith(url);
+  return url;
 }
 
 async function recommend(form) {
   const query = new URLSearchParams({ cluster: form.dataset.cluster, mode: byId("mode").value });
   const answer = document.createElement("div");
   byId("answer").replaceChildren(answer);
-  const { nodes, problem } = await request(`recommendations?${query}`, { method: "POST", body: byId("manifest").value });
+  const { nodes, problem } = await request(`pages/recommendations?${query}`, { method: "POST", body: byId("manifest").value });
   if (nodes) answer.append(...nodes);
   else Object.assign(answer, { textContent: problem, className: "problem", role: "alert" });
 }
 
-function signIn(form) {
-  sessionStorage.setItem(TOKEN_KEY, byId("token").value.trim());
+async function signIn(form) {
+  const headers = { Authorization: `Bearer ${byId("token").value.trim()}` };
   form.reset();
-  load();
+  const { nodes, problem, needsToken } = await request("session", { method: "POST", headers });
+  if (nodes) load();
+  else Object.assign(byId("problem"), { textContent: needsToken ? "The service rejected this token." : problem, hidden: false });
 }
 
 document.addEventListener("submit", (event) => {
   event.preventDefault();
-  const handle = { "sign-in": signIn, recommend }[event.target.id] ?? applyFilters;
+  const handle = { "sign-in": signIn, recommend, scope: (form) => selectScope(new FormData(form)) }[event.target.id] ?? applyFilters;
   handle(event.target);
 });
 document.addEventListener("change", ({ target }) => {
-  if (target.id === "namespace") applyFilters(target.form);
   if (target.id === "cluster") {
     updateNavigation();
     document.querySelector("nav [aria-current]").click();
@@ -132,10 +150,11 @@ document.addEventListener("click", (event) => {
   event.preventDefault();
   reloadWith(event.target.href);
 });
-byId("sign-out").addEventListener("click", () => {
-  sessionStorage.removeItem(TOKEN_KEY);
+byId("sign-out").addEventListener("click", async () => {
+  await request("session", { method: "DELETE" });
   load();
 });
+addEventListener("popstate", () => location.search !== loadedQuery && load());
 addEventListener("hashchange", revealTarget);
 
 if (location.pathname === ROOT.pathname) {

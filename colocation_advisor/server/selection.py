@@ -1,0 +1,149 @@
+"""Select the cluster, the namespace and the time range of a request, and remove what its user may not see.
+
+The routes in `colocation_advisor.server.auth.NAMESPACE_PATHS` read their data only through a `Selection`.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from typing import Final
+
+from litestar.exceptions import PermissionDeniedException
+from msgspec.structs import replace
+
+from colocation_advisor.server.auth import GRANTED_NAMESPACE
+from featurestore.findings import published
+from featurestore.findings.harm import add_harm
+from featurestore.findings.namespaces import Namespace, restrict_snapshot, select_namespace
+from featurestore.findings.records import Findings
+from featurestore.hourly_loss import DAY, HOUR, RETENTION, floor_hour
+from featurestore.snapshot import Snapshot
+from jobs.config import Settings, client_factories
+from jobs.config.field_types import parse_time
+from jobs.runtime.litestar_setup import HttpRequest
+from pipeline.errors import BadInput
+from pipeline.formats import format_minute
+from pipeline.records import Period
+
+RANGE_PARAMETERS: Final = {
+    "since": "Start of the time range, as an age (7d) or an RFC 3339 time; the default is a day before its end",
+    "until": "End of the time range, in the same form",
+}
+NAMESPACE_PARAMETER: Final = {"namespace": "Only what concerns this Kubernetes namespace"}
+
+
+@dataclass(frozen=True, kw_only=True)
+class Selection:
+    """The data for one request.
+
+    Attributes:
+        snapshot: The snapshot, reduced to the namespace if there is one.
+        cluster: The cluster's name.
+        namespace: The selected namespace, if any.
+        is_restricted: Whether the user has access to only that namespace.
+        time_range: The range that the request names, if any.
+        period: The period whose loss is reported: the range in whole hours, or the last day of the data.
+        data_end: The time up to which the loss has been measured.
+    """
+
+    snapshot: Snapshot
+    cluster: str
+    namespace: Namespace | None
+    is_restricted: bool
+    time_range: Period | None
+    period: Period | None
+    data_end: datetime | None
+
+    def read_findings(self, *, with_neighbours: bool) -> Findings:
+        """Return the findings of the period. A namespace's accounts hold only what its own workloads lost."""
+        period = self.period
+        findings = published.read_findings(self.snapshot, self.cluster, period, with_neighbours=with_neighbours)
+        if period and self.namespace:
+            own_loss = self.namespace.select_rows(self.snapshot["hourly_loss"], "victim")
+            own = add_harm(Findings(), own_loss.drop_columns(["cluster"]), period)
+            findings = replace(findings, lost_time=own.lost_time, waiting=own.waiting)
+        if period and self.data_end and period.since >= self.data_end:
+            findings = replace(findings, gaps=[(period.since, period.until)])
+        return findings
+
+
+def select(request: HttpRequest, snapshot: Snapshot, settings: Settings) -> Selection:
+    """Apply a request's access and parameters. Raise `BadInput` for an unknown cluster or an unusable range."""
+    query = dict(request.query_params.items())
+    granted = read_granted_namespace(request)
+    if granted:
+        cluster = client_factories.ServedCluster.from_settings(settings).resolve(snapshot.clusters)
+        if cluster is None or query.get("cluster", cluster) != cluster:
+            raise PermissionDeniedException("a RoleBinding grants access only to the cluster that has it")
+    else:
+        cluster = select_cluster(query.get("cluster"), snapshot, settings) or snapshot.clusters[0]
+    time_range = parse_range(query)
+    recent = published.find_recent_period(snapshot, cluster)
+    period = _fit_to_history(time_range, snapshot, cluster) if time_range else recent
+    namespace = None
+    if name := granted or query.get("namespace"):
+        namespace = Namespace(snapshot, cluster, name)
+        snapshot = restrict_snapshot(snapshot, namespace) if granted else select_namespace(snapshot, namespace)
+    return Selection(
+        snapshot=snapshot,
+        cluster=cluster,
+        namespace=namespace,
+        is_restricted=bool(granted),
+        time_range=time_range,
+        period=period,
+        data_end=recent.until if recent else None,
+    )
+
+
+def select_snapshot(request: HttpRequest, snapshot: Snapshot, settings: Settings) -> Snapshot:
+    """Like `select`, for a route that lists all clusters unless a namespace is selected."""
+    if read_granted_namespace(request) or request.query_params.get("namespace"):
+        return select(request, snapshot, settings).snapshot
+    return snapshot
+
+
+def read_granted_namespace(request: HttpRequest) -> str:
+    """Return the only namespace that the user may see, or "" if the user may see all."""
+    return str(dict(request.scope)[GRANTED_NAMESPACE])
+
+
+def select_cluster(name: str | None, snapshot: Snapshot, settings: Settings) -> str | None:
+    """Return the named cluster, or else the only or the served one, if any. Raise `BadInput` for an unknown name."""
+    if name:
+        configured = client_factories.configured_clusters(settings)
+        return client_factories.require_known_cluster(name, configured, snapshot.clusters)
+    if len(snapshot.clusters) == 1:
+        return snapshot.clusters[0]
+    return client_factories.ServedCluster.from_settings(settings).resolve(snapshot.clusters)
+
+
+def parse_range(query: Mapping[str, str]) -> Period | None:
+    """Return the range of `RANGE_PARAMETERS` up to the present, or None if there is none. Raise `BadInput`."""
+    since = parse_time("since", query.get("since") or None)
+    until = parse_time("until", query.get("until") or None)
+    if since is None and until is None:
+        return None
+    now = datetime.now(UTC)
+    until = until or now
+    if until.timestamp() < 0:
+        raise BadInput("until: the range is older than the history; choose a later end")
+    since = since or until - DAY
+    if since >= now:
+        raise BadInput("since: the range is in the future; choose an earlier start")
+    if since >= until:
+        raise BadInput("until: the range must end after its start; swap since and until")
+    return Period(since, min(until, now))
+
+
+def _fit_to_history(time_range: Period, snapshot: Snapshot, cluster: str) -> Period:
+    history = published.find_recent_period(snapshot, cluster, RETENTION)
+    if history is None:
+        return time_range
+    start = min([history.since, *(incident.start for incident in published.read_incidents(snapshot, cluster))])
+    if time_range.until <= start:
+        raise BadInput(f"until: the range is older than the history, which begins at {format_minute(start)} UTC")
+    since = max(floor_hour(time_range.since), start)
+    until = floor_hour(time_range.until)
+    if until < time_range.until:
+        until += HOUR
+    return Period(since, min(until, history.until) if since < history.until else time_range.until)

@@ -1,0 +1,200 @@
+"""The interactive charts. The server sends their data and their legends, and ``static/charts.js`` draws them."""
+
+import colorsys
+import hashlib
+from collections.abc import Mapping, Sequence
+from itertools import pairwise
+from typing import Final, Literal
+from xml.etree.ElementTree import Element
+
+import msgspec
+
+from colocation_advisor.report import wording
+from colocation_advisor.report.incidents import DISRUPTION_VERBS, describe_shortage, format_usage
+from colocation_advisor.report.markup import element
+from colocation_advisor.report.plots import Values
+from colocation_advisor.server.ui.context import Context
+from featurestore.findings.pair_plots import PairPlot
+from featurestore.incident_records import NO_POD, OTHER_PODS, Incident, IncidentCause
+from featurestore.store.timelines import MAX_REPLICAS, OTHERS, Timeline
+
+_MAX_MARKS: Final = 200
+_SIGNAL_UNITS: Final = {
+    "errors": ("%", 0.01),
+    "waiting": ("%", 0.01),
+    "slow_requests": ("%", 0.01),
+    "failed probes": ("", 1),
+}
+_USAGE_UNITS: Final = {
+    "cpu": ("cores", 1),
+    **dict.fromkeys(("memory", "disk_space"), ("MiB", 2**20)),
+    **dict.fromkeys(("disk", "network"), ("MiB/s", 2**20)),
+}
+
+
+class _Line(msgspec.Struct):
+    """A series. Bands are stacked in their order, and a colour can be the name of a CSS variable."""
+
+    label: str
+    colour: str
+    values: Values
+    style: Literal["line", "thin", "dashed", "band"] = "line"
+
+
+class _Mark(msgspec.Struct):
+    at: float
+    label: str
+    colour: str = "--bad"
+
+
+def choose_colour(name: str) -> str:
+    """Return a colour that depends only on the name, so that a workload has the same one in every chart."""
+    if name in (OTHERS, OTHER_PODS, NO_POD):
+        return "#c9ccd1" if name == NO_POD else "#8a929c"
+    hue, lightness, *_ = hashlib.sha256(name.encode()).digest()
+    channels = colorsys.hls_to_rgb(hue / 256, 0.36 + 0.1 * (lightness % 4), 0.62)
+    return "#" + bytes(round(255 * channel) for channel in channels).hex()
+
+
+def render_trend(context: Context, lost_s: Mapping[int, float]) -> Element:
+    """Draw the time lost by hour, whose start is in epoch seconds. Gaps stay empty."""
+    times = range(min(lost_s), max(lost_s) + 1, 3600)
+    line = _Line("Time lost", "--together", [lost_s.get(hour) for hour in times])
+    description = f"By hour; {wording.format_lost(sum(lost_s.values()))} in all"
+    marks = _list_marks(context, times)
+    chart = _draw(description, times, [line], wording.choose_time_unit(max(lost_s.values())), marks)
+    caption = element("figcaption", "key quiet", description, *_explain_marks(marks))
+    return element("figure", "plot sets-range", chart, caption)
+
+
+def render_timeline(context: Context, timeline: Timeline, node: str, workload: str) -> Element:
+    """Draw the CPU usage stacked by workload, below the latency of each replica if there is any."""
+    figure = element("figure", "plot sets-range")
+    marks = _list_marks(context, timeline.times, node, workload)
+    if any(timeline.latency_s):
+        lines = [_Line(name, choose_colour(name), values, "thin") for name, values in timeline.replicas.items()]
+        legend = element("p", "key", element("span", "", "Mean latency"), *map(_explain_line, lines))
+        if len(lines) == MAX_REPLICAS:
+            legend.append(element("em", "", f"At most {MAX_REPLICAS} replicas are drawn."))
+        lines.append(_Line("Mean latency", "--ink", timeline.latency_s))
+        figure.extend(
+            [_draw("Latency by replica", timeline.times, lines, _choose_unit("latency", lines), marks), legend]
+        )
+    bands = _list_bands(context, timeline.cpu_cores)
+    legend = element("figcaption", "key")
+    for name, band in zip(timeline.cpu_cores, bands, strict=True):
+        legend.append(_explain_line(band, context.link_workload(name) if name else None))
+    legend.extend(_explain_marks(marks))
+    if bands:
+        figure.append(_draw("CPU usage by workload", timeline.times, bands, _USAGE_UNITS["cpu"], marks))
+    figure.append(legend)
+    return figure
+
+
+def render_incident(context: Context, incident: Incident) -> Element | None:
+    """Draw the node's usage stacked by workload with its capacity, and below it the victims' harm."""
+    plot = incident.plot
+    resource = incident.resource
+    if plot is None or resource is None:
+        return None
+    roles = {victim.workload: " (victim)" for victim in incident.victims}
+    roles |= {suspect.workload: " (suspect)" for suspect in incident.suspects}
+    roles |= {culprit.workload: " (culprit)" for culprit in incident.culprits}
+    lines = _list_bands(context, plot.usage)
+    for name, line in zip(plot.usage, lines, strict=True):
+        line.label += roles.get(name, "")
+    legend = element("p", "key", *map(_explain_line, reversed(lines)))
+    if plot.capacity:
+        label = "full at" if resource in ("disk", "disk_space") else "capacity"
+        lines.append(_Line(label, "--ink", [plot.capacity] * len(plot.times), "dashed"))
+        legend.append(element("span", "capacity", f"{label} {format_usage(plot.capacity, resource)}"))
+    marks = []
+    verbs = set()
+    for victim in incident.victims:
+        for disruption in victim.disruptions:
+            verb = DISRUPTION_VERBS[disruption.harm]
+            verbs.add(verb)
+            marks.append(_Mark(disruption.at.timestamp(), f"{context.shorten(victim.workload)} was {verb}"))
+    legend.extend([element("span", "mark bad", verb) for verb in sorted(verbs)])
+    title = f"{'Added' if resource == 'disk_space' else 'Used'} {resource.label} on {incident.node}"
+    chart = _draw(title, plot.times, lines, _USAGE_UNITS.get(resource, ("", 1)), marks)
+    figure = element("figure", "plot", element("p", "lead", title), chart, legend)
+    for harm in plot.harm:
+        title = f"{context.shorten(harm.workload)}: {harm.measure}"
+        lines = [_Line(title, choose_colour(harm.workload), harm.values)]
+        chart = _draw(title, plot.times, lines, _choose_unit(harm.measure, lines), marks, height=120)
+        figure.extend([element("p", "lead", title), chart])
+    return figure
+
+
+def render_excerpt(plot: PairPlot, description: str) -> Element:
+    """Draw the timeline that was saved with a finding."""
+    series = plot.timeline
+    gaps = [before + 1 for before, after in pairwise(series.times) if after - before > series.max_gap_s]
+    times = sorted(series.times + gaps)
+
+    def align(values: Values) -> Values:
+        return list(map(dict(zip(series.times, values, strict=True)).get, times))
+
+    lines = [
+        _Line("Elsewhere", "--elsewhere", align(series.elsewhere)),
+        _Line("Next to it", "--together", align(series.together)),
+    ]
+    charts = element("div", "excerpt", _draw(description, times, lines, _choose_unit(plot.signal, lines), height=150))
+    if any(series.usage):
+        usage = _Line("The aggressor's usage", "--usage", align(series.usage), "band")
+        charts.append(_draw(usage.label, times, [usage], _USAGE_UNITS.get(plot.resource, ("", 1)), height=100))
+    return charts
+
+
+def _choose_unit(signal: str, lines: Sequence[_Line]) -> tuple[str, float]:
+    largest = max(value or 0.0 for line in lines for value in line.values)
+    return _SIGNAL_UNITS.get(signal) or wording.choose_time_unit(largest)
+
+
+def _list_bands(context: Context, usage: Mapping[str, Values]) -> list[_Line]:
+    rest = "other namespaces and remaining pods" if context.selection.is_restricted else OTHER_PODS
+    labels = context.names | {OTHERS: rest, OTHER_PODS: rest}
+    return [_Line(labels.get(name, name), choose_colour(name), values, "band") for name, values in usage.items()]
+
+
+def _list_marks(context: Context, times: Sequence[float], node: str = "", workload: str = "") -> list[_Mark]:
+    """Return the incidents and fixes of a node, of a workload, or of all. The last time starts a step."""
+    marks = []
+    for incident in context.incidents:
+        is_involved = incident.involves(workload) if workload else incident.cause is not IncidentCause.OWN
+        if is_involved and node in ("", incident.node):
+            marks.append(_Mark(incident.start.timestamp(), describe_shortage(incident)))
+    for record in context.findings.tracked:
+        if record.receipt and node in ("", record.node) and workload in ("", record.victim, record.aggressor):
+            label = f"Fix for {context.shorten(record.victim)}. {record.receipt.description}"
+            marks.append(_Mark(record.receipt.at.timestamp(), label, "--good"))
+    end = 2 * times[-1] - times[-2]
+    return [mark for mark in marks if times[0] <= mark.at <= end]
+
+
+def _explain_marks(marks: Sequence[_Mark]) -> list[Element]:
+    colours = {mark.colour for mark in marks}
+    labels = {"bad": "incident", "good": "fix"}
+    return [element("span", f"mark {tone}", label) for tone, label in labels.items() if f"--{tone}" in colours]
+
+
+def _explain_line(line: _Line, link: Element | None = None) -> Element:
+    return element("span", "layer", line.label if link is None else link, data_colour=line.colour)
+
+
+def _draw(
+    description: str,
+    times: Sequence[float],
+    lines: Sequence[_Line],
+    unit: tuple[str, float],
+    marks: Sequence[_Mark] = (),
+    height: int = 180,
+) -> Element:
+    symbol, size = unit
+    scaled = []
+    for line in lines:
+        values = [None if value is None else float(f"{value / size:.4g}") for value in line.values]
+        scaled.append(msgspec.structs.replace(line, values=values))
+    chart = {"times": list(times), "lines": scaled, "unit": symbol, "marks": marks[-_MAX_MARKS:], "height": height}
+    return element("div", data_chart=msgspec.json.encode(chart).decode(), role="img", aria_label=description)

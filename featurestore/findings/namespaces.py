@@ -1,0 +1,333 @@
+"""Reduce a snapshot to what concerns one namespace, and hide the workloads of the others.
+
+`restrict_snapshot` is the boundary between tenants. It starts from an empty snapshot and empty findings, so a new
+table or a new field of `Findings` stays hidden until it is listed here. A workload of another namespace is *foreign*.
+It appears under an *alias*, a keyed digest of its name. The IDs that derive from an alias are therefore stable, but
+confirm no guessed name.
+"""
+
+import dataclasses
+import hmac
+import re
+import secrets
+from collections.abc import Iterable
+from typing import Any, Final, TypeVar
+
+import msgspec
+import pyarrow as pa
+import pyarrow.compute as pc
+from msgspec.structs import replace
+
+from featurestore.finding_records import Action, ActionKind, Circumstances
+from featurestore.findings import published
+from featurestore.findings.fixes import write_receipt
+from featurestore.findings.pair_plots import PairPlot
+from featurestore.findings.records import (
+    Findings,
+    NodeFinding,
+    NoisyNeighbour,
+    OtherCause,
+    OvercommittedNode,
+    SharedCause,
+    TrackedFinding,
+)
+from featurestore.hourly_loss import SETTINGS
+from featurestore.incident_records import NO_POD, OTHER_PODS, Incident, IncidentConsumer, IncidentPlot, IncidentVictim
+from featurestore.snapshot import TABLES, Snapshot, empty_snapshot, iter_rows, map_function_namespaces
+from featurestore.verdicts import Verdict
+from pipeline.workload_names import WorkloadName
+
+FOREIGN_WORKLOAD: Final = "a workload of another namespace"
+
+#: The tables with one workload in each row, and the column that names it.
+_WORKLOAD_TABLES: Final = {"workload_summaries": "workload", "functions": "function"}
+_ROLES: Final = ("victim", "aggressor")
+_QUALIFIED_NAME: Final = r"[\w.:@-]+(?:/[\w.@-]*\w)+"
+_NO_WORKLOAD: Final = ("I/O", "colocation.internal/")
+#: These need an operator even if they change nothing in another namespace.
+_OPERATOR_ACTIONS: Final = (ActionKind.DRAIN_NODE, ActionKind.DEDICATE_NODES, ActionKind.ENABLE_WEBHOOK)
+#: For a snapshot that no store has published.
+_TEMPORARY_KEY: Final = secrets.token_bytes()
+_Pair = TypeVar("_Pair", NoisyNeighbour, TrackedFinding)
+
+
+def make_alias(snapshot: Snapshot, workload: str) -> str:
+    """Return the name under which other namespaces see a workload."""
+    digest = hmac.digest(snapshot.alias_key.encode() or _TEMPORARY_KEY, workload.encode(), "sha256")
+    return f"{FOREIGN_WORKLOAD} ({digest.hex()[:8]})"
+
+
+class Namespace:
+    """A Kubernetes namespace of one cluster. A function belongs to the namespace of its pods, or else to none."""
+
+    def __init__(self, snapshot: Snapshot, cluster: str, name: str) -> None:
+        self.cluster = cluster
+        self.name = name
+        self._of_functions = dict.fromkeys(published.list_functions(snapshot, cluster), "")
+        self._of_functions |= map_function_namespaces(snapshot, cluster)
+
+    def owns(self, workload: str) -> bool:
+        """Return whether a workload is in this namespace."""
+        return self._of_functions.get(workload, WorkloadName.parse(workload).namespace) == self.name
+
+    def owns_any(self, workloads: Iterable[str]) -> bool:
+        """Return whether one of the workloads is in this namespace."""
+        return any(map(self.owns, workloads))
+
+    def can_apply(self, action: Action) -> bool:
+        """Return whether an action changes nothing outside this namespace."""
+        if action.kind in _OPERATOR_ACTIONS:
+            return False
+        if not action.changes:
+            return self.owns_any(action.victims)
+        return all(self.owns(change.target) for change in action.changes)
+
+    def select_rows(self, table: pa.Table, *columns: str) -> pa.Table:
+        """Return the rows in which one of the columns names a workload of this namespace."""
+        is_own = pc.scalar(False)
+        for column in columns:
+            names = [name for name in table[column].unique().to_pylist() if name and self.owns(name)]
+            is_own |= pc.field(column).isin(pa.array(names, pa.string()))
+        return table.filter(is_own & (pc.field("cluster") == self.cluster))
+
+
+def select_namespace(snapshot: Snapshot, namespace: Namespace) -> Snapshot:
+    """Keep the workloads, findings, losses and incidents that involve a namespace. This hides nothing."""
+    cluster = namespace.cluster
+    tables = {name: namespace.select_rows(snapshot[name], column) for name, column in _WORKLOAD_TABLES.items()}
+    tables |= {
+        name: namespace.select_rows(snapshot[name], *_ROLES) for name in ("pairs", "pair_plots", "hourly_loss")
+    }
+    gaps = snapshot["hourly_loss"].filter((pc.field("source") == "gaps") & (pc.field("cluster") == cluster))
+    tables["hourly_loss"] = pa.concat_tables([tables["hourly_loss"], gaps])
+    incidents = []
+    for incident in published.read_incidents(snapshot, cluster):
+        victims = [victim.workload for victim in incident.victims]
+        if namespace.owns_any(victims + [culprit.workload for culprit in incident.culprits]):
+            incidents.append(incident)
+    tables["incidents"] = _encode_incidents(cluster, incidents)
+    findings = published.read_plan(snapshot, cluster) or published.rank_model(snapshot, cluster)
+    assessed = tables["workload_summaries"]["assessed"].to_pylist()
+    findings = replace(_select_findings(findings, namespace), workloads=len(assessed), assessed=assessed.count(True))
+    tables["plans"] = _encode_findings(cluster, findings)
+    return dataclasses.replace(snapshot, tables={**snapshot.tables, **tables})
+
+
+def restrict_snapshot(snapshot: Snapshot, namespace: Namespace) -> Snapshot:
+    """Return all that a user with access to only this namespace may see."""
+    cluster = namespace.cluster
+    selected = select_namespace(snapshot, namespace)
+    redactor = _Redactor(snapshot, namespace)
+    tables = {name: selected[name] for name in _WORKLOAD_TABLES}
+    pods = namespace.select_rows(snapshot["placements"], "workload")
+    tables["placements"] = _clear_columns(pods, ["anti_affinity"])
+    is_found = pc.field("verdict") == Verdict.FOUND.value
+    own_pairs = namespace.select_rows(namespace.select_rows(selected["pairs"], "victim"), "aggressor")
+    pairs = pa.concat_tables([selected["pairs"].filter(is_found), own_pairs.filter(~is_found)])
+    tables["pairs"] = redactor.rename_rows(pairs)
+    loss = _clear_columns(selected["hourly_loss"], ["node_cores", "aggressor_cores", *SETTINGS])
+    tables["hourly_loss"] = redactor.rename_rows(loss)
+    plots = [redactor.hide_usage(row) for row in iter_rows(selected["pair_plots"])]
+    tables["pair_plots"] = redactor.rename_rows(pa.Table.from_pylist(plots, TABLES["pair_plots"]))
+    incidents = map(redactor.hide_incident, published.read_incidents(selected, cluster))
+    tables["incidents"] = _encode_incidents(cluster, incidents)
+    findings = published.read_plan(selected, cluster) or Findings()
+    tables["plans"] = _encode_findings(cluster, redactor.hide_findings(findings))
+    empty = empty_snapshot(snapshot.created, snapshot.version)
+    return dataclasses.replace(empty, clusters=(cluster,), tables={**empty.tables, **tables})
+
+
+def _select_findings(findings: Findings, namespace: Namespace) -> Findings:
+    pairs = [pair for pair in findings.findings if namespace.owns_any([pair.victim, pair.aggressor])]
+    other_causes = [finding for finding in findings.other_causes if namespace.owns_any(finding.victims)]
+    subjects = {pair.subject for pair in pairs} | {finding.subject for finding in other_causes}
+    ranks = {pair.rank for pair in pairs}
+    plan = []
+    for action in findings.plan:
+        targets = [change.target for change in action.changes]
+        if namespace.owns_any(action.victims + targets) or ranks.intersection(action.findings):
+            plan.append(replace(action, findings=[rank for rank in action.findings if rank in ranks]))
+    return Findings(
+        findings=pairs,
+        other_causes=other_causes,
+        plan=plan,
+        tracked=[record for record in findings.tracked if record.subject in subjects],
+        not_assessed=[entry for entry in findings.not_assessed if namespace.owns(entry.workload)],
+        latency_metrics={name: metric for name, metric in findings.latency_metrics.items() if namespace.owns(name)},
+    )
+
+
+class _Redactor:
+    """Removes the names, the usage and the patches of foreign workloads."""
+
+    def __init__(self, snapshot: Snapshot, namespace: Namespace) -> None:
+        self._snapshot = snapshot
+        self._namespace = namespace
+        self._owns = namespace.owns
+        # Names are recognised by their form, so a tenant learns nothing by writing a guess into its own objects.
+        # Only imported workloads and functions can have another form.
+        names = {
+            *snapshot["workload_summaries"]["workload"].to_pylist(),
+            *snapshot["pairs"]["aggressor"].unique().to_pylist(),
+        }
+        irregular = sorted((name for name in names if not re.fullmatch(_QUALIFIED_NAME, name)), key=len, reverse=True)
+        patterns = [rf"(?<!\w){re.escape(name)}(?![\w/-])" for name in irregular]
+        self._name_pattern = re.compile("|".join([*patterns, _QUALIFIED_NAME]))
+
+    def rename_rows(self, table: pa.Table) -> pa.Table:
+        for role in _ROLES:
+            column = table[role].cast(pa.string())
+            names = column.unique()
+            aliases = pa.array(map(self._rename, names.to_pylist()), pa.string())
+            table = table.set_column(table.column_names.index(role), role, aliases.take(pc.index_in(column, names)))
+        return table
+
+    def hide_usage(self, row: dict[str, Any]) -> dict[str, Any]:
+        if self._owns(row["aggressor"]):
+            return row
+        plot = msgspec.json.decode(row["document"], type=PairPlot)
+        timeline = replace(plot.timeline, usage=[None] * len(plot.timeline.times))
+        return row | {"document": msgspec.json.encode(PairPlot(plot.signal, plot.resource, [], timeline)).decode()}
+
+    def hide_findings(self, findings: Findings) -> Findings:
+        return replace(
+            findings,
+            findings=[
+                replace(self._rename_pair(pair), contention=None, reference=None) for pair in findings.findings
+            ],
+            other_causes=list(map(self._hide_other_cause, findings.other_causes)),
+            tracked=list(map(self._hide_state, findings.tracked)),
+            plan=list(map(self._hide_action, findings.plan)),
+        )
+
+    def hide_incident(self, incident: Incident) -> Incident:
+        return Incident(
+            node=incident.node,
+            resource=incident.resource,
+            start=incident.start,
+            end=incident.end,
+            last_seen=incident.last_seen,
+            cause=incident.cause,
+            reason=self._redact(incident.reason),
+            culprits=list(map(self._hide_consumer, incident.culprits)),
+            suspects=list(map(self._hide_consumer, incident.suspects)),
+            victims=list(map(self._hide_victim, incident.victims)),
+            not_cleared=list(filter(self._owns, incident.not_cleared)),
+            caveats=list(map(self._redact, incident.caveats)),
+            plot=self._merge_bands(incident.plot) if incident.plot else None,
+        )
+
+    def _rename(self, workload: str) -> str:
+        return workload if not workload or self._owns(workload) else make_alias(self._snapshot, workload)
+
+    def _rename_pair(self, pair: _Pair) -> _Pair:
+        return replace(pair, victim=self._rename(pair.victim), aggressor=self._rename(pair.aggressor))
+
+    def _redact(self, text: str) -> str:
+        def redact_name(match: re.Match[str]) -> str:
+            return match[0] if self._owns(match[0]) or match[0].startswith(_NO_WORKLOAD) else FOREIGN_WORKLOAD
+
+        return self._name_pattern.sub(redact_name, text)
+
+    def _hide_other_cause(self, finding: OtherCause) -> OtherCause:
+        if isinstance(finding, SharedCause):
+            return replace(finding, related=self._rename(finding.related))
+        if isinstance(finding, OvercommittedNode):
+            finding = replace(finding, underrequested=list(filter(self._owns, finding.underrequested)))
+        if isinstance(finding, NodeFinding):
+            victims = list(filter(self._owns, finding.victims))
+            return replace(finding, victims=victims, detail=self._redact(finding.detail))
+        return finding
+
+    def _hide_state(self, record: TrackedFinding) -> TrackedFinding:
+        own_roles = tuple(role for role in _ROLES if self._owns(getattr(record, role)))
+
+        def hide(state: Circumstances) -> Circumstances:
+            settings = {name: cores for name, cores in state.settings.items() if name.startswith(own_roles)}
+            return Circumstances(latency_s=state.latency_s, is_together=state.is_together, settings=settings)
+
+        renamed = self._rename_pair(record)
+        receipt = record.receipt
+        if receipt and renamed.subject != record.subject:
+            unchanged = "No change in this namespace was seen."
+            receipt = write_receipt(receipt.at, hide(receipt.before), hide(receipt.after), unchanged)
+        return replace(renamed, id=renamed.subject.id, receipt=receipt)
+
+    def _hide_action(self, action: Action) -> Action:
+        """Keep an action whole or withhold it, because a part of one was never checked for safety."""
+        victims = list(filter(self._owns, action.victims))
+        referral = Action(
+            rank=action.rank,
+            kind=action.kind,
+            title=f"Ask the platform team to help {', '.join(victims) or FOREIGN_WORKLOAD}.",
+            reason="The remedy changes or names something outside this namespace. Send them the link to this page.",
+            victims=victims,
+            findings=action.findings,
+        )
+        if not self._namespace.can_apply(action) or self._refers_to_others(action):
+            return referral
+        is_only_own = victims == action.victims
+        referral = replace(referral, title=self._redact(action.title))
+        if not action.changes:  # The obstacles can name another namespace's quotas and budgets.
+            if action.kind is ActionKind.REDUCE_USAGE:
+                return replace(referral, reason="The platform team can see who that is, and what prevents a change.")
+            return replace(referral, reason=self._redact(action.reason))
+        return replace(
+            referral,
+            reason=self._redact(action.reason),
+            gain_s_per_day=action.gain_s_per_day if is_only_own else None,
+            wait_gain_s_per_day=action.wait_gain_s_per_day if is_only_own else None,
+            gain_share=action.gain_share,
+            cost=self._redact(action.cost),
+            reserved_cores=action.reserved_cores,
+            restarts=list(filter(self._owns, action.restarts)),
+            changes=action.changes,
+            try_first=action.try_first,
+            notes=list(map(self._redact, action.notes)),
+        )
+
+    def _refers_to_others(self, action: Action) -> bool:
+        """Return whether a change has an affinity term that reaches beyond the namespace."""
+        text = msgspec.json.encode(action.changes).decode().replace("\\", "")
+        text = text.replace(f'"namespaces":["{self._namespace.name}"]', "")
+        if '"namespaces"' in text or '"namespaceSelector"' in text:
+            return True
+        summaries = [change.summary.replace(change.manager, "") for change in action.changes]
+        return action.kind is ActionKind.SEPARATE and any(self._redact(summary) != summary for summary in summaries)
+
+    def _hide_consumer(self, consumer: IncidentConsumer) -> IncidentConsumer:
+        if self._owns(consumer.workload):
+            return consumer
+        return IncidentConsumer(self._rename(consumer.workload), consumer.share)
+
+    def _hide_victim(self, victim: IncidentVictim) -> IncidentVictim:
+        if self._owns(victim.workload):
+            return victim
+        disruptions = [replace(disruption, pod="") for disruption in victim.disruptions]
+        return IncidentVictim(workload=self._rename(victim.workload), harm=victim.harm, disruptions=disruptions)
+
+    def _merge_bands(self, plot: IncidentPlot) -> IncidentPlot:
+        usage = {name: values for name, values in plot.usage.items() if self._owns(name) or name == NO_POD}
+        if merged := [values for name, values in plot.usage.items() if name not in usage]:
+            usage[OTHER_PODS] = [sum(values) for values in zip(*merged, strict=True)]
+        return IncidentPlot(
+            plot.times, usage, plot.capacity, [line for line in plot.harm if self._owns(line.workload)]
+        )
+
+
+def _clear_columns(table: pa.Table, columns: Iterable[str]) -> pa.Table:
+    for column in columns:
+        table = table.set_column(table.column_names.index(column), column, pa.nulls(len(table), table[column].type))
+    return table
+
+
+def _encode_findings(cluster: str, findings: Findings) -> pa.Table:
+    return pa.Table.from_pylist([{"cluster": cluster, "document": published.encode_plan(findings)}], TABLES["plans"])
+
+
+def _encode_incidents(cluster: str, incidents: Iterable[Incident]) -> pa.Table:
+    rows = []
+    for incident in incidents:
+        document = msgspec.json.encode(incident).decode()
+        rows.append({"cluster": cluster, "id": incident.id, "last_seen": incident.last_seen, "document": document})
+    return pa.Table.from_pylist(rows, TABLES["incidents"])
