@@ -294,6 +294,21 @@ class PodStarts(msgspec.Struct, frozen=True, kw_only=True):
     saved_s_per_day: float | None
 
 
+class HelmValues(msgspec.Struct, frozen=True):
+    """Values for the Helm release ``namespace/name``, to be passed after its own values files.
+
+    Attributes:
+        is_proven: Whether ``helm template`` has shown that they change the intended fields and no others. Otherwise
+            their keys are the conventional ones, which the chart may ignore.
+        check_command: For values that are not proven, the command that finds and proves the keys.
+    """
+
+    release: str
+    values: dict[str, Any]
+    is_proven: bool = False
+    check_command: str = ""
+
+
 class Change(msgspec.Struct, frozen=True):
     """One change to an object.
 
@@ -306,6 +321,7 @@ class Change(msgspec.Struct, frozen=True):
         undo: The command or the instruction that reverts it.
         manager: What would revert a command, such as "the Helm release shop/web", or "". Such a change has a patch
             to put there, and no command.
+        helm: The same change as Helm values, if Helm renders the workload. They include its autoscaler's change.
     """
 
     target: str
@@ -314,18 +330,22 @@ class Change(msgspec.Struct, frozen=True):
     patch: dict[str, Any] | list[dict[str, Any]] | None = None
     undo: str = ""
     manager: str = ""
+    helm: HelmValues | None = None
 
 
 class Action(msgspec.Struct, frozen=True, kw_only=True):
     """One step of the plan.
 
     Attributes:
-        rank: Position in the plan, from 1. An action assumes that those before it have been applied.
+        rank: Position in the plan, from 1.
+        id: Identifies the action from one plan to the next, as long as its cause and its kind stay the same.
+        requires: The ranks of the earlier actions that must be applied first.
         kind: The remedy.
         title: What to do, in one sentence.
         reason: Why this is the remedy.
         victims: The workloads that gain.
         findings: The ranks of the noisy neighbours that it resolves.
+        finding_ids: The ids of all findings that it resolves, including other causes and the pairs of incidents.
         gain_s_per_day: The request time that it is expected to recover, or None if that is unknown.
         wait_gain_s_per_day: The same for waiting. The two overlap, and must not be added.
         gain_share: That time as a share of what its findings cost, or None if no share is predicted.
@@ -339,11 +359,14 @@ class Action(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     rank: int = 0
+    id: str = ""
+    requires: list[int] = []
     kind: ActionKind
     title: str
     reason: str
     victims: list[str]
     findings: list[int] = []
+    finding_ids: list[str] = []
     gain_s_per_day: float | None = None
     wait_gain_s_per_day: float | None = None
     gain_share: float | None = None

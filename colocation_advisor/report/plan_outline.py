@@ -9,7 +9,7 @@ import yaml
 from colocation_advisor.report import wording
 from colocation_advisor.report.blocks import Block, Command, Item, Patch, Step
 from colocation_advisor.report.wording import Names
-from featurestore.finding_records import Action, Change
+from featurestore.finding_records import Action, Change, HelmValues
 from jobs.runtime.json_conversion import to_jsonable
 from pipeline.formats import format_share
 
@@ -36,6 +36,7 @@ def outline_action(action: Action, names: Names, detail: Detail) -> Step:
         blocks += _describe_gain(action, detail)
         blocks += _describe_cost(action, names)
     if detail >= Detail.CHANGES:
+        blocks += _describe_prerequisites(action)
         blocks += [Item("Note", note) for note in action.notes]
         blocks += _describe_trial(action, names, detail)
         blocks += _describe_changes(action, names, detail)
@@ -45,6 +46,12 @@ def outline_action(action: Action, names: Names, detail: Detail) -> Step:
         blocks += _describe_undo(action.changes)
         blocks += [Item("Rejected", reason) for reason in action.rejected]
     return Step(action.rank, action.title, blocks)
+
+
+def _describe_prerequisites(action: Action) -> Iterator[Item]:
+    if action.requires:
+        noun = "step" if len(action.requires) == 1 else "steps"
+        yield Item("First", f"Apply {noun} {', '.join(map(str, action.requires))}, on which this one depends.")
 
 
 def _describe_gain(action: Action, detail: Detail) -> Iterator[Item]:
@@ -87,14 +94,31 @@ def _describe_trial(action: Action, names: Names, detail: Detail) -> Iterator[Bl
 
 def _describe_changes(action: Action, names: Names, detail: Detail) -> Iterator[Block]:
     is_complete = detail is Detail.EVERYTHING
+    with_values = {change.manager for change in action.changes if change.helm}
     for change in action.changes:
         if is_complete or not change.command:
             yield Item("Change", _summarize_change(change, names))
         if change.command:
             yield Command(change.command)
-        elif change.patch and is_complete:
-            document = yaml.safe_dump(to_jsonable(change.patch), sort_keys=False)
-            yield Patch(document.splitlines())
+        elif change.helm:
+            yield from _describe_values(change.helm)
+        elif change.patch and is_complete and change.manager not in with_values:
+            yield _format_yaml(change.patch)
+
+
+def _describe_values(helm: HelmValues) -> Iterator[Block]:
+    if helm.is_proven:
+        yield Item("Values", "Proven with helm template. Pass them after the release's own values files:")
+    else:
+        yield Item("Values", "Unchecked: these are the conventional keys, and a chart ignores keys that it lacks.")
+    yield _format_yaml(helm.values)
+    if helm.check_command:
+        yield Item("Check", "This finds and proves the chart's keys, or else offers another remedy:")
+        yield Command(helm.check_command)
+
+
+def _format_yaml(document: object) -> Patch:
+    return Patch(yaml.safe_dump(to_jsonable(document), sort_keys=False).splitlines())
 
 
 def _summarize_change(change: Change, names: Names) -> str:

@@ -350,7 +350,8 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
         workloads: Number of workloads and functions.
         assessed: Number of those that were assessed as victims.
         coverage: The same for services and requests. Only a scan has it.
-        plan: What to do, by descending gain. The action for functions comes last.
+        plan: What to do, the worst harm first. Advice without changes, and the action for functions, come last.
+        team_plans: By harmed namespace, the plan that changes and names only its own workloads. A scan has none.
         baseline: The answer to ``scan --baseline``.
         findings: The noisy neighbours, the most harmful in the period first.
         harms: What each victim lost to each neighbour in the period, including in incidents, the worst first.
@@ -378,6 +379,7 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
     assessed: int = 0
     coverage: Coverage | None = None
     plan: list[Action] = []
+    team_plans: dict[str, list[Action]] = {}
     baseline: BaselineCheck | None = None
     findings: list[NoisyNeighbour] = []
     harms: list[Harm] = []

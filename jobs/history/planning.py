@@ -67,6 +67,7 @@ def complete_findings(
     functions: Collection[str] = (),
     mode: Mode | None = "observe",
     reach: function_remedy.WebhookReach | None = None,
+    for_teams: bool = False,
 ) -> Findings:
     """Add the measurements, the comparison with a baseline, and the plan.
 
@@ -80,11 +81,13 @@ def complete_findings(
         functions: The workloads that are functions. The webhook is their remedy.
         mode: The webhook's mode for their pods, or None if it serves another cluster.
         reach: Which of their activations the webhook can help.
+        for_teams: Whether to add the plan of each harmed namespace.
     """
     of_functions = [finding for finding in findings.findings if finding.victim in functions]
     of_services = [finding for finding in findings.findings if finding.victim not in functions]
     findings = replace(findings, findings=of_services)
-    findings = _plan_services(findings, windows, read_state, read_throttling, baseline, unreported)
+    planner = partial(add_plan, unreported=unreported, for_teams=for_teams)
+    findings = _plan_services(findings, windows, read_state, read_throttling, baseline, planner)
     resolved = findings.resolved_subjects
     unresolved = [finding for finding in of_functions if finding.subject not in resolved]
     plan = list(findings.plan)
@@ -100,7 +103,7 @@ def _plan_services(
     read_state: Callable[[], ClusterState],
     read_throttling: ReadThrottling,
     baseline: Findings | None,
-    unreported: Findings | None,
+    planner: Callable[..., Findings],
 ) -> Findings:
     if windows.num_rows:
         findings = add_measurements(findings, windows)
@@ -129,7 +132,7 @@ def _plan_services(
         findings = replace(findings, baseline=incident_pairs.compare_incidents(check, baseline, findings, windows))
     has_memory_incident = any(pair.resource == "memory" for pair in pairs)
     peaks = incident_pairs.measure_peaks(windows, "memory_bytes") if has_memory_incident else {}
-    planned = add_plan(replace(findings, findings=pairs), cluster, unreported, peaks)
+    planned = planner(replace(findings, findings=pairs), cluster, memory_peaks=peaks)
     findings = replace(planned, findings=findings.findings)
     if not findings.plan:
         return findings
@@ -207,6 +210,7 @@ def plan_model(
         read_throttling,
         functions=functions,
         mode=mode,
+        for_teams=True,
         reach=_measure_reach(store, snapshot, cluster, findings, policy) if functions and findings.findings else None,
     )
 

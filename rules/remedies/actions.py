@@ -1,8 +1,9 @@
 """Word the chosen option as an action of the plan: its reason, gain, cost and warnings."""
 
+import hashlib
 import math
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from functools import partial
 from statistics import median
 from typing import Final
@@ -39,13 +40,22 @@ _OTHER_CHOICES: Final = {
     "conntrack": "All its neighbours gain if {} reuses connections, or kube-proxy's conntrack.maxPerCore is raised.",
     "disk": "Kubernetes cannot limit I/O. A volume on another device for {} would help too.",
 }
-_WORKLOAD_NAME: Final = re.compile(r"[\w.-]+/[\w.-]+/[\w.-]*\w")
+_WORKLOAD_NAME: Final = re.compile(r"[\w.-]+(?:/[\w.-]*\w){1,2}")
+_FOREIGN_WORKLOAD: Final = "a workload of another namespace"
 #: A sizing tool's request for an aggressor earns a warning if it adds this share to the victim's wait.
 _HARMFUL_WAIT: Final = 0.5
 
 
-def build_action(state: PlanState, option: Option, rank: int) -> Action:
-    """Describe an option that was proposed in `state`."""
+def identify_action(kind: ActionKind, subject: str, taken: Collection[str] = ()) -> str:
+    """Return the id of an action. A later one of the same kind and subject gets an id that is not `taken`."""
+    digest = hashlib.sha256(f"{kind}\n{subject}".encode()).hexdigest()[:16]
+    if digest in taken:
+        return identify_action(kind, digest, taken)
+    return digest
+
+
+def build_action(state: PlanState, option: Option, action_id: str) -> Action:
+    """Describe an option that was proposed in `state`. The caller adds its place in the plan."""
     shorten = partial(_shorten_names, state)
     draft = option.draft
     resolved = option.list_resolved(state.unresolved)
@@ -67,12 +77,13 @@ def build_action(state: PlanState, option: Option, rank: int) -> Action:
     costs = [*_list_reservation_costs(draft), option.cost]
     changes = [replace(change, summary=shorten(change.summary)) for change in draft.changes]
     return Action(
-        rank=rank,
+        id=action_id,
         kind=option.kind,
         title=shorten(option.title),
         reason=shorten(reason),
         victims=list_victims(resolved),
         findings=[each.rank for each in neighbours if each.rank],
+        finding_ids=[each.subject.id for each in resolved],
         gain_s_per_day=gain_s or None,
         wait_gain_s_per_day=wait_gain_s or None,
         gain_share=share,
@@ -87,7 +98,14 @@ def build_action(state: PlanState, option: Option, rank: int) -> Action:
 
 
 def _shorten_names(state: PlanState, text: str) -> str:
-    return _WORKLOAD_NAME.sub(lambda name: state.short_names.get(name[0], name[0]), text)
+    def shorten(match: re.Match[str]) -> str:
+        name = match[0]
+        is_workload = name in state.short_names or name in state.cluster.state.pods
+        if is_workload and state.is_foreign(name):
+            return _FOREIGN_WORKLOAD if match.start() else _FOREIGN_WORKLOAD.capitalize()
+        return state.short_names.get(name, name)
+
+    return _WORKLOAD_NAME.sub(shorten, text)
 
 
 def _explain(findings: Sequence[NoisyNeighbour]) -> str:
@@ -131,7 +149,7 @@ def _list_warnings(state: PlanState, option: Option, findings: Sequence[NoisyNei
     """Yield what limits the gain, or would reverse it."""
     worst = findings[0]
     model = build_model(state, worst)
-    if model and option.kind is ActionKind.RAISE_REQUEST:
+    if model and option.kind is ActionKind.RAISE_REQUEST and not state.is_foreign(worst.aggressor):
         relief = model.predict_relief(model.victim.request, model.aggressor.usage)
         if -relief >= _HARMFUL_WAIT:
             yield f"Do not raise the request of {worst.aggressor}, even if a sizing tool says so."

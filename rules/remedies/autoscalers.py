@@ -64,13 +64,18 @@ def find_moved_thresholds(autoscaler: Json, old_spec: Json, new_spec: Json) -> d
     return moved
 
 
-def pin_thresholds(autoscaler: Json, thresholds: Mapping[int, float]) -> Json:
-    """Return a patch that makes the targets of `find_moved_thresholds` absolute."""
+def convert_threshold(metric: Json, spec: Json, cores: float) -> float:
+    """Return the percentage at which a utilisation target adds pods with this spec at a usage of `cores`."""
+    percent: int = metric[_find_source_key(metric)]["target"]["averageUtilization"]
+    return percent * cores / (read_threshold(metric, spec) or 0.0)
+
+
+def replace_targets(autoscaler: Json, targets: Mapping[int, Json]) -> Json:
+    """Return a patch that sets new targets, which are given by the position of their metric."""
     metrics = list(autoscaler["spec"]["metrics"])
-    for position, cores in thresholds.items():
+    for position, target in targets.items():
         metric = metrics[position]
         key = _find_source_key(metric)
-        target = {"type": "AverageValue", "averageValue": format_cores(cores)}
         metrics[position] = {**metric, key: {**metric[key], "target": target}}
     return {"spec": {"metrics": metrics}}
 

@@ -56,6 +56,15 @@ def patch_command(cluster: Cluster, target: str, patch: Json | list[Json], *opti
     return kubectl(cluster, "-n", namespace, "patch", f"{resource}/{name}", *options, "-p", format_json(patch))
 
 
+def check_values_command(cluster: Cluster, release: str) -> str:
+    """Return the command that finds and proves the values for a release. The reader supplies the paths."""
+    context, _ = cluster.state.context
+    context = shlex.quote(context) if context else _UNKNOWN_CONTEXT
+    chart = f'--chart {release}="${{CHART:?set it to the path of the chart}}"'
+    values = '--values "${VALUES:?set it to the values file of the release}"'
+    return f"colocate scan --context {context} {chart} {values} --patches patches"
+
+
 def format_json(value: object) -> str:
     """Return compact JSON."""
     return json.dumps(value, separators=(",", ":"))

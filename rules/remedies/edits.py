@@ -4,14 +4,14 @@ Every public function that adds a change raises `Blocked` if the change breaks a
 """
 
 import math
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 
 from msgspec import structs
 
-from featurestore.finding_records import Change
+from featurestore.finding_records import Change, HelmValues
 from pipeline.formats import format_cores
 from pipeline.objects.workloads import is_batch
 from pipeline.workload_names import WorkloadName
@@ -20,8 +20,15 @@ from rules.framework.advice import Json
 from rules.gitops import wrap_template
 from rules.remedies import autoscalers
 from rules.remedies.cluster import POLICY, Cluster, kind_of
-from rules.remedies.commands import describe_patch, describe_setting, format_json, without_command
-from rules.remedies.managers import Manager
+from rules.remedies.commands import (
+    check_values_command,
+    describe_patch,
+    describe_setting,
+    format_json,
+    without_command,
+)
+from rules.remedies.helm_values import CPU_TARGET, Setting, guess_values, list_settings
+from rules.remedies.managers import Manager, find_release
 from rules.remedies.patches import apply_patch, read_mapping
 from rules.remedies.pod_cpu import (
     WHOLE_POD,
@@ -42,6 +49,8 @@ from rules.view.workloads import LabelSelector
 
 #: The weights that are tried for each avoided workload before the largest. More than 100 takes several terms.
 _LOW_WEIGHTS: Final = (100, 297)
+#: Rounding an autoscaler's target to a whole percentage may move its threshold by this share.
+_MAX_ROUNDING: Final = 0.02
 #: By the name of an injected container, the pod annotations that set its resources. Istio drops all its defaults as
 #: soon as one annotation is present, so its memory is written too.
 _INJECTOR_ANNOTATIONS: Final = {
@@ -142,7 +151,9 @@ def replace_pods(draft: Draft, workload: str, evicted_from: str = "") -> Draft:
     for doubt in check_safety(transition):
         raise Blocked(doubt)
     state = replace(draft.state, cluster=transition.results[0])
-    return replace(draft, state=state, restarts=(*draft.restarts, workload))
+    return replace(
+        draft, state=state, restarts=(*draft.restarts, workload), transitions=(*draft.transitions, transition)
+    )
 
 
 def require_order(draft: Draft) -> Draft:
@@ -160,13 +171,15 @@ def require_order(draft: Draft) -> Draft:
 def _add(draft: Draft, transition: Transition, summary: str) -> Draft:
     """Check a transition, and append the changes that make it."""
     workload = transition.workload
+    if any(map(draft.state.is_foreign, (workload, *transition.avoid))):
+        raise Blocked("that involves another namespace, so it is up to the platform team")
     doubts = check_safety(transition)
     step = Draft(replace(draft.state, cluster=transition.results[0]))
-    step = _pin_scaling_thresholds(step, transition)
+    step, cpu_targets = _keep_scaling_thresholds(step, transition)
     if autoscaler := transition.vertical_autoscaler:
         step = _raise_vertical_minimum(step, transition, autoscaler)
     else:
-        step = _patch_template(step, transition, summary)
+        step = _patch_template(step, transition, summary, cpu_targets)
     changes = require_order(step).changes
     if doubts:
         changes = tuple(Change(each.target, each.summary, manager=each.manager) for each in step.changes)
@@ -182,6 +195,7 @@ def _add(draft: Draft, transition: Transition, summary: str) -> Draft:
         notes=(*draft.notes, *notes),
         is_checked=draft.is_checked and not doubts,
         added_cores={**draft.added_cores, workload: transition.added_cores},
+        transitions=(*draft.transitions, transition),
     )
 
 
@@ -199,14 +213,43 @@ def _patch_autoscaler(step: Draft, plural: str, autoscaler: Json, patch: Json, s
     return _append(step, change, cluster.with_policy(plural, patched))
 
 
-def _pin_scaling_thresholds(step: Draft, transition: Transition) -> Draft:
+def _keep_scaling_thresholds(step: Draft, transition: Transition) -> tuple[Draft, list[Setting]]:
+    """Make CPU targets absolute. Those in the workload's Helm release stay percentages, which are also returned."""
+    release = find_release(transition.cluster.controller(transition.workload))
+    settings = []
     for autoscaler in autoscalers.list_horizontal(transition.cluster, transition.workload):
-        if thresholds := autoscalers.find_moved_thresholds(autoscaler, transition.old_spec, transition.new_spec):
-            values = join_names(map(format_cores, thresholds.values()))
-            summary = f"CPU target AverageValue {values} instead of a utilisation, so that it scales as before"
-            patch = autoscalers.pin_thresholds(autoscaler, thresholds)
+        thresholds = autoscalers.find_moved_thresholds(autoscaler, transition.old_spec, transition.new_spec)
+        targets: dict[int, Json] = {}
+        phrases = []
+        for position, cores in thresholds.items():
+            if release and release == find_release(autoscaler) and not transition.vertical_autoscaler:
+                setting = _convert_cpu_target(transition, autoscaler, position, cores)
+                settings.append(setting)
+                targets[position] = {"type": "Utilization", "averageUtilization": setting.result}
+                phrases.append(f"{setting.result} % in the same upgrade as the request")
+            else:
+                targets[position] = {"type": "AverageValue", "averageValue": format_cores(cores)}
+                phrases.append(f"AverageValue {format_cores(cores)} instead of a utilisation")
+        if targets:
+            summary = f"CPU target {join_names(phrases)}, so that it scales as before"
+            patch = autoscalers.replace_targets(autoscaler, targets)
             step = _patch_autoscaler(step, autoscalers.HORIZONTAL, autoscaler, patch, summary)
-    return step
+    if settings:
+        note = f"The autoscaler of {transition.workload} may add pods until all have the new request."
+        step = replace(step, notes=(note,))
+    return step, settings
+
+
+def _convert_cpu_target(transition: Transition, autoscaler: Json, position: int, cores: float) -> Setting:
+    metadata = autoscaler["metadata"]
+    metric = autoscaler["spec"]["metrics"][position]
+    exact = autoscalers.convert_threshold(metric, transition.new_spec, cores)
+    percent = round(exact)
+    if not math.isclose(percent, exact, rel_tol=_MAX_ROUNDING):
+        raise Blocked(f"no whole percentage would keep the threshold of the autoscaler {metadata['name']}")
+    target = WorkloadName(metadata["namespace"], "horizontalpodautoscaler", metadata["name"])
+    container = read_mapping(metric, "containerResource").get("container", "")
+    return Setting(str(target), CPU_TARGET, percent, percent, container)
 
 
 def _raise_vertical_minimum(step: Draft, transition: Transition, autoscaler: Json) -> Draft:
@@ -218,7 +261,7 @@ def _raise_vertical_minimum(step: Draft, transition: Transition, autoscaler: Jso
     return replace(step, notes=(note,))
 
 
-def _patch_template(step: Draft, transition: Transition, summary: str) -> Draft:
+def _patch_template(step: Draft, transition: Transition, summary: str, cpu_targets: Sequence[Setting]) -> Draft:
     """Put the change into the pod template, and that of an injected container into its annotations."""
     cluster = step.state.cluster
     workload = transition.workload
@@ -248,8 +291,21 @@ def _patch_template(step: Draft, transition: Transition, summary: str) -> Draft:
     change = describe_patch(cluster, workload, controller, patch, summary)
     if transition.placement and change.patch is None:
         change = structs.replace(change, summary=f"{change.summary}: {format_json(transition.placement)}")
-    step = replace(step, notes=tuple(_list_warnings(transition, change)))
-    return _append(step, change, cluster)
+    step = replace(step, notes=(*step.notes, *_list_warnings(transition, change)))
+    step = _append(step, change, cluster)
+    if release := find_release(controller):
+        settings = [*list_settings(workload, template_patch, apply_patch(template, template_patch)), *cpu_targets]
+        return _add_helm_values(step, release, settings)
+    return step
+
+
+def _add_helm_values(step: Draft, release: str, settings: Sequence[Setting]) -> Draft:
+    """Add values to the last change."""
+    *earlier, change = step.changes
+    cluster = step.state.cluster
+    values = guess_values(settings, cluster.template(change.target), change.target)
+    helm = HelmValues(release, values, check_command=check_values_command(cluster, release))
+    return replace(step, changes=(*earlier, structs.replace(change, helm=helm)))
 
 
 def _list_injected(transition: Transition, template: Json) -> dict[str, Json]:

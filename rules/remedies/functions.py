@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from featurestore.finding_records import Action, ActionKind, Change, PodStarts
 from featurestore.findings.records import NoisyNeighbour
 from pipeline.formats import format_duration, format_share
+from rules.remedies.actions import identify_action
 from rules.view.policy_settings import Mode
 
 _ENABLE: Final = Change(
@@ -70,6 +71,7 @@ def propose(
     if any(finding.aggressor not in functions for finding in findings):
         notes.append(_WORKLOAD_NOTE)
     action = Action(
+        id=identify_action(ActionKind.USE_WEBHOOK, ""),
         kind=ActionKind.USE_WEBHOOK,
         title=f"The webhook will ask the scheduler to {effect}.",
         reason=(
@@ -78,6 +80,7 @@ def propose(
         ),
         victims=list(victims),
         findings=[finding.rank for finding in findings],
+        finding_ids=[finding.subject.id for finding in findings],
         notes=notes,
     )
     if mode in (None, "observe"):
@@ -151,11 +154,13 @@ def _resize(function: str, starts: PodStarts, avoidable: Sequence[NoisyNeighbour
         undo=f"{update} {starts.memory_mb}",
     )
     return Action(
+        id=identify_action(ActionKind.LEAVE_PREWARMED_PODS, function),
         kind=ActionKind.LEAVE_PREWARMED_PODS,
         title=f"Give {function} {starts.unshared_memory_mb} MB, so that the webhook can place its pods.",
         reason="No prewarmed pod has this size, so OpenWhisk creates each pod for the function.",
         victims=[function],
         findings=[finding.rank for finding in avoidable],
+        finding_ids=[finding.subject.id for finding in avoidable],
         gain_s_per_day=gain,
         gain_share=gain / _total_cost(avoidable),
         cost=f"Slower cold starts take {format_duration(starts.saved_s_per_day)} a day, which the gain allows for.",

@@ -15,6 +15,7 @@ _RECONCILERS: Final = re.compile(r"terraform|hashicorp|pulumi|kapp|helm|operator
 _NOT_RECONCILERS: Final = ("kube-controller-manager", "rollouts-controller")
 #: The fields of a spec that the plan changes.
 _PLANNED_FIELDS: Final = frozenset({"f:template", "f:jobTemplate", "f:metrics", "f:resourcePolicy"})
+_RELEASE: Final = re.compile(r"[a-z0-9][a-z0-9-]{0,62}/[a-z0-9][a-z0-9.-]{0,52}")
 _PLAIN_NAME: Final = re.compile(r"[\w./-]{1,120}", re.ASCII)
 
 
@@ -37,6 +38,21 @@ def find_manager(manifest: Json) -> Manager | None:
         if name := find(metadata):
             return Manager(name)
     return None
+
+
+def find_release(manifest: Json) -> str:
+    """Return the Helm release of an object as ``namespace/name``, or "". Argo CD leaves only the chart's labels."""
+    metadata = read_mapping(manifest, "metadata")
+    annotations = read_mapping(metadata, "annotations")
+    labels = read_mapping(metadata, "labels")
+    name = annotations.get("meta.helm.sh/release-name")
+    if not name and labels.get("app.kubernetes.io/managed-by") == "Helm":
+        name = labels.get("app.kubernetes.io/instance")
+    namespace = annotations.get("meta.helm.sh/release-namespace") or metadata.get("namespace")
+    release = f"{namespace}/{name}"
+    if not name or metadata.get("ownerReferences") or not _RELEASE.fullmatch(release):
+        return ""
+    return release
 
 
 def _find_argo_application(metadata: Json) -> str:

@@ -1,4 +1,4 @@
-"""Choose a remedy for each cause, and rank the remedies by the time that they recover.
+"""Choose a remedy for each cause, in the order of the harm that the causes do.
 
 All findings of one aggressor are considered together. Each remedy in `REMEDIES` may propose an *option* that removes
 a share of each finding's slowdown. The best option is the one that recovers most, discounted by its drawbacks. Each
@@ -7,19 +7,21 @@ action is planned on the cluster that the earlier ones leave.
 To add a remedy, write a module in `rules.remedies.options` and list it in `REMEDIES`.
 """
 
+import heapq
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, Literal, NamedTuple
 
 from msgspec import structs
 
 from featurestore.finding_records import Action, Cause, CpuUsage
+from featurestore.findings.harm import SEVERE_SLOWDOWN, measure_severity
 from featurestore.findings.ranking import shorten_names
-from featurestore.findings.records import Finding, Findings, NoisyNeighbour, Subject
-from pipeline.errors import BadInput
+from featurestore.findings.records import Finding, Findings, IncidentPair, NodeFinding, NoisyNeighbour, Subject
 from pipeline.objects.cluster_state import ClusterState
-from rules.remedies.actions import build_action
+from pipeline.workload_names import WorkloadName
+from rules.remedies.actions import build_action, identify_action
 from rules.remedies.cluster import Cluster
 from rules.remedies.cpu_weights import recover_requests
 from rules.remedies.options import (
@@ -36,8 +38,9 @@ from rules.remedies.options import (
     reserve,
 )
 from rules.remedies.pod_cpu import read_total
+from rules.remedies.prerequisites import Step, find_prerequisites
 from rules.remedies.remedied import is_remedied
-from rules.remedies.state import Blocked, Option, PlanState, importance
+from rules.remedies.state import MANIFEST_ERRORS, Blocked, Option, PlanState, importance, list_victims
 
 
 class Remedy(NamedTuple):
@@ -47,41 +50,37 @@ class Remedy(NamedTuple):
         propose: See `rules.remedies.options`.
         rejection: The words before the reason if it is blocked.
         discount: The factor on its gain for its drawbacks, such as reserved CPU or more nodes.
+        changes: What it changes besides the victims, which decides whether a team can apply it.
     """
 
     propose: Callable[[PlanState, Sequence[Any]], Option | None]
     rejection: str
     discount: float = 1.0
+    changes: Literal["aggressor", "nodes"] | None = None
 
 
 REMEDIES: Final[Mapping[Cause, Sequence[Remedy]]] = {
     Cause.NEIGHBOUR: (
-        Remedy(reserve.propose, "Memory not requested", 1.0),
+        Remedy(reserve.propose, "Memory not requested", 1.0, "aggressor"),
         Remedy(move_victims.propose, "Victim not moved", 0.9),
-        Remedy(move_aggressor.propose, "Aggressor not moved", 0.9),
+        Remedy(move_aggressor.propose, "Aggressor not moved", 0.9, "aggressor"),
         Remedy(raise_request.propose, "Request not raised", 0.8),
-        Remedy(reserve.propose_storage, "Storage not requested", 0.8),
-        Remedy(honest_requests.propose, "Requests not set to the usage", 0.7),
-        Remedy(lower_request.propose, "Request not lowered", 0.5),
-        Remedy(dedicate_nodes.propose, "No nodes of its own", 0.2),
+        Remedy(reserve.propose_storage, "Storage not requested", 0.8, "aggressor"),
+        Remedy(honest_requests.propose, "Requests not set to the usage", 0.7, "aggressor"),
+        Remedy(lower_request.propose, "Request not lowered", 0.5, "aggressor"),
+        Remedy(dedicate_nodes.propose, "No nodes of its own", 0.2, "nodes"),
     ),
     Cause.CPU_LIMIT: (Remedy(raise_limit.propose, "Limit not raised further"),),
-    Cause.SLOW_NODE: (Remedy(drain_node.propose, "Not drained"),),
+    Cause.SLOW_NODE: (Remedy(drain_node.propose, "Not drained", changes="nodes"),),
     Cause.OVERCOMMITTED_NODE: (Remedy(correct_requests.propose, "Request not raised"),),
 }
 
-MAX_ACTIONS: Final = 10
 #: The discount for each change, which prefers one change to an aggressor over one to each victim.
 _PER_CHANGE: Final = 0.99
 #: The discount for an option that must be translated into an operator's settings.
 _BY_HAND: Final = 0.5
 #: The discount for an option whose safety could not be checked. It ranks below new nodes.
 _UNCHECKED: Final = 0.15
-#: Advice without changes comes after the actions that have some.
-_ADVICE_ONLY: Final = 1e-3
-#: A custom resource can have any content, and the API server accepts absurd values, such as a surge of 400 digits.
-#: They cost only the remedy that reads them.
-_MANIFEST_ERRORS: Final = (BadInput, ArithmeticError, ValueError, LookupError, TypeError)
 
 
 def add_plan(
@@ -89,11 +88,13 @@ def add_plan(
     cluster: Cluster | None = None,
     unreported: Findings | None = None,
     memory_peaks: Mapping[str, float] | None = None,
+    *,
+    for_teams: bool = False,
 ) -> Findings:
     """Add the plan to the findings. Without the `cluster`, nothing can be checked, so the plan has no commands.
 
     The `unreported` findings, which a filter has left out, get no action. Their victims are still protected.
-    See `PlanState` for `memory_peaks`.
+    See `PlanState` for `memory_peaks`. With `for_teams`, each harmed namespace also gets a plan of its own.
     """
     state = build_state(findings, cluster, memory_peaks)
     if unreported:
@@ -104,14 +105,12 @@ def add_plan(
         notes.append(f"The plan omits {remedied:,} of the findings, whose cause is remedied or gone.")
     if state.unresolved and (unreadable := state.cluster.state.unreadable):
         notes.append(f"The plan could not check {', '.join(unreadable)}; it needs the permission to list them.")
-    plan: list[Action] = []
-    while state.unresolved and len(plan) < MAX_ACTIONS:
-        option = _choose_next(state)
-        plan.append(build_action(state, option, rank=len(plan) + 1))
-        state = _advance(state, option)
-    if state.unresolved:
-        notes.append(f"The plan ends after {MAX_ACTIONS} actions. Apply them, then scan again for the rest.")
-    return structs.replace(findings, plan=plan, cpu_usage=usage, notes=notes + findings.notes)
+    team_plans = {}
+    if for_teams:
+        namespaces = {WorkloadName.parse(victim).namespace for victim in list_victims(state.unresolved)}
+        team_plans = {team: _make_plan(_restrict_to_team(state, team)) for team in sorted(namespaces) if team}
+    plan = _make_plan(state)
+    return structs.replace(findings, plan=plan, team_plans=team_plans, cpu_usage=usage, notes=notes + findings.notes)
 
 
 def build_state(
@@ -123,13 +122,78 @@ def build_state(
     state = PlanState(findings, cluster, usage, shorten_names(findings), memory_peaks=memory_peaks or {})
     unresolved = []
     for finding in findings.all_causes:
-        with suppress(*_MANIFEST_ERRORS):
+        with suppress(*MANIFEST_ERRORS):
             if isinstance(finding, NoisyNeighbour):
                 finding = _with_true_requests(state, finding)
             if is_remedied(state, finding):
                 continue
         unresolved.append(finding)
+    return replace(state, unresolved=_sort_by_harm(findings, unresolved))
+
+
+def _sort_by_harm(findings: Findings, causes: Sequence[Finding]) -> list[Finding]:
+    """Keep the noisy neighbours in the order of the report, and insert the other causes, which have no rank."""
+    severities = {(harm.victim, harm.aggressor): measure_severity(harm) for harm in findings.harms}
+
+    def rank_pair(pair: NoisyNeighbour) -> tuple[object, ...]:
+        return _is_disruptive(pair), severities.get((pair.victim, pair.aggressor), ()), importance(pair)
+
+    def rank_cause(cause: Finding) -> tuple[bool, bool, float]:
+        is_severe = (cause.slowdown or 0.0) >= SEVERE_SLOWDOWN
+        return _is_disruptive(cause), is_severe, importance(cause)
+
+    pairs = [cause for cause in causes if isinstance(cause, NoisyNeighbour)]
+    others = [cause for cause in causes if not isinstance(cause, NoisyNeighbour)]
+    pairs.sort(key=rank_pair, reverse=True)
+    others.sort(key=rank_cause, reverse=True)
+    return list(heapq.merge(pairs, others, key=rank_cause, reverse=True))
+
+
+def _is_disruptive(finding: Finding) -> bool:
+    """Return whether a finding has cost pods or has made requests fail."""
+    if isinstance(finding, IncidentPair):
+        return finding.disruptions > 0
+    if isinstance(finding, NoisyNeighbour) and (harm := finding.harm):
+        return any((harm.kills, harm.evictions, harm.errors, harm.restarts))
+    return False
+
+
+def _restrict_to_team(state: PlanState, team: str) -> PlanState:
+    state = replace(state, team=team)
+    unresolved: list[Finding] = []
+    for finding in state.unresolved:
+        if victims := [victim for victim in finding.victims if not state.is_foreign(victim)]:
+            if isinstance(finding, NodeFinding):
+                finding = structs.replace(finding, victims=victims)
+            unresolved.append(finding)
     return replace(state, unresolved=unresolved)
+
+
+def _make_plan(initial: PlanState) -> list[Action]:
+    """Give every finding an action. Advice without changes comes last, unless it is about kills or errors."""
+    state = initial
+    actions: list[Action] = []
+    postponed: list[Action] = []
+    steps: list[Step] = []
+    while state.unresolved:
+        worst = state.unresolved[0]
+        cause = _identify_group(worst)
+        group = [finding for finding in state.unresolved if _identify_group(finding) == cause]
+        option = _choose_remedy(state, group)
+        # A team must not be able to confirm a guess at the aggressor's name.
+        subject = min(list_victims(group)) if state.team else cause.id
+        action_id = identify_action(option.kind, subject, {action.id for action in actions + postponed})
+        action = build_action(state, option, action_id)
+        required = find_prerequisites(initial, steps, option.draft)
+        if action.changes or _is_disruptive(worst):
+            actions.append(structs.replace(action, requires=required))
+        else:
+            postponed.append(action)
+        following = _advance(state, option)
+        if following.cluster is not state.cluster:
+            steps.append(Step(option.draft, len(actions), required))
+        state = following
+    return [structs.replace(action, rank=rank) for rank, action in enumerate(actions + postponed, 1)]
 
 
 def _merge(findings: Findings, others: Findings) -> Findings:
@@ -168,33 +232,21 @@ def _advance(state: PlanState, option: Option) -> PlanState:
     return replace(state, unresolved=unresolved)
 
 
-def _choose_next(state: PlanState) -> Option:
-    """Return the option with the largest gain."""
-
-    def gain(option: Option) -> float:
-        total = option.sum_gain(state.unresolved)
-        if option.draft.changes:
-            return total
-        return _ADVICE_ONLY * total
-
-    costliest, *others = _group_findings(state.unresolved)
-    best = _choose_remedy(state, costliest)
-    for group in others:
-        if gain(best) >= sum(map(importance, group)):
-            break
-        best = max(best, _choose_remedy(state, group), key=gain)
-    return best
+def _identify_group(finding: Finding) -> Subject:
+    """Return what the findings have in common that one action can resolve."""
+    subject = finding.subject
+    if subject.cause in (Cause.CPU_LIMIT, Cause.SLOW_NODE):
+        return subject
+    return Subject(subject.cause, aggressor=subject.aggressor)
 
 
-def _group_findings(findings: Sequence[Finding]) -> list[list[Finding]]:
-    """Group the findings that one action can resolve, with the costliest group first."""
-    groups: dict[Subject, list[Finding]] = {}
-    for finding in findings:
-        key = finding.subject
-        if key.cause not in (Cause.CPU_LIMIT, Cause.SLOW_NODE):
-            key = Subject(key.cause, aggressor=key.aggressor)
-        groups.setdefault(key, []).append(finding)
-    return sorted(groups.values(), key=lambda group: sum(map(importance, group)), reverse=True)
+def _list_remedies(state: PlanState, finding: Finding) -> list[Remedy]:
+    out_of_reach = set()
+    if state.team:
+        out_of_reach.add("nodes")
+    if state.is_foreign(finding.subject.aggressor):
+        out_of_reach.add("aggressor")
+    return [remedy for remedy in REMEDIES.get(finding.cause, ()) if remedy.changes not in out_of_reach]
 
 
 def _choose_remedy(state: PlanState, group: Sequence[Finding]) -> Option:
@@ -202,7 +254,7 @@ def _choose_remedy(state: PlanState, group: Sequence[Finding]) -> Option:
     best = advice.propose(state, group)
     best_score = 0.0
     rejected = []
-    for remedy in REMEDIES.get(group[0].cause, ()):
+    for remedy in _list_remedies(state, group[0]):
         if best_score >= remedy.discount * sum(map(importance, group)):
             continue  # It cannot win, and playing its rollouts takes time.
         option, reasons = _try_remedy(remedy, state, group)
@@ -224,7 +276,7 @@ def _try_remedy(remedy: Remedy, state: PlanState, group: Sequence[Finding]) -> t
         option = remedy.propose(state, group)
     except Blocked as reason:
         return None, [str(reason)]
-    except _MANIFEST_ERRORS:
+    except MANIFEST_ERRORS:
         return None, ["the result cannot be predicted from the manifests"]
     if option is None:
         return None, []

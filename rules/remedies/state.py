@@ -2,21 +2,29 @@
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from featurestore.finding_records import ActionKind, Change, ContentionKind, CpuUsage
 from featurestore.findings.records import Finding, Findings, IncidentPair, NoisyNeighbour, Subject
 from featurestore.verdicts import Signal
+from pipeline.errors import BadInput
 from pipeline.formats import format_cores
 from pipeline.objects.workloads import is_batch
+from pipeline.workload_names import WorkloadName
 from rules.framework.advice import Json
 from rules.remedies.cluster import Cluster
 from rules.remedies.pod_cpu import Amounts, build_cpu_patch, read_total
 from rules.remedies.rollout import count_replicas
 
+if TYPE_CHECKING:
+    from rules.remedies.transition import Transition
+
+#: A custom resource can have any content, and the API server accepts absurd values, such as a surge of 400 digits.
+#: They cost only the remedy that reads them.
+MANIFEST_ERRORS: Final = (BadInput, ArithmeticError, ValueError, LookupError, TypeError)
 #: An option resolves a finding if it removes this share of its slowdown.
 MIN_SHARE: Final = 0.2
-#: Puts kills and errors before any loss of time, even if they only get advice.
+#: Puts kills and errors before any loss of time.
 _DISRUPTION_S: Final = 1e12
 _MAX_NAMES: Final = 3
 
@@ -34,8 +42,9 @@ class PlanState:
         cluster: The cluster. It has no objects if the Kubernetes API was not read.
         usage: The measured CPU usage of the workloads in the findings.
         short_names: The name under which each workload is shown.
-        unresolved: The findings that still need an action.
+        unresolved: The findings that still need an action, the worst first.
         memory_peaks: The most memory that a pod of each workload used. It is empty unless a node ran out of memory.
+        team: The only namespace whose workloads may be changed or named, or "" for all.
     """
 
     findings: Findings
@@ -44,6 +53,11 @@ class PlanState:
     short_names: Mapping[str, str]
     unresolved: Sequence[Finding] = ()
     memory_peaks: Mapping[str, float] = field(default_factory=dict)
+    team: str = ""
+
+    def is_foreign(self, workload: str) -> bool:
+        """Return whether this is the plan of a team to which the workload does not belong."""
+        return self.team not in ("", WorkloadName.parse(workload).namespace)
 
     def next_pod(self, workload: str) -> Json:
         """Return a workload's next pod. Without a manifest, it has only the totals that the metrics show."""
@@ -86,6 +100,7 @@ class Draft:
         notes: Warnings.
         is_checked: Whether every safety rule could be checked.
         added_cores: The rise in the request of one pod, by workload.
+        transitions: What the safety rules have judged.
     """
 
     state: PlanState
@@ -94,6 +109,7 @@ class Draft:
     notes: tuple[str, ...] = ()
     is_checked: bool = True
     added_cores: Mapping[str, float] = field(default_factory=dict)
+    transitions: tuple["Transition", ...] = ()
 
     @property
     def reserved_cores(self) -> float:

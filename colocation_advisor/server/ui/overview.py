@@ -95,7 +95,7 @@ def render_step(context: Context) -> Content:
     if action is None:
         raise NotFoundException("The current plan has no such action. The Findings page lists the plan.")
     yield element("h1", "", f"Action {action.rank} of {len(plan)}")
-    yield note("Each action assumes that those before it have been applied. Each training renews the plan.")
+    yield note("Each training renews the plan.")
     yield panel(action.title, render_action(context, action, Detail.EVERYTHING))
 
 

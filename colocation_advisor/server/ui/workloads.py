@@ -174,9 +174,6 @@ def _render_actions(context: Context, victim: str, pairs: Sequence[NoisyNeighbou
         return
     first, *later = plan[:_MAX_ACTIONS]
     section = panel("What to do", element("p", "lead", first.title))
-    if first.rank > 1:
-        earlier = context.link("the earlier steps", "findings")
-        section.append(element("p", "", f"This is step {first.rank} of the plan. Apply ", earlier, " first."))
     section.append(render_action(context, first, Detail.REASON))
     section.append(element("p", "", context.link("Patches, undo and rejected remedies", "action", name=first.rank)))
     for action in later:

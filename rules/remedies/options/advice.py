@@ -53,6 +53,10 @@ def propose(state: PlanState, findings: Sequence[Finding]) -> Option:
     """Return an option without changes, which is always possible."""
     subjects = [finding.subject for finding in findings]
     kind, title, reason = _ADVICE[subjects[0].cause]
+    if subjects[0].aggressor and state.is_foreign(subjects[0].aggressor):
+        title = "Ask the platform team to protect {victims}; no safe change was found in this namespace."
+    elif state.team and kind in (ActionKind.DRAIN_NODE, ActionKind.CORRECT_REQUESTS):
+        title = "Ask the platform team to examine {nodes}."
     victims = join_names(list_victims(findings))
     nodes = join_names(subject.node for subject in subjects)
     title = title.format(victims=victims, nodes=nodes, aggressor=subjects[0].aggressor)

@@ -20,6 +20,7 @@ def propose(state: PlanState, findings: Sequence[NoisyNeighbour]) -> Option:
     for finding in findings:
         pairs = state.list_suffered_by(finding.victim)
         pairs = [each for each in pairs if each is finding or kind_of(each.aggressor) != "DaemonSet"]
+        pairs = [each for each in pairs if each is finding or not state.is_foreign(each.aggressor)]
         try:
             _check_node_count(state, finding.victim)
             draft = keep_apart(draft, finding.victim, [each.aggressor for each in pairs])

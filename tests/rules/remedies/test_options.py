@@ -231,14 +231,13 @@ def test_drain_skips_daemon_sets_and_counts_the_victims_that_leave() -> None:
     assert (option.draft.restarts, shares(option), option.is_predicted) == ((WEB,), [0.5], False)
 
 
-def test_plan_has_the_ten_costliest_actions() -> None:
+def test_plan_has_an_action_for_every_cause() -> None:
     causes = [
         SlowNode(node=f"n{cost}", victims=[str(cost)], slowdown=1.0, latency_cost_s_per_day=cost)
         for cost in range(11)
     ]
     planned = add_plan(Findings(other_causes=causes))
-    assert [int(action.victims[0]) for action in planned.plan] == list(range(10, 0, -1))
-    assert "ends after 10" in planned.notes[0]
+    assert [int(action.victims[0]) for action in planned.plan] == list(range(10, -1, -1))
 
 
 def test_usage_shows_the_settings_of_the_manifests() -> None:
