@@ -496,7 +496,7 @@ def _relax_unsafe_terms(request: Request, results: RuleResults) -> tuple[Mapping
     relaxed = {
         name: replace(advice, candidates=None, terms=advice.fallback_terms) for name, advice in filtering.items()
     }
-    note = Reason("preferred_only", f"the mode is require, but the learned terms are only preferred: {cause}")
+    note = Reason("preferred_only", f"the mode is require, but the placement advice is only preferred: {cause}")
     return {**results.advice_by_rule, **relaxed}, (note,)
 
 

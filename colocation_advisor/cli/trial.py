@@ -103,7 +103,7 @@ def start(
         result,
         output,
         f"The trial in {describe_scope(*scope)} {'has started' if trial.started == now else 'continues'}. It holds "
-        f"out {100 * trial.holdout_share:g} % of {units}. The webhook adds learned terms {others}, "
+        f"out {100 * trial.holdout_share:g} % of {units}. The webhook adds placement advice {others}, "
         f"also in mode observe. {participants} Run colocate trial status to see the result.",
     )
     for problem in eligibility.problems:
@@ -230,7 +230,7 @@ def _select_scope(
 def _describe_mode(settings: "Settings", namespace: str) -> str:
     """Say what the configured mode means for new pods once a trial no longer decides."""
     mode = settings.advice.namespaces.get(namespace, settings.advice.mode)
-    effect = "changes no pod" if mode == "observe" else "adds learned terms"
+    effect = "changes no pod" if mode == "observe" else "adds placement advice"
     return f"The {'configured' if namespace else 'default'} mode there is {mode}, which {effect}."
 
 

@@ -52,7 +52,7 @@ def describe_setup(trial: Trial) -> str:
     share = f"{100 * trial.holdout_share:.3g} %"
     design = f"Hold-out of {share} of new pods"
     if trial.design == "switchback":
-        design = f"Switchback with periods of {format_duration(trial.period_s)}, {share} of them held out"
+        design = f"Alternating periods of {format_duration(trial.period_s)}, {share} of them held out"
     if trial.ended is None:
         return f"{design}, {trial.state} since {_format_time(trial.started)} UTC."
     return f"{design}, started {_format_time(trial.started)}, {trial.state} {_format_time(trial.ended)} UTC."
@@ -98,8 +98,8 @@ def describe_comparison(trial: Trial) -> str:
         )
     return (
         f"Advised pods against held-out pods, in the first {format_duration(trial.follow_up_s)} of each pod. The gain"
-        " is how much lower the latency of advised pods is. Both arms compete for the same nodes, so this does not"
-        " measure the effect on the whole cluster. Only a switchback does."
+        " is how much lower the latency of advised pods is. Both groups compete for the same nodes, so this does not"
+        " measure the effect on the whole cluster. Only alternating periods do (--design switchback)."
     )
 
 
@@ -134,11 +134,11 @@ def build_arm_table(trial: Trial, result: TrialResult) -> TextTable:
     """Build the table of the size and the cost of each arm."""
     advised = _describe_arm(result.advised)
     held_out = _describe_arm(result.held_out)
-    note = "Nodes used grows with the size of an arm, so a hold-out cannot show whether advice needs more."
+    note = "Nodes used grows with the size of a group, so a hold-out cannot show whether advice needs more."
     if trial.design == "switchback":
-        note = "Nodes used is the mean number of nodes in use during the arm's periods."
+        note = "Nodes used is the mean number of nodes in use during the group's periods."
     rows: list[tuple[str, ...]] = [(label, value, held_out[label]) for label, value in advised.items()]
-    return TextTable("Pods and cost", ("Arm", "Advised", "Held out"), rows, note)
+    return TextTable("Pods and cost", ("Group", "Advised", "Held out"), rows, note)
 
 
 def build_history_table(trial: Trial, result: TrialResult) -> TextTable:

@@ -35,7 +35,7 @@ CAUSES: Final = {
 }
 
 #: Seconds of waiting per second of CPU time.
-WAIT_UNIT: Final = "s/CPU-s"
+WAIT_UNIT: Final = "s per CPU second"
 
 CROWDING_HELP: Final = "Crowding is the combined load of all other pods."
 
@@ -232,6 +232,8 @@ def describe_scope(findings: Findings) -> str:
     """Say how many workloads were assessed, and in which period."""
     workloads = count_noun(findings.workloads, "workload")
     text = f"Assessed {findings.assessed:,} of {workloads}"
+    if findings.coverage and 0 < findings.coverage.services < findings.workloads:
+        text += f" ({count_noun(findings.coverage.services, 'service')})"
     if findings.since and findings.until:
         text += f", {format_period(findings.since, findings.until)}"
     if findings.gaps:

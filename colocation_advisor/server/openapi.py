@@ -63,6 +63,8 @@ def _add_responses(operation: _Json, options: _Json, schemas: "_MsgspecSchemas")
     """Document an operation's errors as RFC 9457 JSON bodies, and its CSV response if it has one."""
     status, success = next(iter(operation["responses"].items()))
     success["description"] = HTTPStatus(int(status)).phrase
+    if status == "204":
+        success.pop("content", None)
     if response_type := options.get("response_type"):
         success["content"] = {"application/json": {"schema": schemas.describe(response_type)}}
     if any(parameter["name"] == "format" for parameter in operation.get("parameters", ())):

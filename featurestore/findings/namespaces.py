@@ -51,10 +51,14 @@ _TEMPORARY_KEY: Final = secrets.token_bytes()
 _Pair = TypeVar("_Pair", NoisyNeighbour, TrackedFinding)
 
 
+def disguise(snapshot: Snapshot, text: str) -> str:
+    """Return a stable digest that a tenant cannot compute."""
+    return hmac.digest(snapshot.alias_key.encode() or _TEMPORARY_KEY, text.encode(), "sha256").hex()[:16]
+
+
 def make_alias(snapshot: Snapshot, workload: str) -> str:
     """Return the name under which other namespaces see a workload."""
-    digest = hmac.digest(snapshot.alias_key.encode() or _TEMPORARY_KEY, workload.encode(), "sha256")
-    return f"{FOREIGN_WORKLOAD} ({digest.hex()[:8]})"
+    return f"{FOREIGN_WORKLOAD} ({disguise(snapshot, workload)[:8]})"
 
 
 class Namespace:
@@ -141,20 +145,36 @@ def _select_findings(findings: Findings, namespace: Namespace) -> Findings:
     pairs = [pair for pair in findings.findings if namespace.owns_any([pair.victim, pair.aggressor])]
     other_causes = [finding for finding in findings.other_causes if namespace.owns_any(finding.victims)]
     subjects = {pair.subject for pair in pairs} | {finding.subject for finding in other_causes}
-    ranks = {pair.rank for pair in pairs}
-    plan = []
-    for action in findings.plan:
-        targets = [change.target for change in action.changes]
-        if namespace.owns_any(action.victims + targets) or ranks.intersection(action.findings):
-            plan.append(replace(action, findings=[rank for rank in action.findings if rank in ranks]))
     return Findings(
         findings=pairs,
         other_causes=other_causes,
-        plan=plan,
+        plan=_select_plan(findings, namespace, {pair.rank for pair in pairs}),
+        team_plans={namespace.name: findings.team_plans.get(namespace.name, [])},
         tracked=[record for record in findings.tracked if record.subject in subjects],
         not_assessed=[entry for entry in findings.not_assessed if namespace.owns(entry.workload)],
         latency_metrics={name: metric for name, metric in findings.latency_metrics.items() if namespace.owns(name)},
     )
+
+
+def _select_plan(findings: Findings, namespace: Namespace, ranks: set[int]) -> list[Action]:
+    """Return the namespace's own plan, followed by the cluster's actions for what that leaves unresolved."""
+    plan = list(findings.team_plans.get(namespace.name, []))
+    changed = {change.target for action in plan for change in action.changes}
+    addressed = {name for action in plan for name in action.finding_ids}
+    resolved = {name for action in plan if action.changes for name in action.finding_ids}
+    for action in findings.plan:
+        targets = [change.target for change in action.changes]
+        own_ranks = [rank for rank in action.findings if rank in ranks]
+        if not (own_ranks or namespace.owns_any(action.victims + targets)):
+            continue
+        covered = addressed.intersection(action.finding_ids)
+        if covered and (covered <= resolved or not action.changes):
+            continue
+        if action.requires or changed.intersection(targets):
+            reason = "It depends on other steps, so it can be applied only as a part of the whole cluster's plan."
+            action = replace(action, reason=reason, requires=[], changes=[], try_first=None)
+        plan.append(replace(action, rank=len(plan) + 1, findings=own_ranks))
+    return plan
 
 
 class _Redactor:
@@ -190,6 +210,7 @@ class _Redactor:
         return row | {"document": msgspec.json.encode(PairPlot(plot.signal, plot.resource, [], timeline)).decode()}
 
     def hide_findings(self, findings: Findings) -> Findings:
+        own_plan = findings.team_plans[self._namespace.name]
         return replace(
             findings,
             findings=[
@@ -197,7 +218,8 @@ class _Redactor:
             ],
             other_causes=list(map(self._hide_other_cause, findings.other_causes)),
             tracked=list(map(self._hide_state, findings.tracked)),
-            plan=list(map(self._hide_action, findings.plan)),
+            plan=[self._hide_action(action, is_own=action in own_plan) for action in findings.plan],
+            team_plans={},
         )
 
     def hide_incident(self, incident: Incident) -> Incident:
@@ -253,27 +275,28 @@ class _Redactor:
             receipt = write_receipt(receipt.at, hide(receipt.before), hide(receipt.after), unchanged)
         return replace(renamed, id=renamed.subject.id, receipt=receipt)
 
-    def _hide_action(self, action: Action) -> Action:
+    def _hide_action(self, action: Action, *, is_own: bool) -> Action:
         """Keep an action whole or withhold it, because a part of one was never checked for safety."""
         victims = list(filter(self._owns, action.victims))
         referral = Action(
             rank=action.rank,
+            id=disguise(self._snapshot, action.id),
+            requires=action.requires,
             kind=action.kind,
-            title=f"Ask the platform team to help {', '.join(victims) or FOREIGN_WORKLOAD}.",
-            reason="The remedy changes or names something outside this namespace. Send them the link to this page.",
+            title=f"Ask the platform team about the harm to {', '.join(victims) or FOREIGN_WORKLOAD}.",
+            reason="The plan for this involves something outside this namespace. Send them the link to this page.",
             victims=victims,
             findings=action.findings,
         )
         if not self._namespace.can_apply(action) or self._refers_to_others(action):
             return referral
         is_only_own = victims == action.victims
-        referral = replace(referral, title=self._redact(action.title))
-        if not action.changes:  # The obstacles can name another namespace's quotas and budgets.
-            if action.kind is ActionKind.REDUCE_USAGE:
-                return replace(referral, reason="The platform team can see who that is, and what prevents a change.")
-            return replace(referral, reason=self._redact(action.reason))
+        if not (action.changes or is_own or action.kind is ActionKind.USE_WEBHOOK):
+            return referral  # The cluster's obstacles can name another namespace's quotas and budgets.
         return replace(
             referral,
+            title=self._redact(action.title),
+            rejected=list(map(self._redact, action.rejected)) if is_own else [],
             reason=self._redact(action.reason),
             gain_s_per_day=action.gain_s_per_day if is_only_own else None,
             wait_gain_s_per_day=action.wait_gain_s_per_day if is_only_own else None,

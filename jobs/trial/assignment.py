@@ -119,7 +119,7 @@ class TrialIndex:
         return min(active, key=lambda stored: stored.trial.state != "halted", default=None)
 
     def halted(self, cluster: str, namespace: str) -> Trial | None:
-        """Return the trial whose guardrail has switched off learned terms in the namespace, if there is one."""
+        """Return the trial whose guardrail has switched off placement advice in the namespace, if there is one."""
         stored = self.in_effect(cluster, namespace)
         return stored.trial if stored is not None and stored.trial.state == "halted" else None
 

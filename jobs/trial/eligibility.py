@@ -67,7 +67,7 @@ def check_eligibility(settings: Settings, trial: Trial, now: datetime) -> Eligib
     if now - snapshot.created > settings.advice.stale_after:
         problem = (
             f"the snapshot of {format_minute(snapshot.created)} UTC is older than advice.stale_after, so no pod gets"
-            " learned terms; run colocate learn"
+            " placement advice; run colocate learn"
         )
         return Eligibility(problems=(problem,))
     return _check_scope(settings, snapshot, trial)

@@ -18,7 +18,7 @@ class TrialRole(NamedTuple):
         arm: The pod's arm, or None if the pod is not enrolled.
         enrolment: The ID of the enrolment.
         signature: The value of `SIGNATURE_ANNOTATION`.
-        halted: Whether the guardrail has switched off learned terms in the pod's namespace.
+        halted: Whether the guardrail has switched off placement advice in the pod's namespace.
         spares_held_out: Whether the pod's terms against its victims must not select held-out pods. The scheduler
             applies the terms of running pods to new pods too, which would protect the held-out pods.
         removes_marks: Whether to remove a trial's labels and annotation if the pod has them and is not enrolled.
@@ -63,13 +63,13 @@ class TrialRole(NamedTuple):
     def reasons(self) -> tuple[Reason, ...]:
         """Explain the role, if it changes which terms the pod gets."""
         if self.is_unknown:
-            message = "no learned terms, because the unreadable control store may hold a halt; run colocate doctor"
+            message = "no placement advice, because the unreadable control store may hold a halt; run colocate doctor"
         elif self.halted:
-            message = "no learned terms, because a trial found that they do harm; see colocate trial status"
+            message = "no placement advice, because a trial found that they do harm; see colocate trial status"
         elif self.arm == "held-out":
-            message = "no learned terms, because a trial holds this pod out to compare it with advised pods"
+            message = "no placement advice, because a trial holds this pod out to compare it with advised pods"
         elif self.arm == "advised":
-            message = "a trial compares this advised pod with held-out pods, which get no learned terms"
+            message = "a trial compares this advised pod with held-out pods, which get no placement advice"
         else:
             return ()
         return (Reason("trial", message),)

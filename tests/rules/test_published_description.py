@@ -80,7 +80,7 @@ def test_lowest_latency_with_the_same_co_runners_wins_among_nodes_with_the_hardw
     )
     recommendation = scenario.advise(workflow_pod("hello"))
     assert ranked_names(recommendation) == ["B", "A"]
-    assert "median 60 ms on this node with its current co-runners" in recommendation.nodes[0].reasons
+    assert "median 60 ms on this node with its current neighbours" in recommendation.nodes[0].reasons
 
 
 def test_least_loaded_node_is_selected_without_history():

@@ -20,7 +20,7 @@ def test_output_has_a_headline_a_table_and_reasons():
     assert lines[0] == "Pod ow/new would be patched (mode prefer). Best node: B."
     assert lines[2].startswith("Nodes, best first")
     assert [line.split()[0] for line in lines[3:5]] == ["B", "A"]
-    assert "co-runners would slow it by +50 %" in lines[4]
+    assert "neighbours would slow it by +50 %" in lines[4]
     assert any(line.startswith("  - interference: batch slows hello by +50 %") for line in lines)
 
 

@@ -66,7 +66,7 @@ class WebhookCluster:
             with self.client() as client:
                 response = client.post(f"{self.url}/v1/recommendations", json=pod).json()
             reasons = {entry["name"]: entry["reasons"] for entry in response["nodes"]}
-            return any("co-runners would slow it" in reason for reason in reasons.get(node, ()))
+            return any("neighbours would slow it" in reason for reason in reasons.get(node, ()))
 
         wait_for(reported)
 

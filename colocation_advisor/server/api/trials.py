@@ -96,7 +96,7 @@ def create_router(
         scope = resolve(_parse_body(request, body, TrialScope))
         return announce(lifecycle.stop_trial(settings, *scope, datetime.now(UTC)))
 
-    @change_route("reset", "Delete a trial, which switches learned terms on again after a halt", TrialScope, 404)
+    @change_route("reset", "Delete a trial, which switches placement advice on again after a halt", TrialScope, 404)
     def reset(request: HttpRequest, body: RawBody) -> TrialStatus:
         return announce(lifecycle.reset_trial(settings, *resolve(_parse_body(request, body, TrialScope))))
 

@@ -1,6 +1,5 @@
 """What a page is rendered from: the server's components, and the request with its snapshot and cluster."""
 
-import hashlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
@@ -23,7 +22,6 @@ from colocation_advisor.server.api.sources import Sources
 from colocation_advisor.server.auth import NAMESPACE_PAGES
 from colocation_advisor.server.selection import Selection
 from colocation_advisor.server.webhook.decision_log import STORE_TIMEOUT
-from featurestore.finding_records import Action
 from featurestore.findings.namespaces import FOREIGN_WORKLOAD, make_alias
 from featurestore.findings.published import read_incidents
 from featurestore.findings.ranking import omit_kinds
@@ -112,17 +110,6 @@ class Context:
                 con, self.cluster, node=node, workload=workload, first=first, period=period, visible=visible
             )
         )
-
-    def identify(self, action: Action) -> str:
-        """Return the name of an action's page, which does not depend on its rank."""
-        subjects = [self._subject_ids.get(rank, "") for rank in action.findings]
-        targets = [change.target for change in action.changes]
-        text = " ".join([action.kind, *sorted(action.victims + subjects + targets)])
-        return hashlib.sha256(text.encode()).hexdigest()[:16]
-
-    @cached_property
-    def _subject_ids(self) -> dict[int, str]:
-        return {pair.rank: pair.subject.id for pair in self.findings.findings}
 
     def require(self, parameter: str) -> str:
         """Return a query parameter, or raise `BadInput`."""

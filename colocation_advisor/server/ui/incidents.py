@@ -3,6 +3,7 @@
 from collections.abc import Iterable
 
 from litestar.exceptions import NotFoundException
+from msgspec.structs import replace
 
 from colocation_advisor.report.incidents import describe_own_failures, describe_shortage, tell_incident
 from colocation_advisor.report.markup import element
@@ -10,6 +11,7 @@ from colocation_advisor.server.ui.charts import render_incident
 from colocation_advisor.server.ui.context import Content, Context
 from colocation_advisor.server.ui.listing import Cell, Listing, node_cell, render_listings, time_cell, workload_cell
 from colocation_advisor.server.ui.parts import note
+from featurestore.findings.namespaces import make_alias
 from featurestore.findings.published import read_incidents
 from featurestore.findings.ranking import omit_kinds
 from featurestore.incident_records import Incident, IncidentCause
@@ -33,7 +35,12 @@ def render_incidents(context: Context) -> Content:
 def render_incident_page(context: Context) -> Content:
     """Tell and draw one incident."""
     name = context.require("name")
-    incident = next((each for each in read_incidents(context.snapshot, context.cluster) if each.id == name), None)
+    incidents = {incident.id: incident for incident in read_incidents(context.snapshot, context.cluster)}
+    if not context.selection.is_restricted:  # In a team's link, the ID can derive from an alias.
+        for original in list(incidents.values()):
+            alias = make_alias(context.snapshot, original.victims[0].workload)
+            incidents[replace(original, victims=[replace(original.victims[0], workload=alias)]).id] = original
+    incident = incidents.get(name)
     if incident is None:
         raise NotFoundException("There is no such incident. Later data can revise one; see the Incidents page.")
     names = omit_kinds({*incident.workloads, *context.names})
@@ -45,9 +52,7 @@ def render_incident_page(context: Context) -> Content:
         victims = {victim.workload for victim in incident.victims}
         for action in context.findings.plan:
             if victims.intersection(action.victims):
-                yield element(
-                    "p", "", "For its victims: ", context.link(action.title, "action", name=context.identify(action))
-                )
+                yield element("p", "", "For its victims: ", context.link(action.title, "action", name=action.id))
         yield element("p", "", context.link("See the plan", "findings"), ", which each training renews.")
 
 

@@ -27,6 +27,7 @@ from colocation_advisor.server.ui.parts import (
     tiles,
 )
 from featurestore.findings.harm import select_loss, sum_by_hour
+from featurestore.findings.namespaces import disguise
 from featurestore.findings.published import read_loss
 from featurestore.findings.records import FindingState, TrackedFinding
 from pipeline.records import Period
@@ -91,19 +92,21 @@ def render_findings(context: Context) -> Content:
 
 def render_step(context: Context) -> Content:
     """Show one action of the plan in full."""
-    plan = {context.identify(action): action for action in context.findings.plan}
+    plan = {action.id: action for action in context.findings.plan}
+    if not context.selection.is_restricted:  # A team may have sent this link.
+        plan |= {disguise(context.snapshot, name): action for name, action in plan.items()}
     action = plan.get(context.require("name"))
     if action is None:
         raise NotFoundException("The current plan has no such action. The Findings page lists the plan.")
     yield element("h1", "", f"Action {action.rank}")
-    yield note("It was checked with the earlier actions applied. Each training renews the plan.")
+    yield note("Each training renews the plan.")
     yield panel(action.title, render_action(context, action, Detail.EVERYTHING))
 
 
 def _list_plan(context: Context) -> Listing:
     rows = []
     for action in context.findings.plan:
-        title = Cell(action.title, link=("action", {"name": context.identify(action)}))
+        title = Cell(action.title, link=("action", {"name": action.id}))
         rows.append([count_cell(action.rank), title, cost_cell(action.gain_s_per_day)])
     return Listing("What to do", ("#Step", "Action", "#Gain"), rows)
 

@@ -187,20 +187,11 @@ def _render_actions(context: Context, victim: str, pairs: Sequence[NoisyNeighbou
         return
     first, *later = plan
     section = panel("What to do", element("p", "lead", first.title))
-    targets = {change.target for change in first.changes}
-    for earlier in context.findings.plan:
-        if earlier.rank < first.rank and any(change.target in targets for change in earlier.changes):
-            link = context.link(f"step {earlier.rank}", "action", name=context.identify(earlier))
-            section.append(element("p", "", "Apply ", link, " first, because it changes the same workload."))
     section.append(render_action(context, first, Detail.REASON))
-    section.append(
-        element("p", "", context.link("Patches, undo and rejected remedies", "action", name=context.identify(first)))
-    )
+    section.append(element("p", "", context.link("Patches, undo and rejected remedies", "action", name=first.id)))
     for action in later:
         section.append(
-            element(
-                "p", "", f"Step {action.rank}: ", context.link(action.title, "action", name=context.identify(action))
-            )
+            element("p", "", f"Step {action.rank}: ", context.link(action.title, "action", name=action.id))
         )
     yield section
 

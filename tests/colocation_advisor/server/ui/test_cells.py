@@ -92,7 +92,7 @@ def build_two_clusters() -> Snapshot:
     common = {"kind": next(iter(ActionKind)), "reason": "Because."}
     plan = [
         Action(rank=1, title="Help web.", victims=[WEB], findings=[1], gain_s_per_day=600.0, **common),
-        Action(rank=2, title="Help cart.", victims=[CART], findings=[2], **common),
+        Action(rank=2, id="cart", title="Help cart.", victims=[CART], findings=[2], **common),
     ]
     added["plans"] = [{"document": encode_plan(msgspec.structs.replace(rank_model(sample, "c1"), plan=plan))}]
     tables = dict(sample.tables)
@@ -169,7 +169,7 @@ def test_findings_and_actions(open_page: OpenPage) -> None:
         "1 | Help web. | 10 min/day",
         "2 | Help cart. | -",
     ]
-    assert re.search("Action 2 of 2.*Help cart.*Because", open_page("action", name=2).text)
+    assert re.search("Action 2.*Help cart.*Because", open_page("action", name="cart").text)
 
 
 def test_workloads(open_page: OpenPage) -> None:
@@ -203,7 +203,7 @@ def test_an_aggressor_without_pods(open_page: OpenPage) -> None:
     page = open_page("workload", name=BACKUP)
     assert page.tiles == {"Costs its neighbours": "90 s"}
     assert page.read_column("Whom it slows", "Victim") == ["shop/cart"]
-    assert re.search("No pod of this workload.*no stored history.*Help cart.*step 2", page.text)
+    assert re.search("No pod of this workload.*no stored history.*Help cart", page.text)
 
 
 def test_only_an_open_finding_misses_its_action(open_page: OpenPage) -> None:

@@ -38,7 +38,7 @@ def test_total_is_the_request_time_of_the_last_day(client: httpx.Client, monkeyp
     add_loss(monkeypatch, loss_row(WEB, ENCODE, 3150, hours_ago=25))
     text = read_text(client, "overview")
     assert "Lost to noisy neighbours 2.1 h" in text  # 7,560 s and 90 s
-    assert "by cause: 2.1 h batch/encode 2.1 h batch/backup 90 s Request time" in text
+    assert "by cause: 2.1 h batch/encode 2.1 h batch/backup 0.025 h Request time" in text
     assert "Waiting by cause: 24 h ops/logs 24 h" in text
     assert "By hour; 3 h in all" in text
     assert "batch/encode shop/web 20 → 26 ms for 34 % of requests" in text
@@ -52,9 +52,9 @@ def test_account_includes_crowding_and_unexplained_time(
     add_loss(monkeypatch, *(hour_row(victim, "", cause=cause, request_s=lost_s) for victim, cause, lost_s in parts))
     text = read_text(client, "overview")
     assert "4 h of request time (53 % noisy neighbours, 43 % crowding, 4 % unexplained)" in text
-    assert "by victim: 4 h shop/web 3 h shop/cart 60 min" in text
+    assert "by victim: 4 h shop/web 3 h shop/cart 1 h" in text
     text = read_text(client, f"workload?name={WEB}")
-    assert "by cause: 3 h batch/encode 2.1 h crowding 44 min unexplained 10 min" in text
+    assert "by cause: 3 h batch/encode 2.1 h crowding 0.73 h unexplained 0.17 h" in text
 
 
 def test_pages_of_a_finding_from_pressure_show_the_waiting(client: httpx.Client) -> None:

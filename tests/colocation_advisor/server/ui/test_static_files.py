@@ -73,7 +73,7 @@ def test_ui_has_no_external_references_or_html_injection() -> None:
     page = FILES["index.html"].read_text()
     assert not re.search(r"<style|\sstyle=|\son[a-z]+=|<script(?![^>]*\ssrc=)", page)
     referenced = set(re.findall(r'(?:href|src)="\.\./page/([^"]+)"', page))
-    assert referenced | {"index.html"} == set(FILES)
+    assert referenced | {"index.html"} == {*FILES, "uPlot.min.css", "uPlot.iife.min.js"}
 
 
 def test_documentation_pictures_are_used_and_small(repository: Path) -> None:

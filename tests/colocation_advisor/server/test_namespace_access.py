@@ -1,0 +1,166 @@
+"""What a user with one RoleBinding can see, sessions, and time ranges."""
+
+import html
+import json
+import re
+from collections.abc import Iterator
+from types import SimpleNamespace
+
+import httpx
+import pytest
+
+from colocation_advisor.server.access_review import AccessReviewer
+from colocation_advisor.server.auth import NAMESPACE_PAGES, NAMESPACE_PATHS, SESSION_PATH, AuthPolicy, is_public
+from colocation_advisor.server.metrics.findings import finding_metrics
+from colocation_advisor.server.ui.routes import PAGES
+from featurestore.findings.published import read_findings
+from tests.support import team_cluster
+from tests.support.sample_findings import UNTIL, WEB, loss_row, pair
+from tests.support.service import FakeBackend, serve_app
+from tests.support.snapshots import snapshot
+from tests.support.team_cluster import HOG, SECRET
+
+ADMIN = {"Authorization": "Bearer admin"}
+NOBODY = {"Authorization": ""}
+
+
+def review(method: str, path: str, body: bytes) -> bytes:
+    """Answer like an API server on which admin may do anything, and team may do anything in shop."""
+    spec = json.loads(body)["spec"]
+    if "token" in spec:
+        status = {
+            "authenticated": spec["token"] in ("admin", "team"),
+            "user": {"username": f"system:serviceaccount:shop:{spec['token']}"},
+        }
+    else:
+        status = {
+            "allowed": spec["user"].endswith("admin") or spec.get("resourceAttributes", {}).get("namespace") == "shop"
+        }
+    return json.dumps({"status": status}).encode()
+
+
+@pytest.fixture(scope="module")
+def client(tmp_path_factory: pytest.TempPathFactory) -> Iterator[httpx.Client]:
+    auth = AuthPolicy(reviewer=AccessReviewer(SimpleNamespace(send=review)))
+    store = team_cluster.write_store(tmp_path_factory.mktemp("team"))
+    app = FakeBackend(team_cluster.build_snapshot()).app(auth=auth, store=store)
+    with (
+        serve_app(app) as url,
+        httpx.Client(base_url=url, headers={"Authorization": "Bearer team"}, timeout=60) as client,
+    ):
+        yield client
+
+
+def test_every_unlisted_route_is_denied(client: httpx.Client) -> None:
+    paths = client.get("/openapi.json", headers=ADMIN).json()["paths"] | {
+        f"/v1/pages/{page}": ["get"] for page in PAGES
+    }
+    for path, methods in paths.items():
+        for method in methods:
+            response = client.request(method, f"{path}?namespace=shop")
+            client.cookies.clear()
+            assert SECRET not in response.text
+            assert (response.status_code != 403) == (is_public(path) or path in {*NAMESPACE_PATHS, SESSION_PATH}), (
+                path
+            )
+
+
+@pytest.mark.slow
+def test_no_reachable_page_has_a_foreign_name_or_its_digest(client: httpx.Client) -> None:
+    findings = read_findings(team_cluster.build_snapshot(), "c1")
+    secrets = [SECRET, findings.incidents[0].id, *(finding.subject.id for finding in findings.findings)]
+    secrets += [action.id for action in findings.plan]
+    paths = ["/v1/findings", "/v1/workloads", "/v1/functions", "/v1/interference?format=csv"]
+    paths += [f"/v1/pages/{page}" for page in ("overview", "findings", "incidents", "workloads")]
+    for path in paths:
+        text = html.unescape(client.get(path).raise_for_status().text)
+        assert not [secret for secret in secrets if secret in text], path
+        assert client.get(path, headers=ADMIN).is_success, "the platform team can open a team's link"
+        links = {f"/v1/pages/{link}" for link in re.findall('href="([^"]+)"', text) if "sort=" not in link}
+        paths += sorted(links - set(paths))
+    assert {httpx.URL(path).path.rpartition("/")[2] for path in paths} >= set(NAMESPACE_PAGES)
+
+
+@pytest.mark.parametrize(
+    "path",
+    [
+        "pages/workload?name=",
+        f"pages/pair?victim={WEB}&aggressor=",
+        "pages/findings?search=",
+        "pages/incidents?search=",
+        "interference?aggressor=",
+        "workloads?workload=",
+    ],
+)
+def test_a_right_guess_looks_like_a_wrong_one(client: httpx.Client, path: str) -> None:
+    right, wrong = (client.get(f"/v1/{path}{guess}").text.replace(guess, "") for guess in (HOG, "no/deployment/such"))
+    assert right == wrong
+
+
+def test_a_team_sees_its_loss_but_no_foreign_usage(client: httpx.Client) -> None:
+    report = client.get("/v1/findings").json()
+    assert report["lost_time"]["cluster"]["total_s_per_day"] == 2 * (600 + 60)
+    assert len(report["findings"]) == 3
+    [incident] = report["incidents"]
+    assert incident["culprits"][0]["after"] is None
+    assert incident["plot"]["usage"] == {WEB: [3e9, 3e9, 0], "other pods": [2e9, 5e9, 4e9]}
+    assert {change["target"] for action in report["plan"] for change in action["changes"]} == {WEB}
+
+
+def test_a_range_selects_its_hours(client: httpx.Client) -> None:
+    report = client.get("/v1/findings?since=2026-02-28&until=2026-02-28T12:00:00Z").json()
+    assert (report["findings"][0]["request_s"], report["incidents"]) == (600, [])
+    assert client.get("/v1/findings?since=2000-01-01").json()["findings"][0]["request_s"] == 1800
+    assert "The loss is unknown" in client.get("/v1/pages/overview?since=1h").text
+
+
+@pytest.mark.parametrize(
+    ("query", "headers", "status", "message"),
+    [
+        ("since=1h&until=2h", {}, 400, "end after its start"),
+        ("since=2999-01-01", {}, 400, "in the future"),
+        ("until=2020-01-01", {}, 400, "begins at 2026-02-22"),
+        ("until=0001-01-01", {}, 400, "older than the history"),
+        ("since=soon", {}, 400, "not an age"),
+        ("namespace=secret-a", {}, 403, "lacks the permission"),
+        ("namespace=secret-a&namespace=shop", {}, 400, "repeated"),
+        ("cluster=secret-cluster", {}, 403, "only to the cluster"),
+        ("", NOBODY | {"Cookie": "colocate_session=old"}, 401, "expired"),
+        ("", NOBODY | {"X-Forwarded-User": "admin", "X-Remote-Group": "system:masters"}, 401, "token"),
+        ("", NOBODY | {"X-Forwarded-Access-Token": "forged"}, 401, "token"),
+        ("", NOBODY | {"X-Forwarded-Access-Token": "team"}, 200, "another namespace"),
+        ("", {"Sec-Fetch-Site": "same-site"}, 403, "other sites"),
+        ("", {"Origin": "https://other.example"}, 403, "other sites"),
+    ],
+)
+def test_bad_input_is_explained(client: httpx.Client, query: str, headers: dict, status: int, message: str) -> None:
+    for path in ("findings", "pages/overview"):
+        response = client.get(f"/v1/{path}?{query}", headers=headers)
+        assert response.status_code == status
+        assert message in response.text and SECRET not in response.text
+
+
+def test_a_session_is_private_and_only_reads(client: httpx.Client) -> None:
+    response = client.post(
+        SESSION_PATH, headers=ADMIN | {"Origin": "https://ui.example", "Sec-Fetch-Site": "same-origin"}
+    )
+    cookie, *flags = response.headers["set-cookie"].split("; ")
+    assert {"HttpOnly", "SameSite=Strict", "Secure"} <= set(flags)
+    assert client.get("/v1/nodes", headers=NOBODY | {"Cookie": cookie}).status_code == 200
+    assert client.post("/v1/trials/reset", headers=NOBODY | {"Cookie": cookie}).status_code == 401
+
+
+@pytest.mark.slow
+def test_every_harmed_namespace_of_1000_workloads_can_alert() -> None:
+    found = [
+        (f"team-{number % 250}/deployment/web-{number}", f"batch/deployment/hog-{number % 50}")
+        for number in range(950)
+    ]
+    pairs = [pair(*names, 1.0, 0.99) for names in found]
+    model = snapshot(
+        UNTIL, {"pairs": pairs, "window_pairs": pairs, "hourly_loss": [loss_row(*names, 60) for names in found]}
+    )
+    [family] = [
+        family for family in finding_metrics(model, 100) if family.name == "colocation_aggressor_slowdown_ratio"
+    ]
+    assert len({sample.labels["victim_namespace"] for sample in family.samples}) == 250

@@ -1,0 +1,125 @@
+"""A cluster in which every name outside the namespace shop contains `SECRET`, with a plan and yesterday's incident."""
+
+from dataclasses import replace
+from datetime import timedelta
+from pathlib import Path
+
+import msgspec
+
+from featurestore.findings.published import encode_plan, rank_model
+from featurestore.findings.records import OvercommittedNode, SharedCause, SlowReplica
+from featurestore.incident_records import (
+    Disruption,
+    HarmKind,
+    HarmLine,
+    IncidentConsumer,
+    IncidentPlot,
+    IncidentVictim,
+)
+from featurestore.snapshot import Snapshot
+from featurestore.store.database import Store
+from jobs.config import StoreSettings
+from rules.remedies.plan import add_plan
+from tests.support import plan_clusters, sample_findings
+from tests.support.sample_findings import UNTIL, WEB, assessment, loss_row, pair
+from tests.support.sample_incidents import build_kill
+from tests.support.snapshots import snapshot, table
+
+SECRET = "secret"
+HOG = "secret-a/deployment/secret-hog"
+VICTIM = "secret-b/deployment/secret-victim"
+#: Its OpenWhisk namespace only has the same name as the team's.
+FUNCTION = "shop/secret-function"
+CRON = "shop/cronjob/export"
+_WINDOWS = """
+INSERT INTO windows BY NAME
+SELECT 'c1' AS cluster, $until - to_minutes(10 * step) AS "time", 600 AS seconds, workload, workload || node AS pod,
+    node, '' AS node_type, 1 + sin(step / 9) AS cpu_cores, 100 AS requests, now() AS collected,
+    if(node = 'n1', 3 + sin(step / 9), 2) AS latency_sum_s
+FROM range(1, 300) AS steps(step), unnest($names) AS names(workload), unnest(['n1', 'n2']) AS nodes(node)
+"""
+
+
+def write_store(directory: Path) -> StoreSettings:
+    """Store two days of windows."""
+    path = directory / "team.duckdb"
+    Store(path).write(
+        lambda con: con.execute(_WINDOWS, {"until": UNTIL, "names": [WEB, CRON, HOG, VICTIM, FUNCTION]})
+    )
+    return StoreSettings(path=path)
+
+
+def build_snapshot() -> Snapshot:
+    """Let shop be harmed by `HOG` and `FUNCTION`, and harm `VICTIM`. Helm manages its Deployment."""
+    found = [(WEB, HOG, 600), (WEB, FUNCTION, 60), (VICTIM, CRON, 30), (VICTIM, HOG, 20)]
+    pairs = [pair(victim, aggressor, lost_s / 600, 0.99) for victim, aggressor, lost_s in found]
+    pairs.append(pair(WEB, VICTIM, 0.0, 0.01))
+    workloads = [assessment(name) for name in (WEB, CRON, HOG, VICTIM, FUNCTION)]
+    rows = {
+        "pairs": pairs,
+        "window_pairs": pairs,
+        "workload_assessments": workloads,
+        "workload_summaries": [*workloads, assessment("shop/deployment/secret-far", cluster="secret-cluster")],
+        "function_origins": [{"cluster": "c1", "function": FUNCTION, "namespace": "secret-whisk"}],
+        "hourly_loss": [loss_row(*row, slowdown=row[2] / 600, hours_ago=age) for row in found for age in (1, 2, 30)],
+        "pair_plots": sample_findings.build_snapshot(encode=HOG)["pair_plots"].to_pylist(),
+        "incidents": [_build_incident()],
+    }
+    model = snapshot(UNTIL, rows)
+    findings = rank_model(model, "c1")
+    helm = {
+        "labels": {"app.kubernetes.io/managed-by": "Helm"},
+        "annotations": {"meta.helm.sh/release-name": "web", "meta.helm.sh/release-namespace": "shop"},
+    }
+    web = plan_clusters.edited(plan_clusters.workload(WEB, ["n1"]), helm)
+    cluster = plan_clusters.build_cluster({"n1": "2", "n2": "2"}, web, plan_clusters.workload(HOG, ["n1"]))
+    measured = plan_clusters.build_findings(aggressor=HOG)
+    first = msgspec.structs.replace(findings.findings[0], contention=measured.findings[0].contention)
+    other_causes = [
+        SharedCause(victim=WEB, related=VICTIM, slowdown=0.1),
+        SlowReplica(victim=WEB, victims=[WEB], node="n1", slowdown=0.1, detail=f"it runs next to {HOG}, {FUNCTION}"),
+        OvercommittedNode(
+            node="n2",
+            victims=[WEB, VICTIM],
+            slowdown=0.1,
+            underrequested=[HOG],
+            periods=[(UNTIL - timedelta(hours=1), UNTIL)],
+        ),
+    ]
+    findings = msgspec.structs.replace(
+        findings,
+        findings=[first, *findings.findings[1:]],
+        cpu_usage=measured.cpu_usage,
+        other_causes=other_causes,
+        notes=[f"The plan omits {HOG}."],
+    )
+    plans = table("plans", [{"cluster": "c1", "document": encode_plan(add_plan(findings, cluster, for_teams=True))}])
+    return replace(model, tables={**model.tables, "plans": plans})
+
+
+def _build_incident() -> dict:
+    kill = build_kill(20 * 60)
+    other = IncidentVictim(
+        workload=VICTIM,
+        harm=[HarmKind.OOM_KILL],
+        disruptions=[Disruption(kill.start, HarmKind.OOM_KILL, "secret-pod")],
+    )
+    times = [int(kill.start.timestamp()) + offset for offset in (-60, 0, 60)]
+    usage = {WEB: [3e9, 3e9, 0.0], VICTIM: [1e9, 1e9, 0.0], HOG: [1e9, 4e9, 4e9]}
+    incident = msgspec.structs.replace(
+        kill,
+        reason=f"90 % of the growth in usage came from {HOG}.",
+        culprits=[IncidentConsumer(HOG, 0.9, 1e9, 4e9, 1e9)],
+        suspects=[IncidentConsumer(FUNCTION, 0.1)],
+        victims=[other, *kill.victims],
+        excused=[VICTIM],
+        plot=IncidentPlot(
+            times, usage, 8e9, [HarmLine(name, "latency", [0.01, 0.05, 0.01]) for name in (WEB, VICTIM)]
+        ),
+    )
+    return {
+        "cluster": "c1",
+        "id": incident.id,
+        "last_seen": incident.last_seen,
+        "document": msgspec.json.encode(incident).decode(),
+    }
