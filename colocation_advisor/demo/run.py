@@ -53,9 +53,12 @@ def run_demo(
     services = service_scan.load_service_recording()
     with _work_directory(directory) as home, without_setting_variables(), ExitStack() as servers:
         more_settings = ""
+        admitted: list[object] = []
         shift = timedelta(0)
         if serve:
-            more_settings = servers.enter_context(served_cluster.serve_objects(services, home, _check_port(port)))
+            more_settings = servers.enter_context(
+                served_cluster.serve_objects(services, home, _check_port(port), admitted)
+            )
             shift = time_shift.measure_age(collection_time(functions))
         path = servers.enter_context(replay(functions, home, more_settings=more_settings))
         settings = config.load_settings(path)
@@ -71,7 +74,7 @@ def run_demo(
         output.print_examples()
         if serve:
             served_cluster.collect_and_learn(services, scan.windows, settings)
-            return _serve(services, settings, path)
+            return _serve(services, settings, path, admitted)
         output.print_next_steps(path if directory is not None else None)
     return collect.exit_code(result.collection)
 
@@ -136,12 +139,12 @@ def _scan_services(recording: ServiceRecording, html: Path | None, *, verbose: b
     return result
 
 
-def _serve(services: ServiceRecording, settings: config.Settings, path: Path) -> int:
+def _serve(services: ServiceRecording, settings: config.Settings, path: Path, admitted: list[object]) -> int:
     from colocation_advisor.server.supervisor import serve
 
     url = f"http://127.0.0.1:{settings.serve.port}"
     output.print_serving(url, path)
-    with served_cluster.send_requests(services, url):
+    with served_cluster.send_requests(services, url, settings, admitted):
         return serve(settings, path, schedule=False)
 
 

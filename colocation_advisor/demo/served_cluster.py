@@ -1,5 +1,6 @@
 """The cluster whose webhook ``colocate demo --serve`` runs: the recording of services, with the example inputs."""
 
+import base64
 import json
 import threading
 import uuid
@@ -65,12 +66,12 @@ _TIMEOUT_S: Final = 60.0
 
 
 @contextmanager
-def serve_objects(recording: ServiceRecording, directory: Path, port: int) -> Iterator[str]:
+def serve_objects(recording: ServiceRecording, directory: Path, port: int, admitted: list[object]) -> Iterator[str]:
     """Serve the recorded and the example objects as a Kubernetes API, and yield the settings that use it."""
     region = example_inputs.build_region_resource(datetime.now(UTC) - timedelta(minutes=1))
     objects = [*recording.objects, *read_state_directory(example_inputs.DISK_STATE), region]
     lists = {path: (kind, [item for item in objects if item["kind"] == kind]) for kind, path in _PATHS.items()}
-    lists[api_paths.PODS.path("platform")] = ("Pod", [])  # The trial looks here for its pods, which never run.
+    lists[api_paths.PODS.path("platform")] = ("Pod", admitted)  # The trial looks here for its pods, which never run.
     home = directory.resolve() / CLUSTER
     home.mkdir(exist_ok=True)
     with serve_json(list_handler(lists, threading.Event())) as url:
@@ -119,10 +120,12 @@ def _learn_until(at: datetime, windows: pa.Table, store: Store, settings: Settin
 
 
 @contextmanager
-def send_requests(recording: ServiceRecording, url: str) -> Iterator[None]:
-    """Act as the server's users and as the API server, in a background thread."""
+def send_requests(
+    recording: ServiceRecording, url: str, settings: Settings, admitted: list[object]
+) -> Iterator[None]:
+    """Act as the server's users and as the API server, in a background thread. New pods go to `admitted`."""
     with httpx.Client(base_url=url, timeout=_TIMEOUT_S, trust_env=False) as http:
-        task = PeriodicTask("demo requests", _POD_INTERVAL_S, _Client(http, recording).send)
+        task = PeriodicTask("demo requests", _POD_INTERVAL_S, _Client(http, recording, settings, admitted).send)
         with closing(task):
             task.start()
             yield
@@ -131,7 +134,11 @@ def send_requests(recording: ServiceRecording, url: str) -> Iterator[None]:
 class _Client:
     """Posts the examples and one pod of each workload once the server is ready, and from then on one pod per call."""
 
-    def __init__(self, http: httpx.Client, recording: ServiceRecording) -> None:
+    def __init__(
+        self, http: httpx.Client, recording: ServiceRecording, settings: Settings, admitted: list[object]
+    ) -> None:
+        self._settings = settings
+        self._admitted = admitted
         self._http = http
         self._owners = [item for item in recording.objects if item["kind"] == "ReplicaSet"]
         self._next_owners = cycle(self._owners)
@@ -141,6 +148,7 @@ class _Client:
         try:
             if self._has_started:
                 self._admit_pod(next(self._next_owners))
+                update_trials(self._settings, datetime.now(UTC))
             elif self._http.get("/readyz").is_success:
                 self._post_examples()
                 self._has_started = True
@@ -159,7 +167,14 @@ class _Client:
             self._admit_pod(owner)
 
     def _admit_pod(self, replica_set: Mapping[str, Any]) -> None:
-        self._post("/mutate", _build_review(replica_set))
+        review = self._http.post("/mutate", json=_build_review(replica_set)).raise_for_status().json()
+        labels = {}
+        for operation in json.loads(base64.b64decode(review["response"].get("patch", "")) or "[]"):
+            parent, _, key = operation["path"].rpartition("/")
+            if parent == "/metadata/labels":
+                labels[key.replace("~1", "/")] = operation["value"]
+        if labels:
+            self._admitted.append({"metadata": {"namespace": replica_set["metadata"]["namespace"], "labels": labels}})
 
     def _post(self, path: str, body: object) -> None:
         response = self._http.post(path, json=body)

@@ -226,7 +226,7 @@ def _explain_too_few(trial: Trial, measurements: Measurements, units: str) -> st
     n_advised = int(scores.advised.sum())
     if not len(measurements.scores.values) and not measurements.waiting:
         return (
-            "No pod has been enrolled; only new pods that would get placement advice take part, and colocate recommend"
+            "No pod has been enrolled; only new pods that would get advice take part, and colocate recommend"
             " shows whether a pod would."
         )
     if n_scored >= tuning.min_samples:

@@ -1,4 +1,4 @@
-"""A cluster in which every name outside the namespace shop contains `SECRET`, with a plan and yesterday's incident."""
+"""A cluster in which every name outside the namespace shop contains `SECRET`, with a plan and an incident."""
 
 from dataclasses import replace
 from datetime import timedelta

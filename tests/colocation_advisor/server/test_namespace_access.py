@@ -51,6 +51,7 @@ def client(tmp_path_factory: pytest.TempPathFactory) -> Iterator[httpx.Client]:
         yield client
 
 
+@pytest.mark.slow
 def test_every_unlisted_route_is_denied(client: httpx.Client) -> None:
     paths = client.get("/openapi.json", headers=ADMIN).json()["paths"] | {
         f"/v1/pages/{page}": ["get"] for page in PAGES
@@ -81,6 +82,7 @@ def test_no_reachable_page_has_a_foreign_name_or_its_digest(client: httpx.Client
     assert {httpx.URL(path).path.rpartition("/")[2] for path in paths} >= set(NAMESPACE_PAGES)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "path",
     [
