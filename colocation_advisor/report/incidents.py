@@ -169,6 +169,7 @@ def _describe_victim(victim: IncidentVictim, resource: SharedResource | None, na
                 f"was {verb}" if count == 1 or harm is HarmKind.UNAVAILABLE else f"was {verb} {count:,} times"
             )
     subject = names.get(victim.workload, victim.workload)
+    subject = subject.replace(FOREIGN_WORKLOAD, FOREIGN_WORKLOAD.capitalize())
     if victim.request == 0 and (victim.disruptions or resource is SharedResource.CPU):
         subject += ", which requests none,"
     return f"{subject} {' and '.join(parts) or 'was hurt'}."

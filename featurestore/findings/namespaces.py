@@ -18,7 +18,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from msgspec.structs import replace
 
-from featurestore.finding_records import Action, ActionKind, Circumstances
+from featurestore.finding_records import Action, ActionKind, Cause, Circumstances
 from featurestore.findings import published
 from featurestore.findings.fixes import write_receipt
 from featurestore.findings.pair_plots import PairPlot
@@ -29,6 +29,7 @@ from featurestore.findings.records import (
     OtherCause,
     OvercommittedNode,
     SharedCause,
+    Subject,
     TrackedFinding,
 )
 from featurestore.hourly_loss import SETTINGS
@@ -59,6 +60,15 @@ def disguise(snapshot: Snapshot, text: str) -> str:
 def make_alias(snapshot: Snapshot, workload: str) -> str:
     """Return the name under which other namespaces see a workload."""
     return f"{FOREIGN_WORKLOAD} ({disguise(snapshot, workload)[:8]})"
+
+
+def list_subjects(incident: Incident) -> list[Subject]:
+    """Return each pair of a victim and a culprit, as the plan identifies it."""
+    return [
+        Subject(Cause.NEIGHBOUR, victim.workload, culprit.workload)
+        for victim in incident.victims
+        for culprit in incident.culprits
+    ]
 
 
 class Namespace:
@@ -123,7 +133,7 @@ def restrict_snapshot(snapshot: Snapshot, namespace: Namespace) -> Snapshot:
     selected = select_namespace(snapshot, namespace)
     redactor = _Redactor(snapshot, namespace)
     tables = {name: selected[name] for name in _WORKLOAD_TABLES}
-    pods = namespace.select_rows(snapshot["placements"], "workload")
+    pods = namespace.select_rows(snapshot["placements"], "workload").filter(pc.field("namespace") == namespace.name)
     tables["placements"] = _clear_columns(pods, ["anti_affinity"])
     is_found = pc.field("verdict") == Verdict.FOUND.value
     own_pairs = namespace.select_rows(namespace.select_rows(selected["pairs"], "victim"), "aggressor")
@@ -133,10 +143,10 @@ def restrict_snapshot(snapshot: Snapshot, namespace: Namespace) -> Snapshot:
     tables["hourly_loss"] = redactor.rename_rows(loss)
     plots = [redactor.hide_usage(row) for row in iter_rows(selected["pair_plots"])]
     tables["pair_plots"] = redactor.rename_rows(pa.Table.from_pylist(plots, TABLES["pair_plots"]))
-    incidents = map(redactor.hide_incident, published.read_incidents(selected, cluster))
-    tables["incidents"] = _encode_incidents(cluster, incidents)
+    incidents = published.read_incidents(selected, cluster)
+    tables["incidents"] = _encode_incidents(cluster, map(redactor.hide_incident, incidents))
     findings = published.read_plan(selected, cluster) or Findings()
-    tables["plans"] = _encode_findings(cluster, redactor.hide_findings(findings))
+    tables["plans"] = _encode_findings(cluster, redactor.hide_findings(findings, incidents))
     empty = empty_snapshot(snapshot.created, snapshot.version)
     return dataclasses.replace(empty, clusters=(cluster,), tables={**empty.tables, **tables})
 
@@ -209,7 +219,13 @@ class _Redactor:
         timeline = replace(plot.timeline, usage=[None] * len(plot.timeline.times))
         return row | {"document": msgspec.json.encode(PairPlot(plot.signal, plot.resource, [], timeline)).decode()}
 
-    def hide_findings(self, findings: Findings) -> Findings:
+    def hide_findings(self, findings: Findings, incidents: Iterable[Incident]) -> Findings:
+        subjects = [finding.subject for finding in findings.all_causes]
+        subjects += [subject for incident in incidents for subject in list_subjects(incident)]
+        new_ids = {}
+        for subject in subjects:
+            renamed = subject._replace(victim=self._rename(subject.victim), aggressor=self._rename(subject.aggressor))
+            new_ids[subject.id] = renamed.id
         own_plan = findings.team_plans[self._namespace.name]
         return replace(
             findings,
@@ -218,7 +234,7 @@ class _Redactor:
             ],
             other_causes=list(map(self._hide_other_cause, findings.other_causes)),
             tracked=list(map(self._hide_state, findings.tracked)),
-            plan=[self._hide_action(action, is_own=action in own_plan) for action in findings.plan],
+            plan=[self._hide_action(action, new_ids, is_own=action in own_plan) for action in findings.plan],
             team_plans={},
         )
 
@@ -275,7 +291,7 @@ class _Redactor:
             receipt = write_receipt(receipt.at, hide(receipt.before), hide(receipt.after), unchanged)
         return replace(renamed, id=renamed.subject.id, receipt=receipt)
 
-    def _hide_action(self, action: Action, *, is_own: bool) -> Action:
+    def _hide_action(self, action: Action, new_ids: dict[str, str], *, is_own: bool) -> Action:
         """Keep an action whole or withhold it, because a part of one was never checked for safety."""
         victims = list(filter(self._owns, action.victims))
         referral = Action(
@@ -287,6 +303,7 @@ class _Redactor:
             reason="The plan for this involves something outside this namespace. Send them the link to this page.",
             victims=victims,
             findings=action.findings,
+            finding_ids=[new_ids[name] for name in action.finding_ids if name in new_ids],
         )
         if not self._namespace.can_apply(action) or self._refers_to_others(action):
             return referral

@@ -27,7 +27,7 @@ _SIGNAL_UNITS: Final = {
 }
 _USAGE_UNITS: Final = {
     "cpu": ("cores", 1),
-    **dict.fromkeys(("memory", "disk_space"), ("MiB", 2**20)),
+    **dict.fromkeys(("memory", "disk_space"), ("GiB", 2**30)),
     **dict.fromkeys(("disk", "network"), ("MiB/s", 2**20)),
 }
 

@@ -11,7 +11,7 @@ from colocation_advisor.server.ui.charts import render_incident
 from colocation_advisor.server.ui.context import Content, Context
 from colocation_advisor.server.ui.listing import Cell, Listing, node_cell, render_listings, time_cell, workload_cell
 from colocation_advisor.server.ui.parts import note
-from featurestore.findings.namespaces import make_alias
+from featurestore.findings.namespaces import list_subjects, make_alias
 from featurestore.findings.published import read_incidents
 from featurestore.findings.ranking import omit_kinds
 from featurestore.incident_records import Incident, IncidentCause
@@ -49,10 +49,12 @@ def render_incident_page(context: Context) -> Content:
     yield element("section", "panel", story, render_incident(context, incident))
     yield from render_listings(context, list_incidents(context, [incident]))
     if incident.culprits:
-        victims = {victim.workload for victim in incident.victims}
+        pair_ids = {subject.id for subject in list_subjects(incident)}
         for action in context.findings.plan:
-            if victims.intersection(action.victims):
-                yield element("p", "", "For its victims: ", context.link(action.title, "action", name=action.id))
+            if pair_ids.intersection(action.finding_ids):
+                yield element(
+                    "p", "", "Planned for these workloads: ", context.link(action.title, "action", name=action.id)
+                )
         yield element("p", "", context.link("See the plan", "findings"), ", which each training renews.")
 
 

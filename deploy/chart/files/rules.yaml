@@ -41,14 +41,19 @@ groups:
       severity: warning
       namespace: "{{ $labels.victim_namespace }}"
     annotations:
-      summary: "{{ $labels.cluster }}: {{ $labels.aggressor }} slows down workloads in {{ $labels.victim_namespace }}"
+      summary: "{{ $labels.cluster }}: a noisy neighbour slows down workloads in {{ $labels.victim_namespace }}"
       description: >-
         {{ $pair := printf "{cluster=%q, aggressor=%q, victim_namespace=%q}" $labels.cluster $labels.aggressor $labels.victim_namespace -}}
         They take up to {{ $value | humanizePercentage }} longer next to it.
         {{- with printf "max(colocation_aggressor_time_lost_seconds%s)" $pair | query }} Request time lost in the last day: {{ . | first | value | printf "%.0f" }} s.{{ end }}
         {{- with printf "max(colocation_aggressor_waiting_seconds%s)" $pair | query }} Waiting in the last day: {{ . | first | value | printf "%.0f" }} s.{{ end }}
         The linked page has the evidence and the fix.
-      runbook_url: "http://localhost:8080/ui/workload?cluster={{ $labels.cluster | urlquery }}&name={{ $labels.aggressor | urlquery }}"
+      runbook_url: >-
+        {{ $pair := printf "{cluster=%q, aggressor=%q, victim_namespace=%q, victim!=''}" $labels.cluster $labels.aggressor $labels.victim_namespace -}}
+        http://localhost:8080/ui/
+        {{- with printf "topk(1, last_over_time(colocation_aggressor_slowdown_ratio%s[15m]))" $pair | query -}}
+        workload?name={{ . | first | label "victim" | urlquery }}&{{ else }}findings?{{ end -}}
+        cluster={{ $labels.cluster | urlquery }}&namespace={{ $labels.victim_namespace | urlquery }}
   # It fires at once, and ends 30 minutes after the harm. A pod's own crashes and limits have no series.
   - alert: ColocationIncident
     expr: >-
@@ -59,8 +64,8 @@ groups:
       namespace: "{{ $labels.victim_namespace }}"
     annotations:
       summary: "{{ $labels.cluster }}: an incident on {{ $labels.node }} hurt workloads in {{ $labels.victim_namespace }}"
-      description: 'Resource: {{ or $labels.resource "unknown" }}. Cause: {{ or $labels.aggressor $labels.cause }}. The linked page has the victims and the usage.'
-      runbook_url: "http://localhost:8080/ui/incidents?cluster={{ $labels.cluster | urlquery }}&search={{ $labels.node | urlquery }}"
+      description: 'Resource: {{ or $labels.resource "unknown" }}. Cause: {{ $labels.cause }}. The linked page has the victims and the usage.'
+      runbook_url: "http://localhost:8080/ui/incidents?cluster={{ $labels.cluster | urlquery }}&namespace={{ $labels.victim_namespace | urlquery }}&search={{ $labels.node | urlquery }}"
 
 - name: colocation-alerts
   rules:
