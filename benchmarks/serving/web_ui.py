@@ -69,7 +69,7 @@ def run(scale: float = 1.0, rounds: int = ROUNDS) -> list[Figure]:
     """Let each user open every page once per round."""
     workloads = max(20, int(1000 * scale))
     snapshot = build_snapshot(workloads)
-    loss = duckdb.connect().register("pairs", snapshot["pairs"]).execute(_LOSS).to_arrow_table()
+    loss = duckdb.connect().register("pairs", snapshot["pairs"]).sql(_LOSS).to_arrow_table()
     schema = snapshot["hourly_loss"].schema
     columns = {name: loss[name] if name in loss.column_names else pa.nulls(len(loss)) for name in schema.names}
     snapshot = replace(snapshot, tables={**snapshot.tables, "hourly_loss": pa.table(columns).cast(schema)})

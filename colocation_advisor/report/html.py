@@ -195,8 +195,13 @@ def _render_findings(findings: Findings, plots: Plots) -> Element:
     for section in outline.sections:
         if section.title:
             page.append(element("h2", "part", section.title))
-        for block in section.blocks:
-            page.append(render_block(block))
+        for position, block in enumerate(section.blocks):
+            content = render_block(block)
+            if isinstance(block, Step) and position:
+                content = collapse(f"{block.rank}. {block.title}", content)
+            elif isinstance(block, IncidentStory) and position:
+                content = collapse(f"{block.label} UTC: {describe_shortage(block.incident)}", content)
+            page.append(content)
             if isinstance(block, Ranking):
                 page.extend(cards)
         if section.title == AGGRESSORS_TITLE and cards:

@@ -22,6 +22,8 @@ from pipeline.records import Period
 SEVERE_SLOWDOWN: Final = 0.25
 
 _LOSSES: Final = ["request_s", "wait_s", *EVENTS]
+_NAMES: Final = [*SUBJECT, "resource"]
+_MEASURES: Final = ["hour", "last_seen", "slowdown", "requests", "latency_s", "pod_s", *_LOSSES, *AFFECTED]
 _CROWDING: Final = (Remainder.CROWDING, Cause.OVERCOMMITTED_NODE)
 _SomeFinding = TypeVar("_SomeFinding", bound=Finding)
 
@@ -36,10 +38,15 @@ def select_loss(loss: pa.Table, period: Period) -> pa.Table:
 
 def summarize_harm(loss: pa.Table) -> list[Harm]:
     """Sum rows of `HOURLY_LOSS` for each victim and finding, the worst first, including those that lost nothing."""
-    rows = to_frame(loss.filter(pc.is_in(loss["cause"], pa.array(list(Cause)))))
-    if rows.empty:
+    loss = loss.select([*_NAMES, *_MEASURES]).filter(pc.is_in(loss["cause"], pa.array(list(Cause))))
+    if not loss.num_rows:
         return []
-    subject = rows.groupby(SUBJECT).ngroup()
+    # A month has a million rows. Their names stay in Arrow, which does not hold the GIL and so delay the webhook.
+    keys = pc.binary_join_element_wise(
+        *(loss[name].cast(pa.string()) for name in SUBJECT), "\n", null_handling="replace"
+    )
+    subject = pd.Series(pc.index_in(keys, keys.unique().sort()).to_numpy())
+    rows = to_frame(loss.select(_MEASURES))
     # The hours before a relapse or after a fix must not dilute the harm.
     harmful_hours = rows["hour"].where(rows["last_seen"].notna()).groupby(subject)
     is_within = rows["hour"].between(harmful_hours.transform("min"), harmful_hours.transform("max"))
@@ -49,10 +56,9 @@ def summarize_harm(loss: pa.Table) -> list[Harm]:
     totals = rows.groupby([subject, "hour"])[["requests", "latency_s", "pod_s"]].max().groupby(level=0).sum()
     totals = totals.where(totals > 0)
 
-    worst_first = rows.sort_values(
-        ["kills", "evictions", "errors", "restarts", "request_s", "wait_s"], ascending=False
-    )
-    harms = worst_first.groupby(subject)[[*SUBJECT, "resource"]].first()
+    order = [(name, "descending") for name in ("kills", "evictions", "errors", "restarts", "request_s", "wait_s")]
+    worst_rows = subject.take(pc.sort_indices(loss, order).to_numpy()).drop_duplicates().sort_values().index
+    harms = to_frame(loss.select(_NAMES).take(worst_rows.to_numpy()))
     harms[_LOSSES] = rows.groupby(subject)[_LOSSES].sum(min_count=1)
     harms["last_seen"] = rows.groupby(subject)["last_seen"].max()
     requests = affected["affected_requests"].where(harms["request_s"] > 0)
