@@ -61,6 +61,14 @@ def scan(
     ] = None,
     html: Html = None,
     patches: Patches = None,
+    chart: Annotated[
+        list[str] | None,
+        typer.Option("--chart", metavar="RELEASE=PATH", help="prove Helm values with this chart; may be repeated"),
+    ] = None,
+    values: Annotated[
+        list[str] | None,
+        typer.Option("--values", "-f", metavar="FILE", help="its values, as FILE or RELEASE=FILE; may be repeated"),
+    ] = None,
     baseline: Annotated[
         Path | None, typer.Option("--baseline", metavar="FILE", help="check the findings of an earlier -o json")
     ] = None,
@@ -122,7 +130,7 @@ def scan(
 ) -> None:
     """Find noisy neighbours in Prometheus's history.
 
-    The command finds the workloads that slow each other down, and ranks the remedies by the time that they recover.
+    The command finds the workloads that slow each other down, and ranks the remedies by the harm that they end.
     It also explains incidents, such as kills and evictions; for those, --since 15m is enough.
     It prints a summary; --verbose adds the evidence and the workloads that it could not assess. It only reads the
     cluster, and ignores the settings file.
@@ -161,6 +169,8 @@ def scan(
         latency_metrics=tuple(latency_metric or ()),
         monitoring_namespaces=tuple(monitoring_namespace or ()),
         baseline=baseline,
+        charts=tuple(chart or ()),
+        values=tuple(values or ()),
         cache_directory=cache_dir,
         processes=True,
     )

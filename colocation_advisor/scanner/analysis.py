@@ -13,6 +13,7 @@ import pyarrow as pa
 
 from colocation_advisor.scanner.baseline import check_baseline, read_baseline
 from colocation_advisor.scanner.cache import Progress
+from colocation_advisor.scanner.charts import load_charts
 from colocation_advisor.scanner.coverage import add_coverage
 from colocation_advisor.scanner.history import ScanHistory, open_history
 from colocation_advisor.scanner.options import MAX_DAYS, ScanOptions
@@ -94,6 +95,7 @@ def run_scan(
             length += max(_REFERENCE_MULTIPLE * length, _MIN_REFERENCE)
         options = replace(options, days=min(length / timedelta(days=1), MAX_DAYS))
     baseline = read_baseline(options.baseline) if options.baseline else None
+    charts = load_charts(options.charts, options.values)
     reading = start_task("reading Prometheus", "minutes")
     with open_history(options, lambda done_s, total_s: reading(done_s // 60, total_s // 60), announce) as history:
         result = _analyze(history, options, start_task)
@@ -108,6 +110,7 @@ def run_scan(
             history.read_state,
             history.read_throttling,
             baseline=baseline,
+            charts=charts,
             unreported=result.unreported,
         )
     return replace(result, findings=findings)

@@ -44,6 +44,8 @@ class ScanOptions:
         monitoring_namespaces: Further namespaces whose Prometheus and collectors are trusted.
         workload: ``namespace/name`` or ``namespace/kind/name``. Only the nodes on which it ran are read.
         baseline: The JSON output of an earlier scan, whose findings are checked.
+        charts: Helm charts as ``RELEASE=PATH``.
+        values: Their values files as ``RELEASE=FILE``, or ``FILE`` if there is one chart.
         cache_directory: Defaults to `default_cache_directory`.
         processes: Analyse a large cluster in processes, not threads. Each of them imports the main module.
     """
@@ -71,6 +73,8 @@ class ScanOptions:
     monitoring_namespaces: Sequence[str] = ()
     workload: str | None = None
     baseline: Path | None = None
+    charts: Sequence[str] = ()
+    values: Sequence[str] = ()
     cache_directory: Path | None = None
     processes: bool = False
 

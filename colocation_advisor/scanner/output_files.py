@@ -19,6 +19,7 @@ from featurestore.findings.records import (
 from jobs.runtime.json_conversion import escape_unprintable, to_jsonable
 from pipeline.errors import BadInput
 from pipeline.file_io import atomic_write
+from rules.remedies.helm_values import merge_values
 
 #: The columns of ``scan -o csv``. `action` is the title of the action that resolves a noisy neighbour.
 CSV_COLUMNS: Final = (
@@ -103,14 +104,30 @@ def write_patches(plan: Sequence[Action], directory: Path) -> WrittenPatches:
     for action in plan:
         if action.findings and not action.changes:
             written.problems.append(f"action {action.rank} has no patch: {action.title}")
+        written.files.extend(_write_values(action, directory))
         for change in action.changes:
             if change.patch is not None:
                 header = "".join(f"# {escape_unprintable(line)}\n" for line in (action.title, action.reason))
+                if change.helm:
+                    header += "# This is a Kustomize patch. As a values file for Helm, it changes nothing.\n"
                 written.files.append(directory / f"{action.rank}-{patch_file_name(change.target)}")
                 _write(written.files[-1], header + yaml.safe_dump(to_jsonable(change.patch), sort_keys=False))
             elif action.kind != "drain_node":
                 written.problems.append(f"action {action.rank} has no patch for {change.target}: {change.summary}")
     return written
+
+
+def _write_values(action: Action, directory: Path) -> Iterator[Path]:
+    """Write one file with the proven values of each release."""
+    by_release: dict[str, object] = {}
+    for change in action.changes:
+        if (helm := change.helm) and helm.is_proven:
+            by_release[helm.release] = merge_values(by_release.get(helm.release), helm.values)
+    for release, values in by_release.items():
+        path = directory / f"{action.rank}-values-{patch_file_name(release)}"
+        header = f"# {escape_unprintable(action.title)}\n# Pass this file after the other values of {release}.\n"
+        _write(path, header + yaml.safe_dump(to_jsonable(values), sort_keys=False))
+        yield path
 
 
 def patch_file_name(workload: str) -> str:

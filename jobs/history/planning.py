@@ -41,6 +41,7 @@ from pipeline.records import Period
 from pipeline.schemas import WINDOWS
 from rules.remedies import functions as function_remedy
 from rules.remedies.cluster import Cluster
+from rules.remedies.helm_values import ValuesFinder
 from rules.remedies.plan import add_plan
 from rules.view.policy_settings import MODES, Mode, Policy
 from rules.webhook_status import list_avoidable
@@ -68,6 +69,7 @@ def complete_findings(
     mode: Mode | None = "observe",
     reach: function_remedy.WebhookReach | None = None,
     for_teams: bool = False,
+    charts: Mapping[str, ValuesFinder] | None = None,
 ) -> Findings:
     """Add the measurements, the comparison with a baseline, and the plan.
 
@@ -82,11 +84,12 @@ def complete_findings(
         mode: The webhook's mode for their pods, or None if it serves another cluster.
         reach: Which of their activations the webhook can help.
         for_teams: Whether to add the plan of each harmed namespace.
+        charts: The charts with which Helm values are proven, by release.
     """
     of_functions = [finding for finding in findings.findings if finding.victim in functions]
     of_services = [finding for finding in findings.findings if finding.victim not in functions]
     findings = replace(findings, findings=of_services)
-    planner = partial(add_plan, unreported=unreported, for_teams=for_teams)
+    planner = partial(add_plan, unreported=unreported, for_teams=for_teams, charts=charts)
     findings = _plan_services(findings, windows, read_state, read_throttling, baseline, planner)
     resolved = findings.resolved_subjects
     unresolved = [finding for finding in of_functions if finding.subject not in resolved]

@@ -40,7 +40,16 @@ ALL_FILTERS: Final = (filter_resources, *NODE_FILTERS, filter_pod_affinity)
 POLICY: Final = Policy()
 
 #: The fields of a pod's spec that admission controllers and injectors fill in.
-_ADMITTED_FIELDS: Final = ("containers", "initContainers", "volumes", "resources", "priority", "overhead")
+_ADMITTED_FIELDS: Final = (
+    "containers",
+    "initContainers",
+    "volumes",
+    "resources",
+    "priority",
+    "priorityClassName",
+    "preemptionPolicy",
+    "overhead",
+)
 #: The label that a controller gives to the pods of one revision or run.
 _REVISION_LABELS: Final = {
     "Deployment": "pod-template-hash",

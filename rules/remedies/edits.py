@@ -27,8 +27,8 @@ from rules.remedies.commands import (
     format_json,
     without_command,
 )
-from rules.remedies.helm_values import CPU_TARGET, Setting, guess_values, list_settings
-from rules.remedies.managers import Manager, find_release
+from rules.remedies.helm_values import CPU_TARGET, Setting, guess_values, list_settings, merge_values
+from rules.remedies.managers import Manager, find_release, is_applied_by_kubectl
 from rules.remedies.patches import apply_patch, read_mapping
 from rules.remedies.pod_cpu import (
     WHOLE_POD,
@@ -302,10 +302,16 @@ def _patch_template(step: Draft, transition: Transition, summary: str, cpu_targe
 def _add_helm_values(step: Draft, release: str, settings: Sequence[Setting]) -> Draft:
     """Add values to the last change."""
     *earlier, change = step.changes
-    cluster = step.state.cluster
-    values = guess_values(settings, cluster.template(change.target), change.target)
-    helm = HelmValues(release, values, check_command=check_values_command(cluster, release))
-    return replace(step, changes=(*earlier, structs.replace(change, helm=helm)))
+    state = step.state
+    if chart := state.charts.get(release) or state.charts.get(WorkloadName.parse(release).name):
+        planned = state.helm_values.get(release, {})
+        values = chart.find_values(release, settings, planned)
+        helm = HelmValues(release, values, is_proven=True)
+        state = replace(state, helm_values={**state.helm_values, release: merge_values(planned, values)})
+    else:
+        values = guess_values(settings, state.cluster.template(change.target), change.target)
+        helm = HelmValues(release, values, check_command=check_values_command(state.cluster, release))
+    return replace(step, state=state, changes=(*earlier, structs.replace(change, helm=helm)))
 
 
 def _list_injected(transition: Transition, template: Json) -> dict[str, Json]:
@@ -338,6 +344,10 @@ def _list_warnings(transition: Transition, change: Change) -> Iterator[str]:
     annotations = read_mapping(controller, "metadata", "annotations")
     if change.command and "kubectl.kubernetes.io/last-applied-configuration" in annotations:
         yield "Make the same change in your manifests, or the next kubectl apply may revert it."
+    if change.command and is_applied_by_kubectl(controller):
+        yield "Make the same change in your manifests, or the next kubectl apply --server-side reports a conflict."
+    if volumes := transition.lost_volumes:
+        yield f"The pods of {workload} lose the data in their emptyDir volumes: {join_names(volumes)}."
     before, _ = transition.cluster.count_spread(workload)
     after, _ = transition.results[0].count_spread(workload)
     if transition.placement and after < before:

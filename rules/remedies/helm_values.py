@@ -5,7 +5,7 @@ of ``helm create``, and the values are unchecked.
 """
 
 from collections.abc import Iterator, Sequence
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, Protocol
 
 from pipeline.workload_names import WorkloadName
 from rules.framework.advice import Json
@@ -32,6 +32,13 @@ class Setting(NamedTuple):
     patch: Any
     result: Any
     container: str = ""
+
+
+class ValuesFinder(Protocol):
+    """A chart that can be rendered."""
+
+    def find_values(self, release: str, settings: Sequence[Setting], earlier: Json) -> Json:
+        """Return values that change only the settings if they follow the `earlier` ones, or raise `Blocked`."""
 
 
 def list_settings(workload: str, patch: Json, template: Json) -> Iterator[Setting]:

@@ -12,7 +12,7 @@ from rules.remedies.patches import read_mapping
 #: Field managers that keep writing their own version of an object, although they do not use server-side apply.
 _RECONCILERS: Final = re.compile(r"terraform|hashicorp|pulumi|kapp|helm|operator|controller|manager", re.IGNORECASE)
 #: Field managers that write a spec once, or only its replicas.
-_NOT_RECONCILERS: Final = ("kube-controller-manager", "rollouts-controller")
+_NOT_RECONCILERS: Final = ("kube-controller-manager", "rollouts-controller", "kubectl")
 #: The fields of a spec that the plan changes.
 _PLANNED_FIELDS: Final = frozenset({"f:template", "f:jobTemplate", "f:metrics", "f:resourcePolicy"})
 _RELEASE: Final = re.compile(r"[a-z0-9][a-z0-9-]{0,62}/[a-z0-9][a-z0-9.-]{0,52}")
@@ -38,6 +38,12 @@ def find_manager(manifest: Json) -> Manager | None:
         if name := find(metadata):
             return Manager(name)
     return None
+
+
+def is_applied_by_kubectl(manifest: Json) -> bool:
+    """Return whether an object comes from ``kubectl apply --server-side``."""
+    entries = read_mapping(manifest, "metadata").get("managedFields") or ()
+    return any((entry.get("manager"), entry.get("operation")) == ("kubectl", "Apply") for entry in entries)
 
 
 def find_release(manifest: Json) -> str:

@@ -24,6 +24,8 @@ from pipeline.workload_names import WorkloadName
 from rules.remedies.actions import build_action, identify_action
 from rules.remedies.cluster import Cluster
 from rules.remedies.cpu_weights import recover_requests
+from rules.remedies.helm_values import ValuesFinder
+from rules.remedies.managers import find_release
 from rules.remedies.options import (
     advice,
     correct_requests,
@@ -79,6 +81,8 @@ REMEDIES: Final[Mapping[Cause, Sequence[Remedy]]] = {
 _PER_CHANGE: Final = 0.99
 #: The discount for an option that must be translated into an operator's settings.
 _BY_HAND: Final = 0.5
+#: The discount for an option that empties an emptyDir volume, which may hold only scratch files.
+_LOSES_DATA: Final = 0.5
 #: The discount for an option whose safety could not be checked. It ranks below new nodes.
 _UNCHECKED: Final = 0.15
 
@@ -90,17 +94,25 @@ def add_plan(
     memory_peaks: Mapping[str, float] | None = None,
     *,
     for_teams: bool = False,
+    charts: Mapping[str, ValuesFinder] | None = None,
 ) -> Findings:
     """Add the plan to the findings. Without the `cluster`, nothing can be checked, so the plan has no commands.
 
     The `unreported` findings, which a filter has left out, get no action. Their victims are still protected.
-    See `PlanState` for `memory_peaks`. With `for_teams`, each harmed namespace also gets a plan of its own.
+    See `PlanState` for `memory_peaks` and `charts`. With `for_teams`, each harmed namespace gets its own plan.
     """
     state = build_state(findings, cluster, memory_peaks)
     if unreported:
         state = replace(state, findings=_merge(findings, unreported))
     usage = [_with_current_settings(state, each) for each in findings.cpu_usage]
     notes = []
+    if charts:
+        state = replace(state, charts=charts)
+        releases = {find_release(state.cluster.controller(name)) for name in state.cluster.state.controllers}
+        releases |= {WorkloadName.parse(release).name for release in releases}
+        notes += [
+            f"No workload of the release {name} was found; check --chart." for name in charts if name not in releases
+        ]
     if remedied := len(findings.all_causes) - len(state.unresolved):
         notes.append(f"The plan omits {remedied:,} of the findings, whose cause is remedied or gone.")
     if state.unresolved and (unreadable := state.cluster.state.unreadable):
@@ -286,6 +298,8 @@ def _try_remedy(remedy: Remedy, state: PlanState, group: Sequence[Finding]) -> t
 def _discount_effort(option: Option) -> float:
     changes = option.draft.changes
     discount = _PER_CHANGE ** min(len(changes), 20)
+    if any(transition.lost_volumes for transition in option.draft.transitions):
+        discount *= _LOSES_DATA
     if not option.draft.is_checked:
         return discount * _UNCHECKED
     if any(change.manager and not change.patch for change in changes):

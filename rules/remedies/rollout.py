@@ -73,7 +73,7 @@ def roll_out(cluster: Cluster, workload: str, pod: Json, avoid: Collection[str] 
         avoid: The workloads whose nodes are the worse choice in a near tie.
 
     Returns:
-        The cluster after each variant of the rollout, or nothing if a pod may stay Pending. The list ends
+        The cluster after each variant of the rollout, or nothing if a pod may stay Pending or preempt. The list ends
         with the first variant that fails to avoid a long-running workload.
     """
     variants = [_Variant(termination) for termination in _Termination]
@@ -213,14 +213,28 @@ class _Rollout:
         return Cluster(replace(state, pods=pods), self.view, changed)
 
     def _replace_in_place(self) -> bool:
+        surge, unavailable = self.cluster.read_strategy(self.workload)
+        starts_first = surge > 0 and (not unavailable or self._may_preempt)
         for pod in list(self.old):
-            self._stop_now([pod])
+            if not starts_first:
+                self._stop_now([pod])
             node = pod.record.node
             has_room = find_feasible_nodes(self.view, self.pod, [filter_resources])
             if not has_room[self.view.nodes.index[node]]:
                 return False
             self._bind(node)
+            if starts_first:
+                self._stop_now([pod])
         return True
+
+    @cached_property
+    def _may_preempt(self) -> bool:
+        """Whether a new pod that does not fit may stop other pods instead of waiting."""
+        spec = self.manifest["spec"]
+        if spec.get("preemptionPolicy") == "Never":
+            return False
+        examples = (pods[0].manifest["spec"] for pods in self.cluster.state.pods.values() if pods)
+        return any(other.get("priority", 0) < spec.get("priority", 0) for other in examples)
 
     def _update_rolling(self) -> bool:
         """Start and stop pods in rounds, within the limits of the update strategy."""
@@ -231,6 +245,8 @@ class _Rollout:
             wanted = min(replicas, replicas + surge - len(self.old))
             while len(self.new) < wanted and self._start():
                 pass
+            if len(self.new) < wanted and self._may_preempt:
+                return False
             available = len(self.old) + ready
             stoppable = min(available - (replicas - unavailable), len(self.old))
             if stoppable > 0:

@@ -13,8 +13,8 @@ import numpy as np
 
 from featurestore.findings.records import CpuLimit, OvercommittedNode
 from pipeline.formats import format_cores
+from pipeline.objects.cluster_state import ScheduledPod
 from pipeline.objects.workloads import is_batch
-from pipeline.records import Pod
 from pipeline.workload_names import WorkloadName
 from rules.framework.advice import Json
 from rules.remedies import autoscalers
@@ -41,6 +41,7 @@ from rules.remedies.pod_cpu import (
     read_total,
     reads_own_request,
 )
+from rules.remedies.quota_scopes import is_in_scope
 from rules.remedies.reservations import list_overfull_nodes
 from rules.remedies.rollout import find_tie_to_node, restart, roll_out, stalls_rollout
 from rules.remedies.state import Blocked, is_cpu_wait
@@ -136,6 +137,8 @@ def policies_are_readable(change: Transition) -> None:
         needed |= {"limitranges", "resourcequotas", autoscalers.HORIZONTAL}
         if autoscalers.has_vertical_updates(change.cluster, change.workload):
             needed.add(autoscalers.VERTICAL)
+    if change.placement:
+        needed.add("resourcequotas")
     if change.added_cores:
         needed.add(autoscalers.HORIZONTAL)
     if change.unavailable_pods:
@@ -288,8 +291,13 @@ def quotas_allow(change: Transition) -> None:
     old = read_total(change.old_spec, resource)
     new = read_total(change.new_spec, resource)
     for quota in cluster.list_policies("resourcequotas", change.workload):
+        name = quota["metadata"]["name"]
+        if not is_in_scope(quota, change.new_spec):
+            continue
+        if not is_in_scope(quota, change.old_spec):
+            raise Blocked(f"the ResourceQuota {name} would begin to restrict the pods of {change.workload}")
         # The quota's own status would miss the earlier changes of the plan.
-        pods = _list_namespace_pods(change)
+        pods = [pod.record for pod in _list_namespace_pods(change) if is_in_scope(quota, pod.manifest["spec"])]
         requested = sum(pod.requests.get(resource, 0.0) for pod in pods)
         limited = sum(pod.limits.get(resource, 0.0) for pod in pods)
         hard = read_mapping(quota, "spec", "hard")
@@ -299,7 +307,6 @@ def quotas_allow(change: Transition) -> None:
             (f"limits.{resource}", limited, old.limit, new.limit),
         ):
             if key in hard and not _fits_quota(change, read_amount(hard, key) - used, before, after):
-                name = quota["metadata"]["name"]
                 raise Blocked(f"the ResourceQuota {name} has too little {key} left for {change.workload}")
 
 
@@ -485,10 +492,10 @@ def _add_defaults(change: Transition, cpu: Amounts) -> Amounts:
     return Amounts(request or limit, limit)
 
 
-def _list_namespace_pods(change: Transition) -> list[Pod]:
+def _list_namespace_pods(change: Transition) -> list[ScheduledPod]:
     namespace = WorkloadName.parse(change.workload).namespace
     groups = change.cluster.state.pods.values()
-    return [pod.record for group in groups for pod in group if pod.record.namespace == namespace]
+    return [pod for group in groups for pod in group if pod.record.namespace == namespace]
 
 
 def _list_budgets(change: Transition) -> Iterator[tuple[str, int]]:
@@ -500,7 +507,7 @@ def _list_budgets(change: Transition) -> Iterator[tuple[str, int]]:
         selector = LabelSelector.parse(spec.get("selector")) or LabelSelector()
         if spec.get("selector") is None or not any(selector.matches(pod.record.labels) for pod in own_pods):
             continue
-        covered = sum(selector.matches(pod.labels) for pod in _list_namespace_pods(change))
+        covered = sum(selector.matches(pod.record.labels) for pod in _list_namespace_pods(change))
         if "maxUnavailable" in spec:
             allowed = math.ceil(resolve_percentage(spec["maxUnavailable"], covered))
         else:

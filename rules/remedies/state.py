@@ -13,6 +13,7 @@ from pipeline.objects.workloads import is_batch
 from pipeline.workload_names import WorkloadName
 from rules.framework.advice import Json
 from rules.remedies.cluster import Cluster
+from rules.remedies.helm_values import ValuesFinder
 from rules.remedies.pod_cpu import Amounts, build_cpu_patch, read_total
 from rules.remedies.rollout import count_replicas
 
@@ -45,6 +46,8 @@ class PlanState:
         unresolved: The findings that still need an action, the worst first.
         memory_peaks: The most memory that a pod of each workload used. It is empty unless a node ran out of memory.
         team: The only namespace whose workloads may be changed or named, or "" for all.
+        charts: The charts that the user has supplied, by release as ``name`` or ``namespace/name``.
+        helm_values: The proven values of the actions so far, by release.
     """
 
     findings: Findings
@@ -54,6 +57,8 @@ class PlanState:
     unresolved: Sequence[Finding] = ()
     memory_peaks: Mapping[str, float] = field(default_factory=dict)
     team: str = ""
+    charts: Mapping[str, ValuesFinder] = field(default_factory=dict)
+    helm_values: Mapping[str, Json] = field(default_factory=dict)
 
     def is_foreign(self, workload: str) -> bool:
         """Return whether this is the plan of a team to which the workload does not belong."""

@@ -100,6 +100,14 @@ class Transition:
                 return autoscaler
         return None
 
+    @property
+    def lost_volumes(self) -> list[str]:
+        """The names of the emptyDir volumes that the restart empties, except those of injected sidecars."""
+        if is_batch(self.workload):
+            return []
+        pod = self.cluster.template(self.workload) or self.old_pod
+        return [volume["name"] for volume in pod["spec"].get("volumes") or () if "emptyDir" in volume]
+
     @cached_property
     def unavailable_pods(self) -> int:
         """The most pods that are down at once, unless a disruption budget delays an eviction."""

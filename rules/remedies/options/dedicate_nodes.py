@@ -4,7 +4,7 @@ The workload prefers the new nodes and does not require them, so its pods never 
 """
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Final
@@ -12,7 +12,7 @@ from typing import Final
 from msgspec import structs
 
 from featurestore.finding_records import ActionKind, Change
-from featurestore.findings.records import NoisyNeighbour
+from featurestore.findings.records import IncidentPair, NoisyNeighbour
 from pipeline.formats import format_cores
 from pipeline.records import Node, Taint
 from pipeline.workload_names import WorkloadName
@@ -49,6 +49,8 @@ def propose(state: PlanState, findings: Sequence[NoisyNeighbour]) -> Option | No
     separable = _select_separable(findings)
     if not separable:
         return None
+    if all(isinstance(pair, IncidentPair) and len(pair.times) == 1 and not pair.rank for pair in separable):
+        raise Blocked("a single incident does not justify new nodes")
     try:
         return _dedicate(state, aggressor, list_victims(separable), separable)
     except Blocked:
@@ -86,10 +88,20 @@ def _dedicate(state: PlanState, workload: str, avoid: Sequence[str], findings: S
     missing = count - len(_list_pool(state, workload))
     if missing > 0:
         changes = (_describe_new_nodes(workload, missing, examples), *draft.changes)
+        draft = replace(draft, notes=(*_warn_of_selectors(state, workload), *draft.notes))
         # The commands of later actions must not count on nodes that do not exist yet.
         draft = require_order(replace(draft, state=state, changes=changes))
     title = f"Give {workload} {count_nodes(count)} of its own."
     return Option(ActionKind.DEDICATE_NODES, title, draft, share_on_node(findings), cost=cost)
+
+
+def _warn_of_selectors(state: PlanState, workload: str) -> Iterator[str]:
+    spec = state.next_pod(workload)["spec"]
+    selectors = [f"the nodeSelector {key}={value}" for key, value in read_mapping(spec, "nodeSelector").items()]
+    if read_mapping(spec, "affinity", "nodeAffinity", "requiredDuringSchedulingIgnoredDuringExecution"):
+        selectors.append("the required node affinity")
+    for selector in selectors:
+        yield f"Unless the new nodes match {selector} of {workload}, it must be changed too, or they stay empty."
 
 
 def _name_pool(workload: str) -> str:

@@ -51,7 +51,8 @@ def test_a_request_stays_within_the_limit_and_a_sufficient_one_is_kept() -> None
 
 def test_nobody_is_sent_to_a_node_that_is_full_of_unrequested_memory() -> None:
     [action] = plan(KILL, sized(WEB, "n1"), sized(HOG, "n1"), sized(OTHER, "n2"))
-    assert action.kind == "dedicate_nodes"
+    assert action.kind == "reduce_usage"
+    assert "single incident" in action.rejected[-1]
 
 
 def test_raised_requests_that_fit_need_no_action() -> None:

@@ -142,7 +142,7 @@ def test_old_pod_holds_its_room_until_it_has_terminated(name: str, strategy: Jso
     assert predict(build_cluster(TWO, web, occupy("n2")), name) == placements
 
 
-@pytest.mark.parametrize(("request_", "placements"), [("3", {"n1"}), ("3001m", set())])
+@pytest.mark.parametrize(("request_", "placements"), [("2900m", {"n1"}), ("2901m", set())])
 def test_pod_with_a_volume_must_fit_on_its_own_node(request_: str, placements: set[str]) -> None:
     web = workload(WEB, ["n1"], volumes=[{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}])
     assert predict(build_cluster(TWO, web, occupy("n1")), WEB, containers=[container(request=request_)]) == placements

@@ -1,0 +1,245 @@
+"""Find the values with which a Helm chart makes a change, and prove them with ``helm template``.
+
+Values are proven if the rendered objects then differ in exactly the intended fields. Manifests, values and Helm's
+error messages can hold secrets, so none of them leaves this module.
+"""
+
+import gzip
+import io
+import re
+import shlex
+import subprocess
+import tarfile
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any, Final
+
+import yaml
+
+from pipeline.errors import BadInput
+from pipeline.objects.quantity import parse_amount
+from pipeline.workload_names import WorkloadName
+from rules.framework.advice import Json
+from rules.remedies.helm_values import ANNOTATIONS, CPU_TARGET, Setting, merge_values, nest_value
+from rules.remedies.patches import read_mapping
+from rules.remedies.pod_cpu import CONTAINER_LISTS
+from rules.remedies.state import Blocked
+
+_FieldPath = tuple[str | int, ...]
+_KeyPath = tuple[str, ...]
+
+_TIMEOUT_S: Final = 120
+#: A mapping with one of these keys describes a workload, and may take keys for which it has no default.
+_COMPONENT_KEYS: Final = frozenset({"image", "resources", "replicas", "replicaCount", "nodeSelector", "maxReplicas"})
+_CPU_TARGET_KEY: Final = re.compile(r"target.*cpu|cpu.*(target|util|percent)|(autoscal|hpa).*cpu|averageutil")
+_VALUES_TEMPLATE: Final = b"{apiVersion: v1, kind: ColocationValues, values: {{ toJson .Values }} }"
+
+
+class _Loader(yaml.SafeLoader):
+    """Reads "=" as a string, as Helm does."""
+
+
+_Loader.add_constructor("tag:yaml.org,2002:value", _Loader.construct_yaml_str)
+
+
+def load_charts(charts: Sequence[str], values: Sequence[str]) -> dict[str, "Chart"]:
+    """Parse ``--chart`` and ``--values``. Raises `BadInput` unless Helm can render every chart."""
+    paths = {}
+    for option in charts:
+        release, _, path = option.partition("=")
+        if not re.fullmatch(r"([a-z0-9-]+/)?[a-z0-9][a-z0-9.-]*", release) or not path:
+            raise BadInput(f"--chart: {option}: expected RELEASE=PATH, such as web=./chart")
+        paths[release] = _resolve_path("--chart", path)
+    files: dict[str, list[Path]] = {release: [] for release in paths}
+    for option in values:
+        release, _, path = option.partition("=")
+        if not path and len(paths) == 1:
+            [release] = paths
+            path = option
+        if release not in paths:
+            raise BadInput(f"--values: {option}: expected RELEASE=FILE, with a release that --chart names")
+        files[release].append(_resolve_path("--values", path))
+    return {release: Chart(release, path, files[release]) for release, path in paths.items()}
+
+
+class Chart:
+    """A chart's directory or archive, with the values files of one release."""
+
+    def __init__(self, release: str, path: Path, files: Sequence[Path]) -> None:
+        self._path = path
+        self._options = [f"--values={file}" for file in files]
+        #: The planner tries many variants of a change, and a large chart has hundreds of keys to try for each.
+        self._ignored_keys: set[tuple[_FieldPath, _KeyPath]] = set()
+        objects = self._render(release, {}) and self._render_with_values(release)
+        if not objects:
+            command = shlex.join(["helm", "template", str(path), *self._options])
+            raise BadInput(f"--chart: the chart of {release} does not render; to see why, run: {command}")
+        self._values = next(item["values"] for item in objects if item.get("kind") == "ColocationValues")
+
+    def find_values(self, release: str, settings: Sequence[Setting], earlier: Json) -> Json:
+        """See `rules.remedies.helm_values.ValuesFinder`."""
+        values: Json = {}
+        for setting in settings:
+            values = merge_values(values, self._find_value(release, setting, merge_values(earlier, values)))
+        return values
+
+    def _find_value(self, release: str, setting: Setting, earlier: Json) -> Json:
+        objects = self._render(release, earlier)
+        mismatch = f"the chart of {release} does not render {setting.target} as it runs; check --chart and --values"
+        field = _locate(objects, setting)
+        if field is None:
+            raise Blocked(mismatch)
+        current: Any = objects
+        for part in field[:-1]:
+            current = current[part]
+        whole = merge_values(current.get(field[-1]), setting.patch)
+        intended = _flatten(whole, field)
+        if setting.key != ANNOTATIONS and intended != _flatten(setting.result, field):
+            raise Blocked(mismatch)
+        before = _flatten(objects)
+        expected = {path: value for path, value in before.items() if path[: len(field)] != field} | intended
+        for key in _list_keys(self._values, setting):
+            # A value may be merged with a default, replace a preset, or be a string for the function tpl.
+            for value in (setting.patch, whole, yaml.safe_dump(whole)):
+                if (field, key) in self._ignored_keys:
+                    break
+                values = nest_value(key, value)
+                after = _flatten(self._render(release, merge_values(earlier, values)))
+                unintended = _compare(expected, after)
+                if not _touches(unintended, field):
+                    # Rendering last also reveals the fields that depend on the time.
+                    random_fields = _compare(before, _flatten(self._render(release, earlier)))
+                    if unintended <= random_fields:
+                        return values
+                elif after and not _touches(_compare(before, after), field):
+                    self._ignored_keys.add((field, key))
+        raise Blocked(
+            f"no value was found in the chart of {release} that sets only the {setting.key} of {setting.target}"
+        )
+
+    def _render(self, release: str, values: Json, archive: Path | None = None) -> list[Json]:
+        """Return the rendered objects, or none if the chart fails."""
+        namespace, _, name = release.rpartition("/")
+        arguments = [name, str(archive or self._path), f"--namespace={namespace or 'default'}", *self._options]
+        output = _run_helm("template", *arguments, "--values=-", stdin=yaml.safe_dump(values))
+        try:
+            return [item for item in yaml.load_all(output, _Loader) if isinstance(item, dict)]
+        except (yaml.YAMLError, ValueError):
+            return []
+
+    def _render_with_values(self, release: str) -> list[Json]:
+        """Render a copy that also outputs its values, so that Helm resolves sub-charts and their aliases."""
+        with TemporaryDirectory() as directory:
+            archive = self._path
+            if archive.is_dir():
+                if not _run_helm("package", str(archive), "--destination", directory):
+                    return []
+                [archive] = Path(directory).iterdir()
+            content = io.BytesIO(gzip.decompress(archive.read_bytes()))
+            with tarfile.open(fileobj=content, mode="a") as tar:
+                root = tar.getnames()[0].partition("/")[0]
+                member = tarfile.TarInfo(f"{root}/templates/colocation-values.yaml")
+                member.size = len(_VALUES_TEMPLATE)
+                tar.addfile(member, io.BytesIO(_VALUES_TEMPLATE))
+            copy = Path(directory, "copy.tgz")
+            copy.write_bytes(gzip.compress(content.getvalue()))
+            return self._render(release, {}, copy)
+
+
+def _resolve_path(option: str, text: str) -> Path:
+    try:
+        return Path(text).expanduser().resolve(strict=True)
+    except (OSError, RuntimeError):
+        raise BadInput(f"{option}: {text}: no such file or directory") from None
+
+
+def _run_helm(*arguments: str, stdin: str = "") -> bytes:
+    """Return the output, which is empty after a failure."""
+    command = ["helm", *arguments]
+    try:
+        result = subprocess.run(command, input=stdin.encode(), capture_output=True, timeout=_TIMEOUT_S, check=False)
+    except OSError:
+        raise BadInput("--chart: helm is not on the PATH; install it, or omit --chart for unchecked values") from None
+    except subprocess.TimeoutExpired:
+        raise BadInput(f"--chart: helm did not finish in {_TIMEOUT_S} s") from None
+    return b"" if result.returncode else result.stdout
+
+
+def _locate(objects: Sequence[Json], setting: Setting) -> _FieldPath | None:
+    """Return the path of a setting's field. It starts with the object's position, because names can be random."""
+    namespace, kind, name = WorkloadName.parse(setting.target)
+    for position, item in enumerate(objects):
+        metadata = read_mapping(item, "metadata")
+        identity = (metadata.get("namespace") or namespace, str(item.get("kind")).lower(), metadata.get("name"))
+        if identity == (namespace, kind, name):
+            for path in _list_fields(item, setting):
+                return position, *path
+    return None
+
+
+def _list_fields(item: Json, setting: Setting) -> Iterator[_FieldPath]:
+    root = ("spec", "jobTemplate", "spec", "template") if item["kind"] == "CronJob" else ("spec", "template")
+    if setting.key == CPU_TARGET:
+        if CPU_TARGET in item["spec"]:
+            yield "spec", CPU_TARGET
+        source_key = "containerResource" if setting.container else "resource"
+        for position, metric in enumerate(item["spec"].get("metrics") or ()):
+            source = read_mapping(metric, source_key)
+            if source.get("name") == "cpu" and source.get("container", "") == setting.container:
+                yield "spec", "metrics", position, source_key, "target", "averageUtilization"
+    elif setting.key == ANNOTATIONS:
+        yield *root, "metadata", "annotations"
+    elif not setting.container:
+        yield *root, "spec", setting.key
+    else:
+        for key in CONTAINER_LISTS:
+            for position, container in enumerate(read_mapping(item, *root, "spec").get(key) or ()):
+                if container["name"] == setting.container:
+                    yield *root, "spec", key, position, setting.key
+
+
+def _list_keys(values: Json, setting: Setting) -> list[_KeyPath]:
+    """Return the keys that may hold a setting. Those that resemble its object or container come first."""
+    names = f"{setting.target} {setting.container}".replace("-", "")
+
+    def is_named(key: str) -> bool:
+        return key.lower().replace("-", "") in names
+
+    def walk(mapping: Json, path: _KeyPath) -> Iterator[_KeyPath]:
+        if not path or is_named(path[-1]) or not _COMPONENT_KEYS.isdisjoint(mapping):
+            yield *path, setting.key
+        for key, value in mapping.items():
+            dotted = ".".join((*path, key)).lower()
+            if dotted.endswith(setting.key.lower()) or (setting.key == CPU_TARGET and _CPU_TARGET_KEY.search(dotted)):
+                yield *path, key
+            if isinstance(value, dict):
+                yield from walk(value, (*path, key))
+
+    return sorted(set(walk(values, ())), key=lambda path: (-sum(map(is_named, path)), len(path), path))
+
+
+def _flatten(value: object, path: _FieldPath = ()) -> dict[_FieldPath, object]:
+    """Return the scalars of a document by their paths, with quantities as numbers."""
+    if isinstance(value, list):
+        value = dict(enumerate(value))
+    if isinstance(value, dict):
+        fields: dict[_FieldPath, object] = {}
+        for key, child in value.items():
+            fields |= _flatten(child, (*path, key))
+        return fields
+    if value is None:
+        return {}
+    if path[-2] in ("requests", "limits"):
+        with suppress(BadInput):
+            value = parse_amount(str(path[-1]), str(value))
+    return {path: value}
+
+
+def _compare(first: Mapping[_FieldPath, object], second: Mapping[_FieldPath, object]) -> set[_FieldPath]:
+    return {path for path in first.keys() | second.keys() if first.get(path) != second.get(path)}
+
+
+def _touches(paths: set[_FieldPath], field: _FieldPath) -> bool:
+    return any(path[: len(field)] == field for path in paths)

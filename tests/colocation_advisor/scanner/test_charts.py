@@ -1,0 +1,100 @@
+"""The plan's values are proven with the real Helm, for charts in the common layouts."""
+
+import subprocess
+from pathlib import Path
+
+import pytest
+import yaml
+
+from colocation_advisor.scanner.charts import load_charts
+from colocation_advisor.scanner.output_files import write_patches
+from featurestore.finding_records import Action
+from pipeline.errors import BadInput
+from rules.remedies.plan import add_plan
+from rules.remedies.rollout import PREFERRED
+from tests.support.plan_clusters import HOG, WEB, build_cluster, build_findings, edited, workload
+from tests.support.renderers import find_program
+
+pytestmark = pytest.mark.slow
+
+RESOURCES = {"resources": {"requests": {"cpu": "100m"}}}
+TEMPLATE = """
+kind: Deployment
+metadata: {name: web, annotations: {random: r{{ randAlpha 20 }} }}
+spec:
+  template:
+    metadata: {labels: {app: web}}
+    spec:
+      affinity: AFFINITY
+      containers: [{name: app, resources: RESOURCES }]
+"""
+
+
+@pytest.fixture(autouse=True)
+def helm(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PATH", str(find_program("helm").parent))
+
+
+def write_chart(path: Path, values: dict, resources: str, affinity: str = "toJson dict") -> None:
+    (path / "templates").mkdir(parents=True)
+    (path / "Chart.yaml").write_text("{apiVersion: v2, name: inner, version: 1.0.0}")
+    (path / "values.yaml").write_text(yaml.safe_dump(values))
+    template = TEMPLATE.replace("AFFINITY", f"{{{{ {affinity} }}}}").replace("RESOURCES", f"{{{{ {resources} }}}}")
+    (path / "templates" / "web.yaml").write_text(template)
+
+
+def plan(chart: Path, nodes: int, *files: str) -> Action:
+    output = subprocess.check_output(["helm", "template", "web", chart, *(f"--values={file}" for file in files)])
+    marks = {"namespace": "shop", "annotations": {"meta.helm.sh/release-name": "web"}}
+    objects = {item["kind"]: edited([item], marks) for item in yaml.safe_load_all(output) if "spec" in item}
+    spec = objects["Deployment"][0]["spec"]["template"]["spec"]
+    web = edited(workload(WEB, ["n1"], **spec), marks)
+    capacities = {f"n{number + 1}": "16" for number in range(nodes)}
+    cluster = build_cluster(capacities, web, workload(HOG, ["n1"]), objects.get("HorizontalPodAutoscaler", []))
+    return add_plan(build_findings(), cluster, charts=load_charts([f"web={chart}"], files)).plan[0]
+
+
+def test_autoscaler_of_helm_create_keeps_its_threshold(tmp_path: Path) -> None:
+    subprocess.run(["helm", "create", tmp_path / "web"], check=True)
+    file = tmp_path / "prod.yaml"
+    file.write_text(yaml.safe_dump(RESOURCES | {"autoscaling": {"enabled": True, "maxReplicas": 2}}))
+    write_patches([plan(tmp_path / "web", 1, str(file))], tmp_path)
+    values = yaml.safe_load((tmp_path / "1-values-shop_web.yaml").read_text())
+    millicores = 80 * 100 // values.pop("autoscaling")["targetCPUUtilizationPercentage"]
+    assert values == {"resources": {"requests": {"cpu": "1" if millicores == 1000 else f"{millicores}m"}}}
+
+
+@pytest.mark.parametrize("is_string", [False, True])
+def test_component_keeps_its_affinity(tmp_path: Path, is_string: bool) -> None:
+    term = {"weight": 1, "podAffinityTerm": {"topologyKey": "rack", "labelSelector": {"matchLabels": {"a": "b"}}}}
+    affinity = {"podAntiAffinity": {PREFERRED: [term]}}
+    values = {"controller": RESOURCES | {"affinity": yaml.safe_dump(affinity) if is_string else affinity}}
+    source = "tpl .Values.controller.affinity . | fromYaml" if is_string else ".Values.controller.affinity"
+    write_chart(tmp_path, values, "toJson .Values.controller.resources", f"{source} | toJson")
+    proven = plan(tmp_path, 3).changes[0].helm.values["controller"]["affinity"]
+    first, second = yaml.safe_load(str(proven))["podAntiAffinity"][PREFERRED]
+    assert (first, second["podAffinityTerm"]["namespaces"]) == (term, ["batch"])
+
+
+def test_chart_without_affinity_gets_the_next_remedy(tmp_path: Path) -> None:
+    write_chart(tmp_path, {"cart": RESOURCES, "front": RESOURCES}, "toJson .Values.front.resources")
+    assert plan(tmp_path, 3).restarts == [HOG]
+    assert list(plan(tmp_path, 1).changes[0].helm.values) == ["front"]
+
+
+def test_sub_chart_with_an_alias_keeps_its_preset(tmp_path: Path) -> None:
+    preset = {"requests": {"cpu": "100m", "memory": "1Gi"}}
+    write_chart(tmp_path / "charts/inner", {"preset": preset}, ".Values.resources | default .Values.preset | toJson")
+    dependency = "{name: inner, version: 1.0.0, alias: web}"
+    (tmp_path / "Chart.yaml").write_text(f"{{apiVersion: v2, name: a, version: 1.0.0, dependencies: [{dependency}]}}")
+    assert plan(tmp_path, 1).changes[0].helm.values["web"]["resources"]["requests"]["memory"] == "1Gi"
+
+
+def test_broken_chart_and_missing_helm_are_bad_input(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    write_chart(tmp_path, {"password": "hunter2"}, "fail .Values.password")
+    with pytest.raises(BadInput, match="does not render") as error:
+        load_charts([f"web={tmp_path}"], [])
+    assert "hunter2" not in str(error.value)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    with pytest.raises(BadInput, match="not on the PATH"):
+        load_charts([f"web={tmp_path}"], [])
