@@ -79,6 +79,7 @@ FEATURE_PERMISSIONS: Mapping[str, FeaturePermissions] = {
             *(Permission("batch", name, ("get", "list")) for name in ("cronjobs", "jobs")),
             Permission("serving.knative.dev", "services", ("get", "list")),
             Permission("", "limitranges", ("list",)),
+            Permission("", "persistentvolumes", ("list",)),
             Permission("", "resourcequotas", ("list",)),
             Permission("autoscaling", "horizontalpodautoscalers", ("list",)),
             Permission("policy", "poddisruptionbudgets", ("list",)),

@@ -212,6 +212,7 @@ rules:
   - ''
   resources:
   - limitranges
+  - persistentvolumes
   - resourcequotas
   verbs:
   - list

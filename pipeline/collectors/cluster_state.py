@@ -75,6 +75,8 @@ def read_cluster_state(list_objects: ListObjects, objects: ClusterObjects, conte
     for resource in _POLICIES:
         for meta, raw in optional.read(resource.path()):
             policies[resource.plural, meta.namespace or ""].append(msgspec.json.decode(raw))
+    has_stateful_set = any(workload.kind == "StatefulSet" for workload in objects.selectors)
+    volumes = _read_volumes(optional) if has_stateful_set else {}
     return ClusterState(
         nodes=[node for node, _ in nodes],
         pods=dict(pods),
@@ -84,7 +86,18 @@ def read_cluster_state(list_objects: ListObjects, objects: ClusterObjects, conte
         unreadable=optional.unreadable,
         nodes_without_resize={node.name for node, can_resize in nodes if not can_resize},
         context=context,
+        volumes=volumes,
     )
+
+
+def _read_volumes(lists: _OptionalLists) -> dict[tuple[str, str], dict[str, Any]]:
+    volumes = {}
+    for _, raw in lists.read(api_paths.VOLUMES.path()):
+        volume = msgspec.json.decode(raw)
+        if volume.get("status", {}).get("phase") == "Bound":
+            claim = volume["spec"].get("claimRef", {})
+            volumes[claim.get("namespace"), claim.get("name")] = volume["spec"]
+    return volumes
 
 
 def _read_controllers(

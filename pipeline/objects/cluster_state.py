@@ -68,6 +68,7 @@ class ClusterState:
         nodes_without_resize: The nodes whose kubelet cannot resize a running pod.
         throttling: For the workloads that their limits slow down, the throttling by container name.
         context: How commands reach this cluster.
+        volumes: The spec of each PersistentVolume, by the namespace and the name of its claim.
     """
 
     nodes: Sequence[Node] = ()
@@ -79,3 +80,4 @@ class ClusterState:
     nodes_without_resize: Collection[str] = ()
     throttling: Mapping[str, Mapping[str, Throttling]] = field(default_factory=dict)
     context: KubeContext = field(default_factory=KubeContext)
+    volumes: Mapping[tuple[str, str], dict[str, Any]] = field(default_factory=dict)

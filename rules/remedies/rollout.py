@@ -34,6 +34,7 @@ from rules.plugins.resource_fit import filter_resources
 from rules.plugins.schedulable import untolerated_taints
 from rules.remedies.cluster import Cluster, create_pod, find_feasible_nodes, kind_of
 from rules.remedies.patches import read_mapping
+from rules.remedies.volumes import find_attachable_nodes
 from rules.view.pod_groups import matches_pod
 from rules.view.updates import Changes, apply_changes
 
@@ -137,13 +138,17 @@ def count_replicas(cluster: Cluster, workload: str) -> int:
     return max(running, min(parallelism, _MAX_RUN_PODS))
 
 
-def find_tie_to_node(workload: str, pod: Json) -> str:
+def find_tie_to_node(cluster: Cluster, workload: str, pod: Json) -> str:
     """Return a phrase for what keeps the model from moving a workload's pods, such as "a host port", or ""."""
     if kind_of(workload) == "DaemonSet":
         return "a pod on every node"
     spec = read_mapping(pod, "spec")
     if spec.get("nodeName"):
         return "a fixed node name"
+    # Only a StatefulSet releases a disk before the next pod needs it.
+    disks = (find_attachable_nodes(cluster, running) for running in cluster.pods_of(workload))
+    if kind_of(workload) == "StatefulSet" and all(nodes is not None for nodes in disks):
+        spec["volumes"] = [volume for volume in spec.get("volumes") or () if "persistentVolumeClaim" not in volume]
     spec.pop("affinity", None)
     spec.pop("topologySpreadConstraints", None)
     constraints = find_unmodelled_constraints({"spec": spec}, "")
@@ -179,6 +184,7 @@ class _Rollout:
         nodes = self.view.nodes
         self.old = [pod for pod in cluster.pods_of(workload) if pod.record.node in nodes.index]
         self.new: list[ScheduledPod] = []
+        self.stopped: list[ScheduledPod] = []
         self.terminating: list[ScheduledPod] = []
         avoided = [node for name in avoid if name != workload for node in cluster.nodes_of(name)]
         self.is_avoided: Mask = np.isin(nodes.names, avoided)
@@ -194,7 +200,7 @@ class _Rollout:
             self._stop_now(list(self.old))
             replicas = count_replicas(self.cluster, self.workload)
             return all(self._start() for _ in range(replicas))
-        if find_tie_to_node(self.workload, self.manifest):
+        if find_tie_to_node(self.cluster, self.workload, self.manifest):
             return self._replace_in_place()
         return self._update_rolling()
 
@@ -284,6 +290,7 @@ class _Rollout:
 
     def _stop(self, pod: ScheduledPod) -> None:
         self.old.remove(pod)
+        self.stopped.append(pod)
         marked = pod.with_fields(labels={**pod.record.labels, _TERMINATING: ""})
         self.terminating.append(marked)
         changes = Changes(added=(marked.record,), removed=(pod.record,))
@@ -304,6 +311,9 @@ class _Rollout:
 
     def _start(self) -> bool:
         feasible = find_feasible_nodes(self.view, self.pod)
+        if self.kind == "StatefulSet":
+            attachable = find_attachable_nodes(self.cluster, self.stopped[len(self.new)])
+            feasible &= False if attachable is None else attachable
         if not feasible.any():
             return False
         names = self.view.nodes.names
@@ -320,6 +330,11 @@ class _Rollout:
 
     def _bind(self, node: str) -> None:
         pod = self.pod.with_fields(node=node)
+        if self.kind == "StatefulSet":  # The new pod has the name and the claims of the one that it replaces.
+            previous = self.stopped[len(self.new)]
+            manifest = pod.manifest
+            manifest["spec"]["volumes"] = previous.manifest["spec"].get("volumes") or []
+            pod = pod._replace(raw=msgspec.json.encode(manifest)).with_fields(name=previous.record.name)
         self.new.append(pod)
         self.view = apply_changes(self.view, EPOCH, Changes(added=(pod.record,)))
         self._count_terms(pod, 1)

@@ -314,7 +314,7 @@ def pods_can_move(change: Transition) -> None:
     """Pods are sent to other nodes only if the model of the scheduler covers their constraints."""
     if change.cpu:
         return
-    if tie := find_tie_to_node(change.workload, change.old_pod):
+    if tie := find_tie_to_node(change.cluster, change.workload, change.old_pod):
         raise Blocked(f"{change.workload} has {tie}, so its next nodes cannot be predicted")
 
 

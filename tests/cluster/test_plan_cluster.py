@@ -4,6 +4,8 @@ A result is *harmful* if a command fails, a pod stays Pending, a service is down
 *useless* if the cause remains after the manager has applied its manifests again. Otherwise it is *right*.
 """
 
+import os
+import random
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
@@ -17,6 +19,7 @@ from colocation_advisor.scanner.options import ScanOptions
 from featurestore.arrow_conversion import to_frame
 from featurestore.finding_records import Action
 from featurestore.findings.ranking import build_findings
+from featurestore.findings.records import Findings, NoisyNeighbour
 from featurestore.loss.attribution import list_causes
 from featurestore.loss.windows import measure_windows
 from featurestore.windows.analysis import analyze_windows
@@ -223,3 +226,69 @@ def test_plan_is_right(name: str, stage: Stage) -> None:
         stage.sync()
         assert specs_of(stage.read()) == specs_of(before)
         assert not stage.list_cordoned()
+
+
+def draw_cluster(seed: int) -> tuple[Scenario, Json | None]:
+    """Vary priorities, volumes, zones, pools and free room. Also return a quota for the victim's namespace."""
+    rng = random.Random(seed)
+
+    def vary(app: App, sizes: Sequence[int]) -> App:
+        kind = rng.choice(["Deployment", "Deployment", "StatefulSet"])
+        nodes = ALL[: rng.choice(sizes)]
+        has_claim = (kind == "StatefulSet" or len(nodes) == 1) and rng.random() < 0.7
+        priority = rng.choice(["", "system-cluster-critical"])
+        claim = f"data{seed}" if has_claim else ""
+        return replace(app, kind=kind, nodes=nodes, priority=priority, claim=claim, is_pinned=rng.random() < 0.25)
+
+    scenario = Scenario(
+        vary(web(), [1, 2, 2, 4, 6]),
+        vary(worker(), [1, 2, 2, 6]),
+        rng.choice(["waiting", "waiting", "caches"]),
+        zones=rng.choice([1, 2, 3]),
+        rest_share=rng.choice([2, 2, 9.4]) / 16,
+    )
+    quotas = [
+        {"hard": {"pods": "0", "cpu": "0"}, "scopes": [scope]}
+        for scope in ("CrossNamespacePodAffinity", "Terminating")
+    ]
+    return scenario, rng.choice([None, {"hard": {"cpu": "8"}}, *quotas])
+
+
+def has_safe_remedy(scenario: Scenario, quota: Json | None) -> bool:
+    """Return whether one side can surely leave for the last nodes, which are free of both."""
+    movable = [scenario.aggressor]
+    if "CrossNamespacePodAffinity" not in str(quota):
+        movable.append(scenario.victim)
+    has_free_nodes = max(scenario.victim.nodes + scenario.aggressor.nodes) < 2
+    stays_up = [app for app in movable if len(app.nodes) > 1 or (app.kind == "Deployment" and not app.claim)]
+    return has_free_nodes and not all(app.is_pinned for app in stays_up)
+
+
+@pytest.mark.parametrize("seed", range(*map(int, os.environ.get("COLOCATION_PLAN_SEEDS", "0:4").split(":"))))
+def test_commands_harm_no_generated_cluster(seed: int, stage: Stage) -> None:
+    """Only the outcome counts. For a larger sample, set COLOCATION_PLAN_SEEDS=1000:1060 and pass -s."""
+    scenario, quota = draw_cluster(seed)
+    stage.set_up(scenario)
+    if quota:
+        stage.add_quota(quota)
+    before = stage.read()
+    names = {"victim": scenario.victim.key, "aggressor": scenario.aggressor.key}
+    pair = NoisyNeighbour(rank=1, slowdown=0.6, latency_cost_s_per_day=1000.0, resource="cpu", **names)
+    read_state = read_cluster(ScanOptions(kubeconfig=stage.kubeconfig, context=CONTEXT), BEGIN).read_state
+    windows = simulate_windows(scenario, before)
+    [action] = complete_findings(Findings(findings=[pair]), windows, read_state, lambda *_: {}).plan
+    commands = {change.target: change.command for change in action.changes if change.command}
+    for command in commands.values():
+        stage.run(command)
+    stage.settle()
+    after = stage.read()
+    for app in scenario.apps:
+        assert stage.fewest_ready[app] >= max(len(app.nodes) - 1, 1), "unavailable"
+        old, new = ({pod["metadata"]["uid"] for pod in pods_of(objects, app)} for objects in (before, after))
+        assert app.key in commands or old == new, "preempted"
+    is_apart = set(nodes_of(after, scenario.victim)).isdisjoint(nodes_of(after, scenario.aggressor))
+    is_raised = min(map(request_of, pods_of(after, scenario.victim))) > scenario.victim.request
+    is_helped = is_apart or is_raised
+    is_solvable = has_safe_remedy(scenario, quota)
+    print(f"seed {seed}: {action.kind} solvable={is_solvable} helped={is_helped}")  # noqa: T201
+    assert is_helped or not (commands or is_solvable), "useless"

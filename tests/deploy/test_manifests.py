@@ -104,7 +104,15 @@ def test_the_default_roles_write_nothing_but_events() -> None:
     assert {resource: writer.pop(resource) for resource in REVIEWS} == REVIEWS
     owners = ("daemonsets", "deployments", "replicasets", "statefulsets", "cronjobs", "jobs", "rollouts")
     autoscalers = ("horizontalpodautoscalers", "verticalpodautoscalers")
-    assert set(writer) == {*resources, *owners, *autoscalers, "poddisruptionbudgets", "resourcequotas", "limitranges"}
+    assert set(writer) == {
+        *resources,
+        *owners,
+        *autoscalers,
+        "poddisruptionbudgets",
+        "resourcequotas",
+        "limitranges",
+        "persistentvolumes",
+    }
     assert all(verbs <= READ for verbs in writer.values())
     for binding in _objects("ClusterRoleBinding"):
         assert [binding["roleRef"]["name"]] == [subject["name"] for subject in binding["subjects"]]

@@ -19,6 +19,8 @@ Json = dict[str, Any]
 
 CONTEXT = "Ann's prod"
 HOSTNAME = "kubernetes.io/hostname"
+ZONE = "topology.kubernetes.io/zone"
+CLAIM = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
 PROXY = "istio-proxy"
 #: The name of every release, application and operator's object.
 RELEASE = "storefront"
@@ -65,6 +67,7 @@ class App:
     consents: bool = False
     reads_request: bool = False
     recreates: bool = False
+    claim: str = ""
 
     @property
     def key(self) -> str:
@@ -102,6 +105,8 @@ class Scenario:
     has_karpenter: bool = False
     reported_requests: tuple[float, float] | None = None
     unreadable: str = ""
+    zones: int = 0
+    rest_share: float = 1 / 8
 
     @property
     def victims(self) -> list[App]:
@@ -112,7 +117,10 @@ class Scenario:
         """All workloads. The last has one pod on each node, which stands for all its other pods."""
         named = [*self.victims, self.aggressor]
         rest = self.node_cores - self.idle_cores - sum(app.cores for app in named)
-        return [*named, App("tools", "rest", tuple(range(self.nodes)), self.node_cores / 8, max(rest, 0.1))]
+        return [
+            *named,
+            App("tools", "rest", tuple(range(self.nodes)), self.node_cores * self.rest_share, max(rest, 0.1)),
+        ]
 
     @property
     def throttled_container(self) -> str:
@@ -212,6 +220,11 @@ def _build_controller(app: App) -> Json:
         spec |= {"replicas": len(app.nodes), "selector": {"matchLabels": {"app": app.name}}}
     if app.kind == "StatefulSet":
         spec["podManagementPolicy"] = "Parallel"
+    if app.claim and app.kind == "StatefulSet":
+        spec["volumeClaimTemplates"] = [{"metadata": {"name": app.claim}, "spec": CLAIM}]
+    elif app.claim:
+        claim = {"claimName": f"{app.claim}-{app.name}-0"}
+        spec["template"]["spec"]["volumes"] = [{"name": "data", "persistentVolumeClaim": claim}]
     if app.recreates:
         spec["strategy"] = {"type": "Recreate"}
     controller = _build_object(app, _API_VERSIONS.get(app.kind, "apps/v1"), app.kind, spec)
@@ -253,6 +266,8 @@ def build_manifests(app: App) -> list[Json]:
 def build_node(scenario: Scenario, number: int) -> Json:
     labels = {HOSTNAME: f"n{number}"}
     labels |= {f"runs-{app.name}": "true" for app in scenario.apps if number in app.nodes}
+    if scenario.zones:
+        labels[ZONE] = f"z{number % scenario.zones}"
     if scenario.has_karpenter:
         labels["karpenter.sh/nodepool"] = "default"
     amounts = {"cpu": str(scenario.node_cores), "memory": "64Gi", "pods": "110"}

@@ -22,10 +22,12 @@ from tests.support.certificate import make_certificate
 from tests.support.cluster import MERGE, NODES, Cluster, wait_for
 from tests.support.http_server import ReceivedRequest, Reply, serve_http
 from tests.support.plan_scenarios import (
+    CLAIM,
     CONTEXT,
     HOSTNAME,
     PRIORITIES,
     RELEASE,
+    ZONE,
     App,
     Json,
     Scenario,
@@ -41,10 +43,12 @@ from tests.support.plan_scenarios import (
 #: Pods are bound before their nodes exist, and nothing may happen by the clock.
 CLUSTER_SETTINGS = {
     "CONTROLLERS": "1",
-    "CONTROLLER_ARGS": "--controllers=-pod-garbage-collector-controller,-cronjob-controller",
+    "CONTROLLER_ARGS": "--controllers=-pod-garbage-collector-controller,-cronjob-controller"
+    " --pvclaimbinder-sync-period=1s",
     "APISERVER_ARGS": "--disable-admission-plugins=TaintNodesByCondition",
 }
 _NAMESPACES = ("shop", "batch", "tools", "kube-system")
+_QUOTAS = "/api/v1/namespaces/shop/resourcequotas"
 _RUNNING = {"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]}
 
 
@@ -108,6 +112,8 @@ class Stage:
         self._clear()
         self._scenario = scenario
         for app in scenario.apps:
+            if app.claim:
+                self._create_volumes(app)
             manifests = build_manifests(app)[::-1]
             if app.manager:
                 self.sources += manifests
@@ -225,7 +231,33 @@ class Stage:
 
         wait_for(are_gone)
 
+    def add_quota(self, spec: Json) -> None:
+        """Give the victim's namespace a quota until the next scenario."""
+        self._call("POST", _QUOTAS, {"metadata": {"name": "quota"}, "spec": spec})
+        wait_for(lambda: "used" in self._call("GET", f"{_QUOTAS}/quota")["status"])
+
+    def _create_volumes(self, app: App) -> None:
+        """Bind zonal disks for a StatefulSet, and otherwise a local one."""
+        for ordinal, node in enumerate(app.nodes):
+            name = f"{app.claim}-{app.name}-{ordinal}"
+            metadata = {"namespace": app.namespace, "name": name}
+            key = ZONE if app.kind == "StatefulSet" else HOSTNAME
+            value = build_node(self._scenario, node)["metadata"]["labels"][key]
+            term = {"matchExpressions": [{"key": key, "operator": "In", "values": [value]}]}
+            spec = {
+                "accessModes": CLAIM["accessModes"],
+                "capacity": {"storage": "1Gi"},
+                "csi": {"driver": "disk.example.com", "volumeHandle": name},
+                "nodeAffinity": {"required": {"nodeSelectorTerms": [term]}},
+                "claimRef": metadata,
+            }
+            self._call("POST", "/api/v1/persistentvolumes", {"metadata": {"name": name}, "spec": spec})
+            claim = {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": metadata, "spec": CLAIM}
+            self._create(claim)
+            wait_for(lambda claim=claim: self._call("GET", _path(claim))["status"]["phase"] == "Bound")
+
     def _clear(self) -> None:
+        self._call("DELETE", _QUOTAS)
         for app in self._scenario.apps:
             for manifest in build_manifests(app):
                 self._cluster.call("DELETE", _path(manifest))

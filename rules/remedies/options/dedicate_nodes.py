@@ -31,6 +31,7 @@ from rules.remedies.state import (
     Option,
     PlanState,
     count_nodes,
+    importance,
     join_names,
     list_victims,
     share_on_node,
@@ -41,6 +42,8 @@ from rules.view.labels import label_value
 _KEY: Final = f"{POLICY.label_prefix}/dedicated"
 #: Up to this many nodes are added to the estimate, if the rollout needs them.
 _MAX_EXTRA_NODES: Final = 3
+#: A new node must recover this many seconds of request time or waiting in a day, or end kills or errors.
+_MIN_GAIN_S: Final = 60
 
 
 def propose(state: PlanState, findings: Sequence[NoisyNeighbour]) -> Option | None:
@@ -87,6 +90,8 @@ def _dedicate(state: PlanState, workload: str, avoid: Sequence[str], findings: S
 
     missing = count - len(_list_pool(state, workload))
     if missing > 0:
+        if sum(map(importance, findings)) < missing * _MIN_GAIN_S:
+            raise Blocked(f"the measured loss does not justify {count_nodes(missing)} more")
         changes = (_describe_new_nodes(workload, missing, examples), *draft.changes)
         draft = replace(draft, notes=(*_warn_of_selectors(state, workload), *draft.notes))
         # The commands of later actions must not count on nodes that do not exist yet.

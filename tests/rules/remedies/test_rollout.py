@@ -149,10 +149,12 @@ def test_pod_with_a_volume_must_fit_on_its_own_node(request_: str, placements: s
 
 
 def test_ties_to_a_node() -> None:
-    assert find_tie_to_node("ops/daemonset/agent", {"spec": {}})
-    assert find_tie_to_node(WEB, {"spec": {"nodeName": "n1"}})
+    assert find_tie_to_node(build_cluster(TWO), "ops/daemonset/agent", {"spec": {}})
+    assert find_tie_to_node(build_cluster(TWO), WEB, {"spec": {"nodeName": "n1"}})
     required = {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [{"topologyKey": HOSTNAME}]}}
-    assert not find_tie_to_node(WEB, {"spec": {"affinity": required, "topologySpreadConstraints": [{}]}})
+    assert not find_tie_to_node(
+        build_cluster(TWO), WEB, {"spec": {"affinity": required, "topologySpreadConstraints": [{}]}}
+    )
 
 
 def test_eviction_replaces_only_the_pods_of_its_node_and_frees_their_room() -> None:
