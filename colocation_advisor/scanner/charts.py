@@ -41,7 +41,7 @@ class _Loader(yaml.SafeLoader):
     """Reads "=" as a string, as Helm does."""
 
 
-_Loader.add_constructor("tag:yaml.org,2002:value", _Loader.construct_yaml_str)
+_Loader.add_constructor("tag:yaml.org,2002:value", lambda loader, node: "=")
 
 
 def load_charts(charts: Sequence[str], values: Sequence[str]) -> dict[str, "Chart"]:

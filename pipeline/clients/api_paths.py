@@ -39,7 +39,7 @@ def _quote(segment: str) -> str:
 
 CLAIMS: Final = Resource("v1", "persistentvolumeclaims")
 EVENTS: Final = Resource("v1", "events")
-VOLUMES: Final = Resource("v1", "persistentvolumes")
+PERSISTENT_VOLUMES: Final = Resource("v1", "persistentvolumes")
 LIMIT_RANGES: Final = Resource("v1", "limitranges")
 NAMESPACES: Final = Resource("v1", "namespaces")
 NODES: Final = Resource("v1", "nodes")

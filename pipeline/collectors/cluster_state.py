@@ -92,7 +92,7 @@ def read_cluster_state(list_objects: ListObjects, objects: ClusterObjects, conte
 
 def _read_volumes(lists: _OptionalLists) -> dict[tuple[str, str], dict[str, Any]]:
     volumes = {}
-    for _, raw in lists.read(api_paths.VOLUMES.path()):
+    for _, raw in lists.read(api_paths.PERSISTENT_VOLUMES.path()):
         volume = msgspec.json.decode(raw)
         if volume.get("status", {}).get("phase") == "Bound":
             claim = volume["spec"].get("claimRef", {})

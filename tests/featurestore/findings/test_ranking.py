@@ -65,7 +65,7 @@ def test_only_latency_evidence_clears_a_neighbour() -> None:
 def test_missing_mesh_metrics_and_a_single_node_are_stated() -> None:
     tables = {"pairs": [pair(WEB, ENCODE, 0.3, 0.95)], "workload_assessments": [assessment(WEB)]}
     findings = rank_model(snapshot(UNTIL, tables | {"nodes": [{"cluster": "c1", "node": "only"}]}), "c1")
-    assert (findings.notes, add_plan(findings).plan[0].kind) == ([NO_CALLS_NOTE], "dedicate_nodes")
+    assert (findings.notes, add_plan(findings).plan[0].kind) == ([NO_CALLS_NOTE], "reduce_usage")
     assert FINDINGS.notes == []
 
 

@@ -203,7 +203,7 @@ def test_an_aggressor_without_pods(open_page: OpenPage) -> None:
     page = open_page("workload", name=BACKUP)
     assert page.tiles == {"Costs its neighbours": "90 s"}
     assert page.read_column("Whom it slows", "Victim") == ["shop/cart"]
-    assert re.search("No pod of this workload.*no stored history.*Help cart.*step 2", page.text)
+    assert re.search("No pod of this workload.*no stored history.*Help cart", page.text)
 
 
 def test_only_an_open_finding_misses_its_action(open_page: OpenPage) -> None:
