@@ -66,7 +66,7 @@ _TIMEOUT_S: Final = 60.0
 
 
 @contextmanager
-def serve_objects(recording: ServiceRecording, directory: Path, port: int, admitted: list[object]) -> Iterator[str]:
+def serve_objects(recording: ServiceRecording, directory: Path, port: int, admitted: list[Any]) -> Iterator[str]:
     """Serve the recorded and the example objects as a Kubernetes API, and yield the settings that use it."""
     region = example_inputs.build_region_resource(datetime.now(UTC) - timedelta(minutes=1))
     objects = [*recording.objects, *read_state_directory(example_inputs.DISK_STATE), region]
@@ -120,9 +120,7 @@ def _learn_until(at: datetime, windows: pa.Table, store: Store, settings: Settin
 
 
 @contextmanager
-def send_requests(
-    recording: ServiceRecording, url: str, settings: Settings, admitted: list[object]
-) -> Iterator[None]:
+def send_requests(recording: ServiceRecording, url: str, settings: Settings, admitted: list[Any]) -> Iterator[None]:
     """Act as the server's users and as the API server, in a background thread. New pods go to `admitted`."""
     with httpx.Client(base_url=url, timeout=_TIMEOUT_S, trust_env=False) as http:
         task = PeriodicTask("demo requests", _POD_INTERVAL_S, _Client(http, recording, settings, admitted).send)
@@ -135,7 +133,7 @@ class _Client:
     """Posts the examples and one pod of each workload once the server is ready, and from then on one pod per call."""
 
     def __init__(
-        self, http: httpx.Client, recording: ServiceRecording, settings: Settings, admitted: list[object]
+        self, http: httpx.Client, recording: ServiceRecording, settings: Settings, admitted: list[Any]
     ) -> None:
         self._settings = settings
         self._admitted = admitted

@@ -246,9 +246,7 @@ def _read_state(api: KubernetesSettings | None) -> ClusterState:
         raise BadInput("no connection to it is configured")
     client = client_factories.connect_kubernetes(api)
     objects = workloads.read_objects(client.list, function_labels=api.function_labels)
-    # The commands run on a user's machine, which does not have this one's files.
-    context = resolve_context(api.kubeconfig, api.context)._replace(kubeconfig=())
-    return read_cluster_state(client.list, objects, context)
+    return read_cluster_state(client.list, objects, resolve_context(api.kubeconfig, api.context))
 
 
 def _read_throttling(prometheus: PrometheusSettings | None, pod: str, period: Period) -> dict[str, Throttling]:

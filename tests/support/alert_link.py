@@ -2,6 +2,7 @@
 
 import html
 import json
+import re
 from collections.abc import Callable
 from urllib.parse import urlencode
 
@@ -33,4 +34,4 @@ def check_link_leads_to_fix(get: Callable[[str], str], cluster: str) -> None:
     action = next(action for action in report["plan"] if ranks & set(action["findings"]))
     # The page shortens the names of workloads.
     assert all(word in content for word in action["title"].split() if "/" not in word)
-    assert all(change["command"] in content for change in action["changes"])
+    assert all(re.sub(r"--kubeconfig \S+ ", "", change["command"]) in content for change in action["changes"])

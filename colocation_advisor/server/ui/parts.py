@@ -1,6 +1,8 @@
 """Elements and tables that several pages share."""
 
+import re
 from collections.abc import Iterable, Mapping, Sequence
+from typing import Final
 from xml.etree.ElementTree import Element
 
 from colocation_advisor.report import wording
@@ -16,6 +18,9 @@ from featurestore.finding_records import Action
 from featurestore.findings.records import Finding, FindingState, NoisyNeighbour, OtherCause
 from pipeline.errors import ColocationError
 from rules.webhook_status import WebhookStatus
+
+#: The reader's machine does not have the server's files.
+_KUBECONFIG_OPTION: Final = re.compile(r"""(?:--kubeconfig |^KUBECONFIG=)(?:'[^']*'|"'"|[^\s'"])+ """)
 
 
 def panel(title: str, *content: Element | None) -> Element:
@@ -51,7 +56,10 @@ def cost_cell(lost_s: float | None, largest_s: float = 0.0) -> Cell:
 def render_action(context: Context, action: Action, detail: Detail) -> Element:
     """Show an action without its title. The page's script adds a copy button to each command."""
     step = outline_action(action, context.names, detail)
-    return element("div", "plan", *map(render_block, step.blocks))
+    content = element("div", "plan", *map(render_block, step.blocks))
+    for code in content.iter("code"):
+        code.text = _KUBECONFIG_OPTION.sub("", code.text or "")
+    return content
 
 
 def render_history(context: Context, *, node: str = "", workload: str = "", first: Sequence[str] = ()) -> Element:
