@@ -22,6 +22,7 @@ from colocation_advisor.demo.service_scan import LIST_PATHS, ServiceRecording
 from colocation_advisor.server.webhook import admission_review
 from featurestore.registry.snapshot_builder import publish_snapshot
 from featurestore.store import incident_queries
+from featurestore.store.control_store import ControlStore
 from featurestore.store.database import Store
 from featurestore.store.ingest import ingest
 from jobs.config import Settings
@@ -31,6 +32,7 @@ from jobs.runtime.periodic import PeriodicTask
 from jobs.streams.job_file import read_job_file
 from jobs.trial.guardrail import update_trials
 from jobs.trial.lifecycle import TrialOptions, start_trial
+from jobs.trial.trial_store import list_statuses
 from pipeline.clients import api_paths
 from pipeline.collectors import disks, regions
 from pipeline.collectors.kubernetes_helpers import rows_to_table
@@ -146,7 +148,9 @@ class _Client:
         try:
             if self._has_started:
                 self._admit_pod(next(self._next_owners))
-                update_trials(self._settings, datetime.now(UTC))
+                # The fake API server cannot confirm the pods of any other trial.
+                if len(list_statuses(ControlStore(self._settings.store.control))) == 1:
+                    update_trials(self._settings, datetime.now(UTC))
             elif self._http.get("/readyz").is_success:
                 self._post_examples()
                 self._has_started = True
