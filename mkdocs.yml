@@ -43,6 +43,7 @@ nav:
       - how-to/gitops-patches.md
       - how-to/trial.md
       - how-to/web-ui.md
+      - how-to/teams.md
       - how-to/operate.md
       - how-to/back-up-and-recover.md
       - how-to/alerts.md

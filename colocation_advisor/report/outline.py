@@ -36,7 +36,7 @@ _COLUMN_HELP: Final = (
     " short to measure fully), and Tail the rise in its slow requests. Time lost adds up the extra latency of all its"
     " requests in the period, or else the waiting of all its pods."
 )
-_WAIT_HELP: Final = f"{wording.WAIT_UNIT}: seconds of waiting for a CPU or I/O per CPU second. It is not latency."
+_WAIT_HELP: Final = "Waits gives the seconds of waiting for a CPU or I/O per second of CPU time. It is not latency."
 _EXCLUDED_HELP: Final = "The columns after Total are not part of it. Own limit is an upper bound."
 _EXCLUDED_WAITS: Final = {
     "cpu_limit": "#Own limit",

@@ -35,7 +35,7 @@ CAUSES: Final = {
 }
 
 #: Seconds of waiting per second of CPU time.
-WAIT_UNIT: Final = "s/CPU-s"
+WAIT_UNIT: Final = "s per CPU second"
 
 CROWDING_HELP: Final = "Crowding is the combined load of all other pods."
 
@@ -50,6 +50,12 @@ def count_noun(count: int, noun: str) -> str:
 def format_lost(seconds: float) -> str:
     """Format a time that is summed over requests or pods. It can exceed its period, so it is never given in days."""
     return format_duration(seconds) if seconds < 86_400 else f"{seconds / 3600:,.0f} h"
+
+
+def choose_time_unit(largest_s: float) -> tuple[str, float]:
+    """Return one unit for all times of a chart, and its length in seconds."""
+    unit = format_lost(largest_s).split()[-1]
+    return unit, {"ms": 0.001, "s": 1.0, "min": 60.0, "h": 3600.0}[unit]
 
 
 def format_daily(seconds: float) -> str:
@@ -226,6 +232,8 @@ def describe_scope(findings: Findings) -> str:
     """Say how many workloads were assessed, and in which period."""
     workloads = count_noun(findings.workloads, "workload")
     text = f"Assessed {findings.assessed:,} of {workloads}"
+    if findings.coverage and 0 < findings.coverage.services < findings.workloads:
+        text += f" ({count_noun(findings.coverage.services, 'service')})"
     if findings.since and findings.until:
         text += f", {format_period(findings.since, findings.until)}"
     if findings.gaps:

@@ -5,7 +5,7 @@ tests:
 - name: a slowdown that wavers around the threshold, a restart, and the fix; and a slowdown that stays below
   interval: 1m
   input_series:
-  - series: 'colocation_aggressor_slowdown_ratio{cluster="c1", aggressor="ci/job/a&b", aggressor_namespace="ci", victim_namespace="shop"}'
+  - series: 'colocation_aggressor_slowdown_ratio{cluster="c1", victim="shop/pod/a&b", aggressor="ci/job/a&b", aggressor_namespace="ci", victim_namespace="shop"}'
     values: '0.3x40 0.2x20 stale _x9 0.2x20 stale'
   - series: 'colocation_aggressor_slowdown_ratio{cluster="c1", aggressor="ci/job/c", aggressor_namespace="ci", victim_namespace="shop"}'
     values: '0.2x120'
@@ -22,9 +22,9 @@ tests:
     exp_alerts:
     - exp_labels: {severity: warning, cluster: c1, aggressor: ci/job/a&b, aggressor_namespace: ci, victim_namespace: shop, namespace: shop}
       exp_annotations:
-        summary: "c1: ci/job/a&b slows down workloads in shop"
+        summary: "c1: a noisy neighbour slows down workloads in shop"
         description: "They take up to 20% longer next to it. Request time lost in the last day: 54 s. Waiting in the last day: 70 s. The linked page has the evidence and the fix."
-        runbook_url: "http://localhost:8080/ui/workload?cluster=c1&name=ci%2Fjob%2Fa%26b"
+        runbook_url: "http://localhost:8080/ui/workload?name=shop%2Fpod%2Fa%26b&cluster=c1&namespace=shop"
   - {alertname: ColocationNoisyNeighbour, eval_time: 110m, exp_alerts: []}
 - name: an incident alerts with its first sample, once for two victims, and for 30 minutes
   interval: 1m
@@ -40,8 +40,8 @@ tests:
     - exp_labels: {severity: warning, cluster: c1, node: n1, resource: memory, cause: neighbour, aggressor: ci/job/a, victim_namespace: shop, namespace: shop}
       exp_annotations:
         summary: "c1: an incident on n1 hurt workloads in shop"
-        description: "Resource: memory. Cause: ci/job/a. The linked page has the victims and the usage."
-        runbook_url: "http://localhost:8080/ui/incidents?cluster=c1&search=n1"
+        description: "Resource: memory. Cause: neighbour. The linked page has the victims and the usage."
+        runbook_url: "http://localhost:8080/ui/incidents?cluster=c1&namespace=shop&search=n1"
   - {alertname: ColocationIncident, eval_time: 31m, exp_alerts: []}
 - name: sources that went silent, and one that did not
   interval: 1m

@@ -64,9 +64,9 @@ def describe_scope(cluster: str, namespace: str) -> str:
 
 
 def describe_halt(trial: Trial) -> str:
-    """Say in one line that the guardrail has switched off learned terms, why, and how to switch them on again."""
+    """Say in one line that the guardrail has switched off placement advice, why, and how to switch them on again."""
     return (
-        f"a trial switched off learned terms in {describe_scope(trial.cluster, trial.namespace)}: "
+        f"a trial switched off placement advice in {describe_scope(trial.cluster, trial.namespace)}: "
         f"{trial.halt_reason.removesuffix('.')}; "
         f"to switch them on again, run {format_reset_command(trial)}"
     )

@@ -541,8 +541,8 @@ def _node_metrics(function: int, view: View, profile: InterferenceProfile, nodes
         direction[positions[int(co_runners.node[entry])]].append(contribution)
 
     for direction, describe in (
-        (suffered, lambda slowdown: f"co-runners would slow it by {describe_slowdown(slowdown)}"),
-        (caused, lambda slowdown: f"would slow its co-runners by {describe_slowdown(slowdown)} in total"),
+        (suffered, lambda slowdown: f"neighbours would slow it by {describe_slowdown(slowdown)}"),
+        (caused, lambda slowdown: f"would slow its neighbours by {describe_slowdown(slowdown)} in total"),
     ):
         totals = np.full(len(nodes), np.nan)
         notes = [""] * len(nodes)

@@ -2,9 +2,9 @@
 
 A node's estimate is the first of these that exists:
 
-1. The function's median on that node with the same co-runners.
-2. Its median on that node type with the same co-runners.
-3. Its baseline, times one plus the slowdown by the current co-runners. The baseline is the median without co-runners
+1. The function's median on that node with the same neighbours.
+2. Its median on that node type with the same neighbours.
+3. Its baseline, times one plus the slowdown by the current neighbours. The baseline is the median without co-runners
    on the node or its type, or else the median of all activations on the node, on its type, or anywhere.
 
 Two durations count as equal unless they differ by at least 5 %, and by more than sampling error can explain. A node's
@@ -53,13 +53,13 @@ _DEFAULT_SPREAD: Final = 0.45
 #: The source of an estimate, as an index into `_DESCRIPTIONS`.
 _CO_RUNNERS_ON_NODE, _CO_RUNNERS_ON_TYPE, _ALONE_ON_NODE, _ALONE_ON_TYPE, _ON_NODE, _ON_TYPE, _PREDICTED = range(7)
 _DESCRIPTIONS: Final = (
-    "median {} ms on this node with its current co-runners",
-    "median {} ms on this node type with the same co-runners",
+    "median {} ms on this node with its current neighbours",
+    "median {} ms on this node type with the same neighbours",
     "median {} ms alone on this node",
     "median {} ms alone on this node type",
     "median {} ms on this node",
     "median {} ms on this node type",
-    "predicted {} ms with the current co-runners",
+    "predicted {} ms with the current neighbours",
 )
 Sources = npt.NDArray[np.int8]
 
@@ -222,7 +222,7 @@ def _replaces(on_node: DurationEstimate, on_type: DurationEstimate) -> bool:
 
 
 def _estimate_current(function: int, baseline: LatencyEstimates, view: View) -> LatencyEstimates:
-    """Return the function's duration with each node's current co-runners."""
+    """Return the function's duration with each node's current neighbours."""
     slowed, slowdowns = _predicted_slowdowns(function, view)
     table = view.latency.by_co_runners
     rows = table.rows_of(function)
@@ -255,7 +255,7 @@ def _estimate_current(function: int, baseline: LatencyEstimates, view: View) -> 
 
 
 def _predicted_slowdowns(function: int, view: View) -> tuple[Indices, Floats]:
-    """Return the nodes on which co-runners would slow the function, possibly repeated, and the slowdown on each."""
+    """Return the nodes on which neighbours would slow the function, possibly repeated, and the slowdown on each."""
     co_runners = get_co_runners(view, function)
     nodes = co_runners.node[: co_runners.victim_count]
     if not len(nodes):

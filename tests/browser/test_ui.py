@@ -24,7 +24,9 @@ VICTIM = "platform/deployment/meilisearch"
 PAGES = {
     "overview": "Request time lost by cause",
     "findings": "batch/archiver",
-    "action?name=1": "To revert",
+    "incidents": "OOM kill",
+    "overview?namespace=platform&since=30d": "Who harms platform",
+    "action?name=": "To revert",
     "workloads": "platform/meilisearch",
     f"workload?name={VICTIM}": "Who slows it",
     "workload?name=batch/archiver": "What to do",
@@ -51,7 +53,8 @@ def tab(demo: Demo, chromium: Browser) -> Iterator[BrowserTab]:
 @pytest.mark.parametrize("path", PAGES)
 def test_page_is_current_accessible_and_fits_a_phone(demo: Demo, tab: BrowserTab, path: str) -> None:
     page = tab.page
-    page.goto(f"{demo.url}/ui/{path}")
+    name = httpx.get(f"{demo.url}/v1/findings").json()["plan"][0]["id"] if path.endswith("=") else ""
+    page.goto(f"{demo.url}/ui/{path}{name}")
     tab.wait()
     text = page.inner_text("main")
     assert PAGES[path] in text
@@ -80,7 +83,7 @@ def test_nodes_show_their_usage(demo: Demo, tab: BrowserTab) -> None:
 def test_one_click_leads_to_the_evidence_and_a_command_to_copy(demo: Demo, tab: BrowserTab) -> None:
     page = tab.page
     [action, *_] = httpx.get(f"{demo.url}/v1/findings").json()["plan"]
-    command = action["changes"][0]["command"]
+    command = re.sub(r"--kubeconfig \S+ ", "", action["changes"][0]["command"])
     page.get_by_role("link", name="See the evidence and the fix").click()
     expect(page.locator(".finding .plot").first).to_be_visible()
     button = page.locator(".copyable", has_text=command).first.get_by_role("button")
@@ -92,7 +95,8 @@ def test_one_click_leads_to_the_evidence_and_a_command_to_copy(demo: Demo, tab: 
 def test_filters_and_order_are_in_the_url_and_keep_the_focus(demo: Demo, tab: BrowserTab) -> None:
     page = tab.page
     page.goto(f"{demo.url}/ui/workloads")
-    page.select_option("#namespace", "batch")
+    page.fill("#namespace", "batch")
+    page.keyboard.press("Enter")
     expect(page.locator("tbody tr")).to_have_count(5)
     page.fill("#search", "BATCH/C")
     page.keyboard.press("Enter")

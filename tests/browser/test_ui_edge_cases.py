@@ -7,6 +7,7 @@ from playwright.sync_api import Browser, Route, expect
 
 from benchmarks.serving.web_ui import PAGES
 from benchmarks.serving.web_ui import build_snapshot as build_large_snapshot
+from colocation_advisor.server.access_review import Access
 from colocation_advisor.server.auth import AuthPolicy
 from tests.support.browser import needs_chromium, open_tab
 from tests.support.sample_findings import WEB, build_snapshot
@@ -20,10 +21,10 @@ HOSTILE = '<img src=x onerror="window.taken=1">/"\'`&#?</textarea></script><scri
 class Reviewer:
     """Grants the token "may-RIGHT" that right only."""
 
-    async def check(self, token: bytes, right: str) -> HTTPStatus:
+    async def check(self, token: bytes, right: str, namespace: str | None) -> Access:
         if not token.startswith(b"may-"):
-            return HTTPStatus.UNAUTHORIZED
-        return HTTPStatus.OK if token.decode() == f"may-{right}" else HTTPStatus.FORBIDDEN
+            return Access(HTTPStatus.UNAUTHORIZED)
+        return Access(HTTPStatus.OK if token.decode() == f"may-{right}" else HTTPStatus.FORBIDDEN)
 
 
 def test_markup_in_names_is_text(chromium: Browser) -> None:
@@ -36,7 +37,7 @@ def test_markup_in_names_is_text(chromium: Browser) -> None:
         assert (tab.errors, tab.external_requests) == ([], [])
 
 
-def test_link_survives_the_sign_in_and_the_token_stays_in_the_tab(chromium: Browser) -> None:
+def test_link_survives_the_sign_in_and_no_script_can_read_the_token(chromium: Browser) -> None:
     app = FakeBackend(build_snapshot()).app(auth=AuthPolicy(reviewer=Reviewer()))
     with serve_app(app) as url, open_tab(chromium, f"{url}/ui/workload?cluster=c1&name={WEB}") as tab:
         page = tab.page
@@ -51,14 +52,14 @@ def test_link_survives_the_sign_in_and_the_token_stays_in_the_tab(chromium: Brow
             page.keyboard.press("Enter")
             expect(page.locator("main")).to_contain_text(text)
         assert not any("may-" in request for request in tab.requests)
-        assert page.evaluate("[localStorage.length, document.cookie, sessionStorage.length]") == [0, "", 1]
+        assert page.evaluate("[localStorage.length, document.cookie, sessionStorage.length]") == [0, "", 0]
         page.get_by_role("link", name="Placement").click()
         page.fill("#manifest", "kind: Node")
         page.click("#recommend button")
         expect(page.locator("#answer")).to_contain_text("no pod or workload")  # A viewer may ask.
         page.click("#sign-out")
         expect(page.locator("#content")).to_be_empty()
-        assert page.evaluate("sessionStorage.length") == 0
+        assert page.context.cookies() == []
 
 
 def test_late_response_is_ignored_and_a_failure_is_shown(chromium: Browser) -> None:

@@ -269,7 +269,7 @@ def test_alerts_and_dashboards_link_to_the_ingress() -> None:
     assert rules["metadata"]["labels"]["release"] == "stack"
     threshold, _, alert, _ = rules["spec"]["groups"][1]["rules"]
     assert threshold["expr"] == "vector(1.5)"
-    assert alert["annotations"]["runbook_url"].startswith("https://advisor.example/ui/workload?")
+    assert "}} https://advisor.example/ui/" in alert["annotations"]["runbook_url"]
     [boards] = [item["data"] for item in objects if item["metadata"]["labels"].get("grafana_dashboard") == "1"]
     addresses = [json.loads(text)["templating"]["list"][-1]["query"] for text in boards.values()]
     assert addresses == 5 * ["https://advisor.example"]

@@ -107,7 +107,11 @@ def test_a_new_aggressor_alerts_once_and_resolves_after_the_fix(fix, exporter, r
     wait_until(lambda: received, 60)
     [alert] = received
     assert (alert["labels"]["aggressor"], alert["labels"]["aggressor_namespace"]) == (REPORT, "batch")
-    assert parse_qs(urlsplit(alert["annotations"]["runbook_url"]).query) == {"cluster": ["c1"], "name": [REPORT]}
+    assert parse_qs(urlsplit(alert["annotations"]["runbook_url"]).query) == {
+        "cluster": ["c1"],
+        "name": [CART],
+        "namespace": ["shop"],
+    }
 
     for number in (4, 5, 14):  # The last fit checks a day without any data from before the fix.
         fit(number, **fix)

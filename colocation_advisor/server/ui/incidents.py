@@ -3,13 +3,16 @@
 from collections.abc import Iterable
 
 from litestar.exceptions import NotFoundException
+from msgspec.structs import replace
 
 from colocation_advisor.report.incidents import describe_own_failures, describe_shortage, tell_incident
 from colocation_advisor.report.markup import element
-from colocation_advisor.report.plots import render_incident
+from colocation_advisor.server.ui.charts import render_incident
 from colocation_advisor.server.ui.context import Content, Context
 from colocation_advisor.server.ui.listing import Cell, Listing, node_cell, render_listings, time_cell, workload_cell
 from colocation_advisor.server.ui.parts import note
+from featurestore.findings.namespaces import list_subjects, make_alias
+from featurestore.findings.published import read_incidents
 from featurestore.findings.ranking import omit_kinds
 from featurestore.incident_records import Incident, IncidentCause
 from pipeline.formats import format_minute
@@ -22,7 +25,7 @@ def render_incidents(context: Context) -> Content:
     own = [incident for incident in context.incidents if incident.cause is IncidentCause.OWN]
     others = [incident for incident in context.incidents if incident.cause is not IncidentCause.OWN]
     yield element("h1", "", "Incidents")
-    yield note("Select a start time to see who took the resource. colocate sql lists all incidents of 90 days.")
+    yield note("Select a start time to see who took the resource. Without a range, older incidents are listed too.")
     empty = "No node has run short of a resource in a way that hurt a pod. colocate doctor says what can be seen."
     yield from render_listings(context, list_incidents(context, others, empty))
     if own:
@@ -32,15 +35,26 @@ def render_incidents(context: Context) -> Content:
 def render_incident_page(context: Context) -> Content:
     """Tell and draw one incident."""
     name = context.require("name")
-    incident = next((each for each in context.incidents if each.id == name), None)
+    incidents = {incident.id: incident for incident in read_incidents(context.snapshot, context.cluster)}
+    if not context.selection.is_restricted:  # In a team's link, the ID can derive from an alias.
+        for original in list(incidents.values()):
+            alias = make_alias(context.snapshot, original.victims[0].workload)
+            incidents[replace(original, victims=[replace(original.victims[0], workload=alias)]).id] = original
+    incident = incidents.get(name)
     if incident is None:
         raise NotFoundException("There is no such incident. Later data can revise one; see the Incidents page.")
     names = omit_kinds({*incident.workloads, *context.names})
     yield element("h1", "", f"{format_minute(incident.start)}: {describe_shortage(incident)}")
     story = element("p", "", " ".join(tell_incident(incident, names)))
-    yield element("section", "panel", story, render_incident(incident, names))
+    yield element("section", "panel", story, render_incident(context, incident))
     yield from render_listings(context, list_incidents(context, [incident]))
     if incident.culprits:
+        pair_ids = {subject.id for subject in list_subjects(incident)}
+        for action in context.findings.plan:
+            if pair_ids.intersection(action.finding_ids):
+                yield element(
+                    "p", "", "Planned for these workloads: ", context.link(action.title, "action", name=action.id)
+                )
         yield element("p", "", context.link("See the plan", "findings"), ", which each training renews.")
 
 

@@ -110,7 +110,8 @@ def _locate_pes(context: Context) -> dict[tuple[str, str, str], str]:
 
 
 def _list_regions(context: Context) -> Listing:
-    latest = replace(context, snapshot=with_latest_regions(context.snapshot, context.backend.directory))
+    snapshot = with_latest_regions(context.snapshot, context.backend.directory)
+    latest = replace(context, selection=replace(context.selection, snapshot=snapshot))
     rows = [
         [
             Cell(f"{region['namespace']}/{region['stream_job']}", namespace=region["namespace"]),

@@ -26,7 +26,7 @@ def test_row_shows_slowdown_interval_latency_and_cost() -> None:
     assert "1 shop/web batch/encode +30 % 24 to 38 % 2.1 h" in lines
     assert "batch/encode CPU shop/web 20 → 26 ms for 34 % of requests (9 % of its latency) 12:00" in lines
     assert "ops/logs CPU shop/cache waits 10 → 30 % of the time 12:00" in lines
-    assert "3 shop/cache ops/logs waits +1.8 s/CPU-s 1.4 to 2.2 s 24 h waiting" in lines
+    assert "3 shop/cache ops/logs waits +1.8 s per CPU second 1.4 to 2.2 s 24 h waiting" in lines
 
 
 def test_a_short_list_has_each_aggressors_worst_victim() -> None:

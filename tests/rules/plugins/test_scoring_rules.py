@@ -80,7 +80,7 @@ def test_pair_with_a_term_shows_its_evidence():
         "+50 %",
         "+40 % to +60 %",
         "0.99",
-        "250 effective overlaps",
+        "250 usable overlaps",
         "all node types",
         "2024-04-22",
     ):
@@ -225,8 +225,8 @@ def test_co_runners_are_weighted_by_concurrency():
     recommendation = scenario.advise(pod("hello"))
     assert ranked_names(recommendation) == ["B", "A"]
     # The slowdown is 0.5, the probability 0.99 and the concurrency 2.
-    assert "co-runners would slow it by +99 % (batch)" in recommendation.nodes[1].reasons
-    assert "co-runners would slow it by +10 % (batch)" in recommendation.nodes[0].reasons
+    assert "neighbours would slow it by +99 % (batch)" in recommendation.nodes[1].reasons
+    assert "neighbours would slow it by +10 % (batch)" in recommendation.nodes[0].reasons
 
 
 def test_small_slowdown_is_explained_with_its_main_contributor():
@@ -249,8 +249,8 @@ def test_small_slowdown_is_explained_with_its_main_contributor():
     recommendation = scenario.advise(pod("hello"))
     reasons = {ranked.name: ranked.reasons for ranked in recommendation.nodes}
     assert ranked_names(recommendation) == ["C", "B", "A"]
-    assert "co-runners would slow it by +0.3 % (mostly other)" in reasons["B"]
-    assert "co-runners would slow it by +10 % (batch)" in reasons["A"]
+    assert "neighbours would slow it by +0.3 % (mostly other)" in reasons["B"]
+    assert "neighbours would slow it by +10 % (batch)" in reasons["A"]
     assert not any("co-runners" in sentence for sentence in reasons["C"])
     assert [format_score(ranked.score) for ranked in recommendation.nodes] == [
         "100.0",
@@ -263,7 +263,7 @@ def test_self_interference_is_explained_once():
     scenario = Scenario([node("A"), node("B")], pods=[running_pod("hello", "A")], slowdowns={("hello", "hello"): 0.4})
     recommendation = scenario.advise(pod("hello"))
     assert ranked_names(recommendation) == ["B", "A"]
-    assert "co-runners would slow it by +40 % (hello)" in recommendation.nodes[1].reasons
+    assert "neighbours would slow it by +40 % (hello)" in recommendation.nodes[1].reasons
     assert not any("would slow its" in reason for reason in recommendation.nodes[1].reasons)
 
 
@@ -376,7 +376,7 @@ def test_faster_node_that_ranks_lower_says_what_outweighs_its_speed():
     assert sentence.startswith("f is faster on node B") and "B ranks lower, because its expected slowdown" in sentence
 
 
-HERE, ON_TYPE = "on this node with its current co-runners", "on this node type with the same co-runners"
+HERE, ON_TYPE = "on this node with its current neighbours", "on this node type with the same neighbours"
 
 
 def test_latency_uses_node_then_type_with_the_same_co_runners_then_a_prediction():
@@ -399,7 +399,7 @@ def test_latency_uses_node_then_type_with_the_same_co_runners_then_a_prediction(
     assert f"median 170 ms {HERE}" in reasons["A"]
     assert f"median 120 ms {ON_TYPE}" in reasons["B"]
     # 124 * (1 + .5)
-    assert "predicted 186 ms with the current co-runners (+50 % over the baseline of 124 ms)" in reasons["C"]
+    assert "predicted 186 ms with the current neighbours (+50 % over the baseline of 124 ms)" in reasons["C"]
     assert "takes 1.24 times as long on this node type as on its fastest" in reasons["C"]  # 124 / 100
     assert "median 124 ms on this node type" in reasons["D"]
     assert latency_reasons(recommendation) == [
@@ -419,11 +419,11 @@ def test_median_without_co_runners_is_the_baseline():
         co_runner_medians={("f", "t1", ()): 100.0},
     )
     reasons = {ranked.name: ranked.reasons for ranked in scenario.advise(pod("f")).nodes}
-    assert "predicted 150 ms with the current co-runners (+50 % over the baseline of 100 ms)" in reasons["A"]
+    assert "predicted 150 ms with the current neighbours (+50 % over the baseline of 100 ms)" in reasons["A"]
     assert "median 100 ms alone on this node type" in reasons["B"]
     there = replace(scenario, co_runner_medians={("f", "A", ()): 60.0, ("f", "t1", ()): 100.0})
     assert (
-        "predicted 90 ms with the current co-runners (+50 % over the baseline of 60 ms)"
+        "predicted 90 ms with the current neighbours (+50 % over the baseline of 60 ms)"
         in {ranked.name: ranked.reasons for ranked in there.advise(pod("f")).nodes}["A"]
     )
 

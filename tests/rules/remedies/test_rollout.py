@@ -142,17 +142,19 @@ def test_old_pod_holds_its_room_until_it_has_terminated(name: str, strategy: Jso
     assert predict(build_cluster(TWO, web, occupy("n2")), name) == placements
 
 
-@pytest.mark.parametrize(("request_", "placements"), [("3", {"n1"}), ("3001m", set())])
+@pytest.mark.parametrize(("request_", "placements"), [("2900m", {"n1"}), ("2901m", set())])
 def test_pod_with_a_volume_must_fit_on_its_own_node(request_: str, placements: set[str]) -> None:
     web = workload(WEB, ["n1"], volumes=[{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}])
     assert predict(build_cluster(TWO, web, occupy("n1")), WEB, containers=[container(request=request_)]) == placements
 
 
 def test_ties_to_a_node() -> None:
-    assert find_tie_to_node("ops/daemonset/agent", {"spec": {}})
-    assert find_tie_to_node(WEB, {"spec": {"nodeName": "n1"}})
+    assert find_tie_to_node(build_cluster(TWO), "ops/daemonset/agent", {"spec": {}})
+    assert find_tie_to_node(build_cluster(TWO), WEB, {"spec": {"nodeName": "n1"}})
     required = {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [{"topologyKey": HOSTNAME}]}}
-    assert not find_tie_to_node(WEB, {"spec": {"affinity": required, "topologySpreadConstraints": [{}]}})
+    assert not find_tie_to_node(
+        build_cluster(TWO), WEB, {"spec": {"affinity": required, "topologySpreadConstraints": [{}]}}
+    )
 
 
 def test_eviction_replaces_only_the_pods_of_its_node_and_frees_their_room() -> None:
