@@ -12,7 +12,7 @@ import typer
 
 from colocation_advisor.cli.output import Format
 from jobs.runtime.json_conversion import escape_unprintable
-from pipeline.errors import CorruptFileError
+from pipeline.errors import BadInput, CorruptFileError
 
 if TYPE_CHECKING:
     from rich.progress import Progress

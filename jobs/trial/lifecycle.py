@@ -64,7 +64,7 @@ def describe_scope(cluster: str, namespace: str) -> str:
 
 
 def describe_halt(trial: Trial) -> str:
-    """Say in one line that the guardrail has switched off placement advice, why, and how to switch them on again."""
+    """Say in one line that the guardrail has switched off placement advice, why, and how to switch it on again."""
     return (
         f"a trial switched off placement advice in {describe_scope(trial.cluster, trial.namespace)}: "
         f"{trial.halt_reason.removesuffix('.')}; "

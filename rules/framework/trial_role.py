@@ -65,7 +65,7 @@ class TrialRole(NamedTuple):
         if self.is_unknown:
             message = "no placement advice, because the unreadable control store may hold a halt; run colocate doctor"
         elif self.halted:
-            message = "no placement advice, because a trial found that they do harm; see colocate trial status"
+            message = "no placement advice, because a trial found that it does harm; see colocate trial status"
         elif self.arm == "held-out":
             message = "no placement advice, because a trial holds this pod out to compare it with advised pods"
         elif self.arm == "advised":
