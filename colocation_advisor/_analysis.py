@@ -41,6 +41,8 @@ class ScanOptions(TypedDict, total=False):
     workload: str
     namespaces: Sequence[str]
     baseline: str | Path
+    charts: Sequence[str]
+    values: Sequence[str]
     match: str
     latency_metrics: Sequence[str]
     monitoring_namespaces: Sequence[str]
