@@ -21,7 +21,10 @@ def explain_recorded_kill(until: datetime | None = None) -> Incident:
     """Find the incident in the measurements, which are first moved so that they end at `until`."""
     data = json.loads(Path(__file__).with_suffix(".json").read_bytes())
     start = until.timestamp() - data["n_steps"] * data["step_s"] if until else data["start"]
-    pods = [TimelinePod(name, workload, *map(float, settings)) for name, workload, *settings in data["pods"]]
+    pods = [
+        TimelinePod(name, workload, float(cpu), float(memory), float(limit))
+        for name, workload, cpu, memory, limit in data["pods"]
+    ]
     pod_series = {PodSeries[name]: np.array(values, float) for name, values in data["pod_series"].items()}
     node_series = {NodeSeries[name]: np.array(values, float) for name, values in data["node_series"].items()}
     exits = [
