@@ -376,14 +376,13 @@ def count_series(source: MetricsSource, since: float, until: float, options: Que
     step = timedelta(seconds=SERIES_COUNT_STEP_S)
 
     def add_counts(selector: str) -> bool:
-        is_answered = False
-        with skip_if_refused(selector, set(), too_large=True):
+        refusals = set[str]()
+        with skip_if_refused(selector, refusals, too_large=True):
             for series in source(f"count({selector})", to_datetime(since), to_datetime(until), step):
                 is_finite = np.isfinite(series.times + series.values)
                 for at, count in zip(series.times[is_finite], series.values[is_finite], strict=True):
                     counts[int(at)] += int(count)
-            is_answered = True
-        return is_answered
+        return not refusals
 
     ordered = sorted(metrics)
     for start in range(0, len(ordered), _NAMES_PER_QUERY):
