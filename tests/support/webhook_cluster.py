@@ -98,7 +98,9 @@ class WebhookCluster:
 
 
 @contextmanager
-def serving(cluster: Cluster, tmp_path: Path, snapshot: Snapshot | None = None) -> Iterator[WebhookCluster]:
+def serving(
+    cluster: Cluster, tmp_path: Path, snapshot: Snapshot | None = None, name: str = "c1"
+) -> Iterator[WebhookCluster]:
     """Run the service with its files in `tmp_path`, registered as a webhook of the cluster."""
     _define_workflows(cluster)
     certificate, key = make_certificate(tmp_path)
@@ -107,8 +109,8 @@ def serving(cluster: Cluster, tmp_path: Path, snapshot: Snapshot | None = None) 
     config.write_text(
         f"[store]\npath = '{tmp_path / 'db'}'\n"
         f"[serve]\nport = 0\nhost = '127.0.0.1'\ntls_cert = '{certificate}'\ntls_key = '{key}'\n"
-        "[advice]\nmode = 'prefer'\n"
-        f"[[clusters]]\nname = 'c1'\n[clusters.kubernetes]\nkubeconfig = '{cluster.kubeconfig}'\n"
+        "[advice]\nmode = 'prefer'\nstale_after = '36500d'\n"
+        f"[[clusters]]\nname = '{name}'\n[clusters.kubernetes]\nkubeconfig = '{cluster.kubeconfig}'\n"
     )
     log = tmp_path / "serve.log"
     with log.open("wb") as stderr:
