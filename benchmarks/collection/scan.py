@@ -11,7 +11,7 @@ import sys
 import tempfile
 import time
 import urllib.request
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -38,7 +38,7 @@ _Floats = npt.NDArray[np.float64]
 _Ints = npt.NDArray[np.int64]
 
 
-class _Scan(NamedTuple):
+class TimedScan(NamedTuple):
     """The CPU seconds of a scan and of the server, its wall time and memory, and the JSON output."""
 
     client_s: float
@@ -49,6 +49,7 @@ class _Scan(NamedTuple):
 
     @property
     def total_s(self) -> float:
+        """The CPU seconds of both."""
         return self.client_s + self.server_s
 
 
@@ -56,12 +57,12 @@ def run(scale: float = 1.0) -> list[Figure]:
     """Scan with an empty cache, scan again a day later, and ask about one service."""
     blocks, size = max(1, round(min(scale, 1) * DAYS * 86_400 / _BLOCK_S)), max(1, round(scale))
     with tempfile.TemporaryDirectory(prefix="scan-") as name, start_victoria_metrics(Path(name, "data")) as url:
-        write_history(url, blocks + blocks // DAYS, size)
+        import_history(url, _generate_blocks(blocks + blocks // DAYS, size), settle_s=blocks)
         return measure(url, Path(name), blocks, size)
 
 
 def measure(url: str, home: Path, blocks: int, size: int) -> list[Figure]:
-    """Run the scans on a server that `write_history` has filled."""
+    """Run the scans on a server that holds the history."""
     first = _scan(url, home, 0, blocks, "--html", str(home / "report.html"))
     later = _scan(url, home, blocks // DAYS, blocks)
     single = _scan(url, home, 0, blocks, "--workload", "shop/service0")
@@ -71,15 +72,13 @@ def measure(url: str, home: Path, blocks: int, size: int) -> list[Figure]:
         (f"shop/statefulset/service{pod // REPLICAS}", f"shop/statefulset/worker{nodes[pod]}") for pod in exposed
     }
 
-    def compare(name: str, value: float, baseline: float, limit: float) -> Figure:
-        ratio = value / baseline
-        return Figure(name, value, "s", baseline=baseline, ratio=ratio, goal=f"<= {limit}", met=ratio <= limit)
-
     report_mb = (home / "report.html").stat().st_size / 1e6
     return [
-        compare("CPU time of the first scan, against the server's", first.client_s, first.server_s, 3),
-        compare("CPU time of both a day later, against the first scan", later.total_s, first.total_s, 0.3),
-        compare("CPU time of both for one service, against the first scan", single.total_s, first.total_s, 0.15),
+        compare_times("CPU time of the first scan, against the server's", first.client_s, first.server_s, 3),
+        compare_times("CPU time of both a day later, against the first scan", later.total_s, first.total_s, 0.3),
+        compare_times(
+            "CPU time of both for one service, against the first scan", single.total_s, first.total_s, 0.15
+        ),
         Figure(f"wall time of the first scan of {len(nodes):,} pods", first.wall_s, "s"),
         Figure("wall time for one service", single.wall_s, "s"),
         Figure("peak memory", first.peak_mib, "MiB", goal="<= 4 GiB", met=first.peak_mib <= MAX_MEMORY_MIB),
@@ -89,32 +88,37 @@ def measure(url: str, home: Path, blocks: int, size: int) -> list[Figure]:
     ]
 
 
-def _scan(url: str, home: Path, first_block: int, blocks: int, *options: str) -> _Scan:
+def compare_times(name: str, seconds: float, baseline_s: float, max_ratio: float) -> Figure:
+    """Return the figure of a time that may be at most a multiple of its baseline."""
+    ratio = seconds / baseline_s
+    return Figure(
+        name, seconds, "s", baseline=baseline_s, ratio=ratio, goal=f"<= {max_ratio}", met=ratio <= max_ratio
+    )
+
+
+def _scan(url: str, home: Path, first_block: int, blocks: int, *options: str) -> TimedScan:
+    until = START + timedelta(seconds=(first_block + blocks) * _BLOCK_S)
+    return time_scan(url, home, ("--days", str(blocks * _BLOCK_S / 86_400), "--until", until.isoformat(), *options))
+
+
+def time_scan(
+    url: str, home: Path, options: Sequence[str], program: Sequence[str] = ("-m", "colocation_advisor.cli")
+) -> TimedScan:
+    """Scan VictoriaMetrics with the cache in `home`. `program` holds the arguments for Python itself."""
+
     def read_cpu_times() -> tuple[float, float]:
         with urllib.request.urlopen(f"{url}/metrics") as response:
             [line] = (line for line in response if line.startswith(b"process_cpu_seconds_total"))
         return os.times().children_user + os.times().children_system, float(line.split()[1])
 
-    until = START + timedelta(seconds=(first_block + blocks) * _BLOCK_S)
-    period = ("--days", str(blocks * _BLOCK_S / 86_400), "--until", until.isoformat())
-    command = [
-        sys.executable,
-        "-m",
-        "colocation_advisor.cli",
-        "scan",
-        "--prometheus",
-        url,
-        *period,
-        "-o",
-        "json",
-        *options,
-    ]
+    home.mkdir(exist_ok=True)
+    command = [sys.executable, *program, "scan", "--prometheus", url, "-o", "json", *options]
     environment = {**os.environ, "XDG_CACHE_HOME": str(home / "cache"), "KUBECONFIG": str(home / "absent")}
     before, started = read_cpu_times(), time.perf_counter()
     with (path := home / "result.json").open("wb") as output:
         peak_mib = wait_for_peak_memory_mib(subprocess.Popen(command, stdout=output, env=environment))
     client_s, server_s = np.subtract(read_cpu_times(), before)
-    return _Scan(client_s, server_s, time.perf_counter() - started, peak_mib, json.loads(path.read_bytes()))
+    return TimedScan(client_s, server_s, time.perf_counter() - started, peak_mib, json.loads(path.read_bytes()))
 
 
 def _place_pods(size: int) -> tuple[_Ints, _Ints]:
@@ -125,13 +129,13 @@ def _place_pods(size: int) -> tuple[_Ints, _Ints]:
     return np.append(serving, np.arange(size * WORKERS) % n_nodes), np.flatnonzero(is_exposed)
 
 
-def write_history(url: str, blocks: int, size: int) -> None:
-    """Import the history, and merge its files now, so that this does not count as the CPU time of queries."""
-    for lines in _generate_blocks(blocks, size):
+def import_history(url: str, batches: Iterable[bytes], settle_s: float) -> None:
+    """Import JSON lines, and merge the files now, so that this does not count as the CPU time of queries."""
+    for lines in batches:
         urllib.request.urlopen(f"{url}/api/v1/import", lines).close()
     for action in ("force_flush", "force_merge"):
         urllib.request.urlopen(f"{url}/internal/{action}").close()
-        time.sleep(blocks)
+        time.sleep(settle_s)
 
 
 def _generate_blocks(blocks: int, size: int) -> Iterator[bytes]:

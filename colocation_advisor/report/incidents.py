@@ -41,6 +41,8 @@ _NEXT_STEPS: Final = {
     SharedResource.DISK: "Check the disk's burst credits, and run pidstat -d on the node when it recurs.",
     SharedResource.CPU: "Run top on the node when it recurs.",
 }
+#: Up to this many incidents get at least a line, if they have a culprit.
+_MIN_NAMED: Final = 7
 _MAX_NAMES: Final = 3
 _SLOW_GROWTH_S: Final = 600
 
@@ -59,11 +61,25 @@ def outline_incidents(findings: Findings, names: Names, limit: int, *, is_brief:
         blocks.append(
             IncidentStory(_format_start(group[0].start, findings.until), " ".join(sentences), group[0], names)
         )
-    if omitted := sum(map(len, groups[limit:])):
+    omitted = 0
+    for group in groups[limit:]:
+        if group[0].culprits and len(blocks) < _MIN_NAMED:
+            text = " ".join([_name_parties(group[0], names), *_describe_repeats(group)])
+            blocks.append(IncidentStory(_format_start(group[0].start, findings.until), text, group[0], names))
+        else:
+            omitted += len(group)
+    if omitted:
         blocks.append(Paragraph(f"... and {omitted:,} more; use --verbose or -o json to see them.", is_quiet=True))
     if own:
         blocks.append(Paragraph(describe_own_failures(own, names), is_quiet=True))
     return Section("Incidents", blocks)
+
+
+def _name_parties(incident: Incident, names: Names) -> str:
+    """Say only what ran short, who took it and who was hurt."""
+    culprits = join_names([names[culprit.workload] for culprit in incident.culprits], _MAX_NAMES)
+    victims = join_names([names[victim.workload] for victim in incident.victims], _MAX_NAMES)
+    return f"{describe_shortage(incident)}. {culprits} harmed {victims}."
 
 
 def _only_suspects(incident: Incident, found: set[tuple[str, str]]) -> bool:

@@ -186,6 +186,10 @@ def _list_values(timeline: NodeTimeline) -> Iterator[tuple[str, dict[str, str], 
         yield "kube_pod_container_resource_requests", state | {"resource": "cpu"}, one * pod.cpu_request
         yield "kube_pod_container_resource_requests", state | {"resource": "memory"}, one * pod.memory_request
         yield "kube_pod_container_resource_limits", state | {"resource": "memory"}, one * pod.memory_limit
+        if pod.has_cpu_limit:
+            yield "kube_pod_container_resource_limits", state | {"resource": "cpu"}, 2 * one
+            yield "container_cpu_cfs_periods_total", container, 10 * one
+            yield "container_cpu_cfs_throttled_periods_total", container, 10 * own[P.THROTTLED]
         restarts = 0 * one
         killed = np.nan * one
         for pod_exit in sorted((each for each in timeline.exits if each.pod == pod.name), key=lambda each: each.at):

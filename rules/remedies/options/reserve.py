@@ -96,7 +96,7 @@ def _reserve(state: PlanState, pairs: Sequence[IncidentPair], needs: Mapping[str
     for workload, request_then in measured.items():
         request, limit = read_total(draft.state.next_pod(workload)["spec"], resource)
         if not state.cluster.has_manifest(workload):
-            request = request_then or 0.0
+            request = max(request, request_then or 0.0)  # An earlier action may have raised it.
         amount = min(round_up_bytes(needs[workload]), limit or float("inf"))
         if _MARGIN * request < needs[workload] and request < amount:
             draft = reserve_bytes(draft, workload, resource, amount)

@@ -76,3 +76,9 @@ def test_storage_requests_include_logs_and_have_no_command_without_the_api() -> 
     [action] = add_plan(Findings(findings=list(pairs), nodes=["n1"])).plan
     assert action.title == "Request ephemeral-storage: 3584Mi for shop/web and 6Gi for batch/hog."
     assert list_settings(action) == ["", ""]
+
+
+def test_without_manifests_a_victim_of_two_culprits_is_raised_once() -> None:
+    second = replace(KILL, culprits=[replace(KILL.culprits[0], workload=OTHER)])
+    actions = add_plan(Findings(findings=list(list_incident_pairs([KILL, second]))), None).plan
+    assert sorted(change.target for action in actions for change in action.changes) == [HOG, OTHER, WEB]
