@@ -32,7 +32,7 @@ _NODE_COLUMNS: Final = {
     NodeSeries.CPU_BUSY: "node_busy_ratio",
     NodeSeries.CPU_STEAL: "node_steal_ratio",
 }
-#: With fewer seconds of windows, a node's usual state is unknown, so all of them are read in detail.
+#: With fewer seconds of windows, a node's usual state is unknown.
 _MIN_REFERENCE_S: Final = 3600
 #: A clue includes this much time on each side.
 _MARGIN_S: Final = 240
@@ -48,6 +48,8 @@ class Urgency(IntEnum):
     DISRUPTION = 0
     HARM_AND_SHORTAGE = 1
     HINT = 2
+    #: Nothing is short, but there are too few windows to know the node's usual state.
+    NO_REFERENCE = 3
 
 
 class Clue(NamedTuple):
@@ -155,17 +157,27 @@ def find_clues(overview: NodeTimeline, windows: NodeTimeline, since: float) -> I
         is_saturated |= find_shortage(overview, ()).steps | (align(find_shortage(windows, ()).steps) > 0)
     has_reference = find_running(windows).any(axis=0).sum() * windows.step_s > _MIN_REFERENCE_S
     may_lack_cache = is_harmed & has_more_memory & overview.has(NodeSeries.MEMORY_TOTAL)
+    if not has_reference:  # The harm and the growth may have begun before the first window.
+        may_lack_cache |= is_memory_full | ~_find_steady_memory(overview)
 
     kills, disruptions = _find_disruptions(overview, widen(is_saturated, 1, margin), widen(is_memory_full, 1, margin))
     masks = {
         Urgency.DISRUPTION: disruptions,
         Urgency.HARM_AND_SHORTAGE: kills | (is_harmed & (is_saturated | is_memory_full)),
-        Urgency.HINT: is_saturated | may_lack_cache | (not has_reference),
+        Urgency.HINT: is_saturated | may_lack_cache,
+        Urgency.NO_REFERENCE: np.full(overview.n_steps, not has_reference),
     }
     size = np.where(kills, np.inf, slowdown + added_wait)
     for urgency, mask in masks.items():
         for run in find_runs(widen(mask & (overview.times + overview.step_s > since), margin, margin)):
             yield Clue(overview.node, run, urgency, float(size[run].max()))
+
+
+def _find_steady_memory(overview: NodeTimeline) -> Mask:
+    """Return when node-exporter shows that the used memory has not risen lately."""
+    used = memory.measure_machine(overview)
+    recent_low = -trailing_max(-used, overview.count_steps(_MIN_REFERENCE_S))
+    return used <= _MEMORY_RISE * recent_low
 
 
 def _find_disruptions(overview: NodeTimeline, is_saturated: Mask, is_memory_full: Mask) -> tuple[Mask, Mask]:

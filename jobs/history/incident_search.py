@@ -45,7 +45,7 @@ OVERLAP_S: Final = 600
 #: Bounds the memory for a node with many short-lived pods.
 _MAX_READ_S: Final = 6 * 3600
 #: The number of short reads in a search of up to a week. The days share them equally.
-_BUDGETS: Final = {Urgency.DISRUPTION: 700, Urgency.HARM_AND_SHORTAGE: 70, Urgency.HINT: 35}
+_BUDGETS: Final = {Urgency.DISRUPTION: 700, Urgency.HARM_AND_SHORTAGE: 70, Urgency.HINT: 35, Urgency.NO_REFERENCE: 3}
 _LEFT_OUT_NOTES: Final = {
     Urgency.DISRUPTION: "There were too many kills and evictions to examine each. To see all, scan a shorter period.",
     Urgency.HARM_AND_SHORTAGE: (

@@ -222,19 +222,21 @@ def interpolate_rates(series: Series, grid: Grid, max_gap_s: float) -> Floats:
     times = series.times[finite]
     values = series.values[finite]
     reordered = np.flatnonzero((values[1:] < values[:-1]) & (values[1:] >= _REORDERED_SHARE * values[:-1])) + 1
-    times = np.delete(times, reordered)
-    values = np.delete(values, reordered)
+    if reordered.size:
+        times = np.delete(times, reordered)
+        values = np.delete(values, reordered)
     if len(times) < 2:
         return np.full(len(grid), np.nan)
-    durations = np.diff(times)
-    increases = np.diff(values)
-    increases = np.where(values[1:] < _REORDERED_SHARE * values[:-1], values[1:], increases).clip(min=0)
+    durations = times[1:] - times[:-1]
+    increases = values[1:] - values[:-1]
+    increases = np.where(values[1:] < _REORDERED_SHARE * values[:-1], values[1:], increases)
+    increases = np.maximum(increases, 0.0)
     observed = durations <= max_gap_s
     boundaries = np.arange(grid.start, grid.end + 1, grid.seconds)
 
     def per_window(amounts: Floats) -> Floats:
         totals: Floats = np.interp(boundaries, times, np.concatenate([[0.0], np.cumsum(amounts * observed)]))
-        return np.diff(totals)
+        return totals[1:] - totals[:-1]
 
     seconds = per_window(durations)
     rates = per_window(increases) / np.where(seconds >= grid.seconds / 2, seconds, np.nan)
