@@ -21,6 +21,7 @@ BENCHMARKS = {
     "retention": "collection.retention",
     "scan": "collection.scan",
     "web_ui": "serving.web_ui",
+    "team_alerts": "serving.team_alerts",
     "webhook": "serving.webhook",
     "interference": "interference.probabilities",
     "slices": "interference.slices",

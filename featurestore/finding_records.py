@@ -1,7 +1,7 @@
 """The parts of the findings that the reports show: why a service was slow, the plan, and the check of a fix."""
 
 import math
-from datetime import datetime
+from datetime import date, datetime
 from enum import StrEnum
 from typing import Any
 
@@ -346,6 +346,8 @@ class Action(msgspec.Struct, frozen=True, kw_only=True):
         victims: The workloads that gain.
         findings: The ranks of the noisy neighbours that it resolves.
         finding_ids: The ids of all findings that it resolves, including other causes and the pairs of incidents.
+        resources: What the noisy neighbours among them compete for.
+        is_inseparable: Whether moving the victims and moving the aggressor were both tried and rejected.
         gain_s_per_day: The request time that it is expected to recover, or None if that is unknown.
         wait_gain_s_per_day: The same for waiting. The two overlap, and must not be added.
         gain_share: That time as a share of what its findings cost, or None if no share is predicted.
@@ -367,6 +369,8 @@ class Action(msgspec.Struct, frozen=True, kw_only=True):
     victims: list[str]
     findings: list[int] = []
     finding_ids: list[str] = []
+    resources: list[str] = []
+    is_inseparable: bool = False
     gain_s_per_day: float | None = None
     wait_gain_s_per_day: float | None = None
     gain_share: float | None = None
@@ -433,7 +437,26 @@ class BaselineCheck(msgspec.Struct, frozen=True):
     #: The victims and culprits of later incidents, unless the earlier scan or `new_findings` has that pair.
     new_incidents: list[tuple[str, str]] = []
 
-    @property
-    def has_news(self) -> bool:
-        """Whether a neighbour harms a workload that it did not harm in the earlier scan."""
-        return bool(self.new_findings or self.new_incidents)
+
+class Acceptance(msgspec.Struct, frozen=True):
+    """Harm that its victim can accept as known. See `featurestore.findings.acceptance`.
+
+    Attributes:
+        id: The ID for the annotation.
+        aggressor: The neighbour, or "" for incidents without a culprit.
+        resource: What ran short, or "" for a slowdown by a neighbour. Accepting that does not accept a kill.
+        until: The last day that the annotation names, which may have passed, or None if it lacks this ID.
+    """
+
+    id: str
+    victim: str
+    aggressor: str
+    resource: str
+    until: date | None = None
+
+
+class AcceptedAnnotation(msgspec.Struct, frozen=True):
+    """The valid entries of a workload's annotation by ID, and a clause on why another one is not applied."""
+
+    dates: dict[str, date] = {}
+    problem: str = ""

@@ -219,3 +219,9 @@ class Incident(msgspec.Struct, frozen=True, kw_only=True):
 def rank_harm(harm: HarmKind) -> int:
     """Return a sort key that puts the worst harm first."""
     return list(HarmKind).index(harm)
+
+
+def classify_resource(resource: str | None) -> str:
+    """Return "" if a shortage of a resource slows pods down, as a noisy neighbour does, or else the resource."""
+    is_exhaustible = resource in (SharedResource.MEMORY, SharedResource.DISK_SPACE, SharedResource.CONNTRACK)
+    return str(resource) if is_exhaustible else ""

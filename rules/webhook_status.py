@@ -51,7 +51,7 @@ def check_webhook(
     tables = select_cluster(snapshot, cluster)
     is_stale = now - snapshot.created > policy.stale_after
     checker = _Checker(read_workloads(tables), _find_namespaces(snapshot, cluster, tables), policy, is_stale)
-    inseparable = {rank for action in plan if _rejects_separation(action) for rank in action.findings}
+    inseparable = {rank for action in plan if action.is_inseparable for rank in action.findings}
     statuses = {}
     for finding in findings:
         status = checker.check(finding)
@@ -60,11 +60,6 @@ def check_webhook(
             status = WebhookStatus(True, explanation, is_futile=True)
         statuses[finding.subject.id] = status
     return statuses
-
-
-def _rejects_separation(action: Action) -> bool:
-    remedies = {reason.partition(":")[0] for reason in action.notes + action.rejected}
-    return {"Victim not moved", "Aggressor not moved"} <= remedies
 
 
 def list_avoidable(

@@ -49,6 +49,7 @@ jobs:
           config: tests/e2e/kind.yaml
           version: v0.30.0
           node_image: kindest/node:v1.34.0
+      - run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends prometheus
       - run: make e2e
         env:
           COLOCATION_DISPOSABLE_CLUSTER: "1"

@@ -130,6 +130,12 @@ def write_config(directory: Path, name: str, extra_toml: str = "") -> Path:
     return path
 
 
+def write_team_config(directory: Path, name: str, kubeconfig: Path) -> Path:
+    """Like `write_config`, for a server that checks tokens with an API server."""
+    cluster = f"[[clusters]]\nname = '{CLUSTER}'\n[clusters.kubernetes]\nkubeconfig = {str(kubeconfig)!r}\n"
+    return write_config(directory, name, f"kubernetes_auth = true\nopen_admission = true\n{cluster}")
+
+
 def review_templates(numbers: Iterable[int], seed: int) -> list[bytes]:
     """Return a review of about 6 kB for each function number, with random labels and a placeholder UID."""
     rng = random.Random(seed)

@@ -1,6 +1,7 @@
 """Size of the web UI's pages for 1,000 workloads, and the webhook's latency while two users browse without a pause.
 
-The server runs on one core. Its store has 30 days of five-minute windows, and each page shows all of them.
+The server runs on one core. Its store has 30 days of five-minute windows, and each page shows all of them. One user
+is an operator, and the other has a RoleBinding in one of 40 namespaces.
 """
 
 import tempfile
@@ -16,10 +17,12 @@ from benchmarks.reporting import ROUNDS, Figure
 from benchmarks.serving import cpu_affinity, scenario
 from benchmarks.serving.client import Workload
 from benchmarks.serving.webhook import start_server
+from colocation_advisor.server.auth import NAMESPACE_PAGES
 from featurestore.findings.published import encode_plan, rank_model
 from featurestore.registry.snapshot_file import write_snapshot
 from featurestore.snapshot import Snapshot
 from featurestore.store.database import Store
+from tests.support import kube_server
 
 MAX_PAGE_KB = 1000
 MAX_WEBHOOK_MS = 250
@@ -35,7 +38,7 @@ PAGES = (
     "health",
     "api",
 )
-_USERS = 2
+_TEAM = "team00"
 _WINDOWS = """
 INSERT INTO windows BY NAME
 SELECT cluster, function AS workload, pod, node, '' AS node_type, 300 AS seconds,
@@ -65,32 +68,46 @@ def build_snapshot(workloads: int) -> Snapshot:
     return replace(snapshot, tables={**snapshot.tables, "workload_summaries": summaries, "plans": plans})
 
 
-def run(scale: float = 1.0, rounds: int = ROUNDS) -> list[Figure]:
-    """Let each user open every page once per round."""
-    workloads = max(20, int(1000 * scale))
-    snapshot = build_snapshot(workloads)
+def add_month(snapshot: Snapshot) -> Snapshot:
+    """Add 30 days of hourly loss for each finding, and give each function a Kubernetes namespace."""
     loss = duckdb.connect().register("pairs", snapshot["pairs"]).sql(_LOSS).to_arrow_table()
     schema = snapshot["hourly_loss"].schema
     columns = {name: loss[name] if name in loss.column_names else pa.nulls(len(loss)) for name in schema.names}
-    snapshot = replace(snapshot, tables={**snapshot.tables, "hourly_loss": pa.table(columns).cast(schema)})
+    names = snapshot["functions"]["function"].to_pylist()
+    namespaces = [name.partition("/")[0] for name in names]
+    origins = scenario.build_table(
+        "function_origins", len(names), cluster=[scenario.CLUSTER] * len(names), function=names, namespace=namespaces
+    )
+    return replace(
+        snapshot,
+        tables={**snapshot.tables, "hourly_loss": pa.table(columns).cast(schema), "function_origins": origins},
+    )
+
+
+def run(scale: float = 1.0, rounds: int = ROUNDS) -> list[Figure]:
+    """Let each user open every page once per round."""
+    workloads = max(20, int(1000 * scale))
+    snapshot = add_month(build_snapshot(workloads))
     reviews = Workload(scenario.review_templates(range(workloads), 2), 2)
     latencies: list[float] = []
-    with tempfile.TemporaryDirectory() as name, cpu_affinity.avoid_server_core():
+    with tempfile.TemporaryDirectory() as name, cpu_affinity.avoid_server_core(), kube_server.serving() as api:
         directory = Path(name)
         write_snapshot(snapshot, directory / "ui.snapshot")
         Store(directory / "ui.db").write(lambda con: con.register("pods", snapshot["placements"]).execute(_WINDOWS))
-        with start_server(scenario.write_config(directory, "ui")) as client, ThreadPoolExecutor(_USERS) as pool:
+        config = scenario.write_team_config(directory, "ui", api.kubeconfig(directory))
+        with start_server(config) as client, ThreadPoolExecutor() as pool:
             client.wait_until_idle()
-            users = [pool.submit(_browse, client.port, rounds) for _ in range(_USERS)]
+            users = [pool.submit(_browse, client.port, rounds, namespace) for namespace in ("", _TEAM)]
             while not all(user.done() for user in users):
                 latencies += client.send_reviews(reviews, [len(latencies) % workloads])
     responses = [response for user in users for response in user.result()]
     size_kb = max(len(response.content) for response in responses) / 1000
-    slowest_page = max(responses, key=lambda response: response.elapsed)
+    of_operator, of_team = (max(user.result(), key=lambda response: response.elapsed) for user in users)
     slowest_ms = 1000 * max(latencies)
     return [
         Figure("largest page", size_kb, "kB", goal=f"<= {MAX_PAGE_KB} kB", met=size_kb <= MAX_PAGE_KB),
-        Figure("slowest page", slowest_page.elapsed.total_seconds(), "s", note=slowest_page.url.path),
+        Figure("slowest page of the operator", of_operator.elapsed.total_seconds(), "s", note=of_operator.url.path),
+        Figure("slowest page of the team", of_team.elapsed.total_seconds(), "s", note=of_team.url.path),
         Figure(
             "slowest webhook request",
             slowest_ms,
@@ -102,8 +119,12 @@ def run(scale: float = 1.0, rounds: int = ROUNDS) -> list[Figure]:
     ]
 
 
-def _browse(port: int, rounds: int) -> list[httpx.Response]:
-    with httpx.Client(base_url=f"http://127.0.0.1:{port}/v1/pages", timeout=60) as client:
-        return [
-            client.get(httpx.URL(page).copy_add_param("since", "30d")).raise_for_status() for page in PAGES * rounds
-        ]
+def _browse(port: int, rounds: int, namespace: str) -> list[httpx.Response]:
+    query = {"since": "30d"}
+    pages = list(map(httpx.URL, (*PAGES, "incidents")))
+    if namespace:
+        query["namespace"] = namespace
+        pages = [page for page in pages if page.path in NAMESPACE_PAGES]
+    headers = {"Authorization": f"Bearer {namespace or 'admin'}"}
+    with httpx.Client(base_url=f"http://127.0.0.1:{port}/v1/pages", headers=headers, timeout=60) as client:
+        return [client.get(page.copy_merge_params(query)).raise_for_status() for page in pages * rounds]

@@ -73,7 +73,7 @@ def scan(
         Path | None, typer.Option("--baseline", metavar="FILE", help="check the findings of an earlier -o json")
     ] = None,
     fail_on_new: Annotated[
-        bool, typer.Option("--fail-on-new", help="exit with 1 if a noisy neighbour is not in the baseline")
+        bool, typer.Option("--fail-on-new", help="exit with 1 if a noisy neighbour is new and not accepted")
     ] = False,
     limit: Rows = None,
     verbose: Verbose = False,
@@ -138,9 +138,11 @@ def scan(
     Findings change the exit code only with --fail-on-new. It is 3 if Prometheus is unavailable, if --patches could
     not write a patch for a change in the plan, or if no workload could be assessed.
     """
+    from colocation_advisor.report.acceptance import describe_topic
     from colocation_advisor.scanner import output_files
     from colocation_advisor.scanner.analysis import run_scan
     from colocation_advisor.scanner.options import ScanOptions
+    from featurestore.findings import acceptance
     from jobs.runtime import logs
 
     if not command.find_root().params.get("verbose"):
@@ -181,8 +183,15 @@ def scan(
     exit_code = write_result(result, output, html=html, patches=patches, limit=limit, verbose=verbose)
     if output is FindingsFormat.table and findings.plan and baseline is None:
         report("To check a fix later, save -o json now and pass it to --baseline.")
-    has_culprit = findings.findings or any(incident.culprits for incident in findings.incidents)
-    if fail_on_new and (findings.baseline.has_news if findings.baseline else has_culprit):
+    if fail_on_new and (news := acceptance.list_news(findings)):
+        acceptances = acceptance.index_acceptances(findings)
+        for topic in news:
+            advice = "Accepting it needs its victim's manifest and the list of namespaces from the Kubernetes API."
+            if topic in acceptances:
+                advice = (
+                    f"To accept it, annotate the victim: {acceptance.format_annotation(findings, acceptances[topic])}"
+                )
+            warn(f"new: {describe_topic(topic, {})}. {advice}")
         raise typer.Exit(EXIT_NEGATIVE)
     # A few minutes are too short for the pairs, but they have been searched for incidents.
     has_answer = findings.assessed or findings.incidents or (since and findings.workloads)

@@ -65,14 +65,14 @@ def start(
     cluster: Cluster = None,
     namespace: Namespace = None,
     holdout: Annotated[
-        str | None, typer.Option("--holdout", help="share to hold out; default: 20%, or 50% in a switchback")
+        str | None, typer.Option("--holdout", help="share to hold out; default: 20%, or 50% of the periods")
     ] = None,
     design: Annotated[
         Literal["holdout", "switchback"] | None,
-        typer.Option("--design", help="hold out single pods (default), or whole periods"),
+        typer.Option("--design", help="hold out single pods (default), or alternate whole periods (switchback)"),
     ] = None,
     period: Annotated[
-        str | None, typer.Option("--period", help="length of a switchback period, twice a pod's life; default: 6h")
+        str | None, typer.Option("--period", help="length of an alternating period, twice a pod's life; default: 6h")
     ] = None,
     follow_up: Annotated[
         str | None, typer.Option("--follow-up", help="how long each pod's latency is measured; default: 2h")
@@ -81,7 +81,7 @@ def start(
 ) -> None:
     """Start to compare advised pods with pods that are held out at random.
 
-    New pods that would get learned terms are enrolled, also in mode observe. Advised pods get these terms, and
+    New pods that would get placement advice are enrolled, also in mode observe. Advised pods get it, and
     held-out pods do not. Declared requirements apply to both. If a trial is running, this changes its hold-out share.
     A stopped trial is replaced, and its result is deleted.
     """
@@ -185,7 +185,7 @@ def reset(
 ) -> None:
     """Delete a trial and its result.
 
-    This is the only way to switch learned terms on again after a trial has shown harm.
+    This is the only way to switch placement advice on again after a trial has shown harm.
     """
     from jobs.trial.lifecycle import describe_scope, reset_trial
 

@@ -5,6 +5,7 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from featurestore.snapshot import Snapshot
 from jobs.disks import inputs as disk_inputs
 from jobs.hpa import input_files
 from jobs.streams.hosts.evaluation import SEARCH_TIME_LIMIT, JobEvaluation, evaluate_job
@@ -13,7 +14,7 @@ from jobs.streams.job_file import JobDefinition, parse_definition, read_job_file
 from jobs.streams.regions.kubernetes_resources import region_name
 from rules.disks.replicas import ReplicaPlan, plan_replicas
 from rules.hpa.cluster_placement import PlacementResult, place_applications
-from rules.hpa.fleet_capacity import fleet_from_records
+from rules.hpa.fleet_capacity import fleet_from_records, fleet_from_snapshot
 from rules.regions import events
 from rules.regions.model import RegionSpec, create_region
 from rules.regions.resource_serialization import API_VERSION, REGION_KIND, to_wire_format
@@ -37,11 +38,12 @@ class RegionStep(NamedTuple):
     outcome: events.TransitionResult
 
 
-def place_intents() -> PlacementResult:
-    """Rank the two example clusters for the example's hardware intents."""
+def place_intents(served: Snapshot | None = None) -> PlacementResult:
+    """Rank the `served` clusters, as the web UI does, or else two example clusters, for the hardware intents."""
     clusters = {name: input_files.read_nodes(INTENTS.with_name(f"{name}.yaml")) for name in ("edge", "hub")}
     intents = input_files.read_intents([INTENTS]).intents
-    return place_applications(intents, fleet_from_records(clusters))
+    fleet = fleet_from_snapshot(served, []) if served else fleet_from_records(clusters)
+    return place_applications(intents, fleet)
 
 
 def read_stream_job(file: Path = STREAM_JOB) -> JobDefinition:

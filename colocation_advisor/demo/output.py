@@ -29,6 +29,7 @@ from featurestore.findings.ranking import omit_kinds, shorten_names
 from featurestore.findings.records import Findings
 from featurestore.incident_records import Incident
 from featurestore.profiles.function_profiles import RESOURCES
+from featurestore.snapshot import Snapshot
 from jobs.runtime.text_wrapping import wrap_text
 from rules.view.labels import label_value
 
@@ -166,16 +167,16 @@ def print_profiles(result: DemoResult) -> None:
     _print_part("3. Profiles: noisy, sensitive, both or neutral, and the main resource (recorded)", lines)
 
 
-def print_examples() -> None:
+def print_examples(served: Snapshot | None = None) -> None:
     """Run the planners for hardware, hosts, disks and regions on the example inputs, and print their results."""
-    _print_part("5. Hardware intents (example)", _describe_intents())
+    _print_part("5. Hardware intents (example)", _describe_intents(served))
     _print_part("6. Host constraints of a stream job's processing elements (example)", _describe_hosts())
     _print_part("7. Disks (example)", _describe_disks())
     _print_part("8. Consistent region (example: scripted PEs, of which one fails)", _describe_region())
 
 
-def _describe_intents() -> Iterator[str]:
-    placement = example_inputs.place_intents()
+def _describe_intents(served: Snapshot | None) -> Iterator[str]:
+    placement = example_inputs.place_intents(served)
     for app, scores in placement.scores().items():
         for cluster, score in scores.items():
             granted = [str(requirement) for _, requirement in placement.granted_requirements(cluster)[app]]

@@ -71,10 +71,11 @@ def run_demo(
         output.print_pairs(result, verbose=verbose)
         output.print_profiles(result)
         output.print_recommendation(result, verbose=verbose)
-        output.print_examples()
         if serve:
             served_cluster.collect_and_learn(services, scan.windows, settings)
+            output.print_examples(snapshot_file.load_snapshot(settings.store.snapshot))
             return _serve(services, settings, path, admitted)
+        output.print_examples()
         output.print_next_steps(path if directory is not None else None)
     return collect.exit_code(result.collection)
 

@@ -5,8 +5,9 @@ from typing import NamedTuple
 
 from colocation_advisor.report import wording
 from featurestore.finding_records import Cause, FixVerdict, Harm
+from featurestore.findings.acceptance import Topic, list_accepted
 from featurestore.findings.records import Findings, FindingState, NoisyNeighbour, Subject, TrackedFinding
-from featurestore.incident_records import IncidentCause
+from featurestore.incident_records import IncidentCause, classify_resource
 from pipeline.formats import format_duration, format_duration_change, format_minute, format_share, format_two_digits
 
 
@@ -39,6 +40,10 @@ def list_harms(findings: Findings) -> list[HarmEntry]:
     for subject, pair in pairs.items():
         if states.get(subject, FindingState.ACTIVE).is_open:
             entries.append(HarmEntry(pair.aggressor, pair.resource, pair.victim, describe_pair(pair), "unknown"))
+    accepted = list_accepted(findings)
+    for position, entry in enumerate(entries):
+        if until := accepted.get(Topic(entry.victim, entry.aggressor, classify_resource(entry.resource))):
+            entries[position] = entry._replace(harm=f"{entry.harm}; accepted until {until}")
     return entries
 
 

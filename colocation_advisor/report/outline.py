@@ -7,6 +7,7 @@ from datetime import datetime
 from typing import Final, Literal
 
 from colocation_advisor.report import wording
+from colocation_advisor.report.acceptance import ACCEPT_TITLE, outline_acceptances
 from colocation_advisor.report.blocks import Block, Item, Outline, Paragraph, Ranking, Section, Table
 from colocation_advisor.report.harm_list import (
     describe_pair,
@@ -19,6 +20,7 @@ from colocation_advisor.report.incidents import outline_incidents
 from colocation_advisor.report.plan_outline import Detail, outline_action
 from colocation_advisor.report.wording import Names
 from featurestore.finding_records import Account, Breakdown, CpuUsage, FindingOutcome
+from featurestore.findings.acceptance import list_problems, list_topics
 from featurestore.findings.ranking import RESOURCE_NAMES, shorten_names
 from featurestore.findings.records import Findings, FindingState, NoisyNeighbour, TrackedFinding
 from featurestore.verdicts import PRESSURES, Verdict
@@ -95,6 +97,7 @@ def outline_report(findings: Findings, pairs: int, rows: int) -> Outline:
         _outline_other_causes(findings, names, rows),
         _outline_plan(findings, names, [Detail.EVERYTHING] * len(findings.plan)),
         _outline_evidence(findings, names, pairs),
+        Section(ACCEPT_TITLE, list(outline_acceptances(findings, list_topics(findings)[: pairs + rows], names))),
         _outline_account("Request time lost", findings.lost_time, findings.days, names, rows),
         _outline_account("Waiting", findings.waiting, findings.days, names, rows),
         _outline_usage(findings, names, rows),
@@ -103,7 +106,7 @@ def outline_report(findings: Findings, pairs: int, rows: int) -> Outline:
         _outline_not_assessed(findings, names, rows),
         _outline_metrics(findings, names, rows),
         _outline_candidates(findings, names, rows),
-        _outline_notes(findings.notes),
+        _outline_notes([*list_problems(findings).values(), *findings.notes]),
     )
 
 
@@ -421,6 +424,8 @@ def _outline_omissions(findings: Findings, shown_actions: int, shown_notes: int,
     parts = ["the evidence"]
     if any(action.changes for action in findings.plan):
         parts.append("each change with its undo")
+    if findings.acceptances:
+        parts.append("how to accept a finding")
     parts += [wording.count_noun(count, noun) for noun, count in counts.items() if count > 0]
     text = f"{report_hint} for the whole report: {', '.join(parts)}."
     return Section("", [Paragraph(text, is_quiet=True)])

@@ -20,7 +20,7 @@ def add_version_prefix(path: str) -> str:
 
 
 class RequestIdMiddleware:
-    """ASGI middleware that adds a request ID to the response headers and to every log entry.
+    """ASGI middleware that adds a request ID to the response headers and to every log entry, and forbids caching.
 
     It uses the client's X-Request-Id if that is valid, and generates an ID otherwise. Webhook requests get no ID,
     because their log entries carry the UID of the admission review.
@@ -43,6 +43,9 @@ class RequestIdMiddleware:
         async def send_with_id(message: Message) -> None:
             if message["type"] == "http.response.start":
                 message["headers"] = [*message.get("headers", ()), (_REQUEST_ID_HEADER, request_id)]
+                # A shared cache does not know that a cookie or a proxy's header decides what a response may hold.
+                if all(name.lower() != b"cache-control" for name, _ in message["headers"]):
+                    message["headers"].append((b"cache-control", b"no-store"))
             await send(message)
 
         await self._app(scope, receive, send_with_id)

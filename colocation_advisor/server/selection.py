@@ -24,6 +24,7 @@ from jobs.runtime.litestar_setup import HttpRequest
 from pipeline.errors import BadInput
 from pipeline.formats import format_minute
 from pipeline.records import Period
+from rules.remedies.commands import remove_kubeconfig
 
 RANGE_PARAMETERS: Final = {
     "since": "Start of the time range, as an age (7d) or an RFC 3339 time; the default is a day before its end",
@@ -64,7 +65,7 @@ class Selection:
             findings = replace(findings, lost_time=own.lost_time, waiting=own.waiting)
         if period and self.data_end and period.since >= self.data_end:
             findings = replace(findings, gaps=[(period.since, period.until)])
-        return findings
+        return replace(findings, plan=list(map(remove_kubeconfig, findings.plan)), team_plans={})
 
 
 def select(request: HttpRequest, snapshot: Snapshot, settings: Settings) -> Selection:
@@ -72,8 +73,8 @@ def select(request: HttpRequest, snapshot: Snapshot, settings: Settings) -> Sele
     query = dict(request.query_params.items())
     granted = read_granted_namespace(request)
     if granted:
-        cluster = client_factories.ServedCluster.from_settings(settings).resolve(snapshot.clusters)
-        if cluster is None or query.get("cluster", cluster) != cluster:
+        cluster = client_factories.ServedCluster.from_settings(settings).name  # Never one that was only imported.
+        if query.get("cluster", cluster) != cluster:
             raise PermissionDeniedException("a RoleBinding grants access only to the cluster that has it")
     else:
         cluster = select_cluster(query.get("cluster"), snapshot, settings) or snapshot.clusters[0]
@@ -82,7 +83,7 @@ def select(request: HttpRequest, snapshot: Snapshot, settings: Settings) -> Sele
     period = _fit_to_history(time_range, snapshot, cluster) if time_range else recent
     namespace = None
     if name := granted or query.get("namespace"):
-        namespace = Namespace(snapshot, cluster, name)
+        namespace = Namespace(snapshot, cluster, name, is_strict=bool(granted))
         snapshot = restrict_snapshot(snapshot, namespace) if granted else select_namespace(snapshot, namespace)
     return Selection(
         snapshot=snapshot,
@@ -97,7 +98,9 @@ def select(request: HttpRequest, snapshot: Snapshot, settings: Settings) -> Sele
 
 def select_snapshot(request: HttpRequest, snapshot: Snapshot, settings: Settings) -> Snapshot:
     """Like `select`, for a route that lists all clusters unless a namespace is selected."""
-    if read_granted_namespace(request) or request.query_params.get("namespace"):
+    if read_granted_namespace(request) or any(
+        map(request.query_params.get, (*NAMESPACE_PARAMETER, *RANGE_PARAMETERS))
+    ):
         return select(request, snapshot, settings).snapshot
     return snapshot
 

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from featurestore.finding_records import BaselineCheck, Contention, ContentionKind, FindingOutcome, FixVerdict
 from featurestore.findings.records import Findings, IncidentPair, NoisyNeighbour
-from featurestore.incident_records import Incident, SharedResource, rank_harm
+from featurestore.incident_records import Incident, SharedResource, classify_resource, rank_harm
 from featurestore.verdicts import Reason
 from pipeline.formats import format_duration, format_share
 from pipeline.workload_names import WorkloadName
@@ -79,7 +79,7 @@ def list_planned_pairs(findings: Findings, finished: Collection[str]) -> list[No
         if findings.until and findings.until - pair.times[-1] > max(PLANNED_PERIOD, 2 * pause):
             continue
         known = pairs.get(pair.subject)
-        if known is None or pair.resource not in (SharedResource.CPU, SharedResource.DISK):
+        if known is None or classify_resource(pair.resource):
             pairs[pair.subject] = replace(pair, rank=known.rank if known else 0)
     return [pair for pair in pairs.values() if pair.aggressor not in finished]
 

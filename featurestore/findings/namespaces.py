@@ -4,6 +4,9 @@
 table or a new field of `Findings` stays hidden until it is listed here. A workload of another namespace is *foreign*.
 It appears under an *alias*, a keyed digest of its name. The IDs that derive from an alias are therefore stable, but
 confirm no guessed name.
+
+Text that was written for operators is dropped, not filtered. The only free text that passes is that of the team's own
+plan, whose obstacles can mention a neighbour.
 """
 
 import dataclasses
@@ -18,7 +21,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from msgspec.structs import replace
 
-from featurestore.finding_records import Action, ActionKind, Cause, Circumstances
+from featurestore.finding_records import Acceptance, Action, ActionKind, Cause, Circumstances
 from featurestore.findings import published
 from featurestore.findings.fixes import write_receipt
 from featurestore.findings.pair_plots import PairPlot
@@ -29,6 +32,7 @@ from featurestore.findings.records import (
     OtherCause,
     OvercommittedNode,
     SharedCause,
+    SlowReplica,
     Subject,
     TrackedFinding,
 )
@@ -44,12 +48,19 @@ FOREIGN_WORKLOAD: Final = "a workload of another namespace"
 _WORKLOAD_TABLES: Final = {"workload_summaries": "workload", "functions": "function"}
 _ROLES: Final = ("victim", "aggressor")
 _QUALIFIED_NAME: Final = r"[\w.:@-]+(?:/[\w.@-]*\w)+"
-_NO_WORKLOAD: Final = ("I/O", "colocation.internal/")
+#: The changes of these actions say nothing about any workload but their targets.
+_RESIZE_ACTIONS: Final = (
+    ActionKind.RAISE_REQUEST,
+    ActionKind.LOWER_REQUEST,
+    ActionKind.CORRECT_REQUESTS,
+    ActionKind.RAISE_LIMIT,
+    ActionKind.LEAVE_PREWARMED_PODS,
+)
 #: These need an operator even if they change nothing in another namespace.
 _OPERATOR_ACTIONS: Final = (ActionKind.DRAIN_NODE, ActionKind.DEDICATE_NODES, ActionKind.ENABLE_WEBHOOK)
 #: For a snapshot that no store has published.
 _TEMPORARY_KEY: Final = secrets.token_bytes()
-_Pair = TypeVar("_Pair", NoisyNeighbour, TrackedFinding)
+_Pair = TypeVar("_Pair", NoisyNeighbour, TrackedFinding, Acceptance)
 
 
 def disguise(snapshot: Snapshot, text: str) -> str:
@@ -72,13 +83,19 @@ def list_subjects(incident: Incident) -> list[Subject]:
 
 
 class Namespace:
-    """A Kubernetes namespace of one cluster. A function belongs to the namespace of its pods, or else to none."""
+    """A Kubernetes namespace of one cluster. A function belongs to the namespace of its pods.
 
-    def __init__(self, snapshot: Snapshot, cluster: str, name: str) -> None:
+    If that is unknown, it is listed under its OpenWhisk namespace, as in alerts, unless access `is_strict`.
+    """
+
+    def __init__(self, snapshot: Snapshot, cluster: str, name: str, *, is_strict: bool) -> None:
         self.cluster = cluster
         self.name = name
-        self._of_functions = dict.fromkeys(published.list_functions(snapshot, cluster), "")
-        self._of_functions |= map_function_namespaces(snapshot, cluster)
+        self._of_functions = map_function_namespaces(snapshot, cluster)
+        if is_strict:
+            origins = snapshot["function_origins"].filter(pc.field("cluster") == cluster)
+            for function in published.list_functions(snapshot, cluster).union(origins["function"].to_pylist()):
+                self._of_functions.setdefault(function, "")
 
     def owns(self, workload: str) -> bool:
         """Return whether a workload is in this namespace."""
@@ -161,6 +178,10 @@ def _select_findings(findings: Findings, namespace: Namespace) -> Findings:
         plan=_select_plan(findings, namespace, {pair.rank for pair in pairs}),
         team_plans={namespace.name: findings.team_plans.get(namespace.name, [])},
         tracked=[record for record in findings.tracked if record.subject in subjects],
+        acceptances=[record for record in findings.acceptances if namespace.owns(record.victim)],
+        accepted_annotations={
+            name: value for name, value in findings.accepted_annotations.items() if namespace.owns(name)
+        },
         not_assessed=[entry for entry in findings.not_assessed if namespace.owns(entry.workload)],
         latency_metrics={name: metric for name, metric in findings.latency_metrics.items() if namespace.owns(name)},
     )
@@ -199,7 +220,9 @@ class _Redactor:
         names = {
             *snapshot["workload_summaries"]["workload"].to_pylist(),
             *snapshot["pairs"]["aggressor"].unique().to_pylist(),
-        }
+            *snapshot["hourly_loss"]["aggressor"].unique().to_pylist(),
+            *snapshot["function_origins"]["function"].to_pylist(),
+        } - {"", None}
         irregular = sorted((name for name in names if not re.fullmatch(_QUALIFIED_NAME, name)), key=len, reverse=True)
         patterns = [rf"(?<!\w){re.escape(name)}(?![\w/-])" for name in irregular]
         self._name_pattern = re.compile("|".join([*patterns, _QUALIFIED_NAME]))
@@ -235,6 +258,7 @@ class _Redactor:
             other_causes=list(map(self._hide_other_cause, findings.other_causes)),
             tracked=list(map(self._hide_state, findings.tracked)),
             plan=[self._hide_action(action, new_ids, is_own=action in own_plan) for action in findings.plan],
+            acceptances=list(map(self._rename_pair, findings.acceptances)),
             team_plans={},
         )
 
@@ -246,12 +270,12 @@ class _Redactor:
             end=incident.end,
             last_seen=incident.last_seen,
             cause=incident.cause,
-            reason=self._redact(incident.reason),
+            reason="Most of the growth in usage came from neighbours." if incident.culprits else incident.reason,
             culprits=list(map(self._hide_consumer, incident.culprits)),
             suspects=list(map(self._hide_consumer, incident.suspects)),
             victims=list(map(self._hide_victim, incident.victims)),
             not_cleared=list(filter(self._owns, incident.not_cleared)),
-            caveats=list(map(self._redact, incident.caveats)),
+            caveats=incident.caveats,
             plot=self._merge_bands(incident.plot) if incident.plot else None,
         )
 
@@ -263,18 +287,21 @@ class _Redactor:
 
     def _redact(self, text: str) -> str:
         def redact_name(match: re.Match[str]) -> str:
-            return match[0] if self._owns(match[0]) or match[0].startswith(_NO_WORKLOAD) else FOREIGN_WORKLOAD
+            return match[0] if self._owns(match[0]) or match[0] == "I/O" else FOREIGN_WORKLOAD
 
-        return self._name_pattern.sub(redact_name, text)
+        text = self._name_pattern.sub(redact_name, text)
+        return re.sub(f"^{FOREIGN_WORKLOAD}", FOREIGN_WORKLOAD.capitalize(), text)
 
     def _hide_other_cause(self, finding: OtherCause) -> OtherCause:
         if isinstance(finding, SharedCause):
             return replace(finding, related=self._rename(finding.related))
         if isinstance(finding, OvercommittedNode):
             finding = replace(finding, underrequested=list(filter(self._owns, finding.underrequested)))
+        if isinstance(finding, SlowReplica):
+            finding = replace(finding, detail="the platform team can see what sets its node apart")
         if isinstance(finding, NodeFinding):
             victims = list(filter(self._owns, finding.victims))
-            return replace(finding, victims=victims, detail=self._redact(finding.detail))
+            return replace(finding, victims=victims)
         return finding
 
     def _hide_state(self, record: TrackedFinding) -> TrackedFinding:
@@ -304,36 +331,36 @@ class _Redactor:
             victims=victims,
             findings=action.findings,
             finding_ids=[new_ids[name] for name in action.finding_ids if name in new_ids],
+            resources=action.resources,
         )
-        if not self._namespace.can_apply(action) or self._refers_to_others(action):
+        is_about_foreign_pair = any(new_ids.get(name) != name for name in action.finding_ids)
+        if action.changes and not self._namespace.can_apply(action):
             return referral
-        is_only_own = victims == action.victims
-        if not (action.changes or is_own or action.kind is ActionKind.USE_WEBHOOK):
-            return referral  # The cluster's obstacles can name another namespace's quotas and budgets.
+        if action.changes and action.kind not in _RESIZE_ACTIONS and is_about_foreign_pair:
+            return referral
+        if is_own and victims == action.victims:
+            return replace(
+                action,
+                id=referral.id,
+                finding_ids=referral.finding_ids,
+                title=self._redact(action.title),
+                reason=self._redact(action.reason),
+                cost=self._redact(action.cost),
+                notes=list(map(self._redact, action.notes)),
+                rejected=list(map(self._redact, action.rejected)),
+            )
+        if not action.changes or action.kind not in _RESIZE_ACTIONS:
+            return referral
+        targets = ", ".join(dict.fromkeys(change.target for change in action.changes))
         return replace(
             referral,
-            title=self._redact(action.title),
-            rejected=list(map(self._redact, action.rejected)) if is_own else [],
-            reason=self._redact(action.reason),
-            gain_s_per_day=action.gain_s_per_day if is_only_own else None,
-            wait_gain_s_per_day=action.wait_gain_s_per_day if is_only_own else None,
-            gain_share=action.gain_share,
-            cost=self._redact(action.cost),
+            title=f"Change the resources of {targets}.",
+            reason=f"This reduces the harm to {', '.join(victims) or FOREIGN_WORKLOAD}.",
             reserved_cores=action.reserved_cores,
-            restarts=list(filter(self._owns, action.restarts)),
+            restarts=action.restarts,
             changes=action.changes,
-            try_first=action.try_first,
-            notes=list(map(self._redact, action.notes)),
+            notes=["It has warnings that only the platform team can read. Ask them first."] if action.notes else [],
         )
-
-    def _refers_to_others(self, action: Action) -> bool:
-        """Return whether a change has an affinity term that reaches beyond the namespace."""
-        text = msgspec.json.encode(action.changes).decode().replace("\\", "")
-        text = text.replace(f'"namespaces":["{self._namespace.name}"]', "")
-        if '"namespaces"' in text or '"namespaceSelector"' in text:
-            return True
-        summaries = [change.summary.replace(change.manager, "") for change in action.changes]
-        return action.kind is ActionKind.SEPARATE and any(self._redact(summary) != summary for summary in summaries)
 
     def _hide_consumer(self, consumer: IncidentConsumer) -> IncidentConsumer:
         if self._owns(consumer.workload):

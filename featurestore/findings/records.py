@@ -11,6 +11,8 @@ from typing import NamedTuple
 import msgspec
 
 from featurestore.finding_records import (
+    Acceptance,
+    AcceptedAnnotation,
     Account,
     Action,
     BaselineCheck,
@@ -371,6 +373,8 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
         source: The Prometheus server that a scan read, without credentials.
         nodes: The nodes at the end of the period, if they are known.
         tracked: The state of each finding at the end of the data.
+        acceptances: The ID with which each noisy neighbour or kind of incident can be accepted, and until when it is.
+        accepted_annotations: The annotation of each victim that has one.
     """
 
     since: datetime | None = None
@@ -399,6 +403,8 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
     source: str = ""
     nodes: list[str] = []
     tracked: list[TrackedFinding] = []
+    acceptances: list[Acceptance] = []
+    accepted_annotations: dict[str, AcceptedAnnotation] = {}
 
     @property
     def days(self) -> float:

@@ -18,7 +18,7 @@ from duckdb import DuckDBPyConnection
 from msgspec.structs import replace
 
 from featurestore.arrow_conversion import to_frame
-from featurestore.findings import incident_pairs, published
+from featurestore.findings import acceptance, incident_pairs, published
 from featurestore.findings.baseline_check import compare_scans
 from featurestore.findings.measurements import add_measurements
 from featurestore.findings.records import CpuLimit, Findings
@@ -42,6 +42,7 @@ from pipeline.schemas import WINDOWS
 from rules.remedies import functions as function_remedy
 from rules.remedies.cluster import Cluster
 from rules.remedies.helm_values import ValuesFinder
+from rules.remedies.patches import read_mapping
 from rules.remedies.plan import add_plan
 from rules.view.policy_settings import MODES, Mode, Policy
 from rules.webhook_status import list_avoidable
@@ -71,7 +72,7 @@ def complete_findings(
     for_teams: bool = False,
     charts: Mapping[str, ValuesFinder] | None = None,
 ) -> Findings:
-    """Add the measurements, the comparison with a baseline, and the plan.
+    """Add the measurements, the comparison with a baseline, the acceptances, and the plan.
 
     Args:
         findings: The ranked findings.
@@ -90,7 +91,7 @@ def complete_findings(
     of_services = [finding for finding in findings.findings if finding.victim not in functions]
     findings = replace(findings, findings=of_services)
     planner = partial(add_plan, unreported=unreported, for_teams=for_teams, charts=charts)
-    findings = _plan_services(findings, windows, read_state, read_throttling, baseline, planner)
+    findings = _plan_services(findings, windows, read_state, read_throttling, baseline, planner, functions)
     resolved = findings.resolved_subjects
     unresolved = [finding for finding in of_functions if finding.subject not in resolved]
     plan = list(findings.plan)
@@ -107,6 +108,7 @@ def _plan_services(
     read_throttling: ReadThrottling,
     baseline: Findings | None,
     planner: Callable[..., Findings],
+    functions: Collection[str],
 ) -> Findings:
     if windows.num_rows:
         findings = add_measurements(findings, windows)
@@ -115,7 +117,7 @@ def _plan_services(
         note = f"The plan omits {', '.join(finished)}, because a Job that ran once and has finished needs no action."
         findings = replace(findings, notes=[note, *findings.notes])
     pairs = incident_pairs.list_planned_pairs(findings, finished)
-    if not pairs and not findings.other_causes and not baseline:
+    if not (acceptance.list_topics(findings) or findings.other_causes or baseline):
         return findings
     cluster = None
     notes = []
@@ -129,6 +131,7 @@ def _plan_services(
     else:
         by_container = _find_throttled_containers(findings, windows, read_throttling)
         cluster = Cluster.load(dataclasses.replace(state, throttling=by_container))
+        findings = acceptance.add_acceptances(findings, partial(_read_accepted, cluster), state.uid, functions)
     if baseline:
         checks = [cluster.is_kept_apart] if cluster else []
         check = compare_scans(baseline, findings, windows, *checks)
@@ -140,6 +143,19 @@ def _plan_services(
     if not findings.plan:
         return findings
     return replace(findings, notes=notes + findings.notes)
+
+
+def _read_accepted(cluster: Cluster, workload: str) -> str | None:
+    """Join the annotation of a workload's pod template, which most charts can set, with that of the workload."""
+    if not cluster.has_manifest(workload):
+        return None
+    template = cluster.template(workload)
+    if not template:
+        template = max(cluster.pods_of(workload), key=lambda pod: pod.record.created).manifest
+    annotations = [
+        read_mapping(manifest, "metadata", "annotations") for manifest in (template, cluster.controller(workload))
+    ]
+    return ",".join(str(values.get(acceptance.ANNOTATION, "")) for values in annotations)
 
 
 def _find_throttled_containers(

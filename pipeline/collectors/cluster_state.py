@@ -85,9 +85,15 @@ def read_cluster_state(list_objects: ListObjects, objects: ClusterObjects, conte
         policies=dict(policies),
         unreadable=optional.unreadable,
         nodes_without_resize={node.name for node, can_resize in nodes if not can_resize},
+        uid=_read_cluster_uid(list_objects),
         context=context,
         volumes=volumes,
     )
+
+
+def _read_cluster_uid(list_objects: ListObjects) -> str:
+    namespaces = _OptionalLists(list_objects).read(api_paths.NAMESPACES.path())
+    return next((meta.uid or "" for meta, _ in namespaces if meta.name == "kube-system"), "")
 
 
 def _read_volumes(lists: _OptionalLists) -> dict[tuple[str, str], dict[str, Any]]:

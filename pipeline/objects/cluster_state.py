@@ -67,6 +67,7 @@ class ClusterState:
         unreadable: The plural names of the types that could not be listed.
         nodes_without_resize: The nodes whose kubelet cannot resize a running pod.
         throttling: For the workloads that their limits slow down, the throttling by container name.
+        uid: The UID of the namespace kube-system, which identifies the cluster, or "" if it is unknown.
         context: How commands reach this cluster.
         volumes: The spec of each PersistentVolume, by the namespace and the name of its claim.
     """
@@ -79,5 +80,6 @@ class ClusterState:
     unreadable: Sequence[str] = ()
     nodes_without_resize: Collection[str] = ()
     throttling: Mapping[str, Mapping[str, Throttling]] = field(default_factory=dict)
+    uid: str = ""
     context: KubeContext = field(default_factory=KubeContext)
     volumes: Mapping[tuple[str, str], dict[str, Any]] = field(default_factory=dict)

@@ -41,7 +41,6 @@ _OTHER_CHOICES: Final = {
     "disk": "Kubernetes cannot limit I/O. A volume on another device for {} would help too.",
 }
 _WORKLOAD_NAME: Final = re.compile(r"[\w.-]+(?:/[\w.-]*\w){1,2}")
-_FOREIGN_WORKLOAD: Final = "a workload of another namespace"
 #: A sizing tool's request for an aggressor earns a warning if it adds this share to the victim's wait.
 _HARMFUL_WAIT: Final = 0.5
 
@@ -75,7 +74,9 @@ def build_action(state: PlanState, option: Option, action_id: str) -> Action:
         notes += _list_warnings(state, option, neighbours)
     notes += [_OTHER_CHOICES[each.resource].format(each.aggressor) for each in incidents if each.resource != "cpu"]
     costs = [*_list_reservation_costs(draft), option.cost]
-    changes = [replace(change, summary=shorten(change.summary)) for change in draft.changes]
+    changes = list(draft.changes)
+    if option.kind is ActionKind.SEPARATE:  # Only these name other workloads.
+        changes = [replace(change, summary=shorten(change.summary)) for change in changes]
     return Action(
         id=action_id,
         kind=option.kind,
@@ -84,6 +85,8 @@ def build_action(state: PlanState, option: Option, action_id: str) -> Action:
         victims=list_victims(resolved),
         findings=[each.rank for each in neighbours if each.rank],
         finding_ids=[each.subject.id for each in resolved],
+        resources=sorted({pair.resource for pair in neighbours}),
+        is_inseparable=option.is_inseparable,
         gain_s_per_day=gain_s or None,
         wait_gain_s_per_day=wait_gain_s or None,
         gain_share=share,
@@ -100,9 +103,8 @@ def build_action(state: PlanState, option: Option, action_id: str) -> Action:
 def _shorten_names(state: PlanState, text: str) -> str:
     def shorten(match: re.Match[str]) -> str:
         name = match[0]
-        is_workload = name in state.short_names or name in state.cluster.state.pods
-        if is_workload and state.is_foreign(name):
-            return _FOREIGN_WORKLOAD if match.start() else _FOREIGN_WORKLOAD.capitalize()
+        if state.is_foreign(name):  # A team can write a guess into its objects, and must not learn that it exists.
+            return name
         return state.short_names.get(name, name)
 
     return _WORKLOAD_NAME.sub(shorten, text)

@@ -1,10 +1,13 @@
 """Write a patch as a command with its undo or, if something manages the object, as an instruction for its manager."""
 
 import json
+import re
 import shlex
 from typing import Final
 
-from featurestore.finding_records import Change
+from msgspec.structs import replace
+
+from featurestore.finding_records import Action, Change
 from pipeline.workload_names import WorkloadName
 from rules.framework.advice import Json
 from rules.remedies.cluster import Cluster
@@ -26,6 +29,10 @@ _TYPES: Final = {
 _CUSTOM_RESOURCES: Final = {"rollout": "rollout.argoproj.io", "verticalpodautoscaler": "verticalpodautoscaler"}
 #: Inside a cluster, the reader's name for it is unknown. With this, the shell refuses to run until they give it.
 _UNKNOWN_CONTEXT: Final = '"${CONTEXT:?set it to the context of this cluster}"'
+_SHELL_WORD: Final = r"""(?:'[^']*'|"[^"]*"|[^\s'"])+"""
+_LOCAL_KUBECTL: Final = re.compile(
+    rf"^(?:KUBECONFIG={_SHELL_WORD} kubectl|kubectl --kubeconfig {_SHELL_WORD}) --context {_SHELL_WORD}"
+)
 _SPEC_PATH: Final = ("spec", "template", "spec")
 
 
@@ -43,6 +50,19 @@ def kubectl(cluster: Cluster, *arguments: str) -> str:
         words += ["--context", _UNKNOWN_CONTEXT]
     words.append(shlex.join(arguments))
     return " ".join(words)
+
+
+def remove_kubeconfig(action: Action) -> Action:
+    """Rewrite the commands for another machine. It lacks the file, and its contexts may mean other clusters."""
+
+    def rewrite(change: Change) -> Change:
+        prefix = f"kubectl --context {_UNKNOWN_CONTEXT}"
+        command = _LOCAL_KUBECTL.sub(prefix, change.command)
+        undo = _LOCAL_KUBECTL.sub(prefix, change.undo)
+        return replace(change, command=command, undo=undo)
+
+    try_first = rewrite(action.try_first) if action.try_first else None
+    return replace(action, changes=list(map(rewrite, action.changes)), try_first=try_first)
 
 
 def patch_command(cluster: Cluster, target: str, patch: Json | list[Json], *options: str) -> str:

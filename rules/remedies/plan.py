@@ -15,7 +15,7 @@ from typing import Any, Final, Literal, NamedTuple
 
 from msgspec import structs
 
-from featurestore.finding_records import Action, Cause, CpuUsage
+from featurestore.finding_records import Action, ActionKind, Cause, CpuUsage
 from featurestore.findings.harm import SEVERE_SLOWDOWN, measure_severity
 from featurestore.findings.ranking import shorten_names
 from featurestore.findings.records import Finding, Findings, IncidentPair, NodeFinding, NoisyNeighbour, Subject
@@ -68,6 +68,7 @@ REMEDIES: Final[Mapping[Cause, Sequence[Remedy]]] = {
         Remedy(move_aggressor.propose, "Aggressor not moved", 0.9, "aggressor"),
         Remedy(raise_request.propose, "Request not raised", 0.8),
         Remedy(reserve.propose_storage, "Storage not requested", 0.8, "aggressor"),
+        Remedy(reserve.protect_victims, "Victim not protected", 0.8),
         Remedy(honest_requests.propose, "Requests not set to the usage", 0.7, "aggressor"),
         Remedy(lower_request.propose, "Request not lowered", 0.5, "aggressor"),
         Remedy(dedicate_nodes.propose, "No nodes of its own", 0.2, "nodes"),
@@ -266,11 +267,14 @@ def _choose_remedy(state: PlanState, group: Sequence[Finding]) -> Option:
     best = advice.propose(state, group)
     best_score = 0.0
     rejected = []
+    blocked = set()
     for remedy in _list_remedies(state, group[0]):
         if best_score >= remedy.discount * sum(map(importance, group)):
             continue  # It cannot win, and playing its rollouts takes time.
         option, reasons = _try_remedy(remedy, state, group)
         rejected += [f"{remedy.rejection}: {reason}." for reason in reasons]
+        if reasons:
+            blocked.add(remedy.propose)
         if option is None:
             continue
         score = remedy.discount * _discount_effort(option) * option.sum_gain(group)
@@ -280,7 +284,11 @@ def _choose_remedy(state: PlanState, group: Sequence[Finding]) -> Option:
     if not best.draft.changes:
         best = replace(best, draft=replace(best.draft, notes=tuple(rejected[:1])))
         rejected = rejected[1:]
-    return replace(best, rejected=rejected)
+    is_inseparable = {
+        move_victims.propose,
+        move_aggressor.propose,
+    } <= blocked and best.kind is not ActionKind.SEPARATE
+    return replace(best, rejected=rejected, is_inseparable=is_inseparable)
 
 
 def _try_remedy(remedy: Remedy, state: PlanState, group: Sequence[Finding]) -> tuple[Option | None, Sequence[str]]:

@@ -143,6 +143,7 @@ class Option:
     reason: str = ""
     try_first: Change | None = None
     rejected: Sequence[str] = ()
+    is_inseparable: bool = False
 
     def list_resolved(self, findings: Iterable[Finding]) -> list[Finding]:
         """Return those of the findings that this option resolves."""

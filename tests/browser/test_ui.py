@@ -83,7 +83,7 @@ def test_nodes_show_their_usage(demo: Demo, tab: BrowserTab) -> None:
 def test_one_click_leads_to_the_evidence_and_a_command_to_copy(demo: Demo, tab: BrowserTab) -> None:
     page = tab.page
     [action, *_] = httpx.get(f"{demo.url}/v1/findings").json()["plan"]
-    command = re.sub(r"--kubeconfig \S+ ", "", action["changes"][0]["command"])
+    command = action["changes"][0]["command"]
     page.get_by_role("link", name="See the evidence and the fix").click()
     expect(page.locator(".finding .plot").first).to_be_visible()
     button = page.locator(".copyable", has_text=command).first.get_by_role("button")

@@ -11,12 +11,13 @@ from colocation_advisor.server.access_review import CACHE_TTL_S, AccessReviewer
 from colocation_advisor.server.auth import AuthPolicy
 from pipeline.clients.kubernetes import KubernetesClient
 from tests.support import team_cluster
-from tests.support.alert_link import build_link
+from tests.support.alert_link import list_alerts
 from tests.support.browser import launch_browser, needs_chromium, open_tab
 from tests.support.installed import NAME, Installation
+from tests.support.prometheus import needs_prometheus
 from tests.support.service import FakeBackend, serve_app, wait_until
 
-pytestmark = [pytest.mark.cluster, needs_chromium]
+pytestmark = [pytest.mark.cluster, needs_chromium, needs_prometheus]
 
 BINDINGS = "/apis/rbac.authorization.k8s.io/v1/namespaces/shop/rolebindings"
 
@@ -35,8 +36,8 @@ def test_from_an_alert_to_yesterdays_incident_to_the_values(installation: Instal
         KubernetesClient(kubeconfig=installation.kubeconfig(NAME)), lambda: time.monotonic() + skipped_s
     )
     backend = FakeBackend(team_cluster.build_snapshot())
-    app = backend.app(auth=AuthPolicy(reviewer=reviewer), store=team_cluster.write_store(tmp_path))
-    link, _ = build_link(backend.metrics.render().decode(), "c1")
+    app = backend.app(auth=AuthPolicy(reviewer=reviewer), served="c1", store=team_cluster.write_store(tmp_path))
+    link = list_alerts(backend.metrics.render().decode(), "c1")[0].link
 
     with serve_app(app) as url, launch_browser() as chromium, open_tab(chromium, url + link) as tab:
         tab.page.fill("#token", installation.token(cluster.prefix, "default"))
@@ -64,9 +65,11 @@ def test_from_an_alert_to_yesterdays_incident_to_the_values(installation: Instal
         expect(page.locator("#until")).to_have_value(re.compile("2026-02-28"))
         page.get_by_role("link", name="2026-02-28 16:00").first.click()
         check("incident", "n1 ran out of memory")
-        page.get_by_role("link", name="Raise the CPU request").click()
+        page.get_by_role("link", name="Patches, undo").click()
+        expect(page.locator("h1")).to_contain_text("Action")
         check("action", "Unchecked: these are the conventional keys")
-        expect(page.locator(".copyable", has_text="requests:")).to_contain_text("cpu:")
+        # The pod used 3 GiB. A tenth more, rounded up to 256 MiB, is 3.5 GiB.
+        expect(page.locator(".copyable", has_text="requests:")).to_contain_text("memory: 3584Mi")
         expect(page).to_have_url(re.compile("namespace=shop&since=2026-02-28"))
 
         cluster.call("DELETE", f"{BINDINGS}/{cluster.prefix}")

@@ -1,37 +1,62 @@
-"""Follow the link of the noisy-neighbour alert, as its receiver would."""
+"""Evaluate the shipped rules in Prometheus, and follow the link of a noisy-neighbour alert as its receiver would."""
 
 import html
 import json
-import re
+import tempfile
+import time
 from collections.abc import Callable
-from urllib.parse import urlencode
+from pathlib import Path
+from typing import NamedTuple
 
-from prometheus_client.parser import text_string_to_metric_families
+import httpx
+
+from dashboards.generate import RULES
+from tests.support.prometheus import start_prometheus
 
 METRIC = "colocation_aggressor_slowdown_ratio"
+_TIMEOUT_S = 60
 
 
-def build_link(metrics: str, cluster: str) -> tuple[str, dict[str, str]]:
-    """Return the link and the labels of a cluster's worst alert."""
-    [family] = [each for each in text_string_to_metric_families(metrics) if each.name == METRIC]
-    in_cluster = [sample for sample in family.samples if sample.labels["cluster"] == cluster]
-    labels = max(in_cluster, key=lambda sample: sample.value).labels
-    query = {"name": labels["victim"], "cluster": cluster, "namespace": labels["victim_namespace"]}
-    link = f"/ui/workload?{urlencode(query)}"  # rules_test.yaml checks that the alert has this link.
-    return link, labels
+class Alert(NamedTuple):
+    """An alert. Its `link` has no host."""
+
+    labels: dict[str, str]
+    link: str
+
+
+def list_alerts(metrics: str, cluster: str) -> list[Alert]:
+    """Return the alerts that a server's metrics raise for a cluster, the worst first. They are still pending."""
+    samples = [f"{line} {int(time.time()) - 1}\n" for line in metrics.splitlines() if line.startswith(METRIC)]
+    with tempfile.TemporaryDirectory() as directory:
+        history = Path(directory, "history.txt")
+        history.write_text("".join(samples) + "# EOF\n")
+        rules = Path(directory, "rules.yaml")
+        rules.write_text(
+            RULES.read_text().replace("colocation-findings\n", "colocation-findings\n  interval: 500ms\n")
+        )
+        with start_prometheus(history, config=f"rule_files: [{rules}]\n") as url:
+            deadline = time.monotonic() + _TIMEOUT_S
+            alerts = []
+            while not alerts and time.monotonic() < deadline:
+                time.sleep(0.2)
+                alerts = httpx.get(f"{url}/api/v1/alerts", timeout=_TIMEOUT_S).json()["data"]["alerts"]
+                alerts = [alert for alert in alerts if alert["labels"].get("cluster") == cluster]
+    alerts.sort(key=lambda alert: -float(alert["value"]))
+    return [
+        Alert(alert["labels"], httpx.URL(alert["annotations"]["runbook_url"]).raw_path.decode()) for alert in alerts
+    ]
 
 
 def check_link_leads_to_fix(get: Callable[[str], str], cluster: str) -> None:
-    """Check the page of a cluster's worst victim. `get` returns the server's response for a path."""
-    link, labels = build_link(get("/metrics"), cluster)
+    """Check the page of a cluster's worst alert. `get` returns the server's response for a path."""
+    link = list_alerts(get("/metrics"), cluster)[0].link
     assert "<html" in get(link)
 
     content = html.unescape(get(link.replace("/ui/", "/v1/pages/")))
-    report = json.loads(
-        get(f"/v1/findings?{urlencode({'cluster': cluster, 'namespace': labels['victim_namespace']})}")
-    )
-    ranks = {finding["rank"] for finding in report["findings"] if finding["victim"] == labels["victim"]}
+    query = httpx.URL(link).params
+    report = json.loads(get(f"/v1/findings?{query.remove('name')}"))
+    ranks = {finding["rank"] for finding in report["findings"] if finding["victim"] == query["name"]}
     action = next(action for action in report["plan"] if ranks & set(action["findings"]))
     # The page shortens the names of workloads.
     assert all(word in content for word in action["title"].split() if "/" not in word)
-    assert all(re.sub(r"--kubeconfig \S+ ", "", change["command"]) in content for change in action["changes"])
+    assert all(change["command"] in content for change in action["changes"])

@@ -172,6 +172,13 @@ class _Handler(BaseHTTPRequestHandler):
 
     def do_POST(self) -> None:
         review = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+        if self.path.endswith(("/tokenreviews", "/subjectaccessreviews")):
+            # A token is the name of the only namespace that its user may read, or admin.
+            spec = review["spec"]
+            allowed = spec.get("user") in ("admin", spec.get("resourceAttributes", {}).get("namespace"))
+            result = {"authenticated": True, "user": {"username": spec.get("token")}, "allowed": allowed}
+            self._respond(201, json.dumps({"status": result}).encode(), "application/json")
+            return
         if review.get("kind") != "SelfSubjectAccessReview":
             self._respond(*status(404, "the server could not find the requested resource", "NotFound"))
             return

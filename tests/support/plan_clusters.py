@@ -59,7 +59,19 @@ def policy(kind: str, namespace: str, **spec: Any) -> list[Json]:
 
 def build_cluster(nodes: Mapping[str, str], *groups: list[Json], zones: Mapping[str, str] = {}) -> Cluster:
     """Return a cluster with nodes of the given CPU capacities, as a scan would read it."""
-    objects = [item for group in groups for item in group] + [
+    objects = [item for group in groups for item in group] + build_nodes(nodes, zones)
+    return Cluster.load(read_state(objects, KubeContext("prod")))
+
+
+def list_by_path(objects: Sequence[Json]) -> dict[str, list[Json]]:
+    """Return the collections of a `KubeServer` that has these nodes, pods and Deployments."""
+    paths = {"Node": "/api/v1/nodes", "Pod": "/api/v1/pods", "Deployment": "/apis/apps/v1/deployments"}
+    collections = {path: [item for item in objects if item["kind"] == kind] for kind, path in paths.items()}
+    return collections | {"/api/v1/namespaces": [{"metadata": {"name": "kube-system", "uid": "cluster-uid"}}]}
+
+
+def build_nodes(nodes: Mapping[str, str], zones: Mapping[str, str] = {}) -> list[Json]:
+    return [
         {
             "kind": "Node",
             "metadata": {"name": name, "labels": {HOSTNAME: name} | ({ZONE: zones[name]} if zones else {})},
@@ -70,7 +82,6 @@ def build_cluster(nodes: Mapping[str, str], *groups: list[Json], zones: Mapping[
         }
         for name, cores in nodes.items()
     ]
-    return Cluster.load(read_state(objects, KubeContext("prod")))
 
 
 def read_state(objects: Sequence[Json], context: KubeContext, forbidden: str = "") -> ClusterState:

@@ -156,6 +156,7 @@ class FakeBackend:
         auth: AuthPolicy | None = None,
         writer: str | None = None,
         store: StoreSettings | None = None,
+        served: str | None = None,
         configured: Sequence[str] = (),
         stale_after: timedelta = timedelta(hours=1),
         recommend: Callable[[RecommendationRequest], object] = msgspec.structs.asdict,
@@ -171,7 +172,9 @@ class FakeBackend:
         decision_log = SimpleNamespace(read=history or self.history, get=stored)
         disk_planner = DiskPlanner(DiskSettings(), ServedCluster("c1"), get_snapshot, None)
         settings = Settings(
-            store=store or StoreSettings(path=Path("nowhere/c.duckdb")), advice={"stale_after": stale_after}
+            store=store or StoreSettings(path=Path("nowhere/c.duckdb")),
+            advice={"stale_after": stale_after},
+            serve={"cluster": served},
         )
         backend = Backend(
             settings=settings,

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import msgspec
 
+from featurestore.findings.acceptance import ANNOTATION
 from featurestore.findings.published import encode_plan, rank_model
 from featurestore.findings.records import OvercommittedNode, SharedCause, SlowReplica
 from featurestore.incident_records import (
@@ -19,7 +20,9 @@ from featurestore.incident_records import (
 from featurestore.snapshot import Snapshot
 from featurestore.store.database import Store
 from jobs.config import StoreSettings
-from rules.remedies.plan import add_plan
+from jobs.history.planning import complete_findings
+from pipeline.records import KubeContext
+from pipeline.schemas import WINDOWS
 from tests.support import plan_clusters, sample_findings
 from tests.support.sample_findings import UNTIL, WEB, assessment, loss_row, pair
 from tests.support.sample_incidents import build_kill
@@ -27,6 +30,7 @@ from tests.support.snapshots import snapshot, table
 
 SECRET = "secret"
 HOG = "secret-a/deployment/secret-hog"
+CULPRIT = "secret-a/deployment/secret-cache"
 VICTIM = "secret-b/deployment/secret-victim"
 #: Its OpenWhisk namespace only has the same name as the team's.
 FUNCTION = "shop/secret-function"
@@ -49,8 +53,12 @@ def write_store(directory: Path) -> StoreSettings:
     return StoreSettings(path=path)
 
 
-def build_snapshot() -> Snapshot:
-    """Let shop be harmed by `HOG` and `FUNCTION`, and harm `VICTIM`. Helm manages its Deployment."""
+def build_snapshot(accepted: str = "", uid: str = "secret-uid", release: str = "shop/web") -> Snapshot:
+    """Let shop be slowed by `HOG` and `FUNCTION`, and harm `VICTIM`. Helm manages its Deployment.
+
+    `CULPRIT` got it killed yesterday, and `HOG` five days ago.
+    """
+    release_namespace, _, release_name = release.rpartition("/")
     found = [(WEB, HOG, 600), (WEB, FUNCTION, 60), (VICTIM, CRON, 30), (VICTIM, HOG, 20)]
     pairs = [pair(victim, aggressor, lost_s / 600, 0.99) for victim, aggressor, lost_s in found]
     pairs.append(pair(WEB, VICTIM, 0.0, 0.01))
@@ -63,16 +71,22 @@ def build_snapshot() -> Snapshot:
         "function_origins": [{"cluster": "c1", "function": FUNCTION, "namespace": "secret-whisk"}],
         "hourly_loss": [loss_row(*row, slowdown=row[2] / 600, hours_ago=age) for row in found for age in (1, 2, 30)],
         "pair_plots": sample_findings.build_snapshot(encode=HOG)["pair_plots"].to_pylist(),
-        "incidents": [_build_incident()],
+        "incidents": [_build_incident(HOG, 120), _build_incident(CULPRIT, 20)],
     }
     model = snapshot(UNTIL, rows)
     findings = rank_model(model, "c1")
     helm = {
         "labels": {"app.kubernetes.io/managed-by": "Helm"},
-        "annotations": {"meta.helm.sh/release-name": "web", "meta.helm.sh/release-namespace": "shop"},
+        "annotations": {
+            "meta.helm.sh/release-name": release_name,
+            "meta.helm.sh/release-namespace": release_namespace,
+            ANNOTATION: accepted,
+        },
     }
-    web = plan_clusters.edited(plan_clusters.workload(WEB, ["n1"]), helm)
-    cluster = plan_clusters.build_cluster({"n1": "2", "n2": "2"}, web, plan_clusters.workload(HOG, ["n1"]))
+    web = plan_clusters.edited(plan_clusters.workload(WEB, ["n1"]), helm if release else {})
+    neighbours = [plan_clusters.workload(name, ["n1"]) for name in (HOG, CULPRIT)]
+    cluster = plan_clusters.build_cluster({"n1": "2", "n2": "2"}, web, *neighbours)
+    state = replace(cluster.state, uid=uid, context=KubeContext("prod", ("/the secret's/kubeconfig",)))
     measured = plan_clusters.build_findings(aggressor=HOG)
     first = msgspec.structs.replace(findings.findings[0], contention=measured.findings[0].contention)
     other_causes = [
@@ -93,23 +107,26 @@ def build_snapshot() -> Snapshot:
         other_causes=other_causes,
         notes=[f"The plan omits {HOG}."],
     )
-    plans = table("plans", [{"cluster": "c1", "document": encode_plan(add_plan(findings, cluster, for_teams=True))}])
+    findings = complete_findings(
+        findings, WINDOWS.empty_table(), lambda: state, lambda pod, period: {}, functions=[FUNCTION], for_teams=True
+    )
+    plans = table("plans", [{"cluster": "c1", "document": encode_plan(findings)}])
     return replace(model, tables={**model.tables, "plans": plans})
 
 
-def _build_incident() -> dict:
-    kill = build_kill(20 * 60)
+def _build_incident(culprit: str, hours_ago: int) -> dict:
+    kill = build_kill(hours_ago * 60)
     other = IncidentVictim(
         workload=VICTIM,
         harm=[HarmKind.OOM_KILL],
         disruptions=[Disruption(kill.start, HarmKind.OOM_KILL, "secret-pod")],
     )
     times = [int(kill.start.timestamp()) + offset for offset in (-60, 0, 60)]
-    usage = {WEB: [3e9, 3e9, 0.0], VICTIM: [1e9, 1e9, 0.0], HOG: [1e9, 4e9, 4e9]}
+    usage = {WEB: [3e9, 3e9, 0.0], VICTIM: [1e9, 1e9, 0.0], culprit: [1e9, 4e9, 4e9]}
     incident = msgspec.structs.replace(
         kill,
-        reason=f"90 % of the growth in usage came from {HOG}.",
-        culprits=[IncidentConsumer(HOG, 0.9, 1e9, 4e9, 1e9)],
+        reason=f"90 % of the growth in usage came from {culprit}.",
+        culprits=[IncidentConsumer(culprit, 0.9, 1e9, 4e9, 1e9)],
         suspects=[IncidentConsumer(FUNCTION, 0.1)],
         victims=[other, *kill.victims],
         excused=[VICTIM],

@@ -4,15 +4,18 @@ import threading
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Final
 
+import msgspec
 from litestar import Router, get
 from litestar.exceptions import ServiceUnavailableException
 
 from colocation_advisor.server.api.response_types import EVIDENCE_PAGE
 from colocation_advisor.server.api.tables import Page
+from featurestore.finding_records import Action
 from featurestore.snapshot import Snapshot
 from jobs.config.client_factories import require_known_cluster
 from jobs.runtime.litestar_setup import HttpRequest, as_problem, read_query, with_query
 from pipeline.errors import BadInput, SourceError
+from rules.remedies.commands import remove_kubeconfig
 
 #: Takes the snapshot, victim, aggressor, cluster and node type, and returns one explanation per cluster. It raises
 #: `SourceError` if the store cannot be read.
@@ -66,6 +69,10 @@ def create_router(
         if cluster is not None:
             require_known_cluster(cluster, configured_clusters, snapshot.clusters)
         explanations = explain(snapshot, query["victim"], query["aggressor"], cluster, query.get("node_type"))
-        return Page(snapshot.version, len(explanations), [dict(explanation) for explanation in explanations])
+        items = [dict(explanation) for explanation in explanations]
+        for item in items:
+            if item.get("plan"):
+                item["plan"] = list(map(remove_kubeconfig, msgspec.convert(item["plan"], list[Action])))
+        return Page(snapshot.version, len(items), items)
 
     return with_query(get_evidence, _PARAMETERS)

@@ -11,6 +11,13 @@ from colocation_advisor.report.tables import DECISION_SCHEMA, TABLE_SPECS, Table
 from featurestore.finding_records import Action
 from featurestore.snapshot import TABLES
 
+#: The columns that a time range adds to a table, and by table the columns of the hourly loss that identify a row.
+LOSS_COLUMNS: Final = ("request_s", "wait_s")
+LOSS_KEYS: Final = {
+    "workloads": {"workload": "victim"},
+    "functions": {"function": "victim"},
+    "interference": {"victim": "victim", "aggressor": "aggressor"},
+}
 _PYTHON_TYPES: Final = (
     (pa.types.is_boolean, bool),
     (pa.types.is_integer, int),
@@ -46,16 +53,19 @@ class PlaceboTest(msgspec.Struct):
     meaning: str
 
 
-def _define_row(name: str, columns: Iterable[pa.Field]) -> Any:
+def _define_row(name: str, columns: Iterable[pa.Field], optional: Iterable[str] = ()) -> Any:
     fields: list[tuple[str, Any]] = []
     for column in columns:
         python_type = next((kind for matches, kind in _PYTHON_TYPES if matches(column.type)), str)
         fields.append((column.name, python_type | None))
-    return msgspec.defstruct(f"{name}Row", fields)
+    return msgspec.defstruct(
+        f"{name}Row", [*fields, *((column, float | None, None) for column in optional)], kw_only=True
+    )
 
 
 def _define_table_row(name: str, spec: TableSpec) -> Any:
-    return _define_row(name.capitalize(), map(TABLES[spec.table].field, spec.columns))
+    optional = LOSS_COLUMNS if name in LOSS_KEYS else ()
+    return _define_row(name.capitalize(), map(TABLES[spec.table].field, spec.columns), optional)
 
 
 def _define_page(row: Any) -> Any:

@@ -9,13 +9,21 @@ from typing import Any, Final
 
 import msgspec
 import pyarrow as pa
+import pyarrow.compute as pc
 from litestar import Response, Router, get
 
 from colocation_advisor.report.pair_evidence import expand_filters
 from colocation_advisor.report.tables import TABLE_SPECS, select_rows
-from colocation_advisor.server.api.response_types import TABLE_PAGES
+from colocation_advisor.server.api.response_types import LOSS_COLUMNS, LOSS_KEYS, TABLE_PAGES
 from colocation_advisor.server.auth import NAMESPACE_PATHS
-from colocation_advisor.server.selection import NAMESPACE_PARAMETER, select_snapshot
+from colocation_advisor.server.selection import (
+    NAMESPACE_PARAMETER,
+    RANGE_PARAMETERS,
+    parse_range,
+    select_snapshot,
+)
+from featurestore.arrow_conversion import decode_dictionaries
+from featurestore.findings.harm import select_loss
 from featurestore.snapshot import Snapshot
 from jobs.config import Settings
 from jobs.config.client_factories import require_known_cluster
@@ -30,6 +38,9 @@ PAGING_PARAMETERS: Final = {
     "format": "Response format; the default is json",
     "limit": "Maximum number of rows",
     "offset": "Number of rows to skip",
+}
+_LOSS_PARAMETERS: Final = RANGE_PARAMETERS | {
+    "since": f"{RANGE_PARAMETERS['since']}. A range adds its loss to noisy neighbours, but changes no estimate"
 }
 
 
@@ -59,6 +70,7 @@ def create_router(
     def create_route(name: str) -> Router:
         spec = TABLE_SPECS[name]
         by_namespace = NAMESPACE_PARAMETER if f"/v1/{name}" in NAMESPACE_PATHS else {}
+        by_range = _LOSS_PARAMETERS if name in LOSS_KEYS else {}
 
         @get(
             f"/v1/{name}",
@@ -70,19 +82,35 @@ def create_router(
         def list_rows(request: HttpRequest) -> Response[Any]:
             query = read_query(request)
             snapshot = with_latest_regions(get_snapshot(), directory) if name == "regions" else get_snapshot()
+            time_range = parse_range(query)
             if by_namespace:
                 snapshot = select_snapshot(request, snapshot, settings)
-                query.pop("namespace", None)
+            for parameter in (*by_namespace, *by_range):
+                query.pop(parameter, None)
             if "cluster" in query:
                 require_known_cluster(query["cluster"], configured_clusters, snapshot.clusters)
             filters = expand_filters(without_paging(query), snapshot)
-            return table_response(select_rows(spec, snapshot, filters), snapshot.version, query)
+            rows = select_rows(spec, snapshot, filters)
+            if time_range:
+                rows = _add_loss(rows, select_loss(snapshot["hourly_loss"], time_range), LOSS_KEYS[name]).sort_by(
+                    list(spec.order)
+                )
+            return table_response(rows, snapshot.version, query)
 
         equal = {key: f"Only rows with this {column}" for key, column in spec.filters.items()}
         minimum = {key: f"Only rows with at least this {column}" for key, column in spec.minimum_filters.items()}
-        return with_query(list_rows, {**equal, **minimum, **by_namespace, **PAGING_PARAMETERS})
+        return with_query(list_rows, {**equal, **minimum, **by_namespace, **by_range, **PAGING_PARAMETERS})
 
     return Router("/", route_handlers=[create_route(name) for name in TABLE_SPECS])
+
+
+def _add_loss(rows: pa.Table, loss: pa.Table, keys: Mapping[str, str]) -> pa.Table:
+    """Join what each row lost to noisy neighbours. It is null if it was not measured."""
+    keys = {**keys, "cluster": "cluster"}
+    loss = loss.select(["cluster", "victim", "aggressor", *LOSS_COLUMNS]).filter(pc.field("aggressor") != "")
+    sums = loss.unify_dictionaries().group_by(list(keys.values())).aggregate([(name, "sum") for name in LOSS_COLUMNS])
+    sums = decode_dictionaries(sums).rename_columns([*keys, *LOSS_COLUMNS])
+    return rows.join(sums, list(keys))
 
 
 def without_paging(query: Mapping[str, str]) -> dict[str, str]:

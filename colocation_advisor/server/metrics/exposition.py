@@ -1,5 +1,6 @@
 """Render the server's metrics in the Prometheus text format."""
 
+import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
@@ -20,6 +21,7 @@ from colocation_advisor.server.metrics import (
     pipeline_health,
     trials,
 )
+from featurestore.findings import acceptance
 from featurestore.snapshot import Snapshot
 from featurestore.trial_records import TrialStatus
 from jobs.runtime.request_counters import ServerCounters
@@ -36,7 +38,7 @@ _THROTTLE_DELAY_S: Final = 0.005
 
 
 class MetricsExporter:
-    """Renders ``/metrics``. Metrics that depend only on the snapshot are rendered once per snapshot.
+    """Renders ``/metrics``. Metrics that depend only on the snapshot are rendered once per snapshot and day.
 
     Args:
         counters: This worker's request counters.
@@ -69,17 +71,24 @@ class MetricsExporter:
         self._snapshot: Snapshot | None = None
         # Compressed, because the text for a large cluster takes megabytes.
         self._snapshot_text = compress(b"")
+        self._rendered_on = acceptance.today()
+        self._update_lock = threading.RLock()
 
     def update_snapshot(self, snapshot: Snapshot) -> None:
         """Render and cache a new snapshot's metrics. Scrapes return the previous ones until this is finished."""
-        families = snapshot_families(snapshot, self._limit)
-        if self._snapshot is not None:
-            families = self._throttle(families)
-        self._snapshot_text = compress(render_families(families), 1)
-        self._snapshot = snapshot
+        with self._update_lock:
+            self._rendered_on = acceptance.today()
+            families = snapshot_families(snapshot, self._limit)
+            if self._snapshot is not None:
+                families = self._throttle(families)
+            self._snapshot_text = compress(render_families(families), 1)
+            self._snapshot = snapshot
 
     def render(self) -> bytes:
         """Return all metrics."""
+        if self._snapshot is not None and self._rendered_on != acceptance.today():  # An acceptance may have expired.
+            with self._update_lock:
+                self.update_snapshot(self._snapshot)
         return render_families(self._live_families(time.time())) + decompress(self._snapshot_text)
 
     def _throttle(self, families: Iterable[Metric]) -> Iterator[Metric]:

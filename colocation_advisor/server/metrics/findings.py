@@ -13,6 +13,7 @@ from msgspec.structs import asdict
 from prometheus_client.metrics_core import Metric
 
 from colocation_advisor.server.metrics.gauge_builders import gauge_from_counts, gauges_from_rows, limit_by_namespace
+from featurestore.findings.acceptance import Topic, list_accepted
 from featurestore.findings.published import read_findings
 from featurestore.findings.records import Findings, NoisyNeighbour, TrackedFinding
 from featurestore.snapshot import Snapshot, map_function_namespaces
@@ -108,6 +109,7 @@ def _select_worst_victims(rows: Sequence[_Row]) -> list[_Row]:
 def _describe_findings(findings: Findings) -> Iterator[_Row]:
     """Yield the findings that are open or did harm in the last day."""
     records = {record.subject: record for record in findings.tracked}
+    accepted = list_accepted(findings)
     for position, finding in enumerate(findings.all_causes):
         record = records.get(finding.subject)
         if record is None:
@@ -118,6 +120,8 @@ def _describe_findings(findings: Findings) -> Iterator[_Row]:
         row["last_seen_s"] = record.last_seen and record.last_seen.timestamp()
         if isinstance(finding, NoisyNeighbour):
             row |= _describe_pair(finding, record)
+        if Topic(record.victim, record.aggressor) in accepted:
+            row["alerting_slowdown"] = None
         if record.state.is_open or row["request_s"] or row["wait_s"]:
             yield row
 

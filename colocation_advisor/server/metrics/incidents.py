@@ -6,7 +6,9 @@ from typing import Final
 from prometheus_client.metrics_core import Metric
 
 from colocation_advisor.server.metrics.gauge_builders import gauge_from_counts, limit_by_namespace
-from featurestore.findings.published import read_incidents
+from featurestore.findings.acceptance import list_accepted, list_incident_topics
+from featurestore.findings.published import read_incidents, read_plan
+from featurestore.findings.records import Findings
 from featurestore.hourly_loss import DAY
 from featurestore.incident_records import IncidentCause
 from featurestore.snapshot import Snapshot, map_function_namespaces
@@ -16,16 +18,20 @@ _LABELS: Final = ("cluster", "node", "resource", "cause", "aggressor", "victim",
 
 
 def incident_metrics(snapshot: Snapshot, limit: int) -> Iterator[Metric]:
-    """Yield each namespace's `limit` latest victims, except those of own failures and possible coincidences."""
+    """Yield each namespace's `limit` latest victims, except own failures, coincidences and accepted harm."""
     last_seen: dict[tuple[str, ...], float] = {}
     for cluster in snapshot.clusters:
         of_functions = map_function_namespaces(snapshot, cluster)
+        accepted = list_accepted(read_plan(snapshot, cluster) or Findings())
         for incident in read_incidents(snapshot, cluster, snapshot.created - DAY):
             if incident.cause is IncidentCause.OWN or incident.may_be_coincidence:
                 continue
-            aggressor = incident.culprits[0].workload if incident.culprits else ""
-            subject = (cluster, incident.node, str(incident.resource or ""), incident.cause.value, aggressor)
+            topics = [topic for topic in list_incident_topics(incident) if topic not in accepted]
             for victim in incident.victims:
+                aggressors = [topic.aggressor for topic in topics if topic.victim == victim.workload]
+                if not aggressors:
+                    continue
+                subject = (cluster, incident.node, str(incident.resource or ""), incident.cause.value, aggressors[0])
                 namespace = of_functions.get(victim.workload) or WorkloadName.parse(victim.workload).namespace
                 last_seen[*subject, victim.workload, namespace, victim.harm[0].value] = incident.last_seen.timestamp()
     latest = limit_by_namespace(last_seen, _LABELS, limit)

@@ -31,7 +31,7 @@ _INFO_GAUGE: Final = (
     " arms_not_comparable or inconclusive",
 )
 _ARM_GAUGES: Final = (
-    ("enrolled", "colocation_trial_pods", "Pods that were enrolled in the arm"),
+    ("enrolled", "colocation_trial_pods", "Pods that were enrolled as advised or held out"),
     ("scored", "colocation_trial_scored_pods", "Enrolled pods whose latency has been measured"),
     ("pending", "colocation_trial_pending_pods", "Enrolled pods that did not start on a node in time"),
     (
@@ -42,8 +42,8 @@ _ARM_GAUGES: Final = (
     (
         "nodes_used",
         "colocation_trial_nodes_used",
-        "In a hold-out, the nodes that ran a pod of the arm, which grows with the arm's size. In a switchback,"
-        " the mean number of nodes in use during the arm's periods",
+        "In a hold-out, the nodes that ran a pod of the group, which grows with its size. With alternating periods,"
+        " the mean number of nodes in use during the group's periods",
     ),
 )
 _GAIN_GAUGES: Final = (

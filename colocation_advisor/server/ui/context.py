@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import date, datetime
 from functools import cached_property
 from pathlib import Path
 from typing import Any
@@ -22,6 +22,7 @@ from colocation_advisor.server.api.sources import Sources
 from colocation_advisor.server.auth import NAMESPACE_PAGES
 from colocation_advisor.server.selection import Selection
 from colocation_advisor.server.webhook.decision_log import STORE_TIMEOUT
+from featurestore.findings.acceptance import Topic, list_accepted
 from featurestore.findings.namespaces import FOREIGN_WORKLOAD, make_alias
 from featurestore.findings.published import read_incidents
 from featurestore.findings.ranking import omit_kinds
@@ -153,6 +154,11 @@ class Context:
     def tracked(self) -> dict[str, TrackedFinding]:
         """The state of each finding, by its ID."""
         return {record.id: record for record in self.findings.tracked}
+
+    @cached_property
+    def accepted(self) -> dict[Topic, date]:
+        """The last day of each accepted finding."""
+        return list_accepted(self.findings)
 
     def is_open(self, finding: Finding) -> bool:
         """Return whether a finding still costs time. The model remembers a pair after it has been resolved."""

@@ -10,14 +10,19 @@ from colocation_advisor.report.markup import element
 from colocation_advisor.server.ui.charts import render_incident
 from colocation_advisor.server.ui.context import Content, Context
 from colocation_advisor.server.ui.listing import Cell, Listing, node_cell, render_listings, time_cell, workload_cell
-from colocation_advisor.server.ui.parts import note
+from colocation_advisor.server.ui.parts import note, render_acceptances, render_plan
+from featurestore.findings.acceptance import Topic, list_incident_topics
 from featurestore.findings.namespaces import list_subjects, make_alias
 from featurestore.findings.published import read_incidents
 from featurestore.findings.ranking import omit_kinds
-from featurestore.incident_records import Incident, IncidentCause
+from featurestore.incident_records import Incident, IncidentCause, classify_resource
 from pipeline.formats import format_minute
 
 _HEADERS = ("Start", "Node", "Resource", "Culprit or cause", "Victim", "Harm")
+_NO_ACTION = (
+    "The plan has no action for this incident. It covers a culprit from the next training on, until it is remedied,"
+    " gone or calm for three days. It deals with the worst shortage of a pair first."
+)
 
 
 def render_incidents(context: Context) -> Content:
@@ -50,12 +55,11 @@ def render_incident_page(context: Context) -> Content:
     yield from render_listings(context, list_incidents(context, [incident]))
     if incident.culprits:
         pair_ids = {subject.id for subject in list_subjects(incident)}
-        for action in context.findings.plan:
-            if pair_ids.intersection(action.finding_ids):
-                yield element(
-                    "p", "", "Planned for these workloads: ", context.link(action.title, "action", name=action.id)
-                )
-        yield element("p", "", context.link("See the plan", "findings"), ", which each training renews.")
+        resource = classify_resource(incident.resource)
+        plan = [action for action in context.findings.plan if pair_ids.intersection(action.finding_ids)]
+        plan = [action for action in plan if resource in map(classify_resource, action.resources)]
+        yield render_plan(context, plan, _NO_ACTION)
+    yield from render_acceptances(context, list_incident_topics(incident))
 
 
 def list_incidents(context: Context, incidents: Iterable[Incident], empty: str = "") -> Listing:
@@ -64,9 +68,15 @@ def list_incidents(context: Context, incidents: Iterable[Incident], empty: str =
     for incident in sorted(incidents, key=lambda each: each.start, reverse=True):
         start = time_cell(incident.start)._replace(link=("incident", {"name": incident.id}))
         resource = Cell(incident.resource.label if incident.resource else "-")
-        causes = [workload_cell(context, culprit.workload) for culprit in incident.culprits] or [Cell(incident.cause)]
-        for victim in incident.victims:
-            harm = Cell(", ".join(victim.harm).replace("oom_kill", "OOM kill"))
-            victim_cell = workload_cell(context, victim.workload)
-            rows += [[start, node_cell(incident.node), resource, cause, victim_cell, harm] for cause in causes]
+        harms = {
+            victim.workload: ", ".join(victim.harm).replace("oom_kill", "OOM kill") for victim in incident.victims
+        }
+        for topic in list_incident_topics(incident) or [Topic(victim, "", IncidentCause.OWN) for victim in harms]:
+            cause = workload_cell(context, topic.aggressor) if topic.aggressor else Cell(incident.cause)
+            harm = harms[topic.victim]
+            if until := context.accepted.get(topic):
+                harm += f"; accepted until {until}"
+            rows.append(
+                [start, node_cell(incident.node), resource, cause, workload_cell(context, topic.victim), Cell(harm)]
+            )
     return Listing("Incidents by victim", _HEADERS, rows, empty)

@@ -26,6 +26,7 @@ from colocation_advisor.server.ui.parts import (
     render_action,
     tiles,
 )
+from featurestore.findings.acceptance import list_problems
 from featurestore.findings.harm import select_loss, sum_by_hour
 from featurestore.findings.namespaces import disguise
 from featurestore.findings.published import read_loss
@@ -84,6 +85,8 @@ def render_findings(context: Context) -> Content:
     findings = context.findings
     yield element("h1", "", "Findings")
     yield note("Select a harm to see its evidence. Time lost adds up the extra latency of all requests.")
+    for problem in list(list_problems(findings).values())[:_MAX_NEWS]:
+        yield element("p", "warning", problem)
     pairs = list_pairs(context, "Noisy neighbours", findings.findings, describe_result(findings))
     yield from render_listings(context, pairs, list_other_causes(context, findings.other_causes), _list_plan(context))
     if findings.notes:

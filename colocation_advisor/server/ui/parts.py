@@ -1,26 +1,26 @@
 """Elements and tables that several pages share."""
 
-import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 from xml.etree.ElementTree import Element
 
 from colocation_advisor.report import wording
+from colocation_advisor.report.acceptance import ACCEPT_TITLE, outline_acceptances
 from colocation_advisor.report.harm_list import describe_pair
 from colocation_advisor.report.html import render_block
 from colocation_advisor.report.markup import element
 from colocation_advisor.report.outline import measure_loss
 from colocation_advisor.report.plan_outline import Detail, outline_action
 from colocation_advisor.server.ui.charts import render_timeline
-from colocation_advisor.server.ui.context import Context
+from colocation_advisor.server.ui.context import Content, Context
 from colocation_advisor.server.ui.listing import MISSING, Cell, Listing, node_cell, time_cell, workload_cell
 from featurestore.finding_records import Action
+from featurestore.findings.acceptance import Topic, list_problems
 from featurestore.findings.records import Finding, FindingState, NoisyNeighbour, OtherCause
 from pipeline.errors import ColocationError
 from rules.webhook_status import WebhookStatus
 
-#: The reader's machine does not have the server's files.
-_KUBECONFIG_OPTION: Final = re.compile(r"""(?:--kubeconfig |^KUBECONFIG=)(?:'[^']*'|"'"|[^\s'"])+ """)
+_MAX_TOPICS: Final = 20
 
 
 def panel(title: str, *content: Element | None) -> Element:
@@ -56,10 +56,33 @@ def cost_cell(lost_s: float | None, largest_s: float = 0.0) -> Cell:
 def render_action(context: Context, action: Action, detail: Detail) -> Element:
     """Show an action without its title. The page's script adds a copy button to each command."""
     step = outline_action(action, context.names, detail)
-    content = element("div", "plan", *map(render_block, step.blocks))
-    for code in content.iter("code"):
-        code.text = _KUBECONFIG_OPTION.sub("", code.text or "")
-    return content
+    return element("div", "plan", *map(render_block, step.blocks))
+
+
+def render_plan(context: Context, plan: Sequence[Action], empty: str) -> Element:
+    """Show the first of some actions and link to the others, or say why there are none."""
+    if not plan:
+        return panel("What to do", note(empty))
+    first, *later = plan
+    section = panel("What to do", element("p", "lead", first.title))
+    section.append(render_action(context, first, Detail.REASON))
+    section.append(element("p", "", context.link("Patches, undo and rejected remedies", "action", name=first.id)))
+    for action in later:
+        section.append(
+            element("p", "", f"Step {action.rank}: ", context.link(action.title, "action", name=action.id))
+        )
+    return section
+
+
+def render_acceptances(context: Context, topics: Iterable[Topic]) -> Content:
+    """Show the IDs and the annotations that accept some findings, and what is wrong with the current annotations."""
+    topics = list(dict.fromkeys(topics))[:_MAX_TOPICS]
+    victims = {topic.victim for topic in topics}
+    for victim, problem in list_problems(context.findings).items():
+        if victim in victims:
+            yield element("p", "warning", problem)
+    if blocks := list(outline_acceptances(context.findings, topics, context.names)):
+        yield panel(ACCEPT_TITLE, element("div", "plan", *map(render_block, blocks)))
 
 
 def render_history(context: Context, *, node: str = "", workload: str = "", first: Sequence[str] = ()) -> Element:
@@ -72,7 +95,8 @@ def render_history(context: Context, *, node: str = "", workload: str = "", firs
             title, note("This server has no stored history. If it is a replica, open this page on the writer.")
         )
     except ColocationError as error:
-        return panel(title, note(f"The history cannot be read now ({error}). Reload the page to try again."))
+        cause = "" if context.selection.is_restricted else f" ({error})"
+        return panel(title, note(f"The history cannot be read now{cause}. Reload the page to try again."))
     if timeline is None:
         return panel(title, note("Too little usage is stored for it in this range."))
     if any(timeline.latency_s):
@@ -121,10 +145,15 @@ def _describe_state(context: Context, finding: Finding) -> list[Cell]:
     record = context.tracked.get(finding.subject.id)
     state = record.state if record else FindingState.ACTIVE
     lost_s = measure_loss([finding]) if isinstance(finding, NoisyNeighbour) else finding.request_s
+    label = state.replace("_", " ")
+    if isinstance(finding, NoisyNeighbour) and (
+        until := context.accepted.get(Topic(finding.victim, finding.aggressor))
+    ):
+        label += f", accepted until {until}"
     return [
         Cell(wording.format_cost(finding), lost_s),
         time_cell(record.last_seen if record else None),
-        Cell(state.replace("_", " "), tone="" if state.is_open else "good"),
+        Cell(label, tone="" if state.is_open else "good"),
     ]
 
 

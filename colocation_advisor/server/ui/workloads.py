@@ -12,7 +12,6 @@ from colocation_advisor.report.html import render_card, render_costs
 from colocation_advisor.report.markup import element
 from colocation_advisor.report.outline import format_costs, group_pairs, measure_loss, sum_costs, sum_waiting
 from colocation_advisor.report.pair_wording import describe_checks, describe_evidence
-from colocation_advisor.report.plan_outline import Detail
 from colocation_advisor.server.ui.charts import render_excerpt
 from colocation_advisor.server.ui.context import Content, Context, Row
 from colocation_advisor.server.ui.incidents import list_incidents
@@ -34,11 +33,13 @@ from colocation_advisor.server.ui.parts import (
     list_pairs,
     note,
     panel,
-    render_action,
+    render_acceptances,
     render_history,
+    render_plan,
     tiles,
 )
 from colocation_advisor.server.ui.placement import list_decisions
+from featurestore.findings.acceptance import Topic, index_acceptances
 from featurestore.findings.published import read_plots
 from featurestore.findings.records import FindingState, NoisyNeighbour
 from featurestore.findings.service_explanation import describe_workload
@@ -46,6 +47,9 @@ from featurestore.interference_classes import describe_profile
 from featurestore.verdicts import Reason, Verdict
 from pipeline.formats import format_cores
 
+_NO_ACTION: Final = (
+    "The plan has no action for this. It omits a finding whose cause is remedied or gone, such as a finished Job."
+)
 _SHORT_PAGE: Final = 10
 _VERDICT_ORDER: Final = (Verdict.SUSPECTED, Verdict.UNKNOWN, Verdict.CLEARED)
 
@@ -113,6 +117,9 @@ def render_workload(context: Context) -> Content:
     )
     yield from _render_cards(context, (suffered or caused)[:1])
     yield from _render_actions(context, name, involved)
+    yield from render_acceptances(
+        context, (topic for topic in index_acceptances(context.findings) if topic.victim == name)
+    )
     yield from (render_listing(context, listing) for listing in trailing if listing.rows or listing.empty)
 
 
@@ -141,6 +148,7 @@ def render_pair(context: Context) -> Content:
         node_type = f" on node type {explanation['node_type']}" if explanation["node_type"] else ""
         yield panel(f"Verdict{node_type}: {explanation['verdict']}", *_render_explanation(explanation))
     yield from _render_actions(context, "", pairs)
+    yield from render_acceptances(context, [Topic(victim, aggressor)])
 
 
 def _render_explanation(explanation: Row) -> Content:
@@ -181,19 +189,8 @@ def _render_actions(context: Context, victim: str, pairs: Sequence[NoisyNeighbou
     """Show the actions that help a victim or resolve one of the pairs."""
     ranks = {pair.rank for pair in pairs}
     plan = [action for action in context.findings.plan if victim in action.victims or ranks & set(action.findings)]
-    if not plan:
-        if any(map(context.is_open, pairs)):
-            yield panel("What to do", note("The plan has no action for this. See the notes on the Findings page."))
-        return
-    first, *later = plan
-    section = panel("What to do", element("p", "lead", first.title))
-    section.append(render_action(context, first, Detail.REASON))
-    section.append(element("p", "", context.link("Patches, undo and rejected remedies", "action", name=first.id)))
-    for action in later:
-        section.append(
-            element("p", "", f"Step {action.rank}: ", context.link(action.title, "action", name=action.id))
-        )
-    yield section
+    if plan or any(map(context.is_open, pairs)):
+        yield render_plan(context, plan, _NO_ACTION)
 
 
 def _render_cards(context: Context, pairs: Sequence[NoisyNeighbour]) -> Content:

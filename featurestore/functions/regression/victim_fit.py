@@ -82,7 +82,7 @@ def fit_victim(design: VictimDesign, options: EstimatorOptions | None = None) ->
     if np.ptp(log_duration) < 1e-9:
         return replace(fit, reason="constant duration")
     if len(aggressors) == 0:
-        return replace(fit, reason="no co-runners")
+        return replace(fit, reason="no neighbours")
 
     exposures = select_exposures(design, rows, aggressors, pool_others=True)
     estimate, covariates = _regress(design, rows, aggressors, exposures, options)

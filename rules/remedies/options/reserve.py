@@ -5,6 +5,7 @@ A request protects no page cache, so that harm is left to separation.
 """
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Final
 
 from featurestore.finding_records import ActionKind
@@ -51,6 +52,32 @@ def propose_storage(state: PlanState, findings: Sequence[NoisyNeighbour]) -> Opt
     for node in option.draft.state.cluster.find_shared_nodes(pairs[0].aggressor, victims):
         raise Blocked(f"both would fit on {node}, because the scheduler does not count the images on its disk")
     return option
+
+
+def protect_victims(state: PlanState, findings: Sequence[NoisyNeighbour]) -> Option | None:
+    """Let the victims request the memory that they use, if their team cannot change the culprit.
+
+    The kubelet evicts, and the kernel kills, the pods that exceed their requests most.
+    """
+    pairs = [
+        pair for pair in _select(findings, SharedResource.MEMORY) if pair.injury.harm[0] is not HarmKind.UNAVAILABLE
+    ]
+    if not pairs or not state.is_foreign(pairs[0].aggressor):
+        return None
+    needs = _list_needs(state, pairs, MEMORY)
+    pairs = [
+        pair
+        for pair in pairs
+        if _MARGIN * read_total(state.next_pod(pair.victim)["spec"], MEMORY).request < needs[pair.victim]
+    ]
+    if not pairs:
+        raise Blocked("it already requests the memory that it uses")
+    option = _reserve(state, pairs, {**needs, pairs[0].aggressor: 0.0}, MEMORY)
+    note = (
+        "A pod within its request is among the last to be killed or evicted. The node can still run out of memory and"
+        " lose another pod, so send this page to the platform team too."
+    )
+    return replace(option, draft=replace(option.draft, notes=(*option.draft.notes, note)))
 
 
 def is_reserved(state: PlanState, pair: IncidentPair) -> bool:

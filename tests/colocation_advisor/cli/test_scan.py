@@ -12,9 +12,11 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import pytest
+import yaml
 
 from colocation_advisor.cli import main
 from colocation_advisor.cli.common import parse_time
+from tests.support import kube_server, plan_clusters
 from tests.support.http_server import ReceivedRequest, Reply, serve_http
 from tests.support.ports import free_port
 from tests.support.prometheus import needs_prometheus, start_prometheus
@@ -179,6 +181,20 @@ def test_baseline_checks_earlier_findings_and_fails_only_on_new_ones(scan: Scan,
     (tmp_path / "other.json").write_text(json.dumps(json.loads(before.out) | {"nodes": ["elsewhere"]}))
     result = scan("complete", "--baseline", "other.json")
     assert (result.code, "cluster with other nodes" in result.err) == (2, True)
+
+
+def test_the_printed_annotation_accepts_a_finding(scan: Scan, tmp_path: Path) -> None:
+    def run(annotations: dict[str, str]) -> Result:
+        web = plan_clusters.workload(WEB, ["n1", "n2"])
+        web[0]["spec"]["template"]["metadata"]["annotations"] = annotations
+        objects = web + plan_clusters.workload(HOG, ["n1"]) + plan_clusters.build_nodes({"n1": "2", "n2": "2"})
+        with kube_server.serving(plan_clusters.list_by_path(objects)) as api:
+            return scan("complete", "--fail-on-new", "--kubeconfig", str(api.kubeconfig(tmp_path)))
+
+    failed = run({"colocation.internal/accepted": "all=forever"})
+    assert (failed.code, "'all=forever' accepts nothing" in failed.err) == (1, True)
+    accepted = run(yaml.safe_load(failed.err.partition("annotate the victim: ")[2]))
+    assert (accepted.code, "batch/hog" in accepted.out, "accepted" in accepted.out) == (0, True, True)
 
 
 def test_namespace_selects_victims_but_not_aggressors(scan: Scan) -> None:

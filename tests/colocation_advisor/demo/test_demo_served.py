@@ -102,6 +102,7 @@ def test_outcomes_fill_the_other_panels(scraped: PanelChecker) -> None:
     assert find_empty(scraped, ALWAYS_EMPTY) == ALWAYS_EMPTY
 
 
+@needs_prometheus
 @pytest.mark.parametrize("cluster", ["services", "recorded"])
 def test_an_alert_links_to_the_fix(demo: Demo, cluster: str) -> None:
     check_link_leads_to_fix(lambda path: httpx.get(demo.url + path, timeout=60).raise_for_status().text, cluster)

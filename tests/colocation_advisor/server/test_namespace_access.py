@@ -1,6 +1,7 @@
 """What a user with one RoleBinding can see, sessions, and time ranges."""
 
 import html
+import http.client
 import json
 import re
 from collections.abc import Iterator
@@ -13,7 +14,8 @@ from colocation_advisor.server.access_review import AccessReviewer
 from colocation_advisor.server.auth import NAMESPACE_PAGES, NAMESPACE_PATHS, SESSION_PATH, AuthPolicy, is_public
 from colocation_advisor.server.metrics.findings import finding_metrics
 from colocation_advisor.server.ui.routes import PAGES
-from featurestore.findings.published import read_findings
+from featurestore.findings.namespaces import Namespace, restrict_snapshot
+from featurestore.findings.published import read_findings, read_plan
 from tests.support import team_cluster
 from tests.support.sample_findings import UNTIL, WEB, loss_row, pair
 from tests.support.service import FakeBackend, serve_app
@@ -43,7 +45,7 @@ def review(method: str, path: str, body: bytes) -> bytes:
 def client(tmp_path_factory: pytest.TempPathFactory) -> Iterator[httpx.Client]:
     auth = AuthPolicy(reviewer=AccessReviewer(SimpleNamespace(send=review)))
     store = team_cluster.write_store(tmp_path_factory.mktemp("team"))
-    app = FakeBackend(team_cluster.build_snapshot()).app(auth=auth, store=store)
+    app = FakeBackend(team_cluster.build_snapshot()).app(auth=auth, served="c1", store=store)
     with (
         serve_app(app) as url,
         httpx.Client(base_url=url, headers={"Authorization": "Bearer team"}, timeout=60) as client,
@@ -107,6 +109,63 @@ def test_a_team_sees_its_loss_but_no_foreign_usage(client: httpx.Client) -> None
     assert incident["culprits"][0]["after"] is None
     assert incident["plot"]["usage"] == {WEB: [3e9, 3e9, 0], "other pods": [2e9, 5e9, 4e9]}
     assert {change["target"] for action in report["plan"] for change in action["changes"]} == {WEB}
+
+
+@pytest.mark.slow
+def test_a_guess_in_the_teams_own_manifest_is_not_confirmed() -> None:
+    documents = []
+    for guess in (HOG, "secret-a/deployment/secret-dog"):
+        model = team_cluster.build_snapshot(accepted=guess, release=guess)
+        restricted = restrict_snapshot(model, Namespace(model, "c1", "shop", is_strict=True))
+        documents.append(repr(read_plan(restricted, "c1")).replace("secret-dog", "secret-hog"))
+    assert documents[0] == documents[1]
+
+
+@pytest.mark.parametrize(
+    "path", ["/ui/../v1/nodes", "/page/%2e%2e/v1/nodes", "//v1/findings", "/v1/findings/", "/v1/session/../findings"]
+)
+def test_another_spelling_of_a_path_grants_nothing(client: httpx.Client, path: str) -> None:
+    connection = http.client.HTTPConnection(client.base_url.netloc.decode())  # httpx would normalise the path.
+    connection.request("GET", path, headers={"Authorization": "Bearer team"})
+    assert connection.getresponse().status in (403, 404)
+    connection.close()
+
+
+@pytest.mark.slow
+def test_an_imported_cluster_and_its_functions_are_only_for_operators() -> None:
+    function = "shop/resize"
+    model = snapshot(
+        UNTIL, {"pairs": [pair(function, "shop/encode", 1.0, 0.99, signal=None), pair(WEB, HOG, 1.0, 0.99)]}
+    )
+    assert not Namespace(model, "c1", "shop", is_strict=True).owns(function)
+    auth = AuthPolicy(reviewer=AccessReviewer(SimpleNamespace(send=review)))
+    with serve_app(FakeBackend(model).app(auth=auth)) as url, httpx.Client(base_url=url, timeout=60) as client:
+        assert client.get("/v1/findings", headers={"Authorization": "Bearer team"}).json()["findings"] == []
+        assert "Who slows it" in client.get(f"/v1/pages/workload?name={function}&namespace=shop", headers=ADMIN).text
+
+
+def test_an_incident_leads_only_to_an_action_for_its_resource(client: httpx.Client) -> None:
+    links = dict.fromkeys(
+        re.findall(r'href="(incident\?[^"]+)"', html.unescape(client.get("/v1/pages/incidents").text))
+    )
+    yesterday, older = (client.get(f"/v1/pages/{link}").text for link in links)
+    assert "memory: 3584Mi" in yesterday
+    assert "no action for this incident" in older
+
+
+@pytest.mark.slow
+def test_responses_have_no_path_of_the_server_and_are_not_cached() -> None:
+    with serve_app(FakeBackend(team_cluster.build_snapshot(release="")).app()) as url:
+        response = httpx.get(f"{url}/v1/findings", timeout=60)
+    assert "kubectl --context" in response.text and "kubeconfig" not in response.text
+    assert response.headers["cache-control"] == "no-store"
+
+
+@pytest.mark.parametrize("path", ["workloads?workload=shop/web", "interference?min_slowdown=0.05&victim=shop/web"])
+def test_a_range_adds_its_loss_to_a_table(client: httpx.Client, path: str) -> None:
+    rows = client.get(f"/v1/{path}&since=2026-02-28&until=2026-02-28T12:00:00Z").json()["items"]
+    assert sum(row["request_s"] for row in rows) == 600 + 60
+    assert client.get(f"/v1/{path}&since=1h&until=2h", headers=ADMIN).status_code == 400
 
 
 def test_a_range_selects_its_hours(client: httpx.Client) -> None:

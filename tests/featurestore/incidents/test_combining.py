@@ -135,4 +135,4 @@ def test_a_fix_counts_once_the_load_was_repeated(
     after = Findings(until=UNTIL, incidents=[build_kill(), *later])
     check = compare_incidents(BaselineCheck(UNTIL - 10 * MINUTE, [], []), before, after, windows)
     assert ([outcome.verdict for outcome in check.outcomes], check.new_incidents) == ([verdict], new)
-    assert check.has_news == bool(new)
+    assert bool(check.new_findings or check.new_incidents) == bool(new)

@@ -62,7 +62,7 @@ def test_an_incident_is_told_and_drawn(client: httpx.Client) -> None:
         "grew from 25 to 771 MiB, within its request of 850 MiB. shop/sessions, which requests none, was killed."
         in page
     )
-    for text in ("data/importer (culprit)", "capacity 2.3 GiB", "shop/catalog: latency", ">killed<", "See the plan"):
+    for text in ("data/importer (culprit)", "capacity 2.3 GiB", "shop/catalog: latency", ">killed<", "What to do"):
         assert text in page
     assert client.get("incident?name=0").status_code == 404
 

@@ -140,7 +140,7 @@ HALF = (np.arange(200) % 2 == 0).astype(float)[:, None]
     [
         ("an empty window", make_design([], np.zeros((0, 2))), "too few activations"),
         ("one run", make_design([1.0], [[1.0]]), "too few activations"),
-        ("no overlaps", make_design(NOISE, np.zeros((200, 1))), "no co-runners"),
+        ("no overlaps", make_design(NOISE, np.zeros((200, 1))), "no neighbours"),
         ("a constant duration", make_design(np.full(200, 0.25), HALF), "constant duration"),
         ("durations of 0 ms", make_design(np.zeros(200), HALF), "constant duration"),
         ("unknown durations", make_design(np.full(200, np.nan), HALF), "too few activations"),

@@ -2,8 +2,6 @@
 -- The numbers below this file's belong to development builds, whose stores are rejected.
 -- The tables have no primary keys. Batches are deduplicated and anti-joined before they are inserted.
 
-CREATE TABLE alias_key AS SELECT uuid()::VARCHAR AS secret;          -- see featurestore.findings.namespaces
-
 -- Collected history
 
 CREATE TABLE node_specs (            -- one row per version of a node (type 2 slowly changing dimension)

@@ -1,0 +1,83 @@
+"""The annotation that accepts a finding, from the victim's manifest to the alerts and the pages."""
+
+import html
+from datetime import date
+
+import httpx
+import pytest
+from prometheus_client.parser import text_string_to_metric_families
+
+from colocation_advisor.server.metrics.exposition import MetricsExporter
+from featurestore.findings import acceptance
+from featurestore.findings.acceptance import Topic
+from featurestore.findings.published import read_findings
+from jobs.runtime.request_counters import ServerCounters
+from tests.support.sample_findings import WEB
+from tests.support.service import FakeBackend, serve_app
+from tests.support.team_cluster import CULPRIT, FUNCTION, HOG, build_snapshot
+
+pytestmark = pytest.mark.slow
+SLOWDOWN = Topic(WEB, HOG)
+KILL = Topic(WEB, CULPRIT, "memory")
+
+
+def read_ids(**options: str) -> dict[Topic, str]:
+    findings = read_findings(build_snapshot(**options), "c1")
+    return {topic: record.id for topic, record in acceptance.index_acceptances(findings).items()}
+
+
+@pytest.fixture(scope="module")
+def ids() -> dict[Topic, str]:
+    return read_ids()
+
+
+@pytest.fixture(autouse=True)
+def first_of_march(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(acceptance, "today", lambda: date(2026, 3, 1))
+
+
+def list_alerting(exporter: MetricsExporter) -> set[str]:
+    names = ("colocation_aggressor_slowdown_ratio", "colocation_incident_last_seen_timestamp_seconds")
+    families = [
+        family for family in text_string_to_metric_families(exporter.render().decode()) if family.name in names
+    ]
+    return {
+        sample.labels["aggressor"]
+        for family in families
+        for sample in family.samples
+        if sample.labels["victim"] == WEB
+    }
+
+
+def test_alerts_return_after_the_date_without_a_new_snapshot(ids: dict, monkeypatch: pytest.MonkeyPatch) -> None:
+    exporter = MetricsExporter(ServerCounters(), None, 100, sleep=lambda seconds: None)
+    exporter.update_snapshot(build_snapshot(accepted=f"{ids[SLOWDOWN]}=2026-03-01, {ids[KILL]}=2026-03-02"))
+    assert list_alerting(exporter) == {FUNCTION}
+    monkeypatch.setattr(acceptance, "today", lambda: date(2026, 3, 2))
+    assert list_alerting(exporter) == {FUNCTION, HOG}
+    monkeypatch.setattr(acceptance, "today", lambda: date(2026, 3, 3))
+    assert list_alerting(exporter) == {FUNCTION, HOG, CULPRIT}
+
+
+def test_a_foreign_aggressor_has_no_id_that_names_alone_give(ids: dict) -> None:
+    assert ids[SLOWDOWN] != ids[Topic(WEB, HOG, "memory")]
+    assert set(read_ids(uid="another").values()).isdisjoint(ids.values())
+    findings = read_findings(build_snapshot(accepted=f"{ids[SLOWDOWN]}=2026-03-01", uid=""), "c1")
+    assert findings.acceptances == []
+    assert "permission to list namespaces" in acceptance.list_problems(findings)[WEB]
+
+
+@pytest.mark.parametrize("suffix", ["=2026-02-30", "=20260401", ""])
+def test_a_malformed_date_accepts_nothing(ids: dict, suffix: str) -> None:
+    findings = read_findings(build_snapshot(accepted=f"{ids[SLOWDOWN]}{suffix},{ids[KILL]}=2026-04-01"), "c1")
+    assert list(acceptance.list_accepted(findings)) == [KILL]
+    assert f"'{ids[SLOWDOWN]}{suffix}' accepts nothing" in acceptance.list_problems(findings)[WEB]
+
+
+def test_the_page_keeps_an_accepted_finding_and_its_entry(ids: dict) -> None:
+    entry = f"{ids[SLOWDOWN]}=2026-05-01"
+    with serve_app(FakeBackend(build_snapshot(accepted=f"{entry},soon")).app()) as url:
+        page = html.unescape(httpx.get(f"{url}/v1/pages/workload?name={WEB}&namespace=shop", timeout=60).text)
+    assert "active, accepted until 2026-05-01" in page
+    assert f'colocation.internal/accepted: "{entry},{ids[KILL]}=2026-03-31"' in page
+    assert "'soon' accepts nothing" in page
