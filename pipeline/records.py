@@ -32,7 +32,7 @@ class Node(msgspec.Struct, frozen=True):
     """A node's specification and conditions at one point in time.
 
     Attributes:
-        node_type: Stable hash of the properties that describe the hardware.
+        node_type: Stable name of the hardware.
         capacity: Amount of each resource, including extended resources, in cores, bytes or items.
         allocatable: Amount of each resource that is available to pods, in the same units.
         kernel: Operating system kernel release, or None if the node does not report it.

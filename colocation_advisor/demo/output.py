@@ -229,8 +229,7 @@ def print_serving(url: str, settings_file: Path) -> None:
     print_line(
         f"Both recordings now end at the present: the services as cluster {served_cluster.CLUSTER}, and the functions"
         f" as cluster {CLUSTER}. The intents, the stream job, the disks and the region are examples. Copies of the"
-        " recorded pods go through the webhook. They never run, so their trial gets no verdict. The web UI matches"
-        " the intents against these two clusters, instead of the examples edge and hub."
+        " recorded pods go through the webhook. They never run, so their trial gets no verdict."
     )
     _write(f"\nThe web UI is at {url}/ and the metrics are at {url}/metrics.")
     _write(f"Settings: {settings_file}. Press Ctrl-C to stop.")

@@ -92,10 +92,11 @@ Block = Paragraph | Item | Command | Patch | Table | Step
 
 @dataclass(frozen=True)
 class Section:
-    """Blocks under a heading, which may be empty."""
+    """Blocks under a heading, which may be empty. A page shows only the heading of a collapsed one at first."""
 
     title: str
     blocks: Sequence[Block]
+    is_collapsed: bool = False
 
 
 @dataclass(frozen=True)

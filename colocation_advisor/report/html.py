@@ -5,6 +5,7 @@ import hashlib
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from importlib import resources
+from itertools import accumulate
 from typing import Final
 from xml.etree.ElementTree import Element
 
@@ -193,6 +194,11 @@ def _render_findings(findings: Findings, plots: Plots) -> Element:
     cards = list(_render_cards(findings, plots, names))
     page = element("div", "findings", element("p", "result", outline.headline))
     for section in outline.sections:
+        if section.is_collapsed:
+            details = collapse(section.title, element("div", "plan", *map(render_block, section.blocks)))
+            details.set("class", "appendix")
+            page.append(details)
+            continue
         if section.title:
             page.append(element("h2", "part", section.title))
         for position, block in enumerate(section.blocks):
@@ -232,7 +238,9 @@ def render_block(block: Block) -> Element:
         case Ranking():
             return _render_ranking(block)
         case Table():
-            table = build_table(block.label, block.headers, block.rows, block.total)
+            # A phone shows each row by itself, so an empty first cell cannot stand for the one above.
+            rows = accumulate(block.rows, lambda above, row: [row[0] or above[0], *row[1:]])
+            table = build_table(block.label, block.headers, rows, block.total)
             return collapse(block.label, table) if block.is_collapsed else table
         case Step():
             title = element("p", "title", block.title)

@@ -2,7 +2,7 @@
 
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Final, Literal
 
@@ -86,6 +86,17 @@ def outline_summary(findings: Findings, extent: Extent, rows: int, report_hint: 
 def outline_report(findings: Findings, pairs: int, rows: int) -> Outline:
     """Outline the whole report, with at most `pairs` noisy neighbours, and `rows` entries in each other table."""
     names = shorten_names(findings)
+    appendix = [
+        Section(ACCEPT_TITLE, list(outline_acceptances(findings, list_topics(findings)[: pairs + rows], names))),
+        _outline_account("Request time lost", findings.lost_time, findings.days, names, rows),
+        _outline_account("Waiting", findings.waiting, findings.days, names, rows),
+        _outline_usage(findings, names, rows),
+        _outline_suspects(findings, names, rows),
+        _outline_neighbours(findings, names, rows),
+        _outline_not_assessed(findings, names, rows),
+        _outline_metrics(findings, names, rows),
+        _outline_candidates(findings, names, rows),
+    ]
     return _assemble(
         findings,
         _outline_scope(findings, names),
@@ -97,15 +108,7 @@ def outline_report(findings: Findings, pairs: int, rows: int) -> Outline:
         _outline_other_causes(findings, names, rows),
         _outline_plan(findings, names, [Detail.EVERYTHING] * len(findings.plan)),
         _outline_evidence(findings, names, pairs),
-        Section(ACCEPT_TITLE, list(outline_acceptances(findings, list_topics(findings)[: pairs + rows], names))),
-        _outline_account("Request time lost", findings.lost_time, findings.days, names, rows),
-        _outline_account("Waiting", findings.waiting, findings.days, names, rows),
-        _outline_usage(findings, names, rows),
-        _outline_suspects(findings, names, rows),
-        _outline_neighbours(findings, names, rows),
-        _outline_not_assessed(findings, names, rows),
-        _outline_metrics(findings, names, rows),
-        _outline_candidates(findings, names, rows),
+        *(replace(section, is_collapsed=True) for section in appendix if section),
         _outline_notes([*list_problems(findings).values(), *findings.notes]),
     )
 

@@ -232,8 +232,11 @@ def describe_scope(findings: Findings) -> str:
     """Say how many workloads were assessed, and in which period."""
     workloads = count_noun(findings.workloads, "workload")
     text = f"Assessed {findings.assessed:,} of {workloads}"
-    if findings.coverage and 0 < findings.coverage.services < findings.workloads:
-        text += f" ({count_noun(findings.coverage.services, 'service')})"
+    coverage = findings.coverage
+    if coverage and 0 < coverage.services < findings.workloads:
+        if findings.assessed == coverage.assessed_services:  # The next line has that number.
+            text = f"Read {workloads}"
+        text += f", including {count_noun(coverage.services, 'service')}"
     if findings.since and findings.until:
         text += f", {format_period(findings.since, findings.until)}"
     if findings.gaps:

@@ -6,6 +6,7 @@ from datetime import datetime
 from typing import Any, Final, TypeVar
 
 import msgspec
+import numpy as np
 import pandas as pd
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -33,12 +34,17 @@ def select_loss(loss: pa.Table, period: Period) -> pa.Table:
     is_selected = pc.and_(
         pc.greater_equal(loss["hour"], floor_hour(period.since)), pc.less(loss["hour"], period.until)
     )
-    return loss.filter(is_selected)
+    return filter_loss(loss, is_selected)
+
+
+def filter_loss(loss: pa.Table, is_selected: pa.ChunkedArray) -> pa.Table:
+    """Filter rows, without a copy if all remain. A month of a large cluster has hundreds of megabytes."""
+    return loss if pc.all(is_selected, skip_nulls=False).as_py() else loss.filter(is_selected)
 
 
 def summarize_harm(loss: pa.Table) -> list[Harm]:
     """Sum rows of `HOURLY_LOSS` for each victim and finding, the worst first, including those that lost nothing."""
-    loss = loss.select([*_NAMES, *_MEASURES]).filter(pc.is_in(loss["cause"], pa.array(list(Cause))))
+    loss = filter_loss(loss.select([*_NAMES, *_MEASURES]), pc.is_in(loss["cause"], pa.array(list(Cause))))
     if not loss.num_rows:
         return []
     # A month has a million rows. Their names stay in Arrow, which does not hold the GIL and so delay the webhook.
@@ -53,12 +59,10 @@ def summarize_harm(loss: pa.Table) -> list[Harm]:
     rows["weighted_slowdown"] = rows["slowdown"] * rows["affected_pod_s"]
     affected = rows[[*AFFECTED, "weighted_slowdown"]].where(is_within, axis=0).groupby(subject).sum()
     affected = affected.where(affected > 0)
-    totals = rows.groupby([subject, "hour"])[["requests", "latency_s", "pod_s"]].max().groupby(level=0).sum()
+    totals = _sum_totals(rows, subject)
     totals = totals.where(totals > 0)
 
-    order = [(name, "descending") for name in ("kills", "evictions", "errors", "restarts", "request_s", "wait_s")]
-    worst_rows = subject.take(pc.sort_indices(loss, order).to_numpy()).drop_duplicates().sort_values().index
-    harms = to_frame(loss.select(_NAMES).take(worst_rows.to_numpy()))
+    harms = _name_subjects(loss, subject)
     harms[_LOSSES] = rows.groupby(subject)[_LOSSES].sum(min_count=1)
     harms["last_seen"] = rows.groupby(subject)["last_seen"].max()
     requests = affected["affected_requests"].where(harms["request_s"] > 0)
@@ -73,6 +77,29 @@ def summarize_harm(loss: pa.Table) -> list[Harm]:
     slower = harms["latency_s"] / harms["usual_latency_s"] - 1
     harms["slowdown"] = slower.fillna(affected["weighted_slowdown"] / pod_s)
     return sorted(msgspec.convert(to_records(harms), list[Harm]), key=measure_severity, reverse=True)
+
+
+def _sum_totals(rows: pd.DataFrame, subject: "pd.Series[int]") -> pd.DataFrame:
+    """Sum all of each victim's requests and time. Several rows of one hour repeat them."""
+    totals = rows[["requests", "latency_s", "pod_s"]]
+    hour, hours = pd.factorize(rows["hour"])
+    cell = subject.to_numpy(np.int64) * len(hours) + hour
+    is_repeated = np.bincount(cell)[cell] > 1
+    repeated = totals[is_repeated].groupby([subject[is_repeated], hour[is_repeated]]).max()
+    single = totals[~is_repeated].groupby(subject[~is_repeated]).sum()
+    return single.add(repeated.groupby(level=0).sum(), fill_value=0.0)
+
+
+def _name_subjects(loss: pa.Table, subject: "pd.Series[int]") -> pd.DataFrame:
+    """Return the names of each subject, with the resource of its worst hour."""
+    resources = loss["resource"].cast(pa.string())
+    resource = pd.Series(pc.index_in(resources, resources.unique()).to_numpy()).groupby(subject)
+    has_several = resource.transform("min") < resource.transform("max")
+    candidates = subject[has_several | ~subject.duplicated()]  # Sorting all rows would take a second.
+    order = [(name, "descending") for name in ("kills", "evictions", "errors", "restarts", "request_s", "wait_s")]
+    by_harm = pc.sort_indices(loss.select(_LOSSES).take(candidates.index.to_numpy()), order)
+    worst_rows = candidates.take(by_harm.to_numpy()).drop_duplicates().sort_values().index
+    return to_frame(loss.select(_NAMES).take(worst_rows.to_numpy()))
 
 
 def measure_severity(harm: Harm) -> tuple[float, ...]:
@@ -134,7 +161,9 @@ def add_harm(findings: Findings, loss: pa.Table, period: Period) -> Findings:
 
 def sum_by_hour(loss: pa.Table, measure: str) -> "pd.Series[float]":
     """Return one column's loss to noisy neighbours in each hour in which it is known, in time order."""
-    rows = to_frame(loss.filter(pc.field("aggressor") != "").select(["hour", measure]))
+    rows = to_frame(
+        loss.select(["aggressor", "hour", measure]).filter(pc.field("aggressor") != "").drop_columns("aggressor")
+    )
     return rows.dropna().groupby("hour")[measure].sum()
 
 
@@ -144,7 +173,9 @@ def _has_loss(harm: Harm) -> bool:
 
 def _join_gaps(loss: pa.Table) -> list[tuple[datetime, datetime]]:
     gaps: list[tuple[datetime, datetime]] = []
-    for hour in sorted(loss.filter(pc.field("cause") == Remainder.NO_DATA.value)["hour"].to_pylist()):
+    for hour in sorted(
+        loss.select(["cause", "hour"]).filter(pc.field("cause") == Remainder.NO_DATA.value)["hour"].to_pylist()
+    ):
         start = hour
         if gaps and gaps[-1][1] == hour:
             start, _ = gaps.pop()

@@ -115,11 +115,11 @@ class Namespace:
 
     def select_rows(self, table: pa.Table, *columns: str) -> pa.Table:
         """Return the rows in which one of the columns names a workload of this namespace."""
-        is_own = pc.scalar(False)
+        is_own = pa.scalar(False)
         for column in columns:
             names = [name for name in table[column].unique().to_pylist() if name and self.owns(name)]
-            is_own |= pc.field(column).isin(pa.array(names, pa.string()))
-        return table.filter(is_own & (pc.field("cluster") == self.cluster))
+            is_own = pc.or_(is_own, pc.is_in(table[column], pa.array(names, pa.string())))
+        return table.filter(is_own).filter(pc.field("cluster") == self.cluster)
 
 
 def select_namespace(snapshot: Snapshot, namespace: Namespace) -> Snapshot:
@@ -190,6 +190,9 @@ def _select_findings(findings: Findings, namespace: Namespace) -> Findings:
 def _select_plan(findings: Findings, namespace: Namespace, ranks: set[int]) -> list[Action]:
     """Return the namespace's own plan, followed by the cluster's actions for what that leaves unresolved."""
     plan = list(findings.team_plans.get(namespace.name, []))
+    # Only the cluster's plan has tried to separate workloads of different namespaces.
+    inseparable = {rank for action in findings.plan if action.is_inseparable for rank in action.findings}
+    plan = [replace(action, is_inseparable=not inseparable.isdisjoint(action.findings)) for action in plan]
     changed = {change.target for action in plan for change in action.changes}
     addressed = {name for action in plan for name in action.finding_ids}
     resolved = {name for action in plan if action.changes for name in action.finding_ids}
@@ -249,7 +252,7 @@ class _Redactor:
         for subject in subjects:
             renamed = subject._replace(victim=self._rename(subject.victim), aggressor=self._rename(subject.aggressor))
             new_ids[subject.id] = renamed.id
-        own_plan = findings.team_plans[self._namespace.name]
+        own_steps = len(findings.team_plans[self._namespace.name])
         return replace(
             findings,
             findings=[
@@ -257,7 +260,7 @@ class _Redactor:
             ],
             other_causes=list(map(self._hide_other_cause, findings.other_causes)),
             tracked=list(map(self._hide_state, findings.tracked)),
-            plan=[self._hide_action(action, new_ids, is_own=action in own_plan) for action in findings.plan],
+            plan=[self._hide_action(action, new_ids, is_own=action.rank <= own_steps) for action in findings.plan],
             acceptances=list(map(self._rename_pair, findings.acceptances)),
             team_plans={},
         )

@@ -15,7 +15,7 @@ import pyarrow.compute as pc
 from msgspec.structs import replace
 
 from featurestore.arrow_conversion import to_frame
-from featurestore.findings.harm import add_harm, select_loss
+from featurestore.findings.harm import add_harm, filter_loss, select_loss
 from featurestore.findings.pair_plots import PairPlot
 from featurestore.findings.ranking import build_findings
 from featurestore.findings.records import Findings
@@ -72,7 +72,7 @@ def read_incidents(snapshot: Snapshot, cluster: str, since: datetime | None = No
 def read_loss(snapshot: Snapshot, cluster: str, period: Period) -> pa.Table:
     """Apply `select_loss` to a cluster's hourly loss."""
     rows = select_loss(snapshot["hourly_loss"], period)
-    return rows.filter(pc.field("cluster") == cluster).drop_columns(["cluster"])
+    return filter_loss(rows, pc.is_in(rows["cluster"], pa.array([cluster]))).drop_columns(["cluster"])
 
 
 def find_recent_period(snapshot: Snapshot, cluster: str, length: timedelta = DAY) -> Period | None:

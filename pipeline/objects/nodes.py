@@ -86,7 +86,7 @@ def _to_record(node: api_structs.WireNode, bandwidth_label: str, disk_label: str
     return Node(
         name=meta.name,
         uid=meta.uid or "",
-        node_type=_hardware_hash(labels, capacity or allocatable, architecture, gpu_model, disk_type),
+        node_type=_name_hardware(labels, capacity or allocatable, architecture, gpu_model, disk_type),
         labels=labels,
         taints=tuple(Taint(entry.key, entry.effect, entry.value or "") for entry in spec.taints or ()),
         addresses=addresses,
@@ -118,10 +118,10 @@ def _count_gpus(amounts: Mapping[str, float]) -> int:
     return int(sum(amount for name, amount in amounts.items() if name.endswith("/gpu")))
 
 
-def _hardware_hash(
+def _name_hardware(
     labels: Labels, capacity: Mapping[str, float], architecture: str, gpu_model: str, disk_type: str
 ) -> str:
-    """Hash a node's hardware properties to ten hexadecimal digits.
+    """Name a node's hardware by its instance type or its CPUs, and a hash of all its properties: ``8cpu-3fa9c1``.
 
     Names, addresses and software versions are excluded. The hash uses capacity instead of allocatable, because system
     reservations are configuration and not hardware.
@@ -135,7 +135,9 @@ def _hardware_hash(
         "memory": f"{_nominal_memory(capacity.get('memory', 0.0)):g}",
         **{name: labels[name] for name in _HARDWARE_LABELS if labels.get(name)},
     }
-    return hashlib.sha256(msgspec.json.encode(facts, order="sorted")).hexdigest()[:10]
+    digest = hashlib.sha256(msgspec.json.encode(facts, order="sorted")).hexdigest()[:6]
+    size = facts["instance"] or f"{facts['cpu']}cpu"
+    return f"{size}-{digest}"
 
 
 def _nominal_memory(memory: float) -> float:

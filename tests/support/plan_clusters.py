@@ -67,7 +67,10 @@ def list_by_path(objects: Sequence[Json]) -> dict[str, list[Json]]:
     """Return the collections of a `KubeServer` that has these nodes, pods and Deployments."""
     paths = {"Node": "/api/v1/nodes", "Pod": "/api/v1/pods", "Deployment": "/apis/apps/v1/deployments"}
     collections = {path: [item for item in objects if item["kind"] == kind] for kind, path in paths.items()}
-    return collections | {"/api/v1/namespaces": [{"metadata": {"name": "kube-system", "uid": "cluster-uid"}}]}
+    return collections | {
+        "/api/v1/services": [],
+        "/api/v1/namespaces": [{"metadata": {"name": "kube-system", "uid": "cluster-uid"}}],
+    }
 
 
 def build_nodes(nodes: Mapping[str, str], zones: Mapping[str, str] = {}) -> list[Json]:

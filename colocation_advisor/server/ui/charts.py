@@ -52,7 +52,8 @@ def choose_colour(name: str) -> str:
     if name in (OTHERS, OTHER_PODS, NO_POD):
         return "#c9ccd1" if name == NO_POD else "#8a929c"
     hue, lightness, *_ = hashlib.sha256(name.encode()).digest()
-    channels = colorsys.hls_to_rgb(hue / 256, 0.36 + 0.1 * (lightness % 4), 0.62)
+    # Red is left to the marks of incidents.
+    channels = colorsys.hls_to_rgb(0.08 + 0.8 * hue / 256, 0.36 + 0.1 * (lightness % 4), 0.62)
     return "#" + bytes(round(255 * channel) for channel in channels).hex()
 
 

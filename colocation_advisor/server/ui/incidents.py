@@ -9,7 +9,15 @@ from colocation_advisor.report.incidents import describe_own_failures, describe_
 from colocation_advisor.report.markup import element
 from colocation_advisor.server.ui.charts import render_incident
 from colocation_advisor.server.ui.context import Content, Context
-from colocation_advisor.server.ui.listing import Cell, Listing, node_cell, render_listings, time_cell, workload_cell
+from colocation_advisor.server.ui.listing import (
+    Cell,
+    Listing,
+    node_cell,
+    render_listing,
+    render_listings,
+    time_cell,
+    workload_cell,
+)
 from colocation_advisor.server.ui.parts import note, render_acceptances, render_plan
 from featurestore.findings.acceptance import Topic, list_incident_topics
 from featurestore.findings.namespaces import list_subjects, make_alias
@@ -52,13 +60,13 @@ def render_incident_page(context: Context) -> Content:
     yield element("h1", "", f"{format_minute(incident.start)}: {describe_shortage(incident)}")
     story = element("p", "", " ".join(tell_incident(incident, names)))
     yield element("section", "panel", story, render_incident(context, incident))
-    yield from render_listings(context, list_incidents(context, [incident]))
     if incident.culprits:
         pair_ids = {subject.id for subject in list_subjects(incident)}
         resource = classify_resource(incident.resource)
         plan = [action for action in context.findings.plan if pair_ids.intersection(action.finding_ids)]
         plan = [action for action in plan if resource in map(classify_resource, action.resources)]
         yield render_plan(context, plan, _NO_ACTION)
+    yield render_listing(context, list_incidents(context, [incident]))
     yield from render_acceptances(context, list_incident_topics(incident))
 
 
@@ -72,6 +80,8 @@ def list_incidents(context: Context, incidents: Iterable[Incident], empty: str =
             victim.workload: ", ".join(victim.harm).replace("oom_kill", "OOM kill") for victim in incident.victims
         }
         for topic in list_incident_topics(incident) or [Topic(victim, "", IncidentCause.OWN) for victim in harms]:
+            if not (context.owns(topic.victim) or context.owns(topic.aggressor)):
+                continue
             cause = workload_cell(context, topic.aggressor) if topic.aggressor else Cell(incident.cause)
             harm = harms[topic.victim]
             if until := context.accepted.get(topic):

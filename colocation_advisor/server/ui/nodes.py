@@ -1,7 +1,5 @@
 """The list of nodes, and the page of one node."""
 
-import json
-import re
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 
@@ -22,7 +20,7 @@ from colocation_advisor.server.ui.listing import (
 from colocation_advisor.server.ui.parts import list_other_causes, list_pairs, note, render_history, tiles
 from featurestore.findings.records import NoisyNeighbour
 from featurestore.snapshot import iter_rows
-from pipeline.formats import format_bytes, format_cores, format_share
+from pipeline.formats import format_cores, format_share
 
 _HEADERS = ("Node", "State", "Type", "#Victims", "#Pods", "#CPUs", "#CPU requested", "#CPU used", "#Memory used")
 _POD_COLUMNS = ("node", "function", "workload", "cpu_request_cores")
@@ -105,7 +103,7 @@ def _describe_node(name: str, node: Row, pods: Sequence[Row], pairs: Sequence[No
     return [
         node_cell(name),
         _describe_state(node),
-        Cell(_describe_type(node)),
+        Cell(node.get("node_type") or "-"),
         count_cell(_count_victims(pairs)),
         count_cell(len(pods) if node else None),
         Cell(format_cores(cores), cores) if cores else MISSING,
@@ -113,15 +111,6 @@ def _describe_node(name: str, node: Row, pods: Sequence[Row], pairs: Sequence[No
         _share_cell(node.get("cpu_used_cores"), cores),
         _share_cell(node.get("memory_used_bytes"), node.get("memory_bytes")),
     ]
-
-
-def _describe_type(node: Row) -> str:
-    """Name the instance type or the size, instead of the hash by which the model knows the hardware."""
-    node_type = node.get("node_type") or "-"
-    if not re.fullmatch("[0-9a-f]{10}", node_type):
-        return node_type
-    size = f"{format_cores(node['cpu_cores'] or 0)} CPU, {format_bytes(node['memory_bytes'] or 0)}"
-    return str(json.loads(node["labels"] or "{}").get("node.kubernetes.io/instance-type", size))
 
 
 def _describe_state(node: Row) -> Cell:

@@ -15,7 +15,7 @@ from colocation_advisor.report.outline import format_costs
 from colocation_advisor.report.plan_outline import Detail
 from colocation_advisor.server.ui.charts import render_trend
 from colocation_advisor.server.ui.context import Content, Context
-from colocation_advisor.server.ui.listing import MISSING, Cell, Listing, count_cell, render_listings
+from colocation_advisor.server.ui.listing import MISSING, Cell, Listing, count_cell, render_listing, render_listings
 from colocation_advisor.server.ui.parts import (
     bullets,
     cost_cell,
@@ -42,6 +42,9 @@ def render_overview(context: Context) -> Content:
     findings = context.findings
     if not (findings.workloads or findings.all_causes or findings.incidents):
         yield element("h1", "", "Nothing has been learned yet")
+        if namespace := context.selection.namespace:
+            yield note(f"No workload of the namespace {namespace.name} is known in the cluster {context.cluster}.")
+            return
         yield note(
             "Findings appear after colocate collect and colocate learn, which the server runs on its schedule."
         )
@@ -104,6 +107,8 @@ def render_step(context: Context) -> Content:
     yield element("h1", "", f"Action {action.rank}")
     yield note("Each training renews the plan.")
     yield panel(action.title, render_action(context, action, Detail.EVERYTHING))
+    if pairs := [pair for pair in context.findings.findings if pair.rank in action.findings]:
+        yield render_listing(context, list_pairs(context, "Its findings", pairs))
 
 
 def _list_plan(context: Context) -> Listing:

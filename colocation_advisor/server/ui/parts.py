@@ -4,6 +4,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 from xml.etree.ElementTree import Element
 
+from msgspec.structs import replace
+
 from colocation_advisor.report import wording
 from colocation_advisor.report.acceptance import ACCEPT_TITLE, outline_acceptances
 from colocation_advisor.report.harm_list import describe_pair
@@ -20,6 +22,7 @@ from featurestore.findings.records import Finding, FindingState, NoisyNeighbour,
 from pipeline.errors import ColocationError
 from rules.webhook_status import WebhookStatus
 
+_STATE_HEADERS: Final = ("#Time lost", "#Last seen", "State")
 _MAX_TOPICS: Final = 20
 
 
@@ -55,8 +58,14 @@ def cost_cell(lost_s: float | None, largest_s: float = 0.0) -> Cell:
 
 def render_action(context: Context, action: Action, detail: Detail) -> Element:
     """Show an action without its title. The page's script adds a copy button to each command."""
-    step = outline_action(action, context.names, detail)
-    return element("div", "plan", *map(render_block, step.blocks))
+    content = element("div", "plan")
+    for earlier in context.findings.plan:
+        if earlier.rank in action.requires:
+            link = context.link(earlier.title, "action", name=earlier.id)
+            content.append(element("p", "warning", f"First apply step {earlier.rank}: ", link))
+    step = outline_action(replace(action, requires=[], findings=[]), context.names, detail)  # Pages link to both.
+    content.extend(list(map(render_block, step.blocks)))
+    return content
 
 
 def render_plan(context: Context, plan: Sequence[Action], empty: str) -> Element:
@@ -65,6 +74,7 @@ def render_plan(context: Context, plan: Sequence[Action], empty: str) -> Element
         return panel("What to do", note(empty))
     first, *later = plan
     section = panel("What to do", element("p", "lead", first.title))
+    section.set("id", "fix")
     section.append(render_action(context, first, Detail.REASON))
     section.append(element("p", "", context.link("Patches, undo and rejected remedies", "action", name=first.id)))
     for action in later:
@@ -118,7 +128,10 @@ def list_pairs(context: Context, title: str, pairs: Sequence[NoisyNeighbour], em
                 *_describe_webhook(context.webhook.get(pair.subject.id)),
             ]
         )
-    return Listing(title, ("Victim", "Aggressor", "Harm", *_list_state_headers(context)), rows, empty)
+    headers = ["Victim", "Aggressor", "Harm", *_STATE_HEADERS]
+    if context.webhook:
+        headers.append("Webhook")
+    return Listing(title, headers, rows, empty)
 
 
 def list_other_causes(context: Context, findings: Sequence[OtherCause]) -> Listing:
@@ -134,10 +147,9 @@ def list_other_causes(context: Context, findings: Sequence[OtherCause]) -> Listi
                 Cell(cause),
                 Cell(wording.describe_size(finding), finding.slowdown),
                 *_describe_state(context, finding),
-                *_describe_webhook(context.webhook.get(subject.id)),
             ]
         )
-    headers = ("Where", "Cause", "#Slowdown", *_list_state_headers(context))
+    headers = ("Where", "Cause", "#Slowdown", *_STATE_HEADERS)
     return Listing("Slow for other reasons", headers, rows)
 
 
@@ -155,11 +167,6 @@ def _describe_state(context: Context, finding: Finding) -> list[Cell]:
         time_cell(record.last_seen if record else None),
         Cell(label, tone="" if state.is_open else "good"),
     ]
-
-
-def _list_state_headers(context: Context) -> list[str]:
-    headers = ["#Time lost", "#Last seen", "State"]
-    return [*headers, "Webhook"] if context.webhook else headers
 
 
 def _describe_webhook(status: WebhookStatus | None) -> list[Cell]:

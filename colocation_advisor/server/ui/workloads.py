@@ -39,10 +39,12 @@ from colocation_advisor.server.ui.parts import (
     tiles,
 )
 from colocation_advisor.server.ui.placement import list_decisions
+from featurestore.finding_records import Action, ActionKind
 from featurestore.findings.acceptance import Topic, index_acceptances
 from featurestore.findings.published import read_plots
 from featurestore.findings.records import FindingState, NoisyNeighbour
 from featurestore.findings.service_explanation import describe_workload
+from featurestore.incident_records import classify_resource
 from featurestore.interference_classes import describe_profile
 from featurestore.verdicts import Reason, Verdict
 from pipeline.formats import format_cores
@@ -104,6 +106,9 @@ def render_workload(context: Context) -> Content:
     if not pods and context.table("placements").num_rows:
         yield element("p", "warning", "No pod of this workload is running. This page shows what was learned earlier.")
     yield from _render_profile(context, name, suffered, caused)
+    plan = _select_actions(context, name, involved)
+    if plan:
+        yield element("p", "lead", "Next action: ", element("a", "", plan[0].title, href="#fix"))
     if charts := list(render_costs(context.findings, context.link_workload, name)):
         yield element("div", "columns", *charts)
     yield render_history(context, workload=name, first=[pair.aggressor for pair in suffered])
@@ -116,7 +121,7 @@ def render_workload(context: Context) -> Content:
         render_listing(context, replace(listing, page_size=_SHORT_PAGE)) for listing in leading if listing.rows
     )
     yield from _render_cards(context, (suffered or caused)[:1])
-    yield from _render_actions(context, name, involved)
+    yield from _render_actions(context, plan, involved)
     yield from render_acceptances(
         context, (topic for topic in index_acceptances(context.findings) if topic.victim == name)
     )
@@ -147,7 +152,7 @@ def render_pair(context: Context) -> Content:
     for explanation in explanations:
         node_type = f" on node type {explanation['node_type']}" if explanation["node_type"] else ""
         yield panel(f"Verdict{node_type}: {explanation['verdict']}", *_render_explanation(explanation))
-    yield from _render_actions(context, "", pairs)
+    yield from _render_actions(context, _select_actions(context, "", pairs), pairs)
     yield from render_acceptances(context, [Topic(victim, aggressor)])
 
 
@@ -185,10 +190,17 @@ def _render_profile(
     yield tiles({label: value for label, value in figures.items() if value != "-"})
 
 
-def _render_actions(context: Context, victim: str, pairs: Sequence[NoisyNeighbour]) -> Content:
-    """Show the actions that help a victim or resolve one of the pairs."""
+def _select_actions(context: Context, victim: str, pairs: Sequence[NoisyNeighbour]) -> list[Action]:
+    """Return the actions that help a victim or resolve one of the pairs."""
     ranks = {pair.rank for pair in pairs}
-    plan = [action for action in context.findings.plan if victim in action.victims or ranks & set(action.findings)]
+    return [action for action in context.findings.plan if victim in action.victims or ranks & set(action.findings)]
+
+
+def _render_actions(context: Context, plan: Sequence[Action], pairs: Sequence[NoisyNeighbour]) -> Content:
+    resources = [resource for action in plan for resource in action.resources]
+    separates = any(action.kind is ActionKind.SEPARATE for action in plan)
+    if pairs and resources and all(map(classify_resource, resources)) and not separates:
+        yield element("p", "warning", "The plan deals with an incident first. The slowdown may remain after that.")
     if plan or any(map(context.is_open, pairs)):
         yield render_plan(context, plan, _NO_ACTION)
 

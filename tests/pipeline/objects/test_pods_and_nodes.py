@@ -272,14 +272,14 @@ class TestNodeType:
 
     def test_node_type_is_stable_hash(self) -> None:
         result = objects.node_from_mapping(self.BASE).node_type
-        assert len(result) == 10
-        assert int(result, 16) >= 0
+        size, _, result = result.partition("-")
+        assert size == "m5.2xlarge"
         # An independent calculation: sha256 over the facts in the documented order.
         facts = (
             '{"architecture":"amd64","cpu":"8","disk":"ssd","gpu":"0 ","instance":"m5.2xlarge",'
             f'"memory":"{32 * 2.0**30:g}"' + "}"
         )
-        assert result == hashlib.sha256(facts.encode()).hexdigest()[:10]
+        assert result == hashlib.sha256(facts.encode()).hexdigest()[:6]
 
     @pytest.mark.parametrize(
         ("path", "value"),
