@@ -15,7 +15,7 @@ import pyarrow as pa
 
 from benchmarks.reporting import ROUNDS, Figure
 from benchmarks.serving import cpu_affinity, scenario
-from benchmarks.serving.client import Workload
+from benchmarks.serving.client import Workload, unpatched_figure
 from benchmarks.serving.webhook import start_server
 from colocation_advisor.server.auth import NAMESPACE_PAGES
 from featurestore.findings.published import encode_plan, rank_model
@@ -116,6 +116,7 @@ def run(scale: float = 1.0, rounds: int = ROUNDS) -> list[Figure]:
             met=slowest_ms <= MAX_WEBHOOK_MS,
             note=f"{len(latencies):,} requests",
         ),
+        unpatched_figure(client, "while users browse"),
     ]
 
 

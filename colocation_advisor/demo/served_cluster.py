@@ -55,7 +55,6 @@ kubernetes.kubeconfig = {kubeconfig}
 _PATHS: Final = {
     **LIST_PATHS,
     **disks.PATHS,
-    "Namespace": api_paths.NAMESPACES.path(),
     "Service": api_paths.SERVICES.path(),
     "ConsistentRegion": regions.PATH,
 }

@@ -31,7 +31,12 @@ RESPONSES_FILE: Final = "prometheus_responses.json.gz"
 #: A pair counts as harmful if its measured slowdown is certainly above this, and as harmless if certainly below.
 THRESHOLD: Final = 0.05
 
-LIST_PATHS: Final = {"Node": api_paths.NODES.path(), "Pod": api_paths.PODS.path(), **OWNER_PATHS}
+LIST_PATHS: Final = {
+    "Namespace": api_paths.NAMESPACES.path(),
+    "Node": api_paths.NODES.path(),
+    "Pod": api_paths.PODS.path(),
+    **OWNER_PATHS,
+}
 
 
 @dataclass(frozen=True, slots=True)

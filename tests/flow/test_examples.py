@@ -21,7 +21,7 @@ EXPECTED = {
     "findings": r"batch/report +CPU +shop/cart +20 → (29|30|31) ms",
     "profiles": r"shop/transcode .*cpu",
     "affinity": r"(?s)Best node: node-1.*podAntiAffinity.*transcode",
-    "hardware-intents": r"(?s)edge: 9.*1500m",
+    "hardware-intents": r"(?s)edge: 9.*250m",
     "host-constraints": r"clicks-0 .*node-1",
     "disks": r"data-web-0 -> ssd-a",
     "regions": r"RESETTING +triggerReset seqId=1",

@@ -1,6 +1,7 @@
 """``colocate demo --serve`` provides data for the dashboards through a real Prometheus server."""
 
 import json
+import re
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -82,6 +83,12 @@ def test_prints_recommendation_and_ignores_store_variable(demo: Demo) -> None:
     assert output.index("Affinity for a new pod") < output.index("The web UI is")
     assert not (demo.directory.parent / "real.duckdb").exists()
     assert (demo.directory / "colocation.duckdb").exists()
+
+
+def test_the_terminal_and_the_page_place_the_application_alike(demo: Demo) -> None:
+    clusters = re.findall(r"fwall fits on (\w+)", demo.output)
+    assert clusters
+    assert f"<span>{', '.join(clusters)}</span>" in httpx.get(f"{demo.url}/v1/pages/requirements", timeout=60).text
 
 
 def test_every_exposed_metric_is_in_the_reference(demo: Demo) -> None:

@@ -1,4 +1,4 @@
-# A firewall needs two replicas with 1.5 CPUs each, and prefers a GPU.
+# A firewall needs two replicas with a quarter of a CPU each, and prefers a GPU.
 # Each document is the body of a POST request to /v2/PATH.
 path: projects
 metadata: {name: edge}
@@ -20,7 +20,7 @@ spec: {consumer: {kind: StatefulSet, name: core, container-name: main, replicas:
 ---
 path: projects/edge/composite-apps/security/v1/deployment-intent-groups/live/hpa-intents/fwall/hpa-resource-consumers/core/resource-requirements
 metadata: {name: cpu}
-spec: {mandatory: true, allocatable: true, name: cpu, requests: 1500m}
+spec: {mandatory: true, allocatable: true, name: cpu, requests: 250m}
 ---
 path: projects/edge/composite-apps/security/v1/deployment-intent-groups/live/hpa-intents/fwall/hpa-resource-consumers/core/resource-requirements
 metadata: {name: gpu}
