@@ -86,7 +86,7 @@ def _sum_totals(rows: pd.DataFrame, subject: "pd.Series[int]") -> pd.DataFrame:
     cell = subject.to_numpy(np.int64) * len(hours) + hour
     is_repeated = np.bincount(cell)[cell] > 1
     repeated = totals[is_repeated].groupby([subject[is_repeated], hour[is_repeated]]).max()
-    single = totals[~is_repeated].groupby(subject[~is_repeated]).sum()
+    single: pd.DataFrame = totals[~is_repeated].groupby(subject[~is_repeated]).sum()
     return single.add(repeated.groupby(level=0).sum(), fill_value=0.0)
 
 
