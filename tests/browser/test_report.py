@@ -52,7 +52,9 @@ def test_report_shows_ranking_and_plots_in_every_medium(chromium: Browser, tmp_p
         page.click("details:has(table) summary")
         page.emulate_media(media="print")
         expect(page.locator("body")).to_have_css("background-color", "rgb(255, 255, 255)")
-        assert page.locator("details table").evaluate("table => table.checkVisibility()")
+        assert set(
+            page.locator("details table").evaluate_all("all => all.map(table => table.checkVisibility())")
+        ) == {True}
         page.set_viewport_size({"width": 720, "height": 1000})  # the printable width of A4
         assert page.evaluate("document.documentElement.scrollWidth") == 720
         page.emulate_media(media="screen")

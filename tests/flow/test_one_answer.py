@@ -1,6 +1,7 @@
 """The same windows and cluster give the same verdicts, sizes and plan, wherever the user asks."""
 
 import json
+import re
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from pathlib import Path
@@ -90,7 +91,10 @@ def test_scan_findings_http_and_python_agree(cluster: ScanOptions, tmp_path: Pat
 
     snapshot = load_snapshot(load_settings(config).store.snapshot)
     with serve_app(FakeBackend(snapshot).app()) as url:
-        assert select_answer(httpx.get(f"{url}/v1/findings").json()) == expected
+        # The reader of a response does not have the server's kubeconfig.
+        context = r'--context \\"${CONTEXT:?set it to the context of this cluster}\\"'
+        remote = json.loads(re.sub(r"--kubeconfig \S+ --context \S+", context, json.dumps(expected)))
+        assert select_answer(httpx.get(f"{url}/v1/findings").json()) == remote
     assert SECRET not in str([table.to_pylist() for table in snapshot.tables.values()])
 
     action = expected["plan"][0]
