@@ -66,7 +66,7 @@ def test_from_an_alert_to_yesterdays_incident_to_the_values(installation: Instal
         page.get_by_role("link", name="2026-02-28 16:00").first.click()
         check("incident", "n1 ran out of memory")
         page.get_by_role("link", name="Patches, undo").click()
-        expect(page.locator("h1")).to_contain_text("Action")
+        expect(page.locator("#content h1")).to_contain_text("Action")
         check("action", "Unchecked: these are the conventional keys")
         # The pod used 3 GiB. A tenth more, rounded up to 256 MiB, is 3.5 GiB.
         expect(page.locator(".copyable", has_text="requests:")).to_contain_text("memory: 3584Mi")
