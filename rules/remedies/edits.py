@@ -131,6 +131,7 @@ def set_placement(draft: Draft, workload: str, placement: Json, avoid: Collectio
 
 def keep_apart(draft: Draft, workload: str, others: Collection[str]) -> Draft:
     """Add preferred anti-affinity against `others`, with the lowest weight that separates them."""
+    _require_own(draft.state, (workload, *others))  # Any other obstacle would describe the foreign workload.
     for name in (workload, *others):
         if kind_of(name) == "DaemonSet":
             raise Blocked(f"{name} is a DaemonSet, which runs on every node")
@@ -168,11 +169,15 @@ def require_order(draft: Draft) -> Draft:
     return replace(draft, changes=tuple(changes))
 
 
+def _require_own(state: PlanState, workloads: Collection[str]) -> None:
+    if any(map(state.is_foreign, workloads)):
+        raise Blocked("that involves another namespace, so it is up to the platform team")
+
+
 def _add(draft: Draft, transition: Transition, summary: str) -> Draft:
     """Check a transition, and append the changes that make it."""
     workload = transition.workload
-    if any(map(draft.state.is_foreign, (workload, *transition.avoid))):
-        raise Blocked("that involves another namespace, so it is up to the platform team")
+    _require_own(draft.state, (workload, *transition.avoid))
     doubts = check_safety(transition)
     step = Draft(replace(draft.state, cluster=transition.results[0]))
     step, cpu_targets = _keep_scaling_thresholds(step, transition)

@@ -201,12 +201,23 @@ def _make_plan(initial: PlanState) -> list[Action]:
         if action.changes or _is_disruptive(worst):
             actions.append(structs.replace(action, requires=required))
         else:
-            postponed.append(action)
+            _postpone(postponed, action)
         following = _advance(state, option)
         if following.cluster is not state.cluster:
             steps.append(Step(option.draft, len(actions), required))
         state = following
     return [structs.replace(action, rank=rank) for rank, action in enumerate(actions + postponed, 1)]
+
+
+def _postpone(postponed: list[Action], action: Action) -> None:
+    """Append advice, or extend the same earlier advice, which a team gets for each of a victim's aggressors."""
+    for position, earlier in enumerate(postponed):
+        if (earlier.title, earlier.victims) == (action.title, action.victims):
+            fields = ("findings", "finding_ids", "resources", "notes", "rejected")
+            joined = {name: list(dict.fromkeys(getattr(earlier, name) + getattr(action, name))) for name in fields}
+            postponed[position] = structs.replace(earlier, **joined)
+            return
+    postponed.append(action)
 
 
 def _merge(findings: Findings, others: Findings) -> Findings:

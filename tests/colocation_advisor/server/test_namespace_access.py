@@ -79,7 +79,7 @@ def test_no_reachable_page_has_a_foreign_name_or_its_digest(client: httpx.Client
         text = html.unescape(client.get(path).raise_for_status().text)
         assert not [secret for secret in secrets if secret in text], path
         assert client.get(path, headers=ADMIN).is_success, "the platform team can open a team's link"
-        links = {f"/v1/pages/{link}" for link in re.findall('href="([^"]+)"', text) if "sort=" not in link}
+        links = {f"/v1/pages/{link}" for link in re.findall('href="([^"#]+)"', text) if "sort=" not in link}
         paths += sorted(links - set(paths))
     assert {httpx.URL(path).path.rpartition("/")[2] for path in paths} >= set(NAMESPACE_PAGES)
 

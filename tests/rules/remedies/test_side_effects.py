@@ -1,6 +1,7 @@
 """The plan spares bystanders, quotas and data, and a team's plan stays in its namespace."""
 
 import pytest
+from msgspec import structs
 
 from rules.remedies.edits import set_request
 from rules.remedies.plan import add_plan, build_state
@@ -35,3 +36,12 @@ def test_team_gets_its_own_remedy_if_the_plan_spares_its_empty_dir() -> None:
     assert action.kind == "raise_request"
     assert "emptyDir" in action.notes[0]
     assert "hog" not in repr(action)
+
+
+def test_team_is_referred_once_for_several_foreign_aggressors() -> None:
+    findings = build_findings(kind="other")
+    agent = structs.replace(findings.findings[0], rank=2, aggressor="ops/daemonset/agent")
+    findings = structs.replace(findings, findings=[*findings.findings, agent])
+    [action] = add_plan(findings, for_teams=True).team_plans["shop"]
+    assert action.findings == [1, 2]
+    assert "DaemonSet" not in " ".join(action.notes + action.rejected)
