@@ -236,7 +236,7 @@ def describe_scope(findings: Findings) -> str:
     if coverage and 0 < coverage.services < findings.workloads:
         if findings.assessed == coverage.assessed_services:  # The next line has that number.
             text = f"Read {workloads}"
-        text += f", including {count_noun(coverage.services, 'service')}"
+        text += f" ({count_noun(coverage.services, 'service')})"
     if findings.since and findings.until:
         text += f", {format_period(findings.since, findings.until)}"
     if findings.gaps:

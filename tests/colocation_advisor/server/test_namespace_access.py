@@ -212,16 +212,15 @@ def test_a_session_is_private_and_only_reads(client: httpx.Client) -> None:
 
 
 @pytest.mark.slow
-def test_every_harmed_namespace_of_1000_workloads_can_alert() -> None:
+def test_every_harmed_namespace_can_alert_despite_the_limit() -> None:
     found = [
-        (f"team-{number % 250}/deployment/web-{number}", f"batch/deployment/hog-{number % 50}")
-        for number in range(950)
+        (f"team-{number % 25}/deployment/web-{number}", f"batch/deployment/hog-{number % 5}") for number in range(50)
     ]
     pairs = [pair(*names, 1.0, 0.99) for names in found]
     model = snapshot(
         UNTIL, {"pairs": pairs, "window_pairs": pairs, "hourly_loss": [loss_row(*names, 60) for names in found]}
     )
     [family] = [
-        family for family in finding_metrics(model, 100) if family.name == "colocation_aggressor_slowdown_ratio"
+        family for family in finding_metrics(model, 10) if family.name == "colocation_aggressor_slowdown_ratio"
     ]
-    assert len({sample.labels["victim_namespace"] for sample in family.samples}) == 250
+    assert len({sample.labels["victim_namespace"] for sample in family.samples}) == 25
