@@ -5,57 +5,72 @@ from grafana_foundation_sdk.models.dashboard import Dashboard
 from dashboards.layout import CLUSTER, NO_MODEL, build_dashboard, cluster_variable, namespace_variable
 from dashboards.panels import Query, heat_map_panel, merge_replicas, stat_panel, table_panel, time_series_panel
 
-_VICTIMS = f'{CLUSTER}, victim=~"($namespace)(/.*)?"'
-_IN_NAMESPACE = f'{CLUSTER}, victim_namespace=~"$namespace"'
 _WITHOUT_WAITING = 'unless on (cluster, victim, aggressor) colocation_pair_signal_info{signal=~".+_pressure"}'
-_NO_NEIGHBOUR = "No noisy neighbour is open. The workloads dashboard shows what was assessed."
+_NO_NEIGHBOUR = "No open finding involves a noisy neighbour here. The workloads dashboard shows what was assessed."
 _NO_COST = "No open noisy neighbour has a known cost, which needs a latency metric."
-_NO_PAIR = "No pair has shared a node for long enough."
+_NO_PAIR = "No workload with a latency metric has shared a node for long enough."
+
+
+def _select(metric: str, *matchers: str, label_suffix: str = "") -> str:
+    """Select the series whose victim or aggressor is in one of the chosen namespaces."""
+    common = ", ".join((CLUSTER, *matchers))
+    sides = [f'{role}{label_suffix}=~"($namespace)(/.*)?"' for role in ("victim", "aggressor")]
+    selectors = [f"colocation_{metric}{{{common}, {side}}}" for side in sides]
+    return f"({' or '.join(selectors)})"
 
 
 def _neighbours(name: str) -> str:
-    selector = f'colocation_finding_{name}{{{_VICTIMS}, cause="neighbour"}}'
-    return merge_replicas(selector, "cluster", "victim", "aggressor")
+    return merge_replicas(_select(f"finding_{name}", 'cause="neighbour"'), "cluster", "victim", "aggressor")
 
 
 def _other_causes(name: str) -> str:
-    selector = f'colocation_finding_{name}{{{_VICTIMS}, cause!="neighbour"}}'
-    return merge_replicas(selector, "cluster", "cause", "victim", "node")
+    return merge_replicas(_select(f"finding_{name}", 'cause!="neighbour"'), "cluster", "victim", "cause", "node")
 
 
 def _pairs(name: str) -> str:
-    selector = f'colocation_pair_{name}{{{_VICTIMS}, node_type=""}} {_WITHOUT_WAITING}'
-    return merge_replicas(selector, "cluster", "victim", "aggressor", "verdict")
+    series = _select(f"pair_{name}", 'node_type=""')
+    return merge_replicas(f"{series} {_WITHOUT_WAITING}", "cluster", "victim", "aggressor", "verdict")
 
 
 def _time_lost_by(role: str) -> str:
-    selector = f"colocation_{role}_time_lost_seconds{{{_IN_NAMESPACE}}}"
+    selector = _select(f"{role}_time_lost_seconds", label_suffix="_namespace")
     series = merge_replicas(selector, "cluster", role, "victim_namespace")
     return f"sum by (cluster, {role}) ({series})"
 
 
+def _total(metric: str, measure: str) -> str:
+    series = merge_replicas(f"colocation_{metric}{{{CLUSTER}}}", "cluster")
+    return f'label_replace(sum({series}), "measure", "{measure}", "", "")'
+
+
+def _count_aggressors() -> str:
+    metrics = ("aggressor_time_lost_seconds", "aggressor_waiting_seconds", "incident_last_seen_timestamp_seconds")
+    series = " or ".join(f'colocation_{metric}{{{CLUSTER}, aggressor!=""}}' for metric in metrics)
+    return f"count({merge_replicas(series, 'cluster', 'aggressor')})"
+
+
 def findings() -> Dashboard:
     """Build the dashboard."""
-    total = merge_replicas(f"colocation_time_lost_seconds{{{CLUSTER}}}", "cluster")
-    counts = merge_replicas(f'colocation_findings{{{CLUSTER}, cause="neighbour"}}', "cluster", "state")
+    request_time = _total("time_lost_seconds", "request time")
+    waiting = _total("waiting_seconds", "waiting")
     last_seen = _neighbours("last_seen_timestamp_seconds")
-    incidents = f"colocation_incident_last_seen_timestamp_seconds{{{_VICTIMS}}}"
+    incidents = _select("incident_last_seen_timestamp_seconds")
     incidents = merge_replicas(incidents, "cluster", "node", "resource", "cause", "aggressor", "victim", "harm")
     summary = (
         stat_panel(
             "Time lost in the last day, in all namespaces",
-            "Extra latency from noisy neighbours, summed over all requests.",
-            Query(f"sum({total})"),
+            "Extra latency from noisy neighbours, summed over all requests, and the waiting of all pods. They overlap.",
+            Query(f"{request_time} or {waiting}", "{{measure}}"),
             unit="s",
             width=8,
-            empty="No workload has been assessed yet. Run colocate doctor.",
+            empty="No loss of time could be measured. Run colocate doctor.",
         ),
         stat_panel(
             "Noisy neighbours, in all namespaces",
-            "Pairs in which one workload slows down the other.",
-            Query(f"sum by (state) ({counts})", "{{state}}"),
+            "Workloads that harmed a neighbour in the last day.",
+            Query(_count_aggressors()),
             width=8,
-            empty=_NO_NEIGHBOUR,
+            empty="No harm by a neighbour was measured in the last day.",
         ),
         stat_panel(
             "Largest slowdown",
@@ -63,7 +78,7 @@ def findings() -> Dashboard:
             Query(f"max({_neighbours('slowdown_ratio')})"),
             unit="percentunit",
             width=8,
-            empty=_NO_NEIGHBOUR,
+            empty="No open finding rests on latency here.",
         ),
         table_panel(
             "Who slows whom",
@@ -96,13 +111,14 @@ def findings() -> Dashboard:
             "What each workload loses to all of its aggressors.",
             Query(_time_lost_by("victim"), "lost in the last day"),
             units={"lost in the last day": "s"},
-            empty=_NO_COST,
+            empty="No workload of these namespaces has a measured loss of request time.",
         ),
         table_panel(
             "Who makes whom wait",
-            "The open noisy neighbours that were found from pressure. Waiting is not latency.",
-            Query(_neighbours("added_wait_ratio"), "wait per CPU second"),
-            units={"wait per CPU second": "s"},
+            "The noisy neighbours of the workloads that report pressure. Waiting is not latency.",
+            Query(_neighbours("waiting_seconds"), "waited in the last day"),
+            Query(_neighbours("added_wait_ratio"), "waiting relative to CPU time"),
+            units={"waited in the last day": "s", "waiting relative to CPU time": "percentunit"},
             width=24,
             empty="No open finding rests on pressure.",
         ),
@@ -115,7 +131,7 @@ def findings() -> Dashboard:
             empty="No slowdown with another cause than a neighbour is open.",
         ),
     )
-    found = f'colocation_pair_slowdown_ratio{{{_VICTIMS}, verdict="found"}}'
+    found = _select("pair_slowdown_ratio", 'verdict="found"')
     by_status = merge_replicas(f"colocation_pairs{{{CLUSTER}}}", "cluster", "status")
     evidence = (
         heat_map_panel(
@@ -125,7 +141,7 @@ def findings() -> Dashboard:
             row="victim",
             column="aggressor",
             unit="percentunit",
-            empty="No pair has the verdict found.",
+            empty="No rise in latency next to another workload was found.",
         ),
         table_panel(
             "Strongest pairs",
@@ -133,7 +149,7 @@ def findings() -> Dashboard:
             Query(_pairs("slowdown_ratio"), "slowdown"),
             Query(_pairs("slowdown_low_ratio"), "low"),
             Query(_pairs("slowdown_high_ratio"), "high"),
-            Query(_pairs("effective_overlaps"), "overlaps"),
+            Query(f"round({_pairs('effective_overlaps')})", "independent observations"),
             units=dict.fromkeys(("slowdown", "low", "high"), "percentunit"),
             width=24,
             empty=_NO_PAIR,

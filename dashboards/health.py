@@ -11,7 +11,7 @@ _NO_FUNCTIONS = "No model has been trained on activations of functions."
 _NOT_SCRAPED = "Prometheus does not scrape the advisor."
 #: The counters of the webhook's problems. One with labels has no series until its first problem.
 _PROBLEMS = {
-    "failed open": "colocation_webhook_errors_total",
+    "admitted after an error": "colocation_webhook_errors_total",
     "invalid request": "colocation_webhook_rejected_total",
     "skipped rule": "colocation_rules_skipped_total",
     "dropped decision": "colocation_decisions_dropped_total",
@@ -70,6 +70,7 @@ def health() -> Dashboard:
             Query(
                 merge_replicas("increase(colocation_job_runs_total[1h])", "task", "outcome"), "{{task}} {{outcome}}"
             ),
+            unit="suffix: runs/h",
             width=24,
             empty="The server has run no job. With cron, or in the demo, it has no schedule.",
         ),
@@ -88,14 +89,15 @@ def health() -> Dashboard:
             "Per second. After a failure, the pod is admitted unchanged, and the server's log has the cause.",
             Query("sum(rate(colocation_webhook_duration_seconds_count[$__rate_interval]))", "reviews"),
             *(_problem_rate(legend, counter) for legend, counter in _PROBLEMS.items()),
+            unit="reqps",
             empty=_NOT_SCRAPED,
         ),
     )
     model = (
         table_panel(
-            "Attribution methods",
+            "How activations were located",
             "How the node of each activation was found. Ambiguous ones count on each node by its probability.",
-            Query(_gauge("attributed_activations", "method"), "activations"),
+            Query(f"round({_gauge('attributed_activations', 'method')})", "activations"),
             width=8,
             empty=_NO_FUNCTIONS,
         ),
@@ -103,6 +105,7 @@ def health() -> Dashboard:
             "Drift",
             "Deviation of recent durations from the model, in standard deviations; top ten.",
             Query(f"topk(10, abs({_gauge('function_drift', 'function')}))", "{{function}}"),
+            unit="suffix: standard deviations",
             width=8,
             empty=_NO_FUNCTIONS,
         ),

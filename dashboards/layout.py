@@ -86,8 +86,9 @@ def single_value_variable(name: str, query: str) -> Builder[VariableModel]:
 
 
 def cluster_variable() -> Builder[VariableModel]:
-    """Create the variable that selects clusters."""
-    return query_variable("cluster", "label_values(colocation_source_rows_total, cluster)")
+    """Create the variable that selects clusters. A new one has no model, and an imported one has no source."""
+    series = '{__name__=~"colocation_source_rows_total|colocation_model_info"}'
+    return query_variable("cluster", f"label_values({series}, cluster)")
 
 
 def namespace_variable(metric: str, label: str) -> Builder[VariableModel]:

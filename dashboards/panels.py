@@ -14,11 +14,13 @@ from grafana_foundation_sdk.builders import prometheus, stat, statetimeline, tab
 from grafana_foundation_sdk.cog.builder import Builder
 from grafana_foundation_sdk.models import common
 from grafana_foundation_sdk.models.dashboard import (
+    DashboardRegexMapOptions,
     DataSourceRef,
     DataTransformerConfig,
     DynamicConfigValue,
     FieldColorModeId,
     Panel,
+    RegexMap,
     Threshold,
     ThresholdsMode,
     ValueMap,
@@ -39,6 +41,31 @@ _PAGES = {
     "function": "workload",
     "node": "node",
 }
+#: The headings of the labels whose names are not plain words.
+_HEADINGS = {
+    "arm": "group",
+    "bin": "probability",
+    "dominant": "main resource",
+    "interference_class": "class",
+    "node_type": "hardware ID",
+    "signal": "measurement",
+    "stream_job": "stream job",
+}
+#: The labels whose values are codes, such as ``slow_replica``.
+_CODES = ("arm", "cause", "design", "harm", "method", "outcome", "reason", "resource", "signal", "state", "verdict")
+#: The codes that need more than spaces instead of underscores.
+_WORDS = {
+    "cpu": "CPU",
+    "cpu_limit": "CPU limit",
+    "cpu_pressure": "CPU pressure",
+    "io_pressure": "I/O pressure",
+    "oom_kill": "killed for lack of memory",
+    "held-out": "without advice",
+    "advised": "with advice",
+    "holdout": "by pod",
+    "switchback": "by period",
+}
+_SELECTOR = re.compile(r"(colocation_\w+(?:\{.*?\})?)(\[.*?\])?")
 
 
 class Query(NamedTuple):
@@ -93,7 +120,7 @@ def interval_panel(
     for index, query in enumerate(
         (Query(estimate, "estimate"), Query(high, "upper bound"), Query(low, "lower bound"))
     ):
-        panel.with_target(_target(query, index))
+        panel.with_target(_chart_target(query, index))
     return panel
 
 
@@ -113,7 +140,7 @@ def time_series_panel(
     if stacked:
         panel.stacking(common_builders.StackingConfig().mode(common.StackingMode.NORMAL))
     for index, query in enumerate(queries):
-        panel.with_target(_target(query, index))
+        panel.with_target(_chart_target(query, index))
     return panel
 
 
@@ -128,7 +155,8 @@ def table_panel(
 ) -> Builder[Panel]:
     """Create a table with one row per label set and one column per query; `units` is keyed by column.
 
-    The first query's column sorts the rows, largest first. A query without a legend adds only its labels.
+    The first query's column sorts the rows, largest first. A query without a legend adds only its labels. The labels
+    appear in the order of each query's first ``by`` clause.
     """
     panel = _configure(table.Panel(), title, description, empty, width, height)
     for index, query in enumerate(queries):
@@ -140,15 +168,37 @@ def table_panel(
     panel.with_transformation(DataTransformerConfig("merge", options={}))
     unnamed = [key for key, name in names.items() if not name]
     hidden = dict.fromkeys((*_HIDDEN, *unnamed), True)
-    organized = {"excludeByName": hidden, "renameByName": {key: name for key, name in names.items() if name}}
+    labels = list(dict.fromkeys(label for query in queries for label in _list_labels(query)))
+    headings = {label: _HEADINGS.get(label, "") for label in labels} | names
+    organized = {
+        "excludeByName": hidden,
+        "indexByName": {column: index for index, column in enumerate(headings)},
+        "renameByName": {column: heading for column, heading in headings.items() if heading},
+    }
     panel.with_transformation(DataTransformerConfig("organize", options=organized))
     for column, unit in (units or {}).items():
-        panel.override_by_name(column, [DynamicConfigValue("unit", unit)])
+        properties = [DynamicConfigValue("unit", unit)]
+        if unit == "percentunit":
+            properties.append(DynamicConfigValue("decimals", 1))
+        panel.override_by_name(column, properties)
+    _spell_out_codes(panel, labels)
     order = common_builders.TableSortByFieldState().display_name(queries[0].legend or "cluster")
     panel.sort_by([order.desc(bool(queries[0].legend))])
     _keep_cells_empty(panel)
-    _link_names(panel, queries[0])
+    _link_names(panel, labels)
     return panel
+
+
+def _list_labels(query: Query) -> list[str]:
+    clause: str = re.findall(r" by \((.*?)\)", query.expr)[0]
+    return clause.split(", ")
+
+
+def _spell_out_codes(panel: table.Panel, labels: Sequence[str]) -> None:
+    words = ValueMap({code: ValueMappingResult(text=text) for code, text in _WORDS.items()})
+    spaces = RegexMap(DashboardRegexMapOptions("/_/g", ValueMappingResult(text=" ")))
+    if columns := [_HEADINGS.get(label, label) for label in labels if label in _CODES]:
+        panel.override_by_regexp(f"({'|'.join(columns)})", [DynamicConfigValue("mappings", [words, spaces])])
 
 
 def _keep_cells_empty(panel: table.Panel) -> None:
@@ -156,10 +206,10 @@ def _keep_cells_empty(panel: table.Panel) -> None:
     panel.override_by_regexp(".*", [DynamicConfigValue("noValue", "-")])
 
 
-def _link_names(panel: table.Panel, query: Query) -> None:
+def _link_names(panel: table.Panel, labels: Sequence[str]) -> None:
     parameters = "cluster=${__data.fields.cluster:percentencode}&name=${__value.raw:percentencode}"
     for column, page in _PAGES.items():
-        if re.search(rf"\b{column}\b", query.expr):
+        if column in labels:
             link = {"title": f"Open this {page}", "url": f"${{ui:raw}}/ui/{page}?{parameters}", "targetBlank": True}
             panel.override_by_name(column, [DynamicConfigValue("links", [link])])
 
@@ -189,7 +239,7 @@ def state_timeline_panel(
         for index, (label, colour) in enumerate(names)
     }
     panel.mappings([ValueMap(labels)]).show_value(common.VisibilityMode.AUTO)
-    return panel.with_target(_target(query, 0))
+    return panel.with_target(_chart_target(query, 0))
 
 
 def _configure(panel: _P, title: str, description: str, empty: str, width: int, height: int) -> _P:
@@ -206,6 +256,22 @@ def _target(query: Query, index: int, *, as_table: bool = False) -> prometheus.D
     if as_table:
         return target.instant().format(PromQueryFormat.TABLE)
     return target.range().legend_format(query.legend or "__auto")
+
+
+def _chart_target(query: Query, index: int) -> prometheus.Dataquery:
+    """Where a chart has no point, look one step ahead.
+
+    Grafana ends a range at a multiple of the step, so new data would otherwise be called missing for up to a step.
+    """
+
+    def look_ahead(match: re.Match[str]) -> str:
+        selector, window = match.groups()
+        if window:
+            return f"{selector}{window} offset -$__interval"
+        return f"last_over_time({selector}[$__interval] offset -$__interval)"
+
+    ahead = _SELECTOR.sub(look_ahead, query.expr)
+    return _target(Query(f"({query.expr}) or on () ({ahead})", query.legend), index)
 
 
 def _letter(index: int) -> str:

@@ -28,6 +28,7 @@ def placement() -> Dashboard:
             Query(
                 "sum by (mode, outcome) (rate(colocation_decisions_total[$__rate_interval]))", "{{mode}} {{outcome}}"
             ),
+            unit="suffix: pods/s",
             stacked=True,
             empty=NO_POD,
         ),
@@ -52,25 +53,25 @@ def placement() -> Dashboard:
         table_panel(
             "Verdicts",
             "Only the verdict `faster` proves a gain. The namespace `_all` is the whole cluster. A halted scope gets"
-            " no learned advice until you run `colocate trial reset`.",
+            " no advice on neighbours until you run `colocate trial reset`.",
             Query(merge_replicas(f"colocation_trial_info{{{CLUSTER}}}", *labels)),
             width=24,
             height=5,
             empty=_NO_TRIAL,
         ),
         interval_panel(
-            "Gain of advised pods against held-out pods",
-            "Reduction of the mean latency, with a 95 % interval that is valid whenever you read it. In a hold-out,"
-            " both arms compete for the same nodes. Only a switchback shows that the cluster as a whole is faster.",
+            "Gain of pods with advice over those without",
+            "Reduction of the mean latency, with a 95 % interval that is valid whenever you read it. In a trial by"
+            " pod, both groups compete for the same nodes. Only one by period shows that the whole cluster gains.",
             _trial("gain_ratio"),
             _trial("gain_low_ratio"),
             _trial("gain_high_ratio"),
             empty=_NO_RESULT,
         ),
         table_panel(
-            "Pods and cost by arm",
-            "In a hold-out, the larger arm uses more nodes, so their numbers cannot be compared.",
-            Query(_trial("pods", "arm"), "enrolled"),
+            "Pods and cost with and without advice",
+            "In a trial by pod, the larger group uses more nodes, so their numbers cannot be compared.",
+            Query(_trial("pods", "arm"), "in the trial"),
             Query(_trial("scored_pods", "arm"), "measured"),
             Query(_trial("pending_pods", "arm"), "stayed Pending"),
             Query(_trial("nodes_used", "arm"), "nodes"),

@@ -14,9 +14,15 @@ def _gauge(name: str, *labels: str) -> str:
     return merge_replicas(selector, "cluster", "workload", *labels)
 
 
+def _add_node_size(series: str) -> str:
+    """Add the label ``size``. The types of imported activations may have no known nodes."""
+    sizes = "topk by (cluster, node_type) (1, colocation_node_type_info)"
+    return f"{series} * on (cluster, node_type) group_left (size) {sizes} or on (cluster, node_type) {series}"
+
+
 def _latency(quantile: str) -> str:
     selector = f'colocation_function_latency_seconds{{{CLUSTER}, function{_IN_NAMESPACE}, quantile="{quantile}"}}'
-    return merge_replicas(selector, "cluster", "function", "node_type")
+    return merge_replicas(_add_node_size(selector), "cluster", "function", "size", "node_type")
 
 
 def _utilisation(resource: str, unit: str) -> str:
@@ -45,7 +51,7 @@ def workloads() -> Dashboard:
             Query(_gauge("network_bytes_per_second"), "network"),
             Query(_gauge("disk_bytes_per_second"), "disk"),
             Query(_gauge("class_info", "dominant")),
-            units={"memory": "bytes", "network": "Bps", "disk": "Bps"},
+            units={"CPU": "suffix: cores", "memory": "bytes", "network": "Bps", "disk": "Bps"},
             width=24,
             empty=NO_MODEL,
         ),
@@ -65,7 +71,7 @@ def workloads() -> Dashboard:
         ),
     )
     cpu = _utilisation("cpu", "cores")
-    by_type = merge_replicas(f"colocation_nodes{{{CLUSTER}}}", "cluster", "node_type", "state")
+    by_type = merge_replicas(_add_node_size(f"colocation_nodes{{{CLUSTER}}}"), "cluster", "size", "node_type", "state")
     nodes = (
         table_panel(
             "Hot spots",
@@ -86,7 +92,7 @@ def workloads() -> Dashboard:
         ),
         table_panel(
             "Nodes by type and state",
-            "Nodes of one type have the same hardware.",
+            "Nodes with the same ID have the same hardware.",
             Query(by_type, "nodes"),
             width=8,
             empty="No nodes have been collected. Run colocate doctor.",

@@ -1,11 +1,15 @@
-"""Run the queries of dashboard panels against a real Prometheus."""
+"""Run the queries of dashboard panels against a real Prometheus, and format the results as Grafana does."""
 
 import re
+import shutil
+import subprocess
 from collections.abc import Iterator, Mapping
-from typing import Any
+from pathlib import Path
+from typing import Any, NamedTuple
 
 import httpx
 
+from dashboards.generate import DIRECTORY
 from tests.support.dashboards import panels, variables
 
 #: Values of Grafana's built-in variables for a scrape interval of two seconds.
@@ -16,6 +20,7 @@ class PanelChecker:
     """Runs queries at the current time, or at `at` (epoch seconds)."""
 
     def __init__(self, url: str, at: float | None = None) -> None:
+        self.url = url
         self._client = httpx.Client(base_url=url, timeout=30)
         self._at = {} if at is None else {"time": str(at)}
 
@@ -47,3 +52,28 @@ class PanelChecker:
             selector = re.sub(r"\$\w+", ".*", match[1])
             options[name] = sorted({series["metric"][match[2]] for series in self.series(selector)})
         return options
+
+
+class ShownPanel(NamedTuple):
+    """The remarks of the panel check, and the panel's text. A table has a line of headings and its first rows."""
+
+    remarks: str
+    lines: list[str]
+
+
+class GrafanaCheck:
+    """Applies the transformations, units and links of all panels with Grafana's libraries. Nothing is drawn."""
+
+    def __init__(self, source: Path, directory: Path) -> None:
+        shutil.copytree(source, directory, dirs_exist_ok=True)
+        install = ["npm", "install", "--ignore-scripts", "--no-audit", "--no-fund", "--prefer-offline"]
+        subprocess.run(install, cwd=directory, check=True, timeout=600)
+        self._script = directory / "panels.cjs"
+
+    def show(self, prometheus: str, ui: str, *variables: str) -> dict[str, ShownPanel]:
+        """Return the panels by title. A fault in any of them fails the test."""
+        command = ["node", self._script, DIRECTORY, prometheus, ui, "--show", *variables]
+        result = subprocess.run(command, capture_output=True, text=True, timeout=600, check=False)
+        assert result.returncode == 0, result.stdout + result.stderr
+        entries = re.findall(r"^(?:ok|empty) +\w+: (.*?)\. (.*)\n((?: .*\n)*)", result.stdout, re.MULTILINE)
+        return {title: ShownPanel(remarks, re.findall(r"\S.*", text)) for title, remarks, text in entries}

@@ -68,6 +68,7 @@ def finding_metrics(snapshot: Snapshot, limit: int) -> Iterator[Metric]:
     """Yield the totals of each cluster, and gauges for the `limit` worst of each kind in each namespace."""
     counts = Counter[tuple[str, ...]]()
     totals: dict[tuple[str, ...], float] = {}
+    waiting: dict[tuple[str, ...], float] = {}
     rows: list[_Row] = []
     harms: list[_Row] = []
     for cluster in snapshot.clusters:
@@ -76,8 +77,11 @@ def finding_metrics(snapshot: Snapshot, limit: int) -> Iterator[Metric]:
         label = partial(_add_labels, cluster, map_function_namespaces(snapshot, cluster))
         rows += map(label, _describe_findings(findings))
         harms += [label(asdict(harm)) for harm in findings.harms]
-        if findings.assessed:  # Otherwise the time lost is unknown, not zero.
-            totals[cluster,] = sum(harm.request_s or 0.0 for harm in findings.harms)
+        request_s = sum(harm.request_s or 0.0 for harm in findings.harms)
+        if wait_s := sum(harm.wait_s or 0.0 for harm in findings.harms):
+            waiting[cluster,] = wait_s
+        if request_s or (findings.assessed and not wait_s):  # Otherwise the request time is unknown, not zero.
+            totals[cluster,] = request_s
     rows.sort(key=lambda row: row["position"])
     by_namespace = defaultdict(list)
     for row in rows:
@@ -87,6 +91,8 @@ def finding_metrics(snapshot: Snapshot, limit: int) -> Iterator[Metric]:
     yield gauge_from_counts("colocation_findings", "Findings by state", ("cluster", "cause", "state"), counts)
     description = "Request time that all noisy neighbours cost in the last day"
     yield gauge_from_counts("colocation_time_lost_seconds", description, ("cluster",), totals)
+    description = "Waiting that all noisy neighbours caused in the last day"
+    yield gauge_from_counts("colocation_waiting_seconds", description, ("cluster",), waiting)
     yield from gauges_from_rows(_FINDING_GAUGES, _FINDING_LABELS, worst_rows)
     for measure, labels, name, description in _SUMS:
         yield gauge_from_counts(name, description, labels, _keep_largest(harms, measure, sum, labels, limit))

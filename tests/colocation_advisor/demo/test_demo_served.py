@@ -1,6 +1,8 @@
 """``colocate demo --serve`` provides data for the dashboards through a real Prometheus server."""
 
 import json
+import re
+import shutil
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -19,10 +21,12 @@ from jobs.runtime.request_counters import ServerCounters
 from tests.support.alert_link import check_link_leads_to_fix
 from tests.support.dashboards import panels
 from tests.support.http_server import Reply, serve_http
-from tests.support.panels import PanelChecker
+from tests.support.panels import GrafanaCheck, PanelChecker
 from tests.support.prometheus import needs_prometheus, start_prometheus
+from tests.support.sample_findings import UNTIL, pair, wait_row
 from tests.support.served_demo import DEMO_TIMEOUT_S, Demo, enrich, serve_demo
 from tests.support.service import encode_json, review, wait_until
+from tests.support.snapshots import snapshot
 from tools.docgen import metrics
 
 pytestmark = pytest.mark.slow
@@ -34,8 +38,8 @@ ALWAYS_EMPTY = {"Resource profiles", "Scheduled jobs", "Who makes whom wait"}
 #: The pods that the demo sends through the webhook never run.
 EMPTY_WITHOUT_OUTCOMES = {
     "Estimated harm avoided",
-    "Gain of advised pods against held-out pods",
-    "Pods and cost by arm",
+    "Gain of pods with advice over those without",
+    "Pods and cost with and without advice",
 }
 
 
@@ -77,6 +81,14 @@ def scraped(demo: Demo, prometheus: PanelChecker, empty_at_first: set[str]) -> P
     return prometheus
 
 
+@pytest.fixture(scope="module")
+def grafana(external_inputs: Path, tmp_path_factory: pytest.TempPathFactory) -> GrafanaCheck:
+    source = external_inputs / "tools" / "panels"
+    if not source.is_dir() or not shutil.which("npm"):
+        pytest.skip(f"needs npm and the panel check at {source}")
+    return GrafanaCheck(source, tmp_path_factory.mktemp("panels"))
+
+
 def test_prints_recommendation_and_ignores_store_variable(demo: Demo) -> None:
     output = demo.output
     assert output.index("Affinity for a new pod") < output.index("The web UI is")
@@ -100,6 +112,44 @@ def test_few_panels_are_empty_on_the_unchanged_demo(empty_at_first: set[str]) ->
 @pytest.mark.prometheus
 def test_outcomes_fill_the_other_panels(scraped: PanelChecker) -> None:
     assert find_empty(scraped, ALWAYS_EMPTY) == ALWAYS_EMPTY
+
+
+@needs_prometheus
+@pytest.mark.prometheus
+def test_grafana_shows_every_panel_with_units_and_words(
+    grafana: GrafanaCheck, scraped: PanelChecker, demo: Demo
+) -> None:
+    shown = grafana.show(scraped.url, demo.url, "trial_cluster=recorded", "trial_namespace=tried")
+    assert shown.keys() == {panel["title"] for document in DOCUMENTS.values() for panel in panels(document)}
+    assert {title for title, panel in shown.items() if not panel.lines} == {"Scheduled jobs", "Who makes whom wait"}
+    for title, panel in shown.items():
+        assert not re.search("without a unit|not sorted|cluster is column", panel.remarks), title
+    assert shown["Who slows whom"].lines[0].startswith("cluster | victim | aggressor | lost in the last day")
+    assert "_" not in "".join(shown["What was assessed"].lines + shown["Other causes"].lines)
+    assert " CPU, " in shown["Nodes by type and state"].lines[1]
+    overviews = [httpx.get(f"{demo.url}/v1/pages/overview?cluster={name}").text for name in ("recorded", "services")]
+    aggressors = sum(int(re.search(r"(\d+) noisy neighbours? harmed", page)[1]) for page in overviews)
+    assert shown["Noisy neighbours, in all namespaces"].lines[0].split()[-1] == str(aggressors)
+
+
+@needs_prometheus
+@pytest.mark.prometheus
+def test_grafana_shows_an_imported_cluster_with_pressure_to_the_aggressor(grafana: GrafanaCheck) -> None:
+    victims = ("shop/deployment/web", "shop/deployment/cart")
+    pairs = [pair(victim, "ci/job/build", 0.4, 1.0, signal="cpu_pressure") for victim in victims]
+    loss = [wait_row(victim, "ci/job/build", 900) for victim in victims]
+    imported = snapshot(UNTIL, {"pairs": pairs, "hourly_loss": loss})
+    exporter = MetricsExporter(ServerCounters(), None, 100)
+    exporter.update_snapshot(imported)
+    reply = Reply(exporter.render(), headers={"Content-Type": CONTENT_TYPE})
+    with serve_http(lambda _: reply) as page, start_prometheus(scrape=[f"{page}/metrics"]) as url:
+        checker = PanelChecker(url)
+        wait_until(lambda: checker.series("count_over_time(up[1m]) > 2"), DEMO_TIMEOUT_S)
+        assert checker.choices(DOCUMENTS["findings"])["cluster"] == list(imported.clusters)
+        shown = grafana.show(url, page, "namespace=ci")
+    assert shown["Time lost in the last day, in all namespaces"].lines == ["waiting 30 mins"]
+    assert shown["Noisy neighbours, in all namespaces"].lines[0].split()[-1] == "1"
+    assert "ci/job/build | 15 mins" in shown["Who makes whom wait"].lines[1]
 
 
 @pytest.mark.parametrize("cluster", ["services", "recorded"])
