@@ -59,7 +59,7 @@ def findings() -> Dashboard:
     summary = (
         stat_panel(
             "Time lost in the last day, in all namespaces",
-            "Extra latency from noisy neighbours, summed over all requests, and the waiting of all pods. They overlap.",
+            "What noisy neighbours added to the latency of all requests and to the waiting of all pods.",
             Query(f"{request_time} or {waiting}", "{{measure}}"),
             unit="s",
             width=8,

@@ -71,7 +71,9 @@ def workloads() -> Dashboard:
         ),
     )
     cpu = _utilisation("cpu", "cores")
-    by_type = merge_replicas(_add_node_size(f"colocation_nodes{{{CLUSTER}}}"), "cluster", "size", "node_type", "state")
+    by_type = merge_replicas(
+        _add_node_size(f"colocation_nodes{{{CLUSTER}}}"), "cluster", "size", "node_type", "state"
+    )
     nodes = (
         table_panel(
             "Hot spots",

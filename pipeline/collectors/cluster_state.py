@@ -105,7 +105,8 @@ def _read_controllers(
 ) -> dict[str, msgspec.Raw]:
     """Return the object that holds each workload's template. Without a Rollout, a ReplicaSet of it has a copy."""
     paths = dict(OWNER_PATHS)
-    if any(workload.kind == "Rollout" for workload in objects.selectors):
+    names = [*pods, *(workload.key for workload in objects.selectors)]
+    if any("/rollout/" in name for name in names):
         paths["Rollout"] = api_paths.ROLLOUTS.path()
     controllers = {}
     for kind, path in paths.items():

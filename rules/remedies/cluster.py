@@ -113,10 +113,22 @@ class Cluster:
         manifest: Json = msgspec.json.decode(self.state.controllers.get(workload, b"{}"))
         return manifest
 
+    def find_template_holder(self, workload: str) -> str:
+        """Return the workload itself, or the Deployment from which an Argo Rollout takes its template."""
+        if kind_of(workload) != "Rollout":
+            return workload
+        reference = read_mapping(self.controller(workload), "spec", "workloadRef")
+        holder = f"{WorkloadName.parse(workload).namespace}/deployment/{reference.get('name')}"
+        # A Deployment that still has pods would restart them too, which no safety rule has checked.
+        if reference.get("kind") != "Deployment" or self.pods_of(holder):
+            return workload
+        return holder
+
     def template(self, workload: str) -> Json:
         """Return a workload's pod template, or an empty one if it is unknown or cannot be parsed."""
         path = POD_TEMPLATE_PATHS.get(kind_of(workload), ("spec", "template"))
-        template = read_mapping(self.controller(workload), *path)
+        holder = self.controller(self.find_template_holder(workload))
+        template = read_mapping(holder, *path)
         if not read_mapping(template, "spec").get("containers"):
             return {}
         try:

@@ -141,8 +141,17 @@ def _is_current_request(state: PlanState, workload: str, reported: float) -> boo
     spec = state.next_pod(workload)["spec"]
     without_sidecars = sum(read_amounts(container).request for container in spec["containers"])
     running = [cpu.request for cpu in read_running(spec).values()]
-    distortions = (without_sidecars, sum(running), sum(map(_misread_weight, running)))
+    distortions = [without_sidecars, sum(running), _round_to_weight(sum(running))]
+    distortions += [sum(map(read, running)) for read in (_misread_weight, _round_to_weight)]
     return any(_is_close(reported, distorted) for distorted in distortions)
+
+
+def _round_to_weight(request: float) -> float:
+    """Convert a request to a weight with the kubelet's linear formula and back, which loses up to 26m."""
+    steps = (int(1024 * request) - 2) * 9_999 // 262_142
+    if steps <= 0:
+        return 0.0
+    return (2 + steps * 262_142 // 9_999) / 1024
 
 
 def _misread_weight(request: float) -> float:

@@ -124,7 +124,7 @@ def reserve_bytes(draft: Draft, workload: str, resource: str, amount: float) -> 
 
 
 def set_placement(draft: Draft, workload: str, placement: Json, avoid: Collection[str], summary: str) -> Draft:
-    """Patch the affinity and tolerations of a workload's pods, so that they leave the workloads in `avoid`."""
+    """Patch the scheduling constraints of a workload's pods, so that they leave the workloads in `avoid`."""
     transition = Transition(draft.state, workload, placement=placement, avoid=avoid)
     return _add(draft, transition, summary)
 
@@ -269,6 +269,7 @@ def _patch_template(step: Draft, transition: Transition, summary: str, cpu_targe
     if not cluster.has_manifest(workload):
         return _append(step, Change(workload, summary), cluster)
 
+    workload = cluster.find_template_holder(workload)
     injected = _list_injected(transition, template)
     own = {name: cpu for name, cpu in transition.cpu.items() if name not in injected}
     template_patch = build_cpu_patch(transition.old_spec, own)

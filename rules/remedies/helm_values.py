@@ -50,7 +50,7 @@ def list_settings(workload: str, patch: Json, template: Json) -> Iterator[Settin
         yield Setting(workload, "resources", container["resources"], containers[name]["resources"], name)
     for key in ("resources", "affinity", "tolerations", "nodeSelector"):
         if key in patch["spec"]:
-            yield Setting(workload, key, patch["spec"][key], spec[key])
+            yield Setting(workload, key, patch["spec"][key], spec.get(key))
     if annotations := read_mapping(patch, "metadata", "annotations"):
         yield Setting(workload, ANNOTATIONS, annotations, annotations)
 

@@ -29,6 +29,8 @@ def apply_patch(document: Json, patch: Json) -> Json:
             result[key] = [apply_patch(each, changes.get(each["name"], {})) for each in document[key]]
         elif isinstance(value, dict):
             result[key] = apply_patch(read_mapping(document, key), value)
+        elif value is None:
+            result.pop(key, None)
         else:
             result[key] = value
     return result

@@ -18,7 +18,7 @@ from msgspec import structs
 from featurestore.finding_records import Action, Cause, CpuUsage
 from featurestore.findings.harm import SEVERE_SLOWDOWN, measure_severity
 from featurestore.findings.ranking import shorten_names
-from featurestore.findings.records import Finding, Findings, IncidentPair, NodeFinding, NoisyNeighbour, Subject
+from featurestore.findings.records import Finding, Findings, NodeFinding, NoisyNeighbour, Subject
 from pipeline.objects.cluster_state import ClusterState
 from pipeline.workload_names import WorkloadName
 from rules.remedies.actions import build_action, identify_action
@@ -42,7 +42,7 @@ from rules.remedies.options import (
 from rules.remedies.pod_cpu import read_total
 from rules.remedies.prerequisites import Step, find_prerequisites
 from rules.remedies.remedied import is_remedied
-from rules.remedies.state import MANIFEST_ERRORS, Blocked, Option, PlanState, importance, list_victims
+from rules.remedies.state import MANIFEST_ERRORS, Blocked, Option, PlanState, importance, is_disruptive, list_victims
 
 
 class Remedy(NamedTuple):
@@ -148,26 +148,17 @@ def _sort_by_harm(findings: Findings, causes: Sequence[Finding]) -> list[Finding
     severities = {(harm.victim, harm.aggressor): measure_severity(harm) for harm in findings.harms}
 
     def rank_pair(pair: NoisyNeighbour) -> tuple[object, ...]:
-        return _is_disruptive(pair), severities.get((pair.victim, pair.aggressor), ()), importance(pair)
+        return is_disruptive(pair), severities.get((pair.victim, pair.aggressor), ()), importance(pair)
 
     def rank_cause(cause: Finding) -> tuple[bool, bool, float]:
         is_severe = (cause.slowdown or 0.0) >= SEVERE_SLOWDOWN
-        return _is_disruptive(cause), is_severe, importance(cause)
+        return is_disruptive(cause), is_severe, importance(cause)
 
     pairs = [cause for cause in causes if isinstance(cause, NoisyNeighbour)]
     others = [cause for cause in causes if not isinstance(cause, NoisyNeighbour)]
     pairs.sort(key=rank_pair, reverse=True)
     others.sort(key=rank_cause, reverse=True)
     return list(heapq.merge(pairs, others, key=rank_cause, reverse=True))
-
-
-def _is_disruptive(finding: Finding) -> bool:
-    """Return whether a finding has cost pods or has made requests fail."""
-    if isinstance(finding, IncidentPair):
-        return finding.disruptions > 0
-    if isinstance(finding, NoisyNeighbour) and (harm := finding.harm):
-        return any((harm.kills, harm.evictions, harm.errors, harm.restarts))
-    return False
 
 
 def _restrict_to_team(state: PlanState, team: str) -> PlanState:
@@ -197,7 +188,7 @@ def _make_plan(initial: PlanState) -> list[Action]:
         action_id = identify_action(option.kind, subject, {action.id for action in actions + postponed})
         action = build_action(state, option, action_id)
         required = find_prerequisites(initial, steps, option.draft)
-        if action.changes or _is_disruptive(worst):
+        if action.changes or is_disruptive(worst):
             actions.append(structs.replace(action, requires=required))
         else:
             postponed.append(action)

@@ -174,6 +174,15 @@ def importance(finding: Finding) -> float:
     return max(seconds, 1e-6 * slowdown)
 
 
+def is_disruptive(finding: Finding) -> bool:
+    """Return whether a finding has cost pods or has made requests fail."""
+    if isinstance(finding, IncidentPair):
+        return finding.disruptions > 0
+    if isinstance(finding, NoisyNeighbour) and (harm := finding.harm):
+        return any((harm.kills, harm.evictions, harm.errors, harm.restarts))
+    return False
+
+
 def is_cpu_wait(finding: NoisyNeighbour) -> bool:
     """Return whether there is evidence that the victim waits for a CPU."""
     return finding.contention is not None and finding.contention.kind is ContentionKind.CPU_WAIT

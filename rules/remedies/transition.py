@@ -25,7 +25,7 @@ class Transition:
         state: The state before the change.
         workload: The workload that changes.
         cpu: The new settings, by container name or `pod_cpu.WHOLE_POD`.
-        placement: A patch for the affinity and the tolerations in the pod's spec.
+        placement: A patch for the affinity, the tolerations and the node selector in the pod's spec.
         avoid: The workloads that it must no longer share a node with.
         evicted_from: The node from which its pods are evicted, or "".
         request: A new request for memory or storage, instead of `cpu`.

@@ -123,7 +123,9 @@ def test_queries_use_only_defined_variables() -> None:
     assert {"cluster", "namespace"} <= variable_names["findings.json"] & variable_names["workloads.json"]
     for name, document in BUILT.items():
         for query in queries(document):
-            assert set(re.findall(r"\$(\w+)", query)) <= variable_names[name] | {"__interval", "__rate_interval"}, query
+            assert set(re.findall(r"\$(\w+)", query)) <= variable_names[name] | {"__interval", "__rate_interval"}, (
+                query
+            )
 
 
 def test_provisioning_defines_a_data_source_and_a_directory() -> None:

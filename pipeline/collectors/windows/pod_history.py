@@ -333,19 +333,24 @@ class PodHistory:
         requests, limits = (read(metric(name), 'resource="cpu"') for name in ("requests", "limits"))
         # kube-state-metrics has no series for a container without a request.
         totals = dict.fromkeys(self._nodes if requests else (), (0.0, math.nan))
+        pod_shares = {}
         if not requests:
             shares, quotas, periods = (
                 read(f"container_spec_cpu_{name}", 'container!~"|POD"') for name in ("shares", "quota", "period")
             )
-            requests = {
-                key: math.ceil(value / 1.024 - 1e-9) / 1000 if value > 2 else 0.0 for key, value in shares.items()
-            }
+            requests = {key: _convert_shares(value) for key, value in shares.items()}
+            if shares and all(map(_is_from_weight, shares.values())):
+                pod_shares = read("container_spec_cpu_shares", 'container="",image=""')
             limits = {key: quota / periods.get(key, 100_000) for key, quota in quotas.items()}
         containers = defaultdict[PodName, list[tuple[float, float]]](list)
         for key in sorted(requests.keys() | limits.keys()):
             containers[key[0]].append((requests.get(key, math.nan), limits.get(key, math.nan)))
         for pod, rows in containers.items():
-            totals[pod] = (sum(request for request, _ in rows), sum(limit for _, limit in rows))
+            total = sum(request for request, _ in rows)
+            # cAdvisor overstates the weights that a recent runc gives to containers, but not the kubelet's for pods.
+            if (pod, "") in pod_shares:
+                total = min(total, _convert_shares(pod_shares[pod, ""]))
+            totals[pod] = (total, sum(limit for _, limit in rows))
         return totals
 
     def read_nodes(self, hosts: Mapping[str, str]) -> dict[str, NodeFacts]:
@@ -471,3 +476,16 @@ def _owner(labels: Labels) -> tuple[str, str]:
     kind = labels.get("owner_kind", "")
     name = labels.get("owner_name", "")
     return (kind, name) if is_valid_name(kind.lower()) and is_valid_name(name) else ("", "")
+
+
+def _convert_shares(shares: float) -> float:
+    """Return the CPU request in cores. A container without one has 2 shares."""
+    if shares <= 2:
+        return 0.0
+    return math.ceil(shares / 1.024 - 1e-9) / 1000
+
+
+def _is_from_weight(shares: float) -> bool:
+    """Return whether cAdvisor can have computed these CPU shares from a weight of cgroup v2."""
+    step = 262_142 / 9_999
+    return (2 - shares) % step < 1

@@ -4,16 +4,19 @@ The workload prefers the new nodes and does not require them, so its pods never 
 """
 
 import math
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from itertools import cycle, islice
 from typing import Final
 
 from msgspec import structs
 
-from featurestore.finding_records import ActionKind, Change
+from featurestore.finding_records import ActionKind, Change, ContentionKind
 from featurestore.findings.records import IncidentPair, NoisyNeighbour
-from pipeline.formats import format_cores
+from featurestore.schemas import WINDOW_MIN_EFFECT
+from pipeline.formats import format_cores, format_share
 from pipeline.records import Node, Taint
 from pipeline.workload_names import WorkloadName
 from rules.affinity.node_terms import HOSTNAME
@@ -31,9 +34,10 @@ from rules.remedies.state import (
     Option,
     PlanState,
     count_nodes,
-    importance,
+    is_disruptive,
     join_names,
     list_victims,
+    lost_seconds,
     share_on_node,
 )
 from rules.view.labels import label_value
@@ -42,8 +46,22 @@ from rules.view.labels import label_value
 _KEY: Final = f"{POLICY.label_prefix}/dedicated"
 #: Up to this many nodes are added to the estimate, if the rollout needs them.
 _MAX_EXTRA_NODES: Final = 3
-#: A new node must recover this many seconds of request time or waiting in a day, or end kills or errors.
-_MIN_GAIN_S: Final = 60
+#: A workload that uses less of each new node would leave even a node with one CPU 90 % idle.
+_MIN_CORES_PER_NODE: Final = 0.1
+#: The labels in which a provider puts the name of a node's pool. Nodes with another taint belong to another pool.
+_POOL_LABELS: Final = frozenset(
+    {
+        "agentpool",
+        "alpha.eksctl.io/nodegroup-name",
+        "cloud.google.com/gke-nodepool",
+        "doks.digitalocean.com/node-pool",
+        "eks.amazonaws.com/nodegroup",
+        "karpenter.sh/nodepool",
+        "kops.k8s.io/instancegroup",
+        "kubernetes.azure.com/agentpool",
+    }
+)
+_REQUIRED: Final = "requiredDuringSchedulingIgnoredDuringExecution"
 
 
 def propose(state: PlanState, findings: Sequence[NoisyNeighbour]) -> Option | None:
@@ -90,23 +108,58 @@ def _dedicate(state: PlanState, workload: str, avoid: Sequence[str], findings: S
 
     missing = count - len(_list_pool(state, workload))
     if missing > 0:
-        if sum(map(importance, findings)) < missing * _MIN_GAIN_S:
-            raise Blocked(f"the measured loss does not justify {count_nodes(missing)} more")
-        changes = (_describe_new_nodes(workload, missing, examples), *draft.changes)
-        draft = replace(draft, notes=(*_warn_of_selectors(state, workload), *draft.notes))
+        _check_worth(state, workload, findings, missing)
+        changes = (_describe_new_nodes(state, workload, missing, examples), *draft.changes)
+        draft = replace(draft, notes=(*draft.notes, *_list_savings(state, workload, findings[0], count, examples)))
         # The commands of later actions must not count on nodes that do not exist yet.
         draft = require_order(replace(draft, state=state, changes=changes))
     title = f"Give {workload} {count_nodes(count)} of its own."
     return Option(ActionKind.DEDICATE_NODES, title, draft, share_on_node(findings), cost=cost)
 
 
-def _warn_of_selectors(state: PlanState, workload: str) -> Iterator[str]:
-    spec = state.next_pod(workload)["spec"]
-    selectors = [f"the nodeSelector {key}={value}" for key, value in read_mapping(spec, "nodeSelector").items()]
-    if read_mapping(spec, "affinity", "nodeAffinity", "requiredDuringSchedulingIgnoredDuringExecution"):
-        selectors.append("the required node affinity")
-    for selector in selectors:
-        yield f"Unless the new nodes match {selector} of {workload}, it must be changed too, or they stay empty."
+def _check_worth(state: PlanState, workload: str, findings: Sequence[NoisyNeighbour], nodes: int) -> None:
+    """Without kills or errors, new nodes need a loss that would be a finding if it were spread over the period."""
+    if any(map(is_disruptive, findings)):
+        return
+    losses = defaultdict[str, float](float)
+    for finding in findings:
+        losses[finding.victim] += _measure_mean_slowdown(state, finding)
+    if max(losses.values()) < WINDOW_MIN_EFFECT:
+        raise Blocked(
+            f"no victim is {format_share(WINDOW_MIN_EFFECT)} slower over the whole period, which does not justify"
+            f" {count_nodes(nodes)} more"
+        )
+    if usage := state.usage.get(workload):
+        cores = usage.busy_cores * state.count_pods(workload)
+        if cores < nodes * _MIN_CORES_PER_NODE:
+            raise Blocked(f"{workload} uses only {format_cores(cores)} CPU, so new nodes would be almost idle")
+
+
+def _measure_mean_slowdown(state: PlanState, finding: NoisyNeighbour) -> float:
+    """Return the slowdown over all of a victim's requests or time, including those without the aggressor."""
+    for harm in state.findings.harms:
+        if (harm.victim, harm.aggressor) == (finding.victim, finding.aggressor):
+            affected = harm.request_share or harm.time_share or 0.0
+            return (harm.slowdown or 0.0) * affected
+    if lost_seconds(finding) or finding.wait_s_per_day:
+        return finding.slowdown * (finding.affected_share or 1.0)
+    return 0.0
+
+
+def _list_savings(
+    state: PlanState, workload: str, finding: NoisyNeighbour, nodes: int, examples: Sequence[Node]
+) -> Iterator[str]:
+    """Yield what may cost less than the new nodes."""
+    if finding.contention and finding.contention.kind is ContentionKind.UNKNOWN:
+        yield (
+            f"Before you add nodes, check the CPU pressure of {finding.victim}. Short bursts can fill a node that"
+            " looks half idle, and a higher request may then be enough."
+        )
+    if examples and workload in state.usage:
+        pods = math.ceil(state.count_pods(workload) / nodes)
+        cores = pods * max(state.request_of(workload), state.usage[workload].busy_cores)
+        if 2 * cores <= examples[0].allocatable["cpu"]:
+            yield f"{workload} needs only {format_cores(cores)} CPU on each node, so smaller nodes may do."
 
 
 def _name_pool(workload: str) -> str:
@@ -163,6 +216,7 @@ def _add_nodes(state: PlanState, workload: str, examples: Sequence[Node], count:
         example = examples[number % len(examples)]
         name = f"new node {number}"
         labels = {**example.labels, HOSTNAME: name, _KEY: pool}
+        labels |= dict.fromkeys(_POOL_LABELS.intersection(labels), "new pool")
         taints = (Taint(_KEY, "NoSchedule", pool),)
         nodes.append(structs.replace(example, name=name, labels=labels, taints=taints, schedulable=True, ready=True))
     return replace(state, cluster=state.cluster.with_nodes(nodes))
@@ -172,6 +226,8 @@ def _move_to_pool(state: PlanState, workload: str, avoid: Sequence[str]) -> Draf
     pool = _name_pool(workload)
     placement = _build_placement(state.next_pod(workload)["spec"], pool)
     summary = f"toleration and preferred node affinity for {_KEY}={pool}"
+    if _REQUIRED in placement["affinity"]["nodeAffinity"]:
+        summary += ", and a required node affinity that allows both its present pool and the new nodes"
     draft = set_placement(Draft(state), workload, placement, avoid, summary)
     names = {node.name for node in _list_pool(state, workload)}
     if not names.issuperset(draft.state.cluster.nodes_of(workload)):
@@ -186,7 +242,39 @@ def _build_placement(spec: Json, pool: str) -> Json:
     tolerations = _append_once(spec.get("tolerations"), toleration)
     node_affinity = read_mapping(spec, "affinity", "nodeAffinity")
     terms = _append_once(node_affinity.get(PREFERRED), term)
-    return {"tolerations": tolerations, "affinity": {"nodeAffinity": {PREFERRED: terms}}}
+    placement: Json = {"tolerations": tolerations, "affinity": {"nodeAffinity": {PREFERRED: terms}}}
+    if not _POOL_LABELS.isdisjoint(_list_selected_labels(spec)):
+        placement["affinity"]["nodeAffinity"][_REQUIRED] = {"nodeSelectorTerms": _allow_both_pools(spec, requirement)}
+    selector = read_mapping(spec, "nodeSelector")
+    if removed := {key: None for key in selector if key in _POOL_LABELS}:
+        placement["nodeSelector"] = None if len(removed) == len(selector) else removed
+    return placement
+
+
+def _list_required_terms(spec: Json) -> list[Json]:
+    return read_mapping(spec, "affinity", "nodeAffinity", _REQUIRED).get("nodeSelectorTerms") or []
+
+
+def _list_selected_labels(spec: Json) -> set[str]:
+    keys = set(read_mapping(spec, "nodeSelector"))
+    for term in _list_required_terms(spec):
+        keys.update(expression["key"] for expression in term.get("matchExpressions") or ())
+    return keys
+
+
+def _allow_both_pools(spec: Json, in_new_pool: Json) -> list[Json]:
+    """Return required terms that also replace the pool in the node selector, which cannot express alternatives."""
+    selector = read_mapping(spec, "nodeSelector")
+    in_old_pool = [
+        {"key": key, "operator": "In", "values": [selector[key]]} for key in selector if key in _POOL_LABELS
+    ]
+    terms: list[Json] = []
+    for term in _list_required_terms(spec) or [{}]:
+        expressions = term.get("matchExpressions") or []
+        others = [expression for expression in expressions if expression["key"] not in _POOL_LABELS]
+        terms = _append_once(terms, term | {"matchExpressions": expressions + in_old_pool})
+        terms = _append_once(terms, term | {"matchExpressions": _append_once(others, in_new_pool)})
+    return terms
 
 
 def _append_once(entries: list[Json] | None, entry: Json) -> list[Json]:
@@ -194,10 +282,17 @@ def _append_once(entries: list[Json] | None, entry: Json) -> list[Json]:
     return [*others, entry]
 
 
-def _describe_new_nodes(workload: str, count: int, examples: Sequence[Node]) -> Change:
+def _describe_new_nodes(state: PlanState, workload: str, count: int, examples: Sequence[Node]) -> Change:
     label = f"{_KEY}={_name_pool(workload)}"
     summary = f"add {count_nodes(count)}"
     if examples:
         summary += f" like {join_names(node.name for node in examples[:count])}"
     summary += f", with the label {label} and the taint {label}:NoSchedule"
+    selected = _list_selected_labels(state.next_pod(workload)["spec"]) - _POOL_LABELS - {HOSTNAME, ZONE, _KEY}
+    for node in examples[:1]:
+        if labels := [f"{key}={node.labels[key]}" for key in sorted(selected.intersection(node.labels))]:
+            summary += f"; its pods also require {', '.join(labels)}"
+    if len(examples) > 1:
+        zones = Counter(node.labels.get(ZONE, "no zone") for node in islice(cycle(examples), count))
+        summary += "; put " + ", ".join(f"{nodes} in {zone}" for zone, nodes in zones.items())
     return Change("nodes", summary, undo="Remove the nodes.")

@@ -154,7 +154,9 @@ def _add_oddities(cluster: SmallCluster) -> None:
     for part in ("count", "sum"):
         cluster.gauge(f"{HTTP}_{part}", np.resize([np.nan, np.inf, 1e308, 0.0], 482), **broken)
     web = {"namespace": "shop", "pod": "web-0", "container": "app"}
-    cluster.gauge("container_spec_cpu_shares", 512, **web)
+    # For a request of 500m, runc sets the weight 59, and the kubelet gives the pod the weight 20.
+    cluster.gauge("container_spec_cpu_shares", 1522, **web)
+    cluster.gauge("container_spec_cpu_shares", 500, namespace="shop", pod="web-0")
     cluster.gauge("container_spec_cpu_quota", 200_000, **web)
     cluster.gauge("machine_cpu_cores", 8, node="n1")
     hardware = {"label_topology_kubernetes_io_zone": "a", "label_node_kubernetes_io_instance_type": "m5"}
@@ -448,7 +450,7 @@ def test_says_what_is_missing_and_reads_the_rest(scan: Scan) -> None:
     nested = windows[windows["pod"] == "shop/nested-0"][["requests", "latency_sum_s"]].median()
     assert list(nested) == pytest.approx([150, 6])
     web = windows[windows["pod"] == "shop/web-0"]
-    expected = {"cpu_request_cores": 0.5, "cpu_limit_cores": 2, "node_cpu_cores": 8, "node_steal_ratio": 0.2}
+    expected = {"cpu_request_cores": 0.489, "cpu_limit_cores": 2, "node_cpu_cores": 8, "node_steal_ratio": 0.2}
     assert web[list(expected)].median().to_dict() == pytest.approx(expected)
     assert (set(web["zone"]), set(web["node_type"])) == ({"a"}, {"m5"})
     assert set(web["slow_requests"].round()) == {12, 30}  # 2 % and 5 % of 600

@@ -1,11 +1,12 @@
 """The plan spares bystanders, quotas and data, and a team's plan stays in its namespace."""
 
 import pytest
+from msgspec.structs import replace
 
 from rules.remedies.edits import set_request
 from rules.remedies.plan import add_plan, build_state
 from rules.remedies.state import Blocked, Draft
-from tests.support.plan_clusters import HOG, WEB, build_cluster, build_findings, container, policy, workload
+from tests.support.plan_clusters import HOG, WEB, build_cluster, build_findings, container, edited, policy, workload
 
 NODES = dict.fromkeys(["n1", "n2", "n3", "n4"], "4")
 CLAIM = {"name": "data", "persistentVolumeClaim": {"claimName": "data"}}
@@ -35,3 +36,21 @@ def test_team_gets_its_own_remedy_if_the_plan_spares_its_empty_dir() -> None:
     assert action.kind == "raise_request"
     assert "emptyDir" in action.notes[0]
     assert "hog" not in repr(action)
+
+
+def test_server_side_apply_by_kubectl_is_no_manager() -> None:
+    entry = {"manager": "kubectl", "operation": "Apply", "fieldsV1": {"f:spec": {"f:template": {}}}}
+    web = edited(workload(WEB, ["n1"]), {"managedFields": [entry]})
+    [action] = add_plan(build_findings(), build_cluster(NODES, web, workload(HOG, ["n1"]))).plan
+    assert "deployment/web" in action.changes[0].command
+    assert "--server-side" in action.notes[0]
+
+
+def test_request_that_a_weight_rounds_down_is_not_taken_for_a_raised_one() -> None:
+    """50m is 51 shares and the weight 2, which cAdvisor reports as 28 shares."""
+    findings = build_findings()
+    [pair] = findings.findings
+    pair = replace(pair, contention=replace(pair.contention, requests_cores=(0.028, 0.028)))
+    groups = [workload(name, ["n1"], container(request="50m")) for name in (WEB, HOG)]
+    [corrected] = build_state(replace(findings, findings=[pair]), build_cluster(NODES, *groups)).unresolved
+    assert corrected.contention.requests_cores == (0.05, 0.05)
