@@ -13,8 +13,8 @@ import pyarrow as pa
 
 from colocation_advisor.scanner.baseline import check_baseline, read_baseline
 from colocation_advisor.scanner.cache import Progress
-from colocation_advisor.scanner.charts import load_charts
 from colocation_advisor.scanner.coverage import add_coverage
+from colocation_advisor.scanner.helm import load_charts
 from colocation_advisor.scanner.history import ScanHistory, open_history
 from colocation_advisor.scanner.options import MAX_DAYS, ScanOptions
 from featurestore.arrow_conversion import to_frame

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from colocation_advisor.scanner.charts import load_charts
+from colocation_advisor.scanner.helm import load_charts
 from colocation_advisor.scanner.output_files import write_patches
 from featurestore.finding_records import Action
 from pipeline.errors import BadInput
