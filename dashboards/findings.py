@@ -11,7 +11,7 @@ _NO_COST = "No open noisy neighbour has a known cost, which needs a latency metr
 _NO_PAIR = "No workload with a latency metric has shared a node for long enough."
 
 
-def _select(metric: str, *matchers: str, label_suffix: str = "") -> str:
+def _select(metric: str, *matchers: str, label_suffix:str = "") -> str:
     """Select the series whose victim or aggressor is in one of the chosen namespaces."""
     common = ", ".join((CLUSTER, *matchers))
     sides = [f'{role}{label_suffix}=~"($namespace)(/.*)?"' for role in ("victim", "aggressor")]
@@ -101,7 +101,7 @@ def findings() -> Dashboard:
         time_series_panel(
             "Time lost in the last day, by aggressor",
             "The ten most costly aggressors.",
-            Query(f"topk(10, {_time_lost_by('aggressor')})", "{{aggressor}}"),
+            Query(f"topk(10, {_time_lost_by('aggressor')})", "{{cluster}} {{aggressor}}"),
             unit="s",
             stacked=True,
             empty=_NO_COST,
@@ -157,7 +157,7 @@ def findings() -> Dashboard:
         time_series_panel(
             "Slowdown over time",
             "The estimates of the ten strongest pairs.",
-            Query(f"topk(10, {_pairs('slowdown_ratio')})", "{{victim}} next to {{aggressor}}"),
+            Query(f"topk(10, {_pairs('slowdown_ratio')})", "{{cluster}} {{victim}} next to {{aggressor}}"),
             unit="percentunit",
             empty=_NO_PAIR,
         ),

@@ -70,7 +70,7 @@ def health() -> Dashboard:
             Query(
                 merge_replicas("increase(colocation_job_runs_total[1h])", "task", "outcome"), "{{task}} {{outcome}}"
             ),
-            unit="suffix: runs/h",
+            unit="suffix:runs/h",
             width=24,
             empty="The server has run no job. With cron, or in the demo, it has no schedule.",
         ),
@@ -104,8 +104,8 @@ def health() -> Dashboard:
         time_series_panel(
             "Drift",
             "Deviation of recent durations from the model, in standard deviations; top ten.",
-            Query(f"topk(10, abs({_gauge('function_drift', 'function')}))", "{{function}}"),
-            unit="suffix: standard deviations",
+            Query(f"topk(10, abs({_gauge('function_drift', 'function')}))", "{{cluster}} {{function}}"),
+            unit="suffix:standard deviations",
             width=8,
             empty=_NO_FUNCTIONS,
         ),

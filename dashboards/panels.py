@@ -44,7 +44,6 @@ _PAGES = {
 #: The headings of the labels whose names are not plain words.
 _HEADINGS = {
     "arm": "group",
-    "bin": "probability",
     "dominant": "main resource",
     "interference_class": "class",
     "node_type": "hardware ID",
@@ -225,6 +224,7 @@ def heat_map_panel(
     panel.color_scheme(builders.FieldColor().mode(FieldColorModeId.CONTINUOUS_YL_RD)).min(0)
     coloured = DynamicConfigValue("custom.cellOptions", {"type": "color-background", "mode": "gradient"})
     panel.override_by_field_type("number", [coloured])
+    panel.sort_by([common_builders.TableSortByFieldState().display_name(f"{row}\\{column}")])
     _keep_cells_empty(panel)
     return panel
 

@@ -28,7 +28,7 @@ def placement() -> Dashboard:
             Query(
                 "sum by (mode, outcome) (rate(colocation_decisions_total[$__rate_interval]))", "{{mode}} {{outcome}}"
             ),
-            unit="suffix: pods/s",
+            unit="suffix:pods/s",
             stacked=True,
             empty=NO_POD,
         ),

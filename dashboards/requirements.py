@@ -5,7 +5,7 @@ from grafana_foundation_sdk.models.dashboard import Dashboard
 from dashboards.layout import CLUSTER, build_dashboard, cluster_variable, query_variable
 from dashboards.panels import Query, merge_replicas, state_timeline_panel, table_panel, time_series_panel
 
-_REGION = "{{namespace}}/{{stream_job}}/{{region}}"
+_REGION = "{{cluster}} {{namespace}}/{{stream_job}}/{{region}}"
 _NO_REGION = "No stream job has a consistent region, or the chart's value features.streams is off."
 _NO_DISKS = "csi-baremetal has no drives, or the chart's value features.disks is off."
 _STATES = (
@@ -82,7 +82,7 @@ def requirements() -> Dashboard:
         time_series_panel(
             "Busiest drives",
             "Fraction of time that a drive is busy; top ten.",
-            Query(f"topk(10, {_gauge('drive_busy_ratio', 'node', 'device')})", "{{node}} {{device}}"),
+            Query(f"topk(10, {_gauge('drive_busy_ratio', 'node', 'device')})", "{{cluster}} {{node}} {{device}}"),
             unit="percentunit",
             width=8,
             empty="No usage of drives was collected. It needs features.disks and node-exporter.",

@@ -51,7 +51,7 @@ def workloads() -> Dashboard:
             Query(_gauge("network_bytes_per_second"), "network"),
             Query(_gauge("disk_bytes_per_second"), "disk"),
             Query(_gauge("class_info", "dominant")),
-            units={"CPU": "suffix: cores", "memory": "bytes", "network": "Bps", "disk": "Bps"},
+            units={"CPU": "suffix:cores", "memory": "bytes", "network": "Bps", "disk": "Bps"},
             width=24,
             empty=NO_MODEL,
         ),
@@ -87,7 +87,7 @@ def workloads() -> Dashboard:
         time_series_panel(
             "CPU by node",
             "The ten most loaded nodes.",
-            Query(f"topk(10, {cpu})", "{{node}}"),
+            Query(f"topk(10, {cpu})", "{{cluster}} {{node}}"),
             unit="percentunit",
             width=8,
             empty=_NO_NODE_USAGE,

@@ -119,6 +119,7 @@ def test_outcomes_fill_the_other_panels(scraped: PanelChecker) -> None:
 def test_grafana_shows_every_panel_with_units_and_words(
     grafana: GrafanaCheck, scraped: PanelChecker, demo: Demo
 ) -> None:
+    find_empty(scraped, ALWAYS_EMPTY)
     shown = grafana.show(scraped.url, demo.url, "trial_cluster=recorded", "trial_namespace=tried")
     assert shown.keys() == {panel["title"] for document in DOCUMENTS.values() for panel in panels(document)}
     assert {title for title, panel in shown.items() if not panel.lines} == {"Scheduled jobs", "Who makes whom wait"}
