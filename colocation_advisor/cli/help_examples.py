@@ -12,6 +12,7 @@ EXAMPLES: Mapping[str, tuple[str, ...]] = {
         "scan --baseline before.json --fail-on-new -o markdown",
         "scan --prometheus https://mimir/prometheus --tenant a -o json",
     ),
+    "helm-values": ('helm-values --chart shop/web=./chart -f prod.yaml "$CHANGE"',),
     "collect": ("collect", "collect nodes placements --cluster edge", "collect usage -o json"),
     "learn": (
         "learn",

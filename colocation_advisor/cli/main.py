@@ -42,7 +42,7 @@ _COMMANDS_BY_HEADING = {
     "Get started": ("scan", "demo", "doctor"),
     "Keep a history": ("collect", "import", "learn", "export", "store"),
     "Inspect the results": ("findings", "interference", "workloads", "nodes", "decisions", "sql"),
-    "Place pods": ("recommend", "serve", "trial"),
+    "Place pods": ("recommend", "helm-values", "serve", "trial"),
     "Plan for special requirements": ("hpa", "streams", "disks"),
 }
 

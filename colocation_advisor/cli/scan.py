@@ -1,4 +1,4 @@
-"""The ``scan`` command."""
+"""The commands ``scan`` and ``helm-values``."""
 
 from enum import Enum
 from pathlib import Path
@@ -33,8 +33,9 @@ class _Cloud(Enum):
 
 
 def register(app: typer.Typer) -> None:
-    """Add the command of this module to the application."""
+    """Add the commands of this module to the application."""
     app.command()(scan)
+    app.command("helm-values")(find_helm_values)
 
 
 def scan(
@@ -190,3 +191,29 @@ def scan(
         warn("no workload could be assessed, so nothing was checked")
         raise typer.Exit(EXIT_PARTIAL)
     raise typer.Exit(exit_code)
+
+
+def find_helm_values(
+    change: Annotated[str, typer.Argument(metavar="CHANGE", help="as the page of a team's action shows it")],
+    chart: Annotated[str, typer.Option("--chart", metavar="RELEASE=PATH", help="the chart's directory or archive")],
+    values: Annotated[
+        list[str] | None,
+        typer.Option("--values", "-f", metavar="FILE", help="the release's values; may be repeated"),
+    ] = None,
+) -> None:
+    """Find and prove the Helm values for one change.
+
+    The command prints a values file to pass after the release's own. It needs helm, but no access to the cluster.
+    The exit code is 1 if no values make exactly this change.
+    """
+    import yaml
+
+    from colocation_advisor.scanner.helm import prove_values
+    from rules.remedies.state import Blocked
+
+    try:
+        proven = prove_values(chart, values or (), change)
+    except Blocked as reason:
+        warn(f"{reason}. The platform team can look for another remedy with scan --chart")
+        raise typer.Exit(EXIT_NEGATIVE) from None
+    typer.echo(yaml.safe_dump(proven, sort_keys=False), nl=False)

@@ -113,7 +113,7 @@ def _describe_values(helm: HelmValues) -> Iterator[Block]:
         yield Item("Values", "Unchecked: these are the conventional keys, and a chart ignores keys that it lacks.")
     yield _format_yaml(helm.values)
     if helm.check_command:
-        yield Item("Check", "This finds and proves the chart's keys, or else offers another remedy:")
+        yield Item("Check", "This finds the chart's own keys, and proves them with helm template:")
         yield Command(helm.check_command)
 
 

@@ -81,7 +81,9 @@ def run_scan(
     start_task: StartTask = lambda name, unit: lambda done, total: None,
     announce: Callable[[str], None] = lambda message: None,
 ) -> ScanResult:
-    """Read a cluster's history from Prometheus and analyse it. `announce` receives the size of a long scan.
+    """Read a cluster's history from Prometheus and analyse it.
+
+    `announce` receives the size of a long scan, and warnings about charts.
 
     Raises:
         BadInput: If an option is invalid, Prometheus cannot be found, or the cache cannot be written.
@@ -113,6 +115,9 @@ def run_scan(
             charts=charts,
             unreported=result.unreported,
         )
+    for chart in charts.values():
+        for mismatch in sorted(chart.mismatches):
+            announce(mismatch)
     return replace(result, findings=findings)
 
 

@@ -14,8 +14,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any, Final
+from typing import Any, Final, NoReturn
 
+import msgspec
 import yaml
 
 from pipeline.errors import BadInput
@@ -23,7 +24,7 @@ from pipeline.objects.quantity import parse_amount
 from pipeline.workload_names import WorkloadName
 from rules.framework.advice import Json
 from rules.remedies.helm_values import ANNOTATIONS, CPU_TARGET, Setting, merge_values, nest_value
-from rules.remedies.patches import read_mapping
+from rules.remedies.patches import apply_patch, read_mapping
 from rules.remedies.pod_cpu import CONTAINER_LISTS
 from rules.remedies.state import Blocked
 
@@ -37,7 +38,7 @@ _CPU_TARGET_KEY: Final = re.compile(r"target.*cpu|cpu.*(target|util|percent)|(au
 _VALUES_TEMPLATE: Final = b"{apiVersion: v1, kind: ColocationValues, values: {{ toJson .Values }} }"
 
 
-class _Loader(yaml.SafeLoader):
+class _Loader(yaml.CSafeLoader):
     """Reads "=" as a string, as Helm does."""
 
 
@@ -64,10 +65,32 @@ def load_charts(charts: Sequence[str], values: Sequence[str]) -> dict[str, "Char
     return {release: Chart(release, path, files[release]) for release, path in paths.items()}
 
 
+def prove_values(chart: str, values: Sequence[str], change: str) -> Json:
+    """Return the values for a change that a team's plan has encoded. Raises `BadInput` or `Blocked`."""
+    try:
+        settings = msgspec.json.decode(change, type=list[Setting])
+    except (msgspec.DecodeError, UnicodeError):
+        settings = []
+    if not settings:
+        raise BadInput("CHANGE: is not a change from a plan; copy the whole command from the action's page")
+    [(release, loaded)] = load_charts([chart], values).items()
+    if "/" not in release:
+        release = f"{WorkloadName.parse(settings[0].target).namespace}/{release}"
+    try:
+        return loaded.find_values(release, settings, {})
+    except (LookupError, TypeError, AttributeError):
+        raise BadInput(f"--chart: the objects of {release} lack the fields that the change needs") from None
+
+
 class Chart:
-    """A chart's directory or archive, with the values files of one release."""
+    """A chart's directory or archive, with the values files of one release.
+
+    Attributes:
+        mismatches: A message for each object that did not render as it runs, which the plan could not change.
+    """
 
     def __init__(self, release: str, path: Path, files: Sequence[Path]) -> None:
+        self.mismatches: set[str] = set()
         self._path = path
         self._options = [f"--values={file}" for file in files]
         #: The planner tries many variants of a change, and a large chart has hundreds of keys to try for each.
@@ -87,22 +110,21 @@ class Chart:
 
     def _find_value(self, release: str, setting: Setting, earlier: Json) -> Json:
         objects = self._render(release, earlier)
-        mismatch = f"the chart of {release} does not render {setting.target} as it runs; check --chart and --values"
         field = _locate(objects, setting)
         if field is None:
-            raise Blocked(mismatch)
-        current: Any = objects
-        for part in field[:-1]:
-            current = current[part]
-        whole = merge_values(current.get(field[-1]), setting.patch)
+            self._reject_mismatch(release, setting)
+        whole = apply_patch({"field": _read_field(objects, field)}, {"field": setting.patch}).get("field")
         intended = _flatten(whole, field)
         if setting.key != ANNOTATIONS and intended != _flatten(setting.result, field):
-            raise Blocked(mismatch)
+            self._reject_mismatch(release, setting)
         before = _flatten(objects)
         expected = {path: value for path, value in before.items() if path[: len(field)] != field} | intended
+        # A value may be merged with a default, replace a preset, or be a string for the function tpl.
+        forms = [setting.patch]
+        if setting.key != ANNOTATIONS:  # The other annotations can hold secrets and checksums.
+            forms += [whole, yaml.safe_dump(whole)]
         for key in _list_keys(self._values, setting):
-            # A value may be merged with a default, replace a preset, or be a string for the function tpl.
-            for value in (setting.patch, whole, yaml.safe_dump(whole)):
+            for value in forms:
                 if (field, key) in self._ignored_keys:
                     break
                 values = nest_value(key, value)
@@ -118,6 +140,11 @@ class Chart:
         raise Blocked(
             f"no value was found in the chart of {release} that sets only the {setting.key} of {setting.target}"
         )
+
+    def _reject_mismatch(self, release: str, setting: Setting) -> NoReturn:
+        message = f"the chart of {release} does not render {setting.target} as it runs; check --chart and --values"
+        self.mismatches.add(message)
+        raise Blocked(message)
 
     def _render(self, release: str, values: Json, archive: Path | None = None) -> list[Json]:
         """Return the rendered objects, or none if the chart fails."""
@@ -179,6 +206,14 @@ def _locate(objects: Sequence[Json], setting: Setting) -> _FieldPath | None:
     return None
 
 
+def _read_field(document: Any, path: _FieldPath) -> Any:
+    with suppress(LookupError, TypeError):
+        for part in path:
+            document = document[part]
+        return document
+    return None
+
+
 def _list_fields(item: Json, setting: Setting) -> Iterator[_FieldPath]:
     root = ("spec", "jobTemplate", "spec", "template") if item["kind"] == "CronJob" else ("spec", "template")
     if setting.key == CPU_TARGET:
@@ -230,7 +265,8 @@ def _flatten(value: object, path: _FieldPath = ()) -> dict[_FieldPath, object]:
             fields |= _flatten(child, (*path, key))
         return fields
     if value is None:
-        return {}
+        # The API server reads a null label in a selector as an empty string.
+        return {path: ""} if path[-2] == "nodeSelector" else {}
     if path[-2] in ("requests", "limits"):
         with suppress(BadInput):
             value = parse_amount(str(path[-1]), str(value))

@@ -2,12 +2,14 @@
 
 import json
 import shlex
+from collections.abc import Sequence
 from typing import Final
 
 from featurestore.finding_records import Change
 from pipeline.workload_names import WorkloadName
 from rules.framework.advice import Json
 from rules.remedies.cluster import Cluster
+from rules.remedies.helm_values import Setting
 from rules.remedies.managers import Manager, find_manager
 from rules.remedies.patches import apply_patch, invert_patch, list_container_operations, read_mapping
 from rules.remedies.pod_cpu import list_containers
@@ -56,13 +58,22 @@ def patch_command(cluster: Cluster, target: str, patch: Json | list[Json], *opti
     return kubectl(cluster, "-n", namespace, "patch", f"{resource}/{name}", *options, "-p", format_json(patch))
 
 
-def check_values_command(cluster: Cluster, release: str) -> str:
-    """Return the command that finds and proves the values for a release. The reader supplies the paths."""
+def scan_chart_command(cluster: Cluster, release: str) -> str:
+    """Return the scan that proves the values for a release, or else finds another remedy."""
     context, _ = cluster.state.context
     context = shlex.quote(context) if context else _UNKNOWN_CONTEXT
+    return f"colocate scan --context {context} {_format_chart_options(release)} --patches patches"
+
+
+def prove_values_command(release: str, settings: Sequence[Setting]) -> str:
+    """Return the command that proves the values for these settings without any access to the cluster."""
+    return f"colocate helm-values {_format_chart_options(release)} {shlex.quote(format_json(settings))}"
+
+
+def _format_chart_options(release: str) -> str:
+    """The reader supplies the paths."""
     chart = f'--chart {release}="${{CHART:?set it to the path of the chart}}"'
-    values = '--values "${VALUES:?set it to the values file of the release}"'
-    return f"colocate scan --context {context} {chart} {values} --patches patches"
+    return chart + ' --values "${VALUES:?set it to the values file of the release}"'
 
 
 def format_json(value: object) -> str:

@@ -21,10 +21,11 @@ from rules.gitops import wrap_template
 from rules.remedies import autoscalers
 from rules.remedies.cluster import POLICY, Cluster, kind_of
 from rules.remedies.commands import (
-    check_values_command,
     describe_patch,
     describe_setting,
     format_json,
+    prove_values_command,
+    scan_chart_command,
     without_command,
 )
 from rules.remedies.helm_values import CPU_TARGET, Setting, guess_values, list_settings, merge_values
@@ -311,7 +312,11 @@ def _add_helm_values(step: Draft, release: str, settings: Sequence[Setting]) -> 
         state = replace(state, helm_values={**state.helm_values, release: merge_values(planned, values)})
     else:
         values = guess_values(settings, state.cluster.template(change.target), change.target)
-        helm = HelmValues(release, values, check_command=check_values_command(state.cluster, release))
+        if state.team:
+            command = prove_values_command(release, settings)
+        else:
+            command = scan_chart_command(state.cluster, release)
+        helm = HelmValues(release, values, check_command=command)
     return replace(step, state=state, changes=(*earlier, structs.replace(change, helm=helm)))
 
 

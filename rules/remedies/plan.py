@@ -8,7 +8,7 @@ To add a remedy, write a module in `rules.remedies.options` and list it in `REME
 """
 
 import heapq
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final, Literal, NamedTuple
@@ -42,7 +42,16 @@ from rules.remedies.options import (
 from rules.remedies.pod_cpu import read_total
 from rules.remedies.prerequisites import Step, find_prerequisites
 from rules.remedies.remedied import is_remedied
-from rules.remedies.state import MANIFEST_ERRORS, Blocked, Option, PlanState, importance, is_disruptive, list_victims
+from rules.remedies.state import (
+    MANIFEST_ERRORS,
+    Blocked,
+    Option,
+    PlanState,
+    importance,
+    is_disruptive,
+    join_names,
+    list_victims,
+)
 
 
 class Remedy(NamedTuple):
@@ -108,11 +117,7 @@ def add_plan(
     notes = []
     if charts:
         state = replace(state, charts=charts)
-        releases = {find_release(state.cluster.controller(name)) for name in state.cluster.state.controllers}
-        releases |= {WorkloadName.parse(release).name for release in releases}
-        notes += [
-            f"No workload of the release {name} was found; check --chart." for name in charts if name not in releases
-        ]
+        notes += _check_releases(state)
     if remedied := len(findings.all_causes) - len(state.unresolved):
         notes.append(f"The plan omits {remedied:,} of the findings, whose cause is remedied or gone.")
     if state.unresolved and (unreadable := state.cluster.state.unreadable):
@@ -123,6 +128,17 @@ def add_plan(
         team_plans = {team: _make_plan(_restrict_to_team(state, team)) for team in sorted(namespaces) if team}
     plan = _make_plan(state)
     return structs.replace(findings, plan=plan, team_plans=team_plans, cpu_usage=usage, notes=notes + findings.notes)
+
+
+def _check_releases(state: PlanState) -> Iterator[str]:
+    """Yield a note for each chart that does not belong to exactly one release."""
+    releases = {find_release(state.cluster.controller(name)) for name in state.cluster.state.controllers}
+    for name in state.charts:
+        matches = sorted(release for release in releases if name in (release, WorkloadName.parse(release).name))
+        if not matches:
+            yield f"No workload of the release {name} was found; check --chart."
+        elif len(matches) > 1:
+            yield f"The same chart and values were used for {join_names(matches)}; write --chart {matches[0]}=PATH."
 
 
 def build_state(

@@ -54,6 +54,7 @@ values are null, times are RFC 3339 in UTC, and ratios are fractions: a slowdown
 
 #: Commands without ``--output``, and the reason.
 WITHOUT_OUTPUT: Mapping[str, str] = {
+    "helm-values": "it prints a values file for Helm",
     "serve": "it runs until it is stopped and only writes logs",
     "store backup": "it prints only the name and size of the archive",
     "store restore": "it prints only the time of the backup",

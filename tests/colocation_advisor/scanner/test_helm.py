@@ -1,19 +1,27 @@
 """The plan's values are proven with the real Helm, for charts in the common layouts."""
 
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 import yaml
 
+from colocation_advisor.cli import main
 from colocation_advisor.scanner.helm import load_charts
 from colocation_advisor.scanner.output_files import write_patches
 from featurestore.finding_records import Action
+from featurestore.findings.incident_pairs import list_incident_pairs
+from featurestore.findings.records import Findings
 from pipeline.errors import BadInput
+from rules.remedies.cluster import Cluster
+from rules.remedies.helm_values import ANNOTATIONS, Setting
 from rules.remedies.plan import add_plan
 from rules.remedies.rollout import PREFERRED
+from rules.remedies.state import Blocked
 from tests.support.plan_clusters import HOG, WEB, build_cluster, build_findings, edited, workload
 from tests.support.renderers import find_program
+from tests.support.sample_incidents import build_kill
 
 pytestmark = pytest.mark.slow
 
@@ -43,14 +51,18 @@ def write_chart(path: Path, values: dict, resources: str, affinity: str = "toJso
     (path / "templates" / "web.yaml").write_text(template)
 
 
-def plan(chart: Path, nodes: int, *files: str) -> Action:
+def install(chart: Path, nodes: int, *files: str) -> Cluster:
     output = subprocess.check_output(["helm", "template", "web", chart, *(f"--values={file}" for file in files)])
     marks = {"namespace": "shop", "annotations": {"meta.helm.sh/release-name": "web"}}
     objects = {item["kind"]: edited([item], marks) for item in yaml.safe_load_all(output) if "spec" in item}
     spec = objects["Deployment"][0]["spec"]["template"]["spec"]
     web = edited(workload(WEB, ["n1"], **spec), marks)
     capacities = {f"n{number + 1}": "16" for number in range(nodes)}
-    cluster = build_cluster(capacities, web, workload(HOG, ["n1"]), objects.get("HorizontalPodAutoscaler", []))
+    return build_cluster(capacities, web, workload(HOG, ["n1"]), objects.get("HorizontalPodAutoscaler", []))
+
+
+def plan(chart: Path, nodes: int, *files: str) -> Action:
+    cluster = install(chart, nodes, *files)
     return add_plan(build_findings(), cluster, charts=load_charts([f"web={chart}"], files)).plan[0]
 
 
@@ -98,3 +110,55 @@ def test_broken_chart_and_missing_helm_are_bad_input(tmp_path: Path, monkeypatch
     monkeypatch.setenv("PATH", str(tmp_path))
     with pytest.raises(BadInput, match="not on the PATH"):
         load_charts([f"web={tmp_path}"], [])
+
+
+def test_team_turns_unchecked_values_into_proven_ones_without_a_cluster(tmp_path: Path) -> None:
+    chart = tmp_path / "my chart"
+    write_chart(chart, {"front": RESOURCES}, "toJson .Values.front.resources")
+    file = tmp_path / "prod.yaml"
+    file.write_text("front: {password: hunter2}")
+    [action] = add_plan(build_findings(), install(chart, 3), for_teams=True).team_plans["shop"]
+    unchecked = action.changes[0].helm
+    assert (unchecked.is_proven, list(unchecked.values)) == (False, ["resources"])
+    assert [path.name for path in write_patches([action], tmp_path).files] == ["1-shop_deployment_web.yaml"]
+    command = unchecked.check_command.replace("colocate", f"{sys.executable} -m colocation_advisor.cli", 1)
+    output = subprocess.check_output(f"CHART='{chart}'; VALUES={file}; {command}", shell=True)
+    assert yaml.safe_load(output) == {"front": unchecked.values}
+
+
+@pytest.mark.parametrize(
+    ("change", "code"), [("[[", 2), ("[]", 2), (f'[["{WEB}","affinity",{{"a":1}},{{"a":1}}]]', 1)]
+)
+def test_change_that_cannot_be_made_gets_one_line(tmp_path: Path, capsys, change: str, code: int) -> None:
+    write_chart(tmp_path, RESOURCES, "toJson .Values.resources")
+    assert main(["helm-values", "--chart", f"web={tmp_path}", change]) == code
+    output, errors = capsys.readouterr()
+    assert (output, errors.count("\n")) == ("", 1)
+
+
+def test_memory_request_after_a_kill_is_proven(tmp_path: Path) -> None:
+    write_chart(tmp_path, RESOURCES, "toJson .Values.resources")
+    findings = Findings(findings=list(list_incident_pairs([build_kill()])))
+    [action] = add_plan(findings, install(tmp_path, 2), charts=load_charts([f"web={tmp_path}"], [])).plan
+    assert action.changes[0].helm.values == {"resources": {"requests": {"memory": "3584Mi"}}}
+
+
+def test_forgotten_values_file_is_reported(tmp_path: Path) -> None:
+    write_chart(tmp_path, RESOURCES, "toJson .Values.resources")
+    file = tmp_path / "prod.yaml"
+    file.write_text("resources: {limits: {memory: 1Gi}}")
+    charts = load_charts([f"web={tmp_path}"], [])
+    [action] = add_plan(build_findings(), install(tmp_path, 1, str(file)), charts=charts).plan
+    assert WEB not in action.restarts
+    [mismatch] = charts["web"].mismatches
+    assert "--values" in mismatch
+
+
+def test_other_annotations_are_never_copied(tmp_path: Path) -> None:
+    write_chart(tmp_path, {"preset": {"token": "hunter2"}}, "toJson dict")
+    template = tmp_path / "templates" / "web.yaml"
+    annotations = "annotations: {{ .Values.podAnnotations | default .Values.preset | toJson }}"
+    template.write_text(template.read_text().replace("labels:", f"{annotations}, labels:"))
+    setting = Setting(WEB, ANNOTATIONS, {"cpu": "2"}, {"cpu": "2"})
+    with pytest.raises(Blocked):
+        load_charts([f"web={tmp_path}"], [])["web"].find_values("shop/web", [setting], {})
