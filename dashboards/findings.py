@@ -11,7 +11,7 @@ _NO_COST = "No open noisy neighbour has a known cost, which needs a latency metr
 _NO_PAIR = "No workload with a latency metric has shared a node for long enough."
 
 
-def _select(metric: str, *matchers: str, label_suffix:str = "") -> str:
+def _select(metric: str, *matchers: str, label_suffix: str = "") -> str:
     """Select the series whose victim or aggressor is in one of the chosen namespaces."""
     common = ", ".join((CLUSTER, *matchers))
     sides = [f'{role}{label_suffix}=~"($namespace)(/.*)?"' for role in ("victim", "aggressor")]

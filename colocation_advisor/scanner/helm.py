@@ -47,6 +47,8 @@ _Loader.add_constructor("tag:yaml.org,2002:value", lambda loader, node: "=")
 
 def load_charts(charts: Sequence[str], values: Sequence[str]) -> dict[str, "Chart"]:
     """Parse ``--chart`` and ``--values``. Raises `BadInput` unless Helm can render every chart."""
+    if any("://" in option for option in (*charts, *values)):
+        raise BadInput("--chart and --values: must be local paths, not URLs; download a chart with helm pull")
     paths = {}
     for option in charts:
         release, _, path = option.partition("=")
@@ -113,10 +115,11 @@ class Chart:
         field = _locate(objects, setting)
         if field is None:
             self._reject_mismatch(release, setting)
-        whole = apply_patch({"field": _read_field(objects, field)}, {"field": setting.patch}).get("field")
-        intended = _flatten(whole, field)
-        if setting.key != ANNOTATIONS and intended != _flatten(setting.result, field):
+        current = _read_field(objects, field)
+        if setting.key != ANNOTATIONS and _flatten(current, field) != _flatten(setting.previous, field):
             self._reject_mismatch(release, setting)
+        whole = apply_patch({"field": current}, {"field": setting.patch}).get("field")
+        intended = _flatten(whole, field)
         before = _flatten(objects)
         expected = {path: value for path, value in before.items() if path[: len(field)] != field} | intended
         # A value may be merged with a default, replace a preset, or be a string for the function tpl.
@@ -177,6 +180,8 @@ class Chart:
 
 def _resolve_path(option: str, text: str) -> Path:
     try:
+        if Path(text).is_fifo():
+            raise BadInput(f"{option}: {text}: is a pipe, but is read several times; save it to a file")
         return Path(text).expanduser().resolve(strict=True)
     except (OSError, RuntimeError):
         raise BadInput(f"{option}: {text}: no such file or directory") from None

@@ -376,7 +376,7 @@ def measure_circumstances(rows: pd.DataFrame, aggressor: pd.DataFrame) -> Circum
             settings[f"{role}_request"] = round(float(request), 3)
             settings[f"{role}_limit"] = round(float(limit), 3)
     return Circumstances(
-        latency_s=_finite(_divide(rows["latency_sum_s"], rows["requests"])),
+        latency_s=_finite(_measure_latency(rows)),
         is_together=not rows[_PLACE].merge(meanwhile[_PLACE]).empty,
         settings=settings,
         aggressor_cores=_find_busy_level(meanwhile["cpu_cores"]),
@@ -421,6 +421,10 @@ def _measure_wait(rows: pd.DataFrame) -> float:
     return _divide(unthrottled["cpu_pressure"], unthrottled["cpu_cores"])
 
 
+def _measure_latency(rows: pd.DataFrame) -> float:
+    return _divide(rows["latency_sum_s"], rows["requests"])
+
+
 def _measure_cpu_time(rows: pd.DataFrame) -> float:
     return _divide(rows["cpu_cores"] * rows["seconds"], rows["requests"])
 
@@ -448,7 +452,12 @@ def _diagnose(finding: NoisyNeighbour, rows: pd.DataFrame, aggressor: pd.DataFra
     added_cpu_time = _measure_cpu_time(exposed) / _measure_cpu_time(quiet) - 1
     added_wait = _measure_wait(exposed) - _measure_wait(quiet)
     utilisation = _measure_utilisation(exposed)
-    unexplained = 1 - added_cpu_time / max(finding.slowdown, WINDOW_MIN_EFFECT)
+    # Compare the CPU time with the latency of the same windows, or an estimate that is too high passes for waiting.
+    slowdown = finding.slowdown
+    added_latency = _measure_latency(exposed) / _measure_latency(quiet) - 1
+    if finding.low is not None and added_latency < slowdown:
+        slowdown = max(added_latency, finding.low)
+    unexplained = 1 - added_cpu_time / max(slowdown, WINDOW_MIN_EFFECT)
 
     has_pressure = added_wait >= _CLEAR_WAIT
     has_room = utilisation < _LOW_UTILISATION and not finding.at_least

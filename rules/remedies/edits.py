@@ -226,8 +226,8 @@ def _keep_scaling_thresholds(step: Draft, transition: Transition) -> tuple[Draft
             if release and release == find_release(autoscaler) and not transition.vertical_autoscaler:
                 setting = _convert_cpu_target(transition, autoscaler, position, cores)
                 settings.append(setting)
-                targets[position] = {"type": "Utilization", "averageUtilization": setting.result}
-                phrases.append(f"{setting.result} % in the same upgrade as the request")
+                targets[position] = {"type": "Utilization", "averageUtilization": setting.patch}
+                phrases.append(f"{setting.patch} % in the same upgrade as the request")
             else:
                 targets[position] = {"type": "AverageValue", "averageValue": format_cores(cores)}
                 phrases.append(f"AverageValue {format_cores(cores)} instead of a utilisation")
@@ -249,8 +249,10 @@ def _convert_cpu_target(transition: Transition, autoscaler: Json, position: int,
     if not math.isclose(percent, exact, rel_tol=_MAX_ROUNDING):
         raise Blocked(f"no whole percentage would keep the threshold of the autoscaler {metadata['name']}")
     target = WorkloadName(metadata["namespace"], "horizontalpodautoscaler", metadata["name"])
-    container = read_mapping(metric, "containerResource").get("container", "")
-    return Setting(str(target), CPU_TARGET, percent, percent, container)
+    source = metric.get("containerResource") or metric["resource"]
+    previous = source["target"]["averageUtilization"]
+    container = source.get("container", "")
+    return Setting(str(target), CPU_TARGET, percent, previous, container)
 
 
 def _raise_vertical_minimum(step: Draft, transition: Transition, autoscaler: Json) -> Draft:
@@ -296,7 +298,7 @@ def _patch_template(step: Draft, transition: Transition, summary: str, cpu_targe
     step = replace(step, notes=(*step.notes, *_list_warnings(transition, change)))
     step = _append(step, change, cluster)
     if release := find_release(controller):
-        settings = [*list_settings(workload, template_patch, apply_patch(template, template_patch)), *cpu_targets]
+        settings = [*list_settings(workload, template_patch, template), *cpu_targets]
         return _add_helm_values(step, release, settings)
     return step
 

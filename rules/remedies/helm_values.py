@@ -23,14 +23,14 @@ class Setting(NamedTuple):
         target: The object as ``namespace/kind/name``.
         key: `CPU_TARGET`, `ANNOTATIONS`, or the name of a field in the pod's spec or in the `container`.
         patch: The part of the field that changes.
-        result: The whole field after the change.
+        previous: The whole field before the change. It omits annotations, which can hold secrets.
         container: The name of the container that it applies to, or "".
     """
 
     target: str
     key: str
     patch: Any
-    result: Any
+    previous: Any
     container: str = ""
 
 
@@ -42,17 +42,17 @@ class ValuesFinder(Protocol):
 
 
 def list_settings(workload: str, patch: Json, template: Json) -> Iterator[Setting]:
-    """Split a patch for a pod template into its settings. The `template` already has the patch."""
+    """Split a patch for a pod template into its settings."""
     spec = template["spec"]
     containers = {container["name"]: container for container in list_containers(spec)}
     for container in list_containers(patch["spec"]):
         name = container["name"]
-        yield Setting(workload, "resources", container["resources"], containers[name]["resources"], name)
+        yield Setting(workload, "resources", container["resources"], containers[name].get("resources"), name)
     for key in ("resources", "affinity", "tolerations", "nodeSelector"):
         if key in patch["spec"]:
             yield Setting(workload, key, patch["spec"][key], spec.get(key))
     if annotations := read_mapping(patch, "metadata", "annotations"):
-        yield Setting(workload, ANNOTATIONS, annotations, annotations)
+        yield Setting(workload, ANNOTATIONS, annotations, None)
 
 
 def guess_values(settings: Sequence[Setting], template: Json, workload: str) -> Json:
@@ -67,7 +67,7 @@ def guess_values(settings: Sequence[Setting], template: Json, workload: str) -> 
             path.insert(0, setting.container)
         elif setting.key == "resources" and not setting.container:
             path = ["podResources"]
-        whole = merge_values(setting.result, setting.patch)  # The patch has a null for each key to remove.
+        whole = merge_values(setting.previous, setting.patch)  # The patch has a null for each key to remove.
         values = merge_values(values, nest_value(path, whole))
     component = read_mapping(template, "metadata", "labels").get("app.kubernetes.io/component")
     if component and WorkloadName.parse(workload).name.endswith(f"-{component}"):

@@ -305,9 +305,12 @@ def quotas_allow(change: Transition) -> None:
             (resource, requested, old.request, new.request),
             (f"requests.{resource}", requested, old.request, new.request),
             (f"limits.{resource}", limited, old.limit, new.limit),
+            ("pods", len(pods), 1, 1),
+            ("count/pods", len(pods), 1, 1),
         ):
             if key in hard and not _fits_quota(change, read_amount(hard, key) - used, before, after):
-                raise Blocked(f"the ResourceQuota {name} has too little {key} left for {change.workload}")
+                room = "room" if key.endswith("pods") else key
+                raise Blocked(f"the ResourceQuota {name} has too little {room} left for {change.workload}")
 
 
 def pods_can_move(change: Transition) -> None:

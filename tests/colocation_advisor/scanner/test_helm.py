@@ -107,6 +107,9 @@ def test_broken_chart_and_missing_helm_are_bad_input(tmp_path: Path, monkeypatch
     with pytest.raises(BadInput, match="does not render") as error:
         load_charts([f"web={tmp_path}"], [])
     assert "hunter2" not in str(error.value)
+    with pytest.raises(BadInput, match="not URLs") as error:
+        load_charts(["web=oci://ann:hunter2@registry.example/web"], [])
+    assert "hunter2" not in str(error.value)
     monkeypatch.setenv("PATH", str(tmp_path))
     with pytest.raises(BadInput, match="not on the PATH"):
         load_charts([f"web={tmp_path}"], [])
@@ -126,9 +129,7 @@ def test_team_turns_unchecked_values_into_proven_ones_without_a_cluster(tmp_path
     assert yaml.safe_load(output) == {"front": unchecked.values}
 
 
-@pytest.mark.parametrize(
-    ("change", "code"), [("[[", 2), ("[]", 2), (f'[["{WEB}","affinity",{{"a":1}},{{"a":1}}]]', 1)]
-)
+@pytest.mark.parametrize(("change", "code"), [("[[", 2), ("[]", 2), (f'[["{WEB}","affinity",{{"a":1}},null]]', 1)])
 def test_change_that_cannot_be_made_gets_one_line(tmp_path: Path, capsys, change: str, code: int) -> None:
     write_chart(tmp_path, RESOURCES, "toJson .Values.resources")
     assert main(["helm-values", "--chart", f"web={tmp_path}", change]) == code
@@ -159,6 +160,23 @@ def test_other_annotations_are_never_copied(tmp_path: Path) -> None:
     template = tmp_path / "templates" / "web.yaml"
     annotations = "annotations: {{ .Values.podAnnotations | default .Values.preset | toJson }}"
     template.write_text(template.read_text().replace("labels:", f"{annotations}, labels:"))
-    setting = Setting(WEB, ANNOTATIONS, {"cpu": "2"}, {"cpu": "2"})
+    setting = Setting(WEB, ANNOTATIONS, {"cpu": "2"}, None)
     with pytest.raises(Blocked):
         load_charts([f"web={tmp_path}"], [])["web"].find_values("shop/web", [setting], {})
+
+
+def test_term_that_is_not_deployed_yet_is_not_overwritten(tmp_path: Path) -> None:
+    write_chart(tmp_path, RESOURCES | {"affinity": {}}, "toJson .Values.resources", "toJson .Values.affinity")
+    file = tmp_path / "next.yaml"
+    file.write_text(yaml.safe_dump({"affinity": {"podAntiAffinity": {PREFERRED: [{"weight": 1}]}}}))
+    charts = load_charts([f"web={tmp_path}"], [str(file)])
+    assert add_plan(build_findings(), install(tmp_path, 3), charts=charts).plan[0].restarts == [HOG]
+
+
+def test_values_remove_the_selector_of_a_pool(tmp_path: Path) -> None:
+    subprocess.run(["helm", "create", tmp_path / "web"], check=True)
+    file = tmp_path / "prod.yaml"
+    file.write_text("nodeSelector: {agentpool: a}")
+    chart = load_charts([f"web={tmp_path}/web"], [str(file)])["web"]
+    setting = Setting(WEB, "nodeSelector", None, {"agentpool": "a"})
+    assert chart.find_values("shop/web", [setting], {}) == {"nodeSelector": None}

@@ -6,7 +6,17 @@ from msgspec.structs import replace
 from rules.remedies.edits import set_request
 from rules.remedies.plan import add_plan, build_state
 from rules.remedies.state import Blocked, Draft
-from tests.support.plan_clusters import HOG, WEB, build_cluster, build_findings, container, edited, policy, workload
+from tests.support.plan_clusters import (
+    HOG,
+    WEB,
+    autoscaler,
+    build_cluster,
+    build_findings,
+    container,
+    edited,
+    policy,
+    workload,
+)
 
 NODES = dict.fromkeys(["n1", "n2", "n3", "n4"], "4")
 CLAIM = {"name": "data", "persistentVolumeClaim": {"claimName": "data"}}
@@ -54,3 +64,23 @@ def test_request_that_a_weight_rounds_down_is_not_taken_for_a_raised_one() -> No
     groups = [workload(name, ["n1"], container(request="50m")) for name in (WEB, HOG)]
     [corrected] = build_state(replace(findings, findings=[pair]), build_cluster(NODES, *groups)).unresolved
     assert corrected.contention.requests_cores == (0.05, 0.05)
+
+
+@pytest.mark.parametrize(("pods", "moved"), [("1", HOG), ("2", WEB)])
+def test_quota_must_allow_the_additional_pod(pods: str, moved: str) -> None:
+    quota = policy("ResourceQuota", "shop", hard={"pods": pods})
+    cluster = build_cluster(NODES, workload(WEB, ["n1"]), workload(HOG, ["n1"]), quota)
+    assert add_plan(build_findings(), cluster).plan[0].restarts == [moved]
+
+
+def test_unchecked_values_keep_the_limits_and_the_threshold_of_the_autoscaler() -> None:
+    """70 % of 100m is 35 % of 200m."""
+    marks = {"annotations": {"meta.helm.sh/release-name": "web"}}
+    web = edited(workload(WEB, ["n1"], container(limit="1")), marks)
+    cluster = build_cluster(NODES, web, workload(HOG, ["n1"]), edited(autoscaler(), marks))
+    helm = set_request(Draft(build_state(build_findings(), cluster)), WEB, 0.2).changes[-1].helm
+    assert not helm.is_proven
+    assert helm.values == {
+        "resources": {"requests": {"cpu": "200m"}, "limits": {"cpu": "1"}},
+        "autoscaling": {"targetCPUUtilizationPercentage": 35},
+    }
