@@ -5,7 +5,6 @@ A result is *harmful* if a command fails, a pod stays Pending, a service is down
 """
 
 import os
-import random
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
@@ -19,7 +18,6 @@ from colocation_advisor.scanner.options import ScanOptions
 from featurestore.arrow_conversion import to_frame
 from featurestore.finding_records import Action
 from featurestore.findings.ranking import build_findings
-from featurestore.findings.records import Findings, NoisyNeighbour
 from featurestore.loss.attribution import list_causes
 from featurestore.loss.windows import measure_windows
 from featurestore.windows.analysis import analyze_windows
@@ -29,13 +27,14 @@ from pipeline.records import Period
 from tests.support.cluster import Cluster
 from tests.support.history import BEGIN
 from tests.support.plan_judge import judge_action, limits_of
+from tests.support.plan_outcomes import GeneratedCluster
 from tests.support.plan_scenarios import (
     CONTEXT,
-    App,
     Json,
     Scenario,
     find,
     measure_throttling,
+    nodes_of,
     pods_of,
     request_of,
     simulate_windows,
@@ -103,6 +102,12 @@ CASES = {
         web(name="cart", nodes=(0, 1, 2), budget=0),
         idle_cores=10,
     ),
+    "node pool": Scenario(
+        everywhere(), worker(nodes=ALL[:4], selects_pool=True), "caches", node_cores=32, has_karpenter=True, zones=2
+    ),
+    "zonal disks": Scenario(
+        web(kind="StatefulSet", nodes=(0, 1), claim="log"), worker(kind="StatefulSet", claim="log"), "caches", zones=2
+    ),
     "little room for the next rollout": Scenario(web(nodes=(0, 1)), worker(request=6), nodes=2),
 }
 
@@ -115,10 +120,6 @@ def stage(start_cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[S
         cluster = Cluster(home / "kubeconfig", "")
         with Stage(cluster, home / "bin", tmp_path_factory.mktemp("user")).install() as installed:
             yield installed
-
-
-def nodes_of(objects: Sequence[Json], app: App) -> list[str]:
-    return [pod["spec"]["nodeName"] for pod in pods_of(objects, app)]
 
 
 def find_peak_demand(scenario: Scenario, objects: Sequence[Json]) -> float:
@@ -228,67 +229,14 @@ def test_plan_is_right(name: str, stage: Stage) -> None:
         assert not stage.list_cordoned()
 
 
-def draw_cluster(seed: int) -> tuple[Scenario, Json | None]:
-    """Vary priorities, volumes, zones, pools and free room. Also return a quota for the victim's namespace."""
-    rng = random.Random(seed)
-
-    def vary(app: App, sizes: Sequence[int]) -> App:
-        kind = rng.choice(["Deployment", "Deployment", "StatefulSet"])
-        nodes = ALL[: rng.choice(sizes)]
-        has_claim = (kind == "StatefulSet" or len(nodes) == 1) and rng.random() < 0.7
-        priority = rng.choice(["", "system-cluster-critical"])
-        claim = f"data{seed}" if has_claim else ""
-        return replace(app, kind=kind, nodes=nodes, priority=priority, claim=claim, is_pinned=rng.random() < 0.25)
-
-    scenario = Scenario(
-        vary(web(), [1, 2, 2, 4, 6]),
-        vary(worker(), [1, 2, 2, 6]),
-        rng.choice(["waiting", "waiting", "caches"]),
-        zones=rng.choice([1, 2, 3]),
-        rest_share=rng.choice([2, 2, 9.4]) / 16,
-    )
-    quotas = [
-        {"hard": {"pods": "0", "cpu": "0"}, "scopes": [scope]}
-        for scope in ("CrossNamespacePodAffinity", "Terminating")
-    ]
-    return scenario, rng.choice([None, {"hard": {"cpu": "8"}}, *quotas])
-
-
-def has_safe_remedy(scenario: Scenario, quota: Json | None) -> bool:
-    """Return whether one side can surely leave for the last nodes, which are free of both."""
-    movable = [scenario.aggressor]
-    if "CrossNamespacePodAffinity" not in str(quota):
-        movable.append(scenario.victim)
-    has_free_nodes = max(scenario.victim.nodes + scenario.aggressor.nodes) < 2
-    stays_up = [app for app in movable if len(app.nodes) > 1 or (app.kind == "Deployment" and not app.claim)]
-    return has_free_nodes and not all(app.is_pinned for app in stays_up)
-
-
-@pytest.mark.parametrize("seed", range(*map(int, os.environ.get("COLOCATION_PLAN_SEEDS", "0:4").split(":"))))
-def test_commands_harm_no_generated_cluster(seed: int, stage: Stage) -> None:
-    """Only the outcome counts. For a larger sample, set COLOCATION_PLAN_SEEDS=1000:1060 and pass -s."""
-    scenario, quota = draw_cluster(seed)
-    stage.set_up(scenario)
-    if quota:
-        stage.add_quota(quota)
-    before = stage.read()
-    names = {"victim": scenario.victim.key, "aggressor": scenario.aggressor.key}
-    pair = NoisyNeighbour(rank=1, slowdown=0.6, latency_cost_s_per_day=1000.0, resource="cpu", **names)
-    read_state = read_cluster(ScanOptions(kubeconfig=stage.kubeconfig, context=CONTEXT), BEGIN).read_state
-    windows = simulate_windows(scenario, before)
-    [action] = complete_findings(Findings(findings=[pair]), windows, read_state, lambda *_: {}).plan
-    commands = {change.target: change.command for change in action.changes if change.command}
-    for command in commands.values():
-        stage.run(command)
-    stage.settle()
-    after = stage.read()
-    for app in scenario.apps:
-        assert stage.fewest_ready[app] >= max(len(app.nodes) - 1, 1), "unavailable"
-        old, new = ({pod["metadata"]["uid"] for pod in pods_of(objects, app)} for objects in (before, after))
-        assert app.key in commands or old == new, "preempted"
-    is_apart = set(nodes_of(after, scenario.victim)).isdisjoint(nodes_of(after, scenario.aggressor))
-    is_raised = min(map(request_of, pods_of(after, scenario.victim))) > scenario.victim.request
-    is_helped = is_apart or is_raised
-    is_solvable = has_safe_remedy(scenario, quota)
-    print(f"seed {seed}: {action.kind} solvable={is_solvable} helped={is_helped}")  # noqa: T201
-    assert is_helped or not (commands or is_solvable), "useless"
+def test_plan_harms_no_generated_cluster_and_helps_most(stage: Stage) -> None:
+    """For a larger sample, set COLOCATION_PLAN_SEEDS=1000:1060 and pass -s."""
+    verdicts = []
+    for seed in range(*map(int, os.environ.get("COLOCATION_PLAN_SEEDS", "0:4").split(":"))):
+        verdicts.append(GeneratedCluster(stage, seed).judge_plan())
+        print(verdicts[-1])  # noqa: T201
+    assert not [verdict for verdict in verdicts if verdict.harm], "harmful"
+    assert not [verdict for verdict in verdicts if verdict.has_changes and not verdict.is_helpful], "useless"
+    helped = sum(verdict.is_helpful for verdict in verdicts)
+    missed = sum(bool(verdict.missed_remedy) for verdict in verdicts)
+    assert helped >= 0.8 * (helped + missed)

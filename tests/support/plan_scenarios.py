@@ -20,6 +20,7 @@ Json = dict[str, Any]
 CONTEXT = "Ann's prod"
 HOSTNAME = "kubernetes.io/hostname"
 ZONE = "topology.kubernetes.io/zone"
+POOL = "karpenter.sh/nodepool"
 CLAIM = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
 PROXY = "istio-proxy"
 #: The name of every release, application and operator's object.
@@ -68,6 +69,7 @@ class App:
     reads_request: bool = False
     recreates: bool = False
     claim: str = ""
+    selects_pool: bool = False
 
     @property
     def key(self) -> str:
@@ -155,6 +157,10 @@ def pods_of(objects: Sequence[Json], app: App) -> list[Json]:
     return [each for each in objects if each["kind"] == "Pod" and each["metadata"]["labels"]["app"] == app.name]
 
 
+def nodes_of(objects: Sequence[Json], app: App) -> list[str]:
+    return [pod["spec"]["nodeName"] for pod in pods_of(objects, app)]
+
+
 def owned_by(api_version: str, kind: str, name: str, uid: str = "1") -> Json:
     owner = {"apiVersion": api_version, "kind": kind, "name": name, "uid": uid, "controller": True}
     return {"ownerReferences": [owner]}
@@ -188,6 +194,8 @@ def _build_template(app: App) -> Json:
         spec["priorityClassName"] = app.priority
     if app.is_pinned:
         spec["nodeSelector"] = {f"runs-{app.name}": "true"}
+    if app.selects_pool:
+        spec.setdefault("nodeSelector", {})[POOL] = "default"
     if app.kind == "CronJob":
         spec["restartPolicy"] = "Never"
     return {"metadata": {"labels": {"app": app.name}}, "spec": spec}
@@ -269,7 +277,7 @@ def build_node(scenario: Scenario, number: int) -> Json:
     if scenario.zones:
         labels[ZONE] = f"z{number % scenario.zones}"
     if scenario.has_karpenter:
-        labels["karpenter.sh/nodepool"] = "default"
+        labels[POOL] = "default"
     amounts = {"cpu": str(scenario.node_cores), "memory": "64Gi", "pods": "110"}
     status = {"capacity": amounts, "allocatable": amounts, "conditions": [{"type": "Ready", "status": "True"}]}
     return {"kind": "Node", "metadata": {"name": f"n{number}", "labels": labels}, "spec": {}, "status": status}

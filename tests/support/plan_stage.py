@@ -9,6 +9,7 @@ import json
 import os
 import re
 import subprocess
+import time
 import zlib
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -25,6 +26,7 @@ from tests.support.plan_scenarios import (
     CLAIM,
     CONTEXT,
     HOSTNAME,
+    POOL,
     PRIORITIES,
     RELEASE,
     ZONE,
@@ -49,6 +51,8 @@ CLUSTER_SETTINGS = {
 }
 _NAMESPACES = ("shop", "batch", "tools", "kube-system")
 _QUOTAS = "/api/v1/namespaces/shop/resourcequotas"
+#: Longer than the scheduler's longest backoff.
+_STALL_S = 12
 _RUNNING = {"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]}
 
 
@@ -154,13 +158,14 @@ class Stage:
         if change.command:
             self.run(change.command)
         elif change.target == "nodes":
-            self._add_nodes(change.summary)
+            self.add_nodes(change.summary)
         elif change.patch and change.manager:
             self.sources = self._kustomize(self.sources, change)
             self.sync()
         elif change.patch:
             [patched] = self._kustomize([self._call("GET", _path(change.patch))], change)
-            self._call("PATCH", _path(patched), {"spec": patched["spec"]}, MERGE)
+            operation = {"op": "replace", "path": "/spec", "value": patched["spec"]}
+            self._call("PATCH", _path(patched), [operation], "application/json-patch+json")
 
     def sync(self) -> None:
         """Let the manager apply its manifests."""
@@ -183,6 +188,24 @@ class Stage:
             "PATCH", path, {"spec": {"template": {"metadata": {"annotations": {"restartedAt": version}}}}}, MERGE
         )
         self.settle()
+
+    def patch_template(self, app: App, template: Json) -> None:
+        patch = {"spec": {"template": template}}
+        self._call("PATCH", _path(build_manifests(app)[0]), patch, "application/strategic-merge-patch+json")
+
+    def finishes_rollouts(self) -> bool:
+        """Like `settle`, but return False once the pods no longer change."""
+        versions = None
+        changed_at = time.monotonic()
+        while not self._start_pods():
+            latest = {(pod["metadata"]["uid"], pod["status"]["phase"]) for pod in self._list_pods()}
+            if latest != versions:
+                versions = latest
+                changed_at = time.monotonic()
+            elif time.monotonic() - changed_at > _STALL_S:
+                return False
+            time.sleep(0.15)
+        return True
 
     def settle(self) -> None:
         """Start pods until every rollout is complete. Fails if a pod stays Pending."""
@@ -268,13 +291,18 @@ class Stage:
         self._children.clear()
         self.sources = []
 
-    def _add_nodes(self, instruction: str) -> None:
-        match = re.search(r"add (\d+) nodes? like n(\d+).* label (\S+)=(\S+) .* taint (\S+)=(\S+):(\w+)", instruction)
-        count, example, label, label_value, key, value, effect = match.groups()
+    def add_nodes(self, instruction: str) -> None:
+        """Add a pool with only the labels and zones that the instruction names."""
+        match = re.search(r"add (\d+) nodes? like n(\d+).* taint (\S+)=(\S+):(\w+)", instruction)
+        count, example, key, value, effect = match.groups()
+        labels = dict(re.findall(r"(\S+)=([\w-]+)(?=[ ,;]|$)", instruction))
+        zones = [zone for nodes, zone in re.findall(r"(\d+) in (z\d)", instruction) for _ in range(int(nodes))]
         for number in range(int(count)):
             node = build_node(self._scenario, int(example))
-            name = node["metadata"]["name"] = f"{label_value}-{number}"
-            node["metadata"]["labels"] |= {HOSTNAME: name, label: label_value}
+            if self._scenario.zones:
+                labels[ZONE] = zones[number] if zones else node["metadata"]["labels"][ZONE]
+            name = f"{value}-{number}"
+            node["metadata"] = {"name": name, "labels": labels | {HOSTNAME: name, POOL: "new"}}
             node["spec"]["taints"] = [{"key": key, "value": value, "effect": effect}]
             self._call("POST", NODES, node)
 
