@@ -120,7 +120,7 @@ def recover_requests(state: PlanState, pair: Sequence[str], reported: Sequence[f
     is_misread = any(old and _is_close(old, new) for old, new in zip(reported, misread, strict=True))
     requests = []
     for workload, cores in zip(pair, reported, strict=True):
-        if _is_current_request(state, workload, cores):
+        if _is_current_request(state, workload, cores, is_misread):
             cores = state.request_of(workload)
         elif is_misread:
             millicores = bisect_left(range(256_000), cores, key=lambda each: _misread_weight(each / 1000))
@@ -133,7 +133,7 @@ def _is_close(first: float, second: float) -> bool:
     return math.isclose(first, second, rel_tol=0.005, abs_tol=0.001)
 
 
-def _is_current_request(state: PlanState, workload: str, reported: float) -> bool:
+def _is_current_request(state: PlanState, workload: str, reported: float, is_misread: bool) -> bool:
     """Return whether the `reported` request of a pod is its current one, or a known distortion of that.
 
     kube-state-metrics omits init containers, native sidecars and pod-level resources. cAdvisor misreads weights.
@@ -141,8 +141,9 @@ def _is_current_request(state: PlanState, workload: str, reported: float) -> boo
     spec = state.next_pod(workload)["spec"]
     without_sidecars = sum(read_amounts(container).request for container in spec["containers"])
     running = [cpu.request for cpu in read_running(spec).values()]
-    distortions = [without_sidecars, sum(running), _round_to_weight(sum(running))]
-    distortions += [sum(map(read, running)) for read in (_misread_weight, _round_to_weight)]
+    distortions = [without_sidecars, sum(running), sum(map(_misread_weight, running))]
+    if not is_misread:
+        distortions += [_round_to_weight(sum(running)), sum(map(_round_to_weight, running))]
     return any(_is_close(reported, distorted) for distorted in distortions)
 
 

@@ -527,7 +527,8 @@ def _fits_quota(change: Transition, free: float, before: float, after: float) ->
     pods = len(change.cluster.pods_of(change.workload))
     available = free + pods * before + 1e-9
     needed = pods * max(before, after)
-    if not change.unavailable_pods:  # A new pod must start before an old one stops.
+    # If the quota rejects an additional pod, the controller backs off, and leaves the service short of a replica.
+    if change.cluster.read_strategy(change.workload).surge or not change.unavailable_pods:
         needed += after
     most = autoscalers.count_max_replicas(change.cluster, change.workload)
     if most * before <= available:

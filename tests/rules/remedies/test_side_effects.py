@@ -66,10 +66,10 @@ def test_request_that_a_weight_rounds_down_is_not_taken_for_a_raised_one() -> No
     assert corrected.contention.requests_cores == (0.05, 0.05)
 
 
-@pytest.mark.parametrize(("pods", "moved"), [("1", HOG), ("2", WEB)])
+@pytest.mark.parametrize(("pods", "moved"), [("4", HOG), ("5", WEB)])
 def test_quota_must_allow_the_additional_pod(pods: str, moved: str) -> None:
     quota = policy("ResourceQuota", "shop", hard={"pods": pods})
-    cluster = build_cluster(NODES, workload(WEB, ["n1"]), workload(HOG, ["n1"]), quota)
+    cluster = build_cluster(NODES, workload(WEB, ["n1"] * 4), workload(HOG, ["n1"]), quota)
     assert add_plan(build_findings(), cluster).plan[0].restarts == [moved]
 
 
