@@ -222,11 +222,11 @@ def test_request_leaves_quota_for_the_autoscaler() -> None:
     assert commands(first_action(build_findings(), cluster))[1].endswith("--requests=cpu=400m")
 
 
-def test_separation_needs_quota_for_a_surge_pod_unless_an_old_pod_may_stop_first() -> None:
+def test_separation_needs_quota_for_a_surge_pod_unless_the_rollout_creates_none() -> None:
     web, quota = workload(WEB, TWO), policy("ResourceQuota", "shop", hard={"requests.cpu": "200m"})
     with pytest.raises(Blocked, match="ResourceQuota"):
         keep_apart(draft(build_cluster(THREE, web, SERVER, quota)), WEB, [HOG])
-    web[0]["spec"]["strategy"] = {"rollingUpdate": {"maxUnavailable": 1}}
+    web[0]["spec"]["strategy"] = {"rollingUpdate": {"maxSurge": 0, "maxUnavailable": 1}}
     assert keep_apart(draft(build_cluster(THREE, web, SERVER, quota)), WEB, [HOG]).changes
 
 

@@ -170,7 +170,7 @@ UNSAFE = {
     safety.quotas_allow: [
         lambda: reserve(quota("requests.memory", "2Gi")),
         lambda: rise(TWO_PODS, quota("cpu", "1499m")),
-        lambda: rise(FOUR_PODS, quota("limits.cpu", "3999m"), to=(0.5, 1)),
+        lambda: rise(FOUR_PODS, quota("limits.cpu", "4999m"), to=(0.5, 1)),
         lambda: rise(TWO_PODS, quota("requests.cpu", "2"), autoscaler(maxReplicas=5)),
     ],
     safety.pods_can_move: [lambda: eviction(workload(WEB, NODES, container(ports=[{"hostPort": 80}])))],
@@ -217,7 +217,7 @@ SAFE = [
     lambda: eviction(FOUR_PODS, budget(maxUnavailable=1)),
     lambda: rise(TWO_PODS, limit_range(min="500m", max="1", maxLimitRequestRatio="2"), to=(0.5, 1)),
     lambda: rise(TWO_PODS, quota("cpu", "1500m")),
-    lambda: rise(FOUR_PODS, quota("limits.cpu", "4"), to=(0.5, 1)),
+    lambda: rise(FOUR_PODS, quota("limits.cpu", "5"), to=(0.5, 1)),
     lambda: rise(TWO_PODS, quota("cpu", "2"), autoscaler(maxReplicas=100)),
     lambda: rise(TWO_PODS, autoscaler(maxReplicas=16)),
     lambda: rise(TWO_PODS, EXPENDABLE, autoscaler(HOG, maxReplicas=70)),
