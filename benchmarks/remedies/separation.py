@@ -22,8 +22,9 @@ from pipeline.records import KubeContext
 from rules.affinity.node_terms import HOSTNAME
 from rules.affinity.pod_terms import MAX_TOTAL_WEIGHT, split_weight
 from rules.affinity.replica_spreading import ZONE
-from rules.remedies import edits, rollout
-from rules.remedies.cluster import Cluster as PlannedCluster
+from rules.remedies import edits
+from rules.remedies.model import rollout
+from rules.remedies.model.cluster import Cluster as PlannedCluster
 from rules.remedies.plan import build_state
 from rules.remedies.state import Blocked, Draft
 

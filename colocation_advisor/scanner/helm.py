@@ -23,9 +23,9 @@ from pipeline.errors import BadInput
 from pipeline.objects.quantity import parse_amount
 from pipeline.workload_names import WorkloadName
 from rules.framework.advice import Json
-from rules.remedies.helm_values import ANNOTATIONS, CPU_TARGET, Setting, merge_values, nest_value
-from rules.remedies.patches import apply_patch, read_mapping
-from rules.remedies.pod_cpu import CONTAINER_LISTS
+from rules.remedies.delivery.helm_values import ANNOTATIONS, CPU_TARGET, Setting, merge_values, nest_value
+from rules.remedies.model.patches import apply_patch, read_mapping
+from rules.remedies.model.pod_cpu import CONTAINER_LISTS
 from rules.remedies.state import Blocked
 
 _FieldPath = tuple[str | int, ...]
@@ -104,7 +104,7 @@ class Chart:
         self._values = next(item["values"] for item in objects if item.get("kind") == "ColocationValues")
 
     def find_values(self, release: str, settings: Sequence[Setting], earlier: Json) -> Json:
-        """See `rules.remedies.helm_values.ValuesFinder`."""
+        """See `rules.remedies.delivery.helm_values.ValuesFinder`."""
         values: Json = {}
         for setting in settings:
             values = merge_values(values, self._find_value(release, setting, merge_values(earlier, values)))

@@ -19,7 +19,7 @@ from featurestore.findings.records import (
 from jobs.runtime.json_conversion import escape_unprintable, to_jsonable
 from pipeline.errors import BadInput
 from pipeline.file_io import atomic_write
-from rules.remedies.helm_values import merge_values
+from rules.remedies.delivery.helm_values import merge_values
 
 #: The columns of ``scan -o csv``. `action` is the title of the action that resolves a noisy neighbour.
 CSV_COLUMNS: Final = (

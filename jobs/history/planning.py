@@ -40,8 +40,8 @@ from pipeline.objects.cluster_state import ClusterState, Throttling
 from pipeline.records import Period
 from pipeline.schemas import WINDOWS
 from rules.remedies import functions as function_remedy
-from rules.remedies.cluster import Cluster
-from rules.remedies.helm_values import ValuesFinder
+from rules.remedies.delivery.helm_values import ValuesFinder
+from rules.remedies.model.cluster import Cluster
 from rules.remedies.plan import add_plan
 from rules.view.policy_settings import MODES, Mode, Policy
 from rules.webhook_status import list_avoidable

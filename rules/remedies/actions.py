@@ -14,9 +14,9 @@ from featurestore.finding_records import Action, ActionKind, ContentionKind
 from featurestore.findings.records import FindingState, IncidentPair, NoisyNeighbour
 from featurestore.verdicts import Signal
 from pipeline.formats import format_change, format_cores
-from rules.remedies.autoscalers import count_max_replicas
 from rules.remedies.cpu_weights import build_model
-from rules.remedies.rollout import stalls_rollout
+from rules.remedies.model.autoscalers import count_max_replicas
+from rules.remedies.model.rollout import stalls_rollout
 from rules.remedies.state import (
     Draft,
     Option,

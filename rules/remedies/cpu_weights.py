@@ -14,7 +14,7 @@ from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
 from featurestore.findings.records import NoisyNeighbour, Subject
-from rules.remedies.pod_cpu import Qos, classify_qos, read_amounts, read_running
+from rules.remedies.model.pod_cpu import Qos, classify_qos, read_amounts, read_running
 from rules.remedies.state import PlanState, is_cpu_wait
 
 #: With cgroup v2, all smaller requests can get the same weight.

@@ -18,9 +18,7 @@ from pipeline.workload_names import WorkloadName
 from rules.affinity.pod_terms import MAX_TOTAL_WEIGHT, explain_missing_selector, split_weight, workload_term
 from rules.framework.advice import Json
 from rules.gitops import wrap_template
-from rules.remedies import autoscalers
-from rules.remedies.cluster import POLICY, Cluster, kind_of
-from rules.remedies.commands import (
+from rules.remedies.delivery.commands import (
     describe_patch,
     describe_setting,
     format_json,
@@ -28,10 +26,12 @@ from rules.remedies.commands import (
     scan_chart_command,
     without_command,
 )
-from rules.remedies.helm_values import CPU_TARGET, Setting, guess_values, list_settings, merge_values
-from rules.remedies.managers import Manager, find_release, is_applied_by_kubectl
-from rules.remedies.patches import apply_patch, read_mapping
-from rules.remedies.pod_cpu import (
+from rules.remedies.delivery.helm_values import CPU_TARGET, Setting, guess_values, list_settings, merge_values
+from rules.remedies.delivery.managers import Manager, find_release, is_applied_by_kubectl
+from rules.remedies.model import autoscalers
+from rules.remedies.model.cluster import POLICY, Cluster, kind_of
+from rules.remedies.model.patches import apply_patch, read_mapping
+from rules.remedies.model.pod_cpu import (
     WHOLE_POD,
     Amounts,
     build_cpu_patch,
@@ -41,8 +41,8 @@ from rules.remedies.pod_cpu import (
     read_settings,
     read_total,
 )
-from rules.remedies.reservations import ContainerRequest, format_quantity
-from rules.remedies.rollout import PREFERRED, restart
+from rules.remedies.model.reservations import ContainerRequest, format_quantity
+from rules.remedies.model.rollout import PREFERRED, restart
 from rules.remedies.safety import check_safety
 from rules.remedies.state import Blocked, Draft, PlanState, describe_step, join_names
 from rules.remedies.transition import Transition

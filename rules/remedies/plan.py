@@ -22,10 +22,11 @@ from featurestore.findings.records import Finding, Findings, NodeFinding, NoisyN
 from pipeline.objects.cluster_state import ClusterState
 from pipeline.workload_names import WorkloadName
 from rules.remedies.actions import build_action, identify_action
-from rules.remedies.cluster import Cluster
 from rules.remedies.cpu_weights import recover_requests
-from rules.remedies.helm_values import ValuesFinder
-from rules.remedies.managers import find_release
+from rules.remedies.delivery.helm_values import ValuesFinder
+from rules.remedies.delivery.managers import find_release
+from rules.remedies.model.cluster import Cluster
+from rules.remedies.model.pod_cpu import read_total
 from rules.remedies.options import (
     advice,
     correct_requests,
@@ -39,7 +40,6 @@ from rules.remedies.options import (
     raise_request,
     reserve,
 )
-from rules.remedies.pod_cpu import read_total
 from rules.remedies.prerequisites import Step, find_prerequisites
 from rules.remedies.remedied import is_remedied
 from rules.remedies.state import (
@@ -114,7 +114,7 @@ def add_plan(
     if unreported:
         state = replace(state, findings=_merge(findings, unreported))
     usage = [_with_current_settings(state, each) for each in findings.cpu_usage]
-    notes = []
+    notes: list[str] = []
     if charts:
         state = replace(state, charts=charts)
         notes += _check_releases(state)

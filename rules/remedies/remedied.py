@@ -14,10 +14,10 @@ from featurestore.findings.records import (
 )
 from pipeline.objects.workloads import is_batch
 from rules.remedies.cpu_weights import Demand, build_model
+from rules.remedies.model.pod_cpu import WHOLE_POD, read_settings, read_total
+from rules.remedies.model.rollout import restart
 from rules.remedies.options.raise_limit import MIN_RISE, find_throttling_limits, read_throttling
 from rules.remedies.options.reserve import is_reserved
-from rules.remedies.pod_cpu import WHOLE_POD, read_settings, read_total
-from rules.remedies.rollout import restart
 from rules.remedies.state import PlanState
 from rules.remedies.transition import Transition
 

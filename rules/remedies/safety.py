@@ -17,8 +17,9 @@ from pipeline.objects.cluster_state import ScheduledPod
 from pipeline.objects.workloads import is_batch
 from pipeline.workload_names import WorkloadName
 from rules.framework.advice import Json
-from rules.remedies import autoscalers
-from rules.remedies.cluster import (
+from rules.remedies.delivery.managers import find_manager
+from rules.remedies.model import autoscalers
+from rules.remedies.model.cluster import (
     NODE_FILTERS,
     POLICY,
     Cluster,
@@ -27,9 +28,8 @@ from rules.remedies.cluster import (
     kind_of,
     resolve_percentage,
 )
-from rules.remedies.managers import find_manager
-from rules.remedies.patches import read_mapping
-from rules.remedies.pod_cpu import (
+from rules.remedies.model.patches import read_mapping
+from rules.remedies.model.pod_cpu import (
     WHOLE_POD,
     Amounts,
     Qos,
@@ -41,9 +41,9 @@ from rules.remedies.pod_cpu import (
     read_total,
     reads_own_request,
 )
-from rules.remedies.quota_scopes import is_in_scope
-from rules.remedies.reservations import list_overfull_nodes
-from rules.remedies.rollout import find_tie_to_node, restart, roll_out, stalls_rollout
+from rules.remedies.model.quota_scopes import is_in_scope
+from rules.remedies.model.reservations import list_overfull_nodes
+from rules.remedies.model.rollout import find_tie_to_node, restart, roll_out, stalls_rollout
 from rules.remedies.state import Blocked, is_cpu_wait
 from rules.remedies.transition import Transition
 from rules.view.workloads import LabelSelector

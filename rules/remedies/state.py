@@ -12,10 +12,10 @@ from pipeline.formats import format_cores
 from pipeline.objects.workloads import is_batch
 from pipeline.workload_names import WorkloadName
 from rules.framework.advice import Json
-from rules.remedies.cluster import Cluster
-from rules.remedies.helm_values import ValuesFinder
-from rules.remedies.pod_cpu import Amounts, build_cpu_patch, read_total
-from rules.remedies.rollout import count_replicas
+from rules.remedies.delivery.helm_values import ValuesFinder
+from rules.remedies.model.cluster import Cluster
+from rules.remedies.model.pod_cpu import Amounts, build_cpu_patch, read_total
+from rules.remedies.model.rollout import count_replicas
 
 if TYPE_CHECKING:
     from rules.remedies.transition import Transition

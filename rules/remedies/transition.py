@@ -8,12 +8,12 @@ from functools import cached_property
 from featurestore.finding_records import has_idle_cpus
 from pipeline.objects.workloads import is_batch
 from rules.framework.advice import Json
-from rules.remedies.autoscalers import find_vertical
-from rules.remedies.cluster import Cluster
-from rules.remedies.patches import apply_patch, read_mapping
-from rules.remedies.pod_cpu import Amounts, build_cpu_patch, read_settings, read_total
-from rules.remedies.reservations import ContainerRequest
-from rules.remedies.rollout import evict, restart, roll_out
+from rules.remedies.model.autoscalers import find_vertical
+from rules.remedies.model.cluster import Cluster
+from rules.remedies.model.patches import apply_patch, read_mapping
+from rules.remedies.model.pod_cpu import Amounts, build_cpu_patch, read_settings, read_total
+from rules.remedies.model.reservations import ContainerRequest
+from rules.remedies.model.rollout import evict, restart, roll_out
 from rules.remedies.state import PlanState
 
 

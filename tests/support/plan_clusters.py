@@ -16,7 +16,7 @@ from pipeline.collectors.workloads import read_objects
 from pipeline.errors import SourceError
 from pipeline.objects.cluster_state import ClusterState
 from pipeline.records import KubeContext, Listing
-from rules.remedies.cluster import Cluster
+from rules.remedies.model.cluster import Cluster
 
 WEB, HOG = "shop/deployment/web", "batch/deployment/hog"
 HOSTNAME = "kubernetes.io/hostname"

@@ -22,11 +22,11 @@ from pipeline.workload_names import WorkloadName
 from rules.affinity.node_terms import HOSTNAME
 from rules.affinity.replica_spreading import ZONE
 from rules.framework.advice import Json
-from rules.remedies.autoscalers import count_max_replicas
-from rules.remedies.cluster import POLICY, kind_of
 from rules.remedies.edits import require_order, set_placement
-from rules.remedies.patches import read_mapping
-from rules.remedies.rollout import PREFERRED
+from rules.remedies.model.autoscalers import count_max_replicas
+from rules.remedies.model.cluster import POLICY, kind_of
+from rules.remedies.model.patches import read_mapping
+from rules.remedies.model.rollout import PREFERRED
 from rules.remedies.safety import MIN_SPREAD
 from rules.remedies.state import (
     Blocked,

@@ -9,10 +9,10 @@ from msgspec import structs
 from featurestore.finding_records import ActionKind, Change
 from featurestore.findings.records import SlowNode
 from pipeline.workload_names import WorkloadName
-from rules.remedies.cluster import kind_of
-from rules.remedies.commands import kubectl
+from rules.remedies.delivery.commands import kubectl
 from rules.remedies.edits import replace_pods
-from rules.remedies.patches import read_mapping
+from rules.remedies.model.cluster import kind_of
+from rules.remedies.model.patches import read_mapping
 from rules.remedies.state import Blocked, Draft, Option, PlanState, join_names
 from rules.view.workloads import LabelSelector
 

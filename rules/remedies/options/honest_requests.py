@@ -6,7 +6,7 @@ from typing import Final
 from featurestore.finding_records import ActionKind
 from featurestore.findings.records import NoisyNeighbour
 from rules.remedies.edits import require_order, set_request
-from rules.remedies.pod_cpu import round_up
+from rules.remedies.model.pod_cpu import round_up
 from rules.remedies.state import Draft, Option, PlanState, is_cpu_wait, join_names, list_victims
 
 #: The aggressor must use at least this multiple of its request.

@@ -9,7 +9,7 @@ from featurestore.findings.records import NoisyNeighbour
 from pipeline.formats import format_cores
 from rules.remedies.cpu_weights import build_model, predict_shares
 from rules.remedies.edits import set_request
-from rules.remedies.pod_cpu import ROUND_VALUES
+from rules.remedies.model.pod_cpu import ROUND_VALUES
 from rules.remedies.state import Blocked, Draft, Option, PlanState
 
 _TARGET_RELIEF: Final = 0.9

@@ -5,8 +5,8 @@ from typing import Final
 
 from featurestore.finding_records import ActionKind
 from featurestore.findings.records import NoisyNeighbour
-from rules.remedies.cluster import kind_of
 from rules.remedies.edits import keep_apart
+from rules.remedies.model.cluster import kind_of
 from rules.remedies.state import Blocked, Draft, Option, PlanState, join_names, list_victims, share_on_node
 
 COST: Final = "The scheduler has fewer nodes to choose from. Karpenter may add or keep nodes to honour the rule."

@@ -9,7 +9,7 @@ from featurestore.findings.records import CpuLimit
 from pipeline.formats import format_change
 from pipeline.objects.cluster_state import Throttling
 from rules.remedies.edits import set_cpu
-from rules.remedies.pod_cpu import (
+from rules.remedies.model.pod_cpu import (
     ROUND_VALUES,
     WHOLE_POD,
     Amounts,

@@ -10,12 +10,12 @@ from featurestore.verdicts import Signal
 from pipeline.formats import format_cores
 from pipeline.objects.cluster_state import ScheduledPod
 from pipeline.objects.workloads import is_batch
-from rules.remedies import autoscalers
-from rules.remedies.commands import patch_command
 from rules.remedies.cpu_weights import WeightModel, build_model, predict_shares
+from rules.remedies.delivery.commands import patch_command
 from rules.remedies.edits import distribute_request, set_request
-from rules.remedies.patches import invert_patch
-from rules.remedies.pod_cpu import ROUND_VALUES, list_containers, read_settings
+from rules.remedies.model import autoscalers
+from rules.remedies.model.patches import invert_patch
+from rules.remedies.model.pod_cpu import ROUND_VALUES, list_containers, read_settings
 from rules.remedies.state import Blocked, Draft, Option, PlanState, is_cpu_wait, join_names
 from rules.remedies.transition import Transition
 

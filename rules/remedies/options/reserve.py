@@ -12,8 +12,8 @@ from featurestore.findings.records import IncidentPair, NoisyNeighbour
 from featurestore.incident_records import HarmKind, SharedResource
 from pipeline.formats import format_duration
 from rules.remedies.edits import require_order, reserve_bytes
-from rules.remedies.pod_cpu import read_total
-from rules.remedies.reservations import MEMORY, STORAGE, format_quantity, list_overfull_nodes, round_up_bytes
+from rules.remedies.model.pod_cpu import read_total
+from rules.remedies.model.reservations import MEMORY, STORAGE, format_quantity, list_overfull_nodes, round_up_bytes
 from rules.remedies.state import Blocked, Draft, Option, PlanState, join_names
 
 #: The samples miss the peak, so a request is this multiple of the highest one.

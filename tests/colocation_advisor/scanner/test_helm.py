@@ -14,10 +14,10 @@ from featurestore.finding_records import Action
 from featurestore.findings.incident_pairs import list_incident_pairs
 from featurestore.findings.records import Findings
 from pipeline.errors import BadInput
-from rules.remedies.cluster import Cluster
-from rules.remedies.helm_values import ANNOTATIONS, Setting
+from rules.remedies.delivery.helm_values import ANNOTATIONS, Setting
+from rules.remedies.model.cluster import Cluster
+from rules.remedies.model.rollout import PREFERRED
 from rules.remedies.plan import add_plan
-from rules.remedies.rollout import PREFERRED
 from rules.remedies.state import Blocked
 from tests.support.plan_clusters import HOG, WEB, build_cluster, build_findings, edited, workload
 from tests.support.renderers import find_program

@@ -10,7 +10,7 @@ from featurestore.finding_records import Action, Change
 from featurestore.findings.records import CpuLimit, Findings
 from pipeline.objects.cluster_state import Throttling
 from pipeline.records import KubeContext
-from rules.remedies.commands import kubectl
+from rules.remedies.delivery.commands import kubectl
 from rules.remedies.edits import keep_apart, set_request
 from rules.remedies.plan import add_plan, build_state
 from rules.remedies.state import Draft

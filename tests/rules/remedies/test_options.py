@@ -7,6 +7,7 @@ from featurestore.findings.records import CpuLimit, Findings, Neighbours, Overco
 from featurestore.verdicts import Reason, Verdict
 from pipeline.records import Taint
 from rules.remedies.cpu_weights import Demand, predict_wait
+from rules.remedies.model.pod_cpu import classify_qos, round_up
 from rules.remedies.options import (
     correct_requests,
     dedicate_nodes,
@@ -19,7 +20,6 @@ from rules.remedies.options import (
     raise_request,
 )
 from rules.remedies.plan import add_plan, build_state
-from rules.remedies.pod_cpu import classify_qos, round_up
 from rules.remedies.state import Blocked, Option, join_names
 from tests.support.plan_clusters import (
     HOG,

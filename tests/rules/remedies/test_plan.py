@@ -13,11 +13,11 @@ from featurestore.findings.records import (
     SlowNode,
 )
 from pipeline.objects.pods import EPOCH
-from rules.remedies.cluster import Cluster
 from rules.remedies.cpu_weights import Demand, predict_wait
 from rules.remedies.edits import keep_apart, set_request
+from rules.remedies.model.cluster import Cluster
+from rules.remedies.model.rollout import PREFERRED, roll_out
 from rules.remedies.plan import add_plan, build_state
-from rules.remedies.rollout import PREFERRED, roll_out
 from rules.remedies.state import Blocked, Draft
 from tests.support.plan_clusters import (
     HOG,

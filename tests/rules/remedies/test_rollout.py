@@ -5,9 +5,9 @@ from msgspec.structs import replace
 
 from pipeline.records import Taint
 from rules.affinity.replica_spreading import ZONE
-from rules.remedies.cluster import Cluster
-from rules.remedies.patches import apply_patch
-from rules.remedies.rollout import PREFERRED, count_replicas, evict, find_tie_to_node, roll_out
+from rules.remedies.model.cluster import Cluster
+from rules.remedies.model.patches import apply_patch
+from rules.remedies.model.rollout import PREFERRED, count_replicas, evict, find_tie_to_node, roll_out
 from tests.support.plan_clusters import (
     HOG,
     HOSTNAME,

@@ -7,10 +7,10 @@ from msgspec.structs import replace
 
 from featurestore.findings.records import Findings
 from rules.remedies import safety
+from rules.remedies.model.pod_cpu import Amounts
+from rules.remedies.model.reservations import ContainerRequest
+from rules.remedies.model.rollout import PREFERRED
 from rules.remedies.plan import build_state
-from rules.remedies.pod_cpu import Amounts
-from rules.remedies.reservations import ContainerRequest
-from rules.remedies.rollout import PREFERRED
 from rules.remedies.state import Blocked
 from rules.remedies.transition import Transition
 from tests.support.plan_clusters import (

@@ -8,11 +8,11 @@ from typing import Final
 from featurestore.finding_records import Change
 from pipeline.workload_names import WorkloadName
 from rules.framework.advice import Json
-from rules.remedies.cluster import Cluster
-from rules.remedies.helm_values import Setting
-from rules.remedies.managers import Manager, find_manager
-from rules.remedies.patches import apply_patch, invert_patch, list_container_operations, read_mapping
-from rules.remedies.pod_cpu import list_containers
+from rules.remedies.delivery.helm_values import Setting
+from rules.remedies.delivery.managers import Manager, find_manager
+from rules.remedies.model.cluster import Cluster
+from rules.remedies.model.patches import apply_patch, invert_patch, list_container_operations, read_mapping
+from rules.remedies.model.pod_cpu import list_containers
 
 #: The API version and the kind of the objects that can be patched, by the kind in a target's name.
 _TYPES: Final = {

@@ -5,8 +5,8 @@ import numpy as np
 from featurestore.array_types import Mask
 from pipeline.objects.cluster_state import ScheduledPod
 from rules.affinity.node_selector_matching import term_mask
-from rules.remedies.cluster import Cluster
-from rules.remedies.patches import read_mapping
+from rules.remedies.model.cluster import Cluster
+from rules.remedies.model.patches import read_mapping
 
 
 def find_attachable_nodes(cluster: Cluster, pod: ScheduledPod) -> Mask | None:

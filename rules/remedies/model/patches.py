@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from rules.framework.advice import Json
-from rules.remedies.pod_cpu import CONTAINER_LISTS
+from rules.remedies.model.pod_cpu import CONTAINER_LISTS
 
 
 def read_mapping(document: Mapping[str, Any], *path: str) -> Json:

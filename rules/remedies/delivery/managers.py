@@ -7,7 +7,7 @@ import re
 from typing import Final, NamedTuple
 
 from rules.framework.advice import Json
-from rules.remedies.patches import read_mapping
+from rules.remedies.model.patches import read_mapping
 
 #: Field managers that keep writing their own version of an object, although they do not use server-side apply.
 _RECONCILERS: Final = re.compile(r"terraform|hashicorp|pulumi|kapp|helm|operator|controller|manager", re.IGNORECASE)

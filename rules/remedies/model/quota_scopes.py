@@ -1,8 +1,8 @@
 """Decide which pods a ResourceQuota counts."""
 
 from rules.framework.advice import Json
-from rules.remedies.patches import read_mapping
-from rules.remedies.pod_cpu import Qos, classify_qos
+from rules.remedies.model.patches import read_mapping
+from rules.remedies.model.pod_cpu import Qos, classify_qos
 
 
 def is_in_scope(quota: Json, spec: Json) -> bool:

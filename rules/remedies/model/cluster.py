@@ -26,7 +26,7 @@ from rules.plugins.node_selector_filter import filter_node_affinity
 from rules.plugins.pod_affinity_filter import filter_pod_affinity
 from rules.plugins.resource_fit import filter_resources
 from rules.plugins.schedulable import filter_schedulable
-from rules.remedies.patches import read_mapping
+from rules.remedies.model.patches import read_mapping
 from rules.view.pod_groups import matches_pod
 from rules.view.policy_settings import Policy
 from rules.view.view import SnapshotIndex, View, build_view, index_snapshot

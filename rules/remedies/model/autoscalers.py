@@ -6,9 +6,9 @@ from typing import Final
 from pipeline.formats import format_cores
 from pipeline.workload_names import WorkloadName
 from rules.framework.advice import Json
-from rules.remedies.cluster import Cluster
-from rules.remedies.patches import apply_patch, read_mapping
-from rules.remedies.pod_cpu import WHOLE_POD, Amounts, read_settings
+from rules.remedies.model.cluster import Cluster
+from rules.remedies.model.patches import apply_patch, read_mapping
+from rules.remedies.model.pod_cpu import WHOLE_POD, Amounts, read_settings
 
 HORIZONTAL: Final = "horizontalpodautoscalers"
 VERTICAL: Final = "verticalpodautoscalers"

@@ -32,9 +32,9 @@ from rules.framework.advice import Json
 from rules.framework.scheduler_model import find_unmodelled_constraints
 from rules.plugins.resource_fit import filter_resources
 from rules.plugins.schedulable import untolerated_taints
-from rules.remedies.cluster import Cluster, create_pod, find_feasible_nodes, kind_of
-from rules.remedies.patches import read_mapping
-from rules.remedies.volumes import find_attachable_nodes
+from rules.remedies.model.cluster import Cluster, create_pod, find_feasible_nodes, kind_of
+from rules.remedies.model.patches import read_mapping
+from rules.remedies.model.volumes import find_attachable_nodes
 from rules.view.pod_groups import matches_pod
 from rules.view.updates import Changes, apply_changes
 

@@ -9,8 +9,8 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from pipeline.workload_names import WorkloadName
 from rules.framework.advice import Json
-from rules.remedies.patches import read_mapping
-from rules.remedies.pod_cpu import list_containers
+from rules.remedies.model.patches import read_mapping
+from rules.remedies.model.pod_cpu import list_containers
 
 CPU_TARGET: Final = "targetCPUUtilizationPercentage"
 ANNOTATIONS: Final = "podAnnotations"

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from typing import Final, NamedTuple
 
 from rules.framework.advice import Json
-from rules.remedies.cluster import Cluster
+from rules.remedies.model.cluster import Cluster
 
 MEMORY: Final = "memory"
 STORAGE: Final = "ephemeral-storage"
