@@ -43,16 +43,11 @@ def _total(metric: str, measure: str) -> str:
     return f'label_replace(sum({series}), "measure", "{measure}", "", "")'
 
 
-def _count_aggressors() -> str:
-    metrics = ("aggressor_time_lost_seconds", "aggressor_waiting_seconds", "incident_last_seen_timestamp_seconds")
-    series = " or ".join(f'colocation_{metric}{{{CLUSTER}, aggressor!=""}}' for metric in metrics)
-    return f"count({merge_replicas(series, 'cluster', 'aggressor')})"
-
-
 def findings() -> Dashboard:
     """Build the dashboard."""
     request_time = _total("time_lost_seconds", "request time")
     waiting = _total("waiting_seconds", "waiting")
+    aggressors = merge_replicas(f"colocation_noisy_neighbours{{{CLUSTER}}}", "cluster")
     last_seen = _neighbours("last_seen_timestamp_seconds")
     incidents = _select("incident_last_seen_timestamp_seconds")
     incidents = merge_replicas(incidents, "cluster", "node", "resource", "cause", "aggressor", "victim", "harm")
@@ -67,10 +62,10 @@ def findings() -> Dashboard:
         ),
         stat_panel(
             "Noisy neighbours, in all namespaces",
-            "Workloads that harmed a neighbour in the last day.",
-            Query(_count_aggressors()),
+            "Workloads that harmed a neighbour in the last day, or whose open finding has an unknown loss.",
+            Query(f"sum({aggressors})"),
             width=8,
-            empty="No harm by a neighbour was measured in the last day.",
+            empty="No workload has been assessed yet. Run colocate doctor.",
         ),
         stat_panel(
             "Largest slowdown",

@@ -12,6 +12,7 @@ from typing import Any, Final
 from msgspec.structs import asdict
 from prometheus_client.metrics_core import Metric
 
+from colocation_advisor.report.harm_list import list_harms
 from colocation_advisor.server.metrics.gauge_builders import gauge_from_counts, gauges_from_rows, limit_by_namespace
 from featurestore.findings.published import read_findings
 from featurestore.findings.records import Findings, NoisyNeighbour, TrackedFinding
@@ -69,6 +70,7 @@ def finding_metrics(snapshot: Snapshot, limit: int) -> Iterator[Metric]:
     counts = Counter[tuple[str, ...]]()
     totals: dict[tuple[str, ...], float] = {}
     waiting: dict[tuple[str, ...], float] = {}
+    aggressor_counts: dict[tuple[str, ...], float] = {}
     rows: list[_Row] = []
     harms: list[_Row] = []
     for cluster in snapshot.clusters:
@@ -77,6 +79,9 @@ def finding_metrics(snapshot: Snapshot, limit: int) -> Iterator[Metric]:
         label = partial(_add_labels, cluster, map_function_namespaces(snapshot, cluster))
         rows += map(label, _describe_findings(findings))
         harms += [label(asdict(harm)) for harm in findings.harms]
+        aggressors = {entry.aggressor for entry in list_harms(findings)}
+        if aggressors or findings.assessed:
+            aggressor_counts[cluster,] = len(aggressors)
         request_s = sum(harm.request_s or 0.0 for harm in findings.harms)
         if wait_s := sum(harm.wait_s or 0.0 for harm in findings.harms):
             waiting[cluster,] = wait_s
@@ -93,6 +98,8 @@ def finding_metrics(snapshot: Snapshot, limit: int) -> Iterator[Metric]:
     yield gauge_from_counts("colocation_time_lost_seconds", description, ("cluster",), totals)
     description = "Waiting that all noisy neighbours caused in the last day"
     yield gauge_from_counts("colocation_waiting_seconds", description, ("cluster",), waiting)
+    description = "Workloads that the overview of the last day lists as noisy neighbours"
+    yield gauge_from_counts("colocation_noisy_neighbours", description, ("cluster",), aggressor_counts)
     yield from gauges_from_rows(_FINDING_GAUGES, _FINDING_LABELS, worst_rows)
     for measure, labels, name, description in _SUMS:
         yield gauge_from_counts(name, description, labels, _keep_largest(harms, measure, sum, labels, limit))
