@@ -13,8 +13,8 @@ import pyarrow as pa
 
 from colocation_advisor.scanner.baseline import check_baseline, read_baseline
 from colocation_advisor.scanner.cache import Progress
-from colocation_advisor.scanner.charts import load_charts
 from colocation_advisor.scanner.coverage import add_coverage
+from colocation_advisor.scanner.helm import load_charts
 from colocation_advisor.scanner.history import ScanHistory, open_history
 from colocation_advisor.scanner.options import MAX_DAYS, ScanOptions
 from featurestore.arrow_conversion import to_frame
@@ -81,7 +81,9 @@ def run_scan(
     start_task: StartTask = lambda name, unit: lambda done, total: None,
     announce: Callable[[str], None] = lambda message: None,
 ) -> ScanResult:
-    """Read a cluster's history from Prometheus and analyse it. `announce` receives the size of a long scan.
+    """Read a cluster's history from Prometheus and analyse it.
+
+    `announce` receives the size of a long scan, and warnings about charts.
 
     Raises:
         BadInput: If an option is invalid, Prometheus cannot be found, or the cache cannot be written.
@@ -113,6 +115,9 @@ def run_scan(
             charts=charts,
             unreported=result.unreported,
         )
+    for chart in charts.values():
+        for mismatch in sorted(chart.mismatches):
+            announce(mismatch)
     return replace(result, findings=findings)
 
 

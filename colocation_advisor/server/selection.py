@@ -24,7 +24,7 @@ from jobs.runtime.litestar_setup import HttpRequest
 from pipeline.errors import BadInput
 from pipeline.formats import format_minute
 from pipeline.records import Period
-from rules.remedies.commands import remove_kubeconfig
+from rules.remedies.delivery.commands import remove_kubeconfig
 
 RANGE_PARAMETERS: Final = {
     "since": "Start of the time range, as an age (7d) or an RFC 3339 time; the default is a day before its end",

@@ -40,9 +40,9 @@ from pipeline.objects.cluster_state import ClusterState, Throttling
 from pipeline.records import Period
 from pipeline.schemas import WINDOWS
 from rules.remedies import functions as function_remedy
-from rules.remedies.cluster import Cluster
-from rules.remedies.helm_values import ValuesFinder
-from rules.remedies.patches import read_mapping
+from rules.remedies.delivery.helm_values import ValuesFinder
+from rules.remedies.model.cluster import Cluster
+from rules.remedies.model.patches import read_mapping
 from rules.remedies.plan import add_plan
 from rules.view.policy_settings import MODES, Mode, Policy
 from rules.webhook_status import list_avoidable

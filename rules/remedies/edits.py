@@ -18,19 +18,20 @@ from pipeline.workload_names import WorkloadName
 from rules.affinity.pod_terms import MAX_TOTAL_WEIGHT, explain_missing_selector, split_weight, workload_term
 from rules.framework.advice import Json
 from rules.gitops import wrap_template
-from rules.remedies import autoscalers
-from rules.remedies.cluster import POLICY, Cluster, kind_of
-from rules.remedies.commands import (
-    check_values_command,
+from rules.remedies.delivery.commands import (
     describe_patch,
     describe_setting,
     format_json,
+    prove_values_command,
+    scan_chart_command,
     without_command,
 )
-from rules.remedies.helm_values import CPU_TARGET, Setting, guess_values, list_settings, merge_values
-from rules.remedies.managers import Manager, find_release, is_applied_by_kubectl
-from rules.remedies.patches import apply_patch, read_mapping
-from rules.remedies.pod_cpu import (
+from rules.remedies.delivery.helm_values import CPU_TARGET, Setting, guess_values, list_settings, merge_values
+from rules.remedies.delivery.managers import Manager, find_release, is_applied_by_kubectl
+from rules.remedies.model import autoscalers
+from rules.remedies.model.cluster import POLICY, Cluster, kind_of
+from rules.remedies.model.patches import apply_patch, read_mapping
+from rules.remedies.model.pod_cpu import (
     WHOLE_POD,
     Amounts,
     build_cpu_patch,
@@ -40,8 +41,8 @@ from rules.remedies.pod_cpu import (
     read_settings,
     read_total,
 )
-from rules.remedies.reservations import ContainerRequest, format_quantity
-from rules.remedies.rollout import PREFERRED, restart
+from rules.remedies.model.reservations import ContainerRequest, format_quantity
+from rules.remedies.model.rollout import PREFERRED, restart
 from rules.remedies.safety import check_safety
 from rules.remedies.state import Blocked, Draft, PlanState, describe_step, join_names
 from rules.remedies.transition import Transition
@@ -124,7 +125,7 @@ def reserve_bytes(draft: Draft, workload: str, resource: str, amount: float) -> 
 
 
 def set_placement(draft: Draft, workload: str, placement: Json, avoid: Collection[str], summary: str) -> Draft:
-    """Patch the affinity and tolerations of a workload's pods, so that they leave the workloads in `avoid`."""
+    """Patch the scheduling constraints of a workload's pods, so that they leave the workloads in `avoid`."""
     transition = Transition(draft.state, workload, placement=placement, avoid=avoid)
     return _add(draft, transition, summary)
 
@@ -230,8 +231,8 @@ def _keep_scaling_thresholds(step: Draft, transition: Transition) -> tuple[Draft
             if release and release == find_release(autoscaler) and not transition.vertical_autoscaler:
                 setting = _convert_cpu_target(transition, autoscaler, position, cores)
                 settings.append(setting)
-                targets[position] = {"type": "Utilization", "averageUtilization": setting.result}
-                phrases.append(f"{setting.result} % in the same upgrade as the request")
+                targets[position] = {"type": "Utilization", "averageUtilization": setting.patch}
+                phrases.append(f"{setting.patch} % in the same upgrade as the request")
             else:
                 targets[position] = {"type": "AverageValue", "averageValue": format_cores(cores)}
                 phrases.append(f"AverageValue {format_cores(cores)} instead of a utilisation")
@@ -253,8 +254,10 @@ def _convert_cpu_target(transition: Transition, autoscaler: Json, position: int,
     if not math.isclose(percent, exact, rel_tol=_MAX_ROUNDING):
         raise Blocked(f"no whole percentage would keep the threshold of the autoscaler {metadata['name']}")
     target = WorkloadName(metadata["namespace"], "horizontalpodautoscaler", metadata["name"])
-    container = read_mapping(metric, "containerResource").get("container", "")
-    return Setting(str(target), CPU_TARGET, percent, percent, container)
+    source = metric.get("containerResource") or metric["resource"]
+    previous = source["target"]["averageUtilization"]
+    container = source.get("container", "")
+    return Setting(str(target), CPU_TARGET, percent, previous, container)
 
 
 def _raise_vertical_minimum(step: Draft, transition: Transition, autoscaler: Json) -> Draft:
@@ -274,6 +277,7 @@ def _patch_template(step: Draft, transition: Transition, summary: str, cpu_targe
     if not cluster.has_manifest(workload):
         return _append(step, Change(workload, summary), cluster)
 
+    workload = cluster.find_template_holder(workload)
     injected = _list_injected(transition, template)
     own = {name: cpu for name, cpu in transition.cpu.items() if name not in injected}
     template_patch = build_cpu_patch(transition.old_spec, own)
@@ -299,7 +303,7 @@ def _patch_template(step: Draft, transition: Transition, summary: str, cpu_targe
     step = replace(step, notes=(*step.notes, *_list_warnings(transition, change)))
     step = _append(step, change, cluster)
     if release := find_release(controller):
-        settings = [*list_settings(workload, template_patch, apply_patch(template, template_patch)), *cpu_targets]
+        settings = [*list_settings(workload, template_patch, template), *cpu_targets]
         return _add_helm_values(step, release, settings)
     return step
 
@@ -315,7 +319,11 @@ def _add_helm_values(step: Draft, release: str, settings: Sequence[Setting]) -> 
         state = replace(state, helm_values={**state.helm_values, release: merge_values(planned, values)})
     else:
         values = guess_values(settings, state.cluster.template(change.target), change.target)
-        helm = HelmValues(release, values, check_command=check_values_command(state.cluster, release))
+        if state.team:
+            command = prove_values_command(release, settings)
+        else:
+            command = scan_chart_command(state.cluster, release)
+        helm = HelmValues(release, values, check_command=command)
     return replace(step, state=state, changes=(*earlier, structs.replace(change, helm=helm)))
 
 

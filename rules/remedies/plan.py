@@ -8,7 +8,7 @@ To add a remedy, write a module in `rules.remedies.options` and list it in `REME
 """
 
 import heapq
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final, Literal, NamedTuple
@@ -18,14 +18,15 @@ from msgspec import structs
 from featurestore.finding_records import Action, ActionKind, Cause, CpuUsage
 from featurestore.findings.harm import SEVERE_SLOWDOWN, measure_severity
 from featurestore.findings.ranking import shorten_names
-from featurestore.findings.records import Finding, Findings, IncidentPair, NodeFinding, NoisyNeighbour, Subject
+from featurestore.findings.records import Finding, Findings, NodeFinding, NoisyNeighbour, Subject
 from pipeline.objects.cluster_state import ClusterState
 from pipeline.workload_names import WorkloadName
 from rules.remedies.actions import build_action, identify_action
-from rules.remedies.cluster import Cluster
 from rules.remedies.cpu_weights import recover_requests
-from rules.remedies.helm_values import ValuesFinder
-from rules.remedies.managers import find_release
+from rules.remedies.delivery.helm_values import ValuesFinder
+from rules.remedies.delivery.managers import find_release
+from rules.remedies.model.cluster import Cluster
+from rules.remedies.model.pod_cpu import read_total
 from rules.remedies.options import (
     advice,
     correct_requests,
@@ -39,10 +40,18 @@ from rules.remedies.options import (
     raise_request,
     reserve,
 )
-from rules.remedies.pod_cpu import read_total
 from rules.remedies.prerequisites import Step, find_prerequisites
 from rules.remedies.remedied import is_remedied
-from rules.remedies.state import MANIFEST_ERRORS, Blocked, Option, PlanState, importance, list_victims
+from rules.remedies.state import (
+    MANIFEST_ERRORS,
+    Blocked,
+    Option,
+    PlanState,
+    importance,
+    is_disruptive,
+    join_names,
+    list_victims,
+)
 
 
 class Remedy(NamedTuple):
@@ -106,14 +115,10 @@ def add_plan(
     if unreported:
         state = replace(state, findings=_merge(findings, unreported))
     usage = [_with_current_settings(state, each) for each in findings.cpu_usage]
-    notes = []
+    notes: list[str] = []
     if charts:
         state = replace(state, charts=charts)
-        releases = {find_release(state.cluster.controller(name)) for name in state.cluster.state.controllers}
-        releases |= {WorkloadName.parse(release).name for release in releases}
-        notes += [
-            f"No workload of the release {name} was found; check --chart." for name in charts if name not in releases
-        ]
+        notes += _check_releases(state)
     if remedied := len(findings.all_causes) - len(state.unresolved):
         notes.append(f"The plan omits {remedied:,} of the findings, whose cause is remedied or gone.")
     if state.unresolved and (unreadable := state.cluster.state.unreadable):
@@ -124,6 +129,17 @@ def add_plan(
         team_plans = {team: _make_plan(_restrict_to_team(state, team)) for team in sorted(namespaces) if team}
     plan = _make_plan(state)
     return structs.replace(findings, plan=plan, team_plans=team_plans, cpu_usage=usage, notes=notes + findings.notes)
+
+
+def _check_releases(state: PlanState) -> Iterator[str]:
+    """Yield a note for each chart that does not belong to exactly one release."""
+    releases = {find_release(state.cluster.controller(name)) for name in state.cluster.state.controllers}
+    for name in state.charts:
+        matches = sorted(release for release in releases if name in (release, WorkloadName.parse(release).name))
+        if not matches:
+            yield f"No workload of the release {name} was found; check --chart."
+        elif len(matches) > 1:
+            yield f"The same chart and values were used for {join_names(matches)}; write --chart {matches[0]}=PATH."
 
 
 def build_state(
@@ -149,26 +165,17 @@ def _sort_by_harm(findings: Findings, causes: Sequence[Finding]) -> list[Finding
     severities = {(harm.victim, harm.aggressor): measure_severity(harm) for harm in findings.harms}
 
     def rank_pair(pair: NoisyNeighbour) -> tuple[object, ...]:
-        return _is_disruptive(pair), severities.get((pair.victim, pair.aggressor), ()), importance(pair)
+        return is_disruptive(pair), severities.get((pair.victim, pair.aggressor), ()), importance(pair)
 
     def rank_cause(cause: Finding) -> tuple[bool, bool, float]:
         is_severe = (cause.slowdown or 0.0) >= SEVERE_SLOWDOWN
-        return _is_disruptive(cause), is_severe, importance(cause)
+        return is_disruptive(cause), is_severe, importance(cause)
 
     pairs = [cause for cause in causes if isinstance(cause, NoisyNeighbour)]
     others = [cause for cause in causes if not isinstance(cause, NoisyNeighbour)]
     pairs.sort(key=rank_pair, reverse=True)
     others.sort(key=rank_cause, reverse=True)
     return list(heapq.merge(pairs, others, key=rank_cause, reverse=True))
-
-
-def _is_disruptive(finding: Finding) -> bool:
-    """Return whether a finding has cost pods or has made requests fail."""
-    if isinstance(finding, IncidentPair):
-        return finding.disruptions > 0
-    if isinstance(finding, NoisyNeighbour) and (harm := finding.harm):
-        return any((harm.kills, harm.evictions, harm.errors, harm.restarts))
-    return False
 
 
 def _restrict_to_team(state: PlanState, team: str) -> PlanState:
@@ -198,7 +205,7 @@ def _make_plan(initial: PlanState) -> list[Action]:
         action_id = identify_action(option.kind, subject, {action.id for action in actions + postponed})
         action = build_action(state, option, action_id)
         required = find_prerequisites(initial, steps, option.draft)
-        if action.changes or _is_disruptive(worst):
+        if action.changes or is_disruptive(worst):
             actions.append(structs.replace(action, requires=required))
         else:
             _postpone(postponed, action)

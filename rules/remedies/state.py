@@ -12,10 +12,10 @@ from pipeline.formats import format_cores
 from pipeline.objects.workloads import is_batch
 from pipeline.workload_names import WorkloadName
 from rules.framework.advice import Json
-from rules.remedies.cluster import Cluster
-from rules.remedies.helm_values import ValuesFinder
-from rules.remedies.pod_cpu import Amounts, build_cpu_patch, read_total
-from rules.remedies.rollout import count_replicas
+from rules.remedies.delivery.helm_values import ValuesFinder
+from rules.remedies.model.cluster import Cluster
+from rules.remedies.model.pod_cpu import Amounts, build_cpu_patch, read_total
+from rules.remedies.model.rollout import count_replicas
 
 if TYPE_CHECKING:
     from rules.remedies.transition import Transition
@@ -173,6 +173,15 @@ def importance(finding: Finding) -> float:
         seconds = finding.wait_s_per_day or 0.0
     slowdown = max(finding.slowdown or 0.0, 0.01)
     return max(seconds, 1e-6 * slowdown)
+
+
+def is_disruptive(finding: Finding) -> bool:
+    """Return whether a finding has cost pods or has made requests fail."""
+    if isinstance(finding, IncidentPair):
+        return finding.disruptions > 0
+    if isinstance(finding, NoisyNeighbour) and (harm := finding.harm):
+        return any((harm.kills, harm.evictions, harm.errors, harm.restarts))
+    return False
 
 
 def is_cpu_wait(finding: NoisyNeighbour) -> bool:

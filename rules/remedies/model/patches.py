@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from rules.framework.advice import Json
-from rules.remedies.pod_cpu import CONTAINER_LISTS
+from rules.remedies.model.pod_cpu import CONTAINER_LISTS
 
 
 def read_mapping(document: Mapping[str, Any], *path: str) -> Json:
@@ -29,6 +29,8 @@ def apply_patch(document: Json, patch: Json) -> Json:
             result[key] = [apply_patch(each, changes.get(each["name"], {})) for each in document[key]]
         elif isinstance(value, dict):
             result[key] = apply_patch(read_mapping(document, key), value)
+        elif value is None:
+            result.pop(key, None)
         else:
             result[key] = value
     return result
