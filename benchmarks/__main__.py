@@ -22,6 +22,7 @@ BENCHMARKS = {
     "scan": "collection.scan",
     "incident_search": "collection.incident_search",
     "web_ui": "serving.web_ui",
+    "team_alerts": "serving.team_alerts",
     "webhook": "serving.webhook",
     "interference": "interference.probabilities",
     "slices": "interference.slices",

@@ -1,4 +1,4 @@
-"""The ``scan`` command."""
+"""The commands ``scan`` and ``helm-values``."""
 
 from enum import Enum
 from pathlib import Path
@@ -33,8 +33,9 @@ class _Cloud(Enum):
 
 
 def register(app: typer.Typer) -> None:
-    """Add the command of this module to the application."""
+    """Add the commands of this module to the application."""
     app.command()(scan)
+    app.command("helm-values")(find_helm_values)
 
 
 def scan(
@@ -73,7 +74,7 @@ def scan(
         Path | None, typer.Option("--baseline", metavar="FILE", help="check the findings of an earlier -o json")
     ] = None,
     fail_on_new: Annotated[
-        bool, typer.Option("--fail-on-new", help="exit with 1 if a noisy neighbour is not in the baseline")
+        bool, typer.Option("--fail-on-new", help="exit with 1 if a noisy neighbour is new and not accepted")
     ] = False,
     limit: Rows = None,
     verbose: Verbose = False,
@@ -138,9 +139,11 @@ def scan(
     Findings change the exit code only with --fail-on-new. It is 3 if Prometheus is unavailable, if --patches could
     not write a patch for a change in the plan, or if no workload could be assessed.
     """
+    from colocation_advisor.report.acceptance import describe_topic
     from colocation_advisor.scanner import output_files
     from colocation_advisor.scanner.analysis import run_scan
     from colocation_advisor.scanner.options import ScanOptions
+    from featurestore.findings import acceptance
     from jobs.runtime import logs
 
     if not command.find_root().params.get("verbose"):
@@ -181,8 +184,15 @@ def scan(
     exit_code = write_result(result, output, html=html, patches=patches, limit=limit, verbose=verbose)
     if output is FindingsFormat.table and findings.plan and baseline is None:
         report("To check a fix later, save -o json now and pass it to --baseline.")
-    has_culprit = findings.findings or any(incident.culprits for incident in findings.incidents)
-    if fail_on_new and (findings.baseline.has_news if findings.baseline else has_culprit):
+    if fail_on_new and (news := acceptance.list_news(findings)):
+        acceptances = acceptance.index_acceptances(findings)
+        for topic in news:
+            advice = "Accepting it needs its victim's manifest and the list of namespaces from the Kubernetes API."
+            if topic in acceptances:
+                advice = (
+                    f"To accept it, annotate the victim: {acceptance.format_annotation(findings, acceptances[topic])}"
+                )
+            warn(f"new: {describe_topic(topic, {})}. {advice}")
         raise typer.Exit(EXIT_NEGATIVE)
     # A few minutes are too short for the pairs, but they have been searched for incidents.
     has_answer = findings.assessed or findings.incidents or (since and findings.workloads)
@@ -190,3 +200,29 @@ def scan(
         warn("no workload could be assessed, so nothing was checked")
         raise typer.Exit(EXIT_PARTIAL)
     raise typer.Exit(exit_code)
+
+
+def find_helm_values(
+    change: Annotated[str, typer.Argument(metavar="CHANGE", help="as the page of a team's action shows it")],
+    chart: Annotated[str, typer.Option("--chart", metavar="RELEASE=PATH", help="the chart's directory or archive")],
+    values: Annotated[
+        list[str] | None,
+        typer.Option("--values", "-f", metavar="FILE", help="the release's values; may be repeated"),
+    ] = None,
+) -> None:
+    """Find and prove the Helm values for one change.
+
+    The command prints a values file to pass after the release's own. It needs helm, but no access to the cluster.
+    The exit code is 1 if no values make exactly this change.
+    """
+    import yaml
+
+    from colocation_advisor.scanner.helm import prove_values
+    from rules.remedies.state import Blocked
+
+    try:
+        proven = prove_values(chart, values or (), change)
+    except Blocked as reason:
+        warn(f"{reason}. The platform team can look for another remedy with scan --chart")
+        raise typer.Exit(EXIT_NEGATIVE) from None
+    typer.echo(yaml.safe_dump(proven, sort_keys=False), nl=False)

@@ -17,8 +17,9 @@ from pipeline.objects.cluster_state import ScheduledPod
 from pipeline.objects.workloads import is_batch
 from pipeline.workload_names import WorkloadName
 from rules.framework.advice import Json
-from rules.remedies import autoscalers
-from rules.remedies.cluster import (
+from rules.remedies.delivery.managers import find_manager
+from rules.remedies.model import autoscalers
+from rules.remedies.model.cluster import (
     NODE_FILTERS,
     POLICY,
     Cluster,
@@ -27,9 +28,8 @@ from rules.remedies.cluster import (
     kind_of,
     resolve_percentage,
 )
-from rules.remedies.managers import find_manager
-from rules.remedies.patches import read_mapping
-from rules.remedies.pod_cpu import (
+from rules.remedies.model.patches import read_mapping
+from rules.remedies.model.pod_cpu import (
     WHOLE_POD,
     Amounts,
     Qos,
@@ -41,9 +41,9 @@ from rules.remedies.pod_cpu import (
     read_total,
     reads_own_request,
 )
-from rules.remedies.quota_scopes import is_in_scope
-from rules.remedies.reservations import list_overfull_nodes
-from rules.remedies.rollout import find_tie_to_node, restart, roll_out, stalls_rollout
+from rules.remedies.model.quota_scopes import is_in_scope
+from rules.remedies.model.reservations import list_overfull_nodes
+from rules.remedies.model.rollout import find_tie_to_node, restart, roll_out, stalls_rollout
 from rules.remedies.state import Blocked, is_cpu_wait
 from rules.remedies.transition import Transition
 from rules.view.workloads import LabelSelector
@@ -305,9 +305,12 @@ def quotas_allow(change: Transition) -> None:
             (resource, requested, old.request, new.request),
             (f"requests.{resource}", requested, old.request, new.request),
             (f"limits.{resource}", limited, old.limit, new.limit),
+            ("pods", len(pods), 1, 1),
+            ("count/pods", len(pods), 1, 1),
         ):
             if key in hard and not _fits_quota(change, read_amount(hard, key) - used, before, after):
-                raise Blocked(f"the ResourceQuota {name} has too little {key} left for {change.workload}")
+                room = "room" if key.endswith("pods") else key
+                raise Blocked(f"the ResourceQuota {name} has too little {room} left for {change.workload}")
 
 
 def pods_can_move(change: Transition) -> None:
@@ -524,7 +527,8 @@ def _fits_quota(change: Transition, free: float, before: float, after: float) ->
     pods = len(change.cluster.pods_of(change.workload))
     available = free + pods * before + 1e-9
     needed = pods * max(before, after)
-    if not change.unavailable_pods:  # A new pod must start before an old one stops.
+    # If the quota rejects an additional pod, the controller backs off, and leaves the service short of a replica.
+    if change.cluster.read_strategy(change.workload).surge or not change.unavailable_pods:
         needed += after
     most = autoscalers.count_max_replicas(change.cluster, change.workload)
     if most * before <= available:

@@ -12,7 +12,9 @@ from typing import Any, Final
 from msgspec.structs import asdict
 from prometheus_client.metrics_core import Metric
 
+from colocation_advisor.report.harm_list import list_harms
 from colocation_advisor.server.metrics.gauge_builders import gauge_from_counts, gauges_from_rows, limit_by_namespace
+from featurestore.findings.acceptance import Topic, list_accepted
 from featurestore.findings.published import read_findings
 from featurestore.findings.records import Findings, NoisyNeighbour, TrackedFinding
 from featurestore.snapshot import Snapshot, map_function_namespaces
@@ -68,6 +70,8 @@ def finding_metrics(snapshot: Snapshot, limit: int) -> Iterator[Metric]:
     """Yield the totals of each cluster, and gauges for the `limit` worst of each kind in each namespace."""
     counts = Counter[tuple[str, ...]]()
     totals: dict[tuple[str, ...], float] = {}
+    waiting: dict[tuple[str, ...], float] = {}
+    aggressor_counts: dict[tuple[str, ...], float] = {}
     rows: list[_Row] = []
     harms: list[_Row] = []
     for cluster in snapshot.clusters:
@@ -76,8 +80,14 @@ def finding_metrics(snapshot: Snapshot, limit: int) -> Iterator[Metric]:
         label = partial(_add_labels, cluster, map_function_namespaces(snapshot, cluster))
         rows += map(label, _describe_findings(findings))
         harms += [label(asdict(harm)) for harm in findings.harms]
-        if findings.assessed:  # Otherwise the time lost is unknown, not zero.
-            totals[cluster,] = sum(harm.request_s or 0.0 for harm in findings.harms)
+        aggressors = {entry.aggressor for entry in list_harms(findings)}
+        if aggressors or findings.assessed:
+            aggressor_counts[cluster,] = len(aggressors)
+        request_s = sum(harm.request_s or 0.0 for harm in findings.harms)
+        if wait_s := sum(harm.wait_s or 0.0 for harm in findings.harms):
+            waiting[cluster,] = wait_s
+        if request_s or (findings.assessed and not wait_s):  # Otherwise the request time is unknown, not zero.
+            totals[cluster,] = request_s
     rows.sort(key=lambda row: row["position"])
     by_namespace = defaultdict(list)
     for row in rows:
@@ -87,6 +97,10 @@ def finding_metrics(snapshot: Snapshot, limit: int) -> Iterator[Metric]:
     yield gauge_from_counts("colocation_findings", "Findings by state", ("cluster", "cause", "state"), counts)
     description = "Request time that all noisy neighbours cost in the last day"
     yield gauge_from_counts("colocation_time_lost_seconds", description, ("cluster",), totals)
+    description = "Waiting that all noisy neighbours caused in the last day"
+    yield gauge_from_counts("colocation_waiting_seconds", description, ("cluster",), waiting)
+    description = "Workloads that the overview of the last day lists as noisy neighbours"
+    yield gauge_from_counts("colocation_noisy_neighbours", description, ("cluster",), aggressor_counts)
     yield from gauges_from_rows(_FINDING_GAUGES, _FINDING_LABELS, worst_rows)
     for measure, labels, name, description in _SUMS:
         yield gauge_from_counts(name, description, labels, _keep_largest(harms, measure, sum, labels, limit))
@@ -108,6 +122,7 @@ def _select_worst_victims(rows: Sequence[_Row]) -> list[_Row]:
 def _describe_findings(findings: Findings) -> Iterator[_Row]:
     """Yield the findings that are open or did harm in the last day."""
     records = {record.subject: record for record in findings.tracked}
+    accepted = list_accepted(findings)
     for position, finding in enumerate(findings.all_causes):
         record = records.get(finding.subject)
         if record is None:
@@ -118,6 +133,8 @@ def _describe_findings(findings: Findings) -> Iterator[_Row]:
         row["last_seen_s"] = record.last_seen and record.last_seen.timestamp()
         if isinstance(finding, NoisyNeighbour):
             row |= _describe_pair(finding, record)
+        if Topic(record.victim, record.aggressor) in accepted:
+            row["alerting_slowdown"] = None
         if record.state.is_open or row["request_s"] or row["wait_s"]:
             yield row
 

@@ -14,17 +14,18 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any, Final
+from typing import Any, Final, NoReturn
 
+import msgspec
 import yaml
 
 from pipeline.errors import BadInput
 from pipeline.objects.quantity import parse_amount
 from pipeline.workload_names import WorkloadName
 from rules.framework.advice import Json
-from rules.remedies.helm_values import ANNOTATIONS, CPU_TARGET, Setting, merge_values, nest_value
-from rules.remedies.patches import read_mapping
-from rules.remedies.pod_cpu import CONTAINER_LISTS
+from rules.remedies.delivery.helm_values import ANNOTATIONS, CPU_TARGET, Setting, merge_values, nest_value
+from rules.remedies.model.patches import apply_patch, read_mapping
+from rules.remedies.model.pod_cpu import CONTAINER_LISTS
 from rules.remedies.state import Blocked
 
 _FieldPath = tuple[str | int, ...]
@@ -37,7 +38,7 @@ _CPU_TARGET_KEY: Final = re.compile(r"target.*cpu|cpu.*(target|util|percent)|(au
 _VALUES_TEMPLATE: Final = b"{apiVersion: v1, kind: ColocationValues, values: {{ toJson .Values }} }"
 
 
-class _Loader(yaml.SafeLoader):
+class _Loader(yaml.CSafeLoader):
     """Reads "=" as a string, as Helm does."""
 
 
@@ -46,6 +47,8 @@ _Loader.add_constructor("tag:yaml.org,2002:value", lambda loader, node: "=")
 
 def load_charts(charts: Sequence[str], values: Sequence[str]) -> dict[str, "Chart"]:
     """Parse ``--chart`` and ``--values``. Raises `BadInput` unless Helm can render every chart."""
+    if any("://" in option for option in (*charts, *values)):
+        raise BadInput("--chart and --values: must be local paths, not URLs; download a chart with helm pull")
     paths = {}
     for option in charts:
         release, _, path = option.partition("=")
@@ -64,10 +67,32 @@ def load_charts(charts: Sequence[str], values: Sequence[str]) -> dict[str, "Char
     return {release: Chart(release, path, files[release]) for release, path in paths.items()}
 
 
+def prove_values(chart: str, values: Sequence[str], change: str) -> Json:
+    """Return the values for a change that a team's plan has encoded. Raises `BadInput` or `Blocked`."""
+    try:
+        settings = msgspec.json.decode(change, type=list[Setting])
+    except (msgspec.DecodeError, UnicodeError):
+        settings = []
+    if not settings:
+        raise BadInput("CHANGE: is not a change from a plan; copy the whole command from the action's page")
+    [(release, loaded)] = load_charts([chart], values).items()
+    if "/" not in release:
+        release = f"{WorkloadName.parse(settings[0].target).namespace}/{release}"
+    try:
+        return loaded.find_values(release, settings, {})
+    except (LookupError, TypeError, AttributeError):
+        raise BadInput(f"--chart: the objects of {release} lack the fields that the change needs") from None
+
+
 class Chart:
-    """A chart's directory or archive, with the values files of one release."""
+    """A chart's directory or archive, with the values files of one release.
+
+    Attributes:
+        mismatches: A message for each object that did not render as it runs, which the plan could not change.
+    """
 
     def __init__(self, release: str, path: Path, files: Sequence[Path]) -> None:
+        self.mismatches: set[str] = set()
         self._path = path
         self._options = [f"--values={file}" for file in files]
         #: The planner tries many variants of a change, and a large chart has hundreds of keys to try for each.
@@ -79,7 +104,7 @@ class Chart:
         self._values = next(item["values"] for item in objects if item.get("kind") == "ColocationValues")
 
     def find_values(self, release: str, settings: Sequence[Setting], earlier: Json) -> Json:
-        """See `rules.remedies.helm_values.ValuesFinder`."""
+        """See `rules.remedies.delivery.helm_values.ValuesFinder`."""
         values: Json = {}
         for setting in settings:
             values = merge_values(values, self._find_value(release, setting, merge_values(earlier, values)))
@@ -87,22 +112,22 @@ class Chart:
 
     def _find_value(self, release: str, setting: Setting, earlier: Json) -> Json:
         objects = self._render(release, earlier)
-        mismatch = f"the chart of {release} does not render {setting.target} as it runs; check --chart and --values"
         field = _locate(objects, setting)
         if field is None:
-            raise Blocked(mismatch)
-        current: Any = objects
-        for part in field[:-1]:
-            current = current[part]
-        whole = merge_values(current.get(field[-1]), setting.patch)
+            self._reject_mismatch(release, setting)
+        current = _read_field(objects, field)
+        if setting.key != ANNOTATIONS and _flatten(current, field) != _flatten(setting.previous, field):
+            self._reject_mismatch(release, setting)
+        whole = apply_patch({"field": current}, {"field": setting.patch}).get("field")
         intended = _flatten(whole, field)
-        if setting.key != ANNOTATIONS and intended != _flatten(setting.result, field):
-            raise Blocked(mismatch)
         before = _flatten(objects)
         expected = {path: value for path, value in before.items() if path[: len(field)] != field} | intended
+        # A value may be merged with a default, replace a preset, or be a string for the function tpl.
+        forms = [setting.patch]
+        if setting.key != ANNOTATIONS:  # The other annotations can hold secrets and checksums.
+            forms += [whole, yaml.safe_dump(whole)]
         for key in _list_keys(self._values, setting):
-            # A value may be merged with a default, replace a preset, or be a string for the function tpl.
-            for value in (setting.patch, whole, yaml.safe_dump(whole)):
+            for value in forms:
                 if (field, key) in self._ignored_keys:
                     break
                 values = nest_value(key, value)
@@ -118,6 +143,11 @@ class Chart:
         raise Blocked(
             f"no value was found in the chart of {release} that sets only the {setting.key} of {setting.target}"
         )
+
+    def _reject_mismatch(self, release: str, setting: Setting) -> NoReturn:
+        message = f"the chart of {release} does not render {setting.target} as it runs; check --chart and --values"
+        self.mismatches.add(message)
+        raise Blocked(message)
 
     def _render(self, release: str, values: Json, archive: Path | None = None) -> list[Json]:
         """Return the rendered objects, or none if the chart fails."""
@@ -150,6 +180,8 @@ class Chart:
 
 def _resolve_path(option: str, text: str) -> Path:
     try:
+        if Path(text).is_fifo():
+            raise BadInput(f"{option}: {text}: is a pipe, but is read several times; save it to a file")
         return Path(text).expanduser().resolve(strict=True)
     except (OSError, RuntimeError):
         raise BadInput(f"{option}: {text}: no such file or directory") from None
@@ -176,6 +208,14 @@ def _locate(objects: Sequence[Json], setting: Setting) -> _FieldPath | None:
         if identity == (namespace, kind, name):
             for path in _list_fields(item, setting):
                 return position, *path
+    return None
+
+
+def _read_field(document: Any, path: _FieldPath) -> Any:
+    with suppress(LookupError, TypeError):
+        for part in path:
+            document = document[part]
+        return document
     return None
 
 
@@ -230,7 +270,8 @@ def _flatten(value: object, path: _FieldPath = ()) -> dict[_FieldPath, object]:
             fields |= _flatten(child, (*path, key))
         return fields
     if value is None:
-        return {}
+        # The API server reads a null label in a selector as an empty string.
+        return {path: ""} if path[-2] == "nodeSelector" else {}
     if path[-2] in ("requests", "limits"):
         with suppress(BadInput):
             value = parse_amount(str(path[-1]), str(value))
