@@ -106,7 +106,19 @@ def estimate_waiting(evidence: pd.DataFrame, options: WindowOptions) -> pd.DataF
     pairs["probability"] = special.ndtr((rise - MIN_EFFECT) / error).where(is_fitted)
     pairs["added_wait"] = pairs["slowdown"] * evidence["stretch"]
     pairs["is_steady"] = is_fitted & ~evidence["varies"]
+    for bound in ("low", "high"):
+        pairs[bound] = pairs[bound].mask(pairs["is_steady"], _rebase_share(pairs[bound], evidence))
     pairs["is_noisy"] = error > THRESHOLDS.max_error
     pairs["exceeds_error"] = rise > 2 * error
     pairs["exceeds_usage"] = rise > largest_slowdown(evidence[["usage"]].to_numpy())
     return pairs
+
+
+def _rebase_share(bound: "pd.Series[float]", evidence: pd.DataFrame) -> "pd.Series[float]":
+    """Return the rise in the stretch if a computed share is at one end of its range.
+
+    Only the total stretch is measured. A larger share of it leaves a smaller stretch without the neighbour, down to 1.
+    """
+    total = evidence["stretch"] * (1 + evidence["stretch_rise"])
+    without_neighbour = total - bound * evidence["stretch"]
+    return total / without_neighbour.clip(lower=1.0) - 1

@@ -305,7 +305,25 @@ class _Victim:
         all_pods = claims.sum(axis=1) + small_pods
         # The pod's own threads keep a claim, which stays unexplained, unless the kernel has measured their part.
         per_claim = queued / np.maximum(all_pods + self._cpu * ~excludes_own + self._outside_cores, self._cpu)
-        return claims * per_claim[:, None], all_pods * per_claim, from_limit
+        cores_without = np.maximum(competing_cores[:, None] - cores * np.minimum(priority, 1.0), 0.0)
+        is_control = is_quiet[:, None] & (cores == 0)
+        avoidable = self._estimate_avoidable_wait(wait - from_limit, cores_without, is_control)
+        shares = np.minimum(claims * per_claim[:, None], avoidable)
+        return shares, all_pods * per_claim, from_limit
+
+    def _estimate_avoidable_wait(self, wait: Floats, cores_without: Floats, is_control: Mask) -> Floats:
+        """Return the most waiting that removing each neighbour could save, shape (n, A).
+
+        The pod would still wait as long as in the quiet rows without that neighbour, if there are any, or less if its
+        node would be less busy than theirs.
+        """
+        control_cpu = self._cpu @ is_control
+        control_wait = _divide(wait @ is_control, control_cpu)
+        queue = predict_queue_wait(cores_without, self._capacity[:, None])
+        control_queue = _divide(self._cpu @ (queue * is_control), control_cpu)
+        relative_queue = np.minimum(_divide(queue, control_queue), 1.0)
+        unavoidable = self._cpu[:, None] * control_wait * relative_queue
+        return np.asarray(np.maximum(wait[:, None] - unavoidable, 0.0))
 
     def _estimate_throttled_wait(self, wait: Floats, is_quiet: Mask) -> Floats:
         """Estimate the throttled time, which is rarely kept, from the share of throttled periods."""

@@ -11,7 +11,7 @@ PAIR = ["victim", "aggressor"]
 
 @pytest.mark.parametrize(
     ("recording", "aggressors"),
-    # On two cores, the steady neighbour `packer` is mostly missed.
+    # On two cores, the steady neighbour `packer` is missed for one victim.
     [("two-nodes", "simulator|signer|packer"), ("two-cores", "signer"), ("threads", "indexer|encoder")],
 )
 def test_finds_the_aggressors_but_not_the_heavy_user_of_low_weight(own_inputs, recording, aggressors):
@@ -25,7 +25,9 @@ def test_finds_the_aggressors_but_not_the_heavy_user_of_low_weight(own_inputs, r
     assert set(expected["verdict"]) == {"found"}
     assert "cleared" not in set(strong["verdict"])
     assert found["slowdown"].min() >= 0.05
-    assert found["low"].min() > 0
+    # The client of this pair measured +13 %, with an interval from 1 to 27 %.
+    is_slight = found["victim"].eq("shop/deployment/cache") & found["aggressor"].eq("batch/deployment/encoder")
+    assert found["low"][~is_slight].min() > 0.05
     assert "batch/deployment/scavenger" not in set(found["aggressor"])
 
 

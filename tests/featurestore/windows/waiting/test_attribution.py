@@ -91,6 +91,12 @@ def test_a_steady_neighbour_is_found_and_more_slices_do_not_narrow_its_interval(
     assert (twice["low"], twice["probability"]) == (pytest.approx(once["low"]), None)
 
 
+def test_a_larger_share_of_the_wait_leaves_a_smaller_baseline():
+    """Of 2.2 s per CPU second, the hog's share is 1 s ± 60 %. Without it, at least the CPU second remains."""
+    interval = judge(*steady_pair()).loc["hog", ["low", "high"]].tolist()
+    assert interval == pytest.approx([2.2 / (2.2 - 0.4) - 1, 2.2 / 1 - 1], rel=0.01)
+
+
 def test_waiting_keeps_a_latency_metric_from_clearing_a_pair():
     web = service("web", "a", 0 * BUSY, cpu_cores=0.1, cpu_pressure=0.01 + 0.2 * BUSY)
     pairs = judge(web, service("web", "b", 0 * BUSY), pod("hog", "a", cpu_cores=BUSY))
@@ -127,6 +133,15 @@ def replicas(waits, **values):
 def test_a_steady_neighbour_is_not_blamed_if_the_replicas_without_it_wait_as_long():
     web = replicas(dict.fromkeys("abc", 0.2 * ALWAYS), node_cpu_cores=2.0)
     assert judge(*web, pod("hog", "a", cpu_cores=1.4 * ALWAYS)).loc["hog", "verdict"] == "unknown"
+
+
+@pytest.mark.parametrize(("control_cores", "remaining_wait"), [(0.0, 0.05), (0.3, 0.05 / 4)])
+def test_a_steady_neighbour_is_not_charged_with_the_wait_that_would_remain(control_cores, remaining_wait):
+    """A queue with one server waits u / (1 - u), which is four times as long at 50 % utilisation as at 20 %."""
+    pods = [pod("hog", "a", cpu_cores=0.6 * ALWAYS), pod("other", "b", cpu_cores=control_cores * ALWAYS)]
+    for node, wait in {"a": 0.3, "b": 0.05}.items():
+        pods += replicas({node: wait * ALWAYS}, cpu_full_pressure=wait, node_cpu_cores=1.0)
+    assert judge(*pods).loc["hog", "slowdown"] == pytest.approx((0.2 + 0.3) / (0.2 + remaining_wait) - 1, rel=0.01)
 
 
 @pytest.mark.parametrize(("hog_nodes", "cores", "verdict"), [("a", 4, "unknown"), ("abc", 15.7, "found")])
