@@ -77,6 +77,12 @@ def count_once(rows: pa.Table) -> pa.Table:
         return query_arrow(con, COUNTED_ONCE).select(HOURLY_LOSS.names).cast(HOURLY_LOSS)
 
 
+def read_tracked_hours(con: DuckDBPyConnection, cluster: str) -> pa.Table:
+    """Return the rows from which the states of a cluster's findings follow."""
+    query = f"FROM hourly_loss WHERE cluster = ? AND (is_measured IS NOT NULL OR cause = '{Remainder.NO_DATA}')"
+    return query_arrow(con, query, [cluster]).select(HOURLY_LOSS.names).cast(HOURLY_LOSS)
+
+
 def replace_loss(
     con: DuckDBPyConnection,
     cluster: str,

@@ -22,11 +22,12 @@ from featurestore.findings import incident_pairs, published
 from featurestore.findings.baseline_check import compare_scans
 from featurestore.findings.measurements import add_measurements
 from featurestore.findings.records import CpuLimit, Findings
+from featurestore.findings.tracking import track_findings
 from featurestore.hourly_loss import DAY
 from featurestore.registry import findings_table, models
 from featurestore.registry.snapshot_builder import build_snapshot
 from featurestore.snapshot import Snapshot, iter_rows, map_function_namespaces
-from featurestore.store import window_queries
+from featurestore.store import loss_queries, window_queries
 from featurestore.store.action_pods import read_function_index
 from featurestore.store.database import Store
 from featurestore.store.pod_starts import read_pod_starts
@@ -197,6 +198,10 @@ def plan_model(
     The findings report the last `length` of the data.
     """
     findings = published.rank_model(snapshot, cluster, length)
+    if findings.until:
+        # The snapshot has single hours for only a month, but a fix can be older.
+        hours = store.read(lambda con: loss_queries.read_tracked_hours(con, cluster))
+        findings = replace(findings, tracked=track_findings(findings, hours, findings.until))
     functions = published.list_functions(snapshot, cluster)
     windows = WINDOWS.empty_table()
     has_service_pairs = any(finding.victim not in functions for finding in findings.findings)

@@ -96,7 +96,7 @@ def _start_checks(evidence: pd.DataFrame, related: set[frozenset[str]]) -> pd.Da
 
 
 def _defer_to_waiting(latency: pd.DataFrame, waiting: pd.DataFrame) -> pd.DataFrame:
-    """Drop the undecided pairs that the waiting finds, and clear none of those that it finds."""
+    """Drop the undecided pairs that the waiting finds or would find on shared CPUs, and clear none that it finds."""
     if waiting.empty:
         return latency
     found = waiting.index[waiting["verdict"] == Verdict.FOUND]
@@ -107,7 +107,10 @@ def _defer_to_waiting(latency: pd.DataFrame, waiting: pd.DataFrame) -> pd.DataFr
     is_decided = latency["verdict"].isin([Verdict.FOUND, Verdict.CLEARED])
     # With the first reason, the latency is unharmed. With the second, the neighbour may react to the waiting too.
     is_decided |= latency["reason"].isin([Reason.ADDS_LOAD, Reason.LIGHT_USER])
-    return _apply_rules(latency[is_decided | ~latency["waits_longer"]], [*_LATENCY_CHECKS, "waits_longer"])
+    pinned = waiting.index[waiting["reason"] == Reason.EXCLUSIVE_CPUS]
+    only_waiting_suspects = latency["verdict"].eq(Verdict.UNKNOWN) & latency.index.isin(pinned)
+    waiting_shows_more = latency["waits_longer"] | only_waiting_suspects
+    return _apply_rules(latency[is_decided | ~waiting_shows_more], [*_LATENCY_CHECKS, "waits_longer"])
 
 
 def _judge_waiting(evidence: pd.DataFrame, options: WindowOptions) -> pd.DataFrame:

@@ -13,7 +13,7 @@ from scipy import special
 from featurestore.verdicts import THRESHOLDS
 from featurestore.windows.cluster_fit import ClusterFit
 from featurestore.windows.latency.prior import MIN_EFFECT, largest_slowdown
-from featurestore.windows.least_squares import divide
+from featurestore.windows.least_squares import MIN_NOISE_SD, divide
 from featurestore.windows.panel.panel import HEAVY_USAGE
 from featurestore.windows.pooling.evidence import (
     NormalEvidence,
@@ -28,7 +28,7 @@ from featurestore.windows.pooling.evidence import (
     weigh_by_exposure,
 )
 from featurestore.windows.types import CURVATURE, WindowOptions
-from featurestore.windows.waiting.attribution import RESOURCE_OF
+from featurestore.windows.waiting.attribution import RESOURCE_OF, SHARE_ERROR
 
 
 def describe_waiting(cluster: ClusterFit) -> pd.DataFrame:
@@ -84,7 +84,9 @@ def pool_waiting(rows: pd.DataFrame) -> pd.DataFrame:
     pooled["usage"] = reference ** (1 / CURVATURE)
     pooled["stretch"] = groups.average(rows["stretch"].to_numpy(), (factor * estimates.information)[:, 0])
     pooled["stretch_rise"] = shift[:, 0] * variance
-    pooled["stretch_rise_error"] = np.sqrt(variance)
+    # A share gets the error of one fit. The minimum errors of calm slices would add up, and change its verdict.
+    share_error = np.maximum(SHARE_ERROR * pooled["stretch_rise"], MIN_NOISE_SD)
+    pooled["stretch_rise_error"] = np.where(pooled["is_fitted"] & ~varies, share_error, np.sqrt(variance))
     caused = np.maximum(factor * estimates.shift, 0.0)[:, 0]
     for name in ("had_idle_cpus", "may_be_pinned"):
         pooled[name] = groups.average(rows[name].to_numpy(), caused) > 0.5

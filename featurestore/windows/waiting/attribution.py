@@ -37,7 +37,7 @@ RESOURCE_OF = {Signal.CPU_PRESSURE: RESOURCES.index("cpu"), Signal.IO_PRESSURE: 
 #: changes show what the others left over, and not what it asked for.
 _MIN_VARIATION = 0.3
 #: Relative standard error of a steady neighbour's share, which is computed and not fitted.
-_SHARE_ERROR = 1 / 3
+SHARE_ERROR = 1 / 3
 #: From this chance of finding all CPUs busy, short requests may wait for whole time slices.
 _OFTEN_FULL = 0.2
 #: A pod that uses fewer cores than this hardly waits for its own threads.
@@ -193,7 +193,7 @@ class _Victim:
         # For a steady neighbour, added = sum(caused) / sum(exposure * cpu)
         exposed_total = exposed_cpu.sum(axis=0)
         added = np.where(varies, added, _divide(caused.sum(axis=0), exposed_total))
-        error = np.where(varies, error * np.sqrt(penalize_coincidence(blocks)), _SHARE_ERROR * added)
+        error = np.where(varies, error * np.sqrt(penalize_coincidence(blocks)), SHARE_ERROR * added)
         # stretch = sum(exposure * (cpu + wait - caused)) / sum(exposure * cpu)
         remaining = self._stretch @ exposed_cpu - np.sum(caused * exposure, axis=0)
         # A steady neighbour shares only the wait without the others' bursts, so it is compared with that.

@@ -178,9 +178,7 @@ def test_a_pair_is_remembered_after_sixty_days_apart(settings, store):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "day", [20, pytest.param(60, marks=pytest.mark.xfail(reason="states see only 31 days", strict=True))]
-)
+@pytest.mark.parametrize("day", [20, 60])
 def test_a_pair_that_no_longer_meets_is_apart(settings, store, day):
     add_day_and_train(settings, store, 0)
     add_day_and_train(settings, store, day, report_node=9)

@@ -198,3 +198,32 @@ def test_a_neighbour_is_accused_only_if_it_can_have_taken_the_cpu(values, reason
     hog = pod("hog", "a", cpu_cores=3 * BUSY)
     assert judge(web, hog).loc["hog", "reason"] == reason
     assert fit(web, hog)["crowding"] == pytest.approx(0.2 * 12_000 * (reason == "wait_rises"), rel=0.02)
+
+
+@pytest.mark.parametrize(("nodes", "verdict"), [("a", "suspected"), ("ab", "unknown")])
+def test_a_database_that_may_have_exclusive_cpus_only_suspects_the_job_that_fills_its_node(nodes, verdict):
+    settings = {"cpu_request_cores": 2.0, "cpu_limit_cores": 2.0, "node_cpu_cores": 8.0}
+    database = [service("db", node, 0 * ALWAYS, cpu_cores=1.5, cpu_pressure=0.7, **settings) for node in nodes]
+    job = pod("job", "a", cpu_cores=5.9 * ALWAYS, cpu_request_cores=5.0)
+    assert judge(*database, job).loc["job", "verdict"] == verdict
+
+
+def test_a_client_is_not_blamed_for_the_peaks_of_its_database_on_an_idle_node():
+    rng = np.random.default_rng(0)
+    load = np.repeat(rng.uniform(0.1, 1, 60), 4)
+    cores = 0.8 * load * rng.lognormal(0, 0.1, 240)
+    database = pod("db", "a", cpu_cores=cores, cpu_pressure=0.6 * load**2, node_cpu_cores=32.0)
+    assert judge(database, pod("client", "a", cpu_cores=load)).loc["client", "reason"] == "idle_cpus"
+
+
+def test_a_weekend_with_a_short_queue_does_not_hide_a_steady_neighbour():
+    def fit_day(traffic_cores):
+        pods = [pod("hog", "a", cpu_cores=3.6 * ALWAYS)]
+        for node, hog_cores in {"a": 3.6, "b": 0.0}.items():
+            queue = predict_queue_wait(traffic_cores + hog_cores + 0.2, 8 * ALWAYS)
+            pods += replicas({node: 0.2 * queue}, node_cpu_cores=8.0)
+            pods += [pod(name, node, cpu_cores=traffic_cores / 6 * ALWAYS) for name in "uvwxyz"]
+        return fit_slice(to_windows(*pods))
+
+    pairs = pool_slices(2 * [fit_day(0.6)] + 5 * [fit_day(3.6)]).pairs.to_pandas()
+    assert pairs.query("verdict == 'found'")["aggressor"].tolist() == ["hog"]
