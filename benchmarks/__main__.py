@@ -36,6 +36,7 @@ BENCHMARKS = {
     "remedies": "remedies.real_nodes",
     "separation": "remedies.separation",
     "baseline": "remedies.baseline",
+    "false_fixes": "remedies.false_fixes",
     "trial": "trial.verdicts",
     "closed_loop": "placement.closed_loop",
     "regions": "regions.soak",

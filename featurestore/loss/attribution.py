@@ -20,8 +20,9 @@ from featurestore.finding_records import Cause
 from featurestore.hourly_loss import HOURLY_LOSS, to_loss_table
 from featurestore.schemas import WINDOW_MIN_EFFECT
 from featurestore.verdicts import Reason, Signal, Verdict
-from featurestore.windows.least_squares import divide
+from featurestore.windows.least_squares import divide, summing
 from featurestore.windows.panel.quiet_times import VictimRows, expect_quiet, remove_noise
+from featurestore.windows.pooling.evidence import RELATIVE_ERROR
 from featurestore.windows.types import BUSY_ACTIVITY
 
 #: A row is quiet while no cause is further above its idle level than this.
@@ -50,12 +51,16 @@ class LossSplit:
         usual: The measurement without each cause, shape (n, C).
         excess: What each cause added, or NaN where that is unknown, shape (n, C).
         variance: The variance of that, shape (n, C).
+        split_variance: The further variance of telling the causes apart, shape (n, C).
+        added_activity: The part of the activity that caused the excess, because the reference lacks it, shape (n, C).
     """
 
     work: Floats
     usual: Floats
     excess: Floats
     variance: Floats
+    split_variance: Floats
+    added_activity: Floats
 
 
 class HourlySums(NamedTuple):
@@ -83,7 +88,8 @@ def split_loss(
         reach: The same, extended to the rows into which sampling may have moved its effect.
     """
     unknown = np.where((activity > _QUIET_ACTIVITY) & (work[:, None] > 0), np.nan, 0.0)
-    no_reference = LossSplit(work, np.zeros_like(activity), unknown, np.zeros_like(activity))
+    zeros = np.zeros_like(activity)
+    no_reference = LossSplit(work, zeros, unknown, zeros, zeros, activity)
     if not work.any():
         return no_reference
     idle = np.quantile(activity[work > 0], _QUIET_SHARE, axis=0)
@@ -97,14 +103,43 @@ def split_loss(
         return no_reference
 
     excess = total - expected.total
-    exposure *= (exposure > _QUIET_ACTIVITY) & ~is_quiet[:, None]
-    sizes, _ = optimize.nnls(exposure * work[:, None], excess, maxiter=1_000)
-    claims = exposure * (sizes + 1e-3 * sizes.max() + 1e-30)
+    is_exposed = (exposure > _QUIET_ACTIVITY) & ~is_quiet[:, None]
+    reference = _measure_reference_activity(rows, activity, work * is_quiet)
+    exposed_work = np.maximum(reach - reference, 0.0) * is_exposed * work[:, None]
+    sizes, _ = optimize.nnls(exposed_work, excess, maxiter=1_000)
+    claims = exposed_work * (sizes + 1e-3 * sizes.max() + 1e-30)
     shares = divide(claims, claims.sum(axis=1, keepdims=True))
     # Next to another cause, the noise is as large as the row's, however small this cause's share is.
     variance = expected.variance[:, None] * (shares > 0)
-    usual = expected.total[:, None].repeat(len(sizes), axis=1)
-    return LossSplit(work, usual, np.where(varies, shares * excess[:, None], unknown), variance)
+    return LossSplit(
+        work=work,
+        usual=expected.total[:, None].repeat(len(sizes), axis=1),
+        excess=np.where(varies, shares * excess[:, None], unknown),
+        variance=variance,
+        split_variance=_estimate_split_variance(exposed_work, claims, variance),
+        added_activity=np.where(varies, (activity - reference) * is_exposed, activity),
+    )
+
+
+def _measure_reference_activity(rows: VictimRows, activity: Floats, quiet_work: Floats) -> Floats:
+    """Return the mean activity in the quiet rows of each row's pod or, if it has none, of all pods, shape (n, C)."""
+    pod_work = np.bincount(rows.pod, quiet_work)[:, None]
+    pod_means = divide(summing(rows.pod, quiet_work) @ activity, pod_work)
+    mean = np.average(activity, axis=0, weights=quiet_work)
+    return np.asarray(np.where(pod_work > 0, pod_means, mean)[rows.pod])
+
+
+def _estimate_split_variance(exposed_work: Floats, claims: Floats, variance: Floats) -> Floats:
+    """Apply the variance inflation factors, which are large for causes that are busy at the same times."""
+    columns = divide(exposed_work, np.linalg.norm(exposed_work, axis=0))
+    gram = columns.T @ columns + 1e-9 * np.eye(columns.shape[1])
+    inflation = np.maximum(np.diag(np.linalg.inv(gram)), 1.0)
+    # At worst, a cause is responsible for the claims of all others, in all of its rows.
+    other_claims = claims.sum(axis=1, keepdims=True) - claims
+    upper_bound = np.count_nonzero(exposed_work, axis=0) * other_claims**2
+    # Effects do not add up exactly, and more rows do not reduce that error.
+    misfit = RELATIVE_ERROR**2 * upper_bound * (exposed_work > 0)
+    return np.asarray(np.minimum((inflation - 1) * (variance + misfit), upper_bound))
 
 
 def sum_hours(
@@ -112,7 +147,7 @@ def sum_hours(
 ) -> HourlySums:
     """Sum the part of one cause, given its activity in each row.
 
-    The slowdown is ``sum(excess) / sum((usual + base) * activity)``. For waiting, `base` is the CPU time.
+    The slowdown is ``sum(excess) / sum((usual + base) * added_activity)``. For waiting, `base` is the CPU time.
     """
     excess = split.excess[:, cause]
     variance = split.variance[:, cause]
@@ -125,7 +160,7 @@ def sum_hours(
     def sum_affected(values: Floats) -> Floats:
         return rows.sum_by_hour(np.where(is_affected, values, 0.0))
 
-    exposed = sum_affected((usual + base) * activity)
+    exposed = sum_affected((usual + base) * split.added_activity[:, cause])
     exposed[exposed == 0] = np.nan
     return HourlySums(
         loss=loss,
@@ -133,7 +168,7 @@ def sum_hours(
         total=sum_affected(usual + excess),
         usual=sum_affected(usual),
         slowdown=sum_affected(excess) / exposed,
-        slowdown_error=np.sqrt(sum_affected(variance)) / exposed,
+        slowdown_error=np.sqrt(sum_affected(variance + split.split_variance[:, cause])) / exposed,
     )
 
 

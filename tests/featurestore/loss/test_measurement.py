@@ -53,6 +53,24 @@ def test_a_fixed_aggressor_gets_no_part_of_another_ones_harm():
     assert loss.groupby("aggressor")["request_s"].sum().to_dict() == pytest.approx({"hog": 0, "job": 180}, rel=0.01)
 
 
+def test_the_slowdown_by_an_aggressor_that_is_never_idle_refers_to_its_rise():
+    """At 40 % of its busy usage, a request takes 1.2 s. All of that usage adds 0.5 s, but only 0.3 s is observed."""
+    activity = 0.4 + 0.6 * BUSY
+    loss = measure(web(1 + 0.5 * activity), usage=2 * activity)
+    assert loss["slowdown"].tolist() == pytest.approx([0.5 / 1.2] * 3)
+    assert loss["request_s"].tolist() == pytest.approx([60 * 0.3] * 3)
+
+
+@pytest.mark.parametrize("slowdown", [1.0, 0.0])
+def test_aggressors_that_are_always_busy_together_are_only_shown_harmless_together(slowdown):
+    causes = [HOG, HOG._replace(aggressor="job")]
+    loss = measure(web(1 + slowdown * BUSY), pod("job", "a", cpu_cores=2 * BUSY), causes=causes)
+    pairs = loss.query("cause == 'neighbour'")
+    could_be_harmful = pairs["slowdown"] + pairs["slowdown_error"] > 0.5
+    assert could_be_harmful.tolist() == [bool(slowdown)] * 6
+    assert loss["request_s"].sum() == pytest.approx(180 * slowdown, rel=0.01)
+
+
 @pytest.mark.parametrize(("others", "expected"), [([], np.nan), ([web(ALWAYS, "b")], 120)])
 def test_a_steady_neighbour_needs_a_replica_elsewhere(others, expected):
     loss = measure(web(2 * ALWAYS), *others, usage=2 * ALWAYS)

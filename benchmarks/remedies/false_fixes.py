@@ -1,0 +1,70 @@
+"""How many findings are called fixed at a daily check in four weeks in which nothing changes?
+
+Each cluster is analysed once, and the states are then derived from ever longer parts of its hourly loss. An
+installation knows a little less, because it measures the newest hours before their slice is complete.
+"""
+
+from dataclasses import replace
+from typing import Final
+
+import pandas as pd
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from benchmarks.reporting import Figure
+from benchmarks.simulation.services import Scenario, simulate_services
+from featurestore.arrow_conversion import to_frame
+from featurestore.findings.ranking import build_findings
+from featurestore.findings.records import Findings, FindingState
+from featurestore.findings.tracking import track_findings
+from featurestore.hourly_loss import DAY, HOUR
+from featurestore.loss.attribution import list_causes
+from featurestore.loss.windows import measure_windows
+from featurestore.windows.analysis import fit_slice, pool_slices
+
+CLUSTERS: Final = 15
+_FIRST_SEED: Final = 9301
+_SCENARIO: Final = Scenario(
+    nodes=6, services=10, workers=3, jobs=2, duration_s=28 * 86_400, window_s=300, harmful_share=0.4, moves_per_day=0
+)
+_SLICE: Final = 2 * DAY
+#: The checks fall on every hour of the day in turn.
+_CHECK_INTERVAL: Final = 23 * HOUR
+
+
+def run(scale: float) -> list[Figure]:
+    """Follow the findings of 15 clusters times the scale."""
+    n_findings = 0
+    n_fixed = 0
+    for seed in range(_FIRST_SEED, _FIRST_SEED + max(round(CLUSTERS * scale), 1)):
+        findings, loss = _learn(seed)
+        n_findings += len(findings.findings)
+        n_fixed += _count_fixed(findings, loss)
+    percent = 100 * n_fixed / n_findings
+    note = f"{n_fixed} of {n_findings} findings"
+    return [Figure("called fixed in four weeks", percent, "%", goal="at most 1 %", met=percent <= 1, note=note)]
+
+
+def _learn(seed: int) -> tuple[Findings, pa.Table]:
+    """Return the noisy neighbours of a simulated cluster, and its hourly loss."""
+    windows = simulate_services(replace(_SCENARIO, seed=seed)).windows
+    time = pc.field("time")
+    starts = pd.date_range(pc.min(windows["time"]).as_py(), pc.max(windows["time"]).as_py(), freq=_SLICE)
+    slices = [windows.filter((time >= start) & (time < start + _SLICE)) for start in starts]
+    fits = list(filter(None, map(fit_slice, slices)))
+    analysis = pool_slices(fits)
+    pairs = to_frame(analysis.pairs)
+    workloads = to_frame(analysis.workload_assessments)
+    causes = list_causes(pairs, workloads)
+    loss = pa.concat_tables(measure_windows(rows, fit, causes) for rows, fit in zip(slices, fits, strict=True))
+    findings = build_findings(pairs, workloads, analysis.node_causes, loss, None)
+    return Findings(findings=findings.findings), loss
+
+
+def _count_fixed(findings: Findings, loss: pa.Table) -> int:
+    hours = loss["hour"].to_pandas()
+    fixed_ids: set[str] = set()
+    for until in pd.date_range(hours.min() + DAY, hours.max(), freq=_CHECK_INTERVAL):
+        records = track_findings(findings, loss.filter(pc.field("hour") < until), until)
+        fixed_ids.update(record.id for record in records if record.state is FindingState.FIXED)
+    return len(fixed_ids)
