@@ -124,6 +124,8 @@ def _outline_scope(findings: Findings, names: Names) -> Section:
     blocks = []
     if findings.workloads:
         blocks.append(Paragraph(wording.describe_scope(findings), is_quiet=True))
+    if partial_loss := wording.describe_partial_loss(findings, names):
+        blocks.append(Paragraph(partial_loss, is_quiet=True))
     if findings.coverage and findings.coverage.services:
         blocks.append(Paragraph(wording.describe_coverage(findings.coverage)))
     if throttling := wording.describe_throttled_waiting(findings, names):

@@ -16,8 +16,10 @@ from featurestore.findings.records import (
     SharedCause,
     SlowReplica,
 )
+from featurestore.hourly_loss import HOUR
 from featurestore.verdicts import Reason, Verdict
 from pipeline.formats import format_change, format_duration, format_minute, format_share, format_two_digits
+from pipeline.objects.workloads import is_batch
 
 #: The short name of each workload.
 Names = Mapping[str, str]
@@ -40,6 +42,9 @@ WAIT_UNIT: Final = "s per CPU second"
 CROWDING_HELP: Final = "Crowding is the combined load of all other pods."
 
 OUTCOMES: Final = {"still_there": "still there", "fixed": "fixed", "too_early": "too early to tell"}
+
+#: A victim is named if its loss is unknown for more than this share of the period.
+_NOTABLE_GAP_SHARE: Final = 0.1
 
 
 def count_noun(count: int, noun: str) -> str:
@@ -238,7 +243,25 @@ def describe_scope(findings: Findings) -> str:
         text += f", {format_period(findings.since, findings.until)}"
     if findings.gaps:
         text += f". The loss is unknown in a gap in the data: {_describe_periods(findings.gaps)}"
+    if not findings.assessed and any(entry.reason == "too_little_history" for entry in findings.not_assessed):
+        text += ". The history is too short"
     return f"{text}."
+
+
+def describe_partial_loss(findings: Findings, names: Names) -> str:
+    """Name the victims whose loss is unknown for a part of the time in which the cluster has data, or return ""."""
+    gap_hours = sum((end - start) / HOUR for start, end in findings.gaps)
+    hours_with_data = 24 * findings.days - gap_hours
+    victims = {}
+    for finding in findings.findings:
+        if finding.measured_hours is None or is_batch(finding.victim):
+            continue
+        missing_hours = int(hours_with_data - finding.measured_hours)
+        if missing_hours > _NOTABLE_GAP_SHARE * hours_with_data:
+            victims[finding.victim] = f"{names[finding.victim]} ({format_duration(3600 * missing_hours)})"
+    if not victims:
+        return ""
+    return f"The loss was not measured for a part of the period: {join_names(list(victims.values()), 3)}."
 
 
 def describe_coverage(coverage: Coverage) -> str:

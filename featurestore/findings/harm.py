@@ -101,6 +101,7 @@ def add_harm(findings: Findings, loss: pa.Table, period: Period) -> Findings:
     loss = select_loss(loss, period)
     findings = replace(findings, since=period.since, until=period.until)
     harms = summarize_harm(loss)
+    measured_hours = _count_measured_hours(loss)
     by_subject = defaultdict(list)
     for harm in harms:
         is_of_node = harm.cause in (Cause.SLOW_NODE, Cause.OVERCOMMITTED_NODE)
@@ -114,6 +115,7 @@ def add_harm(findings: Findings, loss: pa.Table, period: Period) -> Findings:
 
     def add_own_harm(finding: NoisyNeighbour) -> NoisyNeighbour:
         finding = replace(add_cost(finding), harm=None, wait_s=None, wait_s_per_day=None)
+        finding = replace(finding, measured_hours=measured_hours.get((finding.victim, finding.aggressor)))
         for harm in by_subject[finding.subject]:
             if _has_loss(harm):
                 finding = replace(finding, harm=harm)
@@ -140,6 +142,15 @@ def sum_by_hour(loss: pa.Table, measure: str) -> "pd.Series[float]":
 
 def _has_loss(harm: Harm) -> bool:
     return any(getattr(harm, name) for name in (*_LOSSES, "last_seen"))
+
+
+def _count_measured_hours(loss: pa.Table) -> dict[tuple[str, str], int | None]:
+    """Count by victim and aggressor. The count is None if the rows include sums by day."""
+    pair = ["victim", "aggressor"]
+    rows = loss.select([*pair, "source", "is_measured"]).filter(pc.field("source") == "windows")
+    groups = rows.unify_dictionaries().group_by(pair, use_threads=False)
+    counts = groups.aggregate([("is_measured", "sum", pc.ScalarAggregateOptions(skip_nulls=False))])
+    return {(row["victim"], row["aggressor"]): row["is_measured_sum"] for row in counts.to_pylist()}
 
 
 def _join_gaps(loss: pa.Table) -> list[tuple[datetime, datetime]]:

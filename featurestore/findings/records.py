@@ -90,6 +90,7 @@ class NoisyNeighbour(WorkloadFinding, frozen=True, kw_only=True, tag=Cause.NEIGH
         high: Upper end of the 90 % interval.
         probability: Probability that the slowdown exceeds the minimum effect. A computed share has none.
         harm: What the victim lost in the reported period, if anything. The slowdown covers the whole history.
+        measured_hours: The hours of that period in which the loss of a victim with windows is known, if counted.
         baseline_latency_s: The mean latency of the affected replicas without their noisy neighbours.
         slow_request_increase: Like `slowdown`, for the share of slow requests. None without a histogram.
         affected_share: Share of the victim's requests that ran next to the busy aggressor.
@@ -115,6 +116,7 @@ class NoisyNeighbour(WorkloadFinding, frozen=True, kw_only=True, tag=Cause.NEIGH
     high: float | None = None
     probability: float | None = None
     harm: Harm | None = None
+    measured_hours: int | None = None
     baseline_latency_s: float | None = None
     slow_request_increase: float | None = None
     affected_share: float | None = None

@@ -124,3 +124,20 @@ def test_a_slow_hypervisor_and_a_log_shipper_are_neither_neighbours_nor_crowding
     result = analyze_pods(*pods)
     assert result.findings.empty
     assert set(result.hourly_loss["cause"]) == {"slow_node", "unexplained"}
+
+
+def test_the_report_names_a_victims_own_gap(weeks):
+    windows = weeks.query("story == 'relapse' and hour < 24").copy()
+    windows.loc[windows["hour"].between(6, 9, "left"), ["requests", "latency_sum_s"]] = np.nan
+    is_missing = windows["hour"].between(9, 14, "left") & windows["workload"].str.endswith("web")
+    result = analyze(windows[~is_missing])
+    assert result.to_dict()["findings"][0]["measured_hours"] == 16
+    assert "relapse/web (8 h)" in " ".join(repr(result).split())
+
+
+def test_one_hour_of_long_windows_is_called_too_short(weeks, tmp_path, capsys):
+    weeks.query("story == 'relapse' and hour < 1").to_parquet(tmp_path / "windows.parquet", index=False)
+    run_command(tmp_path, "import", "windows", str(tmp_path / "windows.parquet"), "--cluster", "c1")
+    run_command(tmp_path, "learn")
+    for text in (capsys.readouterr().err, run_command(tmp_path, "findings")):
+        assert "history is too short" in " ".join(text.split())

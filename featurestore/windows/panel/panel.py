@@ -233,7 +233,11 @@ def build_panel(windows: pa.Table, window_s: float | None = None, *, lengthen: b
     warm_up = _measure_warm_up(stored, len(names))
     is_warm = warm_up < np.exp(-1)
     is_counted = has_latency & is_warm
-    slow_requests = np.add.reduceat(np.where(is_counted, stored.read("slow_requests"), 0), first)
+    request_rate = mean(requests / stored.seconds)
+    new_share = _measure_new_share(stored, has_latency)
+    requests = requests * new_share
+    latency_sum = latency_sum * new_share
+    slow_requests = np.add.reduceat(np.where(is_counted, stored.read("slow_requests") * new_share, 0), first)
     throttled = mean(stored.read_delayed("throttled_ratio", delay_s))
 
     def mean_while_warm(values: Singles) -> Singles:
@@ -255,7 +259,7 @@ def build_panel(windows: pa.Table, window_s: float | None = None, *, lengthen: b
         workload = stored.workload[has_latency]
         return np.bincount(workload, values[has_latency], len(names)).astype(float)
 
-    covered = total(stored.seconds)
+    covered = np.minimum(total(stored.seconds), np.float32(window_s))
     fullest = np.zeros(window.max() + 1, np.float32)
     np.maximum.at(fullest, window[first], covered)
     window_start = np.full(len(fullest), np.nan)
@@ -288,7 +292,7 @@ def build_panel(windows: pa.Table, window_s: float | None = None, *, lengthen: b
         requests=total(requests * is_counted),
         latency_sum=total(latency_sum * is_counted),
         slow_requests=slow_requests,
-        request_rate=mean(requests / stored.seconds),
+        request_rate=request_rate,
         usage=usage,
         throttled=np.minimum(throttled, 1),
         pressure=read_cpu_pressure("cpu_pressure"),
@@ -341,6 +345,14 @@ def _sort_rows(windows: pa.Table, names: pa.Array) -> _StoredRows:
     pod = (np.cumsum(is_new_pod, dtype=np.int32) - 1)[source]
     middle = time[index] + (repetition + 0.5) * seconds[index]
     return _StoredRows(windows, index, workload[index], node[index], pod, middle, seconds[index])
+
+
+def _measure_new_share(stored: _StoredRows, has_latency: Mask) -> Singles:
+    """Return the share of each row's time whose requests no earlier row has. Two exports can overlap."""
+    end = stored.time + stored.seconds / 2
+    counted_until = pd.Series(end * has_latency).groupby(stored.pod).cummax().to_numpy()
+    previous_end = np.where(_differs_from_previous(stored.pod), 0.0, np.roll(counted_until, 1))
+    return np.asarray(np.clip((end - previous_end) / stored.seconds, 0, 1), np.float32)
 
 
 def _find_stored_length(stored: _StoredRows) -> float:

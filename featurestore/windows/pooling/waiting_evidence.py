@@ -119,7 +119,7 @@ def estimate_waiting(evidence: pd.DataFrame, options: WindowOptions) -> pd.DataF
 def _rebase_share(bound: "pd.Series[float]", evidence: pd.DataFrame) -> "pd.Series[float]":
     """Return the rise in the stretch if a computed share is at one end of its range.
 
-    Only the total stretch is measured. A larger share of it leaves a smaller stretch without the neighbour, down to 1.
+    Only the total stretch is measured. A larger share leaves a smaller stretch without the neighbour, down to 1.
     """
     total = evidence["stretch"] * (1 + evidence["stretch_rise"])
     without_neighbour = total - bound * evidence["stretch"]

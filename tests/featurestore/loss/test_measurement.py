@@ -43,6 +43,14 @@ def test_each_hour_has_its_own_loss_even_if_the_windows_are_repeated():
     assert loss["last_seen"].dropna().dt.strftime("%H:%M").tolist() == ["00:55", "02:55"]
 
 
+def test_a_second_export_with_shifted_windows_adds_no_loss():
+    replica = web(1 + BUSY)
+    shifted = [row | {"time": row["time"] + 100} for row in replica]
+    loss = measure(replica, shifted, web(ALWAYS, "b"))
+    assert loss["request_s"].tolist() == pytest.approx([60] * 3)
+    assert loss["pod_s"].tolist() == pytest.approx([7200] * 3)
+
+
 def test_slowness_that_the_replicas_elsewhere_share_is_no_loss():
     loss = measure(web(1 + 2 * BUSY), web(1 + BUSY, "b"), web(1 + BUSY, "c"))
     assert loss["request_s"].tolist() == pytest.approx([60] * 3, rel=0.1)
