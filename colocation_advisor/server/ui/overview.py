@@ -29,6 +29,7 @@ from colocation_advisor.server.ui.parts import (
 from featurestore.findings.harm import select_loss, sum_by_hour
 from featurestore.findings.namespaces import disguise
 from featurestore.findings.published import read_loss
+from featurestore.findings.ranking import shorten_names
 from featurestore.findings.records import FindingState, TrackedFinding
 from pipeline.records import Period
 
@@ -48,6 +49,8 @@ def render_overview(context: Context) -> Content:
         return
     yield element("h1", "", describe_result(findings))
     yield note(wording.describe_scope(findings))
+    if partial_loss := wording.describe_partial_loss(findings, shorten_names(findings)):
+        yield note(partial_loss)
     if costs := wording.describe_accounts(findings):
         yield element("p", "", costs)
     until = findings.until or context.now
