@@ -39,6 +39,7 @@ BENCHMARKS = {
     "incident_remedies": "remedies.incidents",
     "separation": "remedies.separation",
     "baseline": "remedies.baseline",
+    "false_fixes": "remedies.false_fixes",
     "trial": "trial.verdicts",
     "closed_loop": "placement.closed_loop",
     "regions": "regions.soak",

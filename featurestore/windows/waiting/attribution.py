@@ -37,7 +37,7 @@ RESOURCE_OF = {Signal.CPU_PRESSURE: RESOURCES.index("cpu"), Signal.IO_PRESSURE: 
 #: changes show what the others left over, and not what it asked for.
 _MIN_VARIATION = 0.3
 #: Relative standard error of a steady neighbour's share, which is computed and not fitted.
-_SHARE_ERROR = 1 / 3
+SHARE_ERROR = 1 / 3
 #: From this chance of finding all CPUs busy, short requests may wait for whole time slices.
 _OFTEN_FULL = 0.2
 #: A pod that uses fewer cores than this hardly waits for its own threads.
@@ -193,7 +193,7 @@ class _Victim:
         # For a steady neighbour, added = sum(caused) / sum(exposure * cpu)
         exposed_total = exposed_cpu.sum(axis=0)
         added = np.where(varies, added, _divide(caused.sum(axis=0), exposed_total))
-        error = np.where(varies, error * np.sqrt(penalize_coincidence(blocks)), _SHARE_ERROR * added)
+        error = np.where(varies, error * np.sqrt(penalize_coincidence(blocks)), SHARE_ERROR * added)
         # stretch = sum(exposure * (cpu + wait - caused)) / sum(exposure * cpu)
         remaining = self._stretch @ exposed_cpu - np.sum(caused * exposure, axis=0)
         # A steady neighbour shares only the wait without the others' bursts, so it is compared with that.
@@ -305,7 +305,25 @@ class _Victim:
         all_pods = claims.sum(axis=1) + small_pods
         # The pod's own threads keep a claim, which stays unexplained, unless the kernel has measured their part.
         per_claim = queued / np.maximum(all_pods + self._cpu * ~excludes_own + self._outside_cores, self._cpu)
-        return claims * per_claim[:, None], all_pods * per_claim, from_limit
+        cores_without = np.maximum(competing_cores[:, None] - cores * np.minimum(priority, 1.0), 0.0)
+        is_control = is_quiet[:, None] & (cores == 0)
+        avoidable = self._estimate_avoidable_wait(wait - from_limit, cores_without, is_control)
+        shares = np.minimum(claims * per_claim[:, None], avoidable)
+        return shares, all_pods * per_claim, from_limit
+
+    def _estimate_avoidable_wait(self, wait: Floats, cores_without: Floats, is_control: Mask) -> Floats:
+        """Return the most waiting that removing each neighbour could save, shape (n, A).
+
+        The pod would still wait as long as in the quiet rows without that neighbour, if there are any, or less if its
+        node would be less busy than theirs.
+        """
+        control_cpu = self._cpu @ is_control
+        control_wait = _divide(wait @ is_control, control_cpu)
+        queue = predict_queue_wait(cores_without, self._capacity[:, None])
+        control_queue = _divide(self._cpu @ (queue * is_control), control_cpu)
+        relative_queue = np.minimum(_divide(queue, control_queue), 1.0)
+        unavoidable = self._cpu[:, None] * control_wait * relative_queue
+        return np.asarray(np.maximum(wait[:, None] - unavoidable, 0.0))
 
     def _estimate_throttled_wait(self, wait: Floats, is_quiet: Mask) -> Floats:
         """Estimate the throttled time, which is rarely kept, from the share of throttled periods."""
