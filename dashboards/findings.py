@@ -47,7 +47,7 @@ def findings() -> Dashboard:
     """Build the dashboard."""
     request_time = _total("time_lost_seconds", "request time")
     waiting = _total("waiting_seconds", "waiting")
-    aggressors = merge_replicas(f"colocation_noisy_neighbours{{{CLUSTER}}}", "cluster")
+    aggressors = merge_replicas(f"colocation_noisy_workloads{{{CLUSTER}}}", "cluster")
     last_seen = _neighbours("last_seen_timestamp_seconds")
     incidents = _select("incident_last_seen_timestamp_seconds")
     incidents = merge_replicas(incidents, "cluster", "node", "resource", "cause", "aggressor", "victim", "harm")

@@ -99,7 +99,7 @@ def finding_metrics(snapshot: Snapshot, limit: int) -> Iterator[Metric]:
     description = "Waiting that all noisy neighbours caused in the last day"
     yield gauge_from_counts("colocation_waiting_seconds", description, ("cluster",), waiting)
     description = "Workloads that the overview of the last day lists as noisy neighbours"
-    yield gauge_from_counts("colocation_noisy_neighbours", description, ("cluster",), aggressor_counts)
+    yield gauge_from_counts("colocation_noisy_workloads", description, ("cluster",), aggressor_counts)
     yield from gauges_from_rows(_FINDING_GAUGES, _FINDING_LABELS, worst_rows)
     for measure, labels, name, description in _SUMS:
         yield gauge_from_counts(name, description, labels, _keep_largest(harms, measure, sum, labels, limit))
