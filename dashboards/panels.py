@@ -46,7 +46,7 @@ _HEADINGS = {
     "arm": "group",
     "dominant": "main resource",
     "interference_class": "class",
-    "node_type": "hardware ID",
+    "node_type": "node type",
     "signal": "measurement",
     "stream_job": "stream job",
 }

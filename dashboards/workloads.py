@@ -14,15 +14,9 @@ def _gauge(name: str, *labels: str) -> str:
     return merge_replicas(selector, "cluster", "workload", *labels)
 
 
-def _add_node_size(series: str) -> str:
-    """Add the label ``size``. The types of imported activations may have no known nodes."""
-    sizes = "topk by (cluster, node_type) (1, colocation_node_type_info)"
-    return f"{series} * on (cluster, node_type) group_left (size) {sizes} or on (cluster, node_type) {series}"
-
-
 def _latency(quantile: str) -> str:
     selector = f'colocation_function_latency_seconds{{{CLUSTER}, function{_IN_NAMESPACE}, quantile="{quantile}"}}'
-    return merge_replicas(_add_node_size(selector), "cluster", "function", "size", "node_type")
+    return merge_replicas(selector, "cluster", "function", "node_type")
 
 
 def _utilisation(resource: str, unit: str) -> str:
@@ -71,9 +65,7 @@ def workloads() -> Dashboard:
         ),
     )
     cpu = _utilisation("cpu", "cores")
-    by_type = merge_replicas(
-        _add_node_size(f"colocation_nodes{{{CLUSTER}}}"), "cluster", "size", "node_type", "state"
-    )
+    by_type = merge_replicas(f"colocation_nodes{{{CLUSTER}}}", "cluster", "node_type", "state")
     nodes = (
         table_panel(
             "Hot spots",
@@ -94,7 +86,7 @@ def workloads() -> Dashboard:
         ),
         table_panel(
             "Nodes by type and state",
-            "Nodes with the same ID have the same hardware.",
+            "Nodes of one type have the same hardware.",
             Query(by_type, "nodes"),
             width=8,
             empty="No nodes have been collected. Run colocate doctor.",

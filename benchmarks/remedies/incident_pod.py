@@ -10,6 +10,7 @@ import random
 import sys
 import threading
 import time
+from concurrent.futures import ProcessPoolExecutor
 from http.server import BaseHTTPRequestHandler, HTTPServer
 
 MIB = 2**20
@@ -57,4 +58,5 @@ if __name__ == "__main__":
     if sys.argv[1] == "serve":
         serve(int(sys.argv[2]))
     else:
-        grow(int(sys.argv[2]), int(sys.argv[3]))
+        with ProcessPoolExecutor(2) as pool:  # The kernel kills the largest process, which is then the victim's.
+            list(pool.map(grow, 2 * [int(sys.argv[2]) // 2], 2 * [int(sys.argv[3])]))

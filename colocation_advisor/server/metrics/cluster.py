@@ -13,7 +13,6 @@ from prometheus_client.metrics_core import Metric
 
 from colocation_advisor.server.metrics.gauge_builders import gauge_from_counts, gauges_from_rows
 from featurestore.snapshot import Snapshot, iter_rows
-from pipeline.formats import format_bytes, format_cores
 from rules.regions.model import State
 
 _NODE_LABELS = ("cluster", "node")
@@ -46,20 +45,6 @@ def node_metrics(snapshot: Snapshot) -> Iterator[Metric]:
     yield _running_activations(snapshot)
     states = iter_rows(nodes, ["cluster", "node_type", "ready", "schedulable"])
     yield _node_counts(Counter((row["cluster"], row["node_type"] or "", _node_state(row)) for row in states))
-    yield _node_sizes(nodes)
-
-
-def _node_sizes(nodes: pa.Table) -> Metric:
-    """Give the size of each node type."""
-    rows = iter_rows(nodes, ["cluster", "node_type", "cpu_cores", "memory_bytes"])
-    examples = {(row["cluster"], row["node_type"] or ""): row for row in rows}
-    sizes: dict[tuple[str, ...], float] = {}
-    for (cluster, node_type), row in examples.items():
-        if row["cpu_cores"] and row["memory_bytes"]:
-            size = f"{format_cores(row['cpu_cores'])} CPU, {format_bytes(row['memory_bytes'])}"
-            sizes[cluster, node_type, size] = 1
-    description = "Always 1. The size is the allocatable CPU and memory of a node of this type"
-    return gauge_from_counts("colocation_node_type_info", description, ("cluster", "node_type", "size"), sizes)
 
 
 def _running_activations(snapshot: Snapshot) -> Metric:

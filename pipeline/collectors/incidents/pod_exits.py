@@ -39,7 +39,18 @@ def read_exits(cluster: ClusterSeries) -> dict[PodName, list[PodExit]]:
     for container, pod_exit in (*restarts, *_read_finished_pods(cluster)):
         if grid.start <= pod_exit.at < grid.end:
             exits[container[0]].append(pod_exit._replace(memory_limit=limits.get(container, no_limit)))
-    return {pod: sorted(of_pod, key=lambda each: each.at) for pod, of_pod in exits.items()}
+    return {pod: merge_exits(of_pod, grid.seconds) for pod, of_pod in exits.items()}
+
+
+def merge_exits(exits: Sequence[PodExit], step_s: float) -> list[PodExit]:
+    """Sort one pod's exits, without the restart that the kubelet counts when it removes an evicted container."""
+    evictions = [pod_exit.at for pod_exit in exits if pod_exit.status is ReportedStatus.EVICTED]
+    distinct = []
+    for pod_exit in sorted(exits, key=lambda pod_exit: pod_exit.at):
+        is_at_eviction = any(abs(pod_exit.at - evicted_at) <= 2 * step_s for evicted_at in evictions)
+        if not (pod_exit.status is ReportedStatus.RESTARTED and is_at_eviction):
+            distinct.append(pod_exit)
+    return distinct
 
 
 def _find_pods(cluster: ClusterSeries, template: str, metric: str, matcher: str = "") -> dict[PodName, float]:
