@@ -21,13 +21,13 @@ from colocation_advisor.demo.memory_incident import explain_recorded_kill
 from colocation_advisor.demo.service_scan import LIST_PATHS, ServiceRecording
 from colocation_advisor.server.webhook import admission_review
 from featurestore.registry.snapshot_builder import publish_snapshot
-from featurestore.store import incident_queries
 from featurestore.store.control_store import ControlStore
 from featurestore.store.database import Store
 from featurestore.store.ingest import ingest
 from jobs.config import Settings
 from jobs.disks.inputs import read_state_directory
 from jobs.history import collect
+from jobs.history.incident_search import save_incidents
 from jobs.runtime.periodic import PeriodicTask
 from jobs.streams.job_file import read_job_file
 from jobs.trial.guardrail import update_trials
@@ -37,7 +37,7 @@ from pipeline.clients import api_paths
 from pipeline.collectors import disks, regions
 from pipeline.collectors.kubernetes_helpers import rows_to_table
 from pipeline.importers.json_yaml_reader import read_documents
-from pipeline.records import Batch
+from pipeline.records import Batch, Period
 from pipeline.schemas import USAGE
 
 CLUSTER: Final = "services"
@@ -95,7 +95,7 @@ def collect_and_learn(recording: ServiceRecording, windows: pa.Table, settings: 
     collect.run(settings, now=lambda: now, only=("disks", "regions"), clusters=[CLUSTER])
     ingest(store, CLUSTER, _build_usage(windows, now), collected=now, overlap=timedelta(0))
     incident = explain_recorded_kill(recording.until + shift)
-    store.write(lambda con: incident_queries.replace_incidents(con, CLUSTER, incident.start, [incident]))
+    store.write(lambda con: save_incidents(con, CLUSTER, [incident], Period(incident.start, now)))
     publish_snapshot(store, settings.store.snapshot, now)
     start_trial(settings, CLUSTER, "platform", TrialOptions(), now)
     update_trials(settings, now)

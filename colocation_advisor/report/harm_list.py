@@ -41,8 +41,11 @@ def list_harms(findings: Findings) -> list[HarmEntry]:
         if states.get(subject, FindingState.ACTIVE).is_open:
             entries.append(HarmEntry(pair.aggressor, pair.resource, pair.victim, describe_pair(pair), "unknown"))
     accepted = list_accepted(findings)
+    failing = {(harm.victim, harm.aggressor) for harm in findings.harms if harm.errors or harm.restarts}
     for position, entry in enumerate(entries):
-        if until := accepted.get(Topic(entry.victim, entry.aggressor, classify_resource(entry.resource))):
+        pair_names = (entry.victim, entry.aggressor)
+        resource = entry.resource if pair_names in failing else classify_resource(entry.resource)
+        if until := accepted.get(Topic(*pair_names, resource)):
             entries[position] = entry._replace(harm=f"{entry.harm}; accepted until {until}")
     return entries
 

@@ -324,8 +324,9 @@ def _render_figures(finding: NoisyNeighbour) -> Element:
     figures = {
         f"slowdown (90 % interval {wording.format_interval(finding)})": wording.describe_size(finding),
         "slow requests": format_change(finding.slow_request_increase),
-        f"{affected} affected": format_share(finding.affected_share),
     }
+    if finding.harm is None:  # Otherwise the headline has the share that was observed in the period.
+        figures[f"{affected} affected"] = format_share(finding.affected_share)
     if not finding.is_from_pressure:
         figures["lost"] = wording.format_cost(finding)
     line = element("p", "figures")

@@ -96,7 +96,8 @@ def describe_own_failures(incidents: Sequence[Incident], names: Names) -> str:
         for victim in incident.victims:
             counts[names.get(victim.workload, victim.workload)] += len(victim.disruptions)
     workloads = join_names([f"{name} ({count:,})" for name, count in counts.most_common()], _MAX_NAMES)
-    return f"Own crashes and limits: {workloads}."
+    doubts = [caveat for incident in incidents if incident.resource is None for caveat in incident.caveats]
+    return " ".join([f"Own crashes and limits: {workloads}.", *doubts[:1]])
 
 
 def describe_shortage(incident: Incident) -> str:

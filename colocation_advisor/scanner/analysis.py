@@ -24,7 +24,7 @@ from featurestore.findings.ranking import build_findings
 from featurestore.findings.records import Findings
 from featurestore.hourly_loss import HOURLY_LOSS
 from featurestore.incidents.loss import tabulate_loss
-from featurestore.incidents.occurrences import select_period
+from featurestore.incidents.occurrences import select_period, select_victims
 from featurestore.incidents.pair_revision import revise_pairs
 from featurestore.loss.attribution import KnownCause, list_causes
 from featurestore.numeric.parallel_map import map_ordered
@@ -92,7 +92,9 @@ def run_scan(
     if options.since is not None:
         length = (options.until or datetime.now(UTC)) - options.since
         if not timedelta(0) < length <= timedelta(days=MAX_DAYS):
-            raise BadInput(f"--since: must be before the end of the period, by at most {MAX_DAYS} days")
+            raise BadInput(
+                f"--since: must be before the end of the period, by at most {MAX_DAYS} days; an age counts from now"
+            )
         if options.workload is not None:
             length += max(_REFERENCE_MULTIPLE * length, _MIN_REFERENCE)
         options = replace(options, days=min(length / timedelta(days=1), MAX_DAYS))
@@ -155,6 +157,8 @@ def _analyze(history: ScanHistory, options: ScanOptions, start_task: StartTask) 
         return history.workload in (None, workload) and (not options.namespaces or namespace in options.namespaces)
 
     incidents = select_period(history.incidents, options.since) if options.since else history.incidents
+    if len(select_victims(history.incidents, is_reported)) > len(select_victims(incidents, is_reported)):
+        notes.insert(0, "The time before --since was read only for comparison, and has incidents that are not shown.")
     pairs = to_frame(revise_pairs(analysis.pairs, history.incidents))
     workloads = to_frame(analysis.workload_assessments)
     loss = _measure_loss(history, slices, list_causes(pairs, workloads))

@@ -71,7 +71,7 @@ def prove_values(chart: str, values: Sequence[str], change: str) -> Json:
     """Return the values for a change that a team's plan has encoded. Raises `BadInput` or `Blocked`."""
     try:
         settings = msgspec.json.decode(change, type=list[Setting])
-    except (msgspec.DecodeError, UnicodeError):
+    except (msgspec.DecodeError, UnicodeError, RecursionError):
         settings = []
     if not settings:
         raise BadInput("CHANGE: is not a change from a plan; copy the whole command from the action's page")
@@ -97,6 +97,9 @@ class Chart:
         self._options = [f"--values={file}" for file in files]
         #: The planner tries many variants of a change, and a large chart has hundreds of keys to try for each.
         self._ignored_keys: set[tuple[_FieldPath, _KeyPath]] = set()
+        self._mode = ["--is-upgrade"]
+        if not self._render(release, {}):  # Some charts look up their Secrets in an upgrade.
+            self._mode = []
         objects = self._render(release, {}) and self._render_with_values(release)
         if not objects:
             command = shlex.join(["helm", "template", str(path), *self._options])
@@ -112,7 +115,7 @@ class Chart:
 
     def _find_value(self, release: str, setting: Setting, earlier: Json) -> Json:
         objects = self._render(release, earlier)
-        field = _locate(objects, setting)
+        field = _locate(objects, setting, WorkloadName.parse(release).namespace)
         if field is None:
             self._reject_mismatch(release, setting)
         current = _read_field(objects, field)
@@ -153,7 +156,7 @@ class Chart:
         """Return the rendered objects, or none if the chart fails."""
         namespace, _, name = release.rpartition("/")
         arguments = [name, str(archive or self._path), f"--namespace={namespace or 'default'}", *self._options]
-        output = _run_helm("template", *arguments, "--values=-", stdin=yaml.safe_dump(values))
+        output = _run_helm("template", *arguments, *self._mode, "--values=-", stdin=yaml.safe_dump(values))
         try:
             return [item for item in yaml.load_all(output, _Loader) if isinstance(item, dict)]
         except (yaml.YAMLError, ValueError):
@@ -179,6 +182,8 @@ class Chart:
 
 
 def _resolve_path(option: str, text: str) -> Path:
+    if option == "--values" and "," in text:
+        raise BadInput(f"{option}: {text}: Helm splits a path at commas; repeat the option, or rename the file")
     try:
         if Path(text).is_fifo():
             raise BadInput(f"{option}: {text}: is a pipe, but is read several times; save it to a file")
@@ -193,18 +198,22 @@ def _run_helm(*arguments: str, stdin: str = "") -> bytes:
     try:
         result = subprocess.run(command, input=stdin.encode(), capture_output=True, timeout=_TIMEOUT_S, check=False)
     except OSError:
-        raise BadInput("--chart: helm is not on the PATH; install it, or omit --chart for unchecked values") from None
+        raise BadInput("--chart: helm is not on the PATH; install it to check the values") from None
     except subprocess.TimeoutExpired:
         raise BadInput(f"--chart: helm did not finish in {_TIMEOUT_S} s") from None
     return b"" if result.returncode else result.stdout
 
 
-def _locate(objects: Sequence[Json], setting: Setting) -> _FieldPath | None:
+def _locate(objects: Sequence[Json], setting: Setting, release_namespace: str) -> _FieldPath | None:
     """Return the path of a setting's field. It starts with the object's position, because names can be random."""
     namespace, kind, name = WorkloadName.parse(setting.target)
     for position, item in enumerate(objects):
         metadata = read_mapping(item, "metadata")
-        identity = (metadata.get("namespace") or namespace, str(item.get("kind")).lower(), metadata.get("name"))
+        identity = (
+            metadata.get("namespace") or release_namespace,
+            str(item.get("kind")).lower(),
+            metadata.get("name"),
+        )
         if identity == (namespace, kind, name):
             for path in _list_fields(item, setting):
                 return position, *path

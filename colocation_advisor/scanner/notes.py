@@ -66,7 +66,7 @@ def list_notes(
             " every 15 s."
         )
     if not summary.has_disk:
-        yield "Prometheus has no disk usage per pod, so a neighbour that only uses the disk may be missed."
+        yield "Prometheus has no disk usage for these pods, so a neighbour that only uses the disk may be missed."
     if guessed := len(state.guessed_pods & summary.pods.keys()):
         yield (
             f"The workloads of {guessed:,} of {len(summary.pods):,} pods were guessed from their names, because"

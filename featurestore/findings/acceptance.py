@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from featurestore.finding_records import Acceptance, AcceptedAnnotation
 from featurestore.findings.records import Findings
-from featurestore.incident_records import Incident, IncidentCause, classify_resource
+from featurestore.incident_records import HarmKind, Incident, IncidentCause, classify_resource
 from pipeline.workload_names import WorkloadName
 
 ANNOTATION: Final = "colocation.internal/accepted"
@@ -45,8 +45,13 @@ def list_incident_topics(incident: Incident) -> list[Topic]:
     victims = [victim.workload for victim in incident.victims]
     if not incident.culprits:
         return [Topic(victim, "", str(incident.resource or "")) for victim in victims]
-    resource = classify_resource(incident.resource)
-    return [Topic(victim, culprit.workload, resource) for culprit in incident.culprits for victim in victims]
+    topics = []
+    for culprit in incident.culprits:
+        for victim in incident.victims:
+            is_only_slower = victim.harm[0] in (HarmKind.LATENCY, HarmKind.WAITING)
+            resource = classify_resource(incident.resource) if is_only_slower else str(incident.resource)
+            topics.append(Topic(victim.workload, culprit.workload, resource))
+    return topics
 
 
 def list_topics(findings: Findings) -> list[Topic]:

@@ -146,7 +146,9 @@ def _explain_without_culprit(
 
     is_clear = growth.is_clear(resource.min_growth)
     knows_total = np.isfinite(resource.total(timeline)[episode.steps]).any()
-    if not is_clear and knows_total and not resource.is_amount:
+    is_brief = not resource.is_amount and episode.shortage.steps[episode.steps].sum() < _MIN_SAMPLES
+    may_miss_usage = is_brief or has_failed_scrape(episode)
+    if not is_clear and knows_total and not resource.is_amount and not may_miss_usage:
         return Blame(IncidentCause.NODE, "The usage did not grow, so the node had less capacity than before.")
     if not np.isfinite(episode.usage[:, episode.steps]).any():
         return unknown("The pods' usage was not measured.")
@@ -156,8 +158,7 @@ def _explain_without_culprit(
         unaccounted = f"{format_share(growth.outside / growth.total)} of the growth in usage belongs to no pod"
         if blind_spot := resource.blind_spot(timeline):
             return unknown(f"{unaccounted}; {blind_spot}.")
-        is_brief = not resource.is_amount and episode.shortage.steps[episode.steps].sum() < _MIN_SAMPLES
-        if is_brief or has_failed_scrape(episode) or (resource.is_amount and related):
+        if may_miss_usage or (resource.is_amount and related):
             return unknown(f"{unaccounted}.")
         return Blame(IncidentCause.NODE, f"{unaccounted}, so it was work outside pods, or in a very short-lived pod.")
     load = _measure_rise(episode, np.nansum(timeline[PodSeries.REQUESTS], axis=0))

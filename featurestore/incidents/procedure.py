@@ -214,7 +214,16 @@ def _explain_exits(timeline: NodeTimeline, casualties: Sequence[Casualty]) -> It
             cause=cause,
             reason=reason,
             victims=victims,
+            caveats=list(_list_blind_spots(timeline)) if first.kind is ExitKind.FAILED_PROBE else [],
         )
+
+
+def _list_blind_spots(timeline: NodeTimeline) -> Iterator[str]:
+    """Yield why a shortage that made probes fail could have been missed."""
+    if not (timeline.has(NodeSeries.DISK_BUSY) and timeline.has(NodeSeries.CONNECTIONS)):
+        yield "A busy disk or a full conntrack table may have been missed, because node-exporter lacks a series."
+    if timeline.step_s >= _COARSE_STEP_S:
+        yield f"The samples are {timeline.step_s:g} s apart, so a brief shortage may have been missed."
 
 
 def _explain_exit(timeline: NodeTimeline, casualty: Casualty) -> tuple[SharedResource | None, IncidentCause, str]:
@@ -222,7 +231,8 @@ def _explain_exit(timeline: NodeTimeline, casualty: Casualty) -> tuple[SharedRes
     unknown = IncidentCause.UNKNOWN
     match casualty.kind:
         case ExitKind.KILL if np.isfinite(casualty.memory_limit):
-            return SharedResource.MEMORY, own, f"It reached its own limit of {format_bytes(casualty.memory_limit)}."
+            limit = format_bytes(casualty.memory_limit)
+            return SharedResource.MEMORY, own, f"It probably reached its own limit of {limit}."
         case ExitKind.KILL if np.isnan(casualty.memory_limit):
             return SharedResource.MEMORY, own, "The node was not seen to be full, so it probably reached its limit."
         case ExitKind.KILL | ExitKind.MEMORY_EVICTION:

@@ -127,7 +127,11 @@ def find_harm(episode: Episode, symptoms: Symptoms, casualties: Sequence[Casualt
     for row in sorted(rows):
         exits = [casualty for casualty in nearby if casualty.row == row]
         if sum(casualty.at < episode.start for casualty in exits) >= _LOOP_EXITS:
-            continue
+            # A crash loop explains a pod's symptoms and restarts, but not its eviction.
+            masks[:, row] = False
+            exits = [casualty for casualty in exits if casualty.kind.harm is HarmKind.EVICTION]
+            if not exits:
+                continue
         recent = [casualty for casualty in exits if casualty.at >= episode.start - PROBE_DELAY_S]
         harm = PodHarm(row, *masks[:, row])
         if not _link_symptoms(episode, symptoms, harm, recent):

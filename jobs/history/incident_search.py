@@ -83,7 +83,7 @@ class IncidentSearch:
             start = max(day.start - OVERLAP_S, since)
             found = self._search_day(day, start, budgets, notes)
             period = Period(to_datetime(start), to_datetime(day.end))
-            self.store.write(partial(_save, cluster=self.cluster, found=found, period=period))
+            self.store.write(partial(save_incidents, cluster=self.cluster, found=found, period=period))
         return notes
 
     def _search_day(
@@ -164,7 +164,7 @@ def search_windows(store: Store, cluster: str, period: Period) -> None:
         found = []
         for node in windows.nodes:
             found += find_incidents(windows.build(node), only=SharedResource.CPU)
-        store.write(partial(_save, cluster=cluster, found=found, period=Period(since, day.until)))
+        store.write(partial(save_incidents, cluster=cluster, found=found, period=Period(since, day.until)))
 
 
 def _list_days(period: Period) -> Iterator[Period]:
@@ -179,7 +179,7 @@ def _read_windows(store: Store, cluster: str, period: Period) -> WindowTimelines
     return WindowTimelines(window_queries.read_windows(store, cluster, period))
 
 
-def _save(con: DuckDBPyConnection, cluster: str, found: Sequence[Incident], period: Period) -> None:
+def save_incidents(con: DuckDBPyConnection, cluster: str, found: Sequence[Incident], period: Period) -> None:
     """Update the incidents from the start of a period on, and the hourly loss of those that have changed."""
     stored = incident_queries.read_incidents(con, cluster, period.since - LOOP_GAP)
     updated = update_occurrences(stored, found, period.since)

@@ -317,6 +317,8 @@ def _add_helm_values(step: Draft, release: str, settings: Sequence[Setting]) -> 
         values = chart.find_values(release, settings, planned)
         helm = HelmValues(release, values, is_proven=True)
         state = replace(state, helm_values={**state.helm_values, release: merge_values(planned, values)})
+    elif WorkloadName.parse(release).namespace != WorkloadName.parse(change.target).namespace:
+        return step  # Any workload can claim to belong to another team's release. Only its chart can confirm that.
     else:
         values = guess_values(settings, state.cluster.template(change.target), change.target)
         if state.team:

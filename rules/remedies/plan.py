@@ -75,16 +75,16 @@ REMEDIES: Final[Mapping[Cause, Sequence[Remedy]]] = {
         Remedy(reserve.propose, "Memory not requested", 1.0, "aggressor"),
         Remedy(move_victims.propose, "Victim not moved", 0.9),
         Remedy(move_aggressor.propose, "Aggressor not moved", 0.9, "aggressor"),
-        Remedy(raise_request.propose, "Request not raised", 0.8),
+        Remedy(raise_request.propose, "CPU request not raised", 0.8),
         Remedy(reserve.propose_storage, "Storage not requested", 0.8, "aggressor"),
         Remedy(reserve.protect_victims, "Victim not protected", 0.8),
         Remedy(honest_requests.propose, "Requests not set to the usage", 0.7, "aggressor"),
-        Remedy(lower_request.propose, "Request not lowered", 0.5, "aggressor"),
+        Remedy(lower_request.propose, "CPU request not lowered", 0.5, "aggressor"),
         Remedy(dedicate_nodes.propose, "No nodes of its own", 0.2, "nodes"),
     ),
     Cause.CPU_LIMIT: (Remedy(raise_limit.propose, "Limit not raised further"),),
     Cause.SLOW_NODE: (Remedy(drain_node.propose, "Not drained", changes="nodes"),),
-    Cause.OVERCOMMITTED_NODE: (Remedy(correct_requests.propose, "Request not raised"),),
+    Cause.OVERCOMMITTED_NODE: (Remedy(correct_requests.propose, "CPU request not raised"),),
 }
 
 #: The discount for each change, which prefers one change to an aggressor over one to each victim.
@@ -219,7 +219,7 @@ def _make_plan(initial: PlanState) -> list[Action]:
 def _postpone(postponed: list[Action], action: Action) -> None:
     """Append advice, or extend the same earlier advice, which a team gets for each of a victim's aggressors."""
     for position, earlier in enumerate(postponed):
-        if (earlier.title, earlier.victims) == (action.title, action.victims):
+        if earlier.title == action.title and set(earlier.victims) == set(action.victims):
             fields = ("findings", "finding_ids", "resources", "notes", "rejected")
             joined = {name: list(dict.fromkeys(getattr(earlier, name) + getattr(action, name))) for name in fields}
             postponed[position] = structs.replace(earlier, **joined)

@@ -45,6 +45,7 @@ def render_overview(context: Context) -> Content:
         yield element("h1", "", "Nothing has been learned yet")
         if namespace := context.selection.namespace:
             yield note(f"No workload of the namespace {namespace.name} is known in the cluster {context.cluster}.")
+            yield note("A function belongs to the Kubernetes namespace of its pods, such as openwhisk.")
             return
         yield note(
             "Findings appear after colocate collect and colocate learn, which the server runs on its schedule."

@@ -12,7 +12,7 @@ from rules.remedies.state import Draft, Option, PlanState, join_names, list_vict
 _ADVICE: Final = {
     Cause.NEIGHBOUR: (
         ActionKind.REDUCE_USAGE,
-        "Ask the owner of {aggressor} to spread its work or to move it; no safe change was found.",
+        "Ask the owner of {aggressor} to spread its work or to move it; no safe change was found for {victims}.",
         "",
     ),
     Cause.CPU_LIMIT: (
@@ -57,7 +57,7 @@ def propose(state: PlanState, findings: Sequence[Finding]) -> Option:
         title = "Ask the platform team to protect {victims}; no safe change was found in this namespace."
     elif state.team and kind in (ActionKind.DRAIN_NODE, ActionKind.CORRECT_REQUESTS):
         title = "Ask the platform team to examine {nodes}."
-    victims = join_names(list_victims(findings))
+    victims = join_names(sorted(list_victims(findings)))
     nodes = join_names(subject.node for subject in subjects)
     title = title.format(victims=victims, nodes=nodes, aggressor=subjects[0].aggressor)
     return Option(kind, title, Draft(state), dict.fromkeys(subjects, 1.0), is_predicted=False, reason=reason)

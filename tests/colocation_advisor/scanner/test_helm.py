@@ -1,5 +1,6 @@
 """The plan's values are proven with the real Helm, for charts in the common layouts."""
 
+import shlex
 import subprocess
 import sys
 from pathlib import Path
@@ -180,3 +181,13 @@ def test_values_remove_the_selector_of_a_pool(tmp_path: Path) -> None:
     chart = load_charts([f"web={tmp_path}/web"], [str(file)])["web"]
     setting = Setting(WEB, "nodeSelector", None, {"agentpool": "a"})
     assert chart.find_values("shop/web", [setting], {}) == {"nodeSelector": None}
+
+
+def test_a_copy_in_another_namespace_gets_no_values_for_the_release(tmp_path: Path) -> None:
+    write_chart(tmp_path, RESOURCES, "toJson .Values.resources")
+    chart = load_charts([f"shop/web={tmp_path}"], [])["shop/web"]
+    [action] = add_plan(build_findings(), install(tmp_path, 3), for_teams=True).team_plans["shop"]
+    [[_, *fields]] = yaml.safe_load(shlex.split(action.changes[0].helm.check_command)[-1])
+    assert chart.find_values("shop/web", [Setting(WEB, *fields)], {})
+    with pytest.raises(Blocked):
+        chart.find_values("shop/web", [Setting("copy/deployment/web", *fields)], {})

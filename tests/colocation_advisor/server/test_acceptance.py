@@ -11,8 +11,10 @@ from colocation_advisor.server.metrics.exposition import MetricsExporter
 from featurestore.findings import acceptance
 from featurestore.findings.acceptance import Topic
 from featurestore.findings.published import read_findings
+from featurestore.incident_records import HarmKind, IncidentVictim, SharedResource
 from jobs.runtime.request_counters import ServerCounters
 from tests.support.sample_findings import WEB
+from tests.support.sample_incidents import build_kill
 from tests.support.service import FakeBackend, serve_app
 from tests.support.team_cluster import CULPRIT, FUNCTION, HOG, build_snapshot
 
@@ -81,3 +83,9 @@ def test_the_page_keeps_an_accepted_finding_and_its_entry(ids: dict) -> None:
     assert "active, accepted until 2026-05-01" in page
     assert f'colocation.internal/accepted: "{entry},{ids[KILL]}=2026-03-31"' in page
     assert "'soon' accepts nothing" in page
+
+
+@pytest.mark.parametrize(("harm", "resource"), [(HarmKind.LATENCY, ""), (HarmKind.ERRORS, "disk")])
+def test_errors_are_not_accepted_with_a_slowdown(harm: HarmKind, resource: str) -> None:
+    incident = build_kill(resource=SharedResource.DISK, victims=[IncidentVictim(workload=WEB, harm=[harm])])
+    assert [topic.resource for topic in acceptance.list_incident_topics(incident)] == [resource]

@@ -216,3 +216,22 @@ def test_a_loop_of_kills_on_a_full_node_does_not_accuse_the_next_burst() -> None
     for step in range(30, 120, 10):
         node.end(web, step)
     assert tell(node) == ["memory unknown web:oom_kill", "memory own web:oom_kill"]
+
+
+def test_earlier_crashes_do_not_hide_the_culprit_of_an_eviction() -> None:
+    node, web, hog, _ = sketch()
+    hog[P.RSS][BURST] = 14 * GIB
+    for step in (60, 70):
+        node.end(web, step, ReportedStatus.RESTARTED, 1)
+    web.remove(slice(83, None))
+    node.end(web, 82, ReportedStatus.EVICTED)
+    assert tell(node) == ["None own web:restart", "memory neighbour hog web:eviction"]
+
+
+@pytest.mark.parametrize("missing", [(), (N.CONNECTIONS,)])
+def test_failed_probes_name_the_shortage_that_could_not_be_seen(missing: tuple[N, ...]) -> None:
+    node, web, _, _ = sketch()
+    web[P.FAILED_LIVENESS][80:83] = 0.1
+    node.end(web, 82, ReportedStatus.RESTARTED)
+    [incident] = find_incidents(node.build(missing))
+    assert ("conntrack" in str(incident.caveats)) == bool(missing)
