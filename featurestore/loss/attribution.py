@@ -123,7 +123,7 @@ def split_loss(
 
 def _measure_reference_activity(rows: VictimRows, activity: Floats, quiet_work: Floats) -> Floats:
     """Return the mean activity in the quiet rows of each row's pod or, if it has none, of all pods, shape (n, C)."""
-    pod_work = np.bincount(rows.pod, quiet_work)[:, None]
+    pod_work = np.bincount(rows.pod, quiet_work).astype(np.float64)[:, None]
     pod_means = divide(summing(rows.pod, quiet_work) @ activity, pod_work)
     mean = np.average(activity, axis=0, weights=quiet_work)
     return np.asarray(np.where(pod_work > 0, pod_means, mean)[rows.pod])
