@@ -32,6 +32,7 @@ BENCHMARKS = {
     "learning_at_rate": "training.sustained_rate",
     "long_history": "training.long_history",
     "learning_windows": "training.windows",
+    "routine_learn": "training.routine_learn",
     "spark": "training.spark",
     "simulated_placement": "placement.policies",
     "binding": "placement.binding",

@@ -43,11 +43,12 @@ def _measure(pods: int, days: int) -> tuple[int, float, float]:
     """Return the number of windows, the CPU seconds and the peak memory in MiB."""
     with tempfile.TemporaryDirectory() as directory:
         path = Path(directory, "windows.parquet")
-        run_in_subprocess(_simulate, pods, days, path)
+        run_in_subprocess(write_windows, pods, days, path)
         return run_in_subprocess(_analyze, path)
 
 
-def _simulate(pods: int, days: int, path: Path) -> None:
+def write_windows(pods: int, days: int, path: Path) -> None:
+    """Save the five-minute windows of a simulated cluster as Parquet."""
     services = max(pods // 5, 1)
     scenario = Scenario(
         nodes=max(pods // _PODS_PER_NODE, 2),

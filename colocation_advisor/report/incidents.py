@@ -41,14 +41,15 @@ _NEXT_STEPS: Final = {
     SharedResource.DISK: "Check the disk's burst credits, and run pidstat -d on the node when it recurs.",
     SharedResource.CPU: "Run top on the node when it recurs.",
 }
-#: Up to this many incidents get at least a line, if they have a culprit.
-_MIN_NAMED: Final = 7
 _MAX_NAMES: Final = 3
 _SLOW_GROWTH_S: Final = 600
 
 
-def outline_incidents(findings: Findings, names: Names, limit: int, *, is_brief: bool) -> Section:
-    """Tell the worst occurrence of the first groups of repeats. Pods' own failures get one line in all."""
+def outline_incidents(findings: Findings, names: Names, limit: int, *, is_brief: bool, named: int = 0) -> Section:
+    """Tell the worst occurrence of the first groups of repeats. Pods' own failures get one line in all.
+
+    Further groups with a culprit get a line each, until `named` groups are listed.
+    """
     own = [each for each in findings.incidents if each.cause is IncidentCause.OWN and not findings.workload]
     others = [each for each in findings.incidents if each.cause is not IncidentCause.OWN or findings.workload]
     found = {(pair.victim, pair.aggressor) for pair in findings.findings}
@@ -63,7 +64,7 @@ def outline_incidents(findings: Findings, names: Names, limit: int, *, is_brief:
         )
     omitted = 0
     for group in groups[limit:]:
-        if group[0].culprits and len(blocks) < _MIN_NAMED:
+        if group[0].culprits and len(blocks) < named:
             text = " ".join([_name_parties(group[0], names), *_describe_repeats(group)])
             blocks.append(IncidentStory(_format_start(group[0].start, findings.until), text, group[0], names))
         else:

@@ -54,6 +54,7 @@ class Extent:
 
     aggressors: int = 1
     incidents: int = 1
+    named_incidents: int = 0
     other_causes: int = 1
     notes: int = 0
     first_action: Detail = Detail.TITLE
@@ -74,7 +75,7 @@ def outline_summary(findings: Findings, extent: Extent, rows: int, report_hint: 
         _outline_breakdown(findings.breakdown, names),
         _outline_baseline(findings, names, rows),
         _outline_aggressors(findings, names, extent.aggressors),
-        outline_incidents(findings, names, extent.incidents, is_brief=True),
+        outline_incidents(findings, names, extent.incidents, is_brief=True, named=extent.named_incidents),
         _outline_states(findings, names, extent.other_causes),
         _outline_other_causes(findings, names, extent.other_causes),
         _outline_plan(findings, names, details),

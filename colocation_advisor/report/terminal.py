@@ -32,6 +32,7 @@ _UNBREAKABLE_SPACE: Final = "\ue000"
 #: Changes to the smallest `Extent`, the most useful first. The summary takes each one that still fits.
 _ADDITIONS: Final[tuple[dict[str, Any], ...]] = (
     {"aggressors": 3},
+    {"named_incidents": 7},
     *({"incidents": count} for count in (2, 3, 5, 7)),
     {"first_action": Detail.GAIN_AND_COST},
     {"aggressors": 5},

@@ -190,6 +190,7 @@ class _KubeletReader:
             everywhere = {location.pod for of_node in cluster.locations.values() for location in of_node}
             self._elsewhere = everywhere - {location.pod for location in locations}
         self._scraped_since = math.inf
+        self._lacks_pod_cgroups = False
 
     def read_amounts(self) -> dict[PodSeries, _ByPod]:
         """Read memory and sockets."""
@@ -260,10 +261,13 @@ class _KubeletReader:
 
     def _query(self, metric: str, matcher: str, levels: tuple[str, ...] = (_WHOLE_POD, _CONTAINERS)) -> list[Series]:
         """Return the raw samples of the first level that has any."""
+        if self._lacks_pod_cgroups:
+            levels = tuple(sorted(levels, key=lambda level: level == _WHOLE_POD))
         for level in levels:
             matchers = (self._on_node, 'pod!="",exported_pod=""', level, matcher)
             if result := self._cluster.read_period("{0}", metric, *matchers, grid=self._grid):
                 self._scraped_since = min(self._scraped_since, *(series.times[0] for series in result))
+                self._lacks_pod_cgroups |= metric == metrics.MEMORY and level == _CONTAINERS
                 return result
         return []
 
