@@ -259,7 +259,7 @@ def _target(query: Query, index: int, *, as_table: bool = False) -> prometheus.D
 
 
 def _chart_target(query: Query, index: int) -> prometheus.Dataquery:
-    """Where a chart has no point, look one step ahead.
+    """Create a chart's query, which looks one step ahead if it has no point.
 
     Grafana ends a range at a multiple of the step, so new data would otherwise be called missing for up to a step.
     """

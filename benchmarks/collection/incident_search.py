@@ -1,4 +1,4 @@
-"""What the search for incidents adds to a scan of 7 days and about 1,000 pods, on a real VictoriaMetrics.
+"""CPU time that the search for incidents adds to a scan of 7 days and about 1,000 pods, on a real VictoriaMetrics.
 
 The cluster is the scorecard's harmless week, whose nodes are short of something many times a day. The baseline is the
 same scan without the search. A scale below 1 shortens the period.

@@ -1,4 +1,4 @@
-"""How many findings are called fixed at a daily check in four weeks in which nothing changes?
+"""The share of unchanged findings that a daily check calls fixed in four weeks.
 
 Each cluster is analysed once, and the states are then derived from ever longer parts of its hourly loss. An
 installation knows a little less, because it measures the newest hours before their slice is complete.

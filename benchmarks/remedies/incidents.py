@@ -1,7 +1,8 @@
 """Cause a kill, an eviction, lost cache and a full disk queue on real nodes, follow the plan, and repeat the load.
 
 Each situation has a namespace and two nodes. Its victim and culprit start on the first, and a bystander runs on the
-second. Harm is judged without the advisor: a container that ends, or a service whose mean latency doubles.
+second. Harm is judged without the advisor: a container that ends, or a service whose mean latency doubles. The
+service with the cache is sometimes evicted instead of slowed.
 
 The benchmark needs a disposable cluster of eight nodes with 1,000 MiB for pods. The last by name needs a slow disk
 of its own. Pods use the image ``debian:local``, and take Python, Redis and fio from the nodes' ``/var/lib/debian``.

@@ -3,8 +3,7 @@
 from collections.abc import Iterator
 from datetime import datetime
 
-from kubernetes.utils import parse_quantity
-
+from pipeline.objects.quantity import parse_amount
 from tools.service_recorder.kubectl import list_objects
 from tools.service_recorder.pods import Json
 
@@ -31,7 +30,7 @@ def render_state_metrics() -> str:
 def _describe_node(status: Json) -> Iterator[_Sample]:
     for kind in ("capacity", "allocatable"):
         for resource in ("cpu", "memory"):
-            yield f"status_{kind}", {"resource": resource}, parse_quantity(status[kind][resource])
+            yield f"status_{kind}", {"resource": resource}, parse_amount(resource, status[kind][resource])
     for condition in status["conditions"]:
         yield "status_condition", {"condition": condition["type"], "status": "true"}, condition["status"] == "True"
 
@@ -43,7 +42,7 @@ def _describe_pod(pod: Json) -> Iterator[_Sample]:
         for kind, amounts in container["resources"].items():
             for resource, amount in amounts.items():
                 labels = {"container": container["name"], "resource": resource}
-                yield f"container_resource_{kind}", labels, parse_quantity(amount)
+                yield f"container_resource_{kind}", labels, parse_amount(resource, amount)
     for status in pod["status"].get("containerStatuses", ()):
         labels = {"container": status["name"]}
         yield "container_status_restarts_total", labels, status["restartCount"]

@@ -62,9 +62,11 @@ def outline_incidents(findings: Findings, names: Names, limit: int, *, is_brief:
         blocks.append(
             IncidentStory(_format_start(group[0].start, findings.until), " ".join(sentences), group[0], names)
         )
+    aggressors = {pair.aggressor for pair in findings.findings}
     omitted = 0
     for group in groups[limit:]:
-        if group[0].culprits and len(blocks) < named:
+        is_recurring_pair = len(group) > 1 and any(culprit.workload in aggressors for culprit in group[0].culprits)
+        if group[0].culprits and not is_recurring_pair and len(blocks) < named:
             text = " ".join([_name_parties(group[0], names), *_describe_repeats(group)])
             blocks.append(IncidentStory(_format_start(group[0].start, findings.until), text, group[0], names))
         else:

@@ -26,7 +26,7 @@ _MAX_ENTRIES: Final = 100
 
 
 class Topic(NamedTuple):
-    """What one ID accepts. See `Acceptance` for the fields."""
+    """The harm that one ID accepts. See `Acceptance` for the fields."""
 
     victim: str
     aggressor: str

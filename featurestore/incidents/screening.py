@@ -174,7 +174,7 @@ def find_clues(overview: NodeTimeline, windows: NodeTimeline, since: float) -> I
 
 
 def _find_steady_memory(overview: NodeTimeline) -> Mask:
-    """Return when node-exporter shows that the used memory has not risen lately."""
+    """Return when node-exporter shows that the used memory has not risen in the last hour."""
     used = memory.measure_machine(overview)
     recent_low = -trailing_max(-used, overview.count_steps(_MIN_REFERENCE_S))
     return used <= _MEMORY_RISE * recent_low

@@ -12,7 +12,7 @@ from rules.remedies.state import Draft, Option, PlanState, join_names, list_vict
 _ADVICE: Final = {
     Cause.NEIGHBOUR: (
         ActionKind.REDUCE_USAGE,
-        "Ask the owner of {aggressor} to spread its work or to move it; no safe change was found for {victims}.",
+        "Ask the owner of {aggressor} to spread its work or to move it; no safe change was found.",
         "",
     ),
     Cause.CPU_LIMIT: (

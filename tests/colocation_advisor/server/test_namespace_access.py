@@ -1,4 +1,4 @@
-"""What a user with one RoleBinding can see, sessions, and time ranges."""
+"""Access with one RoleBinding, sessions, and time ranges."""
 
 import html
 import http.client

@@ -98,6 +98,6 @@ def test_unchecked_values_keep_the_limits_and_the_threshold_of_the_autoscaler() 
 def test_without_manifests_the_victims_share_the_unrequested_cpu() -> None:
     findings = build_findings([WEB, "shop/deployment/cart"])
     usage = [replace(record, unrequested_cores=0.9) for record in findings.cpu_usage]
-    action = add_plan(replace(findings, cpu_usage=usage), None).plan[0]
+    action = add_plan(replace(findings, cpu_usage=usage, nodes=["n1"]), None).plan[0]
     assert action.kind == "raise_request"
     assert action.reserved_cores == pytest.approx(2 * (0.5 - 0.1))
