@@ -49,6 +49,7 @@ CSV_COLUMNS: Final = (
     "node",
     "detail",
     "action",
+    "measured_hours",
 )
 _MAX_STEM_LENGTH: Final = 160
 

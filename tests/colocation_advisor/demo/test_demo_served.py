@@ -99,6 +99,8 @@ def test_prints_recommendation_and_ignores_store_variable(demo: Demo) -> None:
 def test_the_terminal_and_the_page_place_the_application_alike(demo: Demo) -> None:
     clusters = re.findall(r"fwall fits on (\w+)", demo.output)
     assert clusters
+    # The demo posts its intents after the server has started, and before its first pod.
+    wait_until(lambda: httpx.get(f"{demo.url}/v1/decisions", timeout=60).json()["total"], DEMO_TIMEOUT_S)
     assert f"<span>{', '.join(clusters)}</span>" in httpx.get(f"{demo.url}/v1/pages/requirements", timeout=60).text
 
 
@@ -187,10 +189,10 @@ def test_makes_only_recorded_requests(scraped: PanelChecker, demo: Demo) -> None
 @pytest.mark.prometheus
 def test_two_replicas_do_not_double_the_time_lost(scraped: PanelChecker, demo: Demo) -> None:
     wait_until(lambda: len(scraped.series("up == 1")) == 2, DEMO_TIMEOUT_S)
-    findings = httpx.get(f"{demo.url}/v1/findings?cluster=services", timeout=60).json()["findings"]
+    harms = httpx.get(f"{demo.url}/v1/findings?cluster=services", timeout=60).json()["harms"]
     panel = next(panels(DOCUMENTS["findings"]))
     [result] = scraped.series(panel["targets"][0]["expr"].replace("$cluster", "services"))
-    assert float(result["value"][1]) == pytest.approx(sum(each["request_s"] or 0 for each in findings))
+    assert float(result["value"][1]) == pytest.approx(sum(harm["request_s"] or 0 for harm in harms))
 
 
 @needs_prometheus
