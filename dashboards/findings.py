@@ -126,13 +126,13 @@ def findings() -> Dashboard:
             empty="No slowdown with another cause than a neighbour is open.",
         ),
     )
-    found = _select("pair_slowdown_ratio", 'verdict="found"')
+    confirmed_pairs = _select("pair_slowdown_ratio", 'verdict="found"')
     by_status = merge_replicas(f"colocation_pairs{{{CLUSTER}}}", "cluster", "status")
     evidence = (
         heat_map_panel(
             "Victim by aggressor",
             "Slowdown of the victim (row) while the aggressor (column) runs on its node, for the verdict found.",
-            Query(f"max by (victim, aggressor) ({found} {_WITHOUT_WAITING})"),
+            Query(f"max by (victim, aggressor) ({confirmed_pairs} {_WITHOUT_WAITING})"),
             row="victim",
             column="aggressor",
             unit="percentunit",

@@ -135,7 +135,7 @@ class InvokerLog:
             self._assign(start.activation_id, start.time, start.container)
 
     def _assign(self, activation_id: str, time: datetime, container: str) -> None:
-        # Once an action has its arguments, it can print lines of its own. They cannot be told from a second attempt.
+        # Once an action has its arguments, it can print lines of its own. They look like a second attempt.
         if self._first_sent_to.get(activation_id, container) == container:
             self.containers[activation_id] = time, container
         else:
