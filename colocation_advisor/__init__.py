@@ -15,8 +15,8 @@ if TYPE_CHECKING:
     from colocation_advisor._estimators import FunctionInterferenceModel, NoisyNeighbourModel
     from colocation_advisor._recommend import recommend
     from colocation_advisor._result import Result
-    from featurestore.finding_records import Action, Cause, Change
-    from featurestore.verdicts import Reason, Verdict
+    from featurestore.records.finding_parts import Action, Cause, Change
+    from featurestore.records.verdicts import Reason, Verdict
     from pipeline.errors import BadInput, ColocationError, SourceError
     from rules.recommend import Recommendation
 
@@ -41,19 +41,19 @@ __all__ = [
 ]
 
 _MODULE_BY_NAME = {
-    "Action": "featurestore.finding_records",
+    "Action": "featurestore.records.finding_parts",
     "BadInput": "pipeline.errors",
-    "Cause": "featurestore.finding_records",
-    "Change": "featurestore.finding_records",
+    "Cause": "featurestore.records.finding_parts",
+    "Change": "featurestore.records.finding_parts",
     "ColocationError": "pipeline.errors",
     "FunctionInterferenceModel": "colocation_advisor._estimators",
     "NoisyNeighbourModel": "colocation_advisor._estimators",
-    "Reason": "featurestore.verdicts",
+    "Reason": "featurestore.records.verdicts",
     "Recommendation": "rules.recommend",
     "Result": "colocation_advisor._result",
     "ScanOptions": "colocation_advisor._analysis",
     "SourceError": "pipeline.errors",
-    "Verdict": "featurestore.verdicts",
+    "Verdict": "featurestore.records.verdicts",
     "analyze": "colocation_advisor._analysis",
     "recommend": "colocation_advisor._recommend",
     "scan": "colocation_advisor._analysis",

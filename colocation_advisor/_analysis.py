@@ -14,7 +14,7 @@ from colocation_advisor.scanner import options as scan_options
 from colocation_advisor.scanner.analysis import ScanResult, run_scan
 from featurestore.arrow_conversion import to_frame
 from featurestore.findings.plot_queries import MAX_PLOTS, build_plots
-from featurestore.hourly_loss import RETENTION
+from featurestore.records.hourly_loss import RETENTION
 from featurestore.store.loss_queries import COUNTED_ONCE
 from featurestore.store.queries import query_arrow
 from jobs.config import KubernetesSettings

@@ -10,9 +10,9 @@ from colocation_advisor.report.html import render_report
 from colocation_advisor.report.terminal import render_summary
 from colocation_advisor.scanner.analysis import ScanResult
 from featurestore.arrow_conversion import to_frame
-from featurestore.finding_records import Action
-from featurestore.findings.records import Finding, NoisyNeighbour
-from featurestore.hourly_loss import EVENTS, SUBJECT
+from featurestore.records.finding_parts import Action
+from featurestore.records.findings import Finding, NoisyNeighbour
+from featurestore.records.hourly_loss import EVENTS, SUBJECT
 from jobs.runtime.json_conversion import to_jsonable
 
 PAIR_COLUMNS = [

@@ -106,7 +106,7 @@ WORKLOAD_PROFILES = make_schema(
     **dict.fromkeys(("cpu_cores", "memory_bytes", "network_bytes_per_s", "disk_bytes_per_s"), _NUMBER),
 )
 
-#: How each workload affects and is affected by its neighbours. `featurestore.interference_classes` has the codes.
+#: How each workload and its neighbours affect each other. `featurestore.records.interference_classes` has the codes.
 INTERFERENCE_PROFILES = make_schema(
     workload=_STRING,
     interference_class=_STRING,

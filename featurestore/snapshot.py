@@ -10,7 +10,7 @@ from typing import Any, Final
 
 import pyarrow as pa
 
-from featurestore.hourly_loss import HOURLY_LOSS
+from featurestore.records.hourly_loss import HOURLY_LOSS
 from featurestore.schemas import NODE_CAUSES
 from pipeline.schemas import TIME, make_schema
 
@@ -127,7 +127,7 @@ TABLES: Mapping[str, pa.Schema] = {
         period_end=TIME,
         slowdown_p95=pa.float64(),  # Slowdown of the 95th percentile. Null if it was not estimated.
         signal=_TEXT,  # For estimates from windows, a `Signal`. Null for those from activations.
-        verdict=_TEXT,  # See `featurestore.verdicts` for this column, the reason and the status.
+        verdict=_TEXT,  # See `featurestore.records.verdicts` for this column, the reason and the status.
         reason=_TEXT,
     ),
     "window_pairs": make_schema(  # The columns of `featurestore.schemas.WINDOW_PAIRS` that findings need.
@@ -159,7 +159,7 @@ TABLES: Mapping[str, pa.Schema] = {
     ),
     "plans": make_schema(cluster=_TEXT, document=pa.string()),  # See `featurestore.findings.published`.
     "hourly_loss": HOURLY_LOSS.insert(0, pa.field("cluster", _TEXT)),
-    "incidents": make_schema(  # A `featurestore.incident_records.Incident` as JSON.
+    "incidents": make_schema(  # A `featurestore.records.incidents.Incident` as JSON.
         cluster=_TEXT, id=pa.string(), last_seen=TIME, document=pa.string()
     ),
     "placements": make_schema(

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from featurestore.array_types import Floats, Mask
-from featurestore.verdicts import THRESHOLDS, Reason, Verdict
+from featurestore.records.verdicts import THRESHOLDS, Reason, Verdict
 from pipeline.function_names import is_unidentified
 
 Flags = Mask | np.bool_

@@ -12,8 +12,8 @@ from datetime import datetime
 import msgspec
 import pyarrow as pa
 
-from featurestore.finding_records import Action
-from featurestore.findings.records import Finding, NoisyNeighbour
+from featurestore.records.finding_parts import Action
+from featurestore.records.findings import Finding, NoisyNeighbour
 from featurestore.snapshot import Snapshot, iter_rows, map_function_namespaces
 from pipeline.workload_names import WorkloadName
 from rules.affinity.pod_terms import explain_missing_selector

@@ -17,7 +17,7 @@ from benchmarks.reporting import Figure
 from benchmarks.simulation.services import SHORT_RECORDING, Scenario, simulate_services
 from benchmarks.simulation.situations import simulate_situation
 from colocation_advisor.demo import service_scan
-from featurestore.verdicts import Verdict
+from featurestore.records.verdicts import Verdict
 from featurestore.windows.analysis import analyze_windows, fit_slice, pool_slices
 from featurestore.windows.latency.prior import MIN_EFFECT, default_prior
 from featurestore.windows.pooling.slices import SliceEstimates

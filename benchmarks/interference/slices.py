@@ -20,10 +20,10 @@ from benchmarks.simulation import cluster, openwhisk
 from benchmarks.training.refit import END, to_activation_table
 from featurestore.array_types import Floats
 from featurestore.arrow_conversion import to_codes, to_floats
+from featurestore.records.verdicts import Verdict
 from featurestore.registry.snapshot_file import load_snapshot
 from featurestore.store.database import Store
 from featurestore.store.ingest import ingest
-from featurestore.verdicts import Verdict
 from jobs.config import LearnSettings, Settings, StoreSettings
 from jobs.history.learn import run_training
 from pipeline.records import Batch

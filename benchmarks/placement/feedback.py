@@ -10,7 +10,7 @@ from benchmarks.reporting import Figure
 from benchmarks.simulation import cluster
 from benchmarks.simulation.design_matrices import build_designs, learn_pair_table, naive_ratio
 from featurestore.functions.pairs.classify import PairTable
-from featurestore.verdicts import Verdict
+from featurestore.records.verdicts import Verdict
 
 #: A lightly loaded cluster, so that placement has a choice of nodes.
 SCENARIO = cluster.ScenarioConfig(activations=20_000, busy=1.2)

@@ -18,8 +18,8 @@ from featurestore.arrow_conversion import to_frame
 from featurestore.findings.baseline_check import compare_scans
 from featurestore.findings.measurements import add_measurements
 from featurestore.findings.ranking import build_findings
-from featurestore.findings.records import CpuLimit
-from featurestore.hourly_loss import HOURLY_LOSS
+from featurestore.records.findings import CpuLimit
+from featurestore.records.hourly_loss import HOURLY_LOSS
 from featurestore.windows.analysis import analyze_windows
 
 CLUSTERS, _SEED = 30, 500

@@ -15,11 +15,11 @@ from benchmarks.reporting import Figure
 from benchmarks.simulation.services import Scenario, simulate_services
 from featurestore.arrow_conversion import to_frame
 from featurestore.findings.ranking import build_findings
-from featurestore.findings.records import Findings, FindingState
 from featurestore.findings.tracking import track_findings
-from featurestore.hourly_loss import DAY, HOUR
 from featurestore.loss.attribution import list_causes
 from featurestore.loss.windows import measure_windows
+from featurestore.records.findings import Findings, FindingState
+from featurestore.records.hourly_loss import DAY, HOUR
 from featurestore.windows.analysis import fit_slice, pool_slices
 
 CLUSTERS: Final = 15

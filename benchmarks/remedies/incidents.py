@@ -29,7 +29,7 @@ from benchmarks.remedies import incident_pod
 from benchmarks.remedies.state_metrics import render_state_metrics
 from benchmarks.reporting import Figure
 from colocation_advisor.report.terminal import render_summary
-from featurestore.findings.records import Findings
+from featurestore.records.findings import Findings
 from jobs.history.window_collection import SCRAPE_DELAY
 from tools.service_recorder import pods
 from tools.service_recorder.kubectl import kubectl, list_objects

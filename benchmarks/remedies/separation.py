@@ -14,7 +14,7 @@ from typing import Any
 
 from benchmarks.placement.cluster import Cluster, find_disposable_cluster
 from benchmarks.reporting import Figure
-from featurestore.findings.records import Findings
+from featurestore.records.findings import Findings
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.collectors.cluster_state import read_cluster_state
 from pipeline.collectors.workloads import read_objects

@@ -11,9 +11,9 @@ from typing import NamedTuple
 import numpy as np
 import pyarrow as pa
 
+from featurestore.records.verdicts import Reason, Verdict
 from featurestore.registry import snapshot_file
 from featurestore.snapshot import TABLES, Snapshot, empty_snapshot
-from featurestore.verdicts import Reason, Verdict
 
 CLUSTER = "bench"
 #: The UID in review templates. The client replaces it in every request.

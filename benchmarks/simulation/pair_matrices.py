@@ -17,7 +17,7 @@ from featurestore.functions.types import (
     VictimFit,
     to_sparse_fit,
 )
-from featurestore.verdicts import Reason
+from featurestore.records.verdicts import Reason
 
 
 def estimate_pairs(

@@ -28,7 +28,7 @@ import numpy as np
 from benchmarks.trial import scenario
 from benchmarks.trial.container import PORT
 from featurestore.array_types import Floats
-from featurestore.trial_records import ARM_LABEL
+from featurestore.records.trials import ARM_LABEL
 from tools.service_recorder.kubectl import kubectl, list_objects
 
 SERVICES = tuple(

@@ -12,7 +12,7 @@ from typing import Final
 import numpy as np
 
 from featurestore.array_types import Floats, Ints, Mask
-from featurestore.trial_records import Design
+from featurestore.records.trials import Design
 
 WINDOW_S: Final = 1800
 WINDOWS_PER_DAY: Final = 86400 // WINDOW_S

@@ -11,7 +11,7 @@ from colocation_advisor.cli.output import Format, render_document, render_rows
 
 if TYPE_CHECKING:
     from colocation_advisor.scanner.analysis import ScanResult
-    from featurestore.findings.records import Findings
+    from featurestore.records.findings import Findings
 
 
 class FindingsFormat(StrEnum):

@@ -27,8 +27,8 @@ from colocation_advisor.cli.findings_output import (
     write_result,
 )
 from colocation_advisor.cli.output import Format, render_document, render_rows
-from featurestore.interference_classes import describe_profile
-from featurestore.verdicts import PairStatus, Signal, Verdict
+from featurestore.records.interference_classes import describe_profile
+from featurestore.records.verdicts import PairStatus, Signal, Verdict
 from jobs.runtime.filter_validation import Dominant
 from jobs.runtime.text_wrapping import wrap_text
 from pipeline.errors import BadInput

@@ -24,7 +24,7 @@ from jobs.runtime.text_wrapping import wrap_text
 from pipeline.errors import ColocationError
 
 if TYPE_CHECKING:
-    from featurestore.trial_records import TrialStatus
+    from featurestore.records.trials import TrialStatus
     from jobs.config import Settings
 
 

@@ -12,8 +12,8 @@ from pathlib import Path
 import numpy as np
 from msgspec.structs import replace
 
-from featurestore.incident_records import Incident
 from featurestore.incidents.procedure import find_incidents
+from featurestore.records.incidents import Incident
 from pipeline.node_timeline import NodeSeries, NodeTimeline, PodExit, PodSeries, ReportedStatus, TimelinePod
 
 

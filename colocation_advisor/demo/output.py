@@ -26,9 +26,9 @@ from colocation_advisor.report.recommendation import format_recommendation
 from colocation_advisor.report.terminal import render_summary
 from colocation_advisor.report.wording import join_names
 from featurestore.findings.ranking import omit_kinds, shorten_names
-from featurestore.findings.records import Findings
-from featurestore.incident_records import Incident
 from featurestore.profiles.function_profiles import RESOURCES
+from featurestore.records.findings import Findings
+from featurestore.records.incidents import Incident
 from featurestore.snapshot import Snapshot
 from jobs.runtime.text_wrapping import wrap_text
 from rules.view.labels import label_value

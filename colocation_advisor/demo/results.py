@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from colocation_advisor.demo.recording import Recording
+from featurestore.records.verdicts import Verdict
 from featurestore.snapshot import Snapshot
-from featurestore.verdicts import Verdict
 from jobs.history.collect import CollectionResult
 from rules.recommend import Recommendation
 from rules.view.function_arrays import PairSlowdown

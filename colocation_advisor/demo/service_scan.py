@@ -18,7 +18,7 @@ import msgspec
 from colocation_advisor.demo.fake_servers import JsonHandler, list_handler, serve_json, write_kubeconfig
 from colocation_advisor.scanner.analysis import ScanResult, run_scan
 from colocation_advisor.scanner.options import ScanOptions
-from featurestore.findings.records import (
+from featurestore.records.findings import (
     Findings,
     NoisyNeighbour,
 )

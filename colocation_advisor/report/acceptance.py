@@ -6,8 +6,8 @@ from typing import Final
 from colocation_advisor.report.blocks import Block, Item, Paragraph, Patch
 from colocation_advisor.report.wording import Names
 from featurestore.findings.acceptance import Topic, format_annotation, index_acceptances, list_accepted
-from featurestore.findings.records import Findings
-from featurestore.incident_records import SharedResource
+from featurestore.records.findings import Findings
+from featurestore.records.incidents import SharedResource
 
 ACCEPT_TITLE: Final = "Accept as known"
 _HELP: Final = (

@@ -3,8 +3,8 @@
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from featurestore.findings.records import NoisyNeighbour
-from featurestore.incident_records import Incident
+from featurestore.records.findings import NoisyNeighbour
+from featurestore.records.incidents import Incident
 
 
 @dataclass(frozen=True)

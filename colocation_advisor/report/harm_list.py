@@ -4,10 +4,10 @@ from datetime import UTC, datetime, timedelta
 from typing import NamedTuple
 
 from colocation_advisor.report import wording
-from featurestore.finding_records import Cause, FixVerdict, Harm
 from featurestore.findings.acceptance import Topic, list_accepted
-from featurestore.findings.records import Findings, FindingState, NoisyNeighbour, Subject, TrackedFinding
-from featurestore.incident_records import IncidentCause, classify_resource
+from featurestore.records.finding_parts import Cause, FixVerdict, Harm
+from featurestore.records.findings import Findings, FindingState, NoisyNeighbour, Subject, TrackedFinding
+from featurestore.records.incidents import IncidentCause, classify_resource
 from pipeline.formats import format_duration, format_duration_change, format_minute, format_share, format_two_digits
 
 

@@ -28,11 +28,11 @@ from colocation_advisor.report.incidents import describe_shortage
 from colocation_advisor.report.markup import element, to_html
 from colocation_advisor.report.outline import AGGRESSORS_TITLE, outline_report
 from colocation_advisor.report.plots import DrawTimeline, render_incident, render_meter, render_plot
-from featurestore.finding_records import LostTime
 from featurestore.findings.pair_plots import PairPlot
 from featurestore.findings.ranking import shorten_names
-from featurestore.findings.records import Findings, NoisyNeighbour
-from featurestore.verdicts import Reason, Verdict
+from featurestore.records.finding_parts import LostTime
+from featurestore.records.findings import Findings, NoisyNeighbour
+from featurestore.records.verdicts import Reason, Verdict
 from jobs.runtime.json_conversion import escape_unprintable
 from pipeline.formats import format_change, format_share, format_two_digits
 

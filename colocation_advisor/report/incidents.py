@@ -8,8 +8,9 @@ from typing import Final
 from colocation_advisor.report.blocks import Block, IncidentStory, Paragraph, Section
 from colocation_advisor.report.wording import Names, count_noun, join_names
 from featurestore.findings.namespaces import FOREIGN_WORKLOAD
-from featurestore.findings.records import Findings
-from featurestore.incident_records import (
+from featurestore.incidents.occurrences import group_repeats
+from featurestore.records.findings import Findings
+from featurestore.records.incidents import (
     HarmKind,
     Incident,
     IncidentCause,
@@ -17,7 +18,6 @@ from featurestore.incident_records import (
     IncidentVictim,
     SharedResource,
 )
-from featurestore.incidents.occurrences import group_repeats
 from pipeline.formats import format_bytes, format_duration, format_duration_change, format_share, format_two_digits
 
 _SHORTAGES: Final = {

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from colocation_advisor.report.blocks import Block, Command, Item, Paragraph, Patch, Step, Table
 from colocation_advisor.report.outline import outline_report
-from featurestore.findings.records import Findings
+from featurestore.records.findings import Findings
 from jobs.runtime.json_conversion import escape_unprintable
 
 

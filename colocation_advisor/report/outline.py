@@ -19,11 +19,11 @@ from colocation_advisor.report.harm_list import (
 from colocation_advisor.report.incidents import outline_incidents
 from colocation_advisor.report.plan_outline import Detail, outline_action
 from colocation_advisor.report.wording import Names
-from featurestore.finding_records import Account, Breakdown, CpuUsage, FindingOutcome
 from featurestore.findings.acceptance import list_problems, list_topics
 from featurestore.findings.ranking import RESOURCE_NAMES, shorten_names
-from featurestore.findings.records import Findings, FindingState, NoisyNeighbour, TrackedFinding
-from featurestore.verdicts import PRESSURES, Verdict
+from featurestore.records.finding_parts import Account, Breakdown, CpuUsage, FindingOutcome
+from featurestore.records.findings import Findings, FindingState, NoisyNeighbour, TrackedFinding
+from featurestore.records.verdicts import PRESSURES, Verdict
 from pipeline.formats import format_change, format_cores, format_duration, format_share
 from pipeline.objects.workloads import is_batch
 

@@ -11,20 +11,20 @@ import pyarrow.compute as pc
 from duckdb import DuckDBPyConnection
 
 from colocation_advisor.report.tables import TABLE_SPECS, select_rows
-from featurestore.finding_records import Cause
 from featurestore.findings.function_explanation import PairFacts, count_overlaps_by_node, explain_pair
 from featurestore.findings.published import read_plan
 from featurestore.findings.ranking import omit_kinds
-from featurestore.findings.records import Findings, Subject
 from featurestore.findings.service_explanation import WindowPairFacts, explain_window_pair
 from featurestore.functions.types import EstimatorOptions
+from featurestore.records.finding_parts import Cause
+from featurestore.records.findings import Findings, Subject
+from featurestore.records.verdicts import PairStatus, Reason, Verdict
 from featurestore.registry import models
 from featurestore.registry.models import Model
 from featurestore.schemas import describe_usable_share
 from featurestore.snapshot import Snapshot
 from featurestore.store import activation_staging, queries, regions
 from featurestore.store.database import Store
-from featurestore.verdicts import PairStatus, Reason, Verdict
 from jobs.config import Settings
 from jobs.runtime.json_conversion import to_jsonable
 from pipeline.errors import BadInput

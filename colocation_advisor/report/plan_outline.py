@@ -9,7 +9,7 @@ import yaml
 from colocation_advisor.report import wording
 from colocation_advisor.report.blocks import Block, Command, Item, Patch, Step
 from colocation_advisor.report.wording import Names
-from featurestore.finding_records import Action, Change, HelmValues
+from featurestore.records.finding_parts import Action, Change, HelmValues
 from jobs.runtime.json_conversion import to_jsonable
 from pipeline.formats import format_share
 

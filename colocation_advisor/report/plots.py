@@ -12,10 +12,10 @@ from xml.etree.ElementTree import Element
 
 from colocation_advisor.report.incidents import DISRUPTION_VERBS, format_usage
 from colocation_advisor.report.markup import element
-from featurestore.finding_records import Harm
 from featurestore.findings.pair_plots import PairPlot, Series
-from featurestore.incident_records import NO_POD, OTHER_PODS, HarmLine, Incident, IncidentVictim, SharedResource
-from featurestore.trial_records import GainPoint
+from featurestore.records.finding_parts import Harm
+from featurestore.records.incidents import NO_POD, OTHER_PODS, HarmLine, Incident, IncidentVictim, SharedResource
+from featurestore.records.trials import GainPoint
 from pipeline.formats import format_duration, format_share, format_two_digits
 
 #: Vertical layout in pixels: (top, height) of the two panels, and the baseline of the time labels.

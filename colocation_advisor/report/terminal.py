@@ -17,7 +17,7 @@ from rich.text import Text
 from colocation_advisor.report.blocks import Block, Command, Item, Outline, Paragraph, Patch, Ranking, Step, Table
 from colocation_advisor.report.outline import Extent, outline_report, outline_summary
 from colocation_advisor.report.plan_outline import Detail
-from featurestore.findings.records import Findings
+from featurestore.records.findings import Findings
 from jobs.runtime.json_conversion import escape_unprintable
 
 DEFAULT_LIMIT: Final = 10

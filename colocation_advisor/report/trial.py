@@ -5,7 +5,7 @@ from datetime import datetime
 
 from colocation_advisor.report import trial_wording
 from colocation_advisor.report.trial_wording import TextTable
-from featurestore.trial_records import TrialStatus
+from featurestore.records.trials import TrialStatus
 from jobs.runtime.json_conversion import escape_unprintable
 from jobs.runtime.text_wrapping import wrap_text
 from jobs.trial.lifecycle import format_reset_command

@@ -9,7 +9,7 @@ from colocation_advisor.report.html import build_table, render_document
 from colocation_advisor.report.markup import element
 from colocation_advisor.report.plots import render_gain_plot
 from colocation_advisor.report.trial_wording import TextTable
-from featurestore.trial_records import Trial, TrialStatus
+from featurestore.records.trials import Trial, TrialStatus
 from jobs.trial.lifecycle import format_reset_command
 
 

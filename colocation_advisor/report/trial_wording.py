@@ -9,7 +9,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Final, NamedTuple
 
 from colocation_advisor.report.wording import capitalize, count_noun
-from featurestore.trial_records import ArmSummary, Interval, Trial, TrialResult, TrialStatus
+from featurestore.records.trials import ArmSummary, Interval, Trial, TrialResult, TrialStatus
 from jobs.trial.lifecycle import describe_scope
 from pipeline.formats import format_duration, format_minute
 

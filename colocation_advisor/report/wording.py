@@ -5,8 +5,8 @@ from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Final
 
-from featurestore.finding_records import BaselineCheck, Breakdown, LostTime, Suspect
-from featurestore.findings.records import (
+from featurestore.records.finding_parts import BaselineCheck, Breakdown, LostTime, Suspect
+from featurestore.records.findings import (
     Coverage,
     Finding,
     Findings,
@@ -16,8 +16,8 @@ from featurestore.findings.records import (
     SharedCause,
     SlowReplica,
 )
-from featurestore.hourly_loss import HOUR
-from featurestore.verdicts import Reason, Verdict
+from featurestore.records.hourly_loss import HOUR
+from featurestore.records.verdicts import Reason, Verdict
 from pipeline.formats import format_change, format_duration, format_minute, format_share, format_two_digits
 from pipeline.objects.workloads import is_batch
 

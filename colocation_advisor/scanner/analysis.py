@@ -21,13 +21,13 @@ from featurestore.arrow_conversion import to_frame
 from featurestore.findings.pair_plots import PairPlot
 from featurestore.findings.plot_queries import MAX_PLOTS, build_plots
 from featurestore.findings.ranking import build_findings
-from featurestore.findings.records import Findings
-from featurestore.hourly_loss import HOURLY_LOSS
 from featurestore.incidents.loss import tabulate_loss
 from featurestore.incidents.occurrences import select_period, select_victims
 from featurestore.incidents.pair_revision import revise_pairs
 from featurestore.loss.attribution import KnownCause, list_causes
 from featurestore.numeric.parallel_map import map_ordered
+from featurestore.records.findings import Findings
+from featurestore.records.hourly_loss import HOURLY_LOSS
 from featurestore.registry.slices import read_range
 from featurestore.store import loss_queries, queries, window_queries
 from featurestore.training import window_slices

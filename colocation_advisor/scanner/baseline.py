@@ -6,7 +6,7 @@ import msgspec
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from featurestore.findings.records import Findings
+from featurestore.records.findings import Findings
 from pipeline.errors import JSON_ERRORS, BadInput
 
 

@@ -12,7 +12,7 @@ from duckdb import DuckDBPyConnection
 
 from colocation_advisor.report.wording import count_noun
 from colocation_advisor.scanner.history import ScanHistory
-from featurestore.findings.records import Coverage, Findings, NotAssessed
+from featurestore.records.findings import Coverage, Findings, NotAssessed
 from pipeline.formats import format_duration
 from pipeline.objects.workloads import is_batch
 

@@ -22,7 +22,7 @@ from colocation_advisor.scanner.cache import (
 from colocation_advisor.scanner.connection import ClusterView, connect_through_cluster, connect_to_url, read_cluster
 from colocation_advisor.scanner.notes import list_notes
 from colocation_advisor.scanner.options import ScanOptions, parse_headers, validate_options
-from featurestore.incident_records import Incident
+from featurestore.records.incidents import Incident
 from featurestore.store import collected_windows
 from featurestore.store.database import Store
 from jobs.history.planning import ReadThrottling

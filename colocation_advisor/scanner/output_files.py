@@ -11,8 +11,8 @@ import yaml
 
 from colocation_advisor.report.html import render_report
 from colocation_advisor.scanner.analysis import ScanResult
-from featurestore.finding_records import Action
-from featurestore.findings.records import (
+from featurestore.records.finding_parts import Action
+from featurestore.records.findings import (
     Findings,
     NoisyNeighbour,
 )

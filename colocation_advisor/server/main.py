@@ -51,9 +51,9 @@ from colocation_advisor.server.webhook.advisor import Advisor
 from colocation_advisor.server.webhook.decider import Decider
 from colocation_advisor.server.webhook.decision_log import STORE_TIMEOUT, DecisionLog, DecisionQueue
 from colocation_advisor.server.webhook.handler import AdmissionHandler
+from featurestore.records.trials import TrialStatus
 from featurestore.snapshot import Snapshot
 from featurestore.store.control_store import ControlStore
-from featurestore.trial_records import TrialStatus
 from jobs.config import DiskSettings, KubernetesSettings, Settings, client_factories, load_settings
 from jobs.disks.inputs import PodInput
 from jobs.disks.inventory_cache import DiskCache

@@ -15,8 +15,8 @@ from colocation_advisor.server.auth import GRANTED_NAMESPACE
 from featurestore.findings import published
 from featurestore.findings.harm import add_harm
 from featurestore.findings.namespaces import Namespace, restrict_snapshot, select_namespace
-from featurestore.findings.records import Findings
-from featurestore.hourly_loss import DAY, HOUR, RETENTION, floor_hour
+from featurestore.records.findings import Findings
+from featurestore.records.hourly_loss import DAY, HOUR, RETENTION, floor_hour
 from featurestore.snapshot import Snapshot
 from jobs.config import Settings, client_factories
 from jobs.config.field_types import parse_time

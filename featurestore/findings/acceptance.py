@@ -14,9 +14,9 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from featurestore.finding_records import Acceptance, AcceptedAnnotation
-from featurestore.findings.records import Findings
-from featurestore.incident_records import HarmKind, Incident, IncidentCause, classify_resource
+from featurestore.records.finding_parts import Acceptance, AcceptedAnnotation
+from featurestore.records.findings import Findings
+from featurestore.records.incidents import HarmKind, Incident, IncidentCause, classify_resource
 from pipeline.workload_names import WorkloadName
 
 ANNOTATION: Final = "colocation.internal/accepted"

@@ -15,7 +15,6 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from msgspec.structs import replace
 
-from featurestore.finding_records import BaselineCheck, Cause, FindingOutcome, FixVerdict, Reference, SideEffect
 from featurestore.findings.fixes import MIN_LOAD, MeasuredValue, judge_fix, write_receipt
 from featurestore.findings.measurements import (
     EXPOSED,
@@ -28,7 +27,8 @@ from featurestore.findings.measurements import (
     measure_usage,
     select_active,
 )
-from featurestore.findings.records import (
+from featurestore.records.finding_parts import BaselineCheck, Cause, FindingOutcome, FixVerdict, Reference, SideEffect
+from featurestore.records.findings import (
     CpuLimit,
     Finding,
     Findings,

@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from featurestore.finding_records import Circumstances, FixVerdict, Receipt
+from featurestore.records.finding_parts import Circumstances, FixVerdict, Receipt
 from pipeline.formats import format_cores, format_duration_change
 
 #: In a fixed finding, at most this share of the slowdown remains.

@@ -16,7 +16,7 @@ import pyarrow as pa
 
 from featurestore.arrow_conversion import TEXT, TIME, from_codes, to_codes, to_micros, unique_strings
 from featurestore.functions.pairs.systematic_error import SYSTEMATIC_ERROR, Z_90, evidence_factor_to_halve
-from featurestore.verdicts import PairStatus, Reason, Verdict
+from featurestore.records.verdicts import PairStatus, Reason, Verdict
 from pipeline.formats import format_percent, format_slowdown
 
 Row = Mapping[str, Any]

@@ -13,9 +13,9 @@ import pyarrow.compute as pc
 from msgspec.structs import replace
 
 from featurestore.arrow_conversion import to_frame, to_records
-from featurestore.finding_records import Account, Cause, Harm, LostTime
-from featurestore.findings.records import Finding, Findings, NoisyNeighbour, Subject
-from featurestore.hourly_loss import AFFECTED, EVENTS, HOUR, SUBJECT, Remainder, floor_hour
+from featurestore.records.finding_parts import Account, Cause, Harm, LostTime
+from featurestore.records.findings import Finding, Findings, NoisyNeighbour, Subject
+from featurestore.records.hourly_loss import AFFECTED, EVENTS, HOUR, SUBJECT, Remainder, floor_hour
 from pipeline.objects.workloads import is_batch
 from pipeline.records import Period
 

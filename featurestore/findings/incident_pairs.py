@@ -11,10 +11,10 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from msgspec.structs import replace
 
-from featurestore.finding_records import BaselineCheck, Contention, ContentionKind, FindingOutcome, FixVerdict
-from featurestore.findings.records import Findings, IncidentPair, NoisyNeighbour
-from featurestore.incident_records import Incident, SharedResource, classify_resource, rank_harm
-from featurestore.verdicts import Reason
+from featurestore.records.finding_parts import BaselineCheck, Contention, ContentionKind, FindingOutcome, FixVerdict
+from featurestore.records.findings import Findings, IncidentPair, NoisyNeighbour
+from featurestore.records.incidents import Incident, SharedResource, classify_resource, rank_harm
+from featurestore.records.verdicts import Reason
 from pipeline.formats import format_duration, format_share
 from pipeline.workload_names import WorkloadName
 

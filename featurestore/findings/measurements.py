@@ -18,7 +18,9 @@ from msgspec.structs import asdict, replace
 from scipy import stats
 
 from featurestore.arrow_conversion import to_frame
-from featurestore.finding_records import (
+from featurestore.findings.fixes import MeasuredValue
+from featurestore.findings.ranking import RESOURCE_NAMES
+from featurestore.records.finding_parts import (
     Circumstances,
     Contention,
     ContentionKind,
@@ -27,11 +29,9 @@ from featurestore.finding_records import (
     Reference,
     has_idle_cpus,
 )
-from featurestore.findings.fixes import MeasuredValue
-from featurestore.findings.ranking import RESOURCE_NAMES
-from featurestore.findings.records import CpuLimit, Findings, NoisyNeighbour, OtherCause, OvercommittedNode
+from featurestore.records.findings import CpuLimit, Findings, NoisyNeighbour, OtherCause, OvercommittedNode
+from featurestore.records.verdicts import Signal
 from featurestore.schemas import WINDOW_MIN_EFFECT
-from featurestore.verdicts import Signal
 from featurestore.windows.panel.panel import HEAVY_USAGE, is_plausible_latency
 from featurestore.windows.panel.signals import MIN_CPU_CORES
 from pipeline.formats import format_change, format_share

@@ -21,11 +21,11 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from msgspec.structs import replace
 
-from featurestore.finding_records import Acceptance, Action, ActionKind, Cause, Circumstances
 from featurestore.findings import published
 from featurestore.findings.fixes import write_receipt
 from featurestore.findings.pair_plots import PairPlot
-from featurestore.findings.records import (
+from featurestore.records.finding_parts import Acceptance, Action, ActionKind, Cause, Circumstances
+from featurestore.records.findings import (
     Findings,
     NodeFinding,
     NoisyNeighbour,
@@ -36,10 +36,17 @@ from featurestore.findings.records import (
     Subject,
     TrackedFinding,
 )
-from featurestore.hourly_loss import SETTINGS
-from featurestore.incident_records import NO_POD, OTHER_PODS, Incident, IncidentConsumer, IncidentPlot, IncidentVictim
+from featurestore.records.hourly_loss import SETTINGS
+from featurestore.records.incidents import (
+    NO_POD,
+    OTHER_PODS,
+    Incident,
+    IncidentConsumer,
+    IncidentPlot,
+    IncidentVictim,
+)
+from featurestore.records.verdicts import Verdict
 from featurestore.snapshot import TABLES, Snapshot, empty_snapshot, iter_rows, map_function_namespaces
-from featurestore.verdicts import Verdict
 from pipeline.workload_names import WorkloadName
 
 FOREIGN_WORKLOAD: Final = "a workload of another namespace"

@@ -9,7 +9,7 @@ import pyarrow as pa
 
 from featurestore.arrow_conversion import to_floats, to_ints
 from featurestore.findings.pair_plots import Activations, PairPlot, build_activation_plot, build_plot
-from featurestore.findings.records import NoisyNeighbour
+from featurestore.records.findings import NoisyNeighbour
 from featurestore.store.database import Store
 from featurestore.store.queries import query_arrow
 from pipeline.records import Period

@@ -18,13 +18,13 @@ from featurestore.arrow_conversion import to_frame
 from featurestore.findings.harm import add_harm, filter_loss, select_loss
 from featurestore.findings.pair_plots import PairPlot
 from featurestore.findings.ranking import build_findings
-from featurestore.findings.records import Findings
-from featurestore.hourly_loss import DAY, HOURLY_LOSS, floor_hour
-from featurestore.incident_records import Incident
 from featurestore.incidents.occurrences import drop_repeated_plots, select_period
+from featurestore.records.findings import Findings
+from featurestore.records.hourly_loss import DAY, HOURLY_LOSS, floor_hour
+from featurestore.records.incidents import Incident
+from featurestore.records.verdicts import Signal
 from featurestore.schemas import describe_usable_share
 from featurestore.snapshot import Snapshot, iter_rows
-from featurestore.verdicts import Signal
 from pipeline.records import Period
 
 NO_PLAN_NOTE: Final = "This model has no plan. Run colocate learn, which makes one or logs why it cannot."

@@ -14,9 +14,11 @@ import pyarrow.compute as pc
 from msgspec.structs import replace
 
 from featurestore.arrow_conversion import to_records
-from featurestore.finding_records import Cause
 from featurestore.findings.harm import add_harm, measure_severity
-from featurestore.findings.records import (
+from featurestore.findings.tracking import track_findings
+from featurestore.incidents.occurrences import drop_repeated_plots, select_victims
+from featurestore.records.finding_parts import Cause
+from featurestore.records.findings import (
     CpuLimit,
     Findings,
     Neighbours,
@@ -31,11 +33,9 @@ from featurestore.findings.records import (
     SlowNode,
     SlowReplica,
 )
-from featurestore.findings.tracking import track_findings
-from featurestore.incident_records import Incident, SharedResource
-from featurestore.incidents.occurrences import drop_repeated_plots, select_victims
+from featurestore.records.incidents import Incident, SharedResource
+from featurestore.records.verdicts import PairStatus, Reason, Signal, Verdict
 from featurestore.schemas import NODE_CAUSES, WINDOW_EXPLANATIONS
-from featurestore.verdicts import PairStatus, Reason, Signal, Verdict
 from pipeline.objects.workloads import is_batch
 from pipeline.records import Period
 from pipeline.workload_names import WorkloadName

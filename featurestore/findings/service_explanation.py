@@ -9,8 +9,8 @@ from typing import Any
 
 from featurestore.findings.function_explanation import Row, start_explanation
 from featurestore.findings.ranking import MIN_REMOTE_SLOWDOWN, RESOURCE_NAMES
+from featurestore.records.verdicts import PRESSURES, PairStatus, Reason, Signal, Verdict
 from featurestore.schemas import WINDOW_EXPLANATIONS, WINDOW_MIN_EFFECT
-from featurestore.verdicts import PRESSURES, PairStatus, Reason, Signal, Verdict
 from pipeline.formats import format_duration, format_percent, format_slowdown
 
 #: The slowdowns that are no neighbour's fault, by column. They refer to the worst tenth of a workload's windows.

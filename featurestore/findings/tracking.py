@@ -15,11 +15,11 @@ import pyarrow.compute as pc
 from msgspec.structs import replace
 
 from featurestore.arrow_conversion import to_frame
-from featurestore.finding_records import Cause, Circumstances, FixVerdict
 from featurestore.findings.fixes import MIN_LOAD, MeasuredValue, judge_fix, write_receipt
 from featurestore.findings.harm import SEVERE_SLOWDOWN
-from featurestore.findings.records import Findings, FindingState, NodeFinding, NoisyNeighbour, TrackedFinding
-from featurestore.hourly_loss import DAY, HOUR, SETTINGS, SUBJECT, Remainder, floor_hour
+from featurestore.records.finding_parts import Cause, Circumstances, FixVerdict
+from featurestore.records.findings import Findings, FindingState, NodeFinding, NoisyNeighbour, TrackedFinding
+from featurestore.records.hourly_loss import DAY, HOUR, SETTINGS, SUBJECT, Remainder, floor_hour
 
 #: A finding is quiet after more measured hours without harm than this, or twice as many if some were not measured.
 _QUIET_HOURS: Final = 24

@@ -27,7 +27,7 @@ from featurestore.functions.types import (
     VictimDesign,
     to_sparse_fit,
 )
-from featurestore.verdicts import PairStatus
+from featurestore.records.verdicts import PairStatus
 
 
 class InterferenceModel:

@@ -7,12 +7,12 @@ from typing import Final
 import numpy as np
 
 from featurestore.array_types import Floats
-from featurestore.incident_records import IncidentCause, IncidentConsumer, SharedResource
 from featurestore.incidents.accounting import UsageGrowth, UsageLedger
 from featurestore.incidents.exits import find_running
 from featurestore.incidents.shortages import HIGH_STEAL
 from featurestore.incidents.steps import divide, mean, quantile, sum_rows, to_optional
 from featurestore.incidents.victims import SLOW, Episode, PodHarm, Symptoms, is_confirmed, may_wait_for_own_limit
+from featurestore.records.incidents import IncidentCause, IncidentConsumer, SharedResource
 from pipeline.formats import format_share
 from pipeline.function_names import is_unidentified
 from pipeline.node_timeline import NodeSeries, PodSeries

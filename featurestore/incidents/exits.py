@@ -13,8 +13,8 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from featurestore.array_types import Mask
-from featurestore.incident_records import HarmKind
 from featurestore.incidents.steps import find_runs, list_true, widen
+from featurestore.records.incidents import HarmKind
 from pipeline.node_timeline import NodeSeries, NodeTimeline, PodExit, PodSeries, ReportedStatus
 from pipeline.objects.workloads import is_batch
 from pipeline.workload_names import WorkloadName

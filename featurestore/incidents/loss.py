@@ -1,4 +1,4 @@
-"""Converts incidents to rows of `featurestore.hourly_loss`, in which they are ranked with the pairs."""
+"""Converts incidents to rows of `featurestore.records.hourly_loss`, in which they are ranked with the pairs."""
 
 from collections.abc import Iterable, Iterator
 from typing import Any, Final
@@ -6,9 +6,9 @@ from typing import Any, Final
 import pandas as pd
 import pyarrow as pa
 
-from featurestore.finding_records import Cause
-from featurestore.hourly_loss import HOUR, HOURLY_LOSS, floor_hour, to_loss_table
-from featurestore.incident_records import HarmKind, Incident, IncidentVictim
+from featurestore.records.finding_parts import Cause
+from featurestore.records.hourly_loss import HOUR, HOURLY_LOSS, floor_hour, to_loss_table
+from featurestore.records.incidents import HarmKind, Incident, IncidentVictim
 
 SOURCE: Final = "incidents"
 #: Kubernetes evicts the pods of a lost node.

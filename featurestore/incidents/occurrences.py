@@ -7,7 +7,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from featurestore.incident_records import Disruption, HarmKind, Incident, IncidentCause, rank_harm
+from featurestore.records.incidents import Disruption, HarmKind, Incident, IncidentCause, rank_harm
 
 #: Exits of one workload on one node that are at most this far apart are one crash loop.
 LOOP_GAP: Final = timedelta(minutes=30)

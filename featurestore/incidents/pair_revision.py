@@ -13,9 +13,9 @@ import pandas as pd
 import pyarrow as pa
 
 from featurestore.arrow_conversion import from_frame, to_frame
-from featurestore.incident_records import Incident, IncidentVictim
+from featurestore.records.incidents import Incident, IncidentVictim
+from featurestore.records.verdicts import Reason, Signal, Verdict
 from featurestore.schemas import WINDOW_ESTIMATES
-from featurestore.verdicts import Reason, Signal, Verdict
 
 #: Placement weighs a pair by its slowdown. A kill, an eviction, a restart or errors count as this one.
 DISRUPTION_SLOWDOWN: Final = 1.0

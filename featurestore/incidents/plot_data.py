@@ -7,10 +7,10 @@ from typing import Final
 import numpy as np
 
 from featurestore.array_types import Floats
-from featurestore.incident_records import NO_POD, OTHER_PODS, HarmLine, IncidentPlot
 from featurestore.incidents.accounting import UsageLedger
 from featurestore.incidents.steps import highest, quantile, to_optional
 from featurestore.incidents.victims import Episode, PodHarm, Symptoms
+from featurestore.records.incidents import NO_POD, OTHER_PODS, HarmLine, IncidentPlot
 
 _MAX_POINTS: Final = 80
 _MAX_WORKLOADS: Final = 5

@@ -17,7 +17,6 @@ from typing import Final
 
 import numpy as np
 
-from featurestore.incident_records import Incident, IncidentCause, IncidentVictim, SharedResource, rank_harm
 from featurestore.incidents import accounting, memory
 from featurestore.incidents.accounting import UsageGrowth, UsageLedger
 from featurestore.incidents.blame import Blame, assign_blame, exclude_takers, has_failed_scrape, list_growers
@@ -26,6 +25,7 @@ from featurestore.incidents.plot_data import build_plot
 from featurestore.incidents.resources import RESOURCES, ResourceModel
 from featurestore.incidents.steps import find_runs, list_true, widen
 from featurestore.incidents.victims import Episode, PodHarm, Symptoms, describe_victim, find_harm, list_disruptions
+from featurestore.records.incidents import Incident, IncidentCause, IncidentVictim, SharedResource, rank_harm
 from pipeline.formats import format_bytes
 from pipeline.node_timeline import NodeSeries, NodeTimeline
 

@@ -9,9 +9,9 @@ from typing import Final
 import numpy as np
 
 from featurestore.array_types import Floats
-from featurestore.incident_records import SharedResource
 from featurestore.incidents import memory, shortages
 from featurestore.incidents.exits import Casualty
+from featurestore.records.incidents import SharedResource
 from pipeline.node_timeline import NodeSeries, NodeTimeline, PodSeries, TimelinePod
 
 _Measure = Callable[[NodeTimeline], Floats]

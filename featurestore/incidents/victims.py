@@ -15,11 +15,11 @@ from typing import Final
 import numpy as np
 
 from featurestore.array_types import Floats, Ints, Mask
-from featurestore.incident_records import Disruption, HarmKind, IncidentVictim, SharedResource, rank_harm
 from featurestore.incidents.exits import PROBE_DELAY_S, SKEW_S, Casualty, ExitKind
 from featurestore.incidents.resources import ResourceModel
 from featurestore.incidents.shortages import SEVERE_WAIT, Shortage
 from featurestore.incidents.steps import divide, highest, list_true, mean, quantile, to_optional, widen
+from featurestore.records.incidents import Disruption, HarmKind, IncidentVictim, SharedResource, rank_harm
 from pipeline.node_timeline import NodeTimeline, PodSeries
 from pipeline.objects.workloads import is_batch
 

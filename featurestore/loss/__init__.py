@@ -1,1 +1,1 @@
-"""The measurement of `featurestore.hourly_loss`, given the causes that a model has found."""
+"""The measurement of `featurestore.records.hourly_loss`, given the causes that a model has found."""

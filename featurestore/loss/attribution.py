@@ -16,10 +16,10 @@ from scipy import optimize
 
 from featurestore.array_types import Floats, Mask
 from featurestore.arrow_conversion import to_records
-from featurestore.finding_records import Cause
-from featurestore.hourly_loss import HOURLY_LOSS, to_loss_table
+from featurestore.records.finding_parts import Cause
+from featurestore.records.hourly_loss import HOURLY_LOSS, to_loss_table
+from featurestore.records.verdicts import Reason, Signal, Verdict
 from featurestore.schemas import WINDOW_MIN_EFFECT
-from featurestore.verdicts import Reason, Signal, Verdict
 from featurestore.windows.least_squares import divide, summing
 from featurestore.windows.panel.quiet_times import VictimRows, expect_quiet, remove_noise
 from featurestore.windows.pooling.evidence import RELATIVE_ERROR

@@ -11,8 +11,6 @@ import pyarrow.compute as pc
 
 from featurestore.array_types import Floats, Ints, Mask, Singles
 from featurestore.arrow_conversion import to_codes, to_floats, to_micros
-from featurestore.finding_records import Cause
-from featurestore.hourly_loss import SUBJECT, Remainder
 from featurestore.loss.attribution import (
     HourlySums,
     KnownCause,
@@ -24,7 +22,9 @@ from featurestore.loss.attribution import (
     split_loss,
     sum_hours,
 )
-from featurestore.verdicts import PRESSURES, Signal
+from featurestore.records.finding_parts import Cause
+from featurestore.records.hourly_loss import SUBJECT, Remainder
+from featurestore.records.verdicts import PRESSURES, Signal
 from featurestore.windows.least_squares import divide
 from featurestore.windows.panel.covariates import build_own_covariates
 from featurestore.windows.panel.exposure import MAX_ACTIVITY

@@ -24,10 +24,10 @@ from sklearn.preprocessing import StandardScaler
 
 from featurestore.array_types import Floats
 from featurestore.arrow_conversion import to_frame
-from featurestore.interference_classes import ClassReason, ClassSource, InterferenceClass
 from featurestore.profiles.function_profiles import AMOUNTS, RESOURCES
+from featurestore.records.interference_classes import ClassReason, ClassSource, InterferenceClass
+from featurestore.records.verdicts import PairStatus, Verdict
 from featurestore.schemas import INTERFERENCE_PROFILES
-from featurestore.verdicts import PairStatus, Verdict
 
 #: A side is high from this score on. It is the smallest slowdown that counts as interference in a pair.
 MIN_SCORE = 0.05

@@ -3,7 +3,7 @@
 import pyarrow as pa
 from duckdb import DuckDBPyConnection
 
-from featurestore.findings.records import Findings, NoisyNeighbour
+from featurestore.records.findings import Findings, NoisyNeighbour
 from featurestore.store.queries import query_arrow
 
 _TRACKED_FIELDS = ("id", "cause", "victim", "aggressor", "node", "state", "since", "first_seen", "last_seen")

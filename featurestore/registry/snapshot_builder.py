@@ -13,7 +13,7 @@ from typing import Any
 import pyarrow as pa
 from duckdb import DuckDBPyConnection
 
-from featurestore.interference_classes import ClassReason, InterferenceClass
+from featurestore.records.interference_classes import ClassReason, InterferenceClass
 from featurestore.registry.models import PUBLISHED_TABLES
 from featurestore.registry.snapshot_file import is_damaged, write_snapshot
 from featurestore.snapshot import TABLES, Snapshot

@@ -172,7 +172,7 @@ CREATE TABLE pairs (                 -- slowdown 0.25 = 25 % slower next to one 
     period_start TIMESTAMPTZ, period_end TIMESTAMPTZ,
     slowdown_p95 DOUBLE,                                             -- slowdown of the 95th percentile
     signal VARCHAR,                                                  -- latency | cpu_pressure; NULL: activations
-    reason VARCHAR NOT NULL, verdict VARCHAR NOT NULL                -- featurestore/verdicts.py lists the values
+    reason VARCHAR NOT NULL, verdict VARCHAR NOT NULL                -- featurestore/records/verdicts.py lists the values
 );
 
 CREATE TABLE function_profiles (     -- node_type '' = all node types together
@@ -282,7 +282,7 @@ CREATE TABLE findings (              -- a copy of the latest plan's findings for
     time_lost_s_per_day DOUBLE, wait_s_per_day DOUBLE, receipt VARCHAR
 );
 
-CREATE TABLE hourly_loss (           -- featurestore/hourly_loss.py describes the columns
+CREATE TABLE hourly_loss (           -- featurestore/records/hourly_loss.py describes the columns
     cluster VARCHAR NOT NULL, hour TIMESTAMPTZ NOT NULL, source VARCHAR NOT NULL,
     cause VARCHAR NOT NULL, victim VARCHAR NOT NULL, aggressor VARCHAR NOT NULL, node VARCHAR NOT NULL,
     resource VARCHAR NOT NULL, last_seen TIMESTAMPTZ,
@@ -344,7 +344,7 @@ CREATE TABLE trial_scores (          -- one row per pod of a hold-out, or per pe
     stopped_early BOOLEAN            -- pods only: latency ended well before the follow-up, without a completion
 );
 
--- `document` is a featurestore.incident_records.Incident as JSON.
+-- `document` is a featurestore.records.incidents.Incident as JSON.
 CREATE TABLE incidents (
     cluster VARCHAR NOT NULL, id VARCHAR NOT NULL, start TIMESTAMPTZ NOT NULL, last_seen TIMESTAMPTZ NOT NULL,
     cause VARCHAR NOT NULL, worst_harm VARCHAR NOT NULL, document VARCHAR NOT NULL

@@ -20,8 +20,8 @@ import msgspec
 import pyarrow as pa
 from duckdb import DuckDBPyConnection
 
+from featurestore.records.trials import Enrolment
 from featurestore.store.queries import query_arrow
-from featurestore.trial_records import Enrolment
 
 
 class Decision(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):

@@ -8,7 +8,7 @@ import msgspec
 import pyarrow as pa
 from duckdb import DuckDBPyConnection
 
-from featurestore.incident_records import Incident
+from featurestore.records.incidents import Incident
 from featurestore.store.queries import query_arrow
 
 #: A snapshot has this many incidents of each cluster, cause and worst harm, so that repeats displace nothing worse.

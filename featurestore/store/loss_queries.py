@@ -1,4 +1,4 @@
-"""Write and read the table of `featurestore.hourly_loss`."""
+"""Write and read the table of `featurestore.records.hourly_loss`."""
 
 from collections.abc import Collection
 from typing import Final
@@ -7,7 +7,7 @@ import duckdb
 import pyarrow as pa
 from duckdb import DuckDBPyConnection
 
-from featurestore.hourly_loss import AFFECTED, HOURLY_LOSS, RETENTION, Remainder, floor_hour, to_loss_table
+from featurestore.records.hourly_loss import AFFECTED, HOURLY_LOSS, RETENTION, Remainder, floor_hour, to_loss_table
 from featurestore.store.queries import query_arrow
 from pipeline.records import Period
 

@@ -3,7 +3,7 @@
 import pandas as pd
 from duckdb import DuckDBPyConnection
 
-from featurestore.finding_records import PodStarts
+from featurestore.records.finding_parts import PodStarts
 from pipeline.function_names import is_prewarm_pod
 from pipeline.records import Period
 

@@ -15,11 +15,11 @@ import pyarrow.compute as pc
 from duckdb import DuckDBPyConnection
 
 from featurestore.arrow_conversion import to_frame
-from featurestore.hourly_loss import HOUR, HOURLY_LOSS, RETENTION, floor_hour
 from featurestore.loss.activations import measure_activations
 from featurestore.loss.attribution import KnownCause, group_causes, list_causes
 from featurestore.loss.windows import measure_windows
 from featurestore.microseconds import from_micros
+from featurestore.records.hourly_loss import HOUR, HOURLY_LOSS, RETENTION, floor_hour
 from featurestore.registry import models, slices
 from featurestore.registry.models import Model
 from featurestore.registry.slices import Slice

@@ -7,8 +7,8 @@ import pyarrow as pa
 
 from featurestore.findings.plot_queries import build_plots
 from featurestore.findings.published import list_functions, read_plots
-from featurestore.findings.records import Findings, NoisyNeighbour
-from featurestore.hourly_loss import RETENTION
+from featurestore.records.findings import Findings, NoisyNeighbour
+from featurestore.records.hourly_loss import RETENTION
 from featurestore.registry import models
 from featurestore.snapshot import Snapshot
 from featurestore.store.database import Store

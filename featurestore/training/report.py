@@ -6,12 +6,12 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from featurestore.findings.service_explanation import explain_code
+from featurestore.records.verdicts import PairStatus
 from featurestore.registry.models import Model
 from featurestore.schemas import describe_usable_share
 from featurestore.training.acceptance import HeldBack
 from featurestore.training.engines.base import TrainingResult
 from featurestore.training.window_training import WINDOWS_METRIC
-from featurestore.verdicts import PairStatus
 from pipeline.formats import format_minute
 
 #: The usable share of the activations is mentioned if it is lower than this.

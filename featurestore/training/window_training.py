@@ -16,10 +16,11 @@ import pyarrow.compute as pc
 from duckdb import DuckDBPyConnection
 
 from featurestore.arrow_conversion import from_frame, to_frame
-from featurestore.hourly_loss import RETENTION
 from featurestore.incidents.pair_revision import revise_pairs
 from featurestore.microseconds import from_micros, to_micros
 from featurestore.profiles.workload_profiles import build_workload_profiles
+from featurestore.records.hourly_loss import RETENTION
+from featurestore.records.verdicts import PairStatus
 from featurestore.registry import models
 from featurestore.registry.models import Model
 from featurestore.registry.slices import compute_fingerprint, digest_code, list_slices, write_lock
@@ -30,7 +31,6 @@ from featurestore.training import window_slices
 from featurestore.training.config import TrainingConfig
 from featurestore.training.engines.base import Engine, Progress, TrainingResult
 from featurestore.training.engines.output_tables import table_schema
-from featurestore.verdicts import PairStatus
 from featurestore.windows.analysis import pool_slices
 
 #: Key of the window estimator's entries in a model's metrics.

@@ -13,6 +13,7 @@ import pyarrow as pa
 from duckdb import DuckDBPyConnection
 
 from featurestore.arrow_conversion import to_floats, to_mask
+from featurestore.records.trials import HARMFUL_VERDICTS, ArmSummary, Trial, TrialResult
 from featurestore.store.database import Store
 from featurestore.store.queries import query_arrow
 from featurestore.trial.latency_queries import Coverage, read_coverage
@@ -25,7 +26,6 @@ from featurestore.trial.scoring import (
     update_scores,
 )
 from featurestore.trial.verdict import Measurements, Samples, build_result
-from featurestore.trial_records import HARMFUL_VERDICTS, ArmSummary, Trial, TrialResult
 
 #: A pod counts as Pending if it has not started on a node this long after its admission, or within its follow-up.
 PENDING_AFTER: Final = timedelta(minutes=5)

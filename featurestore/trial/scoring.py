@@ -16,13 +16,13 @@ from duckdb import DuckDBPyConnection
 
 from featurestore.array_types import Floats, Mask
 from featurestore.arrow_conversion import from_floats, to_codes, to_floats, to_ints, to_micros, unique_strings
+from featurestore.records.trials import ENROLMENT_LABEL, Trial
 from featurestore.store.database import Store
 from featurestore.store.decisions import CLOCK_TOLERANCE, LATE_DATA_WINDOW, MAX_SCHEDULING_DELAY
 from featurestore.store.queries import query_arrow
 from featurestore.trial import latency_queries
 from featurestore.trial.latency_queries import Coverage, Source
 from featurestore.trial.scores import LatencySeries, list_reference_lags, score_period, score_pods
-from featurestore.trial_records import ENROLMENT_LABEL, Trial
 from pipeline.records import Period
 from pipeline.workload_names import WorkloadName
 

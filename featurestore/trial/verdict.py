@@ -9,6 +9,7 @@ from typing import Final
 import numpy as np
 
 from featurestore.array_types import Floats, Mask
+from featurestore.records.trials import ArmSummary, GainPoint, Interval, Trial, TrialResult, Verdict
 from featurestore.trial.confidence_sequence import (
     PERIOD_TUNING,
     POD_TUNING,
@@ -18,7 +19,6 @@ from featurestore.trial.confidence_sequence import (
     find_required_information,
 )
 from featurestore.trial.event_excess import shows_excess
-from featurestore.trial_records import ArmSummary, GainPoint, Interval, Trial, TrialResult, Verdict
 
 #: Probability that the Pending test ever halts a trial whose advice does not keep pods Pending.
 FALSE_PENDING_RATE: Final = 0.002

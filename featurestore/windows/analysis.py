@@ -12,10 +12,10 @@ import pandas as pd
 import pyarrow as pa
 
 from featurestore.arrow_conversion import from_frame, to_frame
-from featurestore.finding_records import Breakdown
 from featurestore.numeric.linalg import single_threaded_blas
+from featurestore.records.finding_parts import Breakdown
+from featurestore.records.verdicts import Verdict
 from featurestore.schemas import NODE_CAUSES, WINDOW_ESTIMATES, WORKLOAD_ASSESSMENTS
-from featurestore.verdicts import Verdict
 from featurestore.windows.breakdown import Question, explain_latency
 from featurestore.windows.cluster_fit import fit_cluster
 from featurestore.windows.panel.panel import build_panel

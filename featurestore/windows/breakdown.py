@@ -9,8 +9,8 @@ import pandas as pd
 
 from featurestore.array_types import Floats, Ints, Mask
 from featurestore.arrow_conversion import to_records
-from featurestore.finding_records import Breakdown, Cause, Suspect
-from featurestore.verdicts import PairStatus, Signal, Verdict
+from featurestore.records.finding_parts import Breakdown, Cause, Suspect
+from featurestore.records.verdicts import PairStatus, Signal, Verdict
 from featurestore.windows.cluster_fit import ClusterFit
 from featurestore.windows.panel.panel import Panel
 from featurestore.windows.panel.signals import SignalRows

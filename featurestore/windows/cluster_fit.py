@@ -8,8 +8,8 @@ import numpy as np
 import pandas as pd
 
 from featurestore.array_types import Floats
-from featurestore.finding_records import Cause
-from featurestore.verdicts import Signal
+from featurestore.records.finding_parts import Cause
+from featurestore.records.verdicts import Signal
 from featurestore.windows.latency.design import build_design
 from featurestore.windows.latency.regression import add_other_slowdowns, fit_window_victim
 from featurestore.windows.latency.shared_slowness import SharedSlowness

@@ -11,8 +11,8 @@ import numpy as np
 import pandas as pd
 
 from featurestore.array_types import Floats, Ints, Mask
-from featurestore.finding_records import Cause
-from featurestore.hourly_loss import SUBJECT, Remainder
+from featurestore.records.finding_parts import Cause
+from featurestore.records.hourly_loss import SUBJECT, Remainder
 from featurestore.windows.cluster_fit import ClusterFit
 from featurestore.windows.panel.covariates import build_own_covariates
 from featurestore.windows.panel.panel import Panel

@@ -16,13 +16,13 @@ import pyarrow.compute as pc
 from duckdb import DuckDBPyConnection
 
 from featurestore.array_types import Mask
-from featurestore.hourly_loss import HOUR, RETENTION, floor_hour
-from featurestore.incident_records import Incident, SharedResource
 from featurestore.incidents import loss
 from featurestore.incidents.occurrences import LOOP_GAP, update_occurrences
 from featurestore.incidents.procedure import find_incidents, needs_earlier_day
 from featurestore.incidents.screening import Urgency, WindowTimelines, find_clues, select_clues
 from featurestore.incidents.steps import find_runs
+from featurestore.records.hourly_loss import HOUR, RETENTION, floor_hour
+from featurestore.records.incidents import Incident, SharedResource
 from featurestore.store import collected_windows, incident_queries, loss_queries, window_queries
 from featurestore.store.database import Store
 from pipeline.collectors.incidents.cluster_series import ClusterSeries

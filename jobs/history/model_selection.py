@@ -8,11 +8,11 @@ from typing import Any
 
 from duckdb import DuckDBPyConnection
 
+from featurestore.records.verdicts import PairStatus
 from featurestore.registry import models
 from featurestore.registry.models import Model
 from featurestore.registry.snapshot_builder import publish_snapshot
 from featurestore.store.database import Store
-from featurestore.verdicts import PairStatus
 from jobs.config import Settings
 from jobs.history.planning import update_plan
 from pipeline.errors import BadInput

@@ -21,9 +21,9 @@ from featurestore.arrow_conversion import to_frame
 from featurestore.findings import acceptance, incident_pairs, published
 from featurestore.findings.baseline_check import compare_scans
 from featurestore.findings.measurements import add_measurements
-from featurestore.findings.records import CpuLimit, Findings
 from featurestore.findings.tracking import track_findings
-from featurestore.hourly_loss import DAY
+from featurestore.records.findings import CpuLimit, Findings
+from featurestore.records.hourly_loss import DAY
 from featurestore.registry import findings_table, models
 from featurestore.registry.snapshot_builder import build_snapshot
 from featurestore.snapshot import Snapshot, iter_rows, map_function_namespaces

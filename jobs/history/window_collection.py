@@ -12,7 +12,7 @@ import pyarrow as pa
 import structlog
 from duckdb import DuckDBPyConnection
 
-from featurestore.incident_records import IncidentCause
+from featurestore.records.incidents import IncidentCause
 from featurestore.registry.snapshot_builder import publish_snapshot
 from featurestore.store import collected_windows, gaps, incident_queries, ingest, queries
 from featurestore.store.database import Store

@@ -4,7 +4,7 @@ import math
 from collections.abc import Collection, Mapping
 from typing import Final, Literal, get_args
 
-from featurestore.verdicts import PairStatus, Verdict
+from featurestore.records.verdicts import PairStatus, Verdict
 from pipeline.errors import BadInput
 from rules.regions.model import State
 from rules.view.policy_settings import MODES

@@ -6,9 +6,9 @@ from typing import Literal
 import msgspec
 import structlog
 
+from featurestore.records.trials import ENROLMENT_LABEL, Trial
 from featurestore.store.database import Store
 from featurestore.trial.enrolments import ListedPod, record_listed_pods
-from featurestore.trial_records import ENROLMENT_LABEL, Trial
 from jobs.config import KubernetesSettings, client_factories
 from pipeline.clients import api_paths
 from pipeline.errors import ColocationError

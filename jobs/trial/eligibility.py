@@ -12,10 +12,10 @@ from typing import Final
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from featurestore.records.trials import Trial
+from featurestore.records.verdicts import Verdict
 from featurestore.registry import snapshot_file
 from featurestore.snapshot import Snapshot, iter_rows
-from featurestore.trial_records import Trial
-from featurestore.verdicts import Verdict
 from jobs.config import Settings
 from jobs.config.client_factories import build_policy
 from pipeline.errors import ColocationError

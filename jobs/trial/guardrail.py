@@ -16,12 +16,12 @@ import msgspec
 import structlog
 from msgspec import structs
 
+from featurestore.records.trials import HARMFUL_VERDICTS, Trial, TrialResult, TrialStatus
 from featurestore.store import decision_spool
 from featurestore.store.control_store import ControlStore
 from featurestore.store.database import Store
 from featurestore.store.decisions import MAX_SCHEDULING_DELAY
 from featurestore.trial.enrolments import move_namespace
-from featurestore.trial_records import HARMFUL_VERDICTS, Trial, TrialResult, TrialStatus
 from jobs.config import KubernetesSettings, Settings, client_factories
 from jobs.trial import trial_store
 from jobs.trial.confirmation import confirm_enrolments

@@ -11,8 +11,8 @@ from typing import Final
 
 from msgspec import structs
 
+from featurestore.records.trials import Design, Trial, TrialStatus
 from featurestore.store.control_store import ControlStore
-from featurestore.trial_records import Design, Trial, TrialStatus
 from jobs.config import Settings
 from jobs.config.field_types import parse_duration
 from jobs.trial import trial_store

@@ -11,9 +11,9 @@ from typing import Final
 
 import msgspec
 
+from featurestore.records.trials import Trial, TrialResult, TrialStatus
 from featurestore.store import control_store
 from featurestore.store.control_store import ControlStore
-from featurestore.trial_records import Trial, TrialResult, TrialStatus
 
 _TRIAL_KIND: Final = "trial"
 _RESULT_KIND: Final = "trial-result"

@@ -4,7 +4,7 @@ import math
 from collections.abc import Iterator
 from datetime import datetime
 
-from featurestore.verdicts import PRESSURES, PairStatus
+from featurestore.records.verdicts import PRESSURES, PairStatus
 from pipeline.formats import format_minute
 from rules.framework.advice import Reason
 from rules.framework.request import Request

@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
-from featurestore.trial_records import ARM_LABEL, ENROLMENT_LABEL, Arm
+from featurestore.records.trials import ARM_LABEL, ENROLMENT_LABEL, Arm
 from rules.framework.advice import Expression, Reason
 from rules.view.policy_settings import Policy
 

@@ -21,7 +21,7 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from featurestore.array_types import Floats, Mask
-from featurestore.verdicts import PRESSURES
+from featurestore.records.verdicts import PRESSURES
 from pipeline.formats import format_number
 from pipeline.records import Labels
 from rules.affinity.pod_terms import (

@@ -9,7 +9,7 @@ slowdowns that each of them causes in a typical neighbour and suffers from one, 
 import numpy as np
 
 from featurestore.array_types import Floats
-from featurestore.interference_classes import InterferenceClass, describe_profile
+from featurestore.records.interference_classes import InterferenceClass, describe_profile
 from rules.framework.advice import Advice, Expression, NodeMetric, PodTerm, Reason, Term, empty_advice
 from rules.framework.request import Request
 from rules.framework.score_scaling import grades_to_scores

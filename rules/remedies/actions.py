@@ -10,9 +10,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from featurestore.finding_records import Action, ActionKind, ContentionKind
-from featurestore.findings.records import FindingState, IncidentPair, NoisyNeighbour
-from featurestore.verdicts import Signal
+from featurestore.records.finding_parts import Action, ActionKind, ContentionKind
+from featurestore.records.findings import FindingState, IncidentPair, NoisyNeighbour
+from featurestore.records.verdicts import Signal
 from pipeline.formats import format_change, format_cores
 from rules.remedies.cpu_weights import build_model
 from rules.remedies.model.autoscalers import count_max_replicas

@@ -13,7 +13,7 @@ from bisect import bisect_left
 from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
-from featurestore.findings.records import NoisyNeighbour, Subject
+from featurestore.records.findings import NoisyNeighbour, Subject
 from rules.remedies.model.pod_cpu import Qos, classify_qos, read_amounts, read_running
 from rules.remedies.state import PlanState, is_cpu_wait
 

@@ -11,7 +11,7 @@ from typing import Final
 
 from msgspec import structs
 
-from featurestore.finding_records import Change, HelmValues
+from featurestore.records.finding_parts import Change, HelmValues
 from pipeline.formats import format_cores
 from pipeline.objects.workloads import is_batch
 from pipeline.workload_names import WorkloadName

@@ -7,8 +7,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from featurestore.finding_records import Action, ActionKind, Change, PodStarts
-from featurestore.findings.records import NoisyNeighbour
+from featurestore.records.finding_parts import Action, ActionKind, Change, PodStarts
+from featurestore.records.findings import NoisyNeighbour
 from pipeline.formats import format_duration, format_share
 from rules.remedies.actions import identify_action
 from rules.view.policy_settings import Mode

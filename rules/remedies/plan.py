@@ -15,10 +15,10 @@ from typing import Any, Final, Literal, NamedTuple
 
 from msgspec import structs
 
-from featurestore.finding_records import Action, ActionKind, Cause, CpuUsage
 from featurestore.findings.harm import SEVERE_SLOWDOWN, measure_severity
 from featurestore.findings.ranking import shorten_names
-from featurestore.findings.records import Finding, Findings, NodeFinding, NoisyNeighbour, Subject
+from featurestore.records.finding_parts import Action, ActionKind, Cause, CpuUsage
+from featurestore.records.findings import Finding, Findings, NodeFinding, NoisyNeighbour, Subject
 from pipeline.objects.cluster_state import ClusterState
 from pipeline.workload_names import WorkloadName
 from rules.remedies.actions import build_action, identify_action

@@ -2,8 +2,8 @@
 
 from typing import Final
 
-from featurestore.finding_records import FindingOutcome, FixVerdict
-from featurestore.findings.records import (
+from featurestore.records.finding_parts import FindingOutcome, FixVerdict
+from featurestore.records.findings import (
     CpuLimit,
     Finding,
     IncidentPair,

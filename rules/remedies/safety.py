@@ -11,7 +11,7 @@ from typing import Final
 
 import numpy as np
 
-from featurestore.findings.records import CpuLimit, OvercommittedNode
+from featurestore.records.findings import CpuLimit, OvercommittedNode
 from pipeline.formats import format_cores
 from pipeline.objects.cluster_state import ScheduledPod
 from pipeline.objects.workloads import is_batch

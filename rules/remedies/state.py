@@ -4,9 +4,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
-from featurestore.finding_records import ActionKind, Change, ContentionKind, CpuUsage
-from featurestore.findings.records import Finding, Findings, IncidentPair, NoisyNeighbour, Subject
-from featurestore.verdicts import Signal
+from featurestore.records.finding_parts import ActionKind, Change, ContentionKind, CpuUsage
+from featurestore.records.findings import Finding, Findings, IncidentPair, NoisyNeighbour, Subject
+from featurestore.records.verdicts import Signal
 from pipeline.errors import BadInput
 from pipeline.formats import format_cores
 from pipeline.objects.workloads import is_batch
@@ -124,7 +124,7 @@ class Draft:
 
 @dataclass(frozen=True)
 class Option:
-    """A possible action. `featurestore.finding_records.Action` describes the attributes that are not listed.
+    """A possible action. `featurestore.records.finding_parts.Action` describes the attributes that are not listed.
 
     Attributes:
         draft: The changes.

@@ -5,7 +5,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 
-from featurestore.finding_records import has_idle_cpus
+from featurestore.records.finding_parts import has_idle_cpus
 from pipeline.objects.workloads import is_batch
 from rules.framework.advice import Json
 from rules.remedies.model.autoscalers import find_vertical

@@ -14,7 +14,7 @@ from typing import Final
 import numpy as np
 
 from featurestore.array_types import Ids, Ints, Mask
-from featurestore.trial_records import ENROLMENT_LABEL
+from featurestore.records.trials import ENROLMENT_LABEL
 from pipeline.records import Labels, Pod, PodSelection, Requirement
 from rules.view.labels import matches_label
 from rules.view.memo import Memo

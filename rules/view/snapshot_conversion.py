@@ -11,9 +11,9 @@ import pyarrow.compute as pc
 
 from featurestore.array_types import Floats, Ids, Ints, Mask
 from featurestore.arrow_conversion import to_codes, to_floats, to_ints, unique_strings
+from featurestore.records.verdicts import PairStatus, Reason, Verdict
 from featurestore.schemas import INTERFERENCE_PROFILES
 from featurestore.snapshot import FUNCTION_COLUMNS, Snapshot, iter_rows
-from featurestore.verdicts import PairStatus, Reason, Verdict
 from pipeline.function_names import FunctionIndex
 from pipeline.records import Node, PodSelection, Taint, Workflow
 from rules.view.function_arrays import (

@@ -16,10 +16,10 @@ import pytest
 from colocation_advisor.scanner.connection import read_cluster
 from colocation_advisor.scanner.options import ScanOptions
 from featurestore.arrow_conversion import to_frame
-from featurestore.finding_records import Action
 from featurestore.findings.ranking import build_findings
 from featurestore.loss.attribution import list_causes
 from featurestore.loss.windows import measure_windows
+from featurestore.records.finding_parts import Action
 from featurestore.windows.analysis import analyze_windows
 from jobs.history.planning import complete_findings
 from pipeline.objects.cluster_state import ClusterState

@@ -3,8 +3,8 @@
 import numpy as np
 import pytest
 
+from featurestore.records.verdicts import Reason
 from featurestore.verdict_rules import PairChecks, decide, spare_unidentified
-from featurestore.verdicts import Reason
 
 CASES = [
     (0.9, "", "found clear_effect"),

@@ -5,7 +5,7 @@ from datetime import timedelta
 import pytest
 
 from colocation_advisor.doctor.webhook_checks import check_findings
-from featurestore.findings.records import CpuLimit, NoisyNeighbour
+from featurestore.records.findings import CpuLimit, NoisyNeighbour
 from jobs.config import Settings
 from jobs.config.client_factories import build_policy
 from rules.view.policy_settings import Policy

@@ -6,8 +6,8 @@ from typing import Any
 
 import msgspec
 
-from featurestore.finding_records import Contention, ContentionKind, CpuUsage
-from featurestore.findings.records import (
+from featurestore.records.finding_parts import Contention, ContentionKind, CpuUsage
+from featurestore.records.findings import (
     Findings,
     NoisyNeighbour,
 )

@@ -11,7 +11,7 @@ from typing import Any
 
 import jsonpatch
 
-from featurestore.finding_records import Action, Change
+from featurestore.records.finding_parts import Action, Change
 from tests.support.plan_scenarios import (
     CONTEXT,
     PRIORITIES,

@@ -14,8 +14,8 @@ from typing import NamedTuple
 
 from colocation_advisor.scanner.connection import read_cluster
 from colocation_advisor.scanner.options import ScanOptions
-from featurestore.finding_records import Action
-from featurestore.findings.records import Findings, NoisyNeighbour
+from featurestore.records.finding_parts import Action
+from featurestore.records.findings import Findings, NoisyNeighbour
 from jobs.history.planning import complete_findings
 from tests.support.history import BEGIN
 from tests.support.plan_scenarios import (

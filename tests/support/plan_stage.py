@@ -18,7 +18,7 @@ from pathlib import Path
 import jsonpatch
 import yaml
 
-from featurestore.finding_records import Change
+from featurestore.records.finding_parts import Change
 from tests.support.certificate import make_certificate
 from tests.support.cluster import MERGE, NODES, Cluster, wait_for
 from tests.support.http_server import ReceivedRequest, Reply, serve_http

@@ -5,7 +5,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from featurestore.incident_records import (
+from featurestore.records.incidents import (
     Disruption,
     HarmKind,
     Incident,

@@ -5,7 +5,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from featurestore.trial_records import ArmSummary, GainPoint, Interval, Trial, TrialResult, TrialStatus
+from featurestore.records.trials import ArmSummary, GainPoint, Interval, Trial, TrialResult, TrialStatus
 
 STARTED = datetime(2026, 3, 1, 8, tzinfo=UTC)
 NOW = STARTED + timedelta(hours=41)

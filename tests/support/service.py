@@ -39,10 +39,10 @@ from colocation_advisor.server.ui import routes as ui_routes
 from colocation_advisor.server.ui.context import Backend
 from colocation_advisor.server.webhook.admission_review import AdmissionRequest
 from colocation_advisor.server.webhook.handler import AdmissionHandler, AdmissionResult
+from featurestore.records.trials import TrialStatus
 from featurestore.snapshot import Snapshot, empty_snapshot
 from featurestore.store.control_store import ControlStore
 from featurestore.store.decisions import Decision
-from featurestore.trial_records import TrialStatus
 from jobs.config import DiskSettings, Settings, StoreSettings
 from jobs.config.client_factories import ServedCluster
 from jobs.disks.planning_service import DiskPlanner

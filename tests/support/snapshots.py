@@ -9,9 +9,9 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
+from featurestore.records.verdicts import Reason
 from featurestore.snapshot import TABLES, Snapshot
 from featurestore.verdict_rules import PairChecks, decide
-from featurestore.verdicts import Reason
 
 EMPTY_TABLES = {name: schema.empty_table() for name, schema in TABLES.items()}
 

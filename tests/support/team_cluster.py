@@ -8,8 +8,8 @@ import msgspec
 
 from featurestore.findings.acceptance import ANNOTATION
 from featurestore.findings.published import encode_plan, rank_model
-from featurestore.findings.records import OvercommittedNode, SharedCause, SlowReplica
-from featurestore.incident_records import (
+from featurestore.records.findings import OvercommittedNode, SharedCause, SlowReplica
+from featurestore.records.incidents import (
     Disruption,
     HarmKind,
     HarmLine,

@@ -6,8 +6,8 @@ from datetime import timedelta
 
 from duckdb import DuckDBPyConnection
 
+from featurestore.records.trials import Trial
 from featurestore.store.database import Store
-from featurestore.trial_records import Trial
 
 
 def store_pending_advised_pods(

@@ -14,9 +14,9 @@ from colocation_advisor.cli.regions import REQUEST_COLUMNS
 from colocation_advisor.doctor.finding import Finding
 from colocation_advisor.report.tables import DECISION_SCHEMA, TABLE_SPECS
 from colocation_advisor.scanner.output_files import CSV_COLUMNS
-from featurestore.findings.records import Findings
+from featurestore.records.findings import Findings
+from featurestore.records.trials import Trial, TrialResult, TrialStatus
 from featurestore.training.report import TrainingReport
-from featurestore.trial_records import Trial, TrialResult, TrialStatus
 from jobs.history import collect as collection
 from jobs.history import importing, model_selection
 from jobs.streams import lifecycle, status

@@ -18,8 +18,8 @@ from benchmarks.placement.replay.baselines import LeastLoaded
 from benchmarks.placement.replay.scenario import Scenario
 from benchmarks.placement.replay.scheduling import Cluster, Measurement
 from featurestore.array_types import Floats, Ints, Mask
+from featurestore.records.verdicts import Verdict
 from featurestore.snapshot import TABLES, Snapshot
-from featurestore.verdicts import Verdict
 from pipeline.records import Pod
 from rules.affinity.node_terms import HOSTNAME
 from rules.recommend import evaluate

@@ -15,7 +15,7 @@ from colocation_advisor.server.selection import (
     select,
     select_cluster,
 )
-from featurestore.findings.records import Findings
+from featurestore.records.findings import Findings
 from featurestore.snapshot import Snapshot
 from jobs.config import Settings, client_factories
 from jobs.runtime.litestar_setup import HttpRequest, read_query, with_query

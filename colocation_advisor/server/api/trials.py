@@ -9,8 +9,8 @@ from litestar import Router, get, post
 from litestar.exceptions import PermissionDeniedException
 from litestar.params import RawBody
 
+from featurestore.records.trials import Design, TrialStatus
 from featurestore.store.control_store import ControlStore
-from featurestore.trial_records import Design, TrialStatus
 from jobs.config import Settings
 from jobs.runtime.litestar_setup import HttpRequest, as_problem, parse_object, read_query
 from jobs.trial import lifecycle, trial_store

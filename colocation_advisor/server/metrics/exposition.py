@@ -22,8 +22,8 @@ from colocation_advisor.server.metrics import (
     trials,
 )
 from featurestore.findings import acceptance
+from featurestore.records.trials import TrialStatus
 from featurestore.snapshot import Snapshot
-from featurestore.trial_records import TrialStatus
 from jobs.runtime.request_counters import ServerCounters
 from jobs.runtime.status_files import WatchStatus, latest_health, read_latest_regions, read_shared_status
 from pipeline.errors import ColocationError

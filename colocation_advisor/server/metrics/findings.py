@@ -16,7 +16,7 @@ from colocation_advisor.report.harm_list import list_harms
 from colocation_advisor.server.metrics.gauge_builders import gauge_from_counts, gauges_from_rows, limit_by_namespace
 from featurestore.findings.acceptance import Topic, list_accepted
 from featurestore.findings.published import read_findings
-from featurestore.findings.records import Findings, NoisyNeighbour, TrackedFinding
+from featurestore.records.findings import Findings, NoisyNeighbour, TrackedFinding
 from featurestore.snapshot import Snapshot, map_function_namespaces
 from pipeline.objects.workloads import is_batch
 from pipeline.workload_names import WorkloadName

@@ -8,9 +8,9 @@ from prometheus_client.metrics_core import Metric
 from colocation_advisor.server.metrics.gauge_builders import gauge_from_counts, limit_by_namespace
 from featurestore.findings.acceptance import list_accepted, list_incident_topics
 from featurestore.findings.published import read_incidents, read_plan
-from featurestore.findings.records import Findings
-from featurestore.hourly_loss import DAY
-from featurestore.incident_records import IncidentCause
+from featurestore.records.findings import Findings
+from featurestore.records.hourly_loss import DAY
+from featurestore.records.incidents import IncidentCause
 from featurestore.snapshot import Snapshot, map_function_namespaces
 from pipeline.workload_names import WorkloadName
 

@@ -15,9 +15,9 @@ from prometheus_client.core import GaugeMetricFamily, InfoMetricFamily
 from prometheus_client.metrics_core import Metric
 
 from colocation_advisor.server.metrics.gauge_builders import gauges_from_rows
+from featurestore.records.verdicts import PairStatus
 from featurestore.schemas import ATTRIBUTION_METHODS, compute_usable_share
 from featurestore.snapshot import Snapshot, iter_rows
-from featurestore.verdicts import PairStatus
 
 
 def attribution_metrics(snapshot: Snapshot) -> Iterator[Metric]:

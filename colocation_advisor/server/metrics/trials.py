@@ -7,7 +7,7 @@ import msgspec
 from prometheus_client.metrics_core import Metric
 
 from colocation_advisor.server.metrics.gauge_builders import gauges_from_rows
-from featurestore.trial_records import Trial, TrialResult, TrialStatus
+from featurestore.records.trials import Trial, TrialResult, TrialStatus
 
 #: The ``namespace`` label of a trial in the whole cluster. No namespace can have this name, and Prometheus would drop
 #: an empty label.

@@ -15,7 +15,7 @@ from colocation_advisor.report.markup import element
 from colocation_advisor.report.plots import Values
 from colocation_advisor.server.ui.context import Context
 from featurestore.findings.pair_plots import PairPlot
-from featurestore.incident_records import NO_POD, OTHER_PODS, Incident, IncidentCause
+from featurestore.records.incidents import NO_POD, OTHER_PODS, Incident, IncidentCause
 from featurestore.store.timelines import MAX_REPLICAS, OTHERS, Timeline
 
 _MAX_MARKS: Final = 200

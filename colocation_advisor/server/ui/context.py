@@ -26,12 +26,12 @@ from featurestore.findings.acceptance import Topic, list_accepted
 from featurestore.findings.namespaces import FOREIGN_WORKLOAD, make_alias
 from featurestore.findings.published import read_incidents
 from featurestore.findings.ranking import omit_kinds
-from featurestore.findings.records import Finding, Findings, NoisyNeighbour, TrackedFinding
-from featurestore.incident_records import Incident
+from featurestore.records.findings import Finding, Findings, NoisyNeighbour, TrackedFinding
+from featurestore.records.incidents import Incident
+from featurestore.records.trials import TrialStatus
 from featurestore.snapshot import Snapshot, iter_rows
 from featurestore.store.database import Store
 from featurestore.store.timelines import Timeline, read_timeline
-from featurestore.trial_records import TrialStatus
 from jobs.config import Settings
 from pipeline.errors import BadInput
 from rules.webhook_status import WebhookStatus

@@ -23,7 +23,7 @@ from featurestore.findings.acceptance import Topic, list_incident_topics
 from featurestore.findings.namespaces import list_subjects, make_alias
 from featurestore.findings.published import read_incidents
 from featurestore.findings.ranking import omit_kinds
-from featurestore.incident_records import Incident, IncidentCause, classify_resource
+from featurestore.records.incidents import Incident, IncidentCause, classify_resource
 from pipeline.formats import format_minute
 
 _HEADERS = ("Start", "Node", "Resource", "Culprit or cause", "Victim", "Harm")

@@ -18,7 +18,7 @@ from colocation_advisor.server.ui.listing import (
     workload_cell,
 )
 from colocation_advisor.server.ui.parts import list_other_causes, list_pairs, note, render_history, tiles
-from featurestore.findings.records import NoisyNeighbour
+from featurestore.records.findings import NoisyNeighbour
 from featurestore.snapshot import iter_rows
 from pipeline.formats import format_cores, format_share
 

@@ -31,7 +31,7 @@ from featurestore.findings.harm import select_loss, sum_by_hour
 from featurestore.findings.namespaces import disguise
 from featurestore.findings.published import read_loss
 from featurestore.findings.ranking import shorten_names
-from featurestore.findings.records import FindingState, TrackedFinding
+from featurestore.records.findings import FindingState, TrackedFinding
 from pipeline.records import Period
 
 _NEWS_PERIOD: Final = timedelta(days=7)

@@ -16,9 +16,9 @@ from colocation_advisor.report.plan_outline import Detail, outline_action
 from colocation_advisor.server.ui.charts import render_timeline
 from colocation_advisor.server.ui.context import Content, Context
 from colocation_advisor.server.ui.listing import MISSING, Cell, Listing, node_cell, time_cell, workload_cell
-from featurestore.finding_records import Action
 from featurestore.findings.acceptance import Topic, list_problems
-from featurestore.findings.records import Finding, FindingState, NoisyNeighbour, OtherCause
+from featurestore.records.finding_parts import Action
+from featurestore.records.findings import Finding, FindingState, NoisyNeighbour, OtherCause
 from pipeline.errors import ColocationError
 from rules.webhook_status import WebhookStatus
 

@@ -39,14 +39,14 @@ from colocation_advisor.server.ui.parts import (
     tiles,
 )
 from colocation_advisor.server.ui.placement import list_decisions
-from featurestore.finding_records import Action, ActionKind
 from featurestore.findings.acceptance import Topic, index_acceptances
 from featurestore.findings.published import read_plots
-from featurestore.findings.records import FindingState, NoisyNeighbour
 from featurestore.findings.service_explanation import describe_workload
-from featurestore.incident_records import classify_resource
-from featurestore.interference_classes import describe_profile
-from featurestore.verdicts import Reason, Verdict
+from featurestore.records.finding_parts import Action, ActionKind
+from featurestore.records.findings import FindingState, NoisyNeighbour
+from featurestore.records.incidents import classify_resource
+from featurestore.records.interference_classes import describe_profile
+from featurestore.records.verdicts import Reason, Verdict
 from pipeline.formats import format_cores
 
 _NO_ACTION: Final = (

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from colocation_advisor.server.schemas import RecommendationRequest
 from colocation_advisor.server.state.snapshot_loader import StateLoader
-from featurestore.trial_records import ARM_LABEL
+from featurestore.records.trials import ARM_LABEL
 from jobs.config.client_factories import ServedCluster
 from jobs.runtime.rule_runners import ADMISSION_DEADLINE_S, OnRuleSkipped, SequentialRunner, ThreadedRunner
 from jobs.trial.assignment import TrialIndex

@@ -21,8 +21,8 @@ from colocation_advisor.server.webhook.advisor import Advisor
 from colocation_advisor.server.webhook.burst_spreading import BurstSpreader
 from colocation_advisor.server.webhook.handler import AdmissionResult
 from colocation_advisor.server.webhook.trial_plan import TrialPlan, plan_trial
+from featurestore.records.trials import Enrolment
 from featurestore.store.decisions import Decision
-from featurestore.trial_records import Enrolment
 from rules.affinity.json_patch import Operation, apply_patch, json_patch
 from rules.affinity.merge import still_has_applied_terms
 from rules.framework.advice import Reason

@@ -4,7 +4,7 @@ from datetime import datetime
 from typing import NamedTuple
 
 from colocation_advisor.server.webhook.admission_review import AdmissionRequest
-from featurestore.trial_records import Arm, Enrolment
+from featurestore.records.trials import Arm, Enrolment
 from jobs.trial.assignment import PodOrigin, TrialIndex, draw_enrolment, sign_enrolment, verify_enrolment
 from jobs.trial.trial_store import StoredTrial
 from rules.framework.request import Request

@@ -35,8 +35,8 @@ from featurestore.functions.types import (
     VictimFit,
     is_implausible_speedup,
 )
+from featurestore.records.verdicts import THRESHOLDS, PairStatus, Reason, Verdict
 from featurestore.verdict_rules import PairChecks, decide
-from featurestore.verdicts import THRESHOLDS, PairStatus, Reason, Verdict
 
 #: Evidence and predictions improve each other, and have converged after this many rounds.
 PREDICTION_ROUNDS = 2

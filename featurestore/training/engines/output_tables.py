@@ -31,9 +31,9 @@ from featurestore.functions.pooling import FunctionEvidence
 from featurestore.numeric.quantiles import grouped_quantiles
 from featurestore.profiles import function_profiles
 from featurestore.profiles.function_profiles import AMOUNTS, RESOURCES, Profiles
+from featurestore.records.verdicts import PairStatus
 from featurestore.snapshot import TABLES
 from featurestore.verdict_rules import spare_unidentified
-from featurestore.verdicts import PairStatus
 
 #: Period over which mean concurrency is measured, in microseconds.
 HOUR = 3_600_000_000

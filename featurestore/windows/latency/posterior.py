@@ -16,7 +16,7 @@ import numpy as np
 from featurestore.array_types import Floats, Mask
 from featurestore.functions.pairs.mixture import GRID
 from featurestore.numeric.linalg import Cholesky
-from featurestore.verdicts import THRESHOLDS
+from featurestore.records.verdicts import THRESHOLDS
 from featurestore.windows.latency.prior import CLASS_MASSES, MIN_EFFECT, largest_slowdown
 from featurestore.windows.types import RESOURCES, Likelihood, MarginalLikelihoods, Neighbours
 

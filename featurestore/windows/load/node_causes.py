@@ -15,7 +15,7 @@ import pandas as pd
 from scipy import ndimage
 
 from featurestore.array_types import Floats, Ints, Mask, Singles
-from featurestore.finding_records import Cause
+from featurestore.records.finding_parts import Cause
 from featurestore.windows.panel.exposure import Activity
 from featurestore.windows.panel.panel import Panel
 from featurestore.windows.panel.signals import SignalRows

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from featurestore.array_types import Floats, Ints, Mask, Singles
-from featurestore.verdicts import Signal
+from featurestore.records.verdicts import Signal
 from featurestore.windows.panel.panel import Panel
 from featurestore.windows.types import WindowOptions
 

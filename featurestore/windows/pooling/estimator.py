@@ -10,7 +10,7 @@ import numpy as np
 import pandas as pd
 
 from featurestore.array_types import Floats
-from featurestore.verdicts import THRESHOLDS
+from featurestore.records.verdicts import THRESHOLDS
 from featurestore.windows.latency.posterior import SlowdownPosterior, spread_prior, update_prior
 from featurestore.windows.latency.prior import MIN_EFFECT, default_prior, fit_prior, largest_slowdown, sizing_prior
 from featurestore.windows.pooling.evidence import RELATIVE_ERROR, build_interval

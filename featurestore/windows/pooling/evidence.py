@@ -13,8 +13,8 @@ import pandas as pd
 from scipy import sparse, special
 
 from featurestore.array_types import Floats, Ints, Mask
+from featurestore.records.verdicts import Signal
 from featurestore.schemas import WINDOW_MIN_EFFECT
-from featurestore.verdicts import Signal
 from featurestore.windows.cluster_fit import ClusterFit
 from featurestore.windows.least_squares import divide, penalize_coincidence
 from featurestore.windows.panel.overlaps import Overlaps

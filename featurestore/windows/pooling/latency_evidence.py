@@ -11,7 +11,7 @@ import numpy as np
 import pandas as pd
 
 from featurestore.array_types import Floats, Mask
-from featurestore.verdicts import THRESHOLDS, Signal
+from featurestore.records.verdicts import THRESHOLDS, Signal
 from featurestore.windows.cluster_fit import ClusterFit
 from featurestore.windows.least_squares import divide
 from featurestore.windows.pooling.evidence import (

@@ -10,8 +10,8 @@ import numpy as np
 import pandas as pd
 
 from featurestore.array_types import Ints
+from featurestore.records.verdicts import PRESSURES, PairStatus, Reason, Signal, Verdict
 from featurestore.verdict_rules import PairChecks, decide, spare_unidentified
-from featurestore.verdicts import PRESSURES, PairStatus, Reason, Signal, Verdict
 from featurestore.windows.latency.prior import largest_slowdown
 from featurestore.windows.panel.panel import HEAVY_USAGE
 from featurestore.windows.panel.signals import TAIL_SCALE

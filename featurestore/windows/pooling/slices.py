@@ -10,9 +10,9 @@ import pandas as pd
 import pyarrow as pa
 
 from featurestore.arrow_conversion import from_frame
-from featurestore.finding_records import Cause
+from featurestore.records.finding_parts import Cause
+from featurestore.records.verdicts import Signal
 from featurestore.schemas import NODE_CAUSES
-from featurestore.verdicts import Signal
 from featurestore.windows.cluster_fit import ClusterFit
 from featurestore.windows.other_loss import measure_other_loss
 from featurestore.windows.panel.overlaps import Overlaps

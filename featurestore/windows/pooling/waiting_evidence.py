@@ -10,7 +10,7 @@ import numpy as np
 import pandas as pd
 from scipy import special
 
-from featurestore.verdicts import THRESHOLDS
+from featurestore.records.verdicts import THRESHOLDS
 from featurestore.windows.cluster_fit import ClusterFit
 from featurestore.windows.latency.prior import MIN_EFFECT, largest_slowdown
 from featurestore.windows.least_squares import MIN_NOISE_SD, divide

@@ -17,9 +17,9 @@ from dataclasses import dataclass
 import numpy as np
 
 from featurestore.array_types import Floats, Ints, Mask
-from featurestore.finding_records import Cause
-from featurestore.hourly_loss import Remainder
-from featurestore.verdicts import Signal
+from featurestore.records.finding_parts import Cause
+from featurestore.records.hourly_loss import Remainder
+from featurestore.records.verdicts import Signal
 from featurestore.windows.least_squares import MIN_NOISE_SD, penalize_coincidence, summing
 from featurestore.windows.panel.covariates import choose_block_length
 from featurestore.windows.panel.exposure import Activity, NodeExposure, find_heaviest

@@ -8,7 +8,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from featurestore.finding_records import Action, Change
+from featurestore.records.finding_parts import Action, Change
 from pipeline.workload_names import WorkloadName
 from rules.framework.advice import Json
 from rules.remedies.delivery.helm_values import Setting

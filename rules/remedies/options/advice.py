@@ -3,8 +3,8 @@
 from collections.abc import Sequence
 from typing import Final
 
-from featurestore.finding_records import ActionKind, Cause
-from featurestore.findings.records import Finding
+from featurestore.records.finding_parts import ActionKind, Cause
+from featurestore.records.findings import Finding
 from rules.remedies.options import drain_node
 from rules.remedies.state import Draft, Option, PlanState, join_names, list_victims
 

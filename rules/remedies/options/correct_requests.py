@@ -2,8 +2,8 @@
 
 from collections.abc import Sequence
 
-from featurestore.finding_records import ActionKind
-from featurestore.findings.records import OvercommittedNode
+from featurestore.records.finding_parts import ActionKind
+from featurestore.records.findings import OvercommittedNode
 from rules.remedies.edits import require_order, set_request
 from rules.remedies.model.pod_cpu import round_up
 from rules.remedies.state import Blocked, Draft, Option, PlanState, join_names

@@ -13,8 +13,8 @@ from typing import Final
 
 from msgspec import structs
 
-from featurestore.finding_records import ActionKind, Change, ContentionKind
-from featurestore.findings.records import IncidentPair, NoisyNeighbour
+from featurestore.records.finding_parts import ActionKind, Change, ContentionKind
+from featurestore.records.findings import IncidentPair, NoisyNeighbour
 from featurestore.schemas import WINDOW_MIN_EFFECT
 from pipeline.formats import format_cores, format_share
 from pipeline.records import Node, Taint

@@ -6,8 +6,8 @@ from typing import Final
 
 from msgspec import structs
 
-from featurestore.finding_records import ActionKind, Change
-from featurestore.findings.records import SlowNode
+from featurestore.records.finding_parts import ActionKind, Change
+from featurestore.records.findings import SlowNode
 from pipeline.workload_names import WorkloadName
 from rules.remedies.delivery.commands import kubectl
 from rules.remedies.edits import replace_pods

@@ -3,8 +3,8 @@
 from collections.abc import Sequence
 from typing import Final
 
-from featurestore.finding_records import ActionKind
-from featurestore.findings.records import NoisyNeighbour
+from featurestore.records.finding_parts import ActionKind
+from featurestore.records.findings import NoisyNeighbour
 from rules.remedies.edits import require_order, set_request
 from rules.remedies.model.pod_cpu import round_up
 from rules.remedies.state import Draft, Option, PlanState, is_cpu_wait, join_names, list_victims

@@ -4,8 +4,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
 
-from featurestore.finding_records import ActionKind
-from featurestore.findings.records import NoisyNeighbour
+from featurestore.records.finding_parts import ActionKind
+from featurestore.records.findings import NoisyNeighbour
 from pipeline.formats import format_cores
 from rules.remedies.cpu_weights import build_model, predict_shares
 from rules.remedies.edits import set_request

@@ -2,9 +2,9 @@
 
 from collections.abc import Sequence
 
-from featurestore.finding_records import ActionKind
-from featurestore.findings.records import NoisyNeighbour
-from featurestore.verdicts import Verdict
+from featurestore.records.finding_parts import ActionKind
+from featurestore.records.findings import NoisyNeighbour
+from featurestore.records.verdicts import Verdict
 from rules.remedies.edits import keep_apart
 from rules.remedies.options.move_victims import COST
 from rules.remedies.state import Blocked, Draft, Option, PlanState, join_names, list_victims, share_on_node

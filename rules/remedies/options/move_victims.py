@@ -3,8 +3,8 @@
 from collections.abc import Sequence
 from typing import Final
 
-from featurestore.finding_records import ActionKind
-from featurestore.findings.records import NoisyNeighbour
+from featurestore.records.finding_parts import ActionKind
+from featurestore.records.findings import NoisyNeighbour
 from rules.remedies.edits import keep_apart
 from rules.remedies.model.cluster import kind_of
 from rules.remedies.state import Blocked, Draft, Option, PlanState, join_names, list_victims, share_on_node

@@ -4,8 +4,8 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from featurestore.finding_records import ActionKind
-from featurestore.findings.records import CpuLimit
+from featurestore.records.finding_parts import ActionKind
+from featurestore.records.findings import CpuLimit
 from pipeline.formats import format_change
 from pipeline.objects.cluster_state import Throttling
 from rules.remedies.edits import set_cpu

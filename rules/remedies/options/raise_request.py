@@ -4,9 +4,9 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from typing import Final
 
-from featurestore.finding_records import ActionKind, Change
-from featurestore.findings.records import NoisyNeighbour
-from featurestore.verdicts import Signal
+from featurestore.records.finding_parts import ActionKind, Change
+from featurestore.records.findings import NoisyNeighbour
+from featurestore.records.verdicts import Signal
 from pipeline.formats import format_cores
 from pipeline.objects.cluster_state import ScheduledPod
 from pipeline.objects.workloads import is_batch

@@ -8,9 +8,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Final
 
-from featurestore.finding_records import ActionKind
-from featurestore.findings.records import IncidentPair, NoisyNeighbour
-from featurestore.incident_records import HarmKind, SharedResource
+from featurestore.records.finding_parts import ActionKind
+from featurestore.records.findings import IncidentPair, NoisyNeighbour
+from featurestore.records.incidents import HarmKind, SharedResource
 from pipeline.formats import format_duration
 from rules.remedies.edits import require_order, reserve_bytes
 from rules.remedies.model.pod_cpu import read_total

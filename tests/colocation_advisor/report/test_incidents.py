@@ -4,7 +4,7 @@ from msgspec.structs import replace
 
 from colocation_advisor.report.incidents import outline_incidents
 from featurestore.findings.ranking import shorten_names
-from featurestore.findings.records import Findings
+from featurestore.records.findings import Findings
 from tests.support.sample_findings import UNTIL
 from tests.support.sample_incidents import build_kill
 

@@ -7,8 +7,8 @@ import pytest
 from colocation_advisor.report.html import render_report
 from colocation_advisor.report.markdown import render_markdown
 from colocation_advisor.report.terminal import render_details, render_summary
-from featurestore.finding_records import Action, BaselineCheck, Change, SideEffect
-from featurestore.findings.records import Findings, Neighbours, NotAssessed
+from featurestore.records.finding_parts import Action, BaselineCheck, Change, SideEffect
+from featurestore.records.findings import Findings, Neighbours, NotAssessed
 from tests.support.sample_findings import UNTIL
 
 ACTION = Action(

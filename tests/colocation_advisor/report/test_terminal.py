@@ -7,10 +7,10 @@ from msgspec.structs import replace
 from rich.text import Text
 
 from colocation_advisor.report.terminal import render_details, render_summary
-from featurestore.finding_records import Account, Action, Cause, Change, Harm, LostTime
 from featurestore.findings.published import read_findings
-from featurestore.findings.records import Findings, Neighbours, NoisyNeighbour, OwnLoad
-from featurestore.incident_records import (
+from featurestore.records.finding_parts import Account, Action, Cause, Change, Harm, LostTime
+from featurestore.records.findings import Findings, Neighbours, NoisyNeighbour, OwnLoad
+from featurestore.records.incidents import (
     HarmKind,
     Incident,
     IncidentCause,

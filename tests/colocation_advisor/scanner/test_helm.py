@@ -11,9 +11,9 @@ import yaml
 from colocation_advisor.cli import main
 from colocation_advisor.scanner.helm import load_charts
 from colocation_advisor.scanner.output_files import write_patches
-from featurestore.finding_records import Action
 from featurestore.findings.incident_pairs import list_incident_pairs
-from featurestore.findings.records import Findings
+from featurestore.records.finding_parts import Action
+from featurestore.records.findings import Findings
 from pipeline.errors import BadInput
 from rules.remedies.delivery.helm_values import ANNOTATIONS, Setting
 from rules.remedies.model.cluster import Cluster

@@ -29,7 +29,7 @@ from colocation_advisor.scanner.analysis import ScanResult, run_scan
 from colocation_advisor.scanner.connection import ClusterView
 from colocation_advisor.scanner.history import open_history
 from colocation_advisor.scanner.options import ScanOptions
-from featurestore.findings.records import Findings
+from featurestore.records.findings import Findings
 from pipeline.collectors.windows.counters import to_datetime
 from pipeline.collectors.workloads import ClusterObjects, CurrentPod
 from pipeline.errors import BadInput, PermanentError, SourceError

@@ -8,7 +8,7 @@ import pytest
 
 from colocation_advisor.scanner.analysis import run_scan
 from colocation_advisor.scanner.options import ScanOptions
-from featurestore.finding_records import Action
+from featurestore.records.finding_parts import Action
 from pipeline.collectors.windows.counters import to_datetime
 from tests.support.kube_server import serving
 from tests.support.openmetrics import MetricHistory

@@ -11,7 +11,7 @@ from colocation_advisor.server.metrics.exposition import MetricsExporter
 from featurestore.findings import acceptance
 from featurestore.findings.acceptance import Topic
 from featurestore.findings.published import read_findings
-from featurestore.incident_records import HarmKind, IncidentVictim, SharedResource
+from featurestore.records.incidents import HarmKind, IncidentVictim, SharedResource
 from jobs.runtime.request_counters import ServerCounters
 from tests.support.sample_findings import WEB
 from tests.support.sample_incidents import build_kill

@@ -7,10 +7,10 @@ import pyarrow as pa
 import pytest
 from msgspec.structs import replace
 
-from featurestore.finding_records import FindingOutcome
 from featurestore.findings.baseline_check import compare_scans
 from featurestore.findings.measurements import add_measurements
-from featurestore.findings.records import (
+from featurestore.records.finding_parts import FindingOutcome
+from featurestore.records.findings import (
     Findings,
     NoisyNeighbour,
 )

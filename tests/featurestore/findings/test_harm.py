@@ -3,10 +3,10 @@
 import pytest
 from msgspec.structs import asdict
 
-from featurestore.finding_records import LostTime
 from featurestore.findings.harm import add_harm, summarize_harm
-from featurestore.findings.records import Findings, NoisyNeighbour
-from featurestore.hourly_loss import DAY, HOUR
+from featurestore.records.finding_parts import LostTime
+from featurestore.records.findings import Findings, NoisyNeighbour
+from featurestore.records.hourly_loss import DAY, HOUR
 from featurestore.store.loss_queries import count_once
 from pipeline.records import Period
 from tests.support.sample_findings import UNTIL, hour_row, loss_row, wait_row

@@ -9,11 +9,11 @@ import pyarrow as pa
 import pytest
 from msgspec.structs import asdict, replace
 
-from featurestore.finding_records import BaselineCheck
 from featurestore.findings.baseline_check import compare_scans
 from featurestore.findings.fixes import MeasuredValue, judge_fix
 from featurestore.findings.measurements import add_measurements, estimate_mean
-from featurestore.findings.records import CpuLimit, Findings, NoisyNeighbour, OvercommittedNode, SlowNode
+from featurestore.records.finding_parts import BaselineCheck
+from featurestore.records.findings import CpuLimit, Findings, NoisyNeighbour, OvercommittedNode, SlowNode
 from tests.support.history import BEGIN
 
 WEB = "shop/deployment/web"

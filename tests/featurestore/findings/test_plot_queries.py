@@ -8,7 +8,7 @@ from typing import Any
 import pyarrow as pa
 
 from featurestore.findings.plot_queries import build_plots
-from featurestore.findings.records import (
+from featurestore.records.findings import (
     NoisyNeighbour,
 )
 from featurestore.store.database import Store

@@ -6,10 +6,10 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from featurestore.finding_records import Action, BaselineCheck, Breakdown, Cause, FindingOutcome
 from featurestore.findings.published import NO_PLAN_NOTE, encode_plan, list_functions, read_findings, read_plots
 from featurestore.findings.ranking import omit_kinds, shorten_names
-from featurestore.findings.records import Findings, Neighbours, NoisyNeighbour, NotAssessed, SharedCause
+from featurestore.records.finding_parts import Action, BaselineCheck, Breakdown, Cause, FindingOutcome
+from featurestore.records.findings import Findings, Neighbours, NoisyNeighbour, NotAssessed, SharedCause
 from pipeline.formats import format_change, format_cores
 from tests.support.sample_findings import BACKUP, CART, ENCODE, UNTIL, WEB, assessment, build_snapshot, hour_row, pair
 from tests.support.snapshots import snapshot

@@ -2,9 +2,9 @@
 
 import pytest
 
-from featurestore.findings.records import CpuLimit, Findings, NoisyNeighbour, SlowNode
 from featurestore.findings.tracking import track_findings
-from featurestore.hourly_loss import HOUR
+from featurestore.records.findings import CpuLimit, Findings, NoisyNeighbour, SlowNode
+from featurestore.records.hourly_loss import HOUR
 from tests.support.sample_findings import UNTIL, hour_row
 from tests.support.snapshots import table
 

@@ -5,7 +5,7 @@ import numpy as np
 from benchmarks.simulation.pair_matrices import to_dense
 from featurestore.functions.estimator import InterferenceModel
 from featurestore.functions.types import EstimatorOptions
-from featurestore.verdicts import PairStatus
+from featurestore.records.verdicts import PairStatus
 from tests.support.victim_designs import make_design, random_exposures, slowdown_factor
 
 #: Victim by aggressor: function 1 slows down function 0 by 60 %.

@@ -5,16 +5,19 @@ from datetime import timedelta
 import pyarrow as pa
 import pytest
 
-from featurestore.finding_records import BaselineCheck
 from featurestore.findings.incident_pairs import (
     compare_incidents,
     list_finished_jobs,
     list_incident_pairs,
     list_planned_pairs,
 )
-from featurestore.findings.records import Findings
-from featurestore.hourly_loss import floor_hour
-from featurestore.incident_records import (
+from featurestore.incidents.loss import tabulate_loss
+from featurestore.incidents.occurrences import select_period, update_occurrences
+from featurestore.incidents.pair_revision import revise_pairs
+from featurestore.records.finding_parts import BaselineCheck
+from featurestore.records.findings import Findings
+from featurestore.records.hourly_loss import floor_hour
+from featurestore.records.incidents import (
     HarmKind,
     Incident,
     IncidentCause,
@@ -22,11 +25,8 @@ from featurestore.incident_records import (
     IncidentVictim,
     SharedResource,
 )
-from featurestore.incidents.loss import tabulate_loss
-from featurestore.incidents.occurrences import select_period, update_occurrences
-from featurestore.incidents.pair_revision import revise_pairs
+from featurestore.records.verdicts import Reason
 from featurestore.schemas import WINDOW_ESTIMATES
-from featurestore.verdicts import Reason
 from tests.support.incident_nodes import GIB
 from tests.support.plan_clusters import HOG, WEB
 from tests.support.sample_findings import UNTIL

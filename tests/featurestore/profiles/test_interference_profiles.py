@@ -3,8 +3,8 @@
 import numpy as np
 import pytest
 
-from featurestore.interference_classes import describe_profile
 from featurestore.profiles.interference_profiles import build_interference_profiles
+from featurestore.records.interference_classes import describe_profile
 from tests.support.snapshots import table
 
 

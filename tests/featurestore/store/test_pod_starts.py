@@ -2,7 +2,7 @@
 
 import pandas as pd
 
-from featurestore.finding_records import PodStarts
+from featurestore.records.finding_parts import PodStarts
 from featurestore.store.pod_starts import summarize_pods
 
 

@@ -16,10 +16,10 @@ import pyarrow as pa
 import pytest
 from duckdb import DuckDBPyConnection
 
+from featurestore.records.trials import Trial, TrialResult
 from featurestore.store.database import Store
 from featurestore.trial.analysis import CUT_SHORT, FUTURE_DATA, WAITING, analyze_trial, find_harmed_namespaces
 from featurestore.trial.scoring import NO_REFERENCE, NO_SIGNAL, NOT_STARTED
-from featurestore.trial_records import Trial, TrialResult
 from tests.support.stores import select
 
 pytestmark = pytest.mark.slow

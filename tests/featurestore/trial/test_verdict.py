@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 from msgspec import structs
 
+from featurestore.records.trials import Trial
 from featurestore.trial.verdict import Measurements, Samples, build_result
-from featurestore.trial_records import Trial
 
 TRIAL = Trial(id="t", cluster="c", started=datetime(2026, 3, 2, tzinfo=UTC))
 NOW = TRIAL.started + timedelta(days=1)

@@ -14,10 +14,10 @@ from colocation_advisor.cli.main import main
 from colocation_advisor.doctor import storage
 from colocation_advisor.server.auth import Token
 from colocation_advisor.server.main import Worker
+from featurestore.records.trials import Trial, TrialResult
 from featurestore.registry import snapshot_file
 from featurestore.store.control_store import ControlStore, dump_control_store, restore_control_store
 from featurestore.store.database import Store
-from featurestore.trial_records import Trial, TrialResult
 from jobs.config import Settings, load_settings
 from jobs.history import learn
 from jobs.trial.assignment import draw_enrolment

@@ -19,9 +19,9 @@ from colocation_advisor.server.state.assumed_pods import AssumedPods
 from colocation_advisor.server.webhook.advisor import Advisor
 from colocation_advisor.server.webhook.decider import Decider
 from colocation_advisor.server.webhook.handler import AdmissionHandler, AdmissionResult
+from featurestore.records.trials import Trial
 from featurestore.store import decision_spool
 from featurestore.store.database import Store
-from featurestore.trial_records import Trial
 from jobs.runtime.rule_runners import SequentialRunner
 from jobs.trial.assignment import TrialIndex, TrialWatcher
 from jobs.trial.trial_store import StoredTrial

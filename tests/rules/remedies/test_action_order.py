@@ -2,8 +2,8 @@
 
 from msgspec.structs import replace
 
-from featurestore.finding_records import Action, Cause, Harm
-from featurestore.findings.records import CpuLimit, Findings, NoisyNeighbour, SharedBackend
+from featurestore.records.finding_parts import Action, Cause, Harm
+from featurestore.records.findings import CpuLimit, Findings, NoisyNeighbour, SharedBackend
 from rules.remedies.plan import add_plan
 from tests.support.plan_clusters import HOG, WEB, build_cluster, build_findings, container, usage, workload
 

@@ -6,8 +6,8 @@ import subprocess
 
 import pytest
 
-from featurestore.finding_records import Action, Change
-from featurestore.findings.records import CpuLimit, Findings
+from featurestore.records.finding_parts import Action, Change
+from featurestore.records.findings import CpuLimit, Findings
 from pipeline.objects.cluster_state import Throttling
 from pipeline.records import KubeContext
 from rules.remedies.delivery.commands import kubectl

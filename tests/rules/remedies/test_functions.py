@@ -3,8 +3,8 @@
 import pytest
 from msgspec.structs import replace
 
-from featurestore.finding_records import PodStarts
-from featurestore.findings.records import Findings, NoisyNeighbour
+from featurestore.records.finding_parts import PodStarts
+from featurestore.records.findings import Findings, NoisyNeighbour
 from jobs.history.planning import complete_findings
 from pipeline.schemas import WINDOWS
 from rules.remedies.functions import WebhookReach, propose

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from featurestore.finding_records import Action, ActionKind, Change
-from featurestore.findings.records import CpuLimit, Findings, NoisyNeighbour, SlowNode
+from featurestore.records.finding_parts import Action, ActionKind, Change
+from featurestore.records.findings import CpuLimit, Findings, NoisyNeighbour, SlowNode
 from jobs.history.planning import complete_findings
 from pipeline.records import KubeContext
 from tests.support.plan_clusters import read_state

@@ -3,8 +3,8 @@
 import pytest
 from msgspec.structs import replace
 
-from featurestore.finding_records import Action, Cause, Harm
-from featurestore.findings.records import Findings
+from featurestore.records.finding_parts import Action, Cause, Harm
+from featurestore.records.findings import Findings
 from rules.remedies.plan import add_plan
 from tests.support.plan_clusters import HOG, WEB, Json, build_cluster, build_findings, usage, workload
 

@@ -3,8 +3,8 @@
 import pytest
 from msgspec.structs import replace
 
-from featurestore.findings.records import CpuLimit, Findings, Neighbours, OvercommittedNode, SlowNode
-from featurestore.verdicts import Reason, Verdict
+from featurestore.records.findings import CpuLimit, Findings, Neighbours, OvercommittedNode, SlowNode
+from featurestore.records.verdicts import Reason, Verdict
 from pipeline.records import Taint
 from rules.remedies.cpu_weights import Demand, predict_wait
 from rules.remedies.model.pod_cpu import classify_qos, round_up

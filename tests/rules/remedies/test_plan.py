@@ -3,8 +3,8 @@
 import pytest
 from msgspec.structs import replace
 
-from featurestore.finding_records import Action, BaselineCheck, Cause, FindingOutcome, FixVerdict
-from featurestore.findings.records import (
+from featurestore.records.finding_parts import Action, BaselineCheck, Cause, FindingOutcome, FixVerdict
+from featurestore.records.findings import (
     CpuLimit,
     Finding,
     Findings,

@@ -2,10 +2,10 @@
 
 from msgspec.structs import replace
 
-from featurestore.finding_records import Action
 from featurestore.findings.incident_pairs import list_incident_pairs
-from featurestore.findings.records import Findings
-from featurestore.incident_records import HarmKind, Incident, SharedResource
+from featurestore.records.finding_parts import Action
+from featurestore.records.findings import Findings
+from featurestore.records.incidents import HarmKind, Incident, SharedResource
 from rules.framework.advice import Json
 from rules.remedies.plan import add_plan
 from tests.support.incident_nodes import GIB

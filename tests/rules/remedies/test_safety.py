@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from featurestore.findings.records import Findings
+from featurestore.records.findings import Findings
 from rules.remedies import safety
 from rules.remedies.model.pod_cpu import Amounts
 from rules.remedies.model.reservations import ContainerRequest

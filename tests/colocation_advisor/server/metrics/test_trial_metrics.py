@@ -4,7 +4,7 @@ import pytest
 
 from colocation_advisor.server.metrics.exposition import MetricsExporter
 from colocation_advisor.server.metrics.trials import MAX_TRIALS, trial_metrics
-from featurestore.trial_records import ArmSummary, TrialResult, TrialStatus
+from featurestore.records.trials import ArmSummary, TrialResult, TrialStatus
 from jobs.runtime.request_counters import ServerCounters
 from pipeline.errors import CorruptFileError
 from tests.support.sample_trials import NOW, halted_status, sample_result, sample_status

@@ -11,8 +11,8 @@ import httpx
 import msgspec
 import pytest
 
-from featurestore.finding_records import Action, ActionKind
 from featurestore.findings.published import encode_plan, rank_model
+from featurestore.records.finding_parts import Action, ActionKind
 from featurestore.snapshot import Snapshot
 from rules.hosts.label_keys import JOB_LABEL, PE_LABEL
 from tests.support.sample_findings import BACKUP, CART, ENCODE, UNTIL, WEB, assessment, build_snapshot, loss_row, pair

@@ -10,7 +10,7 @@ import pytest
 
 from colocation_advisor.demo.memory_incident import explain_recorded_kill
 from colocation_advisor.server.metrics.incidents import incident_metrics
-from featurestore.incident_records import IncidentCause
+from featurestore.records.incidents import IncidentCause
 from featurestore.snapshot import Snapshot
 from tests.support.sample_findings import UNTIL, build_snapshot
 from tests.support.sample_incidents import build_kill

@@ -8,8 +8,8 @@ import httpx
 import msgspec
 import pytest
 
-from featurestore.finding_records import Action, ActionKind
 from featurestore.findings.published import encode_plan, rank_model
+from featurestore.records.finding_parts import Action, ActionKind
 from featurestore.snapshot import empty_snapshot
 from tests.support.sample_findings import CART, ENCODE, UNTIL, WEB, build_snapshot, hour_row, loss_row
 from tests.support.service import FakeBackend, serve_app

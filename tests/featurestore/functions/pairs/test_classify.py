@@ -10,7 +10,7 @@ from featurestore.functions.pairs import classify
 from featurestore.functions.pairs.posterior import fit_posterior
 from featurestore.functions.regression.victim_fit import fit_victim
 from featurestore.functions.types import EstimatorOptions, PairPredictions, VictimFit, to_sparse_fit
-from featurestore.verdicts import PairStatus
+from featurestore.records.verdicts import PairStatus
 from tests.support.strict_warnings import warnings_as_errors
 from tests.support.victim_designs import make_design, random_exposures, slowdown_factor
 

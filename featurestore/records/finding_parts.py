@@ -7,11 +7,11 @@ from typing import Any
 
 import msgspec
 
-from featurestore.verdicts import Signal, Verdict
+from featurestore.records.verdicts import Signal, Verdict
 
 
 class Cause(StrEnum):
-    """Why a workload is slow. `featurestore.findings.records` has a record for each cause."""
+    """Why a workload is slow. `featurestore.records.findings` has a record for each cause."""
 
     NEIGHBOUR = "neighbour"
     SLOW_NODE = "slow_node"
@@ -109,7 +109,7 @@ class Breakdown(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Harm(msgspec.Struct, frozen=True, kw_only=True):
-    """What one victim lost to one cause in a period. `featurestore.hourly_loss` defines the terms. None is unknown.
+    """What one victim lost to one cause in a period. `featurestore.records.hourly_loss` has the terms.
 
     Attributes:
         last_seen: The end of the last harm in the period.
@@ -153,7 +153,7 @@ class Circumstances(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         latency_s: The victim's mean latency.
         is_together: Whether the victim and the aggressor shared a node.
-        settings: Those of `featurestore.hourly_loss.SETTINGS` that are known.
+        settings: Those of `featurestore.records.hourly_loss.SETTINGS` that are known.
         aggressor_cores: The CPU usage of a busy pod of the aggressor.
     """
 

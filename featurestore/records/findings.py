@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from featurestore.finding_records import (
+from featurestore.records.finding_parts import (
     Acceptance,
     AcceptedAnnotation,
     Account,
@@ -25,9 +25,9 @@ from featurestore.finding_records import (
     Receipt,
     Reference,
 )
-from featurestore.incident_records import Incident, IncidentConsumer, IncidentVictim
+from featurestore.records.incidents import Incident, IncidentConsumer, IncidentVictim
+from featurestore.records.verdicts import PRESSURES, Reason, Signal, Verdict
 from featurestore.schemas import WINDOW_MIN_EFFECT
-from featurestore.verdicts import PRESSURES, Reason, Signal, Verdict
 
 
 class Subject(NamedTuple):
