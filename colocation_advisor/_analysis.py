@@ -15,10 +15,9 @@ from colocation_advisor.scanner.analysis import ScanResult, run_scan
 from featurestore.arrow_conversion import to_frame
 from featurestore.findings.plot_queries import MAX_PLOTS, build_plots
 from featurestore.records.hourly_loss import RETENTION
-from featurestore.store.loss_queries import COUNTED_ONCE
-from featurestore.store.queries import query_arrow
+from featurestore.store.loss_queries import read_loss
 from jobs.config import KubernetesSettings
-from jobs.history.planning import plan_model
+from jobs.history.findings_update import assess_store
 from jobs.runtime import logs
 from pipeline.clients.prometheus_auth import CloudAuth
 from pipeline.collectors.kubernetes_helpers import rows_to_table
@@ -138,10 +137,10 @@ def analyze(
     call_rows = rows_to_table(WORKLOAD_CALLS, [(caller, callee, seen) for caller, callee in set(calls)])
     batches = [Batch("windows", rows=rows), Batch("workload_calls", rows=call_rows)]
     with train_model(batches, rows["time"]) as (store, snapshot):
-        findings = plan_model(store, snapshot, CLUSTER, api, Policy(), length=RETENTION)
+        findings = assess_store(store, snapshot, CLUSTER, api, Policy(), length=RETENTION)
         period = Period(findings.since or seen, findings.until or seen)
-        loss = store.read(lambda con: query_arrow(con, f"FROM ({COUNTED_ONCE}) ORDER BY ALL"))
-        plots = build_plots(store, CLUSTER, period, findings.findings[:MAX_PLOTS])
+        loss = store.read(lambda con: read_loss(con, CLUSTER, period.since))
+        plots = build_plots(store, CLUSTER, period, findings.slowdowns[:MAX_PLOTS])
     findings = replace(findings, notes=notes + findings.notes)
     pairs = to_frame(snapshot["pairs"]).merge(to_frame(snapshot["window_pairs"]), on=["victim", "aggressor"])
     return Result(ScanResult(findings, "DataFrame", plots, rows, pairs, loss=loss))

@@ -5,6 +5,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any
 
 import pandas as pd
+import pyarrow.compute as pc
 
 from colocation_advisor.report.html import render_report
 from colocation_advisor.report.terminal import render_summary
@@ -27,7 +28,20 @@ PAIR_COLUMNS = [
     "probability",
     "added_wait",
 ]
-_CAUSE_COLUMNS = ["cause", "victims", "node", "related", "slowdown", "latency_cost_s_per_day", "periods", "detail"]
+_CAUSE_COLUMNS = [
+    "id",
+    "state",
+    "severity",
+    "harm",
+    "cause",
+    "victims",
+    "node",
+    "related",
+    "slowdown",
+    "latency_cost_s_per_day",
+    "periods",
+    "detail",
+]
 
 
 class Result:
@@ -42,7 +56,7 @@ class Result:
 
     @property
     def findings(self) -> pd.DataFrame:
-        """One row per victim and noisy neighbour, the most harmful first, with the fields of ``scan -o json``."""
+        """One row per victim, aggressor and kind of resource, the worst first, as in ``scan -o json``."""
         columns = dict.fromkeys(("rank", "victim", "aggressor", *NoisyNeighbour.__struct_fields__))
         return _tabulate(self._findings.findings, list(columns))
 
@@ -64,7 +78,8 @@ class Result:
     @property
     def hourly_loss(self) -> pd.DataFrame:
         """What each ``victim`` lost in each ``hour`` to each ``cause``, like the SQL view of this name."""
-        return to_frame(self._result.loss.select(["hour", *SUBJECT, "resource", "request_s", "wait_s", *EVENTS]))
+        loss = self._result.loss.filter(pc.field("source") != "traffic")
+        return to_frame(loss.select(["hour", *SUBJECT, "resource", "request_s", "wait_s", *EVENTS]))
 
     @property
     def verdicts(self) -> pd.DataFrame:

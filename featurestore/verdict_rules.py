@@ -1,15 +1,22 @@
-"""Decide the verdict on each pair, for both estimators.
+"""Decide who is to blame: the verdict on each pair, and the findings to which an incident belongs.
 
-An estimator reports what it measured as `PairChecks`. The first rule in `decide` that applies gives the pair its
-`Reason`. `featurestore.windows.latency.comparisons` defines the terms *changes* and *levels*.
+The estimators and the incidents supply evidence as `PairChecks`. The first rule in `decide` that applies gives the
+pair its `Reason`. `featurestore.windows.latency.comparisons` defines *changes* and *levels*.
 """
 
-from collections.abc import Iterable
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from functools import reduce
+from operator import or_
+from typing import Final
 
 import numpy as np
 
 from featurestore.array_types import Floats, Mask
+from featurestore.records.finding_parts import Cause
+from featurestore.records.findings import Subject
+from featurestore.records.incidents import Incident, IncidentCause
 from featurestore.records.verdicts import THRESHOLDS, Reason, Verdict
 from pipeline.function_names import is_unidentified
 
@@ -50,6 +57,11 @@ class PairChecks:
         uses_other_resource: The aggressor hardly uses the resource that the victim waits for.
         has_no_control: No replica of the victim ran without the steady aggressor.
         is_brief: The aggressor was busy next to the victim in only a few windows.
+        is_culprit: The aggressor's growth explains an incident of the victim.
+        has_returned: It explains another one that began after the first had ended.
+        is_suspect: It grew during an incident that has no culprit.
+        coincided: The same, but only the time links the harm to the shortage.
+        met_unexplained: The two shared a node during an incident that no usage explains.
     """
 
     probability: Floats
@@ -83,6 +95,17 @@ class PairChecks:
     uses_other_resource: Flags = np.False_
     has_no_control: Flags = np.False_
     is_brief: Flags = np.False_
+    # The incidents
+    is_culprit: Flags = np.False_
+    has_returned: Flags = np.False_
+    is_suspect: Flags = np.False_
+    coincided: Flags = np.False_
+    met_unexplained: Flags = np.False_
+
+
+#: The fields of `PairChecks` that `check_incidents` fills in.
+INCIDENT_CHECKS: Final = ("is_culprit", "has_returned", "is_suspect", "coincided", "met_unexplained")
+_NODE_CAUSES: Final = {IncidentCause.CROWDING: Cause.OVERCOMMITTED_NODE, IncidentCause.NODE: Cause.SLOW_NODE}
 
 
 def decide(pairs: PairChecks) -> list[Reason]:
@@ -109,7 +132,7 @@ def decide(pairs: PairChecks) -> list[Reason]:
     could_hide_harm = is_unlikely & pairs.needs_exclusion & ~pairs.excludes_harm
     is_undecided = is_too_noisy | could_hide_harm
 
-    rules = {
+    doubts = {
         # Something other than interference can explain the data.
         Reason.CALLS: pairs.is_related,
         Reason.INSEPARABLE: pairs.is_inseparable,
@@ -127,12 +150,29 @@ def decide(pairs: PairChecks) -> list[Reason]:
         Reason.LIGHT_USER: is_convincing & pairs.is_light_user,
         Reason.IDLE_CPUS: is_likely & pairs.had_idle_cpus,
         Reason.EXCLUSIVE_CPUS: adds_waiting & pairs.may_be_pinned,
-        # The slowdown is found.
+    }
+    slowdowns = {
         Reason.SHARE_OF_WAIT: adds_waiting & pairs.is_steady,
         Reason.WAIT_RISES: adds_waiting,
         Reason.CLEAR_EFFECT: has_clear_effect,
         Reason.LEVELS_AGREE: is_shown_twice,
         Reason.MANY_NODES: is_shown_by_nodes,
+    }
+    is_doubtful = reduce(or_, doubts.values())
+    has_slowdown = reduce(or_, slowdowns.values()) & ~is_doubtful
+    is_decided = ~is_doubtful & ~is_undecided
+    # One slow pod is often a coincidence, against which the regression has far more data.
+    is_refuted = pairs.is_related | (is_decided & is_unlikely & ~pairs.is_from_pressure)
+    grew = pairs.is_suspect | (pairs.coincided & ~is_refuted)
+    has_better_evidence = has_slowdown | (is_decided & is_likely)
+
+    rules = {
+        # The regression sees neither kills nor errors nor memory, so it cannot excuse a culprit.
+        Reason.REPEATED_INCIDENTS: pairs.has_returned & ~has_slowdown,
+        Reason.INCIDENT: pairs.is_culprit & ~has_slowdown,
+        Reason.INCIDENT_SUSPECT: grew & ~has_better_evidence,
+        **doubts,
+        **slowdowns,
         # The data is too weak. Replicas without a steady neighbour may have an aggressor of their own, so they
         # cannot clear it.
         Reason.MODEST_SHARE: pairs.is_steady & pairs.is_from_pressure & is_likely,
@@ -149,6 +189,7 @@ def decide(pairs: PairChecks) -> list[Reason]:
         # No slowdown was seen.
         Reason.ADDS_LOAD: is_unlikely & pairs.load_harms,
         Reason.CPU_PRESSURE_ONLY: is_unlikely & pairs.is_from_pressure,
+        Reason.UNEXPLAINED_INCIDENT: is_unlikely & pairs.met_unexplained,
         Reason.NO_EFFECT: is_unlikely & pairs.excludes_harm,
         Reason.UNLIKELY: is_unlikely,
         Reason.INCONCLUSIVE: np.True_,
@@ -156,6 +197,53 @@ def decide(pairs: PairChecks) -> list[Reason]:
     reasons = list(rules)
     applies = np.broadcast_arrays(*rules.values())
     return [reasons[first] for first in np.argmax(applies, axis=0)]
+
+
+def share_blame(incident: Incident, victim: str) -> dict[Subject, float]:
+    """Return the findings that own what a victim lost in an incident, with shares that add up to 1.
+
+    Culprits share it in proportion to their growth. An incident that is not explained belongs to no finding.
+    """
+    if not incident.is_explained:
+        return {}
+    if incident.cause in _NODE_CAUSES:
+        return {Subject(_NODE_CAUSES[incident.cause], node=incident.node, kind=incident.kind): 1.0}
+    total = sum(culprit.share for culprit in incident.culprits)
+    return {
+        Subject(Cause.NEIGHBOUR, victim, culprit.workload, kind=incident.kind): culprit.share / total
+        for culprit in incident.culprits
+    }
+
+
+def group_occurrences(incidents: Iterable[Incident]) -> dict[Subject, list[Incident]]:
+    """Return the incidents of each finding, in the given order."""
+    occurrences = defaultdict(list)
+    for incident in incidents:
+        subjects = {subject for victim in incident.victims for subject in share_blame(incident, victim.workload)}
+        for subject in sorted(subjects):
+            occurrences[subject].append(incident)
+    return dict(occurrences)
+
+
+def has_returned(incidents: Sequence[Incident]) -> bool:
+    """Return whether one incident began after another had ended."""
+    return max(incident.start for incident in incidents) > min(incident.last_seen for incident in incidents)
+
+
+def check_incidents(incidents: Sequence[Incident]) -> dict[str, set[tuple[str, str]]]:
+    """Return the victims and aggressors for which each of `INCIDENT_CHECKS` holds."""
+    checks: dict[str, set[tuple[str, str]]] = {name: set() for name in INCIDENT_CHECKS}
+    for subject, occurrences in group_occurrences(incidents).items():
+        if subject.aggressor:
+            checks["is_culprit"].add((subject.victim, subject.aggressor))
+        if subject.aggressor and has_returned(occurrences):
+            checks["has_returned"].add((subject.victim, subject.aggressor))
+    for incident in incidents:
+        suspicion = "coincided" if incident.may_be_coincidence else "is_suspect"
+        for victim in incident.victims:
+            checks[suspicion].update((victim.workload, suspect.workload) for suspect in incident.suspects)
+            checks["met_unexplained"].update((victim.workload, name) for name in incident.not_cleared)
+    return checks
 
 
 def spare_unidentified(reasons: Iterable[Reason], victims: Iterable[str], aggressors: Iterable[str]) -> list[Reason]:

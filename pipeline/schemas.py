@@ -107,6 +107,8 @@ WINDOWS = make_schema(
     io_pressure=pa.float64(),
     node_busy_ratio=pa.float64(),
     cpu_full_pressure=pa.float64(),
+    memory_request_bytes=pa.float64(),
+    memory_limit_bytes=pa.float64(),
 )
 
 #: A measured share of the time can slightly exceed 1. Above this value, it is an error.

@@ -14,6 +14,7 @@ import pyarrow as pa
 
 from featurestore.records.finding_parts import Action
 from featurestore.records.findings import Finding, NoisyNeighbour
+from featurestore.records.verdicts import Reason
 from featurestore.snapshot import Snapshot, iter_rows, map_function_namespaces
 from pipeline.workload_names import WorkloadName
 from rules.affinity.pod_terms import explain_missing_selector
@@ -103,7 +104,9 @@ class _Checker:
         """Return the status of the side that gets a term, or else of one that a setting would help."""
         if not isinstance(finding, NoisyNeighbour):
             return WebhookStatus(False, "The webhook only separates noisy neighbours. Follow the plan.")
-        if finding.slowdown < self._policy.min_slowdown:
+        if finding.reason == Reason.INCIDENT:
+            return WebhookStatus(False, "The webhook does not act on a single incident. Follow the plan.")
+        if finding.slowdown is not None and finding.slowdown < self._policy.min_slowdown:
             return WebhookStatus(False, "The mean latency rises too little for the webhook to act. Follow the plan.")
         sides = []
         for name, other in ((finding.victim, finding.aggressor), (finding.aggressor, finding.victim)):
@@ -114,7 +117,7 @@ class _Checker:
         """Return whether all new pods of the victim get a term against the aggressor."""
         namespaces = self._namespaces_of(finding.victim)
         acts = all(self._check_pods(finding.victim, namespace, finding.aggressor).acts for namespace in namespaces)
-        return acts and finding.slowdown >= self._policy.min_slowdown
+        return acts and (finding.slowdown or 0.0) >= self._policy.min_slowdown
 
     def _namespaces_of(self, name: str) -> set[str]:
         if name in self._workloads.names:

@@ -10,12 +10,12 @@ from typing import Final
 import pandas as pd
 import pyarrow as pa
 import pyarrow.compute as pc
+from featurestore.findings.tracking import track_findings
 
 from benchmarks.reporting import Figure
 from benchmarks.simulation.services import Scenario, simulate_services
 from featurestore.arrow_conversion import to_frame
 from featurestore.findings.ranking import build_findings
-from featurestore.findings.tracking import track_findings
 from featurestore.loss.attribution import list_causes
 from featurestore.loss.windows import measure_windows
 from featurestore.records.findings import Findings, FindingState

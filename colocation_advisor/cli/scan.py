@@ -139,7 +139,7 @@ def scan(
     Findings change the exit code only with --fail-on-new. It is 3 if Prometheus is unavailable, if --patches could
     not write a patch for a change in the plan, or if no workload could be assessed.
     """
-    from colocation_advisor.report.acceptance import describe_topic
+    from colocation_advisor.report.acceptance import describe_subject
     from colocation_advisor.scanner import output_files
     from colocation_advisor.scanner.analysis import run_scan
     from colocation_advisor.scanner.options import ScanOptions
@@ -186,13 +186,12 @@ def scan(
         report("To check a fix later, save -o json now and pass it to --baseline.")
     if fail_on_new and (news := acceptance.list_news(findings)):
         acceptances = acceptance.index_acceptances(findings)
-        for topic in news:
+        for subject in news:
             advice = "Accepting it needs its victim's manifest and the list of namespaces from the Kubernetes API."
-            if topic in acceptances:
-                advice = (
-                    f"To accept it, annotate the victim: {acceptance.format_annotation(findings, acceptances[topic])}"
-                )
-            warn(f"new: {describe_topic(topic, {})}. {advice}")
+            if subject in acceptances:
+                annotation = acceptance.format_annotation(findings, acceptances[subject])
+                advice = f"To accept it, annotate the victim: {annotation}"
+            warn(f"new: {describe_subject(subject, {})}. {advice}")
         raise typer.Exit(EXIT_NEGATIVE)
     # A few minutes are too short for the pairs, but they have been searched for incidents.
     has_answer = findings.assessed or findings.incidents or (since and findings.workloads)

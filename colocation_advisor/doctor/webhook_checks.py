@@ -15,8 +15,7 @@ from rules.webhook_status import check_webhook
 def check_findings(settings: Settings, snapshot: Snapshot, cluster: str, now: datetime) -> Iterator[Finding]:
     """List the open noisy neighbours on which the webhook acts, and the others by what prevents that."""
     findings = read_findings(snapshot, cluster)
-    resolved = findings.resolved_subjects
-    neighbours = [finding for finding in findings.findings if finding.subject not in resolved]
+    neighbours = [finding for finding in findings.findings if finding.needs_action]
     statuses = check_webhook(neighbours, snapshot, cluster, build_policy(settings, cluster), now)
     pairs_by_obstacle = defaultdict[str, list[str]](list)
     for finding in neighbours:

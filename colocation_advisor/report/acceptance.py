@@ -5,9 +5,9 @@ from typing import Final
 
 from colocation_advisor.report.blocks import Block, Item, Paragraph, Patch
 from colocation_advisor.report.wording import Names
-from featurestore.findings.acceptance import Topic, format_annotation, index_acceptances, list_accepted
-from featurestore.records.findings import Findings
-from featurestore.records.incidents import SharedResource
+from featurestore.findings.acceptance import format_annotation, index_acceptances, list_accepted
+from featurestore.records.findings import Findings, Subject
+from featurestore.records.incidents import ResourceKind, SharedResource
 
 ACCEPT_TITLE: Final = "Accept as known"
 _HELP: Final = (
@@ -16,17 +16,17 @@ _HELP: Final = (
 )
 
 
-def outline_acceptances(findings: Findings, topics: Iterable[Topic], names: Names) -> Iterator[Block]:
-    """Yield the ID of each topic that has one, with its date or with the annotation to paste."""
+def outline_acceptances(findings: Findings, subjects: Iterable[Subject], names: Names) -> Iterator[Block]:
+    """Yield the ID of each subject that has one, with its date or with the annotation to paste."""
     acceptances = index_acceptances(findings)
     accepted = list_accepted(findings)
-    topics = [topic for topic in dict.fromkeys(topics) if topic in acceptances]
-    if topics:
+    subjects = [subject for subject in dict.fromkeys(subjects) if subject in acceptances]
+    if subjects:
         yield Paragraph(_HELP, is_quiet=True)
-    for topic in topics:
-        acceptance = acceptances[topic]
-        text = f"{describe_topic(topic, names)}."
-        if topic in accepted:
+    for subject in subjects:
+        acceptance = acceptances[subject]
+        text = f"{describe_subject(subject, names)}."
+        if subject in accepted:
             yield Item(acceptance.id, f"{text} Accepted until {acceptance.until}.")
             continue
         if acceptance.until:
@@ -35,13 +35,13 @@ def outline_acceptances(findings: Findings, topics: Iterable[Topic], names: Name
         yield Patch([format_annotation(findings, acceptance)])
 
 
-def describe_topic(topic: Topic, names: Names) -> str:
+def describe_subject(subject: Subject, names: Names) -> str:
     """Say what an ID accepts, without a full stop."""
-    victim = names.get(topic.victim, topic.victim)
-    aggressor = names.get(topic.aggressor, topic.aggressor)
-    if topic.resource:
+    victim = names.get(subject.victim, subject.victim)
+    aggressor = names.get(subject.aggressor, subject.aggressor)
+    if subject.kind is not ResourceKind.COMPUTE:
         cause = f"because of {aggressor}" if aggressor else "without a known culprit"
-        return f"{victim} runs short of {SharedResource(topic.resource).label} {cause}"
+        return f"{victim} runs short of {SharedResource(subject.kind).label} {cause}"
     if aggressor:
         return f"{victim} is slowed down by {aggressor}"
-    return f"{victim} loses pods without a known culprit"
+    return f"{victim} is slowed down or loses pods without a known culprit"

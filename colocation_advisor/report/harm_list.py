@@ -1,63 +1,36 @@
-"""The one list of who harmed whom in the period, and the words for each entry."""
+"""The words for a finding: its harm, its time and its state."""
 
-from datetime import UTC, datetime, timedelta
-from typing import NamedTuple
+from collections.abc import Mapping
+from datetime import UTC, date, datetime, timedelta
 
 from colocation_advisor.report import wording
-from featurestore.findings.acceptance import Topic, list_accepted
-from featurestore.records.finding_parts import Cause, FixVerdict, Harm
-from featurestore.records.findings import Findings, FindingState, NoisyNeighbour, Subject, TrackedFinding
-from featurestore.records.incidents import IncidentCause, classify_resource
+from featurestore.records.finding_parts import Harm
+from featurestore.records.findings import Finding, Findings, FindingState, NoisyNeighbour, Subject
+from featurestore.records.incidents import IncidentCause
 from pipeline.formats import format_duration, format_duration_change, format_minute, format_share, format_two_digits
 
 
-class HarmEntry(NamedTuple):
-    """A row of the list. `harm` and `last_seen` are phrases."""
-
-    aggressor: str
-    resource: str
-    victim: str
-    harm: str
-    last_seen: str
+def describe_when(finding: Finding, until: datetime | None) -> str:
+    """Say when a finding last did harm in the period or, if something has changed since then, its state."""
+    if finding.state.is_proven or finding.state is FindingState.CHANGED:
+        return f"now {finding.state}"
+    return format_last_seen(finding.harm.last_seen, until) if finding.harm.has_loss else "unknown"
 
 
-def list_harms(findings: Findings) -> list[HarmEntry]:
-    """Return the harm in the period, the worst first, followed by the open findings whose loss is unknown."""
-    pairs = {finding.subject: finding for finding in findings.findings}
-    states = {record.subject: record.state for record in findings.tracked}
-    for outcome in findings.baseline.outcomes if findings.baseline else ():
-        if outcome.verdict is FixVerdict.FIXED:
-            states[Subject(outcome.cause, outcome.victim, outcome.aggressor)] = FindingState.FIXED
-    entries = []
-    for harm in findings.harms:
-        subject = Subject(Cause.NEIGHBOUR, harm.victim, harm.aggressor)
-        pair = pairs.pop(subject, None)
-        text = describe_pair(pair) if pair else describe_harm(harm)
-        last_seen = format_last_seen(harm.last_seen, findings.until)
-        if states.get(subject) in (FindingState.FIXED, FindingState.APART):
-            last_seen = f"now {states[subject]}"
-        entries.append(HarmEntry(harm.aggressor, harm.resource, harm.victim, text, last_seen))
-    for subject, pair in pairs.items():
-        if states.get(subject, FindingState.ACTIVE).is_open:
-            entries.append(HarmEntry(pair.aggressor, pair.resource, pair.victim, describe_pair(pair), "unknown"))
-    accepted = list_accepted(findings)
-    failing = {(harm.victim, harm.aggressor) for harm in findings.harms if harm.errors or harm.restarts}
-    for position, entry in enumerate(entries):
-        pair_names = (entry.victim, entry.aggressor)
-        resource = entry.resource if pair_names in failing else classify_resource(entry.resource)
-        if until := accepted.get(Topic(*pair_names, resource)):
-            entries[position] = entry._replace(harm=f"{entry.harm}; accepted until {until}")
-    return entries
+def describe_with_acceptance(finding: NoisyNeighbour, accepted: Mapping[Subject, date]) -> str:
+    """Apply `describe_pair`, and say until when the finding is accepted."""
+    until = accepted.get(finding.subject)
+    return f"{describe_pair(finding)}; accepted until {until}" if until else describe_pair(finding)
 
 
 def describe_result(findings: Findings) -> str:
     """Summarise the findings in one sentence, without claiming more than was assessed."""
-    entries = list_harms(findings)
+    entries = findings.current
     if entries:
         aggressors = wording.count_noun(len({entry.aggressor for entry in entries}), "noisy neighbour")
         victims = wording.count_noun(len({entry.victim for entry in entries}), "workload")
-        if not findings.harms:
-            return f"{aggressors} can slow down {victims}, but the loss in this period is unknown."
+        if not any(entry.harm.has_loss for entry in entries):
+            return f"{aggressors} can harm {victims}, but the loss in this period is unknown."
         return f"{aggressors} harmed {victims} in {format_duration(86_400 * findings.days)}."
     if count := sum(incident.cause is not IncidentCause.OWN for incident in findings.incidents):
         return f"{wording.count_noun(count, 'incident')} occurred, but no neighbour can be named as the culprit."
@@ -68,7 +41,9 @@ def describe_result(findings: Findings) -> str:
 
 def describe_pair(finding: NoisyNeighbour) -> str:
     """Say what a noisy neighbour did in the period or, if that is not known, what it can do."""
-    if finding.harm is None or finding.is_tail_only:
+    if finding.slowdown is None and not finding.harm.has_loss:
+        return "no incident in this period"
+    if not finding.harm.has_loss or finding.is_tail_only:
         return wording.format_harm(finding)
     return describe_harm(finding.harm)
 
@@ -84,7 +59,7 @@ def describe_harm(harm: Harm) -> str:
     if harm.latency_s and harm.usual_latency_s:
         change = format_duration_change(harm.usual_latency_s, harm.latency_s)
         share = format_share(harm.latency_share)
-        if harm.request_share is not None:  # An incident does not count the victim's other requests.
+        if harm.request_share is not None:
             change += f" for {format_share(harm.request_share)} of requests ({share} of its latency)"
         parts.append(change)
     elif harm.wait:
@@ -108,13 +83,17 @@ def format_last_seen(at: datetime | None, until: datetime | None) -> str:
     return f"{at.astimezone(UTC):%b %d}"
 
 
-def describe_state(record: TrackedFinding) -> str:
+def describe_state(finding: Finding) -> str:
     """Say what is true of a finding now, with the receipt of its fix."""
-    text = record.state.replace("_", " ").capitalize()
-    if record.since:
-        text += f" since {format_minute(record.since.astimezone(UTC))} UTC"
-    if record.receipt:
-        return f"{text}. {record.receipt.description}"
-    if record.state is FindingState.NOT_MEASURED:
+    text = finding.state.label.capitalize()
+    if finding.since:
+        text += f" since {format_minute(finding.since.astimezone(UTC))} UTC"
+    if finding.receipt:
+        return f"{text}. {finding.receipt.description}"
+    if finding.state is FindingState.CHANGED and finding.change:
+        return f"{text}. {finding.change.description}"
+    if finding.obstacle:
+        return f"{text}. {finding.obstacle}"
+    if finding.state is FindingState.NOT_MEASURED:
         return f"{text}. Its metrics are missing, or it has no quiet time or replica to compare with."
     return f"{text}."

@@ -136,8 +136,10 @@ def render_card(
 ) -> Element:
     """Show what was measured for one finding, and below it what the model estimates."""
     card = element("article", "finding", element("h2", "", *_render_title(finding)), id=f"finding-{finding.rank}")
-    if finding.harm:
+    if finding.harm.has_loss:
         card.append(element("p", "figures measured", element("strong", "", describe_pair(finding))))
+    if finding.slowdown is None:  # Its incidents have the plots.
+        return card
     if plot := plots.get((finding.victim, finding.aggressor)):
         card.append(render_plot(plot, names[finding.victim], names[finding.aggressor], finding.harm, draw_timeline))
     else:
@@ -255,7 +257,7 @@ def collapse(summary: str, content: Element) -> Element:
 
 def _render_ranking(ranking: Ranking) -> Element:
     """Render the top findings, and collapse the rest, so that the first plot stays near."""
-    scale = max(max(finding.high or 0.0, finding.slowdown, 0.01) for finding in ranking.findings)
+    scale = max(max(finding.high or 0.0, finding.slowdown or 0.0, 0.01) for finding in ranking.findings)
     rows = [_decorate_row(row, finding, scale) for row, finding in zip(ranking.rows, ranking.findings, strict=True)]
     if len(rows) <= _TOP_ROWS:
         table = build_table(ranking.label, ranking.headers, rows, ranking.total)
@@ -302,7 +304,7 @@ def _render_cards(findings: Findings, plots: Plots, names: wording.Names) -> Ite
     for group in findings.neighbours:
         if group.verdict == Verdict.CLEARED:
             cleared[group.victim] += group.workloads
-    for finding in findings.findings[:MAX_ROWS]:
+    for finding in findings.slowdowns[:MAX_ROWS]:
         card = render_card(finding, plots, names)
         if harmless := wording.join_workloads(cleared[finding.victim], names, _MAX_NAMES_IN_CARD):
             card.append(element("p", "quiet", f"Cleared for this victim: {harmless}."))
@@ -325,7 +327,7 @@ def _render_figures(finding: NoisyNeighbour) -> Element:
         f"slowdown (90 % interval {wording.format_interval(finding)})": wording.describe_size(finding),
         "slow requests": format_change(finding.slow_request_increase),
     }
-    if finding.harm is None:  # Otherwise the headline has the share that was observed in the period.
+    if not finding.harm.has_loss:  # Otherwise the headline has the share that was observed in the period.
         figures[f"{affected} affected"] = format_share(finding.affected_share)
     if not finding.is_from_pressure:
         figures["lost"] = wording.format_cost(finding)

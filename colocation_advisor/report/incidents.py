@@ -52,8 +52,7 @@ def outline_incidents(findings: Findings, names: Names, limit: int, *, is_brief:
     """
     own = [each for each in findings.incidents if each.cause is IncidentCause.OWN and not findings.workload]
     others = [each for each in findings.incidents if each.cause is not IncidentCause.OWN or findings.workload]
-    found = {(pair.victim, pair.aggressor) for pair in findings.findings}
-    groups = group_repeats(each for each in others if not _only_suspects(each, found))
+    groups = group_repeats(others)
     if is_brief:  # Mere suspects must not crowd out the plan.
         limit = min(limit, sum(not group[0].may_be_coincidence for group in groups) + _MAX_NAMES)
     blocks: list[Block] = []
@@ -62,7 +61,7 @@ def outline_incidents(findings: Findings, names: Names, limit: int, *, is_brief:
         blocks.append(
             IncidentStory(_format_start(group[0].start, findings.until), " ".join(sentences), group[0], names)
         )
-    aggressors = {pair.aggressor for pair in findings.findings}
+    aggressors = {pair.aggressor for pair in findings.slowdowns}
     omitted = 0
     for group in groups[limit:]:
         is_recurring_pair = len(group) > 1 and any(culprit.workload in aggressors for culprit in group[0].culprits)
@@ -83,13 +82,6 @@ def _name_parties(incident: Incident, names: Names) -> str:
     culprits = join_names([names[culprit.workload] for culprit in incident.culprits], _MAX_NAMES)
     victims = join_names([names[victim.workload] for victim in incident.victims], _MAX_NAMES)
     return f"{describe_shortage(incident)}. {culprits} harmed {victims}."
-
-
-def _only_suspects(incident: Incident, found: set[tuple[str, str]]) -> bool:
-    """Return whether an incident merely suspects what the pair model has found for each of its victims."""
-    suspects = {suspect.workload for suspect in incident.suspects}
-    explained = {victim for victim, aggressor in found if aggressor in suspects}
-    return incident.may_be_coincidence and all(victim.workload in explained for victim in incident.victims)
 
 
 def describe_own_failures(incidents: Sequence[Incident], names: Names) -> str:

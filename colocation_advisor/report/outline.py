@@ -13,17 +13,20 @@ from colocation_advisor.report.harm_list import (
     describe_pair,
     describe_result,
     describe_state,
+    describe_when,
+    describe_with_acceptance,
     format_last_seen,
-    list_harms,
 )
 from colocation_advisor.report.incidents import outline_incidents
 from colocation_advisor.report.plan_outline import Detail, outline_action
 from colocation_advisor.report.wording import Names
-from featurestore.findings.acceptance import list_problems, list_topics
+from featurestore.findings.acceptance import list_acceptable, list_accepted, list_problems
+from featurestore.findings.harm import weigh_harm
 from featurestore.findings.ranking import RESOURCE_NAMES, shorten_names
 from featurestore.records.finding_parts import Account, Breakdown, CpuUsage, FindingOutcome
-from featurestore.records.findings import Findings, FindingState, NoisyNeighbour, TrackedFinding
-from featurestore.records.verdicts import PRESSURES, Verdict
+from featurestore.records.findings import Findings, FindingState, NoisyNeighbour, Subject
+from featurestore.records.incidents import ResourceKind, SharedResource
+from featurestore.records.verdicts import PRESSURES, Signal, Verdict
 from pipeline.formats import format_change, format_cores, format_duration, format_share
 from pipeline.objects.workloads import is_batch
 
@@ -88,7 +91,7 @@ def outline_report(findings: Findings, pairs: int, rows: int) -> Outline:
     """Outline the whole report, with at most `pairs` noisy neighbours, and `rows` entries in each other table."""
     names = shorten_names(findings)
     appendix = [
-        Section(ACCEPT_TITLE, list(outline_acceptances(findings, list_topics(findings)[: pairs + rows], names))),
+        Section(ACCEPT_TITLE, list(outline_acceptances(findings, list_acceptable(findings)[: pairs + rows], names))),
         _outline_account("Request time lost", findings.lost_time, findings.days, names, rows),
         _outline_account("Waiting", findings.waiting, findings.days, names, rows),
         _outline_usage(findings, names, rows),
@@ -183,8 +186,6 @@ def _outline_baseline(findings: Findings, names: Names, limit: int) -> Section |
     title = wording.describe_comparison(comparison)
     new = [finding for finding in findings.findings if finding.rank in comparison.new_findings]
     rows = [_format_new_finding(finding, names) for finding in new]
-    for victim, culprit in comparison.new_incidents:
-        rows.append(("new", f"{names[victim]} next to {names[culprit]}", "See the incidents below."))
     rows += [_format_outcome(outcome, names, findings.until) for outcome in comparison.outcomes]
     blocks: list[Block] = []
     if rows:
@@ -198,8 +199,7 @@ def _outline_baseline(findings: Findings, names: Names, limit: int) -> Section |
 
 
 def _format_new_finding(finding: NoisyNeighbour, names: Names) -> tuple[str, ...]:
-    subject = f"{names[finding.victim]} next to {names[finding.aggressor]}"
-    return "new", subject, describe_pair(finding)
+    return "new", _name_subject(finding.subject, names), describe_pair(finding)
 
 
 def _format_outcome(outcome: FindingOutcome, names: Names, until: datetime | None) -> tuple[str, ...]:
@@ -215,18 +215,22 @@ def _format_outcome(outcome: FindingOutcome, names: Names, until: datetime | Non
 
 def _outline_aggressors(findings: Findings, names: Names, limit: int) -> Section | None:
     """List the harm by aggressor. With few rows, each aggressor's worst victim comes before anyone's second."""
-    entries = list_harms(findings)
+    entries = sorted(findings.current, key=weigh_harm, reverse=True)
+    accepted = list_accepted(findings)
     by_aggressor = defaultdict(list)
     for entry in entries:
         by_aggressor[entry.aggressor].append(entry)
     worst = [group[0] for group in by_aggressor.values()]
-    shown = set(list(dict.fromkeys(worst + entries))[:limit])
+    shown = set(list(dict.fromkeys(entry.id for entry in worst + entries))[:limit])
     rows = []
     for aggressor, group in by_aggressor.items():
         label = names[aggressor]
-        for entry in filter(shown.__contains__, group):
+        for entry in group:
+            if entry.id not in shown:
+                continue
             resource = RESOURCE_NAMES.get(entry.resource) or entry.resource.replace("_", " ") or "-"
-            rows.append((label, resource, names[entry.victim], entry.harm, entry.last_seen))
+            harm = describe_with_acceptance(entry, accepted)
+            rows.append((label, resource, names[entry.victim], harm, describe_when(entry, findings.until)))
             label = ""
     if not rows:
         return None
@@ -235,16 +239,17 @@ def _outline_aggressors(findings: Findings, names: Names, limit: int) -> Section
 
 
 def _outline_states(findings: Findings, names: Names, limit: int) -> Section | None:
-    changed = [record for record in findings.tracked if record.state is not FindingState.ACTIVE]
-    changed.sort(key=lambda record: (record.state.is_open, record.since), reverse=True)
-    rows = [(_name_subject(record, names), describe_state(record)) for record in changed]
-    return _tabulate("Not seen lately", ("Finding", "State"), rows, limit)
+    changed = [record for record in findings.all_causes if record.state is not FindingState.ACTIVE or record.obstacle]
+    changed.sort(key=lambda record: (record.state.is_open, record.since or findings.until), reverse=True)
+    rows = [(_name_subject(record.subject, names), describe_state(record)) for record in changed]
+    return _tabulate("Changed or not seen lately", ("Finding", "State"), rows, limit)
 
 
-def _name_subject(finding: TrackedFinding | FindingOutcome, names: Names) -> str:
+def _name_subject(finding: Subject | FindingOutcome, names: Names) -> str:
     place = names[finding.victim] if finding.victim else finding.node
     if finding.aggressor:
-        return f"{place} next to {names[finding.aggressor]}"
+        kind = "" if finding.kind is ResourceKind.COMPUTE else f" ({SharedResource(finding.kind).label})"
+        return f"{place} next to {names[finding.aggressor]}{kind}"
     return f"{place} ({wording.CAUSES[finding.cause]})"
 
 
@@ -273,7 +278,7 @@ def format_costs(group: Sequence[NoisyNeighbour]) -> str:
 
 
 def _is_mainly_waiting(group: Sequence[NoisyNeighbour]) -> bool:
-    from_pressure = [finding for finding in group if finding.is_from_pressure and not finding.request_s]
+    from_pressure = [finding for finding in group if finding.signal != Signal.LATENCY and not finding.request_s]
     return sum_waiting(from_pressure) >= sum_costs(group)
 
 
@@ -289,9 +294,8 @@ def sum_costs(group: Iterable[NoisyNeighbour]) -> float:
 
 def _outline_other_causes(findings: Findings, names: Names, limit: int) -> Section | None:
     rows = []
-    past = {record.subject for record in findings.tracked if not record.state.is_open}
     for finding in findings.other_causes:
-        if finding.subject in past and not finding.request_s:
+        if not (finding.state.is_open or finding.harm.has_loss):
             continue
         cause = wording.capitalize(wording.CAUSES[finding.cause])
         place = wording.describe_other_cause(finding, names)
@@ -306,14 +310,14 @@ def _outline_plan(findings: Findings, names: Names, details: Sequence[Detail]) -
 
 
 def _outline_evidence(findings: Findings, names: Names, limit: int) -> Section | None:
-    shown = findings.findings[:limit]
+    shown = findings.slowdowns[:limit]
     if not shown:
         return None
     has_tail = any(finding.slow_request_increase is not None for finding in shown)
     cells = [dict(_format_pair(finding, names, has_tail)) for finding in shown]
     headers = list(cells[0])
     rows = [list(row.values()) for row in cells]
-    ranking = Ranking("Pairs by their harm", headers, rows, len(findings.findings), findings=shown)
+    ranking = Ranking("Pairs by their harm", headers, rows, len(findings.slowdowns), findings=shown)
     blocks: list[Block] = [Paragraph(_COLUMN_HELP, is_quiet=True)]
     if any(finding.added_wait for finding in shown):
         blocks.append(Paragraph(_WAIT_HELP, is_quiet=True))

@@ -16,8 +16,7 @@ from featurestore.findings.published import read_plan
 from featurestore.findings.ranking import omit_kinds
 from featurestore.findings.service_explanation import WindowPairFacts, explain_window_pair
 from featurestore.functions.types import EstimatorOptions
-from featurestore.records.finding_parts import Cause
-from featurestore.records.findings import Findings, Subject
+from featurestore.records.findings import Findings
 from featurestore.records.verdicts import PairStatus, Reason, Verdict
 from featurestore.registry import models
 from featurestore.registry.models import Model
@@ -143,14 +142,13 @@ def explain(
 
 def _quote_plan(planned: Findings | None, victim: str, aggressor: str) -> dict[str, Any]:
     planned = planned or Findings()
-    ranks = {finding.subject: finding.rank for finding in planned.findings}
-    rank = ranks.get(Subject(Cause.NEIGHBOUR, victim, aggressor))
-    actions = [action for action in planned.plan if rank in action.findings]
+    ids = {pair.id for pair in planned.findings if (pair.victim, pair.aggressor) == (victim, aggressor)}
+    actions = [action for action in planned.plan if ids.intersection(action.finding_ids)]
     advice = [f"Action {action.rank} of the plan: {action.title}" for action in actions]
     if actions:
         advice.append("colocate findings --verbose shows the changes, their cost and how to undo them.")
-    elif rank is not None:
-        advice.append("The plan has no action for this pair; see the notes of colocate findings --verbose.")
+    elif ids:
+        advice.append("The plan has no action for this pair; see its state in colocate findings --verbose.")
     return {"plan": to_jsonable(actions), "advice": advice}
 
 

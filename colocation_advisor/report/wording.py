@@ -17,7 +17,7 @@ from featurestore.records.findings import (
     SlowReplica,
 )
 from featurestore.records.hourly_loss import HOUR
-from featurestore.records.verdicts import Reason, Verdict
+from featurestore.records.verdicts import Reason, Signal, Verdict
 from pipeline.formats import format_change, format_duration, format_minute, format_share, format_two_digits
 from pipeline.objects.workloads import is_batch
 
@@ -72,7 +72,7 @@ def describe_size(finding: Finding) -> str:
     """Format a slowdown, with a qualifier if it is a bound. A workload's own causes refer to its worst periods."""
     if isinstance(finding, NoisyNeighbour) and finding.added_wait:
         return f"waits +{format_two_digits(finding.added_wait)} {WAIT_UNIT}"
-    change = format_change(finding.slowdown)
+    change = format_change(finding.harm.slowdown if finding.slowdown is None else finding.slowdown)
     if isinstance(finding, OwnCause):
         return f"up to {change}"
     if isinstance(finding, NoisyNeighbour) and finding.at_least:
@@ -138,7 +138,7 @@ def describe_comparison(comparison: BaselineCheck) -> str:
     """Count the verdicts on an earlier scan's findings, and the new findings."""
     counts = Counter[str](outcome.verdict for outcome in comparison.outcomes)
     parts = [f"{counts[code]:,} {text}" for code, text in OUTCOMES.items() if code in counts]
-    new = len(comparison.new_findings) + len(comparison.new_incidents) or "none"
+    new = len(comparison.new_findings) or "none"
     parts.append(f"{new} new")
     start = format_minute(comparison.since.astimezone(UTC))
     return f"Findings since {start} UTC: {', '.join(parts)}"
@@ -146,7 +146,7 @@ def describe_comparison(comparison: BaselineCheck) -> str:
 
 def format_cost(finding: Finding) -> str:
     """Format the latency that a finding cost in the period or, if it rests on pressure, the waiting."""
-    if isinstance(finding, NoisyNeighbour) and finding.is_from_pressure and not finding.request_s:
+    if isinstance(finding, NoisyNeighbour) and finding.signal != Signal.LATENCY and not finding.request_s:
         return format_waiting(finding.wait_s)
     return "-" if finding.request_s is None else format_lost(finding.request_s)
 
@@ -204,7 +204,7 @@ def format_interval(finding: NoisyNeighbour) -> str:
         return "not tested"
     if finding.low is None or finding.high is None:
         return "-"
-    if finding.added_wait:
+    if finding.added_wait and finding.slowdown:
         stretch = finding.added_wait / finding.slowdown
         return f"{format_two_digits(stretch * finding.low)} to {format_two_digits(stretch * finding.high)} s"
     low = round(100 * finding.low)

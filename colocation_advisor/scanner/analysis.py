@@ -1,6 +1,6 @@
 """Run a scan: read the history, estimate the slowdowns, and build the findings."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from difflib import get_close_matches
@@ -18,28 +18,31 @@ from colocation_advisor.scanner.helm import load_charts
 from colocation_advisor.scanner.history import ScanHistory, open_history
 from colocation_advisor.scanner.options import MAX_DAYS, ScanOptions
 from featurestore.arrow_conversion import to_frame
+from featurestore.findings.harm import select_loss
 from featurestore.findings.pair_plots import PairPlot
 from featurestore.findings.plot_queries import MAX_PLOTS, build_plots
-from featurestore.findings.ranking import build_findings
+from featurestore.findings.ranking import Evidence
+from featurestore.incidents.claims import ClaimedTime, list_claims, mark_windows
 from featurestore.incidents.loss import tabulate_loss
 from featurestore.incidents.occurrences import select_period, select_victims
-from featurestore.incidents.pair_revision import revise_pairs
 from featurestore.loss.attribution import KnownCause, list_causes
 from featurestore.numeric.parallel_map import map_ordered
 from featurestore.records.findings import Findings
-from featurestore.records.hourly_loss import HOURLY_LOSS
+from featurestore.records.hourly_loss import HOURLY_LOSS, Claim
+from featurestore.records.incidents import Incident
 from featurestore.registry.slices import read_range
 from featurestore.store import loss_queries, queries, window_queries
 from featurestore.training import window_slices
 from featurestore.training.loss_update import measure_stored_windows
 from featurestore.windows.analysis import analyze_windows, pool_slices
-from featurestore.windows.breakdown import Question
+from featurestore.windows.breakdown import Question, build_breakdown
 from featurestore.windows.pooling.slices import SliceEstimates
-from jobs.history.planning import MAX_WINDOWS, complete_findings
+from jobs.history.assessment import MAX_WINDOWS, AssessmentOptions, assess
 from pipeline.cpu_limit import available_cpus
 from pipeline.errors import BadInput
 from pipeline.records import Period
 from pipeline.schemas import WINDOWS
+from rules.remedies.delivery.helm_values import ValuesFinder
 
 #: A history with more windows or pod days is fitted day by day. That bounds the memory and can be cached, but misses
 #: a few of the smallest slowdowns.
@@ -63,7 +66,6 @@ class ScanResult:
         plots: Plot data by victim and aggressor.
         windows: The analysed rows of `pipeline.schemas.WINDOWS`, or the newest few million of them.
         pairs: The rows of the pair table whose victims are reported.
-        unreported: The findings for the other victims, if a filter has left any out.
         loss: The rows of `HOURLY_LOSS` of all victims.
     """
 
@@ -72,7 +74,6 @@ class ScanResult:
     plots: Mapping[tuple[str, str], PairPlot] = field(default_factory=dict)
     windows: pa.Table = field(default_factory=WINDOWS.empty_table)
     pairs: pd.DataFrame = field(default_factory=pd.DataFrame)
-    unreported: Findings | None = None
     loss: pa.Table = field(default_factory=HOURLY_LOSS.empty_table)
 
 
@@ -102,28 +103,20 @@ def run_scan(
     charts = load_charts(options.charts, options.values)
     reading = start_task("reading Prometheus", "minutes")
     with open_history(options, lambda done_s, total_s: reading(done_s // 60, total_s // 60), announce) as history:
-        result = _analyze(history, options, start_task)
-        if not result.windows.num_rows:
-            return result
-        findings = msgspec.structs.replace(result.findings, source=history.source)
-        if baseline:
-            check_baseline(baseline, findings, result.windows)
-        findings = complete_findings(
-            findings,
-            result.windows,
-            history.read_state,
-            history.read_throttling,
-            baseline=baseline,
-            charts=charts,
-            unreported=result.unreported,
-        )
+        result = _analyze(history, options, start_task, baseline, charts)
     for chart in charts.values():
         for mismatch in sorted(chart.mismatches):
             announce(mismatch)
-    return replace(result, findings=findings)
+    return result
 
 
-def _analyze(history: ScanHistory, options: ScanOptions, start_task: StartTask) -> ScanResult:
+def _analyze(
+    history: ScanHistory,
+    options: ScanOptions,
+    start_task: StartTask,
+    baseline: Findings | None,
+    charts: Mapping[str, ValuesFinder],
+) -> ScanResult:
     store = history.store
     cluster = history.cluster
     notes = list(history.notes)
@@ -140,16 +133,29 @@ def _analyze(history: ScanHistory, options: ScanOptions, start_task: StartTask) 
     calls = store.read(lambda con: queries.read_workload_calls(con, cluster))
 
     question = Question(history.workload, options.since) if history.workload else None
+    claims = list_claims(history.incidents, period)
+    reported = period
+    if question and options.since and period.since < options.since < period.until:
+        # The time before is read only for comparison, so the account leaves it out.
+        reported = Period(options.since, period.until)
+        first_s = options.since.timestamp() // history.window_s * history.window_s
+        claims.append(ClaimedTime("", "", period.since.timestamp(), first_s, Claim.REQUEST_TIME | Claim.WAITING))
     plan = _plan_slices(history)
     if question or (len(plan.wanted) == 1 and history.windows <= _MAX_WINDOWS):
         windows = window_queries.read_windows(store, cluster, period)
-        analysis = analyze_windows(windows, calls, question=question, progress=start_task("analysing", "regressions"))
+        analysis = analyze_windows(
+            mark_windows(windows, claims),
+            calls,
+            incidents=history.incidents,
+            question=question,
+            progress=start_task("analysing", "regressions"),
+        )
         slices = dict(zip([period], analysis.slices, strict=False))
     else:
         slices = _fit_slices(history, plan, options.processes, start_task("analysing", "slices"))
-        analysis = pool_slices(list(slices.values()), calls)
+        analysis = pool_slices(list(slices.values()), calls, incidents=history.incidents)
         windows = window_queries.read_windows(store, cluster, newest)
-    if question and analysis.breakdown is None:
+    if question and analysis.rise is None:
         notes.append(f"{question.workload} has too little latency data in the period or before it to split its time.")
 
     def is_reported(workload: str) -> bool:
@@ -159,34 +165,45 @@ def _analyze(history: ScanHistory, options: ScanOptions, start_task: StartTask) 
     incidents = select_period(history.incidents, options.since) if options.since else history.incidents
     if len(select_victims(history.incidents, is_reported)) > len(select_victims(incidents, is_reported)):
         notes.insert(0, "The time before --since was read only for comparison, and has incidents that are not shown.")
-    pairs = to_frame(revise_pairs(analysis.pairs, history.incidents))
+    pairs = to_frame(analysis.pairs)
     workloads = to_frame(analysis.workload_assessments)
-    loss = _measure_loss(history, slices, list_causes(pairs, workloads))
-    if incidents:
-        loss = loss_queries.count_once(pa.concat_tables([loss, tabulate_loss(incidents)]).unify_dictionaries())
-    findings = build_findings(
-        pairs,
-        workloads,
-        analysis.node_causes,
-        loss,
-        period,
+    reported = _include_incidents(reported, incidents)
+    loss = _measure_loss(history, slices, list_causes(pairs, workloads), claims, reported)
+    if baseline:
+        check_baseline(baseline, period.until, history.source, windows)
+    evidence = Evidence(
+        pairs=pairs,
+        workloads=workloads,
+        node_causes=analysis.node_causes,
+        loss=loss,
+        period=reported,
         incidents=incidents,
         knows_calls=bool(calls),
-        is_reported=is_reported,
+        latency_metrics=history.latency_metrics,
+        notes=notes,
     )
+    assessment = AssessmentOptions(
+        read_state=history.read_state,
+        read_throttling=history.read_throttling,
+        is_reported=is_reported if history.workload or options.namespaces else None,
+        baseline=baseline,
+        charts=charts,
+    )
+    findings = assess(evidence, windows, assessment)
     findings = add_coverage(findings, history, workloads[[is_reported(name) for name in workloads["workload"]]])
+    breakdown = build_breakdown(analysis.rise, select_loss(loss, reported)) if analysis.rise else None
     findings = msgspec.structs.replace(
-        findings, notes=notes + findings.notes, breakdown=analysis.breakdown, workload=history.workload or ""
+        findings, source=history.source, breakdown=breakdown, workload=history.workload or ""
     )
-    plots = build_plots(store, cluster, period, findings.findings[:MAX_PLOTS])
+    plots = build_plots(store, cluster, period, findings.slowdowns[:MAX_PLOTS])
     reported_pairs = pairs.loc[[is_reported(name) for name in pairs["victim"]]]
-    unreported = None
-    if history.workload or options.namespaces:
-        unreported = build_findings(
-            pairs, workloads, analysis.node_causes, loss, period, is_reported=lambda name: not is_reported(name)
-        )
-        unreported = msgspec.structs.replace(unreported, latency_metrics=dict(history.latency_metrics))
-    return ScanResult(findings, history.source, plots, windows, reported_pairs, unreported, loss)
+    return ScanResult(findings, history.source, plots, windows, reported_pairs, loss)
+
+
+def _include_incidents(period: Period, incidents: Sequence[Incident]) -> Period:
+    """Extend a period to the exits before its first and after its last whole window."""
+    times = [each.at for incident in incidents for victim in incident.victims for each in victim.disruptions]
+    return Period(min([period.since, *times]), max([period.until, *(at + timedelta(seconds=1) for at in times)]))
 
 
 def _plan_slices(history: ScanHistory) -> window_slices.SlicePlan:
@@ -215,10 +232,19 @@ def _fit_slices(
 
 
 def _measure_loss(
-    history: ScanHistory, slices: Mapping[Period, SliceEstimates], causes: list[KnownCause]
+    history: ScanHistory,
+    slices: Mapping[Period, SliceEstimates],
+    causes: list[KnownCause],
+    claims: Sequence[ClaimedTime],
+    reported: Period,
 ) -> pa.Table:
     store = history.store
     cluster = history.cluster
-    parts = [measure_stored_windows(store, cluster, span, estimates, causes) for span, estimates in slices.items()]
+    parts = [
+        measure_stored_windows(store, cluster, span, estimates, causes, claims) for span, estimates in slices.items()
+    ]
     gaps = store.read(lambda con: loss_queries.find_gaps(con, cluster, Period(history.since, history.until)))
-    return pa.concat_tables([*parts, gaps]).unify_dictionaries()
+    traffic = store.read(lambda con: loss_queries.measure_traffic(con, cluster, reported, history.incidents))
+    return pa.concat_tables(
+        [tabulate_loss(history.incidents, reported.since), *parts, traffic, gaps]
+    ).unify_dictionaries()

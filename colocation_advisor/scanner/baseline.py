@@ -1,6 +1,8 @@
 """Read and validate the earlier scan that ``--baseline`` names."""
 
+from datetime import datetime, timedelta
 from pathlib import Path
+from typing import Final
 
 import msgspec
 import pyarrow as pa
@@ -9,12 +11,20 @@ import pyarrow.compute as pc
 from featurestore.records.findings import Findings
 from pipeline.errors import JSON_ERRORS, BadInput
 
+#: A kill after the last whole window extends the period of a scan.
+_MAX_OVERHANG: Final = timedelta(minutes=5)
+
 
 def read_baseline(path: Path) -> Findings:
     """Read the JSON output of an earlier scan. Raises `BadInput` if the file is anything else."""
     advice = "write it with colocate scan -o json"
     try:
-        findings = msgspec.json.decode(path.read_bytes(), type=Findings)
+        document = path.read_bytes()
+        if "tracked" in msgspec.json.decode(document, type=dict[str, msgspec.Raw]):
+            raise BadInput(
+                f"--baseline: {path}: comes from an older build; scan its period again with --until and -o json"
+            )
+        findings = msgspec.json.decode(document, type=Findings)
     except OSError as error:
         raise BadInput(f"--baseline: {path}: cannot be read: {error.strerror}") from None
     except JSON_ERRORS:
@@ -24,15 +34,15 @@ def read_baseline(path: Path) -> Findings:
     return findings
 
 
-def check_baseline(baseline: Findings, findings: Findings, windows: pa.Table) -> None:
-    """Raise `BadInput` if the baseline belongs to another cluster, or is more recent than the findings."""
-    assert baseline.until and findings.until
-    if baseline.until > findings.until:
+def check_baseline(baseline: Findings, until: datetime, source: str, windows: pa.Table) -> None:
+    """Raise `BadInput` if the baseline belongs to another cluster, or is more recent than `until`."""
+    assert baseline.until
+    if baseline.until > until + _MAX_OVERHANG:
         raise BadInput("--baseline: is more recent than the end of the period; use an earlier scan")
     nodes, workloads = (set(windows[name].unique().to_pylist()) for name in ("node", "workload"))
     known = {*baseline.latency_metrics, *(usage.workload for usage in baseline.cpu_usage)}
     # All nodes can be replaced between two scans of one server, but not within the time that both cover.
-    may_be_replaced = findings.source == baseline.source and pc.min(windows["time"]).as_py() >= baseline.until
+    may_be_replaced = source == baseline.source and pc.min(windows["time"]).as_py() >= baseline.until
     has_other_nodes = nodes.isdisjoint(baseline.nodes) and not may_be_replaced
     if has_other_nodes or (known and workloads.isdisjoint(known)):
         what = "nodes" if has_other_nodes else "workloads"

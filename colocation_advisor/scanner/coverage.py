@@ -31,7 +31,7 @@ _NOISE: Final = """
 
 
 def add_coverage(findings: Findings, history: ScanHistory, assessments: pd.DataFrame) -> Findings:
-    """Add the coverage, the metrics that were used or could be, and a note if the history is too short.
+    """Add the coverage, the metrics that could be used, and a note if the history is too short.
 
     Args:
         findings: The findings of the scan.
@@ -58,9 +58,6 @@ def add_coverage(findings: Findings, history: ScanHistory, assessments: pd.DataF
         findings,
         coverage=Coverage(len(services), len(assessed), share, " ".join(steps)),
         not_assessed=not_assessed,
-        latency_metrics={
-            name: metric for name, metric in sorted(history.latency_metrics.items()) if name in services
-        },
         notes=notes + findings.notes,
     )
 

@@ -25,7 +25,7 @@ from colocation_advisor.scanner.options import ScanOptions, parse_headers, valid
 from featurestore.records.incidents import Incident
 from featurestore.store import collected_windows
 from featurestore.store.database import Store
-from jobs.history.planning import ReadThrottling
+from jobs.history.assessment import ReadThrottling
 from jobs.history.window_collection import SCRAPE_DELAY
 from pipeline.collectors.throttling import read_throttling
 from pipeline.collectors.windows.collector import locate_workloads

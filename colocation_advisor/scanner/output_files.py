@@ -14,14 +14,14 @@ from colocation_advisor.scanner.analysis import ScanResult
 from featurestore.records.finding_parts import Action
 from featurestore.records.findings import (
     Findings,
-    NoisyNeighbour,
 )
+from featurestore.records.hourly_loss import EVENTS
 from jobs.runtime.json_conversion import escape_unprintable, to_jsonable
 from pipeline.errors import BadInput
 from pipeline.file_io import atomic_write
 from rules.remedies.delivery.helm_values import merge_values
 
-#: The columns of ``scan -o csv``. `action` is the title of the action that resolves a noisy neighbour.
+#: The columns of ``scan -o csv``. `action` is the title of the action that resolves a finding.
 CSV_COLUMNS: Final = (
     "rank",
     "cause",
@@ -50,6 +50,11 @@ CSV_COLUMNS: Final = (
     "detail",
     "action",
     "measured_hours",
+    "id",
+    "kind",
+    "state",
+    "severity",
+    *EVENTS,
 )
 _MAX_STEM_LENGTH: Final = 160
 
@@ -83,12 +88,11 @@ def write_html(document: str, path: Path) -> None:
 
 def list_csv_rows(findings: Findings) -> Iterator[dict[str, object]]:
     """Yield the `CSV_COLUMNS` of each noisy neighbour and other cause. Those that a cause lacks are None."""
-    titles = {rank: action.title for action in reversed(findings.plan) for rank in action.findings}
+    titles = {name: action.title for action in reversed(findings.plan) for name in action.finding_ids}
     for finding in findings.all_causes:
         row: dict[str, object] = {name: getattr(finding, name, None) for name in CSV_COLUMNS}
-        if isinstance(finding, NoisyNeighbour):
-            row["action"] = titles.get(finding.rank)
-        yield row
+        row |= {name: getattr(finding.harm, name) for name in EVENTS}
+        yield row | {"action": titles.get(finding.id)}
 
 
 def write_patches(plan: Sequence[Action], directory: Path) -> WrittenPatches:

@@ -1,22 +1,26 @@
 """Accept a finding until a date, by the annotation ``colocation.internal/accepted: ID=DATE,...`` on its victim.
 
-An ID stands for a `Topic`. If the aggressor is in another namespace, the ID is keyed with the UID of the namespace
+The ID is the finding's. If the aggressor is in another namespace, it is keyed with the UID of the namespace
 ``kube-system``. A scan and the service can both read that, and it outlives every workload and every store. A tenant
 cannot, so it confirms no guessed name, neither by computing an ID nor by trying one in the annotation.
+
+Accepting a slowdown does not accept the restarts or errors to which it may later lead, so those need a second ID.
+Incidents without a culprit are accepted like a finding that has no aggressor.
 """
 
 import hmac
 import re
+from collections import defaultdict
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from datetime import UTC, date, datetime, timedelta
-from typing import Final, NamedTuple
+from typing import Final
 
 from msgspec.structs import replace
 
-from featurestore.records.finding_parts import Acceptance, AcceptedAnnotation
-from featurestore.records.findings import Findings
-from featurestore.records.incidents import HarmKind, Incident, IncidentCause, classify_resource
+from featurestore.records.finding_parts import Acceptance, AcceptedAnnotation, Cause
+from featurestore.records.findings import Findings, FindingState, Subject
+from featurestore.records.incidents import Incident, IncidentCause, ResourceKind
 from pipeline.workload_names import WorkloadName
 
 ANNOTATION: Final = "colocation.internal/accepted"
@@ -25,47 +29,35 @@ _ENTRY: Final = re.compile(r"([0-9a-f]{16})=(\d{4}-\d\d-\d\d)")
 _MAX_ENTRIES: Final = 100
 
 
-class Topic(NamedTuple):
-    """The harm that one ID accepts. See `Acceptance` for the fields."""
-
-    victim: str
-    aggressor: str
-    resource: str = ""
-
-
 def today() -> date:
     """Return the date by which acceptances expire, whichever period is reported."""
     return datetime.now(UTC).date()
 
 
-def list_incident_topics(incident: Incident) -> list[Topic]:
-    """Return a topic for each victim and culprit, the largest culprit first."""
+def list_incident_subjects(incident: Incident) -> list[Subject]:
+    """Return what accepts the harm to each victim, the largest culprit first."""
     if incident.cause is IncidentCause.OWN:
         return []
-    victims = [victim.workload for victim in incident.victims]
-    if not incident.culprits:
-        return [Topic(victim, "", str(incident.resource or "")) for victim in victims]
-    topics = []
-    for culprit in incident.culprits:
-        for victim in incident.victims:
-            is_only_slower = victim.harm[0] in (HarmKind.LATENCY, HarmKind.WAITING)
-            resource = classify_resource(incident.resource) if is_only_slower else str(incident.resource)
-            topics.append(Topic(victim.workload, culprit.workload, resource))
-    return topics
+    aggressors = [culprit.workload for culprit in incident.culprits] or [""]
+    return [
+        Subject(Cause.NEIGHBOUR, victim.workload, aggressor, kind=incident.kind)
+        for aggressor in aggressors
+        for victim in incident.victims
+    ]
 
 
-def list_topics(findings: Findings) -> list[Topic]:
-    """Return the distinct topics of the noisy neighbours and of the incidents."""
-    topics = [Topic(pair.victim, pair.aggressor) for pair in findings.findings]
+def list_acceptable(findings: Findings) -> list[Subject]:
+    """Return the noisy neighbours, followed by the victims of the incidents without a culprit."""
+    subjects = [pair.subject for pair in findings.findings]
     for incident in findings.incidents:
-        topics += list_incident_topics(incident)
-    return list(dict.fromkeys(topics))
+        subjects += list_incident_subjects(incident)
+    return list(dict.fromkeys(subjects))
 
 
 def add_acceptances(
     findings: Findings, read_annotation: Callable[[str], str | None], cluster_uid: str, functions: Collection[str]
 ) -> Findings:
-    """Give each topic its ID and its date.
+    """Give each subject its ID and its date.
 
     Args:
         findings: The findings.
@@ -73,54 +65,76 @@ def add_acceptances(
         cluster_uid: The key. Without it, an aggressor of another namespace cannot be accepted.
         functions: The workloads whose names do not tell their namespace.
     """
-    topics = list_topics(findings)
+    subjects = list_acceptable(findings)
+    disruptive = {
+        pair.subject for pair in findings.findings if pair.disruptions and pair.kind is ResourceKind.COMPUTE
+    }
+    known_ids = defaultdict[str, set[str]](set)
     annotations = {}
-    for victim in dict.fromkeys(topic.victim for topic in topics):
+    for victim in dict.fromkeys(subject.victim for subject in subjects):
         if (value := read_annotation(victim)) is not None:
             annotations[victim] = _parse_annotation(value)
     acceptances = []
-    for topic in topics:
-        annotation = annotations.get(topic.victim)
+    for subject in subjects:
+        annotation = annotations.get(subject.victim)
         if annotation is None:
             continue
-        namespaces = {WorkloadName.parse(name).namespace for name in (topic.victim, topic.aggressor) if name}
-        needs_key = len(namespaces) > 1 or topic.aggressor in functions
+        namespaces = {WorkloadName.parse(name).namespace for name in (subject.victim, subject.aggressor) if name}
+        needs_key = len(namespaces) > 1 or subject.aggressor in functions
         if cluster_uid or not needs_key:
             key = cluster_uid if needs_key else ""
-            digest = hmac.digest(key.encode(), "\n".join(topic).encode(), "sha256").hex()[:16]
-            acceptances.append(Acceptance(digest, *topic, until=annotation.dates.get(digest)))
+            ids = [_sign(key, subject.id) if key else subject.id, _sign(key, f"{subject.id} with disruptions")]
+            known_ids[subject.victim].update(ids)
+            if subject in disruptive:
+                ids = ids[1:]
+            until = max((annotation.dates[each] for each in ids if each in annotation.dates), default=None)
+            acceptances.append(Acceptance(ids[0], subject.victim, subject.aggressor, subject.kind, until))
         elif annotation.dates:
             problem = "no aggressor of another namespace is accepted without the permission to list namespaces"
-            annotations[topic.victim] = replace(annotation, problem=annotation.problem or problem)
+            annotations[subject.victim] = replace(annotation, problem=annotation.problem or problem)
+    for victim, annotation in annotations.items():
+        unknown = [
+            name for name, until in annotation.dates.items() if name not in known_ids[victim] and until >= today()
+        ]
+        if unknown and not annotation.problem:
+            problem = (
+                f"{unknown[0]} is the ID of none of its present findings; copy the ID again, or remove the entry"
+            )
+            annotations[victim] = replace(annotation, problem=problem)
     in_use = {victim: value for victim, value in annotations.items() if value.dates or value.problem}
     return replace(findings, acceptances=acceptances, accepted_annotations=in_use)
 
 
-def index_acceptances(findings: Findings) -> dict[Topic, Acceptance]:
-    """Return the acceptances by topic."""
-    return {Topic(record.victim, record.aggressor, record.resource): record for record in findings.acceptances}
+def _sign(key: str, text: str) -> str:
+    return hmac.digest(key.encode(), text.encode(), "sha256").hex()[:16]
 
 
-def list_accepted(findings: Findings) -> dict[Topic, date]:
-    """Return the topics that are accepted today, with their last day."""
+def index_acceptances(findings: Findings) -> dict[Subject, Acceptance]:
+    """Return the acceptances by subject."""
+    return {
+        Subject(Cause.NEIGHBOUR, record.victim, record.aggressor, kind=record.kind): record
+        for record in findings.acceptances
+    }
+
+
+def list_accepted(findings: Findings) -> dict[Subject, date]:
+    """Return the subjects that are accepted today, with their last day."""
     acceptances = index_acceptances(findings).items()
-    return {topic: record.until for topic, record in acceptances if record.until and record.until >= today()}
+    return {subject: record.until for subject, record in acceptances if record.until and record.until >= today()}
 
 
-def list_news(findings: Findings) -> list[Topic]:
-    """Return what fails ``--fail-on-new``: harm by a neighbour that is neither in the baseline nor accepted."""
+def list_news(findings: Findings) -> list[Subject]:
+    """Return what fails ``--fail-on-new``: the noisy neighbours that are not in the baseline, accepted or fixed."""
     accepted = list_accepted(findings)
-    topics = [topic for topic in list_topics(findings) if topic.aggressor and topic not in accepted]
+    pairs = [
+        pair for pair in findings.findings if pair.subject not in accepted and pair.state is not FindingState.FIXED
+    ]
     check = findings.baseline
-    if check is None:
-        return topics
-    new_pairs = {(pair.victim, pair.aggressor) for pair in findings.findings if pair.rank in check.new_findings}
-    new_pairs.update(check.new_incidents)
-    return [topic for topic in topics if (topic.victim, topic.aggressor) in new_pairs]
+    return [pair.subject for pair in pairs if check is None or pair.rank in check.new_findings]
 
 
 def format_annotation(findings: Findings, acceptance: Acceptance) -> str:
-    """Return the line of YAML that accepts a topic for 30 days, and keeps the victim's other current entries."""
+    """Return the line of YAML that accepts a subject for 30 days, and keeps the victim's other current entries."""
     annotation = findings.accepted_annotations.get(acceptance.victim, AcceptedAnnotation())
     dates = {name: until for name, until in annotation.dates.items() if until >= today()}
     dates.setdefault(acceptance.id, today() + _SUGGESTED_PERIOD)

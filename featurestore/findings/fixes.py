@@ -1,14 +1,16 @@
-"""Judge a fix and write its receipt. ``scan --baseline`` and the states of the findings both use this."""
+"""Compare a slowdown before and after a change, and write receipts. `featurestore.findings.states` decides."""
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from datetime import datetime
 from typing import Final, NamedTuple
 
 import numpy as np
 
 from featurestore.records.finding_parts import Circumstances, FixVerdict, Receipt
-from pipeline.formats import format_cores, format_duration_change
+from featurestore.records.verdicts import Signal
+from featurestore.schemas import WINDOW_MIN_EFFECT
+from pipeline.formats import format_bytes, format_change, format_cores, format_duration_change, format_share
 
 #: In a fixed finding, at most this share of the slowdown remains.
 _FIXED: Final = 1 / 3
@@ -33,8 +35,28 @@ class MeasuredValue(NamedTuple):
         return MeasuredValue(self.value - other.value, margin)
 
 
-def judge_fix(slowdown: float, change: MeasuredValue, remaining: MeasuredValue) -> FixVerdict:
-    """Judge an earlier slowdown by the `change` in the log latency, and by the log of the slowdown that remains."""
+class Retest(NamedTuple):
+    """What the windows show of one finding since a change or an earlier scan.
+
+    Attributes:
+        verdict: What they suggest.
+        reason: Why, in one sentence.
+        change: The change in the log latency, if it was measured.
+        signal: What stands for the latency.
+        fix: The receipt, if the load returned without harm.
+        separation: The same if that is because the two are kept apart.
+    """
+
+    verdict: FixVerdict
+    reason: str
+    change: MeasuredValue | None = None
+    signal: str = Signal.LATENCY
+    fix: Receipt | None = None
+    separation: Receipt | None = None
+
+
+def compare_slowdowns(slowdown: float, change: MeasuredValue, remaining: MeasuredValue) -> FixVerdict:
+    """Test an earlier slowdown by the `change` in the log latency, and by the log of the slowdown that remains."""
     half = math.log1p(_SURELY_FIXED * slowdown)
     has_fallen = change.value + change.margin < 0
     has_fallen_enough = math.log1p(slowdown) + change.value < half
@@ -47,23 +69,39 @@ def judge_fix(slowdown: float, change: MeasuredValue, remaining: MeasuredValue) 
     return FixVerdict.TOO_EARLY
 
 
-def write_receipt(at: datetime, before: Circumstances, after: Circumstances, unchanged: str = _UNCHANGED) -> Receipt:
+def write_receipt(
+    at: datetime,
+    before: Circumstances,
+    after: Circumstances,
+    remaining: float | None = None,
+    unchanged: str = _UNCHANGED,
+) -> Receipt:
     """Describe what changed, the latency before and after, and the effect on the aggressor."""
     sentences = list(_list_changes(before, after)) or [unchanged]
     if before.latency_s and after.latency_s:
         sentences.append(f"Latency: {format_duration_change(before.latency_s, after.latency_s)}.")
+    if remaining is not None and remaining >= WINDOW_MIN_EFFECT:
+        sentences.append(f"A slowdown of {format_change(remaining)} remains.")
+    elif remaining is not None:
+        sentences.append(f"A slowdown of less than {format_share(WINDOW_MIN_EFFECT)} remains.")
     if before.aggressor_cores and after.aggressor_cores:
         sentences.append(f"The busy aggressor: {before.aggressor_cores:.2f} → {after.aggressor_cores:.2f} cores.")
-    return Receipt(at, before, after, " ".join(sentences))
+    return Receipt(at, before, after, " ".join(sentences), remaining)
 
 
 def _list_changes(before: Circumstances, after: Circumstances) -> Iterator[str]:
     """Yield a sentence for each known change."""
     if before.is_together and not after.is_together:
         yield "The two no longer share a node."
-    for name, old in before.settings.items():
-        new = after.settings.get(name, old)
+    yield from describe_settings(before.settings, after.settings)
+
+
+def describe_settings(before: Mapping[str, float], after: Mapping[str, float]) -> Iterator[str]:
+    """Yield a sentence for each request or limit that differs."""
+    for name, old in before.items():
+        new = after.get(name, old)
         if new != old:
-            role, _, setting = name.partition("_")
-            change = " → ".join(format_cores(cores) if cores else "none" for cores in (old, new))
-            yield f"The {role}'s CPU {setting}: {change}."
+            role, *_, setting = name.split("_")
+            resource, format_amount = ("memory", format_bytes) if "memory" in name else ("CPU", format_cores)
+            change = " → ".join(format_amount(amount) if amount else "none" for amount in (old, new))
+            yield f"The {role}'s {resource} {setting}: {change}."

@@ -1,9 +1,9 @@
-"""Sum the hourly loss of any period: the harm to each victim, its rank, and the accounts of lost time."""
+"""Sum the hourly loss of any period: the harm of each finding, its severity, and the accounts of lost time."""
 
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from datetime import datetime
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 import numpy as np
@@ -13,20 +13,34 @@ import pyarrow.compute as pc
 from msgspec.structs import replace
 
 from featurestore.arrow_conversion import to_frame, to_records
-from featurestore.records.finding_parts import Account, Cause, Harm, LostTime
+from featurestore.records.finding_parts import Account, Cause, Harm, LostTime, Severity
 from featurestore.records.findings import Finding, Findings, NoisyNeighbour, Subject
 from featurestore.records.hourly_loss import AFFECTED, EVENTS, HOUR, SUBJECT, Remainder, floor_hour
+from featurestore.records.incidents import classify_resource
 from pipeline.objects.workloads import is_batch
 from pipeline.records import Period
 
 #: Harm is severe from this slowdown on, however few requests it affects. The alert has the same default.
 SEVERE_SLOWDOWN: Final = 0.25
+#: A finding is critical if it causes this share of its victim's latency, and a warning from the second share on.
+_CRITICAL_SHARE: Final = 0.5
+_WARNING_SHARE: Final = 0.05
 
 _LOSSES: Final = ["request_s", "wait_s", *EVENTS]
 _NAMES: Final = [*SUBJECT, "resource"]
-_MEASURES: Final = ["hour", "last_seen", "slowdown", "requests", "latency_s", "pod_s", *_LOSSES, *AFFECTED]
+_MEASURES: Final = [
+    "hour",
+    "last_seen",
+    "slowdown",
+    "slowdown_weight",
+    "requests",
+    "latency_s",
+    "pod_s",
+    *_LOSSES,
+    *AFFECTED,
+]
 _CROWDING: Final = (Remainder.CROWDING, Cause.OVERCOMMITTED_NODE)
-_SomeFinding = TypeVar("_SomeFinding", bound=Finding)
+_TOTALS: Final = ["requests", "latency_s", "pod_s"]
 
 
 def select_loss(loss: pa.Table, period: Period) -> pa.Table:
@@ -42,28 +56,35 @@ def filter_loss(loss: pa.Table, is_selected: pa.ChunkedArray) -> pa.Table:
     return loss if pc.all(is_selected, skip_nulls=False).as_py() else loss.filter(is_selected)
 
 
-def summarize_harm(loss: pa.Table) -> list[Harm]:
-    """Sum rows of `HOURLY_LOSS` for each victim and finding, the worst first, including those that lost nothing."""
+def summarize_harm(loss: pa.Table) -> dict[Subject, Harm]:
+    """Sum rows of `HOURLY_LOSS` for each finding, including those that lost nothing."""
+    traffic = to_frame(
+        loss.select(["cause", "victim", *_TOTALS]).filter(pc.field("cause") == Remainder.TRAFFIC.value)
+    )
     loss = filter_loss(loss.select([*_NAMES, *_MEASURES]), pc.is_in(loss["cause"], pa.array(list(Cause))))
     if not loss.num_rows:
-        return []
+        return {}
     # A month has a million rows. Their names stay in Arrow, which does not hold the GIL and so delay the webhook.
-    keys = pc.binary_join_element_wise(
-        *(loss[name].cast(pa.string()) for name in SUBJECT), "\n", null_handling="replace"
-    )
-    subject = pd.Series(pc.index_in(keys, keys.unique().sort()).to_numpy())
+    names = _name_subjects(loss)
+    keys = pc.binary_join_element_wise(*names.columns, "\n")
+    subject = pd.Series(pc.index_in(keys, keys.unique()).to_numpy())
+    first_rows = names.take(subject.drop_duplicates().index.to_numpy()).to_pylist()
+    subjects = msgspec.convert([list(row.values()) for row in first_rows], list[Subject])
     rows = to_frame(loss.select(_MEASURES))
     # The hours before a relapse or after a fix must not dilute the harm.
     harmful_hours = rows["hour"].where(rows["last_seen"].notna()).groupby(subject)
     is_within = rows["hour"].between(harmful_hours.transform("min"), harmful_hours.transform("max"))
-    rows["weighted_slowdown"] = rows["slowdown"] * rows["affected_pod_s"]
-    affected = rows[[*AFFECTED, "weighted_slowdown"]].where(is_within, axis=0).groupby(subject).sum()
+    rows["weighted_slowdown"] = rows["slowdown"] * rows["slowdown_weight"]
+    affected = (
+        rows[[*AFFECTED, "weighted_slowdown", "slowdown_weight"]].where(is_within, axis=0).groupby(subject).sum()
+    )
     affected = affected.where(affected > 0)
     totals = _sum_totals(rows, subject)
+    of_victims = traffic.groupby("victim")[_TOTALS].sum().reindex([each.victim for each in subjects])
+    totals = totals.where(totals > 0, of_victims.reset_index(drop=True))
     totals = totals.where(totals > 0)
 
-    harms = _name_subjects(loss, subject)
-    harms[_LOSSES] = rows.groupby(subject)[_LOSSES].sum(min_count=1)
+    harms = rows.groupby(subject)[_LOSSES].sum(min_count=1)
     harms["last_seen"] = rows.groupby(subject)["last_seen"].max()
     requests = affected["affected_requests"].where(harms["request_s"] > 0)
     harms["usual_latency_s"] = affected["usual_latency_s"] / requests
@@ -75,13 +96,14 @@ def summarize_harm(loss: pa.Table) -> list[Harm]:
     harms["wait"] = affected["affected_wait_s"] / pod_s
     harms["time_share"] = pod_s / totals["pod_s"]
     slower = harms["latency_s"] / harms["usual_latency_s"] - 1
-    harms["slowdown"] = slower.fillna(affected["weighted_slowdown"] / pod_s)
-    return sorted(msgspec.convert(to_records(harms), list[Harm]), key=measure_severity, reverse=True)
+    stretch = affected["weighted_slowdown"] / affected["slowdown_weight"]
+    harms["slowdown"] = slower.fillna(stretch.where(pod_s.notna()))
+    return dict(zip(subjects, msgspec.convert(to_records(harms), list[Harm]), strict=True))
 
 
 def _sum_totals(rows: pd.DataFrame, subject: "pd.Series[int]") -> pd.DataFrame:
     """Sum all of each victim's requests and time. Several rows of one hour repeat them."""
-    totals = rows[["requests", "latency_s", "pod_s"]]
+    totals = rows[_TOTALS]
     hour, hours = pd.factorize(rows["hour"])
     cell = subject.to_numpy(np.int64) * len(hours) + hour
     is_repeated = np.bincount(cell)[cell] > 1
@@ -90,31 +112,54 @@ def _sum_totals(rows: pd.DataFrame, subject: "pd.Series[int]") -> pd.DataFrame:
     return single.add(repeated.groupby(level=0).sum(), fill_value=0.0)
 
 
-def _name_subjects(loss: pa.Table, subject: "pd.Series[int]") -> pd.DataFrame:
-    """Return the names of each subject, with the resource of its worst hour."""
-    resources = loss["resource"].cast(pa.string())
-    resource = pd.Series(pc.index_in(resources, resources.unique()).to_numpy()).groupby(subject)
-    has_several = resource.transform("min") < resource.transform("max")
-    candidates = subject[has_several | ~subject.duplicated()]  # Sorting all rows would take a second.
-    order = [(name, "descending") for name in ("kills", "evictions", "errors", "restarts", "request_s", "wait_s")]
-    by_harm = pc.sort_indices(loss.select(_LOSSES).take(candidates.index.to_numpy()), order)
-    worst_rows = candidates.take(by_harm.to_numpy()).drop_duplicates().sort_values().index
-    return to_frame(loss.select(_NAMES).take(worst_rows.to_numpy()))
+def _name_subjects(loss: pa.Table) -> pa.Table:
+    """Return the fields of each row's `Subject`. The finding of a node stands for all its victims."""
+    names = {name: loss[name].cast(pa.string()).fill_null("") for name in _NAMES}
+    is_of_node = pc.is_in(names["cause"], pa.array([Cause.SLOW_NODE, Cause.OVERCOMMITTED_NODE]))
+    names["victim"] = pc.if_else(is_of_node, "", names["victim"])
+    resources = names.pop("resource")
+    kinds = pa.array(map(classify_resource, resources.unique().to_pylist()), pa.string())
+    return pa.table({**names, "kind": kinds.take(pc.index_in(resources, resources.unique()))})
 
 
-def measure_severity(harm: Harm) -> tuple[float, ...]:
+def rate_severity(finding: Finding) -> Severity:
+    """Return how much a finding's harm in the period matters. Nobody waits for batch work without requests."""
+    harm = finding.harm
+    share = harm.latency_share or 0.0
+    rules = {
+        Severity.CRITICAL: harm.is_disruptive or share >= _CRITICAL_SHARE,
+        Severity.WARNING: share >= _WARNING_SHARE or _is_severe_slowdown(finding),
+        Severity.INFO: True,
+    }
+    return next(severity for severity, applies in rules.items() if applies)
+
+
+def _is_awaited(finding: Finding) -> bool:
+    return bool(finding.harm.request_s) or not all(map(is_batch, finding.victims))
+
+
+def _is_severe_slowdown(finding: Finding) -> bool:
+    harm = finding.harm
+    added_wait = (harm.wait or 0.0) - (harm.usual_wait or 0.0)
+    is_unmeasured = harm.request_s is None and harm.wait_s is None
+    estimate = finding.slowdown if is_unmeasured or harm.has_loss else None
+    return _is_awaited(finding) and (harm.slowdown or added_wait or estimate or 0.0) >= SEVERE_SLOWDOWN
+
+
+def weigh_harm(finding: Finding) -> tuple[float, ...]:
     """Return the key by which harm is ranked. It is relative to the victim, so that a quiet service counts too."""
+    harm = finding.harm
     lost_pods = (harm.kills or 0.0) + (harm.evictions or 0.0)
-    is_awaited = bool(harm.request_s) or not is_batch(harm.victim)
-    is_severe = is_awaited and (harm.slowdown or 0.0) >= SEVERE_SLOWDOWN
     added_wait = (harm.wait or 0.0) - (harm.usual_wait or 0.0)
     wait_share = added_wait * (harm.time_share or 0.0)
     key = (
         lost_pods,
         harm.errors,
         harm.restarts,
-        is_severe,
-        is_awaited,
+        harm.has_loss,
+        -list(Severity).index(finding.severity),
+        _is_severe_slowdown(finding),
+        _is_awaited(finding),
         harm.latency_share,
         wait_share,
         harm.request_s,
@@ -129,32 +174,22 @@ def add_harm(findings: Findings, loss: pa.Table, period: Period) -> Findings:
     findings = replace(findings, since=period.since, until=period.until)
     harms = summarize_harm(loss)
     measured_hours = _count_measured_hours(loss)
-    by_subject = defaultdict(list)
-    for harm in harms:
-        is_of_node = harm.cause in (Cause.SLOW_NODE, Cause.OVERCOMMITTED_NODE)
-        by_subject[Subject(harm.cause, "" if is_of_node else harm.victim, harm.aggressor, harm.node)].append(harm)
 
-    def add_cost(finding: _SomeFinding) -> _SomeFinding:
-        known = [harm.request_s for harm in by_subject[finding.subject] if harm.request_s is not None]
-        if not known:
-            return replace(finding, request_s=None, latency_cost_s_per_day=None)
-        return replace(finding, request_s=sum(known), latency_cost_s_per_day=sum(known) / findings.days)
+    def per_day(seconds: float | None) -> float | None:
+        return None if seconds is None else seconds / findings.days
 
-    def add_own_harm(finding: NoisyNeighbour) -> NoisyNeighbour:
-        finding = replace(add_cost(finding), harm=None, wait_s=None, wait_s_per_day=None)
-        finding = replace(finding, measured_hours=measured_hours.get((finding.victim, finding.aggressor)))
-        for harm in by_subject[finding.subject]:
-            if _has_loss(harm):
-                finding = replace(finding, harm=harm)
-            if harm.wait_s is not None:
-                finding = replace(finding, wait_s=harm.wait_s, wait_s_per_day=harm.wait_s / findings.days)
-        return finding
-
+    causes = []
+    for finding in findings.all_causes:
+        harm = harms.get(finding.subject, Harm())
+        finding = replace(
+            finding, harm=harm, request_s=harm.request_s, latency_cost_s_per_day=per_day(harm.request_s)
+        )
+        if isinstance(finding, NoisyNeighbour):
+            hours = None if finding.slowdown is None else measured_hours.get((finding.victim, finding.aggressor))
+            finding = replace(finding, wait_s=harm.wait_s, wait_s_per_day=per_day(harm.wait_s), measured_hours=hours)
+        causes.append(replace(finding, severity=rate_severity(finding)))
     return replace(
-        findings,
-        findings=[add_own_harm(finding) for finding in findings.findings],
-        other_causes=[add_cost(finding) for finding in findings.other_causes],
-        harms=[harm for harm in harms if harm.aggressor and _has_loss(harm)],
+        findings.with_causes(causes),
         lost_time=_build_account(loss, "request_s", findings.days),
         waiting=_build_account(loss, "wait_s", findings.days),
         gaps=_join_gaps(loss),
@@ -167,10 +202,6 @@ def sum_by_hour(loss: pa.Table, measure: str) -> "pd.Series[float]":
         loss.select(["aggressor", "hour", measure]).filter(pc.field("aggressor") != "").drop_columns("aggressor")
     )
     return rows.dropna().groupby("hour")[measure].sum()
-
-
-def _has_loss(harm: Harm) -> bool:
-    return any(getattr(harm, name) for name in (*_LOSSES, "last_seen"))
 
 
 def _count_measured_hours(loss: pa.Table) -> dict[tuple[str, str], int | None]:

@@ -7,7 +7,8 @@ is throttled. It is *unexposed* if there is next to none of that, and *quiet* if
 
 import math
 from collections.abc import Collection, Iterator
-from datetime import timedelta
+from datetime import datetime, timedelta
+from functools import cached_property
 from typing import Final
 
 import numpy as np
@@ -30,6 +31,7 @@ from featurestore.records.finding_parts import (
     has_idle_cpus,
 )
 from featurestore.records.findings import CpuLimit, Findings, NoisyNeighbour, OtherCause, OvercommittedNode
+from featurestore.records.incidents import SharedResource
 from featurestore.records.verdicts import Signal
 from featurestore.schemas import WINDOW_MIN_EFFECT
 from featurestore.windows.panel.panel import HEAVY_USAGE, is_plausible_latency
@@ -69,9 +71,10 @@ class History:
 
     def __init__(self, windows: pa.Table, workloads: Collection[str]) -> None:
         summed = ("cpu_cores", "cpu_request_cores")
-        for name in summed:
+        for name in (*summed, "memory_bytes"):
             if name not in windows.column_names:
                 windows = windows.append_column(name, pa.nulls(len(windows), pa.float64()))
+        self.windows = windows
         by_place = windows.unify_dictionaries().group_by(_PLACE)
         totals = to_frame(by_place.aggregate([(name, "sum") for name in summed]))
         rows = to_frame(_select(windows, "workload", workloads))
@@ -89,6 +92,19 @@ class History:
     def rows(self, workload: str) -> pd.DataFrame:
         """Return a workload's windows in the order of time."""
         return self._by_workload.get(workload, self._rows.iloc[:0])
+
+    @cached_property
+    def end(self) -> datetime:
+        """The end of the last window. There must be one."""
+        start: datetime = self.last_time.to_pydatetime()
+        return start + timedelta(seconds=pc.min(self.windows["seconds"]).as_py())
+
+    @cached_property
+    def memory_peaks(self) -> dict[str, float]:
+        """The most memory that one pod of each workload used, including the workloads that were not selected."""
+        rows = self.windows.select(["workload", "memory_bytes"]).drop_null().unify_dictionaries()
+        peaks = rows.group_by("workload").aggregate([("memory_bytes", "max")]).to_pydict()
+        return dict(zip(peaks["workload"], peaks["memory_bytes_max"], strict=True))
 
     def measure_exposure(self, finding: NoisyNeighbour | CpuLimit, busy_level: float) -> pd.DataFrame:
         """Return the victim's windows with their `exposure` as a multiple of the busy level.
@@ -138,18 +154,25 @@ class History:
         return max(rows["time"][differs], default=None)
 
 
-def add_measurements(findings: Findings, windows: pa.Table) -> Findings:
-    """Add CPU usage, latencies, nodes, and each finding's contention and reference."""
-    aggressors = {finding.aggressor for finding in findings.findings}
-    blamed = [incident for incident in findings.incidents if incident.culprits]
-    aggressors.update(culprit.workload for incident in blamed for culprit in incident.culprits)
-    involved = aggressors | {finding.subject.victim for finding in findings.all_causes}
-    involved.update(victim.workload for incident in blamed for victim in incident.victims)
+def read_history(findings: Findings, windows: pa.Table) -> History:
+    """Select the windows of the workloads in the findings, and of those on overcommitted nodes."""
     crowded = [each.node for each in findings.other_causes if isinstance(each, OvercommittedNode)]
     on_crowded_nodes = _select(windows, "node", crowded)["workload"].cast(pa.string())
-    history = History(windows, involved.union(on_crowded_nodes.unique().to_pylist()))
+    return History(windows, _list_involved(findings).union(on_crowded_nodes.unique().to_pylist()))
 
-    neighbours = [_measure_neighbour(finding, history) for finding in findings.findings]
+
+def _list_involved(findings: Findings) -> set[str]:
+    return {name for finding in findings.all_causes for name in (finding.subject.victim, finding.subject.aggressor)}
+
+
+def add_measurements(findings: Findings, history: History, functions: Collection[str] = ()) -> Findings:
+    """Add CPU usage, latencies, nodes, and each finding's contention and reference. Functions have no reference."""
+    windows = history.windows
+    aggressors = {finding.aggressor for finding in findings.findings}
+    involved = _list_involved(findings)
+    neighbours = [
+        each if each.victim in functions else _measure_neighbour(each, history) for each in findings.findings
+    ]
     others = [_measure_other_cause(finding, history) for finding in findings.other_causes]
     for finding in others:
         if isinstance(finding, OvercommittedNode):
@@ -167,7 +190,7 @@ def add_measurements(findings: Findings, windows: pa.Table) -> Findings:
         other_causes=others,
         cpu_usage=cpu_usage,
         latencies=measure_latencies(windows),
-        nodes=history.recent_nodes,
+        nodes=history.recent_nodes or findings.nodes,
         notes=[*findings.notes, *_list_pressure_gaps(windows)],
     )
 
@@ -323,25 +346,59 @@ def _divide(above: "pd.Series[float]", below: "pd.Series[float]") -> float:
 
 
 def _measure_neighbour(finding: NoisyNeighbour, history: History) -> NoisyNeighbour:
+    if finding.contention:  # It comes from an earlier scan, which saw the harm.
+        return finding
+    if finding.slowdown is None:
+        return replace(finding, contention=_diagnose_occurrence(finding))
     aggressor = history.rows(finding.aggressor)
     busy = _find_busy_level(aggressor[_usage_column(finding)])
     if busy is None:
         return finding
     rows = history.measure_exposure(finding, busy)
-    finding = replace(finding, reference=_measure_reference(rows, aggressor, busy))
+    finding = replace(finding, reference=_summarise_exposure(rows, aggressor, busy))
     return replace(finding, contention=_diagnose(finding, rows, aggressor))
 
 
+def _diagnose_occurrence(finding: NoisyNeighbour) -> Contention:
+    worst = finding.worst
+    assert worst is not None
+    evidence = f"{worst.node} ran short of {SharedResource(finding.resource).label} as {finding.aggressor} used more"
+    if worst.injury.wait_share:
+        before, during = map(format_share, worst.injury.wait_share)
+        evidence += f", and {finding.victim} waited for it {during} of the time instead of {before}"
+    if finding.resource != SharedResource.CPU:
+        return Contention(kind=ContentionKind.OTHER, wait_share=0.0, evidence=evidence, nodes=[worst.node])
+    requests = None
+    if worst.injury.request is not None and worst.culprit.request is not None:
+        requests = (worst.injury.request, worst.culprit.request / worst.culprit.pods)
+    kind = ContentionKind.CPU_WAIT
+    return Contention(kind=kind, wait_share=1.0, evidence=evidence, nodes=[worst.node], requests_cores=requests)
+
+
 def _measure_other_cause(finding: OtherCause, history: History) -> OtherCause:
-    if isinstance(finding, OvercommittedNode):
+    if isinstance(finding, OvercommittedNode) and finding.resource in ("", SharedResource.CPU):
         return replace(finding, underrequested=history.find_underrequested(finding))
-    if not isinstance(finding, CpuLimit):
-        return finding
-    worst = _find_busy_level(history.rows(finding.victim)["throttled_ratio"])
-    if worst is None:
-        return finding
-    rows = history.measure_exposure(finding, worst)
-    return replace(finding, reference=_measure_reference(rows, history.rows(""), worst))
+    if isinstance(finding, CpuLimit) and finding.reference is None:
+        return replace(finding, reference=measure_reference(finding, history))
+    return finding
+
+
+def measure_reference(
+    finding: NoisyNeighbour | CpuLimit, history: History, until: datetime | None = None
+) -> Reference | None:
+    """Describe the exposed windows, optionally before a time. Return None if there are too few."""
+
+    def select(rows: pd.DataFrame) -> pd.DataFrame:
+        return rows if until is None else rows[rows["time"] < until]
+
+    aggressor = select(history.rows(finding.subject.aggressor))
+    if isinstance(finding, CpuLimit):
+        busy = _find_busy_level(select(history.rows(finding.victim))["throttled_ratio"])
+    else:
+        busy = _find_busy_level(aggressor[_usage_column(finding)])
+    if busy is None:
+        return None
+    return _summarise_exposure(select(history.measure_exposure(finding, busy)), aggressor, busy)
 
 
 def _fit_load_slope(rows: pd.DataFrame, *covariates: "pd.Series[float]") -> float:
@@ -383,7 +440,7 @@ def measure_circumstances(rows: pd.DataFrame, aggressor: pd.DataFrame) -> Circum
     )
 
 
-def _measure_reference(rows: pd.DataFrame, aggressor: pd.DataFrame, busy_level: float) -> Reference | None:
+def _summarise_exposure(rows: pd.DataFrame, aggressor: pd.DataFrame, busy_level: float) -> Reference | None:
     exposed = rows[rows["exposure"] >= EXPOSED]
     if exposed.empty:
         return None
@@ -453,7 +510,7 @@ def _diagnose(finding: NoisyNeighbour, rows: pd.DataFrame, aggressor: pd.DataFra
     added_wait = _measure_wait(exposed) - _measure_wait(quiet)
     utilisation = _measure_utilisation(exposed)
     # Compare the CPU time with the latency of the same windows, or an estimate that is too high passes for waiting.
-    slowdown = finding.slowdown
+    slowdown = finding.slowdown or 0.0
     added_latency = _measure_latency(exposed) / _measure_latency(quiet) - 1
     if finding.low is not None and added_latency < slowdown:
         slowdown = max(added_latency, finding.low)

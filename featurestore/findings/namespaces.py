@@ -24,8 +24,9 @@ from msgspec.structs import replace
 from featurestore.findings import published
 from featurestore.findings.fixes import write_receipt
 from featurestore.findings.pair_plots import PairPlot
-from featurestore.records.finding_parts import Acceptance, Action, ActionKind, Cause, Circumstances
+from featurestore.records.finding_parts import Acceptance, Action, ActionKind, Circumstances, KnownChange
 from featurestore.records.findings import (
+    Finding,
     Findings,
     NodeFinding,
     NoisyNeighbour,
@@ -33,8 +34,6 @@ from featurestore.records.findings import (
     OvercommittedNode,
     SharedCause,
     SlowReplica,
-    Subject,
-    TrackedFinding,
 )
 from featurestore.records.hourly_loss import SETTINGS
 from featurestore.records.incidents import (
@@ -67,7 +66,7 @@ _RESIZE_ACTIONS: Final = (
 _OPERATOR_ACTIONS: Final = (ActionKind.DRAIN_NODE, ActionKind.DEDICATE_NODES, ActionKind.ENABLE_WEBHOOK)
 #: For a snapshot that no store has published.
 _TEMPORARY_KEY: Final = secrets.token_bytes()
-_Pair = TypeVar("_Pair", NoisyNeighbour, TrackedFinding, Acceptance)
+_Pair = TypeVar("_Pair", NoisyNeighbour, Acceptance)
 
 
 def disguise(snapshot: Snapshot, text: str) -> str:
@@ -78,15 +77,6 @@ def disguise(snapshot: Snapshot, text: str) -> str:
 def make_alias(snapshot: Snapshot, workload: str) -> str:
     """Return the name under which other namespaces see a workload."""
     return f"{FOREIGN_WORKLOAD} ({disguise(snapshot, workload)[:8]})"
-
-
-def list_subjects(incident: Incident) -> list[Subject]:
-    """Return each pair of a victim and a culprit, as the plan identifies it."""
-    return [
-        Subject(Cause.NEIGHBOUR, victim.workload, culprit.workload)
-        for victim in incident.victims
-        for culprit in incident.culprits
-    ]
 
 
 class Namespace:
@@ -170,7 +160,7 @@ def restrict_snapshot(snapshot: Snapshot, namespace: Namespace) -> Snapshot:
     incidents = published.read_incidents(selected, cluster)
     tables["incidents"] = _encode_incidents(cluster, map(redactor.hide_incident, incidents))
     findings = published.read_plan(selected, cluster) or Findings()
-    tables["plans"] = _encode_findings(cluster, redactor.hide_findings(findings, incidents))
+    tables["plans"] = _encode_findings(cluster, redactor.hide_findings(findings))
     empty = empty_snapshot(snapshot.created, snapshot.version)
     return dataclasses.replace(empty, clusters=(cluster,), tables={**empty.tables, **tables})
 
@@ -178,13 +168,11 @@ def restrict_snapshot(snapshot: Snapshot, namespace: Namespace) -> Snapshot:
 def _select_findings(findings: Findings, namespace: Namespace) -> Findings:
     pairs = [pair for pair in findings.findings if namespace.owns_any([pair.victim, pair.aggressor])]
     other_causes = [finding for finding in findings.other_causes if namespace.owns_any(finding.victims)]
-    subjects = {pair.subject for pair in pairs} | {finding.subject for finding in other_causes}
     return Findings(
         findings=pairs,
         other_causes=other_causes,
         plan=_select_plan(findings, namespace, {pair.rank for pair in pairs}),
         team_plans={namespace.name: findings.team_plans.get(namespace.name, [])},
-        tracked=[record for record in findings.tracked if record.subject in subjects],
         acceptances=[record for record in findings.acceptances if namespace.owns(record.victim)],
         accepted_annotations={
             name: value for name, value in findings.accepted_annotations.items() if namespace.owns(name)
@@ -252,21 +240,15 @@ class _Redactor:
         timeline = replace(plot.timeline, usage=[None] * len(plot.timeline.times))
         return row | {"document": msgspec.json.encode(PairPlot(plot.signal, plot.resource, [], timeline)).decode()}
 
-    def hide_findings(self, findings: Findings, incidents: Iterable[Incident]) -> Findings:
-        subjects = [finding.subject for finding in findings.all_causes]
-        subjects += [subject for incident in incidents for subject in list_subjects(incident)]
-        new_ids = {}
-        for subject in subjects:
-            renamed = subject._replace(victim=self._rename(subject.victim), aggressor=self._rename(subject.aggressor))
-            new_ids[subject.id] = renamed.id
+    def hide_findings(self, findings: Findings) -> Findings:
+        hidden: list[Finding] = [
+            *map(self._hide_pair, findings.findings),
+            *map(self._hide_other_cause, findings.other_causes),
+        ]
+        new_ids = {old.id: new.id for old, new in zip(findings.all_causes, hidden, strict=True)}
         own_steps = len(findings.team_plans[self._namespace.name])
         return replace(
-            findings,
-            findings=[
-                replace(self._rename_pair(pair), contention=None, reference=None) for pair in findings.findings
-            ],
-            other_causes=list(map(self._hide_other_cause, findings.other_causes)),
-            tracked=list(map(self._hide_state, findings.tracked)),
+            findings.with_causes(hidden),
             plan=[self._hide_action(action, new_ids, is_own=action.rank <= own_steps) for action in findings.plan],
             acceptances=list(map(self._rename_pair, findings.acceptances)),
             team_plans={},
@@ -314,19 +296,26 @@ class _Redactor:
             return replace(finding, victims=victims)
         return finding
 
-    def _hide_state(self, record: TrackedFinding) -> TrackedFinding:
+    def _hide_pair(self, record: NoisyNeighbour) -> NoisyNeighbour:
         own_roles = tuple(role for role in _ROLES if self._owns(getattr(record, role)))
 
         def hide(state: Circumstances) -> Circumstances:
             settings = {name: cores for name, cores in state.settings.items() if name.startswith(own_roles)}
             return Circumstances(latency_s=state.latency_s, is_together=state.is_together, settings=settings)
 
-        renamed = self._rename_pair(record)
+        renamed = replace(
+            self._rename_pair(record), contention=None, reference=None, worst=None, harmful_load=None, settings={}
+        )
         receipt = record.receipt
         if receipt and renamed.subject != record.subject:
             unchanged = "No change in this namespace was seen."
-            receipt = write_receipt(receipt.at, hide(receipt.before), hide(receipt.after), unchanged)
-        return replace(renamed, id=renamed.subject.id, receipt=receipt)
+            receipt = write_receipt(
+                receipt.at, hide(receipt.before), hide(receipt.after), receipt.remaining, unchanged
+            )
+        change = record.change
+        if change and renamed.subject != record.subject:
+            change = KnownChange(kind=change.kind, at=change.at, description="A request, limit or rule has changed.")
+        return replace(renamed, change=change, receipt=receipt)
 
     def _hide_action(self, action: Action, new_ids: dict[str, str], *, is_own: bool) -> Action:
         """Keep an action whole or withhold it, because a part of one was never checked for safety."""
@@ -341,7 +330,6 @@ class _Redactor:
             victims=victims,
             findings=action.findings,
             finding_ids=[new_ids[name] for name in action.finding_ids if name in new_ids],
-            resources=action.resources,
         )
         is_about_foreign_pair = any(new_ids.get(name) != name for name in action.finding_ids)
         if action.changes and not self._namespace.can_apply(action):

@@ -1,6 +1,6 @@
 """Read the findings, the plan and the plots of a model from the snapshot.
 
-Training saves the findings with their measurements and plan as one document. It leaves out the verdicts on the other
+The service saves the findings with their states and their plan as one document. It leaves out the verdicts on other
 neighbours, whose number grows with the square of the workloads, and which the pair table already holds.
 """
 
@@ -15,12 +15,14 @@ import pyarrow.compute as pc
 from msgspec.structs import replace
 
 from featurestore.arrow_conversion import to_frame
+from featurestore.findings.course import read_courses
 from featurestore.findings.harm import add_harm, filter_loss, select_loss
 from featurestore.findings.pair_plots import PairPlot
-from featurestore.findings.ranking import build_findings
+from featurestore.findings.ranking import Evidence, build_findings, group_neighbours
+from featurestore.findings.states import judge_state
 from featurestore.incidents.occurrences import drop_repeated_plots, select_period
 from featurestore.records.findings import Findings
-from featurestore.records.hourly_loss import DAY, HOURLY_LOSS, floor_hour
+from featurestore.records.hourly_loss import DAY, floor_hour
 from featurestore.records.incidents import Incident
 from featurestore.records.verdicts import Signal
 from featurestore.schemas import describe_usable_share
@@ -51,7 +53,10 @@ def read_findings(
         if findings.all_causes:
             findings = replace(findings, notes=[NO_PLAN_NOTE, *findings.notes])
     elif with_neighbours:
-        findings = replace(findings, neighbours=_build(snapshot, cluster, None).neighbours)
+        tables = {name: _select_cluster(snapshot, name, cluster) for name in _TABLES}
+        subjects = [finding.subject for finding in findings.findings]
+        neighbours = group_neighbours(_for_all_node_types(tables["pairs"]), _list_workloads(tables), subjects)
+        findings = replace(findings, neighbours=neighbours)
     period = period or find_recent_period(snapshot, cluster)
     if period is None:
         return findings
@@ -132,33 +137,30 @@ def find_data_end(snapshot: Snapshot, cluster: str) -> datetime | None:
     return end
 
 
-def _build(snapshot: Snapshot, cluster: str, period: Period | None) -> Findings:
+def read_evidence(snapshot: Snapshot, cluster: str, length: timedelta = DAY) -> Evidence:
+    """Return what a snapshot holds about a cluster, for a report on the last `length` of its data."""
     tables = {name: _select_cluster(snapshot, name, cluster) for name in _TABLES}
-    knows_calls = bool(snapshot.learning.get(cluster, {}).get("windows", {}).get("calls"))
-    loss = _select_cluster(snapshot, "hourly_loss", cluster) if period else HOURLY_LOSS.empty_table()
-    pairs = _join_pair_details(tables)
-    incidents = read_incidents(snapshot, cluster) if period else []  # The plan looks further back than the period.
-    return build_findings(
-        pairs,
-        _list_workloads(tables),
-        tables["node_causes"],
-        loss,
-        period,
-        incidents=incidents,
-        knows_calls=knows_calls,
+    problem, advice = describe_usable_share(snapshot.attribution.get(cluster, {}), below=0.99)
+    return Evidence(
+        pairs=_join_pair_details(tables),
+        workloads=_list_workloads(tables),
+        node_causes=tables["node_causes"],
+        loss=_select_cluster(snapshot, "hourly_loss", cluster),
+        period=find_recent_period(snapshot, cluster, length),
+        incidents=read_incidents(snapshot, cluster),
+        knows_calls=bool(snapshot.learning.get(cluster, {}).get("windows", {}).get("calls")),
+        latency_metrics=_list_latency_metrics(snapshot, cluster),
+        nodes=_select_cluster(snapshot, "nodes", cluster)["node"].to_pylist(),
+        notes=[f"{problem.capitalize()}. To raise the share, {advice}."] if problem else [],
     )
 
 
-def rank_model(snapshot: Snapshot, cluster: str, length: timedelta = DAY) -> Findings:
-    """Build a cluster's findings for the end of its data, without measurements and plan."""
-    findings = _build(snapshot, cluster, find_recent_period(snapshot, cluster, length))
-    notes = list(findings.notes)
-    problem, advice = describe_usable_share(snapshot.attribution.get(cluster, {}), below=0.99)
-    if problem:
-        notes.append(f"{problem.capitalize()}. To raise the share, {advice}.")
-    nodes = _select_cluster(snapshot, "nodes", cluster)["node"].to_pylist()
-    metrics = _list_latency_metrics(snapshot, cluster)
-    return replace(findings, nodes=nodes, notes=notes, latency_metrics=metrics)
+def rank_model(snapshot: Snapshot, cluster: str) -> Findings:
+    """Build a cluster's findings from a snapshot that has none saved. They know no changes, and have no plan."""
+    evidence = read_evidence(snapshot, cluster)
+    findings = build_findings(evidence)
+    courses = read_courses(findings, evidence)
+    return findings.with_causes([judge_state(finding, courses[finding.id]) for finding in findings.all_causes])
 
 
 def _join_pair_details(tables: Mapping[str, pa.Table]) -> pd.DataFrame:

@@ -1,10 +1,8 @@
-"""Turn estimates into findings: who slows down whom, and what it costs.
-
-`colocate scan`, its HTML report and the web UI all show the `Findings` that `build_findings` returns.
-"""
+"""List the findings that the verdicts and the incidents name, the most harmful first."""
 
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Any, Final
 
@@ -14,14 +12,15 @@ import pyarrow.compute as pc
 from msgspec.structs import replace
 
 from featurestore.arrow_conversion import to_records
-from featurestore.findings.harm import add_harm, measure_severity
-from featurestore.findings.tracking import track_findings
+from featurestore.findings.harm import add_harm, weigh_harm
 from featurestore.incidents.occurrences import drop_repeated_plots, select_victims
-from featurestore.records.finding_parts import Cause
+from featurestore.records.finding_parts import Cause, WorstOccurrence
 from featurestore.records.findings import (
     CpuLimit,
+    Finding,
     Findings,
     Neighbours,
+    NodeFinding,
     NoisyNeighbour,
     NotAssessed,
     OtherCause,
@@ -32,10 +31,13 @@ from featurestore.records.findings import (
     SharedCause,
     SlowNode,
     SlowReplica,
+    Subject,
 )
-from featurestore.records.incidents import Incident, SharedResource
+from featurestore.records.hourly_loss import HOURLY_LOSS
+from featurestore.records.incidents import HarmKind, Incident, rank_harm
 from featurestore.records.verdicts import PairStatus, Reason, Signal, Verdict
 from featurestore.schemas import NODE_CAUSES, WINDOW_EXPLANATIONS
+from featurestore.verdict_rules import group_occurrences, has_returned
 from pipeline.objects.workloads import is_batch
 from pipeline.records import Period
 from pipeline.workload_names import WorkloadName
@@ -43,8 +45,6 @@ from pipeline.workload_names import WorkloadName
 #: Smaller slowdowns on other nodes are not mentioned.
 MIN_REMOTE_SLOWDOWN: Final = 0.05
 
-#: Incidents explain a slow node if they cover this share of its periods, which include the pauses between bursts.
-_INCIDENT_SHARE: Final = 0.2
 NO_CALLS_NOTE: Final = (
     "No service mesh metrics show which workloads call each other. A workload that waits for a busy callee on its"
     " node looks like that callee's victim, so check whether a victim calls its aggressor before you separate them."
@@ -66,89 +66,125 @@ _KINDS: Final = (
 )
 
 
-def build_findings(
-    pairs: pd.DataFrame,
-    workloads: pd.DataFrame,
-    node_causes: pa.Table,
-    loss: pa.Table,
-    period: Period | None,
-    *,
-    incidents: Sequence[Incident] = (),
-    knows_calls: bool = False,
-    is_reported: Callable[[str], bool] = lambda workload: True,
-) -> Findings:
-    """Build the findings from an estimator's tables.
+@dataclass(frozen=True, kw_only=True)
+class Evidence:
+    """What the models and the search for incidents have concluded about one cluster.
 
-    Args:
+    Attributes:
         pairs: The columns of `WINDOW_ESTIMATES`. The signal is null for pairs of functions.
         workloads: The columns of `WORKLOAD_ASSESSMENTS`.
         node_causes: Rows of `NODE_CAUSES`.
-        loss: All known rows of `HOURLY_LOSS`.
+        loss: Rows of `HOURLY_LOSS`, including those before the period.
         period: The period to report, which ends with the data, or None if there is no data.
-        incidents: The incidents of the period.
+        incidents: The incidents in time order, including those before the period.
         knows_calls: Whether any calls between workloads are known.
-        is_reported: Selects the workloads that are reported as victims.
+        latency_metrics: The metric that was used for each workload.
+        nodes: The current nodes, if they are known without the windows.
+        notes: Missing data and limitations, in sentences.
     """
-    names = {*workloads["workload"], *pairs["victim"].unique()}
-    reported = list(filter(is_reported, names))
-    # A pair that only incidents have found is listed with its harm, and has no estimate to show.
-    pairs = pairs[pairs["victim"].isin(reported) & pairs["reason"].ne(Reason.REPEATED_INCIDENTS)]
-    workloads = workloads[workloads["workload"].isin(reported)]
-    skipped = workloads[~workloads["assessed"]]
-    assessed_pairs = pairs[~pairs["victim"].isin(skipped["workload"])]
 
-    other_causes = [each for each in _list_node_causes(node_causes, is_reported) if not _is_incident(each, incidents)]
-    # The reads of a pod that has lost its cache look like load of its own.
-    starved = {name for incident in incidents for name in incident.excused}
-    other_causes += [
-        each for each in _list_own_causes(workloads) if not (isinstance(each, OwnLoad) and each.victim in starved)
+    pairs: pd.DataFrame
+    workloads: pd.DataFrame
+    node_causes: pa.Table
+    loss: pa.Table = field(default_factory=HOURLY_LOSS.empty_table)
+    period: Period | None = None
+    incidents: Sequence[Incident] = ()
+    knows_calls: bool = False
+    latency_metrics: Mapping[str, str] = field(default_factory=dict)
+    nodes: Sequence[str] = ()
+    notes: Sequence[str] = ()
+
+
+def build_findings(
+    evidence: Evidence, is_reported: Callable[[str], bool] | None = None, earlier: Sequence[Finding] = ()
+) -> Findings:
+    """List the findings with their harm, severity and rank, but without their states.
+
+    Args:
+        evidence: What is known about the cluster.
+        is_reported: Selects the workloads that are reported as victims. By default, all are.
+        earlier: The findings of an earlier scan. Those that this evidence lacks stay in the list.
+    """
+    is_reported = is_reported or (lambda workload: True)
+    names = {*evidence.workloads["workload"], *evidence.pairs["victim"].unique()}
+    reported = list(filter(is_reported, names))
+    pairs = evidence.pairs[evidence.pairs["victim"].isin(reported)]
+    workloads = evidence.workloads[evidence.workloads["workload"].isin(reported)]
+    skipped = workloads[~workloads["assessed"]]
+    incidents = select_victims(evidence.incidents, is_reported)
+
+    estimated = [
+        *map(_describe_neighbour, to_records(pairs[_has_slowdown(pairs)])),
+        *_list_node_causes(evidence.node_causes, is_reported),
+        *_list_own_causes(workloads),
+        *_list_shared_causes(pairs),
     ]
-    other_causes += _list_shared_causes(pairs)
-    notes = []
-    if not knows_calls and _may_blame_callee(pairs):
+    by_subject = {finding.subject: finding for finding in estimated}
+    for subject, occurrences in group_occurrences(incidents).items():
+        by_subject[subject] = _add_occurrences(by_subject.get(subject), subject, occurrences)
+    for finding in earlier:
+        if any(map(is_reported, finding.victims)):
+            by_subject.setdefault(finding.subject, replace(finding, incidents=[]))
+
+    notes = list(evidence.notes)
+    if not evidence.knows_calls and _may_blame_callee(pairs):
         notes.append(NO_CALLS_NOTE)
-    found = pairs[_is_finding(pairs)].sort_values(["victim", "aggressor"])
     findings = Findings(
         workloads=len(workloads),
         assessed=len(workloads) - len(skipped),
-        findings=[_describe_neighbour(row) for row in to_records(found)],
-        other_causes=other_causes,
-        incidents=drop_repeated_plots(select_victims(incidents, is_reported)),
-        neighbours=_group_neighbours(assessed_pairs),
+        incidents=drop_repeated_plots(incidents),
+        neighbours=group_neighbours(pairs, workloads, by_subject),
         not_assessed=_list_not_assessed(skipped),
+        latency_metrics={
+            name: metric for name, metric in sorted(evidence.latency_metrics.items()) if is_reported(name)
+        },
+        nodes=list(evidence.nodes),
         notes=notes,
-    )
-    if period is not None:
-        victims = [name for name in loss["victim"].unique().to_pylist() if not name or is_reported(name)]
-        loss = loss.filter(pc.is_in(loss["victim"], pa.array(victims, pa.string())))
-        findings = add_harm(findings, loss, period)
+    ).with_causes([by_subject[subject] for subject in sorted(by_subject)])
+    if evidence.period is not None:
+        victims = [name for name in evidence.loss["victim"].unique().to_pylist() if not name or is_reported(name)]
+        loss = evidence.loss.filter(pc.is_in(evidence.loss["victim"], pa.array(victims, pa.string())))
+        findings = add_harm(findings, loss, evidence.period)
     ordered = sorted(findings.findings, key=_order_of_pair, reverse=True)
     ranked = [replace(finding, rank=rank) for rank, finding in enumerate(ordered, 1)]
-    findings = replace(findings, findings=ranked, other_causes=sorted(findings.other_causes, key=_order_of_cause))
-    if period is None:
-        return findings
-    return replace(findings, tracked=track_findings(findings, loss, period.until))
+    return replace(findings, findings=ranked, other_causes=sorted(findings.other_causes, key=_order_of_cause))
 
 
-def _is_incident(finding: OtherCause, incidents: Sequence[Incident]) -> bool:
-    """Return whether a node only seemed slow because of shortages that the regression cannot see."""
-    if not isinstance(finding, SlowNode) or not finding.periods:
-        return False
-    shortages = [each for each in incidents if each.node == finding.node and not each.may_be_coincidence]
-    shortages = [
-        each for each in shortages if each.plot and (each.culprits or each.resource is not SharedResource.CPU)
+def _add_occurrences(estimated: Finding | None, subject: Subject, incidents: Sequence[Incident]) -> Finding:
+    """Return the finding of some incidents, which a model may have `estimated` too."""
+    cases = [
+        (each, victim) for each in incidents for victim in each.victims if subject.victim in ("", victim.workload)
     ]
-    covered_s = 0.0
-    for start, end in finding.periods:
-        covered_s += sum(
-            max((min(end, each.last_seen) - max(start, each.start)).total_seconds(), 0) for each in shortages
+    worst, injury = min(reversed(cases), key=lambda case: rank_harm(case[1].harm[0]))
+    injuries = [victim for _, victim in cases]
+    finding: Finding
+    if subject.aggressor:
+        [culprit] = [each for each in worst.culprits if each.workload == subject.aggressor]
+        finding = estimated or NoisyNeighbour(
+            victim=subject.victim,
+            aggressor=subject.aggressor,
+            signal=Signal.INCIDENTS,
+            reason=Reason.REPEATED_INCIDENTS if has_returned(incidents) else Reason.INCIDENT,
         )
-    return covered_s >= _INCIDENT_SHARE * sum((end - start).total_seconds() for start, end in finding.periods)
+        finding = replace(finding, worst=WorstOccurrence(node=worst.node, culprit=culprit, injury=injury))
+    else:
+        record = SlowNode if subject.cause is Cause.SLOW_NODE else OvercommittedNode
+        detail = worst.reason[:1].lower() + worst.reason[1:].removesuffix(".")
+        finding = estimated or record(node=subject.node, detail=detail)
+        assert isinstance(finding, NodeFinding)
+        victims = sorted({*finding.victims, *(victim.workload for victim in injuries)})
+        periods = sorted([*finding.periods, *((each.start, each.last_seen) for each in incidents)])
+        finding = replace(finding, victims=victims, periods=periods)
+    return replace(
+        finding,
+        resource=finding.resource or str(worst.resource),
+        incidents=[incident.id for incident in incidents],
+        disruptions=sum(len(victim.disruptions) + (HarmKind.ERRORS in victim.harm) for victim in injuries),
+    )
 
 
 def _order_of_pair(finding: NoisyNeighbour) -> tuple[object, ...]:
-    severity = measure_severity(finding.harm) if finding.harm else ()
-    return severity, not finding.is_from_pressure, finding.slowdown
+    return weigh_harm(finding), not finding.is_from_pressure, finding.slowdown or 0.0
 
 
 def shorten_names(findings: Findings) -> dict[str, str]:
@@ -161,8 +197,6 @@ def shorten_names(findings: Findings) -> dict[str, str]:
         names |= {finding.subject.aggressor, *finding.victims}
         if isinstance(finding, SharedCause):
             names.add(finding.related)
-    for harm in findings.harms:
-        names |= {harm.victim, harm.aggressor}
     for incident in findings.incidents:
         names |= incident.workloads
     for group in findings.neighbours:
@@ -191,17 +225,17 @@ def _omit_kind(workload: str) -> str:
     return workload
 
 
-def _order_of_cause(finding: OtherCause) -> tuple[float, float, str]:
+def _order_of_cause(finding: OtherCause) -> tuple[bool, float, float, str]:
     cost = finding.latency_cost_s_per_day or 0.0
     slowdown = finding.slowdown or 0.0
-    return -cost, -slowdown, finding.subject.victim
+    return not finding.harm.is_disruptive, -cost, -slowdown, finding.subject.victim
 
 
 def _may_blame_callee(pairs: pd.DataFrame) -> bool:
     """Return whether a finding rests on the latency of a service, while no pair is known to call each other."""
     if pairs["status"].eq(PairStatus.RELATED).any():
         return False
-    signals = pairs.loc[_is_finding(pairs), "signal"]
+    signals = pairs.loc[_has_slowdown(pairs), "signal"]
     return Signal.LATENCY in set(signals)
 
 
@@ -214,8 +248,8 @@ def _list_not_assessed(skipped: pd.DataFrame) -> list[NotAssessed]:
     return entries
 
 
-def _is_finding(pairs: pd.DataFrame) -> "pd.Series[bool]":
-    return pairs["verdict"] == Verdict.FOUND
+def _has_slowdown(pairs: pd.DataFrame) -> "pd.Series[bool]":
+    return pairs["verdict"].eq(Verdict.FOUND) & pairs["slowdown"].notna()
 
 
 def _describe_neighbour(row: Mapping[str, Any]) -> NoisyNeighbour:
@@ -223,7 +257,7 @@ def _describe_neighbour(row: Mapping[str, Any]) -> NoisyNeighbour:
     fields = {name: row[name] for name in NoisyNeighbour.__struct_fields__ if row.get(name) is not None}
     if fields.get("remote_slowdown", 0.0) < MIN_REMOTE_SLOWDOWN:
         fields["remote_slowdown"] = None
-    return NoisyNeighbour(rank=0, **fields)
+    return NoisyNeighbour(**fields)
 
 
 def _list_node_causes(node_causes: pa.Table, is_reported: Callable[[str], bool]) -> Iterator[OtherCause]:
@@ -267,11 +301,15 @@ def _list_shared_causes(pairs: pd.DataFrame) -> Iterator[OtherCause]:
         )
 
 
-def _group_neighbours(pairs: pd.DataFrame) -> list[Neighbours]:
-    """Group the pairs that shared a node and are not findings by victim, verdict and reason."""
+def group_neighbours(pairs: pd.DataFrame, workloads: pd.DataFrame, subjects: Iterable[Subject]) -> list[Neighbours]:
+    """Group the assessed pairs that shared a node and are not among the findings by victim, verdict and reason."""
     have_met = pairs["activations"] > 0
-    is_listed_elsewhere = _is_finding(pairs) | pairs["status"].eq(PairStatus.SHARED_CAUSE)
-    pairs = pairs[have_met & ~is_listed_elsewhere]
+    is_skipped = pairs["victim"].isin(workloads.loc[~workloads["assessed"], "workload"])
+    accused = {(subject.victim, subject.aggressor) for subject in subjects}
+    is_finding = pairs["verdict"].eq(Verdict.FOUND) | pd.MultiIndex.from_frame(pairs[["victim", "aggressor"]]).isin(
+        accused
+    )
+    pairs = pairs[have_met & ~is_skipped & ~is_finding & pairs["status"].ne(PairStatus.SHARED_CAUSE)]
     by_reason = pairs.groupby(["victim", "reason", "verdict"], as_index=False)
     groups = []
     for victim, code, verdict, aggressors in by_reason["aggressor"].agg(sorted).to_numpy():

@@ -9,7 +9,7 @@ from typing import Any
 
 from featurestore.findings.function_explanation import Row, start_explanation
 from featurestore.findings.ranking import MIN_REMOTE_SLOWDOWN, RESOURCE_NAMES
-from featurestore.records.verdicts import PRESSURES, PairStatus, Reason, Signal, Verdict
+from featurestore.records.verdicts import FOUND_BY_INCIDENTS, PRESSURES, PairStatus, Reason, Signal, Verdict
 from featurestore.schemas import WINDOW_EXPLANATIONS, WINDOW_MIN_EFFECT
 from pipeline.formats import format_duration, format_percent, format_slowdown
 
@@ -95,6 +95,8 @@ def _describe_estimate(facts: WindowPairFacts) -> str:
         return f"{victim} is also slow while {aggressor} is busy on other nodes, so they share a cause"
     if pair["reason"] == Reason.BUSY_EVERYWHERE:
         return f"all replicas of {victim} slow down by {format_slowdown(pair['slowdown'])} while {aggressor} is busy"
+    if pair["reason"] in FOUND_BY_INCIDENTS:
+        return f"{aggressor} took a resource that {victim} needed; colocate findings shows the harm and the incidents"
     if pair["slowdown"] is None:
         return f"there is no estimate, which does not mean that {aggressor} is harmless"
     uses_pressure = pair["signal"] in PRESSURES

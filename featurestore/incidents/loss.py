@@ -1,14 +1,15 @@
 """Converts incidents to rows of `featurestore.records.hourly_loss`, in which they are ranked with the pairs."""
 
 from collections.abc import Iterable, Iterator
+from datetime import datetime
 from typing import Any, Final
 
 import pandas as pd
 import pyarrow as pa
 
-from featurestore.records.finding_parts import Cause
-from featurestore.records.hourly_loss import HOUR, HOURLY_LOSS, floor_hour, to_loss_table
+from featurestore.records.hourly_loss import HOUR, HOURLY_LOSS, SUBJECT, floor_hour, to_loss_table
 from featurestore.records.incidents import HarmKind, Incident, IncidentVictim
+from featurestore.verdict_rules import share_blame
 
 SOURCE: Final = "incidents"
 #: Kubernetes evicts the pods of a lost node.
@@ -20,25 +21,29 @@ _EVENT_COLUMNS: Final = {
 }
 
 
-def tabulate_loss(incidents: Iterable[Incident]) -> pa.Table:
-    """Return the loss of the incidents that have culprits, who share all of it in proportion to their growth."""
+def tabulate_loss(incidents: Iterable[Incident], since: datetime) -> pa.Table:
+    """Return what the victims of the explained incidents lost from a time on."""
     rows = []
     for incident in incidents:
-        total = sum(culprit.share for culprit in incident.culprits)
-        for culprit in incident.culprits:
-            for victim in incident.victims:
-                names = {"victim": victim.workload, "aggressor": culprit.workload, "resource": str(incident.resource)}
-                rows += [names | row for row in _split_by_hour(incident, victim, culprit.share / total)]
+        for victim in incident.victims:
+            for subject, share in share_blame(incident, victim.workload).items():
+                names = {"cause": subject.cause.value, "victim": victim.workload, "aggressor": subject.aggressor}
+                names |= {"node": subject.node, "resource": str(incident.resource)}
+                rows += [names | row for row in _split_by_hour(incident, victim, share, since)]
     if not rows:
         return HOURLY_LOSS.empty_table()
-    groups = pd.DataFrame(rows).groupby(["hour", "victim", "aggressor", "resource"])
+    groups = pd.DataFrame(rows).groupby(["hour", *SUBJECT, "resource"])
     sums = groups.sum(numeric_only=True, min_count=1).join(groups["last_seen"].max()).reset_index()
-    return to_loss_table(sums.assign(source=SOURCE, cause=Cause.NEIGHBOUR.value))
+    return to_loss_table(sums.assign(source=SOURCE))
 
 
-def _split_by_hour(incident: Incident, victim: IncidentVictim, share: float) -> Iterator[dict[str, Any]]:
+def _split_by_hour(
+    incident: Incident, victim: IncidentVictim, share: float, since: datetime
+) -> Iterator[dict[str, Any]]:
     """Count each disruption in its hour, and spread the other losses evenly over the incident."""
     for disruption in victim.disruptions:
+        if disruption.at < since:
+            continue
         yield {"hour": floor_hour(disruption.at), "last_seen": disruption.at, _EVENT_COLUMNS[disruption.harm]: share}
     losses: dict[str, float] = {}
     if errors := victim.failed_requests + victim.failed_probes:
@@ -54,7 +59,7 @@ def _split_by_hour(incident: Incident, victim: IncidentVictim, share: float) -> 
         pod_s = victim.wait_s / (during - usual)
         losses |= {"wait_s": victim.wait_s, "affected_pod_s": pod_s}
         losses |= {"usual_wait_s": usual * pod_s, "affected_wait_s": during * pod_s}
-    since = incident.start
+    since = max(since, incident.start)
     while losses and since < incident.last_seen:
         until = min(floor_hour(since) + HOUR, incident.last_seen)
         part = share * ((until - since) / (incident.last_seen - incident.start))

@@ -174,7 +174,6 @@ def _describe_incident(
         culprits=blame.culprits,
         suspects=blame.suspects,
         victims=victims,
-        excused=sorted({timeline.pods[row].workload for row in _list_starved(episode, blame)}),
         not_cleared=[] if blame.adds_up else on_node,
         caveats=list(_list_caveats(episode)),
         plot=None if is_own else build_plot(episode, symptoms, ledger, growth.since, accused, harms),

@@ -18,7 +18,7 @@ from featurestore.array_types import Floats, Mask
 from featurestore.arrow_conversion import to_records
 from featurestore.records.finding_parts import Cause
 from featurestore.records.hourly_loss import HOURLY_LOSS, to_loss_table
-from featurestore.records.verdicts import Reason, Signal, Verdict
+from featurestore.records.verdicts import Signal, Verdict
 from featurestore.schemas import WINDOW_MIN_EFFECT
 from featurestore.windows.least_squares import divide, summing
 from featurestore.windows.panel.quiet_times import VictimRows, expect_quiet, remove_noise
@@ -61,6 +61,11 @@ class LossSplit:
     variance: Floats
     split_variance: Floats
     added_activity: Floats
+
+    def select(self, is_counted: Mask) -> "LossSplit":
+        """Return the split in which the other rows have no work and no excess."""
+        by_cause = (self.usual, self.excess, self.variance, self.split_variance, self.added_activity)
+        return LossSplit(self.work * is_counted, *(np.where(is_counted[:, None], part, 0.0) for part in by_cause))
 
 
 class HourlySums(NamedTuple):
@@ -188,7 +193,12 @@ def describe_slowdown(rows: VictimRows, sums: HourlySums, is_affected: Mask, end
     np.fmax.at(last_seen, rows.hour[is_affected], end_s[is_affected])
     is_harmed = (sums.loss > 0) & (sums.slowdown >= WINDOW_MIN_EFFECT)
     last_seen[~is_harmed] = np.nan
-    return {"slowdown": sums.slowdown, "slowdown_error": sums.slowdown_error, "last_seen": last_seen}
+    return {
+        "slowdown": sums.slowdown,
+        "slowdown_error": sums.slowdown_error,
+        "slowdown_weight": sums.work,
+        "last_seen": last_seen,
+    }
 
 
 def join_rows(parts: Iterable[pd.DataFrame], source: str) -> pa.Table:
@@ -206,7 +216,7 @@ def join_rows(parts: Iterable[pd.DataFrame], source: str) -> pa.Table:
 def list_causes(pairs: pd.DataFrame, workloads: pd.DataFrame) -> list[KnownCause]:
     """Return the causes in rows of `WINDOW_ESTIMATES` and `WORKLOAD_ASSESSMENTS`. Functions have no signal."""
     causes = []
-    is_modelled = pairs["reason"] != Reason.REPEATED_INCIDENTS  # Incidents measure their own loss.
+    is_modelled = pairs["slowdown"].notna()  # Incidents measure their own loss.
     for row in to_records(pairs[pairs["verdict"].eq(Verdict.FOUND) & is_modelled]):
         signal = row["signal"] or ""
         if (row["slow_request_increase"] or 0.0) > 0 and row["slowdown"] < WINDOW_MIN_EFFECT:

@@ -23,7 +23,7 @@ from featurestore.loss.attribution import (
     sum_hours,
 )
 from featurestore.records.finding_parts import Cause
-from featurestore.records.hourly_loss import SUBJECT, Remainder
+from featurestore.records.hourly_loss import SUBJECT, Claim, Remainder
 from featurestore.records.verdicts import PRESSURES, Signal
 from featurestore.windows.least_squares import divide
 from featurestore.windows.panel.covariates import build_own_covariates
@@ -139,6 +139,7 @@ class _VictimLoss:
         self._node_cores = panel.look_up(node_cores, rows)
         activity = np.column_stack([self._measure_activity(cause) for cause in causes])
         self._is_usable = np.isfinite(activity).all(axis=1) & (panel.look_up(is_slow, rows) == 0)
+        self._is_usable &= panel.is_unclaimed(rows, Claim.NO_EVIDENCE)
         self._activity = np.nan_to_num(activity)
         self._covariates = self._build_covariates()
 
@@ -161,18 +162,26 @@ class _VictimLoss:
             "requests": index.sum_by_hour(requests),
             "latency_s": index.sum_by_hour(panel.latency_sum[rows] * (requests > 0)),
         }
+        # Claimed rows show whether a pair still does harm, but their loss has been written already.
+        unclaimed_latency = latency.select(panel.is_unclaimed(rows, Claim.REQUEST_TIME))
+        counts_waiting = panel.is_unclaimed(rows, Claim.WAITING)
+        unclaimed_waiting = waiting.select(counts_waiting)
         parts = []
         for number, cause in enumerate(self._causes):
-            slower = self._sum(latency, number, has_latency)
-            waits = self._sum(waiting, number, has_pressure & bool(cause.aggressor), base=waiting.work)
-            decisive = waits if cause.signal in PRESSURES else slower
+            slower = self._sum(unclaimed_latency, number, has_latency)
+            waits = self._sum(unclaimed_waiting, number, has_pressure & bool(cause.aggressor))
             if cause.signal == Signal.SLOW_REQUESTS:
                 decisive = self._sum(self._split(panel.slow_requests[rows], requests), number, has_latency)
+            elif cause.signal in PRESSURES:
+                decisive = self._sum(waiting, number, has_pressure, base=waiting.work)
+            else:
+                decisive = self._sum(latency, number, has_latency)
             is_affected = (self._activity[:, number] >= BUSY_ACTIVITY) & self._is_usable
             columns: dict[str, Any] = totals | describe_latency_loss(slower)
             columns |= {"wait_s": waits.loss, "affected_wait_s": waits.total, "usual_wait_s": waits.usual}
             columns |= describe_slowdown(index, decisive, is_affected, end_s)
             columns |= self._describe_circumstances(cause, is_affected)
+            columns["affected_pod_s"] = index.sum_by_hour(self._seconds * is_affected * counts_waiting)
             columns["is_measured"] = np.isfinite(decisive.loss)
             columns |= {"cause": cause.cause.value, "victim": cause.victim, "aggressor": cause.aggressor}
             columns |= {"node": "", "resource": cause.resource}
@@ -285,7 +294,7 @@ class _VictimLoss:
         is_busy = self._read_usage(cause, others) >= BUSY_ACTIVITY
         pods_nearby = self._sum_nearby(others, np.ones(len(others), np.float32))
         columns = {
-            "affected_pod_s": self._index.sum_by_hour(self._seconds * is_affected),
+            "slowdown_weight": self._index.sum_by_hour(self._seconds * is_affected),
             "is_together": self._index.sum_by_hour(pods_nearby) > 0,
             "is_busy": aggressor.sum_by_hour(is_busy) > 0,
             "node_cores": _average(self._index, self._node_cores, is_affected),

@@ -7,6 +7,7 @@ from typing import Any
 
 import msgspec
 
+from featurestore.records.incidents import IncidentConsumer, IncidentVictim, ResourceKind
 from featurestore.records.verdicts import Signal, Verdict
 
 
@@ -50,6 +51,14 @@ class ActionKind(StrEnum):
     LEAVE_PREWARMED_PODS = "leave_prewarmed_pods"
 
 
+class Severity(StrEnum):
+    """How much a finding matters, the worst first. `featurestore.findings.harm.rate_severity` decides it."""
+
+    CRITICAL = "critical"
+    WARNING = "warning"
+    INFO = "info"
+
+
 class FixVerdict(StrEnum):
     """What became of a finding of an earlier scan."""
 
@@ -74,7 +83,7 @@ class Suspect(msgspec.Struct, frozen=True):
         workload: Its name.
         node: The shared node on which its usage rose most.
         usage_rise: That rise, as a multiple of one busy pod's usage.
-        lost_s: The request seconds that its estimated slowdown explains, or 0 if it has only coincided.
+        lost_s: The request seconds that the account gives to it, or 0 if it is no finding.
         probability: Probability that it slows the service down, from all of the data. None if that is unknown.
         verdict: The verdict on the pair, from all of the data.
     """
@@ -109,7 +118,7 @@ class Breakdown(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Harm(msgspec.Struct, frozen=True, kw_only=True):
-    """What one victim lost to one cause in a period. `featurestore.records.hourly_loss` has the terms.
+    """What a finding cost in a period. `featurestore.records.hourly_loss` defines the terms. None is unknown.
 
     Attributes:
         last_seen: The end of the last harm in the period.
@@ -125,11 +134,6 @@ class Harm(msgspec.Struct, frozen=True, kw_only=True):
         slowdown: The rise in the latency or, if none was seen, in the time spent running or waiting.
     """
 
-    cause: Cause
-    victim: str
-    aggressor: str = ""
-    node: str = ""
-    resource: str = ""
     last_seen: datetime | None = None
     request_s: float | None = None
     wait_s: float | None = None
@@ -146,6 +150,57 @@ class Harm(msgspec.Struct, frozen=True, kw_only=True):
     time_share: float | None = None
     slowdown: float | None = None
 
+    @property
+    def is_disruptive(self) -> bool:
+        """Whether pods were lost or requests failed."""
+        return any((self.kills, self.evictions, self.restarts, self.errors))
+
+    @property
+    def has_loss(self) -> bool:
+        """Whether anything was lost."""
+        return self.is_disruptive or any((self.request_s, self.wait_s, self.last_seen))
+
+
+class WorstOccurrence(msgspec.Struct, frozen=True, kw_only=True):
+    """The incident from which a remedy is sized.
+
+    Attributes:
+        node: Its node.
+        culprit: The aggressor's part in it.
+        injury: The victim's part in it.
+    """
+
+    node: str
+    culprit: IncidentConsumer
+    injury: IncidentVictim
+
+
+class ChangeKind(StrEnum):
+    """How the cluster has changed since a finding did harm."""
+
+    SETTINGS = "settings"
+    SEPARATION = "separation"
+
+
+class KnownChange(msgspec.Struct, frozen=True, kw_only=True):
+    """A change that may have fixed a finding.
+
+    Attributes:
+        kind: What has changed.
+        at: From when it has applied, or None if no pod shows that.
+        description: The change in sentences.
+        is_remedy: Whether the plan expects it to end the harm.
+        keeps_apart: Whether the scheduler now has a reason to put the two on different nodes.
+        settings: The present requests and limits, as far as the windows show them.
+    """
+
+    kind: ChangeKind
+    at: datetime | None
+    description: str
+    is_remedy: bool = False
+    keeps_apart: bool = False
+    settings: dict[str, float] = {}
+
 
 class Circumstances(msgspec.Struct, frozen=True, kw_only=True):
     """A finding before or after its fix, while the cause was active. None is unknown.
@@ -153,7 +208,8 @@ class Circumstances(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         latency_s: The victim's mean latency.
         is_together: Whether the victim and the aggressor shared a node.
-        settings: Those of `featurestore.records.hourly_loss.SETTINGS` that are known.
+        settings: The known requests and limits, such as ``victim_request`` in cores or ``aggressor_memory_limit`` in
+            bytes. A limit of 0 means none.
         aggressor_cores: The CPU usage of a busy pod of the aggressor.
     """
 
@@ -164,12 +220,16 @@ class Circumstances(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Receipt(msgspec.Struct, frozen=True):
-    """The proof of a fix: by when it had happened, what was measured, and the same in sentences."""
+    """The proof of a fix: by when it had happened, what was measured, and the same in sentences.
+
+    `remaining` is the slowdown that is left, if it was measured.
+    """
 
     at: datetime
     before: Circumstances
     after: Circumstances
     description: str
+    remaining: float | None = None
 
 
 class LostTime(msgspec.Struct, frozen=True):
@@ -345,8 +405,7 @@ class Action(msgspec.Struct, frozen=True, kw_only=True):
         reason: Why this is the remedy.
         victims: The workloads that gain.
         findings: The ranks of the noisy neighbours that it resolves.
-        finding_ids: The ids of all findings that it resolves, including other causes and the pairs of incidents.
-        resources: What the noisy neighbours among them compete for.
+        finding_ids: The ids of all findings that it resolves, including other causes.
         is_inseparable: Whether moving the victims and moving the aggressor were both tried and rejected.
         gain_s_per_day: The request time that it is expected to recover, or None if that is unknown.
         wait_gain_s_per_day: The same for waiting. The two overlap, and must not be added.
@@ -369,7 +428,6 @@ class Action(msgspec.Struct, frozen=True, kw_only=True):
     victims: list[str]
     findings: list[int] = []
     finding_ids: list[str] = []
-    resources: list[str] = []
     is_inseparable: bool = False
     gain_s_per_day: float | None = None
     wait_gain_s_per_day: float | None = None
@@ -384,7 +442,7 @@ class Action(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class FindingOutcome(msgspec.Struct, frozen=True, kw_only=True):
-    """What became of a finding of an earlier scan, which `cause`, `victim`, `aggressor` and `node` identify.
+    """What became of a finding of an earlier scan. The fields up to `kind` identify it.
 
     Attributes:
         verdict: Whether it is fixed.
@@ -396,10 +454,12 @@ class FindingOutcome(msgspec.Struct, frozen=True, kw_only=True):
         receipt: The proof, if it is fixed.
     """
 
+    id: str
     cause: Cause
     victim: str
     aggressor: str
     node: str
+    kind: ResourceKind
     verdict: FixVerdict
     reason: str
     change: float | None = None
@@ -434,8 +494,6 @@ class BaselineCheck(msgspec.Struct, frozen=True):
     outcomes: list[FindingOutcome]
     new_findings: list[int]
     side_effects: list[SideEffect] = []
-    #: The victims and culprits of later incidents, unless the earlier scan or `new_findings` has that pair.
-    new_incidents: list[tuple[str, str]] = []
 
 
 class Acceptance(msgspec.Struct, frozen=True):
@@ -444,14 +502,14 @@ class Acceptance(msgspec.Struct, frozen=True):
     Attributes:
         id: The ID for the annotation.
         aggressor: The neighbour, or "" for incidents without a culprit.
-        resource: What ran short, or "" for a slowdown by a neighbour. Accepting that does not accept a kill.
+        kind: The kind of resource. Accepting a slowdown does not accept a kill.
         until: The last day that the annotation names, which may have passed, or None if it lacks this ID.
     """
 
     id: str
     victim: str
     aggressor: str
-    resource: str
+    kind: ResourceKind
     until: date | None = None
 
 

@@ -1,12 +1,15 @@
 """The records of the findings: one for each cause of a slowdown, and `Findings`, which holds those of a cluster.
 
-Slowdowns are fractions: 0.25 means 25 % more latency. In JSON, the field ``cause`` tells the records apart.
+A *finding* is one victim, one aggressor and one kind of resource, or one other cause. Its incidents are its
+*occurrences*. Slowdowns are fractions: 0.25 means 25 % more latency. In JSON, the field
+``cause`` tells the records apart.
 """
 
 import hashlib
+from collections.abc import Sequence
 from datetime import datetime
 from enum import StrEnum
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 import msgspec
 
@@ -21,11 +24,14 @@ from featurestore.records.finding_parts import (
     Contention,
     CpuUsage,
     Harm,
+    KnownChange,
     Latency,
     Receipt,
     Reference,
+    Severity,
+    WorstOccurrence,
 )
-from featurestore.records.incidents import Incident, IncidentConsumer, IncidentVictim
+from featurestore.records.incidents import Incident, ResourceKind, classify_resource
 from featurestore.records.verdicts import PRESSURES, Reason, Signal, Verdict
 from featurestore.schemas import WINDOW_MIN_EFFECT
 
@@ -37,6 +43,8 @@ class Subject(NamedTuple):
     victim: str = ""
     aggressor: str = ""
     node: str = ""
+    kind: ResourceKind = ResourceKind.COMPUTE
+    related: str = ""
 
     @property
     def id(self) -> str:
@@ -45,26 +53,97 @@ class Subject(NamedTuple):
         return hashlib.sha256(text.encode()).hexdigest()[:16]
 
 
-class _Slowdown(msgspec.Struct, frozen=True, kw_only=True, tag_field="cause"):
+class FindingState(StrEnum):
+    """What is true of a finding at the end of the data. `featurestore.findings.states` decides it."""
+
+    ACTIVE = "active"
+    #: Changed, not yet tested.
+    CHANGED = "changed"
+    QUIET = "quiet"
+    FIXED = "fixed"
+    APART = "apart"
+    NOT_MEASURED = "not_measured"
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the harm may be going on."""
+        return self in (FindingState.ACTIVE, FindingState.CHANGED, FindingState.NOT_MEASURED)
+
+    @property
+    def is_proven(self) -> bool:
+        """Whether a receipt shows that the harm has ended."""
+        return self in (FindingState.FIXED, FindingState.APART)
+
+    @property
+    def label(self) -> str:
+        """Its name in a sentence."""
+        return "changed, not yet tested" if self is FindingState.CHANGED else self.value.replace("_", " ")
+
+
+class _Finding(msgspec.Struct, frozen=True, kw_only=True, tag_field="cause"):
     """What all causes have.
 
     Attributes:
-        slowdown: The rise in the mean latency. Each record says under which conditions.
+        id: The ID of its `subject`.
+        resource: The resource that fits the slowdown best, or else that of the worst occurrence, or "".
+        kind: The kind of that resource.
+        slowdown: The estimated rise in the mean latency. Each record says under which conditions. None if only
+            incidents show the finding.
+        incidents: The IDs of its occurrences, in time order.
+        disruptions: The kills, evictions and restarts in all of them, plus the number of those that had errors.
+        harm: What was lost in the reported period. The slowdown covers the whole history.
+        severity: How much that matters.
         latency_cost_s_per_day: `request_s` divided by the length of the period in days.
         request_s: Extra latency in the reported period, summed over the victims' requests, if it is known.
+        settings: The requests and limits at its last clear harm, as in `Circumstances`.
+        state: What is true of it now.
+        since: When that state began. All three times are None for a cause whose loss is not measured.
+        first_seen: The first harm in the stored history.
+        last_seen: The last one.
+        needs_action: Whether it belongs in the plan.
+        obstacle: Why it needs no action although it may be active, or "".
+        may_alert: Whether its victim still runs, and it was active when it was last measured.
+        change: The last known change that was made against it.
+        receipt: The proof, if it is fixed or the two run apart.
     """
 
-    slowdown: float | None
+    id: str = ""
+    resource: str = ""
+    kind: ResourceKind = ResourceKind.COMPUTE
+    slowdown: float | None = None
+    incidents: list[str] = []
+    disruptions: int = 0
+    harm: Harm = Harm()
+    severity: Severity = Severity.INFO
     latency_cost_s_per_day: float | None = None
     request_s: float | None = None
+    settings: dict[str, float] = {}
+    state: FindingState = FindingState.ACTIVE
+    since: datetime | None = None
+    first_seen: datetime | None = None
+    last_seen: datetime | None = None
+    needs_action: bool = True
+    obstacle: str = ""
+    may_alert: bool = True
+    change: KnownChange | None = None
+    receipt: Receipt | None = None
+
+    def __post_init__(self) -> None:
+        msgspec.structs.force_setattr(self, "kind", classify_resource(self.resource))
+        msgspec.structs.force_setattr(self, "id", self.subject.id)
 
     @property
     def cause(self) -> Cause:
         """The kind of this record."""
         return Cause(str(self.__struct_config__.tag))
 
+    @property
+    def subject(self) -> Subject:
+        """What identifies this finding."""
+        raise NotImplementedError
 
-class WorkloadFinding(_Slowdown, frozen=True, kw_only=True):
+
+class WorkloadFinding(_Finding, frozen=True, kw_only=True):
     """A slowdown of one workload, the `victim`."""
 
     victim: str
@@ -81,7 +160,7 @@ class WorkloadFinding(_Slowdown, frozen=True, kw_only=True):
 
 
 class NoisyNeighbour(WorkloadFinding, frozen=True, kw_only=True, tag=Cause.NEIGHBOUR.value):
-    """An aggressor that slows a victim down on a shared node.
+    """An aggressor that harms a victim on a shared node, through one kind of resource.
 
     Attributes:
         rank: Position among the noisy neighbours, from 1.
@@ -91,7 +170,6 @@ class NoisyNeighbour(WorkloadFinding, frozen=True, kw_only=True, tag=Cause.NEIGH
         low: Lower end of the 90 % interval.
         high: Upper end of the 90 % interval.
         probability: Probability that the slowdown exceeds the minimum effect. A computed share has none.
-        harm: What the victim lost in the reported period, if anything. The slowdown covers the whole history.
         measured_hours: The hours of that period in which the loss of a victim with windows is known, if counted.
         baseline_latency_s: The mean latency of the affected replicas without their noisy neighbours.
         slow_request_increase: Like `slowdown`, for the share of slow requests. None without a histogram.
@@ -104,20 +182,19 @@ class NoisyNeighbour(WorkloadFinding, frozen=True, kw_only=True, tag=Cause.NEIGH
         added_wait: For pressure, the same in seconds of waiting per CPU second.
         wait_s: The waiting that the aggressor caused in the period, if the victim reports pressure.
         wait_s_per_day: The same per day.
-        resource: The aggressor's usage that explains the slowdown: ``cpu``, ``network``, ``disk`` or "".
         remote_slowdown: Slowdown of the victim's replicas on other nodes, which moving them does not remove.
         contention: How the aggressor slows the victim down, if the windows show it.
         reference: The measurements with which ``scan --baseline`` compares.
+        worst: Its worst occurrence, if it has any.
+        harmful_load: The aggressor's usage on the node at that time, as the windows measure it.
     """
 
-    rank: int
+    rank: int = 0
     aggressor: str
-    slowdown: float
     at_least: bool = False
     low: float | None = None
     high: float | None = None
     probability: float | None = None
-    harm: Harm | None = None
     measured_hours: int | None = None
     baseline_latency_s: float | None = None
     slow_request_increase: float | None = None
@@ -128,15 +205,16 @@ class NoisyNeighbour(WorkloadFinding, frozen=True, kw_only=True, tag=Cause.NEIGH
     added_wait: float | None = None
     wait_s: float | None = None
     wait_s_per_day: float | None = None
-    resource: str = ""
     remote_slowdown: float | None = None
     contention: Contention | None = None
     reference: Reference | None = None
+    worst: WorstOccurrence | None = None
+    harmful_load: float | None = None
 
     @property
     def subject(self) -> Subject:
         """What identifies this finding."""
-        return Subject(self.cause, self.victim, self.aggressor)
+        return Subject(self.cause, self.victim, self.aggressor, kind=self.kind)
 
     @property
     def is_from_pressure(self) -> bool:
@@ -147,25 +225,7 @@ class NoisyNeighbour(WorkloadFinding, frozen=True, kw_only=True, tag=Cause.NEIGH
     def is_tail_only(self) -> bool:
         """Whether the aggressor adds slow requests but hardly changes the mean latency."""
         adds_slow_requests = (self.slow_request_increase or 0.0) > 0
-        return adds_slow_requests and self.slowdown < WINDOW_MIN_EFFECT
-
-
-class IncidentPair(NoisyNeighbour, frozen=True, kw_only=True, tag=Cause.NEIGHBOUR.value):
-    """A culprit and a victim of incidents, in the form that the planner takes. It is in no output.
-
-    Attributes:
-        culprit: The aggressor's part in their worst incident.
-        injury: The victim's part in it.
-        node: Its node.
-        times: The end of each of their incidents, in order.
-        disruptions: The victim's kills, evictions and restarts in all of them, plus those incidents that had errors.
-    """
-
-    culprit: IncidentConsumer
-    injury: IncidentVictim
-    node: str
-    times: list[datetime]
-    disruptions: int
+        return adds_slow_requests and (self.slowdown or 0.0) < WINDOW_MIN_EFFECT
 
 
 class CpuLimit(WorkloadFinding, frozen=True, kw_only=True, tag=Cause.CPU_LIMIT.value):
@@ -197,8 +257,13 @@ class SharedCause(WorkloadFinding, frozen=True, kw_only=True, tag=Cause.SHARED_C
     related: str
     signal: str = Signal.LATENCY
 
+    @property
+    def subject(self) -> Subject:
+        """What identifies this finding."""
+        return Subject(self.cause, self.victim, related=self.related)
 
-class NodeFinding(_Slowdown, frozen=True, kw_only=True):
+
+class NodeFinding(_Finding, frozen=True, kw_only=True):
     """A slowdown on one node for which no single neighbour is to blame. It is the mean in the `periods`.
 
     Attributes:
@@ -216,7 +281,7 @@ class NodeFinding(_Slowdown, frozen=True, kw_only=True):
     @property
     def subject(self) -> Subject:
         """What identifies this finding."""
-        return Subject(self.cause, node=self.node)
+        return Subject(self.cause, node=self.node, kind=self.kind)
 
 
 class SlowNode(NodeFinding, frozen=True, kw_only=True, tag=Cause.SLOW_NODE.value):
@@ -253,54 +318,7 @@ OwnCause = CpuLimit | OwnLoad | SharedBackend
 OtherCause = OwnCause | SharedCause | SlowNode | OvercommittedNode | SlowReplica
 #: One reason why a workload is slow.
 Finding = NoisyNeighbour | OtherCause
-
-
-class FindingState(StrEnum):
-    """What is true of a finding at the end of the data. `featurestore.findings.tracking` decides it."""
-
-    ACTIVE = "active"
-    QUIET = "quiet"
-    FIXED = "fixed"
-    APART = "apart"
-    NOT_MEASURED = "not_measured"
-
-    @property
-    def is_open(self) -> bool:
-        """Whether the harm may be going on."""
-        return self in (FindingState.ACTIVE, FindingState.NOT_MEASURED)
-
-
-class TrackedFinding(msgspec.Struct, frozen=True, kw_only=True):
-    """The history of the finding that `cause`, `victim`, `aggressor` and `node` identify.
-
-    Attributes:
-        id: A digest of those four.
-        state: What is true of it now.
-        since: When that state began. All three times are None for a cause whose loss is not measured.
-        first_seen: The first harm in the stored history.
-        last_seen: The last one.
-        needs_action: Whether it belongs in the plan.
-        may_alert: Whether its victim still runs, and it was active when it was last measured.
-        receipt: The proof, if it is fixed or the two run apart.
-    """
-
-    id: str
-    cause: Cause
-    victim: str
-    aggressor: str
-    node: str
-    state: FindingState = FindingState.ACTIVE
-    since: datetime | None = None
-    first_seen: datetime | None = None
-    last_seen: datetime | None = None
-    needs_action: bool = True
-    may_alert: bool = True
-    receipt: Receipt | None = None
-
-    @property
-    def subject(self) -> Subject:
-        """What identifies this finding."""
-        return Subject(self.cause, self.victim, self.aggressor, self.node)
+SomeFinding = TypeVar("SomeFinding", bound=Finding)
 
 
 class Neighbours(msgspec.Struct, frozen=True):
@@ -357,8 +375,7 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
         plan: What to do, the worst harm first. Advice without changes, and the action for functions, come last.
         team_plans: By harmed namespace, the plan that changes and names only its own workloads. A scan has none.
         baseline: The answer to ``scan --baseline``.
-        findings: The noisy neighbours, the most harmful in the period first.
-        harms: What each victim lost to each neighbour in the period, including in incidents, the worst first.
+        findings: The noisy neighbours, the most harmful in the period first. It includes fixed and quiet ones.
         gaps: The times of an hour or more in the period that have no data.
         lost_time: The request time that sharing nodes costs, if any is known.
         waiting: The waiting that it causes. This overlaps with `lost_time`, so the two must not be added.
@@ -374,7 +391,6 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
         workload: The workload that ``scan --workload`` names, or "".
         source: The Prometheus server that a scan read, without credentials.
         nodes: The nodes at the end of the period, if they are known.
-        tracked: The state of each finding at the end of the data.
         acceptances: The ID with which each noisy neighbour or kind of incident can be accepted, and until when it is.
         accepted_annotations: The annotation of each victim that has one.
     """
@@ -388,7 +404,6 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
     team_plans: dict[str, list[Action]] = {}
     baseline: BaselineCheck | None = None
     findings: list[NoisyNeighbour] = []
-    harms: list[Harm] = []
     gaps: list[tuple[datetime, datetime]] = []
     lost_time: Account | None = None
     waiting: Account | None = None
@@ -404,7 +419,6 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
     workload: str = ""
     source: str = ""
     nodes: list[str] = []
-    tracked: list[TrackedFinding] = []
     acceptances: list[Acceptance] = []
     accepted_annotations: dict[str, AcceptedAnnotation] = {}
 
@@ -421,9 +435,20 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
         return [*self.findings, *self.other_causes]
 
     @property
-    def resolved_subjects(self) -> set[Subject]:
-        """The findings that need no action, according to `tracked`."""
-        return {record.subject for record in self.tracked if not record.needs_action}
+    def slowdowns(self) -> list[NoisyNeighbour]:
+        """The noisy neighbours for which a model has estimated a slowdown."""
+        return [finding for finding in self.findings if finding.slowdown is not None]
+
+    @property
+    def current(self) -> list[NoisyNeighbour]:
+        """The noisy neighbours that did harm in the period or are open."""
+        return [finding for finding in self.findings if finding.harm.has_loss or finding.state.is_open]
+
+    def with_causes(self, causes: Sequence[Finding]) -> "Findings":
+        """Return a copy whose `all_causes` are the given ones."""
+        pairs = [cause for cause in causes if isinstance(cause, NoisyNeighbour)]
+        others = [cause for cause in causes if not isinstance(cause, NoisyNeighbour)]
+        return msgspec.structs.replace(self, findings=pairs, other_causes=others)
 
     def count_pairs(self, verdict: str) -> int:
         """Return the number of pairs that have a verdict of `Neighbours`."""

@@ -3,10 +3,13 @@
 A pair says how much an aggressor *can* harm. This table says how much it *did*. Costs, ranks, states, trends and
 alerts are all derived from it. A null loss is unknown, not zero. Request time and waiting overlap, so they must not
 be added. A request or a pod is *affected* while the cause is busy on its node.
+
+Each lost second is written once. An explained incident *claims* its victims' minutes, and the causes that the models
+find share the rest.
 """
 
 from datetime import UTC, datetime, timedelta
-from enum import StrEnum
+from enum import IntFlag, StrEnum, auto
 from typing import TYPE_CHECKING, Final
 
 import pyarrow as pa
@@ -40,13 +43,34 @@ SETTINGS: Final = ["victim_request", "victim_limit", "aggressor_request", "aggre
 
 
 class Remainder(StrEnum):
-    """The values of ``cause`` that are no finding. A row of `NO_DATA` marks an hour without any window."""
+    """The values of ``cause`` that are no finding. A row of `NO_DATA` marks an hour without any window.
+
+    A row of `TRAFFIC` has no loss. It counts all requests of an incident's victim, which the incident does not know.
+    """
 
     CROWDING = "crowding"
     UNEXPLAINED = "unexplained"
     OWN_THREADS = "own_threads"
     MEMORY = "memory"
     NO_DATA = "no_data"
+    TRAFFIC = "traffic"
+
+
+class Claim(IntFlag):
+    """What the models must leave alone in one window of one pod."""
+
+    #: Its lost request time is not theirs to count.
+    REQUEST_TIME = auto()
+    #: The same for its waiting.
+    WAITING = auto()
+    #: Its slowness has a known cause, so it does not show a slow node or replica.
+    EXPLAINED = auto()
+    #: Its latency and waiting neither accuse nor clear a neighbour.
+    NO_EVIDENCE = auto()
+
+
+#: The optional column of the windows that holds a `Claim`.
+CLAIM_COLUMN: Final = "claim"
 
 
 _NUMBER = pa.float64()
@@ -54,7 +78,7 @@ _NUMBER = pa.float64()
 #: A noisy neighbour or a CPU limit has a row for each hour of its victim. Other causes have one if there is a loss.
 HOURLY_LOSS: Final = make_schema(
     hour=TIME,
-    source=TEXT,  # windows, activations, incidents or gaps
+    source=TEXT,  # windows, activations, incidents, traffic or gaps
     **dict.fromkeys(SUBJECT, TEXT),  # the cause is a `Cause` or a `Remainder`
     resource=TEXT,
     last_seen=TIME,  # the end of the last harm in this hour, or null
@@ -75,6 +99,7 @@ HOURLY_LOSS: Final = make_schema(
     is_busy=pa.bool_(),  # whether the cause was busy on any node
     slowdown=_NUMBER,  # the pair's slowdown as this hour alone shows it; noise can make it negative
     slowdown_error=_NUMBER,  # its standard error
+    slowdown_weight=_NUMBER,  # the pod seconds or activations behind it, including claimed ones
     node_cores=_NUMBER,  # the CPU usage of the affected pods' nodes
     aggressor_cores=_NUMBER,  # that of a busy pod of the aggressor
     **dict.fromkeys(SETTINGS, _NUMBER),

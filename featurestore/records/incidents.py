@@ -31,6 +31,18 @@ class SharedResource(StrEnum):
         return labels.get(self.value, self.value)
 
 
+class ResourceKind(StrEnum):
+    """The resources whose shortages are one problem.
+
+    A busy CPU, disk or network slows pods down, and a fit can mistake one for another. The others run out.
+    """
+
+    COMPUTE = auto()
+    MEMORY = auto()
+    DISK_SPACE = auto()
+    CONNTRACK = auto()
+
+
 class IncidentCause(StrEnum):
     """Who is responsible for an incident."""
 
@@ -151,6 +163,7 @@ class Incident(msgspec.Struct, frozen=True, kw_only=True):
     """One occurrence of harm on one node. A crash loop is one occurrence.
 
     Attributes:
+        id: A digest of its node, resource and start. It confirms no guess at a workload of another namespace.
         node: The node's name.
         resource: What ran short, or None.
         start: Start of the harm.
@@ -161,12 +174,12 @@ class Incident(msgspec.Struct, frozen=True, kw_only=True):
         culprits: The neighbours whose growth accounts for the shortage, the largest first.
         suspects: Those that grew, if the evidence is too weak to accuse them.
         victims: Those that were hurt, the worst first.
-        excused: The workloads whose disk reads were a symptom of the shortage.
         not_cleared: If the usage does not add up, all workloads on the node.
         caveats: What makes the answer less certain, such as missing series.
         plot: The data of its plot. A report keeps it only for the worst occurrence of each kind.
     """
 
+    id: str = ""
     node: str
     resource: SharedResource | None
     start: datetime
@@ -177,16 +190,25 @@ class Incident(msgspec.Struct, frozen=True, kw_only=True):
     culprits: list[IncidentConsumer] = []
     suspects: list[IncidentConsumer] = []
     victims: list[IncidentVictim]
-    excused: list[str] = []
     not_cleared: list[str] = []
     caveats: list[str] = []
     plot: IncidentPlot | None = None
 
+    def __post_init__(self) -> None:
+        text = f"{self.node} {self.resource} {self.start.timestamp()}"
+        if len(self.victims) == 1 and not self.is_explained:  # Two pods can exit in the same second.
+            text += f" {self.victims[0].workload}"
+        msgspec.structs.force_setattr(self, "id", hashlib.sha256(text.encode()).hexdigest()[:16])
+
     @property
-    def id(self) -> str:
-        """A digest of its node, resource, start and first victim."""
-        text = f"{self.node} {self.resource} {self.start.timestamp()} {self.victims[0].workload}"
-        return hashlib.sha256(text.encode()).hexdigest()[:16]
+    def kind(self) -> ResourceKind:
+        """The kind of its resource."""
+        return classify_resource(self.resource)
+
+    @property
+    def is_explained(self) -> bool:
+        """Whether a shortage is known to have come from a neighbour, from crowding or from the node."""
+        return self.resource is not None and self.cause not in (IncidentCause.OWN, IncidentCause.UNKNOWN)
 
     @property
     def workloads(self) -> set[str]:
@@ -221,7 +243,8 @@ def rank_harm(harm: HarmKind) -> int:
     return list(HarmKind).index(harm)
 
 
-def classify_resource(resource: str | None) -> str:
-    """Return "" if a shortage of a resource slows pods down, as a noisy neighbour does, or else the resource."""
-    is_exhaustible = resource in (SharedResource.MEMORY, SharedResource.DISK_SPACE, SharedResource.CONNTRACK)
-    return str(resource) if is_exhaustible else ""
+def classify_resource(resource: str | None) -> ResourceKind:
+    """Return the kind of a `SharedResource`, or of the resource that a fit names."""
+    if resource in (SharedResource.MEMORY, SharedResource.DISK_SPACE, SharedResource.CONNTRACK):
+        return ResourceKind(resource)
+    return ResourceKind.COMPUTE

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 
 class Verdict(StrEnum):
-    """Whether the aggressor slows down the victim. Unknown does not mean harmless."""
+    """Whether the aggressor harms the victim. Unknown does not mean harmless."""
 
     FOUND = "found"
     SUSPECTED = "suspected"
@@ -36,6 +36,8 @@ class Signal(StrEnum):
     SLOW_REQUESTS = "slow_requests"
     CPU_PRESSURE = "cpu_pressure"
     IO_PRESSURE = "io_pressure"
+    #: Only incidents show the pair, so it has no slowdown.
+    INCIDENTS = "incidents"
 
 
 #: The signals that measure waiting and not latency, and what a pod waits for.
@@ -110,12 +112,10 @@ class Reason(StrEnum):
     NO_EFFECT = "no_effect"
     UNLIKELY = "unlikely"
     INCONCLUSIVE = "inconclusive"
-    # `featurestore.incidents.pair_revision` gives these.
     REPEATED_INCIDENTS = "repeated_incidents"
     INCIDENT = "incident"
     INCIDENT_SUSPECT = "incident_suspect"
     UNEXPLAINED_INCIDENT = "unexplained_incident"
-    SYMPTOM = "symptom"
 
     @property
     def verdict(self) -> Verdict:
@@ -131,6 +131,10 @@ class Reason(StrEnum):
     def explanation(self) -> str:
         """A clause for the user that says what the data showed."""
         return _MEANINGS[self].explanation
+
+
+#: The reasons for which a pair is found without an estimate.
+FOUND_BY_INCIDENTS: Final = (Reason.INCIDENT, Reason.REPEATED_INCIDENTS)
 
 
 class _Meaning(NamedTuple):
@@ -221,17 +225,12 @@ _MEANINGS: Final = {
         "the two rarely or never ran together, so the estimate comes from similar functions",
         PairStatus.PREDICTED,
     ),
-    Reason.REPEATED_INCIDENTS: _Meaning(
-        Verdict.FOUND, "the neighbour caused several incidents; a kill or errors count as a slowdown of 100 %"
-    ),
-    Reason.INCIDENT: _Meaning(
-        Verdict.SUSPECTED, "the neighbour caused one incident, and may do so again", PairStatus.UNKNOWN
-    ),
+    Reason.REPEATED_INCIDENTS: _Meaning(Verdict.FOUND, "the neighbour caused several incidents", PairStatus.UNKNOWN),
+    Reason.INCIDENT: _Meaning(Verdict.FOUND, "the neighbour caused an incident", PairStatus.UNKNOWN),
     Reason.INCIDENT_SUSPECT: _Meaning(
         Verdict.SUSPECTED, "the neighbour's usage grew during an incident of the victim", PairStatus.UNKNOWN
     ),
     Reason.UNEXPLAINED_INCIDENT: _no_estimate("the two shared a node during an incident that no usage explains"),
-    Reason.SYMPTOM: _no_estimate("the neighbour only read from the disk because both had lost their page cache"),
     Reason.INSEPARABLE: _no_estimate(
         "the neighbour only ran together with others, so their effects cannot be separated"
     ),

@@ -31,7 +31,7 @@ SNAPSHOT_TABLES: Mapping[str, str] = {
 #: All tables of a model that the snapshot holds: those above, and those that only the findings need.
 PUBLISHED_TABLES: Mapping[str, str] = {
     **SNAPSHOT_TABLES,
-    **{name: name for name in ("window_pairs", "workload_assessments", "node_causes", "pair_plots", "plans")},
+    **{name: name for name in ("window_pairs", "workload_assessments", "node_causes", "pair_plots")},
 }
 
 #: Store table for every table of a model, including diagnostics.
@@ -128,13 +128,6 @@ def insert_tables(con: DuckDBPyConnection, cluster: str, model: str, tables: Map
             [model, cluster],
         )
         con.unregister("learned")
-
-
-def replace_plan(con: DuckDBPyConnection, cluster: str, model: str, document: str | None) -> None:
-    """Replace the cluster's plan by one for the given model, or only delete it if `document` is None."""
-    con.execute("DELETE FROM plans WHERE cluster = ?", [cluster])
-    if document is not None:
-        con.execute("INSERT INTO plans VALUES (?, ?, ?)", [model, cluster, document])
 
 
 def list_models(con: DuckDBPyConnection, cluster: str) -> list[Model]:

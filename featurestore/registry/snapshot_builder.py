@@ -154,6 +154,7 @@ def build_snapshot(con: DuckDBPyConnection, at: datetime) -> Snapshot:
         "workload_summaries": queries.query_arrow(con, _WORKLOAD_SUMMARIES),
         "hourly_loss": queries.query_arrow(con, loss_queries.PUBLISHED),
         "incidents": incident_queries.read_published(con),
+        "plans": queries.query_arrow(con, "FROM plans ORDER BY cluster"),
         "disks": queries.query_arrow(con, _DISKS),
         "drives": queries.query_arrow(con, _DRIVES, {"since": at - MAX_USAGE_AGE, "at": at}),
         "regions": regions.read_regions(con),

@@ -14,7 +14,6 @@ from duckdb import DuckDBPyConnection
 
 from featurestore.store import queries, training_data
 from featurestore.store.database import Store
-from featurestore.store.loss_queries import COUNTED_ONCE
 from pipeline.records import Period
 
 _OF_ACTIVE_MODEL: Final = "SEMI JOIN (FROM models WHERE active) AS m USING (model, cluster)"
@@ -22,10 +21,10 @@ _OF_ACTIVE_MODEL: Final = "SEMI JOIN (FROM models WHERE active) AS m USING (mode
 #: The query of each view.
 VIEWS: Final[Mapping[str, str]] = {
     "findings": "FROM findings ORDER BY cluster, rank NULLS LAST, id",
-    "hourly_loss": f"""
+    "hourly_loss": """
         SELECT cluster, hour, cause, victim, aggressor, node, resource,
             request_s, wait_s, errors, kills, evictions, restarts
-        FROM ({COUNTED_ONCE})
+        FROM hourly_loss WHERE source != 'traffic'
     """,
     "incidents": """
         SELECT cluster, id, document ->> 'node' AS node, document ->> 'resource' AS resource, start,
@@ -55,7 +54,7 @@ VIEWS: Final[Mapping[str, str]] = {
     "windows": """
         SELECT cluster, "time", seconds, workload, pod, node, node_type, requests, latency_sum_s, slow_requests,
             cpu_cores, memory_bytes, network_bytes_per_s, disk_bytes_per_s, throttled_ratio, cpu_pressure,
-            cpu_request_cores, cpu_limit_cores, node_cpu_cores
+            cpu_request_cores, cpu_limit_cores, node_cpu_cores, memory_request_bytes, memory_limit_bytes
         FROM windows
     """,
     "activations": """

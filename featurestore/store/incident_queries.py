@@ -17,10 +17,15 @@ _MAX_PUBLISHED: Final = 200
 _MIN_PER_NAMESPACE: Final = 5
 
 
-def read_incidents(con: DuckDBPyConnection, cluster: str, since: datetime) -> list[Incident]:
-    """Return the incidents that ended at or after a time, or still last, in time order."""
-    query = "SELECT document FROM incidents WHERE cluster = ? AND last_seen >= ? ORDER BY start, id"
-    rows = con.execute(query, [cluster, since]).fetchall()
+def read_incidents(
+    con: DuckDBPyConnection, cluster: str, since: datetime, until: datetime | None = None
+) -> list[Incident]:
+    """Return the incidents that ended at or after `since` or still last, and began by `until`, in time order."""
+    query = """
+        SELECT document FROM incidents WHERE cluster = ? AND last_seen >= ? AND start <= coalesce(?, start)
+        ORDER BY start, id
+    """
+    rows = con.execute(query, [cluster, since, until]).fetchall()
     return [msgspec.json.decode(document, type=Incident) for (document,) in rows]
 
 

@@ -15,6 +15,7 @@ import pyarrow.compute as pc
 from duckdb import DuckDBPyConnection
 
 from featurestore.arrow_conversion import to_frame
+from featurestore.incidents.claims import ClaimedTime, mark_windows
 from featurestore.loss.activations import measure_activations
 from featurestore.loss.attribution import KnownCause, group_causes, list_causes
 from featurestore.loss.windows import measure_windows
@@ -26,7 +27,7 @@ from featurestore.registry.slices import Slice
 from featurestore.store import loss_queries, window_queries
 from featurestore.store.database import Store
 from featurestore.store.queries import query_arrow
-from featurestore.training.window_slices import load_slices
+from featurestore.training.window_slices import load_slices, read_claims
 from featurestore.windows.pooling.slices import SliceEstimates
 from pipeline.records import Period
 from pipeline.schemas import WINDOWS
@@ -106,18 +107,24 @@ def _measure_windows(
         estimates = next(load_slices(store, cluster, [part]), None)
     if estimates is None or estimates.workloads.empty:
         return None
-    return measure_stored_windows(store, cluster, span, estimates, causes)
+    claims = store.read(lambda con: read_claims(con, cluster, span))
+    return measure_stored_windows(store, cluster, span, estimates, causes, claims)
 
 
 def measure_stored_windows(
-    store: Store, cluster: str, period: Period, estimates: SliceEstimates, causes: Sequence[KnownCause]
+    store: Store,
+    cluster: str,
+    period: Period,
+    estimates: SliceEstimates,
+    causes: Sequence[KnownCause],
+    claims: Sequence[ClaimedTime],
 ) -> pa.Table:
     """Apply `measure_windows` to the stored windows of a slice."""
     involved = {name for cause in causes for name in (cause.victim, cause.aggressor)}
     windows = WINDOWS.empty_table()
     if involved:
         windows = store.read(lambda con: window_queries.read_workloads(con, cluster, period, involved))
-    return measure_windows(windows, estimates, causes)
+    return measure_windows(mark_windows(windows, claims), estimates, causes)
 
 
 def _measure_activations(

@@ -34,10 +34,13 @@ def save_plots(store: Store, snapshot: Snapshot, cluster: str, findings: Finding
         plots = build_plots(store, cluster, period, of_services, of_functions)
         documents.update({pair: msgspec.json.encode(plot).decode() for pair, plot in plots.items()})
 
-    draw([finding for finding in findings.findings if finding.harm], Period(findings.since, findings.until))
-    missing = [each for each in findings.findings if not each.harm and (each.victim, each.aggressor) not in documents]
+    estimated = findings.slowdowns
+    draw([finding for finding in estimated if finding.harm.has_loss], Period(findings.since, findings.until))
+    missing = [
+        each for each in estimated if not each.harm.has_loss and (each.victim, each.aggressor) not in documents
+    ]
     draw(missing, Period(findings.until - RETENTION, findings.until))
-    pairs = {(finding.victim, finding.aggressor) for finding in findings.findings} & documents.keys()
+    pairs = {(finding.victim, finding.aggressor) for finding in estimated} & documents.keys()
     rows = [{"victim": pair[0], "aggressor": pair[1], "document": documents[pair]} for pair in sorted(pairs)]
     if rows:
         tables = {"pair_plots": pa.Table.from_pylist(rows)}

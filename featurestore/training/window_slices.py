@@ -1,7 +1,8 @@
 """Cut a cluster's windows into slices of whole days, fit those that changed, and store their estimates.
 
-The cuts and the fingerprints depend only on the stored windows, so late data and an interrupted run give the same
-slices as a fresh fit. A slice has *expired* if retention has deleted some of its windows. It is never fitted again.
+The cuts and the fingerprints depend only on the stored windows and incidents, so late data and an interrupted run
+give the same slices as a fresh fit.
+A slice has *expired* if retention has deleted some of its windows. It is never fitted again.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -14,15 +15,17 @@ import pyarrow as pa
 import structlog
 from duckdb import DuckDBPyConnection
 
+from featurestore.incidents.claims import ClaimedTime, list_claims, mark_windows
 from featurestore.microseconds import MICROSECOND, to_micros
 from featurestore.registry import slices
 from featurestore.registry.slices import Slice, compute_fingerprint, digest_code, read_range
-from featurestore.store import window_queries
+from featurestore.store import incident_queries, window_queries
 from featurestore.store.database import Store
 from featurestore.windows.analysis import fit_slice
 from featurestore.windows.pooling.evidence import KEY
 from featurestore.windows.pooling.slices import SliceEstimates, join_evidence
 from featurestore.windows.pooling.suspects import find_suspects
+from pipeline.records import Period
 
 #: Applies a picklable function to the windows of each slice and yields the results in order, like the built-in `map`.
 MapSlices: TypeAlias = Callable[
@@ -92,9 +95,20 @@ def plan_slices(
             groups.append([day])
     wanted = []
     for group in groups:
-        fingerprint = compute_fingerprint((cluster, group, digest_code()))
-        wanted.append(_span_days(group[0].since, group[-1].since, sum(day.rows for day in group), fingerprint))
+        part = _span_days(group[0].since, group[-1].since, sum(day.rows for day in group))
+        claims = read_claims(con, cluster, read_range(part))
+        wanted.append(replace(part, fingerprint=compute_fingerprint((cluster, group, claims, digest_code()))))
     return SlicePlan(wanted, [part for part in wanted if part not in stored], expired)
+
+
+def read_claims(con: DuckDBPyConnection, cluster: str, period: Period) -> list[ClaimedTime]:
+    """Return what the stored incidents claim of a period."""
+    return list_claims(incident_queries.read_incidents(con, cluster, period.since, period.until), period)
+
+
+def _read_claimed_windows(store: Store, cluster: str, period: Period) -> pa.Table:
+    claims = store.read(lambda con: read_claims(con, cluster, period))
+    return mark_windows(window_queries.read_windows(store, cluster, period), claims)
 
 
 def _has_expired(part: Slice, days: Sequence[_Day], now: datetime) -> bool:
@@ -112,9 +126,9 @@ def _continues(group: Sequence[_Day], day: _Day, *, by_day: bool) -> bool:
     return not is_complete or min(hours, day.hours) < _MIN_HOURS
 
 
-def _span_days(first: int, last: int, rows: int, fingerprint: str) -> Slice:
+def _span_days(first: int, last: int, rows: int) -> Slice:
     until = last + _DAY_US
-    return Slice(first, until, first, until, rows, fingerprint, source="windows")
+    return Slice(first, until, first, until, rows, source="windows")
 
 
 def fit_slices(
@@ -122,7 +136,7 @@ def fit_slices(
 ) -> None:
     """Fit the planned and the damaged slices, store each when it is done, and delete those that are not planned."""
     to_fit = [part for part in plan.wanted if part in plan.to_fit or not slices.is_intact(store, part)]
-    windows = (window_queries.read_windows(store, cluster, read_range(part)) for part in to_fit)
+    windows = (_read_claimed_windows(store, cluster, read_range(part)) for part in to_fit)
     empty = SliceEstimates()
     progress(0, len(to_fit))
     for done, (part, estimates) in enumerate(zip(to_fit, map_slices(fit_slice, windows), strict=True), 1):

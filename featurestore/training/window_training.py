@@ -16,7 +16,6 @@ import pyarrow.compute as pc
 from duckdb import DuckDBPyConnection
 
 from featurestore.arrow_conversion import from_frame, to_frame
-from featurestore.incidents.pair_revision import revise_pairs
 from featurestore.microseconds import from_micros, to_micros
 from featurestore.profiles.workload_profiles import build_workload_profiles
 from featurestore.records.hourly_loss import RETENTION
@@ -31,6 +30,7 @@ from featurestore.training import window_slices
 from featurestore.training.config import TrainingConfig
 from featurestore.training.engines.base import Engine, Progress, TrainingResult
 from featurestore.training.engines.output_tables import table_schema
+from featurestore.verdict_rules import check_incidents
 from featurestore.windows.analysis import pool_slices
 
 #: Key of the window estimator's entries in a model's metrics.
@@ -83,7 +83,8 @@ def train_windows(
     # A culprit is remembered after the training period, like a finding.
     incidents = store.read(lambda con: incident_queries.read_incidents(con, cluster, period.until - RETENTION))
     incidents = [incident for incident in incidents if incident.culprits or incident.last_seen >= period.since]
-    inputs = compute_fingerprint((plan.wanted, digest_code(), period, calls, len(incidents)))
+    accusations = [sorted(pairs) for pairs in check_incidents(incidents).values()]
+    inputs = compute_fingerprint((plan.wanted, digest_code(), period, calls, accusations))
     if before and before["inputs"] == inputs and not full:
         return store.read(lambda con: read_previous_result(con, previous))
     plan = replace(plan, to_fit=plan.wanted) if full else plan
@@ -94,8 +95,8 @@ def train_windows(
         recent = [part for part in parts if part.until > to_micros(period.since)]
         earlier = window_slices.load_memory(store, cluster, parts[: -len(recent)], plan)
         slices = [each for each in window_slices.load_slices(store, cluster, recent) if len(each.workloads)]
-    analysis = pool_slices(slices, calls, earlier=earlier)
-    pairs = to_frame(revise_pairs(analysis.pairs, incidents))
+    analysis = pool_slices(slices, calls, earlier=earlier, incidents=incidents)
+    pairs = to_frame(analysis.pairs)
     pairs = pairs.assign(period_start=period.since, period_end=period.until, node_type="")
     is_past = pairs["last_met"] < period.since
     pairs.loc[is_past, "period_start"] = from_micros(parts[0].since)

@@ -13,10 +13,10 @@ import pyarrow as pa
 
 from featurestore.arrow_conversion import from_frame, to_frame
 from featurestore.numeric.linalg import single_threaded_blas
-from featurestore.records.finding_parts import Breakdown
+from featurestore.records.incidents import Incident
 from featurestore.records.verdicts import Verdict
 from featurestore.schemas import NODE_CAUSES, WINDOW_ESTIMATES, WORKLOAD_ASSESSMENTS
-from featurestore.windows.breakdown import Question, explain_latency
+from featurestore.windows.breakdown import LatencyRise, Question, measure_rise
 from featurestore.windows.cluster_fit import fit_cluster
 from featurestore.windows.panel.panel import build_panel
 from featurestore.windows.pooling.latency_evidence import pool_latency
@@ -41,14 +41,14 @@ class WindowAnalysis:
         workload_assessments: One row per workload (`WORKLOAD_ASSESSMENTS`).
         node_causes: Slow nodes, overcommitted nodes and slow replicas (`NODE_CAUSES`).
         slices: The slices of the period, from which `featurestore.loss` measures the loss.
-        breakdown: The answer to the question, or None if there was none or its workload has no latency in the period.
+        rise: The answer to the question, or None if there was none or its workload has no latency in the period.
     """
 
     pairs: pa.Table
     workload_assessments: pa.Table
     node_causes: pa.Table
     slices: Sequence[SliceEstimates] = ()
-    breakdown: Breakdown | None = None
+    rise: LatencyRise | None = None
 
 
 def analyze_windows(
@@ -56,6 +56,7 @@ def analyze_windows(
     calls: Iterable[tuple[str, str]] = (),
     options: WindowOptions | None = None,
     *,
+    incidents: Sequence[Incident] = (),
     question: Question | None = None,
     progress: Callable[[int, int], None] = lambda done, total: None,
 ) -> WindowAnalysis:
@@ -65,6 +66,7 @@ def analyze_windows(
         windows: Rows of `pipeline.schemas.WINDOWS` from one cluster, in any order.
         calls: Names of workloads that call each other, as (caller, callee). Such pairs are never blamed.
         options: Hyperparameters.
+        incidents: Further evidence for the verdicts. The windows must carry their claims.
         question: Asks why one workload was slow. Only its pairs are then estimated.
         progress: Called with the number of regressions that are done, and their total.
 
@@ -78,11 +80,10 @@ def analyze_windows(
     victim = question.workload if question else None
     with single_threaded_blas():
         cluster = fit_cluster(panel, options, progress, victim)
-    analysis = pool_slices([summarize_slice(cluster)], calls, options)
+    analysis = pool_slices([summarize_slice(cluster)], calls, options, incidents=incidents)
     if question is None:
         return analysis
-    breakdown = explain_latency(cluster, to_frame(analysis.pairs), question)
-    return replace(analysis, breakdown=breakdown)
+    return replace(analysis, rise=measure_rise(cluster, to_frame(analysis.pairs), question))
 
 
 def fit_slice(windows: pa.Table, options: WindowOptions | None = None) -> SliceEstimates | None:
@@ -100,6 +101,7 @@ def pool_slices(
     options: WindowOptions | None = None,
     *,
     earlier: Sequence[SliceEstimates] = (),
+    incidents: Sequence[Incident] = (),
 ) -> WindowAnalysis:
     """Combine the slices of a period into the result of `analyze_windows`.
 
@@ -108,6 +110,7 @@ def pool_slices(
         calls: See `analyze_windows`.
         options: Hyperparameters.
         earlier: Evidence from before the period, whose findings are kept.
+        incidents: See `analyze_windows`.
     """
     if not slices:
         return WindowAnalysis(
@@ -120,13 +123,12 @@ def pool_slices(
     node_causes = pool_node_causes(slices)
     current = [table for part in slices for table in (part.latency, part.waiting) if len(table)]
     evidence = join_evidence([*slices, *map(_without_work, earlier)])
-    if evidence.latency.empty and evidence.waiting.empty:
-        return WindowAnalysis(WINDOW_ESTIMATES.empty_table(), assessments, node_causes, slices)
-
     window_s = workloads["window_s"].min()
     with single_threaded_blas():
         pooled = evidence.map_evidence(pool_latency, pool_waiting)
-        pairs = judge_pairs(pooled.latency, pooled.waiting, calls, window_s, options or WindowOptions())
+        pairs = judge_pairs(pooled.latency, pooled.waiting, calls, window_s, options or WindowOptions(), incidents)
+    if pairs.empty:
+        return WindowAnalysis(WINDOW_ESTIMATES.empty_table(), assessments, node_causes, slices)
     pairs = add_details(pairs, workloads)
     pairs = _keep_past_findings(pairs, current)
     pairs["activations"] = pairs["shared_windows"]

@@ -1,21 +1,26 @@
-"""Answer why one service was slow: split the time that it lost into causes, and rank the suspects."""
+"""Answer why one service was slow: read its account of lost time, and rank the suspects."""
 
+from collections.abc import Mapping
 from datetime import datetime
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 import msgspec
 import numpy as np
 import pandas as pd
+import pyarrow as pa
+import pyarrow.compute as pc
+from msgspec.structs import replace
 
 from featurestore.array_types import Floats, Ints, Mask
-from featurestore.arrow_conversion import to_records
+from featurestore.arrow_conversion import to_frame, to_records
 from featurestore.records.finding_parts import Breakdown, Cause, Suspect
+from featurestore.records.hourly_loss import Remainder
 from featurestore.records.verdicts import PairStatus, Signal, Verdict
 from featurestore.windows.cluster_fit import ClusterFit
 from featurestore.windows.panel.panel import Panel
-from featurestore.windows.panel.signals import SignalRows
+from featurestore.windows.panel.signals import SignalRows, read_latency
 from featurestore.windows.pooling.pair_table import BLAMED
-from featurestore.windows.types import OWN_CAUSES, RESOURCES, Part
+from featurestore.windows.types import OWN_CAUSES, RESOURCES
 
 #: A neighbour without an estimate is a suspect only on the nodes where its activity rose by this much.
 _MIN_RISE = 0.2
@@ -23,6 +28,14 @@ _MIN_RISE = 0.2
 _MIN_CORRELATION = 0.2
 #: The number of suspects that are listed.
 _MAX_SUSPECTS = 5
+#: The causes of the hourly loss behind each entry of `Breakdown.lost_s`.
+_ACCOUNT_CAUSES: Final[Mapping[str, list[str]]] = {
+    "neighbours": [Cause.NEIGHBOUR],
+    "slow_node": [Cause.SLOW_NODE],
+    "slow_replica": [Cause.SLOW_REPLICA],
+    "overcommitted_node": [Cause.OVERCOMMITTED_NODE, Remainder.CROWDING],
+    "cpu_limit": [Cause.CPU_LIMIT],
+}
 
 
 class Question(NamedTuple):
@@ -32,19 +45,58 @@ class Question(NamedTuple):
     since: datetime | None = None
 
 
-def explain_latency(cluster: ClusterFit, pairs: pd.DataFrame, question: Question) -> Breakdown | None:
+class LatencyRise(NamedTuple):
+    """How much slower a service was. `Breakdown` describes the attributes that are not listed.
+
+    Attributes:
+        total_s: The request time that it lost.
+        own_s: What its fit gives to the causes within the service, whose loss the account does not hold.
+    """
+
+    question: Question
+    mean_latency_s: float
+    usual_latency_s: float
+    total_s: float
+    own_s: dict[str, float]
+    suspects: list[Suspect]
+
+
+def build_breakdown(rise: LatencyRise, loss: pa.Table) -> Breakdown:
+    """Give each cause what it has in the period's rows of `HOURLY_LOSS`. The service's own causes share the rest."""
+    rows = to_frame(loss.filter(pc.field("victim") == rise.question.workload))
+    lost_s = {}
+    for label, causes in _ACCOUNT_CAUSES.items():
+        lost_s[label] = float(rows.loc[rows["cause"].isin(causes), "request_s"].sum())
+    rest_s = max(rise.total_s - sum(lost_s.values()), 0.0)
+    own_s = sum(rise.own_s.values())
+    scale = rest_s / own_s if own_s > rest_s else 1.0
+    lost_s |= {cause: scale * seconds for cause, seconds in rise.own_s.items()}
+    lost_s["unexplained"] = max(rest_s - own_s, 0.0)
+    by_aggressor = rows.groupby("aggressor")["request_s"].sum()
+    suspects = [replace(each, lost_s=float(by_aggressor.get(each.workload, 0.0))) for each in rise.suspects]
+    return Breakdown(
+        workload=rise.question.workload,
+        since=rise.question.since,
+        mean_latency_s=rise.mean_latency_s,
+        usual_latency_s=rise.usual_latency_s,
+        lost_s=lost_s,
+        suspects=suspects,
+    )
+
+
+def measure_rise(cluster: ClusterFit, pairs: pd.DataFrame, question: Question) -> LatencyRise | None:
     """Compare a service's latency in a period with that before it, given the estimates of all pairs.
 
     Returns:
-        The breakdown, or None if the service has no latency in the period or before it.
+        The rise, or None if the service has no latency in the period or before it.
     """
     panel = cluster.panel
     if question.workload not in panel.workloads:
         return None
     code = panel.workloads.index(question.workload)
-    if code not in cluster.fits:
+    signal = read_latency(panel, code)
+    if signal is None or code not in cluster.fits:
         return None
-    signal = cluster.latencies[code]
     rows = signal.rows
     requests = panel.requests[rows].astype(np.float64)
     latency = panel.latency_sum[rows].astype(np.float64)
@@ -65,29 +117,15 @@ def explain_latency(cluster: ClusterFit, pairs: pd.DataFrame, question: Question
     neighbours = neighbours.join(_measure_coincidence(panel, signal, activity, is_inside, is_reference))
     effects = activity.to_numpy() * neighbours["slowdown"].to_numpy()
     neighbours["lost_s"] = [measure_loss(slowness) for slowness in np.log1p(effects.T)]
-    # An aggressor that was quieter than before must not cancel the loss to another one.
-    total_effect = effects[:, neighbours["lost_s"] > 0].sum(axis=1)
 
-    lost_s: dict[str, float] = {}
-    lost_s[Part.NEIGHBOURS.value] = measure_loss(np.log1p(total_effect))
-    lost_s[Cause.SLOW_NODE.value] = measure_loss(panel.look_up(cluster.slow_nodes, rows))
     fitted = pd.DataFrame(cluster.fits[code].parts, cluster.signals[code].rows)
-    # The fit left out the periods of slow nodes.
+    # The fit left out the periods of slow nodes and of some incidents.
     fitted = fitted.reindex(rows).fillna(fitted.mean())
-    for part in (Part.OVERCOMMITTED, *OWN_CAUSES):
-        lost_s[part.value] = measure_loss(fitted[part].to_numpy())
+    own_s = {part.value: measure_loss(fitted[part].to_numpy()) for part in OWN_CAUSES if part not in _ACCOUNT_CAUSES}
     mean_s = measure_mean(is_inside)
     usual_s = measure_mean(is_reference)
     total_s = (mean_s - usual_s) * float(requests[is_inside].sum())
-    lost_s["unexplained"] = max(total_s - sum(lost_s.values()), 0.0)
-    return Breakdown(
-        workload=question.workload,
-        since=question.since,
-        mean_latency_s=mean_s,
-        usual_latency_s=usual_s,
-        lost_s=lost_s,
-        suspects=_rank_suspects(neighbours),
-    )
+    return LatencyRise(question, mean_s, usual_s, total_s, own_s, _rank_suspects(neighbours))
 
 
 def _split_rows(panel: Panel, rows: Ints, since: datetime | None) -> tuple[Mask, Mask]:
@@ -112,7 +150,7 @@ def _measure_neighbours(cluster: ClusterFit, pairs: pd.DataFrame, rows: Ints) ->
     is_blamed = neighbours["verdict"].isin(BLAMED).to_numpy()
     neighbours["verdict"] = neighbours["verdict"].fillna(Verdict.UNKNOWN)
     is_latency = neighbours["signal"] == Signal.LATENCY
-    neighbours["slowdown"] = neighbours["slowdown"].where(is_latency & is_blamed, 0.0)
+    neighbours["slowdown"] = neighbours["slowdown"].where(is_latency & is_blamed).fillna(0.0)
     neighbours["busy_cores"] = cluster.panel.busy_usage[nearby.workload, 0]
 
     columns = np.arange(len(names))

@@ -9,6 +9,7 @@ import pandas as pd
 
 from featurestore.array_types import Floats
 from featurestore.records.finding_parts import Cause
+from featurestore.records.hourly_loss import Claim
 from featurestore.records.verdicts import Signal
 from featurestore.windows.latency.design import build_design
 from featurestore.windows.latency.regression import add_other_slowdowns, fit_window_victim
@@ -77,7 +78,9 @@ class ClusterFit:
         """Return the rows of `NODE_CAUSES`."""
         crowding_effects = []
         for code, fit in self.fits.items():
-            crowding_effects.append((self.signals[code].rows, fit.parts[Part.OVERCOMMITTED]))
+            rows = self.signals[code].rows
+            slowness = fit.parts[Part.OVERCOMMITTED] * self.panel.is_unclaimed(rows, Claim.EXPLAINED)
+            crowding_effects.append((rows, slowness))
         if not crowding_effects:
             return []
         overcommitted = node_causes.find_overcommitted_periods(self.panel, crowding_effects)
@@ -222,7 +225,10 @@ def _read_signals(
     signals = {}
     for code in range(len(panel.workloads)):
         signal = read(panel, code)
-        if signal and (selected := select_for_fit(panel, signal, options)):
+        if signal is None:
+            continue
+        evidence = signal.select(panel.is_unclaimed(signal.rows, Claim.NO_EVIDENCE))
+        if selected := select_for_fit(panel, evidence, options):
             signals[code] = selected
     return signals
 
@@ -240,7 +246,8 @@ def _find_slow_nodes(
     for code, signal in services.items():
         parts = fits[code].parts
         explained = parts[Part.NEIGHBOURS] + parts[Part.OVERCOMMITTED]
-        unexplained[code] = signal.rows, shared.local[signal.rows], explained
+        slowness = shared.local[signal.rows] * panel.is_unclaimed(signal.rows, Claim.EXPLAINED)
+        unexplained[code] = signal.rows, slowness, explained
     return node_causes.find_slow_periods(panel, activity, unexplained)
 
 

@@ -12,7 +12,7 @@ import pandas as pd
 
 from featurestore.array_types import Floats, Ints, Mask
 from featurestore.records.finding_parts import Cause
-from featurestore.records.hourly_loss import SUBJECT, Remainder
+from featurestore.records.hourly_loss import SUBJECT, Claim, Remainder
 from featurestore.windows.cluster_fit import ClusterFit
 from featurestore.windows.panel.covariates import build_own_covariates
 from featurestore.windows.panel.panel import Panel
@@ -62,7 +62,7 @@ def _split_latency(
         owner[(owner < 0) & _is_within(panel, rows, cause)] = number
     is_exposed = np.isin(rows, rows[is_fitted][cluster.fits[code].is_exposed])
     is_free = (owner < 0) & ~is_exposed
-    is_quiet = is_free.copy()
+    is_quiet = is_free & panel.is_unclaimed(rows, Claim.EXPLAINED)
     if load_fit and is_quiet.any():
         activity = cluster.activity
         cores = panel.look_up(activity.node_cores, rows) - activity.usage[rows, 0]
@@ -77,7 +77,8 @@ def _split_latency(
     if expected is None:
         return
 
-    def measure(is_counted: Mask) -> Floats:
+    def measure(is_selected: Mask) -> Floats:
+        is_counted = is_selected & panel.is_unclaimed(rows, Claim.REQUEST_TIME)
         excess = index.sum_by_hour((latency - expected.total) * is_counted)
         return remove_noise(excess, index.sum_by_hour(expected.variance * is_counted))
 

@@ -187,9 +187,8 @@ def save_incidents(con: DuckDBPyConnection, cluster: str, found: Sequence[Incide
     if updated == stored:
         return
     incident_queries.replace_incidents(con, cluster, period.since - LOOP_GAP, updated)
-    if blamed := [incident for incident in stored + updated if incident.culprits]:
+    if blamed := [incident for incident in stored + updated if incident.is_explained]:
         first_hour = floor_hour(min(incident.start for incident in blamed))
         until = floor_hour(max(period.until, *(incident.last_seen for incident in blamed))) + HOUR
-        rows = loss.tabulate_loss(incident_queries.read_incidents(con, cluster, first_hour))
-        rows = rows.filter(pc.field("hour") >= first_hour)
+        rows = loss.tabulate_loss(incident_queries.read_incidents(con, cluster, first_hour), first_hour)
         loss_queries.replace_loss(con, cluster, loss.SOURCE, Period(first_hour, until), rows)

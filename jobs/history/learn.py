@@ -19,7 +19,7 @@ from featurestore.training.engines.local import LocalEngine
 from featurestore.training.report import TrainingReport
 from featurestore.training.trainer import Trainer
 from jobs.config import Settings
-from jobs.history.planning import update_plan
+from jobs.history.findings_update import update_findings
 from jobs.history.sources import reconcile_action_pods
 from jobs.trial.trial_store import list_trials
 from pipeline.errors import ColocationError
@@ -57,7 +57,7 @@ def run_training(
         config = training_config(settings)
         if step := session.read(lambda con: imported_pods.read_usage_step(con, cluster)):
             config = replace(config, usage_step=step)
-        plan = partial(update_plan, settings, session, cluster)
+        plan = partial(update_findings, settings, session, cluster)
         report = Trainer(session, config, cluster, now, engine or LocalEngine(), progress, plan).train(full=full)
         period = Period(report.period_start, report.period_end)
         report = report.with_unmatched_logs(session.read(lambda con: count_unmatched_pods(con, cluster, period)))

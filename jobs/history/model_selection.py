@@ -14,7 +14,7 @@ from featurestore.registry.models import Model
 from featurestore.registry.snapshot_builder import publish_snapshot
 from featurestore.store.database import Store
 from jobs.config import Settings
-from jobs.history.planning import update_plan
+from jobs.history.findings_update import update_findings
 from pipeline.errors import BadInput
 
 #: Value of ``--use`` that selects the newest model and lets later ones replace it.
@@ -114,7 +114,7 @@ def select_model(
 
     model = store.write(select)
     at = now()
-    update_plan(settings, store, cluster, at)
+    update_findings(settings, store, cluster, at)
     snapshot = publish_snapshot(store, settings.store.snapshot, at)
     later = (
         "newer models will replace it" if unpin else f"it stays active until you run `colocate learn --use {NEWEST}`"

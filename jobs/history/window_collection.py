@@ -13,11 +13,13 @@ import structlog
 from duckdb import DuckDBPyConnection
 
 from featurestore.records.incidents import IncidentCause
+from featurestore.registry.findings_table import has_open_findings
 from featurestore.registry.snapshot_builder import publish_snapshot
 from featurestore.store import collected_windows, gaps, incident_queries, ingest, queries
 from featurestore.store.database import Store
 from jobs.config import ClusterSettings, PrometheusSettings, Settings
 from jobs.config.client_factories import connect_kubernetes, connect_prometheus, expects_usage_of_all_pods
+from jobs.history.findings_update import update_findings
 from jobs.history.incident_search import IncidentSearch
 from jobs.history.sources import Collector, Source, read_functions
 from pipeline.collectors import missing_usage, workloads
@@ -222,7 +224,7 @@ class _ScheduledCollector:
         )
 
     def update_incidents(self) -> None:
-        """Search the time since the last search. Publish recent incidents at once, because they raise an alert."""
+        """Search the time since the last search. Publish new incidents and fixes without waiting for a fit."""
         if not self._surveys:
             return
         store = self._store
@@ -243,7 +245,9 @@ class _ScheduledCollector:
             _log.info("limitation of the incidents", cluster=cluster, note=note)
         store.write(lambda con: incident_queries.write_searched_until(con, cluster, until))
         recent = store.read(lambda con: incident_queries.read_incidents(con, cluster, since))
-        if any(incident.cause is not IncidentCause.OWN for incident in recent):
+        has_news = any(incident.cause is not IncidentCause.OWN for incident in recent)
+        if has_news or store.read(lambda con: has_open_findings(con, cluster)):
+            update_findings(self._settings, store, cluster, now)
             publish_snapshot(store, self._settings.store.snapshot, now)
 
     def _find_missing_usage(self, samples: pa.Table, period: Period) -> missing_usage.MissingUsage | None:

@@ -1,5 +1,6 @@
 """Collector for workloads and their label selectors, from the Kubernetes API."""
 
+import math
 from collections import defaultdict
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -52,6 +53,8 @@ class CurrentPod(NamedTuple):
     node: str
     host_network: bool = False
     function: str | None = None
+    #: Its request and its limit in bytes, or NaN.
+    memory_settings: tuple[float, float] = (math.nan, math.nan)
 
 
 @dataclass(frozen=True, slots=True)
@@ -184,7 +187,8 @@ def read_objects(
         pod = parse_pod(item)
         network = api_structs.decode(_NETWORK_DECODER, "pod", item).spec or _Network()
         function = index.identify(pod.namespace, pod.name, pod.labels, function_labels)
-        current = CurrentPod(workload_of_pod(pod, owners), pod.node, bool(network.host_network), function)
+        memory = (pod.requests.get("memory", 0.0), pod.limits.get("memory", math.nan))
+        current = CurrentPod(workload_of_pod(pod, owners), pod.node, bool(network.host_network), function, memory)
         if pod.owner_kind != "Job":  # its template is a member
             add_member(current.workload, pod.name, pod.labels)
         return (pod.namespace, pod.name), current

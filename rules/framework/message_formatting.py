@@ -4,7 +4,7 @@ import math
 from collections.abc import Iterator
 from datetime import datetime
 
-from featurestore.records.verdicts import PRESSURES, PairStatus
+from featurestore.records.verdicts import PRESSURES, PairStatus, Signal
 from pipeline.formats import format_minute
 from rules.framework.advice import Reason
 from rules.framework.request import Request
@@ -24,6 +24,8 @@ def describe_evidence(evidence: PairSlowdown, *, per_pod: bool = False) -> str:
 
     `per_pod` is set if the aggressor is not a function, so that the slowdown refers to one of its pods.
     """
+    if evidence.signal == Signal.INCIDENTS:
+        return f"{evidence.aggressor} has harmed {evidence.victim} in repeated incidents"
     unit = "busy pod" if per_pod else "concurrent activation"
     node_types = f"node type {evidence.node_type}" if evidence.node_type else "all node types"
     source = "predicted from similar functions" if evidence.status == PairStatus.PREDICTED else "observed"

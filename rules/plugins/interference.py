@@ -21,7 +21,7 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from featurestore.array_types import Floats, Mask
-from featurestore.records.verdicts import PRESSURES
+from featurestore.records.verdicts import PRESSURES, Signal
 from pipeline.formats import format_number
 from pipeline.records import Labels
 from rules.affinity.pod_terms import (
@@ -329,7 +329,7 @@ def _is_confident(view: View, pairs: FunctionPairs, policy: Policy) -> Mask:
     table = view.pairs
     rows = pairs.rows
     confident: Mask = (
-        table.found[rows] & (table.slowdown[rows] >= policy.min_slowdown) & (table.type_of[rows] != ABSENT_NODE_TYPE)
+        table.found[rows] & (table.weight[rows] >= policy.min_slowdown) & (table.type_of[rows] != ABSENT_NODE_TYPE)
     )
     return confident
 
@@ -357,7 +357,7 @@ def _functions_to_exclude(request: Request, view: View, pairs: FunctionPairs, po
     all_types = (view.pairs.type_of[pairs.rows] == ALL_NODE_TYPES) | (len(view.nodes.types) == 1)
     strict_victim = (np.arange(len(pairs.rows)) < pairs.victim_count) | view.functions.strict[pairs.other]
     selected = _is_confident(view, pairs, policy) & all_types & strict_victim
-    from_latency = np.array([signal not in PRESSURES for signal in view.pairs.signals])
+    from_latency = np.array([signal not in (*PRESSURES, Signal.INCIDENTS) for signal in view.pairs.signals])
     selected &= from_latency[view.pairs.signal_of[pairs.rows]] & ~view.functions.is_workload[pairs.other]
     others = sorted(set(pairs.other[selected].tolist()))
     return [other for other in others if leaves_node_for(other, request, view, policy)]
@@ -529,6 +529,7 @@ def _node_metrics(function: int, view: View, profile: InterferenceProfile, nodes
     positions = {node: position for position, node in enumerate(nodes.tolist())}
     suffered: dict[int, list[_Contribution]] = defaultdict(list)
     caused: dict[int, list[_Contribution]] = defaultdict(list)
+    with_incidents: dict[int, list[_Contribution]] = defaultdict(list)
     for entry in np.flatnonzero(np.isin(co_runners.node, nodes)).tolist():
         pair = co_runners.pair[entry]
         concurrency = co_runners.concurrency[entry]
@@ -538,11 +539,14 @@ def _node_metrics(function: int, view: View, profile: InterferenceProfile, nodes
             other=int(profile.pairs.other[pair]),
         )
         direction = suffered if entry < co_runners.victim_count else caused
+        if np.isnan(view.pairs.slowdown[profile.pairs.rows[pair]]):
+            direction = with_incidents
         direction[positions[int(co_runners.node[entry])]].append(contribution)
 
     for direction, describe in (
         (suffered, lambda slowdown: f"neighbours would slow it by {describe_slowdown(slowdown)}"),
         (caused, lambda slowdown: f"would slow its neighbours by {describe_slowdown(slowdown)} in total"),
+        (with_incidents, lambda _: "has had repeated incidents with a pod on this node"),
     ):
         totals = np.full(len(nodes), np.nan)
         notes = [""] * len(nodes)

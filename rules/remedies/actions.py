@@ -11,8 +11,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from featurestore.records.finding_parts import Action, ActionKind, ContentionKind
-from featurestore.records.findings import FindingState, IncidentPair, NoisyNeighbour
-from featurestore.records.verdicts import Signal
+from featurestore.records.findings import FindingState, NoisyNeighbour
 from pipeline.formats import format_change, format_cores
 from rules.remedies.cpu_weights import build_model
 from rules.remedies.model.autoscalers import count_max_replicas
@@ -62,7 +61,7 @@ def build_action(state: PlanState, option: Option, action_id: str) -> Action:
     share = None
     gain_s = None
     wait_gain_s = None
-    incidents = [each for each in neighbours if isinstance(each, IncidentPair)]
+    incidents = [each for each in neighbours if each.slowdown is None]
     if option.is_predicted and not incidents:  # How often an incident would recur is unknown.
         share = option.sum_gain(resolved) / sum(map(importance, resolved))
         gain_s = sum(option.shares[each.subject] * lost_seconds(each) for each in resolved)
@@ -85,7 +84,6 @@ def build_action(state: PlanState, option: Option, action_id: str) -> Action:
         victims=list_victims(resolved),
         findings=[each.rank for each in neighbours if each.rank],
         finding_ids=[each.subject.id for each in resolved],
-        resources=sorted({pair.resource for pair in neighbours}),
         is_inseparable=option.is_inseparable,
         gain_s_per_day=gain_s or None,
         wait_gain_s_per_day=wait_gain_s or None,
@@ -112,7 +110,7 @@ def _shorten_names(state: PlanState, text: str) -> str:
 
 def _explain(findings: Sequence[NoisyNeighbour]) -> str:
     worst = findings[0]
-    if isinstance(worst, IncidentPair) and worst.contention:
+    if worst.slowdown is None and worst.contention:
         return f"{worst.contention.evidence}."
     if contention := worst.contention:
         return _REASONS[contention.kind].format(victim=worst.victim, evidence=contention.evidence)
@@ -160,8 +158,7 @@ def _list_warnings(state: PlanState, option: Option, findings: Sequence[NoisyNei
             f"Replicas on other nodes also slow down, by {format_change(remote)}. That part will remain: look for"
             " a disk, network link or backend that the nodes share."
         )
-    for record in state.findings.tracked:
-        if record.subject == worst.subject and record.state is not FindingState.ACTIVE and record.last_seen:
-            yield f"The slowdown of {worst.victim} was last seen on {record.last_seen:%Y-%m-%d}."
-    if all(each.signal != Signal.LATENCY for each in findings):
+    if worst.state is not FindingState.ACTIVE and worst.last_seen:
+        yield f"The harm to {worst.victim} was last seen on {worst.last_seen:%Y-%m-%d}."
+    if all(each.is_from_pressure for each in findings):
         yield "This rests on pressure, which is weaker evidence than latency."

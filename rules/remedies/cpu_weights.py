@@ -13,6 +13,8 @@ from bisect import bisect_left
 from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
+from msgspec.structs import replace
+
 from featurestore.records.findings import NoisyNeighbour, Subject
 from rules.remedies.model.pod_cpu import Qos, classify_qos, read_amounts, read_running
 from rules.remedies.state import PlanState, is_cpu_wait
@@ -88,7 +90,7 @@ def build_model(state: PlanState, finding: NoisyNeighbour) -> WeightModel | None
         doubt = "the QoS classes are unknown"
     elif len(classes) > 1 or Qos.BEST_EFFORT in classes:
         doubt = "CPU weights work differently between QoS classes"
-    elif finding.slowdown > _MAX_UNDERESTIMATE * predict_wait(victim, aggressor):
+    elif (finding.slowdown or finding.harm.slowdown or 0.0) > _MAX_UNDERESTIMATE * predict_wait(victim, aggressor):
         doubt = f"{finding.victim} already has far more CPU weight per core"
     else:
         doubt = ""
@@ -111,6 +113,16 @@ def predict_shares(
             shares[finding.subject] *= _UNCERTAIN_GAIN
             notes.append(f"The gain is not predicted, because {model.doubt}.")
     return shares, tuple(notes)
+
+
+def with_true_requests(state: PlanState, finding: NoisyNeighbour) -> NoisyNeighbour:
+    """Apply `recover_requests` to the contention of a finding."""
+    contention = finding.contention
+    if contention is None or contention.requests_cores is None:
+        return finding
+    victim, aggressor = recover_requests(state, (finding.victim, finding.aggressor), contention.requests_cores)
+    contention = replace(contention, requests_cores=(victim, aggressor))
+    return replace(finding, contention=contention)
 
 
 def recover_requests(state: PlanState, pair: Sequence[str], reported: Sequence[float]) -> list[float]:

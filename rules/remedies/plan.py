@@ -1,6 +1,7 @@
 """Choose a remedy for each cause, in the order of the harm that the causes do.
 
-All findings of one aggressor are considered together. Each remedy in `REMEDIES` may propose an *option* that removes
+The findings of one aggressor and one kind of resource are considered together.
+Each remedy in `REMEDIES` may propose an *option* that removes
 a share of each finding's slowdown. The best option is the one that recovers most, discounted by its drawbacks. Each
 action is planned on the cluster that the earlier ones leave.
 
@@ -15,14 +16,14 @@ from typing import Any, Final, Literal, NamedTuple
 
 from msgspec import structs
 
-from featurestore.findings.harm import SEVERE_SLOWDOWN, measure_severity
+from featurestore.findings.harm import SEVERE_SLOWDOWN, weigh_harm
 from featurestore.findings.ranking import shorten_names
 from featurestore.records.finding_parts import Action, ActionKind, Cause, CpuUsage
 from featurestore.records.findings import Finding, Findings, NodeFinding, NoisyNeighbour, Subject
 from pipeline.objects.cluster_state import ClusterState
 from pipeline.workload_names import WorkloadName
 from rules.remedies.actions import build_action, identify_action
-from rules.remedies.cpu_weights import recover_requests
+from rules.remedies.cpu_weights import with_true_requests
 from rules.remedies.delivery.helm_values import ValuesFinder
 from rules.remedies.delivery.managers import find_release
 from rules.remedies.model.cluster import Cluster
@@ -41,7 +42,6 @@ from rules.remedies.options import (
     reserve,
 )
 from rules.remedies.prerequisites import Step, find_prerequisites
-from rules.remedies.remedied import is_remedied
 from rules.remedies.state import (
     MANIFEST_ERRORS,
     Blocked,
@@ -119,8 +119,6 @@ def add_plan(
     if charts:
         state = replace(state, charts=charts)
         notes += _check_releases(state)
-    if remedied := len(findings.all_causes) - len(state.unresolved):
-        notes.append(f"The plan omits {remedied:,} of the findings, whose cause is remedied or gone.")
     if state.unresolved and (unreadable := state.cluster.state.unreadable):
         notes.append(f"The plan could not check {', '.join(unreadable)}; it needs the permission to list them.")
     team_plans = {}
@@ -151,24 +149,23 @@ def build_state(
     state = PlanState(findings, cluster, usage, shorten_names(findings), memory_peaks=memory_peaks or {})
     unresolved = []
     for finding in findings.all_causes:
+        if not finding.needs_action:
+            continue
         with suppress(*MANIFEST_ERRORS):
             if isinstance(finding, NoisyNeighbour):
-                finding = _with_true_requests(state, finding)
-            if is_remedied(state, finding):
-                continue
+                finding = with_true_requests(state, finding)
         unresolved.append(finding)
-    return replace(state, unresolved=_sort_by_harm(findings, unresolved))
+    return replace(state, unresolved=_sort_by_harm(unresolved))
 
 
-def _sort_by_harm(findings: Findings, causes: Sequence[Finding]) -> list[Finding]:
+def _sort_by_harm(causes: Sequence[Finding]) -> list[Finding]:
     """Keep the noisy neighbours in the order of the report, and insert the other causes, which have no rank."""
-    severities = {(harm.victim, harm.aggressor): measure_severity(harm) for harm in findings.harms}
 
     def rank_pair(pair: NoisyNeighbour) -> tuple[object, ...]:
-        return is_disruptive(pair), severities.get((pair.victim, pair.aggressor), ()), importance(pair)
+        return is_disruptive(pair), weigh_harm(pair) if pair.harm.has_loss else (), importance(pair)
 
     def rank_cause(cause: Finding) -> tuple[bool, bool, float]:
-        is_severe = (cause.slowdown or 0.0) >= SEVERE_SLOWDOWN
+        is_severe = (cause.slowdown or cause.harm.slowdown or 0.0) >= SEVERE_SLOWDOWN
         return is_disruptive(cause), is_severe, importance(cause)
 
     pairs = [cause for cause in causes if isinstance(cause, NoisyNeighbour)]
@@ -220,7 +217,7 @@ def _postpone(postponed: list[Action], action: Action) -> None:
     """Append advice, or extend the same earlier advice, which a team gets for each of a victim's aggressors."""
     for position, earlier in enumerate(postponed):
         if earlier.title == action.title and set(earlier.victims) == set(action.victims):
-            fields = ("findings", "finding_ids", "resources", "notes", "rejected")
+            fields = ("findings", "finding_ids", "notes", "rejected")
             joined = {name: list(dict.fromkeys(getattr(earlier, name) + getattr(action, name))) for name in fields}
             postponed[position] = structs.replace(earlier, **joined)
             return
@@ -234,15 +231,6 @@ def _merge(findings: Findings, others: Findings) -> Findings:
         neighbours=findings.neighbours + others.neighbours,
         latency_metrics=findings.latency_metrics | others.latency_metrics,
     )
-
-
-def _with_true_requests(state: PlanState, finding: NoisyNeighbour) -> NoisyNeighbour:
-    contention = finding.contention
-    if contention is None or contention.requests_cores is None:
-        return finding
-    victim, aggressor = recover_requests(state, (finding.victim, finding.aggressor), contention.requests_cores)
-    contention = structs.replace(contention, requests_cores=(victim, aggressor))
-    return structs.replace(finding, contention=contention)
 
 
 def _with_current_settings(state: PlanState, usage: CpuUsage) -> CpuUsage:
@@ -268,7 +256,7 @@ def _identify_group(finding: Finding) -> Subject:
     subject = finding.subject
     if subject.cause in (Cause.CPU_LIMIT, Cause.SLOW_NODE):
         return subject
-    return Subject(subject.cause, aggressor=subject.aggressor)
+    return Subject(subject.cause, aggressor=subject.aggressor, kind=subject.kind)
 
 
 def _list_remedies(state: PlanState, finding: Finding) -> list[Remedy]:

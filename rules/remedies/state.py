@@ -5,8 +5,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
 from featurestore.records.finding_parts import ActionKind, Change, ContentionKind, CpuUsage
-from featurestore.records.findings import Finding, Findings, IncidentPair, NoisyNeighbour, Subject
-from featurestore.records.verdicts import Signal
+from featurestore.records.findings import Finding, Findings, NoisyNeighbour, Subject
 from pipeline.errors import BadInput
 from pipeline.formats import format_cores
 from pipeline.objects.workloads import is_batch
@@ -156,7 +155,7 @@ class Option:
 
 def lost_seconds(finding: Finding) -> float:
     """Return the latency that a finding costs in a day, or 0 if that is unknown."""
-    if isinstance(finding, NoisyNeighbour) and finding.signal != Signal.LATENCY:
+    if isinstance(finding, NoisyNeighbour) and finding.is_from_pressure:
         return 0.0
     return max(finding.latency_cost_s_per_day or 0.0, 0.0)
 
@@ -167,21 +166,16 @@ def importance(finding: Finding) -> float:
     Findings without either come last, in the order of their slowdowns.
     """
     seconds = lost_seconds(finding)
-    if isinstance(finding, IncidentPair):
-        seconds += _DISRUPTION_S * finding.disruptions
-    if isinstance(finding, NoisyNeighbour) and finding.is_from_pressure and not is_batch(finding.victim):
+    if isinstance(finding, NoisyNeighbour) and not seconds and not is_batch(finding.victim):
         seconds = finding.wait_s_per_day or 0.0
+    seconds += _DISRUPTION_S * finding.disruptions
     slowdown = max(finding.slowdown or 0.0, 0.01)
     return max(seconds, 1e-6 * slowdown)
 
 
 def is_disruptive(finding: Finding) -> bool:
     """Return whether a finding has cost pods or has made requests fail."""
-    if isinstance(finding, IncidentPair):
-        return finding.disruptions > 0
-    if isinstance(finding, NoisyNeighbour) and (harm := finding.harm):
-        return any((harm.kills, harm.evictions, harm.errors, harm.restarts))
-    return False
+    return finding.disruptions > 0
 
 
 def is_cpu_wait(finding: NoisyNeighbour) -> bool:
@@ -194,7 +188,7 @@ def share_on_node(findings: Iterable[NoisyNeighbour]) -> dict[Subject, float]:
     shares = {}
     for finding in findings:
         remote = finding.remote_slowdown or 0.0
-        remaining = remote / max(finding.slowdown, 1e-9)
+        remaining = remote / max(finding.slowdown or 0.0, 1e-9)
         shares[finding.subject] = max(1 - remaining, MIN_SHARE)
     return shares
 

@@ -29,6 +29,8 @@ PERFORMANCE: Final = "performance"
 
 #: The slowdown that is assumed for an interfering pair if the snapshot contains none.
 DEFAULT_SLOWDOWN: Final = 0.25
+#: Placement avoids the culprit of repeated incidents as much as a neighbour that doubles the latency.
+INCIDENT_WEIGHT: Final = 1.0
 
 #: The value of `Pairs.type_of` for an estimate that applies to every node type.
 ALL_NODE_TYPES: Final = -1
@@ -356,7 +358,8 @@ class Pairs:
         signals: The signal names that `signal_of` indexes. The first is empty, for estimates from activations.
         period_start: Start of the training period in epoch microseconds, or `MISSING_TIME`.
         period_end: End of the training period, likewise.
-        usable: Whether the pair is observed or predicted, with a finite slowdown that is tested or computed.
+        weight: What placement weighs: the slowdown or, for repeated incidents, `INCIDENT_WEIGHT`. It is never shown.
+        usable: Whether the pair has repeated incidents, or a finite slowdown that is tested or computed.
         found: Whether its verdict is found.
         victim_start: The first row of each victim.
         by_aggressor: The rows, ordered by aggressor.
@@ -381,6 +384,7 @@ class Pairs:
     overlaps: Floats
     period_start: Ints
     period_end: Ints
+    weight: Floats
     usable: Mask
     found: Mask
     victim_start: Ints
@@ -410,7 +414,7 @@ class Pairs:
         A pair that probably interferes has its estimated slowdown if it does, and none otherwise. Any other pair has
         its estimated slowdown if it does not interfere, and at least `typical_slowdown` if it does.
         """
-        slowdown = np.maximum(self.slowdown[rows], 0.0)
+        slowdown = np.maximum(self.weight[rows], 0.0)
         probability = np.nan_to_num(self.probability[rows], nan=1.0)  # A computed share counts in full.
         probable = probability >= _INTERFERENCE_PROBABILITY
         if_interfering = np.where(probable, slowdown, np.maximum(slowdown, self.typical_slowdown))

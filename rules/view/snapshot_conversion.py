@@ -19,6 +19,7 @@ from pipeline.records import Node, PodSelection, Taint, Workflow
 from rules.view.function_arrays import (
     ABSENT_NODE_TYPE,
     ALL_NODE_TYPES,
+    INCIDENT_WEIGHT,
     LEVELS,
     MISSING_TIME,
     RESOURCES,
@@ -368,6 +369,8 @@ def read_pairs(table: pa.Table, functions: Sequence[str]) -> Pairs:
     probability = to_floats(table["probability"])[order]
     is_computed = _lookup(table["reason"], [Reason.SHARE_OF_WAIT, Reason.MODEST_SHARE])[order] >= 0
     usable_status = np.array([status in _USABLE_STATUSES for status in statuses])[status_of]
+    has_estimate = usable_status & np.isfinite(slowdown) & (np.isfinite(probability) | is_computed)
+    has_incidents = _lookup(table["reason"], [Reason.REPEATED_INCIDENTS])[order] == 0
     by_aggressor = np.argsort(aggressor, kind="stable")
     return Pairs(
         names=functions,
@@ -387,7 +390,8 @@ def read_pairs(table: pa.Table, functions: Sequence[str]) -> Pairs:
         overlaps=to_floats(table["effective_overlaps"])[order],
         period_start=to_ints(table["period_start"], MISSING_TIME)[order],
         period_end=to_ints(table["period_end"], MISSING_TIME)[order],
-        usable=usable_status & np.isfinite(slowdown) & (np.isfinite(probability) | is_computed),
+        weight=np.where(has_incidents, INCIDENT_WEIGHT, slowdown),
+        usable=has_estimate | has_incidents,
         found=_lookup(table["verdict"], [Verdict.FOUND])[order] == 0,
         victim_start=_first_rows(victim, len(functions)),
         aggressor_start=_first_rows(aggressor[by_aggressor], len(functions)),

@@ -21,7 +21,7 @@ from featurestore.loss.attribution import list_causes
 from featurestore.loss.windows import measure_windows
 from featurestore.records.finding_parts import Action
 from featurestore.windows.analysis import analyze_windows
-from jobs.history.planning import complete_findings
+from jobs.history.findings_update import complete_findings
 from pipeline.objects.cluster_state import ClusterState
 from pipeline.records import Period
 from tests.support.cluster import Cluster

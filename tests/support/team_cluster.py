@@ -20,7 +20,7 @@ from featurestore.records.incidents import (
 from featurestore.snapshot import Snapshot
 from featurestore.store.database import Store
 from jobs.config import StoreSettings
-from jobs.history.planning import complete_findings
+from jobs.history.findings_update import complete_findings
 from pipeline.records import KubeContext
 from pipeline.schemas import WINDOWS
 from tests.support import plan_clusters, sample_findings

@@ -27,7 +27,7 @@ class ClusterFindings(Findings, frozen=True, kw_only=True):
     """The findings of one cluster.
 
     `stale` says that the data behind them should have been replaced by now. `webhook` says for the ID of each
-    finding, which `tracked` gives, whether the webhook acts on it.
+    finding whether the webhook acts on it.
     """
 
     snapshot: str

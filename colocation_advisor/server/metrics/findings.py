@@ -12,11 +12,10 @@ from typing import Any, Final
 from msgspec.structs import asdict
 from prometheus_client.metrics_core import Metric
 
-from colocation_advisor.report.harm_list import list_harms
 from colocation_advisor.server.metrics.gauge_builders import gauge_from_counts, gauges_from_rows, limit_by_namespace
-from featurestore.findings.acceptance import Topic, list_accepted
+from featurestore.findings.acceptance import list_accepted
 from featurestore.findings.published import read_findings
-from featurestore.records.findings import Findings, NoisyNeighbour, TrackedFinding
+from featurestore.records.findings import Findings, NoisyNeighbour
 from featurestore.snapshot import Snapshot, map_function_namespaces
 from pipeline.objects.workloads import is_batch
 from pipeline.workload_names import WorkloadName
@@ -76,15 +75,15 @@ def finding_metrics(snapshot: Snapshot, limit: int) -> Iterator[Metric]:
     harms: list[_Row] = []
     for cluster in snapshot.clusters:
         findings = read_findings(snapshot, cluster, with_neighbours=False)
-        counts.update((cluster, record.cause.value, record.state.value) for record in findings.tracked)
+        counts.update((cluster, finding.cause.value, finding.state.value) for finding in findings.all_causes)
         label = partial(_add_labels, cluster, map_function_namespaces(snapshot, cluster))
         rows += map(label, _describe_findings(findings))
-        harms += [label(asdict(harm)) for harm in findings.harms]
-        aggressors = {entry.aggressor for entry in list_harms(findings)}
+        harms += [label(asdict(pair)) for pair in findings.findings]
+        aggressors = {entry.aggressor for entry in findings.current}
         if aggressors or findings.assessed:
             aggressor_counts[cluster,] = len(aggressors)
-        request_s = sum(harm.request_s or 0.0 for harm in findings.harms)
-        if wait_s := sum(harm.wait_s or 0.0 for harm in findings.harms):
+        request_s = sum(pair.request_s or 0.0 for pair in findings.findings)
+        if wait_s := sum(pair.wait_s or 0.0 for pair in findings.findings):
             waiting[cluster,] = wait_s
         if request_s or (findings.assessed and not wait_s):  # Otherwise the request time is unknown, not zero.
             totals[cluster,] = request_s
@@ -121,35 +120,33 @@ def _select_worst_victims(rows: Sequence[_Row]) -> list[_Row]:
 
 def _describe_findings(findings: Findings) -> Iterator[_Row]:
     """Yield the findings that are open or did harm in the last day."""
-    records = {record.subject: record for record in findings.tracked}
     accepted = list_accepted(findings)
     for position, finding in enumerate(findings.all_causes):
-        record = records.get(finding.subject)
-        if record is None:
-            continue
-        row = asdict(record) | dict.fromkeys(("added_wait", "wait_s", "alerting_slowdown"))
-        row |= {"position": position, "slowdown": finding.slowdown, "request_s": finding.request_s}
-        row["first_seen_s"] = record.first_seen and record.first_seen.timestamp()
-        row["last_seen_s"] = record.last_seen and record.last_seen.timestamp()
+        row = (
+            asdict(finding) | finding.subject._asdict() | dict.fromkeys(("added_wait", "wait_s", "alerting_slowdown"))
+        )
+        row["position"] = position
+        row["first_seen_s"] = finding.first_seen and finding.first_seen.timestamp()
+        row["last_seen_s"] = finding.last_seen and finding.last_seen.timestamp()
         if isinstance(finding, NoisyNeighbour):
-            row |= _describe_pair(finding, record)
-        if Topic(record.victim, record.aggressor) in accepted:
+            row |= _describe_pair(finding)
+        if finding.subject in accepted:
             row["alerting_slowdown"] = None
-        if record.state.is_open or row["request_s"] or row["wait_s"]:
+        if finding.state.is_open or finding.harm.has_loss:
             yield row
 
 
-def _describe_pair(finding: NoisyNeighbour, record: TrackedFinding) -> _Row:
+def _describe_pair(finding: NoisyNeighbour) -> _Row:
     row: _Row = {"added_wait": finding.added_wait, "wait_s": finding.wait_s}
     if finding.is_from_pressure:
         row["slowdown"] = None
     slowdown = finding.slowdown
     is_waiting = finding.is_from_pressure
-    if finding.harm and finding.harm.slowdown is not None:
+    if slowdown is not None and finding.harm.slowdown is not None:
         slowdown = finding.harm.slowdown
         is_waiting = finding.harm.latency_s is None
     is_expected = is_waiting and is_batch(finding.victim)
-    if record.may_alert and not is_expected:
+    if finding.may_alert and not is_expected:
         row |= {"alerting_slowdown": slowdown, "measure": "waiting" if is_waiting else "latency"}
     return row
 

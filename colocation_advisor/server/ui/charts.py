@@ -166,10 +166,11 @@ def _list_marks(context: Context, times: Sequence[float], node: str = "", worklo
         is_involved = incident.involves(workload) if workload else incident.cause is not IncidentCause.OWN
         if is_involved and node in ("", incident.node):
             marks.append(_Mark(incident.start.timestamp(), describe_shortage(incident)))
-    for record in context.findings.tracked:
-        if record.receipt and node in ("", record.node) and workload in ("", record.victim, record.aggressor):
-            label = f"Fix for {context.shorten(record.victim)}. {record.receipt.description}"
-            marks.append(_Mark(record.receipt.at.timestamp(), label, "--good"))
+    for finding in context.findings.all_causes:
+        subject = finding.subject
+        if finding.receipt and node in ("", subject.node) and workload in ("", subject.victim, subject.aggressor):
+            label = f"Fix for {context.shorten(subject.victim) or subject.node}. {finding.receipt.description}"
+            marks.append(_Mark(finding.receipt.at.timestamp(), label, "--good"))
     end = 2 * times[-1] - times[-2]
     return [mark for mark in marks if times[0] <= mark.at <= end]
 

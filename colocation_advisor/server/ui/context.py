@@ -22,11 +22,11 @@ from colocation_advisor.server.api.sources import Sources
 from colocation_advisor.server.auth import NAMESPACE_PAGES
 from colocation_advisor.server.selection import Selection
 from colocation_advisor.server.webhook.decision_log import STORE_TIMEOUT
-from featurestore.findings.acceptance import Topic, list_accepted
+from featurestore.findings.acceptance import list_accepted
 from featurestore.findings.namespaces import FOREIGN_WORKLOAD, make_alias
 from featurestore.findings.published import read_incidents
 from featurestore.findings.ranking import omit_kinds
-from featurestore.records.findings import Finding, Findings, NoisyNeighbour, TrackedFinding
+from featurestore.records.findings import Findings, NoisyNeighbour, Subject
 from featurestore.records.incidents import Incident
 from featurestore.records.trials import TrialStatus
 from featurestore.snapshot import Snapshot, iter_rows
@@ -151,24 +151,14 @@ class Context:
         return [incident for incident in incidents if incident.start <= period.until]
 
     @cached_property
-    def tracked(self) -> dict[str, TrackedFinding]:
-        """The state of each finding, by its ID."""
-        return {record.id: record for record in self.findings.tracked}
-
-    @cached_property
-    def accepted(self) -> dict[Topic, date]:
+    def accepted(self) -> dict[Subject, date]:
         """The last day of each accepted finding."""
         return list_accepted(self.findings)
-
-    def is_open(self, finding: Finding) -> bool:
-        """Return whether a finding still costs time. The model remembers a pair after it has been resolved."""
-        record = self.tracked.get(finding.subject.id)
-        return record is None or record.state.is_open
 
     @cached_property
     def open_pairs(self) -> list[NoisyNeighbour]:
         """The open noisy neighbours, the most costly first."""
-        return list(filter(self.is_open, self.findings.findings))
+        return [pair for pair in self.findings.findings if pair.state.is_open]
 
     @cached_property
     def webhook(self) -> Mapping[str, WebhookStatus]:
@@ -181,8 +171,6 @@ class Context:
         names = set(self.table("workload_summaries")["workload"].to_pylist())
         for finding in self.findings.all_causes:
             names.update(finding.victims, [finding.subject.aggressor, getattr(finding, "related", "")])
-        for record in self.findings.tracked:
-            names.update([record.victim, record.aggressor])
         for incident in self.incidents:
             names |= incident.workloads
         return omit_kinds(names - {""})

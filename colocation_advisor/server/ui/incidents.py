@@ -3,7 +3,6 @@
 from collections.abc import Iterable
 
 from litestar.exceptions import NotFoundException
-from msgspec.structs import replace
 
 from colocation_advisor.report.incidents import describe_own_failures, describe_shortage, tell_incident
 from colocation_advisor.report.markup import element
@@ -18,19 +17,16 @@ from colocation_advisor.server.ui.listing import (
     time_cell,
     workload_cell,
 )
-from colocation_advisor.server.ui.parts import note, render_acceptances, render_plan
-from featurestore.findings.acceptance import Topic, list_incident_topics
-from featurestore.findings.namespaces import list_subjects, make_alias
+from colocation_advisor.server.ui.parts import note, render_acceptances, render_remedies
+from featurestore.findings.acceptance import list_incident_subjects
 from featurestore.findings.published import read_incidents
 from featurestore.findings.ranking import omit_kinds
-from featurestore.records.incidents import Incident, IncidentCause, classify_resource
+from featurestore.records.finding_parts import Cause
+from featurestore.records.findings import Subject
+from featurestore.records.incidents import Incident, IncidentCause
 from pipeline.formats import format_minute
 
 _HEADERS = ("Start", "Node", "Resource", "Culprit or cause", "Victim", "Harm")
-_NO_ACTION = (
-    "The plan has no action for this incident. It covers a culprit from the next training on, until it is remedied,"
-    " gone or calm for three days. It deals with the worst shortage of a pair first."
-)
 
 
 def render_incidents(context: Context) -> Content:
@@ -41,6 +37,10 @@ def render_incidents(context: Context) -> Content:
     yield note("Select a start time to see who took the resource. Without a range, older incidents are listed too.")
     empty = "No node has run short of a resource in a way that hurt a pod. colocate doctor says what can be seen."
     yield from render_listings(context, list_incidents(context, others, empty))
+    search = context.query.get("search", "")
+    on_node = {incident.id for incident in others if incident.node == search}  # An alert links to its node's.
+    if findings := [finding for finding in context.findings.all_causes if on_node.intersection(finding.incidents)]:
+        yield render_remedies(context, findings)
     if own:
         yield note(describe_own_failures(own, context.names))
 
@@ -49,10 +49,6 @@ def render_incident_page(context: Context) -> Content:
     """Tell and draw one incident."""
     name = context.require("name")
     incidents = {incident.id: incident for incident in read_incidents(context.snapshot, context.cluster)}
-    if not context.selection.is_restricted:  # In a team's link, the ID can derive from an alias.
-        for original in list(incidents.values()):
-            alias = make_alias(context.snapshot, original.victims[0].workload)
-            incidents[replace(original, victims=[replace(original.victims[0], workload=alias)]).id] = original
     incident = incidents.get(name)
     if incident is None:
         raise NotFoundException("There is no such incident. Later data can revise one; see the Incidents page.")
@@ -60,14 +56,10 @@ def render_incident_page(context: Context) -> Content:
     yield element("h1", "", f"{format_minute(incident.start)}: {describe_shortage(incident)}")
     story = element("p", "", " ".join(tell_incident(incident, names)))
     yield element("section", "panel", story, render_incident(context, incident))
-    if incident.culprits:
-        pair_ids = {subject.id for subject in list_subjects(incident)}
-        resource = classify_resource(incident.resource)
-        plan = [action for action in context.findings.plan if pair_ids.intersection(action.finding_ids)]
-        plan = [action for action in plan if resource in map(classify_resource, action.resources)]
-        yield render_plan(context, plan, _NO_ACTION)
+    if findings := [finding for finding in context.findings.all_causes if incident.id in finding.incidents]:
+        yield render_remedies(context, findings)
     yield render_listing(context, list_incidents(context, [incident]))
-    yield from render_acceptances(context, list_incident_topics(incident))
+    yield from render_acceptances(context, list_incident_subjects(incident))
 
 
 def list_incidents(context: Context, incidents: Iterable[Incident], empty: str = "") -> Listing:
@@ -79,14 +71,14 @@ def list_incidents(context: Context, incidents: Iterable[Incident], empty: str =
         harms = {
             victim.workload: ", ".join(victim.harm).replace("oom_kill", "OOM kill") for victim in incident.victims
         }
-        for topic in list_incident_topics(incident) or [Topic(victim, "", IncidentCause.OWN) for victim in harms]:
-            if not (context.owns(topic.victim) or context.owns(topic.aggressor)):
+        for subject in list_incident_subjects(incident) or [Subject(Cause.OWN_LOAD, victim) for victim in harms]:
+            if not (context.owns(subject.victim) or context.owns(subject.aggressor)):
                 continue
-            cause = workload_cell(context, topic.aggressor) if topic.aggressor else Cell(incident.cause)
-            harm = harms[topic.victim]
-            if until := context.accepted.get(topic):
+            cause = workload_cell(context, subject.aggressor) if subject.aggressor else Cell(incident.cause)
+            harm = harms[subject.victim]
+            if until := context.accepted.get(subject):
                 harm += f"; accepted until {until}"
             rows.append(
-                [start, node_cell(incident.node), resource, cause, workload_cell(context, topic.victim), Cell(harm)]
+                [start, node_cell(incident.node), resource, cause, workload_cell(context, subject.victim), Cell(harm)]
             )
     return Listing("Incidents by victim", _HEADERS, rows, empty)

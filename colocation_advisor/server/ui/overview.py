@@ -8,7 +8,12 @@ from litestar.exceptions import NotFoundException
 from msgspec.structs import replace
 
 from colocation_advisor.report import wording
-from colocation_advisor.report.harm_list import describe_result, describe_state, list_harms
+from colocation_advisor.report.harm_list import (
+    describe_result,
+    describe_state,
+    describe_when,
+    describe_with_acceptance,
+)
 from colocation_advisor.report.html import build_table, render_costs
 from colocation_advisor.report.markup import element
 from colocation_advisor.report.outline import format_costs
@@ -27,11 +32,11 @@ from colocation_advisor.server.ui.parts import (
     tiles,
 )
 from featurestore.findings.acceptance import list_problems
-from featurestore.findings.harm import select_loss, sum_by_hour
+from featurestore.findings.harm import select_loss, sum_by_hour, weigh_harm
 from featurestore.findings.namespaces import disguise
 from featurestore.findings.published import read_loss
 from featurestore.findings.ranking import shorten_names
-from featurestore.records.findings import FindingState, TrackedFinding
+from featurestore.records.findings import Finding, FindingState
 from pipeline.records import Period
 
 _NEWS_PERIOD: Final = timedelta(days=7)
@@ -59,16 +64,17 @@ def render_overview(context: Context) -> Content:
     if costs := wording.describe_accounts(findings):
         yield element("p", "", costs)
     until = findings.until or context.now
-    news = [record for record in findings.tracked if record.since and until - _NEWS_PERIOD <= record.since <= until]
-    resolved = sum(not record.state.is_open for record in news)
+    latest = until if context.selection.time_range else max(until, context.now)  # A fix can be newer than the model.
+    news = [each for each in findings.all_causes if each.since and until - _NEWS_PERIOD <= each.since <= latest]
+    resolved = sum(not finding.state.is_open for finding in news)
     # The trend below shows request time, so this figure does too if any was measured.
-    request_s = sum(harm.request_s or 0.0 for harm in findings.harms if context.owns(harm.victim))
     suffered = [pair for pair in findings.findings if context.owns(pair.victim)]
+    request_s = sum(pair.request_s or 0.0 for pair in suffered)
     lost = wording.format_lost(request_s) if request_s else format_costs(suffered)
     yield tiles(
         {
             "Lost to noisy neighbours": "none measured" if lost == MISSING.text else lost,
-            "Open findings": f"{sum(map(context.is_open, findings.all_causes)):,}",
+            "Open findings": f"{sum(each.state.is_open for each in findings.all_causes):,}",
             "New in 7 days": f"{len(news) - resolved:,}",
             "Ended in 7 days": f"{resolved:,}",
         }
@@ -109,7 +115,7 @@ def render_step(context: Context) -> Content:
     if action is None:
         raise NotFoundException("The current plan has no such action. The Findings page lists the plan.")
     yield element("h1", "", f"Action {action.rank}")
-    yield note("Each training renews the plan.")
+    yield note("Each collection renews the plan.")
     yield panel(action.title, render_action(context, action, Detail.EVERYTHING))
     if pairs := [pair for pair in context.findings.findings if pair.rank in action.findings]:
         yield render_listing(context, list_pairs(context, "Its findings", pairs))
@@ -124,7 +130,7 @@ def _list_plan(context: Context) -> Listing:
 
 
 def _render_harms(context: Context) -> Content:
-    entries = list_harms(context.findings)
+    entries = sorted(context.findings.current, key=weigh_harm, reverse=True)
     groups = {"Worst harm": entries}
     if namespace := context.selection.namespace:
         groups = {
@@ -134,7 +140,13 @@ def _render_harms(context: Context) -> Content:
     link = context.link_workload
     for title, group in groups.items():
         rows = [
-            (link(entry.aggressor), link(entry.victim), entry.harm, entry.last_seen) for entry in group[:_MAX_NEWS]
+            (
+                link(entry.aggressor),
+                link(entry.victim),
+                describe_with_acceptance(entry, context.accepted),
+                describe_when(entry, context.findings.until),
+            )
+            for entry in group[:_MAX_NEWS]
         ]
         if rows:
             table = build_table(title, ("Aggressor", "Victim", "Harm", "#Last seen"), rows, len(group))
@@ -173,21 +185,24 @@ def _render_next_action(context: Context) -> Content:
     yield element("p", "", element("a", "button", "See the evidence and the fix", href=url))
 
 
-def _render_news(context: Context, news: list[TrackedFinding]) -> Element:
+def _render_news(context: Context, news: list[Finding]) -> Element:
     if not news:
         return note("No finding changed its state in the last 7 days.")
-    news = sorted(news, key=lambda record: record.since or context.now, reverse=True)
-    return element("ul", "news", *(_render_change(context, record) for record in news[:_MAX_NEWS]))
+    news = sorted(news, key=lambda finding: finding.since or context.now, reverse=True)
+    return element("ul", "news", *(_render_change(context, finding) for finding in news[:_MAX_NEWS]))
 
 
-def _render_change(context: Context, record: TrackedFinding) -> Element:
-    label = record.state.replace("_", " ")
-    if record.state is FindingState.ACTIVE:
-        label = "new" if record.since == record.first_seen else "back"
+def _render_change(context: Context, finding: Finding) -> Element:
+    label = finding.state.label
+    if finding.state is FindingState.ACTIVE:
+        label = "new" if finding.since == finding.first_seen else "back"
+    subject = finding.subject
     badge = element("span", "badge", label)
     place = (
-        context.link_workload(record.victim) if record.victim else context.link(record.node, "node", name=record.node)
+        context.link_workload(subject.victim)
+        if subject.victim
+        else context.link(subject.node, "node", name=subject.node)
     )
-    cause = context.link_workload(record.aggressor) if record.aggressor else wording.CAUSES[record.cause]
-    detail = f" {describe_state(record)}"
-    return element("li", "", badge, " ", place, ", slowed down by ", cause, ".", element("span", "quiet", detail))
+    cause = context.link_workload(subject.aggressor) if subject.aggressor else wording.CAUSES[finding.cause]
+    detail = f" {describe_state(finding)}"
+    return element("li", "", badge, " ", place, ", harmed by ", cause, ".", element("span", "quiet", detail))

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from colocation_advisor.report import wording
 from colocation_advisor.report.acceptance import ACCEPT_TITLE, outline_acceptances
-from colocation_advisor.report.harm_list import describe_pair
+from colocation_advisor.report.harm_list import describe_pair, describe_state
 from colocation_advisor.report.html import render_block
 from colocation_advisor.report.markup import element
 from colocation_advisor.report.outline import measure_loss
@@ -16,14 +16,15 @@ from colocation_advisor.report.plan_outline import Detail, outline_action
 from colocation_advisor.server.ui.charts import render_timeline
 from colocation_advisor.server.ui.context import Content, Context
 from colocation_advisor.server.ui.listing import MISSING, Cell, Listing, node_cell, time_cell, workload_cell
-from featurestore.findings.acceptance import Topic, list_problems
+from featurestore.findings.acceptance import list_problems
+from featurestore.findings.published import NO_PLAN_NOTE
 from featurestore.records.finding_parts import Action
-from featurestore.records.findings import Finding, FindingState, NoisyNeighbour, OtherCause
+from featurestore.records.findings import Finding, NoisyNeighbour, OtherCause, Subject
 from pipeline.errors import ColocationError
 from rules.webhook_status import WebhookStatus
 
 _STATE_HEADERS: Final = ("#Time lost", "#Last seen", "State")
-_MAX_TOPICS: Final = 20
+_MAX_SUBJECTS: Final = 20
 
 
 def panel(title: str, *content: Element | None) -> Element:
@@ -84,14 +85,26 @@ def render_plan(context: Context, plan: Sequence[Action], empty: str) -> Element
     return section
 
 
-def render_acceptances(context: Context, topics: Iterable[Topic]) -> Content:
+def render_remedies(context: Context, findings: Sequence[Finding]) -> Element:
+    """Show the actions for some findings or, if there are none, the states that say why."""
+    states = dict.fromkeys(describe_state(finding) for finding in findings if not finding.needs_action)
+    return render_plan(context, select_actions(context, findings), " ".join(states) or NO_PLAN_NOTE)
+
+
+def select_actions(context: Context, findings: Iterable[Finding]) -> list[Action]:
+    """Return the actions that resolve any of the findings."""
+    ids = {finding.id for finding in findings}
+    return [action for action in context.findings.plan if ids.intersection(action.finding_ids)]
+
+
+def render_acceptances(context: Context, subjects: Iterable[Subject]) -> Content:
     """Show the IDs and the annotations that accept some findings, and what is wrong with the current annotations."""
-    topics = list(dict.fromkeys(topics))[:_MAX_TOPICS]
-    victims = {topic.victim for topic in topics}
+    subjects = list(dict.fromkeys(subjects))[:_MAX_SUBJECTS]
+    victims = {subject.victim for subject in subjects}
     for victim, problem in list_problems(context.findings).items():
         if victim in victims:
             yield element("p", "warning", problem)
-    if blocks := list(outline_acceptances(context.findings, topics, context.names)):
+    if blocks := list(outline_acceptances(context.findings, subjects, context.names)):
         yield panel(ACCEPT_TITLE, element("div", "plan", *map(render_block, blocks)))
 
 
@@ -154,17 +167,14 @@ def list_other_causes(context: Context, findings: Sequence[OtherCause]) -> Listi
 
 
 def _describe_state(context: Context, finding: Finding) -> list[Cell]:
-    record = context.tracked.get(finding.subject.id)
-    state = record.state if record else FindingState.ACTIVE
+    state = finding.state
     lost_s = measure_loss([finding]) if isinstance(finding, NoisyNeighbour) else finding.request_s
-    label = state.replace("_", " ")
-    if isinstance(finding, NoisyNeighbour) and (
-        until := context.accepted.get(Topic(finding.victim, finding.aggressor))
-    ):
+    label = state.label
+    if until := context.accepted.get(finding.subject):
         label += f", accepted until {until}"
     return [
         Cell(wording.format_cost(finding), lost_s),
-        time_cell(record.last_seen if record else None),
+        time_cell(finding.last_seen),
         Cell(label, tone="" if state.is_open else "good"),
     ]
 

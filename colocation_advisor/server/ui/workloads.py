@@ -35,23 +35,19 @@ from colocation_advisor.server.ui.parts import (
     panel,
     render_acceptances,
     render_history,
-    render_plan,
+    render_remedies,
+    select_actions,
     tiles,
 )
 from colocation_advisor.server.ui.placement import list_decisions
-from featurestore.findings.acceptance import Topic, index_acceptances
+from featurestore.findings.acceptance import index_acceptances
 from featurestore.findings.published import read_plots
 from featurestore.findings.service_explanation import describe_workload
-from featurestore.records.finding_parts import Action, ActionKind
 from featurestore.records.findings import FindingState, NoisyNeighbour
-from featurestore.records.incidents import classify_resource
 from featurestore.records.interference_classes import describe_profile
 from featurestore.records.verdicts import Reason, Verdict
 from pipeline.formats import format_cores
 
-_NO_ACTION: Final = (
-    "The plan has no action for this. It omits a finding whose cause is remedied or gone, such as a finished Job."
-)
 _SHORT_PAGE: Final = 10
 _VERDICT_ORDER: Final = (Verdict.SUSPECTED, Verdict.UNKNOWN, Verdict.CLEARED)
 
@@ -106,7 +102,7 @@ def render_workload(context: Context) -> Content:
     if not pods and context.table("placements").num_rows:
         yield element("p", "warning", "No pod of this workload is running. This page shows what was learned earlier.")
     yield from _render_profile(context, name, suffered, caused)
-    plan = _select_actions(context, name, involved)
+    plan = select_actions(context, [*involved, *other_causes])
     if plan:
         yield element("p", "lead", "Next action: ", element("a", "", plan[0].title, href="#fix"))
     if charts := list(render_costs(context.findings, context.link_workload, name)):
@@ -121,9 +117,10 @@ def render_workload(context: Context) -> Content:
         render_listing(context, replace(listing, page_size=_SHORT_PAGE)) for listing in leading if listing.rows
     )
     yield from _render_cards(context, (suffered or caused)[:1])
-    yield from _render_actions(context, plan, involved)
+    if plan or any(pair.state.is_open for pair in involved):
+        yield render_remedies(context, [*involved, *other_causes])
     yield from render_acceptances(
-        context, (topic for topic in index_acceptances(context.findings) if topic.victim == name)
+        context, (subject for subject in index_acceptances(context.findings) if subject.victim == name)
     )
     yield from (render_listing(context, listing) for listing in trailing if listing.rows or listing.empty)
 
@@ -132,19 +129,24 @@ def render_pair(context: Context) -> Content:
     """Explain the verdict on one victim and one aggressor."""
     victim = context.require_workload("victim")
     aggressor = context.require_workload("aggressor")
+    pairs = [pair for pair in context.findings.findings if pair.victim == victim and pair.aggressor == aggressor]
+    # A culprit is a finding before the next model knows it.
+    has_only_incidents = bool(pairs) and all(pair.slowdown is None for pair in pairs)
     explanations: Sequence[Row] = ()
-    if not context.selection.is_restricted:
+    if not (context.selection.is_restricted or has_only_incidents):
         explanations = context.backend.explain(
             context.backend.get_snapshot(), victim, aggressor, context.cluster, None
         )
     elif not {victim, aggressor} <= context.names.keys():
         raise NotFoundException("There is no such pair in this namespace. The Findings page lists them.")
     yield element("h1", "", "Effect of ", context.link_workload(aggressor), " on ", context.link_workload(victim))
-    pairs = [pair for pair in context.findings.findings if pair.victim == victim and pair.aggressor == aggressor]
     yield from _render_cards(context, pairs)
     if pairs and context.owns(victim):
         yield render_history(context, workload=victim, first=[aggressor])
-    if context.selection.is_restricted:
+    ids = {name for pair in pairs for name in pair.incidents}
+    if occurrences := [incident for incident in context.incidents if incident.id in ids]:
+        yield render_listing(context, replace(list_incidents(context, occurrences), page_size=_SHORT_PAGE))
+    if context.selection.is_restricted and not has_only_incidents:
         for row in context.rows("pairs", victim=victim, aggressor=aggressor, node_type=""):
             yield panel(
                 f"Verdict: {row['verdict']}", note(f"{wording.capitalize(Reason(row['reason']).explanation)}.")
@@ -152,8 +154,9 @@ def render_pair(context: Context) -> Content:
     for explanation in explanations:
         node_type = f" on node type {explanation['node_type']}" if explanation["node_type"] else ""
         yield panel(f"Verdict{node_type}: {explanation['verdict']}", *_render_explanation(explanation))
-    yield from _render_actions(context, _select_actions(context, "", pairs), pairs)
-    yield from render_acceptances(context, [Topic(victim, aggressor)])
+    if any(pair.needs_action for pair in pairs):
+        yield render_remedies(context, pairs)
+    yield from render_acceptances(context, [pair.subject for pair in pairs])
 
 
 def _render_explanation(explanation: Row) -> Content:
@@ -190,28 +193,12 @@ def _render_profile(
     yield tiles({label: value for label, value in figures.items() if value != "-"})
 
 
-def _select_actions(context: Context, victim: str, pairs: Sequence[NoisyNeighbour]) -> list[Action]:
-    """Return the actions that help a victim or resolve one of the pairs."""
-    ranks = {pair.rank for pair in pairs}
-    return [action for action in context.findings.plan if victim in action.victims or ranks & set(action.findings)]
-
-
-def _render_actions(context: Context, plan: Sequence[Action], pairs: Sequence[NoisyNeighbour]) -> Content:
-    resources = [resource for action in plan for resource in action.resources]
-    separates = any(action.kind is ActionKind.SEPARATE for action in plan)
-    if pairs and resources and all(map(classify_resource, resources)) and not separates:
-        yield element("p", "warning", "The plan deals with an incident first. The slowdown may remain after that.")
-    if plan or any(map(context.is_open, pairs)):
-        yield render_plan(context, plan, _NO_ACTION)
-
-
 def _render_cards(context: Context, pairs: Sequence[NoisyNeighbour]) -> Content:
     for pair in pairs:
         plots = read_plots(context.snapshot, context.cluster, pair.victim)
         card = render_card(pair, plots, context.names, render_excerpt)
-        record = context.tracked.get(pair.subject.id)
-        if record and record.state is not FindingState.ACTIVE:
-            card.insert(1, element("p", "warning" if record.state.is_open else "good", describe_state(record)))
+        if pair.state is not FindingState.ACTIVE or pair.obstacle:
+            card.insert(1, element("p", "warning" if pair.state.is_open else "good", describe_state(pair)))
         if status := context.webhook.get(pair.subject.id):
             card.append(note(status.explanation))
         yield card
@@ -219,6 +206,8 @@ def _render_cards(context: Context, pairs: Sequence[NoisyNeighbour]) -> Content:
 
 def _list_other_neighbours(context: Context, victim: str) -> Listing:
     pairs = context.rows("pairs", victim=victim, node_type="")
+    accused = {finding.aggressor for finding in context.findings.findings if finding.victim == victim}
+    pairs = [pair for pair in pairs if pair["aggressor"] not in accused]
     pairs = [pair for pair in pairs if pair["activations"] and pair["verdict"] in _VERDICT_ORDER]
     rows = []
     for pair in sorted(pairs, key=lambda pair: _VERDICT_ORDER.index(pair["verdict"])):

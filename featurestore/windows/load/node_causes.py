@@ -16,6 +16,7 @@ from scipy import ndimage
 
 from featurestore.array_types import Floats, Ints, Mask, Singles
 from featurestore.records.finding_parts import Cause
+from featurestore.records.hourly_loss import Claim
 from featurestore.windows.panel.exposure import Activity
 from featurestore.windows.panel.panel import Panel
 from featurestore.windows.panel.signals import SignalRows
@@ -209,7 +210,7 @@ def describe_periods(panel: Panel, cause: Cause, slowness: Floats) -> Iterator[d
 
 def describe_slow_replicas(panel: Panel, activity: Activity, peers: pd.DataFrame) -> Iterator[dict[str, Any]]:
     """Yield a row of `NODE_CAUSES` for each slow replica. Those that their node type explains share one row."""
-    peers = peers[peers["has_peers"]]
+    peers = peers[peers["has_peers"] & panel.is_unclaimed(peers.index.to_numpy(), Claim.EXPLAINED)]
     slow = _find_slow_replicas(panel, peers)
     slow["group"] = slow["node"].mask(slow["by_type"], -1 - slow["node_type"])
     for _, group in slow.groupby(["workload", "group"]):
@@ -232,7 +233,7 @@ def describe_slow_replicas(panel: Panel, activity: Activity, peers: pd.DataFrame
             "node": ", ".join(panel.nodes[node] for node in nodes),
             "victims": [panel.workloads[workload]],
             "periods": [(starts.min(), starts.max() + panel.window_s)],
-            "detail": "; ".join(differences) or "nothing in the data sets its node apart",
+            "detail": "; ".join(differences) or "neither its node's type nor a steady neighbour explains it",
             **_measure_slowdown(panel, rows, np.full(len(rows), group["slowness"].mean())),
         }
 

@@ -9,6 +9,7 @@ import pyarrow as pa
 from featurestore.array_types import Floats, Ids, Ints, Mask, Singles
 from featurestore.arrow_conversion import to_codes, to_floats, to_micros, unique_strings
 from featurestore.numeric.quantiles import grouped_quantiles
+from featurestore.records.hourly_loss import CLAIM_COLUMN, Claim
 from pipeline.schemas import MAX_RATIO
 
 #: The usage columns in the order of `featurestore.windows.types.RESOURCES`, and a typical heavy user's usage.
@@ -74,6 +75,7 @@ class Panel:
         pod_limit: Its CPU limit in cores.
         node_busy: Share of the node's CPU time that was not idle.
         steal: Share of the node's CPU time that the hypervisor or processes outside pods took.
+        claim: The bits of its `Claim`.
         busy_usage: Usage of a busy pod of each workload, shape (W, 3). Zero if it hardly uses the resource.
         cpu_request: The median CPU request of its pods in cores, shape (W,).
         total_requests: All requests of each workload, shape (W,).
@@ -109,6 +111,7 @@ class Panel:
     pod_limit: Singles
     node_busy: Singles
     steal: Singles
+    claim: Ids
     busy_usage: Floats
     cpu_request: Floats
     total_requests: Floats
@@ -119,6 +122,10 @@ class Panel:
         codes = np.array([workload, workload + 1], np.int32)
         first, end = np.searchsorted(self.workload, codes)
         return np.arange(first, end)
+
+    def is_unclaimed(self, rows: Ints, claim: Claim) -> Mask:
+        """Flag the rows that do not have a claim."""
+        return np.asarray(self.claim[rows] & claim.value == 0)
 
     def look_up(self, values: Floats, rows: Ints) -> Floats:
         """Return the value at each row's node and window, given values of shape (n_nodes, n_windows)."""
@@ -303,6 +310,7 @@ def build_panel(windows: pa.Table, window_s: float | None = None, *, lengthen: b
         memory_pressure=read_pressure("memory_pressure"),
         node_busy=mean(stored.read_delayed("node_busy_ratio", delay_s)),
         steal=mean(stored.read("node_steal_ratio")),
+        claim=np.bitwise_or.reduceat(np.nan_to_num(stored.read(CLAIM_COLUMN)).astype(np.int32), first),
         busy_usage=np.column_stack(busy_usage),
         cpu_request=np.asarray(cpu_requests.reindex(range(len(names))), np.float64),
         total_requests=total_by_workload(requests),

@@ -4,14 +4,15 @@ This module and `estimator` fill in the columns that are named like the fields o
 `featurestore.verdict_rules` turn them into a verdict.
 """
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable, Mapping, Sequence
 
 import numpy as np
 import pandas as pd
 
 from featurestore.array_types import Ints
-from featurestore.records.verdicts import PRESSURES, PairStatus, Reason, Signal, Verdict
-from featurestore.verdict_rules import PairChecks, decide, spare_unidentified
+from featurestore.records.incidents import Incident
+from featurestore.records.verdicts import FOUND_BY_INCIDENTS, PRESSURES, PairStatus, Reason, Signal, Verdict
+from featurestore.verdict_rules import PairChecks, check_incidents, decide, spare_unidentified
 from featurestore.windows.latency.prior import largest_slowdown
 from featurestore.windows.panel.panel import HEAVY_USAGE
 from featurestore.windows.panel.signals import TAIL_SCALE
@@ -55,6 +56,7 @@ def judge_pairs(
     calls: Iterable[tuple[str, str]],
     window_s: float,
     options: WindowOptions,
+    incidents: Sequence[Incident] = (),
 ) -> pd.DataFrame:
     """Return one row per pair, with its evidence, its estimate and its verdict.
 
@@ -66,15 +68,22 @@ def judge_pairs(
         calls: Names of workloads that call each other.
         window_s: Length of the windows in seconds.
         options: Hyperparameters.
+        incidents: The incidents. Their culprits and suspects get a row even if nothing else was measured.
     """
     related = {frozenset(call) for call in calls if call[0] != call[1]}
+    seen = check_incidents(incidents)
     candidates = []
     if len(waiting):
         waiting = _judge_waiting(_start_checks(waiting, related), options)
-        candidates.append(waiting)
+        candidates.append(_apply_rules(waiting, _WAITING_CHECKS, seen))
     if len(latency):
         latency = _judge_latency(_start_checks(latency, related), window_s, options)
-        candidates.insert(0, _defer_to_waiting(latency, waiting))
+        latency = _defer_to_waiting(latency, waiting)
+        candidates.insert(0, _apply_rules(latency, [*_LATENCY_CHECKS, "waits_longer"], seen))
+    if named := seen["is_culprit"] | seen["is_suspect"]:
+        candidates.append(_apply_rules(_list_unmeasured(named), (), seen))
+    if not candidates:
+        return pd.DataFrame()
     pairs = pd.concat(candidates).drop_duplicates(["victim", "aggressor"]).sort_index()
     pairs = pairs.reindex(columns=pairs.columns.union(_OF_ONE_SIGNAL))
     pairs["remote_slowdown"] = pairs["remote_slowdown"].where(pairs["remote_slowdown"] > 0)
@@ -83,6 +92,14 @@ def judge_pairs(
     pairs = pairs.assign(reason=reasons, verdict=[reason.verdict for reason in reasons])
     _withhold_estimates(pairs)
     return pairs
+
+
+def _list_unmeasured(pairs: Collection[tuple[str, str]]) -> pd.DataFrame:
+    """Return a row without any evidence from windows for each victim and aggressor."""
+    rows = pd.DataFrame(sorted(pairs), pd.MultiIndex.from_tuples(sorted(pairs)), ["victim", "aggressor"])
+    rows[[*SIZES, "probability", "burst_windows", "affected_work", "last_met"]] = np.nan
+    rows[["is_related", "has_shared_cause", "is_steady"]] = False
+    return rows.assign(signal=Signal.INCIDENTS, resource="", shared_windows=1, effective_overlaps=0.0)
 
 
 def _start_checks(evidence: pd.DataFrame, related: set[frozenset[str]]) -> pd.DataFrame:
@@ -98,7 +115,7 @@ def _start_checks(evidence: pd.DataFrame, related: set[frozenset[str]]) -> pd.Da
 def _defer_to_waiting(latency: pd.DataFrame, waiting: pd.DataFrame) -> pd.DataFrame:
     """Drop the undecided pairs that the waiting finds or would find on shared CPUs, and clear none that it finds."""
     if waiting.empty:
-        return latency
+        return latency.assign(waits_longer=False)
     found = waiting.index[waiting["verdict"] == Verdict.FOUND]
     latency = latency.assign(waits_longer=latency.index.isin(found))
     # A neighbour's CPU usage often rises with its I/O. What the victim waited for tells them apart.
@@ -110,7 +127,7 @@ def _defer_to_waiting(latency: pd.DataFrame, waiting: pd.DataFrame) -> pd.DataFr
     pinned = waiting.index[waiting["reason"] == Reason.EXCLUSIVE_CPUS]
     only_waiting_suspects = latency["verdict"].eq(Verdict.UNKNOWN) & latency.index.isin(pinned)
     waiting_shows_more = latency["waits_longer"] | only_waiting_suspects
-    return _apply_rules(latency[is_decided | ~waiting_shows_more], [*_LATENCY_CHECKS, "waits_longer"])
+    return latency[is_decided | ~waiting_shows_more]
 
 
 def _judge_waiting(evidence: pd.DataFrame, options: WindowOptions) -> pd.DataFrame:
@@ -180,9 +197,14 @@ def _choose_resource(pairs: pd.DataFrame) -> Ints:
     return np.where(is_too_small, usage.argmax(axis=1), resource)
 
 
-def _apply_rules(pairs: pd.DataFrame, checks: Iterable[str]) -> pd.DataFrame:
-    """Set `reason`, `verdict` and `status` from some columns, each of which is a field of `PairChecks`."""
+def _apply_rules(
+    pairs: pd.DataFrame, checks: Iterable[str], seen: Mapping[str, set[tuple[str, str]]] | None = None
+) -> pd.DataFrame:
+    """Set `reason`, `verdict` and `status` from columns that are fields of `PairChecks`, and from the incidents."""
     arrays = {name: pairs[name].eq(True).to_numpy() for name in checks}
+    for name, members in (seen or {}).items():
+        if members:
+            arrays[name] = pairs.index.isin(members)
     probability = pairs["probability"].to_numpy(np.float64)
     reasons = decide(PairChecks(probability=probability, **arrays))
     verdicts = [reason.verdict for reason in reasons]
@@ -235,7 +257,9 @@ def _withhold_estimates(pairs: pd.DataFrame) -> None:
     is_unknown = pairs["status"] == PairStatus.UNKNOWN
     is_meaningless = is_unknown | pairs["is_related"] | pairs["has_shared_cause"]
     pairs.loc[is_meaningless, [*SIZES, "probability", "added_wait"]] = np.nan
-    pairs.loc[pairs["is_related"], "remote_slowdown"] = np.nan
+    is_culprit = pairs["reason"].isin(FOUND_BY_INCIDENTS)
+    pairs.loc[is_culprit, "signal"] = Signal.INCIDENTS
+    pairs.loc[pairs["is_related"] | is_culprit, "remote_slowdown"] = np.nan
     is_computed = pairs["signal"].isin(PRESSURES) & pairs["is_steady"].eq(True)
     pairs.loc[is_computed, "probability"] = np.nan
     # Without a control group, only the effect on all replicas together is known.

@@ -18,7 +18,7 @@ import numpy as np
 
 from featurestore.array_types import Floats, Ints, Mask
 from featurestore.records.finding_parts import Cause
-from featurestore.records.hourly_loss import Remainder
+from featurestore.records.hourly_loss import Claim, Remainder
 from featurestore.records.verdicts import Signal
 from featurestore.windows.least_squares import MIN_NOISE_SD, penalize_coincidence, summing
 from featurestore.windows.panel.covariates import choose_block_length
@@ -151,7 +151,8 @@ class _Victim:
         self._seconds = panel.presence[rows].astype(np.float64) * panel.window_s
 
     def charge(self, part: str, wait: Floats) -> None:
-        self.hourly_s[part] = self.hourly_s.get(part, 0.0) + self._index.sum_by_hour(self._seconds * wait)
+        wait_s = self._seconds * wait * self._panel.is_unclaimed(self._rows, Claim.WAITING)
+        self.hourly_s[part] = self.hourly_s.get(part, 0.0) + self._index.sum_by_hour(wait_s)
 
     def attribute(self, kind: Signal, wait: Floats) -> WaitEffects:
         """Split one kind of waiting among the neighbours, and add it to `hourly_s`."""

@@ -379,7 +379,7 @@ def _read_level(
         Aggregation("max" if column.endswith("_pressure") else "sum", pod),
     ]
     if column == "memory_bytes":
-        return reader.read_means(selectors[0], aggregations)
+        return reader.read_peaks(selectors[0], aggregations)
     counters = [Counter(selector) for selector in selectors]
     is_ratio = column.endswith(("_ratio", "_pressure"))
     reader = replace(reader, counts_from_start=not is_ratio)
@@ -425,6 +425,7 @@ def _build_table(
             facts = nodes.get(node, NodeFacts())
             rows = np.flatnonzero((node_index == index) & np.isfinite(list(measured.values())).any(axis=0))
             constants = {"cpu_request_cores": request, "cpu_limit_cores": limit, "node_cpu_cores": facts.cpu_cores}
+            constants["memory_request_bytes"], constants["memory_limit_bytes"] = history.find_memory_settings(pod)
             measured |= {column: np.full(len(grid), value) for column, value in constants.items()}
             measured |= {column: values.get(node, missing) for column, values in node_usage.items()}
             subjects.append((history.find_workload(pod), "/".join(pod), node, facts.node_type, facts.zone))

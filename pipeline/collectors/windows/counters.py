@@ -126,9 +126,9 @@ class WindowReader:
             }
         return rates
 
-    def read_means(self, selector: str, aggregations: Sequence[Aggregation]) -> WindowValues:
-        """Return the mean of a gauge in each window. Raises `SourceError` if the query fails."""
-        return self._query_windows(_aggregate_promql(f"avg_over_time({selector}{self._range()})", aggregations))
+    def read_peaks(self, selector: str, aggregations: Sequence[Aggregation]) -> WindowValues:
+        """Return the highest value of a gauge in each window. Raises `SourceError` if the query fails."""
+        return self._query_windows(_aggregate_promql(f"max_over_time({selector}{self._range()})", aggregations))
 
     def read_expression(self, promql: str, match: str) -> WindowValues:
         """Evaluate a user's query at the end of each window. ``$step`` covers at least four samples."""

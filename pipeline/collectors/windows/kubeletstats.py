@@ -36,7 +36,7 @@ def read_column(reader: WindowReader, column: str, cpu_metric: str, match: str) 
         selector = build_selector(cpu_metric, match, OF_PODS)
         return reader.read_rates([Counter(selector)], per_pod, precise=True)
     if column == "memory_bytes":
-        return reader.read_means(build_selector(memory, match, OF_PODS), per_pod)
+        return reader.read_peaks(build_selector(memory, match, OF_PODS), per_pod)
     if column == "network_bytes_per_s":
         selector = build_selector(network, match, OF_PODS, f'interface!~"{VIRTUAL_INTERFACES}"')
         return reader.read_rates([Counter(selector)], per_pod)

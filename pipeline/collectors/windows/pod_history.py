@@ -320,15 +320,7 @@ class PodHistory:
 
     def read_cpu_limits(self) -> dict[PodName, tuple[float, float]]:
         """Return each pod's CPU request and limit in cores. A pod has no limit (NaN) if one container has none."""
-
-        def read(metric: str, matchers: str) -> dict[tuple[PodName, str], float]:
-            rows = self._query_cluster(metric, ("container", "exported_container"), matchers)
-            return {
-                (pod, labels.get("exported_container") or labels.get("container", "")): value
-                for labels, value in rows
-                if (pod := pod_from_labels(labels)) and value > 0
-            }
-
+        read = self._read_containers
         metric = "kube_pod_container_resource_{}".format
         requests, limits = (read(metric(name), 'resource="cpu"') for name in ("requests", "limits"))
         # kube-state-metrics has no series for a container without a request.
@@ -352,6 +344,31 @@ class PodHistory:
                 total = min(total, _convert_shares(pod_shares[pod, ""]))
             totals[pod] = (total, sum(limit for _, limit in rows))
         return totals
+
+    def find_memory_settings(self, pod: PodName) -> tuple[float, float]:
+        """Return a pod's memory request and limit in bytes, or NaN. It has no limit if one container has none."""
+        if "kube_pod_container_resource_requests" in self._survey.series:
+            return self._memory_settings.get(pod, (0.0, math.nan))
+        current = self._known.objects.pods.get(pod)
+        return current.memory_settings if current else (math.nan, math.nan)
+
+    @cached_property
+    def _memory_settings(self) -> dict[PodName, tuple[float, float]]:
+        requests = self._read_containers("kube_pod_container_resource_requests", 'resource="memory"')
+        limits = self._read_containers("kube_pod_container_resource_limits", 'resource="memory"')
+        totals: dict[PodName, tuple[float, float]] = {}
+        for key in requests.keys() | limits.keys():
+            request, limit = totals.get(key[0], (0.0, 0.0))
+            totals[key[0]] = (request + requests.get(key, 0.0), limit + limits.get(key, math.nan))
+        return totals
+
+    def _read_containers(self, metric: str, matchers: str) -> dict[tuple[PodName, str], float]:
+        rows = self._query_cluster(metric, ("container", "exported_container"), matchers)
+        return {
+            (pod, labels.get("exported_container") or labels.get("container", "")): value
+            for labels, value in rows
+            if (pod := pod_from_labels(labels)) and value > 0
+        }
 
     def read_nodes(self, hosts: Mapping[str, str]) -> dict[str, NodeFacts]:
         """Return the facts about each node from the API, or else from its series. See `name_node` for `hosts`."""

@@ -4,7 +4,8 @@ from collections.abc import Sequence
 from typing import Final
 
 from featurestore.records.finding_parts import ActionKind, Cause
-from featurestore.records.findings import Finding
+from featurestore.records.findings import Finding, NodeFinding
+from featurestore.records.incidents import SharedResource
 from rules.remedies.options import drain_node
 from rules.remedies.state import Draft, Option, PlanState, join_names, list_victims
 
@@ -57,6 +58,10 @@ def propose(state: PlanState, findings: Sequence[Finding]) -> Option:
         title = "Ask the platform team to protect {victims}; no safe change was found in this namespace."
     elif state.team and kind in (ActionKind.DRAIN_NODE, ActionKind.CORRECT_REQUESTS):
         title = "Ask the platform team to examine {nodes}."
+    if isinstance(findings[0], NodeFinding) and findings[0].slowdown is None:
+        reason = (
+            f"{findings[0].node} ran short of {SharedResource(findings[0].resource).label}: {findings[0].detail}."
+        )
     victims = join_names(sorted(list_victims(findings)))
     nodes = join_names(subject.node for subject in subjects)
     title = title.format(victims=victims, nodes=nodes, aggressor=subjects[0].aggressor)

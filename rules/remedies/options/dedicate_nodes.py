@@ -14,7 +14,8 @@ from typing import Final
 from msgspec import structs
 
 from featurestore.records.finding_parts import ActionKind, Change, ContentionKind
-from featurestore.records.findings import IncidentPair, NoisyNeighbour
+from featurestore.records.findings import NoisyNeighbour
+from featurestore.records.verdicts import Reason
 from featurestore.schemas import WINDOW_MIN_EFFECT
 from pipeline.formats import format_cores, format_share
 from pipeline.records import Node, Taint
@@ -70,7 +71,7 @@ def propose(state: PlanState, findings: Sequence[NoisyNeighbour]) -> Option | No
     separable = _select_separable(findings)
     if not separable:
         return None
-    if all(isinstance(pair, IncidentPair) and len(pair.times) == 1 and not pair.rank for pair in separable):
+    if all(pair.reason == Reason.INCIDENT for pair in separable):
         raise Blocked("a single incident does not justify new nodes")
     try:
         return _dedicate(state, aggressor, list_victims(separable), separable)
@@ -123,7 +124,7 @@ def _check_worth(state: PlanState, workload: str, findings: Sequence[NoisyNeighb
         return
     losses = defaultdict[str, float](float)
     for finding in findings:
-        losses[finding.victim] += _measure_mean_slowdown(state, finding)
+        losses[finding.victim] += _measure_mean_slowdown(finding)
     if max(losses.values()) < WINDOW_MIN_EFFECT:
         raise Blocked(
             f"no victim is {format_share(WINDOW_MIN_EFFECT)} slower over the whole period, which does not justify"
@@ -135,14 +136,14 @@ def _check_worth(state: PlanState, workload: str, findings: Sequence[NoisyNeighb
             raise Blocked(f"{workload} uses only {format_cores(cores)} CPU, so new nodes would be almost idle")
 
 
-def _measure_mean_slowdown(state: PlanState, finding: NoisyNeighbour) -> float:
+def _measure_mean_slowdown(finding: NoisyNeighbour) -> float:
     """Return the slowdown over all of a victim's requests or time, including those without the aggressor."""
-    for harm in state.findings.harms:
-        if (harm.victim, harm.aggressor) == (finding.victim, finding.aggressor):
-            affected = harm.request_share or harm.time_share or 0.0
-            return (harm.slowdown or 0.0) * affected
+    harm = finding.harm
+    if harm.has_loss:
+        added_wait = (harm.wait or 0.0) - (harm.usual_wait or 0.0)
+        return (harm.slowdown or added_wait) * (harm.request_share or harm.time_share or 1.0)
     if lost_seconds(finding) or finding.wait_s_per_day:
-        return finding.slowdown * (finding.affected_share or 1.0)
+        return (finding.slowdown or 0.0) * (finding.affected_share or 1.0)
     return 0.0
 
 

@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 from dataclasses import replace
+from datetime import timedelta
 from typing import Final
 
 from msgspec import structs
@@ -18,12 +19,17 @@ from rules.view.workloads import LabelSelector
 
 REASON: Final = "No pod explains its slowness. Look for CPU steal or a process outside pods."
 _COST: Final = "The node takes no new pods, so a node autoscaler may add 1 node."
+#: Incidents alone justify a drain if they add up to this.
+_MIN_SHORTAGE: Final = timedelta(minutes=10)
 
 
 def propose(state: PlanState, findings: Sequence[SlowNode]) -> Option:
     """Evict as much as the safety rules allow."""
     [finding] = findings
     node = finding.node
+    short_for = sum((end - start for start, end in finding.periods), timedelta(0))
+    if finding.slowdown is None and short_for < _MIN_SHORTAGE:
+        raise Blocked("the node ran short only briefly")
     if not state.cluster.is_known:
         raise Blocked("the Kubernetes API was not read, so disruption budgets and free room are unknown")
     draft = Draft(_cordon(state, node))

@@ -27,4 +27,4 @@ def propose(state: PlanState, findings: Sequence[NoisyNeighbour]) -> Option | No
         if len(after) > len(before):
             raise Blocked(f"{aggressor} would move next to {service}, which it may slow down too")
     title = f"Keep {aggressor} off the nodes of {join_names(victims)}."
-    return Option(ActionKind.SEPARATE, title, draft, share_on_node(findings), cost=COST)
+    return Option(ActionKind.SEPARATE, title, draft, share_on_node(state.list_caused_by(aggressor)), cost=COST)

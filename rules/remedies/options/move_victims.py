@@ -23,7 +23,7 @@ def propose(state: PlanState, findings: Sequence[NoisyNeighbour]) -> Option:
         pairs = [each for each in pairs if each is finding or not state.is_foreign(each.aggressor)]
         try:
             _check_node_count(state, finding.victim)
-            draft = keep_apart(draft, finding.victim, [each.aggressor for each in pairs])
+            draft = keep_apart(draft, finding.victim, list(dict.fromkeys(each.aggressor for each in pairs)))
         except Blocked as reason:
             rejected.append(str(reason))
         else:

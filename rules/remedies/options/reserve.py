@@ -6,11 +6,11 @@ A request protects no page cache, so that harm is left to separation.
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import Final
+from typing import Final, NamedTuple
 
 from featurestore.records.finding_parts import ActionKind
-from featurestore.records.findings import IncidentPair, NoisyNeighbour
-from featurestore.records.incidents import HarmKind, SharedResource
+from featurestore.records.findings import NoisyNeighbour, Subject
+from featurestore.records.incidents import HarmKind, IncidentConsumer, IncidentVictim, SharedResource
 from pipeline.formats import format_duration
 from rules.remedies.edits import require_order, reserve_bytes
 from rules.remedies.model.pod_cpu import read_total
@@ -23,6 +23,16 @@ _MARGIN: Final = 1.1
 _LOG_BYTES: Final = 50 * 2**20
 #: Memory that grew for this long until the node was full is taken for a leak.
 _LEAK_S: Final = 1800
+
+
+class _Kill(NamedTuple):
+    """A finding, and the parts of its two sides in its worst occurrence."""
+
+    subject: Subject
+    victim: str
+    aggressor: str
+    culprit: IncidentConsumer
+    injury: IncidentVictim
 
 
 def propose(state: PlanState, findings: Sequence[NoisyNeighbour]) -> Option | None:
@@ -80,27 +90,18 @@ def protect_victims(state: PlanState, findings: Sequence[NoisyNeighbour]) -> Opt
     return replace(option, draft=replace(option.draft, notes=(*option.draft.notes, note)))
 
 
-def is_reserved(state: PlanState, pair: IncidentPair) -> bool:
-    """Return whether memory requests have been raised since an incident, and its workloads now fit their nodes."""
-    cluster = state.cluster
-    if not _select([pair], SharedResource.MEMORY) or not cluster.is_known:
-        return False
-    earlier = {pair.victim: pair.injury.request, pair.aggressor: pair.culprit.request}
-    peaks = _list_peaks(state, [pair], MEMORY)
-    requests = {name: read_total(state.next_pod(name)["spec"], MEMORY).request for name in peaks}
-    is_raised = any(requests[name] > _MARGIN * (earlier[name] or 0.0) for name in peaks)
-    is_covered = all(requests[name] >= peak for name, peak in peaks.items())
-    return is_raised and is_covered and not list_overfull_nodes(cluster, pair.victim, {**state.memory_peaks, **peaks})
-
-
-def _select(findings: Sequence[NoisyNeighbour], resource: SharedResource) -> list[IncidentPair]:
-    pairs = [each for each in findings if isinstance(each, IncidentPair) and each.resource == resource]
+def _select(findings: Sequence[NoisyNeighbour], resource: SharedResource) -> list[_Kill]:
+    pairs = [
+        _Kill(each.subject, each.victim, each.aggressor, each.worst.culprit, each.worst.injury)
+        for each in findings
+        if each.worst and each.resource == resource
+    ]
     return [
         pair for pair in pairs if pair.injury.harm[0] in (HarmKind.OOM_KILL, HarmKind.EVICTION, HarmKind.UNAVAILABLE)
     ]
 
 
-def _list_peaks(state: PlanState, pairs: Sequence[IncidentPair], resource: str) -> dict[str, float]:
+def _list_peaks(state: PlanState, pairs: Sequence[_Kill], resource: str) -> dict[str, float]:
     """Return the highest usage of one pod of each side. The culprit comes first."""
     peaks = {pairs[0].aggressor: max((pair.culprit.after or 0.0) / pair.culprit.pods for pair in pairs)}
     peaks |= {pair.victim: pair.injury.usage or 0.0 for pair in pairs}
@@ -109,11 +110,11 @@ def _list_peaks(state: PlanState, pairs: Sequence[IncidentPair], resource: str) 
     return {name: max(peak, state.memory_peaks.get(name, 0.0)) for name, peak in peaks.items()}
 
 
-def _list_needs(state: PlanState, pairs: Sequence[IncidentPair], resource: str) -> dict[str, float]:
+def _list_needs(state: PlanState, pairs: Sequence[_Kill], resource: str) -> dict[str, float]:
     return {name: _MARGIN * peak for name, peak in _list_peaks(state, pairs, resource).items()}
 
 
-def _reserve(state: PlanState, pairs: Sequence[IncidentPair], needs: Mapping[str, float], resource: str) -> Option:
+def _reserve(state: PlanState, pairs: Sequence[_Kill], needs: Mapping[str, float], resource: str) -> Option:
     """Raise the victims first, so that they are protected while the culprit restarts."""
     measured = {pair.victim: pair.injury.request for pair in pairs}
     measured[pairs[0].aggressor] = (pairs[0].culprit.request or 0.0) / pairs[0].culprit.pods
@@ -137,7 +138,7 @@ def _reserve(state: PlanState, pairs: Sequence[IncidentPair], needs: Mapping[str
     return Option(ActionKind.CORRECT_REQUESTS, title, require_order(draft), shares, is_predicted=False, cost=cost)
 
 
-def _describe_leak(state: PlanState, pairs: Sequence[IncidentPair]) -> Option:
+def _describe_leak(state: PlanState, pairs: Sequence[_Kill]) -> Option:
     culprit = pairs[0].culprit
     title = f"Ask the owner of {culprit.workload} to stop its growth, or to choose a memory request and limit."
     reason = (

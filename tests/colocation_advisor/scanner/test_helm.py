@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 import yaml
+from featurestore.findings.incident_pairs import list_incident_pairs
 
 from colocation_advisor.cli import main
 from colocation_advisor.scanner.helm import load_charts
 from colocation_advisor.scanner.output_files import write_patches
-from featurestore.findings.incident_pairs import list_incident_pairs
 from featurestore.records.finding_parts import Action
 from featurestore.records.findings import Findings
 from pipeline.errors import BadInput

@@ -1,8 +1,8 @@
 """A finding's state follows from its hourly loss. Each letter of a story is one hour."""
 
 import pytest
-
 from featurestore.findings.tracking import track_findings
+
 from featurestore.records.findings import CpuLimit, Findings, NoisyNeighbour, SlowNode
 from featurestore.records.hourly_loss import HOUR
 from tests.support.sample_findings import UNTIL, hour_row

@@ -4,16 +4,16 @@ from datetime import timedelta
 
 import pyarrow as pa
 import pytest
-
 from featurestore.findings.incident_pairs import (
     compare_incidents,
     list_finished_jobs,
     list_incident_pairs,
     list_planned_pairs,
 )
+from featurestore.incidents.pair_revision import revise_pairs
+
 from featurestore.incidents.loss import tabulate_loss
 from featurestore.incidents.occurrences import select_period, update_occurrences
-from featurestore.incidents.pair_revision import revise_pairs
 from featurestore.records.finding_parts import BaselineCheck
 from featurestore.records.findings import Findings
 from featurestore.records.hourly_loss import floor_hour

@@ -4,7 +4,7 @@ import pytest
 
 from colocation_advisor.scanner.connection import ClusterView
 from featurestore.records.findings import Findings, FindingState, NoisyNeighbour, TrackedFinding
-from jobs.history.planning import complete_findings
+from jobs.history.findings_update import complete_findings
 from pipeline.schemas import WINDOWS
 from tests.support.pod_windows import CART, REPORT
 from tests.support.stores import NOON

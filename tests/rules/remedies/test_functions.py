@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from featurestore.records.finding_parts import PodStarts
 from featurestore.records.findings import Findings, NoisyNeighbour
-from jobs.history.planning import complete_findings
+from jobs.history.findings_update import complete_findings
 from pipeline.schemas import WINDOWS
 from rules.remedies.functions import WebhookReach, propose
 

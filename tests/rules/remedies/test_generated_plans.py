@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from featurestore.records.finding_parts import Action, ActionKind, Change
 from featurestore.records.findings import CpuLimit, Findings, NoisyNeighbour, SlowNode
-from jobs.history.planning import complete_findings
+from jobs.history.findings_update import complete_findings
 from pipeline.records import KubeContext
 from tests.support.plan_clusters import read_state
 from tests.support.plan_judge import judge_plan

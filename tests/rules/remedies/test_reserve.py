@@ -1,8 +1,8 @@
 """The plan after a kill or an eviction, on nodes with 8 GiB."""
 
+from featurestore.findings.incident_pairs import list_incident_pairs
 from msgspec.structs import replace
 
-from featurestore.findings.incident_pairs import list_incident_pairs
 from featurestore.records.finding_parts import Action
 from featurestore.records.findings import Findings
 from featurestore.records.incidents import HarmKind, Incident, SharedResource

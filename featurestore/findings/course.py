@@ -1,0 +1,399 @@
+"""Read the course of each finding from its hourly loss and its occurrences, for `featurestore.findings.states`.
+
+Nothing is latched: every call reads the whole history, so one wrong check is undone by the next hour. Only hours in
+which the victim was measured count towards an improvement, so missing data is never good news.
+"""
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from datetime import datetime, timedelta
+from itertools import pairwise
+from typing import Final
+
+import msgspec
+import numpy as np
+import pandas as pd
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from featurestore.arrow_conversion import to_frame
+from featurestore.findings.fixes import MIN_LOAD, MeasuredValue, compare_slowdowns, write_receipt
+from featurestore.findings.harm import SEVERE_SLOWDOWN
+from featurestore.findings.ranking import Evidence
+from featurestore.records.finding_parts import Cause, Circumstances, FixVerdict, Receipt
+from featurestore.records.findings import (
+    Finding,
+    Findings,
+    NodeFinding,
+    NoisyNeighbour,
+    Subject,
+)
+from featurestore.records.hourly_loss import DAY, HOUR, SETTINGS, SUBJECT, Remainder, floor_hour
+from featurestore.records.incidents import Incident, ResourceKind, classify_resource
+from featurestore.verdict_rules import group_occurrences
+from pipeline.records import Period
+
+#: A finding is quiet after more measured hours without harm than this, or twice as many if some were not measured.
+_QUIET_HOURS: Final = 24
+#: It leaves the plan after this many, or after twice its longest earlier pause.
+_PLANNED_HOURS: Final = 72
+#: Without a known change, a fix must hold until the same time of the next day, whatever the daily cycle is.
+_CONFIRMING_HOURS: Final = 23
+#: Two workloads are apart sooner than that if the aggressor was busy elsewhere in this many hours.
+_APART_HOURS: Final = 3
+#: The harm before a fix is measured in this much time.
+_REFERENCE_PERIOD: Final = 7 * DAY
+#: An hour can contradict a finding if these columns reach these shares of their values during the harm.
+_COMPARABLE_SHARES: Final = {"request_rate": MIN_LOAD, "aggressor_cores": 0.7, "node_cores": 0.85}
+#: The margin of a slowdown in standard errors. It is wide because the check is repeated after every fit.
+_Z: Final = 3.0
+#: The pods that a rollout replaces can suffer for this long after it has begun.
+_ROLLOUT: Final = timedelta(minutes=2)
+_LATENCY_SUMS: Final = ["affected_latency_s", "affected_requests"]
+
+
+@dataclass(frozen=True, kw_only=True)
+class Course:
+    """When a finding did harm. The defaults describe a cause whose loss is not measured.
+
+    Attributes:
+        occurrences: Its incidents, in time order.
+        first_seen: The first harm.
+        last_seen: The last one.
+        since: The start of the latest series of harm.
+        last_clear_harm: The latest time at or after which it surely did harm, and more than a fix leaves.
+        fix: The receipt, if the hours show little harm next to the busy cause from some time on.
+        separation: The same if the two have not met for longer than ever.
+        is_calm: Whether enough measured hours have passed without harm.
+        is_forgotten: Whether enough have passed for the finding to leave the plan.
+        is_running: Whether its victim ran in the last day.
+        is_outdated: Whether the last day says nothing about it.
+        known_until: The end of what is known.
+    """
+
+    occurrences: Sequence[Incident] = ()
+    first_seen: datetime | None = None
+    last_seen: datetime | None = None
+    since: datetime | None = None
+    last_clear_harm: datetime | None = None
+    fix: Receipt | None = None
+    separation: Receipt | None = None
+    is_calm: bool = False
+    is_forgotten: bool = False
+    is_running: bool = True
+    is_outdated: bool = False
+    known_until: datetime | None = None
+
+    def has_clear_harm_after(self, at: datetime | None) -> bool:
+        """Return whether there was an occurrence, or an hour with most of the slowdown, from a time on."""
+        return at is not None and self.last_clear_harm is not None and self.last_clear_harm >= at
+
+    def has_harmful_hour_after(self, at: datetime | None) -> bool:
+        """Return whether an hour that began after a time has any harm."""
+        return at is not None and self.last_seen is not None and self.last_seen > at + HOUR
+
+
+def read_courses(findings: Findings, evidence: Evidence) -> dict[str, Course]:
+    """Return the course of each finding at the end of the data, by its ID."""
+    if evidence.period is None:
+        return {finding.id: Course() for finding in findings.all_causes}
+    until = evidence.period.until
+    hours = _group_hours(evidence.loss)
+    gaps = evidence.loss.filter(pc.field("cause") == Remainder.NO_DATA.value)["hour"].to_pylist()
+    occurrences = group_occurrences(evidence.incidents)
+    courses = {}
+    for finding in findings.all_causes:
+        subject = finding.subject
+        parts = []
+        if subject in hours:
+            parts.append(_read_hours(hours[subject], finding, until))
+        elif isinstance(finding, NodeFinding) and finding.periods:
+            parts.append(_read_periods(finding.periods, gaps, until))
+        elif finding.since or finding.last_seen:
+            parts.append(_continue_earlier(finding, gaps, evidence.period))
+        elif isinstance(finding, NoisyNeighbour) and finding.last_met:
+            parts.append(_read_periods([(finding.last_met, finding.last_met)], gaps, until))
+        if subject in occurrences:
+            parts.append(_read_occurrences(occurrences[subject], gaps, until))
+        courses[finding.id] = _combine(*parts) if len(parts) > 1 else next(iter(parts), Course())
+    return courses
+
+
+def _group_hours(loss: pa.Table) -> dict[Subject, pd.DataFrame]:
+    """Return the hours of each finding that a model measures. Their latencies include what incidents have claimed."""
+    rows = to_frame(loss.filter(pc.field("is_measured").is_valid())).sort_values("hour")
+    rows["request_rate"] = rows["requests"] / rows["pod_s"]
+    claimed = to_frame(loss.filter(pc.field("source") == "incidents"))
+    claimed = claimed[claimed["resource"].map(classify_resource) == ResourceKind.COMPUTE]
+    if len(claimed) and len(rows):
+        key = ["hour", *SUBJECT]
+        sums = rows[key].join(claimed.groupby(key)[_LATENCY_SUMS].sum(), on=key)
+        rows[_LATENCY_SUMS] += sums[_LATENCY_SUMS].fillna(0.0)
+    return {msgspec.convert(names, Subject): hours for names, hours in rows.groupby(SUBJECT)}
+
+
+def _combine(of_model: Course, of_incidents: Course) -> Course:
+    both = (of_model, of_incidents)
+    current = [part for part in both if not part.is_outdated] or both
+    harmful = [part for part in current if not part.is_calm] or current
+    return replace(
+        of_model,
+        occurrences=of_incidents.occurrences,
+        first_seen=min(part.first_seen for part in both if part.first_seen),
+        last_seen=max(part.last_seen for part in both if part.last_seen),
+        since=min(part.since for part in harmful if part.since),
+        last_clear_harm=max(part.last_clear_harm for part in both if part.last_clear_harm),
+        is_calm=of_model.is_calm and of_incidents.is_calm,
+        is_forgotten=of_model.is_forgotten and of_incidents.is_forgotten,
+        is_running=of_model.is_running or of_incidents.is_running,
+        is_outdated=of_model.is_outdated and not of_incidents.is_running,
+    )
+
+
+def _read_hours(rows: pd.DataFrame, finding: Finding, until: datetime) -> Course:
+    last_day = floor_hour(until - DAY)
+    is_running = bool(rows["hour"].iloc[-1] >= last_day)
+    hours = rows[rows["is_measured"]].reset_index(drop=True)
+    if hours.empty:
+        start = _read_time(rows, "hour", 0)
+        return Course(since=start, known_until=start, is_running=is_running, is_outdated=True)
+
+    hours = _assume_hidden_harm(hours, finding.slowdown or 0.0)
+    if hours["last_seen"].isna().all():
+        course = Course(since=_read_time(hours, "hour", 0), is_calm=True, is_forgotten=len(hours) > _PLANNED_HOURS)
+    else:
+        course = _read_harmful_hours(hours, finding.cause, last_day)
+    known_until = _read_time(hours, "hour", -1) + HOUR
+    if course.last_seen and not (course.fix or course.separation or course.is_calm):
+        known_until = course.last_seen
+    return replace(course, is_running=is_running, is_outdated=known_until <= last_day, known_until=known_until)
+
+
+def _assume_hidden_harm(hours: pd.DataFrame, size: float) -> pd.DataFrame:
+    """If no hour shows harm, count each meeting as harm, unless together they rule out half of the model's size."""
+    is_meeting = hours["slowdown"].notna()
+    if hours["last_seen"].notna().any() or not is_meeting.any():
+        return hours
+    seen = _estimate_log_slowdown(hours[is_meeting])
+    if seen.value + seen.margin < math.log1p(size / 2):
+        return hours
+    return hours.assign(last_seen=hours["hour"].where(is_meeting))
+
+
+def _read_harmful_hours(hours: pd.DataFrame, cause: Cause, last_day: datetime) -> Course:
+    fix = _find_fix(hours) if cause is Cause.NEIGHBOUR else _find_new_limit(hours)
+    harmful = hours.iloc[:fix].dropna(subset="last_seen")
+    calm_hours = len(hours) - 1 - harmful.index[-1]
+    has_gaps = calm_hours < _count_hours_between(harmful, hours)
+    needed_hours = 2 * _QUIET_HOURS if has_gaps else _QUIET_HOURS
+    is_calm = calm_hours >= needed_hours and _read_time(harmful, "last_seen", -1) <= last_day
+    longest_pause = np.diff(harmful.index).max(initial=0)
+    returns = 1 + np.flatnonzero(np.diff(harmful.index) > _QUIET_HOURS + 1)
+    last_clear = harmful.index[-1]
+    if cause is Cause.NEIGHBOUR and harmful["slowdown"].notna().any():
+        last_clear = _find_last_harm(hours.dropna(subset="slowdown"), _choose_harm_threshold(hours))
+    return Course(
+        first_seen=_read_time(harmful, "last_seen", 0),
+        last_seen=_read_time(harmful, "last_seen", -1),
+        since=_read_time(harmful, "last_seen", returns.max(initial=0)),
+        last_clear_harm=_read_time(hours, "hour", last_clear),
+        fix=_write_receipt(hours, fix),
+        separation=_write_receipt(hours, _find_separation(hours)),
+        is_calm=bool(is_calm),
+        is_forgotten=bool(calm_hours > max(_PLANNED_HOURS, 2 * longest_pause)),
+    )
+
+
+def _count_hours_between(earlier: pd.DataFrame, later: pd.DataFrame) -> float:
+    return (_read_time(later, "hour", -1) - _read_time(earlier, "hour", -1)) / HOUR
+
+
+def _read_periods(
+    periods: Sequence[tuple[datetime, datetime]],
+    gaps: list[datetime],
+    until: datetime,
+    planned_hours: float = _PLANNED_HOURS,
+) -> Course:
+    """Follow a finding that has no row for each hour by the periods in which it occurred."""
+    start, end = max(periods, key=lambda period: period[1])
+    is_recent = until - end <= DAY
+    calm_hours = (until - end) / HOUR - sum(hour >= end for hour in gaps)
+    is_calm = calm_hours > _QUIET_HOURS
+    return Course(
+        first_seen=periods[0][0],
+        last_seen=end,
+        since=start,
+        last_clear_harm=max(start, end - _ROLLOUT),
+        is_calm=is_calm,
+        is_forgotten=calm_hours > planned_hours,
+        is_running=is_recent,
+        is_outdated=not (is_recent or is_calm),
+        known_until=end,
+    )
+
+
+def _read_occurrences(incidents: Sequence[Incident], gaps: list[datetime], until: datetime) -> Course:
+    pauses = {later.start: later.start - earlier.last_seen for earlier, later in pairwise(incidents)}
+    longest_pause = max(pauses.values(), default=timedelta(0))
+    periods = [(incident.start, incident.last_seen) for incident in incidents]
+    course = _read_periods(periods, gaps, until, max(_PLANNED_HOURS, 2 * longest_pause / HOUR))
+    since = max((start for start, pause in pauses.items() if pause > DAY), default=course.first_seen)
+    course = replace(course, occurrences=incidents, since=since)
+    if any(incident.end is None for incident in incidents):
+        return replace(course, last_clear_harm=course.last_seen)
+    return course
+
+
+def _continue_earlier(finding: Finding, gaps: list[datetime], period: Period) -> Course:
+    """Follow a finding that only an earlier scan has. The time between the two scans was not measured."""
+    if finding.last_seen is None:
+        return Course(since=finding.since, is_calm=True, is_forgotten=True)
+    unread = [period.since - number * HOUR for number in range((period.since - finding.last_seen) // HOUR)]
+    course = _read_periods([(finding.last_seen, finding.last_seen)], gaps + unread, period.until)
+    return replace(course, first_seen=finding.first_seen, is_outdated=False)
+
+
+def _read_time(rows: pd.DataFrame, column: str, position: int) -> datetime:
+    at: datetime = rows[column].iloc[position].to_pydatetime()
+    return at
+
+
+def _find_fix(hours: pd.DataFrame) -> int | None:
+    """Return the position of the first hour after a fix, if the busy aggressor has done little harm since then."""
+    exposed = hours.dropna(subset="slowdown")
+    if exposed["last_seen"].isna().all():
+        return None
+    threshold = _choose_harm_threshold(exposed)
+    last_harm = _find_last_harm(exposed, threshold)
+    before = _select_reference(exposed.loc[:last_harm])
+    after = _select_comparable(exposed.loc[last_harm + 1 :], before, _COMPARABLE_SHARES)
+    if after.empty:
+        return None
+    old = _estimate_log_slowdown(before)
+    new = _estimate_log_slowdown(after)
+    if compare_slowdowns(math.expm1(old.value), new.minus(old), new) is not FixVerdict.FIXED:
+        return None
+    first_calm = int(after.index[0])
+    if change := _find_new_settings(hours.loc[:first_calm], last_harm):
+        return change
+    if math.expm1(new.value) < SEVERE_SLOWDOWN and _has_lasted(hours, before, after, threshold):
+        return first_calm
+    return None
+
+
+def _choose_harm_threshold(hours: pd.DataFrame) -> float:
+    """Return half of the slowdown. It is weighted by the harm, so that weeks with a small rest do not lower it."""
+    harmful = hours.dropna(subset=["slowdown", "last_seen"])
+    harm = _weigh(harmful) * harmful["slowdown"].clip(lower=1e-9)
+    size = float(np.average(harmful["slowdown"], weights=harm))
+    return min(size / 2, 2 * SEVERE_SLOWDOWN)
+
+
+def _find_last_harm(exposed: pd.DataFrame, threshold: float) -> int:
+    """Return the position after which the slowdown stays below the threshold, apart from noise."""
+    slowdown = exposed["slowdown"]
+    # The cumulative sum peaks where the mean falls below the threshold (Page, Biometrika 41 (1954) 100).
+    surplus = (_weigh(exposed) * (slowdown - threshold)).cumsum()
+    peak = exposed.index[int(surplus.argmax())]
+    is_clear = slowdown - _Z * exposed["slowdown_error"] > threshold / 2
+    relapses = exposed.index[is_clear & (slowdown > threshold)]
+    first_harm = exposed.dropna(subset="last_seen").index[0]
+    return int(max(peak, first_harm, *relapses[-1:]))
+
+
+def _has_lasted(hours: pd.DataFrame, before: pd.DataFrame, after: pd.DataFrame, threshold: float) -> bool:
+    """Return whether a calm has lasted for a day, was tested in a later run, and is twice as long as any before."""
+    is_a_day = _count_hours_between(before, hours) >= _CONFIRMING_HOURS
+    is_another_run = _count_hours_between(before, after) >= _CONFIRMING_HOURS / 2
+    is_harm = before["slowdown"] > threshold
+    longest_calm = _count_longest_run(~is_harm[is_harm.cummax()])
+    return is_a_day and is_another_run and len(after) > 2 * longest_calm
+
+
+def _find_new_limit(hours: pd.DataFrame) -> int | None:
+    """Return the position of the first hour with a new CPU limit, if that has since carried as high a load."""
+    harmful = hours.dropna(subset="last_seen")
+    change = _find_new_settings(hours, harmful.index[-1])
+    if change is None or _select_comparable(hours.iloc[change:-1], harmful, {"request_rate": 0.9}).empty:
+        return None
+    return change
+
+
+def _find_new_settings(hours: pd.DataFrame, last_harm: int) -> int | None:
+    """Return the first position after the last harm whose CPU settings differ from those before that hour."""
+    settings = hours[SETTINGS].ffill().to_numpy()
+    differences = np.abs(settings[last_harm + 1 :] - settings[max(last_harm - 1, 0)])
+    changed = np.flatnonzero(np.any(differences > 0, axis=1))
+    return int(last_harm + 1 + changed[0]) if len(changed) else None
+
+
+def _find_separation(hours: pd.DataFrame) -> int | None:
+    """Return the position of the first hour apart, if the aggressor has missed the victim for longer than ever."""
+    together = hours.index[hours["is_together"]]
+    if together.empty:
+        return None
+    busy = hours[hours["is_busy"]]
+    elsewhere = busy.loc[together[-1] + 1 :]
+    earlier_misses = _count_longest_run(~busy.loc[together[0] : together[-1], "is_together"])
+    has_lasted = len(elsewhere) >= _APART_HOURS or hours.index[-1] - together[-1] >= _CONFIRMING_HOURS
+    if has_lasted and len(elsewhere) > 2 * earlier_misses:
+        return int(elsewhere.index[0])
+    return None
+
+
+def _count_longest_run(flags: "pd.Series[bool]") -> int:
+    breaks = np.flatnonzero(np.concatenate([[True], ~flags, [True]]))
+    return int(np.diff(breaks).max()) - 1
+
+
+def _select_reference(hours: pd.DataFrame) -> pd.DataFrame:
+    return hours[hours["hour"].gt(hours["hour"].max() - _REFERENCE_PERIOD)]
+
+
+def _select_comparable(hours: pd.DataFrame, before: pd.DataFrame, shares: dict[str, float]) -> pd.DataFrame:
+    usual = before.dropna(subset="last_seen")[list(shares)].dropna(axis=1, how="all").median()
+    is_lower = hours[usual.index] < usual * pd.Series(shares)[usual.index]
+    return hours[~is_lower.any(axis=1)]
+
+
+def _weigh(hours: pd.DataFrame) -> "pd.Series[float]":
+    return hours["slowdown_weight"].fillna(1.0)
+
+
+def _estimate_log_slowdown(hours: pd.DataFrame) -> MeasuredValue:
+    """Average the hours. The error is that of their measurements or, if it is larger, that of their scatter."""
+    weight = _weigh(hours).to_numpy() / _weigh(hours).sum()
+    slowdown = hours["slowdown"].to_numpy()
+    mean = weight @ slowdown
+    measured = np.linalg.norm(weight * hours["slowdown_error"].to_numpy())
+    scatter = np.linalg.norm(weight * (slowdown - mean))
+    factor = 1 + max(mean, 0.0)
+    return MeasuredValue(math.log(factor), float(_Z * max(measured, scatter) / factor))
+
+
+def _write_receipt(hours: pd.DataFrame, change: int | None) -> Receipt | None:
+    """Describe the last harmful hours before the position of a change, and the first week after it."""
+    if change is None:
+        return None
+    harmful = _select_reference(hours.iloc[:change].dropna(subset="last_seen"))
+    later = hours.iloc[change : change + _REFERENCE_PERIOD // HOUR]
+    exposed = later.dropna(subset="slowdown")
+    remaining = math.expm1(_estimate_log_slowdown(exposed).value) if len(exposed) else None
+    # The last harmful hour may already end with the new settings.
+    before = _describe(harmful, harmful.tail(2))
+    return write_receipt(_read_time(hours, "hour", change), before, _describe(later, later), remaining)
+
+
+def _describe(hours: pd.DataFrame, for_settings: pd.DataFrame) -> Circumstances:
+    latency_s, requests = hours[_LATENCY_SUMS].sum()
+    if not requests:
+        latency_s, requests = hours[["latency_s", "requests"]].sum()
+    cores = hours["aggressor_cores"].dropna()
+    settings = for_settings[SETTINGS].bfill().head(1).max().dropna()
+    return Circumstances(
+        latency_s=latency_s / requests if requests else None,
+        is_together=bool(hours["is_together"].any()),
+        settings={str(name): float(value) for name, value in settings.items()},
+        aggressor_cores=float(cores.mean()) if len(cores) else None,
+    )

@@ -1,0 +1,432 @@
+"""Find changed requests and limits in the windows, and test a finding in the time after a change or an earlier scan.
+
+Only windows in which the cause is active count, so an idle aggressor proves nothing. `measurements` has the terms.
+A slowdown passes if the latency in those windows has fallen at equal load, and little of it remains. Other harm
+passes if the load that caused it has returned. `featurestore.findings.states` draws the conclusion.
+"""
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from datetime import datetime, timedelta
+from typing import Final, NamedTuple
+
+import numpy as np
+import pandas as pd
+from msgspec.structs import replace
+
+from featurestore.findings.course import Course
+from featurestore.findings.fixes import (
+    MIN_LOAD,
+    MeasuredValue,
+    Retest,
+    compare_slowdowns,
+    describe_settings,
+    write_receipt,
+)
+from featurestore.findings.measurements import (
+    EXPOSED,
+    MIN_WINDOWS,
+    UNEXPOSED,
+    History,
+    estimate_mean,
+    measure_circumstances,
+    measure_reference,
+    select_active,
+)
+from featurestore.records.finding_parts import (
+    Cause,
+    ChangeKind,
+    Circumstances,
+    FixVerdict,
+    KnownChange,
+    Receipt,
+    Reference,
+)
+from featurestore.records.findings import (
+    CpuLimit,
+    Finding,
+    FindingState,
+    NoisyNeighbour,
+    SlowNode,
+    SomeFinding,
+)
+from featurestore.records.incidents import Incident, IncidentCause, ResourceKind, SharedResource, rank_harm
+from featurestore.records.verdicts import Signal
+from pipeline.formats import format_change
+from pipeline.workload_names import WorkloadName
+
+#: Returns whether a scheduling rule keeps a victim and an aggressor apart, or None if that is unknown.
+IsKeptApart = Callable[[str, str], bool | None]
+
+#: Without a known rule, the exposure must have ended with at most this probability of a coincidence.
+_MAX_CHANCE: Final = 0.01
+#: The column of an aggressor's load, and the share of the harmful load from which it has returned. An amount that
+#: is a little smaller may simply fit. A rate falls when the victim gets its share.
+_LOADS: Final[Mapping[str, tuple[str, float]]] = {
+    SharedResource.MEMORY: ("memory_bytes", 0.95),
+    SharedResource.CPU: ("cpu_cores", EXPOSED),
+    SharedResource.DISK: ("disk_bytes_per_s", EXPOSED),
+}
+#: A kill can be reported this long after the load that caused it.
+_REPORTING_DELAY: Final = timedelta(minutes=1)
+#: The columns of the request and the limit that bear on each kind of resource, by their names in `Circumstances`.
+_SETTINGS: Final = {
+    ResourceKind.COMPUTE: {"request": "cpu_request_cores", "limit": "cpu_limit_cores"},
+    ResourceKind.MEMORY: {"memory_request": "memory_request_bytes", "memory_limit": "memory_limit_bytes"},
+}
+
+
+class RetestInputs(NamedTuple):
+    """What is known about one finding.
+
+    Attributes:
+        course: When it did harm.
+        history: The windows.
+        incidents: All incidents, whatever their cause.
+        change: What has been changed against it.
+        earlier: The same finding in an earlier result.
+        scanned: The end of that result, if the user has asked what has happened since then.
+    """
+
+    course: Course
+    history: History
+    incidents: Sequence[Incident] = ()
+    change: KnownChange | None = None
+    earlier: Finding | None = None
+    scanned: datetime | None = None
+
+
+class _Wording(NamedTuple):
+    """The sentences or their beginnings for the states of one cause."""
+
+    inactive: str
+    spared_by_chance: str
+    continues: str
+    ended: str
+
+
+_WORDING: Final = {
+    Cause.NEIGHBOUR: _Wording(
+        inactive="The aggressor has not been busy",
+        spared_by_chance="Since the earlier scan, they have hardly met, but no rule is known to keep them apart.",
+        continues="They still share a node",
+        ended="They run apart",
+    ),
+    Cause.CPU_LIMIT: _Wording(
+        inactive="The load has not been as high",
+        spared_by_chance="Since the earlier scan, the limit is the same, but it was hardly throttled.",
+        continues="It is still throttled",
+        ended="It is no longer throttled",
+    ),
+}
+
+
+def add_conditions(finding: SomeFinding, course: Course, history: History, earlier: Finding | None) -> SomeFinding:
+    """Add the settings and the load of the last clear harm. If the windows begin later, `earlier` has them."""
+    settings = dict(earlier.settings) if earlier else {}
+    for name, values in _read_settings(finding, history).items():
+        until_harm = values[values.index <= (course.last_clear_harm or history.last_time)]
+        if len(until_harm):
+            settings[name] = float(until_harm.iloc[-1])
+        elif finding.slowdown is not None:  # The hour of its harm can begin before the first window.
+            settings.setdefault(name, float(values.iloc[0]))
+    if not isinstance(finding, NoisyNeighbour) or finding.worst is None:
+        return replace(finding, settings=settings)
+    load = _measure_harmful_load(finding, course.occurrences, history)
+    if load is None and isinstance(earlier, NoisyNeighbour):
+        load = earlier.harmful_load
+    return replace(finding, settings=settings, harmful_load=load or finding.worst.culprit.after)
+
+
+def find_settings_change(finding: Finding, course: Course, history: History) -> KnownChange | None:
+    """Return the change to the requests and limits of all pods of one side since the last clear harm, if any."""
+    present = {}
+    times = []
+    for name, values in _read_settings(finding, history).items():
+        present[name] = float(values.iloc[-1])
+        if name not in finding.settings:
+            continue
+        unchanged = values.index[~_may_help(name, finding.settings[name], values)]
+        changed = values.index[values.index > unchanged.max()] if len(unchanged) else values.index
+        if len(changed):
+            times.append(changed[0].to_pydatetime())
+    if not times or course.last_clear_harm is None:
+        return None
+    description = " ".join(describe_settings(finding.settings, present))
+    return KnownChange(kind=ChangeKind.SETTINGS, at=min(times), description=description, settings=present)
+
+
+def date_change(change: KnownChange | None, history: History, earlier: Finding | None) -> KnownChange | None:
+    """Keep the time at which a change was first seen, because each later rollout would look like a new one."""
+    if change is None:
+        return None
+    known = earlier.change if earlier else None
+    if known and known.at and known.description == change.description:
+        return replace(change, at=known.at)
+    if change.at is None and len(history.windows):
+        return replace(change, at=history.end)
+    return change
+
+
+def describe_finished_job(finding: Finding, history: History) -> str:
+    """Say so if the aggressor is a Job that had a single run, which has ended. A CronJob is never one."""
+    aggressor = finding.subject.aggressor
+    rows = history.rows(aggressor)
+    if WorkloadName.parse(aggressor).kind != "job" or rows.empty:
+        return ""
+    lives = rows.groupby("pod")["time"].agg(["min", "max"])
+    gap = timedelta(seconds=2 * rows["seconds"].max())
+    has_pause = rows["time"].diff().max() > gap
+    is_one_run = lives["min"].max() <= lives["max"].min() and not has_pause
+    has_ended = lives["max"].max() + gap < history.last_time
+    return "The aggressor is a Job that ran once and has finished." if is_one_run and has_ended else ""
+
+
+def run_retest(finding: Finding, inputs: RetestInputs, is_kept_apart: IsKeptApart) -> Retest | None:
+    """Test a finding since its change and since the earlier scan. Return None if there is neither."""
+    course, history, _, change, earlier, scanned = inputs
+    if change and course.has_clear_harm_after(change.at):
+        change = None
+    changed = change.at if change else None
+    since = max(filter(None, (changed, scanned)), default=None)
+    if since is None or not len(history.windows):
+        return None
+    if proof := _recall_proof(inputs):
+        return proof
+
+    # An earlier scan has measured the slowdown before anything changed.
+    measured = earlier if scanned and earlier else finding
+    if isinstance(measured, NoisyNeighbour | CpuLimit) and _has_mean_slowdown(measured):
+        reference = measured.reference if scanned else measure_reference(measured, history, since)
+        if reference:
+            result = _check_latency(measured, reference, history, since, is_kept_apart)
+            receipt = result.fix or result.separation
+            if result.verdict is FixVerdict.STILL_THERE or not course.has_clear_harm_after(
+                receipt.at if receipt else since
+            ):
+                return result
+    if course.has_clear_harm_after(since):
+        return Retest(FixVerdict.STILL_THERE, "It did harm again.")
+    if isinstance(finding, NoisyNeighbour) and finding.slowdown is None:
+        return _check_load(finding, change, inputs)
+    return _check_recurrence(finding, inputs, since)
+
+
+def _read_settings(finding: Finding, history: History) -> "dict[str, pd.Series[float]]":
+    """Return the known requests and limits of each side's pods, indexed by time."""
+    columns = _SETTINGS.get(finding.kind)
+    if columns is None or not isinstance(finding, NoisyNeighbour | CpuLimit):
+        return {}
+    request_column, _ = columns.values()
+    settings: dict[str, pd.Series[float]] = {}
+    for role, workload in (("victim", finding.victim), ("aggressor", finding.subject.aggressor)):
+        rows = history.rows(workload)[["time", *columns.values()]].dropna(subset=request_column).set_index("time")
+        if len(rows):
+            settings |= {f"{role}_{name}": rows[column].fillna(0.0).round(3) for name, column in columns.items()}
+    return settings
+
+
+def _may_help(setting: str, old: float, values: "pd.Series[float]") -> "pd.Series[bool]":
+    """Flag the values of a setting that differ from the old one in a way that can protect the victim."""
+    if setting == "victim_memory_limit":
+        return pd.Series(False, values.index)
+    is_tighter = (values > 0) & (values < (old or math.inf))
+    rules = {
+        "aggressor_limit": is_tighter,
+        "aggressor_memory_limit": is_tighter,
+        # A lower request has less weight, and a higher one keeps other pods away.
+        "aggressor_request": values != old,
+        "victim_limit": (values != old) & ~is_tighter,
+    }
+    return rules.get(setting, values > old)
+
+
+def _has_mean_slowdown(finding: NoisyNeighbour | CpuLimit) -> bool:
+    return isinstance(finding, CpuLimit) or (finding.slowdown is not None and not finding.is_tail_only)
+
+
+def _recall_proof(inputs: RetestInputs) -> Retest | None:
+    """Repeat an earlier result's proof that these windows cannot repeat, unless its change was undone."""
+    earlier = inputs.earlier
+    if earlier is None or earlier.receipt is None or earlier.needs_action:
+        return None
+    receipt = earlier.receipt
+    can_be_repeated = earlier.last_seen is not None and earlier.last_seen > inputs.history.first_time
+    is_undone = earlier.change is not None and inputs.change is None
+    if is_undone or inputs.course.has_clear_harm_after(receipt.at) or (can_be_repeated and not inputs.scanned):
+        return None
+    return _pass("It has done no harm since its fix.", receipt, is_apart=earlier.state is FindingState.APART)
+
+
+def _pass(reason: str, receipt: Receipt, *, is_apart: bool) -> Retest:
+    if is_apart:
+        return Retest(FixVerdict.FIXED, reason, separation=receipt)
+    return Retest(FixVerdict.FIXED, reason, fix=receipt)
+
+
+def _too_early(reason: str) -> Retest:
+    return Retest(FixVerdict.TOO_EARLY, reason)
+
+
+def _sum_load(finding: NoisyNeighbour, history: History) -> pd.DataFrame:
+    """Return the aggressor's `load`, which may be NaN, and its `pods` on each node in each window."""
+    rows = history.rows(finding.aggressor)
+    rows = rows.assign(load=rows[_LOADS[finding.resource][0]] if finding.resource in _LOADS else np.nan)
+    places = rows.groupby(["time", "seconds", "node"])["load"]
+    loads = pd.DataFrame({"load": places.sum(min_count=1), "pods": places.size()}).reset_index()
+    return loads.assign(end=loads["time"] + pd.to_timedelta(loads["seconds"], unit="s"))
+
+
+def _measure_harmful_load(finding: NoisyNeighbour, incidents: Sequence[Incident], history: History) -> float | None:
+    """Return the aggressor's highest load during the last of the occurrences that did the worst harm."""
+    if not incidents:
+        return None
+    incident = min(reversed(incidents), key=lambda each: rank_harm(each.worst_harm))
+    loads = _sum_load(finding, history)
+    is_during = (loads["end"] >= incident.start - _REPORTING_DELAY) & (loads["time"] <= incident.last_seen)
+    peak = loads.loc[is_during & loads["node"].eq(incident.node), "load"].max()
+    return float(peak) if peak > 0 else None
+
+
+def _check_load(finding: NoisyNeighbour, change: KnownChange | None, inputs: RetestInputs) -> Retest:
+    """Look for the load of the incidents after a change. Another node counts only if the change explains it."""
+    if change is None or change.at is None:
+        return _too_early("There was no further incident, but no change is known, so that may be luck.")
+    history = inputs.history
+    since = max(change.at, inputs.course.last_seen or change.at)
+    for incident in inputs.incidents:
+        is_victim = any(victim.workload == finding.victim for victim in incident.victims)
+        is_open_case = incident.cause in (IncidentCause.UNKNOWN, IncidentCause.CROWDING)
+        if is_victim and is_open_case and incident.resource == finding.resource and incident.start > since:
+            return _too_early("The victim ran short of the same resource again, and no culprit is known.")
+
+    victim = history.rows(finding.victim)
+    loads = _sum_load(finding, history)
+    loads = loads[(loads["time"] > since) & (loads["end"] <= history.end - _REPORTING_DELAY)]
+    loads = loads[loads["time"].isin(victim["time"])]
+    is_separated = change.kind is ChangeKind.SEPARATION
+    if finding.resource in _LOADS:
+        limit_name = "aggressor_memory_limit" if finding.kind is ResourceKind.MEMORY else "aggressor_limit"
+        limit = change.settings.get(limit_name) if finding.resource != SharedResource.DISK else None
+        harmful = np.minimum(finding.harmful_load or np.inf, loads["pods"] * (limit or np.inf))
+        loads = loads[loads["load"] >= _LOADS[finding.resource][1] * harmful]
+    elif not is_separated:
+        return _too_early("The windows do not measure this load, so they cannot show that it has returned.")
+
+    is_together = not loads.merge(victim[["time", "node"]]).empty
+    if loads.empty or not (is_together or change.keeps_apart):
+        return _too_early(f"{change.description} The same load has not yet met the victim since then.")
+    reason = "The load returned without an incident." if finding.resource in _LOADS else "They have run apart."
+    after = Circumstances(is_together=is_together, settings=change.settings)
+    receipt = Receipt(change.at, Circumstances(settings=finding.settings), after, f"{change.description} {reason}")
+    return _pass(reason, receipt, is_apart=is_separated)
+
+
+def _check_recurrence(finding: Finding, inputs: RetestInputs, since: datetime) -> Retest:
+    """Test a finding that neither the mean latency nor a load can test, by whether it was found again."""
+    nodes = inputs.history.recent_nodes
+    if isinstance(finding, SlowNode) and nodes and finding.node not in nodes:
+        reason = "The node no longer runs any pod."
+        return _pass(reason, Receipt(since, Circumstances(), Circumstances(), reason), is_apart=False)
+    if finding.since is not None:  # Only a finding of the earlier scan has a state at this stage.
+        return _too_early("It was not found again, but its cause may only be absent for now.")
+    if inputs.history.first_time >= since:
+        return Retest(FixVerdict.STILL_THERE, "It was found again after the earlier scan.")
+    return _too_early("It may stem from the earlier period; exclude that with --since.")
+
+
+def _check_latency(
+    finding: NoisyNeighbour | CpuLimit,
+    reference: Reference,
+    history: History,
+    since: datetime,
+    is_kept_apart: IsKeptApart,
+) -> Retest:
+    """Compare the reference with the exposed windows or, if the exposure has ended, with the active ones since."""
+    wording = _WORDING[finding.cause]
+    rows = _read_since_last_change(finding, reference, history)
+    rows = rows[rows["time"] >= since]
+    active = select_active(rows, reference.request_rate)
+    exposed = rows[rows["exposure"] >= EXPOSED]
+    spared = active
+    if len(exposed):
+        spared = active[active["time"] > exposed["time"].max()]
+
+    is_deliberate = _is_end_deliberate(finding, reference, rows, is_kept_apart)
+    ended = wording.ended
+    if is_deliberate is None:
+        is_deliberate = _chance_of_no_exposure(finding, reference, history, spared) <= _MAX_CHANCE
+        ended += " (no rule could be checked)"
+    if is_deliberate and spared["time"].nunique() >= MIN_WINDOWS:
+        compared = spared
+        situation = ended
+        control = None
+    else:
+        compared = exposed
+        situation = wording.continues
+        control = estimate_mean(rows[rows["exposure"] <= UNEXPOSED], "excess")
+
+    level = estimate_mean(compared, "excess")
+    if level is None and active["time"].nunique() < MIN_WINDOWS:
+        return _too_early(f"{wording.inactive} for long enough since the earlier scan or the last change.")
+    if level is None:
+        return _too_early(wording.spared_by_chance)
+    if compared["load"].mean() < math.log(MIN_LOAD):
+        return _too_early("The victim's load has been too low for a comparison.")
+
+    slowdown = finding.slowdown or 0.0
+    change = level.minus(MeasuredValue(0.0, reference.margin))
+    remaining = MeasuredValue(math.log1p(slowdown) + change.value, change.margin)
+    if control:  # No drift between the two periods can affect this comparison.
+        remaining = level.minus(control)
+    verdict = compare_slowdowns(slowdown, change, remaining)
+    slowdown_now = max(math.expm1(remaining.value), 0.0)
+    result = f"the slowdown was {format_change(slowdown)} and is now {format_change(slowdown_now)}"
+    if verdict is FixVerdict.TOO_EARLY:
+        result = "the measurements are too few or too noisy to decide"
+    retest = Retest(verdict, f"{situation}, and {result}.")
+    if verdict is FixVerdict.FIXED:
+        after = measure_circumstances(compared, history.rows(finding.subject.aggressor))
+        receipt = write_receipt(compared["time"].min().to_pydatetime(), reference.circumstances, after, slowdown_now)
+        retest = _pass(retest.reason, receipt, is_apart=isinstance(finding, NoisyNeighbour) and compared is spared)
+    signal = finding.signal if isinstance(finding, NoisyNeighbour) else Signal.LATENCY
+    return retest._replace(change=change, signal=signal)
+
+
+def _read_since_last_change(
+    finding: NoisyNeighbour | CpuLimit, reference: Reference, history: History
+) -> pd.DataFrame:
+    """Return the victim's windows with their `load` and their `excess` latency at equal load, as log ratios."""
+    victim = finding.victim
+    aggressor = finding.subject.aggressor
+    busy_level = reference.busy_level
+    limits = history.rows(aggressor)["cpu_limit_cores"]
+    if isinstance(finding, NoisyNeighbour) and finding.resource in ("", "cpu") and len(limits):
+        busy_level = float(np.fmin(busy_level, limits.iloc[-1]))
+    rows = history.measure_exposure(finding, busy_level)
+    for workload in (victim, aggressor):
+        if changed := history.find_last_change(workload):
+            rows = rows[rows["time"] > changed]
+    load = rows["log_rate"] - math.log(reference.request_rate)
+    expected = math.log(reference.latency_s) + reference.load_slope * load
+    return rows.assign(load=load, excess=rows["log_latency"] - expected)
+
+
+def _is_end_deliberate(
+    finding: NoisyNeighbour | CpuLimit, reference: Reference, rows: pd.DataFrame, is_kept_apart: IsKeptApart
+) -> bool | None:
+    """Return whether a scheduling rule or a higher limit prevents the exposure, or None if that is unknown."""
+    if isinstance(finding, NoisyNeighbour):
+        return is_kept_apart(finding.victim, finding.aggressor)
+    if not reference.limit_cores:
+        return None
+    is_as_low = rows["cpu_limit_cores"].tail(1) <= reference.limit_cores
+    return not is_as_low.any()
+
+
+def _chance_of_no_exposure(finding: Finding, reference: Reference, history: History, spared: pd.DataFrame) -> float:
+    """Count each pod of the aggressor as one independent placement."""
+    aggressor = history.rows(finding.subject.aggressor)
+    meanwhile = aggressor[aggressor["time"].isin(spared["time"])]
+    placements = max(meanwhile["pod"].nunique(), 1)
+    return (1 - reference.exposed_share) ** placements

@@ -1,0 +1,76 @@
+"""Mark the windows that explained incidents claim, before any model sees them.
+
+An incident has measured what its victims lost in its minutes, so no other cause may count or explain that loss.
+"""
+
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
+
+import numpy as np
+import pyarrow as pa
+
+from featurestore.arrow_conversion import to_codes, to_floats, to_micros, unique_strings
+from featurestore.records.hourly_loss import CLAIM_COLUMN, Claim
+from featurestore.records.incidents import Incident, ResourceKind
+from pipeline.records import Period
+
+
+class ClaimedTime(NamedTuple):
+    """A claim between two times in epoch seconds. An empty `node` or `workload` stands for all of them."""
+
+    node: str
+    workload: str
+    since: float
+    until: float
+    claim: Claim
+
+
+def list_claims(incidents: Iterable[Incident], period: Period) -> list[ClaimedTime]:
+    """Return what the explained incidents claim of a period."""
+    claims = []
+    for incident in incidents:
+        since = max(incident.start, period.since).timestamp()
+        until = min(incident.last_seen, period.until).timestamp()
+        if not incident.is_explained or since >= until:
+            continue
+        for victim in incident.victims:
+            claim = Claim.EXPLAINED
+            if victim.latency_s:
+                claim |= Claim.REQUEST_TIME
+            if victim.wait_share:
+                claim |= Claim.WAITING
+            claims.append(ClaimedTime(incident.node, victim.workload, since, until, claim))
+        # A neighbour's burst of CPU or I/O is what the regression estimates. In any other shortage, it would blame
+        # the pods that happened to be busy, or those that read their lost cache again.
+        is_burst = incident.culprits and incident.kind is ResourceKind.COMPUTE
+        if not is_burst:
+            claims.append(ClaimedTime(incident.node, "", since, until, Claim.NO_EVIDENCE))
+    return claims
+
+
+def mark_windows(windows: pa.Table, claims: Sequence[ClaimedTime]) -> pa.Table:
+    """Add `CLAIM_COLUMN` to rows of `pipeline.schemas.WINDOWS`. A claim covers each window that it overlaps."""
+    if not claims or not len(windows):
+        return windows
+    start = to_micros(windows["time"], missing=-1) / 1e6
+    seconds = to_floats(windows["seconds"])
+    longest_s = np.nanmax(seconds)
+    order = np.argsort(start, kind="stable")
+    sorted_start = start[order]
+    codes = {}
+    code_of = {}
+    for column in ("node", "workload"):
+        names = unique_strings(windows[column])
+        codes[column] = to_codes(windows[column], names)
+        code_of[column] = {name: code for code, name in enumerate(names.to_pylist())}
+
+    marks = np.zeros(len(windows), np.int8)
+    for claimed in claims:
+        first, stop = np.searchsorted(sorted_start, [claimed.since - longest_s, claimed.until])
+        rows = order[first:stop]
+        for column, name in (("node", claimed.node), ("workload", claimed.workload)):
+            if name:
+                rows = rows[codes[column][rows] == code_of[column].get(name, np.nan)]
+        rows = rows[start[rows] + seconds[rows] > claimed.since]
+        marks[rows] |= claimed.claim.value
+    return windows.append_column(CLAIM_COLUMN, pa.array(marks))

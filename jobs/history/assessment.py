@@ -1,0 +1,212 @@
+"""The one path from evidence to findings and their plan. The scan, the Python API and the service call `assess`.
+
+Each stage reads what the earlier ones have filled in, and changes none of it. The manifests that the plan is made
+from are never stored.
+"""
+
+import dataclasses
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import timedelta
+from functools import partial
+from typing import Final
+
+import pyarrow as pa
+import pyarrow.compute as pc
+from msgspec.structs import replace
+
+from featurestore.arrow_conversion import to_frame
+from featurestore.findings import acceptance, baseline_check, retest
+from featurestore.findings.course import read_courses
+from featurestore.findings.fixes import Retest
+from featurestore.findings.measurements import History, add_measurements, read_history
+from featurestore.findings.ranking import Evidence, build_findings
+from featurestore.findings.states import judge_state
+from featurestore.records.findings import CpuLimit, Findings, NoisyNeighbour
+from featurestore.records.incidents import ResourceKind
+from pipeline.errors import ColocationError
+from pipeline.objects.cluster_state import ClusterState, Throttling
+from pipeline.records import Period
+from rules.remedies import functions as function_remedy
+from rules.remedies.delivery.helm_values import ValuesFinder
+from rules.remedies.known_changes import describe_removal, recognise_change
+from rules.remedies.model.cluster import Cluster
+from rules.remedies.model.patches import read_mapping
+from rules.remedies.plan import add_plan, build_state
+from rules.view.policy_settings import Mode
+
+#: The findings are measured in at most this many of the newest windows.
+MAX_WINDOWS: Final = 2_500_000
+#: The throttling by container is read for this long before the end of a workload's worst window.
+_THROTTLING_PERIOD: Final = timedelta(hours=1)
+
+#: Reads the throttling by container of one pod in a period, or raises a `ColocationError`.
+ReadThrottling = Callable[[str, Period], Mapping[str, Throttling]]
+
+
+@dataclass(frozen=True, kw_only=True)
+class AssessmentOptions:
+    """What `assess` may use besides the evidence.
+
+    Attributes:
+        read_state: Reads the cluster's objects. If it raises a `ColocationError`, the plan is made without them.
+        read_throttling: Tells the plan which container a CPU limit throttles.
+        is_reported: Selects the victims that are reported, if not all are. The plan still protects the others.
+        baseline: The findings of an earlier scan, each of which gets an outcome.
+        previous: The service's last findings, which remember the changes that the windows no longer show.
+        functions: The workloads that are functions. The webhook is their remedy.
+        mode: The webhook's mode for their pods, or None if it serves another cluster.
+        measure_reach: Finds which activations of some findings the webhook can help.
+        for_teams: Whether to add the plan of each harmed namespace.
+        charts: The charts with which Helm values are proven, by release.
+    """
+
+    read_state: Callable[[], ClusterState]
+    read_throttling: ReadThrottling = lambda pod, period: {}
+    is_reported: Callable[[str], bool] | None = None
+    baseline: Findings | None = None
+    previous: Findings | None = None
+    functions: Collection[str] = ()
+    mode: Mode | None = "observe"
+    measure_reach: Callable[[Sequence[NoisyNeighbour]], function_remedy.WebhookReach | None] = lambda findings: None
+    for_teams: bool = False
+    charts: Mapping[str, ValuesFinder] | None = None
+
+
+def assess(evidence: Evidence, windows: pa.Table, options: AssessmentOptions) -> Findings:
+    """Return a cluster's findings with their states and their plan, given its rows of `pipeline.schemas.WINDOWS`."""
+    baseline = options.baseline and baseline_check.follow_names(options.baseline, windows)
+
+    # Who harmed whom, and how much.
+    findings = build_findings(evidence, options.is_reported, baseline.all_causes if baseline else ())
+
+    # Under which circumstances.
+    history = read_history(findings, windows)
+    findings = add_measurements(findings, history, options.functions)
+    cluster, problem = _read_cluster(findings, windows, options)
+
+    # Whether it is fixed.
+    findings, retests = _add_states(findings, evidence, history, cluster, baseline, options.previous)
+    if baseline:
+        findings = replace(findings, baseline=baseline_check.compare_scans(baseline, findings, retests, history))
+
+    # What to do.
+    if cluster:
+        read_annotation = partial(_read_accepted, cluster)
+        findings = acceptance.add_acceptances(findings, read_annotation, cluster.state.uid, options.functions)
+    findings = _plan_services(findings, evidence, history, cluster, options)
+    if problem and findings.plan:
+        findings = replace(findings, notes=[problem, *findings.notes])
+    return _plan_functions(findings, options)
+
+
+def _read_cluster(findings: Findings, windows: pa.Table, options: AssessmentOptions) -> tuple[Cluster | None, str]:
+    """Return the cluster's objects if anything needs them, or a note on why they could not be read."""
+    victims = {subject.victim for subject in acceptance.list_acceptable(findings)}
+    if not (victims.difference(options.functions) or findings.other_causes):
+        return None, ""
+    try:
+        state = options.read_state()
+    except ColocationError as error:
+        return None, (
+            f"The plan was made without the Kubernetes API ({error}), so placement, quotas, autoscalers, disruption"
+            " budgets and the managers of the workloads were not checked."
+        )
+    by_container = _find_throttled_containers(findings, windows, options.read_throttling)
+    return Cluster.load(dataclasses.replace(state, throttling=by_container)), ""
+
+
+def _add_states(
+    findings: Findings,
+    evidence: Evidence,
+    history: History,
+    cluster: Cluster | None,
+    baseline: Findings | None,
+    previous: Findings | None,
+) -> tuple[Findings, dict[str, Retest]]:
+    """Gather the evidence on each finding for `judge_state`. Also return the retests by the finding's ID."""
+    earlier_by_id = {finding.id: finding for finding in (baseline or previous or Findings()).all_causes}
+    courses = read_courses(findings, evidence)
+    state = build_state(findings, cluster, history.memory_peaks)
+    judged = []
+    retests = {}
+    for finding in findings.all_causes:
+        course = courses[finding.id]
+        earlier = earlier_by_id.get(finding.id)
+        finding = retest.add_conditions(finding, course, history, earlier)
+        change = recognise_change(state, finding, retest.find_settings_change(finding, course, history))
+        change = retest.date_change(change, history, earlier)
+        scanned = baseline.until if baseline and earlier else None
+        inputs = retest.RetestInputs(course, history, evidence.incidents, change, earlier, scanned)
+        if result := retest.run_retest(finding, inputs, state.cluster.is_kept_apart):
+            retests[finding.id] = result
+        obstacle = describe_removal(state, finding) or retest.describe_finished_job(finding, history)
+        judged.append(judge_state(finding, course, change, result, obstacle))
+    return findings.with_causes(judged), retests
+
+
+def _plan_services(
+    findings: Findings, evidence: Evidence, history: History, cluster: Cluster | None, options: AssessmentOptions
+) -> Findings:
+    unreported = None
+    if is_reported := options.is_reported:
+        unreported = build_findings(evidence, lambda workload: not is_reported(workload))
+    of_services = [finding for finding in findings.findings if not _is_for_webhook(finding, options)]
+    pairs = findings.findings + (unreported.findings if unreported else [])
+    lacks_memory = any(pair.kind is ResourceKind.MEMORY for pair in pairs)
+    planned = add_plan(
+        replace(findings, findings=of_services),
+        cluster,
+        unreported,
+        history.memory_peaks if lacks_memory else {},
+        for_teams=options.for_teams,
+        charts=options.charts,
+    )
+    return replace(planned, findings=findings.findings)
+
+
+def _plan_functions(findings: Findings, options: AssessmentOptions) -> Findings:
+    unresolved = [each for each in findings.findings if each.needs_action and _is_for_webhook(each, options)]
+    if not unresolved:
+        return findings
+    plan = list(findings.plan)
+    for action in function_remedy.propose(
+        unresolved, options.functions, options.mode, options.measure_reach(unresolved)
+    ):
+        plan.append(replace(action, rank=len(plan) + 1))
+    return replace(findings, plan=plan)
+
+
+def _is_for_webhook(finding: NoisyNeighbour, options: AssessmentOptions) -> bool:
+    return finding.victim in options.functions and finding.slowdown is not None
+
+
+def _read_accepted(cluster: Cluster, workload: str) -> str | None:
+    """Join the annotation of a workload's pod template, which most charts can set, with that of the workload."""
+    if not cluster.has_manifest(workload):
+        return None
+    template = cluster.template(workload)
+    if not template:
+        template = max(cluster.pods_of(workload), key=lambda pod: pod.record.created).manifest
+    annotations = [
+        read_mapping(manifest, "metadata", "annotations") for manifest in (template, cluster.controller(workload))
+    ]
+    return ",".join(str(values.get(acceptance.ANNOTATION, "")) for values in annotations)
+
+
+def _find_throttled_containers(
+    findings: Findings, windows: pa.Table, read_throttling: ReadThrottling
+) -> dict[str, Mapping[str, Throttling]]:
+    """Look into the most throttled pod of each workload that its limit slows down."""
+    by_workload = {}
+    for finding in findings.other_causes:
+        if not isinstance(finding, CpuLimit):
+            continue
+        rows = to_frame(windows.filter(pc.equal(windows["workload"], finding.victim)))
+        for _, worst in rows.nlargest(1, "throttled_ratio").iterrows():
+            end = worst["time"].to_pydatetime() + timedelta(seconds=worst["seconds"])
+            period = Period(end - _THROTTLING_PERIOD, end)
+            with suppress(ColocationError):  # The plan then says that the container is unknown.
+                by_workload[finding.victim] = read_throttling(worst["pod"], period)
+    return by_workload

@@ -1,0 +1,153 @@
+"""Keep the service's findings current: assess a cluster's stored data, and save the result for the snapshot.
+
+Training does this for each model. A collection does it too if there is a new incident or a fix to wait for.
+"""
+
+import dataclasses
+from collections.abc import Sequence
+from contextlib import closing
+from datetime import datetime, timedelta
+from functools import partial
+from typing import Final
+
+import structlog
+from duckdb import DuckDBPyConnection
+from filelock import FileLock
+from msgspec.structs import replace
+
+from featurestore.findings import published
+from featurestore.records.findings import Findings, NoisyNeighbour
+from featurestore.records.hourly_loss import DAY, RETENTION, floor_hour
+from featurestore.records.incidents import Incident
+from featurestore.registry import findings_table, models
+from featurestore.registry.snapshot_builder import build_snapshot
+from featurestore.snapshot import Snapshot, iter_rows, map_function_namespaces
+from featurestore.store import incident_queries, loss_queries, window_queries
+from featurestore.store.action_pods import read_function_index
+from featurestore.store.database import Store
+from featurestore.store.pod_starts import read_pod_starts
+from featurestore.training.model_plots import save_plots
+from jobs.config import KubernetesSettings, PrometheusSettings, Settings, client_factories
+from jobs.history.assessment import MAX_WINDOWS, AssessmentOptions, assess
+from pipeline.clients.kubeconfig import resolve_context
+from pipeline.collectors import throttling, workloads
+from pipeline.collectors.cluster_state import read_cluster_state
+from pipeline.errors import BadInput
+from pipeline.objects.cluster_state import ClusterState, Throttling
+from pipeline.records import Period
+from pipeline.schemas import WINDOWS
+from rules.remedies import functions as function_remedy
+from rules.view.policy_settings import MODES, Mode, Policy
+from rules.webhook_status import list_avoidable
+
+#: The findings are measured in at least this much of the newest windows, if there are as many.
+_MIN_PERIOD: Final = 7 * DAY
+
+_log = structlog.get_logger(__name__)
+
+
+def update_findings(settings: Settings, store: Store, cluster: str, at: datetime) -> None:
+    """Assess the cluster's active model, its incidents and its current objects. Save the findings and the plots."""
+    api = next((entry.kubernetes for entry in settings.clusters if entry.name == cluster), None)
+    prometheus = next((entry.prometheus for entry in settings.clusters if entry.name == cluster), None)
+    policy = client_factories.build_policy(settings, cluster)
+    # Without the lock, a slow training could replace the findings of a newer collection.
+    with FileLock(f"{store.path}.findings.lock"):
+        snapshot = store.read(lambda con: build_snapshot(con, at))
+        try:
+            findings = assess_store(store, snapshot, cluster, api, policy, prometheus)
+        except Exception:  # The plan reads every tenant's manifests. None of them may hold back the findings.
+            _log.exception("failed to make the plan", cluster=cluster)
+            findings = published.rank_model(snapshot, cluster)
+            findings = replace(findings, notes=[published.NO_PLAN_NOTE, *findings.notes])
+        store.write(lambda con: findings_table.replace_findings(con, cluster, findings))
+        if cluster in snapshot.models:
+            save_plots(store, snapshot, cluster, findings)
+
+
+def assess_store(
+    store: Store,
+    snapshot: Snapshot,
+    cluster: str,
+    api: KubernetesSettings | None,
+    policy: Policy,
+    prometheus: PrometheusSettings | None = None,
+    length: timedelta = DAY,
+) -> Findings:
+    """Apply `assess` to a cluster's model in the snapshot and its history in the store.
+
+    The findings report the last `length` of the data.
+    """
+    evidence = published.read_evidence(snapshot, cluster, length)
+    windows = WINDOWS.empty_table()
+    if period := evidence.period:
+        # The snapshot has only the newest incidents, and single hours for only a month. A fix can be older.
+        incidents = store.read(lambda con: incident_queries.read_incidents(con, cluster, period.until - RETENTION))
+        newest = store.read(lambda con: _choose_windows(con, cluster, snapshot.created))
+        if newest and any(incident.is_explained for incident in incidents):
+            store.write(lambda con: _update_traffic(con, cluster, newest, incidents))
+        loss = store.read(lambda con: loss_queries.read_loss(con, cluster, period.since))
+        evidence = dataclasses.replace(evidence, incidents=incidents, loss=loss)
+        if newest:
+            windows = window_queries.read_windows(store, cluster, newest)
+    options = AssessmentOptions(
+        read_state=partial(_read_state, api),
+        read_throttling=partial(_read_throttling, prometheus),
+        previous=published.read_plan(snapshot, cluster),
+        functions=published.list_functions(snapshot, cluster),
+        mode=_find_function_mode(snapshot, cluster, policy) if policy.is_served else None,
+        measure_reach=partial(_measure_reach, store, snapshot, cluster, policy),
+        for_teams=True,
+    )
+    return assess(evidence, windows, options)
+
+
+def _choose_windows(con: DuckDBPyConnection, cluster: str, now: datetime) -> Period | None:
+    """Return the period of the newest windows, which include those that arrived after the model."""
+    length = _MIN_PERIOD
+    model = models.get_active_model(con, cluster)
+    if model and model.period_start and model.period_end:
+        length = max(length, model.period_end - model.period_start)
+    return window_queries.choose_period(con, cluster, now, length, MAX_WINDOWS)
+
+
+def _update_traffic(con: DuckDBPyConnection, cluster: str, period: Period, incidents: Sequence[Incident]) -> None:
+    hours = Period(floor_hour(period.since), period.until)
+    rows = loss_queries.measure_traffic(con, cluster, hours, incidents)
+    loss_queries.replace_loss(con, cluster, "traffic", hours, rows)
+
+
+def _measure_reach(
+    store: Store, snapshot: Snapshot, cluster: str, policy: Policy, findings: Sequence[NoisyNeighbour]
+) -> function_remedy.WebhookReach:
+    model = store.read(lambda con: models.get_active_model(con, cluster))
+    assert model and model.period_start and model.period_end
+    period = Period(model.period_start, model.period_end)
+    starts = store.read(lambda con: read_pod_starts(con, cluster, period))
+    index = store.read(lambda con: read_function_index(con, cluster, policy.function_namespaces))
+    recognised = [finding for finding in findings if index.has_unique_name(finding.victim)]
+    return function_remedy.WebhookReach(starts, list_avoidable(recognised, snapshot, cluster, policy))
+
+
+def _read_state(api: KubernetesSettings | None) -> ClusterState:
+    if api is None:
+        raise BadInput("no connection to it is configured")
+    client = client_factories.connect_kubernetes(api)
+    objects = workloads.read_objects(client.list, function_labels=api.function_labels)
+    return read_cluster_state(client.list, objects, resolve_context(api.kubeconfig, api.context))
+
+
+def _read_throttling(prometheus: PrometheusSettings | None, pod: str, period: Period) -> dict[str, Throttling]:
+    if prometheus is None:
+        return {}
+    with closing(client_factories.connect_prometheus(prometheus)) as client:
+        return throttling.read_throttling(client, prometheus.match, pod, period)
+
+
+def _find_function_mode(snapshot: Snapshot, cluster: str, policy: Policy) -> Mode:
+    """Return the weakest mode among the namespaces in which function pods run, or else the default mode."""
+    pods = iter_rows(snapshot["placements"], ["cluster", "namespace", "function"])
+    namespaces = {pod["namespace"] for pod in pods if pod["cluster"] == cluster and pod["function"]}
+    namespaces = namespaces or set(map_function_namespaces(snapshot, cluster).values())
+    modes = [policy.mode_of(namespace, None) for namespace in namespaces]
+    return min(modes, key=MODES.index, default=policy.mode)

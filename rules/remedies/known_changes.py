@@ -1,0 +1,186 @@
+"""Recognise the remedies that have been applied to the cluster since a finding did harm.
+
+This is evidence for `featurestore.findings.states`, which decides whether the finding still needs an action.
+"""
+
+from collections.abc import Mapping
+from contextlib import suppress
+from datetime import datetime
+from typing import Final
+
+from msgspec.structs import replace
+
+from featurestore.records.finding_parts import ChangeKind, KnownChange
+from featurestore.records.findings import (
+    CpuLimit,
+    Finding,
+    NoisyNeighbour,
+    SlowNode,
+    SlowReplica,
+)
+from featurestore.records.incidents import ResourceKind
+from pipeline.formats import format_cores
+from pipeline.objects.pods import EPOCH
+from pipeline.objects.workloads import is_batch
+from rules.remedies.cpu_weights import Demand, build_model, with_true_requests
+from rules.remedies.model.pod_cpu import WHOLE_POD, read_settings, read_total
+from rules.remedies.model.reservations import MEMORY, STORAGE, format_quantity, list_overfull_nodes
+from rules.remedies.model.rollout import restart
+from rules.remedies.options.raise_limit import MIN_RISE, find_throttling_limits, read_throttling
+from rules.remedies.state import MANIFEST_ERRORS, PlanState
+from rules.remedies.transition import Transition
+
+#: New requests have remedied a finding if they remove this share of its wait.
+_MIN_RELIEF: Final = 0.5
+
+
+def recognise_change(state: PlanState, finding: Finding, measured: KnownChange | None = None) -> KnownChange | None:
+    """Return the remedy that the cluster shows, or else the change of settings that the windows have `measured`."""
+    with suppress(*MANIFEST_ERRORS):
+        return _find_remedy(state, finding, measured) or measured
+    return measured
+
+
+def describe_removal(state: PlanState, finding: Finding) -> str:
+    """Say so if a finding's victim or aggressor has been deleted."""
+    for role, workload in (("victim", finding.subject.victim), ("aggressor", finding.subject.aggressor)):
+        if state.cluster.is_deleted(workload):
+            return f"The {role} has been deleted."
+    return ""
+
+
+def _find_remedy(state: PlanState, finding: Finding, measured: KnownChange | None) -> KnownChange | None:
+    def new_settings(description: str, *, keeps_apart: bool = False) -> KnownChange:
+        at = _find_rollout(state, finding)
+        change = measured or KnownChange(kind=ChangeKind.SETTINGS, at=at, description=description)
+        return replace(change, is_remedy=True, keeps_apart=keeps_apart)
+
+    def separation(description: str, at: datetime | None) -> KnownChange:
+        return KnownChange(
+            kind=ChangeKind.SEPARATION, at=at, description=description, is_remedy=True, keeps_apart=True
+        )
+
+    if isinstance(finding, SlowNode | SlowReplica) and _has_left_node(state, finding):
+        return separation("The victims have left the node, which takes no new pods.", None)
+    if isinstance(finding, CpuLimit) and _has_higher_limit(state, finding):
+        return new_settings("The CPU limit has been raised or removed.")
+    if not isinstance(finding, NoisyNeighbour):
+        return None
+    if _is_separated(state, finding):
+        return separation("A scheduling rule keeps the two apart.", _find_rollout(state, finding))
+    if _has_better_weights(state, with_true_requests(state, finding)):
+        requests = [format_cores(state.request_of(name)) for name in (finding.victim, finding.aggressor)]
+        return new_settings("The victim now requests {} CPU, and the aggressor {}.".format(*requests))
+    settings = measured.settings if measured else {}
+    if reserved := _list_new_reservations(state, finding, settings):
+        sentences = [f"The {role} now requests {format_quantity(amount)}." for role, amount in reserved.items()]
+        return new_settings(" ".join(sentences), keeps_apart="aggressor" in reserved)
+    if 0 < settings.get("aggressor_memory_limit", 0.0) < (finding.harmful_load or 0.0):
+        return new_settings("")
+    return None
+
+
+def _find_rollout(state: PlanState, finding: Finding) -> datetime | None:
+    """Return when the last of the two sides got its present pods, or None if one has none."""
+    times = []
+    for workload in filter(None, (finding.subject.victim, finding.subject.aggressor)):
+        created = [pod.record.created for pod in state.cluster.pods_of(workload)]
+        times.append(min(created, default=EPOCH))
+    return None if EPOCH in times else max(times)
+
+
+def _list_new_reservations(
+    state: PlanState, finding: NoisyNeighbour, settings: Mapping[str, float]
+) -> dict[str, float]:
+    """Return the requests, by role, that have been raised to what a pod used when memory or disk space ran out."""
+    worst = finding.worst
+    resource = {ResourceKind.MEMORY: MEMORY, ResourceKind.DISK_SPACE: STORAGE}.get(finding.kind)
+    if worst is None or resource is None or not worst.injury.disruptions:  # A request protects no page cache.
+        return {}
+    culprit = worst.culprit
+    sides = {
+        "victim": (finding.victim, worst.injury.usage or 0.0, worst.injury.request),
+        "aggressor": (
+            finding.aggressor,
+            (culprit.after or 0.0) / culprit.pods,
+            culprit.request and culprit.request / culprit.pods,
+        ),
+    }
+    covering = {}
+    raised = {}
+    for role, (workload, usage, reported) in sides.items():
+        earlier = finding.settings.get(f"{role}_memory_request", reported)
+        request = settings.get(f"{role}_memory_request", 0.0)
+        if state.cluster.has_manifest(workload):
+            request = read_total(state.next_pod(workload)["spec"], resource).request
+        if request > 0 and request >= usage:
+            covering[role] = request
+        if role in covering and earlier is not None and earlier < usage:
+            raised[role] = request
+    if worst.injury.request is not None or len(covering) < len(sides):
+        return raised
+    # The earlier requests are unknown, but with these the two could not have filled a node.
+    if resource == STORAGE:
+        return {} if state.cluster.find_shared_nodes(finding.victim, [finding.aggressor]) else covering
+    return raised if list_overfull_nodes(state.cluster, finding.victim, state.memory_peaks) else covering
+
+
+def _has_left_node(state: PlanState, finding: SlowNode | SlowReplica) -> bool:
+    cluster = state.cluster
+    in_use = {node.name for node in cluster.state.nodes if node.schedulable}
+    for victim in finding.victims:
+        in_use |= cluster.view.nodes.index.keys() & cluster.nodes_of(victim)
+    return cluster.is_known and in_use.isdisjoint(finding.node.split(", "))
+
+
+def _has_higher_limit(state: PlanState, finding: CpuLimit) -> bool:
+    """Compare the limits that throttled with their values at that time. Those of other containers do not count."""
+    workload = finding.victim
+    settings = read_settings(state.next_pod(workload)["spec"])
+    measured = read_throttling(state, workload)
+    earlier = {name: each.limit_cores for name, each in measured.items() if each.limit_cores}
+    if earlier:  # A container without a limit of its own reports that of the pod.
+        earlier[WHOLE_POD] = max(earlier.values())
+    if len(settings) == 1 and finding.reference and finding.reference.limit_cores:
+        earlier = dict.fromkeys(settings, finding.reference.limit_cores)
+    limits = find_throttling_limits(state, workload)
+    if not limits:
+        was_identified = any(each.share for each in measured.values())
+        has_no_limit = not any(cpu.limit for cpu in settings.values())
+        return state.cluster.has_manifest(workload) and (was_identified or has_no_limit)
+    return all(name in earlier and limit >= MIN_RISE * earlier[name] for name, limit in limits.items())
+
+
+def _has_better_weights(state: PlanState, finding: NoisyNeighbour) -> bool:
+    model = build_model(state, finding)
+    if model is None:
+        return False
+    # One changed pod must not pass for a remedy while the others keep their requests.
+    victim_request = min(_list_requests(state, finding.victim))
+    aggressor_request = max(_list_requests(state, finding.aggressor))
+    if _has_become_honest(state, finding.aggressor, model.aggressor):
+        return victim_request >= model.victim.usage
+    return model.predict_relief(victim_request, aggressor_request) >= _MIN_RELIEF
+
+
+def _has_become_honest(state: PlanState, aggressor: str, earlier: Demand) -> bool:
+    """Return whether an aggressor now requests what it uses, and no longer fills any node."""
+    if not earlier.request < earlier.usage <= min(_list_requests(state, aggressor)):
+        return False
+    return Transition(state, aggressor).leaves_idle_cpus(state.cluster)
+
+
+def _list_requests(state: PlanState, workload: str) -> list[float]:
+    specs = [pod.manifest["spec"] for pod in state.cluster.pods_of(workload)]
+    return [read_total(spec).request for spec in specs] or [state.request_of(workload)]
+
+
+def _is_separated(state: PlanState, finding: NoisyNeighbour) -> bool:
+    """Return whether a rule keeps the two apart, and has worked for the current pods or the next run."""
+    cluster = state.cluster
+    aggressor = finding.aggressor
+    if is_batch(aggressor):
+        cluster = restart(cluster, aggressor, [finding.victim]) or cluster
+    if cluster.find_shared_nodes(finding.victim, [aggressor]):
+        return False
+    return bool(cluster.is_kept_apart(finding.victim, aggressor))
