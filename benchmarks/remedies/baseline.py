@@ -7,19 +7,18 @@ harm.
 
 from collections import Counter
 from dataclasses import replace
-from datetime import timedelta
+from datetime import datetime, timedelta
 
-import msgspec
 import pyarrow.compute as pc
 
 from benchmarks.reporting import Figure
 from benchmarks.simulation.services import Scenario, simulate_services
 from featurestore.arrow_conversion import to_frame
-from featurestore.findings.baseline_check import compare_scans
-from featurestore.findings.measurements import add_measurements
-from featurestore.findings.ranking import build_findings
-from featurestore.records.findings import CpuLimit
-from featurestore.records.hourly_loss import HOURLY_LOSS
+from featurestore.findings.course import Course
+from featurestore.findings.measurements import History, add_measurements, read_history
+from featurestore.findings.ranking import Evidence, build_findings
+from featurestore.findings.retest import RetestInputs, run_retest
+from featurestore.records.findings import CpuLimit, Finding
 from featurestore.windows.analysis import analyze_windows
 
 CLUSTERS, _SEED = 30, 500
@@ -38,26 +37,19 @@ def run(scale: float) -> list[Figure]:
         earlier = history.windows.filter(pc.field("time") < until)
         analysis = analyze_windows(earlier, history.calls)
         findings = build_findings(
-            to_frame(analysis.pairs),
-            to_frame(analysis.workload_assessments),
-            analysis.node_causes,
-            HOURLY_LOSS.empty_table(),
-            None,
+            Evidence(pairs=to_frame(analysis.pairs), workloads=to_frame(analysis.workload_assessments))
         )
-        before = add_measurements(msgspec.structs.replace(findings, until=until), earlier)
-        before = msgspec.structs.replace(
-            before,
-            other_causes=[each for each in before.other_causes if isinstance(each, CpuLimit) and each.reference],
-        )
+        before = add_measurements(findings, read_history(findings, earlier))
+        limits = [each for each in before.other_causes if isinstance(each, CpuLimit) and each.reference]
         cases = {
             "nothing changed, after 1 h": history.windows.filter(pc.field("time") < until + timedelta(hours=1)),
             "nothing changed, after 12 h": history.windows,
             "harm removed, after 12 h": simulate_services(replace(scenario, harmful_share=0.0)).windows,
         }
         for case, windows in cases.items():
-            outcomes = compare_scans(before, findings, windows, lambda victim, aggressor, rule=rule: rule).outcomes  # type: ignore[misc]
-            counted = (each.verdict for each in outcomes if each.aggressor or case.startswith("nothing"))
-            verdicts.setdefault(case, Counter()).update(counted)
+            later = read_history(before, windows)
+            counted: list[Finding] = [*before.findings, *(limits if case.startswith("nothing") else ())]
+            verdicts.setdefault(case, Counter()).update(_retest(each, later, until, rule) for each in counted)
     figures = []
     for case, counts in verdicts.items():
         fixed, is_null = 100 * counts["fixed"] / max(counts.total(), 1), case.startswith("nothing")
@@ -65,3 +57,10 @@ def run(scale: float) -> list[Figure]:
         goal, met = ("at most 5 %", fixed <= 5) if is_null else ("", None)
         figures.append(Figure(f"called fixed: {case}", fixed, "%", goal=goal, met=met, note=note))
     return figures
+
+
+def _retest(finding: Finding, history: History, scanned: datetime, is_kept_apart: bool | None) -> str:
+    inputs = RetestInputs(Course(), history, earlier=finding, scanned=scanned)
+    result = run_retest(finding, inputs, lambda victim, aggressor: is_kept_apart)
+    assert result is not None
+    return result.verdict

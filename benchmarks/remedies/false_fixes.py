@@ -10,17 +10,19 @@ from typing import Final
 import pandas as pd
 import pyarrow as pa
 import pyarrow.compute as pc
-from featurestore.findings.tracking import track_findings
 
 from benchmarks.reporting import Figure
 from benchmarks.simulation.services import Scenario, simulate_services
 from featurestore.arrow_conversion import to_frame
-from featurestore.findings.ranking import build_findings
+from featurestore.findings.course import read_courses
+from featurestore.findings.ranking import Evidence, build_findings
+from featurestore.findings.states import judge_state
 from featurestore.loss.attribution import list_causes
 from featurestore.loss.windows import measure_windows
 from featurestore.records.findings import Findings, FindingState
 from featurestore.records.hourly_loss import DAY, HOUR
 from featurestore.windows.analysis import fit_slice, pool_slices
+from pipeline.records import Period
 
 CLUSTERS: Final = 15
 _FIRST_SEED: Final = 9301
@@ -57,7 +59,7 @@ def _learn(seed: int) -> tuple[Findings, pa.Table]:
     workloads = to_frame(analysis.workload_assessments)
     causes = list_causes(pairs, workloads)
     loss = pa.concat_tables(measure_windows(rows, fit, causes) for rows, fit in zip(slices, fits, strict=True))
-    findings = build_findings(pairs, workloads, analysis.node_causes, loss, None)
+    findings = build_findings(Evidence(pairs=pairs, workloads=workloads))
     return Findings(findings=findings.findings), loss
 
 
@@ -65,6 +67,8 @@ def _count_fixed(findings: Findings, loss: pa.Table) -> int:
     hours = loss["hour"].to_pandas()
     fixed_ids: set[str] = set()
     for until in pd.date_range(hours.min() + DAY, hours.max(), freq=_CHECK_INTERVAL):
-        records = track_findings(findings, loss.filter(pc.field("hour") < until), until)
+        evidence = Evidence(loss=loss.filter(pc.field("hour") < until), period=Period(until - DAY, until))
+        courses = read_courses(findings, evidence)
+        records = [judge_state(finding, courses[finding.id]) for finding in findings.findings]
         fixed_ids.update(record.id for record in records if record.state is FindingState.FIXED)
     return len(fixed_ids)

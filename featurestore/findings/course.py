@@ -251,7 +251,9 @@ def _continue_earlier(finding: Finding, gaps: list[datetime], period: Period) ->
         return Course(since=finding.since, is_calm=True, is_forgotten=True)
     unread = [period.since - number * HOUR for number in range((period.since - finding.last_seen) // HOUR)]
     course = _read_periods([(finding.last_seen, finding.last_seen)], gaps + unread, period.until)
-    return replace(course, first_seen=finding.first_seen, is_outdated=False)
+    # The harm was seen in the window that ends at `last_seen`, and the next one may have new settings.
+    last_clear_harm = finding.last_seen - timedelta(seconds=1)
+    return replace(course, first_seen=finding.first_seen, last_clear_harm=last_clear_harm, is_outdated=False)
 
 
 def _read_time(rows: pd.DataFrame, column: str, position: int) -> datetime:

@@ -11,7 +11,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from msgspec.structs import replace
 
-from featurestore.arrow_conversion import to_records
+from featurestore.arrow_conversion import to_frame, to_records
 from featurestore.findings.harm import add_harm, weigh_harm
 from featurestore.incidents.occurrences import drop_repeated_plots, select_victims
 from featurestore.records.finding_parts import Cause, WorstOccurrence
@@ -36,7 +36,7 @@ from featurestore.records.findings import (
 from featurestore.records.hourly_loss import HOURLY_LOSS
 from featurestore.records.incidents import HarmKind, Incident, rank_harm
 from featurestore.records.verdicts import PairStatus, Reason, Signal, Verdict
-from featurestore.schemas import NODE_CAUSES, WINDOW_EXPLANATIONS
+from featurestore.schemas import NODE_CAUSES, WINDOW_ESTIMATES, WINDOW_EXPLANATIONS, WORKLOAD_ASSESSMENTS
 from featurestore.verdict_rules import group_occurrences, has_returned
 from pipeline.objects.workloads import is_batch
 from pipeline.records import Period
@@ -83,9 +83,9 @@ class Evidence:
         notes: Missing data and limitations, in sentences.
     """
 
-    pairs: pd.DataFrame
-    workloads: pd.DataFrame
-    node_causes: pa.Table
+    pairs: pd.DataFrame = field(default_factory=lambda: to_frame(WINDOW_ESTIMATES.empty_table()))
+    workloads: pd.DataFrame = field(default_factory=lambda: to_frame(WORKLOAD_ASSESSMENTS.empty_table()))
+    node_causes: pa.Table = field(default_factory=NODE_CAUSES.empty_table)
     loss: pa.Table = field(default_factory=HOURLY_LOSS.empty_table)
     period: Period | None = None
     incidents: Sequence[Incident] = ()

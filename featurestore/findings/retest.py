@@ -156,7 +156,9 @@ def find_settings_change(finding: Finding, course: Course, history: History) -> 
     return KnownChange(kind=ChangeKind.SETTINGS, at=min(times), description=description, settings=present)
 
 
-def date_change(change: KnownChange | None, history: History, earlier: Finding | None) -> KnownChange | None:
+def date_change(
+    change: KnownChange | None, history: History, earlier: Finding | None, scanned: datetime | None
+) -> KnownChange | None:
     """Keep the time at which a change was first seen, because each later rollout would look like a new one."""
     if change is None:
         return None
@@ -164,7 +166,7 @@ def date_change(change: KnownChange | None, history: History, earlier: Finding |
     if known and known.at and known.description == change.description:
         return replace(change, at=known.at)
     if change.at is None and len(history.windows):
-        return replace(change, at=history.end)
+        return replace(change, at=scanned or history.end)
     return change
 
 

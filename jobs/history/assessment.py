@@ -77,9 +77,16 @@ class AssessmentOptions:
 def assess(evidence: Evidence, windows: pa.Table, options: AssessmentOptions) -> Findings:
     """Return a cluster's findings with their states and their plan, given its rows of `pipeline.schemas.WINDOWS`."""
     baseline = options.baseline and baseline_check.follow_names(options.baseline, windows)
-
     # Who harmed whom, and how much.
     findings = build_findings(evidence, options.is_reported, baseline.all_causes if baseline else ())
+    return complete_findings(findings, evidence, windows, dataclasses.replace(options, baseline=baseline))
+
+
+def complete_findings(
+    findings: Findings, evidence: Evidence, windows: pa.Table, options: AssessmentOptions
+) -> Findings:
+    """Apply the stages of `assess` that follow `build_findings`."""
+    baseline = options.baseline
 
     # Under which circumstances.
     history = read_history(findings, windows)
@@ -136,8 +143,8 @@ def _add_states(
         earlier = earlier_by_id.get(finding.id)
         finding = retest.add_conditions(finding, course, history, earlier)
         change = recognise_change(state, finding, retest.find_settings_change(finding, course, history))
-        change = retest.date_change(change, history, earlier)
         scanned = baseline.until if baseline and earlier else None
+        change = retest.date_change(change, history, earlier, scanned)
         inputs = retest.RetestInputs(course, history, evidence.incidents, change, earlier, scanned)
         if result := retest.run_retest(finding, inputs, state.cluster.is_kept_apart):
             retests[finding.id] = result

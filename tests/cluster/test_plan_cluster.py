@@ -16,14 +16,14 @@ import pytest
 from colocation_advisor.scanner.connection import read_cluster
 from colocation_advisor.scanner.options import ScanOptions
 from featurestore.arrow_conversion import to_frame
-from featurestore.findings.ranking import build_findings
+from featurestore.findings.ranking import Evidence, build_findings
 from featurestore.loss.attribution import list_causes
 from featurestore.loss.windows import measure_windows
 from featurestore.records.finding_parts import Action
 from featurestore.windows.analysis import analyze_windows
-from jobs.history.findings_update import complete_findings
 from pipeline.objects.cluster_state import ClusterState
 from pipeline.records import Period
+from tests.support.assessments import complete_findings
 from tests.support.cluster import Cluster
 from tests.support.history import BEGIN
 from tests.support.plan_judge import judge_action, limits_of
@@ -196,8 +196,9 @@ def test_plan_is_right(name: str, stage: Stage) -> None:
     workloads = to_frame(analysis.workload_assessments)
     loss = measure_windows(windows, analysis.slices[0], list_causes(pairs, workloads))
     period = Period(BEGIN, max(windows["time"].to_pylist()))
-    findings = build_findings(pairs, workloads, analysis.node_causes, loss, period)
-    scan = partial(complete_findings, findings, windows, read_state, partial(measure_throttling, scenario))
+    evidence = Evidence(pairs=pairs, workloads=workloads, node_causes=analysis.node_causes, loss=loss, period=period)
+    findings = build_findings(evidence)
+    scan = partial(complete_findings, findings, windows, read_state, partial(measure_throttling, scenario), evidence)
     plan = scan().plan
 
     faults = [fault for action in plan for fault in follow(stage, scenario, action)]

@@ -69,7 +69,6 @@ def test_each_reason_has_a_case():
         Reason.INCIDENT,
         Reason.INCIDENT_SUSPECT,
         Reason.UNEXPLAINED_INCIDENT,
-        Reason.SYMPTOM,
     }
     assert {expected.split()[1] for _, _, expected in CASES} == set(Reason) - of_incidents - {
         Reason.UNIDENTIFIED_PODS

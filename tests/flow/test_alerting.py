@@ -119,7 +119,7 @@ def test_a_new_aggressor_alerts_once_and_resolves_after_the_fix(fix, exporter, r
     assert [alert["status"] for alert in received] == ["firing", "resolved"]
 
     snapshot = load_snapshot(settings.store.snapshot)
-    [record] = [record for record in read_findings(snapshot, "c1").tracked if record.aggressor]
+    [record] = read_findings(snapshot, "c1").findings
     assert (record.state, record.since - BEGIN) == ("fixed" if "request" in fix else "apart", timedelta(hours=12))
     # For a third of nine hours, ten requests a second lose 10 ms each.
     [finding] = read_findings(snapshot, "c1", Period(BEGIN, BEGIN + timedelta(days=2))).findings

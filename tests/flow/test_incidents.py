@@ -76,7 +76,7 @@ def test_a_few_minutes_show_the_whole_leak_and_only_the_genuine_one(url: str, tm
         document = result.to_dict()
         [culprit] = document["incidents"][0]["culprits"]
         assert (round(culprit["before"] / GIB), round(culprit["after"] / GIB, 1)) == (4, 30.5)
-        assert [harm["kills"] for harm in document["harms"]] == [1]
+        assert [each["harm"]["kills"] for each in document["findings"]] == [1]
 
 
 def test_a_culprit_fails_the_scan_unless_the_baseline_has_it(
@@ -103,6 +103,6 @@ def test_collection_publishes_a_kill_without_training_and_counts_it_once(url: st
             snapshot = load_snapshot(settings.store.snapshot)
             [metric] = incident_metrics(snapshot, 10)
             assert [sample.labels["aggressor"] for sample in metric.samples] == [LEAK]
-            assert [harm.kills for harm in read_findings(snapshot, "c").harms] == [1]
+            assert [each.harm.kills for each in read_findings(snapshot, "c").findings] == [1]
     rows = run_command(tmp_path, "sql", "SELECT node, culprits, worst_harm FROM incidents", "-o", "json")
     assert json.loads(rows) == [{"node": "n1", "culprits": [LEAK], "worst_harm": "oom_kill"}]

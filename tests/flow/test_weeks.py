@@ -107,7 +107,7 @@ def test_calm_days_change_only_the_state_of_a_steady_neighbour(days, state):
     wait = 0.004 + 0.2 * np.repeat(days, 288)
     web = pod("web", "a", cpu_cores=0.2, cpu_pressure=wait, node_cpu_cores=4.0)
     result = analyze_pods(web, pod("hog", "a", cpu_cores=np.full_like(wait, 3.5)))
-    assert (result.verdicts["verdict"].item(), result.to_dict()["tracked"][0]["state"]) == ("found", state)
+    assert (result.verdicts["verdict"].item(), result.to_dict()["findings"][0]["state"]) == ("found", state)
 
 
 def test_a_slow_hypervisor_and_a_log_shipper_are_neither_neighbours_nor_crowding():

@@ -16,7 +16,7 @@ from colocation_advisor.scanner.connection import read_cluster
 from colocation_advisor.scanner.options import ScanOptions
 from featurestore.records.finding_parts import Action
 from featurestore.records.findings import Findings, NoisyNeighbour
-from jobs.history.findings_update import complete_findings
+from tests.support.assessments import complete_findings
 from tests.support.history import BEGIN
 from tests.support.plan_scenarios import (
     CONTEXT,

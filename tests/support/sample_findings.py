@@ -59,7 +59,7 @@ def wait_row(victim: str, aggressor: str, wait_s: float, **more: Any) -> dict[st
     """Return an hour in which half of the pods waited for 30 % of the time instead of 10 %."""
     return hour_row(
         victim, aggressor, wait_s=wait_s, pod_s=10 * wait_s, affected_pod_s=5 * wait_s, usual_wait_s=0.5 * wait_s,
-        affected_wait_s=1.5 * wait_s, slowdown=0.9, **more,
+        affected_wait_s=1.5 * wait_s, slowdown=0.9, slowdown_weight=5 * wait_s, **more,
     )  # fmt: skip
 
 

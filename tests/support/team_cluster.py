@@ -7,7 +7,8 @@ from pathlib import Path
 import msgspec
 
 from featurestore.findings.acceptance import ANNOTATION
-from featurestore.findings.published import encode_plan, rank_model
+from featurestore.findings.published import encode_plan, read_evidence
+from featurestore.findings.ranking import build_findings
 from featurestore.records.findings import OvercommittedNode, SharedCause, SlowReplica
 from featurestore.records.incidents import (
     Disruption,
@@ -20,10 +21,10 @@ from featurestore.records.incidents import (
 from featurestore.snapshot import Snapshot
 from featurestore.store.database import Store
 from jobs.config import StoreSettings
-from jobs.history.findings_update import complete_findings
 from pipeline.records import KubeContext
 from pipeline.schemas import WINDOWS
 from tests.support import plan_clusters, sample_findings
+from tests.support.assessments import complete_findings
 from tests.support.sample_findings import UNTIL, WEB, assessment, loss_row, pair
 from tests.support.sample_incidents import build_kill
 from tests.support.snapshots import snapshot, table
@@ -74,7 +75,7 @@ def build_snapshot(accepted: str = "", uid: str = "secret-uid", release: str = "
         "incidents": [_build_incident(HOG, 120), _build_incident(CULPRIT, 20)],
     }
     model = snapshot(UNTIL, rows)
-    findings = rank_model(model, "c1")
+    findings = build_findings(read_evidence(model, "c1"))
     helm = {
         "labels": {"app.kubernetes.io/managed-by": "Helm"},
         "annotations": {
@@ -108,7 +109,13 @@ def build_snapshot(accepted: str = "", uid: str = "secret-uid", release: str = "
         notes=[f"The plan omits {HOG}."],
     )
     findings = complete_findings(
-        findings, WINDOWS.empty_table(), lambda: state, lambda pod, period: {}, functions=[FUNCTION], for_teams=True
+        findings,
+        WINDOWS.empty_table(),
+        lambda: state,
+        lambda pod, period: {},
+        functions=[FUNCTION],
+        for_teams=True,
+        evidence=read_evidence(model, "c1"),
     )
     plans = table("plans", [{"cluster": "c1", "document": encode_plan(findings)}])
     return replace(model, tables={**model.tables, "plans": plans})
@@ -129,7 +136,6 @@ def _build_incident(culprit: str, hours_ago: int) -> dict:
         culprits=[IncidentConsumer(culprit, 0.9, 1e9, 4e9, 1e9)],
         suspects=[IncidentConsumer(FUNCTION, 0.1)],
         victims=[other, *kill.victims],
-        excused=[VICTIM],
         plot=IncidentPlot(
             times, usage, 8e9, [HarmLine(name, "latency", [0.01, 0.05, 0.01]) for name in (WEB, VICTIM)]
         ),

@@ -189,7 +189,7 @@ def test_makes_only_recorded_requests(scraped: PanelChecker, demo: Demo) -> None
 @pytest.mark.prometheus
 def test_two_replicas_do_not_double_the_time_lost(scraped: PanelChecker, demo: Demo) -> None:
     wait_until(lambda: len(scraped.series("up == 1")) == 2, DEMO_TIMEOUT_S)
-    harms = httpx.get(f"{demo.url}/v1/findings?cluster=services", timeout=60).json()["harms"]
+    harms = httpx.get(f"{demo.url}/v1/findings?cluster=services", timeout=60).json()["findings"]
     panel = next(panels(DOCUMENTS["findings"]))
     [result] = scraped.series(panel["targets"][0]["expr"].replace("$cluster", "services"))
     assert float(result["value"][1]) == pytest.approx(sum(harm["request_s"] or 0 for harm in harms))

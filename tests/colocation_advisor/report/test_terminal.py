@@ -8,7 +8,7 @@ from rich.text import Text
 
 from colocation_advisor.report.terminal import render_details, render_summary
 from featurestore.findings.published import read_findings
-from featurestore.records.finding_parts import Account, Action, Cause, Change, Harm, LostTime
+from featurestore.records.finding_parts import Account, Action, Change, Harm, LostTime
 from featurestore.records.findings import Findings, Neighbours, NoisyNeighbour, OwnLoad
 from featurestore.records.incidents import (
     HarmKind,
@@ -31,8 +31,8 @@ def test_row_shows_slowdown_interval_latency_and_cost() -> None:
 
 def test_a_short_list_has_each_aggressors_worst_victim() -> None:
     pairs = [("a", "hog"), ("b", "hog"), ("c", "hog"), ("d", "job")]
-    harms = [Harm(cause=Cause.NEIGHBOUR, victim=victim, aggressor=name, kills=1) for victim, name in pairs]
-    text = " ".join(render_summary(Findings(harms=harms), limit=3).split())
+    harms = [NoisyNeighbour(victim=victim, aggressor=name, harm=Harm(kills=1)) for victim, name in pairs]
+    text = " ".join(render_summary(Findings(findings=harms), limit=3).split())
     assert text.startswith("2 noisy neighbours harmed 4 workloads")
     assert "hog - a killed once - - b killed once - job - d killed once - ... and 1 more" in text
 

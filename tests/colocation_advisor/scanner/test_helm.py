@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 import yaml
-from featurestore.findings.incident_pairs import list_incident_pairs
 
 from colocation_advisor.cli import main
 from colocation_advisor.scanner.helm import load_charts
@@ -20,6 +19,7 @@ from rules.remedies.model.cluster import Cluster
 from rules.remedies.model.rollout import PREFERRED
 from rules.remedies.plan import add_plan
 from rules.remedies.state import Blocked
+from tests.support.assessments import list_incident_findings
 from tests.support.plan_clusters import HOG, WEB, build_cluster, build_findings, edited, workload
 from tests.support.renderers import find_program
 from tests.support.sample_incidents import build_kill
@@ -140,7 +140,7 @@ def test_change_that_cannot_be_made_gets_one_line(tmp_path: Path, capsys, change
 
 def test_memory_request_after_a_kill_is_proven(tmp_path: Path) -> None:
     write_chart(tmp_path, RESOURCES, "toJson .Values.resources")
-    findings = Findings(findings=list(list_incident_pairs([build_kill()])))
+    findings = Findings(findings=list(list_incident_findings([build_kill()])))
     [action] = add_plan(findings, install(tmp_path, 2), charts=load_charts([f"web={tmp_path}"], [])).plan
     assert action.changes[0].helm.values == {"resources": {"requests": {"memory": "3584Mi"}}}
 

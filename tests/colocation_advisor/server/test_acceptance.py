@@ -9,27 +9,26 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from colocation_advisor.server.metrics.exposition import MetricsExporter
 from featurestore.findings import acceptance
-from featurestore.findings.acceptance import Topic
 from featurestore.findings.published import read_findings
-from featurestore.records.incidents import HarmKind, IncidentVictim, SharedResource
+from featurestore.records.finding_parts import Cause
+from featurestore.records.findings import Findings, NoisyNeighbour, Subject
 from jobs.runtime.request_counters import ServerCounters
 from tests.support.sample_findings import WEB
-from tests.support.sample_incidents import build_kill
 from tests.support.service import FakeBackend, serve_app
 from tests.support.team_cluster import CULPRIT, FUNCTION, HOG, build_snapshot
 
 pytestmark = pytest.mark.slow
-SLOWDOWN = Topic(WEB, HOG)
-KILL = Topic(WEB, CULPRIT, "memory")
+SLOWDOWN = Subject(Cause.NEIGHBOUR, WEB, HOG)
+KILL = Subject(Cause.NEIGHBOUR, WEB, CULPRIT, kind="memory")
 
 
-def read_ids(**options: str) -> dict[Topic, str]:
+def read_ids(**options: str) -> dict[Subject, str]:
     findings = read_findings(build_snapshot(**options), "c1")
-    return {topic: record.id for topic, record in acceptance.index_acceptances(findings).items()}
+    return {subject: record.id for subject, record in acceptance.index_acceptances(findings).items()}
 
 
 @pytest.fixture(scope="module")
-def ids() -> dict[Topic, str]:
+def ids() -> dict[Subject, str]:
     return read_ids()
 
 
@@ -62,7 +61,7 @@ def test_alerts_return_after_the_date_without_a_new_snapshot(ids: dict, monkeypa
 
 
 def test_a_foreign_aggressor_has_no_id_that_names_alone_give(ids: dict) -> None:
-    assert ids[SLOWDOWN] != ids[Topic(WEB, HOG, "memory")]
+    assert ids[SLOWDOWN] != ids[Subject(Cause.NEIGHBOUR, WEB, HOG, kind="memory")]
     assert set(read_ids(uid="another").values()).isdisjoint(ids.values())
     findings = read_findings(build_snapshot(accepted=f"{ids[SLOWDOWN]}=2026-03-01", uid=""), "c1")
     assert findings.acceptances == []
@@ -85,7 +84,15 @@ def test_the_page_keeps_an_accepted_finding_and_its_entry(ids: dict) -> None:
     assert "'soon' accepts nothing" in page
 
 
-@pytest.mark.parametrize(("harm", "resource"), [(HarmKind.LATENCY, ""), (HarmKind.ERRORS, "disk")])
-def test_errors_are_not_accepted_with_a_slowdown(harm: HarmKind, resource: str) -> None:
-    incident = build_kill(resource=SharedResource.DISK, victims=[IncidentVictim(workload=WEB, harm=[harm])])
-    assert [topic.resource for topic in acceptance.list_incident_topics(incident)] == [resource]
+@pytest.mark.parametrize(("disruptions", "is_accepted"), [(0, True), (1, False)])
+def test_errors_are_not_accepted_with_a_slowdown(disruptions: int, is_accepted: bool) -> None:
+    pair = NoisyNeighbour(victim=WEB, aggressor="shop/deployment/hog", resource="disk", disruptions=disruptions)
+    findings = acceptance.add_acceptances(Findings(findings=[pair]), lambda _: f"{pair.id}=2026-04-01", "", ())
+    assert (pair.subject in acceptance.list_accepted(findings)) == is_accepted
+    assert acceptance.list_problems(findings) == {}
+
+
+def test_an_unknown_id_gives_a_warning_even_if_it_is_a_right_guess() -> None:
+    findings = read_findings(build_snapshot(accepted=f"{SLOWDOWN.id}=2026-04-01"), "c1")
+    assert acceptance.list_accepted(findings) == {}
+    assert f"{SLOWDOWN.id} is the ID of none" in acceptance.list_problems(findings)[WEB]

@@ -1,30 +1,32 @@
 """A later scan tells a fix from an idle aggressor, and the measurements tell waiting from other contention."""
 
 from datetime import timedelta
+from unittest.mock import patch
 
 import pandas as pd
 import pyarrow as pa
 import pytest
 from msgspec.structs import replace
 
-from featurestore.findings.baseline_check import compare_scans
-from featurestore.findings.measurements import add_measurements
 from featurestore.records.finding_parts import FindingOutcome
 from featurestore.records.findings import (
     Findings,
     NoisyNeighbour,
 )
+from rules.remedies.model.cluster import Cluster
+from tests.support.assessments import complete_findings, measure
 from tests.support.history import BEGIN
 from tests.support.pod_windows import CART, REPORT, SLOWDOWN, simulate_windows
 
 FINDING = NoisyNeighbour(rank=1, victim=CART, aggressor=REPORT, slowdown=SLOWDOWN, resource="cpu")
 FINDINGS = Findings(findings=[FINDING], since=BEGIN, until=BEGIN + timedelta(hours=6))
-BEFORE = add_measurements(FINDINGS, simulate_windows(6))
+BEFORE = measure(FINDINGS, simulate_windows(6))
 
 
 def check(rows: pd.DataFrame, is_kept_apart: bool | None = None) -> FindingOutcome:
     windows = pa.Table.from_pandas(rows, preserve_index=False)
-    return compare_scans(BEFORE, Findings(), windows, lambda victim, aggressor: is_kept_apart).outcomes[0]
+    with patch.object(Cluster, "is_kept_apart", return_value=is_kept_apart):
+        return complete_findings(BEFORE, windows, baseline=BEFORE).baseline.outcomes[0]
 
 
 def later(slowdown: float, report_node: int = 0) -> pd.DataFrame:
@@ -60,7 +62,7 @@ def test_running_apart_by_chance_is_no_fix(is_kept_apart: bool | None, verdict: 
 
 def test_new_findings_are_those_that_the_baseline_lacks() -> None:
     after = Findings(findings=[FINDING, NoisyNeighbour(rank=2, victim=REPORT, aggressor=CART, slowdown=1)])
-    assert compare_scans(BEFORE, after, simulate_windows(1, day=1)).new_findings == [2]
+    assert complete_findings(after, simulate_windows(1, day=1), baseline=BEFORE).baseline.new_findings == [2]
 
 
 @pytest.mark.parametrize(
@@ -73,14 +75,14 @@ def test_contention_follows_from_node_load_and_cpu_time(
     rows = simulate_windows(6).to_pandas().assign(node_cpu_cores=node_cores)
     if cpu_follows_latency:
         rows["cpu_cores"] = (rows["latency_sum_s"] / 40).fillna(rows["cpu_cores"])
-    [finding] = add_measurements(FINDINGS, pa.Table.from_pandas(rows, preserve_index=False)).findings
+    [finding] = measure(FINDINGS, pa.Table.from_pandas(rows, preserve_index=False)).findings
     assert (finding.contention.kind, finding.contention.nodes) == (kind, ["n0"])
 
 
 def test_absurd_latency_does_not_enter_the_baseline() -> None:
     rows = simulate_windows(6).to_pandas()
     rows.loc[::50, ["requests", "latency_sum_s"]] = 1e-300, 1e300
-    [finding] = add_measurements(FINDINGS, pa.Table.from_pandas(rows, preserve_index=False)).findings
+    [finding] = measure(FINDINGS, pa.Table.from_pandas(rows, preserve_index=False)).findings
     assert finding.reference.latency_s == pytest.approx(0.03, rel=0.05)
 
 
@@ -91,14 +93,14 @@ def test_a_finding_from_pressure_is_checked_by_its_waiting(slowdown: float, verd
         return pa.Table.from_pandas(rows.drop(columns=["requests", "latency_sum_s"]))
 
     findings = replace(FINDINGS, findings=[replace(FINDING, signal="cpu_pressure")])
-    before = add_measurements(findings, to_pressure(simulate_windows(2).to_pandas()))
-    [outcome] = compare_scans(before, Findings(), to_pressure(later(slowdown))).outcomes
+    before = measure(findings, to_pressure(simulate_windows(2).to_pandas()))
+    [outcome] = complete_findings(before, to_pressure(later(slowdown)), baseline=before).baseline.outcomes
     assert (outcome.verdict, outcome.signal) == (verdict, "cpu_pressure")
 
 
 def test_nodes_without_pressure_or_size_are_named() -> None:
     rows = simulate_windows(1).to_pandas()
     rows["cpu_pressure"] = rows["node"].map({"n0": 0.1, "n1": 0.0})
-    without_pressure, without_size = add_measurements(Findings(), pa.Table.from_pandas(rows)).notes
+    without_pressure, without_size = measure(Findings(), pa.Table.from_pandas(rows)).notes
     assert "on n1, n2," in without_pressure
     assert "of n0 is unknown" in without_size

@@ -3,11 +3,10 @@
 import pytest
 from msgspec.structs import asdict
 
-from featurestore.findings.harm import add_harm, summarize_harm
+from featurestore.findings.harm import add_harm, summarize_harm, weigh_harm
 from featurestore.records.finding_parts import LostTime
 from featurestore.records.findings import Findings, NoisyNeighbour
 from featurestore.records.hourly_loss import DAY, HOUR
-from featurestore.store.loss_queries import count_once
 from pipeline.records import Period
 from tests.support.sample_findings import UNTIL, hour_row, loss_row, wait_row
 from tests.support.snapshots import table
@@ -22,7 +21,7 @@ def test_the_hours_after_a_fix_do_not_dilute_the_harm():
         "web", "hog", 20, usual_s=0.008, slowdown=2.5, share=0.25, hours_ago=2
     )
     fixed = harmful | {"hour": UNTIL - HOUR, "last_seen": None, "request_s": 0, "wait_s": 0, "latency_s": 28}
-    [harm] = summarize_harm(to_loss(harmful, fixed))
+    [harm] = summarize_harm(to_loss(harmful, fixed)).values()
     expected = {"usual_latency_s": 0.008, "latency_s": 0.028, "request_share": 0.125, "latency_share": 20 / 80}
     expected |= {"usual_wait": 0.1, "wait": 0.3, "time_share": 0.25, "slowdown": 2.5, "kills": None}
     assert {name: asdict(harm)[name] for name in expected} == pytest.approx(expected)
@@ -38,7 +37,11 @@ def test_kills_and_errors_come_first_and_a_quiet_login_before_a_busy_cache():
         loss_row("cache", "hog", 9000, usual_s=0.001, slowdown=0.1, share=1),
         wait_row("ci/job/build", "hog", 9000),
     ]
-    assert [harm.victim for harm in summarize_harm(to_loss(*rows))] == [row["victim"] for row in rows]
+    pairs = [NoisyNeighbour(victim=row["victim"], aggressor="hog") for row in reversed(rows)]
+    findings = add_harm(Findings(findings=pairs), to_loss(*rows), Period(UNTIL - DAY, UNTIL)).findings
+    findings.sort(key=weigh_harm, reverse=True)
+    assert [finding.victim for finding in findings] == [row["victim"] for row in rows]
+    assert [finding.severity for finding in findings] == 2 * ["critical"] + 4 * ["warning"] + ["info"]
 
 
 def test_a_period_has_its_own_costs_accounts_and_gaps():
@@ -55,14 +58,12 @@ def test_a_period_has_its_own_costs_accounts_and_gaps():
     assert [[(UNTIL - at) / HOUR for at in gap] for gap in findings.gaps] == [[9, 8], [4, 2]]
 
 
-def test_an_incident_counts_no_second_twice():
+def test_a_kill_and_a_slowdown_by_one_neighbour_are_summed_apart():
     loss = to_loss(
         hour_row("web", "hog", request_s=10),
-        hour_row("web", "hog", source="incidents", request_s=8, kills=1),
-        hour_row("web", "job", source="incidents", request_s=5),
-        hour_row("web", "", cause="unexplained", request_s=7),
-        hour_row("web", "", 2, cause="unexplained", request_s=100),
+        hour_row("web", "hog", source="incidents", resource="disk", request_s=5),
+        hour_row("web", "hog", source="incidents", resource="memory", request_s=8, kills=1),
+        hour_row("web", "", source="traffic", cause="traffic", latency_s=100),
     )
-    sums = count_once(loss).to_pandas().groupby("aggressor")[["request_s", "kills"]].sum()
-    assert sums["request_s"].to_dict() == pytest.approx({"": 102, "hog": 10, "job": 5})
-    assert sums["kills"].sum() == 1
+    sums = {subject.kind: (harm.kills, harm.latency_share) for subject, harm in summarize_harm(loss).items()}
+    assert sums == {"compute": (None, 0.15), "memory": (1, 0.08)}

@@ -10,10 +10,11 @@ import pytest
 from msgspec.structs import asdict, replace
 
 from featurestore.findings.baseline_check import compare_scans
-from featurestore.findings.fixes import MeasuredValue, judge_fix
-from featurestore.findings.measurements import add_measurements, estimate_mean
+from featurestore.findings.fixes import MeasuredValue, compare_slowdowns
+from featurestore.findings.measurements import estimate_mean
 from featurestore.records.finding_parts import BaselineCheck
 from featurestore.records.findings import CpuLimit, Findings, NoisyNeighbour, OvercommittedNode, SlowNode
+from tests.support import assessments
 from tests.support.history import BEGIN
 
 WEB = "shop/deployment/web"
@@ -48,7 +49,7 @@ def table(*pods: pd.DataFrame, start=BEGIN, node_cores: float = 16.0) -> pa.Tabl
     return pa.Table.from_pandas(rows, preserve_index=False)
 
 
-BEFORE = add_measurements(NEIGHBOUR, table(web(), hog()))
+BEFORE = assessments.measure(NEIGHBOUR, table(web(), hog()))
 
 
 def compare(*pods: pd.DataFrame, before: Findings = BEFORE) -> BaselineCheck:
@@ -70,7 +71,7 @@ def test_usage_and_reference() -> None:
 
 def test_bursts_that_the_period_cuts_off_have_no_run_time() -> None:
     windows = table(web(), hog(busy=BUSY | np.isin(MINUTES, (0, 59))))
-    assert add_measurements(NEIGHBOUR, windows).cpu_usage[0].run_s == 240
+    assert assessments.measure(NEIGHBOUR, windows).cpu_usage[0].run_s == 240
 
 
 def test_interval_of_a_mean_is_that_of_student() -> None:
@@ -95,21 +96,22 @@ def test_interval_of_a_mean_is_that_of_student() -> None:
     ],
 )
 def test_evidence_of_waiting_on_64_cpus(idle: int, columns, kind: str, share: float) -> None:
-    [finding] = add_measurements(NEIGHBOUR, table(web(**columns), hog(63.0 - idle), node_cores=64.0)).findings
+    [finding] = assessments.measure(NEIGHBOUR, table(web(**columns), hog(63.0 - idle), node_cores=64.0)).findings
     assert (finding.contention.kind, finding.contention.wait_share) == (kind, pytest.approx(share))
 
 
 def test_times_next_to_another_aggressor_are_not_quiet() -> None:
     other = np.roll(BUSY, 4)
     windows = table(web(cpu_pressure=0.01 + 0.3 * BUSY + 0.9 * other), hog(), hog(busy=other, name="other"))
-    assert "+0.30 s" in add_measurements(NEIGHBOUR, windows).findings[0].contention.evidence
+    assert "+0.30 s" in assessments.measure(NEIGHBOUR, windows).findings[0].contention.evidence
 
 
 @pytest.mark.parametrize(("node_cores", "names"), [(16.0, [HOG]), (32.0, [])])
 def test_requests_are_too_low_only_on_a_full_node(node_cores: float, names: list[str]) -> None:
     findings = Findings(other_causes=[OvercommittedNode(node="n1", slowdown=1.0, periods=[(BEGIN, END)])])
     assert (
-        add_measurements(findings, table(web(), hog(), node_cores=node_cores)).other_causes[0].underrequested == names
+        assessments.measure(findings, table(web(), hog(), node_cores=node_cores)).other_causes[0].underrequested
+        == names
     )
 
 
@@ -146,7 +148,7 @@ def test_price_of_a_change_is_reported() -> None:
 
 @pytest.mark.parametrize(("limit", "verdict"), [(2.0, "fixed"), (1.0, "too_early")])
 def test_throttling_must_end_through_a_higher_limit(limit: float, verdict: str) -> None:
-    before = add_measurements(LIMIT, table(web(throttled_ratio=0.5 * BUSY, cpu_limit_cores=1.0)))
+    before = assessments.measure(LIMIT, table(web(throttled_ratio=0.5 * BUSY, cpu_limit_cores=1.0)))
     assert compare(web(0, throttled_ratio=0.0, cpu_limit_cores=limit), before=before).outcomes[0].verdict == verdict
 
 
@@ -186,4 +188,4 @@ def test_slow_node_is_fixed_only_when_it_is_empty(after: Findings, verdict: str)
 )
 def test_thresholds_for_a_doubled_latency(change, remaining, verdict: str) -> None:
     """The logarithms of 2, 3/2, 4/3 and 5/4 are 0.693, 0.405, 0.288 and 0.223."""
-    assert judge_fix(1.0, MeasuredValue(*change), MeasuredValue(*remaining)) == verdict
+    assert compare_slowdowns(1.0, MeasuredValue(*change), MeasuredValue(*remaining)) == verdict

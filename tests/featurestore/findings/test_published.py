@@ -98,7 +98,9 @@ def test_functions_and_plots_are_read() -> None:
 
 
 def test_every_mentioned_workload_has_a_short_name() -> None:
-    outcome = FindingOutcome(cause=Cause.NEIGHBOUR, victim="a", aggressor="b", node="", verdict="fixed", reason="")
+    outcome = FindingOutcome(
+        id="", kind="compute", cause=Cause.NEIGHBOUR, victim="a", aggressor="b", node="", verdict="fixed", reason=""
+    )
     findings = Findings(
         baseline=BaselineCheck(UNTIL, [outcome], []),
         other_causes=[SharedCause(victim="c", related="d", slowdown=None)],

@@ -90,7 +90,7 @@ def test_separated_functions_remain_a_finding_with_its_age() -> None:
     findings = rank_model(snapshot(UNTIL, {"pairs": rows, "functions": [profile]}), "c1")
     [finding] = findings.findings
     assert (finding.last_met, finding.latency_cost_s_per_day, finding.affected_share) == (met, None, None)
-    assert (findings.tracked[0].state, findings.tracked[0].since, add_plan(findings).plan) == ("quiet", met, [])
+    assert (finding.state, finding.since, add_plan(findings).plan) == ("quiet", met, [])
 
 
 def test_other_clusters_are_ignored() -> None:

@@ -193,7 +193,7 @@ def test_an_aggressor_that_has_become_harmless_is_fixed_but_not_cleared(settings
     ingest_rows(store, "windows", pa.concat_tables(windows), BEGIN + hours * HOUR)
     train(settings, BEGIN + hours * HOUR)
     assert published_pairs(settings)[CART, REPORT]["verdict"] == "found"
-    [record] = read_findings(load_snapshot(settings.store.snapshot), "c1").tracked
+    [record] = read_findings(load_snapshot(settings.store.snapshot), "c1").all_causes
     assert (record.state, record.since) == ("fixed", change)
 
 

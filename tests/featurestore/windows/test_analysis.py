@@ -185,10 +185,10 @@ def test_a_single_incident_with_noisy_usage_is_not_cleared_and_its_culprit_is_th
     pods = [service("web", "a", (1 + 0.5 * incident) * drift), pod("job", "a", cpu_cores=incident * noise(8, 0.4))]
     question = Question("web", datetime(2026, 1, 1, 0, 30, tzinfo=UTC))
     result = analyze_windows(to_table(*pods, *neighbours()), question=question)
-    assert result.breakdown is not None
-    assert result.breakdown.suspects[0].workload == "job"
-    assert result.breakdown.suspects[0].probability >= 0.5
-    assert result.breakdown.lost_s["neighbours"] == pytest.approx(120, rel=0.35)
+    assert result.rise is not None
+    assert result.rise.suspects[0].workload == "job"
+    assert result.rise.suspects[0].probability >= 0.5
+    assert result.rise.suspects[0].lost_s == pytest.approx(120, rel=0.35)
 
 
 def test_a_workload_that_is_rarely_busy_is_measured_within_its_bursts() -> None:
@@ -393,9 +393,9 @@ def test_an_aggressor_that_stopped_does_not_hide_the_loss_to_one_that_started() 
     old, new = (1 - INNOCENT) * ~is_late, HOG * is_late
     pods = [service("web", "a", 1 + old + 0.5 * new), pod("old", "a", cpu_cores=old), pod("new", "a", cpu_cores=new)]
     result = analyze_windows(to_table(*pods), question=Question("web", datetime(2026, 1, 1, 0, 30, tzinfo=UTC)))
-    assert result.breakdown is not None
+    assert result.rise is not None
     # In each busy window, 100 requests lose 10 ms each.
-    assert result.breakdown.lost_s["neighbours"] == pytest.approx(new.sum(), rel=0.15)
+    assert result.rise.suspects[0].lost_s == pytest.approx(new.sum(), rel=0.15)
 
 
 def test_steady_aggressors_that_each_slow_half_of_the_replicas_are_not_cleared() -> None:

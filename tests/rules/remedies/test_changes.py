@@ -12,8 +12,9 @@ from pipeline.objects.cluster_state import Throttling
 from pipeline.records import KubeContext
 from rules.remedies.delivery.commands import kubectl
 from rules.remedies.edits import keep_apart, set_request
-from rules.remedies.plan import add_plan, build_state
+from rules.remedies.plan import build_state
 from rules.remedies.state import Draft
+from tests.support.assessments import judge_and_plan
 from tests.support.plan_clusters import (
     HOG,
     WEB,
@@ -49,7 +50,7 @@ def raise_request(*groups: list[Json], name: str = WEB) -> tuple[Change, ...]:
 
 def plan_limit(*groups: list[Json], measured: dict[str, Throttling] = THROTTLED_PROXY) -> list[Action]:
     findings = Findings(other_causes=[CpuLimit(victim=WEB, slowdown=2.0)], cpu_usage=[usage(WEB, 0.62)])
-    return add_plan(findings, with_state(build_cluster(NODES, *groups), throttling={WEB: measured})).plan
+    return judge_and_plan(findings, with_state(build_cluster(NODES, *groups), throttling={WEB: measured})).plan
 
 
 def body(command: str) -> Json:

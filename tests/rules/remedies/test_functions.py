@@ -5,9 +5,9 @@ from msgspec.structs import replace
 
 from featurestore.records.finding_parts import PodStarts
 from featurestore.records.findings import Findings, NoisyNeighbour
-from jobs.history.findings_update import complete_findings
 from pipeline.schemas import WINDOWS
 from rules.remedies.functions import WebhookReach, propose
+from tests.support.assessments import complete_findings
 
 LOOKUP = "data/lookup"
 ITSELF = NoisyNeighbour(rank=1, victim=LOOKUP, aggressor=LOOKUP, slowdown=0.3)

@@ -10,8 +10,8 @@ from msgspec.structs import replace
 
 from featurestore.records.finding_parts import Action, ActionKind, Change
 from featurestore.records.findings import CpuLimit, Findings, NoisyNeighbour, SlowNode
-from jobs.history.findings_update import complete_findings
 from pipeline.records import KubeContext
+from tests.support.assessments import complete_findings
 from tests.support.plan_clusters import read_state
 from tests.support.plan_judge import judge_plan
 from tests.support.plan_scenarios import (

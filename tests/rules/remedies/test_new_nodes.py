@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from featurestore.records.finding_parts import Action, Cause, Harm
+from featurestore.records.finding_parts import Action, Harm
 from featurestore.records.findings import Findings
 from rules.remedies.plan import add_plan
 from tests.support.plan_clusters import HOG, WEB, Json, build_cluster, build_findings, usage, workload
@@ -35,9 +35,9 @@ def plan(findings: Findings, *aggressor: list[Json]) -> Action:
 )
 def test_loss_counts_relative_to_the_victim(loss: Json, kind: str) -> None:
     """A slowdown of 50 % is a mean of 10 % if it affects a fifth of the requests, and 2.5 % for a twentieth."""
-    harm = Harm(cause=Cause.NEIGHBOUR, victim=WEB, aggressor=HOG, slowdown=0.5, **loss)
+    harm = Harm(slowdown=0.5, **loss)
     pair = replace(FINDINGS.findings[0], harm=harm)
-    assert plan(replace(FINDINGS, findings=[pair], harms=[harm])).kind == kind
+    assert plan(replace(FINDINGS, findings=[pair])).kind == kind
 
 
 def test_tiny_workloads_get_no_nodes() -> None:

@@ -21,6 +21,7 @@ from rules.remedies.options import (
 )
 from rules.remedies.plan import add_plan, build_state
 from rules.remedies.state import Blocked, Option, join_names
+from tests.support.assessments import judge_and_plan
 from tests.support.plan_clusters import (
     HOG,
     HOSTNAME,
@@ -150,9 +151,9 @@ def test_workload_that_slows_itself_is_spread() -> None:
 
 def test_separated_pair_needs_no_further_action() -> None:
     option = propose(move_victims, FINDINGS, SPREAD_WEB, ONE_HOG, nodes=THREE)
-    planned = add_plan(FINDINGS, option.draft.state.cluster)
-    assert (planned.plan, "omits 1 " in planned.notes[0]) == ([], True)
-    assert add_plan(FINDINGS, build_cluster(THREE, workload(WEB, ["n2"]), ONE_HOG)).plan
+    planned = judge_and_plan(FINDINGS, option.draft.state.cluster)
+    assert (planned.plan, planned.findings[0].state) == ([], "changed")
+    assert judge_and_plan(FINDINGS, build_cluster(THREE, workload(WEB, ["n2"]), ONE_HOG)).plan
 
 
 def test_aggressor_moves_only_next_to_services_that_tolerate_it() -> None:

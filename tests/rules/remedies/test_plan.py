@@ -3,7 +3,15 @@
 import pytest
 from msgspec.structs import replace
 
-from featurestore.records.finding_parts import Action, BaselineCheck, Cause, FindingOutcome, FixVerdict
+from featurestore.findings.course import Course
+from featurestore.findings.fixes import Retest
+from featurestore.findings.states import judge_state
+from featurestore.records.finding_parts import (
+    Action,
+    ChangeKind,
+    FixVerdict,
+    KnownChange,
+)
 from featurestore.records.findings import (
     CpuLimit,
     Finding,
@@ -19,6 +27,7 @@ from rules.remedies.model.cluster import Cluster
 from rules.remedies.model.rollout import PREFERRED, roll_out
 from rules.remedies.plan import add_plan, build_state
 from rules.remedies.state import Blocked, Draft
+from tests.support.assessments import judge_and_plan
 from tests.support.plan_clusters import (
     HOG,
     HOSTNAME,
@@ -128,7 +137,7 @@ def test_change_to_a_managed_workload_names_its_owner() -> None:
 
 def test_remedy_that_is_in_place_is_not_recommended_again() -> None:
     cluster = build_cluster(TWO, workload(WEB, TWO, container(request="800m")), SERVER)
-    assert add_plan(build_findings(), cluster).plan == []
+    assert judge_and_plan(build_findings(), cluster).plan == []
 
 
 def test_own_limit_is_raised_without_raising_the_implicit_request() -> None:
@@ -244,12 +253,12 @@ def test_request_is_not_lowered_below_that_of_an_init_container() -> None:
 def test_one_action_corrects_the_requests_for_all_overcommitted_nodes() -> None:
     causes = [node_finding("overcommitted_node", node, WEB) for node in TWO]
     findings = replace(build_findings(), findings=[], other_causes=causes)
-    assert len(add_plan(findings, build_cluster(TWO, SPREAD_WEB)).plan) == 1
+    assert len(judge_and_plan(findings, build_cluster(TWO, SPREAD_WEB)).plan) == 1
 
 
 def test_drains_do_not_count_on_each_others_nodes() -> None:
     findings = Findings(other_causes=[node_finding("slow_node", node) for node in TWO])
-    plan = add_plan(findings, build_cluster(TWO, SPREAD_WEB)).plan
+    plan = judge_and_plan(findings, build_cluster(TWO, SPREAD_WEB)).plan
     assert [commands(action) for action in plan] == [
         ["kubectl --context prod drain n1 --ignore-daemonsets --timeout=10m"],
         [],
@@ -259,7 +268,7 @@ def test_drains_do_not_count_on_each_others_nodes() -> None:
 def test_deleted_workloads_and_nodes_get_no_action() -> None:
     findings = replace(build_findings(), other_causes=[node_finding("slow_node", "gone")])
     for remaining in (SPREAD_WEB, SERVER):
-        assert [action.title for action in add_plan(findings, build_cluster(TWO, remaining)).plan] == []
+        assert [action.title for action in judge_and_plan(findings, build_cluster(TWO, remaining)).plan] == []
 
 
 def test_native_sidecar_that_the_metrics_omit_is_no_remedy() -> None:
@@ -398,15 +407,11 @@ def test_only_victims_leave_a_node_with_a_pod_that_may_not_be_evicted() -> None:
     assert change.undo == "kubectl --context prod uncordon n1"
 
 
-@pytest.mark.parametrize(("other", "planned"), [(FixVerdict.TOO_EARLY, [[2]]), (FixVerdict.STILL_THERE, [[2]])])
-def test_fixing_one_victim_keeps_the_others_in_the_plan(other: FixVerdict, planned) -> None:
-    verdicts = {WEB: FixVerdict.FIXED, "shop/deployment/cart": other}
-    outcomes = [
-        FindingOutcome(cause=Cause.NEIGHBOUR, victim=victim, aggressor=HOG, node="", verdict=verdict, reason="")
-        for victim, verdict in verdicts.items()
-    ]
-    findings = replace(build_findings(list(verdicts)), baseline=BaselineCheck(EPOCH, outcomes, []))
-    assert [action.findings for action in add_plan(findings).plan] == planned
+def test_fixing_one_victim_keeps_the_others_in_the_plan() -> None:
+    findings = build_findings([WEB, "shop/deployment/cart"])
+    fixed, other = findings.findings
+    findings = findings.with_causes([replace(fixed, needs_action=False), other])
+    assert [action.findings for action in add_plan(findings).plan] == [[2]]
 
 
 def test_advice_follows_the_actions_with_changes() -> None:
@@ -438,8 +443,10 @@ def test_victim_that_may_not_be_evicted_leaves_a_slow_node_by_a_rollout() -> Non
 
 def test_raised_request_is_no_remedy_if_the_slowdown_is_still_measured() -> None:
     findings = build_findings()
-    outcome = FindingOutcome(**findings.findings[0].subject._asdict(), verdict=FixVerdict.STILL_THERE, reason="")
-    findings = replace(findings, baseline=BaselineCheck(EPOCH, [outcome], []))
+    change = KnownChange(kind=ChangeKind.SETTINGS, at=EPOCH, description="", is_remedy=True)
+    findings = findings.with_causes(
+        [judge_state(findings.findings[0], Course(), change, Retest(FixVerdict.STILL_THERE, ""))]
+    )
     cluster = build_cluster(THREE, workload(WEB, TWO, container(request="800m")), SERVER)
     assert first_action(findings, cluster).kind == "separate"
 
@@ -448,7 +455,7 @@ def test_raised_request_is_no_remedy_if_the_slowdown_is_still_measured() -> None
 def test_honest_requests_are_a_remedy_if_no_node_is_full(cores: str, unresolved: int) -> None:
     groups = workload(WEB, TWO, container(request="200m")), workload(HOG, TWO, container(request="800m"))
     cluster = build_cluster(dict.fromkeys(TWO, cores), *groups)
-    assert len(build_state(build_findings(), cluster).unresolved) == unresolved
+    assert judge_and_plan(build_findings(), cluster).findings[0].needs_action == unresolved
 
 
 def test_warns_if_no_room_remains_for_a_later_rollout() -> None:

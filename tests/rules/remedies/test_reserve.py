@@ -1,6 +1,5 @@
 """The plan after a kill or an eviction, on nodes with 8 GiB."""
 
-from featurestore.findings.incident_pairs import list_incident_pairs
 from msgspec.structs import replace
 
 from featurestore.records.finding_parts import Action
@@ -8,6 +7,7 @@ from featurestore.records.findings import Findings
 from featurestore.records.incidents import HarmKind, Incident, SharedResource
 from rules.framework.advice import Json
 from rules.remedies.plan import add_plan
+from tests.support.assessments import judge_and_plan, list_incident_findings
 from tests.support.incident_nodes import GIB
 from tests.support.plan_clusters import HOG, WEB, build_cluster, workload
 from tests.support.sample_incidents import build_kill
@@ -23,9 +23,9 @@ def sized(name: str, node: str, **memory: str) -> list[Json]:
 
 
 def plan(incident: Incident, *groups: list[Json]) -> list[Action]:
-    findings = Findings(findings=list(list_incident_pairs([incident])))
+    findings = Findings(findings=list(list_incident_findings([incident])))
     cluster = build_cluster({"n1": "4", "n2": "4"}, *groups) if groups else None
-    return add_plan(findings, cluster, memory_peaks=PEAKS).plan
+    return judge_and_plan(findings, cluster, memory_peaks=PEAKS).plan
 
 
 def list_settings(action: Action) -> list[str]:
@@ -40,7 +40,7 @@ def test_both_sides_request_their_peaks_and_nobody_gets_a_limit() -> None:
     ]
     assert action.changes[1].undo.endswith("--requests=memory=1Gi")
     assert action.cost.startswith("Reserves 8Gi")
-    assert (action.gain_share, action.findings) == (None, [])
+    assert (action.gain_share, action.findings) == (None, [1])
     assert "owner decides" in action.notes[-1]
 
 
@@ -72,7 +72,7 @@ def test_lost_cache_needs_separation() -> None:
 
 
 def test_storage_requests_include_logs_and_have_no_command_without_the_api() -> None:
-    pairs = list_incident_pairs([build_kill(resource=SharedResource.DISK_SPACE)])
+    pairs = list_incident_findings([build_kill(resource=SharedResource.DISK_SPACE)])
     [action] = add_plan(Findings(findings=list(pairs), nodes=["n1"])).plan
     assert action.title == "Request ephemeral-storage: 3584Mi for shop/web and 6Gi for batch/hog."
     assert list_settings(action) == ["", ""]
@@ -80,5 +80,5 @@ def test_storage_requests_include_logs_and_have_no_command_without_the_api() -> 
 
 def test_without_manifests_a_victim_of_two_culprits_is_raised_once() -> None:
     second = replace(KILL, culprits=[replace(KILL.culprits[0], workload=OTHER)])
-    actions = add_plan(Findings(findings=list(list_incident_pairs([KILL, second]))), None).plan
+    actions = add_plan(Findings(findings=list(list_incident_findings([KILL, second]))), None).plan
     assert sorted(change.target for action in actions for change in action.changes) == [HOG, OTHER, WEB]

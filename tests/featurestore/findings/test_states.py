@@ -1,10 +1,13 @@
 """A finding's state follows from its hourly loss. Each letter of a story is one hour."""
 
 import pytest
-from featurestore.findings.tracking import track_findings
 
+from featurestore.findings.course import read_courses
+from featurestore.findings.ranking import Evidence
+from featurestore.findings.states import judge_state
 from featurestore.records.findings import CpuLimit, Findings, NoisyNeighbour, SlowNode
-from featurestore.records.hourly_loss import HOUR
+from featurestore.records.hourly_loss import HOUR, SUBJECT
+from pipeline.records import Period
 from tests.support.sample_findings import UNTIL, hour_row
 from tests.support.snapshots import table
 
@@ -35,9 +38,13 @@ NIGHT = "." * 23
 def track(story, finding=PAIR):
     rows = []
     for position, letter in enumerate(story):
-        rows.append(hour_row("", "", len(story) - position) | finding.subject._asdict() | HOURS[letter])
-    [record] = track_findings(Findings(findings=[finding]), table("hourly_loss", rows), UNTIL)
-    return record
+        rows.append(
+            hour_row("", "", len(story) - position)
+            | dict(zip(SUBJECT, finding.subject, strict=False))
+            | HOURS[letter]
+        )
+    evidence = Evidence(loss=table("hourly_loss", rows), period=Period(UNTIL - HOUR, UNTIL))
+    return judge_state(finding, read_courses(Findings(findings=[finding]), evidence)[finding.id])
 
 
 @pytest.mark.parametrize(
@@ -86,7 +93,11 @@ def test_a_relapse_begins_a_new_episode():
 @pytest.mark.parametrize(
     ("story", "description"),
     [
-        ("HH.rrr", "The victim's CPU request: 100m → 1. Latency: 20 → 10 ms. The busy aggressor: 3.00 → 2.50 cores."),
+        (
+            "HH.rrr",
+            "The victim's CPU request: 100m → 1. Latency: 20 → 10 ms. A slowdown of less than 5 % remains."
+            " The busy aggressor: 3.00 → 2.50 cores.",
+        ),
         ("HHeee", "The two no longer share a node. Latency: 20 → 12 ms. The busy aggressor: 3.00 → 3.00 cores."),
     ],
 )

@@ -1,0 +1,135 @@
+"""The state and the action of a kill, after changes, luck and relapses. Each letter of a story is ten minutes."""
+
+from datetime import timedelta
+
+import pyarrow as pa
+import pytest
+from msgspec.structs import replace
+
+from featurestore.findings.ranking import Evidence
+from featurestore.incidents.loss import tabulate_loss
+from featurestore.records.findings import Findings, NoisyNeighbour
+from featurestore.records.incidents import IncidentCause
+from jobs.history.assessment import AssessmentOptions, assess
+from pipeline.records import Period
+from pipeline.schemas import WINDOWS
+from tests.support.assessments import NO_API, NO_WINDOWS, complete_findings
+from tests.support.incident_nodes import GIB
+from tests.support.plan_clusters import HOG, HOSTNAME, WEB, build_cluster, workload
+from tests.support.sample_findings import UNTIL
+from tests.support.sample_incidents import build_kill
+
+STEP = timedelta(minutes=10)
+#: The aggressor's node and GiB. ``K`` kills the victim on n1, ``U`` does so for an unknown reason.
+BURSTS = {"K": ("n1", 5), "U": ("n1", 5), "b": ("n1", 5), "s": ("n1", 4.4), "e": ("n2", 5)}
+#: A new memory request in GiB. The victim uses 3.
+REQUESTS = {"V": {WEB: 3.5}, "v": {WEB: 0.1}, "A": {HOG: 5.5}, "0": {WEB: 0, HOG: 0}}
+
+
+def tell(story, first=0, stop=None, read_state=NO_API, **options):
+    """Assess a part of a story, all of which ends at `UNTIL`."""
+    requests = {WEB: 0, HOG: 0}
+    rows = []
+    incidents = []
+    for position, letter in enumerate(story[:stop]):
+        requests |= REQUESTS.get(letter, {})
+        if position < first:
+            continue
+        steps_ago = len(story) - position
+        for name, (node, size) in {WEB: ("n1", 3), HOG: BURSTS.get(letter, ("n1", 1))}.items():
+            row = {"time": UNTIL - steps_ago * STEP, "seconds": 600, "workload": name, "pod": name, "node": node}
+            rows.append(row | {"memory_bytes": size * GIB, "memory_request_bytes": requests[name] * GIB})
+        if letter == "K":
+            incidents.append(build_kill(10 * steps_ago - 5))
+        if letter == "U":
+            incidents.append(build_kill(10 * steps_ago - 5, cause=IncidentCause.UNKNOWN, culprits=[]))
+    period = Period(rows[0]["time"], rows[-1]["time"] + STEP)
+    evidence = Evidence(incidents=incidents, period=period, loss=tabulate_loss(incidents, period.since))
+    return assess(evidence, pa.Table.from_pylist(rows, WINDOWS), AssessmentOptions(read_state=read_state, **options))
+
+
+def summarize(findings):
+    [finding] = findings.findings
+    assert [action.finding_ids for action in findings.plan] == [[finding.id]] * finding.needs_action
+    return finding.state + " plan" * finding.needs_action
+
+
+STORIES = [
+    ("K..", "active plan", "too_early"),
+    ("K.b.", "active plan", "too_early"),
+    ("K.e.", "active plan", "too_early"),
+    ("KV..", "changed", "too_early"),
+    ("Kv..", "changed plan", "too_early"),
+    ("KVb", "changed", "too_early"),
+    ("KVb.", "fixed", "fixed"),
+    ("Kvb.", "fixed", "fixed"),
+    ("KVs.", "changed", "too_early"),
+    ("KVe.", "changed", "too_early"),
+    ("KAe.", "fixed", "fixed"),
+    ("KVU.", "changed", "too_early"),
+    ("KVb.K.", "active plan", "still_there"),
+    ("KVb.0.", "active plan", "too_early"),
+    ("KVKAb.", "fixed", "fixed"),
+]
+
+
+@pytest.mark.parametrize(("story", "expected", "verdict"), STORIES)
+def test_a_kill_is_fixed_if_the_load_returns_after_a_change(story, expected, verdict):
+    assert summarize(tell(story)) == expected
+    later = tell(story, first=1, baseline=tell(story, stop=1))
+    assert summarize(later) == expected
+    assert ([outcome.verdict for outcome in later.baseline.outcomes], later.baseline.new_findings) == ([verdict], [])
+
+
+def test_a_relapse_is_new():
+    story = "KVb.K."
+    assert tell(story, first=4, baseline=tell(story, stop=4)).baseline.new_findings == [1]
+
+
+def test_a_fix_stays_proven_in_a_later_scan_without_load():
+    story = "KVb..."
+    assert summarize(tell(story, first=4, baseline=tell(story, stop=4))) == "fixed"
+
+
+def separated(steps_ago):
+    """Return a cluster in which the aggressor avoids the victim, and whose pods are this old."""
+    term = {"labelSelector": {"matchLabels": {"app": "web"}}, "namespaces": ["shop"], "topologyKey": HOSTNAME}
+    rule = {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [term]}}
+    objects = workload(WEB, ["n1"]) + workload(HOG, ["n2"], affinity=rule)
+    for item in objects:
+        item["metadata"]["creationTimestamp"] = (UNTIL - steps_ago * STEP).isoformat()
+    return lambda: build_cluster({"n1": "4", "n2": "4"}, objects).state
+
+
+@pytest.mark.parametrize(("story", "expected"), [("K...", "changed"), ("K.e.", "apart"), ("K.K.", "active plan")])
+def test_a_separation_is_tested_by_the_next_load(story, expected):
+    assert summarize(tell(story, read_state=separated(3))) == expected
+
+
+def test_a_later_rollout_does_not_reopen_a_separation():
+    previous = tell("K.e...", stop=4, read_state=separated(5))
+    assert summarize(tell("K.e...", read_state=separated(1), previous=previous)) == "apart"
+
+
+@pytest.mark.parametrize(("days_ago", "count"), [([3], 1), ([3.1], 0), ([6, 4], 1), ([5.9, 4], 0)])
+def test_a_quiet_culprit_leaves_the_plan(days_ago, count):
+    incidents = [build_kill(1440 * days) for days in days_ago]
+    evidence = Evidence(incidents=incidents, period=Period(UNTIL - timedelta(7), UNTIL))
+    findings = assess(evidence, NO_WINDOWS, AssessmentOptions(read_state=NO_API))
+    assert (findings.findings[0].state, len(findings.plan)) == ("quiet", count)
+    assert all(str(incidents[-1].start.date()) in str(action.notes) for action in findings.plan)
+
+
+PAIR = NoisyNeighbour(rank=1, victim=WEB, aggressor=HOG, slowdown=0.5)
+
+
+@pytest.mark.parametrize(("days_ago", "count"), [(1, 1), (4, 0)])
+def test_functions_that_no_longer_meet_get_no_action(days_ago, count):
+    findings = Findings(findings=[replace(PAIR, last_met=UNTIL - timedelta(days_ago))])
+    evidence = Evidence(period=Period(UNTIL - timedelta(1), UNTIL))
+    assert len(complete_findings(findings, evidence=evidence, functions=(WEB, HOG)).plan) == count
+
+
+def test_nothing_is_promised_for_a_cluster_that_is_not_served():
+    [action] = complete_findings(Findings(findings=[PAIR]), functions=(WEB, HOG), mode=None).plan
+    assert (action.kind, action.changes[0].target) == ("enable_webhook", "serve.cluster")

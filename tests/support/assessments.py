@@ -1,0 +1,49 @@
+"""Take hand-written findings and incidents through the stages of `jobs.history.assessment`."""
+
+from collections.abc import Sequence
+
+import pyarrow as pa
+
+from colocation_advisor.scanner.connection import ClusterView
+from featurestore.findings.course import Course
+from featurestore.findings.measurements import add_measurements, read_history
+from featurestore.findings.ranking import Evidence, build_findings
+from featurestore.findings.states import judge_state
+from featurestore.records.findings import Findings, NoisyNeighbour
+from featurestore.records.incidents import Incident
+from jobs.history import assessment
+from pipeline.schemas import WINDOWS
+from rules.remedies.known_changes import describe_removal, recognise_change
+from rules.remedies.model.cluster import Cluster
+from rules.remedies.plan import add_plan, build_state
+
+NO_WINDOWS = WINDOWS.empty_table()
+NO_API = ClusterView().read_state
+
+
+def complete_findings(
+    findings, windows=NO_WINDOWS, read_state=NO_API, read_throttling=lambda *_: {}, evidence=None, **options
+):
+    """Add the measurements, the states and the plan."""
+    settings = assessment.AssessmentOptions(read_state=read_state, read_throttling=read_throttling, **options)
+    return assessment.complete_findings(findings, evidence or Evidence(), windows, settings)
+
+
+def measure(findings: Findings, windows: pa.Table) -> Findings:
+    return add_measurements(findings, read_history(findings, windows))
+
+
+def list_incident_findings(incidents: Sequence[Incident]) -> list[NoisyNeighbour]:
+    """Return the findings of some incidents, as the planner gets them."""
+    findings = build_findings(Evidence(incidents=incidents))
+    return measure(findings, NO_WINDOWS).findings
+
+
+def judge_and_plan(findings: Findings, cluster: Cluster | None, **options) -> Findings:
+    """Plan for measured findings, after looking for the remedies that the cluster already has."""
+    state = build_state(findings, cluster, options.get("memory_peaks"))
+    judged = [
+        judge_state(each, Course(), recognise_change(state, each), obstacle=describe_removal(state, each))
+        for each in findings.all_causes
+    ]
+    return add_plan(findings.with_causes(judged), cluster, **options)
