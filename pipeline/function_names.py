@@ -30,7 +30,8 @@ _NON_ALPHANUMERIC = re.compile(r"[^a-z0-9]+")
 _CHART_PREFIX = re.compile(r"(?:wsk|.*?invoker-)[0-9]+-[0-9]+-")
 _COUNTER = re.compile(r"(?<=-)[0-9]+-")
 _PREWARM = re.compile(r"prewarm(?:-[a-z0-9]*)?")
-_UNIDENTIFIED = "/pods/unidentified-actions"
+#: Neither Kubernetes nor OpenWhisk allows parentheses in a name, so no tenant can choose this one.
+_UNIDENTIFIED = "/pods/(unidentified-actions)"
 
 
 def mangle(name: str) -> str:

@@ -77,16 +77,18 @@ SELECT cluster, workload, selector FROM workloads
 WHERE workload = concat_ws('/', namespace, lower(kind), name) ORDER BY cluster, workload
 """
 
-# A function none of whose pods was identified gets the namespace of most action pods.
+# The namespace grants access, so it is null unless all pods agree: adding pods must not win a function. If none of a
+# function's pods was identified, all action pods count.
+_ONLY_NAMESPACE = "if(min(namespace) = max(namespace), min(namespace), NULL)"
 _FUNCTION_ORIGINS = f"""
 WITH pods AS (
     FROM placements WHERE namespace <> ''
         AND (function IS NOT NULL OR workload = namespace || '{name_unidentified("")}')
 ), own AS (
-    SELECT cluster, function, arg_max(namespace, started) AS namespace
+    SELECT cluster, function, {_ONLY_NAMESPACE} AS namespace
     FROM pods WHERE function IS NOT NULL GROUP BY ALL
 ), usual AS (
-    SELECT cluster, mode(namespace) AS namespace FROM pods GROUP BY ALL
+    SELECT cluster, {_ONLY_NAMESPACE} AS namespace FROM pods GROUP BY ALL
 ), invoked AS (
     SELECT cluster, function, list(caller ORDER BY caller) FILTER (caller IS NOT NULL) AS callers
     FROM (SELECT DISTINCT cluster, function, caller FROM activations WHERE NOT composite) GROUP BY ALL

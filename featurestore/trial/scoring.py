@@ -245,7 +245,10 @@ class PeriodRescorer:
         half = timedelta(seconds=trial.period_s / 2)
         ends = con.execute('SELECT unit, "at" FROM trial_scores WHERE trial = ?', [trial.id]).fetchall()
         self._periods = {unit: _read_period(con, trial, Period(end - half, end)) for unit, end in ends}
-        enrolled = "SELECT workload, mode(namespace) FROM trial_enrolments WHERE trial = ? GROUP BY 1"
+        enrolled = """
+            SELECT workload, min(namespace) FROM trial_enrolments WHERE trial = ?
+            GROUP BY 1 HAVING count(DISTINCT namespace) = 1
+        """
         self._namespaces: dict[str, str] = dict(con.execute(enrolled, [trial.id]).fetchall())
 
     def score(self, unit: str, namespace: str, *, inside: bool) -> float:

@@ -78,6 +78,6 @@ def test_each_reason_has_a_case():
 
 def test_action_pods_of_unknown_function_are_at_most_suspected():
     reasons = [Reason.CLEAR_EFFECT, Reason.NO_EFFECT, Reason.CLEAR_EFFECT]
-    unknown = "openwhisk/pods/unidentified-actions"
+    unknown = "openwhisk/pods/(unidentified-actions)"
     spared = spare_unidentified(reasons, ["a/f"] * 3, [unknown, unknown, "a/g"])
     assert [reason.verdict for reason in spared] == ["suspected", "cleared", "found"]

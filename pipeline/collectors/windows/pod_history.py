@@ -223,9 +223,9 @@ class PodHistory:
         names = {}
         for address, reported in pods.items():
             recorded = {self.find_node(pod) for pod in reported if self._nodes.get(pod)} - {""}
-            votes = Counter(filter(None, (labelled.get(pod) or self.find_node(pod) for pod in sorted(reported))))
+            votes = {pod: node for pod in sorted(reported) if (node := labelled.get(pod) or self.find_node(pod))}
             if votes:
-                names[address] = "" if len(recorded) > 1 else votes.most_common(1)[0][0]
+                names[address] = "" if len(recorded) > 1 else _elect_node(votes)
             else:  # Two ports of one host are different nodes if they report different pods.
                 host = strip_port(address)
                 names[address] = address if any(map(reported.isdisjoint, ports[host])) else host
@@ -489,3 +489,11 @@ def _is_from_weight(shares: float) -> bool:
     """Return whether cAdvisor can have computed these CPU shares from a weight of cgroup v2."""
     step = 262_142 / 9_999
     return (2 - shares) % step < 1
+
+
+def _elect_node(votes: Mapping[PodName, str]) -> str:
+    """Return the node that most namespaces name. Pods only break a tie, because a tenant can create any number."""
+    pods = Counter(votes.values())
+    namespace_votes = {(namespace, node) for (namespace, _), node in votes.items()}
+    namespaces = Counter(node for _, node in namespace_votes)
+    return max(pods, key=lambda node: (namespaces[node], pods[node]))

@@ -96,6 +96,15 @@ def test_a_pod_cannot_invent_a_function_in_the_name_of_another_namespace(claim: 
     assert history.find_workload(("evil", "hog")) == expected
 
 
+def test_one_namespace_cannot_rename_a_node_by_recreating_its_pods_elsewhere() -> None:
+    nodes = {("shop", "web"): "n1", ("kube-system", "proxy"): "n1"} | {("evil", name): "n2" for name in "abcd"}
+    pods = {pod: CurrentPod(Workload(pod[0], "Pod", pod[1]), node) for pod, node in nodes.items()}
+    source: Any = SimpleNamespace(instant=lambda *_: [])
+    known = KnownCluster(ClusterObjects(pods=pods))
+    history = PodHistory(source, Grid(0, 60, 60), Survey(0, 60), QueryOptions(), known)
+    assert history.name_nodes([(pod, "10.0.0.1:10250") for pod in pods], {}) == {"10.0.0.1:10250": "n1"}
+
+
 def _collect(source: MetricsSource, seconds: int, options: QueryOptions) -> list[CollectedWindows]:
     survey = survey_server(source, START.timestamp(), END.timestamp(), options)
     grid = Grid.within(START.timestamp(), END.timestamp(), seconds)
