@@ -4,14 +4,17 @@ Values are proven if the rendered objects then differ in exactly the intended fi
 error messages can hold secrets, so none of them leaves this module.
 """
 
+import copy
 import gzip
 import io
 import re
+import secrets
 import shlex
 import subprocess
 import tarfile
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from itertools import takewhile
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, Final, NoReturn
@@ -35,7 +38,6 @@ _TIMEOUT_S: Final = 120
 #: A mapping with one of these keys describes a workload, and may take keys for which it has no default.
 _COMPONENT_KEYS: Final = frozenset({"image", "resources", "replicas", "replicaCount", "nodeSelector", "maxReplicas"})
 _CPU_TARGET_KEY: Final = re.compile(r"target.*cpu|cpu.*(target|util|percent)|(autoscal|hpa).*cpu|averageutil")
-_VALUES_TEMPLATE: Final = b"{apiVersion: v1, kind: ColocationValues, values: {{ toJson .Values }} }"
 
 
 class _Loader(yaml.CSafeLoader):
@@ -96,15 +98,15 @@ class Chart:
         self._path = path
         self._options = [f"--values={file}" for file in files]
         #: The planner tries many variants of a change, and a large chart has hundreds of keys to try for each.
-        self._ignored_keys: set[tuple[_FieldPath, _KeyPath]] = set()
+        self._ignored_keys: set[tuple[_FieldPath, _FieldPath]] = set()
         self._mode = ["--is-upgrade"]
         if not self._render(release, {}):  # Some charts look up their Secrets in an upgrade.
             self._mode = []
-        objects = self._render(release, {}) and self._render_with_values(release)
-        if not objects:
+        values = self._read_values(release) if self._render(release, {}) else None
+        if values is None:
             command = shlex.join(["helm", "template", str(path), *self._options])
             raise BadInput(f"--chart: the chart of {release} does not render; to see why, run: {command}")
-        self._values = next(item["values"] for item in objects if item.get("kind") == "ColocationValues")
+        self._values = values
 
     def find_values(self, release: str, settings: Sequence[Setting], earlier: Json) -> Json:
         """See `rules.remedies.delivery.helm_values.ValuesFinder`."""
@@ -129,11 +131,15 @@ class Chart:
         forms = [setting.patch]
         if setting.key != ANNOTATIONS:  # The other annotations can hold secrets and checksums.
             forms += [whole, yaml.safe_dump(whole)]
-        for key in _list_keys(self._values, setting):
+        current_values = merge_values(self._values, earlier)
+        keys: list[_FieldPath] = [*_list_keys(self._values, setting)]
+        if setting.key == CPU_TARGET:
+            keys += _find_targets_in_lists(current_values, current, _read_field(objects, field[:2]))
+        for key in keys:
             for value in forms:
                 if (field, key) in self._ignored_keys:
                     break
-                values = nest_value(key, value)
+                values = _override(current_values, key, value)
                 after = _flatten(self._render(release, merge_values(earlier, values)))
                 unintended = _compare(expected, after)
                 if not _touches(unintended, field):
@@ -162,23 +168,26 @@ class Chart:
         except (yaml.YAMLError, ValueError):
             return []
 
-    def _render_with_values(self, release: str) -> list[Json]:
+    def _read_values(self, release: str) -> Json | None:
         """Render a copy that also outputs its values, so that Helm resolves sub-charts and their aliases."""
+        marker = f"values-{secrets.token_hex(8)}"  # No chart has a file or a kind of this name.
+        template = b"{apiVersion: v1, kind: %b, values: {{ toJson .Values }} }" % marker.encode()
         with TemporaryDirectory() as directory:
             archive = self._path
             if archive.is_dir():
                 if not _run_helm("package", str(archive), "--destination", directory):
-                    return []
+                    return None
                 [archive] = Path(directory).iterdir()
             content = io.BytesIO(gzip.decompress(archive.read_bytes()))
             with tarfile.open(fileobj=content, mode="a") as tar:
                 root = tar.getnames()[0].partition("/")[0]
-                member = tarfile.TarInfo(f"{root}/templates/colocation-values.yaml")
-                member.size = len(_VALUES_TEMPLATE)
-                tar.addfile(member, io.BytesIO(_VALUES_TEMPLATE))
-            copy = Path(directory, "copy.tgz")
-            copy.write_bytes(gzip.compress(content.getvalue()))
-            return self._render(release, {}, copy)
+                member = tarfile.TarInfo(f"{root}/templates/{marker}.yaml")
+                member.size = len(template)
+                tar.addfile(member, io.BytesIO(template))
+            extended = Path(directory, "copy.tgz")
+            extended.write_bytes(gzip.compress(content.getvalue()))
+            objects = self._render(release, {}, extended)
+        return next((item["values"] for item in objects if item.get("kind") == marker), None)
 
 
 def _resolve_path(option: str, text: str) -> Path:
@@ -269,6 +278,37 @@ def _list_keys(values: Json, setting: Setting) -> list[_KeyPath]:
     return sorted(set(walk(values, ())), key=lambda path: (-sum(map(is_named, path)), len(path), path))
 
 
+def _find_targets_in_lists(values: Json, target: object, autoscaler_spec: Json) -> Iterator[_FieldPath]:
+    """Yield the paths inside lists that have the value of an autoscaler's target.
+
+    The plan has to repeat the whole list. A list with text that the autoscaler does not show is skipped, because that
+    text could be a secret.
+    """
+    shown = {str(value) for value in _flatten(autoscaler_spec).values()}
+    for path, value in _flatten(values).items():
+        key = _cut_at_list(path)
+        if key == path or str(value) != str(target):
+            continue
+        scalars = _flatten(_read_field(values, key)).values()
+        if all(scalar in shown for scalar in scalars if isinstance(scalar, str)):
+            yield path
+
+
+def _cut_at_list(path: _FieldPath) -> _KeyPath:
+    """Return the keys before a path's first position in a list."""
+    return tuple(map(str, takewhile(lambda part: isinstance(part, str), path)))
+
+
+def _override(values: Json, path: _FieldPath, value: object) -> Json:
+    """Return the values that change one path. Helm replaces a list, so they repeat its other entries."""
+    key = _cut_at_list(path)
+    if key == path:
+        return nest_value(key, value)
+    changed = copy.deepcopy(values)
+    _read_field(changed, path[:-1])[path[-1]] = value
+    return nest_value(key, _read_field(changed, key))
+
+
 def _flatten(value: object, path: _FieldPath = ()) -> dict[_FieldPath, object]:
     """Return the scalars of a document by their paths, with quantities as numbers."""
     if isinstance(value, list):
@@ -278,10 +318,11 @@ def _flatten(value: object, path: _FieldPath = ()) -> dict[_FieldPath, object]:
         for key, child in value.items():
             fields |= _flatten(child, (*path, key))
         return fields
+    parent = path[-2] if len(path) > 1 else None
     if value is None:
         # The API server reads a null label in a selector as an empty string.
-        return {path: ""} if path[-2] == "nodeSelector" else {}
-    if path[-2] in ("requests", "limits"):
+        return {path: ""} if parent == "nodeSelector" else {}
+    if parent in ("requests", "limits"):
         with suppress(BadInput):
             value = parse_amount(str(path[-1]), str(value))
     return {path: value}

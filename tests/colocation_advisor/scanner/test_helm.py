@@ -37,6 +37,15 @@ spec:
       affinity: AFFINITY
       containers: [{name: app, resources: RESOURCES }]
 """
+AUTOSCALER = """
+apiVersion: autoscaling/v2
+kind: HorizontalPodAutoscaler
+metadata: {name: web}
+spec:
+  scaleTargetRef: {apiVersion: apps/v1, kind: Deployment, name: web}
+  maxReplicas: 2
+  metrics: METRICS
+"""
 
 
 @pytest.fixture(autouse=True)
@@ -191,3 +200,35 @@ def test_a_copy_in_another_namespace_gets_no_values_for_the_release(tmp_path: Pa
     assert chart.find_values("shop/web", [Setting(WEB, *fields)], {})
     with pytest.raises(Blocked):
         chart.find_values("shop/web", [Setting("copy/deployment/web", *fields)], {})
+
+
+def write_autoscaled_chart(path: Path, metrics: list[dict], source: str) -> None:
+    write_chart(path, RESOURCES | {"autoscaling": {"metrics": metrics}}, "toJson .Values.resources")
+    (path / "templates" / "autoscaler.yaml").write_text(AUTOSCALER.replace("METRICS", source))
+
+
+def utilization(resource: str, percent: int) -> dict:
+    target = {"type": "Utilization", "averageUtilization": percent}
+    return {"type": "Resource", "resource": {"name": resource, "target": target}}
+
+
+def test_autoscaler_target_is_found_in_a_list(tmp_path: Path) -> None:
+    memory = utilization("memory", 80)
+    write_autoscaled_chart(tmp_path, [memory, utilization("cpu", 80)], "{{ toJson .Values.autoscaling.metrics }}")
+    # 80 % of 100m is 8 % of one core.
+    assert plan(tmp_path, 1).changes[-1].helm.values == {
+        "resources": {"requests": {"cpu": "1"}},
+        "autoscaling": {"metrics": [memory, utilization("cpu", 8)]},
+    }
+
+
+def test_list_that_may_hold_a_secret_is_never_copied(tmp_path: Path) -> None:
+    metrics = [utilization("cpu", 80), {"password": "hunter2"}]
+    write_autoscaled_chart(tmp_path, metrics, "[{{ first .Values.autoscaling.metrics | toJson }}]")
+    assert "hunter2" not in repr(plan(tmp_path, 1))
+
+
+def test_no_kind_of_a_chart_is_mistaken_for_its_values(tmp_path: Path) -> None:
+    write_chart(tmp_path, {"front": RESOURCES}, "toJson .Values.front.resources")
+    (tmp_path / "templates" / "a.yaml").write_text("{apiVersion: v1, kind: ColocationValues}")
+    assert list(plan(tmp_path, 1).changes[0].helm.values) == ["front"]
