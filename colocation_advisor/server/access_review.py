@@ -27,6 +27,8 @@ _ATTRIBUTES: Final[dict[Right, dict[str, dict[str, str]]]] = {
     "change": {"resourceAttributes": {"verb": "update", "group": "colocation.internal", "resource": "controls"}},
 }
 
+#: The advisor accepts tokens for this audience, which the API server itself rejects.
+AUDIENCE: Final = "colocation-advisor"
 #: A revoked token or right stays valid for at most this long.
 CACHE_TTL_S: Final = 30.0
 _MAX_CACHED: Final = 1024
@@ -42,10 +44,12 @@ class Access(NamedTuple):
     Attributes:
         status: 200 if a token has the right, 401 if it is invalid, 403 if it lacks the right, or 503 if unknown.
         namespace: The only namespace in which the right was granted, or "" for all.
+        user: The name of the Kubernetes user who has the right, or "" for other credentials.
     """
 
     status: HTTPStatus
     namespace: str = ""
+    user: str = ""
 
 
 class AccessReviewer:
@@ -83,20 +87,29 @@ class AccessReviewer:
         return access
 
     def _review(self, token: str, right: Right, namespace: str | None) -> Access:
-        identity = self._create(api_paths.TOKEN_REVIEWS, {"token": token})
-        if not identity.get("authenticated"):
+        user = self._authenticate(token)
+        if user is None:
             return Access(HTTPStatus.UNAUTHORIZED)
-        user = identity["user"]
-        subject = {"user": user.get("username"), **{key: user.get(key) for key in ("uid", "groups", "extra")}}
+        name = user.get("username") or ""
+        subject = {"user": name, **{key: user.get(key) for key in ("uid", "groups", "extra")}}
         if self._create(api_paths.SUBJECT_ACCESS_REVIEWS, subject | _ATTRIBUTES[right]).get("allowed"):
-            return Access(HTTPStatus.OK)
-        if namespace == "" and (account := re.match("system:serviceaccount:([^:]+):", subject["user"] or "")):
+            return Access(HTTPStatus.OK, user=name)
+        if namespace == "" and (account := re.match("system:serviceaccount:([^:]+):", name)):
             namespace = account[1]
         if namespace and right == "read":
             attributes = {"resourceAttributes": _ATTRIBUTES[right]["resourceAttributes"] | {"namespace": namespace}}
             if self._create(api_paths.SUBJECT_ACCESS_REVIEWS, subject | attributes).get("allowed"):
-                return Access(HTTPStatus.OK, namespace)
+                return Access(HTTPStatus.OK, namespace, name)
         return Access(HTTPStatus.FORBIDDEN)
+
+    def _authenticate(self, token: str) -> dict[str, Any] | None:
+        """Return the user of a token whose audience is the API server or the advisor."""
+        identity = self._create(api_paths.TOKEN_REVIEWS, {"token": token})
+        if not identity.get("authenticated"):
+            identity = self._create(api_paths.TOKEN_REVIEWS, {"token": token, "audiences": [AUDIENCE]})
+            if AUDIENCE not in (identity.get("audiences") or ()):
+                return None
+        return identity["user"] if identity.get("authenticated") else None
 
     def _create(self, resource: api_paths.Resource, spec: dict[str, Any]) -> dict[str, Any]:
         """Create a review and return its status."""

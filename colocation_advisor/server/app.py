@@ -14,6 +14,7 @@ from colocation_advisor.server.api import session
 from colocation_advisor.server.auth import WEBHOOK_PATH, AuthMiddleware, AuthPolicy
 from colocation_advisor.server.middleware import RequestIdMiddleware, add_version_prefix
 from colocation_advisor.server.openapi import build_openapi
+from colocation_advisor.server.read_queue import ReadQueueMiddleware
 from colocation_advisor.server.ui.api_reference import render_reference
 from colocation_advisor.server.ui.routes import respond_with_html
 from colocation_advisor.server.webhook.admission_review import AdmissionReview, AdmissionReviewResponse
@@ -30,7 +31,8 @@ def create_app(
 ) -> ASGIApp:
     """Create the application of one worker.
 
-    A request passes through request IDs and authentication, and then goes to the webhook or to Litestar.
+    A request passes through request IDs and authentication, and then goes to the webhook, or through the queue
+    for reads to Litestar.
 
     Args:
         webhook: Handles ``/mutate`` as a raw ASGI application, without the overhead of the framework.
@@ -61,7 +63,7 @@ def create_app(
     routes: list[types.ControllerRouterHandler] = [
         _describe_webhook(webhook),
         *routers,
-        session.create_router(),
+        session.create_router(auth),
         get_openapi,
         get_reference,
     ]
@@ -70,12 +72,13 @@ def create_app(
         guards=[] if writer_url is None else [_reject_writes(writer_url)],
         not_found_hint="; GET /openapi.json lists all paths",
     )
+    queued_api = ReadQueueMiddleware(api)
 
     async def dispatch(scope: Scope, receive: Receive, send: Send) -> None:
         if scope["path"] == WEBHOOK_PATH:
             await webhook(scope, receive, send)
         else:
-            await api({**scope, "path": add_version_prefix(scope["path"])}, receive, send)
+            await queued_api({**scope, "path": add_version_prefix(scope["path"])}, receive, send)
 
     return RequestIdMiddleware(AuthMiddleware(dispatch, auth, on_unauthorized))
 

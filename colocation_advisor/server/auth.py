@@ -2,17 +2,19 @@
 
 import hmac
 import re
+import secrets
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from http import HTTPStatus
 from pathlib import Path
 from typing import Final
-from urllib.parse import parse_qsl, unquote_to_bytes
+from urllib.parse import parse_qsl
 
 import structlog
 from pydantic import SecretStr
 
-from colocation_advisor.server.access_review import Access, AccessReviewer, Right
+from colocation_advisor.server.access_review import AUDIENCE, Access, AccessReviewer, Right
+from colocation_advisor.server.session_cookie import decrypt_token
 from jobs.config import ServeSettings
 from jobs.runtime.digest_headers import REPLICATION_PREFIX
 from jobs.runtime.http_errors import ASGIApp, Receive, Scope, Send, problem_response
@@ -25,8 +27,9 @@ WEBHOOK_PATH: Final = "/mutate"
 _CERTIFICATE_PREFIXES: Final = (WEBHOOK_PATH, "/extender/")
 SESSION_PATH: Final = "/v1/session"
 SESSION_COOKIE: Final = "colocate_session"
-#: The key in a request's scope for `Access.namespace`.
+#: The keys in a request's scope for `Access.namespace` and `Access.user`.
 GRANTED_NAMESPACE: Final = "granted_namespace"
+USER: Final = "user_name"
 NAMESPACE_PAGES: Final = ("overview", "findings", "action", "incidents", "incident", "workloads", "workload", "pair")
 #: All that a RoleBinding grants. These routes read their data through `colocation_advisor.server.selection`.
 NAMESPACE_PATHS: Final = frozenset(
@@ -39,7 +42,12 @@ _REJECTIONS: Final = {
     HTTPStatus.FORBIDDEN: "this account lacks the permission; ask for the advisor's ClusterRole {role}",
     HTTPStatus.SERVICE_UNAVAILABLE: "cannot check the token with the Kubernetes API server; try again",
 }
+_INVALID_TOKEN: Final = (
+    "the token is invalid, has expired, or is for another service; "
+    f"create one with kubectl create token ACCOUNT --audience {AUDIENCE}"
+)
 _ROLES: Final[dict[Right, str]] = {"metrics": "metrics-reader", "read": "viewer", "change": "editor"}
+_TEMPORARY_SECRET: Final = secrets.token_bytes()
 
 _log = structlog.get_logger(__name__)
 
@@ -81,6 +89,11 @@ class Token:
                 self._value = _read_token(file)
             except (OSError, ValueError) as error:
                 raise BadInput(f"{setting}_file: {file}: {error}") from None
+
+    @property
+    def value(self) -> bytes | None:
+        """The current token."""
+        return self._value
 
     @property
     def is_configured(self) -> bool:
@@ -153,14 +166,20 @@ class AuthPolicy:
         """Whether clients of the API authenticate with bearer tokens."""
         return self.token.is_configured or self.reviewer is not None
 
+    @property
+    def session_secret(self) -> bytes:
+        """The secret for cookies, which all replicas share. Without a token, sessions end with the process."""
+        return self.replica_token.value or self.token.value or _TEMPORARY_SECRET
+
     async def check(self, scope: Scope) -> Access:
         """Check a request's credentials. No header that names a user or a group counts."""
         right = _required_right(scope)
-        token = read_bearer_token(scope) or _read_header(scope, b"x-forwarded-access-token")
-        if not token and right == "read":
-            token = _read_session(scope)
+        token = _read_presented_token(scope)
+        cookie = _read_session(scope)
+        if cookie and not token and right == "read":
+            token = decrypt_token(cookie, self.session_secret)
         is_of_session = scope["path"] == SESSION_PATH
-        signs_out = is_of_session and scope["method"] == "DELETE" and bool(_read_session(scope))
+        signs_out = is_of_session and scope["method"] == "DELETE" and bool(cookie)
         if signs_out or self._allows(scope, token):
             return Access(HTTPStatus.OK)
         if self.reviewer is None or not token:
@@ -207,15 +226,18 @@ class AuthMiddleware:
             self._on_unauthorized()
             await problem_response(403, "requests from other sites are not accepted")(scope, receive, send)
         elif (access := await self._policy.check(scope)).status is HTTPStatus.OK:
-            await self._app({**scope, GRANTED_NAMESPACE: access.namespace}, receive, send)
+            await self._app({**scope, GRANTED_NAMESPACE: access.namespace, USER: access.user}, receive, send)
         else:
             self._on_unauthorized()
             status = access.status
             detail = _REJECTIONS[status].format(role=_ROLES[_required_right(scope)])
             if status is HTTPStatus.FORBIDDEN and scope["path"] in NAMESPACE_PATHS:
                 detail += ", or select a namespace in which a RoleBinding grants it (?namespace=NAME)"
-            if status is HTTPStatus.UNAUTHORIZED and _read_session(scope):
-                detail = "the session has expired; sign in again"
+            if status is HTTPStatus.UNAUTHORIZED:
+                if self._policy.reviewer and _read_presented_token(scope):
+                    detail = _INVALID_TOKEN
+                elif _read_session(scope):
+                    detail = "the session has expired or is not valid here; sign in again"
             challenge = {"WWW-Authenticate": "Bearer"} if self._policy.accepts_tokens else {}
             await problem_response(status.value, detail, challenge)(scope, receive, send)
 
@@ -237,13 +259,17 @@ def read_bearer_token(scope: Scope) -> bytes:
     return token.strip() if scheme.lower() == b"bearer" else b""
 
 
+def _read_presented_token(scope: Scope) -> bytes:
+    return read_bearer_token(scope) or _read_header(scope, b"x-forwarded-access-token")
+
+
 def _read_header(scope: Scope, header: bytes) -> bytes:
     return next((value for name, value in scope["headers"] if name == header), b"")
 
 
 def _read_session(scope: Scope) -> bytes:
     cookie = re.search(f"(?:^|; ?){SESSION_COOKIE}=([^;]*)".encode(), _read_header(scope, b"cookie"))
-    return unquote_to_bytes(cookie[1]) if cookie else b""
+    return cookie[1] if cookie else b""
 
 
 def _is_from_another_site(scope: Scope) -> bool:

@@ -231,7 +231,7 @@ class Worker:
             get_sources=partial(sources.read_sources, self._snapshot, settings, self._directory),
             get_trials=self._trial_statuses,
             decisions=decisions.DecisionReader(self._decision_log, self.decision_queue),
-            explain=evidence.one_at_a_time(partial(explain, settings, timeout=STORE_TIMEOUT)),
+            explain=partial(explain, settings, timeout=STORE_TIMEOUT),
             recommend=partial(self._recommend, advisor),
         )
         starting_until = 0.0 if settings.replica.writer is None else time.monotonic() + _FIRST_SNAPSHOT_TIMEOUT_S

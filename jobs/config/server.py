@@ -39,7 +39,9 @@ class ServeSettings(SettingsGroup):
     token: Secret | None = Field(None, description="bearer token that grants access to all endpoints")
     token_file: File | None = Field(None, description="file that contains the bearer token")
     replica_token_file: File | None = Field(
-        None, description="file with a bearer token that grants access to the replication endpoints only"
+        None,
+        description="file with a bearer token that grants access to the replication endpoints only; "
+        "servers with the same token accept each other's sessions",
     )
     admission_token_file: File | None = Field(
         None, description="file with a token that lets the API server call the webhook at /mutate/TOKEN"

@@ -95,6 +95,16 @@ def _check_rights(installation: Installation, server: SupervisorProcess) -> None
         assert statuses(client) == [401] * 4
 
 
+def _check_session(installation: Installation, writer: SupervisorProcess, replica: SupervisorProcess) -> None:
+    """A session of the writer reads on a replica, and its cookie is no key to the cluster."""
+    with installation.client(["viewer"]) as client:
+        cookie = client.post(f"{writer.url}/v1/session").cookies["colocate_session"]
+        token = client.headers.pop("Authorization").removeprefix("Bearer ")
+        wait_for(lambda: client.get(f"{replica.url}/v1/nodes").status_code == 200)
+    assert installation.is_cluster_credential(token)
+    assert not installation.is_cluster_credential(cookie)
+
+
 def test_writer_and_replica_work_with_only_their_service_account_permissions(
     installation: Installation, control_plane: ControlPlane
 ) -> None:
@@ -142,6 +152,7 @@ def test_writer_and_replica_work_with_only_their_service_account_permissions(
                 watched = server.metric("colocation_watch_staleness_seconds", client=client, resource="services")
                 assert watched is not None
                 _check_rights(installation, server)
+            _check_session(installation, writer, replica)
     files = [
         path for name in (NAME, WEBHOOK) for path in (installation.directory / name).glob("var/lib/colocate/**/*")
     ]

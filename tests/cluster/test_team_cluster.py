@@ -40,7 +40,12 @@ def test_from_an_alert_to_yesterdays_incident_to_the_values(installation: Instal
     link = list_alerts(backend.metrics.render().decode(), "c1")[0].link
 
     with serve_app(app) as url, launch_browser() as chromium, open_tab(chromium, url + link) as tab:
-        tab.page.fill("#token", installation.token(cluster.prefix, "default"))
+        tab.page.fill("#token", installation.token(cluster.prefix, "default", ["another-service"]))
+        tab.page.keyboard.press("Enter")
+        expect(tab.page.locator("main")).to_contain_text("rejected this token")
+        token = installation.token(cluster.prefix, "default", ["colocation-advisor"])
+        assert not installation.is_cluster_credential(token)
+        tab.page.fill("#token", token)
         tab.page.keyboard.press("Enter")
         expect(tab.page.locator("main")).to_contain_text("a workload of another namespace")
         page = tab.page.context.new_page()  # The next alert opens from another site, and needs no token.

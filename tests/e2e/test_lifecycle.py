@@ -270,7 +270,7 @@ def sign_in() -> Iterator[Callable[[str], str]]:
     for role in ("viewer", "metrics-reader"):
         options = (f"--clusterrole={RELEASE}-{role}", f"--serviceaccount={SYSTEM}:{account}")
         kubectl("create", "clusterrolebinding", f"{account}-{role}", *options)
-    token = kubectl("create", "token", account).strip()
+    token = kubectl("create", "token", account, "--audience=colocation-advisor").strip()
     port, headers = ports.free_port(), {"Authorization": f"Bearer {token}"}
     context = ssl._create_unverified_context()  # The certificate is not for localhost.
 

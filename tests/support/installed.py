@@ -77,13 +77,20 @@ class Installation:
         container: dict[str, Any] = self.objects[kind, name]["spec"]["template"]["spec"]["containers"][0]
         return container
 
-    def token(self, account: str, namespace: str = "colocation-system") -> str:
+    def token(self, account: str, namespace: str = "colocation-system", audiences: Sequence[str] = ()) -> str:
         """Request a token for a service account."""
         accounts = f"/api/v1/namespaces/{namespace}/serviceaccounts"
-        body = {"apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest", "spec": {"expirationSeconds": 3600}}
+        spec = {"expirationSeconds": 3600, "audiences": list(audiences)}
+        body = {"apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest", "spec": spec}
         status, answer = self.cluster.call("POST", f"{accounts}/{account}/token", body)
         assert status == 201, answer
         return str(answer["status"]["token"])
+
+    def is_cluster_credential(self, token: str) -> bool:
+        """Return whether the API server accepts a bearer token for its own API."""
+        path = "/apis/authentication.k8s.io/v1/tokenreviews"
+        _, review = self.cluster.call("POST", path, {"spec": {"token": token}})
+        return bool(review["status"].get("authenticated"))
 
     def kubeconfig(self, account: str, namespace: str = "colocation-system") -> Path:
         """Write a kubeconfig that authenticates as a service account."""

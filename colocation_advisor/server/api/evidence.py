@@ -1,12 +1,10 @@
 """The ``GET /v1/evidence`` route, which explains the estimate for one pair."""
 
-import threading
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Final
 
 import msgspec
 from litestar import Router, get
-from litestar.exceptions import ServiceUnavailableException
 
 from colocation_advisor.server.api.response_types import EVIDENCE_PAGE
 from colocation_advisor.server.api.tables import Page
@@ -21,28 +19,12 @@ from rules.remedies.delivery.commands import remove_kubeconfig
 #: `SourceError` if the store cannot be read.
 Explain = Callable[[Snapshot, str, str, str | None, str | None], Sequence[Mapping[str, Any]]]
 
-_QUEUE_TIMEOUT_S: Final = 10.0
 _PARAMETERS: Final = {
     "victim": "Name of the victim (required)",
     "aggressor": "Name of the aggressor (required)",
     "cluster": "Only this cluster",
     "node_type": "Use the estimate for this node type, if there is a separate one",
 }
-
-
-def one_at_a_time(explain: Explain) -> Explain:
-    """Queue the calls of `explain`. Each reads many activations, and the webhook must stay responsive."""
-    lock = threading.Lock()
-
-    def explain_in_turn(*arguments: Any) -> Sequence[Mapping[str, Any]]:
-        if not lock.acquire(timeout=_QUEUE_TIMEOUT_S):
-            raise ServiceUnavailableException("the server is busy with other evidence requests; try again")
-        try:
-            return explain(*arguments)
-        finally:
-            lock.release()
-
-    return explain_in_turn
 
 
 def create_router(

@@ -1,38 +1,35 @@
 """Sign a browser in and out.
 
-The cookie holds the user's token, which is checked like any other. A session therefore works on every replica, and
-ends when its token or its permission does.
+The cookie holds the user's token in encrypted form, and the token is checked like any other. A session therefore
+needs no store, and ends early when its token or its permission does.
 """
-
-from typing import Final
-from urllib.parse import quote
 
 from litestar import Response, Router, delete, post
 
-from colocation_advisor.server.auth import SESSION_COOKIE, SESSION_PATH, read_bearer_token
+from colocation_advisor.server.auth import SESSION_COOKIE, SESSION_PATH, AuthPolicy, read_bearer_token
+from colocation_advisor.server.session_cookie import LIFETIME_S, MAX_TOKEN_BYTES, encrypt_token
 from jobs.runtime.litestar_setup import HttpRequest
 from pipeline.errors import BadInput
 
-_LIFETIME_S: Final = 12 * 3600
-#: Browsers silently drop a longer cookie.
-_MAX_COOKIE_BYTES: Final = 4000
 
-
-def create_router() -> Router:
+def create_router(auth: AuthPolicy) -> Router:
     """Create the routes."""
 
     @post(
         SESSION_PATH,
         operation_id="sign_in",
-        summary="Keep the bearer token in a cookie that grants only reading",
+        summary="Keep the bearer token in an encrypted cookie that grants only reading",
         status_code=204,
         read_only=True,
     )
     async def sign_in(request: HttpRequest) -> Response[None]:
-        value = quote(read_bearer_token(dict(request.scope)), safe="")
-        if not 0 < len(value) <= _MAX_COOKIE_BYTES:
-            raise BadInput(f"a session needs a bearer token of at most {_MAX_COOKIE_BYTES} bytes")
-        return _set_cookie(request, value, _LIFETIME_S)
+        token = read_bearer_token(dict(request.scope))
+        if not 0 < len(token) <= MAX_TOKEN_BYTES:
+            raise BadInput(
+                f"Authorization: a session needs a bearer token of at most {MAX_TOKEN_BYTES} bytes; "
+                "use the token of a ServiceAccount"
+            )
+        return _set_cookie(request, encrypt_token(token, auth.session_secret), LIFETIME_S)
 
     @delete(SESSION_PATH, operation_id="sign_out", summary="Delete the session's cookie", read_only=True)
     async def sign_out(request: HttpRequest) -> Response[None]:

@@ -4,15 +4,26 @@ import html
 import http.client
 import json
 import re
+import time
 from collections.abc import Iterator
+from pathlib import Path
 from types import SimpleNamespace
 
 import httpx
 import pytest
 
+from colocation_advisor.server import session_cookie
 from colocation_advisor.server.access_review import AccessReviewer
-from colocation_advisor.server.auth import NAMESPACE_PAGES, NAMESPACE_PATHS, SESSION_PATH, AuthPolicy, is_public
+from colocation_advisor.server.auth import (
+    NAMESPACE_PAGES,
+    NAMESPACE_PATHS,
+    SESSION_PATH,
+    AuthPolicy,
+    Token,
+    is_public,
+)
 from colocation_advisor.server.metrics.findings import finding_metrics
+from colocation_advisor.server.session_cookie import MAX_TOKEN_BYTES
 from colocation_advisor.server.ui.routes import PAGES
 from featurestore.findings.namespaces import Namespace, restrict_snapshot
 from featurestore.findings.published import read_findings, read_plan
@@ -209,6 +220,59 @@ def test_a_session_is_private_and_only_reads(client: httpx.Client) -> None:
     assert {"HttpOnly", "SameSite=Strict", "Secure"} <= set(flags)
     assert client.get("/v1/nodes", headers=NOBODY | {"Cookie": cookie}).status_code == 200
     assert client.post("/v1/trials/reset", headers=NOBODY | {"Cookie": cookie}).status_code == 401
+
+
+def sign_in(url: object, token: str = "admin") -> str:
+    response = httpx.post(f"{url}{SESSION_PATH}", headers={"Authorization": f"Bearer {token}"})
+    return response.raise_for_status().cookies["colocate_session"]
+
+
+def read_with(url: object, cookie: str) -> int:
+    return httpx.get(f"{url}/v1/nodes", headers={"Cookie": f"colocate_session={cookie}"}).status_code
+
+
+def test_a_cookie_and_a_token_cannot_replace_each_other(client: httpx.Client) -> None:
+    cookie = sign_in(client.base_url)
+    assert client.get("/v1/nodes", headers={"Authorization": f"Bearer {cookie}"}).status_code == 401
+    assert read_with(client.base_url, "admin") == 401
+
+
+def test_an_altered_cookie_grants_nothing(client: httpx.Client) -> None:
+    cookie = sign_in(client.base_url)
+    for altered in (cookie[:20] + cookie[20:].swapcase(), cookie[:-4], f"{cookie}A", f"!{cookie}", cookie * 100, ""):
+        assert read_with(client.base_url, altered) == 401
+    assert client.get("/v1/nodes", headers=NOBODY | {"Cookie": b"colocate_session=\xff"}).status_code == 401
+
+
+@pytest.mark.parametrize(("hours", "status"), [(7.9, 200), (8.01, 401)])
+def test_a_session_lasts_eight_hours(client: httpx.Client, monkeypatch, hours: float, status: int) -> None:
+    cookie = sign_in(client.base_url)
+    monkeypatch.setattr(session_cookie, "time", SimpleNamespace(time=lambda: time.time() + hours * 3600))
+    assert read_with(client.base_url, cookie) == status
+
+
+@pytest.mark.slow
+def test_a_session_is_valid_only_where_the_replica_token_is_the_same(client: httpx.Client, tmp_path: Path) -> None:
+    file = tmp_path / "replica"
+    file.write_text("first")
+    reviewer = AccessReviewer(SimpleNamespace(send=review))
+    with serve_app(FakeBackend().app(auth=AuthPolicy(reviewer=reviewer, replica_token=Token("first")))) as writer:
+        cookie = sign_in(writer)
+    assert read_with(client.base_url, cookie) == 401
+    auth = AuthPolicy(reviewer=reviewer, replica_token=Token(file=file))
+    with serve_app(FakeBackend().app(auth=auth)) as replica:
+        assert read_with(replica, cookie) == 200
+        file.write_text("replaced")
+        auth.refresh()
+        assert read_with(replica, cookie) == 401
+        assert read_with(replica, sign_in(replica)) == 200
+
+
+def test_a_token_that_does_not_fit_into_a_cookie_is_refused() -> None:
+    with serve_app(FakeBackend().app()) as url:
+        assert len(f"colocate_session={sign_in(url, 'x' * MAX_TOKEN_BYTES)}") <= 4096  # RFC 6265, section 6.1
+        with pytest.raises(httpx.HTTPStatusError, match="400 Bad Request"):
+            sign_in(url, "x" * (MAX_TOKEN_BYTES + 1))
 
 
 @pytest.mark.slow
