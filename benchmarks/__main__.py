@@ -22,6 +22,7 @@ BENCHMARKS = {
     "scan": "collection.scan",
     "incident_search": "collection.incident_search",
     "web_ui": "serving.web_ui",
+    "page_flood": "serving.page_flood",
     "team_alerts": "serving.team_alerts",
     "webhook": "serving.webhook",
     "interference": "interference.probabilities",

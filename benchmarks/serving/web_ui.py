@@ -5,7 +5,9 @@ is an operator, and the other has a RoleBinding in one of 40 namespaces.
 """
 
 import tempfile
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 
@@ -15,7 +17,7 @@ import pyarrow as pa
 
 from benchmarks.reporting import ROUNDS, Figure
 from benchmarks.serving import cpu_affinity, scenario
-from benchmarks.serving.client import Workload, unpatched_figure
+from benchmarks.serving.client import Client, Workload, unpatched_figure
 from benchmarks.serving.webhook import start_server
 from colocation_advisor.server.auth import NAMESPACE_PAGES
 from featurestore.findings.published import encode_plan, rank_model
@@ -84,22 +86,29 @@ def add_month(snapshot: Snapshot) -> Snapshot:
     )
 
 
-def run(scale: float = 1.0, rounds: int = ROUNDS) -> list[Figure]:
-    """Let each user open every page once per round."""
-    workloads = max(20, int(1000 * scale))
+@contextmanager
+def serve_month(workloads: int) -> Iterator[Client]:
+    """Run a server with 30 days of history. A token is the name of a team's namespace, or ``admin``."""
     snapshot = add_month(build_snapshot(workloads))
-    reviews = Workload(scenario.review_templates(range(workloads), 2), 2)
-    latencies: list[float] = []
     with tempfile.TemporaryDirectory() as name, cpu_affinity.avoid_server_core(), kube_server.serving() as api:
         directory = Path(name)
         write_snapshot(snapshot, directory / "ui.snapshot")
         Store(directory / "ui.db").write(lambda con: con.register("pods", snapshot["placements"]).execute(_WINDOWS))
         config = scenario.write_team_config(directory, "ui", api.kubeconfig(directory))
-        with start_server(config) as client, ThreadPoolExecutor() as pool:
+        with start_server(config) as client:
             client.wait_until_idle()
-            users = [pool.submit(_browse, client.port, rounds, namespace) for namespace in ("", _TEAM)]
-            while not all(user.done() for user in users):
-                latencies += client.send_reviews(reviews, [len(latencies) % workloads])
+            yield client
+
+
+def run(scale: float = 1.0, rounds: int = ROUNDS) -> list[Figure]:
+    """Let each user open every page once per round."""
+    workloads = max(20, int(1000 * scale))
+    reviews = Workload(scenario.review_templates(range(workloads), 2), 2)
+    latencies: list[float] = []
+    with serve_month(workloads) as client, ThreadPoolExecutor() as pool:
+        users = [pool.submit(_browse, client.port, rounds, namespace) for namespace in ("", _TEAM)]
+        while not all(user.done() for user in users):
+            latencies += client.send_reviews(reviews, [len(latencies) % workloads])
     responses = [response for user in users for response in user.result()]
     size_kb = max(len(response.content) for response in responses) / 1000
     of_operator, of_team = (max(user.result(), key=lambda response: response.elapsed) for user in users)
