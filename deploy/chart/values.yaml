@@ -123,6 +123,10 @@ clientCertificates: false
 # The common names or DNS names of which that certificate must have one. An empty list accepts any name.
 clientNames: [kube-apiserver, "system:kube-scheduler"]
 
+# Add the viewer role to the built-in roles view, edit and admin. Whoever has one of them in a namespace can then read its
+# findings, and its admin can bind the viewer role. Whoever has one in the whole cluster can read all findings.
+aggregateViewerRole: false
+
 # Scheduler of collection and training: builtIn (the writer) or cron (CronJobs on the writer's node).
 schedule: builtIn
 

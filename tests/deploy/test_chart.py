@@ -273,3 +273,12 @@ def test_alerts_and_dashboards_link_to_the_ingress() -> None:
     [boards] = [item["data"] for item in objects if item["metadata"]["labels"].get("grafana_dashboard") == "1"]
     addresses = [json.loads(text)["templating"]["list"][-1]["query"] for text in boards.values()]
     assert addresses == 5 * ["https://advisor.example"]
+
+
+@pytest.mark.parametrize(
+    ("values", "roles"), [({}, []), ({"aggregateViewerRole": True}, ["advisor-colocation-advisor-viewer"])]
+)
+def test_only_the_viewer_role_is_aggregated_and_only_on_request(values: dict, roles: list[str]) -> None:
+    label = "rbac.authorization.k8s.io/aggregate-to-view"
+    metadata = [item["metadata"] for item in render(**values)]
+    assert [each["name"] for each in metadata if each.get("labels", {}).get(label) == "true"] == roles

@@ -10,6 +10,9 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
   {{- include "advisor.clusterMetadata" (list $ (print $name "-" $role)) | nindent 2 }}
+  {{- if and (eq $role "viewer") $.Values.aggregateViewerRole }}
+    rbac.authorization.k8s.io/aggregate-to-view: "true"
+  {{- end }}
 rules:
   {{- toYaml $rules | nindent 2 }}
 {{- end }}
