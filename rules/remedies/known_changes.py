@@ -117,11 +117,14 @@ def _list_new_reservations(
             covering[role] = request
         if role in covering and earlier is not None and earlier < usage:
             raised[role] = request
+    still_meet = state.cluster.find_shared_nodes(finding.victim, [finding.aggressor])
+    if still_meet and "victim" not in covering:  # It exceeds its request, so it is still the first to go.
+        return {}
     if worst.injury.request is not None or len(covering) < len(sides):
         return raised
     # The earlier requests are unknown, but with these the two could not have filled a node.
     if resource == STORAGE:
-        return {} if state.cluster.find_shared_nodes(finding.victim, [finding.aggressor]) else covering
+        return {} if still_meet else covering
     return raised if list_overfull_nodes(state.cluster, finding.victim, state.memory_peaks) else covering
 
 

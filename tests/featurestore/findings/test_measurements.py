@@ -1,7 +1,7 @@
 """The measurements and the check of a fix, on an hour without noise whose values can be calculated by hand."""
 
 import math
-from datetime import timedelta
+from datetime import datetime, timedelta
 
 import numpy as np
 import pandas as pd
@@ -9,11 +9,14 @@ import pyarrow as pa
 import pytest
 from msgspec.structs import asdict, replace
 
-from featurestore.findings.baseline_check import compare_scans
 from featurestore.findings.fixes import MeasuredValue, compare_slowdowns
 from featurestore.findings.measurements import estimate_mean
+from featurestore.findings.ranking import Evidence
 from featurestore.records.finding_parts import BaselineCheck
 from featurestore.records.findings import CpuLimit, Findings, NoisyNeighbour, OvercommittedNode, SlowNode
+from featurestore.records.hourly_loss import HOUR
+from jobs.history.assessment import AssessmentOptions, assess
+from pipeline.records import Period
 from tests.support import assessments
 from tests.support.history import BEGIN
 
@@ -53,7 +56,8 @@ BEFORE = assessments.measure(NEIGHBOUR, table(web(), hog()))
 
 
 def compare(*pods: pd.DataFrame, before: Findings = BEFORE) -> BaselineCheck:
-    return compare_scans(before, Findings(), table(*pods, start=END))
+    options = AssessmentOptions(read_state=assessments.NO_API, baseline=before)
+    return assess(Evidence(), table(*pods, start=END), options).baseline
 
 
 def test_usage_and_reference() -> None:
@@ -162,17 +166,24 @@ SLOW = SlowNode(node="n1", slowdown=1.0, periods=[(BEGIN, END)])
 
 
 @pytest.mark.parametrize(
-    ("after", "verdict"),
+    ("after", "start", "node", "verdict"),
     [
-        (Findings(other_causes=[SLOW], since=BEGIN), "too_early"),
-        (Findings(other_causes=[SLOW], since=END), "still_there"),
-        (Findings(other_causes=[replace(SLOW, periods=[(BEGIN, END + timedelta(1))])]), "still_there"),
-        (Findings(nodes=["n1"]), "too_early"),
-        (Findings(nodes=["n2"]), "fixed"),
+        ([SLOW], BEGIN, "n1", "too_early"),
+        ([SLOW], END, "n1", "still_there"),
+        ([replace(SLOW, periods=[(BEGIN, END + HOUR)])], BEGIN, "n1", "still_there"),
+        ([], END, "n1", "too_early"),
+        ([], END, "n2", "fixed"),
     ],
 )
-def test_slow_node_is_fixed_only_when_it_is_empty(after: Findings, verdict: str) -> None:
-    assert compare_scans(Findings(other_causes=[SLOW], until=END), after, table(web())).outcomes[0].verdict == verdict
+def test_slow_node_is_fixed_only_when_it_is_empty(after: list, start: datetime, node: str, verdict: str) -> None:
+    before = Findings(other_causes=[replace(SLOW, since=BEGIN, last_seen=END)], until=END)
+    findings = assessments.complete_findings(
+        Findings(other_causes=after or before.other_causes),
+        table(web(node=node), start=start),
+        evidence=Evidence(period=Period(start, END + HOUR)),
+        baseline=before,
+    )
+    assert findings.baseline.outcomes[0].verdict == verdict
 
 
 @pytest.mark.parametrize(

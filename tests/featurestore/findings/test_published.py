@@ -64,7 +64,7 @@ def test_causes_of_nodes_get_their_own_records_by_cost() -> None:
     causes = read(
         hourly_loss=loss, node_causes=rows, workload_assessments=[assessment(CART, own_load_slowdown=0.9)]
     ).other_causes
-    assert [each.subject for each in causes] == [
+    assert [each.subject[:4] for each in causes] == [
         ("slow_replica", WEB, "", "n1"),
         ("overcommitted_node", "", "", "n1"),
         ("slow_node", "", "", "n1"),
@@ -119,7 +119,7 @@ def test_tail_only_means_more_slow_requests_at_the_same_mean(
     slowdown: float, tail: float | None, expected: bool
 ) -> None:
     finding = NoisyNeighbour(rank=1, victim="a", aggressor="b", slowdown=slowdown, slow_request_increase=tail)
-    assert (finding.is_tail_only, finding.subject) == (expected, ("neighbour", "a", "b", ""))
+    assert (finding.is_tail_only, finding.subject[:4]) == (expected, ("neighbour", "a", "b", ""))
 
 
 def test_number_formats() -> None:

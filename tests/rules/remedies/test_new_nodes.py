@@ -35,8 +35,8 @@ def plan(findings: Findings, *aggressor: list[Json]) -> Action:
 )
 def test_loss_counts_relative_to_the_victim(loss: Json, kind: str) -> None:
     """A slowdown of 50 % is a mean of 10 % if it affects a fifth of the requests, and 2.5 % for a twentieth."""
-    harm = Harm(slowdown=0.5, **loss)
-    pair = replace(FINDINGS.findings[0], harm=harm)
+    harm = Harm(slowdown=0.5, request_s=1000, **loss)
+    pair = replace(FINDINGS.findings[0], harm=harm, disruptions=int(harm.is_disruptive))
     assert plan(replace(FINDINGS, findings=[pair])).kind == kind
 
 
