@@ -166,7 +166,9 @@ def _add_occurrences(estimated: Finding | None, subject: Subject, incidents: Seq
             signal=Signal.INCIDENTS,
             reason=Reason.REPEATED_INCIDENTS if has_returned(incidents) else Reason.INCIDENT,
         )
-        finding = replace(finding, worst=WorstOccurrence(node=worst.node, culprit=culprit, injury=injury))
+        capacity = worst.plot.capacity if worst.plot else None
+        occurrence = WorstOccurrence(node=worst.node, culprit=culprit, injury=injury, capacity=capacity)
+        finding = replace(finding, worst=occurrence)
     else:
         record = SlowNode if subject.cause is Cause.SLOW_NODE else OvercommittedNode
         detail = worst.reason[:1].lower() + worst.reason[1:].removesuffix(".")

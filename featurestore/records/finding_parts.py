@@ -168,11 +168,13 @@ class WorstOccurrence(msgspec.Struct, frozen=True, kw_only=True):
         node: Its node.
         culprit: The aggressor's part in it.
         injury: The victim's part in it.
+        capacity: How much of the resource the node had, if that is known.
     """
 
     node: str
     culprit: IncidentConsumer
     injury: IncidentVictim
+    capacity: float | None = None
 
 
 class ChangeKind(StrEnum):

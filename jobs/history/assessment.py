@@ -24,7 +24,6 @@ from featurestore.findings.measurements import History, add_measurements, read_h
 from featurestore.findings.ranking import Evidence, build_findings
 from featurestore.findings.states import judge_state
 from featurestore.records.findings import CpuLimit, Findings, NoisyNeighbour
-from featurestore.records.incidents import ResourceKind
 from pipeline.errors import ColocationError
 from pipeline.objects.cluster_state import ClusterState, Throttling
 from pipeline.records import Period
@@ -160,13 +159,11 @@ def _plan_services(
     if is_reported := options.is_reported:
         unreported = build_findings(evidence, lambda workload: not is_reported(workload))
     of_services = [finding for finding in findings.findings if not _is_for_webhook(finding, options)]
-    pairs = findings.findings + (unreported.findings if unreported else [])
-    lacks_memory = any(pair.kind is ResourceKind.MEMORY for pair in pairs)
     planned = add_plan(
         replace(findings, findings=of_services),
         cluster,
         unreported,
-        history.memory_peaks if lacks_memory else {},
+        history.memory_peaks,
         for_teams=options.for_teams,
         charts=options.charts,
     )

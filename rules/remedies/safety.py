@@ -12,6 +12,7 @@ from typing import Final
 import numpy as np
 
 from featurestore.records.findings import CpuLimit, OvercommittedNode
+from featurestore.records.incidents import ResourceKind
 from pipeline.formats import format_cores
 from pipeline.objects.cluster_state import ScheduledPod
 from pipeline.objects.workloads import is_batch
@@ -42,7 +43,7 @@ from rules.remedies.model.pod_cpu import (
     reads_own_request,
 )
 from rules.remedies.model.quota_scopes import is_in_scope
-from rules.remedies.model.reservations import list_overfull_nodes
+from rules.remedies.model.reservations import MEMORY, format_quantity, list_overfull_nodes
 from rules.remedies.model.rollout import find_tie_to_node, restart, roll_out, stalls_rollout
 from rules.remedies.state import Blocked, is_cpu_wait
 from rules.remedies.transition import Transition
@@ -118,6 +119,24 @@ def weight_needs_waiting(change: Transition) -> None:
         if isinstance(cause, CpuLimit) and cause.victim == workload and change.changes_limit:
             return
     raise Blocked(f"nothing shows that {workload} waits for a CPU")
+
+
+def a_node_can_hold_it(change: Transition) -> None:
+    """A request for memory or storage fits a node that the API lists or, without the API, that an incident shows."""
+    if change.request is None:
+        return
+    sizes = [node.allocatable.get(change.resource) for node in change.cluster.state.nodes]
+    kind = ResourceKind.MEMORY if change.resource == MEMORY else ResourceKind.DISK_SPACE
+    sizes = sizes or [
+        each.worst.capacity for each in change.state.findings.findings if each.worst and each.kind is kind
+    ]
+    largest = max(filter(None, sizes), default=math.inf)
+    request = read_total(change.new_spec, change.resource).request
+    if request >= largest:
+        raise Blocked(
+            f"{change.workload} would need {format_quantity(request)}, and the largest known node has"
+            f" {format_quantity(largest)} for all its pods"
+        )
 
 
 def manifest_is_known(change: Transition) -> None:
@@ -391,14 +410,22 @@ def no_node_gets_overfull(change: Transition) -> None:
 
 
 def no_node_runs_out_of_memory(change: Transition) -> None:
-    """After a shortage of memory, pods are not sent to a further node that cannot hold the peaks of all its pods."""
-    peaks = change.state.memory_peaks
-    if not peaks:
+    """Neither side of a shortage of memory is sent to a further node that cannot hold the peaks of all its pods.
+
+    Any rollout can put a pod next to a culprit that has never harmed it, so that is no reason against a change.
+    """
+    shortages = [each for each in change.state.findings.findings if each.kind is ResourceKind.MEMORY]
+    own_culprits = {each.aggressor for each in shortages if change.workload in (each.victim, each.aggressor)}
+    if not own_culprits:
         return
+    peaks = dict(change.state.memory_peaks)
+    if change.workload not in own_culprits:
+        for unrelated in {each.aggressor for each in shortages} - own_culprits:
+            peaks.pop(unrelated, None)
     today = list_overfull_nodes(change.cluster, change.workload, peaks)
     for result in change.results:
         for node in sorted(list_overfull_nodes(result, change.workload, peaks) - today):
-            raise Blocked(f"{change.workload} could move to {node}, which has too little memory for it")
+            raise Blocked(f"{change.workload} could move to {node}, whose memory cannot hold the peaks of its pods")
 
 
 def room_remains_to_scale_out(change: Transition) -> None:
@@ -442,6 +469,7 @@ SAFETY_RULES: Sequence[Callable[[Transition], None]] = (
     cut_needs_consent,
     cut_breaks_nothing,
     weight_needs_waiting,
+    a_node_can_hold_it,
     manifest_is_known,
     policies_are_readable,
     pods_match_template,

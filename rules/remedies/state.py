@@ -43,7 +43,7 @@ class PlanState:
         usage: The measured CPU usage of the workloads in the findings.
         short_names: The name under which each workload is shown.
         unresolved: The findings that still need an action, the worst first.
-        memory_peaks: The most memory that a pod of each workload used. It is empty unless a node ran out of memory.
+        memory_peaks: The most memory that a pod of each workload used.
         team: The only namespace whose workloads may be changed or named, or "" for all.
         charts: The charts that the user has supplied, by release as ``name`` or ``namespace/name``.
         helm_values: The proven values of the actions so far, by release.

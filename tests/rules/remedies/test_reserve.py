@@ -4,12 +4,12 @@ from msgspec.structs import replace
 
 from featurestore.records.finding_parts import Action
 from featurestore.records.findings import Findings
-from featurestore.records.incidents import HarmKind, Incident, SharedResource
+from featurestore.records.incidents import HarmKind, Incident, IncidentPlot, SharedResource
 from rules.framework.advice import Json
 from rules.remedies.plan import add_plan
 from tests.support.assessments import judge_and_plan, list_incident_findings
 from tests.support.incident_nodes import GIB
-from tests.support.plan_clusters import HOG, WEB, build_cluster, workload
+from tests.support.plan_clusters import HOG, WEB, build_cluster, build_findings, workload
 from tests.support.sample_incidents import build_kill
 
 KILL = build_kill()
@@ -82,3 +82,19 @@ def test_without_manifests_a_victim_of_two_culprits_is_raised_once() -> None:
     second = replace(KILL, culprits=[replace(KILL.culprits[0], workload=OTHER)])
     actions = add_plan(Findings(findings=list(list_incident_findings([KILL, second]))), None).plan
     assert sorted(change.target for action in actions for change in action.changes) == [HOG, OTHER, WEB]
+
+
+def test_without_the_api_no_request_exceeds_the_node_of_the_incident() -> None:
+    [action] = plan(build_kill(plot=IncidentPlot([], {}, 5.25 * GIB, [])))
+    assert action.kind == "separate"
+    assert "would need 5632Mi, and the largest known node has 5376Mi" in action.rejected[0]
+
+
+def test_a_kill_among_strangers_does_not_block_another_fix() -> None:
+    cart, noisy = "store/deployment/cart", "store/deployment/noisy"
+    findings = build_findings([cart], noisy, "other")
+    findings = findings.with_causes([*findings.findings, *list_incident_findings([KILL])])
+    groups = sized(WEB, "n1"), sized(HOG, "n1"), sized(cart, "n2"), sized(noisy, "n2")
+    cluster = build_cluster({"n1": "4", "n2": "4"}, *groups)
+    planned = add_plan(findings, cluster, memory_peaks=PEAKS | {cart: GIB, noisy: GIB}, for_teams=True)
+    assert [action.kind for action in planned.team_plans["store"]] == ["separate"]

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from featurestore.records.findings import Findings
+from featurestore.records.findings import Findings, NoisyNeighbour
 from rules.remedies import safety
 from rules.remedies.model.pod_cpu import Amounts
 from rules.remedies.model.reservations import ContainerRequest
@@ -89,10 +89,17 @@ def reserve(*groups: list[Json], **more: Any) -> Transition:
     return change(WEB, TWO_PODS, *groups, request=ContainerRequest("app", "memory", 2**30), **more)
 
 
+KILLED = Findings(findings=[NoisyNeighbour(victim=WEB, aggressor=HOG, resource="memory")])
+
+
+def request_memory(gibibytes: int) -> Transition:
+    return change(WEB, TWO_PODS, request=ContainerRequest("app", "memory", gibibytes * 2**30))
+
+
 def move_with_peak(gibibytes: int) -> Transition:
     peaks = {WEB: 2 * 2**30, HOG: gibibytes * 2**30}
     cluster = build_cluster(NODES, EXPENDABLE, workload(WEB, ["n2"]))
-    return Transition(build_state(FINDINGS, cluster, peaks), HOG, placement=TO_N2)
+    return Transition(build_state(KILLED, cluster, peaks), HOG, placement=TO_N2)
 
 
 BY_MEMORY = {"type": "Resource", "resource": {"name": "memory", "target": {"averageUtilization": 70}}}
@@ -121,6 +128,7 @@ UNSAFE = {
         lambda: rise(TWO_PODS, findings=build_findings(["shop/deployment/other"])),
         lambda: cut(EXPENDABLE, findings=BY_DISK),
     ],
+    safety.a_node_can_hold_it: [lambda: request_memory(7), lambda: request_memory(9)],
     safety.manifest_is_known: [lambda: change(WEB), lambda: Transition(build_state(FINDINGS, None), WEB)],
     safety.policies_are_readable: [
         lambda: reserve(unreadable="resourcequotas"),
