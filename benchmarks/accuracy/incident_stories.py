@@ -5,6 +5,7 @@ from typing import Any, Final, NamedTuple
 
 import numpy as np
 
+from benchmarks.accuracy.scoring import read_accusations
 from featurestore.incidents.steps import find_runs
 from pipeline.node_timeline import OPERATION_BYTES, NodeSeries, NodeTimeline, ReportedStatus
 from pipeline.node_timeline import PodSeries as P
@@ -114,17 +115,24 @@ def _suspects_prober(scan: _Document) -> bool:
     return shares == [0.2, 0.2] and [suspect["workload"] for suspect in incident["suspects"]] == [AGGRESSOR]
 
 
+def _read_harms(scan: _Document) -> list[_Document]:
+    if "harms" in scan:
+        return list(scan["harms"])
+    return [finding["harm"] | finding for finding in scan["findings"]]
+
+
 def _has_one_aggressor(scan: _Document) -> bool:
-    return {(harm["aggressor"], harm["resource"]) for harm in scan["harms"]} == {(AGGRESSOR, "memory")}
+    return {(harm["aggressor"], harm["resource"]) for harm in _read_harms(scan)} == {(AGGRESSOR, "memory")}
 
 
 def _counts_kills(scan: _Document) -> bool:
     advice = str(scan["plan"][:1])
-    return round(sum(harm["kills"] for harm in scan["harms"])) == 20 and "request" in advice and "limit" in advice
+    return round(sum(harm["kills"] for harm in _read_harms(scan))) == 20 and "request" in advice and "limit" in advice
 
 
 def _ranks_restarts_first(scan: _Document) -> bool:
-    return bool(scan["harms"][0]["victim"] == WEB and scan["harms"][0]["restarts"])
+    worst = _read_harms(scan)[0]
+    return bool(worst["victim"] == WEB and worst["restarts"])
 
 
 def _clears_nobody(scan: _Document) -> bool:
@@ -169,8 +177,7 @@ def is_told_right(story: Story, scan: _Document) -> bool:
     incidents = scan["incidents"]
     kinds = {(incident["resource"], incident["cause"]) for incident in incidents}
     harms = {harm for incident in incidents for victim in incident["victims"] for harm in victim["harm"]}
-    accused = {culprit["workload"] for incident in incidents for culprit in incident["culprits"]}
-    accused |= {pair["aggressor"] for pair in scan["findings"]}
+    accused = {aggressor for _, aggressor in read_accusations(scan)}
     is_cleared = any(
         group["verdict"] == "cleared" and AGGRESSOR in group["workloads"] for group in scan["neighbours"]
     )

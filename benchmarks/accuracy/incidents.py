@@ -1,6 +1,7 @@
 """The scorecard's rows for incidents."""
 
 import contextlib
+import csv
 import io
 import re
 import runpy
@@ -10,9 +11,9 @@ from itertools import groupby
 from typing import Any, Final
 
 from benchmarks.accuracy.incident_stories import STORIES, Story, is_told_right, play_story
-from benchmarks.accuracy.inputs import find_external, read_recording, scan_samples
+from benchmarks.accuracy.inputs import drop_kind, find_external, read_recording, scan_samples
 from benchmarks.accuracy.messy_week import generate_nodes
-from benchmarks.accuracy.scoring import SEEDS, Best, Score, ScorecardRow, Scores
+from benchmarks.accuracy.scoring import SEEDS, Best, Score, ScorecardRow, Scores, read_accusations
 from featurestore.incidents.procedure import find_incidents
 from pipeline.node_timeline import PodSeries
 from tests.support.incident_nodes import PRESSURES, START, drop_series, export_series, format_samples
@@ -65,13 +66,22 @@ def scan_story(story: Story, seed: int) -> dict[str, Any]:
 
 
 def _measure_recording(variant: Variant) -> Scores:
-    _, result = scan_recording(variant)
+    scan, result = scan_recording(variant)
     right = [event["group"] for event in result["events"] if event["verdict"] == "right"]
     return {
         "explained of 7": Score(right.count("neighbour"), Best.HIGH),
         "decoys right of 3": Score(len(right) - right.count("neighbour"), Best.HIGH),
         "wrong accusations": Score(len(result["wrong_accusations"]), Best.LOW),
+        "false pairs": Score(_count_false_pairs(scan), Best.LOW),
     }
+
+
+def _count_false_pairs(scan: dict[str, Any]) -> int:
+    """Count the accused pairs that are in no recorded event. The recording's scorer checks only the culprits."""
+    events = csv.DictReader(find_external("data/incidents/truth.csv").read_text(encoding="utf-8").splitlines())
+    true_pairs = {(victim, event["culprit"]) for event in events for victim in event["victims"].split()}
+    accused = {(drop_kind(victim), drop_kind(aggressor)) for victim, aggressor in read_accusations(scan)}
+    return len(accused - true_pairs)
 
 
 def _measure_stories(seed: int) -> Scores:

@@ -5,6 +5,7 @@ import io
 import json
 import lzma
 import os
+import re
 import runpy
 import tempfile
 from datetime import UTC, datetime
@@ -36,6 +37,11 @@ def find_external(name: str) -> Path:
 def load_simulator(name: str) -> dict[str, Any]:
     """Return the functions of an external simulator, or raise `MissingInput`."""
     return runpy.run_path(str(find_external(f"tools/{name}.py")))
+
+
+def drop_kind(workload: str) -> str:
+    """Return ``namespace/name``, which is how the truth of a recording names a workload."""
+    return re.sub("/.*/", "/", workload)
 
 
 def read_recording(path: Path, since: int, until: int) -> list[str]:

@@ -4,14 +4,15 @@ A *truth table* has one row per scored pair, with these columns:
 
 - ``victim`` and ``aggressor``.
 - ``true``: the true slowdown.
-- ``is_harmful``: whether a finding of this pair is right.
+- ``is_harmful``: whether an accusation of this pair is right.
 - ``is_target``: whether the pair is strong enough, and met often enough, that it should be found.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum, auto
-from typing import Final, NamedTuple
+from itertools import product
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 import pandas as pd
@@ -61,32 +62,49 @@ class ScorecardRow:
     seeds: Sequence[int] = ()
 
 
-def score_pairs(estimates: pd.DataFrame, truth: pd.DataFrame, usage: pd.DataFrame) -> Scores:
+def read_accusations(report: Mapping[str, Any]) -> set[tuple[str, str]]:
+    """Return each victim and aggressor that the JSON of a scan or of ``colocate findings`` accuses anywhere."""
+    entries = [*report["findings"], *report.get("harms", ())]
+    accusations = {(entry["victim"], entry["aggressor"]) for entry in entries if entry["aggressor"]}
+    for incident in report["incidents"]:
+        for victim, culprit in product(incident["victims"], incident["culprits"]):
+            accusations.add((victim["workload"], culprit["workload"]))
+    return accusations
+
+
+def score_pairs(
+    estimates: pd.DataFrame, truth: pd.DataFrame, usage: pd.DataFrame, accusations: Collection[tuple[str, str]] = ()
+) -> Scores:
     """Compute the figures that ``docs/reference/accuracy.md`` defines. Pairs without a truth are not scored.
 
     Args:
         estimates: The ``verdict``, ``slowdown``, ``low`` and ``high`` of each pair.
         truth: A truth table.
         usage: The input of `blame_heaviest`.
+        accusations: The result of `read_accusations`. A found pair counts as accused even if it is not among them.
     """
     pairs = truth.merge(estimates[[*PAIR, "verdict", "slowdown", "low", "high"]], "left", PAIR)
     is_found = pairs["verdict"].eq("found")
+    is_accused = is_found | _mark_pairs(pairs, accusations)
     if not pairs["is_harmful"].any():
-        return {"false findings": score_count(is_found)}
+        return {"false findings": score_count(is_accused)}
     is_target = pairs["is_target"]
-    hits = pairs[is_found & is_target]
+    hits = pairs[is_found & is_target].dropna(subset="slowdown")
     intervals = hits.dropna(subset="low")
-    accusations = blame_heaviest(usage)
-    is_blamed = pd.Series([pair in accusations for pair in pairs[PAIR].itertuples(index=False)])
+    is_blamed = _mark_pairs(pairs, blame_heaviest(usage))
     return {
-        "precision": score_share(pairs["is_harmful"][is_found]),
-        "recall": score_share(is_found[is_target]),
+        "precision": score_share(pairs["is_harmful"][is_accused]),
+        "recall": score_share(is_accused[is_target]),
         "size": _score_size(hits["slowdown"] / hits["true"]),
         "coverage": score_share(intervals["true"].between(intervals["low"], intervals["high"])),
         "wrong acquittals": score_count(pairs["verdict"][is_target].eq("cleared")),
         "naive precision": score_share(pairs["is_harmful"][is_blamed], Best.UNCHECKED),
         "naive recall": score_share(is_blamed[is_target], Best.UNCHECKED),
     }
+
+
+def _mark_pairs(pairs: pd.DataFrame, selected: Collection[tuple[str, str]]) -> pd.Series:
+    return pd.Series([pair in selected for pair in pairs[PAIR].itertuples(index=False)])
 
 
 def score_share(is_right: pd.Series, best: Best = Best.HIGH) -> Score:

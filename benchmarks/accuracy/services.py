@@ -6,7 +6,14 @@ from typing import Final
 import numpy as np
 import pandas as pd
 
-from benchmarks.accuracy.inputs import OWN_INPUTS, find_external, load_simulator, read_recording, scan_samples
+from benchmarks.accuracy.inputs import (
+    OWN_INPUTS,
+    drop_kind,
+    find_external,
+    load_simulator,
+    read_recording,
+    scan_samples,
+)
 from benchmarks.accuracy.scoring import (
     PAIR,
     SEEDS,
@@ -14,6 +21,7 @@ from benchmarks.accuracy.scoring import (
     Scores,
     label_measured,
     label_simulated,
+    read_accusations,
     score_pairs,
     score_share,
 )
@@ -34,21 +42,25 @@ def score_simulation(result: Result, slowdowns: pd.DataFrame) -> Scores:
     windows = result.windows
     slowdowns = slowdowns.assign(has_met=slowdowns["shared_minutes"] >= _MIN_SHARED_MINUTES)
     truth = label_simulated(slowdowns, sorted(windows["workload"].unique()))
-    return score_pairs(result.verdicts, truth, windows)
+    return _score_result(result, truth)
+
+
+def _score_result(result: Result, truth: pd.DataFrame) -> Scores:
+    return score_pairs(result.verdicts, truth, result.windows, read_accusations(result.to_dict()))
 
 
 def _measure_demo() -> Scores:
     with datasets.demo_cluster() as (url, options):
         result = scan(url, **options)
     truth = label_measured(pd.read_json(service_scan.DIRECTORY / "measured.json"))
-    return score_pairs(result.verdicts, truth, result.windows)
+    return _score_result(result, truth)
 
 
 def _measure_pressure(name: str) -> Scores:
     directory = OWN_INPUTS / "pressure" / name
     result = analyze(pd.read_parquet(directory / "windows.parquet"))
     truth = label_measured(pd.read_csv(directory / "truth.csv"))
-    return score_pairs(result.verdicts, truth, result.windows)
+    return _score_result(result, truth)
 
 
 def _measure_external_recording(name: str, timer: str) -> Scores:
@@ -67,10 +79,9 @@ def _measure_external_recording(name: str, timer: str) -> Scores:
     truth = by_timer[timer].assign(is_harmful=by_timer["server"]["is_harmful"] | by_timer["client"]["is_harmful"])
     if "together" in measured:
         truth["is_target"] &= measured["together"] == 1
-    without_kind = {"/.*/": "/"}
-    estimates = result.verdicts.replace(dict.fromkeys(PAIR, without_kind), regex=True)
-    usage = result.windows.astype({"workload": str}).replace({"workload": without_kind}, regex=True)
-    return score_pairs(estimates, truth, usage)
+    truth["is_target"] &= ~truth["victim"].str.startswith("batch/")  # Batch work has no clients.
+    full_names = {drop_kind(workload): workload for workload in result.windows["workload"].unique()}
+    return _score_result(result, truth.replace(dict.fromkeys(PAIR, full_names)))
 
 
 def _measure_calm_weekend(seed: int) -> Scores:
@@ -110,7 +121,7 @@ def _measure_situation(name: str, seed: int) -> Scores:
     if situation.targets:
         truth["is_target"] = pd.MultiIndex.from_frame(truth[PAIR]).isin(list(situation.targets))
         truth["is_harmful"] |= truth["is_target"]  # An aggressor of the tail can add less than 5 % to the mean.
-    scores = score_pairs(result.verdicts, truth, windows)
+    scores = _score_result(result, truth)
     if situation.nodes:
         causes = result.other_causes
         causes = causes[causes["cause"].isin(["slow_node", "overcommitted_node"])]
@@ -143,7 +154,7 @@ def _measure_clustersim(kind: str, seed: int) -> Scores:
     labelled = label_simulated(slowdowns, sorted(result.windows["workload"].unique()))
     # The simulator has no truth for batch work as a victim.
     victims = [each["victim"] for each in truth["victims"]]
-    return score_pairs(result.verdicts, labelled[labelled["victim"].isin(victims)], result.windows)
+    return _score_result(result, labelled[labelled["victim"].isin(victims)])
 
 
 ROWS: Final = (
@@ -153,6 +164,7 @@ ROWS: Final = (
     ScorecardRow("services, recorded: threads", partial(_measure_pressure, "threads")),
     ScorecardRow("services, recorded: application", partial(_measure_external_recording, "application", "client")),
     ScorecardRow("services, recorded: six programs", partial(_measure_external_recording, "real-programs", "server")),
+    ScorecardRow("services, recorded: decoys", partial(_measure_external_recording, "decoys", "client")),
     ScorecardRow("services: calm weekend", _measure_calm_weekend, SEEDS),
     *(
         ScorecardRow(f"services: {name.replace('_', ' ')}", partial(_measure_situation, name), SEEDS)

@@ -8,7 +8,7 @@ from benchmarks.accuracy import results
 from benchmarks.accuracy.__main__ import main
 from benchmarks.accuracy.results import Summary, find_regressions, summarize
 from benchmarks.accuracy.rows import ROWS
-from benchmarks.accuracy.scoring import Best, Score, label_measured, label_simulated, score_pairs
+from benchmarks.accuracy.scoring import Best, Score, label_measured, label_simulated, read_accusations, score_pairs
 
 
 def test_scores_of_a_worked_example() -> None:
@@ -36,6 +36,25 @@ def test_scores_of_a_worked_example() -> None:
         }
     )
     assert summarize([scores])["recall"].tolerance == 0.3333
+
+
+def test_an_accusation_counts_wherever_the_report_makes_it() -> None:
+    slowdowns = pd.DataFrame({"victim": "v", "aggressor": list("abcd"), "slowdown": 0.5, "has_met": True})
+    estimates = pd.DataFrame({"victim": "v", "aggressor": list("ab"), "verdict": "found", "slowdown": [0.4, None]})
+    incident = {
+        "victims": [{"workload": "v"}],
+        "culprits": [{"workload": "c"}, {"workload": "e"}],
+        "suspects": [{"workload": "d"}],
+    }
+    report = {"findings": [{"victim": "v", "aggressor": "f", "slowdown": None}], "incidents": [incident]}
+    usage = pd.DataFrame({"node": "n", "workload": list("va"), "pod": list("va"), "cpu_cores": [1, 3]})
+    truth = label_simulated(slowdowns, list("vabcdef"))
+
+    scores = score_pairs(estimates.assign(low=np.nan, high=np.nan), truth, usage, read_accusations(report))
+
+    assert scores["precision"].value == 3 / 5
+    assert scores["recall"].value == 3 / 4
+    assert scores["size"].value == 0.8
 
 
 def test_an_uncertain_measurement_is_no_target() -> None:
