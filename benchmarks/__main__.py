@@ -38,6 +38,7 @@ BENCHMARKS = {
     "binding": "placement.binding",
     "remedies": "remedies.real_nodes",
     "incident_remedies": "remedies.incidents",
+    "alert_to_fix": "remedies.alert_to_fix",
     "separation": "remedies.separation",
     "baseline": "remedies.baseline",
     "false_fixes": "remedies.false_fixes",

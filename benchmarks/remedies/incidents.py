@@ -25,8 +25,7 @@ import httpx
 import msgspec
 
 from benchmarks.placement.cluster import find_disposable_cluster
-from benchmarks.remedies import incident_pod
-from benchmarks.remedies.state_metrics import render_state_metrics
+from benchmarks.remedies import incident_pod, state_metrics
 from benchmarks.reporting import Figure
 from colocation_advisor.report.terminal import render_summary
 from featurestore.findings.records import Findings
@@ -92,9 +91,7 @@ def _list_harm(harm: dict[str, str]) -> str:
 
 def _deploy(lab: Path) -> None:
     nodes = sorted(node["metadata"]["name"] for node in list_objects("nodes"))
-    exporter = pods.build_pod(lab, "state", ["httpd", "-f", "-p", "8080", "-h", "/lab"], "10m", nodes[0])
-    exporter["spec"]["containers"][0]["ports"] = [{"containerPort": 8080}]
-    pods.deploy("kube-system", exporter)
+    state_metrics.deploy_exporter(lab, nodes[0])
     kubectl("create", "priorityclass", "important", "--value=100", "--preemption-policy=Never")
     for situation, spare, shared in zip(_SITUATIONS, nodes[::2], nodes[1::2], strict=True):
         kubectl("create", "namespace", situation.name)
@@ -129,9 +126,7 @@ def _start(namespace: str, name: str, command: Sequence[str]) -> None:
 
 def _publish_metrics(lab: Path, stop: threading.Event) -> None:
     while not stop.wait(4):
-        pods.publish_targets(Path(os.environ["COLOCATION_TARGETS"]))
-        (lab / "next").write_text(render_state_metrics())
-        (lab / "next").replace(lab / "metrics")
+        state_metrics.publish_metrics(lab)
 
 
 def _read_latencies(seconds: float) -> dict[tuple[str, str], float]:

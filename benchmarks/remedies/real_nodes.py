@@ -57,7 +57,7 @@ from tools.service_recorder.scenario import Interval
 PHASES = (("limit", "replicas", "cpu"), ("jobs",))
 #: Seconds of history before the scan, and of measurement after the action.
 HISTORY_S, AFTER_S = 360, 95
-_PATHS = {"web": "/bundle.js", "query": "/api/v1/query_range?query=max(sin(vector(time())))&start=0&end=1500&step=1"}
+PATHS = {"web": "/bundle.js", "query": "/api/v1/query_range?query=max(sin(vector(time())))&start=0&end=1500&step=1"}
 _CADDYFILE = """{\n admin :2019\n auto_https off\n servers {\n metrics\n }\n}
 :8080 {\n root * /lab\n encode gzip\n file_server\n}\n"""
 _COMMANDS = {
@@ -84,14 +84,7 @@ def run(scale: float) -> list[Figure]:
     figures = []
     with tempfile.TemporaryDirectory() as directory:
         lab = Path(directory)
-        for program in ("caddy", "prometheus"):
-            shutil.copy(shutil.which(program) or f"/usr/bin/{program}", lab)
-        (lab / "unit.sh").write_text(_UNIT_SCRIPT)
-        (lab / "Caddyfile").write_text(_CADDYFILE)
-        (lab / "bundle.js").write_bytes(
-            Path(pd.__file__).with_name("core").joinpath("frame.py").read_bytes()[:200_000]
-        )
-        shutil.copy(client.__file__, lab)
+        prepare_files(lab)
         selected = os.environ.get("COLOCATION_SITUATIONS", "limit,cpu,replicas,jobs").split(",")
         phases = [[_Situation(name, lab) for name in names if name in selected] for names in PHASES]
         for situations in filter(None, phases):
@@ -103,6 +96,25 @@ def run(scale: float) -> list[Figure]:
         time.sleep(SCRAPE_DELAY.total_seconds())
         figures += [each.check_baseline() for situations in phases for each in situations if each.applied]
     return sorted(figures, key=lambda figure: figure.name.partition(":")[0])
+
+
+def prepare_files(lab: Path) -> None:
+    """Fill the directory that the pods mount as ``/lab``."""
+    for program in ("caddy", "prometheus"):
+        shutil.copy(shutil.which(program) or f"/usr/bin/{program}", lab)
+    (lab / "unit.sh").write_text(_UNIT_SCRIPT)
+    (lab / "Caddyfile").write_text(_CADDYFILE)
+    (lab / "bundle.js").write_bytes(Path(pd.__file__).with_name("core").joinpath("frame.py").read_bytes()[:200_000])
+    shutil.copy(client.__file__, lab)
+
+
+def build_server(lab: Path, name: str, program: str, node: str | None) -> pods.Json:
+    """Return the pod template of a server. `program` is a key of `PATHS`."""
+    pod = pods.build_pod(lab, name, _COMMANDS[program].split(), "50m", node)
+    container = pod["spec"]["containers"][0]
+    container["ports"] = [{"name": "metrics", "containerPort": 2019 if program == "web" else client.PORT}]
+    container["readinessProbe"] = {"tcpSocket": {"port": client.PORT}, "periodSeconds": 2}
+    return pod
 
 
 def _run_phase(situations: Sequence["_Situation"], history_s: float) -> list[Figure]:
@@ -268,12 +280,9 @@ class _Situation:
         for name in self.services:
             program = "web" if name == "twin" else name
             node = self.nodes[1] if self.name == "limit" else None
-            pod = pods.build_pod(self.lab, name, _COMMANDS[program].split(), "50m", node)
-            container = pod["spec"]["containers"][0]
-            container["ports"] = [{"name": "metrics", "containerPort": 2019 if program == "web" else client.PORT}]
-            container["readinessProbe"] = {"tcpSocket": {"port": client.PORT}, "periodSeconds": 2}
+            pod = build_server(self.lab, name, program, node)
             if (self.name, name) == ("limit", "web"):
-                container["resources"]["limits"] = {"cpu": "150m"}
+                pod["spec"]["containers"][0]["resources"]["limits"] = {"cpu": "150m"}
             pods.deploy(self.namespace, pod, 2 if self.name in ("jobs", "replicas") else 1)
             pods.create(
                 self.namespace, "v1", "Service", {"name": name}, {"clusterIP": "None", "selector": {"app": name}}
@@ -290,7 +299,7 @@ class _Situation:
             self.bursts.append((begin, end := begin + (rng.randint(28, 42) if is_history else 55)))
             begin = end + (rng.randint(24, 38) if is_history else 6)
         clump = 6 if self.name == "limit" else 1
-        load = [[name, _PATHS.get(name, _PATHS["web"]), 6, clump, self.bursts] for name in self.services]
+        load = [[name, PATHS.get(name, PATHS["web"]), 6, clump, self.bursts] for name in self.services]
         command = ["/usr/bin/python3", "-u", "/lab/client.py", json.dumps(load)]
         pods.deploy(self.namespace, pods.build_pod(self.lab, "client", command, "50m", self.nodes[1]))
         for index, node in enumerate(self.nodes if with_aggressor else ()):

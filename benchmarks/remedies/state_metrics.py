@@ -1,13 +1,30 @@
 """The series of kube-state-metrics that incidents need, for a test cluster that lacks it."""
 
+import os
 from collections.abc import Iterator
 from datetime import datetime
+from pathlib import Path
 
 from pipeline.objects.quantity import parse_amount
+from tools.service_recorder import pods
 from tools.service_recorder.kubectl import list_objects
 from tools.service_recorder.pods import Json
 
 _Sample = tuple[str, dict[str, str], float]
+
+
+def deploy_exporter(lab: Path, node: str) -> None:
+    """Start a pod that serves what `publish_metrics` writes."""
+    exporter = pods.build_pod(lab, "state", ["httpd", "-f", "-p", "8080", "-h", "/lab"], "10m", node)
+    exporter["spec"]["containers"][0]["ports"] = [{"containerPort": 8080}]
+    pods.deploy("kube-system", exporter)
+
+
+def publish_metrics(lab: Path, other_metrics: str = "") -> None:
+    """Update the exporter's series, and the list of pods in the file ``COLOCATION_TARGETS``."""
+    pods.publish_targets(Path(os.environ["COLOCATION_TARGETS"]))
+    (lab / "next").write_text(render_state_metrics() + other_metrics)
+    (lab / "next").replace(lab / "metrics")
 
 
 def render_state_metrics() -> str:

@@ -19,7 +19,6 @@ from pathlib import Path
 import numpy as np
 
 from featurestore.array_types import Floats
-from tools.recorder.assemble import write_json
 from tools.service_recorder import pods, scenario
 from tools.service_recorder.driver import PORT, SLOT_S, sleep_until
 from tools.service_recorder.kubectl import kubectl, list_objects
@@ -89,7 +88,7 @@ def record(options: argparse.Namespace, lab: Path) -> None:
         "bursts": {worker.name: busy for worker, busy in bursts.items() if worker.pattern != "steady"},
     }
     (options.out / "manifest.json").write_text(json.dumps(manifest) + "\n", encoding="utf-8")
-    _save_objects(options.out / "objects.json.gz")
+    pods.save_objects(options.out / "objects.json.gz")
 
     sleep_until(slots[-1] + 2)
     counters = [json.loads(line) for line in kubectl("logs", "-n", SERVICE_NAMESPACE, "deploy/client").splitlines()]
@@ -126,14 +125,6 @@ def _start_worker(lab: Path, worker: Worker, node: str, busy: list[Interval]) ->
         pods.start_job(BATCH_NAMESPACE, pod)
     else:
         pods.deploy(BATCH_NAMESPACE, pod)
-
-
-def _save_objects(file: Path) -> None:
-    items = list_objects("nodes,namespaces,deployments,replicasets,jobs,pods", "-A")
-    for item in items:  # Image lists and IDs describe the recording machine.
-        for field in ("images", "containerStatuses"):
-            item["status"].pop(field, None)
-    write_json(file, items)
 
 
 def measure_pairs(totals: Floats, switched: Sequence[Sequence[str]]) -> Iterator[Json]:

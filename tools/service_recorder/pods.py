@@ -5,6 +5,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from tools.recorder.assemble import write_json
 from tools.service_recorder.kubectl import kubectl, list_objects
 
 HOSTNAME = "kubernetes.io/hostname"
@@ -65,6 +66,16 @@ def publish_targets(file: Path) -> None:
         if (address := pod["status"].get("podIP")) and (ports := pod["spec"]["containers"][0].get("ports"))
     ]
     file.write_text(json.dumps(targets), encoding="utf-8")
+
+
+def save_objects(file: Path) -> None:
+    """Write the objects that a scan reads, without the image names that describe the recording machine."""
+    items = list_objects("nodes,namespaces,deployments,statefulsets,replicasets,jobs,pods", "-A")
+    for item in items:
+        item["status"].pop("images", None)
+        for container in item["status"].get("containerStatuses", ()):
+            container.update(image="", imageID="")
+    write_json(file, items)
 
 
 def read_cpu_times() -> tuple[int, int]:

@@ -2,7 +2,7 @@
 
 import argparse
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -25,14 +25,16 @@ _METRICS = (
     "container_(network_receive|network_transmit|fs_reads|fs_writes)_bytes_total",
     "container_pressure_cpu_waiting_seconds_total",
 )
-_OF_NODES = ("up", "machine_cpu_cores", "node_cpu_seconds_total")
+_OF_PODS = f'{{__name__=~"{"|".join(_METRICS)}",namespace=~"{SERVICE_NAMESPACE}|{BATCH_NAMESPACE}"}}'
+_SELECTORS = (_OF_PODS, "up", "machine_cpu_cores", "node_cpu_seconds_total")
 #: Samples are saved for this many seconds before and after the period, so that its ends can be interpolated.
 _MARGIN_S = 60
 
 
-def export_history(recording: ServiceRecording, prometheus: str) -> Iterator[str]:
+def export_history(
+    recording: ServiceRecording, prometheus: str, selectors: Sequence[str] = _SELECTORS
+) -> Iterator[str]:
     """Yield the raw samples of the recorded pods and nodes as lines of OpenMetrics."""
-    of_pods = f'{{__name__=~"{"|".join(_METRICS)}",namespace=~"{SERVICE_NAMESPACE}|{BATCH_NAMESPACE}"}}'
     seconds = round((recording.until - recording.since).total_seconds()) + 2 * _MARGIN_S
 
     def read(selector: str) -> Any:
@@ -41,7 +43,7 @@ def export_history(recording: ServiceRecording, prometheus: str) -> Iterator[str
         return response.raise_for_status().json()["data"]["result"]
 
     lines_by_metric: defaultdict[str, list[str]] = defaultdict(list)
-    for series in (series for selector in (of_pods, *_OF_NODES) for series in read(selector)):
+    for series in (series for selector in selectors for series in read(selector)):
         name = series["metric"].pop("__name__")
         if "image" in series["metric"]:
             series["metric"]["image"] = series["metric"]["image"].rpartition("/")[2]
