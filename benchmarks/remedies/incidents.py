@@ -28,7 +28,7 @@ from benchmarks.placement.cluster import find_disposable_cluster
 from benchmarks.remedies import incident_pod, state_metrics
 from benchmarks.reporting import Figure
 from colocation_advisor.report.terminal import render_summary
-from featurestore.findings.records import Findings
+from featurestore.records.findings import Findings
 from jobs.history.window_collection import SCRAPE_DELAY
 from tools.service_recorder import pods
 from tools.service_recorder.kubectl import kubectl, list_objects
