@@ -116,8 +116,6 @@ def _suspects_prober(scan: _Document) -> bool:
 
 
 def _read_harms(scan: _Document) -> list[_Document]:
-    if "harms" in scan:
-        return list(scan["harms"])
     return [finding["harm"] | finding for finding in scan["findings"]]
 
 

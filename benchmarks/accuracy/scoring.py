@@ -64,8 +64,7 @@ class ScorecardRow:
 
 def read_accusations(report: Mapping[str, Any]) -> set[tuple[str, str]]:
     """Return each victim and aggressor that the JSON of a scan or of ``colocate findings`` accuses anywhere."""
-    entries = [*report["findings"], *report.get("harms", ())]
-    accusations = {(entry["victim"], entry["aggressor"]) for entry in entries if entry["aggressor"]}
+    accusations = {(entry["victim"], entry["aggressor"]) for entry in report["findings"]}
     for incident in report["incidents"]:
         for victim, culprit in product(incident["victims"], incident["culprits"]):
             accusations.add((victim["workload"], culprit["workload"]))

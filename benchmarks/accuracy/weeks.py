@@ -55,7 +55,7 @@ def _read_reports(home: Path, truth: "pd.Series[float]") -> Iterator[dict[str, A
     for story, true_s in truth.items():
         victim = f"{story}/deployment/web"
         report = {"story": story, "true_s": true_s, "request_s": 0.0, **accounts.get(victim, {})}
-        for record in (*document["findings"], *document.get("tracked", ())):
+        for record in document["findings"]:
             if record["victim"] == victim and record["aggressor"].endswith("worker"):
                 report |= record
         alerting = [name.rpartition("/")[2] for name in alerts if name.startswith(f"{story}/")]

@@ -307,7 +307,7 @@ class _Experiment:
         for incident in report["incidents"]:
             if any(victim["workload"] in story.victims for victim in incident["victims"]):
                 culprits.update(culprit["workload"] for culprit in incident["culprits"])
-        findings = report.get("tracked") or report["findings"]
+        findings = report["findings"]
         states = {each["victim"]: each["state"] for each in findings if each["aggressor"] == story.aggressor}
         return _Observation(
             at=round(time.time(), 1),

@@ -66,7 +66,7 @@ def print_scan(recording: ServiceRecording, findings: Findings, html: Path | Non
         _write(f"\n{render_summary(findings).rstrip()}\n")
     names = shorten_names(findings)
     rows = []
-    for finding in findings.findings if verbose else findings.findings[:_FINDINGS]:
+    for finding in findings.slowdowns if verbose else findings.slowdowns[:_FINDINGS]:
         measured = recording.measured.get((finding.victim, finding.aggressor))
         learned = (_percent(finding.slowdown or 0.0), _interval(finding.low or 0.0, finding.high or 0.0))
         truth = "-" if measured is None else _percent(measured["slowdown"])
@@ -74,7 +74,7 @@ def print_scan(recording: ServiceRecording, findings: Findings, html: Path | Non
     _print_table("", ("victim", "aggressor", "slowdown", "90 % interval", "measured directly"), rows, range(2, 5))
     holds = [
         (each.low or 0.0) <= measured["slowdown"] <= (each.high or 0.0)
-        for each in findings.findings
+        for each in findings.slowdowns
         if (measured := recording.measured.get((each.victim, each.aggressor)))
     ]
     detections = _describe_detections(count_scan_detections(recording, findings.findings), THRESHOLD)

@@ -27,6 +27,7 @@ from featurestore.store.ingest import ingest
 from jobs.config import Settings
 from jobs.disks.inputs import read_state_directory
 from jobs.history import collect
+from jobs.history.findings_update import update_findings
 from jobs.history.incident_search import save_incidents
 from jobs.runtime.periodic import PeriodicTask
 from jobs.streams.job_file import read_job_file
@@ -96,6 +97,7 @@ def collect_and_learn(recording: ServiceRecording, windows: pa.Table, settings: 
     ingest(store, CLUSTER, _build_usage(windows, now), collected=now, overlap=timedelta(0))
     incident = explain_recorded_kill(recording.until + shift)
     store.write(lambda con: save_incidents(con, CLUSTER, [incident], Period(incident.start, now)))
+    update_findings(settings, store, CLUSTER, now)
     publish_snapshot(store, settings.store.snapshot, now)
     start_trial(settings, CLUSTER, "platform", TrialOptions(), now)
     update_trials(settings, now)

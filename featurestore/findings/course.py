@@ -130,7 +130,8 @@ def _group_hours(loss: pa.Table) -> dict[Subject, pd.DataFrame]:
         key = ["hour", *SUBJECT]
         sums = rows[key].join(claimed.groupby(key)[_LATENCY_SUMS].sum(), on=key)
         rows[_LATENCY_SUMS] += sums[_LATENCY_SUMS].fillna(0.0)
-    return {msgspec.convert(names, Subject): hours for names, hours in rows.groupby(SUBJECT)}
+    groups = rows[rows["cause"].isin(list(Cause))].groupby(SUBJECT)
+    return {msgspec.convert(names, Subject): hours for names, hours in groups}
 
 
 def _combine(of_model: Course, of_incidents: Course) -> Course:

@@ -125,7 +125,7 @@ def _find_doubt(
         if any(may_wait_for_own_limit(episode, harm.row) for harm in victims):
             return "The pod's own CPU limit may be the cause, because container_cpu_cfs_periods_total is missing."
         if any(harm.steps.any() for harm in victims):
-            return "Few workloads suffered, and no pressure shows that they waited, so it may be a coincidence."
+            return "Few workloads suffered, and no pressure shows that they waited, so this alone names no culprit."
         return "No sample shows that nothing was left, so the pod's own spike or limit may be the cause."
     if episode.resource.name is SharedResource.CPU and not any(harm.is_linked for harm in victims):
         has_weights = all(episode.timeline.pods[harm.row].cpu_request > 0 for harm in victims)

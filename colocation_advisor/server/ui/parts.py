@@ -17,7 +17,6 @@ from colocation_advisor.server.ui.charts import render_timeline
 from colocation_advisor.server.ui.context import Content, Context
 from colocation_advisor.server.ui.listing import MISSING, Cell, Listing, node_cell, time_cell, workload_cell
 from featurestore.findings.acceptance import list_problems
-from featurestore.findings.published import NO_PLAN_NOTE
 from featurestore.records.finding_parts import Action
 from featurestore.records.findings import Finding, NoisyNeighbour, OtherCause, Subject
 from pipeline.errors import ColocationError
@@ -88,7 +87,11 @@ def render_plan(context: Context, plan: Sequence[Action], empty: str) -> Element
 def render_remedies(context: Context, findings: Sequence[Finding]) -> Element:
     """Show the actions for some findings or, if there are none, the states that say why."""
     states = dict.fromkeys(describe_state(finding) for finding in findings if not finding.needs_action)
-    return render_plan(context, select_actions(context, findings), " ".join(states) or NO_PLAN_NOTE)
+    return render_plan(
+        context,
+        select_actions(context, findings),
+        " ".join(states) or "The plan has no action. The Findings page says why.",
+    )
 
 
 def select_actions(context: Context, findings: Iterable[Finding]) -> list[Action]:

@@ -39,7 +39,7 @@ def test_finds_most_bursting_aggressors_and_no_false_pair(recording: ServiceReco
 def test_most_intervals_hold_the_measured_slowdown(recording: ServiceRecording, result: ScanResult) -> None:
     holds = [
         finding.low <= recording.measured[finding.victim, finding.aggressor]["slowdown"] <= finding.high
-        for finding in result.findings.findings
+        for finding in result.findings.slowdowns
     ]
 
     assert sum(holds) >= 0.7 * len(holds) > 0

@@ -10,15 +10,7 @@ from colocation_advisor.report.terminal import render_details, render_summary
 from featurestore.findings.published import read_findings
 from featurestore.records.finding_parts import Account, Action, Change, Harm, LostTime
 from featurestore.records.findings import Findings, Neighbours, NoisyNeighbour, OwnLoad
-from featurestore.records.incidents import (
-    HarmKind,
-    Incident,
-    IncidentCause,
-    IncidentConsumer,
-    IncidentVictim,
-    SharedResource,
-)
-from tests.support.sample_findings import UNTIL, build_snapshot
+from tests.support.sample_findings import build_snapshot
 
 
 def test_row_shows_slowdown_interval_latency_and_cost() -> None:
@@ -95,20 +87,3 @@ def test_summary_names_a_workload_that_mainly_waits_for_its_own_limit() -> None:
     crowded = LostTime(9000.0, {}, 9000.0, 0.0, {"cpu_limit": 3600.0})
     waiting = Account(crowded, {"worker": throttled, "web": crowded})
     assert "at most 3 h of waiting in worker." in render_summary(Findings(waiting=waiting))
-
-
-@pytest.mark.parametrize(("aggressor", "is_told"), [("hog", False), ("job", True)])
-def test_a_found_pair_is_not_also_called_a_coincidence(aggressor: str, is_told: bool) -> None:
-    incident = Incident(
-        node="n1",
-        resource=SharedResource.CPU,
-        start=UNTIL,
-        end=UNTIL,
-        last_seen=UNTIL,
-        cause=IncidentCause.UNKNOWN,
-        reason="It may be a coincidence.",
-        suspects=[IncidentConsumer("hog", 1.0, 0.0, 3.0)],
-        victims=[IncidentVictim(workload="web", harm=[HarmKind.LATENCY], latency_s=(0.01, 0.02))],
-    )
-    pair = NoisyNeighbour(rank=1, victim="web", aggressor=aggressor, slowdown=1.0)
-    assert ("coincidence" in render_summary(Findings(findings=[pair], incidents=[incident]))) == is_told

@@ -115,7 +115,7 @@ def test_a_right_guess_looks_like_a_wrong_one(client: httpx.Client, path: str) -
 def test_a_team_sees_its_loss_but_no_foreign_usage(client: httpx.Client) -> None:
     report = client.get("/v1/findings").json()
     assert report["lost_time"]["cluster"]["total_s_per_day"] == 2 * (600 + 60)
-    assert len(report["findings"]) == 3
+    assert len(report["findings"]) == 5
     [incident] = report["incidents"]
     assert incident["culprits"][0]["after"] is None
     assert incident["plot"]["usage"] == {WEB: [3e9, 3e9, 0], "other pods": [2e9, 5e9, 4e9]}
@@ -161,7 +161,8 @@ def test_an_incident_leads_only_to_an_action_for_its_resource(client: httpx.Clie
     )
     yesterday, older = (client.get(f"/v1/pages/{link}").text for link in links)
     assert "memory: 3584Mi" in yesterday
-    assert "no action for this incident" in older
+    assert "Quiet since" in older
+    assert "3584Mi" not in older
 
 
 @pytest.mark.slow

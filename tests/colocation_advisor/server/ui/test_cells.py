@@ -90,9 +90,18 @@ def build_two_clusters() -> Snapshot:
     }
     sample = build_snapshot()
     common = {"kind": next(iter(ActionKind)), "reason": "Because."}
+    web, cart, _ = rank_model(sample, "c1").findings
     plan = [
-        Action(rank=1, title="Help web.", victims=[WEB], findings=[1], gain_s_per_day=600.0, **common),
-        Action(rank=2, id="cart", title="Help cart.", victims=[CART], findings=[2], **common),
+        Action(
+            rank=1,
+            title="Help web.",
+            victims=[WEB],
+            findings=[1],
+            finding_ids=[web.id],
+            gain_s_per_day=600.0,
+            **common,
+        ),
+        Action(rank=2, id="cart", title="Help cart.", victims=[CART], findings=[2], finding_ids=[cart.id], **common),
     ]
     added["plans"] = [{"document": encode_plan(msgspec.structs.replace(rank_model(sample, "c1"), plan=plan))}]
     tables = dict(sample.tables)

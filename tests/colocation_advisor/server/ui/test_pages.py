@@ -9,7 +9,8 @@ import msgspec
 import pytest
 
 from featurestore.findings.published import encode_plan, rank_model
-from featurestore.records.finding_parts import Action, ActionKind
+from featurestore.records.finding_parts import Action, ActionKind, Cause
+from featurestore.records.findings import Subject
 from featurestore.snapshot import empty_snapshot
 from tests.support.sample_findings import CART, ENCODE, UNTIL, WEB, build_snapshot, hour_row, loss_row
 from tests.support.service import FakeBackend, serve_app
@@ -105,7 +106,10 @@ def test_bad_request_says_why(client: httpx.Client, path: str, status: int, mess
 def test_action_is_shown_with_its_victim(
     client: httpx.Client, monkeypatch: pytest.MonkeyPatch, victim: str, ranks: list[int]
 ) -> None:
-    action = Action(rank=1, kind=ActionKind.RAISE_LIMIT, title="Fix it.", reason="", victims=[victim], findings=ranks)
+    subject = rank_model(SNAPSHOT, "c1").findings[0].subject if ranks else Subject(Cause.CPU_LIMIT, victim)
+    action = Action(
+        rank=1, kind=ActionKind.RAISE_LIMIT, title="Fix it.", reason="", victims=[victim], finding_ids=[subject.id]
+    )
     findings = msgspec.structs.replace(rank_model(SNAPSHOT, "c1"), plan=[action])
     tables = {
         **SNAPSHOT.tables,
