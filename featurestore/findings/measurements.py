@@ -31,6 +31,7 @@ from featurestore.records.finding_parts import (
     has_idle_cpus,
 )
 from featurestore.records.findings import CpuLimit, Findings, NoisyNeighbour, OtherCause, OvercommittedNode
+from featurestore.records.hourly_loss import CLAIM_COLUMN, Claim
 from featurestore.records.incidents import SharedResource
 from featurestore.records.verdicts import Signal
 from featurestore.schemas import WINDOW_MIN_EFFECT
@@ -78,7 +79,7 @@ class History:
         by_place = windows.unify_dictionaries().group_by(_PLACE)
         totals = to_frame(by_place.aggregate([(name, "sum") for name in summed]))
         rows = to_frame(_select(windows, "workload", workloads))
-        rows = rows.reindex(columns=WINDOWS.names).merge(totals, on=_PLACE)
+        rows = rows.reindex(columns=[*WINDOWS.names, CLAIM_COLUMN]).merge(totals, on=_PLACE)
         stolen = rows["node_steal_ratio"] * rows["node_cpu_cores"]
         rows["busy_cpus"] = rows["cpu_cores_sum"] + stolen.fillna(0)
         self._rows = rows.sort_values(["time", *_SETTINGS])
@@ -107,11 +108,13 @@ class History:
         return dict(zip(peaks["workload"], peaks["memory_bytes_max"], strict=True))
 
     def measure_exposure(self, finding: NoisyNeighbour | CpuLimit, busy_level: float) -> pd.DataFrame:
-        """Return the victim's windows with their `exposure` as a multiple of the busy level.
+        """Return the victim's windows that are evidence, with their `exposure` as a multiple of the busy level.
 
         For a neighbour, they also say whether the cause `is_active`. All have the columns of `add_logarithms`.
         """
         rows = self.rows(finding.victim)
+        claims = rows[CLAIM_COLUMN].fillna(0).to_numpy(np.int64)
+        rows = rows[claims & Claim.NO_EVIDENCE.value == 0]
         if isinstance(finding, CpuLimit):
             rows = add_logarithms(rows)
             return rows.assign(exposure=rows["throttled_ratio"].fillna(0) / busy_level)

@@ -8,7 +8,7 @@ import dataclasses
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Final
 
@@ -23,6 +23,7 @@ from featurestore.findings.fixes import Retest
 from featurestore.findings.measurements import History, add_measurements, read_history
 from featurestore.findings.ranking import Evidence, build_findings
 from featurestore.findings.states import judge_state
+from featurestore.incidents.claims import list_claims, mark_windows
 from featurestore.records.findings import CpuLimit, Findings, NoisyNeighbour
 from pipeline.errors import ColocationError
 from pipeline.objects.cluster_state import ClusterState, Throttling
@@ -39,6 +40,7 @@ from rules.view.policy_settings import Mode
 MAX_WINDOWS: Final = 2_500_000
 #: The throttling by container is read for this long before the end of a workload's worst window.
 _THROTTLING_PERIOD: Final = timedelta(hours=1)
+_ALL_TIME: Final = Period(datetime.min.replace(tzinfo=UTC), datetime.max.replace(tzinfo=UTC))
 
 #: Reads the throttling by container of one pod in a period, or raises a `ColocationError`.
 ReadThrottling = Callable[[str, Period], Mapping[str, Throttling]]
@@ -88,7 +90,8 @@ def complete_findings(
     baseline = options.baseline
 
     # Under which circumstances.
-    history = read_history(findings, windows)
+    claims = list_claims(evidence.incidents, _ALL_TIME)
+    history = read_history(findings, mark_windows(windows, claims))
     findings = add_measurements(findings, history, options.functions)
     cluster, problem = _read_cluster(findings, windows, options)
 

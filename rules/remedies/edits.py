@@ -12,6 +12,7 @@ from typing import Final
 from msgspec import structs
 
 from featurestore.records.finding_parts import Change, HelmValues
+from featurestore.records.incidents import ResourceKind
 from pipeline.formats import format_cores
 from pipeline.objects.workloads import is_batch
 from pipeline.workload_names import WorkloadName
@@ -41,7 +42,7 @@ from rules.remedies.model.pod_cpu import (
     read_settings,
     read_total,
 )
-from rules.remedies.model.reservations import ContainerRequest, format_quantity
+from rules.remedies.model.reservations import MEMORY, ContainerRequest, format_quantity
 from rules.remedies.model.rollout import PREFERRED, restart
 from rules.remedies.safety import check_safety
 from rules.remedies.state import Blocked, Draft, PlanState, describe_step, join_names
@@ -107,6 +108,12 @@ def set_cpu(draft: Draft, workload: str, settings: Mapping[str, Amounts]) -> Dra
 def reserve_bytes(draft: Draft, workload: str, resource: str, amount: float) -> Draft:
     """Raise a pod's request for memory or storage, by adding the difference to its own largest container."""
     state = draft.state
+    largest = _find_largest_node(state, resource)
+    if amount >= largest:
+        raise Blocked(
+            f"{workload} would need {format_quantity(amount)}, and the largest known node has"
+            f" {format_quantity(largest)} for all its pods"
+        )
     spec = state.next_pod(workload)["spec"]
     template = state.cluster.template(workload) or state.next_pod(workload)
     own_names = {container["name"] for container in template["spec"]["containers"]}
@@ -122,6 +129,14 @@ def reserve_bytes(draft: Draft, workload: str, resource: str, amount: float) -> 
     if state.cluster.has_manifest(workload):
         summary = f"{resource} request {format_quantity(old)} → {format_quantity(new)} for the container {name}"
     return _add(draft, Transition(state, workload, request=ContainerRequest(name, resource, new)), summary)
+
+
+def _find_largest_node(state: PlanState, resource: str) -> float:
+    """Return the most memory or storage of a node that the API lists or, without the API, that an incident shows."""
+    kind = ResourceKind.MEMORY if resource == MEMORY else ResourceKind.DISK_SPACE
+    listed = [node.allocatable.get(resource) for node in state.cluster.state.nodes]
+    measured = [each.worst.capacity for each in state.findings.findings if each.worst and each.kind is kind]
+    return max(filter(None, listed or measured), default=math.inf)
 
 
 def set_placement(draft: Draft, workload: str, placement: Json, avoid: Collection[str], summary: str) -> Draft:

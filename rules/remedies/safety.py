@@ -43,7 +43,7 @@ from rules.remedies.model.pod_cpu import (
     reads_own_request,
 )
 from rules.remedies.model.quota_scopes import is_in_scope
-from rules.remedies.model.reservations import MEMORY, format_quantity, list_overfull_nodes
+from rules.remedies.model.reservations import list_overfull_nodes
 from rules.remedies.model.rollout import find_tie_to_node, restart, roll_out, stalls_rollout
 from rules.remedies.state import Blocked, is_cpu_wait
 from rules.remedies.transition import Transition
@@ -119,24 +119,6 @@ def weight_needs_waiting(change: Transition) -> None:
         if isinstance(cause, CpuLimit) and cause.victim == workload and change.changes_limit:
             return
     raise Blocked(f"nothing shows that {workload} waits for a CPU")
-
-
-def a_node_can_hold_it(change: Transition) -> None:
-    """A request for memory or storage fits a node that the API lists or, without the API, that an incident shows."""
-    if change.request is None:
-        return
-    sizes = [node.allocatable.get(change.resource) for node in change.cluster.state.nodes]
-    kind = ResourceKind.MEMORY if change.resource == MEMORY else ResourceKind.DISK_SPACE
-    sizes = sizes or [
-        each.worst.capacity for each in change.state.findings.findings if each.worst and each.kind is kind
-    ]
-    largest = max(filter(None, sizes), default=math.inf)
-    request = read_total(change.new_spec, change.resource).request
-    if request >= largest:
-        raise Blocked(
-            f"{change.workload} would need {format_quantity(request)}, and the largest known node has"
-            f" {format_quantity(largest)} for all its pods"
-        )
 
 
 def manifest_is_known(change: Transition) -> None:
@@ -469,7 +451,6 @@ SAFETY_RULES: Sequence[Callable[[Transition], None]] = (
     cut_needs_consent,
     cut_breaks_nothing,
     weight_needs_waiting,
-    a_node_can_hold_it,
     manifest_is_known,
     policies_are_readable,
     pods_match_template,

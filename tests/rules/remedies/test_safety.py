@@ -92,10 +92,6 @@ def reserve(*groups: list[Json], **more: Any) -> Transition:
 KILLED = Findings(findings=[NoisyNeighbour(victim=WEB, aggressor=HOG, resource="memory")])
 
 
-def request_memory(gibibytes: int) -> Transition:
-    return change(WEB, TWO_PODS, request=ContainerRequest("app", "memory", gibibytes * 2**30))
-
-
 def move_with_peak(gibibytes: int) -> Transition:
     peaks = {WEB: 2 * 2**30, HOG: gibibytes * 2**30}
     cluster = build_cluster(NODES, EXPENDABLE, workload(WEB, ["n2"]))
@@ -128,7 +124,6 @@ UNSAFE = {
         lambda: rise(TWO_PODS, findings=build_findings(["shop/deployment/other"])),
         lambda: cut(EXPENDABLE, findings=BY_DISK),
     ],
-    safety.a_node_can_hold_it: [lambda: request_memory(7), lambda: request_memory(9)],
     safety.manifest_is_known: [lambda: change(WEB), lambda: Transition(build_state(FINDINGS, None), WEB)],
     safety.policies_are_readable: [
         lambda: reserve(unreadable="resourcequotas"),
