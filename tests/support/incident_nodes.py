@@ -3,7 +3,7 @@
 import math
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
-from typing import Final
+from typing import Any, Final
 
 import numpy as np
 
@@ -67,6 +67,18 @@ class SketchedNode:
         self.exits.append(PodExit(pod.record.name, at, status, code, pod.record.memory_limit))
         self.series[N.OOM_KILLS][step] += status is ReportedStatus.OOM_KILLED and code == 137
 
+    def recreate(self, pod: SketchedPod, step: int, **settings: Any) -> None:
+        """Let a new pod take over the samples and exits from a step on. `settings` are fields of `TimelinePod`."""
+        successor = self.add(pod.record.workload, is_service=False)
+        name = successor.record.name
+        successor.record = pod.record._replace(name=name, **settings)
+        successor.update({series: values.copy() for series, values in pod.items()})
+        successor.remove(slice(step))
+        pod.remove(slice(step, None))
+        for position, pod_exit in enumerate(self.exits):
+            if pod_exit.pod == pod.record.name and pod_exit.at >= START + step * self.step_s:
+                self.exits[position] = pod_exit._replace(pod=name, memory_limit=successor.record.memory_limit)
+
     def build(self, without: Iterable[P | N] = ()) -> NodeTimeline:
         """Return the timeline, without some series."""
         missing = np.full(self.n_steps, np.nan)
@@ -112,6 +124,7 @@ _CADVISOR: Final = {
     P.READ_BYTES: "container_fs_reads_bytes_total",
     P.WRITTEN_BYTES: "container_fs_writes_bytes_total",
     P.SENT_BYTES: "container_network_transmit_bytes_total",
+    P.SOCKETS: "container_sockets",
     P.CPU_WAIT: "container_pressure_cpu_waiting_seconds_total",
     P.IO_WAIT: "container_pressure_io_waiting_seconds_total",
     P.MEMORY_WAIT: "container_pressure_memory_waiting_seconds_total",
@@ -134,7 +147,7 @@ def export_series(timeline: NodeTimeline) -> Iterator[RawSeries]:
     times = timeline.times + timeline.step_s - 1
     for name, labels, values in _list_values(timeline):
         is_present = np.isfinite(values)
-        if name.endswith(("_total", "_count", "_sum", "_kill")):
+        if name.endswith(("_total", "_count", "_sum", "_kill", "_evictions")):
             values = np.nancumsum(values * timeline.step_s)
         if is_present.any():
             yield name, labels, times[is_present], values[is_present].round(3)
@@ -151,6 +164,16 @@ def format_samples(series: Iterable[RawSeries]) -> list[str]:
     return lines
 
 
+def drop_period(series: Iterable[RawSeries], since: float, until: float) -> list[RawSeries]:
+    """Leave out the samples between two times. Counters keep counting meanwhile."""
+    remaining = []
+    for name, labels, times, values in series:
+        is_outside = (times < since) | (times >= until)
+        if is_outside.any():
+            remaining.append((name, labels, times[is_outside], values[is_outside]))
+    return remaining
+
+
 def _list_values(timeline: NodeTimeline) -> Iterator[tuple[str, dict[str, str], Floats]]:
     """Yield gauges, and the rates of counters."""
     node = {"node": timeline.node}
@@ -160,6 +183,8 @@ def _list_values(timeline: NodeTimeline) -> Iterator[tuple[str, dict[str, str], 
     yield "up", kubelet | {"metrics_path": "/metrics/cadvisor"}, timeline[N.SCRAPED]
     yield "node_cpu_seconds_total", exporter | {"mode": "idle"}, 1 - timeline[N.CPU_BUSY]
     yield "node_vmstat_oom_kill", exporter, timeline[N.OOM_KILLS] / timeline.step_s
+    evictions = timeline[N.MEMORY_EVICTIONS] / timeline.step_s
+    yield "kubelet_evictions", kubelet | {"eviction_signal": "memory.available"}, evictions
     yield "kube_node_status_capacity", _STATE | node | {"resource": "cpu"}, timeline[N.CORES]
     yield "kube_node_status_allocatable", _STATE | node | {"resource": "memory"}, timeline[N.ALLOCATABLE]
     yield "kube_node_status_condition", _STATE | node | {"condition": "Ready", "status": "true"}, timeline[N.READY]
@@ -194,6 +219,10 @@ def _list_values(timeline: NodeTimeline) -> Iterator[tuple[str, dict[str, str], 
         killed = np.nan * one
         for pod_exit in sorted((each for each in timeline.exits if each.pod == pod.name), key=lambda each: each.at):
             step = timeline.find_step(pod_exit.at)
+            if pod_exit.status is ReportedStatus.EVICTED:
+                evicted = np.where(np.arange(timeline.n_steps) >= step, 1, np.nan)
+                yield "kube_pod_status_reason", _STATE | identity | {"reason": "Evicted"}, evicted
+                continue
             restarts[step] += 1 / timeline.step_s
             killed[step:] = 1 if pod_exit.status is ReportedStatus.OOM_KILLED else np.nan
         yield "kube_pod_container_status_restarts_total", state, restarts
