@@ -41,6 +41,7 @@ BENCHMARKS = {
     "separation": "remedies.separation",
     "baseline": "remedies.baseline",
     "false_fixes": "remedies.false_fixes",
+    "histories": "histories.run",
     "trial": "trial.verdicts",
     "closed_loop": "placement.closed_loop",
     "regions": "regions.soak",

@@ -1,0 +1,197 @@
+"""The six rules that the outputs for any history must obey. Each yields a sentence for every violation."""
+
+import csv
+import math
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from datetime import datetime, timedelta
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from benchmarks.histories.cluster import HOUR, Key, PlantedHarm, to_time
+from benchmarks.histories.generator import SERVICES, History, play_history
+from benchmarks.histories.product import Document, connect
+from tests.support.incident_nodes import drop_period
+
+#: The field that counts each kind of disruption.
+_COUNTS: Final = {"oom_kill": "kills", "eviction": "evictions"}
+_COLUMNS: Final = ("id", "victim", "aggressor", "resource", "state", "severity")
+#: The reported loss may differ from the planted one by this share.
+LOSS_TOLERANCE: Final = 0.15
+
+
+class Truth(NamedTuple):
+    """All planted harm, the findings that are fixed, and the request time that each service lost."""
+
+    harms: Sequence[PlantedHarm]
+    fixed: set[Key]
+    lost_s: Mapping[str, float]
+
+
+class Outputs(NamedTuple):
+    """What the product said.
+
+    Attributes:
+        reports: The JSON of the ``scan`` and of the ``service``.
+        tables: The rows of the service's findings in other formats.
+        exported_states: The number of findings in each state, from the service's metrics.
+        loss: The rows of the view ``hourly_loss``.
+    """
+
+    reports: Mapping[str, Document]
+    tables: Mapping[str, Sequence[Document]]
+    exported_states: Counter[str]
+    loss: Sequence[Document]
+
+
+def observe(history: History, home: Path, *, real_prometheus: bool = False) -> tuple[Truth, Outputs]:
+    """Pass a history to a scan, and to a service that collects it in two parts and then learns."""
+    cluster = play_history(history)
+    complete = cluster.export()
+    with_gap = drop_period(complete, to_time(history.gap.start).timestamp(), to_time(history.gap.stop).timestamp())
+    with connect(home, with_gap, real_prometheus=real_prometheus) as product:
+        product.collect(5 * HOUR)
+    with connect(home, complete if history.is_refilled else with_gap, real_prometheus=real_prometheus) as product:
+        product.collect(cluster.n_steps)
+        product.learn(cluster.n_steps)
+        reports = {"scan": product.scan(0, cluster.n_steps).parse(), "service": product.read_findings()}
+    lines = product.run("findings", "-o", "csv").stdout.splitlines()
+    tables = {"CSV": list(csv.DictReader(lines)), "SQL": product.query("FROM findings")}
+    outputs = Outputs(reports, tables, product.count_exported_states(), product.query("FROM hourly_loss"))
+    return Truth(cluster.harms, history.fixed, cluster.lost_s), outputs
+
+
+def index_findings(report: Document) -> dict[Key, Document]:
+    """Return the findings of a report by their keys."""
+    return {Key(each["victim"], each["aggressor"], each["kind"]): each for each in report["findings"]}
+
+
+def list_workloads(entries: Iterable[Document]) -> list[str]:
+    """Return the names of an incident's culprits, suspects or victims."""
+    return [entry["workload"] for entry in entries]
+
+
+def check_planted_truth(truth: Truth, outputs: Outputs) -> Iterator[str]:
+    """Every kill and eviction has its culprit, no bystander is accused, and a tested fix is ``fixed``."""
+    guilty = {harm.key for harm in truth.harms}
+    for source, report in outputs.reports.items():
+        findings = index_findings(report)
+        for harm in truth.harms:
+            if harm.harm in _COUNTS and not any(_explains(incident, harm) for incident in report["incidents"]):
+                yield f"{source}: no incident explains {harm}"
+        accused = set(findings).union(*map(_list_accusations, report["incidents"]))
+        for key in sorted(accused - guilty):
+            yield f"{source}: {key} is a false accusation"
+        for key in sorted(truth.fixed):
+            state = findings[key]["state"] if key in findings else "missing"
+            if state != "fixed":
+                yield f"{source}: {key} has a tested fix, but is {state}"
+
+
+def check_no_false_fix(truth: Truth, outputs: Outputs) -> Iterator[str]:
+    """Nothing is ``fixed`` after a relapse, by luck, or before the load has returned."""
+    for source, report in outputs.reports.items():
+        for key, finding in index_findings(report).items():
+            if finding["state"] == "fixed" and key not in truth.fixed:
+                yield f"{source}: {key} is called fixed"
+
+
+def check_culprits_are_findings(truth: Truth, outputs: Outputs) -> Iterator[str]:
+    """Every culprit has a finding that lists the incident, and no finding is also cleared."""
+    for source, report in outputs.reports.items():
+        findings = index_findings(report)
+        for incident in report["incidents"]:
+            for key in _list_accusations(incident):
+                if key not in findings or incident["id"] not in findings[key]["incidents"]:
+                    yield f"{source}: no finding {key} lists the incident of {incident['start']}"
+        groups = [group for group in report["neighbours"] if group["verdict"] == "cleared"]
+        cleared = {(group["victim"], workload) for group in groups for workload in group["workloads"]}
+        for key in findings:
+            if (key.victim, key.aggressor) in cleared:
+                yield f"{source}: {key} is also cleared"
+
+
+def check_loss_adds_up(truth: Truth, outputs: Outputs) -> Iterator[str]:
+    """A victim's causes add up to its loss, and each kill and eviction counts once."""
+    for victim in SERVICES:
+        rows = [row for row in outputs.loss if row["victim"] == victim]
+        planted_s = truth.lost_s.get(victim, 0.0)
+        if _add_up(rows, "request_s") < (1 - LOSS_TOLERANCE) * planted_s:
+            yield f"hourly_loss: {victim} lost {planted_s:.0f} s, not only {_add_up(rows, 'request_s'):.0f} s"
+        accounts = {"hourly_loss": rows}
+        for source, report in outputs.reports.items():
+            causes = report["findings"] + report["other_causes"]
+            accounts[source] = [cause["harm"] for cause in causes if cause.get("victim") == victim]
+        planted = Counter(harm.harm for harm in truth.harms if harm.key.victim == victim)
+        for source, account in accounts.items():
+            if _add_up(account, "request_s") > (1 + LOSS_TOLERANCE) * planted_s:
+                yield f"{source}: {victim} lost {planted_s:.0f} s, not {_add_up(account, 'request_s'):.0f} s"
+            for harm, field in _COUNTS.items():
+                if not math.isclose(_add_up(account, field), planted[harm]):
+                    yield f"{source}: {victim} had {planted[harm]} {field}, not {_add_up(account, field):g}"
+
+
+def check_plan_answers_findings(truth: Truth, outputs: Outputs) -> Iterator[str]:
+    """Every active finding has an action or an obstacle, and every action has a finding or another cause."""
+    for source, report in outputs.reports.items():
+        answered = {each for action in report["plan"] for each in action["finding_ids"]}
+        for key, finding in index_findings(report).items():
+            if finding["state"] == "active" and finding["id"] not in answered and not finding["obstacle"]:
+                yield f"{source}: {key} has neither an action nor an obstacle"
+        listed = {cause["id"] for cause in report["findings"] + report["other_causes"]}
+        for action in report["plan"]:
+            if not action["finding_ids"] or not listed.issuperset(action["finding_ids"]):
+                yield f"{source}: the report lacks a cause of the action {action['title']!r}"
+
+
+def check_outputs_agree(truth: Truth, outputs: Outputs) -> Iterator[str]:
+    """The scan and the service give the same findings and states, and all formats give the same list."""
+    published = outputs.reports["service"]["findings"]
+    expected = _count_rows(published)
+    for source, rows in {"scan": outputs.reports["scan"]["findings"], **outputs.tables}.items():
+        actual = _count_rows(rows)
+        if actual != expected:
+            yield f"{source} has {list(actual - expected)} where the service's JSON has {list(expected - actual)}"
+    states = Counter(finding["state"] for finding in published)
+    if outputs.exported_states != states:
+        yield f"the metrics count {dict(outputs.exported_states)}, and the service's JSON {dict(states)}"
+
+
+RULES: Final = (
+    check_planted_truth,
+    check_no_false_fix,
+    check_culprits_are_findings,
+    check_loss_adds_up,
+    check_plan_answers_findings,
+    check_outputs_agree,
+)
+
+
+def find_violations(truth: Truth, outputs: Outputs) -> dict[str, list[str]]:
+    """Return the violations of each broken rule, by its name."""
+    violations = {rule.__name__: list(rule(truth, outputs)) for rule in RULES}
+    return {name: sentences for name, sentences in violations.items() if sentences}
+
+
+def _list_accusations(incident: Document) -> list[Key]:
+    kind = "compute" if incident["resource"] in ("cpu", "disk") else incident["resource"]
+    culprits = list_workloads(incident["culprits"])
+    victims = list_workloads(incident["victims"])
+    return [Key(victim, culprit, kind) for victim in victims for culprit in culprits if victim != culprit]
+
+
+def _explains(incident: Document, harm: PlantedHarm) -> bool:
+    if incident["node"] != harm.node or harm.key not in _list_accusations(incident):
+        return False
+    [victim] = [each for each in incident["victims"] if each["workload"] == harm.key.victim]
+    times = [datetime.fromisoformat(each["at"]) for each in victim["disruptions"] if each["harm"] == harm.harm]
+    return any(abs(at - to_time(harm.step)) <= timedelta(minutes=1) for at in times)
+
+
+def _add_up(rows: Iterable[Document], field: str) -> float:
+    return math.fsum(row[field] or 0 for row in rows)
+
+
+def _count_rows(rows: Iterable[Document]) -> Counter[tuple[str, ...]]:
+    """Count the rows that have an aggressor. A table may also list the other causes."""
+    return Counter(tuple(row[column] or "" for column in _COLUMNS) for row in rows if row["aggressor"])

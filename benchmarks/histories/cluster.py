@@ -1,0 +1,177 @@
+"""Plant harm and changes on sketched nodes, and record the truth. Times are steps of 30 s since `START`."""
+
+from collections import defaultdict
+from collections.abc import Sequence
+from datetime import UTC, datetime
+from typing import Any, Final, NamedTuple
+
+import numpy as np
+
+from featurestore.array_types import Floats
+from pipeline.node_timeline import NodeSeries, NodeTimeline, ReportedStatus
+from pipeline.node_timeline import PodSeries as P
+from tests.support.incident_nodes import GIB, START, RawSeries, SketchedNode, SketchedPod, export_series
+
+WEB: Final = "shop/deployment/web"
+CART: Final = "shop/deployment/cart"
+HOG: Final = "data/deployment/hog"
+CROWD: Final = tuple(f"batch/deployment/{name}" for name in ("ash", "bay", "elm", "fig", "fir", "oak", "pine", "yew"))
+
+STEP_S: Final = 30
+MINUTE: Final = 2
+HOUR: Final = 120
+#: What the pods of a full node use together.
+_FULL: Final = {P.CPU: 7.8, P.RSS: 31.3 * GIB, P.SOCKETS: 99_000}
+_NOISE: Final = {P.CPU: 0.005, P.REQUEST_TIME: 0.05, P.CPU_WAIT: 0.05}
+
+
+class Key(NamedTuple):
+    """The key of a finding."""
+
+    victim: str
+    aggressor: str
+    kind: str
+
+
+class PlantedHarm(NamedTuple):
+    """What a neighbour did to a victim, from one step on. `harm` is named as in an incident."""
+
+    key: Key
+    harm: str
+    node: str
+    step: int
+
+
+def to_time(step: float) -> datetime:
+    """Return the start of a step."""
+    return datetime.fromtimestamp(START + step * STEP_S, UTC)
+
+
+class SketchedCluster:
+    """Nodes with at most one pod of each workload. The services run on n1 and n2.
+
+    Attributes:
+        harms: All harm that has an aggressor.
+        lost_s: The request time that each service lost, to any cause.
+    """
+
+    def __init__(self, hours: int, services: Sequence[str] = (WEB,), seed: int = 0) -> None:
+        self.n_steps = hours * HOUR
+        self.rng = np.random.default_rng(seed)
+        self.harms: list[PlantedHarm] = []
+        self.lost_s = defaultdict[str, float](float)
+        self._nodes: dict[str, SketchedNode] = {}
+        self._pods: dict[tuple[str, str], SketchedPod] = {}
+        self._recreations: list[tuple[int, str, str | None, dict[str, Any]]] = []
+        for node in ("n1", "n2"):
+            for service in services:
+                self.place(service, node, is_service=True)
+
+    def place(self, workload: str, node: str, *, is_service: bool = False) -> SketchedPod:
+        """Return a workload's pod on a node, and add it if necessary. Place all pods before filling their node."""
+        if node not in self._nodes:
+            self._nodes[node] = SketchedNode(node, self.n_steps, STEP_S)
+            self._nodes[node].series[NodeSeries.MEMORY_EVICTIONS] = np.zeros(self.n_steps)
+        if (workload, node) not in self._pods:
+            pod = self._nodes[node].add(workload, is_service=is_service)
+            pod[P.SOCKETS] = np.full(self.n_steps, 10.0)
+            if not is_service:  # It stays within its requests, which protect it.
+                pod[P.CPU][:] = 0.02
+                pod[P.RSS][:] = 0.4 * GIB
+            self._pods[workload, node] = pod
+        return self._pods[workload, node]
+
+    def roll_out(self, workload: str, step: int, **settings: Any) -> None:
+        """Replace a workload's pods by new ones with other fields of `TimelinePod`."""
+        self._recreations.append((step, workload, None, settings))
+
+    def take_cpu(self, users: Sequence[str], victims: Sequence[str], steps: slice, node: str = "n1") -> None:
+        """Let workloads share the idle CPUs, which doubles the victims' latency. Only a single one is to blame."""
+        pods = [self.place(user, node) for user in users]
+        share = self._measure_free(node, P.CPU)[steps] / len(users)
+        for pod in pods:
+            pod[P.CPU][steps] += share
+        for victim in victims:
+            self._pods[victim, node][P.CPU_WAIT][steps] = 0.3
+            self.delay(victim, steps, 0.04, node)
+            if len(users) == 1:
+                self.harms.append(PlantedHarm(Key(victim, users[0], "compute"), "latency", node, steps.start))
+
+    def grow(self, workload: str, step: int, node: str = "n1", peak: float | None = None) -> None:
+        """Let a pod's memory grow in the five minutes up to a step, by default until the node is full."""
+        memory = self.place(workload, node)[P.RSS]
+        if peak is None:
+            peak = memory[step] + self._measure_free(node, P.RSS)[step]
+        memory[step - 5 * MINUTE : step + 1] = np.linspace(memory[step], peak, 5 * MINUTE + 1)
+
+    def kill(self, aggressor: str, victim: str, step: int, node: str = "n1", peak: float | None = None) -> None:
+        """Let a pod grow until the kernel kills the victim, which may be that pod itself."""
+        self.grow(aggressor, step, node, peak)
+        self._nodes[node].end(self._pods[victim, node], step)
+        if victim != aggressor:
+            self.harms.append(PlantedHarm(Key(victim, aggressor, "memory"), "oom_kill", node, step))
+
+    def evict(self, aggressor: str, victim: str, step: int, node: str = "n1") -> None:
+        """Let a pod grow until the kubelet evicts the victim, whose next pod returns to the node."""
+        self.grow(aggressor, step, node)
+        self._nodes[node].end(self._pods[victim, node], step, ReportedStatus.EVICTED)
+        self._nodes[node].series[NodeSeries.MEMORY_EVICTIONS][step] += 1
+        self._recreations.append((step + 1, victim, node, {}))
+        self.harms.append(PlantedHarm(Key(victim, aggressor, "memory"), "eviction", node, step))
+
+    def take_cache(self, aggressor: str, victims: Sequence[str], steps: slice, node: str = "n1") -> None:
+        """Let a pod hold all free memory. The victims read their files again, which adds 80 ms to each request."""
+        self.place(aggressor, node)[P.RSS][steps] += self._measure_free(node, P.RSS)[steps]
+        for victim in victims:
+            pod = self._pods[victim, node]
+            pod[P.CACHE][:] = 2 * GIB  # `build` shrinks it to the free memory.
+            pod[P.READ_BYTES][steps] = 20e6
+            self.delay(victim, steps, 0.08, node)
+            self.harms.append(PlantedHarm(Key(victim, aggressor, "memory"), "latency", node, steps.start))
+
+    def fill_conntrack(self, aggressor: str, victims: Sequence[str], steps: slice, node: str = "n1") -> None:
+        """Let a pod's sockets fill the table. Half of the victims' requests fail."""
+        self.place(aggressor, node)[P.SOCKETS][steps] += self._measure_free(node, P.SOCKETS)[steps]
+        for victim in victims:
+            pod = self._pods[victim, node]
+            pod[P.REQUESTS][steps] /= 2
+            pod[P.REQUEST_TIME][steps] /= 2
+            pod[P.FAILED_REQUESTS][steps] = pod[P.REQUESTS][steps]
+            self.harms.append(PlantedHarm(Key(victim, aggressor, "conntrack"), "errors", node, steps.start))
+
+    def delay(self, victim: str, steps: slice, seconds: float, node: str = "n1") -> None:
+        """Add time to each successful request of a pod. Plant failures first, so that `lost_s` leaves them out."""
+        pod = self._pods[victim, node]
+        extra = pod[P.REQUESTS][steps] * seconds
+        pod[P.REQUEST_TIME][steps] += extra
+        self.lost_s[victim] += float(extra.sum()) * STEP_S
+
+    def build(self) -> list[NodeTimeline]:
+        """Add noise, replace the pods, and return the nodes. Call this or `export` once, after all planting."""
+        for node in self._nodes.values():
+            node.series[NodeSeries.CONNECTIONS] += _add_up(node, P.SOCKETS)
+            free = node.series[NodeSeries.ALLOCATABLE] - _add_up(node, P.RSS)
+            cached_share = free / np.maximum(_add_up(node, P.CACHE), free)
+            for pod in node.pods:
+                pod[P.CACHE] *= cached_share
+                for series, sigma in _NOISE.items():
+                    if series in pod:
+                        pod[series] *= self.rng.lognormal(0, sigma, self.n_steps)
+        for step, workload, only_on, settings in sorted(self._recreations, key=lambda each: each[0]):
+            for name, node in self._nodes.items():
+                if (workload, name) in self._pods and only_on in (None, name):
+                    node.recreate(self._pods[workload, name], step, **settings)
+                    self._pods[workload, name] = node.pods[-1]
+        return [node.build() for node in self._nodes.values()]
+
+    def export(self) -> list[RawSeries]:
+        """Build the nodes, and return their series."""
+        return [series for timeline in self.build() for series in export_series(timeline)]
+
+    def _measure_free(self, node: str, series: P) -> Floats:
+        return _FULL[series] - _add_up(self._nodes[node], series)
+
+
+def _add_up(node: SketchedNode, series: P) -> Floats:
+    total: Floats = np.nansum([pod[series] for pod in node.pods], axis=0)
+    return total

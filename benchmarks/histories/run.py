@@ -1,0 +1,39 @@
+"""Count the broken rules in generated histories. ``COLOCATION_HISTORY_SEEDS=200:400`` selects other histories."""
+
+import os
+import tempfile
+import traceback
+from collections import Counter
+from pathlib import Path
+
+from benchmarks.histories.checks import RULES, find_violations, observe
+from benchmarks.histories.generator import History, draw_history
+from benchmarks.reporting import Figure
+from jobs.runtime import logs
+
+_CRASH = "no exception"
+
+
+def run(scale: float) -> list[Figure]:
+    """Check 200 histories, and print each violation with its seed and stories."""
+    logs.configure(logs.LEVELS["error"])
+    bounds = os.environ.get("COLOCATION_HISTORY_SEEDS", f"0:{max(round(200 * scale), 1)}")
+    seeds = range(*map(int, bounds.split(":")))
+    broken = Counter[str]()
+    for history in map(draw_history, seeds):
+        if violations := _check(history):
+            broken.update(violations.keys())
+            lines = [f"  {rule}: {sentence}" for rule, sentences in violations.items() for sentence in sentences]
+            print(history, *lines, sep="\n", flush=True)
+    return [
+        Figure(name, broken[name], f"of {len(seeds)} broken", goal="0", met=not broken[name], note=f"seeds {bounds}")
+        for name in (*(rule.__name__ for rule in RULES), _CRASH)
+    ]
+
+
+def _check(history: History) -> dict[str, list[str]]:
+    with tempfile.TemporaryDirectory() as home:
+        try:
+            return find_violations(*observe(history, Path(home)))
+        except Exception:  # The other histories are still worth checking.
+            return {_CRASH: [traceback.format_exc()]}

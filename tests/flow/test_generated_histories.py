@@ -1,0 +1,23 @@
+"""The outputs for generated histories obey all rules. ``python -m benchmarks histories`` checks many more."""
+
+from pathlib import Path
+
+import pytest
+
+from benchmarks.histories.checks import find_violations, observe
+from benchmarks.histories.generator import draw_history
+from tests.support.prometheus import needs_prometheus
+
+
+@pytest.mark.parametrize("seed", range(1, 4))
+def test_no_rule_is_broken(tmp_path: Path, seed: int) -> None:
+    history = draw_history(seed)
+    assert find_violations(*observe(history, tmp_path)) == {}, str(history)
+
+
+@needs_prometheus
+@pytest.mark.prometheus
+@pytest.mark.parametrize("seed", range(4, 14))
+def test_no_rule_is_broken_with_a_real_prometheus(tmp_path: Path, seed: int) -> None:
+    history = draw_history(seed)
+    assert find_violations(*observe(history, tmp_path, real_prometheus=True)) == {}, str(history)
