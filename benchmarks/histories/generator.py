@@ -190,7 +190,7 @@ def play_history(history: History) -> SketchedCluster:
             cluster.place(workload, story.node)
         if story.ending is Ending.ELSEWHERE:
             cluster.place(_BYSTANDER, "n3")
-            cluster.place(story.aggressor, "n3").remove(slice(5 * HOUR))
+            cluster.place(story.aggressor, "n3").remove(slice(5 * HOUR - _SLOT))
         _plant_change(cluster, story)
     for kind in ("conntrack", "memory", "compute"):
         stories = [story for story in history.stories if story.mechanism.kind == kind]

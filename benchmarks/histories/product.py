@@ -13,7 +13,7 @@ from unittest import mock
 from benchmarks.histories.cluster import to_time
 from colocation_advisor.cli import main
 from colocation_advisor.server.metrics.findings import finding_metrics
-from featurestore.incident_records import Incident
+from featurestore.records.incidents import Incident
 from featurestore.registry.snapshot_file import load_snapshot
 from featurestore.store.database import Store
 from jobs.config import load_settings

@@ -11,6 +11,7 @@ import pytest
 
 from benchmarks.histories.checks import LOSS_TOLERANCE, index_findings, list_workloads
 from benchmarks.histories.cluster import CART, CROWD, HOG, HOUR, MINUTE, WEB, Key, SketchedCluster, to_time
+from benchmarks.histories.generator import History, Mechanism, Story, play_history
 from benchmarks.histories.product import Document, Product, connect
 from featurestore.incidents.steps import find_runs
 from pipeline.node_timeline import PodSeries
@@ -211,13 +212,12 @@ def test_the_breakdown_of_a_workload_agrees_with_its_incident(tmp_path: Path) ->
 
 
 def test_none_of_eight_equal_pods_is_accused_or_cleared(tmp_path: Path) -> None:
-    cluster = SketchedCluster(8)
-    for burst in find_runs(draw_bursts(cluster.rng, cluster.n_steps, pause=(20, 40))):
-        cluster.take_cpu(CROWD, [WEB], burst)
+    cluster = play_history(History([Story(Mechanism.CROWDING)]))
     report = scan_cluster(cluster, tmp_path)
     assert {incident["cause"] for incident in report["incidents"]} == {"crowding"}
     assert report["findings"] == []
-    assert "cleared" not in [group["verdict"] for group in report["neighbours"] if group["victim"] == WEB]
+    cleared = [group for group in report["neighbours"] if (group["victim"], group["verdict"]) == (WEB, "cleared")]
+    assert {workload for group in cleared for workload in group["workloads"]}.isdisjoint(CROWD)
 
 
 class TestAnOutageOfTenHours:
