@@ -62,7 +62,8 @@ class SketchedCluster:
         self.lost_s = defaultdict[str, float](float)
         self._nodes: dict[str, SketchedNode] = {}
         self._pods: dict[tuple[str, str], SketchedPod] = {}
-        self._recreations: list[tuple[int, str, str | None, dict[str, Any]]] = []
+        #: The settings of new pods by step, workload and node. "" stands for all nodes.
+        self._recreations = defaultdict[tuple[int, str, str], dict[str, Any]](dict)
         for node in ("n1", "n2"):
             for service in services:
                 self.place(service, node, is_service=True)
@@ -83,7 +84,7 @@ class SketchedCluster:
 
     def roll_out(self, workload: str, step: int, **settings: Any) -> None:
         """Replace a workload's pods by new ones with other fields of `TimelinePod`."""
-        self._recreations.append((step, workload, None, settings))
+        self._recreations[step, workload, ""].update(settings)
 
     def take_cpu(self, users: Sequence[str], victims: Sequence[str], steps: slice, node: str = "n1") -> None:
         """Let workloads share the idle CPUs, which doubles the victims' latency. Only a single one is to blame."""
@@ -116,7 +117,7 @@ class SketchedCluster:
         self.grow(aggressor, step, node)
         self._nodes[node].end(self._pods[victim, node], step, ReportedStatus.EVICTED)
         self._nodes[node].series[NodeSeries.MEMORY_EVICTIONS][step] += 1
-        self._recreations.append((step + 1, victim, node, {}))
+        self._recreations[step + 1, victim, node] = {}
         self.harms.append(PlantedHarm(Key(victim, aggressor, "memory"), "eviction", node, step))
 
     def take_cache(self, aggressor: str, victims: Sequence[str], steps: slice, node: str = "n1") -> None:
@@ -157,9 +158,9 @@ class SketchedCluster:
                 for series, sigma in _NOISE.items():
                     if series in pod:
                         pod[series] *= self.rng.lognormal(0, sigma, self.n_steps)
-        for step, workload, only_on, settings in sorted(self._recreations, key=lambda each: each[0]):
+        for (step, workload, only_on), settings in sorted(self._recreations.items()):
             for name, node in self._nodes.items():
-                if (workload, name) in self._pods and only_on in (None, name):
+                if (workload, name) in self._pods and only_on in ("", name):
                     node.recreate(self._pods[workload, name], step, **settings)
                     self._pods[workload, name] = node.pods[-1]
         return [node.build() for node in self._nodes.values()]

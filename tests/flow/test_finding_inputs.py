@@ -73,7 +73,7 @@ def test_a_deleted_culprit_keeps_its_finding_and_is_not_patched(tmp_path: Path) 
     assert (finding["aggressor"], finding["harm"]["kills"]) == (HOG, 1)
     assert finding["state"] != "fixed"
     assert report["plan"] or finding["obstacle"]
-    assert HOG not in [change["workload"] for action in report["plan"] for change in action["changes"]]
+    assert HOG not in [change["target"] for action in report["plan"] for change in action["changes"]]
 
 
 def test_5000_occurrences_are_one_finding_in_a_short_report(tmp_path: Path) -> None:
