@@ -21,11 +21,12 @@ LOSS_TOLERANCE: Final = 0.15
 
 
 class Truth(NamedTuple):
-    """All planted harm, the findings that are fixed, and the request time that each service lost."""
+    """All planted harm, the findings that are fixed, and each service's lost time and observable errors."""
 
     harms: Sequence[PlantedHarm]
     fixed: set[Key]
     lost_s: Mapping[str, float]
+    errors: Mapping[str, float]
 
 
 class Outputs(NamedTuple):
@@ -58,7 +59,9 @@ def observe(history: History, home: Path, *, real_prometheus: bool = False) -> t
     lines = product.run("findings", "-o", "csv").stdout.splitlines()
     tables = {"CSV": list(csv.DictReader(lines)), "SQL": product.query("FROM findings")}
     outputs = Outputs(reports, tables, product.count_exported_states(), product.query("FROM hourly_loss"))
-    return Truth(cluster.harms, history.fixed, cluster.lost_s), outputs
+    unseen = [] if history.is_refilled else list(history.gap)
+    errors = {service: counts.sum() - counts[unseen].sum() for service, counts in cluster.errors.items()}
+    return Truth(cluster.harms, history.fixed, cluster.lost_s, errors), outputs
 
 
 def index_findings(report: Document) -> dict[Key, Document]:
@@ -123,9 +126,12 @@ def check_loss_adds_up(truth: Truth, outputs: Outputs) -> Iterator[str]:
             causes = report["findings"] + report["other_causes"]
             accounts[source] = [cause["harm"] for cause in causes if cause.get("victim") == victim]
         planted = Counter(harm.harm for harm in truth.harms if harm.key.victim == victim)
+        errors = truth.errors.get(victim, 0.0)
         for source, account in accounts.items():
             if _add_up(account, "request_s") > (1 + LOSS_TOLERANCE) * planted_s:
                 yield f"{source}: {victim} lost {planted_s:.0f} s, not {_add_up(account, 'request_s'):.0f} s"
+            if abs(_add_up(account, "errors") - errors) > LOSS_TOLERANCE * errors:
+                yield f"{source}: {victim} had {errors:.0f} errors, not {_add_up(account, 'errors'):.0f}"
             for harm, field in _COUNTS.items():
                 if not math.isclose(_add_up(account, field), planted[harm]):
                     yield f"{source}: {victim} had {planted[harm]} {field}, not {_add_up(account, field):g}"

@@ -53,6 +53,7 @@ class SketchedCluster:
     Attributes:
         harms: All harm that has an aggressor.
         lost_s: The request time that each service lost, to any cause.
+        errors: The failed requests of each service in each step.
     """
 
     def __init__(self, hours: int, services: Sequence[str] = (WEB,), seed: int = 0) -> None:
@@ -60,6 +61,7 @@ class SketchedCluster:
         self.rng = np.random.default_rng(seed)
         self.harms: list[PlantedHarm] = []
         self.lost_s = defaultdict[str, float](float)
+        self.errors = {service: np.zeros(self.n_steps) for service in services}
         self._nodes: dict[str, SketchedNode] = {}
         self._pods: dict[tuple[str, str], SketchedPod] = {}
         #: The settings of new pods by step, workload and node. "" stands for all nodes.
@@ -138,6 +140,7 @@ class SketchedCluster:
             pod[P.REQUESTS][steps] /= 2
             pod[P.REQUEST_TIME][steps] /= 2
             pod[P.FAILED_REQUESTS][steps] = pod[P.REQUESTS][steps]
+            self.errors[victim][steps] += pod[P.FAILED_REQUESTS][steps] * STEP_S
             self.harms.append(PlantedHarm(Key(victim, aggressor, "conntrack"), "errors", node, steps.start))
 
     def delay(self, victim: str, steps: slice, seconds: float, node: str = "n1") -> None:

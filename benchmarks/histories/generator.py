@@ -199,7 +199,9 @@ def play_history(history: History) -> SketchedCluster:
                 start = hour * HOUR + slot * _SLOT + 8 * MINUTE
                 steps = slice(start, start + int(cluster.rng.integers(6, 10)) * MINUTE)
                 is_due = hour in (1, 6, 9) or kind == "compute" or cluster.rng.random() < 0.3
-                if is_due and (history.is_refilled or start not in history.gap):
+                if start in history.gap:
+                    is_due = history.is_refilled
+                if is_due:
                     _plant_load(cluster, history, story, steps)
     return cluster
 

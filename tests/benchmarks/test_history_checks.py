@@ -15,7 +15,8 @@ from pipeline.node_timeline import NodeSeries as N
 from pipeline.node_timeline import PodSeries as P
 
 KEY = Key(WEB, HOG, "memory")
-TRUTH = Truth([PlantedHarm(KEY, "oom_kill", "n1", 100)], set(), {WEB: 100})
+TRUTH = Truth([PlantedHarm(KEY, "oom_kill", "n1", 100)], set(), {WEB: 100}, {})
+HARM = {"kills": 1, "evictions": None, "errors": None, "request_s": 100}
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -43,7 +44,7 @@ def test_harm_occurs_on_full_nodes_and_nothing_exceeds_its_limit(seed: int) -> N
 def build_report() -> Document:
     at = to_time(100).isoformat()
     finding = KEY._asdict() | {"id": "f", "resource": "memory", "state": "active", "severity": "critical"}
-    finding |= {"incidents": ["i"], "obstacle": "", "harm": {"kills": 1, "evictions": None, "request_s": 100}}
+    finding |= {"incidents": ["i"], "obstacle": "", "harm": HARM}
     incident = {"id": "i", "node": "n1", "resource": "memory", "start": at, "culprits": [{"workload": HOG}]}
     incident["victims"] = [{"workload": WEB, "disruptions": [{"at": at, "harm": "oom_kill"}]}]
     return {
@@ -74,8 +75,9 @@ def test_right_outputs_break_no_rule(outputs: Outputs) -> None:
         ("findings", {"state": "fixed"}, checks.check_no_false_fix),
         ("findings", {"incidents": []}, checks.check_culprits_are_findings),
         ("neighbours", {"workloads": [HOG]}, checks.check_culprits_are_findings),
-        ("findings", {"harm": {"kills": 2, "evictions": 0, "request_s": 100}}, checks.check_loss_adds_up),
-        ("findings", {"harm": {"kills": 1, "evictions": 0, "request_s": 200}}, checks.check_loss_adds_up),
+        ("findings", {"harm": HARM | {"kills": 2}}, checks.check_loss_adds_up),
+        ("findings", {"harm": HARM | {"request_s": 200}}, checks.check_loss_adds_up),
+        ("findings", {"harm": HARM | {"errors": 5}}, checks.check_loss_adds_up),
         ("plan", {"finding_ids": ["f", "unknown"]}, checks.check_plan_answers_findings),
         ("findings", {"state": "quiet"}, checks.check_outputs_agree),
     ],
