@@ -137,6 +137,21 @@ def test_a_change_is_a_fix_from_the_return_of_the_load_until_the_next_kill(tmp_p
     assert course == [("active", True), ("changed", False), ("changed", False), ("fixed", False), ("active", True)]
 
 
+def test_a_lost_cache_during_a_burst_does_not_undo_a_cpu_fix(tmp_path: Path) -> None:
+    cluster = SketchedCluster(8)
+    cluster.place(CART, "n1")
+    cluster.roll_out(HOG, 4 * HOUR, has_cpu_limit=True)
+    bursts = [slice(start, start + 8 * MINUTE) for start in range(90 * MINUTE, 8 * HOUR, HOUR)]
+    for burst in bursts:
+        if burst.start < 4 * HOUR:
+            cluster.take_cpu([HOG], [WEB], burst)
+        else:
+            cluster.place(HOG, "n1")[PodSeries.CPU][burst] = 2
+            cluster.place(HOG, "n1")[PodSeries.THROTTLED][burst] = 1
+    cluster.take_cache(CART, [WEB], bursts[-1])
+    assert read_states(scan_cluster(cluster, tmp_path)) == {COMPUTE: "fixed", Key(WEB, CART, "memory"): "active"}
+
+
 class TestTwoKillsAtConstantLatency:
     @pytest.fixture
     def product(self, tmp_path: Path) -> Iterator[Product]:
