@@ -5,7 +5,7 @@ Times are epoch seconds, amounts are bytes or cores, and rates are per second. N
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from typing import NamedTuple
 
@@ -100,6 +100,14 @@ class TimelinePod(NamedTuple):
     has_cpu_limit: bool = False
 
 
+class PodResize(NamedTuple):
+    """The requests and limits of the pod in one row from a time on."""
+
+    at: float
+    row: int
+    pod: TimelinePod
+
+
 class ReportedStatus(Enum):
     """What Kubernetes reported about an exit. Each can mislead; `featurestore.incidents.exits` interprets them."""
 
@@ -134,6 +142,7 @@ class NodeTimeline:
         node_series: Arrays of shape (n_steps,).
         exits: The exits of `pods` in the period.
         earlier: The memory and the connections of the day before, in longer steps. It shows slow leaks.
+        resizes: The changes to `pods` after the first step, in time order.
     """
 
     node: str
@@ -145,12 +154,18 @@ class NodeTimeline:
     node_series: Mapping[NodeSeries, _Floats] = field(default_factory=dict)
     exits: Sequence[PodExit] = ()
     earlier: "NodeTimeline | None" = None
+    resizes: Sequence[PodResize] = ()
 
     def __getitem__(self, series: PodSeries | NodeSeries) -> _Floats:
         """Return a measurement, which is all NaN if it is missing."""
         if isinstance(series, PodSeries):
             return self.pod_series.get(series, np.broadcast_to(np.nan, (len(self.pods), self.n_steps)))
         return self.node_series.get(series, np.broadcast_to(np.nan, self.n_steps))
+
+    def as_of(self, at: float) -> "NodeTimeline":
+        """Return the timeline with the requests and limits that its pods had at a time."""
+        resized = {resize.row: resize.pod for resize in self.resizes if resize.at <= at}
+        return replace(self, pods=[resized.get(row, pod) for row, pod in enumerate(self.pods)])
 
     def has(self, series: PodSeries | NodeSeries) -> bool:
         """Return whether a measurement has any value."""

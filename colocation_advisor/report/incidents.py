@@ -144,10 +144,12 @@ def _describe_growth(consumer: IncidentConsumer, resource: SharedResource | None
     name = names.get(consumer.workload, consumer.workload)
     if name.startswith(FOREIGN_WORKLOAD):
         return f"{name.capitalize()} used more"
-    if consumer.before is None or consumer.after is None:
+    if consumer.after is None:
         hints = {SharedResource.CONNTRACK: "sent more traffic", SharedResource.DISK_SPACE: "wrote to the disk"}
         return f"{name} {hints.get(resource or SharedResource.MEMORY, 'filled more page cache')}"
     after = format_usage(consumer.after, resource)
+    if consumer.before is None:
+        return f"{name} used {after}"
     if resource is SharedResource.DISK_SPACE:
         return f"{name} wrote {after}"
     before = format_usage(consumer.before, resource).removesuffix(f" {after.split()[-1]}")

@@ -63,6 +63,18 @@ def list_growers(episode: Episode, ledger: UsageLedger, growth: UsageGrowth) -> 
     return growers
 
 
+def list_largest_users(episode: Episode, ledger: UsageLedger) -> list[IncidentConsumer]:
+    """Return the workloads that have a notable share of the node's usage, the largest first."""
+    columns = ledger.between(episode.start, episode.end)
+    usage = mean(ledger.usage[:, columns])
+    shares = divide(usage, np.fmax(usage.sum(), mean(ledger.total[columns])))
+    return [
+        IncidentConsumer(ledger.workloads[row], round(float(shares[row]), 3), after=to_optional(usage[row]))
+        for row in np.argsort(-usage)[:_MAX_SUSPECTS]
+        if shares[row] >= _SUSPECT_SHARE
+    ]
+
+
 def exclude_takers(episode: Episode, harms: Sequence[PodHarm], growers: Sequence[IncidentConsumer]) -> list[PodHarm]:
     """Leave out the workloads that took the resource, except one that was killed or evicted for a larger one."""
     takers = [grower.workload for grower in growers if grower.share >= _CULPRIT_SHARE]

@@ -11,8 +11,17 @@ import numpy as np
 
 from featurestore.array_types import Floats, Mask
 from featurestore.incidents.exits import SKEW_S, Casualty, ExitKind, find_running
-from featurestore.incidents.shortages import Shortage, mark_casualties, measure_io
-from featurestore.incidents.steps import divide, fill_forward, first_known, highest, quantile, trailing_max, widen
+from featurestore.incidents.shortages import SEVERE_WAIT, Shortage, mark_casualties, measure_io
+from featurestore.incidents.steps import (
+    divide,
+    extend_while,
+    fill_forward,
+    first_known,
+    highest,
+    quantile,
+    trailing_max,
+    widen,
+)
 from pipeline.node_timeline import NodeSeries, NodeTimeline, PodSeries
 
 #: Shares of a node's memory or of a limit: from which a peak between samples is plausible, from which it is full, and
@@ -115,7 +124,8 @@ def find_memory_shortage(timeline: NodeTimeline, casualties: Sequence[Casualty])
 
 def reached_own_limit(timeline: NodeTimeline, casualty: Casualty, held: Floats) -> bool:
     """Return whether a killed container was seen at its limit. That is unknown if it shares its pod's usage."""
-    if casualty.kind is not ExitKind.KILL or timeline.pods[casualty.row].memory_limit > casualty.memory_limit:
+    pod = timeline.as_of(casualty.at).pods[casualty.row]
+    if casualty.kind is not ExitKind.KILL or pod.memory_limit > casualty.memory_limit:
         return False
     steps = timeline.around(casualty.at, SKEW_S, SKEW_S / 2)
     peak = timeline[PodSeries.PEAK_MEMORY][casualty.row, steps]
@@ -152,7 +162,7 @@ def _find_starved(timeline: NodeTimeline, casualties: Sequence[Casualty], held: 
     n_steps = timeline.count_steps(_CACHE_MEMORY_S)
     former_cache = trailing_max(cache, n_steps)
     lost = former_cache - cache
-    has_lost = lost >= np.maximum(_LOST_CACHE_SHARE * former_cache, _MIN_LOST_CACHE)
+    has_lost = _is_clearly_less(cache, former_cache)
     faults = timeline[PodSeries.MAJOR_FAULTS]
     reads = measure_io(timeline, PodSeries.READ_BYTES)
     reads_again = _surges(faults, _MIN_FAULTS) | _surges(reads, _MIN_READ_BYTES)
@@ -165,17 +175,36 @@ def _find_starved(timeline: NodeTimeline, casualties: Sequence[Casualty], held: 
         growth = total + trailing_max(-total, timeline.count_steps(SKEW_S))
         is_reclaiming |= (has_lost & (np.diff(lost, prepend=0) >= _MIN_LOST_CACHE) & (growth >= lost)).any(axis=0)
     skew = timeline.count_steps(SKEW_S)
-    misses_cache = has_lost & widen(reads_again, 1, 1) & widen(is_reclaiming, 1, skew)
+    needs_cache = widen(reads_again, 1, 1) & widen(is_reclaiming, 1, skew)
+    # Only a recent loss starts a shortage, which then lasts until the pod has its cache back or stops reading.
+    is_onset = has_lost & np.diff(has_lost, prepend=False)
+    cache_before_loss = fill_forward(np.where(is_onset, former_cache, np.nan))
+    still_misses = needs_cache & _is_clearly_less(cache, cache_before_loss)
+    misses_cache = extend_while(has_lost & needs_cache, still_misses)
     is_thrashing = _surges(timeline[PodSeries.MEMORY_WAIT], _MIN_WAIT) | _surges(faults, _MIN_THRASHING_FAULTS)
+    is_thrashing |= timeline[PodSeries.MEMORY_WAIT] >= SEVERE_WAIT
     is_starved = misses_cache | (is_thrashing & widen(fullness >= FULL, 1, 1))
 
     limits = np.array([pod.memory_limit for pod in timeline.pods])
     is_at_limit = charged >= FULL * limits[:, np.newaxis]
+    for resize in timeline.resizes:
+        later = slice(timeline.find_step(resize.at), None)
+        is_at_limit[resize.row, later] = charged[resize.row, later] >= FULL * resize.pod.memory_limit
     is_starting = ~np.logical_or.accumulate(find_running(timeline), axis=1)
     for casualty in casualties:
         if casualty.kind is not ExitKind.LOST_NODE:
             is_starting[casualty.row, timeline.find_step(casualty.at)] = True
     return np.asarray(is_starved & ~is_at_limit & ~widen(is_starting, 1, timeline.count_steps(_WARM_UP_S)))
+
+
+def has_regained_cache(timeline: NodeTimeline, step: int) -> Mask:
+    """Return when each pod had clearly more cache than at one step."""
+    cache = timeline[PodSeries.CACHE]
+    return _is_clearly_less(cache[:, [step]], cache)
+
+
+def _is_clearly_less(cache: Floats, other: Floats) -> Mask:
+    return np.asarray(other - cache >= np.maximum(_LOST_CACHE_SHARE * other, _MIN_LOST_CACHE))
 
 
 def _surges(rates: Floats, minimum: float) -> Mask:

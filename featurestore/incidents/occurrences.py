@@ -18,7 +18,7 @@ _CAUSE_ORDER: Final = ("neighbour", "crowding", "node", "unknown", "own")
 
 
 def update_occurrences(stored: Iterable[Incident], found: Iterable[Incident], since: datetime) -> list[Incident]:
-    """Replace what was known from a time on with a new reading, which also saw a limited time before it.
+    """Replace what was known from a time on with a new reading, which has the whole length of each incident.
 
     Repeating an update changes nothing. The result is in time order.
     """
@@ -27,17 +27,13 @@ def update_occurrences(stored: Iterable[Incident], found: Iterable[Incident], si
     for old in stored:
         if old.start >= since:
             continue
-        if _is_plain_exit(old):
+        if is_plain_exit(old):
             explained = {each for incident in new for victim in incident.victims for each in victim.disruptions}
             earlier = [each for each in old.victims[0].disruptions if each.at < since and each not in explained]
             kept += [_with_disruptions(old, earlier)] if earlier else []
             continue
-        again = next((incident for incident in new if _is_same(old, incident)), None)
-        if again is None:
+        if not any(is_same(old, incident) for incident in new):
             kept.append(replace(old, end=old.last_seen))
-        elif again.start > old.start + _TOLERANCE:  # The new reading has missed the beginning.
-            new.remove(again)
-            kept.append(replace(old, end=again.end, last_seen=again.last_seen))
     return join_crash_loops(kept + new)
 
 
@@ -47,7 +43,7 @@ def join_crash_loops(incidents: Iterable[Incident]) -> list[Incident]:
     loops: dict[tuple[object, ...], list[Incident]] = {}
     for incident in sorted(incidents, key=lambda incident: (incident.start, incident.node)):
         key = (incident.node, incident.resource, incident.cause, incident.victims[0].workload)
-        if not _is_plain_exit(incident):
+        if not is_plain_exit(incident):
             groups.append([incident])
         elif key in loops and incident.start - loops[key][-1].last_seen <= LOOP_GAP:
             loops[key].append(incident)
@@ -68,7 +64,7 @@ def select_period(incidents: Iterable[Incident], since: datetime) -> list[Incide
         if incident.last_seen < since:
             continue
         recent = [each for each in incident.victims[0].disruptions if each.at >= since]
-        selected.append(_with_disruptions(incident, recent) if _is_plain_exit(incident) and recent else incident)
+        selected.append(_with_disruptions(incident, recent) if is_plain_exit(incident) and recent else incident)
     return selected
 
 
@@ -112,7 +108,7 @@ def drop_repeated_plots(incidents: Sequence[Incident]) -> list[Incident]:
     return [incident if incident.id in shown else replace(incident, plot=None) for incident in incidents]
 
 
-def _is_plain_exit(incident: Incident) -> bool:
+def is_plain_exit(incident: Incident) -> bool:
     """Return whether an incident consists only of exits of one workload, and names nobody else."""
     victim, *others = incident.victims
     has_only_exits = set(victim.harm) <= {HarmKind.OOM_KILL, HarmKind.EVICTION, HarmKind.RESTART}
@@ -127,6 +123,21 @@ def _with_disruptions(incident: Incident, disruptions: list[Disruption]) -> Inci
     return replace(incident, start=disruptions[0].at, end=last, last_seen=last, victims=[victim])
 
 
-def _is_same(old: Incident, new: Incident) -> bool:
+def shows_start(reading: Incident, incident: Incident) -> bool:
+    """Return whether a reading begins no later than an incident."""
+    return reading.start <= incident.start + _TOLERANCE
+
+
+def is_same(old: Incident, new: Incident) -> bool:
+    """Return whether two readings are of one incident. Another culprit in the course of it starts a second one."""
     overlaps = new.start <= old.last_seen and old.start <= new.last_seen
-    return overlaps and (old.node, old.resource) == (new.node, new.resource) and not _is_plain_exit(new)
+    if not overlaps or (old.node, old.resource) != (new.node, new.resource) or is_plain_exit(new):
+        return False
+    first, second = sorted([old, new], key=lambda incident: incident.start)
+    other_culprits = {each.workload for each in second.culprits} - {each.workload for each in first.culprits}
+    shares_exits = not _list_exits(old).isdisjoint(_list_exits(new))
+    return shows_start(second, first) or shares_exits or not other_culprits
+
+
+def _list_exits(incident: Incident) -> set[Disruption]:
+    return {each for victim in incident.victims for each in victim.disruptions}

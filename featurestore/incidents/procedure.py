@@ -17,15 +17,32 @@ from typing import Final
 
 import numpy as np
 
+from featurestore.array_types import Mask
 from featurestore.incidents import accounting, memory
 from featurestore.incidents.accounting import UsageGrowth, UsageLedger
-from featurestore.incidents.blame import Blame, assign_blame, exclude_takers, has_failed_scrape, list_growers
+from featurestore.incidents.blame import (
+    Blame,
+    assign_blame,
+    exclude_takers,
+    has_failed_scrape,
+    list_growers,
+    list_largest_users,
+)
 from featurestore.incidents.exits import SKEW_S, Casualty, ExitKind, find_outages, find_running, list_casualties
 from featurestore.incidents.plot_data import build_plot
 from featurestore.incidents.resources import RESOURCES, ResourceModel
 from featurestore.incidents.steps import find_runs, list_true, widen
-from featurestore.incidents.victims import Episode, PodHarm, Symptoms, describe_victim, find_harm, list_disruptions
-from featurestore.records.incidents import Incident, IncidentCause, IncidentVictim, SharedResource, rank_harm
+from featurestore.incidents.victims import (
+    MIN_HARM_S,
+    Episode,
+    PodHarm,
+    Symptoms,
+    describe_victim,
+    find_harm,
+    list_disruptions,
+    sort_victims,
+)
+from featurestore.records.incidents import Incident, IncidentCause, IncidentVictim, SharedResource
 from pipeline.formats import format_bytes
 from pipeline.node_timeline import NodeSeries, NodeTimeline
 
@@ -33,6 +50,8 @@ from pipeline.node_timeline import NodeSeries, NodeTimeline
 _MAX_PAUSE_S: Final = 45
 #: An episode is compared with this much calm time before it.
 _CALM_S: Final = 600
+#: A shortage without calm time before it is reported if it lasts this long, which a passing burst does not.
+_LASTING_S: Final = 1800
 #: A victim's usage is a symptom for this long after its incident.
 _RECOVERY_S: Final = 90
 #: With steps of this length, a whole incident can fall between two samples.
@@ -57,6 +76,11 @@ def needs_earlier_day(timeline: NodeTimeline) -> bool:
     return any(resource.find_shortage(timeline, casualties).steps.any() for resource in amounts)
 
 
+def find_episodes(timeline: NodeTimeline, is_short: Mask) -> list[slice]:
+    """Return the runs of a shortage, including its brief pauses."""
+    return find_runs(is_short, max(timeline.count_steps(_MAX_PAUSE_S), 2))
+
+
 class _Investigation:
     """Remembers what the incidents so far explain, so that harm is counted once and no victim is accused."""
 
@@ -79,12 +103,15 @@ class _Investigation:
         calm_steps = np.flatnonzero(~is_disturbed & find_running(timeline).any(axis=0))
         is_recovering = widen(self._explained, 0, timeline.count_steps(_RECOVERY_S))
         incidents = []
-        for run in find_runs(shortage.steps, max(timeline.count_steps(_MAX_PAUSE_S), 2)):
+        for run in find_episodes(timeline, shortage.steps):
             steps = slice(max(run.start - 1, 0), min(run.stop + 1, timeline.n_steps))
             calm = calm_steps[calm_steps < run.start][-max(timeline.count_steps(_CALM_S), 5) :]
-            episode = Episode(timeline, resource, shortage, usage, steps, calm)
+            episode = Episode(timeline.as_of(timeline.times[steps.start]), resource, shortage, usage, steps, calm)
             excused = {timeline.pods[row].workload for row in list_true(is_recovering[:, steps].any(axis=1))}
-            if incident := self._explain(episode, symptoms, ledger, excused):
+            incident = self._explain(episode, symptoms, ledger, excused)
+            if not incident and len(calm) < timeline.count_steps(MIN_HARM_S):
+                incident = self._describe_without_start(episode, symptoms, ledger)
+            if incident:
                 incidents.append(incident)
         return incidents
 
@@ -109,7 +136,28 @@ class _Investigation:
         for harm in harms:
             for casualty in harm.casualties:
                 self.unexplained.remove(casualty)
-        return _describe_incident(episode, symptoms, ledger, growth, victims, blame)
+        return _describe_incident(episode, symptoms, ledger, growth.since, victims, blame)
+
+    def _describe_without_start(self, episode: Episode, symptoms: Symptoms, ledger: UsageLedger) -> Incident | None:
+        """Report the errors and waiting in a shortage that had already begun. The usual latency is unknown."""
+        if episode.end - episode.start < _LASTING_S:
+            return None
+        zero = np.zeros((len(episode.timeline.pods), 1))
+        healthy = Symptoms(latency=zero * np.nan, error_share=zero, failed_probes=zero, wait=zero)
+        episode = replace(episode, reference=healthy)
+        users = list_largest_users(episode, ledger)
+        victims = exclude_takers(episode, find_harm(episode, symptoms, self.unexplained, self._explained), users)
+        if not victims:
+            return None
+        for harm in victims:
+            self._explained[harm.row, episode.steps] = True
+            for casualty in harm.casualties:
+                self.unexplained.remove(casualty)
+        hurt = {episode.timeline.pods[harm.row].workload for harm in victims}
+        suspects = [user for user in users if user.workload not in hurt]
+        reason = "It began before the samples that were read. To see whose usage grew, scan a longer period."
+        blame = Blame(IncidentCause.UNKNOWN, reason, suspects=suspects, adds_up=False)
+        return _describe_incident(episode, symptoms, ledger, episode.start, victims, blame)
 
     def _measure_growth(
         self, episode: Episode, ledger: UsageLedger, harms: Sequence[PodHarm]
@@ -144,7 +192,7 @@ def _describe_incident(
     episode: Episode,
     symptoms: Symptoms,
     ledger: UsageLedger,
-    growth: UsageGrowth,
+    growing_since: float,
     harms: Sequence[PodHarm],
     blame: Blame,
 ) -> Incident:
@@ -152,8 +200,7 @@ def _describe_incident(
     by_workload = defaultdict[str, list[PodHarm]](list)
     for harm in harms:
         by_workload[timeline.pods[harm.row].workload].append(harm)
-    victims = [describe_victim(episode, symptoms, of_workload) for of_workload in by_workload.values()]
-    victims.sort(key=lambda victim: (rank_harm(victim.harm[0]), -len(victim.disruptions), -victim.request_s))
+    victims = sort_victims(describe_victim(episode, symptoms, of_workload) for of_workload in by_workload.values())
 
     casualties = [casualty for harm in harms for casualty in harm.casualties]
     harmed_at = timeline.times[episode.steps][np.logical_or.reduce([harm.steps for harm in harms])]
@@ -167,7 +214,7 @@ def _describe_incident(
         node=timeline.node,
         resource=episode.resource.name,
         start=_to_time(start),
-        end=_find_end(timeline, start, end),
+        end=find_end(timeline, start, end),
         last_seen=_to_time(end),
         cause=blame.cause,
         reason=blame.reason,
@@ -176,7 +223,7 @@ def _describe_incident(
         victims=victims,
         not_cleared=[] if blame.adds_up else on_node,
         caveats=list(_list_caveats(episode)),
-        plot=None if is_own else build_plot(episode, symptoms, ledger, growth.since, accused, harms),
+        plot=None if is_own else build_plot(episode, symptoms, ledger, growing_since, accused, harms),
     )
 
 
@@ -208,7 +255,7 @@ def _explain_exits(timeline: NodeTimeline, casualties: Sequence[Casualty]) -> It
             node=timeline.node,
             resource=resource,
             start=_to_time(first.at),
-            end=_find_end(timeline, first.at, end),
+            end=find_end(timeline, first.at, end),
             last_seen=_to_time(end),
             cause=cause,
             reason=reason,
@@ -258,7 +305,7 @@ def _find_recovery(timeline: NodeTimeline, casualty: Casualty) -> float:
     return next(end for end in ends if end >= casualty.at)
 
 
-def _find_end(timeline: NodeTimeline, start: float, end: float) -> datetime | None:
+def find_end(timeline: NodeTimeline, start: float, end: float) -> datetime | None:
     """Return None for harm that lasts until the newest samples."""
     data_end = timeline.start + timeline.n_steps * timeline.step_s
     is_lasting = start < end and data_end - end <= max(SKEW_S / 2, timeline.step_s)

@@ -157,6 +157,7 @@ def find_clues(overview: NodeTimeline, windows: NodeTimeline, since: float) -> I
         is_saturated |= find_shortage(overview, ()).steps | (align(find_shortage(windows, ()).steps) > 0)
     has_reference = find_running(windows).any(axis=0).sum() * windows.step_s > _MIN_REFERENCE_S
     may_lack_cache = is_harmed & has_more_memory & overview.has(NodeSeries.MEMORY_TOTAL)
+    may_lack_cache |= has_more_memory & is_memory_full  # Harm that fills most of the windows looks usual.
     if not has_reference:  # The harm and the growth may have begun before the first window.
         may_lack_cache |= is_memory_full | ~_find_steady_memory(overview)
 

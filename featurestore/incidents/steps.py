@@ -30,6 +30,11 @@ def widen(mask: Mask, before: int, after: int) -> Mask:
     return wide
 
 
+def extend_while(mask: Mask, condition: Mask) -> Mask:
+    """Also mark the steps after each true step, for as long as a condition holds."""
+    return np.asarray(fill_forward(np.where(condition & ~mask, np.nan, mask)) == 1)
+
+
 def divide(numerator: npt.ArrayLike, denominator: npt.ArrayLike) -> Floats:
     """Divide, with NaN wherever the denominator is not positive."""
     positive = np.where(np.greater(denominator, 0), denominator, np.nan)

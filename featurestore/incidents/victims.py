@@ -6,7 +6,7 @@ the shortage, spare the replicas on other nodes, and hit several workloads.
 """
 
 from bisect import bisect_left
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from operator import attrgetter
@@ -49,6 +49,7 @@ class Episode:
         usage: The result of `ResourceModel.usage`.
         steps: This run, and one step on each side.
         calm: The last steps before it without a shortage.
+        reference: If the timeline lacks those, each pod's symptoms without the shortage, shape (n_pods, 1).
     """
 
     timeline: NodeTimeline
@@ -57,6 +58,7 @@ class Episode:
     usage: Floats
     steps: slice
     calm: Ints
+    reference: "Symptoms | None" = None
 
     @property
     def start(self) -> float:
@@ -108,6 +110,11 @@ class Symptoms:
         latency = divide(timeline[PodSeries.REQUEST_TIME], requests)
         return cls(latency, divide(failed, failed + requests), probes * timeline.step_s, wait)
 
+    def select_calm(self, episode: Episode) -> "Symptoms":
+        """Return the values with which an episode is compared."""
+        measured = (self.latency, self.error_share, self.failed_probes, self.wait)
+        return episode.reference or Symptoms(*(values[:, episode.calm] for values in measured))
+
 
 def find_harm(episode: Episode, symptoms: Symptoms, casualties: Sequence[Casualty], explained: Mask) -> list[PodHarm]:
     """Return the pods that the shortage harmed or may have harmed.
@@ -118,7 +125,7 @@ def find_harm(episode: Episode, symptoms: Symptoms, casualties: Sequence[Casualt
         casualties: The exits that no incident explains yet, in time order.
         explained: When another incident explains a pod's harm, shape (n_pods, n_steps).
     """
-    masks = _find_suffering(episode, symptoms, explained)
+    masks = find_suffering(episode, symptoms, explained)
     first = bisect_left(casualties, episode.start - LOOP_GAP_S, key=attrgetter("at"))
     stop = bisect_left(casualties, episode.end + SKEW_S, key=attrgetter("at"))
     nearby = casualties[first:stop]
@@ -145,16 +152,16 @@ def find_harm(episode: Episode, symptoms: Symptoms, casualties: Sequence[Casualt
     return harms
 
 
-def _find_suffering(episode: Episode, symptoms: Symptoms, explained: Mask) -> Mask:
+def find_suffering(episode: Episode, symptoms: Symptoms, explained: Mask) -> Mask:
     """Compare each pod with its calm steps. Return the masks of `PodHarm`, shape (4, n_pods, n_episode_steps)."""
     timeline = episode.timeline
     steps = episode.steps
     min_s = MIN_HARM_S if episode.shortage.exposed is None else _MIN_EXPOSED_HARM_S
     min_steps = timeline.count_steps(min_s)
+    calm = symptoms.select_calm(episode)
 
-    def exceeds(values: Floats, factor: float, rise: float) -> Mask:
-        calm = values[:, episode.calm]
-        threshold = np.maximum(factor * quantile(calm, 0.5) + rise, quantile(calm, 0.75))
+    def exceeds(values: Floats, usual: Floats, factor: float, rise: float) -> Mask:
+        threshold = np.maximum(factor * quantile(usual, 0.5) + rise, quantile(usual, 0.75))
         return np.asarray((values[:, steps] > threshold[:, np.newaxis]) & ~explained[:, steps])
 
     def require(mask: Mask, amounts: Floats | float, minimum: float) -> Mask:
@@ -168,16 +175,18 @@ def _find_suffering(episode: Episode, symptoms: Symptoms, explained: Mask) -> Ma
 
     requests = timeline[PodSeries.REQUESTS][:, steps] * timeline.step_s
     failures = timeline[PodSeries.FAILED_REQUESTS][:, steps] * timeline.step_s
-    slow = require(lasting(exceeds(symptoms.latency, SLOW, 0)), requests, _MIN_REQUESTS)
+    slow = require(lasting(exceeds(symptoms.latency, calm.latency, SLOW, 0)), requests, _MIN_REQUESTS)
     usual_failures = np.nan_to_num(mean(timeline[PodSeries.FAILED_REQUESTS][:, episode.calm])) * timeline.step_s
     added_failures = failures - 2 * usual_failures[:, np.newaxis]
-    failing = require(exceeds(symptoms.error_share, 1, MIN_RISE), added_failures, _MIN_FAILURES)
+    failing = require(exceeds(symptoms.error_share, calm.error_share, 1, MIN_RISE), added_failures, _MIN_FAILURES)
     failing &= np.nansum(added_failures, axis=1, keepdims=True) > 0
-    unresponsive = require(exceeds(symptoms.failed_probes, 1, 0), symptoms.failed_probes[:, steps], _MIN_FAILURES)
-    waiting = lasting(exceeds(symptoms.wait, SLOW, MIN_RISE))
+    unresponsive = require(
+        exceeds(symptoms.failed_probes, calm.failed_probes, 1, 0), symptoms.failed_probes[:, steps], _MIN_FAILURES
+    )
+    waiting = lasting(exceeds(symptoms.wait, calm.wait, SLOW, MIN_RISE))
     # If a pod's requests show no harm, only severe waiting counts.
     looks_fine = np.isfinite(symptoms.latency[:, steps]).any(axis=1) & ~(slow | failing | unresponsive).any(axis=1)
-    waiting[looks_fine] = lasting(exceeds(symptoms.wait, SLOW, SEVERE_WAIT))[looks_fine]
+    waiting[looks_fine] = lasting(exceeds(symptoms.wait, calm.wait, SLOW, SEVERE_WAIT))[looks_fine]
     waiting[[row for row in list_true(waiting.any(axis=1)) if is_batch(timeline.pods[row].workload)]] = False
     return np.stack([slow, failing, unresponsive, waiting])
 
@@ -189,7 +198,7 @@ def _link_symptoms(episode: Episode, symptoms: Symptoms, harm: PodHarm, exits: S
     stops = [each for each in exits if each.kind in (ExitKind.FAILED_PROBE, ExitKind.LOST_NODE)]
     stops = [each for each in stops if each.at >= episode.start and each not in episode.shortage.casualties]
     has_own_exit = any(each not in stops and each not in episode.shortage.casualties for each in exits)
-    if has_own_exit or not harm.steps.any() or _is_new(episode, row):
+    if has_own_exit or not harm.steps.any() or (_is_new(episode, row) and not episode.reference):
         return False
 
     can_fail_probes = True
@@ -197,6 +206,9 @@ def _link_symptoms(episode: Episode, symptoms: Symptoms, harm: PodHarm, exits: S
         if not (widen(exposed[row, episode.steps], 1, 1) & harm.steps).any():
             return False
         harm.is_linked = True
+    elif episode.reference:
+        if not _waited_severely(episode, symptoms, row):
+            return False
     elif _has_own_reason(episode, harm):
         return False
     elif np.isfinite(symptoms.wait[row, episode.steps]).any():
@@ -258,6 +270,14 @@ def _waited(episode: Episode, symptoms: Symptoms, harm: PodHarm) -> bool:
     return during >= SLOW * before and during - before >= _EXPLAINED_SHARE * request_rate * (slow_s - usual_s)
 
 
+def _waited_severely(episode: Episode, symptoms: Symptoms, row: int) -> bool:
+    """Return whether a pod's waiting is harm whatever its usual level, and is not due to its own limit."""
+    throttling = episode.resource.own_limit
+    if throttling and mean(episode.timeline[throttling][row, episode.steps]) > MIN_RISE:
+        return False
+    return bool(mean(symptoms.wait[row, episode.steps]) >= SEVERE_WAIT) and not may_wait_for_own_limit(episode, row)
+
+
 def _follows_shortage(episode: Episode, symptoms: Symptoms, harm: PodHarm) -> bool:
     """Return whether harm lasted through much of the shortage, and occurred neither around it nor on other nodes."""
     timeline = episode.timeline
@@ -302,6 +322,13 @@ def list_disruptions(timeline: NodeTimeline, casualties: Sequence[Casualty]) -> 
     )
 
 
+def sort_victims(victims: Iterable[IncidentVictim]) -> list[IncidentVictim]:
+    """Put the worst harm first."""
+    return sorted(
+        victims, key=lambda victim: (rank_harm(victim.harm[0]), -len(victim.disruptions), -victim.request_s)
+    )
+
+
 def describe_victim(episode: Episode, symptoms: Symptoms, harms: Sequence[PodHarm]) -> IncidentVictim:
     """Sum up the harm to the pods of one workload."""
     timeline = episode.timeline
@@ -312,20 +339,21 @@ def describe_victim(episode: Episode, symptoms: Symptoms, harms: Sequence[PodHar
     waiting = np.stack([harm.waiting for harm in harms])
     requests = timeline[PodSeries.REQUESTS][rows, episode.steps] * timeline.step_s
     answers = requests + timeline[PodSeries.FAILED_REQUESTS][rows, episode.steps] * timeline.step_s
+    calm = symptoms.select_calm(episode)
 
-    def compare(values: Floats, weights: Floats) -> tuple[tuple[float, float] | None, float]:
+    def compare(values: Floats, calm_values: Floats, weights: Floats) -> tuple[tuple[float, float] | None, float]:
         """Return the weighted means before and during the harm, and the weighted sum of the difference."""
         total = float(np.nansum(weights))
         if not total:
             return None, 0.0
-        usual = quantile(values[rows][:, episode.calm], 0.5)
+        usual = quantile(calm_values[rows], 0.5)
         before = float(np.nansum(usual[:, np.newaxis] * weights))
         during = float(np.nansum(values[rows, episode.steps] * weights))
         return (round(before / total, 6), round(during / total, 6)), during - before
 
-    latency_s, _ = compare(symptoms.latency, slow * requests)
-    error_share, failed_requests = compare(symptoms.error_share, failing * answers)
-    wait_share, wait_s = compare(symptoms.wait, np.where(waiting, timeline.step_s, 0.0))
+    latency_s, _ = compare(symptoms.latency, calm.latency, slow * requests)
+    error_share, failed_requests = compare(symptoms.error_share, calm.error_share, failing * answers)
+    wait_share, wait_s = compare(symptoms.wait, calm.wait, np.where(waiting, timeline.step_s, 0.0))
     disruptions = list_disruptions(timeline, [casualty for harm in harms for casualty in harm.casualties])
     masks = {HarmKind.LATENCY: slow, HarmKind.ERRORS: failing | unresponsive, HarmKind.WAITING: waiting}
     kinds = {kind for kind, mask in masks.items() if mask.any()} | {each.harm for each in disruptions}

@@ -73,9 +73,9 @@ class IncidentConsumer(msgspec.Struct, frozen=True):
 
     Attributes:
         workload: Its name.
-        share: Its share of the growth of all usage.
-        before: Its usage before it grew, or None if only a related measurement grew.
-        after: Its usage during the incident, or None likewise.
+        share: Its share of the growth of all usage, or of the usage itself if the start was not seen.
+        before: Its usage before it grew, or None if the start was not seen or only a related measurement grew.
+        after: Its usage during the incident, or None if only a related measurement grew.
         request: What its pods on the node requested together, or None if that is unknown or does not apply.
         pods: The number of those pods.
         growth_s: For an amount such as memory, how long it grew.

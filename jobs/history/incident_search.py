@@ -17,7 +17,8 @@ from duckdb import DuckDBPyConnection
 
 from featurestore.array_types import Mask
 from featurestore.incidents import loss
-from featurestore.incidents.occurrences import LOOP_GAP, update_occurrences
+from featurestore.incidents.continuation import continue_incidents
+from featurestore.incidents.occurrences import LOOP_GAP, is_plain_exit, is_same, update_occurrences
 from featurestore.incidents.procedure import find_incidents, needs_earlier_day
 from featurestore.incidents.screening import Urgency, WindowTimelines, find_clues, select_clues
 from featurestore.incidents.steps import find_runs
@@ -42,8 +43,9 @@ _CONTEXT_S: Final = 2 * 3600
 _LEAD_S: Final = 1800
 #: Each day is searched from this long before its start, because the day before could not see how its end turned out.
 OVERLAP_S: Final = 600
-#: Bounds the memory for a node with many short-lived pods.
-_MAX_READ_S: Final = 6 * 3600
+#: Bounds the memory for a node with many short-lived pods. It also keeps the lead above a tenth of a read, whose
+#: lowest decile counts as a pod's usual rate.
+_MAX_READ_S: Final = 4 * 3600
 #: The number of short reads in a search of up to a week. The days share them equally.
 _BUDGETS: Final = {Urgency.DISRUPTION: 700, Urgency.HARM_AND_SHORTAGE: 70, Urgency.HINT: 35, Urgency.NO_REFERENCE: 3}
 _LEFT_OUT_NOTES: Final = {
@@ -92,7 +94,8 @@ class IncidentSearch:
         grid = Grid.within(day.start - _CONTEXT_S, day.end, day.seconds)
         series = ClusterSeries(self.source, grid, self.survey, self.options, self.known)
         overview = read_overview(series)
-        windows = _read_windows(self.store, self.cluster, Period(to_datetime(grid.start), to_datetime(grid.end)))
+        period = Period(to_datetime(grid.start), to_datetime(grid.end))
+        windows = _read_windows(self.store, self.cluster, period)
         clues = []
         for node, timeline in overview.timelines.items():
             clues += list(find_clues(timeline, windows.build(node), since))
@@ -100,36 +103,62 @@ class IncidentSearch:
 
         sources = self.store.read(lambda con: collected_windows.read_latency_sources(con, self.cluster))
         reader = NodeDetailReader(series, overview, sources)
+        stored = _read_shortages(self.store, self.cluster, period)
         incidents = []
         for node, timeline in overview.timelines.items():
-            detailed = _examine_steps(reader, windows, timeline, selected[node], since)
-            incidents += detailed + _explain_other_exits(timeline, detailed)
+            of_node = [each for each in stored if each.node == node]
+            incidents += _examine_steps(reader, windows, timeline, selected[node], since, of_node)
+        for old in stored:  # What the server no longer has cannot be found again.
+            is_missing = not series.has_usage(old.node, old.start.timestamp())
+            if is_missing and not any(is_same(old, new) for new in incidents):
+                incidents.append(msgspec.structs.replace(old, end=old.last_seen))
+        for node, timeline in overview.timelines.items():
+            incidents += _explain_other_exits(timeline, [each for each in incidents if each.node == node])
         notes.update(series.history.notes)
         notes.update(_LEFT_OUT_NOTES[clue.urgency] for clue in left_out if clue.urgency in _LEFT_OUT_NOTES)
         return incidents
 
 
 def _examine_steps(
-    reader: NodeDetailReader, windows: WindowTimelines, overview: NodeTimeline, selected: Mask, since: float
+    reader: NodeDetailReader,
+    windows: WindowTimelines,
+    overview: NodeTimeline,
+    selected: Mask,
+    since: float,
+    stored: Sequence[Incident],
 ) -> list[Incident]:
-    """Return the incidents in the selected steps of one node."""
+    """Return one node's incidents in the selected steps and around the stored ones, and follow each to its end."""
     lead = overview.count_steps(_LEAD_S)
     length = overview.count_steps(_MAX_READ_S)
-    incidents: list[Incident] = []
-    for run in find_runs(selected, 2 * lead):
-        for first in range(run.start, run.stop, length):
-            start = overview.times[first] - (OVERLAP_S if first > run.start else 0)
-            may_have_begun = first > run.start or start <= since
-            context = overview.count_steps(_CONTEXT_S) if may_have_begun else lead
-            stop = min(first + length, run.stop)
-            timeline = windows.add_other_nodes(reader.read(overview.node, slice(max(first - context, 0), stop)))
-            if needs_earlier_day(timeline):
-                timeline = reader.read_earlier(timeline)
-            found = find_incidents(timeline)
-            if stop < overview.n_steps:
-                found = [msgspec.structs.replace(incident, end=incident.last_seen) for incident in found]
-            incidents = update_occurrences(incidents, found, to_datetime(max(start, since)))
+    unread = selected.copy()
+    for incident in stored:
+        if incident.last_seen.timestamp() >= since:
+            start = max(incident.start.timestamp() - OVERLAP_S, since)
+            unread[overview.around(start, 0, incident.last_seen.timestamp() + OVERLAP_S - start)] = True
+    incidents = [incident for incident in stored if incident.start.timestamp() < since]
+    stop = 0
+    while runs := find_runs(unread, 2 * lead):
+        first = runs[0].start
+        follows_read = stop > 0 and first - stop <= lead
+        start = max(overview.times[first] - (OVERLAP_S if follows_read else 0), since)
+        context = overview.count_steps(_CONTEXT_S) if follows_read or start == since else lead
+        stop = min(first + length, runs[0].stop)
+        unread[:stop] = False
+        timeline = windows.add_other_nodes(reader.read(overview.node, slice(max(first - context, 0), stop)))
+        if needs_earlier_day(timeline):
+            timeline = reader.read_earlier(timeline)
+        begun = [each for each in incidents if each.start.timestamp() < start and not is_plain_exit(each)]
+        found = continue_incidents(begun, find_incidents(timeline), timeline)
+        incidents = update_occurrences(incidents, found, to_datetime(start))
+        if any(incident.end is None for incident in incidents):
+            unread[stop : stop + length] = True
     return incidents
+
+
+def _read_shortages(store: Store, cluster: str, period: Period) -> list[Incident]:
+    """Return the stored incidents of a period, except plain exits."""
+    stored = store.read(lambda con: incident_queries.read_incidents(con, cluster, period.since, period.until))
+    return [incident for incident in stored if not is_plain_exit(incident)]
 
 
 def _explain_other_exits(overview: NodeTimeline, detailed: Sequence[Incident]) -> list[Incident]:
@@ -161,9 +190,11 @@ def search_windows(store: Store, cluster: str, period: Period) -> None:
     for day in _list_days(period):
         since = day.since - timedelta(seconds=OVERLAP_S)
         windows = _read_windows(store, cluster, Period(day.since - timedelta(seconds=_CONTEXT_S), day.until))
+        begun = _read_shortages(store, cluster, Period(since, since))
         found = []
         for node in windows.nodes:
-            found += find_incidents(windows.build(node), only=SharedResource.CPU)
+            timeline = windows.build(node)
+            found += continue_incidents(begun, find_incidents(timeline, only=SharedResource.CPU), timeline)
         store.write(partial(save_incidents, cluster=cluster, found=found, period=Period(since, day.until)))
 
 
@@ -180,9 +211,10 @@ def _read_windows(store: Store, cluster: str, period: Period) -> WindowTimelines
 
 
 def save_incidents(con: DuckDBPyConnection, cluster: str, found: Sequence[Incident], period: Period) -> None:
-    """Update the incidents from the start of a period on, and the hourly loss of those that have changed."""
+    """Update the incidents of a period, and the hourly loss of those that have changed."""
     stored = incident_queries.read_incidents(con, cluster, period.since - LOOP_GAP)
     updated = update_occurrences(stored, found, period.since)
+    updated += [incident for incident in stored if incident.start > period.until]
     incident_queries.expire_incidents(con, cluster, period.until - RETENTION)
     if updated == stored:
         return

@@ -218,10 +218,22 @@ class _ScheduledCollector:
             for name in sorted(unmatched)
         )
         rows = pa.concat_tables(tables)
+        self._reopen_search(grid, len(rows))
         self._surveys[window.until] = survey
         return Batch(
             "windows", rows, rejected=rejected, watermark=window.until, gaps=self._find_gaps(rows, grid, window)
         )
+
+    def _reopen_search(self, grid: Grid, n_windows: int) -> None:
+        """Let the next search begin with a period that now has more windows than when it was searched."""
+        cluster = self._cluster
+        period = Period(to_datetime(grid.start), to_datetime(grid.end))
+        searched = self._store.read(lambda con: incident_queries.read_searched_until(con, cluster))
+        # Each search repeats the overlap anyway.
+        if searched is None or period.since >= searched - self._settings.schedule.overlap - _LONGEST_WINDOW:
+            return
+        if n_windows > self._store.read(lambda con: collected_windows.count_in_period(con, cluster, period)):
+            self._store.write(lambda con: incident_queries.write_searched_until(con, cluster, period.since))
 
     def update_incidents(self) -> None:
         """Search the time since the last search. Publish new incidents and fixes without waiting for a fit."""
@@ -236,7 +248,7 @@ class _ScheduledCollector:
         if searched := store.read(lambda con: incident_queries.read_searched_until(con, cluster)):
             if until < searched <= datetime.now(UTC):
                 return  # Only an earlier gap was collected.
-            since = max(since, min(searched, until) - schedule.overlap)
+            since = max(since - schedule.retry_gaps_for, min(searched, until) - schedule.overlap)
         known = store.read(lambda con: read_known_cluster(con, cluster, since, self._objects))
         known = replace(known, functions=self._functions)
         survey = replace(self._surveys[now], since=since.timestamp())

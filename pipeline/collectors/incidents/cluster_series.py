@@ -10,20 +10,27 @@ import numpy as np
 
 from pipeline.collectors.node_usage import strip_port
 from pipeline.collectors.windows.collector import PodLocation, locate_pods
-from pipeline.collectors.windows.counters import Floats, Grid, interpolate_rates, to_datetime
-from pipeline.collectors.windows.pod_history import KnownCluster, PodHistory, pod_from_labels
+from pipeline.collectors.windows.counters import Floats, Grid, LabelKey, find_max_gap, read_in_parts, to_datetime
+from pipeline.collectors.windows.pod_history import (
+    LIMITS,
+    MARGIN_S,
+    REQUESTS,
+    ContainerSettings,
+    KnownCluster,
+    PodHistory,
+    container_from_labels,
+    pod_from_labels,
+)
 from pipeline.collectors.windows.provenance import ORIGIN_LABELS
-from pipeline.collectors.windows.survey import IDENTITY_LABELS, QueryOptions, Survey, skip_if_refused
+from pipeline.collectors.windows.survey import CONTAINERS, MEMORY_LIMIT, QueryOptions, Survey, skip_if_refused
 from pipeline.collectors.workloads import PodName
 from pipeline.promql import build_selector, join_labels, match_any
 from pipeline.records import Labels, Series
 from pipeline.source_interfaces import MetricsSource
 
-#: Samples that are further apart, in seconds, leave a gap. It allows for one failed scrape in 60 s.
-MAX_GAP_S: Final = 150
+#: How far a query looks back for the previous sample, in seconds. It allows for one failed scrape in 60 s.
+LOOKBACK_S: Final = 150
 _PODS_PER_QUERY: Final = 50
-#: The labels that identify a container and the source of its series.
-CONTAINER_LABELS: Final = join_labels((*IDENTITY_LABELS, *ORIGIN_LABELS, "container", "exported_container"))
 
 #: A pod and the name of one of its containers.
 ContainerName = tuple[PodName, str]
@@ -58,6 +65,10 @@ class ClusterSeries:
         """Return whether the server may have a metric."""
         return self.survey.names is None or metric in self.survey.names
 
+    def has_usage(self, node: str, at: float) -> bool:
+        """Return whether any pod of a node has samples near a time."""
+        return any(np.abs(location.times - at).min() <= MARGIN_S for location in self.locations.get(node, ()))
+
     def find_node(self, labels: Labels) -> str:
         """Return the node that a series describes, or "" if it is unknown."""
         return self.history.name_node(labels, self._hosts)
@@ -76,14 +87,21 @@ class ClusterSeries:
                 yield series.labels, place_samples(series.times - grid.seconds / 2, series.values, grid)
 
     def read_period(self, template: str, metric: str, *matchers: str, grid: Grid) -> list[Series]:
-        """Evaluate a template once, with a range selector for the whole grid. ``{0}`` alone gives raw samples."""
+        """Evaluate a template with a range selector for the whole grid. ``{0}`` alone gives raw samples.
+
+        If the grid is too large for the server, a series has the results of all its parts.
+        """
         if not self.has(metric):
             return []
-        span_s = grid.end - grid.start + MAX_GAP_S + grid.seconds
-        promql = template.format(f"{self._select(metric, matchers)}[{span_s}s]")
+
+        def read(part: Grid) -> list[Series]:
+            span_s = part.end - part.start + LOOKBACK_S + part.seconds
+            promql = template.format(f"{self._select(metric, matchers)}[{span_s}s]")
+            return self.source.instant(promql, to_datetime(part.end + part.seconds))
+
         result = []
         with skip_if_refused(metric, self.history.notes, too_large=True):
-            result = self.source.instant(promql, to_datetime(grid.end + grid.seconds))
+            result = _join_parts(read_in_parts([grid], read))
         return [series for series in result if self._is_genuine(series.labels)]
 
     def read_containers(
@@ -98,26 +116,17 @@ class ClusterSeries:
             of_pods = match_any(label, names[first : first + _PODS_PER_QUERY])
             for series in self.read_period(template, metric, of_pods, matcher, grid=grid):
                 pod = pod_from_labels(series.labels)
-                container = series.labels.get("exported_container") or series.labels.get("container", "")
+                container = container_from_labels(series.labels)
                 if pod and pod in wanted:
                     containers[pod, container].append(series)
         return dict(containers)
 
-    def read_settings(
-        self, metric: str, pods: Iterable[PodName], matcher: str, grid: Grid
-    ) -> dict[ContainerName, float]:
-        """Return a request or limit of each container that has one."""
-        containers = self.read_containers("last_over_time({0})", metric, pods, matcher, grid=grid)
-        values = {name: max(float(series.values[-1]) for series in found) for name, found in containers.items()}
-        return {name: value for name, value in values.items() if 0 < value < math.inf}
-
-    def read_memory_limits(self, pods: Iterable[PodName], grid: Grid) -> tuple[dict[ContainerName, float], float]:
+    def read_memory_limits(self) -> tuple[ContainerSettings, float]:
         """Return the memory limits, and the value for other containers: infinity, or NaN if limits are unknown."""
-        if {"kube_pod_container_resource_limits", "kube_pod_container_resource_requests"} & self.survey.series.keys():
-            return self.read_settings("kube_pod_container_resource_limits", pods, 'resource="memory"', grid), math.inf
-        metric = "container_spec_memory_limit_bytes"
-        default = math.inf if metric in (self.survey.names or ()) else math.nan
-        return self.read_settings(metric, pods, 'container!~"|POD"', grid), default
+        if {LIMITS, REQUESTS} & self.survey.series.keys():
+            return self.history.read_settings(LIMITS, 'resource="memory"'), math.inf
+        default = math.inf if MEMORY_LIMIT in self.survey.series else math.nan
+        return self.history.read_settings(MEMORY_LIMIT, CONTAINERS), default
 
     def _select(self, metric: str, matchers: Sequence[str]) -> str:
         return build_selector(metric, self.options.match, self.survey.without_impostors, *matchers)
@@ -146,6 +155,20 @@ class ClusterSeries:
         return hosts | {node: node for node in self.locations}
 
 
+def _join_parts(parts: Iterable[list[Series]]) -> list[Series]:
+    """Join the series of consecutive periods, which may overlap."""
+    joined: dict[LabelKey, Series] = {}
+    for part in parts:
+        for series in part:
+            key = tuple(sorted(series.labels.items()))
+            earlier = joined.setdefault(key, series)
+            if earlier is not series:
+                is_new = series.times > earlier.times[-1]
+                times = np.r_[earlier.times, series.times[is_new]]
+                joined[key] = Series(series.labels, times, np.r_[earlier.values, series.values[is_new]])
+    return list(joined.values())
+
+
 def place_samples(times: Floats, values: Floats, grid: Grid) -> Floats:
     """Return the largest valid sample in each step, or NaN."""
     steps = ((times - grid.start) // grid.seconds).astype(np.intp)
@@ -155,28 +178,12 @@ def place_samples(times: Floats, values: Floats, grid: Grid) -> Floats:
     return placed
 
 
-def resample_gauge(series: Series, grid: Grid) -> Floats:
+def resample_gauge(series: Series, grid: Grid, interval_s: int) -> Floats:
     """Like `place_samples`, but a step between two samples that are close together repeats the first."""
     placed = place_samples(series.times, series.values, grid)
     empty = np.flatnonzero(np.isnan(placed))
     following = np.searchsorted(series.times, grid.start + empty * grid.seconds)
     gaps = np.concatenate([[np.inf], np.diff(series.times), [np.inf]])
-    is_bridged = gaps[following] <= MAX_GAP_S
+    is_bridged = gaps[following] <= find_max_gap(interval_s)
     placed[empty[is_bridged]] = series.values[following[is_bridged] - 1]
     return placed
-
-
-def resample_counter(series: Series, grid: Grid, scraped_since: float) -> Floats:
-    """Return a counter's rate in each step.
-
-    Many counters are absent until their first event. One that appears well after `scraped_since`, the first sample of
-    its exporter, is therefore counted from zero, unless its first value is too large to be that recent.
-    """
-    times = series.times
-    values = series.values
-    is_late = times[0] > scraped_since + MAX_GAP_S / 2
-    next_increase = values[:4][-1] - values[0]
-    is_short_lived = len(times) <= 3 and times[-1] < grid.end - MAX_GAP_S / 2
-    if is_late and (is_short_lived or values[0] <= max(4 * next_increase, 5)):
-        series = Series(series.labels, np.r_[times[0] - grid.seconds, times], np.r_[0.0, values])
-    return interpolate_rates(series, grid, MAX_GAP_S)

@@ -8,18 +8,23 @@ from typing import Final
 
 import numpy as np
 
-from pipeline.collectors.incidents.cluster_series import (
-    ClusterSeries,
-    ContainerName,
-    resample_counter,
-    resample_gauge,
-)
+from pipeline.collectors.incidents.cluster_series import ClusterSeries, resample_gauge
 from pipeline.collectors.incidents.overview import PHYSICAL_DISKS, RATE, ClusterOverview
 from pipeline.collectors.usage_query_runner import VIRTUAL_INTERFACES
 from pipeline.collectors.windows import survey as metrics
-from pipeline.collectors.windows.counters import Floats, Grid, add_observed
+from pipeline.collectors.windows.collector import find_custom_query, identify_usage
+from pipeline.collectors.windows.counters import (
+    Floats,
+    Grid,
+    WindowReader,
+    add_observed,
+    add_origin,
+    find_max_gap,
+    interpolate_rates,
+)
 from pipeline.collectors.windows.latency import LatencyReader
-from pipeline.collectors.windows.survey import LatencySignal
+from pipeline.collectors.windows.pod_history import LIMITS, pod_from_labels
+from pipeline.collectors.windows.survey import CONTAINERS, FROM_KUBELET, POD_OR_SANDBOX, WHOLE_POD, LatencySignal
 from pipeline.collectors.workloads import PodName
 from pipeline.latency_families import include_failures
 from pipeline.node_timeline import (
@@ -28,6 +33,7 @@ from pipeline.node_timeline import (
     SATURATED_DISK_SHARE,
     NodeSeries,
     NodeTimeline,
+    PodResize,
     PodSeries,
     TimelinePod,
 )
@@ -36,8 +42,7 @@ from pipeline.promql import join_matchers, match_any
 from pipeline.records import Labels, LatencySource, Series
 
 #: The cgroup of a pod outlives its containers, so it is preferred.
-_WHOLE_POD: Final = 'container="",image=""'
-_CONTAINERS: Final = 'container!~"|POD"'
+_LEVELS: Final = (WHOLE_POD, CONTAINERS)
 _AMOUNTS: Final = {
     PodSeries.WORKING_SET: metrics.MEMORY,
     PodSeries.RSS: "container_memory_rss",
@@ -53,7 +58,6 @@ _DISK_WORK: Final = (
     ("container_fs_reads_total", "node_disk_reads_completed_total", OPERATION_BYTES),
     ("container_fs_writes_total", "node_disk_writes_completed_total", OPERATION_BYTES),
 )
-_REQUESTS: Final = "kube_pod_container_resource_requests"
 _EARLIER_S: Final = 86_400
 _EARLIER_STEP_S: Final = 300
 
@@ -99,9 +103,11 @@ class NodeDetailReader:
             node_series |= exporter.read_space()
 
         rows = sorted(pods)
-        described = self._describe_pods(rows, grid)
+        described, resizes = self._describe_pods(rows, grid, steps)
         pod_series = _stack(measured, rows, grid)
-        return NodeTimeline(node, grid.start, step_s, len(grid), described, pod_series, node_series, exits)
+        return NodeTimeline(
+            node, grid.start, step_s, len(grid), described, pod_series, node_series, exits, resizes=resizes
+        )
 
     def read_earlier(self, timeline: NodeTimeline) -> NodeTimeline:
         """Return a timeline with `NodeTimeline.earlier`."""
@@ -114,27 +120,46 @@ class NodeDetailReader:
         earlier = NodeTimeline(timeline.node, grid.start, grid.seconds, len(grid), pods, pod_series, node_series)
         return replace(timeline, earlier=earlier)
 
-    def _describe_pods(self, pods: list[PodName], grid: Grid) -> list[TimelinePod]:
+    def _describe_pods(
+        self, pods: list[PodName], grid: Grid, steps: slice
+    ) -> tuple[list[TimelinePod], list[PodResize]]:
+        """Return the pods with their requests and limits in the first of some steps, and the later changes."""
+        history = self._cluster.history
+        memory_limits = self._read_memory_limits(pods, grid)
+        cpu_limits = history.read_settings(LIMITS, 'resource="cpu"')
+        cpu_limits = cpu_limits or history.read_settings("container_spec_cpu_quota", CONTAINERS)
+        described = []
+        resizes = []
+        for row, pod in enumerate(pods):
+            cpu_request, _ = history.find_cpu_settings(pod)
+            memory_request, _ = history.find_memory_settings(pod)
+            settings = np.column_stack([cpu_request, memory_request, memory_limits[pod]])[steps]
+            is_unchanged = np.isclose(settings[1:], settings[:-1], equal_nan=True).all(axis=1)
+            for step in np.flatnonzero(np.r_[True, ~is_unchanged]).tolist():
+                cpu, memory, limit = settings[step].tolist()
+                record = TimelinePod("/".join(pod), history.find_workload(pod), cpu, memory, limit, pod in cpu_limits)
+                if step:
+                    resizes.append(PodResize(grid.start + step * grid.seconds, row, record))
+                else:
+                    described.append(record)
+        return described, sorted(resizes)
+
+    def _read_memory_limits(self, pods: list[PodName], grid: Grid) -> _ByPod:
+        """Add up each pod's limits. It has none if most of its memory is in containers without one."""
         cluster = self._cluster
-        no_request = 0.0 if _REQUESTS in cluster.survey.series else math.nan
-        cpu = _sum_containers(cluster.read_settings(_REQUESTS, pods, 'resource="cpu"', grid))
-        memory = _sum_containers(cluster.read_settings(_REQUESTS, pods, 'resource="memory"', grid))
-        container_limits, no_limit = cluster.read_memory_limits(pods, grid)
-        limits = _sum_containers(container_limits)
-        cpu_limits = cluster.read_settings("kube_pod_container_resource_limits", pods, 'resource="cpu"', grid)
-        cpu_limits = cpu_limits or cluster.read_settings("container_spec_cpu_quota", pods, "", grid)
-        cpu_limited = {pod for pod, _ in cpu_limits}
-        return [
-            TimelinePod(
-                "/".join(pod),
-                cluster.history.find_workload(pod),
-                cpu.get(pod, no_request),
-                memory.get(pod, no_request),
-                limits.get(pod, no_limit),
-                pod in cpu_limited,
-            )
-            for pod in pods
-        ]
+        limits, no_limit = cluster.read_memory_limits()
+        with_limit = limits.keys() & pods
+        sizes = cluster.read_containers("max_over_time({0})", metrics.MEMORY, with_limit, CONTAINERS, grid=grid)
+        limited_bytes = defaultdict[PodName, float](float)
+        unlimited_bytes = defaultdict[PodName, float](float)
+        for (pod, container), runs in sizes.items():
+            held = limited_bytes if container in limits[pod] else unlimited_bytes
+            held[pod] += max(series.values.max() for series in runs)
+        totals: _ByPod = dict.fromkeys(pods, np.full(len(cluster.grid), no_limit))
+        for pod in with_limit:
+            if limited_bytes[pod] >= unlimited_bytes[pod]:
+                totals[pod] = np.sum(list(limits[pod].values()), axis=0)
+        return totals
 
     def _read_requests(self, node: str, pods: Collection[PodName], grid: Grid) -> dict[PodSeries, _ByPod]:
         """Read the successful requests, and then all requests, from the metrics that the windows use."""
@@ -182,6 +207,7 @@ class _KubeletReader:
         self._cluster = cluster
         self._grid = grid
         locations = cluster.locations[node]
+        self._node = node
         label = locations[0].label
         self._on_node = match_any(label, {location.host for location in locations if location.label == label})
         # An address can pass to another node, or belong to a proxy for all nodes.
@@ -196,22 +222,22 @@ class _KubeletReader:
         """Read memory and sockets."""
         measured = {series: self._read(metric) for series, metric in _AMOUNTS.items()}
         # cAdvisor counts only the sockets of a cgroup's own processes, and that of a pod has none.
-        measured[PodSeries.SOCKETS] = self._read("container_sockets", levels=(_CONTAINERS, _WHOLE_POD))
+        measured[PodSeries.SOCKETS] = self._read("container_sockets", levels=(CONTAINERS, WHOLE_POD))
         return measured
 
     def read_usage(self) -> dict[PodSeries, _ByPod]:
         """Read everything except disks and probes."""
         measured = self.read_amounts()
         measured[PodSeries.CPU] = self._read(metrics.CPU, 'cpu=~"|total"') or self._read(metrics.CPU)
-        measured[PodSeries.PEAK_MEMORY] = self._read("container_memory_max_usage_bytes", levels=(_WHOLE_POD,))
+        measured[PodSeries.PEAK_MEMORY] = self._read("container_memory_max_usage_bytes", levels=(WHOLE_POD,))
         measured[PodSeries.MAJOR_FAULTS] = self._read("container_memory_failures_total", 'failure_type="pgmajfault"')
-        sent = self._read(
-            metrics.NETWORK[1], f'interface!~"{VIRTUAL_INTERFACES}"', ('container=~"|POD"', _CONTAINERS)
-        )
+        sent = self._read(metrics.NETWORK[1], f'interface!~"{VIRTUAL_INTERFACES}"', (POD_OR_SANDBOX, CONTAINERS))
         measured[PodSeries.SENT_BYTES] = {pod: sent[pod] for pod in sent.keys() - self._cluster.history.host_network}
-        throttled, periods = (self._read(metric, levels=(_CONTAINERS, _WHOLE_POD)) for metric in metrics.THROTTLING)
+        throttled, periods = (self._read(metric, levels=(CONTAINERS, WHOLE_POD)) for metric in metrics.THROTTLING)
         limited = throttled.keys() & periods.keys()
         measured[PodSeries.THROTTLED] = {pod: throttled[pod] / periods[pod].clip(min=1e-9) for pod in limited}
+        if self._is_replaced(metrics.THROTTLING[0]):  # The user's query gives the ratio.
+            measured[PodSeries.THROTTLED] = throttled
         return measured | self._read_pressure()
 
     def read_probes(self, pods: Iterable[PodName]) -> dict[PodSeries, _ByPod]:
@@ -230,13 +256,15 @@ class _KubeletReader:
     def read_disks(self, idle_disks: Collection[str] | None) -> dict[PodSeries, _ByPod]:
         """Read the bytes on all disks, and the work on the busy ones. None stands for all disks being idle."""
         parts = _DISK_WORK[:2] if idle_disks is None else _DISK_WORK
-        samples = {metric: self._query(metric, PHYSICAL_DISKS) for metric, _, _ in parts}
-        read, written = (self._combine(metric, samples[metric]) for metric in metrics.DISK)
+        custom = {metric: self._read(metric) for metric in metrics.DISK if self._is_replaced(metric)}
+        samples = {metric: [] if custom else self._query(metric, PHYSICAL_DISKS) for metric, _, _ in parts}
+        read, written = (custom.get(metric) or self._combine(metric, samples[metric]) for metric in metrics.DISK)
         work: _ByPod = {}
         if idle_disks is not None:
             for metric, _, weight in parts:
                 on_busy = [series for series in samples[metric] if _name_disk(series.labels) not in idle_disks]
-                for pod, rates in self._combine(metric, on_busy).items():
+                by_pod = custom.get(metric) or self._combine(metric, on_busy)
+                for pod, rates in by_pod.items():
                     work[pod] = add_observed(work[pod], weight * rates) if pod in work else weight * rates
         return {
             PodSeries.READ_BYTES: read,
@@ -249,39 +277,67 @@ class _KubeletReader:
         """Prefer the time in which all of a pod's tasks waited, because its own threads cannot cause that."""
         measured = {}
         for series, resource in _PRESSURES.items():
-            for kind in ("stalled", "waiting"):
-                measured[series] = self._read(f"container_pressure_{resource}_{kind}_seconds_total")
+            names = [f"container_pressure_{resource}_{kind}_seconds_total" for kind in ("stalled", "waiting")]
+            replaced = [metric for metric in names if self._is_replaced(metric)]
+            for metric in replaced or names:
+                measured[series] = self._read(metric)
                 if _has_positive(measured[series]):
                     break
         # With cgroup v1, the series exist and are always zero.
         return measured if any(map(_has_positive, measured.values())) else {}
 
-    def _read(self, metric: str, matcher: str = "", levels: tuple[str, ...] = (_WHOLE_POD, _CONTAINERS)) -> _ByPod:
-        return self._combine(metric, self._query(metric, matcher, levels))
+    def _read(self, metric: str, matcher: str = "", levels: tuple[str, ...] = _LEVELS) -> _ByPod:
+        promql = find_custom_query(metric, self._cluster.options)
+        if promql is None:
+            return self._combine(metric, self._query(metric, matcher, levels))
+        return self._read_custom(promql) if promql else {}
 
-    def _query(self, metric: str, matcher: str, levels: tuple[str, ...] = (_WHOLE_POD, _CONTAINERS)) -> list[Series]:
-        """Return the raw samples of the first level that has any."""
+    def _is_replaced(self, metric: str) -> bool:
+        return find_custom_query(metric, self._cluster.options) is not None
+
+    def _read_custom(self, promql: str) -> _ByPod:
+        """Evaluate a user's query, which may drop the node's label, and keep the pods of this node."""
+        cluster = self._cluster
+        reader = WindowReader(cluster.source, self._grid, cluster.survey.interval_s)
+        match = join_matchers(cluster.options.match, cluster.survey.without_impostors)
+        on_node = {location.pod for location in cluster.locations[self._node]}
+        by_pod: _ByPod = {}
+        for key, values in reader.read_expression(promql, match).items():
+            labels = dict(key)
+            subject = identify_usage(labels, cluster.options, cluster.history)
+            if subject and subject[0] in on_node and cluster.find_node(labels) in ("", self._node):
+                by_pod[subject[0]] = np.fmax(by_pod.get(subject[0], values), values)
+        return by_pod
+
+    def _query(self, metric: str, matcher: str, levels: tuple[str, ...] = _LEVELS) -> list[Series]:
+        """Return the raw samples of the first level that has any, for each pod if their levels differ."""
         if self._lacks_pod_cgroups:
-            levels = tuple(sorted(levels, key=lambda level: level == _WHOLE_POD))
+            levels = tuple(sorted(levels, key=lambda level: level == WHOLE_POD))
+        samples: list[Series] = []
         for level in levels:
-            matchers = (self._on_node, 'pod!="",exported_pod=""', level, matcher)
+            matchers = (self._on_node, FROM_KUBELET, level, matcher)
             if result := self._cluster.read_period("{0}", metric, *matchers, grid=self._grid):
                 self._scraped_since = min(self._scraped_since, *(series.times[0] for series in result))
-                self._lacks_pod_cgroups |= metric == metrics.MEMORY and level == _CONTAINERS
-                return result
-        return []
+                self._lacks_pod_cgroups |= metric == metrics.MEMORY and level == CONTAINERS and not samples
+                measured = {pod_from_labels(series.labels) for series in samples}
+                samples += [series for series in result if pod_from_labels(series.labels) not in measured]
+                if not self._cluster.survey.has_bare_pods:
+                    break
+        return samples
 
     def _combine(self, metric: str, samples: Iterable[Series]) -> _ByPod:
         """Add up the parts of each pod. The maximum counts a part once if it was restarted or is scraped twice."""
+        interval_s = self._cluster.survey.interval_s
         parts: dict[tuple[PodName, tuple[str, ...]], Floats] = {}
         for series in samples:
             pod = (series.labels.get("namespace", ""), series.labels.get("pod", ""))
             if pod in self._elsewhere or not all(map(is_valid_name, pod)):
                 continue
             if metric.endswith("_total"):
-                values = resample_counter(series, self._grid, self._scraped_since)
+                counter = add_origin(series, self._grid, self._scraped_since)
+                values = interpolate_rates(counter, self._grid, find_max_gap(interval_s))
             else:
-                values = resample_gauge(series, self._grid)
+                values = resample_gauge(series, self._grid, interval_s)
             part = tuple(series.labels.get(label, "") for label in ("container", "device", "interface", "cpu"))
             parts[pod, part] = np.fmax(parts.get((pod, part), values), values)
         add = np.fmax if "_pressure_" in metric else add_observed
@@ -354,13 +410,6 @@ def _name_disk(labels: Labels) -> str:
 
 def _has_positive(by_pod: _ByPod) -> bool:
     return any((values > 0).any() for values in by_pod.values())
-
-
-def _sum_containers(values: Mapping[ContainerName, float]) -> dict[PodName, float]:
-    totals = defaultdict[PodName, float](float)
-    for (pod, _), value in values.items():
-        totals[pod] += value
-    return totals
 
 
 def _stack(measured: Mapping[PodSeries, _ByPod], pods: list[PodName], grid: Grid) -> dict[PodSeries, Floats]:

@@ -6,17 +6,17 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from pipeline.collectors.incidents.cluster_series import MAX_GAP_S, ClusterSeries
+from pipeline.collectors.incidents.cluster_series import LOOKBACK_S, ClusterSeries
 from pipeline.collectors.incidents.pod_exits import read_exits
 from pipeline.collectors.usage_query_runner import VIRTUAL_BLOCK_DEVICES
 from pipeline.collectors.windows.collector import PodLocation
-from pipeline.collectors.windows.counters import Floats, Grid
+from pipeline.collectors.windows.counters import LATE_S, Floats, Grid
 from pipeline.collectors.windows.survey import CPU, NODE_CPU
 from pipeline.collectors.workloads import PodName
 from pipeline.node_timeline import NodeSeries, NodeTimeline, PodExit, TimelinePod
 
 PHYSICAL_DISKS: Final = f'device!~"{VIRTUAL_BLOCK_DEVICES}"'
-RATE: Final = f"irate({{0}}[{MAX_GAP_S}s])"
+RATE: Final = f"irate({{0}}[{LOOKBACK_S}s])"
 _GAUGE: Final = "max by ({by}) ({0})"
 _HIGHEST_RATE: Final = f"max by ({{by}}) ({RATE})"
 _MEAN_RATE: Final = f"avg by ({{by}}) ({RATE})"
@@ -110,7 +110,7 @@ def read_overview(cluster: ClusterSeries) -> ClusterOverview:
     for query in _EVENTS:
         for node, totals in read(query, grid).items():
             first_step = _find_first_step(measured[node], grid)
-            measured[node][query.series] = count_events(totals, first_step + MAX_GAP_S // 2 // grid.seconds)
+            measured[node][query.series] = count_events(totals, first_step + LATE_S // grid.seconds)
 
     exits = _assign_exits(cluster)
     for node, locations in cluster.locations.items():

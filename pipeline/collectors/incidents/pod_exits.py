@@ -8,9 +8,9 @@ from typing import Final
 
 import numpy as np
 
-from pipeline.collectors.incidents.cluster_series import CONTAINER_LABELS, ClusterSeries, ContainerName
+from pipeline.collectors.incidents.cluster_series import ClusterSeries, ContainerName
 from pipeline.collectors.windows.counters import Grid
-from pipeline.collectors.windows.pod_history import pod_from_labels
+from pipeline.collectors.windows.pod_history import CONTAINER_LABELS, pod_from_labels
 from pipeline.collectors.windows.survey import CPU
 from pipeline.collectors.workloads import PodName
 from pipeline.node_timeline import PodExit, ReportedStatus
@@ -34,11 +34,16 @@ def read_exits(cluster: ClusterSeries) -> dict[PodName, list[PodExit]]:
     restarts = list(_read_restarts(cluster) if cluster.has(RESTARTS) else _read_new_containers(cluster))
     restarted = {container for container, _ in restarts}
     restarts += [(container, kill) for container, kill in _read_final_kills(cluster) if container not in restarted]
-    limits, no_limit = cluster.read_memory_limits({pod for (pod, _), _ in restarts}, grid)
+    limits, no_limit = cluster.read_memory_limits() if restarts else ({}, math.nan)
     exits = defaultdict[PodName, list[PodExit]](list)
-    for container, pod_exit in (*restarts, *_read_finished_pods(cluster)):
+    for (pod, container), pod_exit in (*restarts, *_read_finished_pods(cluster)):
         if grid.start <= pod_exit.at < grid.end:
-            exits[container[0]].append(pod_exit._replace(memory_limit=limits.get(container, no_limit)))
+            limit = no_limit
+            if container in limits.get(pod, {}):
+                # A step has the value at its end, which may already be the response to this exit.
+                step_before = max(int(pod_exit.at - grid.start) // grid.seconds - 1, 0)
+                limit = float(limits[pod][container][step_before])
+            exits[pod].append(pod_exit._replace(memory_limit=limit))
     return {pod: merge_exits(of_pod, grid.seconds) for pod, of_pod in exits.items()}
 
 

@@ -23,6 +23,7 @@ from pipeline.collectors.windows.counters import (
     WindowReader,
     WindowValues,
     add_observed,
+    read_in_parts,
     to_datetime,
 )
 from pipeline.collectors.windows.latency import Columns, LatencyReader
@@ -30,7 +31,6 @@ from pipeline.collectors.windows.pod_history import KnownCluster, PodHistory
 from pipeline.collectors.windows.provenance import ORIGIN_LABELS
 from pipeline.collectors.windows.survey import QueryOptions, Survey, skip_if_refused
 from pipeline.collectors.workloads import PodName, workload_row
-from pipeline.errors import SourceError
 from pipeline.objects.workloads import is_valid_name
 from pipeline.promql import Counter, build_selector, join_labels, join_matchers, match_any
 from pipeline.records import Batch, Labels, LatencySource, NodeFacts
@@ -39,9 +39,6 @@ from pipeline.source_interfaces import MetricsSource
 
 #: The name or address of a node.
 _HOST: Final = re.compile(r"[\w.:\[\]-]{0,260}", re.ASCII)
-
-#: How often in a row a period is halved after a timeout before the server counts as unavailable.
-_MAX_TIMEOUTS: Final = 2
 
 
 class _UsageColumn(NamedTuple):
@@ -130,22 +127,12 @@ def collect_windows(
         SourceError: If a query fails.
     """
     sources = dict(latency_sources)
-    pending = survey.split_for_queries(grid)[::-1]
-    timeouts = 0
-    while pending:
-        part = pending.pop()
-        try:
-            with np.errstate(over="ignore", invalid="ignore"):  # a pod can expose any number
-                collected = _collect_part(source, part, survey, options, known, sources)
-        except SourceError as error:
-            # The client splits range queries itself, but it cannot split a request for raw samples.
-            timeouts += error.reason in ("timeout", "status_504")
-            is_slow = error.reason in ("timeout", "status_504") and timeouts <= _MAX_TIMEOUTS
-            if not (error.reason == "too_large" or is_slow) or len(part) == 1:
-                raise
-            pending += list(part.split((len(part) + 1) // 2 * part.seconds))[::-1]
-            continue
-        timeouts = 0
+
+    def collect(part: Grid) -> CollectedWindows:
+        with np.errstate(over="ignore", invalid="ignore"):  # a pod can expose any number
+            return _collect_part(source, part, survey, options, known, sources)
+
+    for collected in read_in_parts(survey.split_for_queries(grid), collect):
         sources.update(collected.latency_sources)
         yield collected
 
@@ -173,7 +160,7 @@ def locate_pods(
     by = (*ORIGIN_LABELS, *options.node_labels) if survey.cpu_metric == metrics.CPU else kubeletstats.LABELS
     promql = f"count by ({join_labels(by)}) (last_over_time({cpu}[300s]))"
     result = source(promql, to_datetime(grid.start), to_datetime(grid.end + 300), timedelta(seconds=300))
-    rows = [(*row, series) for series in result if (row := _identify_usage(series.labels, options, history))]
+    rows = [(*row, series) for series in result if (row := identify_usage(series.labels, options, history))]
     names = history.name_nodes({(pod, host) for pod, label, host, _ in rows if label == "instance" and host}, {})
     for pod, label, host, series in rows:
         node = history.find_node_by_address(pod, host, to_datetime(grid.end)) if label == "instance" else host
@@ -246,7 +233,7 @@ def _collect_part(
     )
 
 
-def _identify_usage(labels: Labels, options: QueryOptions, history: PodHistory) -> tuple[PodName, str, str] | None:
+def identify_usage(labels: Labels, options: QueryOptions, history: PodHistory) -> tuple[PodName, str, str] | None:
     """Return the pod of a usage series, and the label and value that name its node. None if it is not genuine."""
     pod = (labels.get("namespace", ""), labels.get("pod", ""))
     label = next((label for label in options.node_labels if label in labels), "instance")
@@ -276,7 +263,7 @@ def _read_usage(
             with skip_if_refused(_USAGE_COLUMNS[column].metrics[0], history.notes):
                 found = _read_usage_column(reader, column, survey, options)
         for key, values in found.items():
-            if (subject := _identify_usage(labels := dict(key), options, history)) and not (
+            if (subject := identify_usage(labels := dict(key), options, history)) and not (
                 np.isnan(values).all()
                 or (column == "network_bytes_per_s" and subject[0] in history.host_network)
                 or (column == "cpu_pressure" and not np.nansum(values))  # the node's kernel does not measure it
@@ -330,9 +317,9 @@ def _read_cpu_mode(
 def _read_usage_column(reader: WindowReader, column: str, survey: Survey, options: QueryOptions) -> WindowValues:
     """Read one column per pod and scrape target, from either the containers or the pod's own cgroup, never both."""
     definition = _USAGE_COLUMNS[column]
-    if options.queries.keys() & set(definition.queries):
-        parts = (options.queries.get(name, "").strip() for name in definition.queries)
-        return _add_queries(reader, filter(None, parts), options.match)
+    custom = [find_custom_query(metric, options) for metric in definition.metrics]
+    if None not in custom:
+        return _add_queries(reader, filter(None, custom), options.match)
     if survey.cpu_metric != metrics.CPU:
         return kubeletstats.read_column(reader, column, survey.cpu_metric, options.match)
     if column in ("cpu_full_pressure", "io_pressure", "memory_pressure"):
@@ -351,6 +338,18 @@ def _read_usage_column(reader: WindowReader, column: str, survey: Survey, option
     return values
 
 
+def find_custom_query(metric: str, options: QueryOptions) -> str | None:
+    """Return the user's replacement for a metric of cAdvisor, "" if it must not be read, or None to read it as usual.
+
+    A query for a part of a column replaces the whole column. That for a ratio stands for its numerator.
+    """
+    for column in _USAGE_COLUMNS.values():
+        if metric in column.metrics and options.queries.keys() & set(column.queries):
+            names = dict(zip(column.metrics, column.queries, strict=False))
+            return options.queries.get(names.get(metric, ""), "").strip()
+    return None
+
+
 def _add_queries(reader: WindowReader, queries: Iterable[str], match: str) -> WindowValues:
     """Add up the results of the user's queries for one column."""
     total: WindowValues = {}
@@ -365,11 +364,9 @@ def _read_level(
 ) -> WindowValues:
     """Read the metrics of one column from the series of containers, or from those of whole pods."""
     definition = _USAGE_COLUMNS[column]
-    # The sandbox has an image. It holds the pod's network interfaces, but otherwise only its own idle usage.
-    pod_level = 'container=~"|POD"' if definition.prefers_pod_series else 'container="",image=""'
-    level = pod_level if per_pod else 'container!~"|POD"'
-    # A series with ``exported_pod`` was scraped from a pod, not from a kubelet.
-    matchers = (options.match, options.node_match, 'pod!="",exported_pod=""', level, definition.matchers)
+    pod_level = metrics.POD_OR_SANDBOX if definition.prefers_pod_series else metrics.WHOLE_POD
+    level = pod_level if per_pod else metrics.CONTAINERS
+    matchers = (options.match, options.node_match, metrics.FROM_KUBELET, level, definition.matchers)
     selectors = [build_selector(name, *matchers) for name in names]
     pod = (*ORIGIN_LABELS, *options.node_labels, *(["cpu"] if column == "cpu_cores" else []))
     # The maximum counts a container once if it was restarted or is scraped twice, and ignores the idle sandbox.
@@ -412,21 +409,20 @@ def _build_table(
 ) -> pa.Table:
     """Build one row for each pod and window in which its usage or latency was measured."""
     missing = np.full(len(grid), np.nan)
-    limits = history.read_cpu_limits()
     subjects: list[tuple[str, ...]] = []
     positions = []
     blocks = []
     for pod in sorted(usage.keys() | latency.keys()):
         by_node = usage.get(pod) or {history.find_node(pod): {}}
         node_index = _assign_nodes(list(by_node.values()), len(grid))
-        request, limit = limits.get(pod, (np.nan, np.nan))
+        request, limit = history.find_cpu_settings(pod)
         for index, (node, columns) in enumerate(by_node.items()):
             measured = {**columns, **latency.get(pod, {})}
             facts = nodes.get(node, NodeFacts())
             rows = np.flatnonzero((node_index == index) & np.isfinite(list(measured.values())).any(axis=0))
-            constants = {"cpu_request_cores": request, "cpu_limit_cores": limit, "node_cpu_cores": facts.cpu_cores}
-            constants["memory_request_bytes"], constants["memory_limit_bytes"] = history.find_memory_settings(pod)
-            measured |= {column: np.full(len(grid), value) for column, value in constants.items()}
+            measured |= {"cpu_request_cores": request, "cpu_limit_cores": limit}
+            measured["memory_request_bytes"], measured["memory_limit_bytes"] = history.find_memory_settings(pod)
+            measured["node_cpu_cores"] = np.full(len(grid), facts.cpu_cores)
             measured |= {column: values.get(node, missing) for column, values in node_usage.items()}
             subjects.append((history.find_workload(pod), "/".join(pod), node, facts.node_type, facts.zone))
             positions.append(rows)

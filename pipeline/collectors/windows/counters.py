@@ -10,14 +10,15 @@ sampling interval longer. That rate runs between the samples nearest to the boun
 """
 
 import math
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
-from typing import Final, Literal, NamedTuple
+from typing import Final, Literal, NamedTuple, TypeVar
 
 import numpy as np
 import numpy.typing as npt
 
+from pipeline.errors import SourceError
 from pipeline.promql import Counter, join_labels
 from pipeline.records import Series
 from pipeline.source_interfaces import MetricsSource
@@ -36,9 +37,17 @@ MIN_SERVER_WINDOW_S: Final = 60
 #: With a scrape interval of 15 s, cAdvisor's samples of an idle container can be 45 s apart.
 _MIN_GAP_S: Final = 60
 
+#: A series that begins this much later than the others of its exporter did not exist before.
+LATE_S: Final = 75
+
 #: A counter that falls to no less than this share of its value was not reset. Two replicas of Prometheus that scrape
 #: at almost the same time can record their samples in the wrong order.
 _REORDERED_SHARE: Final = 0.9
+
+#: How often in a row a period is halved after a timeout before the server counts as unavailable.
+_MAX_TIMEOUTS: Final = 2
+
+_Result = TypeVar("_Result")
 
 
 def to_datetime(epoch_s: float) -> datetime:
@@ -70,6 +79,28 @@ class Grid:
             yield Grid(start, min(start + length, self.end), self.seconds)
 
 
+def read_in_parts(parts: Sequence[Grid], read: Callable[[Grid], _Result]) -> Iterator[_Result]:
+    """Read consecutive periods, and halve one that is too large or too slow for the server.
+
+    The client splits range queries itself, but it cannot split a request for raw samples.
+    """
+    pending = list(reversed(parts))
+    timeouts = 0
+    while pending:
+        part = pending.pop()
+        try:
+            result = read(part)
+        except SourceError as error:
+            timeouts += error.reason in ("timeout", "status_504")
+            is_slow = error.reason in ("timeout", "status_504") and timeouts <= _MAX_TIMEOUTS
+            if not (error.reason == "too_large" or is_slow) or len(part) <= 1:
+                raise
+            pending += list(part.split((len(part) + 1) // 2 * part.seconds))[::-1]
+            continue
+        timeouts = 0
+        yield result
+
+
 class Aggregation(NamedTuple):
     """A PromQL aggregation, such as ``sum by (namespace, pod)``."""
 
@@ -85,7 +116,7 @@ class WindowReader:
         source: The Prometheus server.
         grid: The windows.
         interval_s: Typical time between two samples of a series.
-        counts_from_start: Whether the counters are zero when their container starts. See `_add_origin`.
+        counts_from_start: Whether the counters are zero when their container starts. See `add_origin`.
     """
 
     source: MetricsSource
@@ -171,7 +202,7 @@ class WindowReader:
         return result
 
     def _interpolate(self, counter: Counter) -> Iterator[tuple[LabelKey, Floats]]:
-        max_gap = max(_MIN_GAP_S, 3 * self.interval_s)
+        max_gap = find_max_gap(self.interval_s)
         span = self.grid.end - self.grid.start + 2 * max_gap
         if counter.is_selector and not counter.function:
             promql = f"{counter.promql}[{span}s]"
@@ -182,17 +213,29 @@ class WindowReader:
         for series in self.source.instant(promql, to_datetime(self.grid.end + max_gap)):
             shifted = Series(series.labels, series.times - lag, series.values)
             if self.counts_from_start:
-                shifted = _add_origin(shifted, self.grid)
+                shifted = add_origin(shifted, self.grid)
             yield tuple(sorted(series.labels.items())), interpolate_rates(shifted, self.grid, max_gap)
 
 
-def _add_origin(series: Series, grid: Grid) -> Series:
-    """Let a new container's counter start from zero with its first window, so that its first work is not lost.
+def find_max_gap(interval_s: int) -> int:
+    """Return the longest time between two samples, in seconds, that still counts as observed."""
+    return max(_MIN_GAP_S, 3 * interval_s)
 
-    A counter counts as new if it appears within the grid and at least doubles by its second sample.
+
+def add_origin(series: Series, grid: Grid, scraped_since: float = math.inf) -> Series:
+    """Let a new counter start from zero, so that its first work is not lost.
+
+    A counter counts as new if it appears within the grid and at least doubles by its second sample. Many counters are
+    absent until their first event. So if the first sample of its exporter, `scraped_since`, is known, one that starts
+    well after it is new too, unless its first value is too large to be that recent.
     """
     times = series.times
     values = series.values
+    if len(times) and times[0] > scraped_since + LATE_S:
+        next_increase = values[:4][-1] - values[0]
+        is_short_lived = len(times) <= 3 and times[-1] < grid.end - LATE_S
+        if is_short_lived or values[0] <= max(4 * next_increase, 5):
+            return Series(series.labels, np.r_[times[0] - grid.seconds, times], np.r_[0.0, values])
     if len(times) < 2 or times[0] <= grid.start or not times[0] % grid.seconds or values[1] < 2 * values[0]:
         return series
     return Series(series.labels, np.r_[times[0] - times[0] % grid.seconds, times], np.r_[0.0, values])

@@ -1,4 +1,4 @@
-"""The workloads, nodes and CPU limits of the pods that appear in Prometheus, and the calls between workloads."""
+"""The workloads, nodes, requests and limits of the pods in Prometheus, and the calls between workloads."""
 
 import math
 from collections import Counter, defaultdict
@@ -12,9 +12,10 @@ import numpy as np
 import numpy.typing as npt
 
 from pipeline.collectors.node_usage import strip_port
-from pipeline.collectors.windows.counters import Floats, Grid, to_datetime
+from pipeline.collectors.windows.counters import Floats, Grid, WindowReader, to_datetime
 from pipeline.collectors.windows.provenance import ORIGIN_LABELS, ScrapeTargets
 from pipeline.collectors.windows.survey import (
+    CONTAINERS,
     IDENTITY_LABELS,
     ISTIO_CALLS,
     LINKERD_CALLS,
@@ -22,6 +23,7 @@ from pipeline.collectors.windows.survey import (
     NETWORK,
     OWNER_RULE,
     POD_LABELS,
+    WHOLE_POD,
     QueryOptions,
     Survey,
     skip_if_refused,
@@ -59,6 +61,14 @@ _KINDS: Final = {
 #: The metadata of a short-lived pod may be scraped this many seconds before or after its usage.
 MARGIN_S: Final = 300
 
+REQUESTS: Final = "kube_pod_container_resource_requests"
+LIMITS: Final = "kube_pod_container_resource_limits"
+#: The labels that identify a container and the source of its series.
+CONTAINER_LABELS: Final = join_labels((*IDENTITY_LABELS, *ORIGIN_LABELS, "container", "exported_container"))
+
+#: A request or limit of each pod's containers in each window, shape (n_windows,).
+ContainerSettings = dict[PodName, dict[str, Floats]]
+
 
 @dataclass(frozen=True, slots=True)
 class KnownCluster:
@@ -85,6 +95,11 @@ def pod_from_labels(labels: Labels) -> PodName | None:
         if name := labels.get(pod_label):
             return next(filter(None, map(labels.get, (namespace_label, *NAMESPACE_LABELS))), ""), name
     return None
+
+
+def container_from_labels(labels: Labels) -> str:
+    """Return the name of the container that a series describes, or ""."""
+    return labels.get("exported_container") or labels.get("container", "")
 
 
 class PodHistory:
@@ -132,6 +147,7 @@ class PodHistory:
             if labels.get("host_network") == "true":
                 self.host_network.add(pod)
         self._moves: dict[PodName, dict[str, npt.NDArray[np.bool_]]] | None = None
+        self._settings: dict[tuple[str, str], ContainerSettings] = {}
         self._owned = self._read_owners()
         self._by_name = {
             (workload.namespace, workload.name): workload
@@ -318,57 +334,92 @@ class PodHistory:
             )
         return {call for call, missing in unconfirmed.items() if not missing}
 
-    def read_cpu_limits(self) -> dict[PodName, tuple[float, float]]:
-        """Return each pod's CPU request and limit in cores. A pod has no limit (NaN) if one container has none."""
-        read = self._read_containers
-        metric = "kube_pod_container_resource_{}".format
-        requests, limits = (read(metric(name), 'resource="cpu"') for name in ("requests", "limits"))
-        # kube-state-metrics has no series for a container without a request.
-        totals = dict.fromkeys(self._nodes if requests else (), (0.0, math.nan))
-        pod_shares = {}
-        if not requests:
-            shares, quotas, periods = (
-                read(f"container_spec_cpu_{name}", 'container!~"|POD"') for name in ("shares", "quota", "period")
-            )
-            requests = {key: _convert_shares(value) for key, value in shares.items()}
-            if shares and all(map(_is_from_weight, shares.values())):
-                pod_shares = read("container_spec_cpu_shares", 'container="",image=""')
-            limits = {key: quota / periods.get(key, 100_000) for key, quota in quotas.items()}
-        containers = defaultdict[PodName, list[tuple[float, float]]](list)
-        for key in sorted(requests.keys() | limits.keys()):
-            containers[key[0]].append((requests.get(key, math.nan), limits.get(key, math.nan)))
-        for pod, rows in containers.items():
-            total = sum(request for request, _ in rows)
-            # cAdvisor overstates the weights that a recent runc gives to containers, but not the kubelet's for pods.
-            if (pod, "") in pod_shares:
-                total = min(total, _convert_shares(pod_shares[pod, ""]))
-            totals[pod] = (total, sum(limit for _, limit in rows))
-        return totals
-
-    def find_memory_settings(self, pod: PodName) -> tuple[float, float]:
-        """Return a pod's memory request and limit in bytes, or NaN. It has no limit if one container has none."""
-        if "kube_pod_container_resource_requests" in self._survey.series:
-            return self._memory_settings.get(pod, (0.0, math.nan))
-        current = self._known.objects.pods.get(pod)
-        return current.memory_settings if current else (math.nan, math.nan)
+    def find_cpu_settings(self, pod: PodName) -> tuple[Floats, Floats]:
+        """Return a pod's CPU request and limit in each window, or NaN. It has no limit if one container has none."""
+        if requests := self.read_settings(REQUESTS, 'resource="cpu"'):
+            limits = self.read_settings(LIMITS, 'resource="cpu"').get(pod, {})
+            # kube-state-metrics has no series for a container without a request.
+            return self._add_containers(requests.get(pod, {}), limits, 0.0 if pod in self._nodes else math.nan)
+        shares, quotas, periods = (
+            self.read_settings(f"container_spec_cpu_{name}", CONTAINERS).get(pod, {})
+            for name in ("shares", "quota", "period")
+        )
+        cores = {name: _convert_shares(values) for name, values in shares.items()}
+        limits = {name: quota / periods.get(name, 100_000) for name, quota in quotas.items()}
+        request, limit = self._add_containers(cores, limits, math.nan)
+        # cAdvisor overstates the weights that a recent runc gives to containers, but not the kubelet's for pods.
+        if pod in self._pod_shares:
+            request = np.minimum(request, _convert_shares(self._pod_shares[pod][""]))
+        return request, limit
 
     @cached_property
-    def _memory_settings(self) -> dict[PodName, tuple[float, float]]:
-        requests = self._read_containers("kube_pod_container_resource_requests", 'resource="memory"')
-        limits = self._read_containers("kube_pod_container_resource_limits", 'resource="memory"')
-        totals: dict[PodName, tuple[float, float]] = {}
-        for key in requests.keys() | limits.keys():
-            request, limit = totals.get(key[0], (0.0, 0.0))
-            totals[key[0]] = (request + requests.get(key, 0.0), limit + limits.get(key, math.nan))
-        return totals
+    def _pod_shares(self) -> ContainerSettings:
+        """The CPU shares of whole pods, if the nodes have cgroup v2."""
+        pods = self.read_settings("container_spec_cpu_shares", CONTAINERS).values()
+        if pods and all(_is_from_weight(shares[-1]) for containers in pods for shares in containers.values()):
+            return self.read_settings("container_spec_cpu_shares", f'{WHOLE_POD},exported_container=""')
+        return {}
 
-    def _read_containers(self, metric: str, matchers: str) -> dict[tuple[PodName, str], float]:
-        rows = self._query_cluster(metric, ("container", "exported_container"), matchers)
-        return {
-            (pod, labels.get("exported_container") or labels.get("container", "")): value
-            for labels, value in rows
-            if (pod := pod_from_labels(labels)) and value > 0
-        }
+    def find_memory_settings(self, pod: PodName) -> tuple[Floats, Floats]:
+        """Like `find_cpu_settings`, in bytes instead of cores."""
+        if REQUESTS in self._survey.series:
+            requests = self.read_settings(REQUESTS, 'resource="memory"').get(pod, {})
+            limits = self.read_settings(LIMITS, 'resource="memory"').get(pod, {})
+            others = self.read_settings(REQUESTS, 'resource="cpu"').get(pod, {})
+            return self._add_containers(dict.fromkeys(others, self._repeat(0.0)) | requests, limits, 0.0)
+        current = self._known.objects.pods.get(pod)
+        request, limit = current.memory_settings if current else (math.nan, math.nan)
+        return self._repeat(request), self._repeat(limit)
+
+    def _add_containers(
+        self, requests: Mapping[str, Floats], limits: Mapping[str, Floats], no_request: float
+    ) -> tuple[Floats, Floats]:
+        request = np.sum(list(requests.values()), axis=0) if requests else self._repeat(no_request)
+        if limits and requests.keys() <= limits.keys():
+            return request, np.sum(list(limits.values()), axis=0)
+        return request, self._repeat(math.nan)
+
+    def _repeat(self, value: float) -> Floats:
+        return np.broadcast_to(value, len(self._grid))
+
+    def read_settings(self, metric: str, matchers: str) -> ContainerSettings:
+        """Return a request or limit of the containers that have one. Only those that changed are read over time."""
+        if (metric, matchers) in self._settings:
+            return self._settings[metric, matchers]
+        settings: ContainerSettings = {}
+        changed = set[str]()
+        for labels, value in self._query_cluster(metric, ("container", "exported_container"), matchers):
+            if (pod := pod_from_labels(labels)) and value > 0:
+                values = settings.setdefault(pod, {}).setdefault(container_from_labels(labels), self._repeat(value))
+                if values[0] != value:  # The exporter was replaced too.
+                    changed.add(pod[1])
+        if settings:
+            with skip_if_refused(f"{metric} over time", self.notes):
+                for (pod, container), values in self._read_changes(metric, matchers, changed).items():
+                    if container in settings.get(pod, {}):
+                        settings[pod][container] = _fill_setting(values)
+        self._settings[metric, matchers] = settings
+        return settings
+
+    def _read_changes(self, metric: str, matchers: str, changed: set[str]) -> dict[tuple[PodName, str], Floats]:
+        """Read a setting at the end of each window, for the pods in `changed` and those whose series vary."""
+        matchers = join_matchers(self._options.match, matchers, self._survey.without_impostors)
+        samples = f"{build_selector(metric, matchers)}[{self._span_s}s]"
+        highest, lowest = (f"{name} by ({CONTAINER_LABELS}) ({name}_over_time({samples}))" for name in ("max", "min"))
+        varying = self._source.instant(f"{highest} > {lowest}", to_datetime(self._grid.end + MARGIN_S))
+        names = sorted(changed | {pod[1] for series in varying if (pod := pod_from_labels(series.labels))})
+        label = self.pod_label if metric.startswith("kube_") else "pod"
+        reader = WindowReader(self._source, self._grid, self._survey.interval_s)
+        changes: dict[tuple[PodName, str], Floats] = {}
+        for start in range(0, len(names), _PODS_PER_QUERY):
+            selector = build_selector(metric, matchers, match_any(label, names[start : start + _PODS_PER_QUERY]))
+            for key, values in reader.read_expression(f"max by ({CONTAINER_LABELS}) ({selector} > 0)", "").items():
+                labels = dict(key)
+                pod = pod_from_labels(labels)
+                if pod and self.targets.is_monitoring(labels, pod[0]) and np.isfinite(values).any():
+                    container = (pod, container_from_labels(labels))
+                    changes[container] = np.fmax(changes.get(container, values), values)
+        return changes
 
     def read_nodes(self, hosts: Mapping[str, str]) -> dict[str, NodeFacts]:
         """Return the facts about each node from the API, or else from its series. See `name_node` for `hosts`."""
@@ -495,11 +546,16 @@ def _owner(labels: Labels) -> tuple[str, str]:
     return (kind, name) if is_valid_name(kind.lower()) and is_valid_name(name) else ("", "")
 
 
-def _convert_shares(shares: float) -> float:
+def _fill_setting(values: Floats) -> Floats:
+    """Give each window without a value the last one before it, or else the first."""
+    is_known = np.isfinite(values)
+    latest = np.cumsum(is_known) - 1
+    return np.asarray(values[is_known][latest.clip(min=0)])
+
+
+def _convert_shares(shares: Floats) -> Floats:
     """Return the CPU request in cores. A container without one has 2 shares."""
-    if shares <= 2:
-        return 0.0
-    return math.ceil(shares / 1.024 - 1e-9) / 1000
+    return np.where(shares <= 2, 0.0, np.ceil(shares / 1.024 - 1e-9) / 1000)
 
 
 def _is_from_weight(shares: float) -> bool:

@@ -30,6 +30,7 @@ from pipeline.source_interfaces import MetricsSource
 
 CPU: Final = "container_cpu_usage_seconds_total"
 MEMORY: Final = "container_memory_working_set_bytes"
+MEMORY_LIMIT: Final = "container_spec_memory_limit_bytes"
 NETWORK: Final = ("container_network_receive_bytes_total", "container_network_transmit_bytes_total")
 DISK: Final = ("container_fs_reads_bytes_total", "container_fs_writes_bytes_total")
 THROTTLING: Final = ("container_cpu_cfs_throttled_periods_total", "container_cpu_cfs_periods_total")
@@ -58,6 +59,7 @@ _CLUSTER_METRICS: Final = (
     "container_spec_cpu_shares",
     "container_spec_cpu_quota",
     "container_spec_cpu_period",
+    MEMORY_LIMIT,
     "kube_node_labels",
     "kube_node_status_capacity",
     "machine_cpu_cores",
@@ -109,6 +111,15 @@ _MAX_RAW_SAMPLES: Final = 200_000_000
 #: Limits for one query. The default limit of Prometheus is 50 million samples.
 _MAX_QUERY_SAMPLES: Final = 2_000_000
 _MAX_QUERY_S: Final = 86_400
+
+
+#: Matchers for cAdvisor's cgroups. The sandbox has an image. It holds the pod's network interfaces, but otherwise
+#: only its own idle usage.
+CONTAINERS: Final = 'container!~"|POD"'
+WHOLE_POD: Final = 'container="",image=""'
+POD_OR_SANDBOX: Final = 'container=~"|POD"'
+#: A series with ``exported_pod`` was scraped from a pod, not from a kubelet.
+FROM_KUBELET: Final = 'pod!="",exported_pod=""'
 
 
 @dataclass(frozen=True, slots=True)

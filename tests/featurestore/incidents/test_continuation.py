@@ -1,0 +1,126 @@
+"""Incidents that outlast a search, on a timeline of ten hours in steps of 30 s."""
+
+from dataclasses import replace
+from datetime import UTC, datetime
+
+import numpy as np
+import pytest
+
+from colocation_advisor.report.incidents import tell_incident
+from featurestore.incidents.continuation import continue_incidents
+from featurestore.incidents.occurrences import update_occurrences
+from featurestore.incidents.procedure import find_incidents
+from featurestore.records.incidents import Incident
+from pipeline.node_timeline import NodeSeries as N
+from pipeline.node_timeline import NodeTimeline, PodResize, ReportedStatus
+from pipeline.node_timeline import PodSeries as P
+from tests.support.incident_nodes import GIB, START, SketchedNode
+
+WEB = "a/deployment/web"
+HOG = "b/deployment/hog"
+HOUR = 120
+OUTAGE = slice(HOUR, 9 * HOUR)
+
+
+def sketch(resource: str) -> SketchedNode:
+    """For eight hours, web fails 5 requests a second, and its other 20 take 120 ms instead of 40."""
+    node = SketchedNode(n_steps=10 * HOUR)
+    web = node.add(WEB)
+    hog = node.add(HOG, is_service=False)
+    web[P.REQUEST_TIME][OUTAGE] *= 3
+    web[P.FAILED_REQUESTS][OUTAGE] = 5
+    if resource == "cpu":
+        hog[P.CPU][OUTAGE] = 7.7
+        web[P.CPU_WAIT][OUTAGE] = 0.4
+    elif resource == "conntrack":
+        hog[P.SOCKETS] = np.full(node.n_steps, 10.0)
+        hog[P.SOCKETS][OUTAGE] = 99_000
+        node.series[N.CONNECTIONS][OUTAGE] = 100_000
+    else:
+        hog[P.RSS][OUTAGE] = 30.5 * GIB
+        web[P.CACHE][:] = 2 * GIB
+        web[P.CACHE][OUTAGE] = 0.05 * GIB
+        web[P.READ_BYTES][OUTAGE] = 20e6
+    return node
+
+
+def cut(whole: NodeTimeline, first: int, stop: int) -> NodeTimeline:
+    return replace(
+        whole,
+        start=START + 30 * first,
+        n_steps=stop - first,
+        pod_series={name: values[:, first:stop] for name, values in whole.pod_series.items()},
+        node_series={name: values[first:stop] for name, values in whole.node_series.items()},
+        exits=[each for each in whole.exits if first <= whole.find_step(each.at) < stop],
+    )
+
+
+def search(node: SketchedNode, hours: int) -> list[Incident]:
+    """Search each hour twice, with ten minutes of overlap and two hours of context."""
+    incidents: list[Incident] = []
+    for hour in sorted(2 * list(range(1, hours))):
+        first = hour * HOUR - 20
+        since = datetime.fromtimestamp(START + 30 * first, UTC)
+        timeline = cut(node.build(), max(first - 2 * HOUR, 0), (hour + 1) * HOUR)
+        begun = [each for each in incidents if each.start < since]
+        found = continue_incidents(begun, find_incidents(timeline), timeline)
+        incidents = update_occurrences(incidents, found, since)
+    return incidents
+
+
+@pytest.mark.parametrize("resource", ["cpu", "conntrack", "memory"])
+@pytest.mark.parametrize(("hours", "harm_s", "is_open"), [(7, 6 * 3600, True), (10, 8 * 3600, False)])
+def test_harm_is_counted_once_for_its_whole_length(resource: str, hours: int, harm_s: int, is_open: bool) -> None:
+    [incident] = search(sketch(resource), hours)
+    [victim] = incident.victims
+    assert [each.workload for each in incident.culprits] == [HOG]
+    assert (incident.end is None, (incident.last_seen - incident.start).total_seconds()) == (is_open, harm_s)
+    assert victim.failed_requests == 5 * harm_s
+    assert victim.request_s == pytest.approx(20 * 0.08 * harm_s)
+
+
+def test_an_incident_ends_with_its_harm_although_the_shortage_lasts() -> None:
+    node = sketch("conntrack")
+    web = node.pods[0]
+    web[P.FAILED_REQUESTS][5 * HOUR :] = 0
+    web[P.REQUEST_TIME][5 * HOUR :] = 0.8
+    [incident] = search(node, 9)
+    assert incident.end.timestamp() == START + 5 * 3600
+
+
+def test_a_gap_does_not_start_a_second_incident() -> None:
+    node = sketch("cpu")
+    for pod in node.pods:
+        pod.remove(slice(5 * HOUR + 10, 5 * HOUR + 30))
+    [incident] = search(node, 6)
+    assert incident.victims[0].failed_requests == 5 * (5 * 3600 - 600)
+
+
+def test_a_late_restart_belongs_to_the_incident() -> None:
+    node = sketch("cpu")
+    node.pods[0][P.FAILED_LIVENESS][6 * HOUR + 57 : 6 * HOUR + 60] = 0.1
+    node.end(node.pods[0], 6 * HOUR + 60, ReportedStatus.RESTARTED)
+    [incident] = search(node, 10)
+    assert [each.harm for each in incident.victims[0].disruptions] == ["restart"]
+
+
+@pytest.mark.parametrize(("resource", "usage"), [("cpu", "7.7 cores"), ("conntrack", "99,000 connections")])
+def test_without_the_start_the_largest_user_is_a_suspect(resource: str, usage: str) -> None:
+    [incident] = find_incidents(cut(sketch(resource).build(), 4 * HOUR, 6 * HOUR))
+    assert (incident.resource, incident.cause, incident.end) == (resource, "unknown", None)
+    assert [(each.failed_requests, each.latency_s) for each in incident.victims] == [(5 * 7200, None)]
+    assert f"Suspect: {HOG} used {usage}." in tell_incident(incident, {})
+
+
+def test_without_the_start_a_throttled_pod_is_no_victim() -> None:
+    node = sketch("cpu")
+    node.pods[0][P.THROTTLED][:] = 0.5
+    assert find_incidents(cut(node.build(), 4 * HOUR, 6 * HOUR)) == []
+
+
+def test_a_victim_has_the_request_of_that_moment() -> None:
+    timeline = sketch("cpu").build()
+    web = timeline.pods[0]
+    resizes = [PodResize(START + at, 0, web._replace(cpu_request=cores)) for at, cores in ((600, 0.3), (32_400, 2))]
+    [incident] = find_incidents(replace(timeline, resizes=resizes))
+    assert incident.victims[0].request == 0.3
