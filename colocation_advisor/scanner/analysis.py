@@ -167,7 +167,7 @@ def _analyze(
         notes.insert(0, "The time before --since was read only for comparison, and has incidents that are not shown.")
     pairs = to_frame(analysis.pairs)
     workloads = to_frame(analysis.workload_assessments)
-    reported = _include_incidents(reported, incidents)
+    reported = _include_incidents(reported, incidents, options.since)
     loss = _measure_loss(history, slices, list_causes(pairs, workloads), claims, reported)
     if baseline:
         check_baseline(baseline, period.until, history.source, windows)
@@ -200,9 +200,10 @@ def _analyze(
     return ScanResult(findings, history.source, plots, windows, reported_pairs, loss)
 
 
-def _include_incidents(period: Period, incidents: Sequence[Incident]) -> Period:
-    """Extend a period to the exits before its first and after its last whole window."""
+def _include_incidents(period: Period, incidents: Sequence[Incident], since: datetime | None) -> Period:
+    """Extend a period to the exits before its first and after its last whole window, from `since` on."""
     times = [each.at for incident in incidents for victim in incident.victims for each in victim.disruptions]
+    times = [at for at in times if since is None or at >= since]
     return Period(min([period.since, *times]), max([period.until, *(at + timedelta(seconds=1) for at in times)]))
 
 

@@ -4,7 +4,7 @@ The ID is the finding's. If the aggressor is in another namespace, it is keyed w
 ``kube-system``. A scan and the service can both read that, and it outlives every workload and every store. A tenant
 cannot, so it confirms no guessed name, neither by computing an ID nor by trying one in the annotation.
 
-Accepting a slowdown does not accept the restarts or errors to which it may later lead, so those need a second ID.
+Accepting a slowdown does not accept the kills or errors to which it may later lead, so those need a second ID.
 Incidents without a culprit are accepted like a finding that has no aggressor.
 """
 
@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from featurestore.records.finding_parts import Acceptance, AcceptedAnnotation, Cause
 from featurestore.records.findings import Findings, FindingState, Subject
-from featurestore.records.incidents import Incident, IncidentCause, ResourceKind
+from featurestore.records.incidents import Incident, IncidentCause
 from pipeline.workload_names import WorkloadName
 
 ANNOTATION: Final = "colocation.internal/accepted"
@@ -66,9 +66,7 @@ def add_acceptances(
         functions: The workloads whose names do not tell their namespace.
     """
     subjects = list_acceptable(findings)
-    disruptive = {
-        pair.subject for pair in findings.findings if pair.disruptions and pair.kind is ResourceKind.COMPUTE
-    }
+    disruptive = {pair.subject for pair in findings.findings if pair.disruptions}
     known_ids = defaultdict[str, set[str]](set)
     annotations = {}
     for victim in dict.fromkeys(subject.victim for subject in subjects):

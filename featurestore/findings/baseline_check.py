@@ -47,7 +47,11 @@ def compare_scans(
     assert since is not None
     earlier = {finding.id: finding for finding in before.all_causes}
     outcomes = [_describe_outcome(each, retests[each.id]) for each in after.all_causes if each.id in earlier]
-    new_ranks = [each.rank for each in after.findings if _is_new(each, earlier.get(each.id), since)]
+    lasting = {outcome.id for outcome in outcomes if outcome.verdict is FixVerdict.STILL_THERE}
+    relapsed = {name for name in lasting if earlier[name].state.is_proven}
+    new_ranks = [
+        each.rank for each in after.findings if each.id in relapsed or _is_new(each, earlier.get(each.id), since)
+    ]
     windows = history.windows.filter(pc.greater_equal(history.windows["time"], since))
     side_effects = [
         *_compare_aggressors(before, read_history(before, windows)),
@@ -57,13 +61,11 @@ def compare_scans(
 
 
 def _is_new(finding: NoisyNeighbour, earlier: Finding | None, since: datetime) -> bool:
-    """A relapse is new too, and so are the first restarts or errors of a known slowdown."""
+    """The first kills or errors of a known slowdown are new too."""
     did_harm_since = finding.last_seen is not None and finding.last_seen > since
     if earlier is None:
         return did_harm_since or finding.slowdown is not None
-    has_relapsed = earlier.state.is_proven and not finding.state.is_proven
-    has_worsened = finding.disruptions > 0 and not earlier.disruptions
-    return did_harm_since and (has_relapsed or has_worsened)
+    return did_harm_since and finding.disruptions > 0 and not earlier.disruptions
 
 
 def _describe_outcome(finding: Finding, retest: Retest) -> FindingOutcome:

@@ -70,6 +70,7 @@ class Course:
         is_running: Whether its victim ran in the last day.
         is_outdated: Whether the last day says nothing about it.
         known_until: The end of what is known.
+        is_inherited: Whether only an earlier scan has found it, so that no loss was measured since then.
     """
 
     occurrences: Sequence[Incident] = ()
@@ -84,6 +85,7 @@ class Course:
     is_running: bool = True
     is_outdated: bool = False
     known_until: datetime | None = None
+    is_inherited: bool = False
 
     def has_clear_harm_after(self, at: datetime | None) -> bool:
         """Return whether there was an occurrence, or an hour with most of the slowdown, from a time on."""
@@ -249,12 +251,14 @@ def _read_occurrences(incidents: Sequence[Incident], gaps: list[datetime], until
 def _continue_earlier(finding: Finding, gaps: list[datetime], period: Period) -> Course:
     """Follow a finding that only an earlier scan has. The time between the two scans was not measured."""
     if finding.last_seen is None:
-        return Course(since=finding.since, is_calm=True, is_forgotten=True)
+        return Course(since=finding.since, is_calm=True, is_forgotten=True, is_inherited=True)
     unread = [period.since - number * HOUR for number in range((period.since - finding.last_seen) // HOUR)]
     course = _read_periods([(finding.last_seen, finding.last_seen)], gaps + unread, period.until)
     # The harm was seen in the window that ends at `last_seen`, and the next one may have new settings.
     last_clear_harm = finding.last_seen - timedelta(seconds=1)
-    return replace(course, first_seen=finding.first_seen, last_clear_harm=last_clear_harm, is_outdated=False)
+    return replace(
+        course, first_seen=finding.first_seen, last_clear_harm=last_clear_harm, is_outdated=False, is_inherited=True
+    )
 
 
 def _read_time(rows: pd.DataFrame, column: str, position: int) -> datetime:

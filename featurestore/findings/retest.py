@@ -127,7 +127,9 @@ def add_conditions(finding: SomeFinding, course: Course, history: History, earli
     for name, values in _read_settings(finding, history).items():
         until_harm = values[values.index <= (course.last_clear_harm or history.last_time)]
         if len(until_harm):
-            settings[name] = float(until_harm.iloc[-1])
+            # During a rollout, the harm belongs to the older value.
+            in_last_window = until_harm[until_harm.index == until_harm.index[-1]]
+            settings[name] = float(until_harm[until_harm.isin(in_last_window)].iloc[0])
         elif finding.slowdown is not None:  # The hour of its harm can begin before the first window.
             settings.setdefault(name, float(values.iloc[0]))
     if not isinstance(finding, NoisyNeighbour) or finding.worst is None:
@@ -163,14 +165,14 @@ def date_change(
     if change is None:
         return None
     known = earlier.change if earlier else None
-    if known and known.at and known.description == change.description:
+    if known and known.at and (known.description, known.revision) == (change.description, change.revision):
         return replace(change, at=known.at)
     if change.at is None and len(history.windows):
         return replace(change, at=scanned or history.end)
     return change
 
 
-def describe_finished_job(finding: Finding, history: History) -> str:
+def describe_finished_job(finding: Finding, history: History, first_seen: datetime | None = None) -> str:
     """Say so if the aggressor is a Job that had a single run, which has ended. A CronJob is never one."""
     aggressor = finding.subject.aggressor
     rows = history.rows(aggressor)
@@ -181,21 +183,29 @@ def describe_finished_job(finding: Finding, history: History) -> str:
     has_pause = rows["time"].diff().max() > gap
     is_one_run = lives["min"].max() <= lives["max"].min() and not has_pause
     has_ended = lives["max"].max() + gap < history.last_time
-    return "The aggressor is a Job that ran once and has finished." if is_one_run and has_ended else ""
+    ran_before = first_seen is not None and first_seen + gap < lives["min"].min()
+    if is_one_run and has_ended and not ran_before:
+        return "The aggressor is a Job that has finished, and no other run of it is known."
+    return ""
 
 
 def run_retest(finding: Finding, inputs: RetestInputs, is_kept_apart: IsKeptApart) -> Retest | None:
     """Test a finding since its change and since the earlier scan. Return None if there is neither."""
-    course, history, _, change, earlier, scanned = inputs
+    course, history, _, change, _, scanned = inputs
     if change and course.has_clear_harm_after(change.at):
         change = None
     changed = change.at if change else None
     since = max(filter(None, (changed, scanned)), default=None)
     if since is None or not len(history.windows):
         return None
-    if proof := _recall_proof(inputs):
-        return proof
+    result = _test_since(finding, inputs._replace(change=change), since, is_kept_apart)
+    if result.verdict is FixVerdict.STILL_THERE:
+        return result
+    return _recall_proof(inputs) or result
 
+
+def _test_since(finding: Finding, inputs: RetestInputs, since: datetime, is_kept_apart: IsKeptApart) -> Retest:
+    course, history, _, change, earlier, scanned = inputs
     # An earlier scan has measured the slowdown before anything changed.
     measured = earlier if scanned and earlier else finding
     if isinstance(measured, NoisyNeighbour | CpuLimit) and _has_mean_slowdown(measured):
@@ -300,12 +310,16 @@ def _check_load(finding: NoisyNeighbour, change: KnownChange | None, inputs: Ret
         is_victim = any(victim.workload == finding.victim for victim in incident.victims)
         is_open_case = incident.cause in (IncidentCause.UNKNOWN, IncidentCause.CROWDING)
         if is_victim and is_open_case and incident.resource == finding.resource and incident.start > since:
-            return _too_early("The victim ran short of the same resource again, and no culprit is known.")
+            if any(suspect.workload == finding.aggressor for suspect in incident.suspects):
+                return Retest(FixVerdict.STILL_THERE, "There was another incident, in which it is a suspect.")
+            since = incident.last_seen  # The load up to then was not without harm.
 
     victim = history.rows(finding.victim)
     loads = _sum_load(finding, history)
     loads = loads[(loads["time"] > since) & (loads["end"] <= history.end - _REPORTING_DELAY)]
     loads = loads[loads["time"].isin(victim["time"])]
+    if finding.worst and not change.is_remedy:  # Another node may simply be larger.
+        loads = loads[loads["node"] == finding.worst.node]
     is_separated = change.kind is ChangeKind.SEPARATION
     if finding.resource in _LOADS:
         limit_name = "aggressor_memory_limit" if finding.kind is ResourceKind.MEMORY else "aggressor_limit"
@@ -327,7 +341,7 @@ def _check_load(finding: NoisyNeighbour, change: KnownChange | None, inputs: Ret
 def _check_recurrence(finding: Finding, inputs: RetestInputs, since: datetime) -> Retest:
     """Test a finding that neither the mean latency nor a load can test, by whether it was found again."""
     nodes = inputs.history.recent_nodes
-    if isinstance(finding, SlowNode) and nodes and finding.node not in nodes:
+    if isinstance(finding, SlowNode) and inputs.change and finding.node not in nodes:
         reason = "The node no longer runs any pod."
         return _pass(reason, Receipt(since, Circumstances(), Circumstances(), reason), is_apart=False)
     if finding.since is not None:  # Only a finding of the earlier scan has a state at this stage.

@@ -43,7 +43,7 @@ def judge_state(
     fix = accept(course.fix) or accept(retest.fix if retest else None)
     planned_separation = accept(retest.separation if retest else None)
     receipt = fix or planned_separation or accept(course.separation)
-    is_calm = course.is_calm and not (has_failed and course.last_clear_harm is None)
+    is_calm = course.is_calm and not (has_failed and course.is_inherited)
 
     # The first state that applies, and since when.
     rules = {

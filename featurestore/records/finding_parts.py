@@ -191,6 +191,7 @@ class KnownChange(msgspec.Struct, frozen=True, kw_only=True):
         kind: What has changed.
         at: From when it has applied, or None if no pod shows that.
         description: The change in sentences.
+        revision: Tells two scheduling rules apart, which have the same description.
         is_remedy: Whether the plan expects it to end the harm.
         keeps_apart: Whether the scheduler now has a reason to put the two on different nodes.
         settings: The present requests and limits, as far as the windows show them.
@@ -199,6 +200,7 @@ class KnownChange(msgspec.Struct, frozen=True, kw_only=True):
     kind: ChangeKind
     at: datetime | None
     description: str
+    revision: str = ""
     is_remedy: bool = False
     keeps_apart: bool = False
     settings: dict[str, float] = {}

@@ -35,9 +35,9 @@ def replace_findings(con: DuckDBPyConnection, cluster: str, findings: Findings) 
 
 
 def has_open_findings(con: DuckDBPyConnection, cluster: str) -> bool:
-    """Return whether a noisy neighbour or a CPU limit waits for a change, or for the test of one."""
+    """Return whether a finding with measured harm waits for a change, or for the test of one."""
     query = """
         FROM findings
-        WHERE cluster = ? AND cause IN ('neighbour', 'cpu_limit') AND (needs_action OR state = 'changed') LIMIT 1
+        WHERE cluster = ? AND since IS NOT NULL AND (needs_action OR state = 'changed') LIMIT 1
     """
     return con.execute(query, [cluster]).fetchone() is not None

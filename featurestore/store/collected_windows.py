@@ -4,7 +4,7 @@ from datetime import UTC, datetime
 
 from duckdb import DuckDBPyConnection
 
-from pipeline.records import LatencySource, NodeFacts, Period
+from pipeline.records import LatencySource, NodeFacts
 
 
 def read_pod_workloads(con: DuckDBPyConnection, cluster: str, since: datetime) -> dict[tuple[str, str], str]:
@@ -42,13 +42,6 @@ def read_nodes(con: DuckDBPyConnection, cluster: str) -> dict[str, NodeFacts]:
         [cluster],
     ).fetchall()
     return {node: NodeFacts(*facts) for node, *facts in rows}
-
-
-def count_in_period(con: DuckDBPyConnection, cluster: str, period: Period) -> int:
-    """Return the number of windows that start in a period."""
-    query = 'SELECT count(*) FROM windows WHERE cluster = ? AND "time" >= ? AND "time" < ?'
-    [[count]] = con.execute(query, [cluster, period.since, period.until]).fetchall()
-    return int(count)
 
 
 def read_first_window(con: DuckDBPyConnection, cluster: str, *, with_latency: bool = False) -> datetime | None:

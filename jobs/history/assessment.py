@@ -145,12 +145,15 @@ def _add_states(
         earlier = earlier_by_id.get(finding.id)
         finding = retest.add_conditions(finding, course, history, earlier)
         change = recognise_change(state, finding, retest.find_settings_change(finding, course, history))
+        if cluster is None and previous and earlier and earlier.change and not earlier.change.settings:
+            change = earlier.change  # Only the API shows it, and the API is down.
         scanned = baseline.until if baseline and earlier else None
         change = retest.date_change(change, history, earlier, scanned)
         inputs = retest.RetestInputs(course, history, evidence.incidents, change, earlier, scanned)
         if result := retest.run_retest(finding, inputs, state.cluster.is_kept_apart):
             retests[finding.id] = result
-        obstacle = describe_removal(state, finding) or retest.describe_finished_job(finding, history)
+        first_seen = earlier.first_seen if earlier else course.first_seen
+        obstacle = describe_removal(state, finding) or retest.describe_finished_job(finding, history, first_seen)
         judged.append(judge_state(finding, course, change, result, obstacle))
     return findings.with_causes(judged), retests
 

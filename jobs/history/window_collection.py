@@ -15,7 +15,7 @@ from duckdb import DuckDBPyConnection
 from featurestore.records.incidents import IncidentCause
 from featurestore.registry.findings_table import has_open_findings
 from featurestore.registry.snapshot_builder import publish_snapshot
-from featurestore.store import collected_windows, gaps, incident_queries, ingest, queries
+from featurestore.store import collected_windows, gaps, incident_queries, ingest, queries, window_queries
 from featurestore.store.database import Store
 from jobs.config import ClusterSettings, PrometheusSettings, Settings
 from jobs.config.client_factories import connect_kubernetes, connect_prometheus, expects_usage_of_all_pods
@@ -232,7 +232,7 @@ class _ScheduledCollector:
         # Each search repeats the overlap anyway.
         if searched is None or period.since >= searched - self._settings.schedule.overlap - _LONGEST_WINDOW:
             return
-        if n_windows > self._store.read(lambda con: collected_windows.count_in_period(con, cluster, period)):
+        if n_windows > self._store.read(lambda con: window_queries.count_windows(con, cluster, period)):
             self._store.write(lambda con: incident_queries.write_searched_until(con, cluster, period.since))
 
     def update_incidents(self) -> None:

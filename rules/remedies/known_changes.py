@@ -3,7 +3,9 @@
 This is evidence for `featurestore.findings.states`, which decides whether the finding still needs an action.
 """
 
-from collections.abc import Mapping
+import hashlib
+import json
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime
 from typing import Final
@@ -15,6 +17,7 @@ from featurestore.records.findings import (
     CpuLimit,
     Finding,
     NoisyNeighbour,
+    OvercommittedNode,
     SlowNode,
     SlowReplica,
 )
@@ -23,6 +26,7 @@ from pipeline.formats import format_cores
 from pipeline.objects.pods import EPOCH
 from pipeline.objects.workloads import is_batch
 from rules.remedies.cpu_weights import Demand, build_model, with_true_requests
+from rules.remedies.model.patches import read_mapping
 from rules.remedies.model.pod_cpu import WHOLE_POD, read_settings, read_total
 from rules.remedies.model.reservations import MEMORY, STORAGE, format_quantity, list_overfull_nodes
 from rules.remedies.model.rollout import restart
@@ -32,6 +36,8 @@ from rules.remedies.transition import Transition
 
 #: New requests have remedied a finding if they remove this share of its wait.
 _MIN_RELIEF: Final = 0.5
+#: The fields of a pod's spec that can keep it away from another.
+_PLACEMENT_FIELDS: Final = ("affinity", "nodeSelector")
 
 
 def recognise_change(state: PlanState, finding: Finding, measured: KnownChange | None = None) -> KnownChange | None:
@@ -42,16 +48,19 @@ def recognise_change(state: PlanState, finding: Finding, measured: KnownChange |
 
 
 def describe_removal(state: PlanState, finding: Finding) -> str:
-    """Say so if a finding's victim or aggressor has been deleted."""
+    """Say so if a finding's victim, aggressor or node has been deleted."""
     for role, workload in (("victim", finding.subject.victim), ("aggressor", finding.subject.aggressor)):
         if state.cluster.is_deleted(workload):
             return f"The {role} has been deleted."
+    nodes = {node.name for node in state.cluster.state.nodes}
+    if isinstance(finding, OvercommittedNode) and nodes and finding.node not in nodes:
+        return "The node has been deleted."
     return ""
 
 
 def _find_remedy(state: PlanState, finding: Finding, measured: KnownChange | None) -> KnownChange | None:
     def new_settings(description: str, *, keeps_apart: bool = False) -> KnownChange:
-        at = _find_rollout(state, finding)
+        at = _find_last_edit(state, filter(None, (finding.subject.victim, finding.subject.aggressor)), ["resources"])
         change = measured or KnownChange(kind=ChangeKind.SETTINGS, at=at, description=description)
         return replace(change, is_remedy=True, keeps_apart=keeps_apart)
 
@@ -64,11 +73,18 @@ def _find_remedy(state: PlanState, finding: Finding, measured: KnownChange | Non
         return separation("The victims have left the node, which takes no new pods.", None)
     if isinstance(finding, CpuLimit) and _has_higher_limit(state, finding):
         return new_settings("The CPU limit has been raised or removed.")
+    if isinstance(finding, OvercommittedNode) and _has_honest_requests(state, finding):
+        at = _find_last_edit(state, finding.underrequested, ["resources"])
+        description = "The pods that filled the node now request what they use."
+        return KnownChange(kind=ChangeKind.SETTINGS, at=at, description=description, is_remedy=True)
     if not isinstance(finding, NoisyNeighbour):
         return None
     if _is_separated(state, finding):
-        return separation("A scheduling rule keeps the two apart.", _find_rollout(state, finding))
-    if _has_better_weights(state, with_true_requests(state, finding)):
+        rules = _read_placement_rules(state, finding)
+        at = _find_last_edit(state, rules or (finding.victim, finding.aggressor), _PLACEMENT_FIELDS)
+        revision = hashlib.sha256(json.dumps(rules, sort_keys=True).encode()).hexdigest()[:16]
+        return replace(separation("A scheduling rule keeps the two apart.", at), revision=revision)
+    if _has_better_weights(state, finding):
         requests = [format_cores(state.request_of(name)) for name in (finding.victim, finding.aggressor)]
         return new_settings("The victim now requests {} CPU, and the aggressor {}.".format(*requests))
     settings = measured.settings if measured else {}
@@ -80,13 +96,34 @@ def _find_remedy(state: PlanState, finding: Finding, measured: KnownChange | Non
     return None
 
 
-def _find_rollout(state: PlanState, finding: Finding) -> datetime | None:
-    """Return when the last of the two sides got its present pods, or None if one has none."""
+def _read_placement_rules(state: PlanState, finding: NoisyNeighbour) -> dict[str, list[object]]:
+    """Return the `_PLACEMENT_FIELDS` of each side that has any."""
+    rules = {}
+    for workload in (finding.victim, finding.aggressor):
+        values = [state.next_pod(workload)["spec"].get(name) for name in _PLACEMENT_FIELDS]
+        if any(values):
+            rules[workload] = values
+    return rules
+
+
+def _find_last_edit(state: PlanState, workloads: Iterable[str], fields: Sequence[str]) -> datetime | None:
+    """Return the latest time at which some fields of the pod templates can have changed, or None if it is unknown.
+
+    The API server dates each manager's last edit. Without that, the oldest pod has to stand for the last rollout.
+    """
     times = []
-    for workload in filter(None, (finding.subject.victim, finding.subject.aggressor)):
+    for workload in workloads:
+        entries = read_mapping(state.cluster.controller(workload), "metadata").get("managedFields") or ()
+        owners = [entry for entry in entries if any(f"'f:{name}'" in str(entry.get("fieldsV1")) for name in fields)]
+        edits = [datetime.fromisoformat(entry["time"]) for entry in owners if entry.get("time")]
         created = [pod.record.created for pod in state.cluster.pods_of(workload)]
-        times.append(min(created, default=EPOCH))
+        times.append(max(edits, default=min(created, default=EPOCH)))
     return None if EPOCH in times else max(times)
+
+
+def _has_honest_requests(state: PlanState, finding: OvercommittedNode) -> bool:
+    usage = [state.usage[name] for name in finding.underrequested if name in state.usage]
+    return bool(usage) and all(min(_list_requests(state, each.workload)) >= each.busy_cores for each in usage)
 
 
 def _list_new_reservations(
@@ -155,7 +192,12 @@ def _has_higher_limit(state: PlanState, finding: CpuLimit) -> bool:
 
 
 def _has_better_weights(state: PlanState, finding: NoisyNeighbour) -> bool:
-    model = build_model(state, finding)
+    """Compare the requests with those of the last harm, which an earlier remedy may already have raised."""
+    settings = finding.settings
+    if finding.contention and settings.keys() >= {"victim_request", "aggressor_request"}:
+        requests = (settings["victim_request"], settings["aggressor_request"])
+        finding = replace(finding, contention=replace(finding.contention, requests_cores=requests))
+    model = build_model(state, with_true_requests(state, finding))
     if model is None:
         return False
     # One changed pod must not pass for a remedy while the others keep their requests.

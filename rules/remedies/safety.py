@@ -369,7 +369,8 @@ def aggressor_gains_no_cpu(change: Transition) -> None:
     """A noisy neighbour gets more weight only if that relieves all its full nodes, and never just a higher limit."""
     if not change.cpu or change.added_cores < 0:
         return
-    if all(finding.victim == change.workload for finding in change.state.list_caused_by(change.workload)):
+    slowdowns = [each for each in change.state.list_caused_by(change.workload) if each.kind is ResourceKind.COMPUTE]
+    if all(finding.victim == change.workload for finding in slowdowns):
         return
     today = change.cluster
     if not today.pods_of(change.workload):
@@ -392,18 +393,10 @@ def no_node_gets_overfull(change: Transition) -> None:
 
 
 def no_node_runs_out_of_memory(change: Transition) -> None:
-    """Neither side of a shortage of memory is sent to a further node that cannot hold the peaks of all its pods.
-
-    Any rollout can put a pod next to a culprit that has never harmed it, so that is no reason against a change.
-    """
-    shortages = [each for each in change.state.findings.findings if each.kind is ResourceKind.MEMORY]
-    own_culprits = {each.aggressor for each in shortages if change.workload in (each.victim, each.aggressor)}
-    if not own_culprits:
+    """Neither side of a shortage of memory is sent to a further node that cannot hold its pods' peaks."""
+    peaks = change.state.list_relevant_peaks(change.workload)
+    if not peaks:
         return
-    peaks = dict(change.state.memory_peaks)
-    if change.workload not in own_culprits:
-        for unrelated in {each.aggressor for each in shortages} - own_culprits:
-            peaks.pop(unrelated, None)
     today = list_overfull_nodes(change.cluster, change.workload, peaks)
     for result in change.results:
         for node in sorted(list_overfull_nodes(result, change.workload, peaks) - today):

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 from featurestore.records.finding_parts import ActionKind, Change, ContentionKind, CpuUsage
 from featurestore.records.findings import Finding, Findings, NoisyNeighbour, Subject
+from featurestore.records.incidents import ResourceKind
 from pipeline.errors import BadInput
 from pipeline.formats import format_cores
 from pipeline.objects.workloads import is_batch
@@ -87,6 +88,20 @@ class PlanState:
     def list_caused_by(self, aggressor: str) -> list[NoisyNeighbour]:
         """Return the findings against an aggressor, including the resolved ones."""
         return [each for each in self.findings.findings if each.aggressor == aggressor]
+
+    def list_relevant_peaks(self, workload: str) -> Mapping[str, float]:
+        """Return the `memory_peaks` that a change to one side of a shortage must respect, and none for others.
+
+        Any rollout can put a victim next to a culprit that has never harmed it, so that is no reason against one.
+        """
+        shortages = [each for each in self.findings.findings if each.kind is ResourceKind.MEMORY]
+        own_culprits = {each.aggressor for each in shortages if workload in (each.victim, each.aggressor)}
+        if not own_culprits:
+            return {}
+        if workload in own_culprits:
+            return self.memory_peaks
+        unrelated = {each.aggressor for each in shortages} - own_culprits
+        return {name: peak for name, peak in self.memory_peaks.items() if name not in unrelated}
 
     def list_suffered_by(self, victim: str) -> list[NoisyNeighbour]:
         """Return the unresolved noisy neighbours of a victim."""

@@ -46,7 +46,9 @@ def propose(state: PlanState, findings: Sequence[NoisyNeighbour]) -> Option | No
     option = _reserve(state, pairs, needs, MEMORY)
     for workload in needs:
         for node in sorted(
-            list_overfull_nodes(option.draft.state.cluster, workload, {**state.memory_peaks, **needs})
+            list_overfull_nodes(
+                option.draft.state.cluster, workload, {**state.list_relevant_peaks(workload), **needs}
+            )
         ):
             raise Blocked(f"{node} could still run out of memory, because other pods there request too little")
     return option

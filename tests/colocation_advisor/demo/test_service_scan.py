@@ -74,7 +74,7 @@ def test_notebook_gets_the_same_findings_from_a_real_prometheus(
         first = scan(url, days=days, until=recording.until, cache_directory=tmp_path / "c")
         later = scan(url, days=1, until=recording.until + timedelta(hours=1), cache_directory=tmp_path / "d")
 
-    direct = first.findings.set_index(["victim", "aggressor"])["slowdown"].to_dict()
-    assert direct == pytest.approx({(row.victim, row.aggressor): row.slowdown for row in result.findings.findings})
+    direct = first.findings.set_index(["victim", "aggressor"])["slowdown"].dropna().to_dict()
+    assert direct == pytest.approx({(row.victim, row.aggressor): row.slowdown for row in result.findings.slowdowns})
     assert later.findings["slow_request_increase"].notna().any()
     assert first.windows["node"].nunique() == 2

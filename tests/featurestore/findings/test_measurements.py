@@ -19,6 +19,7 @@ from jobs.history.assessment import AssessmentOptions, assess
 from pipeline.records import Period
 from tests.support import assessments
 from tests.support.history import BEGIN
+from tests.support.plan_clusters import build_cluster
 
 WEB = "shop/deployment/web"
 HOG = "batch/deployment/hog"
@@ -173,6 +174,7 @@ SLOW = SlowNode(node="n1", slowdown=1.0, periods=[(BEGIN, END)])
         ([replace(SLOW, periods=[(BEGIN, END + HOUR)])], BEGIN, "n1", "still_there"),
         ([], END, "n1", "too_early"),
         ([], END, "n2", "fixed"),
+        ([], END, "n3", "too_early"),  # The API still lists n1, so only its metrics are missing.
     ],
 )
 def test_slow_node_is_fixed_only_when_it_is_empty(after: list, start: datetime, node: str, verdict: str) -> None:
@@ -180,6 +182,7 @@ def test_slow_node_is_fixed_only_when_it_is_empty(after: list, start: datetime, 
     findings = assessments.complete_findings(
         Findings(other_causes=after or before.other_causes),
         table(web(node=node), start=start),
+        lambda: build_cluster({"n2": "4"} if node == "n2" else {"n1": "4", "n3": "4"}).state,
         evidence=Evidence(period=Period(start, END + HOUR)),
         baseline=before,
     )

@@ -67,6 +67,7 @@ STORIES = [
     ("KVe.", "changed", "too_early"),
     ("KAe.", "fixed", "fixed"),
     ("KVU.", "changed", "too_early"),
+    ("KVUb.", "fixed", "fixed"),
     ("KVb.K.", "active plan", "still_there"),
     ("KVb.0.", "active plan", "too_early"),
     ("KVKAb.", "fixed", "fixed"),
@@ -91,19 +92,30 @@ def test_a_fix_stays_proven_in_a_later_scan_without_load():
     assert summarize(tell(story, first=4, baseline=tell(story, stop=4))) == "fixed"
 
 
-def separated(steps_ago):
+def separated(steps_ago, edited_steps_ago=None):
     """Return a cluster in which the aggressor avoids the victim, and whose pods are this old."""
     term = {"labelSelector": {"matchLabels": {"app": "web"}}, "namespaces": ["shop"], "topologyKey": HOSTNAME}
     rule = {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [term]}}
     objects = workload(WEB, ["n1"]) + workload(HOG, ["n2"], affinity=rule)
     for item in objects:
         item["metadata"]["creationTimestamp"] = (UNTIL - steps_ago * STEP).isoformat()
+        if edited_steps_ago:
+            entry = {"time": (UNTIL - edited_steps_ago * STEP).isoformat(), "fieldsV1": {"f:affinity": {}}}
+            item["metadata"]["managedFields"] = [entry]
     return lambda: build_cluster({"n1": "4", "n2": "4"}, objects).state
 
 
 @pytest.mark.parametrize(("story", "expected"), [("K...", "changed"), ("K.e.", "apart"), ("K.K.", "active plan")])
 def test_a_separation_is_tested_by_the_next_load(story, expected):
     assert summarize(tell(story, read_state=separated(3))) == expected
+
+
+def test_a_rule_that_is_older_than_the_kill_is_no_change():
+    assert summarize(tell("K.e.", read_state=separated(3, edited_steps_ago=9))) == "active plan"
+
+
+def test_an_outage_of_the_api_does_not_reopen_a_separation():
+    assert summarize(tell("K.e.", previous=tell("K.e.", read_state=separated(3)))) == "apart"
 
 
 def test_a_later_rollout_does_not_reopen_a_separation():
