@@ -12,7 +12,7 @@ import numpy as np
 import pandas as pd
 from pyarrow import csv
 
-from benchmarks.accuracy.inputs import OWN_INPUTS, load_simulator, run_command
+from benchmarks.accuracy.inputs import OWN_INPUTS, run_command
 from benchmarks.accuracy.scoring import (
     PAIR,
     SEEDS,
@@ -22,6 +22,7 @@ from benchmarks.accuracy.scoring import (
     label_simulated,
     score_pairs,
 )
+from benchmarks.simulation.independent import cosim, functionsim
 from benchmarks.simulation.openwhisk import Conditions, History, simulate
 from colocation_advisor import FunctionInterferenceModel
 from colocation_advisor.demo import recording
@@ -108,37 +109,31 @@ def _measure_conditions(conditions: Conditions, seed: int) -> Scores:
         return score_history(history, learn_pairs(history, Path(directory)))
 
 
-def _measure_functionsim(switch: str, seed: int) -> Scores:
-    simulator = load_simulator("functionsim")
-    cluster = simulator["simulate"](simulator["world"](seed, 20_000, **{switch: True}))
-    activations = simulator["records"](cluster.runs)
-    # On full nodes, the truth is the pair's own effect, without the aggressor's part in filling the node.
-    slowdown = cluster.pairwise if cluster.cores else cluster.truth
-    names = [simulator["name"](code) for code in range(len(slowdown))]
+def _measure_functionsim(seed: int, **conditions: bool) -> Scores:
+    activations, slowdown, overlaps = functionsim.simulate(seed, 20_000, **conditions)
     pairs = FunctionInterferenceModel().fit(activations).pairs_
-    return score_pairs(pairs, _label_matrices(names, slowdown, cluster.N), _estimate_usage(activations))
+    return score_pairs(pairs, _label_matrices(functionsim.NAMES, slowdown, overlaps), _estimate_usage(activations))
 
 
 def _measure_cosim(seed: int) -> Scores:
     """The simulator does not count overlaps, so every pair is a target, even if it never met."""
-    simulator = load_simulator("cosim")
-    cluster = simulator["make_world"](seed)
-    runs = simulator["simulate"](cluster, simulator["arrivals"](cluster, 20_000)[0])
-    names = [f"guest/f{code}" for code in range(cluster["F"])]
+    world = cosim.draw_world(seed)
+    runs = cosim.simulate(world, 20_000)
+    names = [f"guest/f{code}" for code in range(cosim.FUNCTIONS)]
     nodes = runs["node"].astype(int)
     origin = pd.Timestamp("2026-01-05", tz="UTC")
     activations = pd.DataFrame(
         {
             "activation_id": runs.index.astype(str),
-            "function": np.take(names, runs["f"].astype(int)),
+            "function": np.take(names, runs["function"].astype(int)),
             "node": nodes.astype(str),
-            "node_type": cluster["ntype"][nodes].astype(str),
+            "node_type": cosim.NODE_TYPES[nodes].astype(str),
             "start": origin + pd.to_timedelta(runs["start"], unit="s"),
             "end": origin + pd.to_timedelta(runs["end"], unit="s"),
             "init_ms": 1000 * runs["init"].where(runs["init"] > 0),
         }
     )
-    truth = _label_matrices(names, cluster["S"], np.full_like(cluster["S"], np.inf))
+    truth = _label_matrices(names, world.slowdown, np.full_like(world.slowdown, np.inf))
     return score_pairs(FunctionInterferenceModel().fit(activations).pairs_, truth, _estimate_usage(activations))
 
 
@@ -149,7 +144,7 @@ ROWS: Final = (
         ScorecardRow(f"functions: {name}", partial(_measure_conditions, conditions), SEEDS)
         for name, conditions in CONDITIONS.items()
     ),
-    ScorecardRow("functions: functionsim, workflows", partial(_measure_functionsim, "flows"), SEEDS),
-    ScorecardRow("functions: functionsim, full nodes", partial(_measure_functionsim, "cores"), SEEDS),
+    ScorecardRow("functions: functionsim, workflows", partial(_measure_functionsim, workflows=True), SEEDS),
+    ScorecardRow("functions: functionsim, full nodes", partial(_measure_functionsim, full_nodes=True), SEEDS),
     ScorecardRow("functions: cosim", _measure_cosim, SEEDS),
 )

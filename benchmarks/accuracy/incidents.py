@@ -1,18 +1,16 @@
 """The scorecard's rows for incidents."""
 
-import contextlib
-import csv
-import io
 import re
-import runpy
 from collections.abc import Callable
 from functools import partial
 from itertools import groupby
 from typing import Any, Final
 
 from benchmarks.accuracy.incident_stories import STORIES, Story, is_told_right, play_story
-from benchmarks.accuracy.inputs import drop_kind, find_external, read_recording, scan_samples
+from benchmarks.accuracy.incident_truth import read_events, score_incidents
+from benchmarks.accuracy.inputs import RECORDINGS, drop_kind, read_recording, scan_samples
 from benchmarks.accuracy.messy_week import generate_nodes
+from benchmarks.accuracy.one_job import is_job_blamed
 from benchmarks.accuracy.scoring import SEEDS, Best, Score, ScorecardRow, Scores, read_accusations
 from featurestore.incidents.procedure import find_incidents
 from pipeline.node_timeline import PodSeries
@@ -50,15 +48,6 @@ VARIANTS: Final[dict[str, Variant]] = {
 }
 
 
-def scan_recording(variant: Variant) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Return the JSON of a scan of the recorded incidents, and the result of the recording's own scorer."""
-    directory = find_external("data/incidents")
-    samples = variant(read_recording(directory / "recording.jsonl.xz", RECORDED_SINCE, RECORDED_UNTIL))
-    scan = scan_samples(samples, RECORDED_SINCE, RECORDED_UNTIL).to_dict()
-    scorer = runpy.run_path(str(directory / "score.py"))
-    return scan, scorer["score"](scorer["read_truth"](directory / "truth.csv"), scan["incidents"])
-
-
 def scan_story(story: Story, seed: int) -> dict[str, Any]:
     """Return the JSON of a scan of a story's 12 hours."""
     samples = [line for timeline in play_story(story, seed) for line in format_samples(export_series(timeline))]
@@ -66,22 +55,20 @@ def scan_story(story: Story, seed: int) -> dict[str, Any]:
 
 
 def _measure_recording(variant: Variant) -> Scores:
-    scan, result = scan_recording(variant)
-    right = [event["group"] for event in result["events"] if event["verdict"] == "right"]
-    return {
-        "explained of 7": Score(right.count("neighbour"), Best.HIGH),
-        "decoys right of 3": Score(len(right) - right.count("neighbour"), Best.HIGH),
-        "wrong accusations": Score(len(result["wrong_accusations"]), Best.LOW),
-        "false pairs": Score(_count_false_pairs(scan), Best.LOW),
-    }
-
-
-def _count_false_pairs(scan: dict[str, Any]) -> int:
-    """Count the accused pairs that are in no recorded event. The recording's scorer checks only the culprits."""
-    events = csv.DictReader(find_external("data/incidents/truth.csv").read_text(encoding="utf-8").splitlines())
-    true_pairs = {(victim, event["culprit"]) for event in events for victim in event["victims"].split()}
+    directory = RECORDINGS / "incidents"
+    samples = variant(read_recording(directory / "recording.jsonl.xz", RECORDED_SINCE, RECORDED_UNTIL))
+    scan = scan_samples(samples, RECORDED_SINCE, RECORDED_UNTIL).to_dict()
+    events = read_events(directory / "truth.csv")
+    right, wrong_accusations = score_incidents(events, scan["incidents"])
+    explained = sum(bool(event.culprit) for event in right)
+    true_pairs = {(victim, event.culprit) for event in events for victim in event.victims}
     accused = {(drop_kind(victim), drop_kind(aggressor)) for victim, aggressor in read_accusations(scan)}
-    return len(accused - true_pairs)
+    return {
+        "explained of 7": Score(explained, Best.HIGH),
+        "decoys right of 3": Score(len(right) - explained, Best.HIGH),
+        "wrong accusations": Score(wrong_accusations, Best.LOW),
+        "false pairs": Score(len(accused - true_pairs), Best.LOW),
+    }
 
 
 def _measure_stories(seed: int) -> Scores:
@@ -90,10 +77,8 @@ def _measure_stories(seed: int) -> Scores:
 
 
 def _measure_one_job() -> Scores:
-    program = find_external("cases/incidents/one_job.py")
-    with contextlib.redirect_stdout(io.StringIO()) as output, contextlib.suppress(SystemExit):
-        runpy.run_path(str(program))
-    return {"right of 6": Score(int(output.getvalue().splitlines()[-1].split()[0]), Best.HIGH)}
+    right = sum(is_job_blamed(replicas, runs) for replicas in (3, 8) for runs in (1, 2, 3))
+    return {"right of 6": Score(right, Best.HIGH)}
 
 
 def _measure_messy_week(seed: int) -> Scores:

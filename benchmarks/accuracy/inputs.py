@@ -6,37 +6,24 @@ import json
 import lzma
 import os
 import re
-import runpy
 import tempfile
 from datetime import UTC, datetime
 from itertools import accumulate
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 from unittest import mock
 
 from colocation_advisor import Result, scan
 from colocation_advisor.cli import main
 from tests.support import prometheus
-from tests.support.locations import REPOSITORY, SHARED
+from tests.support.locations import REPOSITORY
 
 OWN_INPUTS: Final = REPOSITORY / "tests" / "inputs"
+RECORDINGS: Final = REPOSITORY / "benchmarks" / "recordings"
 
 
 class MissingInput(Exception):
     """A row cannot be measured on this machine."""
-
-
-def find_external(name: str) -> Path:
-    """Return the path of a file or directory that is not in the repository, or raise `MissingInput`."""
-    path = SHARED / name
-    if not path.exists():
-        raise MissingInput(f"needs {name} in the directory COLOCATION_SHARED")
-    return path
-
-
-def load_simulator(name: str) -> dict[str, Any]:
-    """Return the functions of an external simulator, or raise `MissingInput`."""
-    return runpy.run_path(str(find_external(f"tools/{name}.py")))
 
 
 def drop_kind(workload: str) -> str:

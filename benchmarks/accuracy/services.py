@@ -8,9 +8,8 @@ import pandas as pd
 
 from benchmarks.accuracy.inputs import (
     OWN_INPUTS,
+    RECORDINGS,
     drop_kind,
-    find_external,
-    load_simulator,
     read_recording,
     scan_samples,
 )
@@ -25,6 +24,7 @@ from benchmarks.accuracy.scoring import (
     score_pairs,
     score_share,
 )
+from benchmarks.simulation.independent import clustersim, servicesim
 from benchmarks.simulation.services import Scenario, simulate_services
 from benchmarks.simulation.situations import SITUATIONS, simulate_situation
 from colocation_advisor import Result, analyze, datasets, scan
@@ -63,9 +63,9 @@ def _measure_pressure(name: str) -> Scores:
     return _score_result(result, truth)
 
 
-def _measure_external_recording(name: str, timer: str) -> Scores:
+def _measure_recording(name: str, timer: str) -> Scores:
     """Score sizes and targets by one `timer`. A finding is right if the server's or the client's timer shows it."""
-    directory = find_external(f"data/{name}")
+    directory = RECORDINGS / name
     events = pd.read_csv(directory / "events.csv").set_index("event")["time"]
     since = int(events["history"])
     until = int(events["history_end"])
@@ -141,20 +141,17 @@ def _measure_mixed_cluster(harmful_share: float, seed: int) -> Scores:
 
 
 def _measure_servicesim(seed: int) -> Scores:
-    simulator = load_simulator("servicesim")
-    windows, truth = simulator["simulate"](simulator["parse"](["--seed", str(seed)]))
+    windows, truth = servicesim.simulate(seed)
     return score_simulation(analyze(windows), truth)
 
 
-def _measure_clustersim(kind: str, seed: int) -> Scores:
-    windows, truth = load_simulator("clustersim")["build"](seed, kind, nodes=10, days=1, step=300)
+def _measure_clustersim(seed: int, *, isolated: bool) -> Scores:
+    windows, slowdowns, services = clustersim.simulate(seed, isolated=isolated, nodes=10, days=1, step=300)
     result = analyze(windows)
-    slowdowns = pd.DataFrame(truth["pairs"], columns=[*PAIR, "slowdown", "shared_minutes"])
     slowdowns["has_met"] = slowdowns["shared_minutes"] >= _MIN_SHARED_MINUTES
     labelled = label_simulated(slowdowns, sorted(result.windows["workload"].unique()))
     # The simulator has no truth for batch work as a victim.
-    victims = [each["victim"] for each in truth["victims"]]
-    return _score_result(result, labelled[labelled["victim"].isin(victims)])
+    return _score_result(result, labelled[labelled["victim"].isin(services)])
 
 
 ROWS: Final = (
@@ -162,9 +159,9 @@ ROWS: Final = (
     ScorecardRow("services, recorded: two nodes", partial(_measure_pressure, "two-nodes")),
     ScorecardRow("services, recorded: two cores", partial(_measure_pressure, "two-cores")),
     ScorecardRow("services, recorded: threads", partial(_measure_pressure, "threads")),
-    ScorecardRow("services, recorded: application", partial(_measure_external_recording, "application", "client")),
-    ScorecardRow("services, recorded: six programs", partial(_measure_external_recording, "real-programs", "server")),
-    ScorecardRow("services, recorded: decoys", partial(_measure_external_recording, "decoys", "client")),
+    ScorecardRow("services, recorded: application", partial(_measure_recording, "application", "client")),
+    ScorecardRow("services, recorded: six programs", partial(_measure_recording, "real-programs", "server")),
+    ScorecardRow("services, recorded: decoys", partial(_measure_recording, "decoys", "client")),
     ScorecardRow("services: calm weekend", _measure_calm_weekend, SEEDS),
     *(
         ScorecardRow(f"services: {name.replace('_', ' ')}", partial(_measure_situation, name), SEEDS)
@@ -173,6 +170,6 @@ ROWS: Final = (
     ScorecardRow("services: mixed cluster", partial(_measure_mixed_cluster, 0.2), SEEDS),
     ScorecardRow("services: harmless cluster", partial(_measure_mixed_cluster, 0.0), SEEDS),
     ScorecardRow("services: servicesim", _measure_servicesim, SEEDS),
-    ScorecardRow("services: clustersim", partial(_measure_clustersim, "mixed"), SEEDS),
-    ScorecardRow("services: clustersim, isolated", partial(_measure_clustersim, "null"), SEEDS),
+    ScorecardRow("services: clustersim", partial(_measure_clustersim, isolated=False), SEEDS),
+    ScorecardRow("services: clustersim, isolated", partial(_measure_clustersim, isolated=True), SEEDS),
 )

@@ -87,8 +87,8 @@ def test_every_row_has_committed_results_and_the_documentation_shows_them() -> N
 
 @pytest.mark.slow
 def test_names_the_rows_that_lack_their_input(monkeypatch, tmp_path, capsys) -> None:
-    monkeypatch.setenv("COLOCATION_SHARED", str(tmp_path))
-    assert main(["--jobs", "1", "servicesim", "recorded: two cores"]) == 0
+    monkeypatch.setenv("PATH", str(tmp_path))
+    assert main(["--jobs", "1", "recorded: decoys", "recorded: two cores"]) == 0
     output = capsys.readouterr().out
-    assert "Left out: services: servicesim needs tools/servicesim.py" in output
+    assert "Left out: services, recorded: decoys needs the program prom" in output
     assert "| services, recorded: two cores" in output

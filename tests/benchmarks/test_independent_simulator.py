@@ -16,7 +16,7 @@ from benchmarks.interference.metrics import (
 )
 from benchmarks.simulation import cluster
 from benchmarks.simulation.design_matrices import fit_victims
-from tests.inputs import independent_simulator as simulator
+from benchmarks.simulation.independent import cosim
 
 pytestmark = pytest.mark.slow
 
@@ -31,11 +31,12 @@ def predictions():
 
 
 def _predict(seed):
-    scenario = simulator.make_world(seed)
-    records = _to_records(simulator.simulate(scenario, simulator.arrivals(scenario, 20_000)[0]))
-    functions, node_types = int(scenario["F"]), scenario["ntype"].astype(np.int64)
-    table = estimate_pair_table(fit_victims(records, node_types, functions), np.exp(scenario["prof"]))
-    interferes = scenario["lab"][table.victim, table.aggressor]
+    world = cosim.draw_world(seed)
+    records = _to_records(cosim.simulate(world, 20_000))
+    functions = cosim.FUNCTIONS
+    node_types = cosim.NODE_TYPES
+    table = estimate_pair_table(fit_victims(records, node_types, functions), np.exp(world.log_profile))
+    interferes = world.interferes[table.victim, table.aggressor]
     ours = ScoredPairs(table.probability, interferes, table.effective_overlaps)
     return ours, ScoredPairs(predict_naive(records, node_types, functions), interferes, table.effective_overlaps)
 
@@ -69,7 +70,7 @@ def _to_records(runs):
         return runs[name].to_numpy().astype(float)
 
     return cluster.Records(
-        function=integers("f"),
+        function=integers("function"),
         node=integers("node"),
         start=floats("start"),
         end=floats("end"),
