@@ -343,7 +343,8 @@ def _select_rows(rows: Rows, mask: Mask) -> Rows:
 
 def _estimate_wait(busy: Column, servers: Column | np.float32) -> Column:
     """Mean waiting time over service time."""
-    return busy ** (np.sqrt(2 * (servers + 1)) - 1) / (servers * (1 - busy))
+    wait: Column = busy ** (np.sqrt(2 * (servers + 1)) - 1) / (servers * (1 - busy))
+    return wait
 
 
 def _model_hardware(rows: Rows, isolated: bool = False) -> _State:

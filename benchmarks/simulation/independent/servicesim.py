@@ -59,7 +59,8 @@ def _draw_traffic(rng: np.random.Generator, minutes: int, count: int) -> tuple[F
 
 def _schedule_pods(rng: np.random.Generator, load: Floats) -> pd.DataFrame:
     """One row per pod and minute. A slot is one replica of a workload, filled by one pod after another."""
-    minutes, count = load.shape
+    minutes = len(load)
+    count = SERVICES + JOBS
     clock = np.arange(minutes)
     slots: list[pd.DataFrame] = []
     for workload in range(count):
@@ -115,7 +116,7 @@ def _apply_effects(
     minute = rows.minute.to_numpy()
     node = rows.node.to_numpy()
     workload = rows.workload.to_numpy()
-    count = slowdown.shape[1]
+    count = SERVICES + JOBS
     busy = pd.DataFrame(demand).groupby(workload).quantile(0.9).reindex(range(count)).to_numpy()
     activity = (demand / busy[workload]) ** rng.uniform(1, 1.5, count)[workload, None]
     total = np.zeros((minute.max() + 1, NODES, count, 4), np.float32)
@@ -200,8 +201,8 @@ def simulate(seed: int, days: float = 2.0) -> tuple[pd.DataFrame, pd.DataFrame]:
     noise += _draw_drift(rng, by_slot, 90, 0.04)[minute, slot] + 0.04 * rng.standard_t(4, size)
     local = (1 + harm.sum(axis=1)) * (1 + node_slowdown) * (1 + warm_up) * (1 + 1.5 * throttled)
     latency = np.exp(level + noise) * hardware * local * (1 + waiting) / (1 - utilisation)
-    balance = pd.Series(local**-0.2)  # a load balancer sends less to slow replicas
-    balance = (balance / balance.groupby([minute, workload]).transform("mean")).to_numpy()
+    weight = pd.Series(local**-0.2)  # a load balancer sends less to slow replicas
+    balance = (weight / weight.groupby([minute, workload]).transform("mean")).to_numpy()
     usual_requests = np.exp(draw_trait(np.log(10), np.log(3000)))
     requests = rng.poisson(usual_requests * share * balance * ~is_job)
     skew = draw_trait(0.7, 2.0) ** 2
