@@ -1,6 +1,9 @@
 """The parts of a workload's name."""
 
-from typing import NamedTuple, Self
+from typing import Final, NamedTuple, Self
+
+#: What a team sees instead of a name that it may not know.
+FOREIGN_WORKLOAD: Final = "a workload of another namespace"
 
 
 class WorkloadName(NamedTuple):

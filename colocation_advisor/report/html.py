@@ -143,7 +143,7 @@ def render_card(
     if plot := plots.get((finding.victim, finding.aggressor)):
         card.append(render_plot(plot, names[finding.victim], names[finding.aggressor], finding.harm, draw_timeline))
     else:
-        card.append(element("p", "quiet", "No plot was saved for this finding."))
+        card.append(element("p", "quiet", "No plot is available for this finding."))
     explanation = element("p", "quiet", element("strong", "", "Model estimate"), _ESTIMATE_HELP)
     card.append(collapse("Long-term estimate", element("div", "estimate", explanation, _render_figures(finding))))
     return card

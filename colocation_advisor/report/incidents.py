@@ -7,7 +7,6 @@ from typing import Final
 
 from colocation_advisor.report.blocks import Block, IncidentStory, Paragraph, Section
 from colocation_advisor.report.wording import Names, count_noun, join_names
-from featurestore.findings.namespaces import FOREIGN_WORKLOAD
 from featurestore.incidents.occurrences import group_repeats
 from featurestore.records.findings import Findings
 from featurestore.records.incidents import (
@@ -19,6 +18,7 @@ from featurestore.records.incidents import (
     SharedResource,
 )
 from pipeline.formats import format_bytes, format_duration, format_duration_change, format_share, format_two_digits
+from pipeline.workload_names import FOREIGN_WORKLOAD
 
 _SHORTAGES: Final = {
     SharedResource.MEMORY: "{} ran out of memory",

@@ -59,7 +59,10 @@ class Selection:
         """Return the findings of the period. A namespace's accounts hold only what its own workloads lost."""
         period = self.period
         findings = published.read_findings(self.snapshot, self.cluster, period, with_neighbours=with_neighbours)
-        if period and self.namespace:
+        if self.is_restricted:  # See `restrict_snapshot`.
+            saved = published.read_plan(self.snapshot, self.cluster) or Findings()
+            findings = findings.with_causes(saved.all_causes)
+        elif period and self.namespace:
             own_loss = self.namespace.select_rows(self.snapshot["hourly_loss"], "victim")
             own = add_harm(Findings(), own_loss.drop_columns(["cluster"]), period)
             findings = replace(findings, lost_time=own.lost_time, waiting=own.waiting)
@@ -84,7 +87,9 @@ def select(request: HttpRequest, snapshot: Snapshot, settings: Settings) -> Sele
     namespace = None
     if name := granted or query.get("namespace"):
         namespace = Namespace(snapshot, cluster, name, is_strict=bool(granted))
-        snapshot = restrict_snapshot(snapshot, namespace) if granted else select_namespace(snapshot, namespace)
+        snapshot = (
+            restrict_snapshot(snapshot, namespace, period) if granted else select_namespace(snapshot, namespace)
+        )
     return Selection(
         snapshot=snapshot,
         cluster=cluster,

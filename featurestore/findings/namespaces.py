@@ -1,44 +1,50 @@
 """Reduce a snapshot to what concerns one namespace, and hide the workloads of the others.
 
-`restrict_snapshot` is the boundary between tenants. It starts from an empty snapshot and empty findings, so a new
-table or a new field of `Findings` stays hidden until it is listed here. A workload of another namespace is *foreign*.
-It appears under an *alias*, a keyed digest of its name. The IDs that derive from an alias are therefore stable, but
-confirm no guessed name.
+`restrict_snapshot` is the boundary between tenants. It builds a new snapshot from what the team may see, so a new
+table or field stays hidden until it is listed here or in `featurestore.findings.visible_fields`. A workload of
+another namespace is *foreign*. It appears under an *alias*, a keyed digest of its name. The IDs that derive from an
+alias are therefore stable, but confirm no guessed name.
 
-Text that was written for operators is dropped, not filtered. The only free text that passes is that of the team's own
-plan, whose obstacles can mention a neighbour.
+No text is filtered. The team's own plan is written without foreign names, and the words of the cluster's are dropped.
 """
 
 import dataclasses
 import hmac
-import re
 import secrets
-from collections.abc import Iterable
-from typing import Any, Final, TypeVar
+from collections.abc import Collection, Iterable, Mapping
+from typing import Any, Final
 
 import msgspec
 import pyarrow as pa
 import pyarrow.compute as pc
 from msgspec.structs import replace
 
-from featurestore.findings import published
+from featurestore.findings import published, visible_fields
 from featurestore.findings.fixes import write_receipt
-from featurestore.findings.pair_plots import PairPlot
-from featurestore.records.finding_parts import Acceptance, Action, ActionKind, Circumstances, KnownChange
+from featurestore.findings.harm import add_harm
+from featurestore.findings.pair_plots import PairPlot, Series
+from featurestore.records.finding_parts import (
+    Acceptance,
+    Action,
+    ActionKind,
+    Alternative,
+    Circumstances,
+    Harm,
+    KnownChange,
+    Receipt,
+)
 from featurestore.records.findings import (
     Finding,
     Findings,
     NodeFinding,
     NoisyNeighbour,
-    OtherCause,
-    OvercommittedNode,
-    SharedCause,
     SlowReplica,
+    Subject,
 )
-from featurestore.records.hourly_loss import SETTINGS
 from featurestore.records.incidents import (
     NO_POD,
     OTHER_PODS,
+    Disruption,
     Incident,
     IncidentConsumer,
     IncidentPlot,
@@ -46,14 +52,12 @@ from featurestore.records.incidents import (
 )
 from featurestore.records.verdicts import Verdict
 from featurestore.snapshot import TABLES, Snapshot, empty_snapshot, iter_rows, map_function_namespaces
-from pipeline.workload_names import WorkloadName
-
-FOREIGN_WORKLOAD: Final = "a workload of another namespace"
+from pipeline.records import Period
+from pipeline.workload_names import FOREIGN_WORKLOAD, WorkloadName
 
 #: The tables with one workload in each row, and the column that names it.
 _WORKLOAD_TABLES: Final = {"workload_summaries": "workload", "functions": "function"}
 _ROLES: Final = ("victim", "aggressor")
-_QUALIFIED_NAME: Final = r"[\w.:@-]+(?:/[\w.@-]*\w)+"
 #: The changes of these actions say nothing about any workload but their targets.
 _RESIZE_ACTIONS: Final = (
     ActionKind.RAISE_REQUEST,
@@ -66,7 +70,6 @@ _RESIZE_ACTIONS: Final = (
 _OPERATOR_ACTIONS: Final = (ActionKind.DRAIN_NODE, ActionKind.DEDICATE_NODES, ActionKind.ENABLE_WEBHOOK)
 #: For a snapshot that no store has published.
 _TEMPORARY_KEY: Final = secrets.token_bytes()
-_Pair = TypeVar("_Pair", NoisyNeighbour, Acceptance)
 
 
 def disguise(snapshot: Snapshot, text: str) -> str:
@@ -79,6 +82,23 @@ def make_alias(snapshot: Snapshot, workload: str) -> str:
     return f"{FOREIGN_WORKLOAD} ({disguise(snapshot, workload)[:8]})"
 
 
+def list_team_ids(snapshot: Snapshot, subject: Subject) -> list[str]:
+    """Return the IDs that a finding has for the teams that may see only one of its two workloads."""
+    aliased = (
+        subject._replace(victim=make_alias(snapshot, subject.victim)),
+        subject._replace(aggressor=make_alias(snapshot, subject.aggressor)),
+        subject._replace(related=make_alias(snapshot, subject.related)),
+    )
+    return [each.id for each in aliased]
+
+
+def map_function_teams(snapshot: Snapshot, cluster: str) -> dict[str, str]:
+    """Return the namespace that may see each function, or "" if none may."""
+    origins = snapshot["function_origins"].filter(pc.field("cluster") == cluster)
+    functions = published.list_functions(snapshot, cluster).union(origins["function"].to_pylist())
+    return dict.fromkeys(functions, "") | map_function_namespaces(snapshot, cluster)
+
+
 class Namespace:
     """A Kubernetes namespace of one cluster. A function belongs to the namespace of its pods.
 
@@ -88,11 +108,8 @@ class Namespace:
     def __init__(self, snapshot: Snapshot, cluster: str, name: str, *, is_strict: bool) -> None:
         self.cluster = cluster
         self.name = name
-        self._of_functions = map_function_namespaces(snapshot, cluster)
-        if is_strict:
-            origins = snapshot["function_origins"].filter(pc.field("cluster") == cluster)
-            for function in published.list_functions(snapshot, cluster).union(origins["function"].to_pylist()):
-                self._of_functions.setdefault(function, "")
+        map_functions = map_function_teams if is_strict else map_function_namespaces
+        self._of_functions = map_functions(snapshot, cluster)
 
     def owns(self, workload: str) -> bool:
         """Return whether a workload is in this namespace."""
@@ -141,26 +158,27 @@ def select_namespace(snapshot: Snapshot, namespace: Namespace) -> Snapshot:
     return dataclasses.replace(snapshot, tables={**snapshot.tables, **tables})
 
 
-def restrict_snapshot(snapshot: Snapshot, namespace: Namespace) -> Snapshot:
-    """Return all that a user with access to only this namespace may see."""
+def restrict_snapshot(snapshot: Snapshot, namespace: Namespace, period: Period | None = None) -> Snapshot:
+    """Return all that a user with access to only this namespace may see.
+
+    Its saved findings have their harm in the period, because it lacks the hourly loss from which to compute that.
+    """
     cluster = namespace.cluster
     selected = select_namespace(snapshot, namespace)
-    redactor = _Redactor(snapshot, namespace)
+    view = _TeamView(snapshot, namespace)
     tables = {name: selected[name] for name in _WORKLOAD_TABLES}
     pods = namespace.select_rows(snapshot["placements"], "workload").filter(pc.field("namespace") == namespace.name)
-    tables["placements"] = _clear_columns(pods, ["anti_affinity"])
-    is_found = pc.field("verdict") == Verdict.FOUND.value
-    own_pairs = namespace.select_rows(namespace.select_rows(selected["pairs"], "victim"), "aggressor")
-    pairs = pa.concat_tables([selected["pairs"].filter(is_found), own_pairs.filter(~is_found)])
-    tables["pairs"] = redactor.rename_rows(pairs)
-    loss = _clear_columns(selected["hourly_loss"], ["node_cores", "aggressor_cores", *SETTINGS])
-    tables["hourly_loss"] = redactor.rename_rows(loss)
-    plots = [redactor.hide_usage(row) for row in iter_rows(selected["pair_plots"])]
-    tables["pair_plots"] = redactor.rename_rows(pa.Table.from_pylist(plots, TABLES["pair_plots"]))
+    tables["placements"] = _keep_columns(pods, visible_fields.POD_COLUMNS)
+    tables["pairs"] = view.show_pairs(selected["pairs"])
+    tables["hourly_loss"] = view.show_loss(selected["hourly_loss"])
+    plots = [view.show_plot(row) for row in iter_rows(namespace.select_rows(selected["pair_plots"], "victim"))]
+    tables["pair_plots"] = view.rename_rows(pa.Table.from_pylist(plots, TABLES["pair_plots"]))
     incidents = published.read_incidents(selected, cluster)
-    tables["incidents"] = _encode_incidents(cluster, map(redactor.hide_incident, incidents))
+    tables["incidents"] = _encode_incidents(cluster, map(view.show_incident, incidents))
     findings = published.read_plan(selected, cluster) or Findings()
-    tables["plans"] = _encode_findings(cluster, redactor.hide_findings(findings))
+    if period := period or published.find_recent_period(snapshot, cluster):
+        findings = add_harm(findings, published.read_loss(selected, cluster, period), period)
+    tables["plans"] = _encode_findings(cluster, view.show_findings(findings))
     empty = empty_snapshot(snapshot.created, snapshot.version)
     return dataclasses.replace(empty, clusters=(cluster,), tables={**empty.tables, **tables})
 
@@ -206,24 +224,13 @@ def _select_plan(findings: Findings, namespace: Namespace, ranks: set[int]) -> l
     return plan
 
 
-class _Redactor:
-    """Removes the names, the usage and the patches of foreign workloads."""
+class _TeamView:
+    """Builds the rows and records that a team sees from those that involve its namespace."""
 
     def __init__(self, snapshot: Snapshot, namespace: Namespace) -> None:
         self._snapshot = snapshot
         self._namespace = namespace
         self._owns = namespace.owns
-        # Names are recognised by their form, so a tenant learns nothing by writing a guess into its own objects.
-        # Only imported workloads and functions can have another form.
-        names = {
-            *snapshot["workload_summaries"]["workload"].to_pylist(),
-            *snapshot["pairs"]["aggressor"].unique().to_pylist(),
-            *snapshot["hourly_loss"]["aggressor"].unique().to_pylist(),
-            *snapshot["function_origins"]["function"].to_pylist(),
-        } - {"", None}
-        irregular = sorted((name for name in names if not re.fullmatch(_QUALIFIED_NAME, name)), key=len, reverse=True)
-        patterns = [rf"(?<!\w){re.escape(name)}(?![\w/-])" for name in irregular]
-        self._name_pattern = re.compile("|".join([*patterns, _QUALIFIED_NAME]))
 
     def rename_rows(self, table: pa.Table) -> pa.Table:
         for role in _ROLES:
@@ -233,28 +240,44 @@ class _Redactor:
             table = table.set_column(table.column_names.index(role), role, aliases.take(pc.index_in(column, names)))
         return table
 
-    def hide_usage(self, row: dict[str, Any]) -> dict[str, Any]:
+    def show_pairs(self, pairs: pa.Table) -> pa.Table:
+        select_own = self._namespace.select_rows
+        is_found = pc.field("verdict") == Verdict.FOUND.value
+        suffered = select_own(pairs, "victim")
+        own = pa.concat_tables([suffered.filter(is_found), select_own(suffered.filter(~is_found), "aggressor")])
+        has_own_victim = pc.field("victim").isin(suffered["victim"].cast(pa.string()).unique())
+        foreign = pairs.filter(is_found & ~has_own_victim)
+        own = _keep_columns(own, visible_fields.OWN_PAIR_COLUMNS)
+        foreign = _keep_columns(foreign, visible_fields.PAIR_COLUMNS)
+        return self.rename_rows(pa.concat_tables([own, foreign]))
+
+    def show_loss(self, loss: pa.Table) -> pa.Table:
+        gaps = loss.filter(pc.field("source") == "gaps")
+        rows = pa.concat_tables([self._namespace.select_rows(loss, "victim"), gaps])
+        return self.rename_rows(_keep_columns(rows, visible_fields.OWN_LOSS_COLUMNS))
+
+    def show_plot(self, row: dict[str, Any]) -> dict[str, Any]:
         if self._owns(row["aggressor"]):
             return row
         plot = msgspec.json.decode(row["document"], type=PairPlot)
-        timeline = replace(plot.timeline, usage=[None] * len(plot.timeline.times))
+        full = plot.timeline
+        timeline = Series(full.times, full.together, full.elsewhere, [None] * len(full.times), full.max_gap_s)
         return row | {"document": msgspec.json.encode(PairPlot(plot.signal, plot.resource, [], timeline)).decode()}
 
-    def hide_findings(self, findings: Findings) -> Findings:
-        hidden: list[Finding] = [
-            *map(self._hide_pair, findings.findings),
-            *map(self._hide_other_cause, findings.other_causes),
-        ]
-        new_ids = {old.id: new.id for old, new in zip(findings.all_causes, hidden, strict=True)}
+    def show_findings(self, findings: Findings) -> Findings:
+        causes = {finding.id: self._show_finding(finding) for finding in findings.all_causes}
+        new_ids = {old_id: finding.id for old_id, finding in causes.items()}
         own_steps = len(findings.team_plans[self._namespace.name])
-        return replace(
-            findings.with_causes(hidden),
-            plan=[self._hide_action(action, new_ids, is_own=action.rank <= own_steps) for action in findings.plan],
-            acceptances=list(map(self._rename_pair, findings.acceptances)),
-            team_plans={},
-        )
+        actions = {each.id: self._show_action(each, new_ids, is_own=each.rank <= own_steps) for each in findings.plan}
+        plan = [replace(actions[each.id], alternatives=_show_alternatives(each, actions)) for each in findings.plan]
+        acceptances = [
+            Acceptance(each.id, each.victim, self._rename(each.aggressor), each.kind, each.until)
+            for each in findings.acceptances
+        ]
+        report = Findings(plan=plan, acceptances=acceptances, **_read_fields(findings, visible_fields.REPORT))
+        return report.with_causes(list(causes.values()))
 
-    def hide_incident(self, incident: Incident) -> Incident:
+    def show_incident(self, incident: Incident) -> Incident:
         return Incident(
             node=incident.node,
             resource=incident.resource,
@@ -263,9 +286,9 @@ class _Redactor:
             last_seen=incident.last_seen,
             cause=incident.cause,
             reason="Most of the growth in usage came from neighbours." if incident.culprits else incident.reason,
-            culprits=list(map(self._hide_consumer, incident.culprits)),
-            suspects=list(map(self._hide_consumer, incident.suspects)),
-            victims=list(map(self._hide_victim, incident.victims)),
+            culprits=list(map(self._show_consumer, incident.culprits)),
+            suspects=list(map(self._show_consumer, incident.suspects)),
+            victims=list(map(self._show_victim, incident.victims)),
             not_cleared=list(filter(self._owns, incident.not_cleared)),
             caveats=incident.caveats,
             plot=self._merge_bands(incident.plot) if incident.plot else None,
@@ -274,50 +297,34 @@ class _Redactor:
     def _rename(self, workload: str) -> str:
         return workload if not workload or self._owns(workload) else make_alias(self._snapshot, workload)
 
-    def _rename_pair(self, pair: _Pair) -> _Pair:
-        return replace(pair, victim=self._rename(pair.victim), aggressor=self._rename(pair.aggressor))
-
-    def _redact(self, text: str) -> str:
-        def redact_name(match: re.Match[str]) -> str:
-            return match[0] if self._owns(match[0]) or match[0] == "I/O" else FOREIGN_WORKLOAD
-
-        text = self._name_pattern.sub(redact_name, text)
-        return re.sub(f"^{FOREIGN_WORKLOAD}", FOREIGN_WORKLOAD.capitalize(), text)
-
-    def _hide_other_cause(self, finding: OtherCause) -> OtherCause:
-        if isinstance(finding, SharedCause):
-            return replace(finding, related=self._rename(finding.related))
-        if isinstance(finding, OvercommittedNode):
-            finding = replace(finding, underrequested=list(filter(self._owns, finding.underrequested)))
+    def _show_finding(self, finding: Finding) -> Finding:
+        fields = _read_fields(finding, visible_fields.FINDING)
+        for role, workload in _read_fields(finding, (*_ROLES, "related")).items():
+            fields[role] = self._rename(workload)
+        for role, workloads in _read_fields(finding, ("victims", "underrequested")).items():
+            fields[role] = list(filter(self._owns, workloads))
+        if self._namespace.owns_any(finding.victims):
+            fields |= _read_fields(finding, visible_fields.OWN_LOSS)
+        else:
+            fields["harm"] = Harm(**_read_fields(finding.harm, visible_fields.FOREIGN_HARM))
         if isinstance(finding, SlowReplica):
-            finding = replace(finding, detail="the platform team can see what sets its node apart")
-        if isinstance(finding, NodeFinding):
-            victims = list(filter(self._owns, finding.victims))
-            return replace(finding, victims=victims)
-        return finding
+            fields["detail"] = "the platform team can see what sets its node apart"
+        elif isinstance(finding, NodeFinding):
+            fields["detail"] = finding.detail
+        own_roles = self._list_own_roles(finding)
+        if finding.change:
+            fields["change"] = _show_change(finding.change, own_roles)
+        if finding.receipt:
+            fields["receipt"] = _show_receipt(finding.receipt, own_roles)
+        return type(finding)(**fields)
 
-    def _hide_pair(self, record: NoisyNeighbour) -> NoisyNeighbour:
-        own_roles = tuple(role for role in _ROLES if self._owns(getattr(record, role)))
+    def _list_own_roles(self, finding: Finding) -> tuple[str, ...]:
+        """Return the roles that no foreign workload has in a finding."""
+        aggressors = [finding.aggressor] if isinstance(finding, NoisyNeighbour) else []
+        sides = {"victim": finding.victims, "aggressor": aggressors}
+        return tuple(role for role in _ROLES if all(map(self._owns, sides[role])))
 
-        def hide(state: Circumstances) -> Circumstances:
-            settings = {name: cores for name, cores in state.settings.items() if name.startswith(own_roles)}
-            return Circumstances(latency_s=state.latency_s, is_together=state.is_together, settings=settings)
-
-        renamed = replace(
-            self._rename_pair(record), contention=None, reference=None, worst=None, harmful_load=None, settings={}
-        )
-        receipt = record.receipt
-        if receipt and renamed.subject != record.subject:
-            unchanged = "No change in this namespace was seen."
-            receipt = write_receipt(
-                receipt.at, hide(receipt.before), hide(receipt.after), receipt.remaining, unchanged
-            )
-        change = record.change
-        if change and renamed.subject != record.subject:
-            change = KnownChange(kind=change.kind, at=change.at, description="A request, limit or rule has changed.")
-        return replace(renamed, change=change, receipt=receipt)
-
-    def _hide_action(self, action: Action, new_ids: dict[str, str], *, is_own: bool) -> Action:
+    def _show_action(self, action: Action, new_ids: dict[str, str], *, is_own: bool) -> Action:
         """Keep an action whole or withhold it, because a part of one was never checked for safety."""
         victims = list(filter(self._owns, action.victims))
         referral = Action(
@@ -337,16 +344,7 @@ class _Redactor:
         if action.changes and action.kind not in _RESIZE_ACTIONS and is_about_foreign_pair:
             return referral
         if is_own and victims == action.victims:
-            return replace(
-                action,
-                id=referral.id,
-                finding_ids=referral.finding_ids,
-                title=self._redact(action.title),
-                reason=self._redact(action.reason),
-                cost=self._redact(action.cost),
-                notes=list(map(self._redact, action.notes)),
-                rejected=list(map(self._redact, action.rejected)),
-            )
+            return replace(referral, **_read_fields(action, visible_fields.OWN_ACTION))
         if not action.changes or action.kind not in _RESIZE_ACTIONS:
             return referral
         targets = ", ".join(dict.fromkeys(change.target for change in action.changes))
@@ -360,15 +358,15 @@ class _Redactor:
             notes=["It has warnings that only the platform team can read. Ask them first."] if action.notes else [],
         )
 
-    def _hide_consumer(self, consumer: IncidentConsumer) -> IncidentConsumer:
+    def _show_consumer(self, consumer: IncidentConsumer) -> IncidentConsumer:
         if self._owns(consumer.workload):
             return consumer
         return IncidentConsumer(self._rename(consumer.workload), consumer.share)
 
-    def _hide_victim(self, victim: IncidentVictim) -> IncidentVictim:
+    def _show_victim(self, victim: IncidentVictim) -> IncidentVictim:
         if self._owns(victim.workload):
             return victim
-        disruptions = [replace(disruption, pod="") for disruption in victim.disruptions]
+        disruptions = [Disruption(each.at, each.harm, pod="") for each in victim.disruptions]
         return IncidentVictim(workload=self._rename(victim.workload), harm=victim.harm, disruptions=disruptions)
 
     def _merge_bands(self, plot: IncidentPlot) -> IncidentPlot:
@@ -380,10 +378,44 @@ class _Redactor:
         )
 
 
-def _clear_columns(table: pa.Table, columns: Iterable[str]) -> pa.Table:
-    for column in columns:
-        table = table.set_column(table.column_names.index(column), column, pa.nulls(len(table), table[column].type))
-    return table
+def _show_change(change: KnownChange, own_roles: tuple[str, ...]) -> KnownChange:
+    if own_roles == _ROLES:
+        return change
+    description = "A request, limit or rule has changed."
+    return KnownChange(
+        kind=change.kind,
+        at=change.at,
+        description=description,
+        is_remedy=change.is_remedy,
+        keeps_apart=change.keeps_apart,
+    )
+
+
+def _show_receipt(receipt: Receipt, own_roles: tuple[str, ...]) -> Receipt:
+    def show(state: Circumstances) -> Circumstances:
+        settings = {name: amount for name, amount in state.settings.items() if name.startswith(own_roles)}
+        latency_s = state.latency_s if "victim" in own_roles else None
+        return Circumstances(latency_s=latency_s, is_together=state.is_together, settings=settings)
+
+    if own_roles == _ROLES:
+        return receipt
+    unchanged = "No change in this namespace was seen."
+    return write_receipt(receipt.at, show(receipt.before), show(receipt.after), receipt.remaining, unchanged)
+
+
+def _show_alternatives(action: Action, visible: Mapping[str, Action]) -> list[Alternative]:
+    """Return the alternatives that the team can see, given its actions by their original IDs."""
+    return [Alternative(visible[each.id].id, each.namespace) for each in action.alternatives if each.id in visible]
+
+
+def _read_fields(record: msgspec.Struct, names: Collection[str]) -> dict[str, Any]:
+    return {name: getattr(record, name) for name in record.__struct_fields__ if name in names}
+
+
+def _keep_columns(table: pa.Table, names: Collection[str]) -> pa.Table:
+    """Return a table of the same schema in which all other columns are null."""
+    columns = [table[each.name] if each.name in names else pa.nulls(len(table), each.type) for each in table.schema]
+    return pa.table(columns, schema=table.schema)
 
 
 def _encode_findings(cluster: str, findings: Findings) -> pa.Table:

@@ -395,6 +395,13 @@ class Change(msgspec.Struct, frozen=True):
     helm: HelmValues | None = None
 
 
+class Alternative(msgspec.Struct, frozen=True):
+    """An action in the plan of a `namespace` or, if that is "", in the cluster's plan."""
+
+    id: str
+    namespace: str
+
+
 class Action(msgspec.Struct, frozen=True, kw_only=True):
     """One step of the plan.
 
@@ -408,6 +415,7 @@ class Action(msgspec.Struct, frozen=True, kw_only=True):
         victims: The workloads that gain.
         findings: The ranks of the noisy neighbours that it resolves.
         finding_ids: The ids of all findings that it resolves, including other causes.
+        alternatives: The actions of other plans that resolve some of the same findings with other changes.
         is_inseparable: Whether moving the victims and moving the aggressor were both tried and rejected.
         gain_s_per_day: The request time that it is expected to recover, or None if that is unknown.
         wait_gain_s_per_day: The same for waiting. The two overlap, and must not be added.
@@ -430,6 +438,7 @@ class Action(msgspec.Struct, frozen=True, kw_only=True):
     victims: list[str]
     findings: list[int] = []
     finding_ids: list[str] = []
+    alternatives: list[Alternative] = []
     is_inseparable: bool = False
     gain_s_per_day: float | None = None
     wait_gain_s_per_day: float | None = None

@@ -58,6 +58,7 @@ class AssessmentOptions:
         mode: The webhook's mode for their pods, or None if it serves another cluster.
         measure_reach: Finds which activations of some findings the webhook can help.
         for_teams: Whether to add the plan of each harmed namespace.
+        function_teams: The namespace that may see each function.
         charts: The charts with which Helm values are proven, by release.
     """
 
@@ -70,6 +71,7 @@ class AssessmentOptions:
     mode: Mode | None = "observe"
     measure_reach: Callable[[Sequence[NoisyNeighbour]], function_remedy.WebhookReach | None] = lambda findings: None
     for_teams: bool = False
+    function_teams: Mapping[str, str] | None = None
     charts: Mapping[str, ValuesFinder] | None = None
 
 
@@ -165,6 +167,7 @@ def _plan_services(
         unreported,
         history.memory_peaks,
         for_teams=options.for_teams,
+        function_teams=options.function_teams,
         charts=options.charts,
     )
     return replace(planned, findings=findings.findings)

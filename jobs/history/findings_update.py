@@ -16,6 +16,7 @@ from filelock import FileLock
 from msgspec.structs import replace
 
 from featurestore.findings import published
+from featurestore.findings.namespaces import map_function_teams
 from featurestore.records.findings import Findings, NoisyNeighbour
 from featurestore.records.hourly_loss import DAY, RETENTION, floor_hour
 from featurestore.records.incidents import Incident
@@ -98,6 +99,7 @@ def assess_store(
         mode=_find_function_mode(snapshot, cluster, policy) if policy.is_served else None,
         measure_reach=partial(_measure_reach, store, snapshot, cluster, policy),
         for_teams=True,
+        function_teams=map_function_teams(snapshot, cluster),
     )
     return assess(evidence, windows, options)
 

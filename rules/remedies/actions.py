@@ -12,7 +12,9 @@ from msgspec.structs import replace
 
 from featurestore.records.finding_parts import Action, ActionKind, ContentionKind
 from featurestore.records.findings import FindingState, NoisyNeighbour
+from featurestore.records.incidents import SharedResource
 from pipeline.formats import format_change, format_cores
+from pipeline.workload_names import FOREIGN_WORKLOAD
 from rules.remedies.cpu_weights import build_model
 from rules.remedies.model.autoscalers import count_max_replicas
 from rules.remedies.model.rollout import stalls_rollout
@@ -69,9 +71,13 @@ def build_action(state: PlanState, option: Option, action_id: str) -> Action:
     reason = option.reason
     notes = [*_warn_of_stalls(state, draft), *draft.notes]
     if neighbours:
-        reason = option.reason or _explain(neighbours)
+        reason = option.reason or _explain(state, neighbours)
         notes += _list_warnings(state, option, neighbours)
-    notes += [_OTHER_CHOICES[each.resource].format(each.aggressor) for each in incidents if each.resource != "cpu"]
+    notes += [
+        _OTHER_CHOICES[each.resource].format(state.describe(each.aggressor))
+        for each in incidents
+        if each.resource != "cpu"
+    ]
     costs = [*_list_reservation_costs(draft), option.cost]
     changes = list(draft.changes)
     if option.kind is ActionKind.SEPARATE:  # Only these name other workloads.
@@ -108,13 +114,16 @@ def _shorten_names(state: PlanState, text: str) -> str:
     return _WORKLOAD_NAME.sub(shorten, text)
 
 
-def _explain(findings: Sequence[NoisyNeighbour]) -> str:
+def _explain(state: PlanState, findings: Sequence[NoisyNeighbour]) -> str:
     worst = findings[0]
+    if state.is_foreign(worst.aggressor) and worst.slowdown is None:  # The evidence names the culprit.
+        resource = SharedResource(worst.resource).label
+        return f"A node of {worst.victim} ran short of {resource} as {FOREIGN_WORKLOAD} used more."
     if worst.slowdown is None and worst.contention:
         return f"{worst.contention.evidence}."
     if contention := worst.contention:
         return _REASONS[contention.kind].format(victim=worst.victim, evidence=contention.evidence)
-    return f"{worst.aggressor} slows down {join_names(list_victims(findings))}."
+    return f"The slowdown of {join_names(list_victims(findings))} comes from {state.describe(worst.aggressor)}."
 
 
 def _list_reservation_costs(draft: Draft) -> Iterator[str]:

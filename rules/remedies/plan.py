@@ -18,7 +18,7 @@ from msgspec import structs
 
 from featurestore.findings.harm import SEVERE_SLOWDOWN, weigh_harm
 from featurestore.findings.ranking import shorten_names
-from featurestore.records.finding_parts import Action, ActionKind, Cause, CpuUsage
+from featurestore.records.finding_parts import Action, ActionKind, Alternative, Cause, CpuUsage
 from featurestore.records.findings import Finding, Findings, NodeFinding, NoisyNeighbour, Subject
 from pipeline.objects.cluster_state import ClusterState
 from pipeline.workload_names import WorkloadName
@@ -104,12 +104,13 @@ def add_plan(
     memory_peaks: Mapping[str, float] | None = None,
     *,
     for_teams: bool = False,
+    function_teams: Mapping[str, str] | None = None,
     charts: Mapping[str, ValuesFinder] | None = None,
 ) -> Findings:
     """Add the plan to the findings. Without the `cluster`, nothing can be checked, so the plan has no commands.
 
     The `unreported` findings, which a filter has left out, get no action. Their victims are still protected.
-    See `PlanState` for `memory_peaks` and `charts`. With `for_teams`, each harmed namespace gets its own plan.
+    See `PlanState` for the mappings. With `for_teams`, each harmed namespace gets its own plan.
     """
     state = build_state(findings, cluster, memory_peaks)
     if unreported:
@@ -121,12 +122,30 @@ def add_plan(
         notes += _check_releases(state)
     if state.unresolved and (unreadable := state.cluster.state.unreadable):
         notes.append(f"The plan could not check {', '.join(unreadable)}; it needs the permission to list them.")
+    plan = _make_plan(state)
     team_plans = {}
     if for_teams:
-        namespaces = {WorkloadName.parse(victim).namespace for victim in list_victims(state.unresolved)}
-        team_plans = {team: _make_plan(_restrict_to_team(state, team)) for team in sorted(namespaces) if team}
-    plan = _make_plan(state)
+        state = replace(state, function_teams=function_teams or {})
+        teams = set(map(state.team_of, list_victims(state.unresolved)))
+        for team in sorted(teams - {""}):
+            team_plan = _make_plan(_restrict_to_team(state, team))
+            team_plans[team] = [_add_alternatives(action, plan, "") for action in team_plan]
+            plan = [_add_alternatives(action, team_plan, team) for action in plan]
     return structs.replace(findings, plan=plan, team_plans=team_plans, cpu_usage=usage, notes=notes + findings.notes)
+
+
+def _add_alternatives(action: Action, other_plan: Sequence[Action], namespace: str) -> Action:
+    alternatives = [Alternative(other.id, namespace) for other in other_plan if _are_alternatives(action, other)]
+    return structs.replace(action, alternatives=action.alternatives + alternatives)
+
+
+def _are_alternatives(first: Action, second: Action) -> bool:
+    """Return whether two actions resolve a finding with different changes."""
+    if set(first.finding_ids).isdisjoint(second.finding_ids) or not (first.changes and second.changes):
+        return False
+    first_changes = {(change.target, change.summary) for change in first.changes}
+    second_changes = {(change.target, change.summary) for change in second.changes}
+    return first_changes != second_changes
 
 
 def _check_releases(state: PlanState) -> Iterator[str]:
@@ -197,9 +216,7 @@ def _make_plan(initial: PlanState) -> list[Action]:
         cause = _identify_group(worst)
         group = [finding for finding in state.unresolved if _identify_group(finding) == cause]
         option = _choose_remedy(state, group)
-        # A team must not be able to confirm a guess at the aggressor's name.
-        subject = min(list_victims(group)) if state.team else cause.id
-        action_id = identify_action(option.kind, subject, {action.id for action in actions + postponed})
+        action_id = identify_action(option.kind, state.team + cause.id, {action.id for action in actions + postponed})
         action = build_action(state, option, action_id)
         required = find_prerequisites(initial, steps, option.draft)
         if action.changes or is_disruptive(worst):

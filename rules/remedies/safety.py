@@ -363,7 +363,7 @@ def separations_last(change: Transition) -> None:
             continue
         will_meet = any(result.find_shared_nodes(workload, [rival]) for result in change.results)
         if will_meet and cluster.is_kept_apart(workload, rival):
-            raise Blocked(f"{workload} would run next to {rival} again")
+            raise Blocked(f"{workload} would run next to {change.state.describe(rival)} again")
 
 
 def replicas_stay_spread(change: Transition) -> None:
@@ -437,7 +437,9 @@ def room_remains_to_scale_out(change: Transition) -> None:
         if further_pods <= 0 or _count_free_slots(change.cluster, workload) < further_pods:
             continue
         if any(_count_free_slots(result, workload) < further_pods for result in change.results):
-            raise Blocked(f"the nodes would have no room left for the most replicas of {workload}")
+            raise Blocked(
+                f"the nodes would have no room left for the most replicas of {change.state.describe(workload)}"
+            )
 
 
 def room_remains_to_roll_out(change: Transition) -> None:
@@ -446,7 +448,9 @@ def room_remains_to_roll_out(change: Transition) -> None:
         return
     for workload in _list_rivals(change):
         if any(stalls_rollout(change.cluster, result, workload) for result in change.results):
-            raise Blocked(f"the nodes would have no room left for the next rollout of {workload}")
+            raise Blocked(
+                f"the nodes would have no room left for the next rollout of {change.state.describe(workload)}"
+            )
 
 
 def room_remains_for_runs(change: Transition) -> None:
@@ -461,7 +465,7 @@ def room_remains_for_runs(change: Transition) -> None:
         nodes = finding.contention.nodes
         needed = MIN_SPREAD * _count_nodes_with_room(change.cluster, batch, request, nodes)
         if any(_count_nodes_with_room(result, batch, request, nodes) < needed for result in change.results):
-            raise Blocked(f"the nodes would have no room left for the runs of {batch}")
+            raise Blocked(f"the nodes would have no room left for the runs of {change.state.describe(batch)}")
 
 
 #: The first rule that blocks a change gives the reason. Those that play the rollout are slower, and come last.

@@ -9,7 +9,7 @@ from featurestore.records.findings import Finding, Findings, NoisyNeighbour, Sub
 from pipeline.errors import BadInput
 from pipeline.formats import format_cores
 from pipeline.objects.workloads import is_batch
-from pipeline.workload_names import WorkloadName
+from pipeline.workload_names import FOREIGN_WORKLOAD, WorkloadName
 from rules.framework.advice import Json
 from rules.remedies.delivery.helm_values import ValuesFinder
 from rules.remedies.model.cluster import Cluster
@@ -45,6 +45,7 @@ class PlanState:
         unresolved: The findings that still need an action, the worst first.
         memory_peaks: The most memory that a pod of each workload used.
         team: The only namespace whose workloads may be changed or named, or "" for all.
+        function_teams: The team of each function, or "" if it has none. Its name does not show that.
         charts: The charts that the user has supplied, by release as ``name`` or ``namespace/name``.
         helm_values: The proven values of the actions so far, by release.
     """
@@ -56,12 +57,21 @@ class PlanState:
     unresolved: Sequence[Finding] = ()
     memory_peaks: Mapping[str, float] = field(default_factory=dict)
     team: str = ""
+    function_teams: Mapping[str, str] = field(default_factory=dict)
     charts: Mapping[str, ValuesFinder] = field(default_factory=dict)
     helm_values: Mapping[str, Json] = field(default_factory=dict)
 
+    def team_of(self, workload: str) -> str:
+        """Return the Kubernetes namespace to which a workload belongs."""
+        return self.function_teams.get(workload, WorkloadName.parse(workload).namespace)
+
     def is_foreign(self, workload: str) -> bool:
         """Return whether this is the plan of a team to which the workload does not belong."""
-        return self.team not in ("", WorkloadName.parse(workload).namespace)
+        return self.team not in ("", self.team_of(workload))
+
+    def describe(self, workload: str) -> str:
+        """Return the words for a workload that may be foreign. A team reads its plan as it is written."""
+        return FOREIGN_WORKLOAD if self.is_foreign(workload) else workload
 
     def next_pod(self, workload: str) -> Json:
         """Return a workload's next pod. Without a manifest, it has only the totals that the metrics show."""

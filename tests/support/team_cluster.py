@@ -7,6 +7,7 @@ from pathlib import Path
 import msgspec
 
 from featurestore.findings.acceptance import ANNOTATION
+from featurestore.findings.namespaces import map_function_teams
 from featurestore.findings.published import encode_plan, read_evidence
 from featurestore.findings.ranking import build_findings
 from featurestore.records.findings import OvercommittedNode, SharedCause, SlowReplica
@@ -115,6 +116,7 @@ def build_snapshot(accepted: str = "", uid: str = "secret-uid", release: str = "
         lambda pod, period: {},
         functions=[FUNCTION],
         for_teams=True,
+        function_teams=map_function_teams(model, "c1"),
         evidence=read_evidence(model, "c1"),
     )
     plans = table("plans", [{"cluster": "c1", "document": encode_plan(findings)}])

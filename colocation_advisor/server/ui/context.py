@@ -1,7 +1,7 @@
 """What a page is rendered from: the server's components, and the request with its snapshot and cluster."""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import date, datetime
 from functools import cached_property
 from pathlib import Path
@@ -23,7 +23,7 @@ from colocation_advisor.server.auth import NAMESPACE_PAGES
 from colocation_advisor.server.selection import Selection
 from colocation_advisor.server.webhook.decision_log import STORE_TIMEOUT
 from featurestore.findings.acceptance import list_accepted
-from featurestore.findings.namespaces import FOREIGN_WORKLOAD, make_alias
+from featurestore.findings.namespaces import Namespace, make_alias, select_namespace
 from featurestore.findings.published import read_incidents
 from featurestore.findings.ranking import omit_kinds
 from featurestore.records.findings import Findings, NoisyNeighbour, Subject
@@ -34,6 +34,7 @@ from featurestore.store.database import Store
 from featurestore.store.timelines import Timeline, read_timeline
 from jobs.config import Settings
 from pipeline.errors import BadInput
+from pipeline.workload_names import FOREIGN_WORKLOAD
 from rules.webhook_status import WebhookStatus
 
 Row = Mapping[str, Any]
@@ -86,6 +87,15 @@ class Context:
     def is_stale(self) -> bool:
         """Whether a newer fit is overdue."""
         return is_stale(self.selection.data_end, self._backend.settings, self.now)
+
+    def switch_namespace(self, name: str) -> "Context":
+        """Return an operator's request for another namespace, or for the whole cluster if the name is empty."""
+        snapshot = self.backend.get_snapshot()
+        namespace = None
+        if name:
+            namespace = Namespace(snapshot, self.cluster, name, is_strict=False)
+            snapshot = select_namespace(snapshot, namespace)
+        return replace(self, selection=replace(self.selection, snapshot=snapshot, namespace=namespace))
 
     def owns(self, workload: str) -> bool:
         """Return whether a workload is in the selected namespace, or none is selected."""
@@ -181,7 +191,9 @@ class Context:
 
     def url(self, page: str, **parameters: object) -> str:
         """Return the relative URL of a page with the same cluster, namespace and range."""
-        scope = {name: self.query.get(name) for name in ("namespace", "since", "until")}
+        namespace = self.selection.namespace
+        scope = {"namespace": namespace.name if namespace else None}
+        scope |= {name: self.query.get(name) for name in ("since", "until")}
         query = {name: value for name, value in {"cluster": self.cluster, **scope, **parameters}.items() if value}
         return f"{page}?{urlencode(query, safe='/')}"
 

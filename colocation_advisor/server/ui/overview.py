@@ -1,5 +1,6 @@
 """The overview, the list of all findings with the plan, and the page of one action."""
 
+import dataclasses
 from datetime import timedelta
 from typing import Final
 from xml.etree.ElementTree import Element
@@ -29,14 +30,15 @@ from colocation_advisor.server.ui.parts import (
     note,
     panel,
     render_action,
+    render_remedies,
     tiles,
 )
-from featurestore.findings.acceptance import list_problems
+from featurestore.findings.acceptance import index_acceptances, list_problems
 from featurestore.findings.harm import select_loss, sum_by_hour, weigh_harm
-from featurestore.findings.namespaces import disguise
-from featurestore.findings.published import read_loss
+from featurestore.findings.namespaces import disguise, list_team_ids
+from featurestore.findings.published import read_loss, read_plan
 from featurestore.findings.ranking import shorten_names
-from featurestore.records.findings import Finding, FindingState
+from featurestore.records.findings import Finding, Findings, FindingState, NoisyNeighbour
 from pipeline.records import Period
 
 _NEWS_PERIOD: Final = timedelta(days=7)
@@ -97,6 +99,9 @@ def render_findings(context: Context) -> Content:
     """List all findings, the plan, and what the data could not show."""
     findings = context.findings
     yield element("h1", "", "Findings")
+    if finding := _find_by_id(context, context.query.get("search", "")):
+        yield from _render_finding(dataclasses.replace(context, query={**context.query, "search": ""}), finding)
+        return
     yield note("Select a harm to see its evidence. Time lost adds up the extra latency of all requests.")
     for problem in list(list_problems(findings).values())[:_MAX_NEWS]:
         yield element("p", "warning", problem)
@@ -108,10 +113,10 @@ def render_findings(context: Context) -> Content:
 
 def render_step(context: Context) -> Content:
     """Show one action of the plan in full."""
-    plan = {action.id: action for action in context.findings.plan}
-    if not context.selection.is_restricted:  # A team may have sent this link.
-        plan |= {disguise(context.snapshot, name): action for name, action in plan.items()}
-    action = plan.get(context.require("name"))
+    name = context.require("name")
+    if not context.selection.is_restricted:
+        context, name = _locate_action(context, name)
+    action = next((action for action in context.findings.plan if action.id == name), None)
     if action is None:
         raise NotFoundException("The current plan has no such action. The Findings page lists the plan.")
     yield element("h1", "", f"Action {action.rank}")
@@ -119,6 +124,40 @@ def render_step(context: Context) -> Content:
     yield panel(action.title, render_action(context, action, Detail.EVERYTHING))
     if pairs := [pair for pair in context.findings.findings if pair.rank in action.findings]:
         yield render_listing(context, list_pairs(context, "Its findings", pairs))
+
+
+def _locate_action(context: Context, name: str) -> tuple[Context, str]:
+    """Return the context of the plan that has an action, and its ID there. A team may have sent the link."""
+    saved = read_plan(context.backend.get_snapshot(), context.cluster) or Findings()
+    for namespace, plan in {"": saved.plan, **saved.team_plans}.items():
+        for action in plan:
+            if name in (action.id, disguise(context.snapshot, action.id)):
+                return context.switch_namespace(namespace), action.id
+    return context, name
+
+
+def _find_by_id(context: Context, name: str) -> Finding | None:
+    """Look up a finding's own ID, the one that accepts it or, for an operator, the one that a team sees."""
+    if not name:
+        return None
+    acceptances = index_acceptances(context.findings)
+    for finding in context.findings.all_causes:
+        ids = [finding.id]
+        if acceptance := acceptances.get(finding.subject):
+            ids.append(acceptance.id)
+        if not context.selection.is_restricted:
+            ids += list_team_ids(context.snapshot, finding.subject)
+        if name in ids:
+            return finding
+    return None
+
+
+def _render_finding(context: Context, finding: Finding) -> Content:
+    if isinstance(finding, NoisyNeighbour):
+        yield from render_listings(context, list_pairs(context, "Noisy neighbours", [finding]))
+    else:
+        yield from render_listings(context, list_other_causes(context, [finding]))
+    yield render_remedies(context, [finding])
 
 
 def _list_plan(context: Context) -> Listing:

@@ -63,6 +63,10 @@ def render_action(context: Context, action: Action, detail: Detail) -> Element:
         if earlier.rank in action.requires:
             link = context.link(earlier.title, "action", name=earlier.id)
             content.append(element("p", "warning", f"First apply step {earlier.rank}: ", link))
+    for alternative in action.alternatives:
+        owner = alternative.namespace or "the cluster"
+        link = context.link("an alternative", "action", name=alternative.id)
+        content.append(element("p", "warning", f"The plan of {owner} has ", link, ". Apply only one of the two."))
     step = outline_action(replace(action, requires=[], findings=[]), context.names, detail)  # Pages link to both.
     content.extend(list(map(render_block, step.blocks)))
     return content

@@ -11,6 +11,7 @@ from types import SimpleNamespace
 
 import httpx
 import pytest
+from msgspec.structs import replace
 
 from colocation_advisor.server import session_cookie
 from colocation_advisor.server.access_review import AccessReviewer
@@ -26,12 +27,14 @@ from colocation_advisor.server.metrics.findings import finding_metrics
 from colocation_advisor.server.session_cookie import MAX_TOKEN_BYTES
 from colocation_advisor.server.ui.routes import PAGES
 from featurestore.findings.namespaces import Namespace, restrict_snapshot
-from featurestore.findings.published import read_findings, read_plan
+from featurestore.findings.published import encode_plan, read_findings, read_plan
+from featurestore.records.finding_parts import Action, ActionKind, Change
+from featurestore.records.findings import Findings
 from tests.support import team_cluster
 from tests.support.sample_findings import UNTIL, WEB, loss_row, pair
 from tests.support.service import FakeBackend, serve_app
 from tests.support.snapshots import snapshot
-from tests.support.team_cluster import HOG, SECRET
+from tests.support.team_cluster import CRON, HOG, SECRET
 
 ADMIN = {"Authorization": "Bearer admin"}
 NOBODY = {"Authorization": ""}
@@ -83,7 +86,7 @@ def test_every_unlisted_route_is_denied(client: httpx.Client) -> None:
 def test_no_reachable_page_has_a_foreign_name_or_its_digest(client: httpx.Client) -> None:
     findings = read_findings(team_cluster.build_snapshot(), "c1")
     secrets = [SECRET, findings.incidents[0].id, *(finding.subject.id for finding in findings.findings)]
-    secrets += [action.id for action in findings.plan]
+    secrets += [action.id for action in findings.plan + findings.team_plans["shop"]]
     paths = ["/v1/findings", "/v1/workloads", "/v1/functions", "/v1/interference?format=csv"]
     paths += [f"/v1/pages/{page}" for page in ("overview", "findings", "incidents", "workloads")]
     for path in paths:
@@ -120,6 +123,59 @@ def test_a_team_sees_its_loss_but_no_foreign_usage(client: httpx.Client) -> None
     assert incident["culprits"][0]["after"] is None
     assert incident["plot"]["usage"] == {WEB: [3e9, 3e9, 0], "other pods": [2e9, 5e9, 4e9]}
     assert {change["target"] for action in report["plan"] for change in action["changes"]} == {WEB}
+
+
+def test_a_team_sees_only_relative_harm_to_a_foreign_victim(client: httpx.Client) -> None:
+    [finding] = [each for each in client.get("/v1/findings").json()["findings"] if each["aggressor"] == CRON]
+    figures = {name: value for name, value in finding["harm"].items() if isinstance(value, float)}
+    assert figures == pytest.approx({"slowdown": 0.05, "request_share": 0.5, "latency_share": 30 / 1230})
+    assert "5 % slower for 50 % of requests" in client.get("/v1/pages/overview").text
+    [row] = client.get(f"/v1/interference?aggressor={CRON}&since=2026-02-28").json()["items"]
+    assert row["request_s"] is None
+
+
+@pytest.mark.slow
+def test_the_platform_team_opens_the_very_action_that_a_team_sends() -> None:
+    own = Action(rank=1, id="own", kind=ActionKind.RAISE_REQUEST, title="Raise", reason="", victims=[WEB])
+    first = replace(own, id="first", title="Prepare", victims=[HOG])
+    change = Change(HOG, "move", command="kubectl secret-command")
+    referred = replace(own, rank=2, id="second", title="Move", requires=[1], changes=[change])
+    document = encode_plan(Findings(plan=[first, referred], team_plans={"shop": [own]}))
+    rows = {"pairs": [pair(WEB, HOG, 1.0, 0.99)], "plans": [{"cluster": "c1", "document": document}]}
+    auth = AuthPolicy(reviewer=AccessReviewer(SimpleNamespace(send=review)))
+    app = FakeBackend(snapshot(UNTIL, rows)).app(auth=auth, served="c1")
+    with serve_app(app) as url, httpx.Client(base_url=url, headers=ADMIN, timeout=60) as client:
+        plan = client.get("/v1/findings", headers={"Authorization": "Bearer team"}).json()["plan"]
+        assert SECRET not in str(plan)
+        for scope in ("", "&namespace=shop"):
+            own_page, referred_page = (client.get(f"/v1/pages/action?name={each['id']}{scope}").text for each in plan)
+            assert "<h2>Raise</h2>" in own_page
+            assert "secret-command" in referred_page and "First apply step 1" in referred_page
+
+
+def test_a_teams_id_opens_the_same_finding_for_both(client: httpx.Client) -> None:
+    def search(name: str, headers: dict) -> str:
+        return client.get(f"/v1/pages/findings?search={name}", headers=headers).text.replace(name, "")
+
+    originals = {each["rank"]: each for each in client.get("/v1/findings", headers=ADMIN).json()["findings"]}
+    for finding in client.get("/v1/findings").json()["findings"]:
+        original = originals[finding["rank"]]
+        links = re.findall('victim=([^&]+)&amp;aggressor=([^"]+)', search(finding["id"], ADMIN))
+        assert links == [(original["victim"], original["aggressor"])]
+        assert search(finding["id"], {}).count('href="pair?') == 1
+        assert search(original["id"], {}) == search("0123456789abcdef", {})
+
+
+def test_the_page_of_an_incident_alert_shows_the_action_and_its_alternative(client: httpx.Client) -> None:
+    path = "/v1/pages/incidents?cluster=c1&namespace=shop&search=n1"
+    of_team = client.get(path).text
+    of_operator = client.get(path, headers=ADMIN).text
+    assert "memory: 3584Mi" in of_team and "memory: 3584Mi" in of_operator
+    assert "alternative" not in of_team
+    link = re.findall('href="([^"]+)">an alternative', of_operator)[0]
+    assert "plan of shop has" in client.get(f"/v1/pages/{html.unescape(link)}", headers=ADMIN).text
+    [alternative, *_] = client.get("/v1/findings?namespace=shop", headers=ADMIN).json()["plan"][0]["alternatives"]
+    assert alternative["id"] in link
 
 
 @pytest.mark.slow

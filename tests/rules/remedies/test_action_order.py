@@ -43,9 +43,9 @@ def test_errors_come_first_and_advice_without_changes_last() -> None:
     assert [action.victims for action in actions] == [[CART], [WEB], [HOG]]
 
 
-def test_id_in_a_team_plan_does_not_depend_on_the_aggressor() -> None:
+def test_id_in_a_team_plan_is_not_reused_for_another_aggressor() -> None:
     def identify(aggressor: str) -> str:
         cluster = build_cluster(NODES, workload(WEB, ["n1"]), workload(aggressor, ["n1"]))
         return add_plan(build_findings(aggressor=aggressor), cluster, for_teams=True).team_plans["shop"][0].id
 
-    assert identify(HOG) == identify(ETL)
+    assert identify(HOG) != identify(ETL)

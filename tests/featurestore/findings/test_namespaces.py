@@ -1,0 +1,82 @@
+"""What the snapshot of a team holds."""
+
+import msgspec
+import pytest
+
+from featurestore.findings.fixes import write_receipt
+from featurestore.findings.namespaces import Namespace, restrict_snapshot
+from featurestore.findings.pair_plots import PairPlot, Series
+from featurestore.findings.published import encode_plan, read_plan
+from featurestore.records.finding_parts import (
+    Action,
+    ActionKind,
+    ChangeKind,
+    Circumstances,
+    KnownChange,
+    WorstOccurrence,
+)
+from featurestore.records.findings import Findings, NoisyNeighbour, SlowNode
+from featurestore.records.incidents import HarmKind, IncidentConsumer, IncidentVictim
+from featurestore.snapshot import Snapshot
+from rules.remedies.safety import CONSENT_ANNOTATION
+from tests.support.sample_findings import UNTIL, WEB, hour_row, loss_row, pair, wait_row
+from tests.support.snapshots import snapshot
+
+VICTIM = "bank/deployment/ledger"
+
+
+def restrict(findings: Findings, namespace: str = "shop", **rows: list) -> Snapshot:
+    model = snapshot(UNTIL, {"plans": [{"cluster": "c1", "document": encode_plan(findings)}], **rows})
+    return restrict_snapshot(model, Namespace(model, "c1", namespace, is_strict=True))
+
+
+def view_victim(scale: int, namespace: str) -> dict[str, list]:
+    """Scale the victim's traffic, latency and size, but not its relative harm."""
+    settings = {"victim_request": scale}
+    before = Circumstances(latency_s=2 * scale, settings=settings)
+    receipt = write_receipt(UNTIL, before, Circumstances(latency_s=scale))
+    injury = IncidentVictim(workload=VICTIM, harm=[HarmKind.LATENCY], slow_requests=scale)
+    finding = NoisyNeighbour(
+        rank=1,
+        victim=VICTIM,
+        aggressor=WEB,
+        slowdown=1.0,
+        baseline_latency_s=scale,
+        settings=settings,
+        receipt=receipt,
+        change=KnownChange(kind=ChangeKind.SETTINGS, at=UNTIL, description=f"{scale} CPU", settings=settings),
+        worst=WorstOccurrence(node="n1", culprit=IncidentConsumer(WEB, 1.0), injury=injury),
+    )
+    slow_node = SlowNode(node="n1", victims=[WEB, VICTIM], request_s=scale, receipt=receipt)
+    action = Action(
+        kind=ActionKind.SEPARATE, title="", reason="", victims=[VICTIM], findings=[1], gain_s_per_day=scale
+    )
+    plot = PairPlot("latency", "cpu", [], Series([0], [2 * scale], [scale], [1], 60))
+    restricted = restrict(
+        Findings(findings=[finding], other_causes=[slow_node], plan=[action]),
+        namespace,
+        pairs=[pair(VICTIM, WEB, 1.0, 0.99, activations=scale, effective_overlaps=scale)],
+        pair_plots=[{"cluster": "c1", "victim": VICTIM, "aggressor": WEB, "document": msgspec.json.encode(plot)}],
+        hourly_loss=[
+            loss_row(VICTIM, WEB, 64 * scale**2, usual_s=scale, errors=scale),
+            wait_row(VICTIM, WEB, 64 * scale, hours_ago=2),
+            hour_row(VICTIM, "", cause="traffic", source="traffic", requests=scale),
+            hour_row(VICTIM, "", cause="slow_node", node="n1", request_s=scale),
+        ],
+    )
+    return {name: table.to_pylist() for name, table in restricted.tables.items()}
+
+
+@pytest.mark.parametrize(
+    ("namespace", "differing"), [("shop", set()), ("bank", {"plans", "pairs", "pair_plots", "hourly_loss"})]
+)
+def test_only_its_own_team_can_tell_a_large_victim_from_a_small_one(namespace: str, differing: set[str]) -> None:
+    small = view_victim(1, namespace)
+    large = view_victim(4, namespace)
+    assert {name for name in small if small[name] != large[name]} == differing
+
+
+def test_a_team_reads_its_plan_as_it_was_written() -> None:
+    notes = [f"Set the annotation {CONSENT_ANNOTATION}."]
+    action = Action(rank=1, kind=ActionKind.REDUCE_USAGE, title="", reason="", victims=[WEB], notes=notes)
+    assert read_plan(restrict(Findings(team_plans={"shop": [action]})), "c1").plan[0].notes == notes

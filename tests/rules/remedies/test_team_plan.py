@@ -1,0 +1,82 @@
+"""A team's own plan: its words, its gains, and how it relates to the cluster's plan."""
+
+import pytest
+
+from featurestore.records.finding_parts import Alternative
+from featurestore.records.findings import Findings, OvercommittedNode
+from featurestore.records.incidents import SharedResource
+from rules.remedies.plan import add_plan
+from tests.support.assessments import judge_and_plan, list_incident_findings
+from tests.support.incident_nodes import GIB
+from tests.support.plan_clusters import (
+    HOG,
+    WEB,
+    autoscaler,
+    build_cluster,
+    build_findings,
+    container,
+    usage,
+    workload,
+)
+from tests.support.sample_incidents import build_kill
+
+NODES = {"n1": "4", "n2": "4"}
+CRON = "batch/cronjob/hog"
+KILLED = Findings(findings=list_incident_findings([build_kill()]))
+
+
+@pytest.mark.parametrize(
+    ("aggressor", "objects", "obstacle"),
+    [
+        (HOG, workload(HOG, ["n1"]) + autoscaler(HOG, maxReplicas=39), "most replicas"),
+        (HOG, workload(HOG, ["n1"], container(request="1950m")), "next rollout"),
+        (CRON, workload(CRON, [], container(request="3900m")), "runs"),
+    ],
+)
+def test_an_obstacle_names_no_foreign_workload(aggressor: str, objects: list, obstacle: str) -> None:
+    cluster = build_cluster({"n1": "4"}, workload(WEB, ["n1"]), objects)
+    plan = repr(add_plan(build_findings(aggressor=aggressor), cluster, for_teams=True).team_plans)
+    assert f"{obstacle} of a workload of another namespace" in plan
+    assert "hog" not in plan
+
+
+@pytest.mark.parametrize("resource", SharedResource)
+def test_the_plan_for_an_incident_names_no_foreign_culprit(resource: SharedResource) -> None:
+    findings = Findings(findings=list_incident_findings([build_kill(resource=resource)]))
+    cluster = build_cluster(NODES, workload(WEB, ["n1"]), workload(HOG, ["n1"]))
+    [action] = add_plan(findings, cluster, for_teams=True).team_plans["shop"]
+    assert "hog" not in repr(action)
+
+
+def test_the_fix_for_a_shared_node_has_no_foreign_gain_and_is_not_its_own_alternative() -> None:
+    crowding = OvercommittedNode(
+        node="n1", victims=[WEB, HOG], underrequested=[WEB], slowdown=0.5, latency_cost_s_per_day=1000.0
+    )
+    findings = Findings(other_causes=[crowding], cpu_usage=[usage(WEB, 1.0)])
+    planned = add_plan(findings, build_cluster(NODES, workload(WEB, ["n1"])), for_teams=True)
+    [action] = planned.team_plans["shop"]
+    assert action.gain_s_per_day is None
+    assert action.changes == planned.plan[0].changes
+    assert action.alternatives == []
+
+
+@pytest.mark.parametrize("findings", [build_findings(), KILLED], ids=["slowdown", "kill"])
+@pytest.mark.parametrize("follows_team", [True, False])
+def test_applying_either_alternative_withdraws_both(findings: Findings, follows_team: bool) -> None:
+    def plan(groups: dict[str, list]) -> Findings:
+        cluster = build_cluster(NODES, *groups.values())
+        return judge_and_plan(findings, cluster, for_teams=True, memory_peaks={WEB: 3 * GIB, HOG: 5 * GIB})
+
+    groups = {name: workload(name, ["n1"]) for name in (WEB, HOG)}
+    before = plan(groups)
+    [of_cluster] = before.plan
+    [of_team] = before.team_plans["shop"]
+    assert of_cluster.alternatives == [Alternative(of_team.id, "shop")]
+    assert of_team.alternatives == [Alternative(of_cluster.id, "")]
+
+    for change in (of_team if follows_team else of_cluster).changes:
+        node = "n2" if change.target == WEB and not follows_team else "n1"
+        groups[change.target] = workload(change.target, [node], **change.patch["spec"]["template"]["spec"])
+    after = plan(groups)
+    assert after.findings[0].state == "changed"
+    assert (after.plan, after.team_plans) == ([], {})
