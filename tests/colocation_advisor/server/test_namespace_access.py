@@ -85,7 +85,7 @@ def test_every_unlisted_route_is_denied(client: httpx.Client) -> None:
 @pytest.mark.slow
 def test_no_reachable_page_has_a_foreign_name_or_its_digest(client: httpx.Client) -> None:
     findings = read_findings(team_cluster.build_snapshot(), "c1")
-    secrets = [SECRET, findings.incidents[0].id, *(finding.subject.id for finding in findings.findings)]
+    secrets = [SECRET, *(finding.subject.id for finding in findings.findings)]
     secrets += [action.id for action in findings.plan + findings.team_plans["shop"]]
     paths = ["/v1/findings", "/v1/workloads", "/v1/functions", "/v1/interference?format=csv"]
     paths += [f"/v1/pages/{page}" for page in ("overview", "findings", "incidents", "workloads")]

@@ -20,6 +20,7 @@ from featurestore.records.incidents import HarmKind, IncidentConsumer, IncidentV
 from featurestore.snapshot import Snapshot
 from rules.remedies.safety import CONSENT_ANNOTATION
 from tests.support.sample_findings import UNTIL, WEB, hour_row, loss_row, pair, wait_row
+from tests.support.sample_incidents import build_kill
 from tests.support.snapshots import snapshot
 
 VICTIM = "bank/deployment/ledger"
@@ -80,3 +81,8 @@ def test_a_team_reads_its_plan_as_it_was_written() -> None:
     notes = [f"Set the annotation {CONSENT_ANNOTATION}."]
     action = Action(rank=1, kind=ActionKind.REDUCE_USAGE, title="", reason="", victims=[WEB], notes=notes)
     assert read_plan(restrict(Findings(team_plans={"shop": [action]})), "c1").plan[0].notes == notes
+
+
+def test_the_id_of_an_incident_confirms_neither_its_culprit_nor_its_victim() -> None:
+    victim = IncidentVictim(workload=VICTIM, harm=[HarmKind.OOM_KILL])
+    assert build_kill(culprits=[IncidentConsumer(WEB, 1.0)], victims=[victim]).id == build_kill().id
