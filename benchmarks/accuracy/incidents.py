@@ -1,23 +1,31 @@
 """The scorecard's rows for incidents."""
 
+import math
 import re
 from collections.abc import Callable
 from functools import partial
 from itertools import groupby
 from typing import Any, Final
 
+import msgspec
+from msgspec.structs import replace
+
 from benchmarks.accuracy.incident_stories import STORIES, Story, is_told_right, play_story
 from benchmarks.accuracy.incident_truth import read_events, score_incidents
-from benchmarks.accuracy.inputs import RECORDINGS, drop_kind, read_recording, scan_samples
+from benchmarks.accuracy.inputs import RECORDINGS, drop_kind, read_recording, read_series, scan_samples
 from benchmarks.accuracy.messy_week import generate_nodes
 from benchmarks.accuracy.one_job import is_job_blamed
 from benchmarks.accuracy.scoring import SEEDS, Best, Score, ScorecardRow, Scores, read_accusations
 from featurestore.incidents.procedure import find_incidents
+from pipeline.collectors.windows.counters import Grid
 from pipeline.node_timeline import PodSeries
-from tests.support.incident_nodes import PRESSURES, START, drop_series, export_series, format_samples
+from tests.support.incident_nodes import PRESSURES, START, drop_period, drop_series, export_series, format_samples
+from tests.support.timeline_reader import read_timelines
 
 RECORDED_SINCE: Final = 1_798_455_075
 RECORDED_UNTIL: Final = RECORDED_SINCE + 900
+_FIRST_HARM: Final = RECORDED_SINCE + 210
+_SCRAPE_S: Final = 15
 #: The series that the chart kube-prometheus-stack drops by default, which include all cgroups without a pod.
 _DROPPED_BY_CHART: Final = (
     "container_(spec|cpu_(cfs_throttled_seconds|load_average|system|user)|fs_(io_|.*merged|sector)"
@@ -71,6 +79,25 @@ def _measure_recording(variant: Variant) -> Scores:
     }
 
 
+def _measure_cut_recording() -> Scores:
+    """End the recording at every scrape after the first harm, and apply the procedure to all that is left."""
+    directory = RECORDINGS / "incidents"
+    series = list(read_series(directory / "recording.jsonl.xz"))
+    events = read_events(directory / "truth.csv")
+    wrong_accusations = 0
+    explained = 0
+    for until in range(_FIRST_HARM, RECORDED_UNTIL + 1, _SCRAPE_S):
+        timelines = read_timelines(drop_period(series, until, math.inf), Grid(RECORDED_SINCE, until, _SCRAPE_S))
+        incidents = [replace(each, end=each.last_seen) for timeline in timelines for each in find_incidents(timeline)]
+        right, wrong = score_incidents(events, msgspec.to_builtins(incidents))
+        wrong_accusations += wrong
+        explained += sum(bool(event.culprit) for event in right)
+    return {
+        "wrong accusations": Score(wrong_accusations, Best.LOW),
+        "explained, summed over the ends": Score(explained, Best.HIGH),
+    }
+
+
 def _measure_stories(seed: int) -> Scores:
     right = sum(is_told_right(story, scan_story(story, seed)) for story in STORIES.values())
     return {"right of 6": Score(right, Best.HIGH)}
@@ -97,6 +124,7 @@ ROWS: Final = (
         ScorecardRow(f"incidents, recorded: {name}", partial(_measure_recording, each))
         for name, each in VARIANTS.items()
     ),
+    ScorecardRow("incidents, recorded: cut at every scrape", _measure_cut_recording),
     ScorecardRow("incidents: six stories", _measure_stories, SEEDS[:1]),
     ScorecardRow("incidents: one Job", _measure_one_job),
     ScorecardRow("incidents: harmless week", _measure_messy_week, SEEDS[:1]),

@@ -7,15 +7,18 @@ import lzma
 import os
 import re
 import tempfile
+from collections.abc import Iterator
 from datetime import UTC, datetime
-from itertools import accumulate
 from pathlib import Path
 from typing import Final
 from unittest import mock
 
+import numpy as np
+
 from colocation_advisor import Result, scan
 from colocation_advisor.cli import main
 from tests.support import prometheus
+from tests.support.incident_nodes import RawSeries
 from tests.support.locations import REPOSITORY
 
 OWN_INPUTS: Final = REPOSITORY / "tests" / "inputs"
@@ -31,16 +34,22 @@ def drop_kind(workload: str) -> str:
     return re.sub("/.*/", "/", workload)
 
 
-def read_recording(path: Path, since: int, until: int) -> list[str]:
-    """Convert a period of a recording to OpenMetrics samples. Each of its lines is ``[labels, steps_ms, values]``."""
-    samples = []
+def read_series(path: Path) -> Iterator[RawSeries]:
+    """Yield the series of a recording. Each of its lines is ``[labels, steps_ms, values]``."""
     with lzma.open(path, "rt") as lines:
         for labels, steps_ms, values in map(json.loads, lines):
             name = labels.pop("__name__")
-            selector = ",".join(f"{key}={json.dumps(value)}" for key, value in labels.items())
-            for time_ms, value in zip(accumulate(steps_ms), values.split(), strict=True):
-                if since <= time_ms / 1000 <= until:
-                    samples.append(f"{name}{{{selector}}} {value} {time_ms / 1000:.3f}")
+            yield name, labels, np.cumsum(steps_ms) / 1000, np.array(values.split(), float)
+
+
+def read_recording(path: Path, since: int, until: int) -> list[str]:
+    """Convert a period of a recording to OpenMetrics samples."""
+    samples = []
+    for name, labels, times, values in read_series(path):
+        selector = ",".join(f"{key}={json.dumps(value)}" for key, value in labels.items())
+        for at, value in zip(times.tolist(), values.tolist(), strict=True):
+            if since <= at <= until:
+                samples.append(f"{name}{{{selector}}} {value} {at:.3f}")
     return samples
 
 

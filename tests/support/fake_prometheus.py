@@ -76,6 +76,8 @@ class FakePrometheus:
             case ast.Call(func=ast.Function(name="clamp_min"), args=[inner, bound]):
                 vector = _drop_names(self._evaluate(inner, times))
                 return {labels: values.clip(min=bound.val) for labels, values in vector.items()}
+            case ast.AggregateExpr() if str(expression.op) == "topk":  # The product only limits a sample with it.
+                return self._evaluate(expression.expr, times)
             case ast.AggregateExpr():
                 return _aggregate(expression, self._evaluate(expression.expr, times))
             case ast.BinaryExpr() if not (expression.modifier and expression.modifier.matching):
@@ -169,6 +171,8 @@ def _combine(operator: str, left: _Vector, right: _Vector) -> _Vector:
             result[labels] = np.where(np.isnan(values), other, values)
         elif operator == "and":
             result[labels] = np.where(np.isnan(other), np.nan, values)
+        elif operator == "unless":
+            result[labels] = np.where(np.isnan(other), values, np.nan)
         elif operator in _COMPARISONS:
             result[labels] = np.where(_COMPARISONS[operator](values, other), values, np.nan)
         else:
