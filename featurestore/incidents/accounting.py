@@ -221,7 +221,7 @@ def _find_start(usage: Floats, base: int, peak: int) -> int:
 def _find_precedent(ledger: UsageLedger, after: Floats, burster: int, base: int) -> int | None:
     """If a workload's usual burst only tops up another's leak, return the column of an earlier burst that fitted.
 
-    A leak is a clear rise that goes on in each third of the time since that burst.
+    A leak is a clear rise that goes on in each third of the time since that burst, at half its mean pace or more.
     """
     is_recent = ledger.times[:base] >= ledger.times[base] - _DAY_S
     bursts = find_runs(is_recent & (ledger.claimed[burster, :base] >= (1 - _CLEAR_RISE) * after[burster]))
@@ -230,6 +230,7 @@ def _find_precedent(ledger: UsageLedger, after: Floats, burster: int, base: int)
         thirds = np.searchsorted(ledger.times, np.linspace(ledger.times[column], ledger.times[base], 4))
         rises = np.diff(ledger.claimed[:, thirds])
         growth = rises.sum(axis=1)
-        if ((growth >= _CLEAR_RISE * after.sum()) & (rises.min(axis=1) >= growth / 6)).any():
+        is_steady = rises.min(axis=1) >= rises.mean(axis=1) / 2
+        if (is_steady & (growth >= _CLEAR_RISE * after.sum())).any():
             return column
     return None

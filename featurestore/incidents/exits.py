@@ -19,7 +19,8 @@ from pipeline.node_timeline import NodeSeries, NodeTimeline, PodExit, PodSeries,
 from pipeline.objects.workloads import is_batch
 from pipeline.workload_names import WorkloadName
 
-#: Two exporters can report one event this many seconds apart.
+#: Two exporters can report one event this many seconds apart: a scrape interval of up to 60 s, and the 15 s by which
+#: cAdvisor's samples can lag. A larger value joins unrelated events.
 SKEW_S: Final = 75
 #: Three failed probes and the grace period take about this long.
 PROBE_DELAY_S: Final = 120

@@ -5,6 +5,8 @@ that a pod needs, by a kill, or by an eviction. The samples usually miss the pea
 """
 
 from collections.abc import Sequence
+from dataclasses import dataclass
+from enum import Enum, auto
 from typing import Final
 
 import numpy as np
@@ -43,6 +45,59 @@ _MIN_WAIT: Final = 0.05
 _WARM_UP_S: Final = 120
 #: Kills of one pod that are at most this far apart are a crash loop.
 _LOOP_S: Final = 600
+#: cAdvisor's samples lag, so only those from this many steps after a kill are sure to include it.
+_LAG_STEPS: Final = 2
+
+
+class _Link(Enum):
+    """Whether an exit was due to the node's lack of memory."""
+
+    CERTAIN = auto()
+    POSSIBLE = auto()
+    NONE = auto()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _ExitEvidence:
+    """What is known about an exit that was not seen at the container's own limit.
+
+    Attributes:
+        kind: How the pod ended.
+        fullness: The highest used share of the node's memory around the exit.
+        next_fullness: The share that cannot be reclaimed, after one more step of its steepest rise.
+        has_witness: Another pod starved or was killed then, or the kubelet reported pressure.
+        was_below_limit: The container's own limit cannot have killed it.
+        is_repeat: The pod had just ended before, without a proven shortage.
+        is_fresh: The samples from after the kill have not arrived yet.
+        reports_peak: Those samples will show whether it reached its limit.
+    """
+
+    kind: ExitKind
+    fullness: float
+    next_fullness: float
+    has_witness: bool
+    was_below_limit: bool
+    is_repeat: bool
+    is_fresh: bool
+    reports_peak: bool
+
+
+def _judge_exit(evidence: _ExitEvidence) -> _Link:
+    """Apply the first rule that fits."""
+    is_nearly_full = evidence.fullness >= _NEARLY_FULL
+    may_be_own_limit = evidence.kind is ExitKind.KILL and not evidence.was_below_limit
+    rules = {
+        "already being killed while memory was left": (evidence.is_repeat and may_be_own_limit, _Link.NONE),
+        "the kubelet says so": (evidence.kind is ExitKind.MEMORY_EVICTION, _Link.CERTAIN),
+        "others lacked memory too": (evidence.has_witness, _Link.CERTAIN),
+        "about to be exhausted": (is_nearly_full and evidence.next_fullness >= _EXHAUSTED, _Link.CERTAIN),
+        "below its limit on a nearly full node": (evidence.was_below_limit and is_nearly_full, _Link.CERTAIN),
+        "a spike that no sample shows": (evidence.was_below_limit, _Link.POSSIBLE),
+        "a full node or its own spike": (evidence.fullness >= FULL, _Link.POSSIBLE),
+        "too early to tell": (evidence.is_fresh and (evidence.reports_peak or is_nearly_full), _Link.POSSIBLE),
+        "the node had memory left": (True, _Link.NONE),
+    }
+    return next(link for applies, link in rules.values() if applies)
 
 
 def measure_held(timeline: NodeTimeline) -> Floats:
@@ -96,30 +151,41 @@ def find_memory_shortage(timeline: NodeTimeline, casualties: Sequence[Casualty])
     is_starved = _find_starved(timeline, casualties, held, fullness)
     kinds = (ExitKind.KILL, ExitKind.MEMORY_EVICTION, ExitKind.UNEXPLAINED_EVICTION, ExitKind.LOST_NODE)
     candidates = [each for each in casualties if each.kind in kinds and not reached_own_limit(timeline, each, held)]
-    certain = []
-    doubtful = []
-    unproven: dict[int, float] = {}
+    links: dict[Casualty, _Link] = {}
+    last_exits: dict[int, Casualty] = {}
     for position, casualty in enumerate(candidates):
         nearby = candidates[max(position - len(timeline.pods), 0) : position + len(timeline.pods)]
         steps = timeline.around(casualty.at, SKEW_S, timeline.step_s)
-        level = highest(fullness[steps])
-        next_level = highest(unreclaimable[steps]) + np.fmax(highest(np.diff(unreclaimable[steps])), 0)
-        has_witness = np.delete(is_starved[:, steps], casualty.row, axis=0).any()
-        has_witness |= (timeline[NodeSeries.MEMORY_PRESSURE][steps] > 0).any()
-        has_witness |= bool(level >= FULL) and _has_other_kill(timeline, casualty, nearby)
-        is_exhausted = has_witness or (level >= _NEARLY_FULL and next_level >= _EXHAUSTED)
-        is_by_node = _was_below_limit(timeline, casualty)
-        is_repeat = casualty.at - unproven.pop(casualty.row, -np.inf) <= _LOOP_S
-        if is_repeat and casualty.kind is ExitKind.KILL and not is_by_node:
-            unproven[casualty.row] = casualty.at  # It was already being killed while the node had memory left.
-        elif casualty.kind is ExitKind.MEMORY_EVICTION or is_exhausted or (is_by_node and level >= _NEARLY_FULL):
-            certain.append(casualty)
-        else:
-            unproven[casualty.row] = casualty.at
-            if is_by_node or level >= FULL:
-                doubtful.append(casualty)
-    is_short = is_starved.any(axis=0) | mark_casualties(timeline, certain + doubtful)
-    return Shortage(is_short, certain + doubtful, doubtful, is_starved)
+        level = float(highest(fullness[steps]))
+        steepest_rise = np.fmax(highest(np.diff(unreclaimable[steps])), 0)
+        others_starved = np.delete(is_starved[:, steps], casualty.row, axis=0).any()
+        others_died = level >= FULL and _has_other_kill(timeline, casualty, nearby)
+        has_pressure = (timeline[NodeSeries.MEMORY_PRESSURE][steps] > 0).any()
+        last = last_exits.get(casualty.row)
+        evidence = _ExitEvidence(
+            kind=casualty.kind,
+            fullness=level,
+            next_fullness=float(highest(unreclaimable[steps]) + steepest_rise),
+            has_witness=bool(others_starved or others_died or has_pressure),
+            was_below_limit=_was_below_limit(timeline, casualty),
+            is_repeat=last is not None and links[last] is not _Link.CERTAIN and casualty.at - last.at <= _LOOP_S,
+            is_fresh=is_fresh_kill(timeline, casualty),
+            reports_peak=bool(highest(timeline[PodSeries.PEAK_MEMORY][casualty.row, steps]) > 0),
+        )
+        links[casualty] = _judge_exit(evidence)
+        last_exits[casualty.row] = casualty
+    linked = [casualty for casualty, link in links.items() if link is not _Link.NONE]
+    doubtful = [casualty for casualty, link in links.items() if link is _Link.POSSIBLE]
+    is_short = is_starved.any(axis=0) | mark_casualties(timeline, linked)
+    return Shortage(is_short, linked, doubtful, is_starved)
+
+
+def is_fresh_kill(timeline: NodeTimeline, casualty: Casualty) -> bool:
+    """Return whether the timeline ends before a pod has reported again after its kill."""
+    steps = timeline.around(casualty.at, 0, SKEW_S)
+    if casualty.kind is not ExitKind.KILL or steps.stop <= timeline.n_steps:
+        return False
+    return not np.isfinite(timeline[PodSeries.WORKING_SET][casualty.row, steps][_LAG_STEPS:]).any()
 
 
 def reached_own_limit(timeline: NodeTimeline, casualty: Casualty, held: Floats) -> bool:
@@ -141,7 +207,7 @@ def _was_below_limit(timeline: NodeTimeline, casualty: Casualty) -> bool:
     if casualty.kind is not ExitKind.KILL:
         return False
     peaks = timeline[PodSeries.PEAK_MEMORY][casualty.row, timeline.around(casualty.at, 0, SKEW_S)]
-    peak_afterwards = highest(peaks[2:])
+    peak_afterwards = highest(peaks[_LAG_STEPS:])
     return bool(casualty.memory_limit == np.inf or 0 < peak_afterwards < FULL * casualty.memory_limit)
 
 

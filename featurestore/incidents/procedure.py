@@ -56,6 +56,9 @@ _LASTING_S: Final = 1800
 _RECOVERY_S: Final = 90
 #: With steps of this length, a whole incident can fall between two samples.
 _COARSE_STEP_S: Final = 60
+#: Cache is blamed only if the growth with it is this multiple of that without it. Otherwise the held memory has grown
+#: enough for a culprit's quarter, and it is the better explanation, because the kernel cannot reclaim it.
+_MOSTLY_CACHE: Final = 4
 
 
 def find_incidents(timeline: NodeTimeline, only: SharedResource | None = None) -> list[Incident]:
@@ -173,7 +176,7 @@ class _Investigation:
             is_short = episode.shortage.steps[episode.steps]
             growth = accounting.measure_rate_growth(charged, episode, is_short)
             held = accounting.measure_rate_growth(ledger, episode, is_short)
-            if growth.is_clear(resource.min_growth) and growth.own.sum() > 4 * held.total:
+            if growth.is_clear(resource.min_growth) and growth.own.sum() > _MOSTLY_CACHE * held.total:
                 return charged, growth
         return ledger, accounting.measure_amount_growth(ledger, episode)
 

@@ -7,8 +7,9 @@ the shortage, spare the replicas on other nodes, and hit several workloads.
 
 from bisect import bisect_left
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
+from enum import Enum, auto
 from operator import attrgetter
 from typing import Final
 
@@ -36,6 +37,19 @@ _EXPLAINED_SHARE: Final = 0.3
 #: A pod that exited this often, for no known shortage, within `LOOP_GAP_S` is in a crash loop.
 _LOOP_EXITS: Final = 2
 LOOP_GAP_S: Final = 1800
+#: Without pressure, this share of the measured workloads must suffer. Fewer are often slow by chance.
+_WITNESS_SHARE: Final = 1 / 3
+
+
+class _Link(Enum):
+    """What connects a pod's symptoms with a shortage."""
+
+    LACKED_RESOURCE = auto()
+    WAITED = auto()
+    #: It waited at that time, but its own limit may be the reason.
+    MAY_HAVE_WAITED = auto()
+    COINCIDED = auto()
+    NONE = auto()
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,9 +154,7 @@ def find_harm(episode: Episode, symptoms: Symptoms, casualties: Sequence[Casualt
             if not exits:
                 continue
         recent = [casualty for casualty in exits if casualty.at >= episode.start - PROBE_DELAY_S]
-        harm = PodHarm(row, *masks[:, row])
-        if not _link_symptoms(episode, symptoms, harm, recent):
-            harm = PodHarm(row, *np.zeros_like(masks[:, row]))
+        harm = _keep_linked(episode, symptoms, PodHarm(row, *masks[:, row]), recent)
         for casualty in recent:
             if episode.start <= casualty.at < episode.end and casualty in episode.shortage.casualties:
                 harm.casualties.append(casualty)
@@ -191,44 +203,57 @@ def find_suffering(episode: Episode, symptoms: Symptoms, explained: Mask) -> Mas
     return np.stack([slow, failing, unresponsive, waiting])
 
 
-def _link_symptoms(episode: Episode, symptoms: Symptoms, harm: PodHarm, exits: Sequence[Casualty]) -> bool:
-    """Return whether the shortage may have caused a pod's symptoms. Set `is_linked`, and add the resulting exits."""
+def _keep_linked(episode: Episode, symptoms: Symptoms, harm: PodHarm, exits: Sequence[Casualty]) -> PodHarm:
+    """Return the symptoms that the shortage may have caused, with the exits to which they led."""
+    other_exits = [each for each in exits if each not in episode.shortage.casualties]
+    kinds = (ExitKind.FAILED_PROBE, ExitKind.LOST_NODE)
+    stops = [each for each in other_exits if each.kind in kinds and each.at >= episode.start]
+    link = _judge_symptoms(episode, symptoms, harm, has_own_exit=stops != other_exits)
+    never = np.zeros_like(harm.slow)
+    if link is _Link.NONE:
+        return PodHarm(harm.row, never, never, never, never)
+    harm = replace(harm, is_linked=link in (_Link.LACKED_RESOURCE, _Link.WAITED))
+    if _explains_probes(episode, symptoms, harm, link):
+        return replace(harm, casualties=stops)
+    return replace(harm, unresponsive=never)
+
+
+def _judge_symptoms(episode: Episode, symptoms: Symptoms, harm: PodHarm, *, has_own_exit: bool) -> _Link:
+    """Apply the first rule that fits."""
+    if not harm.steps.any():
+        return _Link.NONE
     row = harm.row
     exposed = episode.shortage.exposed
-    stops = [each for each in exits if each.kind in (ExitKind.FAILED_PROBE, ExitKind.LOST_NODE)]
-    stops = [each for each in stops if each.at >= episode.start and each not in episode.shortage.casualties]
-    has_own_exit = any(each not in stops and each not in episode.shortage.casualties for each in exits)
-    if has_own_exit or not harm.steps.any() or (_is_new(episode, row) and not episode.reference):
-        return False
+    was_exposed = exposed is not None and (widen(exposed[row, episode.steps], 1, 1) & harm.steps).any()
+    lacks_start = episode.reference is not None
+    has_pressure = np.isfinite(symptoms.wait[row, episode.steps]).any()
+    rules = {
+        "its own exit explains them": (has_own_exit, _Link.NONE),
+        "too new to have a usual state": (_is_new(episode, row) and not lacks_start, _Link.NONE),
+        "known to have lacked the resource": (was_exposed, _Link.LACKED_RESOURCE),
+        "known to have had the resource": (exposed is not None, _Link.NONE),
+        "severe at any usual level": (lacks_start and _waited_severely(episode, symptoms, row), _Link.COINCIDED),
+        "nothing to compare with": (lacks_start, _Link.NONE),
+        "its own limit or load": (_has_own_reason(episode, harm), _Link.NONE),
+        "did not wait": (has_pressure and not _waited(episode, symptoms, harm), _Link.NONE),
+        "waited for the node": (has_pressure and not may_wait_for_own_limit(episode, row), _Link.WAITED),
+        "also at other times or places": (not _follows_shortage(episode, symptoms, harm), _Link.NONE),
+        "waited for the node or its limit": (has_pressure, _Link.MAY_HAVE_WAITED),
+        "began and ended with the shortage": (True, _Link.COINCIDED),
+    }
+    return next(link for applies, link in rules.values() if applies)
 
-    can_fail_probes = True
-    if exposed is not None:
-        if not (widen(exposed[row, episode.steps], 1, 1) & harm.steps).any():
-            return False
-        harm.is_linked = True
-    elif episode.reference:
-        if not _waited_severely(episode, symptoms, row):
-            return False
-    elif _has_own_reason(episode, harm):
-        return False
-    elif np.isfinite(symptoms.wait[row, episode.steps]).any():
-        if not _waited(episode, symptoms, harm):
-            return False
-        harm.is_linked = not may_wait_for_own_limit(episode, row)
-        if not (harm.is_linked or _follows_shortage(episode, symptoms, harm)):
-            return False
-        # A pod that hangs by itself is not runnable, so it does not wait.
-        stalls = harm.unresponsive if harm.unresponsive.any() else harm.steps
-        can_fail_probes = bool(highest(symptoms.wait[row, episode.steps][stalls]) >= SEVERE_WAIT)
-    elif not _follows_shortage(episode, symptoms, harm):
-        return False
 
+def _explains_probes(episode: Episode, symptoms: Symptoms, harm: PodHarm, link: _Link) -> bool:
+    """Return whether the shortage can have made a pod fail its probes."""
     just_before = episode.timeline.around(episode.start - SKEW_S / 2, SKEW_S / 2, 0)
-    if can_fail_probes and not (symptoms.failed_probes[row, just_before] > 0).any():
-        harm.casualties += stops
-    else:
-        harm.unresponsive[:] = False
-    return True
+    if (symptoms.failed_probes[harm.row, just_before] > 0).any():
+        return False
+    if link not in (_Link.WAITED, _Link.MAY_HAVE_WAITED):
+        return True
+    # A pod that hangs by itself is not runnable, so it does not wait.
+    stalls = harm.unresponsive if harm.unresponsive.any() else harm.steps
+    return bool(highest(symptoms.wait[harm.row, episode.steps][stalls]) >= SEVERE_WAIT)
 
 
 def may_wait_for_own_limit(episode: Episode, row: int) -> bool:
@@ -307,7 +332,7 @@ def is_confirmed(episode: Episode, symptoms: Symptoms, harms: Sequence[PodHarm])
     uses_resource = ~(mean(episode.usage[:, episode.calm]) == 0)
     is_measured = np.isfinite(symptoms.latency[:, episode.calm]).any(axis=1)
     at_risk = {pods[row].workload for row in list_true(is_measured & uses_resource)}
-    if len(suffering) >= max(2, len(at_risk) / 3):
+    if len(suffering) >= max(2, _WITNESS_SHARE * len(at_risk)):
         return True
     # The only service that uses a disk has no second victim. The kubelet's probes are then the second witness.
     is_only_user = suffering == at_risk and (is_measured & ~uses_resource).any()
