@@ -24,7 +24,7 @@ from pipeline.collectors.windows.counters import (
 )
 from pipeline.collectors.windows.latency import LatencyReader
 from pipeline.collectors.windows.pod_history import LIMITS, pod_from_labels
-from pipeline.collectors.windows.survey import CONTAINERS, FROM_KUBELET, POD_OR_SANDBOX, WHOLE_POD, LatencySignal
+from pipeline.collectors.windows.survey import CONTAINERS, FROM_KUBELET, WHOLE_POD, LatencySignal
 from pipeline.collectors.workloads import PodName
 from pipeline.latency_families import include_failures
 from pipeline.node_timeline import (
@@ -41,8 +41,6 @@ from pipeline.objects.workloads import is_valid_name
 from pipeline.promql import join_matchers, match_any
 from pipeline.records import Labels, LatencySource, Series
 
-#: The cgroup of a pod outlives its containers, so it is preferred.
-_LEVELS: Final = (WHOLE_POD, CONTAINERS)
 _AMOUNTS: Final = {
     PodSeries.WORKING_SET: metrics.MEMORY,
     PodSeries.RSS: "container_memory_rss",
@@ -221,8 +219,7 @@ class _KubeletReader:
     def read_amounts(self) -> dict[PodSeries, _ByPod]:
         """Read memory and sockets."""
         measured = {series: self._read(metric) for series, metric in _AMOUNTS.items()}
-        # cAdvisor counts only the sockets of a cgroup's own processes, and that of a pod has none.
-        measured[PodSeries.SOCKETS] = self._read("container_sockets", levels=(CONTAINERS, WHOLE_POD))
+        measured[PodSeries.SOCKETS] = self._read("container_sockets")
         return measured
 
     def read_usage(self) -> dict[PodSeries, _ByPod]:
@@ -231,9 +228,9 @@ class _KubeletReader:
         measured[PodSeries.CPU] = self._read(metrics.CPU, 'cpu=~"|total"') or self._read(metrics.CPU)
         measured[PodSeries.PEAK_MEMORY] = self._read("container_memory_max_usage_bytes", levels=(WHOLE_POD,))
         measured[PodSeries.MAJOR_FAULTS] = self._read("container_memory_failures_total", 'failure_type="pgmajfault"')
-        sent = self._read(metrics.NETWORK[1], f'interface!~"{VIRTUAL_INTERFACES}"', (POD_OR_SANDBOX, CONTAINERS))
+        sent = self._read(metrics.NETWORK[1], f'interface!~"{VIRTUAL_INTERFACES}"')
         measured[PodSeries.SENT_BYTES] = {pod: sent[pod] for pod in sent.keys() - self._cluster.history.host_network}
-        throttled, periods = (self._read(metric, levels=(CONTAINERS, WHOLE_POD)) for metric in metrics.THROTTLING)
+        throttled, periods = (self._read(metric) for metric in metrics.THROTTLING)
         limited = throttled.keys() & periods.keys()
         measured[PodSeries.THROTTLED] = {pod: throttled[pod] / periods[pod].clip(min=1e-9) for pod in limited}
         if self._is_replaced(metrics.THROTTLING[0]):  # The user's query gives the ratio.
@@ -286,7 +283,7 @@ class _KubeletReader:
         # With cgroup v1, the series exist and are always zero.
         return measured if any(map(_has_positive, measured.values())) else {}
 
-    def _read(self, metric: str, matcher: str = "", levels: tuple[str, ...] = _LEVELS) -> _ByPod:
+    def _read(self, metric: str, matcher: str = "", levels: tuple[str, ...] = ()) -> _ByPod:
         promql = find_custom_query(metric, self._cluster.options)
         if promql is None:
             return self._combine(metric, self._query(metric, matcher, levels))
@@ -309,8 +306,9 @@ class _KubeletReader:
                 by_pod[subject[0]] = np.fmax(by_pod.get(subject[0], values), values)
         return by_pod
 
-    def _query(self, metric: str, matcher: str, levels: tuple[str, ...] = _LEVELS) -> list[Series]:
+    def _query(self, metric: str, matcher: str, levels: tuple[str, ...] = ()) -> list[Series]:
         """Return the raw samples of the first level that has any, for each pod if their levels differ."""
+        levels = levels or metrics.order_cgroups(metric, prefers_pod=True)
         if self._lacks_pod_cgroups:
             levels = tuple(sorted(levels, key=lambda level: level == WHOLE_POD))
         samples: list[Series] = []
@@ -334,7 +332,7 @@ class _KubeletReader:
             if pod in self._elsewhere or not all(map(is_valid_name, pod)):
                 continue
             if metric.endswith("_total"):
-                counter = add_origin(series, self._grid, self._scraped_since)
+                counter = add_origin(series, self._grid, scraped_since=self._scraped_since)
                 values = interpolate_rates(counter, self._grid, find_max_gap(interval_s))
             else:
                 values = resample_gauge(series, self._grid, interval_s)

@@ -48,7 +48,6 @@ class _UsageColumn(NamedTuple):
     queries: tuple[str, ...]
     matchers: str = ""
     combine: Literal["add", "divide"] = "add"
-    prefers_pod_series: bool = False
 
 
 _USAGE_COLUMNS: Final = {
@@ -58,7 +57,6 @@ _USAGE_COLUMNS: Final = {
         metrics.NETWORK,
         ("pod.network_receive_bytes_per_s", "pod.network_transmit_bytes_per_s"),
         f'interface!~"{VIRTUAL_INTERFACES}"',
-        prefers_pod_series=True,
     ),
     "disk_bytes_per_s": _UsageColumn(
         metrics.DISK,
@@ -66,10 +64,10 @@ _USAGE_COLUMNS: Final = {
         f'device!~"{VIRTUAL_BLOCK_DEVICES}"',
     ),
     "throttled_ratio": _UsageColumn(metrics.THROTTLING, ("pod.cpu_throttled",), combine="divide"),
-    "cpu_pressure": _UsageColumn((metrics.PRESSURE,), ("pod.cpu_pressure",), prefers_pod_series=True),
-    "cpu_full_pressure": _UsageColumn((metrics.FULL_PRESSURE,), ("pod.cpu_full_pressure",), prefers_pod_series=True),
-    "io_pressure": _UsageColumn((metrics.IO_PRESSURE,), ("pod.io_pressure",), prefers_pod_series=True),
-    "memory_pressure": _UsageColumn((metrics.MEMORY_PRESSURE,), ("pod.memory_pressure",), prefers_pod_series=True),
+    "cpu_pressure": _UsageColumn((metrics.PRESSURE,), ("pod.cpu_pressure",)),
+    "cpu_full_pressure": _UsageColumn((metrics.FULL_PRESSURE,), ("pod.cpu_full_pressure",)),
+    "io_pressure": _UsageColumn((metrics.IO_PRESSURE,), ("pod.io_pressure",)),
+    "memory_pressure": _UsageColumn((metrics.MEMORY_PRESSURE,), ("pod.memory_pressure",)),
 }
 
 
@@ -331,7 +329,8 @@ def _read_usage_column(reader: WindowReader, column: str, survey: Survey, option
     incomplete = definition.combine == "divide" and len(names) < 2
     if not names or incomplete or (column == "cpu_pressure" and not survey.has_pressure):
         return {}
-    per_pod = names[0] in survey.per_pod if definition.prefers_pod_series else names[0] not in survey.per_container
+    preferred, _ = metrics.order_cgroups(names[0], prefers_pod=False)
+    per_pod = names[0] not in survey.per_container if preferred == metrics.CONTAINERS else names[0] in survey.per_pod
     values = _read_level(reader, column, names, options, per_pod=per_pod)
     if not per_pod and survey.has_bare_pods and names[0] in survey.per_pod:
         return _read_level(reader, column, names, options, per_pod=True) | values
@@ -364,7 +363,7 @@ def _read_level(
 ) -> WindowValues:
     """Read the metrics of one column from the series of containers, or from those of whole pods."""
     definition = _USAGE_COLUMNS[column]
-    pod_level = metrics.POD_OR_SANDBOX if definition.prefers_pod_series else metrics.WHOLE_POD
+    [pod_level] = set(metrics.order_cgroups(names[0], prefers_pod=False)) - {metrics.CONTAINERS}
     level = pod_level if per_pod else metrics.CONTAINERS
     matchers = (options.match, options.node_match, metrics.FROM_KUBELET, level, definition.matchers)
     selectors = [build_selector(name, *matchers) for name in names]

@@ -39,6 +39,11 @@ _MIN_GAP_S: Final = 60
 
 #: A series that begins this much later than the others of its exporter did not exist before.
 LATE_S: Final = 75
+#: A late counter is new if its first value is at most a multiple of its rise in its first samples, which allows for a
+#: busy start, or only a few events, such as the probes that can fail between two scrapes.
+_FIRST_SAMPLES: Final = 4
+_START_UP_FACTOR: Final = 4
+_FEW_EVENTS: Final = 5
 
 #: A counter that falls to no less than this share of its value was not reset. Two replicas of Prometheus that scrape
 #: at almost the same time can record their samples in the wrong order.
@@ -213,7 +218,7 @@ class WindowReader:
         for series in self.source.instant(promql, to_datetime(self.grid.end + max_gap)):
             shifted = Series(series.labels, series.times - lag, series.values)
             if self.counts_from_start:
-                shifted = add_origin(shifted, self.grid)
+                shifted = add_origin(shifted, self.grid, scraped_since=None)
             yield tuple(sorted(series.labels.items())), interpolate_rates(shifted, self.grid, max_gap)
 
 
@@ -222,19 +227,24 @@ def find_max_gap(interval_s: int) -> int:
     return max(_MIN_GAP_S, 3 * interval_s)
 
 
-def add_origin(series: Series, grid: Grid, scraped_since: float = math.inf) -> Series:
+def add_origin(series: Series, grid: Grid, *, scraped_since: float | None) -> Series:
     """Let a new counter start from zero, so that its first work is not lost.
 
-    A counter counts as new if it appears within the grid and at least doubles by its second sample. Many counters are
-    absent until their first event. So if the first sample of its exporter, `scraped_since`, is known, one that starts
-    well after it is new too, unless its first value is too large to be that recent.
+    A counter counts as new if it appears within the grid and at least doubles by its second sample.
+
+    Args:
+        series: Its raw samples.
+        grid: The period that is read.
+        scraped_since: The first sample of its exporter. Many counters are absent until their first event, so one that
+            starts well after this is new too, unless its first value is too large to be that recent. The windows
+            pass None, because one of their responses mixes all exporters, and can cover only a few minutes.
     """
     times = series.times
     values = series.values
-    if len(times) and times[0] > scraped_since + LATE_S:
-        next_increase = values[:4][-1] - values[0]
-        is_short_lived = len(times) <= 3 and times[-1] < grid.end - LATE_S
-        if is_short_lived or values[0] <= max(4 * next_increase, 5):
+    if scraped_since is not None and len(times) and times[0] > scraped_since + LATE_S:
+        next_increase = values[:_FIRST_SAMPLES][-1] - values[0]
+        is_short_lived = len(times) < _FIRST_SAMPLES and times[-1] < grid.end - LATE_S
+        if is_short_lived or values[0] <= max(_START_UP_FACTOR * next_increase, _FEW_EVENTS):
             return Series(series.labels, np.r_[times[0] - grid.seconds, times], np.r_[0.0, values])
     if len(times) < 2 or times[0] <= grid.start or not times[0] % grid.seconds or values[1] < 2 * values[0]:
         return series

@@ -266,6 +266,24 @@ def choose_window_length(pod_seconds: float, resolution_s: float, samples_per_po
     return WINDOW_LENGTHS_S[-1]
 
 
+def order_cgroups(metric: str, *, prefers_pod: bool) -> tuple[str, str]:
+    """Return the matchers of the cgroups from which to read a metric of cAdvisor. A pod counts in only one of them.
+
+    Args:
+        metric: Its name.
+        prefers_pod: Whether the pod's own cgroup comes first if either would do. It outlives a killed container, so
+            incidents need it. The windows prefer the containers, to which requests and limits apply, except for
+            pressure, which does not add up.
+    """
+    if metric in NETWORK or ("_pressure_" in metric and not prefers_pod):
+        return POD_OR_SANDBOX, CONTAINERS
+    # Limits throttle containers, and cAdvisor counts only the sockets of a cgroup's own processes.
+    is_of_containers = metric in (*THROTTLING, "container_sockets")
+    if prefers_pod and not is_of_containers:
+        return WHOLE_POD, CONTAINERS
+    return CONTAINERS, WHOLE_POD
+
+
 def survey_server(source: MetricsSource, since: float, until: float, options: QueryOptions) -> Survey:
     """Find out when a server has data between two times in epoch seconds, and which metrics it has.
 
