@@ -263,7 +263,7 @@ def _guess_unit(metric: str) -> float:
 
 
 def list_timers(names: Collection[str]) -> list[LatencyFamily]:
-    """Return the timers among the names of a server's series, except those of language runtimes.
+    """Return the timers among the names of a server's series, except those of language runtimes and of cAdvisor.
 
     Any other name that fits a time is returned as a native histogram, although most are gauges.
     """
@@ -273,7 +273,8 @@ def list_timers(names: Collection[str]) -> list[LatencyFamily]:
         for count_metric in _find_count_metrics(metric, names):
             words = _split_words(metric)
             is_timer = _TIME.search(words) or (not count_metric and _REQUEST.search(words))
-            if is_timer and not (_NOT_TIME.search(words) or _RUNTIME.search(words)):
+            is_of_disk = metric.startswith("container_fs_")
+            if is_timer and not (is_of_disk or _NOT_TIME.search(words) or _RUNTIME.search(words)):
                 timers.append(LatencyFamily(metric, "", _guess_unit(metric), Tier.POSSIBLE, count_metric))
     return list(dict.fromkeys(timers))
 

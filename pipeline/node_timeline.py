@@ -33,6 +33,7 @@ class PodSeries(Enum):
     PEAK_MEMORY = auto()
     MAJOR_FAULTS = auto()
     READ_BYTES = auto()
+    #: The writes to the disk of `NodeSeries.SPACE_USED` or, if that is unknown, to all disks.
     WRITTEN_BYTES = auto()
     #: All bytes that the pod has ever written, which bounds the disk space that it uses.
     LIFETIME_WRITES = auto()
@@ -119,13 +120,14 @@ class ReportedStatus(Enum):
 
 
 class PodExit(NamedTuple):
-    """The end of a pod or of one of its containers, with that container's exit code and memory limit."""
+    """The end of a pod or of one of its containers, with that container's exit code, memory limit and name."""
 
     pod: str
     at: float
     status: ReportedStatus
     code: float = math.nan
     memory_limit: float = math.nan
+    container: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,6 +145,9 @@ class NodeTimeline:
         exits: The exits of `pods` in the period.
         earlier: The memory and the connections of the day before, in longer steps. It shows slow leaks.
         resizes: The changes to `pods` after the first step, in time order.
+        container_rss: The process memory by pod and container, shape (n_steps,). It is read only if a pod exited.
+        restarts_elsewhere: When the containers of each workload restarted on other nodes.
+        unmatched_disks: The series that include other disks than the one that ran short, whose name was not found.
     """
 
     node: str
@@ -155,6 +160,9 @@ class NodeTimeline:
     exits: Sequence[PodExit] = ()
     earlier: "NodeTimeline | None" = None
     resizes: Sequence[PodResize] = ()
+    container_rss: Mapping[str, Mapping[str, _Floats]] = field(default_factory=dict)
+    restarts_elsewhere: Mapping[str, _Floats] = field(default_factory=dict)
+    unmatched_disks: frozenset[PodSeries] = frozenset()
 
     def __getitem__(self, series: PodSeries | NodeSeries) -> _Floats:
         """Return a measurement, which is all NaN if it is missing."""

@@ -213,7 +213,7 @@ class Store:
     """
 
     def __init__(self, path: Path, deadline: timedelta = timedelta(seconds=30)) -> None:
-        self.path = Path(path)
+        self.path = Path(path).absolute()  # DuckDB takes the start of "a:b/c" for the name of an extension.
         self.deadline = deadline
         self._con: DuckDBPyConnection | None = None
 

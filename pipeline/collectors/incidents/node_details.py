@@ -1,10 +1,11 @@
 """Reads the raw samples of one node's pods around a possible incident."""
 
 import math
+import re
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
-from typing import Final
+from typing import Final, NamedTuple
 
 import numpy as np
 
@@ -59,7 +60,25 @@ _DISK_WORK: Final = (
 _EARLIER_S: Final = 86_400
 _EARLIER_STEP_S: Final = 300
 
+_PARTITION: Final = re.compile(r"((?:s|h|v|xv)d[a-z]+)\d+|(.*\d)p\d+")
+
 _ByPod = dict[PodName, Floats]
+
+
+class _Disks(NamedTuple):
+    """The disks that ran short, and all disks, as node-exporter names them."""
+
+    short: set[str]
+    known: set[str]
+
+    def match(self, devices: set[str]) -> set[str] | None:
+        """Return those of cAdvisor's devices that ran short, or None if the names do not tell."""
+        if not self.short:
+            return devices - self.known
+        if self.short <= devices or self.short | devices <= self.known:
+            return self.short
+        is_unambiguous = self.short == self.known or max(len(self.known), len(devices)) <= 1
+        return devices if is_unambiguous else None
 
 
 class NodeDetailReader:
@@ -92,19 +111,30 @@ class NodeDetailReader:
 
         exporter = _ExporterReader(self._cluster, self._overview.exporters[node], grid)
         is_disk_calm = whole[NodeSeries.DISK_BUSY][steps] < SATURATED_DISK_SHARE
-        idle_disks = None
+        busy = None
         if not is_disk_calm.all() or (whole[NodeSeries.DISK_QUEUE][steps] >= SATURATED_DISK_QUEUE).any():
-            idle_disks = exporter.find_idle_disks()
-            node_series[NodeSeries.DISK_WORK] = exporter.read_disk_work(idle_disks)
-        measured |= kubelet.read_disks(idle_disks)
+            busy = exporter.find_busy_disks()
+            node_series[NodeSeries.DISK_WORK] = exporter.read_disk_work(busy.known - busy.short)
+        fullest = _Disks(set(), set())
         if exits or whole.has(NodeSeries.SPACE_EVICTIONS) or whole.has(NodeSeries.DISK_PRESSURE):
-            node_series |= exporter.read_space()
+            space, fullest = exporter.read_space()
+            node_series |= space
+        disk_series, unmatched_disks = kubelet.read_disks(busy, fullest)
+        measured |= disk_series
 
         rows = sorted(pods)
         described, resizes = self._describe_pods(rows, grid, steps)
-        pod_series = _stack(measured, rows, grid)
-        return NodeTimeline(
-            node, grid.start, step_s, len(grid), described, pod_series, node_series, exits, resizes=resizes
+        return replace(
+            whole,
+            start=grid.start,
+            n_steps=len(grid),
+            pods=described,
+            pod_series=_stack(measured, rows, grid),
+            node_series=node_series,
+            exits=exits,
+            resizes=resizes,
+            container_rss=kubelet.read_container_rss() if exits else {},
+            unmatched_disks=unmatched_disks,
         )
 
     def read_earlier(self, timeline: NodeTimeline) -> NodeTimeline:
@@ -250,25 +280,55 @@ class _KubeletReader:
             measured[name] = {pod: np.nan_to_num(rates.get(pod, np.zeros(len(self._grid)))) for pod in pods}
         return measured
 
-    def read_disks(self, idle_disks: Collection[str] | None) -> dict[PodSeries, _ByPod]:
-        """Read the bytes on all disks, and the work on the busy ones. None stands for all disks being idle."""
-        parts = _DISK_WORK[:2] if idle_disks is None else _DISK_WORK
+    def read_container_rss(self) -> dict[str, dict[str, Floats]]:
+        """Return `NodeTimeline.container_rss`."""
+        metric = _AMOUNTS[PodSeries.RSS]
+        by_container = defaultdict[str, list[Series]](list)
+        for series in self._query(metric, "", (CONTAINERS,)):
+            by_container[series.labels["container"]].append(series)
+        by_pod = defaultdict[str, dict[str, Floats]](dict)
+        for container in filter(is_valid_name, by_container):
+            for pod, values in self._combine(metric, by_container[container]).items():
+                by_pod["/".join(pod)][container] = values
+        return dict(by_pod)
+
+    def read_disks(
+        self, busy: _Disks | None, fullest: _Disks
+    ) -> tuple[dict[PodSeries, _ByPod], frozenset[PodSeries]]:
+        """Return the series of the disks, and `NodeTimeline.unmatched_disks`. If all were idle, `busy` is None."""
+        parts = _DISK_WORK if busy else _DISK_WORK[:2]
         custom = {metric: self._read(metric) for metric in metrics.DISK if self._is_replaced(metric)}
         samples = {metric: [] if custom else self._query(metric, PHYSICAL_DISKS) for metric, _, _ in parts}
-        read, written = (custom.get(metric) or self._combine(metric, samples[metric]) for metric in metrics.DISK)
+        devices = {_name_disk(series.labels) for of_metric in samples.values() for series in of_metric}
+
+        def add_up(metric: str, disks: set[str]) -> _ByPod:
+            on_disks = [series for series in samples[metric] if _name_disk(series.labels) in disks]
+            return custom.get(metric) or self._combine(metric, on_disks)
+
+        unmatched = set()
         work: _ByPod = {}
-        if idle_disks is not None:
+        if busy:
+            busy_devices = busy.match(devices)
+            if busy_devices is None:
+                unmatched.add(PodSeries.DISK_WORK)
+                busy_devices = devices - (busy.known - busy.short)
             for metric, _, weight in parts:
-                on_busy = [series for series in samples[metric] if _name_disk(series.labels) not in idle_disks]
-                by_pod = custom.get(metric) or self._combine(metric, on_busy)
-                for pod, rates in by_pod.items():
+                for pod, rates in add_up(metric, busy_devices).items():
                     work[pod] = add_observed(work[pod], weight * rates) if pod in work else weight * rates
-        return {
-            PodSeries.READ_BYTES: read,
+        reads, writes = metrics.DISK
+        written = add_up(writes, devices)
+        full_devices = fullest.match(devices)
+        if full_devices is None:
+            unmatched.add(PodSeries.WRITTEN_BYTES)
+        else:
+            written = {pod: 0 * rates for pod, rates in written.items()} | add_up(writes, full_devices)
+        measured = {
+            PodSeries.READ_BYTES: add_up(reads, devices),
             PodSeries.WRITTEN_BYTES: written,
             PodSeries.DISK_WORK: work,
-            PodSeries.LIFETIME_WRITES: self._combine("lifetime_writes", samples[metrics.DISK[1]]),
+            PodSeries.LIFETIME_WRITES: self._combine("lifetime_writes", samples[writes]),
         }
+        return measured, frozenset(unmatched)
 
     def _read_pressure(self) -> dict[PodSeries, _ByPod]:
         """Prefer the time in which all of a pod's tasks waited, because its own threads cannot cause that."""
@@ -353,13 +413,13 @@ class _ExporterReader:
         self._instances = instances
         self._grid = grid
 
-    def find_idle_disks(self) -> set[str]:
-        """Return the disks that were never saturated."""
+    def find_busy_disks(self) -> _Disks:
+        """Return the disks that were saturated at any time."""
         shares = self._read(RATE, "node_disk_io_time_seconds_total", PHYSICAL_DISKS)
         queues = self._read(RATE, "node_disk_io_time_weighted_seconds_total", PHYSICAL_DISKS)
         busy = {disk for disk, share in shares.items() if (share >= SATURATED_DISK_SHARE).any()}
         busy |= {disk for disk, queue in queues.items() if (queue >= SATURATED_DISK_QUEUE).any()}
-        return shares.keys() - busy
+        return _Disks(busy, set(shares))
 
     def read_disk_work(self, idle_disks: Collection[str]) -> Floats:
         """Return `NodeSeries.DISK_WORK`, from those parts that are also known for pods."""
@@ -371,16 +431,19 @@ class _ExporterReader:
                         work = add_observed(work, weight * rates)
         return work
 
-    def read_space(self) -> dict[NodeSeries, Floats]:
-        """Read the fullest file system whose usage changes."""
+    def read_space(self) -> tuple[dict[NodeSeries, Floats], _Disks]:
+        """Read the fullest file system whose usage changes, and name its disk."""
         on_disk = 'fstype!~"tmpfs|ramfs|overlay|squashfs|nfs.*",mountpoint!~".*/(pods|plugins)/.*"'
         available = self._read("{0}", "node_filesystem_avail_bytes", on_disk)
         sizes = self._read("{0} > 0", "node_filesystem_size_bytes", on_disk)
         written = [disk for disk in sizes if disk in available and (np.diff(available[disk]) < 0).any()]
         if not written:
-            return {}
+            return {}, _Disks(set(), set())
         fullest = min(written, key=lambda disk: np.fmin.reduce(available[disk] / sizes[disk]))
-        return {NodeSeries.SPACE_USED: sizes[fullest] - available[fullest], NodeSeries.SPACE_TOTAL: sizes[fullest]}
+        space = {NodeSeries.SPACE_USED: sizes[fullest] - available[fullest], NodeSeries.SPACE_TOTAL: sizes[fullest]}
+        partition = _PARTITION.fullmatch(fullest)
+        disk = partition.expand(r"\1\2") if partition else fullest
+        return space, _Disks({disk}, set(self._read(RATE, "node_disk_io_time_seconds_total", PHYSICAL_DISKS)))
 
     def read_amounts(self) -> dict[NodeSeries, Floats]:
         """Read memory and connections."""

@@ -1,7 +1,7 @@
 """Reads what is cheap to read for a whole cluster: a few series of each node, and the exits of its pods."""
 
 from collections import defaultdict
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -13,7 +13,7 @@ from pipeline.collectors.windows.collector import PodLocation
 from pipeline.collectors.windows.counters import LATE_S, Floats, Grid
 from pipeline.collectors.windows.survey import CPU, NODE_CPU
 from pipeline.collectors.workloads import PodName
-from pipeline.node_timeline import NodeSeries, NodeTimeline, PodExit, TimelinePod
+from pipeline.node_timeline import NodeSeries, NodeTimeline, PodExit, ReportedStatus, TimelinePod
 
 PHYSICAL_DISKS: Final = f'device!~"{VIRTUAL_BLOCK_DEVICES}"'
 RATE: Final = f"irate({{0}}[{LOOKBACK_S}s])"
@@ -119,7 +119,23 @@ def read_overview(cluster: ClusterSeries) -> ClusterOverview:
         overview.timelines[node] = NodeTimeline(
             node, grid.start, grid.seconds, len(grid), pods, node_series=measured[node], exits=exits[node]
         )
+    overview.timelines = _add_restarts_elsewhere(overview.timelines)
     return overview
+
+
+def _add_restarts_elsewhere(timelines: dict[str, NodeTimeline]) -> dict[str, NodeTimeline]:
+    restarts = defaultdict[str, list[tuple[str, float]]](list)
+    for node, timeline in timelines.items():
+        workloads = {pod.name: pod.workload for pod in timeline.pods}
+        for pod_exit in timeline.exits:
+            if pod_exit.status is ReportedStatus.RESTARTED:
+                restarts[workloads[pod_exit.pod]].append((node, pod_exit.at))
+    elsewhere = defaultdict[str, dict[str, Floats]](dict)
+    for workload, of_workload in restarts.items():
+        nodes, times = map(np.array, zip(*of_workload, strict=True))
+        for node in set(nodes.tolist()):
+            elsewhere[node][workload] = times[nodes != node]
+    return {node: replace(timeline, restarts_elsewhere=elsewhere[node]) for node, timeline in timelines.items()}
 
 
 def count_events(totals: Floats, scraped_by: int) -> Floats:

@@ -9,7 +9,7 @@ from typing import Final
 import numpy as np
 
 from pipeline.collectors.incidents.cluster_series import ClusterSeries, ContainerName
-from pipeline.collectors.windows.counters import Grid
+from pipeline.collectors.windows.counters import LATE_S, Grid
 from pipeline.collectors.windows.pod_history import CONTAINER_LABELS, pod_from_labels
 from pipeline.collectors.windows.survey import CPU
 from pipeline.collectors.workloads import PodName
@@ -31,7 +31,9 @@ _ContainerExits = Iterator[tuple[ContainerName, PodExit]]
 def read_exits(cluster: ClusterSeries) -> dict[PodName, list[PodExit]]:
     """Return the exits of the pods that had any usage, in time order. Raises `SourceError` if a query fails."""
     grid = cluster.grid
-    restarts = list(_read_restarts(cluster) if cluster.has(RESTARTS) else _read_new_containers(cluster))
+    # The server's names include those that the user's matchers exclude.
+    has_state = cluster.has(RESTARTS) and any(name.startswith("kube_pod_") for name in cluster.survey.series)
+    restarts = list(_read_restarts(cluster) if has_state else _read_new_containers(cluster))
     restarted = {container for container, _ in restarts}
     restarts += [(container, kill) for container, kill in _read_final_kills(cluster) if container not in restarted]
     limits, no_limit = cluster.read_memory_limits() if restarts else ({}, math.nan)
@@ -43,7 +45,7 @@ def read_exits(cluster: ClusterSeries) -> dict[PodName, list[PodExit]]:
                 # A step has the value at its end, which may already be the response to this exit.
                 step_before = max(int(pod_exit.at - grid.start) // grid.seconds - 1, 0)
                 limit = float(limits[pod][container][step_before])
-            exits[pod].append(pod_exit._replace(memory_limit=limit))
+            exits[pod].append(pod_exit._replace(memory_limit=limit, container=container))
     return {pod: merge_exits(of_pod, grid.seconds) for pod, of_pod in exits.items()}
 
 
@@ -140,8 +142,27 @@ def _read_finished_pods(cluster: ClusterSeries) -> _ContainerExits:
     lingering = "last_over_time({0}) and count_over_time({0}) > 1"
     completions = _find_pods(cluster, lingering, "kube_pod_completion_time")
     evicted = {pod: at for (pod, _), at in _read_onsets(cluster, "kube_pod_status_reason", 'reason="Evicted"')}
+    services = [pod for pod in completions if _is_service(cluster, pod)]
+    for pod, last_work in _read_last_work(cluster, [*services, *(evicted.keys() & completions.keys())]).items():
+        if last_work > completions[pod] + LATE_S:  # That was the time of an earlier exit of its container.
+            completions[pod] = evicted.get(pod, last_work)
     for pod, at in (evicted | completions).items():
         if pod in evicted:
             yield (pod, ""), PodExit("/".join(pod), at, ReportedStatus.EVICTED)
-        elif WorkloadName.parse(cluster.history.find_workload(pod)).kind in _SERVICE_KINDS:
+        elif _is_service(cluster, pod):
             yield (pod, ""), PodExit("/".join(pod), at, ReportedStatus.COMPLETED)
+
+
+def _is_service(cluster: ClusterSeries, pod: PodName) -> bool:
+    return WorkloadName.parse(cluster.history.find_workload(pod)).kind in _SERVICE_KINDS
+
+
+def _read_last_work(cluster: ClusterSeries, pods: Sequence[PodName]) -> dict[PodName, float]:
+    """Return when each pod last used CPU time. A StatefulSet reuses its pods' names, so those are left out."""
+    unique = [pod for pod in pods if WorkloadName.parse(cluster.history.find_workload(pod)).kind != "statefulset"]
+    last_work = defaultdict[PodName, float](float)
+    for (pod, _), runs in cluster.read_containers("{0}", CPU, unique, grid=cluster.grid).items():
+        for series in runs:
+            worked_at = series.times[1:][np.diff(series.values) > 0]
+            last_work[pod] = float(worked_at.max(initial=last_work[pod]))
+    return last_work
