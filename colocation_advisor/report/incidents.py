@@ -42,7 +42,6 @@ _NEXT_STEPS: Final = {
     SharedResource.CPU: "Run top on the node when it recurs.",
 }
 _MAX_NAMES: Final = 3
-_SLOW_GROWTH_S: Final = 600
 
 
 def outline_incidents(findings: Findings, names: Names, limit: int, *, is_brief: bool, named: int = 0) -> Section:
@@ -89,7 +88,9 @@ def describe_own_failures(incidents: Sequence[Incident], names: Names) -> str:
     counts = Counter[str]()
     for incident in incidents:
         for victim in incident.victims:
-            counts[names.get(victim.workload, victim.workload)] += len(victim.disruptions)
+            counts[_name_containers(names.get(victim.workload, victim.workload), victim.containers)] += len(
+                victim.disruptions
+            )
     workloads = join_names([f"{name} ({count:,})" for name, count in counts.most_common()], _MAX_NAMES)
     doubts = [caveat for incident in incidents if incident.resource is None for caveat in incident.caveats]
     return " ".join([f"Own crashes and limits: {workloads}.", *doubts[:1]])
@@ -122,6 +123,8 @@ def tell_incident(incident: Incident, names: Names, *, is_brief: bool = False) -
         yield f"Also hurt: {join_names(others, _MAX_NAMES)}."
     if not incident.culprits:
         yield incident.reason
+    yield from (f"{_describe_growth(member, resource, names)}." for member in incident.crowd)
+    yield from _describe_memory(incident, names, is_brief=is_brief)
     yield from (f"Suspect: {_describe_growth(suspect, resource, names)}." for suspect in incident.suspects)
     if not is_brief or incident.cause is IncidentCause.UNKNOWN:
         yield from incident.caveats
@@ -129,6 +132,29 @@ def tell_incident(incident: Incident, names: Names, *, is_brief: bool = False) -
         yield "Each I/O operation counts as 64 KiB besides its bytes."
     if resource and (incident.not_cleared or incident.cause is IncidentCause.NODE):
         yield _NEXT_STEPS[resource]
+
+
+def _describe_memory(incident: Incident, names: Names, *, is_brief: bool) -> Iterator[str]:
+    for culprit in incident.culprits:
+        name = names.get(culprit.workload, culprit.workload)
+        if culprit.process_memory:
+            held = format_bytes(culprit.process_memory)
+            yield f"The processes of {name} held only {held}; the rest was files or shared memory."
+        if culprit.container:
+            yield f"The growth of {name} was in its container {culprit.container}."
+        if culprit.was_rising and not is_brief:
+            yield f"{name} grew until the end, so moving one victim away may only expose the next."
+    described = {each.workload for each in incident.culprits + incident.suspects + incident.crowd}
+    others = [each for each in incident.above_request if each.workload not in described]
+    if others:
+        excesses = [f"{names.get(each.workload, each.workload)} by {format_bytes(each.excess)}" for each in others]
+        yield f"Above their requests: {join_names(excesses, _MAX_NAMES)}."
+    if incident.is_provisional:
+        yield "The next samples may settle this."
+
+
+def _name_containers(workload: str, containers: Sequence[str]) -> str:
+    return f"{workload}'s container {join_names(list(containers), _MAX_NAMES)}" if containers else workload
 
 
 def format_usage(amount: float, resource: SharedResource | None) -> str:
@@ -149,18 +175,21 @@ def _describe_growth(consumer: IncidentConsumer, resource: SharedResource | None
         return f"{name} {hints.get(resource or SharedResource.MEMORY, 'filled more page cache')}"
     after = format_usage(consumer.after, resource)
     if consumer.before is None:
-        return f"{name} used {after}"
-    if resource is SharedResource.DISK_SPACE:
-        return f"{name} wrote {after}"
-    before = format_usage(consumer.before, resource).removesuffix(f" {after.split()[-1]}")
-    text = f"{name} grew from {before} to {after}"
-    if consumer.growth_s and consumer.growth_s >= _SLOW_GROWTH_S:
+        text = f"{name} used {after}"
+    elif resource is SharedResource.DISK_SPACE:
+        text = f"{name} wrote {after}"
+    else:
+        before = format_usage(consumer.before, resource).removesuffix(f" {after.split()[-1]}")
+        text = f"{name} grew from {before} to {after}"
+    if consumer.growth_s:
         text += f" in {format_duration(consumer.growth_s)}"
     if consumer.request is None:
         return text
     if not consumer.request:
         return f"{text}, without a request"
     relation = "within" if consumer.after <= consumer.request else "above"
+    if resource is SharedResource.MEMORY and consumer.after >= 2 * consumer.request:
+        relation = f"{format_two_digits(consumer.after / consumer.request)} times"
     return f"{text}, {relation} its request of {format_usage(consumer.request, resource)}"
 
 
@@ -184,6 +213,7 @@ def _describe_victim(victim: IncidentVictim, resource: SharedResource | None, na
             )
     subject = names.get(victim.workload, victim.workload)
     subject = subject.replace(FOREIGN_WORKLOAD, FOREIGN_WORKLOAD.capitalize())
+    subject = _name_containers(subject, victim.containers)
     if victim.request == 0 and (victim.disruptions or resource is SharedResource.CPU):
         subject += ", which requests none,"
     return f"{subject} {' and '.join(parts) or 'was hurt'}."

@@ -167,7 +167,14 @@ def _add_occurrences(estimated: Finding | None, subject: Subject, incidents: Seq
             reason=Reason.REPEATED_INCIDENTS if has_returned(incidents) else Reason.INCIDENT,
         )
         capacity = worst.plot.capacity if worst.plot else None
-        occurrence = WorstOccurrence(node=worst.node, culprit=culprit, injury=injury, capacity=capacity)
+        occurrence = WorstOccurrence(
+            node=worst.node,
+            culprit=culprit,
+            injury=injury,
+            capacity=capacity,
+            usable_memory=worst.usable_memory,
+            above_request=worst.above_request,
+        )
         finding = replace(finding, worst=occurrence)
     else:
         record = SlowNode if subject.cause is Cause.SLOW_NODE else OvercommittedNode
@@ -177,6 +184,8 @@ def _add_occurrences(estimated: Finding | None, subject: Subject, incidents: Seq
         victims = sorted({*finding.victims, *(victim.workload for victim in injuries)})
         periods = sorted([*finding.periods, *((each.start, each.last_seen) for each in incidents)])
         finding = replace(finding, victims=victims, periods=periods)
+        if isinstance(finding, OvercommittedNode) and not estimated:
+            finding = replace(finding, crowd=worst.crowd)
     return replace(
         finding,
         resource=finding.resource or str(worst.resource),

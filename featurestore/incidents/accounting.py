@@ -1,7 +1,7 @@
 """Measures whose usage grew before a shortage. Size alone accuses nobody: the largest pod is often a steady one."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 import numpy as np
@@ -33,6 +33,9 @@ _DAY_S: Final = 86_400
 _NOISE: Final = 0.02
 #: A steady workload may take this long to fill its memory again after an exit.
 _REFILL_S: Final = 900
+#: A pod counts as new for this long. After that, what it took in the second duration is its size, and no growth.
+NEW_S: Final = 600
+_START_UP_S: Final = 120
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,6 +74,7 @@ class UsageGrowth:
         shared: The growth that all workloads share.
         outside: The node's growth that no pod accounts for.
         since: The time with which the shortage was compared.
+        rising: The workloads whose amount kept rising until the first exit.
     """
 
     before: Floats
@@ -80,6 +84,7 @@ class UsageGrowth:
     shared: float
     outside: float
     since: float
+    rising: frozenset[str] = frozenset()
 
     @property
     def total(self) -> float:
@@ -122,10 +127,23 @@ def _fill_gaps(timeline: NodeTimeline, usage: Floats) -> Floats:
     backward = fill_forward(usage[:, ::-1])[:, ::-1]
     is_silent = np.r_[True, ~find_running(timeline).any(axis=0), True]
     skew = timeline.count_steps(SKEW_S)
-    is_near_gap = widen(is_silent, skew, skew)[1:-1]
-    is_near_sample = widen(np.isfinite(usage), skew, skew)
+    is_sampled = np.isfinite(usage)
+    may_go_on = widen(is_silent, skew, 0)[1:-1] & widen(is_sampled, 0, skew)
+    may_have_begun = widen(is_silent, 0, skew)[1:-1] & widen(is_sampled, skew, 0)
     is_alive = np.isfinite(forward) & np.isfinite(backward)
-    return np.where(is_alive | (is_near_gap & is_near_sample), first_known(forward, backward), np.nan)
+
+    # A replaced pod has ended. Its last sample must not be added to those of its successor.
+    first = is_sampled.argmax(axis=1)
+    last = timeline.n_steps - 1 - is_sampled[:, ::-1].argmax(axis=1)
+    workloads = np.array([pod.workload for pod in timeline.pods])
+    for row, workload in enumerate(workloads):
+        is_successor = (workloads == workload) & (first > first[row] + 1) & (last > last[row])
+        is_successor &= np.abs(first - last[row]) <= timeline.count_steps(NEW_S)
+        if is_successor.any():
+            may_go_on[row] = False
+            may_have_begun[is_successor] = False
+            is_alive[row, last[row]] &= last[row] not in first[is_successor]
+    return np.where(is_alive | may_go_on | may_have_begun, first_known(forward, backward), np.nan)
 
 
 def measure_rate_growth(ledger: UsageLedger, episode: Episode, is_harmful: Mask) -> UsageGrowth:
@@ -164,6 +182,8 @@ def measure_amount_growth(ledger: UsageLedger, episode: Episode) -> UsageGrowth:
     if steps.start == steps.stop:
         nothing = np.zeros(len(ledger.workloads))
         return UsageGrowth(nothing, nothing, nothing, nothing, 0.0, 0.0, episode.start)
+    if episode.resource.is_reserved:
+        ledger = _ignore_old_starts(ledger, episode.start)
     level = ledger.claimed.sum(axis=0)
     total = ledger.total if episode.resource.limits_node(episode.timeline, episode.steps) else level * np.nan
     if np.isfinite(total[steps]).any():
@@ -189,7 +209,33 @@ def measure_amount_growth(ledger: UsageLedger, episode: Episode) -> UsageGrowth:
         return UsageGrowth(0 * own, own, own, own * np.nan, 0.0, outside, ledger.times[base])
     before = ledger.claimed[np.arange(len(starts)), starts]
     seconds = ledger.times[peak] - ledger.times[starts]
-    return UsageGrowth(before, after, own, seconds, 0.0, outside, ledger.times[min(base, starts[own.argmax()])])
+    since = ledger.times[min(base, starts[own.argmax()])]
+    growth = UsageGrowth(before, after, own, seconds, 0.0, outside, since)
+    return replace(growth, rising=_list_rising(ledger, episode, growth))
+
+
+def _ignore_old_starts(ledger: UsageLedger, now: float) -> UsageLedger:
+    """Let a workload that started long ago claim its initial size from the beginning."""
+    claimed = ledger.claimed.copy()
+    for usage in claimed:
+        absent = np.flatnonzero(usage[ledger.between(-np.inf, now)] == 0)
+        if len(absent) and ledger.times[absent[-1]] < now - NEW_S:
+            first = min(absent[-1] + 1, len(usage) - 1)
+            settled = ledger.between(-np.inf, ledger.times[first] + _START_UP_S + 1).stop - 1
+            if ledger.times[first] < now - NEW_S:
+                usage[:settled] = np.maximum(usage[:settled], usage[settled])
+    return replace(ledger, claimed=claimed)
+
+
+def _list_rising(ledger: UsageLedger, episode: Episode, growth: UsageGrowth) -> frozenset[str]:
+    """Return the workloads that still grew just before an exit, or in the last tenth of a long rise."""
+    exits = [each.at for each in episode.shortage.casualties if episode.start <= each.at < episode.end]
+    if not exits:
+        return frozenset()
+    lead_s = np.maximum(growth.seconds / 10, max(SKEW_S / 2, episode.timeline.step_s))
+    columns = (np.searchsorted(ledger.times, min(exits) - lead_s, "right") - 1).clip(min=0)
+    late_growth = growth.after - ledger.claimed[np.arange(len(columns)), columns]
+    return frozenset(ledger.workloads[row] for row in np.flatnonzero(late_growth > _NOISE * growth.after))
 
 
 def _find_base(ledger: UsageLedger, level: Floats, peak: int) -> int:

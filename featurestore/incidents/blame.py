@@ -1,13 +1,14 @@
 """Decides the cause of a shortage from the growth of its usage."""
 
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 import numpy as np
 
 from featurestore.array_types import Floats
 from featurestore.incidents.accounting import UsageGrowth, UsageLedger
+from featurestore.incidents.consumers import list_consumers
 from featurestore.incidents.exits import find_running
 from featurestore.incidents.shortages import HIGH_STEAL
 from featurestore.incidents.steps import divide, mean, quantile, sum_rows, to_optional
@@ -24,8 +25,12 @@ _MAJORITY: Final = 0.5
 #: In fewer steps, the samples can miss a pod's burst that those of the node show.
 _MIN_SAMPLES: Final = 3
 _MAX_SUSPECTS: Final = 3
+#: The sizes of a group of workloads that is named as a whole.
+_MIN_CROWD: Final = 3
+_MAX_CROWD: Final = 10
 #: If the requests rose by less than this factor, they do not explain that all pods used more.
 _SAME_LOAD: Final = 1.1
+_HOARDING: Final = "A pod used more than it requests, so the scheduler added one that did not fit."
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,30 +42,15 @@ class Blame:
     culprits: list[IncidentConsumer] = field(default_factory=list)
     suspects: list[IncidentConsumer] = field(default_factory=list)
     adds_up: bool = True
+    crowd: list[IncidentConsumer] = field(default_factory=list)
 
 
 def list_growers(episode: Episode, ledger: UsageLedger, growth: UsageGrowth) -> list[IncidentConsumer]:
-    """Return the workloads that have a notable share of a clear growth, the largest first."""
+    """Return the workloads that have a share of a clear growth, the largest first."""
     if not growth.is_clear(episode.resource.min_growth):
         return []
-    is_running = find_running(episode.timeline)[:, episode.steps]
-    growers = []
-    for row in np.argsort(-growth.own):
-        share = float(growth.own[row] / growth.total)
-        if share < _SUSPECT_SHARE:
-            break
-        workload = ledger.workloads[row]
-        rows = [index for index, pod in enumerate(episode.timeline.pods) if pod.workload == workload]
-        requests = np.array([episode.resource.request(episode.timeline.pods[index]) for index in rows])
-        n_pods = max(int(is_running[rows].sum(axis=0).max()), 1)
-        request = n_pods * mean(requests[is_running[rows].any(axis=1)])
-        before = to_optional(growth.before[row])
-        after = to_optional(growth.after[row])
-        seconds = to_optional(growth.seconds[row])
-        growers.append(
-            IncidentConsumer(workload, round(share, 3), before, after, to_optional(request), n_pods, seconds)
-        )
-    return growers
+    growers = [consumer for consumer in list_consumers(episode, ledger, growth) if consumer.share > 0]
+    return sorted(growers, key=lambda grower: -grower.share)
 
 
 def list_largest_users(episode: Episode, ledger: UsageLedger) -> list[IncidentConsumer]:
@@ -98,24 +88,50 @@ def assign_blame(
     hurt = {episode.timeline.pods[harm.row].workload for harm in victims}
     takers = [each for each in growers if each.share >= _CULPRIT_SHARE and each.workload not in excused]
     culprits = [taker for taker in takers if taker.workload not in hurt]
-    suspects = [each for each in growers if each.workload not in {*hurt, *excused}][:_MAX_SUSPECTS]
+    notable = [each for each in growers if each.share >= _SUSPECT_SHARE]
+    suspects = [each for each in notable if each.workload not in {*hurt, *excused}][:_MAX_SUSPECTS]
     if not victims:
-        return Blame(IncidentCause.OWN, "It took most of the resource itself, and no other workload suffered.")
-    if sum(grower.share for grower in growers if grower.workload in excused) >= _MAJORITY:
+        return _explain_own_harm(episode, growers[0])
+    if sum(grower.share for grower in notable if grower.workload in excused) >= _MAJORITY:
         return Blame(IncidentCause.UNKNOWN, "The pods that used more were recovering from another incident.")
     if steal := _measure_steal(episode, growth):
         return Blame(IncidentCause.NODE, f"The hypervisor took {format_share(steal)} of the node's CPU time.")
     doubt = _find_doubt(episode, symptoms, victims, culprits)
+    crowd = [each for each in growers if each.share >= _CULPRIT_SHARE * growers[0].share]
+    if not doubt and (starters := _list_joint_starters(crowd)):
+        reason = f"{len(starters)} workloads started together."
+        return Blame(IncidentCause.CROWDING, reason, crowd=starters[:_MAX_CROWD])
     if culprits and sum(taker.share for taker in takers) >= _MAJORITY:
         if doubt:
             return Blame(IncidentCause.UNKNOWN, doubt, suspects=suspects)
         names = " and ".join(culprit.workload for culprit in culprits)
+        if all(culprit.before is None for culprit in culprits) and episode.resource.is_reserved:
+            return Blame(IncidentCause.NEIGHBOUR, _HOARDING, culprits)
         share = format_share(sum(culprit.share for culprit in culprits))
         return Blame(IncidentCause.NEIGHBOUR, f"{share} of the growth in usage came from {names}.", culprits)
     blame = _explain_without_culprit(episode, growth, suspects, _list_related(episode, {*hurt, *excused}))
+    if episode.resource.on_disk in episode.timeline.unmatched_disks:
+        return Blame(IncidentCause.UNKNOWN, doubt, adds_up=False)
     if doubt and (blame.adds_up or episode.shortage.doubtful or not episode.resource.blind_spot(episode.timeline)):
         return Blame(IncidentCause.UNKNOWN, doubt)
-    return blame
+    return replace(blame, crowd=crowd[:_MAX_CROWD]) if blame.cause is IncidentCause.CROWDING else blame
+
+
+def _explain_own_harm(episode: Episode, taker: IncidentConsumer) -> Blame:
+    """Explain a shortage in which only those suffered who took the resource."""
+    is_doubtful = any(episode.start <= each.at < episode.end for each in episode.shortage.doubtful)
+    if is_doubtful and not taker.was_rising:
+        return Blame(IncidentCause.UNKNOWN, "It had stopped growing, and no sample shows who took the rest.")
+    if taker.before is None and taker.excess:
+        return Blame(IncidentCause.CROWDING, _HOARDING, crowd=[taker])
+    return Blame(IncidentCause.OWN, "It took most of the resource itself, and no other workload suffered.")
+
+
+def _list_joint_starters(growers: Sequence[IncidentConsumer]) -> list[IncidentConsumer]:
+    """Return the new workloads if they have most of the growth together, but none of them alone."""
+    starters = [grower for grower in growers if grower.is_new]
+    shares = [starter.share for starter in starters]
+    return starters if len(starters) >= _MIN_CROWD and max(shares) < _MAJORITY <= sum(shares) else []
 
 
 def _measure_steal(episode: Episode, growth: UsageGrowth) -> float:
@@ -133,6 +149,8 @@ def _find_doubt(
     """Return why nobody can be accused of the harm, or ""."""
     if any(is_unidentified(culprit.workload) for culprit in culprits):
         return "The pods that grew ran functions that could not be identified."
+    if episode.resource.on_disk in episode.timeline.unmatched_disks:
+        return "cAdvisor and node-exporter name the disks differently, so the pods may have used another disk."
     if not is_confirmed(episode, symptoms, victims):
         if any(may_wait_for_own_limit(episode, harm.row) for harm in victims):
             return "The pod's own CPU limit may be the cause, because container_cpu_cfs_periods_total is missing."

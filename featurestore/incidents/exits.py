@@ -63,6 +63,7 @@ class Casualty(NamedTuple):
     at: float
     kind: ExitKind
     memory_limit: float = math.nan
+    container: str = ""
 
 
 #: The counters come first, because a condition lasts for minutes and does not tell space from inodes.
@@ -108,7 +109,7 @@ def list_casualties(timeline: NodeTimeline) -> list[Casualty]:
         steps = timeline.around(pod_exit.at, PROBE_DELAY_S, 0)
         follows_outage = any(run.start < steps.stop and steps.start < run.stop for run in outages)
         if kind and not (follows_outage and kind.harm is HarmKind.RESTART):  # A reboot restarts all containers.
-            casualties.append(Casualty(row, pod_exit.at, kind, pod_exit.memory_limit))
+            casualties.append(Casualty(row, pod_exit.at, kind, pod_exit.memory_limit, pod_exit.container))
     casualties += list(_find_deleted_pods(timeline, casualties))
     return sorted(casualties, key=lambda casualty: (casualty.at, casualty.row))
 

@@ -11,7 +11,7 @@ from typing import Final
 
 import numpy as np
 
-from featurestore.array_types import Floats, Mask
+from featurestore.array_types import Floats, Ints, Mask
 from featurestore.incidents.exits import SKEW_S, Casualty, ExitKind, find_running
 from featurestore.incidents.shortages import SEVERE_WAIT, Shortage, mark_casualties, measure_io
 from featurestore.incidents.steps import (
@@ -67,7 +67,7 @@ class _ExitEvidence:
         next_fullness: The share that cannot be reclaimed, after one more step of its steepest rise.
         has_witness: Another pod starved or was killed then, or the kubelet reported pressure.
         was_below_limit: The container's own limit cannot have killed it.
-        is_repeat: The pod had just ended before, without a proven shortage.
+        is_repeat: The pod had just ended before, perhaps at its own limit.
         is_fresh: The samples from after the kill have not arrived yet.
         reports_peak: Those samples will show whether it reached its limit.
     """
@@ -135,6 +135,13 @@ def measure_capacity(timeline: NodeTimeline) -> Floats:
     return first_known(timeline[NodeSeries.ALLOCATABLE], timeline[NodeSeries.MEMORY_TOTAL])
 
 
+def measure_usable(timeline: NodeTimeline, calm: Ints, steps: slice) -> float:
+    """Return what the system left for the pods before a shortage, or NaN unless it is clearly below the capacity."""
+    held = np.nansum(measure_held(timeline), axis=0)
+    usable = quantile((held + timeline[NodeSeries.MEMORY_AVAILABLE])[calm], 0.5)
+    return float(usable) if usable < FULL * highest(measure_capacity(timeline)[steps]) else np.nan
+
+
 def measure_fullness(timeline: NodeTimeline, usage: Floats) -> Floats:
     """Return the used share of the pods' memory or of the machine's, whichever is higher."""
     # Each pod is sampled at its own times, so a victim can have shrunk before the culprit is seen to have grown.
@@ -152,7 +159,7 @@ def find_memory_shortage(timeline: NodeTimeline, casualties: Sequence[Casualty])
     kinds = (ExitKind.KILL, ExitKind.MEMORY_EVICTION, ExitKind.UNEXPLAINED_EVICTION, ExitKind.LOST_NODE)
     candidates = [each for each in casualties if each.kind in kinds and not reached_own_limit(timeline, each, held)]
     links: dict[Casualty, _Link] = {}
-    last_exits: dict[int, Casualty] = {}
+    unproven: dict[int, float] = {}
     for position, casualty in enumerate(candidates):
         nearby = candidates[max(position - len(timeline.pods), 0) : position + len(timeline.pods)]
         steps = timeline.around(casualty.at, SKEW_S, timeline.step_s)
@@ -161,19 +168,19 @@ def find_memory_shortage(timeline: NodeTimeline, casualties: Sequence[Casualty])
         others_starved = np.delete(is_starved[:, steps], casualty.row, axis=0).any()
         others_died = level >= FULL and _has_other_kill(timeline, casualty, nearby)
         has_pressure = (timeline[NodeSeries.MEMORY_PRESSURE][steps] > 0).any()
-        last = last_exits.get(casualty.row)
         evidence = _ExitEvidence(
             kind=casualty.kind,
             fullness=level,
             next_fullness=float(highest(unreclaimable[steps]) + steepest_rise),
             has_witness=bool(others_starved or others_died or has_pressure),
             was_below_limit=_was_below_limit(timeline, casualty),
-            is_repeat=last is not None and links[last] is not _Link.CERTAIN and casualty.at - last.at <= _LOOP_S,
+            is_repeat=casualty.at - unproven.pop(casualty.row, -np.inf) <= _LOOP_S,
             is_fresh=is_fresh_kill(timeline, casualty),
             reports_peak=bool(highest(timeline[PodSeries.PEAK_MEMORY][casualty.row, steps]) > 0),
         )
         links[casualty] = _judge_exit(evidence)
-        last_exits[casualty.row] = casualty
+        if links[casualty] is not _Link.CERTAIN and not evidence.was_below_limit:
+            unproven[casualty.row] = casualty.at
     linked = [casualty for casualty, link in links.items() if link is not _Link.NONE]
     doubtful = [casualty for casualty, link in links.items() if link is _Link.POSSIBLE]
     is_short = is_starved.any(axis=0) | mark_casualties(timeline, linked)
@@ -189,11 +196,14 @@ def is_fresh_kill(timeline: NodeTimeline, casualty: Casualty) -> bool:
 
 
 def reached_own_limit(timeline: NodeTimeline, casualty: Casualty, held: Floats) -> bool:
-    """Return whether a killed container was seen at its limit. That is unknown if it shares its pod's usage."""
+    """Return whether a killed container was seen at its limit."""
     pod = timeline.as_of(casualty.at).pods[casualty.row]
-    if casualty.kind is not ExitKind.KILL or pod.memory_limit > casualty.memory_limit:
+    if casualty.kind is not ExitKind.KILL:
         return False
     steps = timeline.around(casualty.at, SKEW_S, SKEW_S / 2)
+    if pod.memory_limit > casualty.memory_limit:  # The pod's usage includes that of other containers.
+        rss = timeline.container_rss.get(pod.name, {}).get(casualty.container)
+        return rss is not None and bool(highest(rss[steps]) >= FULL * casualty.memory_limit)
     peak = timeline[PodSeries.PEAK_MEMORY][casualty.row, steps]
     new_peaks = peak[1:][np.diff(peak) > 0]
     if (new_peaks >= _EXHAUSTED * casualty.memory_limit).any():

@@ -53,7 +53,12 @@ def join_crash_loops(incidents: Iterable[Incident]) -> list[Incident]:
     joined = []
     for group in groups:
         disruptions = sorted({each for incident in group for each in incident.victims[0].disruptions})
-        joined.append(_with_disruptions(group[0], disruptions) if len(group) > 1 else group[0])
+        first = group[0]
+        if len(group) > 1:
+            containers = sorted({name for incident in group for name in incident.victims[0].containers})
+            first = replace(first, victims=[replace(first.victims[0], containers=containers)])
+            first = _with_disruptions(first, disruptions)
+        joined.append(first)
     return joined
 
 

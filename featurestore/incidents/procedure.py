@@ -16,9 +16,10 @@ from datetime import UTC, datetime
 from typing import Final
 
 import numpy as np
+from msgspec import structs
 
 from featurestore.array_types import Mask
-from featurestore.incidents import accounting, memory
+from featurestore.incidents import accounting, consumers, memory
 from featurestore.incidents.accounting import UsageGrowth, UsageLedger
 from featurestore.incidents.blame import (
     Blame,
@@ -29,9 +30,10 @@ from featurestore.incidents.blame import (
     list_largest_users,
 )
 from featurestore.incidents.exits import SKEW_S, Casualty, ExitKind, find_outages, find_running, list_casualties
+from featurestore.incidents.joint_failures import find_joint_failures
 from featurestore.incidents.plot_data import build_plot
 from featurestore.incidents.resources import RESOURCES, ResourceModel
-from featurestore.incidents.steps import find_runs, list_true, widen
+from featurestore.incidents.steps import find_runs, list_true, to_optional, widen
 from featurestore.incidents.victims import (
     MIN_HARM_S,
     Episode,
@@ -39,10 +41,11 @@ from featurestore.incidents.victims import (
     Symptoms,
     describe_victim,
     find_harm,
+    list_containers,
     list_disruptions,
     sort_victims,
 )
-from featurestore.records.incidents import Incident, IncidentCause, IncidentVictim, SharedResource
+from featurestore.records.incidents import Incident, IncidentCause, IncidentVictim, SharedResource, rank_harm
 from pipeline.formats import format_bytes
 from pipeline.node_timeline import NodeSeries, NodeTimeline
 
@@ -139,7 +142,10 @@ class _Investigation:
         for harm in harms:
             for casualty in harm.casualties:
                 self.unexplained.remove(casualty)
-        return _describe_incident(episode, symptoms, ledger, growth.since, victims, blame)
+        incident = _describe_incident(episode, symptoms, ledger, growth.since, victims, blame)
+        if episode.resource.name is SharedResource.MEMORY:
+            return _add_memory_details(incident, episode, ledger, growth, victims)
+        return incident
 
     def _describe_without_start(self, episode: Episode, symptoms: Symptoms, ledger: UsageLedger) -> Incident | None:
         """Report the errors and waiting in a shortage that had already begun. The usual latency is unknown."""
@@ -178,7 +184,27 @@ class _Investigation:
             held = accounting.measure_rate_growth(ledger, episode, is_short)
             if growth.is_clear(resource.min_growth) and growth.own.sum() > _MOSTLY_CACHE * held.total:
                 return charged, growth
-        return ledger, accounting.measure_amount_growth(ledger, episode)
+        growth = accounting.measure_amount_growth(ledger, episode)
+        return ledger, consumers.excuse_newcomers(episode, ledger, growth) if resource.is_reserved else growth
+
+
+def _add_memory_details(
+    incident: Incident, episode: Episode, ledger: UsageLedger, growth: UsageGrowth, victims: Sequence[PodHarm]
+) -> Incident:
+    """Add what the owners and the plan need to know after a kill or an eviction."""
+    timeline = episode.timeline
+    casualties = [casualty for harm in victims for casualty in harm.casualties]
+    if not casualties or incident.cause is IncidentCause.OWN:
+        return incident
+    if not any(harm.is_linked for harm in victims):
+        is_fresh = all(memory.is_fresh_kill(timeline, casualty) for casualty in casualties)
+        return structs.replace(incident, is_provisional=is_fresh and not incident.is_explained)
+    return structs.replace(
+        incident,
+        culprits=[consumers.locate_memory(episode, culprit) for culprit in incident.culprits],
+        above_request=consumers.list_above_request(episode, ledger, growth),
+        usable_memory=to_optional(memory.measure_usable(timeline, episode.calm, episode.steps)),
+    )
 
 
 def _list_starved(episode: Episode, blame: Blame) -> list[int]:
@@ -211,7 +237,7 @@ def _describe_incident(
     end = max([*(harmed_at + timeline.step_s), *(_find_recovery(timeline, casualty) for casualty in casualties)])
     is_running = find_running(timeline)[:, episode.steps].any(axis=1)
     on_node = sorted({timeline.pods[row].workload for row in list_true(is_running)})
-    accused = [consumer.workload for consumer in blame.culprits + blame.suspects]
+    accused = [consumer.workload for consumer in blame.culprits + blame.suspects + blame.crowd]
     is_own = blame.cause is IncidentCause.OWN
     return Incident(
         node=timeline.node,
@@ -223,6 +249,7 @@ def _describe_incident(
         reason=blame.reason,
         culprits=blame.culprits,
         suspects=blame.suspects,
+        crowd=blame.crowd,
         victims=victims,
         not_cleared=[] if blame.adds_up else on_node,
         caveats=list(_list_caveats(episode)),
@@ -241,18 +268,26 @@ def _list_caveats(episode: Episode) -> Iterator[str]:
 
 
 def _explain_exits(timeline: NodeTimeline, casualties: Sequence[Casualty]) -> Iterator[Incident]:
-    """Yield one incident for each exit, and one for all the pods that were lost with the node."""
+    """Yield one incident for each exit, and one for all the pods that failed together or were lost with the node."""
+    for group in list(find_joint_failures(timeline, casualties)):
+        casualties = [casualty for casualty in casualties if casualty not in group]
+        yield Incident(
+            node=timeline.node,
+            resource=None,
+            start=_to_time(group[0].at),
+            end=_to_time(group[-1].at),
+            last_seen=_to_time(group[-1].at),
+            cause=IncidentCause.UNKNOWN,
+            reason="They failed together, and only on this node. Check its process IDs, inodes and kernel log.",
+            victims=_list_exited(timeline, group),
+            caveats=list(_list_blind_spots(timeline)),
+        )
     groups = defaultdict[tuple[float, int], list[Casualty]](list)
     for casualty in casualties:
         groups[casualty.at, -1 if casualty.kind is ExitKind.LOST_NODE else casualty.row].append(casualty)
     for group in groups.values():
         first = group[0]
         resource, cause, reason = _explain_exit(timeline, first)
-        victims = []
-        for workload in sorted({timeline.pods[casualty.row].workload for casualty in group}):
-            exits = [casualty for casualty in group if timeline.pods[casualty.row].workload == workload]
-            disruptions = list_disruptions(timeline, exits)
-            victims.append(IncidentVictim(workload=workload, harm=[first.kind.harm], disruptions=disruptions))
         end = _find_recovery(timeline, first)
         yield Incident(
             node=timeline.node,
@@ -262,9 +297,23 @@ def _explain_exits(timeline: NodeTimeline, casualties: Sequence[Casualty]) -> It
             last_seen=_to_time(end),
             cause=cause,
             reason=reason,
-            victims=victims,
+            victims=_list_exited(timeline, group),
             caveats=list(_list_blind_spots(timeline)) if first.kind is ExitKind.FAILED_PROBE else [],
         )
+
+
+def _list_exited(timeline: NodeTimeline, casualties: Sequence[Casualty]) -> list[IncidentVictim]:
+    victims = []
+    for workload in sorted({timeline.pods[casualty.row].workload for casualty in casualties}):
+        exits = [casualty for casualty in casualties if timeline.pods[casualty.row].workload == workload]
+        victim = IncidentVictim(
+            workload=workload,
+            harm=sorted({casualty.kind.harm for casualty in exits}, key=rank_harm),
+            disruptions=list_disruptions(timeline, exits),
+            containers=list_containers(timeline, exits),
+        )
+        victims.append(victim)
+    return sort_victims(victims)
 
 
 def _list_blind_spots(timeline: NodeTimeline) -> Iterator[str]:

@@ -1,4 +1,4 @@
-"""The resources that an incident can be about. `procedure` treats them all alike."""
+"""The resources that an incident can be about. Memory and the CPU have further rules in `procedure` and `blame`."""
 
 import math
 from collections.abc import Callable, Mapping, Sequence
@@ -31,6 +31,8 @@ class ResourceModel:
         min_growth: Less growth than this explains nothing.
         is_amount: Whether usage builds up, like memory. Otherwise it is a rate.
         is_cumulative: Whether `usage` is only what was added since the start of the timeline.
+        is_reserved: Whether a pod takes an amount at its start, for which the scheduler counts its request.
+        on_disk: The series behind `usage`, if it depends on the name of a disk.
         wait: The time that a pod waits for it, if the kernel measures that.
         own_limit: The share of the time in which a pod's own limit makes it wait.
         request: A pod's request for it.
@@ -48,6 +50,8 @@ class ResourceModel:
     min_growth: float
     is_amount: bool = False
     is_cumulative: bool = False
+    is_reserved: bool = False
+    on_disk: PodSeries | None = None
     wait: PodSeries | None = None
     own_limit: PodSeries | None = None
     request: Callable[[TimelinePod], float] = lambda pod: math.nan
@@ -72,6 +76,7 @@ RESOURCES: Final = (
         capacity=memory.measure_capacity,
         min_growth=32 * 2**20,
         is_amount=True,
+        is_reserved=True,
         wait=PodSeries.MEMORY_WAIT,
         request=attrgetter("memory_request"),
         related_usage=memory.measure_charged,
@@ -90,8 +95,9 @@ RESOURCES: Final = (
         min_growth=32 * 2**20,
         is_amount=True,
         is_cumulative=True,
+        on_disk=PodSeries.WRITTEN_BYTES,
         related_usage=lambda timeline: np.nancumsum(timeline[PodSeries.WRITTEN_BYTES], axis=1),
-        blind_spot=lambda timeline: "logs, images and steady writes are not counted for any pod",
+        blind_spot=lambda timeline: "logs, images and writes that may replace data are not counted for any pod",
         metrics={
             PodSeries.WRITTEN_BYTES: "container_fs_writes_bytes_total",
             NodeSeries.SPACE_USED: "node_filesystem_avail_bytes",
@@ -115,6 +121,7 @@ RESOURCES: Final = (
         usage=lambda timeline: shortages.measure_io(timeline, PodSeries.DISK_WORK),
         total=itemgetter(NodeSeries.DISK_WORK),
         min_growth=2**20,
+        on_disk=PodSeries.DISK_WORK,
         wait=PodSeries.IO_WAIT,
         related_usage=itemgetter(PodSeries.CACHE),
         blind_spot=_describe_uncounted_io,

@@ -12,6 +12,7 @@ import pyarrow as pa
 from featurestore.array_types import Floats, Mask
 from featurestore.incidents import memory, shortages
 from featurestore.incidents.exits import EVICTION_SIGNALS, ExitKind, find_outages, find_running, list_casualties
+from featurestore.incidents.joint_failures import group_onsets, list_onsets
 from featurestore.incidents.steps import divide, find_runs, highest, quantile, trailing_max, widen
 from featurestore.incidents.victims import LOOP_GAP_S, MIN_RISE, SLOW
 from pipeline.node_timeline import NodeSeries, NodeTimeline, PodSeries, TimelinePod
@@ -188,8 +189,11 @@ def _find_disruptions(overview: NodeTimeline, is_saturated: Mask, is_memory_full
     for series in EVICTION_SIGNALS:
         disruptions |= overview[series] > 0
     disruptions[[outage.start for outage in find_outages(overview)]] = True
+    casualties = list_casualties(overview)
+    for group in group_onsets(overview, list(list_onsets(overview, casualties))):
+        disruptions |= shortages.mark_casualties(overview, group)
     earlier: dict[int, list[float]] = {}
-    for casualty in list_casualties(overview):
+    for casualty in casualties:
         times = earlier.setdefault(casualty.row, [-np.inf, -np.inf])
         is_looping = casualty.at - times[-2] <= LOOP_GAP_S
         times.append(casualty.at)

@@ -16,6 +16,8 @@ HIGH_STEAL: Final = 0.1
 #: A pod that waits for this share of the time can fail its probes.
 SEVERE_WAIT: Final = 0.2
 _FULL_TABLE: Final = 0.95
+#: Journals and metadata make the written bytes differ from the added space by up to this share.
+_WRITE_OVERHEAD: Final = 0.25
 #: By default, the kubelet evicts pods when the file system of the images is this full.
 _FULL_SPACE: Final = 0.85
 
@@ -85,12 +87,25 @@ def measure_io(timeline: NodeTimeline, series: PodSeries) -> Floats:
 def estimate_space(timeline: NodeTimeline) -> Floats:
     """Estimate the space that each pod has added, which containerd does not report, from its writes.
 
-    A database overwrites its files, so a pod's usual rate of writes does not count.
+    A database overwrites its files, so a pod's usual rate of writes counts only if the disk filled at that rate.
     """
     rates = measure_io(timeline, PodSeries.WRITTEN_BYTES)
     is_running = find_running(timeline)
     usual = quantile(np.nan_to_num(rates[:, is_running.any(axis=0)]), 0.25)
-    added = (rates - 2 * usual[:, np.newaxis]).clip(min=0)
+    added = rates if _keeps_all_writes(timeline) else (rates - 2 * usual[:, np.newaxis]).clip(min=0)
     return np.where(
         is_running & timeline.has(PodSeries.WRITTEN_BYTES), np.nancumsum(added, axis=1) * timeline.step_s, np.nan
     )
+
+
+def _keeps_all_writes(timeline: NodeTimeline) -> bool:
+    """Return whether the used space grew by what the pods wrote, in both halves of the time before its peak."""
+    used = timeline[NodeSeries.SPACE_USED]
+    measured = np.flatnonzero(np.isfinite(used))
+    if not len(measured):
+        return False
+    peak = int(used[measured].argmax())
+    bounds = measured[[0, peak // 2, peak]]
+    written = np.nansum(timeline[PodSeries.WRITTEN_BYTES], axis=0).cumsum() * timeline.step_s
+    kept = divide(np.diff(used[bounds]), np.diff(written[bounds]))
+    return bool((np.abs(kept - 1) <= _WRITE_OVERHEAD).all())

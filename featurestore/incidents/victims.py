@@ -22,7 +22,7 @@ from featurestore.incidents.shortages import SEVERE_WAIT, Shortage
 from featurestore.incidents.steps import divide, highest, list_true, mean, quantile, to_optional, widen
 from featurestore.records.incidents import Disruption, HarmKind, IncidentVictim, SharedResource, rank_harm
 from pipeline.node_timeline import NodeTimeline, PodSeries
-from pipeline.objects.workloads import is_batch
+from pipeline.objects.workloads import is_batch, is_valid_name
 
 #: A pod suffers if its latency is this multiple of the usual one, or its share of errors or of waiting rises by this.
 SLOW: Final = 1.5
@@ -347,6 +347,12 @@ def list_disruptions(timeline: NodeTimeline, casualties: Sequence[Casualty]) -> 
     )
 
 
+def list_containers(timeline: NodeTimeline, casualties: Iterable[Casualty]) -> list[str]:
+    """Return `IncidentVictim.containers`."""
+    shared = [each for each in casualties if len(timeline.container_rss.get(timeline.pods[each.row].name, ())) != 1]
+    return sorted({each.container for each in shared if is_valid_name(each.container)})
+
+
 def sort_victims(victims: Iterable[IncidentVictim]) -> list[IncidentVictim]:
     """Put the worst harm first."""
     return sorted(
@@ -379,7 +385,8 @@ def describe_victim(episode: Episode, symptoms: Symptoms, harms: Sequence[PodHar
     latency_s, _ = compare(symptoms.latency, calm.latency, slow * requests)
     error_share, failed_requests = compare(symptoms.error_share, calm.error_share, failing * answers)
     wait_share, wait_s = compare(symptoms.wait, calm.wait, np.where(waiting, timeline.step_s, 0.0))
-    disruptions = list_disruptions(timeline, [casualty for harm in harms for casualty in harm.casualties])
+    casualties = [casualty for harm in harms for casualty in harm.casualties]
+    disruptions = list_disruptions(timeline, casualties)
     masks = {HarmKind.LATENCY: slow, HarmKind.ERRORS: failing | unresponsive, HarmKind.WAITING: waiting}
     kinds = {kind for kind, mask in masks.items() if mask.any()} | {each.harm for each in disruptions}
     sizes = timeline[PodSeries.LIFETIME_WRITES] if episode.resource.is_cumulative else episode.usage
@@ -388,6 +395,7 @@ def describe_victim(episode: Episode, symptoms: Symptoms, harms: Sequence[PodHar
         workload=timeline.pods[rows[0]].workload,
         harm=sorted(kinds, key=rank_harm),
         disruptions=disruptions,
+        containers=list_containers(timeline, casualties),
         latency_s=latency_s,
         error_share=error_share,
         wait_share=wait_share,

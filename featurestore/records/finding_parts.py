@@ -169,12 +169,16 @@ class WorstOccurrence(msgspec.Struct, frozen=True, kw_only=True):
         culprit: The aggressor's part in it.
         injury: The victim's part in it.
         capacity: How much of the resource the node had, if that is known.
+        usable_memory: See `Incident`.
+        above_request: See `Incident`.
     """
 
     node: str
     culprit: IncidentConsumer
     injury: IncidentVictim
     capacity: float | None = None
+    usable_memory: float | None = None
+    above_request: list[IncidentConsumer] = []
 
 
 class ChangeKind(StrEnum):

@@ -31,7 +31,7 @@ from featurestore.records.finding_parts import (
     Severity,
     WorstOccurrence,
 )
-from featurestore.records.incidents import Incident, ResourceKind, classify_resource
+from featurestore.records.incidents import Incident, IncidentConsumer, ResourceKind, classify_resource
 from featurestore.records.verdicts import PRESSURES, Reason, Signal, Verdict
 from featurestore.schemas import WINDOW_MIN_EFFECT
 
@@ -293,9 +293,16 @@ class OvercommittedNode(NodeFinding, frozen=True, kw_only=True, tag=Cause.OVERCO
 
     Attributes:
         underrequested: The workloads that exceeded their CPU requests most.
+        crowd: Those that filled it in its worst incident, if only incidents show it.
     """
 
     underrequested: list[str] = []
+    crowd: list[IncidentConsumer] = []
+
+    @property
+    def is_joint_start(self) -> bool:
+        """Whether it was filled by workloads that started together."""
+        return bool(self.crowd) and all(member.is_new for member in self.crowd)
 
 
 class SlowReplica(NodeFinding, frozen=True, kw_only=True, tag=Cause.SLOW_REPLICA.value):

@@ -74,11 +74,15 @@ class IncidentConsumer(msgspec.Struct, frozen=True):
     Attributes:
         workload: Its name.
         share: Its share of the growth of all usage, or of the usage itself if the start was not seen.
-        before: Its usage before it grew, or None if the start was not seen or only a related measurement grew.
+        before: Its usage before it grew, or None if no growth of the usage itself was seen.
         after: Its usage during the incident, or None if only a related measurement grew.
         request: What its pods on the node requested together, or None if that is unknown or does not apply.
         pods: The number of those pods.
         growth_s: For an amount such as memory, how long it grew.
+        is_new: Whether all those pods had just started.
+        was_rising: Whether the amount kept rising until a pod was killed or evicted.
+        container: The one whose memory grew, if its pod has several.
+        process_memory: The memory of its processes, if most of its usage was files or shared memory.
     """
 
     workload: str
@@ -88,6 +92,17 @@ class IncidentConsumer(msgspec.Struct, frozen=True):
     request: float | None = None
     pods: int = 1
     growth_s: float | None = None
+    is_new: bool = False
+    was_rising: bool = False
+    container: str = ""
+    process_memory: float | None = None
+
+    @property
+    def excess(self) -> float:
+        """Its usage above its request, or 0 if either is unknown."""
+        if self.after is None or self.request is None:
+            return 0.0
+        return max(self.after - self.request, 0.0)
 
 
 class Disruption(msgspec.Struct, frozen=True, order=True):
@@ -105,6 +120,7 @@ class IncidentVictim(msgspec.Struct, frozen=True, kw_only=True):
         workload: Its name.
         harm: The kinds of harm, the worst first.
         disruptions: Its kills, evictions and restarts, in time order.
+        containers: Those that were killed or restarted, in pods that are not known to have only one.
         latency_s: Its mean latency before and during the incident.
         error_share: The same for the share of its requests that failed.
         wait_share: The same for the share of the time in which it waited for the resource.
@@ -120,6 +136,7 @@ class IncidentVictim(msgspec.Struct, frozen=True, kw_only=True):
     workload: str
     harm: list[HarmKind]
     disruptions: list[Disruption] = []
+    containers: list[str] = []
     latency_s: tuple[float, float] | None = None
     error_share: tuple[float, float] | None = None
     wait_share: tuple[float, float] | None = None
@@ -173,6 +190,10 @@ class Incident(msgspec.Struct, frozen=True, kw_only=True):
         reason: The evidence for that, in a sentence.
         culprits: The neighbours whose growth accounts for the shortage, the largest first.
         suspects: Those that grew, if the evidence is too weak to accuse them.
+        crowd: For crowding, the largest of the workloads that filled the node together. None of them is accused.
+        above_request: For memory, the workloads that exceeded their requests most.
+        usable_memory: What all pods could hold when the node ran out, if that is clearly below its capacity.
+        is_provisional: Whether the next samples may show that a kill was due to the container's own limit.
         victims: Those that were hurt, the worst first.
         not_cleared: If the usage does not add up, all workloads on the node.
         caveats: What makes the answer less certain, such as missing series.
@@ -189,6 +210,10 @@ class Incident(msgspec.Struct, frozen=True, kw_only=True):
     reason: str
     culprits: list[IncidentConsumer] = []
     suspects: list[IncidentConsumer] = []
+    crowd: list[IncidentConsumer] = []
+    above_request: list[IncidentConsumer] = []
+    usable_memory: float | None = None
+    is_provisional: bool = False
     victims: list[IncidentVictim]
     not_cleared: list[str] = []
     caveats: list[str] = []
@@ -213,7 +238,7 @@ class Incident(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def workloads(self) -> set[str]:
         """The workloads that its story and its plot name."""
-        names = {consumer.workload for consumer in self.culprits + self.suspects}
+        names = {consumer.workload for consumer in self.culprits + self.suspects + self.crowd + self.above_request}
         names.update(victim.workload for victim in self.victims)
         return names.union(self.plot.usage if self.plot else ()) - {OTHER_PODS, NO_POD}
 

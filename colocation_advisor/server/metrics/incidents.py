@@ -25,7 +25,7 @@ def incident_metrics(snapshot: Snapshot, limit: int) -> Iterator[Metric]:
         findings = read_plan(snapshot, cluster) or Findings()
         closed = {*list_accepted(findings), *(pair.subject for pair in findings.findings if pair.state.is_proven)}
         for incident in read_incidents(snapshot, cluster, snapshot.created - DAY):
-            if incident.cause is IncidentCause.OWN or incident.may_be_coincidence:
+            if incident.cause is IncidentCause.OWN or incident.may_be_coincidence or incident.is_provisional:
                 continue
             subjects = [subject for subject in list_incident_subjects(incident) if subject not in closed]
             for victim in incident.victims:
