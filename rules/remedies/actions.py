@@ -18,6 +18,7 @@ from pipeline.workload_names import FOREIGN_WORKLOAD
 from rules.remedies.cpu_weights import build_model
 from rules.remedies.model.autoscalers import count_max_replicas
 from rules.remedies.model.rollout import stalls_rollout
+from rules.remedies.options.reserve import list_memory_notes
 from rules.remedies.state import (
     Draft,
     Option,
@@ -78,6 +79,7 @@ def build_action(state: PlanState, option: Option, action_id: str) -> Action:
         for each in incidents
         if each.resource != "cpu"
     ]
+    notes += [note for each in incidents for note in list_memory_notes(state, each)]
     costs = [*_list_reservation_costs(draft), option.cost]
     changes = list(draft.changes)
     if option.kind is ActionKind.SEPARATE:  # Only these name other workloads.

@@ -125,7 +125,7 @@ def reserve_bytes(draft: Draft, workload: str, resource: str, amount: float) -> 
         raise Blocked(
             f"the limits or pod-level resources of {workload} leave no room for a higher {resource} request"
         )
-    summary = f"{resource} request {format_quantity(amount)} for the whole pod"
+    summary = f"{resource} request of at least {format_quantity(amount)} for the whole pod"
     if state.cluster.has_manifest(workload):
         summary = f"{resource} request {format_quantity(old)} → {format_quantity(new)} for the container {name}"
     return _add(draft, Transition(state, workload, request=ContainerRequest(name, resource, new)), summary)
@@ -135,7 +135,11 @@ def _find_largest_node(state: PlanState, resource: str) -> float:
     """Return the most memory or storage of a node that the API lists or, without the API, that an incident shows."""
     kind = ResourceKind.MEMORY if resource == MEMORY else ResourceKind.DISK_SPACE
     listed = [node.allocatable.get(resource) for node in state.cluster.state.nodes]
-    measured = [each.worst.capacity for each in state.findings.findings if each.worst and each.kind is kind]
+    measured = [
+        each.worst.usable_memory or each.worst.capacity
+        for each in state.findings.findings
+        if each.worst and each.kind is kind
+    ]
     return max(filter(None, listed or measured), default=math.inf)
 
 

@@ -125,7 +125,8 @@ def _list_new_reservations(
     # The earlier requests are unknown, but with these the two could not have filled a node.
     if resource == STORAGE:
         return {} if still_meet else covering
-    return raised if list_overfull_nodes(state.cluster, finding.victim, state.memory_peaks) else covering
+    overfull = list_overfull_nodes(state.cluster, finding.victim, state.memory_peaks, state.usable_memory)
+    return raised if overfull else covering
 
 
 def _has_left_node(state: PlanState, finding: SlowNode | SlowReplica) -> bool:

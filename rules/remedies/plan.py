@@ -84,7 +84,10 @@ REMEDIES: Final[Mapping[Cause, Sequence[Remedy]]] = {
     ),
     Cause.CPU_LIMIT: (Remedy(raise_limit.propose, "Limit not raised further"),),
     Cause.SLOW_NODE: (Remedy(drain_node.propose, "Not drained", changes="nodes"),),
-    Cause.OVERCOMMITTED_NODE: (Remedy(correct_requests.propose, "CPU request not raised"),),
+    Cause.OVERCOMMITTED_NODE: (
+        Remedy(correct_requests.propose, "CPU request not raised"),
+        Remedy(reserve.propose_for_crowd, "Memory not requested"),
+    ),
 }
 
 #: The discount for each change, which prefers one change to an aggressor over one to each victim.

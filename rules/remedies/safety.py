@@ -404,9 +404,10 @@ def no_node_runs_out_of_memory(change: Transition) -> None:
     if change.workload not in own_culprits:
         for unrelated in {each.aggressor for each in shortages} - own_culprits:
             peaks.pop(unrelated, None)
-    today = list_overfull_nodes(change.cluster, change.workload, peaks)
+    usable = change.state.usable_memory
+    today = list_overfull_nodes(change.cluster, change.workload, peaks, usable)
     for result in change.results:
-        for node in sorted(list_overfull_nodes(result, change.workload, peaks) - today):
+        for node in sorted(list_overfull_nodes(result, change.workload, peaks, usable) - today):
             raise Blocked(f"{change.workload} could move to {node}, whose memory cannot hold the peaks of its pods")
 
 

@@ -61,6 +61,12 @@ class PlanState:
     charts: Mapping[str, ValuesFinder] = field(default_factory=dict)
     helm_values: Mapping[str, Json] = field(default_factory=dict)
 
+    @property
+    def usable_memory(self) -> dict[str, float]:
+        """What the pods of a node could hold when it ran out, if that was less than its allocatable memory."""
+        occurrences = [each.worst for each in self.findings.findings if each.worst]
+        return {each.node: each.usable_memory for each in occurrences if each.usable_memory}
+
     def team_of(self, workload: str) -> str:
         """Return the Kubernetes namespace to which a workload belongs."""
         return self.function_teams.get(workload, WorkloadName.parse(workload).namespace)

@@ -37,12 +37,20 @@ def round_up_bytes(amount: float) -> int:
     return math.ceil(amount / unit) * unit
 
 
-def list_overfull_nodes(cluster: Cluster, workload: str, peaks: Mapping[str, float]) -> set[str]:
-    """Return the workload's nodes that lack memory if all pods reach their `peaks`, or else their requests."""
+def list_overfull_nodes(
+    cluster: Cluster, workload: str, peaks: Mapping[str, float], usable: Mapping[str, float]
+) -> set[str]:
+    """Return the workload's nodes that lack memory if all pods reach their `peaks`, or else their requests.
+
+    `usable` has the nodes whose pods got less than the allocatable memory. Nodes of the same size count alike.
+    """
     demand = dict.fromkeys(cluster.nodes_of(workload), 0.0)
     for name, pods in cluster.state.pods.items():
         for pod in pods:
             if pod.record.node in demand:
                 demand[pod.record.node] += peaks.get(name, pod.record.requests.get(MEMORY, 0.0))
-    nodes = cluster.state.nodes
-    return {node.name for node in nodes if demand.get(node.name, 0.0) > node.allocatable.get(MEMORY, math.inf)}
+    sizes = {node.name: node.allocatable.get(MEMORY, math.inf) for node in cluster.state.nodes}
+    real_sizes = {size: size for size in sizes.values()}
+    for node in usable.keys() & sizes.keys():
+        real_sizes[sizes[node]] = min(real_sizes[sizes[node]], usable[node])
+    return {node for node, size in sizes.items() if demand.get(node, 0.0) > real_sizes[size]}

@@ -4,8 +4,8 @@ from collections.abc import Sequence
 from typing import Final
 
 from featurestore.records.finding_parts import ActionKind, Cause
-from featurestore.records.findings import Finding, NodeFinding
-from featurestore.records.incidents import SharedResource
+from featurestore.records.findings import Finding, NodeFinding, OvercommittedNode
+from featurestore.records.incidents import ResourceKind, SharedResource
 from rules.remedies.options import drain_node
 from rules.remedies.state import Draft, Option, PlanState, join_names, list_victims
 
@@ -52,6 +52,13 @@ _ADVICE: Final = {
 
 def propose(state: PlanState, findings: Sequence[Finding]) -> Option:
     """Return an option without changes, which is always possible."""
+    worst = findings[0]
+    if isinstance(worst, OvercommittedNode) and worst.is_joint_start and worst.kind is ResourceKind.COMPUTE:
+        starters = [member.workload for member in worst.crowd if not state.is_foreign(member.workload)]
+        if starters:
+            title = f"Stagger the starts of {join_names(starters)}, or raise their requests so that they spread out."
+            reason = f"{worst.node} ran short of {SharedResource(worst.resource).label}: {worst.detail}."
+            return Option(ActionKind.REDUCE_USAGE, title, Draft(state), {worst.subject: 1.0}, False, reason=reason)
     subjects = [finding.subject for finding in findings]
     kind, title, reason = _ADVICE[subjects[0].cause]
     if subjects[0].aggressor and state.is_foreign(subjects[0].aggressor):

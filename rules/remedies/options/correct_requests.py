@@ -11,6 +11,7 @@ from rules.remedies.state import Blocked, Draft, Option, PlanState, join_names
 
 def propose(state: PlanState, findings: Sequence[OvercommittedNode]) -> Option | None:
     """Raise the services first. If one of them cannot be raised, nothing else gets more weight against it."""
+    findings = [finding for finding in findings if not finding.is_joint_start]  # A restart would repeat it.
     names = dict.fromkeys(name for finding in findings for name in finding.underrequested)
     too_low = [name for name in names if _exceeds_request(state, name)]
     if not too_low:

@@ -159,7 +159,9 @@ def _list_savings(
     if examples and workload in state.usage:
         pods = math.ceil(state.count_pods(workload) / nodes)
         cores = pods * max(state.request_of(workload), state.usage[workload].busy_cores)
-        if 2 * cores <= examples[0].allocatable["cpu"]:
+        memory = pods * state.memory_peaks.get(workload, 0.0)
+        allocatable = examples[0].allocatable
+        if 2 * cores <= allocatable["cpu"] and 2 * memory <= allocatable.get("memory", math.inf):
             yield f"{workload} needs only {format_cores(cores)} CPU on each node, so smaller nodes may do."
 
 

@@ -4,12 +4,12 @@ The scheduler then no longer puts more on a node than fits. A request for the vi
 A request protects no page cache, so that harm is left to separation.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Final, NamedTuple
 
-from featurestore.records.finding_parts import ActionKind
-from featurestore.records.findings import NoisyNeighbour, Subject
+from featurestore.records.finding_parts import ActionKind, WorstOccurrence
+from featurestore.records.findings import NoisyNeighbour, OvercommittedNode, Subject
 from featurestore.records.incidents import HarmKind, IncidentConsumer, IncidentVictim, SharedResource
 from pipeline.formats import format_duration
 from rules.remedies.edits import require_order, reserve_bytes
@@ -33,6 +33,7 @@ class _Kill(NamedTuple):
     aggressor: str
     culprit: IncidentConsumer
     injury: IncidentVictim
+    worst: WorstOccurrence
 
 
 def propose(state: PlanState, findings: Sequence[NoisyNeighbour]) -> Option | None:
@@ -44,12 +45,74 @@ def propose(state: PlanState, findings: Sequence[NoisyNeighbour]) -> Option | No
         return _describe_leak(state, pairs)
     needs = _list_needs(state, pairs, MEMORY)
     option = _reserve(state, pairs, needs, MEMORY)
-    for workload in needs:
-        for node in sorted(
-            list_overfull_nodes(option.draft.state.cluster, workload, {**state.memory_peaks, **needs})
-        ):
-            raise Blocked(f"{node} could still run out of memory, because other pods there request too little")
+    if node := _find_node_at_risk(option, pairs, needs):
+        raise Blocked(
+            f"{node} could still run out of memory, because its other pods or the system reserve too little"
+        )
     return option
+
+
+def propose_for_crowd(state: PlanState, findings: Sequence[OvercommittedNode]) -> Option | None:
+    """Let the workloads that filled a node's memory together request what they used."""
+    findings = [each for each in findings if each.resource == SharedResource.MEMORY and each.disruptions]
+    needs: dict[str, float] = {}
+    requests = {}
+    for member in (member for finding in findings for member in finding.crowd):
+        name = member.workload
+        if not state.is_foreign(name):
+            peak = max((member.after or 0.0) / member.pods, state.memory_peaks.get(name, 0.0))
+            needs[name] = max(needs.get(name, 0.0), _MARGIN * peak)
+            requests[name] = member.request and member.request / member.pods
+    if not needs:
+        return None
+    option = _raise_requests(state, [each.subject for each in findings if each.crowd], requests, needs, MEMORY)
+    if node := _find_node_at_risk(option, (), needs):
+        raise Blocked(f"{node} could still run out of memory, because other pods there request too little")
+    nodes = join_names(finding.node for finding in findings)
+    return replace(option, reason=f"{nodes} ran out of memory, because the scheduler counts only requests.")
+
+
+def list_memory_notes(state: PlanState, finding: NoisyNeighbour) -> Iterator[str]:
+    """Yield what to know about a shortage of memory, whichever remedy is chosen."""
+    worst = finding.worst
+    if worst is None or finding.resource != SharedResource.MEMORY:
+        return
+    if worst.usable_memory and worst.capacity and not state.team:
+        missing = format_quantity(round_up_bytes(worst.capacity - worst.usable_memory))
+        yield (
+            f"The system left the pods of {worst.node} only {format_quantity(worst.usable_memory)} of"
+            f" {format_quantity(worst.capacity)}. Reserve the difference of {missing} with the kubelet's"
+            " systemReserved."
+        )
+    if state.is_foreign(finding.aggressor):
+        return
+    if worst.culprit.was_rising:
+        yield f"{finding.aggressor} grew until the end, so moving one victim away may only expose the next."
+    if worst.culprit.process_memory:
+        for volume in state.next_pod(finding.aggressor)["spec"].get("volumes") or ():
+            empty_dir = volume.get("emptyDir") or {}
+            if empty_dir.get("medium") == "Memory":
+                limit = f"a sizeLimit of {empty_dir['sizeLimit']}" if "sizeLimit" in empty_dir else "no sizeLimit"
+                yield f"Check the emptyDir {volume['name']} of {finding.aggressor}: it is in memory, and has {limit}."
+
+
+def _find_node_at_risk(option: Option, pairs: Sequence[_Kill], needs: Mapping[str, float]) -> str:
+    """Return a node that could run out of memory despite the new requests, or ""."""
+    state = option.draft.state
+    for pair in pairs:
+        # The scheduler trusts the allocatable memory, so it may put the same pods together again.
+        together = needs[pair.victim] + pair.culprit.pods * needs[pair.aggressor]
+        if pair.worst.usable_memory and together <= (pair.worst.capacity or 0.0):
+            return pair.worst.node
+    peaks = {**state.memory_peaks, **needs}
+    nodes = [node for name in needs for node in list_overfull_nodes(state.cluster, name, peaks, state.usable_memory)]
+    return min(nodes, default="")
+
+
+def _is_next_to_die(pair: _Kill, protected: Sequence[str]) -> bool:
+    """Return whether the culprit is known to exceed its request by more than any pod that stays unprotected."""
+    others = [each for each in pair.worst.above_request if each.workload not in (pair.aggressor, *protected)]
+    return pair.culprit.excess / pair.culprit.pods > max((each.excess / each.pods for each in others), default=0.0)
 
 
 def propose_storage(state: PlanState, findings: Sequence[NoisyNeighbour]) -> Option | None:
@@ -83,16 +146,19 @@ def protect_victims(state: PlanState, findings: Sequence[NoisyNeighbour]) -> Opt
     if not pairs:
         raise Blocked("it already requests the memory that it uses")
     option = _reserve(state, pairs, {**needs, pairs[0].aggressor: 0.0}, MEMORY)
+    protected = [pair.victim for pair in pairs]
+    if not all(_is_next_to_die(pair, protected) for pair in pairs):
+        raise Blocked("the node could still run out of memory, and then lose the same pod or a bystander")
     note = (
-        "A pod within its request is among the last to be killed or evicted. The node can still run out of memory and"
-        " lose another pod, so send this page to the platform team too."
+        "A pod within its request is among the last to be killed or evicted. The node can still run out of memory, and"
+        " would then probably lose the pod that grew, so send this page to the platform team too."
     )
     return replace(option, draft=replace(option.draft, notes=(*option.draft.notes, note)))
 
 
 def _select(findings: Sequence[NoisyNeighbour], resource: SharedResource) -> list[_Kill]:
     pairs = [
-        _Kill(each.subject, each.victim, each.aggressor, each.worst.culprit, each.worst.injury)
+        _Kill(each.subject, each.victim, each.aggressor, each.worst.culprit, each.worst.injury, each.worst)
         for each in findings
         if each.worst and each.resource == resource
     ]
@@ -117,7 +183,19 @@ def _list_needs(state: PlanState, pairs: Sequence[_Kill], resource: str) -> dict
 def _reserve(state: PlanState, pairs: Sequence[_Kill], needs: Mapping[str, float], resource: str) -> Option:
     """Raise the victims first, so that they are protected while the culprit restarts."""
     measured = {pair.victim: pair.injury.request for pair in pairs}
-    measured[pairs[0].aggressor] = (pairs[0].culprit.request or 0.0) / pairs[0].culprit.pods
+    measured[pairs[0].aggressor] = pairs[0].culprit.request and pairs[0].culprit.request / pairs[0].culprit.pods
+    return _raise_requests(state, [pair.subject for pair in pairs], measured, needs, resource)
+
+
+def _raise_requests(
+    state: PlanState,
+    subjects: Sequence[Subject],
+    measured: Mapping[str, float | None],
+    needs: Mapping[str, float],
+    resource: str,
+) -> Option:
+    """Raise each workload to its need, in the order of the requests that were `measured` in the incident."""
+    is_exact = True
     draft = Draft(state)
     raised = []
     reserved = 0.0
@@ -128,13 +206,16 @@ def _reserve(state: PlanState, pairs: Sequence[_Kill], needs: Mapping[str, float
         amount = min(round_up_bytes(needs[workload]), limit or float("inf"))
         if _MARGIN * request < needs[workload] and request < amount:
             draft = reserve_bytes(draft, workload, resource, amount)
-            raised.append(f"{format_quantity(amount)} for {workload}")
+            is_known = state.cluster.has_manifest(workload) or request_then is not None
+            is_exact &= is_known
+            raised.append(f"{'' if is_known else 'at least '}{format_quantity(amount)} for {workload}")
             reserved += (amount - request) * state.count_pods(workload)
     if not raised:
-        raise Blocked("both sides already request what they use")
+        raise Blocked("they already request what they use")
     title = f"Request {resource}: {join_names(raised)}."
-    cost = f"Reserves {format_quantity(reserved)} more {resource}. A node autoscaler may add nodes for that."
-    shares = {pair.subject: 1.0 for pair in pairs}
+    added = format_quantity(reserved) if is_exact else f"up to {format_quantity(reserved)}"
+    cost = f"Reserves {added} more {resource}. A node autoscaler may add nodes for that."
+    shares = dict.fromkeys(subjects, 1.0)
     return Option(ActionKind.CORRECT_REQUESTS, title, require_order(draft), shares, is_predicted=False, cost=cost)
 
 

@@ -1,10 +1,17 @@
 """The plan after a kill or an eviction, on nodes with 8 GiB."""
 
+import pytest
 from msgspec.structs import replace
 
 from featurestore.records.finding_parts import Action
 from featurestore.records.findings import Findings
-from featurestore.records.incidents import HarmKind, Incident, IncidentPlot, SharedResource
+from featurestore.records.incidents import (
+    HarmKind,
+    Incident,
+    IncidentConsumer,
+    IncidentPlot,
+    SharedResource,
+)
 from rules.framework.advice import Json
 from rules.remedies.plan import add_plan
 from tests.support.assessments import judge_and_plan, list_incident_findings
@@ -98,3 +105,48 @@ def test_a_kill_among_strangers_does_not_block_another_fix() -> None:
     cluster = build_cluster({"n1": "4", "n2": "4"}, *groups)
     planned = add_plan(findings, cluster, memory_peaks=PEAKS | {cart: GIB, noisy: GIB}, for_teams=True)
     assert [action.kind for action in planned.team_plans["store"]] == ["separate"]
+
+
+def test_a_pod_requests_only_its_part_of_what_the_replicas_used() -> None:
+    culprit = replace(KILL.culprits[0], after=15 * GIB, pods=3)
+    [action] = plan(build_kill(culprits=[culprit]))
+    assert "5632Mi for batch/hog" in action.title
+
+
+def test_an_unknown_request_gets_a_lower_bound_and_no_command() -> None:
+    [action] = plan(build_kill(victims=[replace(KILL.victims[0], request=None)]))
+    assert action.title == "Request memory: at least 3584Mi for shop/web and 5632Mi for batch/hog."
+    assert action.cost.startswith("Reserves up to 9Gi")
+    assert [change.command for change in action.changes] == ["", ""]
+
+
+@pytest.mark.parametrize(("usable", "kind"), [(None, "correct_requests"), (6 * GIB, "separate")])
+def test_requests_that_fit_only_on_paper_are_not_proposed(usable: float | None, kind: str) -> None:
+    victim = replace(KILL.victims[0], usage=GIB)
+    culprit = replace(KILL.culprits[0], request=5 * GIB)
+    kill = build_kill(
+        culprits=[culprit], victims=[victim], usable_memory=usable, plot=IncidentPlot([], {}, 8 * GIB, [])
+    )
+    cluster = build_cluster({"n1": "4", "n2": "4"}, sized(WEB, "n1"), sized(HOG, "n1", requests="5Gi"))
+    [action] = judge_and_plan(Findings(findings=list_incident_findings([kill])), cluster).plan
+    assert action.kind == kind
+    assert any("2Gi" in note and "systemReserved" in note for note in action.notes) == bool(usable)
+
+
+@pytest.mark.parametrize(("requested", "other_excess", "is_safe"), [(1, 3, True), (1, 5, False), (5, 0, False)])
+def test_a_team_protects_its_pod_only_if_the_culprit_dies_next(
+    requested: int, other_excess: int, is_safe: bool
+) -> None:
+    bystander = IncidentConsumer(OTHER, 0.0, after=other_excess * GIB, request=0.0)
+    kill = build_kill(culprits=[replace(KILL.culprits[0], request=requested * GIB)], above_request=[bystander])
+    [action] = add_plan(Findings(findings=list_incident_findings([kill])), for_teams=True).team_plans["shop"]
+    assert (action.kind == "correct_requests") == is_safe
+
+
+def test_memory_outside_processes_points_to_the_volume() -> None:
+    hog = sized(HOG, "n1")
+    for manifest in hog:
+        spec = manifest["spec"].get("template", manifest)["spec"]
+        spec["volumes"] = [{"name": "scratch", "emptyDir": {"medium": "Memory", "sizeLimit": "6Gi"}}]
+    [action] = plan(build_kill(culprits=[replace(KILL.culprits[0], process_memory=2**24)]), sized(WEB, "n1"), hog)
+    assert any("scratch" in note and "sizeLimit of 6Gi" in note for note in action.notes)
