@@ -51,7 +51,13 @@ def describe_pair(finding: NoisyNeighbour) -> str:
 def describe_harm(harm: Harm) -> str:
     """Say what a victim lost: "killed 3 times", "8 → 28 ms for 13 % of requests (25 % of its latency)"."""
     parts = []
-    for verb, count in (("killed", harm.kills), ("evicted", harm.evictions), ("restarted", harm.restarts)):
+    counts = {
+        "killed": harm.kills,
+        "evicted": harm.evictions,
+        "lost with its node": harm.node_losses,
+        "restarted": harm.restarts,
+    }
+    for verb, count in counts.items():
         if count:
             parts.append(f"{verb} once" if count < 1.5 else f"{verb} {count:,.0f} times")
     if harm.errors:

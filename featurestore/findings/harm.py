@@ -149,7 +149,7 @@ def _is_severe_slowdown(finding: Finding) -> bool:
 def weigh_harm(finding: Finding) -> tuple[float, ...]:
     """Return the key by which harm is ranked. It is relative to the victim, so that a quiet service counts too."""
     harm = finding.harm
-    lost_pods = (harm.kills or 0.0) + (harm.evictions or 0.0)
+    lost_pods = (harm.kills or 0.0) + (harm.evictions or 0.0) + (harm.node_losses or 0.0)
     added_wait = (harm.wait or 0.0) - (harm.usual_wait or 0.0)
     wait_share = added_wait * (harm.time_share or 0.0)
     key = (

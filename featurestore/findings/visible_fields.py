@@ -48,6 +48,7 @@ FOREIGN_HARM: Final = (
     "time_share",
     "kills",
     "evictions",
+    "node_losses",
     "restarts",
 )
 #: The fields of `Findings` that describe only the selected namespace.
@@ -101,6 +102,7 @@ OWN_LOSS_COLUMNS: Final = (
     "errors",
     "kills",
     "evictions",
+    "node_losses",
     "restarts",
     "requests",
     "latency_s",

@@ -12,11 +12,10 @@ from featurestore.records.incidents import HarmKind, Incident, IncidentVictim
 from featurestore.verdict_rules import share_blame
 
 SOURCE: Final = "incidents"
-#: Kubernetes evicts the pods of a lost node.
 _EVENT_COLUMNS: Final = {
     HarmKind.OOM_KILL: "kills",
     HarmKind.EVICTION: "evictions",
-    HarmKind.UNAVAILABLE: "evictions",
+    HarmKind.UNAVAILABLE: "node_losses",
     HarmKind.RESTART: "restarts",
 }
 

@@ -141,6 +141,7 @@ class Harm(msgspec.Struct, frozen=True, kw_only=True):
     kills: float | None = None
     evictions: float | None = None
     restarts: float | None = None
+    node_losses: float | None = None
     usual_latency_s: float | None = None
     latency_s: float | None = None
     request_share: float | None = None
@@ -153,7 +154,7 @@ class Harm(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def is_disruptive(self) -> bool:
         """Whether pods were lost or requests failed."""
-        return any((self.kills, self.evictions, self.restarts, self.errors))
+        return any((self.kills, self.evictions, self.restarts, self.node_losses, self.errors))
 
     @property
     def has_loss(self) -> bool:

@@ -27,8 +27,8 @@ RETENTION: Final = 90 * DAY
 
 #: The columns that identify a cause of loss. Those that do not apply are empty.
 SUBJECT: Final = ["cause", "victim", "aggressor", "node"]
-#: The losses that are counted, not timed.
-EVENTS: Final = ["errors", "kills", "evictions", "restarts"]
+#: The losses that are counted, not timed. The last counts the pods that were lost with their node.
+EVENTS: Final = ["errors", "kills", "evictions", "restarts", "node_losses"]
 #: The sums over the affected requests and pods.
 AFFECTED: Final = [
     "affected_requests",

@@ -23,7 +23,7 @@ VIEWS: Final[Mapping[str, str]] = {
     "findings": "FROM findings ORDER BY cluster, rank NULLS LAST, id",
     "hourly_loss": """
         SELECT cluster, hour, cause, victim, aggressor, node, resource,
-            request_s, wait_s, errors, kills, evictions, restarts
+            request_s, wait_s, errors, kills, evictions, restarts, node_losses
         FROM hourly_loss WHERE source != 'traffic'
     """,
     "incidents": """
