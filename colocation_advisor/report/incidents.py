@@ -3,7 +3,7 @@
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
-from typing import Final
+from typing import Final, NamedTuple
 
 from colocation_advisor.report.blocks import Block, IncidentStory, Paragraph, Section
 from colocation_advisor.report.wording import Names, count_noun, join_names
@@ -20,26 +20,37 @@ from featurestore.records.incidents import (
 from pipeline.formats import format_bytes, format_duration, format_duration_change, format_share, format_two_digits
 from pipeline.workload_names import FOREIGN_WORKLOAD
 
-_SHORTAGES: Final = {
-    SharedResource.MEMORY: "{} ran out of memory",
-    SharedResource.DISK_SPACE: "{} ran out of disk space",
-    SharedResource.CONNTRACK: "{} had a full conntrack table",
-    SharedResource.DISK: "{} had a saturated disk",
-    SharedResource.CPU: "{} ran out of CPU",
+
+class _Wording(NamedTuple):
+    """The words for a shortage, for what to do if no neighbour can be named, and for a rise in the related usage."""
+
+    shortage: str
+    next_step: str
+    hint: str = "filled more page cache"
+
+
+_WORDING: Final = {
+    SharedResource.MEMORY: _Wording("ran out of memory", "The node's kernel log lists every process at a kill."),
+    SharedResource.DISK_SPACE: _Wording(
+        "ran out of disk space",
+        "Check the sizes of the logs, images and emptyDir volumes on the node.",
+        "wrote to the disk",
+    ),
+    SharedResource.CONNTRACK: _Wording(
+        "had a full conntrack table",
+        "Run conntrack -L on the node, or raise kube-proxy's conntrack.maxPerCore.",
+        "sent more traffic",
+    ),
+    SharedResource.DISK: _Wording(
+        "had a saturated disk", "Check the disk's burst credits, and run pidstat -d on the node when it recurs."
+    ),
+    SharedResource.CPU: _Wording("ran out of CPU", "Run top on the node when it recurs."),
 }
 DISRUPTION_VERBS: Final = {
     HarmKind.OOM_KILL: "killed",
     HarmKind.EVICTION: "evicted",
     HarmKind.RESTART: "restarted",
     HarmKind.UNAVAILABLE: "lost with the node",
-}
-#: What to do if no neighbour can be named.
-_NEXT_STEPS: Final = {
-    SharedResource.MEMORY: "The node's kernel log lists every process at a kill.",
-    SharedResource.DISK_SPACE: "Check the sizes of the logs, images and emptyDir volumes on the node.",
-    SharedResource.CONNTRACK: "Run conntrack -L on the node, or raise kube-proxy's conntrack.maxPerCore.",
-    SharedResource.DISK: "Check the disk's burst credits, and run pidstat -d on the node when it recurs.",
-    SharedResource.CPU: "Run top on the node when it recurs.",
 }
 _MAX_NAMES: Final = 3
 
@@ -104,7 +115,7 @@ def describe_shortage(incident: Incident) -> str:
         return f"{incident.node} lost pods"
     if incident.resource is SharedResource.MEMORY and incident.cause is IncidentCause.UNKNOWN:
         return f"{incident.node} may have run out of memory"
-    return _SHORTAGES[incident.resource].format(incident.node)
+    return f"{incident.node} {_WORDING[incident.resource].shortage}"
 
 
 def tell_incident(incident: Incident, names: Names, *, is_brief: bool = False) -> Iterator[str]:
@@ -131,7 +142,7 @@ def tell_incident(incident: Incident, names: Names, *, is_brief: bool = False) -
     if not is_brief and resource is SharedResource.DISK:
         yield "Each I/O operation counts as 64 KiB besides its bytes."
     if resource and (incident.not_cleared or incident.cause is IncidentCause.NODE):
-        yield _NEXT_STEPS[resource]
+        yield _WORDING[resource].next_step
 
 
 def _describe_memory(incident: Incident, names: Names, *, is_brief: bool) -> Iterator[str]:
@@ -171,8 +182,7 @@ def _describe_growth(consumer: IncidentConsumer, resource: SharedResource | None
     if name.startswith(FOREIGN_WORKLOAD):
         return f"{name.capitalize()} used more"
     if consumer.after is None:
-        hints = {SharedResource.CONNTRACK: "sent more traffic", SharedResource.DISK_SPACE: "wrote to the disk"}
-        return f"{name} {hints.get(resource or SharedResource.MEMORY, 'filled more page cache')}"
+        return f"{name} {_WORDING[resource or SharedResource.MEMORY].hint}"
     after = format_usage(consumer.after, resource)
     if consumer.before is None:
         text = f"{name} used {after}"

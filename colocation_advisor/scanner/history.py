@@ -115,6 +115,8 @@ def open_history(
         client = connect_to_url(options.url, options, headers)
         source = client.url
         notes = []
+    if end == now - SCRAPE_DELAY and until - since < 3600:  # Such a scan asks what is happening now.
+        notes.append(f"The last {SCRAPE_DELAY.seconds} s are left out, because their samples may not have arrived.")
     for text in options.ignore_warnings:
         notes.append(f'Responses with the warning "{text}" were accepted as complete.')
     server = (client.url, options.username, sorted(headers.items()), *options.ignore_warnings)

@@ -13,6 +13,7 @@ from featurestore.array_types import Floats, Mask
 from featurestore.incidents import memory, shortages
 from featurestore.incidents.exits import EVICTION_SIGNALS, ExitKind, find_outages, find_running, list_casualties
 from featurestore.incidents.joint_failures import group_onsets, list_onsets
+from featurestore.incidents.resources import RESOURCES
 from featurestore.incidents.steps import divide, find_runs, highest, quantile, trailing_max, widen
 from featurestore.incidents.victims import LOOP_GAP_S, MIN_RISE, SLOW
 from pipeline.node_timeline import NodeSeries, NodeTimeline, PodSeries, TimelinePod
@@ -154,7 +155,7 @@ def find_clues(overview: NodeTimeline, windows: NodeTimeline, since: float) -> I
     has_more_memory = align(working_sets > _MEMORY_RISE * recent_low) > 0
     is_memory_full = memory.measure_fullness(overview, align(working_sets)[np.newaxis]) >= memory.FULL
     is_saturated = np.zeros(overview.n_steps, bool)
-    for find_shortage in (shortages.find_cpu_shortage, shortages.find_disk_shortage):
+    for find_shortage in (resource.find_shortage for resource in RESOURCES if not resource.is_amount):
         is_saturated |= find_shortage(overview, ()).steps | (align(find_shortage(windows, ()).steps) > 0)
     has_reference = find_running(windows).any(axis=0).sum() * windows.step_s > _MIN_REFERENCE_S
     may_lack_cache = is_harmed & has_more_memory & overview.has(NodeSeries.MEMORY_TOTAL)
@@ -185,13 +186,18 @@ def _find_steady_memory(overview: NodeTimeline) -> Mask:
 def _find_disruptions(overview: NodeTimeline, is_saturated: Mask, is_memory_full: Mask) -> tuple[Mask, Mask]:
     """Return the kills that the pod's own limit may explain, and other events that a neighbour may have caused."""
     kills = np.zeros(overview.n_steps, bool)
-    disruptions = shortages.find_conntrack_shortage(overview, ()).steps.copy()
+    disruptions = np.zeros(overview.n_steps, bool)
+    for resource in RESOURCES:
+        if resource.is_amount and not resource.is_reserved:  # A shortage of memory shows only in the pods' series.
+            disruptions |= resource.find_shortage(overview, ()).steps
     for series in EVICTION_SIGNALS:
         disruptions |= overview[series] > 0
     disruptions[[outage.start for outage in find_outages(overview)]] = True
     casualties = list_casualties(overview)
     for group in group_onsets(overview, list(list_onsets(overview, casualties))):
-        disruptions |= shortages.mark_casualties(overview, group)
+        rows = {each.row for each in group}
+        exits = [each for each in casualties if each.row in rows and 0 <= each.at - group[0].at <= _READ_COST_S]
+        disruptions |= shortages.mark_casualties(overview, exits)
     earlier: dict[int, list[float]] = {}
     for casualty in casualties:
         times = earlier.setdefault(casualty.row, [-np.inf, -np.inf])

@@ -349,7 +349,7 @@ def list_disruptions(timeline: NodeTimeline, casualties: Sequence[Casualty]) -> 
 
 def list_containers(timeline: NodeTimeline, casualties: Iterable[Casualty]) -> list[str]:
     """Return `IncidentVictim.containers`."""
-    shared = [each for each in casualties if len(timeline.container_rss.get(timeline.pods[each.row].name, ())) != 1]
+    shared = [each for each in casualties if len(timeline.container_rss.get(timeline.pods[each.row].name, ())) > 1]
     return sorted({each.container for each in shared if is_valid_name(each.container)})
 
 

@@ -120,7 +120,7 @@ class IncidentVictim(msgspec.Struct, frozen=True, kw_only=True):
         workload: Its name.
         harm: The kinds of harm, the worst first.
         disruptions: Its kills, evictions and restarts, in time order.
-        containers: Those that were killed or restarted, in pods that are not known to have only one.
+        containers: Those that were killed or restarted, if their pods are known to have several.
         latency_s: Its mean latency before and during the incident.
         error_share: The same for the share of its requests that failed.
         wait_share: The same for the share of the time in which it waited for the resource.

@@ -77,7 +77,7 @@ def build_action(state: PlanState, option: Option, action_id: str) -> Action:
     notes += [
         _OTHER_CHOICES[each.resource].format(state.describe(each.aggressor))
         for each in incidents
-        if each.resource != "cpu"
+        if each.resource in _OTHER_CHOICES
     ]
     notes += [note for each in incidents for note in list_memory_notes(state, each)]
     costs = [*_list_reservation_costs(draft), option.cost]

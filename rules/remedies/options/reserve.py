@@ -150,8 +150,8 @@ def protect_victims(state: PlanState, findings: Sequence[NoisyNeighbour]) -> Opt
     if not all(_is_next_to_die(pair, protected) for pair in pairs):
         raise Blocked("the node could still run out of memory, and then lose the same pod or a bystander")
     note = (
-        "A pod within its request is among the last to be killed or evicted. The node can still run out of memory, and"
-        " would then probably lose the pod that grew, so send this page to the platform team too."
+        "A pod within its request is among the last to be killed or evicted. The node can still run out of memory,"
+        " and would then probably lose the pod that grew, so send this page to the platform team too."
     )
     return replace(option, draft=replace(option.draft, notes=(*option.draft.notes, note)))
 
