@@ -134,6 +134,7 @@ _EXPORTER: Final = {
     N.MEMORY_AVAILABLE: "node_memory_MemAvailable_bytes",
     N.DISK_BUSY: "node_disk_io_time_seconds_total",
     N.DISK_WORK: "node_disk_written_bytes_total",
+    N.SPACE_TOTAL: "node_filesystem_size_bytes",
     N.CONNECTIONS: "node_nf_conntrack_entries",
     N.CONNECTION_LIMIT: "node_nf_conntrack_entries_limit",
 }
@@ -164,6 +165,20 @@ def format_samples(series: Iterable[RawSeries]) -> list[str]:
     return lines
 
 
+def name_disks(series: Iterable[RawSeries], file_system: str, root: str, volume: str) -> Iterator[RawSeries]:
+    """Give node-exporter the disks nvme0n1 and nvme1n1. The pods in ``data`` write to cAdvisor's `volume`."""
+    for name, labels, times, values in series:
+        device = ""
+        if name.startswith("node_filesystem_"):
+            device = file_system
+        elif name.startswith("node_disk_"):
+            device = "nvme0n1"
+            yield name, labels | {"device": "nvme1n1"}, times, 0 * values
+        elif name.startswith("container_fs_"):
+            device = volume if labels["namespace"] == "data" else root
+        yield name, labels | ({"device": device} if device else {}), times, values
+
+
 def drop_period(series: Iterable[RawSeries], since: float, until: float) -> list[RawSeries]:
     """Leave out the samples between two times. Counters keep counting meanwhile."""
     remaining = []
@@ -185,6 +200,9 @@ def _list_values(timeline: NodeTimeline) -> Iterator[tuple[str, dict[str, str], 
     yield "node_vmstat_oom_kill", exporter, timeline[N.OOM_KILLS] / timeline.step_s
     evictions = timeline[N.MEMORY_EVICTIONS] / timeline.step_s
     yield "kubelet_evictions", kubelet | {"eviction_signal": "memory.available"}, evictions
+    evictions = timeline[N.SPACE_EVICTIONS] / timeline.step_s
+    yield "kubelet_evictions", kubelet | {"eviction_signal": "nodefs.available"}, evictions
+    yield "node_filesystem_avail_bytes", exporter, timeline[N.SPACE_TOTAL] - timeline[N.SPACE_USED]
     yield "kube_node_status_capacity", _STATE | node | {"resource": "cpu"}, timeline[N.CORES]
     yield "kube_node_status_allocatable", _STATE | node | {"resource": "memory"}, timeline[N.ALLOCATABLE]
     yield "kube_node_status_condition", _STATE | node | {"condition": "Ready", "status": "true"}, timeline[N.READY]

@@ -1,6 +1,7 @@
 """Who is blamed for what, on hand-made timelines of one hour in steps of 30 s."""
 
 import math
+from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -235,3 +236,105 @@ def test_failed_probes_name_the_shortage_that_could_not_be_seen(missing: tuple[N
     node.end(web, 82, ReportedStatus.RESTARTED)
     [incident] = find_incidents(node.build(missing))
     assert ("conntrack" in str(incident.caveats)) == bool(missing)
+
+
+@pytest.mark.parametrize(("limit", "expected"), [(30, ["memory neighbour hog web:latency+waiting"]), (0.8, [])])
+def test_a_pod_that_thrashes_at_its_own_limit_is_not_starved(limit: float, expected: list[str]) -> None:
+    node, web, hog, _ = sketch(limit=limit * GIB)
+    hog[P.RSS][BURST] = 14 * GIB
+    slow_down(web, P.MEMORY_WAIT)
+    assert tell(node) == expected
+
+
+@pytest.mark.parametrize("started", [10, 70])
+def test_a_flat_victim_of_an_unseen_spike_is_not_blamed_for_its_start(started: int) -> None:
+    node, _, _, big = sketch()
+    big.remove(slice(started))
+    node.end(big, 82)
+    assert tell(node) == ["memory unknown big:oom_kill"]
+
+
+def test_a_pod_that_started_long_before_did_not_grow() -> None:
+    node, web, hog, big = sketch()
+    big[P.RSS][:] = 25 * GIB
+    big.remove(slice(30))
+    hog[P.RSS][BURST] = 5 * GIB
+    node.end(web, 82)
+    assert tell(node) == ["memory neighbour hog web:oom_kill"]
+
+
+def test_a_replaced_pod_is_not_added_to_its_successor_at_the_end_of_the_data() -> None:
+    node, web, hog, big = sketch(n_steps=85)
+    hog[P.RSS][80:] = 14 * GIB
+    node.end(web, 82)
+    node.recreate(big, 83)
+    assert tell(node) == ["memory neighbour hog web:oom_kill"]
+
+
+@pytest.mark.parametrize(("n_steps", "cause"), [(84, "unknown"), (85, "neighbour")])
+def test_a_fresh_kill_waits_for_the_peak(n_steps: int, cause: str) -> None:
+    node, web, hog, _ = sketch(limit=2 * GIB, n_steps=n_steps)
+    hog[P.RSS][70:] = 10 * GIB
+    web[P.PEAK_MEMORY] = np.full(n_steps, 1.0 * GIB)
+    node.end(web, 82)
+    [incident] = find_incidents(node.build())
+    assert (incident.cause, incident.is_provisional) == (cause, cause == "unknown")
+
+
+@pytest.mark.parametrize(("big_request", "culprit"), [(1, "big"), (15, "hog")])
+def test_a_newcomer_within_its_request_is_excused_only_by_a_larger_excess(big_request: int, culprit: str) -> None:
+    node, web, hog, big = sketch()
+    big.record = big.record._replace(memory_request=big_request * GIB)
+    hog.record = hog.record._replace(memory_request=15 * GIB)
+    hog[P.RSS][:] = 14 * GIB
+    hog.remove(slice(80))
+    node.end(web, 82)
+    assert tell(node) == [f"memory neighbour {culprit} web:oom_kill"]
+
+
+def test_a_kill_reports_the_container_the_excess_and_what_the_system_left() -> None:
+    node, web, hog, _ = sketch()
+    node.outside[P.RSS][:] = 6.5 * GIB
+    hog[P.RSS][75:83] = np.arange(1, 9) * GIB
+    node.end(web, 82)
+    containers = {"app": np.full(120, GIB / 2), "cache": hog[P.RSS] - GIB / 2}
+    [incident] = find_incidents(replace(node.build(), container_rss={hog.record.name: containers}))
+    assert (incident.culprits[0].container, incident.culprits[0].was_rising) == ("cache", True)
+    assert [round(each.excess / GIB, 1) for each in incident.above_request] == [15.5, 7.5, 0.3]
+    assert round(incident.usable_memory / GIB, 1) == 25
+
+
+def test_files_in_memory_are_told_from_process_memory() -> None:
+    node, web, hog, _ = sketch()
+    hog[P.CACHE][BURST] = 13.2 * GIB
+    node.end(web, 82)
+    timeline = node.build()
+    series = {P.WORKING_SET: timeline[P.RSS] + timeline[P.CACHE], P.ACTIVE_FILES: 0 * timeline[P.RSS]}
+    [incident] = find_incidents(replace(timeline, pod_series=timeline.pod_series | series))
+    assert round(incident.culprits[0].process_memory / GIB, 1) == 0.8
+
+
+@pytest.mark.parametrize(("share", "cause"), [(0.95, "own"), (0.2, "neighbour")])
+def test_a_sidecar_is_judged_by_its_own_limit(share: float, cause: str) -> None:
+    node, web, hog, _ = sketch()
+    hog[P.RSS][BURST] = 14 * GIB
+    node.end(web, 82)
+    node.exits[0] = node.exits[0]._replace(memory_limit=GIB / 4, container="proxy")
+    containers = {"app": np.full(120, GIB / 2), "proxy": np.full(120, share * GIB / 4)}
+    [incident] = find_incidents(replace(node.build(), container_rss={web.record.name: containers}))
+    assert (incident.cause, incident.victims[0].containers) == (cause, ["proxy"])
+
+
+@pytest.mark.parametrize(
+    ("namespaces", "started", "sizes"),
+    [("abc", 0, [3]), ("aab", 0, [1] * 3), ("aaab", 0, [3, 1]), ("abc", 80, [1] * 3)],
+)
+def test_joint_crashes_exclude_a_single_stranger_and_a_rollout(
+    namespaces: str, started: int, sizes: list[int]
+) -> None:
+    node, *_ = sketch()
+    for number, namespace in enumerate(namespaces):
+        pod = node.add(f"{namespace}/deployment/w{number}")
+        pod.remove(slice(started))
+        node.end(pod, 82, ReportedStatus.RESTARTED, 1)
+    assert [len(incident.victims) for incident in find_incidents(node.build())] == sizes
