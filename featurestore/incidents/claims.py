@@ -11,7 +11,7 @@ import pyarrow as pa
 
 from featurestore.arrow_conversion import to_codes, to_floats, to_micros, unique_strings
 from featurestore.records.hourly_loss import CLAIM_COLUMN, Claim
-from featurestore.records.incidents import Incident, ResourceKind
+from featurestore.records.incidents import Incident, ResourceKind, SharedResource
 from pipeline.records import Period
 
 
@@ -26,12 +26,18 @@ class ClaimedTime(NamedTuple):
 
 
 def list_claims(incidents: Iterable[Incident], period: Period) -> list[ClaimedTime]:
-    """Return what the explained incidents claim of a period."""
+    """Return what the incidents claim of a period."""
     claims = []
     for incident in incidents:
         since = max(incident.start, period.since).timestamp()
         until = min(incident.last_seen, period.until).timestamp()
-        if not incident.is_explained or since >= until:
+        if since >= until:
+            continue
+        if not incident.is_explained:
+            # Any pod may have taken the resource, so this slowness does not show that the node's CPUs are slow.
+            if incident.not_cleared and incident.resource is not SharedResource.CPU:
+                hurt = [victim.workload for victim in incident.victims]
+                claims += [ClaimedTime(incident.node, name, since, until, Claim.EXPLAINED) for name in hurt]
             continue
         for victim in incident.victims:
             claim = Claim.EXPLAINED
