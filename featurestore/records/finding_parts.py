@@ -141,6 +141,7 @@ class Harm(msgspec.Struct, frozen=True, kw_only=True):
     kills: float | None = None
     evictions: float | None = None
     restarts: float | None = None
+    node_losses: float | None = None
     usual_latency_s: float | None = None
     latency_s: float | None = None
     request_share: float | None = None
@@ -153,7 +154,7 @@ class Harm(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def is_disruptive(self) -> bool:
         """Whether pods were lost or requests failed."""
-        return any((self.kills, self.evictions, self.restarts, self.errors))
+        return any((self.kills, self.evictions, self.restarts, self.node_losses, self.errors))
 
     @property
     def has_loss(self) -> bool:
@@ -169,12 +170,16 @@ class WorstOccurrence(msgspec.Struct, frozen=True, kw_only=True):
         culprit: The aggressor's part in it.
         injury: The victim's part in it.
         capacity: How much of the resource the node had, if that is known.
+        usable_memory: See `Incident`.
+        above_request: See `Incident`.
     """
 
     node: str
     culprit: IncidentConsumer
     injury: IncidentVictim
     capacity: float | None = None
+    usable_memory: float | None = None
+    above_request: list[IncidentConsumer] = []
 
 
 class ChangeKind(StrEnum):

@@ -18,6 +18,7 @@ from pipeline.workload_names import FOREIGN_WORKLOAD
 from rules.remedies.cpu_weights import build_model
 from rules.remedies.model.autoscalers import count_max_replicas
 from rules.remedies.model.rollout import stalls_rollout
+from rules.remedies.options.reserve import list_memory_notes
 from rules.remedies.state import (
     Draft,
     Option,
@@ -76,8 +77,9 @@ def build_action(state: PlanState, option: Option, action_id: str) -> Action:
     notes += [
         _OTHER_CHOICES[each.resource].format(state.describe(each.aggressor))
         for each in incidents
-        if each.resource != "cpu"
+        if each.resource in _OTHER_CHOICES
     ]
+    notes += [note for each in incidents for note in list_memory_notes(state, each)]
     costs = [*_list_reservation_costs(draft), option.cost]
     changes = list(draft.changes)
     if option.kind is ActionKind.SEPARATE:  # Only these name other workloads.
