@@ -57,6 +57,7 @@ class PairChecks:
         uses_other_resource: The aggressor hardly uses the resource that the victim waits for.
         has_no_control: No replica of the victim ran without the steady aggressor.
         is_brief: The aggressor was busy next to the victim in only a few windows.
+        is_one_of_crowd: Its usage rose mainly during incidents of crowding, together with that of many others.
         is_culprit: The aggressor's growth explains an incident of the victim.
         has_returned: It explains another one that began after the first had ended.
         is_suspect: It grew during an incident that has no culprit.
@@ -95,6 +96,7 @@ class PairChecks:
     uses_other_resource: Flags = np.False_
     has_no_control: Flags = np.False_
     is_brief: Flags = np.False_
+    is_one_of_crowd: Flags = np.False_
     # The incidents
     is_culprit: Flags = np.False_
     has_returned: Flags = np.False_
@@ -145,6 +147,7 @@ def decide(pairs: PairChecks) -> list[Reason]:
         Reason.LOW_USAGE: pairs.has_low_usage,
         Reason.TOO_MANY_NEIGHBOURS: pairs.is_left_out,
         Reason.OTHER_RESOURCE: pairs.uses_other_resource,
+        Reason.ONE_OF_CROWD: pairs.is_one_of_crowd,
         # The neighbour may only react to the victim.
         Reason.USAGE_TOO_SMALL: is_likely & pairs.exceeds_usage,
         Reason.LIGHT_USER: is_convincing & pairs.is_light_user,

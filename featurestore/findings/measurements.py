@@ -114,7 +114,7 @@ class History:
         """
         rows = self.rows(finding.victim)
         claims = rows[CLAIM_COLUMN].fillna(0).to_numpy(np.int64)
-        rows = rows[claims & Claim.NO_EVIDENCE.value == 0]
+        rows = rows[claims & (Claim.NO_EVIDENCE | Claim.CROWDED).value == 0]
         if isinstance(finding, CpuLimit):
             rows = add_logarithms(rows)
             return rows.assign(exposure=rows["throttled_ratio"].fillna(0) / busy_level)

@@ -11,7 +11,7 @@ import pyarrow as pa
 
 from featurestore.arrow_conversion import to_codes, to_floats, to_micros, unique_strings
 from featurestore.records.hourly_loss import CLAIM_COLUMN, Claim
-from featurestore.records.incidents import Incident, ResourceKind
+from featurestore.records.incidents import Incident, IncidentCause, ResourceKind
 from pipeline.records import Period
 
 
@@ -40,11 +40,12 @@ def list_claims(incidents: Iterable[Incident], period: Period) -> list[ClaimedTi
             if victim.wait_share:
                 claim |= Claim.WAITING
             claims.append(ClaimedTime(incident.node, victim.workload, since, until, claim))
-        # A neighbour's burst of CPU or I/O is what the regression estimates. In any other shortage, it would blame
+        # The pods' use of CPU or I/O is what the regression estimates. In any other shortage, it would blame
         # the pods that happened to be busy, or those that read their lost cache again.
-        is_burst = incident.culprits and incident.kind is ResourceKind.COMPUTE
-        if not is_burst:
+        if incident.kind is not ResourceKind.COMPUTE or incident.cause is IncidentCause.NODE:
             claims.append(ClaimedTime(incident.node, "", since, until, Claim.NO_EVIDENCE))
+        elif incident.cause is IncidentCause.CROWDING:
+            claims.append(ClaimedTime(incident.node, "", since, until, Claim.CROWDED))
     return claims
 
 

@@ -139,7 +139,7 @@ class _VictimLoss:
         self._node_cores = panel.look_up(node_cores, rows)
         activity = np.column_stack([self._measure_activity(cause) for cause in causes])
         self._is_usable = np.isfinite(activity).all(axis=1) & (panel.look_up(is_slow, rows) == 0)
-        self._is_usable &= panel.is_unclaimed(rows, Claim.NO_EVIDENCE)
+        self._is_usable &= panel.is_unclaimed(rows, Claim.NO_EVIDENCE | Claim.CROWDED)
         self._activity = np.nan_to_num(activity)
         self._covariates = self._build_covariates()
 

@@ -67,6 +67,8 @@ class Claim(IntFlag):
     EXPLAINED = auto()
     #: Its latency and waiting neither accuse nor clear a neighbour.
     NO_EVIDENCE = auto()
+    #: Many pods filled its node at once. The fits use it, but such windows alone decide no verdict and test no fix.
+    CROWDED = auto()
 
 
 #: The optional column of the windows that holds a `Claim`.

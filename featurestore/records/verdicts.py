@@ -86,6 +86,7 @@ class Reason(StrEnum):
     TOO_FEW_OVERLAPS = "too_few_overlaps"
     LOW_USAGE = "low_usage"
     TOO_MANY_NEIGHBOURS = "too_many_neighbours"
+    ONE_OF_CROWD = "one_of_crowd"
     USAGE_TOO_SMALL = "usage_too_small"
     LIGHT_USER = "light_user"
     UNIDENTIFIED_PODS = "unidentified_pods"
@@ -242,6 +243,7 @@ _MEANINGS: Final = {
     Reason.TOO_MANY_NEIGHBOURS: _no_estimate(
         "the workload had so many neighbours that only the busiest ones were estimated"
     ),
+    Reason.ONE_OF_CROWD: _no_estimate("the neighbour was busy mainly while many pods filled the node together"),
     Reason.USAGE_TOO_SMALL: _no_estimate(
         "its usage follows the victim's latency, but as measured it is too small to be the cause"
     ),

@@ -21,6 +21,8 @@ CASES = [
     (np.nan, "uses_other_resource", "unknown other_resource"),
     (0.1, "is_steady has_no_control", "unknown no_control"),
     (0.3, "is_noisy is_brief has_no_control", "unknown brief_overlap"),
+    (1.0, "is_one_of_crowd", "unknown one_of_crowd"),
+    (0.0, "is_one_of_crowd excludes_harm", "unknown one_of_crowd"),
     (0.899, "", "suspected likely"),
     (0.5, "is_light_user", "suspected likely"),
     (0.499, "exceeds_usage is_from_levels needs_exclusion is_steady levels_disagree", "unknown inconclusive"),

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from featurestore.array_types import Floats, Ints, Mask, Singles
+from featurestore.records.hourly_loss import Claim
 from featurestore.windows.panel.exposure import Activity, NodeExposure
 from featurestore.windows.panel.panel import Panel
 from featurestore.windows.panel.signals import SignalRows
@@ -23,6 +24,9 @@ class Overlaps:
         windows: Number of the victim's rows next to the workload.
         minutes: The time for which they shared a node, summed over the victim's pods.
         exposure: Sum of the workload's activity over these rows.
+        variation: Sum of the squared rises of that activity above its mean next to each of the victim's pods. A
+            regression learns about the workload in proportion to it.
+        crowded_variation: The part of it within incidents of crowding.
         affected_share: Share of the victim's requests that ran next to the busy workload.
         burst_windows: Mean number of consecutive rows in which it was busy.
         has_contrast: Whether the victim ran on many nodes with it, and on many without it.
@@ -33,6 +37,8 @@ class Overlaps:
     windows: Ints
     minutes: Floats
     exposure: Floats
+    variation: Floats
+    crowded_variation: Floats
     affected_share: Floats
     burst_windows: Floats
     has_contrast: Mask
@@ -60,6 +66,12 @@ def summarize_overlaps(panel: Panel, activity: Activity, signal: SignalRows, nea
     is_busy = mean_activity >= BUSY_ACTIVITY
     affected_share = total(work[row] * is_busy) / work.sum()
 
+    _, pod, rows_of_pod = np.unique(panel.pod[signal.rows], return_inverse=True, return_counts=True)
+    meeting = neighbour * len(rows_of_pod) + pod[row]
+    usual_activity = np.bincount(meeting, mean_activity)[meeting] / rows_of_pod[pod[row]]
+    variation = np.maximum(mean_activity - usual_activity, 0.0) ** 2
+    is_crowded = ~panel.is_unclaimed(panel_row, Claim.CROWDED)
+
     is_next_row = np.diff(row, prepend=-2) == 1
     is_same_neighbour = np.diff(neighbour, prepend=-1) == 0
     follows_busy_row = np.roll(is_busy, 1) & is_next_row & is_same_neighbour
@@ -77,6 +89,8 @@ def summarize_overlaps(panel: Panel, activity: Activity, signal: SignalRows, nea
         windows=windows,
         minutes=minutes,
         exposure=total(mean_activity),
+        variation=total(variation),
+        crowded_variation=total(variation * is_crowded),
         affected_share=affected_share,
         burst_windows=n_busy_rows / n_bursts,
         last_window=last_window.astype(np.int64),

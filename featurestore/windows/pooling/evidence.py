@@ -73,6 +73,8 @@ def describe_overlaps(cluster: ClusterFit, victim: int, overlaps: Overlaps, sign
         "shared_minutes": overlaps.minutes,
         "last_met": np.ceil(panel.window_start[overlaps.last_window] + panel.window_s),
         "effective_overlaps": overlaps.exposure,
+        "variation": overlaps.variation,
+        "crowded_variation": overlaps.crowded_variation,
         "affected_work": overlaps.affected_share * cluster.measure_work(victim),
         "burst_windows": overlaps.burst_windows,
     }
@@ -102,6 +104,9 @@ def pool_overlaps(rows: pd.DataFrame, groups: PairGroups, scale: Floats, weight:
     pairs = rows.groupby(KEY)
     pooled = pairs[["shared_windows", "shared_minutes"]].sum()
     pooled["is_used"] = pairs["is_used"].any()
+    variation = (rows[["variation", "crowded_variation"]].fillna(0.0)).to_numpy() * scale[:, None] ** 2
+    in_all, in_crowds = groups.sum(variation).T
+    pooled["is_one_of_crowd"] = in_crowds > in_all / 2
     pooled["last_met"] = pairs["last_met"].max()
     pooled["effective_overlaps"] = groups.sum(rows["effective_overlaps"].to_numpy() * scale)
     pooled["affected_work"] = groups.sum(rows["affected_work"].to_numpy() * (scale > IDLE_SCALE))

@@ -36,7 +36,7 @@ _BRIEF_WINDOWS = 10
 #: The columns that only latency has, or only waiting. They are NaN in the rows of the other.
 _OF_ONE_SIGNAL = ["baseline_latency_s", "remote_slowdown", "added_wait"]
 _SIZE_CHECKS = ("is_steady", "is_noisy", "exceeds_error", "exceeds_usage")
-_PAIR_CHECKS = ("is_related", "has_low_usage", "has_shared_cause", "is_left_out", "is_brief")
+_PAIR_CHECKS = ("is_related", "has_low_usage", "has_shared_cause", "is_left_out", "is_brief", "is_one_of_crowd")
 _LEVEL_CHECKS = ("has_contrast", "is_from_levels", "levels_agree", "levels_disagree", "has_no_control")
 _ESTIMATE_CHECKS = (*_SIZE_CHECKS, *_LEVEL_CHECKS, "needs_exclusion", "excludes_harm")
 _LATENCY_CHECKS = (*_ESTIMATE_CHECKS, *_PAIR_CHECKS, "is_everywhere", "is_light_user", "load_harms")
