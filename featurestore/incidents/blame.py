@@ -8,6 +8,7 @@ import numpy as np
 
 from featurestore.array_types import Floats
 from featurestore.incidents.accounting import UsageGrowth, UsageLedger
+from featurestore.incidents.cpu_rivals import weigh_growth
 from featurestore.incidents.exits import find_running
 from featurestore.incidents.shortages import HIGH_STEAL
 from featurestore.incidents.steps import divide, mean, quantile, sum_rows, to_optional
@@ -109,6 +110,10 @@ def assign_blame(
     if culprits and sum(taker.share for taker in takers) >= _MAJORITY:
         if doubt:
             return Blame(IncidentCause.UNKNOWN, doubt, suspects=suspects)
+        won = weigh_growth(episode, victims, suspects)
+        culprits = [each for each in culprits if won.get(each.workload, each.share) >= _CULPRIT_SHARE]
+        if not culprits:
+            return Blame(IncidentCause.UNKNOWN, "The pods that grew most have a low CPU weight.", suspects=suspects)
         names = " and ".join(culprit.workload for culprit in culprits)
         share = format_share(sum(culprit.share for culprit in culprits))
         return Blame(IncidentCause.NEIGHBOUR, f"{share} of the growth in usage came from {names}.", culprits)

@@ -8,6 +8,7 @@ import pyarrow as pa
 
 from featurestore.array_types import Floats, Ids, Ints, Mask, Singles
 from featurestore.arrow_conversion import to_codes, to_floats, to_micros, unique_strings
+from featurestore.cpu_weights import measure_priority
 from featurestore.numeric.quantiles import grouped_quantiles
 from featurestore.records.hourly_loss import CLAIM_COLUMN, Claim
 from pipeline.schemas import MAX_RATIO
@@ -78,6 +79,7 @@ class Panel:
         claim: The bits of its `Claim`.
         busy_usage: Usage of a busy pod of each workload, shape (W, 3). Zero if it hardly uses the resource.
         cpu_request: The median CPU request of its pods in cores, shape (W,).
+        may_be_guaranteed: Whether their median CPU limit equals that request, shape (W,).
         total_requests: All requests of each workload, shape (W,).
         total_latency: Their total latency in seconds, shape (W,).
     """
@@ -114,6 +116,7 @@ class Panel:
     claim: Ids
     busy_usage: Floats
     cpu_request: Floats
+    may_be_guaranteed: Mask
     total_requests: Floats
     total_latency: Floats
 
@@ -126,6 +129,11 @@ class Panel:
     def is_unclaimed(self, rows: Ints, claim: Claim) -> Mask:
         """Flag the rows that do not have a claim."""
         return np.asarray(self.claim[rows] & claim.value == 0)
+
+    def measure_priority(self, neighbours: Ints, victim: int) -> Floats:
+        """Apply `featurestore.cpu_weights.measure_priority` to workload codes."""
+        may_be_guaranteed = self.may_be_guaranteed[neighbours] | self.may_be_guaranteed[victim]
+        return measure_priority(self.cpu_request[neighbours], self.cpu_request[victim], may_be_guaranteed)
 
     def look_up(self, values: Floats, rows: Ints) -> Floats:
         """Return the value at each row's node and window, given values of shape (n_nodes, n_windows)."""
@@ -262,6 +270,10 @@ def build_panel(windows: pa.Table, window_s: float | None = None, *, lengthen: b
         values[on_node[stored.node[first]] == 0] = np.nan
         return values
 
+    def median_by_workload(name: str) -> Floats:
+        medians = pd.Series(stored.read(name)).groupby(stored.workload).median()
+        return np.asarray(medians.reindex(range(len(names))), np.float64)
+
     def total_by_workload(values: Singles) -> Floats:
         workload = stored.workload[has_latency]
         return np.bincount(workload, values[has_latency], len(names)).astype(float)
@@ -279,7 +291,7 @@ def build_panel(windows: pa.Table, window_s: float | None = None, *, lengthen: b
     node_cores = np.full(len(nodes), np.nan)
     np.fmax.at(node_cores, stored.node[first], mean(stored.read("node_cpu_cores")))
     node_cores[node_cores == 0] = np.nan
-    cpu_requests = pd.Series(stored.read("cpu_request_cores")).groupby(stored.workload).median()
+    cpu_request = median_by_workload("cpu_request_cores")
     return Panel(
         workloads=names.to_pylist(),
         nodes=nodes,
@@ -312,7 +324,8 @@ def build_panel(windows: pa.Table, window_s: float | None = None, *, lengthen: b
         steal=mean(stored.read("node_steal_ratio")),
         claim=np.bitwise_or.reduceat(np.nan_to_num(stored.read(CLAIM_COLUMN)).astype(np.int32), first),
         busy_usage=np.column_stack(busy_usage),
-        cpu_request=np.asarray(cpu_requests.reindex(range(len(names))), np.float64),
+        cpu_request=cpu_request,
+        may_be_guaranteed=cpu_request == median_by_workload("cpu_limit_cores"),
         total_requests=total_by_workload(requests),
         total_latency=total_by_workload(latency_sum),
     )

@@ -44,8 +44,6 @@ _OFTEN_FULL = 0.2
 _TINY_CORES = 0.05
 #: A pod on exclusive CPUs cannot exceed its limit, so it is throttled in a smaller share of the periods than this.
 _MAX_PINNED_THROTTLING = 0.01
-#: The kubelet gives a pod without a CPU request the weight of this many cores.
-_MIN_REQUEST = 0.002
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -250,7 +248,7 @@ class _Victim:
             share_of_node = self._panel.busy_usage[workload, resource] / capacity
             prior_sd[:count] *= np.minimum(share_of_node / BUSY_UTILISATION, 1.0)
             # A pod of low weight gets the time that the others leave, so its usage mirrors theirs.
-            prior_sd[:count] *= np.minimum(self._measure_priority(workload), 1.0)
+            prior_sd[:count] *= np.minimum(self._panel.measure_priority(workload, self._code), 1.0)
         fit = fit_ridge(x, columns[:, -1], prior_sd, self._block, n_signed=count, n_removed=self._pod[-1] + 1)
         return fit.effects[:count], fit.measure_errors(np.eye(count, x.shape[1]))
 
@@ -267,13 +265,6 @@ class _Victim:
 
         return _divide(sum_other_nodes(wait), sum_other_nodes(self._cpu))
 
-    def _measure_priority(self, workload: Ints) -> Floats:
-        """Return the CPU time that each neighbour wins against the victim, relative to a pod of equal weight."""
-        requests = np.maximum(self._panel.cpu_request, _MIN_REQUEST)
-        rivals = requests[workload]
-        share = rivals / (rivals + requests[self._code])
-        return np.asarray(np.nan_to_num(2 * share, nan=1.0))
-
     def _share_out(
         self, wait: Floats, workload: Ints, cores: Floats, is_charged: Mask
     ) -> tuple[Floats, Floats, Floats]:
@@ -282,7 +273,7 @@ class _Victim:
         Returns:
             The part of each neighbour, shape (n, A), that of all other pods, and that of the limit, shape (n,).
         """
-        priority = self._measure_priority(workload)
+        priority = self._panel.measure_priority(workload, self._code)
         yielding_cores = cores @ np.maximum(1 - priority, 0.0)
         competing_cores = np.maximum(self._pod_cores + self._outside_cores - yielding_cores, 0.0)
         possible = self._cpu * predict_queue_wait(competing_cores, self._capacity)

@@ -1,0 +1,39 @@
+"""CPU weights in incidents."""
+
+import math
+
+import pytest
+
+from featurestore.incidents.procedure import find_incidents
+from pipeline.node_timeline import PodSeries
+from tests.support.incident_nodes import SketchedNode
+
+BURST = slice(80, 100)
+
+
+@pytest.mark.parametrize(
+    ("request_cores", "victim_has_limit", "cores", "expected"),
+    [
+        (0.0, False, 3.5, {"hog"}),
+        (0.0, True, 3.5, {"hog"}),
+        (0.01, False, 3.5, {"hog"}),
+        (0.01, True, 3.5, {"hog", "filler"}),
+        (math.nan, False, 3.5, {"hog", "filler"}),
+        (0.0, False, 7.5, {"filler"}),
+        (0.0, False, 6.0, set()),
+    ],
+)
+def test_growth_counts_by_the_time_that_it_can_win(request_cores, victim_has_limit, cores, expected):
+    node = SketchedNode(n_steps=120)
+    web = node.add("a/deployment/web")
+    web.record = web.record._replace(cpu_request=1.0, has_cpu_limit=victim_has_limit)
+    web[PodSeries.CPU_WAIT][BURST] = 0.4
+    web[PodSeries.REQUEST_TIME][BURST] *= 3
+    for name, request, growth in (("hog", 1.0, 7.5 - cores), ("filler", request_cores, cores)):
+        pod = node.add(f"b/deployment/{name}", is_service=False)
+        pod.record = pod.record._replace(cpu_request=request)
+        pod[PodSeries.CPU][BURST] += growth
+    for name in ("idle", "calm"):
+        node.add(f"b/deployment/{name}", is_service=False)
+    [incident] = find_incidents(node.build())
+    assert {culprit.workload.rpartition("/")[2] for culprit in incident.culprits} == expected
