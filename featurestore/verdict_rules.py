@@ -52,6 +52,8 @@ class PairChecks:
         is_from_pressure: The estimate describes the victim's waiting, and not its latency.
         waits_longer: The estimate describes the latency, and the victim's waiting finds the pair.
         load_harms: By the victim's load curve, the aggressor's CPU usage may cause the minimum effect.
+        adds_heavy_load: By that curve, it clearly does, as a large pod on busy nodes, and any load hurts the victim.
+        adds_untested_load: The same, but the data is too incomplete to test whether any load hurts.
         had_idle_cpus: The victim waited for a CPU while many were idle.
         may_be_pinned: It waited for a CPU, but may have exclusive ones.
         uses_other_resource: The aggressor hardly uses the resource that the victim waits for.
@@ -91,6 +93,8 @@ class PairChecks:
     is_from_pressure: Flags = np.False_
     waits_longer: Flags = np.False_
     load_harms: Flags = np.False_
+    adds_heavy_load: Flags = np.False_
+    adds_untested_load: Flags = np.False_
     had_idle_cpus: Flags = np.False_
     may_be_pinned: Flags = np.False_
     uses_other_resource: Flags = np.False_
@@ -160,6 +164,7 @@ def decide(pairs: PairChecks) -> list[Reason]:
         Reason.CLEAR_EFFECT: has_clear_effect,
         Reason.LEVELS_AGREE: is_shown_twice,
         Reason.MANY_NODES: is_shown_by_nodes,
+        Reason.HEAVY_LOAD: pairs.adds_heavy_load,
     }
     is_doubtful = reduce(or_, doubts.values())
     has_slowdown = reduce(or_, slowdowns.values()) & ~is_doubtful
@@ -176,6 +181,7 @@ def decide(pairs: PairChecks) -> list[Reason]:
         Reason.INCIDENT_SUSPECT: grew & ~has_better_evidence,
         **doubts,
         **slowdowns,
+        Reason.UNTESTED_LOAD: pairs.adds_untested_load & ~is_likely & ~pairs.waits_longer,
         # The data is too weak. Replicas without a steady neighbour may have an aggressor of their own, so they
         # cannot clear it.
         Reason.MODEST_SHARE: pairs.is_steady & pairs.is_from_pressure & is_likely,

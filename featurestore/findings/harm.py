@@ -1,7 +1,7 @@
 """Sum the hourly loss of any period: the harm of each finding, its severity, and the accounts of lost time."""
 
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from datetime import datetime
 from typing import Any, Final
 
@@ -40,6 +40,7 @@ _MEASURES: Final = [
     *AFFECTED,
 ]
 _CROWDING: Final = (Remainder.CROWDING, Cause.OVERCOMMITTED_NODE)
+_IS_NEIGHBOUR: Final = pc.field("cause") == Cause.NEIGHBOUR.value
 _TOTALS: Final = ["requests", "latency_s", "pod_s"]
 
 
@@ -198,16 +199,16 @@ def add_harm(findings: Findings, loss: pa.Table, period: Period) -> Findings:
 
 def sum_by_hour(loss: pa.Table, measure: str) -> "pd.Series[float]":
     """Return one column's loss to noisy neighbours in each hour in which it is known, in time order."""
-    rows = to_frame(
-        loss.select(["aggressor", "hour", measure]).filter(pc.field("aggressor") != "").drop_columns("aggressor")
-    )
+    rows = to_frame(loss.select(["cause", "hour", measure]).filter(_IS_NEIGHBOUR).drop_columns("cause"))
     return rows.dropna().groupby("hour")[measure].sum()
 
 
 def _count_measured_hours(loss: pa.Table) -> dict[tuple[str, str], int | None]:
     """Count by victim and aggressor. The count is None if the rows include sums by day."""
     pair = ["victim", "aggressor"]
-    rows = loss.select([*pair, "source", "is_measured"]).filter(pc.field("source") == "windows")
+    rows = loss.select([*pair, "cause", "source", "is_measured"]).filter(
+        _IS_NEIGHBOUR & (pc.field("source") == "windows")
+    )
     groups = rows.unify_dictionaries().group_by(pair, use_threads=False)
     counts = groups.aggregate([("is_measured", "sum", pc.ScalarAggregateOptions(skip_nulls=False))])
     return {(row["victim"], row["aggressor"]): row["is_measured_sum"] for row in counts.to_pylist()}
@@ -226,17 +227,37 @@ def _join_gaps(loss: pa.Table) -> list[tuple[datetime, datetime]]:
 
 
 def _build_account(loss: pa.Table, measure: str, days: float) -> Account | None:
-    key = ["victim", "cause", "aggressor"]
-    lost = loss.select([*key, measure]).filter(pc.field(measure) > 0)
-    sums = lost.unify_dictionaries().group_by(key, use_threads=False).aggregate([(measure, "sum")]).to_pylist()
+    sums = _sum_by_subject(loss, measure)
     if not sums:
         return None
+    if measure == "request_s":
+        sums = list(_divide_node_load(sums, loss))
     by_victim = defaultdict(list)
     for row in sums:
         by_victim[row["victim"]].append(row)
     victims = {victim: _split(rows, measure, days) for victim, rows in by_victim.items()}
     ranked = sorted(victims.items(), key=lambda item: (-item[1].total_s_per_day, item[0]))
     return Account(_split(sums, measure, days), dict(ranked))
+
+
+def _sum_by_subject(loss: pa.Table, column: str) -> list[dict[str, Any]]:
+    rows = loss.select([*SUBJECT, column]).filter(pc.field(column) > 0).unify_dictionaries()
+    return list(rows.group_by(SUBJECT, use_threads=False).aggregate([(column, "sum")]).to_pylist())
+
+
+def _divide_node_load(sums: Iterable[dict[str, Any]], loss: pa.Table) -> Iterator[dict[str, Any]]:
+    """Divide the request time that was lost on each overcommitted node among those who filled it, if known."""
+    weights = defaultdict[tuple[str, str], dict[str, float]](dict)
+    for row in _sum_by_subject(loss.filter(pc.field("cause") == Remainder.NODE_LOAD.value), "slowdown_weight"):
+        weights[row["victim"], row["node"]][row["aggressor"]] = row["slowdown_weight_sum"]
+    for row in sums:
+        parts = weights.get((row["victim"], row["node"]))
+        if row["cause"] != Cause.OVERCOMMITTED_NODE or not parts:
+            yield row
+            continue
+        per_weight = row["request_s_sum"] / sum(parts.values())
+        for aggressor, weight in parts.items():
+            yield row | {"aggressor": aggressor, "request_s_sum": weight * per_weight}
 
 
 def _split(rows: Iterable[Mapping[str, Any]], measure: str, days: float) -> LostTime:

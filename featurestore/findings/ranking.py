@@ -204,7 +204,7 @@ def shorten_names(findings: Findings) -> dict[str, str]:
     for group in findings.neighbours:
         names |= {group.victim, *group.workloads}
     for account in filter(None, (findings.lost_time, findings.waiting)):
-        names |= account.victims.keys()
+        names |= {*account.victims, *account.cluster.aggressors}
     if findings.breakdown:
         names |= {findings.breakdown.workload, *(suspect.workload for suspect in findings.breakdown.suspects)}
     return omit_kinds(names)

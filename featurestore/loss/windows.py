@@ -68,12 +68,38 @@ def measure_windows(windows: pa.Table, estimates: SliceEstimates, causes: Sequen
     rest = estimates.other_loss
     named = pd.DataFrame(join_columns(parts))
     if parts:
-        rest = subtract_named(rest, named)
+        named, rest = _take_load_shares(named, rest)
+        beyond_load_s = named["request_s"] - named.pop("from_load_s")
+        rest = subtract_named(rest, named.assign(request_s=beyond_load_s))
     rest = rest.assign(cause=rest["cause"].mask(rest["cause"] == Cause.NEIGHBOUR, Remainder.UNEXPLAINED.value))
     # A CPU limit has its request time in one table, and its waiting in the other.
     groups = pd.concat([named, rest]).groupby(["hour", *SUBJECT])
     merged = groups.first().assign(request_s=groups["request_s"].sum(min_count=1))
     return join_rows([merged.reset_index()], "windows")
+
+
+def _take_load_shares(named: pd.DataFrame, other_loss: pd.DataFrame) -> tuple[pd.DataFrame, pd.DataFrame]:
+    """Move the found pairs' shares of the load from `other_loss` to the column `from_load_s` of their own rows.
+
+    For the CPU, that share is the pair's request time. Steady load has no quiet times to compare with.
+    """
+    pair = ["victim", "aggressor"]
+    named_pairs = pd.MultiIndex.from_frame(named[pair])
+    is_share = other_loss["cause"].eq(Remainder.CROWDING) & other_loss["aggressor"].ne("")
+    is_taken = is_share & pd.MultiIndex.from_frame(other_loss[pair]).isin(named_pairs)
+    key = [*pair, "hour"]
+    shares = named[key].merge(other_loss[is_taken], "left", key)
+    from_load_s = shares["request_s"].fillna(0.0)
+    has_share = named_pairs.isin(pd.MultiIndex.from_frame(other_loss.loc[is_taken, pair]))
+    request_s = from_load_s.where(named["resource"] == "cpu", from_load_s.clip(lower=named["request_s"]))
+    is_only_evidence = ~named["is_measured"] & (from_load_s > 0)
+    named = named.assign(
+        from_load_s=from_load_s,
+        request_s=named["request_s"].mask(has_share & (named["requests"] > 0), request_s),
+        is_measured=named["is_measured"] | is_only_evidence,
+        last_seen=named["last_seen"].mask(is_only_evidence, shares["last_seen"]),
+    )
+    return named, other_loss[~is_taken]
 
 
 def subtract_named(other_loss: pd.DataFrame, named: pd.DataFrame) -> pd.DataFrame:
@@ -89,7 +115,8 @@ def subtract_named(other_loss: pd.DataFrame, named: pd.DataFrame) -> pd.DataFram
     # Both tables have measured the loss next to the aggressors, so what they differ by is noise.
     is_replaced = (rest["cause"] == Cause.NEIGHBOUR) & (owed["request_s"] > 0)
     has_loss = (rest["request_s"] > 0) | (rest["wait_s"] > 0)
-    return rest[has_loss & ~is_replaced]
+    is_weight = rest["cause"] == Remainder.NODE_LOAD
+    return rest[(has_loss | is_weight) & ~is_replaced]
 
 
 def _find_rows(panel: Panel, workload: str) -> Ints:

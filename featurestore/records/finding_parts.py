@@ -239,7 +239,8 @@ class LostTime(msgspec.Struct, frozen=True):
 
     Attributes:
         total_s_per_day: The sum of the next three.
-        aggressors: The part of each aggressor that was found, the largest first.
+        aggressors: The part of each aggressor that was found, and of each workload that has a share of the load.
+            The largest comes first.
         crowding_s_per_day: The part that the load of all other pods together explains.
         unexplained_s_per_day: Request time that no pod explains, such as that on slow nodes.
         excluded: Waiting that is not in the total: for a pod's own ``cpu_limit`` (an upper bound), for its

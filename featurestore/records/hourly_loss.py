@@ -46,6 +46,8 @@ class Remainder(StrEnum):
     """The values of ``cause`` that are no finding. A row of `NO_DATA` marks an hour without any window.
 
     A row of `TRAFFIC` has no loss. It counts all requests of an incident's victim, which the incident does not know.
+    Neither has a row of `NODE_LOAD`. The account divides a victim's loss on an overcommitted node among the
+    aggressors of those rows, by their ``slowdown_weight``. A row of `CROWDING` can name an aggressor too.
     """
 
     CROWDING = "crowding"
@@ -54,6 +56,7 @@ class Remainder(StrEnum):
     MEMORY = "memory"
     NO_DATA = "no_data"
     TRAFFIC = "traffic"
+    NODE_LOAD = "node_load"
 
 
 class Claim(IntFlag):

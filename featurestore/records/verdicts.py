@@ -53,6 +53,7 @@ class Thresholds:
         found_if_levels_agree: The same if a second comparison agrees. It shares the data of the first, so it only
             halves the required odds, from 9 : 1 to 9 : 2.
         found_from_levels: The probability from which levels count without, or against, the changes in usage.
+        found_from_load: The slowdown from which the load curve finds a pair. It allows for errors in its shape.
         likely: A pair is suspected from this probability on.
         unlikely: A pair can be cleared up to this probability.
         excluded_slowdown: The window model clears a pair only if its own data excludes this slowdown with 95 %
@@ -64,6 +65,7 @@ class Thresholds:
     found: float = 0.9
     found_if_levels_agree: float = 9 / 11
     found_from_levels: float = 0.99
+    found_from_load: float = 0.08
     likely: float = 0.5
     unlikely: float = 0.1
     excluded_slowdown: float = 0.1
@@ -93,6 +95,8 @@ class Reason(StrEnum):
     CLEAR_EFFECT = "clear_effect"
     LEVELS_AGREE = "levels_agree"
     MANY_NODES = "many_nodes"
+    HEAVY_LOAD = "heavy_load"
+    UNTESTED_LOAD = "untested_load"
     WAIT_RISES = "wait_rises"
     SHARE_OF_WAIT = "share_of_wait"
     WAITING_ONLY = "waiting_only"
@@ -156,6 +160,14 @@ _MEANINGS: Final = {
     Reason.MANY_NODES: _Meaning(
         Verdict.FOUND, "replicas on many nodes with the neighbour are slower than those on many nodes without it"
     ),
+    Reason.HEAVY_LOAD: _Meaning(
+        Verdict.FOUND,
+        "this rests on load: any pod's CPU usage slows the victim, and this one adds much to busy nodes",
+    ),
+    Reason.UNTESTED_LOAD: _no_estimate(
+        "the neighbour adds much load, but testing its harm needs the CPU requests, the node sizes, and three"
+        " replicated services that slow down under load"
+    ),
     Reason.WAIT_RISES: _Meaning(Verdict.FOUND, "the victim clearly waits longer when the neighbour is busy"),
     Reason.SHARE_OF_WAIT: _Meaning(
         Verdict.FOUND,
@@ -206,7 +218,8 @@ _MEANINGS: Final = {
     ),
     Reason.NO_EFFECT: _Meaning(
         Verdict.CLEARED,
-        f"a rise in mean latency above {100 * THRESHOLDS.excluded_slowdown:g} % is ruled out with 95 % confidence",
+        f"a rise in mean latency above {100 * THRESHOLDS.excluded_slowdown:g} % is ruled out with 95 % confidence"
+        " for one of its pods; many together can still cost time",
     ),
     Reason.UNLIKELY: _Meaning(Verdict.CLEARED, f"the probability of interference is at most {THRESHOLDS.unlikely}"),
     Reason.INCONCLUSIVE: _Meaning(Verdict.UNKNOWN, "the data neither shows nor rules out a slowdown"),

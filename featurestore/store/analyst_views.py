@@ -24,7 +24,7 @@ VIEWS: Final[Mapping[str, str]] = {
     "hourly_loss": """
         SELECT cluster, hour, cause, victim, aggressor, node, resource,
             request_s, wait_s, errors, kills, evictions, restarts
-        FROM hourly_loss WHERE source != 'traffic'
+        FROM hourly_loss WHERE cause NOT IN ('traffic', 'node_load')
     """,
     "incidents": """
         SELECT cluster, id, document ->> 'node' AS node, document ->> 'resource' AS resource, start,

@@ -15,6 +15,7 @@ from featurestore.windows.latency.design import build_design
 from featurestore.windows.latency.regression import add_other_slowdowns, fit_window_victim
 from featurestore.windows.latency.shared_slowness import SharedSlowness
 from featurestore.windows.load import node_causes
+from featurestore.windows.load.breadth import MIN_SERVICES, find_load_victims
 from featurestore.windows.load.cpu_inflation import estimate_cpu_inflation
 from featurestore.windows.load.curve import LoadFit, fit_load
 from featurestore.windows.panel.exposure import Activity
@@ -48,6 +49,8 @@ class ClusterFit:
         fits: Its final fit of the mean latency.
         tail_fits: The fit of its slow requests.
         load_fits: Its load curve, if it has a clear one.
+        load_victims: The services that any load slows down, by the test in `breadth`.
+        is_load_tested: Whether there were enough services for that test.
         wait_fits: The waiting of each workload that has enough pressure for a fit.
         slow_nodes: The result of `node_causes.find_slow_periods`.
         peers: The result of `node_causes.compare_with_peers`. It is empty if no workload has latency.
@@ -62,6 +65,8 @@ class ClusterFit:
     fits: Mapping[int, WindowFit]
     tail_fits: Mapping[int, WindowFit]
     load_fits: Mapping[int, LoadFit]
+    load_victims: set[int]
+    is_load_tested: bool
     wait_fits: Mapping[int, WaitFit]
     slow_nodes: Floats
     peers: pd.DataFrame
@@ -131,14 +136,19 @@ def fit_cluster(
 
     fits = {}
     tail_fits = {}
-    load_fits = {}
     for done, code in enumerate(wanted, len(services)):
         progress(done, n_fits)
         fits[code] = fitter.fit_second(signals[code], first_fits[code], shared)
         if tail := read_slow_requests(panel, signals[code]):
             tail_fits[code] = fitter.fit_tail(tail, shared)
-        if load_fit := fit_load(panel, activity, signals[code], options, fits[code].is_exposed):
+
+    load_fits = {}
+    for code, signal in signals.items():
+        # The services that are not wanted take part only in the cluster's test.
+        is_exposed = fits[code].is_exposed if code in fits else np.ones(len(signal.rows), bool)
+        if load_fit := fit_load(panel, activity, signal, options, is_exposed):
             load_fits[code] = load_fit
+    breadths = {code: fit.breadth for code, fit in load_fits.items() if fit.breadth}
 
     wait_fits = {}
     for code, signal in _read_signals(panel, read_pressure, options).items():
@@ -155,6 +165,8 @@ def fit_cluster(
         fits=fits,
         tail_fits=tail_fits,
         load_fits=load_fits,
+        load_victims=find_load_victims(breadths),
+        is_load_tested=len(breadths) >= MIN_SERVICES,
         wait_fits=wait_fits,
         slow_nodes=slow_nodes,
         peers=peers,

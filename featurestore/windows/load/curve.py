@@ -5,7 +5,8 @@ The *load* is the share of the node's CPUs that other pods use. The model for po
     log latency = curve(load) + neighbours' loads @ deviations + covariates @ effects + pod_p + common_t + noise
 
 The curve is convex and starts at zero. The deviations let one neighbour's cores do more or less harm than another's.
-Load also rises for reasons that slow a service down by themselves, so this model never accuses a neighbour.
+Load also rises for reasons that slow a service down by themselves, so the curve accuses a neighbour only if the
+cluster passes the test in `breadth`.
 """
 
 from dataclasses import dataclass
@@ -15,6 +16,7 @@ from scipy import ndimage
 
 from featurestore.array_types import Floats, Ints, Mask, Singles
 from featurestore.windows.least_squares import averaging, build_effect_remover, measure_skew
+from featurestore.windows.load.breadth import Breadth, measure_breadth, remove_controls
 from featurestore.windows.load.node_causes import MIN_STEAL
 from featurestore.windows.panel.covariates import build_own_covariates, choose_block_length
 from featurestore.windows.panel.exposure import Activity, find_heaviest
@@ -29,6 +31,14 @@ _TERMS = 5
 _MIN_Z = 3.0
 #: Prior standard deviation of a deviation, in log latency for the load of a whole node.
 _DEVIATION_SD = 0.3
+#: Prior standard deviation of a multiplier, which is 1 if a neighbour's cores hurt as the curve says.
+_MULTIPLIER_SD = 0.5
+#: With a smaller multiplier, a neighbour's cores are more like harmless ones than like the others.
+_MIN_MULTIPLIER = 0.5
+#: A busy pod of a heavy neighbour uses this share of the node.
+_HEAVY_LOAD = 0.04
+#: The loss from load is counted above this quantile of the loads that a service has met.
+_LOWEST_LOADS = 0.05
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -39,11 +49,21 @@ class LoadFit:
         slowdown: The slowdown next to one busy pod of the neighbour, at the loads at which they met.
         error: Its standard error.
         crowding: The log latency that crowding adds to each row of the signal, shape (n,).
+        slowness: The same for all load above the lowest loads, on the nodes of known size.
+        harmfulness: The weight of one of the neighbour's cores when that is shared out.
+        is_heavy: Whether it adds much load, mainly to busy nodes, and the pair's own data follows the curve.
+        has_settings: Whether the sizes of those nodes and the CPU requests of both sides are known.
+        breadth: The service's part of the cluster's test. It needs other replicas as controls.
     """
 
     slowdown: Floats
     error: Floats
     crowding: Floats
+    slowness: Floats
+    harmfulness: Floats
+    is_heavy: Mask
+    has_settings: Mask
+    breadth: Breadth | None
 
 
 def fit_load(
@@ -62,13 +82,15 @@ def fit_load(
     capacity = capacity * highest
     terms = _expand(load)
     problem = _Problem(panel, activity, signal, terms)
-    if problem.fit_clear_curve(np.ptp(terms, axis=0)) is None:
+    common_curve = problem.fit_clear_curve(np.ptp(terms, axis=0))
+    if common_curve is None:
         return None
 
     nearby = activity.measure_exposure(rows)
     cores = nearby.sum_pods(activity.usage[:, 0])
     chosen = find_heaviest(cores, options.max_neighbours)
-    fit = problem.fit(cores[:, chosen].toarray() / capacity[:, None])
+    loads = cores[:, chosen].toarray() / capacity[:, None]
+    fit = problem.fit(loads)
     curve = fit.effects[-_TERMS:]
     deviation = np.zeros(len(nearby.workload))
     deviation[chosen] = fit.effects[: len(chosen)]
@@ -99,10 +121,31 @@ def fit_load(
     gradient[chosen, np.arange(len(chosen))] = total(slope * added_load)[chosen]
     gradient[:, -_TERMS:] = total(slope[:, None] * added_terms)
 
+    # A slow node looks like load, because all of its pods need more CPU time.
+    healthy_loads = nearby.sum_pods(activity.cpu_cores)[:, chosen].toarray() / capacity[:, None]
+    multiplier = np.ones(len(nearby.workload))
+    multiplier[chosen] = problem.fit_multipliers(loads * _measure_slope(load, common_curve)[:, None])
+    code = panel.workload[rows[0]]
+    priority = np.minimum(panel.measure_priority(nearby.workload, code), 1.0)
+    has_requests = np.isfinite(panel.cpu_request[nearby.workload] + panel.cpu_request[code])
+    has_size = np.isfinite(panel.node_cores[panel.node[rows]])
+    harm = weight * np.expm1(effect)
+
+    def has_most_harm(is_selected: Mask) -> Mask:
+        return total(harm * is_selected[row]) > total(harm) / 2
+
+    is_large = total(weight * added_load) * priority >= _HEAVY_LOAD
+    is_on_busy_nodes = has_most_harm(node_cores >= BUSY_UTILISATION * capacity)
+    height = terms @ common_curve
     return LoadFit(
-        slowdown=total(weight * np.expm1(effect)),
+        slowdown=total(harm),
         error=fit.measure_errors(gradient),
         crowding=_measure_crowding(panel, activity, signal, is_exposed, options),
+        slowness=np.maximum(height - np.quantile(height, _LOWEST_LOADS), 0.0) * has_size,
+        harmfulness=np.maximum(multiplier, 0.0) * priority,
+        is_heavy=is_large & is_on_busy_nodes & (multiplier >= _MIN_MULTIPLIER),
+        has_settings=has_requests & has_most_harm(has_size),
+        breadth=problem.measure_breadth(healthy_loads, common_curve),
     )
 
 
@@ -141,7 +184,8 @@ class _Problem:
         own_causes = build_own_covariates(panel, rows, own_io=np.zeros((len(rows), 0), np.float32))
         covariates = [own_causes[Part.OWN_LOAD], own_causes[Part.WARM_UP]]
         self._n_removed = len(pods)
-        if round(len(rows) / len(windows)) > 1:
+        self._has_controls = round(len(rows) / len(windows)) > 1
+        if self._has_controls:
             self._n_removed += len(windows)
             self._remove_effects = build_effect_remover(pod, window)
         else:
@@ -166,6 +210,21 @@ class _Problem:
         skew = self._transform(measure_skew(error[:, None] / self._scale))
         return self._solve(regressors, self._response + skew[:, 0], loads.shape[1])
 
+    def fit_multipliers(self, predicted: Floats) -> Floats:
+        """Return each neighbour's effect as a multiple of the `predicted` one, which has the shape (n, N)."""
+        count = predicted.shape[1]
+        regressors = np.hstack([self._transform(predicted), self._constrained])
+        return 1 + self._solve(regressors, self._response, count, _MULTIPLIER_SD).effects[:count]
+
+    def measure_breadth(self, loads: Floats, curve: Floats) -> Breadth | None:
+        if not self._has_controls:
+            return None
+        covariates, terms = np.hsplit(self._constrained, [-_TERMS])
+        response, fitted = remove_controls(np.column_stack([self._response, terms @ curve]), covariates).T
+        powers = remove_controls(self._transform(np.hstack([loads, loads**2])), covariates)
+        loads, squares = np.hsplit(powers, 2)
+        return measure_breadth(loads, squares, response, fitted, self._block)
+
     def estimate_cpu_inflation(self, cpu: Singles, request_rate: Singles, load: Floats) -> float:
         """Return the rise in the service's log CPU usage for the load of a whole node, at the same request rate."""
         is_known = (cpu > 0) & (request_rate > 0)
@@ -180,9 +239,9 @@ class _Problem:
     def _transform(self, columns: Floats) -> Floats:
         return self._remove_effects(columns) * self._scale
 
-    def _solve(self, x: Floats, y: Floats, n_neighbours: int) -> RidgeFit:
+    def _solve(self, x: Floats, y: Floats, n_neighbours: int, neighbour_sd: float = _DEVIATION_SD) -> RidgeFit:
         prior_sd = np.ones(x.shape[1])
-        prior_sd[:n_neighbours] = _DEVIATION_SD
+        prior_sd[:n_neighbours] = neighbour_sd
         return fit_ridge(x, y, prior_sd, self._block, n_signed=n_neighbours, n_removed=self._n_removed)
 
 
@@ -191,6 +250,11 @@ def _expand(load: Floats) -> Floats:
     for _ in range(_TERMS - 1):
         terms.append(terms[-1] ** 2)
     return np.column_stack(terms)
+
+
+def _measure_slope(load: Floats, curve: Floats) -> Floats:
+    powers = 2 ** np.arange(_TERMS)
+    return np.asarray(load[:, None] ** (powers - 1) @ (powers * curve))
 
 
 def _weigh_near_busy(busy_pods: Floats) -> Floats:

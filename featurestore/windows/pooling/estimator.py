@@ -82,11 +82,15 @@ def add_load(pairs: pd.DataFrame, evidence: pd.DataFrame, options: WindowOptions
     margin = _Z_95 * evidence["load_error"]
     is_clear = slowdown > margin
     is_likely = pairs["probability"] >= THRESHOLDS.likely
-    is_from_load = is_likely & is_clear & (slowdown > pairs["slowdown"])
+    is_large = (slowdown >= THRESHOLDS.found_from_load) & (slowdown - margin > MIN_EFFECT)
+    adds_heavy_load = is_large & evidence["load_is_heavy"]
+    is_from_load = (is_likely | adds_heavy_load) & is_clear & (slowdown > pairs["slowdown"])
     mainly_load = is_from_load & (slowdown > _ATTENUATION * pairs["slowdown"])
     sizes = build_interval(slowdown, evidence["load_error"], options)
     sizes["high"] = sizes["high"].clip(lower=pairs["high"])
     pairs = pairs.assign(load_harms=slowdown + margin >= MIN_EFFECT)
+    pairs["adds_heavy_load"] = adds_heavy_load
+    pairs["adds_untested_load"] = is_large & evidence["load_is_untested"]
     pairs[SIZES] = pairs[SIZES].mask(is_from_load, sizes, axis=0)
     pairs["resource_index"] = pairs["resource_index"].mask(mainly_load, RESOURCES.index("cpu"))
     return pairs

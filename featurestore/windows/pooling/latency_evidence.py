@@ -66,9 +66,12 @@ def _describe_fit(cluster: ClusterFit, fit: WindowFit, signal: Signal) -> dict[s
     columns["remote_slowdown"] = remote
     columns["has_contrast"] = overlaps.has_contrast
     columns |= dict.fromkeys(("load_slowdown", "load_error"), np.zeros(len(neighbours)))
+    columns |= dict.fromkeys(("load_is_heavy", "load_is_untested"), np.zeros(len(neighbours), bool))
     if load := cluster.load_fits.get(fit.victim):
         columns["load_slowdown"] = load.slowdown
         columns["load_error"] = load.error
+        columns["load_is_heavy"] = load.is_heavy & load.has_settings & (fit.victim in cluster.load_victims)
+        columns["load_is_untested"] = load.is_heavy & ~(load.has_settings & cluster.is_load_tested)
 
     # The fit may have used only some of the victim's rows, but the exposure refers to all.
     fitted_latency_s = max(panel.latency_sum[rows].sum(), 1e-9)
@@ -161,20 +164,27 @@ def pool_latency(rows: pd.DataFrame) -> pd.DataFrame:
     return totals.reset_index().join(_to_frame(pooled))
 
 
-def _pool_load(rows: pd.DataFrame, groups: PairGroups, activity: Floats) -> dict[str, Floats]:
+def _pool_load(rows: pd.DataFrame, groups: PairGroups, activity: Floats) -> dict[str, Floats | Mask]:
     """Average the estimates of the load curves by their exposure.
 
-    Calm slices have no curve. Their pairwise estimate stands in, up to the average of the curves.
+    Calm slices have no curve. Their pairwise estimate stands in, up to the average of the curves. If most of a
+    pair's harm is in slices in which it is heavy, only those count, so that calm days do not undo its finding.
     """
     slowdown, error, exposed_s = rows[["load_slowdown", "load_error", "exposed_s_cpu"]].to_numpy(np.float64).T
     has_curve = error > 0
     weight = exposed_s + 1e-9
+    harm = weight * np.maximum(slowdown, 0.0)
+    is_heavy = rows["load_is_heavy"].eq(True).to_numpy()
+    is_mainly_heavy = groups.average(is_heavy, harm) > 0.5
+    weight = weight * (is_heavy | ~is_mainly_heavy[groups.number])
     curve_exposure = groups.sum(weight * activity * has_curve)
     of_curves = divide(groups.sum(weight * slowdown), curve_exposure)
     pairwise = divide(rows["levels_shift_cpu"].to_numpy(np.float64), rows["levels_information_cpu"].to_numpy() + 1e-6)
     stand_in = np.clip(pairwise, 0.0, np.maximum(of_curves[groups.number] * activity, 0.0))
     total = groups.sum(weight * np.where(has_curve, slowdown, stand_in))
     return {
+        "load_is_heavy": is_mainly_heavy,
+        "load_is_untested": groups.average(rows["load_is_untested"].eq(True).to_numpy(), harm) > 0.5,
         "load_slowdown": divide(total, groups.sum(weight * activity)),
         "load_error": divide(np.sqrt(groups.sum((weight * error) ** 2)), curve_exposure),
     }

@@ -38,8 +38,9 @@ _OF_ONE_SIGNAL = ["baseline_latency_s", "remote_slowdown", "added_wait"]
 _SIZE_CHECKS = ("is_steady", "is_noisy", "exceeds_error", "exceeds_usage")
 _PAIR_CHECKS = ("is_related", "has_low_usage", "has_shared_cause", "is_left_out", "is_brief", "is_one_of_crowd")
 _LEVEL_CHECKS = ("has_contrast", "is_from_levels", "levels_agree", "levels_disagree", "has_no_control")
+_LOAD_CHECKS = ("load_harms", "adds_heavy_load")
 _ESTIMATE_CHECKS = (*_SIZE_CHECKS, *_LEVEL_CHECKS, "needs_exclusion", "excludes_harm")
-_LATENCY_CHECKS = (*_ESTIMATE_CHECKS, *_PAIR_CHECKS, "is_everywhere", "is_light_user", "load_harms")
+_LATENCY_CHECKS = (*_ESTIMATE_CHECKS, *_PAIR_CHECKS, "is_everywhere", "is_light_user", *_LOAD_CHECKS)
 _WAITING_CHECKS = (
     *_SIZE_CHECKS,
     *_PAIR_CHECKS,
@@ -79,7 +80,7 @@ def judge_pairs(
     if len(latency):
         latency = _judge_latency(_start_checks(latency, related), window_s, options)
         latency = _defer_to_waiting(latency, waiting)
-        candidates.insert(0, _apply_rules(latency, [*_LATENCY_CHECKS, "waits_longer"], seen))
+        candidates.insert(0, _apply_rules(latency, [*_LATENCY_CHECKS, "waits_longer", "adds_untested_load"], seen))
     if named := seen["is_culprit"] | seen["is_suspect"]:
         candidates.append(_apply_rules(_list_unmeasured(named), (), seen))
     if not candidates:
@@ -153,7 +154,7 @@ def _judge_latency(evidence: pd.DataFrame, window_s: float, options: WindowOptio
     tail_evidence = evidence[is_tail & is_fitted]
 
     columns = [*SIZES, *_ESTIMATE_CHECKS, "probability", "resource_index", "reacts"]
-    estimates = pd.DataFrame(columns=[*columns, "is_light_user", "load_harms"], dtype=float)
+    estimates = pd.DataFrame(columns=[*columns, "is_light_user", *_LOAD_CHECKS, "adds_untested_load"], dtype=float)
     if len(mean_evidence):
         estimates = _apply_rules(estimate_pairs(mean_evidence, window_s, options), _ESTIMATE_CHECKS)
         if len(tail_evidence):
@@ -261,7 +262,7 @@ def _withhold_estimates(pairs: pd.DataFrame) -> None:
     pairs.loc[is_culprit, "signal"] = Signal.INCIDENTS
     pairs.loc[pairs["is_related"] | is_culprit, "remote_slowdown"] = np.nan
     is_computed = pairs["signal"].isin(PRESSURES) & pairs["is_steady"].eq(True)
-    pairs.loc[is_computed, "probability"] = np.nan
+    pairs.loc[is_computed | pairs["reason"].eq(Reason.HEAVY_LOAD), "probability"] = np.nan
     # Without a control group, only the effect on all replicas together is known.
     is_everywhere = pairs["reason"] == Reason.BUSY_EVERYWHERE
     pairs.loc[is_everywhere, "slowdown"] = pairs["remote_slowdown"]

@@ -6,6 +6,7 @@ It does not fade with time, because a pair that is kept apart yields no new evid
 import numpy as np
 import pandas as pd
 
+from featurestore.records.verdicts import THRESHOLDS
 from featurestore.windows.latency.prior import MIN_EFFECT
 from featurestore.windows.pooling.evidence import NormalEvidence
 from featurestore.windows.pooling.latency_evidence import COMPARISONS, read_comparison
@@ -25,6 +26,8 @@ def find_suspects(part: SliceEstimates) -> set[tuple[str, str]]:
     if len(part.latency):
         for name in COMPARISONS:
             suspects |= _select_suspects(part.latency, read_comparison(part.latency, name))
+        heavy = part.latency[part.latency["load_slowdown"] >= THRESHOLDS.found_from_load]
+        suspects.update(zip(heavy["victim"], heavy["aggressor"], strict=True))
     if len(part.waiting):
         suspects |= _select_suspects(part.waiting, read_rise(part.waiting, part.waiting["varies"]))
         # The error of a steady neighbour's share is assumed, so only its size counts.
