@@ -184,9 +184,10 @@ def find_suffering(episode: Episode, symptoms: Symptoms, explained: Mask) -> Mas
         exceeds(symptoms.failed_probes, calm.failed_probes, 1, 0), symptoms.failed_probes[:, steps], _MIN_FAILURES
     )
     waiting = lasting(exceeds(symptoms.wait, calm.wait, SLOW, MIN_RISE))
-    # If a pod's requests show no harm, only severe waiting counts.
+    # If a pod's requests show no harm, only severe waiting counts, and only if it is long next to their time.
     looks_fine = np.isfinite(symptoms.latency[:, steps]).any(axis=1) & ~(slow | failing | unresponsive).any(axis=1)
-    waiting[looks_fine] = lasting(exceeds(symptoms.wait, calm.wait, SLOW, SEVERE_WAIT))[looks_fine]
+    is_negligible = symptoms.wait[:, steps] < _EXPLAINED_SHARE * timeline[PodSeries.REQUEST_TIME][:, steps]
+    waiting[looks_fine] = lasting(exceeds(symptoms.wait, calm.wait, SLOW, SEVERE_WAIT) & ~is_negligible)[looks_fine]
     waiting[[row for row in list_true(waiting.any(axis=1)) if is_batch(timeline.pods[row].workload)]] = False
     return np.stack([slow, failing, unresponsive, waiting])
 

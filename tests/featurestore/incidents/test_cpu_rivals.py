@@ -37,3 +37,13 @@ def test_growth_counts_by_the_time_that_it_can_win(request_cores, victim_has_lim
         node.add(f"b/deployment/{name}", is_service=False)
     [incident] = find_incidents(node.build())
     assert {culprit.workload.rpartition("/")[2] for culprit in incident.culprits} == expected
+
+
+@pytest.mark.parametrize(("request_time", "incidents"), [(0.8, 1), (20.0, 0)])
+def test_waiting_at_constant_latency_counts_only_if_it_is_long_next_to_the_requests(request_time, incidents):
+    node = SketchedNode(n_steps=120)
+    web = node.add("a/deployment/web")
+    web[PodSeries.CPU_WAIT][BURST] = 0.4
+    web[PodSeries.REQUEST_TIME][:] = request_time
+    node.add("b/deployment/hog", is_service=False)[PodSeries.CPU][BURST] = 7.5
+    assert len(find_incidents(node.build())) == incidents
