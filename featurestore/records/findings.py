@@ -243,7 +243,7 @@ class OwnLoad(WorkloadFinding, frozen=True, kw_only=True, tag=Cause.OWN_LOAD.val
 
 
 class SharedBackend(WorkloadFinding, frozen=True, kw_only=True, tag=Cause.SHARED_BACKEND.value):
-    """A workload whose latency rises on all nodes at once. The slowdown is that of its worst periods."""
+    """A workload whose latency rises with that of other services. The slowdown is that of its worst periods."""
 
 
 class SharedCause(WorkloadFinding, frozen=True, kw_only=True, tag=Cause.SHARED_CAUSE.value):

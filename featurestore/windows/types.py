@@ -25,6 +25,9 @@ BUSY_ACTIVITY = 0.5
 #: A node is busy from this utilisation on.
 BUSY_UTILISATION = 0.5
 
+#: Throttling in this share of the CPU periods is severe, however briefly it occurs.
+SEVERE_THROTTLING = 0.25
+
 #: This share of a workload's rows, with the lowest load by others, counts as quiet.
 QUIET_LOAD = 0.25
 

@@ -56,15 +56,17 @@ _WORKLOAD_SD = 0.5
 _WORKLOAD_RESOURCE_SD = 1.3
 #: The number of groups of pairs in the cross-fitting.
 _FOLDS = 8
-#: The largest slowdown that a heavy user can cause. It falls with the square of the usage, to 8 % at 0.05 cores.
+#: The bound on the slowdown just below heavy usage. It falls with the square of the usage, to 8 % at 0.05 cores.
 _MAX_SLOWDOWN = 8.0
 
 
 def largest_slowdown(usage: Floats) -> Floats:
-    """Return the largest slowdown that each neighbour can cause, given `Neighbours.usage`."""
+    """Return the largest slowdown that each neighbour can cause, given `Neighbours.usage`.
+
+    A heavy user can saturate a queue, whose wait has no bound.
+    """
     heaviest_usage = np.fmax.reduce(usage, axis=1)
-    limit: Floats = _MAX_SLOWDOWN * heaviest_usage**2
-    return np.nan_to_num(limit, nan=np.inf)
+    return np.where(heaviest_usage < 1, _MAX_SLOWDOWN * heaviest_usage**2, np.inf)
 
 
 def default_prior(neighbours: Neighbours) -> Floats:

@@ -34,6 +34,7 @@ from featurestore.windows.least_squares import averaging
 from featurestore.windows.types import (
     OWN_CAUSES,
     RESOURCES,
+    SEVERE_THROTTLING,
     Likelihood,
     MarginalLikelihoods,
     Part,
@@ -364,14 +365,22 @@ def _find_other_slowdowns(design: WindowDesign, over_time: ComparisonResult) -> 
         if part in OWN_CAUSES and columns.size:
             order = np.argsort(columns @ over_time.effects[first:end])
             tenth = max(len(order) // 10, 1)
-            change = columns[order[-tenth:]].mean(axis=0)
-            # A pod can be throttled all the time, so throttling is compared with none.
-            if part != Part.CPU_LIMIT:
-                change -= columns[order[:tenth]].mean(axis=0)
+            worst = columns[order[-tenth:]]
+            if part == Part.CPU_LIMIT:
+                # A pod can be throttled all the time, so throttling is compared with none.
+                change = _select_severe(worst).mean(axis=0)
+            else:
+                change = worst.mean(axis=0) - columns[order[:tenth]].mean(axis=0)
             if slowdown := _clear_slowdown(over_time, first, change):
                 slowdowns[part] = slowdown
         first = end
     return slowdowns
+
+
+def _select_severe(throttling_curves: Floats) -> Floats:
+    """Keep only the rows of severe throttling, if there are any, so that a longer history does not dilute them."""
+    is_severe = throttling_curves[:, 0] >= SEVERE_THROTTLING
+    return throttling_curves[is_severe] if is_severe.any() else throttling_curves
 
 
 def _clear_slowdown(estimate: ComparisonResult, first: int, change: Floats) -> float:

@@ -7,7 +7,7 @@ import numpy as np
 from featurestore.array_types import Floats, Ints, Mask, Singles
 from featurestore.records.verdicts import Signal
 from featurestore.windows.panel.panel import Panel
-from featurestore.windows.types import WindowOptions
+from featurestore.windows.types import SEVERE_THROTTLING, WindowOptions
 
 #: The share of slow requests rises this many times as much as their response. With that scale, the smallest slowdown
 #: that counts, 5 %, means a quarter more slow requests.
@@ -84,7 +84,7 @@ def read_latency(panel: Panel, workload: int) -> SignalRows | None:
     rows = rows[panel.requests[rows] > 0]
     mean_latency = panel.latency_sum[rows] / panel.requests[rows]
     is_spike = _is_spike(np.log(mean_latency, dtype=np.float64))
-    rows = rows[~is_spike]
+    rows = rows[~is_spike | (panel.throttled[rows] >= SEVERE_THROTTLING)]
     requests = panel.requests[rows].astype(np.float64)
     typical = np.median(requests) if len(rows) else 1.0
     # Half of the noise is assumed to be sampling noise, which falls with the number of requests.

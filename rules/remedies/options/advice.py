@@ -40,7 +40,7 @@ _ADVICE: Final = {
     Cause.SHARED_BACKEND: (
         ActionKind.CHECK_BACKEND,
         "Check the databases and services behind {victims}.",
-        "Latency rises on all nodes at once, so moving pods will not help.",
+        "Latency rises together with that of other services, and no neighbour explains it.",
     ),
     Cause.SHARED_CAUSE: (
         ActionKind.CHECK_BACKEND,
