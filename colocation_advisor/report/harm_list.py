@@ -7,6 +7,7 @@ from colocation_advisor.report import wording
 from featurestore.records.finding_parts import Harm
 from featurestore.records.findings import Finding, Findings, FindingState, NoisyNeighbour, Subject
 from featurestore.records.incidents import IncidentCause
+from featurestore.records.verdicts import Reason
 from pipeline.formats import format_duration, format_duration_change, format_minute, format_share, format_two_digits
 
 
@@ -43,9 +44,10 @@ def describe_pair(finding: NoisyNeighbour) -> str:
     """Say what a noisy neighbour did in the period or, if that is not known, what it can do."""
     if finding.slowdown is None and not finding.harm.has_loss:
         return "no incident in this period"
+    basis = "; rests on load" if finding.reason == Reason.HEAVY_LOAD else ""
     if not finding.harm.has_loss or finding.is_tail_only:
-        return wording.format_harm(finding)
-    return describe_harm(finding.harm)
+        return wording.format_harm(finding) + basis
+    return describe_harm(finding.harm) + basis
 
 
 def describe_harm(harm: Harm) -> str:

@@ -295,6 +295,8 @@ def _render_badges(finding: NoisyNeighbour) -> Iterator[Element]:
         yield element("span", "badge", "waiting, not latency")
     if finding.reason == Reason.SHARE_OF_WAIT:
         yield element("span", "badge", "steady usage: computed share")
+    if finding.reason == Reason.HEAVY_LOAD:
+        yield element("span", "badge", "rests on load")
     if finding.remote_slowdown is not None:
         yield element("span", "badge", "crosses nodes")
 

@@ -56,6 +56,7 @@ class Extent:
     """How much the summary shows: numbers of rows and notes, and the detail of each of its three actions."""
 
     aggressors: int = 1
+    counts_victims: bool = False
     incidents: int = 1
     named_incidents: int = 0
     other_causes: int = 1
@@ -77,7 +78,7 @@ def outline_summary(findings: Findings, extent: Extent, rows: int, report_hint: 
         _outline_scope(findings, names),
         _outline_breakdown(findings.breakdown, names),
         _outline_baseline(findings, names, rows),
-        _outline_aggressors(findings, names, extent.aggressors),
+        _outline_aggressors(findings, names, extent.aggressors, counts_victims=extent.counts_victims),
         outline_incidents(findings, names, extent.incidents, is_brief=True, named=extent.named_incidents),
         _outline_states(findings, names, extent.other_causes),
         _outline_other_causes(findings, names, extent.other_causes),
@@ -138,6 +139,8 @@ def _outline_scope(findings: Findings, names: Names) -> Section:
         blocks.append(Paragraph(partial_loss, is_quiet=True))
     if findings.coverage and findings.coverage.services:
         blocks.append(Paragraph(wording.describe_coverage(findings.coverage)))
+    if costliest := wording.describe_costliest(findings, names):
+        blocks.append(Paragraph(costliest))
     if throttling := wording.describe_throttled_waiting(findings, names):
         blocks.append(Paragraph(throttling))
     return Section("", blocks)
@@ -213,7 +216,9 @@ def _format_outcome(outcome: FindingOutcome, names: Names, until: datetime | Non
     return wording.OUTCOMES[outcome.verdict], _name_subject(outcome, names), result
 
 
-def _outline_aggressors(findings: Findings, names: Names, limit: int) -> Section | None:
+def _outline_aggressors(
+    findings: Findings, names: Names, limit: int, *, counts_victims: bool = False
+) -> Section | None:
     """List the harm by aggressor. With few rows, each aggressor's worst victim comes before anyone's second."""
     entries = sorted(findings.current, key=weigh_harm, reverse=True)
     accepted = list_accepted(findings)
@@ -222,6 +227,7 @@ def _outline_aggressors(findings: Findings, names: Names, limit: int) -> Section
         by_aggressor[entry.aggressor].append(entry)
     worst = [group[0] for group in by_aggressor.values()]
     shown = set(list(dict.fromkeys(entry.id for entry in worst + entries))[:limit])
+    has_one_row_each = counts_victims and len(worst) > limit
     rows = []
     for aggressor, group in by_aggressor.items():
         label = names[aggressor]
@@ -230,12 +236,15 @@ def _outline_aggressors(findings: Findings, names: Names, limit: int) -> Section
                 continue
             resource = RESOURCE_NAMES.get(entry.resource) or entry.resource.replace("_", " ") or "-"
             harm = describe_with_acceptance(entry, accepted)
+            if has_one_row_each and (others := {each.victim for each in group} - {entry.victim}):
+                harm += f"; {wording.count_noun(len(others), 'more victim')}"
             rows.append((label, resource, names[entry.victim], harm, describe_when(entry, findings.until)))
             label = ""
     if not rows:
         return None
     headers = ("Aggressor", "Resource", "Victim", "Harm", "#Last seen")
-    return Section(AGGRESSORS_TITLE, [Table(AGGRESSORS_TITLE, headers, rows, len(entries))])
+    total = len(worst) if has_one_row_each else len(entries)
+    return Section(AGGRESSORS_TITLE, [Table(AGGRESSORS_TITLE, headers, rows, total)])
 
 
 def _outline_states(findings: Findings, names: Names, limit: int) -> Section | None:

@@ -37,6 +37,7 @@ _ADDITIONS: Final[tuple[dict[str, Any], ...]] = (
     {"first_action": Detail.GAIN_AND_COST},
     {"aggressors": 5},
     {"first_action": Detail.CHANGES},
+    {"counts_victims": True},
     {"second_action": Detail.GAIN_AND_COST},
     {"third_action": Detail.GAIN_AND_COST},
     {"aggressors": DEFAULT_LIMIT},

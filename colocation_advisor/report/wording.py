@@ -170,6 +170,17 @@ def describe_accounts(findings: Findings) -> str:
     return f"Lost in this period: {', and overlapping with that '.join(costs)}.{explanation}"
 
 
+def describe_costliest(findings: Findings, names: Names) -> str:
+    """Name the three workloads that cost the most request time, or return "" if the findings hold all such costs."""
+    if findings.lost_time is None:
+        return ""
+    costs = findings.lost_time.cluster.aggressors
+    if costs.keys() <= {finding.aggressor for finding in findings.findings}:
+        return ""
+    parts = [f"{names[name]} ({format_lost(costs[name] * findings.days)})" for name in list(costs)[:3]]
+    return f"Costliest in request time, with their share of the load: {', '.join(parts)}."
+
+
 def describe_throttled_waiting(findings: Findings, names: Names) -> str:
     """Name the workloads that may wait longer for their own CPU limit than for other pods, or return ""."""
     waiting = findings.waiting
@@ -188,9 +199,9 @@ def describe_throttled_waiting(findings: Findings, names: Names) -> str:
 
 
 def _describe_lost_time(lost: LostTime, measure: str, days: float) -> str:
-    """Give a total, which must not be zero, and its parts: "2 h of waiting (75 % noisy neighbours, ...)"."""
+    """Give a total, which must not be zero, and its parts: "2 h of waiting (75 % named neighbours, ...)"."""
     parts = {
-        "noisy neighbours": sum(lost.aggressors.values()),
+        "named neighbours": sum(lost.aggressors.values()),
         "crowding": lost.crowding_s_per_day,
         "unexplained": lost.unexplained_s_per_day,
     }

@@ -103,6 +103,11 @@ def _describe_estimate(facts: WindowPairFacts) -> str:
     subject = (
         f"the time that {victim} spends running or waiting" if uses_pressure else f"the mean latency of {victim}"
     )
+    if pair["reason"] == Reason.HEAVY_LOAD:
+        return (
+            f"by the load that it adds, one busy pod of {aggressor} raises {subject} by"
+            f" {format_slowdown(pair['slowdown'])}; the harm of load was tested for the cluster, and not for this pair"
+        )
     if pair["probability"] is None:
         return (
             f"by its usage and CPU weight, {aggressor} raises {subject} by {format_slowdown(pair['slowdown'])}; this"

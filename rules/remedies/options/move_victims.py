@@ -5,6 +5,7 @@ from typing import Final
 
 from featurestore.records.finding_parts import ActionKind
 from featurestore.records.findings import NoisyNeighbour
+from featurestore.records.verdicts import Reason
 from rules.remedies.edits import keep_apart
 from rules.remedies.model.cluster import kind_of
 from rules.remedies.state import Blocked, Draft, Option, PlanState, join_names, list_victims, share_on_node
@@ -13,12 +14,15 @@ COST: Final = "The scheduler has fewer nodes to choose from. Karpenter may add o
 
 
 def propose(state: PlanState, findings: Sequence[NoisyNeighbour]) -> Option:
-    """Move each victim that can get away from all its aggressors."""
+    """Move each victim that can get away from all its aggressors. Load is on every node, so nobody avoids it."""
     draft = Draft(state)
     separated = []
     rejected = []
     for finding in findings:
-        pairs = state.list_suffered_by(finding.victim)
+        if finding.reason == Reason.HEAVY_LOAD:
+            rejected.append(f"the load of any other pod would slow {finding.victim} down as much")
+            continue
+        pairs = [each for each in state.list_suffered_by(finding.victim) if each.reason != Reason.HEAVY_LOAD]
         pairs = [each for each in pairs if each is finding or kind_of(each.aggressor) != "DaemonSet"]
         pairs = [each for each in pairs if each is finding or not state.is_foreign(each.aggressor)]
         try:

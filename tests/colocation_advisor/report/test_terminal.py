@@ -87,3 +87,12 @@ def test_summary_names_a_workload_that_mainly_waits_for_its_own_limit() -> None:
     crowded = LostTime(9000.0, {}, 9000.0, 0.0, {"cpu_limit": 3600.0})
     waiting = Account(crowded, {"worker": throttled, "web": crowded})
     assert "at most 3 h of waiting in worker." in render_summary(Findings(waiting=waiting))
+
+
+def test_a_busy_cluster_has_one_row_for_each_aggressor_and_names_the_costliest() -> None:
+    pairs = [("a", "hog"), ("b", "hog"), ("c", "hog"), ("d", "job")]
+    harms = [NoisyNeighbour(victim=victim, aggressor=name, harm=Harm(kills=1)) for victim, name in pairs]
+    lost = LostTime(10.0, {"api": 4.0, "hog": 3.0, "cache": 2.0, "tiny": 1.0}, 0.0, 0.0)
+    text = render_summary(Findings(findings=harms, lost_time=Account(lost, {"a": lost})), limit=1)
+    assert "hog - a killed once; 2 more victims - ... and 1 more" in " ".join(text.split())
+    assert [name for name in lost.aggressors if f"{name} (" in text] == ["api", "hog", "cache"]

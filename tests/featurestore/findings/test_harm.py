@@ -67,3 +67,13 @@ def test_a_kill_and_a_slowdown_by_one_neighbour_are_summed_apart():
     )
     sums = {subject.kind: (harm.kills, harm.latency_share) for subject, harm in summarize_harm(loss).items()}
     assert sums == {"compute": (None, 0.15), "memory": (1, 0.08)}
+
+
+def test_the_account_divides_an_overcommitted_node_but_its_finding_keeps_the_loss():
+    rows = [hour_row("web", "", cause="overcommitted_node", node=node, request_s=100) for node in ("n1", "n2")]
+    weights = {"api": 3, "": 1}
+    rows += [hour_row("web", name, cause="node_load", node="n1", slowdown_weight=weights[name]) for name in weights]
+    rows.append(hour_row("web", "api", cause="crowding", request_s=5))
+    findings = add_harm(Findings(), to_loss(*rows), Period(UNTIL - DAY, UNTIL))
+    assert findings.lost_time.cluster == LostTime(205, {"api": 80}, 125, 0)
+    assert [harm.request_s for harm in summarize_harm(to_loss(*rows)).values()] == [100, 100]

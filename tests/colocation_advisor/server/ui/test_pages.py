@@ -52,7 +52,7 @@ def test_account_includes_crowding_and_unexplained_time(
     parts = [(WEB, "crowding", 2640.0), (WEB, "unexplained", 600.0), (CART, "crowding", 3510.0)]
     add_loss(monkeypatch, *(hour_row(victim, "", cause=cause, request_s=lost_s) for victim, cause, lost_s in parts))
     text = read_text(client, "overview")
-    assert "4 h of request time (53 % noisy neighbours, 43 % crowding, 4 % unexplained)" in text
+    assert "4 h of request time (53 % named neighbours, 43 % crowding, 4 % unexplained)" in text
     assert "by victim: 4 h shop/web 3 h shop/cart 1 h" in text
     text = read_text(client, f"workload?name={WEB}")
     assert "by cause: 3 h batch/encode 2.1 h crowding 0.73 h unexplained 0.17 h" in text
