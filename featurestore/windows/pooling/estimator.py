@@ -82,8 +82,8 @@ def add_load(pairs: pd.DataFrame, evidence: pd.DataFrame, options: WindowOptions
     margin = _Z_95 * evidence["load_error"]
     is_clear = slowdown > margin
     is_likely = pairs["probability"] >= THRESHOLDS.likely
-    is_large = (slowdown >= THRESHOLDS.found_from_load) & (slowdown - margin > MIN_EFFECT)
-    adds_heavy_load = is_large & evidence["load_is_heavy"]
+    is_large = is_clear & (slowdown >= THRESHOLDS.found_from_load)
+    adds_heavy_load = is_large & (slowdown - margin > MIN_EFFECT) & evidence["load_is_heavy"]
     is_from_load = (is_likely | adds_heavy_load) & is_clear & (slowdown > pairs["slowdown"])
     mainly_load = is_from_load & (slowdown > _ATTENUATION * pairs["slowdown"])
     sizes = build_interval(slowdown, evidence["load_error"], options)
