@@ -178,7 +178,7 @@ def describe_costliest(findings: Findings, names: Names) -> str:
     if costs.keys() <= {finding.aggressor for finding in findings.findings}:
         return ""
     parts = [f"{names[name]} ({format_lost(costs[name] * findings.days)})" for name in list(costs)[:3]]
-    return f"Costliest in request time, with their share of the load: {', '.join(parts)}."
+    return f"Costliest in request time: {', '.join(parts)}."
 
 
 def describe_throttled_waiting(findings: Findings, names: Names) -> str:

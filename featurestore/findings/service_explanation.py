@@ -106,7 +106,7 @@ def _describe_estimate(facts: WindowPairFacts) -> str:
     if pair["reason"] == Reason.HEAVY_LOAD:
         return (
             f"by the load that it adds, one busy pod of {aggressor} raises {subject} by"
-            f" {format_slowdown(pair['slowdown'])}; the harm of load was tested for the cluster, and not for this pair"
+            f" {format_slowdown(pair['slowdown'])}; the harm of load was tested for the cluster, not for this pair"
         )
     if pair["probability"] is None:
         return (

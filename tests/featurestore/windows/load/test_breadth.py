@@ -17,7 +17,7 @@ SMALL = [f"small{number}" for number in range(8)]
 
 
 def simulate(day=0, services=3, slope=1.4):
-    """Log latency is linear in the load. A steady pod takes a quarter of each node, and the decoy's cores are harmless."""
+    """Log latency is linear in the load. A steady pod takes a quarter of each node, and the decoy is harmless."""
     rng = np.random.default_rng(day)
     common = {"first": 288 * day, "node_cpu_cores": 16.0, "cpu_request_cores": 1.0}
     pods = []
