@@ -28,6 +28,7 @@ from featurestore.records.finding_parts import (
     Action,
     ActionKind,
     Alternative,
+    Cause,
     Circumstances,
     Harm,
     KnownChange,
@@ -254,6 +255,13 @@ class _TeamView:
     def show_loss(self, loss: pa.Table) -> pa.Table:
         gaps = loss.filter(pc.field("source") == "gaps")
         rows = pa.concat_tables([self._namespace.select_rows(loss, "victim"), gaps])
+        # A foreign workload that only has a share of the load is no finding, so it gets no alias either.
+        aggressors = rows["aggressor"].cast(pa.string())
+        own = pa.array(filter(self._owns, aggressors.unique().to_pylist()), pa.string())
+        is_named = pc.or_(pc.equal(rows["cause"], Cause.NEIGHBOUR.value), pc.is_in(aggressors, own))
+        rows = rows.set_column(
+            rows.column_names.index("aggressor"), "aggressor", pc.if_else(is_named, aggressors, "")
+        )
         return self.rename_rows(_keep_columns(rows, visible_fields.OWN_LOSS_COLUMNS))
 
     def show_plot(self, row: dict[str, Any]) -> dict[str, Any]:
