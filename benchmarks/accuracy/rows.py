@@ -2,12 +2,13 @@
 
 from typing import Final
 
-from benchmarks.accuracy import functions, incidents, services, weeks
+from benchmarks.accuracy import busy_nodes, functions, incidents, services, weeks
 from benchmarks.accuracy.results import Summaries, summarize
 from benchmarks.accuracy.scoring import ScorecardRow
 
 ROWS: Final = (
     *services.ROWS,
+    *busy_nodes.ROWS,
     *weeks.ROWS,
     *functions.ROWS,
     *incidents.ROWS,

@@ -24,7 +24,7 @@ from benchmarks.accuracy.scoring import (
     score_pairs,
     score_share,
 )
-from benchmarks.simulation.independent import clustersim, servicesim
+from benchmarks.simulation.independent import servicesim
 from benchmarks.simulation.services import Scenario, simulate_services
 from benchmarks.simulation.situations import SITUATIONS, simulate_situation
 from colocation_advisor import Result, analyze, datasets, scan
@@ -32,7 +32,7 @@ from colocation_advisor.demo import service_scan
 from featurestore.array_types import Floats
 
 #: A simulated pair should be found if it shared a node for this long.
-_MIN_SHARED_MINUTES: Final = 60
+MIN_SHARED_MINUTES: Final = 60
 #: Monday, 2026-01-05 00:00 UTC.
 _MONDAY_S: Final = 1_767_571_200
 
@@ -40,7 +40,7 @@ _MONDAY_S: Final = 1_767_571_200
 def score_simulation(result: Result, slowdowns: pd.DataFrame) -> Scores:
     """Score a result against each pair's true ``slowdown`` and ``shared_minutes``. Other pairs are harmless."""
     windows = result.windows
-    slowdowns = slowdowns.assign(has_met=slowdowns["shared_minutes"] >= _MIN_SHARED_MINUTES)
+    slowdowns = slowdowns.assign(has_met=slowdowns["shared_minutes"] >= MIN_SHARED_MINUTES)
     truth = label_simulated(slowdowns, sorted(windows["workload"].unique()))
     return _score_result(result, truth)
 
@@ -145,15 +145,6 @@ def _measure_servicesim(seed: int) -> Scores:
     return score_simulation(analyze(windows), truth)
 
 
-def _measure_clustersim(seed: int, *, isolated: bool) -> Scores:
-    windows, slowdowns, services = clustersim.simulate(seed, isolated=isolated, nodes=10, days=1, step=300)
-    result = analyze(windows)
-    slowdowns["has_met"] = slowdowns["shared_minutes"] >= _MIN_SHARED_MINUTES
-    labelled = label_simulated(slowdowns, sorted(result.windows["workload"].unique()))
-    # The simulator has no truth for batch work as a victim.
-    return _score_result(result, labelled[labelled["victim"].isin(services)])
-
-
 ROWS: Final = (
     ScorecardRow("services, recorded: demo", _measure_demo),
     ScorecardRow("services, recorded: two nodes", partial(_measure_pressure, "two-nodes")),
@@ -170,6 +161,4 @@ ROWS: Final = (
     ScorecardRow("services: mixed cluster", partial(_measure_mixed_cluster, 0.2), SEEDS),
     ScorecardRow("services: harmless cluster", partial(_measure_mixed_cluster, 0.0), SEEDS),
     ScorecardRow("services: servicesim", _measure_servicesim, SEEDS),
-    ScorecardRow("services: clustersim", partial(_measure_clustersim, isolated=False), SEEDS),
-    ScorecardRow("services: clustersim, isolated", partial(_measure_clustersim, isolated=True), SEEDS),
 )

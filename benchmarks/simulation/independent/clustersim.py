@@ -59,11 +59,11 @@ AGENTS: Final = (
 
 
 class Simulation(NamedTuple):
-    """The windows, the true slowdown and shared minutes of each pair, and the workloads that serve requests."""
+    """The windows, and the truth on each pair and each service. ``lost_s`` and ``total_s`` are request time a day."""
 
     windows: pd.DataFrame
     pairs: pd.DataFrame
-    services: list[str]
+    services: pd.DataFrame
 
 
 class _State(NamedTuple):
@@ -147,17 +147,19 @@ def _draw_demand(rng: np.random.Generator, length: int) -> Floats:
     return wave * _draw_drift(rng, length, 0.1, 60) * _draw_drift(rng, length, 0.04, 3)
 
 
-def _draw_services(rng: np.random.Generator, scale: float, length: int) -> list[_Workload]:
+def _draw_services(rng: np.random.Generator, scale: float, heat: float, length: int) -> list[_Workload]:
     count = round(70 * scale)
     weights = rng.lognormal(np.log(5), 0.9, count).round().clip(1, 40)
     replicas = np.round(weights * 500 * scale / weights.sum()).clip(min=1).astype(int)
     cores = np.minimum(rng.lognormal(0, 0.9, count), 8)
     cores *= np.where(rng.random(count) < 0.2, 0.01, 1)  # A fifth has little traffic.
-    cores *= 118 * scale / (cores * replicas).sum()
-    return [_draw_service(rng, number, replicas[number], cores[number], length) for number in range(count)]
+    cores *= 118 * scale * heat / (cores * replicas).sum()
+    return [_draw_service(rng, number, replicas[number], cores[number], heat, length) for number in range(count)]
 
 
-def _draw_service(rng: np.random.Generator, number: int, replicas: int, cores: float, length: int) -> _Workload:
+def _draw_service(
+    rng: np.random.Generator, number: int, replicas: int, cores: float, heat: float, length: int
+) -> _Workload:
     load = _draw_demand(rng, length)
     running = np.full(length, replicas)
     if replicas >= 4 and rng.random() < 0.6:  # It scales up after two minutes, and down after half an hour.
@@ -171,7 +173,7 @@ def _draw_service(rng: np.random.Generator, number: int, replicas: int, cores: f
         "service",
         wanted=np.arange(running.max())[:, None] < running,
         cores=cores,
-        request=round(max(0.05, cores * rng.uniform(2, 4.5)), 2),
+        request=round(max(0.05, cores * rng.uniform(2, 4.5) / heat), 2),
         limit=round(max(0.5, cores * rng.uniform(4.5, 9)), 1) if rng.random() < 0.4 else np.inf,
         memory_gb=rng.lognormal(np.log(0.7), 0.5),
         disk_mb=10 if uses_disk else 0.3,
@@ -191,18 +193,18 @@ def _draw_service(rng: np.random.Generator, number: int, replicas: int, cores: f
     return service
 
 
-def _draw_background_work(rng: np.random.Generator, scale: float, length: int) -> list[_Workload]:
+def _draw_background_work(rng: np.random.Generator, scale: float, heat: float, length: int) -> list[_Workload]:
     workloads = []
     for number in range(round(6 * scale)):
         replicas = int(rng.integers(2, 8))
-        cores = rng.uniform(0.4, 1.4)
+        cores = heat * rng.uniform(0.4, 1.4)
         load = _draw_demand(rng, length) * np.array([_draw_drift(rng, length, 0.35, 20) for _ in range(replicas)])
         worker = _Workload(
             f"queue/deployment/worker{number}",
             "worker",
             wanted=np.ones((replicas, length), bool),
             cores=cores,
-            request=round(2 * cores, 1),
+            request=round(2 * cores / heat, 1),
             memory_gb=rng.lognormal(np.log(1.2), 0.7),
             disk_mb=2,
             load=load,
@@ -218,7 +220,7 @@ def _draw_background_work(rng: np.random.Generator, scale: float, length: int) -
             name,
             "batch",
             wanted=is_busy | ("job/" not in name),
-            cores=threads * rng.uniform(0.7, 1.3),
+            cores=heat * threads * rng.uniform(0.7, 1.3),
             request=request,
             memory_gb=memory_gb * rng.uniform(0.7, 1.3),
             disk_mb=disk_mb,
@@ -458,7 +460,7 @@ def _record_windows(
 
 def _measure_truth(
     rng: np.random.Generator, workloads: list[_Workload], rows: Rows, length: int, isolated: bool
-) -> pd.DataFrame:
+) -> tuple[pd.DataFrame, pd.DataFrame]:
     minutes = np.arange(0, length, TRUTH_STRIDE)
     rows = _select_rows(rows, np.isin(rows["minute"], minutes + rng.integers(TRUTH_STRIDE, size=len(minutes))))
     state = _model_hardware(rows, isolated)
@@ -488,23 +490,32 @@ def _measure_truth(
             sum_by_workload(neighbours, base * busy * activity) + 1e-12
         )
         victims = np.flatnonzero(sum_by_workload(neighbours, base))
+        lost_s = sum_by_workload(neighbours, extra)
         pairs += [
-            (workloads[victim].name, aggressor.name, slowdown[victim], shared_minutes[victim]) for victim in victims
+            (workloads[victim].name, aggressor.name, slowdown[victim], shared_minutes[victim], lost_s[victim])
+            for victim in victims
         ]
-    return pd.DataFrame(pairs, columns=["victim", "aggressor", "slowdown", "shared_minutes"])
+    totals = pd.DataFrame(index=[workload.name for workload in workloads])
+    totals["measured"] = [workload.measured for workload in workloads]
+    totals["total_s"] = sum_by_workload(rows, state.latency + rows["inherited_s"])
+    totals["lost_s"] = sum_by_workload(rows, state.latency - _model_hardware(rows, isolated=True).latency)
+    return pd.DataFrame(pairs, columns=["victim", "aggressor", "slowdown", "shared_minutes", "lost_s"]), totals
 
 
-def simulate(seed: int, *, isolated: bool, nodes: int, days: float, step: int) -> Simulation:
-    """Simulate windows of `step` seconds. If pods are `isolated`, each runs as if it were alone on its node."""
+def simulate(seed: int, *, isolated: bool, nodes: int, days: float, step: int, heat: float = 1.0) -> Simulation:
+    """Simulate windows of `step` seconds. If pods are `isolated`, each runs as if it were alone on its node.
+
+    `heat` multiplies the work, but not the CPU requests.
+    """
     rng = np.random.default_rng(seed)
     length = int(days * DAY)
     machines = _draw_nodes(rng, nodes, length)
-    services = _draw_services(rng, nodes / 20, length)
-    workloads = services + _draw_background_work(rng, nodes / 20, length)
+    services = _draw_services(rng, nodes / 20, heat, length)
+    workloads = services + _draw_background_work(rng, nodes / 20, heat, length)
     _schedule_pods(rng, workloads, machines, length)
     rows = _draw_rows(rng, workloads, machines, length)
     state = _model_hardware(rows, isolated)
     rows["inherited_s"] = _sum_time_in_callees(workloads, rows, state.latency, length)
-    pairs = _measure_truth(rng, workloads, rows, length, isolated)
+    pairs, totals = _measure_truth(rng, workloads, rows, length, isolated)
     windows = _record_windows(rng, workloads, machines, rows, state, step)
-    return Simulation(windows, pairs, [service.name for service in services])
+    return Simulation(windows, pairs, totals.loc[[service.name for service in services]])
