@@ -32,4 +32,5 @@ def measure_priority(request: Floats, victim_request: Floats | float, may_be_gua
     weight = np.maximum(request, _MIN_REQUEST)
     share = weight / (weight + np.maximum(victim_request, _MIN_REQUEST))
     priority = np.nan_to_num(2 * share, nan=1.0)
-    return np.where(may_be_guaranteed & (request > 0), np.maximum(priority, 1.0), priority)
+    may_win_more = may_be_guaranteed & (request > 0)
+    return np.asarray(np.where(may_win_more, np.maximum(priority, 1.0), priority))

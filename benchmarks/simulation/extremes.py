@@ -49,7 +49,7 @@ def simulate_brief_throttling(seed: int, minutes: int) -> pd.DataFrame:
 
 
 def _describe_service(rng: np.random.Generator, name: str, node: int, slowness: Floats) -> pd.DataFrame:
-    requests = rng.poisson(20 * _STEP_S, len(slowness))
+    requests = rng.poisson(20 * _STEP_S, len(slowness)).astype(np.float64)
     latency_s = 0.02 * slowness * rng.lognormal(0, 0.15, len(slowness))
     return _describe_pod(name, node, 0.001 * requests).assign(requests=requests, latency_sum_s=requests * latency_s)
 

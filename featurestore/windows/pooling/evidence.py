@@ -55,7 +55,7 @@ class PairGroups:
         """Return the sum of each group."""
         return np.asarray(self._summing @ values)
 
-    def average(self, values: Floats, weight: Floats) -> Floats:
+    def average(self, values: Floats | Mask, weight: Floats) -> Floats:
         """Return the weighted mean of each group, or 0 if it has no weight."""
         return divide(self.sum(weight * values), self.sum(weight))
 
@@ -104,7 +104,7 @@ def pool_overlaps(rows: pd.DataFrame, groups: PairGroups, scale: Floats, weight:
     pairs = rows.groupby(KEY)
     pooled = pairs[["shared_windows", "shared_minutes"]].sum()
     pooled["is_used"] = pairs["is_used"].any()
-    variation = (rows[["variation", "crowded_variation"]].fillna(0.0)).to_numpy() * scale[:, None] ** 2
+    variation = rows[["variation", "crowded_variation"]].fillna(0.0).to_numpy() * scale[:, None] ** 2
     in_all, in_crowds = groups.sum(variation).T
     pooled["is_one_of_crowd"] = in_crowds > in_all / 2
     pooled["last_met"] = pairs["last_met"].max()
