@@ -275,7 +275,7 @@ def describe_partial_loss(findings: Findings, names: Names) -> str:
             victims[finding.victim] = f"{names[finding.victim]} ({format_duration(3600 * missing_hours)})"
     if not victims:
         return ""
-    return f"The loss was not measured for a part of the period: {join_names(list(victims.values()), 3)}."
+    return f"The loss was not measured for a part of the period: {join_names(list(victims.values()), 1)}."
 
 
 def describe_coverage(coverage: Coverage) -> str:
