@@ -52,11 +52,14 @@ class PairChecks:
         is_from_pressure: The estimate describes the victim's waiting, and not its latency.
         waits_longer: The estimate describes the latency, and the victim's waiting finds the pair.
         load_harms: By the victim's load curve, the aggressor's CPU usage may cause the minimum effect.
+        adds_heavy_load: By that curve, it clearly does, as a large pod on busy nodes, and any load hurts the victim.
+        adds_untested_load: The same, but the data is too incomplete to test whether any load hurts.
         had_idle_cpus: The victim waited for a CPU while many were idle.
         may_be_pinned: It waited for a CPU, but may have exclusive ones.
         uses_other_resource: The aggressor hardly uses the resource that the victim waits for.
         has_no_control: No replica of the victim ran without the steady aggressor.
         is_brief: The aggressor was busy next to the victim in only a few windows.
+        is_one_of_crowd: Its usage rose mainly during incidents of crowding, together with that of many others.
         is_culprit: The aggressor's growth explains an incident of the victim.
         has_returned: It explains another one that began after the first had ended.
         is_suspect: It grew during an incident that has no culprit.
@@ -90,11 +93,14 @@ class PairChecks:
     is_from_pressure: Flags = np.False_
     waits_longer: Flags = np.False_
     load_harms: Flags = np.False_
+    adds_heavy_load: Flags = np.False_
+    adds_untested_load: Flags = np.False_
     had_idle_cpus: Flags = np.False_
     may_be_pinned: Flags = np.False_
     uses_other_resource: Flags = np.False_
     has_no_control: Flags = np.False_
     is_brief: Flags = np.False_
+    is_one_of_crowd: Flags = np.False_
     # The incidents
     is_culprit: Flags = np.False_
     has_returned: Flags = np.False_
@@ -145,6 +151,7 @@ def decide(pairs: PairChecks) -> list[Reason]:
         Reason.LOW_USAGE: pairs.has_low_usage,
         Reason.TOO_MANY_NEIGHBOURS: pairs.is_left_out,
         Reason.OTHER_RESOURCE: pairs.uses_other_resource,
+        Reason.ONE_OF_CROWD: pairs.is_one_of_crowd,
         # The neighbour may only react to the victim.
         Reason.USAGE_TOO_SMALL: is_likely & pairs.exceeds_usage,
         Reason.LIGHT_USER: is_convincing & pairs.is_light_user,
@@ -157,6 +164,7 @@ def decide(pairs: PairChecks) -> list[Reason]:
         Reason.CLEAR_EFFECT: has_clear_effect,
         Reason.LEVELS_AGREE: is_shown_twice,
         Reason.MANY_NODES: is_shown_by_nodes,
+        Reason.HEAVY_LOAD: pairs.adds_heavy_load,
     }
     is_doubtful = reduce(or_, doubts.values())
     has_slowdown = reduce(or_, slowdowns.values()) & ~is_doubtful
@@ -173,6 +181,7 @@ def decide(pairs: PairChecks) -> list[Reason]:
         Reason.INCIDENT_SUSPECT: grew & ~has_better_evidence,
         **doubts,
         **slowdowns,
+        Reason.UNTESTED_LOAD: pairs.adds_untested_load & ~is_likely & ~pairs.waits_longer,
         # The data is too weak. Replicas without a steady neighbour may have an aggressor of their own, so they
         # cannot clear it.
         Reason.MODEST_SHARE: pairs.is_steady & pairs.is_from_pressure & is_likely,

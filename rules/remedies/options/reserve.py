@@ -104,8 +104,10 @@ def _find_node_at_risk(option: Option, pairs: Sequence[_Kill], needs: Mapping[st
         together = needs[pair.victim] + pair.culprit.pods * needs[pair.aggressor]
         if pair.worst.usable_memory and together <= (pair.worst.capacity or 0.0):
             return pair.worst.node
-    peaks = {**state.memory_peaks, **needs}
-    nodes = [node for name in needs for node in list_overfull_nodes(state.cluster, name, peaks, state.usable_memory)]
+    nodes: set[str] = set()
+    for workload in needs:
+        peaks = {**state.list_relevant_peaks(workload), **needs}
+        nodes |= list_overfull_nodes(state.cluster, workload, peaks, state.usable_memory)
     return min(nodes, default="")
 
 
