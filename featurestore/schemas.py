@@ -7,6 +7,7 @@ They are separate from the code that fills them, so that readers do not have to 
 
 from collections.abc import Mapping
 from datetime import timedelta
+from typing import Final
 
 import pyarrow as pa
 
@@ -40,6 +41,8 @@ MIN_USABLE_SHARE = 0.8
 
 #: The `probability` of a pair from windows is the probability that its slowdown exceeds this value.
 WINDOW_MIN_EFFECT = 0.05
+#: A node is busy from this utilisation on.
+BUSY_UTILISATION: Final = 0.5
 
 #: The window estimator's details on each pair of workloads that shared a node.
 WINDOW_PAIRS = make_schema(

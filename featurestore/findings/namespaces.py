@@ -68,7 +68,12 @@ _RESIZE_ACTIONS: Final = (
     ActionKind.LEAVE_PREWARMED_PODS,
 )
 #: These need an operator even if they change nothing in another namespace.
-_OPERATOR_ACTIONS: Final = (ActionKind.DRAIN_NODE, ActionKind.DEDICATE_NODES, ActionKind.ENABLE_WEBHOOK)
+_OPERATOR_ACTIONS: Final = (
+    ActionKind.DRAIN_NODE,
+    ActionKind.DEDICATE_NODES,
+    ActionKind.ADD_NODES,
+    ActionKind.ENABLE_WEBHOOK,
+)
 #: For a snapshot that no store has published.
 _TEMPORARY_KEY: Final = secrets.token_bytes()
 

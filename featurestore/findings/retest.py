@@ -50,6 +50,7 @@ from featurestore.records.findings import (
     SlowNode,
     SomeFinding,
 )
+from featurestore.records.hourly_loss import CLAIM_COLUMN, Claim
 from featurestore.records.incidents import Incident, IncidentCause, ResourceKind, SharedResource, rank_harm
 from featurestore.records.verdicts import Signal
 from pipeline.formats import format_change
@@ -364,9 +365,9 @@ def _check_latency(
     rows = rows[rows["time"] >= since]
     active = select_active(rows, reference.request_rate)
     exposed = rows[rows["exposure"] >= EXPOSED]
-    spared = active
+    spared = active[~active["time"].isin(_list_withheld_times(finding, history))]
     if len(exposed):
-        spared = active[active["time"] > exposed["time"].max()]
+        spared = spared[spared["time"] > exposed["time"].max()]
 
     is_deliberate = _is_end_deliberate(finding, reference, rows, is_kept_apart)
     ended = wording.ended
@@ -407,6 +408,13 @@ def _check_latency(
         retest = _pass(retest.reason, receipt, is_apart=isinstance(finding, NoisyNeighbour) and compared is spared)
     signal = finding.signal if isinstance(finding, NoisyNeighbour) else Signal.LATENCY
     return retest._replace(change=change, signal=signal)
+
+
+def _list_withheld_times(finding: NoisyNeighbour | CpuLimit, history: History) -> "pd.Series[pd.Timestamp]":
+    """Return the times at which an incident hides whether a pod of the victim was exposed."""
+    rows = history.rows(finding.victim)
+    claims = rows[CLAIM_COLUMN].fillna(0).to_numpy(np.int64)
+    return rows["time"][claims & (Claim.NO_EVIDENCE | Claim.CROWDED).value != 0]
 
 
 def _read_since_last_change(

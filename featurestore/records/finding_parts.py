@@ -41,6 +41,7 @@ class ActionKind(StrEnum):
     RAISE_LIMIT = "raise_limit"
     SEPARATE = "separate"
     DEDICATE_NODES = "dedicate_nodes"
+    ADD_NODES = "add_nodes"
     DRAIN_NODE = "drain_node"
     REDUCE_USAGE = "reduce_usage"
     MOVE_REPLICA = "move_replica"
@@ -292,6 +293,22 @@ class CpuUsage(msgspec.Struct, frozen=True, kw_only=True):
     run_s: float | None = None
     other_cores: dict[str, float] = {}
     unrequested_cores: float | None = None
+
+
+class ClusterLoad(msgspec.Struct, frozen=True, kw_only=True):
+    """The CPUs of all nodes together.
+
+    Attributes:
+        used_cores: The median usage in the busiest quarter of the time.
+        capacity_cores: The median capacity at those times.
+        present_cores: The capacity at the end of the period.
+        node_cores: That of the median node.
+    """
+
+    used_cores: float
+    capacity_cores: float
+    present_cores: float
+    node_cores: float
 
 
 class Contention(msgspec.Struct, frozen=True, kw_only=True):

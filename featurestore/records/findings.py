@@ -21,6 +21,7 @@ from featurestore.records.finding_parts import (
     BaselineCheck,
     Breakdown,
     Cause,
+    ClusterLoad,
     Contention,
     CpuUsage,
     Harm,
@@ -389,6 +390,7 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
         other_causes: Slowdowns that are no neighbour's fault: those of nodes by their cost, then the largest first.
         incidents: Each occurrence of harm on one node in the period, in time order.
         cpu_usage: Usage, request and limit of the workloads that are involved in any of these.
+        cluster_load: How full all CPUs were, if a finding rests on load.
         latencies: The latency of each service, with which ``scan --baseline`` compares.
         neighbours: The verdicts on all other pairs that shared a node.
         not_assessed: The workloads that could not be assessed, services first.
@@ -417,6 +419,7 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
     other_causes: list[OtherCause] = []
     incidents: list[Incident] = []
     cpu_usage: list[CpuUsage] = []
+    cluster_load: ClusterLoad | None = None
     latencies: dict[str, Latency] = {}
     neighbours: list[Neighbours] = []
     not_assessed: list[NotAssessed] = []

@@ -213,7 +213,7 @@ class Store:
     """
 
     def __init__(self, path: Path, deadline: timedelta = timedelta(seconds=30)) -> None:
-        self.path = Path(path).absolute()  # DuckDB takes the start of "a:b/c" for the name of an extension.
+        self.path = Path(path)
         self.deadline = deadline
         self._con: DuckDBPyConnection | None = None
 
@@ -380,7 +380,9 @@ class Store:
             # The headers must stay open until DETACH, because closing them releases the lock.
             headers = stack.enter_context(FileHeaders(self.path))
             try:
-                con.execute("ATTACH ? AS store (READ_ONLY)" if read_only else "ATTACH ? AS store", [str(self.path)])
+                # DuckDB takes the start of a relative path such as "a:b/c" for the name of an extension.
+                path = str(self.path.absolute())
+                con.execute("ATTACH ? AS store (READ_ONLY)" if read_only else "ATTACH ? AS store", [path])
             except duckdb.Error as error:
                 if "Could not set lock" in str(error) or headers.changed():
                     raise self._locked_error() from None

@@ -108,7 +108,7 @@ def create_store(path: Path) -> None:
     try:
         with duckdb.connect(":memory:") as con:
             con.execute("SET TimeZone = 'UTC'")
-            con.execute("ATTACH ? AS store", [str(temporary)])
+            con.execute("ATTACH ? AS store", [str(temporary.absolute())])
             con.execute("USE store")
             migrate(con, path)
             con.execute("USE memory")

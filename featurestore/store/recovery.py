@@ -138,5 +138,5 @@ def _alias(path: Path) -> Iterator[Path]:
 def _attached(path: Path) -> Iterator[DuckDBPyConnection]:
     with duckdb.connect(":memory:", config={"threads": 1, "memory_limit": "1GB"}) as con:
         con.execute("SET TimeZone = 'UTC'; SET enable_progress_bar = false")
-        con.execute("ATTACH ? AS damaged (READ_ONLY)", [str(path)])
+        con.execute("ATTACH ? AS damaged (READ_ONLY)", [str(path.absolute())])
         yield con

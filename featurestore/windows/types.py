@@ -22,9 +22,6 @@ CURVATURE = 1.1
 #: A neighbour is busy from this activity on.
 BUSY_ACTIVITY = 0.5
 
-#: A node is busy from this utilisation on.
-BUSY_UTILISATION = 0.5
-
 #: Throttling in this share of the CPU periods is severe, however briefly it occurs.
 SEVERE_THROTTLING = 0.25
 

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from featurestore.arrow_conversion import to_frame
 from featurestore.findings import acceptance, baseline_check, retest
+from featurestore.findings.cluster_load import measure_cluster_load
 from featurestore.findings.course import read_courses
 from featurestore.findings.fixes import Retest
 from featurestore.findings.measurements import History, add_measurements, read_history
@@ -25,6 +26,7 @@ from featurestore.findings.ranking import Evidence, build_findings
 from featurestore.findings.states import judge_state
 from featurestore.incidents.claims import list_claims, mark_windows
 from featurestore.records.findings import CpuLimit, Findings, NoisyNeighbour
+from featurestore.records.verdicts import Reason
 from pipeline.errors import ColocationError
 from pipeline.objects.cluster_state import ClusterState, Throttling
 from pipeline.records import Period
@@ -95,6 +97,8 @@ def complete_findings(
     claims = list_claims(evidence.incidents, _ALL_TIME)
     history = read_history(findings, mark_windows(windows, claims))
     findings = add_measurements(findings, history, options.functions)
+    if any(finding.reason == Reason.HEAVY_LOAD for finding in findings.findings):
+        findings = replace(findings, cluster_load=measure_cluster_load(windows))
     cluster, problem = _read_cluster(findings, windows, options)
 
     # Whether it is fixed.

@@ -29,6 +29,7 @@ from rules.remedies.delivery.managers import find_release
 from rules.remedies.model.cluster import Cluster
 from rules.remedies.model.pod_cpu import read_total
 from rules.remedies.options import (
+    add_nodes,
     advice,
     correct_requests,
     dedicate_nodes,
@@ -216,9 +217,7 @@ def _make_plan(initial: PlanState) -> list[Action]:
     steps: list[Step] = []
     while state.unresolved:
         worst = state.unresolved[0]
-        cause = _identify_group(worst)
-        group = [finding for finding in state.unresolved if _identify_group(finding) == cause]
-        option = _choose_remedy(state, group)
+        cause, option = _choose_next(state)
         action_id = identify_action(option.kind, state.team + cause.id, {action.id for action in actions + postponed})
         action = build_action(state, option, action_id)
         required = find_prerequisites(initial, steps, option.draft)
@@ -231,6 +230,16 @@ def _make_plan(initial: PlanState) -> list[Action]:
             steps.append(Step(option.draft, len(actions), required))
         state = following
     return [structs.replace(action, rank=rank) for rank, action in enumerate(actions + postponed, 1)]
+
+
+def _choose_next(state: PlanState) -> tuple[Subject, Option]:
+    """Return the next cause and its remedy. After kills and errors, a cluster that is full first needs room."""
+    worst = state.unresolved[0]
+    if not is_disruptive(worst) and (more_nodes := add_nodes.propose(state)):
+        return Subject(Cause.NEIGHBOUR), more_nodes
+    cause = _identify_group(worst)
+    group = [finding for finding in state.unresolved if _identify_group(finding) == cause]
+    return cause, _choose_remedy(state, group)
 
 
 def _postpone(postponed: list[Action], action: Action) -> None:

@@ -15,6 +15,7 @@ import numpy as np
 from scipy import ndimage
 
 from featurestore.array_types import Floats, Ints, Mask, Singles
+from featurestore.schemas import BUSY_UTILISATION
 from featurestore.windows.least_squares import averaging, build_effect_remover, measure_skew
 from featurestore.windows.load.breadth import Breadth, measure_breadth, remove_controls
 from featurestore.windows.load.node_causes import MIN_STEAL
@@ -23,7 +24,7 @@ from featurestore.windows.panel.exposure import Activity, find_heaviest
 from featurestore.windows.panel.panel import Panel
 from featurestore.windows.panel.signals import SignalRows
 from featurestore.windows.ridge import RidgeFit, fit_ridge
-from featurestore.windows.types import BUSY_ACTIVITY, BUSY_UTILISATION, QUIET_LOAD, Part, WindowOptions
+from featurestore.windows.types import BUSY_ACTIVITY, QUIET_LOAD, Part, WindowOptions
 
 #: The curve is a sum of the load to the powers 1, 2, 4 and so on, with this many terms.
 _TERMS = 5

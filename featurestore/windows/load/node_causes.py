@@ -17,10 +17,11 @@ from scipy import ndimage
 from featurestore.array_types import Floats, Ints, Mask, Singles
 from featurestore.records.finding_parts import Cause
 from featurestore.records.hourly_loss import Claim
+from featurestore.schemas import BUSY_UTILISATION
 from featurestore.windows.panel.exposure import Activity
 from featurestore.windows.panel.panel import Panel
 from featurestore.windows.panel.signals import SignalRows
-from featurestore.windows.types import BUSY_UTILISATION, POD_SD, SD_PER_MAD
+from featurestore.windows.types import POD_SD, SD_PER_MAD
 from pipeline.workload_names import WorkloadName
 
 #: A node is reported from this slowness on.

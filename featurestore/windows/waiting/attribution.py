@@ -20,6 +20,7 @@ from featurestore.array_types import Floats, Ints, Mask
 from featurestore.records.finding_parts import Cause
 from featurestore.records.hourly_loss import Claim, Remainder
 from featurestore.records.verdicts import Signal
+from featurestore.schemas import BUSY_UTILISATION
 from featurestore.windows.least_squares import MIN_NOISE_SD, penalize_coincidence, summing
 from featurestore.windows.panel.covariates import choose_block_length
 from featurestore.windows.panel.exposure import Activity, NodeExposure, find_heaviest
@@ -28,7 +29,7 @@ from featurestore.windows.panel.panel import Panel
 from featurestore.windows.panel.quiet_times import index_rows
 from featurestore.windows.panel.signals import SignalRows
 from featurestore.windows.ridge import fit_ridge
-from featurestore.windows.types import BUSY_UTILISATION, QUIET_LOAD, RESOURCES, WindowOptions
+from featurestore.windows.types import QUIET_LOAD, RESOURCES, WindowOptions
 
 #: The position in `RESOURCES` of the usage that causes each kind of waiting.
 RESOURCE_OF = {Signal.CPU_PRESSURE: RESOURCES.index("cpu"), Signal.IO_PRESSURE: RESOURCES.index("disk")}

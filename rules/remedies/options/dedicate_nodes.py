@@ -118,14 +118,19 @@ def _dedicate(state: PlanState, workload: str, avoid: Sequence[str], findings: S
     return Option(ActionKind.DEDICATE_NODES, title, draft, share_on_node(findings), cost=cost)
 
 
-def _check_worth(state: PlanState, workload: str, findings: Sequence[NoisyNeighbour], nodes: int) -> None:
-    """Without kills or errors, new nodes need a loss that would be a finding if it were spread over the period."""
-    if any(map(is_disruptive, findings)):
-        return
+def justifies_nodes(findings: Sequence[NoisyNeighbour]) -> bool:
+    """Return whether a victim's loss would be a finding even if it were spread over the whole period."""
     losses = defaultdict[str, float](float)
     for finding in findings:
         losses[finding.victim] += _measure_mean_slowdown(finding)
-    if max(losses.values()) < WINDOW_MIN_EFFECT:
+    return max(losses.values()) >= WINDOW_MIN_EFFECT
+
+
+def _check_worth(state: PlanState, workload: str, findings: Sequence[NoisyNeighbour], nodes: int) -> None:
+    """Without kills or errors, new nodes need a loss that justifies them, and enough work."""
+    if any(map(is_disruptive, findings)):
+        return
+    if not justifies_nodes(findings):
         raise Blocked(
             f"no victim is {format_share(WINDOW_MIN_EFFECT)} slower over the whole period, which does not justify"
             f" {count_nodes(nodes)} more"

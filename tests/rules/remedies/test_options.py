@@ -130,7 +130,11 @@ def test_separation_leaves_the_slowdown_on_other_nodes() -> None:
     [action] = add_plan(
         with_finding(slowdown=2.0, remote_slowdown=0.5, contention=None), build_cluster(THREE, SPREAD_WEB, ONE_HOG)
     ).plan
-    assert (action.gain_share, action.gain_s_per_day, action.reason) == (0.75, 750, "batch/hog slows down shop/web.")
+    assert (action.gain_share, action.gain_s_per_day, action.reason) == (
+        0.75,
+        750,
+        "The slowdown of shop/web comes from batch/hog.",
+    )
     assert ["+50 %" in note for note in action.notes] == [True]
     assert not action.cost.startswith("Reserves")
 
