@@ -73,8 +73,8 @@ def _find_remedy(state: PlanState, finding: Finding, measured: KnownChange | Non
         return separation("The victims have left the node, which takes no new pods.", None)
     if isinstance(finding, CpuLimit) and _has_higher_limit(state, finding):
         return new_settings("The CPU limit has been raised or removed.")
-    if isinstance(finding, OvercommittedNode) and _has_honest_requests(state, finding):
-        at = _find_last_edit(state, finding.underrequested, ["resources"])
+    if isinstance(finding, OvercommittedNode) and (corrected := _list_corrected(state, finding)):
+        at = _find_last_edit(state, corrected, ["resources"])
         description = "The pods that filled the node now request what they use."
         return KnownChange(kind=ChangeKind.SETTINGS, at=at, description=description, is_remedy=True)
     if not isinstance(finding, NoisyNeighbour):
@@ -121,9 +121,18 @@ def _find_last_edit(state: PlanState, workloads: Iterable[str], fields: Sequence
     return None if EPOCH in times else max(times)
 
 
-def _has_honest_requests(state: PlanState, finding: OvercommittedNode) -> bool:
-    usage = [state.usage[name] for name in finding.underrequested if name in state.usage]
-    return bool(usage) and all(min(_list_requests(state, each.workload)) >= each.busy_cores for each in usage)
+def _list_corrected(state: PlanState, finding: OvercommittedNode) -> list[str]:
+    """Return the workloads that filled a node and requested too little, if all now request what they used."""
+    if finding.resource != MEMORY:
+        usage = [state.usage[name] for name in finding.underrequested if name in state.usage]
+        is_honest = all(min(_list_requests(state, each.workload)) >= each.busy_cores for each in usage)
+        return finding.underrequested if usage and is_honest else []
+    short = [member for member in finding.crowd if member.request is None or member.excess]
+    for member in short:
+        request = read_total(state.next_pod(member.workload)["spec"], MEMORY).request
+        if request * member.pods < (member.after or 0.0):
+            return []
+    return [member.workload for member in short] if finding.disruptions else []  # A request protects no page cache.
 
 
 def _list_new_reservations(

@@ -3,11 +3,13 @@
 import pytest
 from msgspec.structs import replace
 
+from featurestore.findings import ranking
 from featurestore.records.finding_parts import Action
 from featurestore.records.findings import Findings
 from featurestore.records.incidents import (
     HarmKind,
     Incident,
+    IncidentCause,
     IncidentConsumer,
     IncidentPlot,
     SharedResource,
@@ -49,6 +51,17 @@ def test_both_sides_request_their_peaks_and_nobody_gets_a_limit() -> None:
     assert action.cost.startswith("Reserves 8Gi")
     assert (action.gain_share, action.findings) == (None, [1])
     assert "owner decides" in action.notes[-1]
+
+
+@pytest.mark.parametrize(("second", "state"), [("1Gi", "active"), ("3584Mi", "changed")])
+def test_a_crowd_needs_no_action_once_all_request_what_they_used(second: str, state: str) -> None:
+    crowd = [IncidentConsumer(name, 0.5, GIB, 3 * GIB, GIB) for name in (HOG, OTHER)]
+    incident = build_kill(cause=IncidentCause.CROWDING, culprits=[], crowd=crowd)
+    groups = (sized(WEB, "n1"), sized(HOG, "n1", requests="3584Mi"), sized(OTHER, "n2", requests=second))
+    findings = ranking.build_findings(ranking.Evidence(incidents=[incident]))
+    findings = judge_and_plan(findings, build_cluster({"n1": "4", "n2": "4"}, *groups))
+    assert [each.state for each in findings.other_causes] == [state]
+    assert len(findings.plan) == (state == "active")
 
 
 def test_a_request_stays_within_the_limit_and_a_sufficient_one_is_kept() -> None:
