@@ -6,9 +6,10 @@ Times are epoch seconds, amounts are bytes or cores, and rates are per second. N
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from enum import Enum, auto
+from enum import Enum, StrEnum, auto
 from typing import NamedTuple
 
+import msgspec
 import numpy as np
 import numpy.typing as npt
 
@@ -31,6 +32,8 @@ class PodSeries(Enum):
     ACTIVE_FILES = auto()
     #: The most memory, including cache, that the pod has ever held.
     PEAK_MEMORY = auto()
+    #: How often the pod or one of its containers was at its memory limit. It stays 0 with cgroup v2.
+    LIMIT_HITS = auto()
     MAJOR_FAULTS = auto()
     READ_BYTES = auto()
     #: The writes to the disk of `NodeSeries.SPACE_USED` or, if that is unknown, to all disks.
@@ -88,6 +91,8 @@ OPERATION_BYTES = 65_536
 #: A disk is saturated above this share of the time, or above this mean length of its queue.
 SATURATED_DISK_SHARE = 0.8
 SATURATED_DISK_QUEUE = 10
+#: The exit code of a killed process.
+SIGKILL_CODE = 137
 
 
 class TimelinePod(NamedTuple):
@@ -109,7 +114,7 @@ class PodResize(NamedTuple):
     pod: TimelinePod
 
 
-class ReportedStatus(Enum):
+class ReportedStatus(StrEnum):
     """What Kubernetes reported about an exit. Each can mislead; `featurestore.incidents.exits` interprets them."""
 
     RESTARTED = auto()
@@ -117,6 +122,44 @@ class ReportedStatus(Enum):
     EVICTED = auto()
     #: The pod of a service has finished, and was not deleted.
     COMPLETED = auto()
+    #: Only the API reports the following. A failed container is one that is not restarted, as in a Job.
+    FAILED = auto()
+    OVER_STORAGE_LIMIT = auto()
+    PREEMPTED = auto()
+    DRAINED = auto()
+    #: Kubernetes ended the pod for any other reason.
+    STOPPED = auto()
+
+    @property
+    def ends_pod(self) -> bool:
+        """Whether it describes the whole pod instead of one container."""
+        return self not in (ReportedStatus.RESTARTED, ReportedStatus.OOM_KILLED, ReportedStatus.FAILED)
+
+
+class ExitReport(msgspec.Struct, frozen=True, order=True, omit_defaults=True):
+    """An exit as the Kubernetes API showed it. Fields that do not apply are empty or 0.
+
+    Attributes:
+        at: Its time.
+        node: The pod's node.
+        status: What happened.
+        container: The container that exited, or exceeded its storage limit.
+        code: Its exit code.
+        memory_limit: Its limit when the status was read.
+        restarted_at: When it had started, if that was a restart.
+        resource: What the node lacked at an eviction, in the kubelet's terms.
+        volume: The ``emptyDir`` that exceeded its limit.
+    """
+
+    at: int
+    node: str
+    status: ReportedStatus
+    container: str = ""
+    code: int = 0
+    memory_limit: float = 0.0
+    restarted_at: int = 0
+    resource: str = ""
+    volume: str = ""
 
 
 class PodExit(NamedTuple):
@@ -128,6 +171,8 @@ class PodExit(NamedTuple):
     code: float = math.nan
     memory_limit: float = math.nan
     container: str = ""
+    #: None if only Prometheus shows the exit.
+    report: ExitReport | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,7 +17,14 @@ from featurestore.records.incidents import (
     IncidentVictim,
     SharedResource,
 )
-from pipeline.formats import format_bytes, format_duration, format_duration_change, format_share, format_two_digits
+from pipeline.formats import (
+    format_bytes,
+    format_duration,
+    format_duration_change,
+    format_minute,
+    format_share,
+    format_two_digits,
+)
 from pipeline.workload_names import FOREIGN_WORKLOAD
 
 
@@ -82,7 +89,7 @@ def outline_incidents(findings: Findings, names: Names, limit: int, *, is_brief:
             omitted += len(group)
     if omitted:
         blocks.append(Paragraph(f"... and {omitted:,} more; use --verbose or -o json to see them.", is_quiet=True))
-    if own:
+    if own := [each for each in own if not each.is_removal]:
         blocks.append(Paragraph(describe_own_failures(own, names), is_quiet=True))
     return Section("Incidents", blocks)
 
@@ -110,7 +117,7 @@ def describe_own_failures(incidents: Sequence[Incident], names: Names) -> str:
 def describe_shortage(incident: Incident) -> str:
     """Say what ran short, without a full stop."""
     if incident.cause is IncidentCause.OWN:
-        return f"A pod on {incident.node} failed by itself"
+        return f"A pod on {incident.node} ended, and no neighbour is to blame"
     if incident.resource is None:
         return f"{incident.node} lost pods"
     if incident.resource is SharedResource.MEMORY and incident.cause is IncidentCause.UNKNOWN:
@@ -120,11 +127,15 @@ def describe_shortage(incident: Incident) -> str:
 
 def tell_incident(incident: Incident, names: Names, *, is_brief: bool = False) -> Iterator[str]:
     """Yield the sentences. A brief story omits the caveats if it has a culprit."""
+    if incident.cause is IncidentCause.OWN:
+        yield _describe_own_exit(incident, names)
+        yield from () if is_brief else incident.caveats
+        return
     resource = incident.resource
     duration_s = (incident.last_seen - incident.start).total_seconds()
     if incident.end is None:
         yield f"{describe_shortage(incident)}, and it is not over."
-    elif duration_s and incident.cause is not IncidentCause.OWN:
+    elif duration_s:
         yield f"{describe_shortage(incident)} for {format_duration(duration_s)}."
     else:
         yield f"{describe_shortage(incident)}."
@@ -143,6 +154,23 @@ def tell_incident(incident: Incident, names: Names, *, is_brief: bool = False) -
         yield "Each I/O operation counts as 64 KiB besides its bytes."
     if resource and (incident.not_cleared or incident.cause is IncidentCause.NODE):
         yield _WORDING[resource].next_step
+
+
+def _describe_own_exit(incident: Incident, names: Names) -> str:
+    victim = incident.victims[0]
+    subject = _name_containers(names.get(victim.workload, victim.workload), victim.containers)
+    parts = []
+    for harm, count in Counter(each.harm for each in victim.disruptions).items():
+        verb = "exited" if harm is HarmKind.RESTART else f"was {DISRUPTION_VERBS[harm]}"  # Jobs are not restarted.
+        parts.append(verb if count == 1 else f"{verb} {count:,} times")
+    return f"{subject} {' and '.join(parts)} on {incident.node}. {incident.reason}"
+
+
+def list_own_exits(incidents: Sequence[Incident], workload: str, names: Names) -> list[str]:
+    """Say in a line each why a workload's pods last ended without a neighbour's fault, the latest first."""
+    own = [each for each in incidents if each.cause is IncidentCause.OWN and each.involves(workload)]
+    latest = sorted((group[0] for group in group_repeats(own)), key=lambda each: each.last_seen, reverse=True)
+    return [f"{format_minute(each.last_seen)}: {_describe_own_exit(each, names)}" for each in latest[:_MAX_NAMES]]
 
 
 def _describe_memory(incident: Incident, names: Names, *, is_brief: bool) -> Iterator[str]:

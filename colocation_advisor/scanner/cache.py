@@ -31,6 +31,7 @@ from pipeline.collectors.windows.collector import collect_windows
 from pipeline.collectors.windows.counters import Grid, to_datetime
 from pipeline.collectors.windows.survey import QueryOptions, Survey, choose_window_length
 from pipeline.errors import BadInput, CorruptFileError
+from pipeline.node_timeline import ExitReport
 from pipeline.objects.workloads import map_guesses_to_owners
 from pipeline.records import Batch
 from pipeline.source_interfaces import MetricsSource
@@ -68,6 +69,8 @@ class CacheState(msgspec.Struct):
     #: The period that has been searched for incidents, and the notes of that search.
     searched: tuple[float, float] = (0, 0)
     search_notes: set[str] = set()
+    #: The exits that the API has shown in that period. Their pods may be gone when a scan searches again.
+    exits: set[tuple[workloads.PodName, ExitReport]] = set()
 
 
 @dataclass(frozen=True, slots=True)
@@ -277,6 +280,7 @@ class Cache:
         """Return the incidents of the period, and search only the time that no earlier scan has."""
         state = self.state
         store = self.store
+        exits = self._remember_exits(since, view.objects)
         start = since
         if state.searched[0] <= since < state.searched[1] <= until:
             start = until if state.searched[1] == until else max(state.searched[1] - OVERLAP_S, since)
@@ -288,13 +292,28 @@ class Cache:
         if start < until:
             known = store.read(lambda con: read_known_cluster(con, CLUSTER, to_datetime(start), view.objects))
             survey = self._survey_period(start, until)
-            search = IncidentSearch(store, CLUSTER, self._source, survey, self._queries, known)
+            search = IncidentSearch(store, CLUSTER, self._source, survey, self._queries, replace(known, exits=exits))
             state.search_notes |= search.run(start, until)
             state.searched = (since, min(until, self._now.timestamp() - _LATE_SAMPLES_S))
             self._save_state()
             store.write(lambda con: incident_queries.expire_incidents(con, CLUSTER, to_datetime(since)))
         incidents = store.read(lambda con: incident_queries.read_incidents(con, CLUSTER, to_datetime(since)))
         return select_period(incidents, to_datetime(since))
+
+    def _remember_exits(
+        self, since: float, objects: workloads.ClusterObjects
+    ) -> dict[workloads.PodName, set[ExitReport]]:
+        """Return the exits that any scan has seen, and let the search begin with the first that is new."""
+        state = self.state
+        shown = {(name, report) for name, pod in objects.pods.items() for report in pod.exits}
+        for _, report in shown - state.exits:
+            if since <= report.at < state.searched[1]:
+                state.searched = (state.searched[0], report.at)
+        state.exits = {(name, report) for name, report in state.exits | shown if report.at >= since}
+        by_pod: dict[workloads.PodName, set[ExitReport]] = {}
+        for name, report in state.exits:
+            by_pod.setdefault(name, set()).add(report)
+        return by_pod
 
     def summarise(self) -> CacheSummary:
         """Summarise the stored windows."""

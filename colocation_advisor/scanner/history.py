@@ -147,6 +147,8 @@ def open_history(
         cache.fill(grids, view, progress)
         incidents = cache.find_incidents(since, until, view)
         notes += sorted(cache.state.search_notes - cache.state.notes)
+        if not view.objects.pods and any(victim.disruptions for each in incidents for victim in each.victims):
+            notes.append("The pods' statuses could not be read, so it is less certain why pods ended.")
         history = _describe(client, cache, queries, source, since, until, view, options.namespaces)
         yield replace(history, workload=workload, incidents=incidents, notes=(*history.notes, *notes))
 

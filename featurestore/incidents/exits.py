@@ -3,6 +3,7 @@
 - With cgroup v1, a container can keep the reason ``OOMKilled`` from another container's kill. A kill has code 137.
 - The runtime can miss a kill, and report only that code. The node's counter of kills confirms it.
 - An evicted pod that exits cleanly looks completed, and that of a StatefulSet or DaemonSet is deleted at once.
+- With cgroup v1, the kernel can kill a child process, and no status shows that.
 """
 
 import math
@@ -13,9 +14,9 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from featurestore.array_types import Mask
-from featurestore.incidents.steps import find_runs, list_true, widen
+from featurestore.incidents.steps import find_runs, highest, list_true, quantile, widen
 from featurestore.records.incidents import HarmKind
-from pipeline.node_timeline import NodeSeries, NodeTimeline, PodExit, PodSeries, ReportedStatus
+from pipeline.node_timeline import SIGKILL_CODE, NodeSeries, NodeTimeline, PodExit, PodSeries, ReportedStatus
 from pipeline.objects.workloads import is_batch
 from pipeline.workload_names import WorkloadName
 
@@ -24,11 +25,12 @@ from pipeline.workload_names import WorkloadName
 SKEW_S: Final = 75
 #: Three failed probes and the grace period take about this long.
 PROBE_DELAY_S: Final = 120
-_SIGKILL: Final = 137
 #: The exit codes of a container that the kubelet stops.
-_STOPPED: Final = (0, _SIGKILL, 143)
+_STOPPED: Final = (0, SIGKILL_CODE, 143)
 #: Without kube-state-metrics, a node counts as lost if its scrapes fail for this long.
 _MIN_OUTAGE_S: Final = 180
+#: From this share of a node's memory or of a limit, nothing is left.
+EXHAUSTED: Final = 0.97
 
 
 class ExitKind(Enum):
@@ -43,15 +45,30 @@ class ExitKind(Enum):
     #: An eviction while the node reported no pressure.
     UNEXPLAINED_EVICTION = auto()
     LOST_NODE = auto()
+    #: A process was killed at the pod's own limit, and its container went on.
+    CHILD_KILL = auto()
+    #: The status reports a kill that the node did not count.
+    UNCOUNTED_KILL = auto()
+    #: A container that is not restarted, as in a Job, exited with an error.
+    FAILED_RUN = auto()
+    STORAGE_LIMIT = auto()
+    PREEMPTION = auto()
+    DRAIN = auto()
+    OTHER_STOP = auto()
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether the exit is never attributed to a shortage or to a fault of the node."""
+        return self in (ExitKind.CHILD_KILL, ExitKind.UNCOUNTED_KILL, *_STATED_KINDS.values())
 
     @property
     def harm(self) -> HarmKind:
         """The harm that it is reported as."""
-        if self is ExitKind.KILL:
+        if self in (ExitKind.KILL, ExitKind.CHILD_KILL):
             return HarmKind.OOM_KILL
         if self is ExitKind.LOST_NODE:
             return HarmKind.UNAVAILABLE
-        if self in (ExitKind.FAILED_PROBE, ExitKind.CRASH):
+        if self in (ExitKind.FAILED_PROBE, ExitKind.CRASH, ExitKind.UNCOUNTED_KILL, ExitKind.FAILED_RUN):
             return HarmKind.RESTART
         return HarmKind.EVICTION
 
@@ -64,8 +81,18 @@ class Casualty(NamedTuple):
     kind: ExitKind
     memory_limit: float = math.nan
     container: str = ""
+    code: int | None = None
+    volume: str = ""
 
 
+_STATED_KINDS: Final = {
+    ReportedStatus.FAILED: ExitKind.FAILED_RUN,
+    ReportedStatus.OVER_STORAGE_LIMIT: ExitKind.STORAGE_LIMIT,
+    ReportedStatus.PREEMPTED: ExitKind.PREEMPTION,
+    ReportedStatus.DRAINED: ExitKind.DRAIN,
+    ReportedStatus.STOPPED: ExitKind.OTHER_STOP,
+}
+_EVICTED_FOR: Final = {"memory": ExitKind.MEMORY_EVICTION, "ephemeral-storage": ExitKind.SPACE_EVICTION}
 #: The counters come first, because a condition lasts for minutes and does not tell space from inodes.
 _COUNTERS: Final = {
     NodeSeries.MEMORY_EVICTIONS: ExitKind.MEMORY_EVICTION,
@@ -99,48 +126,100 @@ def list_casualties(timeline: NodeTimeline) -> list[Casualty]:
     """Return the kills, restarts and evictions, and the pods that were lost with their node, in time order."""
     rows = {pod.name: row for row, pod in enumerate(timeline.pods)}
     outages = find_outages(timeline)
-    casualties = list(_find_lost_pods(timeline, outages))
+    child_kills = list(_find_child_kills(timeline))
+    casualties = [*_find_lost_pods(timeline, outages), *child_kills]
     for pod_exit in timeline.exits:
         row = rows[pod_exit.pod]
-        if pod_exit.status in (ReportedStatus.EVICTED, ReportedStatus.COMPLETED):
-            kind = _classify_eviction(timeline, pod_exit)
+        if pod_exit.status.ends_pod:
+            kind = _classify_end(timeline, pod_exit)
         else:
-            kind = _classify_restart(timeline, pod_exit, row)
+            kind = _classify_container_exit(timeline, pod_exit, row, child_kills)
+        if kind is None:
+            continue
         steps = timeline.around(pod_exit.at, PROBE_DELAY_S, 0)
         follows_outage = any(run.start < steps.stop and steps.start < run.stop for run in outages)
-        if kind and not (follows_outage and kind.harm is HarmKind.RESTART):  # A reboot restarts all containers.
-            casualties.append(Casualty(row, pod_exit.at, kind, pod_exit.memory_limit, pod_exit.container))
+        if follows_outage and (kind.harm is HarmKind.RESTART or kind is ExitKind.OTHER_STOP):
+            continue  # A reboot restarts all containers, and the pods of a lost node are deleted.
+        code = int(pod_exit.code) if math.isfinite(pod_exit.code) else None
+        volume = pod_exit.report.volume if pod_exit.report else ""
+        casualties.append(Casualty(row, pod_exit.at, kind, pod_exit.memory_limit, pod_exit.container, code, volume))
     casualties += list(_find_deleted_pods(timeline, casualties))
     return sorted(casualties, key=lambda casualty: (casualty.at, casualty.row))
 
 
-def _classify_restart(timeline: NodeTimeline, pod_exit: PodExit, row: int) -> ExitKind:
+def _classify_container_exit(
+    timeline: NodeTimeline, pod_exit: PodExit, row: int, child_kills: Sequence[Casualty]
+) -> ExitKind:
+    if pod_exit.status in _STATED_KINDS:
+        return _STATED_KINDS[pod_exit.status]
     probes = timeline[PodSeries.FAILED_LIVENESS][row, timeline.around(pod_exit.at, PROBE_DELAY_S, timeline.step_s)]
     has_failed_probes = (probes > 0).any()
     kills = timeline[NodeSeries.OOM_KILLS][timeline.around(pod_exit.at, SKEW_S / 2, SKEW_S / 2)]
-    may_be_killed = pod_exit.code == _SIGKILL or math.isnan(pod_exit.code)
-    if may_be_killed and pod_exit.status is ReportedStatus.OOM_KILLED:
-        is_refuted = has_failed_probes and (kills == 0).all()
-        return ExitKind.FAILED_PROBE if is_refuted else ExitKind.KILL
+    if _is_reported_kill(pod_exit) and not (has_failed_probes and (kills == 0).all()):
+        return ExitKind.UNCOUNTED_KILL if _is_uncounted(timeline, pod_exit) else ExitKind.KILL
     if has_failed_probes:
         return ExitKind.FAILED_PROBE
-    if may_be_killed and (kills > 0).any() and not _has_reported_kill(timeline, pod_exit.at):
-        return ExitKind.KILL
+    if _may_be_kill(pod_exit) and (kills > 0).any():
+        others = [each.at for each in timeline.exits if _is_reported_kill(each) and each.pod != pod_exit.pod]
+        others += [each.at for each in child_kills]
+        if not any(abs(at - pod_exit.at) <= SKEW_S for at in others):  # No other pod explains the node's count.
+            return ExitKind.KILL
     if np.isnan(probes).all() and pod_exit.code in _STOPPED:
         return ExitKind.FAILED_PROBE
     return ExitKind.CRASH
 
 
-def _has_reported_kill(timeline: NodeTimeline, at: float) -> bool:
-    """Return whether another container explains the node's count of kills."""
-    return any(each.status is ReportedStatus.OOM_KILLED and abs(each.at - at) <= SKEW_S for each in timeline.exits)
+def _may_be_kill(pod_exit: PodExit) -> bool:
+    return not pod_exit.status.ends_pod and (pod_exit.code == SIGKILL_CODE or math.isnan(pod_exit.code))
 
 
-def _classify_eviction(timeline: NodeTimeline, pod_exit: PodExit) -> ExitKind | None:
-    steps = timeline.around(pod_exit.at, SKEW_S, SKEW_S)
-    for series, kind in EVICTION_SIGNALS.items():
-        if (timeline[series][steps] > 0).any():
-            return kind
+def _is_reported_kill(pod_exit: PodExit) -> bool:
+    return pod_exit.status is ReportedStatus.OOM_KILLED and _may_be_kill(pod_exit)
+
+
+def _is_uncounted(timeline: NodeTimeline, pod_exit: PodExit) -> bool:
+    """Return whether node-exporter saw no kill at the exact time that the API gives."""
+    kills = timeline[NodeSeries.OOM_KILLS][timeline.around(pod_exit.at, SKEW_S, SKEW_S)]
+    available = timeline[NodeSeries.MEMORY_AVAILABLE][timeline.around(pod_exit.at, 0, SKEW_S)]
+    was_scraped_since = (np.abs(np.diff(available)) > 0).any()
+    return bool(pod_exit.report and was_scraped_since and (kills == 0).all())
+
+
+def _find_child_kills(timeline: NodeTimeline) -> Iterator[Casualty]:
+    """Match the node's kills that no status reports with the only pod that reached its limit then."""
+    for step in list_true(timeline[NodeSeries.OOM_KILLS] > 0):
+        at = float(timeline.times[step])
+        steps = timeline.around(at, SKEW_S / 2, SKEW_S / 2)
+        limits = np.array([pod.memory_limit for pod in timeline.as_of(at).pods])
+        peaks = timeline[PodSeries.PEAK_MEMORY][:, steps]
+        has_peaked = (peaks[:, 0] < EXHAUSTED * limits) & (highest(peaks) >= EXHAUSTED * limits)
+        has_hits = highest(timeline[PodSeries.LIMIT_HITS][:, steps]) > 0
+        # A pod that reads files is at its limit all the time, without harm.
+        has_little_cache = quantile(timeline[PodSeries.CACHE][:, steps], 0) < (1 - EXHAUSTED) * limits
+        rows = list_true((has_peaked | has_hits) & has_little_cache & np.isfinite(limits))
+        if len(rows) != 1:
+            continue
+        pod = timeline.pods[rows[0]].name
+        nearby = [each for each in timeline.exits if abs(each.at - at) <= SKEW_S and _may_be_kill(each)]
+        if not any(each.pod == pod or _is_reported_kill(each) for each in nearby):
+            yield Casualty(rows[0], at, ExitKind.CHILD_KILL)
+
+
+def find_eviction_signal(timeline: NodeTimeline, at: float) -> ExitKind | None:
+    """Return the kind of eviction that the node's series show around a time."""
+    steps = timeline.around(at, SKEW_S, SKEW_S)
+    return next((kind for series, kind in EVICTION_SIGNALS.items() if (timeline[series][steps] > 0).any()), None)
+
+
+def _classify_end(timeline: NodeTimeline, pod_exit: PodExit) -> ExitKind | None:
+    if pod_exit.status in _STATED_KINDS:
+        return _STATED_KINDS[pod_exit.status]
+    if pod_exit.report and pod_exit.report.resource:
+        return _EVICTED_FOR.get(pod_exit.report.resource, ExitKind.OTHER_EVICTION)
+    if kind := find_eviction_signal(timeline, pod_exit.at):
+        return kind
+    if pod_exit.report:
+        return ExitKind.OTHER_STOP
     return ExitKind.UNEXPLAINED_EVICTION if pod_exit.status is ReportedStatus.EVICTED else None
 
 
@@ -153,10 +232,11 @@ def _find_deleted_pods(timeline: NodeTimeline, reported: Sequence[Casualty]) -> 
     vanishes[[row for row, pod in enumerate(timeline.pods) if is_batch(pod.workload)]] = False
     evicted = [casualty for casualty in reported if casualty.kind.harm is HarmKind.EVICTION]
     vanishes[[casualty.row for casualty in evicted]] = False
+    counted = [casualty for casualty in evicted if not casualty.kind.is_settled]
     skew = timeline.count_steps(SKEW_S)
     for series, kind in _COUNTERS.items():
         for run in find_runs(widen(timeline[series] > 0, skew, skew)):
-            n_reported = sum(run.start <= timeline.find_step(casualty.at) < run.stop for casualty in evicted)
+            n_reported = sum(run.start <= timeline.find_step(casualty.at) < run.stop for casualty in counted)
             vanished = np.argwhere(vanishes[:, run])
             if len(vanished) <= timeline[series][run].sum() - n_reported:
                 yield from (Casualty(int(row), timeline.times[run][step], kind) for row, step in vanished)
@@ -170,6 +250,10 @@ def _find_lost_pods(timeline: NodeTimeline, outages: Sequence[slice]) -> Iterato
         if not len(reports):
             continue
         at = timeline.times[reports[-1]]
+        drains = (each for each in timeline.exits if each.status is ReportedStatus.DRAINED)
+        drained = {each.pod for each in drains if abs(each.at - at) <= SKEW_S}
         for row in list_true(is_running[:, timeline.around(at, timeline.step_s, 0)].any(axis=1)):
+            if timeline.pods[row].name in drained:
+                continue
             if WorkloadName.parse(timeline.pods[row].workload).kind not in ("daemonset", "node", "controller", "pod"):
                 yield Casualty(int(row), at + timeline.step_s, ExitKind.LOST_NODE)

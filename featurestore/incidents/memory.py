@@ -12,7 +12,7 @@ from typing import Final
 import numpy as np
 
 from featurestore.array_types import Floats, Ints, Mask
-from featurestore.incidents.exits import SKEW_S, Casualty, ExitKind, find_running
+from featurestore.incidents.exits import EXHAUSTED, SKEW_S, Casualty, ExitKind, find_eviction_signal, find_running
 from featurestore.incidents.shortages import SEVERE_WAIT, Shortage, mark_casualties, measure_io
 from featurestore.incidents.steps import (
     divide,
@@ -26,11 +26,9 @@ from featurestore.incidents.steps import (
 )
 from pipeline.node_timeline import NodeSeries, NodeTimeline, PodSeries
 
-#: Shares of a node's memory or of a limit: from which a peak between samples is plausible, from which it is full, and
-#: from which nothing is left.
+#: Shares of a node's memory or of a limit: from which a peak between samples is plausible, and from which it is full.
 _NEARLY_FULL: Final = 0.8
 FULL: Final = 0.9
-_EXHAUSTED: Final = 0.97
 #: A pod has lost its cache if it lacks this share, and this many bytes, of what it had within `_CACHE_MEMORY_S`.
 _LOST_CACHE_SHARE: Final = 0.2
 _MIN_LOST_CACHE: Final = 16 * 2**20
@@ -65,7 +63,7 @@ class _ExitEvidence:
         kind: How the pod ended.
         fullness: The highest used share of the node's memory around the exit.
         next_fullness: The share that cannot be reclaimed, after one more step of its steepest rise.
-        has_witness: Another pod starved or was killed then, or the kubelet reported pressure.
+        has_witness: Another pod starved or was killed then, or the kubelet's series show a lack of memory.
         was_below_limit: The container's own limit cannot have killed it.
         is_repeat: The pod had just ended before, perhaps at its own limit.
         is_fresh: The samples from after the kill have not arrived yet.
@@ -86,11 +84,13 @@ def _judge_exit(evidence: _ExitEvidence) -> _Link:
     """Apply the first rule that fits."""
     is_nearly_full = evidence.fullness >= _NEARLY_FULL
     may_be_own_limit = evidence.kind is ExitKind.KILL and not evidence.was_below_limit
+    is_evicted = evidence.kind is ExitKind.MEMORY_EVICTION
     rules = {
         "already being killed while memory was left": (evidence.is_repeat and may_be_own_limit, _Link.NONE),
-        "the kubelet says so": (evidence.kind is ExitKind.MEMORY_EVICTION, _Link.CERTAIN),
         "others lacked memory too": (evidence.has_witness, _Link.CERTAIN),
-        "about to be exhausted": (is_nearly_full and evidence.next_fullness >= _EXHAUSTED, _Link.CERTAIN),
+        "evicted from a nearly full node": (is_evicted and is_nearly_full, _Link.CERTAIN),
+        "only the pod's status says so": (is_evicted, _Link.POSSIBLE),
+        "about to be exhausted": (is_nearly_full and evidence.next_fullness >= EXHAUSTED, _Link.CERTAIN),
         "below its limit on a nearly full node": (evidence.was_below_limit and is_nearly_full, _Link.CERTAIN),
         "a spike that no sample shows": (evidence.was_below_limit, _Link.POSSIBLE),
         "a full node or its own spike": (evidence.fullness >= FULL, _Link.POSSIBLE),
@@ -168,11 +168,12 @@ def find_memory_shortage(timeline: NodeTimeline, casualties: Sequence[Casualty])
         others_starved = np.delete(is_starved[:, steps], casualty.row, axis=0).any()
         others_died = level >= FULL and _has_other_kill(timeline, casualty, nearby)
         has_pressure = (timeline[NodeSeries.MEMORY_PRESSURE][steps] > 0).any()
+        is_counted = find_eviction_signal(timeline, casualty.at) is casualty.kind
         evidence = _ExitEvidence(
             kind=casualty.kind,
             fullness=level,
             next_fullness=float(highest(unreclaimable[steps]) + steepest_rise),
-            has_witness=bool(others_starved or others_died or has_pressure),
+            has_witness=bool(others_starved or others_died or has_pressure or is_counted),
             was_below_limit=_was_below_limit(timeline, casualty),
             is_repeat=casualty.at - unproven.pop(casualty.row, -np.inf) <= _LOOP_S,
             is_fresh=is_fresh_kill(timeline, casualty),
@@ -206,7 +207,7 @@ def reached_own_limit(timeline: NodeTimeline, casualty: Casualty, held: Floats) 
         return rss is not None and bool(highest(rss[steps]) >= FULL * casualty.memory_limit)
     peak = timeline[PodSeries.PEAK_MEMORY][casualty.row, steps]
     new_peaks = peak[1:][np.diff(peak) > 0]
-    if (new_peaks >= _EXHAUSTED * casualty.memory_limit).any():
+    if (new_peaks >= EXHAUSTED * casualty.memory_limit).any():
         return True
     is_close = highest(held[casualty.row, steps]) >= FULL * casualty.memory_limit
     return bool(is_close) and not _was_below_limit(timeline, casualty)

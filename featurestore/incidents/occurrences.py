@@ -42,7 +42,8 @@ def join_crash_loops(incidents: Iterable[Incident]) -> list[Incident]:
     groups: list[list[Incident]] = []
     loops: dict[tuple[object, ...], list[Incident]] = {}
     for incident in sorted(incidents, key=lambda incident: (incident.start, incident.node)):
-        key = (incident.node, incident.resource, incident.cause, incident.victims[0].workload)
+        removal = incident.reason if incident.is_removal else ""
+        key = (incident.node, incident.resource, incident.cause, incident.victims[0].workload, removal)
         if not is_plain_exit(incident):
             groups.append([incident])
         elif key in loops and incident.start - loops[key][-1].last_seen <= LOOP_GAP:
@@ -58,6 +59,8 @@ def join_crash_loops(incidents: Iterable[Incident]) -> list[Incident]:
             containers = sorted({name for incident in group for name in incident.victims[0].containers})
             first = replace(first, victims=[replace(first.victims[0], containers=containers)])
             first = _with_disruptions(first, disruptions)
+            if first.resource is None:  # A pod's status has only the latest exit code.
+                first = replace(first, reason=group[-1].reason)
         joined.append(first)
     return joined
 
@@ -95,7 +98,7 @@ def group_repeats(incidents: Iterable[Incident]) -> list[list[Incident]]:
     for incident in sorted(incidents, key=lambda each: (rank_harm(each.worst_harm), -each.start.timestamp())):
         names = frozenset(consumer.workload for consumer in incident.culprits or incident.suspects[:1])
         if incident.cause is IncidentCause.OWN:
-            names = frozenset([incident.victims[0].workload])
+            names = frozenset([incident.victims[0].workload, incident.reason])
         has_exits = any(victim.disruptions for victim in incident.victims)
         groups[incident.resource, incident.cause, has_exits, names or incident.node].append(incident)
     return sorted(groups.values(), key=_rank_group)

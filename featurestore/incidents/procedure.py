@@ -62,6 +62,7 @@ _COARSE_STEP_S: Final = 60
 #: Cache is blamed only if the growth with it is this multiple of that without it. Otherwise the held memory has grown
 #: enough for a culprit's quarter, and it is the better explanation, because the kernel cannot reclaim it.
 _MOSTLY_CACHE: Final = 4
+_TAKER: Final = "The node ran short after this workload had grown more than any other."
 
 
 def find_incidents(timeline: NodeTimeline, only: SharedResource | None = None) -> list[Incident]:
@@ -71,7 +72,9 @@ def find_incidents(timeline: NodeTimeline, only: SharedResource | None = None) -
     for resource in RESOURCES:
         if timeline.pod_series and only in (None, resource.name):
             incidents += investigation.examine(resource)
-    incidents += _explain_exits(timeline, investigation.unexplained)
+    remaining = sorted(investigation.unexplained + investigation.settled, key=lambda casualty: casualty.at)
+    incidents += _explain_exits(timeline, remaining)
+    incidents += investigation.of_takers
     return sorted(incidents, key=lambda incident: incident.start)
 
 
@@ -92,8 +95,12 @@ class _Investigation:
 
     def __init__(self, timeline: NodeTimeline) -> None:
         self._timeline = timeline
-        self._casualties = list_casualties(timeline)
+        casualties = list_casualties(timeline)
+        self.settled = [casualty for casualty in casualties if casualty.kind.is_settled]
+        self._casualties = [casualty for casualty in casualties if not casualty.kind.is_settled]
         self.unexplained = list(self._casualties)
+        #: The exits of the pods that caused a shortage, which are not among its victims.
+        self.of_takers: list[Incident] = []
         self._explained = np.zeros((len(timeline.pods), timeline.n_steps), bool)
 
     def examine(self, resource: ResourceModel) -> list[Incident]:
@@ -139,9 +146,14 @@ class _Investigation:
         starved = _list_starved(episode, blame)
         if blame.cause is not IncidentCause.OWN and not is_vague:
             self._explained[[*starved, *(harm.row for harm in victims)], episode.steps] = True
+        hurt = {harm.row for harm in victims}
         for harm in harms:
             for casualty in harm.casualties:
                 self.unexplained.remove(casualty)
+                if harm.row not in hurt and casualty.kind is not ExitKind.LOST_NODE:
+                    self.of_takers.append(
+                        _describe_exits(self._timeline, [casualty], episode.resource.name, IncidentCause.OWN, _TAKER)
+                    )
         incident = _describe_incident(episode, symptoms, ledger, growth.since, victims, blame)
         if episode.resource.name is SharedResource.MEMORY:
             return _add_memory_details(incident, episode, ledger, growth, victims)
@@ -286,20 +298,29 @@ def _explain_exits(timeline: NodeTimeline, casualties: Sequence[Casualty]) -> It
     for casualty in casualties:
         groups[casualty.at, -1 if casualty.kind is ExitKind.LOST_NODE else casualty.row].append(casualty)
     for group in groups.values():
-        first = group[0]
-        resource, cause, reason = _explain_exit(timeline, first)
-        end = _find_recovery(timeline, first)
-        yield Incident(
-            node=timeline.node,
-            resource=resource,
-            start=_to_time(first.at),
-            end=find_end(timeline, first.at, end),
-            last_seen=_to_time(end),
-            cause=cause,
-            reason=reason,
-            victims=_list_exited(timeline, group),
-            caveats=list(_list_blind_spots(timeline)) if first.kind is ExitKind.FAILED_PROBE else [],
-        )
+        yield _describe_exits(timeline, group, *_explain_exit(timeline, group[0]))
+
+
+def _describe_exits(
+    timeline: NodeTimeline,
+    group: Sequence[Casualty],
+    resource: SharedResource | None,
+    cause: IncidentCause,
+    reason: str,
+) -> Incident:
+    first = group[0]
+    end = _find_recovery(timeline, first)
+    return Incident(
+        node=timeline.node,
+        resource=resource,
+        start=_to_time(first.at),
+        end=find_end(timeline, first.at, end),
+        last_seen=_to_time(end),
+        cause=cause,
+        reason=reason,
+        victims=_list_exited(timeline, group),
+        caveats=list(_list_blind_spots(timeline)) if first.kind is ExitKind.FAILED_PROBE else [],
+    )
 
 
 def _list_exited(timeline: NodeTimeline, casualties: Sequence[Casualty]) -> list[IncidentVictim]:
@@ -345,8 +366,32 @@ def _explain_exit(timeline: NodeTimeline, casualty: Casualty) -> tuple[SharedRes
             return None, unknown, "Neither kubelet_evictions nor kube_node_status_condition says why."
         case ExitKind.LOST_NODE:
             return None, IncidentCause.NODE, "The node stopped reporting, and its last samples do not show why."
+        case ExitKind.CHILD_KILL:
+            return SharedResource.MEMORY, own, "It reached its own memory limit, and probably lost a child process."
+        case ExitKind.STORAGE_LIMIT if casualty.volume:
+            return SharedResource.DISK_SPACE, own, f"Its emptyDir {casualty.volume} exceeded its sizeLimit."
+        case ExitKind.STORAGE_LIMIT:
+            return SharedResource.DISK_SPACE, own, "It exceeded its own limit of ephemeral storage."
         case _:
-            return None, own, "It exited or failed its probes, and no shortage on the node explains that."
+            return None, own, _explain_without_resource(casualty)
+
+
+def _explain_without_resource(casualty: Casualty) -> str:
+    match casualty.kind:
+        case ExitKind.PREEMPTION:
+            return "It was preempted for a pod with a higher priority."
+        case ExitKind.DRAIN:
+            return "The Eviction API removed it, as in a drain."
+        case ExitKind.OTHER_STOP:
+            return "Kubernetes stopped it for a reason that is not analysed, such as a taint or a node's shutdown."
+        case ExitKind.UNCOUNTED_KILL:
+            return "Its status says OOMKilled, but the node counted no kill, so the cause is not certain."
+        case _ if casualty.code is None:
+            return "No shortage on the node explains it, and its exit code is not known."
+        case ExitKind.FAILED_PROBE:
+            return f"Its exit code was {casualty.code}, as after failed probes. No shortage on the node explains it."
+        case _:
+            return f"It crashed with exit code {casualty.code}." if casualty.code else "Its exit code was 0."
 
 
 def _find_recovery(timeline: NodeTimeline, casualty: Casualty) -> float:

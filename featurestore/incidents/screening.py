@@ -11,7 +11,14 @@ import pyarrow as pa
 
 from featurestore.array_types import Floats, Mask
 from featurestore.incidents import memory, shortages
-from featurestore.incidents.exits import EVICTION_SIGNALS, ExitKind, find_outages, find_running, list_casualties
+from featurestore.incidents.exits import (
+    EVICTION_SIGNALS,
+    SKEW_S,
+    ExitKind,
+    find_outages,
+    find_running,
+    list_casualties,
+)
 from featurestore.incidents.joint_failures import group_onsets, list_onsets
 from featurestore.incidents.resources import RESOURCES
 from featurestore.incidents.steps import divide, find_runs, highest, quantile, trailing_max, widen
@@ -167,13 +174,20 @@ def find_clues(overview: NodeTimeline, windows: NodeTimeline, since: float) -> I
     masks = {
         Urgency.DISRUPTION: disruptions,
         Urgency.HARM_AND_SHORTAGE: kills | (is_harmed & (is_saturated | is_memory_full)),
-        Urgency.HINT: is_saturated | may_lack_cache,
+        Urgency.HINT: is_saturated | may_lack_cache | _find_unclaimed_kills(overview),
         Urgency.NO_REFERENCE: np.full(overview.n_steps, not has_reference),
     }
     size = np.where(kills, np.inf, slowdown + added_wait)
     for urgency, mask in masks.items():
         for run in find_runs(widen(mask & (overview.times + overview.step_s > since), margin, margin)):
             yield Clue(overview.node, run, urgency, float(size[run].max()))
+
+
+def _find_unclaimed_kills(overview: NodeTimeline) -> Mask:
+    """Return when the node counted a kill, but no container died of one."""
+    kills = [casualty for casualty in list_casualties(overview) if casualty.kind is ExitKind.KILL]
+    skew = overview.count_steps(SKEW_S)
+    return (overview[NodeSeries.OOM_KILLS] > 0) & ~widen(shortages.mark_casualties(overview, kills), skew, skew)
 
 
 def _find_steady_memory(overview: NodeTimeline) -> Mask:
@@ -211,7 +225,7 @@ def _find_disruptions(overview: NodeTimeline, is_saturated: Mask, is_memory_full
             kills[step] |= is_memory_full[step] or not is_looping
         elif casualty.kind in (ExitKind.CRASH, ExitKind.FAILED_PROBE):
             disruptions[step] |= is_saturated[step] and not is_looping
-        else:
+        elif not casualty.kind.is_settled:
             disruptions[step] = True
     return kills, disruptions
 

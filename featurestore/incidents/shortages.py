@@ -7,7 +7,7 @@ from typing import Final
 import numpy as np
 
 from featurestore.array_types import Floats, Mask
-from featurestore.incidents.exits import SKEW_S, Casualty, ExitKind, find_running
+from featurestore.incidents.exits import SKEW_S, Casualty, ExitKind, find_eviction_signal, find_running
 from featurestore.incidents.steps import divide, highest, quantile
 from pipeline.node_timeline import SATURATED_DISK_QUEUE, SATURATED_DISK_SHARE, NodeSeries, NodeTimeline, PodSeries
 
@@ -70,9 +70,15 @@ def find_conntrack_shortage(timeline: NodeTimeline, casualties: Sequence[Casualt
 def find_space_shortage(timeline: NodeTimeline, casualties: Sequence[Casualty]) -> Shortage:
     """Find the evictions for disk space. The kubelet evicts before writes fail, so nothing else is harmed."""
     used = divide(timeline[NodeSeries.SPACE_USED], timeline[NodeSeries.SPACE_TOTAL])
-    certain = [casualty for casualty in casualties if casualty.kind is ExitKind.SPACE_EVICTION]
-    unexplained = [casualty for casualty in casualties if casualty.kind is ExitKind.UNEXPLAINED_EVICTION]
-    doubtful = [each for each in unexplained if highest(used[timeline.around(each.at, SKEW_S, 0)]) >= _FULL_SPACE]
+    certain = []
+    doubtful = []
+    for casualty in casualties:
+        is_full = highest(used[timeline.around(casualty.at, SKEW_S, 0)]) >= _FULL_SPACE
+        is_for_space = casualty.kind is ExitKind.SPACE_EVICTION
+        if is_for_space and (is_full or find_eviction_signal(timeline, casualty.at)):
+            certain.append(casualty)
+        elif is_for_space or (is_full and casualty.kind is ExitKind.UNEXPLAINED_EVICTION):
+            doubtful.append(casualty)
     nobody = np.zeros((len(timeline.pods), timeline.n_steps), bool)
     return Shortage(mark_casualties(timeline, certain + doubtful), certain + doubtful, doubtful, nobody)
 

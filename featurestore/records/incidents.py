@@ -47,7 +47,7 @@ class IncidentCause(StrEnum):
     """Who is responsible for an incident."""
 
     NEIGHBOUR = auto()
-    #: The victim's own limit, crash or usage.
+    #: The victim's own limit, crash or usage, or a removal such as a drain.
     OWN = auto()
     #: Less capacity, or work outside pods.
     NODE = auto()
@@ -234,6 +234,11 @@ class Incident(msgspec.Struct, frozen=True, kw_only=True):
     def is_explained(self) -> bool:
         """Whether a shortage is known to have come from a neighbour, from crowding or from the node."""
         return self.resource is not None and self.cause not in (IncidentCause.OWN, IncidentCause.UNKNOWN)
+
+    @property
+    def is_removal(self) -> bool:
+        """Whether Kubernetes ended a pod that had not failed, as in a drain or a preemption."""
+        return self.cause is IncidentCause.OWN and self.resource is None and self.worst_harm is HarmKind.EVICTION
 
     @property
     def workloads(self) -> set[str]:

@@ -4,6 +4,8 @@ from datetime import UTC, datetime
 
 from duckdb import DuckDBPyConnection
 
+from pipeline.node_timeline import ExitReport
+from pipeline.objects.exit_reports import decode_exits
 from pipeline.records import LatencySource, NodeFacts
 
 
@@ -22,6 +24,35 @@ def read_pod_workloads(con: DuckDBPyConnection, cluster: str, since: datetime) -
         {"cluster": cluster, "since": since},
     ).fetchall()
     return {(namespace, pod): workload for namespace, pod, workload in rows}
+
+
+def read_exit_reports(
+    con: DuckDBPyConnection, cluster: str, since: datetime
+) -> dict[tuple[str, str], set[ExitReport]]:
+    """Return the recorded exits of the pods that existed after `since`, by namespace and name."""
+    rows = con.execute(
+        """
+        SELECT namespace, pod, string_agg(exits, chr(10)) FROM placements
+        WHERE cluster = $cluster AND coalesce(ended, $since) >= $since AND exits IS NOT NULL GROUP BY ALL
+        """,
+        {"cluster": cluster, "since": since},
+    ).fetchall()
+    return {(namespace, pod): set(decode_exits(lines)) for namespace, pod, lines in rows}
+
+
+def read_memory_settings(
+    con: DuckDBPyConnection, cluster: str, since: datetime
+) -> dict[tuple[str, str], tuple[float, float]]:
+    """Return the last memory request, and the limit or NaN, of the pods with a request that existed after `since`."""
+    rows = con.execute(
+        """
+        SELECT namespace, pod, memory_request_bytes, coalesce(memory_limit_bytes, 'NaN') FROM placements
+        WHERE cluster = $cluster AND coalesce(ended, $since) >= $since AND memory_request_bytes IS NOT NULL
+        ORDER BY started
+        """,
+        {"cluster": cluster, "since": since},
+    ).fetchall()
+    return {(namespace, pod): (request, limit) for namespace, pod, request, limit in rows}
 
 
 def read_latency_sources(con: DuckDBPyConnection, cluster: str) -> dict[str, LatencySource]:

@@ -160,6 +160,9 @@ _LATEST_COLUMNS = (
     " other_requests, anti_affinity, labels, decision"
 )
 
+#: A pod keeps this many exits, which are eight hours of a crash loop. Its incidents are stored within minutes.
+_MAX_EXITS = 100
+
 # A pod keeps its first known function, even if a later list does not show it. function_from is, in order of
 # preference: the time at which a watch saw the label, the pod's start if its name identifies the function, the last
 # time the pod was seen without the label, or its start. ended comes from the newest observation, so a pod that is
@@ -184,11 +187,13 @@ SELECT listed.uid, p.uid IS NULL AS fresh, coalesce(listed."at" >= p.last_seen, 
     END AS function_from,
     CASE WHEN newer THEN listed.ended ELSE p.ended END AS ended,
     greatest(p.last_seen, listed."at") AS last_seen,
-    (p.function, p.function_from, p.workload, p.started, p.ended, {_qualify("p", _LATEST_COLUMNS)}) AS before
+    list_sort(list_distinct(string_split(concat_ws(chr(10), p.exits, listed.exits), chr(10))), 'DESC') AS all_exits,
+    nullif(array_to_string(all_exits[:{_MAX_EXITS}], chr(10)), '') AS exits,
+    (p.function, p.function_from, p.workload, p.started, p.ended, p.exits, {_qualify("p", _LATEST_COLUMNS)}) AS before
 FROM listed LEFT JOIN (SELECT * FROM placements WHERE cluster = $cluster) AS p ON p.uid = listed.uid
 """
 
-_LIFETIME_COLUMNS = f"function, function_from, workload, started, ended, {_LATEST_COLUMNS}"
+_LIFETIME_COLUMNS = f"function, function_from, workload, started, ended, exits, {_LATEST_COLUMNS}"
 
 # A name is reused only after its pod is gone, so a pod has ended by the time its successor starts.
 _END_REPLACED_PODS = """

@@ -39,7 +39,7 @@ from pipeline.source_interfaces import MetricsSource
 _DAY_S: Final = 86_400
 _MIN_STEP_S: Final = 15
 #: The time that is read before a period, for a shortage that had already begun, and before any other clue.
-_CONTEXT_S: Final = 2 * 3600
+CONTEXT_S: Final = 2 * 3600
 _LEAD_S: Final = 1800
 #: Each day is searched from this long before its start, because the day before could not see how its end turned out.
 OVERLAP_S: Final = 600
@@ -91,7 +91,7 @@ class IncidentSearch:
     def _search_day(
         self, day: Grid, since: float, budgets: Mapping[Urgency, float], notes: set[str]
     ) -> list[Incident]:
-        grid = Grid.within(day.start - _CONTEXT_S, day.end, day.seconds)
+        grid = Grid.within(day.start - CONTEXT_S, day.end, day.seconds)
         series = ClusterSeries(self.source, grid, self.survey, self.options, self.known)
         overview = read_overview(series)
         period = Period(to_datetime(grid.start), to_datetime(grid.end))
@@ -141,7 +141,7 @@ def _examine_steps(
         first = runs[0].start
         follows_read = stop > 0 and first - stop <= lead
         start = max(overview.times[first] - (OVERLAP_S if follows_read else 0), since)
-        context = overview.count_steps(_CONTEXT_S) if follows_read or start == since else lead
+        context = overview.count_steps(CONTEXT_S) if follows_read or start == since else lead
         stop = min(first + length, runs[0].stop)
         unread[:stop] = False
         timeline = windows.add_other_nodes(reader.read(overview.node, slice(max(first - context, 0), stop)))
@@ -189,7 +189,7 @@ def search_windows(store: Store, cluster: str, period: Period) -> None:
     """Update the stored incidents of a period from its windows alone. They show only shortages of CPU."""
     for day in _list_days(period):
         since = day.since - timedelta(seconds=OVERLAP_S)
-        windows = _read_windows(store, cluster, Period(day.since - timedelta(seconds=_CONTEXT_S), day.until))
+        windows = _read_windows(store, cluster, Period(day.since - timedelta(seconds=CONTEXT_S), day.until))
         begun = _read_shortages(store, cluster, Period(since, since))
         found = []
         for node in windows.nodes:

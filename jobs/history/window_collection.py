@@ -20,7 +20,7 @@ from featurestore.store.database import Store
 from jobs.config import ClusterSettings, PrometheusSettings, Settings
 from jobs.config.client_factories import connect_kubernetes, connect_prometheus, expects_usage_of_all_pods
 from jobs.history.findings_update import update_findings
-from jobs.history.incident_search import IncidentSearch
+from jobs.history.incident_search import CONTEXT_S, IncidentSearch
 from jobs.history.sources import Collector, Source, read_functions
 from pipeline.collectors import missing_usage, workloads
 from pipeline.collectors.kubernetes_helpers import rows_to_table
@@ -73,11 +73,14 @@ def read_known_cluster(
     addresses: dict[str, list[NodeAddress]] = {}
     for entry in queries.read_address_history(con, cluster, since):
         addresses.setdefault(entry.address, []).append(entry)
+    context_since = since - timedelta(seconds=CONTEXT_S)
     return KnownCluster(
         objects,
         collected_windows.read_pod_workloads(con, cluster, since - _LONGEST_WINDOW),
         node_addresses=addresses,
         nodes=collected_windows.read_nodes(con, cluster),
+        exits=collected_windows.read_exit_reports(con, cluster, context_since),
+        memory_settings=collected_windows.read_memory_settings(con, cluster, context_since),
     )
 
 
@@ -258,8 +261,10 @@ class _ScheduledCollector:
         store.write(lambda con: incident_queries.write_searched_until(con, cluster, until))
         recent = store.read(lambda con: incident_queries.read_incidents(con, cluster, since))
         has_news = any(incident.cause is not IncidentCause.OWN for incident in recent)
-        if has_news or store.read(lambda con: has_open_findings(con, cluster)):
+        needs_assessment = has_news or store.read(lambda con: has_open_findings(con, cluster))
+        if needs_assessment:
             update_findings(self._settings, store, cluster, now)
+        if needs_assessment or recent:
             publish_snapshot(store, self._settings.store.snapshot, now)
 
     def _find_missing_usage(self, samples: pa.Table, period: Period) -> missing_usage.MissingUsage | None:

@@ -18,6 +18,7 @@ from pipeline.collectors.kubernetes_helpers import parse_items, rows_to_table
 from pipeline.errors import BadInput
 from pipeline.function_names import FunctionIndex
 from pipeline.objects.api_structs import object_name
+from pipeline.objects.exit_reports import parse_exits
 from pipeline.records import Batch, Node, Rejection
 from pipeline.schemas import NODES, PLACEMENTS
 
@@ -32,6 +33,7 @@ _POD_AT = PLACEMENTS.get_field_index("at")
 _NAMED = PLACEMENTS.get_field_index("named")
 _FUNCTION = PLACEMENTS.get_field_index("function")
 _FUNCTION_FROM = PLACEMENTS.get_field_index("function_from")
+_EXITS = PLACEMENTS.get_field_index("exits")
 
 
 class BacklogOverflowError(Exception):
@@ -114,8 +116,10 @@ class PodBatcher:
 
     def replace(self, raws: Sequence[msgspec.Raw], at: datetime) -> None:
         """Record the complete set of scheduled pods from a Kubernetes list request."""
-        pods, rejected = parse_items("pods", raws, objects.parse_pod)
-        rows = [placements.placement_row(pod, at, self._labels, self.functions) for pod in pods if pod.node]
+        pods, rejected = parse_items("pods", raws, lambda raw: (objects.parse_pod(raw), parse_exits(raw)))
+        rows = [
+            placements.placement_row(pod, at, self._labels, self.functions, exits) for pod, exits in pods if pod.node
+        ]
         with self._lock:
             # Keep an unwritten list as individual changes. The new list then shows which pods are gone.
             for row in (*(self._list.rows if self._list is not None else ()), *self._changed.values()):
@@ -138,7 +142,9 @@ class PodBatcher:
             return
         if not pod.node:
             return
-        row = placements.placement_row(pod, at, self._labels, self.functions, deleted=kind == "DELETED")
+        row = placements.placement_row(
+            pod, at, self._labels, self.functions, parse_exits(raw), deleted=kind == "DELETED"
+        )
         with self._lock:
             had_function, previous_hash = self._seen.get(pod.uid, (True, 0))
             if not had_function and row[_FUNCTION] is not None and not row[_NAMED]:
@@ -203,15 +209,18 @@ class PodBatcher:
 
 def _summary(row: Row) -> tuple[bool, int]:
     """Return whether a pod's database row names an OpenWhisk function, and a hash of the row to detect changes."""
-    return row[_FUNCTION] is not None, hash((*row[:_POD_AT], *row[_POD_AT + 1 : _FUNCTION_FROM]))
+    return row[_FUNCTION] is not None, hash((*row[:_POD_AT], *row[_POD_AT + 1 : _FUNCTION_FROM], row[_EXITS]))
 
 
 def _merge_row(rows: dict[str, Row], row: Row) -> None:
-    """Put a pod's latest row into `rows`, by UID, keeping the time when it was first labelled with a function."""
+    """Put a pod's latest row into `rows`, by UID, keeping its exits and the time when it first had a function."""
     uid = str(row[0])
     previous = rows.get(uid)
     if previous is not None and row[_FUNCTION_FROM] is None and previous[_FUNCTION_FROM] is not None:
         row = (*row[:_FUNCTION_FROM], previous[_FUNCTION_FROM], *row[_FUNCTION_FROM + 1 :])
+    if previous is not None and previous[_EXITS]:
+        exits = {*str(previous[_EXITS]).splitlines(), *str(row[_EXITS] or "").splitlines()}
+        row = (*row[:_EXITS], "\n".join(sorted(exits)), *row[_EXITS + 1 :])
     rows[uid] = row
 
 

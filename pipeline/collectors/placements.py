@@ -1,5 +1,6 @@
 """Collector for placements: the node, function and lifetime of each pod."""
 
+from collections.abc import Iterable
 from datetime import datetime
 
 import msgspec
@@ -7,7 +8,9 @@ import msgspec
 from pipeline.clients import api_paths
 from pipeline.collectors.kubernetes_helpers import canonical_json, parse_items, rows_to_table
 from pipeline.function_names import FUNCTION_LABELS, FunctionIndex, name_unidentified
+from pipeline.node_timeline import ExitReport
 from pipeline.objects import parse_pod
+from pipeline.objects.exit_reports import encode_exits, parse_exits
 from pipeline.objects.workloads import workload_of_pod
 from pipeline.records import Batch, Pod
 from pipeline.schemas import PLACEMENTS
@@ -39,7 +42,7 @@ def collect(
 
     def to_row(item: msgspec.Raw) -> tuple[object, ...] | None:
         pod = parse_pod(item)  # not retained, to keep garbage collection passes short
-        return placement_row(pod, at, function_labels, index) if pod.node else None
+        return placement_row(pod, at, function_labels, index, parse_exits(item)) if pod.node else None
 
     rows, rejected = parse_items("pods", list_objects(PATH, field_selector="spec.nodeName!=").items, to_row)
     return Batch(
@@ -48,7 +51,13 @@ def collect(
 
 
 def placement_row(
-    pod: Pod, at: datetime, function_labels: tuple[str, str], index: FunctionIndex, *, deleted: bool = False
+    pod: Pod,
+    at: datetime,
+    function_labels: tuple[str, str],
+    index: FunctionIndex,
+    exits: Iterable[ExitReport] = (),
+    *,
+    deleted: bool = False,
 ) -> tuple[object, ...]:
     """Convert a pod to a row of the placements table, which records where and when each pod ran.
 
@@ -90,6 +99,7 @@ def placement_row(
         None,
         workload,
         _read_decision_id(pod),
+        encode_exits(exits),
     )
 
 

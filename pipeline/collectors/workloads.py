@@ -15,7 +15,9 @@ from pipeline.collectors import placements
 from pipeline.collectors.kubernetes_helpers import canonical_json, parse_items, rows_to_table
 from pipeline.errors import SourceError
 from pipeline.function_names import FUNCTION_LABELS, FunctionIndex
+from pipeline.node_timeline import ExitReport
 from pipeline.objects import api_structs, parse_pod
+from pipeline.objects.exit_reports import parse_exits
 from pipeline.objects.workloads import (
     LONG_RUNNING_KINDS,
     Workload,
@@ -55,6 +57,7 @@ class CurrentPod(NamedTuple):
     function: str | None = None
     #: Its request and its limit in bytes, or NaN.
     memory_settings: tuple[float, float] = (math.nan, math.nan)
+    exits: tuple[ExitReport, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -188,7 +191,8 @@ def read_objects(
         network = api_structs.decode(_NETWORK_DECODER, "pod", item).spec or _Network()
         function = index.identify(pod.namespace, pod.name, pod.labels, function_labels)
         memory = (pod.requests.get("memory", 0.0), pod.limits.get("memory", math.nan))
-        current = CurrentPod(workload_of_pod(pod, owners), pod.node, bool(network.host_network), function, memory)
+        workload = workload_of_pod(pod, owners)
+        current = CurrentPod(workload, pod.node, bool(network.host_network), function, memory, parse_exits(item))
         if pod.owner_kind != "Job":  # its template is a member
             add_member(current.workload, pod.name, pod.labels)
         return (pod.namespace, pod.name), current

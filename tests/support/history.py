@@ -208,6 +208,7 @@ def collected_placements(simulated):
         .append_column("at", simulated.placements["ended"])
         .append_column("named", pa.array([True] * n))
         .append_column("decision", pa.nulls(n, pa.string()))
+        .append_column("exits", pa.nulls(n, pa.string()))
     )
 
 

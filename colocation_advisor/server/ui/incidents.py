@@ -31,7 +31,9 @@ _HEADERS = ("Start", "Node", "Resource", "Culprit or cause", "Victim", "Harm")
 
 def render_incidents(context: Context) -> Content:
     """List the incidents, the latest first. Pods' own failures get one line."""
-    own = [incident for incident in context.incidents if incident.cause is IncidentCause.OWN]
+    own = [
+        incident for incident in context.incidents if incident.cause is IncidentCause.OWN and not incident.is_removal
+    ]
     others = [incident for incident in context.incidents if incident.cause is not IncidentCause.OWN]
     yield element("h1", "", "Incidents")
     yield note("Select a start time to see who took the resource. Without a range, older incidents are listed too.")

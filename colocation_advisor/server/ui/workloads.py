@@ -9,6 +9,7 @@ from litestar.exceptions import NotFoundException
 from colocation_advisor.report import wording
 from colocation_advisor.report.harm_list import describe_state
 from colocation_advisor.report.html import render_card, render_costs
+from colocation_advisor.report.incidents import list_own_exits
 from colocation_advisor.report.markup import element
 from colocation_advisor.report.outline import format_costs, group_pairs, measure_loss, sum_costs, sum_waiting
 from colocation_advisor.report.pair_wording import describe_checks, describe_evidence
@@ -101,6 +102,7 @@ def render_workload(context: Context) -> Content:
     yield element("h1", "", name)
     if not pods and context.table("placements").num_rows:
         yield element("p", "warning", "No pod of this workload is running. This page shows what was learned earlier.")
+    yield from (element("p", "", line) for line in list_own_exits(context.incidents, name, context.names))
     yield from _render_profile(context, name, suffered, caused)
     plan = select_actions(context, [*involved, *other_causes])
     if plan:

@@ -108,6 +108,8 @@ class NodeDetailReader:
         pods.update(each.pod for each in self._cluster.locations[node] if "/".join(each.pod) in exited)
         measured |= kubelet.read_probes(pods)
         measured |= self._read_requests(node, pods, grid)
+        if (whole[NodeSeries.OOM_KILLS][steps] > 0).any():
+            measured[PodSeries.LIMIT_HITS] = kubelet.read_limit_hits()
 
         exporter = _ExporterReader(self._cluster, self._overview.exporters[node], grid)
         is_disk_calm = whole[NodeSeries.DISK_BUSY][steps] < SATURATED_DISK_SHARE
@@ -280,6 +282,12 @@ class _KubeletReader:
             measured[name] = {pod: np.nan_to_num(rates.get(pod, np.zeros(len(self._grid)))) for pod in pods}
         return measured
 
+    def read_limit_hits(self) -> _ByPod:
+        """Read `PodSeries.LIMIT_HITS`. The kernel counts a hit either for the pod or for the container."""
+        metric = "container_memory_failcnt"
+        samples = [series for level in (WHOLE_POD, CONTAINERS) for series in self._query(metric, "", (level,))]
+        return self._combine(metric, samples)
+
     def read_container_rss(self) -> dict[str, dict[str, Floats]]:
         """Return `NodeTimeline.container_rss`."""
         metric = _AMOUNTS[PodSeries.RSS]
@@ -391,7 +399,7 @@ class _KubeletReader:
             pod = (series.labels.get("namespace", ""), series.labels.get("pod", ""))
             if pod in self._elsewhere or not all(map(is_valid_name, pod)):
                 continue
-            if metric.endswith("_total"):
+            if metric.endswith(("_total", "_failcnt")):
                 counter = add_origin(series, self._grid, scraped_since=self._scraped_since)
                 values = interpolate_rates(counter, self._grid, find_max_gap(interval_s))
             else:

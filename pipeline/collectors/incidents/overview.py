@@ -172,5 +172,5 @@ def _assign_exits(cluster: ClusterSeries) -> defaultdict[str, list[PodExit]]:
     for pod, of_pod in read_exits(cluster).items():
         for pod_exit in of_pod:
             nearest = min(locations[pod], key=lambda location: np.abs(location.times - pod_exit.at).min())
-            exits[nearest.node].append(pod_exit)
+            exits[pod_exit.report.node if pod_exit.report else nearest.node].append(pod_exit)
     return exits

@@ -1,8 +1,11 @@
-"""Reads the restarts and evictions of a period. A first query finds the few pods that have any."""
+"""Reads the exits of a period from Prometheus, and merges them with those that the Kubernetes API showed.
+
+A first query finds the few pods that have any.
+"""
 
 import math
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import pairwise
 from typing import Final
 
@@ -13,7 +16,7 @@ from pipeline.collectors.windows.counters import LATE_S, Grid
 from pipeline.collectors.windows.pod_history import CONTAINER_LABELS, pod_from_labels
 from pipeline.collectors.windows.survey import CPU
 from pipeline.collectors.workloads import PodName
-from pipeline.node_timeline import PodExit, ReportedStatus
+from pipeline.node_timeline import ExitReport, PodExit, ReportedStatus
 from pipeline.records import Series
 from pipeline.workload_names import WorkloadName
 
@@ -22,6 +25,10 @@ _LAST_EXIT: Final = "kube_pod_container_status_last_terminated_"
 _OOM_KILLED: Final = 'reason="OOMKilled"'
 #: The kubelet restarts a container at most five minutes after its exit, and a scrape sees that a little later.
 _MAX_BACKOFF_S: Final = 400
+#: Two sources date one exit at most this far apart, apart from that back-off.
+_TOLERANCE_S: Final = 75
+#: The kubelet reports the end of a pod within this time after it has stopped the containers.
+_STOP_S: Final = 5
 #: The pods of these kinds never finish by themselves.
 _SERVICE_KINDS: Final = ("deployment", "statefulset", "daemonset", "replicaset", "rollout")
 
@@ -36,28 +43,87 @@ def read_exits(cluster: ClusterSeries) -> dict[PodName, list[PodExit]]:
     restarts = list(_read_restarts(cluster) if has_state else _read_new_containers(cluster))
     restarted = {container for container, _ in restarts}
     restarts += [(container, kill) for container, kill in _read_final_kills(cluster) if container not in restarted]
-    limits, no_limit = cluster.read_memory_limits() if restarts else ({}, math.nan)
-    exits = defaultdict[PodName, list[PodExit]](list)
+    measured = defaultdict[PodName, list[PodExit]](list)
     for (pod, container), pod_exit in (*restarts, *_read_finished_pods(cluster)):
-        if grid.start <= pod_exit.at < grid.end:
-            limit = no_limit
-            if container in limits.get(pod, {}):
-                # A step has the value at its end, which may already be the response to this exit.
-                step_before = max(int(pod_exit.at - grid.start) // grid.seconds - 1, 0)
-                limit = float(limits[pod][container][step_before])
-            exits[pod].append(pod_exit._replace(memory_limit=limit, container=container))
-    return {pod: merge_exits(of_pod, grid.seconds) for pod, of_pod in exits.items()}
+        measured[pod].append(pod_exit._replace(container=container))
+    reports = defaultdict[PodName, set[ExitReport]](set)
+    for node, locations in cluster.locations.items():
+        for pod in {location.pod for location in locations}:
+            reports[pod] |= {report for report in cluster.history.list_exit_reports(pod) if report.node == node}
+    exits = defaultdict[PodName, list[PodExit]](list)
+    for pod in sorted(reports):
+        for pod_exit in merge_exits("/".join(pod), measured[pod], reports[pod], grid.seconds):
+            if grid.start <= pod_exit.at < grid.end:
+                exits[pod].append(pod_exit._replace(memory_limit=_find_limit(cluster, pod, pod_exit, reports[pod])))
+    return exits
 
 
-def merge_exits(exits: Sequence[PodExit], step_s: float) -> list[PodExit]:
-    """Sort one pod's exits, without the restart that the kubelet counts when it removes an evicted container."""
-    evictions = [pod_exit.at for pod_exit in exits if pod_exit.status is ReportedStatus.EVICTED]
-    distinct = []
-    for pod_exit in sorted(exits, key=lambda pod_exit: pod_exit.at):
-        is_at_eviction = any(abs(pod_exit.at - evicted_at) <= 2 * step_s for evicted_at in evictions)
-        if not (pod_exit.status is ReportedStatus.RESTARTED and is_at_eviction):
-            distinct.append(pod_exit)
-    return distinct
+def _find_limit(cluster: ClusterSeries, pod: PodName, pod_exit: PodExit, reports: Iterable[ExitReport]) -> float:
+    """Prefer the limit in Prometheus, which shows resizes. A container that dies at once has none there."""
+    if pod_exit.status.ends_pod:
+        return math.nan
+    limits, no_limit = cluster.read_memory_limits()
+    if pod_exit.container in limits.get(pod, {}):
+        # A step has the value at its end, which may already be the response to this exit.
+        step_before = max(int(pod_exit.at - cluster.grid.start) // cluster.grid.seconds - 1, 0)
+        return float(limits[pod][pod_exit.container][step_before])
+    runs = [each for each in reports if each.container == pod_exit.container and not each.status.ends_pod]
+    return min((run.memory_limit or math.inf for run in runs), default=no_limit)
+
+
+def merge_exits(pod: str, measured: Sequence[PodExit], reports: Iterable[ExitReport], step_s: float) -> list[PodExit]:
+    """Return one record for each exit of a pod, in time order. The API's account replaces that of Prometheus."""
+    reported = _convert_reports(pod, reports)
+    exits = list(measured)
+    for pod_exit in reported:
+        matches = [
+            (abs(each.at - pod_exit.at), index) for index, each in enumerate(exits) if _may_match(pod_exit, each)
+        ]
+        if matches:
+            del exits[min(matches)[1]]
+    exits += reported
+    exits += list(_infer_restarts(exits))
+    ends = [each for each in exits if each.status.ends_pod and each.status is not ReportedStatus.COMPLETED]
+    distinct = [each for each in exits if not any(_is_part_of_end(each, end, step_s) for end in ends)]
+    return sorted(distinct, key=lambda pod_exit: pod_exit.at)
+
+
+def _convert_reports(pod: str, reports: Iterable[ExitReport]) -> list[PodExit]:
+    """Convert each exit once, although successive statuses describe it with other times or limits."""
+    ends: list[PodExit] = []
+    runs: dict[tuple[str, int], PodExit] = {}
+    for report in sorted(reports):
+        pod_exit = PodExit(pod, report.at, report.status, container=report.container, report=report)
+        if not report.status.ends_pod:
+            runs.setdefault((report.container, report.at), pod_exit._replace(code=report.code))
+        elif not ends or report.at - ends[-1].at > _TOLERANCE_S:
+            ends.append(pod_exit)
+    return [*runs.values(), *ends]
+
+
+def _may_match(reported: PodExit, measured: PodExit) -> bool:
+    if not -_TOLERANCE_S <= measured.at - reported.at <= _MAX_BACKOFF_S:
+        return False
+    if reported.status.ends_pod:
+        return measured.status.ends_pod
+    return measured.container == reported.container
+
+
+def _infer_restarts(exits: Sequence[PodExit]) -> Iterator[PodExit]:
+    """Yield the exit before a reported run if no source has it, as when a container dies twice between scrapes."""
+    for pod_exit in exits:
+        if pod_exit.report and (at := pod_exit.report.restarted_at):
+            others = (each for each in exits if each.container == pod_exit.container and each is not pod_exit)
+            if not any(-_MAX_BACKOFF_S <= each.at - at <= _TOLERANCE_S for each in others):
+                yield PodExit(
+                    pod_exit.pod, min(at, pod_exit.at - 1), ReportedStatus.RESTARTED, container=pod_exit.container
+                )
+
+
+def _is_part_of_end(pod_exit: PodExit, end: PodExit, step_s: float) -> bool:
+    """Return whether a container exited only because the kubelet stopped its pod."""
+    lead_s = _STOP_S if pod_exit.status is ReportedStatus.OOM_KILLED else 2 * step_s
+    return not pod_exit.status.ends_pod and -lead_s <= pod_exit.at - end.at <= 2 * step_s
 
 
 def _find_pods(cluster: ClusterSeries, template: str, metric: str, matcher: str = "") -> dict[PodName, float]:

@@ -30,6 +30,7 @@ from pipeline.collectors.windows.survey import (
 )
 from pipeline.collectors.workloads import ClusterObjects, PodName
 from pipeline.function_names import FunctionIndex, name_unidentified
+from pipeline.node_timeline import ExitReport
 from pipeline.objects.workloads import (
     Workload,
     guess_workload,
@@ -80,6 +81,8 @@ class KnownCluster:
         functions: OpenWhisk functions, whose pods are recognised by name.
         node_addresses: The nodes that had each address, and when.
         nodes: What the Kubernetes API said about each node.
+        exits: The exits that it showed earlier.
+        memory_settings: The memory requests and limits that it showed earlier.
     """
 
     objects: ClusterObjects = field(default_factory=ClusterObjects)
@@ -87,6 +90,8 @@ class KnownCluster:
     functions: FunctionIndex = field(default_factory=FunctionIndex)
     node_addresses: Mapping[str, Sequence[NodeAddress]] = field(default_factory=dict)
     nodes: Mapping[str, NodeFacts] = field(default_factory=dict)
+    exits: Mapping[PodName, set[ExitReport]] = field(default_factory=dict)
+    memory_settings: Mapping[PodName, tuple[float, float]] = field(default_factory=dict)
 
 
 def pod_from_labels(labels: Labels) -> PodName | None:
@@ -368,8 +373,14 @@ class PodHistory:
             others = self.read_settings(REQUESTS, 'resource="cpu"').get(pod, {})
             return self._add_containers(dict.fromkeys(others, self._repeat(0.0)) | requests, limits, 0.0)
         current = self._known.objects.pods.get(pod)
-        request, limit = current.memory_settings if current else (math.nan, math.nan)
+        earlier = self._known.memory_settings.get(pod, (math.nan, math.nan))
+        request, limit = current.memory_settings if current else earlier
         return self._repeat(request), self._repeat(limit)
+
+    def list_exit_reports(self, pod: PodName) -> set[ExitReport]:
+        """Return the exits of a pod that the Kubernetes API shows or showed."""
+        current = self._known.objects.pods.get(pod)
+        return {*self._known.exits.get(pod, ()), *(current.exits if current else ())}
 
     def _add_containers(
         self, requests: Mapping[str, Floats], limits: Mapping[str, Floats], no_request: float

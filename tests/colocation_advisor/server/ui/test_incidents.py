@@ -23,7 +23,7 @@ RECORDED = explain_recorded_kill(UNTIL)
 @pytest.fixture(scope="module")
 def snapshot() -> Snapshot:
     base = build_snapshot()
-    own = build_kill(cause=IncidentCause.OWN, culprits=[])
+    own = build_kill(cause=IncidentCause.OWN, culprits=[], reason="It reached its <b>limit.")
     cluster = base.clusters[0]
     rows = [
         {"cluster": name, "id": each.id, "last_seen": each.last_seen, "document": msgspec.json.encode(each).decode()}
@@ -54,6 +54,10 @@ def test_each_page_lists_its_incidents_with_the_latest_first(client: httpx.Clien
     assert "Own crashes and limits: shop/web (1)." in client.get("incidents").text
     assert read_rows(client, "node?name=node-1") == read_rows(client, "workload?name=data/importer") == recorded
     assert read_rows(client, "workload?name=shop/web") == ["n1 memory own shop/web OOM kill", old]
+
+
+def test_a_workloads_page_says_why_its_pod_died(client: httpx.Client) -> None:
+    assert "shop/web was killed on n1. It reached its &lt;b&gt;limit." in client.get("workload?name=shop/web").text
 
 
 def test_an_incident_is_told_and_drawn(client: httpx.Client) -> None:
