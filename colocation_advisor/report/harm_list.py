@@ -37,7 +37,7 @@ def describe_result(findings: Findings) -> str:
         return f"{wording.count_noun(count, 'incident')} occurred, but no neighbour can be named as the culprit."
     if findings.findings:
         return "No known noisy neighbour did harm in this period."
-    if findings.workload and findings.incidents:
+    if findings.workload and findings.incidents and not findings.assessed:
         latest = max(findings.incidents, key=lambda incident: incident.last_seen)
         return f"No neighbour is known to have harmed {findings.workload}. {latest.reason}"
     return wording.describe_empty_result(findings)

@@ -129,7 +129,8 @@ def _explain_own_harm(episode: Episode, taker: IncidentConsumer) -> Blame:
         return Blame(IncidentCause.UNKNOWN, "It had stopped growing, and no sample shows who took the rest.")
     if taker.before is None and taker.excess:
         return Blame(IncidentCause.CROWDING, _HOARDING, crowd=[taker])
-    return Blame(IncidentCause.OWN, "It took most of the resource itself, and no other workload suffered.")
+    reason = f"It took most of the {episode.resource.name.label} itself, and no other workload suffered."
+    return Blame(IncidentCause.OWN, reason)
 
 
 def _list_joint_starters(growers: Sequence[IncidentConsumer]) -> list[IncidentConsumer]:

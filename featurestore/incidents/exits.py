@@ -187,6 +187,8 @@ def _is_uncounted(timeline: NodeTimeline, pod_exit: PodExit) -> bool:
 
 def _find_child_kills(timeline: NodeTimeline) -> Iterator[Casualty]:
     """Match the node's kills that no status reports with the only pod that reached its limit then."""
+    if not timeline.pod_series:
+        return
     for step in list_true(timeline[NodeSeries.OOM_KILLS] > 0):
         at = float(timeline.times[step])
         steps = timeline.around(at, SKEW_S / 2, SKEW_S / 2)

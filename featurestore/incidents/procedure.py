@@ -62,7 +62,6 @@ _COARSE_STEP_S: Final = 60
 #: Cache is blamed only if the growth with it is this multiple of that without it. Otherwise the held memory has grown
 #: enough for a culprit's quarter, and it is the better explanation, because the kernel cannot reclaim it.
 _MOSTLY_CACHE: Final = 4
-_TAKER: Final = "The node ran short after this workload had grown more than any other."
 
 
 def find_incidents(timeline: NodeTimeline, only: SharedResource | None = None) -> list[Incident]:
@@ -147,13 +146,14 @@ class _Investigation:
         if blame.cause is not IncidentCause.OWN and not is_vague:
             self._explained[[*starved, *(harm.row for harm in victims)], episode.steps] = True
         hurt = {harm.row for harm in victims}
-        for harm in harms:
-            for casualty in harm.casualties:
-                self.unexplained.remove(casualty)
-                if harm.row not in hurt and casualty.kind is not ExitKind.LOST_NODE:
-                    self.of_takers.append(
-                        _describe_exits(self._timeline, [casualty], episode.resource.name, IncidentCause.OWN, _TAKER)
-                    )
+        resource = episode.resource.name
+        for casualty in (casualty for harm in harms for casualty in harm.casualties):
+            self.unexplained.remove(casualty)
+            if casualty.row not in hurt and casualty.kind is not ExitKind.LOST_NODE:
+                reason = f"The node ran short of {resource.label}, and its own usage had grown most."
+                self.of_takers.append(
+                    _describe_exits(self._timeline, [casualty], resource, IncidentCause.OWN, reason)
+                )
         incident = _describe_incident(episode, symptoms, ledger, growth.since, victims, blame)
         if episode.resource.name is SharedResource.MEMORY:
             return _add_memory_details(incident, episode, ledger, growth, victims)
@@ -367,7 +367,11 @@ def _explain_exit(timeline: NodeTimeline, casualty: Casualty) -> tuple[SharedRes
         case ExitKind.LOST_NODE:
             return None, IncidentCause.NODE, "The node stopped reporting, and its last samples do not show why."
         case ExitKind.CHILD_KILL:
-            return SharedResource.MEMORY, own, "It reached its own memory limit, and probably lost a child process."
+            return (
+                SharedResource.MEMORY,
+                own,
+                "It reached its own memory limit, which probably killed a process in it.",
+            )
         case ExitKind.STORAGE_LIMIT if casualty.volume:
             return SharedResource.DISK_SPACE, own, f"Its emptyDir {casualty.volume} exceeded its sizeLimit."
         case ExitKind.STORAGE_LIMIT:
