@@ -23,6 +23,7 @@ _END_REASONS: Final = {
     "EvictionByEvictionAPI": ReportedStatus.DRAINED,
 }
 _BY_KUBELET: Final = "TerminationByKubelet"
+_MALFORMED: Final[tuple[type[Exception], ...]] = (*JSON_ERRORS, BadInput)
 _SHORTAGE: Final = re.compile(r"The node was low on resource: (memory|ephemeral-storage|inodes|pids)\.")
 _STORAGE_LIMIT: Final = re.compile(
     r'Usage of EmptyDir volume "(?P<volume>[^"]*)" exceeds'
@@ -106,7 +107,7 @@ def parse_exits(raw: bytes | msgspec.Raw) -> tuple[ExitReport, ...]:
         pod = _POD_DECODER.decode(raw)
         end = _read_end(pod)
         exits = tuple(_read_container_exits(pod, is_stopped=end is not None))
-    except (*JSON_ERRORS, BadInput):
+    except _MALFORMED:
         return ()
     return (*exits, end) if end else exits
 
