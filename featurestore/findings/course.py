@@ -17,6 +17,7 @@ import pandas as pd
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from featurestore.array_types import Floats, Mask
 from featurestore.arrow_conversion import to_frame
 from featurestore.findings.fixes import MIN_LOAD, MeasuredValue, compare_slowdowns, write_receipt
 from featurestore.findings.harm import SEVERE_SLOWDOWN
@@ -132,7 +133,9 @@ def _group_hours(loss: pa.Table) -> dict[Subject, pd.DataFrame]:
         key = ["hour", *SUBJECT]
         sums = rows[key].join(claimed.groupby(key)[_LATENCY_SUMS].sum(), on=key)
         rows[_LATENCY_SUMS] += sums[_LATENCY_SUMS].fillna(0.0)
-    groups = rows[rows["cause"].isin(list(Cause))].groupby(SUBJECT)
+    rows = rows[rows["cause"].isin(list(Cause))].astype({"is_measured": bool})
+    numbers = rows.drop(columns=[*SUBJECT, "source", "resource"]).copy()  # Strings make each selection slow.
+    groups = numbers.groupby([rows[name] for name in SUBJECT])
     return {msgspec.convert(names, Subject): hours for names, hours in groups}
 
 
@@ -186,7 +189,7 @@ def _assume_hidden_harm(hours: pd.DataFrame, size: float) -> pd.DataFrame:
 
 def _read_harmful_hours(hours: pd.DataFrame, cause: Cause, last_day: datetime) -> Course:
     fix = _find_fix(hours) if cause is Cause.NEIGHBOUR else _find_new_limit(hours)
-    harmful = hours.iloc[:fix].dropna(subset="last_seen")
+    harmful = _select_known(hours.iloc[:fix], "last_seen")
     calm_hours = len(hours) - 1 - harmful.index[-1]
     has_gaps = calm_hours < _count_hours_between(harmful, hours)
     needed_hours = 2 * _QUIET_HOURS if has_gaps else _QUIET_HOURS
@@ -195,7 +198,7 @@ def _read_harmful_hours(hours: pd.DataFrame, cause: Cause, last_day: datetime) -
     returns = 1 + np.flatnonzero(np.diff(harmful.index) > _QUIET_HOURS + 1)
     last_clear = harmful.index[-1]
     if cause is Cause.NEIGHBOUR and harmful["slowdown"].notna().any():
-        last_clear = _find_last_harm(hours.dropna(subset="slowdown"), _choose_harm_threshold(hours))
+        last_clear = _find_last_harm(_select_known(hours, "slowdown"), _choose_harm_threshold(hours))
     return Course(
         first_seen=_read_time(harmful, "last_seen", 0),
         last_seen=_read_time(harmful, "last_seen", -1),
@@ -261,6 +264,14 @@ def _continue_earlier(finding: Finding, gaps: list[datetime], period: Period) ->
     )
 
 
+def _select_known(hours: pd.DataFrame, column: str) -> pd.DataFrame:
+    return hours[_is_known(hours, column)]
+
+
+def _is_known(hours: pd.DataFrame, column: str) -> Mask:
+    return np.asarray(~hours[column].array.isna())
+
+
 def _read_time(rows: pd.DataFrame, column: str, position: int) -> datetime:
     at: datetime = rows[column].iloc[position].to_pydatetime()
     return at
@@ -268,11 +279,13 @@ def _read_time(rows: pd.DataFrame, column: str, position: int) -> datetime:
 
 def _find_fix(hours: pd.DataFrame) -> int | None:
     """Return the position of the first hour after a fix, if the busy aggressor has done little harm since then."""
-    exposed = hours.dropna(subset="slowdown")
+    exposed = _select_known(hours, "slowdown")
     if exposed["last_seen"].isna().all():
         return None
     threshold = _choose_harm_threshold(exposed)
     last_harm = _find_last_harm(exposed, threshold)
+    if last_harm == exposed.index[-1]:
+        return None
     before = _select_reference(exposed.loc[:last_harm])
     after = _select_comparable(exposed.loc[last_harm + 1 :], before, _COMPARABLE_SHARES)
     if after.empty:
@@ -291,21 +304,22 @@ def _find_fix(hours: pd.DataFrame) -> int | None:
 
 def _choose_harm_threshold(hours: pd.DataFrame) -> float:
     """Return half of the slowdown. It is weighted by the harm, so that weeks with a small rest do not lower it."""
-    harmful = hours.dropna(subset=["slowdown", "last_seen"])
-    harm = _weigh(harmful) * harmful["slowdown"].clip(lower=1e-9)
-    size = float(np.average(harmful["slowdown"], weights=harm))
+    is_harmful = _is_known(hours, "slowdown") & _is_known(hours, "last_seen")
+    slowdown = hours["slowdown"].to_numpy()[is_harmful]
+    harm = _weigh(hours)[is_harmful] * np.maximum(slowdown, 1e-9)
+    size = float(np.average(slowdown, weights=harm))
     return min(size / 2, 2 * SEVERE_SLOWDOWN)
 
 
 def _find_last_harm(exposed: pd.DataFrame, threshold: float) -> int:
     """Return the position after which the slowdown stays below the threshold, apart from noise."""
-    slowdown = exposed["slowdown"]
+    slowdown = exposed["slowdown"].to_numpy()
     # The cumulative sum peaks where the mean falls below the threshold (Page, Biometrika 41 (1954) 100).
     surplus = (_weigh(exposed) * (slowdown - threshold)).cumsum()
     peak = exposed.index[int(surplus.argmax())]
-    is_clear = slowdown - _Z * exposed["slowdown_error"] > threshold / 2
+    is_clear = slowdown - _Z * exposed["slowdown_error"].to_numpy() > threshold / 2
     relapses = exposed.index[is_clear & (slowdown > threshold)]
-    first_harm = exposed.dropna(subset="last_seen").index[0]
+    first_harm = exposed.index[_is_known(exposed, "last_seen")][0]
     return int(max(peak, first_harm, *relapses[-1:]))
 
 
@@ -320,7 +334,7 @@ def _has_lasted(hours: pd.DataFrame, before: pd.DataFrame, after: pd.DataFrame, 
 
 def _find_new_limit(hours: pd.DataFrame) -> int | None:
     """Return the position of the first hour with a new CPU limit, if that has since carried as high a load."""
-    harmful = hours.dropna(subset="last_seen")
+    harmful = _select_known(hours, "last_seen")
     change = _find_new_settings(hours, harmful.index[-1])
     if change is None or _select_comparable(hours.iloc[change:-1], harmful, {"request_rate": 0.9}).empty:
         return None
@@ -338,7 +352,7 @@ def _find_new_settings(hours: pd.DataFrame, last_harm: int) -> int | None:
 def _find_separation(hours: pd.DataFrame) -> int | None:
     """Return the position of the first hour apart, if the aggressor has missed the victim for longer than ever."""
     together = hours.index[hours["is_together"]]
-    if together.empty:
+    if together.empty or together[-1] == hours.index[-1]:
         return None
     busy = hours[hours["is_busy"]]
     elsewhere = busy.loc[together[-1] + 1 :]
@@ -359,18 +373,22 @@ def _select_reference(hours: pd.DataFrame) -> pd.DataFrame:
 
 
 def _select_comparable(hours: pd.DataFrame, before: pd.DataFrame, shares: dict[str, float]) -> pd.DataFrame:
-    usual = before.dropna(subset="last_seen")[list(shares)].dropna(axis=1, how="all").median()
-    is_lower = hours[usual.index] < usual * pd.Series(shares)[usual.index]
-    return hours[~is_lower.any(axis=1)]
+    harmful = _select_known(before, "last_seen")
+    is_lower = np.zeros(len(hours), bool)
+    for column, share in shares.items():
+        usual = harmful[column].to_numpy()[_is_known(harmful, column)]
+        if len(usual):
+            is_lower |= hours[column].to_numpy() < share * np.median(usual)
+    return hours[~is_lower]
 
 
-def _weigh(hours: pd.DataFrame) -> "pd.Series[float]":
-    return hours["slowdown_weight"].fillna(1.0)
+def _weigh(hours: pd.DataFrame) -> Floats:
+    return np.nan_to_num(hours["slowdown_weight"].to_numpy(np.float64), nan=1.0)
 
 
 def _estimate_log_slowdown(hours: pd.DataFrame) -> MeasuredValue:
     """Average the hours. The error is that of their measurements or, if it is larger, that of their scatter."""
-    weight = _weigh(hours).to_numpy() / _weigh(hours).sum()
+    weight = _weigh(hours) / _weigh(hours).sum()
     slowdown = hours["slowdown"].to_numpy()
     mean = weight @ slowdown
     measured = np.linalg.norm(weight * hours["slowdown_error"].to_numpy())
@@ -383,9 +401,9 @@ def _write_receipt(hours: pd.DataFrame, change: int | None) -> Receipt | None:
     """Describe the last harmful hours before the position of a change, and the first week after it."""
     if change is None:
         return None
-    harmful = _select_reference(hours.iloc[:change].dropna(subset="last_seen"))
+    harmful = _select_reference(_select_known(hours.iloc[:change], "last_seen"))
     later = hours.iloc[change : change + _REFERENCE_PERIOD // HOUR]
-    exposed = later.dropna(subset="slowdown")
+    exposed = _select_known(later, "slowdown")
     remaining = math.expm1(_estimate_log_slowdown(exposed).value) if len(exposed) else None
     # The last harmful hour may already end with the new settings.
     before = _describe(harmful, harmful.tail(2))

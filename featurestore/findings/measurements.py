@@ -3,6 +3,8 @@
 A finding's cause is *active* while the aggressor is busy on any node or, for a CPU limit, while the victim's load is
 as high as when it was throttled. A window of the victim is *exposed* if the aggressor is busy on its node, or if it
 is throttled. It is *unexposed* if there is next to none of that, and *quiet* if its other neighbours are calm too.
+
+This runs for each finding after each collection, so the arithmetic uses arrays, which is much faster than on Series.
 """
 
 import math
@@ -16,11 +18,23 @@ import pandas as pd
 import pyarrow as pa
 import pyarrow.compute as pc
 from msgspec.structs import asdict, replace
-from scipy import stats
+from scipy import special
 
-from featurestore.arrow_conversion import to_frame
+from featurestore import microseconds
+from featurestore.array_types import Floats, Ints, Mask
+from featurestore.arrow_conversion import (
+    TIME,
+    factorize_rows,
+    from_codes,
+    to_codes,
+    to_floats,
+    to_frame,
+    to_micros,
+    unique_strings,
+)
 from featurestore.findings.fixes import MeasuredValue
 from featurestore.findings.ranking import RESOURCE_NAMES
+from featurestore.numeric.quantiles import sample_quantiles
 from featurestore.records.finding_parts import (
     Circumstances,
     Contention,
@@ -39,7 +53,7 @@ from featurestore.windows.panel.panel import HEAVY_USAGE, is_plausible_latency
 from featurestore.windows.panel.signals import MIN_CPU_CORES
 from pipeline.formats import format_change, format_share
 from pipeline.objects.workloads import is_batch
-from pipeline.schemas import MAX_RATIO, WINDOWS
+from pipeline.schemas import MAX_RATIO, WINDOW_MEASUREMENTS, WINDOWS
 
 #: A window is exposed from this share of the busy level.
 EXPOSED: Final = 0.7
@@ -64,35 +78,44 @@ _RECENT: Final = timedelta(minutes=15)
 _MAX_UNDERREQUESTED: Final = 8
 _MAX_NODE_NAMES: Final = 5
 _SETTINGS: Final = ["cpu_request_cores", "cpu_limit_cores"]
-_PLACE: Final = ["time", "node"]
+_NUMBERS: Final = ["seconds", *WINDOW_MEASUREMENTS, CLAIM_COLUMN]
 
 
 class History:
-    """The windows of some workloads. Each also has `busy_cpus`, its node's usage in cores, including CPU steal."""
+    """The windows of some workloads.
+
+    Each also has a `place`, which numbers the combinations of time and node, the `requested_cpus` of all pods there,
+    and `busy_cpus`, their usage in cores including CPU steal.
+    """
 
     def __init__(self, windows: pa.Table, workloads: Collection[str]) -> None:
-        summed = ("cpu_cores", "cpu_request_cores")
-        for name in (*summed, "memory_bytes"):
-            if name not in windows.column_names:
-                windows = windows.append_column(name, pa.nulls(len(windows), pa.float64()))
+        for field in WINDOWS.append(pa.field(CLAIM_COLUMN, pa.int8())):
+            if field.name not in windows.column_names:
+                windows = windows.append_column(field, pa.nulls(len(windows), field.type))
         self.windows = windows
-        by_place = windows.unify_dictionaries().group_by(_PLACE)
-        totals = to_frame(by_place.aggregate([(name, "sum") for name in summed]))
-        rows = to_frame(_select(windows, "workload", workloads))
-        rows = rows.reindex(columns=[*WINDOWS.names, CLAIM_COLUMN]).merge(totals, on=_PLACE)
+        place, totals = _sum_by_place(windows)
+        positions = _sort_selected(windows, workloads)
+        rows = _take_rows(windows, positions)
+        place = place[positions]
         stolen = rows["node_steal_ratio"] * rows["node_cpu_cores"]
-        rows["busy_cpus"] = rows["cpu_cores_sum"] + stolen.fillna(0)
-        self._rows = rows.sort_values(["time", *_SETTINGS])
-        self._by_workload = dict(iter(self._rows.groupby("workload")))
-        self._node_usage = totals.set_index(_PLACE)["cpu_cores_sum"]
+        rows["place"] = place
+        rows["busy_cpus"] = read_column(totals, "cpu_cores")[place] + stolen.fillna(0)
+        rows["requested_cpus"] = read_column(totals, "cpu_request_cores")[place]
+        self._rows = rows
+        groups = rows.groupby("workload").indices
+        self._by_workload = {name: rows.iloc[own[0] : own[-1] + 1] for name, own in groups.items()}
         self.first_time = totals["time"].min()
         self.last_time = totals["time"].max()
         recent = totals[totals["time"] >= self.last_time - _RECENT]
         self.recent_nodes: list[str] = sorted(recent["node"].dropna().unique())
+        self._node_usage = dict(iter(totals.groupby("node")["cpu_cores"]))
+        self._usual_usage = {node: _quantile(self._node_usage[node].to_numpy(), 0.75) for node in self.recent_nodes}
 
     def rows(self, workload: str) -> pd.DataFrame:
         """Return a workload's windows in the order of time."""
-        return self._by_workload.get(workload, self._rows.iloc[:0])
+        if workload in self._by_workload:
+            return self._by_workload[workload]
+        return self._rows.iloc[:0]
 
     @cached_property
     def end(self) -> datetime:
@@ -113,33 +136,34 @@ class History:
         For a neighbour, they also say whether the cause `is_active`. All have the columns of `add_logarithms`.
         """
         rows = self.rows(finding.victim)
-        claims = rows[CLAIM_COLUMN].fillna(0).to_numpy(np.int64)
+        claims = np.nan_to_num(read_column(rows, CLAIM_COLUMN)).astype(np.int64)
         rows = rows[claims & (Claim.NO_EVIDENCE | Claim.CROWDED).value == 0]
         if isinstance(finding, CpuLimit):
             rows = add_logarithms(rows)
             return rows.assign(exposure=rows["throttled_ratio"].fillna(0) / busy_level)
         rows = _add_stretch(rows) if finding.is_from_pressure else add_logarithms(rows)
         column = _usage_column(finding)
-        usage = self.rows(finding.aggressor).groupby(_PLACE)[column].sum()
-        places = pd.MultiIndex.from_frame(rows[_PLACE])
-        on_node = usage.reindex(places, fill_value=0).to_numpy()
+        aggressor = self.rows(finding.aggressor)
+        on_node = _sum_at(aggressor, column, rows["place"].to_numpy())
         if finding.victim == finding.aggressor:
-            on_node = on_node - rows[column].fillna(0).to_numpy()
-        busy = usage[usage >= EXPOSED * busy_level]
-        is_active = rows["time"].isin(busy.index.get_level_values("time"))
+            on_node -= np.nan_to_num(read_column(rows, column))
+        is_busy = _sum_at(aggressor, column, aggressor["place"].to_numpy()) >= EXPOSED * busy_level
+        is_active = _is_among(read_times(rows), read_times(aggressor)[is_busy])
         return rows.assign(exposure=on_node / busy_level, is_active=is_active)
 
     def measure_other_usage(self, workload: str) -> dict[str, float]:
         """Return the upper quartile of the cores that all other workloads use on each current node."""
-        own = self.rows(workload).groupby(_PLACE)["cpu_cores"].sum()
-        others = self._node_usage - own.reindex(self._node_usage.index, fill_value=0)
-        by_node = others.groupby("node").quantile(0.75)
-        by_node = by_node.reindex(self.recent_nodes).dropna()
-        return {str(node): round(cores, 3) for node, cores in by_node.items()}
+        rows = self.rows(workload)
+        by_node = dict(self._usual_usage)
+        for node in by_node.keys() & rows["node"].unique():
+            total = self._node_usage[node]
+            others = total.to_numpy() - _sum_at(rows, "cpu_cores", total.index.to_numpy())
+            by_node[node] = _quantile(others, 0.75)
+        return {node: round(cores, 3) for node, cores in by_node.items() if math.isfinite(cores)}
 
     def find_underrequested(self, finding: OvercommittedNode) -> list[str]:
         """Return the workloads that exceeded their CPU requests most, if the node's pods had to wait."""
-        rows = self._rows[self._rows["node"] == finding.node]
+        rows = self._rows[self._rows["node"].isin([finding.node])]
         in_period = [rows["time"].between(*period, "left") for period in finding.periods]
         rows = rows[np.any(in_period, axis=0)]
         if not (_is_full(rows) or _measure_wait(rows) >= _CLEAR_WAIT):
@@ -157,11 +181,71 @@ class History:
         return max(rows["time"][differs], default=None)
 
 
+def _sum_by_place(windows: pa.Table) -> tuple[Ints, pd.DataFrame]:
+    """Return each window's place, and the time, node, CPU usage and CPU requests of each place."""
+    nodes = unique_strings(windows["node"])
+    keys, place = factorize_rows(to_micros(windows["time"]), to_codes(windows["node"], nodes))
+    time, node = keys.T
+    totals = to_frame(pa.table({"time": pa.array(time, TIME), "node": from_codes(node, nodes)}))
+    for name in ("cpu_cores", "cpu_request_cores"):
+        values = to_floats(windows[name])
+        is_known = np.bincount(place, ~np.isnan(values)) > 0
+        totals[name] = np.where(is_known, np.bincount(place, np.nan_to_num(values)), np.nan)
+    return place, totals
+
+
+def _sort_selected(windows: pa.Table, workloads: Collection[str]) -> Ints:
+    """Return the positions of some workloads' windows, ordered by workload, time, CPU request and CPU limit."""
+    workload = to_codes(windows["workload"], pa.array(sorted(filter(None, workloads)), pa.string()))
+    positions = np.flatnonzero(workload >= 0)
+    request, limit = (to_floats(windows[name])[positions] for name in _SETTINGS)
+    time = to_micros(windows["time"])[positions]
+    return positions[np.lexsort((limit, request, time, workload[positions]))]
+
+
+def _take_rows(windows: pa.Table, positions: Ints) -> pd.DataFrame:
+    """Convert some windows to a frame whose numbers share one array, from which rows are selected quickly."""
+    numbers = np.empty((len(_NUMBERS), len(positions)))
+    for column, name in zip(numbers, _NUMBERS, strict=True):
+        column[:] = to_floats(windows[name])[positions]
+    rows = pd.DataFrame(numbers.T, columns=_NUMBERS, copy=False)
+    rows["time"] = windows["time"].take(positions).to_pandas()
+    for name in ("workload", "pod", "node"):
+        rows[name] = windows[name].take(positions).to_pandas(strings_to_categorical=True).astype(object)
+    return rows
+
+
+def read_column(rows: pd.DataFrame, name: str) -> Floats:
+    """Return a column of numbers as an array."""
+    return rows[name].to_numpy(np.float64)
+
+
+def read_times(rows: pd.DataFrame) -> Ints:
+    """Return the start of each window in epoch microseconds."""
+    return rows["time"].to_numpy("datetime64[us]").view(np.int64)
+
+
+def _sum_at(rows: pd.DataFrame, column: str, places: Ints) -> Floats:
+    """Return the sum of a column's known values at each of some places."""
+    codes, _ = pd.factorize(np.concatenate([rows["place"].to_numpy(), places]))
+    of_rows, wanted = np.split(codes, [len(rows)])
+    sums = np.bincount(of_rows, np.nan_to_num(read_column(rows, column)), len(codes))
+    return sums[wanted].astype(np.float64)
+
+
+def _is_among(values: Ints, others: Ints) -> Mask:
+    return pd.Index(values).isin(others)
+
+
+def _select_meanwhile(aggressor: pd.DataFrame, rows: pd.DataFrame) -> pd.DataFrame:
+    return aggressor[_is_among(read_times(aggressor), read_times(rows))]
+
+
 def read_history(findings: Findings, windows: pa.Table) -> History:
     """Select the windows of the workloads in the findings, and of those on overcommitted nodes."""
     crowded = [each.node for each in findings.other_causes if isinstance(each, OvercommittedNode)]
-    on_crowded_nodes = _select(windows, "node", crowded)["workload"].cast(pa.string())
-    return History(windows, _list_involved(findings).union(on_crowded_nodes.unique().to_pylist()))
+    on_crowded_nodes = windows["workload"].filter(pc.is_in(windows["node"], pa.array(crowded, pa.string())))
+    return History(windows, _list_involved(findings).union(on_crowded_nodes.cast(pa.string()).unique().to_pylist()))
 
 
 def _list_involved(findings: Findings) -> set[str]:
@@ -201,9 +285,9 @@ def add_measurements(findings: Findings, history: History, functions: Collection
 def _list_pressure_gaps(windows: pa.Table) -> Iterator[str]:
     """Name the nodes on which waiting cannot be attributed, in a cluster that reports pressure."""
     columns = ["cpu_pressure", "node_cpu_cores"]
-    maxima = [(name, "max") for name in columns if name in windows.column_names]
+    maxima = [(name, "max") for name in columns]
     nodes = to_frame(windows.unify_dictionaries().group_by("node").aggregate(maxima)).set_index("node")
-    is_known = nodes.reindex(columns=[f"{name}_max" for name in columns]) > 0
+    is_known = nodes > 0
     has_pressure = is_known["cpu_pressure_max"]
     if not has_pressure.any():
         return
@@ -229,31 +313,36 @@ def _name_nodes(is_selected: "pd.Series[bool]") -> str:
 
 def add_logarithms(rows: pd.DataFrame) -> pd.DataFrame:
     """Return the windows that have a plausible latency, with its logarithm `log_latency` and the `log_rate`."""
-    requests = rows["requests"].to_numpy()
-    rows = rows[is_plausible_latency(requests, rows["latency_sum_s"].to_numpy())]
-    latency = rows["latency_sum_s"] / rows["requests"]
-    rate = rows["requests"] / rows["seconds"]
+    rows = rows[is_plausible_latency(read_column(rows, "requests"), read_column(rows, "latency_sum_s"))]
+    requests = read_column(rows, "requests")
+    latency = read_column(rows, "latency_sum_s") / requests
+    rate = requests / read_column(rows, "seconds")
     return rows.assign(log_latency=np.log(latency), log_rate=np.log(rate))
 
 
 def _add_stretch(rows: pd.DataFrame) -> pd.DataFrame:
     """Like `add_logarithms`, for the windows with pressure. See `Reference`."""
-    has_pressure = rows["cpu_pressure"].between(0, MAX_RATIO, "right")
-    rows = rows[has_pressure & (rows["cpu_cores"] >= MIN_CPU_CORES)]
-    waiting = rows["cpu_full_pressure"].where(rows["cpu_full_pressure"] > 0, rows["cpu_pressure"])
-    waiting += rows["io_pressure"].fillna(0)
-    return rows.assign(log_latency=np.log1p(waiting / rows["cpu_cores"]), log_rate=np.log(rows["cpu_cores"]))
+    some = read_column(rows, "cpu_pressure")
+    full = read_column(rows, "cpu_full_pressure")
+    cores = read_column(rows, "cpu_cores")
+    waiting = np.where(full > 0, full, some) + np.nan_to_num(read_column(rows, "io_pressure"))
+    is_known = (some > 0) & (some <= MAX_RATIO) & (cores >= MIN_CPU_CORES)
+    cores = cores[is_known]
+    return rows[is_known].assign(log_latency=np.log1p(waiting[is_known] / cores), log_rate=np.log(cores))
 
 
 def estimate_mean(rows: pd.DataFrame, column: str) -> MeasuredValue | None:
     """Estimate a column's mean over time by the method of batch means. Return None if there are too few windows."""
-    by_time = rows.groupby("time")[column].mean().dropna()
+    values = read_column(rows, column)
+    is_known = ~np.isnan(values)
+    _, time = np.unique(read_times(rows)[is_known], return_inverse=True)
+    by_time = np.bincount(time, values[is_known]) / np.bincount(time)
     if len(by_time) < MIN_WINDOWS:
         return None
     n_blocks = np.clip(len(by_time) // 2, MIN_WINDOWS, _MAX_BLOCKS)
-    blocks = np.array_split(by_time.to_numpy(), n_blocks)
-    error = stats.sem([block.mean() for block in blocks])
-    margin = stats.t.ppf(0.95, n_blocks - 1) * error
+    blocks = np.array_split(by_time, n_blocks)
+    error = np.std([block.mean() for block in blocks], ddof=1) / np.sqrt(n_blocks)
+    margin = special.stdtrit(n_blocks - 1, 0.95) * error
     return MeasuredValue(float(by_time.mean()), float(margin))
 
 
@@ -284,40 +373,38 @@ def measure_usage(workload: str, history: History, after: "pd.Timestamp | None" 
     busy = _find_busy_level(rows["cpu_cores"])
     if busy is None:
         return None
-    request, limit = rows[_SETTINGS].iloc[-1]
-    pod_counts = rows.groupby("time").size()
-    latest = rows[rows["time"] == rows["time"].max()]
-    unrequested = latest["node_cpu_cores"] - latest["cpu_request_cores_sum"].fillna(0)
+    request, limit = (read_column(rows, name)[-1] for name in _SETTINGS)
+    _, pod_counts = np.unique(read_times(rows), return_counts=True)
+    latest = rows.tail(pod_counts[-1])
+    unrequested = read_column(latest, "node_cpu_cores") - np.nan_to_num(read_column(latest, "requested_cpus"))
     working = rows
     if not is_batch(workload):
         working = rows[rows["cpu_cores"] > busy / 4]
     return CpuUsage(
         workload=workload,
-        pods=int(pod_counts.tail(5).median()),
+        pods=int(np.median(pod_counts[-5:])),
         mean_cores=float(rows["cpu_cores"].mean()),
         busy_cores=busy,
         request_cores=_finite(request),
         limit_cores=_finite(limit),
         run_s=_measure_run_time(working, first_time, history.last_time),
-        unrequested_cores=_finite(round(unrequested.min(), 3)),
+        unrequested_cores=_finite(round(np.fmin.reduce(unrequested), 3)),
     )
 
 
 def _measure_run_time(working: pd.DataFrame, first_time: pd.Timestamp, last_time: pd.Timestamp) -> float | None:
     """Return the mean length of a pod's unbroken series of windows, without those that the period cuts off."""
-    rows = working.sort_values(["pod", "time"])
-    step = rows.groupby("pod")["time"].diff()
-    continues = step.dt.total_seconds() <= rows["seconds"]
-    runs = rows.groupby((~continues).cumsum())
-    starts_inside = runs["time"].min() > first_time
-    ends_inside = runs["time"].max() < last_time
-    lengths = runs["seconds"].sum()
-    return _finite(lengths[starts_inside & ends_inside].mean())
-
-
-def _select(windows: pa.Table, column: str, values: Collection[str]) -> pa.Table:
-    wanted = pa.array(list(values), pa.string())
-    return windows.filter(pc.is_in(windows[column], wanted))
+    pod, _ = pd.factorize(working["pod"])
+    order = np.argsort(pod, kind="stable")
+    time = read_times(working)[order]
+    seconds = read_column(working, "seconds")[order]
+    is_same_pod = np.diff(pod[order], prepend=-2) == 0
+    continues = is_same_pod & (np.diff(time, prepend=0) / 1e6 <= seconds)
+    starts = np.flatnonzero(~continues)
+    starts_inside = time[starts] > microseconds.to_micros(first_time)
+    ends_inside = np.maximum.reduceat(time, starts) < microseconds.to_micros(last_time)
+    lengths = np.add.reduceat(seconds, starts)[starts_inside & ends_inside]
+    return float(lengths.mean()) if len(lengths) else None
 
 
 def _usage_column(finding: NoisyNeighbour) -> str:
@@ -326,8 +413,9 @@ def _usage_column(finding: NoisyNeighbour) -> str:
 
 def _find_busy_level(values: "pd.Series[float]") -> float | None:
     """Return the 90th percentile of the values that are not idle, if there are any."""
-    is_active = values > values.quantile(0.99) / 4
-    return _finite(values[is_active].quantile(0.9))
+    numbers = values.to_numpy()
+    is_active = numbers > _quantile(numbers, 0.99) / 4
+    return _finite(_quantile(numbers[is_active], 0.9))
 
 
 def _finite(value: float | np.floating) -> float | None:
@@ -336,11 +424,16 @@ def _finite(value: float | np.floating) -> float | None:
     return None
 
 
-def _quantile(rows: pd.DataFrame, column: str, quantile: float = 0.5) -> float:
-    return float(rows[column].astype(float).quantile(quantile))
+def _quantile(values: Floats, level: float) -> float:
+    known = values[~np.isnan(values)]
+    return float(sample_quantiles(known, level)) if len(known) else np.nan
 
 
-def _divide(above: "pd.Series[float]", below: "pd.Series[float]") -> float:
+def _median(rows: pd.DataFrame, column: str) -> float:
+    return _quantile(read_column(rows, column), 0.5)
+
+
+def _divide(above: Floats, below: Floats) -> float:
     """Divide the sums over the rows in which both are positive. Some kernels always report a pressure of zero."""
     is_known = (above > 0) & (below > 0)
     if not is_known.any():
@@ -404,9 +497,10 @@ def measure_reference(
     return _summarise_exposure(select(history.measure_exposure(finding, busy)), aggressor, busy)
 
 
-def _fit_load_slope(rows: pd.DataFrame, *covariates: "pd.Series[float]") -> float:
+def _fit_load_slope(rows: pd.DataFrame, *covariates: Floats) -> float:
     intercept = np.ones(len(rows))
-    design = np.column_stack([rows["log_rate"] - rows["log_rate"].mean(), *covariates, intercept])
+    log_rate = read_column(rows, "log_rate")
+    design = np.column_stack([log_rate - log_rate.mean(), *covariates, intercept])
     coefficients, *_ = np.linalg.lstsq(design, rows["log_latency"].to_numpy(), rcond=1e-9)
     return float(np.clip(coefficients[0], 0, 2))
 
@@ -429,31 +523,32 @@ def select_active(rows: pd.DataFrame, exposed_rate: float) -> pd.DataFrame:
 
 def measure_circumstances(rows: pd.DataFrame, aggressor: pd.DataFrame) -> Circumstances:
     """Describe some windows of a victim, and those of its aggressor at the same times."""
-    meanwhile = aggressor[aggressor["time"].isin(rows["time"])]
+    meanwhile = _select_meanwhile(aggressor, rows)
     settings = {}
     for role, own in (("victim", rows), ("aggressor", meanwhile)):
-        for request, limit in own[_SETTINGS].dropna(subset="cpu_request_cores").tail(1).fillna(0).to_numpy():
-            settings[f"{role}_request"] = round(float(request), 3)
-            settings[f"{role}_limit"] = round(float(limit), 3)
+        request, limit = (read_column(own, name) for name in _SETTINGS)
+        for last in np.flatnonzero(~np.isnan(request))[-1:]:
+            settings[f"{role}_request"] = round(float(request[last]), 3)
+            settings[f"{role}_limit"] = round(float(np.nan_to_num(limit[last])), 3)
     return Circumstances(
         latency_s=_finite(_measure_latency(rows)),
-        is_together=not rows[_PLACE].merge(meanwhile[_PLACE]).empty,
+        is_together=bool(_is_among(rows["place"].to_numpy(), meanwhile["place"].to_numpy()).any()),
         settings=settings,
         aggressor_cores=_find_busy_level(meanwhile["cpu_cores"]),
     )
 
 
 def _summarise_exposure(rows: pd.DataFrame, aggressor: pd.DataFrame, busy_level: float) -> Reference | None:
-    exposed = rows[rows["exposure"] >= EXPOSED]
+    exposed = rows[read_column(rows, "exposure") >= EXPOSED]
     if exposed.empty:
         return None
-    slope = _fit_load_slope(rows, rows["exposure"].clip(upper=1))
+    slope = _fit_load_slope(rows, np.minimum(read_column(rows, "exposure"), 1))
     latency = _summarise_latency(exposed, slope)
     if latency is None:
         return None
     active = select_active(rows, latency.request_rate)
     share = exposed["time"].nunique() / active["time"].nunique()
-    limit = _finite(_quantile(exposed, "cpu_limit_cores"))
+    limit = _finite(_median(exposed, "cpu_limit_cores"))
     return Reference(
         **asdict(latency),
         busy_level=busy_level,
@@ -466,43 +561,43 @@ def _summarise_exposure(rows: pd.DataFrame, aggressor: pd.DataFrame, busy_level:
 def _measure_utilisation(rows: pd.DataFrame) -> float:
     """Windows blur the edges of a burst, so the upper quartile is closer to the node's utilisation within it."""
     utilisation = rows["busy_cpus"] / rows["node_cpu_cores"]
-    return float(utilisation.astype(float).quantile(0.75))
+    return _quantile(utilisation.to_numpy(), 0.75)
 
 
 def _is_full(rows: pd.DataFrame) -> bool:
-    capacity = _quantile(rows, "node_cpu_cores")
+    capacity = _median(rows, "node_cpu_cores")
     demand = _measure_utilisation(rows) * capacity
     return bool(np.isfinite(demand)) and not has_idle_cpus(demand, capacity)
 
 
 def _measure_wait(rows: pd.DataFrame) -> float:
     """Return the seconds waited per CPU second, in the windows in which no limit explains them."""
-    unthrottled = rows[rows["throttled_ratio"].fillna(0) <= _MAX_THROTTLED]
-    return _divide(unthrottled["cpu_pressure"], unthrottled["cpu_cores"])
+    is_throttled = read_column(rows, "throttled_ratio") > _MAX_THROTTLED
+    return _divide(read_column(rows, "cpu_pressure")[~is_throttled], read_column(rows, "cpu_cores")[~is_throttled])
 
 
 def _measure_latency(rows: pd.DataFrame) -> float:
-    return _divide(rows["latency_sum_s"], rows["requests"])
+    return _divide(read_column(rows, "latency_sum_s"), read_column(rows, "requests"))
 
 
 def _measure_cpu_time(rows: pd.DataFrame) -> float:
-    return _divide(rows["cpu_cores"] * rows["seconds"], rows["requests"])
+    return _divide(read_column(rows, "cpu_cores") * read_column(rows, "seconds"), read_column(rows, "requests"))
 
 
 def _select_quiet(rows: pd.DataFrame) -> pd.DataFrame:
     """Return the calmest third of the unexposed windows. The others may be next to another aggressor."""
-    unexposed = rows[rows["exposure"] <= UNEXPOSED]
-    by_others = unexposed["busy_cpus"] - unexposed["cpu_cores"]
-    return unexposed[by_others <= by_others.quantile(1 / 3)]
+    is_unexposed = read_column(rows, "exposure") <= UNEXPOSED
+    by_others = read_column(rows, "busy_cpus") - read_column(rows, "cpu_cores")
+    return rows[is_unexposed & (by_others <= _quantile(by_others[is_unexposed], 1 / 3))]
 
 
 def _diagnose(finding: NoisyNeighbour, rows: pd.DataFrame, aggressor: pd.DataFrame) -> Contention:
     """Tell waiting for a CPU, which leaves the victim's CPU time unchanged, from running more slowly on it."""
-    exposed = rows[rows["exposure"] >= EXPOSED]
+    exposed = rows[read_column(rows, "exposure") >= EXPOSED]
     nodes = sorted(exposed["node"].unique())
     if finding.resource in ("network", "disk"):
         evidence = f"it follows the aggressor's {finding.resource} usage"
-        io_waits = [_quantile(part, "io_pressure") for part in (exposed, _select_quiet(rows))]
+        io_waits = [_median(part, "io_pressure") for part in (exposed, _select_quiet(rows))]
         if finding.resource == "disk" and io_waits[0] > io_waits[1]:
             evidence += ", and waits for I/O {} of the time instead of {}".format(*map(format_share, io_waits))
         return Contention(kind=ContentionKind.OTHER, wait_share=0.0, evidence=evidence, nodes=nodes)
@@ -533,8 +628,8 @@ def _diagnose(finding: NoisyNeighbour, rows: pd.DataFrame, aggressor: pd.DataFra
         kind = ContentionKind.CPU_WAIT
         wait_share = float(np.fmin(unexplained, 1.0))
 
-    meanwhile = aggressor[aggressor["time"].isin(exposed["time"])]
-    requests = (_quantile(exposed, "cpu_request_cores"), _quantile(meanwhile, "cpu_request_cores"))
+    meanwhile = _select_meanwhile(aggressor, exposed)
+    requests = (_median(exposed, "cpu_request_cores"), _median(meanwhile, "cpu_request_cores"))
     evidence = _describe_evidence(utilisation, added_cpu_time, added_wait)
     contention = Contention(kind=kind, wait_share=wait_share, evidence=evidence, nodes=nodes)
     if np.isfinite(requests).all():

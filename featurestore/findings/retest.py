@@ -14,6 +14,7 @@ import numpy as np
 import pandas as pd
 from msgspec.structs import replace
 
+from featurestore.array_types import Floats, Ints, Mask
 from featurestore.findings.course import Course
 from featurestore.findings.fixes import (
     MIN_LOAD,
@@ -31,8 +32,11 @@ from featurestore.findings.measurements import (
     estimate_mean,
     measure_circumstances,
     measure_reference,
+    read_column,
+    read_times,
     select_active,
 )
+from featurestore.microseconds import from_micros, to_micros
 from featurestore.records.finding_parts import (
     Cause,
     ChangeKind,
@@ -124,14 +128,14 @@ _WORDING: Final = {
 def add_conditions(finding: SomeFinding, course: Course, history: History, earlier: Finding | None) -> SomeFinding:
     """Add the settings and the load of the last clear harm. If the windows begin later, `earlier` has them."""
     settings = dict(earlier.settings) if earlier else {}
-    for name, values in _read_settings(finding, history).items():
-        until_harm = values[values.index <= (course.last_clear_harm or history.last_time)]
-        if len(until_harm):
+    for name, (times, values) in _read_settings(finding, history).items():
+        count = np.searchsorted(times, to_micros(course.last_clear_harm or history.last_time), "right")
+        if count:
             # During a rollout, the harm belongs to the older value.
-            in_last_window = until_harm[until_harm.index == until_harm.index[-1]]
-            settings[name] = float(until_harm[until_harm.isin(in_last_window)].iloc[0])
+            in_last_window = values[times == times[count - 1]]
+            settings[name] = float(values[np.isin(values, in_last_window)][0])
         elif finding.slowdown is not None:  # The hour of its harm can begin before the first window.
-            settings.setdefault(name, float(values.iloc[0]))
+            settings.setdefault(name, float(values[0]))
     if not isinstance(finding, NoisyNeighbour) or finding.worst is None:
         return replace(finding, settings=settings)
     load = _measure_harmful_load(finding, course.occurrences, history)
@@ -143,19 +147,19 @@ def add_conditions(finding: SomeFinding, course: Course, history: History, earli
 def find_settings_change(finding: Finding, course: Course, history: History) -> KnownChange | None:
     """Return the change to the requests and limits of all pods of one side since the last clear harm, if any."""
     present = {}
-    times = []
-    for name, values in _read_settings(finding, history).items():
-        present[name] = float(values.iloc[-1])
+    change_times = []
+    for name, (times, values) in _read_settings(finding, history).items():
+        present[name] = float(values[-1])
         if name not in finding.settings:
             continue
-        unchanged = values.index[~_may_help(name, finding.settings[name], values)]
-        changed = values.index[values.index > unchanged.max()] if len(unchanged) else values.index
+        unchanged = times[~_may_help(name, finding.settings[name], values)]
+        changed = times[times > unchanged.max()] if len(unchanged) else times
         if len(changed):
-            times.append(changed[0].to_pydatetime())
-    if not times or course.last_clear_harm is None:
+            change_times.append(from_micros(int(changed[0])))
+    if not change_times or course.last_clear_harm is None:
         return None
     description = " ".join(describe_settings(finding.settings, present))
-    return KnownChange(kind=ChangeKind.SETTINGS, at=min(times), description=description, settings=present)
+    return KnownChange(kind=ChangeKind.SETTINGS, at=min(change_times), description=description, settings=present)
 
 
 def date_change(
@@ -224,26 +228,31 @@ def _test_since(finding: Finding, inputs: RetestInputs, since: datetime, is_kept
     return _check_recurrence(finding, inputs, since)
 
 
-def _read_settings(finding: Finding, history: History) -> "dict[str, pd.Series[float]]":
-    """Return the known requests and limits of each side's pods, indexed by time."""
+def _read_settings(finding: Finding, history: History) -> dict[str, tuple[Ints, Floats]]:
+    """Return the times and the values of the known requests and limits of each side's pods."""
     columns = _SETTINGS.get(finding.kind)
     if columns is None or not isinstance(finding, NoisyNeighbour | CpuLimit):
         return {}
     request_column, _ = columns.values()
-    settings: dict[str, pd.Series[float]] = {}
+    settings = {}
     for role, workload in (("victim", finding.victim), ("aggressor", finding.subject.aggressor)):
-        rows = history.rows(workload)[["time", *columns.values()]].dropna(subset=request_column).set_index("time")
-        if len(rows):
-            settings |= {f"{role}_{name}": rows[column].fillna(0.0).round(3) for name, column in columns.items()}
+        rows = history.rows(workload)
+        is_known = ~np.isnan(read_column(rows, request_column))
+        if not is_known.any():
+            continue
+        times = read_times(rows)[is_known]
+        for name, column in columns.items():
+            values = np.nan_to_num(read_column(rows, column)[is_known])
+            settings[f"{role}_{name}"] = times, values.round(3)
     return settings
 
 
-def _may_help(setting: str, old: float, values: "pd.Series[float]") -> "pd.Series[bool]":
+def _may_help(setting: str, old: float, values: Floats) -> Mask:
     """Flag the values of a setting that differ from the old one in a way that can protect the victim."""
     if setting == "victim_memory_limit":
-        return pd.Series(False, values.index)
+        return np.zeros(len(values), bool)
     is_tighter = (values > 0) & (values < (old or math.inf))
-    rules = {
+    rules: dict[str, Mask] = {
         "aggressor_limit": is_tighter,
         "aggressor_memory_limit": is_tighter,
         # A lower request has less weight, and a higher one keeps other pods away.
