@@ -61,7 +61,8 @@ class NoisyNeighbourModel(_PairEstimator):
     Args:
         min_windows: A victim with fewer windows is not assessed.
         max_rows: A victim with more rows is fitted on some of its nodes, which bounds time and memory.
-        max_neighbours: Maximum number of neighbours that are estimated for one victim.
+        max_neighbours: This many of a victim's heaviest neighbours are estimated, and up to as many others whose
+            activity goes along with its slowness.
 
     Attributes:
         pairs_: One row per ``victim`` and ``aggressor`` that shared a node, with the ``verdict``, its ``reason``,

@@ -79,7 +79,7 @@ WORKLOAD_ASSESSMENTS = make_schema(
     workload=_STRING,
     signal=_STRING,  # latency, cpu_pressure or ''
     assessed=_FLAG,
-    reason=_STRING,  # why the workload was not assessed: a key of `WINDOW_EXPLANATIONS`, or ''
+    reason=_STRING,  # why the workload was not assessed, or only in part: a key of `WINDOW_EXPLANATIONS`, or ''
     replicas=pa.int64(),
     requests=_NUMBER,
     mean_latency_s=_NUMBER,
@@ -118,11 +118,15 @@ INTERFERENCE_PROFILES = make_schema(
     class_reason=_STRING,
 )
 
+#: The only `reason` that an assessed workload can have.
+PARTLY_ASSESSED = "too_many_replicas"
+
 #: Explanations of the codes in the `reason` of `WORKLOAD_ASSESSMENTS`.
 WINDOW_EXPLANATIONS: Mapping[str, str] = {
     "no_latency_signal": "it reports neither request latency nor CPU pressure",
     "too_little_usage": "it reports no request latency, and its pressure says nothing below 1m of CPU usage",
     "too_little_history": "it has too little history",
+    PARTLY_ASSESSED: "it has so many replicas that only those on some nodes were fitted",
     "no_neighbours": "it never shared a node with another workload",
 }
 

@@ -140,6 +140,7 @@ def scan(
     not write a patch for a change in the plan, or if no workload could be assessed.
     """
     from colocation_advisor.report.acceptance import describe_subject
+    from colocation_advisor.report.incidents import preview_incidents
     from colocation_advisor.scanner import output_files
     from colocation_advisor.scanner.analysis import run_scan
     from colocation_advisor.scanner.options import ScanOptions
@@ -178,8 +179,14 @@ def scan(
         processes=True,
     )
     output_files.check_destinations(html, patches)
-    with progress_bar() as bar:
-        result = run_scan(options, lambda task, unit: track_progress(bar, task, unit), warn)
+    preview: list[str] = []
+    with progress_bar(preview) as bar:
+        result = run_scan(
+            options,
+            lambda task, unit: track_progress(bar, task, unit),
+            warn,
+            lambda incidents: preview.extend(preview_incidents(incidents)),
+        )
     findings = result.findings
     exit_code = write_result(result, output, html=html, patches=patches, limit=limit, verbose=verbose)
     if output is FindingsFormat.table and findings.plan and baseline is None:

@@ -7,6 +7,7 @@ from typing import Final, NamedTuple
 
 from colocation_advisor.report.blocks import Block, IncidentStory, Paragraph, Section
 from colocation_advisor.report.wording import Names, count_noun, join_names
+from featurestore.findings.ranking import omit_kinds
 from featurestore.incidents.occurrences import group_repeats
 from featurestore.records.findings import Findings
 from featurestore.records.incidents import (
@@ -239,3 +240,16 @@ def _format_start(at: datetime, until: datetime | None) -> str:
     at = at.astimezone(UTC)
     is_today = until is not None and at.date() == until.astimezone(UTC).date()
     return f"{at:%H:%M}" if is_today else f"{at:%b %d %H:%M}"
+
+
+def preview_incidents(incidents: Sequence[Incident]) -> list[str]:
+    """Tell the newest incidents, other than pods' own failures, while a scan is still running."""
+    latest = [max(group, key=lambda each: each.last_seen) for group in group_repeats(incidents)]
+    latest = [each for each in latest if each.cause is not IncidentCause.OWN]
+    latest.sort(key=lambda each: each.last_seen, reverse=True)
+    names = omit_kinds({name for incident in latest for name in incident.workloads})
+    lines = []
+    for incident in latest[:_MAX_NAMES]:
+        story = " ".join(tell_incident(incident, names, is_brief=True))
+        lines.append(f"{incident.start.astimezone(UTC):%Y-%m-%d %H:%M} UTC  {story}")
+    return ["Newest incidents; the full report follows.", *lines, ""] if lines else []

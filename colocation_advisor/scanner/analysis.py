@@ -1,6 +1,6 @@
 """Run a scan: read the history, estimate the slowdowns, and build the findings."""
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from difflib import get_close_matches
@@ -30,14 +30,16 @@ from featurestore.numeric.parallel_map import map_ordered
 from featurestore.records.findings import Findings
 from featurestore.records.hourly_loss import HOURLY_LOSS, Claim
 from featurestore.records.incidents import Incident
-from featurestore.registry.slices import read_range
+from featurestore.registry.slices import Slice, read_range
 from featurestore.store import loss_queries, queries, window_queries
+from featurestore.store.database import Store
 from featurestore.training import window_slices
+from featurestore.training.engines.window_input import read_panel
 from featurestore.training.loss_update import measure_stored_windows
-from featurestore.windows.analysis import analyze_windows, pool_slices
+from featurestore.windows.analysis import analyze_windows, fit_panel, pool_slices
 from featurestore.windows.breakdown import Question, build_breakdown
 from featurestore.windows.pooling.slices import SliceEstimates
-from jobs.history.assessment import MAX_WINDOWS, AssessmentOptions, assess
+from jobs.history.assessment import MAX_WINDOWS, AssessmentOptions, assess, choose_windows
 from pipeline.cpu_limit import available_cpus
 from pipeline.errors import BadInput
 from pipeline.records import Period
@@ -49,6 +51,8 @@ from rules.remedies.delivery.helm_values import ValuesFinder
 _MAX_WINDOWS: Final = MAX_WINDOWS
 _MAX_POD_DAYS: Final = 3_500
 _MAX_PROCESSES: Final = 4
+#: Days are fitted in parallel only while they have at most this many windows together, which bounds the memory.
+_MAX_PARALLEL_WINDOWS: Final = 4_000_000
 #: An incident is compared with the time before it: this multiple of its length, and at least this long.
 _REFERENCE_MULTIPLE, _MIN_REFERENCE = 3, timedelta(hours=6)
 
@@ -81,10 +85,12 @@ def run_scan(
     options: ScanOptions,
     start_task: StartTask = lambda name, unit: lambda done, total: None,
     announce: Callable[[str], None] = lambda message: None,
+    show_incidents: Callable[[Sequence[Incident]], None] = lambda incidents: None,
 ) -> ScanResult:
     """Read a cluster's history from Prometheus and analyse it.
 
-    `announce` receives the size of a long scan, and warnings about charts.
+    `announce` receives the size of a long scan, and warnings about charts. `show_incidents` receives the incidents
+    of the result before the fits begin.
 
     Raises:
         BadInput: If an option is invalid, Prometheus cannot be found, or the cache cannot be written.
@@ -103,7 +109,7 @@ def run_scan(
     charts = load_charts(options.charts, options.values)
     reading = start_task("reading Prometheus", "minutes")
     with open_history(options, lambda done_s, total_s: reading(done_s // 60, total_s // 60), announce) as history:
-        result = _analyze(history, options, start_task, baseline, charts)
+        result = _analyze(history, options, start_task, show_incidents, baseline, charts)
     for chart in charts.values():
         for mismatch in sorted(chart.mismatches):
             announce(mismatch)
@@ -114,6 +120,7 @@ def _analyze(
     history: ScanHistory,
     options: ScanOptions,
     start_task: StartTask,
+    show_incidents: Callable[[Sequence[Incident]], None],
     baseline: Findings | None,
     charts: Mapping[str, ValuesFinder],
 ) -> ScanResult:
@@ -121,7 +128,7 @@ def _analyze(
     cluster = history.cluster
     notes = list(history.notes)
     length = history.until - history.since
-    newest = store.read(lambda con: window_queries.choose_period(con, cluster, history.until, length, _MAX_WINDOWS))
+    newest, limit_notes = choose_windows(store, cluster, history.until, length)
     if newest is None:
         return ScanResult(Findings(notes=notes), history.source)
     query = "SELECT DISTINCT split_part(workload, '/', 1) FROM windows"
@@ -131,6 +138,13 @@ def _analyze(
         raise BadInput(f"--namespace: no pod ran in {options.namespaces[0]} in this period; did you mean {closest}?")
     period = Period(history.since, history.until)
     calls = store.read(lambda con: queries.read_workload_calls(con, cluster))
+
+    def is_reported(workload: str) -> bool:
+        namespace = workload.partition("/")[0]
+        return history.workload in (None, workload) and (not options.namespaces or namespace in options.namespaces)
+
+    incidents = select_period(history.incidents, options.since) if options.since else history.incidents
+    show_incidents(select_victims(incidents, is_reported))
 
     question = Question(history.workload, options.since) if history.workload else None
     claims = list_claims(history.incidents, period)
@@ -155,14 +169,10 @@ def _analyze(
         slices = _fit_slices(history, plan, options.processes, start_task("analysing", "slices"))
         analysis = pool_slices(list(slices.values()), calls, incidents=history.incidents)
         windows = window_queries.read_windows(store, cluster, newest)
+        notes += limit_notes
     if question and analysis.rise is None:
         notes.append(f"{question.workload} has too little latency data in the period or before it to split its time.")
 
-    def is_reported(workload: str) -> bool:
-        namespace = workload.partition("/")[0]
-        return history.workload in (None, workload) and (not options.namespaces or namespace in options.namespaces)
-
-    incidents = select_period(history.incidents, options.since) if options.since else history.incidents
     if len(select_victims(history.incidents, is_reported)) > len(select_victims(incidents, is_reported)):
         notes.insert(0, "The time before --since was read only for comparison, and has incidents that are not shown.")
     pairs = to_frame(analysis.pairs)
@@ -222,14 +232,21 @@ def _fit_slices(
     """Return the estimates of each slice, from the cache if its windows have not changed."""
     store = history.store
     cluster = history.cluster
-    workers = max(min(available_cpus(), _MAX_PROCESSES, len(plan.to_fit)), 1)
-    map_slices = partial(map_ordered, workers=workers, processes=processes)
-    window_slices.fit_slices(store, cluster, plan, map_slices, progress)
+    window_slices.fit_slices(store, cluster, plan, partial(_fit_in_parallel, processes=processes), progress)
     slices = {}
     for part in plan.wanted:
         for estimates in window_slices.load_slices(store, cluster, [part]):
             slices[read_range(part)] = estimates
     return slices
+
+
+def _fit_in_parallel(
+    store: Store, cluster: str, slices: Sequence[Slice], *, processes: bool
+) -> Iterator[SliceEstimates | None]:
+    largest = max((part.rows for part in slices), default=1)
+    workers = min(available_cpus(), _MAX_PROCESSES, len(slices), _MAX_PARALLEL_WINDOWS // largest)
+    panels = (read_panel(store, cluster, part) for part in slices)
+    return map_ordered(fit_panel, panels, max(workers, 1), processes=processes)
 
 
 def _measure_loss(

@@ -1,7 +1,7 @@
 """The private cache of the windows that scans have read.
 
-The cache has one directory for each combination of server, tenant and query options, named after their hash. It holds
-a store and a small state file, and neither contains credentials.
+The cache has one directory for each combination of server, tenant, query options and rough length of the period,
+named after their hash. It holds a store and a small state file, and neither contains credentials.
 """
 
 import os

@@ -3,6 +3,7 @@
 import difflib
 import hashlib
 import math
+from bisect import bisect
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, field, replace
@@ -41,6 +42,8 @@ from pipeline.workload_names import WorkloadName
 
 #: The speed of a scan on two cores, from the benchmark ``scan``.
 _POD_DAYS_PER_MINUTE: Final = 2_500
+#: A scan drops what lies outside its period, so periods below, between and from these lengths have separate caches.
+_CACHE_LENGTHS_DAYS: Final = (1, 7)
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,7 +123,7 @@ def open_history(
     for text in options.ignore_warnings:
         notes.append(f'Responses with the warning "{text}" were accepted as complete.')
     server = (client.url, options.username, sorted(headers.items()), *options.ignore_warnings)
-    identity = (CACHE_VERSION, *server, queries, options.workload)
+    identity = (CACHE_VERSION, *server, queries, options.workload, bisect(_CACHE_LENGTHS_DAYS, options.days))
     key = hashlib.sha256(repr(identity).encode()).hexdigest()[:16]
     with closing(client), lock_cache(options.cache_directory or default_cache_directory(), key) as directory:
         view = read_cluster(options, now)

@@ -36,7 +36,13 @@ from featurestore.records.findings import (
 from featurestore.records.hourly_loss import HOURLY_LOSS
 from featurestore.records.incidents import HarmKind, Incident, rank_harm
 from featurestore.records.verdicts import PairStatus, Reason, Signal, Verdict
-from featurestore.schemas import NODE_CAUSES, WINDOW_ESTIMATES, WINDOW_EXPLANATIONS, WORKLOAD_ASSESSMENTS
+from featurestore.schemas import (
+    NODE_CAUSES,
+    PARTLY_ASSESSED,
+    WINDOW_ESTIMATES,
+    WINDOW_EXPLANATIONS,
+    WORKLOAD_ASSESSMENTS,
+)
 from featurestore.verdict_rules import group_occurrences, has_returned
 from pipeline.objects.workloads import is_batch
 from pipeline.records import Period
@@ -52,6 +58,7 @@ NO_CALLS_NOTE: Final = (
 
 RESOURCE_NAMES: Final = {"cpu": "CPU", "network": "network", "disk": "disk"}
 
+_MAX_NAMES: Final = 3
 #: The kinds that a short name omits, besides those of batch workloads. Any other might be a function's package.
 _KINDS: Final = (
     "deployment",
@@ -129,6 +136,14 @@ def build_findings(
     notes = list(evidence.notes)
     if not evidence.knows_calls and _may_blame_callee(pairs):
         notes.append(NO_CALLS_NOTE)
+    if partial := sorted(workloads.loc[workloads["reason"].eq(PARTLY_ASSESSED), "workload"]):
+        names = ", ".join(partial[:_MAX_NAMES])
+        if len(partial) > _MAX_NAMES:
+            names += f" and {len(partial) - _MAX_NAMES:,} more"
+        notes.append(
+            f"Only some nodes were fitted for the many replicas of {names}, so a neighbour on the others is found"
+            " only by its incidents. A scan of a few hours covers more nodes."
+        )
     findings = Findings(
         workloads=len(workloads),
         assessed=len(workloads) - len(skipped),

@@ -76,18 +76,19 @@ class WindowTimelines:
             rows[column] = rows[column] / rows["seconds"]
         rows["elsewhere"] = _compare_other_nodes(rows)
         self._n_steps = int(rows["step"].to_numpy().max(initial=0)) + 1
-        self._rows = {str(node): of_node for node, of_node in rows.groupby("node", observed=True)}
+        self._rows = rows
+        self._positions = {str(node): own for node, own in rows.groupby("node", observed=True).indices.items()}
 
     @property
     def nodes(self) -> list[str]:
         """The nodes that have windows."""
-        return sorted(self._rows)
+        return sorted(self._positions)
 
     def build(self, node: str) -> NodeTimeline:
         """Return the timeline of a node, which has no pods if the node has no windows."""
-        if node not in self._rows:
+        if node not in self._positions:
             return NodeTimeline(node, 0.0, 1.0, 1)
-        rows = self._rows[node]
+        rows = self._rows.take(self._positions[node])
         pod_rows, _ = pd.factorize(rows["pod"])
         steps = rows["step"].to_numpy()
         described = rows.drop_duplicates("pod")[["pod", "workload", "cpu_request_cores", "cpu_limit_cores"]]

@@ -254,7 +254,7 @@ _MEANINGS: Final = {
     Reason.TOO_FEW_OVERLAPS: _no_estimate("the two were rarely or never measured together"),
     Reason.LOW_USAGE: _no_estimate("the neighbour uses hardly any CPU, network or disk"),
     Reason.TOO_MANY_NEIGHBOURS: _no_estimate(
-        "the workload had so many neighbours that only the busiest ones were estimated"
+        "the workload had so many neighbours that only the busiest and the most suspicious ones were estimated"
     ),
     Reason.ONE_OF_CROWD: _no_estimate("the neighbour was busy mainly while many pods filled the node together"),
     Reason.USAGE_TOO_SMALL: _no_estimate(

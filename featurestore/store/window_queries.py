@@ -3,19 +3,22 @@
 from collections.abc import Collection
 from datetime import UTC, datetime, timedelta
 from functools import partial
+from itertools import compress
+from typing import cast
 
 import pyarrow as pa
 from duckdb import DuckDBPyConnection
 
 from featurestore.arrow_conversion import encode_strings
 from featurestore.store import training_data
-from featurestore.store.database import Store
+from featurestore.store.database import Store, staging_connection
 from featurestore.store.queries import query_arrow
 from pipeline.records import Period
-from pipeline.schemas import WINDOWS
+from pipeline.schemas import WINDOW_MEASUREMENTS, WINDOWS
 
 _IN_PERIOD = 'FROM windows WHERE cluster = ? AND "time" >= ? AND "time" < ?'
 _COLUMNS = ", ".join(f'"{name}"' for name in WINDOWS.names)
+_CHECKSUM = f"bit_xor(hash({_COLUMNS}))"
 
 
 def choose_period(
@@ -31,8 +34,8 @@ def choose_period(
         cluster: Cluster name.
         now: Current time.
         length: Maximum length of the period.
-        max_rows: If the period has more rows, it is shortened by whole hours from the start. The last hour is always
-            included.
+        max_rows: If the period has more rows, it is shortened by whole hours from the start. The last day is always
+            included, so that it has a run of every nightly job.
     """
     query = f'SELECT max("time") {_IN_PERIOD}'
     [[newest]] = con.execute(query, [cluster, training_data.EARLIEST_TIME, now]).fetchall()
@@ -50,7 +53,7 @@ def choose_period(
     since, n_rows = hours[0]
     for first, count in hours[1:]:
         n_rows += count
-        if max_rows is not None and n_rows > max_rows:
+        if max_rows is not None and n_rows > max_rows and until - since >= timedelta(days=1):
             break
         since = first
     return Period(since.astimezone(UTC), until)
@@ -66,7 +69,7 @@ def summarize_days(
     """
     query = f"""
         SELECT (epoch_ms("time") // 1000 - {day_start.seconds}) // 86400 AS day, count(*),
-            (epoch(max("time")) - epoch(min("time"))) / 3600, bit_xor(hash({_COLUMNS}))
+            (epoch(max("time")) - epoch(min("time"))) / 3600, {_CHECKSUM}
         {_IN_PERIOD} GROUP BY day ORDER BY day
     """
     midnight = (now - day_start).astimezone(UTC).replace(hour=0, minute=0, second=0, microsecond=0) + timedelta(
@@ -75,19 +78,41 @@ def summarize_days(
     return con.execute(query, [cluster, training_data.EARLIEST_TIME, midnight + day_start]).fetchall()
 
 
-def read_windows(store: Store, cluster: str, period: Period) -> pa.Table:
+def hash_stored(con: DuckDBPyConnection, cluster: str, period: Period) -> int | None:
+    """Return a checksum of the windows that start in a period, or None if there are none."""
+    [[checksum]] = con.execute(f"SELECT {_CHECKSUM} {_IN_PERIOD}", [cluster, period.since, period.until]).fetchall()
+    return cast(int | None, checksum)
+
+
+def hash_table(windows: pa.Table) -> int | None:
+    """Like `hash_stored`, for a copy of the windows in any order."""
+    with staging_connection(threads=1) as con:
+        [[checksum]] = con.from_arrow(windows).aggregate(_CHECKSUM).fetchall()
+    return cast(int | None, checksum)
+
+
+def read_windows(
+    store: Store, cluster: str, period: Period, measurements: Collection[str] = WINDOW_MEASUREMENTS
+) -> pa.Table:
     """Read the windows that start in a period, in short transactions.
 
     Returns:
-        The columns of `pipeline.schemas.WINDOWS`, in the stored order. Strings are dictionary-encoded.
+        The columns of `pipeline.schemas.WINDOWS`, in the stored order. Strings are dictionary-encoded. The columns
+        of other `measurements`, and those without any value, share one array of nulls.
     """
+    query = f"SELECT {', '.join(f'count({name})' for name in measurements)} {_IN_PERIOD}"
+    [counts] = store.read(lambda con: con.execute(query, [cluster, period.since, period.until]).fetchall())
+    empty = set(WINDOW_MEASUREMENTS).difference(compress(measurements, counts))
+    columns = ", ".join(f'"{name}"' for name in WINDOWS.names if name not in empty)
 
     def read_slice(con: DuckDBPyConnection, part: Period) -> pa.Table:
-        return query_arrow(con, f"SELECT {_COLUMNS} {_IN_PERIOD}", [cluster, part.since, part.until])
+        return query_arrow(con, f"SELECT {columns} {_IN_PERIOD}", [cluster, part.since, part.until])
 
     slices = store.read(lambda con: training_data.split_period(con, "windows", cluster, period))
     tables = training_data.read_and_compact(store, (partial(read_slice, part=part) for part in slices))
-    return pa.concat_tables(tables).unify_dictionaries()
+    windows = pa.concat_tables(tables).unify_dictionaries()
+    nulls = pa.nulls(len(windows), pa.float64())
+    return pa.table({name: nulls if name in empty else windows[name] for name in WINDOWS.names})
 
 
 def count_windows(con: DuckDBPyConnection, cluster: str, period: Period) -> int:

@@ -11,26 +11,21 @@ from datetime import datetime, timedelta
 from typing import NamedTuple, TypeAlias
 
 import pandas as pd
-import pyarrow as pa
 import structlog
 from duckdb import DuckDBPyConnection
 
-from featurestore.incidents.claims import ClaimedTime, list_claims, mark_windows
 from featurestore.microseconds import MICROSECOND, to_micros
 from featurestore.registry import slices
 from featurestore.registry.slices import Slice, compute_fingerprint, digest_code, read_range
-from featurestore.store import incident_queries, window_queries
+from featurestore.store import window_queries
 from featurestore.store.database import Store
-from featurestore.windows.analysis import fit_slice
+from featurestore.training.engines.window_input import read_claims
 from featurestore.windows.pooling.evidence import KEY
 from featurestore.windows.pooling.slices import SliceEstimates, join_evidence
 from featurestore.windows.pooling.suspects import find_suspects
-from pipeline.records import Period
 
-#: Applies a picklable function to the windows of each slice and yields the results in order, like the built-in `map`.
-MapSlices: TypeAlias = Callable[
-    [Callable[[pa.Table], SliceEstimates | None], Iterable[pa.Table]], Iterable[SliceEstimates | None]
-]
+#: See `Engine.fit_windows`.
+FitWindows: TypeAlias = Callable[[Store, str, Sequence[Slice]], Iterable[SliceEstimates | None]]
 
 #: A day with fewer hours of windows is fitted together with the day before or after it.
 _MIN_HOURS = 6
@@ -101,16 +96,6 @@ def plan_slices(
     return SlicePlan(wanted, [part for part in wanted if part not in stored], expired)
 
 
-def read_claims(con: DuckDBPyConnection, cluster: str, period: Period) -> list[ClaimedTime]:
-    """Return what the stored incidents claim of a period."""
-    return list_claims(incident_queries.read_incidents(con, cluster, period.since, period.until), period)
-
-
-def _read_claimed_windows(store: Store, cluster: str, period: Period) -> pa.Table:
-    claims = store.read(lambda con: read_claims(con, cluster, period))
-    return mark_windows(window_queries.read_windows(store, cluster, period), claims)
-
-
 def _has_expired(part: Slice, days: Sequence[_Day], now: datetime) -> bool:
     remaining_rows = sum(day.rows for day in days if part.since <= day.since < part.until)
     return part.until <= to_micros(now) and remaining_rows < part.rows
@@ -132,14 +117,13 @@ def _span_days(first: int, last: int, rows: int) -> Slice:
 
 
 def fit_slices(
-    store: Store, cluster: str, plan: SlicePlan, map_slices: MapSlices, progress: Callable[[int, int], None]
+    store: Store, cluster: str, plan: SlicePlan, fit_windows: FitWindows, progress: Callable[[int, int], None]
 ) -> None:
     """Fit the planned and the damaged slices, store each when it is done, and delete those that are not planned."""
     to_fit = [part for part in plan.wanted if part in plan.to_fit or not slices.is_intact(store, part)]
-    windows = (_read_claimed_windows(store, cluster, read_range(part)) for part in to_fit)
     empty = SliceEstimates()
     progress(0, len(to_fit))
-    for done, (part, estimates) in enumerate(zip(to_fit, map_slices(fit_slice, windows), strict=True), 1):
+    for done, (part, estimates) in enumerate(zip(to_fit, fit_windows(store, cluster, to_fit), strict=True), 1):
         with slices.write_lock(store):
             slices.save_slice(store, cluster, part, estimates or empty)
         progress(done, len(to_fit))

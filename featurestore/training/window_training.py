@@ -17,13 +17,14 @@ from duckdb import DuckDBPyConnection
 
 from featurestore.arrow_conversion import from_frame, to_frame
 from featurestore.microseconds import from_micros, to_micros
+from featurestore.profiles.function_profiles import AMOUNTS
 from featurestore.profiles.workload_profiles import build_workload_profiles
 from featurestore.records.hourly_loss import RETENTION
 from featurestore.records.verdicts import PairStatus
 from featurestore.registry import models
 from featurestore.registry.models import Model
 from featurestore.registry.slices import compute_fingerprint, digest_code, list_slices, write_lock
-from featurestore.schemas import DETAIL_TABLES, WINDOW_PAIRS
+from featurestore.schemas import DETAIL_TABLES, PARTLY_ASSESSED, WINDOW_PAIRS
 from featurestore.store import incident_queries, queries, window_queries
 from featurestore.store.database import Store
 from featurestore.training import window_slices
@@ -38,7 +39,7 @@ WINDOWS_METRIC = "windows"
 
 #: The tables besides ``pairs`` that a fit on windows produces.
 _TABLES = ("window_pairs", "workload_assessments", "node_causes", "workload_profiles")
-#: Resource profiles are computed from at most this many of the newest windows.
+#: Resource profiles are computed from this many of the newest windows, or from the newest day if that has more.
 _MAX_PROFILE_ROWS = 2_000_000
 
 
@@ -88,7 +89,7 @@ def train_windows(
     if before and before["inputs"] == inputs and not full:
         return store.read(lambda con: read_previous_result(con, previous))
     plan = replace(plan, to_fit=plan.wanted) if full else plan
-    window_slices.fit_slices(store, cluster, plan, engine.map_slices, progress)
+    window_slices.fit_slices(store, cluster, plan, engine.fit_windows, progress)
 
     with write_lock(store):
         parts = store.read(lambda con: list_slices(con, cluster, "windows"))
@@ -116,7 +117,7 @@ def train_windows(
         "since": to_micros(period.since),
         "until": to_micros(period.until),
         "workloads": len(analysis.workload_assessments),
-        "assessed": reasons.pop("", 0),
+        "assessed": reasons.pop("", 0) + reasons.pop(PARTLY_ASSESSED, 0),
         "unassessed": dict(reasons),
     }
     return WindowResult(tables, metrics, f"windows: fitted {len(plan.to_fit):,} of {len(parts):,} slices")
@@ -126,7 +127,7 @@ def _build_profiles(store: Store, cluster: str, now: datetime, config: TrainingC
     period = store.read(lambda con: window_queries.choose_period(con, cluster, now, config.period, _MAX_PROFILE_ROWS))
     assert period is not None
     specs = store.read(lambda con: queries.read_nodes(con, cluster, period.since))
-    return build_workload_profiles(window_queries.read_windows(store, cluster, period), specs)
+    return build_workload_profiles(window_queries.read_windows(store, cluster, period, AMOUNTS), specs)
 
 
 def read_previous_result(con: DuckDBPyConnection, previous: Model | None) -> WindowResult:

@@ -15,10 +15,10 @@ from featurestore.arrow_conversion import from_frame, to_frame
 from featurestore.numeric.linalg import single_threaded_blas
 from featurestore.records.incidents import Incident
 from featurestore.records.verdicts import Verdict
-from featurestore.schemas import NODE_CAUSES, WINDOW_ESTIMATES, WORKLOAD_ASSESSMENTS
+from featurestore.schemas import NODE_CAUSES, PARTLY_ASSESSED, WINDOW_ESTIMATES, WORKLOAD_ASSESSMENTS
 from featurestore.windows.breakdown import LatencyRise, Question, measure_rise
 from featurestore.windows.cluster_fit import fit_cluster
-from featurestore.windows.panel.panel import build_panel
+from featurestore.windows.panel.panel import Panel, build_panel
 from featurestore.windows.pooling.latency_evidence import pool_latency
 from featurestore.windows.pooling.pair_table import add_details, judge_pairs
 from featurestore.windows.pooling.slices import (
@@ -89,10 +89,15 @@ def analyze_windows(
 def fit_slice(windows: pa.Table, options: WindowOptions | None = None) -> SliceEstimates | None:
     """Run the regressions on one slice of time, or return None if it has no usable row."""
     options = options or WindowOptions()
-    if (panel := build_panel(windows, options.window_s)) is None:
+    return fit_panel(build_panel(windows, options.window_s), options)
+
+
+def fit_panel(panel: Panel | None, options: WindowOptions | None = None) -> SliceEstimates | None:
+    """Like `fit_slice`, given the result of `build_panel`, so that the table need not stay in memory."""
+    if panel is None:
         return None
     with single_threaded_blas():
-        return summarize_slice(fit_cluster(panel, options))
+        return summarize_slice(fit_cluster(panel, options or WindowOptions()))
 
 
 def pool_slices(
@@ -117,7 +122,7 @@ def pool_slices(
             WINDOW_ESTIMATES.empty_table(), WORKLOAD_ASSESSMENTS.empty_table(), NODE_CAUSES.empty_table()
         )
     workloads = pool_workloads(slices)
-    workloads["assessed"] = workloads["reason"] == ""
+    workloads["assessed"] = workloads["reason"].isin(["", PARTLY_ASSESSED])
     workloads["mean_latency_s"] = workloads["latency_sum_s"] / workloads["requests"]
     assessments = from_frame(workloads.reset_index(), WORKLOAD_ASSESSMENTS)
     node_causes = pool_node_causes(slices)

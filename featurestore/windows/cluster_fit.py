@@ -11,7 +11,7 @@ from featurestore.array_types import Floats
 from featurestore.records.finding_parts import Cause
 from featurestore.records.hourly_loss import Claim
 from featurestore.records.verdicts import Signal
-from featurestore.windows.latency.design import build_design
+from featurestore.windows.latency.design import build_design, build_own_design
 from featurestore.windows.latency.regression import add_other_slowdowns, fit_window_victim
 from featurestore.windows.latency.shared_slowness import SharedSlowness
 from featurestore.windows.load import node_causes
@@ -175,7 +175,7 @@ def fit_cluster(
 
 @dataclass(slots=True)
 class _VictimFitter:
-    """Fits one victim at a time, and keeps the small parts of its design that are needed later."""
+    """Fits one victim at a time, and keeps its overlaps."""
 
     panel: Panel
     activity: Activity
@@ -184,24 +184,17 @@ class _VictimFitter:
     only_victim: str | None
     pod_sd: float = POD_SD
     overlaps: dict[int, Overlaps] = field(default_factory=dict)
-    quiet_designs: dict[int, WindowDesign] = field(default_factory=dict)
 
     def is_wanted(self, code: int) -> bool:
         return self.only_victim in (None, self.panel.workloads[code])
 
     def fit_first(self, signal: SignalRows) -> WindowFit:
-        design = self._build_design(signal)
-        fit = self._fit(design)
-        if fit.is_quiet:
-            no_neighbours = np.zeros_like(design.neighbours.workload, bool)
-            no_placebos = np.zeros_like(design.placebo_workload, bool)
-            self.quiet_designs[fit.victim] = design.select(no_neighbours, no_placebos)
-        return fit
+        return self._fit(self._build_design(signal))
 
     def fit_second(self, signal: SignalRows, first: WindowFit, shared: SharedSlowness) -> WindowFit:
         """Refit a victim. The neighbours of a quiet one (see `regression`) are tested again only if it lost rows."""
         if first.is_quiet and len(first.residual) == len(signal.rows):
-            design = self.quiet_designs[first.victim]
+            design = build_own_design(self.panel, self.activity, signal, self.crowding)
             windows = np.unique(design.window)
             peers = shared.find_peers(first.victim, [])[windows]
             return add_other_slowdowns(first, replace(design, peers=peers))
@@ -266,6 +259,6 @@ def _find_slow_nodes(
 def _without_slow_nodes(panel: Panel, signal: SignalRows, slow_nodes: Floats) -> SignalRows:
     """Drop the rows on slow nodes, unless they are half of the signal or more."""
     is_healthy = panel.look_up(slow_nodes, signal.rows) == 0
-    if is_healthy.mean() > 0.5:
+    if 0.5 < is_healthy.mean() < 1:
         return signal.select(is_healthy)
     return signal

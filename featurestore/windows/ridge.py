@@ -63,12 +63,12 @@ def fit_ridge(x: Floats, y: Floats, prior_sd: Floats, block: Ints, *, n_signed: 
 
 def _solve(precision: Floats, shift: Floats, n_signed: int) -> Floats:
     """Solve the normal equations. The end of the Cholesky factor is a problem in the constrained effects alone."""
-    upper = linalg.cholesky(precision)
-    target = linalg.solve_triangular(upper, shift, trans="T")
+    upper = np.linalg.cholesky(precision).T
+    target = linalg.lapack.dtrtrs(upper, shift, trans=True)[0]
     corner = upper[n_signed:, n_signed:]
     constrained, _ = optimize.nnls(corner, target[n_signed:], maxiter=1_000)
     target[n_signed:] = corner @ constrained
-    effects: Floats = linalg.solve_triangular(upper, target)
+    effects: Floats = linalg.lapack.dtrtrs(upper, target)[0]
     effects[n_signed:] = constrained
     return effects
 

@@ -12,6 +12,7 @@ from enum import StrEnum
 import numpy as np
 
 from featurestore.array_types import Floats, Ints, Mask, Singles
+from featurestore.arrow_conversion import dense_rank
 
 #: The resources through whose usage a neighbour's activity is measured.
 RESOURCES = ("cpu", "network", "disk")
@@ -67,7 +68,8 @@ class WindowOptions:
         window_s: Length of the analysed windows in seconds. By default it is chosen from the data.
         min_windows: A victim with fewer windows is not assessed.
         max_rows: A victim with more rows is fitted on some of its nodes, which bounds time and memory.
-        max_neighbours: Maximum number of neighbours that are estimated for one victim.
+        max_neighbours: This many of a victim's heaviest neighbours are estimated, and up to as many others whose
+            activity goes along with its slowness.
         interval: Probability mass of the reported interval.
     """
 
@@ -151,7 +153,7 @@ class WindowDesign:
     @property
     def window_index(self) -> Ints:
         """The position of each row's window among the victim's T windows, shape (n,)."""
-        return np.unique(self.window, return_inverse=True)[1]
+        return dense_rank(self.window)[1]
 
     def stack_covariates(self) -> Floats:
         """Return the covariates of all groups, shape (n, k)."""

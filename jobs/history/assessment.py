@@ -25,6 +25,8 @@ from featurestore.findings.ranking import Evidence, build_findings
 from featurestore.findings.states import judge_state
 from featurestore.incidents.claims import list_claims, mark_windows
 from featurestore.records.findings import CpuLimit, Findings, NoisyNeighbour
+from featurestore.store import window_queries
+from featurestore.store.database import Store
 from pipeline.errors import ColocationError
 from pipeline.objects.cluster_state import ClusterState, Throttling
 from pipeline.records import Period
@@ -36,7 +38,7 @@ from rules.remedies.model.patches import read_mapping
 from rules.remedies.plan import add_plan, build_state
 from rules.view.policy_settings import Mode
 
-#: The findings are measured in at most this many of the newest windows.
+#: The findings are measured in this many of the newest windows, or in the newest day if that has more.
 MAX_WINDOWS: Final = 2_500_000
 #: The throttling by container is read for this long before the end of a workload's worst window.
 _THROTTLING_PERIOD: Final = timedelta(hours=1)
@@ -75,6 +77,18 @@ class AssessmentOptions:
     for_teams: bool = False
     function_teams: Mapping[str, str] | None = None
     charts: Mapping[str, ValuesFinder] | None = None
+
+
+def choose_windows(store: Store, cluster: str, now: datetime, length: timedelta) -> tuple[Period | None, list[str]]:
+    """Return the period of the windows for `assess`, and a note if their number makes it shorter than `length`."""
+    whole = store.read(lambda con: window_queries.choose_period(con, cluster, now, length))
+    newest = store.read(lambda con: window_queries.choose_period(con, cluster, now, length, MAX_WINDOWS))
+    if newest is None or newest == whole:
+        return newest, []
+    return newest, [
+        "The history is large, so the plan and the tests of changes use only the usage since"
+        f" {newest.since:%Y-%m-%d %H:%M} UTC. For harm that ended before then, scan with --workload or --until."
+    ]
 
 
 def assess(evidence: Evidence, windows: pa.Table, options: AssessmentOptions) -> Findings:

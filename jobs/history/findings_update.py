@@ -29,7 +29,7 @@ from featurestore.store.database import Store
 from featurestore.store.pod_starts import read_pod_starts
 from featurestore.training.model_plots import save_plots
 from jobs.config import KubernetesSettings, PrometheusSettings, Settings, client_factories
-from jobs.history.assessment import MAX_WINDOWS, AssessmentOptions, assess
+from jobs.history.assessment import AssessmentOptions, assess, choose_windows
 from pipeline.clients.kubeconfig import resolve_context
 from pipeline.collectors import throttling, workloads
 from pipeline.collectors.cluster_state import read_cluster_state
@@ -84,11 +84,11 @@ def assess_store(
     if period := evidence.period:
         # The snapshot has only the newest incidents, and single hours for only a month. A fix can be older.
         incidents = store.read(lambda con: incident_queries.read_incidents(con, cluster, period.until - RETENTION))
-        newest = store.read(lambda con: _choose_windows(con, cluster, snapshot.created))
+        newest, notes = _choose_windows(store, cluster, snapshot.created)
         if newest and any(incident.is_explained for incident in incidents):
             store.write(lambda con: _update_traffic(con, cluster, newest, incidents))
         loss = store.read(lambda con: loss_queries.read_loss(con, cluster, period.since))
-        evidence = dataclasses.replace(evidence, incidents=incidents, loss=loss)
+        evidence = dataclasses.replace(evidence, incidents=incidents, loss=loss, notes=[*evidence.notes, *notes])
         if newest:
             windows = window_queries.read_windows(store, cluster, newest)
     options = AssessmentOptions(
@@ -104,13 +104,13 @@ def assess_store(
     return assess(evidence, windows, options)
 
 
-def _choose_windows(con: DuckDBPyConnection, cluster: str, now: datetime) -> Period | None:
-    """Return the period of the newest windows, which include those that arrived after the model."""
+def _choose_windows(store: Store, cluster: str, now: datetime) -> tuple[Period | None, list[str]]:
+    """Apply `choose_windows` to the newest windows, which include those that arrived after the model."""
     length = _MIN_PERIOD
-    model = models.get_active_model(con, cluster)
+    model = store.read(lambda con: models.get_active_model(con, cluster))
     if model and model.period_start and model.period_end:
         length = max(length, model.period_end - model.period_start)
-    return window_queries.choose_period(con, cluster, now, length, MAX_WINDOWS)
+    return choose_windows(store, cluster, now, length)
 
 
 def _update_traffic(con: DuckDBPyConnection, cluster: str, period: Period, incidents: Sequence[Incident]) -> None:

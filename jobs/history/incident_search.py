@@ -48,10 +48,17 @@ OVERLAP_S: Final = 600
 _MAX_READ_S: Final = 4 * 3600
 #: The number of short reads in a search of up to a week. The days share them equally.
 _BUDGETS: Final = {Urgency.DISRUPTION: 700, Urgency.HARM_AND_SHORTAGE: 70, Urgency.HINT: 35, Urgency.NO_REFERENCE: 3}
+#: With more pods than this, the budgets grow in proportion.
+_PODS_PER_BUDGET: Final = 2_000
 _LEFT_OUT_NOTES: Final = {
     Urgency.DISRUPTION: "There were too many kills and evictions to examine each. To see all, scan a shorter period.",
     Urgency.HARM_AND_SHORTAGE: (
         "Shortages were frequent, so only the worst were examined as incidents. For more, use --since or --workload."
+    ),
+    Urgency.HINT: "Some shortages without visible harm were not examined. For more, use --since or --workload.",
+    Urgency.NO_REFERENCE: (
+        "Only a few of the nodes without a sign of trouble were examined. To compare each with its usual state, scan"
+        " two hours or more."
     ),
 }
 
@@ -80,8 +87,9 @@ class IncidentSearch:
         first = max(since, self.survey.since) // step_s * step_s
         days = list(Grid.within(first, min(until, self.survey.until), step_s).split(_DAY_S))
         notes = set[str]()
+        size = max(self.survey.peak_pods / _PODS_PER_BUDGET, 1)
         for day in days:
-            budgets = {urgency: reads / min(len(days), 7) for urgency, reads in _BUDGETS.items()}
+            budgets = {urgency: size * reads / min(len(days), 7) for urgency, reads in _BUDGETS.items()}
             start = max(day.start - OVERLAP_S, since)
             found = self._search_day(day, start, budgets, notes)
             period = Period(to_datetime(start), to_datetime(day.end))
@@ -115,7 +123,7 @@ class IncidentSearch:
         for node, timeline in overview.timelines.items():
             incidents += _explain_other_exits(timeline, [each for each in incidents if each.node == node])
         notes.update(series.history.notes)
-        notes.update(_LEFT_OUT_NOTES[clue.urgency] for clue in left_out if clue.urgency in _LEFT_OUT_NOTES)
+        notes.update(_LEFT_OUT_NOTES[clue.urgency] for clue in left_out)
         return incidents
 
 

@@ -4,6 +4,7 @@ import json
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from pathlib import Path
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -106,3 +107,24 @@ def test_collection_publishes_a_kill_without_training_and_counts_it_once(url: st
             assert [each.harm.kills for each in read_findings(snapshot, "c").findings] == [1]
     rows = run_command(tmp_path, "sql", "SELECT node, culprits, worst_harm FROM incidents", "-o", "json")
     assert json.loads(rows) == [{"node": "n1", "culprits": [LEAK], "worst_harm": "oom_kill"}]
+
+
+def test_a_terminal_shows_the_incidents_before_the_fits_and_an_interruption_keeps_the_cache(
+    url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    period = ["--since", after_kill(-180).isoformat(), "--until", after_kill(120).isoformat()]
+    command = ["scan", "--prometheus", url, "--cache-dir", str(tmp_path), "-o", "json", *period]
+    with monkeypatch.context() as patch:
+        patch.setenv("FORCE_COLOR", "1")
+        patch.setenv("TERM", "xterm")
+        patch.setattr("colocation_advisor.scanner.analysis.analyze_windows", Mock(side_effect=KeyboardInterrupt))
+        assert main(command) == 130
+    shown = capsys.readouterr()
+    assert "n1 ran out of memory" in shown.err
+    assert not shown.out
+
+    monkeypatch.setattr("colocation_advisor.scanner.cache.IncidentSearch", None)
+    assert main(command) == 0
+    piped = capsys.readouterr()
+    assert [incident["node"] for incident in json.loads(piped.out)["incidents"]] == ["n1"]
+    assert "memory" not in piped.err

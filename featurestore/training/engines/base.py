@@ -1,8 +1,8 @@
 """The `Engine` protocol, through which the trainer runs fits locally or on Spark, and its inputs and results."""
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import pyarrow as pa
 
@@ -13,9 +13,8 @@ from featurestore.registry.slices import Slice
 from featurestore.schemas import OTHER_PODS
 from featurestore.store.database import Store
 from featurestore.training.engines.cluster_traits import ClusterTraits
+from featurestore.windows.pooling.slices import SliceEstimates
 from pipeline.cpu_limit import available_cpus
-
-Fit = TypeVar("Fit")
 
 #: Receives the completed and the total amount of work.
 Progress = Callable[[int, int], None]
@@ -119,5 +118,5 @@ class Engine(Protocol):
     ) -> Iterator[SliceFit]:
         """Read each slice of a cluster's activations, apply `fit_slice` to it, and yield the results in order."""
 
-    def map_slices(self, fit: Callable[[pa.Table], Fit], windows: Iterable[pa.Table]) -> Iterator[Fit]:
-        """Apply a pure, picklable function to the windows of each slice, and yield the results in order."""
+    def fit_windows(self, store: Store, cluster: str, slices: Sequence[Slice]) -> Iterator[SliceEstimates | None]:
+        """Read each slice of a cluster's windows, apply `fit_panel` to it, and yield the results in order."""

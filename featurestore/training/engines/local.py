@@ -1,18 +1,19 @@
 """The local engine, which reads slices from the store and fits them in this process."""
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import partial
-
-import pyarrow as pa
 
 from featurestore.numeric.parallel_map import create_pool
 from featurestore.registry.slices import Slice, read_range
 from featurestore.store import training_data
 from featurestore.store.database import Store
-from featurestore.training.engines.base import Fit, Progress, SliceFit, TrainingData, TrainingOptions
+from featurestore.training.engines.base import Progress, SliceFit, TrainingData, TrainingOptions
 from featurestore.training.engines.slice_fit import fit_slice
+from featurestore.training.engines.window_input import read_panel
+from featurestore.windows.analysis import fit_panel
+from featurestore.windows.pooling.slices import SliceEstimates
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,9 +35,9 @@ class LocalEngine:
             for index, part in enumerate(slices):
                 yield fit_slice(_read_slice(store, cluster, part), options, partial(report, index), processes)
 
-    def map_slices(self, fit: Callable[[pa.Table], Fit], windows: Iterable[pa.Table]) -> Iterator[Fit]:
+    def fit_windows(self, store: Store, cluster: str, slices: Sequence[Slice]) -> Iterator[SliceEstimates | None]:
         """Fit the slices one after another."""
-        return map(fit, windows)
+        return (fit_panel(read_panel(store, cluster, part)) for part in slices)
 
 
 def _read_slice(store: Store, cluster: str, part: Slice) -> TrainingData:

@@ -63,6 +63,10 @@ class ExportReader:
             other_pods=windows.filter(pc.invert(pc.is_in(windows["pod"], function_pods))).select(OTHER_PODS.names),
         )
 
+    def read_windows(self, part: Slice) -> pa.Table:
+        """Read the windows of a slice, with the errors of `read_slice`."""
+        return self._read("windows", "time", read_range(part))
+
     def _read(self, name: str, time: str = "", span: Period | None = None) -> pa.Table:
         """Read a whole table, or its rows whose column `time` lies in `span`."""
         with self._open(name) as (file_system, directory):

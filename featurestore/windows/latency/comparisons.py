@@ -30,6 +30,7 @@ from scipy import linalg, optimize
 
 from featurestore.array_types import Floats, Ints, Mask, Singles
 from featurestore.numeric.linalg import Cholesky
+from featurestore.numeric.quantiles import sample_quantiles
 from featurestore.windows.latency.noise import Whitener, find_gaps, fit_noise_model
 from featurestore.windows.least_squares import (
     MAX_PERSISTENCE,
@@ -270,7 +271,7 @@ class Comparison:
     def _weigh(self, error: Floats, fitted: float, threshold: float) -> Floats:
         """Return Huber weights divided by the variance of the noise. `fitted` counts the fitted coefficients."""
         distance = np.abs(error)
-        robust_sd = SD_PER_MAD * float(np.median(distance))
+        robust_sd = SD_PER_MAD * float(sample_quantiles(distance, 0.5))
         scale = max(robust_sd, 0.5 * float(error.std()), MIN_NOISE_SD)
         huber = 1 / np.maximum(distance / (threshold * scale), 1.0)
         # Subtracting 2 gives the variance of Student's t distribution, which matters for short histories.

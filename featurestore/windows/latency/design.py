@@ -1,14 +1,18 @@
 """Build the window model's regression input for one victim."""
 
+from dataclasses import replace
+
 import numpy as np
 
 from featurestore.array_types import Floats, Ints, Mask, Singles
+from featurestore.records.verdicts import Signal
 from featurestore.windows.latency.shared_slowness import SharedSlowness
 from featurestore.windows.panel.covariates import build_own_covariates, choose_block_length
 from featurestore.windows.panel.exposure import Activity
+from featurestore.windows.panel.neighbour_choice import choose_neighbours
 from featurestore.windows.panel.overlaps import Overlaps, summarize_overlaps
 from featurestore.windows.panel.panel import HEAVY_USAGE, Panel
-from featurestore.windows.panel.signals import SignalRows
+from featurestore.windows.panel.signals import SignalRows, read_slow_requests
 from featurestore.windows.types import (
     RESOURCES,
     USAGE_ERROR,
@@ -51,42 +55,35 @@ def build_design(
         shared: The slowness that workloads have in common, which is known only after a first fit.
     """
     rows = signal.rows
-    victim = int(panel.workload[signal.rows[0]])
-    pod = np.unique(panel.pod[rows], return_inverse=True)[1]
-    node = panel.node[rows].astype(np.int64)
-    window = panel.window[rows].astype(np.int64)
-    windows = np.unique(window)
+    design = build_own_design(panel, activity, signal, crowding)
+    victim = design.victim
+    windows = np.unique(design.window)
     nearby = activity.measure_exposure(rows)
     overlaps = summarize_overlaps(panel, activity, signal, nearby)
 
     usage = panel.busy_usage[nearby.workload] / list(HEAVY_USAGE.values())
-    chosen = _choose_neighbours(overlaps, usage, options.max_neighbours)
+    signals = [signal]
+    if signal.name == Signal.LATENCY and (tail := read_slow_requests(panel, signal)):
+        signals.append(tail)  # A pair that only the tail shows needs an estimate of the mean too.
+    weight = _weigh_neighbours(overlaps, usage)
+    chosen = choose_neighbours(panel, signals, nearby.sum_resources(), weight, options.max_neighbours)
     exposure = nearby.to_dense(chosen).reshape(len(rows), -1)
     workload = nearby.workload[chosen]
     usable = activity.is_used[workload]
-    varies = usable & _find_varying(exposure, pod, overlaps.windows[chosen])
+    varies = usable & _find_varying(exposure, design.pod, overlaps.windows[chosen])
     neighbours = Neighbours(workload=workload, usable=usable, varies=varies, usage=usage[chosen])
 
-    covariates = build_own_covariates(panel, rows, activity.per_row[rows, 1:])
-    covariates[Part.OVERCOMMITTED] = crowding[node, window]
-    peers = np.zeros((len(windows), 0))
+    covariates = dict(design.covariates)
+    peers = design.peers
     if shared is not None:
         covariates[Part.NODE] = shared.measure_node_slowness(rows)
         # A service that is usually on the victim's node shares its aggressors, so it is no control.
         pod_windows = activity.cluster_pods[np.ix_(nearby.workload, windows)].sum(axis=1)
         is_companion = overlaps.windows > np.sqrt(len(rows) * pod_windows) / 2
         peers = shared.find_peers(victim, nearby.workload[is_companion])[windows]
-    placebos, placebo_workload, placebo_sd = _build_placebos(activity, victim, window, overlaps, chosen)
-    design = WindowDesign(
-        victim=victim,
-        response=signal.response,
-        noise=signal.noise,
-        latency_sum=panel.latency_sum[rows],
-        pod=pod,
-        window=window,
-        node=node,
-        node_classes=tuple(codes[node] for codes in panel.node_classes),
-        windows_per_block=choose_block_length(panel),
+    placebos, placebo_workload, placebo_sd = _build_placebos(activity, victim, design.window, overlaps, chosen)
+    design = replace(
+        design,
         neighbours=neighbours,
         exposure=exposure,
         covariates=covariates,
@@ -98,13 +95,41 @@ def build_design(
     return design, overlaps
 
 
-def _choose_neighbours(overlaps: Overlaps, usage: Floats, limit: int) -> Ints:
-    """Return the positions of the neighbours that used the most next to the victim, ascending."""
+def build_own_design(panel: Panel, activity: Activity, signal: SignalRows, crowding: Floats) -> WindowDesign:
+    """Like `build_design`, without neighbours, peers and placebos."""
+    rows = signal.rows
+    node = panel.node[rows].astype(np.int64)
+    window = panel.window[rows].astype(np.int64)
+    covariates = build_own_covariates(panel, rows, activity.per_row[rows, 1:])
+    covariates[Part.OVERCOMMITTED] = crowding[node, window]
+    nobody = np.zeros(0, np.int64)
+    no_flags = activity.is_used[nobody]
+    no_series = np.zeros((len(np.unique(window)), 0))
+    return WindowDesign(
+        victim=int(panel.workload[signal.rows[0]]),
+        response=signal.response,
+        noise=signal.noise,
+        latency_sum=panel.latency_sum[rows],
+        pod=np.unique(panel.pod[rows], return_inverse=True)[1],
+        window=window,
+        node=node,
+        node_classes=tuple(codes[node] for codes in panel.node_classes),
+        windows_per_block=choose_block_length(panel),
+        neighbours=Neighbours(workload=nobody, usable=no_flags, varies=no_flags, usage=panel.busy_usage[nobody]),
+        exposure=np.zeros((len(rows), 0), np.float32),
+        covariates=covariates,
+        peers=no_series,
+        placebos=no_series,
+        placebo_workload=nobody,
+        placebo_sd=np.zeros(0),
+    )
+
+
+def _weigh_neighbours(overlaps: Overlaps, usage: Floats) -> Floats:
+    """Return how much each neighbour used next to the victim."""
     heaviest_usage = np.fmax.reduce(usage, axis=1)
-    weight = np.nan_to_num(heaviest_usage, nan=1.0).clip(max=np.exp(2))
-    importance = overlaps.exposure * weight
-    chosen = np.argsort(-importance, kind="stable")[:limit]
-    return np.sort(chosen[importance[chosen] > 0])
+    weight: Floats = np.nan_to_num(heaviest_usage, nan=1.0).clip(max=np.exp(2))
+    return overlaps.exposure * weight
 
 
 def _find_varying(exposure: Singles, pod: Ints, shared_windows: Ints) -> Mask:
@@ -130,7 +155,7 @@ def _build_placebos(
     windows = np.unique(window)
     workload = overlaps.workload[chosen]
     active = np.flatnonzero(activity.is_used.any(axis=1))
-    never_met = np.setdiff1d(active, overlaps.workload)
+    never_met = np.setdiff1d(active, overlaps.workload, assume_unique=True)
     if len(workload) + len(never_met) <= _MAX_PLACEBOS:
         workload = np.concatenate([workload, never_met])
     cells = np.ix_(workload, windows)

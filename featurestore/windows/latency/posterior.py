@@ -111,12 +111,12 @@ def update_prior(prior_masses: Floats, information: Floats, shift: Floats, usabl
     relative = np.exp(np.maximum(log_likelihood, -200, out=log_likelihood), out=log_likelihood)
     masses = prior_masses * relative
     masses /= masses.sum(axis=(1, 2), keepdims=True)
-    return SlowdownPosterior(masses, relative @ CLASS_MASSES.T)
+    return SlowdownPosterior(masses, np.tensordot(relative, CLASS_MASSES.T, 1))
 
 
 def spread_prior(prior: Floats) -> Floats:
     """Convert probabilities of size classes, shape (A, 3, n_classes), to those of `GRID`, shape (A, 3, n_grid)."""
-    masses: Floats = prior @ CLASS_MASSES
+    masses: Floats = np.tensordot(prior, CLASS_MASSES, 1)
     return masses
 
 

@@ -101,6 +101,7 @@ def fit_prior(victim: Ints, neighbours: Neighbours, likelihood: Floats) -> Float
     usable = neighbours.usable
     log_usage = _log_usage(neighbours)
     features = _build_features(victim, aggressor, log_usage)
+    by_class = likelihood.T.copy()
 
     def predict(coefficients: Floats) -> Floats:
         class_shifts, weights = np.split(coefficients, [len(_SCORES)])
@@ -108,13 +109,14 @@ def fit_prior(victim: Ints, neighbours: Neighbours, likelihood: Floats) -> Float
         return _class_probabilities(propensity, _CLASS_SD * class_shifts, usable)
 
     def loss(coefficients: Floats, included: Floats) -> tuple[float, Floats]:
-        prior = predict(coefficients)
-        joint = prior * likelihood
-        marginal = joint.sum(axis=(1, 2)) + 1e-300
-        posterior = joint / marginal[:, None, None]
-        excess = (posterior - prior) * included[:, None, None]
-        class_gradient = _CLASS_SD * excess.sum(axis=(0, 1))
-        weight_gradient = features.T @ (excess @ _SCORES).ravel()
+        prior = predict(coefficients).T
+        marginal = np.einsum("cra,cra->a", prior, by_class) + 1e-300
+        # excess = (posterior - prior) * included
+        excess = by_class * (included / marginal)
+        excess -= included
+        excess *= prior
+        class_gradient = _CLASS_SD * excess.sum(axis=(1, 2))
+        weight_gradient = features.T @ np.tensordot(_SCORES, excess, 1).T.ravel()
         gradient = np.concatenate([class_gradient, weight_gradient])
         penalty = coefficients @ coefficients / 2
         log_likelihood = included @ np.log(marginal)
@@ -161,9 +163,11 @@ def _build_features(victim: Ints, aggressor: Ints, log_usage: Floats) -> sparse.
 
 
 def _class_probabilities(propensity: Floats, class_shifts: Floats, usable: Mask) -> Floats:
-    bounded = np.clip(propensity, -30, 30)
-    log_factor = bounded[:, :, None] * _SCORES + class_shifts
-    odds = np.exp(log_factor) * _DEFAULT_SHARES
-    odds *= usable[:, :, None]
-    probabilities: Floats = odds / odds.sum(axis=(1, 2), keepdims=True)
-    return probabilities
+    # The pairs are the last axis in memory, because NumPy is slow along short ones.
+    bounded = np.clip(propensity, -30, 30).T.copy()
+    odds: Floats = _SCORES[:, None, None] * bounded
+    np.exp(odds, out=odds)
+    odds *= (_DEFAULT_SHARES * np.exp(class_shifts))[:, None, None]
+    odds *= usable.T.astype(np.float64, order="C")
+    odds /= odds.sum(axis=(0, 1))
+    return odds.T

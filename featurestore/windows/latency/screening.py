@@ -20,12 +20,11 @@ from featurestore.windows.latency.comparisons import (
 from featurestore.windows.latency.posterior import QUIET, SYSTEMATIC_ERROR, limit_prior, update_prior
 from featurestore.windows.latency.prior import default_prior
 from featurestore.windows.least_squares import averaging
+from featurestore.windows.panel.neighbour_choice import LAGS
 from featurestore.windows.types import MarginalLikelihoods, Neighbours, WindowDesign
 
 #: A placebo is kept if it rises with the latency by this many standard errors.
 _MIN_PLACEBO_Z = 2.5
-#: Changes are taken over these numbers of windows. The longer lag reveals smooth activity.
-_LAGS = (1, 6)
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,7 +69,7 @@ def screen_placebos(design: WindowDesign) -> Mask:
     columns -= (averaging(design.pod) @ columns)[design.pod]
     means = averaging(design.window_index) @ columns
     is_kept = np.zeros(len(design.placebo_workload), bool)
-    for lag in _LAGS:
+    for lag in LAGS:
         changes = means[lag:] - means[:-lag]
         placebos = design.placebos[lag:] - design.placebos[:-lag]
         response = changes[:, 0]

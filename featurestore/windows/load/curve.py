@@ -19,7 +19,8 @@ from featurestore.windows.least_squares import averaging, build_effect_remover, 
 from featurestore.windows.load.breadth import Breadth, measure_breadth, remove_controls
 from featurestore.windows.load.node_causes import MIN_STEAL
 from featurestore.windows.panel.covariates import build_own_covariates, choose_block_length
-from featurestore.windows.panel.exposure import Activity, find_heaviest
+from featurestore.windows.panel.exposure import Activity
+from featurestore.windows.panel.neighbour_choice import find_largest
 from featurestore.windows.panel.panel import Panel
 from featurestore.windows.panel.signals import SignalRows
 from featurestore.windows.ridge import RidgeFit, fit_ridge
@@ -88,7 +89,7 @@ def fit_load(
 
     nearby = activity.measure_exposure(rows)
     cores = nearby.sum_pods(activity.usage[:, 0])
-    chosen = find_heaviest(cores, options.max_neighbours)
+    chosen = find_largest(cores.sum(axis=0), options.max_neighbours)
     loads = cores[:, chosen].toarray() / capacity[:, None]
     fit = problem.fit(loads)
     curve = fit.effects[-_TERMS:]

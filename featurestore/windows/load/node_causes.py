@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 import pandas as pd
-from scipy import ndimage
+from scipy import ndimage, sparse
 
 from featurestore.array_types import Floats, Ints, Mask, Singles
 from featurestore.records.finding_parts import Cause
@@ -85,16 +85,32 @@ def measure_crowding(panel: Panel, activity: Activity) -> Floats:
 
     Each victim's regression fits its own curve, so that no single one of those pods is accused.
     """
-    usage = pd.Series(activity.cpu_cores).groupby([panel.cells(), panel.workload], sort=False).sum()
-    by_cell = usage.groupby(level=0)
-    total = _to_map(panel, by_cell.sum(), 0.0)
-    largest = _to_map(panel, by_cell.max(), 0.0)
+    usage = _sum_by_workload(panel, slice(None), activity.cpu_cores)
+    total = activity.healthy_node_cores
+    largest = usage.max(axis=1).toarray().reshape(total.shape)
     utilisation = total / activity.capacity[:, None]
     largest_share = largest / np.maximum(total, 1e-9)
     diffuse = np.interp(largest_share, _DOMINANT_SHARES, (1.0, 0.0))
     knots = np.linspace(BUSY_UTILISATION, 1, 3, endpoint=False)
     excess = np.maximum(utilisation[..., None] - knots, 0)
     return np.asarray(excess * diffuse[..., None])
+
+
+def _sum_by_workload(panel: Panel, rows: Ints | slice, values: Singles) -> sparse.csr_array:
+    """Sum a value of some rows, shape (n_cells, W). This needs far less memory than grouping by two columns."""
+    shape = (len(panel.nodes) * panel.n_windows, len(panel.workloads))
+    return sparse.csr_array((values, (panel.cells(rows), panel.workload[rows])), shape)
+
+
+def _average_services(panel: Panel, unexplained: Iterable[tuple[Ints, Singles, Singles]]) -> pd.DataFrame:
+    """Return the mean `slowness` and `explained` slowness above each pod's median, by `cell` and `workload`."""
+    rows, slowness, explained = (np.concatenate(parts) for parts in zip(*unexplained, strict=True))
+    pods = _sum_by_workload(panel, rows, np.ones(len(rows), np.float32)).tocoo()
+    services = pd.DataFrame({"cell": pods.row, "workload": pods.col}, copy=False)
+    for name, values in (("slowness", slowness), ("explained", explained)):
+        usual = pd.Series(values).groupby(panel.pod[rows]).transform("median").to_numpy()
+        services[name] = _sum_by_workload(panel, rows, values - usual).data / pods.data
+    return services
 
 
 def _adjust_for_node_type(peers: pd.DataFrame) -> "pd.Series[float]":
@@ -113,11 +129,8 @@ def find_slow_periods(
         unexplained: For each service, its panel rows, their slowness against the other replicas that a first fit left
             unexplained, and the slowness that this fit attributed to neighbours and crowding.
     """
-    rows, slowness, explained = (np.concatenate(parts) for parts in zip(*unexplained.values(), strict=True))
-    values = pd.DataFrame({"slowness": slowness, "explained": explained})
-    values -= values.groupby(panel.pod[rows]).transform("median")
-    services = values.groupby([panel.cells(rows), panel.workload[rows]]).mean()
-    by_service = services.groupby(level=0)
+    services = _average_services(panel, unexplained.values())
+    by_service = services.groupby("cell")
     median_service = by_service["slowness"].quantile(0.5, interpolation="lower")
     node = _to_map(panel, median_service, np.nan)
     deviation = np.abs(node - np.nanmedian(node))
@@ -132,8 +145,9 @@ def find_slow_periods(
     is_stolen = _to_map(panel, steal, 0.0) > MIN_STEAL
     has_several_services = _to_map(panel, by_service.size(), 0.0) > 1
     is_inflated = _measure_inflation_of_others(panel) > _MIN_INFLATION
+    on_slow_nodes = services[is_slow.ravel()[services["cell"]]]
     # A slow period hides the findings in it, so one tenant's services must not outvote all others on the node.
-    tenants_agree = _measure_second_namespace(panel, services["slowness"]) > threshold / 4
+    tenants_agree = _measure_second_namespace(panel, on_slow_nodes) > threshold / 4
     pods_confirm = (has_several_services | is_inflated) & tenants_agree & ~_find_busy(panel, activity)
     is_confirmed = is_stolen | pods_confirm
     result = np.zeros_like(node)
@@ -159,14 +173,12 @@ def _measure_inflation_of_others(panel: Panel) -> Floats:
     return _to_map(panel, by_cell.quantile(0.5, interpolation="lower"), 0.0)
 
 
-def _measure_second_namespace(panel: Panel, slowness: "pd.Series[float]") -> Floats:
-    """Return a map of the second slowest namespace's slowness, or infinity. `slowness` is by cell and workload."""
-    cell = slowness.index.get_level_values(0)
-    workload = slowness.index.get_level_values(1)
+def _measure_second_namespace(panel: Panel, services: pd.DataFrame) -> Floats:
+    """Return a map of the second slowest namespace's slowness, or infinity, given rows of `_average_services`."""
     # A workload whose name has no namespace is a tenant of its own.
     tenants = [WorkloadName.parse(name).namespace or name for name in panel.workloads]
     _, tenant = np.unique(tenants, return_inverse=True)
-    by_tenant = slowness.groupby([cell, tenant[workload]]).max()
+    by_tenant = services.groupby(["cell", tenant[services["workload"]]])["slowness"].max()
     ranked = by_tenant.droplevel(1).sort_values(ascending=False)
     without_slowest = ranked[ranked.index.duplicated()]
     return _to_map(panel, without_slowest.groupby(level=0).max(), np.inf)

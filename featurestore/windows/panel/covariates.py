@@ -3,6 +3,7 @@
 import numpy as np
 
 from featurestore.array_types import Floats, Ints, Singles
+from featurestore.numeric.quantiles import sample_quantiles
 from featurestore.windows.panel.panel import Panel
 from featurestore.windows.types import Part
 
@@ -23,7 +24,7 @@ def build_own_covariates(panel: Panel, rows: Ints, own_io: Singles) -> dict[Part
     if np.isfinite(rate).any():
         rate[np.isnan(rate)] = np.nanmean(rate)
     rate = np.nan_to_num(rate)
-    busy_rate = max(np.quantile(rate, 0.9), 1e-9)
+    busy_rate = max(float(sample_quantiles(rate, 0.9)), 1e-9)
     load = np.column_stack([rate / busy_rate, own_io])
     load[:, 1:] /= panel.presence[rows, None]
     throttled = np.nan_to_num(panel.throttled[rows].astype(np.float64))

@@ -38,6 +38,11 @@ class NodeExposure:
         """Sum a value of the panel rows over each workload's pods, shape (n, N)."""
         return sparse.csc_array((self.members @ values, self.pods.indices, self.pods.indptr), self.pods.shape)
 
+    def sum_resources(self) -> sparse.csc_array:
+        """Sum each workload's activity over the resources, shape (n, N)."""
+        total = self.activity @ np.ones(len(RESOURCES), np.float32)
+        return sparse.csc_array((total, self.pods.indices, self.pods.indptr), self.pods.shape)
+
     def to_dense(self, neighbours: Ints) -> Singles:
         """Return the activity of the workloads at A positions in `workload`, shape (n, A, 3)."""
         dense = np.zeros((self.pods.shape[0], len(neighbours), len(RESOURCES)), np.float32)
@@ -78,6 +83,7 @@ class Activity:
         self.replicas: Floats = np.zeros(n_workloads)
         self.cpu_cores: Singles = np.nan_to_num(panel.usage[:, 0]) * panel.presence / cpu_inflation
         self.usage: Singles = np.asfortranarray(np.nan_to_num(panel.usage) * panel.presence[:, None])
+        cpu_inflation = _remove_usual_inflation(panel, cpu_inflation)
         for workload in range(n_workloads):
             if len(rows := panel.rows_of(workload)):
                 self._add_workload(workload, rows, cpu_inflation[rows])
@@ -98,11 +104,6 @@ class Activity:
         presence = panel.presence[rows]
         window = panel.window[rows]
         usage = panel.usage[rows]
-        # The busy usage includes the inflation that a pod itself causes, so only the deviations from that count.
-        is_busy = usage[:, 0] >= BUSY_ACTIVITY * panel.busy_usage[workload, 0]
-        while_busy = pd.Series(cpu_inflation).where(is_busy)
-        usual_inflation = while_busy.groupby(panel.pod[rows]).transform("median")
-        cpu_inflation = np.asarray(cpu_inflation / usual_inflation.fillna(1.0), np.float32)
         usage[:, 0] /= cpu_inflation
         for resource in used:
             activity = usage[:, resource] / panel.busy_usage[workload, resource]
@@ -154,11 +155,11 @@ class Activity:
         return NodeExposure(workloads, pods, summing @ self.per_row, summing)
 
 
-def find_heaviest(usage: sparse.csc_array, limit: int) -> Ints:
-    """Return the positions of at most `limit` columns with the largest positive sums, ascending."""
-    totals = usage.sum(axis=0)
-    heaviest = np.argsort(-totals, kind="stable")[:limit]
-    return np.sort(heaviest[totals[heaviest] > 0])
+def _remove_usual_inflation(panel: Panel, cpu_inflation: Singles) -> Singles:
+    """The busy usage includes the inflation that a pod itself causes, so only the deviations from that count."""
+    is_busy = panel.usage[:, 0] >= BUSY_ACTIVITY * panel.busy_usage[panel.workload, 0]
+    usual = pd.Series(cpu_inflation).where(is_busy).groupby(panel.pod).transform("median")
+    return np.asarray(cpu_inflation / usual.fillna(1.0), np.float32)
 
 
 def _fill_missing(activity: Floats) -> Floats:

@@ -231,6 +231,8 @@ def build_panel(windows: pa.Table, window_s: float | None = None, *, lengthen: b
         return np.add.reduceat(np.nan_to_num(values), first)
 
     def mean(values: Singles) -> Singles:
+        if len(first) == len(values):
+            return values
         with np.errstate(invalid="ignore"):
             return total(values * stored.seconds) / total(np.isfinite(values) * stored.seconds)
 

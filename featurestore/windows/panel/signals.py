@@ -1,6 +1,6 @@
 """Read what is measured on each victim: its mean latency, its slow requests and its pressure."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
 
@@ -32,12 +32,14 @@ class SignalRows:
         rows: The panel rows that have a response, ascending, shape (n,).
         response: Log of the mean latency, or log of the factor by which waiting stretches the CPU time, shape (n,).
         noise: Relative variance of its measurement noise, shape (n,).
+        is_partial: Whether the rows on some nodes were left out, because there were too many.
     """
 
     name: Signal
     rows: Ints
     response: Floats
     noise: Floats
+    is_partial: bool = False
 
     def measure_work(self, panel: Panel) -> Singles:
         """Return the requests in each row or, if they are not counted, the pod's presence, shape (n,)."""
@@ -47,7 +49,7 @@ class SignalRows:
 
     def select(self, kept: Mask) -> "SignalRows":
         """Return the signal with only some of its rows."""
-        return SignalRows(self.name, self.rows[kept], self.response[kept], self.noise[kept])
+        return SignalRows(self.name, self.rows[kept], self.response[kept], self.noise[kept], self.is_partial)
 
 
 def select_for_fit(panel: Panel, signal: SignalRows, options: WindowOptions) -> SignalRows | None:
@@ -130,4 +132,6 @@ def _limit_rows(panel: Panel, signal: SignalRows, max_rows: int) -> SignalRows:
     order = np.argsort(-counts, kind="stable")
     n_fitting = np.sum(np.cumsum(counts[order]) <= max_rows)
     n_kept = max(int(n_fitting), 2)
-    return signal.select(np.isin(node, nodes[order[:n_kept]]))
+    if n_kept >= len(nodes):
+        return signal
+    return replace(signal.select(np.isin(node, nodes[order[:n_kept]])), is_partial=True)

@@ -66,7 +66,7 @@ def describe_overlaps(cluster: ClusterFit, victim: int, overlaps: Overlaps, sign
     count = len(overlaps.workload)
     return {
         "victim": np.full(count, panel.workloads[victim], object),
-        "aggressor": np.array(panel.workloads, object)[overlaps.workload],
+        "aggressor": np.array([panel.workloads[code] for code in overlaps.workload], object),
         "signal": np.full(count, signal.value, object),
         "is_used": cluster.activity.is_used[overlaps.workload].any(axis=1),
         "shared_windows": overlaps.windows,

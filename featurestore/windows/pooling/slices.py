@@ -12,7 +12,7 @@ import pyarrow as pa
 from featurestore.arrow_conversion import from_frame
 from featurestore.records.finding_parts import Cause
 from featurestore.records.verdicts import Signal
-from featurestore.schemas import NODE_CAUSES
+from featurestore.schemas import NODE_CAUSES, PARTLY_ASSESSED
 from featurestore.windows.cluster_fit import ClusterFit
 from featurestore.windows.other_loss import measure_other_loss
 from featurestore.windows.panel.overlaps import Overlaps
@@ -72,12 +72,12 @@ def summarize_slice(cluster: ClusterFit) -> SliceEstimates:
 
 
 def _assess(cluster: ClusterFit, code: int) -> tuple[str, str]:
-    """Return a workload's best signal, and the key of `WINDOW_EXPLANATIONS` if it was not assessed."""
+    """Return a workload's best signal, and the key of `WINDOW_EXPLANATIONS` unless it was fully assessed."""
     panel = cluster.panel
     if code in cluster.signals:
-        return Signal.LATENCY.value, _check_neighbours(cluster.overlaps[code])
-    if code in cluster.wait_fits:
-        return Signal.CPU_PRESSURE.value, _check_neighbours(cluster.wait_fits[code].overlaps)
+        return Signal.LATENCY.value, _check_neighbours(cluster.overlaps[code], cluster.signals[code].is_partial)
+    if fit := cluster.wait_fits.get(code):
+        return Signal.CPU_PRESSURE.value, _check_neighbours(fit.overlaps, fit.is_partial)
     if panel.total_requests[code]:
         return Signal.LATENCY.value, "too_little_history"
     if read_pressure(panel, code):
@@ -87,7 +87,9 @@ def _assess(cluster: ClusterFit, code: int) -> tuple[str, str]:
     return "", "no_latency_signal"
 
 
-def _check_neighbours(overlaps: Overlaps) -> str:
+def _check_neighbours(overlaps: Overlaps, is_partial: bool) -> str:
+    if is_partial:
+        return PARTLY_ASSESSED
     return "" if len(overlaps.workload) else "no_neighbours"
 
 
@@ -115,11 +117,14 @@ def pool_workloads(slices: Sequence[SliceEstimates]) -> pd.DataFrame:
     """Return the totals of each workload by name, over the slices in which it has its best signal."""
     rows = pd.concat([part.workloads for part in slices], ignore_index=True)
     signal_rank = rows["signal"].map({Signal.LATENCY: 2, Signal.CPU_PRESSURE: 1, "": 0})
-    assessment_rank = rows["reason"].map({"": 2, "no_neighbours": 1}).fillna(0)
+    assessment_rank = rows["reason"].map({"": 2, PARTLY_ASSESSED: 2, "no_neighbours": 1}).fillna(0)
     preference = 3 * assessment_rank + signal_rank
     is_best = preference == preference.groupby(rows["workload"]).transform("max")
     best = rows[is_best].groupby("workload")
     latest = best[["signal", "reason", "replicas"]].last()
+    latest.loc[rows.loc[is_best & rows["reason"].eq(PARTLY_ASSESSED), "workload"].unique(), "reason"] = (
+        PARTLY_ASSESSED
+    )
     largest = best[["window_s", *_OTHER_SLOWDOWNS]].max()
     work = best[["work"]].sum()
     traffic = rows.groupby("workload")[["requests", "latency_sum_s"]].sum()

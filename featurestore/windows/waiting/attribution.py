@@ -22,7 +22,8 @@ from featurestore.records.hourly_loss import Claim, Remainder
 from featurestore.records.verdicts import Signal
 from featurestore.windows.least_squares import MIN_NOISE_SD, penalize_coincidence, summing
 from featurestore.windows.panel.covariates import choose_block_length
-from featurestore.windows.panel.exposure import Activity, NodeExposure, find_heaviest
+from featurestore.windows.panel.exposure import Activity, NodeExposure
+from featurestore.windows.panel.neighbour_choice import choose_neighbours
 from featurestore.windows.panel.overlaps import Overlaps, summarize_overlaps
 from featurestore.windows.panel.panel import Panel
 from featurestore.windows.panel.quiet_times import index_rows
@@ -78,12 +79,14 @@ class WaitFit:
     """One workload's waiting in the `rows` of the panel.
 
     `hourly_s` splits all of it by cause, for each of `Panel.hours`. Crowding is the part of all other pods.
+    See `SignalRows` for `is_partial`.
     """
 
     rows: Ints
     overlaps: Overlaps
     effects: Mapping[Signal, WaitEffects]
     hourly_s: Mapping[str, Floats]
+    is_partial: bool
 
 
 def fit_waiting(panel: Panel, activity: Activity, signal: SignalRows, options: WindowOptions) -> WaitFit:
@@ -99,7 +102,9 @@ def fit_waiting(panel: Panel, activity: Activity, signal: SignalRows, options: W
     if io_wait.any():
         effects[Signal.IO_PRESSURE] = victim.attribute(Signal.IO_PRESSURE, io_wait)
     victim.charge(Remainder.MEMORY, np.nan_to_num(panel.memory_pressure[rows].astype(np.float64)))
-    return WaitFit(rows, summarize_overlaps(panel, activity, signal, nearby), effects, victim.hourly_s)
+    return WaitFit(
+        rows, summarize_overlaps(panel, activity, signal, nearby), effects, victim.hourly_s, signal.is_partial
+    )
 
 
 def predict_queue_wait(busy_cores: Floats, capacity: Floats) -> Floats:
@@ -133,6 +138,7 @@ class _Victim:
         self._activity = activity
         self._nearby = nearby
         self._max_neighbours = options.max_neighbours
+        self._signal = signal
         self._rows = rows
         self._code = int(panel.workload[rows[0]])
         self._pod = self._index.pod
@@ -218,9 +224,9 @@ class _Victim:
         return np.asarray(is_whole & is_guaranteed & (self._throttled.mean() < _MAX_PINNED_THROTTLING))
 
     def _measure_neighbours(self, resource: int) -> tuple[Ints, Floats]:
-        """Return the heaviest users of a resource, and their usage next to each row, shape (n, A)."""
+        """Return the chosen users of a resource, and their usage next to each row, shape (n, A)."""
         usage = self._nearby.sum_pods(self._activity.usage[:, resource])
-        chosen = find_heaviest(usage, self._max_neighbours)
+        chosen = choose_neighbours(self._panel, [self._signal], usage, usage.sum(axis=0), self._max_neighbours)
         busy_usage = self._panel.busy_usage[self._nearby.workload, resource]
         chosen = chosen[busy_usage[chosen] > 0]
         return self._nearby.workload[chosen], usage[:, chosen].toarray().astype(np.float64)
@@ -258,7 +264,7 @@ class _Victim:
             queue_wait = predict_queue_wait(self._pod_cores + self._outside_cores, self._capacity)
             wait = np.maximum(wait - self._cpu * queue_wait, 0.0)
         window = self._panel.window[self._rows]
-        cell = self._panel.cells(self._rows)
+        _, cell = np.unique(self._panel.cells(self._rows), return_inverse=True)
 
         def sum_other_nodes(values: Floats) -> Floats:
             return np.asarray(np.bincount(window, values)[window] - np.bincount(cell, values)[cell], np.float64)

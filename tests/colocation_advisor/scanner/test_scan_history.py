@@ -244,6 +244,15 @@ def test_a_second_scan_reads_only_what_is_new(
     assert read_history(options).since == START
 
 
+def test_shorter_scans_leave_the_cached_week_alone(cluster: Cluster, options: ScanOptions) -> None:
+    week = replace(options, days=7)
+    windows = read_history(week).windows
+    read_history(replace(options, days=300 / 86_400))
+    cluster.requests.clear()
+    assert read_history(week).windows == windows
+    assert not cluster.queries()
+
+
 def test_a_cron_job_does_not_select_the_deployment_that_has_its_labels(cluster: Cluster) -> None:
     template = {"template": {"metadata": {"labels": {"release": "shop"}}}}
     cluster.objects["deployments"].append(_object("shop", "api", template))

@@ -61,9 +61,27 @@ def test_the_period_ends_with_the_newest_window_and_respects_the_row_limit(store
     next_year = BEGIN + dt.timedelta(days=365)
     assert choose(next_year, 24) == (0, 4)
     assert choose(next_year, 1.5) == (2.5, 4)
-    assert choose(next_year, 24, max_rows=len(windows) * 5 // 8) == (2, 4)
+    assert choose(next_year, 24, max_rows=len(windows) * 5 // 8) == (0, 4)
     assert choose(BEGIN + 2 * HOUR, 24) == (0, 2)
     assert choose(BEGIN - HOUR, 24) is None
+    ingest_rows(store, "windows", simulate_windows(hours=26, day=4 / 24), BEGIN)
+    assert choose(next_year, 48, max_rows=27 * 60 * 7) == (3, 30)
+    assert choose(next_year, 48, max_rows=1) == (6, 30)
+
+
+@pytest.mark.slow
+def test_a_large_history_keeps_last_nights_contention_and_says_what_it_omits(settings, store, monkeypatch):
+    monkeypatch.setattr("jobs.history.assessment.MAX_WINDOWS", 100)
+    windows = simulate_windows(hours=30)
+    is_night = (pc.field("time") >= BEGIN + 7 * HOUR) & (pc.field("time") < BEGIN + 10 * HOUR)
+    calm = simulate_windows(hours=30, slowdown=0).filter(~is_night & (pc.field("workload") != REPORT))
+    ingest_rows(store, "windows", pa.concat_tables([windows.filter(is_night), calm]), BEGIN)
+    train(settings, BEGIN + 30 * HOUR)
+    findings = read_findings(load_snapshot(settings.store.snapshot), "c1")
+    [finding] = findings.findings
+    assert (finding.aggressor, finding.contention.nodes) == (REPORT, ["n0"])
+    assert findings.plan[0].finding_ids == [finding.id]
+    assert any(f"{BEGIN + 6 * HOUR:%Y-%m-%d %H:%M}" in note for note in findings.notes)
 
 
 def test_an_estimate_from_activations_wins_unless_it_is_unknown():
