@@ -1,4 +1,4 @@
-"""Cost of ``colocate scan`` for 7 days of 1,000 pods in a service mesh, on a real VictoriaMetrics.
+"""Cost and answers of ``colocate scan`` for 7 days of `changing_cluster`, on a real VictoriaMetrics.
 
 A scale below 1 shortens the period. A larger one multiplies the nodes, services and workers, so ``--scale 5`` has
 5,000 pods. The program ``victoria-metrics`` must be installed.
@@ -18,74 +18,69 @@ from typing import Any, NamedTuple
 
 import msgspec
 import numpy as np
-import numpy.typing as npt
 
+from benchmarks.collection.changing_cluster import DATABASE, LEAK, NIGHTLY, ChangingCluster
 from benchmarks.processes import wait_for_peak_memory_mib
 from benchmarks.reporting import Figure
+from tests.support.incident_nodes import START, RawSeries
 from tests.support.prometheus import start_victoria_metrics
 
-START = datetime(2026, 3, 2, 10, tzinfo=UTC)
-DAYS, SCRAPE_S, NODES = 7, 30, 40
-SERVICES, REPLICAS, WORKERS = 150, 6, 100
-#: Every tenth service is this much slower next to one of the first fifth of the workers while that is busy.
-SLOWDOWN = 0.4
+DAYS = 7
 MAX_MEMORY_MIB = 4096
-
-_BLOCK_S = 6 * 3600
-_SAMPLES = _BLOCK_S // SCRAPE_S
-_ISTIO = "istio_request_duration_milliseconds"
-_Floats = npt.NDArray[np.float64]
-_Ints = npt.NDArray[np.int64]
 
 
 class TimedScan(NamedTuple):
-    """The CPU seconds of a scan and of the server, its wall time and memory, and the JSON output."""
+    """The CPU seconds of a scan and of the server, its memory, and the JSON output."""
 
     client_s: float
     server_s: float
-    wall_s: float
     peak_mib: float
     result: dict[str, Any]
 
-    @property
-    def total_s(self) -> float:
-        """The CPU seconds of both."""
-        return self.client_s + self.server_s
-
 
 def run(scale: float = 1.0) -> list[Figure]:
-    """Scan with an empty cache, scan again a day later, and ask about one service."""
-    blocks, size = max(1, round(min(scale, 1) * DAYS * 86_400 / _BLOCK_S)), max(1, round(scale))
+    """Scan with an empty cache, then the last 15 minutes, and then the whole period again."""
+    days = max(1, round(min(scale, 1) * DAYS))
+    cluster = ChangingCluster(days, size=max(1, round(scale)))
     with tempfile.TemporaryDirectory(prefix="scan-") as name, start_victoria_metrics(Path(name, "data")) as url:
-        import_history(url, _generate_blocks(blocks + blocks // DAYS, size), settle_s=blocks)
-        return measure(url, Path(name), blocks, size)
+        import_history(url, cluster.generate_series(), settle_s=3 * days)
+        return measure(url, Path(name), cluster, days)
 
 
-def measure(url: str, home: Path, blocks: int, size: int) -> list[Figure]:
+def measure(url: str, home: Path, cluster: ChangingCluster, days: int) -> list[Figure]:
     """Run the scans on a server that holds the history."""
-    first = _scan(url, home, 0, blocks, "--html", str(home / "report.html"))
-    later = _scan(url, home, blocks // DAYS, blocks)
-    single = _scan(url, home, 0, blocks, "--workload", "shop/service0")
-    found = {(finding["victim"], finding["aggressor"]) for finding in first.result["findings"]}
-    nodes, exposed = _place_pods(size)
-    truth = {
-        (f"shop/statefulset/service{pod // REPLICAS}", f"shop/statefulset/worker{nodes[pod]}") for pod in exposed
-    }
-
-    report_mb = (home / "report.html").stat().st_size / 1e6
+    until = datetime.fromtimestamp(START, UTC) + timedelta(days=days)
+    end = ("--until", until.isoformat())
+    report = home / "report.html"
+    first = time_scan(url, home, ("--days", str(days), *end, "--html", str(report)))
+    recent = time_scan(url, home, ("--since", (until - timedelta(minutes=15)).isoformat(), *end))
+    again = time_scan(url, home, ("--days", str(days), *end))
+    report_mb = report.stat().st_size / 1e6
     return [
         compare_times("CPU time of the first scan, against the server's", first.client_s, first.server_s, 3),
-        compare_times("CPU time of both a day later, against the first scan", later.total_s, first.total_s, 0.3),
-        compare_times(
-            "CPU time of both for one service, against the first scan", single.total_s, first.total_s, 0.15
-        ),
-        Figure(f"wall time of the first scan of {len(nodes):,} pods", first.wall_s, "s"),
-        Figure("wall time for one service", single.wall_s, "s"),
+        Figure("CPU time for 15 minutes, against the server's", recent.client_s, "s", baseline=recent.server_s),
+        compare_times("CPU time of the repeated scan, against the first", again.client_s, first.client_s, 0.25),
         Figure("peak memory", first.peak_mib, "MiB", goal="<= 4 GiB", met=first.peak_mib <= MAX_MEMORY_MIB),
         Figure("size of the report", report_mb, "MB", goal="<= 2", met=report_mb <= 2),
-        Figure("pairs found", len(found & truth), "", goal=f"{len(truth)}", met=found >= truth),
-        Figure("false findings", len(found - truth), "", goal="0", met=found <= truth),
+        *check_answers(first.result, cluster, days),
     ]
+
+
+def check_answers(result: dict[str, Any], cluster: ChangingCluster, days: int) -> Iterator[Figure]:
+    """Compare a scan's JSON with what happened in the cluster."""
+    found = {(finding["victim"], finding["aggressor"]) for finding in result["findings"]}
+    expected = cluster.list_slowed_pairs(min_hours=1)
+    nightly = {pair for pair in expected if NIGHTLY in pair}
+    for name, wanted in (("harmful pairs that met for an hour", expected), ("victims of the nightly job", nightly)):
+        count = len(found & wanted)
+        yield Figure(f"{name}: found", count, "", goal=f"95 % of {len(wanted)}", met=count >= 0.95 * len(wanted))
+    false = found - cluster.list_slowed_pairs() - {(DATABASE, LEAK)}
+    yield Figure("false findings", len(false), "", goal="0", met=not false)
+    planned = {name for action in result["plan"] for name in action["finding_ids"]}
+    unplanned = {finding["id"] for finding in result["findings"] if finding["needs_action"]} - planned
+    yield Figure("open findings without an action", len(unplanned), "", goal="0", met=not unplanned)
+    kills = sum(culprit["workload"] == LEAK for incident in result["incidents"] for culprit in incident["culprits"])
+    yield Figure("kills traced to the leak", kills, "", goal=str(days), met=kills == days)
 
 
 def compare_times(name: str, seconds: float, baseline_s: float, max_ratio: float) -> Figure:
@@ -96,15 +91,8 @@ def compare_times(name: str, seconds: float, baseline_s: float, max_ratio: float
     )
 
 
-def _scan(url: str, home: Path, first_block: int, blocks: int, *options: str) -> TimedScan:
-    until = START + timedelta(seconds=(first_block + blocks) * _BLOCK_S)
-    return time_scan(url, home, ("--days", str(blocks * _BLOCK_S / 86_400), "--until", until.isoformat(), *options))
-
-
-def time_scan(
-    url: str, home: Path, options: Sequence[str], program: Sequence[str] = ("-m", "colocation_advisor.cli")
-) -> TimedScan:
-    """Scan VictoriaMetrics with the cache in `home`. `program` holds the arguments for Python itself."""
+def time_scan(url: str, home: Path, options: Sequence[str]) -> TimedScan:
+    """Scan VictoriaMetrics with the cache in `home`."""
 
     def read_cpu_times() -> tuple[float, float]:
         with urllib.request.urlopen(f"{url}/metrics") as response:
@@ -112,67 +100,27 @@ def time_scan(
         return os.times().children_user + os.times().children_system, float(line.split()[1])
 
     home.mkdir(exist_ok=True)
-    command = [sys.executable, *program, "scan", "--prometheus", url, "-o", "json", *options]
+    command = [sys.executable, "-m", "colocation_advisor.cli", "scan", "--prometheus", url, "-o", "json", *options]
     environment = {**os.environ, "XDG_CACHE_HOME": str(home / "cache"), "KUBECONFIG": str(home / "absent")}
-    before, started = read_cpu_times(), time.perf_counter()
+    before = read_cpu_times()
     with (path := home / "result.json").open("wb") as output:
         peak_mib = wait_for_peak_memory_mib(subprocess.Popen(command, stdout=output, env=environment))
     client_s, server_s = np.subtract(read_cpu_times(), before)
-    return TimedScan(client_s, server_s, time.perf_counter() - started, peak_mib, json.loads(path.read_bytes()))
+    return TimedScan(client_s, server_s, peak_mib, json.loads(path.read_bytes()))
 
 
-def _place_pods(size: int) -> tuple[_Ints, _Ints]:
-    """Return the node of each pod, services first, and the pods that the worker with their node's number slows."""
-    rng, n_nodes = np.random.default_rng(0), size * NODES
-    serving = np.concatenate([rng.choice(n_nodes, REPLICAS, replace=False) for _ in range(size * SERVICES)])
-    is_exposed = (np.arange(len(serving)) // REPLICAS % 10 == 0) & (serving < size * WORKERS // 5)
-    return np.append(serving, np.arange(size * WORKERS) % n_nodes), np.flatnonzero(is_exposed)
-
-
-def import_history(url: str, batches: Iterable[bytes], settle_s: float) -> None:
-    """Import JSON lines, and merge the files now, so that this does not count as the CPU time of queries."""
-    for lines in batches:
+def import_history(url: str, batches: Iterable[Iterable[RawSeries]], settle_s: float) -> None:
+    """Import series, and merge the files now, so that this does not count as the CPU time of queries."""
+    for series in batches:
+        lines = msgspec.json.Encoder().encode_lines(
+            {
+                "metric": {"__name__": name, **labels},
+                "values": values.tolist(),
+                "timestamps": (1000 * times).astype(int).tolist(),
+            }
+            for name, labels, times, values in series
+        )
         urllib.request.urlopen(f"{url}/api/v1/import", lines).close()
     for action in ("force_flush", "force_merge"):
         urllib.request.urlopen(f"{url}/internal/{action}").close()
         time.sleep(settle_s)
-
-
-def _generate_blocks(blocks: int, size: int) -> Iterator[bytes]:
-    """Yield the JSON lines of one metric and block at a time. Workers are busy in a third of ten-minute periods."""
-    rng = np.random.default_rng(1)
-    services, workers, (nodes, exposed) = size * SERVICES, size * WORKERS, _place_pods(size)
-    serving = services * REPLICAS
-    names = [f"service{pod // REPLICAS}-{pod % REPLICAS}" for pod in range(serving)]
-    names += [f"worker{number}-0" for number in range(workers)]
-    pods = [{"namespace": "shop", "pod": name, "node": f"n{node}"} for name, node in zip(names, nodes, strict=True)]
-    offsets = rng.integers(SCRAPE_S, size=(len(pods), 1))
-    totals: dict[int, _Floats] = {}
-    for block in range(blocks):
-        times = int(START.timestamp()) + block * _BLOCK_S + SCRAPE_S * np.arange(_SAMPLES) + offsets
-        busy = np.repeat(rng.random((workers, _SAMPLES // 20)) < 1 / 3, 20, axis=1)
-        load = 1 + 0.3 * np.sin(2 * np.pi * times[:serving] / 86_400)
-        requests = rng.poisson(7 * SCRAPE_S * load, (3, serving, _SAMPLES)).astype(float)
-        drift = rng.lognormal(0, 0.05, (services, 12)).repeat(REPLICAS, 0) * rng.lognormal(0, 0.03, (serving, 12))
-        mean_ms = 50 * drift.repeat(_SAMPLES // 12, axis=1) * rng.lognormal(0, 0.1, (serving, _SAMPLES))
-        mean_ms[exposed] *= 1 + SLOWDOWN * busy[nodes[exposed]]
-        cpu = np.vstack([requests.sum(axis=0) * 0.01, 2 * SCRAPE_S * busy + 0.1])
-        container, interface = {"container": "app"}, {"interface": "eth0"}
-        metrics = [
-            ("container_cpu_usage_seconds_total", container, cpu * rng.lognormal(0, 0.05, cpu.shape)),
-            ("container_network_receive_bytes_total", interface, np.rint(cpu * 1e6)),
-            ("container_network_transmit_bytes_total", interface, np.rint(cpu * 3e6)),
-            ("container_fs_writes_bytes_total", container, np.rint(cpu * 1e4)),
-            ("container_memory_working_set_bytes", container, np.rint(rng.uniform(1e8, 2e8, cpu.shape))),
-        ]
-        for caller, counts in enumerate(requests):
-            labels = {"reporter": "destination", "response_code": "200", "source_workload": f"client{caller}"}
-            metrics += [(f"{_ISTIO}_count", labels, counts), (f"{_ISTIO}_sum", labels, counts * mean_ms)]
-        timestamps = [msgspec.Raw(msgspec.json.encode(row)) for row in (1000 * times).tolist()]
-        for index, (name, labels, values) in enumerate(metrics):
-            samples = values if name.endswith("_bytes") else values.cumsum(axis=1) + totals.get(index, 0)
-            totals[index] = samples[:, -1:]
-            yield msgspec.json.Encoder().encode_lines(
-                {"metric": {"__name__": name, **pod, **labels}, "values": row, "timestamps": at}
-                for pod, row, at in zip(pods, samples.round(3).tolist(), timestamps, strict=False)
-            )
