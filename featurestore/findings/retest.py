@@ -300,12 +300,17 @@ def _sum_load(finding: NoisyNeighbour, history: History) -> pd.DataFrame:
 
 def _measure_harmful_load(finding: NoisyNeighbour, incidents: Sequence[Incident], history: History) -> float | None:
     """Return the aggressor's highest load during the last of the occurrences that did the worst harm."""
-    if not incidents:
+    if not incidents or finding.resource not in _LOADS:
         return None
     incident = min(reversed(incidents), key=lambda each: rank_harm(each.worst_harm))
-    loads = _sum_load(finding, history)
-    is_during = (loads["end"] >= incident.start - _REPORTING_DELAY) & (loads["time"] <= incident.last_seen)
-    peak = loads.loc[is_during & loads["node"].eq(incident.node), "load"].max()
+    rows = history.rows(finding.aggressor)
+    start = read_times(rows)
+    end = start + 1e6 * read_column(rows, "seconds")
+    is_during = (end >= to_micros(incident.start - _REPORTING_DELAY)) & (start <= to_micros(incident.last_seen))
+    is_counted = is_during & (rows["node"].to_numpy() == incident.node)
+    load = read_column(rows, _LOADS[finding.resource][0])[is_counted]
+    _, window = np.unique(start[is_counted], return_inverse=True)
+    peak = np.bincount(window, np.nan_to_num(load)).max(initial=0)
     return float(peak) if peak > 0 else None
 
 

@@ -13,7 +13,7 @@ from jobs.history import learn
 from jobs.history.parquet_export import export_parquet
 from pipeline.errors import BadInput
 from tests.support.history import BEGIN, ingest_rows
-from tests.support.pod_windows import CART, REPORT, simulate_windows
+from tests.support.pod_windows import CART, IDLE, REPORT, simulate_windows
 from tests.support.stores import select
 
 
@@ -28,6 +28,7 @@ def test_window_fits_on_spark_equal_the_local_ones(cluster, tmp_path, monkeypatc
     other = simulate_windows(hours=6, seed=2).to_pandas()  # a second victim, on other nodes
     other[["workload", "pod", "node"]] += "-2"
     other.loc[other["node"] == "n2-2", "node"] = "n2/=%"
+    other.loc[other["pod"] == f"{IDLE}-1-2", "node"] = ""
     for frame in (windows, other):
         ingest_rows(store, "windows", pa.Table.from_pandas(frame), now)
 

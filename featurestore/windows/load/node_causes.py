@@ -7,7 +7,7 @@ most of its life, for whatever reason.
 A *map* has one value per node and window, shape (n_nodes, n_windows). *Slowness* is the excess of a log latency.
 """
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any
 
 import numpy as np
@@ -15,6 +15,7 @@ import pandas as pd
 from scipy import ndimage, sparse
 
 from featurestore.array_types import Floats, Ints, Mask, Singles
+from featurestore.numeric.quantiles import grouped_quantiles
 from featurestore.records.finding_parts import Cause
 from featurestore.records.hourly_loss import Claim
 from featurestore.windows.panel.exposure import Activity
@@ -47,28 +48,34 @@ _POD_SD_REPLICAS = 8
 _MAX_NAMES = 3
 
 
-def compare_with_peers(panel: Panel, signals: Iterable[SignalRows]) -> pd.DataFrame:
+def compare_with_peers(panel: Panel, signals: Collection[SignalRows]) -> pd.DataFrame:
     """Compare each row of the latency signals with the other replicas in its window.
 
     Returns:
-        Indexed by panel row: the `workload`, `node`, `window` and `node_type` codes, the `slowness`, and whether
+        Indexed by panel row: the `workload`, `node` and `node_type` codes, the `slowness`, and whether
         there were peers (`has_peers`). Without them, the slowness is relative to the workload's median.
     """
-    response = pd.concat([pd.Series(signal.response, signal.rows) for signal in signals])
-    rows = pd.DataFrame(index=response.index)
-    rows["workload"] = panel.workload[rows.index]
-    rows["node"] = panel.node[rows.index]
-    rows["window"] = panel.window[rows.index]
-    rows["node_type"] = panel.node_classes[0][rows["node"]]
-    replicas = response.groupby([rows["workload"], rows["window"]])
-    count = replicas.transform("size")
-    median = replicas.transform("median")
+    rows = np.concatenate([signal.rows for signal in signals])
+    slowness, has_peers = zip(*(_compare_replicas(panel, signal) for signal in signals), strict=True)
+    node = panel.node[rows]
+    columns = {
+        "workload": panel.workload[rows],
+        "node": node,
+        "node_type": panel.node_classes[0].astype(np.int32)[node],
+        "has_peers": np.concatenate(has_peers),
+        "slowness": np.concatenate(slowness),
+    }
+    return pd.DataFrame(columns, rows, copy=False)
+
+
+def _compare_replicas(panel: Panel, signal: SignalRows) -> tuple[Floats, Mask]:
+    response = signal.response
+    window = panel.window[signal.rows]
+    count = np.bincount(window)[window]
+    median = grouped_quantiles(window, response, panel.n_windows, (0.5,))[window, 0]
     # The median of two replicas lies halfway between them.
     slowness = (response - median) * np.where(count == 2, 2, 1)
-    usual = response.groupby(rows["workload"]).transform("median")
-    rows["has_peers"] = count > 1
-    rows["slowness"] = slowness.where(rows["has_peers"], response - usual)
-    return rows
+    return np.where(count > 1, slowness, response - np.median(response)), count > 1
 
 
 def estimate_pod_sd(peers: pd.DataFrame) -> float:

@@ -108,8 +108,8 @@ def test_a_sliding_period_fits_only_its_new_day(store):
             lambda con: window_slices.plan_slices(con, "c1", until, sliding=True, by_day=True, day_start=day_start)
         )
 
-    def count_rows(fit, tables):
-        return [sizes.append(len(table)) for table in tables]
+    def count_rows(store, cluster, parts):
+        return [sizes.append(part.rows) for part in parts]
 
     since, windows, sizes = BEGIN + 7 * HOUR, simulate_windows(hours=80), []
     day_start = dt.timedelta(seconds=since.timestamp() % 86_400)

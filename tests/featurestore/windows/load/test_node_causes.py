@@ -16,7 +16,7 @@ INCIDENT = np.repeat([0.0, 1, 0], [4, 3, 5])
 def compare(*pods):
     panel = to_panel(*pods)
     signals = [read_latency(panel, code) for code in range(len(panel.workloads))]
-    return panel, node_causes.compare_with_peers(panel, filter(None, signals))
+    return panel, node_causes.compare_with_peers(panel, list(filter(None, signals)))
 
 
 def test_slowness_is_relative_to_the_other_replicas_or_else_to_the_median():
