@@ -62,9 +62,7 @@ def build_design(
     overlaps = summarize_overlaps(panel, activity, signal, nearby)
 
     usage = panel.busy_usage[nearby.workload] / list(HEAVY_USAGE.values())
-    signals = [signal]
-    if signal.name == Signal.LATENCY and (tail := read_slow_requests(panel, signal)):
-        signals.append(tail)  # A pair that only the tail shows needs an estimate of the mean too.
+    signals = _list_responses(panel, signal, shared)
     weight = _weigh_neighbours(overlaps, usage)
     chosen = choose_neighbours(panel, signals, nearby.sum_resources(), weight, options.max_neighbours)
     exposure = nearby.to_dense(chosen).reshape(len(rows), -1)
@@ -123,6 +121,18 @@ def build_own_design(panel: Panel, activity: Activity, signal: SignalRows, crowd
         placebo_workload=nobody,
         placebo_sd=np.zeros(0),
     )
+
+
+def _list_responses(panel: Panel, signal: SignalRows, shared: SharedSlowness | None) -> list[SignalRows]:
+    """Return the responses in which a neighbour can show that it belongs in the fit of a signal."""
+    signals = [signal]
+    if signal.name != Signal.LATENCY:
+        return signals
+    if tail := read_slow_requests(panel, signal):  # A pair that only the tail shows needs a fit of the mean too.
+        signals.append(tail)
+    if shared:  # In the residual of the first fit, the main aggressors no longer hide the others.
+        signals.append(replace(signal, response=shared.local[signal.rows].astype(np.float64)))
+    return signals
 
 
 def _weigh_neighbours(overlaps: Overlaps, usage: Floats) -> Floats:
