@@ -294,7 +294,7 @@ class Comparison:
         # With the unconstrained effects first, the end of the Cholesky factor is a problem in the others alone.
         order = np.argsort(self.non_negative, kind="stable")
         first = int(np.sum(~self.non_negative))
-        lower = Cholesky(precision[np.ix_(order, order)]).lower
+        lower = Cholesky(precision[order][:, order]).lower
         target = linalg.lapack.dtrtrs(lower, shift[order], lower=True)[0]
         is_free = ~self.non_negative
         if first < len(order):
@@ -426,7 +426,7 @@ def compare_pods(design: WindowDesign) -> Comparison:
         differences: Floats = pod_mean @ columns - window_shares @ (window_mean @ columns)
         return differences[pods]
 
-    hardware = np.hstack([indicator(codes).toarray() for codes in design.node_classes])
+    hardware = np.hstack([np.eye(codes.max() + 1, dtype=np.float32)[codes] for codes in design.node_classes])
     noise = 1 + pod_mean.power(2) @ design.noise
     first_rows = np.searchsorted(design.pod, pods)
     return Comparison(

@@ -44,7 +44,8 @@ class Whitener:
             gap: Windows since the previous row, or infinity where a new series starts, shape (n,).
             noise: Relative variance of each row's measurement noise, shape (n,).
         """
-        self._carry = model.persistence**gap
+        self._carry = np.full(len(gap), model.persistence)
+        np.power(model.persistence, gap, out=self._carry, where=gap != 1)
         drift_variance = model.drift_ratio / (1 - model.persistence**2)
         diagonal = drift_variance * (1 - self._carry**2) + noise
         diagonal[1:] += self._carry[1:] ** 2 * noise[:-1]
