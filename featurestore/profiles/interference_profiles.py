@@ -152,7 +152,7 @@ def _rises_with(slowdown: Floats, amount: Floats) -> bool:
 def _summarize_sides(measured: pd.DataFrame, all_pairs: pd.DataFrame, role: str) -> dict[str, _Side]:
     scores = all_pairs.groupby(role)["slowdown"].mean().to_dict()
     sides = {}
-    for name, own_pairs in measured.groupby(role):
+    for name, own_pairs in measured[["verdict", "resource", "slowdown"]].groupby(measured[role]):
         score = max(scores[name], 0.0)
         found = own_pairs[own_pairs["verdict"] == Verdict.FOUND]
         n_cleared = int(own_pairs["verdict"].eq(Verdict.CLEARED).sum())
