@@ -55,7 +55,7 @@ _LEFT_OUT_NOTES: Final = {
     Urgency.HARM_AND_SHORTAGE: (
         "Shortages were frequent, so only the worst were examined as incidents. For more, use --since or --workload."
     ),
-    Urgency.HINT: "Some shortages without visible harm were not examined. For more, use --since or --workload.",
+    Urgency.HINT: "Some weak signs of a shortage were not examined. For more, use --since or --workload.",
     Urgency.NO_REFERENCE: (
         "Only a few of the nodes without a sign of trouble were examined. To compare each with its usual state, scan"
         " two hours or more."
