@@ -34,7 +34,7 @@ from featurestore.registry.slices import Slice, read_range
 from featurestore.store import loss_queries, queries, window_queries
 from featurestore.store.database import Store
 from featurestore.training import window_slices
-from featurestore.training.engines.window_input import read_panel
+from featurestore.training.engines.local import read_panel
 from featurestore.training.loss_update import measure_stored_windows
 from featurestore.windows.analysis import analyze_windows, fit_panel, pool_slices
 from featurestore.windows.breakdown import Question, build_breakdown

@@ -40,7 +40,7 @@ from pipeline.objects.workloads import guess_workload
 from pipeline.source_interfaces import MetricsSource
 from pipeline.workload_names import WorkloadName
 
-#: The speed of a scan on two cores, from the benchmark ``scan``.
+#: The speed of a scan of unchanging pods with only latency and usage. More series make it slower.
 _POD_DAYS_PER_MINUTE: Final = 2_500
 #: A scan drops what lies outside its period, so periods below, between and from these lengths have separate caches.
 _CACHE_LENGTHS_DAYS: Final = (1, 7)
@@ -144,8 +144,8 @@ def open_history(
         if pod_days > _POD_DAYS_PER_MINUTE and workload is None:
             announce(
                 f"Reading {format_duration(sum(survey.until - survey.since for _, survey in grids))} of up to"
-                f" {max(survey.peak_pods for _, survey in grids):,} pods. With the analysis, this takes about"
-                f" {math.ceil(pod_days / _POD_DAYS_PER_MINUTE)} minutes; --days shortens it."
+                f" {max(survey.peak_pods for _, survey in grids):,} pods. With the analysis, this can take"
+                f" {math.ceil(pod_days / _POD_DAYS_PER_MINUTE)} minutes or more; --days shortens it."
             )
         cache.fill(grids, view, progress)
         incidents = cache.find_incidents(since, until, view)

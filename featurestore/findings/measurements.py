@@ -413,7 +413,7 @@ def _usage_column(finding: NoisyNeighbour) -> str:
 
 def _find_busy_level(values: "pd.Series[float]") -> float | None:
     """Return the 90th percentile of the values that are not idle, if there are any."""
-    numbers = values.to_numpy()
+    numbers = np.asarray(values, np.float64)
     is_active = numbers > _quantile(numbers, 0.99) / 4
     return _finite(_quantile(numbers[is_active], 0.9))
 

@@ -137,11 +137,11 @@ def build_findings(
     if not evidence.knows_calls and _may_blame_callee(pairs):
         notes.append(NO_CALLS_NOTE)
     if partial := sorted(workloads.loc[workloads["reason"].eq(PARTLY_ASSESSED), "workload"]):
-        names = ", ".join(partial[:_MAX_NAMES])
+        listed = ", ".join(partial[:_MAX_NAMES])
         if len(partial) > _MAX_NAMES:
-            names += f" and {len(partial) - _MAX_NAMES:,} more"
+            listed += f" and {len(partial) - _MAX_NAMES:,} more"
         notes.append(
-            f"Only some nodes were fitted for the many replicas of {names}, so a neighbour on the others is found"
+            f"Only some nodes were fitted for the many replicas of {listed}, so a neighbour on the others is found"
             " only by its incidents. A scan of a few hours covers more nodes."
         )
     findings = Findings(

@@ -19,7 +19,7 @@ from featurestore.registry import slices
 from featurestore.registry.slices import Slice, compute_fingerprint, digest_code, read_range
 from featurestore.store import window_queries
 from featurestore.store.database import Store
-from featurestore.training.engines.window_input import read_claims
+from featurestore.training.engines.local import read_claims
 from featurestore.windows.pooling.evidence import KEY
 from featurestore.windows.pooling.slices import SliceEstimates, join_evidence
 from featurestore.windows.pooling.suspects import find_suspects

@@ -426,7 +426,7 @@ def compare_pods(design: WindowDesign) -> Comparison:
         differences: Floats = pod_mean @ columns - window_shares @ (window_mean @ columns)
         return differences[pods]
 
-    hardware = np.hstack([np.eye(codes.max() + 1, dtype=np.float32)[codes] for codes in design.node_classes])
+    hardware = np.hstack([indicator(codes).toarray() for codes in design.node_classes])
     noise = 1 + pod_mean.power(2) @ design.noise
     first_rows = np.searchsorted(design.pod, pods)
     return Comparison(
