@@ -34,7 +34,6 @@ from featurestore.registry.slices import Slice, read_range
 from featurestore.store import loss_queries, queries, window_queries
 from featurestore.store.database import Store
 from featurestore.training import window_slices
-from featurestore.training.engines.local import read_panel
 from featurestore.training.loss_update import measure_stored_windows
 from featurestore.windows.analysis import analyze_windows, fit_panel, pool_slices
 from featurestore.windows.breakdown import Question, build_breakdown
@@ -245,7 +244,7 @@ def _fit_in_parallel(
 ) -> Iterator[SliceEstimates | None]:
     largest = max((part.rows for part in slices), default=1)
     workers = min(available_cpus(), _MAX_PROCESSES, len(slices), _MAX_PARALLEL_WINDOWS // largest)
-    panels = (read_panel(store, cluster, part) for part in slices)
+    panels = (window_slices.read_panel(store, cluster, part) for part in slices)
     return map_ordered(fit_panel, panels, max(workers, 1), processes=processes)
 
 

@@ -27,8 +27,7 @@ from featurestore.registry.slices import Slice
 from featurestore.store import loss_queries, window_queries
 from featurestore.store.database import Store
 from featurestore.store.queries import query_arrow
-from featurestore.training.engines.local import read_claims
-from featurestore.training.window_slices import load_slices
+from featurestore.training.window_slices import load_slices, read_claims
 from featurestore.windows.pooling.slices import SliceEstimates
 from pipeline.records import Period
 from pipeline.schemas import WINDOWS

@@ -11,18 +11,21 @@ from datetime import datetime, timedelta
 from typing import NamedTuple, TypeAlias
 
 import pandas as pd
+import pyarrow as pa
 import structlog
 from duckdb import DuckDBPyConnection
 
+from featurestore.incidents.claims import ClaimedTime, list_claims, mark_windows
 from featurestore.microseconds import MICROSECOND, to_micros
 from featurestore.registry import slices
 from featurestore.registry.slices import Slice, compute_fingerprint, digest_code, read_range
-from featurestore.store import window_queries
+from featurestore.store import incident_queries, window_queries
 from featurestore.store.database import Store
-from featurestore.training.engines.local import read_claims
+from featurestore.windows.panel.panel import Panel, build_panel
 from featurestore.windows.pooling.evidence import KEY
 from featurestore.windows.pooling.slices import SliceEstimates, join_evidence
 from featurestore.windows.pooling.suspects import find_suspects
+from pipeline.records import Period
 
 #: See `Engine.fit_windows`.
 FitWindows: TypeAlias = Callable[[Store, str, Sequence[Slice]], Iterable[SliceEstimates | None]]
@@ -94,6 +97,20 @@ def plan_slices(
         claims = read_claims(con, cluster, read_range(part))
         wanted.append(replace(part, fingerprint=compute_fingerprint((cluster, group, claims, digest_code()))))
     return SlicePlan(wanted, [part for part in wanted if part not in stored], expired)
+
+
+def read_claims(con: DuckDBPyConnection, cluster: str, period: Period) -> list[ClaimedTime]:
+    """Return what the stored incidents claim of a period."""
+    return list_claims(incident_queries.read_incidents(con, cluster, period.since, period.until), period)
+
+
+def read_panel(store: Store, cluster: str, part: Slice) -> Panel | None:
+    """Apply `build_panel` to a slice's windows and their claims."""
+    period = read_range(part)
+    claims = store.read(lambda con: read_claims(con, cluster, period))
+    panel = build_panel(mark_windows(window_queries.read_windows(store, cluster, period), claims))
+    pa.default_memory_pool().release_unused()  # NumPy cannot use the memory that Arrow keeps for later.
+    return panel
 
 
 def _has_expired(part: Slice, days: Sequence[_Day], now: datetime) -> bool:

@@ -5,20 +5,15 @@ from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import partial
 
-import pyarrow as pa
-from duckdb import DuckDBPyConnection
-
-from featurestore.incidents.claims import ClaimedTime, list_claims, mark_windows
 from featurestore.numeric.parallel_map import create_pool
 from featurestore.registry.slices import Slice, read_range
-from featurestore.store import incident_queries, training_data, window_queries
+from featurestore.store import training_data
 from featurestore.store.database import Store
 from featurestore.training.engines.base import Progress, SliceFit, TrainingData, TrainingOptions
 from featurestore.training.engines.slice_fit import fit_slice
+from featurestore.training.window_slices import read_panel
 from featurestore.windows.analysis import fit_panel
-from featurestore.windows.panel.panel import Panel, build_panel
 from featurestore.windows.pooling.slices import SliceEstimates
-from pipeline.records import Period
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,17 +43,3 @@ class LocalEngine:
 def _read_slice(store: Store, cluster: str, part: Slice) -> TrainingData:
     tables = training_data.read_period(store, cluster, read_range(part))
     return TrainingData(**tables, since=part.since, until=part.until)
-
-
-def read_claims(con: DuckDBPyConnection, cluster: str, period: Period) -> list[ClaimedTime]:
-    """Return what the stored incidents claim of a period."""
-    return list_claims(incident_queries.read_incidents(con, cluster, period.since, period.until), period)
-
-
-def read_panel(store: Store, cluster: str, part: Slice) -> Panel | None:
-    """Apply `build_panel` to a slice's windows and their claims."""
-    period = read_range(part)
-    claims = store.read(lambda con: read_claims(con, cluster, period))
-    panel = build_panel(mark_windows(window_queries.read_windows(store, cluster, period), claims))
-    pa.default_memory_pool().release_unused()  # NumPy cannot use the memory that Arrow keeps for later.
-    return panel

@@ -15,9 +15,10 @@ from featurestore.store import training_data, window_queries
 from featurestore.store.database import Store
 from featurestore.store.regions import REGION_PREFIX
 from featurestore.training.engines.base import Progress, SliceFit, TrainingOptions, no_progress
-from featurestore.training.engines.local import LocalEngine, read_claims, read_panel
+from featurestore.training.engines.local import LocalEngine
 from featurestore.training.engines.slice_fit import fit_slice
 from featurestore.training.spark.parquet_reader import ExportReader
+from featurestore.training.window_slices import read_claims, read_panel
 from featurestore.windows.analysis import fit_panel
 from featurestore.windows.panel.panel import build_panel
 from featurestore.windows.pooling.slices import SliceEstimates
