@@ -3,6 +3,7 @@
 import difflib
 import hashlib
 import math
+from bisect import bisect
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, field, replace
@@ -39,8 +40,10 @@ from pipeline.objects.workloads import guess_workload
 from pipeline.source_interfaces import MetricsSource
 from pipeline.workload_names import WorkloadName
 
-#: The speed of a scan on two cores, from the benchmark ``scan``.
+#: The speed of a scan of unchanging pods with only latency and usage. More series make it slower.
 _POD_DAYS_PER_MINUTE: Final = 2_500
+#: A scan drops what lies outside its period, so periods below, between and from these lengths have separate caches.
+_CACHE_LENGTHS_DAYS: Final = (1, 7)
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,7 +123,7 @@ def open_history(
     for text in options.ignore_warnings:
         notes.append(f'Responses with the warning "{text}" were accepted as complete.')
     server = (client.url, options.username, sorted(headers.items()), *options.ignore_warnings)
-    identity = (CACHE_VERSION, *server, queries, options.workload)
+    identity = (CACHE_VERSION, *server, queries, options.workload, bisect(_CACHE_LENGTHS_DAYS, options.days))
     key = hashlib.sha256(repr(identity).encode()).hexdigest()[:16]
     with closing(client), lock_cache(options.cache_directory or default_cache_directory(), key) as directory:
         view = read_cluster(options, now)
@@ -141,8 +144,8 @@ def open_history(
         if pod_days > _POD_DAYS_PER_MINUTE and workload is None:
             announce(
                 f"Reading {format_duration(sum(survey.until - survey.since for _, survey in grids))} of up to"
-                f" {max(survey.peak_pods for _, survey in grids):,} pods. With the analysis, this takes about"
-                f" {math.ceil(pod_days / _POD_DAYS_PER_MINUTE)} minutes; --days shortens it."
+                f" {max(survey.peak_pods for _, survey in grids):,} pods. With the analysis, this can take"
+                f" {math.ceil(pod_days / _POD_DAYS_PER_MINUTE)} minutes or more; --days shortens it."
             )
         cache.fill(grids, view, progress)
         incidents = cache.find_incidents(since, until, view)

@@ -21,16 +21,14 @@ from featurestore.registry import slices
 from featurestore.registry.slices import Slice, compute_fingerprint, digest_code, read_range
 from featurestore.store import incident_queries, window_queries
 from featurestore.store.database import Store
-from featurestore.windows.analysis import fit_slice
+from featurestore.windows.panel.panel import Panel, build_panel
 from featurestore.windows.pooling.evidence import KEY
 from featurestore.windows.pooling.slices import SliceEstimates, join_evidence
 from featurestore.windows.pooling.suspects import find_suspects
 from pipeline.records import Period
 
-#: Applies a picklable function to the windows of each slice and yields the results in order, like the built-in `map`.
-MapSlices: TypeAlias = Callable[
-    [Callable[[pa.Table], SliceEstimates | None], Iterable[pa.Table]], Iterable[SliceEstimates | None]
-]
+#: See `Engine.fit_windows`.
+FitWindows: TypeAlias = Callable[[Store, str, Sequence[Slice]], Iterable[SliceEstimates | None]]
 
 #: A day with fewer hours of windows is fitted together with the day before or after it.
 _MIN_HOURS = 6
@@ -106,9 +104,13 @@ def read_claims(con: DuckDBPyConnection, cluster: str, period: Period) -> list[C
     return list_claims(incident_queries.read_incidents(con, cluster, period.since, period.until), period)
 
 
-def _read_claimed_windows(store: Store, cluster: str, period: Period) -> pa.Table:
+def read_panel(store: Store, cluster: str, part: Slice) -> Panel | None:
+    """Apply `build_panel` to a slice's windows and their claims."""
+    period = read_range(part)
     claims = store.read(lambda con: read_claims(con, cluster, period))
-    return mark_windows(window_queries.read_windows(store, cluster, period), claims)
+    panel = build_panel(mark_windows(window_queries.read_windows(store, cluster, period), claims))
+    pa.default_memory_pool().release_unused()  # NumPy cannot use the memory that Arrow keeps for later.
+    return panel
 
 
 def _has_expired(part: Slice, days: Sequence[_Day], now: datetime) -> bool:
@@ -132,14 +134,13 @@ def _span_days(first: int, last: int, rows: int) -> Slice:
 
 
 def fit_slices(
-    store: Store, cluster: str, plan: SlicePlan, map_slices: MapSlices, progress: Callable[[int, int], None]
+    store: Store, cluster: str, plan: SlicePlan, fit_windows: FitWindows, progress: Callable[[int, int], None]
 ) -> None:
     """Fit the planned and the damaged slices, store each when it is done, and delete those that are not planned."""
     to_fit = [part for part in plan.wanted if part in plan.to_fit or not slices.is_intact(store, part)]
-    windows = (_read_claimed_windows(store, cluster, read_range(part)) for part in to_fit)
     empty = SliceEstimates()
     progress(0, len(to_fit))
-    for done, (part, estimates) in enumerate(zip(to_fit, map_slices(fit_slice, windows), strict=True), 1):
+    for done, (part, estimates) in enumerate(zip(to_fit, fit_windows(store, cluster, to_fit), strict=True), 1):
         with slices.write_lock(store):
             slices.save_slice(store, cluster, part, estimates or empty)
         progress(done, len(to_fit))
