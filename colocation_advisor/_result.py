@@ -112,7 +112,7 @@ class Result:
 
     def to_html(self) -> str:
         """Return the self-contained report that ``colocate scan --html`` writes."""
-        return render_report(self._findings, self._result.plots, self._result.source)
+        return render_report(self._findings, self._result.plots, self._result.source, self._result.node_map)
 
     def __repr__(self) -> str:
         return render_summary(self._findings, report_hint="Call to_html()").rstrip()

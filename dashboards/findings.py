@@ -6,7 +6,7 @@ from dashboards.layout import CLUSTER, NO_MODEL, build_dashboard, cluster_variab
 from dashboards.panels import Query, heat_map_panel, merge_replicas, stat_panel, table_panel, time_series_panel
 
 _WITHOUT_WAITING = 'unless on (cluster, victim, aggressor) colocation_pair_signal_info{signal=~".+_pressure"}'
-_NO_NEIGHBOUR = "No open finding involves a noisy neighbour here. The workloads dashboard shows what was assessed."
+_NO_NEIGHBOUR = "No open finding involves a noisy neighbour here. The workloads dashboard shows what was checked."
 _NO_COST = "No open noisy neighbour has a known cost, which needs a latency metric."
 _NO_PAIR = "No workload with a latency metric has shared a node for long enough."
 
@@ -65,7 +65,7 @@ def findings() -> Dashboard:
             "Workloads that harmed a neighbour in the last day, or whose open finding has an unknown loss.",
             Query(f"sum({aggressors})"),
             width=8,
-            empty="No workload has been assessed yet. Run colocate doctor.",
+            empty="No workload has been checked yet. Run colocate doctor.",
         ),
         stat_panel(
             "Largest slowdown",

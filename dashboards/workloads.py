@@ -50,8 +50,8 @@ def workloads() -> Dashboard:
             empty=NO_MODEL,
         ),
         table_panel(
-            "What was assessed",
-            "Workloads by what is measured, and by why they were not assessed. `colocate workloads` lists them.",
+            "What was checked",
+            "Workloads by what is measured, and by why they were not checked. `colocate workloads` lists them.",
             Query(merge_replicas(f"colocation_workloads{{{CLUSTER}}}", "cluster", "signal", "reason"), "workloads"),
             empty=NO_MODEL,
         ),
@@ -94,7 +94,7 @@ def workloads() -> Dashboard:
     )
     return build_dashboard(
         "workloads",
-        "Interference and resource profiles, what was assessed, and the load of the nodes.",
+        "Interference and resource profiles, what was checked, and the load of the nodes.",
         (cluster_variable(), namespace_variable("colocation_workload_class_info", "workload")),
         ("Profiles", profiles),
         ("Nodes", nodes),

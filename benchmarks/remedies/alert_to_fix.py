@@ -39,6 +39,7 @@ from benchmarks.remedies import installation, real_nodes, state_metrics
 from benchmarks.reporting import Figure
 from colocation_advisor.demo.service_scan import load_service_recording
 from featurestore.array_types import Floats
+from featurestore.records.incidents import classify_resource
 from tools.recorder.assemble import write_json, write_lines
 from tools.service_recorder import pods
 from tools.service_recorder.driver import SLOT_S
@@ -299,7 +300,7 @@ class _Experiment:
 
     def _observe_story(self, story: _Story, metrics: str, alerts: Sequence[Json]) -> _Observation:
         report = self._report
-        labels = {"victim_namespace": story.namespace, "resource": story.resource}
+        labels = {"victim_namespace": story.namespace, "kind": classify_resource(story.resource).value}
         firing = [each for each in alerts if each["state"] == "firing" and labels.items() <= each["labels"].items()]
         link = min((alert["annotations"]["runbook_url"] for alert in firing), default="")
         last_seen = installation.sum_metric(metrics, "colocation_incident_last_seen_timestamp_seconds", **labels)

@@ -87,7 +87,7 @@ def _render(findings: "Findings", output: FindingsFormat, limit: int | None, ver
 
 def _warn_of_missing_data(findings: "Findings") -> None:
     if findings.not_assessed:
-        warn(f"{len(findings.not_assessed):,} of {findings.workloads:,} workloads were not assessed; see -o json")
+        warn(f"{len(findings.not_assessed):,} of {findings.workloads:,} workloads were not checked; see -o json")
     if findings.coverage and findings.coverage.next_step:
         warn(findings.coverage.next_step)
     for note in findings.notes:

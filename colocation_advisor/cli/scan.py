@@ -137,7 +137,7 @@ def scan(
     cluster, and ignores the settings file.
 
     Findings change the exit code only with --fail-on-new. It is 3 if Prometheus is unavailable, if --patches could
-    not write a patch for a change in the plan, or if no workload could be assessed.
+    not write a patch for a change in the plan, or if no workload could be checked.
     """
     from colocation_advisor.report.acceptance import describe_subject
     from colocation_advisor.scanner import output_files
@@ -196,7 +196,7 @@ def scan(
     # A few minutes are too short for the pairs, but they have been searched for incidents.
     has_answer = findings.assessed or findings.incidents or (since and findings.workloads)
     if not has_answer:
-        warn("no workload could be assessed, so nothing was checked")
+        warn("no workload could be checked, so nothing was checked")
         raise typer.Exit(EXIT_PARTIAL)
     raise typer.Exit(exit_code)
 

@@ -83,14 +83,21 @@ def findings(
     """
     from colocation_advisor.scanner.analysis import ScanResult
     from colocation_advisor.scanner.output_files import check_destinations
+    from featurestore.findings.node_map import read_node_map
     from featurestore.findings.published import find_recent_period, read_findings, read_plots
+    from featurestore.store.database import Store
 
     check_destinations(html, patches)
     settings = read_settings(context)
     snapshot = read_snapshot(settings)
     cluster = select_cluster(cluster, settings, snapshot)
     period = find_recent_period(snapshot, cluster, timedelta(days=days))
-    result = ScanResult(read_findings(snapshot, cluster, period), f"Cluster {cluster}", read_plots(snapshot, cluster))
+    listed = read_findings(snapshot, cluster, period)
+    node_map = None
+    if html and settings.store.path.exists():
+        store = Store(settings.store.path, settings.store.deadline)
+        node_map = store.read(lambda con: read_node_map(con, cluster, listed))
+    result = ScanResult(listed, f"Cluster {cluster}", read_plots(snapshot, cluster), node_map=node_map)
     raise typer.Exit(write_result(result, output, html=html, patches=patches, limit=limit, verbose=verbose))
 
 
@@ -198,7 +205,7 @@ def workloads(
     """List each workload's interference and resource classes.
 
     A workload is a function or the top owner of a pod, such as a Deployment. The output shows the signal from which
-    its slowdowns are estimated, why it could not be assessed, and slowdowns that are caused by its own CPU limit, its
+    its slowdowns are estimated, why it could not be checked, and slowdowns that are caused by its own CPU limit, its
     own load or a shared backend. The usage is that of one pod at the 90th percentile.
 
     A noisy workload slows down a typical neighbour by 5 % or more, and a sensitive one is slowed down by as much.

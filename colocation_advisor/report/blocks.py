@@ -3,7 +3,8 @@
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from featurestore.records.findings import NoisyNeighbour
+from featurestore.records.finding_parts import Action
+from featurestore.records.findings import Finding, NoisyNeighbour
 from featurestore.records.incidents import Incident
 
 
@@ -41,7 +42,7 @@ class Command:
 
 @dataclass(frozen=True)
 class Patch:
-    """The lines of a YAML document."""
+    """The lines of a YAML document or, on a page, of a script."""
 
     lines: Sequence[str]
 
@@ -87,7 +88,31 @@ class Step:
     blocks: Sequence["Block"]
 
 
-Block = Paragraph | Item | Command | Patch | Table | Step
+@dataclass(frozen=True)
+class Problem:
+    """The harm of one aggressor or other cause.
+
+    Attributes:
+        worst: Its worst finding, which the other fields describe.
+        sentence: Who did what to whom.
+        status: Whether it still goes on.
+        remedy: What to do, or what was done.
+        action: The step of the plan that the remedy names, if any.
+    """
+
+    worst: Finding
+    sentence: str
+    status: str
+    remedy: Item
+    action: Action | None
+
+    @property
+    def label(self) -> str:
+        """Its severity, or "solved"."""
+        return "solved" if self.worst.is_solved else self.worst.severity.value
+
+
+Block = Problem | Paragraph | Item | Command | Patch | Table | Step
 
 
 @dataclass(frozen=True)

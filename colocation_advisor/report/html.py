@@ -17,24 +17,29 @@ from colocation_advisor.report.blocks import (
     Item,
     Paragraph,
     Patch,
+    Problem,
     Ranking,
+    Section,
     Step,
     Table,
 )
-from colocation_advisor.report.harm_list import (
-    describe_pair,
-)
 from colocation_advisor.report.incidents import describe_shortage
 from colocation_advisor.report.markup import element, to_html
-from colocation_advisor.report.outline import AGGRESSORS_TITLE, outline_report
+from colocation_advisor.report.node_map import MAP_TITLE, render_map
+from colocation_advisor.report.outline import SCOPE_TITLE, outline_report
 from colocation_advisor.report.plots import DrawTimeline, render_incident, render_meter, render_plot
+from colocation_advisor.report.problems import (
+    describe_effect,
+)
+from featurestore.findings.node_map import NodeMap
 from featurestore.findings.pair_plots import PairPlot
 from featurestore.findings.ranking import shorten_names
 from featurestore.records.finding_parts import LostTime
 from featurestore.records.findings import Findings, NoisyNeighbour
+from featurestore.records.incidents import ResourceKind
 from featurestore.records.verdicts import Reason, Verdict
 from jobs.runtime.json_conversion import escape_unprintable
-from pipeline.formats import format_change, format_share, format_two_digits
+from pipeline.formats import format_change, format_share
 
 Plots = Mapping[tuple[str, str], PairPlot]
 #: Returns the text or the link that stands for a workload.
@@ -44,6 +49,8 @@ _Bar = tuple[Element | str, float, bool]
 
 #: The report lists at most this many findings, and as many rows in each other table.
 MAX_ROWS: Final = 100
+ESTIMATE_TITLE: Final = "Estimate for a fully busy neighbour"
+_TOP_PROBLEMS: Final = 5
 _TOP_ROWS: Final = 10
 _OPEN_CARDS: Final = 3
 _MAX_BARS: Final = 5
@@ -61,15 +68,16 @@ def read_style_sheet() -> str:
     return resources.files("colocation_advisor.report").joinpath("findings.css").read_text(encoding="utf-8")
 
 
-def render_report(findings: Findings, plots: Plots, source: str) -> str:
+def render_report(findings: Findings, plots: Plots, source: str, node_map: NodeMap | None = None) -> str:
     """Render a complete HTML document without scripts, whose security policy forbids all network requests.
 
     Args:
         findings: The findings to show.
         plots: Plot data by victim and aggressor.
         source: Where the data came from, for the subtitle. It must not contain credentials.
+        node_map: The worst nodes, if their usage is known.
     """
-    content = _render_findings(findings, plots)
+    content = _render_findings(findings, plots, node_map)
     return render_document("Noisy neighbour report", source, content, "colocate scan")
 
 
@@ -114,7 +122,10 @@ def render_costs(findings: Findings, label: Label, victim: str = "") -> Iterator
 
     Each chart adds up to the account's total in the period.
     """
-    for title, account in (("Request time lost", findings.lost_time), ("Waiting", findings.waiting)):
+    for title, account in (
+        ("Delay summed over all requests", findings.lost_time),
+        ("Waiting summed over all pods", findings.waiting),
+    ):
         if account is None:
             continue
         losses = account.victims
@@ -123,12 +134,12 @@ def render_costs(findings: Findings, label: Label, victim: str = "") -> Iterator
         if not any(lost.total_s_per_day for lost in losses.values()):
             continue
         by_cause, by_victim = _split_losses(losses, label)
-        chart = _render_bars(f"{title} by cause", by_cause, findings.days)
+        chart = _render_bars(f"{title}, by cause", by_cause, findings.days)
         if victim and losses[victim].crowding_s_per_day:
             chart.append(element("p", "quiet", wording.CROWDING_HELP))
         yield chart
         if not victim:
-            yield _render_bars(f"{title} by victim", by_victim, findings.days)
+            yield _render_bars(f"{title}, by victim", by_victim, findings.days)
 
 
 def render_card(
@@ -137,7 +148,9 @@ def render_card(
     """Show what was measured for one finding, and below it what the model estimates."""
     card = element("article", "finding", element("h2", "", *_render_title(finding)), id=f"finding-{finding.rank}")
     if finding.harm.has_loss:
-        card.append(element("p", "figures measured", element("strong", "", describe_pair(finding))))
+        card.append(element("p", "figures measured", element("strong", "", describe_effect(finding))))
+    if share := finding.harm.latency_share:
+        card.append(element("p", "quiet", f"That is {format_share(share)} of the time that all its requests took."))
     if finding.slowdown is None:  # Its incidents have the plots.
         return card
     if plot := plots.get((finding.victim, finding.aggressor)):
@@ -145,7 +158,7 @@ def render_card(
     else:
         card.append(element("p", "quiet", "No plot is available for this finding."))
     explanation = element("p", "quiet", element("strong", "", "Model estimate"), _ESTIMATE_HELP)
-    card.append(collapse("Long-term estimate", element("div", "estimate", explanation, _render_figures(finding))))
+    card.append(collapse(ESTIMATE_TITLE, element("div", "estimate", explanation, _render_figures(finding))))
     return card
 
 
@@ -175,57 +188,89 @@ def _list_largest(costs: Mapping[str, float], label: Label, noun: str) -> list[_
 def _render_bars(title: str, bars: Sequence[_Bar], days: float) -> Element:
     longest = max(cost for _, cost, is_drawn in bars if is_drawn)
     total = wording.format_lost(days * sum(cost for _, cost, _ in bars))
-    unit, unit_s = wording.choose_time_unit(days * longest)
     chart = element("ul", "bars")
     for name, cost, is_drawn in bars:
         if days * cost >= _MIN_LOST_S:
             meter = render_meter(cost / longest) if is_drawn else element("span")
-            value = element("span", "number", _format_in_unit(days * cost / unit_s, unit))
+            value = element("span", "number", wording.format_lost(days * cost))
             chart.append(element("li", "", element("span", "", name), meter, value))
     return element("section", "panel", element("h2", "", f"{title}: {total}"), chart)
 
 
-def _format_in_unit(amount: float, unit: str) -> str:
-    return f"<0.01 {unit}" if amount < 0.01 else f"{format_two_digits(amount)} {unit}"
-
-
-def _render_findings(findings: Findings, plots: Plots) -> Element:
-    """Render the outline. The costs and the first finding are drawn below the list of the aggressors."""
+def _render_findings(findings: Findings, plots: Plots, node_map: NodeMap | None) -> Element:
+    """Render the outline, with the map below the problems, and the charts of the costs below the scope."""
     outline = outline_report(findings, MAX_ROWS, MAX_ROWS)
     names = shorten_names(findings)
-    cards = list(_render_cards(findings, plots, names))
     page = element("div", "findings", element("p", "result", outline.headline))
     for section in outline.sections:
-        if section.is_collapsed:
-            details = collapse(section.title, element("div", "plan", *map(render_block, section.blocks)))
-            details.set("class", "appendix")
-            page.append(details)
+        if isinstance(section.blocks[0], Problem):
+            page.append(fold_problems(list(map(render_block, section.blocks))))
             continue
-        if section.title:
-            page.append(element("h2", "part", section.title))
-        for position, block in enumerate(section.blocks):
-            content = render_block(block)
-            if isinstance(block, Step) and position:
-                content = collapse(f"{block.rank}. {block.title}", content)
-            elif isinstance(block, IncidentStory) and position:
-                content = collapse(f"{block.label} UTC: {describe_shortage(block.incident)}", content)
-            page.append(content)
-            if isinstance(block, Ranking):
-                page.extend(cards)
-        if section.title == AGGRESSORS_TITLE and cards:
-            page.extend(cards[:1])
-            del cards[:1]
+        page.append(render_section(section))
+        if section.title == SCOPE_TITLE:
             page.append(element("div", "columns", *render_costs(findings, names.__getitem__)))
+        if isinstance(section.blocks[-1], Ranking):
+            page.extend(list(_render_cards(findings, plots, names)))
+    if node_map and node_map.nodes:
+        memory = {
+            pair.worst.node: pair.worst.capacity
+            for pair in findings.findings
+            if pair.worst and pair.kind is ResourceKind.MEMORY
+        }
+        drawing = render_map(node_map, findings.until, memory_bytes=memory)
+        page.insert(2, element("div", "", element("h2", "part", MAP_TITLE), drawing))
     return page
+
+
+def render_section(section: Section) -> Element:
+    """Render a section of an outline. Only the first of its steps or incidents is open."""
+    if section.is_collapsed:
+        details = collapse(section.title, element("div", "plan", *map(render_block, section.blocks)))
+        details.set("class", "appendix")
+        return details
+    part = element("div", "", element("h2", "part", section.title) if section.title else None)
+    for position, block in enumerate(section.blocks):
+        content = render_block(block)
+        if isinstance(block, Step) and position:
+            content = collapse(f"{block.rank}. {block.title}", content)
+        elif isinstance(block, IncidentStory) and position:
+            content = collapse(f"{block.label}: {describe_shortage(block.incident)}", content)
+        part.append(content)
+    return part
+
+
+def render_problem(problem: Problem, fix_url: str = "", evidence_url: str = "") -> Element:
+    """Render one entry of the list of problems, with the links that are given."""
+    remedy = problem.remedy
+    fix = element("a", "", remedy.text, href=fix_url) if fix_url else remedy.text
+    evidence = element("a", "", "See the evidence", href=evidence_url) if evidence_url else None
+    return element(
+        "article",
+        f"entry is-{problem.label}",
+        element("span", "severity", problem.label.capitalize()),
+        element("p", "sentence", problem.sentence),
+        element("p", "quiet", f"{problem.status} ", evidence),
+        element("p", "remedy", element("strong", "", f"{remedy.label}: "), fix),
+    )
+
+
+def fold_problems(entries: Sequence[Element]) -> Element:
+    """Show the first entries of the list of problems, and collapse the others."""
+    content = element("div", "problems", *entries[:_TOP_PROBLEMS])
+    if rest := entries[_TOP_PROBLEMS:]:
+        content.append(collapse("More problems", element("div", "", *rest)))
+    return content
 
 
 def render_block(block: Block) -> Element:
     """Render a block of an outline."""
     match block:
+        case Problem():
+            return render_problem(block, f"#step-{block.action.rank}" if block.action else "")
         case Paragraph():
             return element("p", "help" if block.is_quiet else "", block.text)
         case IncidentStory():
-            title = element("h2", "", f"{block.label} UTC: {describe_shortage(block.incident)}")
+            title = element("h2", "", f"{block.label}: {describe_shortage(block.incident)}")
             figure = render_incident(block.incident, block.names)
             return element("article", "panel incident", title, element("p", "", block.text), figure)
         case Item():
@@ -247,7 +292,7 @@ def render_block(block: Block) -> Element:
         case Step():
             title = element("p", "title", block.title)
             entry = element("li", "", title, *map(render_block, block.blocks))
-            return element("ol", "plan", entry, start=block.rank)
+            return element("ol", "plan", entry, start=block.rank, id=f"step-{block.rank}")
 
 
 def collapse(summary: str, content: Element) -> Element:
@@ -332,7 +377,7 @@ def _render_figures(finding: NoisyNeighbour) -> Element:
     if not finding.harm.has_loss:  # Otherwise the headline has the share that was observed in the period.
         figures[f"{affected} affected"] = format_share(finding.affected_share)
     if not finding.is_from_pressure:
-        figures["lost"] = wording.format_cost(finding)
+        figures["of delay over all requests"] = wording.format_cost(finding)
     line = element("p", "figures")
     for label, value in figures.items():
         if value != "-":

@@ -2,10 +2,11 @@
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from datetime import UTC, datetime
+from datetime import datetime
 from typing import Final, NamedTuple
 
 from colocation_advisor.report.blocks import Block, IncidentStory, Paragraph, Section
+from colocation_advisor.report.times import format_time
 from colocation_advisor.report.wording import Names, count_noun, join_names
 from featurestore.incidents.occurrences import group_repeats
 from featurestore.records.findings import Findings
@@ -55,11 +56,8 @@ DISRUPTION_VERBS: Final = {
 _MAX_NAMES: Final = 3
 
 
-def outline_incidents(findings: Findings, names: Names, limit: int, *, is_brief: bool, named: int = 0) -> Section:
-    """Tell the worst occurrence of the first groups of repeats. Pods' own failures get one line in all.
-
-    Further groups with a culprit get a line each, until `named` groups are listed.
-    """
+def outline_incidents(findings: Findings, names: Names, limit: int, *, is_brief: bool) -> Section:
+    """Tell the worst occurrence of the first groups of repeats. Pods' own failures get one line in all."""
     own = [each for each in findings.incidents if each.cause is IncidentCause.OWN and not findings.workload]
     others = [each for each in findings.incidents if each.cause is not IncidentCause.OWN or findings.workload]
     groups = group_repeats(others)
@@ -67,31 +65,17 @@ def outline_incidents(findings: Findings, names: Names, limit: int, *, is_brief:
         limit = min(limit, sum(not group[0].may_be_coincidence for group in groups) + _MAX_NAMES)
     blocks: list[Block] = []
     for group in groups[:limit]:
-        sentences = [*tell_incident(group[0], names, is_brief=is_brief), *_describe_repeats(group)]
-        blocks.append(
-            IncidentStory(_format_start(group[0].start, findings.until), " ".join(sentences), group[0], names)
-        )
-    aggressors = {pair.aggressor for pair in findings.slowdowns}
-    omitted = 0
-    for group in groups[limit:]:
-        is_recurring_pair = len(group) > 1 and any(culprit.workload in aggressors for culprit in group[0].culprits)
-        if group[0].culprits and not is_recurring_pair and len(blocks) < named:
-            text = " ".join([_name_parties(group[0], names), *_describe_repeats(group)])
-            blocks.append(IncidentStory(_format_start(group[0].start, findings.until), text, group[0], names))
-        else:
-            omitted += len(group)
-    if omitted:
+        worst = group[0]
+        sentences = list(tell_incident(worst, names, is_brief=is_brief))
+        if len(group) > 1:
+            nodes = join_names(sorted({incident.node for incident in group}), _MAX_NAMES)
+            sentences.insert(0, f"{describe_repeats(group, findings.until)}, on {nodes}. This time,")
+        blocks.append(IncidentStory(format_time(worst.start, findings.until), " ".join(sentences), worst, names))
+    if omitted := len(groups[limit:]):
         blocks.append(Paragraph(f"... and {omitted:,} more; use --verbose or -o json to see them.", is_quiet=True))
     if own:
         blocks.append(Paragraph(describe_own_failures(own, names), is_quiet=True))
     return Section("Incidents", blocks)
-
-
-def _name_parties(incident: Incident, names: Names) -> str:
-    """Say only what ran short, who took it and who was hurt."""
-    culprits = join_names([names[culprit.workload] for culprit in incident.culprits], _MAX_NAMES)
-    victims = join_names([names[victim.workload] for victim in incident.victims], _MAX_NAMES)
-    return f"{describe_shortage(incident)}. {culprits} harmed {victims}."
 
 
 def describe_own_failures(incidents: Sequence[Incident], names: Names) -> str:
@@ -229,13 +213,10 @@ def _describe_victim(victim: IncidentVictim, resource: SharedResource | None, na
     return f"{subject} {' and '.join(parts) or 'was hurt'}."
 
 
-def _describe_repeats(group: Sequence[Incident]) -> Iterator[str]:
-    if len(group) > 1:
-        nodes = join_names(sorted({incident.node for incident in group}), _MAX_NAMES)
-        yield f"This is one of {len(group):,} such incidents on {nodes}."
-
-
-def _format_start(at: datetime, until: datetime | None) -> str:
-    at = at.astimezone(UTC)
-    is_today = until is not None and at.date() == until.astimezone(UTC).date()
-    return f"{at:%H:%M}" if is_today else f"{at:%b %d %H:%M}"
+def describe_repeats(group: Sequence[Incident], until: datetime | None) -> str:
+    """Say when some incidents began: "50 times in 24 h, last at 04:49 UTC"."""
+    last = format_time(max(incident.start for incident in group), until)
+    if len(group) == 1:
+        return f"once, at {last}"
+    span = max(incident.last_seen for incident in group) - min(incident.start for incident in group)
+    return f"{len(group):,} times in {format_duration(span.total_seconds())}, last at {last}"

@@ -8,38 +8,39 @@ from typing import Final, Literal
 
 from colocation_advisor.report import wording
 from colocation_advisor.report.acceptance import ACCEPT_TITLE, outline_acceptances
-from colocation_advisor.report.blocks import Block, Item, Outline, Paragraph, Ranking, Section, Table
-from colocation_advisor.report.harm_list import (
-    describe_pair,
-    describe_result,
-    describe_state,
-    describe_when,
-    describe_with_acceptance,
-    format_last_seen,
-)
+from colocation_advisor.report.blocks import Block, Item, Outline, Paragraph, Problem, Ranking, Section, Table
 from colocation_advisor.report.incidents import outline_incidents
 from colocation_advisor.report.plan_outline import Detail, outline_action
+from colocation_advisor.report.problems import (
+    build_problems,
+    describe_effect,
+    describe_result,
+    describe_state,
+    name_cause,
+)
+from colocation_advisor.report.times import format_time
 from colocation_advisor.report.wording import Names
-from featurestore.findings.acceptance import list_acceptable, list_accepted, list_problems
-from featurestore.findings.harm import weigh_harm
-from featurestore.findings.ranking import RESOURCE_NAMES, shorten_names
+from featurestore.findings.acceptance import list_acceptable, list_problems
+from featurestore.findings.harm import rank_urgency
+from featurestore.findings.ranking import shorten_names
 from featurestore.records.finding_parts import Account, Breakdown, CpuUsage, FindingOutcome
-from featurestore.records.findings import Findings, FindingState, NoisyNeighbour, Subject
+from featurestore.records.findings import Findings, FindingState, NodeFinding, NoisyNeighbour, Subject
 from featurestore.records.incidents import ResourceKind, SharedResource
 from featurestore.records.verdicts import PRESSURES, Signal, Verdict
 from pipeline.formats import format_change, format_cores, format_duration, format_share
 from pipeline.objects.workloads import is_batch
 
-AGGRESSORS_TITLE: Final = "Noisy neighbours"
+SCOPE_TITLE: Final = "What was checked"
 #: A cell of the report lists at most this many workloads.
 _MAX_NAMES: Final = 30
 #: Causes with a smaller share of a service's lost time are left out.
 _MIN_SHARE: Final = 0.01
 
 _COLUMN_HELP: Final = (
-    "Slowdown is the rise in the victim's mean latency next to one busy pod of the aggressor (≥ if the bursts are too"
-    " short to measure fully), and Tail the rise in its slow requests. Time lost adds up the extra latency of all its"
-    " requests in the period, or else the waiting of all its pods."
+    "These are estimates for a fully busy neighbour, so they can exceed the harm that was measured. They give the"
+    " rise in the victim's mean latency (≥ if the bursts are too short to measure fully) and, as Tail, in its slow"
+    " requests. Total delay adds up the extra latency of all its requests in the period, or else the waiting of"
+    " all its pods."
 )
 _WAIT_HELP: Final = "Waits gives the seconds of waiting for a CPU or I/O per second of CPU time. It is not latency."
 _EXCLUDED_HELP: Final = "The columns after Total are not part of it. Own limit is an upper bound."
@@ -55,15 +56,12 @@ _EXCLUDED_WAITS: Final = {
 class Extent:
     """How much the summary shows: numbers of rows and notes, and the detail of each of its three actions."""
 
-    aggressors: int = 1
-    counts_victims: bool = False
+    problems: int = 1
     incidents: int = 1
-    named_incidents: int = 0
-    other_causes: int = 1
     notes: int = 0
     first_action: Detail = Detail.TITLE
-    second_action: Detail = Detail.TITLE
-    third_action: Detail = Detail.TITLE
+    second_action: Detail | None = None
+    third_action: Detail | None = None
 
 
 def outline_summary(findings: Findings, extent: Extent, rows: int, report_hint: str) -> Outline:
@@ -72,19 +70,19 @@ def outline_summary(findings: Findings, extent: Extent, rows: int, report_hint: 
     `rows` limits the verdicts on a baseline, and `report_hint` says how to get the whole report.
     """
     names = shorten_names(findings)
+    problems = build_problems(findings, names)
     details = (extent.first_action, extent.second_action, extent.third_action)
+    plan = _outline_plan(findings, names, details)
     return _assemble(
-        findings,
-        _outline_scope(findings, names),
+        describe_result(findings, problems),
+        _outline_problems(problems, extent.problems),
         _outline_breakdown(findings.breakdown, names),
         _outline_baseline(findings, names, rows),
-        _outline_aggressors(findings, names, extent.aggressors, counts_victims=extent.counts_victims),
-        outline_incidents(findings, names, extent.incidents, is_brief=True, named=extent.named_incidents),
-        _outline_states(findings, names, extent.other_causes),
-        _outline_other_causes(findings, names, extent.other_causes),
-        _outline_plan(findings, names, details),
+        plan,
+        outline_incidents(findings, names, extent.incidents, is_brief=True),
+        outline_scope(findings, names, names_unchecked=not problems),
         _outline_notes(findings.notes[: extent.notes]),
-        _outline_omissions(findings, len(details), extent.notes, report_hint),
+        _outline_omissions(findings, len(plan.blocks), extent.notes, report_hint),
     )
 
 
@@ -93,8 +91,8 @@ def outline_report(findings: Findings, pairs: int, rows: int) -> Outline:
     names = shorten_names(findings)
     appendix = [
         Section(ACCEPT_TITLE, list(outline_acceptances(findings, list_acceptable(findings)[: pairs + rows], names))),
-        _outline_account("Request time lost", findings.lost_time, findings.days, names, rows),
-        _outline_account("Waiting", findings.waiting, findings.days, names, rows),
+        _outline_account("Delay summed over all requests", findings.lost_time, findings.days, names, rows),
+        _outline_account("Waiting summed over all pods", findings.waiting, findings.days, names, rows),
         _outline_usage(findings, names, rows),
         _outline_suspects(findings, names, rows),
         _outline_neighbours(findings, names, rows),
@@ -102,25 +100,25 @@ def outline_report(findings: Findings, pairs: int, rows: int) -> Outline:
         _outline_metrics(findings, names, rows),
         _outline_candidates(findings, names, rows),
     ]
+    problems = build_problems(findings, names)
     return _assemble(
-        findings,
-        _outline_scope(findings, names),
+        describe_result(findings, problems),
+        _outline_problems(problems, max(pairs, rows)),
         _outline_breakdown(findings.breakdown, names),
         _outline_baseline(findings, names, rows),
-        _outline_aggressors(findings, names, max(pairs, rows)),
-        outline_incidents(findings, names, rows, is_brief=False),
-        _outline_states(findings, names, rows),
-        _outline_other_causes(findings, names, rows),
         _outline_plan(findings, names, [Detail.EVERYTHING] * len(findings.plan)),
+        outline_incidents(findings, names, rows, is_brief=False),
+        _outline_findings(findings, names, pairs + rows),
+        outline_scope(findings, names, names_unchecked=not problems),
         _outline_evidence(findings, names, pairs),
         *(replace(section, is_collapsed=True) for section in appendix if section),
         _outline_notes([*list_problems(findings).values(), *findings.notes]),
     )
 
 
-def _assemble(findings: Findings, *sections: Section | None) -> Outline:
+def _assemble(headline: str, *sections: Section | None) -> Outline:
     filled = [section for section in sections if section and section.blocks]
-    return Outline(describe_result(findings), filled)
+    return Outline(headline, filled)
 
 
 def _tabulate(title: str, headers: Sequence[str], rows: Sequence[Sequence[str]], limit: int) -> Section | None:
@@ -131,19 +129,22 @@ def _tabulate(title: str, headers: Sequence[str], rows: Sequence[Sequence[str]],
     return Section(title, [table])
 
 
-def _outline_scope(findings: Findings, names: Names) -> Section:
+def outline_scope(findings: Findings, names: Names, *, names_unchecked: bool) -> Section:
+    """Say what was checked and what cost most. Optionally name the workloads that could not be checked."""
     blocks = []
     if findings.workloads:
-        blocks.append(Paragraph(wording.describe_scope(findings), is_quiet=True))
+        blocks.append(Paragraph(wording.describe_scope(findings)))
     if partial_loss := wording.describe_partial_loss(findings, names):
         blocks.append(Paragraph(partial_loss, is_quiet=True))
     if findings.coverage and findings.coverage.services:
         blocks.append(Paragraph(wording.describe_coverage(findings.coverage)))
+    if names_unchecked and findings.workloads:
+        blocks += map(Paragraph, wording.describe_unchecked(findings, names))
     if costliest := wording.describe_costliest(findings, names):
         blocks.append(Paragraph(costliest))
     if throttling := wording.describe_throttled_waiting(findings, names):
         blocks.append(Paragraph(throttling))
-    return Section("", blocks)
+    return Section(SCOPE_TITLE, blocks)
 
 
 def _outline_account(title: str, account: Account | None, days: float, names: Names, limit: int) -> Section | None:
@@ -202,7 +203,7 @@ def _outline_baseline(findings: Findings, names: Names, limit: int) -> Section |
 
 
 def _format_new_finding(finding: NoisyNeighbour, names: Names) -> tuple[str, ...]:
-    return "new", _name_subject(finding.subject, names), describe_pair(finding)
+    return "new", _name_subject(finding.subject, names), describe_effect(finding)
 
 
 def _format_outcome(outcome: FindingOutcome, names: Names, until: datetime | None) -> tuple[str, ...]:
@@ -212,46 +213,29 @@ def _format_outcome(outcome: FindingOutcome, names: Names, until: datetime | Non
         measure = "Time running or waiting" if outcome.signal in PRESSURES else "Latency"
         result = f"{measure} {format_change(outcome.change)} (90 % interval {interval}). {result}"
     if receipt := outcome.receipt:
-        result += f" Fixed by {format_last_seen(receipt.at, until)} UTC. {receipt.description}"
+        result += f" Fixed by {format_time(receipt.at, until)}. {receipt.description}"
     return wording.OUTCOMES[outcome.verdict], _name_subject(outcome, names), result
 
 
-def _outline_aggressors(
-    findings: Findings, names: Names, limit: int, *, counts_victims: bool = False
-) -> Section | None:
-    """List the harm by aggressor. With few rows, each aggressor's worst victim comes before anyone's second."""
-    entries = sorted(findings.current, key=weigh_harm, reverse=True)
-    accepted = list_accepted(findings)
-    by_aggressor = defaultdict(list)
-    for entry in entries:
-        by_aggressor[entry.aggressor].append(entry)
-    worst = [group[0] for group in by_aggressor.values()]
-    shown = set(list(dict.fromkeys(entry.id for entry in worst + entries))[:limit])
-    has_one_row_each = counts_victims and len(worst) > limit
+def _outline_problems(problems: Sequence[Problem], limit: int) -> Section:
+    blocks: list[Block] = list(problems[:limit])
+    if omitted := len(problems[limit:]):
+        blocks.append(Paragraph(f"... and {omitted:,} more; use --limit or -o json to see them.", is_quiet=True))
+    return Section("", blocks)
+
+
+def _outline_findings(findings: Findings, names: Names, limit: int) -> Section | None:
     rows = []
-    for aggressor, group in by_aggressor.items():
-        label = names[aggressor]
-        for entry in group:
-            if entry.id not in shown:
-                continue
-            resource = RESOURCE_NAMES.get(entry.resource) or entry.resource.replace("_", " ") or "-"
-            harm = describe_with_acceptance(entry, accepted)
-            if has_one_row_each and (others := {each.victim for each in group} - {entry.victim}):
-                harm += f"; {wording.count_noun(len(others), 'more victim')}"
-            rows.append((label, resource, names[entry.victim], harm, describe_when(entry, findings.until)))
-            label = ""
-    if not rows:
-        return None
-    headers = ("Aggressor", "Resource", "Victim", "Harm", "#Last seen")
-    total = len(worst) if has_one_row_each else len(entries)
-    return Section(AGGRESSORS_TITLE, [Table(AGGRESSORS_TITLE, headers, rows, total)])
-
-
-def _outline_states(findings: Findings, names: Names, limit: int) -> Section | None:
-    changed = [record for record in findings.all_causes if record.state is not FindingState.ACTIVE or record.obstacle]
-    changed.sort(key=lambda record: (record.state.is_open, record.since or findings.until), reverse=True)
-    rows = [(_name_subject(record.subject, names), describe_state(record)) for record in changed]
-    return _tabulate("Changed or not seen lately", ("Finding", "State"), rows, limit)
+    for finding in sorted(findings.all_causes, key=rank_urgency, reverse=True):
+        cause = name_cause(finding, names)
+        if isinstance(finding, NodeFinding):
+            cause = f"{wording.CAUSES[finding.cause]}: {wording.describe_other_cause(finding, names)}"
+        victims = wording.join_workloads(finding.victims, names, 3)
+        state = (
+            "Active." if finding.state is FindingState.ACTIVE and not finding.obstacle else describe_state(finding)
+        )
+        rows.append((cause, victims, describe_effect(finding), state))
+    return _tabulate("All findings", ("Cause", "Victim", "Harm", "State"), rows, limit)
 
 
 def _name_subject(finding: Subject | FindingOutcome, names: Names) -> str:
@@ -301,20 +285,9 @@ def sum_costs(group: Iterable[NoisyNeighbour]) -> float:
     return sum(finding.request_s or 0.0 for finding in group)
 
 
-def _outline_other_causes(findings: Findings, names: Names, limit: int) -> Section | None:
-    rows = []
-    for finding in findings.other_causes:
-        if not (finding.state.is_open or finding.harm.has_loss):
-            continue
-        cause = wording.capitalize(wording.CAUSES[finding.cause])
-        place = wording.describe_other_cause(finding, names)
-        rows.append((cause, place, wording.describe_size(finding), wording.format_cost(finding)))
-    return _tabulate("Slow for other reasons", ("Cause", "Where", "#Slowdown", "#Time lost"), rows, limit)
-
-
-def _outline_plan(findings: Findings, names: Names, details: Sequence[Detail]) -> Section:
+def _outline_plan(findings: Findings, names: Names, details: Sequence[Detail | None]) -> Section:
     shown = zip(findings.plan, details, strict=False)
-    steps = [outline_action(action, names, detail) for action, detail in shown]
+    steps = [outline_action(action, names, detail, findings.days) for action, detail in shown if detail]
     return Section("What to do", steps)
 
 
@@ -339,11 +312,11 @@ def _format_pair(finding: NoisyNeighbour, names: Names, has_tail: bool) -> Itera
     yield "#No.", str(finding.rank)
     yield "Victim", names[finding.victim]
     yield "Aggressor", names[finding.aggressor]
-    yield "#Slowdown", wording.describe_size(finding)
+    yield "#If fully busy", wording.describe_size(finding)
     yield "#90 % interval", wording.format_interval(finding)
     if has_tail:
         yield "#Tail", format_change(finding.slow_request_increase)
-    yield "#Time lost", wording.format_cost(finding)
+    yield "#Total delay", wording.format_cost(finding)
 
 
 def _outline_usage(findings: Findings, names: Names, limit: int) -> Section | None:
@@ -404,7 +377,7 @@ def _outline_not_assessed(findings: Findings, names: Names, limit: int) -> Secti
     for entry in findings.not_assessed:
         by_reason[wording.capitalize(entry.explanation)].append(entry.workload)
     rows = list(_count_workloads(by_reason, names, limit))
-    return _tabulate("Not assessed as victims", ("Reason", "#Count", "Workloads"), rows, len(rows))
+    return _tabulate("Not checked for slowdowns", ("Reason", "#Count", "Workloads"), rows, len(rows))
 
 
 def _outline_metrics(findings: Findings, names: Names, limit: int) -> Section | None:

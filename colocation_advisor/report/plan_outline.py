@@ -5,9 +5,10 @@ from enum import IntEnum, auto
 from typing import Final
 
 import yaml
+from msgspec.structs import replace
 
 from colocation_advisor.report import wording
-from colocation_advisor.report.blocks import Block, Command, Item, Patch, Step
+from colocation_advisor.report.blocks import Block, Command, Item, Patch, Section, Step
 from colocation_advisor.report.wording import Names
 from featurestore.records.finding_parts import Action, Change, HelmValues
 from jobs.runtime.json_conversion import to_jsonable
@@ -15,6 +16,8 @@ from pipeline.formats import format_share
 
 _MAX_RESTARTS: Final = 4
 _MAX_MANAGERS: Final = 2
+#: A scan of one day can lack its first and its last window.
+_MIN_DAYS: Final = 0.95
 
 
 class Detail(IntEnum):
@@ -27,13 +30,13 @@ class Detail(IntEnum):
     EVERYTHING = auto()
 
 
-def outline_action(action: Action, names: Names, detail: Detail) -> Step:
-    """Describe an action at one level of detail."""
+def outline_action(action: Action, names: Names, detail: Detail, days: float) -> Step:
+    """Describe an action at one level of detail, in a report on some `days`."""
     blocks: list[Block] = []
     if detail >= Detail.REASON:
         blocks.append(Item("Why", action.reason))
     if detail >= Detail.GAIN_AND_COST:
-        blocks += _describe_gain(action, detail)
+        blocks += _describe_gain(action, detail, days)
         blocks += _describe_cost(action, names)
     if detail >= Detail.CHANGES:
         blocks += _describe_prerequisites(action)
@@ -48,22 +51,46 @@ def outline_action(action: Action, names: Names, detail: Detail) -> Step:
     return Step(action.rank, action.title, blocks)
 
 
+def outline_action_page(action: Action, names: Names, days: float) -> list[Section]:
+    """Describe an action with one block to copy, which stops at the first error. The other sections are collapsed."""
+    summary = outline_action(replace(action, changes=[], try_first=None, requires=[]), names, Detail.REASON, days)
+    blocks = list(summary.blocks)
+    commands = [change.command for change in action.changes]
+    if commands and all(commands):
+        blocks += [Item("Change", _summarize_change(change, names)) for change in action.changes]
+        blocks.append(Patch([*(f"{command} &&" for command in commands[:-1]), commands[-1]]))
+    else:
+        blocks += _describe_changes(action, names, Detail.EVERYTHING)
+    folded: dict[str, list[Block]] = {
+        "Try it on one pod first": list(_describe_trial(action, names, Detail.EVERYTHING)),
+        "Undo": list(_describe_undo(action.changes)),
+        "Rejected options": [Item("", reason) for reason in action.rejected],
+    }
+    sections = [Section(title, content, is_collapsed=True) for title, content in folded.items() if content]
+    return [Section("", blocks), *sections]
+
+
 def _describe_prerequisites(action: Action) -> Iterator[Item]:
     if action.requires:
         noun = "step" if len(action.requires) == 1 else "steps"
         yield Item("First", f"Apply {noun} {', '.join(map(str, action.requires))}, on which this one depends.")
 
 
-def _describe_gain(action: Action, detail: Detail) -> Iterator[Item]:
+def format_gain(action: Action, days: float) -> str:
+    """Say what an action is expected to remove, or return "". A short period says nothing about a whole day."""
     parts = []
-    if action.gain_s_per_day:
-        parts.append(wording.format_daily(action.gain_s_per_day))
-    if action.wait_gain_s_per_day:
-        parts.append(f"{wording.format_daily(action.wait_gain_s_per_day)} waiting")
     if action.gain_share is not None:
         parts.append(f"{format_share(action.gain_share)} of the slowdown")
-    if parts:
-        yield Item("Gain", f"About {', '.join(parts)}.")
+    gains = {"delay over all requests": action.gain_s_per_day, "waiting over all pods": action.wait_gain_s_per_day}
+    for measure, seconds in gains.items():
+        if seconds and days >= _MIN_DAYS:
+            parts.append(f"{wording.format_lost(seconds)} a day of {measure}")
+    return ", ".join(parts)
+
+
+def _describe_gain(action: Action, detail: Detail, days: float) -> Iterator[Item]:
+    if gain := format_gain(action, days):
+        yield Item("Gain", f"Removes about {gain}.")
     if action.findings and detail is Detail.EVERYTHING:
         yield Item("Findings", wording.format_ranks(action.findings))
 

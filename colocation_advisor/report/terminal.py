@@ -14,7 +14,18 @@ from rich.console import Console, RenderableType
 from rich.padding import Padding
 from rich.text import Text
 
-from colocation_advisor.report.blocks import Block, Command, Item, Outline, Paragraph, Patch, Ranking, Step, Table
+from colocation_advisor.report.blocks import (
+    Block,
+    Command,
+    Item,
+    Outline,
+    Paragraph,
+    Patch,
+    Problem,
+    Ranking,
+    Step,
+    Table,
+)
 from colocation_advisor.report.outline import Extent, outline_report, outline_summary
 from colocation_advisor.report.plan_outline import Detail
 from featurestore.records.findings import Findings
@@ -26,30 +37,27 @@ _MAX_SUMMARY_LINES: Final = 47
 _MIN_WIDTH: Final = 72
 _MAX_WIDTH: Final = 100
 _LABEL_WIDTH: Final = 9
+_PROBLEM_STYLES: Final = {"critical": "bold red", "warning": "bold yellow", "info": "bold", "solved": "bold green"}
 #: Stands for a space until the text is wrapped, because Rich also breaks lines at a no-break space.
 _UNBREAKABLE_SPACE: Final = "\ue000"
 
 #: Changes to the smallest `Extent`, the most useful first. The summary takes each one that still fits.
 _ADDITIONS: Final[tuple[dict[str, Any], ...]] = (
-    {"aggressors": 3},
-    {"named_incidents": 7},
-    *({"incidents": count} for count in (2, 3, 5, 7)),
+    *({"problems": count} for count in (2, 3, 5, 7)),
     {"first_action": Detail.GAIN_AND_COST},
-    {"aggressors": 5},
     {"first_action": Detail.CHANGES},
-    {"counts_victims": True},
+    *({"incidents": count} for count in (2, 3)),
     {"second_action": Detail.GAIN_AND_COST},
     {"third_action": Detail.GAIN_AND_COST},
-    {"aggressors": DEFAULT_LIMIT},
     {"notes": 1},
-    {"other_causes": 3},
-    {"first_action": Detail.REASON},
     {"second_action": Detail.CHANGES},
+    {"first_action": Detail.REASON},
+    {"problems": DEFAULT_LIMIT},
+    *({"incidents": count} for count in (5, 7)),
     {"third_action": Detail.CHANGES},
     {"notes": 3},
     {"second_action": Detail.REASON},
     {"third_action": Detail.REASON},
-    {"other_causes": DEFAULT_LIMIT},
     {"notes": DEFAULT_LIMIT},
 )
 
@@ -61,7 +69,7 @@ def render_summary(
     width = _choose_width()
     extent = _choose_extent(findings, width, report_hint)
     if limit is not None:
-        extent = dataclasses.replace(extent, aggressors=limit, incidents=limit, other_causes=limit)
+        extent = dataclasses.replace(extent, problems=limit, incidents=limit)
     outline = outline_summary(findings, extent, limit or DEFAULT_LIMIT, report_hint)
     return _render(outline, width, has_colours=sys.stdout.isatty())
 
@@ -70,6 +78,11 @@ def render_details(findings: Findings, limit: int | None = None) -> str:
     """Render the whole report, with at most `limit` rows in a table. By default, it lists every noisy neighbour."""
     pairs = limit or len(findings.findings)
     outline = outline_report(findings, pairs, limit or DEFAULT_LIMIT)
+    return render_outline(outline)
+
+
+def render_outline(outline: Outline) -> str:
+    """Render any outline for standard output."""
     return _render(outline, _choose_width(), has_colours=sys.stdout.isatty())
 
 
@@ -109,9 +122,8 @@ def _render(outline: Outline, width: int, *, has_colours: bool) -> str:
 
 def _render_sections(outline: Outline) -> Iterator[RenderableType]:
     yield _text(outline.headline, "bold")
-    for position, section in enumerate(outline.sections):
-        if position or section.title:
-            yield ""
+    for section in outline.sections:
+        yield ""
         if section.title:
             yield _text(section.title, "bold underline")
         for block in section.blocks:
@@ -120,6 +132,8 @@ def _render_sections(outline: Outline) -> Iterator[RenderableType]:
 
 def _render_block(block: Block) -> Iterator[RenderableType]:
     match block:
+        case Problem():
+            yield _render_problem(block)
         case Paragraph():
             yield _text(block.text, "dim" if block.is_quiet else "")
         case Item():
@@ -140,6 +154,16 @@ def _render_block(block: Block) -> Iterator[RenderableType]:
             yield _text(f"{block.rank}. {block.title}", "bold")
             for child in block.blocks:
                 yield from _render_block(child)
+
+
+def _render_problem(problem: Problem) -> RenderableType:
+    grid = rich.table.Table.grid(padding=(0, 2))
+    grid.add_column(no_wrap=True)
+    grid.add_column(overflow="fold")
+    label = _text(problem.label.upper().ljust(len("critical")), _PROBLEM_STYLES[problem.label])
+    grid.add_row(label, Text(" ").join([_text(problem.sentence, "bold"), _text(problem.status)]))
+    grid.add_row("", Text(" ").join([_text(f"{problem.remedy.label}:", "cyan"), _text(problem.remedy.text)]))
+    return grid
 
 
 def _render_item(item: Item) -> RenderableType:

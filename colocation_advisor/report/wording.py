@@ -1,10 +1,11 @@
 """Phrases and number formats that the terminal summary and the HTML and Markdown reports share."""
 
-from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Final
 
+from colocation_advisor.report.times import format_period
 from featurestore.records.finding_parts import BaselineCheck, Breakdown, LostTime, Suspect
 from featurestore.records.findings import (
     Coverage,
@@ -61,11 +62,6 @@ def choose_time_unit(largest_s: float) -> tuple[str, float]:
     """Return one unit for all times of a chart, and its length in seconds."""
     unit = format_lost(largest_s).split()[-1]
     return unit, {"ms": 0.001, "s": 1.0, "min": 60.0, "h": 3600.0}[unit]
-
-
-def format_daily(seconds: float) -> str:
-    """Format a time that is lost or gained each day: "2.1 h/day"."""
-    return f"{format_lost(seconds)}/day"
 
 
 def describe_size(finding: Finding) -> str:
@@ -160,25 +156,28 @@ def describe_accounts(findings: Findings) -> str:
     """Say how much time the cluster lost in the period, or return "" if no cost is known."""
     costs = []
     explanation = ""
-    for measure, account in (("request time", findings.lost_time), ("waiting in all pods", findings.waiting)):
+    for measure, account in (
+        ("delay summed over all requests", findings.lost_time),
+        ("waiting summed over all pods", findings.waiting),
+    ):
         if account and account.cluster.total_s_per_day:
             costs.append(_describe_lost_time(account.cluster, measure, findings.days))
             if account.cluster.crowding_s_per_day:
                 explanation = f" {CROWDING_HELP}"
     if not costs:
         return ""
-    return f"Lost in this period: {', and overlapping with that '.join(costs)}.{explanation}"
+    return f"In this period: {', and overlapping with that '.join(costs)}.{explanation}"
 
 
 def describe_costliest(findings: Findings, names: Names) -> str:
-    """Name the three workloads that cost the most request time, or return "" if the findings hold all such costs."""
+    """Name the three workloads that cost the most request time, or return "" if a short list of problems has all."""
     if findings.lost_time is None:
         return ""
     costs = findings.lost_time.cluster.aggressors
-    if costs.keys() <= {finding.aggressor for finding in findings.findings}:
+    if len(costs) <= 3 and costs.keys() <= {finding.aggressor for finding in findings.findings}:
         return ""
     parts = [f"{names[name]} ({format_lost(costs[name] * findings.days)})" for name in list(costs)[:3]]
-    return f"Costliest in request time: {', '.join(parts)}."
+    return f"Costliest, by delay summed over all requests: {', '.join(parts)}."
 
 
 def describe_throttled_waiting(findings: Findings, names: Names) -> str:
@@ -223,21 +222,13 @@ def format_interval(finding: NoisyNeighbour) -> str:
     return f"{low:,} to {high:,} %"
 
 
-def format_period(since: datetime, until: datetime) -> str:
-    """Format a period in UTC, with its length."""
-    since = since.astimezone(UTC)
-    until = until.astimezone(UTC)
-    end = f"{until:%H:%M}" if since.date() == until.date() else format_minute(until)
-    return f"{format_minute(since)} to {end} UTC ({format_duration((until - since).total_seconds())})"
-
-
 def describe_empty_result(findings: Findings) -> str:
     """Say what it means that no noisy neighbour was found."""
     if not findings.workloads:
         return "There is no data on any workload."
     if not findings.assessed:
-        return "No workload could be assessed, so it is not known whether there are noisy neighbours."
-    assessed = f"among the {count_noun(findings.assessed, 'workload')} that could be assessed"
+        return "No workload could be checked, so it is not known whether there are noisy neighbours."
+    assessed = f"among the {count_noun(findings.assessed, 'workload')} that could be checked"
     undecided = findings.count_pairs(Verdict.SUSPECTED) + findings.count_pairs(Verdict.UNKNOWN)
     undecided -= sum(len(group.workloads) for group in findings.neighbours if group.reason == Reason.LOW_USAGE)
     caveat = f", but the data cannot decide {count_noun(undecided, 'pair')}" if undecided else ""
@@ -247,12 +238,10 @@ def describe_empty_result(findings: Findings) -> str:
 def describe_scope(findings: Findings) -> str:
     """Say how many workloads were assessed, and in which period."""
     workloads = count_noun(findings.workloads, "workload")
-    text = f"Assessed {findings.assessed:,} of {workloads}"
+    text = f"Checked {findings.assessed:,} of {workloads} for slowdowns"
     coverage = findings.coverage
-    if coverage and 0 < coverage.services < findings.workloads:
-        if findings.assessed == coverage.assessed_services:  # The next line has that number.
-            text = f"Read {workloads}"
-        text += f" ({count_noun(coverage.services, 'service')})"
+    if coverage and coverage.services and findings.assessed == coverage.assessed_services:  # The next line has it.
+        text = f"Read {workloads}"
     if findings.since and findings.until:
         text += f", {format_period(findings.since, findings.until)}"
     if findings.gaps:
@@ -260,6 +249,15 @@ def describe_scope(findings: Findings) -> str:
     if not findings.assessed and any(entry.reason == "too_little_history" for entry in findings.not_assessed):
         text += ". The history is too short"
     return f"{text}."
+
+
+def describe_unchecked(findings: Findings, names: Names) -> Iterator[str]:
+    """Yield a sentence for each reason why workloads could not be checked."""
+    by_reason = defaultdict(list)
+    for entry in findings.not_assessed:
+        by_reason[entry.explanation].append(entry.workload)
+    for reason, workloads in by_reason.items():
+        yield f"Not checked for slowdowns: {join_workloads(workloads, names, 3)} ({reason})."
 
 
 def describe_partial_loss(findings: Findings, names: Names) -> str:
@@ -281,7 +279,7 @@ def describe_partial_loss(findings: Findings, names: Names) -> str:
 def describe_coverage(coverage: Coverage) -> str:
     """Say which share of the services and requests was assessed, and how to raise it."""
     services = count_noun(coverage.services, "service")
-    text = f"Latency was assessed for {coverage.assessed_services:,} of {services}"
+    text = f"Latency was checked for {coverage.assessed_services:,} of {services}"
     if coverage.request_share is not None:
         text += f", with {format_share(coverage.request_share)} of the measured requests"
     return f"{text}. {coverage.next_step}".strip()

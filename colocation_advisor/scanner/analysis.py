@@ -19,6 +19,7 @@ from colocation_advisor.scanner.history import ScanHistory, open_history
 from colocation_advisor.scanner.options import MAX_DAYS, ScanOptions
 from featurestore.arrow_conversion import to_frame
 from featurestore.findings.harm import select_loss
+from featurestore.findings.node_map import NodeMap, read_node_map
 from featurestore.findings.pair_plots import PairPlot
 from featurestore.findings.plot_queries import MAX_PLOTS, build_plots
 from featurestore.findings.ranking import Evidence
@@ -67,6 +68,7 @@ class ScanResult:
         windows: The analysed rows of `pipeline.schemas.WINDOWS`, or the newest few million of them.
         pairs: The rows of the pair table whose victims are reported.
         loss: The rows of `HOURLY_LOSS` of all victims.
+        node_map: The pods of the worst nodes.
     """
 
     findings: Findings
@@ -75,6 +77,7 @@ class ScanResult:
     windows: pa.Table = field(default_factory=WINDOWS.empty_table)
     pairs: pd.DataFrame = field(default_factory=pd.DataFrame)
     loss: pa.Table = field(default_factory=HOURLY_LOSS.empty_table)
+    node_map: NodeMap | None = None
 
 
 def run_scan(
@@ -197,7 +200,8 @@ def _analyze(
     )
     plots = build_plots(store, cluster, period, findings.slowdowns[:MAX_PLOTS])
     reported_pairs = pairs.loc[[is_reported(name) for name in pairs["victim"]]]
-    return ScanResult(findings, history.source, plots, windows, reported_pairs, loss)
+    node_map = store.read(lambda con: read_node_map(con, cluster, findings))
+    return ScanResult(findings, history.source, plots, windows, reported_pairs, loss, node_map)
 
 
 def _include_incidents(period: Period, incidents: Sequence[Incident], since: datetime | None) -> Period:

@@ -78,7 +78,7 @@ def check_destinations(report: Path | None, patches: Path | None) -> None:
 
 def write_report(result: ScanResult, path: Path) -> None:
     """Write the HTML report of a scan atomically. Raises `BadInput` if that fails."""
-    write_html(render_report(result.findings, result.plots, result.source), path)
+    write_html(render_report(result.findings, result.plots, result.source, result.node_map), path)
 
 
 def write_html(document: str, path: Path) -> None:

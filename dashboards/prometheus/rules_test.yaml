@@ -5,44 +5,64 @@ tests:
 - name: a slowdown that wavers around the threshold, a restart, and the fix; and a slowdown that stays below
   interval: 1m
   input_series:
-  - series: 'colocation_aggressor_slowdown_ratio{cluster="c1", victim="shop/pod/a&b", aggressor="ci/job/a&b", aggressor_namespace="ci", victim_namespace="shop"}'
+  - series: 'colocation_aggressor_slowdown_ratio{cluster="c1", victim="shop/pod/a", aggressor="ci/job/a&b", aggressor_namespace="ci", victim_namespace="shop", severity="warning", finding="f1"}'
     values: '0.3x40 0.2x20 stale _x9 0.2x20 stale'
-  - series: 'colocation_aggressor_slowdown_ratio{cluster="c1", aggressor="ci/job/c", aggressor_namespace="ci", victim_namespace="shop"}'
+  - series: 'colocation_aggressor_slowdown_ratio{cluster="c1", victim="shop/pod/a", aggressor="ci/job/c", aggressor_namespace="ci", victim_namespace="shop", severity="warning", finding="f1"}'
     values: '0.2x120'
-  - series: 'colocation_aggressor_time_lost_seconds{cluster="c1", aggressor="ci/job/a&b", aggressor_namespace="ci", victim_namespace="shop"}'
-    values: '54x120'
-  - series: 'colocation_aggressor_waiting_seconds{cluster="c1", aggressor="ci/job/a&b", aggressor_namespace="ci", victim_namespace="shop"}'
-    values: '70x120'
-  - series: 'colocation_aggressor_time_lost_seconds{cluster="c1", aggressor="ci/job/c", aggressor_namespace="ci", victim_namespace="shop"}'
-    values: '9000x120'
   alert_rule_test:
   - {alertname: ColocationNoisyNeighbour, eval_time: 29m, exp_alerts: []}
   - alertname: ColocationNoisyNeighbour
     eval_time: 80m
     exp_alerts:
-    - exp_labels: {severity: warning, cluster: c1, aggressor: ci/job/a&b, aggressor_namespace: ci, victim_namespace: shop, namespace: shop}
+    - exp_labels: {severity: warning, cluster: c1, kind: compute, aggressor: ci/job/a&b, aggressor_namespace: ci, victim_namespace: shop, namespace: shop}
       exp_annotations:
-        summary: "c1: a noisy neighbour slows down workloads in shop"
-        description: "They take up to 20% longer next to it. Request time lost in the last day: 54 s. Waiting in the last day: 70 s. The linked page has the evidence and the fix."
-        runbook_url: "http://localhost:8080/ui/workload?name=shop%2Fpod%2Fa%26b&cluster=c1&namespace=shop"
+        summary: "c1: a noisy neighbour slows down shop/pod/a"
+        description: "The requests of shop/pod/a take 20 % longer next to it. The linked page has the evidence and the fix."
+        runbook_url: "http://localhost:8080/ui/finding?name=f1&cluster=c1&namespace=shop"
   - {alertname: ColocationNoisyNeighbour, eval_time: 110m, exp_alerts: []}
 - name: an incident alerts with its first sample, once for two victims, and for 30 minutes
   interval: 1m
   input_series:
-  - series: 'colocation_incident_last_seen_timestamp_seconds{cluster="c1", node="n1", resource="memory", cause="neighbour", aggressor="ci/job/a", victim="shop/pod/a", victim_namespace="shop"}'
+  - series: 'colocation_incident_last_seen_timestamp_seconds{cluster="c1", node="n1", resource="memory", kind="memory", aggressor="ci/job/a", victim="shop/pod/a", victim_namespace="shop", harm="oom_kill", severity="critical", finding="fa", worst="yes"}'
     values: '_x6 60x60'
-  - series: 'colocation_incident_last_seen_timestamp_seconds{cluster="c1", node="n1", resource="memory", cause="neighbour", aggressor="ci/job/a", victim="shop/pod/b", victim_namespace="shop"}'
+  - series: 'colocation_incident_last_seen_timestamp_seconds{cluster="c1", node="n1", resource="memory", kind="memory", aggressor="ci/job/a", victim="shop/pod/b", victim_namespace="shop", harm="oom_kill", severity="critical", finding="fb", worst="no"}'
+    values: '_x6 60x60'
+  - series: 'colocation_incident_last_seen_timestamp_seconds{cluster="c1", node="n2", resource="memory", kind="memory", aggressor="ci/job/a", victim="shop/pod/b", victim_namespace="shop", harm="latency", severity="warning", finding="fb", worst="yes"}'
     values: '_x6 60x60'
   alert_rule_test:
   - alertname: ColocationIncident
     eval_time: 6m
     exp_alerts:
-    - exp_labels: {severity: warning, cluster: c1, node: n1, resource: memory, cause: neighbour, aggressor: ci/job/a, victim_namespace: shop, namespace: shop}
+    - exp_labels: {severity: critical, cluster: c1, kind: memory, aggressor: ci/job/a, victim_namespace: shop, namespace: shop}
       exp_annotations:
-        summary: "c1: an incident on n1 hurt workloads in shop"
-        description: "Resource: memory. Cause: neighbour. The linked page has the victims and the usage."
-        runbook_url: "http://localhost:8080/ui/incidents?cluster=c1&namespace=shop&search=n1"
+        summary: "c1: shop/pod/a was killed on n1"
+        description: "Resource: memory. A neighbour took it. The linked page has the evidence and the fix."
+        runbook_url: "http://localhost:8080/ui/finding?name=fa&cluster=c1&namespace=shop"
   - {alertname: ColocationIncident, eval_time: 31m, exp_alerts: []}
+- name: a neighbour that slows a service every 29 minutes on two nodes has one alert, also while it becomes critical
+  interval: 1m
+  input_series:
+  - series: 'colocation_aggressor_slowdown_ratio{cluster="c1", victim="shop/pod/a", aggressor="ci/job/a", aggressor_namespace="ci", victim_namespace="shop", severity="warning", finding="f1"}'
+    values: '0.5x60 stale'
+  - series: 'colocation_aggressor_slowdown_ratio{cluster="c1", victim="shop/pod/a", aggressor="ci/job/a", aggressor_namespace="ci", victim_namespace="shop", severity="critical", finding="f1"}'
+    values: '_x61 1.5x60'
+  - series: 'colocation_incident_last_seen_timestamp_seconds{cluster="c1", node="n1", resource="cpu", kind="compute", aggressor="ci/job/a", victim="shop/pod/a", victim_namespace="shop", harm="latency", severity="warning", finding="fa", worst="yes"}'
+    values: '0x57 3480x57'
+  - series: 'colocation_incident_last_seen_timestamp_seconds{cluster="c1", node="n2", resource="disk", kind="compute", aggressor="ci/job/a", victim="shop/pod/a", victim_namespace="shop", harm="latency", severity="warning", finding="fa", worst="yes"}'
+    values: '_x29 1740x57 5220x30'
+  promql_expr_test:
+  - expr: count by (alertname, severity) (ALERTS{alertstate="firing", namespace="shop"})
+    eval_time: 29m
+    exp_samples: [{labels: '{alertname="ColocationIncident", severity="warning"}', value: 1}]
+  - expr: count by (alertname, severity) (ALERTS{alertstate="firing", namespace="shop"})
+    eval_time: 30m
+    exp_samples: [{labels: '{alertname="ColocationNoisyNeighbour", severity="warning"}', value: 1}]
+  - expr: count by (alertname, severity) (ALERTS{alertstate="firing", namespace="shop"})
+    eval_time: 80m
+    exp_samples: [{labels: '{alertname="ColocationNoisyNeighbour", severity="warning"}', value: 1}]
+  - expr: count by (alertname, severity) (ALERTS{alertstate="firing", namespace="shop"})
+    eval_time: 95m
+    exp_samples: [{labels: '{alertname="ColocationNoisyNeighbour", severity="critical"}', value: 1}]
 - name: sources that went silent, and one that did not
   interval: 1m
   input_series:

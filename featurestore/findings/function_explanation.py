@@ -132,7 +132,7 @@ def describe_missing_data(facts: PairFacts) -> Iterator[str]:
     overlaps = float(pair["effective_overlaps"] or 0.0)
     if (shortfall := facts.min_overlaps - overlaps) > 0:
         yield (
-            f"about {math.ceil(shortfall):,} more usable overlaps are needed for a direct estimate"
+            f"about {math.ceil(shortfall):,} more runs side by side are needed for a direct estimate"
             f"{_describe_wait(pair, shortfall)}"
         )
     elif pair["reason"] == Reason.IMPLAUSIBLE_SPEEDUP:
@@ -291,7 +291,7 @@ def _describe_narrowing(pair: Row, overlaps: float) -> str:
         limit = format_percent(math.expm1(Z_90 * SYSTEMATIC_ERROR))
         return f"more data cannot halve the interval: partial overlaps and clock skew leave an error of ± {limit}"
     needed = (factor - 1) * overlaps
-    return f"about {needed:,.0f} more usable overlaps would halve the interval{_describe_wait(pair, needed)}"
+    return f"about {needed:,.0f} more runs side by side would halve the interval{_describe_wait(pair, needed)}"
 
 
 def _describe_wait(pair: Row, needed: float) -> str:

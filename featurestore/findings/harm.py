@@ -169,6 +169,11 @@ def weigh_harm(finding: Finding) -> tuple[float, ...]:
     return tuple(value or 0.0 for value in key)
 
 
+def rank_urgency(finding: Finding) -> tuple[float, ...]:
+    """Return the key by which problems are ranked: the unsolved above the solved, and then by severity and harm."""
+    return not finding.is_solved, -list(Severity).index(finding.severity), *weigh_harm(finding)
+
+
 def add_harm(findings: Findings, loss: pa.Table, period: Period) -> Findings:
     """Make the findings report a period, given rows of `HOURLY_LOSS`. Their ranks, states and plan stay the same."""
     loss = select_loss(loss, period)

@@ -93,6 +93,17 @@ def list_team_ids(snapshot: Snapshot, subject: Subject) -> list[str]:
     return [each.id for each in aliased]
 
 
+def identify_for_victim(snapshot: Snapshot, subject: Subject, function_teams: Mapping[str, str]) -> str:
+    """Return the ID that the victim's team knows a finding by, given the result of `map_function_teams`."""
+    if not subject.aggressor:
+        return subject.id
+    sides = (subject.victim, subject.aggressor)
+    victim_team, aggressor_team = (function_teams.get(name, WorkloadName.parse(name).namespace) for name in sides)
+    if victim_team and victim_team == aggressor_team:
+        return subject.id
+    return subject._replace(aggressor=make_alias(snapshot, subject.aggressor)).id
+
+
 def map_function_teams(snapshot: Snapshot, cluster: str) -> dict[str, str]:
     """Return the namespace that may see each function, or "" if none may."""
     origins = snapshot["function_origins"].filter(pc.field("cluster") == cluster)

@@ -61,10 +61,10 @@ def explain_window_pair(facts: WindowPairFacts) -> dict[str, Any]:
 
 
 def describe_workload(workload: Row) -> str:
-    """Say why a workload was not assessed, or which slowdowns are no neighbour's fault. Otherwise return ""."""
+    """Say why a workload was not checked, or which slowdowns are no neighbour's fault. Otherwise return ""."""
     if not workload["assessed"]:
         reason = workload["reason"]
-        return f"not assessed: {explain_code(reason)}" if reason else ""
+        return f"not checked: {explain_code(reason)}" if reason else ""
     notes = [f"up to {format_slowdown(size)} from {cause}" for size, cause in _own_causes(workload)]
     if workload["signal"] == Signal.CPU_PRESSURE:
         notes.append("weaker evidence")
@@ -175,7 +175,7 @@ def _describe_missing_data(facts: WindowPairFacts) -> Iterator[str]:
     victim = pair["victim"]
     aggressor = pair["aggressor"]
     if workload.get("reason") and not workload["assessed"]:
-        yield f"{victim} was not assessed: {explain_code(workload['reason'])}"
+        yield f"{victim} was not checked: {explain_code(workload['reason'])}"
     elif victim == aggressor and not pair["activations"]:
         yield "the effect of a workload on its own replicas was not estimated"
     elif not pair["activations"]:

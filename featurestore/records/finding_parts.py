@@ -392,6 +392,7 @@ class Change(msgspec.Struct, frozen=True):
         manager: What would revert a command, such as "the Helm release shop/web", or "". Such a change has a patch
             to put there, and no command.
         helm: The same change as Helm values, if Helm renders the workload. They include its autoscaler's change.
+        pod_resources: The totals of a pod that change, such as ``cpu_request`` in cores or ``memory_limit`` in bytes.
     """
 
     target: str
@@ -401,6 +402,7 @@ class Change(msgspec.Struct, frozen=True):
     undo: str = ""
     manager: str = ""
     helm: HelmValues | None = None
+    pod_resources: dict[str, float] = {}
 
 
 class Alternative(msgspec.Struct, frozen=True):

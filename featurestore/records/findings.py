@@ -133,6 +133,16 @@ class _Finding(msgspec.Struct, frozen=True, kw_only=True, tag_field="cause"):
         msgspec.structs.force_setattr(self, "id", self.subject.id)
 
     @property
+    def is_current(self) -> bool:
+        """Whether it did harm in the reported period, or is open."""
+        return self.harm.has_loss or self.state.is_open
+
+    @property
+    def is_solved(self) -> bool:
+        """Whether a receipt shows that the harm has ended, and nothing is left to do."""
+        return self.state.is_proven and not self.needs_action
+
+    @property
     def cause(self) -> Cause:
         """The kind of this record."""
         return Cause(str(self.__struct_config__.tag))
@@ -449,7 +459,7 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def current(self) -> list[NoisyNeighbour]:
         """The noisy neighbours that did harm in the period or are open."""
-        return [finding for finding in self.findings if finding.harm.has_loss or finding.state.is_open]
+        return [finding for finding in self.findings if finding.is_current]
 
     def with_causes(self, causes: Sequence[Finding]) -> "Findings":
         """Return a copy whose `all_causes` are the given ones."""

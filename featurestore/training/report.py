@@ -121,10 +121,10 @@ def _describe_window_problems(windows: Mapping[str, Any], pairs: Mapping[str, in
     if windows["assessed"]:
         yield "no pair of workloads can be estimated yet; colocate interference VICTIM AGGRESSOR says what is missing"
     elif windows["unassessed"].get("too_little_history"):
-        yield "no workload could be assessed yet, because the history is too short"
+        yield "no workload could be checked yet, because the history is too short"
     else:
         code = max(windows["unassessed"], key=windows["unassessed"].get, default="too_little_history")
-        yield f"no workload could be assessed, usually because {explain_code(code)}; colocate workloads has details"
+        yield f"no workload could be checked, usually because {explain_code(code)}; colocate workloads has details"
 
 
 def _describe_data_problem(result: TrainingResult) -> str:

@@ -117,13 +117,17 @@ class SettingsGroup(BaseModel):
 def parse_time(option: str, text: str | None) -> datetime | None:
     """Parse the value of a time option: an RFC 3339 time, a date (midnight UTC), or an age such as ``1h``.
 
+    Grafana's ``now`` and ``now-1h`` are accepted too.
+
     Raises:
         BadInput: If the value is malformed or has no time zone.
     """
     if text is None:
         return None
+    if text == "now":
+        return datetime.now(UTC)
     try:
-        if isinstance(age := parse_duration(text), timedelta):
+        if isinstance(age := parse_duration(text.removeprefix("now-")), timedelta):
             return datetime.now(UTC) - age
         time = datetime.fromisoformat(text)
         if time.tzinfo is not None:

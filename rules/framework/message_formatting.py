@@ -38,7 +38,7 @@ def describe_evidence(evidence: PairSlowdown, *, per_pod: bool = False) -> str:
     return (
         f"{evidence.aggressor} slows {evidence.victim} by {slowdown} per {unit} "
         f"({source}; {certainty}, "
-        f"{evidence.effective_overlaps:,.0f} usable overlaps, on {node_types}"
+        f"{evidence.effective_overlaps:,.0f} runs side by side, on {node_types}"
         f"{_describe_period(evidence.period_start, evidence.period_end)})"
     )
 

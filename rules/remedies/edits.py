@@ -317,6 +317,7 @@ def _patch_template(step: Draft, transition: Transition, summary: str, cpu_targe
         controller = cluster.controller(workload)
         cluster = cluster.with_controller(workload, apply_patch(controller, patch))
     change = describe_patch(cluster, workload, controller, patch, summary)
+    change = structs.replace(change, pod_resources=_list_new_totals(transition))
     if transition.placement and change.patch is None:
         change = structs.replace(change, summary=f"{change.summary}: {format_json(transition.placement)}")
     step = replace(step, notes=(*step.notes, *_list_warnings(transition, change)))
@@ -325,6 +326,18 @@ def _patch_template(step: Draft, transition: Transition, summary: str, cpu_targe
         settings = [*list_settings(workload, template_patch, template), *cpu_targets]
         return _add_helm_values(step, release, settings)
     return step
+
+
+def _list_new_totals(transition: Transition) -> dict[str, float]:
+    totals = {}
+    for resource in ("cpu", "memory"):
+        old = read_total(transition.old_spec, resource)
+        new = read_total(transition.new_spec, resource)
+        if new.request != old.request:
+            totals[f"{resource}_request"] = new.request
+        if new.limit != old.limit:
+            totals[f"{resource}_limit"] = new.limit
+    return totals
 
 
 def _add_helm_values(step: Draft, release: str, settings: Sequence[Setting]) -> Draft:

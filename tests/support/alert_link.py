@@ -2,6 +2,7 @@
 
 import html
 import json
+import re
 import tempfile
 import time
 from collections.abc import Callable
@@ -26,7 +27,11 @@ class Alert(NamedTuple):
 
 def list_alerts(metrics: str, cluster: str) -> list[Alert]:
     """Return the alerts that a server's metrics raise for a cluster, the worst first. They are still pending."""
-    samples = [f"{line} {int(time.time()) - 1}\n" for line in metrics.splitlines() if line.startswith(METRIC)]
+    samples = [
+        f"{line} {int(time.time()) - 1}\n"
+        for line in metrics.splitlines()
+        if line.startswith((METRIC, "colocation_incident_"))
+    ]
     with tempfile.TemporaryDirectory() as directory:
         history = Path(directory, "history.txt")
         history.write_text("".join(samples) + "# EOF\n")
@@ -49,13 +54,18 @@ def list_alerts(metrics: str, cluster: str) -> list[Alert]:
 
 def check_link_leads_to_fix(get: Callable[[str], str], cluster: str) -> None:
     """Check the page of a cluster's worst alert. `get` returns the server's response for a path."""
-    link = list_alerts(get("/metrics"), cluster)[0].link
+    alert = list_alerts(get("/metrics"), cluster)[0]
+    link = alert.link
     assert "<html" in get(link)
 
     content = html.unescape(get(link.replace("/ui/", "/v1/pages/")))
     query = httpx.URL(link).params
     report = json.loads(get(f"/v1/findings?{query.remove('name')}"))
-    ranks = {finding["rank"] for finding in report["findings"] if finding["victim"] == query["name"]}
+    victim, aggressor = re.findall(r'name=([^&"]+)', content.partition("<h1>")[2])[:2]
+    assert aggressor == alert.labels["aggressor"]
+    ranks = {
+        each["rank"] for each in report["findings"] if (each["victim"], each["aggressor"]) == (victim, aggressor)
+    }
     action = next(action for action in report["plan"] if ranks & set(action["findings"]))
     # The page shortens the names of workloads.
     assert all(word in content for word in action["title"].split() if "/" not in word)

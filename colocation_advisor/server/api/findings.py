@@ -42,7 +42,7 @@ def create_router(get_snapshot: Callable[[], Snapshot], settings: Settings) -> R
     @get(
         "/v1/findings",
         operation_id="findings",
-        summary="List the noisy neighbours by the latency that they cost, with a plan and what could not be assessed",
+        summary="List the noisy neighbours by the latency that they cost, with a plan and what could not be checked",
         sync_to_thread=True,
     )
     def get_findings(request: HttpRequest) -> ClusterFindings:

@@ -14,8 +14,9 @@ from prometheus_client.metrics_core import Metric
 
 from colocation_advisor.server.metrics.gauge_builders import gauge_from_counts, gauges_from_rows, limit_by_namespace
 from featurestore.findings.acceptance import list_accepted
+from featurestore.findings.namespaces import identify_for_victim, map_function_teams
 from featurestore.findings.published import read_findings
-from featurestore.records.findings import Findings, NoisyNeighbour
+from featurestore.records.findings import Findings, NoisyNeighbour, Subject
 from featurestore.snapshot import Snapshot, map_function_namespaces
 from pipeline.objects.workloads import is_batch
 from pipeline.workload_names import WorkloadName
@@ -77,7 +78,8 @@ def finding_metrics(snapshot: Snapshot, limit: int) -> Iterator[Metric]:
         findings = read_findings(snapshot, cluster, with_neighbours=False)
         counts.update((cluster, finding.cause.value, finding.state.value) for finding in findings.all_causes)
         label = partial(_add_labels, cluster, map_function_namespaces(snapshot, cluster))
-        rows += map(label, _describe_findings(findings))
+        identify = partial(identify_for_victim, snapshot, function_teams=map_function_teams(snapshot, cluster))
+        rows += map(label, _describe_findings(findings, identify))
         harms += [label(asdict(pair)) for pair in findings.findings]
         aggressors = {entry.aggressor for entry in findings.current}
         if aggressors or findings.assessed:
@@ -103,7 +105,7 @@ def finding_metrics(snapshot: Snapshot, limit: int) -> Iterator[Metric]:
     yield from gauges_from_rows(_FINDING_GAUGES, _FINDING_LABELS, worst_rows)
     for measure, labels, name, description in _SUMS:
         yield gauge_from_counts(name, description, labels, _keep_largest(harms, measure, sum, labels, limit))
-    by_measure = (*_BY_AGGRESSOR, "measure", "victim")
+    by_measure = (*_BY_AGGRESSOR, "measure", "victim", "severity", "finding")
     yield gauge_from_counts(
         "colocation_aggressor_slowdown_ratio",
         "Largest rise in latency, or in the time running or waiting, from an active aggressor in one namespace",
@@ -113,12 +115,15 @@ def finding_metrics(snapshot: Snapshot, limit: int) -> Iterator[Metric]:
 
 
 def _select_worst_victims(rows: Sequence[_Row]) -> list[_Row]:
-    """Return the row to whose victim the alert links, for each aggressor, namespace and measure."""
-    alerting = sorted((row for row in rows if row["alerting_slowdown"]), key=lambda row: row["alerting_slowdown"])
-    return list({tuple(row[label] for label in (*_BY_AGGRESSOR, "measure")): row for row in alerting}.values())
+    """Return the slowest victim of each aggressor, namespace, measure and severity. The alert picks one of them."""
+    alerting = [row for row in rows if row["alerting_slowdown"]]
+    alerting.sort(key=lambda row: row["alerting_slowdown"])
+    return list(
+        {tuple(row[label] for label in (*_BY_AGGRESSOR, "measure", "severity")): row for row in alerting}.values()
+    )
 
 
-def _describe_findings(findings: Findings) -> Iterator[_Row]:
+def _describe_findings(findings: Findings, identify: Callable[[Subject], str]) -> Iterator[_Row]:
     """Yield the findings that are open or did harm in the last day."""
     accepted = list_accepted(findings)
     for position, finding in enumerate(findings.all_causes):
@@ -126,13 +131,15 @@ def _describe_findings(findings: Findings) -> Iterator[_Row]:
             asdict(finding) | finding.subject._asdict() | dict.fromkeys(("added_wait", "wait_s", "alerting_slowdown"))
         )
         row["position"] = position
+        row["finding"] = identify(finding.subject)
+        row["severity"] = finding.severity.value
         row["first_seen_s"] = finding.first_seen and finding.first_seen.timestamp()
         row["last_seen_s"] = finding.last_seen and finding.last_seen.timestamp()
         if isinstance(finding, NoisyNeighbour):
             row |= _describe_pair(finding)
         if finding.subject in accepted:
             row["alerting_slowdown"] = None
-        if finding.state.is_open or finding.harm.has_loss:
+        if finding.is_current:
             yield row
 
 

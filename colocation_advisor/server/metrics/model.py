@@ -249,7 +249,7 @@ def workload_metrics(snapshot: Snapshot, limit: int) -> Iterator[Metric]:
     table = snapshot["workload_summaries"]
     counts = GaugeMetricFamily(
         "colocation_workloads",
-        "Workloads by their signal and by the reason why they were not assessed, which is empty if they were",
+        "Workloads by their signal and by the reason why they were not checked, which is empty if they were",
         labels=("cluster", "signal", "reason"),
     )
     for row in table.group_by(["cluster", "signal", "reason"]).aggregate([([], "count_all")]).to_pylist():

@@ -1,8 +1,7 @@
 """The interactive charts. The server sends their data and their legends, and ``static/charts.js`` draws them."""
 
-import colorsys
-import hashlib
-from collections.abc import Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import pairwise
 from typing import Final, Literal
 from xml.etree.ElementTree import Element
@@ -15,10 +14,12 @@ from colocation_advisor.report.markup import element
 from colocation_advisor.report.plots import Values
 from colocation_advisor.server.ui.context import Context
 from featurestore.findings.pair_plots import PairPlot
-from featurestore.records.incidents import NO_POD, OTHER_PODS, Incident, IncidentCause
-from featurestore.store.timelines import MAX_REPLICAS, OTHERS, Timeline
+from featurestore.records.incidents import NO_POD, OTHER_PODS, Incident, IncidentCause, SharedResource
+from featurestore.store.timelines import MAX_REPLICAS, OTHERS, Timeline, Usage
+from pipeline.formats import format_cores
 
 _MAX_MARKS: Final = 200
+_PALETTE: Final = [f"--series-{number}" for number in range(1, 6)]
 _SIGNAL_UNITS: Final = {
     "errors": ("%", 0.01),
     "waiting": ("%", 0.01),
@@ -33,12 +34,12 @@ _USAGE_UNITS: Final = {
 
 
 class _Line(msgspec.Struct):
-    """A series. Bands are stacked in their order, and a colour can be the name of a CSS variable."""
+    """A series. Bands are stacked in their order, and a colour is the name of a CSS variable."""
 
     label: str
     colour: str
     values: Values
-    style: Literal["line", "thin", "dashed", "band"] = "line"
+    style: Literal["line", "thin", "dashed", "dotted", "band"] = "line"
 
 
 class _Mark(msgspec.Struct):
@@ -47,49 +48,90 @@ class _Mark(msgspec.Struct):
     colour: str = "--bad"
 
 
-def choose_colour(name: str) -> str:
-    """Return a colour that depends only on the name, so that a workload has the same one in every chart."""
-    if name in (OTHERS, OTHER_PODS, NO_POD):
-        return "#c9ccd1" if name == NO_POD else "#8a929c"
-    hue, lightness, *_ = hashlib.sha256(name.encode()).digest()
-    # Red is left to the marks of incidents.
-    channels = colorsys.hls_to_rgb(0.08 + 0.8 * hue / 256, 0.36 + 0.1 * (lightness % 4), 0.62)
-    return "#" + bytes(round(255 * channel) for channel in channels).hex()
+def _choose_colours(names: Iterable[str]) -> dict[str, str]:
+    """Give the palette's colours to the first names, and grey to the others."""
+    colours = defaultdict(lambda: "--usage", {OTHERS: "--usage", OTHER_PODS: "--usage", NO_POD: "--line"})
+    workloads = [name for name in dict.fromkeys(names) if name not in colours]
+    colours.update(zip(workloads, _PALETTE, strict=False))
+    return colours
 
 
 def render_trend(context: Context, lost_s: Mapping[int, float]) -> Element:
     """Draw the time lost by hour, whose start is in epoch seconds. Gaps stay empty."""
     times = range(min(lost_s), max(lost_s) + 1, 3600)
-    line = _Line("Time lost", "--together", [lost_s.get(hour) for hour in times])
-    description = f"By hour; {wording.format_lost(sum(lost_s.values()))} in all"
+    line = _Line("Delay", "--together", [lost_s.get(hour) for hour in times])
+    description = "Delay from noisy neighbours in each hour, summed over all requests"
     marks = _list_marks(context, times)
     chart = _draw(description, times, [line], wording.choose_time_unit(max(lost_s.values())), marks)
     caption = element("figcaption", "key quiet", description, *_explain_marks(marks))
     return element("figure", "plot sets-range", chart, caption)
 
 
-def render_timeline(context: Context, timeline: Timeline, node: str, workload: str) -> Element:
-    """Draw the CPU usage stacked by workload, below the latency of each replica if there is any."""
+def render_timeline(context: Context, timeline: Timeline, workload: str) -> Element:
+    """Draw the latency of each replica, if there is any, above the neighbours' CPU usage."""
     figure = element("figure", "plot sets-range")
-    marks = _list_marks(context, timeline.times, node, workload)
+    marks = _list_marks(context, timeline.times, workload=workload)
     if any(timeline.latency_s):
-        lines = [_Line(name, choose_colour(name), values, "thin") for name, values in timeline.replicas.items()]
-        legend = element("p", "key", element("span", "", "Mean latency"), *map(_explain_line, lines))
-        if len(lines) == MAX_REPLICAS:
-            legend.append(element("em", "", f"At most {MAX_REPLICAS} replicas are drawn."))
+        replicas = timeline.replicas if len(timeline.replicas) > 1 else {}
+        colours = _choose_colours(replicas)
+        lines = [_Line(name, colours[name], values, "thin") for name, values in replicas.items()]
         lines.append(_Line("Mean latency", "--ink", timeline.latency_s))
-        figure.extend(
-            [_draw("Latency by replica", timeline.times, lines, _choose_unit("latency", lines), marks), legend]
-        )
+        legend = element("p", "key", *map(_explain_line, lines))
+        if len(replicas) == MAX_REPLICAS:
+            legend.append(element("em", "", f"At most {MAX_REPLICAS} replicas are drawn."))
+        chart = _draw("Latency by replica", timeline.times, lines, _choose_unit("latency", lines), marks)
+        figure.extend([chart, legend])
     bands = _list_bands(context, timeline.cpu_cores)
-    legend = element("figcaption", "key")
-    for name, band in zip(timeline.cpu_cores, bands, strict=True):
-        legend.append(_explain_line(band, context.link_workload(name) if name else None))
-    legend.extend(_explain_marks(marks))
     if bands:
         figure.append(_draw("CPU usage by workload", timeline.times, bands, _USAGE_UNITS["cpu"], marks))
-    figure.append(legend)
+    keys = _link_bands(context, timeline.cpu_cores, bands)
+    figure.append(element("figcaption", "key", *keys, *_explain_marks(marks)))
     return figure
+
+
+def render_usage(
+    context: Context,
+    usage: Usage,
+    resource: SharedResource,
+    *,
+    node: str = "",
+    workload: str = "",
+    proposed: Mapping[str, float] | None = None,
+) -> Element:
+    """Draw the usage of a node or a workload against its request, its capacity or limit, and `proposed` totals."""
+    if not usage.layers:
+        return element("p", "quiet", f"Its {resource.label} usage was not measured in this range.")
+    if node:
+        lines = _list_bands(context, usage.layers, OTHER_PODS)
+        keys = _link_bands(context, usage.layers, lines)
+    else:
+        lines = [_Line("Busiest pod", "--series-5", usage.layers[workload], "band")]
+        keys = [_explain_line(lines[0])]
+    levels = [
+        _Line("request", "--ink", usage.request, "dashed"),
+        _Line("capacity" if node else "limit", "--bad", usage.ceiling, "dotted"),
+    ]
+    for setting in ("request", "limit"):
+        if amount := (proposed or {}).get(f"{resource}_{setting}"):
+            levels.append(_Line(f"proposed {setting}", "--good", [amount] * len(usage.times)))
+    for level in levels:
+        known = [value for value in level.values if value is not None]
+        if any(known):
+            lines.append(level)
+            keys.append(_explain_line(level, f"{level.label} {format_quantity(known[-1], resource)}"))
+        else:
+            keys.append(element("em", "quiet", f"no {level.label}" if known else f"no {level.label} known"))
+    unit = _USAGE_UNITS[resource]
+    if resource is SharedResource.MEMORY and not node:
+        unit = ("MiB", 2**20)
+    marks = _list_marks(context, usage.times, node, workload)
+    chart = _draw(f"Used {resource.label} against the request", usage.times, lines, unit, marks)
+    return element("figure", "plot sets-range", chart, element("figcaption", "key", *keys, *_explain_marks(marks)))
+
+
+def format_quantity(amount: float, resource: SharedResource) -> str:
+    """Format cores or bytes as a manifest and the plan do: "250m", "2304Mi"."""
+    return format_cores(amount) if resource is SharedResource.CPU else f"{amount / 2**20:.0f}Mi"
 
 
 def render_incident(context: Context, incident: Incident) -> Element | None:
@@ -122,7 +164,7 @@ def render_incident(context: Context, incident: Incident) -> Element | None:
     figure = element("figure", "plot", element("p", "lead", title), chart, legend)
     for harm in plot.harm:
         title = f"{context.shorten(harm.workload)}: {harm.measure}"
-        lines = [_Line(title, choose_colour(harm.workload), harm.values)]
+        lines = [_Line(title, "--ink", harm.values)]
         chart = _draw(title, plot.times, lines, _choose_unit(harm.measure, lines), marks, height=120)
         figure.extend([element("p", "lead", title), chart])
     return figure
@@ -153,10 +195,23 @@ def _choose_unit(signal: str, lines: Sequence[_Line]) -> tuple[str, float]:
     return _SIGNAL_UNITS.get(signal) or wording.choose_time_unit(largest)
 
 
-def _list_bands(context: Context, usage: Mapping[str, Values]) -> list[_Line]:
-    rest = "other namespaces and remaining pods" if context.selection.is_restricted else OTHER_PODS
+def _list_bands(context: Context, usage: Mapping[str, Values], rest: str = "") -> list[_Line]:
+    """Return a band for each workload. The worst aggressor and its victim have the colours of the map."""
+    if not rest:
+        rest = "other namespaces and remaining pods" if context.selection.is_restricted else OTHER_PODS
     labels = context.names | {OTHERS: rest, OTHER_PODS: rest}
-    return [_Line(labels.get(name, name), choose_colour(name), values, "band") for name, values in usage.items()]
+    worst = next((pair for pair in context.findings.findings if pair.aggressor in usage), None)
+    if worst:
+        colours = _choose_colours([worst.victim, *sorted(usage.keys() - {worst.aggressor})])
+        colours[worst.aggressor] = "--series-0"
+    else:
+        colours = _choose_colours(sorted(usage))
+    return [_Line(labels.get(name, name), colours[name], values, "band") for name, values in usage.items()]
+
+
+def _link_bands(context: Context, names: Iterable[str], bands: Sequence[_Line]) -> list[Element]:
+    links = [context.link_workload(name) if name in context.names else None for name in names]
+    return list(map(_explain_line, bands, links))
 
 
 def _list_marks(context: Context, times: Sequence[float], node: str = "", workload: str = "") -> list[_Mark]:
@@ -181,8 +236,8 @@ def _explain_marks(marks: Sequence[_Mark]) -> list[Element]:
     return [element("span", f"mark {tone}", label) for tone, label in labels.items() if f"--{tone}" in colours]
 
 
-def _explain_line(line: _Line, link: Element | None = None) -> Element:
-    return element("span", "layer", line.label if link is None else link, data_colour=line.colour)
+def _explain_line(line: _Line, label: Element | str | None = None) -> Element:
+    return element("span", f"layer as-{line.style}", line.label if label is None else label, data_colour=line.colour)
 
 
 def _draw(

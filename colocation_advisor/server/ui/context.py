@@ -5,7 +5,7 @@ from dataclasses import dataclass, replace
 from datetime import date, datetime
 from functools import cached_property
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 from urllib.parse import urlencode
 from xml.etree.ElementTree import Element
 
@@ -31,7 +31,6 @@ from featurestore.records.incidents import Incident
 from featurestore.records.trials import TrialStatus
 from featurestore.snapshot import Snapshot, iter_rows
 from featurestore.store.database import Store
-from featurestore.store.timelines import Timeline, read_timeline
 from jobs.config import Settings
 from pipeline.errors import BadInput
 from pipeline.workload_names import FOREIGN_WORKLOAD
@@ -40,6 +39,7 @@ from rules.webhook_status import WebhookStatus
 Row = Mapping[str, Any]
 #: The elements of a page, or of a part of one.
 Content = Iterator[Element]
+_Result = TypeVar("_Result")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -101,8 +101,8 @@ class Context:
         """Return whether a workload is in the selected namespace, or none is selected."""
         return self.selection.namespace is None or self.selection.namespace.owns(workload)
 
-    def read_timeline(self, node: str, workload: str, first: Sequence[str]) -> Timeline | None:
-        """Read the stored usage in the range, with other namespaces in one layer for a restricted request.
+    def read_history(self, read: Callable[..., _Result], **options: object) -> _Result:
+        """Call a reader of the stored windows with the cluster, the range, and the workloads that the user may see.
 
         Raises:
             FileNotFoundError: If this server has no store.
@@ -110,17 +110,9 @@ class Context:
         store = Store(self._backend.settings.store.path, STORE_TIMEOUT)
         if not store.path.exists():
             raise FileNotFoundError(store.path)
-        visible = None
-        if self.selection.is_restricted:
-            visible = list(filter(self.owns, self.names))
-            if node or workload not in visible:
-                return None
+        visible = list(filter(self.owns, self.names)) if self.selection.is_restricted else None
         period = self.selection.time_range
-        return store.read(
-            lambda con: read_timeline(
-                con, self.cluster, node=node, workload=workload, first=first, period=period, visible=visible
-            )
-        )
+        return store.read(lambda con: read(con, self.cluster, period=period, visible=visible, **options))
 
     def require(self, parameter: str) -> str:
         """Return a query parameter, or raise `BadInput`."""
@@ -177,8 +169,9 @@ class Context:
 
     @cached_property
     def names(self) -> dict[str, str]:
-        """The short name of each workload that the model knows."""
+        """The short name of each workload that runs, or that the model knows."""
         names = set(self.table("workload_summaries")["workload"].to_pylist())
+        names.update(filter(None, self.table("placements")["workload"].unique().to_pylist()))
         for finding in self.findings.all_causes:
             names.update(finding.victims, [finding.subject.aggressor, getattr(finding, "related", "")])
         for incident in self.incidents:

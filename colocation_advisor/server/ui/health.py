@@ -23,7 +23,7 @@ def render_health(context: Context) -> Content:
         {
             "Sources that work": f"{working} of {len(sources)}",
             "Age of the snapshot": _age_cell(report.age_s).text,
-            "Workloads assessed": f"{context.findings.assessed:,} of {context.findings.workloads:,}",
+            "Workloads checked": f"{context.findings.assessed:,} of {context.findings.workloads:,}",
         }
     )
     rows = [

@@ -1,11 +1,19 @@
 """The list of incidents, and the page of one incident."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+from xml.etree.ElementTree import Element
 
 from litestar.exceptions import NotFoundException
 
-from colocation_advisor.report.incidents import describe_own_failures, describe_shortage, tell_incident
+from colocation_advisor.report.incidents import (
+    describe_own_failures,
+    describe_repeats,
+    describe_shortage,
+    tell_incident,
+)
 from colocation_advisor.report.markup import element
+from colocation_advisor.report.times import format_time
+from colocation_advisor.report.wording import capitalize, join_names
 from colocation_advisor.server.ui.charts import render_incident
 from colocation_advisor.server.ui.context import Content, Context
 from colocation_advisor.server.ui.listing import (
@@ -17,16 +25,14 @@ from colocation_advisor.server.ui.listing import (
     time_cell,
     workload_cell,
 )
-from colocation_advisor.server.ui.parts import note, render_acceptances, render_remedies
+from colocation_advisor.server.ui.parts import note, panel, render_acceptances, render_remedies
 from featurestore.findings.acceptance import list_incident_subjects
 from featurestore.findings.published import read_incidents
 from featurestore.findings.ranking import omit_kinds
-from featurestore.records.finding_parts import Cause
-from featurestore.records.findings import Subject
-from featurestore.records.incidents import Incident, IncidentCause
-from pipeline.formats import format_minute
+from featurestore.incidents.occurrences import group_repeats
+from featurestore.records.incidents import Incident, IncidentCause, rank_harm
 
-_HEADERS = ("Start", "Node", "Resource", "Culprit or cause", "Victim", "Harm")
+_HEADERS = ("When", "Node", "Resource", "Culprit or cause", "Victim", "Harm")
 
 
 def render_incidents(context: Context) -> Content:
@@ -34,13 +40,10 @@ def render_incidents(context: Context) -> Content:
     own = [incident for incident in context.incidents if incident.cause is IncidentCause.OWN]
     others = [incident for incident in context.incidents if incident.cause is not IncidentCause.OWN]
     yield element("h1", "", "Incidents")
-    yield note("Select a start time to see who took the resource. Without a range, older incidents are listed too.")
+    yield note("Repeats share a row. Select a time to see who took the resource, and each occurrence.")
+    yield note("Without a range, older incidents are listed too.")
     empty = "No node has run short of a resource in a way that hurt a pod. colocate doctor says what can be seen."
     yield from render_listings(context, list_incidents(context, others, empty))
-    search = context.query.get("search", "")
-    on_node = {incident.id for incident in others if incident.node == search}  # An alert links to its node's.
-    if findings := [finding for finding in context.findings.all_causes if on_node.intersection(finding.incidents)]:
-        yield render_remedies(context, findings)
     if own:
         yield note(describe_own_failures(own, context.names))
 
@@ -52,33 +55,60 @@ def render_incident_page(context: Context) -> Content:
     incident = incidents.get(name)
     if incident is None:
         raise NotFoundException("There is no such incident. Later data can revise one; see the Incidents page.")
-    names = omit_kinds({*incident.workloads, *context.names})
-    yield element("h1", "", f"{format_minute(incident.start)}: {describe_shortage(incident)}")
-    story = element("p", "", " ".join(tell_incident(incident, names)))
-    yield element("section", "panel", story, render_incident(context, incident))
+    yield element("h1", "", describe_shortage(incident))
+    yield render_story(context, incident)
+    in_range = {each.id: each for each in [*context.incidents, incident]}
+    repeats = next(group for group in group_repeats(in_range.values()) if incident in group)
+    yield render_listing(context, _list_occurrences(context, repeats))
     if findings := [finding for finding in context.findings.all_causes if incident.id in finding.incidents]:
         yield render_remedies(context, findings)
-    yield render_listing(context, list_incidents(context, [incident]))
     yield from render_acceptances(context, list_incident_subjects(incident))
 
 
+def render_story(context: Context, incident: Incident) -> Element:
+    """Tell and draw one incident."""
+    names = omit_kinds({*incident.workloads, *context.names})
+    story = element("p", "", " ".join(tell_incident(incident, names)))
+    return panel(f"The incident of {format_time(incident.start)}", story, render_incident(context, incident))
+
+
 def list_incidents(context: Context, incidents: Iterable[Incident], empty: str = "") -> Listing:
-    """Return a table with a row for each victim and culprit."""
+    """Return a table with a row for each group of repeats, the latest first."""
+    rows = []
+    for group in group_repeats(incidents):
+        last = max(incident.start for incident in group)
+        text = capitalize(describe_repeats(group, context.findings.until))
+        when = Cell(text, last.timestamp(), ("incident", {"name": group[0].id}))
+        rows.append([when, *_describe_group(context, group)])
+    rows.sort(key=lambda row: row[0].value or 0.0, reverse=True)
+    return Listing("What happened", _HEADERS, rows, empty)
+
+
+def _list_occurrences(context: Context, incidents: Iterable[Incident]) -> Listing:
     rows = []
     for incident in sorted(incidents, key=lambda each: each.start, reverse=True):
         start = time_cell(incident.start)._replace(link=("incident", {"name": incident.id}))
-        resource = Cell(incident.resource.label if incident.resource else "-")
-        harms = {
-            victim.workload: ", ".join(victim.harm).replace("oom_kill", "OOM kill") for victim in incident.victims
-        }
-        for subject in list_incident_subjects(incident) or [Subject(Cause.OWN_LOAD, victim) for victim in harms]:
-            if not (context.owns(subject.victim) or context.owns(subject.aggressor)):
-                continue
-            cause = workload_cell(context, subject.aggressor) if subject.aggressor else Cell(incident.cause)
-            harm = harms[subject.victim]
-            if until := context.accepted.get(subject):
-                harm += f"; accepted until {until}"
-            rows.append(
-                [start, node_cell(incident.node), resource, cause, workload_cell(context, subject.victim), Cell(harm)]
-            )
-    return Listing("Incidents by victim", _HEADERS, rows, empty)
+        rows.append([start, *_describe_group(context, [incident])])
+    return Listing("Occurrences", _HEADERS, rows, page_size=10)
+
+
+def _describe_group(context: Context, group: Sequence[Incident]) -> list[Cell]:
+    worst = group[0]
+    culprits = [culprit.workload for culprit in worst.culprits]
+    victims = [victim for incident in group for victim in incident.victims]
+    if not any(map(context.owns, culprits)):
+        victims = [victim for victim in victims if context.owns(victim.workload)]
+    harms = sorted({harm for victim in victims for harm in victim.harm}, key=rank_harm)
+    return [
+        _join_cells([node_cell(incident.node) for incident in group]),
+        Cell(worst.resource.label if worst.resource else "-"),
+        _join_cells([workload_cell(context, name) for name in culprits] or [Cell(worst.cause)]),
+        _join_cells([workload_cell(context, victim.workload) for victim in victims]),
+        Cell(", ".join(harms).replace("oom_kill", "OOM kill")),
+    ]
+
+
+def _join_cells(cells: Sequence[Cell]) -> Cell:
+    """Keep the link of a single name. Of several, show the first, and let the search find all."""
+    texts = list(dict.fromkeys(cell.text for cell in cells))
+    return cells[0] if len(texts) == 1 else Cell(join_names(texts, 3), keywords=" ".join(texts))

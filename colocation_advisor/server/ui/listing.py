@@ -6,13 +6,14 @@ The parameters ``search`` and ``namespace`` apply to all tables of a page, and `
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from datetime import UTC, datetime
+from datetime import datetime
 from typing import Any, Final, NamedTuple
 from xml.etree.ElementTree import Element
 
 from colocation_advisor.report.html import build_table
 from colocation_advisor.report.markup import element
 from colocation_advisor.report.plots import render_meter
+from colocation_advisor.report.times import to_local
 from colocation_advisor.server.ui.context import Content, Context
 from jobs.runtime.filter_validation import parse_count
 
@@ -29,6 +30,7 @@ class Cell(NamedTuple):
         namespace: The namespace that it belongs to. A row is in the namespaces of all its cells.
         tone: ``good``, ``fair``, ``bad`` or "".
         share: The filled part of a small bar, from 0 to 1.
+        keywords: Further text that a search finds.
     """
 
     text: str
@@ -37,6 +39,7 @@ class Cell(NamedTuple):
     namespace: str = ""
     tone: str = ""
     share: float | None = None
+    keywords: str = ""
 
 
 Cells = Sequence[Cell]
@@ -72,10 +75,10 @@ def count_cell(count: int | None) -> Cell:
 
 
 def time_cell(at: datetime | None) -> Cell:
-    """Show a time in UTC."""
+    """Show a time in the reader's zone."""
     if at is None:
         return MISSING
-    return Cell(f"{at.astimezone(UTC):%Y-%m-%d %H:%M}", at.timestamp())
+    return Cell(f"{to_local(at):%Y-%m-%d %H:%M}", at.timestamp())
 
 
 def render_select(name: str, options: Mapping[str, str], selected: str) -> Element:
@@ -139,7 +142,7 @@ def _matches(row: Cells, query: Mapping[str, str]) -> bool:
     if namespace and namespaces and namespace not in namespaces:
         return False
     search = query.get("search", "").strip().casefold()
-    texts = [cell.text for cell in row]
+    texts = [f"{cell.text} {cell.keywords}" for cell in row]
     texts += [cell.link[1].get("name", "") for cell in row if cell.link]
     return any(search in text.casefold() for text in texts)
 

@@ -2,10 +2,16 @@
 
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import Final
+from xml.etree.ElementTree import Element
 
 from litestar.exceptions import NotFoundException
 
 from colocation_advisor.report.markup import element
+from colocation_advisor.report.problems import build_problems
+from colocation_advisor.report.wording import capitalize
+from colocation_advisor.server.ui.charts import format_quantity, render_usage
 from colocation_advisor.server.ui.context import Content, Context, Row
 from colocation_advisor.server.ui.incidents import list_incidents
 from colocation_advisor.server.ui.listing import (
@@ -14,49 +20,73 @@ from colocation_advisor.server.ui.listing import (
     Listing,
     count_cell,
     node_cell,
+    render_filters,
+    render_listing,
     render_listings,
     workload_cell,
 )
-from colocation_advisor.server.ui.parts import list_other_causes, list_pairs, note, render_history, tiles
-from featurestore.records.findings import NoisyNeighbour
+from colocation_advisor.server.ui.parts import (
+    list_other_causes,
+    list_pairs,
+    note,
+    panel,
+    read_stored,
+    render_node_map,
+    render_problems,
+    tiles,
+)
+from featurestore.findings.node_map import locate_findings
+from featurestore.records.findings import Finding, NoisyNeighbour
+from featurestore.records.incidents import SharedResource
 from featurestore.snapshot import iter_rows
+from featurestore.store.timelines import Usage, read_usage
 from pipeline.formats import format_cores, format_share
 
-_HEADERS = ("Node", "State", "Type", "#Victims", "#Pods", "#CPUs", "#CPU requested", "#CPU used", "#Memory used")
+_HEADERS = ("Node", "State", "Type", "#Victims", "#Pods", "#CPUs", "#CPU requested", "#CPU now", "#Memory now")
+_MAX_MAPPED: Final = 24
 _POD_COLUMNS = ("node", "function", "workload", "cpu_request_cores")
 
 
 def render_nodes(context: Context) -> Content:
-    """List the nodes, beginning with those on which the most workloads suffer."""
-    pods = _group_pods(context)
-    pairs = _locate_pairs(context, pods)
-    nodes = {row["node"]: row for row in context.rows("nodes")}
-    names = sorted({*nodes, *pairs}, key=lambda name: (-_count_victims(pairs[name]), name))
-    rows = [_describe_node(name, nodes.get(name, {}), pods[name], pairs[name]) for name in names]
+    """Draw and list the nodes, the worst first."""
     yield element("h1", "", "Nodes")
-    yield note("A victim counts on the nodes where it met its busy aggressor, or shares a node with it now.")
+    yield render_filters(context)
+    yield render_node_map(context, _MAX_MAPPED)
+    if context.selection.is_restricted:
+        return
+    pods = _group_pods(context)
+    located = _locate(context, pods)
+    nodes = {row["node"]: row for row in context.rows("nodes")}
+    names = dict.fromkeys([*located, *sorted(nodes)])
+    rows = [_describe_node(name, nodes.get(name, {}), pods[name], located[name]) for name in names]
     if nodes and all(node["cpu_used_cores"] is None for node in nodes.values()):
         yield note("No node usage was collected in the last hour. Check the source usage on the Health page.")
-    yield from render_listings(
-        context, Listing("Victims and load", _HEADERS, rows, "No node has been collected yet.")
-    )
+    yield render_listing(context, Listing("Victims and load", _HEADERS, rows, "No node has been collected yet."))
 
 
 def render_node(context: Context) -> Content:
     """Show who uses a node and who suffers there."""
     name = context.require("name")
-    pods = _group_pods(context, node=name)
-    pairs = _locate_pairs(context, pods)[name]
+    pods = _group_pods(context)
+    findings = _locate(context, pods)[name]
+    pairs = [finding for finding in findings if isinstance(finding, NoisyNeighbour)]
     causes = [finding for finding in context.findings.other_causes if name in finding.subject.node.split(", ")]
-    specifications = context.rows("nodes", node=name)
+    node = next(iter(context.rows("nodes", node=name)), {})
     incidents = [incident for incident in context.incidents if incident.node == name]
-    if not (specifications or pods[name] or pairs or causes or incidents):
-        raise NotFoundException(f"There is no node {name} in cluster {context.cluster}. It may have been removed.")
-    cells = _describe_node(name, specifications[0] if specifications else {}, pods[name], pairs)
-    figures = zip(_HEADERS[1:], cells[1:], strict=True)
+    usages = read_stored(context, read_usage, node=name)
+    if isinstance(usages, Element) and not (node or pods[name] or findings or causes or incidents):
+        raise NotFoundException(f"Nothing is known of the node {name} in this range. It may have been removed.")
     yield element("h1", "", name)
-    yield tiles({header.removeprefix("#"): cell.text for header, cell in figures if cell != MISSING})
-    yield render_history(context, node=name)
+    yield render_problems(context, build_problems(context.findings, context.names, findings))
+    if context.selection.is_restricted:
+        yield note("Only the pods of your namespace are shown.")
+    else:
+        figures = zip(_HEADERS[1:], _describe_node(name, node, pods[name], findings)[1:], strict=True)
+        yield tiles({header.removeprefix("#"): cell.text for header, cell in figures if cell != MISSING})
+    if isinstance(usages, Element):
+        yield panel("Usage", usages)
+    else:
+        yield from _render_usage(context, name, usages, node.get("memory_bytes"))
     counts = Counter(map(_owner, pods[name]))
     rows = [[workload_cell(context, workload), count_cell(count)] for workload, count in counts.most_common()]
     yield from render_listings(
@@ -68,43 +98,56 @@ def render_node(context: Context) -> Content:
     )
 
 
+def _render_usage(
+    context: Context, node: str, usages: Mapping[SharedResource, Usage], memory_bytes: float | None
+) -> Content:
+    charts = element("div", "columns")
+    tables = element("div", "columns")
+    for resource, usage in usages.items():
+        if resource is SharedResource.MEMORY:
+            usage = replace(usage, ceiling=[memory_bytes] * len(usage.times))
+        label = capitalize(resource.label)
+        charts.append(panel(f"{label} by workload", render_usage(context, usage, resource, node=node)))
+        rows = []
+        for workload, used, request in usage.excesses:
+            amounts = [Cell(format_quantity(amount, resource), amount) for amount in (used, request, used - request)]
+            rows.append([workload_cell(context, workload), *amounts])
+        headers = ("Workload", "#Peak of a pod", "#Request", "#Excess")
+        listing = Listing(
+            f"{label} above the request", headers, rows, "No pod is known to have exceeded its request."
+        )
+        tables.append(render_listing(context, listing))
+    yield charts
+    yield tables
+
+
 def _owner(pod: Row) -> str:
     return str(pod["function"] or pod["workload"] or "")
 
 
-def _group_pods(context: Context, **equal: str) -> defaultdict[str, list[Row]]:
+def _group_pods(context: Context) -> defaultdict[str, list[Row]]:
     by_node = defaultdict[str, list[Row]](list)
-    for pod in iter_rows(context.table("placements", **equal), _POD_COLUMNS):
+    for pod in iter_rows(context.table("placements"), _POD_COLUMNS):
         by_node[pod["node"]].append(pod)
     return by_node
 
 
-def _locate_pairs(context: Context, pods: Mapping[str, Sequence[Row]]) -> defaultdict[str, list[NoisyNeighbour]]:
-    """Return the open findings by the nodes on which they were measured, or on which both workloads run now."""
+def _locate(context: Context, pods: Mapping[str, Sequence[Row]]) -> defaultdict[str, list[Finding]]:
     nodes_of = defaultdict[str, set[str]](set)
     for node, residents in pods.items():
         for pod in residents:
             nodes_of[_owner(pod)].add(node)
-    by_node = defaultdict[str, list[NoisyNeighbour]](list)
-    for pair in context.open_pairs:
-        nodes = set(pair.contention.nodes if pair.contention else ())
-        for node in nodes | (nodes_of[pair.victim] & nodes_of[pair.aggressor]):
-            by_node[node].append(pair)
-    return by_node
+    return locate_findings(context.findings, nodes_of)
 
 
-def _count_victims(pairs: Sequence[NoisyNeighbour]) -> int:
-    return len({pair.victim for pair in pairs})
-
-
-def _describe_node(name: str, node: Row, pods: Sequence[Row], pairs: Sequence[NoisyNeighbour]) -> list[Cell]:
+def _describe_node(name: str, node: Row, pods: Sequence[Row], findings: Sequence[Finding]) -> list[Cell]:
     cores = node.get("cpu_cores")
     requested = sum(pod["cpu_request_cores"] or 0.0 for pod in pods)
     return [
         node_cell(name),
         _describe_state(node),
         Cell(node.get("node_type") or "-"),
-        count_cell(_count_victims(pairs)),
+        count_cell(len({victim for finding in findings for victim in finding.victims})),
         count_cell(len(pods) if node else None),
         Cell(format_cores(cores), cores) if cores else MISSING,
         _share_cell(requested, cores),

@@ -1,29 +1,40 @@
 """Elements and tables that several pages share."""
 
-from collections.abc import Iterable, Mapping, Sequence
-from typing import Final
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Final, TypeVar
 from xml.etree.ElementTree import Element
-
-from msgspec.structs import replace
 
 from colocation_advisor.report import wording
 from colocation_advisor.report.acceptance import ACCEPT_TITLE, outline_acceptances
-from colocation_advisor.report.harm_list import describe_pair, describe_state
-from colocation_advisor.report.html import render_block
+from colocation_advisor.report.blocks import Problem
+from colocation_advisor.report.html import fold_problems, render_block, render_problem, render_section
 from colocation_advisor.report.markup import element
+from colocation_advisor.report.node_map import MAP_TITLE, render_map
 from colocation_advisor.report.outline import measure_loss
-from colocation_advisor.report.plan_outline import Detail, outline_action
-from colocation_advisor.server.ui.charts import render_timeline
+from colocation_advisor.report.plan_outline import outline_action_page
+from colocation_advisor.report.problems import describe_effect, describe_state
+from colocation_advisor.server.ui.charts import render_timeline, render_usage
 from colocation_advisor.server.ui.context import Content, Context
-from colocation_advisor.server.ui.listing import MISSING, Cell, Listing, node_cell, time_cell, workload_cell
+from colocation_advisor.server.ui.listing import (
+    PAGE_SIZE,
+    Cell,
+    Listing,
+    node_cell,
+    time_cell,
+    workload_cell,
+)
 from featurestore.findings.acceptance import list_problems
-from featurestore.records.finding_parts import Action
+from featurestore.findings.node_map import read_node_map
+from featurestore.records.finding_parts import Action, Severity
 from featurestore.records.findings import Finding, NoisyNeighbour, OtherCause, Subject
+from featurestore.snapshot import iter_rows
+from featurestore.store.timelines import read_timeline, read_usage
 from pipeline.errors import ColocationError
 from rules.webhook_status import WebhookStatus
 
-_STATE_HEADERS: Final = ("#Time lost", "#Last seen", "State")
+_STATE_HEADERS: Final = ("#Total delay", "#Last seen", "Severity", "State")
 _MAX_SUBJECTS: Final = 20
+_Result = TypeVar("_Result")
 
 
 def panel(title: str, *content: Element | None) -> Element:
@@ -49,14 +60,7 @@ def tiles(figures: Mapping[str, str]) -> Element:
     return row
 
 
-def cost_cell(lost_s: float | None, largest_s: float = 0.0) -> Cell:
-    """Show a time lost per day, with a bar if the column's largest value is given."""
-    if not lost_s:
-        return MISSING
-    return Cell(wording.format_daily(lost_s), lost_s, share=lost_s / largest_s if largest_s else None)
-
-
-def render_action(context: Context, action: Action, detail: Detail) -> Element:
+def render_action(context: Context, action: Action) -> Element:
     """Show an action without its title. The page's script adds a copy button to each command."""
     content = element("div", "plan")
     for earlier in context.findings.plan:
@@ -67,8 +71,7 @@ def render_action(context: Context, action: Action, detail: Detail) -> Element:
         owner = alternative.namespace or "the cluster"
         link = context.link("an alternative", "action", name=alternative.id)
         content.append(element("p", "warning", f"The plan of {owner} has ", link, ". Apply only one of the two."))
-    step = outline_action(replace(action, requires=[], findings=[]), context.names, detail)  # Pages link to both.
-    content.extend(list(map(render_block, step.blocks)))
+    content.extend(list(map(render_section, outline_action_page(action, context.names, context.findings.days))))
     return content
 
 
@@ -79,8 +82,8 @@ def render_plan(context: Context, plan: Sequence[Action], empty: str) -> Element
     first, *later = plan
     section = panel("What to do", element("p", "lead", first.title))
     section.set("id", "fix")
-    section.append(render_action(context, first, Detail.REASON))
-    section.append(element("p", "", context.link("Patches, undo and rejected remedies", "action", name=first.id)))
+    section.append(render_action(context, first))
+    section.append(element("p", "", context.link("Open this action", "action", name=first.id)))
     for action in later:
         section.append(
             element("p", "", f"Step {action.rank}: ", context.link(action.title, "action", name=action.id))
@@ -115,35 +118,85 @@ def render_acceptances(context: Context, subjects: Iterable[Subject]) -> Content
         yield panel(ACCEPT_TITLE, element("div", "plan", *map(render_block, blocks)))
 
 
-def render_history(context: Context, *, node: str = "", workload: str = "", first: Sequence[str] = ()) -> Element:
-    """Draw the result of `read_timeline`, or say why there is none."""
-    title = "CPU usage by workload" if node else "CPU usage on its nodes"
+def render_problems(context: Context, problems: Sequence[Problem]) -> Element:
+    """List problems, with links to their fixes and their evidence."""
+    entries = []
+    for problem in problems[:PAGE_SIZE]:
+        fix_url = context.url("action", name=problem.action.id) if problem.action else ""
+        entries.append(render_problem(problem, fix_url, context.url("finding", name=problem.worst.id)))
+    if len(problems) > PAGE_SIZE:
+        entries.append(element("p", "", context.link("The Findings page lists the rest.", "findings")))
+    return fold_problems(entries)
+
+
+def read_stored(context: Context, read: Callable[..., _Result | None], **options: object) -> _Result | Element:
+    """Return the result of `Context.read_history`, or a note on why there is none."""
     try:
-        timeline = context.read_timeline(node, workload, first)
+        result = context.read_history(read, **options)
     except FileNotFoundError:
-        return panel(
-            title, note("This server has no stored history. If it is a replica, open this page on the writer.")
-        )
+        return note("This server has no stored history. If it is a replica, open this page on the writer.")
     except ColocationError as error:
         cause = "" if context.selection.is_restricted else f" ({error})"
-        return panel(title, note(f"The history cannot be read now{cause}. Reload the page to try again."))
-    if timeline is None:
-        return panel(title, note("Too little usage is stored for it in this range."))
+        return note(f"The history cannot be read now{cause}. Reload the page to try again.")
+    return note("Too little usage is stored for it in this range.") if result is None else result
+
+
+def render_history(context: Context, workload: str, first: Sequence[str] = ()) -> Element:
+    """Draw a workload's latency and its neighbours' usage, beginning with those in `first`."""
+    name = context.shorten(workload)
+    title = f"CPU usage of the neighbours of {name}"
+    timeline = read_stored(context, read_timeline, workload=workload, first=first)
+    if isinstance(timeline, Element):
+        return panel(title, timeline)
     if any(timeline.latency_s):
-        title = "Latency, and the CPU usage of the neighbours on its nodes"
-    return panel(title, render_timeline(context, timeline, node, workload))
+        title = f"Latency of {name}, and the CPU usage of its neighbours"
+    return panel(title, render_timeline(context, timeline, workload))
+
+
+def render_workload_usage(context: Context, workload: str, proposed: Mapping[str, float] | None = None) -> Content:
+    """Draw a workload's CPU and memory against its request, or only the resources that have `proposed` totals."""
+    name = context.shorten(workload)
+    usages = read_stored(context, read_usage, workload=workload)
+    if isinstance(usages, Element):
+        yield panel(f"Usage of {name}", usages)
+        return
+    for resource, usage in usages.items():
+        if not proposed or any(setting.startswith(resource) for setting in proposed):
+            chart = render_usage(context, usage, resource, workload=workload, proposed=proposed)
+            yield panel(f"{wording.capitalize(resource.label)} of {name}", chart)
+
+
+def render_node_map(context: Context, limit: int) -> Element:
+    """Draw the worst nodes that match the search."""
+
+    def link(text: str, page: str, name: str) -> Element:
+        if page == "workload" and context.owns(name) and name not in context.names:
+            return element("span", "", text)  # It has come and gone since the last training.
+        return context.link(text, page, name=name)
+
+    section = element("section", "", element("h2", "", MAP_TITLE))
+    if context.selection.is_restricted:
+        section.append(note("Only the pods of your namespace are drawn."))
+    search = context.query.get("search", "").strip()
+    node_map = read_stored(context, read_node_map, findings=context.findings, limit=limit, search=search)
+    if isinstance(node_map, Element):
+        section.append(node_map)
+        return section
+    memory = {row["node"]: row["memory_bytes"] for row in iter_rows(context.table("nodes"), ("node", "memory_bytes"))}
+    section.append(render_map(node_map, context.findings.until, link, memory))
+    return section
 
 
 def list_pairs(context: Context, title: str, pairs: Sequence[NoisyNeighbour], empty: str = "") -> Listing:
     """List noisy neighbours with their state. The harm links to the evidence."""
     rows = []
     for pair in pairs:
-        evidence = ("pair", {"victim": pair.victim, "aggressor": pair.aggressor})
+        evidence = ("finding", {"name": pair.id})
         rows.append(
             [
                 workload_cell(context, pair.victim),
                 workload_cell(context, pair.aggressor),
-                Cell(describe_pair(pair), pair.rank, evidence),
+                Cell(describe_effect(pair), pair.rank, evidence),
                 *_describe_state(context, pair),
                 *_describe_webhook(context.webhook.get(pair.subject.id)),
             ]
@@ -165,11 +218,11 @@ def list_other_causes(context: Context, findings: Sequence[OtherCause]) -> Listi
             [
                 place._replace(text=wording.describe_other_cause(finding, context.names)),
                 Cell(cause),
-                Cell(wording.describe_size(finding), finding.slowdown),
+                Cell(describe_effect(finding), finding.slowdown, ("finding", {"name": finding.id})),
                 *_describe_state(context, finding),
             ]
         )
-    headers = ("Where", "Cause", "#Slowdown", *_STATE_HEADERS)
+    headers = ("Where", "Cause", "Harm", *_STATE_HEADERS)
     return Listing("Slow for other reasons", headers, rows)
 
 
@@ -182,6 +235,7 @@ def _describe_state(context: Context, finding: Finding) -> list[Cell]:
     return [
         Cell(wording.format_cost(finding), lost_s),
         time_cell(finding.last_seen),
+        Cell(finding.severity, list(Severity).index(finding.severity)),
         Cell(label, tone="" if state.is_open else "good"),
     ]
 

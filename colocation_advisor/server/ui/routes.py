@@ -17,10 +17,20 @@ from litestar.params import FromPath, RawBody
 
 from colocation_advisor.report.html import read_style_sheet
 from colocation_advisor.report.markup import element, to_html
+from colocation_advisor.report.times import use_zone
 from colocation_advisor.server.api import recommendations
 from colocation_advisor.server.auth import NAMESPACE_PAGES, SESSION_COOKIE
 from colocation_advisor.server.selection import NAMESPACE_PARAMETER, RANGE_PARAMETERS, select
-from colocation_advisor.server.ui import health, incidents, nodes, overview, placement, requirements, workloads
+from colocation_advisor.server.ui import (
+    findings,
+    health,
+    incidents,
+    nodes,
+    overview,
+    placement,
+    requirements,
+    workloads,
+)
 from colocation_advisor.server.ui.context import Backend, Content, Context
 from colocation_advisor.server.ui.listing import render_select
 from jobs.runtime.digest_headers import etag_matches, sha256_bytes
@@ -29,8 +39,9 @@ from pipeline.errors import CorruptFileError, SourceError
 
 PAGES: Final[Mapping[str, Callable[[Context], Content]]] = {
     "overview": overview.render_overview,
-    "findings": overview.render_findings,
-    "action": overview.render_step,
+    "findings": findings.render_findings,
+    "finding": findings.render_finding,
+    "action": findings.render_step,
     "incidents": incidents.render_incidents,
     "incident": incidents.render_incident_page,
     "workloads": workloads.render_workloads,
@@ -45,7 +56,7 @@ PAGES: Final[Mapping[str, Callable[[Context], Content]]] = {
 }
 _PARAMETERS: Final = {
     "cluster": "The default is the cluster that the webhook serves",
-    "name": "The workload, node, incident, action or decision to show",
+    "name": "The workload, node, finding, incident, action or decision to show",
     "victim": "For the page of a pair",
     "aggressor": "For the page of a pair",
     "search": "Only rows that contain this text",
@@ -89,14 +100,11 @@ def create_router(backend: Backend) -> Router:
             name: value for name, value in read_query(request, allow_unknown=True).items() if name in _PARAMETERS
         }
         context = _build_context(backend, request, page, query)
-        return respond_with_html(
-            [
-                _describe_scope(context, request),
-                *_render_clusters(context),
-                *health.render_warnings(context),
-                *PAGES[page](context),
-            ]
-        )
+        with use_zone(request.headers.get("Time-Zone", "UTC")) as zone:
+            scope = _describe_scope(context, request, zone)
+            return respond_with_html(
+                [scope, *_render_clusters(context), *health.render_warnings(context), *PAGES[page](context)]
+            )
 
     @post(
         "/v1/pages/recommendations",
@@ -135,14 +143,15 @@ def _build_context(backend: Backend, request: HttpRequest, page: str, query: Map
     return Context(backend, selection, page, query, datetime.now(UTC))
 
 
-def _describe_scope(context: Context, request: HttpRequest) -> Element:
-    """Tell the script which namespaces and pages to offer."""
+def _describe_scope(context: Context, request: HttpRequest, zone: str) -> Element:
+    """Tell the script which namespaces and pages to offer, and the time zone of the page."""
     names = sorted(filter(None, context.table("placements")["namespace"].unique().to_pylist()))
     return element(
         "datalist",
         "",
         *(element("option", value=name) for name in names),
         id="namespaces",
+        data_zone=zone,
         data_selected=context.query.get("namespace", ""),
         data_pages=" ".join(NAMESPACE_PAGES) if context.selection.is_restricted else "",
         data_session="yes" if SESSION_COOKIE in request.cookies else "",

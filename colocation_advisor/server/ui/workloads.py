@@ -3,15 +3,16 @@
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
+from xml.etree.ElementTree import Element
 
 from litestar.exceptions import NotFoundException
 
 from colocation_advisor.report import wording
-from colocation_advisor.report.harm_list import describe_state
-from colocation_advisor.report.html import render_card, render_costs
+from colocation_advisor.report.html import ESTIMATE_TITLE, render_card, render_costs
 from colocation_advisor.report.markup import element
 from colocation_advisor.report.outline import format_costs, group_pairs, measure_loss, sum_costs, sum_waiting
 from colocation_advisor.report.pair_wording import describe_checks, describe_evidence
+from colocation_advisor.report.problems import build_problems
 from colocation_advisor.server.ui.charts import render_excerpt
 from colocation_advisor.server.ui.context import Content, Context, Row
 from colocation_advisor.server.ui.incidents import list_incidents
@@ -28,14 +29,15 @@ from colocation_advisor.server.ui.listing import (
 )
 from colocation_advisor.server.ui.parts import (
     bullets,
-    cost_cell,
     list_other_causes,
     list_pairs,
     note,
     panel,
     render_acceptances,
     render_history,
+    render_problems,
     render_remedies,
+    render_workload_usage,
     select_actions,
     tiles,
 )
@@ -43,7 +45,7 @@ from colocation_advisor.server.ui.placement import list_decisions
 from featurestore.findings.acceptance import index_acceptances
 from featurestore.findings.published import read_plots
 from featurestore.findings.service_explanation import describe_workload
-from featurestore.records.findings import FindingState, NoisyNeighbour
+from featurestore.records.findings import NoisyNeighbour
 from featurestore.records.interference_classes import describe_profile
 from featurestore.records.verdicts import Reason, Verdict
 from pipeline.formats import format_cores
@@ -73,11 +75,11 @@ def render_workloads(context: Context) -> Content:
                 Cell("yes" if profile["assessed"] else (profile["reason"] or "no").replace("_", " ")),
             ]
         )
-    headers = ("Workload", "Class", "#Loses", "#Costs others", "Main resource", "#CPU", "#Memory", "Assessed")
+    headers = ("Workload", "Class", "#Delay suffered", "#Delay caused", "Main resource", "#CPU", "#Memory", "Checked")
     yield element("h1", "", "Workloads")
     yield note(
-        "A noisy workload slows down its neighbours, and a sensitive one is slowed down by them. The times are"
-        " those of the range. CPU and memory are a pod's 90th percentile, or one activation's usage."
+        "A noisy workload slows down its neighbours, and a sensitive one is slowed down by them. Delays are"
+        " summed over all requests. CPU and memory are a pod's 90th percentile, or one activation's usage."
     )
     yield from render_listings(
         context, Listing("Profiles", headers, rows, "Profiles appear after the first training.")
@@ -101,14 +103,14 @@ def render_workload(context: Context) -> Content:
     yield element("h1", "", name)
     if not pods and context.table("placements").num_rows:
         yield element("p", "warning", "No pod of this workload is running. This page shows what was learned earlier.")
+    current = [finding for finding in (*involved, *other_causes) if finding.is_current]
+    yield render_problems(context, build_problems(context.findings, context.names, current))
+    yield element("div", "columns", *render_workload_usage(context, name))
+    yield render_history(context, name, [pair.aggressor for pair in suffered])
     yield from _render_profile(context, name, suffered, caused)
-    plan = select_actions(context, [*involved, *other_causes])
-    if plan:
-        yield element("p", "lead", "Next action: ", element("a", "", plan[0].title, href="#fix"))
     if charts := list(render_costs(context.findings, context.link_workload, name)):
         yield element("div", "columns", *charts)
-    yield render_history(context, workload=name, first=[pair.aggressor for pair in suffered])
-    leading = [list_pairs(context, "Who slows it", suffered), list_pairs(context, "Whom it slows", caused)]
+    leading = [list_pairs(context, "Who harms it", suffered), list_pairs(context, "Whom it harms", caused)]
     leading.append(list_incidents(context, (each for each in context.incidents if each.involves(name))))
     leading.append(list_other_causes(context, other_causes))
     trailing = [_list_other_neighbours(context, name), _list_pods(pods), *decisions]
@@ -116,8 +118,7 @@ def render_workload(context: Context) -> Content:
     yield from (
         render_listing(context, replace(listing, page_size=_SHORT_PAGE)) for listing in leading if listing.rows
     )
-    yield from _render_cards(context, (suffered or caused)[:1])
-    if plan or any(pair.state.is_open for pair in involved):
+    if select_actions(context, [*involved, *other_causes]):
         yield render_remedies(context, [*involved, *other_causes])
     yield from render_acceptances(
         context, (subject for subject in index_acceptances(context.findings) if subject.victim == name)
@@ -140,12 +141,7 @@ def render_pair(context: Context) -> Content:
     elif not {victim, aggressor} <= context.names.keys():
         raise NotFoundException("There is no such pair in this namespace. The Findings page lists them.")
     yield element("h1", "", "Effect of ", context.link_workload(aggressor), " on ", context.link_workload(victim))
-    yield from _render_cards(context, pairs)
-    if pairs and context.owns(victim):
-        yield render_history(context, workload=victim, first=[aggressor])
-    ids = {name for pair in pairs for name in pair.incidents}
-    if occurrences := [incident for incident in context.incidents if incident.id in ids]:
-        yield render_listing(context, replace(list_incidents(context, occurrences), page_size=_SHORT_PAGE))
+    yield render_problems(context, build_problems(context.findings, context.names, pairs))
     if context.selection.is_restricted and not has_only_incidents:
         for row in context.rows("pairs", victim=victim, aggressor=aggressor, node_type=""):
             yield panel(
@@ -154,13 +150,10 @@ def render_pair(context: Context) -> Content:
     for explanation in explanations:
         node_type = f" on node type {explanation['node_type']}" if explanation["node_type"] else ""
         yield panel(f"Verdict{node_type}: {explanation['verdict']}", *_render_explanation(explanation))
-    if any(pair.needs_action for pair in pairs):
-        yield render_remedies(context, pairs)
-    yield from render_acceptances(context, [pair.subject for pair in pairs])
 
 
 def _render_explanation(explanation: Row) -> Content:
-    yield element("p", "", f"Result: {explanation['summary']}.")
+    yield element("p", "", f"{ESTIMATE_TITLE}: {explanation['summary']}.")
     yield element("p", "", f"Meaning: {explanation['meaning']}.")
     sections = {
         "Evidence": list(describe_evidence(explanation)),
@@ -177,9 +170,9 @@ def _render_profile(
     context: Context, name: str, suffered: Sequence[NoisyNeighbour], caused: Sequence[NoisyNeighbour]
 ) -> Content:
     figures = {
-        "Lost to noisy neighbours": format_costs(suffered),
-        "Costs its neighbours": _format_total(sum_costs(caused)),
-        "Makes its neighbours wait": _format_total(sum_waiting(caused)),
+        "Delay suffered, over all requests": format_costs(suffered),
+        "Delay caused, over all requests": _format_total(sum_costs(caused)),
+        "Waiting caused, over all pods": _format_total(sum_waiting(caused)),
     }
     for profile in context.rows("workload_summaries", workload=name):
         clauses = filter(None, [describe_profile(profile), describe_workload(profile)])
@@ -187,21 +180,23 @@ def _render_profile(
         figures["Main resource"] = profile["dominant"] or "-"
         cpu_label = "CPU of an activation" if profile["signal"] == "activations" else "CPU, 90th percentile"
         figures[cpu_label] = _cores_cell(profile["cpu_cores"]).text
-        figures["Memory"] = _memory_cell(profile["memory_bytes"]).text
+        figures["Memory" if profile["signal"] == "activations" else "Memory, 90th percentile"] = _memory_cell(
+            profile["memory_bytes"]
+        ).text
         figures["Network usage"] = profile["network"] or "-"
         figures["Disk usage"] = profile["disk"] or "-"
     yield tiles({label: value for label, value in figures.items() if value != "-"})
 
 
-def _render_cards(context: Context, pairs: Sequence[NoisyNeighbour]) -> Content:
-    for pair in pairs:
-        plots = read_plots(context.snapshot, context.cluster, pair.victim)
-        card = render_card(pair, plots, context.names, render_excerpt)
-        if pair.state is not FindingState.ACTIVE or pair.obstacle:
-            card.insert(1, element("p", "warning" if pair.state.is_open else "good", describe_state(pair)))
-        if status := context.webhook.get(pair.subject.id):
-            card.append(note(status.explanation))
-        yield card
+def render_evidence(context: Context, pair: NoisyNeighbour) -> Element:
+    """Plot a slowdown that a model has estimated."""
+    plots = read_plots(context.snapshot, context.cluster, pair.victim)
+    card = render_card(pair, plots, context.names, render_excerpt)
+    if status := context.webhook.get(pair.id):
+        card.append(note(status.explanation))
+    link = context.link("How the verdict was reached", "pair", victim=pair.victim, aggressor=pair.aggressor)
+    card.append(element("p", "", link))
+    return card
 
 
 def _list_other_neighbours(context: Context, victim: str) -> Listing:
@@ -229,8 +224,8 @@ def _format_total(lost_s: float) -> str:
 
 
 def _loss_cell(pairs: Sequence[NoisyNeighbour], largest_s: float) -> Cell:
-    cell = cost_cell(measure_loss(pairs), largest_s)
-    return cell._replace(text=format_costs(pairs))
+    lost_s = measure_loss(pairs)
+    return Cell(format_costs(pairs), lost_s, share=lost_s / largest_s) if lost_s else MISSING
 
 
 def _cores_cell(cores: float | None) -> Cell:

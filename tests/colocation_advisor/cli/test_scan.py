@@ -232,7 +232,7 @@ def test_incomplete_cluster_gives_the_finding_and_says_what_is_missing(
 def test_without_latency_nothing_is_claimed(scan: Scan) -> None:
     result = scan("no-latency")
     assert result.code == 3
-    assert result.out.startswith("No workload could be assessed")
+    assert result.out.startswith("No workload could be checked")
     assert "No latency metric" in result.out
     assert scan("no-latency", "--fail-on-new").code == 3
 

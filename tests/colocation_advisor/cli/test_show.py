@@ -142,7 +142,7 @@ def test_unknown_pair_states_the_data_needed(config, capsys):
     unknown = next(row for row in pairs if row["status"] == "unknown")
     text = " ".join(run_command(capsys, file, "interference", unknown["victim"], unknown["aggressor"]).split())
     assert f"it is not known whether {unknown['aggressor']} slows down {unknown['victim']}" in text
-    assert f"about {math.ceil(30 - unknown['effective_overlaps'])} more usable overlaps" in text
+    assert f"about {math.ceil(30 - unknown['effective_overlaps'])} more runs side by side" in text
 
 
 @pytest.mark.parametrize(

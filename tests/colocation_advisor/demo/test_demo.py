@@ -162,7 +162,7 @@ def test_anti_affinity_names_the_strongest_aggressor(result: DemoResult) -> None
     assert strongest.evidence.aggressor in sentence
     assert f"by {100 * strongest.evidence.slowdown:+.0f} %" in sentence
     assert f"interval {100 * strongest.evidence.low:+.0f} % to {100 * strongest.evidence.high:+.0f} %" in sentence
-    assert f"{strongest.evidence.effective_overlaps:.0f} usable overlaps" in sentence
+    assert f"{strongest.evidence.effective_overlaps:.0f} runs side by side" in sentence
 
 
 def test_only_functions_that_compute_have_a_dominant_resource(result: DemoResult) -> None:

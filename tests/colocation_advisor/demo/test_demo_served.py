@@ -134,7 +134,7 @@ def test_grafana_shows_every_panel_with_units_and_words(
     for title, panel in shown.items():
         assert not re.search("without a unit|not sorted|cluster is column", panel.remarks), title
     assert shown["Who slows whom"].lines[0].startswith("cluster | victim | aggressor | lost in the last day")
-    assert "_" not in "".join(shown["What was assessed"].lines + shown["Other causes"].lines)
+    assert "_" not in "".join(shown["What was checked"].lines + shown["Other causes"].lines)
     assert "1cpu-" in shown["Nodes by type and state"].lines[1]
     overviews = [httpx.get(f"{demo.url}/v1/pages/overview?cluster={name}").text for name in ("recorded", "services")]
     aggressors = sum(int(re.search(r"(\d+) noisy neighbours? harmed", page)[1]) for page in overviews)

@@ -57,12 +57,14 @@ def test_halving_a_wide_interval_takes_four_times_the_data():
         "high": 5.0,
     }  # On the log scale the width is 1.39 = 3.29 x 0.421, so the systematic error of 0.016 is negligible.
     [sentence] = missing_data(wide)
-    assert sentence == "about 121 more usable overlaps would halve the interval (12 days at the current rate)"
+    assert sentence == "about 121 more runs side by side would halve the interval (12 days at the current rate)"
 
 
 def test_systematic_error_limits_how_far_an_interval_narrows():
     # log(1.5 / 1.3) / 3.29 = .0435; .0435^2 - .016^2 = .001636, to become .0435^2 / 4 - .016^2 = .000217: 7.5 times
-    assert missing_data() == ["about 262 more usable overlaps would halve the interval (26 days at the current rate)"]
+    assert missing_data() == [
+        "about 262 more runs side by side would halve the interval (26 days at the current rate)"
+    ]
     # log(1.44 / 1.36) / 3.29 = 0.0174, which is barely above the systematic error
     assert missing_data(PAIR | {"low": 0.36, "high": 0.44}) == [
         "more data cannot halve the interval: partial overlaps and clock skew leave an error of ± 2.7 %"
@@ -72,15 +74,15 @@ def test_systematic_error_limits_how_far_an_interval_narrows():
 def test_too_few_overlaps_report_how_many_are_needed():
     few = UNKNOWN | {"effective_overlaps": 24.0}
     assert missing_data(few) == [
-        "about 6 more usable overlaps are needed for a direct estimate (24 hours at the current rate)"
+        "about 6 more runs side by side are needed for a direct estimate (24 hours at the current rate)"
     ]
     soon = UNKNOWN | {"effective_overlaps": 29.0, "period_end": BEGIN + dt.timedelta(hours=29)}
     assert missing_data(soon) == [  # one an hour
-        "about 1 more usable overlaps are needed for a direct estimate (60 minutes at the current rate)"
+        "about 1 more runs side by side are needed for a direct estimate (60 minutes at the current rate)"
     ]
     never = UNKNOWN | {"effective_overlaps": 0.0}
     assert missing_data(never, overlaps_by_node=()) == [
-        "about 30 more usable overlaps are needed for a direct estimate"
+        "about 30 more runs side by side are needed for a direct estimate"
     ]
 
 

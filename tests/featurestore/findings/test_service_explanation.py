@@ -78,7 +78,7 @@ def test_estimate_has_its_interval_and_says_what_the_probability_means():
         ("observations", "12.5 %", {}, {"pair": {"signal": "cpu_pressure"}}),
         ("observations", "also slow down", {"details": {"remote_slowdown": 0.05}}, {}),
         ("observations", "CPU limit (+80 %)", {"victim": {"cpu_limit_slowdown": 0.8}}, {}),
-        ("missing", "not assessed", {"victim": {"assessed": False, "reason": "x"}}, {"victim": {"reason": "x"}}),
+        ("missing", "not checked", {"victim": {"assessed": False, "reason": "x"}}, {"victim": {"reason": "x"}}),
         (
             "missing",
             "own replicas",
@@ -110,4 +110,4 @@ def test_sentence_appears_only_if_it_is_true(key, phrase, with_it, without_it):
 def test_workload_is_described_by_its_own_causes_or_why_it_was_skipped():
     assert describe_workload(VICTIM | {"cpu_limit_slowdown": 0.8}) == "up to +80 % from its own CPU limit"
     assert describe_workload(VICTIM | {"signal": "cpu_pressure"}) == "weaker evidence"
-    assert describe_workload(VICTIM | {"assessed": False, "reason": "new"}) == "not assessed: new"
+    assert describe_workload(VICTIM | {"assessed": False, "reason": "new"}) == "not checked: new"

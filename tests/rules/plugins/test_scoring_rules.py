@@ -80,7 +80,7 @@ def test_pair_with_a_term_shows_its_evidence():
         "+50 %",
         "+40 % to +60 %",
         "0.99",
-        "250 usable overlaps",
+        "250 runs side by side",
         "all node types",
         "2024-04-22",
     ):

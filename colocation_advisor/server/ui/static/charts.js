@@ -1,21 +1,25 @@
 // Draws the charts that charts.py describes, with uPlot.
 
 const MARK_REACH_PX = 8;
+// More incidents than this become ticks at the top, so that they do not hide the data.
+const MAX_FULL_MARKS = 2;
 const numbers = new Intl.NumberFormat("en", { maximumSignificantDigits: 3 });
 const charts = new Map();
+let timeZone = "UTC";
 const sizes = new ResizeObserver((entries) => {
   for (const { target } of entries) charts.get(target)?.setSize({ width: target.clientWidth, height: charts.get(target).height });
 });
 
-const resolveColour = (name) => (name.startsWith("--") ? getComputedStyle(document.body).getPropertyValue(name) : name);
+const resolveColour = (name) => getComputedStyle(document.body).getPropertyValue(name);
 const toTimestamp = (seconds) => new Date(1000 * seconds).toISOString().replace(/\.\d+/, "");
 
 /** Replace all charts. Dragging in a chart of the page's range calls `setRange`; other charts zoom in place. */
-export function drawCharts(content, setRange) {
+export function drawCharts(content, zone, setRange) {
+  timeZone = zone;
   sizes.disconnect();
   charts.forEach((chart) => chart.destroy());
   charts.clear();
-  for (const key of content.querySelectorAll("[data-colour]")) key.style.setProperty("--layer", key.dataset.colour);
+  for (const key of content.querySelectorAll("[data-colour]")) key.style.setProperty("--layer", `var(${key.dataset.colour})`);
   for (const target of content.querySelectorAll("[data-chart]")) {
     charts.set(target, drawChart(target, target.closest(".sets-range") && setRange));
     sizes.observe(target);
@@ -35,12 +39,12 @@ function drawChart(target, setRange) {
     width: target.clientWidth,
     height: chart.height,
     legend: { show: false },
-    tzDate: (seconds) => uPlot.tzDate(new Date(1000 * seconds), "Etc/UTC"),
+    tzDate: (seconds) => uPlot.tzDate(new Date(1000 * seconds), timeZone),
     cursor: { y: false, points: { show: false }, drag: { setScale: !setRange, dist: 5 } },
-    scales: { y: { range: (_, low, high) => [0, 1.05 * high || 1] } },
+    scales: { y: { range: (_, low, high) => [0, 1.1 * high || 1] } },
     axes: [
       { ...axis, size: 38, space: 70, values: [[86_400, "{MMM} {D}"], [60, "{HH}:{mm}", "\n{MMM} {D}", null, "\n{MMM} {D}", null, null, null, 1], [0.001, "{HH}:{mm}:{ss}"]] },
-      { ...axis, size: 72, space: 24, values: (_, ticks) => ticks.map((tick) => `${numbers.format(tick)} ${chart.unit}`) },
+      { ...axis, size: 80, space: 24, values: (_, ticks) => ticks.map((tick) => `${numbers.format(tick)} ${chart.unit}`) },
     ],
     series: [{}, ...layers.map(describeSeries)],
     hooks: {
@@ -68,7 +72,7 @@ function describeSeries({ colour, style, values }) {
   const isolated = [...values.keys()].filter((index) => values[index] != null && values[index - 1] == null && values[index + 1] == null);
   const points = { show: false, filter: () => isolated, fill: paint };
   if (style === "band") return { fill: paint, stroke: paint, width: 0.5, points };
-  return { stroke: paint, width: style === "line" ? 1.6 : 1, dash: style === "dashed" ? [6, 4] : [], points };
+  return { stroke: paint, width: style === "thin" ? 1 : 2, dash: { dashed: [6, 4], dotted: [2, 3] }[style] ?? [], points };
 }
 
 const locateMark = (plot, chart, mark, onCanvas) => plot.valToPos(Math.min(mark.at, chart.times.at(-1)), "x", onCanvas);
@@ -79,7 +83,8 @@ function drawMarks(plot, chart) {
   for (const mark of chart.marks) {
     const x = locateMark(plot, chart, mark, true);
     ctx.fillStyle = resolveColour(mark.colour);
-    if (x >= bbox.left && x <= bbox.left + bbox.width) ctx.fillRect(x - devicePixelRatio, bbox.top, 2 * devicePixelRatio, bbox.height);
+    const height = chart.marks.length > MAX_FULL_MARKS && mark.colour === "--bad" ? 7 * devicePixelRatio : bbox.height;
+    if (x >= bbox.left && x <= bbox.left + bbox.width) ctx.fillRect(x - devicePixelRatio, bbox.top, 2 * devicePixelRatio, height);
   }
   ctx.restore();
 }
@@ -91,7 +96,7 @@ function showValues(plot, chart, tooltip) {
   const lines = chart.lines.filter((line) => line.values[idx] !== null).reverse();
   const marks = chart.marks.filter((mark) => Math.abs(locateMark(plot, chart, mark) - left) < MARK_REACH_PX);
   tooltip.textContent = [
-    toTimestamp(chart.times[idx]).replace("T", " ").replace("Z", " UTC"),
+    new Date(1000 * chart.times[idx]).toLocaleString("en-GB", { timeZone, dateStyle: "medium", timeStyle: "long" }),
     ...lines.map((line) => `${line.label}: ${numbers.format(line.values[idx])} ${chart.unit}`),
     ...marks.map((mark) => mark.label),
   ].join("\n");

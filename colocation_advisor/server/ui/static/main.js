@@ -56,11 +56,14 @@ async function load() {
   loadedQuery = location.search;
   const content = byId("content");
   content.ariaBusy = "true";
-  const { nodes = [], problem = "", needsToken = false } = await request(`pages/${currentPage()}${location.search}`);
+  const headers = { "Time-Zone": Intl.DateTimeFormat().resolvedOptions().timeZone };
+  const { nodes = [], problem = "", needsToken = false } = await request(`pages/${currentPage()}${location.search}`, { headers });
   if (thisLoad !== latestLoad) return;
   const focused = document.activeElement.id;
   content.replaceChildren(...nodes);
-  drawCharts(content, (since, until) => selectScope(Object.entries({ since, until })));
+  const zone = byId("namespaces")?.dataset.zone ?? "UTC";
+  byId("zone").textContent = zone;
+  drawCharts(content, zone, (since, until) => selectScope(Object.entries({ since, until })));
   content.ariaBusy = "false";
   Object.assign(byId("problem"), { textContent: problem, hidden: !problem });
   byId("sign-in").hidden = !needsToken;
@@ -77,6 +80,8 @@ function updateNavigation() {
   if (selected) query.set("namespace", selected);
   if (byId("cluster")) query.set("cluster", byId("cluster").value);
   for (const name of SCOPE) byId(name).value = query.get(name) ?? "";
+  const isPreset = !query.get("until") && [...byId("range").options].some(({ value }) => value === byId("since").value);
+  byId("range").value = isPreset ? byId("since").value : "custom";
   const scope = new URLSearchParams([...query].filter(([name]) => ["cluster", ...SCOPE].includes(name)));
   for (const link of document.querySelectorAll("nav a")) {
     const pages = [link.pathname.split("/").at(-1), ...(link.dataset.children ?? "").split(" ")];
@@ -140,6 +145,7 @@ document.addEventListener("submit", (event) => {
   handle(event.target);
 });
 document.addEventListener("change", ({ target }) => {
+  if (target.id === "range" && target.value !== "custom") selectScope(Object.entries({ since: target.value, until: "" }));
   if (target.id === "cluster") {
     updateNavigation();
     document.querySelector("nav [aria-current]").click();

@@ -271,7 +271,7 @@ def test_requirements(open_page: OpenPage) -> None:
 
 def test_health(open_page: OpenPage) -> None:
     page = open_page("health")
-    assert (page.tiles["Sources that work"], page.tiles["Workloads assessed"]) == ("1 of 3", "3 of 6")
+    assert (page.tiles["Sources that work"], page.tiles["Workloads checked"]) == ("1 of 3", "3 of 6")
     assert page.read_column("Data sources", "Last run") == ["ok", "stale", "failed: timeout"]
     headers = ("Age of the data", "Rows", "Rejected", "Failed runs")
     assert [page.read_column("Data sources", header)[1] for header in headers] == ["3 d", "1,200", "2", "3"]

@@ -1,0 +1,101 @@
+"""Draw the map of the cluster: a card for each node, in which a pod is as wide as its usage."""
+
+from collections.abc import Callable, Mapping
+from datetime import datetime
+from typing import Final
+from xml.etree.ElementTree import Element
+
+from colocation_advisor.report.incidents import format_usage
+from colocation_advisor.report.markup import element
+from colocation_advisor.report.times import format_time
+from colocation_advisor.report.wording import capitalize, count_noun
+from featurestore.findings.node_map import NodeLoad, NodeMap
+from featurestore.findings.ranking import omit_kinds
+from featurestore.records.incidents import SharedResource
+from featurestore.store.timelines import USAGE_COLUMNS
+
+MAP_TITLE: Final = "Who shares a node"
+#: Wraps a text, given the page ("node" or "workload") and the name to which it may link.
+Link = Callable[[str, str, str], Element]
+
+_MAX_PODS: Final = 12
+#: A narrower pod has no room for its name.
+_MIN_LABELLED_SHARE: Final = 0.2
+
+
+def render_map(
+    node_map: NodeMap,
+    until: datetime | None,
+    link: Link = lambda text, page, name: element("span", "", text),
+    memory_bytes: Mapping[str, float | None] | None = None,
+) -> Element:
+    """Draw the nodes with a legend. `memory_bytes` has their memory, which the windows do not hold."""
+    if not node_map.nodes:
+        return element("p", "quiet", "No usage of any pod is stored for this selection.")
+    nodes = node_map.nodes
+    names = omit_kinds({pod.workload for loads in nodes.values() for load in loads.values() for pod in load.pods})
+    cards = element("div", "map")
+    for node, loads in nodes.items():
+        card = element("article", "panel", element("h3", "", link(node, "node", node)))
+        for resource in USAGE_COLUMNS:
+            load = loads.get(resource)
+            if load is None:
+                card.append(element("p", "quiet", f"Its {resource.label} usage was not measured."))
+                continue
+            if resource is SharedResource.MEMORY and memory_bytes:
+                load = load._replace(capacity=memory_bytes.get(node))
+            largest = max(others[resource].usage for others in nodes.values() if resource in others)
+            width = max(load.capacity or largest, load.usage) or 1.0
+            card.extend([_describe_load(load, resource, until), _draw_pods(load, resource, width, names, link)])
+        card.append(_list_workloads(loads, names, link))
+        cards.append(card)
+    text = "Each bar shows the pods at the node's worst moment in this period."
+    if node_map.total > len(nodes):
+        text += f" These are the first {len(nodes)} of {node_map.total:,} nodes, the worst first."
+    roles = [element("span", f"pod {role}", role) for role in ("aggressor", "victim", "other")]
+    return element("div", "", element("p", "pods quiet", *roles, text), cards)
+
+
+def _describe_load(load: NodeLoad, resource: SharedResource, until: datetime | None) -> Element:
+    text = format_usage(load.usage, resource)
+    if load.capacity:
+        text += f" of {format_usage(load.capacity, resource)}"
+    label = element("strong", "", capitalize(resource.label))
+    return element("p", "quiet", label, f" {text} at {format_time(load.at, until)}")
+
+
+def _draw_pods(
+    load: NodeLoad, resource: SharedResource, width: float, names: Mapping[str, str], link: Link
+) -> Element:
+    """Draw one bar. The list below it has the same links for the keyboard and for screen readers."""
+    bar = element("svg", "load", aria_hidden="true")
+    if load.capacity:
+        bar.append(element("rect", "track", width="100%", height="100%"))
+    left = 0.0
+    for pod in load.pods[:_MAX_PODS]:
+        share = pod.usage / width
+        title = element("title", "", f"{pod.name}: {format_usage(pod.usage, resource)}")
+        box = element("svg", f"pod {pod.role}", title, x=f"{left:.2%}", width=f"{share:.2%}")
+        box.append(element("rect", width="100%", height="100%"))
+        if share >= _MIN_LABELLED_SHARE:
+            box.append(element("text", "", names[pod.workload], x=6, y=19))
+        target = link("", "workload", pod.workload).get("href")
+        bar.append(element("a", "", box, href=target, tabindex=-1) if target else box)
+        left += share
+    if rest := load.pods[_MAX_PODS:]:
+        usage = sum(pod.usage for pod in rest)
+        title = element("title", "", f"{count_noun(len(rest), 'more pod')}: {format_usage(usage, resource)}")
+        box = element("rect", "", title, x=f"{left:.2%}", width=f"{usage / width:.2%}", height="100%")
+        bar.append(element("g", "pod", box))
+    return bar
+
+
+def _list_workloads(loads: Mapping[SharedResource, NodeLoad], names: Mapping[str, str], link: Link) -> Element:
+    roles = {pod.workload: pod.role for load in loads.values() for pod in load.pods}
+    workloads = sorted(roles, key=lambda name: ("aggressor", "victim", "").index(roles[name]))
+    line = element("p", "pods")
+    for name in workloads[:_MAX_PODS]:
+        line.append(element("span", f"pod {roles[name]}", link(names[name], "workload", name), title=roles[name]))
+    if rest := workloads[_MAX_PODS:]:
+        line.append(element("span", "quiet", f"and {len(rest):,} more"))
+    return line

@@ -1,0 +1,210 @@
+"""The list of problems with which every report begins, and the words for a finding's harm and state.
+
+A *problem* is all findings of one aggressor, or one other cause. Severity, state and actions are only read here.
+"""
+
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Sequence
+from datetime import datetime
+from typing import Final
+
+from colocation_advisor.report import wording
+from colocation_advisor.report.blocks import Item, Problem
+from colocation_advisor.report.times import format_time
+from colocation_advisor.report.wording import Names
+from featurestore.findings.acceptance import list_accepted
+from featurestore.findings.harm import rank_urgency
+from featurestore.findings.ranking import RESOURCE_NAMES
+from featurestore.records.finding_parts import Action, Harm
+from featurestore.records.findings import (
+    Finding,
+    Findings,
+    FindingState,
+    NodeFinding,
+    NoisyNeighbour,
+    SharedCause,
+)
+from featurestore.records.incidents import IncidentCause, SharedResource
+from featurestore.records.verdicts import Reason
+from pipeline.formats import (
+    format_change,
+    format_duration,
+    format_duration_change,
+    format_share,
+    format_two_digits,
+)
+from pipeline.workload_names import FOREIGN_WORKLOAD
+
+_STATES: Final = {
+    FindingState.ACTIVE: "Not fixed",
+    FindingState.CHANGED: "Changed, but not yet tested",
+    FindingState.QUIET: "Quiet",
+    FindingState.FIXED: "Fixed",
+    FindingState.APART: "On separate nodes",
+    FindingState.NOT_MEASURED: "Not measured",
+}
+
+
+def build_problems(findings: Findings, names: Names, selected: Iterable[Finding] | None = None) -> list[Problem]:
+    """Group the `selected` findings, by default the current ones, by their cause. The worst comes first."""
+    if selected is None:
+        selected = [finding for finding in findings.all_causes if finding.is_current]
+    groups = defaultdict[str, list[Finding]](list)
+    for finding in sorted(selected, key=rank_urgency, reverse=True):
+        groups[finding.subject.aggressor or finding.id].append(finding)
+    actions: dict[str, Action] = {}
+    for action in sorted(findings.plan, key=lambda action: not action.changes):
+        for name in action.finding_ids:
+            actions.setdefault(name, action)
+    accepted = list_accepted(findings)
+    lasting = {incident.id for incident in findings.incidents if incident.end is None}
+    problems = []
+    for worst, *others in groups.values():
+        sentence = _tell_finding(worst, names)
+        if victims := {name for finding in others for name in finding.victims}.difference(worst.victims):
+            sentence += f"; {wording.count_noun(len(victims), 'more victim')}"
+        status = _describe_status(worst, findings.until, is_lasting=not lasting.isdisjoint(worst.incidents))
+        if until := accepted.get(worst.subject):
+            status += f", accepted until {until}"
+        step = actions.get(worst.id)
+        problems.append(Problem(worst, f"{sentence}.", f"{status}.", _describe_remedy(worst, step), step))
+    return problems
+
+
+def _tell_finding(finding: Finding, names: Names) -> str:
+    victims = wording.join_workloads(finding.victims, names, 1)
+    harm = finding.harm
+    effect = describe_effect(finding)
+    verb = "harmed" if harm.is_disruptive or finding.disruptions else "slowed down"
+    if not isinstance(finding, NoisyNeighbour):
+        return f"{victims} was {verb} by {name_cause(finding, names)}: {effect}"
+    aggressor = names[finding.aggressor].replace(FOREIGN_WORKLOAD, wording.capitalize(FOREIGN_WORKLOAD))
+    resource = _name_resource(finding)
+    if resource and (harm.kills or harm.evictions or harm.node_losses or harm.restarts):
+        return f"{aggressor} took the node's {resource}, and {victims} was {effect}"
+    if finding.slowdown is not None and not harm.has_loss:
+        verb = "can slow down"
+    means = f" through {resource}" if resource else ""
+    return f"{aggressor} {verb} {victims}{means}: {effect}"
+
+
+def _name_resource(finding: Finding) -> str:
+    if finding.resource in set(SharedResource):
+        return SharedResource(finding.resource).label
+    return RESOURCE_NAMES.get(finding.resource, "")
+
+
+def name_cause(finding: Finding, names: Names) -> str:
+    """Name a finding's aggressor or other cause."""
+    if isinstance(finding, NoisyNeighbour):
+        return names[finding.aggressor]
+    cause = wording.CAUSES[finding.cause]
+    if isinstance(finding, SharedCause):
+        return f"{cause} (with {names[finding.related]})"
+    if isinstance(finding, NodeFinding):
+        return f"{cause} ({wording.join_names(finding.node.split(', '), 2)})"
+    return cause
+
+
+def _describe_status(finding: Finding, until: datetime | None, *, is_lasting: bool) -> str:
+    text = _STATES[finding.state]
+    if finding.state is not FindingState.ACTIVE:
+        return f"{text} since {format_time(finding.since, until)}" if finding.since else text
+    if is_lasting:
+        text = "Still going on"
+    elif finding.since and finding.first_seen and finding.since > finding.first_seen:
+        text = "Back again"
+    return f"{text}, last seen {format_time(finding.last_seen, until)}" if finding.last_seen else text
+
+
+def _describe_remedy(finding: Finding, action: Action | None) -> Item:
+    if action:
+        return Item("Fix" if action.changes else "Advice", action.title)
+    if finding.receipt:
+        return Item("Proof", finding.receipt.description)
+    if finding.state is FindingState.CHANGED and finding.change:
+        return Item("Change", finding.change.description)
+    if finding.needs_action:
+        return Item("Fix", "The plan has no action for it.")
+    return Item("Fix", f"None is needed now. {finding.obstacle}".strip())
+
+
+def describe_result(findings: Findings, problems: Sequence[Problem]) -> str:
+    """Summarise the problems in one sentence, without claiming more than was checked."""
+    if findings.gaps == [(findings.since, findings.until)]:
+        return "There is no data in this range."
+    if problems:
+        counts = Counter(problem.label for problem in problems)
+        parts = ", ".join(f"{count:,} {label}" for label, count in counts.items())
+        return (
+            f"{wording.count_noun(len(problems), 'problem')} in {format_duration(86_400 * findings.days)}: {parts}."
+        )
+    if count := sum(incident.cause is not IncidentCause.OWN for incident in findings.incidents):
+        return f"{wording.count_noun(count, 'incident')} occurred, but no neighbour can be named as the culprit."
+    if findings.findings:
+        return "No known noisy neighbour did harm in this period."
+    return wording.describe_empty_result(findings)
+
+
+def describe_effect(finding: Finding) -> str:
+    """Say what a cause did in the period or, if that is not known, what it can do."""
+    harm = finding.harm
+    if finding.slowdown is None and not harm.has_loss:
+        return "no incident in this period"
+    if not isinstance(finding, NoisyNeighbour):
+        is_measured = harm.is_disruptive or harm.slowdown or finding.slowdown is None
+        return describe_harm(harm) if is_measured else wording.describe_size(finding)
+    basis = "; rests on load" if finding.reason == Reason.HEAVY_LOAD else ""
+    if not harm.has_loss or finding.is_tail_only:
+        return f"{wording.format_harm(finding)}, estimated for a fully busy neighbour{basis}"
+    return describe_harm(harm) + basis
+
+
+def describe_harm(harm: Harm) -> str:
+    """Say what a victim lost: "killed 3 times", "8 → 28 ms (+250 %) for 13 % of requests"."""
+    parts = []
+    counts = {
+        "killed": harm.kills,
+        "evicted": harm.evictions,
+        "lost with its node": harm.node_losses,
+        "restarted": harm.restarts,
+    }
+    for verb, count in counts.items():
+        if count:
+            parts.append(f"{verb} once" if count < 1.5 else f"{verb} {count:,.0f} times")
+    if harm.errors:
+        parts.append(wording.count_noun(max(round(harm.errors), 1), "error"))
+    if harm.latency_s and harm.usual_latency_s:
+        change = format_duration_change(harm.usual_latency_s, harm.latency_s)
+        change += f" ({format_change(harm.latency_s / harm.usual_latency_s - 1)})"
+        if harm.request_share is not None:
+            change += f" for {format_share(harm.request_share)} of requests"
+        parts.append(change)
+    elif harm.slowdown and harm.request_share:  # A team sees only ratios for a victim of another namespace.
+        parts.append(f"{format_share(harm.slowdown)} slower for {format_share(harm.request_share)} of requests")
+    elif harm.wait:
+        change = " → ".join(format_two_digits(round(100 * share, 1)) for share in (harm.usual_wait or 0.0, harm.wait))
+        parts.append(f"waits {change} % of the time")
+    elif harm.request_s:
+        parts.append(f"{wording.format_lost(harm.request_s)} of delay over all requests")
+    elif harm.wait_s:
+        parts.append(f"waited for {wording.format_lost(harm.wait_s)}")
+    elif harm.slowdown:
+        parts.append(f"{format_share(harm.slowdown)} slower")
+    return ", ".join(parts) or "disrupted"
+
+
+def describe_state(finding: Finding) -> str:
+    """Say what is true of a finding now, with the receipt of its fix."""
+    text = finding.state.label.capitalize()
+    if finding.since:
+        text += f" since {format_time(finding.since)}"
+    if finding.receipt:
+        return f"{text}. {finding.receipt.description}"
+    if finding.state is FindingState.CHANGED and finding.change:
+        return f"{text}. {finding.change.description}"
+    if finding.obstacle:
+        return f"{text}. {finding.obstacle}"
+    if finding.state is FindingState.NOT_MEASURED:
+        return f"{text}. Its metrics are missing, or it has no quiet time or replica to compare with."
+    return f"{text}."

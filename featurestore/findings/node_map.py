@@ -1,0 +1,138 @@
+"""Read which pods shared the worst nodes of a period, and what they used.
+
+A node is shown in one window for each resource, so that its pods really ran together. That is the window in which
+its aggressors and victims used most or, if it has none, its busiest one.
+"""
+
+from collections import defaultdict
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+from datetime import datetime
+from typing import Final, Literal, NamedTuple
+
+from duckdb import DuckDBPyConnection
+
+from featurestore.findings.harm import rank_urgency
+from featurestore.records.findings import Finding, Findings, NoisyNeighbour
+from featurestore.records.incidents import SharedResource
+from featurestore.store.timelines import IS_VISIBLE, USAGE_COLUMNS
+from pipeline.records import Period
+from pipeline.workload_names import FOREIGN_WORKLOAD
+
+Role = Literal["aggressor", "victim", ""]
+
+_WINDOWS: Final = f'windows WHERE cluster = $cluster AND "time" >= $since AND "time" < $until AND {IS_VISIBLE}'
+_RESIDENTS: Final = f"SELECT workload, list(node) FROM (SELECT DISTINCT workload, node FROM {_WINDOWS}) GROUP BY ALL"
+_PODS: Final = f"""
+WITH pods AS (
+    SELECT node, "time", workload, pod, {{usage}} AS amount, {{capacity}} AS capacity,
+        node || ' ' || workload IN (SELECT unnest($marked::VARCHAR[])) AS is_marked
+    FROM {_WINDOWS} AND node IN (SELECT unnest($nodes::VARCHAR[])) AND isfinite({{usage}})
+), peaks AS (
+    SELECT DISTINCT ON (node) node, "time" FROM pods GROUP BY node, "time"
+    ORDER BY sum(amount) FILTER (is_marked) DESC NULLS LAST, sum(amount) DESC, "time" DESC
+)
+SELECT node, "time", capacity, workload, pod, amount FROM pods SEMI JOIN peaks USING (node, "time")
+ORDER BY is_marked DESC, amount DESC, pod
+"""
+
+
+class MappedPod(NamedTuple):
+    """A pod, its usage in cores or bytes, and its workload's role on this node."""
+
+    workload: str
+    name: str
+    usage: float
+    role: Role
+
+
+class NodeLoad(NamedTuple):
+    """The usage of one resource in one window. Aggressors and victims come first, and then the largest pods."""
+
+    at: datetime
+    capacity: float | None
+    pods: list[MappedPod]
+
+    @property
+    def usage(self) -> float:
+        """The usage of all pods."""
+        return sum(pod.usage for pod in self.pods)
+
+
+@dataclass(frozen=True)
+class NodeMap:
+    """The measured resources of some `nodes`, the worst first, and the `total` number of nodes."""
+
+    nodes: dict[str, dict[SharedResource, NodeLoad]] = field(default_factory=dict)
+    total: int = 0
+
+
+def read_node_map(
+    con: DuckDBPyConnection,
+    cluster: str,
+    findings: Findings,
+    *,
+    period: Period | None = None,
+    limit: int = 6,
+    search: str = "",
+    visible: Sequence[str] | None = None,
+) -> NodeMap:
+    """Read the map from the stored windows.
+
+    Args:
+        con: A connection to the store.
+        cluster: The cluster's name.
+        findings: They mark the pods and rank the nodes.
+        period: By default, that of the findings.
+        limit: The largest number of nodes.
+        search: A text that the names of the nodes must contain.
+        visible: The only workloads whose windows may be read, if not all may.
+    """
+    span = period or findings
+    scope = {"cluster": cluster, "since": span.since, "until": span.until, "visible": visible}
+    nodes_of = {workload: set(nodes) for workload, nodes in con.execute(_RESIDENTS, scope).fetchall()}
+    names = {node for nodes in nodes_of.values() for node in nodes if search.casefold() in node.casefold()}
+    located = locate_findings(findings, nodes_of)
+    ranked = [node for node in located if node in names] + sorted(names.difference(located))
+    roles = {node: _assign_roles(located[node]) for node in ranked[:limit]}
+    marked = [f"{node} {workload}" for node in roles for workload in roles[node]]
+    result = NodeMap({node: {} for node in roles}, len(names))
+    for resource, columns in USAGE_COLUMNS.items():
+        rows = con.execute(_PODS.format(**columns), scope | {"nodes": list(roles), "marked": marked}).fetchall()
+        for node, at, capacity, workload, pod, amount in rows:
+            load = result.nodes[node].setdefault(resource, NodeLoad(at, capacity, []))
+            load.pods.append(MappedPod(workload, pod, amount, roles[node].get(workload, "")))
+    return result
+
+
+def locate_findings(findings: Findings, nodes_of: Mapping[str, Collection[str]]) -> defaultdict[str, list[Finding]]:
+    """Return the current findings of each node, the worst node first, given the nodes of each workload.
+
+    A finding is where it was measured. If it does not say, it is where both workloads run or, for a team,
+    where its own runs.
+    """
+    incident_nodes = {incident.id: incident.node for incident in findings.incidents}
+    located = defaultdict[str, list[Finding]](list)
+    for finding in sorted(findings.all_causes, key=rank_urgency, reverse=True):
+        if not finding.is_current:
+            continue
+        nodes = {incident_nodes[name] for name in finding.incidents if name in incident_nodes}
+        nodes.update(filter(None, finding.subject.node.split(", ")))
+        if isinstance(finding, NoisyNeighbour):
+            nodes.update(finding.contention.nodes if finding.contention else ())
+            sides = [name for name in (finding.victim, finding.aggressor) if not name.startswith(FOREIGN_WORKLOAD)]
+            nodes = nodes or set.intersection(*(set(nodes_of.get(name, ())) for name in sides))
+        for node in sorted(nodes):
+            located[node].append(finding)
+    return located
+
+
+def _assign_roles(findings: Sequence[Finding]) -> dict[str, Role]:
+    """Give each workload the role that it has in its worst finding."""
+    roles: dict[str, Role] = {}
+    for finding in findings:
+        if isinstance(finding, NoisyNeighbour):
+            roles.setdefault(finding.aggressor, "aggressor")
+        for victim in finding.victims:
+            roles.setdefault(victim, "victim")
+    return roles
