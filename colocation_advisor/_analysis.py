@@ -13,6 +13,7 @@ from colocation_advisor._training import CLUSTER, train_model
 from colocation_advisor.scanner import options as scan_options
 from colocation_advisor.scanner.analysis import ScanResult, run_scan
 from featurestore.arrow_conversion import to_frame
+from featurestore.findings.node_map import read_node_map
 from featurestore.findings.plot_queries import MAX_PLOTS, build_plots
 from featurestore.records.hourly_loss import RETENTION
 from featurestore.store.loss_queries import read_loss
@@ -141,6 +142,7 @@ def analyze(
         period = Period(findings.since or seen, findings.until or seen)
         loss = store.read(lambda con: read_loss(con, CLUSTER, period.since))
         plots = build_plots(store, CLUSTER, period, findings.slowdowns[:MAX_PLOTS])
+        node_map = store.read(lambda con: read_node_map(con, CLUSTER, findings))
     findings = replace(findings, notes=notes + findings.notes)
     pairs = to_frame(snapshot["pairs"]).merge(to_frame(snapshot["window_pairs"]), on=["victim", "aggressor"])
-    return Result(ScanResult(findings, "DataFrame", plots, rows, pairs, loss=loss))
+    return Result(ScanResult(findings, "DataFrame", plots, rows, pairs, loss, node_map))

@@ -57,7 +57,7 @@ def demo(
         typer.Option("--verbose", "-v", help="also show the collected data and all reasons"),
     ] = False,
 ) -> None:
-    """Show every output on two recordings and some examples."""
+    """Show every output on recordings and some examples."""
     from colocation_advisor.demo.run import run_demo
     from jobs.runtime.signals import run_and_exit_cleanly
 

@@ -1,6 +1,7 @@
 """Print the results of the demo."""
 
 import os
+import re
 import shutil
 import sys
 from collections import defaultdict
@@ -10,6 +11,7 @@ from itertools import groupby
 from pathlib import Path
 
 from colocation_advisor.demo import example_inputs, served_cluster
+from colocation_advisor.demo.fix_story import FixStory
 from colocation_advisor.demo.recording import Recording
 from colocation_advisor.demo.replay_environment import CLUSTER
 from colocation_advisor.demo.results import (
@@ -19,16 +21,15 @@ from colocation_advisor.demo.results import (
     count_detections,
     most_harmless_pair,
 )
-from colocation_advisor.demo.service_scan import THRESHOLD, ServiceRecording, count_scan_detections
+from colocation_advisor.report.blocks import Outline, Section
 from colocation_advisor.report.host_rules import describe_pod_rules
-from colocation_advisor.report.incidents import tell_incident
+from colocation_advisor.report.problems import build_problems, describe_result
 from colocation_advisor.report.recommendation import format_recommendation
-from colocation_advisor.report.terminal import render_summary
+from colocation_advisor.report.terminal import render_outline, render_summary
 from colocation_advisor.report.wording import join_names
-from featurestore.findings.ranking import omit_kinds, shorten_names
+from featurestore.findings.ranking import shorten_names
 from featurestore.profiles.function_profiles import RESOURCES
 from featurestore.records.findings import Findings
-from featurestore.records.incidents import Incident
 from featurestore.snapshot import Snapshot
 from jobs.runtime.text_wrapping import wrap_text
 from rules.view.labels import label_value
@@ -36,8 +37,6 @@ from rules.view.labels import label_value
 #: Number of interfering pairs in the table, by default and with ``--verbose``.
 _PAIRS = 3
 _VERBOSE_PAIRS = 10
-#: Number of findings of the scan in the table.
-_FINDINGS = 4
 
 
 def print_line(text: str = "") -> None:
@@ -45,43 +44,33 @@ def print_line(text: str = "") -> None:
     _write(wrap_text(text))
 
 
-def print_incident(incident: Incident) -> None:
-    """Tell the recorded incident."""
-    print_line("An incident (recorded: an OOM kill on a real node)")
-    story = " ".join(tell_incident(incident, omit_kinds(incident.workloads), is_brief=True))
-    print_line(f"{incident.start:%H:%M}, {story}")
-    print_line("")
-
-
-def print_scan_introduction(recording: ServiceRecording) -> None:
-    """Say what the demo is about to scan."""
-    nodes = sum(item["kind"] == "Node" for item in recording.objects)
-    minutes = (recording.until - recording.since).total_seconds() / 60
-    print_line(f"1. Findings for services (recorded: {minutes:.0f} minutes of real programs on {nodes} nodes)")
-
-
-def print_scan(recording: ServiceRecording, findings: Findings, html: Path | None, *, verbose: bool) -> None:
-    """Print the scan's most costly findings next to the directly measured slowdowns."""
+def print_harm(findings: Findings, *, verbose: bool) -> None:
+    """Print what a scan found before the fixes."""
+    print_line("1. From harm to a proven fix (recorded: two real nodes; the advisor itself ran on node-1)")
     if verbose:
-        _write(f"\n{render_summary(findings).rstrip()}\n")
-    names = shorten_names(findings)
-    rows = []
-    for finding in findings.slowdowns if verbose else findings.slowdowns[:_FINDINGS]:
-        measured = recording.measured.get((finding.victim, finding.aggressor))
-        learned = (_percent(finding.slowdown or 0.0), _interval(finding.low or 0.0, finding.high or 0.0))
-        truth = "-" if measured is None else _percent(measured["slowdown"])
-        rows.append((names[finding.victim], names[finding.aggressor], *learned, truth))
-    _print_table("", ("victim", "aggressor", "slowdown", "90 % interval", "measured directly"), rows, range(2, 5))
-    holds = [
-        (each.low or 0.0) <= measured["slowdown"] <= (each.high or 0.0)
-        for each in findings.slowdowns
-        if (measured := recording.measured.get((each.victim, each.aggressor)))
-    ]
-    detections = _describe_detections(count_scan_detections(recording, findings.findings), THRESHOLD)
-    _write(wrap_text(f"{detections} {sum(holds)} of {len(holds)} intervals hold the measurement.", "  "))
-    report = "Add --html FILE for a report with plots." if html is None else f"Report with plots: {html}"
-    first = f"First action: {findings.plan[0].title} " if findings.plan else ""
-    _write(wrap_text(first + report, "  "))
+        _write(render_summary(findings))
+    else:
+        _print_problems("A scan finds", findings)
+
+
+def print_fixes(story: FixStory, findings: Findings, html: Path | None) -> None:
+    """Print the applied commands, what a scan found after them, and what was measured without the advisor."""
+    print_line("These commands of the plan were applied, and then both loads were repeated:")
+    for command in story.commands:
+        _write("  " + re.sub(r'--context "[^"]*"', "...", command))
+    print_line()
+    _print_problems("A second scan, which has seen more bursts before the fix too, finds", findings)
+    slowdowns = [f"{_percent(value)} for {name}" for name, value in story.measure_remaining_slowdowns().items()]
+    print_line(
+        f"What remained for the clients: {story.count_restarts('shop')} kills and, by their own timer instead of the"
+        f" servers', {' and '.join(slowdowns)} during a burst."
+    )
+    print_line("Add --html FILE for a report with plots." if html is None else f"Report with plots: {html}")
+
+
+def _print_problems(introduction: str, findings: Findings) -> None:
+    problems = build_problems(findings, shorten_names(findings))
+    _write(render_outline(Outline(f"{introduction} {describe_result(findings, problems)}", [Section("", problems)])))
 
 
 def print_introduction(recording: Recording) -> None:
@@ -111,7 +100,14 @@ def print_pairs(result: DemoResult, *, verbose: bool) -> None:
         pairs.append(harmless)
     _print_table(
         "The strongest pairs and a harmless one:" if verbose else "",
-        ("victim", "aggressor", "slowdown", "90 % interval", "measured directly", *(("90 % interval",) * verbose)),
+        (
+            "victim",
+            "aggressor",
+            "if fully busy",
+            "90 % interval",
+            "measured directly",
+            *(("90 % interval",) * verbose),
+        ),
         [_pair_row(pair, verbose) for pair in pairs],
         right_aligned=range(2, 6),
     )
@@ -142,6 +138,7 @@ def print_recommendation(result: DemoResult, *, verbose: bool) -> None:
     _write(wrap_text("; ".join(dict.fromkeys(_describe_terms(result))), "  Patch:       "))
     worst = recommendation.nodes[-1]
     _write(wrap_text(f"on {worst.name}, {worst.reasons[0]}", "  Reason:      "))
+    _write("  An earlier build of the advisor ran on node-2, and is a real noisy neighbour in this recording.")
 
 
 def _describe_terms(result: DemoResult) -> Iterator[str]:
@@ -227,9 +224,10 @@ def print_serving(url: str, settings_file: Path) -> None:
     """Say where the server listens, and which of its data is real."""
     print_line()
     print_line(
-        f"Both recordings now end at the present: the services as cluster {served_cluster.CLUSTER}, and the functions"
-        f" as cluster {CLUSTER}. The intents, the stream job, the disks and the region are examples. Copies of the"
-        " recorded pods go through the webhook. They never run, so their trial gets no verdict."
+        f"The recordings were moved to the present. Part 1 is in the clusters {served_cluster.BEFORE_FIX} and"
+        f" {served_cluster.AFTER_FIX}, and the functions are in {CLUSTER}. The cluster {served_cluster.CLUSTER} has a"
+        " longer recording of six servers, and the examples. Copies of its pods go through the webhook. They never"
+        " run, so their trial gets no verdict."
     )
     _write(f"\nThe web UI is at {url}/ and the metrics are at {url}/metrics.")
     _write(f"Settings: {settings_file}. Press Ctrl-C to stop.")

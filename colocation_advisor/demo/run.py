@@ -1,4 +1,4 @@
-"""Run the demo: scan a recording of services, learn from a recording of functions, and plan the example inputs."""
+"""Run the demo: follow recorded harm to its fix, learn from recorded functions, and plan the example inputs."""
 
 import os
 import tempfile
@@ -8,10 +8,8 @@ from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
 
-import msgspec
-
 from colocation_advisor.demo import output, served_cluster, service_scan, time_shift
-from colocation_advisor.demo.memory_incident import explain_recorded_kill
+from colocation_advisor.demo.fix_story import FixStory, load_fix_story
 from colocation_advisor.demo.recording import Recording, load_recording
 from colocation_advisor.demo.replay_environment import CLUSTER, check_directory, collection_time, replay
 from colocation_advisor.demo.results import DemoResult, compare_pairs, strongest_pair
@@ -50,7 +48,9 @@ def run_demo(
         verbose: Whether to print details.
     """
     functions = load_recording(swap)
+    story = load_fix_story()
     services = service_scan.load_service_recording()
+    stages = {served_cluster.BEFORE_FIX: story.before, served_cluster.AFTER_FIX: story.after}
     with _work_directory(directory) as home, without_setting_variables(), ExitStack() as servers:
         more_settings = ""
         admitted: list[object] = []
@@ -59,11 +59,13 @@ def run_demo(
             more_settings = servers.enter_context(
                 served_cluster.serve_objects(services, home, _check_port(port), admitted)
             )
+            for cluster, stage in stages.items():
+                more_settings += servers.enter_context(served_cluster.serve_cluster(cluster, stage.objects, home))
             shift = time_shift.measure_age(collection_time(functions))
         path = servers.enter_context(replay(functions, home, more_settings=more_settings))
         settings = config.load_settings(path)
         _forget_earlier_run(settings)
-        scan = _scan_services(services, html or (directory and directory / "report.html"), verbose=verbose)
+        scans = _tell_fix_story(story, html or (directory and directory / "report.html"), verbose=verbose)
         output.print_introduction(functions)
         result = run_pipeline(functions, settings, shift)
         if verbose:
@@ -72,7 +74,10 @@ def run_demo(
         output.print_profiles(result)
         output.print_recommendation(result, verbose=verbose)
         if serve:
-            served_cluster.collect_and_learn(services, scan.windows, settings)
+            age = time_shift.measure_age(story.after.until)
+            for (cluster, stage), scan in zip(stages.items(), scans, strict=True):
+                served_cluster.store_recording(cluster, stage, scan, settings, age)
+            served_cluster.collect_and_learn(services, settings)
             output.print_examples(snapshot_file.load_snapshot(settings.store.snapshot))
             return _serve(services, settings, path, admitted)
         output.print_examples()
@@ -123,21 +128,19 @@ def _forget_earlier_run(settings: config.Settings) -> None:
     if not settings.store.path.exists():
         return
     with Store(settings.store.path).session() as session:
-        for cluster in (CLUSTER, served_cluster.CLUSTER):
+        for cluster in (CLUSTER, served_cluster.CLUSTER, served_cluster.BEFORE_FIX, served_cluster.AFTER_FIX):
             queries.purge_cluster(session, cluster)
 
 
-def _scan_services(recording: ServiceRecording, html: Path | None, *, verbose: bool) -> ScanResult:
+def _tell_fix_story(story: FixStory, html: Path | None, *, verbose: bool) -> tuple[ScanResult, ScanResult]:
     output_files.check_destinations(html, None)
-    incident = explain_recorded_kill()
-    output.print_incident(incident)
-    output.print_scan_introduction(recording)
-    result = replace(service_scan.scan_recording(recording), source="the demo's recording")
+    before = service_scan.scan_recording(story.before)
+    output.print_harm(before.findings, verbose=verbose)
     if html is not None:
-        findings = msgspec.structs.replace(result.findings, incidents=[incident, *result.findings.incidents])
-        output_files.write_report(replace(result, findings=findings), html)
-    output.print_scan(recording, result.findings, html, verbose=verbose)
-    return result
+        output_files.write_report(replace(before, source="The demo's recording, before the fixes"), html)
+    after = service_scan.scan_recording(story.after)
+    output.print_fixes(story, after.findings, html)
+    return before, after
 
 
 def _serve(services: ServiceRecording, settings: config.Settings, path: Path, admitted: list[object]) -> int:

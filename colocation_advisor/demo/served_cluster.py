@@ -1,10 +1,10 @@
-"""The cluster whose webhook ``colocate demo --serve`` runs: the recording of services, with the example inputs."""
+"""The clusters of services in ``colocate demo --serve``. `CLUSTER` has the webhook and the example inputs."""
 
 import base64
 import json
 import threading
 import uuid
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from datetime import UTC, datetime, timedelta
 from itertools import cycle
@@ -17,8 +17,8 @@ import pyarrow.compute as pc
 
 from colocation_advisor.demo import example_inputs, time_shift
 from colocation_advisor.demo.fake_servers import list_handler, serve_json, write_kubeconfig
-from colocation_advisor.demo.memory_incident import explain_recorded_kill
-from colocation_advisor.demo.service_scan import LIST_PATHS, ServiceRecording
+from colocation_advisor.demo.service_scan import LIST_PATHS, ServiceRecording, scan_recording
+from colocation_advisor.scanner.analysis import ScanResult
 from colocation_advisor.server.webhook import admission_review
 from featurestore.registry.snapshot_builder import publish_snapshot
 from featurestore.store.control_store import ControlStore
@@ -27,7 +27,6 @@ from featurestore.store.ingest import ingest
 from jobs.config import Settings
 from jobs.disks.inputs import read_state_directory
 from jobs.history import collect
-from jobs.history.findings_update import update_findings
 from jobs.history.incident_search import save_incidents
 from jobs.runtime.periodic import PeriodicTask
 from jobs.streams.job_file import read_job_file
@@ -42,13 +41,16 @@ from pipeline.records import Batch, Period
 from pipeline.schemas import USAGE
 
 CLUSTER: Final = "services"
+BEFORE_FIX: Final = "before-fix"
+AFTER_FIX: Final = "after-fix"
 
 _SETTINGS: Final = """\
 advice.namespaces = {{platform = "prefer"}}
 advice.across_namespaces = ["platform"]
 serve.cluster = "{cluster}"
 serve.port = {port}
-
+"""
+_CLUSTER_SETTINGS: Final = """
 [[clusters]]
 name = "{cluster}"
 kubernetes.kubeconfig = {kubeconfig}
@@ -59,8 +61,6 @@ _PATHS: Final = {
     "Service": api_paths.SERVICES.path(),
     "ConsistentRegion": regions.PATH,
 }
-#: The model is trained this many minutes before the end of the recording, as a schedule would have done.
-_TRAINING_MINUTES: Final = (60, 0)
 #: How busy the example drives are.
 _DRIVE_USAGE: Final = (("node-1", "sda", 0.1), ("node-1", "sdb", 0.7), ("node-2", "sda", 0.3))
 _POD_INTERVAL_S: Final = 5.0
@@ -72,54 +72,63 @@ def serve_objects(recording: ServiceRecording, directory: Path, port: int, admit
     """Serve the recorded and the example objects as a Kubernetes API, and yield the settings that use it."""
     region = example_inputs.build_region_resource(datetime.now(UTC) - timedelta(minutes=1))
     objects = [*recording.objects, *read_state_directory(example_inputs.DISK_STATE), region]
+    with serve_cluster(CLUSTER, objects, directory, admitted) as settings:
+        yield _SETTINGS.format(cluster=CLUSTER, port=port) + settings
+
+
+@contextmanager
+def serve_cluster(
+    cluster: str, objects: Sequence[Any], directory: Path, admitted: Sequence[Any] = ()
+) -> Iterator[str]:
+    """Serve objects as a Kubernetes API, and yield the settings of a cluster that uses it."""
     lists = {path: (kind, [item for item in objects if item["kind"] == kind]) for kind, path in _PATHS.items()}
     lists[api_paths.PODS.path("platform")] = ("Pod", admitted)  # The trial looks here for its pods, which never run.
-    home = directory.resolve() / CLUSTER
+    home = directory.resolve() / cluster
     home.mkdir(exist_ok=True)
     with serve_json(list_handler(lists, threading.Event())) as url:
         kubeconfig = json.dumps(str(write_kubeconfig(home, url)))
-        yield _SETTINGS.format(cluster=CLUSTER, port=port, kubeconfig=kubeconfig)
+        yield _CLUSTER_SETTINGS.format(cluster=cluster, kubeconfig=kubeconfig)
 
 
-def collect_and_learn(recording: ServiceRecording, windows: pa.Table, settings: Settings) -> None:
-    """Store the cluster's objects and the scanned `windows` as if they had just ended, train, and start a trial."""
+def store_recording(
+    cluster: str, recording: ServiceRecording, scan: ScanResult, settings: Settings, shift: timedelta
+) -> None:
+    """Store a recording's objects and its scanned windows and incidents, all moved by `shift`, and train."""
+    from jobs.history import learn  # It loads Numba and scikit-learn, for which the scan should not wait.
+
     store = Store(settings.store.path)
-    shift = time_shift.measure_age(recording.until)
-    sources = ("nodes", "placements", "workloads")
-    collect.run(settings, now=lambda: recording.until, only=sources, clusters=[CLUSTER])
-    store.write(lambda con: time_shift.shift_history(con, CLUSTER, shift))
-    times = pc.add(windows["time"], pa.scalar(shift))
-    windows = windows.set_column(windows.column_names.index("time"), "time", times)
-    for minutes in _TRAINING_MINUTES:
-        _learn_until(recording.until + shift - timedelta(minutes=minutes), windows, store, settings)
+    end = recording.until
+    collect.run(settings, now=lambda: end, only=("nodes", "placements", "workloads"), clusters=[cluster])
+    for batch in (Batch("windows", scan.windows, watermark=end), _build_usage(scan.windows, end)):
+        ingest(store, cluster, batch, collected=end, overlap=timedelta(0), started=end)
+    store.write(lambda con: time_shift.shift_history(con, cluster, shift))
+    period = Period(recording.since + shift, end + shift)
+    incidents = [time_shift.shift_incident(incident, shift) for incident in scan.findings.incidents]
+    store.write(lambda con: save_incidents(con, cluster, incidents, period))
+    learn.run_training(settings, cluster, now=lambda: period.until + timedelta(seconds=1), full=True)
+
+
+def collect_and_learn(recording: ServiceRecording, settings: Settings) -> None:
+    """Store the webhook's cluster as if its recording had just ended, add the examples, and start a trial."""
+    store_recording(CLUSTER, recording, scan_recording(recording), settings, time_shift.measure_age(recording.until))
+    store = Store(settings.store.path)
     now = datetime.now(UTC)
     collect.run(settings, now=lambda: now, only=("disks", "regions"), clusters=[CLUSTER])
-    ingest(store, CLUSTER, _build_usage(windows, now), collected=now, overlap=timedelta(0))
-    incident = explain_recorded_kill(recording.until + shift)
-    store.write(lambda con: save_incidents(con, CLUSTER, [incident], Period(incident.start, now)))
-    update_findings(settings, store, CLUSTER, now)
+    drives = [("drive", node, device, "busy_ratio", now, ratio) for node, device, ratio in _DRIVE_USAGE]
+    ingest(store, CLUSTER, Batch("usage", rows_to_table(USAGE, list(drives))), collected=now, overlap=timedelta(0))
     publish_snapshot(store, settings.store.snapshot, now)
     start_trial(settings, CLUSTER, "platform", TrialOptions(), now)
     update_trials(settings, now)
 
 
 def _build_usage(windows: pa.Table, at: datetime) -> Batch:
-    """Return the usage of the example drives, and for each node the mean usage of its recorded pods together."""
-    rows = [("drive", node, device, "busy_ratio", at, ratio) for node, device, ratio in _DRIVE_USAGE]
+    """Return the usage of each node's pods together in the last window."""
+    pods = windows.filter(pc.field("time") == pc.max(windows["time"])).to_pandas()
+    rows = []
     for metric in ("cpu_cores", "memory_bytes"):
-        pods = windows.select(["node", "time", metric]).to_pandas()
-        totals = pods.groupby(["node", "time"], observed=True)[metric].sum()
-        means = totals.groupby("node", observed=True).mean()
-        rows += [("node", "", node, metric, at, mean) for node, mean in means.items()]
+        totals = pods.groupby("node", observed=True)[metric].sum()
+        rows += [("node", "", node, metric, at, total) for node, total in totals.items()]
     return Batch("usage", rows_to_table(USAGE, list(rows)))
-
-
-def _learn_until(at: datetime, windows: pa.Table, store: Store, settings: Settings) -> None:
-    batch = Batch("windows", windows.filter(pc.field("time") < at), watermark=at)
-    from jobs.history import learn  # It loads Numba and scikit-learn, for which the scan should not wait.
-
-    ingest(store, CLUSTER, batch, collected=at, overlap=timedelta(0), started=at)
-    learn.run_training(settings, CLUSTER, now=lambda: at + timedelta(seconds=1), full=True)
 
 
 @contextmanager

@@ -1,4 +1,4 @@
-"""Run ``colocate scan`` on the recording of real services, and compare its findings with direct measurements."""
+"""Run ``colocate scan`` on a recording of real services."""
 
 import gzip
 import json
@@ -20,16 +20,12 @@ from colocation_advisor.scanner.analysis import ScanResult, run_scan
 from colocation_advisor.scanner.options import ScanOptions
 from featurestore.records.findings import (
     Findings,
-    NoisyNeighbour,
 )
 from pipeline.clients import api_paths
 from pipeline.collectors.workloads import OWNER_PATHS
 
 DIRECTORY: Final = Path(__file__).parent / "service_recording"
 RESPONSES_FILE: Final = "prometheus_responses.json.gz"
-
-#: A pair counts as harmful if its measured slowdown is certainly above this, and as harmless if certainly below.
-THRESHOLD: Final = 0.05
 
 LIST_PATHS: Final = {
     "Namespace": api_paths.NAMESPACES.path(),
@@ -111,18 +107,6 @@ def serve_recording(recording: ServiceRecording, prometheus: JsonHandler | None 
             until=recording.until,
             cache_directory=Path(directory, "cache"),
         )
-
-
-def count_scan_detections(recording: ServiceRecording, findings: list[NoisyNeighbour]) -> tuple[int, int, int, int]:
-    """Count the findings among the pairs that the direct measurement shows to be harmful or harmless.
-
-    Returns:
-        The number of harmful pairs that were found and their total, then the same counts for the harmless pairs.
-    """
-    flagged = {(finding.victim, finding.aggressor) for finding in findings}
-    harmful = {pair for pair, row in recording.measured.items() if row["low"] > THRESHOLD}
-    harmless = {pair for pair, row in recording.measured.items() if row["high"] < THRESHOLD}
-    return len(flagged & harmful), len(harmful), len(flagged & harmless), len(harmless)
 
 
 def _replay_handler(responses: Mapping[str, str]) -> JsonHandler:

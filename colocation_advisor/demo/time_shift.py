@@ -4,6 +4,9 @@ from datetime import UTC, datetime, timedelta
 from typing import Final
 
 from duckdb import DuckDBPyConnection
+from msgspec.structs import replace
+
+from featurestore.records.incidents import Incident
 
 #: Whole minutes keep the windows and the usage samples on their grids.
 _STEP: Final = timedelta(minutes=1)
@@ -28,3 +31,23 @@ def shift_history(con: DuckDBPyConnection, cluster: str, shift: timedelta) -> No
         con.execute(
             f"UPDATE {table} SET {assignments} WHERE cluster = $cluster", {"cluster": cluster, "shift": shift}
         )
+
+
+def shift_incident(incident: Incident, shift: timedelta) -> Incident:
+    """Add `shift` to every time of an incident."""
+    victims = []
+    for victim in incident.victims:
+        disruptions = [replace(each, at=each.at + shift) for each in victim.disruptions]
+        victims.append(replace(victim, disruptions=disruptions))
+    plot = incident.plot
+    if plot:
+        plot = replace(plot, times=[time + int(shift.total_seconds()) for time in plot.times])
+    end = incident.end + shift if incident.end else None
+    return replace(
+        incident,
+        start=incident.start + shift,
+        end=end,
+        last_seen=incident.last_seen + shift,
+        victims=victims,
+        plot=plot,
+    )

@@ -27,7 +27,6 @@ from featurestore.records.findings import (
 from featurestore.records.incidents import IncidentCause, SharedResource
 from featurestore.records.verdicts import Reason
 from pipeline.formats import (
-    format_change,
     format_duration,
     format_duration_change,
     format_share,
@@ -37,7 +36,7 @@ from pipeline.workload_names import FOREIGN_WORKLOAD
 
 _STATES: Final = {
     FindingState.ACTIVE: "Not fixed",
-    FindingState.CHANGED: "Changed, but not yet tested",
+    FindingState.CHANGED: "Changed and waiting for a test",
     FindingState.QUIET: "Quiet",
     FindingState.FIXED: "Fixed",
     FindingState.APART: "On separate nodes",
@@ -82,9 +81,11 @@ def _tell_finding(finding: Finding, names: Names) -> str:
     resource = _name_resource(finding)
     if resource and (harm.kills or harm.evictions or harm.node_losses or harm.restarts):
         return f"{aggressor} took the node's {resource}, and {victims} was {effect}"
+    means = f" through {resource}" if resource else ""
+    if finding.is_solved:  # The period's mean includes the time after the fix. The receipt has both figures.
+        return f"{aggressor} {verb} {victims}{means}"
     if finding.slowdown is not None and not harm.has_loss:
         verb = "can slow down"
-    means = f" through {resource}" if resource else ""
     return f"{aggressor} {verb} {victims}{means}: {effect}"
 
 
@@ -157,11 +158,13 @@ def describe_effect(finding: Finding) -> str:
     basis = "; rests on load" if finding.reason == Reason.HEAVY_LOAD else ""
     if not harm.has_loss or finding.is_tail_only:
         return f"{wording.format_harm(finding)}, estimated for a fully busy neighbour{basis}"
+    if finding.receipt and harm.latency_s and harm.last_seen and harm.last_seen > finding.receipt.at:
+        basis += ", including the time after the fix"
     return describe_harm(harm) + basis
 
 
 def describe_harm(harm: Harm) -> str:
-    """Say what a victim lost: "killed 3 times", "8 → 28 ms (+250 %) for 13 % of requests"."""
+    """Say what a victim lost: "killed 3 times", "8 → 28 ms for 13 % of requests"."""
     parts = []
     counts = {
         "killed": harm.kills,
@@ -176,7 +179,6 @@ def describe_harm(harm: Harm) -> str:
         parts.append(wording.count_noun(max(round(harm.errors), 1), "error"))
     if harm.latency_s and harm.usual_latency_s:
         change = format_duration_change(harm.usual_latency_s, harm.latency_s)
-        change += f" ({format_change(harm.latency_s / harm.usual_latency_s - 1)})"
         if harm.request_share is not None:
             change += f" for {format_share(harm.request_share)} of requests"
         parts.append(change)

@@ -49,8 +49,8 @@ _ADDITIONS: Final[tuple[dict[str, Any], ...]] = (
     *({"incidents": count} for count in (2, 3)),
     {"second_action": Detail.GAIN_AND_COST},
     {"third_action": Detail.GAIN_AND_COST},
-    {"notes": 1},
     {"second_action": Detail.CHANGES},
+    {"notes": 1},
     {"first_action": Detail.REASON},
     {"problems": DEFAULT_LIMIT},
     *({"incidents": count} for count in (5, 7)),
@@ -160,8 +160,9 @@ def _render_problem(problem: Problem) -> RenderableType:
     grid = rich.table.Table.grid(padding=(0, 2))
     grid.add_column(no_wrap=True)
     grid.add_column(overflow="fold")
+    status = problem.status.replace(" ", _UNBREAKABLE_SPACE)
     label = _text(problem.label.upper().ljust(len("critical")), _PROBLEM_STYLES[problem.label])
-    grid.add_row(label, Text(" ").join([_text(problem.sentence, "bold"), _text(problem.status)]))
+    grid.add_row(label, Text(" ").join([_text(problem.sentence, "bold"), _text(status)]))
     grid.add_row("", Text(" ").join([_text(f"{problem.remedy.label}:", "cyan"), _text(problem.remedy.text)]))
     return grid
 

@@ -6,6 +6,7 @@ The routes in `colocation_advisor.server.auth.NAMESPACE_PATHS` read their data o
 from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from functools import partial
 from typing import Final
 
 from litestar.exceptions import PermissionDeniedException
@@ -13,7 +14,7 @@ from msgspec.structs import replace
 
 from colocation_advisor.server.auth import GRANTED_NAMESPACE
 from featurestore.findings import published
-from featurestore.findings.harm import add_harm
+from featurestore.findings.harm import add_harm, rank_urgency
 from featurestore.findings.namespaces import Namespace, restrict_snapshot, select_namespace
 from featurestore.records.findings import Findings
 from featurestore.records.hourly_loss import DAY, HOUR, RETENTION, floor_hour
@@ -71,8 +72,11 @@ class Selection:
         return replace(findings, plan=list(map(remove_kubeconfig, findings.plan)), team_plans={})
 
 
-def select(request: HttpRequest, snapshot: Snapshot, settings: Settings) -> Selection:
-    """Apply a request's access and parameters. Raise `BadInput` for an unknown cluster or an unusable range."""
+def select(request: HttpRequest, snapshot: Snapshot, settings: Settings, *, prefers_worst: bool = False) -> Selection:
+    """Apply a request's access and parameters. Raise `BadInput` for an unknown cluster or an unusable range.
+
+    With `prefers_worst`, an operator who names no cluster or namespace gets the cluster with the worst problem.
+    """
     query = dict(request.query_params.items())
     granted = read_granted_namespace(request)
     if granted:
@@ -81,6 +85,8 @@ def select(request: HttpRequest, snapshot: Snapshot, settings: Settings) -> Sele
             raise PermissionDeniedException("a RoleBinding grants access only to the cluster that has it")
     else:
         cluster = select_cluster(query.get("cluster"), snapshot, settings) or snapshot.clusters[0]
+        if prefers_worst and len(snapshot.clusters) > 1 and not (query.get("cluster") or query.get("namespace")):
+            cluster = max(dict.fromkeys([cluster, *snapshot.clusters]), key=partial(_rank_cluster, snapshot))
     time_range = parse_range(query)
     recent = published.find_recent_period(snapshot, cluster)
     period = _fit_to_history(time_range, snapshot, cluster) if time_range else recent
@@ -141,6 +147,11 @@ def parse_range(query: Mapping[str, str]) -> Period | None:
     if since >= until:
         raise BadInput("until: the range must end after its start; swap since and until")
     return Period(since, min(until, now))
+
+
+def _rank_cluster(snapshot: Snapshot, cluster: str) -> tuple[float, ...]:
+    findings = published.read_plan(snapshot, cluster) or Findings()
+    return max((rank_urgency(finding) for finding in findings.all_causes if finding.is_current), default=())
 
 
 def _fit_to_history(time_range: Period, snapshot: Snapshot, cluster: str) -> Period:

@@ -32,11 +32,8 @@ def test_report_shows_ranking_and_plots_in_every_medium(chromium: Browser, tmp_p
         first = ["1", "shop/web", "batch/encode", "+30 %", "24 to 38 %", "2.1 h"]
         assert tab.texts(".ranking tbody tr")[0] == first
         expect(page.locator(".plan .title").first).to_have_text("Keep shop/web off the nodes of batch/encode.")
-        expect(page.locator("table").first).to_be_in_viewport(ratio=1)
-        expect(page.locator("#finding-1 .chart").first).to_be_in_viewport()
-        assert page.locator("#finding-1 .measured strong").all_inner_texts() == [
-            "20 → 26 ms for 34 % of requests (9 % of its latency)"
-        ]
+        expect(page.locator(".entry").first).to_be_in_viewport(ratio=1)
+        assert page.locator("#finding-1 .measured strong").all_inner_texts() == ["20 → 26 ms for 34 % of requests"]
         # The sample's latency is 26 ms in a burst and at most 21 ms elsewhere, on an axis that ends at 30 ms.
         chart = page.locator("#finding-1 .chart").last
         assert chart.locator("text.value").all_text_contents() == ["0", "15 ms", "30 ms", "0", "2 cores"]

@@ -1,6 +1,7 @@
 """Check the web UI in a real browser with hostile names, tokens, server failures and a large cluster."""
 
 from http import HTTPStatus
+from pathlib import Path
 
 import pytest
 from playwright.sync_api import Browser, Route, expect
@@ -9,8 +10,10 @@ from benchmarks.serving.web_ui import PAGES
 from benchmarks.serving.web_ui import build_snapshot as build_large_snapshot
 from colocation_advisor.server.access_review import Access
 from colocation_advisor.server.auth import AuthPolicy
+from featurestore.store.database import Store
+from jobs.config import StoreSettings
 from tests.support.browser import needs_chromium, open_tab
-from tests.support.sample_findings import WEB, build_snapshot
+from tests.support.sample_findings import ENCODE, UNTIL, WEB, build_snapshot
 from tests.support.service import FakeBackend, serve_app
 
 pytestmark = [needs_chromium, pytest.mark.slow]
@@ -89,4 +92,55 @@ def test_pages_of_1000_workloads_are_small_and_paged(chromium: Browser) -> None:
             assert len(page.content().encode()) < 1_000_000
         page.get_by_role("link", name="Next").click()
         expect(page.locator(".pager")).to_contain_text("51 to 100 of 1,000")
+        assert tab.errors == []
+
+
+def write_nodes(directory: Path, nodes: int, victim: str, aggressor: str, last_node: str) -> StoreSettings:
+    """Store two windows without memory. The last node has both workloads among 250 pods, and the others have 30."""
+    query = """
+    INSERT INTO windows BY NAME
+    SELECT 'c1' AS cluster, $until - to_minutes(step) AS "time", 60 AS seconds, '' AS node_type, now() AS collected,
+        if(n = 0, $last, 'n' || n) AS node, n || '-' || p AS pod, 0.1 * step AS cpu_cores, 64 AS node_cpu_cores,
+        if(n = 0 AND p < 2, [$victim, $aggressor][p + 1], 'other/deployment/w' || p) AS workload,
+        0 AS cpu_request_cores
+    FROM range(1, 3) AS steps(step), range($nodes) AS nodes(n), range(250) AS pods(p) WHERE n = 0 OR p < 30
+    """
+    values = {"until": UNTIL, "nodes": nodes, "victim": victim, "aggressor": aggressor, "last": last_node}
+    path = directory / "nodes.duckdb"
+    Store(path).write(lambda con: con.execute(query, values))
+    return StoreSettings(path=path)
+
+
+def test_the_map_of_1000_nodes_is_small_and_begins_with_the_worst(chromium: Browser, tmp_path: Path) -> None:
+    app = FakeBackend(build_snapshot()).app(store=write_nodes(tmp_path, 1000, WEB, ENCODE, "worst"))
+    with serve_app(app) as url, open_tab(chromium, f"{url}/ui/nodes") as tab:
+        page = tab.page
+        card = page.locator(".map .panel").first
+        expect(card).to_contain_text("worstCPU 50 cores of 64 cores at 12:58 CET")
+        assert card.locator(".pods :is(.aggressor, .victim)").all_inner_texts() == ["batch/encode", "shop/web"]
+        assert "of 1,000 nodes" in page.inner_text("main")
+        assert len(page.content().encode()) <= 1_000_000
+        card.get_by_role("link", name="shop/web").click()
+        expect(page.locator("#content h1")).to_have_text(WEB)
+
+
+def test_one_crowded_node_with_long_names_and_no_memory_fits(chromium: Browser, tmp_path: Path) -> None:
+    victim, aggressor, node = f"shop/deployment/{'v' * 253}", f"batch/deployment/{'a' * 253}", "n" * 253
+    app = FakeBackend(build_snapshot(victim, aggressor)).app(store=write_nodes(tmp_path, 1, victim, aggressor, node))
+    pages = {
+        "overview": "and 238 more",
+        f"node?name={node}": "memory usage was not measured",
+        f"workload?name={victim}": "memory usage was not measured",
+        f"workload?name={victim}&since=now-1h": "Too little usage is stored",
+        "nodes?since=now-1h": "No usage of any pod is stored",
+        "findings": "v" * 253,
+    }
+    with serve_app(app) as url, open_tab(chromium, url) as tab:
+        for number, (path, text) in enumerate(pages.items()):
+            tab.page.goto(f"{url}/ui/{path}")
+            expect(tab.page.locator("main")).to_contain_text(text)
+            for width in (390, 1360):
+                tab.page.set_viewport_size({"width": width, "height": 850})
+                script = "all => all.filter(box => box.scrollWidth > box.clientWidth).length"
+                assert tab.page.locator("html, .scroll, .panel, .entry").evaluate_all(script) == 0, (number, width)
         assert tab.errors == []

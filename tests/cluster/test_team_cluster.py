@@ -60,18 +60,20 @@ def test_from_an_alert_to_yesterdays_incident_to_the_values(installation: Instal
                 page.screenshot(path=tmp_path / f"team-{name}-{width}.png", full_page=True)
                 assert page.evaluate("document.documentElement.scrollWidth") == width
 
-        check("workload", "Who slows it")
-        chart = page.locator(".u-over").first
+        check("finding", "What to do")
+        page.locator("#content h1 a").first.click()
+        check("workload", "Who harms it")
+        chart = page.get_by_label("Latency by replica").locator(".u-over")
         chart.hover(position={"x": 50, "y": 50})
-        expect(page.locator(".tooltip").first).to_contain_text("on n2: 20 ms")
+        expect(page.locator(".tooltip:visible")).to_contain_text("on n2: 20 ms")
         page.mouse.down()
         chart.hover(position={"x": 400, "y": 50})
         page.mouse.up()
         expect(page.locator("#until")).to_have_value(re.compile("2026-02-28"))
-        page.get_by_role("link", name="2026-02-28 16:00").first.click()
+        page.get_by_role("link", name="17:00 CET").first.click()
         check("incident", "n1 ran out of memory")
-        page.get_by_role("link", name="Patches, undo").click()
-        expect(page.locator("#content h1")).to_contain_text("Action")
+        page.get_by_role("link", name="Open this action").click()
+        expect(page).to_have_url(re.compile("/action"))
         check("action", "Unchecked: these are the conventional keys")
         # The pod used 3 GiB. A tenth more, rounded up to 256 MiB, is 3.5 GiB.
         expect(page.locator(".copyable", has_text="requests:")).to_contain_text("memory: 3584Mi")

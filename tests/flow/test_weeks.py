@@ -14,7 +14,7 @@ from benchmarks.simulation.weeks import ARRIVAL, FIX, OUTAGE, THIRD_BURST, simul
 from colocation_advisor import analyze
 from colocation_advisor.report.wording import format_lost
 from colocation_advisor.server.metrics.findings import finding_metrics
-from dashboards.generate import RULES, documents
+from dashboards.generate import documents
 from featurestore.registry.snapshot_file import load_snapshot
 from tests.support.metrics import samples
 from tests.support.service import FakeBackend, serve_app
@@ -88,11 +88,10 @@ def test_all_outputs_have_the_same_loss_despite_a_gap_and_repeated_and_late_wind
     assert re.search(rf"% +{format_lost(lost_s)}\n", run_command(tmp_path, "findings", "--verbose"))
     snapshot = load_snapshot(next(tmp_path.glob("*.snapshot")))
     with serve_app(FakeBackend(snapshot).app()) as url:
-        assert f"neighbours</dt><dd>{format_lost(lost_s)}<" in httpx.get(f"{url}/v1/pages/overview").text
+        assert f'"number">{format_lost(lost_s)}<' in httpx.get(f"{url}/v1/pages/overview").text
     exported = {name: value for (name, _), value in samples(finding_metrics(snapshot, 100)).items()}
-    for text in (RULES.read_text(), documents()["findings.json"]):
-        names = re.findall(r"colocation_\w*time_lost_seconds", text)
-        assert {round(exported[name] / lost_s, 6) for name in names} == {1}
+    names = re.findall(r"colocation_\w*time_lost_seconds", documents()["findings.json"])
+    assert {round(exported[name] / lost_s, 6) for name in names} == {1}
     week = " ".join(run_command(tmp_path, "findings", "--days", "7").split())
     assert "gap in the data: 2026-01-12 05:00 to 2026-01-15 05:00 UTC (3 d)" in week
 

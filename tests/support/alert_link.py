@@ -25,13 +25,9 @@ class Alert(NamedTuple):
     link: str
 
 
-def list_alerts(metrics: str, cluster: str) -> list[Alert]:
-    """Return the alerts that a server's metrics raise for a cluster, the worst first. They are still pending."""
-    samples = [
-        f"{line} {int(time.time()) - 1}\n"
-        for line in metrics.splitlines()
-        if line.startswith((METRIC, "colocation_incident_"))
-    ]
+def list_alerts(metrics: str, cluster: str, metric: str = METRIC) -> list[Alert]:
+    """Return the alerts that one metric raises for a cluster, the worst first. They may still be pending."""
+    samples = [f"{line} {int(time.time()) - 1}\n" for line in metrics.splitlines() if line.startswith(metric)]
     with tempfile.TemporaryDirectory() as directory:
         history = Path(directory, "history.txt")
         history.write_text("".join(samples) + "# EOF\n")
@@ -52,9 +48,9 @@ def list_alerts(metrics: str, cluster: str) -> list[Alert]:
     ]
 
 
-def check_link_leads_to_fix(get: Callable[[str], str], cluster: str) -> None:
+def check_link_leads_to_fix(get: Callable[[str], str], cluster: str, metric: str = METRIC) -> None:
     """Check the page of a cluster's worst alert. `get` returns the server's response for a path."""
-    alert = list_alerts(get("/metrics"), cluster)[0]
+    alert = list_alerts(get("/metrics"), cluster, metric)[0]
     link = alert.link
     assert "<html" in get(link)
 

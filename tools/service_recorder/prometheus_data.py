@@ -1,4 +1,4 @@
-"""Save a recording's series from Prometheus, and Prometheus's responses to a scan of them."""
+"""Save a recording's series from Prometheus, and forward the requests of a scan to it."""
 
 import argparse
 from collections import defaultdict
@@ -12,7 +12,7 @@ from colocation_advisor.demo import service_scan
 from colocation_advisor.demo.fake_servers import JsonHandler
 from colocation_advisor.demo.service_scan import ServiceRecording
 from pipeline.promql import quote_string
-from tools.recorder.assemble import write_json, write_lines
+from tools.recorder.assemble import write_lines
 from tools.service_recorder.scenario import BATCH_NAMESPACE, SERVICE_NAMESPACE
 
 HISTORY_FILE = "history.openmetrics.gz"
@@ -67,19 +67,13 @@ def forward_to(prometheus: str, responses: dict[str, str]) -> JsonHandler:
 
 
 def main(arguments: list[str] | None = None) -> None:
-    """Write one of the two files into the recording's directory."""
+    """Write the history into the recording's directory."""
     parser = argparse.ArgumentParser(prog="python -m tools.service_recorder.prometheus_data", description=__doc__)
-    parser.add_argument("what", choices=("history", "responses"))
     parser.add_argument("--prometheus", required=True, help="URL of a Prometheus that holds the recorded series")
     parser.add_argument("--recording", type=Path, default=service_scan.DIRECTORY, help="directory of the recording")
     options = parser.parse_args(arguments)
     recording = service_scan.load_service_recording(options.recording)
-    if options.what == "history":
-        write_lines(options.recording / HISTORY_FILE, export_history(recording, options.prometheus))
-    else:
-        responses: dict[str, str] = {}
-        service_scan.scan_recording(recording, forward_to(options.prometheus, responses))
-        write_json(options.recording / service_scan.RESPONSES_FILE, dict(sorted(responses.items())))
+    write_lines(options.recording / HISTORY_FILE, export_history(recording, options.prometheus))
 
 
 if __name__ == "__main__":

@@ -112,7 +112,8 @@ def render_usage(
         _Line("capacity" if node else "limit", "--bad", usage.ceiling, "dotted"),
     ]
     for setting in ("request", "limit"):
-        if amount := (proposed or {}).get(f"{resource}_{setting}"):
+        amount = (proposed or {}).get(f"{resource}_{setting}")
+        if amount:
             levels.append(_Line(f"proposed {setting}", "--good", [amount] * len(usage.times)))
     for level in levels:
         known = [value for value in level.values if value is not None]

@@ -53,6 +53,10 @@ def render_placement(context: Context) -> Content:
         f"The webhook's mode is {wording.join_names([f'{advice.mode} by default', *modes], _PAGE_SIZE)}."
         " In mode observe, it records its advice and changes no pod."
     )
+    served = context.backend.settings.serve.cluster
+    if served and served != context.cluster:
+        link = context.link(served, "placement", cluster=served)
+        yield element("p", "", "The webhook of this server decides only for the cluster ", link, ".")
     namespace = context.query.get("namespace")
     filters = {"namespace": namespace} if namespace else {}
     decisions = list_decisions(context, _PAGE_SIZE, **filters)

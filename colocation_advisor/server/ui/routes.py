@@ -55,7 +55,7 @@ PAGES: Final[Mapping[str, Callable[[Context], Content]]] = {
     "health": health.render_health,
 }
 _PARAMETERS: Final = {
-    "cluster": "The default is the cluster that the webhook serves",
+    "cluster": "The default is the cluster that the webhook serves or, for the overview, that with the worst problem",
     "name": "The workload, node, finding, incident, action or decision to show",
     "victim": "For the page of a pair",
     "aggressor": "For the page of a pair",
@@ -137,7 +137,7 @@ def respond_with_html(content: Iterable[Element]) -> Response[str]:
 
 
 def _build_context(backend: Backend, request: HttpRequest, page: str, query: Mapping[str, str]) -> Context:
-    selection = select(request, backend.get_snapshot(), backend.settings)
+    selection = select(request, backend.get_snapshot(), backend.settings, prefers_worst=page == "overview")
     if selection.namespace:
         query = {**query, "namespace": selection.namespace.name}
     return Context(backend, selection, page, query, datetime.now(UTC))

@@ -170,8 +170,8 @@ def _render_profile(
     context: Context, name: str, suffered: Sequence[NoisyNeighbour], caused: Sequence[NoisyNeighbour]
 ) -> Content:
     figures = {
-        "Delay suffered, over all requests": format_costs(suffered),
-        "Delay caused, over all requests": _format_total(sum_costs(caused)),
+        "Total delay suffered": format_costs(suffered),
+        "Total delay caused": _format_total(sum_costs(caused)),
         "Waiting caused, over all pods": _format_total(sum_waiting(caused)),
     }
     for profile in context.rows("workload_summaries", workload=name):

@@ -28,7 +28,7 @@ def result(recording: ServiceRecording) -> ScanResult:
 
 def test_finds_most_bursting_aggressors_and_no_false_pair(recording: ServiceRecording, result: ScanResult) -> None:
     flagged = {(finding.victim, finding.aggressor) for finding in result.findings.findings}
-    harmful = {pair for pair, row in recording.measured.items() if row["low"] > service_scan.THRESHOLD}
+    harmful = {pair for pair, row in recording.measured.items() if row["low"] > 0.05}
     # Two replicas are too few to confirm a steady neighbour.
     bursting = {pair for pair in harmful if pair[1] != "batch/deployment/compactor"}
 

@@ -24,12 +24,14 @@ from colocation_advisor.server.auth import (
     is_public,
 )
 from colocation_advisor.server.metrics.findings import finding_metrics
+from colocation_advisor.server.metrics.incidents import incident_metrics
 from colocation_advisor.server.session_cookie import MAX_TOKEN_BYTES
 from colocation_advisor.server.ui.routes import PAGES
 from featurestore.findings.namespaces import Namespace, restrict_snapshot
 from featurestore.findings.published import encode_plan, read_findings, read_plan
 from featurestore.records.finding_parts import Action, ActionKind, Change
 from featurestore.records.findings import Findings
+from featurestore.store.database import Store
 from tests.support import team_cluster
 from tests.support.sample_findings import UNTIL, WEB, loss_row, pair
 from tests.support.service import FakeBackend, serve_app
@@ -88,7 +90,7 @@ def test_no_reachable_page_has_a_foreign_name_or_its_digest(client: httpx.Client
     secrets = [SECRET, *(finding.subject.id for finding in findings.findings)]
     secrets += [action.id for action in findings.plan + findings.team_plans["shop"]]
     paths = ["/v1/findings", "/v1/workloads", "/v1/functions", "/v1/interference?format=csv"]
-    paths += [f"/v1/pages/{page}" for page in ("overview", "findings", "incidents", "workloads")]
+    paths += [f"/v1/pages/{page}" for page in ("overview", "findings", "incidents", "workloads", "nodes")]
     for path in paths:
         text = html.unescape(client.get(path).raise_for_status().text)
         assert not [secret for secret in secrets if secret in text], path
@@ -105,6 +107,7 @@ def test_no_reachable_page_has_a_foreign_name_or_its_digest(client: httpx.Client
         "pages/workload?name=",
         f"pages/pair?victim={WEB}&aggressor=",
         "pages/findings?search=",
+        "pages/nodes?search=",
         "pages/incidents?search=",
         "interference?aggressor=",
         "workloads?workload=",
@@ -123,6 +126,23 @@ def test_a_team_sees_its_loss_but_no_foreign_usage(client: httpx.Client) -> None
     assert incident["culprits"][0]["after"] is None
     assert incident["plot"]["usage"] == {WEB: [3e9, 3e9, 0], "other pods": [2e9, 5e9, 4e9]}
     assert {change["target"] for action in report["plan"] for change in action["changes"]} == {WEB}
+
+
+@pytest.mark.slow
+def test_foreign_usage_has_no_effect_on_a_teams_map_and_usage_plots(client: httpx.Client, tmp_path: Path) -> None:
+    store = team_cluster.write_store(tmp_path)
+    change = (
+        "UPDATE windows SET cpu_cores = 9 - cpu_cores, memory_bytes = 1e9, cpu_request_cores = 1, node = node || '0'"
+    )
+    Store(store.path).write(lambda con: con.execute(f"{change} WHERE workload LIKE '%{SECRET}%'"))
+    auth = AuthPolicy(reviewer=AccessReviewer(SimpleNamespace(send=review)))
+    app = FakeBackend(team_cluster.build_snapshot()).app(auth=auth, served="c1", store=store)
+    with serve_app(app) as url, httpx.Client(base_url=url, headers=client.headers, timeout=60) as other:
+        for page, text in {"nodes": "shop/export", "node?name=n1": "data-chart", "node?name=n10": "Nothing"}.items():
+            path = f"/v1/pages/{page}"
+            assert text in client.get(path).text
+            assert other.get(path).text == client.get(path).text
+            assert other.get(path, headers=ADMIN).text != client.get(path, headers=ADMIN).text
 
 
 def test_a_team_sees_only_relative_harm_to_a_foreign_victim(client: httpx.Client) -> None:
@@ -149,7 +169,7 @@ def test_the_platform_team_opens_the_very_action_that_a_team_sends() -> None:
         assert SECRET not in str(plan)
         for scope in ("", "&namespace=shop"):
             own_page, referred_page = (client.get(f"/v1/pages/action?name={each['id']}{scope}").text for each in plan)
-            assert "<h2>Raise</h2>" in own_page
+            assert "<h1>Raise</h1>" in own_page
             assert "secret-command" in referred_page and "First apply step 1" in referred_page
 
 
@@ -160,14 +180,17 @@ def test_a_teams_id_opens_the_same_finding_for_both(client: httpx.Client) -> Non
     originals = {each["rank"]: each for each in client.get("/v1/findings", headers=ADMIN).json()["findings"]}
     for finding in client.get("/v1/findings").json()["findings"]:
         original = originals[finding["rank"]]
-        links = re.findall('victim=([^&]+)&amp;aggressor=([^"]+)', search(finding["id"], ADMIN))
-        assert links == [(original["victim"], original["aggressor"])]
-        assert search(finding["id"], {}).count('href="pair?') == 1
+        heading = search(finding["id"], ADMIN).partition("<h1>")[2]
+        assert re.findall('name=([^&"]+)', heading)[:2] == [original["victim"], original["aggressor"]]
+        assert search(finding["id"], {}).count('class="sentence"') == 1
         assert search(original["id"], {}) == search("0123456789abcdef", {})
 
 
 def test_the_page_of_an_incident_alert_shows_the_action_and_its_alternative(client: httpx.Client) -> None:
-    path = "/v1/pages/incidents?cluster=c1&namespace=shop&search=n1"
+    [metric] = incident_metrics(team_cluster.build_snapshot(), 10)
+    [labels] = [sample.labels for sample in metric.samples if sample.labels["victim"] == WEB]
+    assert (labels["severity"], labels["worst"]) == ("critical", "yes")
+    path = f"/v1/pages/finding?cluster=c1&namespace=shop&name={labels['finding']}"
     of_team = client.get(path).text
     of_operator = client.get(path, headers=ADMIN).text
     assert "memory: 3584Mi" in of_team and "memory: 3584Mi" in of_operator
@@ -208,7 +231,7 @@ def test_an_imported_cluster_and_its_functions_are_only_for_operators() -> None:
     auth = AuthPolicy(reviewer=AccessReviewer(SimpleNamespace(send=review)))
     with serve_app(FakeBackend(model).app(auth=auth)) as url, httpx.Client(base_url=url, timeout=60) as client:
         assert client.get("/v1/findings", headers={"Authorization": "Bearer team"}).json()["findings"] == []
-        assert "Who slows it" in client.get(f"/v1/pages/workload?name={function}&namespace=shop", headers=ADMIN).text
+        assert "Who harms it" in client.get(f"/v1/pages/workload?name={function}&namespace=shop", headers=ADMIN).text
 
 
 def test_an_incident_leads_only_to_an_action_for_its_resource(client: httpx.Client) -> None:

@@ -6,13 +6,13 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from colocation_advisor.demo.memory_incident import explain_recorded_kill
 from featurestore.incidents.occurrences import join_crash_loops
 from featurestore.incidents.procedure import find_incidents
 from pipeline.node_timeline import NodeSeries as N
 from pipeline.node_timeline import PodSeries as P
 from pipeline.node_timeline import ReportedStatus
 from tests.support.incident_nodes import GIB, PRESSURES, SketchedNode, SketchedPod
+from tests.support.memory_incident import explain_recorded_kill
 
 BURST = slice(80, 90)
 

@@ -21,13 +21,18 @@ def test_three_minutes_in_two_steps(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr(timelines, "MAX_LAYERS", 1)
     store = Store(tmp_path / "store.duckdb")
     store.write(lambda con: con.execute(WINDOWS))
-    node = store.read(lambda con: timelines.read_timeline(con, "c1", node="n1"))
-    assert node == timelines.Timeline([60, 180], {"big": [6, 12], "": [4.5, 9]}, [None, None])
     web = store.read(lambda con: timelines.read_timeline(con, "c1", workload="web", first=["small"]))
     assert web == timelines.Timeline([60, 180], {"small": [3, 6], "": [6, 12]}, [4, 2], {"web on n1": [4, 2]})
     hidden = store.read(lambda con: timelines.read_timeline(con, "c1", workload="web", visible=["web"]))
     assert hidden.cpu_cores == {"": [9, 18]}
-    assert store.read(lambda con: timelines.read_timeline(con, "c2", node="n1")) is None
-    store.write(lambda con: con.execute("UPDATE windows SET requests = NULL"))
-    batch = store.read(lambda con: timelines.read_timeline(con, "c1", workload="small"))
-    assert batch == timelines.Timeline([60, 180], {"small": [3, 6], "": [7.5, 15]}, [None, None])
+    assert store.read(lambda con: timelines.read_usage(con, "c2", node="n1")) is None
+    store.write(
+        lambda con: con.execute("UPDATE windows SET cpu_request_cores = 4, cpu_limit_cores = 5, node_cpu_cores = 32")
+    )
+    node = store.read(lambda con: timelines.read_usage(con, "c1", node="n1"))
+    assert node["cpu"] == timelines.Usage(
+        [60, 180], {"big": [6, 12], "": [4.5, 9]}, [12, 12], [32, 32], [("big", 12, 4)]
+    )
+    assert node["memory"].layers == {}
+    own = store.read(lambda con: timelines.read_usage(con, "c1", workload="web"))
+    assert own["cpu"] == timelines.Usage([60, 180], {"web": [2, 3]}, [4, 4], [5, 5])

@@ -115,6 +115,7 @@ function selectScope(parameters) {
 function withParameters(parameters) {
   const url = new URL(location);
   url.searchParams.delete("offset");
+  if (byId("cluster")) url.searchParams.set("cluster", byId("cluster").value);
   for (const [name, value] of parameters) {
     if (value) url.searchParams.set(name, value);
     else url.searchParams.delete(name);

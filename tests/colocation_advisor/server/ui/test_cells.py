@@ -157,9 +157,8 @@ def test_a_page_shows_only_its_own_cluster(open_page: OpenPage, page: str) -> No
 
 def test_overview(open_page: OpenPage) -> None:
     page = open_page("overview")
-    assert page.tiles["Lost to noisy neighbours"] == "2.1 h"
-    assert (page.tiles["New in 7 days"], page.tiles["Ended in 7 days"]) == ("3", "0")
-    assert "Next actionHelp web." in page.text
+    first = page.root.find(".//article")
+    assert re.fullmatch("Warningbatch/encode slowed down shop/web.*12:00 UTC.*Help web.", read_text(first))
     assert "The newest data behind the findings is" in page.text
 
 
@@ -168,22 +167,22 @@ def test_findings_and_actions(open_page: OpenPage) -> None:
     expected = {
         "Victim": ["shop/web", "shop/cart", "shop/cache"],
         "Aggressor": ["batch/encode", "batch/backup", "ops/logs"],
-        "Time lost": ["2.1 h", "90 s", "24 h waiting"],
+        "Total delay": ["2.1 h", "90 s", "24 h waiting"],
         "Last seen": [NOON] * 3,
         "State": ["active"] * 3,
     }
     assert {header: page.read_column("Noisy neighbours", header) for header in expected} == expected
     assert page.read_table("What to do") == [
-        "Step | Action | Gain",
-        "1 | Help web. | 10 min/day",
+        "Step | Action | Removes about",
+        "1 | Help web. | 10 min a day of delay over all requests",
         "2 | Help cart. | -",
     ]
-    assert re.search("Action 2.*Help cart.*Because", open_page("action", name="cart").text)
+    assert re.search("Help cart.*Action 2.*Because", open_page("action", name="cart").text)
 
 
 def test_workloads(open_page: OpenPage) -> None:
     assert open_page("workloads").read_table("Profiles") == [
-        "Workload | Class | Loses | Costs others | Main resource | CPU | Memory | Assessed",
+        "Workload | Class | Delay suffered | Delay caused | Main resource | CPU | Memory | Checked",
         "shop/web | sensitive | 2.1 h | - | cpu | 250m | 64 MiB | yes",
         "batch/backup | unknown | - | 90 s | - | - | - | no latency signal",
         "shop/idle | unknown | - | - | - | - | - | no latency signal",
@@ -193,25 +192,25 @@ def test_workloads(open_page: OpenPage) -> None:
 def test_a_victim(open_page: OpenPage) -> None:
     page = open_page("workload", name="shop/web")
     assert page.tiles == {
-        "Lost to noisy neighbours": "2.1 h",
+        "Total delay suffered": "2.1 h",
         "Main resource": "cpu",
         "CPU, 90th percentile": "250m",
-        "Memory": "64 MiB",
+        "Memory, 90th percentile": "64 MiB",
         "Network usage": "high",
         "Disk usage": "low",
     }
-    assert page.read_column("Who slows it", "Aggressor") == ["batch/encode"]
-    assert page.read_column("Slow for other reasons", "Slowdown") == ["up to +15 %"]
+    assert page.read_column("Who harms it", "Aggressor") == ["batch/encode"]
+    assert page.read_column("Slow for other reasons", "Harm") == ["up to +15 %"]
     assert page.read_column("Other neighbours", "Verdict") == ["suspected", "unknown", "unknown", "cleared"]
     assert page.read_table("Pods") == ["Pod | Node | CPU request | Started", f"web-1 | n2 | 500m | {NOON}"]
     assert "Help web." in page.text
-    assert not re.search("Whom it slows|Help cart|No pod of this workload|earlier steps|Active since", page.text)
+    assert not re.search("Whom it harms|Help cart|No pod of this workload|earlier steps|Active since", page.text)
 
 
 def test_an_aggressor_without_pods(open_page: OpenPage) -> None:
     page = open_page("workload", name=BACKUP)
-    assert page.tiles == {"Costs its neighbours": "90 s"}
-    assert page.read_column("Whom it slows", "Victim") == ["shop/cart"]
+    assert page.tiles == {"Total delay caused": "90 s"}
+    assert page.read_column("Whom it harms", "Victim") == ["shop/cart"]
     assert re.search("No pod of this workload.*no stored history.*Help cart", page.text)
 
 
@@ -228,7 +227,7 @@ def test_a_pair(open_page: OpenPage) -> None:
 def test_nodes(open_page: OpenPage) -> None:
     page = open_page("nodes")
     assert page.read_table("Victims and load") == [
-        "Node | State | Type | Victims | Pods | CPUs | CPU requested | CPU used | Memory used",
+        "Node | State | Type | Victims | Pods | CPUs | CPU requested | CPU now | Memory now",
         "n2 | ready | large | 1 | 2 | 4 | 50 % | 75 % | 10 %",
         "n1 | cordoned | large | 0 | 1 | 4 | 0 % | - | -",
         "n3 | not ready | large | 0 | 1 | 4 | 0 % | - | -",
@@ -239,7 +238,7 @@ def test_nodes(open_page: OpenPage) -> None:
 
 def test_a_node(open_page: OpenPage) -> None:
     page = open_page("node", name="n2")
-    assert (page.tiles["CPU requested"], page.tiles["CPU used"]) == ("50 %", "75 %")
+    assert (page.tiles["CPU requested"], page.tiles["CPU now"]) == ("50 %", "75 %")
     assert page.read_column("Who suffers here (figures for all nodes)", "Victim") == ["shop/web"]
     assert page.read_table("Running here") == ["Workload | Pods", "shop/web | 1", "batch/encode | 1"]
     assert not page.read_table("Slow for other reasons")

@@ -37,7 +37,7 @@ def read_charts(client: httpx.Client, path: str) -> list[dict]:
 
 
 def test_a_timeline_has_each_replica_in_milliseconds_and_only_the_incidents_of_its_range(client) -> None:
-    latency, usage, *_ = read_charts(client, f"workload?name={WEB}")
+    _, latency, usage = read_charts(client, f"workload?name={WEB}")
     assert (latency["unit"], usage["unit"]) == ("ms", "cores")
     peaks = [max(filter(None, line["values"])) for line in latency["lines"]]
     assert peaks == pytest.approx([40, 20, 30], rel=0.01)

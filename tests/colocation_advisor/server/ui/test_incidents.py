@@ -8,11 +8,11 @@ import httpx
 import msgspec
 import pytest
 
-from colocation_advisor.demo.memory_incident import explain_recorded_kill
 from colocation_advisor.server.metrics.incidents import incident_metrics
-from featurestore.records.incidents import IncidentCause
+from featurestore.records.incidents import HarmKind, IncidentCause, IncidentVictim
 from featurestore.snapshot import Snapshot
-from tests.support.sample_findings import UNTIL, build_snapshot
+from tests.support.memory_incident import explain_recorded_kill
+from tests.support.sample_findings import UNTIL, WEB, build_snapshot
 from tests.support.sample_incidents import build_kill
 from tests.support.service import FakeBackend, serve_app
 from tests.support.snapshots import table
@@ -45,10 +45,7 @@ def read_rows(client: httpx.Client, path: str) -> list[str]:
 
 
 def test_each_page_lists_its_incidents_with_the_latest_first(client: httpx.Client) -> None:
-    recorded = [
-        "node-1 memory data/importer shop/sessions OOM kill",
-        "node-1 memory data/importer shop/catalog latency",
-    ]
+    recorded = ["node-1 memory data/importer shop/sessions, shop/catalog OOM kill, latency"]
     old = "n1 memory batch/hog shop/web OOM kill"
     assert read_rows(client, "incidents") == [*recorded, old]
     assert "Own crashes and limits: shop/web (1)." in client.get("incidents").text
@@ -71,3 +68,20 @@ def test_own_failures_and_old_incidents_have_no_series(snapshot: Snapshot) -> No
     [metric] = incident_metrics(snapshot, 10)
     series = [(each.labels["victim_namespace"], each.labels["harm"], each.value) for each in metric.samples]
     assert series == [("shop", harm, RECORDED.last_seen.timestamp()) for harm in ("latency", "oom_kill")]
+
+
+def test_fifty_repeats_are_one_row_that_opens_to_its_occurrences() -> None:
+    victim = IncidentVictim(workload=WEB, harm=[HarmKind.LATENCY], latency_s=(0.01, 0.03))
+    repeats = [
+        build_kill(11 + 29 * turn, node=f"n{turn % 2}", resource="cpu", victims=[victim]) for turn in range(50)
+    ]
+    rows = [
+        {"cluster": "c1", "id": each.id, "last_seen": each.last_seen, "document": msgspec.json.encode(each).decode()}
+        for each in reversed(repeats)
+    ]
+    base = build_snapshot()
+    model = replace(base, tables={**base.tables, "incidents": table("incidents", rows)})
+    with serve_app(FakeBackend(model).app()) as url, httpx.Client(base_url=f"{url}/v1/pages") as client:
+        assert read_rows(client, "incidents") == ["n0, n1 CPU batch/hog shop/web latency"]
+        assert f'{repeats[0].id}">50 times in 24 h, last at 11:49 UTC' in client.get("incidents").text
+        assert "1 to 10 of 50" in client.get(f"incident?name={repeats[0].id}").text

@@ -38,11 +38,9 @@ def add_loss(monkeypatch: pytest.MonkeyPatch, *rows: dict) -> None:
 def test_total_is_the_request_time_of_the_last_day(client: httpx.Client, monkeypatch: pytest.MonkeyPatch) -> None:
     add_loss(monkeypatch, loss_row(WEB, ENCODE, 3150, hours_ago=25))
     text = read_text(client, "overview")
-    assert "Lost to noisy neighbours 2.1 h" in text  # 7,560 s and 90 s
-    assert "by cause: 2.1 h batch/encode 2.1 h batch/backup 0.025 h Request time" in text
-    assert "Waiting by cause: 24 h ops/logs 24 h" in text
-    assert "By hour; 3 h in all" in text
-    assert "batch/encode shop/web 20 → 26 ms for 34 % of requests" in text
+    assert "by cause: 2.1 h batch/encode 2.1 h batch/backup 90 s" in text  # 7,560 s and 90 s
+    assert "Waiting summed over all pods, by cause: 24 h ops/logs 24 h" in text
+    assert "20 → 26 ms for 34 % of requests" in text
 
 
 def test_account_includes_crowding_and_unexplained_time(
@@ -52,29 +50,28 @@ def test_account_includes_crowding_and_unexplained_time(
     parts = [(WEB, "crowding", 2640.0), (WEB, "unexplained", 600.0), (CART, "crowding", 3510.0)]
     add_loss(monkeypatch, *(hour_row(victim, "", cause=cause, request_s=lost_s) for victim, cause, lost_s in parts))
     text = read_text(client, "overview")
-    assert "4 h of request time (53 % named neighbours, 43 % crowding, 4 % unexplained)" in text
-    assert "by victim: 4 h shop/web 3 h shop/cart 1 h" in text
+    assert "by cause: 4 h batch/encode 2.1 h batch/backup 90 s crowding 1.7 h unexplained 10 min" in text
+    assert "by victim: 4 h shop/web 3 h shop/cart 60 min" in text
     text = read_text(client, f"workload?name={WEB}")
-    assert "by cause: 3 h batch/encode 2.1 h crowding 0.73 h unexplained 0.17 h" in text
+    assert "by cause: 3 h batch/encode 2.1 h crowding 44 min unexplained 10 min" in text
 
 
 def test_pages_of_a_finding_from_pressure_show_the_waiting(client: httpx.Client) -> None:
-    assert "Makes its neighbours wait 24 h" in read_text(client, "workload?name=ops/logs")
-    assert "Lost to noisy neighbours 24 h waiting" in read_text(client, "workload?name=shop/cache")
+    assert "Waiting caused, over all pods 24 h" in read_text(client, "workload?name=ops/logs")
+    assert "Total delay suffered 24 h waiting" in read_text(client, "workload?name=shop/cache")
 
 
 def test_a_finding_that_is_back_is_news(client: httpx.Client, monkeypatch: pytest.MonkeyPatch) -> None:
     calm = [hour_row(WEB, ENCODE, hours, last_seen=None) for hours in range(2, 240)]
     add_loss(monkeypatch, loss_row(WEB, ENCODE, 5, hours_ago=240), *calm)
-    news = read_text(client, "overview").partition("What is new")[2]
-    assert re.findall(r"(\w+) shop/(\w+)", news) == [("back", "web"), ("new", "cart"), ("new", "cache")]
+    assert re.findall(r"shop/(\w+) [^.]*\. Back again", read_text(client, "overview")) == ["web"]
 
 
 @pytest.mark.parametrize(
     ("query", "victims"),
     [
         ("sort=-Harm", ["cache", "cart", "web"]),
-        ("sort=-Time+lost", ["cache", "web", "cart"]),
+        ("sort=-Total+delay", ["cache", "web", "cart"]),
         ("sort=Aggressor", ["cart", "web", "cache"]),
         ("sort=nothing&offset=1&utm_source=mail", ["cart", "cache"]),
         ("namespace=ops", ["cache"]),
@@ -143,3 +140,16 @@ def test_example_manifest_has_the_kind_of_a_victim(
 ) -> None:
     monkeypatch.setattr(BACKEND, "snapshot", build_snapshot(web=victim))
     assert f"kind: {example}" in read_text(client, "placement")
+
+
+@pytest.mark.parametrize(
+    ("zone", "time"), [("Asia/Tokyo", "21:00 JST"), ("../etc", "12:00 UTC"), ("Asia", "12:00 UTC")]
+)
+def test_times_are_in_the_browsers_zone(client: httpx.Client, zone: str, time: str) -> None:
+    assert f"last seen {time}" in client.get("overview", headers={"Time-Zone": zone}).text
+
+
+def test_a_range_from_grafana_without_data_says_so(client: httpx.Client) -> None:
+    text = read_text(client, "overview?since=now-6h&until=now")
+    assert "There is no data in this range." in text
+    assert re.search(r"\((6|6\.\d|7) h\)", text), "the range starts at a full hour"

@@ -10,7 +10,6 @@ from datetime import datetime
 from pathlib import Path
 
 import numpy as np
-from msgspec.structs import replace
 
 from featurestore.incidents.procedure import find_incidents
 from featurestore.records.incidents import Incident
@@ -19,7 +18,7 @@ from pipeline.node_timeline import NodeSeries, NodeTimeline, PodExit, PodSeries,
 
 def explain_recorded_kill(until: datetime | None = None) -> Incident:
     """Find the incident in the measurements, which are first moved so that they end at `until`."""
-    data = json.loads(Path(__file__).with_suffix(".json").read_bytes())
+    data = json.loads((Path(__file__).parents[1] / "inputs/memory_incident.json").read_bytes())
     start = until.timestamp() - data["n_steps"] * data["step_s"] if until else data["start"]
     pods = [
         TimelinePod(name, workload, float(cpu), float(memory), float(limit))
@@ -35,4 +34,4 @@ def explain_recorded_kill(until: datetime | None = None) -> Incident:
         data["node"], start, data["step_s"], data["n_steps"], pods, pod_series, node_series, exits
     )
     [incident] = find_incidents(timeline)
-    return replace(incident, caveats=[*incident.caveats, "This incident comes from a separate recording."])
+    return incident

@@ -1,0 +1,104 @@
+"""The list of problems, with which every format begins."""
+
+import re
+import sys
+from collections.abc import Callable
+
+import pytest
+from msgspec.structs import replace
+from rich.text import Text
+
+from colocation_advisor.report.html import render_report
+from colocation_advisor.report.markdown import render_markdown
+from colocation_advisor.report.plan_outline import format_gain, outline_action_page
+from colocation_advisor.report.terminal import render_summary
+from featurestore.records.finding_parts import (
+    Account,
+    Action,
+    Change,
+    Circumstances,
+    Harm,
+    LostTime,
+    Receipt,
+    Severity,
+)
+from featurestore.records.findings import CpuLimit, Findings, FindingState, NoisyNeighbour, NotAssessed
+from tests.support.sample_findings import UNTIL
+
+KILL = NoisyNeighbour(
+    victim="db", aggressor="leak", resource="memory", harm=Harm(kills=2), severity=Severity.CRITICAL
+)
+SLOW = NoisyNeighbour(
+    victim="web", aggressor="hog", reason="heavy_load", harm=Harm(request_s=9), severity=Severity.WARNING
+)
+FIX = Action(
+    rank=1,
+    kind="correct_requests",
+    title="Request memory.",
+    reason="",
+    victims=["db"],
+    finding_ids=[KILL.id],
+    changes=[Change("db", "", "kubectl a", undo="kubectl undo"), Change("leak", "", "kubectl b")],
+)
+
+
+@pytest.mark.parametrize(
+    "render",
+    [
+        render_summary,
+        lambda each: render_markdown(each, 10),
+        lambda each: render_report(each, {}, "").split("<main")[1],
+    ],
+)
+def test_problems_are_sorted_by_severity_and_solved_ones_come_last(render: Callable[[Findings], str]) -> None:
+    receipt = Receipt(UNTIL, Circumstances(), Circumstances(), "It held.")
+    solved = replace(KILL, aggressor="old", state=FindingState.FIXED, needs_action=False, receipt=receipt)
+    pairs = [solved, SLOW, replace(SLOW, aggressor="leak"), KILL]
+    text = render(Findings(findings=pairs, other_causes=[CpuLimit(victim="api", slowdown=0.1)], plan=[FIX]))
+    phrases = [
+        "4 problems in 24 h: 1 critical, 1 warning, 1 info, 1 solved.",
+        "leak took the node's memory, and db was killed 2 times; 1 more victim.",
+        "Not fixed.",
+        "Request memory.",
+        "hog slowed down web",
+        "api was slowed down by its own CPU limit",
+        "old took",
+        "It held.",
+        "What to do",
+    ]
+    assert sorted(phrases, key=text.index) == phrases
+
+
+def test_a_hot_cluster_has_its_worst_problem_in_the_first_24_lines(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    monkeypatch.setenv("COLUMNS", "80")
+    pairs = [replace(SLOW, victim=f"web-{number}", aggressor=f"hog-{number % 60}") for number in range(300)]
+    lost = LostTime(10.0, {"hog-50": 4.0, "hog-51": 3.0, "hog-52": 2.0, "hog-53": 1.0}, 0.0, 0.0)
+    findings = Findings(findings=[*pairs, KILL], plan=[FIX], lost_time=Account(lost, {}))
+    lines = Text.from_ansi(render_summary(findings)).plain.splitlines()
+    assert len(lines) <= 47
+    assert re.search("CRITICAL leak .* Fix: Request memory.*rests on load", " ".join(" ".join(lines[:24]).split()))
+    assert re.findall(r"hog-5\d", " ".join(lines)) == ["hog-50", "hog-51", "hog-52"]
+
+
+def test_seven_culprits_are_named_with_their_resource_and_victim() -> None:
+    text = render_summary(Findings(findings=[replace(KILL, aggressor=f"leak-{number}") for number in range(7)]))
+    assert text.count("took the node's memory, and db was killed") == 7
+
+
+def test_a_healthy_cluster_is_told_what_was_checked_and_what_was_not() -> None:
+    text = render_summary(Findings(workloads=3, assessed=2, not_assessed=[NotAssessed("queue", "", "no metric")]))
+    assert "Checked 2 of 3 workloads" in text
+    assert "Not checked for slowdowns: queue (no metric)" in text
+
+
+def test_a_short_period_has_no_gain_per_day() -> None:
+    action = replace(FIX, gain_s_per_day=7200, gain_share=0.8)
+    assert format_gain(action, days=0.1) == "80 % of the slowdown"
+    assert "2 h a day" in format_gain(action, days=7)
+
+
+def test_an_action_has_one_block_to_copy_and_folds_its_undo() -> None:
+    main, undo = outline_action_page(FIX, {}, 1)
+    assert main.blocks[-1].lines == ["kubectl a &&", "kubectl b"]
+    assert (undo.is_collapsed, undo.blocks[-1].text) == (True, "kubectl undo")
