@@ -68,6 +68,11 @@ def format_cores(cores: float) -> str:
     return f"{millicores}m" if millicores % 1000 else str(millicores // 1000)
 
 
+def format_mebibytes(amount: float) -> str:
+    """Format bytes as a Kubernetes quantity: "2304Mi"."""
+    return f"{amount / 2**20:.0f}Mi"
+
+
 def format_bytes(amount: float) -> str:
     """Format a number of bytes: "0.5 MiB", "771 MiB", "29.5 GiB"."""
     if amount >= 1000 * 2**20:

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from colocation_advisor.demo import example_inputs, served_cluster
 from colocation_advisor.demo.fix_story import FixStory
-from colocation_advisor.demo.recording import Recording
+from colocation_advisor.demo.recording import OWN_BUILD_NOTE, Recording
 from colocation_advisor.demo.replay_environment import CLUSTER
 from colocation_advisor.demo.results import (
     DemoResult,
@@ -55,15 +55,15 @@ def print_harm(findings: Findings, *, verbose: bool) -> None:
 
 def print_fixes(story: FixStory, findings: Findings, html: Path | None) -> None:
     """Print the applied commands, what a scan found after them, and what was measured without the advisor."""
-    print_line("These commands of the plan were applied, and then both loads were repeated:")
+    print_line("The plan's commands were applied, those for the CPU two bursts later. Then both loads returned.")
     for command in story.commands:
         _write("  " + re.sub(r'--context "[^"]*"', "...", command))
     print_line()
-    _print_problems("A second scan, which has seen more bursts before the fix too, finds", findings)
+    _print_problems("A second scan finds", findings)
     slowdowns = [f"{_percent(value)} for {name}" for name, value in story.measure_remaining_slowdowns().items()]
     print_line(
-        f"What remained for the clients: {story.count_restarts('shop')} kills and, by their own timer instead of the"
-        f" servers', {' and '.join(slowdowns)} during a burst."
+        f"What remained for the clients: {story.count_restarts('shop')} kills, and a slowdown of"
+        f" {' and '.join(slowdowns)}. That is by their own timer; the scans read the servers' timers."
     )
     print_line("Add --html FILE for a report with plots." if html is None else f"Report with plots: {html}")
 
@@ -138,7 +138,7 @@ def print_recommendation(result: DemoResult, *, verbose: bool) -> None:
     _write(wrap_text("; ".join(dict.fromkeys(_describe_terms(result))), "  Patch:       "))
     worst = recommendation.nodes[-1]
     _write(wrap_text(f"on {worst.name}, {worst.reasons[0]}", "  Reason:      "))
-    _write("  An earlier build of the advisor ran on node-2, and is a real noisy neighbour in this recording.")
+    _write(f"  {OWN_BUILD_NOTE}")
 
 
 def _describe_terms(result: DemoResult) -> Iterator[str]:

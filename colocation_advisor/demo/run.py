@@ -8,16 +8,20 @@ from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
 
+from msgspec import structs
+
 from colocation_advisor.demo import output, served_cluster, service_scan, time_shift
 from colocation_advisor.demo.fix_story import FixStory, load_fix_story
-from colocation_advisor.demo.recording import Recording, load_recording
+from colocation_advisor.demo.recording import OWN_BUILD_NOTE, Recording, load_recording
 from colocation_advisor.demo.replay_environment import CLUSTER, check_directory, collection_time, replay
 from colocation_advisor.demo.results import DemoResult, compare_pairs, strongest_pair
 from colocation_advisor.demo.service_scan import ServiceRecording
 from colocation_advisor.report.recommendation import evaluate_manifest
 from colocation_advisor.scanner import output_files
 from colocation_advisor.scanner.analysis import ScanResult
-from featurestore.registry import snapshot_file
+from featurestore.findings.published import read_plan
+from featurestore.records.findings import Findings
+from featurestore.registry import findings_table, snapshot_file
 from featurestore.snapshot import Snapshot
 from featurestore.store import queries
 from featurestore.store.database import Store
@@ -74,6 +78,7 @@ def run_demo(
         output.print_profiles(result)
         output.print_recommendation(result, verbose=verbose)
         if serve:
+            _explain_own_build(result.snapshot, settings)
             age = time_shift.measure_age(story.after.until)
             for (cluster, stage), scan in zip(stages.items(), scans, strict=True):
                 served_cluster.store_recording(cluster, stage, scan, settings, age)
@@ -141,6 +146,12 @@ def _tell_fix_story(story: FixStory, html: Path | None, *, verbose: bool) -> tup
     after = service_scan.scan_recording(story.after)
     output.print_fixes(story, after.findings, html)
     return before, after
+
+
+def _explain_own_build(snapshot: Snapshot, settings: config.Settings) -> None:
+    findings = read_plan(snapshot, CLUSTER) or Findings()
+    findings = structs.replace(findings, notes=[OWN_BUILD_NOTE, *findings.notes])
+    Store(settings.store.path).write(lambda con: findings_table.replace_findings(con, CLUSTER, findings))
 
 
 def _serve(services: ServiceRecording, settings: config.Settings, path: Path, admitted: list[object]) -> int:

@@ -150,7 +150,9 @@ def render_card(
     if finding.harm.has_loss:
         card.append(element("p", "figures measured", element("strong", "", describe_effect(finding))))
     if share := finding.harm.latency_share:
-        card.append(element("p", "quiet", f"That is {format_share(share)} of the time that all its requests took."))
+        card.append(
+            element("p", "quiet", f"This delay is {format_share(share)} of the time that all its requests took.")
+        )
     if finding.slowdown is None:  # Its incidents have the plots.
         return card
     if plot := plots.get((finding.victim, finding.aggressor)):

@@ -20,7 +20,7 @@ Link = Callable[[str, str, str], Element]
 
 _MAX_PODS: Final = 12
 #: A narrower pod has no room for its name.
-_MIN_LABELLED_SHARE: Final = 0.2
+_MIN_LABELLED_SHARE: Final = 0.3
 
 
 def render_map(
@@ -58,7 +58,9 @@ def render_map(
 
 def _describe_load(load: NodeLoad, resource: SharedResource, until: datetime | None) -> Element:
     text = format_usage(load.usage, resource)
-    if load.capacity:
+    if load.capacity and load.usage >= load.capacity:  # The pods' peaks in a window need not coincide.
+        text = f"full ({format_usage(load.capacity, resource)})"
+    elif load.capacity:
         text += f" of {format_usage(load.capacity, resource)}"
     label = element("strong", "", capitalize(resource.label))
     return element("p", "quiet", label, f" {text} at {format_time(load.at, until)}")

@@ -15,7 +15,7 @@ from colocation_advisor.report.wording import Names
 from featurestore.findings.acceptance import list_accepted
 from featurestore.findings.harm import rank_urgency
 from featurestore.findings.ranking import RESOURCE_NAMES
-from featurestore.records.finding_parts import Action, Harm
+from featurestore.records.finding_parts import Action, Harm, Severity
 from featurestore.records.findings import (
     Finding,
     Findings,
@@ -115,7 +115,9 @@ def _describe_status(finding: Finding, until: datetime | None, *, is_lasting: bo
         text = "Still going on"
     elif finding.since and finding.first_seen and finding.since > finding.first_seen:
         text = "Back again"
-    return f"{text}, last seen {format_time(finding.last_seen, until)}" if finding.last_seen else text
+    if finding.last_seen and (finding.harm.has_loss or finding.incidents):
+        text += f", last seen {format_time(finding.last_seen, until)}"
+    return text
 
 
 def _describe_remedy(finding: Finding, action: Action | None) -> Item:
@@ -136,7 +138,10 @@ def describe_result(findings: Findings, problems: Sequence[Problem]) -> str:
         return "There is no data in this range."
     if problems:
         counts = Counter(problem.label for problem in problems)
-        parts = ", ".join(f"{count:,} {label}" for label, count in counts.items())
+        parts = ", ".join(
+            wording.count_noun(count, label) if label == Severity.WARNING else f"{count:,} {label}"
+            for label, count in counts.items()
+        )
         return (
             f"{wording.count_noun(len(problems), 'problem')} in {format_duration(86_400 * findings.days)}: {parts}."
         )

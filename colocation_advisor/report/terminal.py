@@ -160,9 +160,9 @@ def _render_problem(problem: Problem) -> RenderableType:
     grid = rich.table.Table.grid(padding=(0, 2))
     grid.add_column(no_wrap=True)
     grid.add_column(overflow="fold")
-    status = problem.status.replace(" ", _UNBREAKABLE_SPACE)
+    status = Text(problem.status.replace(" ", _UNBREAKABLE_SPACE))
     label = _text(problem.label.upper().ljust(len("critical")), _PROBLEM_STYLES[problem.label])
-    grid.add_row(label, Text(" ").join([_text(problem.sentence, "bold"), _text(status)]))
+    grid.add_row(label, Text(" ").join([_text(problem.sentence, "bold"), status]))
     grid.add_row("", Text(" ").join([_text(f"{problem.remedy.label}:", "cyan"), _text(problem.remedy.text)]))
     return grid
 

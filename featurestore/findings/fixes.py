@@ -10,7 +10,7 @@ import numpy as np
 from featurestore.records.finding_parts import Circumstances, FixVerdict, Receipt
 from featurestore.records.verdicts import Signal
 from featurestore.schemas import WINDOW_MIN_EFFECT
-from pipeline.formats import format_bytes, format_change, format_cores, format_duration_change, format_share
+from pipeline.formats import format_change, format_cores, format_duration_change, format_mebibytes, format_share
 
 #: In a fixed finding, at most this share of the slowdown remains.
 _FIXED: Final = 1 / 3
@@ -102,6 +102,6 @@ def describe_settings(before: Mapping[str, float], after: Mapping[str, float]) -
         new = after.get(name, old)
         if new != old:
             role, *_, setting = name.split("_")
-            resource, format_amount = ("memory", format_bytes) if "memory" in name else ("CPU", format_cores)
+            resource, format_amount = ("memory", format_mebibytes) if "memory" in name else ("CPU", format_cores)
             change = " → ".join(format_amount(amount) if amount else "none" for amount in (old, new))
             yield f"The {role}'s {resource} {setting}: {change}."

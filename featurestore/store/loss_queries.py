@@ -19,7 +19,7 @@ _SUMMED: Final = ("request_s", "wait_s", "requests", "latency_s", "pod_s", "slow
 PUBLISHED: Final = f"""
     WITH dated AS NOT MATERIALIZED (
         SELECT *, source IN ('windows', 'activations', 'traffic')
-            AND epoch(newest) - epoch(hour)
+            AND epoch(coalesce(newest, hour)) - epoch(hour)
                 > 3600 * if(is_measured IS NULL AND node = '' AND source != 'traffic', 26, 31 * 24) AS is_old
         FROM hourly_loss LEFT JOIN (
             SELECT cluster, max(hour) AS newest FROM hourly_loss WHERE source NOT IN ('incidents', 'traffic')

@@ -22,15 +22,15 @@ PICTURES = os.environ.get("COLOCATION_PICTURES")
 VICTIM = "platform/deployment/meilisearch"
 #: The URL of each page, and a text that it must show.
 PAGES = {
-    "overview": "Request time lost by cause",
+    "overview": "Who shares a node",
     "findings": "batch/archiver",
-    "incidents": "OOM kill",
-    "overview?namespace=platform&since=30d": "Who harms platform",
-    "action?name=": "To revert",
+    "incidents?cluster=before-fix": "OOM kill",
+    "overview?namespace=platform&since=30d": "slowed down platform/",
+    "action?name=": "proposed request",
     "workloads": "platform/meilisearch",
-    f"workload?name={VICTIM}": "Who slows it",
+    f"workload?name={VICTIM}": "Who harms it",
     "workload?name=batch/archiver": "What to do",
-    "workload?cluster=recorded&name=shop/thumbnail": "slows down shop/thumbnail",
+    "workload?cluster=recorded&name=shop/thumbnail": "slowed down shop/thumbnail",
     "pair?cluster=recorded&victim=shop/thumbnail&aggressor=shop/transcode": "Verdict: found",
     "nodes": "node-2",
     "node?name=node-1": "batch/archiver",
@@ -43,7 +43,7 @@ PAGES = {
 
 @pytest.fixture
 def tab(demo: Demo, chromium: Browser) -> Iterator[BrowserTab]:
-    options = {"viewport": {"width": 1200, "height": 800}, "permissions": ["clipboard-read", "clipboard-write"]}
+    options = {"viewport": {"width": 1360, "height": 850}, "permissions": ["clipboard-read", "clipboard-write"]}
     with open_tab(chromium, demo.url, **options) as tab:
         tab.wait()
         yield tab
@@ -68,25 +68,37 @@ def test_page_is_current_accessible_and_fits_a_phone(demo: Demo, tab: BrowserTab
     assert tab.errors == []
 
 
-def test_total_agrees_with_the_api_and_the_trend(demo: Demo, tab: BrowserTab) -> None:
-    findings = httpx.get(f"{demo.url}/v1/findings").json()["findings"]
-    total = format_lost(sum(finding["request_s"] for finding in findings))
-    assert tab.page.locator(".tiles dd").first.inner_text() == total
-    assert f"{total} in all" in tab.page.inner_text("figcaption")
+@pytest.mark.parametrize("width", [1360, 390])
+def test_the_worst_problem_its_severity_and_its_fix_need_no_scrolling(tab: BrowserTab, width: int) -> None:
+    tab.page.set_viewport_size({"width": width, "height": 850})
+    entry = tab.page.locator(".entry").first
+    expect(entry).to_have_text(
+        re.compile("Criticalbatch/importer .* killed once.* CES?T.*Fix: Request memory: 2304Mi")
+    )
+    expect(entry).to_be_in_viewport(ratio=1)
+
+
+def test_a_preset_keeps_the_cluster_whose_total_agrees_with_the_api(demo: Demo, tab: BrowserTab) -> None:
+    tab.page.select_option("#range", "now-6h")
+    expect(tab.page).to_have_url(re.compile("cluster=before-fix&since=now-6h"))
+    tab.wait()
+    findings = httpx.get(f"{demo.url}/v1/findings?cluster=before-fix").json()["findings"]
+    total = format_lost(sum(finding["request_s"] or 0 for finding in findings))
+    assert f"by cause: {total}" in tab.page.inner_text("main")
 
 
 def test_nodes_show_their_usage(demo: Demo, tab: BrowserTab) -> None:
     tab.page.goto(f"{demo.url}/ui/node?name=node-1")
-    expect(tab.page.locator(".tiles")).to_contain_text("CPU used")
+    expect(tab.page.locator(".tiles")).to_contain_text("CPU now")
 
 
 def test_one_click_leads_to_the_evidence_and_a_command_to_copy(demo: Demo, tab: BrowserTab) -> None:
     page = tab.page
-    [action, *_] = httpx.get(f"{demo.url}/v1/findings").json()["plan"]
-    command = action["changes"][0]["command"]
-    page.get_by_role("link", name="See the evidence and the fix").click()
-    expect(page.locator(".finding .plot").first).to_be_visible()
-    button = page.locator(".copyable", has_text=command).first.get_by_role("button")
+    [action, *_] = httpx.get(f"{demo.url}/v1/findings?cluster=before-fix").json()["plan"]
+    command = " &&\n".join(change["command"] for change in action["changes"])
+    page.get_by_role("link", name=action["title"]).click()
+    expect(page.locator(".plot").first).to_contain_text("proposed request 2304Mi")
+    button = page.locator(".copyable:visible").get_by_role("button")
     button.click()
     expect(button).to_have_text("Copied")
     assert page.evaluate("navigator.clipboard.readText()") == command
@@ -153,11 +165,11 @@ def test_pictures_of_the_documentation_show_data(demo: Demo, tab: BrowserTab, tm
     directory = Path(PICTURES or tmp_path)
     for name, path in (
         ("page", "overview"),
-        ("workload", f"workload?name={VICTIM}"),
+        ("workload", "workload?cluster=after-fix&name=shop/sessions"),
         ("requirements", "requirements"),
     ):
         tab.page.goto(f"{demo.url}/ui/{path}")
-        expect(tab.page.locator("main svg").first).to_be_visible()
+        expect(tab.page.locator("main :is(svg, canvas)").first).to_be_visible()
         for scheme in ("light", "dark"):
             tab.page.emulate_media(color_scheme=scheme)
             tab.page.screenshot(path=directory / f"{name}-{scheme}.png")

@@ -16,7 +16,7 @@ from colocation_advisor.server.ui.context import Context
 from featurestore.findings.pair_plots import PairPlot
 from featurestore.records.incidents import NO_POD, OTHER_PODS, Incident, IncidentCause, SharedResource
 from featurestore.store.timelines import MAX_REPLICAS, OTHERS, Timeline, Usage
-from pipeline.formats import format_cores
+from pipeline.formats import format_cores, format_mebibytes
 
 _MAX_MARKS: Final = 200
 _PALETTE: Final = [f"--series-{number}" for number in range(1, 6)]
@@ -115,24 +115,27 @@ def render_usage(
         amount = (proposed or {}).get(f"{resource}_{setting}")
         if amount:
             levels.append(_Line(f"proposed {setting}", "--good", [amount] * len(usage.times)))
+    format_amount = format_usage if node else _format_quantity
     for level in levels:
         known = [value for value in level.values if value is not None]
         if any(known):
             lines.append(level)
-            keys.append(_explain_line(level, f"{level.label} {format_quantity(known[-1], resource)}"))
+            keys.append(_explain_line(level, f"{level.label} {format_amount(known[-1], resource)}"))
         else:
             keys.append(element("em", "quiet", f"no {level.label}" if known else f"no {level.label} known"))
     unit = _USAGE_UNITS[resource]
-    if resource is SharedResource.MEMORY and not node:
+    if resource is SharedResource.MEMORY and node:
+        keys.append(element("em", "quiet", "Each pod counts with its peak, so the sum can exceed the capacity."))
+    elif resource is SharedResource.MEMORY:
         unit = ("MiB", 2**20)
     marks = _list_marks(context, usage.times, node, workload)
     chart = _draw(f"Used {resource.label} against the request", usage.times, lines, unit, marks)
     return element("figure", "plot sets-range", chart, element("figcaption", "key", *keys, *_explain_marks(marks)))
 
 
-def format_quantity(amount: float, resource: SharedResource) -> str:
+def _format_quantity(amount: float, resource: SharedResource) -> str:
     """Format cores or bytes as a manifest and the plan do: "250m", "2304Mi"."""
-    return format_cores(amount) if resource is SharedResource.CPU else f"{amount / 2**20:.0f}Mi"
+    return format_cores(amount) if resource is SharedResource.CPU else format_mebibytes(amount)
 
 
 def render_incident(context: Context, incident: Incident) -> Element | None:
@@ -160,6 +163,8 @@ def render_incident(context: Context, incident: Incident) -> Element | None:
             verbs.add(verb)
             marks.append(_Mark(disruption.at.timestamp(), f"{context.shorten(victim.workload)} was {verb}"))
     legend.extend([element("span", "mark bad", verb) for verb in sorted(verbs)])
+    if resource is SharedResource.MEMORY:
+        legend.append(element("em", "quiet", "A peak between two samples is not drawn."))
     title = f"{'Added' if resource == 'disk_space' else 'Used'} {resource.label} on {incident.node}"
     chart = _draw(title, plot.times, lines, _USAGE_UNITS.get(resource, ("", 1)), marks)
     figure = element("figure", "plot", element("p", "lead", title), chart, legend)
@@ -187,7 +192,7 @@ def render_excerpt(plot: PairPlot, description: str) -> Element:
     charts = element("div", "excerpt", _draw(description, times, lines, _choose_unit(plot.signal, lines), height=150))
     if any(series.usage):
         usage = _Line("The aggressor's usage", "--usage", align(series.usage), "band")
-        charts.append(_draw(usage.label, times, [usage], _USAGE_UNITS.get(plot.resource, ("", 1)), height=100))
+        charts.append(_draw(usage.label, times, [usage], _USAGE_UNITS.get(plot.resource, ("", 1)), height=120))
     return charts
 
 

@@ -69,7 +69,11 @@ def render_story(context: Context, incident: Incident) -> Element:
     """Tell and draw one incident."""
     names = omit_kinds({*incident.workloads, *context.names})
     story = element("p", "", " ".join(tell_incident(incident, names)))
-    return panel(f"The incident of {format_time(incident.start)}", story, render_incident(context, incident))
+    return panel(
+        f"The incident of {format_time(incident.start, context.findings.until)}",
+        story,
+        render_incident(context, incident),
+    )
 
 
 def list_incidents(context: Context, incidents: Iterable[Incident], empty: str = "") -> Listing:

@@ -8,10 +8,11 @@ from xml.etree.ElementTree import Element
 
 from litestar.exceptions import NotFoundException
 
+from colocation_advisor.report.incidents import format_usage
 from colocation_advisor.report.markup import element
 from colocation_advisor.report.problems import build_problems
 from colocation_advisor.report.wording import capitalize
-from colocation_advisor.server.ui.charts import format_quantity, render_usage
+from colocation_advisor.server.ui.charts import render_usage
 from colocation_advisor.server.ui.context import Content, Context, Row
 from colocation_advisor.server.ui.incidents import list_incidents
 from colocation_advisor.server.ui.listing import (
@@ -110,7 +111,7 @@ def _render_usage(
         charts.append(panel(f"{label} by workload", render_usage(context, usage, resource, node=node)))
         rows = []
         for workload, used, request in usage.excesses:
-            amounts = [Cell(format_quantity(amount, resource), amount) for amount in (used, request, used - request)]
+            amounts = [Cell(format_usage(amount, resource), amount) for amount in (used, request, used - request)]
             rows.append([workload_cell(context, workload), *amounts])
         headers = ("Workload", "#Peak of a pod", "#Request", "#Excess")
         listing = Listing(

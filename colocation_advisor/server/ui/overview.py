@@ -52,7 +52,8 @@ def render_overview(context: Context) -> Content:
     checked = panel(scope.title, *map(render_block, scope.blocks), *map(note, findings.notes))
     yield element("h1", "", describe_result(findings, problems))
     yield render_problems(context, problems) if problems else checked
-    if unexplained := [incident for incident in findings.incidents if incident.cause is IncidentCause.UNKNOWN]:
+    unknown = [incident for incident in findings.incidents if incident.cause is IncidentCause.UNKNOWN]
+    if unexplained := [incident for incident in unknown if not incident.may_be_coincidence]:
         listing = replace(list_incidents(context, unexplained), title="Incidents without a known cause", page_size=3)
         yield render_listing(context, listing)
     yield render_node_map(context, _MAX_NODES)

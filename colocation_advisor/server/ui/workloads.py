@@ -8,7 +8,7 @@ from xml.etree.ElementTree import Element
 from litestar.exceptions import NotFoundException
 
 from colocation_advisor.report import wording
-from colocation_advisor.report.html import ESTIMATE_TITLE, render_card, render_costs
+from colocation_advisor.report.html import ESTIMATE_TITLE, collapse, render_card, render_costs
 from colocation_advisor.report.markup import element
 from colocation_advisor.report.outline import format_costs, group_pairs, measure_loss, sum_costs, sum_waiting
 from colocation_advisor.report.pair_wording import describe_checks, describe_evidence
@@ -149,11 +149,14 @@ def render_pair(context: Context) -> Content:
             )
     for explanation in explanations:
         node_type = f" on node type {explanation['node_type']}" if explanation["node_type"] else ""
-        yield panel(f"Verdict{node_type}: {explanation['verdict']}", *_render_explanation(explanation))
+        result = element("p", "", f"Result: {explanation['summary']}.")
+        details = element("div", "", *_render_explanation(explanation))
+        if pairs:  # What was measured is above, and can differ.
+            details = collapse(ESTIMATE_TITLE, details)
+        yield panel(f"Verdict{node_type}: {explanation['verdict']}", result, details)
 
 
 def _render_explanation(explanation: Row) -> Content:
-    yield element("p", "", f"{ESTIMATE_TITLE}: {explanation['summary']}.")
     yield element("p", "", f"Meaning: {explanation['meaning']}.")
     sections = {
         "Evidence": list(describe_evidence(explanation)),

@@ -28,44 +28,84 @@ groups:
   # last_over_time() bridges a restart of the server.
   - record: colocation:aggressor_slowdown_ratio:max
     expr: >-
-      max by (cluster, aggressor, aggressor_namespace, victim_namespace)
-      (last_over_time(colocation_aggressor_slowdown_ratio[15m]))
-  # A firing alert lasts down to half the threshold, so that an estimate near the threshold does not flap.
-  - alert: ColocationNoisyNeighbour
+      max by (cluster, aggressor, aggressor_namespace, victim_namespace, severity, victim, finding, measure) (
+      colocation_aggressor_slowdown_ratio
+      or on (cluster, aggressor, victim_namespace) last_over_time(colocation_aggressor_slowdown_ratio[15m]))
+  # The worst victim. A firing alert lasts down to half the threshold, so that a value near it does not flap.
+  - record: colocation:aggressor_slowdown_ratio:worst
     expr: >-
+      topk by (cluster, aggressor, victim_namespace) (1,
+      colocation:aggressor_slowdown_ratio:max{severity="critical"} > scalar(max(colocation:slowdown_ratio:threshold))
+      or on (cluster, aggressor, victim_namespace) (
       colocation:aggressor_slowdown_ratio:max > scalar(max(colocation:slowdown_ratio:threshold))
       or colocation:aggressor_slowdown_ratio:max > scalar(max(colocation:slowdown_ratio:threshold)) / 2
-      and on (cluster, aggressor, victim_namespace) ALERTS{alertname="ColocationNoisyNeighbour", alertstate="firing"}
+      and on (cluster, aggressor, victim_namespace) ALERTS{alertname="ColocationNoisyNeighbour", alertstate="firing"}))
+  # If the severity changes, the second part keeps the old alert until the new one fires.
+  - alert: ColocationNoisyNeighbour
+    expr: >-
+      max by (cluster, aggressor, aggressor_namespace, victim_namespace, severity) (
+      colocation:aggressor_slowdown_ratio:worst
+      or ALERTS{alertname="ColocationNoisyNeighbour", alertstate="firing"} and on (cluster, aggressor, victim_namespace) (
+      colocation:aggressor_slowdown_ratio:worst unless on (cluster, aggressor, victim_namespace, severity)
+      ALERTS{alertname="ColocationNoisyNeighbour", alertstate="firing"}))
     for: 30m
     labels:
-      severity: warning
+      kind: compute
       namespace: "{{ $labels.victim_namespace }}"
     annotations:
-      summary: "{{ $labels.cluster }}: a noisy neighbour slows down workloads in {{ $labels.victim_namespace }}"
+      summary: >-
+        {{- range printf "colocation:aggressor_slowdown_ratio:worst{cluster=%q, aggressor=%q, victim_namespace=%q}" $labels.cluster $labels.aggressor $labels.victim_namespace | query -}}
+        {{ .Labels.cluster }}: a noisy neighbour slows down {{ .Labels.victim }}{{ end }}
       description: >-
-        {{ $pair := printf "{cluster=%q, aggressor=%q, victim_namespace=%q}" $labels.cluster $labels.aggressor $labels.victim_namespace -}}
-        They take up to {{ $value | humanizePercentage }} longer next to it.
-        {{- with printf "max(colocation_aggressor_time_lost_seconds%s)" $pair | query }} Request time lost in the last day: {{ . | first | value | printf "%.0f" }} s.{{ end }}
-        {{- with printf "max(colocation_aggressor_waiting_seconds%s)" $pair | query }} Waiting in the last day: {{ . | first | value | printf "%.0f" }} s.{{ end }}
-        The linked page has the evidence and the fix.
+        {{- range printf "colocation:aggressor_slowdown_ratio:worst{cluster=%q, aggressor=%q, victim_namespace=%q}" $labels.cluster $labels.aggressor $labels.victim_namespace | query -}}
+        The {{ if eq .Labels.measure "waiting" }}pods{{ else }}requests{{ end }} of {{ .Labels.victim }}
+        take {{ printf "100 * %f" .Value | query | first | value | printf "%.0f %%" }} longer next to it.
+        {{- end }} The linked page has the evidence and the fix.
       runbook_url: >-
-        {{ $pair := printf "{cluster=%q, aggressor=%q, victim_namespace=%q, victim!=''}" $labels.cluster $labels.aggressor $labels.victim_namespace -}}
-        http://localhost:8080/ui/
-        {{- with printf "topk(1, last_over_time(colocation_aggressor_slowdown_ratio%s[15m]))" $pair | query -}}
-        workload?name={{ . | first | label "victim" | urlquery }}&{{ else }}findings?{{ end -}}
+        http://localhost:8080/ui/finding?
+        {{- range printf "colocation:aggressor_slowdown_ratio:worst{cluster=%q, aggressor=%q, victim_namespace=%q}" $labels.cluster $labels.aggressor $labels.victim_namespace | query -}}
+        name={{ .Labels.finding }}&{{ end -}}
         cluster={{ $labels.cluster | urlquery }}&namespace={{ $labels.victim_namespace | urlquery }}
-  # It fires at once, and ends 30 minutes after the harm. A pod's own crashes and limits have no series.
+  - record: colocation:incident_last_seen_timestamp_seconds:recent
+    expr: >-
+      max by (cluster, aggressor, kind, victim_namespace, severity, victim, finding, harm, node, resource)
+      (last_over_time(colocation_incident_last_seen_timestamp_seconds{worst="yes"}[5m])) > time() - 1800
+  # The latest of the worst incidents.
+  - record: colocation:incident_last_seen_timestamp_seconds:worst
+    expr: >-
+      topk by (cluster, aggressor, kind, victim_namespace) (1,
+      colocation:incident_last_seen_timestamp_seconds:recent{harm=~"oom_kill|eviction"}
+      or on (cluster, aggressor, kind, victim_namespace) colocation:incident_last_seen_timestamp_seconds:recent{severity="critical"}
+      or on (cluster, aggressor, kind, victim_namespace) colocation:incident_last_seen_timestamp_seconds:recent{severity="warning"}
+      or on (cluster, aggressor, kind, victim_namespace) colocation:incident_last_seen_timestamp_seconds:recent)
+  # It fires at once, and ends 30 minutes after the harm, or when the alert above takes over.
+  # A pod's own crashes and limits have no series.
   - alert: ColocationIncident
     expr: >-
-      time() - max by (cluster, node, resource, cause, aggressor, victim_namespace)
-      (last_over_time(colocation_incident_last_seen_timestamp_seconds[5m])) < 1800
+      max by (cluster, aggressor, kind, victim_namespace, severity) (colocation:incident_last_seen_timestamp_seconds:worst)
+      unless on (cluster, aggressor, kind, victim_namespace) ALERTS{alertname="ColocationNoisyNeighbour", alertstate="firing"}
     labels:
-      severity: warning
       namespace: "{{ $labels.victim_namespace }}"
     annotations:
-      summary: "{{ $labels.cluster }}: an incident on {{ $labels.node }} hurt workloads in {{ $labels.victim_namespace }}"
-      description: 'Resource: {{ or $labels.resource "unknown" }}. Cause: {{ $labels.cause }}. The linked page has the victims and the usage.'
-      runbook_url: "http://localhost:8080/ui/incidents?cluster={{ $labels.cluster | urlquery }}&namespace={{ $labels.victim_namespace | urlquery }}&search={{ $labels.node | urlquery }}"
+      summary: >-
+        {{- range printf "colocation:incident_last_seen_timestamp_seconds:worst{cluster=%q, aggressor=%q, kind=%q, victim_namespace=%q}" $labels.cluster $labels.aggressor $labels.kind $labels.victim_namespace | query -}}
+        {{ .Labels.cluster }}: {{ .Labels.victim }}
+        {{ if eq .Labels.harm "oom_kill" }}was killed
+        {{- else if eq .Labels.harm "eviction" }}was evicted
+        {{- else if eq .Labels.harm "unavailable" }}became unavailable
+        {{- else if eq .Labels.harm "errors" }}failed requests or probes
+        {{- else if eq .Labels.harm "restart" }}was restarted
+        {{- else }}was slowed down{{ end }} on {{ .Labels.node }}{{ end }}
+      description: >-
+        {{- range printf "colocation:incident_last_seen_timestamp_seconds:worst{cluster=%q, aggressor=%q, kind=%q, victim_namespace=%q}" $labels.cluster $labels.aggressor $labels.kind $labels.victim_namespace | query -}}
+        Resource: {{ or .Labels.resource "unknown" }}.
+        {{ if .Labels.aggressor }}A neighbour took it.{{ else }}No neighbour can be named.{{ end }}
+        The linked page has the evidence{{ if .Labels.finding }} and the fix{{ end }}.{{ end }}
+      runbook_url: >-
+        http://localhost:8080/ui/
+        {{- range printf "colocation:incident_last_seen_timestamp_seconds:worst{cluster=%q, aggressor=%q, kind=%q, victim_namespace=%q}" $labels.cluster $labels.aggressor $labels.kind $labels.victim_namespace | query -}}
+        {{ if .Labels.finding }}finding?name={{ .Labels.finding }}{{ else }}incidents?search={{ .Labels.node | urlquery }}{{ end }}&{{ end -}}
+        cluster={{ $labels.cluster | urlquery }}&namespace={{ $labels.victim_namespace | urlquery }}
 
 - name: colocation-alerts
   rules:

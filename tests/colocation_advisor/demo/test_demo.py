@@ -1,4 +1,4 @@
-"""The demo's results match the direct measurements, and its output fits one screen."""
+"""The demo's results match the direct measurements, and its output stays short."""
 
 import io
 import re
@@ -59,10 +59,10 @@ def swapped(tmp_path_factory: pytest.TempPathFactory) -> DemoResult:
     return _run(tmp_path_factory.mktemp("swapped"), _SWAP)
 
 
-def test_output_shows_every_part_in_60_lines(demo_run: tuple[DemoResult, str]) -> None:
+def test_output_shows_every_part_in_75_lines(demo_run: tuple[DemoResult, str]) -> None:
     result, text = demo_run
     lines = text.splitlines()
-    assert len(lines) <= 60
+    assert len(lines) <= 75
     assert max(map(len, lines)) <= 100
     assert re.findall(r"^\d\. .*\((recorded|example)", text, re.MULTILINE) == 4 * ["recorded"] + 4 * ["example"]
     assert f"Best node:   {result.recommendation.nodes[0].name}" in text
@@ -74,6 +74,16 @@ def test_output_shows_every_part_in_60_lines(demo_run: tuple[DemoResult, str]) -
         "ssd-c",
     }  # ssd-b is too full.
     assert "processing > draining > processing > unhealthy > resetting > processing" in text
+
+
+def test_output_goes_from_harm_to_a_proven_fix(demo_run: tuple[DemoResult, str]) -> None:
+    _, text = demo_run
+    assert re.search("CRITICAL +batch/importer.*killed once.*Fix: Request memory", " ".join(text.splitlines()[:24]))
+    assert text.count("SOLVED") == 2
+    for amount in ("2304Mi", "3584Mi", "250m"):  # The plan, the applied command and the receipt agree.
+        assert re.search(f"Fix: .*{amount}.*={amount}.*Proof: .*{amount}", text, re.DOTALL)
+    # The recorder measured 8.14 % and -0.67 %.
+    assert "0 kills, and a slowdown of +8 % for query and -1 % for web" in text
 
 
 @pytest.mark.slow

@@ -1,10 +1,12 @@
 """``colocate demo --serve`` provides data for the dashboards through a real Prometheus server."""
 
+import html
 import json
 import re
 import shutil
 import time
 from collections.abc import Iterator
+from itertools import count
 from pathlib import Path
 
 import httpx
@@ -18,7 +20,7 @@ from dashboards.generate import documents
 from dashboards.registry import DASHBOARDS
 from featurestore.registry import snapshot_file
 from jobs.runtime.request_counters import ServerCounters
-from tests.support.alert_link import check_link_leads_to_fix
+from tests.support.alert_link import METRIC, check_link_leads_to_fix
 from tests.support.dashboards import panels
 from tests.support.http_server import Reply, serve_http
 from tests.support.panels import GrafanaCheck, PanelChecker
@@ -31,6 +33,7 @@ from tools.docgen import metrics
 
 pytestmark = pytest.mark.slow
 
+CLUSTERS = ["after-fix", "before-fix", "recorded", "services"]
 DOCUMENTS = {name.removesuffix(".json"): json.loads(text) for name, text in documents().items()}
 
 #: The demo runs no schedule, and its recording has no pressure, and no disk series for that column of the profiles.
@@ -97,11 +100,42 @@ def test_prints_recommendation_and_ignores_store_variable(demo: Demo) -> None:
 
 
 def test_the_terminal_and_the_page_place_the_application_alike(demo: Demo) -> None:
-    clusters = re.findall(r"fwall fits on (\w+)", demo.output)
+    clusters = re.findall(r"fwall fits on (\S+)", demo.output)
     assert clusters
     # The demo posts its intents after the server has started, and before its first pod.
     wait_until(lambda: httpx.get(f"{demo.url}/v1/decisions", timeout=60).json()["total"], DEMO_TIMEOUT_S)
     assert f"<span>{', '.join(clusters)}</span>" in httpx.get(f"{demo.url}/v1/pages/requirements", timeout=60).text
+
+
+def test_the_overview_has_the_sentences_of_the_terminal(demo: Demo) -> None:
+    for query in ("", "cluster=after-fix"):
+        page = html.unescape(httpx.get(f"{demo.url}/v1/pages/overview?{query}", timeout=60).text)
+        sentences = re.findall('(?:<h1|class="sentence")>([^<]+)', page)
+        assert len(sentences) == 3
+        assert [each for each in sentences if each not in " ".join(demo.output.split())] == []
+
+
+@pytest.mark.parametrize("cluster", CLUSTERS)
+def test_no_link_leads_to_an_error_or_an_empty_page(demo: Demo, cluster: str) -> None:
+    """Follow every link, except those that reorder a table, and all but the first few to a pair."""
+    pages = ("overview", "findings", "incidents", "workloads", "nodes", "placement", "requirements", "health")
+    paths = [f"{page}?cluster={cluster}" for page in pages]
+    dead_ends = []
+    pairs = count()
+    with httpx.Client(base_url=f"{demo.url}/v1/pages", timeout=60) as client:
+        for path in paths:
+            if path.startswith("pair") and next(pairs) >= 500:
+                continue
+            response = client.get(path)
+            text = html.unescape(response.text)
+            content = text.partition("</h1>")[2]
+            has_content = re.search("<table|<li|<textarea|data-chart|<article|No node has run short", content)
+            if not (response.is_success and has_content) or "The plan has no action" in text:
+                dead_ends.append(path)
+            links = re.findall(rf'href="(\w+\?cluster={cluster}[^"]*)"', text)
+            paths += sorted({link for link in links if "table=" not in link} - set(paths))
+    assert dead_ends == []
+    assert {"finding", "workload", "node"} <= {path.partition("?")[0] for path in paths}
 
 
 def test_every_exposed_metric_is_in_the_reference(demo: Demo) -> None:
@@ -136,8 +170,8 @@ def test_grafana_shows_every_panel_with_units_and_words(
     assert shown["Who slows whom"].lines[0].startswith("cluster | victim | aggressor | lost in the last day")
     assert "_" not in "".join(shown["What was checked"].lines + shown["Other causes"].lines)
     assert "1cpu-" in shown["Nodes by type and state"].lines[1]
-    overviews = [httpx.get(f"{demo.url}/v1/pages/overview?cluster={name}").text for name in ("recorded", "services")]
-    aggressors = sum(int(re.search(r"(\d+) noisy neighbours? harmed", page)[1]) for page in overviews)
+    reports = [httpx.get(f"{demo.url}/v1/findings?cluster={name}").json() for name in CLUSTERS]
+    aggressors = sum(len({finding["aggressor"] for finding in report["findings"]}) for report in reports)
     assert shown["Noisy neighbours, in all namespaces"].lines[0].split()[-1] == str(aggressors)
 
 
@@ -162,9 +196,13 @@ def test_grafana_shows_an_imported_cluster_with_pressure_to_the_aggressor(grafan
 
 
 @needs_prometheus
-@pytest.mark.parametrize("cluster", ["services", "recorded"])
-def test_an_alert_links_to_the_fix(demo: Demo, cluster: str) -> None:
-    check_link_leads_to_fix(lambda path: httpx.get(demo.url + path, timeout=60).raise_for_status().text, cluster)
+@pytest.mark.parametrize(
+    ("cluster", "metric"), [("services", METRIC), ("recorded", METRIC), ("before-fix", "colocation_incident_")]
+)
+def test_an_alert_links_to_the_fix(demo: Demo, cluster: str, metric: str) -> None:
+    check_link_leads_to_fix(
+        lambda path: httpx.get(demo.url + path, timeout=60).raise_for_status().text, cluster, metric
+    )
 
 
 @needs_prometheus
@@ -174,7 +212,7 @@ def test_every_variable_has_values(scraped: PanelChecker, name: str) -> None:
     choices = scraped.choices(DOCUMENTS[name])
     assert all(choices.values()), choices
     if "cluster" in choices:
-        assert choices["cluster"] == ["recorded", "services"]
+        assert choices["cluster"] == CLUSTERS
 
 
 @needs_prometheus

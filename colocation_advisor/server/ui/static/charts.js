@@ -38,6 +38,7 @@ function drawChart(target, setRange) {
   const options = {
     width: target.clientWidth,
     height: chart.height,
+    padding: [10, 28, 0, 0],
     legend: { show: false },
     tzDate: (seconds) => uPlot.tzDate(new Date(1000 * seconds), timeZone),
     cursor: { y: false, points: { show: false }, drag: { setScale: !setRange, dist: 5 } },
