@@ -81,7 +81,9 @@ def serve_cluster(
     cluster: str, objects: Sequence[Any], directory: Path, admitted: Sequence[Any] = ()
 ) -> Iterator[str]:
     """Serve objects as a Kubernetes API, and yield the settings of a cluster that uses it."""
-    lists = {path: (kind, [item for item in objects if item["kind"] == kind]) for kind, path in _PATHS.items()}
+    lists: dict[str, tuple[str, Sequence[Any]]] = {
+        path: (kind, [item for item in objects if item["kind"] == kind]) for kind, path in _PATHS.items()
+    }
     lists[api_paths.PODS.path("platform")] = ("Pod", admitted)  # The trial looks here for its pods, which never run.
     home = directory.resolve() / cluster
     home.mkdir(exist_ok=True)

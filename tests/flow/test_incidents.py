@@ -102,7 +102,9 @@ def test_collection_publishes_a_kill_without_training_and_counts_it_once(url: st
         if seconds > 0:
             snapshot = load_snapshot(settings.store.snapshot)
             [metric] = incident_metrics(snapshot, 10)
-            assert [sample.labels["aggressor"] for sample in metric.samples] == [LEAK]
+            assert [(each.labels["aggressor"], each.labels["severity"]) for each in metric.samples] == [
+                (LEAK, "critical")
+            ]
             assert [each.harm.kills for each in read_findings(snapshot, "c").findings] == [1]
     rows = run_command(tmp_path, "sql", "SELECT node, culprits, worst_harm FROM incidents", "-o", "json")
     assert json.loads(rows) == [{"node": "n1", "culprits": [LEAK], "worst_harm": "oom_kill"}]

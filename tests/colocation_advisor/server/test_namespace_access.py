@@ -189,7 +189,7 @@ def test_a_teams_id_opens_the_same_finding_for_both(client: httpx.Client) -> Non
 def test_the_page_of_an_incident_alert_shows_the_action_and_its_alternative(client: httpx.Client) -> None:
     [metric] = incident_metrics(team_cluster.build_snapshot(), 10)
     [labels] = [sample.labels for sample in metric.samples if sample.labels["victim"] == WEB]
-    assert (labels["severity"], labels["worst"]) == ("critical", "yes")
+    assert labels["worst"] == "yes"
     path = f"/v1/pages/finding?cluster=c1&namespace=shop&name={labels['finding']}"
     of_team = client.get(path).text
     of_operator = client.get(path, headers=ADMIN).text
