@@ -54,6 +54,8 @@ _TOP_PROBLEMS: Final = 5
 _TOP_ROWS: Final = 10
 _OPEN_CARDS: Final = 3
 _MAX_BARS: Final = 5
+#: A longer word in a table may be broken anywhere.
+_MAX_UNBROKEN: Final = 40
 #: A smaller loss is a rounding error.
 _MIN_LOST_S: Final = 1e-4
 _MAX_NAMES_IN_CARD: Final = 8
@@ -110,6 +112,8 @@ def build_table(
         cells = [element("td", kind, cell) for kind, cell in zip(classes, row, strict=True)]
         for cell, header in zip(cells, headers, strict=True):
             cell.set("data-label", header.removeprefix("#"))
+            if any(len(word) > _MAX_UNBROKEN for word in " ".join(cell.itertext()).split()):
+                cell.set("data-long", "")
         body.append(element("tr", "", *cells))
     table = element("table", "", element("thead", "", head), body)
     if total > len(body):
