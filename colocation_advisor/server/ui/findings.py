@@ -82,6 +82,8 @@ def render_step(context: Context) -> Content:
     yield panel("What to do", render_action(context, action))
     if pairs := [pair for pair in context.findings.findings if pair.id in action.finding_ids]:
         yield render_listing(context, list_pairs(context, "Its findings", pairs))
+    if causes := [finding for finding in context.findings.other_causes if finding.id in action.finding_ids]:
+        yield render_listing(context, list_other_causes(context, causes))
 
 
 def _locate_action(context: Context, name: str) -> tuple[Context, str]:

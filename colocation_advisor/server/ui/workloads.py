@@ -88,6 +88,9 @@ def render_workloads(context: Context) -> Content:
 
 def render_workload(context: Context) -> Content:
     """Show who slows a workload and whom it slows, with the evidence, the fix and its placement."""
+    if context.query.get("name") == "":  # Grafana also links the empty cell of an incident without a culprit.
+        yield from render_workloads(context)
+        return
     name = context.require_workload("name")
     pods = context.rows("placements", function=name) or context.rows("placements", workload=name)
     decisions = [] if context.selection.is_restricted else [list_decisions(context, _SHORT_PAGE, function=name)]
