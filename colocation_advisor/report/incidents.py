@@ -69,7 +69,7 @@ def outline_incidents(findings: Findings, names: Names, limit: int, *, is_brief:
         sentences = list(tell_incident(worst, names, is_brief=is_brief))
         if len(group) > 1:
             nodes = join_names(sorted({incident.node for incident in group}), _MAX_NAMES)
-            sentences.insert(0, f"{describe_repeats(group, findings.until)}, on {nodes}. This time,")
+            sentences.insert(0, f"It happened {describe_repeats(group, findings.until)}, on {nodes}. In this one,")
         blocks.append(IncidentStory(format_time(worst.start, findings.until), " ".join(sentences), worst, names))
     if omitted := len(groups[limit:]):
         blocks.append(Paragraph(f"... and {omitted:,} more; use --verbose or -o json to see them.", is_quiet=True))
