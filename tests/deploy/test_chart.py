@@ -267,9 +267,10 @@ def test_alerts_and_dashboards_link_to_the_ingress() -> None:
     )
     [rules] = [item for item in objects if item["kind"] == "PrometheusRule"]
     assert rules["metadata"]["labels"]["release"] == "stack"
-    threshold, _, alert, _ = rules["spec"]["groups"][1]["rules"]
+    threshold, *others = rules["spec"]["groups"][1]["rules"]
     assert threshold["expr"] == "vector(1.5)"
-    assert "}} https://advisor.example/ui/" in alert["annotations"]["runbook_url"]
+    links = [rule["annotations"]["runbook_url"] for rule in others if "alert" in rule]
+    assert [link.partition("/ui/")[0] for link in links] == 2 * ["https://advisor.example"]
     [boards] = [item["data"] for item in objects if item["metadata"]["labels"].get("grafana_dashboard") == "1"]
     addresses = [json.loads(text)["templating"]["list"][-1]["query"] for text in boards.values()]
     assert addresses == 5 * ["https://advisor.example"]

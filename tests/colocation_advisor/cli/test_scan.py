@@ -166,7 +166,7 @@ def test_writes_the_report_and_explains_missing_patches(scan: Scan, tmp_path: Pa
     assert result.code == 3
     assert "action 1 has no patch" in result.err and "without the Kubernetes API" in result.out
     assert list((tmp_path / "patches").iterdir()) == []
-    assert ["batch/hog", "CPU", "shop/web"] in [line.split()[:3] for line in result.out.splitlines()]
+    assert "batch/hog slowed down shop/web through CPU" in result.out
     html = (tmp_path / "report.html").read_text()
     assert all(f'<path class="{line}" d="M' in html for line in ("together", "elsewhere", "usage"))
 
@@ -211,7 +211,7 @@ def test_time_can_be_an_age() -> None:
 
 
 def test_short_history_without_findings_says_so_at_the_top(scan: Scan) -> None:
-    assert "history is too short" in " ".join(scan("complete", "--days", "0.002").out.split("\n\n")[0].split())
+    assert "history is too short" in " ".join(scan("complete", "--days", "0.002").out.split("\n\n")[1].split())
 
 
 @pytest.mark.parametrize(
