@@ -60,6 +60,7 @@ def print_fixes(story: FixStory, findings: Findings, html: Path | None) -> None:
         _write("  " + re.sub(r'--context "[^"]*"', "...", command))
     print_line()
     _print_problems("A second scan finds", findings)
+    print_line("The proof starts from the mean of all three bursts before the fix. The first scan had only one.")
     slowdowns = [f"{_percent(value)} for {name}" for name, value in story.measure_remaining_slowdowns().items()]
     print_line(
         f"What remained for the clients: {story.count_restarts('shop')} kills, and a slowdown of"

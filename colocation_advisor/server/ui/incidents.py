@@ -115,4 +115,4 @@ def _describe_group(context: Context, group: Sequence[Incident]) -> list[Cell]:
 def _join_cells(cells: Sequence[Cell]) -> Cell:
     """Keep the link of a single name. Of several, show the first, and let the search find all."""
     texts = list(dict.fromkeys(cell.text for cell in cells))
-    return cells[0] if len(texts) == 1 else Cell(join_names(texts, 3), keywords=" ".join(texts))
+    return cells[0] if len(texts) == 1 else Cell(join_names(texts, 2), keywords=" ".join(texts))
