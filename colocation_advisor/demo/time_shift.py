@@ -4,6 +4,9 @@ from datetime import UTC, datetime, timedelta
 from typing import Final
 
 from duckdb import DuckDBPyConnection
+from msgspec.structs import replace
+
+from featurestore.records.incidents import Incident
 
 #: Whole minutes keep the windows and the usage samples on their grids.
 _STEP: Final = timedelta(minutes=1)
@@ -21,6 +24,18 @@ def measure_age(end: datetime) -> timedelta:
     return (datetime.now(UTC) - end) // _STEP * _STEP
 
 
+def fit_into_hour(since: datetime, until: datetime) -> timedelta:
+    """Return the largest shift up to `measure_age` that keeps a short recording within one hour of the clock.
+
+    A receipt can compare whole hours, so across two of them the pages would not show the figures of the terminal.
+    """
+    shift = measure_age(until)
+    end = until + shift
+    if (since + shift).hour != end.hour:
+        shift -= (end.minute + 1) * _STEP
+    return shift
+
+
 def shift_history(con: DuckDBPyConnection, cluster: str, shift: timedelta) -> None:
     """Add `shift` to every timestamp of a cluster that has been collected but not trained yet."""
     for table, columns in con.execute(_TIME_COLUMNS).fetchall():
@@ -28,3 +43,23 @@ def shift_history(con: DuckDBPyConnection, cluster: str, shift: timedelta) -> No
         con.execute(
             f"UPDATE {table} SET {assignments} WHERE cluster = $cluster", {"cluster": cluster, "shift": shift}
         )
+
+
+def shift_incident(incident: Incident, shift: timedelta) -> Incident:
+    """Add `shift` to every time of an incident."""
+    victims = []
+    for victim in incident.victims:
+        disruptions = [replace(each, at=each.at + shift) for each in victim.disruptions]
+        victims.append(replace(victim, disruptions=disruptions))
+    plot = incident.plot
+    if plot:
+        plot = replace(plot, times=[time + int(shift.total_seconds()) for time in plot.times])
+    end = incident.end + shift if incident.end else None
+    return replace(
+        incident,
+        start=incident.start + shift,
+        end=end,
+        last_seen=incident.last_seen + shift,
+        victims=victims,
+        plot=plot,
+    )

@@ -2,10 +2,11 @@
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from datetime import UTC, datetime
+from datetime import datetime
 from typing import Final, NamedTuple
 
 from colocation_advisor.report.blocks import Block, IncidentStory, Paragraph, Section
+from colocation_advisor.report.times import format_time
 from colocation_advisor.report.wording import Names, count_noun, join_names
 from featurestore.findings.ranking import omit_kinds
 from featurestore.incidents.occurrences import group_repeats
@@ -22,7 +23,6 @@ from pipeline.formats import (
     format_bytes,
     format_duration,
     format_duration_change,
-    format_minute,
     format_share,
     format_two_digits,
 )
@@ -63,11 +63,8 @@ DISRUPTION_VERBS: Final = {
 _MAX_NAMES: Final = 3
 
 
-def outline_incidents(findings: Findings, names: Names, limit: int, *, is_brief: bool, named: int = 0) -> Section:
-    """Tell the worst occurrence of the first groups of repeats. Pods' own failures get one line in all.
-
-    Further groups with a culprit get a line each, until `named` groups are listed.
-    """
+def outline_incidents(findings: Findings, names: Names, limit: int, *, is_brief: bool) -> Section:
+    """Tell the worst occurrence of the first groups of repeats. Pods' own failures get one line in all."""
     own = [each for each in findings.incidents if each.cause is IncidentCause.OWN and not findings.workload]
     others = [each for each in findings.incidents if each.cause is not IncidentCause.OWN or findings.workload]
     groups = group_repeats(others)
@@ -75,31 +72,17 @@ def outline_incidents(findings: Findings, names: Names, limit: int, *, is_brief:
         limit = min(limit, sum(not group[0].may_be_coincidence for group in groups) + _MAX_NAMES)
     blocks: list[Block] = []
     for group in groups[:limit]:
-        sentences = [*tell_incident(group[0], names, is_brief=is_brief), *_describe_repeats(group)]
-        blocks.append(
-            IncidentStory(_format_start(group[0].start, findings.until), " ".join(sentences), group[0], names)
-        )
-    aggressors = {pair.aggressor for pair in findings.slowdowns}
-    omitted = 0
-    for group in groups[limit:]:
-        is_recurring_pair = len(group) > 1 and any(culprit.workload in aggressors for culprit in group[0].culprits)
-        if group[0].culprits and not is_recurring_pair and len(blocks) < named:
-            text = " ".join([_name_parties(group[0], names), *_describe_repeats(group)])
-            blocks.append(IncidentStory(_format_start(group[0].start, findings.until), text, group[0], names))
-        else:
-            omitted += len(group)
-    if omitted:
+        worst = group[0]
+        sentences = list(tell_incident(worst, names, is_brief=is_brief))
+        if len(group) > 1:
+            nodes = join_names(sorted({incident.node for incident in group}), _MAX_NAMES)
+            sentences.insert(0, f"It happened {describe_repeats(group, findings.until)}, on {nodes}. In this one,")
+        blocks.append(IncidentStory(format_time(worst.start, findings.until), " ".join(sentences), worst, names))
+    if omitted := len(groups[limit:]):
         blocks.append(Paragraph(f"... and {omitted:,} more; use --verbose or -o json to see them.", is_quiet=True))
     if own := [each for each in own if not each.is_removal]:
         blocks.append(Paragraph(describe_own_failures(own, names), is_quiet=True))
     return Section("Incidents", blocks)
-
-
-def _name_parties(incident: Incident, names: Names) -> str:
-    """Say only what ran short, who took it and who was hurt."""
-    culprits = join_names([names[culprit.workload] for culprit in incident.culprits], _MAX_NAMES)
-    victims = join_names([names[victim.workload] for victim in incident.victims], _MAX_NAMES)
-    return f"{describe_shortage(incident)}. {culprits} harmed {victims}."
 
 
 def describe_own_failures(incidents: Sequence[Incident], names: Names) -> str:
@@ -171,7 +154,7 @@ def list_own_exits(incidents: Sequence[Incident], workload: str, names: Names) -
     """Say in a line each why a workload's pods last ended without a neighbour's fault, the latest first."""
     own = [each for each in incidents if each.cause is IncidentCause.OWN and each.involves(workload)]
     latest = sorted((group[0] for group in group_repeats(own)), key=lambda each: each.last_seen, reverse=True)
-    return [f"{format_minute(each.last_seen)}: {_describe_own_exit(each, names)}" for each in latest[:_MAX_NAMES]]
+    return [f"{format_time(each.last_seen)}: {_describe_own_exit(each, names)}" for each in latest[:_MAX_NAMES]]
 
 
 def _describe_memory(incident: Incident, names: Names, *, is_brief: bool) -> Iterator[str]:
@@ -258,18 +241,6 @@ def _describe_victim(victim: IncidentVictim, resource: SharedResource | None, na
     return f"{subject} {' and '.join(parts) or 'was hurt'}."
 
 
-def _describe_repeats(group: Sequence[Incident]) -> Iterator[str]:
-    if len(group) > 1:
-        nodes = join_names(sorted({incident.node for incident in group}), _MAX_NAMES)
-        yield f"This is one of {len(group):,} such incidents on {nodes}."
-
-
-def _format_start(at: datetime, until: datetime | None) -> str:
-    at = at.astimezone(UTC)
-    is_today = until is not None and at.date() == until.astimezone(UTC).date()
-    return f"{at:%H:%M}" if is_today else f"{at:%b %d %H:%M}"
-
-
 def preview_incidents(incidents: Sequence[Incident]) -> list[str]:
     """Tell the newest incidents, other than pods' own failures, while a scan is still running."""
     latest = [max(group, key=lambda each: each.last_seen) for group in group_repeats(incidents)]
@@ -279,5 +250,14 @@ def preview_incidents(incidents: Sequence[Incident]) -> list[str]:
     lines = []
     for incident in latest[:_MAX_NAMES]:
         story = " ".join(tell_incident(incident, names, is_brief=True))
-        lines.append(f"{incident.start.astimezone(UTC):%Y-%m-%d %H:%M} UTC  {story}")
+        lines.append(f"{format_time(incident.start)}  {story}")
     return ["Newest incidents; the full report follows.", *lines, ""] if lines else []
+
+
+def describe_repeats(group: Sequence[Incident], until: datetime | None) -> str:
+    """Say when some incidents began: "50 times in 24 h, last at 04:49 UTC"."""
+    last = format_time(max(incident.start for incident in group), until)
+    if len(group) == 1:
+        return f"once, at {last}"
+    span = max(incident.last_seen for incident in group) - min(incident.start for incident in group)
+    return f"{len(group):,} times in {format_duration(span.total_seconds())}, last at {last}"

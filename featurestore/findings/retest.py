@@ -428,7 +428,8 @@ def _list_withheld_times(finding: NoisyNeighbour | CpuLimit, history: History) -
     """Return the times at which an incident hides whether a pod of the victim was exposed."""
     rows = history.rows(finding.victim)
     claims = rows[CLAIM_COLUMN].fillna(0).to_numpy(np.int64)
-    return rows["time"][claims & (Claim.NO_EVIDENCE | Claim.CROWDED).value != 0]
+    withheld: pd.DataFrame = rows[claims & (Claim.NO_EVIDENCE | Claim.CROWDED).value != 0]
+    return withheld["time"]
 
 
 def _read_since_last_change(

@@ -40,7 +40,8 @@ def judge_state(
             return None
         return receipt
 
-    fix = accept(course.fix) or accept(retest.fix if retest else None)
+    # The hour of a change mixes the times before and after it, so the windows give the better receipt.
+    fix = accept(retest.fix if retest else None) or accept(course.fix)
     planned_separation = accept(retest.separation if retest else None)
     receipt = fix or planned_separation or accept(course.separation)
     is_calm = course.is_calm and not (has_failed and course.is_inherited)
