@@ -20,6 +20,7 @@ BENCHMARKS = {
     "cycle": "collection.cycle",
     "scan": "collection.scan",
     "web_ui": "serving.web_ui",
+    "page_flood": "serving.page_flood",
     "webhook": "serving.webhook",
     "interference": "interference.probabilities",
     "slices": "interference.slices",

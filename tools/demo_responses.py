@@ -8,6 +8,7 @@ from pathlib import Path
 
 from colocation_advisor.demo import recording, service_scan
 from colocation_advisor.demo.fix_story import load_fix_story
+from tests.support.locations import REPOSITORY
 from tests.support.prometheus import start_prometheus
 from tools.recorder.assemble import write_json
 from tools.recorder.prometheus_responses import record_responses, write_responses
@@ -19,9 +20,10 @@ def main() -> None:
     story = load_fix_story()
     _record_scans(story.before, story.after)
     _record_scans(service_scan.load_service_recording())
-    with _serve_history(recording.DIRECTORY) as url:
-        responses = record_responses(recording.load_recording(with_responses=False), url)
-    write_responses(recording.DIRECTORY / recording.RESPONSES_FILE, responses)
+    for directory in (recording.DIRECTORY, REPOSITORY / "tests/inputs/nine_functions"):
+        functions = recording.load_recording(directory=directory, with_responses=False)
+        with _serve_history(directory) as url:
+            write_responses(directory / recording.RESPONSES_FILE, record_responses(functions, url))
 
 
 def _record_scans(*parts: service_scan.ServiceRecording) -> None:

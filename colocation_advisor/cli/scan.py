@@ -203,7 +203,7 @@ def scan(
     # A few minutes are too short for the pairs, but they have been searched for incidents.
     has_answer = findings.assessed or findings.incidents or (since and findings.workloads)
     if not has_answer:
-        warn("no workload could be checked, so nothing was checked")
+        warn("no workload could be checked")
         raise typer.Exit(EXIT_PARTIAL)
     raise typer.Exit(exit_code)
 

@@ -14,8 +14,9 @@ from pipeline.workload_names import WorkloadName
 
 DIRECTORY = Path(__file__).parent / "recording"
 
-#: The file of recorded Prometheus responses.
 OWN_BUILD_NOTE = "An earlier build of the advisor ran on node-2, and is a real noisy neighbour in this recording."
+
+#: The file of recorded Prometheus responses.
 RESPONSES_FILE = "prometheus_answers.json.gz"
 
 #: A Prometheus range query: expression, start and end in epoch seconds, and step in seconds.

@@ -79,7 +79,7 @@ def run_demo(
         output.print_recommendation(result, verbose=verbose)
         if serve:
             _explain_own_build(result.snapshot, settings)
-            age = time_shift.fit_into_hour(story.after.since, story.after.until)
+            age = time_shift.measure_age(story.after.until)
             for (cluster, stage), scan in zip(stages.items(), scans, strict=True):
                 served_cluster.store_recording(cluster, stage, scan, settings, age)
             served_cluster.collect_and_learn(services, settings)

@@ -24,18 +24,6 @@ def measure_age(end: datetime) -> timedelta:
     return (datetime.now(UTC) - end) // _STEP * _STEP
 
 
-def fit_into_hour(since: datetime, until: datetime) -> timedelta:
-    """Return the largest shift up to `measure_age` that keeps a short recording within one hour of the clock.
-
-    A receipt can compare whole hours, so across two of them the pages would not show the figures of the terminal.
-    """
-    shift = measure_age(until)
-    end = until + shift
-    if (since + shift).hour != end.hour:
-        shift -= (end.minute + 1) * _STEP
-    return shift
-
-
 def shift_history(con: DuckDBPyConnection, cluster: str, shift: timedelta) -> None:
     """Add `shift` to every timestamp of a cluster that has been collected but not trained yet."""
     for table, columns in con.execute(_TIME_COLUMNS).fetchall():

@@ -90,9 +90,8 @@ def describe_own_failures(incidents: Sequence[Incident], names: Names) -> str:
     counts = Counter[str]()
     for incident in incidents:
         for victim in incident.victims:
-            counts[_name_containers(names.get(victim.workload, victim.workload), victim.containers)] += len(
-                victim.disruptions
-            )
+            subject = _name_containers(names.get(victim.workload, victim.workload), victim.containers)
+            counts[subject] += len(victim.disruptions)
     workloads = join_names([f"{name} ({count:,})" for name, count in counts.most_common()], _MAX_NAMES)
     doubts = [caveat for incident in incidents if incident.resource is None for caveat in incident.caveats]
     return " ".join([f"Own crashes and limits: {workloads}.", *doubts[:1]])

@@ -122,9 +122,8 @@ def pool_workloads(slices: Sequence[SliceEstimates]) -> pd.DataFrame:
     is_best = preference == preference.groupby(rows["workload"]).transform("max")
     best = rows[is_best].groupby("workload")
     latest = best[["signal", "reason", "replicas"]].last()
-    latest.loc[rows.loc[is_best & rows["reason"].eq(PARTLY_ASSESSED), "workload"].unique(), "reason"] = (
-        PARTLY_ASSESSED
-    )
+    partial = rows.loc[is_best & rows["reason"].eq(PARTLY_ASSESSED), "workload"].unique()
+    latest.loc[partial, "reason"] = PARTLY_ASSESSED
     largest = best[["window_s", *_OTHER_SLOWDOWNS]].max()
     work = best[["work"]].sum()
     traffic = rows.groupby("workload")[["requests", "latency_sum_s"]].sum()

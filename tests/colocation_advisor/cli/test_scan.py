@@ -141,11 +141,10 @@ def test_names_the_aggressor_and_clears_the_innocent_neighbour(scan: Scan, tmp_p
         (HOG, INNOCENT, DATABASE), "no_latency_signal"
     )
     [row] = csv.DictReader(io.StringIO(scan("complete", "-o", "csv").out))
-    columns = [*(name for name, value in finding.items() if not isinstance(value, list | dict)), "action"]
-    assert (set(row), float(row["slowdown"])) == (
-        {*columns, "related", "node", "detail"},
-        pytest.approx(finding["slowdown"]),
-    )
+    assert set(row) - {*finding, *finding["harm"]} <= {"action", "related", "node", "detail", "kind"}
+    for column in ("id", "victim", "aggressor", "state", "severity"):
+        assert row[column] == finding[column]
+    assert float(row["slowdown"]) == pytest.approx(finding["slowdown"])
     assert sorted(path.name for path in tmp_path.iterdir()) == ["cache", "colocate.toml"]
     assert [path for path in (tmp_path / "cache/colocate/scan").rglob("*") if path.stat().st_mode & 0o077] == []
 

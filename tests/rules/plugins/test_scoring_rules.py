@@ -30,6 +30,7 @@ from tests.support.scenarios import (
     workflow_pod,
 )
 from tests.support.scheduler_oracle import PREFERRED, REQUIRED
+from tests.support.snapshots import table
 
 
 def anti(recommendation, strength):
@@ -63,6 +64,25 @@ def test_full_node_ranks_lower_but_gives_no_anti_affinity():
     recommendation = WithFullNode([node("A"), node("B")], **cluster).advise(pod("hello"), "require")
     assert ranked_names(recommendation) == ["B", "A"]
     assert not anti(recommendation, REQUIRED) and not anti(recommendation, PREFERRED)
+
+
+@pytest.mark.parametrize(("reason", "is_avoided"), [("incident", False), ("repeated_incidents", True)])
+def test_a_culprit_is_avoided_after_a_repeat_and_shows_no_slowdown(reason, is_avoided):
+    class WithKills(Scenario):
+        def snapshot(self):
+            snapshot = super().snapshot()
+            unmeasured = dict.fromkeys(("slowdown", "low", "high", "probability"))
+            kills = {"verdict": "found", "reason": reason, "signal": "incidents"}
+            rows = [row | unmeasured | kills for row in snapshot["pairs"].to_pylist()]
+            return replace(snapshot, tables={**snapshot.tables, "pairs": table("pairs", rows)})
+
+    scenario = WithKills([node("A"), node("B")], pods=[running_pod("batch", "A")], slowdowns=pair())
+    recommendation = scenario.advise(pod("hello"))
+    sentences = [each.sentence for each in recommendation.reasons if each.evidence]
+    assert bool(anti(recommendation, PREFERRED)) == is_avoided
+    assert any("repeated incidents" in sentence for sentence in sentences) == is_avoided
+    sentences += [sentence for each in recommendation.nodes for sentence in each.reasons]
+    assert not [sentence for sentence in sentences if "100 %" in sentence or "nan" in sentence]
 
 
 def test_pair_with_a_term_shows_its_evidence():
