@@ -165,7 +165,7 @@ def _describe_memory(incident: Incident, names: Names, *, is_brief: bool) -> Ite
         if culprit.container:
             yield f"The growth of {name} was in its container {culprit.container}."
         if culprit.was_rising and not is_brief:
-            yield f"{name} grew until the end, so moving one victim away may only expose the next."
+            yield f"{name} grew until a pod died, so moving one victim may only expose the next."
     described = {each.workload for each in incident.culprits + incident.suspects + incident.crowd}
     others = [each for each in incident.above_request if each.workload not in described]
     if others:

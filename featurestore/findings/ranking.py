@@ -142,7 +142,7 @@ def build_findings(
             listed += f" and {len(partial) - _MAX_NAMES:,} more"
         notes.append(
             f"Only some nodes were fitted for the many replicas of {listed}, so a neighbour on the others is found"
-            " only by its incidents. A scan of a few hours covers more nodes."
+            " only by its incidents. A shorter period covers more nodes."
         )
     findings = Findings(
         workloads=len(workloads),

@@ -12,9 +12,11 @@ from typing import Final, NamedTuple
 
 import numpy as np
 import pandas as pd
+import pyarrow.compute as pc
 from msgspec.structs import replace
 
 from featurestore.array_types import Floats, Ints, Mask
+from featurestore.arrow_conversion import to_frame
 from featurestore.findings.course import Course
 from featurestore.findings.fixes import (
     MIN_LOAD,
@@ -275,6 +277,9 @@ def _recall_proof(inputs: RetestInputs) -> Retest | None:
     receipt = earlier.receipt
     can_be_repeated = earlier.last_seen is not None and earlier.last_seen > inputs.history.first_time
     is_undone = earlier.change is not None and inputs.change is None
+    has_harmed_others = any(at > receipt.at for at in _list_disruptions(earlier, inputs.incidents))
+    if has_harmed_others and earlier.state is FindingState.FIXED:
+        return None
     if is_undone or inputs.course.has_clear_harm_after(receipt.at) or (can_be_repeated and not inputs.scanned):
         return None
     return _pass("It has done no harm since its fix.", receipt, is_apart=earlier.state is FindingState.APART)
@@ -320,7 +325,9 @@ def _check_load(finding: NoisyNeighbour, change: KnownChange | None, inputs: Ret
     if change is None or change.at is None:
         return _too_early("There was no further incident, but no change is known, so that may be luck.")
     history = inputs.history
-    since = max(change.at, inputs.course.last_seen or change.at)
+    is_separated = change.kind is ChangeKind.SEPARATION
+    fixed_at = change.at if is_separated else max([change.at, *_list_disruptions(finding, inputs.incidents)])
+    since = max(fixed_at, inputs.course.last_seen or fixed_at)
     for incident in inputs.incidents:
         is_victim = any(victim.workload == finding.victim for victim in incident.victims)
         is_open_case = incident.cause in (IncidentCause.UNKNOWN, IncidentCause.CROWDING)
@@ -335,7 +342,8 @@ def _check_load(finding: NoisyNeighbour, change: KnownChange | None, inputs: Ret
     loads = loads[loads["time"].isin(victim["time"])]
     if finding.worst and not change.is_remedy:  # Another node may simply be larger.
         loads = loads[loads["node"] == finding.worst.node]
-    is_separated = change.kind is ChangeKind.SEPARATION
+        if finding.kind is ResourceKind.MEMORY:
+            loads = loads[~loads["time"].isin(_list_emptier_times(finding.worst.node, inputs))]
     if finding.resource in _LOADS:
         limit_name = "aggressor_memory_limit" if finding.kind is ResourceKind.MEMORY else "aggressor_limit"
         limit = change.settings.get(limit_name) if finding.resource != SharedResource.DISK else None
@@ -346,11 +354,30 @@ def _check_load(finding: NoisyNeighbour, change: KnownChange | None, inputs: Ret
 
     is_together = not loads.merge(victim[["time", "node"]]).empty
     if loads.empty or not (is_together or change.keeps_apart):
-        return _too_early(f"{change.description} The same load has not yet met the victim since then.")
+        return _too_early(f"{change.description} The same load has not yet returned without harm.")
     reason = "The load returned without an incident." if finding.resource in _LOADS else "They have run apart."
     after = Circumstances(is_together=is_together, settings=change.settings)
-    receipt = Receipt(change.at, Circumstances(settings=finding.settings), after, f"{change.description} {reason}")
+    receipt = Receipt(fixed_at, Circumstances(settings=finding.settings), after, f"{change.description} {reason}")
     return _pass(reason, receipt, is_apart=is_separated)
+
+
+def _list_disruptions(finding: Finding, incidents: Sequence[Incident]) -> list[datetime]:
+    """Return the ends of the incidents in which the aggressor cost any workload a pod through the same resource."""
+    ends = []
+    for incident in incidents:
+        is_culprit = any(culprit.workload == finding.subject.aggressor for culprit in incident.culprits)
+        if is_culprit and incident.kind is finding.kind and any(victim.disruptions for victim in incident.victims):
+            ends.append(incident.last_seen)
+    return ends
+
+
+def _list_emptier_times(node: str, inputs: RetestInputs) -> list[datetime]:
+    """Return the windows in which a node held less memory than at its peak before the last harm, if that is known."""
+    rows = inputs.history.windows.select(["time", "node", "memory_bytes"]).filter(pc.field("node") == node)
+    totals = to_frame(rows).groupby("time")["memory_bytes"].sum()
+    peak = totals[totals.index <= inputs.course.last_seen].max()
+    _, share = _LOADS[SharedResource.MEMORY]
+    return list(totals.index[totals < share * peak])
 
 
 def _check_recurrence(finding: Finding, inputs: RetestInputs, since: datetime) -> Retest:

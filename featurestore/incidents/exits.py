@@ -83,6 +83,8 @@ class Casualty(NamedTuple):
     container: str = ""
     code: int | None = None
     volume: str = ""
+    #: Whether the API showed the exit, and did not call it a kill.
+    is_disputed: bool = False
 
 
 _STATED_KINDS: Final = {
@@ -142,7 +144,9 @@ def list_casualties(timeline: NodeTimeline) -> list[Casualty]:
             continue  # A reboot restarts all containers, and the pods of a lost node are deleted.
         code = int(pod_exit.code) if math.isfinite(pod_exit.code) else None
         volume = pod_exit.report.volume if pod_exit.report else ""
-        casualties.append(Casualty(row, pod_exit.at, kind, pod_exit.memory_limit, pod_exit.container, code, volume))
+        casualty = Casualty(row, pod_exit.at, kind, pod_exit.memory_limit, pod_exit.container, code, volume)
+        is_disputed = kind is ExitKind.KILL and pod_exit.report is not None and not _is_reported_kill(pod_exit)
+        casualties.append(casualty._replace(is_disputed=is_disputed))
     casualties += list(_find_deleted_pods(timeline, casualties))
     return sorted(casualties, key=lambda casualty: (casualty.at, casualty.row))
 

@@ -65,6 +65,7 @@ class _ExitEvidence:
         next_fullness: The share that cannot be reclaimed, after one more step of its steepest rise.
         has_witness: Another pod starved or was killed then, or the kubelet's series show a lack of memory.
         was_below_limit: The container's own limit cannot have killed it.
+        is_disputed: See `Casualty`. A program can choose its exit code.
         is_repeat: The pod had just ended before, perhaps at its own limit.
         is_fresh: The samples from after the kill have not arrived yet.
         reports_peak: Those samples will show whether it reached its limit.
@@ -75,6 +76,7 @@ class _ExitEvidence:
     next_fullness: float
     has_witness: bool
     was_below_limit: bool
+    is_disputed: bool
     is_repeat: bool
     is_fresh: bool
     reports_peak: bool
@@ -91,6 +93,7 @@ def _judge_exit(evidence: _ExitEvidence) -> _Link:
         "evicted from a nearly full node": (is_evicted and is_nearly_full, _Link.CERTAIN),
         "only the pod's status says so": (is_evicted, _Link.POSSIBLE),
         "about to be exhausted": (is_nearly_full and evidence.next_fullness >= EXHAUSTED, _Link.CERTAIN),
+        "only its exit code says so": (evidence.was_below_limit and evidence.is_disputed, _Link.POSSIBLE),
         "below its limit on a nearly full node": (evidence.was_below_limit and is_nearly_full, _Link.CERTAIN),
         "a spike that no sample shows": (evidence.was_below_limit, _Link.POSSIBLE),
         "a full node or its own spike": (evidence.fullness >= FULL, _Link.POSSIBLE),
@@ -175,6 +178,7 @@ def find_memory_shortage(timeline: NodeTimeline, casualties: Sequence[Casualty])
             next_fullness=float(highest(unreclaimable[steps]) + steepest_rise),
             has_witness=bool(others_starved or others_died or has_pressure or is_counted),
             was_below_limit=_was_below_limit(timeline, casualty),
+            is_disputed=casualty.is_disputed,
             is_repeat=casualty.at - unproven.pop(casualty.row, -np.inf) <= _LOOP_S,
             is_fresh=is_fresh_kill(timeline, casualty),
             reports_peak=bool(highest(timeline[PodSeries.PEAK_MEMORY][casualty.row, steps]) > 0),

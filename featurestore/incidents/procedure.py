@@ -47,7 +47,7 @@ from featurestore.incidents.victims import (
 )
 from featurestore.records.incidents import Incident, IncidentCause, IncidentVictim, SharedResource, rank_harm
 from pipeline.formats import format_bytes
-from pipeline.node_timeline import NodeSeries, NodeTimeline
+from pipeline.node_timeline import SIGKILL_CODE, NodeSeries, NodeTimeline
 
 #: A shortage that pauses for at most this long is one episode.
 _MAX_PAUSE_S: Final = 45
@@ -119,7 +119,9 @@ class _Investigation:
             steps = slice(max(run.start - 1, 0), min(run.stop + 1, timeline.n_steps))
             calm = calm_steps[calm_steps < run.start][-max(timeline.count_steps(_CALM_S), 5) :]
             episode = Episode(timeline.as_of(timeline.times[steps.start]), resource, shortage, usage, steps, calm)
-            excused = {timeline.pods[row].workload for row in list_true(is_recovering[:, steps].any(axis=1))}
+            # A recovery that begins late cannot have caused the shortage.
+            early = slice(steps.start, (steps.start + steps.stop) // 2 + 1)
+            excused = {timeline.pods[row].workload for row in list_true(is_recovering[:, early].any(axis=1))}
             incident = self._explain(episode, symptoms, ledger, excused)
             if not incident and len(calm) < timeline.count_steps(MIN_HARM_S):
                 incident = self._describe_without_start(episode, symptoms, ledger)
@@ -394,6 +396,8 @@ def _explain_without_resource(casualty: Casualty) -> str:
             return "No shortage on the node explains it, and its exit code is not known."
         case ExitKind.FAILED_PROBE:
             return f"Its exit code was {casualty.code}, as after failed probes. No shortage on the node explains it."
+        case _ if casualty.code == SIGKILL_CODE:
+            return "Its exit code was 137, as after a kill, but no source says why. Check the node's kernel log."
         case _:
             return f"It crashed with exit code {casualty.code}." if casualty.code else "Its exit code was 0."
 

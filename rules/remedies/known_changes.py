@@ -7,7 +7,7 @@ import hashlib
 import json
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Final
 
 from msgspec.structs import replace
@@ -38,6 +38,8 @@ from rules.remedies.transition import Transition
 _MIN_RELIEF: Final = 0.5
 #: The fields of a pod's spec that can keep it away from another.
 _PLACEMENT_FIELDS: Final = ("affinity", "nodeSelector")
+#: An edit can be this much newer than the data.
+_MAX_DATA_LAG: Final = timedelta(hours=1)
 
 
 def recognise_change(state: PlanState, finding: Finding, measured: KnownChange | None = None) -> KnownChange | None:
@@ -110,12 +112,15 @@ def _find_last_edit(state: PlanState, workloads: Iterable[str], fields: Sequence
     """Return the latest time at which some fields of the pod templates can have changed, or None if it is unknown.
 
     The API server dates each manager's last edit. Without that, the oldest pod has to stand for the last rollout.
+    Whoever edits an object can also forge that date, so an implausible one does not count.
     """
+    latest = (state.findings.until or EPOCH) + _MAX_DATA_LAG
     times = []
     for workload in workloads:
         entries = read_mapping(state.cluster.controller(workload), "metadata").get("managedFields") or ()
         owners = [entry for entry in entries if any(f"'f:{name}'" in str(entry.get("fieldsV1")) for name in fields)]
         edits = [datetime.fromisoformat(entry["time"]) for entry in owners if entry.get("time")]
+        edits = [at for at in edits if EPOCH < at <= latest]
         created = [pod.record.created for pod in state.cluster.pods_of(workload)]
         times.append(max(edits, default=min(created, default=EPOCH)))
     return None if EPOCH in times else max(times)

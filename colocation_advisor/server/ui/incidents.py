@@ -43,7 +43,7 @@ def render_incidents(context: Context) -> Content:
     others = [incident for incident in context.incidents if incident.cause is not IncidentCause.OWN]
     yield element("h1", "", "Incidents")
     yield note("Repeats share a row. Select a time to see who took the resource, and each occurrence.")
-    yield note("Without a range, older incidents are listed too.")
+    yield note("With the default range, older incidents are listed too.")
     empty = "No node has run short of a resource in a way that hurt a pod. colocate doctor says what can be seen."
     yield from render_listings(context, list_incidents(context, others, empty))
     if own:

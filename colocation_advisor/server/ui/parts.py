@@ -70,7 +70,15 @@ def render_action(context: Context, action: Action) -> Element:
     for alternative in action.alternatives:
         owner = alternative.namespace or "the cluster"
         link = context.link("an alternative", "action", name=alternative.id)
-        content.append(element("p", "warning", f"The plan of {owner} has ", link, ". Apply only one of the two."))
+        content.append(
+            element(
+                "p",
+                "warning",
+                f"The plan of {owner} has ",
+                link,
+                " to this action. Either is enough; do not apply both.",
+            )
+        )
     content.extend(list(map(render_section, outline_action_page(action, context.names, context.findings.days))))
     return content
 
@@ -198,7 +206,7 @@ def list_pairs(context: Context, title: str, pairs: Sequence[NoisyNeighbour], em
                 workload_cell(context, pair.aggressor),
                 Cell(describe_effect(pair), pair.rank, evidence),
                 *_describe_state(context, pair),
-                *_describe_webhook(context.webhook.get(pair.subject.id)),
+                *_describe_webhook(context.webhook.get(pair.id), is_solved=pair.is_solved),
             ]
         )
     headers = ["Victim", "Aggressor", "Harm", *_STATE_HEADERS]
@@ -240,9 +248,11 @@ def _describe_state(context: Context, finding: Finding) -> list[Cell]:
     ]
 
 
-def _describe_webhook(status: WebhookStatus | None) -> list[Cell]:
+def _describe_webhook(status: WebhookStatus | None, *, is_solved: bool) -> list[Cell]:
     if status is None:
         return []
+    if is_solved and not status.acts:
+        return [Cell("-")]
     if status.is_futile:
         return [Cell("may not help; follow the plan", tone="fair")]
     if status.acts:

@@ -79,8 +79,9 @@ def render_workloads(context: Context) -> Content:
     headers = ("Workload", "Class", "#Delay suffered", "#Delay caused", "Main resource", "#CPU", "#Memory", "Checked")
     yield element("h1", "", "Workloads")
     yield note(
-        "A noisy workload slows down its neighbours, and a sensitive one is slowed down by them. Delays are"
-        " summed over all requests. CPU and memory are a pod's 90th percentile, or one activation's usage."
+        "A noisy workload slows down its neighbours, and a sensitive one is slowed down by them. Delays are those"
+        " of findings, without crowding, and are summed over all requests."
+        " CPU and memory are a pod's 90th percentile, or one activation's usage."
     )
     yield from render_listings(
         context, Listing("Profiles", headers, rows, "Profiles appear after the first training.")
@@ -147,7 +148,9 @@ def render_pair(context: Context) -> Content:
         raise NotFoundException("There is no such pair in this namespace. The Findings page lists them.")
     yield element("h1", "", "Effect of ", context.link_workload(aggressor), " on ", context.link_workload(victim))
     yield render_problems(context, build_problems(context.findings, context.names, pairs))
-    if context.selection.is_restricted and not has_only_incidents:
+    if has_only_incidents:
+        yield panel("Verdict: found", note(f"{wording.capitalize(Reason(pairs[0].reason).explanation)}."))
+    elif context.selection.is_restricted:
         for row in context.rows("pairs", victim=victim, aggressor=aggressor, node_type=""):
             yield panel(
                 f"Verdict: {row['verdict']}", note(f"{wording.capitalize(Reason(row['reason']).explanation)}.")
@@ -200,7 +203,7 @@ def render_evidence(context: Context, pair: NoisyNeighbour) -> Element:
     """Plot a slowdown that a model has estimated."""
     plots = read_plots(context.snapshot, context.cluster, pair.victim)
     card = render_card(pair, plots, context.names, render_excerpt)
-    if status := context.webhook.get(pair.id):
+    if not pair.is_solved and (status := context.webhook.get(pair.id)):
         card.append(note(status.explanation))
     link = context.link("How the verdict was reached", "pair", victim=pair.victim, aggressor=pair.aggressor)
     card.append(element("p", "", link))

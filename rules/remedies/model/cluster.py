@@ -231,7 +231,8 @@ class Cluster:
     def _avoids(self, pod: ScheduledPod, rival: ScheduledPod, rival_workload: str) -> bool:
         preferred = [term for weight, term in pod.preferences if weight < 0]
         for term in (*pod.record.anti_affinity, *preferred):
-            if matches_pod(term, rival.record.namespace, rival.record.labels):
+            has_effect = any(term.topology_key in node.labels for node in self.state.nodes)
+            if has_effect and matches_pod(term, rival.record.namespace, rival.record.labels):
                 return True
         rival_nodes = find_feasible_nodes(self.view, rival, NODE_FILTERS)
         has_node_affinity = read_mapping(rival.manifest, "spec", "affinity", "nodeAffinity")

@@ -13,7 +13,7 @@ from rules.remedies.state import Draft, Option, PlanState, join_names, list_vict
 _ADVICE: Final = {
     Cause.NEIGHBOUR: (
         ActionKind.REDUCE_USAGE,
-        "Ask the owner of {aggressor} to spread its work or to move it; no safe change was found.",
+        "Ask the owner of {aggressor} to spread its work or to move it; no safe change was found for {victims}.",
         "",
     ),
     Cause.CPU_LIMIT: (

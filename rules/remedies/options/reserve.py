@@ -49,7 +49,8 @@ def propose(state: PlanState, findings: Sequence[NoisyNeighbour]) -> Option | No
         raise Blocked(
             f"{node} could still run out of memory, because its other pods or the system reserve too little"
         )
-    return option
+    note = "With these requests, the scheduler puts the two together only on a node that holds both peaks."
+    return replace(option, draft=replace(option.draft, notes=(*option.draft.notes, note)))
 
 
 def propose_for_crowd(state: PlanState, findings: Sequence[OvercommittedNode]) -> Option | None:
@@ -87,7 +88,7 @@ def list_memory_notes(state: PlanState, finding: NoisyNeighbour) -> Iterator[str
     if state.is_foreign(finding.aggressor):
         return
     if worst.culprit.was_rising:
-        yield f"{finding.aggressor} grew until the end, so moving one victim away may only expose the next."
+        yield f"{finding.aggressor} grew until a pod died, so moving one victim may only expose the next."
     if worst.culprit.process_memory:
         for volume in state.next_pod(finding.aggressor)["spec"].get("volumes") or ():
             empty_dir = volume.get("emptyDir") or {}

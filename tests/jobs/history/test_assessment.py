@@ -21,7 +21,16 @@ from tests.support.sample_incidents import build_kill
 
 STEP = timedelta(minutes=10)
 #: The aggressor's node and GiB. ``K`` kills the victim on n1, ``U`` does so for an unknown reason.
-BURSTS = {"K": ("n1", 5), "U": ("n1", 5), "b": ("n1", 5), "s": ("n1", 4.4), "e": ("n2", 5)}
+#: ``O`` kills another workload, and in ``f`` the victim happens to use less.
+BURSTS = {
+    "K": ("n1", 5),
+    "U": ("n1", 5),
+    "b": ("n1", 5),
+    "s": ("n1", 4.4),
+    "e": ("n2", 5),
+    "O": ("n1", 5),
+    "f": ("n1", 5),
+}
 #: A new memory request in GiB. The victim uses 3.
 REQUESTS = {"V": {WEB: 3.5}, "v": {WEB: 0.1}, "A": {HOG: 5.5}, "0": {WEB: 0, HOG: 0}}
 
@@ -36,11 +45,17 @@ def tell(story, first=0, stop=None, read_state=NO_API, **options):
         if position < first:
             continue
         steps_ago = len(story) - position
-        for name, (node, size) in {WEB: ("n1", 3), HOG: BURSTS.get(letter, ("n1", 1))}.items():
+        for name, (node, size) in {
+            WEB: ("n1", 1 if letter == "f" else 3),
+            HOG: BURSTS.get(letter, ("n1", 1)),
+        }.items():
             row = {"time": UNTIL - steps_ago * STEP, "seconds": 600, "workload": name, "pod": name, "node": node}
             rows.append(row | {"memory_bytes": size * GIB, "memory_request_bytes": requests[name] * GIB})
         if letter == "K":
             incidents.append(build_kill(10 * steps_ago - 5))
+        if letter == "O":
+            kill = build_kill(10 * steps_ago - 5)
+            incidents.append(replace(kill, victims=[replace(kill.victims[0], workload="shop/deployment/cart")]))
         if letter == "U":
             incidents.append(build_kill(10 * steps_ago - 5, cause=IncidentCause.UNKNOWN, culprits=[]))
     period = Period(rows[0]["time"], rows[-1]["time"] + STEP)
@@ -92,9 +107,9 @@ def test_a_fix_stays_proven_in_a_later_scan_without_load():
     assert summarize(tell(story, first=4, baseline=tell(story, stop=4))) == "fixed"
 
 
-def separated(steps_ago, edited_steps_ago=None):
+def separated(steps_ago, edited_steps_ago=None, key=HOSTNAME):
     """Return a cluster in which the aggressor avoids the victim, and whose pods are this old."""
-    term = {"labelSelector": {"matchLabels": {"app": "web"}}, "namespaces": ["shop"], "topologyKey": HOSTNAME}
+    term = {"labelSelector": {"matchLabels": {"app": "web"}}, "namespaces": ["shop"], "topologyKey": key}
     rule = {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [term]}}
     objects = workload(WEB, ["n1"]) + workload(HOG, ["n2"], affinity=rule)
     for item in objects:
@@ -145,3 +160,13 @@ def test_functions_that_no_longer_meet_get_no_action(days_ago, count):
 def test_nothing_is_promised_for_a_cluster_that_is_not_served():
     [action] = complete_findings(Findings(findings=[PAIR]), functions=(WEB, HOG), mode=None).plan
     assert (action.kind, action.changes[0].target) == ("enable_webhook", "serve.cluster")
+
+
+@pytest.mark.parametrize("story", ["KVO.", "KVb.O.", "Kvf."])
+def test_another_victim_or_an_emptier_node_is_no_fix(story):
+    assert [each.state for each in tell(story).findings if each.victim == WEB] == ["changed"]
+
+
+def test_a_forged_date_or_a_rule_without_effect_withdraws_no_action():
+    assert summarize(tell("K.K.", read_state=separated(3, edited_steps_ago=-(10**8)))) == "active plan"
+    assert summarize(tell("K...", read_state=separated(3, key="no-such-label"))) == "active plan"

@@ -194,3 +194,10 @@ def test_a_scan_says_that_the_api_failed_and_its_cache_keeps_what_the_api_adds(
     assert "exit code is not known" in scan(403, 120)
     assert "exit code 3" in scan(200, 120)
     assert "exit code 3" in scan(503, 240)
+
+
+@pytest.mark.parametrize(("reason", "cause"), [("OOMKilled", "neighbour"), ("Error", "unknown")])
+def test_a_chosen_exit_code_accuses_nobody_while_memory_is_left(reason: str, cause: str) -> None:
+    node = sketch_growth(26)
+    node.series[NodeSeries.OOM_KILLS][STEP] = 1
+    assert [incident.cause for incident in explain(node, build_pod(exited(137, reason)))] == [cause]

@@ -6,6 +6,7 @@ from datetime import timedelta
 import jsonpatch
 import msgspec
 import numpy as np
+import pyarrow as pa
 import pytest
 from msgspec import structs
 
@@ -30,7 +31,6 @@ from tests.support.scenarios import (
     workflow_pod,
 )
 from tests.support.scheduler_oracle import PREFERRED, REQUIRED
-from tests.support.snapshots import table
 
 
 def anti(recommendation, strength):
@@ -74,12 +74,14 @@ def test_a_culprit_is_avoided_after_a_repeat_and_shows_no_slowdown(reason, is_av
             unmeasured = dict.fromkeys(("slowdown", "low", "high", "probability"))
             kills = {"verdict": "found", "reason": reason, "signal": "incidents"}
             rows = [row | unmeasured | kills for row in snapshot["pairs"].to_pylist()]
-            return replace(snapshot, tables={**snapshot.tables, "pairs": table("pairs", rows)})
+            return replace(
+                snapshot, tables={**snapshot.tables, "pairs": pa.Table.from_pylist(rows, snapshot["pairs"].schema)}
+            )
 
     scenario = WithKills([node("A"), node("B")], pods=[running_pod("batch", "A")], slowdowns=pair())
     recommendation = scenario.advise(pod("hello"))
     sentences = [each.sentence for each in recommendation.reasons if each.evidence]
-    assert bool(anti(recommendation, PREFERRED)) == is_avoided
+    assert ("batch" in str(anti(recommendation, PREFERRED))) == is_avoided
     assert any("repeated incidents" in sentence for sentence in sentences) == is_avoided
     sentences += [sentence for each in recommendation.nodes for sentence in each.reasons]
     assert not [sentence for sentence in sentences if "100 %" in sentence or "nan" in sentence]
