@@ -78,7 +78,9 @@ def test_a_culprit_is_avoided_after_a_repeat_and_shows_no_slowdown(reason, is_av
                 snapshot, tables={**snapshot.tables, "pairs": pa.Table.from_pylist(rows, snapshot["pairs"].schema)}
             )
 
-    scenario = WithKills([node("A"), node("B")], pods=[running_pod("batch", "A")], slowdowns=pair())
+    scenario = WithKills(
+        [node("A"), node("B")], pods=[running_pod("batch", "A")], slowdowns=pair(), functions=("hello", "batch")
+    )
     recommendation = scenario.advise(pod("hello"))
     sentences = [each.sentence for each in recommendation.reasons if each.evidence]
     assert ("batch" in str(anti(recommendation, PREFERRED))) == is_avoided
