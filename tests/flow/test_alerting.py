@@ -15,7 +15,9 @@ import pytest
 
 from colocation_advisor.server.metrics.exposition import CONTENT_TYPE, MetricsExporter
 from dashboards.generate import RULES
+from featurestore.findings.namespaces import make_alias
 from featurestore.findings.published import read_findings
+from featurestore.records.findings import NoisyNeighbour
 from featurestore.registry.snapshot_file import load_snapshot
 from featurestore.store.database import Store
 from jobs.config import Settings
@@ -107,9 +109,11 @@ def test_a_new_aggressor_alerts_once_and_resolves_after_the_fix(fix, exporter, r
     wait_until(lambda: received, 60)
     [alert] = received
     assert (alert["labels"]["aggressor"], alert["labels"]["aggressor_namespace"]) == (REPORT, "batch")
+    assert CART in alert["annotations"]["summary"]
+    alias = make_alias(load_snapshot(settings.store.snapshot), REPORT)
     assert parse_qs(urlsplit(alert["annotations"]["runbook_url"]).query) == {
         "cluster": ["c1"],
-        "name": [CART],
+        "name": [NoisyNeighbour(victim=CART, aggressor=alias).id],
         "namespace": ["shop"],
     }
 
