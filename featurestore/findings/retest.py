@@ -445,7 +445,8 @@ def _check_latency(
     retest = Retest(verdict, f"{situation}, and {result}.")
     if verdict is FixVerdict.FIXED:
         after = measure_circumstances(compared, history.rows(finding.subject.aggressor))
-        receipt = write_receipt(compared["time"].min().to_pydatetime(), reference.circumstances, after, slowdown_now)
+        covered = spared if compared is spared else rows
+        receipt = write_receipt(covered["time"].min().to_pydatetime(), reference.circumstances, after, slowdown_now)
         retest = _pass(retest.reason, receipt, is_apart=isinstance(finding, NoisyNeighbour) and compared is spared)
     signal = finding.signal if isinstance(finding, NoisyNeighbour) else Signal.LATENCY
     return retest._replace(change=change, signal=signal)

@@ -53,8 +53,9 @@ VIEWS: Final[Mapping[str, str]] = {
     """,
     "windows": """
         SELECT cluster, "time", seconds, workload, pod, node, node_type, requests, latency_sum_s, slow_requests,
-            cpu_cores, memory_bytes, network_bytes_per_s, disk_bytes_per_s, throttled_ratio, cpu_pressure,
-            cpu_request_cores, cpu_limit_cores, node_cpu_cores, memory_request_bytes, memory_limit_bytes
+            memory_bytes, memory_request_bytes, memory_limit_bytes,
+            cpu_cores, network_bytes_per_s, disk_bytes_per_s, throttled_ratio, cpu_pressure,
+            cpu_request_cores, cpu_limit_cores, node_cpu_cores
         FROM windows
     """,
     "activations": """
