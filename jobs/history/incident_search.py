@@ -220,13 +220,16 @@ def _read_windows(store: Store, cluster: str, period: Period) -> WindowTimelines
 
 def save_incidents(con: DuckDBPyConnection, cluster: str, found: Sequence[Incident], period: Period) -> None:
     """Update the incidents of a period, and the hourly loss of those that have changed."""
-    stored = incident_queries.read_incidents(con, cluster, period.since - LOOP_GAP)
+    # An incident that goes on after a gap replaces a record that may have ended long before the period.
+    starts = [incident.start for incident in found if incident.last_seen >= period.since]
+    first = min([period.since - LOOP_GAP, *starts])
+    stored = incident_queries.read_incidents(con, cluster, first)
     updated = update_occurrences(stored, found, period.since)
     updated += [incident for incident in stored if incident.start > period.until]
     incident_queries.expire_incidents(con, cluster, period.until - RETENTION)
     if updated == stored:
         return
-    incident_queries.replace_incidents(con, cluster, period.since - LOOP_GAP, updated)
+    incident_queries.replace_incidents(con, cluster, first, updated)
     if blamed := [incident for incident in stored + updated if incident.is_explained]:
         first_hour = floor_hour(min(incident.start for incident in blamed))
         until = floor_hour(max(period.until, *(incident.last_seen for incident in blamed))) + HOUR

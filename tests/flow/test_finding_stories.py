@@ -273,6 +273,18 @@ def test_an_outage_that_is_older_than_the_data_has_suspects(tmp_path: Path) -> N
     assert [(victim["workload"], victim["harm"]) for victim in incident["victims"]] == [(WEB, ["errors"])]
 
 
+def test_an_outage_that_goes_on_after_a_gap_counts_each_error_once(tmp_path: Path) -> None:
+    cluster = SketchedCluster(4)
+    cluster.fill_conntrack(HOG, [WEB], slice(HOUR, None))
+    series = drop_period(cluster.export(), to_time(2 * HOUR).timestamp(), to_time(150 * MINUTE).timestamp())
+    with connect(tmp_path, series) as product:
+        product.collect(210 * MINUTE)
+        product.collect(4 * HOUR)
+    [finding] = product.read_findings()["findings"]
+    # Ten requests a second fail in the 150 minutes that were measured.
+    assert finding["harm"]["errors"] == pytest.approx(10 * 150 * 60, rel=0.02)
+
+
 def test_a_refilled_gap_is_searched_and_later_incidents_remain(tmp_path: Path) -> None:
     cluster = SketchedCluster(6)
     cluster.kill(HOG, WEB, 2 * HOUR)
