@@ -155,12 +155,13 @@ def render_card(
         card.append(element("p", "figures measured", element("strong", "", describe_effect(finding))))
     if share := finding.harm.latency_share:
         card.append(
-            element("p", "quiet", f"This delay is {format_share(share)} of the time that all its requests took.")
+            element("p", "quiet", f"The delay is {format_share(share)} of the time that all its requests took.")
         )
     if finding.slowdown is None:  # Its incidents have the plots.
         return card
     if plot := plots.get((finding.victim, finding.aggressor)):
-        card.append(render_plot(plot, names[finding.victim], names[finding.aggressor], finding.harm, draw_timeline))
+        quoted = None if finding.is_solved else finding.harm
+        card.append(render_plot(plot, names[finding.victim], names[finding.aggressor], quoted, draw_timeline))
     else:
         card.append(element("p", "quiet", "No plot is available for this finding."))
     explanation = element("p", "quiet", element("strong", "", "Model estimate"), _ESTIMATE_HELP)
@@ -369,7 +370,7 @@ def _render_title(finding: NoisyNeighbour) -> Iterator[Element | str]:
     yield element("span", "rank", str(finding.rank))
     yield " "
     yield element("span", "name", finding.aggressor)
-    yield element("span", "verb", " slows down ")
+    yield element("span", "verb", " slowed down " if finding.is_solved else " slows down ")
     yield element("span", "name", finding.victim)
     yield from _render_badges(finding)
 

@@ -257,6 +257,8 @@ def describe_repeats(group: Sequence[Incident], until: datetime | None) -> str:
     """Say when some incidents began: "50 times in 24 h, last at 04:49 UTC"."""
     last = format_time(max(incident.start for incident in group), until)
     if len(group) == 1:
-        return f"once, at {last}"
+        [incident] = group
+        seconds = (incident.last_seen - incident.start).total_seconds()
+        return f"for {format_duration(seconds)} from {last}" if seconds else f"once, at {last}"
     span = max(incident.last_seen for incident in group) - min(incident.start for incident in group)
     return f"{len(group):,} times in {format_duration(span.total_seconds())}, last at {last}"

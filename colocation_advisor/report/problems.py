@@ -82,7 +82,7 @@ def _tell_finding(finding: Finding, names: Names) -> str:
     if resource and (harm.kills or harm.evictions or harm.node_losses or harm.restarts):
         return f"{aggressor} took the node's {resource}, and {victims} was {effect}"
     means = f" through {resource}" if resource else ""
-    if finding.is_solved:  # The period's mean includes the time after the fix. The receipt has both figures.
+    if finding.is_solved:  # Its proof follows, and has the figures.
         return f"{aggressor} {verb} {victims}{means}"
     if finding.slowdown is not None and not harm.has_loss:
         verb = "can slow down"
@@ -156,8 +156,14 @@ def describe_result(findings: Findings, problems: Sequence[Problem]) -> str:
 
 
 def describe_effect(finding: Finding) -> str:
-    """Say what a cause did in the period or, if that is not known, what it can do."""
+    """Say what a cause did in the period or, if that is not known, what it can do.
+
+    A solved slowdown quotes its receipt, because the period's mean can include the time after the fix.
+    """
     harm = finding.harm
+    receipt = finding.receipt
+    if finding.is_solved and receipt and receipt.before.latency_s and not harm.is_disruptive:
+        return f"{format_duration(receipt.before.latency_s)} of latency before the fix"
     if finding.slowdown is None and not harm.has_loss:
         return "no incident in this period"
     if not isinstance(finding, NoisyNeighbour):
@@ -166,8 +172,6 @@ def describe_effect(finding: Finding) -> str:
     basis = "; rests on load" if finding.reason == Reason.HEAVY_LOAD else ""
     if not harm.has_loss or finding.is_tail_only:
         return f"{wording.format_harm(finding)}, estimated for a fully busy neighbour{basis}"
-    if finding.receipt and harm.latency_s and harm.last_seen and harm.last_seen > finding.receipt.at:
-        basis += ", including the time after the fix"
     return describe_harm(harm) + basis
 
 

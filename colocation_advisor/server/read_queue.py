@@ -36,7 +36,7 @@ class ReadQueueMiddleware:
         """Handle one request."""
         path = scope["path"]
         is_exempt = is_public(path) or path == "/metrics" or path.startswith(REPLICATION_PREFIX)
-        if is_exempt or scope["method"] != "GET":
+        if is_exempt or scope["method"] not in ("GET", "HEAD"):
             await self._app(scope, receive, send)
             return
         user = scope[USER]

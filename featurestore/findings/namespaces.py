@@ -50,6 +50,7 @@ from featurestore.records.incidents import (
     IncidentConsumer,
     IncidentPlot,
     IncidentVictim,
+    sort_victims,
 )
 from featurestore.records.verdicts import Verdict
 from featurestore.snapshot import TABLES, Snapshot, empty_snapshot, iter_rows, map_function_namespaces
@@ -302,6 +303,8 @@ class _TeamView:
         return report.with_causes(list(causes.values()))
 
     def show_incident(self, incident: Incident) -> Incident:
+        # The stored order follows the lost time, which would reveal a foreign victim's traffic.
+        victims = sorted(map(self._show_victim, incident.victims), key=lambda victim: victim.workload)
         return Incident(
             node=incident.node,
             resource=incident.resource,
@@ -315,7 +318,7 @@ class _TeamView:
             crowd=[each for each in incident.crowd if self._owns(each.workload)],
             above_request=[each for each in incident.above_request if self._owns(each.workload)],
             is_provisional=incident.is_provisional,
-            victims=list(map(self._show_victim, incident.victims)),
+            victims=sort_victims(victims),
             not_cleared=list(filter(self._owns, incident.not_cleared)),
             caveats=incident.caveats,
             plot=self._merge_bands(incident.plot) if incident.plot else None,

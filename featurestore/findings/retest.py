@@ -351,6 +351,9 @@ def _check_load(finding: NoisyNeighbour, change: KnownChange | None, inputs: Ret
         loads = loads[loads["load"] >= _LOADS[finding.resource][1] * harmful]
     elif not is_separated:
         return _too_early("The windows do not measure this load, so they cannot show that it has returned.")
+    if fixed_at > change.at:  # The burst that cost another workload a pod must end first.
+        pauses = victim["time"][(victim["time"] > since) & ~victim["time"].isin(loads["time"])]
+        loads = loads[loads["time"] > pauses.min()]
 
     is_together = not loads.merge(victim[["time", "node"]]).empty
     if loads.empty or not (is_together or change.keeps_apart):

@@ -15,8 +15,8 @@ from featurestore.incidents.exits import find_running
 from featurestore.incidents.occurrences import is_same, shows_start
 from featurestore.incidents.procedure import find_end, find_episodes
 from featurestore.incidents.resources import RESOURCES
-from featurestore.incidents.victims import Episode, PodHarm, Symptoms, describe_victim, find_suffering, sort_victims
-from featurestore.records.incidents import Incident, IncidentVictim, SharedResource, rank_harm
+from featurestore.incidents.victims import Episode, PodHarm, Symptoms, describe_victim, find_suffering
+from featurestore.records.incidents import Incident, IncidentVictim, SharedResource, rank_harm, sort_victims
 from pipeline.node_timeline import NodeTimeline
 
 _Change = tuple[float, float] | None

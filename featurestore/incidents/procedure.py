@@ -43,9 +43,15 @@ from featurestore.incidents.victims import (
     find_harm,
     list_containers,
     list_disruptions,
+)
+from featurestore.records.incidents import (
+    Incident,
+    IncidentCause,
+    IncidentVictim,
+    SharedResource,
+    rank_harm,
     sort_victims,
 )
-from featurestore.records.incidents import Incident, IncidentCause, IncidentVictim, SharedResource, rank_harm
 from pipeline.formats import format_bytes
 from pipeline.node_timeline import SIGKILL_CODE, NodeSeries, NodeTimeline
 
@@ -120,7 +126,8 @@ class _Investigation:
             calm = calm_steps[calm_steps < run.start][-max(timeline.count_steps(_CALM_S), 5) :]
             episode = Episode(timeline.as_of(timeline.times[steps.start]), resource, shortage, usage, steps, calm)
             # A recovery that begins late cannot have caused the shortage.
-            early = slice(steps.start, (steps.start + steps.stop) // 2 + 1)
+            middle = (steps.start + steps.stop) // 2
+            early = slice(steps.start, min(middle, run.start + timeline.count_steps(_RECOVERY_S)) + 1)
             excused = {timeline.pods[row].workload for row in list_true(is_recovering[:, early].any(axis=1))}
             incident = self._explain(episode, symptoms, ledger, excused)
             if not incident and len(calm) < timeline.count_steps(MIN_HARM_S):

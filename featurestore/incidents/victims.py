@@ -354,13 +354,6 @@ def list_containers(timeline: NodeTimeline, casualties: Iterable[Casualty]) -> l
     return sorted({each.container for each in shared if is_valid_name(each.container)})
 
 
-def sort_victims(victims: Iterable[IncidentVictim]) -> list[IncidentVictim]:
-    """Put the worst harm first."""
-    return sorted(
-        victims, key=lambda victim: (rank_harm(victim.harm[0]), -len(victim.disruptions), -victim.request_s)
-    )
-
-
 def describe_victim(episode: Episode, symptoms: Symptoms, harms: Sequence[PodHarm]) -> IncidentVictim:
     """Sum up the harm to the pods of one workload."""
     timeline = episode.timeline

@@ -5,6 +5,7 @@ disk in bytes per second, to which each operation adds 64 KiB.
 """
 
 import hashlib
+from collections.abc import Iterable
 from datetime import datetime
 from enum import StrEnum, auto
 
@@ -278,3 +279,10 @@ def classify_resource(resource: str | None) -> ResourceKind:
     if resource in (SharedResource.MEMORY, SharedResource.DISK_SPACE, SharedResource.CONNTRACK):
         return ResourceKind(resource)
     return ResourceKind.COMPUTE
+
+
+def sort_victims(victims: Iterable[IncidentVictim]) -> list[IncidentVictim]:
+    """Put the worst harm first."""
+    return sorted(
+        victims, key=lambda victim: (rank_harm(victim.harm[0]), -len(victim.disruptions), -victim.request_s)
+    )

@@ -34,7 +34,7 @@ from pipeline.objects.cluster_state import ClusterState, Throttling
 from pipeline.records import Period
 from rules.remedies import functions as function_remedy
 from rules.remedies.delivery.helm_values import ValuesFinder
-from rules.remedies.known_changes import describe_removal, recognise_change
+from rules.remedies.known_changes import describe_removal, is_kept_apart, recognise_change
 from rules.remedies.model.cluster import Cluster
 from rules.remedies.model.patches import read_mapping
 from rules.remedies.plan import add_plan, build_state
@@ -170,7 +170,7 @@ def _add_states(
         scanned = baseline.until if baseline and earlier else None
         change = retest.date_change(change, history, earlier, scanned)
         inputs = retest.RetestInputs(course, history, evidence.incidents, change, earlier, scanned)
-        if result := retest.run_retest(finding, inputs, state.cluster.is_kept_apart):
+        if result := retest.run_retest(finding, inputs, partial(is_kept_apart, state)):
             retests[finding.id] = result
         first_seen = earlier.first_seen if earlier else course.first_seen
         obstacle = describe_removal(state, finding) or retest.describe_finished_job(finding, history, first_seen)

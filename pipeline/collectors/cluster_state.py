@@ -14,7 +14,7 @@ from pipeline.collectors.workloads import OWNER_PATHS, ClusterObjects
 from pipeline.errors import SourceError
 from pipeline.objects import api_structs, parse_node
 from pipeline.objects.cluster_state import ClusterState, ScheduledPod
-from pipeline.objects.workloads import identify_workload, workload_of_pod
+from pipeline.objects.workloads import Workload, identify_workload, workload_of_pod
 from pipeline.records import KubeContext
 from pipeline.source_interfaces import ListObjects
 
@@ -122,6 +122,8 @@ def _read_controllers(
             has_pods = any(pod.record.owner_name == name for pod in pods.get(workload.key, ()))
             if workload.kind == kind or (workload.kind == "Rollout" and has_pods):
                 controllers[workload.key] = raw
+            elif kind in ("Deployment", "StatefulSet", "DaemonSet"):  # Its pods need not have its labels.
+                controllers[Workload(workload.namespace, kind, name).key] = raw
     return controllers
 
 

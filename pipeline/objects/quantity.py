@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 from pipeline.errors import BadInput
 
-_GRAMMAR: Final = re.compile(r"\+?([0-9]+\.?[0-9]*|\.[0-9]+)([eE][+-]?[0-9]{1,3}|[KMGTPE]i|[numkMGTPE]|)")
+_GRAMMAR: Final = re.compile(r"\+?([0-9]+\.?[0-9]*|\.[0-9]+)([eE][+-]?[0-9]{1,19}|[KMGTPE]i|[numkMGTPE]|)")
 _POWERS_OF_TEN: Final = {"n": -9, "u": -6, "m": -3, "": 0, "k": 3, "M": 6, "G": 9, "T": 12, "P": 15, "E": 18}
 _POWERS_OF_TWO: Final = {"Ki": 10, "Mi": 20, "Gi": 30, "Ti": 40, "Pi": 50, "Ei": 60}
 
@@ -27,6 +27,7 @@ SUFFIX_SCALES: Final[Mapping[str, Decimal]] = {
 _MAX_LENGTH = 1000
 #: The API server stores amounts such as 1e308, whose sums overflow. They are capped to fit a 64-bit integer.
 _MAX_AMOUNT = 2.0**62
+_MAX_EXPONENT = 999
 
 
 class Quantity(NamedTuple):
@@ -43,7 +44,7 @@ def parse_quantity(text: str) -> Quantity | None:
     if match is None:
         return None
     number, suffix = match.groups()
-    scale = SUFFIX_SCALES[suffix] if suffix in SUFFIX_SCALES else Decimal(10) ** int(suffix[1:])
+    scale = SUFFIX_SCALES[suffix] if suffix in SUFFIX_SCALES else Decimal(10) ** min(int(suffix[1:]), _MAX_EXPONENT)
     return Quantity(Decimal(number) * scale, suffix)
 
 
@@ -55,7 +56,7 @@ def parse_amount(field: str, raw: object) -> float:
     """
     amount = math.nan
     if isinstance(raw, str) and len(raw) <= _MAX_LENGTH and (quantity := parse_quantity(raw)) is not None:
-        amount = float(quantity.value)
+        amount = min(float(quantity.value), _MAX_AMOUNT)
     elif isinstance(raw, (int, float)) and not isinstance(raw, bool):
         amount = float(Decimal(raw))  # unlike float(raw), this does not raise for a huge integer
     if not 0 <= amount < math.inf:

@@ -49,6 +49,13 @@ def recognise_change(state: PlanState, finding: Finding, measured: KnownChange |
     return measured
 
 
+def is_kept_apart(state: PlanState, victim: str, aggressor: str) -> bool | None:
+    """Return whether a scheduling rule separates two workloads, or None if a manifest is missing or malformed."""
+    with suppress(*MANIFEST_ERRORS):
+        return state.cluster.is_kept_apart(victim, aggressor)
+    return None
+
+
 def describe_removal(state: PlanState, finding: Finding) -> str:
     """Say so if a finding's victim, aggressor or node has been deleted."""
     for role, workload in (("victim", finding.subject.victim), ("aggressor", finding.subject.aggressor)):

@@ -59,6 +59,7 @@ def render_workloads(context: Context) -> Content:
     """List the profiles, beginning with the workloads that lose or cost the most time."""
     suffered = group_pairs("victim", context.findings.findings)
     caused = group_pairs("aggressor", context.findings.findings)
+    roles = {"aggressor": caused, "victim": suffered}
     largest_s = max(map(measure_loss, [*suffered.values(), *caused.values()]), default=0.0)
     profiles = {row["workload"]: row for row in context.rows("workload_summaries")}
     rows = []
@@ -67,6 +68,7 @@ def render_workloads(context: Context) -> Content:
         rows.append(
             [
                 workload_cell(context, name),
+                Cell(" and ".join(role for role, pairs in roles.items() if pairs[name]) or "-"),
                 Cell(profile["interference_class"] or "unknown"),
                 _loss_cell(suffered[name], largest_s),
                 _loss_cell(caused[name], largest_s),
@@ -76,10 +78,21 @@ def render_workloads(context: Context) -> Content:
                 Cell("yes" if profile["assessed"] else (profile["reason"] or "no").replace("_", " ")),
             ]
         )
-    headers = ("Workload", "Class", "#Delay suffered", "#Delay caused", "Main resource", "#CPU", "#Memory", "Checked")
+    headers = (
+        "Workload",
+        "Found as",
+        "Class",
+        "#Delay suffered",
+        "#Delay caused",
+        "Main resource",
+        "#CPU",
+        "#Memory",
+        "Checked",
+    )
     yield element("h1", "", "Workloads")
     yield note(
-        "A noisy workload slows down its neighbours, and a sensitive one is slowed down by them. Delays are those"
+        "The class needs repeated slowdowns, and ignores kills: a noisy workload slows down a typical neighbour,"
+        " and a sensitive one is slowed down by it. Delays are those"
         " of findings, without crowding, and are summed over all requests."
         " CPU and memory are a pod's 90th percentile, or one activation's usage."
     )

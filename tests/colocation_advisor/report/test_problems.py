@@ -102,3 +102,12 @@ def test_an_action_has_one_block_to_copy_and_folds_its_undo() -> None:
     main, undo = outline_action_page(FIX, {}, 1)
     assert main.blocks[-1].lines == ["kubectl a &&", "kubectl b"]
     assert (undo.is_collapsed, undo.blocks[-1].text) == (True, "kubectl undo")
+
+
+def test_a_solved_slowdown_shows_only_the_latencies_of_its_receipt() -> None:
+    receipt = Receipt(UNTIL, Circumstances(latency_s=0.027), Circumstances(latency_s=0.012), "Latency: 27 → 12 ms.")
+    harm = Harm(request_s=9, usual_latency_s=0.010, latency_s=0.021)
+    solved = replace(SLOW, harm=harm, slowdown=1.0, state=FindingState.FIXED, needs_action=False, receipt=receipt)
+    page = render_report(Findings(findings=[solved]), {}, "")
+    assert "27 ms of latency before the fix" in page
+    assert "21 ms" not in page

@@ -45,8 +45,10 @@ def send_together(requests: list[dict]) -> tuple[list[str], list[int]]:
     return asyncio.run(run())
 
 
-def test_a_user_has_one_slot_and_eight_requests() -> None:
-    assert send_together([request("flood")] * 40 + [request("other")]) == (["flood", "other"], [200] * 9 + [429] * 32)
+@pytest.mark.parametrize("method", ["GET", "HEAD"])
+def test_a_user_has_one_slot_and_eight_requests(method: str) -> None:
+    flood = [request("flood") | {"method": method}] * 40
+    assert send_together([*flood, request("other")]) == (["flood", "other"], [200] * 9 + [429] * 32)
 
 
 def test_a_team_gains_no_slot_with_more_accounts() -> None:

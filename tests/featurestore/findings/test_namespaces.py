@@ -6,7 +6,7 @@ import pytest
 from featurestore.findings.fixes import write_receipt
 from featurestore.findings.namespaces import Namespace, restrict_snapshot
 from featurestore.findings.pair_plots import PairPlot, Series
-from featurestore.findings.published import encode_plan, read_plan
+from featurestore.findings.published import encode_plan, read_incidents, read_plan
 from featurestore.records.finding_parts import (
     Action,
     ActionKind,
@@ -86,3 +86,14 @@ def test_a_team_reads_its_plan_as_it_was_written() -> None:
 def test_the_id_of_an_incident_confirms_neither_its_culprit_nor_its_victim() -> None:
     victim = IncidentVictim(workload=VICTIM, harm=[HarmKind.OOM_KILL])
     assert build_kill(culprits=[IncidentConsumer(WEB, 1.0)], victims=[victim]).id == build_kill().id
+
+
+@pytest.mark.parametrize("order", [(WEB, VICTIM), (VICTIM, WEB)])
+def test_the_order_of_victims_does_not_tell_who_lost_more(order: tuple[str, str]) -> None:
+    harm = {"harm": [HarmKind.LATENCY], "latency_s": (1, 2), "slow_requests": 5}
+    incident = msgspec.structs.replace(
+        build_kill(5), victims=[IncidentVictim(workload=name, **harm) for name in order]
+    )
+    row = {"cluster": "c1", "id": incident.id, "last_seen": UNTIL, "document": msgspec.json.encode(incident)}
+    [shown] = read_incidents(restrict(Findings(), incidents=[row]), "c1")
+    assert shown.victims[0].workload == WEB

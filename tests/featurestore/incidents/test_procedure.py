@@ -340,10 +340,11 @@ def test_joint_crashes_exclude_a_single_stranger_and_a_rollout(
     assert [len(incident.victims) for incident in find_incidents(node.build())] == sizes
 
 
-def test_a_late_kill_does_not_excuse_a_long_burst() -> None:
+@pytest.mark.parametrize("step", [72, 106])
+def test_a_late_kill_does_not_excuse_a_long_burst(step: int) -> None:
     node, web, hog, big = sketch()
     hog[P.CPU][40:115] = 7.5
     web[P.CPU_WAIT][40:115] = 0.3
-    big[P.RSS][100:107] = np.linspace(17, 29.7, 7) * GIB
-    node.end(hog, 106)
+    big[P.RSS][step - 6 : step + 1] = np.linspace(17, 29.7, 7) * GIB
+    node.end(hog, step)
     assert tell(node) == ["cpu neighbour hog web:waiting", "memory neighbour big hog:oom_kill"]

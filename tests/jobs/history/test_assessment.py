@@ -162,7 +162,7 @@ def test_nothing_is_promised_for_a_cluster_that_is_not_served():
     assert (action.kind, action.changes[0].target) == ("enable_webhook", "serve.cluster")
 
 
-@pytest.mark.parametrize("story", ["KVO.", "KVb.O.", "Kvf."])
+@pytest.mark.parametrize("story", ["KVO.", "KVOb.", "KVb.O.", "Kvf."])
 def test_another_victim_or_an_emptier_node_is_no_fix(story):
     assert [each.state for each in tell(story).findings if each.victim == WEB] == ["changed"]
 

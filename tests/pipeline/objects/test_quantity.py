@@ -42,7 +42,7 @@ def test_valid_quantity_is_in_base_units(text: object, amount: float) -> None:
     "text",
     ["", " ", "16g", "1 Gi", " 1Gi", "1Gi ", "NaN", "nan", "Infinity", "-Infinity", "inf", "-1", "-1Gi", "1Kii",
      "1K", "1.5K",
-     "1ki", "1mi", "1_000", "0x10", "1e999", "e6", "Gi", ".", "1,5", "١", None, True, [], float("nan"), float("inf"),
+     "1ki", "1mi", "1_000", "0x10", "e6", "Gi", ".", "1,5", "١", None, True, [], float("nan"), float("inf"),
      -1, 10**400],
 )  # fmt: skip
 def test_invalid_quantity_error_names_field(text: object) -> None:
@@ -69,3 +69,7 @@ def test_parse_quantity_is_exact_and_reports_suffix() -> None:
     assert parse_quantity("2e3") == Quantity(Decimal(2000), "e3")
     assert parse_quantity("9007199254740993") == Quantity(Decimal(2**53 + 1), "")
     assert parse_quantity("1K") is None
+
+
+def test_an_amount_that_the_api_server_accepts_is_capped() -> None:
+    assert parse_amount("limit", "1e999") == parse_amount("limit", "1e9999999") == 2**62

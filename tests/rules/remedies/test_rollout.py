@@ -198,3 +198,8 @@ def test_only_a_listed_kind_can_count_as_deleted() -> None:
     cluster = build_cluster(TWO, workload(WEB, []))
     assert [cluster.is_deleted(name) for name in (WEB, HOG, JOB)] == [False, True, False]
     assert not with_state(cluster, unreadable=["deployments"]).is_deleted(HOG)
+
+
+def test_a_label_cannot_make_a_deployment_pass_for_deleted():
+    objects = edited(workload(HOG, []), {"labels": {"serving.knative.dev/service": "other"}})
+    assert not build_cluster({"n1": "4"}, objects).is_deleted(HOG)
