@@ -122,6 +122,8 @@ class GeneratedCluster:
     def _find_faults(self, patches: dict[str, Json]) -> set[str]:
         """Wait for the rollouts. A rolling update of these sizes may stop one pod, unless it is the only one."""
         faults = set() if self._stage.finishes_rollouts() else {"pending"}
+        if self._stage.has_exceeded_quota():  # Whether the back-off outlasts the wait depends on the machine's load.
+            faults.add("pending")
         remaining = {item["metadata"]["uid"] for item in self._stage.read()}
         for app in self._scenario.apps:
             if self._stage.fewest_ready[app] < max(len(app.nodes) - 1, 1):

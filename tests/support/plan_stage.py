@@ -259,6 +259,14 @@ class Stage:
         self._call("POST", _QUOTAS, {"metadata": {"name": "quota"}, "spec": spec})
         wait_for(lambda: "used" in self._call("GET", f"{_QUOTAS}/quota")["status"])
 
+    def has_exceeded_quota(self) -> bool:
+        """Return whether the quota has rejected a pod of a present ReplicaSet, which then backs off."""
+        owners = {item["metadata"]["uid"] for item in self._call("GET", "/apis/apps/v1/replicasets")["items"]}
+        events = self._call("GET", "/api/v1/events?fieldSelector=reason%3DFailedCreate")["items"]
+        return any(
+            event["involvedObject"]["uid"] in owners and "exceeded quota" in event["message"] for event in events
+        )
+
     def _create_volumes(self, app: App) -> None:
         """Bind zonal disks for a StatefulSet, and otherwise a local one."""
         for ordinal, node in enumerate(app.nodes):
