@@ -122,7 +122,7 @@ class GeneratedCluster:
     def _find_faults(self, patches: dict[str, Json]) -> set[str]:
         """Wait for the rollouts. A rolling update of these sizes may stop one pod, unless it is the only one."""
         faults = set() if self._stage.finishes_rollouts() else {"pending"}
-        if self._stage.has_exceeded_quota():  # Whether the back-off outlasts the wait depends on the machine's load.
+        if self._stage.has_exceeded_quota():  # Such a rollout stalls in some runs, and finishes in others.
             faults.add("pending")
         remaining = {item["metadata"]["uid"] for item in self._stage.read()}
         for app in self._scenario.apps:
