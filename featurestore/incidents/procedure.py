@@ -107,6 +107,8 @@ class _Investigation:
         #: The exits of the pods that caused a shortage, which are not among its victims.
         self.of_takers: list[Incident] = []
         self._explained = np.zeros((len(timeline.pods), timeline.n_steps), bool)
+        #: The steps in which at least a pod's failed requests and probes are explained.
+        self._explained_failures = self._explained.copy()
 
     def examine(self, resource: ResourceModel) -> list[Incident]:
         """Return the incidents of one resource."""
@@ -114,12 +116,12 @@ class _Investigation:
         shortage = resource.find_shortage(timeline, self.unexplained)
         if not shortage.steps.any():
             return []
-        symptoms = Symptoms.measure(timeline, resource)
+        symptoms = Symptoms.measure(timeline, resource).without_failures(self._explained_failures)
         usage = resource.usage(timeline)
         ledger = accounting.build_ledger(timeline, resource, self._casualties)
         is_disturbed = widen(shortage.steps | self._explained.any(axis=0), 1, 1)
         calm_steps = np.flatnonzero(~is_disturbed & find_running(timeline).any(axis=0))
-        is_recovering = widen(self._explained, 0, timeline.count_steps(_RECOVERY_S))
+        is_recovering = widen(self._explained | self._explained_failures, 0, timeline.count_steps(_RECOVERY_S))
         incidents = []
         for run in find_episodes(timeline, shortage.steps):
             steps = slice(max(run.start - 1, 0), min(run.stop + 1, timeline.n_steps))
@@ -153,7 +155,8 @@ class _Investigation:
 
         starved = _list_starved(episode, blame)
         if blame.cause is not IncidentCause.OWN and not is_vague:
-            self._explained[[*starved, *(harm.row for harm in victims)], episode.steps] = True
+            self._explained[starved, episode.steps] = True
+            self._mark_explained(episode, victims)
         hurt = {harm.row for harm in victims}
         resource = episode.resource.name
         for casualty in (casualty for harm in harms for casualty in harm.casualties):
@@ -179,8 +182,8 @@ class _Investigation:
         victims = exclude_takers(episode, find_harm(episode, symptoms, self.unexplained, self._explained), users)
         if not victims:
             return None
+        self._mark_explained(episode, victims)
         for harm in victims:
-            self._explained[harm.row, episode.steps] = True
             for casualty in harm.casualties:
                 self.unexplained.remove(casualty)
         hurt = {episode.timeline.pods[harm.row].workload for harm in victims}
@@ -188,6 +191,15 @@ class _Investigation:
         reason = "It began before the samples that were read. To see whose usage grew, scan a longer period."
         blame = Blame(IncidentCause.UNKNOWN, reason, suspects=suspects, adds_up=False)
         return _describe_incident(episode, symptoms, ledger, episode.start, victims, blame)
+
+    def _mark_explained(self, episode: Episode, victims: Sequence[PodHarm]) -> None:
+        """A shortage that makes no pod wait leaves its surviving victims' other delays to the next resources."""
+        for harm in victims:
+            if episode.resource.wait is None and not harm.casualties:
+                self._explained_failures[harm.row, episode.steps] = True
+                self._explained[harm.row, episode.steps] |= harm.slow
+            else:
+                self._explained[harm.row, episode.steps] = True
 
     def _measure_growth(
         self, episode: Episode, ledger: UsageLedger, harms: Sequence[PodHarm]

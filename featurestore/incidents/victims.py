@@ -125,9 +125,19 @@ class Symptoms:
         return cls(latency, divide(failed, failed + requests), probes * timeline.step_s, wait)
 
     def select_calm(self, episode: Episode) -> "Symptoms":
-        """Return the values with which an episode is compared."""
+        """Return the values with which an episode is compared. A new pod has those of its predecessor."""
+        predecessors = _find_predecessors(episode)
+        rows = [predecessors.get(row, row) for row in range(len(self.wait))]
         measured = (self.latency, self.error_share, self.failed_probes, self.wait)
-        return episode.reference or Symptoms(*(values[:, episode.calm] for values in measured))
+        return episode.reference or Symptoms(*(values[:, episode.calm][rows] for values in measured))
+
+    def without_failures(self, steps: Mask) -> "Symptoms":
+        """Leave out the failed requests and probes of some steps."""
+        return replace(
+            self,
+            error_share=np.where(steps, np.nan, self.error_share),
+            failed_probes=np.where(steps, np.nan, self.failed_probes),
+        )
 
 
 def find_harm(episode: Episode, symptoms: Symptoms, casualties: Sequence[Casualty], explained: Mask) -> list[PodHarm]:
@@ -144,8 +154,9 @@ def find_harm(episode: Episode, symptoms: Symptoms, casualties: Sequence[Casualt
     stop = bisect_left(casualties, episode.end + SKEW_S, key=attrgetter("at"))
     nearby = casualties[first:stop]
     rows = {*list_true(masks.any(axis=(0, 2))), *(casualty.row for casualty in nearby)}
-    harms = []
-    for row in sorted(rows):
+    predecessors = {} if episode.reference else _find_predecessors(episode)
+    harms: dict[int, PodHarm] = {}
+    for row in sorted(rows, key=lambda row: (row in predecessors, row)):
         exits = [casualty for casualty in nearby if casualty.row == row]
         if sum(casualty.at < episode.start for casualty in exits) >= _LOOP_EXITS:
             # A crash loop explains a pod's symptoms and restarts, but not its eviction.
@@ -155,13 +166,34 @@ def find_harm(episode: Episode, symptoms: Symptoms, casualties: Sequence[Casualt
                 continue
         recent = [casualty for casualty in exits if casualty.at >= episode.start - PROBE_DELAY_S]
         harm = _keep_linked(episode, symptoms, PodHarm(row, *masks[:, row]), recent)
+        if row in predecessors and (earlier := harms.get(predecessors[row])):
+            harm = _inherit_symptoms(PodHarm(row, *masks[:, row]), earlier)
         for casualty in recent:
             if episode.start <= casualty.at < episode.end and casualty in episode.shortage.casualties:
                 harm.casualties.append(casualty)
                 harm.is_linked |= casualty not in episode.shortage.doubtful
         if harm.casualties or harm.steps.any():
-            harms.append(harm)
-    return harms
+            harms[row] = harm
+    return list(harms.values())
+
+
+def _find_predecessors(episode: Episode) -> dict[int, int]:
+    """Map the row of each new pod to that of an older pod of its workload, if the node had one."""
+    is_new = _flag_new_pods(episode)
+    pods = episode.timeline.pods
+    older = {pods[row].workload: row for row in list_true(~is_new)}
+    return {row: older[pods[row].workload] for row in list_true(is_new) if pods[row].workload in older}
+
+
+def _inherit_symptoms(harm: PodHarm, predecessor: PodHarm) -> PodHarm:
+    """Keep a new pod's symptoms of the kinds that its predecessor had. Probes also fail at an ordinary start."""
+    return PodHarm(
+        harm.row,
+        slow=harm.slow & predecessor.slow.any(),
+        failing=harm.failing & predecessor.failing.any(),
+        unresponsive=np.zeros_like(harm.unresponsive),
+        waiting=harm.waiting & predecessor.waiting.any(),
+    )
 
 
 def find_suffering(episode: Episode, symptoms: Symptoms, explained: Mask) -> Mask:
@@ -187,7 +219,10 @@ def find_suffering(episode: Episode, symptoms: Symptoms, explained: Mask) -> Mas
 
     requests = timeline[PodSeries.REQUESTS][:, steps] * timeline.step_s
     failures = timeline[PodSeries.FAILED_REQUESTS][:, steps] * timeline.step_s
-    slow = require(lasting(exceeds(symptoms.latency, calm.latency, SLOW, 0)), requests, _MIN_REQUESTS)
+    is_slower = exceeds(symptoms.latency, calm.latency, SLOW, 0)
+    if episode.resource.wait is None:  # Nothing shows that it delays a pod, so measured waiting takes precedence.
+        is_slower &= ~_is_delayed_by_cpu(episode, symptoms, calm)
+    slow = require(lasting(is_slower), requests, _MIN_REQUESTS)
     usual_failures = np.nan_to_num(mean(timeline[PodSeries.FAILED_REQUESTS][:, episode.calm])) * timeline.step_s
     added_failures = failures - 2 * usual_failures[:, np.newaxis]
     failing = require(exceeds(symptoms.error_share, calm.error_share, 1, MIN_RISE), added_failures, _MIN_FAILURES)
@@ -202,6 +237,15 @@ def find_suffering(episode: Episode, symptoms: Symptoms, explained: Mask) -> Mas
     waiting[looks_fine] = lasting(exceeds(symptoms.wait, calm.wait, SLOW, SEVERE_WAIT) & ~is_negligible)[looks_fine]
     waiting[[row for row in list_true(waiting.any(axis=1)) if is_batch(timeline.pods[row].workload)]] = False
     return np.stack([slow, failing, unresponsive, waiting])
+
+
+def _is_delayed_by_cpu(episode: Episode, symptoms: Symptoms, calm: Symptoms) -> Mask:
+    """Flag the steps of an episode in which added waiting for a CPU explains the added request time."""
+    wait = episode.timeline[PodSeries.CPU_WAIT]
+    added_wait = wait[:, episode.steps] - np.nan_to_num(mean(wait[:, episode.calm]))[:, np.newaxis]
+    added_latency = symptoms.latency[:, episode.steps] - quantile(calm.latency, 0.5)[:, np.newaxis]
+    added_time = added_latency * episode.timeline[PodSeries.REQUESTS][:, episode.steps]
+    return np.asarray(added_wait >= np.maximum(_EXPLAINED_SHARE * added_time, MIN_RISE))
 
 
 def _keep_linked(episode: Episode, symptoms: Symptoms, harm: PodHarm, exits: Sequence[Casualty]) -> PodHarm:
@@ -230,7 +274,7 @@ def _judge_symptoms(episode: Episode, symptoms: Symptoms, harm: PodHarm, *, has_
     has_pressure = np.isfinite(symptoms.wait[row, episode.steps]).any()
     rules = {
         "its own exit explains them": (has_own_exit, _Link.NONE),
-        "too new to have a usual state": (_is_new(episode, row) and not lacks_start, _Link.NONE),
+        "too new to have a usual state": (_flag_new_pods(episode)[row] and not lacks_start, _Link.NONE),
         "known to have lacked the resource": (was_exposed, _Link.LACKED_RESOURCE),
         "known to have had the resource": (exposed is not None, _Link.NONE),
         "severe at any usual level": (lacks_start and _waited_severely(episode, symptoms, row), _Link.COINCIDED),
@@ -265,10 +309,10 @@ def may_wait_for_own_limit(episode: Episode, row: int) -> bool:
     return not np.isfinite(episode.timeline[throttling][row, episode.steps]).any()
 
 
-def _is_new(episode: Episode, row: int) -> bool:
-    """Return whether a pod started too recently to have a usual state."""
-    n_measured = np.isfinite(episode.timeline[PodSeries.CPU][row, episode.calm]).sum()
-    return bool(n_measured < episode.timeline.count_steps(MIN_HARM_S))
+def _flag_new_pods(episode: Episode) -> Mask:
+    """Flag the pods that started too recently to have a usual state, shape (n_pods,)."""
+    n_measured = np.isfinite(episode.timeline[PodSeries.CPU][:, episode.calm]).sum(axis=1)
+    return np.asarray(n_measured < episode.timeline.count_steps(MIN_HARM_S))
 
 
 def _compare(episode: Episode, values: Floats, during: Mask) -> tuple[float, float]:

@@ -13,6 +13,7 @@ from benchmarks.histories.checks import LOSS_TOLERANCE, index_findings, list_wor
 from benchmarks.histories.cluster import CART, CROWD, HOG, HOUR, MINUTE, WEB, Key, SketchedCluster, to_time
 from benchmarks.histories.generator import History, Mechanism, Story, play_history
 from benchmarks.histories.product import Document, Product, connect
+from featurestore.incidents.procedure import find_incidents
 from featurestore.incidents.steps import find_runs
 from pipeline.node_timeline import PodSeries
 from tests.support.incident_nodes import GIB, draw_bursts, drop_period
@@ -283,6 +284,18 @@ def test_an_outage_that_goes_on_after_a_gap_counts_each_error_once(tmp_path: Pat
     [finding] = product.read_findings()["findings"]
     # Ten requests a second fail in the 150 minutes that were measured.
     assert finding["harm"]["errors"] == pytest.approx(10 * 150 * 60, rel=0.02)
+
+
+def test_an_outage_follows_a_replaced_pod_and_hides_no_burst_of_cpu() -> None:
+    cluster = SketchedCluster(2)
+    cluster.fill_conntrack("ml/deployment/trainer", [WEB], slice(30 * MINUTE, None))
+    cluster.take_cpu([HOG], [WEB], slice(50 * MINUTE, HOUR))
+    cluster.roll_out(WEB, 70 * MINUTE)
+    outage, burst = find_incidents(cluster.build()[0])
+    assert [victim.harm for victim in outage.victims] == [["errors"]]
+    assert outage.victims[0].failed_requests == pytest.approx(10 * 90 * 60, rel=0.02)
+    assert [culprit.workload for culprit in burst.culprits] == [HOG]
+    assert burst.victims[0].request_s == pytest.approx(10 * 600 * 0.04, rel=0.1)
 
 
 def test_a_refilled_gap_is_searched_and_later_incidents_remain(tmp_path: Path) -> None:
