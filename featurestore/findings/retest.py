@@ -215,7 +215,8 @@ def _test_since(finding: Finding, inputs: RetestInputs, since: datetime, is_kept
     course, history, _, change, earlier, scanned = inputs
     # An earlier scan has measured the slowdown before anything changed.
     measured = earlier if scanned and earlier else finding
-    if isinstance(measured, NoisyNeighbour | CpuLimit) and _has_mean_slowdown(measured):
+    has_only_incidents = bool(course.occurrences) and _is_latency_withheld(finding, history, since)
+    if isinstance(measured, NoisyNeighbour | CpuLimit) and _has_mean_slowdown(measured) and not has_only_incidents:
         reference = measured.reference if scanned else measure_reference(measured, history, since)
         if reference:
             result = _check_latency(measured, reference, history, since, is_kept_apart)
@@ -226,7 +227,7 @@ def _test_since(finding: Finding, inputs: RetestInputs, since: datetime, is_kept
                 return result
     if course.has_clear_harm_after(since):
         return Retest(FixVerdict.STILL_THERE, "It did harm again.")
-    if isinstance(finding, NoisyNeighbour) and finding.slowdown is None:
+    if isinstance(finding, NoisyNeighbour) and (finding.slowdown is None or has_only_incidents):
         return _check_load(finding, change, inputs)
     return _check_recurrence(finding, inputs, since)
 
@@ -461,6 +462,15 @@ def _list_withheld_times(finding: NoisyNeighbour | CpuLimit, history: History) -
     claims = rows[CLAIM_COLUMN].fillna(0).to_numpy(np.int64)
     withheld: pd.DataFrame = rows[claims & (Claim.NO_EVIDENCE | Claim.CROWDED).value != 0]
     return withheld["time"]
+
+
+def _is_latency_withheld(finding: Finding, history: History, since: datetime) -> bool:
+    """Return whether a lasting incident hides the victim's exposure in all windows from a time on."""
+    if not isinstance(finding, NoisyNeighbour) or finding.slowdown is None:
+        return False
+    times = history.rows(finding.victim)["time"]
+    later = times[times >= since]
+    return not later.empty and bool(later.isin(_list_withheld_times(finding, history)).all())
 
 
 def _read_since_last_change(

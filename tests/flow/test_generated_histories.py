@@ -15,6 +15,13 @@ def test_no_rule_is_broken(tmp_path: Path, seed: int) -> None:
     assert find_violations(*observe(history, tmp_path)) == {}, str(history)
 
 
+@pytest.mark.slow
+def test_a_fix_of_a_slowdown_is_proven_during_an_outage(tmp_path: Path) -> None:
+    history = draw_history(112)
+    assert [story.mechanism for story in history.stories] == ["outage", "evictions", "slowdown"]
+    assert find_violations(*observe(history, tmp_path)) == {}
+
+
 @needs_prometheus
 @pytest.mark.prometheus
 @pytest.mark.parametrize("seed", range(4, 14))
