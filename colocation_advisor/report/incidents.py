@@ -170,7 +170,7 @@ def _describe_memory(incident: Incident, names: Names, *, is_brief: bool) -> Ite
     others = [each for each in incident.above_request if each.workload not in described]
     if others:
         excesses = [f"{names.get(each.workload, each.workload)} by {format_bytes(each.excess)}" for each in others]
-        yield f"Above their requests: {join_names(excesses, _MAX_NAMES)}."
+        yield f"Others above their requests: {join_names(excesses, _MAX_NAMES)}."
     if incident.is_provisional:
         yield "The next samples may settle this."
 

@@ -110,7 +110,7 @@ def read_courses(findings: Findings, evidence: Evidence) -> dict[str, Course]:
         subject = finding.subject
         parts = []
         if subject in hours:
-            parts.append(_read_hours(hours[subject], finding, until))
+            parts.append(_read_hours(hours[subject], finding, evidence.period))
         elif isinstance(finding, NodeFinding) and finding.periods:
             parts.append(_read_periods(finding.periods, gaps, until))
         elif finding.since or finding.last_seen:
@@ -157,15 +157,15 @@ def _combine(of_model: Course, of_incidents: Course) -> Course:
     )
 
 
-def _read_hours(rows: pd.DataFrame, finding: Finding, until: datetime) -> Course:
-    last_day = floor_hour(until - DAY)
+def _read_hours(rows: pd.DataFrame, finding: Finding, period: Period) -> Course:
+    last_day = floor_hour(period.until - DAY)
     is_running = bool(rows["hour"].iloc[-1] >= last_day)
     hours = rows[rows["is_measured"]].reset_index(drop=True)
     if hours.empty:
         start = _read_time(rows, "hour", 0)
         return Course(since=start, known_until=start, is_running=is_running, is_outdated=True)
 
-    hours = _assume_hidden_harm(hours, finding.slowdown or 0.0)
+    hours = _assume_hidden_harm(hours, finding.slowdown or 0.0, period.since)
     if hours["last_seen"].isna().all():
         course = Course(since=_read_time(hours, "hour", 0), is_calm=True, is_forgotten=len(hours) > _PLANNED_HOURS)
     else:
@@ -176,7 +176,7 @@ def _read_hours(rows: pd.DataFrame, finding: Finding, until: datetime) -> Course
     return replace(course, is_running=is_running, is_outdated=known_until <= last_day, known_until=known_until)
 
 
-def _assume_hidden_harm(hours: pd.DataFrame, size: float) -> pd.DataFrame:
+def _assume_hidden_harm(hours: pd.DataFrame, size: float, since: datetime) -> pd.DataFrame:
     """If no hour shows harm, count each meeting as harm, unless together they rule out half of the model's size."""
     is_meeting = hours["slowdown"].notna()
     if hours["last_seen"].notna().any() or not is_meeting.any():
@@ -184,7 +184,8 @@ def _assume_hidden_harm(hours: pd.DataFrame, size: float) -> pd.DataFrame:
     seen = _estimate_log_slowdown(hours[is_meeting])
     if seen.value + seen.margin < math.log1p(size / 2):
         return hours
-    return hours.assign(last_seen=hours["hour"].where(is_meeting))
+    starts = hours["hour"].mask(hours["hour"] == floor_hour(since), since)
+    return hours.assign(last_seen=starts.where(is_meeting))
 
 
 def _read_harmful_hours(hours: pd.DataFrame, cause: Cause, last_day: datetime) -> Course:

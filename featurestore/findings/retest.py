@@ -451,6 +451,9 @@ def _check_latency(
         after = measure_circumstances(compared, history.rows(finding.subject.aggressor))
         covered = spared if compared is spared else rows
         receipt = write_receipt(covered["time"].min().to_pydatetime(), reference.circumstances, after, slowdown_now)
+        if control:
+            basis = "What remains is measured against the calm times after the change."
+            receipt = replace(receipt, description=f"{receipt.description} {basis}")
         retest = _pass(retest.reason, receipt, is_apart=isinstance(finding, NoisyNeighbour) and compared is spared)
     signal = finding.signal if isinstance(finding, NoisyNeighbour) else Signal.LATENCY
     return retest._replace(change=change, signal=signal)

@@ -57,12 +57,14 @@ def judge_state(
     }
     state, since = next((state, since) for state, (applies, since) in rules.items() if applies)
     is_forgotten = is_calm and course.is_forgotten
+    # What remains of a slowdown after its fix is in the receipt.
+    last_seen = min(course.last_seen, fix.at) if fix and course.last_seen else course.last_seen
     return replace(
         finding,
         state=state,
         since=since,
         first_seen=course.first_seen,
-        last_seen=course.last_seen,
+        last_seen=last_seen,
         needs_action=not (fix or planned_separation or is_remedied or is_forgotten or obstacle),
         obstacle=obstacle,
         may_alert=course.is_running and not (receipt or is_remedied or is_calm),

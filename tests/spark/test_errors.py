@@ -70,7 +70,9 @@ def test_missing_export(home: Path, capsys: pytest.CaptureFixture[str]) -> None:
 
 def test_unsupported_url(home: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert learn_on_spark(home, "local[1]", "s3a://history/tables") == EXIT_BAD_INPUT
-    assert "s3a://history/tables/activations: Unrecognized filesystem" in capsys.readouterr().err.splitlines()[-1]
+    assert (
+        "colocate: s3a://history/tables/windows: Unrecognized filesystem" in capsys.readouterr().err.splitlines()[-1]
+    )
 
 
 def test_invalid_parquet_file(home: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -12,7 +12,7 @@ from colocation_advisor.report.markup import element
 from colocation_advisor.report.node_map import MAP_TITLE, render_map
 from colocation_advisor.report.outline import measure_loss
 from colocation_advisor.report.plan_outline import outline_action_page
-from colocation_advisor.report.problems import describe_effect, describe_state
+from colocation_advisor.report.problems import describe_effect
 from colocation_advisor.server.ui.charts import render_timeline, render_usage
 from colocation_advisor.server.ui.context import Content, Context
 from colocation_advisor.server.ui.listing import (
@@ -101,13 +101,16 @@ def render_plan(context: Context, plan: Sequence[Action], empty: str) -> Element
 
 
 def render_remedies(context: Context, findings: Sequence[Finding]) -> Element:
-    """Show the actions for some findings or, if there are none, the states that say why."""
-    states = dict.fromkeys(describe_state(finding) for finding in findings if not finding.needs_action)
-    return render_plan(
-        context,
-        select_actions(context, findings),
-        " ".join(states) or "The plan has no action. The Findings page says why.",
-    )
+    """Show the actions for some findings or, if none is needed, link to the states that say why."""
+    if any(finding.needs_action for finding in findings):
+        empty = "The plan has no action. The Findings page says why."
+        return render_plan(context, select_actions(context, findings), empty)
+    lines = []
+    for finding in findings:
+        victims = wording.join_workloads(finding.victims, context.names, 1)
+        state = context.link(finding.state.label, "finding", name=finding.id)
+        lines.append(element("p", "", f"Nothing for {victims}: ", state, f". {finding.obstacle}"))
+    return panel("What to do", *lines)
 
 
 def select_actions(context: Context, findings: Iterable[Finding]) -> list[Action]:

@@ -93,7 +93,7 @@ def render_workloads(context: Context) -> Content:
     yield note(
         "The class needs repeated slowdowns, and ignores kills: a noisy workload slows down a typical neighbour,"
         " and a sensitive one is slowed down by it. Delays are those"
-        " of findings, without crowding, and are summed over all requests."
+        " between named neighbours, without other causes, and are summed over all requests."
         " CPU and memory are a pod's 90th percentile, or one activation's usage."
     )
     yield from render_listings(
@@ -194,13 +194,16 @@ def _render_profile(
     context: Context, name: str, suffered: Sequence[NoisyNeighbour], caused: Sequence[NoisyNeighbour]
 ) -> Content:
     figures = {
-        "Total delay suffered": format_costs(suffered),
+        "Delay from named neighbours": format_costs(suffered),
         "Total delay caused": _format_total(sum_costs(caused)),
         "Waiting caused, over all pods": _format_total(sum_waiting(caused)),
     }
     for profile in context.rows("workload_summaries", workload=name):
         clauses = filter(None, [describe_profile(profile), describe_workload(profile)])
-        yield note(" ".join(f"{wording.capitalize(clause)}." for clause in clauses))
+        sentences = [f"{wording.capitalize(clause)}." for clause in clauses]
+        if any(pair.is_solved for pair in [*suffered, *caused]):
+            sentences.append("This profile includes the time before the fix.")
+        yield note(" ".join(sentences))
         figures["Main resource"] = profile["dominant"] or "-"
         cpu_label = "CPU of an activation" if profile["signal"] == "activations" else "CPU, 90th percentile"
         figures[cpu_label] = _cores_cell(profile["cpu_cores"]).text

@@ -66,6 +66,8 @@ class SparkEngine:
     def fit_windows(self, store: Store, cluster: str, slices: Sequence[Slice]) -> Iterator[SliceEstimates | None]:
         """Like `fit_slices`, for windows."""
         reader = ExportReader(self.export, cluster)
+        if slices and not reader.has_table("windows"):
+            _log.warning("the export has no windows", cluster=cluster)
         tasks = {}
         for part in slices:
             checksum = store.read(partial(window_queries.hash_stored, cluster=cluster, period=read_range(part)))

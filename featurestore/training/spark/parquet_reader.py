@@ -26,12 +26,16 @@ class ExportReader:
         self._location = location.rstrip("/") if "://" in location else str(Path(location).absolute())
         self._cluster = cluster
 
+    def has_table(self, name: str) -> bool:
+        """Return whether the export has the cluster's part of a table. Raises `BadInput` if it cannot be read."""
+        with self._open(name) as (file_system, directory):
+            return bool(file_system.get_file_info(fs.FileSelector(directory, allow_not_found=True)))
+
     def require_activations(self) -> None:
         """Raise `BadInput` unless the export can be read and has activations of the cluster."""
-        with self._open("activations") as (file_system, directory):
-            if not file_system.get_file_info(fs.FileSelector(directory, allow_not_found=True)):
-                problem = f"no activations of cluster {self._cluster!r}; run colocate export parquet"
-                raise BadInput(f"{self._location}: {problem}")
+        if not self.has_table("activations"):
+            problem = f"no activations of cluster {self._cluster!r}; run colocate export parquet"
+            raise BadInput(f"{self._location}: {problem}")
 
     def read_slice(self, part: Slice) -> TrainingData:
         """Read the data that the fit of a slice needs.

@@ -240,7 +240,7 @@ def test_an_incident_leads_only_to_an_action_for_its_resource(client: httpx.Clie
     )
     yesterday, older = (client.get(f"/v1/pages/{link}").text for link in links)
     assert "memory: 3584Mi" in yesterday
-    assert "Quiet since" in older
+    assert ">quiet</a>" in older
     assert "3584Mi" not in older
 
 

@@ -192,7 +192,7 @@ def test_workloads(open_page: OpenPage) -> None:
 def test_a_victim(open_page: OpenPage) -> None:
     page = open_page("workload", name="shop/web")
     assert page.tiles == {
-        "Total delay suffered": "2.1 h",
+        "Delay from named neighbours": "2.1 h",
         "Main resource": "cpu",
         "CPU, 90th percentile": "250m",
         "Memory, 90th percentile": "64 MiB",

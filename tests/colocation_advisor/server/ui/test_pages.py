@@ -58,7 +58,7 @@ def test_account_includes_crowding_and_unexplained_time(
 
 def test_pages_of_a_finding_from_pressure_show_the_waiting(client: httpx.Client) -> None:
     assert "Waiting caused, over all pods 24 h" in read_text(client, "workload?name=ops/logs")
-    assert "Total delay suffered 24 h waiting" in read_text(client, "workload?name=shop/cache")
+    assert "Delay from named neighbours 24 h waiting" in read_text(client, "workload?name=shop/cache")
 
 
 def test_a_finding_that_is_back_is_news(client: httpx.Client, monkeypatch: pytest.MonkeyPatch) -> None:
