@@ -199,6 +199,7 @@ class _Investigation:
                 self._explained_failures[harm.row, episode.steps] = True
                 self._explained[harm.row, episode.steps] |= harm.slow
             else:
+                self._explained_failures[harm.row, episode.steps] |= harm.failing
                 self._explained[harm.row, episode.steps] = True
 
     def _measure_growth(

@@ -204,9 +204,9 @@ def find_suffering(episode: Episode, symptoms: Symptoms, explained: Mask) -> Mas
     min_steps = timeline.count_steps(min_s)
     calm = symptoms.select_calm(episode)
 
-    def exceeds(values: Floats, usual: Floats, factor: float, rise: float) -> Mask:
+    def exceeds(values: Floats, usual: Floats, factor: float, rise: float, ignored: Mask = explained) -> Mask:
         threshold = np.maximum(factor * quantile(usual, 0.5) + rise, quantile(usual, 0.75))
-        return np.asarray((values[:, steps] > threshold[:, np.newaxis]) & ~explained[:, steps])
+        return np.asarray((values[:, steps] > threshold[:, np.newaxis]) & ~ignored[:, steps])
 
     def require(mask: Mask, amounts: Floats | float, minimum: float) -> Mask:
         is_enough = np.nansum(mask * amounts, axis=1, keepdims=True).round() >= minimum
@@ -225,7 +225,10 @@ def find_suffering(episode: Episode, symptoms: Symptoms, explained: Mask) -> Mas
     slow = require(lasting(is_slower), requests, _MIN_REQUESTS)
     usual_failures = np.nan_to_num(mean(timeline[PodSeries.FAILED_REQUESTS][:, episode.calm])) * timeline.step_s
     added_failures = failures - 2 * usual_failures[:, np.newaxis]
-    failing = require(exceeds(symptoms.error_share, calm.error_share, 1, MIN_RISE), added_failures, _MIN_FAILURES)
+    # A shortage that refuses requests has all the failures that no other incident has counted.
+    ignored = np.zeros_like(explained) if episode.resource.wait is None else explained
+    fails_more = exceeds(symptoms.error_share, calm.error_share, 1, MIN_RISE, ignored)
+    failing = require(fails_more, added_failures, _MIN_FAILURES)
     failing &= np.nansum(added_failures, axis=1, keepdims=True) > 0
     unresponsive = require(
         exceeds(symptoms.failed_probes, calm.failed_probes, 1, 0), symptoms.failed_probes[:, steps], _MIN_FAILURES

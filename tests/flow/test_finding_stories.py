@@ -298,6 +298,14 @@ def test_an_outage_follows_a_replaced_pod_and_hides_no_burst_of_cpu() -> None:
     assert burst.victims[0].request_s == pytest.approx(10 * 600 * 0.04, rel=0.1)
 
 
+def test_a_kill_during_an_outage_hides_no_errors() -> None:
+    cluster = SketchedCluster(2)
+    cluster.fill_conntrack("ml/deployment/trainer", [WEB], slice(50 * MINUTE, HOUR))
+    cluster.kill(HOG, WEB, 55 * MINUTE)
+    incidents = find_incidents(cluster.build()[0])
+    assert [incident.victims[0].failed_requests for incident in incidents] == [10 * 600, 0]
+
+
 def test_a_refilled_gap_is_searched_and_later_incidents_remain(tmp_path: Path) -> None:
     cluster = SketchedCluster(6)
     cluster.kill(HOG, WEB, 2 * HOUR)
