@@ -57,7 +57,7 @@ def judge_state(
     }
     state, since = next((state, since) for state, (applies, since) in rules.items() if applies)
     is_forgotten = is_calm and course.is_forgotten
-    # What remains of a slowdown after its fix is in the receipt.
+    # A small slowdown after the fix does not advance `last_seen`. The receipt reports its size.
     last_seen = min(course.last_seen, fix.at) if fix and course.last_seen else course.last_seen
     return replace(
         finding,
