@@ -11,7 +11,7 @@ from itertools import groupby
 from pathlib import Path
 
 from colocation_advisor.demo import example_inputs, served_cluster
-from colocation_advisor.demo.fix_story import FixStory
+from colocation_advisor.demo.fix_story import BURSTS_NOTE, FixStory
 from colocation_advisor.demo.recording import OWN_BUILD_NOTE, Recording
 from colocation_advisor.demo.replay_environment import CLUSTER
 from colocation_advisor.demo.results import (
@@ -60,11 +60,12 @@ def print_fixes(story: FixStory, findings: Findings, html: Path | None) -> None:
         _write("  " + re.sub(r'--context "[^"]*"', "...", command))
     print_line()
     _print_problems("A second scan finds", findings)
-    print_line("The proof starts from the mean of all three bursts before the fix. The first scan had only one.")
+    print_line(BURSTS_NOTE)
     slowdowns = [f"{_percent(value)} for {name}" for name, value in story.measure_remaining_slowdowns().items()]
     print_line(
         f"What remained for the clients: {story.count_restarts('shop')} kills, and a slowdown of"
-        f" {' and '.join(slowdowns)}. That is by their own timer; the scans read the servers' timers."
+        f" {' and '.join(slowdowns)}. That is by their own timer, which includes the network, against the"
+        " pause before each burst. The scans read the servers' timers."
     )
     print_line("Add --html FILE for a report with plots." if html is None else f"Report with plots: {html}")
 
@@ -104,7 +105,7 @@ def print_pairs(result: DemoResult, *, verbose: bool) -> None:
         (
             "victim",
             "aggressor",
-            "if fully busy",
+            "estimate if busy",
             "90 % interval",
             "measured directly",
             *(("90 % interval",) * verbose),
@@ -112,6 +113,7 @@ def print_pairs(result: DemoResult, *, verbose: bool) -> None:
         [_pair_row(pair, verbose) for pair in pairs],
         right_aligned=range(2, 6),
     )
+    _write("  These check the model on a typical run. Reports show the mean harm, which slow runs raise.")
     _write(wrap_text(_describe_detections(count_detections(result.pairs, threshold), threshold), "  "))
     if verbose:
         consistent, compared = count_consistent(result.pairs)
@@ -225,7 +227,7 @@ def print_serving(url: str, settings_file: Path) -> None:
     """Say where the server listens, and which of its data is real."""
     print_line()
     print_line(
-        f"The web UI shows the recordings as if they had just ended."
+        f"The web UI moves the times of the recordings into the last hours."
         f" Part 1 is in the clusters {served_cluster.BEFORE_FIX} and"
         f" {served_cluster.AFTER_FIX}, and the functions are in {CLUSTER}. The cluster {served_cluster.CLUSTER} has a"
         " longer recording of six servers, and the examples. Copies of its pods go through the webhook. They never"

@@ -11,7 +11,7 @@ from pathlib import Path
 from msgspec import structs
 
 from colocation_advisor.demo import output, served_cluster, service_scan, time_shift
-from colocation_advisor.demo.fix_story import FixStory, load_fix_story
+from colocation_advisor.demo.fix_story import BURSTS_NOTE, FixStory, load_fix_story
 from colocation_advisor.demo.recording import OWN_BUILD_NOTE, Recording, load_recording
 from colocation_advisor.demo.replay_environment import CLUSTER, check_directory, collection_time, replay
 from colocation_advisor.demo.results import DemoResult, compare_pairs, strongest_pair
@@ -21,6 +21,7 @@ from colocation_advisor.scanner import output_files
 from colocation_advisor.scanner.analysis import ScanResult
 from featurestore.findings.published import read_plan
 from featurestore.records.findings import Findings
+from featurestore.records.hourly_loss import HOUR
 from featurestore.registry import findings_table, snapshot_file
 from featurestore.snapshot import Snapshot
 from featurestore.store import queries
@@ -78,10 +79,14 @@ def run_demo(
         output.print_profiles(result)
         output.print_recommendation(result, verbose=verbose)
         if serve:
-            _explain_own_build(result.snapshot, settings)
-            age = time_shift.measure_age(story.after.until)
+            _add_note(settings, CLUSTER, OWN_BUILD_NOTE)
+            # The loss is summed by hour, so any other shift would change the figures that were just printed.
+            age = time_shift.measure_age(story.after.until, HOUR)
             for (cluster, stage), scan in zip(stages.items(), scans, strict=True):
                 served_cluster.store_recording(cluster, stage, scan, settings, age)
+                _add_note(
+                    settings, cluster, f"before-fix and after-fix are two scans of one recording. {BURSTS_NOTE}"
+                )
             served_cluster.collect_and_learn(services, settings)
             output.print_examples(snapshot_file.load_snapshot(settings.store.snapshot))
             return _serve(services, settings, path, admitted)
@@ -148,10 +153,10 @@ def _tell_fix_story(story: FixStory, html: Path | None, *, verbose: bool) -> tup
     return before, after
 
 
-def _explain_own_build(snapshot: Snapshot, settings: config.Settings) -> None:
-    findings = read_plan(snapshot, CLUSTER) or Findings()
-    findings = structs.replace(findings, notes=[OWN_BUILD_NOTE, *findings.notes])
-    Store(settings.store.path).write(lambda con: findings_table.replace_findings(con, CLUSTER, findings))
+def _add_note(settings: config.Settings, cluster: str, note: str) -> None:
+    findings = read_plan(snapshot_file.load_snapshot(settings.store.snapshot), cluster) or Findings()
+    findings = structs.replace(findings, notes=[note, *findings.notes])
+    Store(settings.store.path).write(lambda con: findings_table.replace_findings(con, cluster, findings))
 
 
 def _serve(services: ServiceRecording, settings: config.Settings, path: Path, admitted: list[object]) -> int:

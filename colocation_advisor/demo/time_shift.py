@@ -7,6 +7,8 @@ from duckdb import DuckDBPyConnection
 from msgspec.structs import replace
 
 from featurestore.records.incidents import Incident
+from featurestore.store import incident_queries
+from pipeline.objects.pods import EPOCH
 
 #: Whole minutes keep the windows and the usage samples on their grids.
 _STEP: Final = timedelta(minutes=1)
@@ -19,18 +21,20 @@ GROUP BY table_name HAVING bool_or(column_name = 'cluster') AND times IS NOT NUL
 """
 
 
-def measure_age(end: datetime) -> timedelta:
-    """Return the time since the end of a recording, rounded down to whole minutes."""
-    return (datetime.now(UTC) - end) // _STEP * _STEP
+def measure_age(end: datetime, step: timedelta = _STEP) -> timedelta:
+    """Return the time since the end of a recording, rounded down to whole steps."""
+    return (datetime.now(UTC) - end) // step * step
 
 
 def shift_history(con: DuckDBPyConnection, cluster: str, shift: timedelta) -> None:
     """Add `shift` to every timestamp of a cluster that has been collected but not trained yet."""
+    incidents = incident_queries.read_incidents(con, cluster, EPOCH)
     for table, columns in con.execute(_TIME_COLUMNS).fetchall():
         assignments = ", ".join(f'"{column}" = "{column}" + $shift' for column in columns)
         con.execute(
             f"UPDATE {table} SET {assignments} WHERE cluster = $cluster", {"cluster": cluster, "shift": shift}
         )
+    incident_queries.replace_incidents(con, cluster, EPOCH, [shift_incident(each, shift) for each in incidents])
 
 
 def shift_incident(incident: Incident, shift: timedelta) -> Incident:

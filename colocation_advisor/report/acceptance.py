@@ -17,10 +17,14 @@ _HELP: Final = (
 
 
 def outline_acceptances(findings: Findings, subjects: Iterable[Subject], names: Names) -> Iterator[Block]:
-    """Yield the ID of each subject that has one, with its date or with the annotation to paste."""
+    """Yield the ID of each subject that has one, with its date or with the annotation to paste.
+
+    A solved finding is not offered, because accepting it would silence its return.
+    """
     acceptances = index_acceptances(findings)
     accepted = list_accepted(findings)
-    subjects = [subject for subject in dict.fromkeys(subjects) if subject in acceptances]
+    solved = {finding.subject for finding in findings.findings if finding.is_solved}.difference(accepted)
+    subjects = [subject for subject in dict.fromkeys(subjects) if subject in acceptances and subject not in solved]
     if subjects:
         yield Paragraph(_HELP, is_quiet=True)
     for subject in subjects:

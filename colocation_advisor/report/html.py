@@ -59,9 +59,9 @@ _MAX_UNBROKEN: Final = 40
 #: A smaller loss is a rounding error.
 _MIN_LOST_S: Final = 1e-4
 _MAX_NAMES_IN_CARD: Final = 8
-_ESTIMATE_HELP: Final = (
-    " of the mean effect while the aggressor is fully busy, adjusted for load and other neighbours. The measured"
-    " harm can be less, because it includes windows in which the aggressor was only partly busy."
+ESTIMATE_HELP: Final = (
+    "A model estimates the typical effect of one fully busy neighbour, adjusted for load and other neighbours. It"
+    " uses the whole history, including any time after a fix. The harm that was measured can be higher or lower."
 )
 
 
@@ -143,7 +143,7 @@ def render_costs(findings: Findings, label: Label, victim: str = "") -> Iterator
             chart.append(element("p", "quiet", wording.CROWDING_HELP))
         yield chart
         if not victim:
-            yield _render_bars(f"{title}, by victim", by_victim, findings.days)
+            yield _render_bars(f"{title}, from all these causes, by victim", by_victim, findings.days)
 
 
 def render_card(
@@ -154,9 +154,9 @@ def render_card(
     if finding.harm.has_loss:
         card.append(element("p", "figures measured", element("strong", "", describe_effect(finding))))
     if share := finding.harm.latency_share:
-        card.append(
-            element("p", "quiet", f"The delay is {format_share(share)} of the time that all its requests took.")
-        )
+        delay = wording.format_cost(finding)
+        total = f"The total delay is {delay}, or {format_share(share)} of the time that all its requests took."
+        card.append(element("p", "quiet", total))
     if finding.slowdown is None:  # Its incidents have the plots.
         return card
     if plot := plots.get((finding.victim, finding.aggressor)):
@@ -164,7 +164,7 @@ def render_card(
         card.append(render_plot(plot, names[finding.victim], names[finding.aggressor], quoted, draw_timeline))
     else:
         card.append(element("p", "quiet", "No plot is available for this finding."))
-    explanation = element("p", "quiet", element("strong", "", "Model estimate"), _ESTIMATE_HELP)
+    explanation = element("p", "quiet", ESTIMATE_HELP)
     card.append(collapse(ESTIMATE_TITLE, element("div", "estimate", explanation, _render_figures(finding))))
     return card
 
@@ -367,7 +367,7 @@ def _render_cards(findings: Findings, plots: Plots, names: wording.Names) -> Ite
 
 
 def _render_title(finding: NoisyNeighbour) -> Iterator[Element | str]:
-    yield element("span", "rank", str(finding.rank))
+    yield element("span", "rank", str(finding.rank), title="Its rank by harm")
     yield " "
     yield element("span", "name", finding.aggressor)
     yield element("span", "verb", " slowed down " if finding.is_solved else " slows down ")
@@ -383,8 +383,6 @@ def _render_figures(finding: NoisyNeighbour) -> Element:
     }
     if not finding.harm.has_loss:  # Otherwise the headline has the share that was observed in the period.
         figures[f"{affected} affected"] = format_share(finding.affected_share)
-    if not finding.is_from_pressure:
-        figures["of delay over all requests"] = wording.format_cost(finding)
     line = element("p", "figures")
     for label, value in figures.items():
         if value != "-":

@@ -202,6 +202,8 @@ def _describe_growth(consumer: IncidentConsumer, resource: SharedResource | None
     else:
         before = format_usage(consumer.before, resource).removesuffix(f" {after.split()[-1]}")
         text = f"{name} grew from {before} to {after}"
+    if resource in (SharedResource.CPU, SharedResource.DISK):
+        text += " on average"
     if consumer.growth_s:
         text += f" in {format_duration(consumer.growth_s)}"
     if consumer.request is None:
@@ -236,7 +238,7 @@ def _describe_victim(victim: IncidentVictim, resource: SharedResource | None, na
     subject = subject.replace(FOREIGN_WORKLOAD, FOREIGN_WORKLOAD.capitalize())
     subject = _name_containers(subject, victim.containers)
     if victim.request == 0 and (victim.disruptions or resource is SharedResource.CPU):
-        subject += ", which requests none,"
+        subject += ", which requested none,"
     return f"{subject} {' and '.join(parts) or 'was hurt'}."
 
 

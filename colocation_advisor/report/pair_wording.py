@@ -33,7 +33,7 @@ def describe_evidence(explanation: Explanation) -> Iterator[str]:
             f"{format_number(ms)} ms on {f'node type {node_type}' if node_type else 'any node'}"
             for node_type, ms in explanation["baseline_ms"].items()
         )
-        yield f"Without interference, {victim} takes {durations}."
+        yield f"Without any neighbour, a typical run of {victim} takes {durations}. Slow runs make the mean higher."
     if estimate["slowdown"] is not None:
         significance = {True: " This is unlikely to be chance.", False: " This could be chance.", None: ""}
         yield (

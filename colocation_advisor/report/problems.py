@@ -62,7 +62,7 @@ def build_problems(findings: Findings, names: Names, selected: Iterable[Finding]
         sentence = _tell_finding(worst, names)
         if victims := {name for finding in others for name in finding.victims}.difference(worst.victims):
             sentence += f"; {wording.count_noun(len(victims), 'more victim')}"
-        status = _describe_status(worst, findings.until, is_lasting=not lasting.isdisjoint(worst.incidents))
+        status = _describe_status(worst, others, lasting, findings.until)
         if until := accepted.get(worst.subject):
             status += f", accepted until {until}"
         step = actions.get(worst.id)
@@ -107,16 +107,24 @@ def name_cause(finding: Finding, names: Names) -> str:
     return cause
 
 
-def _describe_status(finding: Finding, until: datetime | None, *, is_lasting: bool) -> str:
+def read_last_harm(finding: Finding) -> datetime | None:
+    """Return when a finding last did harm, or None if it is active only by a model's estimate."""
+    is_assumed = finding.state is FindingState.ACTIVE and not (finding.harm.has_loss or finding.incidents)
+    return None if is_assumed else finding.last_seen
+
+
+def _describe_status(finding: Finding, others: Sequence[Finding], lasting: set[str], until: datetime | None) -> str:
     text = _STATES[finding.state]
     if finding.state is not FindingState.ACTIVE:
         return f"{text} since {format_time(finding.since, until)}" if finding.since else text
-    if is_lasting:
+    # An ongoing slowdown must not make an old kill look recent.
+    alike = [each for each in (finding, *others) if (each.state, each.kind) == (finding.state, finding.kind)]
+    if any(lasting.intersection(each.incidents) for each in alike):
         text = "Still going on"
     elif finding.since and finding.first_seen and finding.since > finding.first_seen:
         text = "Back again"
-    if finding.last_seen and (finding.harm.has_loss or finding.incidents):
-        text += f", last seen {format_time(finding.last_seen, until)}"
+    if last_seen := max(filter(None, map(read_last_harm, alike)), default=None):
+        text += f", last seen {format_time(last_seen, until)}"
     return text
 
 

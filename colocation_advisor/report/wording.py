@@ -41,6 +41,11 @@ CAUSES: Final = {
 WAIT_UNIT: Final = "s per CPU second"
 
 CROWDING_HELP: Final = "Crowding is the combined load of all other pods."
+HARM_HELP: Final = (
+    "The harm compares the requests next to the busy aggressor with those of the same pods at calm times, so its"
+    " starting point depends on the node and the time. The total delay is summed over all requests, including those"
+    " next to a partly busy aggressor, and leaves out what could be noise."
+)
 
 OUTCOMES: Final = {"still_there": "still there", "fixed": "fixed", "too_early": "too early to tell"}
 

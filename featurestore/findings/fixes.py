@@ -10,7 +10,14 @@ import numpy as np
 from featurestore.records.finding_parts import Circumstances, FixVerdict, Receipt
 from featurestore.records.verdicts import Signal
 from featurestore.schemas import WINDOW_MIN_EFFECT
-from pipeline.formats import format_change, format_cores, format_duration_change, format_mebibytes, format_share
+from pipeline.formats import (
+    format_change,
+    format_cores,
+    format_duration_change,
+    format_mebibytes,
+    format_number,
+    format_share,
+)
 
 #: In a fixed finding, at most this share of the slowdown remains.
 _FIXED: Final = 1 / 3
@@ -80,13 +87,21 @@ def write_receipt(
     sentences = list(_list_changes(before, after)) or [unchanged]
     if before.latency_s and after.latency_s:
         sentences.append(f"Latency: {format_duration_change(before.latency_s, after.latency_s)}.")
-    if remaining is not None and remaining >= WINDOW_MIN_EFFECT:
-        sentences.append(f"A slowdown of {format_change(remaining)} remains.")
-    elif remaining is not None:
-        sentences.append(f"A slowdown of less than {format_share(WINDOW_MIN_EFFECT)} remains.")
+    if remaining is not None:
+        sentences.append(_describe_remaining(remaining, after))
     if before.aggressor_cores and after.aggressor_cores:
         sentences.append(f"The busy aggressor: {before.aggressor_cores:.2f} → {after.aggressor_cores:.2f} cores.")
     return Receipt(at, before, after, " ".join(sentences), remaining)
+
+
+def _describe_remaining(slowdown: float, after: Circumstances) -> str:
+    size = format_change(slowdown)
+    if slowdown < WINDOW_MIN_EFFECT:
+        size = f"less than {format_share(WINDOW_MIN_EFFECT)}"
+    if not (after.latency_s and after.calm_latency_s):
+        return f"A slowdown of {size} remains."
+    busy, calm = (format_number(1000 * seconds) for seconds in (after.latency_s, after.calm_latency_s))
+    return f"At equal load, a slowdown of {size} remains (now {calm} ms when calm, {busy} ms when busy)."
 
 
 def _list_changes(before: Circumstances, after: Circumstances) -> Iterator[str]:

@@ -11,7 +11,7 @@ No text is filtered. The team's own plan is written without foreign names, and t
 import dataclasses
 import hmac
 import secrets
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -23,6 +23,7 @@ from featurestore.findings import published, visible_fields
 from featurestore.findings.fixes import write_receipt
 from featurestore.findings.harm import add_harm
 from featurestore.findings.pair_plots import PairPlot, Series
+from featurestore.findings.ranking import rank_findings
 from featurestore.records.finding_parts import (
     Acceptance,
     Action,
@@ -299,8 +300,10 @@ class _TeamView:
             Acceptance(each.id, each.victim, self._rename(each.aggressor), each.kind, each.until)
             for each in findings.acceptances
         ]
-        report = Findings(plan=plan, acceptances=acceptances, **_read_fields(findings, visible_fields.REPORT))
-        return report.with_causes(list(causes.values()))
+        report = Findings(acceptances=acceptances, **_read_fields(findings, visible_fields.REPORT))
+        # The cluster's order depends on the traffic and the names of foreign workloads.
+        report = rank_findings(report.with_causes(sorted(causes.values(), key=lambda finding: finding.subject)))
+        return replace(report, plan=_renumber_plan(plan, own_steps, report.findings))
 
     def show_incident(self, incident: Incident) -> Incident:
         # The stored order follows the lost time, which would reveal a foreign victim's traffic.
@@ -365,7 +368,6 @@ class _TeamView:
             title=f"Ask the platform team about the harm to {', '.join(victims) or FOREIGN_WORKLOAD}.",
             reason="The plan for this involves something outside this namespace. Send them the link to this page.",
             victims=victims,
-            findings=action.findings,
             finding_ids=[new_ids[name] for name in action.finding_ids if name in new_ids],
         )
         is_about_foreign_pair = any(new_ids.get(name) != name for name in action.finding_ids)
@@ -408,6 +410,17 @@ class _TeamView:
         )
 
 
+def _renumber_plan(plan: Sequence[Action], own_steps: int, pairs: Sequence[NoisyNeighbour]) -> list[Action]:
+    """Refer to the team's ranks, and sort the cluster's actions by them. Those require no other steps."""
+    ranks = {pair.id: pair.rank for pair in pairs}
+    actions = []
+    for action in plan:
+        resolved = sorted(ranks[name] for name in action.finding_ids if name in ranks)
+        actions.append(replace(action, findings=resolved, finding_ids=sorted(action.finding_ids)))
+    of_cluster = sorted(actions[own_steps:], key=lambda action: (not action.findings, action.findings, action.id))
+    return [replace(action, rank=rank) for rank, action in enumerate(actions[:own_steps] + of_cluster, 1)]
+
+
 def _show_change(change: KnownChange, own_roles: tuple[str, ...]) -> KnownChange:
     if own_roles == _ROLES:
         return change
@@ -424,8 +437,8 @@ def _show_change(change: KnownChange, own_roles: tuple[str, ...]) -> KnownChange
 def _show_receipt(receipt: Receipt, own_roles: tuple[str, ...]) -> Receipt:
     def show(state: Circumstances) -> Circumstances:
         settings = {name: amount for name, amount in state.settings.items() if name.startswith(own_roles)}
-        latency_s = state.latency_s if "victim" in own_roles else None
-        return Circumstances(latency_s=latency_s, is_together=state.is_together, settings=settings)
+        latencies = _read_fields(state, ("latency_s", "calm_latency_s")) if "victim" in own_roles else {}
+        return Circumstances(is_together=state.is_together, settings=settings, **latencies)
 
     if own_roles == _ROLES:
         return receipt

@@ -88,9 +88,8 @@ def read_node_map(
         search: A text that the names of the nodes must contain.
         visible: The only workloads whose windows may be read, if not all may.
     """
-    span = period or findings
-    scope = {"cluster": cluster, "since": span.since, "until": span.until, "visible": visible}
-    nodes_of = {workload: set(nodes) for workload, nodes in con.execute(_RESIDENTS, scope).fetchall()}
+    scope = _build_scope(cluster, period or findings, visible)
+    nodes_of = read_residents(con, cluster, findings, period=period, visible=visible)
     names = {node for nodes in nodes_of.values() for node in nodes if search.casefold() in node.casefold()}
     located = locate_findings(findings, nodes_of)
     ranked = [node for node in located if node in names] + sorted(names.difference(located))
@@ -103,6 +102,18 @@ def read_node_map(
             load = result.nodes[node].setdefault(resource, NodeLoad(at, capacity, []))
             load.pods.append(MappedPod(workload, pod, amount, roles[node].get(workload, "")))
     return result
+
+
+def read_residents(
+    con: DuckDBPyConnection, cluster: str, findings: Findings, *, period: Period | None, visible: Sequence[str] | None
+) -> dict[str, set[str]]:
+    """Return the nodes on which each workload ran. The arguments are those of `read_node_map`."""
+    rows = con.execute(_RESIDENTS, _build_scope(cluster, period or findings, visible)).fetchall()
+    return {workload: set(nodes) for workload, nodes in rows}
+
+
+def _build_scope(cluster: str, span: Period | Findings, visible: Sequence[str] | None) -> dict[str, object]:
+    return {"cluster": cluster, "since": span.since, "until": span.until, "visible": visible}
 
 
 def locate_findings(findings: Findings, nodes_of: Mapping[str, Collection[str]]) -> defaultdict[str, list[Finding]]:

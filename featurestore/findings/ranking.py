@@ -160,6 +160,11 @@ def build_findings(
         victims = [name for name in evidence.loss["victim"].unique().to_pylist() if not name or is_reported(name)]
         loss = evidence.loss.filter(pc.is_in(evidence.loss["victim"], pa.array(victims, pa.string())))
         findings = add_harm(findings, loss, evidence.period)
+    return rank_findings(findings)
+
+
+def rank_findings(findings: Findings) -> Findings:
+    """Sort the findings by their harm, and number the noisy neighbours. Ties keep their order."""
     ordered = sorted(findings.findings, key=_order_of_pair, reverse=True)
     ranked = [replace(finding, rank=rank) for rank, finding in enumerate(ordered, 1)]
     return replace(findings, findings=ranked, other_causes=sorted(findings.other_causes, key=_order_of_cause))

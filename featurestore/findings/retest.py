@@ -217,7 +217,7 @@ def _test_since(finding: Finding, inputs: RetestInputs, since: datetime, is_kept
     measured = earlier if scanned and earlier else finding
     has_only_incidents = bool(course.occurrences) and _is_latency_withheld(finding, history, since)
     if isinstance(measured, NoisyNeighbour | CpuLimit) and _has_mean_slowdown(measured) and not has_only_incidents:
-        reference = measured.reference if scanned else measure_reference(measured, history, since)
+        reference = measured.reference if scanned else _measure_before(measured, inputs, since)
         if reference:
             result = _check_latency(measured, reference, history, since, is_kept_apart)
             receipt = result.fix or result.separation
@@ -230,6 +230,23 @@ def _test_since(finding: Finding, inputs: RetestInputs, since: datetime, is_kept
     if isinstance(finding, NoisyNeighbour) and (finding.slowdown is None or has_only_incidents):
         return _check_load(finding, change, inputs)
     return _check_recurrence(finding, inputs, since)
+
+
+def _measure_before(finding: NoisyNeighbour | CpuLimit, inputs: RetestInputs, until: datetime) -> Reference | None:
+    """Measure the reference. As in the hourly loss, incidents supply the reported latency of their own minutes."""
+    history = inputs.history
+    reference = measure_reference(finding, history, until)
+    incidents = [each for each in inputs.course.occurrences if history.first_time <= each.start < until]
+    injuries = [victim for each in incidents for victim in each.victims if victim.workload == finding.victim]
+    measured = [(each.slow_requests, each.latency_s[1]) for each in injuries if each.latency_s and each.slow_requests]
+    if reference is None or not measured:
+        return reference
+    rows = history.measure_exposure(finding, reference.busy_level)
+    is_unclaimed = rows[CLAIM_COLUMN].fillna(0) == 0
+    rows = rows[is_unclaimed & (rows["time"] < until) & (rows["exposure"] >= EXPOSED)]
+    requests = rows["requests"].sum() + sum(count for count, _ in measured)
+    total_s = rows["latency_sum_s"].sum() + sum(count * latency_s for count, latency_s in measured)
+    return replace(reference, circumstances=replace(reference.circumstances, latency_s=float(total_s / requests)))
 
 
 def _read_settings(finding: Finding, history: History) -> dict[str, tuple[Ints, Floats]]:
@@ -410,6 +427,7 @@ def _check_latency(
     rows = rows[rows["time"] >= since]
     active = select_active(rows, reference.request_rate)
     exposed = rows[rows["exposure"] >= EXPOSED]
+    unexposed = rows[rows["exposure"] <= UNEXPOSED]
     spared = active[~active["time"].isin(_list_withheld_times(finding, history))]
     if len(exposed):
         spared = spared[spared["time"] > exposed["time"].max()]
@@ -426,7 +444,7 @@ def _check_latency(
     else:
         compared = exposed
         situation = wording.continues
-        control = estimate_mean(rows[rows["exposure"] <= UNEXPOSED], "excess")
+        control = estimate_mean(unexposed, "excess")
 
     level = estimate_mean(compared, "excess")
     if level is None and active["time"].nunique() < MIN_WINDOWS:
@@ -448,12 +466,12 @@ def _check_latency(
         result = "the measurements are too few or too noisy to decide"
     retest = Retest(verdict, f"{situation}, and {result}.")
     if verdict is FixVerdict.FIXED:
-        after = measure_circumstances(compared, history.rows(finding.subject.aggressor))
+        aggressor = history.rows(finding.subject.aggressor)
+        after = measure_circumstances(compared, aggressor)
+        if control:
+            after = replace(after, calm_latency_s=measure_circumstances(unexposed, aggressor).latency_s)
         covered = spared if compared is spared else rows
         receipt = write_receipt(covered["time"].min().to_pydatetime(), reference.circumstances, after, slowdown_now)
-        if control:
-            basis = "What remains is measured against the calm times after the change."
-            receipt = replace(receipt, description=f"{receipt.description} {basis}")
         retest = _pass(retest.reason, receipt, is_apart=isinstance(finding, NoisyNeighbour) and compared is spared)
     signal = finding.signal if isinstance(finding, NoisyNeighbour) else Signal.LATENCY
     return retest._replace(change=change, signal=signal)

@@ -149,8 +149,6 @@ def _describe_observations(facts: WindowPairFacts) -> Iterator[str]:
         return
     if resource := RESOURCE_NAMES.get(details.get("resource") or ""):
         yield f"the slowdown follows the {resource} usage of {aggressor} most closely"
-    if pair["signal"] not in PRESSURES and details.get("affected_share") is not None:
-        yield f"{format_percent(details['affected_share'])} of the requests ran next to the busy aggressor"
 
 
 def _describe_other_causes(facts: WindowPairFacts) -> Iterator[str]:

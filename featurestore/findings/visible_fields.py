@@ -7,7 +7,6 @@ from typing import Final
 
 #: The fields of any finding. Each kind of record has some of them.
 FINDING: Final = (
-    "rank",
     "node",
     "resource",
     "signal",

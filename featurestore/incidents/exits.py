@@ -166,7 +166,9 @@ def _classify_container_exit(
     if _may_be_kill(pod_exit) and (kills > 0).any():
         others = [each.at for each in timeline.exits if _is_reported_kill(each) and each.pod != pod_exit.pod]
         others += [each.at for each in child_kills]
-        if not any(abs(at - pod_exit.at) <= SKEW_S for at in others):  # No other pod explains the node's count.
+        explained = sum(abs(at - pod_exit.at) <= SKEW_S for at in others)
+        has_spare_kill = pod_exit.code == SIGKILL_CODE and round(np.nansum(kills)) > explained
+        if not explained or has_spare_kill:
             return ExitKind.KILL
     if np.isnan(probes).all() and pod_exit.code in _STOPPED:
         return ExitKind.FAILED_PROBE

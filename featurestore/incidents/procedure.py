@@ -10,7 +10,7 @@ The exits that no shortage explains are reported last, without a culprit.
 """
 
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Final
@@ -54,6 +54,7 @@ from featurestore.records.incidents import (
 )
 from pipeline.formats import format_bytes
 from pipeline.node_timeline import SIGKILL_CODE, NodeSeries, NodeTimeline
+from pipeline.workload_names import WorkloadName
 
 #: A shortage that pauses for at most this long is one episode.
 _MAX_PAUSE_S: Final = 45
@@ -109,6 +110,8 @@ class _Investigation:
         self._explained = np.zeros((len(timeline.pods), timeline.n_steps), bool)
         #: The steps in which at least a pod's failed requests and probes are explained.
         self._explained_failures = self._explained.copy()
+        #: The steps in which a pod was the victim of its own namespace alone.
+        self._self_inflicted = self._explained.copy()
 
     def examine(self, resource: ResourceModel) -> list[Incident]:
         """Return the incidents of one resource."""
@@ -122,6 +125,7 @@ class _Investigation:
         is_disturbed = widen(shortage.steps | self._explained.any(axis=0), 1, 1)
         calm_steps = np.flatnonzero(~is_disturbed & find_running(timeline).any(axis=0))
         is_recovering = widen(self._explained | self._explained_failures, 0, timeline.count_steps(_RECOVERY_S))
+        is_self_harmed = widen(self._self_inflicted, 0, timeline.count_steps(_RECOVERY_S))
         incidents = []
         for run in find_episodes(timeline, shortage.steps):
             steps = slice(max(run.start - 1, 0), min(run.stop + 1, timeline.n_steps))
@@ -131,7 +135,8 @@ class _Investigation:
             middle = (steps.start + steps.stop) // 2
             early = slice(steps.start, min(middle, run.start + timeline.count_steps(_RECOVERY_S)) + 1)
             excused = {timeline.pods[row].workload for row in list_true(is_recovering[:, early].any(axis=1))}
-            incident = self._explain(episode, symptoms, ledger, excused)
+            self_harmed = {timeline.pods[row].workload for row in list_true(is_self_harmed[:, early].any(axis=1))}
+            incident = self._explain(episode, symptoms, ledger, excused, self_harmed)
             if not incident and len(calm) < timeline.count_steps(MIN_HARM_S):
                 incident = self._describe_without_start(episode, symptoms, ledger)
             if incident:
@@ -139,7 +144,7 @@ class _Investigation:
         return incidents
 
     def _explain(
-        self, episode: Episode, symptoms: Symptoms, ledger: UsageLedger, excused: set[str]
+        self, episode: Episode, symptoms: Symptoms, ledger: UsageLedger, excused: set[str], self_harmed: set[str]
     ) -> Incident | None:
         harms = find_harm(episode, symptoms, self.unexplained, self._explained)
         if not harms:
@@ -147,6 +152,9 @@ class _Investigation:
         ledger, growth = self._measure_growth(episode, ledger, harms)
         growers = list_growers(episode, ledger, growth)
         victims = exclude_takers(episode, harms, growers)
+        # What a tenant does to its own pods is no excuse towards other tenants.
+        harmed = _list_namespaces(episode.timeline.pods[harm.row].workload for harm in victims)
+        excused = excused - {name for name in self_harmed if harmed - _list_namespaces([name])}
         blame = assign_blame(episode, symptoms, victims, growth, growers, excused)
         victims = victims or [harm for harm in harms if harm.casualties]
         is_vague = blame.cause is IncidentCause.UNKNOWN and blame.adds_up and not blame.suspects
@@ -158,6 +166,10 @@ class _Investigation:
             self._explained[starved, episode.steps] = True
             self._mark_explained(episode, victims)
         hurt = {harm.row for harm in victims}
+        responsible = _list_namespaces(each.workload for each in blame.culprits + blame.crowd)
+        for row in hurt.union(starved):
+            if responsible == _list_namespaces([episode.timeline.pods[row].workload]):
+                self._self_inflicted[row, episode.steps] = True
         resource = episode.resource.name
         for casualty in (casualty for harm in harms for casualty in harm.casualties):
             self.unexplained.remove(casualty)
@@ -220,6 +232,10 @@ class _Investigation:
                 return charged, growth
         growth = accounting.measure_amount_growth(ledger, episode)
         return ledger, consumers.excuse_newcomers(episode, ledger, growth) if resource.is_reserved else growth
+
+
+def _list_namespaces(workloads: Iterable[str]) -> set[str]:
+    return {WorkloadName.parse(workload).namespace for workload in workloads}
 
 
 def _add_memory_details(

@@ -217,6 +217,7 @@ class Circumstances(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         latency_s: The victim's mean latency.
+        calm_latency_s: The same while the cause was idle.
         is_together: Whether the victim and the aggressor shared a node.
         settings: The known requests and limits, such as ``victim_request`` in cores or ``aggressor_memory_limit`` in
             bytes. A limit of 0 means none.
@@ -224,6 +225,7 @@ class Circumstances(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     latency_s: float | None = None
+    calm_latency_s: float | None = None
     is_together: bool = True
     settings: dict[str, float] = {}
     aggressor_cores: float | None = None

@@ -39,7 +39,7 @@ class ClassReason(StrEnum):
     SINGLE_PAIRS = "single_pairs"
 
 
-_NO_PAIRS: Final = "none of its pairs could be measured yet"
+_NO_PAIRS: Final = "no slowdown of any of its pairs could be estimated yet"
 _EXPLANATIONS: Final[Mapping[str, str]] = {
     ClassReason.NO_PAIRS: _NO_PAIRS,
     ClassReason.NO_USAGE: f"{_NO_PAIRS}, and a prediction needs its usage (colocate import profiles)",

@@ -75,7 +75,7 @@ def render_timeline(context: Context, timeline: Timeline, workload: str) -> Elem
         replicas = timeline.replicas if len(timeline.replicas) > 1 else {}
         colours = _choose_colours(replicas)
         lines = [_Line(name, colours[name], values, "thin") for name, values in replicas.items()]
-        lines.append(_Line("Mean latency", "--ink", timeline.latency_s))
+        lines.insert(0, _Line("Mean latency", "--ink", timeline.latency_s))
         legend = element("p", "key", *map(_explain_line, lines))
         if len(replicas) == MAX_REPLICAS:
             legend.append(element("em", "", f"At most {MAX_REPLICAS} replicas are drawn."))
@@ -120,7 +120,10 @@ def render_usage(
         known = [value for value in level.values if value is not None]
         if any(known):
             lines.append(level)
-            keys.append(_explain_line(level, f"{level.label} {format_amount(known[-1], resource)}"))
+            label = f"{level.label} {format_amount(known[-1], resource)}"
+            if node and level.values is usage.request:  # The last window can lack pods; the page has the total.
+                label = "requests of these pods"
+            keys.append(_explain_line(level, label))
         else:
             keys.append(element("em", "quiet", f"no {level.label}" if known else f"no {level.label} known"))
     unit = _USAGE_UNITS[resource]

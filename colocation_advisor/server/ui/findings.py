@@ -47,7 +47,7 @@ def render_findings(context: Context) -> Content:
         yield from _render_finding(dataclasses.replace(context, query={**context.query, "search": ""}), finding)
         return
     yield element("h1", "", "Findings")
-    yield note("A problem has one finding for each victim. Total delay is summed over all requests of the victim.")
+    yield note(f"A problem has one finding for each victim. {wording.HARM_HELP}")
     for problem in list(list_problems(findings).values())[:_MAX_WARNINGS]:
         yield element("p", "warning", problem)
     pairs = list_pairs(context, "Noisy neighbours", findings.findings, describe_result(findings, []))
@@ -137,7 +137,7 @@ def _render_finding(context: Context, finding: Finding) -> Content:
             yield render_history(context, subject.victim, [subject.aggressor])
         yield element("div", "columns", *render_workload_usage(context, subject.victim))
     if occurrences:
-        yield render_listing(context, list_incidents(context, occurrences))
+        yield render_listing(context, list_incidents(context, occurrences, title="The incidents of this finding"))
     pairs = context.findings.findings
     if others := [pair for pair in pairs if pair.aggressor == subject.aggressor and pair.id != finding.id]:
         yield render_listing(context, list_pairs(context, "Other harm from this aggressor", others))

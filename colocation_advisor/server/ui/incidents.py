@@ -78,7 +78,9 @@ def render_story(context: Context, incident: Incident) -> Element:
     )
 
 
-def list_incidents(context: Context, incidents: Iterable[Incident], empty: str = "") -> Listing:
+def list_incidents(
+    context: Context, incidents: Iterable[Incident], empty: str = "", title: str = "What happened"
+) -> Listing:
     """Return a table with a row for each group of repeats, the latest first."""
     rows = []
     for group in group_repeats(incidents):
@@ -87,7 +89,7 @@ def list_incidents(context: Context, incidents: Iterable[Incident], empty: str =
         when = Cell(text, last.timestamp(), ("incident", {"name": group[0].id}))
         rows.append([when, *_describe_group(context, group)])
     rows.sort(key=lambda row: row[0].value or 0.0, reverse=True)
-    return Listing("What happened", _HEADERS, rows, empty)
+    return Listing(title, _HEADERS, rows, empty)
 
 
 def _list_occurrences(context: Context, incidents: Iterable[Incident]) -> Listing:
@@ -105,10 +107,11 @@ def _describe_group(context: Context, group: Sequence[Incident]) -> list[Cell]:
     if not any(map(context.owns, culprits)):
         victims = [victim for victim in victims if context.owns(victim.workload)]
     harms = sorted({harm for victim in victims for harm in victim.harm}, key=rank_harm)
+    cause = "unknown; may be a coincidence" if worst.may_be_coincidence else worst.cause
     return [
         _join_cells([node_cell(incident.node) for incident in group]),
         Cell(worst.resource.label if worst.resource else "-"),
-        _join_cells([workload_cell(context, name) for name in culprits] or [Cell(worst.cause)]),
+        _join_cells([workload_cell(context, name) for name in culprits] or [Cell(cause)]),
         _join_cells([workload_cell(context, victim.workload) for victim in victims]),
         Cell(", ".join(harms).replace("oom_kill", "OOM kill")),
     ]

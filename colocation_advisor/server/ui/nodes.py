@@ -36,7 +36,7 @@ from colocation_advisor.server.ui.parts import (
     render_problems,
     tiles,
 )
-from featurestore.findings.node_map import locate_findings
+from featurestore.findings.node_map import locate_findings, read_residents
 from featurestore.records.findings import Finding, NoisyNeighbour
 from featurestore.records.incidents import SharedResource
 from featurestore.snapshot import iter_rows
@@ -44,6 +44,10 @@ from featurestore.store.timelines import Usage, read_usage
 from pipeline.formats import format_cores, format_share
 
 _HEADERS = ("Node", "State", "Type", "#Victims", "#Pods", "#CPUs", "#CPU requested", "#CPU now", "#Memory now")
+_CURRENT_HELP: Final = (
+    "Pods, requests and usage are from the latest collection, and that usage can include processes outside pods."
+    " The map and the charts show only pods."
+)
 _MAX_MAPPED: Final = 24
 _POD_COLUMNS = ("node", "function", "workload", "cpu_request_cores")
 
@@ -63,6 +67,7 @@ def render_nodes(context: Context) -> Content:
     if nodes and all(node["cpu_used_cores"] is None for node in nodes.values()):
         yield note("No node usage was collected in the last hour. Check the source usage on the Health page.")
     yield render_listing(context, Listing("Victims and load", _HEADERS, rows, "No node has been collected yet."))
+    yield note(_CURRENT_HELP)
 
 
 def render_node(context: Context) -> Content:
@@ -84,6 +89,7 @@ def render_node(context: Context) -> Content:
     else:
         figures = zip(_HEADERS[1:], _describe_node(name, node, pods[name], findings)[1:], strict=True)
         yield tiles({header.removeprefix("#"): cell.text for header, cell in figures if cell != MISSING})
+        yield note(_CURRENT_HELP)
     if isinstance(usages, Element):
         yield panel("Usage", usages)
     else:
@@ -93,7 +99,7 @@ def render_node(context: Context) -> Content:
     yield from render_listings(
         context,
         list_pairs(context, "Who suffers here (figures for all nodes)", pairs, "No open finding involves this node."),
-        list_incidents(context, incidents),
+        list_incidents(context, incidents, title="What happened on this node"),
         list_other_causes(context, causes),
         Listing("Running here", ("Workload", "#Pods"), rows),
     )
@@ -134,6 +140,10 @@ def _group_pods(context: Context) -> defaultdict[str, list[Row]]:
 
 
 def _locate(context: Context, pods: Mapping[str, Sequence[Row]]) -> defaultdict[str, list[Finding]]:
+    """Locate the findings as the map does or, without stored windows, by the current pods."""
+    stored = read_stored(context, read_residents, findings=context.findings)
+    if isinstance(stored, dict) and stored:
+        return locate_findings(context.findings, stored)
     nodes_of = defaultdict[str, set[str]](set)
     for node, residents in pods.items():
         for pod in residents:

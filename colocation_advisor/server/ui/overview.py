@@ -54,8 +54,8 @@ def render_overview(context: Context) -> Content:
     yield render_problems(context, problems) if problems else checked
     unknown = [incident for incident in findings.incidents if incident.cause is IncidentCause.UNKNOWN]
     if unexplained := [incident for incident in unknown if not incident.may_be_coincidence]:
-        listing = replace(list_incidents(context, unexplained), title="Clear harm without a known cause", page_size=3)
-        yield render_listing(context, listing)
+        listing = list_incidents(context, unexplained, title="Clear harm without a known cause")
+        yield render_listing(context, replace(listing, page_size=3))
     yield render_node_map(context, _MAX_NODES)
     yield from _render_trend(context)
     yield element("div", "columns", *render_costs(findings, context.link_workload))

@@ -12,7 +12,7 @@ from colocation_advisor.report.markup import element
 from colocation_advisor.report.node_map import MAP_TITLE, render_map
 from colocation_advisor.report.outline import measure_loss
 from colocation_advisor.report.plan_outline import outline_action_page
-from colocation_advisor.report.problems import describe_effect
+from colocation_advisor.report.problems import describe_effect, read_last_harm
 from colocation_advisor.server.ui.charts import render_timeline, render_usage
 from colocation_advisor.server.ui.context import Content, Context
 from colocation_advisor.server.ui.listing import (
@@ -246,7 +246,7 @@ def _describe_state(context: Context, finding: Finding) -> list[Cell]:
         label += f", accepted until {until}"
     return [
         Cell(wording.format_cost(finding), lost_s),
-        time_cell(finding.last_seen),
+        time_cell(read_last_harm(finding)),
         Cell(finding.severity, list(Severity).index(finding.severity)),
         Cell(label, tone="" if state.is_open else "good"),
     ]

@@ -8,7 +8,7 @@ from xml.etree.ElementTree import Element
 from litestar.exceptions import NotFoundException
 
 from colocation_advisor.report import wording
-from colocation_advisor.report.html import ESTIMATE_TITLE, collapse, render_card, render_costs
+from colocation_advisor.report.html import ESTIMATE_HELP, ESTIMATE_TITLE, collapse, render_card, render_costs
 from colocation_advisor.report.incidents import list_own_exits
 from colocation_advisor.report.markup import element
 from colocation_advisor.report.outline import format_costs, group_pairs, measure_loss, sum_costs, sum_waiting
@@ -82,7 +82,7 @@ def render_workloads(context: Context) -> Content:
         "Workload",
         "Found as",
         "Class",
-        "#Delay suffered",
+        "#Delay from neighbours",
         "#Delay caused",
         "Main resource",
         "#CPU",
@@ -130,7 +130,8 @@ def render_workload(context: Context) -> Content:
     if charts := list(render_costs(context.findings, context.link_workload, name)):
         yield element("div", "columns", *charts)
     leading = [list_pairs(context, "Who harms it", suffered), list_pairs(context, "Whom it harms", caused)]
-    leading.append(list_incidents(context, (each for each in context.incidents if each.involves(name))))
+    incidents = [each for each in context.incidents if each.involves(name)]
+    leading.append(list_incidents(context, incidents, title="The incidents of this workload"))
     leading.append(list_other_causes(context, other_causes))
     trailing = [_list_other_neighbours(context, name), _list_pods(pods), *decisions]
     yield render_filters(context)
@@ -173,6 +174,7 @@ def render_pair(context: Context) -> Content:
         result = element("p", "", f"Result: {explanation['summary']}.")
         details = element("div", "", *_render_explanation(explanation))
         if pairs:  # What was measured is above, and can differ.
+            details.insert(0, note(ESTIMATE_HELP))
             details = collapse(ESTIMATE_TITLE, details)
         yield panel(f"Verdict{node_type}: {explanation['verdict']}", result, details)
 
@@ -199,11 +201,10 @@ def _render_profile(
         "Waiting caused, over all pods": _format_total(sum_waiting(caused)),
     }
     for profile in context.rows("workload_summaries", workload=name):
-        clauses = filter(None, [describe_profile(profile), describe_workload(profile)])
-        sentences = [f"{wording.capitalize(clause)}." for clause in clauses]
-        if any(pair.is_solved for pair in [*suffered, *caused]):
-            sentences.append("This profile includes the time before the fix.")
-        yield note(" ".join(sentences))
+        if checked := describe_workload(profile):
+            yield note(f"{wording.capitalize(checked)}.")
+        estimate = element("div", "", note(f"{wording.capitalize(describe_profile(profile))}."), note(ESTIMATE_HELP))
+        yield collapse("Class, by the estimates for fully busy neighbours", estimate)
         figures["Main resource"] = profile["dominant"] or "-"
         cpu_label = "CPU of an activation" if profile["signal"] == "activations" else "CPU, 90th percentile"
         figures[cpu_label] = _cores_cell(profile["cpu_cores"]).text

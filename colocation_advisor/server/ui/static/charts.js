@@ -11,6 +11,7 @@ const sizes = new ResizeObserver((entries) => {
 });
 
 const resolveColour = (name) => getComputedStyle(document.body).getPropertyValue(name);
+const formatValue = (value, unit) => `${numbers.format(value)} ${unit}`.replace(/^1 cores$/, "1 core");
 const toTimestamp = (seconds) => new Date(1000 * seconds).toISOString().replace(/\.\d+/, "");
 
 /** Replace all charts. Dragging in a chart of the page's range calls `setRange`; other charts zoom in place. */
@@ -45,7 +46,7 @@ function drawChart(target, setRange) {
     scales: { y: { range: (_, low, high) => [0, 1.1 * high || 1] } },
     axes: [
       { ...axis, size: 38, space: 70, values: [[86_400, "{MMM} {D}"], [60, "{HH}:{mm}", "\n{MMM} {D}", null, "\n{MMM} {D}", null, null, null, 1], [0.001, "{HH}:{mm}:{ss}"]] },
-      { ...axis, size: 80, space: 24, values: (_, ticks) => ticks.map((tick) => `${numbers.format(tick)} ${chart.unit}`) },
+      { ...axis, size: 80, space: 24, values: (_, ticks) => ticks.map((tick) => formatValue(tick, chart.unit)) },
     ],
     series: [{}, ...layers.map(describeSeries)],
     hooks: {
@@ -98,7 +99,7 @@ function showValues(plot, chart, tooltip) {
   const marks = chart.marks.filter((mark) => Math.abs(locateMark(plot, chart, mark) - left) < MARK_REACH_PX);
   tooltip.textContent = [
     new Date(1000 * chart.times[idx]).toLocaleString("en-GB", { timeZone, dateStyle: "medium", timeStyle: "long" }),
-    ...lines.map((line) => `${line.label}: ${numbers.format(line.values[idx])} ${chart.unit}`),
+    ...lines.map((line) => `${line.label}: ${formatValue(line.values[idx], chart.unit)}`),
     ...marks.map((mark) => mark.label),
   ].join("\n");
   tooltip.classList.toggle("right", left < plot.over.clientWidth / 2);
