@@ -140,7 +140,7 @@ class _Checker:
         obstacles = {}
         if not policy.is_served:
             obstacles["serve.cluster"] = (
-                "This webhook serves another cluster: run one with serve.cluster set to this."
+                "This webhook serves another cluster: run one whose serve.cluster names this cluster."
             )
         if namespace in policy.excluded_namespaces:
             obstacles["advice.excluded_namespaces"] = (

@@ -64,8 +64,7 @@ def print_fixes(story: FixStory, findings: Findings, html: Path | None) -> None:
     slowdowns = [f"{_percent(value)} for {name}" for name, value in story.measure_remaining_slowdowns().items()]
     print_line(
         f"What remained for the clients: {story.count_restarts('shop')} kills, and a slowdown of"
-        f" {' and '.join(slowdowns)}. That is by their own timer, which includes the network, against the"
-        " pause before each burst. The scans read the servers' timers."
+        f" {' and '.join(slowdowns)}. The scans never saw their timings."
     )
     print_line("Add --html FILE for a report with plots." if html is None else f"Report with plots: {html}")
 
@@ -231,7 +230,7 @@ def print_serving(url: str, settings_file: Path) -> None:
         f" Part 1 is in the clusters {served_cluster.BEFORE_FIX} and"
         f" {served_cluster.AFTER_FIX}, and the functions are in {CLUSTER}. The cluster {served_cluster.CLUSTER} has a"
         " longer recording of six servers, and the examples. Copies of its pods go through the webhook. They never"
-        " run, so their trial gets no verdict."
+        " run, so the verdict that their trial expects will not come."
     )
     _write(f"\nThe web UI is at {url}/ and the metrics are at {url}/metrics.")
     _write(f"Settings: {settings_file}. Press Ctrl-C to stop.")

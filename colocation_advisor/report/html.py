@@ -157,6 +157,10 @@ def render_card(
         delay = wording.format_cost(finding)
         total = f"The total delay is {delay}, or {format_share(share)} of the time that all its requests took."
         card.append(element("p", "quiet", total))
+    elif finding.request_s == 0 and not finding.harm.has_loss:
+        card.append(
+            element("p", "quiet", "This rests on the model. No delay in this period stands out from the noise.")
+        )
     if finding.slowdown is None:  # Its incidents have the plots.
         return card
     if plot := plots.get((finding.victim, finding.aggressor)):
@@ -379,10 +383,10 @@ def _render_figures(finding: NoisyNeighbour) -> Element:
     affected = "of the time" if finding.is_from_pressure else "of requests"
     figures = {
         f"slowdown (90 % interval {wording.format_interval(finding)})": wording.describe_size(finding),
-        "slow requests": format_change(finding.slow_request_increase),
+        "in the number of slow requests": format_change(finding.slow_request_increase),
     }
     if not finding.harm.has_loss:  # Otherwise the headline has the share that was observed in the period.
-        figures[f"{affected} affected"] = format_share(finding.affected_share)
+        figures[f"{affected} next to it"] = format_share(finding.affected_share)
     line = element("p", "figures")
     for label, value in figures.items():
         if value != "-":

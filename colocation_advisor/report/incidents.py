@@ -117,7 +117,7 @@ def tell_incident(incident: Incident, names: Names, *, is_brief: bool = False) -
     resource = incident.resource
     duration_s = (incident.last_seen - incident.start).total_seconds()
     if incident.end is None:
-        yield f"{describe_shortage(incident)}, and it is not over."
+        yield f"{describe_shortage(incident)}, and it is too early to call it over."
     elif duration_s:
         yield f"{describe_shortage(incident)} for {format_duration(duration_s)}."
     else:

@@ -325,7 +325,7 @@ def _outline_usage(findings: Findings, names: Names, limit: int) -> Section | No
         used = map(format_cores, (usage.mean_cores, usage.busy_cores))
         cpu_limit = format_cores(usage.limit_cores) if usage.limit_cores else "-"
         rows.append((names[usage.workload], f"{usage.pods:,}", *used, _format_request(usage), cpu_limit))
-    headers = ("Workload", "#Pods", "#Mean CPU", "#Busy CPU", "#Request", "#Limit")
+    headers = ("Workload", "#Pods", "#Mean CPU", "#CPU in its bursts", "#Request", "#Limit")
     return _tabulate("CPU usage of one pod", headers, rows, limit)
 
 

@@ -56,13 +56,15 @@ def build_problems(findings: Findings, names: Names, selected: Iterable[Finding]
         for name in action.finding_ids:
             actions.setdefault(name, action)
     accepted = list_accepted(findings)
-    lasting = {incident.id for incident in findings.incidents if incident.end is None}
+    # An incident stays open for a little longer than its harm, in case that only pauses.
+    unfinished = [each for each in findings.incidents if each.end is None]
+    lasting = {each.id for each in unfinished if each.last_seen >= (findings.until or each.last_seen)}
     problems = []
     for worst, *others in groups.values():
         sentence = _tell_finding(worst, names)
         if victims := {name for finding in others for name in finding.victims}.difference(worst.victims):
             sentence += f"; {wording.count_noun(len(victims), 'more victim')}"
-        status = _describe_status(worst, others, lasting, findings.until)
+        status = _describe_status(worst, findings.until, is_lasting=not lasting.isdisjoint(worst.incidents))
         if until := accepted.get(worst.subject):
             status += f", accepted until {until}"
         step = actions.get(worst.id)
@@ -113,17 +115,15 @@ def read_last_harm(finding: Finding) -> datetime | None:
     return None if is_assumed else finding.last_seen
 
 
-def _describe_status(finding: Finding, others: Sequence[Finding], lasting: set[str], until: datetime | None) -> str:
+def _describe_status(finding: Finding, until: datetime | None, *, is_lasting: bool) -> str:
     text = _STATES[finding.state]
     if finding.state is not FindingState.ACTIVE:
         return f"{text} since {format_time(finding.since, until)}" if finding.since else text
-    # An ongoing slowdown must not make an old kill look recent.
-    alike = [each for each in (finding, *others) if (each.state, each.kind) == (finding.state, finding.kind)]
-    if any(lasting.intersection(each.incidents) for each in alike):
+    if is_lasting:
         text = "Still going on"
     elif finding.since and finding.first_seen and finding.since > finding.first_seen:
         text = "Back again"
-    if last_seen := max(filter(None, map(read_last_harm, alike)), default=None):
+    if last_seen := read_last_harm(finding):
         text += f", last seen {format_time(last_seen, until)}"
     return text
 

@@ -10,14 +10,7 @@ import numpy as np
 from featurestore.records.finding_parts import Circumstances, FixVerdict, Receipt
 from featurestore.records.verdicts import Signal
 from featurestore.schemas import WINDOW_MIN_EFFECT
-from pipeline.formats import (
-    format_change,
-    format_cores,
-    format_duration_change,
-    format_mebibytes,
-    format_number,
-    format_share,
-)
+from pipeline.formats import format_change, format_cores, format_duration_change, format_mebibytes, format_share
 
 #: In a fixed finding, at most this share of the slowdown remains.
 _FIXED: Final = 1 / 3
@@ -81,6 +74,7 @@ def write_receipt(
     before: Circumstances,
     after: Circumstances,
     remaining: float | None = None,
+    interval: tuple[float, float] | None = None,
     unchanged: str = _UNCHANGED,
 ) -> Receipt:
     """Describe what changed, the latency before and after, and the effect on the aggressor."""
@@ -88,20 +82,20 @@ def write_receipt(
     if before.latency_s and after.latency_s:
         sentences.append(f"Latency: {format_duration_change(before.latency_s, after.latency_s)}.")
     if remaining is not None:
-        sentences.append(_describe_remaining(remaining, after))
+        sentences.append(_describe_remaining(remaining, interval))
     if before.aggressor_cores and after.aggressor_cores:
         sentences.append(f"The busy aggressor: {before.aggressor_cores:.2f} → {after.aggressor_cores:.2f} cores.")
-    return Receipt(at, before, after, " ".join(sentences), remaining)
+    return Receipt(at, before, after, " ".join(sentences), remaining, interval)
 
 
-def _describe_remaining(slowdown: float, after: Circumstances) -> str:
-    size = format_change(slowdown)
+def _describe_remaining(slowdown: float, interval: tuple[float, float] | None) -> str:
+    if interval:
+        low, high = (round(100 * max(bound, 0.0)) for bound in interval)
+        size = f"{low} to {high} %" if low else f"at most {high} %"
+        return f"A slowdown of {size} remains (90 % interval)."
     if slowdown < WINDOW_MIN_EFFECT:
-        size = f"less than {format_share(WINDOW_MIN_EFFECT)}"
-    if not (after.latency_s and after.calm_latency_s):
-        return f"A slowdown of {size} remains."
-    busy, calm = (format_number(1000 * seconds) for seconds in (after.latency_s, after.calm_latency_s))
-    return f"At equal load, a slowdown of {size} remains (now {calm} ms when calm, {busy} ms when busy)."
+        return f"A slowdown of less than {format_share(WINDOW_MIN_EFFECT)} remains."
+    return f"A slowdown of {format_change(slowdown)} remains."
 
 
 def _list_changes(before: Circumstances, after: Circumstances) -> Iterator[str]:

@@ -437,13 +437,15 @@ def _show_change(change: KnownChange, own_roles: tuple[str, ...]) -> KnownChange
 def _show_receipt(receipt: Receipt, own_roles: tuple[str, ...]) -> Receipt:
     def show(state: Circumstances) -> Circumstances:
         settings = {name: amount for name, amount in state.settings.items() if name.startswith(own_roles)}
-        latencies = _read_fields(state, ("latency_s", "calm_latency_s")) if "victim" in own_roles else {}
-        return Circumstances(is_together=state.is_together, settings=settings, **latencies)
+        latency_s = state.latency_s if "victim" in own_roles else None
+        return Circumstances(latency_s=latency_s, is_together=state.is_together, settings=settings)
 
     if own_roles == _ROLES:
         return receipt
     unchanged = "No change in this namespace was seen."
-    return write_receipt(receipt.at, show(receipt.before), show(receipt.after), receipt.remaining, unchanged)
+    return write_receipt(
+        receipt.at, show(receipt.before), show(receipt.after), receipt.remaining, receipt.interval, unchanged
+    )
 
 
 def _show_alternatives(action: Action, visible: Mapping[str, Action]) -> list[Alternative]:

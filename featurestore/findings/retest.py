@@ -427,7 +427,6 @@ def _check_latency(
     rows = rows[rows["time"] >= since]
     active = select_active(rows, reference.request_rate)
     exposed = rows[rows["exposure"] >= EXPOSED]
-    unexposed = rows[rows["exposure"] <= UNEXPOSED]
     spared = active[~active["time"].isin(_list_withheld_times(finding, history))]
     if len(exposed):
         spared = spared[spared["time"] > exposed["time"].max()]
@@ -444,7 +443,7 @@ def _check_latency(
     else:
         compared = exposed
         situation = wording.continues
-        control = estimate_mean(unexposed, "excess")
+        control = estimate_mean(rows[rows["exposure"] <= UNEXPOSED], "excess")
 
     level = estimate_mean(compared, "excess")
     if level is None and active["time"].nunique() < MIN_WINDOWS:
@@ -466,12 +465,11 @@ def _check_latency(
         result = "the measurements are too few or too noisy to decide"
     retest = Retest(verdict, f"{situation}, and {result}.")
     if verdict is FixVerdict.FIXED:
-        aggressor = history.rows(finding.subject.aggressor)
-        after = measure_circumstances(compared, aggressor)
-        if control:
-            after = replace(after, calm_latency_s=measure_circumstances(unexposed, aggressor).latency_s)
+        after = measure_circumstances(compared, history.rows(finding.subject.aggressor))
         covered = spared if compared is spared else rows
-        receipt = write_receipt(covered["time"].min().to_pydatetime(), reference.circumstances, after, slowdown_now)
+        at = covered["time"].min().to_pydatetime()
+        interval = (math.expm1(remaining.value - remaining.margin), math.expm1(remaining.value + remaining.margin))
+        receipt = write_receipt(at, reference.circumstances, after, slowdown_now, interval)
         retest = _pass(retest.reason, receipt, is_apart=isinstance(finding, NoisyNeighbour) and compared is spared)
     signal = finding.signal if isinstance(finding, NoisyNeighbour) else Signal.LATENCY
     return retest._replace(change=change, signal=signal)

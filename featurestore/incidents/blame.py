@@ -188,6 +188,8 @@ def _explain_without_culprit(
         return Blame(IncidentCause.NODE, "The usage did not grow, so the node had less capacity than before.")
     if not np.isfinite(episode.usage[:, episode.steps]).any():
         return unknown("The pods' usage was not measured.")
+    if not is_clear and is_brief:
+        return unknown("The node was full only briefly, and the pods' samples of that moment show no growth.")
     if not is_clear:
         return unknown("No sample shows the usage growing.")
     if growth.outside >= _MAJORITY * growth.total:

@@ -217,7 +217,6 @@ class Circumstances(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         latency_s: The victim's mean latency.
-        calm_latency_s: The same while the cause was idle.
         is_together: Whether the victim and the aggressor shared a node.
         settings: The known requests and limits, such as ``victim_request`` in cores or ``aggressor_memory_limit`` in
             bytes. A limit of 0 means none.
@@ -225,7 +224,6 @@ class Circumstances(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     latency_s: float | None = None
-    calm_latency_s: float | None = None
     is_together: bool = True
     settings: dict[str, float] = {}
     aggressor_cores: float | None = None
@@ -234,7 +232,7 @@ class Circumstances(msgspec.Struct, frozen=True, kw_only=True):
 class Receipt(msgspec.Struct, frozen=True):
     """The proof of a fix: by when it had happened, what was measured, and the same in sentences.
 
-    `remaining` is the slowdown that is left, if it was measured.
+    `remaining` is the slowdown that is left, and `interval` its 90 % interval, if they were measured.
     """
 
     at: datetime
@@ -242,6 +240,7 @@ class Receipt(msgspec.Struct, frozen=True):
     after: Circumstances
     description: str
     remaining: float | None = None
+    interval: tuple[float, float] | None = None
 
 
 class LostTime(msgspec.Struct, frozen=True):

@@ -11,7 +11,7 @@ import msgspec
 from colocation_advisor.report import wording
 from colocation_advisor.report.incidents import DISRUPTION_VERBS, describe_shortage, format_usage
 from colocation_advisor.report.markup import element
-from colocation_advisor.report.plots import Values
+from colocation_advisor.report.plots import PEAK_HELP, Values
 from colocation_advisor.server.ui.context import Context
 from featurestore.findings.pair_plots import PairPlot
 from featurestore.records.incidents import NO_POD, OTHER_PODS, Incident, IncidentCause, SharedResource
@@ -85,6 +85,7 @@ def render_timeline(context: Context, timeline: Timeline, workload: str) -> Elem
     if bands:
         figure.append(_draw("CPU usage by workload", timeline.times, bands, _USAGE_UNITS["cpu"], marks))
     keys = _link_bands(context, timeline.cpu_cores, bands)
+    keys.append(element("em", "quiet", "Usage is summed over all its nodes."))
     figure.append(element("figcaption", "key", *keys, *_explain_marks(marks)))
     return figure
 
@@ -167,7 +168,7 @@ def render_incident(context: Context, incident: Incident) -> Element | None:
             marks.append(_Mark(disruption.at.timestamp(), f"{context.shorten(victim.workload)} was {verb}"))
     legend.extend([element("span", "mark bad", verb) for verb in sorted(verbs)])
     if resource is SharedResource.MEMORY:
-        legend.append(element("em", "quiet", "A peak between two samples is not drawn."))
+        legend.append(element("em", "quiet", PEAK_HELP))
     title = f"{'Added' if resource == 'disk_space' else 'Used'} {resource.label} on {incident.node}"
     chart = _draw(title, plot.times, lines, _USAGE_UNITS.get(resource, ("", 1)), marks)
     figure = element("figure", "plot", element("p", "lead", title), chart, legend)

@@ -42,7 +42,7 @@ def render_incidents(context: Context) -> Content:
     ]
     others = [incident for incident in context.incidents if incident.cause is not IncidentCause.OWN]
     yield element("h1", "", "Incidents")
-    yield note("Repeats share a row. Select a time to see who took the resource, and each occurrence.")
+    yield note("Repeats share a row, with the start of the last one. Select it to see the cause and each occurrence.")
     yield note("With the default range, older incidents are listed too.")
     empty = "No node has run short of a resource in a way that hurt a pod. colocate doctor says what can be seen."
     yield from render_listings(context, list_incidents(context, others, empty))
@@ -59,6 +59,7 @@ def render_incident_page(context: Context) -> Content:
         raise NotFoundException("There is no such incident. Later data can revise one; see the Incidents page.")
     yield element("h1", "", describe_shortage(incident))
     yield render_story(context, incident)
+    yield note("An incident includes brief pauses. The last seconds of a pod's usage can be missing.")
     in_range = {each.id: each for each in [*context.incidents, incident]}
     repeats = next(group for group in group_repeats(in_range.values()) if incident in group)
     yield render_listing(context, _list_occurrences(context, repeats))

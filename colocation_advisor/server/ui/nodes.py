@@ -118,7 +118,8 @@ def _render_usage(
         rows = []
         for workload, used, request in usage.excesses:
             amounts = [Cell(format_usage(amount, resource), amount) for amount in (used, request, used - request)]
-            rows.append([workload_cell(context, workload), *amounts])
+            if amounts[-1].text != format_usage(0, resource):
+                rows.append([workload_cell(context, workload), *amounts])
         headers = ("Workload", "#Peak of a pod", "#Request", "#Excess")
         listing = Listing(
             f"{label} above the request", headers, rows, "No pod is known to have exceeded its request."

@@ -68,7 +68,7 @@ def render_action(context: Context, action: Action) -> Element:
             link = context.link(earlier.title, "action", name=earlier.id)
             content.append(element("p", "warning", f"First apply step {earlier.rank}: ", link))
     for alternative in action.alternatives:
-        owner = alternative.namespace or "the cluster"
+        owner = f"the namespace {alternative.namespace}" if alternative.namespace else "the cluster"
         link = context.link("an alternative", "action", name=alternative.id)
         content.append(
             element(

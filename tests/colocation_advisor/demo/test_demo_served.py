@@ -14,6 +14,7 @@ import pytest
 import yaml
 from prometheus_client.parser import text_string_to_metric_families
 
+from colocation_advisor.demo.fix_story import load_fix_story
 from colocation_advisor.server.metrics import model
 from colocation_advisor.server.metrics.exposition import CONTENT_TYPE, MetricsExporter
 from dashboards.generate import documents
@@ -113,6 +114,27 @@ def test_the_overview_has_the_sentences_of_the_terminal(demo: Demo) -> None:
         sentences = re.findall('(?:<h1|class="sentence")>([^<]+)', page)
         assert len(sentences) == 3
         assert [each for each in sentences if each not in " ".join(demo.output.split())] == []
+
+
+def test_the_proof_agrees_with_the_incident_and_with_the_clients(demo: Demo) -> None:
+    report = httpx.get(f"{demo.url}/v1/findings?cluster=after-fix", timeout=60).json()
+    [incident] = [each for each in report["incidents"] if each["resource"] == "cpu"]
+    receipts = {each["victim"]: each["receipt"] for each in report["findings"]}
+    latencies = {each["workload"]: each["latency_s"][1] for each in incident["victims"]}
+    for service, slowdown in load_fix_story().measure_remaining_slowdowns().items():
+        workload = f"platform/deployment/{service}"
+        low, high = receipts[workload]["interval"]
+        assert low < slowdown < high
+        assert receipts[workload]["before"]["latency_s"] == pytest.approx(latencies[workload])
+
+
+@pytest.mark.parametrize("node", ["node-1", "node-2"])
+def test_a_node_counts_the_victims_that_the_map_marks(demo: Demo, node: str) -> None:
+    def read(page: str) -> str:
+        return httpx.get(f"{demo.url}/v1/pages/{page}&cluster=recorded", timeout=60).text
+
+    marked = read(f"nodes?search={node}").count('title="victim"')
+    assert f"<dt>Victims</dt><dd>{marked}</dd>" in read(f"node?name={node}")
 
 
 @pytest.mark.parametrize("cluster", CLUSTERS)

@@ -177,9 +177,9 @@ def test_a_teams_id_opens_the_same_finding_for_both(client: httpx.Client) -> Non
     def search(name: str, headers: dict) -> str:
         return client.get(f"/v1/pages/findings?search={name}", headers=headers).text.replace(name, "")
 
-    originals = {each["rank"]: each for each in client.get("/v1/findings", headers=ADMIN).json()["findings"]}
+    originals = {each["slowdown"]: each for each in client.get("/v1/findings", headers=ADMIN).json()["findings"]}
     for finding in client.get("/v1/findings").json()["findings"]:
-        original = originals[finding["rank"]]
+        original = originals[finding["slowdown"]]
         heading = search(finding["id"], ADMIN).partition("<h1>")[2]
         assert re.findall('name=([^&"]+)', heading)[:2] == [original["victim"], original["aggressor"]]
         assert search(finding["id"], {}).count('class="sentence"') == 1

@@ -97,3 +97,20 @@ def test_the_order_of_victims_does_not_tell_who_lost_more(order: tuple[str, str]
     row = {"cluster": "c1", "id": incident.id, "last_seen": UNTIL, "document": msgspec.json.encode(incident)}
     [shown] = read_incidents(restrict(Findings(), incidents=[row]), "c1")
     assert shown.victims[0].workload == WEB
+
+
+def test_ranks_tell_nothing_about_other_namespaces() -> None:
+    def view(own_rank: int, foreign_rank: int) -> Findings:
+        own = NoisyNeighbour(rank=own_rank, victim=WEB, aggressor=VICTIM, slowdown=2.0)
+        foreign = NoisyNeighbour(rank=foreign_rank, victim=VICTIM, aggressor=WEB, slowdown=1.0)
+        pairs = sorted([own, foreign], key=lambda each: each.rank)
+        action = Action(kind=ActionKind.SEPARATE, title="", reason="", victims=[])
+        plan = [
+            msgspec.structs.replace(action, id=each.id, findings=[each.rank], finding_ids=[each.id]) for each in pairs
+        ]
+        return read_plan(restrict(Findings(findings=pairs, plan=plan)), "c1")
+
+    shown = view(40, 7)
+    assert shown == view(2, 3)
+    assert [(each.rank, each.slowdown) for each in shown.findings] == [(1, 2.0), (2, 1.0)]
+    assert [action.findings for action in shown.plan] == [[1], [2]]

@@ -24,7 +24,7 @@ def explain(pair=(), details=(), victim=(), **others):
 
 def test_a_noisy_neighbour_is_explained():
     result = explain()
-    assert all(text in result["observations"] for text in ("36 h", "disk usage", "12.5 %"))
+    assert all(text in result["observations"] for text in ("36 h", "disk usage"))
     assert "service mesh" in result["missing"]
     assert explain(knows_calls=True)["missing"] == ""
 
@@ -75,7 +75,6 @@ def test_estimate_has_its_interval_and_says_what_the_probability_means():
         ("observations", "90th percentile", {}, {"pair": {"reason": "busy_everywhere", "probability": None}}),
         ("observations", "served as the comparison", {"victim": {"replicas": 2}}, {"victim": {"replicas": 1}}),
         ("observations", "disk usage", {}, {"pair": {"probability": 0.6}}),
-        ("observations", "12.5 %", {}, {"pair": {"signal": "cpu_pressure"}}),
         ("observations", "also slow down", {"details": {"remote_slowdown": 0.05}}, {}),
         ("observations", "CPU limit (+80 %)", {"victim": {"cpu_limit_slowdown": 0.8}}, {}),
         ("missing", "not checked", {"victim": {"assessed": False, "reason": "x"}}, {"victim": {"reason": "x"}}),

@@ -104,7 +104,9 @@ def test_a_late_restart_belongs_to_the_incident() -> None:
     assert [each.harm for each in incident.victims[0].disruptions] == ["restart"]
 
 
-@pytest.mark.parametrize(("resource", "usage"), [("cpu", "7.7 cores"), ("conntrack", "99,000 connections")])
+@pytest.mark.parametrize(
+    ("resource", "usage"), [("cpu", "7.7 cores on average"), ("conntrack", "99,000 connections")]
+)
 def test_without_the_start_the_largest_user_is_a_suspect(resource: str, usage: str) -> None:
     [incident] = find_incidents(cut(sketch(resource).build(), 4 * HOUR, 6 * HOUR))
     assert (incident.resource, incident.cause, incident.end) == (resource, "unknown", None)

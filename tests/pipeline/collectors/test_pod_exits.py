@@ -201,3 +201,28 @@ def test_a_chosen_exit_code_accuses_nobody_while_memory_is_left(reason: str, cau
     node = sketch_growth(26)
     node.series[NodeSeries.OOM_KILLS][STEP] = 1
     assert [incident.cause for incident in explain(node, build_pod(exited(137, reason)))] == [cause]
+
+
+@pytest.mark.parametrize(("further_kills", "culprits"), [(0, []), (1, ["data/deployment/hog"])])
+def test_a_tenants_own_kill_explains_only_one_of_the_nodes(further_kills: int, culprits: list[str]) -> None:
+    node = sketch_growth(29.7)
+    node.end(node.add("other/deployment/loop", limit=0.82 * GIB), STEP)
+    node.end(node.pods[0], STEP, ReportedStatus.RESTARTED, 137)
+    node.series[NodeSeries.OOM_KILLS][STEP] += further_kills
+    [incident] = [each for each in explain(node, build_pod(exited(137))) if each.involves("shop/statefulset/web")]
+    assert [culprit.workload for culprit in incident.culprits] == culprits
+
+
+@pytest.mark.parametrize(("killer", "culprits"), [("data", ["data/deployment/hog"]), ("other", [])])
+def test_a_kill_within_one_namespace_excuses_no_burst(killer: str, culprits: list[str]) -> None:
+    node = SketchedNode()
+    web = node.add("shop/statefulset/web")
+    web[PodSeries.CPU_WAIT][55:70] = 0.3
+    web[PodSeries.REQUEST_TIME][55:70] *= 3
+    hog = node.add("data/deployment/hog")
+    hog[PodSeries.CPU][55:70] = 7.5
+    leak = node.add(f"{killer}/deployment/leak", is_service=False)
+    leak[PodSeries.RSS][50:57] = np.linspace(1, 29.7, 7) * GIB
+    node.end(hog, 56)
+    [incident] = [each for each in explain(node) if each.resource == "cpu"]
+    assert [culprit.workload for culprit in incident.culprits] == culprits
