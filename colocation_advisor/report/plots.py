@@ -229,10 +229,11 @@ def _usage_chart(plot: PairPlot, marks: Mapping[str, float], description: str) -
     drawn = [value for level in plot.levels for value in (*level.together, *level.elsewhere)]
     highest = _axis_maximum([[value] for value in (*drawn, *marks.values())])
     parts = []
+    labels = []
     for (label, value), offset in zip(marks.items(), (13, -4), strict=False):
         y = round(top + height * (1 - value / highest))
         parts.append(element("line", "mean", x1=0, x2="100%", y1=y, y2=y))
-        parts.append(element("text", "", f"{label} {format_duration(value)}", x="3%", y=y + offset))
+        labels.append(element("text", "outlined", f"{label} {format_duration(value)}", x="3%", y=y + offset))
     for share in (0, 0.5, 1):
         x = f"{100 * share:g}%"
         y = round(top + height * (1 - share))
@@ -263,7 +264,9 @@ def _usage_chart(plot: PairPlot, marks: Mapping[str, float], description: str) -
     lines = element(
         "svg", "", *paths, y=top, width="100%", height=height, viewBox=view_box, preserveAspectRatio="none"
     )
-    return element("svg", "chart", *parts, lines, role="img", aria_label=description, height=_TIME_LABELS_Y + 5)
+    return element(
+        "svg", "chart", *parts, lines, *labels, role="img", aria_label=description, height=_TIME_LABELS_Y + 5
+    )
 
 
 def _signal_format(signal: str) -> Callable[[float], str]:

@@ -39,7 +39,7 @@ from pipeline.source_interfaces import MetricsSource
 #: Name of the cluster in the cached store.
 CLUSTER: Final = "default"
 #: Raise the first number when the meaning of cached rows changes. A cache of another version is not opened.
-CACHE_VERSION: Final = (4, migrations.latest_version())
+CACHE_VERSION: Final = (5, migrations.latest_version())
 #: Samples may arrive this late, so the next scan reads the most recent windows again.
 _LATE_SAMPLES_S: Final = 300
 #: At most this many timers are considered as candidates for workloads without a latency metric.

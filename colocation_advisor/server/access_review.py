@@ -8,6 +8,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from http import HTTPStatus
 from typing import Any, Final, Literal, NamedTuple
+from weakref import WeakValueDictionary
 
 import msgspec
 import structlog
@@ -19,6 +20,8 @@ from pipeline.errors import ColocationError
 _log = structlog.get_logger(__name__)
 
 Right = Literal["metrics", "read", "change"]
+#: The digest of a token, a right, and a namespace.
+_GrantKey = tuple[bytes, Right, str | None]
 
 #: The permission that each right needs. A RoleBinding can grant only reading, and only in its namespace.
 _ATTRIBUTES: Final[dict[Right, dict[str, dict[str, str]]]] = {
@@ -35,6 +38,7 @@ _MAX_CACHED: Final = 1024
 #: Anyone can cause a review, so reviews have their own threads and a short queue.
 _THREADS = 4
 _MAX_WAITING = 128
+_MAX_WAIT_S: Final = 10.0
 _MAX_TOKEN_BYTES: Final = 16 * 1024
 
 
@@ -60,16 +64,34 @@ class AccessReviewer:
         self._clock = clock
         self._executor = ThreadPoolExecutor(_THREADS, "access review")
         self._waiting = 0
-        self._grants: dict[tuple[bytes, Right, str | None], tuple[float, Access]] = {}
+        self._turns = WeakValueDictionary[bytes | str, asyncio.Lock]()
+        self._grants: dict[_GrantKey, tuple[float, Access]] = {}
 
-    async def check(self, token: bytes, right: Right, namespace: str | None = None) -> Access:
-        """Check a right in the whole cluster, and then in `namespace`, where "" means a ServiceAccount's own."""
-        key = (hashlib.sha256(token).digest(), right, namespace)
-        expiry, access = self._grants.get(key, (0.0, None))
-        if access and self._clock() < expiry:
+    async def check(self, token: bytes, right: Right, namespace: str | None = None, peer: str = "") -> Access:
+        """Check a right in the whole cluster, and then in `namespace`, where "" means a ServiceAccount's own.
+
+        Each token and each `peer` address holds at most one place in the queue of reviews.
+        """
+        digest = hashlib.sha256(token).digest()
+        key = (digest, right, namespace)
+        if access := self._recall(key):
             return access
         if len(token) > _MAX_TOKEN_BYTES or not token.isascii():
             return Access(HTTPStatus.UNAUTHORIZED)
+        token_turn = self._turns.setdefault(digest, asyncio.Lock())
+        peer_turn = self._turns.setdefault(peer, asyncio.Lock())
+        try:
+            async with asyncio.timeout(_MAX_WAIT_S), token_turn, peer_turn:
+                return self._recall(key) or await self._queue_review(token, key)
+        except TimeoutError:
+            return Access(HTTPStatus.SERVICE_UNAVAILABLE)
+
+    def _recall(self, key: _GrantKey) -> Access | None:
+        expiry, access = self._grants.get(key, (0.0, None))
+        return access if self._clock() < expiry else None
+
+    async def _queue_review(self, token: bytes, key: _GrantKey) -> Access:
+        _, right, namespace = key
         if self._waiting >= _MAX_WAITING:
             return Access(HTTPStatus.SERVICE_UNAVAILABLE)
         self._waiting += 1

@@ -199,7 +199,8 @@ class AuthPolicy:
         namespace = None
         if scope["path"] in NAMESPACE_PATHS:
             namespace = dict(parse_qsl(scope["query_string"].decode("latin-1"))).get("namespace", "")
-        access = await self.reviewer.check(token, right, namespace)
+        peer, *_ = scope.get("client") or [""]
+        access = await self.reviewer.check(token, right, namespace, peer)
         if is_of_session and access.status is HTTPStatus.FORBIDDEN:  # Signing in grants nothing by itself.
             return Access(HTTPStatus.OK)
         return access

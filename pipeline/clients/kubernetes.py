@@ -41,6 +41,8 @@ _MAX_ERROR_BYTES = 1 << 18
 _SPARE_DEPTH = 500
 _MAX_DEPTH = 100
 _STRING_OR_BRACKET = re.compile(rb'"(?:[^"\\]++|\\.)*+"?|[\[\]{}]')
+#: An escaped backslash or a pair of surrogates, which are kept, or else a lone surrogate.
+_SURROGATE = re.compile(rb"(\\\\|\\ud[89ab][0-9a-f]{2}\\ud[c-f][0-9a-f]{2})|\\ud[89a-f][0-9a-f]{2}", re.IGNORECASE)
 
 
 class WatchEvent(msgspec.Struct, frozen=True):
@@ -120,7 +122,7 @@ class HttpWatchStream:
 
     def _parse_event(self, line: bytes) -> WatchEvent:
         try:
-            event = _EVENT_DECODER.decode(_limit_depth(line))
+            event = _EVENT_DECODER.decode(_repair(line))
             if event.type != "ERROR":
                 return event
             status = _STATUS_DECODER.decode(event.object)
@@ -309,7 +311,7 @@ class KubernetesClient:
         except (transport.HTTPError, OSError) as error:
             raise transport_error(error, self._describe(path)) from None
         response.release_conn()
-        return _limit_depth(b"".join(chunks))
+        return _repair(b"".join(chunks))
 
     def _open(
         self, path: str, parameters: dict[str, str], read_timeout: float, write: _Request | None = None
@@ -418,16 +420,26 @@ class KubernetesClient:
                 raise PermanentError(SOURCE, "credentials", str(error)) from None
 
 
-def _limit_depth(body: bytes) -> bytes:
-    """Replace the values of a JSON object that are nested too deeply for Python with null.
+def _repair(body: bytes) -> bytes:
+    """Replace the parts of a JSON object that Go accepts, but Python cannot decode.
 
-    The API server accepts thousands of levels in any object's ``managedFields``. One tenant's object would otherwise
-    fail the lists and watches of the whole cluster.
+    The API server returns any object's ``managedFields`` as they were written, with invalid Unicode or thousands of
+    levels. One tenant's object would otherwise fail the lists and watches of the whole cluster.
     """
+    if not body.startswith(b"{"):
+        return body
+    if not body.isascii():
+        body = body.decode(errors="replace").encode()
+    if rb"\ud" in body or rb"\uD" in body:
+        body = _SURROGATE.sub(lambda match: match[1] or rb"\ufffd", body)
+    return _limit_depth(body)
+
+
+def _limit_depth(body: bytes) -> bytes:
+    """Replace the values that are nested too deeply with null."""
     with suppress(RecursionError):
-        with suppress(msgspec.MsgspecError, UnicodeDecodeError):  # The caller reports these.
-            if body.startswith(b"{"):
-                msgspec.json.decode(b"[" * _SPARE_DEPTH + body + b"]" * _SPARE_DEPTH, type=msgspec.Raw)
+        with suppress(msgspec.MsgspecError):  # The caller reports these.
+            msgspec.json.decode(b"[" * _SPARE_DEPTH + body + b"]" * _SPARE_DEPTH, type=msgspec.Raw)
         return body
     parts = []
     start = 0

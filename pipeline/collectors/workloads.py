@@ -18,6 +18,7 @@ from pipeline.function_names import FUNCTION_LABELS, FunctionIndex
 from pipeline.node_timeline import ExitReport
 from pipeline.objects import api_structs, parse_pod
 from pipeline.objects.exit_reports import parse_exits
+from pipeline.objects.pod_resources import IndirectRequest, find_indirect_request
 from pipeline.objects.workloads import (
     LONG_RUNNING_KINDS,
     Workload,
@@ -58,6 +59,7 @@ class CurrentPod(NamedTuple):
     #: Its request and its limit in bytes, or NaN.
     memory_settings: tuple[float, float] = (math.nan, math.nan)
     exits: tuple[ExitReport, ...] = ()
+    indirect_request: IndirectRequest = IndirectRequest()
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,16 +86,16 @@ class _OwnerObject(msgspec.Struct):
     spec: dict[str, Any] | None = None
 
 
-class _Network(msgspec.Struct, rename="camel"):
+class _Spec(api_structs.PodSpec, frozen=True):
     host_network: bool | None = None
 
 
-class _PodNetwork(msgspec.Struct):
-    spec: _Network | None = None
+class _PodObject(msgspec.Struct):
+    spec: _Spec | None = None
 
 
 _OWNER_DECODER: Final = msgspec.json.Decoder(_OwnerObject)
-_NETWORK_DECODER: Final = msgspec.json.Decoder(_PodNetwork)
+_POD_DECODER: Final = msgspec.json.Decoder(_PodObject)
 
 
 def collect(list_objects: ListObjects, at: datetime) -> Batch:
@@ -188,11 +190,19 @@ def read_objects(
 
     def parse_current_pod(item: msgspec.Raw) -> tuple[PodName, CurrentPod]:
         pod = parse_pod(item)
-        network = api_structs.decode(_NETWORK_DECODER, "pod", item).spec or _Network()
+        spec = api_structs.decode(_POD_DECODER, "pod", item).spec or _Spec()
         function = index.identify(pod.namespace, pod.name, pod.labels, function_labels)
         memory = (pod.requests.get("memory", 0.0), pod.limits.get("memory", math.nan))
         workload = workload_of_pod(pod, owners)
-        current = CurrentPod(workload, pod.node, bool(network.host_network), function, memory, parse_exits(item))
+        current = CurrentPod(
+            workload,
+            pod.node,
+            bool(spec.host_network),
+            function,
+            memory,
+            parse_exits(item),
+            find_indirect_request(spec),
+        )
         if pod.owner_kind != "Job":  # its template is a member
             add_member(current.workload, pod.name, pod.labels)
         return (pod.namespace, pod.name), current

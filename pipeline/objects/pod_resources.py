@@ -7,6 +7,7 @@ that is created from it. Values that admission plugins add, such as those of a L
 
 import math
 from collections.abc import Callable, Mapping
+from typing import NamedTuple
 
 from pipeline.objects import api_structs
 from pipeline.objects.api_structs import Container, PodSpec, PodStatus, Resources
@@ -15,6 +16,31 @@ _NO_RESOURCES = Resources()
 
 #: Returns the amounts of one container, given the path of its list for error messages.
 _ContainerAmounts = Callable[[str, Container], dict[str, float]]
+
+
+class IndirectRequest(NamedTuple):
+    """The cores that a pod requests other than through its regular containers.
+
+    Attributes:
+        added: What its sidecars and its overhead add to theirs.
+        minimum: The total, if another init container or the pod's own request decides it, or else 0.
+    """
+
+    added: float = 0.0
+    minimum: float = 0.0
+
+
+def find_indirect_request(spec: PodSpec) -> IndirectRequest:
+    """Split off the CPU request that kube-state-metrics omits. Raises `BadInput` like `total_requests`."""
+
+    def count_cores(part: PodSpec) -> float:
+        return total_requests(part, PodStatus()).get("cpu", 0.0)
+
+    sidecars = [each for each in spec.init_containers or () if each.restart_policy == "Always"]
+    added = count_cores(PodSpec(containers=sidecars, overhead=spec.overhead))
+    running = added + count_cores(PodSpec(containers=spec.containers))
+    total = count_cores(spec)
+    return IndirectRequest(added, 0.0 if math.isclose(total, running) else total)
 
 
 def total_requests(spec: PodSpec, status: PodStatus) -> dict[str, float]:

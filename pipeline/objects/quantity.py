@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 from pipeline.errors import BadInput
 
-_GRAMMAR: Final = re.compile(r"\+?([0-9]+\.?[0-9]*|\.[0-9]+)([eE][+-]?[0-9]{1,19}|[KMGTPE]i|[numkMGTPE]|)")
+_GRAMMAR: Final = re.compile(r"\+?([0-9]++\.?[0-9]*+|\.[0-9]+)([eE][+-]?[0-9]{1,19}|[KMGTPE]i|[numkMGTPE]|)")
 _POWERS_OF_TEN: Final = {"n": -9, "u": -6, "m": -3, "": 0, "k": 3, "M": 6, "G": 9, "T": 12, "P": 15, "E": 18}
 _POWERS_OF_TWO: Final = {"Ki": 10, "Mi": 20, "Gi": 30, "Ti": 40, "Pi": 50, "Ei": 60}
 
@@ -23,7 +23,7 @@ SUFFIX_SCALES: Final[Mapping[str, Decimal]] = {
     **{suffix: Decimal(2) ** power for suffix, power in _POWERS_OF_TWO.items()},
 }
 
-#: Longer text is rejected before it reaches the cache.
+#: Longer text, which the API server accepts too, is kept out of the cache.
 _MAX_LENGTH = 1000
 #: The API server stores amounts such as 1e308, whose sums overflow. They are capped to fit a 64-bit integer.
 _MAX_AMOUNT = 2.0**62
@@ -57,6 +57,10 @@ def parse_amount(field: str, raw: object) -> float:
     amount = math.nan
     if isinstance(raw, str) and len(raw) <= _MAX_LENGTH and (quantity := parse_quantity(raw)) is not None:
         amount = min(float(quantity.value), _MAX_AMOUNT)
+    elif isinstance(raw, str) and (match := _GRAMMAR.fullmatch(raw)):
+        number, suffix = match.groups()
+        value = float(number) * float(SUFFIX_SCALES[suffix]) if suffix in SUFFIX_SCALES else float(raw)
+        amount = min(value, _MAX_AMOUNT)
     elif isinstance(raw, (int, float)) and not isinstance(raw, bool):
         amount = float(Decimal(raw))  # unlike float(raw), this does not raise for a huge integer
     if not 0 <= amount < math.inf:

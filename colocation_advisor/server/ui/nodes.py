@@ -45,8 +45,8 @@ from pipeline.formats import format_cores, format_share
 
 _HEADERS = ("Node", "State", "Type", "#Victims", "#Pods", "#CPUs", "#CPU requested", "#CPU now", "#Memory now")
 _CURRENT_HELP: Final = (
-    "Pods, requests and usage are from the latest collection, and that usage can include processes outside pods."
-    " The map and the charts show only pods."
+    "The count of pods, their requests and the usage now are from the latest collection. That usage can include"
+    " processes outside pods, which the map and the charts omit."
 )
 _MAX_MAPPED: Final = 24
 _POD_COLUMNS = ("node", "function", "workload", "cpu_request_cores")
@@ -66,8 +66,8 @@ def render_nodes(context: Context) -> Content:
     rows = [_describe_node(name, nodes.get(name, {}), pods[name], located[name]) for name in names]
     if nodes and all(node["cpu_used_cores"] is None for node in nodes.values()):
         yield note("No node usage was collected in the last hour. Check the source usage on the Health page.")
-    yield render_listing(context, Listing("Victims and load", _HEADERS, rows, "No node has been collected yet."))
     yield note(_CURRENT_HELP)
+    yield render_listing(context, Listing("Victims and load", _HEADERS, rows, "No node has been collected yet."))
 
 
 def render_node(context: Context) -> Content:

@@ -327,7 +327,7 @@ def build_panel(windows: pa.Table, window_s: float | None = None, *, lengthen: b
         claim=np.bitwise_or.reduceat(np.nan_to_num(stored.read(CLAIM_COLUMN)).astype(np.int32), first),
         busy_usage=np.column_stack(busy_usage),
         cpu_request=cpu_request,
-        may_be_guaranteed=cpu_request == median_by_workload("cpu_limit_cores"),
+        may_be_guaranteed=cpu_request >= median_by_workload("cpu_limit_cores"),  # The limit omits sidecars.
         total_requests=total_by_workload(requests),
         total_latency=total_by_workload(latency_sum),
     )

@@ -31,6 +31,7 @@ from pipeline.collectors.windows.survey import (
 from pipeline.collectors.workloads import ClusterObjects, PodName
 from pipeline.function_names import FunctionIndex, name_unidentified
 from pipeline.node_timeline import ExitReport
+from pipeline.objects.pod_resources import IndirectRequest
 from pipeline.objects.workloads import (
     Workload,
     guess_workload,
@@ -344,7 +345,11 @@ class PodHistory:
         if requests := self.read_settings(REQUESTS, 'resource="cpu"'):
             limits = self.read_settings(LIMITS, 'resource="cpu"').get(pod, {})
             # kube-state-metrics has no series for a container without a request.
-            return self._add_containers(requests.get(pod, {}), limits, 0.0 if pod in self._nodes else math.nan)
+            request, limit = self._add_containers(
+                requests.get(pod, {}), limits, 0.0 if pod in self._nodes else math.nan
+            )
+            indirect = self._find_indirect_request(pod)
+            return np.maximum(request + indirect.added, indirect.minimum), limit
         shares, quotas, periods = (
             self.read_settings(f"container_spec_cpu_{name}", CONTAINERS).get(pod, {})
             for name in ("shares", "quota", "period")
@@ -356,6 +361,16 @@ class PodHistory:
         if pod in self._pod_shares:
             request = np.minimum(request, _convert_shares(self._pod_shares[pod][""]))
         return request, limit
+
+    def _find_indirect_request(self, pod: PodName) -> IndirectRequest:
+        """A deleted pod gets that of its successors, or else every rollout would look like a new request."""
+        if current := self._known.objects.pods.get(pod):
+            return current.indirect_request
+        return self._indirect_requests.get(self._owned.get(pod), IndirectRequest())
+
+    @cached_property
+    def _indirect_requests(self) -> dict[Workload | None, IndirectRequest]:
+        return {pod.workload: pod.indirect_request for pod in self._known.objects.pods.values()}
 
     @cached_property
     def _pod_shares(self) -> ContainerSettings:

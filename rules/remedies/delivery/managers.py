@@ -87,7 +87,10 @@ def _find_helm_release(metadata: Json) -> str:
     if not name:
         return ""
     namespace = annotations.get("meta.helm.sh/release-namespace")
-    return f"the Helm release {_qualify(namespace, name)}"
+    release = f"the Helm release {_qualify(namespace, name)}"
+    if namespace and namespace != metadata.get("namespace"):
+        return f"{release} (as its annotation claims; check that first)"
+    return release
 
 
 def _find_other_tool(metadata: Json) -> str:

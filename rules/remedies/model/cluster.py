@@ -12,7 +12,7 @@ import numpy as np
 
 from featurestore.array_types import Mask
 from featurestore.snapshot import empty_snapshot
-from pipeline.errors import BadInput
+from pipeline.errors import JSON_ERRORS, BadInput
 from pipeline.objects import pod_from_mapping
 from pipeline.objects.cluster_state import ClusterState, ScheduledPod
 from pipeline.objects.pods import EPOCH
@@ -110,7 +110,10 @@ class Cluster:
 
     def controller(self, workload: str) -> Json:
         """Return the object that holds a workload's pod template, or an empty one if that is unknown."""
-        manifest: Json = msgspec.json.decode(self.state.controllers.get(workload, b"{}"))
+        try:
+            manifest: Json = msgspec.json.decode(self.state.controllers.get(workload, b"{}"))
+        except JSON_ERRORS:
+            return {}
         return manifest
 
     def find_template_holder(self, workload: str) -> str:

@@ -3,6 +3,7 @@
 import re
 import sys
 from collections.abc import Callable
+from datetime import timedelta
 
 import pytest
 from msgspec.structs import replace
@@ -24,6 +25,7 @@ from featurestore.records.finding_parts import (
 )
 from featurestore.records.findings import CpuLimit, Findings, FindingState, NoisyNeighbour, NotAssessed
 from tests.support.sample_findings import UNTIL
+from tests.support.sample_incidents import build_kill
 
 KILL = NoisyNeighbour(
     victim="db", aggressor="leak", resource="memory", harm=Harm(kills=2), severity=Severity.CRITICAL
@@ -111,3 +113,10 @@ def test_a_solved_slowdown_shows_only_the_latencies_of_its_receipt() -> None:
     page = render_report(Findings(findings=[solved]), {}, "")
     assert "27 ms of latency before the fix" in page
     assert "21 ms" not in page
+
+
+@pytest.mark.parametrize(("calm_s", "status"), [(0, "Still going on"), (30, "Not fixed")])
+def test_only_harm_in_the_newest_sample_is_still_going_on(calm_s: int, status: str) -> None:
+    incident = replace(build_kill(), end=None, last_seen=UNTIL - timedelta(seconds=calm_s))
+    findings = Findings(until=UNTIL, findings=[replace(KILL, incidents=[incident.id])], incidents=[incident])
+    assert status in render_summary(findings)

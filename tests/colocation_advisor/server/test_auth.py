@@ -1,5 +1,6 @@
 """Tests for bearer tokens, client certificates and the listen address."""
 
+import asyncio
 import json
 import ssl
 from collections.abc import Iterator
@@ -220,3 +221,19 @@ def test_access_is_cached_briefly_and_refused_while_the_api_server_is_down() -> 
         assert [client.get(path).status_code for path in ("/metrics", "/v1/nodes", "/healthz")] == [200, 503, 200]
         state.now = CACHE_TTL_S
         assert client.get("/metrics").status_code == 503
+
+
+@pytest.mark.parametrize("shared", ["token", "address"])
+def test_a_flood_of_denied_requests_holds_one_place_in_the_queue_of_reviews(shared: str) -> None:
+    def send(method: str, path: str, body: bytes) -> bytes:
+        status = {"authenticated": True, "user": {"username": "u"}, "allowed": b"/metrics" in body}
+        return json.dumps({"status": status}).encode()
+
+    async def scrape_during_flood() -> list[int]:
+        reviewer = AccessReviewer(SimpleNamespace(send=send))
+        clients = [(b"tenant", str(n)) if shared == "token" else (b"%d" % n, "tenant") for n in range(250)]
+        flood = [reviewer.check(token, "read", "other", peer) for token, peer in clients]
+        results = await asyncio.gather(*flood, reviewer.check(b"prometheus", "metrics", None, "monitoring"))
+        return [access.status for access in results]
+
+    assert asyncio.run(scrape_during_flood()) == [403] * 250 + [200]

@@ -177,9 +177,12 @@ def test_a_teams_id_opens_the_same_finding_for_both(client: httpx.Client) -> Non
     def search(name: str, headers: dict) -> str:
         return client.get(f"/v1/pages/findings?search={name}", headers=headers).text.replace(name, "")
 
-    originals = {each["slowdown"]: each for each in client.get("/v1/findings", headers=ADMIN).json()["findings"]}
+    originals = {
+        (each["slowdown"], each["last_seen"]): each
+        for each in client.get("/v1/findings", headers=ADMIN).json()["findings"]
+    }
     for finding in client.get("/v1/findings").json()["findings"]:
-        original = originals[finding["slowdown"]]
+        original = originals[finding["slowdown"], finding["last_seen"]]
         heading = search(finding["id"], ADMIN).partition("<h1>")[2]
         assert re.findall('name=([^&"]+)', heading)[:2] == [original["victim"], original["aggressor"]]
         assert search(finding["id"], {}).count('class="sentence"') == 1
@@ -196,7 +199,7 @@ def test_the_page_of_an_incident_alert_shows_the_action_and_its_alternative(clie
     assert "memory: 3584Mi" in of_team and "memory: 3584Mi" in of_operator
     assert "alternative" not in of_team
     link = re.findall('href="([^"]+)">an alternative', of_operator)[0]
-    assert "plan of shop has" in client.get(f"/v1/pages/{html.unescape(link)}", headers=ADMIN).text
+    assert "plan of the namespace shop has" in client.get(f"/v1/pages/{html.unescape(link)}", headers=ADMIN).text
     [alternative, *_] = client.get("/v1/findings?namespace=shop", headers=ADMIN).json()["plan"][0]["alternatives"]
     assert alternative["id"] in link
 

@@ -68,6 +68,21 @@ def test_deeply_nested_object_fails_neither_list_nor_watch(server: KubeServer, c
     assert json.loads(bytes(event.object))["text"] == text
 
 
+@pytest.mark.parametrize(
+    ("written", "read"),
+    [
+        (rb"\ud800", "\ufffd"),
+        (rb"\uDC00\ud83d\ude00", "\ufffd\U0001f600"),
+        (b"\xff", "\ufffd"),
+        (rb"\\ud800", r"\ud800"),
+    ],
+)
+def test_invalid_unicode_fails_no_list(server: KubeServer, connect: Connect, written: bytes, read: str) -> None:
+    server.script = [(200, b'{"items":[{"text":"%b"}]}' % written, "application/json")]
+    [item] = connect().list(NODES).items
+    assert json.loads(bytes(item)) == {"text": read}
+
+
 def test_sends_selectors_with_every_page(server: KubeServer, connect: Connect) -> None:
     connect().list(NODES, label_selector="a=b,c in (d)", field_selector="spec.nodeName!=")
     assert len(server.requests) == 3

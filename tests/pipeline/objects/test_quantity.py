@@ -73,3 +73,8 @@ def test_parse_quantity_is_exact_and_reports_suffix() -> None:
 
 def test_an_amount_that_the_api_server_accepts_is_capped() -> None:
     assert parse_amount("limit", "1e999") == parse_amount("limit", "1e9999999") == 2**62
+
+
+def test_a_long_quantity_cannot_hide_a_pod() -> None:
+    assert parse_amount("cpu", "1" * 1001) == 2**62
+    assert parse_amount("cpu", "0" * 1001 + "500m") == 0.5

@@ -40,7 +40,7 @@ def test_a_timeline_has_each_replica_in_milliseconds_and_only_the_incidents_of_i
     _, latency, usage = read_charts(client, f"workload?name={WEB}")
     assert (latency["unit"], usage["unit"]) == ("ms", "cores")
     peaks = [max(filter(None, line["values"])) for line in latency["lines"]]
-    assert peaks == pytest.approx([40, 20, 30], rel=0.01)
+    assert peaks == pytest.approx([30, 40, 20], rel=0.01)
     assert [mark["at"] for mark in latency["marks"]] == [KILLED_AT]
 
 

@@ -61,7 +61,7 @@ def test_an_incident_is_told_and_drawn(client: httpx.Client) -> None:
     page = client.get(f"incident?name={RECORDED.id}").text
     assert (
         "grew from 25 to 771 MiB in 45 s, within its request of 850 MiB."
-        " shop/sessions, which requests none, was killed." in page
+        " shop/sessions, which requested none, was killed." in page
     )
     for text in ("data/importer (culprit)", "capacity 2.3 GiB", "shop/catalog: latency", ">killed<", "What to do"):
         assert text in page
