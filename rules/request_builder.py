@@ -1,15 +1,19 @@
 """Builds the input of the placement rules for a new pod, including its stream job's plan and hardware intents."""
 
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, Final
 
+from pipeline.errors import BadInput
 from pipeline.objects import pod_from_mapping
+from pipeline.objects.pods import MAX_CONDITIONS
 from pipeline.records import Pod
 from rules.framework.request import Request, parse_request
 from rules.hosts.pod_rules import StreamJobRules, rules_for_pod
 from rules.hpa.plugin import ConsumerIndex, resolve_intents
 from rules.view.policy_settings import Policy
 from rules.view.view import View
+
+_SCHEDULING_FIELDS: Final = ("affinity", "nodeSelector", "tolerations", "topologySpreadConstraints")
 
 
 def build_request(
@@ -37,8 +41,9 @@ def build_request(
         intents: The stored hardware intents, if any.
 
     Raises:
-        BadInput: If the pod is malformed.
+        BadInput: If the pod is malformed, or has too many scheduling rules.
     """
+    _check_size(manifest.get("spec") or {})
     request = _with_stream_job(manifest, record, view, namespace, cluster, policy)
     if intents is None or not intents.consumers or request.skip_reason:
         return request
@@ -51,6 +56,18 @@ def build_request(
     if not intent_input.conflict:
         request = _with_stream_job(mutated, pod_from_mapping(mutated), view, namespace, cluster, policy)
     return request.with_input(intent_input)
+
+
+def _check_size(spec: Mapping[str, Any]) -> None:
+    for name in _SCHEDULING_FIELDS:
+        if name in spec and _count_fields(spec[name]) > MAX_CONDITIONS:
+            raise BadInput(f"spec.{name}: more than {MAX_CONDITIONS} fields; use fewer terms and expressions")
+
+
+def _count_fields(value: object) -> int:
+    if isinstance(value, dict):
+        return len(value) + _count_fields(list(value.values()))
+    return sum(map(_count_fields, value)) if isinstance(value, list) else 0
 
 
 def _with_stream_job(

@@ -64,7 +64,7 @@ def print_fixes(story: FixStory, findings: Findings, html: Path | None) -> None:
     slowdowns = [f"{_percent(value)} for {name}" for name, value in story.measure_remaining_slowdowns().items()]
     print_line(
         f"What remained for the clients: {story.count_restarts('shop')} kills, and a slowdown of"
-        f" {' and '.join(slowdowns)}. The scans never saw their timings."
+        f" {' and '.join(slowdowns)}. They measured this themselves."
     )
     print_line("Add --html FILE for a report with plots." if html is None else f"Report with plots: {html}")
 

@@ -63,6 +63,10 @@ ESTIMATE_HELP: Final = (
     "A model estimates the typical effect of one fully busy neighbour, adjusted for load and other neighbours. It"
     " uses the whole history, including any time after a fix. The harm that was measured can be higher or lower."
 )
+_NO_DELAY_HELP: Final = (
+    "The model found this effect in the whole history. Delay is counted separately, hour by hour, and is shared with"
+    " the neighbours that were busy at the same time. That left none for this neighbour in this period."
+)
 
 
 def read_style_sheet() -> str:
@@ -158,9 +162,7 @@ def render_card(
         total = f"The total delay is {delay}, or {format_share(share)} of the time that all its requests took."
         card.append(element("p", "quiet", total))
     elif finding.request_s == 0 and not finding.harm.has_loss:
-        card.append(
-            element("p", "quiet", "This rests on the model. No delay in this period stands out from the noise.")
-        )
+        card.append(element("p", "quiet", _NO_DELAY_HELP))
     if finding.slowdown is None:  # Its incidents have the plots.
         return card
     if plot := plots.get((finding.victim, finding.aggressor)):

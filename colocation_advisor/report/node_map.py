@@ -49,7 +49,7 @@ def render_map(
             card.extend([_describe_load(load, resource, until), _draw_pods(load, resource, width, names, link)])
         card.append(_list_workloads(loads, names, link))
         cards.append(card)
-    text = "Each bar shows when the marked pods, or else all pods, used most. That can be before a fix."
+    text = "A node is drawn at the peak of its aggressors and victims, if it has any. That can be before a fix."
     if node_map.total > len(nodes):
         text += f" These are the first {len(nodes)} of {node_map.total:,} nodes, the worst first."
     roles = [element("span", f"pod {role}", role) for role in ("aggressor", "victim", "other")]

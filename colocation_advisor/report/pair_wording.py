@@ -26,7 +26,7 @@ def describe_evidence(explanation: Explanation) -> Iterator[str]:
     total = f" of {evidence['runs']:,}" if evidence["runs"] else ""
     yield (
         f"{evidence['activations']:,}{total} activations of {victim} overlapped with {explanation['aggressor']}"
-        f" ({evidence['effective_overlaps']:,.1f} runs side by side)."
+        f" (a brief overlap counts less, so this is worth {evidence['effective_overlaps']:,.1f} runs side by side)."
     )
     if explanation["baseline_ms"]:
         durations = ", ".join(

@@ -65,6 +65,7 @@ def build_problems(findings: Findings, names: Names, selected: Iterable[Finding]
         if victims := {name for finding in others for name in finding.victims}.difference(worst.victims):
             sentence += f"; {wording.count_noun(len(victims), 'more victim')}"
         status = _describe_status(worst, findings.until, is_lasting=not lasting.isdisjoint(worst.incidents))
+        status += _describe_later_harm(worst, others, findings.until)
         if until := accepted.get(worst.subject):
             status += f", accepted until {until}"
         step = actions.get(worst.id)
@@ -126,6 +127,14 @@ def _describe_status(finding: Finding, until: datetime | None, *, is_lasting: bo
     if last_seen := read_last_harm(finding):
         text += f", last seen {format_time(last_seen, until)}"
     return text
+
+
+def _describe_later_harm(worst: Finding, others: Sequence[Finding], until: datetime | None) -> str:
+    own = read_last_harm(worst)
+    if own is None or worst.state is not FindingState.ACTIVE:
+        return ""
+    latest = format_time(max([own, *filter(None, map(read_last_harm, others))]), until)
+    return "" if latest == format_time(own, until) else f" (its other harm: {latest})"
 
 
 def _describe_remedy(finding: Finding, action: Action | None) -> Item:

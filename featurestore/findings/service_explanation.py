@@ -132,7 +132,7 @@ def _describe_observations(facts: WindowPairFacts) -> Iterator[str]:
     aggressor = pair["aggressor"]
     if minutes := details.get("shared_minutes"):
         length = f", measured in windows of {workload['window_s']:g} s" if workload.get("window_s") else ""
-        yield f"the two shared a node for {format_duration(60 * minutes)}{length}"
+        yield f"the two shared a node for {format_duration(60 * minutes)}, summed over the victim's pods{length}"
     if workload.get("mean_latency_s") and workload.get("requests"):
         yield (
             f"{victim} served {workload['requests']:,.0f} requests with a mean latency of"

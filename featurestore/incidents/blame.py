@@ -189,7 +189,7 @@ def _explain_without_culprit(
     if not np.isfinite(episode.usage[:, episode.steps]).any():
         return unknown("The pods' usage was not measured.")
     if not is_clear and is_brief:
-        return unknown("The node was full only briefly, and the pods' samples of that moment show no growth.")
+        return unknown("The node was full too briefly to match its peak with the samples of any pod.")
     if not is_clear:
         return unknown("No sample shows the usage growing.")
     if growth.outside >= _MAJORITY * growth.total:

@@ -8,7 +8,7 @@ import numpy as np
 
 from featurestore.array_types import Floats
 from featurestore.incidents.accounting import UsageLedger
-from featurestore.incidents.steps import highest, quantile, to_optional
+from featurestore.incidents.steps import first_known, highest, quantile, to_optional
 from featurestore.incidents.victims import Episode, PodHarm, Symptoms
 from featurestore.records.incidents import NO_POD, OTHER_PODS, HarmLine, IncidentPlot
 
@@ -71,7 +71,11 @@ def build_plot(
     for harm in sorted(victims, key=lambda harm: -harm.steps.sum()):
         workload = timeline.pods[harm.row].workload
         if harm.steps.any() and workload not in lines and len(lines) < _MAX_VICTIMS:
-            measure, values = _choose_measure(symptoms, harm)
+            measure, of_pods = _choose_measure(symptoms, harm)
+            values = of_pods[harm.row]
+            for row, pod in enumerate(timeline.pods):
+                if pod.workload == workload:  # A successor continues the line.
+                    values = first_known(values, of_pods[row])
             points = [to_optional(values[timeline.find_step(at)]) if at >= timeline.start else None for at in times]
             lines[workload] = HarmLine(workload, measure, points)
     stack = {name: [to_optional(value) or 0.0 for value in values] for name, values in layers.items() if values.any()}
@@ -81,9 +85,9 @@ def build_plot(
 
 def _choose_measure(symptoms: Symptoms, harm: PodHarm) -> tuple[str, Floats]:
     if harm.failing.any():
-        return "errors", symptoms.error_share[harm.row]
+        return "errors", symptoms.error_share
     if harm.slow.any():
-        return "latency", symptoms.latency[harm.row]
+        return "latency", symptoms.latency
     if harm.unresponsive.any():
-        return "failed probes", symptoms.failed_probes[harm.row]
-    return "waiting", symptoms.wait[harm.row]
+        return "failed probes", symptoms.failed_probes
+    return "waiting", symptoms.wait

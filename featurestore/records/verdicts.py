@@ -153,7 +153,9 @@ def _no_estimate(explanation: str) -> _Meaning:
 
 
 _MEANINGS: Final = {
-    Reason.CLEAR_EFFECT: _Meaning(Verdict.FOUND, "the victim clearly becomes slower when the neighbour is busy"),
+    Reason.CLEAR_EFFECT: _Meaning(
+        Verdict.FOUND, "after adjusting for load, the victim is slower when the neighbour is busy"
+    ),
     Reason.LEVELS_AGREE: _Meaning(
         Verdict.FOUND, "both the changes and the level of the neighbour's usage show a slowdown"
     ),
@@ -236,7 +238,7 @@ _MEANINGS: Final = {
     ),
     Reason.PREDICTED: _Meaning(
         Verdict.UNKNOWN,
-        "the two rarely or never ran together, so the estimate comes from similar functions",
+        "the two overlapped too briefly or too rarely, so the estimate comes from similar functions",
         PairStatus.PREDICTED,
     ),
     Reason.REPEATED_INCIDENTS: _Meaning(Verdict.FOUND, "the neighbour caused several incidents", PairStatus.UNKNOWN),

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from pipeline.objects import api_structs
-from pipeline.objects.pods import parse_pod, parse_preferred_affinity
+from pipeline.objects.pods import is_excessive, parse_pod, parse_preferred_affinity
 from pipeline.records import KubeContext, Node, Pod, PodSelection
 
 
@@ -34,7 +34,10 @@ class ScheduledPod(NamedTuple):
         """Parse a pod from JSON. Raises `BadInput` if it is malformed."""
         record = parse_pod(raw)
         affinity = api_structs.decode(_AFFINITY_DECODER, "pod", raw).spec.affinity
-        return cls(record, tuple(parse_preferred_affinity(affinity or {}, record.namespace, record.labels)), raw)
+        preferences = tuple(parse_preferred_affinity(affinity or {}, record.namespace, record.labels))
+        if is_excessive(term for _, term in preferences):
+            preferences = ()
+        return cls(record, preferences, raw)
 
     @property
     def manifest(self) -> dict[str, Any]:

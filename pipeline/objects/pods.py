@@ -13,6 +13,8 @@ from pipeline.records import Labels, Pod, PodSelection, Requirement, SpreadConst
 
 #: Value of `Pod.created` for a pod that does not exist yet, such as a manifest or a pod under admission.
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+#: Each condition of a rule is compared with all pods, so one pod could otherwise stall every other's advice.
+MAX_CONDITIONS = 1000
 
 _DECODER = msgspec.json.Decoder(api_structs.WirePod)
 
@@ -42,6 +44,7 @@ def _to_record(pod: api_structs.WirePod) -> Pod:
     owner = _controller(meta.owner_references)
     labels = meta.labels or {}
     affinity, anti_affinity = parse_required_affinity(spec.affinity, namespace, labels)
+    spread = tuple(parse_spread_constraints(spec.topology_spread_constraints or (), labels))
     return Pod(
         namespace=namespace,
         name=name,
@@ -61,7 +64,7 @@ def _to_record(pod: api_structs.WirePod) -> Pod:
         priority=spec.priority or 0,
         affinity=affinity,
         anti_affinity=anti_affinity,
-        spread=tuple(parse_spread_constraints(spec.topology_spread_constraints or (), labels)),
+        spread=() if is_excessive(spread) else spread,
     )
 
 
@@ -90,6 +93,16 @@ def _end_time(status: api_structs.PodStatus) -> datetime | None:
     ]
     changes = [entry.last_transition_time for entry in status.conditions or () if entry.last_transition_time]
     return api_structs.to_utc(max(finished or changes, default=None))
+
+
+def is_excessive(rules: Iterable[PodSelection | SpreadConstraint]) -> bool:
+    """Return whether some rules of one pod have more than `MAX_CONDITIONS`, and must be ignored."""
+    count = 0
+    for rule in rules:
+        count += 1 + len(rule.requirements or ())
+        if isinstance(rule, PodSelection):
+            count += len(rule.namespace_requirements or ())
+    return count > MAX_CONDITIONS
 
 
 def parse_required_affinity(
@@ -132,7 +145,8 @@ def parse_spread_constraints(
 
 def _required_terms(terms: api_structs.PodTerms | None, namespace: str, labels: Labels) -> tuple[PodSelection, ...]:
     required = terms.required_during_scheduling_ignored_during_execution if terms is not None else None
-    return tuple(_selection(term, namespace, labels) for term in required or ())
+    selections = tuple(_selection(term, namespace, labels) for term in required or ())
+    return () if is_excessive(selections) else selections
 
 
 def _selection(term: api_structs.PodTerm, namespace: str, labels: Labels) -> PodSelection:

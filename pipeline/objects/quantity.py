@@ -7,13 +7,13 @@ Python client is not used, because it accepts text that the API server rejects, 
 import math
 import re
 from collections.abc import Mapping
-from decimal import Decimal
+from decimal import Context, Decimal
 from functools import lru_cache
 from typing import Final, NamedTuple
 
 from pipeline.errors import BadInput
 
-_GRAMMAR: Final = re.compile(r"\+?([0-9]++\.?[0-9]*+|\.[0-9]+)([eE][+-]?[0-9]{1,19}|[KMGTPE]i|[numkMGTPE]|)")
+_GRAMMAR: Final = re.compile(r"\+?([0-9]++\.?[0-9]*+|\.[0-9]+)([eE][+-]?[0-9]++|[KMGTPE]i|[numkMGTPE]|)")
 _POWERS_OF_TEN: Final = {"n": -9, "u": -6, "m": -3, "": 0, "k": 3, "M": 6, "G": 9, "T": 12, "P": 15, "E": 18}
 _POWERS_OF_TWO: Final = {"Ki": 10, "Mi": 20, "Gi": 30, "Ti": 40, "Pi": 50, "Ei": 60}
 
@@ -27,7 +27,9 @@ SUFFIX_SCALES: Final[Mapping[str, Decimal]] = {
 _MAX_LENGTH = 1000
 #: The API server stores amounts such as 1e308, whose sums overflow. They are capped to fit a 64-bit integer.
 _MAX_AMOUNT = 2.0**62
-_MAX_EXPONENT = 999
+#: An amount that overflows is infinite, and not an error.
+_ARITHMETIC: Final = Context(traps=[])
+_MAX_VALUE: Final = Decimal("1e999")
 
 
 class Quantity(NamedTuple):
@@ -44,8 +46,18 @@ def parse_quantity(text: str) -> Quantity | None:
     if match is None:
         return None
     number, suffix = match.groups()
-    scale = SUFFIX_SCALES[suffix] if suffix in SUFFIX_SCALES else Decimal(10) ** min(int(suffix[1:]), _MAX_EXPONENT)
-    return Quantity(Decimal(number) * scale, suffix)
+    if suffix in SUFFIX_SCALES:
+        value = _ARITHMETIC.multiply(Decimal(number), SUFFIX_SCALES[suffix])
+    else:
+        value = _ARITHMETIC.create_decimal(f"{number}e{_read_exponent(suffix[1:])}")
+    return Quantity(min(value, _MAX_VALUE), suffix)
+
+
+def _read_exponent(text: str) -> int:
+    """Keep the low 32 bits, as Kubernetes does. They depend only on the last 32 digits."""
+    magnitude = int(text.lstrip("+-")[-32:])
+    exponent = -magnitude if text.startswith("-") else magnitude
+    return (exponent + 2**31) % 2**32 - 2**31
 
 
 def parse_amount(field: str, raw: object) -> float:
@@ -55,12 +67,10 @@ def parse_amount(field: str, raw: object) -> float:
         BadInput: If the value is not a quantity, is negative or is not finite. The message names `field`.
     """
     amount = math.nan
-    if isinstance(raw, str) and len(raw) <= _MAX_LENGTH and (quantity := parse_quantity(raw)) is not None:
-        amount = min(float(quantity.value), _MAX_AMOUNT)
-    elif isinstance(raw, str) and (match := _GRAMMAR.fullmatch(raw)):
-        number, suffix = match.groups()
-        value = float(number) * float(SUFFIX_SCALES[suffix]) if suffix in SUFFIX_SCALES else float(raw)
-        amount = min(value, _MAX_AMOUNT)
+    if isinstance(raw, str):
+        parse = parse_quantity if len(raw) <= _MAX_LENGTH else parse_quantity.__wrapped__
+        if (quantity := parse(raw)) is not None:
+            amount = min(float(quantity.value), _MAX_AMOUNT)
     elif isinstance(raw, (int, float)) and not isinstance(raw, bool):
         amount = float(Decimal(raw))  # unlike float(raw), this does not raise for a huge integer
     if not 0 <= amount < math.inf:

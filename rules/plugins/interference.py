@@ -89,6 +89,7 @@ class _Contribution(NamedTuple):
     slowdown: float
     cost: float
     other: int
+    is_found: bool
 
 
 @dataclass(frozen=True, slots=True, eq=False, kw_only=True)
@@ -537,6 +538,7 @@ def _node_metrics(function: int, view: View, profile: InterferenceProfile, nodes
             slowdown=float(concurrency * profile.pairs.cost[pair]),
             cost=float(concurrency * profile.weighted_cost[pair]),
             other=int(profile.pairs.other[pair]),
+            is_found=bool(view.pairs.found[profile.pairs.rows[pair]]),
         )
         direction = suffered if entry < co_runners.victim_count else caused
         if np.isnan(view.pairs.slowdown[profile.pairs.rows[pair]]):
@@ -555,6 +557,8 @@ def _node_metrics(function: int, view: View, profile: InterferenceProfile, nodes
             if max(total, sum(part.cost for part in contributions)) >= _NEGLIGIBLE:
                 totals[position] = total
                 notes[position] = _name_main_contributor(contributions, view)
+                if sum(part.slowdown for part in contributions if part.is_found) < total / 2:
+                    notes[position] += ", as an allowance for undecided pairs and not a measurement"
         yield NodeMetric(describe, totals, notes)
 
 

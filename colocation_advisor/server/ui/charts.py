@@ -123,7 +123,7 @@ def render_usage(
             lines.append(level)
             label = f"{level.label} {format_amount(known[-1], resource)}"
             if node and level.values is usage.request:  # The last window can lack pods; the page has the total.
-                label = "requests of these pods"
+                label = "requests of the pods that have a sample then"
             keys.append(_explain_line(level, label))
         else:
             keys.append(element("em", "quiet", f"no {level.label}" if known else f"no {level.label} known"))

@@ -120,7 +120,7 @@ def _render_usage(
             amounts = [Cell(format_usage(amount, resource), amount) for amount in (used, request, used - request)]
             if amounts[-1].text != format_usage(0, resource):
                 rows.append([workload_cell(context, workload), *amounts])
-        headers = ("Workload", "#Peak of a pod", "#Request", "#Excess")
+        headers = ("Workload", "#Peak of a pod", "#Request at that time", "#Excess")
         listing = Listing(
             f"{label} above the request", headers, rows, "No pod is known to have exceeded its request."
         )

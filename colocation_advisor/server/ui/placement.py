@@ -126,8 +126,9 @@ def _render_reasons(context: Context, document: Row) -> Content:
         rows = [_describe_ranked_node(context, node) for node in nodes[:_MAX_NODES]]
         yield build_table("Nodes, best first", ("Node, best first", "#Score", "Why"), rows, len(nodes))
         yield note(
-            "These slowdowns are estimates for busy neighbours. A total counts every pod on the node, including"
-            " those that were just admitted and are expected there. Free means not requested, and load is usage."
+            "These totals only rank the nodes. They assume busy neighbours, allow for the risk that an undecided pair"
+            " interferes, and count every pod on the node, including those that were just admitted and are expected"
+            " there. Free means not requested, and load is usage."
         )
     for key, title in (("affinity", "Affinity"), ("patch", "JSON patch, as YAML")):
         if document.get(key):

@@ -78,3 +78,12 @@ def test_an_amount_that_the_api_server_accepts_is_capped() -> None:
 def test_a_long_quantity_cannot_hide_a_pod() -> None:
     assert parse_amount("cpu", "1" * 1001) == 2**62
     assert parse_amount("cpu", "0" * 1001 + "500m") == 0.5
+
+
+@pytest.mark.parametrize(
+    ("text", "cores"),
+    [("1e" + "0" * 5000, 1), ("1e-4294967296", 1), ("1e4294967293", 0.001)],
+    ids=["zeros", "negative", "positive"],
+)
+def test_exponents_have_32_bits_as_in_kubernetes(text: str, cores: float) -> None:
+    assert parse_amount("cpu", text) == cores
