@@ -147,7 +147,10 @@ def _tell_fix_story(story: FixStory, html: Path | None, *, verbose: bool) -> tup
     before = service_scan.scan_recording(story.before)
     output.print_harm(before.findings, verbose=verbose)
     if html is not None:
-        output_files.write_report(replace(before, source="The demo's recording, before the fixes"), html)
+        findings = structs.replace(before.findings, notes=[BURSTS_NOTE, *before.findings.notes])
+        output_files.write_report(
+            replace(before, findings=findings, source="The demo's recording, before the fixes"), html
+        )
     after = service_scan.scan_recording(story.after)
     output.print_fixes(story, after.findings, html)
     return before, after

@@ -119,7 +119,7 @@ def tell_incident(incident: Incident, names: Names, *, is_brief: bool = False) -
     if incident.end is None:
         yield f"{describe_shortage(incident)}, and it is too early to call it over."
     elif duration_s:
-        yield f"{describe_shortage(incident)} for {format_duration(duration_s)}."
+        yield f"{describe_shortage(incident)}, and pods suffered for {format_duration(duration_s)}."
     else:
         yield f"{describe_shortage(incident)}."
     yield from (f"{_describe_growth(culprit, resource, names)}." for culprit in incident.culprits)

@@ -134,7 +134,7 @@ def _describe_later_harm(worst: Finding, others: Sequence[Finding], until: datet
     if own is None or worst.state is not FindingState.ACTIVE:
         return ""
     latest = format_time(max([own, *filter(None, map(read_last_harm, others))]), until)
-    return "" if latest == format_time(own, until) else f" (its other harm: {latest})"
+    return "" if latest == format_time(own, until) else f"; another of its findings was seen at {latest}"
 
 
 def _describe_remedy(finding: Finding, action: Action | None) -> Item:

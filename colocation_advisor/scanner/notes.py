@@ -74,9 +74,10 @@ def list_notes(
         )
     if view.problem:
         yield f"The Kubernetes API was not used ({view.problem})."
-    elif view.objects.failures:
-        kinds = sorted({match for error in view.objects.failures for match in re.findall(r"/v1/(\w+)", str(error))})
+    elif denials := [error for error in view.objects.failures if error.reason == "status_403"]:
+        kinds = sorted({match for error in denials for match in re.findall(r"/v1/(\w+)", str(error))})
         yield f"Permission to list {', '.join(kinds)} in all namespaces is missing, so some selectors are unknown."
+    yield from (f"{error}." for error in view.objects.failures if error.reason != "status_403")
     present = {pod.partition("/")[0] for pod in summary.pods}
     for namespace in sorted(set(namespaces) - present):
         yield f"No pod ran in the namespace {namespace} during the period."

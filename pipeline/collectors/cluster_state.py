@@ -10,7 +10,7 @@ import msgspec
 from pipeline.clients import api_paths
 from pipeline.collectors import placements
 from pipeline.collectors.kubernetes_helpers import parse_items
-from pipeline.collectors.workloads import OWNER_PATHS, ClusterObjects
+from pipeline.collectors.workloads import OWNER_PATHS, ClusterObjects, list_owners
 from pipeline.errors import SourceError
 from pipeline.objects import api_structs, parse_node
 from pipeline.objects.cluster_state import ClusterState, ScheduledPod
@@ -45,7 +45,10 @@ class _OptionalLists:
 
     def read(self, path: str) -> list[tuple[api_structs.Meta, msgspec.Raw]]:
         try:
-            items = self._list_objects(path, field_selector="").items
+            if path in OWNER_PATHS.values():
+                items, _ = list_owners(self._list_objects, path)
+            else:
+                items = self._list_objects(path, field_selector="").items
         except SourceError as error:
             if error.reason != "status_404":
                 self.unreadable.append(path.rpartition("/")[2])

@@ -13,7 +13,7 @@ import msgspec
 from pipeline.clients import api_paths
 from pipeline.collectors import placements
 from pipeline.collectors.kubernetes_helpers import canonical_json, parse_items, rows_to_table
-from pipeline.errors import SourceError
+from pipeline.errors import PermanentError, SourceError
 from pipeline.function_names import FUNCTION_LABELS, FunctionIndex
 from pipeline.node_timeline import ExitReport
 from pipeline.objects import api_structs, parse_pod
@@ -47,6 +47,9 @@ OWNER_PATHS: Final = {
 }
 #: A selector is copied into the pods of other tenants, which a huge one could make too large to be stored.
 _MAX_SELECTOR_BYTES: Final = 2048
+_MAX_SELECTOR_CONDITIONS: Final = 20
+#: How a list fails if the API server cannot encode one of its objects.
+_ENCODING_FAILURES: Final = ("not_json", "status_500")
 
 
 class CurrentPod(NamedTuple):
@@ -120,8 +123,43 @@ def workload_row(
 
 
 def _encode_selector(selector: Mapping[str, Any] | None) -> str | None:
-    text = canonical_json(selector) if selector else ""
-    return text if 0 < len(text) <= _MAX_SELECTOR_BYTES else None
+    if not selector:
+        return None
+    text = canonical_json(selector)
+    conditions = sum(len(part) for part in selector.values() if isinstance(part, dict | list))
+    return text if len(text) <= _MAX_SELECTOR_BYTES and conditions <= _MAX_SELECTOR_CONDITIONS else None
+
+
+def list_owners(list_objects: ListObjects, path: str) -> tuple[tuple[msgspec.Raw, ...], list[SourceError]]:
+    """List one of `OWNER_PATHS`. Also return the errors of the namespaces that had to be left out.
+
+    Through protobuf, a tenant can store a pod template that the API server cannot write as JSON. That fails the list
+    of the whole cluster, but not those of the other namespaces.
+
+    Raises:
+        SourceError: If a list fails for another reason, or in all namespaces.
+    """
+    try:
+        return list_objects(path, field_selector="").items, []
+    except SourceError as error:
+        if error.reason not in _ENCODING_FAILURES:
+            raise
+        first_error = error
+    namespaces = list_objects(api_paths.NAMESPACES.path()).items
+    items: list[msgspec.Raw] = []
+    failures = []
+    for raw in namespaces:
+        name = api_structs.decode(_OWNER_DECODER, "namespace", raw).metadata.name
+        try:
+            items += list_objects(path, field_selector=f"metadata.namespace={name}").items
+        except SourceError as error:
+            if error.reason not in _ENCODING_FAILURES:
+                raise
+            message = f"{error}; an object in the namespace {name} may be corrupt, so delete or replace it"
+            failures.append(PermanentError(error.source, error.reason, message))
+    if len(failures) == len(namespaces):
+        raise first_error
+    return tuple(items), failures
 
 
 def read_objects(
@@ -158,13 +196,17 @@ def read_objects(
 
     def list_permitted(path: str, field_selector: str = "") -> tuple[msgspec.Raw, ...]:
         try:
-            return list_objects(path, field_selector=field_selector).items
+            if field_selector:
+                return list_objects(path, field_selector=field_selector).items
+            items, skipped = list_owners(list_objects, path)
         except SourceError as error:
             if error.reason == "status_403":
                 failures.append(error)
             elif error.reason != "status_404":
                 raise
             return ()
+        failures.extend(skipped)
+        return items
 
     def add_owner(kind: str, item: msgspec.Raw) -> None:
         owner = api_structs.decode(_OWNER_DECODER, kind, item)

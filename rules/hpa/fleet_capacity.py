@@ -18,7 +18,7 @@ import pyarrow.compute as pc
 from featurestore.array_types import Mask
 from featurestore.snapshot import Snapshot
 from pipeline.records import Node, Pod, Taint
-from rules.view.running_pods import to_scheduler_units
+from rules.view.running_pods import count_reserved_units
 from rules.view.snapshot_conversion import read_other_requests
 
 Int64s = npt.NDArray[np.int64]
@@ -96,7 +96,7 @@ def fleet_from_records(clusters: Mapping[str, tuple[Iterable[Node], Iterable[Pod
                 totals = requested.setdefault(pod.node, {"pods": 0.0})
                 totals["pods"] += 1
                 for resource, amount in pod.requests.items():
-                    totals[resource] = totals.get(resource, 0.0) + to_scheduler_units(resource, amount)
+                    totals[resource] = totals.get(resource, 0.0) + count_reserved_units(resource, amount)
         usable_nodes += [(cluster_index, node, requested.get(node.name, {})) for node in nodes if _is_usable(node)]
     resources = sorted({name for _, node, _ in usable_nodes for name in node.allocatable} | {"pods"})
     free = {

@@ -45,7 +45,7 @@ from rules.remedies.model.pod_cpu import (
 from rules.remedies.model.reservations import MEMORY, ContainerRequest, format_quantity
 from rules.remedies.model.rollout import PREFERRED, restart
 from rules.remedies.safety import check_safety
-from rules.remedies.state import Blocked, Draft, PlanState, describe_step, join_names
+from rules.remedies.state import MANIFEST_ERRORS, Blocked, Draft, PlanState, describe_step, join_names
 from rules.remedies.transition import Transition
 from rules.view.workloads import LabelSelector
 
@@ -152,8 +152,12 @@ def set_placement(draft: Draft, workload: str, placement: Json, avoid: Collectio
 def keep_apart(draft: Draft, workload: str, others: Collection[str]) -> Draft:
     """Add preferred anti-affinity against `others`, with the lowest weight that separates them."""
     _require_own(draft.state, (workload, *others))  # Any other obstacle would describe the foreign workload.
-    for name in (workload, *others):
-        if kind_of(name) == "DaemonSet":
+    if kind_of(workload) == "DaemonSet":
+        raise Blocked(f"{workload} is a DaemonSet, whose pods are bound to their nodes")
+    cluster = draft.state.cluster
+    nodes = {node.name for node in cluster.state.nodes}
+    for name in others:
+        if kind_of(name) == "DaemonSet" and nodes.issubset(cluster.nodes_of(name)):
             raise Blocked(f"{name} is a DaemonSet, which runs on every node")
     summary = f"preferred pod anti-affinity against {join_names(sorted(others))}"
     if not draft.state.cluster.is_known:
@@ -411,7 +415,7 @@ def _list_returning(transition: Transition) -> list[str]:
     sides[transition.workload] = transition.avoid
     returning = []
     for name, others in sides.items():
-        with suppress(ArithmeticError):  # An absurd strategy of the other side must not block this change.
+        with suppress(*MANIFEST_ERRORS):  # An absurd strategy of the other side must not block this change.
             later = restart(transition.results[0], name, others)
             if later and later.find_shared_nodes(name, others):
                 returning.append(name)

@@ -45,12 +45,23 @@ def pick_expected_node(decision: str, nodes: str) -> str:
     return names[crc32(decision.encode()) % len(names)] if names else ""
 
 
+#: A pod's request counts on its node only below this many units, which no node has. A larger one would make sums
+#: inexact, and the scheduler binds such a pod only if its own integers overflow, so that the node stays free.
+MAX_UNITS: Final = 2.0**52
+
+
 def to_scheduler_units(resource: str, amount: float) -> float:
     """Round an amount up to the scheduler's units: millicores for CPU, and whole units for everything else.
 
     Sums of whole numbers are exact, whatever the order in which pods are added and removed.
     """
     return float(ceil((amount * 1000.0 if resource == "cpu" else amount) - 1e-6))
+
+
+def count_reserved_units(resource: str, amount: float) -> float:
+    """Return the units that a pod's request takes from its node. See `MAX_UNITS`."""
+    units = to_scheduler_units(resource, amount)
+    return units if units < MAX_UNITS else 0.0
 
 
 def scale_to_units(resource: str, amounts: Floats) -> Floats:
@@ -219,7 +230,9 @@ class PodColumns:
         """Count each node's pods, and sum their requests of the `offered` resources. Pods can invent others."""
         node = np.where(self.node < 0, n_nodes, self.node)  # Unknown nodes go to an extra bin, which is dropped.
         requests = {
-            resource: np.bincount(node[rows], amounts, n_nodes + 1)[:n_nodes].astype(np.float64)
+            resource: np.bincount(node[rows], amounts * (amounts < MAX_UNITS), n_nodes + 1)[:n_nodes].astype(
+                np.float64
+            )
             for resource, (rows, amounts) in self.requests.items()
             if resource in offered
         }

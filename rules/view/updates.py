@@ -19,7 +19,7 @@ from rules.view.running_pods import (
     Requested,
     RunningPods,
     build_function_pods,
-    to_scheduler_units,
+    count_reserved_units,
 )
 from rules.view.view import Services, View, current_co_runner_sets, occupies_node
 
@@ -116,7 +116,7 @@ def _update_requested(view: View, deltas: Iterable[_PodDelta]) -> Requested:
         for resource in delta.requests.keys() & view.nodes.allocatable.keys():
             if resource not in changed:
                 changed[resource] = old.requests[resource].copy() if resource in old.requests else np.zeros(len(pods))
-            changed[resource][node] += delta.sign * to_scheduler_units(resource, delta.requests[resource])
+            changed[resource][node] += delta.sign * count_reserved_units(resource, delta.requests[resource])
     return Requested({**old.requests, **changed}, pods)
 
 

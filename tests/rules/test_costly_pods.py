@@ -1,4 +1,4 @@
-"""One pod's scheduling rules cause a limited amount of work."""
+"""One tenant's extreme manifest leaves the advice and the plan for others intact."""
 
 import pytest
 
@@ -6,7 +6,8 @@ from pipeline.errors import BadInput
 from pipeline.objects import pod_from_mapping
 from rules.request_builder import build_request
 from rules.view.policy_settings import Policy
-from tests.support.plan_clusters import HOG, build_cluster, workload
+from tests.support.assessments import judge_and_plan
+from tests.support.plan_clusters import HOG, WEB, build_cluster, build_findings, container, edited, workload
 
 
 def avoid(count: int) -> dict:
@@ -32,3 +33,17 @@ def test_a_new_pod_with_excessive_rules_gets_no_advice() -> None:
     view = build_cluster({"n1": "4"}).view
     with pytest.raises(BadInput, match=r"spec\.affinity: more than 1000"):
         build_request(pod, pod_from_mapping(pod), view, namespace="shop", cluster=view.cluster, policy=Policy())
+
+
+def test_a_request_that_overflows_in_the_scheduler_fills_no_node() -> None:
+    objects = [workload(name, ["n1"], container(request=cores)) for name, cores in ((HOG, "1e30"), (WEB, "1"))]
+    assert list(build_cluster({"n1": "4"}, *objects).view.nodes.free["cpu"]) == [3]
+
+
+@pytest.mark.parametrize("aggressor", [HOG, "batch/daemonset/hog"])
+def test_neither_its_kind_nor_its_strategy_keeps_a_victim_next_to_an_aggressor(aggressor: str) -> None:
+    strategy = {"rollingUpdate": {"maxSurge": "0" * 5000 + "25%"}}
+    hog = edited(workload(aggressor, ["n1"]), strategy=strategy)
+    cluster = build_cluster(dict.fromkeys(["n1", "n2", "n3"], "4"), hog, workload(WEB, ["n1"]))
+    [action] = judge_and_plan(build_findings(aggressor=aggressor, kind="other"), cluster).plan
+    assert action.kind == "separate"

@@ -123,7 +123,7 @@ def render_usage(
             lines.append(level)
             label = f"{level.label} {format_amount(known[-1], resource)}"
             if node and level.values is usage.request:  # The last window can lack pods; the page has the total.
-                label = "requests of the pods that have a sample then"
+                label = "requests of the pods drawn"
             keys.append(_explain_line(level, label))
         else:
             keys.append(element("em", "quiet", f"no {level.label}" if known else f"no {level.label} known"))
@@ -166,6 +166,9 @@ def render_incident(context: Context, incident: Incident) -> Element | None:
             verb = DISRUPTION_VERBS[disruption.harm]
             verbs.add(verb)
             marks.append(_Mark(disruption.at.timestamp(), f"{context.shorten(victim.workload)} was {verb}"))
+    if not marks:
+        verbs.add("first and last harm")
+        marks = [_Mark(incident.start.timestamp(), "First harm"), _Mark(incident.last_seen.timestamp(), "Last harm")]
     legend.extend([element("span", "mark bad", verb) for verb in sorted(verbs)])
     if resource is SharedResource.MEMORY:
         legend.append(element("em", "quiet", PEAK_HELP))
@@ -242,7 +245,7 @@ def _list_marks(context: Context, times: Sequence[float], node: str = "", worklo
 
 def _explain_marks(marks: Sequence[_Mark]) -> list[Element]:
     colours = {mark.colour for mark in marks}
-    labels = {"bad": "incident", "good": "fix"}
+    labels = {"bad": "incident", "good": "fixed from here"}
     return [element("span", f"mark {tone}", label) for tone, label in labels.items() if f"--{tone}" in colours]
 
 

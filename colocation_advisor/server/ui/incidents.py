@@ -59,7 +59,10 @@ def render_incident_page(context: Context) -> Content:
         raise NotFoundException("There is no such incident. Later data can revise one; see the Incidents page.")
     yield element("h1", "", describe_shortage(incident))
     yield render_story(context, incident)
-    yield note("An incident includes brief pauses. The last seconds of a pod's usage can be missing.")
+    yield note(
+        "An incident lasts from the first harm to the last. That includes brief pauses, which its averages leave out."
+        " The last seconds of a pod's usage can be missing."
+    )
     in_range = {each.id: each for each in [*context.incidents, incident]}
     repeats = next(group for group in group_repeats(in_range.values()) if incident in group)
     yield render_listing(context, _list_occurrences(context, repeats))
@@ -97,8 +100,8 @@ def _list_occurrences(context: Context, incidents: Iterable[Incident]) -> Listin
     rows = []
     for incident in sorted(incidents, key=lambda each: each.start, reverse=True):
         start = time_cell(incident.start)._replace(link=("incident", {"name": incident.id}))
-        rows.append([start, *_describe_group(context, [incident])])
-    return Listing("Occurrences", _HEADERS, rows, page_size=10)
+        rows.append([start, time_cell(incident.last_seen), *_describe_group(context, [incident])])
+    return Listing("Occurrences", ("From", "To", *_HEADERS[1:]), rows, page_size=10)
 
 
 def _describe_group(context: Context, group: Sequence[Incident]) -> list[Cell]:
@@ -109,6 +112,8 @@ def _describe_group(context: Context, group: Sequence[Incident]) -> list[Cell]:
         victims = [victim for victim in victims if context.owns(victim.workload)]
     harms = sorted({harm for victim in victims for harm in victim.harm}, key=rank_harm)
     cause = "unknown; may be a coincidence" if worst.may_be_coincidence else worst.cause
+    if worst.cause is IncidentCause.OWN:
+        cause = "no neighbour"
     return [
         _join_cells([node_cell(incident.node) for incident in group]),
         Cell(worst.resource.label if worst.resource else "-"),

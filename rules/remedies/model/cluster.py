@@ -266,7 +266,7 @@ def resolve_percentage(value: int | str, total: int) -> float:
     """Convert a number of pods, or a percentage of `total` such as "25%", to a number."""
     text = str(value)
     if text.endswith("%"):
-        return int(text[:-1]) * total / 100
+        return float(text[:-1]) * total / 100
     return int(text)
 
 

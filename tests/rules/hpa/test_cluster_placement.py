@@ -261,8 +261,11 @@ def test_huge_amounts_do_not_overflow() -> None:
     boundless = node("n", cpu=1e300, gpu=1e30, mem=2.0**80)
     large = consumer(allocatable("cpu", 1000), allocatable("memory", "1T"), allocatable("nvidia.com/gpu", 8))
     assert allowed(place_applications(intents(large), fleet(A=[boundless], B=[node("n", cpu=1)]))) == ["A"]
-    full = _cluster([node("n1", cpu=8)], _pod("Running", "1e300"))
+    full = _cluster([node("n1", cpu=8)], _pod("Running", "1e12"))
     assert place_applications(intents(consumer(allocatable("cpu", 1))), full).unsatisfied
+    # kube-scheduler's integers overflow at such a request, and it keeps using the node.
+    free = _cluster([node("n1", cpu=8)], _pod("Running", "1e300"))
+    assert not place_applications(intents(consumer(allocatable("cpu", 1))), free).unsatisfied
 
 
 def test_shorter_list_is_used_if_all_scores_are_equal() -> None:
