@@ -147,7 +147,7 @@ def list_owners(list_objects: ListObjects, path: str) -> tuple[tuple[msgspec.Raw
         first_error = error
     namespaces = list_objects(api_paths.NAMESPACES.path()).items
     items: list[msgspec.Raw] = []
-    failures = []
+    failures: list[SourceError] = []
     for raw in namespaces:
         name = api_structs.decode(_OWNER_DECODER, "namespace", raw).metadata.name
         try:

@@ -50,7 +50,7 @@ def test_each_page_lists_its_incidents_with_the_latest_first(client: httpx.Clien
     assert read_rows(client, "incidents") == [*recorded, old]
     assert "Own crashes and limits: shop/web (1)." in client.get("incidents").text
     assert read_rows(client, "node?name=node-1") == read_rows(client, "workload?name=data/importer") == recorded
-    assert read_rows(client, "workload?name=shop/web") == ["n1 memory own shop/web OOM kill", old]
+    assert read_rows(client, "workload?name=shop/web") == ["n1 memory no neighbour shop/web OOM kill", old]
 
 
 def test_a_workloads_page_says_why_its_pod_died(client: httpx.Client) -> None:

@@ -50,7 +50,10 @@ def test_account_includes_crowding_and_unexplained_time(
     parts = [(WEB, "crowding", 2640.0), (WEB, "unexplained", 600.0), (CART, "crowding", 3510.0)]
     add_loss(monkeypatch, *(hour_row(victim, "", cause=cause, request_s=lost_s) for victim, cause, lost_s in parts))
     text = read_text(client, "overview")
-    assert "by cause: 4 h batch/encode 2.1 h batch/backup 90 s crowding 1.7 h unexplained 10 min" in text
+    assert (
+        "by cause: 4 h batch/encode 2.1 h batch/backup 90 s crowding 1.7 h other causes, or unexplained 10 min"
+        in text
+    )
     assert "by victim: 4 h shop/web 3 h shop/cart 60 min" in text
     text = read_text(client, f"workload?name={WEB}")
     assert "by cause: 3 h batch/encode 2.1 h crowding 44 min unexplained 10 min" in text
