@@ -131,7 +131,8 @@ class _Checker:
         if other in self._workloads.names and other not in self._workloads.selectors:
             return WebhookStatus(False, f"The webhook cannot act: {explain_missing_selector(other)}.")
         if obstacles := self._find_obstacles(namespace, other):
-            return WebhookStatus(False, " ".join(obstacles.values()), setting=next(iter(obstacles)))
+            explanation = " ".join([f"New pods of {name} get no anti-affinity to {other}.", *obstacles.values()])
+            return WebhookStatus(False, explanation, setting=next(iter(obstacles)))
         return WebhookStatus(True, f"New pods of {name} get anti-affinity to {other}. Running pods are not moved.")
 
     def _find_obstacles(self, namespace: str, other: str) -> dict[str, str]:
@@ -146,6 +147,7 @@ class _Checker:
             obstacles["advice.excluded_namespaces"] = (
                 f"Pods in {namespace} are never changed, because advice.excluded_namespaces lists it."
             )
+            return obstacles
         if policy.namespaces.get(namespace) == "observe":
             obstacles["advice.namespaces"] = (
                 f"The webhook only observes {namespace}: set its mode in advice.namespaces to prefer."

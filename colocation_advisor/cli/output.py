@@ -59,9 +59,9 @@ def render_document(value: object, output: Format) -> str:
     """Render a value as JSON or YAML. Numbers that are not finite become null."""
     plain = to_jsonable(value)
     if output is Format.yaml:
-        import yaml
+        from pipeline.yaml_output import dump_yaml
 
-        return yaml.safe_dump(plain, sort_keys=False, allow_unicode=True)
+        return dump_yaml(plain, allow_unicode=True)
     text = msgspec.json.format(msgspec.json.encode(plain), indent=2).decode()
     return _JSON_CONTROL_CHARACTERS.sub(_escape_character, text) + "\n"
 

@@ -221,9 +221,8 @@ def find_helm_values(
     The command prints a values file to pass after the release's own. It needs helm, but no access to the cluster.
     The exit code is 1 if no values make exactly this change.
     """
-    import yaml
-
     from colocation_advisor.scanner.helm import prove_values
+    from pipeline.yaml_output import dump_yaml
     from rules.remedies.state import Blocked
 
     try:
@@ -231,4 +230,4 @@ def find_helm_values(
     except Blocked as reason:
         warn(f"{reason}. The platform team can look for another remedy with scan --chart")
         raise typer.Exit(EXIT_NEGATIVE) from None
-    typer.echo(yaml.safe_dump(proven, sort_keys=False), nl=False)
+    typer.echo(dump_yaml(proven), nl=False)

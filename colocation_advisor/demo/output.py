@@ -123,11 +123,10 @@ def print_recommendation(result: DemoResult, *, verbose: bool) -> None:
     """Print where the new pod should run and why. With `verbose`, print the patch and all reasons first."""
     recommendation = result.recommendation
     if verbose:
-        import yaml
-
         from jobs.runtime.json_conversion import to_jsonable
+        from pipeline.yaml_output import dump_yaml
 
-        patch = yaml.safe_dump(to_jsonable(recommendation.patch), sort_keys=False, default_flow_style=None, width=96)
+        patch = dump_yaml(to_jsonable(recommendation.patch), default_flow_style=None, width=96)
         _write(f"\nJSON patch for the new pod, shown as YAML:\n{patch}\n{format_recommendation(recommendation)}")
     print_line()
     print_line(f"4. Affinity for a new pod of {recommendation.function} (recorded: {recommendation.pod})")

@@ -4,7 +4,6 @@ from collections.abc import Iterator
 from enum import IntEnum, auto
 from typing import Final
 
-import yaml
 from msgspec.structs import replace
 
 from colocation_advisor.report import wording
@@ -13,6 +12,7 @@ from colocation_advisor.report.wording import Names
 from featurestore.records.finding_parts import Action, Change, HelmValues
 from jobs.runtime.json_conversion import to_jsonable
 from pipeline.formats import format_share
+from pipeline.yaml_output import dump_yaml
 
 _MAX_RESTARTS: Final = 4
 _MAX_MANAGERS: Final = 2
@@ -145,7 +145,7 @@ def _describe_values(helm: HelmValues) -> Iterator[Block]:
 
 
 def _format_yaml(document: object) -> Patch:
-    return Patch(yaml.safe_dump(to_jsonable(document), sort_keys=False).splitlines())
+    return Patch(dump_yaml(to_jsonable(document)).splitlines())
 
 
 def _summarize_change(change: Change, names: Names) -> str:

@@ -23,6 +23,7 @@ from featurestore.records.findings import (
     NodeFinding,
     NoisyNeighbour,
     SharedCause,
+    SlowReplica,
 )
 from featurestore.records.incidents import IncidentCause, SharedResource
 from featurestore.records.verdicts import Reason
@@ -78,6 +79,8 @@ def _tell_finding(finding: Finding, names: Names) -> str:
     harm = finding.harm
     effect = describe_effect(finding)
     verb = "harmed" if harm.is_disruptive or finding.disruptions else "slowed down"
+    if isinstance(finding, SlowReplica):
+        return f"{victims} was slower on {wording.join_names(finding.node.split(', '), 2)} than elsewhere: {effect}"
     if not isinstance(finding, NoisyNeighbour):
         return f"{victims} was {verb} by {name_cause(finding, names)}: {effect}"
     aggressor = names[finding.aggressor].replace(FOREIGN_WORKLOAD, wording.capitalize(FOREIGN_WORKLOAD))

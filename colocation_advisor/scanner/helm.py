@@ -25,6 +25,7 @@ import yaml
 from pipeline.errors import BadInput
 from pipeline.objects.quantity import parse_amount
 from pipeline.workload_names import WorkloadName
+from pipeline.yaml_output import dump_yaml
 from rules.framework.advice import Json
 from rules.remedies.delivery.helm_values import ANNOTATIONS, CPU_TARGET, Setting, merge_values, nest_value
 from rules.remedies.model.patches import apply_patch, read_mapping
@@ -130,7 +131,7 @@ class Chart:
         # A value may be merged with a default, replace a preset, or be a string for the function tpl.
         forms = [setting.patch]
         if setting.key != ANNOTATIONS:  # The other annotations can hold secrets and checksums.
-            forms += [whole, yaml.safe_dump(whole)]
+            forms += [whole, dump_yaml(whole)]
         current_values = merge_values(self._values, earlier)
         keys: list[_FieldPath] = [*_list_keys(self._values, setting)]
         if setting.key == CPU_TARGET:
@@ -162,7 +163,7 @@ class Chart:
         """Return the rendered objects, or none if the chart fails."""
         namespace, _, name = release.rpartition("/")
         arguments = [name, str(archive or self._path), f"--namespace={namespace or 'default'}", *self._options]
-        output = _run_helm("template", *arguments, *self._mode, "--values=-", stdin=yaml.safe_dump(values))
+        output = _run_helm("template", *arguments, *self._mode, "--values=-", stdin=dump_yaml(values))
         try:
             return [item for item in yaml.load_all(output, _Loader) if isinstance(item, dict)]
         except (yaml.YAMLError, ValueError):

@@ -7,8 +7,6 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
-import yaml
-
 from colocation_advisor.report.html import render_report
 from colocation_advisor.scanner.analysis import ScanResult
 from featurestore.records.finding_parts import Action
@@ -19,6 +17,7 @@ from featurestore.records.hourly_loss import EVENTS
 from jobs.runtime.json_conversion import escape_unprintable, to_jsonable
 from pipeline.errors import BadInput
 from pipeline.file_io import atomic_write
+from pipeline.yaml_output import dump_yaml
 from rules.remedies.delivery.helm_values import merge_values
 
 #: The columns of ``scan -o csv``. `action` is the title of the action that resolves a finding.
@@ -116,7 +115,7 @@ def write_patches(plan: Sequence[Action], directory: Path) -> WrittenPatches:
                 if change.helm:
                     header += "# This is a Kustomize patch. As a values file for Helm, it changes nothing.\n"
                 written.files.append(directory / f"{action.rank}-{patch_file_name(change.target)}")
-                _write(written.files[-1], header + yaml.safe_dump(to_jsonable(change.patch), sort_keys=False))
+                _write(written.files[-1], header + dump_yaml(to_jsonable(change.patch)))
             elif action.kind != "drain_node":
                 written.problems.append(f"action {action.rank} has no patch for {change.target}: {change.summary}")
     return written
@@ -131,7 +130,7 @@ def _write_values(action: Action, directory: Path) -> Iterator[Path]:
     for release, values in by_release.items():
         path = directory / f"{action.rank}-values-{patch_file_name(release)}"
         header = f"# {escape_unprintable(action.title)}\n# Pass this file after the other values of {release}.\n"
-        _write(path, header + yaml.safe_dump(to_jsonable(values), sort_keys=False))
+        _write(path, header + dump_yaml(to_jsonable(values)))
         yield path
 
 

@@ -92,6 +92,13 @@ class Course:
         """Return whether there was an occurrence, or an hour with most of the slowdown, from a time on."""
         return at is not None and self.last_clear_harm is not None and self.last_clear_harm >= at
 
+    def find_last_harm(self, fixed_at: datetime) -> datetime | None:
+        """Return the last harm before a fix. The hourly loss cannot tell it from what remains afterwards."""
+        if self.last_seen is None or self.last_seen <= fixed_at:
+            return self.last_seen
+        ends = [each.last_seen for each in self.occurrences if fixed_at - _ROLLOUT <= each.last_seen <= fixed_at]
+        return max(ends, default=fixed_at)
+
     def has_harmful_hour_after(self, at: datetime | None) -> bool:
         """Return whether an hour that began after a time has any harm."""
         return at is not None and self.last_seen is not None and self.last_seen > at + HOUR

@@ -233,7 +233,7 @@ def _describe_estimate(facts: PairFacts) -> str:
     if (p95 := pair.get("slowdown_p95")) is not None and p95 != pair["slowdown"]:
         estimate += f"; only some activations suffer, and the 95th percentile changes by {format_slowdown(p95)}"
     if status == PairStatus.PREDICTED:
-        frequency = "rarely" if pair["activations"] else "never"
+        frequency = "only briefly" if pair["activations"] else "never"
         return f"predicted from similar functions, because the two {frequency} ran together: {estimate}"
     if status == PairStatus.SHARED_CAUSE:
         return f"{victim} is also slow while {aggressor} runs on other nodes, so they share a cause ({estimate})"

@@ -268,6 +268,7 @@ class _TeamView:
         foreign = pairs.filter(is_found & ~has_own_victim)
         own = _keep_columns(own, visible_fields.OWN_PAIR_COLUMNS)
         foreign = _keep_columns(foreign, visible_fields.PAIR_COLUMNS)
+        foreign = pa.Table.from_pylist(list(map(_round_ratios, foreign.to_pylist())), foreign.schema)
         return self.rename_rows(pa.concat_tables([own, foreign]))
 
     def show_loss(self, loss: pa.Table) -> pa.Table:
@@ -339,7 +340,8 @@ class _TeamView:
         if self._namespace.owns_any(finding.victims):
             fields |= _read_fields(finding, visible_fields.OWN_LOSS)
         else:
-            fields["harm"] = Harm(**_read_fields(finding.harm, visible_fields.FOREIGN_HARM))
+            harm = _round_ratios(_read_fields(finding.harm, visible_fields.FOREIGN_HARM))
+            fields = _round_ratios(fields) | {"harm": Harm(**harm)}
         if isinstance(finding, SlowReplica):
             fields["detail"] = "the platform team can see what sets its node apart"
         elif isinstance(finding, NodeFinding):
@@ -455,6 +457,11 @@ def _show_alternatives(action: Action, visible: Mapping[str, Action]) -> list[Al
 
 def _read_fields(record: msgspec.Struct, names: Collection[str]) -> dict[str, Any]:
     return {name: getattr(record, name) for name in record.__struct_fields__ if name in names}
+
+
+def _round_ratios(fields: Mapping[str, Any]) -> dict[str, Any]:
+    """Round to whole percent, because an exact quotient of two counts of requests reveals both."""
+    return {name: round(value, 2) if isinstance(value, float) else value for name, value in fields.items()}
 
 
 def _keep_columns(table: pa.Table, names: Collection[str]) -> pa.Table:

@@ -57,14 +57,12 @@ def judge_state(
     }
     state, since = next((state, since) for state, (applies, since) in rules.items() if applies)
     is_forgotten = is_calm and course.is_forgotten
-    # A small slowdown after the fix does not advance `last_seen`. The receipt reports its size.
-    last_seen = min(course.last_seen, fix.at) if fix and course.last_seen else course.last_seen
     return replace(
         finding,
         state=state,
         since=since,
         first_seen=course.first_seen,
-        last_seen=last_seen,
+        last_seen=course.find_last_harm(fix.at) if fix else course.last_seen,
         needs_action=not (fix or planned_separation or is_remedied or is_forgotten or obstacle),
         obstacle=obstacle,
         may_alert=course.is_running and not (receipt or is_remedied or is_calm),

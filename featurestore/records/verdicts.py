@@ -253,7 +253,7 @@ _MEANINGS: Final = {
     Reason.IMPLAUSIBLE_SPEEDUP: _no_estimate(
         "the victim appears much faster next to it, which interference cannot cause"
     ),
-    Reason.TOO_FEW_OVERLAPS: _no_estimate("the two were rarely or never measured together"),
+    Reason.TOO_FEW_OVERLAPS: _no_estimate("the two were measured together too briefly, or never"),
     Reason.LOW_USAGE: _no_estimate("the neighbour uses hardly any CPU, network or disk"),
     Reason.TOO_MANY_NEIGHBOURS: _no_estimate(
         "the workload had so many neighbours that only the busiest and the most suspicious ones were estimated"

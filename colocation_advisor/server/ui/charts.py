@@ -85,7 +85,7 @@ def render_timeline(context: Context, timeline: Timeline, workload: str) -> Elem
     if bands:
         figure.append(_draw("CPU usage by workload", timeline.times, bands, _USAGE_UNITS["cpu"], marks))
     keys = _link_bands(context, timeline.cpu_cores, bands)
-    keys.append(element("em", "quiet", "Usage is summed over all its nodes."))
+    keys.append(element("em", "quiet", "Usage is summed over all nodes of this workload."))
     figure.append(element("figcaption", "key", *keys, *_explain_marks(marks)))
     return figure
 
@@ -154,6 +154,8 @@ def render_incident(context: Context, incident: Incident) -> Element | None:
     lines = _list_bands(context, plot.usage)
     for name, line in zip(plot.usage, lines, strict=True):
         line.label += roles.get(name, "")
+        if line.colour == "--series-0" and not incident.culprits:  # That colour accuses.
+            line.colour = "--quiet"
     legend = element("p", "key", *map(_explain_line, reversed(lines)))
     if plot.capacity:
         label = "full at" if resource in ("disk", "disk_space") else "capacity"

@@ -32,7 +32,7 @@ from colocation_advisor.server.ui.workloads import render_evidence
 from featurestore.findings.acceptance import index_acceptances, list_problems
 from featurestore.findings.namespaces import disguise, list_team_ids
 from featurestore.findings.published import read_plan
-from featurestore.incidents.occurrences import group_repeats
+from featurestore.incidents.occurrences import group_repeats, select_victims
 from featurestore.records.findings import Finding, Findings, NodeFinding, NoisyNeighbour
 from featurestore.records.incidents import ResourceKind
 
@@ -136,8 +136,8 @@ def _render_finding(context: Context, finding: Finding) -> Content:
         if finding.kind is ResourceKind.COMPUTE:
             yield render_history(context, subject.victim, [subject.aggressor])
         yield element("div", "columns", *render_workload_usage(context, subject.victim))
-    if occurrences:
-        yield render_listing(context, list_incidents(context, occurrences, title="The incidents of this finding"))
+    if own := select_victims(occurrences, lambda workload: workload in finding.victims):
+        yield render_listing(context, list_incidents(context, own, title="The incidents of this finding"))
     pairs = context.findings.findings
     if others := [pair for pair in pairs if pair.aggressor == subject.aggressor and pair.id != finding.id]:
         yield render_listing(context, list_pairs(context, "Other harm from this aggressor", others))

@@ -162,7 +162,8 @@ def render_history(context: Context, workload: str, first: Sequence[str] = ()) -
         return panel(title, timeline)
     if any(timeline.latency_s):
         title = f"Latency of {name}, and the CPU usage of its neighbours"
-    return panel(title, render_timeline(context, timeline, workload))
+    lag = note("A burst at the end of the data may be too new to count as harm.") if any(timeline.latency_s) else None
+    return panel(title, render_timeline(context, timeline, workload), lag)
 
 
 def render_workload_usage(context: Context, workload: str, proposed: Mapping[str, float] | None = None) -> Content:

@@ -4,7 +4,6 @@ from typing import Final
 from xml.etree.ElementTree import Element
 
 import msgspec
-import yaml
 
 from colocation_advisor.report import wording
 from colocation_advisor.report.blocks import Patch
@@ -28,6 +27,7 @@ from jobs.runtime.json_conversion import to_jsonable
 from pipeline.errors import ColocationError
 from pipeline.formats import format_share
 from pipeline.workload_names import WorkloadName
+from pipeline.yaml_output import dump_yaml
 from rules.framework.score_scaling import format_score
 from rules.view.policy_settings import MODES
 
@@ -132,7 +132,7 @@ def _render_reasons(context: Context, document: Row) -> Content:
         )
     for key, title in (("affinity", "Affinity"), ("patch", "JSON patch, as YAML")):
         if document.get(key):
-            lines = yaml.safe_dump(document[key], sort_keys=False).splitlines()
+            lines = dump_yaml(document[key]).splitlines()
             yield collapse(title, element("div", "plan", render_block(Patch(lines))))
 
 
@@ -143,7 +143,7 @@ def _describe_ranked_node(context: Context, node: Row) -> list[Element | str]:
 
 def _render_form(context: Context) -> Element:
     manifest = element("textarea", id="manifest", rows=10, spellcheck="false", required="")
-    manifest.text = yaml.safe_dump(_build_example(context), sort_keys=False, default_flow_style=None)
+    manifest.text = dump_yaml(_build_example(context), default_flow_style=None)
     label = element("label", "", "A Pod or workloads, as YAML or JSON. Nothing is created or recorded.", manifest)
     mode = render_select("mode", {mode: mode for mode in MODES}, "prefer")
     controls = element("p", "controls", mode, element("button", "button", "Recommend"))

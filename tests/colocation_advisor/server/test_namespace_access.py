@@ -148,7 +148,7 @@ def test_foreign_usage_has_no_effect_on_a_teams_map_and_usage_plots(client: http
 def test_a_team_sees_only_relative_harm_to_a_foreign_victim(client: httpx.Client) -> None:
     [finding] = [each for each in client.get("/v1/findings").json()["findings"] if each["aggressor"] == CRON]
     figures = {name: value for name, value in finding["harm"].items() if isinstance(value, float)}
-    assert figures == pytest.approx({"slowdown": 0.05, "request_share": 0.5, "latency_share": 30 / 1230})
+    assert figures == pytest.approx({"slowdown": 0.05, "request_share": 0.5, "latency_share": round(30 / 1230, 2)})
     assert "5 % slower for 50 % of requests" in client.get("/v1/pages/overview").text
     [row] = client.get(f"/v1/interference?aggressor={CRON}&since=2026-02-28").json()["items"]
     assert row["request_s"] is None

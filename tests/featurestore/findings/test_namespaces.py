@@ -12,6 +12,7 @@ from featurestore.records.finding_parts import (
     ActionKind,
     ChangeKind,
     Circumstances,
+    Harm,
     KnownChange,
     WorstOccurrence,
 )
@@ -114,3 +115,9 @@ def test_ranks_tell_nothing_about_other_namespaces() -> None:
     assert shown == view(2, 3)
     assert [(each.rank, each.slowdown) for each in shown.findings] == [(1, 2.0), (2, 1.0)]
     assert [action.findings for action in shown.plan] == [[1], [2]]
+
+
+def test_a_share_does_not_reveal_a_foreign_victims_count_of_requests() -> None:
+    finding = NoisyNeighbour(victim=VICTIM, aggressor=WEB, affected_share=76 / 827, harm=Harm(request_share=37 / 827))
+    [shown] = read_plan(restrict(Findings(findings=[finding])), "c1").findings
+    assert (shown.affected_share, shown.harm.request_share) == (0.09, 0.04)

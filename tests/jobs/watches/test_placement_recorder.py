@@ -145,13 +145,15 @@ def test_restarted_supervisor_continues_history(server: KubeServer, store: Store
 def test_pending_changes_are_written_at_shutdown(server: KubeServer, store: Store, watched: Any) -> None:
     with watched() as watches:
         wait_until(lambda: "old" in placements(store))
+        [pods] = [watch for watch in watches._watches if watch.batcher.path == PODS]
+        wait_until(lambda: not pods._unwritten)
         locked = threading.Event()
         done = threading.Event()
         holder = threading.Thread(target=lambda: store.write(lambda con: (locked.set(), done.wait(30))))
         holder.start()
         assert locked.wait(30)
         server.event(PODS, "ADDED", pod("last"))
-        wait_until(lambda: any(watch.batcher.pending_count() or watch._unwritten for watch in watches._watches))
+        wait_until(lambda: pods.batcher.pending_count() or pods._unwritten)
         done.set()
         holder.join()
     assert "last" in placements(store)

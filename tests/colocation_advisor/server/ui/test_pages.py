@@ -56,7 +56,7 @@ def test_account_includes_crowding_and_unexplained_time(
     )
     assert "by victim: 4 h shop/web 3 h shop/cart 60 min" in text
     text = read_text(client, f"workload?name={WEB}")
-    assert "by cause: 3 h batch/encode 2.1 h crowding 44 min unexplained 10 min" in text
+    assert "by cause: 3 h batch/encode 2.1 h crowding 44 min other causes, or unexplained 10 min" in text
 
 
 def test_pages_of_a_finding_from_pressure_show_the_waiting(client: httpx.Client) -> None:
