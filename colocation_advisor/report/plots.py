@@ -43,7 +43,7 @@ _USAGE_NAMES: Final = {
     "disk": "disk traffic",
     "activations": "overlapping activations",
 }
-PEAK_HELP: Final = "A peak between two samples is not drawn."
+PEAK_HELP: Final = "Pods are sampled at different times, so their sum can miss the peak or exceed the capacity."
 
 Values = Sequence[float | None]
 #: Draws the timeline of a plot, given its description.
@@ -125,8 +125,7 @@ def render_incident(incident: Incident, names: Mapping[str, str]) -> Element | N
         parts.append(element("line", "capacity", x1=0, x2="100%", y1=y, y2=y))
         text = f"{'full at' if is_inferred else 'capacity'} {format_usage(plot.capacity, resource)}"
         legend.append(element("span", "capacity", text))
-    if resource is SharedResource.MEMORY:
-        legend.append(element("em", "quiet", PEAK_HELP))
+    legend.append(element("em", "quiet", PEAK_HELP))
 
     bottom = top + height
     lines = {line.workload: line for line in plot.harm}

@@ -45,6 +45,8 @@ LONG_RUNNING_KINDS: Final = (
     "Service",
     "Rollout",
 )
+#: The usual kinds of workloads as the API spells them, by their spelling in a workload's name.
+KINDS: Final = {kind.lower(): kind for kind in (*LONG_RUNNING_KINDS, "Job", "CronJob", "Pod")}
 _MAX_OWNER_DEPTH: Final = 8
 
 #: The kind that owns a ReplicaSet, by the label that holds the hash in the ReplicaSet's name.
@@ -113,7 +115,8 @@ def is_valid_name(name: str) -> bool:
 
 def is_valid_owner(kind: str, name: str) -> bool:
     """Return whether an owner can exist. The API server accepts any text in an owner reference."""
-    return is_valid_name(kind.lower()) and is_valid_name(name)
+    imitates_kind = KINDS.get(kind.lower(), kind) != kind
+    return not imitates_kind and is_valid_name(kind.lower()) and is_valid_name(name)
 
 
 def group_runs(workload: Workload) -> Workload:

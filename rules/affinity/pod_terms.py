@@ -11,11 +11,12 @@ merged, as long as the merged term selects no other existing function.
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Final, TypeVar
 
+from pipeline.objects.workloads import KINDS
 from rules.framework.advice import Expression, PodTerm
 from rules.view.function_arrays import action_of, namespace_of
 from rules.view.labels import is_valid_label_value, label_value
 from rules.view.policy_settings import Policy
-from rules.view.workloads import KINDS, LabelSelector, parse_workload_name
+from rules.view.workloads import LabelSelector, parse_workload_name
 
 K = TypeVar("K")
 

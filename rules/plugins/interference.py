@@ -563,5 +563,9 @@ def _node_metrics(function: int, view: View, profile: InterferenceProfile, nodes
 
 
 def _name_main_contributor(contributions: Sequence[_Contribution], view: View) -> str:
-    name = view.functions.names[max(contributions, key=lambda part: part.cost).other]
-    return f" ({name})" if len({part.other for part in contributions}) == 1 else f" (mostly {name})"
+    main = max(contributions, key=lambda part: part.cost)
+    name = view.functions.names[main.other]
+    if len({part.other for part in contributions}) == 1:
+        return f" ({name})"
+    is_majority = 2 * main.cost >= sum(part.cost for part in contributions)
+    return f" (mostly {name})" if is_majority else f" ({name} and others)"

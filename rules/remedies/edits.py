@@ -448,6 +448,8 @@ def _build_anti_affinity(state: PlanState, workload: str, others: Collection[str
         selector = LabelSelector.parse(state.cluster.state.selectors.get(other))
         if selector is None:
             raise Blocked(explain_missing_selector(other))
+        if not all(selector.matches(pod.record.labels) for pod in state.cluster.pods_of(other)):
+            raise Blocked(f"the selector of {other} does not match all of its pods, so a rule would miss them")
         for weight in split_weight(total_weight):
             term = workload_term(other, selector, namespace, weight, POLICY).encoded.json
             if term not in terms:

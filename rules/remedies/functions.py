@@ -26,7 +26,7 @@ _SERVE: Final = Change(
 )
 _TRIAL_NOTE: Final = "The mode applies to all new pods in its scope. To measure the gain, run colocate trial start."
 _WORKLOAD_NOTE: Final = (
-    "An aggressor that is no function is avoided only if its selector is known and, if it runs in another namespace,"
+    "A non-function aggressor is avoided only if its selector is known and, if it runs in another namespace,"
     " advice.across_namespaces lists that of the function pods."
 )
 _RESIZE_NOTE: Final = (

@@ -15,6 +15,7 @@ from featurestore.records.verdicts import PairStatus, Reason, Verdict
 from featurestore.schemas import INTERFERENCE_PROFILES
 from featurestore.snapshot import FUNCTION_COLUMNS, Snapshot, iter_rows
 from pipeline.function_names import FunctionIndex
+from pipeline.objects.workloads import KINDS
 from pipeline.records import Node, PodSelection, Taint, Workflow
 from rules.view.function_arrays import (
     ABSENT_NODE_TYPE,
@@ -36,7 +37,7 @@ from rules.view.memo import Memo
 from rules.view.node_arrays import Nodes
 from rules.view.pod_groups import PodGroups, group_pod_rows
 from rules.view.running_pods import Concurrency, PodColumns, to_scheduler_units
-from rules.view.workloads import KINDS, LabelSelector, Workloads, parse_workload_name
+from rules.view.workloads import LabelSelector, Workloads, parse_workload_name
 
 _LABELS = msgspec.json.Decoder(dict[str, str])
 _AMOUNTS = msgspec.json.Decoder(dict[str, float])

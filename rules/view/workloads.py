@@ -6,33 +6,16 @@ owner's selector instead of a function label.
 
 from collections.abc import Container, Mapping
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any
 
 import msgspec
 
 from pipeline.objects import api_structs
-from pipeline.objects.workloads import Workload, identify_workload
+from pipeline.objects.workloads import KINDS, Workload, identify_workload
 from pipeline.records import Labels, Requirement
 from pipeline.workload_names import WorkloadName
 from rules.view.labels import is_valid_label_value
 from rules.view.pod_groups import matches_requirement
-
-#: The usual kinds of workloads as the API spells them, by their spelling in a workload's name.
-KINDS: Final[Mapping[str, str]] = {
-    kind.lower(): kind
-    for kind in (
-        "Deployment",
-        "StatefulSet",
-        "DaemonSet",
-        "ReplicaSet",
-        "ReplicationController",
-        "Job",
-        "CronJob",
-        "Pod",
-        "Service",  # Knative
-        "Rollout",  # Argo Rollouts
-    )
-}
 
 
 @dataclass(frozen=True, slots=True)

@@ -125,11 +125,15 @@ def render_usage(
             if node and level.values is usage.request:  # The last window can lack pods; the page has the total.
                 label = "requests of the pods drawn"
             keys.append(_explain_line(level, label))
+        elif known and resource is SharedResource.CPU:  # cAdvisor reports the same weight for 0m to 2m.
+            keys.append(element("em", "quiet", f"no {level.label} above 2m"))
         else:
             keys.append(element("em", "quiet", f"no {level.label}" if known else f"no {level.label} known"))
     unit = _USAGE_UNITS[resource]
     if resource is SharedResource.MEMORY and node:
         keys.append(element("em", "quiet", "Each pod counts with its peak, so the sum can exceed the capacity."))
+    elif node:
+        keys.append(element("em", "quiet", PEAK_HELP))
     elif resource is SharedResource.MEMORY:
         unit = ("MiB", 2**20)
     marks = _list_marks(context, usage.times, node, workload)
@@ -172,8 +176,7 @@ def render_incident(context: Context, incident: Incident) -> Element | None:
         verbs.add("first and last harm")
         marks = [_Mark(incident.start.timestamp(), "First harm"), _Mark(incident.last_seen.timestamp(), "Last harm")]
     legend.extend([element("span", "mark bad", verb) for verb in sorted(verbs)])
-    if resource is SharedResource.MEMORY:
-        legend.append(element("em", "quiet", PEAK_HELP))
+    legend.append(element("em", "quiet", PEAK_HELP))
     title = f"{'Added' if resource == 'disk_space' else 'Used'} {resource.label} on {incident.node}"
     chart = _draw(title, plot.times, lines, _USAGE_UNITS.get(resource, ("", 1)), marks)
     figure = element("figure", "plot", element("p", "lead", title), chart, legend)

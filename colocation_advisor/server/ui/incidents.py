@@ -65,6 +65,7 @@ def render_incident_page(context: Context) -> Content:
     )
     in_range = {each.id: each for each in [*context.incidents, incident]}
     repeats = next(group for group in group_repeats(in_range.values()) if incident in group)
+    yield note("The occurrences are those with the same cause, whoever their victims were.")
     yield render_listing(context, _list_occurrences(context, repeats))
     if findings := [finding for finding in context.findings.all_causes if incident.id in finding.incidents]:
         yield render_remedies(context, findings)
@@ -78,7 +79,7 @@ def render_story(context: Context, incident: Incident) -> Element:
     return panel(
         f"The incident of {format_time(incident.start, context.findings.until)}",
         story,
-        render_incident(context, incident),
+        render_incident(context, incident) if incident.plot else note("No plot was kept for this occurrence."),
     )
 
 

@@ -16,7 +16,7 @@ from pipeline.errors import JSON_ERRORS, BadInput
 from pipeline.objects import pod_from_mapping
 from pipeline.objects.cluster_state import ClusterState, ScheduledPod
 from pipeline.objects.pods import EPOCH
-from pipeline.objects.workloads import is_batch
+from pipeline.objects.workloads import KINDS, is_batch
 from pipeline.records import POD_TEMPLATE_PATHS, Node
 from pipeline.workload_names import WorkloadName
 from rules.affinity.replica_spreading import ZONE
@@ -30,7 +30,6 @@ from rules.remedies.model.patches import read_mapping
 from rules.view.pod_groups import matches_pod
 from rules.view.policy_settings import Policy
 from rules.view.view import SnapshotIndex, View, build_view, index_snapshot
-from rules.view.workloads import KINDS
 
 Filter = Callable[[Request, View, Policy], Advice]
 

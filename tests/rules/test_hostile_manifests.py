@@ -4,10 +4,20 @@ import pytest
 
 from pipeline.errors import BadInput
 from pipeline.objects import pod_from_mapping
+from pipeline.objects.workloads import identify_workload
 from rules.request_builder import build_request
 from rules.view.policy_settings import Policy
 from tests.support.assessments import judge_and_plan
-from tests.support.plan_clusters import HOG, WEB, build_cluster, build_findings, container, edited, workload
+from tests.support.plan_clusters import (
+    HOG,
+    WEB,
+    build_cluster,
+    build_findings,
+    container,
+    edited,
+    with_state,
+    workload,
+)
 
 
 def avoid(count: int) -> dict:
@@ -47,3 +57,14 @@ def test_neither_its_kind_nor_its_strategy_keeps_a_victim_next_to_an_aggressor(a
     cluster = build_cluster(dict.fromkeys(["n1", "n2", "n3"], "4"), hog, workload(WEB, ["n1"]))
     [action] = judge_and_plan(build_findings(aggressor=aggressor, kind="other"), cluster).plan
     assert action.kind == "separate"
+
+
+def test_no_victim_restarts_for_a_selector_that_misses_the_aggressor() -> None:
+    cluster = build_cluster(dict.fromkeys(["n1", "n2", "n3"], "4"), workload(HOG, ["n1"]), workload(WEB, ["n1"]))
+    cluster = with_state(cluster, selectors={**cluster.state.selectors, HOG: '{"matchLabels":{"app":"decoy"}}'})
+    [action] = judge_and_plan(build_findings(kind="other"), cluster).plan
+    assert [change.target for change in action.changes] == [HOG]
+
+
+def test_a_misspelled_kind_cannot_take_the_name_of_a_workload() -> None:
+    assert identify_workload("batch", "decoy", {}, "deployment", "hog").key == "batch/pod/decoy"
