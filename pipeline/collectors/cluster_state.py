@@ -14,7 +14,7 @@ from pipeline.collectors.workloads import OWNER_PATHS, ClusterObjects, list_owne
 from pipeline.errors import SourceError
 from pipeline.objects import api_structs, parse_node
 from pipeline.objects.cluster_state import ClusterState, ScheduledPod
-from pipeline.objects.workloads import Workload, identify_workload, workload_of_pod
+from pipeline.objects.workloads import Workload, identify_workload, is_valid_name, workload_of_pod
 from pipeline.records import KubeContext
 from pipeline.source_interfaces import ListObjects
 
@@ -77,7 +77,10 @@ def read_cluster_state(list_objects: ListObjects, objects: ClusterObjects, conte
     policies = defaultdict[tuple[str, str], list[dict[str, Any]]](list)
     for resource in _POLICIES:
         for meta, raw in optional.read(resource.path()):
-            policies[resource.plural, meta.namespace or ""].append(msgspec.json.decode(raw))
+            policy = msgspec.json.decode(raw)
+            if not is_valid_name(meta.name or ""):  # A disruption budget's name can be any text, and plans quote it.
+                policy["metadata"]["name"] = "(unusual name)"
+            policies[resource.plural, meta.namespace or ""].append(policy)
     has_stateful_set = any(workload.kind == "StatefulSet" for workload in objects.selectors)
     volumes = _read_volumes(optional) if has_stateful_set else {}
     return ClusterState(

@@ -42,7 +42,7 @@ _OTHER_CHOICES: Final = {
     "conntrack": "All its neighbours gain if {} reuses connections, or kube-proxy's conntrack.maxPerCore is raised.",
     "disk": "Kubernetes cannot limit I/O. A volume on another device for {} would help too.",
 }
-_WORKLOAD_NAME: Final = re.compile(r"[\w.-]+(?:/[\w.-]*\w){1,2}")
+_WORKLOAD_NAME: Final = re.compile(r"(?<![\w.-])[\w.-]++(?:/[\w.-]*\w){1,2}")
 #: A sizing tool's request for an aggressor earns a warning if it adds this share to the victim's wait.
 _HARMFUL_WAIT: Final = 0.5
 

@@ -24,7 +24,7 @@ HOSTILE = '<img src=x onerror="window.taken=1">/"\'`&#?</textarea></script><scri
 class Reviewer:
     """Grants the token "may-RIGHT" that right only."""
 
-    async def check(self, token: bytes, right: str, namespace: str | None) -> Access:
+    async def check(self, token: bytes, right: str, namespace: str | None, peer: str) -> Access:
         if not token.startswith(b"may-"):
             return Access(HTTPStatus.UNAUTHORIZED)
         return Access(HTTPStatus.OK if token.decode() == f"may-{right}" else HTTPStatus.FORBIDDEN)

@@ -76,7 +76,7 @@ def render_action(context: Context, action: Action) -> Element:
                 "warning",
                 f"The plan of {owner} has ",
                 link,
-                " to this action. Either is enough; do not apply both."
+                " to this action. Choose one; do not apply both."
                 " Their values can differ, because each plan allows for its own other steps.",
             )
         )

@@ -171,7 +171,8 @@ def render_pair(context: Context) -> Content:
             )
     for explanation in explanations:
         node_type = f" on node type {explanation['node_type']}" if explanation["node_type"] else ""
-        result = element("p", "", f"Result: {explanation['summary']}.")
+        label = "Before the fix" if pairs and all(pair.is_solved for pair in pairs) else "Result"
+        result = element("p", "", f"{label}: {explanation['summary']}.")
         details = element("div", "", *_render_explanation(explanation))
         if pairs:  # What was measured is above, and can differ.
             details.insert(0, note(ESTIMATE_HELP))

@@ -75,6 +75,7 @@ def _evict_or_restart(draft: Draft, node: str, workload: str, selector: LabelSel
     """A rollout can start the new pod first, so it may move a Deployment whose pods must not be evicted."""
     cluster = draft.state.cluster
     try:
+        _check_selector(draft.state, node, workload, selector)
         return _drain(draft, node, selector)
     except Blocked:
         is_paused = read_mapping(cluster.controller(workload), "spec").get("paused")
@@ -89,6 +90,17 @@ def _evict_or_restart(draft: Draft, node: str, workload: str, selector: LabelSel
     command = kubectl(cluster, "-n", namespace, "rollout", "restart", f"{kind}/{name}")
     changes.append(Change(workload, "rolling restart", command, undo=undo))
     return replace(draft, changes=tuple(changes))
+
+
+def _check_selector(state: PlanState, node: str, workload: str, selector: LabelSelector) -> None:
+    """A tenant chooses the selector, which must evict its own pods and none of another namespace."""
+    namespace = WorkloadName.parse(workload).namespace
+    for name, pods in state.cluster.state.pods.items():
+        matches = [selector.matches(pod.record.labels) for pod in pods if pod.record.node == node]
+        if name == workload and not all(matches):
+            raise Blocked(f"the selector of {workload} does not match all of its pods")
+        if any(matches) and WorkloadName.parse(name).namespace != namespace:
+            raise Blocked(f"the selector of {workload} would also evict pods of another namespace")
 
 
 def _cordon(state: PlanState, name: str) -> PlanState:

@@ -236,6 +236,13 @@ def test_drain_skips_daemon_sets_and_counts_the_victims_that_leave() -> None:
     assert (option.draft.restarts, shares(option), option.is_predicted) == ((WEB,), [0.5], False)
 
 
+def test_a_victims_selector_evicts_no_pod_of_another_namespace() -> None:
+    findings = Findings(other_causes=[SlowNode(node="n1", slowdown=1.0, victims=[WEB])])
+    groups = SPREAD_WEB, workload("other/deployment/web", TWO), workload(CART, TWO), budget(CART, maxUnavailable=0)
+    draft = propose(drain_node, findings, *groups).draft
+    assert (draft.restarts, [change.summary for change in draft.changes]) == ((WEB,), ["cordon", "rolling restart"])
+
+
 def test_plan_has_an_action_for_every_cause() -> None:
     causes = [
         SlowNode(node=f"n{cost}", victims=[str(cost)], slowdown=1.0, latency_cost_s_per_day=cost)
