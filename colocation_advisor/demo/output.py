@@ -225,7 +225,7 @@ def print_serving(url: str, settings_file: Path) -> None:
     """Say where the server listens, and which of its data is real."""
     print_line()
     print_line(
-        f"The web UI moves the times of the recordings into the last hours."
+        f"The web UI moves the times of the recordings up to the present."
         f" Part 1 is in the clusters {served_cluster.BEFORE_FIX} and"
         f" {served_cluster.AFTER_FIX}, and the functions are in {CLUSTER}. The cluster {served_cluster.CLUSTER} has a"
         " longer recording of six servers, and the examples. Copies of its pods go through the webhook. They never"

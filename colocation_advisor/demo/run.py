@@ -21,7 +21,6 @@ from colocation_advisor.scanner import output_files
 from colocation_advisor.scanner.analysis import ScanResult
 from featurestore.findings.published import read_plan
 from featurestore.records.findings import Findings
-from featurestore.records.hourly_loss import HOUR
 from featurestore.registry import findings_table, snapshot_file
 from featurestore.snapshot import Snapshot
 from featurestore.store import queries
@@ -31,6 +30,7 @@ from jobs.config import client_factories
 from jobs.history import collect
 from jobs.runtime import listen_socket
 from jobs.runtime.manifest_pods import Manifest
+from pipeline.records import Period
 
 
 def run_demo(
@@ -80,8 +80,8 @@ def run_demo(
         output.print_recommendation(result, verbose=verbose)
         if serve:
             _add_note(settings, CLUSTER, OWN_BUILD_NOTE)
-            # The loss is summed by hour, so any other shift would change the figures that were just printed.
-            age = time_shift.measure_age(story.after.until, HOUR)
+            period = Period(story.after.since, story.after.until)
+            age = time_shift.keep_within_hour(period, time_shift.measure_age(period.until))
             for (cluster, stage), scan in zip(stages.items(), scans, strict=True):
                 served_cluster.store_recording(cluster, stage, scan, settings, age)
                 _add_note(

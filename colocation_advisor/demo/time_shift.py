@@ -6,9 +6,11 @@ from typing import Final
 from duckdb import DuckDBPyConnection
 from msgspec.structs import replace
 
+from featurestore.records.hourly_loss import floor_hour
 from featurestore.records.incidents import Incident
 from featurestore.store import incident_queries
 from pipeline.objects.pods import EPOCH
+from pipeline.records import Period
 
 #: Whole minutes keep the windows and the usage samples on their grids.
 _STEP: Final = timedelta(minutes=1)
@@ -21,9 +23,17 @@ GROUP BY table_name HAVING bool_or(column_name = 'cluster') AND times IS NOT NUL
 """
 
 
-def measure_age(end: datetime, step: timedelta = _STEP) -> timedelta:
-    """Return the time since the end of a recording, rounded down to whole steps."""
-    return (datetime.now(UTC) - end) // step * step
+def measure_age(end: datetime) -> timedelta:
+    """Return the time since the end of a recording, rounded down to whole minutes."""
+    return (datetime.now(UTC) - end) // _STEP * _STEP
+
+
+def keep_within_hour(period: Period, shift: timedelta) -> timedelta:
+    """Reduce a shift until a short period lies in one hour. The loss is summed by hour, so a split changes it."""
+    boundary = floor_hour(period.until + shift)
+    if period.since + shift >= boundary:
+        return shift
+    return (boundary - period.until) // _STEP * _STEP
 
 
 def shift_history(con: DuckDBPyConnection, cluster: str, shift: timedelta) -> None:

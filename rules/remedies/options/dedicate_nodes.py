@@ -172,7 +172,7 @@ def _list_savings(
 
 def _name_pool(workload: str) -> str:
     namespace, _, name = WorkloadName.parse(workload)
-    return label_value(f"{namespace}-{name}")
+    return label_value(f"{namespace}.{name}")
 
 
 def _list_pool(state: PlanState, workload: str) -> list[Node]:

@@ -75,7 +75,7 @@ def _evict_or_restart(draft: Draft, node: str, workload: str, selector: LabelSel
     """A rollout can start the new pod first, so it may move a Deployment whose pods must not be evicted."""
     cluster = draft.state.cluster
     try:
-        _check_selector(draft.state, node, workload, selector)
+        _check_selector(draft.state, workload, selector)
         return _drain(draft, node, selector)
     except Blocked:
         is_paused = read_mapping(cluster.controller(workload), "spec").get("paused")
@@ -92,15 +92,15 @@ def _evict_or_restart(draft: Draft, node: str, workload: str, selector: LabelSel
     return replace(draft, changes=tuple(changes))
 
 
-def _check_selector(state: PlanState, node: str, workload: str, selector: LabelSelector) -> None:
-    """A tenant chooses the selector, which must evict its own pods and none of another namespace."""
+def _check_selector(state: PlanState, workload: str, selector: LabelSelector) -> None:
+    """A tenant chooses the selector, so it must match no pod of another namespace, wherever that runs for now."""
     namespace = WorkloadName.parse(workload).namespace
     for name, pods in state.cluster.state.pods.items():
-        matches = [selector.matches(pod.record.labels) for pod in pods if pod.record.node == node]
+        matches = [selector.matches(pod.record.labels) for pod in pods]
         if name == workload and not all(matches):
             raise Blocked(f"the selector of {workload} does not match all of its pods")
         if any(matches) and WorkloadName.parse(name).namespace != namespace:
-            raise Blocked(f"the selector of {workload} would also evict pods of another namespace")
+            raise Blocked(f"the selector of {workload} could also evict pods of another namespace")
 
 
 def _cordon(state: PlanState, name: str) -> PlanState:

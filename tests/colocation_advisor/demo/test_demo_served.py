@@ -93,6 +93,17 @@ def grafana(external_inputs: Path, tmp_path_factory: pytest.TempPathFactory) -> 
     return GrafanaCheck(source, tmp_path_factory.mktemp("panels"))
 
 
+# This comes first, because an incident's alert ends after 30 minutes.
+@needs_prometheus
+@pytest.mark.parametrize(
+    ("cluster", "metric"), [("services", METRIC), ("recorded", METRIC), ("before-fix", "colocation_incident_")]
+)
+def test_an_alert_links_to_the_fix(demo: Demo, cluster: str, metric: str) -> None:
+    check_link_leads_to_fix(
+        lambda path: httpx.get(demo.url + path, timeout=60).raise_for_status().text, cluster, metric
+    )
+
+
 def test_prints_recommendation_and_ignores_store_variable(demo: Demo) -> None:
     output = demo.output
     assert output.index("Affinity for a new pod") < output.index("The web UI is")
@@ -215,16 +226,6 @@ def test_grafana_shows_an_imported_cluster_with_pressure_to_the_aggressor(grafan
     assert shown["Time lost in the last day, in all namespaces"].lines == ["waiting 30 mins"]
     assert shown["Noisy neighbours, in all namespaces"].lines[0].split()[-1] == "1"
     assert "ci/job/build | 15 mins" in shown["Who makes whom wait"].lines[1]
-
-
-@needs_prometheus
-@pytest.mark.parametrize(
-    ("cluster", "metric"), [("services", METRIC), ("recorded", METRIC), ("before-fix", "colocation_incident_")]
-)
-def test_an_alert_links_to_the_fix(demo: Demo, cluster: str, metric: str) -> None:
-    check_link_leads_to_fix(
-        lambda path: httpx.get(demo.url + path, timeout=60).raise_for_status().text, cluster, metric
-    )
 
 
 @needs_prometheus

@@ -11,7 +11,7 @@ from tests.support.plan_clusters import HOG, WEB, Json, build_cluster, build_fin
 POOL = "karpenter.sh/nodepool"
 REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"
 IN_OLD_POOL = {"key": POOL, "operator": "In", "values": ["default"]}
-IN_NEW_POOL = {"key": "colocation.internal/dedicated", "operator": "In", "values": ["batch-hog"]}
+IN_NEW_POOL = {"key": "colocation.internal/dedicated", "operator": "In", "values": ["batch.hog"]}
 FINDINGS = build_findings(kind="other")
 ROLLOUT = "batch/rollout/hog"
 

@@ -205,7 +205,7 @@ def test_existing_pool_is_used_with_a_command() -> None:
     key = "colocation.internal/dedicated"
     cluster = build_cluster(THREE, SPREAD_WEB, ONE_HOG)
     *shared, node = cluster.state.nodes
-    node = replace(node, labels={**node.labels, key: "batch-hog"}, taints=(Taint(key, "NoSchedule", "batch-hog"),))
+    node = replace(node, labels={**node.labels, key: "batch.hog"}, taints=(Taint(key, "NoSchedule", "batch.hog"),))
     state = build_state(FINDINGS, cluster.with_nodes([*shared, node]))
     draft = dedicate_nodes.propose(state, state.unresolved).draft
     assert ([bool(change.command) for change in draft.changes], draft.state.cluster.nodes_of(HOG)) == ([True], ["n3"])
@@ -238,7 +238,7 @@ def test_drain_skips_daemon_sets_and_counts_the_victims_that_leave() -> None:
 
 def test_a_victims_selector_evicts_no_pod_of_another_namespace() -> None:
     findings = Findings(other_causes=[SlowNode(node="n1", slowdown=1.0, victims=[WEB])])
-    groups = SPREAD_WEB, workload("other/deployment/web", TWO), workload(CART, TWO), budget(CART, maxUnavailable=0)
+    groups = SPREAD_WEB, workload("other/deployment/web", ["n2"]), workload(CART, TWO), budget(CART, maxUnavailable=0)
     draft = propose(drain_node, findings, *groups).draft
     assert (draft.restarts, [change.summary for change in draft.changes]) == ((WEB,), ["cordon", "rolling restart"])
 

@@ -359,8 +359,8 @@ def test_own_nodes_have_a_number_a_taint_and_a_patch_but_no_command_until_they_e
     nodes, change = action.changes
     assert action.title == "Give batch/hog 2 nodes of its own."
     assert "needs 5" in action.cost
-    assert "colocation.internal/dedicated=batch-hog:NoSchedule" in nodes.summary
-    assert change.patch["spec"]["template"]["spec"]["tolerations"][0]["value"] == "batch-hog"
+    assert "colocation.internal/dedicated=batch.hog:NoSchedule" in nodes.summary
+    assert change.patch["spec"]["template"]["spec"]["tolerations"][0]["value"] == "batch.hog"
     assert commands(action) == ["", ""]
 
 
