@@ -1,23 +1,25 @@
 # Recording and alert rules; values that all replicas export are counted once.
 # The thresholds match the default schedule. Raise them if you collect or train less often.
+# Any scraped pod can expose these names. Replace the pattern .* with the advisor's job, as the chart does for its
+# ServiceMonitors. Only the series that Prometheus computes itself have an empty job.
 groups:
 - name: colocation-recorded
   rules:
   - record: colocation:node_cpu_load:ratio
-    expr: max by (cluster, node) (colocation_node_cpu_used_cores / colocation_node_cpu_allocatable_cores)
+    expr: max by (cluster, node) (colocation_node_cpu_used_cores{job=~".*"} / colocation_node_cpu_allocatable_cores{job=~".*"})
   - record: colocation:node_memory_load:ratio
-    expr: max by (cluster, node) (colocation_node_memory_used_bytes / colocation_node_memory_allocatable_bytes)
+    expr: max by (cluster, node) (colocation_node_memory_used_bytes{job=~".*"} / colocation_node_memory_allocatable_bytes{job=~".*"})
   - record: colocation:webhook_duration_seconds:p99_5m
-    expr: histogram_quantile(0.99, sum by (le) (rate(colocation_webhook_duration_seconds_bucket[5m])))
+    expr: histogram_quantile(0.99, sum by (le) (rate(colocation_webhook_duration_seconds_bucket{job=~".*"}[5m])))
   - record: colocation:webhook_failed_open:ratio_5m
     expr: >-
-      sum(rate(colocation_webhook_errors_total[5m])) / (sum(rate(colocation_webhook_duration_seconds_count[5m])) > 0)
+      sum(rate(colocation_webhook_errors_total{job=~".*"}[5m])) / (sum(rate(colocation_webhook_duration_seconds_count{job=~".*"}[5m])) > 0)
   - record: colocation:decided_pods_compliant:ratio
     expr: >-
-      sum by (cluster) (max by (cluster, mode) (colocation_decided_pods{compliant="yes"}))
-      / sum by (cluster) (max by (cluster, mode, compliant) (colocation_decided_pods{compliant!="unknown"}))
+      sum by (cluster) (max by (cluster, mode) (colocation_decided_pods{job=~".*", compliant="yes"}))
+      / sum by (cluster) (max by (cluster, mode, compliant) (colocation_decided_pods{job=~".*", compliant!="unknown"}))
   - record: colocation:estimated_harm_avoided:ratio
-    expr: max by (cluster, mode) (colocation_estimated_harm_avoided / (colocation_estimated_harm_baseline > 0))
+    expr: max by (cluster, mode) (colocation_estimated_harm_avoided{job=~".*"} / (colocation_estimated_harm_baseline{job=~".*"} > 0))
 
 - name: colocation-findings
   rules:
@@ -28,66 +30,66 @@ groups:
   - record: colocation:aggressor_slowdown_ratio:max
     expr: >-
       max by (cluster, aggressor, aggressor_namespace, victim_namespace, severity, victim, finding, measure) (
-      colocation_aggressor_slowdown_ratio
-      or on (cluster, aggressor, victim_namespace) last_over_time(colocation_aggressor_slowdown_ratio[15m]))
+      colocation_aggressor_slowdown_ratio{job=~".*"}
+      or on (cluster, aggressor, victim_namespace) last_over_time(colocation_aggressor_slowdown_ratio{job=~".*"}[15m]))
   # The worst victim. A firing alert lasts down to half the threshold, so that a value near it does not flap.
   - record: colocation:aggressor_slowdown_ratio:worst
     expr: >-
       topk by (cluster, aggressor, victim_namespace) (1,
-      colocation:aggressor_slowdown_ratio:max{severity="critical"} > scalar(max(colocation:slowdown_ratio:threshold))
+      colocation:aggressor_slowdown_ratio:max{job="", severity="critical"} > scalar(max(colocation:slowdown_ratio:threshold{job=""}))
       or on (cluster, aggressor, victim_namespace) (
-      colocation:aggressor_slowdown_ratio:max > scalar(max(colocation:slowdown_ratio:threshold))
-      or colocation:aggressor_slowdown_ratio:max > scalar(max(colocation:slowdown_ratio:threshold)) / 2
-      and on (cluster, aggressor, victim_namespace) ALERTS{alertname="ColocationNoisyNeighbour", alertstate="firing"}))
+      colocation:aggressor_slowdown_ratio:max{job=""} > scalar(max(colocation:slowdown_ratio:threshold{job=""}))
+      or colocation:aggressor_slowdown_ratio:max{job=""} > scalar(max(colocation:slowdown_ratio:threshold{job=""})) / 2
+      and on (cluster, aggressor, victim_namespace) ALERTS{job="", alertname="ColocationNoisyNeighbour", alertstate="firing"}))
   # If the severity changes, the second part keeps the old alert until the new one fires.
   - alert: ColocationNoisyNeighbour
     expr: >-
       max by (cluster, aggressor, aggressor_namespace, victim_namespace, severity) (
-      colocation:aggressor_slowdown_ratio:worst
-      or ALERTS{alertname="ColocationNoisyNeighbour", alertstate="firing"} and on (cluster, aggressor, victim_namespace) (
-      colocation:aggressor_slowdown_ratio:worst unless on (cluster, aggressor, victim_namespace, severity)
-      ALERTS{alertname="ColocationNoisyNeighbour", alertstate="firing"}))
+      colocation:aggressor_slowdown_ratio:worst{job=""}
+      or ALERTS{job="", alertname="ColocationNoisyNeighbour", alertstate="firing"} and on (cluster, aggressor, victim_namespace) (
+      colocation:aggressor_slowdown_ratio:worst{job=""} unless on (cluster, aggressor, victim_namespace, severity)
+      ALERTS{job="", alertname="ColocationNoisyNeighbour", alertstate="firing"}))
     for: 30m
     labels:
       kind: compute
       namespace: "{{ $labels.victim_namespace }}"
     annotations:
       summary: >-
-        {{- range printf "colocation:aggressor_slowdown_ratio:worst{cluster=%q, aggressor=%q, victim_namespace=%q}" $labels.cluster $labels.aggressor $labels.victim_namespace | query -}}
+        {{- range printf "colocation:aggressor_slowdown_ratio:worst{job='', cluster=%q, aggressor=%q, victim_namespace=%q}" $labels.cluster $labels.aggressor $labels.victim_namespace | query -}}
         {{ .Labels.cluster }}: a noisy neighbour slows down {{ .Labels.victim }}{{ end }}
       description: >-
-        {{- range printf "colocation:aggressor_slowdown_ratio:worst{cluster=%q, aggressor=%q, victim_namespace=%q}" $labels.cluster $labels.aggressor $labels.victim_namespace | query -}}
+        {{- range printf "colocation:aggressor_slowdown_ratio:worst{job='', cluster=%q, aggressor=%q, victim_namespace=%q}" $labels.cluster $labels.aggressor $labels.victim_namespace | query -}}
         The {{ if eq .Labels.measure "waiting" }}pods{{ else }}requests{{ end }} of {{ .Labels.victim }}
         take {{ printf "100 * %f" .Value | query | first | value | printf "%.0f %%" }} longer next to it.
         {{- end }} The linked page has the evidence and the fix.
       runbook_url: >-
         http://localhost:8080/ui/finding?
-        {{- range printf "colocation:aggressor_slowdown_ratio:worst{cluster=%q, aggressor=%q, victim_namespace=%q}" $labels.cluster $labels.aggressor $labels.victim_namespace | query -}}
+        {{- range printf "colocation:aggressor_slowdown_ratio:worst{job='', cluster=%q, aggressor=%q, victim_namespace=%q}" $labels.cluster $labels.aggressor $labels.victim_namespace | query -}}
         name={{ .Labels.finding }}&{{ end -}}
         cluster={{ $labels.cluster | urlquery }}&namespace={{ $labels.victim_namespace | urlquery }}
   - record: colocation:incident_last_seen_timestamp_seconds:recent
     expr: >-
       max by (cluster, aggressor, kind, victim_namespace, severity, victim, finding, harm, node, resource)
-      (last_over_time(colocation_incident_last_seen_timestamp_seconds{worst="yes"}[5m])) > time() - 1800
+      (last_over_time(colocation_incident_last_seen_timestamp_seconds{job=~".*", worst="yes"}[5m])) > time() - 1800
   # The latest of the worst incidents.
   - record: colocation:incident_last_seen_timestamp_seconds:worst
     expr: >-
       topk by (cluster, aggressor, kind, victim_namespace) (1,
-      colocation:incident_last_seen_timestamp_seconds:recent{harm=~"oom_kill|eviction"}
-      or on (cluster, aggressor, kind, victim_namespace) colocation:incident_last_seen_timestamp_seconds:recent{severity="critical"}
-      or on (cluster, aggressor, kind, victim_namespace) colocation:incident_last_seen_timestamp_seconds:recent{severity="warning"}
-      or on (cluster, aggressor, kind, victim_namespace) colocation:incident_last_seen_timestamp_seconds:recent)
+      colocation:incident_last_seen_timestamp_seconds:recent{job="", harm=~"oom_kill|eviction"}
+      or on (cluster, aggressor, kind, victim_namespace) colocation:incident_last_seen_timestamp_seconds:recent{job="", severity="critical"}
+      or on (cluster, aggressor, kind, victim_namespace) colocation:incident_last_seen_timestamp_seconds:recent{job="", severity="warning"}
+      or on (cluster, aggressor, kind, victim_namespace) colocation:incident_last_seen_timestamp_seconds:recent{job=""})
   # It fires at once, and ends 30 minutes after the harm, or when the alert above takes over.
   # A pod's own crashes and limits have no series.
   - alert: ColocationIncident
     expr: >-
-      max by (cluster, aggressor, kind, victim_namespace, severity) (colocation:incident_last_seen_timestamp_seconds:worst)
-      unless on (cluster, aggressor, kind, victim_namespace) ALERTS{alertname="ColocationNoisyNeighbour", alertstate="firing"}
+      max by (cluster, aggressor, kind, victim_namespace, severity) (colocation:incident_last_seen_timestamp_seconds:worst{job=""})
+      unless on (cluster, aggressor, kind, victim_namespace) ALERTS{job="", alertname="ColocationNoisyNeighbour", alertstate="firing"}
     labels:
       namespace: "{{ $labels.victim_namespace }}"
     annotations:
       summary: >-
-        {{- range printf "colocation:incident_last_seen_timestamp_seconds:worst{cluster=%q, aggressor=%q, kind=%q, victim_namespace=%q}" $labels.cluster $labels.aggressor $labels.kind $labels.victim_namespace | query -}}
+        {{- range printf "colocation:incident_last_seen_timestamp_seconds:worst{job='', cluster=%q, aggressor=%q, kind=%q, victim_namespace=%q}" $labels.cluster $labels.aggressor $labels.kind $labels.victim_namespace | query -}}
         {{ .Labels.cluster }}: {{ .Labels.victim }}
         {{ if eq .Labels.harm "oom_kill" }}was killed
         {{- else if eq .Labels.harm "eviction" }}was evicted
@@ -96,13 +98,13 @@ groups:
         {{- else if eq .Labels.harm "restart" }}was restarted
         {{- else }}was slowed down{{ end }} on {{ .Labels.node }}{{ end }}
       description: >-
-        {{- range printf "colocation:incident_last_seen_timestamp_seconds:worst{cluster=%q, aggressor=%q, kind=%q, victim_namespace=%q}" $labels.cluster $labels.aggressor $labels.kind $labels.victim_namespace | query -}}
+        {{- range printf "colocation:incident_last_seen_timestamp_seconds:worst{job='', cluster=%q, aggressor=%q, kind=%q, victim_namespace=%q}" $labels.cluster $labels.aggressor $labels.kind $labels.victim_namespace | query -}}
         Resource: {{ or .Labels.resource "unknown" }}.
         {{ if .Labels.aggressor }}A neighbour took it.{{ else }}No neighbour can be named.{{ end }}
         The linked page has the evidence{{ if .Labels.finding }} and the fix{{ end }}.{{ end }}
       runbook_url: >-
         http://localhost:8080/ui/
-        {{- range printf "colocation:incident_last_seen_timestamp_seconds:worst{cluster=%q, aggressor=%q, kind=%q, victim_namespace=%q}" $labels.cluster $labels.aggressor $labels.kind $labels.victim_namespace | query -}}
+        {{- range printf "colocation:incident_last_seen_timestamp_seconds:worst{job='', cluster=%q, aggressor=%q, kind=%q, victim_namespace=%q}" $labels.cluster $labels.aggressor $labels.kind $labels.victim_namespace | query -}}
         {{ if .Labels.finding }}finding?name={{ .Labels.finding }}{{ else }}incidents?search={{ .Labels.node | urlquery }}{{ end }}&{{ end -}}
         cluster={{ $labels.cluster | urlquery }}&namespace={{ $labels.victim_namespace | urlquery }}
 
@@ -110,24 +112,24 @@ groups:
   rules:
   - alert: ColocationSourceStale
     expr: >-
-      time() - max by (cluster, source) (colocation_source_last_success_timestamp_seconds{source!~"nodes|regions"}) > 3600
-      or time() - max by (cluster, source) (colocation_source_last_success_timestamp_seconds{source="nodes"}) > 172800
-      or (time() - max by (cluster, source) (colocation_source_last_success_timestamp_seconds{source="regions"}) > 3600
-      and on (cluster) colocation_region_state)
+      time() - max by (cluster, source) (colocation_source_last_success_timestamp_seconds{job=~".*", source!~"nodes|regions"}) > 3600
+      or time() - max by (cluster, source) (colocation_source_last_success_timestamp_seconds{job=~".*", source="nodes"}) > 172800
+      or (time() - max by (cluster, source) (colocation_source_last_success_timestamp_seconds{job=~".*", source="regions"}) > 3600
+      and on (cluster) colocation_region_state{job=~".*"})
     for: 5m
     labels: {severity: warning}
     annotations:
       summary: "{{ $labels.cluster }}: source {{ $labels.source }} has not been collected for {{ $value | humanizeDuration }}"
       description: "Recommendations use increasingly old data. Run `colocate doctor` to find the cause."
   - alert: ColocationSourceFailing
-    expr: max by (cluster, source, reason) (colocation_source_failing) == 1
+    expr: max by (cluster, source, reason) (colocation_source_failing{job=~".*"}) == 1
     for: 30m
     labels: {severity: warning}
     annotations:
       summary: "{{ $labels.cluster }}: source {{ $labels.source }} fails: {{ $labels.reason }}"
       description: "Recent collections failed or were partial. Run `colocate doctor` to find the cause."
   - alert: ColocationCollectionGapsOpen
-    expr: max by (cluster, source, scope, reason) (colocation_source_gap_seconds{state="open"}) >= 900
+    expr: max by (cluster, source, scope, reason) (colocation_source_gap_seconds{job=~".*", state="open"}) >= 900
     for: 1h
     labels: {severity: warning}
     annotations:
@@ -137,83 +139,83 @@ groups:
   # delta() would miss. last_over_time() keeps an interruption of scraping from looking like a first loss.
   - alert: ColocationCollectionGapsLost
     expr: >-
-      max by (cluster, source, scope, reason) (colocation_source_gap_seconds{state="lost"})
-      - (max by (cluster, source, scope, reason) (last_over_time(colocation_source_gap_seconds{state="lost"}[1d] offset 1h))
-      or 0 * max by (cluster, source, scope, reason) (colocation_source_gap_seconds{state="lost"})) >= 900
+      max by (cluster, source, scope, reason) (colocation_source_gap_seconds{job=~".*", state="lost"})
+      - (max by (cluster, source, scope, reason) (last_over_time(colocation_source_gap_seconds{job=~".*", state="lost"}[1d] offset 1h))
+      or 0 * max by (cluster, source, scope, reason) (colocation_source_gap_seconds{job=~".*", state="lost"})) >= 900
     labels: {severity: warning}
     annotations:
       summary: "{{ $labels.cluster }}: source {{ $labels.source }} lost {{ $value | humanizeDuration }} of data: {{ $labels.reason }}"
       description: "The gaps are no longer retried. Run `colocate doctor` to see their time ranges and causes."
   - alert: ColocationStoreDamaged
-    expr: max by (kind) (colocation_store_damaged_files) > 0
+    expr: max by (kind) (colocation_store_damaged_files{job=~".*"}) > 0
     labels: {severity: warning}
     annotations:
       summary: "A damaged {{ $labels.kind }} file was moved aside"
       description: "Run `colocate doctor` to see what was lost, and check the disk. Delete the *.damaged-* files to clear this alert."
   - alert: ColocationStoreUnusable
-    expr: max by (kind) (colocation_store_unusable) == 1
+    expr: max by (kind) (colocation_store_unusable{job=~".*"}) == 1
     for: 5m
     labels: {severity: critical}
     annotations:
       summary: "The {{ $labels.kind }} file is damaged and must be restored"
       description: "Commands that need this file fail. Run `colocate store restore` with a backup."
   - alert: ColocationReplicaStale
-    expr: max by (instance) (colocation_replica_staleness_seconds) > 300
+    expr: max by (instance) (colocation_replica_staleness_seconds{job=~".*"}) > 300
     for: 5m
     labels: {severity: warning}
     annotations:
       summary: "Replica {{ $labels.instance }} has not reached the writer for {{ $value | humanizeDuration }}"
       description: "The replica serves its last snapshot and queues decisions on disk. Check the writer's pod and log."
   - alert: ColocationSnapshotOld
-    expr: min(colocation_snapshot_age_seconds) > 3600
+    expr: min(colocation_snapshot_age_seconds{job=~".*"}) > 3600
     for: 5m
     labels: {severity: warning}
     annotations:
       summary: "The snapshot is {{ $value | humanizeDuration }} old"
       description: "After advice.stale_after, only declared requirements are applied. Check the `learn` job."
   - alert: ColocationSnapshotUnreadable
-    expr: max(colocation_snapshot_failing) == 1
+    expr: max(colocation_snapshot_failing{job=~".*"}) == 1
     for: 5m
     labels: {severity: warning}
     annotations:
       summary: "The snapshot cannot be read"
       description: "The server uses the previous snapshot, if it has one. Run `colocate learn` to publish a new one."
   - alert: ColocationWebhookFailingOpen
-    expr: colocation:webhook_failed_open:ratio_5m > 0.01
+    expr: colocation:webhook_failed_open:ratio_5m{job=""} > 0.01
     for: 5m
     labels: {severity: critical}
     annotations:
       summary: "{{ $value | humanizePercentage }} of pods are admitted unchanged after an error"
       description: "See colocation_webhook_errors_total for the causes, and the server log for details."
   - alert: ColocationWebhookSlow
-    expr: colocation:webhook_duration_seconds:p99_5m > 1
+    expr: colocation:webhook_duration_seconds:p99_5m{job=""} > 1
     for: 5m
     labels: {severity: warning}
     annotations:
       summary: "The 99th percentile of the webhook latency is {{ $value | humanizeDuration }}"
       description: "The API server gives up after 2 s and admits the pod unchanged."
   - alert: ColocationDecisionsLost
-    expr: sum(increase(colocation_decisions_dropped_total[15m])) > 0
+    expr: sum(increase(colocation_decisions_dropped_total{job=~".*"}[15m])) > 0
     labels: {severity: warning}
     annotations:
       summary: "Decisions were dropped before they were stored"
       description: "The spool is full or cannot be written."
   - alert: ColocationModelDrifting
-    expr: max by (cluster, function) (abs(colocation_function_drift)) > 4
+    expr: max by (cluster, function) (abs(colocation_function_drift{job=~".*"})) > 4
     for: 1h
     labels: {severity: warning}
     annotations:
       summary: "{{ $labels.cluster }}: {{ $labels.function }} deviates from its model"
       description: "Recent durations are {{ $value | humanize }} standard deviations off. If this lasts, the next slice of time adapts the model."
   - alert: ColocationFewUsableActivations
-    expr: max by (cluster) (colocation_usable_activations_ratio) < 0.8
+    expr: max by (cluster) (colocation_usable_activations_ratio{job=~".*"}) < 0.8
     for: 3h
     labels: {severity: warning}
     annotations:
       summary: "{{ $labels.cluster }}: the node is known for only {{ $value | humanizePercentage }} of the activations"
       description: "Set openwhisk.invoker_namespace to read the invokers' logs. `colocate doctor` says what else is missing."
   - alert: ColocationModelHeldBack
-    expr: max by (cluster, reason) (colocation_model_held_back{reason="empty"}) == 1
+    expr: max by (cluster, reason) (colocation_model_held_back{job=~".*", reason="empty"}) == 1
     for: 6h
     labels: {severity: warning}
     annotations:
@@ -221,7 +223,7 @@ groups:
       description: "List the models with `colocate learn --list`, and select one with `--use`."
   # last_over_time() keeps the alert firing while the server restarts.
   - alert: ColocationTrialHalted
-    expr: max by (cluster, namespace) (last_over_time(colocation_trial_halted[5m])) == 1
+    expr: max by (cluster, namespace) (last_over_time(colocation_trial_halted{job=~".*"}[5m])) == 1
     labels: {severity: warning}
     annotations:
       summary: >-
@@ -231,7 +233,7 @@ groups:
         Advised pods were slower than held-out pods, or stayed Pending more often. See `colocate trial status`. To lift the halt, run
         `colocate trial reset --cluster {{ $labels.cluster }}{{ if ne $labels.namespace "_all" }} --namespace {{ $labels.namespace }}{{ end }}`.
   - alert: ColocationRegionAtResetLimit
-    expr: max by (cluster, namespace, stream_job, region) (colocation_region_state) == 5
+    expr: max by (cluster, namespace, stream_job, region) (colocation_region_state{job=~".*"}) == 5
     for: 1m
     labels: {severity: critical}
     annotations:

@@ -52,3 +52,10 @@ def test_rules_use_only_exported_metrics() -> None:
     exported = {metrics.name(family) for family in metrics.families()}
     for metric in re.findall(r"\bcolocation_\w+", (RULES / "rules.yaml").read_text()):
         assert re.sub(r"_(bucket|count|sum)$", "", metric) in exported, metric
+
+
+def test_every_selector_names_its_job_so_that_no_tenant_can_forge_it() -> None:
+    groups = yaml.safe_load((RULES / "rules.yaml").read_text())["groups"]
+    for rule in (rule for group in groups for rule in group["rules"]):
+        queries = [rule["expr"], *(text for text in rule.get("annotations", {}).values() if "| query" in text)]
+        assert re.findall(r"\b(?:colocation[_:][\w:]++|ALERTS)(?!\{job=)", " ".join(queries)) == []

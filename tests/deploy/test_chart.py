@@ -1,6 +1,7 @@
 """Check how the Helm chart turns values into objects, and which values it rejects."""
 
 import json
+import re
 import subprocess
 import tomllib
 from pathlib import Path
@@ -264,9 +265,14 @@ def test_alerts_and_dashboards_link_to_the_ingress() -> None:
         dashboards={"enabled": True},
         prometheusRule={"enabled": True, "slowdownThreshold": 1.5},
         monitoringLabels={"release": "stack"},
+        serviceMonitor=True,
     )
     [rules] = [item for item in objects if item["kind"] == "PrometheusRule"]
     assert rules["metadata"]["labels"]["release"] == "stack"
+    [pattern] = set(re.findall('job=~"([^"]*)"', str(rules)))
+    endpoints = [item["spec"]["endpoints"][0] for item in objects if item["kind"] == "ServiceMonitor"]
+    jobs = [endpoint["relabelings"][0]["replacement"] for endpoint in endpoints]
+    assert [bool(re.fullmatch(pattern, job)) for job in (*jobs, "colocation-advisor")] == [True, True, False]
     threshold, *others = rules["spec"]["groups"][1]["rules"]
     assert threshold["expr"] == "vector(1.5)"
     links = [rule["annotations"]["runbook_url"] for rule in others if "alert" in rule]

@@ -3,10 +3,12 @@
 import math
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import Any
+from typing import Any, TypeVar
 
 from prometheus_client.core import GaugeMetricFamily
 from prometheus_client.metrics_core import Metric
+
+_Rank = TypeVar("_Rank", float, tuple[float, ...])
 
 
 def gauge_from_counts(
@@ -32,12 +34,12 @@ def gauges_from_rows(
 
 
 def limit_by_namespace(
-    values: Mapping[tuple[str, ...], float], labels: Sequence[str], limit: int
-) -> dict[tuple[str, ...], float]:
+    values: Mapping[tuple[str, ...], _Rank], labels: Sequence[str], limit: int
+) -> dict[tuple[str, ...], _Rank]:
     """Keep the `limit` largest values of each ``cluster`` and ``victim_namespace``, so that every team can alert."""
     counts = Counter[tuple[str, str]]()
     largest = {}
-    for key, value in sorted(values.items(), key=lambda item: -item[1]):
+    for key, value in sorted(values.items(), key=lambda item: item[1], reverse=True):
         namespace = (key[labels.index("cluster")], key[labels.index("victim_namespace")])
         counts[namespace] += 1
         if counts[namespace] <= limit:

@@ -14,10 +14,12 @@ from featurestore.findings.published import read_incidents, read_plan
 from featurestore.records.finding_parts import Severity
 from featurestore.records.findings import Findings
 from featurestore.records.hourly_loss import DAY
-from featurestore.records.incidents import IncidentCause, rank_harm
+from featurestore.records.incidents import HarmKind, IncidentCause, rank_harm
 from featurestore.snapshot import Snapshot, map_function_namespaces
 from pipeline.workload_names import WorkloadName
 
+#: An incident alerts for this long. Until then, no lesser harm may displace its series.
+_ALERT_S: Final = 1800
 _LABELS: Final = (
     "cluster",
     "node",
@@ -37,11 +39,15 @@ _LABELS: Final = (
 def incident_metrics(snapshot: Snapshot, limit: int) -> Iterator[Metric]:
     """Yield each namespace's latest victims, except own failures, coincidences, and accepted or fixed harm."""
     last_seen: dict[tuple[str, ...], float] = {}
+    priorities: dict[tuple[str, ...], tuple[float, ...]] = {}
     for cluster in snapshot.clusters:
         for labels, at in _list_victims(snapshot, cluster):
             key = tuple(str(labels[name]) for name in _LABELS)
             last_seen[key] = max(at.timestamp(), last_seen.get(key, 0.0))
-    latest = limit_by_namespace(last_seen, _LABELS, limit)
+            can_alert = labels["worst"] == "yes" and snapshot.created.timestamp() - last_seen[key] <= _ALERT_S
+            urgency = len(HarmKind) - rank_harm(HarmKind(labels["harm"])) if can_alert else 0
+            priorities[key] = (urgency, last_seen[key])
+    latest = {key: last_seen[key] for key in limit_by_namespace(priorities, _LABELS, limit)}
     description = "When a shortage on a node last hurt a workload, within the last day"
     yield gauge_from_counts("colocation_incident_last_seen_timestamp_seconds", description, _LABELS, latest)
 

@@ -5,6 +5,8 @@
 {{- $url := include "advisor.url" . }}
 {{- if .Values.prometheusRule.enabled }}
 {{- $threshold := printf "vector(%g)" (float64 .Values.prometheusRule.slowdownThreshold) }}
+{{- $anyJob := `job=~".*"` }}
+{{- $job := ternary (printf `job=~"%s/%s(-webhook)?"` .Release.Namespace $name) $anyJob .Values.serviceMonitor }}
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
@@ -13,7 +15,7 @@ metadata:
     {{- toYaml . | nindent 4 }}
     {{- end }}
 spec:
-  {{- .Files.Get "files/rules.yaml" | replace $local $url | replace "vector(0.25)" $threshold | nindent 2 }}
+  {{- .Files.Get "files/rules.yaml" | replace $local $url | replace "vector(0.25)" $threshold | replace $anyJob $job | nindent 2 }}
 {{- end }}
 {{- if .Values.dashboards.enabled }}
 ---

@@ -40,6 +40,9 @@ spec:
       interval: 30s
       # The advisor's labels describe workloads, not the scraped pod.
       honorLabels: true
+      # The alerts select this job. No tenant's Service can have a name with a slash.
+      relabelings:
+        - {action: replace, targetLabel: job, replacement: "{{ $.Release.Namespace }}/{{ $service }}"}
       authorization:
         type: Bearer
         credentials: {name: {{ $reader }}, key: token}
