@@ -95,13 +95,19 @@ class ScrapeTargets:
         up = build_selector("up", match, 'metrics_path!="/metrics/cadvisor"')
         span_s += _POSTDATING_S + _BACKDATING_S
         promql = f"count by ({join_labels(ORIGIN_LABELS)}) (last_over_time({up}[{span_s}s]))"
+        ambiguous = defaultdict[tuple[str, str], set[PodName]](set)
         for series in source.instant(promql, to_datetime(until + _BACKDATING_S)):
             labels = series.labels
             pods = {
                 (labels[namespace], labels.get(pod, "")) for namespace, pod in _TARGET_PODS if namespace in labels
             }
-            if len(pods) < 2:  # otherwise the target itself exposes a series named ``up``
-                self._targets[labels.get("job", ""), labels.get("instance", "")] |= pods or {("", "")}
+            target = (labels.get("job", ""), labels.get("instance", ""))
+            if len(pods) < 2:
+                self._targets[target] |= pods or {("", "")}
+            else:  # The target exposes a series named ``up``, or Prometheus has copied a label from it.
+                ambiguous[target] |= {(namespace, "") for namespace, _ in pods}
+        for target, origins in ambiguous.items():
+            self._targets.setdefault(target, origins)
 
     def judge(self, labels: Labels, pod: PodName) -> Trust:
         """Return how far a series about a pod can be believed."""
