@@ -303,7 +303,7 @@ class Stage:
         """Add a pool with only the labels and zones that the instruction names."""
         match = re.search(r"add (\d+) nodes? like n(\d+).* taint (\S+)=(\S+):(\w+)", instruction)
         count, example, key, value, effect = match.groups()
-        labels = dict(re.findall(r"(\S+)=([\w-]+)(?=[ ,;]|$)", instruction))
+        labels = dict(re.findall(r"(\S+)=([\w.-]+)(?=[ ,;]|$)", instruction))
         zones = [zone for nodes, zone in re.findall(r"(\d+) in (z\d)", instruction) for _ in range(int(nodes))]
         for number in range(int(count)):
             node = build_node(self._scenario, int(example))
