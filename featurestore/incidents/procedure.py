@@ -152,7 +152,7 @@ class _Investigation:
         ledger, growth = self._measure_growth(episode, ledger, harms)
         growers = list_growers(episode, ledger, growth)
         victims = exclude_takers(episode, harms, growers)
-        # What a tenant does to its own pods is no excuse towards other tenants.
+        # A pod that its own namespace has hurt can still be blamed for harm to other namespaces.
         harmed = _list_namespaces(episode.timeline.pods[harm.row].workload for harm in victims)
         excused = excused - {name for name in self_harmed if harmed - _list_namespaces([name])}
         blame = assign_blame(episode, symptoms, victims, growth, growers, excused)

@@ -48,7 +48,7 @@ OWNER_PATHS: Final = {
 #: A selector is copied into the pods of other tenants, which a huge one could make too large to be stored.
 _MAX_SELECTOR_BYTES: Final = 2048
 _MAX_SELECTOR_CONDITIONS: Final = 20
-#: How a list fails if the API server cannot encode one of its objects.
+#: The error reasons of a list with an object that the API server cannot encode.
 _ENCODING_FAILURES: Final = ("not_json", "status_500")
 
 

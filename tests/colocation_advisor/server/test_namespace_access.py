@@ -178,8 +178,8 @@ def test_a_teams_id_opens_the_same_finding_for_both(client: httpx.Client) -> Non
         return client.get(f"/v1/pages/findings?search={name}", headers=headers).text.replace(name, "")
 
     originals = {
-        (each["slowdown"], each["last_seen"]): each
-        for each in client.get("/v1/findings", headers=ADMIN).json()["findings"]
+        (finding["slowdown"], finding["last_seen"]): finding
+        for finding in client.get("/v1/findings", headers=ADMIN).json()["findings"]
     }
     for finding in client.get("/v1/findings").json()["findings"]:
         original = originals[finding["slowdown"], finding["last_seen"]]

@@ -15,8 +15,13 @@ def test_a_newer_slowdown_displaces_a_kill_only_after_its_alert(minutes_ago: int
     slowed = IncidentVictim(workload=WEB, harm=[HarmKind.LATENCY])
     incidents = [build_kill(minutes_ago), build_kill(1, resource=SharedResource.CPU, victims=[slowed])]
     rows = [
-        {"cluster": "c1", "id": each.id, "last_seen": each.last_seen, "document": msgspec.json.encode(each)}
-        for each in incidents
+        {
+            "cluster": "c1",
+            "id": incident.id,
+            "last_seen": incident.last_seen,
+            "document": msgspec.json.encode(incident),
+        }
+        for incident in incidents
     ]
     [family] = incident_metrics(snapshot(UNTIL, {"incidents": rows}), 1)
     assert [sample.labels["harm"] for sample in family.samples] == [kept]
