@@ -15,7 +15,7 @@ from grafana_foundation_sdk.models.dashboard import (
     VariableSort,
 )
 
-from dashboards.panels import DATA_SOURCE
+from dashboards.panels import ADVISOR_JOB, DATA_SOURCE, select_job
 
 #: Selects the clusters of `cluster_variable`.
 CLUSTER: Final = 'cluster=~"$cluster"'
@@ -73,7 +73,8 @@ def build_dashboard(
 
 def query_variable(name: str, query: str, regex: str = "") -> Builder[VariableModel]:
     """Create a multi-value variable from a ``label_values(METRIC, LABEL)`` query; the default is All."""
-    variable = builders.QueryVariable(name).query(query).datasource(DATA_SOURCE).multi(True).include_all(True)
+    variable = builders.QueryVariable(name).query(select_job(query)).datasource(DATA_SOURCE)
+    variable.multi(True).include_all(True)
     variable.all_value(_ALL).refresh(VariableRefresh.ON_TIME_RANGE_CHANGED).sort(VariableSort.ALPHABETICAL_ASC)
     variable.current(VariableOption(selected=True, text=["All"], value=["$__all"]))
     return variable.regex(regex) if regex else variable
@@ -81,13 +82,13 @@ def query_variable(name: str, query: str, regex: str = "") -> Builder[VariableMo
 
 def single_value_variable(name: str, query: str) -> Builder[VariableModel]:
     """Create a variable that selects exactly one result of a ``label_values(METRIC, LABEL)`` query."""
-    variable = builders.QueryVariable(name).query(query).datasource(DATA_SOURCE)
+    variable = builders.QueryVariable(name).query(select_job(query)).datasource(DATA_SOURCE)
     return variable.refresh(VariableRefresh.ON_TIME_RANGE_CHANGED).sort(VariableSort.ALPHABETICAL_ASC)
 
 
 def cluster_variable() -> Builder[VariableModel]:
     """Create the variable that selects clusters. A new one has no model, and an imported one has no source."""
-    series = '{__name__=~"colocation_source_rows_total|colocation_model_info"}'
+    series = f'{{{ADVISOR_JOB}, __name__=~"colocation_source_rows_total|colocation_model_info"}}'
     return query_variable("cluster", f"label_values({series}, cluster)")
 
 

@@ -30,6 +30,8 @@ from grafana_foundation_sdk.models.prometheus import PromQueryFormat
 
 #: The data source that a dashboard's variable chooses.
 DATA_SOURCE = DataSourceRef(type_val="prometheus", uid="${datasource}")
+#: Any pod can expose the advisor's metrics. The chart replaces this matcher with the advisor's job, as in the alerts.
+ADVISOR_JOB = 'job=~".*"'
 
 #: Table columns to hide: the query time and the labels that Prometheus adds.
 _HIDDEN = ("Time", "__name__", "instance", "job")
@@ -64,6 +66,8 @@ _WORDS = {
     "holdout": "by pod",
     "switchback": "by period",
 }
+#: A metric's name and its matchers. A name in the value of ``__name__`` does not match.
+_METRIC = re.compile(r'(?<!["|])(colocation_\w+)(?:\{(.*?)\})?')
 _SELECTOR = re.compile(r"(colocation_\w+(?:\{.*?\})?)(\[.*?\])?")
 
 
@@ -77,6 +81,18 @@ class Query(NamedTuple):
 def merge_replicas(expr: str, *by: str) -> str:
     """Wrap an expression so that identical series from several replicas count once."""
     return f"max by ({', '.join(by)}) ({expr})"
+
+
+def select_job(expr: str) -> str:
+    """Add `ADVISOR_JOB` to the selector of each metric in an expression."""
+
+    def add_matcher(match: re.Match[str]) -> str:
+        name, matchers = match.groups()
+        if matchers:
+            return f"{name}{{{ADVISOR_JOB}, {matchers}}}"
+        return f"{name}{{{ADVISOR_JOB}}}"
+
+    return _METRIC.sub(add_matcher, expr)
 
 
 class _PanelBuilder(Protocol):
@@ -252,7 +268,7 @@ def _thresholds(*steps: Threshold) -> builders.ThresholdsConfig:
 
 
 def _target(query: Query, index: int, *, as_table: bool = False) -> prometheus.Dataquery:
-    target = prometheus.Dataquery().expr(query.expr).ref_id(_letter(index)).datasource(DATA_SOURCE)
+    target = prometheus.Dataquery().expr(select_job(query.expr)).ref_id(_letter(index)).datasource(DATA_SOURCE)
     if as_table:
         return target.instant().format(PromQueryFormat.TABLE)
     return target.range().legend_format(query.legend or "__auto")

@@ -8,7 +8,9 @@ from collections.abc import Sequence
 from contextlib import closing
 from datetime import datetime, timedelta
 from functools import partial
+from pathlib import Path
 from typing import Final
+from urllib.parse import quote
 
 import structlog
 from duckdb import DuckDBPyConnection
@@ -48,20 +50,30 @@ _log = structlog.get_logger(__name__)
 
 
 def update_findings(settings: Settings, store: Store, cluster: str, at: datetime) -> None:
-    """Assess the cluster's active model, its incidents and its current objects. Save the findings and the plots."""
+    """Assess the cluster's active model, its incidents and its current objects. Save the findings and the plots.
+
+    The plan reads every tenant's manifests, and none of them may hold back the findings. A job that runs out of time
+    or memory is killed, so an assessment that follows an unfinished one leaves the manifests out.
+    """
     api = next((entry.kubernetes for entry in settings.clusters if entry.name == cluster), None)
     prometheus = next((entry.prometheus for entry in settings.clusters if entry.name == cluster), None)
     policy = client_factories.build_policy(settings, cluster)
+    unfinished = Path(f"{store.path}.assessing.{quote(cluster, safe='')}")
     # Without the lock, a slow training could replace the findings of a newer collection.
     with FileLock(f"{store.path}.findings.lock"):
         snapshot = store.read(lambda con: build_snapshot(con, at))
+        was_interrupted = unfinished.exists()
+        unfinished.touch()
         try:
-            findings = assess_store(store, snapshot, cluster, api, policy, prometheus)
-        except Exception:  # The plan reads every tenant's manifests. None of them may hold back the findings.
+            findings = assess_store(
+                store, snapshot, cluster, api, policy, prometheus, was_interrupted=was_interrupted
+            )
+        except Exception:
             _log.exception("failed to make the plan", cluster=cluster)
             findings = published.rank_model(snapshot, cluster)
             findings = replace(findings, notes=[published.NO_PLAN_NOTE, *findings.notes])
         store.write(lambda con: findings_table.replace_findings(con, cluster, findings))
+        unfinished.unlink()
         if cluster in snapshot.models:
             save_plots(store, snapshot, cluster, findings)
 
@@ -74,10 +86,12 @@ def assess_store(
     policy: Policy,
     prometheus: PrometheusSettings | None = None,
     length: timedelta = DAY,
+    *,
+    was_interrupted: bool = False,
 ) -> Findings:
     """Apply `assess` to a cluster's model in the snapshot and its history in the store.
 
-    The findings report the last `length` of the data.
+    The findings report the last `length` of the data. If the last attempt `was_interrupted`, the `api` is not read.
     """
     evidence = published.read_evidence(snapshot, cluster, length)
     windows = WINDOWS.empty_table()
@@ -92,7 +106,7 @@ def assess_store(
         if newest:
             windows = window_queries.read_windows(store, cluster, newest)
     options = AssessmentOptions(
-        read_state=partial(_read_state, api),
+        read_state=partial(_read_state, api, was_interrupted),
         read_throttling=partial(_read_throttling, prometheus),
         previous=published.read_plan(snapshot, cluster),
         functions=published.list_functions(snapshot, cluster),
@@ -131,9 +145,13 @@ def _measure_reach(
     return function_remedy.WebhookReach(starts, list_avoidable(recognised, snapshot, cluster, policy))
 
 
-def _read_state(api: KubernetesSettings | None) -> ClusterState:
+def _read_state(api: KubernetesSettings | None, was_interrupted: bool) -> ClusterState:
     if api is None:
         raise BadInput("no connection to it is configured")
+    if was_interrupted:
+        raise BadInput(
+            "the last attempt did not finish; if this recurs, raise schedule.job_limit or the memory limit"
+        )
     client = client_factories.connect_kubernetes(api)
     objects = workloads.read_objects(client.list, function_labels=api.function_labels)
     return read_cluster_state(client.list, objects, resolve_context(api.kubeconfig, api.context))

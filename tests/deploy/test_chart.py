@@ -12,6 +12,7 @@ import yaml
 
 from jobs.config import Settings
 from jobs.streams.regions.operator_deployer import MANAGED_LABELS, METRICS_PORT
+from tests.support.dashboards import queries
 from tests.support.renderers import DEPLOY, find_program
 
 pytestmark = pytest.mark.slow
@@ -280,6 +281,8 @@ def test_alerts_and_dashboards_link_to_the_ingress() -> None:
     [boards] = [item["data"] for item in objects if item["metadata"]["labels"].get("grafana_dashboard") == "1"]
     addresses = [json.loads(text)["templating"]["list"][-1]["query"] for text in boards.values()]
     assert addresses == 5 * ["https://advisor.example"]
+    expressions = [query for text in boards.values() for query in queries(json.loads(text))]
+    assert set(re.findall(r'\bjob=~"([^"]*)"', str(expressions))) == {pattern}
 
 
 @pytest.mark.parametrize(

@@ -3,10 +3,10 @@
 {{- /* `python -m dashboards.generate` writes the files. Their links lead to a local server. */}}
 {{- $local := "http://localhost:8080" }}
 {{- $url := include "advisor.url" . }}
-{{- if .Values.prometheusRule.enabled }}
-{{- $threshold := printf "vector(%g)" (float64 .Values.prometheusRule.slowdownThreshold) }}
 {{- $anyJob := `job=~".*"` }}
 {{- $job := ternary (printf `job=~"%s/%s(-webhook)?"` .Release.Namespace $name) $anyJob .Values.serviceMonitor }}
+{{- if .Values.prometheusRule.enabled }}
+{{- $threshold := printf "vector(%g)" (float64 .Values.prometheusRule.slowdownThreshold) }}
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
@@ -18,6 +18,8 @@ spec:
   {{- .Files.Get "files/rules.yaml" | replace $local $url | replace "vector(0.25)" $threshold | replace $anyJob $job | nindent 2 }}
 {{- end }}
 {{- if .Values.dashboards.enabled }}
+{{- $anyJobInJson := replace `"` `\"` $anyJob }}
+{{- $jobInJson := replace `"` `\"` $job }}
 ---
 apiVersion: v1
 kind: ConfigMap
@@ -29,7 +31,7 @@ metadata:
   namespace: {{ .Values.dashboards.namespace | default .Release.Namespace | quote }}
 data:
   {{- range $path, $_ := .Files.Glob "files/dashboards/*.json" }}
-  colocation-{{ base $path }}: {{ $.Files.Get $path | replace $local $url | quote }}
+  colocation-{{ base $path }}: {{ $.Files.Get $path | replace $local $url | replace $anyJobInJson $jobInJson | quote }}
   {{- end }}
 {{- end }}
 {{- end }}

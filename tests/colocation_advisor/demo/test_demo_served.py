@@ -303,3 +303,13 @@ def test_every_rule_expression_is_valid(scraped: PanelChecker, repository: Path)
         result = scraped.series(rule["expr"])
         if "record" in rule and "colocation:" not in rule["expr"]:  # This server records nothing itself.
             assert result, rule["record"]
+
+
+@needs_prometheus
+@pytest.mark.prometheus
+@pytest.mark.parametrize("name", DASHBOARDS)
+def test_dashboard_for_one_job_shows_no_series_of_another(scraped: PanelChecker, name: str) -> None:
+    text = json.dumps(DOCUMENTS[name])
+    restricted = json.loads(text.replace(r"job=~\".*\"", r"job=~\"another\""))
+    assert set(scraped.empty(restricted)) == {panel["title"] for panel in panels(restricted)}
+    assert not any(scraped.choices(restricted).values())
