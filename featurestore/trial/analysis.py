@@ -144,14 +144,21 @@ def find_harmed_namespaces(
                 measurements = replace(measurements, scores=replace(measurements.scores, values=scores))
             return build_result(trial, measurements, now)
 
+        def remains_without(namespace: str) -> bool:
+            return analyze(namespace, inside=False).verdict in HARMFUL_VERDICTS
+
         coverage = read_coverage(con, trial, now)
         _collect_pods(con, trial, coverage, confirmed_only)
         largest_first = "SELECT namespace FROM counted GROUP BY 1 ORDER BY count(*) DESC, 1"
         namespaces = [namespace for (namespace,) in con.execute(largest_first).fetchall()]
         # The stored score of a period mixes the latency of all namespaces.
-        rescorer = PeriodRescorer(con, trial) if trial.design == "switchback" and len(namespaces) > 1 else None
-        if all(analyze(namespace, inside=False).verdict in HARMFUL_VERDICTS for namespace in namespaces):
-            return None
+        rescorer = PeriodRescorer(con, trial) if trial.design == "switchback" else None
+        unenrolled = rescorer.list_namespaces().difference(namespaces) if rescorer else set()
+        if all(map(remains_without, unenrolled)):
+            if all(map(remains_without, namespaces)):
+                return None
+            if len(namespaces) == 1:  # Only its pods got advice, so the harm to the others counts against it.
+                rescorer = None
         results = {namespace: analyze(namespace, inside=True) for namespace in namespaces if namespace}
         return {namespace: result for namespace, result in results.items() if result.verdict in HARMFUL_VERDICTS}
 

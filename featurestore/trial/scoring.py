@@ -251,15 +251,23 @@ class PeriodRescorer:
         """
         self._namespaces: dict[str, str] = dict(con.execute(enrolled, [trial.id]).fetchall())
 
+    def list_namespaces(self) -> set[str]:
+        """Return the namespaces whose latency is part of a score, even if they have enrolled no pod."""
+        workloads = {workload for log_latency, _, _ in self._periods.values() for workload in log_latency}
+        return set(map(self._find_namespace, workloads))
+
     def score(self, unit: str, namespace: str, *, inside: bool) -> float:
         """Return the score of a period, or NaN if the selected workloads have no latency or no reference."""
         log_latency, pods, references = self._periods[unit]
         selected = {
             workload: value
             for workload, value in log_latency.items()
-            if (self._namespaces.get(workload, WorkloadName.parse(workload).namespace) == namespace) == inside
+            if (self._find_namespace(workload) == namespace) == inside
         }
         return score_period(selected, pods, references)
+
+    def _find_namespace(self, workload: str) -> str:
+        return self._namespaces.get(workload, WorkloadName.parse(workload).namespace)
 
 
 def _measure_period(con: DuckDBPyConnection, trial: Trial, span: Period) -> dict[str, object]:

@@ -161,7 +161,7 @@ class DiskSettings(SettingsGroup):
     )
     symmetric: bool = Field(
         False,
-        description="also keep a pod off drives whose current users have required anti-affinity against it",
+        description="also keep a pod off drives whose users in its namespace have required anti-affinity to it",
     )
 
     @property

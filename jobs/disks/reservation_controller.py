@@ -2,9 +2,10 @@
 
 It replaces csi-baremetal's own controller; the two must not run together. A Lease elects one active process. Each
 decision is written with optimistic concurrency, and the next one waits until the cache shows it, so that no capacity
-is reserved twice.
+is reserved twice. Namespaces take turns, and a reservation is withdrawn once its pod or a claim is gone.
 """
 
+import math
 import threading
 import time
 from collections.abc import Callable, Collection, Mapping
@@ -17,12 +18,12 @@ from jobs.runtime.periodic import PeriodicTask
 from pipeline.clients import api_paths
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.clients.lease import Lease
-from pipeline.disk_records import Reservation
+from pipeline.disk_records import DiskPod, Reservation
 from pipeline.errors import BadInput, SourceError
 from rules.disks import automatic_taints
 from rules.disks.inventory import Inventory
 from rules.disks.plan import Plan, plan_volumes
-from rules.disks.reservations import decided_spec, reservation_name
+from rules.disks.reservations import decided_spec
 from rules.disks.taints import taint_of
 
 _log = structlog.get_logger(__name__)
@@ -66,38 +67,42 @@ class ReservationController:
         self._pending_taints: dict[str, tuple[str, float]] = {}
         self._unused_since: dict[str, float] = {}
         self._retries: dict[str, tuple[int, float]] = {}
+        self._last_turns: dict[str, float] = {}
 
     def reconcile(self) -> None:
-        """Decide at most one pending reservation, or else update the taints of dedicated drives.
+        """Update the taints of dedicated drives, and decide at most one reservation.
 
         Does nothing unless this process is the leader and the cache reflects its earlier writes.
         """
-        inventory = self._inventory()
-        if inventory is None or not self._is_leader() or not self._cache_has_writes(inventory):
-            return
-        try:
-            for reservation in inventory.objects.reservations:
-                if reservation.status == "REQUESTED" and self._is_due(reservation.name):
-                    try:
-                        written = self._decide(reservation, inventory)
-                    except SourceError as error:
-                        if not error.reason.startswith("status_4"):
-                            raise
-                        # One rejected write must not block the other reservations.
-                        self._postpone(reservation.name)
-                        _log.warning(
-                            "could not update a reservation; will retry",
-                            reservation=reservation.name,
-                            error=str(error),
-                        )
-                        written = True
-                    if written:
-                        return  # The next decision must see this write.
-            if inventory is not self._last_inventory or self._unused_since:
-                self._reconcile_taints(inventory)
-                self._last_inventory = inventory
-        except SourceError as error:
-            _log.warning("could not reconcile reservations; will retry", error=str(error))
+        for step in (self._reconcile_taints, self._decide_next):
+            inventory = self._inventory()
+            if inventory is None or not self._is_leader() or not self._cache_has_writes(inventory):
+                return
+            try:
+                step(inventory)
+            except SourceError as error:
+                _log.warning("could not reconcile reservations; will retry", error=str(error))
+
+    def _decide_next(self, inventory: Inventory) -> None:
+        """Decide one reservation of the namespace that has waited longest."""
+        undecided = [each for each in inventory.objects.reservations if _needs_decision(each, inventory)]
+        undecided.sort(key=lambda each: self._last_turns.get(each.namespace, -math.inf))
+        for reservation in undecided:
+            if not self._is_due(reservation.name):
+                continue
+            self._last_turns[reservation.namespace] = self._clock()
+            try:
+                if self._decide(reservation, inventory):
+                    return  # The next decision must see this write.
+            except SourceError as error:
+                if not error.reason.startswith("status_4"):
+                    raise
+                # One rejected write must not block the other reservations.
+                self._postpone(reservation.name)
+                _log.warning(
+                    "could not update a reservation; will retry", reservation=reservation.name, error=str(error)
+                )
+                return
 
     def _cache_has_writes(self, inventory: Inventory) -> bool:
         """Return whether the cache shows this controller's recent writes, ignoring those that have timed out."""
@@ -135,11 +140,11 @@ class ReservationController:
         path = api_paths.RESERVATIONS.path(None, reservation.name)
         current: dict[str, Any] = msgspec.json.decode(self._api.get(path))
         spec = current.get("spec") or {}
-        if spec.get("Status") != "REQUESTED":
+        if spec.get("Status") != reservation.status:
             return False
         plan = self._plan(reservation, inventory)
-        decided = None if plan is None else decided_spec(spec, plan, inventory.node_ids)
-        if plan is None or decided is None:
+        decided = decided_spec(spec, plan, inventory.node_ids)
+        if decided is None:
             self._postpone(reservation.name)
             return False
         self._retries.pop(reservation.name, None)
@@ -159,19 +164,11 @@ class ReservationController:
         _log.info("reservation decided", reservation=reservation.name, status=decided["Status"])
         return True
 
-    def _plan(self, reservation: Reservation, inventory: Inventory) -> Plan | None:
-        """Plan a reservation's volumes on the requested nodes, or return None if its pod is not in the cache."""
-        pod = next(
-            (
-                candidate
-                for candidate in inventory.objects.pods
-                if candidate.namespace == reservation.namespace
-                and reservation_name(candidate.namespace, candidate.name) == reservation.name
-            ),
-            None,
-        )
-        if pod is None:
-            return None
+    def _plan(self, reservation: Reservation, inventory: Inventory) -> Plan:
+        """Plan a reservation's volumes on the requested nodes, or withdraw one that has been granted."""
+        pod = _find_pod(reservation, inventory)
+        if pod is None or reservation.status == "RESERVED":
+            return Plan("REJECTED")
         nodes = [inventory.node_names.get(node_id, node_id) for node_id in reservation.requested]
         try:
             plan = plan_volumes(pod, inventory, nodes, sequential=self._sequential, symmetric=self._symmetric)
@@ -183,6 +180,8 @@ class ReservationController:
             return Plan("REJECTED")
 
     def _reconcile_taints(self, inventory: Inventory) -> None:
+        if inventory is self._last_inventory and not self._unused_since:
+            return
         now = self._clock()
         unused_since = {}
         for change in automatic_taints.taint_changes(inventory):
@@ -196,8 +195,33 @@ class ReservationController:
             except SourceError as error:
                 if error.reason != "status_404":
                     raise
-            unused_since.pop(change.capacity, None)
+            if change.action == "drop":
+                self._pending_taints[change.capacity] = ("", now + _CACHE_SYNC_TIMEOUT_S)
+                del unused_since[change.capacity]
         self._unused_since = unused_since
+        self._last_inventory = inventory
+
+
+def _find_pod(reservation: Reservation, inventory: Inventory) -> DiskPod | None:
+    name = reservation.name.removeprefix(f"{reservation.namespace}-")
+    return inventory.pods.get((reservation.namespace, name))
+
+
+def _needs_decision(reservation: Reservation, inventory: Inventory) -> bool:
+    """Return whether a pod waits for a reservation, or whether a granted one is no longer needed."""
+    has_pod = _find_pod(reservation, inventory) is not None
+    if reservation.status == "RESERVED":
+        return not (has_pod and _has_claims(reservation, inventory))
+    return reservation.status == "REQUESTED" and has_pod
+
+
+def _has_claims(reservation: Reservation, inventory: Inventory) -> bool:
+    """Return whether claims, which count towards the namespace's quota, cover all reserved space."""
+    for reserved in reservation.requests:
+        claim = inventory.claims.get((reservation.namespace, reserved.request.name))
+        if claim is None or claim.size < reserved.request.size:
+            return False
+    return True
 
 
 class ControllerRunner:

@@ -159,7 +159,7 @@ class ReservingPlanner:
             (candidate for candidate in inventory.objects.reservations if candidate.name == name), None
         )
         if reservation is not None and reservation.namespace not in ("", disk_pod.namespace):
-            return Plan("REQUEUE", waits=(f"reservation {name}, which belongs to namespace {reservation.namespace}",))
+            return Plan("REQUEUE", waits=(f"reservation {name}, which belongs to another namespace",))
         step = next_step(reservation, nodes, inventory.node_ids)
         if step.error:
             raise BadInput(step.error)

@@ -1,10 +1,15 @@
 """Parse ConsistentRegion resources, each a part of a stream job that checkpoints and recovers as a unit."""
 
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
 
 from pipeline.errors import JSON_ERRORS, BadInput
+
+# A tenant can write these objects. A number that the store cannot hold would fail the batch of all namespaces.
+_Int32 = Annotated[int, msgspec.Meta(ge=-(2**31), le=2**31 - 1)]
+_Int64 = Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)]
+_EpochMilliseconds = Annotated[int, msgspec.Meta(ge=0, le=2**43)]  # until the year 2248
 
 
 class _Meta(msgspec.Struct):
@@ -14,17 +19,17 @@ class _Meta(msgspec.Struct):
 
 
 class _Spec(msgspec.Struct, rename="camel"):
-    region_index: int
+    region_index: _Int32
     trigger: str = ""
-    pes_in_region: list[int] = []
+    pes_in_region: list[_Int32] = []
 
 
 class Span(msgspec.Struct, frozen=True, rename="camel"):
     """A completed checkpoint (drain) or reset of a stream job, with its start and duration in milliseconds."""
 
-    seq_id: int
-    started_at: int
-    milliseconds: int
+    seq_id: _Int64
+    started_at: _EpochMilliseconds
+    milliseconds: _Int32
 
 
 class RegionState(msgspec.Struct, frozen=True, rename="camel"):
@@ -32,16 +37,16 @@ class RegionState(msgspec.Struct, frozen=True, rename="camel"):
 
     state: str = "STARTED"
     region_healthy: bool = False
-    current_seq_id: int = msgspec.field(default=1, name="currentSeqID")
-    last_completed_seq_id: int = msgspec.field(default=0, name="lastCompletedSeqID")
-    current_reset_attempt: int = 0
-    current_max_reset_attempts: int = 0
-    avg_drain_time_metric: int = 0
-    avg_reset_time_metric: int = 0
+    current_seq_id: _Int64 = msgspec.field(default=1, name="currentSeqID")
+    last_completed_seq_id: _Int64 = msgspec.field(default=0, name="lastCompletedSeqID")
+    current_reset_attempt: _Int64 = 0
+    current_max_reset_attempts: _Int64 = 0
+    avg_drain_time_metric: _Int64 = 0
+    avg_reset_time_metric: _Int64 = 0
     last_consistent_state_time: int = 0
     last_reset_time: int = 0
-    last_completed_drain: int = -1
-    last_completed_reset: int = -1
+    last_completed_drain: _Int64 = -1
+    last_completed_reset: _Int64 = -1
     recent_drains: tuple[Span, ...] = ()
     recent_resets: tuple[Span, ...] = ()
 

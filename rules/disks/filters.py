@@ -1,7 +1,8 @@
 """Filters that remove the drives on which a pod may not put its volumes.
 
 All filters except `filter_pod_bound` look at single capacities and commute. `filter_pod_bound` runs on what they
-leave, and `rules.disks.drive_assignment` checks sizes last.
+leave, and `rules.disks.drive_assignment` checks sizes last. The scheduler shows the reasons to the pod's owner, so
+they name nothing of another namespace.
 """
 
 from collections.abc import Callable, Mapping
@@ -35,13 +36,16 @@ def filter_suspended(offer: Offer, plan_request: PlanRequest) -> Offer:
 def filter_foreign_dedicated(offer: Offer, plan_request: PlanRequest) -> Offer:
     """Remove drives dedicated to other applications. This applies to pods without annotations too."""
     capacities = offer.columns.capacities
-    tolerated = plan_request.affinities.tolerations
+    pod = plan_request.pod
+    tolerated = {taint for taint in plan_request.affinities.tolerations if not taints.is_foreign(taint, pod)}
 
     def foreign(taint: str) -> bool:
-        return bool(taint) and not (taint in tolerated or taints.matches_pod(taint, plan_request.pod))
+        return bool(taint) and not (taint in tolerated or taints.matches_pod(taint, pod))
 
     def explain(index: int) -> str:
-        return f"dedicated: {capacities[index].name} reserved for {taints.taint_of(capacities[index])}"
+        taint = taints.taint_of(capacities[index])
+        owner = "another namespace" if taints.is_foreign(taint, pod) else taint
+        return f"dedicated: {capacities[index].name} reserved for {owner}"
 
     return _remove_capacities(offer, offer.columns.taint.where(foreign), explain)
 
@@ -221,10 +225,13 @@ def exclusions_by_labels(pod: DiskPod, affinities: Affinities, inventory: Invent
 
 
 def exclusions_by_other_pods(pod: DiskPod, inventory: Inventory) -> Exclusions:
-    """Map each drive whose pods have required anti-affinity to this pod to a reason for avoiding it."""
+    """Map each drive whose pods have required anti-affinity to this pod to a reason for avoiding it.
+
+    Only pods of its namespace count. Otherwise, a small volume on each drive could lock another tenant out.
+    """
     exclusions: dict[str, str] = {}
     for other, labels in inventory.anti_affinity_pods:
-        if any(label.matches(pod.labels, pod.namespace) for label in labels):
+        if other.namespace == pod.namespace and any(label.matches(pod.labels, pod.namespace) for label in labels):
             _exclude_drives_of(exclusions, pod, other, inventory, "anti-affinity of others")
     return exclusions
 
@@ -242,7 +249,8 @@ def _exclude_drives_of(
     exclusions: dict[str, str], pod: DiskPod, other: DiskPod, inventory: Inventory, rule: str
 ) -> None:
     key = (other.namespace, other.name)
+    user = "/".join(key) if other.namespace == pod.namespace else "a pod of another namespace"
     if key != (pod.namespace, pod.name):
         for drive in inventory.drives_by_pod.get(key, ()):
             for capacity in inventory.capacities_by_drive.get(drive, ()):
-                exclusions.setdefault(capacity.name, f"{rule}: drive {drive} used by {other.namespace}/{other.name}")
+                exclusions.setdefault(capacity.name, f"{rule}: drive {drive} used by {user}")

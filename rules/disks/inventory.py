@@ -125,7 +125,7 @@ def build_inventory(objects: DiskObjects) -> Inventory:
     for pod in objects.pods:
         for claim in pod.claims:
             mounted.setdefault((pod.namespace, claim), []).append(pod)
-    claimed = {claim.volume: claim for claim in objects.claims if claim.volume}
+    claimed = {(claim.namespace, claim.volume): claim for claim in objects.claims if claim.volume}
     users: dict[str, list[DriveUser]] = {}
     unowned: dict[str, list[str]] = {}
     consumed: dict[str, list[int]] = {}
@@ -227,10 +227,10 @@ def _node_ids(objects: DiskObjects) -> dict[str, str]:
 
 
 def _volume_users(
-    volume: Volume, claimed: Mapping[str, Claim], mounted: Mapping[Key, list[DiskPod]], pods: Mapping[Key, DiskPod]
+    volume: Volume, claimed: Mapping[Key, Claim], mounted: Mapping[Key, list[DiskPod]], pods: Mapping[Key, DiskPod]
 ) -> list[DriveUser]:
     """Return the pods that mount a volume's claim, or else the owners that the driver recorded."""
-    claim = claimed.get(volume.name)
+    claim = claimed.get((volume.namespace, volume.name))  # Any tenant's claim can name the volume.
     if claim is not None and (mounting_pods := mounted.get((claim.namespace, claim.name))):
         return [DriveUser((pod.namespace, pod.name), pod) for pod in mounting_pods]
     return [DriveUser((volume.namespace, name), pods.get((volume.namespace, name))) for name in volume.owners]

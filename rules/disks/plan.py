@@ -72,7 +72,7 @@ def plan_volumes(
         inventory: The cluster's disks.
         nodes: Names of the nodes to consider. Defaults to all nodes.
         sequential: Wait while another pod has a reservation for the same volume group class.
-        symmetric: Also enforce the required anti-affinity of pods that already use a drive.
+        symmetric: Also enforce the required anti-affinity of the namespace's pods that already use a drive.
         max_attempts: Search budget over all nodes, granted once with preferences and once without.
 
     Raises:
@@ -140,7 +140,8 @@ def _blocking_reservations(plan_request: PlanRequest) -> Iterator[str]:
         if other.status == "RESERVED" and other.name != plan_request.reservation:
             common = {reserved.request.storage_class for reserved in other.requests} & classes
             if common:
-                yield f"reservation {other.name} of {', '.join(sorted(common))}"
+                name = other.name if other.namespace == plan_request.pod.namespace else "(in another namespace)"
+                yield f"reservation {name} of {', '.join(sorted(common))}"
 
 
 def _plan_on_nodes(plan_request: PlanRequest, names: tuple[str, ...], max_attempts: int) -> Plan:

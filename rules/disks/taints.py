@@ -52,6 +52,12 @@ def require_app_taint(pod: DiskPod) -> str:
     return text
 
 
+def is_foreign(taint: str, pod: DiskPod) -> bool:
+    """Return whether a taint names an application of another namespace, which the pod can never tolerate."""
+    _, colon, namespace = taint.rpartition(":")
+    return bool(colon) and namespace != pod.namespace
+
+
 def matches_pod(taint: str, pod: DiskPod) -> bool:
     """Return whether a pod belongs to the application that a taint names, regardless of its annotations."""
     if taint.startswith("t-"):

@@ -31,8 +31,9 @@ def volume_requests(pod: DiskPod, inventory: Inventory) -> VolumeRequests:
             missing.append(f"claim {pod.namespace}/{name}")
             continue
         if claim.phase == "Bound" or claim.volume:
-            if claim.volume in inventory.volumes:
-                bound.append(inventory.volumes[claim.volume])
+            volume = inventory.volumes.get(claim.volume)
+            if volume and volume.namespace == pod.namespace:
+                bound.append(volume)
             continue
         if claim.phase == "Lost" or not claim.storage_class:
             continue

@@ -97,7 +97,9 @@ class Cluster:
                 self._addresses.setdefault(parse_address(text), self.index[host.node.name])
         self._usable: dict[bytes, NodeSet] = {}
         self._large_enough: dict[tuple[str, float], NodeSet] = {}
-        self._busy = self._to_set(pod.node for pod in self.other_pods)
+        # A pod can bypass a taint by naming the node. That must not take the node from the job that holds it.
+        held = self._to_set(node.name for node in self.records if _without_job_taint(node, job) is not node)
+        busy = self._to_set(pod.node for pod in self.other_pods) & ~held
         exclusive = [node.name for node in self.records if _is_exclusive_to_other(node, job)]
         in_other_pool = [node.name for node in self.records if _is_in_other_pool(node, job)]
         self.exclusive_to_others = self._to_set(exclusive)
@@ -107,7 +109,7 @@ class Cluster:
                 if term.topology_key == label_keys.HOSTNAME_LABEL:
                     node = self._to_set([pod.node])
                     self._anti_affinity_nodes[term] = self._anti_affinity_nodes.get(term, 0) | node
-        self._foreign = self._busy | self._to_set(in_other_pool)
+        self._foreign = busy | self._to_set(in_other_pool)
 
     def find_node(self, text: str) -> int | None:
         """Return the index of the node with this name or IP address, or None."""
@@ -153,7 +155,7 @@ class Cluster:
         return to_node_set(mask)
 
     def without_foreign(self, nodes: NodeSet) -> NodeSet:
-        """Remove the nodes that run a pod of another stream job or belong to another job's host pool."""
+        """Remove the nodes in another job's pool, and those with its pods unless they are exclusive to this job."""
         return nodes & ~self._foreign
 
     def why_unusable(self, index: int, template: Mapping[str, Any]) -> str:

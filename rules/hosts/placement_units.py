@@ -143,6 +143,9 @@ def allowed_by_other_jobs(job: Job, cluster: Cluster, unit: Unit, pe: Pe, labels
     """Return the nodes that the pods of other jobs leave to one PE of a unit. `labels` are its placement labels."""
     template_labels = (pe.template.get("metadata") or {}).get("labels") or {}
     nodes = cluster.all_nodes & ~cluster.blocked_by_anti_affinity(job.namespace, {**template_labels, **labels})
+    current = cluster.current_nodes.get(labels[label_keys.PE_LABEL])
+    if current is not None:  # As in Kubernetes, another pod's anti-affinity evicts no pod that already runs.
+        nodes |= 1 << current
     if not job.token_scope:
         return nodes
     for token in pe.exlocations:

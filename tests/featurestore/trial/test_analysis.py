@@ -269,24 +269,34 @@ def test_switchback_scores_the_second_half_of_periods_in_its_namespace(history: 
     assert "100% of the pods live longer than half a period" in result.reason
 
 
-@pytest.mark.parametrize(("slow", "expected"), [(["evil"], ["evil"]), (["evil", "shop"], None)])
+@pytest.mark.parametrize(
+    ("enrolled", "slow", "expected"),
+    [
+        (["evil", "shop"], ["evil"], ["evil"]),
+        (["evil", "shop"], ["evil", "shop"], None),
+        (["shop", "bank"], ["evil"], []),
+        (["shop"], ["evil"], []),
+        (["shop"], ["bank", "mail"], ["shop"]),
+    ],
+)
 def test_switchback_attributes_harm_to_the_namespaces_that_are_slower(
-    history: History, slow: list[str], expected: list[str] | None
+    history: History, enrolled: list[str], slow: list[str], expected: list[str] | None
 ) -> None:
     trial = msgspec.structs.replace(HOLDOUT, design="switchback", period_s=600)
     rng = random.Random(0)
     for period in range(40):
         arm = rng.choice(("advised", "held-out"))
-        for namespace in ("evil", "shop"):
+        for namespace in dict.fromkeys(enrolled + slow):
             workload = f"{namespace}/deployment/web"
             enrolment = {"trial": "t", "enrolment": f"{namespace}{period}", "namespace": namespace, "arm": arm}
-            history.add("trial_enrolments", **enrolment, workload=workload, at=at(10 * period), holdout_share=0.5)
+            if namespace in enrolled:
+                history.add("trial_enrolments", **enrolment, workload=workload, at=at(10 * period), holdout_share=0.5)
             latency = rng.uniform(1, 1.02) * (2 if arm == "advised" and namespace in slow else 1)
             history.measure(namespace, 10 * period + 5, [latency], workload=workload)
 
     assert history.analyze(400, trial).verdict == "slower"
     harmed = find_harmed_namespaces(history.store, trial, at(400), confirmed_only=False)
-    assert (harmed and list(harmed)) == expected
+    assert (None if harmed is None else list(harmed)) == expected
 
 
 def test_does_not_import_numba() -> None:

@@ -436,6 +436,32 @@ def test_pods_with_colliding_reservation_names_do_not_share_it(tmp_path):
     with environment(tmp_path, capacity("ac-s1", "SSD", 10), first, second, *claims) as env:
         env.filter(first)
         env.wait_for_decision("default-a-0")
-        assert "belongs to namespace default" in env.filter(second).error
+        assert "belongs to another namespace" in env.filter(second).error
         assert env.spec("default-a-0")["Namespace"] == "default"
         assert plan_volumes(disk_parsing.parse_disk_object(second), env.cache.inventory).status == "REJECTED"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("deleted", ["pods/web-0", "persistentvolumeclaims/www-1"])
+def test_space_is_released_when_the_pod_or_its_claim_is_deleted(tmp_path, deleted):
+    manifest = pod(claims=["www-1"])
+    with environment(tmp_path, *BASE, manifest, claim("www-1", "hddlvg", 10)) as env:
+        env.filter(manifest)
+        env.wait_for_decision("default-web-0")
+        assert env.cache.inventory.bookings
+        env.api.delete(f"/api/v1/namespaces/default/{deleted}")
+        env.wait_for_decision("default-web-0", "REJECTED")
+        assert not env.cache.inventory.bookings
+
+
+@pytest.mark.slow
+def test_namespaces_take_turns(tmp_path):
+    pods = [pod(f"flood-{number}", ["huge"]) for number in range(5)]
+    pods.append(pod("db", ["data"], namespace="shop"))
+    claims = [claim("huge", "hddlvg", 500), claim("data", "hddlvg", 1, namespace="shop")]
+    with environment(tmp_path, *BASE, *pods, *claims) as env:
+        for manifest in pods:
+            env.filter(manifest)
+        env.wait_for_cache(lambda disks: len(disks.objects.reservations) == len(pods))
+        env.wait_for_decision("shop-db")
+        assert [env.status(f"default-flood-{number}") for number in range(5)].count("REJECTED") == 1

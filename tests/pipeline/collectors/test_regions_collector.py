@@ -5,6 +5,7 @@ from datetime import UTC, datetime
 from typing import Any
 
 import msgspec
+import pytest
 
 from pipeline.collectors import regions
 from pipeline.errors import PermanentError
@@ -67,9 +68,17 @@ def test_missing_status_uses_defaults() -> None:
     assert (row["state"], row["current_seq_id"], row["last_completed_drain"]) == ("STARTED", 1, -1)
 
 
-def test_skips_malformed_region() -> None:
-    malformed = resource(1)
-    malformed["spec"]["regionIndex"] = "one"
+@pytest.mark.parametrize(
+    "malformed",
+    [
+        resource(1, regionIndex="one"),
+        resource(1, regionIndex=2**31),
+        resource(1, {"currentSeqID": 2**63}),
+        resource(1, {"recentDrains": [{"seqId": 1, "startedAt": 2**62, "milliseconds": 1}]}),
+        resource(1, {"recentResets": [{"seqId": 1, "startedAt": 1, "milliseconds": 2**62}]}),
+    ],
+)
+def test_skips_malformed_region(malformed: dict[str, Any]) -> None:
     batch = regions.collect(listing(resource(), malformed), AT)
     assert batch.rows is not None and batch.rows.num_rows == 1
     assert [refusal.what for refusal in batch.rejected] == ["streamscrs/streams/j-cr1"]

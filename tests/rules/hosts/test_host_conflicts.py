@@ -298,6 +298,15 @@ def test_anti_affinity_of_other_jobs_excludes_nodes():
     expect_plan(job('hostExlocation("apart")', namespace="team"), hosts("n1"), [other])
 
 
+def test_anti_affinity_of_other_jobs_moves_no_running_pod():
+    term = PodSelection((), "kubernetes.io/hostname", ("default",))
+    intruder = StreamPod("other", "team", "n1", {}, (term,))
+    running = StreamPod("ex", "default", "n1", {"streams.ibm.com/pe": "ex-0"})
+    plan = expect_plan(job("", ""), hosts("n1", "n2"), [intruder, running])
+    assert not plan.misplaced
+    assert plan.rules[1].freedom[2] == 1, "n2 alone"
+
+
 def test_cluster_without_nodes_rejects_the_job():
     result = try_plan(job("", ""), [])
     assert [conflict.conflict for conflict in result.conflicts] == ["node-unusable", "node-unusable"]

@@ -132,6 +132,14 @@ def test_exclusive_pool_avoids_nodes_used_by_other_jobs():
     assert conflict.conflict == "pool-too-small"
 
 
+def test_pod_that_bypasses_the_taint_takes_no_node_from_an_exclusive_pool():
+    exclusive = job("host(P)", hostPools=EXCLUSIVE_POOL)
+    nodes = hosts("n1", "n2", "n3")
+    tainted = after(expect_plan(exclusive, nodes), nodes)
+    intruder = StreamPod("other", "team", "n1", {})
+    assert expect_plan(exclusive, tainted, [intruder]).pools == {"P": ("n1", "n2")}
+
+
 def test_job_of_the_same_name_in_another_namespace_is_foreign():
     pods = [StreamPod("ex", "team", "n1", {})]
     assert expect_plan(job("host(P)", hostPools=EXCLUSIVE_POOL), hosts("n1", "n2", "n3"), pods).pools == {
