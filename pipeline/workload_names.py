@@ -4,6 +4,8 @@ from typing import Final, NamedTuple, Self
 
 #: What a team sees instead of a name that it may not know.
 FOREIGN_WORKLOAD: Final = "a workload of another namespace"
+#: Prefix of a consistent region's name. It cannot clash with a function, because namespaces contain no colon.
+REGION_PREFIX: Final = "regions:"
 
 
 class WorkloadName(NamedTuple):

@@ -27,6 +27,7 @@ from featurestore.store.database import Store
 from jobs.config import Settings
 from jobs.runtime.json_conversion import to_jsonable
 from pipeline.errors import BadInput
+from pipeline.workload_names import REGION_PREFIX
 
 _LIST_COMMANDS: Mapping[str, str] = {
     "workload": "colocate workloads",
@@ -72,7 +73,7 @@ def require_names(names: Sequence[str], existing: Mapping[str, Collection[str]],
     clusters = existing if cluster is None else (cluster,)
     for name in names:
         if not any(name in existing.get(candidate, ()) for candidate in clusters):
-            kind = "region" if name.startswith(regions.REGION_PREFIX) else "workload"
+            kind = "region" if name.startswith(REGION_PREFIX) else "workload"
             where = "" if cluster is None else f" in cluster {cluster}"
             raise BadInput(f"{kind} {name!r}: no such {kind}{where} ({_LIST_COMMANDS[kind]} lists them)")
 
@@ -129,7 +130,7 @@ def explain(
             )
         advice = _quote_plan(read_plan(snapshot, name), victim, aggressor)
         for row in _pair_rows(snapshot, victim, aggressor, name, node_type):
-            one_way = victim == aggressor or victim.startswith(regions.REGION_PREFIX)
+            one_way = victim == aggressor or victim.startswith(REGION_PREFIX)
             reverse = None if one_way else _pair_rows(snapshot, aggressor, victim, name, row["node_type"])[0]
             summary = _workload_summary(snapshot, name, victim)
             if row["signal"] is not None or summary.get("signal", "activations") != "activations":
@@ -153,7 +154,7 @@ def _quote_plan(planned: Findings | None, victim: str, aggressor: str) -> dict[s
 
 
 def _clusters_with_pair(snapshot: Snapshot, victim: str, aggressor: str, cluster: str | None) -> list[str]:
-    if aggressor.startswith(regions.REGION_PREFIX):
+    if aggressor.startswith(REGION_PREFIX):
         raise BadInput(f"{aggressor!r}: a consistent region can only be a victim, not an aggressor")
     names = names_by_cluster(snapshot)
     candidates = sorted(names) if cluster is None else [cluster]

@@ -13,6 +13,7 @@ from featurestore.records.finding_parts import Action, Change, HelmValues
 from jobs.runtime.json_conversion import to_jsonable
 from pipeline.formats import format_share
 from pipeline.yaml_output import dump_yaml
+from rules.remedies.delivery.helm_values import CPU_TARGET
 
 _MAX_RESTARTS: Final = 4
 _MAX_MANAGERS: Final = 2
@@ -138,6 +139,8 @@ def _describe_values(helm: HelmValues) -> Iterator[Block]:
         yield Item("Values", "Proven with helm template. Pass them after the release's own values files:")
     else:
         yield Item("Values", "Unchecked: these are the conventional keys, and a chart ignores keys that it lacks.")
+        if CPU_TARGET in dump_yaml(helm.values):
+            yield Item("Note", "If the chart takes the request but ignores the target, the pods will scale out late.")
     yield _format_yaml(helm.values)
     if helm.check_command:
         yield Item("Check", "This finds the chart's own keys, and proves them with helm template:")

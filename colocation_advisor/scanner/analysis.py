@@ -113,8 +113,8 @@ def run_scan(
     with open_history(options, lambda done_s, total_s: reading(done_s // 60, total_s // 60), announce) as history:
         result = _analyze(history, options, start_task, show_incidents, baseline, charts)
     for chart in charts.values():
-        for mismatch in sorted(chart.mismatches):
-            announce(mismatch)
+        for warning in sorted(chart.warnings):
+            announce(warning)
     return result
 
 

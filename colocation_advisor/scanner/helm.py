@@ -91,11 +91,11 @@ class Chart:
     """A chart's directory or archive, with the values files of one release.
 
     Attributes:
-        mismatches: A message for each object that did not render as it runs, which the plan could not change.
+        warnings: What the user can correct in the chart or its values, to give the plan more remedies.
     """
 
     def __init__(self, release: str, path: Path, files: Sequence[Path]) -> None:
-        self.mismatches: set[str] = set()
+        self.warnings: set[str] = set()
         self._path = path
         self._options = [f"--values={file}" for file in files]
         #: The planner tries many variants of a change, and a large chart has hundreds of keys to try for each.
@@ -150,13 +150,18 @@ class Chart:
                         return values
                 elif after and not _touches(_compare(before, after), field):
                     self._ignored_keys.add((field, key))
+        if setting.key == CPU_TARGET:
+            self.warnings.add(
+                f"the chart of {release} has no value for the CPU target of {setting.target}, so the plan cannot"
+                " change the CPU request; add such a value to the chart, and scan again"
+            )
         raise Blocked(
             f"no value was found in the chart of {release} that sets only the {setting.key} of {setting.target}"
         )
 
     def _reject_mismatch(self, release: str, setting: Setting) -> NoReturn:
         message = f"the chart of {release} does not render {setting.target} as it runs; check --chart and --values"
-        self.mismatches.add(message)
+        self.warnings.add(message)
         raise Blocked(message)
 
     def _render(self, release: str, values: Json, archive: Path | None = None) -> list[Json]:

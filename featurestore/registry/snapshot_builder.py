@@ -21,6 +21,7 @@ from featurestore.store import damaged_files, incident_queries, loss_queries, qu
 from featurestore.store.database import Store
 from pipeline.errors import BadInput
 from pipeline.function_names import name_unidentified
+from pipeline.workload_names import REGION_PREFIX
 
 #: Older usage samples do not count as a node's current load.
 MAX_USAGE_AGE = timedelta(hours=1)
@@ -54,7 +55,7 @@ WITH functions AS (
         network_bytes_per_s, disk_bytes_per_s, 'activations' AS signal, coalesce(fits.reason = '', false) AS assessed,
         coalesce(fits.reason, 'too_little_history') AS reason, activations AS requests
     FROM function_profiles AS f LEFT JOIN fits USING (model, cluster, function)
-    WHERE node_type = '' AND NOT starts_with(function, '{regions.REGION_PREFIX}') AND (activations > 0 OR NOT EXISTS (
+    WHERE node_type = '' AND NOT starts_with(function, '{REGION_PREFIX}') AND (activations > 0 OR NOT EXISTS (
         FROM workload_profiles AS w WHERE w.model = f.model AND w.cluster = f.cluster AND w.workload = f.function
     ))
 ), others AS (
@@ -192,7 +193,7 @@ def _read_model_table(
     pair.
     """
     subjects = [column for column in ("aggressor", "function", "workload", "node") if column in TABLES[name].names]
-    is_region = f"starts_with(p.{subjects[0]}, '{regions.REGION_PREFIX}')" if subjects else "false"
+    is_region = f"starts_with(p.{subjects[0]}, '{REGION_PREFIX}')" if subjects else "false"
     columns = ", ".join(f'p."{column}"' for column in TABLES[name].names)
     return queries.query_arrow(
         con,

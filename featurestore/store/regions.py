@@ -10,6 +10,7 @@ from duckdb import DuckDBPyConnection
 
 from featurestore.store import queries
 from featurestore.store.database import StagedBatch
+from pipeline.workload_names import REGION_PREFIX
 
 #: Key columns of a region.
 REGION_KEYS = "namespace, name"
@@ -21,9 +22,7 @@ _REGION_COLUMNS = (
     " last_completed_drain, last_completed_reset, pes, members"
 )
 
-#: Prefix of a region's function name. It cannot clash with a real function, because namespaces contain no colon.
-REGION_PREFIX = "regions:"
-
+# A tenant can forge the times. Distant ones would stretch the slices in which all namespaces are trained.
 _EXTRACT_SPANS = """
 CREATE OR REPLACE TEMP TABLE ended AS
 SELECT DISTINCT namespace, stream_job, region, span.kind AS kind, span.seq AS seq_id,
@@ -33,7 +32,7 @@ FROM (
     SELECT namespace, stream_job, region, unnest(from_json(spans, '[{
         "kind": "VARCHAR", "seq": "BIGINT", "started": "BIGINT", "milliseconds": "BIGINT"}]')) AS span
     FROM listed
-) WHERE span.started > 0 AND span.milliseconds >= 0
+) WHERE span.milliseconds >= 0 AND started > $at - INTERVAL 48 HOUR AND ended < $at + INTERVAL 5 MINUTE
 """
 
 
@@ -44,7 +43,7 @@ def merge_regions(con: DuckDBPyConnection, batch: StagedBatch) -> int:
     """
     cluster = batch.cluster
     values = {"cluster": cluster, "at": batch.at}
-    con.execute(_EXTRACT_SPANS)
+    con.execute(_EXTRACT_SPANS, {"at": batch.at})
     [[rows]] = con.execute(
         """
         INSERT INTO region_spans SELECT $cluster, * FROM ended AS e

@@ -14,6 +14,7 @@ from featurestore.functions.attribution.matching import find_most_frequent, list
 from featurestore.functions.features.other_pods import OtherPods
 from featurestore.functions.features.saturation import NodeCapacity
 from featurestore.numeric.grouping import join_as_of
+from pipeline.workload_names import REGION_PREFIX
 
 #: Activations that last longer than a day are not used for training.
 _MAX_DURATION_US = 86_400_000_000
@@ -76,6 +77,15 @@ class Activations:
     def drawn_node(self) -> Ids:
         """One plausible node of each activation. Unlike the most likely nodes, these give unbiased totals by node."""
         return self.node if self.node_draws is None else self.node_draws[:, 0]
+
+    @property
+    def is_co_runner(self) -> Mask:
+        """Whether each activation counts as load for the others.
+
+        A drain of a consistent region does not. Its pods' usage already counts, and it would take their blame.
+        """
+        is_region = np.array([name.startswith(REGION_PREFIX) for name in self.functions.to_pylist()], np.bool_)
+        return ~is_region[self.function]
 
     def __len__(self) -> int:
         """Return the number of activations."""

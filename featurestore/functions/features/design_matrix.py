@@ -100,10 +100,11 @@ def _sweep(activations: Activations, node: Ids) -> Exposure:
     start = activations.start
     end = activations.end
     function = activations.function
+    weight = activations.is_co_runner.astype(np.int64)
     if node.min(initial=0) >= 0:
-        return sweep(node, start, end, function)
+        return sweep(node, start, end, function, weight=weight)
     placed = np.flatnonzero(node >= 0).astype(np.int32)
-    exposure = sweep(node[placed], start[placed], end[placed], function[placed])
+    exposure = sweep(node[placed], start[placed], end[placed], function[placed], weight=weight[placed])
     return replace(exposure, rows=placed[exposure.rows])
 
 
@@ -117,7 +118,8 @@ def _sweep_all_pairs(activations: Activations, draws: Ids) -> sparse.csr_array:
         values[counts.row] for values in (activations.start, activations.end, activations.function)
     )
     n_functions = len(activations.functions)
-    exposure = sweep_exposure(counts.col, start, end, function, functions=n_functions, weight=counts.data)
+    load = counts.data * activations.is_co_runner[counts.row]
+    exposure = sweep_exposure(counts.col, start, end, function, functions=n_functions, weight=load)
     weight = np.repeat(counts.data[exposure.rows], np.diff(exposure.indptr))
     weighted = replace(
         exposure,
@@ -149,7 +151,7 @@ def iter_designs(activations: Activations, exposure: Exposure, min_overlaps: flo
         exposure: The result of `compute_exposure`.
         min_overlaps: Effective overlaps from which a co-runner gets a cluster-wide concurrency column.
     """
-    activity = ClusterActivity(activations.function, activations.start, activations.end)
+    activity = _measure_activity(activations, activations.start, activations.end)
     pod_usage = {} if activations.other_pods is None else activations.other_pods.in_cluster
     for design, rows in _iter_local_designs(activations, exposure):
         start = activations.start[rows]
@@ -174,7 +176,7 @@ def iter_work_designs(
     working = replace(activations, execution=np.maximum(activations.execution - waited / 1e6, 0.0))
     start = activations.start + lineage.shift
     end = activations.end + lineage.shift
-    within_request = ClusterActivity(activations.function, start, end)
+    within_request = _measure_activity(activations, start, end)
     work_share = _measure_work_shares(activations, lineage)
     for design in iter_designs(working, exposure, min_overlaps):
         rows = activations.training_rows_of(design.victim)
@@ -187,6 +189,11 @@ def iter_work_designs(
             per_function=design.concurrency.per_function - own.per_function,
         )
         yield replace(design, concurrency=concurrency, input_size=input_size[rows], work_share=work_share)
+
+
+def _measure_activity(activations: Activations, start: Ints, end: Ints) -> ClusterActivity:
+    end = np.where(activations.is_co_runner, end, start)  # An activation of zero length adds no load.
+    return ClusterActivity(activations.function, start, end)
 
 
 def build_design(victim: int, activations: Activations, exposure: Exposure, rows: Ids) -> VictimDesign:

@@ -16,6 +16,7 @@ from featurestore.functions.features.other_pods import build_other_pods, measure
 from featurestore.functions.features.related_pairs import find_related_by_timing
 from featurestore.functions.features.saturation import Executions, NodeCapacity, fit_capacity
 from featurestore.functions.types import RelatedPairs
+from pipeline.workload_names import REGION_PREFIX
 
 #: A node is reported as full if it would slow down one more activation by at least this fraction.
 _MIN_REPORTED_SLOWDOWN = 0.005
@@ -68,7 +69,8 @@ def find_traits(activations: Activations, other_pods: pa.Table, lineage: Lineage
         linked=name_pairs(linked),
         busy_usage=measure_busy_usage(other_pods, set(names)),
     )
-    executions = Executions(*(getattr(periods, name) for name in Executions.__dataclass_fields__))
+    rows = periods.is_co_runner
+    executions = Executions(*(getattr(periods, name)[rows] for name in Executions.__dataclass_fields__))
     if (fit := fit_capacity(executions, len(names), len(node_types))) is None:
         return traits
     return replace(
@@ -132,8 +134,9 @@ def estimate_full_nodes(traits: ClusterTraits, concurrency: pa.Table, latencies:
 def _to_capacity(traits: ClusterTraits, functions: pa.Array, node_types: pa.Array) -> NodeCapacity | None:
     if not traits.capacity:
         return None
+    names = functions.to_pylist()
     return NodeCapacity(
-        np.array([traits.demand.get(name, 1.0) for name in functions.to_pylist()]),
+        np.array([0.0 if name.startswith(REGION_PREFIX) else traits.demand.get(name, 1.0) for name in names]),
         np.array([traits.capacity.get(name, traits.capacity[""]) for name in [*node_types.to_pylist(), ""]]),
         traits.full_node_response,
         traits.dilution,

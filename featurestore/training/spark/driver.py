@@ -13,7 +13,6 @@ from featurestore.incidents.claims import ClaimedTime, mark_windows
 from featurestore.registry.slices import Slice, read_range
 from featurestore.store import training_data, window_queries
 from featurestore.store.database import Store
-from featurestore.store.regions import REGION_PREFIX
 from featurestore.training.engines.base import Progress, SliceFit, TrainingOptions, no_progress
 from featurestore.training.engines.local import LocalEngine
 from featurestore.training.engines.slice_fit import fit_slice
@@ -23,6 +22,7 @@ from featurestore.windows.analysis import fit_panel
 from featurestore.windows.panel.panel import build_panel
 from featurestore.windows.pooling.slices import SliceEstimates
 from pipeline.errors import BadInput
+from pipeline.workload_names import REGION_PREFIX
 
 #: Collection continues after an export, so this many of the newest slices may be outdated in it.
 _MAX_OUTDATED_SLICES = 2

@@ -1,5 +1,6 @@
 """The plan's values are proven with the real Helm, for charts in the common layouts."""
 
+import json
 import shlex
 import subprocess
 import sys
@@ -161,7 +162,7 @@ def test_forgotten_values_file_is_reported(tmp_path: Path) -> None:
     charts = load_charts([f"web={tmp_path}"], [])
     [action] = add_plan(build_findings(), install(tmp_path, 1, str(file)), charts=charts).plan
     assert WEB not in action.restarts
-    [mismatch] = charts["web"].mismatches
+    [mismatch] = charts["web"].warnings
     assert "--values" in mismatch
 
 
@@ -220,6 +221,14 @@ def test_autoscaler_target_is_found_in_a_list(tmp_path: Path) -> None:
         "resources": {"requests": {"cpu": "1"}},
         "autoscaling": {"metrics": [memory, utilization("cpu", 8)]},
     }
+
+
+def test_hard_coded_autoscaler_target_gives_a_warning(tmp_path: Path) -> None:
+    write_autoscaled_chart(tmp_path, [], json.dumps([utilization("cpu", 80)]))
+    charts = load_charts([f"web={tmp_path}"], [])
+    add_plan(build_findings(), install(tmp_path, 1), charts=charts)
+    [warning] = charts["web"].warnings
+    assert "CPU target" in warning
 
 
 def test_list_that_may_hold_a_secret_is_never_copied(tmp_path: Path) -> None:

@@ -87,3 +87,11 @@ def test_snapshot_includes_regions_and_retention_deletes_drains(tmp_path: Path) 
     retention = queries.Retention(activations=timedelta(days=1))
     deleted = store.write(lambda con: queries.apply_retention(con, AT + timedelta(days=2), retention))
     assert deleted["region_spans"] == 1
+
+
+def test_drains_far_from_the_time_of_collection_are_ignored(tmp_path: Path) -> None:
+    store = Store(tmp_path / "s.duckdb")
+    starts = [AT + timedelta(days=days) for days in (-30, -1, 1)]
+    drains = [{"seqId": 1, "startedAt": int(start.timestamp() * 1000), "milliseconds": 0} for start in starts]
+    collect_and_ingest(store, AT, resource(0, {"recentDrains": drains}))
+    assert spans(store) == [("drain", 1, starts[1], starts[1])]

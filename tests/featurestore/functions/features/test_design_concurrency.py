@@ -3,6 +3,7 @@
 from dataclasses import replace
 
 import numpy as np
+import pyarrow as pa
 import pytest
 
 from featurestore.functions.features import design_matrix
@@ -67,3 +68,21 @@ def test_exposure_pairs_all_draws_of_different_functions_but_equal_draws_of_one(
     )
     exposure = to_matrix(design_matrix.compute_exposure(activations), (3, 2)).toarray().real
     np.testing.assert_allclose(exposure, [[0, 9 / 16 + 1 / 16], [0, 3 / 16 + 3 / 16], [1, 0]])
+
+
+@pytest.mark.parametrize("draws", [None, np.zeros((2, 4), np.int32)])
+def test_a_drain_is_exposed_to_a_function_but_is_no_load_for_it(runs, draws):
+    activations = replace(
+        runs.take(np.arange(2)),
+        functions=pa.array(["guest/resize", "regions:shop/job/0"]),
+        function=np.array([0, 1], np.int32),
+        start=np.zeros(2, np.int64),
+        end=np.full(2, 1000),
+        node=np.zeros(2, np.int32),
+        node_draws=draws,
+        node_type_draws=draws,
+    )
+    exposure = design_matrix.compute_exposure(activations)
+    np.testing.assert_allclose(to_matrix(exposure, (2, 2)).toarray().real, [[0, 0], [1, 0]])
+    design = next(design_matrix.iter_designs(activations, exposure, 0.0))
+    np.testing.assert_allclose(design.concurrency.total, [1])
