@@ -3,8 +3,7 @@
 from typing import Final
 
 from colocation_advisor.doctor.finding import Finding
-from pipeline.collectors.incidents.pod_exits import RESTARTS
-from pipeline.collectors.windows.survey import CPU, DISK, MEMORY, NODE_CPU, Survey
+from pipeline.collectors.windows.survey import CPU, DISK, MEMORY, NODE_CPU, RESTARTS, Survey
 
 #: The metrics that each kind of incident needs. One of several names that are separated by "or" is enough.
 _NEEDS: Final = {

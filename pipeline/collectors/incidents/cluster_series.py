@@ -61,8 +61,8 @@ class ClusterSeries:
         self._by_node = join_labels(("exported_node", *options.node_labels, *ORIGIN_LABELS))
         self._hosts = self._map_hosts(known)
 
-    def has(self, metric: str) -> bool:
-        """Return whether the server may have a metric."""
+    def _may_have(self, metric: str) -> bool:
+        """Return whether a query can have results. A name proves no more, because any tenant can add one."""
         return self.survey.names is None or metric in self.survey.names
 
     def has_usage(self, node: str, at: float) -> bool:
@@ -75,7 +75,7 @@ class ClusterSeries:
 
     def read_steps(self, template: str, metric: str, *matchers: str, grid: Grid) -> Iterator[tuple[Labels, Floats]]:
         """Evaluate a template at the end of each step, and yield arrays of shape (n_steps,)."""
-        if not self.has(metric):
+        if not self._may_have(metric):
             return
         promql = template.format(self._select(metric, matchers), by=self._by_node)
         first = grid.start + grid.seconds
@@ -91,7 +91,7 @@ class ClusterSeries:
 
         If the grid is too large for the server, a series has the results of all its parts.
         """
-        if not self.has(metric):
+        if not self._may_have(metric):
             return []
 
         def read(part: Grid) -> list[Series]:

@@ -54,8 +54,8 @@ _PROBES: Final = {PodSeries.FAILED_LIVENESS: "Liveness", PodSeries.FAILED_READIN
 _DISK_WORK: Final = (
     (metrics.DISK[0], "node_disk_read_bytes_total", 1),
     (metrics.DISK[1], "node_disk_written_bytes_total", 1),
-    ("container_fs_reads_total", "node_disk_reads_completed_total", OPERATION_BYTES),
-    ("container_fs_writes_total", "node_disk_writes_completed_total", OPERATION_BYTES),
+    (metrics.DISK_OPERATIONS[0], "node_disk_reads_completed_total", OPERATION_BYTES),
+    (metrics.DISK_OPERATIONS[1], "node_disk_writes_completed_total", OPERATION_BYTES),
 )
 _EARLIER_S: Final = 86_400
 _EARLIER_STEP_S: Final = 300
@@ -271,8 +271,8 @@ class _KubeletReader:
 
     def read_probes(self, pods: Iterable[PodName]) -> dict[PodSeries, _ByPod]:
         """Read the failed probes, or nothing if the server has no probes."""
-        metric = "prober_probe_total"
-        if not self._cluster.has(metric):
+        metric = metrics.PROBES
+        if metric not in self._cluster.survey.series:
             return {}
         containers = self._cluster.read_containers("{0}", metric, pods, 'result="failed"', grid=self._grid)
         failures = [series for of_container in containers.values() for series in of_container]
@@ -433,7 +433,7 @@ class _ExporterReader:
         """Return `NodeSeries.DISK_WORK`, from those parts that are also known for pods."""
         work: Floats = np.full(len(self._grid), np.nan)
         for pod_metric, metric, weight in _DISK_WORK:
-            if pod_metric in metrics.DISK or self._cluster.has(pod_metric):
+            if pod_metric in metrics.DISK or pod_metric in self._cluster.survey.series:
                 for disk, rates in self._read(RATE, metric, PHYSICAL_DISKS).items():
                     if disk not in idle_disks:
                         work = add_observed(work, weight * rates)

@@ -14,13 +14,12 @@ import numpy as np
 from pipeline.collectors.incidents.cluster_series import ClusterSeries, ContainerName
 from pipeline.collectors.windows.counters import LATE_S, Grid
 from pipeline.collectors.windows.pod_history import CONTAINER_LABELS, pod_from_labels
-from pipeline.collectors.windows.survey import CPU
+from pipeline.collectors.windows.survey import CPU, RESTARTS
 from pipeline.collectors.workloads import PodName
 from pipeline.node_timeline import ExitReport, PodExit, ReportedStatus
 from pipeline.records import Series
 from pipeline.workload_names import WorkloadName
 
-RESTARTS: Final = "kube_pod_container_status_restarts_total"
 _LAST_EXIT: Final = "kube_pod_container_status_last_terminated_"
 _OOM_KILLED: Final = 'reason="OOMKilled"'
 #: The kubelet restarts a container at most five minutes after its exit, and a scrape sees that a little later.
@@ -38,8 +37,7 @@ _ContainerExits = Iterator[tuple[ContainerName, PodExit]]
 def read_exits(cluster: ClusterSeries) -> dict[PodName, list[PodExit]]:
     """Return the exits of the pods that had any usage, in time order. Raises `SourceError` if a query fails."""
     grid = cluster.grid
-    # The server's names include those that the user's matchers exclude.
-    has_state = cluster.has(RESTARTS) and any(name.startswith("kube_pod_") for name in cluster.survey.series)
+    has_state = RESTARTS in cluster.survey.series
     restarts = list(_read_restarts(cluster) if has_state else _read_new_containers(cluster))
     restarted = {container for container, _ in restarts}
     restarts += [(container, kill) for container, kill in _read_final_kills(cluster) if container not in restarted]

@@ -40,7 +40,7 @@ from pipeline.objects.workloads import (
     map_guesses_to_owners,
 )
 from pipeline.promql import build_selector, join_labels, join_matchers, match_any
-from pipeline.records import Labels, NodeAddress, NodeFacts
+from pipeline.records import Labels, NodeAddress, NodeFacts, Series
 from pipeline.source_interfaces import MetricsSource
 from pipeline.workload_names import WorkloadName
 
@@ -539,16 +539,16 @@ class PodHistory:
     def _query(
         self, metrics: Sequence[str], by: Sequence[str] | None, matchers: str = ""
     ) -> list[tuple[Labels, float]]:
-        """Return the labels `by`, or all labels, and the last value of the first of `metrics` that exists."""
-        metric = next((name for name in metrics if name in self._survey.series), None)
-        if metric is None:
-            return []
-        promql = f"last_over_time({build_selector(metric, self._options.match, matchers)}[{self._span_s}s])"
-        if by is not None:
-            promql = f"max by ({join_labels((*by, *ORIGIN_LABELS))}) ({promql})"
-        result = []
-        with skip_if_refused(metric, self.notes):
-            result = self._source.instant(promql, to_datetime(self._grid.end + MARGIN_S))
+        """Return the labels `by`, or all labels, and the last value of each series of the metrics."""
+        result: list[Series] = []
+        for metric in metrics:
+            if metric not in self._survey.series:
+                continue
+            promql = f"last_over_time({build_selector(metric, self._options.match, matchers)}[{self._span_s}s])"
+            if by is not None:
+                promql = f"max by ({join_labels((*by, *ORIGIN_LABELS))}) ({promql})"
+            with skip_if_refused(metric, self.notes):
+                result += self._source.instant(promql, to_datetime(self._grid.end + MARGIN_S))
         return [(series.labels, float(series.values[-1])) for series in result if np.isfinite(series.values[-1])]
 
 

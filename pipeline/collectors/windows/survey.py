@@ -46,6 +46,9 @@ OWNER_RULE: Final = "namespace_workload_pod:kube_pod_owner:relabel"
 ISTIO_CALLS: Final = ("istio_requests_total", "istio_request_duration_milliseconds_count")
 LINKERD_CALLS: Final = ("response_total", "response_latency_ms_count")
 NODE_CPU: Final = "node_cpu_seconds_total"
+RESTARTS: Final = "kube_pod_container_status_restarts_total"
+PROBES: Final = "prober_probe_total"
+DISK_OPERATIONS: Final = ("container_fs_reads_total", "container_fs_writes_total")
 #: The metrics that only the cluster's monitoring may expose, and those that any pod may.
 _CLUSTER_METRICS: Final = (
     *_CADVISOR,
@@ -64,6 +67,9 @@ _CLUSTER_METRICS: Final = (
     "kube_node_status_capacity",
     "machine_cpu_cores",
     NODE_CPU,
+    RESTARTS,
+    PROBES,
+    *DISK_OPERATIONS,
 )
 _POD_METRICS: Final = ("target_info", *ISTIO_CALLS, *LINKERD_CALLS)
 
@@ -191,7 +197,7 @@ class Survey:
         notes: What could not be read, in sentences.
         without_impostors: Matchers that exclude the tenants' pods that expose metrics of cAdvisor or the cluster.
         cpu_metric: The first of `CPU_METRICS` that the server has.
-        names: The names of all metrics, or None if the server does not list them.
+        names: The names of all metrics, or None if the server does not list them. Any tenant can add one.
     """
 
     since: float
@@ -290,13 +296,23 @@ def survey_server(source: MetricsSource, since: float, until: float, options: Qu
     Raises:
         SourceError: If a query fails, or if the series come from several clusters.
     """
-    last_step = math.ceil(until / _LOOKBACK_S) * _LOOKBACK_S
+    untrusted = None
     for cpu_metric in CPU_METRICS:
-        times, pods = _count_pods(source, cpu_metric, options.match, since, last_step)
-        if len(times):
-            break
-    else:
-        return Survey(since, since)
+        survey = _survey_with(source, cpu_metric, since, until, options)
+        if survey and cpu_metric in survey.series:
+            return survey
+        untrusted = untrusted or survey  # Only tenants expose the metric. The notes name them.
+    return untrusted or Survey(since, since)
+
+
+def _survey_with(
+    source: MetricsSource, cpu_metric: str, since: float, until: float, options: QueryOptions
+) -> Survey | None:
+    """Survey the time in which pods have one of `CPU_METRICS`, or return None if there is none."""
+    last_step = math.ceil(until / _LOOKBACK_S) * _LOOKBACK_S
+    times, pods = _count_pods(source, cpu_metric, options.match, since, last_step)
+    if not len(times):
+        return None
     # The last step can be up to five minutes after the last sample, when only cAdvisor's series are still visible.
     positions = np.linspace(0, len(times) - 1, min(len(times), _MAX_PROBES - 1)).round().astype(int)
     probes = sorted({min(float(at), until) for at in (*times[positions], *times[-2:-1])})
@@ -310,7 +326,7 @@ def survey_server(source: MetricsSource, since: float, until: float, options: Qu
     if cpu_metric != CPU:
         cluster_metrics.append(cpu_metric)
         notes.add(kubeletstats.NOTE)
-    without_impostors = _exclude_impostors(source, cluster_metrics, options.match, targets)
+    cluster_metrics, without_impostors = _exclude_impostors(source, cluster_metrics, options.match, targets)
     match = join_matchers(options.match, without_impostors)
     build_query = build_cluster_query if cpu_metric == CPU else kubeletstats.build_cluster_query
     check_single_cluster(source, build_query(cpu_metric, match), select_pod_cpu(cpu_metric, match), match, targets)
@@ -318,6 +334,7 @@ def survey_server(source: MetricsSource, since: float, until: float, options: Qu
 
     families = select_by_name(names, options.families)
     wanted = [*_POD_METRICS, *(family.count_series for family in families)]
+    wanted += [family.metric for family in families if family.count_metric]
     wanted = [name for name in dict.fromkeys(wanted) if name in names]
     series: dict[str, int] = {}
     last_seen: dict[str, float] = {}
@@ -343,6 +360,8 @@ def survey_server(source: MetricsSource, since: float, until: float, options: Qu
     timers_in = defaultdict[str, int](int)
     for family in families:
         exposing = namespaces[family.count_series]
+        if family.count_metric:  # Any tenant can add counters of time whose names match another's counter.
+            exposing = exposing & namespaces[family.metric]
         if family.tier > Tier.KNOWN and exposing and min(timers_in[n] for n in exposing) >= _MAX_TIMERS_PER_NAMESPACE:
             notes.add(
                 f"Only the {_MAX_TIMERS_PER_NAMESPACE} most likely latency metrics of each namespace were read."
@@ -451,18 +470,21 @@ def _count_pods(
 
 def _exclude_impostors(
     source: MetricsSource, metrics: Sequence[str], match: str, probes: Mapping[float, ScrapeTargets]
-) -> str:
-    """Return matchers that keep tenants' series of these metrics from shaping the survey and filling responses."""
+) -> tuple[list[str], str]:
+    """Return the metrics that have genuine series, and matchers that keep those of tenants out of responses."""
+    confirmed = set[str]()
     forged = defaultdict[tuple[str, str], float](float)
     genuine = set[tuple[str, str]]()
     for at, targets in probes.items():
-        for _, labels, count in query_by_name(source, "count", ("job", "instance"), metrics, match, at):
+        for name, labels, count in query_by_name(source, "count", ("job", "instance"), metrics, match, at):
             address = ("instance", labels.get("instance", ""))
             if targets.is_monitoring(labels, ""):
                 genuine.add(address)
+                confirmed.add(name)
             else:
                 forged[address] += count
-    return _exclude_largest({address: count for address, count in forged.items() if address not in genuine})[0]
+    matchers, _ = _exclude_largest({address: count for address, count in forged.items() if address not in genuine})
+    return [name for name in metrics if name in confirmed], matchers
 
 
 def _exclude_largest(counts: Mapping[tuple[str, str], float]) -> tuple[str, float]:

@@ -127,8 +127,9 @@ def _add_mesh(cluster: SmallCluster, mesh: str) -> None:
     web, encoder = cluster.target("shop", "web-9"), cluster.target("batch", ENCODERS[0].name)
     if mesh == "istio":
         call = {"source_workload": "web", "source_workload_namespace": "shop", "destination_workload": "encoder"}
-        for target in (web, encoder):
-            cluster.counter("istio_requests_total", 1, **target, **call, destination_workload_namespace="batch")
+        # Either metric shows a call, so that a tenant cannot hide one by exposing the other.
+        for target, metric in ((web, "istio_requests_total"), (encoder, "istio_request_duration_milliseconds_count")):
+            cluster.counter(metric, 1, **target, **call, destination_workload_namespace="batch")
     else:
         cluster.counter(
             "response_total", 1, **web, direction="outbound", dst_namespace="batch", dst_deployment="encoder"

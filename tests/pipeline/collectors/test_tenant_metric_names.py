@@ -1,0 +1,46 @@
+"""The names that a tenant exposes do not change which metrics are read for the others."""
+
+from contextlib import closing
+from itertools import product
+
+import pytest
+
+from pipeline.clients.prometheus import PrometheusClient
+from pipeline.collectors.windows.survey import CPU, RESTARTS, QueryOptions, Survey, survey_server
+from tests.support.openmetrics import MetricHistory, linear_counter
+from tests.support.prometheus import needs_prometheus, start_prometheus
+from tests.support.small_cluster import START
+
+pytestmark = [pytest.mark.slow, needs_prometheus]
+
+KUBELETSTATS = "k8s_pod_cpu_time_seconds_total"
+TIMER = "checkout_service_request_duration_seconds"
+
+
+@pytest.fixture(scope="module")
+def survey(tmp_path_factory: pytest.TempPathFactory) -> Survey:
+    history = MetricHistory(START, START + 900)
+    counter = linear_counter(1)
+
+    def expose(namespace: str, pod: str, *metrics: str) -> None:
+        for metric in ("up", *metrics):
+            history.add(metric, counter, job="pods", instance=pod, namespace=namespace, pod=pod)
+
+    history.add(KUBELETSTATS, counter, k8s_node_name="n1", k8s_namespace_name="shop", k8s_pod_name="cart")
+    expose("shop", "cart", f"{TIMER}_count", f"{TIMER}_sum", "http_requests_total")
+    units = product(("s", "ms", "us", "ns"), repeat=3)
+    expose("evil", "timers", *(f"http_requests_{'_'.join(words)}_total" for words in units))
+    for number in range(25):  # more than a query can exclude
+        expose("evil", f"impostor-{number}", CPU, RESTARTS)
+    path = history.write(tmp_path_factory.mktemp("names") / "history.txt")
+    with start_prometheus(path) as url, closing(PrometheusClient(url)) as client:
+        return survey_server(client, history.since, history.until, QueryOptions())
+
+
+def test_forged_metrics_of_the_cluster_count_as_missing(survey: Survey) -> None:
+    assert survey.cpu_metric == KUBELETSTATS
+    assert survey.series.keys().isdisjoint({CPU, RESTARTS})
+
+
+def test_counters_of_time_use_up_no_other_namespaces_timers(survey: Survey) -> None:
+    assert [signal.family.metric for signal in survey.latency] == [TIMER]
