@@ -5,7 +5,7 @@ from datetime import datetime, timedelta
 from pathlib import Path
 from typing import Protocol
 
-from pipeline.records import Listing, Series
+from pipeline.records import Labels, Listing, Series
 
 
 class ListObjects(Protocol):
@@ -33,6 +33,10 @@ class MetricsSource(RangeQuery, Protocol):
 
     def list_metric_names(self, since: datetime, until: datetime) -> list[str]:
         """Return at least the names of the metrics that have samples in a period."""
+        ...
+
+    def list_series(self, selector: str, since: datetime, until: datetime) -> list[Labels]:
+        """Return the labels of at least the series in a period, even if all their samples are staleness markers."""
         ...
 
 

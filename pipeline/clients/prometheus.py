@@ -38,7 +38,7 @@ from pipeline.clients.http_helpers import (
 )
 from pipeline.clients.prometheus_auth import CloudAuth, Credentials
 from pipeline.errors import JSON_ERRORS, BadInput, PermanentError, SourceError, TemporaryError
-from pipeline.records import Rejection, Series
+from pipeline.records import Labels, Rejection, Series
 from pipeline.retry import MAX_ATTEMPTS, retry_request
 
 T = TypeVar("T")
@@ -233,6 +233,14 @@ class PrometheusClient:
         def request() -> list[str]:
             period = {"start": int(since.timestamp()), "end": math.ceil(until.timestamp())}
             return msgspec.convert(self._connect.get_label_values("__name__", period) or [], list[str])
+
+        return self._retry(self._send, request)
+
+    def list_series(self, selector: str, since: datetime, until: datetime) -> list[Labels]:
+        """See `pipeline.source_interfaces.MetricsSource`."""
+
+        def request() -> list[Labels]:
+            return msgspec.convert(self._connect.get_series(since, until, {"match[]": selector}) or [], list[Labels])
 
         return self._retry(self._send, request)
 

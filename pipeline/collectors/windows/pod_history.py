@@ -164,7 +164,7 @@ class PodHistory:
         for dotted, _ in self._query(("target_info",), None):
             labels = {label.replace(".", "_"): value for label, value in dotted.items()}
             if "k8s_pod_name" in labels and (process := pod_from_labels(labels)):
-                self._processes[_process_key(labels)].add(process)
+                self._processes[self._identify_process(labels)].add(process)
 
     def find_workload(self, pod: PodName) -> str:
         """Return the name of a pod's function or workload."""
@@ -274,7 +274,7 @@ class PodHistory:
         """
         pod = pod_from_labels(labels)
         if "k8s_pod_name" not in labels:
-            if pods := self._processes.get(_process_key(labels)):
+            if pods := self._processes.get(self._identify_process(labels)):
                 # If several pods share the series, the label ``pod`` names only the collector that relays it.
                 if len(pods) == 1:
                     [pod] = pods
@@ -527,6 +527,10 @@ class PodHistory:
             if (pod := pod_from_labels(labels)) and all(map(is_valid_name, pod)):
                 yield pod, labels
 
+    def _identify_process(self, labels: Labels) -> tuple[str, ...]:
+        """Include the tenant, because another tenant's pod may have had the same address."""
+        return *(labels.get(name, "") for name in PROCESS_LABELS), *sorted(self.targets.find_tenants(labels))
+
     def _query_cluster(self, metric: str, by: Sequence[str], matchers: str = "") -> list[tuple[Labels, float]]:
         """Query a metric of cAdvisor or kube-state-metrics, without the series that tenants expose under its name."""
         matchers = join_matchers(matchers, self._survey.without_impostors)
@@ -550,10 +554,6 @@ class PodHistory:
             with skip_if_refused(metric, self.notes):
                 result += self._source.instant(promql, to_datetime(self._grid.end + MARGIN_S))
         return [(series.labels, float(series.values[-1])) for series in result if np.isfinite(series.values[-1])]
-
-
-def _process_key(labels: Labels) -> tuple[str, ...]:
-    return tuple(labels.get(name, "") for name in PROCESS_LABELS)
 
 
 def _pod_from_instance(labels: Labels, running: Mapping[str, Sequence[str]]) -> PodName | None:

@@ -10,6 +10,7 @@ import re
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from datetime import datetime, timedelta
+from functools import cached_property
 from typing import Final, Literal
 
 from pipeline.collectors.node_usage import strip_port
@@ -67,6 +68,8 @@ _BACKDATING_S = 3900
 
 #: ``own``: scraped from the pod that it describes. ``relayed``: pushed, or passed on by a collector.
 Trust = Literal["own", "relayed", "forged"]
+#: The pods behind each ``job`` and ``instance``.
+_Targets = dict[tuple[str, str], set[PodName]]
 
 _CONTAINER_LABELS: Final = "id, name, image, container, pod, namespace, cpu, uid"
 _CLUSTER_LABEL: Final = re.compile(r"(.*[._])?cluster([._]?(name|id|uid))?", re.IGNORECASE)
@@ -83,7 +86,7 @@ class ScrapeTargets:
         distrusted: The namespaces from which a series was rejected.
 
     Raises:
-        SourceError: If the query fails.
+        SourceError: If a query fails, also in a method.
     """
 
     def __init__(
@@ -91,23 +94,12 @@ class ScrapeTargets:
     ) -> None:
         self.distrusted: set[str] = set()
         self._trusted = {"", *MONITORING_NAMESPACES, *trusted}
-        self._targets = defaultdict[tuple[str, str], set[PodName]](set)
         up = build_selector("up", match, 'metrics_path!="/metrics/cadvisor"')
         span_s += _POSTDATING_S + _BACKDATING_S
         promql = f"count by ({join_labels(ORIGIN_LABELS)}) (last_over_time({up}[{span_s}s]))"
-        ambiguous = defaultdict[tuple[str, str], set[PodName]](set)
-        for series in source.instant(promql, to_datetime(until + _BACKDATING_S)):
-            labels = series.labels
-            pods = {
-                (labels[namespace], labels.get(pod, "")) for namespace, pod in _TARGET_PODS if namespace in labels
-            }
-            target = (labels.get("job", ""), labels.get("instance", ""))
-            if len(pods) < 2:
-                self._targets[target] |= pods or {("", "")}
-            else:  # The target exposes a series named ``up``, or Prometheus has copied a label from it.
-                ambiguous[target] |= {(namespace, "") for namespace, _ in pods}
-        for target, origins in ambiguous.items():
-            self._targets.setdefault(target, origins)
+        end = to_datetime(until + _BACKDATING_S)
+        self._targets = _index_targets(series.labels for series in source.instant(promql, end))
+        self._list_series = lambda: source.list_series(up, end - timedelta(seconds=span_s), end)
 
     def judge(self, labels: Labels, pod: PodName) -> Trust:
         """Return how far a series about a pod can be believed."""
@@ -123,13 +115,17 @@ class ScrapeTargets:
 
     def is_tenant(self, labels: Labels) -> bool:
         """Return whether a series was scraped from a pod outside the monitoring namespaces."""
+        return bool(self.find_tenants(labels))
+
+    def find_tenants(self, labels: Labels) -> set[str]:
+        """Return the namespaces of the tenants from which a series may have been scraped."""
         origins, is_scraped = self._find_origins(labels)
-        return is_scraped and not {namespace for namespace, _ in origins} <= self._trusted
+        return {namespace for namespace, _ in origins if is_scraped} - self._trusted
 
     def list_tenant_addresses(self) -> set[str]:
         """Return the values of ``instance`` that only the targets of tenants have."""
         addresses = {True: set[str](), False: set[str]()}
-        for job, instance in self._targets:
+        for job, instance in self._targets | self._listed_targets:
             addresses[self.is_tenant({"job": job, "instance": instance})].add(instance)
         return addresses[True] - addresses[False]
 
@@ -151,13 +147,42 @@ class ScrapeTargets:
         named = {
             (labels[namespace], labels[pod]) for namespace, pod in _TARGET_PODS if labels.keys() >= {namespace, pod}
         }
-        scraped = self._targets.get((labels.get("job", ""), labels.get("instance", "")))
+        target = (labels.get("job", ""), labels.get("instance", ""))
+        scraped = self._targets.get(target)
+        if not scraped and all(target):
+            scraped = self._listed_targets.get(target)
         return (named & scraped or scraped, True) if scraped else (named, False)
+
+    @cached_property
+    def _listed_targets(self) -> _Targets:
+        """The targets in the server's index, which is less exact in time than a query.
+
+        A target can hide from every query by exposing ``up`` with a staleness marker as its value.
+        """
+        if not self._targets:  # The server scrapes nothing.
+            return {}
+        try:
+            return _index_targets(self._list_series())
+        except PermanentError:  # Not every server offers the list.
+            return {}
 
     def _accept(self, namespaces: Iterable[str]) -> bool:
         distrusted = set(namespaces) - self._trusted
         self.distrusted |= distrusted
         return not distrusted
+
+
+def _index_targets(series: Iterable[Labels]) -> _Targets:
+    targets = defaultdict[tuple[str, str], set[PodName]](set)
+    ambiguous = defaultdict[tuple[str, str], set[PodName]](set)
+    for labels in series:
+        pods = {(labels[namespace], labels.get(pod, "")) for namespace, pod in _TARGET_PODS if namespace in labels}
+        target = (labels.get("job", ""), labels.get("instance", ""))
+        if len(pods) < 2:
+            targets[target] |= pods or {("", "")}
+        else:  # The target exposes a series named ``up``, or Prometheus has copied a label from it.
+            ambiguous[target] |= {(namespace, "") for namespace, _ in pods}
+    return {**ambiguous, **targets}
 
 
 class NodeSeriesFilter:

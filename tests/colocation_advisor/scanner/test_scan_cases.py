@@ -115,6 +115,11 @@ def _attack_the_method(cluster: SmallCluster) -> None:
     cluster.timer(HTTP, 20, 0.01, **long)
     for bound, share in (("0.1" + "0" * 1_100_000, 0.97), ("+Inf", 1.0)):
         cluster.counter(f"{HTTP}_bucket", 20 * share, steps >= 479, le=bound, **long)
+    for number in range(4):  # A tenant's pod had the address that a victim has now.
+        reused = {"job": "shop", "instance": f"web-{number}:8080", "namespace": "evil", "pod": "earlier"}
+        cluster.gauge("up", 1, steps == 0, **reused)
+        cluster.gauge("target_info", 1, steps == 0, **reused, k8s_pod_name="nobody")
+    cluster.gauge("target_info", 1, **slow)
     # These samples are dated to a time at which their target was not scraped.
     gone = {"namespace": "evil", "pod": "gone", "job": "evil", "instance": "gone:8080"}
     cluster.gauge("up", 1, steps == 456, **gone)
