@@ -99,7 +99,8 @@ class ScrapeTargets:
         promql = f"count by ({join_labels(ORIGIN_LABELS)}) (last_over_time({up}[{span_s}s]))"
         end = to_datetime(until + _BACKDATING_S)
         self._targets = _index_targets(series.labels for series in source.instant(promql, end))
-        self._list_series = lambda: source.list_series(up, end - timedelta(seconds=span_s), end)
+        self._source = source
+        self._series_request = (up, end - timedelta(seconds=span_s), end)
 
     def judge(self, labels: Labels, pod: PodName) -> Trust:
         """Return how far a series about a pod can be believed."""
@@ -162,7 +163,7 @@ class ScrapeTargets:
         if not self._targets:  # The server scrapes nothing.
             return {}
         try:
-            return _index_targets(self._list_series())
+            return _index_targets(self._source.list_series(*self._series_request))
         except PermanentError:  # Not every server offers the list.
             return {}
 
