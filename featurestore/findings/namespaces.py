@@ -58,7 +58,7 @@ from featurestore.snapshot import TABLES, Snapshot, empty_snapshot, iter_rows, m
 from pipeline.records import Period
 from pipeline.workload_names import FOREIGN_WORKLOAD, WorkloadName
 
-#: The tables with one workload in each row, and the column that names it.
+#: The tables with one workload in each row, and the column that names it. A team sees all columns of its rows.
 _WORKLOAD_TABLES: Final = {"workload_summaries": "workload", "functions": "function"}
 _ROLES: Final = ("victim", "aggressor")
 #: The changes of these actions say nothing about any workload but their targets.
@@ -186,6 +186,7 @@ def restrict_snapshot(snapshot: Snapshot, namespace: Namespace, period: Period |
     selected = select_namespace(snapshot, namespace)
     view = _TeamView(snapshot, namespace)
     tables = {name: selected[name] for name in _WORKLOAD_TABLES}
+    tables["workload_summaries"] = _round_column(selected["workload_summaries"], "slowdown_caused")
     pods = namespace.select_rows(snapshot["placements"], "workload").filter(pc.field("namespace") == namespace.name)
     tables["placements"] = _keep_columns(pods, visible_fields.POD_COLUMNS)
     tables["pairs"] = view.show_pairs(selected["pairs"])
@@ -462,6 +463,10 @@ def _read_fields(record: msgspec.Struct, names: Collection[str]) -> dict[str, An
 def _round_ratios(fields: Mapping[str, Any]) -> dict[str, Any]:
     """Round to whole percent, because an exact quotient of two counts of requests reveals both."""
     return {name: round(value, 2) if isinstance(value, float) else value for name, value in fields.items()}
+
+
+def _round_column(table: pa.Table, name: str) -> pa.Table:
+    return table.set_column(table.column_names.index(name), name, pc.round(table[name], 2))
 
 
 def _keep_columns(table: pa.Table, names: Collection[str]) -> pa.Table:

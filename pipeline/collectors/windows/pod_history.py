@@ -48,6 +48,9 @@ from pipeline.workload_names import WorkloadName
 #: scrapes a collector without ``honor_labels``.
 PROCESS_LABELS: Final = ("job", "instance", "exported_job", "exported_instance")
 
+#: Anyone can make a proxy report a request that it denies. The labels are those of Istio and of Linkerd.
+_NOT_DENIED: Final = 'response_code!~"401|403",status_code!~"401|403"'
+
 #: A pod that sees one of these interfaces is on the host network.
 _HOST_INTERFACES: Final = "(cni|cbr|docker)[0-9]+|(veth|cali|cilium_|lxc|flannel|azv|gke|kube-).*|eni[0-9a-f]+"
 
@@ -281,10 +284,28 @@ class PodHistory:
                 elif pod not in pods:
                     pod = None
             elif pod is None or pod[1] == labels.get("pod"):
-                pod = _pod_from_instance(labels, running) or (None if relayed else pod)
+                pod = self._pod_from_instance(labels, running) or (None if relayed else pod)
         if pod is not None and not pod[0] and len(running.get(pod[1], ())) == 1:
             return running[pod[1]][0], pod[1]
         return pod
+
+    def _pod_from_instance(self, labels: Labels, running: Mapping[str, Sequence[str]]) -> PodName | None:
+        """Read OpenTelemetry's ``service.instance.id``, which is often ``pod`` or ``namespace.pod.container``.
+
+        Any tenant can give a pod that name, so the namespace must agree with what else the series says.
+        """
+        if "exported_instance" not in labels and self.targets.is_scraped(labels):
+            return None  # The label is the target's address.
+        instance = labels.get("exported_instance") or labels.get("instance", "")
+        namespace, _, rest = instance.partition(".")
+        if namespace in running.get(name := rest.rpartition(".")[0], ()):
+            return namespace, name
+        job = labels.get("exported_job") or labels.get("job", "")
+        stated = labels.get("k8s_namespace_name") or job.rpartition("/")[0]
+        candidates = running.get(instance, ())
+        if stated in self._namespaces or stated in candidates:
+            candidates = [each for each in candidates if each == stated]
+        return (candidates[0], instance) if len(candidates) == 1 else None
 
     def read_calls(self) -> set[tuple[str, str]]:
         """Return the callers and callees among `workloads` that Istio's or Linkerd's proxies report.
@@ -299,7 +320,7 @@ class PodHistory:
 
         claims: list[tuple[str | None, str | None, Labels]] = []
         ends = ("source_workload", "destination_workload")
-        for labels, _ in self._query(ISTIO_CALLS, (*ends, *(f"{end}_namespace" for end in ends))):
+        for labels, _ in self._query(ISTIO_CALLS, (*ends, *(f"{end}_namespace" for end in ends)), _NOT_DENIED):
             caller, callee = (find(labels.get(f"{end}_namespace", ""), labels.get(end, "")) for end in ends)
             claims.append((caller, callee, labels))
         owners = ("deployment", "statefulset", "daemonset", "cronjob")
@@ -317,9 +338,10 @@ class PodHistory:
             claims.append((caller, find(labels.get("dst_namespace", ""), target), labels))
 
         # Linkerd's inbound proxy knows only the caller's identity, ``ACCOUNT.NAMESPACE.serviceaccount.DOMAIN``.
+        inbound = join_matchers('direction="inbound"', _NOT_DENIED)
         clients = {
             (labels.get("client_id", "").partition(".serviceaccount.")[0].rpartition(".")[2], self.find_workload(pod))
-            for labels, _ in self._query(LINKERD_CALLS, (*IDENTITY_LABELS, "client_id"), 'direction="inbound"')
+            for labels, _ in self._query(LINKERD_CALLS, (*IDENTITY_LABELS, "client_id"), inbound)
             if (pod := pod_from_labels(labels))
             and all(map(is_valid_name, pod))
             and self.targets.judge(labels, pod) != "forged"
@@ -554,15 +576,6 @@ class PodHistory:
             with skip_if_refused(metric, self.notes):
                 result += self._source.instant(promql, to_datetime(self._grid.end + MARGIN_S))
         return [(series.labels, float(series.values[-1])) for series in result if np.isfinite(series.values[-1])]
-
-
-def _pod_from_instance(labels: Labels, running: Mapping[str, Sequence[str]]) -> PodName | None:
-    """Read OpenTelemetry's ``service.instance.id``, which is often ``pod`` or ``namespace.pod.container``."""
-    instance = labels.get("exported_instance") or labels.get("instance", "")
-    namespace, _, rest = instance.partition(".")
-    if namespace in running.get(name := rest.rpartition(".")[0], ()):
-        return namespace, name
-    return (running[instance][0], instance) if len(running.get(instance, ())) == 1 else None
 
 
 def _owner(labels: Labels) -> tuple[str, str]:

@@ -114,6 +114,10 @@ class ScrapeTargets:
         origins, is_scraped = self._find_origins(labels)
         return self._accept(origin for origin, _ in origins if is_scraped or origin != namespace)
 
+    def is_scraped(self, labels: Labels) -> bool:
+        """Return whether the ``job`` and ``instance`` of a series are those of a scrape target."""
+        return self._find_origins(labels)[1]
+
     def is_tenant(self, labels: Labels) -> bool:
         """Return whether a series was scraped from a pod outside the monitoring namespaces."""
         return bool(self.find_tenants(labels))
@@ -133,7 +137,10 @@ class ScrapeTargets:
     def find_witnesses(self, labels: Labels, parties: set[str]) -> set[str]:
         """Return the namespaces among `parties` for which a series about all of them speaks."""
         namespaces = {namespace for namespace, _ in self._find_origins(labels)[0]}
-        return (namespaces & parties or parties) if self._accept(namespaces - parties) else set()
+        witnesses = namespaces & parties
+        if not self._accept(namespaces - parties) or len(witnesses) > 1:  # One pod never speaks for both sides.
+            return set()
+        return witnesses or parties
 
     def list_notes(self) -> Iterator[str]:
         """Say which series were rejected."""

@@ -15,3 +15,4 @@ def test_a_target_with_two_namespaces_is_a_tenant(claimed: str, pod: dict[str, s
     targets = ScrapeTargets(source, "", 0, 60, ())
     assert targets.judge(labels, ("shop", "web")) == "forged"
     assert not targets.is_monitoring(labels, "")
+    assert "shop" not in targets.find_witnesses(labels, {"shop", "batch"})
