@@ -49,7 +49,9 @@ from pipeline.workload_names import WorkloadName
 PROCESS_LABELS: Final = ("job", "instance", "exported_job", "exported_instance")
 
 #: Anyone can make a proxy report a request that it denies. The labels are those of Istio and of Linkerd.
-_NOT_DENIED: Final = 'response_code!~"401|403",status_code!~"401|403"'
+_NOT_DENIED: Final = (
+    'response_code!~"401|403",status_code!~"401|403",grpc_response_status!~"7|16",grpc_status!~"7|16"'
+)
 
 #: A pod that sees one of these interfaces is on the host network.
 _HOST_INTERFACES: Final = "(cni|cbr|docker)[0-9]+|(veth|cali|cilium_|lxc|flannel|azv|gke|kube-).*|eni[0-9a-f]+"
@@ -164,10 +166,13 @@ class PodHistory:
         }
         self._namespaces = {key[0] for key in (*self._nodes, *known.objects.pods, *known.objects.selectors)}
         self._processes = defaultdict[tuple[str, ...], set[PodName]](set)
+        self._process_namespaces = defaultdict[tuple[str, ...], set[str]](set)
         for dotted, _ in self._query(("target_info",), None):
             labels = {label.replace(".", "_"): value for label, value in dotted.items()}
             if "k8s_pod_name" in labels and (process := pod_from_labels(labels)):
                 self._processes[self._identify_process(labels)].add(process)
+            if namespace := labels.get("k8s_namespace_name"):
+                self._process_namespaces[self._identify_process(labels)].add(namespace)
 
     def find_workload(self, pod: PodName) -> str:
         """Return the name of a pod's function or workload."""
@@ -285,27 +290,32 @@ class PodHistory:
                     pod = None
             elif pod is None or pod[1] == labels.get("pod"):
                 pod = self._pod_from_instance(labels, running) or (None if relayed else pod)
-        if pod is not None and not pod[0] and len(running.get(pod[1], ())) == 1:
-            return running[pod[1]][0], pod[1]
+        if pod is not None and not pod[0]:
+            return self._find_by_name(pod[1], labels, running) or pod
         return pod
 
     def _pod_from_instance(self, labels: Labels, running: Mapping[str, Sequence[str]]) -> PodName | None:
-        """Read OpenTelemetry's ``service.instance.id``, which is often ``pod`` or ``namespace.pod.container``.
-
-        Any tenant can give a pod that name, so the namespace must agree with what else the series says.
-        """
+        """Read OpenTelemetry's ``service.instance.id``, which is often ``pod`` or ``namespace.pod.container``."""
         if "exported_instance" not in labels and self.targets.is_scraped(labels):
             return None  # The label is the target's address.
         instance = labels.get("exported_instance") or labels.get("instance", "")
         namespace, _, rest = instance.partition(".")
         if namespace in running.get(name := rest.rpartition(".")[0], ()):
             return namespace, name
+        return self._find_by_name(instance, labels, running)
+
+    def _find_by_name(self, name: str, labels: Labels, running: Mapping[str, Sequence[str]]) -> PodName | None:
+        """Return the only pod with a name. Any tenant can use that name, so a stated namespace must agree."""
+        candidates = set(running.get(name, ()))
         job = labels.get("exported_job") or labels.get("job", "")
-        stated = labels.get("k8s_namespace_name") or job.rpartition("/")[0]
-        candidates = running.get(instance, ())
-        if stated in self._namespaces or stated in candidates:
-            candidates = [each for each in candidates if each == stated]
-        return (candidates[0], instance) if len(candidates) == 1 else None
+        stated = {labels[label] for label in NAMESPACE_LABELS if label in labels and label not in ORIGIN_LABELS}
+        of_target = {labels[label] for label in NAMESPACE_LABELS if label in labels} - self.targets.trusted
+        of_process = self._process_namespaces.get(self._identify_process(labels))
+        # OpenTelemetry's ``service.namespace`` need not be one of Kubernetes.
+        of_service = {job.rpartition("/")[0]} & (self._namespaces | candidates)
+        if namespaces := stated or of_process or of_target or of_service:
+            candidates &= namespaces
+        return (candidates.pop(), name) if len(candidates) == 1 else None
 
     def read_calls(self) -> set[tuple[str, str]]:
         """Return the callers and callees among `workloads` that Istio's or Linkerd's proxies report.

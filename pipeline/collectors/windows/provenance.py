@@ -83,6 +83,7 @@ class ScrapeTargets:
     """The pods that Prometheus scraped during the `span_s` seconds up to `until`, in epoch seconds.
 
     Attributes:
+        trusted: The namespaces whose pods may report on others.
         distrusted: The namespaces from which a series was rejected.
 
     Raises:
@@ -93,7 +94,7 @@ class ScrapeTargets:
         self, source: MetricsSource, match: str, until: float, span_s: int, trusted: Collection[str]
     ) -> None:
         self.distrusted: set[str] = set()
-        self._trusted = {"", *MONITORING_NAMESPACES, *trusted}
+        self.trusted = {"", *MONITORING_NAMESPACES, *trusted}
         up = build_selector("up", match, 'metrics_path!="/metrics/cadvisor"')
         span_s += _POSTDATING_S + _BACKDATING_S
         promql = f"count by ({join_labels(ORIGIN_LABELS)}) (last_over_time({up}[{span_s}s]))"
@@ -125,7 +126,7 @@ class ScrapeTargets:
     def find_tenants(self, labels: Labels) -> set[str]:
         """Return the namespaces of the tenants from which a series may have been scraped."""
         origins, is_scraped = self._find_origins(labels)
-        return {namespace for namespace, _ in origins if is_scraped} - self._trusted
+        return {namespace for namespace, _ in origins if is_scraped} - self.trusted
 
     def list_tenant_addresses(self) -> set[str]:
         """Return the values of ``instance`` that only the targets of tenants have."""
@@ -175,7 +176,7 @@ class ScrapeTargets:
             return {}
 
     def _accept(self, namespaces: Iterable[str]) -> bool:
-        distrusted = set(namespaces) - self._trusted
+        distrusted = set(namespaces) - self.trusted
         self.distrusted |= distrusted
         return not distrusted
 

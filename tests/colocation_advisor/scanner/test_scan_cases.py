@@ -101,10 +101,11 @@ def _attack_the_method(cluster: SmallCluster) -> None:
     call = {"source_workload": "web", "source_workload_namespace": "shop", "destination_workload": "encoder"}
     cluster.counter("istio_requests_total", 1, **batch, **call, destination_workload_namespace="batch")
 
-    denied = {"source_workload": "encoder", "source_workload_namespace": "batch", "response_code": "403"}
+    denied = {"source_workload": "encoder", "source_workload_namespace": "batch"}
     denied |= {"destination_workload": "web", "destination_workload_namespace": "shop"}
     for proxy in (batch, cluster.target("shop", "web-9")):
-        cluster.counter("istio_requests_total", 1, **proxy, **denied)
+        cluster.counter("istio_requests_total", 1, **proxy, **denied, response_code="403")
+        cluster.counter("istio_requests_total", 1, **proxy, **denied, response_code="200", grpc_response_status="7")
 
     targets = [cluster.target("evil", f"evil-{number}") for number in range(3)]
     for target in targets:

@@ -22,6 +22,10 @@ RUNNING = {"cart-1": ["evil", "shop"], "n1": ["evil"]}
         (CART, ("shop", "cart-1")),
         ({"job": "shop/cart", "instance": "cart-1"}, ("shop", "cart-1")),
         ({"job": "shop/cart", "instance": "n1"}, None),
+        (CART | {"job": "pushed"}, ("shop", "cart-1")),
+        (CART | {"exported_instance": "n1"}, ("shop", "cart-1")),
+        ({"exported_namespace": "shop", "exported_instance": "n1"}, None),
+        ({"job": "shop/cart", "k8s_pod_name": "cart-1"}, ("shop", "cart-1")),
     ],
 )
 def test_instance_names_no_pod_of_another_namespace(labels: dict[str, str], pod: PodName | None) -> None:
