@@ -334,6 +334,9 @@ class _TeamView:
 
     def _show_finding(self, finding: Finding) -> Finding:
         fields = _read_fields(finding, visible_fields.FINDING)
+        own_roles = self._list_own_roles(finding)
+        if "victim" not in own_roles:
+            fields = _round_ratios(fields)
         for role, workload in _read_fields(finding, (*_ROLES, "related")).items():
             fields[role] = self._rename(workload)
         for role, workloads in _read_fields(finding, ("victims", "underrequested")).items():
@@ -342,12 +345,11 @@ class _TeamView:
             fields |= _read_fields(finding, visible_fields.OWN_LOSS)
         else:
             harm = _round_ratios(_read_fields(finding.harm, visible_fields.FOREIGN_HARM))
-            fields = _round_ratios(fields) | {"harm": Harm(**harm)}
+            fields["harm"] = Harm(**harm)
         if isinstance(finding, SlowReplica):
             fields["detail"] = "the platform team can see what sets its node apart"
         elif isinstance(finding, NodeFinding):
             fields["detail"] = finding.detail
-        own_roles = self._list_own_roles(finding)
         if finding.change:
             fields["change"] = _show_change(finding.change, own_roles)
         if finding.receipt:
@@ -446,9 +448,9 @@ def _show_receipt(receipt: Receipt, own_roles: tuple[str, ...]) -> Receipt:
     if own_roles == _ROLES:
         return receipt
     unchanged = "No change in this namespace was seen."
-    return write_receipt(
-        receipt.at, show(receipt.before), show(receipt.after), receipt.remaining, receipt.interval, unchanged
-    )
+    remaining = receipt.remaining and round(receipt.remaining, 2)
+    interval = receipt.interval and (round(receipt.interval[0], 2), round(receipt.interval[1], 2))
+    return write_receipt(receipt.at, show(receipt.before), show(receipt.after), remaining, interval, unchanged)
 
 
 def _show_alternatives(action: Action, visible: Mapping[str, Action]) -> list[Alternative]:

@@ -143,10 +143,6 @@ class PodHistory:
         self.notes: set[str] = set()
         self.guessed: set[PodName] = set()
         self.workloads: dict[str, Workload] = {}
-        self.host_network = {name for name, pod in known.objects.pods.items() if pod.host_network}
-        self.host_network.update(
-            pod for pod, _ in self._list_pods(NETWORK[0], (), f'interface=~"{_HOST_INTERFACES}"')
-        )
         self._nodes = defaultdict[PodName, set[str]](set)
         infos = list(self._list_pods("kube_pod_info", ("node", "exported_node", "host_network")))
         # Next to ``exported_node``, ``node`` is the node of kube-state-metrics, also for a pod that is still pending.
@@ -155,8 +151,7 @@ class PodHistory:
         for pod, labels in infos:
             if is_valid_name(node := labels.get(self._node_label, "")):
                 self._nodes[pod].add(node)
-            if labels.get("host_network") == "true":
-                self.host_network.add(pod)
+        self.host_network = self._find_host_network(infos)
         self._moves: dict[PodName, dict[str, npt.NDArray[np.bool_]]] | None = None
         self._settings: dict[tuple[str, str], ContainerSettings] = {}
         self._owned = self._read_owners()
@@ -291,7 +286,7 @@ class PodHistory:
             elif pod is None or pod[1] == labels.get("pod"):
                 pod = self._pod_from_instance(labels, running) or (None if relayed else pod)
         if pod is not None and not pod[0]:
-            return self._find_by_name(pod[1], labels, running) or pod
+            return self._find_by_name(pod[1], labels, running.get(pod[1], ())) or pod
         return pod
 
     def _pod_from_instance(self, labels: Labels, running: Mapping[str, Sequence[str]]) -> PodName | None:
@@ -301,12 +296,12 @@ class PodHistory:
         instance = labels.get("exported_instance") or labels.get("instance", "")
         namespace, _, rest = instance.partition(".")
         if namespace in running.get(name := rest.rpartition(".")[0], ()):
-            return namespace, name
-        return self._find_by_name(instance, labels, running)
+            return self._find_by_name(name, labels, [namespace])
+        return self._find_by_name(instance, labels, running.get(instance, ()))
 
-    def _find_by_name(self, name: str, labels: Labels, running: Mapping[str, Sequence[str]]) -> PodName | None:
+    def _find_by_name(self, name: str, labels: Labels, running_in: Sequence[str]) -> PodName | None:
         """Return the only pod with a name. Any tenant can use that name, so a stated namespace must agree."""
-        candidates = set(running.get(name, ()))
+        candidates = set(running_in)
         job = labels.get("exported_job") or labels.get("job", "")
         stated = {labels[label] for label in NAMESPACE_LABELS if label in labels and label not in ORIGIN_LABELS}
         of_target = {labels[label] for label in NAMESPACE_LABELS if label in labels} - self.targets.trusted
@@ -558,6 +553,14 @@ class PodHistory:
         for labels, _ in self._query_cluster(metric, by, matchers):
             if (pod := pod_from_labels(labels)) and all(map(is_valid_name, pod)):
                 yield pod, labels
+
+    def _find_host_network(self, infos: Sequence[tuple[PodName, Labels]]) -> set[PodName]:
+        """Guess from the interfaces only if a pod's spec is unknown, because a tenant may be able to name them."""
+        specs = [(name, pod.host_network) for name, pod in self._known.objects.pods.items()]
+        specs += [(pod, labels["host_network"] == "true") for pod, labels in infos if "host_network" in labels]
+        guessed = {pod for pod, _ in self._list_pods(NETWORK[0], (), f'interface=~"{_HOST_INTERFACES}"')}
+        guessed -= {pod for pod, _ in specs}
+        return guessed | {pod for pod, is_on_host in specs if is_on_host}
 
     def _identify_process(self, labels: Labels) -> tuple[str, ...]:
         """Include the tenant, because another tenant's pod may have had the same address."""

@@ -612,15 +612,8 @@ def _find_signal(
         return None
     if not targets and not (family.metric and family.tier <= Tier.KNOWN):
         return None
-    # The address is preferred to the label ``pod``, because a pod in another namespace can have the same name.
-    names_pod = (*pod_labels[::-1], *POD_LABELS[:3], "exported_instance", "instance", *POD_LABELS[3:])
-    per_pod = defaultdict[tuple[str, str], float](float)
-    for labels, number in targets:
-        # A tenant could spread its series over invented pods, or name another tenant's pod to get that excluded.
-        label = "instance" if scraped.is_tenant(labels) else next((name for name in names_pod if name in labels), "")
-        per_pod[label, labels.get(label, "")] += number
-    limit = math.inf if family.tier is Tier.CUSTOM else _MAX_SERIES_PER_POD
-    exclusions, excluded = _exclude_largest({key: number for key, number in per_pod.items() if number > limit})
+    floods = {} if family.tier is Tier.CUSTOM else _find_floods(targets, pod_labels, scraped)
+    exclusions, excluded = _exclude_largest(floods)
     if exclusions:
         notes.add(
             f"The metric {family.name} was not used where one pod has more than {_MAX_SERIES_PER_POD:,} series of"
@@ -632,8 +625,34 @@ def _find_signal(
     )
     intervals = _measure_intervals(source, family.build_counters(match)[0], at, "namespace")
     has_buckets = f"{family.metric}_bucket" in names and not family.count_metric
-    series = max(int(sum(per_pod.values()) - excluded), 1)
+    series = max(int(sum(number for _, number in targets) - excluded), 1)
     return LatencySignal(family, series, _DEFAULT_INTERVAL_S, has_buckets, pod_labels, is_direct, intervals)
+
+
+def _find_floods(
+    counts: Sequence[tuple[Labels, float]], pod_labels: Sequence[str], scraped: ScrapeTargets
+) -> dict[tuple[str, str], float]:
+    """Count the series of the pods that have too many, by a label and value that no other namespace shares."""
+
+    def find_first(labels: Labels, names: Sequence[str]) -> tuple[str, str]:
+        return next(((name, labels[name]) for name in names if name in labels), ("", ""))
+
+    names_pod = (*pod_labels[::-1], *POD_LABELS[:3], "exported_instance", "instance", *POD_LABELS[3:])
+    names_namespace = (*pod_labels[:1], *NAMESPACE_LABELS)
+    by_pod = defaultdict[tuple[str, str], defaultdict[tuple[str, str], float]](lambda: defaultdict(float))
+    for labels, number in counts:
+        if scraped.is_tenant(labels):  # It could spread its series over invented pods, or name another tenant's.
+            pod = namespace = find_first(labels, ["instance"])
+        else:
+            pod = find_first(labels, names_pod)
+            namespace = find_first(labels, names_namespace)
+        by_pod[pod][namespace] += number
+    floods = defaultdict[tuple[str, str], float](float)
+    for pod, by_namespace in by_pod.items():
+        for namespace, number in by_namespace.items():
+            if number > _MAX_SERIES_PER_POD:  # A selector cannot exclude a name in only one namespace.
+                floods[pod if len(by_namespace) == 1 else namespace] += number
+    return floods
 
 
 def _measure_intervals(source: MetricsSource, counter: Counter, at: float, by: str = "") -> dict[str, int]:

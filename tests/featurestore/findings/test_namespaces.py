@@ -36,7 +36,8 @@ def view_victim(scale: int, namespace: str) -> dict[str, list]:
     """Scale the victim's traffic, latency and size, but not its relative harm."""
     settings = {"victim_request": scale}
     before = Circumstances(latency_s=2 * scale, settings=settings)
-    receipt = write_receipt(UNTIL, before, Circumstances(latency_s=scale))
+    ratio = 0.03 + 0.001 / scale  # The last digits of a ratio depend on the traffic.
+    receipt = write_receipt(UNTIL, before, Circumstances(latency_s=scale), ratio, (0.0, ratio))
     injury = IncidentVictim(workload=VICTIM, harm=[HarmKind.LATENCY], slow_requests=scale)
     finding = NoisyNeighbour(
         rank=1,
@@ -49,7 +50,7 @@ def view_victim(scale: int, namespace: str) -> dict[str, list]:
         change=KnownChange(kind=ChangeKind.SETTINGS, at=UNTIL, description=f"{scale} CPU", settings=settings),
         worst=WorstOccurrence(node="n1", culprit=IncidentConsumer(WEB, 1.0), injury=injury),
     )
-    slow_node = SlowNode(node="n1", victims=[WEB, VICTIM], request_s=scale, receipt=receipt)
+    slow_node = SlowNode(node="n1", victims=[WEB, VICTIM], request_s=scale, slowdown=ratio, receipt=receipt)
     action = Action(
         kind=ActionKind.SEPARATE, title="", reason="", victims=[VICTIM], findings=[1], gain_s_per_day=scale
     )

@@ -32,6 +32,9 @@ def survey(tmp_path_factory: pytest.TempPathFactory) -> Survey:
     expose("evil", "timers", *(f"http_requests_{'_'.join(words)}_total" for words in units))
     for number in range(25):  # more than a query can exclude
         expose("evil", f"impostor-{number}", CPU, RESTARTS)
+    history.add(f"{TIMER}_count", counter, k8s_namespace_name="shop", k8s_pod_name="cart")
+    for number in range(10_001):  # A collector relays them for a pod that has the victim's name.
+        history.add(f"{TIMER}_count", counter, k8s_namespace_name="evil", k8s_pod_name="cart", user=str(number))
     path = history.write(tmp_path_factory.mktemp("names") / "history.txt")
     with start_prometheus(path) as url, closing(PrometheusClient(url)) as client:
         return survey_server(client, history.since, history.until, QueryOptions())
@@ -44,3 +47,7 @@ def test_forged_metrics_of_the_cluster_count_as_missing(survey: Survey) -> None:
 
 def test_counters_of_time_use_up_no_other_namespaces_timers(survey: Survey) -> None:
     assert [signal.family.metric for signal in survey.latency] == [TIMER]
+
+
+def test_flood_excludes_no_pod_of_the_same_name_in_another_namespace(survey: Survey) -> None:
+    assert survey.latency[0].family.matchers == 'k8s_namespace_name!="evil"'

@@ -22,6 +22,7 @@ RUNNING = {"cart-1": ["evil", "shop"], "n1": ["evil"]}
         (CART, ("shop", "cart-1")),
         ({"job": "shop/cart", "instance": "cart-1"}, ("shop", "cart-1")),
         ({"job": "shop/cart", "instance": "n1"}, None),
+        ({"k8s_namespace_name": "shop", "instance": "evil.n1.internal"}, None),
         (CART | {"job": "pushed"}, ("shop", "cart-1")),
         (CART | {"exported_instance": "n1"}, ("shop", "cart-1")),
         ({"exported_namespace": "shop", "exported_instance": "n1"}, None),
