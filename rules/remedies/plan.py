@@ -203,10 +203,13 @@ def _restrict_to_team(state: PlanState, team: str) -> PlanState:
     unresolved: list[Finding] = []
     for finding in state.unresolved:
         if victims := [victim for victim in finding.victims if not state.is_foreign(victim)]:
-            if isinstance(finding, NodeFinding):
-                finding = structs.replace(finding, victims=victims)
+            if isinstance(finding, NodeFinding) and victims != finding.victims:
+                # The cost includes that of foreign victims, which the order of the actions would reveal.
+                finding = structs.replace(finding, victims=victims, latency_cost_s_per_day=None)
             unresolved.append(finding)
-    return replace(state, unresolved=unresolved)
+    # Otherwise, nodes that tie would stay in the order of that cost.
+    unresolved.sort(key=lambda finding: (finding.cause, finding.subject.node))
+    return replace(state, unresolved=_sort_by_harm(unresolved))
 
 
 def _make_plan(initial: PlanState) -> list[Action]:

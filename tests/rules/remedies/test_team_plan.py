@@ -3,7 +3,7 @@
 import pytest
 
 from featurestore.records.finding_parts import Alternative
-from featurestore.records.findings import Findings, OvercommittedNode
+from featurestore.records.findings import Findings, OvercommittedNode, SlowNode
 from featurestore.records.incidents import SharedResource
 from rules.remedies.plan import add_plan
 from tests.support.assessments import judge_and_plan, list_incident_findings
@@ -80,3 +80,14 @@ def test_applying_either_alternative_withdraws_both(findings: Findings, follows_
     after = plan(groups)
     assert after.findings[0].state == "changed"
     assert (after.plan, after.team_plans) == ([], {})
+
+
+def test_order_does_not_depend_on_the_loss_of_foreign_victims() -> None:
+    def list_steps(shared_cost: float) -> list[list[str]]:
+        own = SlowNode(node="n1", victims=[WEB], slowdown=0.2, latency_cost_s_per_day=100)
+        victims = ["shop/deployment/cart", "bank/deployment/ledger"]
+        shared = SlowNode(node="n2", victims=victims, slowdown=0.2, latency_cost_s_per_day=shared_cost)
+        planned = add_plan(Findings(other_causes=[own, shared]), for_teams=True)
+        return [action.victims for action in planned.team_plans["shop"]]
+
+    assert list_steps(10) == list_steps(1000) == [[WEB], ["shop/deployment/cart"]]
