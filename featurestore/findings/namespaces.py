@@ -23,7 +23,7 @@ from featurestore.findings import published, visible_fields
 from featurestore.findings.fixes import write_receipt
 from featurestore.findings.harm import add_harm
 from featurestore.findings.pair_plots import PairPlot, Series
-from featurestore.findings.ranking import rank_findings
+from featurestore.findings.ranking import count_disruptions, rank_findings
 from featurestore.records.finding_parts import (
     Acceptance,
     Action,
@@ -184,7 +184,8 @@ def restrict_snapshot(snapshot: Snapshot, namespace: Namespace, period: Period |
     """
     cluster = namespace.cluster
     selected = select_namespace(snapshot, namespace)
-    view = _TeamView(snapshot, namespace)
+    incidents = published.read_incidents(selected, cluster)
+    view = _TeamView(snapshot, namespace, incidents)
     tables = {name: selected[name] for name in _WORKLOAD_TABLES}
     tables["workload_summaries"] = _round_column(selected["workload_summaries"], "slowdown_caused")
     pods = namespace.select_rows(snapshot["placements"], "workload").filter(pc.field("namespace") == namespace.name)
@@ -193,7 +194,6 @@ def restrict_snapshot(snapshot: Snapshot, namespace: Namespace, period: Period |
     tables["hourly_loss"] = view.show_loss(selected["hourly_loss"])
     plots = [view.show_plot(row) for row in iter_rows(namespace.select_rows(selected["pair_plots"], "victim"))]
     tables["pair_plots"] = view.rename_rows(pa.Table.from_pylist(plots, TABLES["pair_plots"]))
-    incidents = published.read_incidents(selected, cluster)
     tables["incidents"] = _encode_incidents(cluster, map(view.show_incident, incidents))
     findings = published.read_plan(selected, cluster) or Findings()
     if period := period or published.find_recent_period(snapshot, cluster):
@@ -247,7 +247,8 @@ def _select_plan(findings: Findings, namespace: Namespace, ranks: set[int]) -> l
 class _TeamView:
     """Builds the rows and records that a team sees from those that involve its namespace."""
 
-    def __init__(self, snapshot: Snapshot, namespace: Namespace) -> None:
+    def __init__(self, snapshot: Snapshot, namespace: Namespace, incidents: Iterable[Incident]) -> None:
+        self._incidents = {incident.id: incident for incident in incidents}
         self._snapshot = snapshot
         self._namespace = namespace
         self._owns = namespace.owns
@@ -350,6 +351,10 @@ class _TeamView:
             fields["detail"] = "the platform team can see what sets its node apart"
         elif isinstance(finding, NodeFinding):
             fields["detail"] = finding.detail
+        if isinstance(finding, NodeFinding) and "victim" not in own_roles:
+            fields["incidents"] = [name for name in finding.incidents if name in self._incidents]
+            injuries = [victim for name in fields["incidents"] for victim in self._incidents[name].victims]
+            fields["disruptions"] = count_disruptions(victim for victim in injuries if self._owns(victim.workload))
         if finding.change:
             fields["change"] = _show_change(finding.change, own_roles)
         if finding.receipt:

@@ -34,7 +34,7 @@ from featurestore.records.findings import (
     Subject,
 )
 from featurestore.records.hourly_loss import HOURLY_LOSS
-from featurestore.records.incidents import HarmKind, Incident, rank_harm
+from featurestore.records.incidents import HarmKind, Incident, IncidentVictim, rank_harm
 from featurestore.records.verdicts import PairStatus, Reason, Signal, Verdict
 from featurestore.schemas import (
     NODE_CAUSES,
@@ -210,8 +210,13 @@ def _add_occurrences(estimated: Finding | None, subject: Subject, incidents: Seq
         finding,
         resource=finding.resource or str(worst.resource),
         incidents=[incident.id for incident in incidents],
-        disruptions=sum(len(victim.disruptions) + (HarmKind.ERRORS in victim.harm) for victim in injuries),
+        disruptions=count_disruptions(injuries),
     )
+
+
+def count_disruptions(injuries: Iterable[IncidentVictim]) -> int:
+    """Return the ``disruptions`` of a finding with these victims."""
+    return sum(len(victim.disruptions) + (HarmKind.ERRORS in victim.harm) for victim in injuries)
 
 
 def _order_of_pair(finding: NoisyNeighbour) -> tuple[object, ...]:

@@ -122,3 +122,15 @@ def test_a_share_does_not_reveal_a_foreign_victims_count_of_requests() -> None:
     finding = NoisyNeighbour(victim=VICTIM, aggressor=WEB, affected_share=76 / 827, harm=Harm(request_share=37 / 827))
     [shown] = read_plan(restrict(Findings(findings=[finding])), "c1").findings
     assert (shown.affected_share, shown.harm.request_share) == (0.09, 0.04)
+
+
+def test_finding_of_a_node_counts_only_the_teams_incidents() -> None:
+    own = build_kill(60)
+    foreign = build_kill(30, victims=[msgspec.structs.replace(own.victims[0], workload=VICTIM)])
+    node = SlowNode(node="n1", victims=[WEB, VICTIM], incidents=[own.id, foreign.id], disruptions=2)
+    rows = [
+        {"cluster": "c1", "id": each.id, "last_seen": each.last_seen, "document": msgspec.json.encode(each)}
+        for each in (own, foreign)
+    ]
+    [shown] = read_plan(restrict(Findings(other_causes=[node]), incidents=rows), "c1").other_causes
+    assert (shown.incidents, shown.disruptions) == ([own.id], 1)
