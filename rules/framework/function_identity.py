@@ -72,7 +72,8 @@ def identify(pod: Pod, view: View, namespace: str, policy: Policy) -> Identity:
         )
         action = None
     if _is_foreign_workload(identity.name, namespace, view.functions):
-        identity = Identity(is_function=False)
+        # The pod keeps the advice for an unknown function, because any other would confirm a guessed name.
+        identity = replace(identity, function=-1, name="")
     if not workflow_name:
         return identity
     if workflow is not None and action is None and identity.name and identity.is_function:
@@ -115,7 +116,7 @@ def _identify_by_owner(pod: Pod, namespace: str, functions: Functions) -> Identi
         return None
     parent = _OWNER_SUFFIX.sub("", pod.owner_name) if pod.owner_kind in ("ReplicaSet", "Job") else pod.owner_name
     for name in (f"{namespace}/{pod.owner_name}", f"{namespace}/{parent}", pod.owner_name, parent):
-        if name in functions.index:
+        if name in functions.index and not _is_foreign_workload(name, namespace, functions):
             index = functions.index[name]
             return Identity(function=index, name=name, is_function=not functions.is_workload[index], named_by="owner")
     return None
