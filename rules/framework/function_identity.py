@@ -5,6 +5,7 @@ from dataclasses import dataclass, replace
 
 from pipeline.function_names import mangle, spell_in_pod_name
 from pipeline.records import Pod, Workflow, WorkflowAction
+from pipeline.workload_names import WorkloadName
 from rules.view.function_arrays import Functions, action_of, namespace_of
 from rules.view.labels import MAX_FUNCTION_LENGTH, MAX_NAME_LENGTH, truncate
 from rules.view.policy_settings import Policy
@@ -63,6 +64,9 @@ def identify(pod: Pod, view: View, namespace: str, policy: Policy) -> Identity:
     elif action_name := (action.name if action else annotated_action):
         identity = _identify_by_action(pod, action_name, view.functions, policy)
         identity = replace(identity, named_by="workflow" if action else "annotation")
+        if action is None and identity.function < 0:
+            # As in OpenWhisk's labels, an unknown function has no package. It then cannot name a workload.
+            identity = replace(identity, name=WorkloadName.parse(identity.name).without_kind)
     else:
         identity = (
             _identify_action_pod(pod, view.functions, policy)
@@ -72,8 +76,7 @@ def identify(pod: Pod, view: View, namespace: str, policy: Policy) -> Identity:
         )
         action = None
     if _is_foreign_workload(identity.name, namespace, view.functions):
-        # The pod keeps the advice for an unknown function, because any other would confirm a guessed name.
-        identity = replace(identity, function=-1, name="")
+        identity = Identity(is_function=False)
     if not workflow_name:
         return identity
     if workflow is not None and action is None and identity.name and identity.is_function:

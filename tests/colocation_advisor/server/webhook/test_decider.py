@@ -202,17 +202,23 @@ def test_a_pod_cannot_pass_for_a_workload_of_another_namespace(field):
         "ownerReferences": [{"kind": "X", "name": web, "controller": True}],
         "annotations": {f"{PREFIX}/action": web},
     }
-    scenario = replace(
-        SCENARIO,
-        functions=(*SCENARIO.functions, web),
-        slowdowns={(web, "guest/batch"): 0.8},
-        selectors={web: {"matchLabels": {"app": "web"}}},
-    )
-    pod = {"metadata": {"name": "x", field: claims[field]}, "spec": _hello()["spec"]}
-    result = Decider(Advisor(FixedState(scenario), POLICY, deadline=60.0), AssumedPods()).decide(
-        make_review(pod, "open", 1), NOW, dry_run=False
-    )
-    assert (result.decision.function, result.patch) == ("", b"")
+    metadata = {"name": "x", "labels": {"user-action-pod": "true"}, field: claims[field]}
+    pod = {"metadata": metadata, "spec": _hello()["spec"]}
+
+    def admit(existing):
+        scenario = replace(
+            SCENARIO,
+            functions=(*SCENARIO.functions, existing),
+            slowdowns={(existing, "guest/batch"): 0.8},
+            selectors={existing: {"matchLabels": {"app": "web"}}},
+        )
+        decider = Decider(Advisor(FixedState(scenario), POLICY, deadline=60.0), AssumedPods())
+        result = decider.decide(make_review(pod, "open", 1), NOW, dry_run=False)
+        assert result.decision.function != web
+        admitted = jsonpatch.apply_patch(pod, result.patch.decode() or "[]")
+        return admitted["metadata"]["labels"], admitted["spec"]
+
+    assert admit(web) == admit("shop/deployment/other"), "the response confirms no guessed name"
 
 
 def _hello() -> dict[str, Any]:
