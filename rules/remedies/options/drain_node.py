@@ -10,9 +10,11 @@ from msgspec import structs
 from featurestore.records.finding_parts import ActionKind, Change
 from featurestore.records.findings import SlowNode
 from pipeline.workload_names import WorkloadName
+from rules.framework.advice import Json
+from rules.framework.request import MIRROR_ANNOTATION
 from rules.remedies.delivery.commands import kubectl
 from rules.remedies.edits import replace_pods
-from rules.remedies.model.cluster import kind_of
+from rules.remedies.model.cluster import Cluster, kind_of
 from rules.remedies.model.patches import read_mapping
 from rules.remedies.state import Blocked, Draft, Option, PlanState, join_names
 from rules.view.workloads import LabelSelector
@@ -113,9 +115,9 @@ def _drain(draft: Draft, node: str, selector: LabelSelector) -> Draft:
     """Evict the pods that ``kubectl drain`` would, whose selector matches in every namespace."""
     cluster = draft.state.cluster
     for workload, pods in cluster.state.pods.items():
-        on_node = [pod.record for pod in pods if pod.record.node == node]
-        evictable = [pod for pod in on_node if pod.owner_kind not in ("DaemonSet", "Node")]
-        if any(selector.matches(pod.labels) for pod in evictable):
+        selected = [pod for pod in pods if pod.record.node == node and selector.matches(pod.record.labels)]
+        evicted = [pod for pod in selected if _is_evicted(cluster, workload, pod.manifest)]
+        if evicted:
             draft = replace_pods(draft, workload, node)
     arguments = ["drain", node, "--ignore-daemonsets", "--timeout=10m"]
     summary = "drain"
@@ -125,3 +127,21 @@ def _drain(draft: Draft, node: str, selector: LabelSelector) -> Draft:
     undo = kubectl(cluster, "uncordon", node)
     change = Change(node, summary, kubectl(cluster, *arguments), undo=undo)
     return replace(draft, changes=(*draft.changes, change))
+
+
+def _is_evicted(cluster: Cluster, workload: str, pod: Json) -> bool:
+    """Return whether ``kubectl drain`` evicts a pod, or raise `Blocked` if its owner can make the command fail."""
+    if MIRROR_ANNOTATION in read_mapping(pod, "metadata", "annotations"):
+        return False
+    owners = pod["metadata"].get("ownerReferences")
+    if not owners:  # An earlier action creates this pod, or else the safety rules refuse its eviction.
+        return True
+    controller = next((owner for owner in owners if owner.get("controller")), None)
+    if controller is None:
+        raise Blocked(f"a pod of {workload} has no controller that would replace it")
+    if controller["kind"] != "DaemonSet":
+        return True
+    daemon_set = f"{WorkloadName.parse(workload).namespace}/daemonset/{controller['name']}"
+    if controller.get("apiVersion", "apps/v1") != "apps/v1" or not cluster.controller(daemon_set):
+        raise Blocked(f"the DaemonSet of {workload} was not found")
+    return False

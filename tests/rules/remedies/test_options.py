@@ -236,6 +236,26 @@ def test_drain_skips_daemon_sets_and_counts_the_victims_that_leave() -> None:
     assert (option.draft.restarts, shares(option), option.is_predicted) == ((WEB,), [0.5], False)
 
 
+@pytest.mark.parametrize(
+    ("kind", "is_controller", "annotations", "is_drained"),
+    [
+        ("Node", True, {"kubernetes.io/config.mirror": "abc"}, True),
+        ("Node", False, {}, False),
+        ("DaemonSet", False, {}, False),
+        ("DaemonSet", True, {}, False),
+    ],
+)
+def test_drain_skips_no_pod_for_a_claimed_owner(
+    kind: str, is_controller: bool, annotations: dict[str, str], is_drained: bool
+) -> None:
+    _, pod = workload("other/deployment/idle", ["n1"])
+    pod["metadata"]["ownerReferences"] = [{"kind": kind, "name": "n1", "controller": is_controller}]
+    pod["metadata"]["annotations"] = annotations
+    findings = Findings(other_causes=[SlowNode(node="n1", slowdown=1.0, victims=[WEB])])
+    [change] = propose(drain_node, findings, SPREAD_WEB, [pod]).draft.changes
+    assert (change.summary == "drain") == is_drained
+
+
 def test_a_victims_selector_evicts_no_pod_of_another_namespace() -> None:
     findings = Findings(other_causes=[SlowNode(node="n1", slowdown=1.0, victims=[WEB])])
     groups = SPREAD_WEB, workload("other/deployment/web", ["n2"]), workload(CART, TWO), budget(CART, maxUnavailable=0)
