@@ -119,6 +119,10 @@ def connect(home: Path, series: Sequence[RawSeries], *, real_prometheus: bool = 
         else:
             fake = FakePrometheus(series)
             with mock.patch.multiple(
-                PrometheusClient, __call__=fake, instant=fake.instant, list_metric_names=fake.list_metric_names
+                PrometheusClient,
+                __call__=fake,
+                instant=fake.instant,
+                list_metric_names=fake.list_metric_names,
+                list_series=fake.list_series,
             ):
                 yield Product(home, "http://prometheus.invalid")

@@ -181,10 +181,10 @@ def _restrict_window(body: str, start: float, end: float) -> str:
 def parse_range_query(parameters: Mapping[str, str]) -> RangeQuery:
     """Return the key of a query's recorded response. An instant query is a range of one point with step 0.
 
-    The request for the names of the metrics has an empty query.
+    The request for the names of the metrics has an empty query, and that for a list of series has its selector.
     """
     if "step" not in parameters:
         at = float(parameters.get("time", 0))
-        return parameters.get("query", ""), at, at, 0.0
+        return parameters.get("query") or parameters.get("match[]", ""), at, at, 0.0
     start, end, step = (float(parameters[name]) for name in ("start", "end", "step"))
     return parameters["query"], start, end, step

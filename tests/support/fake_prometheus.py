@@ -10,7 +10,7 @@ import numpy as np
 import promql_parser as ast
 
 from featurestore.array_types import Floats, Ints
-from pipeline.records import Series
+from pipeline.records import Labels, Series
 from tests.support.incident_nodes import RawSeries
 
 _Labels = frozenset[tuple[str, str]]
@@ -56,6 +56,10 @@ class FakePrometheus:
 
     def list_metric_names(self, since: datetime, until: datetime) -> list[str]:
         return sorted(self._by_name)
+
+    def list_series(self, selector: str, since: datetime, until: datetime) -> list[Labels]:
+        matches = self._select(ast.parse(selector), until - since, np.array([until.timestamp()]))
+        return [series.labels for series, _, _ in matches]
 
     def _query(self, expression: ast.Expr, times: Floats) -> list[Series]:
         result = []

@@ -164,8 +164,9 @@ def _values(body: str) -> dict[Any, float]:
 
 
 def _series(body: str) -> list[Any]:
-    """Return the result of a query. Each entry in a list of metric names becomes a series with one sample."""
+    """Return the result of a query. Each entry in a list of names or series becomes a series with one sample."""
     data = json.loads(body)["data"]
     if isinstance(data, list):
-        return [{"metric": {"__name__": name}, "value": [0, "1"]} for name in data]
+        label_sets = [{"__name__": entry} if isinstance(entry, str) else entry for entry in data]
+        return [{"metric": labels, "value": [0, "1"]} for labels in label_sets]
     return list(data["result"])
