@@ -98,8 +98,8 @@ class Cluster:
         self._usable: dict[bytes, NodeSet] = {}
         self._large_enough: dict[tuple[str, float], NodeSet] = {}
         # A pod can bypass a taint by naming the node. That must not take the node from the job that holds it.
-        held = self._to_set(node.name for node in self.records if _without_job_taint(node, job) is not node)
-        busy = self._to_set(pod.node for pod in self.other_pods) & ~held
+        own_exclusive = self._to_set(node.name for node in self.records if _without_job_taint(node, job) is not node)
+        busy = self._to_set(pod.node for pod in self.other_pods) & ~own_exclusive
         exclusive = [node.name for node in self.records if _is_exclusive_to_other(node, job)]
         in_other_pool = [node.name for node in self.records if _is_in_other_pool(node, job)]
         self.exclusive_to_others = self._to_set(exclusive)

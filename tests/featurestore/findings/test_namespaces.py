@@ -129,8 +129,13 @@ def test_finding_of_a_node_counts_only_the_teams_incidents() -> None:
     foreign = build_kill(30, victims=[msgspec.structs.replace(own.victims[0], workload=VICTIM)])
     node = SlowNode(node="n1", victims=[WEB, VICTIM], incidents=[own.id, foreign.id], disruptions=2)
     rows = [
-        {"cluster": "c1", "id": each.id, "last_seen": each.last_seen, "document": msgspec.json.encode(each)}
-        for each in (own, foreign)
+        {
+            "cluster": "c1",
+            "id": incident.id,
+            "last_seen": incident.last_seen,
+            "document": msgspec.json.encode(incident),
+        }
+        for incident in (own, foreign)
     ]
     [shown] = read_plan(restrict(Findings(other_causes=[node]), incidents=rows), "c1").other_causes
     assert (shown.incidents, shown.disruptions) == ([own.id], 1)
