@@ -1,5 +1,7 @@
 """Measure how functions get their pods: created for them, or prewarmed before any webhook could know the function."""
 
+from datetime import datetime
+
 import pandas as pd
 from duckdb import DuckDBPyConnection
 
@@ -15,9 +17,12 @@ SELECT a.function, kind, coalesce(memory_mb, 0) AS memory_mb, coalesce(u.pod, ''
 FROM activations AS a JOIN activation_usage AS u USING (cluster, activation_id, "start")
 WHERE cluster = ? AND "start" >= ? AND "start" < ? AND (u.pod IS NOT NULL OR u.method = 'none') GROUP BY ALL
 """
+# A pod's name has a meaning only in a namespace where functions run.
 _SIZES = """
 SELECT DISTINCT pod, (memory_limit_bytes / 1048576)::BIGINT FROM placements
-WHERE cluster = ? AND contains(pod, '-prewarm') AND memory_limit_bytes > 0
+WHERE cluster = $cluster AND contains(pod, '-prewarm') AND memory_limit_bytes > 0
+    AND coalesce(ended, $since) >= $since
+    AND namespace IN (SELECT namespace FROM placements WHERE cluster = $cluster AND function IS NOT NULL)
 """
 #: OpenWhisk's default for the largest memory size.
 _DEFAULT_MAX_MB = 512
@@ -27,8 +32,13 @@ _STEP_MB = 16
 def read_pod_starts(con: DuckDBPyConnection, cluster: str, period: Period) -> dict[str, PodStarts]:
     """Describe each function whose pods are known, from its activations with its latest memory size."""
     pods = con.execute(_PODS, [cluster, period.since, period.until]).df()
-    listed_sizes = {size for pod, size in con.execute(_SIZES, [cluster]).fetchall() if is_prewarm_pod(pod)}
-    return summarize_pods(pods, listed_sizes) if len(pods) else {}
+    return summarize_pods(pods, read_prewarmed_sizes(con, cluster, period.since)) if len(pods) else {}
+
+
+def read_prewarmed_sizes(con: DuckDBPyConnection, cluster: str, since: datetime) -> set[int]:
+    """Return the memory limits, in MiB, of the prewarmed pods that have existed since a time."""
+    rows = con.execute(_SIZES, {"cluster": cluster, "since": since}).fetchall()
+    return {size for pod, size in rows if is_prewarm_pod(pod)}
 
 
 def summarize_pods(pods: pd.DataFrame, prewarmed_mb: set[int]) -> dict[str, PodStarts]:

@@ -6,7 +6,7 @@ from typing import Any, Final, Literal
 
 from msgspec import structs
 
-from pipeline.function_names import is_prewarm_pod
+from pipeline.function_names import ALL_NAMESPACES, is_prewarm_pod
 from pipeline.records import Labels, Pod, PodSelection, SpreadConstraint, Workflow, WorkflowAction
 from pipeline.workload_names import WorkloadName
 from rules.framework.function_identity import Identity, identify
@@ -305,7 +305,8 @@ def _skip_reason(manifest: Mapping[str, Any], record: Pod, namespace: str, polic
         return "daemonset"
     if record.node or _is_pinned(manifest.get("spec") or {}):
         return "pinned"
-    if is_prewarm_pod(record.name) and policy.function_labels[1] not in record.labels:
+    runs_functions = namespace in policy.function_namespaces or ALL_NAMESPACES in policy.function_namespaces
+    if runs_functions and is_prewarm_pod(record.name) and policy.function_labels[1] not in record.labels:
         return "prewarm"
     return ""
 

@@ -302,3 +302,10 @@ def test_pod_owned_by_a_node_is_a_mirror_pod(real: Path):
     del manifest["metadata"]["annotations"]
     assert pod_from_mapping(manifest).owner_kind == "Node"
     assert make_request(manifest).skip_reason == "mirror"
+
+
+@pytest.mark.parametrize(("namespace", "reason"), [("openwhisk", "prewarm"), ("batch", "")])
+def test_only_openwhisk_has_prewarmed_pods(namespace, reason):
+    manifest = named_pod("wsk0-7-prewarm-nodejs20", namespace=namespace)
+    policy = Policy(function_namespaces=("openwhisk",))
+    assert Scenario([node("A")]).request(manifest, policy).skip_reason == reason
