@@ -66,7 +66,7 @@ def add_acceptances(
         functions: The workloads whose names do not tell their namespace.
     """
     subjects = list_acceptable(findings)
-    disruptive = {pair.subject for pair in findings.findings if pair.disruptions}
+    disruptive = _list_disruptive(findings)
     known_ids = defaultdict[str, set[str]](set)
     annotations = {}
     for victim in dict.fromkeys(subject.victim for subject in subjects):
@@ -101,6 +101,18 @@ def add_acceptances(
             annotations[victim] = replace(annotation, problem=problem)
     in_use = {victim: value for victim, value in annotations.items() if value.dates or value.problem}
     return replace(findings, acceptances=acceptances, accepted_annotations=in_use)
+
+
+def keep_acceptances(findings: Findings, previous: Findings) -> Findings:
+    """Keep the earlier acceptances while the annotations cannot be read, unless the harm has become disruptive."""
+    escalated = _list_disruptive(findings) - _list_disruptive(previous)
+    subjects = set(list_acceptable(findings)) - escalated
+    acceptances = [record for subject, record in index_acceptances(previous).items() if subject in subjects]
+    return replace(findings, acceptances=acceptances, accepted_annotations=previous.accepted_annotations)
+
+
+def _list_disruptive(findings: Findings) -> set[Subject]:
+    return {pair.subject for pair in findings.findings if pair.disruptions}
 
 
 def _sign(key: str, text: str) -> str:

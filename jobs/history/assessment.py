@@ -124,6 +124,8 @@ def complete_findings(
     if cluster:
         read_annotation = partial(_read_accepted, cluster)
         findings = acceptance.add_acceptances(findings, read_annotation, cluster.state.uid, options.functions)
+    elif problem and options.previous:
+        findings = acceptance.keep_acceptances(findings, options.previous)
     findings = _plan_services(findings, evidence, history, cluster, options)
     if problem and findings.plan:
         findings = replace(findings, notes=[problem, *findings.notes])

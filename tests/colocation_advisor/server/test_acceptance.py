@@ -5,6 +5,7 @@ from datetime import date
 
 import httpx
 import pytest
+from msgspec.structs import replace
 from prometheus_client.parser import text_string_to_metric_families
 
 from colocation_advisor.server.metrics.exposition import MetricsExporter
@@ -13,6 +14,7 @@ from featurestore.findings.published import read_findings
 from featurestore.records.finding_parts import Cause
 from featurestore.records.findings import Findings, NoisyNeighbour, Subject
 from jobs.runtime.request_counters import ServerCounters
+from tests.support.assessments import complete_findings
 from tests.support.sample_findings import WEB
 from tests.support.service import FakeBackend, serve_app
 from tests.support.team_cluster import CULPRIT, FUNCTION, HOG, build_snapshot
@@ -96,3 +98,11 @@ def test_an_unknown_id_gives_a_warning_even_if_it_is_a_right_guess() -> None:
     findings = read_findings(build_snapshot(accepted=f"{SLOWDOWN.id}=2026-04-01"), "c1")
     assert acceptance.list_accepted(findings) == {}
     assert f"{SLOWDOWN.id} is the ID of none" in acceptance.list_problems(findings)[WEB]
+
+
+@pytest.mark.parametrize(("disruptions", "is_accepted"), [(0, True), (1, False)])
+def test_a_slowdown_stays_accepted_while_the_api_is_down(disruptions: int, is_accepted: bool) -> None:
+    pair = NoisyNeighbour(victim=WEB, aggressor="shop/deployment/hog", resource="disk", slowdown=0.5)
+    previous = acceptance.add_acceptances(Findings(findings=[pair]), lambda _: f"{pair.id}=2026-04-01", "", ())
+    findings = complete_findings(Findings(findings=[replace(pair, disruptions=disruptions)]), previous=previous)
+    assert (pair.subject in acceptance.list_accepted(findings)) == is_accepted
