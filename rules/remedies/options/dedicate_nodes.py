@@ -35,6 +35,7 @@ from rules.remedies.state import (
     Option,
     PlanState,
     count_nodes,
+    is_cpu_wait,
     is_disruptive,
     join_names,
     list_victims,
@@ -160,6 +161,11 @@ def _list_savings(
         yield (
             f"Before you add nodes, check the CPU pressure of {finding.victim}. Short bursts can fill a node that"
             " looks half idle, and a higher request may then be enough."
+        )
+    if finding.contention and is_cpu_wait(finding) and finding.contention.requests_cores is None:
+        yield (
+            f"The metrics do not show the earlier CPU requests. If you have just raised that of {finding.victim},"
+            " wait for the result before you add nodes."
         )
     if examples and workload in state.usage:
         pods = math.ceil(state.count_pods(workload) / nodes)

@@ -352,6 +352,16 @@ def test_full_cluster_gets_new_nodes_unless_the_aggressor_is_expendable(priority
     assert first_action(build_findings(), build_cluster(TWO, web, hog)).kind == kind
 
 
+@pytest.mark.parametrize(("requests", "warns"), [(None, True), ((0.1, 0.1), False)])
+def test_own_nodes_warn_if_a_raised_request_could_have_been_missed(requests, warns) -> None:
+    [pair] = build_findings().findings
+    pair = replace(pair, contention=replace(pair.contention, requests_cores=requests))
+    findings = replace(build_findings(), findings=[pair], cpu_usage=[usage(HOG, 3)])
+    action = first_action(findings, build_cluster(TWO, SPREAD_WEB, workload(HOG, TWO)))
+    assert action.kind == "dedicate_nodes"
+    assert any("earlier CPU requests" in note for note in action.notes) == warns
+
+
 def test_own_nodes_have_a_number_a_taint_and_a_patch_but_no_command_until_they_exist() -> None:
     findings = replace(build_findings(kind="other"), cpu_usage=[usage(HOG, 3)])
     cluster = build_cluster(TWO, SPREAD_WEB, workload(HOG, TWO), autoscaler(HOG, maxReplicas=5))
