@@ -309,10 +309,8 @@ class _TeamView:
         return replace(report, plan=_renumber_plan(plan, own_steps, report.findings))
 
     def show_incident(self, incident: Incident) -> Incident:
-        is_culprit = self._namespace.owns_any(culprit.workload for culprit in incident.culprits)
-        visible = [victim for victim in incident.victims if is_culprit or self._owns(victim.workload)]
         # The stored order follows the lost time, which would reveal a foreign victim's traffic.
-        victims = sorted(map(self._show_victim, visible), key=lambda victim: victim.workload)
+        victims = sorted(map(self._show_victim, incident.victims), key=lambda victim: victim.workload)
         return Incident(
             node=incident.node,
             resource=incident.resource,

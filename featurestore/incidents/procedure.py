@@ -328,7 +328,7 @@ def _explain_exits(timeline: NodeTimeline, casualties: Sequence[Casualty]) -> It
             end=_to_time(group[-1].at),
             last_seen=_to_time(group[-1].at),
             cause=IncidentCause.UNKNOWN,
-            reason="Several pods failed together, only on this node. Check its process IDs, inodes and kernel log.",
+            reason="They failed together, and only on this node. Check its process IDs, inodes and kernel log.",
             victims=_list_exited(timeline, group),
             caveats=list(_list_blind_spots(timeline)),
         )
