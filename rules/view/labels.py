@@ -102,8 +102,9 @@ class FunctionResolver:
     `stored` has the UID and function of the snapshot's pods by namespace and name. It includes what only the
     invoker's log reveals.
 
-    Anyone who creates a pod can set the advisor's function label. The label is therefore trusted only if the webhook
-    overwrites it in the pod's namespace and mode, and the pod carries a decision ID.
+    A pod's owner can set any label or annotation after admission, so these count only in the function namespaces.
+    The advisor's label may also have been copied with a manifest. It counts only if the webhook overwrites it in the
+    pod's namespace and mode, and the pod carries a decision ID.
     """
 
     def __init__(
@@ -154,7 +155,9 @@ class FunctionResolver:
             The function. An action without a namespace resolves to the only function with that action, if there is
             one. The result is empty for the hash of an unknown function, and None if no trusted label is present.
         """
-        if (action := labels.get(self._action_label)) and self._name_index.covers(namespace):
+        if not self._name_index.covers(namespace):
+            return None
+        if action := labels.get(self._action_label):
             key = (labels.get(self._namespace_label, ""), action)
             function = self._cache.get(key)
             if function is None:
@@ -182,7 +185,7 @@ class FunctionResolver:
         return self._names[matches[0]] if len(matches) == 1 else ""
 
     def _has_trusted_decision(self, pod: Pod) -> bool:
-        """Return whether the webhook evidently handled the pod: it has a decision ID and is not of a skipped kind.
+        """Return whether the webhook seems to have seen the pod: it has a decision ID and is not of a skipped kind.
 
         The webhook also skips pods that are created with a node, but a running pod no longer shows that.
         """

@@ -121,3 +121,16 @@ def test_cached_annotations_suffice_to_trust_the_function_label(
         annotations={key: value for key, value in labelled.items() if key in tracker.annotations},
     )
     assert resolver.function_of(live) == function
+
+
+@pytest.mark.parametrize(("namespace", "function"), [("openwhisk", "hello"), ("batch", "")])
+def test_the_function_label_counts_only_in_function_namespaces(namespace: str, function: str) -> None:
+    resolver = index_snapshot(SCENARIO.snapshot(), "c1", function_namespaces=("openwhisk",)).resolver
+    live = msgspec.structs.replace(
+        running_pod("hello", "A"),
+        namespace=namespace,
+        name="p",
+        labels={"colocation.internal/function": "hello"},
+        annotations={"colocation.internal/mode": "prefer", "colocation.internal/decision": "d"},
+    )
+    assert resolver.function_of(live) == function
