@@ -11,6 +11,7 @@ from typing import Final
 from colocation_advisor.server.state.assumed_pods import AssumedPods
 from rules.affinity.patch_agreement import PodBurst
 from rules.recommend import Evaluation
+from rules.view.function_arrays import namespace_of
 from rules.view.running_pods import AssumedPod
 from rules.view.updates import Changes, apply_changes
 from rules.view.view import View
@@ -64,7 +65,7 @@ class BurstSpreader:
         if not best:
             return
         unused = [node for node in best if node not in self._uncounted]
-        pod = AssumedPod(evaluation.decision, (unused or best)[0], request.identity.name, request.pod.requests)
+        pod = AssumedPod(evaluation.decision, (unused or best)[0], _name_assumed(evaluation), request.pod.requests)
         self._assumed_pods.add(request.pod.namespace, pod)
         self._patch_times.append(at)
         # A required term is safe only if the next pod sees how much capacity is left.
@@ -75,3 +76,13 @@ class BurstSpreader:
         assert view is not None
         self._updated = apply_changes(view, at, Changes(assumed=(*self._uncounted.values(), pod)))
         self._uncounted = {}
+
+
+def _name_assumed(evaluation: Evaluation) -> str:
+    """Return the function or workload that the pod counts as for others. A Workflow lets a pod name any function."""
+    identity = evaluation.request.identity
+    namespace = evaluation.request.pod.namespace
+    is_own_workload = not identity.is_function and namespace_of(identity.name) == namespace
+    if is_own_workload or evaluation.view.functions.name_index.covers(namespace):
+        return identity.name
+    return ""

@@ -19,6 +19,7 @@ from colocation_advisor.server.schemas import RecommendationRequest
 from colocation_advisor.server.state.assumed_pods import AssumedPods
 from colocation_advisor.server.webhook import admission_review
 from colocation_advisor.server.webhook.advisor import Advisor
+from colocation_advisor.server.webhook.burst_spreading import BurstSpreader
 from colocation_advisor.server.webhook.decider import Decider
 from jobs.config.client_factories import ServedCluster
 from jobs.runtime.rule_runners import SequentialRunner
@@ -26,7 +27,7 @@ from pipeline.errors import BadInput
 from pipeline.objects import pod_from_mapping
 from pipeline.records import PodSelection, Requirement
 from rules.affinity.json_patch import apply_patch
-from rules.recommend import recommend
+from rules.recommend import evaluate, recommend
 from rules.request_builder import build_request
 from rules.view.labels import label_value
 from rules.view.policy_settings import Policy
@@ -496,3 +497,14 @@ def test_large_pods_do_not_accumulate_in_caches():
     finally:
         tracemalloc.stop()
     assert retained < 2_000_000  # The pods have 20 MB.
+
+
+@pytest.mark.parametrize(("namespace", "function"), [("ow", "guest/batch"), ("tenant", "")])
+def test_a_shared_workflow_lets_no_tenants_pod_count_as_a_function(namespace: str, function: str) -> None:
+    policy = replace(POLICY, workflow_namespaces=frozenset({"ow"}))
+    spreader = BurstSpreader(assumed := AssumedPods())
+    view = spreader.current_view(load_view(SCENARIO.snapshot(), "c1", NOW, function_namespaces=("ow",)), NOW)
+    request = SCENARIO.request(workflow_pod("batch", "ow/w", namespace=namespace), policy, view)
+    spreader.assume(evaluate(request, view, policy, decision="d"), NOW, replaces="")
+    assert request.identity.name == "guest/batch"
+    assert [pod.function for pod in assumed.current()] == [function]
