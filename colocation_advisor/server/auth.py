@@ -190,7 +190,7 @@ class AuthPolicy:
         cookie = _read_session(scope)
         if cookie and not token and right == "read":
             token = decrypt_token(cookie, self.session_secret)
-        is_of_session = scope["path"] == SESSION_PATH
+        is_of_session = scope["path"] == SESSION_PATH and scope["method"] in ("POST", "DELETE")
         signs_out = is_of_session and scope["method"] == "DELETE" and bool(cookie)
         if signs_out or self._allows(scope, token):
             return Access(HTTPStatus.OK)

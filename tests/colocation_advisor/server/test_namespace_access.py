@@ -371,3 +371,7 @@ def test_every_harmed_namespace_can_alert_despite_the_limit() -> None:
         family for family in finding_metrics(model, 10) if family.name == "colocation_aggressor_slowdown_ratio"
     ]
     assert len({sample.labels["victim_namespace"] for sample in family.samples}) == 25
+
+
+def test_reading_the_session_is_refused_before_the_queue(client: httpx.Client) -> None:
+    assert client.get("/v1/session", headers={"Authorization": "Bearer team"}).status_code == 403
