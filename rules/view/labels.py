@@ -173,10 +173,6 @@ class FunctionResolver:
             return self._resolve_label_value(value) or ("" if _HASHED.fullmatch(value) else value)
         return None
 
-    def decision_of(self, pod: Pod) -> str:
-        """Return the ID of the placement decision that the webhook recorded on the pod, or an empty string."""
-        return pod.annotations.get(self._decision_key, "")
-
     def _resolve_label_value(self, value: str) -> str:
         """Return the function whose full name or unique action has this label value, or an empty string."""
         if value in self._by_function_value:
@@ -194,4 +190,4 @@ class FunctionResolver:
             or self._ignore_label in pod.labels
             or pod.labels.get(APP_NAME_LABEL) == ADVISOR_APP_NAME
         )
-        return bool(self.decision_of(pod)) and not always_skipped
+        return bool(pod.annotations.get(self._decision_key)) and not always_skipped

@@ -5,7 +5,7 @@ aggressor, so the rules weight co-located pods by their concurrency. If the aggr
 slowdown is per pod, so each of its pods has a concurrency of one.
 """
 
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, fields
 from math import ceil
 from typing import Final
@@ -62,6 +62,14 @@ def count_reserved_units(resource: str, amount: float) -> float:
     """Return the units that a pod's request takes from its node. See `MAX_UNITS`."""
     units = to_scheduler_units(resource, amount)
     return units if units < MAX_UNITS else 0.0
+
+
+def find_request_caps(resource: str, allocatable: Floats) -> Floats:
+    """Return the most units that one pod counts for on each node.
+
+    The node is full either way, but the rounding error of larger requests would stay in its sum after they have left.
+    """
+    return np.ceil(2 * scale_to_units(resource, allocatable))
 
 
 def scale_to_units(resource: str, amounts: Floats) -> Floats:
@@ -226,16 +234,15 @@ class PodColumns:
             is_new=np.append(self.is_new, other.is_new),
         )
 
-    def sum_requests(self, n_nodes: int, offered: Container[str]) -> Requested:
+    def sum_requests(self, n_nodes: int, offered: Mapping[str, Floats]) -> Requested:
         """Count each node's pods, and sum their requests of the `offered` resources. Pods can invent others."""
         node = np.where(self.node < 0, n_nodes, self.node)  # Unknown nodes go to an extra bin, which is dropped.
-        requests = {
-            resource: np.bincount(node[rows], amounts * (amounts < MAX_UNITS), n_nodes + 1)[:n_nodes].astype(
-                np.float64
-            )
-            for resource, (rows, amounts) in self.requests.items()
-            if resource in offered
-        }
+        requests = {}
+        for resource, (rows, amounts) in self.requests.items():
+            if resource in offered:
+                caps = np.append(find_request_caps(resource, offered[resource]), 0.0)
+                counted = np.minimum(amounts * (amounts < MAX_UNITS), caps[node[rows]])
+                requests[resource] = np.bincount(node[rows], counted, n_nodes + 1)[:n_nodes].astype(np.float64)
         return Requested(requests, np.bincount(node, minlength=n_nodes + 1)[:n_nodes].astype(np.float64))
 
     def count_running(self, n_nodes: int, is_workload: Mask, measured: Concurrency | None) -> RunningPods:

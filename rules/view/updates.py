@@ -20,6 +20,7 @@ from rules.view.running_pods import (
     RunningPods,
     build_function_pods,
     count_reserved_units,
+    find_request_caps,
 )
 from rules.view.view import Services, View, current_co_runner_sets, occupies_node
 
@@ -110,13 +111,16 @@ def _update_requested(view: View, deltas: Iterable[_PodDelta]) -> Requested:
     old = view.pods.requested
     pods = old.pods.copy()
     changed: dict[str, Floats] = {}
+    caps = {}
     for delta in deltas:
         node = view.nodes.index[delta.node]
         pods[node] += delta.sign
         for resource in delta.requests.keys() & view.nodes.allocatable.keys():
             if resource not in changed:
                 changed[resource] = old.requests[resource].copy() if resource in old.requests else np.zeros(len(pods))
-            changed[resource][node] += delta.sign * count_reserved_units(resource, delta.requests[resource])
+                caps[resource] = find_request_caps(resource, view.nodes.allocatable[resource])
+            units = count_reserved_units(resource, delta.requests[resource])
+            changed[resource][node] += delta.sign * min(units, caps[resource][node])
     return Requested({**old.requests, **changed}, pods)
 
 

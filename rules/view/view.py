@@ -226,8 +226,7 @@ def build_view(
 ) -> View:
     """Combine an indexed snapshot with the state of the cluster at the time `at`.
 
-    `nodes` and `pods` default to those of the snapshot. An assumed pod counts until one of `pods` has a node and
-    carries its decision ID. `services` holds the selectors of Services.
+    `nodes` and `pods` default to those of the snapshot. `services` holds the selectors of Services.
     """
     tables = index.tables
     # Sorting makes the ranking of equal nodes independent of the order in which the API server lists them.
@@ -239,13 +238,11 @@ def build_view(
     node_table = index_nodes(records, snapshot_conversion.read_node_usage(tables["nodes"]))
 
     bound = [pod for pod in pods or () if occupies_node(pod)]
-    bound_decisions = {index.resolver.decision_of(pod) for pod in bound} - {""}
-    pending = [pod for pod in assumed_pods if pod.decision not in bound_decisions]
     if pods is None:
         pod_functions = snapshot_conversion.find_unlearned_functions(tables["placements"], index.functions.index)
     else:
         pod_functions = [index.resolver.function_of(pod) for pod in bound]
-    unlearned = {*pod_functions, *(pod.function for pod in pending)} - index.functions.index.keys()
+    unlearned = {*pod_functions, *(pod.function for pod in assumed_pods)} - index.functions.index.keys()
     functions = with_unlearned(index.functions, sorted(unlearned), index.workflows.values())
 
     if pods is None:
@@ -255,10 +252,10 @@ def build_view(
         is_new = [pod.created > index.created for pod in bound]
         columns = _to_columns(bound, pod_functions, is_new, node_table, functions)
         groups = group_pods(bound, node_table.index)
-    if pending:
-        assumed_functions = [pod.function for pod in pending]
+    if assumed_pods:
+        assumed_functions = [pod.function for pod in assumed_pods]
         columns = columns.concat(
-            _to_columns(pending, assumed_functions, [True] * len(pending), node_table, functions)
+            _to_columns(assumed_pods, assumed_functions, [True] * len(assumed_pods), node_table, functions)
         )
 
     concurrency = snapshot_conversion.read_concurrency(tables["concurrency"], node_table.names, index.functions.names)

@@ -6,6 +6,7 @@ from datetime import timedelta
 import jsonpatch
 import pytest
 
+from colocation_advisor.server.state.assumed_pods import AssumedPods, PendingPodTracker
 from pipeline.objects import pod_from_mapping
 from pipeline.records import Taint
 from rules.recommend import Recommendation, recommend
@@ -493,10 +494,12 @@ def test_assumed_pod_counts_until_it_is_bound():
     scenario = Scenario([node("A", cpu=4), node("B", cpu=4)], functions=("hello",), load={"A": 0.1, "B": 0.5})
     manifest = pod("hello", requests={"cpu": "3"})
     assert ranked_names(scenario.advise(manifest))[0] == "A"
-    with_assumed = replace(scenario, assumed_pods=(AssumedPod("d0", "A", "hello", {"cpu": 3.0, "pods": 1.0}),))
-    assert ranked_names(with_assumed.advise(manifest)) == ["B"]
+    assumed = AssumedPods()
+    assumed.add("ow", AssumedPod("d0", "A", "hello", {"cpu": 3.0, "pods": 1.0}))
+    assert ranked_names(replace(scenario, assumed_pods=assumed.current()).advise(manifest)) == ["B"]
     bound = _with(running_pod("hello", "B", cpu=3.0), annotations={"colocation.internal/decision": "d0"})
-    assert ranked_names(replace(with_assumed, pods=[bound]).advise(manifest)) == ["A"]
+    PendingPodTracker(assumed, Policy(), lambda _: "hello")(bound, exists=True)
+    assert ranked_names(replace(scenario, assumed_pods=assumed.current(), pods=[bound]).advise(manifest)) == ["A"]
 
 
 def _with(record, **changes):

@@ -51,7 +51,7 @@ class ViewUpdater:
         self._workflow_changes = -1
         self._node_changes = -1
         self._pods: dict[str, Pod] = {}
-        self._assumed: dict[str, AssumedPod] = {}
+        self._assumed: dict[int, AssumedPod] = {}
 
     def __call__(self, snapshot: Snapshot, cluster: str, at: datetime, /) -> View:
         """Return a cluster's `View`: its snapshot data combined with its current nodes and pods."""
@@ -68,7 +68,8 @@ class ViewUpdater:
             previous = None
         self._index = index
         changed = cache.take_changed_pods() if cache is not None else ()
-        assumed = {pod.decision: pod for pod in self._assumed_pods.current()}
+        # A decision ID is no key, because a tenant can give it to a pod with other requests.
+        assumed = {id(pod): pod for pod in self._assumed_pods.current()}
         if previous is None or changed is None or len(changed) > _MAX_INCREMENTAL_PODS:
             view = self._rebuild(index, cache, assumed, at)
         else:
@@ -106,7 +107,7 @@ class ViewUpdater:
         )
 
     def _rebuild(
-        self, index: SnapshotIndex, cache: ClusterCache | None, assumed: dict[str, AssumedPod], at: datetime
+        self, index: SnapshotIndex, cache: ClusterCache | None, assumed: dict[int, AssumedPod], at: datetime
     ) -> View:
         if cache is None:
             self._pods = {}
@@ -123,7 +124,7 @@ class ViewUpdater:
         )
 
     def _collect_changes(
-        self, cache: ClusterCache | None, changed_uids: Iterable[str], assumed: dict[str, AssumedPod]
+        self, cache: ClusterCache | None, changed_uids: Iterable[str], assumed: dict[int, AssumedPod]
     ) -> Changes:
         added = []
         removed = []
@@ -142,8 +143,8 @@ class ViewUpdater:
         return Changes(
             added=tuple(added),
             removed=tuple(removed),
-            assumed=tuple(pod for decision, pod in assumed.items() if decision not in self._assumed),
-            forgotten=tuple(pod for decision, pod in self._assumed.items() if decision not in assumed),
+            assumed=tuple(pod for key, pod in assumed.items() if key not in self._assumed),
+            forgotten=tuple(pod for key, pod in self._assumed.items() if key not in assumed),
             services=cache.services() if cache is not None else None,
             namespace_labels=cache.namespaces() if cache is not None else None,
         )

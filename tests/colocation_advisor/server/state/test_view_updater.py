@@ -240,3 +240,28 @@ def test_many_changes_give_the_same_view(views: ViewUpdater, source: Source, mon
     view = views(snapshot, "c1", AT)
     np.testing.assert_allclose(_free(view), [7.7, 7.8])
     assert _aggressor_pods(view) == [("a", 3), ("b", 2)]
+
+
+@pytest.mark.parametrize("namespace", ["ow", "tenant"])
+def test_a_reused_decision_id_leaves_no_trace(
+    views: ViewUpdater, source: Source, assumed: AssumedPods, namespace: str
+) -> None:
+    snapshot = make_sample_snapshot(nodes=NODES)
+    source.sync([])
+    assumed.add("ow", AssumedPod("d1", "a", "", {"cpu": 1.0}))
+    views(snapshot, "c1", AT)
+    assumed.add(namespace, AssumedPod("d1", "a", "", {"cpu": 3.0}))
+    views(snapshot, "c1", AT)
+    assumed.forget("ow", "d1")
+    assumed.forget(namespace, "d1")
+    assert _free(views(snapshot, "c1", AT)) == [8.0, 8.0]
+
+
+def test_huge_requests_leave_no_rounding_error(views: ViewUpdater, source: Source) -> None:
+    snapshot = make_sample_snapshot(nodes=NODES)
+    huge = [_pod(f"huge-{number}", "a", "4e12") for number in range(100)]
+    source.sync([_pod("p", "a", "125m"), *huge])
+    views(snapshot, "c1", AT)
+    for pod in huge:
+        source.event("pods", "DELETED", pod)
+    assert _free(views(snapshot, "c1", AT)) == [7.875, 8.0]
