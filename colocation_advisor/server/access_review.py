@@ -3,6 +3,7 @@
 import asyncio
 import hashlib
 import re
+import statistics
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -103,10 +104,18 @@ class AccessReviewer:
         finally:
             self._waiting -= 1
         if access.status is HTTPStatus.OK:
+            self._grants.pop(key, None)
             if len(self._grants) >= _MAX_CACHED:
-                self._grants.clear()
+                self._evict_grant()
             self._grants[key] = (self._clock() + CACHE_TTL_S, access)
         return access
+
+    def _evict_grant(self) -> None:
+        """Drop the oldest grant of the namespace that has the most, because a team can create many tokens."""
+        namespaces = {key: access.namespace for key, (_, access) in self._grants.items()}
+        largest = statistics.mode(namespaces.values())
+        oldest = next(key for key, namespace in namespaces.items() if namespace == largest)
+        del self._grants[oldest]
 
     def _review(self, token: str, right: Right, namespace: str | None) -> Access:
         user = self._authenticate(token)

@@ -283,7 +283,7 @@ class WatchCache(Watcher, Generic[K, T]):
         key: Returns the key of an object that `decode` rejected.
         field_selector: Restricts the watched objects.
         optional: Treat HTTP 404 as a CRD that is not installed instead of as a failure.
-        on_object: Called with each decoded value, and whether the object still exists.
+        on_object: Called with each decoded value, and whether the object stays in the cache.
         track_keys: Record changed keys for `take_changed_keys`, which must then be called regularly.
 
     Attributes:
@@ -332,7 +332,10 @@ class WatchCache(Watcher, Generic[K, T]):
         self.absent = False
         self.list_count += 1
         entries = [entry for raw in raws if (entry := self._try_decode(raw)) is not None]
+        previous = self.items
         self.items = dict(entries)
+        for key in previous.keys() - self.items.keys():
+            self._on_object(previous[key], False)
         for _, value in entries:
             self._on_object(value, True)
         self._record_change(None)
@@ -341,7 +344,7 @@ class WatchCache(Watcher, Generic[K, T]):
         """Apply a watch event. An update that leaves the cached value equal does not count as a change."""
         entry = self._try_decode(raw)
         if entry is None:
-            self._remove_malformed(kind, raw)
+            self._remove_malformed(raw)
             return
         key, value = entry
         self._on_object(value, kind != "DELETED")
@@ -371,15 +374,14 @@ class WatchCache(Watcher, Generic[K, T]):
             _log.warning("skipping malformed object", resource=self.resource, error=str(error).splitlines()[0])
             return None
 
-    def _remove_malformed(self, kind: str, raw: msgspec.Raw) -> None:
+    def _remove_malformed(self, raw: msgspec.Raw) -> None:
         try:
             key = self._key(_IDENTITY_DECODER.decode(raw).metadata)
         except msgspec.MsgspecError:
             return
         previous = self.items.pop(key, None)
         if previous is not None:
-            if kind == "DELETED":
-                self._on_object(previous, False)
+            self._on_object(previous, False)
             self._record_change(key)
 
     def _record_change(self, key: K | None) -> None:

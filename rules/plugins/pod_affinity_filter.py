@@ -23,7 +23,7 @@ from rules.framework.result_combination import Candidates
 from rules.plugins.node_selector_filter import filter_node_affinity
 from rules.plugins.schedulable import tolerated_nodes
 from rules.plugins.workflow_hardware import require_hardware
-from rules.view.pod_groups import GroupIndex, matches_pod
+from rules.view.pod_groups import matches_pod
 from rules.view.policy_settings import Policy
 from rules.view.view import View
 
@@ -99,8 +99,9 @@ def accepted_by_running_pods(namespace: str, labels: Labels, view: View) -> Mask
     allowed = np.ones(len(view.nodes), dtype=np.bool_)
     groups = view.pods.groups
     relevant_labels = tuple(sorted((key, labels[key]) for key in groups.index.anti_affinity_keys if key in labels))
+    # The key omits the nodes' labels, because the groups are built again whenever a node changes.
     by_topology_key = groups.index.memo.get_or_compute(
-        ("rejecting", namespace, relevant_labels), lambda: _groups_rejecting(namespace, labels, groups.index)
+        ("rejecting", namespace, relevant_labels), lambda: _groups_rejecting(namespace, labels, view)
     )
     for topology_key, rejecting in by_topology_key.items():
         counts = groups.count_by_node(rejecting, len(view.nodes))
@@ -108,12 +109,15 @@ def accepted_by_running_pods(namespace: str, labels: Labels, view: View) -> Mask
     return allowed
 
 
-def _groups_rejecting(namespace: str, labels: Labels, index: GroupIndex) -> dict[str, Mask]:
+def _groups_rejecting(namespace: str, labels: Labels, view: View) -> dict[str, Mask]:
     """Return, for each topology key, a mask of the running pod groups whose anti-affinity matches the pod."""
+    index = view.pods.groups.index
     matches: dict[PodSelection, bool] = {}
     masks: dict[str, Mask] = {}
     for group in index.with_anti_affinity():
         for term in index.anti_affinity[group]:
+            if not view.nodes.has_domains(term.topology_key):
+                continue
             if term not in matches:
                 matches[term] = matches_pod(term, namespace, labels, index.namespace_labels)
             if matches[term]:

@@ -72,6 +72,10 @@ class Nodes:
     def __len__(self) -> int:
         return len(self.names)
 
+    def has_domains(self, topology_key: str) -> bool:
+        """Return whether any node belongs to a domain of a topology key."""
+        return topology_key in self.labels or topology_key == "kubernetes.io/hostname"
+
     def domains(self, topology_key: str) -> Ids:
         """Return each node's topology domain, or -1 if the node lacks the key.
 

@@ -40,6 +40,8 @@ _ENROLMENT_SUFFIX: Final = f"/{ENROLMENT_LABEL}"
 
 #: The rows are compacted when they exceed twice the number of pods by this many.
 _COMPACTION_SLACK: Final = 1000
+#: They are also compacted when the removed pods exceed this size, because an empty group still costs time and memory.
+_MAX_REMOVED_FIELDS: Final = 10_000
 
 
 @dataclass(frozen=True, slots=True, eq=False, kw_only=True)
@@ -107,12 +109,17 @@ class GroupIndex:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class PodGroups:
-    """Rows of a group ID, a node index and a pod count, negative for removed pods. Equal groups and nodes add up."""
+    """Rows of a group ID, a node index and a pod count, negative for removed pods. Equal groups and nodes add up.
+
+    Attributes:
+        removed_fields: The sum of `count_fields` over the pods that were removed since the rows were compacted.
+    """
 
     index: GroupIndex
     group: Ids
     node: Ids
     count: Ids
+    removed_fields: int = 0
 
     def count_by_node(self, groups: Mask, n_nodes: int) -> Ints:
         """Count, on each node, the pods that belong to the selected groups of identically labelled pods."""
@@ -170,6 +177,16 @@ def with_namespace_labels(groups: PodGroups, namespace_labels: NamespaceLabels) 
     if namespace_labels == groups.index.namespace_labels:
         return groups
     return replace(groups, index=replace(groups.index, namespace_labels=namespace_labels, memo=Memo()))
+
+
+def count_fields(pod: Pod) -> int:
+    """Measure the size of a pod's labels and required anti-affinity as their number of keys, values and names."""
+    count = len(pod.labels)
+    for term in pod.anti_affinity:
+        requirements = (*(term.requirements or ()), *(term.namespace_requirements or ()))
+        count += 1 + len(term.namespaces)
+        count += sum(1 + len(requirement.values) for requirement in requirements)
+    return count
 
 
 def _drop_enrolment_label(labels: Labels) -> Labels:
@@ -231,6 +248,7 @@ def apply_pod_changes(groups: PodGroups, changes: Iterable[tuple[int, Pod]], nod
     index = groups.index
     new_ids: dict[GroupKey, int] = {}
     new_labels: list[Labels] = []
+    removed_fields = groups.removed_fields
     values = array("i")  # NumPy would hold the GIL for long while it converts a list of tuples.
     for sign, pod in changes:
         node = nodes.get(pod.node, -1)
@@ -243,6 +261,8 @@ def apply_pod_changes(groups: PodGroups, changes: Iterable[tuple[int, Pod]], nod
             group = new_ids[key] = len(index) + len(new_ids)
             new_labels.append(labels)
         values.extend((group, node, sign))
+        if sign < 0:
+            removed_fields += count_fields(pod)
     if not values:
         return groups
     rows = np.frombuffer(values, dtype=np.intc).astype(np.int32, copy=False).reshape(-1, 3)
@@ -251,8 +271,12 @@ def apply_pod_changes(groups: PodGroups, changes: Iterable[tuple[int, Pod]], nod
         np.concatenate((groups.group, rows[:, 0])),
         np.concatenate((groups.node, rows[:, 1])),
         np.concatenate((groups.count, rows[:, 2])),
+        removed_fields,
     )
-    return _compact(updated) if len(updated.group) > 2 * int(updated.count.sum()) + _COMPACTION_SLACK else updated
+    max_rows = 2 * int(updated.count.sum()) + _COMPACTION_SLACK
+    if len(updated.group) > max_rows or removed_fields > _MAX_REMOVED_FIELDS:
+        return _compact(updated)
+    return updated
 
 
 def _extend_index(index: GroupIndex, new_ids: Mapping[GroupKey, int], new_labels: Sequence[Labels]) -> GroupIndex:

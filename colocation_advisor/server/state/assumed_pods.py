@@ -67,6 +67,7 @@ class PendingPodTracker:
         self._assumed_pods = assumed_pods
         self._decision_key, self._expected_key, self._mode_key = map(policy.key, ("decision", "expected", "mode"))
         self._function_of = function_of
+        self._decisions_by_uid: dict[str, str] = {}
 
     @property
     def annotations(self) -> tuple[str, ...]:
@@ -76,11 +77,16 @@ class PendingPodTracker:
     def __call__(self, pod: Pod, exists: bool) -> None:
         """Handle a watch event. `exists` is False if the pod was deleted."""
         decision = pod.annotations.get(self._decision_key, "")
+        previous = self._decisions_by_uid.pop(pod.uid, decision)
+        if previous != decision:  # The pod's owner can change the annotation.
+            self._assumed_pods.forget(pod.namespace, previous)
         if not decision:
             return
         if pod.node or pod.terminal or not exists:
             self._assumed_pods.forget(pod.namespace, decision)
-        elif node := pick_expected_node(decision, pod.annotations.get(self._expected_key, "")):
+            return
+        self._decisions_by_uid[pod.uid] = decision
+        if node := pick_expected_node(decision, pod.annotations.get(self._expected_key, "")):
             requests = {"pods": 1.0, **pod.requests}
             assumed = AssumedPod(decision, node, self._function_of(pod), requests)
             self._assumed_pods.add_if_absent(pod.namespace, assumed)

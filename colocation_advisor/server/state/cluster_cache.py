@@ -15,13 +15,14 @@ from pipeline.clients import api_paths
 from pipeline.clients.watch import ObjectIdentity, WatchCache, WatchCacheGroup, WatchSource, namespaced_name
 from pipeline.collectors import workflows
 from pipeline.records import Node, Pod, PodSelection, Workflow
+from rules.view.pod_groups import count_fields
 
 #: Selects pods that occupy node resources. The watch reports a pod that terminates as deleted.
 NON_TERMINAL_PODS = "status.phase!=Succeeded,status.phase!=Failed"
 
-#: Interned values are pruned when the label sets exceed twice those in use by this many. Pruning is necessary because
-#: OpenWhisk labels each pod with its own name.
-_INTERN_SLACK: Final = 2000
+#: Interned values are pruned after this many fields were read, plus one for each cached pod. Pruning is necessary
+#: because each pod can have its own values: OpenWhisk labels a pod with its name.
+_INTERN_SLACK: Final = 20_000
 
 
 class _Labelled(msgspec.Struct):
@@ -71,7 +72,7 @@ class ClusterCache(WatchCacheGroup):
         self._labels: dict[frozenset[tuple[str, str]], Mapping[str, str]] = {}
         self._anti_affinity: dict[tuple[PodSelection, ...], tuple[PodSelection, ...]] = {}
         self._interned: dict[tuple[tuple[str, float], ...], Mapping[str, float]] = {}
-        self._max_interned = _INTERN_SLACK
+        self._fields_read = 0
         self._nodes = WatchCache(source, api_paths.NODES.path(), self._read_node, _name)
         self._pods = WatchCache(
             source,
@@ -144,7 +145,8 @@ class ClusterCache(WatchCacheGroup):
 
     def _read_pod(self, raw: msgspec.Raw) -> tuple[str, Pod]:
         pod = objects.parse_pod(raw)
-        if len(self._labels) > self._max_interned:
+        self._fields_read += count_fields(pod) + len(pod.requests)
+        if self._fields_read > len(self._pods.items) + _INTERN_SLACK:
             self._prune_interned()
         return pod.uid, msgspec.structs.replace(
             pod,
@@ -167,7 +169,7 @@ class ClusterCache(WatchCacheGroup):
         self._labels = {frozenset(pod.labels.items()): pod.labels for pod in pods}
         self._anti_affinity = {pod.anti_affinity: pod.anti_affinity for pod in pods}
         self._interned = {tuple(pod.requests.items()): pod.requests for pod in pods}
-        self._max_interned = 2 * len(self._labels) + _INTERN_SLACK
+        self._fields_read = 0
 
 
 def _select_annotations(all_annotations: Mapping[str, str], keys: Sequence[str]) -> Mapping[str, str]:

@@ -237,3 +237,23 @@ def test_a_flood_of_denied_requests_holds_one_place_in_the_queue_of_reviews(shar
         return [access.status for access in results]
 
     assert asyncio.run(scrape_during_flood()) == [403] * 250 + [200]
+
+
+def test_a_teams_tokens_do_not_displace_the_cached_review_of_another_user() -> None:
+    reviewed: list[bytes] = []
+
+    def send(method: str, path: str, body: bytes) -> bytes:
+        reviewed.append(body)
+        is_allowed = b"/metrics" in body or b"shop" in body
+        status = {"authenticated": True, "user": {"username": "u"}, "allowed": is_allowed}
+        return json.dumps({"status": status}).encode()
+
+    async def scrape_before_and_after_flood() -> None:
+        reviewer = AccessReviewer(SimpleNamespace(send=send), lambda: 0.0)
+        await reviewer.check(b"prometheus", "metrics")
+        for number in range(1100):
+            assert (await reviewer.check(b"%d" % number, "read", "shop")).namespace == "shop"
+        await reviewer.check(b"prometheus", "metrics")
+
+    asyncio.run(scrape_before_and_after_flood())
+    assert sum(b"prometheus" in body for body in reviewed) == 1

@@ -219,3 +219,14 @@ def test_invented_resources_take_no_memory_per_node():
     for view in (updated, Scenario(NODES, pods=[hostile]).view()):
         assert "example.com/invented" not in view.pods.requested.requests
         assert view.nodes.free["cpu"][0] == 3
+
+
+def test_the_groups_of_a_few_large_pods_are_dropped_with_them() -> None:
+    terms = tuple(PodSelection((), f"key-{number}", ("ow",)) for number in range(999))
+    resident = running_pod("hello", "n0")
+    large = [msgspec.structs.replace(resident, labels={"name": str(n)}, anti_affinity=terms) for n in range(20)]
+    nodes = {"n0": 0}
+    groups = pod_groups.group_pods([resident, *large], nodes)
+    groups = pod_groups.apply_pod_changes(groups, [(-1, large_pod) for large_pod in large], nodes)
+    assert groups.index.anti_affinity == ((),)
+    assert groups.count.tolist() == [1]

@@ -232,7 +232,8 @@ def test_deleted_pods_do_not_leak_memory(server: KubeServer, tmp_path: Path) -> 
     pods.event("ADDED", _raw(_pod("stays", labels={"name": "shared"})))
     tracemalloc.start()
     try:
-        memory, count = [], cluster_cache._INTERN_SLACK + 100
+        memory = []
+        count = cluster_cache._INTERN_SLACK // 6 + 100  # A pod has two events with three fields.
         for round_ in range(3):
             for number in range(count):
                 name = f"p-{round_}-{number}"
@@ -276,3 +277,24 @@ def test_staleness_is_known_after_the_first_list(live: ClusterCache, server: Kub
     kinds = ("nodes", "pods", "services", "namespaces", "workflows")
     assert unsynced.staleness() == dict.fromkeys(kinds)
     assert not unsynced.synced
+
+
+def test_the_rules_of_deleted_pods_with_equal_labels_are_freed(server: KubeServer, tmp_path: Path) -> None:
+    live = ClusterCache(KubernetesClient(kubeconfig=server.kubeconfig(tmp_path)), annotations=())
+    pod = _pod_with_affinity("large")
+    [term] = pod["spec"]["affinity"]["podAntiAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"]
+    tracemalloc.start()
+    try:
+        for generation in range(100):
+            term["namespaces"] = [f"{generation}-{number:050}" for number in range(900)]
+            live._pods.event("ADDED", _raw(pod))
+            assert live.pods()[0].anti_affinity
+            live._pods.event("DELETED", _raw(pod))
+        assert tracemalloc.get_traced_memory()[0] < 100 * 900 * 50  # the characters of the names alone
+    finally:
+        tracemalloc.stop()
+
+
+def test_a_pod_that_a_new_list_omits_is_reported_as_deleted(live: ClusterCache, seen: list[str]) -> None:
+    live._pods.replace([_raw(_pod("b"))])
+    assert "d1 False" in seen

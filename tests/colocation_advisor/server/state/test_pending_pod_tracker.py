@@ -33,6 +33,7 @@ def admitted(number: int) -> dict:
     request = admission_review.decode_review(msgspec.json.encode(reviewed(manifest, uid=uid, namespace="ow"))).request
     response = json.loads(decider.decide(request, NOW, dry_run=False).encode_response(uid))["response"]
     patched: dict = jsonpatch.apply_patch(manifest, json.loads(base64.b64decode(response["patch"])))
+    patched["metadata"]["uid"] = f"pod-{number}"
     return patched
 
 
@@ -134,3 +135,14 @@ def test_the_function_label_counts_only_in_function_namespaces(namespace: str, f
         annotations={"colocation.internal/mode": "prefer", "colocation.internal/decision": "d"},
     )
     assert resolver.function_of(live) == function
+
+
+def test_a_pod_whose_decision_id_changes_counts_once(tracker: PendingPodTracker, assumed: AssumedPods) -> None:
+    manifest = admitted(1)
+    for decision in ("first", "second", "third"):
+        manifest["metadata"]["annotations"]["colocation.internal/decision"] = decision
+        tracker(pod_from_mapping(manifest), True)
+        assert [entry.decision for entry in assumed.current()] == [decision]
+    del manifest["metadata"]["annotations"]
+    tracker(pod_from_mapping(manifest), False)
+    assert assumed.current() == []
