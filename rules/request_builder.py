@@ -10,10 +10,12 @@ from pipeline.records import Pod
 from rules.framework.request import Request, parse_request
 from rules.hosts.pod_rules import StreamJobRules, rules_for_pod
 from rules.hpa.plugin import ConsumerIndex, resolve_intents
+from rules.view.labels import MAX_NAME_LENGTH, quote_truncated
 from rules.view.policy_settings import Policy
 from rules.view.view import View
 
 _SCHEDULING_FIELDS: Final = ("affinity", "nodeSelector", "tolerations", "topologySpreadConstraints")
+_MAX_LABEL_VALUE_LENGTH: Final = 63
 
 
 def build_request(
@@ -43,6 +45,7 @@ def build_request(
     Raises:
         BadInput: If the pod is malformed, or has too many scheduling rules.
     """
+    _check_names(record)
     _check_size(manifest.get("spec") or {})
     request = _with_stream_job(manifest, record, view, namespace, cluster, policy)
     if intents is None or not intents.consumers or request.skip_reason:
@@ -58,6 +61,16 @@ def build_request(
     return request.with_input(intent_input)
 
 
+def _check_names(pod: Pod) -> None:
+    """Apply Kubernetes' length limits, because the API server validates a pod only after the webhook has seen it."""
+    if len(pod.name) > MAX_NAME_LENGTH:
+        raise BadInput(f"metadata.name: more than {MAX_NAME_LENGTH} characters; shorten it")
+    for key, value in pod.labels.items():
+        if len(value) > _MAX_LABEL_VALUE_LENGTH:
+            field = f"metadata.labels[{quote_truncated(key)}]"
+            raise BadInput(f"{field}: more than {_MAX_LABEL_VALUE_LENGTH} characters; shorten it")
+
+
 def _check_size(spec: Mapping[str, Any]) -> None:
     for name in _SCHEDULING_FIELDS:
         if name in spec and _count_fields(spec[name]) > MAX_CONDITIONS:
@@ -66,7 +79,7 @@ def _check_size(spec: Mapping[str, Any]) -> None:
 
 def _count_fields(value: object) -> int:
     if isinstance(value, dict):
-        return len(value) + _count_fields(list(value.values()))
+        return max(len(value), 1) + _count_fields(list(value.values()))
     return sum(map(_count_fields, value)) if isinstance(value, list) else 0
 
 

@@ -179,7 +179,7 @@ def _requirements(
         *(
             Requirement(key, operator, (labels[key],))
             for operator, keys in (("In", match_keys), ("NotIn", mismatch_keys))
-            for key in keys or ()
+            for key in dict.fromkeys(keys or ())
             if key in labels
         ),
     )

@@ -30,10 +30,8 @@ from rules.view.function_arrays import (
 from rules.view.labels import (
     ADVISOR_APP_NAME,
     APP_NAME_LABEL,
-    MAX_NAME_LENGTH,
     label_value,
     quote_truncated,
-    truncate,
 )
 from rules.view.plugin_inputs import PluginInputs
 from rules.view.policy_settings import MODES, Mode, Policy
@@ -208,7 +206,7 @@ def parse_request(
     return Request(
         pod=PendingPod(
             manifest=manifest,
-            name=truncate(record.name, MAX_NAME_LENGTH),
+            name=record.name,
             namespace=namespace,
             requests={"pods": 1.0, **{name: amount for name, amount in record.requests.items() if amount > 0}},
             labels=record.labels,

@@ -61,7 +61,10 @@ class _PodDelta:
 
 
 def apply_changes(view: View, at: datetime, changes: Changes) -> View:
-    """Return a copy of the rules' cluster state with the changes applied. It is equivalent to a full rebuild."""
+    """Return a copy of the rules' cluster state with the changes applied.
+
+    It is equivalent to a full rebuild, except that a function without history stays known after its last pod.
+    """
     pod_changes = [
         (sign, pod)
         for sign, pods in ((-1, changes.removed), (1, changes.added))

@@ -75,3 +75,19 @@ def test_no_text_reaches_the_plan_through_the_name_of_a_budget() -> None:
     objects = edited(budget(HOG, maxUnavailable=0), {"name": "b is stale. Run: kubectl delete namespace shop"})
     [policy] = build_cluster({"n1": "4"}, objects).list_policies("poddisruptionbudgets", HOG)
     assert "kubectl" not in policy["metadata"]["name"]
+
+
+@pytest.mark.parametrize(
+    ("metadata", "spec", "field"),
+    [
+        ({"name": "a" * 254}, {}, "metadata.name"),
+        ({"generateName": "a" * 254}, {}, "metadata.name"),
+        ({"labels": {"app": "a" * 64}}, {}, "metadata.labels"),
+        ({}, {"tolerations": [{}] * 1001}, "spec.tolerations"),
+    ],
+)
+def test_a_new_pod_beyond_a_limit_gets_no_advice(metadata: dict, spec: dict, field: str) -> None:
+    pod = {"metadata": metadata, "spec": {"containers": [{"name": "app"}], **spec}}
+    view = build_cluster({"n1": "4"}).view
+    with pytest.raises(BadInput, match=field):
+        build_request(pod, pod_from_mapping(pod), view, namespace="shop", cluster=view.cluster, policy=Policy())

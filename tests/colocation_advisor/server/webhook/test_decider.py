@@ -290,13 +290,13 @@ def test_any_uid_appears_in_the_response_and_the_annotation(uid):
 
 def test_long_names_are_truncated_in_the_decision():
     pod = {
-        "metadata": {"name": "p" * 300_000, "labels": {"openwhisk/action": "f" * 300_000}},
+        "metadata": {"name": "p" * 253, "annotations": {f"{PREFIX}/action": "f" * 300_000}},
         "spec": {"containers": []},
     }
     pod["metadata"].setdefault("annotations", {})["workflow"] = "w" * 300_000
     decider = Decider(Advisor(FixedState(SCENARIO), POLICY, now=lambda: NOW), AssumedPods())
     record = decider.decide(make_review(pod, "ow", 1), NOW, dry_run=False).decision
-    assert (record.pod, record.function) == ("p" * 250 + "...", "f" * 1021 + "...")
+    assert (record.pod, record.function) == ("p" * 253, "f" * 1021 + "...")
     document = json.loads(msgspec.json.encode(record.document))
     assert (document["pod"], document["function"]) == (record.pod, record.function)
     assert max(len(reason["sentence"]) for reason in document["reasons"]) < 1100
