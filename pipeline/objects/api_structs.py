@@ -276,8 +276,7 @@ def parse_amounts(field: str, quantities: Amounts) -> dict[str, float]:
     """Parse a map of resource quantities into base units, omitting null values."""
     if not quantities:
         return {}
-    return {
-        name: quantity.parse_amount(f"{field}.{name}", amount)
-        for name, amount in quantities.items()
-        if amount is not None
-    }
+    try:
+        return {name: quantity.parse_amount(name, raw) for name, raw in quantities.items() if raw is not None}
+    except BadInput as error:
+        raise BadInput(f"{field}.{error}") from None

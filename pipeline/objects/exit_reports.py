@@ -167,12 +167,14 @@ def _read_container_exits(pod: _Pod, *, is_stopped: bool) -> Iterator[ExitReport
         return
     spec = pod.spec
     statuses = {each.name: each for each in (*pod.status.container_statuses, *pod.status.init_container_statuses)}
+    regular_names = {container.name for container in spec.containers}
+    pod_limit = _read_memory_limit(spec.resources)
     for container in (*spec.containers, *spec.init_containers):
         status = statuses.get(container.name or "")
         if status is None:
             continue
         is_sidecar = container.restart_policy == "Always"  # The kubelet stops it when a Job has finished.
-        never_finishes = is_sidecar or (spec.restart_policy == "Always" and container in spec.containers)
+        never_finishes = is_sidecar or (spec.restart_policy == "Always" and container.name in regular_names)
         # The count rises when the next run starts.
         restarts_before = status.restart_count if status.state.waiting else status.restart_count - 1
         runs = [(status.last_state.terminated, restarts_before)]
@@ -186,7 +188,7 @@ def _read_container_exits(pod: _Pod, *, is_stopped: bool) -> Iterator[ExitReport
                     status=_classify_run(run, is_restarted=is_sidecar or spec.restart_policy != "Never"),
                     container=status.name,
                     code=run.exit_code,
-                    memory_limit=_read_memory_limit(container.resources) or _read_memory_limit(spec.resources),
+                    memory_limit=_read_memory_limit(container.resources) or pod_limit,
                     restarted_at=int(run.started_at.timestamp()) if restarts > 0 and run.started_at else 0,
                 )
 

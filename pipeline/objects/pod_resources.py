@@ -89,7 +89,7 @@ def _with_resizes(status: PodStatus) -> _ContainerAmounts:
 
     def held(where: str, container: Container) -> dict[str, float]:
         requests = _container_requests(where, container)
-        reported = by_name.get(container.name)
+        reported = by_name.pop(container.name, None)  # Before validation, many containers can share a name.
         is_resizable = where == "spec.containers" or container.restart_policy == "Always"
         if reported is None or reported.resources is None or not is_resizable:
             return requests
@@ -128,7 +128,11 @@ def _aggregate(spec: PodSpec, amounts_of: _ContainerAmounts) -> dict[str, float]
     peak: dict[str, float] = {}
     for container in spec.init_containers or ():
         amounts = amounts_of("spec.initContainers", container)
-        _raise_to(peak, _add(sidecars, amounts) if container.restart_policy == "Always" else _add(amounts, sidecars))
+        if container.restart_policy == "Always":
+            _add(sidecars, amounts)
+        else:
+            # The final sum covers the sidecars' other resources. Repeating them here would take quadratic time.
+            _raise_to(peak, {name: amount + sidecars.get(name, 0.0) for name, amount in amounts.items()})
     return _raise_to(_add(running, sidecars), peak)
 
 

@@ -10,13 +10,12 @@ It follows kube-scheduler:
 No term is added, because the scheduler checks all of this itself.
 """
 
-from collections.abc import Iterator
 from dataclasses import replace
 
 import numpy as np
 
 from featurestore.array_types import Mask
-from pipeline.records import Labels, PodSelection, SpreadConstraint
+from pipeline.records import Labels, PodSelection
 from rules.framework.advice import Advice, Reason, empty_advice
 from rules.framework.request import PendingPod, Request
 from rules.framework.result_combination import Candidates
@@ -133,8 +132,14 @@ def _spread_mask(request: Request, labels: Labels, view: View, policy: Policy) -
     if not pod.spread:
         return allowed
     has_keys = np.logical_and.reduce([nodes.domains(spread.topology_key) >= 0 for spread in pod.spread])
+    selected = _select_by_node_affinity(request, view, policy)
+    tolerated = tolerated_nodes(nodes, pod.tolerations)
     for spread in pod.spread:
-        eligible = np.logical_and.reduce([has_keys, *_spread_eligibility(spread, request, view, policy)])
+        eligible = has_keys.copy()
+        if spread.honors_affinity:
+            eligible &= selected
+        if spread.honors_taints:
+            eligible &= tolerated
         counts = groups.count_by_node(
             groups.index.select_in_namespace(spread.requirements, pod.namespace), len(nodes)
         )
@@ -150,15 +155,11 @@ def _spread_mask(request: Request, labels: Labels, view: View, policy: Policy) -
     return allowed
 
 
-def _spread_eligibility(spread: SpreadConstraint, request: Request, view: View, policy: Policy) -> Iterator[Mask]:
-    """Yield masks of the nodes that a topology spread constraint takes into account.
-
-    Required hardware becomes node affinity, so it restricts these nodes too.
-    """
-    if spread.honors_affinity:
-        for rule in (filter_node_affinity, require_hardware):
-            candidates = rule(request, view, policy).candidates
-            if candidates is not None:
-                yield candidates.mask()
-    if spread.honors_taints:
-        yield tolerated_nodes(view.nodes, request.pod.tolerations)
+def _select_by_node_affinity(request: Request, view: View, policy: Policy) -> Mask:
+    """Return the nodes that the pod's node affinity will allow, which includes its required hardware."""
+    selected = np.ones(len(view.nodes), dtype=np.bool_)
+    for rule in (filter_node_affinity, require_hardware):
+        candidates = rule(request, view, policy).candidates
+        if candidates is not None:
+            selected &= candidates.mask()
+    return selected

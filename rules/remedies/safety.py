@@ -35,6 +35,7 @@ from rules.remedies.model.pod_cpu import (
     Amounts,
     Qos,
     classify_qos,
+    list_containers,
     may_have_exclusive_cores,
     read_amount,
     read_amounts,
@@ -55,6 +56,8 @@ CONSENT_ANNOTATION: Final = f"{POLICY.label_prefix}/allow-lower-cpu-request"
 MIN_SPREAD: Final = 2 / 3
 #: Predicted loads within this factor of each other count as equal.
 _LOAD_TOLERANCE: Final = 1.1
+#: The checks multiply the lengths of a workload's lists, so that longer ones could use up the time of the whole plan.
+_MAX_LIST_LENGTH: Final = 200
 _BUDGETS: Final = "poddisruptionbudgets"
 
 
@@ -71,6 +74,24 @@ def check_safety(change: Transition) -> list[str]:
         except Unchecked as doubt:
             doubts.append(str(doubt))
     return doubts
+
+
+def size_is_bounded(change: Transition) -> None:
+    """A workload with very long lists is not changed."""
+    cluster = change.cluster
+    workload = change.workload
+    template = cluster.template(workload)
+    horizontal = autoscalers.list_horizontal(cluster, workload)
+    lengths = {
+        "containers": len(list_containers(change.old_spec)),
+        "containers in its template": len(list_containers(read_mapping(template, "spec"))),
+        "labels": len(read_mapping(cluster.controller(workload), "metadata", "labels")),
+        "labels in its template": len(read_mapping(template, "metadata", "labels")),
+        "autoscaling metrics": sum(len(autoscaler["spec"].get("metrics") or ()) for autoscaler in horizontal),
+    }
+    for subject, length in lengths.items():
+        if length > _MAX_LIST_LENGTH:
+            raise Blocked(f"{workload} has more than {_MAX_LIST_LENGTH} {subject}, too many to check a change")
 
 
 def cut_needs_consent(change: Transition) -> None:
@@ -446,6 +467,7 @@ def room_remains_for_runs(change: Transition) -> None:
 
 #: The first rule that blocks a change gives the reason. Those that play the rollout are slower, and come last.
 SAFETY_RULES: Sequence[Callable[[Transition], None]] = (
+    size_is_bounded,
     cut_needs_consent,
     cut_breaks_nothing,
     weight_needs_waiting,

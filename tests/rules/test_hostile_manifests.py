@@ -91,3 +91,12 @@ def test_a_new_pod_beyond_a_limit_gets_no_advice(metadata: dict, spec: dict, fie
     view = build_cluster({"n1": "4"}).view
     with pytest.raises(BadInput, match=field):
         build_request(pod, pod_from_mapping(pod), view, namespace="shop", cluster=view.cluster, policy=Policy())
+
+
+@pytest.mark.parametrize(("count", "targets"), [(200, [WEB]), (201, [])])
+def test_a_workload_with_too_many_labels_is_not_changed(count: int, targets: list[str]) -> None:
+    labels = {f"key-{number}": "" for number in range(count)}
+    victim = edited(workload(WEB, ["n1"]), {"labels": labels})
+    cluster = build_cluster(dict.fromkeys(["n1", "n2", "n3"], "4"), workload(HOG, ["n1"]), victim)
+    [action] = judge_and_plan(build_findings(), cluster).plan
+    assert [change.target for change in action.changes if change.target == WEB] == targets

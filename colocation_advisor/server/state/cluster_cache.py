@@ -14,6 +14,7 @@ from pipeline import objects
 from pipeline.clients import api_paths
 from pipeline.clients.watch import ObjectIdentity, WatchCache, WatchCacheGroup, WatchSource, namespaced_name
 from pipeline.collectors import workflows
+from pipeline.objects.pods import MAX_CONDITIONS
 from pipeline.records import Node, Pod, PodSelection, Workflow
 from rules.view.pod_groups import count_fields
 
@@ -187,6 +188,8 @@ def _uid(meta: ObjectIdentity) -> str:
 def _read_service(raw: msgspec.Raw) -> tuple[Key, Mapping[str, str]]:
     service = _SERVICES.decode(raw)
     selector = service.spec.selector if service.spec is not None else None
+    if selector and len(selector) > MAX_CONDITIONS:
+        selector = None
     return (service.metadata.namespace, service.metadata.name), selector or {}
 
 

@@ -67,6 +67,11 @@ class TestRequests:
         )
         assert pod.requests == {"cpu": 7.0}  # max(5 + 2, 4 + 2)
 
+    def test_a_sidecar_counts_for_resources_that_later_init_containers_lack(self) -> None:
+        sidecar = container({"cpu": "2", "memory": "1Gi"}, restartPolicy="Always")
+        pod = pod_with(containers=[container()], initContainers=[sidecar, container({"cpu": "4"})])
+        assert pod.requests == {"cpu": 6.0, "memory": GI}
+
     def test_overhead_is_added(self) -> None:
         pod = pod_with(
             containers=[container({"cpu": "1"}, {"cpu": "1"})], overhead={"cpu": "250m", "memory": "120Mi"}

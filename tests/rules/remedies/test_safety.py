@@ -100,6 +100,10 @@ def move_with_peak(gibibytes: int) -> Transition:
 
 BY_MEMORY = {"type": "Resource", "resource": {"name": "memory", "target": {"averageUtilization": 70}}}
 UNSAFE = {
+    safety.size_is_bounded: [
+        lambda: rise(TWO_PODS, autoscaler(metrics=[BY_MEMORY] * 201)),
+        lambda: rise(workload(WEB, NODES, initContainers=[{"name": f"init-{number}"} for number in range(200)])),
+    ],
     safety.autoscalers_ignore_request: [
         lambda: reserve(vertical_autoscaler()),
         lambda: reserve(autoscaler(metrics=[BY_MEMORY])),
