@@ -42,6 +42,10 @@ def estimate_cpu_inflation(panel: Panel) -> Singles:
     usual_sd = SD_PER_MAD * np.nan_to_num(on_node.abs().median())
     threshold = max(_MIN_NODE_INFLATION, _MIN_NODE_INFLATION_Z * usual_sd)
     node_inflation = np.where(on_node > threshold, on_node, 0.0)
+    # An aggressor with the most pods on a node could otherwise pass its own bursts off as inflation.
+    raised = np.flatnonzero(node_inflation)
+    confirmed = panel.find_second_highest(excess[raised], panel.workload[raised], cells[raised])
+    node_inflation[raised] = np.minimum(node_inflation[raised], panel.look_up(confirmed, raised)).clip(min=0)
 
     limit = np.log(_MAX_INFLATION)
     log_inflation = np.nan_to_num(excess).clip(-limit, limit)

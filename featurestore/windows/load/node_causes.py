@@ -23,7 +23,6 @@ from featurestore.windows.panel.exposure import Activity
 from featurestore.windows.panel.panel import Panel
 from featurestore.windows.panel.signals import SignalRows
 from featurestore.windows.types import POD_SD, SD_PER_MAD
-from pipeline.workload_names import WorkloadName
 
 #: A node is reported from this slowness on.
 _MIN_SLOWNESS = 0.12
@@ -155,7 +154,8 @@ def find_slow_periods(
     is_inflated = _measure_inflation_of_others(panel) > _MIN_INFLATION
     on_slow_nodes = services[is_slow.ravel()[services["cell"]]]
     # A slow period hides the findings in it, so one tenant's services must not outvote all others on the node.
-    tenants_agree = _measure_second_namespace(panel, on_slow_nodes) > threshold / 4
+    slowness, workload, cells = (on_slow_nodes[name].to_numpy() for name in ("slowness", "workload", "cell"))
+    tenants_agree = panel.find_second_highest(slowness, workload, cells) > threshold / 4
     pods_confirm = (has_several_services | is_inflated) & tenants_agree & ~_find_busy(panel, activity)
     is_confirmed = is_stolen | pods_confirm
     result = np.zeros_like(node)
@@ -179,17 +179,6 @@ def _measure_inflation_of_others(panel: Panel) -> Floats:
     usual = log_cpu.groupby(panel.pod[rows]).transform("median")
     by_cell = (log_cpu - usual).groupby(panel.cells(rows))
     return _to_map(panel, by_cell.quantile(0.5, interpolation="lower"), 0.0)
-
-
-def _measure_second_namespace(panel: Panel, services: pd.DataFrame) -> Floats:
-    """Return a map of the second slowest namespace's slowness, or infinity, given rows of `_average_services`."""
-    # A workload whose name has no namespace is a tenant of its own.
-    tenants = [WorkloadName.parse(name).namespace or name for name in panel.workloads]
-    _, tenant = np.unique(tenants, return_inverse=True)
-    by_tenant = services.groupby(["cell", tenant[services["workload"]]])["slowness"].max()
-    ranked = by_tenant.droplevel(1).sort_values(ascending=False)
-    without_slowest = ranked[ranked.index.duplicated()]
-    return _to_map(panel, without_slowest.groupby(level=0).max(), np.inf)
 
 
 def find_overcommitted_periods(panel: Panel, effects: Iterable[tuple[Ints, Singles]]) -> Floats:

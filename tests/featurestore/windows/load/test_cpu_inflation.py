@@ -41,3 +41,10 @@ def test_real_work_is_no_inflation(work):
     assert estimate_cpu_inflation(to_panel(pod("api", "a", cpu_cores=during_incident(2), **values))) == pytest.approx(
         1
     )
+
+
+def test_one_tenants_majority_does_not_turn_its_bursts_into_inflation():
+    hogs = [service(f"batch/deployment/hog{number}", "a", 0, cpu_cores=during_incident(100)) for number in range(3)]
+    panel = to_panel(*hogs, service("shop/deployment/web", "a", 0, cpu_cores=during_incident(1)))
+    # Only the bounded correction of a service's own changes remains.
+    assert estimate_cpu_inflation(panel).max() == pytest.approx(1.6)

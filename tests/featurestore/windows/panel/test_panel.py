@@ -66,25 +66,14 @@ def test_the_busy_usage_of_a_rarely_busy_workload_is_that_of_its_bursts():
     assert to_panel(pod("job", "a", cpu_cores=[0.1] * 97 + [2, 3, 4])).busy_usage[0, 0] == pytest.approx(3.8)
 
 
-@pytest.mark.parametrize(
-    ("delay", "effect", "corrected"), [(2, 0.5, 2), (-1, 0.5, -1), (1.5, 0.5, 1.5), (0.2, 0.5, 0), (2, 0, 0)]
-)
-def test_only_a_clear_delay_of_the_usage_is_corrected(delay, effect, corrected):
-    rng = np.random.default_rng(0)
-    time = np.arange(200.0)
-    busy = rng.random(40).repeat(5)
-    hog = pod(
-        "hog", "a", first=1000, seconds=30, cpu_cores=np.interp(time - delay, time, busy), throttled_ratio=time / 200
-    )
-    web = service(
-        "web", "a", effect * busy + rng.normal(0, 0.02, 200), first=1000, seconds=30, throttled_ratio=time / 200
-    )
-    assert 200 * to_panel(hog, web).throttled == pytest.approx(
-        np.tile(np.clip(time + corrected, 0, 199), 2), abs=0.05
-    )
-
-
 def test_window_length_ignores_rare_lengths_and_is_at_least_ten_seconds():
     short = pod("a", "a", seconds=4, cpu_cores=np.ones(100))
     assert to_panel(short, pod("b", "a", seconds=60, cpu_cores=[1])).window_s == 12
     assert to_panel(short, pod("b", "a", seconds=60, cpu_cores=[1, 1])).window_s == 60
+
+
+def test_one_tenants_latency_does_not_shift_the_usage_of_others():
+    busy = np.random.default_rng(0).random(40).repeat(5)
+    hog = pod("hog", "a", seconds=30, cpu_cores=busy)
+    late = service("late", "a", np.roll(busy, 2), seconds=30)
+    assert to_panel(hog, late).usage[:200, 0] == pytest.approx(busy)
