@@ -485,7 +485,7 @@ def test_large_pods_do_not_accumulate_in_caches():
     try:
         for number in range(20):
             pod, text = _with_large_affinity(number, 2000), f"{number}{'x' * 200_000}"
-            pod["metadata"]["labels"]["app"] = text
+            pod["metadata"]["labels"][text] = "app"
             term = {**HELLO, "labelSelector": {"matchLabels": {"app": text}}}
             pod["spec"]["affinity"]["podAntiAffinity"] = {"requiredDuringSchedulingIgnoredDuringExecution": [term]}
             pod["spec"] |= {"tolerations": [{"key": text}], "nodeSelector": {"zone": text}}
