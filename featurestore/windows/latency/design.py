@@ -6,6 +6,7 @@ import numpy as np
 
 from featurestore.array_types import Floats, Ints, Mask, Singles
 from featurestore.records.verdicts import Signal
+from featurestore.windows.latency.base_load import remove_base_load
 from featurestore.windows.latency.shared_slowness import SharedSlowness
 from featurestore.windows.panel.covariates import build_own_covariates, choose_block_length
 from featurestore.windows.panel.exposure import Activity
@@ -70,6 +71,7 @@ def build_design(
     usable = activity.is_used[workload]
     varies = usable & _find_varying(exposure, design.pod, overlaps.windows[chosen])
     neighbours = Neighbours(workload=workload, usable=usable, varies=varies, usage=usage[chosen])
+    remove_base_load(exposure, design.response, design.pod)
 
     covariates = dict(design.covariates)
     peers = design.peers

@@ -23,7 +23,7 @@ from featurestore.windows.panel.covariates import build_own_covariates, choose_b
 from featurestore.windows.panel.exposure import Activity
 from featurestore.windows.panel.neighbour_choice import find_largest
 from featurestore.windows.panel.panel import Panel
-from featurestore.windows.panel.signals import SignalRows
+from featurestore.windows.panel.signals import SignalRows, bound_undisturbed_latency
 from featurestore.windows.ridge import RidgeFit, fit_ridge
 from featurestore.windows.types import BUSY_ACTIVITY, QUIET_LOAD, Part, WindowOptions
 
@@ -116,9 +116,17 @@ def fit_load(
     effect = added_terms @ curve + own_effect
     busy_cores = np.fmax(panel.busy_usage[nearby.workload, 0], 1e-9)
     busy_pods = entries.data / busy_cores[neighbour]
-    weight = latency[row] * np.exp(-effect) * _weigh_near_busy(busy_pods)
+    nearness = _weigh_near_busy(busy_pods)
+    # Below the loads that occurred, the curve must not make the service faster than it was seen to be.
+    mean_latency = np.exp(signal.response)
+    disturbed = total(nearness * mean_latency[row]) / total(nearness)
+    largest_effect = np.log(disturbed / bound_undisturbed_latency(mean_latency, disturbed))
+    mean_effect = total(nearness * effect) / total(nearness)
+    overshoot = np.maximum(mean_effect / largest_effect, 1.0)[neighbour]
+    effect /= overshoot
+    weight = latency[row] * np.exp(-effect) * nearness
     weight /= total(weight * busy_pods + 1e-30)[neighbour]
-    slope = weight * np.exp(effect)
+    slope = weight * np.exp(effect) / overshoot
     gradient = np.zeros((len(deviation), len(fit.effects)))
     gradient[chosen, np.arange(len(chosen))] = total(slope * added_load)[chosen]
     gradient[:, -_TERMS:] = total(slope[:, None] * added_terms)

@@ -7,7 +7,7 @@ import numpy as np
 from featurestore.array_types import Floats, Ints, Mask, Singles
 from featurestore.records.verdicts import Signal
 from featurestore.windows.panel.panel import Panel
-from featurestore.windows.types import SEVERE_THROTTLING, WindowOptions
+from featurestore.windows.types import POD_SD, SEVERE_THROTTLING, WindowOptions
 
 #: The share of slow requests rises this many times as much as their response. With that scale, the smallest slowdown
 #: that counts, 5 %, means a quarter more slow requests.
@@ -21,6 +21,8 @@ _MIN_SLOW_REQUESTS = 100
 _MIN_TAIL_ROWS = 15
 #: Pressure says nothing about a pod that uses fewer cores than this.
 MIN_CPU_CORES = 0.001
+#: This share of a service's rows shows how fast it can be.
+_FASTEST_ROWS = 0.1
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,6 +95,20 @@ def read_latency(panel: Panel, workload: int) -> SignalRows | None:
     noise = (1 + typical / requests) / 2
     response = np.log(panel.latency_sum[rows] / requests)
     return SignalRows(Signal.LATENCY, rows, response, noise)
+
+
+def bound_undisturbed_latency(latency: Floats, disturbed: Floats) -> Floats:
+    """Return the lowest latency that a fit may claim for a service without a neighbour.
+
+    That is the latency of its fastest rows. The bound always leaves room for the usual difference between pods, which
+    is too large a slowdown to be cleared.
+
+    Args:
+        latency: The mean latency in each of the service's rows, shape (n,).
+        disturbed: Its mean latency next to each neighbour, in any shape.
+    """
+    fastest = np.quantile(latency, _FASTEST_ROWS)
+    return np.asarray(np.minimum(fastest, disturbed * np.exp(-POD_SD)))
 
 
 def _is_spike(log_latency: Floats) -> Mask:

@@ -1,11 +1,13 @@
 """Very large slowdowns are neither dismissed nor diluted."""
 
+import numpy as np
 import pandas as pd
 import pyarrow as pa
 import pytest
 
 from benchmarks.simulation import extremes
 from featurestore.windows.analysis import WindowAnalysis, analyze_windows
+from tests.support.window_model import pod, service, to_windows
 
 
 def analyze(windows: pd.DataFrame) -> WindowAnalysis:
@@ -22,3 +24,33 @@ def test_three_minutes_of_throttling_show_in_a_day():
     windows = extremes.simulate_brief_throttling(1, 1440).query("workload == 'shop/deployment/limited3'")
     [workload] = analyze(windows).workload_assessments.to_pylist()
     assert 1 + workload["cpu_limit_slowdown"] == pytest.approx(3, rel=0.3)
+
+
+def analyze_never_idle(base_cores, at_base, in_bursts, replicas):
+    """Return the pair of a neighbour that bursts to 7 cores, given its true slowdowns of the first replica."""
+    rng = np.random.default_rng(7)
+    is_busy = np.repeat(rng.random(80) < 0.3, 6)
+    cores = np.where(is_busy, 7.0, base_cores) * rng.lognormal(0, 0.04, len(is_busy))
+    log_latency = rng.normal(np.log(0.04), 0.04, (replicas, len(is_busy)))
+    log_latency[0] += np.log1p(np.where(is_busy, in_bursts, at_base))
+    victims = [service("web", f"n{number}", values) for number, values in enumerate(log_latency)]
+    [pair] = analyze_windows(to_windows(pod("hog", "n0", cpu_cores=cores), *victims)).pairs.to_pylist()
+    return pair
+
+
+@pytest.mark.parametrize("replicas", [1, 3])
+@pytest.mark.parametrize("base_cores", [2.0, 4.5])
+@pytest.mark.parametrize("slowdown", [0.8, 3.0])
+def test_a_harmless_base_load_neither_hides_nor_inflates_a_slowdown(slowdown, base_cores, replicas):
+    pair = analyze_never_idle(base_cores, 0.0, slowdown, replicas)
+    assert pair["verdict"] == "found"
+    assert pair["slowdown"] == pytest.approx(slowdown, rel=0.2)
+    assert pair["baseline_latency_s"] == pytest.approx(0.04, rel=0.2)
+
+
+def test_a_base_load_counts_if_other_replicas_show_its_harm():
+    assert analyze_never_idle(3.5, 0.4, 0.8, replicas=3)["slowdown"] == pytest.approx(0.8, rel=0.2)
+
+
+def test_without_such_replicas_only_the_observed_rise_is_claimed():
+    assert 1 + analyze_never_idle(3.5, 1.0, 2.0, replicas=1)["slowdown"] == pytest.approx(3 / 2, rel=0.1)
