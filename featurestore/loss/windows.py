@@ -27,13 +27,12 @@ from featurestore.records.hourly_loss import SUBJECT, Claim, Remainder
 from featurestore.records.verdicts import PRESSURES, Signal
 from featurestore.windows.least_squares import divide
 from featurestore.windows.panel.covariates import build_own_covariates
-from featurestore.windows.panel.exposure import MAX_ACTIVITY
 from featurestore.windows.panel.panel import Panel, build_panel
 from featurestore.windows.panel.quiet_times import VictimRows, index_rows
 from featurestore.windows.panel.signals import read_latency
 from featurestore.windows.pooling.evidence import join_columns
 from featurestore.windows.pooling.slices import SliceEstimates
-from featurestore.windows.types import BUSY_ACTIVITY, RESOURCES, Part
+from featurestore.windows.types import BUSY_ACTIVITY, MAX_ACTIVITY, RESOURCES, Part
 
 #: In windows up to this length, sampling moves a part of a burst's effect into the adjacent ones.
 _MAX_BLURRED_S = 60.0
@@ -299,7 +298,7 @@ class _VictimLoss:
         added_wait = added_wait.where(evidence["is_fitted"]).reindex([cause.aggressor for cause in self._causes])
         other = estimates.other_loss
         from_pods = other[other["victim"].eq(victim) & other["cause"].eq(Remainder.CROWDING)]
-        hourly_s = from_pods.set_index("hour")["wait_s"].reindex(self._panel.hours).fillna(0.0)
+        hourly_s = from_pods.groupby("hour")["wait_s"].sum().reindex(self._panel.hours).fillna(0.0)
         return added_wait.to_numpy(np.float64), hourly_s.to_numpy(np.float64)
 
     def _sum(self, split: LossSplit, number: int, is_measured: Mask, base: Floats | float = 0.0) -> HourlySums:
@@ -318,7 +317,10 @@ class _VictimLoss:
         panel = self._panel
         others = _find_rows(panel, cause.aggressor)
         aggressor = index_rows(panel, others)
-        is_busy = self._read_usage(cause, others) >= BUSY_ACTIVITY
+        activity = self._read_usage(cause, others)
+        # Many small pods on one node are busy together. See `Panel.busy_usage`.
+        on_node = pd.Series(activity).groupby(panel.cells(others)).transform("sum").to_numpy()
+        is_busy = np.maximum(activity, on_node / MAX_ACTIVITY) >= BUSY_ACTIVITY
         pods_nearby = self._sum_nearby(others, np.ones(len(others), np.float32))
         columns = {
             "slowdown_weight": self._index.sum_by_hour(self._seconds * is_affected),

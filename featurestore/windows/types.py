@@ -23,6 +23,9 @@ CURVATURE = 1.1
 #: A neighbour is busy from this activity on.
 BUSY_ACTIVITY = 0.5
 
+#: Activity is capped at this multiple of the busy usage, so that a few windows cannot decide a fit.
+MAX_ACTIVITY = 4.0
+
 #: Throttling in this share of the CPU periods is severe, however briefly it occurs.
 SEVERE_THROTTLING = 0.25
 

@@ -8,10 +8,8 @@ from scipy import sparse
 
 from featurestore.array_types import Floats, Ints, Mask, Singles
 from featurestore.windows.panel.panel import Panel
-from featurestore.windows.types import BUSY_ACTIVITY, CURVATURE, RESOURCES
+from featurestore.windows.types import BUSY_ACTIVITY, CURVATURE, MAX_ACTIVITY, RESOURCES
 
-#: Activity is capped at this multiple of the busy usage, so that a few windows cannot decide a fit.
-MAX_ACTIVITY = 4.0
 #: Usage above this multiple may be a measurement error, such as a counter reset.
 _SPIKE_ACTIVITY = 10.0
 #: It is real if it occurs in more windows than this.
@@ -107,6 +105,7 @@ class Activity:
         usage[:, 0] /= cpu_inflation
         for resource in used:
             activity = usage[:, resource] / panel.busy_usage[workload, resource]
+            activity[usage[:, resource] == 0] = 0.0  # The busy usage may be unknown.
             is_spike = activity > _SPIKE_ACTIVITY
             if is_spike.sum() <= _MAX_FAULTY_WINDOWS:
                 activity[is_spike] = np.nan

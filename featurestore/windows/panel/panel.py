@@ -5,12 +5,14 @@ from dataclasses import dataclass
 import numpy as np
 import pandas as pd
 import pyarrow as pa
+from scipy import sparse
 
 from featurestore.array_types import Floats, Ids, Ints, Mask, Singles
 from featurestore.arrow_conversion import to_codes, to_floats, to_micros, unique_strings
 from featurestore.cpu_weights import measure_priority
 from featurestore.numeric.quantiles import grouped_quantiles
 from featurestore.records.hourly_loss import CLAIM_COLUMN, Claim
+from featurestore.windows.types import MAX_ACTIVITY
 from pipeline.schemas import MAX_RATIO
 from pipeline.workload_names import WorkloadName
 
@@ -18,6 +20,10 @@ from pipeline.workload_names import WorkloadName
 HEAVY_USAGE = {"cpu_cores": 0.5, "network_bytes_per_s": 2e7, "disk_bytes_per_s": 1e7}
 #: A workload whose busy usage of a resource is below this hardly uses it.
 _MIN_USAGE = np.array([0.01, 1e5, 1e5])
+#: A workload's busy usage is raised if it exceeds `MAX_ACTIVITY` in this share of the time, on one node or on all.
+_MIN_HOT_SHARE = 0.02
+#: It must also do so in this many windows.
+_MIN_HOT_WINDOWS = 10
 
 #: Stored windows are summed to at most this length.
 _MAX_WINDOW_S = 300.0
@@ -75,6 +81,7 @@ class Panel:
         steal: Share of the node's CPU time that the hypervisor or processes outside pods took.
         claim: The bits of its `Claim`.
         busy_usage: Usage of a busy pod of each workload, shape (W, 3). Zero if it hardly uses the resource.
+            It is raised until the workload's pods on any node count as at most `MAX_ACTIVITY` busy ones.
         cpu_request: The median CPU request of its pods in cores, shape (W,).
         may_be_guaranteed: Whether their median CPU limit equals that request, shape (W,).
         total_requests: All requests of each workload, shape (W,).
@@ -291,7 +298,7 @@ def build_panel(windows: pa.Table, window_s: float | None = None, *, lengthen: b
     np.fmax.at(node_cores, stored.node[first], mean(stored.read("node_cpu_cores")))
     node_cores[node_cores == 0] = np.nan
     cpu_request = median_by_workload("cpu_request_cores")
-    return Panel(
+    panel = Panel(
         workloads=names.to_pylist(),
         nodes=nodes,
         node_types=node_types,
@@ -328,6 +335,48 @@ def build_panel(windows: pa.Table, window_s: float | None = None, *, lengthen: b
         total_requests=total_by_workload(requests),
         total_latency=total_by_workload(latency_sum),
     )
+    _zero_unreported_usage(panel)
+    for resource in range(len(HEAVY_USAGE)):
+        _raise_busy_usage(panel, resource)
+    return panel
+
+
+def _zero_unreported_usage(panel: Panel) -> None:
+    """Set missing usage to zero, in place, where the pod's node reports the usage of others.
+
+    Missing usage is later filled in, or makes a window unusable. A tenant could obtain that at any time and on any
+    node, by reporting the latency of a pod that does not run. Outages and single gaps stay missing, and so does the
+    usage of a workload of which only the presence is known.
+    """
+    is_known = np.isfinite(panel.usage)
+    cells = panel.cells()
+    node_reports = (np.bincount(cells, is_known[:, 0]) > 0)[cells]
+    has_usage = np.isfinite(panel.busy_usage)[panel.workload].any(axis=1)
+    is_expected = node_reports & (has_usage | np.isfinite(panel.request_rate))
+    for resource, has_value in enumerate(is_known.T):
+        is_collected = (np.bincount(panel.window, has_value) > 0)[panel.window]
+        is_single_gap = np.roll(has_value, 1) & np.roll(has_value, -1)
+        panel.usage[is_expected & is_collected & ~has_value & ~is_single_gap, resource] = 0.0
+
+
+def _raise_busy_usage(panel: Panel, resource: int) -> None:
+    """Raise, in place, the busy usage of the workloads that often use far more on one node.
+
+    Otherwise one hot replica among many would count as a light user, and many small pods would each be cleared.
+    """
+    busy_usage = panel.busy_usage[:, resource]
+    usage = np.nan_to_num(panel.usage[:, resource]) * panel.presence
+    sums = sparse.csr_array((usage, (panel.workload, panel.cells()))).tocoo()
+    limit = MAX_ACTIVITY * np.maximum(busy_usage, _MIN_USAGE[resource])
+    is_hot = sums.data > limit[sums.row]
+    workload = sums.row[is_hot]
+    node = sums.col[is_hot] // panel.n_windows
+    hot = pd.Series(sums.data[is_hot], workload)
+    on_one_node = hot.groupby([workload, node]).transform("size") >= _MIN_HOT_SHARE * panel.n_windows
+    on_all_nodes = np.bincount(workload)[workload] >= _MIN_HOT_SHARE * np.bincount(sums.row)[workload]
+    often_hot = hot[on_one_node | on_all_nodes].groupby(level=0)
+    hottest = often_hot.quantile(0.9, interpolation="lower")[often_hot.size() >= _MIN_HOT_WINDOWS]
+    busy_usage[hottest.index] = hottest / MAX_ACTIVITY
 
 
 def _differs_from_previous(codes: Ids | Ints) -> Mask:

@@ -167,7 +167,7 @@ def _judge_latency(evidence: pd.DataFrame, window_s: float, options: WindowOptio
     pairs = pd.concat([pairs, estimates.reindex(pairs.index)], axis=1)
     has_remote_effect = pairs["remote_slowdown"] > 0
     pairs["has_shared_cause"] = has_remote_effect & pairs["reacts"].ne(True)
-    pairs["is_left_out"] = pairs["probability"].isna()
+    pairs["is_left_out"] = pairs["probability"].isna() & (pairs["effective_overlaps"] > 0)
     resource = _choose_resource(pairs)
     busy_usage = read_resources(pairs, "usage") * list(HEAVY_USAGE.values())
     pairs["busy_usage"] = np.choose(resource, busy_usage.T)

@@ -1,5 +1,7 @@
 """The hourly loss in exact data. A request usually takes 1 s, and a window has ten."""
 
+from dataclasses import replace
+
 import numpy as np
 import pandas as pd
 import pytest
@@ -141,3 +143,25 @@ def test_a_function_loses_what_its_overlapped_activations_take_longer():
     hog = pd.DataFrame({"workload": "hog", "node": np.where(BUSY, "a", "b"), "start": start, "end": start + 9})
     loss = measure_activations(pd.concat([victim, hog], ignore_index=True).assign(level=1.0), [HOG])
     assert loss["request_s"].to_pylist() == pytest.approx([3, 0, 12])
+
+
+def test_a_pod_that_has_latency_but_does_not_run_hides_no_loss():
+    loss = measure(web(1 + BUSY), service("hog", "a", ALWAYS, pod="failed"))
+    assert loss["request_s"].tolist() == pytest.approx([60] * 3)
+
+
+def test_many_small_pods_are_busy_together():
+    others = [pod("hog", "a", cpu_cores=0.4 * BUSY, pod=str(number)) for number in range(19)]
+    loss = measure(web(1 + BUSY), *others, usage=0.4 * BUSY)
+    assert loss["request_s"].tolist() == pytest.approx([60] * 3)
+    assert loss["is_busy"].all()
+
+
+def test_a_computed_share_of_waiting_is_found_next_to_shares_of_the_load():
+    replica = pod("web", "a", cpu_cores=0.1 * ALWAYS, cpu_pressure=0.2, cpu_full_pressure=0.2, node_cpu_cores=2.2)
+    windows = to_windows(replica, pod("hog", "a", cpu_cores=2 * ALWAYS))
+    estimates = fit_slice(windows)
+    shares = estimates.other_loss.query("cause == 'crowding'").assign(aggressor="job", request_s=1.0, wait_s=np.nan)
+    estimates = replace(estimates, other_loss=pd.concat([estimates.other_loss, shares], ignore_index=True))
+    loss = to_frame(measure_windows(windows, estimates, [HOG._replace(signal="cpu_pressure")]))
+    assert loss.query("aggressor == 'hog'")["wait_s"].tolist() == pytest.approx([0.2 * 3600] * 3)

@@ -77,3 +77,16 @@ def test_one_tenants_latency_does_not_shift_the_usage_of_others():
     hog = pod("hog", "a", seconds=30, cpu_cores=busy)
     late = service("late", "a", np.roll(busy, 2), seconds=30)
     assert to_panel(hog, late).usage[:200, 0] == pytest.approx(busy)
+
+
+def test_missing_usage_is_zero_except_in_single_gaps_and_outages():
+    gap = np.nan
+    hog = service("hog", "a", 0, cpu_cores=[1, gap, 1, gap, gap, gap, gap, 1])
+    web = service("web", "a", 0, cpu_cores=[1, 1, 1, 1, 1, gap, gap, 1])
+    assert to_panel(hog, web).usage[:8, 0] == pytest.approx([1, gap, 1, 0, 0, gap, gap, 1], nan_ok=True)
+
+
+@pytest.mark.parametrize(("pods", "windows", "expected"), [(4, 5, 1), (12, 5, 3), (12, 4, 1)])
+def test_the_pods_on_a_node_count_as_at_most_four_busy_ones(pods, windows, expected):
+    jobs = [pod("job", node, cpu_cores=np.ones(windows), pod=str(number)) for number in range(pods) for node in "ab"]
+    assert to_panel(*jobs, pod("web", "a", cpu_cores=np.ones(400))).busy_usage[0, 0] == expected
