@@ -71,7 +71,7 @@ def build_design(
     usable = activity.is_used[workload]
     varies = usable & _find_varying(exposure, design.pod, overlaps.windows[chosen])
     neighbours = Neighbours(workload=workload, usable=usable, varies=varies, usage=usage[chosen])
-    remove_base_load(exposure, design.response, design.pod)
+    remove_base_load(exposure, design)
 
     covariates = dict(design.covariates)
     peers = design.peers

@@ -184,6 +184,13 @@ class _StoredRows:
         values[~is_valid] = np.nan
         return values.astype(np.float32)[self.index]
 
+    def has_any(self, *names: str) -> Mask:
+        """Flag the rows that have a value, even an invalid one, in one of some columns."""
+        has_value = np.zeros(len(self.table), bool)
+        for name in set(names) & set(self.table.column_names):
+            has_value |= ~np.isnan(to_floats(self.table[name]))
+        return has_value[self.index]
+
     def label_nodes(self, name: str, n_nodes: int) -> list[str]:
         """Return the value of a string column in one row of each node, or "" if there is none."""
         if name not in self.table.column_names:
@@ -335,24 +342,24 @@ def build_panel(windows: pa.Table, window_s: float | None = None, *, lengthen: b
         total_requests=total_by_workload(requests),
         total_latency=total_by_workload(latency_sum),
     )
-    _zero_unreported_usage(panel)
+    reports_latency = stored.has_any("requests", "latency_sum_s", "slow_requests")
+    _zero_unreported_usage(panel, np.logical_or.reduceat(reports_latency, first))
     for resource in range(len(HEAVY_USAGE)):
         _raise_busy_usage(panel, resource)
     return panel
 
 
-def _zero_unreported_usage(panel: Panel) -> None:
+def _zero_unreported_usage(panel: Panel, reports_latency: Mask) -> None:
     """Set missing usage to zero, in place, where the pod's node reports the usage of others.
 
     Missing usage is later filled in, or makes a window unusable. A tenant could obtain that at any time and on any
     node, by reporting the latency of a pod that does not run. Outages and single gaps stay missing, and so does the
-    usage of a workload of which only the presence is known.
+    CPU usage of a pod without latency, whose row shows that it ran.
     """
     is_known = np.isfinite(panel.usage)
     cells = panel.cells()
     node_reports = (np.bincount(cells, is_known[:, 0]) > 0)[cells]
-    has_usage = np.isfinite(panel.busy_usage)[panel.workload].any(axis=1)
-    is_expected = node_reports & (has_usage | np.isfinite(panel.request_rate))
+    is_expected = is_known[:, 0] | (node_reports & reports_latency)
     for resource, has_value in enumerate(is_known.T):
         is_collected = (np.bincount(panel.window, has_value) > 0)[panel.window]
         is_single_gap = np.roll(has_value, 1) & np.roll(has_value, -1)

@@ -79,11 +79,13 @@ def test_one_tenants_latency_does_not_shift_the_usage_of_others():
     assert to_panel(hog, late).usage[:200, 0] == pytest.approx(busy)
 
 
-def test_missing_usage_is_zero_except_in_single_gaps_and_outages():
+@pytest.mark.parametrize(("requests", "unreported"), [(10.0, 0), (1e40, 0), (np.nan, np.nan)])
+def test_latency_without_usage_is_idle_except_in_single_gaps_and_outages(requests, unreported):
     gap = np.nan
-    hog = service("hog", "a", 0, cpu_cores=[1, gap, 1, gap, gap, gap, gap, 1])
+    hog = pod("hog", "a", requests=requests, cpu_cores=[1, gap, 1, gap, gap, gap, gap, 1])
     web = service("web", "a", 0, cpu_cores=[1, 1, 1, 1, 1, gap, gap, 1])
-    assert to_panel(hog, web).usage[:8, 0] == pytest.approx([1, gap, 1, 0, 0, gap, gap, 1], nan_ok=True)
+    expected = [1, gap, 1, unreported, unreported, gap, gap, 1]
+    assert to_panel(hog, web).usage[:8, 0] == pytest.approx(expected, nan_ok=True)
 
 
 @pytest.mark.parametrize(("pods", "windows", "expected"), [(4, 5, 1), (12, 5, 3), (12, 4, 1)])
