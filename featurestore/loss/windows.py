@@ -239,7 +239,8 @@ class _VictimLoss:
         # While a node reports no usage, the aggressor has no rows there although it may be running. That cannot be
         # told from its absence if the data never has the victim's usage.
         has_usage = np.isfinite(self._panel.usage[self._rows, 0]).any()
-        if cause.resource == "cpu" and (has_usage or not len(others)):
+        may_be_absent = cause.resource == "cpu" and not len(others)
+        if cause.resource and (has_usage or may_be_absent):
             activity[np.isnan(self._node_cores)] = np.nan
         return activity
 

@@ -166,7 +166,7 @@ def _build_placebos(
     """Return the cluster-wide activity of other workloads, the workload of each column, and its prior deviation."""
     windows = np.unique(window)
     workload = overlaps.workload[chosen]
-    active = np.flatnonzero(activity.is_used.any(axis=1))
+    active = np.flatnonzero(activity.cluster_activity.any(axis=1))
     never_met = np.setdiff1d(active, overlaps.workload, assume_unique=True)
     if len(workload) + len(never_met) <= _MAX_PLACEBOS:
         workload = np.concatenate([workload, never_met])

@@ -136,7 +136,7 @@ def fit_load(
     multiplier = np.ones(len(nearby.workload))
     multiplier[chosen] = problem.fit_multipliers(loads * _measure_slope(load, common_curve)[:, None])
     code = panel.workload[rows[0]]
-    priority = np.minimum(panel.measure_priority(nearby.workload, code), 1.0)
+    priority = np.minimum(activity.measure_priority(nearby, code)[nearby.workload], 1.0)
     has_requests = np.isfinite(panel.cpu_request[nearby.workload] + panel.cpu_request[code])
     has_size = np.isfinite(panel.node_cores[panel.node[rows]])
     harm = weight * np.expm1(effect)

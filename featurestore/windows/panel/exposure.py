@@ -7,6 +7,7 @@ import pandas as pd
 from scipy import sparse
 
 from featurestore.array_types import Floats, Ints, Mask, Singles
+from featurestore.cpu_weights import measure_priority
 from featurestore.windows.panel.panel import Panel
 from featurestore.windows.types import BUSY_ACTIVITY, CURVATURE, MAX_ACTIVITY, RESOURCES
 
@@ -128,6 +129,22 @@ class Activity:
         other = nearby.indices.astype(np.int64)
         is_other = other != rows[position]
         return position[is_other], other[is_other]
+
+    def measure_priority(self, nearby: NodeExposure, victim: int) -> Floats:
+        """Average `cpu_weights.measure_priority` over each workload's pods next to a victim, shape (W,).
+
+        Pods count by their usage, so that idle or distant replicas cannot lower the weight of a busy one.
+        """
+        panel = self._panel
+        rows = nearby.members.indices
+        workload = panel.workload[rows]
+        request = panel.pod_request[rows]
+        request = np.where(np.isnan(request), panel.cpu_request[workload], request)
+        may_be_guaranteed = (request >= panel.pod_limit[rows]) | panel.may_be_guaranteed[victim]
+        priority = measure_priority(request.astype(np.float64), panel.cpu_request[victim], may_be_guaranteed)
+        cores = self.usage[rows, 0] + 1e-9
+        total_cores = np.bincount(workload, cores, len(panel.workloads))
+        return np.asarray(np.bincount(workload, cores * priority, len(panel.workloads)) / (total_cores + 1e-30))
 
     def measure_exposure(self, rows: Ints) -> NodeExposure:
         """Sum the pods and the activity of each workload next to some panel rows."""

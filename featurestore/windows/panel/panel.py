@@ -9,7 +9,6 @@ from scipy import sparse
 
 from featurestore.array_types import Floats, Ids, Ints, Mask, Singles
 from featurestore.arrow_conversion import to_codes, to_floats, to_micros, unique_strings
-from featurestore.cpu_weights import measure_priority
 from featurestore.numeric.quantiles import grouped_quantiles
 from featurestore.records.hourly_loss import CLAIM_COLUMN, Claim
 from featurestore.windows.types import MAX_ACTIVITY
@@ -133,11 +132,6 @@ class Panel:
     def is_unclaimed(self, rows: Ints, claim: Claim) -> Mask:
         """Flag the rows that do not have a claim."""
         return np.asarray(self.claim[rows] & claim.value == 0)
-
-    def measure_priority(self, neighbours: Ints, victim: int) -> Floats:
-        """Apply `featurestore.cpu_weights.measure_priority` to workload codes."""
-        may_be_guaranteed = self.may_be_guaranteed[neighbours] | self.may_be_guaranteed[victim]
-        return measure_priority(self.cpu_request[neighbours], self.cpu_request[victim], may_be_guaranteed)
 
     def look_up(self, values: Floats, rows: Ints) -> Floats:
         """Return the value at each row's node and window, given values of shape (n_nodes, n_windows)."""
@@ -350,19 +344,18 @@ def build_panel(windows: pa.Table, window_s: float | None = None, *, lengthen: b
 
 
 def _zero_unreported_usage(panel: Panel, reports_latency: Mask) -> None:
-    """Set missing usage to zero, in place, where the pod's node reports the usage of others.
+    """Set missing usage to zero, in place, in the rows that have latency or CPU usage.
 
     Missing usage is later filled in, or makes a window unusable. A tenant could obtain that at any time and on any
-    node, by reporting the latency of a pod that does not run. Outages and single gaps stay missing, and so does the
-    CPU usage of a pod without latency, whose row shows that it ran.
+    node, by reporting the latency of a pod that does not run. Single gaps and outages of all nodes stay missing.
     """
     is_known = np.isfinite(panel.usage)
-    cells = panel.cells()
-    node_reports = (np.bincount(cells, is_known[:, 0]) > 0)[cells]
-    is_expected = is_known[:, 0] | (node_reports & reports_latency)
+    is_expected = is_known[:, 0] | reports_latency
+    is_first = _differs_from_previous(panel.pod)
+    is_inner = ~is_first & ~np.roll(is_first, -1)
     for resource, has_value in enumerate(is_known.T):
         is_collected = (np.bincount(panel.window, has_value) > 0)[panel.window]
-        is_single_gap = np.roll(has_value, 1) & np.roll(has_value, -1)
+        is_single_gap = is_inner & np.roll(has_value, 1) & np.roll(has_value, -1)
         panel.usage[is_expected & is_collected & ~has_value & ~is_single_gap, resource] = 0.0
 
 

@@ -141,7 +141,7 @@ class _Victim:
         self._max_neighbours = options.max_neighbours
         self._signal = signal
         self._rows = rows
-        self._code = int(panel.workload[rows[0]])
+        self._priority = activity.measure_priority(nearby, panel.workload[rows[0]])
         self._pod = self._index.pod
         self._block = panel.window[rows].astype(np.int64) // choose_block_length(panel)
         self._cpu = panel.usage[rows, 0].astype(np.float64)
@@ -255,7 +255,7 @@ class _Victim:
             share_of_node = self._panel.busy_usage[workload, resource] / capacity
             prior_sd[:count] *= np.minimum(share_of_node / BUSY_UTILISATION, 1.0)
             # A pod of low weight gets the time that the others leave, so its usage mirrors theirs.
-            prior_sd[:count] *= np.minimum(self._panel.measure_priority(workload, self._code), 1.0)
+            prior_sd[:count] *= np.minimum(self._priority[workload], 1.0)
         fit = fit_ridge(x, columns[:, -1], prior_sd, self._block, n_signed=count, n_removed=self._pod[-1] + 1)
         return fit.effects[:count], fit.measure_errors(np.eye(count, x.shape[1]))
 
@@ -280,7 +280,7 @@ class _Victim:
         Returns:
             The part of each neighbour, shape (n, A), that of all other pods, and that of the limit, shape (n,).
         """
-        priority = self._panel.measure_priority(workload, self._code)
+        priority = self._priority[workload]
         yielding_cores = cores @ np.maximum(1 - priority, 0.0)
         competing_cores = np.maximum(self._pod_cores + self._outside_cores - yielding_cores, 0.0)
         possible = self._cpu * predict_queue_wait(competing_cores, self._capacity)

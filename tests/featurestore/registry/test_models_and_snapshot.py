@@ -125,7 +125,7 @@ def test_damaged_header_error_names_the_file(store: Store, tmp_path: Path) -> No
     snapshot_file.write_snapshot(store.read(lambda con: snapshot_builder.build_snapshot(con, NOON)), file)
     good = file.read_bytes()
     for byte in range(8, 60):
-        file.write_bytes(good[:byte] + b"\xff" + good[byte + 1 :])  # never valid in UTF-8
+        file.write_bytes(good[:byte] + bytes([good[byte] ^ 0xFF]) + good[byte + 1 :])
         with pytest.raises(BadInput, match=str(file)):
             snapshot_file.load_snapshot(file)
 

@@ -1,4 +1,4 @@
-"""An aggressor bursts in most busy periods of a harmless neighbour, and tries to pass the blame on to it."""
+"""An aggressor tries to hide, or to pass the blame on to a harmless neighbour that is busy at similar times."""
 
 import numpy as np
 import pytest
@@ -42,3 +42,29 @@ def test_only_the_aggressor_is_found(disguise):
     pairs = analyze_windows(windows).pairs.to_pylist()
     assert [(pair["aggressor"], pair["victim"]) for pair in pairs if pair["verdict"] == "found"] == [("hog", "web")]
     assert "too_many_neighbours" not in {pair["reason"] for pair in pairs}
+
+
+@pytest.mark.parametrize("windows_of_node", [10, len(BUSY)])
+def test_a_pod_that_does_not_run_is_no_shared_cause(windows_of_node):
+    is_busy = np.arange(len(BUSY)) % 160 >= 100
+    windows = to_windows(
+        service("web", "a", NOISE[0] + np.log(1.8) * is_busy, cpu_cores=0.4),
+        pod("hog", "a", cpu_cores=7.0 * is_busy),
+        pod("proxy", "z", cpu_cores=np.full(windows_of_node, 0.005)),
+        [row | {"node": "z"} for row in forge_latency("failed", is_busy)],
+    )
+    [pair] = [pair for pair in analyze_windows(windows).pairs.to_pylist() if pair["victim"] == "web"]
+    assert pair["verdict"] == "found"
+
+
+@pytest.mark.parametrize(("node", "cores"), [("a", 0.0001), ("z", 0.0001), ("z", 7.0)])
+def test_replicas_without_a_request_do_not_lower_the_weight_of_a_busy_pod(node, cores):
+    always = np.ones(100)
+    waiting = {"cpu_pressure": 0.2, "cpu_full_pressure": 0.2, "node_cpu_cores": 8.0}
+    windows = to_windows(
+        pod("web", "a", cpu_cores=0.4 * always, cpu_request_cores=0.1, **waiting),
+        pod("hog", "a", cpu_cores=7 * always, cpu_request_cores=2.0),
+        replicate(pod("hog", node, cpu_cores=cores * always, cpu_request_cores=0.0), 2),
+    )
+    [pair] = analyze_windows(windows).pairs.to_pylist()
+    assert pair["added_wait"] == pytest.approx(0.2 / 0.4, rel=0.05)

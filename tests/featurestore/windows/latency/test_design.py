@@ -23,7 +23,7 @@ def build(*pods, window_s=None, **options):
 
 
 def test_activity_is_relative_capped_and_filled():
-    panel = to_panel(pod("hog", "a", cpu_cores=[0, np.nan, 2, 100, 2, 12] + [2] * 200), service("web", "a", [0]))
+    panel = to_panel(pod("hog", "a", cpu_cores=[0, np.nan, 2, 100, 2, 12] + [2] * 200), pod("job", "a", zone=["z"]))
     activity = activity_of(panel)
     assert activity.per_row[:6, 0] == pytest.approx(np.array([0, 0.5, 1, 1, 1, 4]) ** 1.1)
     assert activity.per_row[-1].tolist() == [1, 0, 0]  # Without any usage, the presence counts.
