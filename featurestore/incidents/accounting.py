@@ -149,7 +149,7 @@ def _fill_gaps(timeline: NodeTimeline, usage: Floats) -> Floats:
 def measure_rate_growth(ledger: UsageLedger, episode: Episode, is_harmful: Mask) -> UsageGrowth:
     """Compare the steps of an episode in which somebody suffered with the calm steps before it.
 
-    With the median ratio g of all workloads' usage, a workload's own growth is ``after - g * before``.
+    If all workloads' usage grew by the ratio g, a workload's own growth is ``after - g * before``.
     """
     times = episode.timeline.times
     is_short = episode.shortage.steps[episode.steps]
@@ -158,8 +158,7 @@ def measure_rate_growth(ledger: UsageLedger, episode: Episode, is_harmful: Mask)
     during = np.isin(ledger.times, times[episode.steps][is_acute])
     before = quantile(ledger.usage[:, calm], 0.5)
     after = mean(ledger.usage[:, during])
-    ratios = divide(after, before)
-    common = max(float(quantile(ratios, 0.5)), 1.0) if np.isfinite(ratios).sum() >= 3 else 1.0
+    common = _find_common_ratio(before, after)
     own = np.fmax(after - common * before, 0)
     of_pods = float(np.fmax(after - before, 0).sum())
     # Pods and the node are sampled at different times, which evens out only over the whole episode.
@@ -174,6 +173,20 @@ def measure_rate_growth(ledger: UsageLedger, episode: Episode, is_harmful: Mask)
         outside = min(outside, of_pods * max(1 / float(coverage) - 1, 0))
     since = times[episode.calm[0]] if len(episode.calm) else episode.start
     return UsageGrowth(before, after, own, np.full(len(own), np.nan), of_pods - float(own.sum()), outside, since)
+
+
+def _find_common_ratio(before: Floats, after: Floats) -> float:
+    """Return the median ratio of the workloads' usage, but at most that of the total without the largest grower.
+
+    Many tiny workloads could otherwise decide the median, and excuse their tenant's large one.
+    """
+    ratios = divide(after, before)
+    if np.isfinite(ratios).sum() < 3:
+        return 1.0
+    largest = np.argmax(after - before)
+    of_others = np.delete(after, largest).sum() / np.delete(before, largest).sum()
+    common = min(float(quantile(ratios, 0.5)), float(of_others))
+    return max(common, 1.0)
 
 
 def measure_amount_growth(ledger: UsageLedger, episode: Episode) -> UsageGrowth:

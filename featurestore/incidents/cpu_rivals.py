@@ -5,8 +5,11 @@ from collections.abc import Sequence
 import numpy as np
 
 from featurestore.cpu_weights import measure_priority
+from featurestore.incidents.steps import mean, quantile
 from featurestore.incidents.victims import Episode, PodHarm
 from featurestore.records.incidents import IncidentConsumer, SharedResource
+from pipeline.node_timeline import TimelinePod
+from pipeline.workload_names import WorkloadName
 
 
 def weigh_growth(
@@ -24,10 +27,21 @@ def weigh_growth(
 
 
 def _measure_priority(episode: Episode, victims: Sequence[PodHarm], grower: IncidentConsumer) -> float:
+    """Average the priority of a workload's pods by their growth, so that idle pods do not lower it."""
     pods = episode.timeline.pods
     hurt = [pods[harm.row] for harm in victims]
-    has_limit = any(pod.has_cpu_limit for pod in pods if pod.workload == grower.workload)
-    may_be_guaranteed = np.array([has_limit or pod.has_cpu_limit for pod in hurt], bool)
-    request = np.array([grower.request], np.float64) / grower.pods
-    priority = measure_priority(request, np.array([pod.cpu_request for pod in hurt]), may_be_guaranteed)
+    # Its own namespace could otherwise supply most of the victims, with large requests.
+    namespace = WorkloadName.parse(grower.workload).namespace
+    foreign = [pod for pod in hurt if WorkloadName.parse(pod.workload).namespace != namespace]
+    rows = [row for row, pod in enumerate(pods) if pod.workload == grower.workload]
+    usage = np.nan_to_num(episode.usage[rows])
+    growth = mean(usage[:, episode.steps]) - quantile(usage[:, episode.calm], 0.5)
+    priorities = [_measure_pod_priority(pods[row], foreign or hurt) for row in rows]
+    return float(np.average(priorities, weights=np.fmax(growth, 1e-9)))
+
+
+def _measure_pod_priority(rival: TimelinePod, hurt: Sequence[TimelinePod]) -> float:
+    may_be_guaranteed = np.array([rival.has_cpu_limit or pod.has_cpu_limit for pod in hurt], bool)
+    victim_requests = np.array([pod.cpu_request for pod in hurt])
+    priority = measure_priority(np.array([rival.cpu_request]), victim_requests, may_be_guaranteed)
     return min(float(np.median(priority)), 1.0)

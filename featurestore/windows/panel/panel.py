@@ -374,8 +374,8 @@ def _raise_busy_usage(panel: Panel, resource: int) -> None:
     hot = pd.Series(sums.data[is_hot], workload)
     on_one_node = hot.groupby([workload, node]).transform("size") >= _MIN_HOT_SHARE * panel.n_windows
     on_all_nodes = np.bincount(workload)[workload] >= _MIN_HOT_SHARE * np.bincount(sums.row)[workload]
-    often_hot = hot[on_one_node | on_all_nodes].groupby(level=0)
-    hottest = often_hot.quantile(0.9, interpolation="lower")[often_hot.size() >= _MIN_HOT_WINDOWS]
+    ranked = hot[on_one_node | on_all_nodes].sort_values(ascending=False)
+    hottest = ranked.groupby(level=0).nth(_MIN_HOT_WINDOWS - 1)  # Further pods could lower a quantile.
     busy_usage[hottest.index] = hottest / MAX_ACTIVITY
 
 

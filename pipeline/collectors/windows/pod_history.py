@@ -397,7 +397,9 @@ class PodHistory:
 
     @cached_property
     def _indirect_requests(self) -> dict[Workload | None, IndirectRequest]:
-        return {pod.workload: pod.indirect_request for pod in self._known.objects.pods.values()}
+        """The largest of each workload, so that a further pod cannot hide the weight of the others."""
+        ascending = sorted(self._known.objects.pods.values(), key=lambda pod: max(pod.indirect_request))
+        return {pod.workload: pod.indirect_request for pod in ascending}
 
     @cached_property
     def _pod_shares(self) -> ContainerSettings:

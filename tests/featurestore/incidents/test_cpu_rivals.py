@@ -47,3 +47,39 @@ def test_waiting_at_constant_latency_counts_only_if_it_is_long_next_to_the_reque
     web[PodSeries.REQUEST_TIME][:] = request_time
     node.add("b/deployment/hog", is_service=False)[PodSeries.CPU][BURST] = 7.5
     assert len(find_incidents(node.build())) == incidents
+
+
+def add_idle_replica(node, _number):
+    pod = node.add("b/deployment/hog", is_service=False)
+    pod.record = pod.record._replace(cpu_request=0.0)
+    pod[PodSeries.CPU][:] = 1e-4
+
+
+def add_tiny_grower(node, number):
+    pod = node.add(f"b/deployment/tiny{number}", is_service=False)
+    pod[PodSeries.CPU][:] = 1e-4
+    pod[PodSeries.CPU][BURST] = 5e-3
+
+
+def add_victim(node, _number, workload="b/deployment/staged", request=0.25):
+    pod = node.add(workload)
+    pod.record = pod.record._replace(cpu_request=request, has_cpu_limit=False)
+    pod[PodSeries.CPU][:] = 0.02
+    pod[PodSeries.CPU_WAIT][BURST] = 0.4
+    pod[PodSeries.REQUEST_TIME][BURST] *= 3
+
+
+@pytest.mark.parametrize("add_decoy", [add_idle_replica, add_tiny_grower, add_victim])
+def test_a_majority_of_pods_does_not_excuse_their_tenant(add_decoy):
+    node = SketchedNode(n_steps=120)
+    add_victim(node, 0, "a/deployment/web", request=0.01)
+    for workload, request, growth in (("b/deployment/hog", 0.01, 5.2), ("c/deployment/other", 1.0, 2.2)):
+        pod = node.add(workload, is_service=False)
+        pod.record = pod.record._replace(cpu_request=request, has_cpu_limit=False)
+        pod[PodSeries.CPU][BURST] += growth
+    for name in ("idle", "calm"):
+        node.add(f"c/deployment/{name}", is_service=False)
+    for number in range(20):
+        add_decoy(node, number)
+    [incident] = find_incidents(node.build())
+    assert "b/deployment/hog" in [culprit.workload for culprit in incident.culprits]

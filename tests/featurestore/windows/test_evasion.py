@@ -17,6 +17,11 @@ def replicate(rows, count):
     return [row | {"pod": str(number)} for number in range(count) for row in rows]
 
 
+def spread_light_replicas(nodes, per_node):
+    cores = np.full(len(BUSY), 0.02)
+    return [row for node in nodes for row in replicate(pod("hog", node, cpu_cores=cores), per_node)]
+
+
 def forge_latency(workload, is_reported):
     rows = service(workload, "a", np.zeros(len(BUSY)))
     return [rows[window] for window in np.flatnonzero(is_reported)]
@@ -25,7 +30,8 @@ def forge_latency(workload, is_reported):
 DISGUISES = {
     "pods that do not run fill its pauses": lambda: HOG + replicate(forge_latency("hog", ~BUSY), 4),
     "a workload that does not run has its schedule": lambda: HOG + forge_latency("twin", BUSY),
-    "many light replicas": lambda: HOG + replicate(pod("hog", "z", cpu_cores=np.full(len(BUSY), 0.02)), 50),
+    "many light replicas": lambda: HOG + spread_light_replicas("z", 50),
+    "many light replicas on several nodes": lambda: HOG + spread_light_replicas("vwxyz", 10),
     "many small pods": lambda: replicate(pod("hog", "a", cpu_cores=0.35 * BUSY), 20),
 }
 

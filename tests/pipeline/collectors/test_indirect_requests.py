@@ -30,6 +30,7 @@ def test_the_request_is_that_of_the_scheduler(name: str, fields: dict, cores: fl
         "metadata": {"namespace": "data", "name": name, "ownerReferences": [owner]},
         "spec": {"nodeName": "n1", "containers": [container], **fields},
     }
-    cluster = KnownCluster(list_pods([pod]))
+    decoy = {"metadata": pod["metadata"] | {"name": "zzz"}, "spec": {"nodeName": "n1", "containers": [container]}}
+    cluster = KnownCluster(list_pods([pod, decoy]))
     [timeline] = read_timelines(export_series(node.build()), Grid(START, START + 3600, 30), known=cluster)
     assert timeline.pods[0].cpu_request == pytest.approx(cores)
