@@ -61,7 +61,7 @@ def add_tiny_grower(node, number):
     pod[PodSeries.CPU][BURST] = 5e-3
 
 
-def add_victim(node, _number, workload="b/deployment/staged", request=0.25):
+def add_victim(node, _number, workload="b/deployment/staged", request=2.0):
     pod = node.add(workload)
     pod.record = pod.record._replace(cpu_request=request, has_cpu_limit=False)
     pod[PodSeries.CPU][:] = 0.02
@@ -72,8 +72,8 @@ def add_victim(node, _number, workload="b/deployment/staged", request=0.25):
 @pytest.mark.parametrize("add_decoy", [add_idle_replica, add_tiny_grower, add_victim])
 def test_a_majority_of_pods_does_not_excuse_their_tenant(add_decoy):
     node = SketchedNode(n_steps=120)
-    add_victim(node, 0, "a/deployment/web", request=0.01)
-    for workload, request, growth in (("b/deployment/hog", 0.01, 5.2), ("c/deployment/other", 1.0, 2.2)):
+    add_victim(node, 0, "a/deployment/web", request=0.1)
+    for workload, request, growth in (("b/deployment/hog", 0.1, 5.2), ("c/deployment/other", 1.0, 2.2)):
         pod = node.add(workload, is_service=False)
         pod.record = pod.record._replace(cpu_request=request, has_cpu_limit=False)
         pod[PodSeries.CPU][BURST] += growth
