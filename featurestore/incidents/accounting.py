@@ -125,12 +125,15 @@ def _fill_gaps(timeline: NodeTimeline, usage: Floats) -> Floats:
     """Fill the steps in which a pod probably ran but has no sample: in its life, and next to a gap of the node."""
     forward = fill_forward(usage)
     backward = fill_forward(usage[:, ::-1])[:, ::-1]
-    is_silent = np.r_[True, ~find_running(timeline).any(axis=0), True]
+    is_running = find_running(timeline)
+    is_silent = np.r_[True, ~is_running.any(axis=0), True]
     skew = timeline.count_steps(SKEW_S)
     is_sampled = np.isfinite(usage)
     may_go_on = widen(is_silent, skew, 0)[1:-1] & widen(is_sampled, 0, skew)
     may_have_begun = widen(is_silent, 0, skew)[1:-1] & widen(is_sampled, skew, 0)
-    is_alive = np.isfinite(forward) & np.isfinite(backward)
+    # After a longer gap of its own, a pod's name may belong to a new pod.
+    is_near_samples = widen(is_running, skew, 0) & widen(is_running, 0, skew)
+    is_alive = np.isfinite(forward) & np.isfinite(backward) & (is_near_samples | is_silent[1:-1])
 
     # A replaced pod has ended. Its last sample must not be added to those of its successor.
     first = is_sampled.argmax(axis=1)

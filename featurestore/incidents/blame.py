@@ -157,7 +157,7 @@ def _find_doubt(
         return "The pods that grew ran functions that could not be identified."
     if episode.resource.on_disk in episode.timeline.unmatched_disks:
         return "cAdvisor and node-exporter name the disks differently, so the pods may have used another disk."
-    if not is_confirmed(episode, symptoms, victims):
+    if not is_confirmed(episode, symptoms, victims, [culprit.workload for culprit in culprits]):
         if any(may_wait_for_own_limit(episode, harm.row) for harm in victims):
             return "The pod's own CPU limit may be the cause, because container_cpu_cfs_periods_total is missing."
         if any(harm.steps.any() for harm in victims):

@@ -1,5 +1,6 @@
 """Applies `featurestore.cpu_weights` to the workloads that grew in a shortage of CPU."""
 
+from collections import defaultdict
 from collections.abc import Sequence
 
 import numpy as np
@@ -17,26 +18,30 @@ def weigh_growth(
 ) -> dict[str, float]:
     """Divide the growers' shares again, by the CPU time that each can win against the median victim.
 
-    The sum stays the same, so a pod of low weight keeps its share if no other grew.
+    The sum stays the same, so a pod of low weight keeps its share if no other grew. Each namespace's victims are
+    judged separately, and a grower gets its largest share, so that staged victims excuse nobody.
     """
     shares = np.array([grower.share for grower in growers])
     if growers and episode.resource.name is SharedResource.CPU:
-        won = shares * [_measure_priority(episode, victims, grower) for grower in growers]
-        shares = won * (shares.sum() / won.sum())
+        by_namespace = defaultdict(list)
+        for harm in victims:
+            pod = episode.timeline.pods[harm.row]
+            by_namespace[WorkloadName.parse(pod.workload).namespace].append(pod)
+        divisions = []
+        for hurt in by_namespace.values():
+            won = shares * [_measure_priority(episode, hurt, grower) for grower in growers]
+            divisions.append(won * (shares.sum() / won.sum()))
+        shares = np.max(divisions, axis=0)
     return {grower.workload: float(share) for grower, share in zip(growers, shares, strict=True)}
 
 
-def _measure_priority(episode: Episode, victims: Sequence[PodHarm], grower: IncidentConsumer) -> float:
+def _measure_priority(episode: Episode, hurt: Sequence[TimelinePod], grower: IncidentConsumer) -> float:
     """Average the priority of a workload's pods by their growth, so that idle pods do not lower it."""
     pods = episode.timeline.pods
-    hurt = [pods[harm.row] for harm in victims]
-    # Its own namespace could otherwise supply most of the victims, with large requests.
-    namespace = WorkloadName.parse(grower.workload).namespace
-    foreign = [pod for pod in hurt if WorkloadName.parse(pod.workload).namespace != namespace]
     rows = [row for row, pod in enumerate(pods) if pod.workload == grower.workload]
     usage = np.nan_to_num(episode.usage[rows])
     growth = mean(usage[:, episode.steps]) - quantile(usage[:, episode.calm], 0.5)
-    priorities = [_measure_pod_priority(pods[row], foreign or hurt) for row in rows]
+    priorities = [_measure_pod_priority(pods[row], hurt) for row in rows]
     return float(np.average(priorities, weights=np.fmax(growth, 1e-9)))
 
 

@@ -1,4 +1,4 @@
-"""CPU weights in incidents."""
+"""CPU weights in incidents, and attempts to shift the blame for a shortage of CPU."""
 
 import math
 
@@ -6,7 +6,7 @@ import pytest
 
 from featurestore.incidents.procedure import find_incidents
 from pipeline.node_timeline import PodSeries
-from tests.support.incident_nodes import SketchedNode
+from tests.support.incident_nodes import PRESSURES, SketchedNode
 
 BURST = slice(80, 100)
 
@@ -73,7 +73,7 @@ def add_victim(node, _number, workload="b/deployment/staged", request=2.0):
 def test_a_majority_of_pods_does_not_excuse_their_tenant(add_decoy):
     node = SketchedNode(n_steps=120)
     add_victim(node, 0, "a/deployment/web", request=0.1)
-    for workload, request, growth in (("b/deployment/hog", 0.1, 5.2), ("c/deployment/other", 1.0, 2.2)):
+    for workload, request, growth in (("b/deployment/hog", 0.1, 5.2), ("c/deployment/other", 2.0, 2.2)):
         pod = node.add(workload, is_service=False)
         pod.record = pod.record._replace(cpu_request=request, has_cpu_limit=False)
         pod[PodSeries.CPU][BURST] += growth
@@ -83,3 +83,43 @@ def test_a_majority_of_pods_does_not_excuse_their_tenant(add_decoy):
         add_decoy(node, number)
     [incident] = find_incidents(node.build())
     assert "b/deployment/hog" in [culprit.workload for culprit in incident.culprits]
+
+
+def test_staged_victims_of_low_weight_do_not_pass_the_blame_on():
+    node = SketchedNode(n_steps=120)
+    add_victim(node, 0, "a/deployment/web", request=1.0)
+    growth = {"b/deployment/hog": 4.5, "c/deployment/other": 3.0}
+    for workload, cores in growth.items():
+        pod = node.add(workload, is_service=False)
+        pod.record = pod.record._replace(has_cpu_limit=False)
+        pod[PodSeries.CPU][BURST] += cores
+    for number in range(3):
+        add_victim(node, number, f"b/deployment/staged{number}", request=0.0)
+    [incident] = find_incidents(node.build())
+    assert [culprit.workload for culprit in incident.culprits] == list(growth)
+
+
+def test_an_earlier_pod_with_the_same_name_is_no_baseline():
+    node = SketchedNode(n_steps=120)
+    add_victim(node, 0, "a/deployment/web")
+    hog = node.add("b/statefulset/hog", is_service=False)
+    hog[PodSeries.CPU][:] = 7.9
+    for absence in (slice(40), slice(43, BURST.start), slice(BURST.stop, None)):
+        hog.remove(absence)
+    [incident] = find_incidents(node.build())
+    assert [culprit.workload for culprit in incident.culprits] == ["b/statefulset/hog"]
+
+
+@pytest.mark.parametrize(("namespace", "culprits"), [("b", 1), ("c", 0)])
+def test_only_the_healthy_services_of_others_cast_doubt_on_the_harm(namespace, culprits):
+    node = SketchedNode(n_steps=120)
+    for name in ("web", "api"):
+        node.add(f"a/deployment/{name}")[PodSeries.REQUEST_TIME][BURST] *= 3
+    node.add("b/deployment/hog", is_service=False)[PodSeries.CPU][BURST] = 6.5
+    for number in range(5):
+        node.add(f"{namespace}/deployment/healthy{number}")
+    for pod in node.pods:
+        for pressure in PRESSURES:
+            pod[pressure][:] = math.nan
+    [incident] = find_incidents(node.build())
+    assert len(incident.culprits) == culprits
