@@ -111,18 +111,22 @@ def fit_load(
     def total(values: Floats) -> Floats:
         return np.add.reduceat(values, cores.indptr[:-1])
 
+    def sum_squared_deviations(values: Floats) -> Floats:
+        return total(values**2) - total(values) ** 2 / np.diff(cores.indptr)
+
     # effect = curve(load) - curve(load without the neighbour) + deviation * its load
     # slowdown = sum(w * (exp(effect) - 1)) / sum(w * busy pods), where w is the latency without the neighbour
     effect = added_terms @ curve + own_effect
     busy_cores = np.fmax(panel.busy_usage[nearby.workload, 0], 1e-9)
     busy_pods = entries.data / busy_cores[neighbour]
     nearness = _weigh_near_busy(busy_pods)
-    # Below the loads that occurred, the curve must not make the service faster than it was seen to be.
+    # A curve that rests on a neighbour's own changes says nothing about its base load. See `latency.base_load`.
+    shapes_curve = sum_squared_deviations(added_load) > sum_squared_deviations(load_without)
     mean_latency = np.exp(signal.response)
     disturbed = total(nearness * mean_latency[row]) / total(nearness)
     largest_effect = np.log(disturbed / bound_undisturbed_latency(mean_latency, disturbed))
     mean_effect = total(nearness * effect) / total(nearness)
-    overshoot = np.maximum(mean_effect / largest_effect, 1.0)[neighbour]
+    overshoot = np.maximum(shapes_curve * mean_effect / largest_effect, 1.0)[neighbour]
     effect /= overshoot
     weight = latency[row] * np.exp(-effect) * nearness
     weight /= total(weight * busy_pods + 1e-30)[neighbour]
