@@ -112,7 +112,7 @@ def fit_load(
         return np.add.reduceat(values, cores.indptr[:-1])
 
     def sum_squared_deviations(values: Floats) -> Floats:
-        return total(values**2) - total(values) ** 2 / np.diff(cores.indptr)
+        return np.asarray(total(values**2) - total(values) ** 2 / np.diff(cores.indptr))
 
     # effect = curve(load) - curve(load without the neighbour) + deviation * its load
     # slowdown = sum(w * (exp(effect) - 1)) / sum(w * busy pods), where w is the latency without the neighbour
