@@ -152,7 +152,7 @@ def find_settings_change(finding: Finding, course: Course, history: History) -> 
     present = {}
     change_times = []
     for name, (times, values) in _read_settings(finding, history).items():
-        present[name] = float(values[-1])
+        present[name] = _find_present_value(name, values[times == times[-1]])
         if name not in finding.settings:
             continue
         unchanged = times[~_may_help(name, finding.settings[name], values)]
@@ -266,6 +266,13 @@ def _read_settings(finding: Finding, history: History) -> dict[str, tuple[Ints, 
             values = np.nan_to_num(read_column(rows, column)[is_known])
             settings[f"{role}_{name}"] = times, values.round(3)
     return settings
+
+
+def _find_present_value(setting: str, of_pods: Floats) -> float:
+    """Return one value for a workload's pods. One pod's tight limit does not bound the others, and 0 is no limit."""
+    if not setting.endswith("limit"):
+        return float(of_pods[-1])
+    return float(of_pods.max()) if of_pods.all() else 0.0
 
 
 def _may_help(setting: str, old: float, values: Floats) -> Mask:

@@ -6,7 +6,7 @@ from typing import Final
 import numpy as np
 from msgspec import structs
 
-from featurestore.array_types import Floats
+from featurestore.array_types import Floats, Mask
 from featurestore.incidents.accounting import NEW_S, UsageGrowth, UsageLedger
 from featurestore.incidents.exits import SKEW_S, find_running
 from featurestore.incidents.steps import highest, mean, quantile, to_optional
@@ -15,13 +15,17 @@ from featurestore.records.incidents import IncidentConsumer
 from pipeline.node_timeline import PodSeries
 
 _MAX_ABOVE_REQUEST: Final = 3
+#: From this share of its highest usage, a workload counts as being at its peak.
+_NEAR_PEAK: Final = 0.95
 
 
 def list_consumers(episode: Episode, ledger: UsageLedger, growth: UsageGrowth) -> list[IncidentConsumer]:
     """Describe each of the ledger's workloads, in its order."""
     timeline = episode.timeline
     is_running = find_running(timeline)
-    is_present = is_running[:, max(episode.steps.start - 1, 0) : episode.steps.stop]
+    steps = slice(max(episode.steps.start - 1, 0), episode.steps.stop)
+    is_present = is_running[:, steps]
+    usage = episode.usage[:, steps]
     first_seen = timeline.times[is_running.argmax(axis=1)]
     node_first_seen = timeline.times[is_running.any(axis=0).argmax()]
     is_new = first_seen > max(episode.start - NEW_S, node_first_seen + SKEW_S)
@@ -30,13 +34,14 @@ def list_consumers(episode: Episode, ledger: UsageLedger, growth: UsageGrowth) -
     consumers = []
     for row, workload in enumerate(ledger.workloads):
         pods = (workloads == workload) & is_present.any(axis=1)
-        n_pods = max(int(is_running[pods, episode.steps].sum(axis=0).max()), 1)
+        at_peak = _select_peak_requests(requests[pods], usage[pods], is_present[pods])
+        n_pods = max(len(at_peak), 1)
         consumer = IncidentConsumer(
             workload,
             share=round(float(growth.own[row] / growth.total), 3) if growth.total else 0.0,
             before=to_optional(growth.before[row]),
             after=to_optional(growth.after[row]),
-            request=to_optional(n_pods * mean(requests[pods])),
+            request=to_optional(n_pods * mean(at_peak)),
             pods=n_pods,
             growth_s=to_optional(growth.seconds[row]),
             is_new=bool(pods.any() and is_new[pods].all()),
@@ -44,6 +49,15 @@ def list_consumers(episode: Episode, ledger: UsageLedger, growth: UsageGrowth) -
         )
         consumers.append(consumer)
     return consumers
+
+
+def _select_peak_requests(requests: Floats, usage: Floats, is_present: Mask) -> Floats:
+    """Return the requests of a workload's pods in the step near its peak in which they reserved the least."""
+    totals = np.nansum(usage, axis=0)
+    is_near_peak = (totals >= _NEAR_PEAK * totals.max()) & is_present.any(axis=0)
+    reserved = np.nan_to_num(requests) @ is_present
+    step = np.argmin(np.where(is_near_peak, reserved, np.inf))
+    return np.asarray(requests[is_present[:, step]])
 
 
 def excuse_newcomers(episode: Episode, ledger: UsageLedger, growth: UsageGrowth) -> UsageGrowth:

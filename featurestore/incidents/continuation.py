@@ -6,20 +6,24 @@ compared with those levels and added to the record, so overlapping searches coun
 
 from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime
+from typing import Final
 
 import numpy as np
 from msgspec.structs import replace
 
 from featurestore.incidents import memory
-from featurestore.incidents.exits import find_running
+from featurestore.incidents.exits import SKEW_S, find_running
 from featurestore.incidents.occurrences import is_same, shows_start
 from featurestore.incidents.procedure import find_end, find_episodes
 from featurestore.incidents.resources import RESOURCES
+from featurestore.incidents.steps import widen
 from featurestore.incidents.victims import Episode, PodHarm, Symptoms, describe_victim, find_suffering
 from featurestore.records.incidents import Incident, IncidentVictim, SharedResource, rank_harm, sort_victims
 from pipeline.node_timeline import NodeTimeline
 
 _Change = tuple[float, float] | None
+#: A culprit stays responsible while it keeps this share of its growth.
+_REMAINING_GROWTH: Final = 0.25
 
 
 def continue_incidents(
@@ -42,7 +46,7 @@ def continue_incidents(
 
 
 def _prolong(incident: Incident, timeline: NodeTimeline) -> Incident:
-    """Add what the victims suffered after `last_seen`, for as long as the shortage went on."""
+    """Add what the victims suffered after `last_seen`, for as long as the shortage and its cause went on."""
     closed = replace(incident, end=incident.last_seen)
     resource = next((each for each in RESOURCES if each.name is incident.resource), None)
     if resource is None or not timeline.pod_series:
@@ -64,6 +68,8 @@ def _prolong(incident: Incident, timeline: NodeTimeline) -> Incident:
     may_last = is_short | ~find_running(timeline).any(axis=0)
     may_last[:first_new] = True
     stop = find_episodes(timeline, may_last)[0].stop
+    if incident.culprits and not resource.is_amount:
+        stop = min(stop, _find_end_of_load(incident, episode))
     masks[..., :first_new] = False
     masks[..., stop:] = False
 
@@ -77,6 +83,19 @@ def _prolong(incident: Incident, timeline: NodeTimeline) -> Incident:
         victims.append(_add_harm(victim, describe_victim(episode, symptoms, harms)) if harms else victim)
     end = find_end(timeline, incident.start.timestamp(), last_seen)
     return replace(incident, end=end, last_seen=datetime.fromtimestamp(last_seen, UTC), victims=victims)
+
+
+def _find_end_of_load(incident: Incident, episode: Episode) -> int:
+    """Return the step from which all culprits used little more than before, so that others sustain the shortage."""
+    is_loaded = np.zeros(episode.timeline.n_steps, bool)
+    for culprit in incident.culprits:
+        rows = [pod.workload == culprit.workload for pod in episode.timeline.pods]
+        before = culprit.before or 0.0
+        growth = np.nansum(episode.usage[rows], axis=0) - before
+        is_loaded |= growth >= _REMAINING_GROWTH * ((culprit.after or 0.0) - before)
+    # The pods of a node are sampled at different times.
+    is_loaded = widen(is_loaded, 0, episode.timeline.count_steps(SKEW_S))
+    return int(np.flatnonzero(is_loaded).max(initial=-1)) + 1
 
 
 def _recall_reference(incident: Incident, timeline: NodeTimeline) -> Symptoms:

@@ -88,6 +88,17 @@ def test_an_incident_ends_with_its_harm_although_the_shortage_lasts() -> None:
     assert incident.end.timestamp() == START + 5 * 3600
 
 
+def test_a_culprit_is_not_charged_for_the_workload_that_takes_its_place() -> None:
+    node = sketch("cpu")
+    node.pods[1][P.CPU][4 * HOUR :] = 0.1
+    node.add("c/deployment/next", is_service=False)[P.CPU][4 * HOUR : 9 * HOUR] = 7.6
+    first, second = search(node, 10)
+    assert first.victims[0].failed_requests == pytest.approx(5 * 3 * 3600, abs=5 * 90)
+    assert [user.workload for user in second.suspects] == ["c/deployment/next"]
+    # It begins with the first search that no longer shows the first incident, so up to an hour is not counted.
+    assert 5 * 4 * 3600 <= second.victims[0].failed_requests <= 5 * 5 * 3600
+
+
 def test_a_gap_does_not_start_a_second_incident() -> None:
     node = sketch("cpu")
     for pod in node.pods:

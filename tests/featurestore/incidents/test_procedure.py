@@ -292,6 +292,19 @@ def test_a_newcomer_within_its_request_is_excused_only_by_a_larger_excess(big_re
     assert tell(node) == [f"memory neighbour {culprit} web:oom_kill"]
 
 
+def test_the_requests_of_ended_pods_do_not_cover_an_excess() -> None:
+    node, web, hog, big = sketch()
+    hog.record = hog.record._replace(memory_request=15 * GIB)
+    hog[P.RSS][:] = 14 * GIB
+    hog.remove(slice(81))
+    ended = node.add(big.record.workload, is_service=False)
+    ended.record = ended.record._replace(memory_request=14 * GIB)
+    ended[P.RSS][:] = 2**20
+    ended.remove(slice(81, None))
+    node.end(web, 82)
+    assert tell(node) == ["memory neighbour big web:oom_kill"]
+
+
 def test_a_kill_reports_the_container_the_excess_and_what_the_system_left() -> None:
     node, web, hog, _ = sketch()
     node.outside[P.RSS][:] = 6.5 * GIB
