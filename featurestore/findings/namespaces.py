@@ -327,6 +327,7 @@ class _TeamView:
             victims=sort_victims(victims),
             not_cleared=list(filter(self._owns, incident.not_cleared)),
             caveats=incident.caveats,
+            part=incident.part,
             plot=self._merge_bands(incident.plot) if incident.plot else None,
         )
 

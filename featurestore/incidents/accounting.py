@@ -104,7 +104,7 @@ def build_ledger(timeline: NodeTimeline, resource: ResourceModel, casualties: Se
     workloads = sorted({pod.workload for part in parts for pod in part.pods})
     by_workload = []
     for part in parts:
-        filled = _fill_gaps(part, resource.usage(part))
+        filled = _fill_gaps(part, resource.usage(part), resource.total(part))
         by_workload.append(sum_rows(filled, [pod.workload for pod in part.pods], workloads))
     is_reported = np.concatenate([find_running(part).any(axis=0) for part in parts])
     times = np.concatenate([part.times for part in parts])[is_reported]
@@ -121,7 +121,7 @@ def build_ledger(timeline: NodeTimeline, resource: ResourceModel, casualties: Se
     return ledger
 
 
-def _fill_gaps(timeline: NodeTimeline, usage: Floats) -> Floats:
+def _fill_gaps(timeline: NodeTimeline, usage: Floats, total: Floats) -> Floats:
     """Fill the steps in which a pod probably ran but has no sample: in its life, and next to a gap of the node."""
     forward = fill_forward(usage)
     backward = fill_forward(usage[:, ::-1])[:, ::-1]
@@ -146,7 +146,13 @@ def _fill_gaps(timeline: NodeTimeline, usage: Floats) -> Floats:
             may_go_on[row] = False
             may_have_begun[is_successor] = False
             is_alive[row, last[row]] &= last[row] not in first[is_successor]
-    return np.where(is_alive | may_go_on | may_have_begun, first_known(forward, backward), np.nan)
+    filled = np.where(is_alive | may_go_on | may_have_begun, first_known(forward, backward), np.nan)
+
+    # A pod that pauses while others report has at most what the node used besides them.
+    is_pause = is_alive & ~is_sampled & ~may_go_on & ~may_have_begun & ~is_silent[1:-1]
+    room = (total - np.nansum(usage, axis=0)).clip(min=0)
+    share = np.fmin(divide(room, np.nansum(filled * is_pause, axis=0)), 1)
+    return np.where(is_pause, share * filled, filled)
 
 
 def measure_rate_growth(ledger: UsageLedger, episode: Episode, is_harmful: Mask) -> UsageGrowth:

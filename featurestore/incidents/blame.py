@@ -77,15 +77,32 @@ def exclude_takers(episode: Episode, harms: Sequence[PodHarm], growers: Sequence
     return victims
 
 
+def list_candidates(
+    episode: Episode, victims: Sequence[PodHarm], growers: Sequence[IncidentConsumer]
+) -> frozenset[str]:
+    """Return the workloads whose growth and weight are large enough to accuse them of some victims' harm."""
+    takers = [grower for grower in growers if grower.share >= _CULPRIT_SHARE]
+    if sum(taker.share for taker in takers) < _MAJORITY:
+        return frozenset()
+    hurt = {episode.timeline.pods[harm.row].workload for harm in victims}
+    rivals = [grower for grower in growers if grower.share >= _SUSPECT_SHARE and grower.workload not in hurt]
+    won = weigh_growth(episode, victims, rivals[:_MAX_SUSPECTS])
+    return frozenset(taker.workload for taker in takers if won.get(taker.workload, taker.share) >= _CULPRIT_SHARE)
+
+
 def assign_blame(
     episode: Episode,
     symptoms: Symptoms,
     victims: Sequence[PodHarm],
+    witnesses: Sequence[PodHarm],
     growth: UsageGrowth,
     growers: Sequence[IncidentConsumer],
     excused: Collection[str],
 ) -> Blame:
-    """Apply the first rule that fits. `excused` are the victims of another shortage at that time."""
+    """Apply the first rule that fits.
+
+    `witnesses` are all victims of this shortage, and `excused` those of another shortage at that time.
+    """
     hurt = {episode.timeline.pods[harm.row].workload for harm in victims}
     takers = [each for each in growers if each.share >= _CULPRIT_SHARE and each.workload not in excused]
     culprits = [taker for taker in takers if taker.workload not in hurt]
@@ -97,7 +114,7 @@ def assign_blame(
         return Blame(IncidentCause.UNKNOWN, "The pods that used more were recovering from another incident.")
     if steal := _measure_steal(episode, growth):
         return Blame(IncidentCause.NODE, f"The hypervisor took {format_share(steal)} of the node's CPU time.")
-    doubt = _find_doubt(episode, symptoms, victims, culprits)
+    doubt = _find_doubt(episode, symptoms, witnesses, culprits)
     crowd = [each for each in growers if each.share >= _CULPRIT_SHARE * growers[0].share]
     if not doubt and (starters := _list_joint_starters(crowd)):
         reason = f"{len(starters)} workloads started together."
@@ -105,8 +122,8 @@ def assign_blame(
     if culprits and sum(taker.share for taker in takers) >= _MAJORITY:
         if doubt:
             return Blame(IncidentCause.UNKNOWN, doubt, suspects=suspects)
-        won = weigh_growth(episode, victims, suspects)
-        culprits = [each for each in culprits if won.get(each.workload, each.share) >= _CULPRIT_SHARE]
+        candidates = list_candidates(episode, victims, [each for each in growers if each.workload not in excused])
+        culprits = [culprit for culprit in culprits if culprit.workload in candidates]
         if not culprits:
             return Blame(IncidentCause.UNKNOWN, "The pods that grew most have a low CPU weight.", suspects=suspects)
         names = " and ".join(culprit.workload for culprit in culprits)

@@ -4,7 +4,7 @@ An incident's record has the calm level of each symptom of its victims. The step
 compared with those levels and added to the record, so overlapping searches count each step once.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import Final
 
@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from featurestore.incidents import memory
 from featurestore.incidents.exits import SKEW_S, find_running
-from featurestore.incidents.occurrences import is_same, shows_start
+from featurestore.incidents.occurrences import is_parallel, is_same, select_victims, shows_start
 from featurestore.incidents.procedure import find_end, find_episodes
 from featurestore.incidents.resources import RESOURCES
 from featurestore.incidents.steps import widen
@@ -27,20 +27,23 @@ _REMAINING_GROWTH: Final = 0.25
 
 
 def continue_incidents(
-    known: Iterable[Incident], found: Sequence[Incident], timeline: NodeTimeline
+    known: Sequence[Incident], found: Sequence[Incident], timeline: NodeTimeline
 ) -> list[Incident]:
     """Return the incidents that were `found` in a timeline, and those that reach into it, with their whole length."""
     incidents = list(found)
     for old in known:
         if old.node != timeline.node or old.last_seen.timestamp() <= timeline.start:
             continue
+        of_others = {victim.workload for other in known if is_parallel(old, other) for victim in other.victims}
         readings = [new for new in incidents if is_same(old, new)]
         if any(shows_start(new, old) and (new.is_explained or not old.is_explained) for new in readings):
             continue
         whole = _prolong(old, timeline)
         for reading in [new for new in incidents if is_same(whole, new)]:
             incidents.remove(reading)
-            whole = _add_reading(whole, reading)
+            incidents += select_victims([reading], of_others.__contains__)
+            own = [victim for victim in reading.victims if victim.workload not in of_others]
+            whole = _add_reading(whole, replace(reading, victims=own))
         incidents.append(whole)
     return incidents
 

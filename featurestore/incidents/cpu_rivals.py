@@ -1,6 +1,5 @@
 """Applies `featurestore.cpu_weights` to the workloads that grew in a shortage of CPU."""
 
-from collections import defaultdict
 from collections.abc import Sequence
 
 import numpy as np
@@ -10,7 +9,6 @@ from featurestore.incidents.steps import mean, quantile
 from featurestore.incidents.victims import Episode, PodHarm
 from featurestore.records.incidents import IncidentConsumer, SharedResource
 from pipeline.node_timeline import TimelinePod
-from pipeline.workload_names import WorkloadName
 
 
 def weigh_growth(
@@ -18,20 +16,13 @@ def weigh_growth(
 ) -> dict[str, float]:
     """Divide the growers' shares again, by the CPU time that each can win against the median victim.
 
-    The sum stays the same, so a pod of low weight keeps its share if no other grew. Each namespace's victims are
-    judged separately, and a grower gets its largest share, so that staged victims excuse nobody.
+    The sum stays the same, so a pod of low weight keeps its share if no other grew.
     """
     shares = np.array([grower.share for grower in growers])
     if growers and episode.resource.name is SharedResource.CPU:
-        by_namespace = defaultdict(list)
-        for harm in victims:
-            pod = episode.timeline.pods[harm.row]
-            by_namespace[WorkloadName.parse(pod.workload).namespace].append(pod)
-        divisions = []
-        for hurt in by_namespace.values():
-            won = shares * [_measure_priority(episode, hurt, grower) for grower in growers]
-            divisions.append(won * (shares.sum() / won.sum()))
-        shares = np.max(divisions, axis=0)
+        hurt = [episode.timeline.pods[harm.row] for harm in victims]
+        won = shares * [_measure_priority(episode, hurt, grower) for grower in growers]
+        shares = won * (shares.sum() / won.sum())
     return {grower.workload: float(share) for grower, share in zip(growers, shares, strict=True)}
 
 

@@ -8,6 +8,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from featurestore.records.incidents import Disruption, HarmKind, Incident, IncidentCause, rank_harm
+from pipeline.workload_names import WorkloadName
 
 #: Exits of one workload on one node that are at most this far apart are one crash loop.
 LOOP_GAP: Final = timedelta(minutes=30)
@@ -138,13 +139,31 @@ def shows_start(reading: Incident, incident: Incident) -> bool:
 
 def is_same(old: Incident, new: Incident) -> bool:
     """Return whether two readings are of one incident. Another culprit in the course of it starts a second one."""
-    overlaps = new.start <= old.last_seen and old.start <= new.last_seen
-    if not overlaps or (old.node, old.resource) != (new.node, new.resource) or is_plain_exit(new):
+    if not _share_shortage(old, new) or is_plain_exit(new) or is_parallel(old, new):
         return False
     first, second = sorted([old, new], key=lambda incident: incident.start)
     other_culprits = {each.workload for each in second.culprits} - {each.workload for each in first.culprits}
     shares_exits = not _list_exits(old).isdisjoint(_list_exits(new))
     return shows_start(second, first) or shares_exits or not other_culprits
+
+
+def is_parallel(one: Incident, other: Incident) -> bool:
+    """Return whether one shortage harmed different namespaces through different causes in two incidents."""
+    if not _share_shortage(one, other):
+        return False
+    culprits = {culprit.workload for culprit in one.culprits}
+    other_culprits = {culprit.workload for culprit in other.culprits}
+    differs = (one.cause, culprits) != (other.cause, other_culprits)
+    return differs and _list_harmed_namespaces(one).isdisjoint(_list_harmed_namespaces(other))
+
+
+def _share_shortage(one: Incident, other: Incident) -> bool:
+    overlaps = other.start <= one.last_seen and one.start <= other.last_seen
+    return overlaps and (one.node, one.resource) == (other.node, other.resource)
+
+
+def _list_harmed_namespaces(incident: Incident) -> set[str]:
+    return {WorkloadName.parse(victim.workload).namespace for victim in incident.victims}
 
 
 def _list_exits(incident: Incident) -> set[Disruption]:

@@ -3,7 +3,7 @@
 For each resource in turn:
 
 1. Find its shortages (`shortages`, `memory`). A shortage alone is no incident.
-2. Find who suffered from it (`victims`).
+2. Find who suffered from it (`victims`), and who of them from the same workloads (`victim_groups`).
 3. Measure whose usage grew (`accounting`), and decide the cause (`blame`).
 
 The exits that no shortage explains are reported last, without a culprit.
@@ -13,7 +13,8 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
-from typing import Final
+from functools import partial
+from typing import Final, NamedTuple
 
 import numpy as np
 from msgspec import structs
@@ -34,6 +35,7 @@ from featurestore.incidents.joint_failures import find_joint_failures
 from featurestore.incidents.plot_data import build_plot
 from featurestore.incidents.resources import RESOURCES, ResourceModel
 from featurestore.incidents.steps import find_runs, list_true, to_optional, widen
+from featurestore.incidents.victim_groups import group_harms
 from featurestore.incidents.victims import (
     MIN_HARM_S,
     Episode,
@@ -96,6 +98,17 @@ def find_episodes(timeline: NodeTimeline, is_short: Mask) -> list[slice]:
     return find_runs(is_short, max(timeline.count_steps(_MAX_PAUSE_S), 2))
 
 
+class _Excuses(NamedTuple):
+    """The workloads that were recovering from another incident, and those that only their own namespace had hurt."""
+
+    recovering: set[str]
+    self_harmed: set[str]
+
+    def select(self, harmed: set[str]) -> set[str]:
+        """Return those that cannot be blamed for harm to some namespaces. Self-harm excuses no harm to others."""
+        return self.recovering - {name for name in self.self_harmed if harmed - _list_namespaces([name])}
+
+
 class _Investigation:
     """Remembers what the incidents so far explain, so that harm is counted once and no victim is accused."""
 
@@ -136,26 +149,44 @@ class _Investigation:
             early = slice(steps.start, min(middle, run.start + timeline.count_steps(_RECOVERY_S)) + 1)
             excused = {timeline.pods[row].workload for row in list_true(is_recovering[:, early].any(axis=1))}
             self_harmed = {timeline.pods[row].workload for row in list_true(is_self_harmed[:, early].any(axis=1))}
-            incident = self._explain(episode, symptoms, ledger, excused, self_harmed)
-            if not incident and len(calm) < timeline.count_steps(MIN_HARM_S):
-                incident = self._describe_without_start(episode, symptoms, ledger)
-            if incident:
+            of_episode = self._examine_episode(episode, symptoms, ledger, _Excuses(excused, self_harmed))
+            incidents += of_episode
+            lacks_start = not of_episode and len(calm) < timeline.count_steps(MIN_HARM_S)
+            if lacks_start and (incident := self._describe_without_start(episode, symptoms, ledger)):
                 incidents.append(incident)
         return incidents
 
-    def _explain(
-        self, episode: Episode, symptoms: Symptoms, ledger: UsageLedger, excused: set[str], self_harmed: set[str]
-    ) -> Incident | None:
+    def _examine_episode(
+        self, episode: Episode, symptoms: Symptoms, ledger: UsageLedger, excuses: _Excuses
+    ) -> list[Incident]:
         harms = find_harm(episode, symptoms, self.unexplained, self._explained)
-        if not harms:
-            return None
+        groups = group_harms(episode, harms, partial(self._measure_growth, episode, ledger))
+        grouped = [harm for group in groups for harm in group]
+        incidents: list[Incident] = []
+        for group in groups:
+            if incident := self._explain(episode, symptoms, ledger, group, grouped, excuses):
+                part = sum(other.start == incident.start for other in incidents)
+                incidents.append(structs.replace(incident, part=part))
+        if incidents:
+            rows = {harm.row for harm in grouped}
+            self._settle_exits(episode, [harm for harm in harms if harm.row not in rows], hurt=set())
+        return incidents
+
+    def _explain(
+        self,
+        episode: Episode,
+        symptoms: Symptoms,
+        ledger: UsageLedger,
+        harms: Sequence[PodHarm],
+        all_harms: Sequence[PodHarm],
+        excuses: _Excuses,
+    ) -> Incident | None:
         ledger, growth = self._measure_growth(episode, ledger, harms)
         growers = list_growers(episode, ledger, growth)
         victims = exclude_takers(episode, harms, growers)
-        # A pod that its own namespace has hurt can still be blamed for harm to other namespaces.
+        witnesses = exclude_takers(episode, all_harms, growers)
         harmed = _list_namespaces(episode.timeline.pods[harm.row].workload for harm in victims)
-        excused = excused - {name for name in self_harmed if harmed - _list_namespaces([name])}
-        blame = assign_blame(episode, symptoms, victims, growth, growers, excused)
+        blame = assign_blame(episode, symptoms, victims, witnesses, growth, growers, excuses.select(harmed))
         victims = victims or [harm for harm in harms if harm.casualties]
         is_vague = blame.cause is IncidentCause.UNKNOWN and blame.adds_up and not blame.suspects
         if not victims or (is_vague and not any(harm.casualties or harm.is_linked for harm in victims)):
@@ -170,6 +201,14 @@ class _Investigation:
         for row in hurt.union(starved):
             if responsible == _list_namespaces([episode.timeline.pods[row].workload]):
                 self._self_inflicted[row, episode.steps] = True
+        self._settle_exits(episode, harms, hurt)
+        incident = _describe_incident(episode, symptoms, ledger, growth.since, victims, blame)
+        if episode.resource.name is SharedResource.MEMORY:
+            return _add_memory_details(incident, episode, ledger, growth, victims)
+        return incident
+
+    def _settle_exits(self, episode: Episode, harms: Sequence[PodHarm], hurt: set[int]) -> None:
+        """Count the exits as explained. Those outside the rows `hurt` are of pods that took the resource."""
         resource = episode.resource.name
         for casualty in (casualty for harm in harms for casualty in harm.casualties):
             self.unexplained.remove(casualty)
@@ -178,10 +217,6 @@ class _Investigation:
                 self.of_takers.append(
                     _describe_exits(self._timeline, [casualty], resource, IncidentCause.OWN, reason)
                 )
-        incident = _describe_incident(episode, symptoms, ledger, growth.since, victims, blame)
-        if episode.resource.name is SharedResource.MEMORY:
-            return _add_memory_details(incident, episode, ledger, growth, victims)
-        return incident
 
     def _describe_without_start(self, episode: Episode, symptoms: Symptoms, ledger: UsageLedger) -> Incident | None:
         """Report the errors and waiting in a shortage that had already begun. The usual latency is unknown."""

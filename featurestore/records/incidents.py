@@ -199,6 +199,7 @@ class Incident(msgspec.Struct, frozen=True, kw_only=True):
         not_cleared: If the usage does not add up, all workloads on the node.
         caveats: What makes the answer less certain, such as missing series.
         plot: The data of its plot. A report keeps it only for the worst occurrence of each kind.
+        part: Numbers the incidents that began together in one shortage, but have different victims and causes.
     """
 
     id: str = ""
@@ -219,11 +220,14 @@ class Incident(msgspec.Struct, frozen=True, kw_only=True):
     not_cleared: list[str] = []
     caveats: list[str] = []
     plot: IncidentPlot | None = None
+    part: int = 0
 
     def __post_init__(self) -> None:
         text = f"{self.node} {self.resource} {self.start.timestamp()}"
         if len(self.victims) == 1 and not self.is_explained:  # Two pods can exit in the same second.
             text += f" {self.victims[0].workload}"
+        if self.part:
+            text += f" {self.part}"
         msgspec.structs.force_setattr(self, "id", hashlib.sha256(text.encode()).hexdigest()[:16])
 
     @property

@@ -8,6 +8,9 @@ import pyarrow as pa
 import pytest
 from msgspec.structs import replace
 
+from featurestore.findings.course import Course
+from featurestore.findings.measurements import History
+from featurestore.findings.retest import find_settings_change
 from featurestore.records.finding_parts import FindingOutcome
 from featurestore.records.findings import (
     Findings,
@@ -104,3 +107,13 @@ def test_nodes_without_pressure_or_size_are_named() -> None:
     without_pressure, without_size = measure(Findings(), pa.Table.from_pandas(rows)).notes
     assert "on n1, n2," in without_pressure
     assert "of n0 is unknown" in without_size
+
+
+@pytest.mark.parametrize(("limit", "expected"), [(float("nan"), 0.0), (4.0, 4.0)])
+def test_one_pod_with_a_tight_limit_does_not_limit_its_workload(limit: float, expected: float) -> None:
+    rows = later(0.0).query("workload == @REPORT").assign(cpu_request_cores=0.01, cpu_limit_cores=limit)
+    decoy = rows.assign(pod="decoy", cpu_request_cores=0.02, cpu_limit_cores=0.02)
+    history = History(pa.Table.from_pandas(pd.concat([rows, decoy]), preserve_index=False), [REPORT])
+    finding = replace(FINDING, settings={"aggressor_request": 1.0})
+    change = find_settings_change(finding, Course(last_clear_harm=BEGIN), history)
+    assert change.settings["aggressor_limit"] == expected

@@ -99,6 +99,26 @@ def test_a_culprit_is_not_charged_for_the_workload_that_takes_its_place() -> Non
     assert 5 * 4 * 3600 <= second.victims[0].failed_requests <= 5 * 5 * 3600
 
 
+def test_two_incidents_of_one_shortage_keep_their_victims_and_exits() -> None:
+    node = sketch("cpu")
+    node.pods[1][P.CPU][OUTAGE] = 4.5
+    filler = node.add("c/deployment/filler", is_service=False)
+    filler[P.CPU][OUTAGE] = 3.0
+    weak = node.add("d/deployment/weak")
+    weak[P.CPU_WAIT][OUTAGE] = 0.4
+    weak[P.FAILED_REQUESTS][OUTAGE] = 2
+    weak[P.FAILED_LIVENESS][6 * HOUR + 57 : 6 * HOUR + 60] = 0.1
+    node.end(weak, 6 * HOUR + 60, ReportedStatus.RESTARTED)
+    for pod in (filler, weak):
+        pod.record = pod.record._replace(cpu_request=0.0)
+    harm = [
+        (victim.workload, len(incident.culprits), victim.failed_requests, len(victim.disruptions))
+        for incident in search(node, 10)
+        for victim in incident.victims
+    ]
+    assert sorted(harm) == [(WEB, 1, 5 * 8 * 3600, 0), ("d/deployment/weak", 2, 2 * 8 * 3600, 1)]
+
+
 def test_a_gap_does_not_start_a_second_incident() -> None:
     node = sketch("cpu")
     for pod in node.pods:

@@ -49,6 +49,16 @@ def test_waiting_at_constant_latency_counts_only_if_it_is_long_next_to_the_reque
     assert len(find_incidents(node.build())) == incidents
 
 
+def list_culprits(node):
+    incidents = find_incidents(node.build())
+    assert len({incident.id for incident in incidents}) == len(incidents)
+    return {
+        victim.workload: [culprit.workload for culprit in incident.culprits]
+        for incident in incidents
+        for victim in incident.victims
+    }
+
+
 def add_idle_replica(node, _number):
     pod = node.add("b/deployment/hog", is_service=False)
     pod.record = pod.record._replace(cpu_request=0.0)
@@ -81,8 +91,7 @@ def test_a_majority_of_pods_does_not_excuse_their_tenant(add_decoy):
         node.add(f"c/deployment/{name}", is_service=False)
     for number in range(20):
         add_decoy(node, number)
-    [incident] = find_incidents(node.build())
-    assert "b/deployment/hog" in [culprit.workload for culprit in incident.culprits]
+    assert "b/deployment/hog" in list_culprits(node)["a/deployment/web"]
 
 
 def test_staged_victims_of_low_weight_do_not_pass_the_blame_on():
@@ -123,3 +132,42 @@ def test_only_the_healthy_services_of_others_cast_doubt_on_the_harm(namespace, c
             pod[pressure][:] = math.nan
     [incident] = find_incidents(node.build())
     assert len(incident.culprits) == culprits
+
+
+def test_a_victim_of_low_weight_adds_no_culprit_to_other_namespaces():
+    node = SketchedNode(n_steps=120)
+    add_victim(node, 0, "a/deployment/web", request=1.0)
+    add_victim(node, 0, request=0.0)
+    for workload, request, cores in (("b/deployment/hog", 1.0, 4.5), ("c/deployment/filler", 0.0, 3.0)):
+        pod = node.add(workload, is_service=False)
+        pod.record = pod.record._replace(cpu_request=request, has_cpu_limit=False)
+        pod[PodSeries.CPU][BURST] += cores
+    assert list_culprits(node) == {
+        "a/deployment/web": ["b/deployment/hog"],
+        "b/deployment/staged": ["b/deployment/hog", "c/deployment/filler"],
+    }
+
+
+def test_a_namespace_is_explained_by_the_minutes_of_its_own_harm():
+    node = SketchedNode(n_steps=200)
+    add_victim(node, 0, "a/deployment/web")
+    node.add("b/deployment/staged", is_service=False)[PodSeries.CPU_WAIT][50:180] = 0.5
+    node.add("b/deployment/hog", is_service=False)[PodSeries.CPU][BURST] = 7.0
+    filler = node.add("c/deployment/filler", is_service=False)
+    filler[PodSeries.CPU][50:180] = 7.5
+    filler[PodSeries.CPU][BURST] = 0.5
+    assert list_culprits(node) == {
+        "a/deployment/web": ["b/deployment/hog"],
+        "b/deployment/staged": ["c/deployment/filler"],
+    }
+
+
+def test_brief_pauses_between_pods_of_one_name_are_no_usage():
+    node = SketchedNode(n_steps=120)
+    add_victim(node, 0, "a/deployment/web")
+    hog = node.add("b/statefulset/hog", is_service=False)
+    hog[PodSeries.CPU][:] = 6.0
+    hog[PodSeries.CPU][BURST] = 7.9
+    for step in range(0, BURST.start, 4):
+        hog.remove(slice(step, step + 3))
+    assert list_culprits(node) == {"a/deployment/web": ["b/statefulset/hog"]}

@@ -1,0 +1,34 @@
+"""Divides the harm of one shortage among its causes.
+
+The growth is measured while the victims suffered, and weighed against their requests. Each namespace is therefore
+examined by itself, so that one tenant's pods do not decide who has harmed another's.
+"""
+
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+
+from featurestore.incidents.accounting import UsageGrowth, UsageLedger
+from featurestore.incidents.blame import exclude_takers, list_candidates, list_growers
+from featurestore.incidents.victims import Episode, PodHarm
+from pipeline.workload_names import WorkloadName
+
+MeasureGrowth = Callable[[Sequence[PodHarm]], tuple[UsageLedger, UsageGrowth]]
+
+
+def group_harms(episode: Episode, harms: Sequence[PodHarm], measure_growth: MeasureGrowth) -> list[list[PodHarm]]:
+    """Group the harm of the namespaces for which the same workloads took the resource.
+
+    A namespace in which only those workloads suffered is left out, unless there is no other.
+    """
+    by_namespace = defaultdict(list)
+    for harm in harms:
+        workload = episode.timeline.pods[harm.row].workload
+        by_namespace[WorkloadName.parse(workload).namespace].append(harm)
+    if len(by_namespace) <= 1:
+        return list(by_namespace.values())
+    groups = defaultdict[frozenset[str], list[PodHarm]](list)
+    for of_namespace in by_namespace.values():
+        growers = list_growers(episode, *measure_growth(of_namespace))
+        if victims := exclude_takers(episode, of_namespace, growers):
+            groups[list_candidates(episode, victims, growers)] += of_namespace
+    return [groups[candidates] for candidates in sorted(groups, key=len)] or [list(harms)]
