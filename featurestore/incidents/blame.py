@@ -20,7 +20,7 @@ from pipeline.function_names import is_unidentified
 from pipeline.node_timeline import NodeSeries, PodSeries
 
 #: A suspect has the first share of the growth, a culprit the second, and all culprits together the third.
-_SUSPECT_SHARE: Final = 0.1
+SUSPECT_SHARE: Final = 0.1
 _CULPRIT_SHARE: Final = 0.25
 _MAJORITY: Final = 0.5
 #: In fewer steps, the samples can miss a pod's burst that those of the node show.
@@ -46,11 +46,13 @@ class Blame:
     crowd: list[IncidentConsumer] = field(default_factory=list)
 
 
-def list_growers(episode: Episode, ledger: UsageLedger, growth: UsageGrowth) -> list[IncidentConsumer]:
+def list_growers(
+    episode: Episode, ledger: UsageLedger, growth: UsageGrowth, min_share: float = 0.0
+) -> list[IncidentConsumer]:
     """Return the workloads that have a share of a clear growth, the largest first."""
     if not growth.is_clear(episode.resource.min_growth):
         return []
-    growers = [consumer for consumer in list_consumers(episode, ledger, growth) if consumer.share > 0]
+    growers = [consumer for consumer in list_consumers(episode, ledger, growth, min_share) if consumer.share > 0]
     return sorted(growers, key=lambda grower: -grower.share)
 
 
@@ -62,7 +64,7 @@ def list_largest_users(episode: Episode, ledger: UsageLedger) -> list[IncidentCo
     return [
         IncidentConsumer(ledger.workloads[row], round(float(shares[row]), 3), after=to_optional(usage[row]))
         for row in np.argsort(-usage)[:_MAX_SUSPECTS]
-        if shares[row] >= _SUSPECT_SHARE
+        if shares[row] >= SUSPECT_SHARE
     ]
 
 
@@ -85,7 +87,7 @@ def list_candidates(
     if sum(taker.share for taker in takers) < _MAJORITY:
         return frozenset()
     hurt = {episode.timeline.pods[harm.row].workload for harm in victims}
-    rivals = [grower for grower in growers if grower.share >= _SUSPECT_SHARE and grower.workload not in hurt]
+    rivals = [grower for grower in growers if grower.share >= SUSPECT_SHARE and grower.workload not in hurt]
     won = weigh_growth(episode, victims, rivals[:_MAX_SUSPECTS])
     return frozenset(taker.workload for taker in takers if won.get(taker.workload, taker.share) >= _CULPRIT_SHARE)
 
@@ -106,7 +108,7 @@ def assign_blame(
     hurt = {episode.timeline.pods[harm.row].workload for harm in victims}
     takers = [each for each in growers if each.share >= _CULPRIT_SHARE and each.workload not in excused]
     culprits = [taker for taker in takers if taker.workload not in hurt]
-    notable = [each for each in growers if each.share >= _SUSPECT_SHARE]
+    notable = [each for each in growers if each.share >= SUSPECT_SHARE]
     suspects = [each for each in notable if each.workload not in {*hurt, *excused}][:_MAX_SUSPECTS]
     if not victims:
         return _explain_own_harm(episode, growers[0])
@@ -246,7 +248,7 @@ def _list_related(episode: Episode, innocent: Collection[str]) -> list[IncidentC
     before = quantile(usage[:, episode.calm], 0.5)
     rise = np.fmax(mean(usage[:, episode.steps]) - before, 0)
     shares = divide(rise, rise.sum())
-    is_suspect = (shares >= _CULPRIT_SHARE) & (rise >= _SUSPECT_SHARE * before.sum())
+    is_suspect = (shares >= _CULPRIT_SHARE) & (rise >= SUSPECT_SHARE * before.sum())
     if not episode.resource.is_cumulative:
         is_suspect &= before + rise >= SLOW * before
     rows = [row for row in np.argsort(-rise) if is_suspect[row] and workloads[row] not in innocent]

@@ -19,8 +19,10 @@ _MAX_ABOVE_REQUEST: Final = 3
 _NEAR_PEAK: Final = 0.95
 
 
-def list_consumers(episode: Episode, ledger: UsageLedger, growth: UsageGrowth) -> list[IncidentConsumer]:
-    """Describe each of the ledger's workloads, in its order."""
+def list_consumers(
+    episode: Episode, ledger: UsageLedger, growth: UsageGrowth, min_share: float = 0.0
+) -> list[IncidentConsumer]:
+    """Describe the ledger's workloads that have at least a share of the growth, in its order."""
     timeline = episode.timeline
     is_running = find_running(timeline)
     steps = slice(max(episode.steps.start - 1, 0), episode.steps.stop)
@@ -33,12 +35,15 @@ def list_consumers(episode: Episode, ledger: UsageLedger, growth: UsageGrowth) -
     workloads = np.array([pod.workload for pod in timeline.pods])
     consumers = []
     for row, workload in enumerate(ledger.workloads):
+        share = round(float(growth.own[row] / growth.total), 3) if growth.total else 0.0
+        if share < min_share:
+            continue
         pods = (workloads == workload) & is_present.any(axis=1)
         at_peak = _select_peak_requests(requests[pods], usage[pods], is_present[pods])
         n_pods = max(len(at_peak), 1)
         consumer = IncidentConsumer(
             workload,
-            share=round(float(growth.own[row] / growth.total), 3) if growth.total else 0.0,
+            share=share,
             before=to_optional(growth.before[row]),
             after=to_optional(growth.after[row]),
             request=to_optional(n_pods * mean(at_peak)),

@@ -8,7 +8,7 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 
 from featurestore.incidents.accounting import UsageGrowth, UsageLedger
-from featurestore.incidents.blame import exclude_takers, list_candidates, list_growers
+from featurestore.incidents.blame import SUSPECT_SHARE, exclude_takers, list_candidates, list_growers
 from featurestore.incidents.victims import Episode, PodHarm
 from pipeline.workload_names import WorkloadName
 
@@ -28,7 +28,8 @@ def group_harms(episode: Episode, harms: Sequence[PodHarm], measure_growth: Meas
         return list(by_namespace.values())
     groups = defaultdict[frozenset[str], list[PodHarm]](list)
     for of_namespace in by_namespace.values():
-        growers = list_growers(episode, *measure_growth(of_namespace))
+        ledger, growth = measure_growth(of_namespace)
+        growers = list_growers(episode, ledger, growth, SUSPECT_SHARE)
         if victims := exclude_takers(episode, of_namespace, growers):
             groups[list_candidates(episode, victims, growers)] += of_namespace
     return [groups[candidates] for candidates in sorted(groups, key=len)] or [list(harms)]
