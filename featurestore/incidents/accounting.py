@@ -6,7 +6,7 @@ from typing import Final
 
 import numpy as np
 
-from featurestore.array_types import Floats, Mask
+from featurestore.array_types import Floats
 from featurestore.incidents.exits import SKEW_S, Casualty, find_running
 from featurestore.incidents.resources import ResourceModel
 from featurestore.incidents.steps import (
@@ -155,16 +155,14 @@ def _fill_gaps(timeline: NodeTimeline, usage: Floats, total: Floats) -> Floats:
     return np.where(is_pause, share * filled, filled)
 
 
-def measure_rate_growth(ledger: UsageLedger, episode: Episode, is_harmful: Mask) -> UsageGrowth:
+def measure_rate_growth(ledger: UsageLedger, episode: Episode) -> UsageGrowth:
     """Compare the steps of an episode in which somebody suffered with the calm steps before it.
 
     If all workloads' usage grew by the ratio g, a workload's own growth is ``after - g * before``.
     """
     times = episode.timeline.times
-    is_short = episode.shortage.steps[episode.steps]
-    is_acute = is_harmful & is_short if (is_harmful & is_short).any() else is_short
     calm = np.isin(ledger.times, times[episode.calm])
-    during = np.isin(ledger.times, times[episode.steps][is_acute])
+    during = np.isin(ledger.times, times[episode.acute])
     before = quantile(ledger.usage[:, calm], 0.5)
     after = mean(ledger.usage[:, during])
     common = _find_common_ratio(before, after)

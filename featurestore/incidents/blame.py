@@ -163,7 +163,7 @@ def _measure_steal(episode: Episode, growth: UsageGrowth) -> float:
     """Return the share of the CPU that the hypervisor took if that exceeds the growth of the pods, or else 0."""
     if episode.resource.name is not SharedResource.CPU:
         return 0.0
-    steal = float(quantile(episode.timeline[NodeSeries.CPU_STEAL][episode.steps], 0.5))
+    steal = float(quantile(episode.timeline[NodeSeries.CPU_STEAL][episode.acute], 0.5))
     cores = mean(episode.timeline[NodeSeries.CORES][episode.steps])
     return steal if steal >= HIGH_STEAL and steal * cores >= growth.own.sum() else 0.0
 
@@ -235,7 +235,7 @@ def has_failed_scrape(episode: Episode) -> bool:
 
 
 def _measure_rise(episode: Episode, values: Floats) -> Floats:
-    return divide(mean(values[episode.steps]), mean(values[episode.calm]))
+    return divide(mean(values[episode.acute]), mean(values[episode.calm]))
 
 
 def _list_related(episode: Episode, innocent: Collection[str]) -> list[IncidentConsumer]:

@@ -9,7 +9,7 @@ from msgspec import structs
 from featurestore.array_types import Floats, Mask
 from featurestore.incidents.accounting import NEW_S, UsageGrowth, UsageLedger
 from featurestore.incidents.exits import SKEW_S, find_running
-from featurestore.incidents.steps import highest, mean, quantile, to_optional
+from featurestore.incidents.steps import divide, highest, mean, quantile, to_optional
 from featurestore.incidents.victims import Episode
 from featurestore.records.incidents import IncidentConsumer
 from pipeline.node_timeline import PodSeries
@@ -25,7 +25,11 @@ def list_consumers(
     """Describe the ledger's workloads that have at least a share of the growth, in its order."""
     timeline = episode.timeline
     is_running = find_running(timeline)
-    steps = slice(max(episode.steps.start - 1, 0), episode.steps.stop)
+    steps = episode.acute
+    find_request = _find_working_request
+    if episode.resource.is_amount:
+        steps = np.arange(max(episode.steps.start - 1, 0), episode.steps.stop)
+        find_request = _find_peak_request
     is_present = is_running[:, steps]
     usage = episode.usage[:, steps]
     first_seen = timeline.times[is_running.argmax(axis=1)]
@@ -39,14 +43,13 @@ def list_consumers(
         if share < min_share:
             continue
         pods = (workloads == workload) & is_present.any(axis=1)
-        at_peak = _select_peak_requests(requests[pods], usage[pods], is_present[pods])
-        n_pods = max(len(at_peak), 1)
+        n_pods, request = find_request(requests[pods], usage[pods], is_present[pods]) if pods.any() else (1, np.nan)
         consumer = IncidentConsumer(
             workload,
             share=share,
             before=to_optional(growth.before[row]),
             after=to_optional(growth.after[row]),
-            request=to_optional(n_pods * mean(at_peak)),
+            request=to_optional(n_pods * request),
             pods=n_pods,
             growth_s=to_optional(growth.seconds[row]),
             is_new=bool(pods.any() and is_new[pods].all()),
@@ -56,13 +59,21 @@ def list_consumers(
     return consumers
 
 
-def _select_peak_requests(requests: Floats, usage: Floats, is_present: Mask) -> Floats:
-    """Return the requests of a workload's pods in the step near its peak in which they reserved the least."""
+def _find_working_request(requests: Floats, usage: Floats, is_present: Mask) -> tuple[int, float]:
+    """Return the most pods that a workload had at once, and their mean request, weighted by usage."""
+    weights = np.fmax(np.nansum(usage, axis=1), 1e-9) * np.isfinite(requests)
+    request = divide(np.nansum(weights * requests), weights.sum())
+    return int(is_present.sum(axis=0).max()), float(request)
+
+
+def _find_peak_request(requests: Floats, usage: Floats, is_present: Mask) -> tuple[int, float]:
+    """Return a workload's pods and their mean request, in the step near its peak in which they reserved least."""
     totals = np.nansum(usage, axis=0)
     is_near_peak = (totals >= _NEAR_PEAK * totals.max()) & is_present.any(axis=0)
     reserved = np.nan_to_num(requests) @ is_present
     step = np.argmin(np.where(is_near_peak, reserved, np.inf))
-    return np.asarray(requests[is_present[:, step]])
+    at_peak = requests[is_present[:, step]]
+    return max(len(at_peak), 1), float(mean(at_peak))
 
 
 def excuse_newcomers(episode: Episode, ledger: UsageLedger, growth: UsageGrowth) -> UsageGrowth:

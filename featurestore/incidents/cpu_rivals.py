@@ -31,7 +31,7 @@ def _measure_priority(episode: Episode, hurt: Sequence[TimelinePod], grower: Inc
     pods = episode.timeline.pods
     rows = [row for row, pod in enumerate(pods) if pod.workload == grower.workload]
     usage = np.nan_to_num(episode.usage[rows])
-    growth = mean(usage[:, episode.steps]) - quantile(usage[:, episode.calm], 0.5)
+    growth = mean(usage[:, episode.acute]) - quantile(usage[:, episode.calm], 0.5)
     priorities = [_measure_pod_priority(pods[row], hurt) for row in rows]
     return float(np.average(priorities, weights=np.fmax(growth, 1e-9)))
 

@@ -11,6 +11,7 @@ from featurestore.incidents.accounting import UsageLedger
 from featurestore.incidents.steps import first_known, highest, quantile, to_optional
 from featurestore.incidents.victims import Episode, PodHarm, Symptoms
 from featurestore.records.incidents import NO_POD, OTHER_PODS, HarmLine, IncidentPlot
+from pipeline.workload_names import WorkloadName
 
 _MAX_POINTS: Final = 80
 _MAX_WORKLOADS: Final = 5
@@ -67,20 +68,31 @@ def build_plot(
         layers[NO_POD] = np.fmax(np.minimum(total, np.fmin(capacity, np.inf)) - usage.sum(axis=0), 0)
 
     times = ledger.times[columns]
-    lines: dict[str, HarmLine] = {}
-    for harm in sorted(victims, key=lambda harm: -harm.steps.sum()):
-        workload = timeline.pods[harm.row].workload
-        if harm.steps.any() and workload not in lines and len(lines) < _MAX_VICTIMS:
-            measure, of_pods = _choose_measure(symptoms, harm)
-            values = of_pods[harm.row]
-            for row, pod in enumerate(timeline.pods):
-                if pod.workload == workload:  # A successor continues the line.
-                    values = first_known(values, of_pods[row])
-            points = [to_optional(values[timeline.find_step(at)]) if at >= timeline.start else None for at in times]
-            lines[workload] = HarmLine(workload, measure, points)
+    lines = []
+    for workload, harm in _choose_victims(episode, victims).items():
+        measure, of_pods = _choose_measure(symptoms, harm)
+        values = of_pods[harm.row]
+        for row, pod in enumerate(timeline.pods):
+            if pod.workload == workload:  # A successor continues the line.
+                values = first_known(values, of_pods[row])
+        points = [to_optional(values[timeline.find_step(at)]) if at >= timeline.start else None for at in times]
+        lines.append(HarmLine(workload, measure, points))
     stack = {name: [to_optional(value) or 0.0 for value in values] for name, values in layers.items() if values.any()}
     middles = [int(at + timeline.step_s / 2) for at in times]
-    return IncidentPlot(middles, stack, to_optional(capacity), list(lines.values()))
+    return IncidentPlot(middles, stack, to_optional(capacity), lines)
+
+
+def _choose_victims(episode: Episode, victims: Sequence[PodHarm]) -> dict[str, PodHarm]:
+    """Return the workloads that suffered longest, and at least one of each namespace, with their worst pod."""
+    chosen: dict[str, PodHarm] = {}
+    namespaces = set()
+    for harm in sorted(victims, key=lambda harm: -harm.steps.sum()):
+        workload = episode.timeline.pods[harm.row].workload
+        namespace = WorkloadName.parse(workload).namespace
+        if harm.steps.any() and (len(chosen) < _MAX_VICTIMS or namespace not in namespaces):
+            chosen.setdefault(workload, harm)
+            namespaces.add(namespace)
+    return chosen
 
 
 def _choose_measure(symptoms: Symptoms, harm: PodHarm) -> tuple[str, Floats]:

@@ -13,7 +13,6 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
-from functools import partial
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -160,11 +159,11 @@ class _Investigation:
         self, episode: Episode, symptoms: Symptoms, ledger: UsageLedger, excuses: _Excuses
     ) -> list[Incident]:
         harms = find_harm(episode, symptoms, self.unexplained, self._explained)
-        groups = group_harms(episode, harms, partial(self._measure_growth, episode, ledger))
+        groups = group_harms(episode, ledger, harms, self._measure_growth)
         grouped = [harm for group in groups for harm in group]
         incidents: list[Incident] = []
         for group in groups:
-            if incident := self._explain(episode, symptoms, ledger, group, grouped, excuses):
+            if incident := self._explain(episode.for_victims(group), symptoms, ledger, group, grouped, excuses):
                 part = sum(other.start == incident.start for other in incidents)
                 incidents.append(structs.replace(incident, part=part))
         if incidents:
@@ -254,15 +253,13 @@ class _Investigation:
     ) -> tuple[UsageLedger, UsageGrowth]:
         resource = episode.resource
         if not resource.is_amount:
-            is_harmful = np.logical_or.reduce([harm.steps for harm in harms])
-            return ledger, accounting.measure_rate_growth(ledger, episode, is_harmful)
+            return ledger, accounting.measure_rate_growth(ledger, episode)
         if resource.name is SharedResource.MEMORY and not any(harm.casualties for harm in harms):
             # Cache kills nobody, but a pod that streams files displaces the cache of others.
             with_cache = replace(resource, usage=memory.measure_charged)
             charged = accounting.build_ledger(self._timeline, with_cache, self._casualties)
-            is_short = episode.shortage.steps[episode.steps]
-            growth = accounting.measure_rate_growth(charged, episode, is_short)
-            held = accounting.measure_rate_growth(ledger, episode, is_short)
+            growth = accounting.measure_rate_growth(charged, episode)
+            held = accounting.measure_rate_growth(ledger, episode)
             if growth.is_clear(resource.min_growth) and growth.own.sum() > _MOSTLY_CACHE * held.total:
                 return charged, growth
         growth = accounting.measure_amount_growth(ledger, episode)

@@ -12,10 +12,12 @@ from featurestore.incidents.blame import SUSPECT_SHARE, exclude_takers, list_can
 from featurestore.incidents.victims import Episode, PodHarm
 from pipeline.workload_names import WorkloadName
 
-MeasureGrowth = Callable[[Sequence[PodHarm]], tuple[UsageLedger, UsageGrowth]]
+MeasureGrowth = Callable[[Episode, UsageLedger, Sequence[PodHarm]], tuple[UsageLedger, UsageGrowth]]
 
 
-def group_harms(episode: Episode, harms: Sequence[PodHarm], measure_growth: MeasureGrowth) -> list[list[PodHarm]]:
+def group_harms(
+    episode: Episode, ledger: UsageLedger, harms: Sequence[PodHarm], measure_growth: MeasureGrowth
+) -> list[list[PodHarm]]:
     """Group the harm of the namespaces for which the same workloads took the resource.
 
     A namespace in which only those workloads suffered is left out, unless there is no other.
@@ -28,8 +30,9 @@ def group_harms(episode: Episode, harms: Sequence[PodHarm], measure_growth: Meas
         return list(by_namespace.values())
     groups = defaultdict[frozenset[str], list[PodHarm]](list)
     for of_namespace in by_namespace.values():
-        ledger, growth = measure_growth(of_namespace)
-        growers = list_growers(episode, ledger, growth, SUSPECT_SHARE)
-        if victims := exclude_takers(episode, of_namespace, growers):
-            groups[list_candidates(episode, victims, growers)] += of_namespace
+        own_episode = episode.for_victims(of_namespace)
+        own_ledger, growth = measure_growth(own_episode, ledger, of_namespace)
+        growers = list_growers(own_episode, own_ledger, growth, SUSPECT_SHARE)
+        if victims := exclude_takers(own_episode, of_namespace, growers):
+            groups[list_candidates(own_episode, victims, growers)] += of_namespace
     return [groups[candidates] for candidates in sorted(groups, key=len)] or [list(harms)]

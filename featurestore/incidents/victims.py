@@ -65,6 +65,7 @@ class Episode:
         steps: This run, and one step on each side.
         calm: The last steps before it without a shortage.
         reference: If the timeline lacks those, each pod's symptoms without the shortage, shape (n_pods, 1).
+        is_harmful: In which of `steps` the victims under examination suffered, once they are known.
     """
 
     timeline: NodeTimeline
@@ -74,6 +75,19 @@ class Episode:
     steps: slice
     calm: Ints
     reference: "Symptoms | None" = None
+    is_harmful: Mask | None = None
+
+    def for_victims(self, harms: Sequence["PodHarm"]) -> "Episode":
+        """Return the episode with `is_harmful`."""
+        return replace(self, is_harmful=np.logical_or.reduce([harm.steps for harm in harms]))
+
+    @property
+    def acute(self) -> Ints:
+        """The steps of the shortage in which the victims suffered, or else all. Only these show who took a rate."""
+        is_acute = self.shortage.steps[self.steps]
+        if self.is_harmful is not None and (self.is_harmful & is_acute).any():
+            is_acute = self.is_harmful & is_acute
+        return np.flatnonzero(is_acute) + int(self.steps.start)
 
     @property
     def start(self) -> float:

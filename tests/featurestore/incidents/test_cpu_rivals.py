@@ -171,3 +171,29 @@ def test_brief_pauses_between_pods_of_one_name_are_no_usage():
     for step in range(0, BURST.start, 4):
         hog.remove(slice(step, step + 3))
     assert list_culprits(node) == {"a/deployment/web": ["b/statefulset/hog"]}
+
+
+@pytest.mark.parametrize(("later", "missing"), [(slice(100, 400), ()), (slice(100, 103), PRESSURES)])
+def test_a_pod_that_runs_after_the_harm_does_not_lower_the_weight_of_its_workload(later, missing):
+    node = SketchedNode(n_steps=420)
+    for name in ("web", "api"):
+        add_victim(node, 0, f"a/deployment/{name}", request=1.0)
+    loads = [("b/job/hog", 1.0, BURST, 5.5), ("b/job/hog", 0.0, later, 7.5), ("c/job/other", 1.0, BURST, 1.5)]
+    for workload, request, steps, cores in loads:
+        pod = node.add(workload, is_service=False)
+        pod.record = pod.record._replace(cpu_request=request, has_cpu_limit=False)
+        pod[PodSeries.CPU][:] = cores
+        pod.remove(slice(steps.start))
+        pod.remove(slice(steps.stop, None))
+    [incident] = find_incidents(node.build(missing))
+    assert [(culprit.workload, culprit.request) for culprit in incident.culprits] == [("b/job/hog", 1.0)]
+
+
+def test_the_plot_shows_harm_to_each_namespace():
+    node = SketchedNode(n_steps=120)
+    for number in range(6):
+        add_victim(node, 0, f"b/deployment/staged{number}")
+    add_victim(node, 0, "c/deployment/web")
+    node.add("b/deployment/hog", is_service=False)[PodSeries.CPU][BURST] = 7.5
+    [incident] = find_incidents(node.build())
+    assert [line.workload[0] for line in incident.plot.harm] == list("bbbbc")
