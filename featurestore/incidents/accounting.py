@@ -197,8 +197,10 @@ def _find_common_ratio(before: Floats, after: Floats) -> float:
 
 
 def measure_amount_growth(ledger: UsageLedger, episode: Episode) -> UsageGrowth:
-    """Compare the peak of an episode with the last time at which the node held clearly less."""
-    steps = ledger.between(episode.start - SKEW_S, episode.end)
+    """Compare the peak around the harm with the last time at which the node held clearly less."""
+    step_s = episode.timeline.step_s
+    harmed_at = episode.timeline.times[episode.acute]
+    steps = ledger.between(harmed_at[0] - step_s - SKEW_S, harmed_at[-1] + 2 * step_s)
     if steps.start == steps.stop:
         nothing = np.zeros(len(ledger.workloads))
         return UsageGrowth(nothing, nothing, nothing, nothing, 0.0, 0.0, episode.start)
@@ -213,7 +215,7 @@ def measure_amount_growth(ledger: UsageLedger, episode: Episode) -> UsageGrowth:
         level = level - quantile(level[: steps.stop], 0)
     peak = steps.start + int(np.nanargmax(level[steps]))
     # Pods are sampled at other times than the node, and an exit ends the shortage.
-    margin_s = max(SKEW_S / 2, episode.timeline.step_s)
+    margin_s = max(SKEW_S / 2, step_s)
     near_peak = ledger.between(ledger.times[peak] - margin_s, ledger.times[peak] + margin_s + 1)
     after = highest(ledger.claimed[:, near_peak])
 

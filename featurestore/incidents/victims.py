@@ -18,7 +18,7 @@ import numpy as np
 from featurestore.array_types import Floats, Ints, Mask
 from featurestore.incidents.exits import PROBE_DELAY_S, SKEW_S, Casualty, ExitKind
 from featurestore.incidents.resources import ResourceModel
-from featurestore.incidents.shortages import SEVERE_WAIT, Shortage
+from featurestore.incidents.shortages import SEVERE_WAIT, Shortage, mark_casualties
 from featurestore.incidents.steps import divide, highest, list_true, mean, quantile, to_optional, widen
 from featurestore.records.incidents import Disruption, HarmKind, IncidentVictim, SharedResource, rank_harm
 from pipeline.node_timeline import NodeTimeline, PodSeries
@@ -78,12 +78,16 @@ class Episode:
     is_harmful: Mask | None = None
 
     def for_victims(self, harms: Sequence["PodHarm"]) -> "Episode":
-        """Return the episode with `is_harmful`."""
-        return replace(self, is_harmful=np.logical_or.reduce([harm.steps for harm in harms]))
+        """Return the episode with `is_harmful`. The lack of an amount ends a pod at once, so its exit counts too."""
+        is_harmful = np.logical_or.reduce([harm.steps for harm in harms])
+        if self.resource.is_amount:
+            casualties = [casualty for harm in harms for casualty in harm.casualties]
+            is_harmful |= mark_casualties(self.timeline, casualties)[self.steps]
+        return replace(self, is_harmful=is_harmful)
 
     @property
     def acute(self) -> Ints:
-        """The steps of the shortage in which the victims suffered, or else all. Only these show who took a rate."""
+        """The steps of the shortage in which the victims suffered, or else all of them."""
         is_acute = self.shortage.steps[self.steps]
         if self.is_harmful is not None and (self.is_harmful & is_acute).any():
             is_acute = self.is_harmful & is_acute

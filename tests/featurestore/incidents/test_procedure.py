@@ -361,3 +361,15 @@ def test_a_late_kill_does_not_excuse_a_long_burst(step: int) -> None:
     big[P.RSS][step - 6 : step + 1] = np.linspace(17, 29.7, 7) * GIB
     node.end(hog, step)
     assert tell(node) == ["cpu neighbour hog web:waiting", "memory neighbour big hog:oom_kill"]
+
+
+def test_later_kills_in_another_namespace_do_not_move_the_peak() -> None:
+    node, web, hog, _ = sketch()
+    hog[P.RSS][78:84] = 12.5 * GIB
+    node.end(web, 82)
+    node.add("c/deployment/later", is_service=False)[P.RSS][92:] = 13 * GIB
+    for step in range(84, 96, 2):
+        staged = node.add(f"b/deployment/staged{step}", is_service=False)
+        staged[P.RSS][:] = 2**20
+        node.end(staged, step)
+    assert "memory neighbour hog web:oom_kill" in tell(node)
