@@ -4,11 +4,12 @@ from collections.abc import Sequence
 
 import numpy as np
 
+from featurestore.array_types import Floats
 from featurestore.cpu_weights import measure_priority
 from featurestore.incidents.steps import mean, quantile
 from featurestore.incidents.victims import Episode, PodHarm
 from featurestore.records.incidents import IncidentConsumer, SharedResource
-from pipeline.node_timeline import TimelinePod
+from pipeline.node_timeline import PodResize, TimelinePod
 
 
 def weigh_growth(
@@ -27,13 +28,33 @@ def weigh_growth(
 
 
 def _measure_priority(episode: Episode, hurt: Sequence[TimelinePod], grower: IncidentConsumer) -> float:
-    """Average the priority of a workload's pods by their growth, so that idle pods do not lower it."""
-    pods = episode.timeline.pods
-    rows = [row for row, pod in enumerate(pods) if pod.workload == grower.workload]
+    """Divide the growth of a workload's weighted usage by that of its usage, so that steady pods do not count."""
+    timeline = episode.timeline
+    rows = [row for row, pod in enumerate(timeline.pods) if pod.workload == grower.workload]
     usage = np.nan_to_num(episode.usage[rows])
-    growth = mean(usage[:, episode.acute]) - quantile(usage[:, episode.calm], 0.5)
-    priorities = [_measure_pod_priority(pods[row], hurt) for row in rows]
-    return float(np.average(priorities, weights=np.fmax(growth, 1e-9)))
+    priority = np.empty_like(usage)
+    for position, row in enumerate(rows):
+        priority[position] = _measure_pod_priority(timeline.pods[row], hurt)
+    for resize in _list_resizes(episode, grower):
+        priority[rows.index(resize.row), timeline.find_step(resize.at) :] = _measure_pod_priority(resize.pod, hurt)
+
+    def measure_growth(values: Floats) -> float:
+        total = values.sum(axis=0)
+        return float(np.fmax(mean(total[episode.acute]) - quantile(total[episode.calm], 0.5), 1e-9))
+
+    ratio = measure_growth(priority * usage) / measure_growth(usage)
+    return float(np.clip(ratio, priority.min(), priority.max()))
+
+
+def lacks_request(episode: Episode, grower: IncidentConsumer) -> bool:
+    """Return whether a workload's busy pods had no CPU request at any time of the episode."""
+    return grower.request == 0 and not any(resize.pod.cpu_request > 0 for resize in _list_resizes(episode, grower))
+
+
+def _list_resizes(episode: Episode, grower: IncidentConsumer) -> list[PodResize]:
+    timeline = episode.timeline
+    during = [resize for resize in timeline.resizes if episode.start < resize.at < episode.end]
+    return [resize for resize in during if timeline.pods[resize.row].workload == grower.workload]
 
 
 def _measure_pod_priority(rival: TimelinePod, hurt: Sequence[TimelinePod]) -> float:

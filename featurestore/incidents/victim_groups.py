@@ -18,7 +18,7 @@ MeasureGrowth = Callable[[Episode, UsageLedger, Sequence[PodHarm]], tuple[UsageL
 def group_harms(
     episode: Episode, ledger: UsageLedger, harms: Sequence[PodHarm], measure_growth: MeasureGrowth
 ) -> list[list[PodHarm]]:
-    """Group the harm of the namespaces for which the same workloads took the resource.
+    """Group the harm of the namespaces for which the same workloads took the resource, alone and together.
 
     A namespace in which only those workloads suffered is left out, unless there is no other.
     """
@@ -28,11 +28,21 @@ def group_harms(
         by_namespace[WorkloadName.parse(workload).namespace].append(harm)
     if len(by_namespace) <= 1:
         return list(by_namespace.values())
-    groups = defaultdict[frozenset[str], list[PodHarm]](list)
-    for of_namespace in by_namespace.values():
-        own_episode = episode.for_victims(of_namespace)
-        own_ledger, growth = measure_growth(own_episode, ledger, of_namespace)
+
+    def find_candidates(group: Sequence[PodHarm]) -> frozenset[str] | None:
+        own_episode = episode.for_victims(group)
+        own_ledger, growth = measure_growth(own_episode, ledger, group)
         growers = list_growers(own_episode, own_ledger, growth, SUSPECT_SHARE)
-        if victims := exclude_takers(own_episode, of_namespace, growers):
-            groups[list_candidates(own_episode, victims, growers)] += of_namespace
-    return [groups[candidates] for candidates in sorted(groups, key=len)] or [list(harms)]
+        victims = exclude_takers(own_episode, group, growers)
+        return list_candidates(own_episode, victims, growers) if victims else None
+
+    agreeing = defaultdict(list)
+    for of_namespace in by_namespace.values():
+        candidates = find_candidates(of_namespace)
+        if candidates is not None:
+            agreeing[candidates].append(of_namespace)
+    groups = []
+    for candidates in sorted(agreeing, key=len):
+        joined = [harm for of_namespace in agreeing[candidates] for harm in of_namespace]
+        groups += [joined] if find_candidates(joined) == candidates else agreeing[candidates]
+    return groups or [list(harms)]

@@ -21,10 +21,10 @@ def propose(state: PlanState, findings: Sequence[NoisyNeighbour]) -> Option | No
     for group in state.findings.neighbours:
         if group.verdict == Verdict.CLEARED and aggressor in group.workloads:
             at_risk.discard(group.victim)
-    for service in sorted(at_risk):
+    for service in sorted(at_risk, key=lambda name: (state.is_foreign(name), name)):
         before = state.cluster.find_shared_nodes(aggressor, [service])
         after = draft.state.cluster.find_shared_nodes(aggressor, [service])
         if len(after) > len(before):
-            raise Blocked(f"{aggressor} would move next to {service}, which it may slow down too")
+            raise Blocked(f"{aggressor} would move next to {state.describe(service)}, which it may slow down too")
     title = f"Keep {aggressor} off the nodes of {join_names(victims)}."
     return Option(ActionKind.SEPARATE, title, draft, share_on_node(state.list_caused_by(aggressor)), cost=COST)

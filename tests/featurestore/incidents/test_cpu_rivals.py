@@ -1,11 +1,12 @@
 """CPU weights in incidents, and attempts to shift the blame for a shortage of CPU."""
 
 import math
+from dataclasses import replace
 
 import pytest
 
 from featurestore.incidents.procedure import find_incidents
-from pipeline.node_timeline import PodSeries
+from pipeline.node_timeline import PodResize, PodSeries
 from tests.support.incident_nodes import PRESSURES, SketchedNode
 
 BURST = slice(80, 100)
@@ -197,3 +198,45 @@ def test_the_plot_shows_harm_to_each_namespace():
     node.add("b/deployment/hog", is_service=False)[PodSeries.CPU][BURST] = 7.5
     [incident] = find_incidents(node.build())
     assert [line.workload[0] for line in incident.plot.harm] == list("bbbbc")
+
+
+def add_load(node, workload, request, steps, cores):
+    pod = node.add(workload, is_service=False)
+    pod.record = pod.record._replace(cpu_request=request, has_cpu_limit=False)
+    pod[PodSeries.CPU][:] = 0.0
+    pod[PodSeries.CPU][steps] = cores
+
+
+def test_a_replaced_pod_does_not_lower_the_weight_of_its_workload():
+    node = SketchedNode(n_steps=120)
+    add_victim(node, 0, "a/deployment/web", request=1.0)
+    add_load(node, "b/job/hog", 0.0, slice(BURST.start), 5.5)
+    add_load(node, "b/job/hog", 0.0, BURST, 5.5)
+    add_load(node, "b/job/hog", 1.0, BURST, 1.2)
+    add_load(node, "c/job/other", 1.0, BURST, 1.0)
+    assert list_culprits(node) == {"a/deployment/web": ["b/job/hog", "c/job/other"]}
+
+
+@pytest.mark.parametrize(("other_cores", "missing"), [(2.5, ()), (0.0, PRESSURES)])
+def test_a_request_that_is_raised_during_the_harm_counts(other_cores, missing):
+    node = SketchedNode(n_steps=120)
+    add_load(node, "b/job/hog", 0.0, BURST, 7.5 - other_cores)
+    add_load(node, "c/job/other", 1.0, BURST, other_cores)
+    for name in ("web", "api"):
+        add_victim(node, 0, f"a/deployment/{name}", request=1.0)
+    timeline = node.build(missing)
+    resize = PodResize(timeline.times[BURST.start + 2], 0, timeline.pods[0]._replace(cpu_request=2.0))
+    [incident] = find_incidents(replace(timeline, resizes=[resize]))
+    assert incident.culprits[0].workload == "b/job/hog"
+
+
+def test_namespaces_are_not_joined_if_that_changes_their_culprit():
+    node = SketchedNode(n_steps=120)
+    add_victim(node, 0, "a/deployment/web", request=0.03)
+    add_load(node, "b/job/hog", 0.03, BURST, [7.5] * 4 + [5.5] * 16)
+    add_load(node, "c/job/other", 2.0, slice(84, 100), 2.0)
+    for number in range(3):
+        pod = node.add(f"b/deployment/staged{number}")
+        pod.record = pod.record._replace(cpu_request=1.8, has_cpu_limit=False)
+        pod[PodSeries.CPU_WAIT][80:84] = 0.4
+    assert list_culprits(node)["a/deployment/web"] == ["b/job/hog"]

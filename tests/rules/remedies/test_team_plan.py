@@ -1,6 +1,7 @@
 """A team's own plan: its words, its gains, and how it relates to the cluster's plan."""
 
 import pytest
+from msgspec.structs import replace
 
 from featurestore.records.finding_parts import Alternative
 from featurestore.records.findings import Findings, OvercommittedNode, SlowNode
@@ -91,3 +92,14 @@ def test_order_does_not_depend_on_the_loss_of_foreign_victims() -> None:
         return [action.victims for action in planned.team_plans["shop"]]
 
     assert list_steps(10) == list_steps(1000) == [[WEB], ["shop/deployment/cart"]]
+
+
+def test_a_service_on_the_next_node_of_an_own_aggressor_is_not_named() -> None:
+    hog = "shop/deployment/hog"
+    secret = "bank/deployment/secret"
+    nodes = NODES | {"n3": "4"}
+    cluster = build_cluster(nodes, workload(WEB, ["n1", "n2"]), workload(hog, ["n1"]), workload(secret, ["n3"]))
+    findings = replace(build_findings(aggressor=hog), latency_metrics={WEB: "seconds", secret: "seconds"})
+    plan = repr(add_plan(findings, cluster, for_teams=True).team_plans)
+    assert "would move next to a workload of another namespace" in plan
+    assert "secret" not in plan
