@@ -1,15 +1,16 @@
-"""Applies `featurestore.cpu_weights` to the workloads that grew in a shortage of CPU."""
+"""Applies `featurestore.cpu_weights` to the workloads that grew in a shortage of CPU.
+
+A low weight excuses a workload, so the weight is an upper bound that no further pod can lower.
+"""
 
 from collections.abc import Sequence
 
 import numpy as np
 
-from featurestore.array_types import Floats
 from featurestore.cpu_weights import measure_priority
-from featurestore.incidents.steps import mean, quantile
 from featurestore.incidents.victims import Episode, PodHarm
 from featurestore.records.incidents import IncidentConsumer, SharedResource
-from pipeline.node_timeline import PodResize, TimelinePod
+from pipeline.node_timeline import TimelinePod
 
 
 def weigh_growth(
@@ -22,43 +23,35 @@ def weigh_growth(
     shares = np.array([grower.share for grower in growers])
     if growers and episode.resource.name is SharedResource.CPU:
         hurt = [episode.timeline.pods[harm.row] for harm in victims]
-        won = shares * [_measure_priority(episode, hurt, grower) for grower in growers]
+        won = shares * [_measure_priority(episode, hurt, grower.workload) for grower in growers]
         shares = won * (shares.sum() / won.sum())
     return {grower.workload: float(share) for grower, share in zip(growers, shares, strict=True)}
 
 
-def _measure_priority(episode: Episode, hurt: Sequence[TimelinePod], grower: IncidentConsumer) -> float:
-    """Divide the growth of a workload's weighted usage by that of its usage, so that steady pods do not count."""
-    timeline = episode.timeline
-    rows = [row for row, pod in enumerate(timeline.pods) if pod.workload == grower.workload]
-    usage = np.nan_to_num(episode.usage[rows])
-    priority = np.empty_like(usage)
-    for position, row in enumerate(rows):
-        priority[position] = _measure_pod_priority(timeline.pods[row], hurt)
-    for resize in _list_resizes(episode, grower):
-        priority[rows.index(resize.row), timeline.find_step(resize.at) :] = _measure_pod_priority(resize.pod, hurt)
-
-    def measure_growth(values: Floats) -> float:
-        total = values.sum(axis=0)
-        return float(np.fmax(mean(total[episode.acute]) - quantile(total[episode.calm], 0.5), 1e-9))
-
-    ratio = measure_growth(priority * usage) / measure_growth(usage)
-    return float(np.clip(ratio, priority.min(), priority.max()))
+def sum_requests(episode: Episode, workload: str) -> float:
+    """Return the most CPU that a workload's running pods requested together during the harm, or NaN."""
+    versions = _list_versions(episode, workload)
+    requests = np.array([max(pod.cpu_request for pod in of_row) for of_row in versions.values()])
+    is_running = episode.usage[list(versions)][:, episode.acute] > 0
+    return float((requests @ is_running).max())
 
 
-def lacks_request(episode: Episode, grower: IncidentConsumer) -> bool:
-    """Return whether a workload's busy pods had no CPU request at any time of the episode."""
-    return grower.request == 0 and not any(resize.pod.cpu_request > 0 for resize in _list_resizes(episode, grower))
-
-
-def _list_resizes(episode: Episode, grower: IncidentConsumer) -> list[PodResize]:
-    timeline = episode.timeline
-    during = [resize for resize in timeline.resizes if episode.start < resize.at < episode.end]
-    return [resize for resize in during if timeline.pods[resize.row].workload == grower.workload]
-
-
-def _measure_pod_priority(rival: TimelinePod, hurt: Sequence[TimelinePod]) -> float:
-    may_be_guaranteed = np.array([rival.has_cpu_limit or pod.has_cpu_limit for pod in hurt], bool)
+def _measure_priority(episode: Episode, hurt: Sequence[TimelinePod], workload: str) -> float:
+    versions = _list_versions(episode, workload)
+    has_limit = any(pod.has_cpu_limit for of_row in versions.values() for pod in of_row)
+    may_be_guaranteed = np.array([has_limit or pod.has_cpu_limit for pod in hurt], bool)
+    request = sum_requests(episode, workload)
     victim_requests = np.array([pod.cpu_request for pod in hurt])
-    priority = measure_priority(np.array([rival.cpu_request]), victim_requests, may_be_guaranteed)
+    priority = measure_priority(np.array([request]), victim_requests, may_be_guaranteed)
     return min(float(np.median(priority)), 1.0)
+
+
+def _list_versions(episode: Episode, workload: str) -> dict[int, list[TimelinePod]]:
+    """Return a workload's pods that ran during the harm, by row, with each size that they had in the episode."""
+    timeline = episode.timeline
+    has_run = (episode.usage[:, episode.acute] > 0).any(axis=1)
+    versions = {row: [pod] for row, pod in enumerate(timeline.pods) if pod.workload == workload and has_run[row]}
+    for resize in timeline.resizes:
+        if resize.row in versions and episode.start < resize.at < episode.end:
+            versions[resize.row].append(resize.pod)
+    return versions

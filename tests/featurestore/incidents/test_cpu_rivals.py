@@ -240,3 +240,15 @@ def test_namespaces_are_not_joined_if_that_changes_their_culprit():
         pod.record = pod.record._replace(cpu_request=1.8, has_cpu_limit=False)
         pod[PodSeries.CPU_WAIT][80:84] = 0.4
     assert list_culprits(node)["a/deployment/web"] == ["b/job/hog"]
+
+
+@pytest.mark.parametrize(("pods", "earlier_cores"), [(30, 0.0), (8, 3.0)])
+def test_the_weights_of_small_pods_add_up(pods, earlier_cores):
+    node = SketchedNode(n_steps=120)
+    add_victim(node, 0, "a/deployment/web", request=1.0)
+    add_load(node, "b/job/hog", 1.0, slice(BURST.start), earlier_cores)
+    add_load(node, "b/job/hog", 0.0, slice(None), 1e-4)
+    for _ in range(pods):
+        add_load(node, "b/job/hog", 1.2 / pods, BURST, 5.5 / pods)
+    add_load(node, "c/job/other", 1.0, BURST, 2.0)
+    assert list_culprits(node) == {"a/deployment/web": ["b/job/hog", "c/job/other"]}
