@@ -49,7 +49,7 @@ def _measure_priority(episode: Episode, hurt: Sequence[TimelinePod], workload: s
 def _list_versions(episode: Episode, workload: str) -> dict[int, list[TimelinePod]]:
     """Return a workload's pods that ran during the harm, by row, with each size that they had in the episode."""
     timeline = episode.timeline
-    has_run = (episode.usage[:, episode.acute] > 0).any(axis=1)
+    has_run = np.nansum(episode.usage[:, episode.acute], axis=1) > 0
     versions = {row: [pod] for row, pod in enumerate(timeline.pods) if pod.workload == workload and has_run[row]}
     for resize in timeline.resizes:
         if resize.row in versions and episode.start < resize.at < episode.end:
