@@ -221,7 +221,7 @@ def measure_amount_growth(ledger: UsageLedger, episode: Episode) -> UsageGrowth:
 
     base = _find_base(ledger, level, peak)
     own = np.fmax(after - ledger.claimed[:, base], 0)
-    precedent = _find_precedent(ledger, after, int(own.argmax()), base)
+    precedent = _find_precedent(ledger, after, _sum_requests(ledger, episode), int(own.argmax()), base)
     if precedent is not None:
         base = precedent
         own = np.fmax(after - ledger.claimed[:, base], 0)
@@ -286,11 +286,21 @@ def _find_start(usage: Floats, base: int, peak: int) -> int:
     return int(np.flatnonzero(usage[: peak + 1] <= lowest + _NOISE / 2 * (top - lowest))[-1])
 
 
-def _find_precedent(ledger: UsageLedger, after: Floats, burster: int, base: int) -> int | None:
+def _sum_requests(ledger: UsageLedger, episode: Episode) -> Floats:
+    """Return the most that each workload's pods requested together in an episode, or 0 if that is unknown."""
+    pods = episode.timeline.pods
+    requests = np.array([episode.resource.request(pod) for pod in pods])
+    reserved = requests[:, np.newaxis] * find_running(episode.timeline)[:, episode.steps]
+    return highest(sum_rows(reserved, [pod.workload for pod in pods], ledger.workloads))
+
+
+def _find_precedent(ledger: UsageLedger, after: Floats, requests: Floats, burster: int, base: int) -> int | None:
     """If a workload's usual burst only tops up another's leak, return the column of an earlier burst that fitted.
 
     A leak is a clear rise that goes on in each third of the time since that burst, at half its mean pace or more.
+    A rise within its request does not excuse a burst above one.
     """
+    may_be_blamed = (after > requests) | (after[burster] <= requests[burster])
     is_recent = ledger.times[:base] >= ledger.times[base] - _DAY_S
     bursts = find_runs(is_recent & (ledger.claimed[burster, :base] >= (1 - _CLEAR_RISE) * after[burster]))
     for burst in bursts[:-1]:
@@ -299,6 +309,6 @@ def _find_precedent(ledger: UsageLedger, after: Floats, burster: int, base: int)
         rises = np.diff(ledger.claimed[:, thirds])
         growth = rises.sum(axis=1)
         is_steady = rises.min(axis=1) >= rises.mean(axis=1) / 2
-        if (is_steady & (growth >= _CLEAR_RISE * after.sum())).any():
+        if (may_be_blamed & is_steady & (growth >= _CLEAR_RISE * after.sum())).any():
             return column
     return None

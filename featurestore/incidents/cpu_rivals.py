@@ -1,9 +1,10 @@
 """Applies `featurestore.cpu_weights` to the workloads that grew in a shortage of CPU.
 
-A low weight excuses a workload, so the weight is an upper bound that no further pod can lower.
+A low weight excuses a workload, so no further pod may lower it.
 """
 
 from collections.abc import Sequence
+from typing import Final
 
 import numpy as np
 
@@ -11,6 +12,9 @@ from featurestore.cpu_weights import measure_priority
 from featurestore.incidents.victims import Episode, PodHarm
 from featurestore.records.incidents import IncidentConsumer, SharedResource
 from pipeline.node_timeline import TimelinePod
+
+#: With cgroup v2, the kubelet gives the lowest weight to any request of up to this many cores.
+_LOWEST_WEIGHT_CORES: Final = 0.026
 
 
 def weigh_growth(
@@ -31,9 +35,16 @@ def weigh_growth(
 def sum_requests(episode: Episode, workload: str) -> float:
     """Return the most CPU that a workload's running pods requested together during the harm, or NaN."""
     versions = _list_versions(episode, workload)
-    requests = np.array([max(pod.cpu_request for pod in of_row) for of_row in versions.values()])
+    requests = np.array([max(_find_effective_request(pod) for pod in of_row) for of_row in versions.values()])
     is_running = episode.usage[list(versions)][:, episode.acute] > 0
     return float((requests @ is_running).max())
+
+
+def _find_effective_request(pod: TimelinePod) -> float:
+    """A pod that requests anything, even only memory, is not BestEffort and has at least the lowest weight."""
+    if pod.cpu_request > 0 or pod.memory_request > 0:
+        return float(np.maximum(pod.cpu_request, _LOWEST_WEIGHT_CORES))
+    return pod.cpu_request
 
 
 def _measure_priority(episode: Episode, hurt: Sequence[TimelinePod], workload: str) -> float:
@@ -41,7 +52,7 @@ def _measure_priority(episode: Episode, hurt: Sequence[TimelinePod], workload: s
     has_limit = any(pod.has_cpu_limit for of_row in versions.values() for pod in of_row)
     may_be_guaranteed = np.array([has_limit or pod.has_cpu_limit for pod in hurt], bool)
     request = sum_requests(episode, workload)
-    victim_requests = np.array([pod.cpu_request for pod in hurt])
+    victim_requests = np.array([_find_effective_request(pod) for pod in hurt])
     priority = measure_priority(np.array([request]), victim_requests, may_be_guaranteed)
     return min(float(np.median(priority)), 1.0)
 

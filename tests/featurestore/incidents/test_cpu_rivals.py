@@ -32,7 +32,7 @@ def test_growth_counts_by_the_time_that_it_can_win(request_cores, victim_has_lim
     web[PodSeries.REQUEST_TIME][BURST] *= 3
     for name, request, growth in (("hog", 1.0, 7.5 - cores), ("filler", request_cores, cores)):
         pod = node.add(f"b/deployment/{name}", is_service=False)
-        pod.record = pod.record._replace(cpu_request=request)
+        pod.record = pod.record._replace(cpu_request=request, memory_request=0.0)
         pod[PodSeries.CPU][BURST] += growth
     for name in ("idle", "calm"):
         node.add(f"b/deployment/{name}", is_service=False)
@@ -250,5 +250,16 @@ def test_the_weights_of_small_pods_add_up(pods, earlier_cores):
     add_load(node, "b/job/hog", 0.0, slice(None), 1e-4)
     for _ in range(pods):
         add_load(node, "b/job/hog", 1.2 / pods, BURST, 5.5 / pods)
+    add_load(node, "c/job/other", 1.0, BURST, 2.0)
+    assert list_culprits(node) == {"a/deployment/web": ["b/job/hog", "c/job/other"]}
+
+
+@pytest.mark.parametrize(("pods", "request_cores", "victim_has_limit"), [(40, 0.001, False), (1, 0.0, True)])
+def test_a_burstable_pod_has_at_least_the_lowest_weight(pods, request_cores, victim_has_limit):
+    node = SketchedNode(n_steps=120)
+    add_victim(node, 0, "a/deployment/web", request=1.0)
+    node.pods[0].record = node.pods[0].record._replace(has_cpu_limit=victim_has_limit)
+    for _ in range(pods):
+        add_load(node, "b/job/hog", request_cores, BURST, 5.5 / pods)
     add_load(node, "c/job/other", 1.0, BURST, 2.0)
     assert list_culprits(node) == {"a/deployment/web": ["b/job/hog", "c/job/other"]}

@@ -70,12 +70,14 @@ def test_two_culprits_share_the_growth() -> None:
     assert [culprit.share for culprit in incident.culprits] == [round(9 / 13, 3), round(4 / 13, 3)]
 
 
-def test_a_usual_burst_that_tops_up_a_leak_is_not_blamed() -> None:
+@pytest.mark.parametrize(("leak_request", "culprit"), [(0.5, "big"), (22, "hog")])
+def test_a_usual_burst_is_excused_by_a_leak_above_its_request(leak_request: float, culprit: str) -> None:
     node, web, hog, big = sketch(n_steps=1200)
+    big.record = big.record._replace(memory_request=leak_request * GIB)
     big[P.RSS] = np.linspace(4, 21, 1200) * GIB
     hog[P.RSS][np.arange(1200) % 200 >= 190] = 9.5 * GIB
     node.end(web, 1195)
-    assert tell(node) == ["memory neighbour big web:oom_kill"]
+    assert tell(node) == [f"memory neighbour {culprit} web:oom_kill"]
 
 
 def test_a_pod_that_refills_after_its_kill_is_no_culprit() -> None:
