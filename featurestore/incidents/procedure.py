@@ -259,8 +259,8 @@ class _Investigation:
             with_cache = replace(resource, usage=memory.measure_charged)
             charged = accounting.build_ledger(self._timeline, with_cache, self._casualties)
             growth = accounting.measure_rate_growth(charged, episode)
-            held = accounting.measure_rate_growth(ledger, episode)
-            if growth.is_clear(resource.min_growth) and growth.own.sum() > _MOSTLY_CACHE * held.total:
+            without_cache = accounting.measure_rate_growth(ledger, episode)
+            if growth.is_clear(resource.min_growth) and growth.own.sum() > _MOSTLY_CACHE * without_cache.total:
                 return charged, growth
         growth = accounting.measure_amount_growth(ledger, episode)
         return ledger, consumers.excuse_newcomers(episode, ledger, growth) if resource.is_reserved else growth
