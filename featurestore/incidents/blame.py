@@ -9,7 +9,7 @@ import numpy as np
 from featurestore.array_types import Floats
 from featurestore.incidents.accounting import UsageGrowth, UsageLedger
 from featurestore.incidents.consumers import list_consumers
-from featurestore.incidents.cpu_rivals import sum_requests, weigh_growth
+from featurestore.incidents.cpu_rivals import sum_weights, weigh_growth
 from featurestore.incidents.exits import find_running
 from featurestore.incidents.shortages import HIGH_STEAL
 from featurestore.incidents.steps import divide, mean, quantile, sum_rows, to_optional
@@ -184,7 +184,7 @@ def _find_doubt(
         return "No sample shows that nothing was left, so the pod's own spike or limit may be the cause."
     if episode.resource.name is SharedResource.CPU and not any(harm.is_linked for harm in victims):
         has_weights = all(episode.timeline.pods[harm.row].cpu_request > 0 for harm in victims)
-        if culprits and has_weights and all(sum_requests(episode, culprit.workload) == 0 for culprit in culprits):
+        if culprits and has_weights and all(sum_weights(episode, culprit.workload) == 0 for culprit in culprits):
             return "A pod without a CPU request yields to the others, and no pressure shows that they waited."
     return ""
 

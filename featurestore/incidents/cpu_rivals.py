@@ -4,17 +4,14 @@ A low weight excuses a workload, so no further pod may lower it.
 """
 
 from collections.abc import Sequence
-from typing import Final
 
 import numpy as np
 
-from featurestore.cpu_weights import measure_priority
+from featurestore.array_types import Floats
+from featurestore.cpu_weights import find_weight, measure_priority
 from featurestore.incidents.victims import Episode, PodHarm
 from featurestore.records.incidents import IncidentConsumer, SharedResource
 from pipeline.node_timeline import TimelinePod
-
-#: With cgroup v2, the kubelet gives the lowest weight to any request of up to this many cores.
-_LOWEST_WEIGHT_CORES: Final = 0.026
 
 
 def weigh_growth(
@@ -32,28 +29,26 @@ def weigh_growth(
     return {grower.workload: float(share) for grower, share in zip(growers, shares, strict=True)}
 
 
-def sum_requests(episode: Episode, workload: str) -> float:
-    """Return the most CPU that a workload's running pods requested together during the harm, or NaN."""
+def sum_weights(episode: Episode, workload: str) -> float:
+    """Return the highest weight that a workload's running pods had together during the harm, or NaN."""
     versions = _list_versions(episode, workload)
-    requests = np.array([max(_find_effective_request(pod) for pod in of_row) for of_row in versions.values()])
+    weights = np.array([_list_weights(of_row).max() for of_row in versions.values()])
     is_running = episode.usage[list(versions)][:, episode.acute] > 0
-    return float((requests @ is_running).max())
+    return float((weights @ is_running).max())
 
 
-def _find_effective_request(pod: TimelinePod) -> float:
-    """A pod that requests anything, even only memory, is not BestEffort and has at least the lowest weight."""
-    if pod.cpu_request > 0 or pod.memory_request > 0:
-        return float(np.maximum(pod.cpu_request, _LOWEST_WEIGHT_CORES))
-    return pod.cpu_request
+def _list_weights(pods: Sequence[TimelinePod]) -> Floats:
+    cpu_requests = np.array([pod.cpu_request for pod in pods])
+    memory_requests = np.array([pod.memory_request for pod in pods])
+    return find_weight(cpu_requests, memory_requests)
 
 
 def _measure_priority(episode: Episode, hurt: Sequence[TimelinePod], workload: str) -> float:
     versions = _list_versions(episode, workload)
     has_limit = any(pod.has_cpu_limit for of_row in versions.values() for pod in of_row)
     may_be_guaranteed = np.array([has_limit or pod.has_cpu_limit for pod in hurt], bool)
-    request = sum_requests(episode, workload)
-    victim_requests = np.array([_find_effective_request(pod) for pod in hurt])
-    priority = measure_priority(np.array([request]), victim_requests, may_be_guaranteed)
+    weight = sum_weights(episode, workload)
+    priority = measure_priority(np.array([weight]), _list_weights(hurt), may_be_guaranteed)
     return min(float(np.median(priority)), 1.0)
 
 

@@ -141,7 +141,7 @@ def fit_load(
     multiplier[chosen] = problem.fit_multipliers(loads * _measure_slope(load, common_curve)[:, None])
     code = panel.workload[rows[0]]
     priority = np.minimum(activity.measure_priority(nearby, code)[nearby.workload], 1.0)
-    has_requests = np.isfinite(panel.cpu_request[nearby.workload] + panel.cpu_request[code])
+    has_requests = np.isfinite(panel.cpu_weight[nearby.workload] + panel.cpu_weight[code])
     has_size = np.isfinite(panel.node_cores[panel.node[rows]])
     harm = weight * np.expm1(effect)
 

@@ -138,10 +138,14 @@ class Activity:
         panel = self._panel
         rows = nearby.members.indices
         workload = panel.workload[rows]
-        request = panel.pod_request[rows]
-        request = np.where(np.isnan(request), panel.cpu_request[workload], request)
-        may_be_guaranteed = (request >= panel.pod_limit[rows]) | panel.may_be_guaranteed[victim]
-        priority = measure_priority(request.astype(np.float64), panel.cpu_request[victim], may_be_guaranteed)
+        weight = panel.pod_weight[rows]
+        weight = np.where(np.isnan(weight), panel.cpu_weight[workload], weight)
+        entry = np.arange(len(nearby.activity)).repeat(np.diff(nearby.members.indptr))
+        joint_weight = np.bincount(entry, weight)[entry]
+        # Pods that match the victim only together do not give way, but none of them has an advantage either.
+        joint_weight = np.minimum(joint_weight, panel.cpu_weight[victim])
+        may_be_guaranteed = (panel.pod_request[rows] >= panel.pod_limit[rows]) | panel.may_be_guaranteed[victim]
+        priority = measure_priority(np.fmax(weight, joint_weight), panel.cpu_weight[victim], may_be_guaranteed)
         cores = self.usage[rows, 0] + 1e-9
         total_cores = np.bincount(workload, cores, len(panel.workloads))
         return np.asarray(np.bincount(workload, cores * priority, len(panel.workloads)) / (total_cores + 1e-30))

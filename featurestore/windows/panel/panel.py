@@ -9,6 +9,7 @@ from scipy import sparse
 
 from featurestore.array_types import Floats, Ids, Ints, Mask, Singles
 from featurestore.arrow_conversion import to_codes, to_floats, to_micros, unique_strings
+from featurestore.cpu_weights import find_weight
 from featurestore.numeric.quantiles import grouped_quantiles
 from featurestore.records.hourly_loss import CLAIM_COLUMN, Claim
 from featurestore.windows.types import MAX_ACTIVITY
@@ -76,13 +77,14 @@ class Panel:
         memory_pressure: The same for memory.
         pod_request: The pod's CPU request in cores.
         pod_limit: Its CPU limit in cores.
+        pod_weight: Its `cpu_weights.find_weight`.
         node_busy: Share of the node's CPU time that was not idle.
         steal: Share of the node's CPU time that the hypervisor or processes outside pods took.
         claim: The bits of its `Claim`.
         busy_usage: Usage of a busy pod of each workload, shape (W, 3). Zero if it hardly uses the resource.
             It is raised until the workload's pods on any node count as at most `MAX_ACTIVITY` busy ones.
-        cpu_request: The median CPU request of its pods in cores, shape (W,).
-        may_be_guaranteed: Whether their median CPU limit equals that request, shape (W,).
+        cpu_weight: The weight of its pods at their median requests, shape (W,).
+        may_be_guaranteed: Whether their median CPU limit equals their CPU request, shape (W,).
         total_requests: All requests of each workload, shape (W,).
         total_latency: Their total latency in seconds, shape (W,).
     """
@@ -114,11 +116,12 @@ class Panel:
     memory_pressure: Singles
     pod_request: Singles
     pod_limit: Singles
+    pod_weight: Singles
     node_busy: Singles
     steal: Singles
     claim: Ids
     busy_usage: Floats
-    cpu_request: Floats
+    cpu_weight: Floats
     may_be_guaranteed: Mask
     total_requests: Floats
     total_latency: Floats
@@ -299,6 +302,8 @@ def build_panel(windows: pa.Table, window_s: float | None = None, *, lengthen: b
     np.fmax.at(node_cores, stored.node[first], mean(stored.read("node_cpu_cores")))
     node_cores[node_cores == 0] = np.nan
     cpu_request = median_by_workload("cpu_request_cores")
+    pod_request = stored.read("cpu_request_cores")[first]
+    pod_weight = find_weight(pod_request, stored.read("memory_request_bytes")[first])
     panel = Panel(
         workloads=names.to_pylist(),
         nodes=nodes,
@@ -323,15 +328,16 @@ def build_panel(windows: pa.Table, window_s: float | None = None, *, lengthen: b
         throttled=np.minimum(throttled, 1),
         pressure=read_cpu_pressure("cpu_pressure"),
         full_pressure=read_cpu_pressure("cpu_full_pressure"),
-        pod_request=stored.read("cpu_request_cores")[first],
+        pod_request=pod_request,
         pod_limit=stored.read("cpu_limit_cores")[first],
+        pod_weight=pod_weight.astype(np.float32),
         io_pressure=read_pressure("io_pressure"),
         memory_pressure=read_pressure("memory_pressure"),
         node_busy=mean(stored.read("node_busy_ratio")),
         steal=mean(stored.read("node_steal_ratio")),
         claim=np.bitwise_or.reduceat(np.nan_to_num(stored.read(CLAIM_COLUMN)).astype(np.int32), first),
         busy_usage=np.column_stack(busy_usage),
-        cpu_request=cpu_request,
+        cpu_weight=find_weight(cpu_request, median_by_workload("memory_request_bytes")),
         may_be_guaranteed=cpu_request >= median_by_workload("cpu_limit_cores"),  # The limit omits sidecars.
         total_requests=total_by_workload(requests),
         total_latency=total_by_workload(latency_sum),

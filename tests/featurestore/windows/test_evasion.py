@@ -74,3 +74,17 @@ def test_replicas_without_a_request_do_not_lower_the_weight_of_a_busy_pod(node, 
     )
     [pair] = analyze_windows(windows).pairs.to_pylist()
     assert pair["added_wait"] == pytest.approx(0.2 / 0.4, rel=0.05)
+
+
+@pytest.mark.parametrize(
+    "requests", [{"cpu_request_cores": 0.03}, {"cpu_request_cores": 0.0, "memory_request_bytes": 1e6}]
+)
+def test_the_weights_of_small_burstable_pods_add_up(requests):
+    always = np.ones(100)
+    waiting = {"cpu_pressure": 0.2, "cpu_full_pressure": 0.2, "node_cpu_cores": 8.0}
+    windows = to_windows(
+        pod("web", "a", cpu_cores=0.4 * always, cpu_request_cores=0.1, **waiting),
+        replicate(pod("hog", "a", cpu_cores=1.75 * always, **requests), 4),
+    )
+    [pair] = analyze_windows(windows).pairs.to_pylist()
+    assert pair["added_wait"] == pytest.approx(0.2 / 0.4 / 4, rel=0.05)
