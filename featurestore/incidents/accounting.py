@@ -6,7 +6,7 @@ from typing import Final
 
 import numpy as np
 
-from featurestore.array_types import Floats
+from featurestore.array_types import Floats, Mask
 from featurestore.incidents.exits import SKEW_S, Casualty, find_running
 from featurestore.incidents.resources import ResourceModel
 from featurestore.incidents.steps import (
@@ -36,6 +36,8 @@ _REFILL_S: Final = 900
 #: A pod counts as new for this long. After that, what it took in the second duration is its size, and no growth.
 NEW_S: Final = 600
 _START_UP_S: Final = 120
+#: From this share of its highest usage, a workload counts as being at its peak.
+_NEAR_PEAK: Final = 0.95
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,6 +96,51 @@ class UsageGrowth:
     def is_clear(self, minimum: float) -> bool:
         """Return whether the growth exceeds a minimum and the noise."""
         return self.total > max(minimum, 2 * _NOISE * float(self.after.sum()))
+
+
+class Reservations:
+    """What the workloads requested while they took the resource of an episode."""
+
+    def __init__(self, episode: Episode) -> None:
+        pods = episode.timeline.pods
+        steps = episode.acute
+        self._find_request = _find_working_request
+        if episode.resource.is_amount:
+            steps = np.arange(max(episode.steps.start - 1, 0), episode.steps.stop)
+            self._find_request = _find_peak_request
+        self._is_present = find_running(episode.timeline)[:, steps]
+        self._usage = episode.usage[:, steps]
+        self._requests = np.array([episode.resource.request(pod) for pod in pods])
+        self._workloads = np.array([pod.workload for pod in pods])
+
+    def flag_pods(self, workload: str) -> Mask:
+        """Flag the pods that a workload had then, shape (n_pods,)."""
+        return np.asarray((self._workloads == workload) & self._is_present.any(axis=1))
+
+    def measure(self, workload: str) -> tuple[int, float]:
+        """Return the number of a workload's pods, and their total request or NaN."""
+        pods = self.flag_pods(workload)
+        if not pods.any():
+            return 1, np.nan
+        n_pods, request = self._find_request(self._requests[pods], self._usage[pods], self._is_present[pods])
+        return n_pods, n_pods * request
+
+
+def _find_working_request(requests: Floats, usage: Floats, is_present: Mask) -> tuple[int, float]:
+    """Return the most pods that a workload had at once, and their mean request, weighted by usage."""
+    weights = np.fmax(np.nansum(usage, axis=1), 1e-9) * np.isfinite(requests)
+    request = divide(np.nansum(weights * requests), weights.sum())
+    return int(is_present.sum(axis=0).max()), float(request)
+
+
+def _find_peak_request(requests: Floats, usage: Floats, is_present: Mask) -> tuple[int, float]:
+    """Return a workload's pods and their mean request, in the step near its peak in which they reserved least."""
+    totals = np.nansum(usage, axis=0)
+    is_near_peak = (totals >= _NEAR_PEAK * totals.max()) & is_present.any(axis=0)
+    reserved = np.nan_to_num(requests) @ is_present
+    step = np.argmin(np.where(is_near_peak, reserved, np.inf))
+    at_peak = requests[is_present[:, step]]
+    return max(len(at_peak), 1), float(mean(at_peak))
 
 
 def build_ledger(timeline: NodeTimeline, resource: ResourceModel, casualties: Sequence[Casualty]) -> UsageLedger:
@@ -221,11 +268,13 @@ def measure_amount_growth(ledger: UsageLedger, episode: Episode) -> UsageGrowth:
 
     base = _find_base(ledger, level, peak)
     own = np.fmax(after - ledger.claimed[:, base], 0)
-    precedent = _find_precedent(ledger, after, _sum_requests(ledger, episode), int(own.argmax()), base)
-    if precedent is not None:
-        base = precedent
-        own = np.fmax(after - ledger.claimed[:, base], 0)
-    outside = float(np.fmax(total[peak] - total[base] - own.sum(), 0))
+    of_pods = own.sum()
+    if precedent := _find_precedent(ledger, episode, after, base, peak):
+        base, is_leak = precedent
+        since_precedent = np.fmax(after - ledger.claimed[:, base], 0)
+        own = np.where(is_leak, since_precedent, np.minimum(own, since_precedent))
+        of_pods = since_precedent.sum()
+    outside = float(np.fmax(total[peak] - total[base] - of_pods, 0))
     starts = [_find_start(row, base, peak) for row in ledger.claimed]
     if episode.resource.is_cumulative:
         return UsageGrowth(0 * own, own, own, own * np.nan, 0.0, outside, ledger.times[base])
@@ -286,29 +335,36 @@ def _find_start(usage: Floats, base: int, peak: int) -> int:
     return int(np.flatnonzero(usage[: peak + 1] <= lowest + _NOISE / 2 * (top - lowest))[-1])
 
 
-def _sum_requests(ledger: UsageLedger, episode: Episode) -> Floats:
-    """Return the most that each workload's pods requested together in an episode, or 0 if that is unknown."""
-    pods = episode.timeline.pods
-    requests = np.array([episode.resource.request(pod) for pod in pods])
-    reserved = requests[:, np.newaxis] * find_running(episode.timeline)[:, episode.steps]
-    return highest(sum_rows(reserved, [pod.workload for pod in pods], ledger.workloads))
+def _find_precedent(
+    ledger: UsageLedger, episode: Episode, after: Floats, base: int, peak: int
+) -> tuple[int, Mask] | None:
+    """If a usual burst only tops up leaks, return the column of an earlier burst that fitted, and who has leaked.
 
-
-def _find_precedent(ledger: UsageLedger, after: Floats, requests: Floats, burster: int, base: int) -> int | None:
-    """If a workload's usual burst only tops up another's leak, return the column of an earlier burst that fitted.
-
-    A leak is a clear rise that goes on in each third of the time since that burst, at half its mean pace or more.
-    A rise within its request does not excuse a burst above one.
+    A leak is a clear rise that goes on in each third of the time since that burst, at half its mean pace or more,
+    and is still there at the peak. A rise within its request does not excuse a burst above one.
     """
-    may_be_blamed = (after > requests) | (after[burster] <= requests[burster])
+    recent_growth = after - ledger.claimed[:, base]
+    burster = int(recent_growth.argmax())
     is_recent = ledger.times[:base] >= ledger.times[base] - _DAY_S
     bursts = find_runs(is_recent & (ledger.claimed[burster, :base] >= (1 - _CLEAR_RISE) * after[burster]))
-    for burst in bursts[:-1]:
+    is_short = np.isin(ledger.times, episode.timeline.times[widen(episode.shortage.steps, 1, 1)])
+    fitted = [burst for burst in bursts if not is_short[burst].any()]
+    if len(fitted) < 2:
+        return None
+
+    reservations = Reservations(episode)
+    requests = np.nan_to_num([reservations.measure(workload)[1] for workload in ledger.workloads])
+    unreserved_growth = np.minimum(recent_growth, after - requests).clip(min=0)
+    is_burst_reserved = unreserved_growth[burster] == 0 and unreserved_growth.sum() <= _NOISE * after.sum()
+    may_be_blamed = (after > requests) | is_burst_reserved
+    kept = np.minimum(ledger.claimed[:, base], ledger.claimed[:, peak])
+    for burst in fitted[:-1]:
         column = int(burst.start) + int(ledger.claimed[burster, burst].argmax())
         thirds = np.searchsorted(ledger.times, np.linspace(ledger.times[column], ledger.times[base], 4))
         rises = np.diff(ledger.claimed[:, thirds])
-        growth = rises.sum(axis=1)
         is_steady = rises.min(axis=1) >= rises.mean(axis=1) / 2
-        if (may_be_blamed & is_steady & (growth >= _CLEAR_RISE * after.sum())).any():
-            return column
+        is_clear = kept - ledger.claimed[:, column] >= _CLEAR_RISE * after.sum()
+        is_leak = may_be_blamed & is_steady & is_clear
+        if is_leak.any():
+            return column, is_leak
     return None

@@ -6,17 +6,15 @@ from typing import Final
 import numpy as np
 from msgspec import structs
 
-from featurestore.array_types import Floats, Mask
-from featurestore.incidents.accounting import NEW_S, UsageGrowth, UsageLedger
+from featurestore.array_types import Floats
+from featurestore.incidents.accounting import NEW_S, Reservations, UsageGrowth, UsageLedger
 from featurestore.incidents.exits import SKEW_S, find_running
-from featurestore.incidents.steps import divide, highest, mean, quantile, to_optional
+from featurestore.incidents.steps import highest, quantile, to_optional
 from featurestore.incidents.victims import Episode
 from featurestore.records.incidents import IncidentConsumer
 from pipeline.node_timeline import PodSeries
 
 _MAX_ABOVE_REQUEST: Final = 3
-#: From this share of its highest usage, a workload counts as being at its peak.
-_NEAR_PEAK: Final = 0.95
 
 
 def list_consumers(
@@ -25,31 +23,23 @@ def list_consumers(
     """Describe the ledger's workloads that have at least a share of the growth, in its order."""
     timeline = episode.timeline
     is_running = find_running(timeline)
-    steps = episode.acute
-    find_request = _find_working_request
-    if episode.resource.is_amount:
-        steps = np.arange(max(episode.steps.start - 1, 0), episode.steps.stop)
-        find_request = _find_peak_request
-    is_present = is_running[:, steps]
-    usage = episode.usage[:, steps]
+    reservations = Reservations(episode)
     first_seen = timeline.times[is_running.argmax(axis=1)]
     node_first_seen = timeline.times[is_running.any(axis=0).argmax()]
     is_new = first_seen > max(episode.start - NEW_S, node_first_seen + SKEW_S)
-    requests = np.array([episode.resource.request(pod) for pod in timeline.pods])
-    workloads = np.array([pod.workload for pod in timeline.pods])
     consumers = []
     for row, workload in enumerate(ledger.workloads):
         share = round(float(growth.own[row] / growth.total), 3) if growth.total else 0.0
         if share < min_share:
             continue
-        pods = (workloads == workload) & is_present.any(axis=1)
-        n_pods, request = find_request(requests[pods], usage[pods], is_present[pods]) if pods.any() else (1, np.nan)
+        pods = reservations.flag_pods(workload)
+        n_pods, request = reservations.measure(workload)
         consumer = IncidentConsumer(
             workload,
             share=share,
             before=to_optional(growth.before[row]),
             after=to_optional(growth.after[row]),
-            request=to_optional(n_pods * request),
+            request=to_optional(request),
             pods=n_pods,
             growth_s=to_optional(growth.seconds[row]),
             is_new=bool(pods.any() and is_new[pods].all()),
@@ -57,23 +47,6 @@ def list_consumers(
         )
         consumers.append(consumer)
     return consumers
-
-
-def _find_working_request(requests: Floats, usage: Floats, is_present: Mask) -> tuple[int, float]:
-    """Return the most pods that a workload had at once, and their mean request, weighted by usage."""
-    weights = np.fmax(np.nansum(usage, axis=1), 1e-9) * np.isfinite(requests)
-    request = divide(np.nansum(weights * requests), weights.sum())
-    return int(is_present.sum(axis=0).max()), float(request)
-
-
-def _find_peak_request(requests: Floats, usage: Floats, is_present: Mask) -> tuple[int, float]:
-    """Return a workload's pods and their mean request, in the step near its peak in which they reserved least."""
-    totals = np.nansum(usage, axis=0)
-    is_near_peak = (totals >= _NEAR_PEAK * totals.max()) & is_present.any(axis=0)
-    reserved = np.nan_to_num(requests) @ is_present
-    step = np.argmin(np.where(is_near_peak, reserved, np.inf))
-    at_peak = requests[is_present[:, step]]
-    return max(len(at_peak), 1), float(mean(at_peak))
 
 
 def excuse_newcomers(episode: Episode, ledger: UsageLedger, growth: UsageGrowth) -> UsageGrowth:

@@ -98,10 +98,11 @@ class WindowTimelines:
         rows = self._rows.take(self._positions[node])
         pod_rows, _ = pd.factorize(rows["pod"])
         steps = rows["step"].to_numpy()
-        described = rows.drop_duplicates("pod")[["pod", "workload", "cpu_request_cores", "cpu_limit_cores"]]
+        settings = ["cpu_request_cores", "memory_request_bytes", "cpu_limit_cores"]
+        described = rows.drop_duplicates("pod")[["pod", "workload", *settings]]
         pods = [
-            TimelinePod(pod, workload, request, has_cpu_limit=limit > 0)
-            for pod, workload, request, limit in described.to_numpy().tolist()
+            TimelinePod(pod, workload, cpu_request, memory_request, has_cpu_limit=limit > 0)
+            for pod, workload, cpu_request, memory_request, limit in described.to_numpy().tolist()
         ]
 
         def spread(column: str) -> Floats:

@@ -24,10 +24,12 @@ class IndirectRequest(NamedTuple):
     Attributes:
         added: What its sidecars and its overhead add to theirs.
         minimum: The total, if another init container or the pod's own request decides it, or else 0.
+        has_resources: Whether an init container or the pod as a whole has a request or limit for CPU or memory.
     """
 
     added: float = 0.0
     minimum: float = 0.0
+    has_resources: bool = False
 
 
 def find_indirect_request(spec: PodSpec) -> IndirectRequest:
@@ -40,7 +42,17 @@ def find_indirect_request(spec: PodSpec) -> IndirectRequest:
     added = count_cores(PodSpec(containers=sidecars, overhead=spec.overhead))
     running = added + count_cores(PodSpec(containers=spec.containers))
     total = count_cores(spec)
-    return IndirectRequest(added, 0.0 if math.isclose(total, running) else total)
+    return IndirectRequest(added, 0.0 if math.isclose(total, running) else total, _has_resources(spec))
+
+
+def _has_resources(spec: PodSpec) -> bool:
+    containers = spec.init_containers or ()
+    for resources in filter(None, (spec.resources, *(container.resources for container in containers))):
+        for quantities in (resources.requests, resources.limits):
+            amounts = _parse("resources", quantities)
+            if amounts.get("cpu") or amounts.get("memory"):
+                return True
+    return False
 
 
 def total_requests(spec: PodSpec, status: PodStatus) -> dict[str, float]:

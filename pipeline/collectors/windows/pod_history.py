@@ -28,7 +28,7 @@ from pipeline.collectors.windows.survey import (
     Survey,
     skip_if_refused,
 )
-from pipeline.collectors.workloads import ClusterObjects, PodName
+from pipeline.collectors.workloads import ClusterObjects, CurrentPod, PodName
 from pipeline.function_names import FunctionIndex, name_unidentified
 from pipeline.node_timeline import ExitReport
 from pipeline.objects.pod_resources import IndirectRequest
@@ -55,6 +55,9 @@ _NOT_DENIED: Final = (
 
 #: A pod that sees one of these interfaces is on the host network.
 _HOST_INTERFACES: Final = "(cni|cbr|docker)[0-9]+|(veth|cali|cilium_|lxc|flannel|azv|gke|kube-).*|eni[0-9a-f]+"
+
+#: The kubelet treats a Burstable pod without a CPU request like one that requests this many cores.
+_SMALLEST_REQUEST: Final = 0.001
 
 #: Limits the length of a query that lists pods by name.
 _PODS_PER_QUERY: Final = 30
@@ -376,7 +379,10 @@ class PodHistory:
                 requests.get(pod, {}), limits, 0.0 if pod in self._nodes else math.nan
             )
             indirect = self._find_indirect_request(pod)
-            return np.maximum(request + indirect.added, indirect.minimum), limit
+            request = np.maximum(request + indirect.added, indirect.minimum)
+            if not request.all() and self._only_looks_best_effort(pod):
+                request = np.maximum(request, _SMALLEST_REQUEST)
+            return request, limit
         shares, quotas, periods = (
             self.read_settings(f"container_spec_cpu_{name}", CONTAINERS).get(pod, {})
             for name in ("shares", "quota", "period")
@@ -389,6 +395,13 @@ class PodHistory:
             request = np.minimum(request, _convert_shares(self._pod_shares[pod][""]))
         return request, limit
 
+    def _only_looks_best_effort(self, pod: PodName) -> bool:
+        """Return whether a pod without a CPU request is Burstable although it shows no memory request either."""
+        if pod in self.read_settings(REQUESTS, 'resource="memory"'):
+            return False
+        has_limit = any(pod in self.read_settings(LIMITS, f'resource="{name}"') for name in ("cpu", "memory"))
+        return has_limit or self._find_indirect_request(pod).has_resources
+
     def _find_indirect_request(self, pod: PodName) -> IndirectRequest:
         """A deleted pod gets that of its successors, or else every rollout would look like a new request."""
         if current := self._known.objects.pods.get(pod):
@@ -398,7 +411,12 @@ class PodHistory:
     @cached_property
     def _indirect_requests(self) -> dict[Workload | None, IndirectRequest]:
         """The largest of each workload, so that a further pod cannot hide the weight of the others."""
-        ascending = sorted(self._known.objects.pods.values(), key=lambda pod: max(pod.indirect_request))
+
+        def rank(pod: CurrentPod) -> tuple[float, bool]:
+            request = pod.indirect_request
+            return max(request.added, request.minimum), request.has_resources
+
+        ascending = sorted(self._known.objects.pods.values(), key=rank)
         return {pod.workload: pod.indirect_request for pod in ascending}
 
     @cached_property

@@ -80,6 +80,45 @@ def test_a_usual_burst_is_excused_by_a_leak_above_its_request(leak_request: floa
     assert tell(node) == [f"memory neighbour {culprit} web:oom_kill"]
 
 
+def sketch_usual_burst() -> tuple[SketchedNode, SketchedPod]:
+    """Return a node on which hog's sixth burst kills web, and big, which has grown within its request."""
+    node, web, hog, big = sketch(n_steps=1200)
+    big.record = big.record._replace(memory_request=22 * GIB)
+    big[P.RSS] = np.linspace(4, 21, 1200) * GIB
+    hog[P.RSS][np.arange(1200) % 200 >= 190] = 9.5 * GIB
+    node.end(web, 1195)
+    return node, big
+
+
+@pytest.mark.parametrize(("freed_at", "culprit"), [(1190, "hog"), (1200, "decoy")])
+def test_a_leak_passes_no_blame_to_a_pod_within_its_request(freed_at: int, culprit: str) -> None:
+    node, big = sketch_usual_burst()
+    decoy = node.add("b/deployment/decoy", is_service=False)
+    decoy[P.RSS][:freed_at] = np.linspace(0.5, 5, freed_at) * GIB
+    if freed_at == 1200:
+        big[P.RSS] *= 16 / 21
+    assert tell(node) == [f"memory neighbour {culprit} web:oom_kill"]
+
+
+def test_a_request_after_the_kill_does_not_cover_the_burst() -> None:
+    node, _ = sketch_usual_burst()
+    idle = node.add("b/deployment/hog", is_service=False)
+    idle.record = idle.record._replace(memory_request=12 * GIB)
+    idle[P.RSS][:] = 2**20
+    for values in idle.values():
+        values[:1196] = np.nan
+    assert tell(node) == ["memory neighbour hog web:oom_kill"]
+
+
+def test_a_burst_that_killed_before_is_not_excused() -> None:
+    node, web, hog, big = sketch(n_steps=1200)
+    big[P.RSS] = np.linspace(16, 21, 1200) * GIB
+    hog[P.RSS][np.arange(1200) % 400 >= 390] = 9.5 * GIB
+    for step in (395, 795, 1195):
+        node.end(web, step)
+    assert tell(node) == ["memory neighbour hog web:oom_kill"] * 3
+
+
 def test_a_pod_that_refills_after_its_kill_is_no_culprit() -> None:
     node, web, hog, big = sketch()
     hog[P.RSS][80:] = 14 * GIB

@@ -34,3 +34,29 @@ def test_the_request_is_that_of_the_scheduler(name: str, fields: dict, cores: fl
     cluster = KnownCluster(list_pods([pod, decoy]))
     [timeline] = read_timelines(export_series(node.build()), Grid(START, START + 3600, 30), known=cluster)
     assert timeline.pods[0].cpu_request == pytest.approx(cores)
+
+
+@pytest.mark.parametrize(
+    ("fields", "limits", "is_burstable"),
+    [
+        ({}, {}, False),
+        ({}, {"memory_limit": 1e9}, True),
+        ({}, {"has_cpu_limit": True}, True),
+        ({"resources": {"requests": {"memory": "1Gi"}}}, {}, True),
+        ({"resources": {"requests": {"memory": "0"}, "limits": {"memory": "1Gi"}}}, {}, True),
+        ({"initContainers": [{"name": "setup", "resources": {"requests": {"memory": "1Gi"}}}]}, {}, True),
+        ({"initContainers": [{"name": "setup", "resources": {"requests": {"memory": "0"}}}]}, {}, False),
+    ],
+)
+def test_only_a_best_effort_pod_has_no_weight(fields: dict, limits: dict, is_burstable: bool) -> None:
+    node = SketchedNode()
+    hog = node.add("data/deployment/hog")
+    hog.record = hog.record._replace(cpu_request=0.0, memory_request=0.0, **limits)
+    node.add("shop/deployment/web")
+    pod = {
+        "metadata": {"namespace": "data", "name": "hog-n1-0"},
+        "spec": {"nodeName": "n1", "containers": [{"name": "app"}], **fields},
+    }
+    cluster = KnownCluster(list_pods([pod]))
+    [timeline] = read_timelines(export_series(node.build()), Grid(START, START + 3600, 30), known=cluster)
+    assert (timeline.pods[0].cpu_request > 0) == is_burstable

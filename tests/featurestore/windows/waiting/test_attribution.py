@@ -25,9 +25,9 @@ def fit(*pods):
     return {part: seconds.sum() for part, seconds in hourly_s.items()}
 
 
-def steady_pair(hog_request=0.1, **changes):
+def steady_pair(**changes):
     values = {"cpu_cores": 0.1, "cpu_pressure": 0.12 * ALWAYS, "node_cpu_cores": 1.0, "cpu_request_cores": 0.1}
-    return pod("web", "a", **values | changes), pod("hog", "a", cpu_cores=0.5 * ALWAYS, cpu_request_cores=hog_request)
+    return pod("web", "a", **values | changes), pod("hog", "a", cpu_cores=0.5 * ALWAYS, cpu_request_cores=0.1)
 
 
 def test_the_queue_is_close_to_erlangs_formula():
