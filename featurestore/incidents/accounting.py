@@ -9,6 +9,7 @@ import numpy as np
 from featurestore.array_types import Floats, Mask
 from featurestore.incidents.exits import SKEW_S, Casualty, find_running
 from featurestore.incidents.resources import ResourceModel
+from featurestore.incidents.shortages import Shortage
 from featurestore.incidents.steps import (
     divide,
     fill_forward,
@@ -143,7 +144,9 @@ def _find_peak_request(requests: Floats, usage: Floats, is_present: Mask) -> tup
     return max(len(at_peak), 1), float(mean(at_peak))
 
 
-def build_ledger(timeline: NodeTimeline, resource: ResourceModel, casualties: Sequence[Casualty]) -> UsageLedger:
+def build_ledger(
+    timeline: NodeTimeline, resource: ResourceModel, shortage: Shortage, casualties: Sequence[Casualty]
+) -> UsageLedger:
     """Add up the pods of each workload, so that a replaced pod is no growth."""
     parts = [timeline]
     if timeline.earlier and resource.is_amount and not resource.is_cumulative:
@@ -159,8 +162,11 @@ def build_ledger(timeline: NodeTimeline, resource: ResourceModel, casualties: Se
     usage = np.hstack(by_workload)[:, is_reported]
     ledger = UsageLedger(workloads, times, usage, usage.copy(), total)
     for casualty in casualties if resource.is_amount else ():
-        claimed = ledger.claimed[workloads.index(timeline.pods[casualty.row].workload)]
-        earlier = claimed[ledger.between(casualty.at - _REFILL_S, casualty.at - timeline.step_s)]
+        row = workloads.index(timeline.pods[casualty.row].workload)
+        claimed = ledger.claimed[row]
+        # Only a shortage renews a claim. A crash loop could otherwise keep it for ever.
+        amounts = claimed if shortage.steps[timeline.find_step(casualty.at)] else usage[row]
+        earlier = amounts[ledger.between(casualty.at - _REFILL_S, casualty.at - timeline.step_s)]
         refilling = ledger.between(casualty.at - 2 * timeline.step_s, casualty.at + _REFILL_S)
         level = quantile(earlier, 0.25)
         if level >= (1 - _CLEAR_RISE) * highest(earlier):

@@ -133,7 +133,7 @@ class _Investigation:
             return []
         symptoms = Symptoms.measure(timeline, resource).without_failures(self._explained_failures)
         usage = resource.usage(timeline)
-        ledger = accounting.build_ledger(timeline, resource, self._casualties)
+        ledger = accounting.build_ledger(timeline, resource, shortage, self._casualties)
         is_disturbed = widen(shortage.steps | self._explained.any(axis=0), 1, 1)
         calm_steps = np.flatnonzero(~is_disturbed & find_running(timeline).any(axis=0))
         is_recovering = widen(self._explained | self._explained_failures, 0, timeline.count_steps(_RECOVERY_S))
@@ -257,7 +257,7 @@ class _Investigation:
         if resource.name is SharedResource.MEMORY and not any(harm.casualties for harm in harms):
             # Cache kills nobody, but a pod that streams files displaces the cache of others.
             with_cache = replace(resource, usage=memory.measure_charged)
-            charged = accounting.build_ledger(self._timeline, with_cache, self._casualties)
+            charged = accounting.build_ledger(self._timeline, with_cache, episode.shortage, self._casualties)
             growth = accounting.measure_rate_growth(charged, episode)
             without_cache = accounting.measure_rate_growth(ledger, episode)
             if growth.is_clear(resource.min_growth) and growth.own.sum() > _MOSTLY_CACHE * without_cache.total:

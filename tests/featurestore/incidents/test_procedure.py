@@ -119,6 +119,17 @@ def test_a_burst_that_killed_before_is_not_excused() -> None:
     assert tell(node) == ["memory neighbour hog web:oom_kill"] * 3
 
 
+def test_a_crash_loop_keeps_no_claim_to_memory() -> None:
+    node, web, hog, big = sketch(n_steps=240)
+    big[P.RSS][:150] = 13 * GIB
+    hog[P.RSS][:40] = 14 * GIB
+    hog[P.RSS][216:] = 14 * GIB
+    for step in range(40, 215, 20):
+        node.end(hog, step, ReportedStatus.RESTARTED, 1)
+    node.end(web, 219)
+    assert tell(node)[-1] == "memory neighbour hog web:oom_kill"
+
+
 def test_a_pod_that_refills_after_its_kill_is_no_culprit() -> None:
     node, web, hog, big = sketch()
     hog[P.RSS][80:] = 14 * GIB
