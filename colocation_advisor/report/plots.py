@@ -24,7 +24,7 @@ _SIGNAL_PANEL, _USAGE_PANEL, _TIME_LABELS_Y = (8, 124), (150, 48), 215
 _STACK_PANEL: Final = (26, 150)
 _LABEL_HEIGHT: Final = 28
 _HARM_HEIGHT: Final = 34
-_MAX_VICTIM_ROWS: Final = 4
+MAX_VICTIM_ROWS: Final = 4
 #: The shares of a panel's height that get a grid line.
 _TICKS: Final = (0, 0.5, 1)
 #: Width of a panel's own coordinate system, which is stretched to the available width.
@@ -129,7 +129,7 @@ def render_incident(incident: Incident, names: Mapping[str, str]) -> Element | N
 
     bottom = top + height
     lines = {line.workload: line for line in plot.harm}
-    for victim in incident.victims[:_MAX_VICTIM_ROWS]:
+    for victim in incident.victims[:MAX_VICTIM_ROWS]:
         box = (bottom + _LABEL_HEIGHT, _HARM_HEIGHT)
         parts += _draw_harm(
             series, victim, lines.get(victim.workload), names.get(victim.workload, victim.workload), box

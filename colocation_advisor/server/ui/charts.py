@@ -11,7 +11,7 @@ import msgspec
 from colocation_advisor.report import wording
 from colocation_advisor.report.incidents import DISRUPTION_VERBS, describe_shortage, format_usage
 from colocation_advisor.report.markup import element
-from colocation_advisor.report.plots import PEAK_HELP, Values
+from colocation_advisor.report.plots import MAX_VICTIM_ROWS, PEAK_HELP, Values
 from colocation_advisor.server.ui.context import Context
 from featurestore.findings.pair_plots import PairPlot
 from featurestore.records.incidents import NO_POD, OTHER_PODS, Incident, IncidentCause, SharedResource
@@ -180,7 +180,7 @@ def render_incident(context: Context, incident: Incident) -> Element | None:
     title = f"{'Added' if resource == 'disk_space' else 'Used'} {resource.label} on {incident.node}"
     chart = _draw(title, plot.times, lines, _USAGE_UNITS.get(resource, ("", 1)), marks)
     figure = element("figure", "plot", element("p", "lead", title), chart, legend)
-    for harm in plot.harm:
+    for harm in plot.harm[:MAX_VICTIM_ROWS]:
         title = f"{context.shorten(harm.workload)}: {harm.measure}"
         lines = [_Line(title, "--ink", harm.values)]
         chart = _draw(title, plot.times, lines, _choose_unit(harm.measure, lines), marks, height=120)
