@@ -77,6 +77,8 @@ class FakePrometheus:
                 return self._roll_up("last_over_time", expression, _LOOKBACK, times)
             case ast.Call(args=[ast.MatrixSelector() as matrix]):
                 return self._roll_up(expression.func.name, matrix.vector_selector, matrix.range, times)
+            case ast.Call(func=ast.Function(name="timestamp"), args=[selector]):
+                return self._roll_up("timestamp", selector, _LOOKBACK, times)
             case ast.Call(func=ast.Function(name="clamp_min"), args=[inner, bound]):
                 vector = _drop_names(self._evaluate(inner, times))
                 return {labels: values.clip(min=bound.val) for labels, values in vector.items()}
@@ -133,6 +135,8 @@ def _reduce_ranges(function: str, series: Series, first: Ints, last: Ints) -> An
     match function:
         case "last_over_time":
             return values[last]
+        case "timestamp":
+            return series.times[last]
         case "idelta":
             return values[last] - values[last - 1]
         case "irate":

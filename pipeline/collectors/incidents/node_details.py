@@ -188,7 +188,8 @@ class NodeDetailReader:
         totals: _ByPod = dict.fromkeys(pods, np.full(len(cluster.grid), no_limit))
         for pod in with_limit:
             if limited_bytes[pod] >= unlimited_bytes[pod]:
-                totals[pod] = np.sum(list(limits[pod].values()), axis=0)
+                total = np.nansum(list(limits[pod].values()), axis=0)
+                totals[pod] = np.where(total > 0, total, no_limit)
         return totals
 
     def _read_requests(self, node: str, pods: Collection[PodName], grid: Grid) -> dict[PodSeries, _ByPod]:

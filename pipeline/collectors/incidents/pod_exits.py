@@ -64,7 +64,9 @@ def _find_limit(cluster: ClusterSeries, pod: PodName, pod_exit: PodExit, reports
     if pod_exit.container in limits.get(pod, {}):
         # A step has the value at its end, which may already be the response to this exit.
         step_before = max(int(pod_exit.at - cluster.grid.start) // cluster.grid.seconds - 1, 0)
-        return float(limits[pod][pod_exit.container][step_before])
+        limit = float(limits[pod][pod_exit.container][step_before])
+        if math.isfinite(limit):
+            return limit
     runs = [each for each in reports if each.container == pod_exit.container and not each.status.ends_pod]
     return min((run.memory_limit or math.inf for run in runs), default=no_limit)
 

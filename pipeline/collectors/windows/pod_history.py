@@ -76,7 +76,8 @@ LIMITS: Final = "kube_pod_container_resource_limits"
 #: The labels that identify a container and the source of its series.
 CONTAINER_LABELS: Final = join_labels((*IDENTITY_LABELS, *ORIGIN_LABELS, "container", "exported_container"))
 
-#: A request or limit of each pod's containers in each window, shape (n_windows,).
+#: A request or limit of each pod's containers in each window, shape (n_windows,). It is NaN while another pod of
+#: that name had none.
 ContainerSettings = dict[PodName, dict[str, Floats]]
 
 
@@ -147,13 +148,16 @@ class PodHistory:
         self.guessed: set[PodName] = set()
         self.workloads: dict[str, Workload] = {}
         self._nodes = defaultdict[PodName, set[str]](set)
-        infos = list(self._list_pods("kube_pod_info", ("node", "exported_node", "host_network")))
+        self._uids = defaultdict[PodName, set[str]](set)
+        infos = list(self._list_pods("kube_pod_info", ("node", "exported_node", "host_network", "uid")))
         # Next to ``exported_node``, ``node`` is the node of kube-state-metrics, also for a pod that is still pending.
         self._node_label = "exported_node" if any("exported_node" in labels for _, labels in infos) else "node"
         self.pod_label = "exported_pod" if any("exported_pod" in labels for _, labels in infos) else "pod"
         for pod, labels in infos:
             if is_valid_name(node := labels.get(self._node_label, "")):
                 self._nodes[pod].add(node)
+                if "uid" in labels:
+                    self._uids[pod].add(labels["uid"])
         self.host_network = self._find_host_network(infos)
         self._moves: dict[PodName, dict[str, npt.NDArray[np.bool_]]] | None = None
         self._settings: dict[tuple[str, str], ContainerSettings] = {}
@@ -264,7 +268,7 @@ class PodHistory:
         if len(self._nodes.get(pod, ())) < 2:
             return {}
         if self._moves is None:
-            self._moves = self._read_moves()
+            self._moves = self._follow_label(self._node_label, self._nodes)
         return self._moves.get(pod, {})
 
     def find_reporting_pod(
@@ -380,8 +384,8 @@ class PodHistory:
             )
             indirect = self._find_indirect_request(pod)
             request = np.maximum(request + indirect.added, indirect.minimum)
-            if not request.all() and self._only_looks_best_effort(pod):
-                request = np.maximum(request, _SMALLEST_REQUEST)
+            if not request.all():
+                request = np.maximum(request, _SMALLEST_REQUEST * self._only_looks_best_effort(pod))
             return request, limit
         shares, quotas, periods = (
             self.read_settings(f"container_spec_cpu_{name}", CONTAINERS).get(pod, {})
@@ -395,12 +399,15 @@ class PodHistory:
             request = np.minimum(request, _convert_shares(self._pod_shares[pod][""]))
         return request, limit
 
-    def _only_looks_best_effort(self, pod: PodName) -> bool:
-        """Return whether a pod without a CPU request is Burstable although it shows no memory request either."""
-        if pod in self.read_settings(REQUESTS, 'resource="memory"'):
-            return False
-        has_limit = any(pod in self.read_settings(LIMITS, f'resource="{name}"') for name in ("cpu", "memory"))
-        return has_limit or self._find_indirect_request(pod).has_resources
+    def _only_looks_best_effort(self, pod: PodName) -> npt.NDArray[np.bool_]:
+        """Flag the windows in which a pod without a CPU request is Burstable, but shows no memory request either."""
+
+        def has(metric: str, resource: str) -> npt.NDArray[np.bool_]:
+            containers = self.read_settings(metric, f'resource="{resource}"').get(pod, {})
+            return np.asarray(np.isfinite(list(containers.values())).any(axis=0))
+
+        is_burstable = has(LIMITS, "cpu") | has(LIMITS, "memory") | self._find_indirect_request(pod).has_resources
+        return is_burstable & ~has(REQUESTS, "memory")
 
     def _find_indirect_request(self, pod: PodName) -> IndirectRequest:
         """A deleted pod gets that of its successors, or else every rollout would look like a new request."""
@@ -433,7 +440,8 @@ class PodHistory:
             requests = self.read_settings(REQUESTS, 'resource="memory"').get(pod, {})
             limits = self.read_settings(LIMITS, 'resource="memory"').get(pod, {})
             others = self.read_settings(REQUESTS, 'resource="cpu"').get(pod, {})
-            return self._add_containers(dict.fromkeys(others, self._repeat(0.0)) | requests, limits, 0.0)
+            without_request = {container: 0 * cores for container, cores in others.items()}
+            return self._add_containers(without_request | requests, limits, 0.0)
         current = self._known.objects.pods.get(pod)
         earlier = self._known.memory_settings.get(pod, (math.nan, math.nan))
         request, limit = current.memory_settings if current else earlier
@@ -447,10 +455,14 @@ class PodHistory:
     def _add_containers(
         self, requests: Mapping[str, Floats], limits: Mapping[str, Floats], no_request: float
     ) -> tuple[Floats, Floats]:
-        request = np.sum(list(requests.values()), axis=0) if requests else self._repeat(no_request)
-        if limits and requests.keys() <= limits.keys():
-            return request, np.sum(list(limits.values()), axis=0)
-        return request, self._repeat(math.nan)
+        request = np.nansum(list(requests.values()), axis=0) if requests else self._repeat(no_request)
+        if not limits:
+            return request, self._repeat(math.nan)
+        limit = np.nansum(list(limits.values()), axis=0)
+        is_limited = limit > 0
+        for container, values in requests.items():
+            is_limited &= np.isnan(values) | np.isfinite(limits.get(container, math.nan))
+        return request, np.where(is_limited, limit, math.nan)
 
     def _repeat(self, value: float) -> Floats:
         return np.broadcast_to(value, len(self._grid))
@@ -461,9 +473,15 @@ class PodHistory:
             return self._settings[metric, matchers]
         settings: ContainerSettings = {}
         changed = set[str]()
-        for labels, value in self._query_cluster(metric, ("container", "exported_container"), matchers):
+        uids = defaultdict[tuple[PodName, str], set[str]](set)
+        for labels, value in self._query_cluster(metric, ("container", "exported_container", "uid"), matchers):
             if (pod := pod_from_labels(labels)) and value > 0:
-                values = settings.setdefault(pod, {}).setdefault(container_from_labels(labels), self._repeat(value))
+                container = container_from_labels(labels)
+                if metric in (REQUESTS, LIMITS) and "uid" in labels and pod in self._uids:
+                    if labels["uid"] not in self._uids[pod]:  # This pod of that name was never scheduled.
+                        continue
+                    uids[pod, container].add(labels["uid"])
+                values = settings.setdefault(pod, {}).setdefault(container, self._repeat(value))
                 if values[0] != value:  # The exporter was replaced too.
                     changed.add(pod[1])
         if settings:
@@ -471,8 +489,23 @@ class PodHistory:
                 for (pod, container), values in self._read_changes(metric, matchers, changed).items():
                     if container in settings.get(pod, {}):
                         settings[pod][container] = _fill_setting(values)
+                self._restrict_to_lifetimes(settings, uids)
         self._settings[metric, matchers] = settings
         return settings
+
+    def _restrict_to_lifetimes(
+        self, settings: ContainerSettings, uids: Mapping[tuple[PodName, str], set[str]]
+    ) -> None:
+        """Remove a setting from the windows in which its pod's name belonged to a pod without it."""
+        reused = {pod: self._uids[pod] for (pod, _), with_setting in uids.items() if with_setting != self._uids[pod]}
+        lifetimes = self._follow_label("uid", reused)
+        for (pod, container), with_setting in uids.items():
+            if pod not in lifetimes:
+                continue
+            applies = np.full(len(self._grid), np.nan)
+            for uid, windows in lifetimes[pod].items():
+                applies[windows] = uid in with_setting
+            settings[pod][container] = np.where(_fill_setting(applies), settings[pod][container], np.nan)
 
     def _read_changes(self, metric: str, matchers: str, changed: set[str]) -> dict[tuple[PodName, str], Floats]:
         """Read a setting at the end of each window, for the pods in `changed` and those whose series vary."""
@@ -517,33 +550,35 @@ class PodHistory:
         names = (strip_port(labels.get(label, "")) for label in ("exported_node", *self._options.node_labels))
         return next((hosts.get(name, "") for name in names if name), "")
 
-    def _read_moves(self) -> dict[PodName, dict[str, npt.NDArray[np.bool_]]]:
-        """Place each pod that moved on the node that kube-state-metrics reported last before the end of a window."""
+    def _follow_label(
+        self, label: str, values: Mapping[PodName, set[str]]
+    ) -> dict[PodName, dict[str, npt.NDArray[np.bool_]]]:
+        """For the pods with several values of a label, flag which one was reported last before each window's end."""
         grid = self._grid
-        names = sorted({name for (_, name), nodes in self._nodes.items() if len(nodes) > 1})
+        names = sorted({name for (_, name), of_pod in values.items() if len(of_pod) > 1})
         first = grid.start + grid.seconds
         step = timedelta(seconds=grid.seconds)
         reported = defaultdict[PodName, dict[str, Floats]](dict)
         for start in range(0, len(names), _PODS_PER_QUERY):
             chunk = names[start : start + _PODS_PER_QUERY]
             selectors = (
-                build_selector("kube_pod_info", self._options.match, match_any(label, chunk))
-                for label in ("pod", "exported_pod")
+                build_selector("kube_pod_info", self._options.match, match_any(pod_label, chunk))
+                for pod_label in ("pod", "exported_pod")
             )
             times = " or ".join(f"timestamp({selector})" for selector in selectors)
-            promql = f"max by ({join_labels((*IDENTITY_LABELS, *ORIGIN_LABELS, self._node_label))}) ({times})"
+            promql = f"max by ({join_labels((*IDENTITY_LABELS, *ORIGIN_LABELS, label))}) ({times})"
             for series in self._source(promql, to_datetime(first), to_datetime(grid.end), step):
                 pod = pod_from_labels(series.labels)
-                node = series.labels.get(self._node_label, "")
-                if pod and node in self._nodes.get(pod, ()) and self.targets.is_monitoring(series.labels, pod[0]):
-                    latest = reported[pod].setdefault(node, np.zeros(len(grid)))
+                value = series.labels.get(label, "")
+                if pod and value in values.get(pod, ()) and self.targets.is_monitoring(series.labels, pod[0]):
+                    latest = reported[pod].setdefault(value, np.zeros(len(grid)))
                     index = np.rint((series.times - first) / grid.seconds).astype(np.intp).clip(0, len(grid) - 1)
                     latest[index] = np.fmax(latest[index], series.values)
-        moves = {}
-        for pod, by_node in reported.items():
-            newest = np.max(list(by_node.values()), axis=0)
-            moves[pod] = {node: (latest == newest) & (latest > 0) for node, latest in by_node.items()}
-        return moves
+        windows = {}
+        for pod, by_value in reported.items():
+            newest = np.max(list(by_value.values()), axis=0)
+            windows[pod] = {value: (latest == newest) & (latest > 0) for value, latest in by_value.items()}
+        return windows
 
     def _read_owners(self) -> dict[PodName, Workload]:
         if "kube_pod_owner" not in self._survey.series:

@@ -110,6 +110,19 @@ def test_a_request_after_the_kill_does_not_cover_the_burst() -> None:
     assert tell(node) == ["memory neighbour hog web:oom_kill"]
 
 
+@pytest.mark.parametrize(("request_gib", "culprit"), [(0.5, "hog"), (14, "sudden")])
+def test_a_usual_burst_does_not_charge_a_sudden_rise_to_a_slow_one(request_gib: float, culprit: str) -> None:
+    node, web, hog, big = sketch(n_steps=240)
+    sudden = node.add("b/deployment/sudden", is_service=False)
+    for pod, request in ((hog, 9.5), (big, 8), (sudden, request_gib)):
+        pod.record = pod.record._replace(memory_request=request * GIB)
+    big[P.RSS] = np.linspace(3.5, 7.9, 240) * GIB
+    hog[P.RSS][np.r_[20:32, 50:62, 216:221]] = 9 * GIB
+    sudden[P.RSS][212:221] = 13.5 * GIB
+    node.end(web, 219)
+    assert tell(node) == [f"memory neighbour {culprit} web:oom_kill"]
+
+
 def test_a_burst_that_killed_before_is_not_excused() -> None:
     node, web, hog, big = sketch(n_steps=1200)
     big[P.RSS] = np.linspace(16, 21, 1200) * GIB
