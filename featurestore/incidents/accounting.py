@@ -276,9 +276,9 @@ def measure_amount_growth(ledger: UsageLedger, episode: Episode) -> UsageGrowth:
     own = np.fmax(after - ledger.claimed[:, base], 0)
     of_pods = own.sum()
     if precedent := _find_precedent(ledger, episode, after, base, peak):
-        base, may_be_blamed = precedent
+        base, is_leak = precedent
         since_precedent = np.fmax(after - ledger.claimed[:, base], 0)
-        own = np.where(may_be_blamed, since_precedent, np.minimum(own, since_precedent))
+        own = np.where(is_leak, since_precedent, np.minimum(own, since_precedent))
         of_pods = since_precedent.sum()
     outside = float(np.fmax(total[peak] - total[base] - of_pods, 0))
     starts = [_find_start(row, base, peak) for row in ledger.claimed]
@@ -344,10 +344,11 @@ def _find_start(usage: Floats, base: int, peak: int) -> int:
 def _find_precedent(
     ledger: UsageLedger, episode: Episode, after: Floats, base: int, peak: int
 ) -> tuple[int, Mask] | None:
-    """If a usual burst only tops up a leak, return the column of a burst that fitted, and whose rise since counts.
+    """If a usual burst only tops up leaks, return the column of an earlier burst that fitted, and who has leaked.
 
     A leak is a clear rise that goes on in each third of the time since that burst, at half its mean pace or more,
-    and is still there at the peak. A rise within its request does not excuse any above one.
+    and is still there at the peak. Leaks must be most of the growth since that burst. A rise within its request does
+    not excuse any above one.
     """
     recent_growth = after - ledger.claimed[:, base]
     burster = int(recent_growth.argmax())
@@ -368,9 +369,11 @@ def _find_precedent(
         rises = np.diff(ledger.claimed[:, thirds])
         is_steady = rises.min(axis=1) >= rises.mean(axis=1) / 2
         is_clear = kept - ledger.claimed[:, column] >= _CLEAR_RISE * after.sum()
-        growth = np.maximum(recent_growth, after - ledger.claimed[:, column])
-        is_reserved = excess[burster] == 0 and growth.clip(0, excess).sum() <= _NOISE * after.sum()
+        growth = (after - ledger.claimed[:, column]).clip(min=0)
+        unreserved = np.maximum(recent_growth, growth).clip(max=excess)
+        is_reserved = excess[burster] == 0 and unreserved.sum() <= _NOISE * after.sum()
         may_be_blamed = (excess > 0) | is_reserved
-        if (may_be_blamed & is_steady & is_clear).any():
-            return column, may_be_blamed
+        is_leak = may_be_blamed & is_steady & is_clear
+        if growth[is_leak].sum() > growth.sum() / 2:
+            return column, is_leak
     return None

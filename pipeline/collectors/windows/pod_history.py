@@ -498,14 +498,15 @@ class PodHistory:
     ) -> None:
         """Remove a setting from the windows in which its pod's name belonged to a pod without it."""
         reused = {pod: self._uids[pod] for (pod, _), with_setting in uids.items() if with_setting != self._uids[pod]}
-        lifetimes = self._follow_label("uid", reused)
-        for (pod, container), with_setting in uids.items():
-            if pod not in lifetimes:
-                continue
-            applies = np.full(len(self._grid), np.nan)
-            for uid, windows in lifetimes[pod].items():
-                applies[windows] = uid in with_setting
-            settings[pod][container] = np.where(_fill_setting(applies), settings[pod][container], np.nan)
+        for pod, lifetimes in self._follow_label("uid", reused).items():
+            numbers = {uid: number for number, uid in enumerate(lifetimes)}
+            current = np.full(len(self._grid), np.nan)
+            for uid, windows in lifetimes.items():
+                current[windows] = numbers[uid]
+            current = _fill_setting(current)
+            for container, values in settings[pod].items():
+                with_setting = [numbers[uid] for uid in uids.get((pod, container), numbers) if uid in numbers]
+                settings[pod][container] = np.where(np.isin(current, with_setting), values, np.nan)
 
     def _read_changes(self, metric: str, matchers: str, changed: set[str]) -> dict[tuple[PodName, str], Floats]:
         """Read a setting at the end of each window, for the pods in `changed` and those whose series vary."""

@@ -90,14 +90,22 @@ def sketch_usual_burst() -> tuple[SketchedNode, SketchedPod]:
     return node, big
 
 
-@pytest.mark.parametrize(("freed_at", "culprit"), [(1190, "hog"), (1200, "decoy")])
-def test_a_leak_passes_no_blame_to_a_pod_within_its_request(freed_at: int, culprit: str) -> None:
+@pytest.mark.parametrize("freed_at", [1190, 1200])
+def test_a_leak_passes_no_blame_to_a_pod_within_its_request(freed_at: int) -> None:
     node, big = sketch_usual_burst()
     decoy = node.add("b/deployment/decoy", is_service=False)
     decoy[P.RSS][:freed_at] = np.linspace(0.5, 5, freed_at) * GIB
     if freed_at == 1200:
         big[P.RSS] *= 16 / 21
-    assert tell(node) == [f"memory neighbour {culprit} web:oom_kill"]
+    assert tell(node) == ["memory neighbour hog web:oom_kill"]
+
+
+def test_a_small_leak_passes_no_blame_to_an_old_step() -> None:
+    node, big = sketch_usual_burst()
+    big.record = big.record._replace(memory_request=15 * GIB)
+    big[P.RSS] = np.where(np.arange(1200) < 300, 2.0, 16.0) * GIB
+    node.add("b/deployment/decoy", is_service=False)[P.RSS] = np.linspace(0.5, 5, 1200) * GIB
+    assert tell(node) == ["memory neighbour hog web:oom_kill"]
 
 
 def test_a_request_after_the_kill_does_not_cover_the_burst() -> None:
@@ -110,8 +118,8 @@ def test_a_request_after_the_kill_does_not_cover_the_burst() -> None:
     assert tell(node) == ["memory neighbour hog web:oom_kill"]
 
 
-@pytest.mark.parametrize(("request_gib", "culprit"), [(0.5, "hog"), (14, "sudden")])
-def test_a_usual_burst_does_not_charge_a_sudden_rise_to_a_slow_one(request_gib: float, culprit: str) -> None:
+@pytest.mark.parametrize("request_gib", [0.5, 14])
+def test_a_usual_burst_does_not_charge_a_sudden_rise_to_a_slow_one(request_gib: float) -> None:
     node, web, hog, big = sketch(n_steps=240)
     sudden = node.add("b/deployment/sudden", is_service=False)
     for pod, request in ((hog, 9.5), (big, 8), (sudden, request_gib)):
@@ -120,7 +128,7 @@ def test_a_usual_burst_does_not_charge_a_sudden_rise_to_a_slow_one(request_gib: 
     hog[P.RSS][np.r_[20:32, 50:62, 216:221]] = 9 * GIB
     sudden[P.RSS][212:221] = 13.5 * GIB
     node.end(web, 219)
-    assert tell(node) == [f"memory neighbour {culprit} web:oom_kill"]
+    assert tell(node) == ["memory neighbour hog web:oom_kill"]
 
 
 def test_a_burst_that_killed_before_is_not_excused() -> None:
