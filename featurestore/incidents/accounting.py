@@ -348,7 +348,7 @@ def _find_precedent(
 
     A leak is a clear rise that goes on in each third of the time since that burst, at half its mean pace or more,
     and is still there at the peak. Leaks must be most of the growth since that burst. A rise within its request does
-    not excuse any above one.
+    not excuse any above one. If the burst is within its request, any clear rise above one counts like a leak.
     """
     recent_growth = after - ledger.claimed[:, base]
     burster = int(recent_growth.argmax())
@@ -362,18 +362,20 @@ def _find_precedent(
     reservations = Reservations(episode)
     requests = np.nan_to_num([reservations.measure(workload)[1] for workload in ledger.workloads])
     excess = (after - requests).clip(min=0)
+    clear_rise = _CLEAR_RISE * after.sum()
     kept = np.minimum(ledger.claimed[:, base], ledger.claimed[:, peak])
     for burst in fitted[:-1]:
         column = int(burst.start) + int(ledger.claimed[burster, burst].argmax())
         thirds = np.searchsorted(ledger.times, np.linspace(ledger.times[column], ledger.times[base], 4))
         rises = np.diff(ledger.claimed[:, thirds])
         is_steady = rises.min(axis=1) >= rises.mean(axis=1) / 2
-        is_clear = kept - ledger.claimed[:, column] >= _CLEAR_RISE * after.sum()
+        is_clear = kept - ledger.claimed[:, column] >= clear_rise
         growth = (after - ledger.claimed[:, column]).clip(min=0)
         unreserved = np.maximum(recent_growth, growth).clip(max=excess)
         is_reserved = excess[burster] == 0 and unreserved.sum() <= _NOISE * after.sum()
         may_be_blamed = (excess > 0) | is_reserved
         is_leak = may_be_blamed & is_steady & is_clear
-        if growth[is_leak].sum() > growth.sum() / 2:
-            return column, is_leak
+        takes_reserved_room = is_clear & (unreserved >= clear_rise) & (excess[burster] == 0)
+        if takes_reserved_room.any() or growth[is_leak].sum() > growth.sum() / 2:
+            return column, is_leak | takes_reserved_room
     return None

@@ -557,13 +557,14 @@ class PodHistory:
         """For the pods with several values of a label, flag which one was reported last before each window's end."""
         grid = self._grid
         names = sorted({name for (_, name), of_pod in values.items() if len(of_pod) > 1})
+        matchers = join_matchers(self._options.match, self._survey.without_impostors)
         first = grid.start + grid.seconds
         step = timedelta(seconds=grid.seconds)
         reported = defaultdict[PodName, dict[str, Floats]](dict)
         for start in range(0, len(names), _PODS_PER_QUERY):
             chunk = names[start : start + _PODS_PER_QUERY]
             selectors = (
-                build_selector("kube_pod_info", self._options.match, match_any(pod_label, chunk))
+                build_selector("kube_pod_info", matchers, match_any(pod_label, chunk))
                 for pod_label in ("pod", "exported_pod")
             )
             times = " or ".join(f"timestamp({selector})" for selector in selectors)

@@ -118,8 +118,8 @@ def test_a_request_after_the_kill_does_not_cover_the_burst() -> None:
     assert tell(node) == ["memory neighbour hog web:oom_kill"]
 
 
-@pytest.mark.parametrize("request_gib", [0.5, 14])
-def test_a_usual_burst_does_not_charge_a_sudden_rise_to_a_slow_one(request_gib: float) -> None:
+@pytest.mark.parametrize(("request_gib", "culprit"), [(0.5, "sudden"), (14, "hog")])
+def test_a_usual_burst_does_not_charge_a_sudden_rise_to_a_slow_one(request_gib: float, culprit: str) -> None:
     node, web, hog, big = sketch(n_steps=240)
     sudden = node.add("b/deployment/sudden", is_service=False)
     for pod, request in ((hog, 9.5), (big, 8), (sudden, request_gib)):
@@ -128,7 +128,7 @@ def test_a_usual_burst_does_not_charge_a_sudden_rise_to_a_slow_one(request_gib: 
     hog[P.RSS][np.r_[20:32, 50:62, 216:221]] = 9 * GIB
     sudden[P.RSS][212:221] = 13.5 * GIB
     node.end(web, 219)
-    assert tell(node) == ["memory neighbour hog web:oom_kill"]
+    assert tell(node) == [f"memory neighbour {culprit} web:oom_kill"]
 
 
 def test_a_burst_that_killed_before_is_not_excused() -> None:
