@@ -107,7 +107,7 @@ class Reservations:
         steps = episode.acute
         self._find_request = _find_working_request
         if episode.resource.is_amount:
-            steps = np.arange(max(episode.steps.start - 1, 0), episode.steps.stop)
+            steps = np.arange(episode.timeline.find_step(episode.start - SKEW_S), episode.steps.stop)
             self._find_request = _find_peak_request
         self._is_present = find_running(episode.timeline)[:, steps]
         self._usage = episode.usage[:, steps]
@@ -270,16 +270,17 @@ def measure_amount_growth(ledger: UsageLedger, episode: Episode) -> UsageGrowth:
     # Pods are sampled at other times than the node, and an exit ends the shortage.
     margin_s = max(SKEW_S / 2, step_s)
     near_peak = ledger.between(ledger.times[peak] - margin_s, ledger.times[peak] + margin_s + 1)
-    after = highest(ledger.claimed[:, near_peak])
+    claimed = highest(ledger.claimed[:, near_peak])
+    # A claim only excuses a workload. Nobody is charged for an amount that it no longer had.
+    after = np.fmin(claimed, highest(ledger.usage[:, np.r_[steps, near_peak]]))
 
     base = _find_base(ledger, level, peak)
     own = np.fmax(after - ledger.claimed[:, base], 0)
-    of_pods = own.sum()
     if precedent := _find_precedent(ledger, episode, after, base, peak):
         base, is_leak = precedent
         since_precedent = np.fmax(after - ledger.claimed[:, base], 0)
         own = np.where(is_leak, since_precedent, np.minimum(own, since_precedent))
-        of_pods = since_precedent.sum()
+    of_pods = np.fmax(claimed - ledger.claimed[:, base], 0).sum()
     outside = float(np.fmax(total[peak] - total[base] - of_pods, 0))
     starts = [_find_start(row, base, peak) for row in ledger.claimed]
     if episode.resource.is_cumulative:
@@ -362,8 +363,9 @@ def _find_precedent(
     reservations = Reservations(episode)
     requests = np.nan_to_num([reservations.measure(workload)[1] for workload in ledger.workloads])
     excess = (after - requests).clip(min=0)
+    is_burst_reserved = excess[burster] == 0 and recent_growth.clip(0, excess).sum() <= _NOISE * after.sum()
     clear_rise = _CLEAR_RISE * after.sum()
-    kept = np.minimum(ledger.claimed[:, base], ledger.claimed[:, peak])
+    kept = np.minimum.reduce([ledger.claimed[:, base], ledger.claimed[:, peak], after])
     for burst in fitted[:-1]:
         column = int(burst.start) + int(ledger.claimed[burster, burst].argmax())
         thirds = np.searchsorted(ledger.times, np.linspace(ledger.times[column], ledger.times[base], 4))
@@ -371,11 +373,11 @@ def _find_precedent(
         is_steady = rises.min(axis=1) >= rises.mean(axis=1) / 2
         is_clear = kept - ledger.claimed[:, column] >= clear_rise
         growth = (after - ledger.claimed[:, column]).clip(min=0)
-        unreserved = np.maximum(recent_growth, growth).clip(max=excess)
-        is_reserved = excess[burster] == 0 and unreserved.sum() <= _NOISE * after.sum()
+        unreserved = np.minimum(growth, excess)
+        is_reserved = is_burst_reserved and unreserved.sum() <= _NOISE * after.sum()
         may_be_blamed = (excess > 0) | is_reserved
         is_leak = may_be_blamed & is_steady & is_clear
-        takes_reserved_room = is_clear & (unreserved >= clear_rise) & (excess[burster] == 0)
+        takes_reserved_room = is_clear & (unreserved >= clear_rise) & is_burst_reserved
         if takes_reserved_room.any() or growth[is_leak].sum() > growth.sum() / 2:
             return column, is_leak | takes_reserved_room
     return None

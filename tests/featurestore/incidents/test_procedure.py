@@ -131,6 +131,32 @@ def test_a_usual_burst_does_not_charge_a_sudden_rise_to_a_slow_one(request_gib: 
     assert tell(node) == [f"memory neighbour {culprit} web:oom_kill"]
 
 
+@pytest.mark.parametrize("request_gib", [0.5, 22])
+def test_a_pod_that_has_left_is_not_charged_for_its_claim(request_gib: float) -> None:
+    node, web, hog, big = sketch(n_steps=240)
+    hog.record = hog.record._replace(memory_request=request_gib * GIB)
+    big.record = big.record._replace(memory_request=10 * GIB)
+    big[P.RSS] = np.interp(range(240), [20, 185], [0.5, 8]) * GIB
+    node.end(big, 200, ReportedStatus.RESTARTED, 1)
+    big.remove(slice(201, None))
+    node.add("c/deployment/steady")[P.RSS][:] = 8 * GIB
+    hog[P.RSS][np.r_[20:32, 50:62]] = 20 * GIB
+    hog[P.RSS][216:221] = 22 * GIB
+    node.end(web, 219)
+    assert tell(node)[-1] == "memory neighbour hog web:oom_kill"
+
+
+def test_a_reserved_burst_excuses_no_other_burst() -> None:
+    node, web, hog, big = sketch(n_steps=240)
+    reserved = node.add("b/deployment/reserved", is_service=False)
+    reserved.record = reserved.record._replace(memory_request=13 * GIB)
+    reserved[P.RSS][np.r_[20:32, 50:62, 216:221]] = 13 * GIB
+    hog[P.RSS][np.r_[20:32, 216:221]] = 12 * GIB
+    big[P.RSS] = np.where(np.arange(240) < 100, 0.5, 5.0) * GIB
+    node.end(web, 219)
+    assert tell(node) == ["memory neighbour reserved hog web:oom_kill"]
+
+
 def test_a_burst_that_killed_before_is_not_excused() -> None:
     node, web, hog, big = sketch(n_steps=1200)
     big[P.RSS] = np.linspace(16, 21, 1200) * GIB
