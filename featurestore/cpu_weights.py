@@ -1,4 +1,4 @@
-"""The CPU time that a pod can win against another on a full node. Incidents and pairs use this one rule.
+"""The CPU time that a pod can win against another on a full node. Incidents and pairs share these rules.
 
 The kernel shares CPU time by request, but only among the pods of one cgroup. Each Guaranteed pod competes with the
 Burstable pods as a group, so a small request proves nothing if either pod is Guaranteed. The group of BestEffort pods
@@ -13,8 +13,8 @@ import numpy as np
 
 from featurestore.array_types import Floats, Mask, Singles
 
-#: The kubelet gives a pod without any request the weight of this many cores.
-_BEST_EFFORT_CORES: Final = 0.002
+#: The kubelet gives a pod without a CPU request the weight of this many cores.
+_MIN_CORES: Final = 0.002
 #: With cgroup v2, any request of up to this many cores gets the lowest weight.
 _LOWEST_WEIGHT_CORES: Final = 0.026
 
@@ -23,12 +23,17 @@ def find_weight(cpu_request: Floats | Singles, memory_request: Floats | Singles)
     """Return the weights of pods in cores: 0 for BestEffort, and NaN if the CPU request is unknown.
 
     Examples:
-        >>> find_weight(np.array([0.5, 0.001, 0, 0]), np.array([0, 0, 1e6, 0]))
-        array([0.5  , 0.026, 0.026, 0.   ])
+        >>> find_weight(np.array([0.5, 0, 0]), np.array([0, 1e6, 0]))
+        array([0.5  , 0.002, 0.   ])
     """
     has_request = (cpu_request > 0) | (memory_request > 0)
-    weight = np.where(has_request, np.maximum(cpu_request, _LOWEST_WEIGHT_CORES), cpu_request)
+    weight = np.where(has_request, np.maximum(cpu_request, _MIN_CORES), cpu_request)
     return np.asarray(weight, np.float64)
+
+
+def round_up(weight: Floats) -> Floats:
+    """Return the most that pods can weigh. It overstates a tiny pod, but bounds what many of them win together."""
+    return np.where(weight > 0, np.maximum(weight, _LOWEST_WEIGHT_CORES), weight)
 
 
 def measure_priority(weight: Floats, victim_weight: Floats | float, may_be_guaranteed: Mask) -> Floats:
@@ -43,8 +48,8 @@ def measure_priority(weight: Floats, victim_weight: Floats | float, may_be_guara
         >>> measure_priority(np.array([0.25, 0.25, 0, np.nan]), 1.0, np.array([False, True, True, False])).round(3)
         array([0.4  , 1.   , 0.004, 1.   ])
     """
-    cores = np.maximum(weight, _BEST_EFFORT_CORES)
-    share = cores / (cores + np.maximum(victim_weight, _BEST_EFFORT_CORES))
+    cores = np.maximum(weight, _MIN_CORES)
+    share = cores / (cores + np.maximum(victim_weight, _MIN_CORES))
     priority = np.nan_to_num(2 * share, nan=1.0)
     may_win_more = may_be_guaranteed & (weight > 0)
     return np.asarray(np.where(may_win_more, np.maximum(priority, 1.0), priority))

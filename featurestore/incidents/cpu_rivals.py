@@ -8,7 +8,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from featurestore.array_types import Floats
-from featurestore.cpu_weights import find_weight, measure_priority
+from featurestore.cpu_weights import find_weight, measure_priority, round_up
 from featurestore.incidents.victims import Episode, PodHarm
 from featurestore.records.incidents import IncidentConsumer, SharedResource
 from pipeline.node_timeline import TimelinePod
@@ -40,7 +40,7 @@ def sum_weights(episode: Episode, workload: str) -> float:
 def _list_weights(pods: Sequence[TimelinePod]) -> Floats:
     cpu_requests = np.array([pod.cpu_request for pod in pods])
     memory_requests = np.array([pod.memory_request for pod in pods])
-    return find_weight(cpu_requests, memory_requests)
+    return round_up(find_weight(cpu_requests, memory_requests))
 
 
 def _measure_priority(episode: Episode, hurt: Sequence[TimelinePod], workload: str) -> float:

@@ -7,7 +7,7 @@ import pandas as pd
 from scipy import sparse
 
 from featurestore.array_types import Floats, Ints, Mask, Singles
-from featurestore.cpu_weights import measure_priority
+from featurestore.cpu_weights import measure_priority, round_up
 from featurestore.windows.panel.panel import Panel
 from featurestore.windows.types import BUSY_ACTIVITY, CURVATURE, MAX_ACTIVITY, RESOURCES
 
@@ -141,9 +141,10 @@ class Activity:
         weight = panel.pod_weight[rows]
         weight = np.where(np.isnan(weight), panel.cpu_weight[workload], weight)
         entry = np.arange(len(nearby.activity)).repeat(np.diff(nearby.members.indptr))
-        joint_weight = np.bincount(entry, weight)[entry]
+        rounded = round_up(weight)
+        of_siblings = np.bincount(entry, rounded)[entry] - rounded
         # Pods that match the victim only together do not give way, but none of them has an advantage either.
-        joint_weight = np.minimum(joint_weight, panel.cpu_weight[victim])
+        joint_weight = np.minimum(weight + of_siblings, panel.cpu_weight[victim])
         may_be_guaranteed = (panel.pod_request[rows] >= panel.pod_limit[rows]) | panel.may_be_guaranteed[victim]
         priority = measure_priority(np.fmax(weight, joint_weight), panel.cpu_weight[victim], may_be_guaranteed)
         cores = self.usage[rows, 0] + 1e-9

@@ -83,7 +83,7 @@ def test_the_weights_of_small_burstable_pods_add_up(requests):
     always = np.ones(100)
     waiting = {"cpu_pressure": 0.2, "cpu_full_pressure": 0.2, "node_cpu_cores": 8.0}
     windows = to_windows(
-        pod("web", "a", cpu_cores=0.4 * always, cpu_request_cores=0.1, **waiting),
+        pod("web", "a", cpu_cores=0.4 * always, cpu_request_cores=0.08, **waiting),
         replicate(pod("hog", "a", cpu_cores=1.75 * always, **requests), 4),
     )
     [pair] = analyze_windows(windows).pairs.to_pylist()

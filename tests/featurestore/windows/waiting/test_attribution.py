@@ -25,9 +25,9 @@ def fit(*pods):
     return {part: seconds.sum() for part, seconds in hourly_s.items()}
 
 
-def steady_pair(**changes):
+def steady_pair(hog_request=0.1, **changes):
     values = {"cpu_cores": 0.1, "cpu_pressure": 0.12 * ALWAYS, "node_cpu_cores": 1.0, "cpu_request_cores": 0.1}
-    return pod("web", "a", **values | changes), pod("hog", "a", cpu_cores=0.5 * ALWAYS, cpu_request_cores=0.1)
+    return pod("web", "a", **values | changes), pod("hog", "a", cpu_cores=0.5 * ALWAYS, cpu_request_cores=hog_request)
 
 
 def test_the_queue_is_close_to_erlangs_formula():
@@ -59,7 +59,7 @@ def test_waiting_for_io_is_attributed_by_disk_usage():
         ({"throttled_ratio": 0.06}, {"crowding": 0.05, "unexplained": 0.01, "cpu_limit": 0.06}),
         ({"node_busy_ratio": 1.0}, {"crowding": 0.06, "unexplained": 0.06}),
         # The hog competes with 0.2 of its 0.5 cores, and a queue at 30 % utilisation waits 3/7 s per CPU second.
-        ({"cpu_request_cores": 0.4}, {"crowding": 0.2 / 7, "unexplained": 0.12 - 0.2 / 7}),
+        ({"hog_request": 0.025}, {"crowding": 0.2 / 7, "unexplained": 0.12 - 0.2 / 7}),
         ({"node_cpu_cores": 32.0}, {"unexplained": 0.12}),
         ({"node_cpu_cores": np.nan, "memory_pressure": 0.3}, {"unexplained": 0.12, "memory": 0.3}),
         ({"cpu_full_pressure": 0.03}, {"crowding": 0.03, "own_threads": 0.09}),
@@ -122,7 +122,7 @@ def test_a_pod_of_low_weight_that_takes_the_idle_time_does_not_hide_the_aggresso
 
 
 def test_a_steady_pod_of_low_weight_is_not_blamed_for_a_long_wait():
-    pairs = judge(*steady_pair(cpu_request_cores=2.0, cpu_cores=0.02, cpu_pressure=0.02 * ALWAYS))
+    pairs = judge(*steady_pair(hog_request=0.005, cpu_cores=0.02, cpu_pressure=0.02 * ALWAYS))
     assert pairs.loc["hog", "verdict"] == "unknown"
 
 
