@@ -260,19 +260,19 @@ def measure_amount_growth(ledger: UsageLedger, episode: Episode) -> UsageGrowth:
     if episode.resource.is_reserved:
         ledger = _ignore_old_starts(ledger, episode.start)
     level = ledger.claimed.sum(axis=0)
+    unused_claims = (ledger.claimed - ledger.usage).sum(axis=0)
     total = ledger.total if episode.resource.limits_node(episode.timeline, episode.steps) else level * np.nan
     if np.isfinite(total[steps]).any():
-        total = fill_forward(total) + (ledger.claimed - ledger.usage).sum(axis=0)
+        total = fill_forward(total) + unused_claims
         level = total
     if episode.resource.is_cumulative:
         level = level - quantile(level[: steps.stop], 0)
-    peak = steps.start + int(np.nanargmax(level[steps]))
+    # A claim only raises the baseline. The peak, and what each workload had then, are as measured.
+    peak = steps.start + int(np.nanargmax((level - unused_claims)[steps]))
     # Pods are sampled at other times than the node, and an exit ends the shortage.
     margin_s = max(SKEW_S / 2, step_s)
     near_peak = ledger.between(ledger.times[peak] - margin_s, ledger.times[peak] + margin_s + 1)
-    claimed = highest(ledger.claimed[:, near_peak])
-    # A claim only excuses a workload. Nobody is charged for an amount that it no longer had.
-    after = np.fmin(claimed, highest(ledger.usage[:, np.r_[steps, near_peak]]))
+    after = highest(ledger.usage[:, near_peak])
 
     base = _find_base(ledger, level, peak)
     own = np.fmax(after - ledger.claimed[:, base], 0)
@@ -280,7 +280,7 @@ def measure_amount_growth(ledger: UsageLedger, episode: Episode) -> UsageGrowth:
         base, is_leak = precedent
         since_precedent = np.fmax(after - ledger.claimed[:, base], 0)
         own = np.where(is_leak, since_precedent, np.minimum(own, since_precedent))
-    of_pods = np.fmax(claimed - ledger.claimed[:, base], 0).sum()
+    of_pods = np.fmax(highest(ledger.claimed[:, near_peak]) - ledger.claimed[:, base], 0).sum()
     outside = float(np.fmax(total[peak] - total[base] - of_pods, 0))
     starts = [_find_start(row, base, peak) for row in ledger.claimed]
     if episode.resource.is_cumulative:
@@ -349,7 +349,8 @@ def _find_precedent(
 
     A leak is a clear rise that goes on in each third of the time since that burst, at half its mean pace or more,
     and is still there at the peak. Leaks must be most of the growth since that burst. A rise within its request does
-    not excuse any above one. If the burst is within its request, any clear rise above one counts like a leak.
+    not excuse any above one. If the burst is within its request, a clear rise above one counts like a leak, unless
+    the last rise above the requests was larger.
     """
     recent_growth = after - ledger.claimed[:, base]
     burster = int(recent_growth.argmax())
@@ -363,7 +364,8 @@ def _find_precedent(
     reservations = Reservations(episode)
     requests = np.nan_to_num([reservations.measure(workload)[1] for workload in ledger.workloads])
     excess = (after - requests).clip(min=0)
-    is_burst_reserved = excess[burster] == 0 and recent_growth.clip(0, excess).sum() <= _NOISE * after.sum()
+    is_burst_reserved = excess[burster] == 0
+    recent_excess = recent_growth.clip(0, excess).sum()
     clear_rise = _CLEAR_RISE * after.sum()
     kept = np.minimum.reduce([ledger.claimed[:, base], ledger.claimed[:, peak], after])
     for burst in fitted[:-1]:
@@ -374,10 +376,10 @@ def _find_precedent(
         is_clear = kept - ledger.claimed[:, column] >= clear_rise
         growth = (after - ledger.claimed[:, column]).clip(min=0)
         unreserved = np.minimum(growth, excess)
-        is_reserved = is_burst_reserved and unreserved.sum() <= _NOISE * after.sum()
+        is_reserved = is_burst_reserved and max(unreserved.sum(), recent_excess) <= _NOISE * after.sum()
         may_be_blamed = (excess > 0) | is_reserved
         is_leak = may_be_blamed & is_steady & is_clear
-        takes_reserved_room = is_clear & (unreserved >= clear_rise) & is_burst_reserved
+        takes_reserved_room = is_clear & (unreserved >= max(clear_rise, recent_excess)) & is_burst_reserved
         if takes_reserved_room.any() or growth[is_leak].sum() > growth.sum() / 2:
             return column, is_leak | takes_reserved_room
     return None

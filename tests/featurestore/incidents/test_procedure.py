@@ -157,6 +157,29 @@ def test_a_reserved_burst_excuses_no_other_burst() -> None:
     assert tell(node) == ["memory neighbour reserved hog web:oom_kill"]
 
 
+@pytest.mark.parametrize("exit_step", range(184, 189))
+def test_an_expiring_claim_does_not_hide_the_peak(exit_step: int) -> None:
+    node, web, hog, big = sketch(n_steps=240)
+    decoy = node.add("b/deployment/decoy", is_service=False)
+    decoy[P.RSS][: exit_step + 1] = 25 * GIB
+    node.end(decoy, exit_step, ReportedStatus.RESTARTED, 1)
+    big[P.RSS] = np.where(np.arange(240) < 200, 4.0, 6.0) * GIB
+    hog[P.RSS][218:221] = 23.5 * GIB
+    node.end(web, 219)
+    assert tell(node)[-1] == "memory neighbour hog web:oom_kill"
+
+
+def test_growing_further_passes_no_blame_to_a_reserved_burst() -> None:
+    node, web, hog, big = sketch(n_steps=240)
+    big.record = big.record._replace(memory_request=20 * GIB)
+    big[P.RSS][:] = GIB
+    big[P.RSS][np.r_[20:32, 50:62, 216:221]] = 19 * GIB
+    hog[P.RSS][100:] = 10 * GIB
+    hog[P.RSS][216:] = 11 * GIB
+    node.end(web, 219)
+    assert tell(node) == ["memory neighbour hog web:oom_kill"]
+
+
 def test_a_burst_that_killed_before_is_not_excused() -> None:
     node, web, hog, big = sketch(n_steps=1200)
     big[P.RSS] = np.linspace(16, 21, 1200) * GIB
