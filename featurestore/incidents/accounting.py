@@ -257,24 +257,27 @@ def measure_amount_growth(ledger: UsageLedger, episode: Episode) -> UsageGrowth:
     if steps.start == steps.stop:
         nothing = np.zeros(len(ledger.workloads))
         return UsageGrowth(nothing, nothing, nothing, nothing, 0.0, 0.0, episode.start)
-    if episode.resource.is_reserved:
-        ledger = _ignore_old_starts(ledger, episode.start)
-    level = ledger.claimed.sum(axis=0)
-    unused_claims = (ledger.claimed - ledger.usage).sum(axis=0)
+    level = ledger.usage.sum(axis=0)
     total = ledger.total if episode.resource.limits_node(episode.timeline, episode.steps) else level * np.nan
     if np.isfinite(total[steps]).any():
-        total = fill_forward(total) + unused_claims
+        total = fill_forward(total)
         level = total
     if episode.resource.is_cumulative:
         level = level - quantile(level[: steps.stop], 0)
-    # A claim only raises the baseline. The peak, and what each workload had then, are as measured.
-    peak = steps.start + int(np.nanargmax((level - unused_claims)[steps]))
+    peak = steps.start + _find_peak(level[steps], ledger.times[steps] <= harmed_at[0])
     # Pods are sampled at other times than the node, and an exit ends the shortage.
     margin_s = max(SKEW_S / 2, step_s)
     near_peak = ledger.between(ledger.times[peak] - margin_s, ledger.times[peak] + margin_s + 1)
     after = highest(ledger.usage[:, near_peak])
 
-    base = _find_base(ledger, level, peak)
+    # Claims only raise the baseline. One that has expired by the peak would look like a fall in usage.
+    lasting_claims = np.minimum(ledger.claimed, ledger.claimed[:, [peak]])
+    ledger = replace(ledger, claimed=np.maximum(ledger.usage, lasting_claims))
+    if episode.resource.is_reserved:
+        ledger = _ignore_old_starts(ledger, episode.start)
+    unused_claims = (ledger.claimed - ledger.usage).sum(axis=0)
+    total = total + unused_claims
+    base = _find_base(ledger, level + unused_claims, peak)
     own = np.fmax(after - ledger.claimed[:, base], 0)
     if precedent := _find_precedent(ledger, episode, after, base, peak):
         base, is_leak = precedent
@@ -290,6 +293,13 @@ def measure_amount_growth(ledger: UsageLedger, episode: Episode) -> UsageGrowth:
     since = ledger.times[min(base, starts[own.argmax()])]
     growth = UsageGrowth(before, after, own, seconds, 0.0, outside, since)
     return replace(growth, rising=_list_rising(ledger, episode, growth))
+
+
+def _find_peak(level: Floats, is_before_harm: Mask) -> int:
+    """Return the position of the highest level, without the peaks after which the node emptied and filled again."""
+    runs = find_runs(level >= (1 - _CLEAR_RISE) * highest(level))
+    first = max((int(run.start) for run in runs if is_before_harm[run.start]), default=0)
+    return first + int(np.nanargmax(level[first:]))
 
 
 def _ignore_old_starts(ledger: UsageLedger, now: float) -> UsageLedger:

@@ -169,6 +169,26 @@ def test_an_expiring_claim_does_not_hide_the_peak(exit_step: int) -> None:
     assert tell(node)[-1] == "memory neighbour hog web:oom_kill"
 
 
+def test_an_expired_claim_does_not_hide_the_growth() -> None:
+    node, web, hog, big = sketch(n_steps=240)
+    decoy = node.add("b/deployment/decoy", is_service=False)
+    decoy[P.RSS][:188] = 26 * GIB
+    node.end(decoy, 187, ReportedStatus.RESTARTED, 1)
+    big[P.RSS] = np.where(np.arange(240) < 218, 6.0, 0.3) * GIB
+    big.remove(slice(192))
+    hog[P.RSS][218:221] = 29.5 * GIB
+    node.end(web, 219)
+    assert tell(node)[-1] == "memory neighbour hog web:oom_kill"
+
+
+def test_a_harmless_peak_just_before_is_not_blamed() -> None:
+    node, web, hog, big = sketch(n_steps=240)
+    big[P.RSS][200:217] = 29.5 * GIB
+    hog[P.RSS][218:221] = 14 * GIB
+    node.end(web, 219)
+    assert tell(node) == ["memory neighbour hog web:oom_kill"]
+
+
 def test_growing_further_passes_no_blame_to_a_reserved_burst() -> None:
     node, web, hog, big = sketch(n_steps=240)
     big.record = big.record._replace(memory_request=20 * GIB)
