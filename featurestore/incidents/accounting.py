@@ -264,13 +264,16 @@ def measure_amount_growth(ledger: UsageLedger, episode: Episode) -> UsageGrowth:
         level = total
     if episode.resource.is_cumulative:
         level = level - quantile(level[: steps.stop], 0)
-    peak = steps.start + _find_peak(level[steps], ledger.times[steps] <= harmed_at[0])
+    # A culprit goes on growing into the room that its victims have lost.
+    lost = _measure_lost(ledger, episode, steps)
+    demand = level + lost.sum(axis=0)
+    peak = steps.start + _find_peak(demand[steps], ledger.times[steps] <= harmed_at[0])
     # Pods are sampled at other times than the node, and an exit ends the shortage.
     margin_s = max(SKEW_S / 2, step_s)
     near_peak = ledger.between(ledger.times[peak] - margin_s, ledger.times[peak] + margin_s + 1)
-    after = highest(ledger.usage[:, near_peak])
+    after = highest((ledger.usage + lost)[:, near_peak])
 
-    # Claims only raise the baseline. One that has expired by the peak would look like a fall in usage.
+    # Other claims only raise the baseline. One that has expired by the peak would look like a fall in usage.
     lasting_claims = np.minimum(ledger.claimed, ledger.claimed[:, [peak]])
     ledger = replace(ledger, claimed=np.maximum(ledger.usage, lasting_claims))
     if episode.resource.is_reserved:
@@ -293,6 +296,15 @@ def measure_amount_growth(ledger: UsageLedger, episode: Episode) -> UsageGrowth:
     since = ledger.times[min(base, starts[own.argmax()])]
     growth = UsageGrowth(before, after, own, seconds, 0.0, outside, since)
     return replace(growth, rising=_list_rising(ledger, episode, growth))
+
+
+def _measure_lost(ledger: UsageLedger, episode: Episode, columns: slice) -> Floats:
+    """Return what the casualties of an episode have lost since the start of some columns, shaped like the usage."""
+    casualties = [casualty for casualty in episode.shortage.casualties if episode.start <= casualty.at < episode.end]
+    is_hit = np.isin(ledger.workloads, [episode.timeline.pods[casualty.row].workload for casualty in casualties])
+    unused = ledger.claimed - ledger.usage
+    lost = (unused - unused[:, [columns.start]]).clip(min=0)
+    return np.asarray(lost * is_hit[:, np.newaxis])
 
 
 def _find_peak(level: Floats, is_before_harm: Mask) -> int:
