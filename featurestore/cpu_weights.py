@@ -2,7 +2,7 @@
 
 The kernel shares CPU time by request, but only among the pods of one cgroup. Each Guaranteed pod competes with the
 Burstable pods as a group, so a small request proves nothing if either pod is Guaranteed. The group of BestEffort pods
-has the lowest weight, and gives way to both. A workload gives way only if its pods on the node do so together.
+has the lowest weight, and runs after both. The weights of a workload's pods on one node add up.
 
 A priority only divides blame. It neither refutes a measured slowdown nor clears a pod.
 """

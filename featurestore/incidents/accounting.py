@@ -100,7 +100,7 @@ class UsageGrowth:
 
 
 class Reservations:
-    """What the workloads requested while they took the resource of an episode."""
+    """The total request of each workload during an episode."""
 
     def __init__(self, episode: Episode) -> None:
         pods = episode.timeline.pods
@@ -389,13 +389,13 @@ def _find_precedent(
     is_burst_reserved = excess[burster] == 0
     recent_excess = recent_growth.clip(0, excess).sum()
     clear_rise = _CLEAR_RISE * after.sum()
-    kept = np.minimum.reduce([ledger.claimed[:, base], ledger.claimed[:, peak], after])
+    lasting_amount = np.minimum.reduce([ledger.claimed[:, base], ledger.claimed[:, peak], after])
     for burst in fitted[:-1]:
         column = int(burst.start) + int(ledger.claimed[burster, burst].argmax())
         thirds = np.searchsorted(ledger.times, np.linspace(ledger.times[column], ledger.times[base], 4))
         rises = np.diff(ledger.claimed[:, thirds])
         is_steady = rises.min(axis=1) >= rises.mean(axis=1) / 2
-        is_clear = kept - ledger.claimed[:, column] >= clear_rise
+        is_clear = lasting_amount - ledger.claimed[:, column] >= clear_rise
         growth = (after - ledger.claimed[:, column]).clip(min=0)
         unreserved = np.minimum(growth, excess)
         is_reserved = is_burst_reserved and max(unreserved.sum(), recent_excess) <= _NOISE * after.sum()

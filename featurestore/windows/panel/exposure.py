@@ -143,7 +143,7 @@ class Activity:
         entry = np.arange(len(nearby.activity)).repeat(np.diff(nearby.members.indptr))
         rounded = round_up(weight)
         of_siblings = np.bincount(entry, rounded)[entry] - rounded
-        # Pods that match the victim only together do not give way, but none of them has an advantage either.
+        # Adding up can raise a low weight to that of the victim, but not above it.
         joint_weight = np.minimum(weight + of_siblings, panel.cpu_weight[victim])
         may_be_guaranteed = (panel.pod_request[rows] >= panel.pod_limit[rows]) | panel.may_be_guaranteed[victim]
         priority = measure_priority(np.fmax(weight, joint_weight), panel.cpu_weight[victim], may_be_guaranteed)
