@@ -51,11 +51,15 @@ def _build_history() -> MetricHistory:
         info(OWNER_RULE, "rule", namespace="shop", pod=pod, workload_type=kind, workload=name)
 
     placements = [("a", "n1", 0, 9999), ("b", "n2", 0, 9999), ("db", "n1", 0, MOVED_S), ("db", "n2", MOVED_S, 9999)]
-    for cluster, target in (("no-instance", {}), ("proxy", {"instance": "kubernetes.default.svc:443"})):
+    targets = {"no-instance": {}, "proxy": {"instance": "kubernetes.default.svc:443"}, "forged": {}}
+    for cluster, target in targets.items():
         for pod in ("a", "b", "db"):
             usage(cluster, pod, **target)
         for pod, node, since, until in placements:
             info("kube_pod_info", cluster, since, until, namespace="shop", pod=pod, node=node)
+    tenant = {"job": "pods", "instance": "10.1.0.6:80", "namespace": "evil", "pod": "forger"}
+    info("up", "forged", **tenant)
+    info("kube_pod_info", "forged", exported_namespace="shop", exported_pod="db", node="n1", **tenant)
 
     usage("pending", "a")
     exporter = {"namespace": "monitoring", "pod": "ksm", "node": "n9", "exported_namespace": "shop"}
@@ -107,12 +111,26 @@ def test_owners_come_from_the_recording_rule(client: PrometheusClient) -> None:
     assert _values_by_pod(_collect(client, "rule"), "workload") == expected
 
 
-@pytest.mark.parametrize("cluster", ["no-instance", "proxy"])
+@pytest.mark.parametrize("cluster", ["no-instance", "proxy", "forged"])
 def test_kube_pod_info_alone_follows_a_pod_that_moves(client: PrometheusClient, cluster: str) -> None:
     frame = _collect(client, cluster)
     assert _values_by_pod(frame, "node") == {"a": ["n1"], "b": ["n2"], "db": ["n1", "n2"]}
     on_first_node = ((frame["pod"] == "db") & (frame["node"] == "n1")).sum()
     assert on_first_node == pytest.approx(MOVED_S / 60, abs=1)
+
+
+def test_forged_placements_are_not_downloaded(client: PrometheusClient, monkeypatch: pytest.MonkeyPatch) -> None:
+    query_range = PrometheusClient.__call__
+    namespaces = set()
+
+    def record_namespaces(*arguments):
+        result = query_range(*arguments)
+        namespaces.update(series.labels.get("namespace") for series in result if "node" in series.labels)
+        return result
+
+    monkeypatch.setattr(PrometheusClient, "__call__", record_namespaces)
+    _collect(client, "forged")
+    assert namespaces == {"shop"}
 
 
 def test_a_pending_pod_is_not_on_the_node_of_kube_state_metrics(client: PrometheusClient) -> None:
