@@ -14,7 +14,7 @@ from jobs.runtime.periodic import PeriodicTask
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.clients.watch import WatchCache, WatchCacheGroup, namespaced_name
 from pipeline.collectors.disks import PATHS, parse_list_item
-from pipeline.disk_records import Claim, DiskPod
+from pipeline.disk_records import Claim, DiskPod, Reservation
 from pipeline.errors import BadInput
 from pipeline.objects import disks as disk_parsing
 from rules.disks.inventory import Inventory
@@ -121,4 +121,6 @@ def _decode_record(kind: str, raw: msgspec.Raw) -> tuple[_Key, disk_parsing.Disk
         raise BadInput(f"{kind}: not an object")
     if isinstance(record, DiskPod) and not record.claims:
         record = msgspec.structs.replace(record, labels={}, annotations={})  # Only its existence matters.
-    return (getattr(record, "namespace", ""), disk_parsing.record_name(record)), record
+    # A reservation is cluster-scoped. Its namespace is that of its pod, and can change.
+    namespace = "" if isinstance(record, Reservation) else getattr(record, "namespace", "")
+    return (namespace, disk_parsing.record_name(record)), record

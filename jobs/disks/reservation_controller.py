@@ -2,7 +2,7 @@
 
 It replaces csi-baremetal's own controller; the two must not run together. A Lease elects one active process. Each
 decision is written with optimistic concurrency, and the next one waits until the cache shows it, so that no capacity
-is reserved twice. Namespaces take turns, and a reservation is withdrawn once its pod or a claim is gone.
+is reserved twice. Namespaces take turns. Each reserved volume needs a claim of its own, which counts towards a quota.
 """
 
 import math
@@ -20,11 +20,13 @@ from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.clients.lease import Lease
 from pipeline.disk_records import DiskPod, Reservation
 from pipeline.errors import BadInput, SourceError
+from pipeline.objects.disks import parse_disk_object
 from rules.disks import automatic_taints
 from rules.disks.inventory import Inventory
 from rules.disks.plan import Plan, plan_volumes
 from rules.disks.reservations import decided_spec
 from rules.disks.taints import taint_of
+from rules.disks.volume_requests import volume_requests
 
 _log = structlog.get_logger(__name__)
 
@@ -139,11 +141,10 @@ class ReservationController:
         """Grant or reject one request for drive space, and return whether the result was saved."""
         path = api_paths.RESERVATIONS.path(None, reservation.name)
         current: dict[str, Any] = msgspec.json.decode(self._api.get(path))
-        spec = current.get("spec") or {}
-        if spec.get("Status") != reservation.status:
+        if parse_disk_object(current) != reservation:  # The cache is behind.
             return False
         plan = self._plan(reservation, inventory)
-        decided = decided_spec(spec, plan, inventory.node_ids)
+        decided = decided_spec(current["spec"], plan, inventory.node_ids)
         if decided is None:
             self._postpone(reservation.name)
             return False
@@ -169,6 +170,8 @@ class ReservationController:
         pod = _find_pod(reservation, inventory)
         if pod is None or reservation.status == "RESERVED":
             return Plan("REJECTED")
+        if not _has_claims(reservation, inventory) or _shares_claim(reservation, inventory):
+            return Plan("REJECTED")  # The extender requests it again, with the claims of that time.
         nodes = [inventory.node_names.get(node_id, node_id) for node_id in reservation.requested]
         try:
             plan = plan_volumes(pod, inventory, nodes, sequential=self._sequential, symmetric=self._symmetric)
@@ -208,20 +211,35 @@ def _find_pod(reservation: Reservation, inventory: Inventory) -> DiskPod | None:
 
 
 def _needs_decision(reservation: Reservation, inventory: Inventory) -> bool:
-    """Return whether a pod waits for a reservation, or whether a granted one is no longer needed."""
-    has_pod = _find_pod(reservation, inventory) is not None
+    """Return whether a reservation is requested, or has been granted and is no longer needed."""
     if reservation.status == "RESERVED":
-        return not (has_pod and _has_claims(reservation, inventory))
-    return reservation.status == "REQUESTED" and has_pod
+        return not _has_claims(reservation, inventory)
+    return reservation.status == "REQUESTED"
 
 
 def _has_claims(reservation: Reservation, inventory: Inventory) -> bool:
-    """Return whether claims, which count towards the namespace's quota, cover all reserved space."""
-    for reserved in reservation.requests:
-        claim = inventory.claims.get((reservation.namespace, reserved.request.name))
-        if claim is None or claim.size < reserved.request.size:
-            return False
-    return True
+    """Return whether the pod exists, and its unbound claims cover all requests in class and size."""
+    pod = _find_pod(reservation, inventory)
+    if pod is None:
+        return False
+    sizes = {
+        (request.name, request.storage_class): request.size
+        for request in volume_requests(pod, inventory).requests
+        if (pod.namespace, request.name) in inventory.claims  # A template counts towards no quota.
+    }
+    requests = (reserved.request for reserved in reservation.requests)
+    return all(request.size <= sizes.get((request.name, request.storage_class), -1) for request in requests)
+
+
+def _shares_claim(reservation: Reservation, inventory: Inventory) -> bool:
+    """Return whether a granted reservation already holds space for one of the requested claims."""
+    claims = {reserved.request.name for reserved in reservation.requests}
+    return any(
+        reserved.request.name in claims
+        for other in inventory.objects.reservations
+        if other.status == "RESERVED" and other.namespace == reservation.namespace
+        for reserved in other.requests
+    )
 
 
 class ControllerRunner:

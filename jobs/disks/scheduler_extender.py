@@ -158,7 +158,8 @@ class ReservingPlanner:
         reservation = next(
             (candidate for candidate in inventory.objects.reservations if candidate.name == name), None
         )
-        if reservation is not None and reservation.namespace not in ("", disk_pod.namespace):
+        # A rejected reservation holds nothing, so a pod of another namespace can take over its name.
+        if reservation and reservation.status != "REJECTED" and reservation.namespace not in ("", disk_pod.namespace):
             return Plan("REQUEUE", waits=(f"reservation {name}, which belongs to another namespace",))
         step = next_step(reservation, nodes, inventory.node_ids)
         if step.error:

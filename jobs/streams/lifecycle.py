@@ -5,6 +5,7 @@ from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
+from itertools import zip_longest
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -324,7 +325,7 @@ def reconcile(
 ) -> Iterator[ReconcileResult]:
     """Place every submitted job again, and replace its missing and stranded pods.
 
-    A job that no longer fits the cluster is left unchanged.
+    Namespaces take turns. A job that no longer fits the cluster is left unchanged.
 
     Args:
         client: Kubernetes client.
@@ -332,20 +333,27 @@ def reconcile(
         pool_namespaces: The namespaces whose jobs may label and taint nodes.
         now: The current time.
     """
-    selector = f"{MANAGED_BY_LABEL}={MANAGER_NAME}"
+    by_namespace = []
     for namespace in namespaces:
         options = Options(now, SEARCH_TIME_LIMIT, change_nodes=namespace in pool_namespaces)
+        by_namespace.append(_reconcile_namespace(client, namespace, options))
+    for results in zip_longest(*by_namespace):
+        yield from filter(None, results)
+
+
+def _reconcile_namespace(client: KubernetesClient, namespace: str, options: Options) -> Iterator[ReconcileResult]:
+    selector = f"{MANAGED_BY_LABEL}={MANAGER_NAME}"
+    try:
+        resources = list_objects(client, api_paths.STREAM_JOBS, namespace, label_selector=selector)
+    except PermanentError as error:  # A tenant can delete the advisor's Role in its namespace.
+        yield ReconcileResult("", namespace, "failed", why=str(error))
+        return
+    for resource in resources:
         try:
-            resources = list_objects(client, api_paths.STREAM_JOBS, namespace, label_selector=selector)
-        except PermanentError as error:  # A tenant can delete the advisor's Role in its namespace.
-            yield ReconcileResult("", namespace, "failed", why=str(error))
-            continue
-        for resource in resources:
-            try:
-                yield from _reconcile_job(client, resource, options)
-            except Exception as error:  # Whatever a tenant writes into its objects must not stop the other jobs.
-                why = str(error) if isinstance(error, ColocationError) else f"malformed objects: {error!r}"
-                yield ReconcileResult(resource["metadata"]["name"], namespace, "failed", why=why)
+            yield from _reconcile_job(client, resource, options)
+        except Exception as error:  # Whatever a tenant writes into its objects must not stop the other jobs.
+            why = str(error) if isinstance(error, ColocationError) else f"malformed objects: {error!r}"
+            yield ReconcileResult(resource["metadata"]["name"], namespace, "failed", why=why)
 
 
 def _reconcile_job(client: KubernetesClient, resource: Json, options: Options) -> Iterator[ReconcileResult]:

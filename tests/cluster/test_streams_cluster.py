@@ -548,6 +548,14 @@ def test_a_job_of_the_same_name_cannot_take_or_release_another_tenants_nodes(
     assert streams.tainted() == nodes[:2]
 
 
+def test_namespaces_take_turns(streams: Streams, client: KubernetesClient, other_namespace: str) -> None:
+    streams.create_resource(job="a-first")
+    streams.create_resource()
+    streams.create_resource(namespace=other_namespace)
+    results = lifecycle.reconcile(client, ["default", other_namespace], [], datetime.now(UTC))
+    assert [result.namespace for result in results] == ["default", other_namespace, "default"]
+
+
 def test_a_privileged_or_malformed_job_gets_no_pod_and_blocks_no_other_job(streams: Streams) -> None:
     streams.node("a")
     spec = {"containers": [{"name": "c", "image": "x"}]}

@@ -465,3 +465,46 @@ def test_namespaces_take_turns(tmp_path):
         env.wait_for_cache(lambda disks: len(disks.objects.reservations) == len(pods))
         env.wait_for_decision("shop-db")
         assert [env.status(f"default-flood-{number}") for number in range(5)].count("REJECTED") == 1
+
+
+@pytest.mark.slow
+def test_pods_that_share_a_claim_reserve_its_space_once(tmp_path):
+    first, second, foreign = pod("a", ["data"]), pod("b", ["data"]), pod("c", ["data"], namespace="shop")
+    claims = [claim("data", "hddlvg", 10, namespace=namespace) for namespace in ("default", "shop")]
+    with environment(tmp_path, *BASE, first, second, foreign, *claims) as env:
+        env.filter(first)
+        env.wait_for_decision("default-a")
+        env.filter(second)
+        env.wait_for_decision("default-b", "REJECTED")
+        env.filter(foreign)
+        env.wait_for_decision("shop-c")
+
+        env.api.delete("/api/v1/namespaces/default/pods/a")
+        env.wait_for_decision("default-a", "REJECTED")
+        env.filter(second)
+        env.wait_for_decision("default-b")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "replacement", [claim("data", "ssdlvg", 10), claim("data", "hddlvg", 1), pod(claims=["another"])]
+)
+def test_space_is_released_when_the_pod_or_its_claim_is_replaced(tmp_path, replacement):
+    manifest = pod(claims=["data"])
+    with environment(tmp_path, *BASE, manifest, claim("data", "hddlvg", 10)) as env:
+        env.filter(manifest)
+        env.wait_for_decision("default-web-0")
+        put(env.api, replacement)
+        env.wait_for_decision("default-web-0", "REJECTED")
+
+
+@pytest.mark.slow
+def test_a_deleted_pod_frees_the_name_of_its_reservation(tmp_path):
+    deleted, waiting = pod("a-0", ["data"]), pod("0", ["data"], namespace="default-a")
+    claims = [claim("data", "hddlvg", 1, namespace=namespace) for namespace in ("default", "default-a")]
+    with environment(tmp_path, *BASE, waiting, *claims) as env:
+        env.filter(deleted)
+        env.wait_for_decision("default-a-0", "REJECTED")
+        env.filter(waiting)
+        env.wait_for_decision("default-a-0")
+        assert env.filter(waiting).nodenames == ["worker-1", "worker-2"]
