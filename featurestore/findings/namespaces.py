@@ -320,7 +320,7 @@ class _TeamView:
             cause=incident.cause,
             reason="Most of the growth in usage came from neighbours." if incident.culprits else incident.reason,
             culprits=list(map(self._show_consumer, incident.culprits)),
-            suspects=list(map(self._show_consumer, incident.suspects)),
+            suspects=self._show_suspects(incident.suspects),
             crowd=[each for each in incident.crowd if self._owns(each.workload)],
             above_request=[each for each in incident.above_request if self._owns(each.workload)],
             is_provisional=incident.is_provisional,
@@ -405,6 +405,12 @@ class _TeamView:
         if self._owns(consumer.workload):
             return consumer
         return IncidentConsumer(self._rename(consumer.workload), consumer.share)
+
+    def _show_suspects(self, suspects: list[IncidentConsumer]) -> list[IncidentConsumer]:
+        """Withhold the shares and the order of foreign suspects, which would split the sum of their usage."""
+        own = [suspect for suspect in suspects if self._owns(suspect.workload)]
+        aliases = sorted(self._rename(suspect.workload) for suspect in suspects if suspect not in own)
+        return own + [IncidentConsumer(alias, share=0.0) for alias in aliases]
 
     def _show_victim(self, victim: IncidentVictim) -> IncidentVictim:
         if self._owns(victim.workload):

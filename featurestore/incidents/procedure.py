@@ -196,10 +196,7 @@ class _Investigation:
             self._explained[starved, episode.steps] = True
             self._mark_explained(episode, victims)
         hurt = {harm.row for harm in victims}
-        responsible = _list_namespaces(each.workload for each in blame.culprits + blame.crowd)
-        for row in hurt.union(starved):
-            if responsible == _list_namespaces([episode.timeline.pods[row].workload]):
-                self._self_inflicted[row, episode.steps] = True
+        self._mark_self_inflicted(episode, hurt.union(starved), blame)
         self._settle_exits(episode, harms, hurt)
         incident = _describe_incident(episode, symptoms, ledger, growth.since, victims, blame)
         if episode.resource.name is SharedResource.MEMORY:
@@ -236,7 +233,18 @@ class _Investigation:
         suspects = [user for user in users if user.workload not in hurt]
         reason = "It began before the samples that were read. To see whose usage grew, scan a longer period."
         blame = Blame(IncidentCause.UNKNOWN, reason, suspects=suspects, adds_up=False)
+        self._mark_self_inflicted(episode, {harm.row for harm in victims}, blame)
         return _describe_incident(episode, symptoms, ledger, episode.start, victims, blame)
+
+    def _mark_self_inflicted(self, episode: Episode, hurt: set[int], blame: Blame) -> None:
+        """Mark the pods whose harm points only to their namespace: by its accused, or else by its witnesses."""
+        pods = episode.timeline.pods
+        involved = _list_namespaces(consumer.workload for consumer in blame.culprits + blame.crowd + blame.suspects)
+        if not involved and blame.cause is IncidentCause.UNKNOWN:
+            involved = _list_namespaces(pods[row].workload for row in hurt)
+        for row in hurt:
+            if involved == _list_namespaces([pods[row].workload]):
+                self._self_inflicted[row, episode.steps] = True
 
     def _mark_explained(self, episode: Episode, victims: Sequence[PodHarm]) -> None:
         """A shortage that makes no pod wait leaves its surviving victims' other delays to the next resources."""

@@ -86,10 +86,15 @@ class ReservationController:
                 _log.warning("could not reconcile reservations; will retry", error=str(error))
 
     def _decide_next(self, inventory: Inventory) -> None:
-        """Decide one reservation of the namespace that has waited longest."""
+        """Withdraw one reservation, or else decide one of the namespace that has waited longest."""
+
+        def rank(reservation: Reservation) -> tuple[bool, float, bool]:
+            is_request = reservation.status == "REQUESTED"
+            has_pod = _find_pod(reservation, inventory) is not None  # Without one, it only occupies a name.
+            return is_request, self._last_turns.get(reservation.namespace, -math.inf), has_pod
+
         undecided = [each for each in inventory.objects.reservations if _needs_decision(each, inventory)]
-        undecided.sort(key=lambda each: self._last_turns.get(each.namespace, -math.inf))
-        for reservation in undecided:
+        for reservation in sorted(undecided, key=rank):
             if not self._is_due(reservation.name):
                 continue
             self._last_turns[reservation.namespace] = self._clock()

@@ -200,11 +200,13 @@ def _claim(meta: _Fields, spec: _Fields, parsed: _Object) -> Claim:
 def _build_claim(meta: _Fields, spec: _Fields, name: str, namespace: str, status: Mapping[str, Any]) -> Claim:
     field = f"{spec.path}: resources.requests.storage"
     storage = spec.child("resources").child("requests").values.get("storage")
-    class_name = spec.values.get("storageClassName")
+    class_name = None if spec.values.get("storageClassName") is None else spec.string("storageClassName")
+    # Kubernetes and its quotas prefer the deprecated annotation.
+    class_name = meta.labels("annotations").get("volume.beta.kubernetes.io/storage-class", class_name)
     return Claim(
         name=name,
         namespace=namespace,
-        storage_class=class_name if class_name is None else spec.string("storageClassName"),
+        storage_class=class_name,
         size=0 if storage is None else round(quantity.parse_amount(field, storage)),
         phase=str(status.get("phase") or ""),
         volume=spec.string("volumeName"),

@@ -147,3 +147,15 @@ def test_a_shared_incident_without_a_cause_keeps_its_id() -> None:
     row = {"cluster": "c1", "id": incident.id, "last_seen": UNTIL, "document": msgspec.json.encode(incident)}
     [shown] = read_incidents(restrict(Findings(), incidents=[row]), "c1")
     assert shown.id == incident.id
+
+
+def test_foreign_suspects_look_the_same_whatever_they_used() -> None:
+    def show(shares: dict[str, float]) -> list[IncidentConsumer]:
+        suspects = [IncidentConsumer(f"other/deployment/{name}", share) for name, share in shares.items()]
+        incident = build_kill(5, suspects=suspects)
+        row = {"cluster": "c1", "id": incident.id, "last_seen": UNTIL, "document": msgspec.json.encode(incident)}
+        [shown] = read_incidents(restrict(Findings(), incidents=[row]), "c1")
+        assert len(shown.suspects) == len(shares)
+        return shown.suspects
+
+    assert show({"a": 0.6, "b": 0.3}) == show({"b": 0.5, "a": 0.2})

@@ -515,3 +515,18 @@ def test_later_kills_in_another_namespace_do_not_move_the_peak() -> None:
         staged[P.RSS][:] = 2**20
         node.end(staged, step)
     assert "memory neighbour hog web:oom_kill" in tell(node)
+
+
+@pytest.mark.parametrize("has_witness", [False, True])
+def test_unexplained_errors_excuse_a_burst_only_if_another_namespace_had_them(has_witness: bool) -> None:
+    node = SketchedNode(n_steps=240)
+    hog = node.add("a/deployment/hog")
+    web = node.add("b/deployment/web")
+    node.series[N.CONNECTIONS][194:199] = 1e5
+    hog[P.FAILED_REQUESTS][194:199] = 10
+    web[P.FAILED_REQUESTS][194:199] = 10 * has_witness
+    hog[P.CPU][200:220] = 7.4
+    web[P.CPU_WAIT][200:220] = 0.5
+    web[P.REQUEST_TIME][200:220] *= 4
+    _, slowdown = find_incidents(node.build())
+    assert [culprit.workload for culprit in slowdown.culprits] == ([] if has_witness else ["a/deployment/hog"])

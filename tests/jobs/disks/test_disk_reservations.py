@@ -508,3 +508,21 @@ def test_a_deleted_pod_frees_the_name_of_its_reservation(tmp_path):
         env.filter(waiting)
         env.wait_for_decision("default-a-0")
         assert env.filter(waiting).nodenames == ["worker-1", "worker-2"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_granted", [False, True])
+def test_new_requests_do_not_delay_the_end_of_a_deleted_pods_reservation(tmp_path, is_granted):
+    flood, holder = pod("flood", ["huge"]), pod("holder", ["data"])
+    claims = [claim("huge", "hddlvg", 500), claim("data", "hddlvg", 1)]
+    with environment(tmp_path, *BASE, flood, holder, *claims) as env:
+        env.filter(flood)
+        env.wait_for_decision("default-flood", "REJECTED")
+        env.filter(holder)
+        if is_granted:
+            env.wait_for_decision("default-holder")
+        env.filter(flood)
+        env.api.delete("/api/v1/namespaces/default/pods/holder")
+        env.wait_for_cache(lambda disks: len(disks.pods) == 1 and disks.objects.reservations[0].status == "REQUESTED")
+        ReservationController(env.cache.client, lambda: env.cache.inventory).reconcile()
+        assert (env.status("default-holder"), env.status("default-flood")) == ("REJECTED", "REQUESTED")

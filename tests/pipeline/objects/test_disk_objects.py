@@ -8,6 +8,7 @@ from pipeline.disk_records import Capacity, CsiNode, DiskPod, Drive, Reservation
 from pipeline.errors import BadInput
 from pipeline.objects.disks import parse_disk_object
 from rules.disks.sizes import EXTENT, usable_size
+from tests.support.disks import claim
 
 
 def sample(directory, name):
@@ -100,3 +101,10 @@ def test_error_names_object_and_field(document, message):
     with pytest.raises(BadInput) as raised:
         parse_disk_object(document)
     assert message in str(raised.value)
+
+
+@pytest.mark.parametrize("annotated", ["hdd", ""])
+def test_the_annotation_overrides_a_claims_storage_class(annotated):
+    manifest = claim("data", "ssd", 1)
+    manifest["metadata"]["annotations"] = {"volume.beta.kubernetes.io/storage-class": annotated}
+    assert parse_disk_object(manifest).storage_class == annotated
