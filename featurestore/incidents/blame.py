@@ -18,6 +18,7 @@ from featurestore.records.incidents import IncidentCause, IncidentConsumer, Shar
 from pipeline.formats import format_share
 from pipeline.function_names import is_unidentified
 from pipeline.node_timeline import NodeSeries, PodSeries
+from pipeline.workload_names import WorkloadName
 
 #: A suspect has the first share of the growth, a culprit the second, and all culprits together the third.
 SUSPECT_SHARE: Final = 0.1
@@ -100,10 +101,12 @@ def assign_blame(
     growth: UsageGrowth,
     growers: Sequence[IncidentConsumer],
     excused: Collection[str],
+    unproven: Collection[str],
 ) -> Blame:
     """Apply the first rule that fits.
 
-    `witnesses` are all victims of this shortage, and `excused` those of another shortage at that time.
+    `witnesses` are all victims of this shortage, and `excused` those of another shortage at that time. If its cause
+    is unknown, they are also in `unproven`, and remain suspects.
     """
     hurt = {episode.timeline.pods[harm.row].workload for harm in victims}
     takers = [each for each in growers if each.share >= _CULPRIT_SHARE and each.workload not in excused]
@@ -113,7 +116,10 @@ def assign_blame(
     if not victims:
         return _explain_own_harm(episode, growers[0])
     if sum(grower.share for grower in notable if grower.workload in excused) >= _MAJORITY:
-        return Blame(IncidentCause.UNKNOWN, "The pods that used more were recovering from another incident.")
+        suspects = [grower for grower in notable if grower.workload in set(unproven) - hurt][:_MAX_SUSPECTS]
+        verb = "may have been" if suspects else "were"
+        reason = f"The pods that used more {verb} recovering from another incident."
+        return Blame(IncidentCause.UNKNOWN, reason, suspects=suspects)
     if steal := _measure_steal(episode, growth):
         return Blame(IncidentCause.NODE, f"The hypervisor took {format_share(steal)} of the node's CPU time.")
     doubt = _find_doubt(episode, symptoms, witnesses, culprits)
@@ -218,7 +224,7 @@ def _explain_without_culprit(
         if may_miss_usage or (resource.is_amount and related):
             return unknown(f"{unaccounted}.")
         return Blame(IncidentCause.NODE, f"{unaccounted}, so it was work outside pods, or in a very short-lived pod.")
-    load = _measure_rise(episode, np.nansum(timeline[PodSeries.REQUESTS], axis=0))
+    load = _measure_request_rise(episode)
     serves = np.isfinite(timeline[PodSeries.REQUESTS][:, episode.steps]).any(axis=1)
     cost = _measure_rise(episode, np.nansum(episode.usage[serves], axis=0))
     if growth.shared >= _MAJORITY * growth.total and load < _SAME_LOAD < cost:
@@ -236,6 +242,15 @@ def has_failed_scrape(episode: Episode) -> bool:
 
 def _measure_rise(episode: Episode, values: Floats) -> Floats:
     return divide(mean(values[episode.acute]), mean(values[episode.calm]))
+
+
+def _measure_request_rise(episode: Episode) -> float:
+    """Return the rise that most namespaces did not exceed. A sum would let a tenant measure the others' requests."""
+    namespaces = [WorkloadName.parse(pod.workload).namespace for pod in episode.timeline.pods]
+    requests = sum_rows(episode.timeline[PodSeries.REQUESTS], namespaces, sorted(set(namespaces)))
+    rises = np.array([_measure_rise(episode, row) for row in requests])
+    known = rises[np.isfinite(rises)]
+    return float(np.quantile(known, 0.5, method="higher")) if len(known) else np.nan
 
 
 def _list_related(episode: Episode, innocent: Collection[str]) -> list[IncidentConsumer]:

@@ -98,10 +98,17 @@ def find_episodes(timeline: NodeTimeline, is_short: Mask) -> list[slice]:
 
 
 class _Excuses(NamedTuple):
-    """The workloads that were recovering from another incident, and those that only their own namespace had hurt."""
+    """The workloads that were recovering from another incident.
+
+    Attributes:
+        recovering: All of them.
+        self_harmed: Those that only their own namespace had hurt.
+        unproven: Those whose harm had no known cause, so that it may have been staged.
+    """
 
     recovering: set[str]
     self_harmed: set[str]
+    unproven: set[str]
 
     def select(self, harmed: set[str]) -> set[str]:
         """Return those that cannot be blamed for harm to some namespaces. Self-harm excuses no harm to others."""
@@ -124,6 +131,8 @@ class _Investigation:
         self._explained_failures = self._explained.copy()
         #: The steps in which a pod was the victim of its own namespace alone.
         self._self_inflicted = self._explained.copy()
+        #: The steps in which a pod was the victim of a shortage without a known cause.
+        self._unproven = self._explained.copy()
 
     def examine(self, resource: ResourceModel) -> list[Incident]:
         """Return the incidents of one resource."""
@@ -136,8 +145,8 @@ class _Investigation:
         ledger = accounting.build_ledger(timeline, resource, shortage, self._casualties)
         is_disturbed = widen(shortage.steps | self._explained.any(axis=0), 1, 1)
         calm_steps = np.flatnonzero(~is_disturbed & find_running(timeline).any(axis=0))
-        is_recovering = widen(self._explained | self._explained_failures, 0, timeline.count_steps(_RECOVERY_S))
-        is_self_harmed = widen(self._self_inflicted, 0, timeline.count_steps(_RECOVERY_S))
+        harms = (self._explained | self._explained_failures, self._self_inflicted, self._unproven)
+        recoveries = [widen(is_harmed, 0, timeline.count_steps(_RECOVERY_S)) for is_harmed in harms]
         incidents = []
         for run in find_episodes(timeline, shortage.steps):
             steps = slice(max(run.start - 1, 0), min(run.stop + 1, timeline.n_steps))
@@ -146,14 +155,16 @@ class _Investigation:
             # A recovery that begins late cannot have caused the shortage.
             middle = (steps.start + steps.stop) // 2
             early = slice(steps.start, min(middle, run.start + timeline.count_steps(_RECOVERY_S)) + 1)
-            excused = {timeline.pods[row].workload for row in list_true(is_recovering[:, early].any(axis=1))}
-            self_harmed = {timeline.pods[row].workload for row in list_true(is_self_harmed[:, early].any(axis=1))}
-            of_episode = self._examine_episode(episode, symptoms, ledger, _Excuses(excused, self_harmed))
+            excuses = _Excuses(*(self._list_workloads(is_recovering[:, early]) for is_recovering in recoveries))
+            of_episode = self._examine_episode(episode, symptoms, ledger, excuses)
             incidents += of_episode
             lacks_start = not of_episode and len(calm) < timeline.count_steps(MIN_HARM_S)
             if lacks_start and (incident := self._describe_without_start(episode, symptoms, ledger)):
                 incidents.append(incident)
         return incidents
+
+    def _list_workloads(self, flags: Mask) -> set[str]:
+        return {self._timeline.pods[row].workload for row in list_true(flags.any(axis=1))}
 
     def _examine_episode(
         self, episode: Episode, symptoms: Symptoms, ledger: UsageLedger, excuses: _Excuses
@@ -185,7 +196,8 @@ class _Investigation:
         victims = exclude_takers(episode, harms, growers)
         witnesses = exclude_takers(episode, all_harms, growers)
         harmed = _list_namespaces(episode.timeline.pods[harm.row].workload for harm in victims)
-        blame = assign_blame(episode, symptoms, victims, witnesses, growth, growers, excuses.select(harmed))
+        excused = excuses.select(harmed)
+        blame = assign_blame(episode, symptoms, victims, witnesses, growth, growers, excused, excuses.unproven)
         victims = victims or [harm for harm in harms if harm.casualties]
         is_vague = blame.cause is IncidentCause.UNKNOWN and blame.adds_up and not blame.suspects
         if not victims or (is_vague and not any(harm.casualties or harm.is_linked for harm in victims)):
@@ -196,7 +208,11 @@ class _Investigation:
             self._explained[starved, episode.steps] = True
             self._mark_explained(episode, victims)
         hurt = {harm.row for harm in victims}
-        self._mark_self_inflicted(episode, hurt.union(starved), blame)
+        responsible = _list_namespaces(each.workload for each in blame.culprits + blame.crowd)
+        for row in hurt.union(starved):
+            self._unproven[row, episode.steps] |= blame.cause is IncidentCause.UNKNOWN
+            if responsible == _list_namespaces([episode.timeline.pods[row].workload]):
+                self._self_inflicted[row, episode.steps] = True
         self._settle_exits(episode, harms, hurt)
         incident = _describe_incident(episode, symptoms, ledger, growth.since, victims, blame)
         if episode.resource.name is SharedResource.MEMORY:
@@ -227,24 +243,14 @@ class _Investigation:
             return None
         self._mark_explained(episode, victims)
         for harm in victims:
+            self._unproven[harm.row, episode.steps] = True
             for casualty in harm.casualties:
                 self.unexplained.remove(casualty)
         hurt = {episode.timeline.pods[harm.row].workload for harm in victims}
         suspects = [user for user in users if user.workload not in hurt]
         reason = "It began before the samples that were read. To see whose usage grew, scan a longer period."
         blame = Blame(IncidentCause.UNKNOWN, reason, suspects=suspects, adds_up=False)
-        self._mark_self_inflicted(episode, {harm.row for harm in victims}, blame)
         return _describe_incident(episode, symptoms, ledger, episode.start, victims, blame)
-
-    def _mark_self_inflicted(self, episode: Episode, hurt: set[int], blame: Blame) -> None:
-        """Mark the pods whose harm points only to their namespace: by its accused, or else by its witnesses."""
-        pods = episode.timeline.pods
-        involved = _list_namespaces(consumer.workload for consumer in blame.culprits + blame.crowd + blame.suspects)
-        if not involved and blame.cause is IncidentCause.UNKNOWN:
-            involved = _list_namespaces(pods[row].workload for row in hurt)
-        for row in hurt:
-            if involved == _list_namespaces([pods[row].workload]):
-                self._self_inflicted[row, episode.steps] = True
 
     def _mark_explained(self, episode: Episode, victims: Sequence[PodHarm]) -> None:
         """A shortage that makes no pod wait leaves its surviving victims' other delays to the next resources."""

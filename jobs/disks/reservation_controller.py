@@ -24,9 +24,8 @@ from pipeline.objects.disks import parse_disk_object
 from rules.disks import automatic_taints
 from rules.disks.inventory import Inventory
 from rules.disks.plan import Plan, plan_volumes
-from rules.disks.reservations import decided_spec
+from rules.disks.reservations import decided_spec, matches_claims
 from rules.disks.taints import taint_of
-from rules.disks.volume_requests import volume_requests
 
 _log = structlog.get_logger(__name__)
 
@@ -86,12 +85,12 @@ class ReservationController:
                 _log.warning("could not reconcile reservations; will retry", error=str(error))
 
     def _decide_next(self, inventory: Inventory) -> None:
-        """Withdraw one reservation, or else decide one of the namespace that has waited longest."""
+        """Decide one reservation of the namespace that has waited longest, its withdrawals first."""
 
-        def rank(reservation: Reservation) -> tuple[bool, float, bool]:
+        def rank(reservation: Reservation) -> tuple[float, bool, bool]:
             is_request = reservation.status == "REQUESTED"
             has_pod = _find_pod(reservation, inventory) is not None  # Without one, it only occupies a name.
-            return is_request, self._last_turns.get(reservation.namespace, -math.inf), has_pod
+            return self._last_turns.get(reservation.namespace, -math.inf), is_request, has_pod
 
         undecided = [each for each in inventory.objects.reservations if _needs_decision(each, inventory)]
         for reservation in sorted(undecided, key=rank):
@@ -175,7 +174,7 @@ class ReservationController:
         pod = _find_pod(reservation, inventory)
         if pod is None or reservation.status == "RESERVED":
             return Plan("REJECTED")
-        if not _has_claims(reservation, inventory) or _shares_claim(reservation, inventory):
+        if not matches_claims(reservation, pod, inventory) or _shares_claim(reservation, inventory):
             return Plan("REJECTED")  # The extender requests it again, with the claims of that time.
         nodes = [inventory.node_names.get(node_id, node_id) for node_id in reservation.requested]
         try:
@@ -218,22 +217,9 @@ def _find_pod(reservation: Reservation, inventory: Inventory) -> DiskPod | None:
 def _needs_decision(reservation: Reservation, inventory: Inventory) -> bool:
     """Return whether a reservation is requested, or has been granted and is no longer needed."""
     if reservation.status == "RESERVED":
-        return not _has_claims(reservation, inventory)
+        pod = _find_pod(reservation, inventory)
+        return pod is None or not matches_claims(reservation, pod, inventory)
     return reservation.status == "REQUESTED"
-
-
-def _has_claims(reservation: Reservation, inventory: Inventory) -> bool:
-    """Return whether the pod exists, and its unbound claims cover all requests in class and size."""
-    pod = _find_pod(reservation, inventory)
-    if pod is None:
-        return False
-    sizes = {
-        (request.name, request.storage_class): request.size
-        for request in volume_requests(pod, inventory).requests
-        if (pod.namespace, request.name) in inventory.claims  # A template counts towards no quota.
-    }
-    requests = (reserved.request for reserved in reservation.requests)
-    return all(request.size <= sizes.get((request.name, request.storage_class), -1) for request in requests)
 
 
 def _shares_claim(reservation: Reservation, inventory: Inventory) -> bool:

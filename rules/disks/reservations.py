@@ -8,9 +8,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, Literal
 
-from pipeline.disk_records import CapacityRequest, Reservation
+from pipeline.disk_records import CapacityRequest, DiskPod, Reservation
 from rules.disks.annotations import Affinities, Strength
+from rules.disks.inventory import Inventory
 from rules.disks.plan import Plan
+from rules.disks.volume_requests import volume_requests
 
 Json = dict[str, Any]
 
@@ -38,6 +40,20 @@ class ExtenderStep:
 def reservation_name(namespace: str, pod: str) -> str:
     """Return the name of a pod's reservation."""
     return f"{namespace}-{pod}"
+
+
+def matches_claims(reservation: Reservation, pod: DiskPod, inventory: Inventory) -> bool:
+    """Return whether the pod has an unbound claim of the same name, class and size for each reserved volume.
+
+    It may have further claims, because the driver removes a volume from the reservation before its claim is bound.
+    """
+    claims = {
+        (request.name, request.storage_class, request.size)
+        for request in volume_requests(pod, inventory).requests
+        if (pod.namespace, request.name) in inventory.claims  # A template counts towards no quota.
+    }
+    requests = (reserved.request for reserved in reservation.requests)
+    return all((request.name, request.storage_class, request.size) in claims for request in requests)
 
 
 def next_step(reservation: Reservation | None, names: Sequence[str], node_ids: Mapping[str, str]) -> ExtenderStep:

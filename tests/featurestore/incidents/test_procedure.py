@@ -518,7 +518,7 @@ def test_later_kills_in_another_namespace_do_not_move_the_peak() -> None:
 
 
 @pytest.mark.parametrize("has_witness", [False, True])
-def test_unexplained_errors_excuse_a_burst_only_if_another_namespace_had_them(has_witness: bool) -> None:
+def test_a_burst_after_unexplained_errors_is_neither_blamed_nor_cleared(has_witness: bool) -> None:
     node = SketchedNode(n_steps=240)
     hog = node.add("a/deployment/hog")
     web = node.add("b/deployment/web")
@@ -529,4 +529,23 @@ def test_unexplained_errors_excuse_a_burst_only_if_another_namespace_had_them(ha
     web[P.CPU_WAIT][200:220] = 0.5
     web[P.REQUEST_TIME][200:220] *= 4
     _, slowdown = find_incidents(node.build())
-    assert [culprit.workload for culprit in slowdown.culprits] == ([] if has_witness else ["a/deployment/hog"])
+    assert not slowdown.culprits
+    assert [suspect.workload for suspect in slowdown.suspects] == ["a/deployment/hog"]
+
+
+@pytest.mark.parametrize("foreign_rate", [20, 2000])
+@pytest.mark.parametrize(("own_rise", "cause"), [(1, "node"), (3, "crowding")])
+def test_the_cause_does_not_reveal_a_neighbours_request_rate(foreign_rate: int, own_rise: int, cause: str) -> None:
+    node = SketchedNode()
+    web = node.add("b/deployment/web")
+    web[P.REQUESTS][:] = foreign_rate
+    web[P.REQUEST_TIME][:] = 0.04 * foreign_rate
+    slow_down(web)
+    for number in range(5):
+        own = node.add(f"a/deployment/own{number}", is_service=number == 0)
+        own[P.CPU][:] = 0.5
+        own[P.CPU][BURST] = 1.55
+        if number == 0:
+            own[P.REQUESTS][BURST] *= own_rise
+    [incident] = find_incidents(node.build())
+    assert incident.cause == cause

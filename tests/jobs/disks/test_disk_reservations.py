@@ -526,3 +526,29 @@ def test_new_requests_do_not_delay_the_end_of_a_deleted_pods_reservation(tmp_pat
         env.wait_for_cache(lambda disks: len(disks.pods) == 1 and disks.objects.reservations[0].status == "REQUESTED")
         ReservationController(env.cache.client, lambda: env.cache.inventory).reconcile()
         assert (env.status("default-holder"), env.status("default-flood")) == ("REJECTED", "REQUESTED")
+
+
+@pytest.mark.slow
+def test_a_larger_claim_of_the_same_name_cannot_use_a_reservation(tmp_path):
+    manifest = pod(claims=["data"])
+    with environment(tmp_path, *BASE, manifest, claim("data", "hddlvg", 1)) as env:
+        env.filter(manifest)
+        env.wait_for_decision("default-web-0")
+        put(env.api, claim("data", "hddlvg", 40))
+        env.wait_for_cache(lambda disks: disks.claims["default", "data"].size == 40 * 2**30)
+        assert env.filter(manifest).error == WAITING
+        env.wait_for_decision("default-web-0", "REJECTED")
+
+
+@pytest.mark.slow
+def test_withdrawals_wait_for_their_namespaces_turn(tmp_path):
+    holder, foreign = pod("holder", ["data"]), pod("db", ["data"], namespace="shop")
+    claims = [claim("data", "hddlvg", 1, namespace=namespace) for namespace in ("default", "shop")]
+    with environment(tmp_path, *BASE, holder, foreign, *claims) as env:
+        env.filter(holder)
+        env.wait_for_decision("default-holder")
+        env.api.delete("/api/v1/namespaces/default/pods/holder")
+        env.wait_for_cache(lambda disks: len(disks.pods) == 1)
+        env.filter(foreign)
+        env.wait_for_decision("shop-db")
+        assert env.status("default-holder") == "RESERVED"
