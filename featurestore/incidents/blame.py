@@ -224,11 +224,11 @@ def _explain_without_culprit(
         if may_miss_usage or (resource.is_amount and related):
             return unknown(f"{unaccounted}.")
         return Blame(IncidentCause.NODE, f"{unaccounted}, so it was work outside pods, or in a very short-lived pod.")
-    load = _measure_request_rise(episode)
-    serves = np.isfinite(timeline[PodSeries.REQUESTS][:, episode.steps]).any(axis=1)
-    cost = _measure_rise(episode, np.nansum(episode.usage[serves], axis=0))
-    if growth.shared >= _MAJORITY * growth.total and load < _SAME_LOAD < cost:
+    costlier = _measure_costlier_share(episode) if growth.shared >= _MAJORITY * growth.total else 0.0
+    if costlier > _MAJORITY:
         return Blame(IncidentCause.NODE, "All pods needed more for the same requests, so the node became slower.")
+    if costlier == _MAJORITY:
+        return unknown("Only some services needed more for the same requests, so the node may be slow or crowded.")
     if growth.outside >= _CULPRIT_SHARE * growth.total:
         return unknown("Both pods and something else used more, and neither accounts for most of the growth.")
     return Blame(IncidentCause.CROWDING, "Many workloads grew, and none accounts for most of the growth.")
@@ -244,13 +244,22 @@ def _measure_rise(episode: Episode, values: Floats) -> Floats:
     return divide(mean(values[episode.acute]), mean(values[episode.calm]))
 
 
-def _measure_request_rise(episode: Episode) -> float:
-    """Return the rise that most namespaces did not exceed. A sum would let a tenant measure the others' requests."""
-    namespaces = [WorkloadName.parse(pod.workload).namespace for pod in episode.timeline.pods]
-    requests = sum_rows(episode.timeline[PodSeries.REQUESTS], namespaces, sorted(set(namespaces)))
-    rises = np.array([_measure_rise(episode, row) for row in requests])
-    known = rises[np.isfinite(rises)]
-    return float(np.quantile(known, 0.5, method="higher")) if len(known) else np.nan
+def _measure_costlier_share(episode: Episode) -> float:
+    """Return the share of the namespaces with services that needed more for the same requests.
+
+    Sums over all namespaces would let a tenant measure the others' requests and usage by varying its own.
+    """
+    requests = episode.timeline[PodSeries.REQUESTS]
+    serves = np.isfinite(requests[:, episode.steps]).any(axis=1)
+    namespaces = np.array([WorkloadName.parse(pod.workload).namespace for pod in episode.timeline.pods])
+    is_costlier = []
+    for namespace in set(namespaces[serves]):
+        is_member = namespaces == namespace
+        load = _measure_rise(episode, np.nansum(requests[is_member], axis=0))
+        cost = _measure_rise(episode, np.nansum(episode.usage[is_member & serves], axis=0))
+        if np.isfinite(load):
+            is_costlier.append(load < _SAME_LOAD < cost)
+    return float(np.mean(is_costlier)) if is_costlier else 0.0
 
 
 def _list_related(episode: Episode, innocent: Collection[str]) -> list[IncidentConsumer]:

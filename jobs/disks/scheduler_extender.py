@@ -18,7 +18,7 @@ from pipeline.objects import disks as disk_parsing
 from rules.disks.annotations import parse_affinities
 from rules.disks.inventory import Inventory
 from rules.disks.plan import MAX_SCORE, Plan, check_satisfiable, plan_volumes, score_nodes
-from rules.disks.reservations import matches_claims, next_step, requested_spec, reservation_name
+from rules.disks.reservations import ExtenderStep, matches_claims, next_step, requested_spec, reservation_name
 from rules.disks.volume_requests import volume_requests
 
 _log = structlog.get_logger(__name__)
@@ -164,12 +164,15 @@ class ReservingPlanner:
         step = next_step(reservation, nodes, inventory.node_ids)
         if step.error:
             raise BadInput(step.error)
+        if reservation and step.passed:
+            is_complete = len(reservation.requests) == len(volumes.requests)
+            if not is_complete or not matches_claims(reservation, disk_pod, inventory):
+                step = ExtenderStep("resend")  # The pod or a claim has been replaced.
         if step.write:
             node_ids = [inventory.node_ids.get(node, node) for node in nodes]
             spec = requested_spec(disk_pod.namespace, volumes.requests, node_ids, affinities)
             self._write(reservation, name, spec)
-        is_current = reservation is not None and matches_claims(reservation, disk_pod, inventory)
-        if not step.passed or not is_current:
+        if not step.passed:
             return Plan("REQUEUE", waits=(f"reservation {name}",))
         # The reservation fixes the capacities. A fresh plan supplies the violations and failure reasons.
         current = plan_volumes(disk_pod, inventory, nodes, symmetric=self._symmetric)

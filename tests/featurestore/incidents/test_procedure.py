@@ -533,13 +533,19 @@ def test_a_burst_after_unexplained_errors_is_neither_blamed_nor_cleared(has_witn
     assert [suspect.workload for suspect in slowdown.suspects] == ["a/deployment/hog"]
 
 
-@pytest.mark.parametrize("foreign_rate", [20, 2000])
-@pytest.mark.parametrize(("own_rise", "cause"), [(1, "node"), (3, "crowding")])
-def test_the_cause_does_not_reveal_a_neighbours_request_rate(foreign_rate: int, own_rise: int, cause: str) -> None:
+@pytest.mark.parametrize(("foreign_rate", "foreign_cores"), [(20, 0.1), (2000, 0.02)])
+@pytest.mark.parametrize(
+    ("own_rise", "foreign_cost", "cause"), [(1, 3, "node"), (3, 3, "unknown"), (1, 1, "unknown"), (3, 1, "crowding")]
+)
+def test_a_slow_node_needs_most_namespaces_whatever_their_size(
+    foreign_rate: int, foreign_cores: float, own_rise: int, foreign_cost: int, cause: str
+) -> None:
     node = SketchedNode()
     web = node.add("b/deployment/web")
     web[P.REQUESTS][:] = foreign_rate
     web[P.REQUEST_TIME][:] = 0.04 * foreign_rate
+    web[P.CPU][:] = foreign_cores
+    web[P.CPU][BURST] *= foreign_cost
     slow_down(web)
     for number in range(5):
         own = node.add(f"a/deployment/own{number}", is_service=number == 0)

@@ -534,8 +534,8 @@ def test_a_larger_claim_of_the_same_name_cannot_use_a_reservation(tmp_path):
     with environment(tmp_path, *BASE, manifest, claim("data", "hddlvg", 1)) as env:
         env.filter(manifest)
         env.wait_for_decision("default-web-0")
-        put(env.api, claim("data", "hddlvg", 40))
-        env.wait_for_cache(lambda disks: disks.claims["default", "data"].size == 40 * 2**30)
+        put(env.api, claim("data", "hddlvg", 90))
+        env.wait_for_cache(lambda disks: disks.claims["default", "data"].size == 90 * 2**30)
         assert env.filter(manifest).error == WAITING
         env.wait_for_decision("default-web-0", "REJECTED")
 
@@ -552,3 +552,17 @@ def test_withdrawals_wait_for_their_namespaces_turn(tmp_path):
         env.filter(foreign)
         env.wait_for_decision("shop-db")
         assert env.status("default-holder") == "RESERVED"
+
+
+@pytest.mark.slow
+def test_a_further_claim_needs_a_new_reservation(tmp_path):
+    manifest = pod(claims=["data"])
+    with environment(tmp_path, *BASE, manifest, claim("data", "hddlvg", 1), claim("more", "hddlvg", 55)) as env:
+        env.filter(manifest)
+        env.wait_for_decision("default-web-0")
+        successor = pod(claims=["data", "more"])
+        put(env.api, successor)
+        env.wait_for_cache(lambda disks: "more" in disks.pods["default", "web-0"].claims)
+        assert env.filter(successor).error == WAITING
+        env.wait_for_decision("default-web-0")
+        assert env.filter(successor).nodenames == ["worker-2"]
