@@ -238,9 +238,12 @@ def measure_rate_growth(ledger: UsageLedger, episode: Episode) -> UsageGrowth:
 def _find_common_ratio(before: Floats, after: Floats) -> float:
     """Return the median ratio of the workloads' usage, but at most that of the total without the largest grower.
 
-    Many tiny workloads could otherwise decide the median, and excuse their tenant's large one.
+    Many tiny workloads could otherwise decide the median, and excuse their tenant's large one. Idle workloads,
+    which together used next to nothing, are left out, because they would hide that all the busy ones grew.
     """
-    ratios = divide(after, before)
+    ascending = np.argsort(before)
+    is_idle = np.cumsum(before[ascending]) < _NOISE * before.sum()
+    ratios = divide(after, before)[ascending[~is_idle]]
     if np.isfinite(ratios).sum() < 3:
         return 1.0
     largest = np.argmax(after - before)

@@ -555,3 +555,17 @@ def test_a_slow_node_needs_most_namespaces_whatever_their_size(
             own[P.REQUESTS][BURST] *= own_rise
     [incident] = find_incidents(node.build())
     assert incident.cause == cause
+
+
+@pytest.mark.parametrize("n_idle", [0, 5, 15])
+def test_idle_workloads_do_not_get_the_largest_victim_blamed_for_a_slow_node(n_idle: int) -> None:
+    node = SketchedNode()
+    for number, cores in enumerate([2.6, 0.5, 0.5, 0.5]):
+        service = node.add(f"a/deployment/web{number}")
+        service[P.CPU][:] = cores
+        service[P.CPU][BURST] *= 1.9
+        slow_down(service)
+    for number in range(n_idle):
+        node.add(f"b/daemonset/idle{number}", is_service=False)[P.CPU][:] = 0.002
+    [incident] = find_incidents(node.build())
+    assert (incident.cause, incident.culprits) == ("node", [])
