@@ -76,6 +76,7 @@ _OPERATOR_ACTIONS: Final = (
     ActionKind.ADD_NODES,
     ActionKind.ENABLE_WEBHOOK,
 )
+_FOREIGN_SUSPECT: Final = "There are suspects outside this namespace, which the platform team can see."
 #: For a snapshot that no store has published.
 _TEMPORARY_KEY: Final = secrets.token_bytes()
 
@@ -311,6 +312,9 @@ class _TeamView:
     def show_incident(self, incident: Incident) -> Incident:
         # The stored order follows the lost time, which would reveal a foreign victim's traffic.
         victims = sorted(map(self._show_victim, incident.victims), key=lambda victim: victim.workload)
+        # Foreign suspects are no findings, and their shares or order would split the sum of the neighbours' usage.
+        suspects = [each for each in incident.suspects if self._owns(each.workload)]
+        withheld = [_FOREIGN_SUSPECT] if suspects != incident.suspects else []
         return Incident(
             node=incident.node,
             resource=incident.resource,
@@ -320,13 +324,13 @@ class _TeamView:
             cause=incident.cause,
             reason="Most of the growth in usage came from neighbours." if incident.culprits else incident.reason,
             culprits=list(map(self._show_consumer, incident.culprits)),
-            suspects=self._show_suspects(incident.suspects),
+            suspects=suspects,
             crowd=[each for each in incident.crowd if self._owns(each.workload)],
             above_request=[each for each in incident.above_request if self._owns(each.workload)],
             is_provisional=incident.is_provisional,
             victims=sort_victims(victims),
             not_cleared=list(filter(self._owns, incident.not_cleared)),
-            caveats=incident.caveats,
+            caveats=withheld + incident.caveats,
             part=incident.part,
             plot=self._merge_bands(incident.plot) if incident.plot else None,
         )
@@ -405,12 +409,6 @@ class _TeamView:
         if self._owns(consumer.workload):
             return consumer
         return IncidentConsumer(self._rename(consumer.workload), consumer.share)
-
-    def _show_suspects(self, suspects: list[IncidentConsumer]) -> list[IncidentConsumer]:
-        """Withhold the shares and the order of foreign suspects, which would split the sum of their usage."""
-        own = [suspect for suspect in suspects if self._owns(suspect.workload)]
-        aliases = sorted(self._rename(suspect.workload) for suspect in suspects if suspect not in own)
-        return own + [IncidentConsumer(alias, share=0.0) for alias in aliases]
 
     def _show_victim(self, victim: IncidentVictim) -> IncidentVictim:
         if self._owns(victim.workload):

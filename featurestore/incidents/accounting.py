@@ -98,6 +98,12 @@ class UsageGrowth:
         """Return whether the growth exceeds a minimum and the noise."""
         return self.total > max(minimum, 2 * _NOISE * float(self.after.sum()))
 
+    def include_shared(self) -> "UsageGrowth":
+        """Count each workload's part of the shared growth as its own."""
+        if not self.shared:
+            return self
+        return replace(self, own=np.fmax(self.after - self.before, 0), shared=0.0)
+
 
 class Reservations:
     """The total request of each workload during an episode."""

@@ -98,6 +98,7 @@ def assign_blame(
     symptoms: Symptoms,
     victims: Sequence[PodHarm],
     witnesses: Sequence[PodHarm],
+    ledger: UsageLedger,
     growth: UsageGrowth,
     growers: Sequence[IncidentConsumer],
     excused: Collection[str],
@@ -123,8 +124,7 @@ def assign_blame(
     if steal := _measure_steal(episode, growth):
         return Blame(IncidentCause.NODE, f"The hypervisor took {format_share(steal)} of the node's CPU time.")
     doubt = _find_doubt(episode, symptoms, witnesses, culprits)
-    crowd = [each for each in growers if each.share >= _CULPRIT_SHARE * growers[0].share]
-    if not doubt and (starters := _list_joint_starters(crowd)):
+    if not doubt and (starters := _list_joint_starters(_drop_small(growers))):
         reason = f"{len(starters)} workloads started together."
         return Blame(IncidentCause.CROWDING, reason, crowd=starters[:_MAX_CROWD])
     if culprits and sum(taker.share for taker in takers) >= _MAJORITY:
@@ -144,7 +144,15 @@ def assign_blame(
         return Blame(IncidentCause.UNKNOWN, doubt, adds_up=False)
     if doubt and (blame.adds_up or episode.shortage.doubtful or not episode.resource.blind_spot(episode.timeline)):
         return Blame(IncidentCause.UNKNOWN, doubt)
-    return replace(blame, crowd=crowd[:_MAX_CROWD]) if blame.cause is IncidentCause.CROWDING else blame
+    if blame.cause is IncidentCause.CROWDING:
+        crowd = _drop_small(list_growers(episode, ledger, growth.include_shared()))
+        return replace(blame, crowd=crowd[:_MAX_CROWD])
+    return blame
+
+
+def _drop_small(growers: Sequence[IncidentConsumer]) -> list[IncidentConsumer]:
+    """Leave out the workloads that grew much less than the first."""
+    return [each for each in growers if each.share >= _CULPRIT_SHARE * growers[0].share]
 
 
 def _explain_own_harm(episode: Episode, taker: IncidentConsumer) -> Blame:

@@ -197,7 +197,9 @@ class _Investigation:
         witnesses = exclude_takers(episode, all_harms, growers)
         harmed = _list_namespaces(episode.timeline.pods[harm.row].workload for harm in victims)
         excused = excuses.select(harmed)
-        blame = assign_blame(episode, symptoms, victims, witnesses, growth, growers, excused, excuses.unproven)
+        blame = assign_blame(
+            episode, symptoms, victims, witnesses, ledger, growth, growers, excused, excuses.unproven
+        )
         victims = victims or [harm for harm in harms if harm.casualties]
         is_vague = blame.cause is IncidentCause.UNKNOWN and blame.adds_up and not blame.suspects
         if not victims or (is_vague and not any(harm.casualties or harm.is_linked for harm in victims)):

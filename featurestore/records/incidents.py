@@ -75,7 +75,6 @@ class IncidentConsumer(msgspec.Struct, frozen=True):
     Attributes:
         workload: Its name.
         share: Its share of the growth of all usage, or of the usage itself if the start was not seen.
-            A team sees 0 for a suspect of another namespace.
         before: Its usage before it grew, or None if no growth of the usage itself was seen.
         after: Its usage during the incident, or None if only a related measurement grew.
         request: What its pods on the node requested together, or None if that is unknown or does not apply.

@@ -17,7 +17,7 @@ from featurestore.records.finding_parts import (
     WorstOccurrence,
 )
 from featurestore.records.findings import Findings, NoisyNeighbour, SlowNode
-from featurestore.records.incidents import HarmKind, IncidentConsumer, IncidentVictim
+from featurestore.records.incidents import HarmKind, Incident, IncidentConsumer, IncidentVictim
 from featurestore.snapshot import Snapshot
 from rules.remedies.safety import CONSENT_ANNOTATION
 from tests.support.sample_findings import UNTIL, WEB, hour_row, loss_row, pair, wait_row
@@ -149,13 +149,17 @@ def test_a_shared_incident_without_a_cause_keeps_its_id() -> None:
     assert shown.id == incident.id
 
 
-def test_foreign_suspects_look_the_same_whatever_they_used() -> None:
-    def show(shares: dict[str, float]) -> list[IncidentConsumer]:
+def test_a_team_learns_only_that_there_are_foreign_suspects() -> None:
+    own = IncidentConsumer(WEB, 0.1)
+
+    def show(shares: dict[str, float]) -> Incident:
         suspects = [IncidentConsumer(f"other/deployment/{name}", share) for name, share in shares.items()]
-        incident = build_kill(5, suspects=suspects)
+        incident = build_kill(5, suspects=[*suspects, own])
         row = {"cluster": "c1", "id": incident.id, "last_seen": UNTIL, "document": msgspec.json.encode(incident)}
         [shown] = read_incidents(restrict(Findings(), incidents=[row]), "c1")
-        assert len(shown.suspects) == len(shares)
-        return shown.suspects
+        return shown
 
-    assert show({"a": 0.6, "b": 0.3}) == show({"b": 0.5, "a": 0.2})
+    shown = show({"a": 0.6, "b": 0.3})
+    assert shown == show({"c": 0.2})
+    assert shown.suspects == [own]
+    assert len(shown.caveats) == len(show({}).caveats) + 1

@@ -352,6 +352,21 @@ def test_many_small_growers_are_crowding() -> None:
     assert tell(node) == ["cpu crowding web:latency+waiting"]
 
 
+@pytest.mark.parametrize("factor", [1.9, 1.93, 2])
+def test_workloads_that_grow_by_one_ratio_all_belong_to_the_crowd(factor: float) -> None:
+    node = SketchedNode()
+    cores = [1.2, 1.1, 0.9, 0.8]
+    for number, usual in enumerate(cores):
+        service = node.add(f"a/deployment/web{number}")
+        service[P.CPU][:] = usual
+        for series in (P.CPU, P.REQUESTS, P.REQUEST_TIME):
+            service[series][BURST] *= factor
+        slow_down(service)
+    [incident] = find_incidents(node.build())
+    assert (incident.cause, incident.culprits) == ("crowding", [])
+    assert [member.share for member in incident.crowd] == [usual / 4 for usual in cores]
+
+
 def test_a_loop_of_kills_on_a_full_node_does_not_accuse_the_next_burst() -> None:
     node, web, hog, _ = sketch(limit=2 * GIB)
     hog[P.RSS][:] = 12 * GIB
