@@ -150,13 +150,15 @@ class Chart:
                         return values
                 elif after and not _touches(_compare(before, after), field):
                     self._ignored_keys.add((field, key))
+        field_name = setting.key
         if setting.key == CPU_TARGET:
+            field_name = "CPU target"
             self.warnings.add(
                 f"the chart of {release} has no value for the CPU target of {setting.target}, so the plan cannot"
                 " change the CPU request; add such a value to the chart, and scan again"
             )
         raise Blocked(
-            f"no value was found in the chart of {release} that sets only the {setting.key} of {setting.target}"
+            f"no value was found in the chart of {release} that sets only the {field_name} of {setting.target}"
         )
 
     def _reject_mismatch(self, release: str, setting: Setting) -> NoReturn:
