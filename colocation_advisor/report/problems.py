@@ -214,8 +214,6 @@ def describe_harm(harm: Harm) -> str:
         if harm.request_share is not None:
             change += f" for {format_share(harm.request_share)} of requests"
         parts.append(change)
-    elif harm.slowdown and harm.request_share:  # A team sees only ratios for a victim of another namespace.
-        parts.append(f"{format_share(harm.slowdown)} slower for {format_share(harm.request_share)} of requests")
     elif harm.wait:
         change = " → ".join(format_two_digits(round(100 * share, 1)) for share in (harm.usual_wait or 0.0, harm.wait))
         parts.append(f"waits {change} % of the time")

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from colocation_advisor.server.auth import GRANTED_NAMESPACE
 from featurestore.findings import published
 from featurestore.findings.harm import add_harm, rank_urgency
-from featurestore.findings.namespaces import Namespace, restrict_snapshot, select_namespace
+from featurestore.findings.namespaces import Namespace, restrict_snapshot, select_harm, select_namespace
 from featurestore.records.findings import Findings
 from featurestore.records.hourly_loss import DAY, HOUR, RETENTION, floor_hour
 from featurestore.snapshot import Snapshot
@@ -88,14 +88,17 @@ def select(request: HttpRequest, snapshot: Snapshot, settings: Settings, *, pref
         if prefers_worst and len(snapshot.clusters) > 1 and not (query.get("cluster") or query.get("namespace")):
             cluster = max(dict.fromkeys([cluster, *snapshot.clusters]), key=partial(_rank_cluster, snapshot))
     time_range = parse_range(query)
-    recent = published.find_recent_period(snapshot, cluster)
-    period = _fit_to_history(time_range, snapshot, cluster) if time_range else recent
     namespace = None
+    history = snapshot
     if name := granted or query.get("namespace"):
         namespace = Namespace(snapshot, cluster, name, is_strict=bool(granted))
-        snapshot = (
-            restrict_snapshot(snapshot, namespace, period) if granted else select_namespace(snapshot, namespace)
-        )
+        history = select_harm(snapshot, namespace)  # The period must not date the incidents of others.
+    recent = published.find_recent_period(history, cluster)
+    period = _fit_to_history(time_range, history, cluster) if time_range else recent
+    if namespace and granted:
+        snapshot = restrict_snapshot(snapshot, namespace, period)
+    elif namespace:
+        snapshot = select_namespace(snapshot, namespace)
     return Selection(
         snapshot=snapshot,
         cluster=cluster,

@@ -32,7 +32,6 @@ from featurestore.records.finding_parts import (
     Cause,
     Circumstances,
     Harm,
-    KnownChange,
     Receipt,
 )
 from featurestore.records.findings import (
@@ -58,7 +57,7 @@ from featurestore.snapshot import TABLES, Snapshot, empty_snapshot, iter_rows, m
 from pipeline.records import Period
 from pipeline.workload_names import FOREIGN_WORKLOAD, WorkloadName
 
-#: The tables with one workload in each row, and the column that names it. A team sees all columns of its rows.
+#: The tables with one workload in each row, and the column that names it.
 _WORKLOAD_TABLES: Final = {"workload_summaries": "workload", "functions": "function"}
 _ROLES: Final = ("victim", "aggressor")
 #: The changes of these actions say nothing about any workload but their targets.
@@ -156,26 +155,30 @@ class Namespace:
         return table.filter(is_own).filter(pc.field("cluster") == self.cluster)
 
 
-def select_namespace(snapshot: Snapshot, namespace: Namespace) -> Snapshot:
-    """Keep the workloads, findings, losses and incidents that involve a namespace. This hides nothing."""
+def select_harm(snapshot: Snapshot, namespace: Namespace) -> Snapshot:
+    """Keep the losses and incidents that involve a namespace, and leave the other tables as they are."""
     cluster = namespace.cluster
-    tables = {name: namespace.select_rows(snapshot[name], column) for name, column in _WORKLOAD_TABLES.items()}
-    tables |= {
-        name: namespace.select_rows(snapshot[name], *_ROLES) for name in ("pairs", "pair_plots", "hourly_loss")
-    }
     gaps = snapshot["hourly_loss"].filter((pc.field("source") == "gaps") & (pc.field("cluster") == cluster))
-    tables["hourly_loss"] = pa.concat_tables([tables["hourly_loss"], gaps])
+    loss = pa.concat_tables([namespace.select_rows(snapshot["hourly_loss"], *_ROLES), gaps])
     incidents = []
     for incident in published.read_incidents(snapshot, cluster):
         victims = [victim.workload for victim in incident.victims]
         if namespace.owns_any(victims + [culprit.workload for culprit in incident.culprits]):
             incidents.append(incident)
-    tables["incidents"] = _encode_incidents(cluster, incidents)
+    tables = {"hourly_loss": loss, "incidents": _encode_incidents(cluster, incidents)}
+    return dataclasses.replace(snapshot, tables={**snapshot.tables, **tables})
+
+
+def select_namespace(snapshot: Snapshot, namespace: Namespace) -> Snapshot:
+    """Keep the workloads, findings, losses and incidents that involve a namespace. This hides nothing."""
+    cluster = namespace.cluster
+    tables = {name: namespace.select_rows(snapshot[name], column) for name, column in _WORKLOAD_TABLES.items()}
+    tables |= {name: namespace.select_rows(snapshot[name], *_ROLES) for name in ("pairs", "pair_plots")}
     findings = published.read_plan(snapshot, cluster) or published.rank_model(snapshot, cluster)
     assessed = tables["workload_summaries"]["assessed"].to_pylist()
     findings = replace(_select_findings(findings, namespace), workloads=len(assessed), assessed=assessed.count(True))
     tables["plans"] = _encode_findings(cluster, findings)
-    return dataclasses.replace(snapshot, tables={**snapshot.tables, **tables})
+    return dataclasses.replace(snapshot, tables={**select_harm(snapshot, namespace).tables, **tables})
 
 
 def restrict_snapshot(snapshot: Snapshot, namespace: Namespace, period: Period | None = None) -> Snapshot:
@@ -187,8 +190,10 @@ def restrict_snapshot(snapshot: Snapshot, namespace: Namespace, period: Period |
     selected = select_namespace(snapshot, namespace)
     incidents = published.read_incidents(selected, cluster)
     view = _TeamView(snapshot, namespace, incidents)
-    tables = {name: selected[name] for name in _WORKLOAD_TABLES}
-    tables["workload_summaries"] = _round_column(selected["workload_summaries"], "slowdown_caused")
+    tables = {
+        "workload_summaries": _keep_columns(selected["workload_summaries"], visible_fields.WORKLOAD_COLUMNS),
+        "functions": _keep_columns(selected["functions"], visible_fields.FUNCTION_COLUMNS),
+    }
     pods = namespace.select_rows(snapshot["placements"], "workload").filter(pc.field("namespace") == namespace.name)
     tables["placements"] = _keep_columns(pods, visible_fields.POD_COLUMNS)
     tables["pairs"] = view.show_pairs(selected["pairs"])
@@ -197,7 +202,7 @@ def restrict_snapshot(snapshot: Snapshot, namespace: Namespace, period: Period |
     tables["pair_plots"] = view.rename_rows(pa.Table.from_pylist(plots, TABLES["pair_plots"]))
     tables["incidents"] = _encode_incidents(cluster, map(view.show_incident, incidents))
     findings = published.read_plan(selected, cluster) or Findings()
-    if period := period or published.find_recent_period(snapshot, cluster):
+    if period := period or published.find_recent_period(select_harm(snapshot, namespace), cluster):
         findings = add_harm(findings, published.read_loss(selected, cluster, period), period)
     tables["plans"] = _encode_findings(cluster, view.show_findings(findings))
     empty = empty_snapshot(snapshot.created, snapshot.version)
@@ -304,6 +309,7 @@ class _TeamView:
             Acceptance(each.id, each.victim, self._rename(each.aggressor), each.kind, each.until)
             for each in findings.acceptances
         ]
+        acceptances.sort(key=lambda each: (each.victim, each.aggressor, each.kind))
         report = Findings(acceptances=acceptances, **_read_fields(findings, visible_fields.REPORT))
         # The cluster's order depends on the traffic and the names of foreign workloads.
         report = rank_findings(report.with_causes(sorted(causes.values(), key=lambda finding: finding.subject)))
@@ -360,8 +366,8 @@ class _TeamView:
             fields["incidents"] = [name for name in finding.incidents if name in self._incidents]
             injuries = [victim for name in fields["incidents"] for victim in self._incidents[name].victims]
             fields["disruptions"] = count_disruptions(victim for victim in injuries if self._owns(victim.workload))
-        if finding.change:
-            fields["change"] = _show_change(finding.change, own_roles)
+        if own_roles == _ROLES:
+            fields["change"] = finding.change
         if finding.receipt:
             fields["receipt"] = _show_receipt(finding.receipt, own_roles)
         return type(finding)(**fields)
@@ -379,7 +385,7 @@ class _TeamView:
             rank=action.rank,
             id=disguise(self._snapshot, action.id),
             requires=action.requires,
-            kind=action.kind,
+            kind=ActionKind.ASK_PLATFORM_TEAM,
             title=f"Ask the platform team about the harm to {', '.join(victims) or FOREIGN_WORKLOAD}.",
             reason="The plan for this involves something outside this namespace. Send them the link to this page.",
             victims=victims,
@@ -397,6 +403,7 @@ class _TeamView:
         targets = ", ".join(dict.fromkeys(change.target for change in action.changes))
         return replace(
             referral,
+            kind=action.kind,
             title=f"Change the resources of {targets}.",
             reason=f"This reduces the harm to {', '.join(victims) or FOREIGN_WORKLOAD}.",
             reserved_cores=action.reserved_cores,
@@ -436,19 +443,6 @@ def _renumber_plan(plan: Sequence[Action], own_steps: int, pairs: Sequence[Noisy
     return [replace(action, rank=rank) for rank, action in enumerate(actions[:own_steps] + of_cluster, 1)]
 
 
-def _show_change(change: KnownChange, own_roles: tuple[str, ...]) -> KnownChange:
-    if own_roles == _ROLES:
-        return change
-    description = "A request, limit or rule has changed."
-    return KnownChange(
-        kind=change.kind,
-        at=change.at,
-        description=description,
-        is_remedy=change.is_remedy,
-        keeps_apart=change.keeps_apart,
-    )
-
-
 def _show_receipt(receipt: Receipt, own_roles: tuple[str, ...]) -> Receipt:
     def show(state: Circumstances) -> Circumstances:
         settings = {name: amount for name, amount in state.settings.items() if name.startswith(own_roles)}
@@ -475,10 +469,6 @@ def _read_fields(record: msgspec.Struct, names: Collection[str]) -> dict[str, An
 def _round_ratios(fields: Mapping[str, Any]) -> dict[str, Any]:
     """Round to whole percent, because an exact quotient of two counts of requests reveals both."""
     return {name: round(value, 2) if isinstance(value, float) else value for name, value in fields.items()}
-
-
-def _round_column(table: pa.Table, name: str) -> pa.Table:
-    return table.set_column(table.column_names.index(name), name, pc.round(table[name], 2))
 
 
 def _keep_columns(table: pa.Table, names: Collection[str]) -> pa.Table:

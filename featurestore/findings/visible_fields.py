@@ -1,6 +1,7 @@
 """The fields and columns that a team may see. `featurestore.findings.namespaces` copies no others.
 
-An absolute loss, latency or count of requests reveals a victim's traffic, so only the victim's team sees it.
+An absolute loss, latency or count of requests reveals a victim's traffic, so only the victim's team sees it. The same
+holds for waiting and for the shares of its requests or time, from which an aggressor can calculate them.
 """
 
 from typing import Final
@@ -21,39 +22,35 @@ FINDING: Final = (
     "high",
     "probability",
     "slow_request_increase",
-    "affected_share",
-    "added_wait",
-    "remote_slowdown",
-    "measured_hours",
     "state",
     "since",
     "first_seen",
     "last_seen",
-    "last_met",
     "needs_action",
     "obstacle",
     "may_alert",
 )
 #: The further fields of a finding whose victim is in the team.
-OWN_LOSS: Final = ("harm", "request_s", "latency_cost_s_per_day", "wait_s", "wait_s_per_day", "baseline_latency_s")
-#: The harm to a foreign victim: ratios, and the pods that it lost.
-FOREIGN_HARM: Final = (
-    "last_seen",
-    "slowdown",
-    "request_share",
-    "latency_share",
-    "usual_wait",
-    "wait",
-    "time_share",
-    "kills",
-    "evictions",
-    "node_losses",
-    "restarts",
+OWN_LOSS: Final = (
+    "harm",
+    "request_s",
+    "latency_cost_s_per_day",
+    "wait_s",
+    "wait_s_per_day",
+    "baseline_latency_s",
+    "affected_share",
+    "added_wait",
+    "remote_slowdown",
+    "measured_hours",
+    "last_met",
 )
+#: The harm to a foreign victim: its slowdown, and the pods that it lost.
+FOREIGN_HARM: Final = ("last_seen", "slowdown", "kills", "evictions", "node_losses", "restarts")
 #: The fields of `Findings` that describe only the selected namespace.
 REPORT: Final = ("workloads", "assessed", "accepted_annotations", "not_assessed", "latency_metrics")
 #: The further fields of an action of the team's own plan.
 OWN_ACTION: Final = (
+    "kind",
     "title",
     "reason",
     "gain_s_per_day",
@@ -66,6 +63,39 @@ OWN_ACTION: Final = (
     "try_first",
     "notes",
     "rejected",
+)
+#: The levels, the dominant resource and the mean slowdowns are left out, because they rest on other teams' usage.
+_PROFILE_COLUMNS: Final = ("cluster", "cpu_cores", "memory_bytes", "network_bytes_per_s", "disk_bytes_per_s")
+WORKLOAD_COLUMNS: Final = (
+    *_PROFILE_COLUMNS,
+    "workload",
+    "signal",
+    "latency_source",
+    "assessed",
+    "reason",
+    "replicas",
+    "requests",
+    "mean_latency_s",
+    "window_s",
+    "cpu_limit_slowdown",
+    "own_load_slowdown",
+    "shared_backend_slowdown",
+    "interference_class",
+    "class_source",
+    "class_reason",
+)
+FUNCTION_COLUMNS: Final = (
+    *_PROFILE_COLUMNS,
+    "function",
+    "node_type",
+    "source",
+    "cpu_seconds_per_run",
+    "memory_bytes_p95",
+    "network_bytes_per_run",
+    "disk_bytes_per_run",
+    "activations",
+    "p50_ms",
+    "p95_ms",
 )
 PAIR_COLUMNS: Final = (
     "cluster",

@@ -50,6 +50,8 @@ class ActionKind(StrEnum):
     ENABLE_WEBHOOK = "enable_webhook"
     USE_WEBHOOK = "use_webhook"
     LEAVE_PREWARMED_PODS = "leave_prewarmed_pods"
+    #: Stands for any action that a team may not see.
+    ASK_PLATFORM_TEAM = "ask_platform_team"
 
 
 class Severity(StrEnum):

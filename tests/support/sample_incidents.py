@@ -3,6 +3,7 @@
 from datetime import timedelta
 from typing import Any
 
+import msgspec
 from msgspec.structs import replace
 
 from featurestore.records.incidents import (
@@ -37,3 +38,9 @@ def build_kill(minutes_ago: float = 30, **fields: Any) -> Incident:
         victims=[victim],
     )
     return replace(incident, **fields)
+
+
+def incident_row(incident: Incident) -> dict[str, Any]:
+    """Return an incident as a row of the snapshot of the cluster c1."""
+    document = msgspec.json.encode(incident)
+    return {"cluster": "c1", "id": incident.id, "last_seen": incident.last_seen, "document": document}

@@ -62,33 +62,25 @@ def render_workloads(context: Context) -> Content:
     roles = {"aggressor": caused, "victim": suffered}
     largest_s = max(map(measure_loss, [*suffered.values(), *caused.values()]), default=0.0)
     profiles = {row["workload"]: row for row in context.rows("workload_summaries")}
+    headers = []
     rows = []
     for name in sorted(profiles, key=lambda name: -measure_loss(suffered[name] + caused[name])):
         profile = profiles[name]
-        rows.append(
-            [
-                workload_cell(context, name),
-                Cell(" and ".join(role for role, pairs in roles.items() if pairs[name]) or "-"),
-                Cell(profile["interference_class"] or "unknown"),
-                _loss_cell(suffered[name], largest_s),
-                _loss_cell(caused[name], largest_s),
-                Cell(profile["dominant"] or "-"),
-                _cores_cell(profile["cpu_cores"]),
-                _memory_cell(profile["memory_bytes"]),
-                Cell("yes" if profile["assessed"] else (profile["reason"] or "no").replace("_", " ")),
-            ]
-        )
-    headers = (
-        "Workload",
-        "Found as",
-        "Class",
-        "#Delay from neighbours",
-        "#Delay caused",
-        "Main resource",
-        "#CPU",
-        "#Memory",
-        "Checked",
-    )
+        cells = {
+            "Workload": workload_cell(context, name),
+            "Found as": Cell(" and ".join(role for role, pairs in roles.items() if pairs[name]) or "-"),
+            "Class": Cell(profile["interference_class"] or "unknown"),
+            "#Delay from neighbours": _loss_cell(suffered[name], largest_s),
+            "#Delay caused": _loss_cell(caused[name], largest_s),
+            "Main resource": Cell(profile["dominant"] or "-"),
+            "#CPU": _cores_cell(profile["cpu_cores"]),
+            "#Memory": _memory_cell(profile["memory_bytes"]),
+            "Checked": Cell("yes" if profile["assessed"] else (profile["reason"] or "no").replace("_", " ")),
+        }
+        if context.selection.is_restricted:  # Its snapshot lacks this column.
+            del cells["Main resource"]
+        headers = list(cells)
+        rows.append(list(cells.values()))
     yield element("h1", "", "Workloads")
     yield note(
         "The class needs repeated slowdowns, and ignores kills: a noisy workload slows down a typical neighbour,"

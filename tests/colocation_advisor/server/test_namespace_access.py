@@ -31,9 +31,11 @@ from featurestore.findings.namespaces import Namespace, restrict_snapshot
 from featurestore.findings.published import encode_plan, read_findings, read_plan
 from featurestore.records.finding_parts import Action, ActionKind, Change
 from featurestore.records.findings import Findings
+from featurestore.records.incidents import HarmKind, Incident, IncidentVictim
 from featurestore.store.database import Store
 from tests.support import team_cluster
 from tests.support.sample_findings import UNTIL, WEB, loss_row, pair
+from tests.support.sample_incidents import build_kill, incident_row
 from tests.support.service import FakeBackend, serve_app
 from tests.support.snapshots import snapshot
 from tests.support.team_cluster import CRON, HOG, SECRET
@@ -148,8 +150,8 @@ def test_foreign_usage_has_no_effect_on_a_teams_map_and_usage_plots(client: http
 def test_a_team_sees_only_relative_harm_to_a_foreign_victim(client: httpx.Client) -> None:
     [finding] = [each for each in client.get("/v1/findings").json()["findings"] if each["aggressor"] == CRON]
     figures = {name: value for name, value in finding["harm"].items() if isinstance(value, float)}
-    assert figures == pytest.approx({"slowdown": 0.05, "request_share": 0.5, "latency_share": round(30 / 1230, 2)})
-    assert "5 % slower for 50 % of requests" in client.get("/v1/pages/overview").text
+    assert figures == pytest.approx({"slowdown": 0.05})
+    assert "5 % slower" in client.get("/v1/pages/overview").text
     [row] = client.get(f"/v1/interference?aggressor={CRON}&since=2026-02-28").json()["items"]
     assert row["request_s"] is None
 
@@ -167,10 +169,29 @@ def test_the_platform_team_opens_the_very_action_that_a_team_sends() -> None:
     with serve_app(app) as url, httpx.Client(base_url=url, headers=ADMIN, timeout=60) as client:
         plan = client.get("/v1/findings", headers={"Authorization": "Bearer team"}).json()["plan"]
         assert SECRET not in str(plan)
+        assert [action["kind"] for action in plan] == ["raise_request", "ask_platform_team"]
         for scope in ("", "&namespace=shop"):
             own_page, referred_page = (client.get(f"/v1/pages/action?name={each['id']}{scope}").text for each in plan)
             assert "<h1>Raise</h1>" in own_page
             assert "secret-command" in referred_page and "First apply step 1" in referred_page
+
+
+def test_the_period_does_not_date_the_incidents_of_others() -> None:
+    def read_period(*incidents: Incident) -> list[str]:
+        rows = {
+            "pairs": [pair(WEB, HOG, 1.0, 0.99)],
+            "hourly_loss": [loss_row(WEB, HOG, 60)],
+            "incidents": [incident_row(incident) for incident in incidents],
+        }
+        auth = AuthPolicy(reviewer=AccessReviewer(SimpleNamespace(send=review)))
+        with serve_app(FakeBackend(snapshot(UNTIL, rows)).app(auth=auth, served="c1")) as url:
+            response = httpx.get(f"{url}/v1/findings?since=2000-01-01", headers={"Authorization": "Bearer team"})
+        return [response.json()[name] for name in ("since", "until")]
+
+    victim = IncidentVictim(workload=HOG, harm=[HarmKind.OOM_KILL])
+    own = [build_kill(minutes_ago) for minutes_ago in (10_000, -30)]
+    foreign = [replace(incident, victims=[victim], culprits=[]) for incident in own]
+    assert read_period(*foreign) == read_period() != read_period(*own)
 
 
 def test_a_teams_id_opens_the_same_finding_for_both(client: httpx.Client) -> None:

@@ -21,7 +21,7 @@ from featurestore.records.incidents import HarmKind, Incident, IncidentConsumer,
 from featurestore.snapshot import Snapshot
 from rules.remedies.safety import CONSENT_ANNOTATION
 from tests.support.sample_findings import UNTIL, WEB, hour_row, loss_row, pair, wait_row
-from tests.support.sample_incidents import build_kill
+from tests.support.sample_incidents import build_kill, incident_row
 from tests.support.snapshots import snapshot
 
 VICTIM = "bank/deployment/ledger"
@@ -96,8 +96,7 @@ def test_the_order_of_victims_does_not_tell_who_lost_more(order: tuple[str, str]
     incident = msgspec.structs.replace(
         build_kill(5), victims=[IncidentVictim(workload=name, **harm) for name in order]
     )
-    row = {"cluster": "c1", "id": incident.id, "last_seen": UNTIL, "document": msgspec.json.encode(incident)}
-    [shown] = read_incidents(restrict(Findings(), incidents=[row]), "c1")
+    [shown] = read_incidents(restrict(Findings(), incidents=[incident_row(incident)]), "c1")
     assert shown.victims[0].workload == WEB
 
 
@@ -118,25 +117,47 @@ def test_ranks_tell_nothing_about_other_namespaces() -> None:
     assert [action.findings for action in shown.plan] == [[1], [2]]
 
 
-def test_a_share_does_not_reveal_a_foreign_victims_count_of_requests() -> None:
-    finding = NoisyNeighbour(victim=VICTIM, aggressor=WEB, affected_share=76 / 827, harm=Harm(request_share=37 / 827))
-    [shown] = read_plan(restrict(Findings(findings=[finding])), "c1").findings
-    assert (shown.affected_share, shown.harm.request_share) == (0.09, 0.04)
+def test_an_aggressor_sees_only_the_rounded_slowdown_of_a_foreign_victim() -> None:
+    def list_numbers(record: type[msgspec.Struct]) -> dict[str, float]:
+        fields = msgspec.structs.fields(record)
+        return {field.name: 76 / 827 for field in fields if field.type == float | None}
+
+    harm = Harm(**list_numbers(Harm))
+    finding = NoisyNeighbour(victim=VICTIM, aggressor=WEB, harm=harm, **list_numbers(NoisyNeighbour))
+    model = snapshot(UNTIL, {"plans": [{"cluster": "c1", "document": encode_plan(Findings(findings=[finding]))}]})
+    restricted = restrict_snapshot(model, Namespace(model, "c1", "shop", is_strict=True))
+    [shown] = read_plan(restricted, "c1").findings
+    of_harm = {name for name in list_numbers(Harm) if getattr(shown.harm, name)}
+    assert of_harm == {"slowdown", "kills", "evictions", "restarts", "node_losses"}
+    of_finding = {name: getattr(shown, name) for name in list_numbers(NoisyNeighbour) if getattr(shown, name)}
+    assert of_finding == dict.fromkeys(("slowdown", "low", "high", "probability", "slow_request_increase"), 0.09)
+
+
+@pytest.mark.parametrize(("victim", "aggressor"), [(WEB, VICTIM), (VICTIM, WEB)])
+def test_a_change_to_a_pair_with_a_foreign_side_is_withheld(victim: str, aggressor: str) -> None:
+    change = KnownChange(kind=ChangeKind.SETTINGS, at=UNTIL, description="", is_remedy=True)
+    findings = Findings(findings=[NoisyNeighbour(victim=victim, aggressor=aggressor, change=change)])
+    [shown] = read_plan(restrict(findings), "c1").findings
+    assert shown.change is None
+
+
+@pytest.mark.parametrize(("table", "column"), [("workload_summaries", "workload"), ("functions", "function")])
+def test_a_profile_is_not_compared_with_those_of_other_teams(table: str, column: str) -> None:
+    levels = dict.fromkeys(("cpu", "memory", "network", "disk"), "low") | {"dominant": "disk"}
+    rows = {
+        table: [{"cluster": "c1", column: WEB, "cpu_cores": 2.0, **levels}],
+        "function_origins": [{"cluster": "c1", "function": WEB, "namespace": "shop"}],
+    }
+    [shown] = restrict(Findings(), **rows)[table].to_pylist()
+    assert shown["cpu_cores"] == 2.0
+    assert not any(shown[name] for name in levels)
 
 
 def test_finding_of_a_node_counts_only_the_teams_incidents() -> None:
     own = build_kill(60)
     foreign = build_kill(30, victims=[msgspec.structs.replace(own.victims[0], workload=VICTIM)])
     node = SlowNode(node="n1", victims=[WEB, VICTIM], incidents=[own.id, foreign.id], disruptions=2)
-    rows = [
-        {
-            "cluster": "c1",
-            "id": incident.id,
-            "last_seen": incident.last_seen,
-            "document": msgspec.json.encode(incident),
-        }
-        for incident in (own, foreign)
-    ]
+    rows = [incident_row(own), incident_row(foreign)]
     [shown] = read_plan(restrict(Findings(other_causes=[node]), incidents=rows), "c1").other_causes
     assert (shown.incidents, shown.disruptions) == ([own.id], 1)
 
@@ -144,8 +165,7 @@ def test_finding_of_a_node_counts_only_the_teams_incidents() -> None:
 def test_a_shared_incident_without_a_cause_keeps_its_id() -> None:
     victims = [IncidentVictim(workload=name, harm=[HarmKind.OOM_KILL]) for name in (VICTIM, WEB)]
     incident = build_kill(5, resource=None, culprits=[], victims=victims)
-    row = {"cluster": "c1", "id": incident.id, "last_seen": UNTIL, "document": msgspec.json.encode(incident)}
-    [shown] = read_incidents(restrict(Findings(), incidents=[row]), "c1")
+    [shown] = read_incidents(restrict(Findings(), incidents=[incident_row(incident)]), "c1")
     assert shown.id == incident.id
 
 
@@ -155,8 +175,7 @@ def test_a_team_learns_only_that_there_are_foreign_suspects() -> None:
     def show(shares: dict[str, float]) -> Incident:
         suspects = [IncidentConsumer(f"other/deployment/{name}", share) for name, share in shares.items()]
         incident = build_kill(5, suspects=[*suspects, own])
-        row = {"cluster": "c1", "id": incident.id, "last_seen": UNTIL, "document": msgspec.json.encode(incident)}
-        [shown] = read_incidents(restrict(Findings(), incidents=[row]), "c1")
+        [shown] = read_incidents(restrict(Findings(), incidents=[incident_row(incident)]), "c1")
         return shown
 
     shown = show({"a": 0.6, "b": 0.3})
