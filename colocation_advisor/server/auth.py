@@ -187,7 +187,7 @@ class AuthPolicy:
         """Check a request's credentials. No header that names a user or a group counts."""
         right = _required_right(scope)
         token = _read_presented_token(scope)
-        cookie = _read_session(scope)
+        cookie = read_session_cookie(scope)
         if cookie and not token and right == "read":
             token = decrypt_token(cookie, self.session_secret)
         is_of_session = scope["path"] == SESSION_PATH and scope["method"] in ("POST", "DELETE")
@@ -249,7 +249,7 @@ class AuthMiddleware:
             if status is HTTPStatus.UNAUTHORIZED:
                 if self._policy.reviewer and _read_presented_token(scope):
                     detail = _INVALID_TOKEN
-                elif _read_session(scope):
+                elif read_session_cookie(scope):
                     detail = "the session has expired or is not valid here; sign in again"
             challenge = {"WWW-Authenticate": "Bearer"} if self._policy.accepts_tokens else {}
             await problem_response(status.value, detail, challenge)(scope, receive, send)
@@ -280,7 +280,8 @@ def _read_header(scope: Scope, header: bytes) -> bytes:
     return next((value for name, value in scope["headers"] if name == header), b"")
 
 
-def _read_session(scope: Scope) -> bytes:
+def read_session_cookie(scope: Scope) -> bytes:
+    """Return a request's session cookie, which may be empty. Litestar's parser would cache the whole header."""
     cookie = re.search(f"(?:^|; ?){SESSION_COOKIE}=([^;]*)".encode(), _read_header(scope, b"cookie"))
     return cookie[1] if cookie else b""
 

@@ -9,6 +9,8 @@ import asyncio
 import socket
 import threading
 import time
+from collections import Counter
+from collections.abc import Mapping
 from http import HTTPStatus
 from itertools import chain
 from time import perf_counter
@@ -25,6 +27,9 @@ from pipeline.errors import BadInput
 #: Limit on the request line and headers together.
 MAX_HEADER_BYTES: Final = 64 * 1024
 _MAX_HEADER_COUNT: Final = 1000
+#: Limits on the path and query. Litestar keeps the last 1,024 of them in parsed form.
+MAX_URL_BYTES: Final = 4096
+MAX_QUERY_PARAMETERS: Final = 50
 #: Limit on a request body. The Kubernetes API server limits its own requests to 3 MiB.
 MAX_BODY_BYTES: Final = 8 * 1024 * 1024
 #: Limit on the bytes read from one request, including a body that the application has already rejected.
@@ -47,23 +52,27 @@ _LINGER_S: Final = 2.0
 
 _HEADERS_TOO_LARGE: Final = f"request headers exceed {MAX_HEADER_BYTES} bytes"
 _TOO_MANY_HEADERS: Final = f"request has more than {_MAX_HEADER_COUNT} headers"
+_URL_TOO_LONG: Final = f"request URL exceeds {MAX_URL_BYTES} bytes or {MAX_QUERY_PARAMETERS} parameters"
 
 
 class _InFlight:
     """The bytes that each connection of a server holds, in the order in which their latest requests began.
 
-    At a limit, the oldest connection is dropped. Refusing the newest would let slow clients keep all others out.
+    At a limit, the client address that holds the most loses its oldest connection. Refusing the newest would let slow
+    clients keep all others out.
     """
 
     def __init__(self) -> None:
         self._held: dict[asyncio.Transport, int] = {}
+        self._addresses: dict[asyncio.Transport, str] = {}
         self._total = 0
 
-    def begin(self, transport: asyncio.Transport) -> None:
+    def begin(self, transport: asyncio.Transport, address: str) -> None:
         """Make a connection the newest one."""
         self._held[transport] = self._held.pop(transport, 0)
+        self._addresses[transport] = address
         if len(self._held) > MAX_CONNECTIONS:
-            self.drop(next(iter(self._held)))
+            self._drop_from_largest(dict.fromkeys(self._held, 1))
 
     def hold(self, transport: asyncio.Transport, size: int) -> None:
         """Set the number of bytes that a connection holds."""
@@ -71,16 +80,24 @@ class _InFlight:
             self._total += size - self._held[transport]
             self._held[transport] = size
         while self._total > MAX_IN_FLIGHT_BYTES:
-            self.drop(next(other for other, held in self._held.items() if held))
+            self._drop_from_largest(self._held)
 
     def release(self, transport: asyncio.Transport) -> None:
         """Forget a closed connection."""
         self._total -= self._held.pop(transport, 0)
+        self._addresses.pop(transport, None)
 
     def drop(self, transport: asyncio.Transport) -> None:
         """Close a connection without a response."""
         self.release(transport)
         transport.abort()
+
+    def _drop_from_largest(self, amounts: Mapping[asyncio.Transport, int]) -> None:
+        totals = Counter[str]()
+        for transport, amount in amounts.items():
+            totals[self._addresses[transport]] += amount
+        [(largest, _)] = totals.most_common(1)
+        self.drop(next(each for each, amount in amounts.items() if amount and self._addresses[each] == largest))
 
 
 class BoundedProtocol(HttpToolsProtocol):
@@ -111,7 +128,7 @@ class BoundedProtocol(HttpToolsProtocol):
         self._request_started = perf_counter()
         self._timer = self.loop.call_later(self.timeout_s, self._check_timeout)
         self._in_flight = self.app_state.setdefault("in_flight", _InFlight())  # uvicorn shares it per server
-        self._in_flight.begin(transport)
+        self._in_flight.begin(transport, self._address)
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Cancel the request timeout when the connection closes."""
@@ -144,13 +161,15 @@ class BoundedProtocol(HttpToolsProtocol):
         """Record the arrival time, which the webhook uses to detect overload."""
         super().on_message_begin()
         if not self.transport.is_closing():
-            self._in_flight.begin(self.transport)
+            self._in_flight.begin(self.transport, self._address)
         self._request_started = self.scope["state"]["arrived"] = perf_counter()
 
     def on_headers_complete(self) -> None:
-        """Pass the request to the ASGI application, or respond with 431 if its headers exceed a limit."""
+        """Pass the request to the ASGI application, or reject it if its URL or its headers exceed a limit."""
         if len(self.pipeline) >= _MAX_PIPELINED_REQUESTS:
             self._in_flight.drop(self.transport)
+        elif len(self.url) > MAX_URL_BYTES or self.url.count(b"&") >= MAX_QUERY_PARAMETERS:
+            self._reject(414, _URL_TOO_LONG)
         elif len(self.headers) > _MAX_HEADER_COUNT:
             self._reject(431, _TOO_MANY_HEADERS)
         elif self._check_header_size and self._header_bytes() > MAX_HEADER_BYTES:
@@ -173,6 +192,10 @@ class BoundedProtocol(HttpToolsProtocol):
     def _header_bytes(self) -> int:
         request_line = len(self.parser.get_method()) + len(self.url) + len("  HTTP/1.1\r\n\r\n")
         return request_line + sum(len(name) + len(value) + len(": \r\n") for name, value in self.headers)
+
+    @property
+    def _address(self) -> str:
+        return self.client[0] if self.client else ""
 
     @property
     def _headers_complete(self) -> bool:

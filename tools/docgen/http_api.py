@@ -10,7 +10,14 @@ import httpx
 
 from colocation_advisor.server.main import Worker
 from jobs.config import Settings
-from jobs.runtime.http_limits import MAX_BODY_BYTES, MAX_HEADER_BYTES, MAX_REVIEW_BYTES, REQUEST_TIMEOUT_S
+from jobs.runtime.http_limits import (
+    MAX_BODY_BYTES,
+    MAX_HEADER_BYTES,
+    MAX_QUERY_PARAMETERS,
+    MAX_REVIEW_BYTES,
+    MAX_URL_BYTES,
+    REQUEST_TIMEOUT_S,
+)
 from jobs.runtime.litestar_setup import MAX_YAML_BYTES
 
 _INTRODUCTION = f"""\
@@ -30,6 +37,7 @@ In `/v1/workloads`, `/v1/interference` and `/v1/evidence`, a workload's name may
 | Limit | Value |
 |---|---|
 | Time to send a request | {REQUEST_TIMEOUT_S:.0f} s (status 408) |
+| Request URL | {MAX_URL_BYTES >> 10} KiB and {MAX_QUERY_PARAMETERS} parameters (status 414) |
 | Request headers | {MAX_HEADER_BYTES >> 10} KiB (status 431) |
 | Request body | {MAX_BODY_BYTES >> 20} MiB (status 413) |
 | Admission review | {MAX_REVIEW_BYTES >> 20} MiB (status 413; the API server admits the pod unchanged) |

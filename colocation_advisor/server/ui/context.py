@@ -2,10 +2,10 @@
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from datetime import date, datetime
+from datetime import date, datetime, timedelta
 from functools import cached_property
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 from urllib.parse import urlencode
 from xml.etree.ElementTree import Element
 
@@ -21,7 +21,6 @@ from colocation_advisor.server.api.recommendations import Recommend
 from colocation_advisor.server.api.sources import Sources
 from colocation_advisor.server.auth import NAMESPACE_PAGES
 from colocation_advisor.server.selection import Selection
-from colocation_advisor.server.webhook.decision_log import STORE_TIMEOUT
 from featurestore.findings.acceptance import list_accepted
 from featurestore.findings.namespaces import Namespace, make_alias, select_namespace
 from featurestore.findings.published import read_incidents
@@ -40,6 +39,8 @@ Row = Mapping[str, Any]
 #: The elements of a page, or of a part of one.
 Content = Iterator[Element]
 _Result = TypeVar("_Result")
+#: Pages take turns at the store, so a page must be able to outwait the longest query of another user.
+_HISTORY_TIMEOUT: Final = timedelta(seconds=10)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -107,7 +108,7 @@ class Context:
         Raises:
             FileNotFoundError: If this server has no store.
         """
-        store = Store(self._backend.settings.store.path, STORE_TIMEOUT)
+        store = Store(self._backend.settings.store.path, _HISTORY_TIMEOUT)
         if not store.path.exists():
             raise FileNotFoundError(store.path)
         visible = list(filter(self.owns, self.names)) if self.selection.is_restricted else None

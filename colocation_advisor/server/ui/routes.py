@@ -19,7 +19,7 @@ from colocation_advisor.report.html import read_style_sheet
 from colocation_advisor.report.markup import element, to_html
 from colocation_advisor.report.times import use_zone
 from colocation_advisor.server.api import recommendations
-from colocation_advisor.server.auth import NAMESPACE_PAGES, SESSION_COOKIE
+from colocation_advisor.server.auth import NAMESPACE_PAGES, read_session_cookie
 from colocation_advisor.server.selection import NAMESPACE_PARAMETER, RANGE_PARAMETERS, select
 from colocation_advisor.server.ui import (
     findings,
@@ -154,7 +154,7 @@ def _describe_scope(context: Context, request: HttpRequest, zone: str) -> Elemen
         data_zone=zone,
         data_selected=context.query.get("namespace", ""),
         data_pages=" ".join(NAMESPACE_PAGES) if context.selection.is_restricted else "",
-        data_session="yes" if SESSION_COOKIE in request.cookies else "",
+        data_session="yes" if read_session_cookie(dict(request.scope)) else "",
     )
 
 

@@ -234,6 +234,39 @@ def test_half_sent_bodies_make_room_for_a_review(
         assert all(map(_is_dropped, stalled[:5]))
 
 
+@pytest.mark.parametrize(("limit", "value"), [("MAX_IN_FLIGHT_BYTES", 50_000), ("MAX_CONNECTIONS", 5)])
+def test_one_address_displaces_only_its_own_connections(
+    limit: str, value: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(http_limits, limit, value)
+    body = encode_json(review())
+    with serve_app(FakeBackend().app()) as url, contextlib.ExitStack() as stack:
+        address = ("127.0.0.1", urlsplit(url).port or 0)
+        oldest = stack.enter_context(socket.create_connection(address, 20))
+        oldest.sendall(HEAD + b"Content-Length: %d\r\n\r\n" % len(body) + body[:-1])
+        flood = [stack.enter_context(socket.create_connection(address, 20, ("127.0.0.2", 0))) for _ in range(10)]
+        for connection in flood:
+            with contextlib.suppress(ConnectionError):
+                connection.sendall(HEAD + b"Content-Length: 10000\r\n\r\n" + b" " * 9999)
+        assert _is_dropped(flood[0])
+        oldest.sendall(body[-1:])
+        assert _read_response(oldest)[0] == 200
+
+
+@pytest.mark.parametrize(
+    ("url", "status"),
+    [
+        ("/healthz?x=".ljust(4096, "x"), 200),
+        ("/healthz?x=".ljust(4097, "x"), 414),
+        ("/healthz?" + "&".join(["x"] * 50), 200),
+        ("/healthz?" + "&".join(["x"] * 51), 414),
+    ],
+    ids=["longest", "too long", "most parameters", "too many parameters"],
+)
+def test_url_limits_are_exact(port: int, url: str, status: int) -> None:
+    assert httpx.get(f"http://127.0.0.1:{port}{url}").status_code == status
+
+
 def test_endless_pipeline_is_dropped(port: int) -> None:
     with _connect(port) as sock:
         sock.sendall(b"GET /healthz HTTP/1.1\r\nHost: x\r\n\r\n" * 100)
