@@ -363,6 +363,8 @@ class _TeamView:
         elif isinstance(finding, NodeFinding):
             fields["detail"] = finding.detail
         if isinstance(finding, NodeFinding) and "victim" not in own_roles:
+            # The mean over all victims is weighted by their traffic. The team's own slowdown is in `harm`.
+            fields["slowdown"] = None
             fields["incidents"] = [name for name in finding.incidents if name in self._incidents]
             injuries = [victim for name in fields["incidents"] for victim in self._incidents[name].victims]
             fields["disruptions"] = count_disruptions(victim for victim in injuries if self._owns(victim.workload))
@@ -452,8 +454,7 @@ def _show_receipt(receipt: Receipt, own_roles: tuple[str, ...]) -> Receipt:
     if own_roles == _ROLES:
         return receipt
     unchanged = "No change in this namespace was seen."
-    remaining = receipt.remaining and round(receipt.remaining, 2)
-    interval = receipt.interval and (round(receipt.interval[0], 2), round(receipt.interval[1], 2))
+    remaining, interval = (receipt.remaining, receipt.interval) if "victim" in own_roles else (None, None)
     return write_receipt(receipt.at, show(receipt.before), show(receipt.after), remaining, interval, unchanged)
 
 

@@ -11,18 +11,19 @@ from pipeline.clients.http_helpers import is_header_safe, parse_base_url
 from pipeline.errors import BadInput
 
 _UNIT_SECONDS = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
+_DURATION_PART = r"(\d+(?:\.\d+)?)(ms|s|m|h|d)"
 
 
 def parse_duration(value: object) -> object:
     """Parse ``30s``, ``5m``, ``24h``, ``14d`` and ``1h30m``. Leave other formats to pydantic."""
-    if isinstance(value, str):
-        parts = re.findall(r"(\d+(?:\.\d+)?)(ms|s|m|h|d)", value)
-        if parts and "".join(number + unit for number, unit in parts) == value:
-            try:
-                return timedelta(seconds=sum(float(number) * _UNIT_SECONDS[unit] for number, unit in parts))
-            except OverflowError:
-                return timedelta.max
-    return value
+    # Match first, because a search in other text takes quadratic time, and a request can supply the text.
+    if not isinstance(value, str) or not re.fullmatch(f"(?:{_DURATION_PART})+", value):
+        return value
+    parts = re.findall(_DURATION_PART, value)
+    try:
+        return timedelta(seconds=sum(float(number) * _UNIT_SECONDS[unit] for number, unit in parts))
+    except OverflowError:
+        return timedelta.max
 
 
 _MAX_DURATION = timedelta(days=36525)

@@ -26,7 +26,7 @@ from pipeline.errors import BadInput
 
 #: Limit on the request line and headers together.
 MAX_HEADER_BYTES: Final = 64 * 1024
-_MAX_HEADER_COUNT: Final = 1000
+_MAX_HEADER_COUNT: Final = 100
 #: Limits on the path and query. Litestar keeps the last 1,024 of them in parsed form.
 MAX_URL_BYTES: Final = 4096
 MAX_QUERY_PARAMETERS: Final = 50
@@ -42,7 +42,7 @@ OVERSIZED_BODY_KEY: Final = "oversized_body"
 #: Limits on a server's connections, and on their incomplete requests and unread responses together.
 MAX_CONNECTIONS: Final = 1000
 MAX_IN_FLIGHT_BYTES: Final = 64 * 1024 * 1024
-_MAX_PIPELINED_REQUESTS: Final = 16
+_MAX_PIPELINED_REQUESTS: Final = 4
 
 #: The API server waits at most 30 s for a webhook, so a slower request is useless.
 REQUEST_TIMEOUT_S: Final = 30.0

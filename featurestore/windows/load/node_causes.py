@@ -137,26 +137,23 @@ def find_slow_periods(
             unexplained, and the slowness that this fit attributed to neighbours and crowding.
     """
     services = _average_services(panel, unexplained.values())
-    by_service = services.groupby("cell")
-    median_service = by_service["slowness"].quantile(0.5, interpolation="lower")
-    node = _to_map(panel, median_service, np.nan)
+    # A slow period hides the findings in it, so each namespace has one vote, however many services it runs.
+    by_tenant = services.groupby([services["cell"], panel.find_tenants(services["workload"].to_numpy())])
+    votes = by_tenant["slowness"].quantile(0.5, interpolation="lower")
+    node = _to_map(panel, votes.groupby("cell").quantile(0.5, interpolation="lower"), np.nan)
     deviation = np.abs(node - np.nanmedian(node))
     healthy_sd = SD_PER_MAD * float(np.nanmedian(deviation))
     threshold = max(_MIN_SLOWNESS, _MIN_SLOWNESS_Z * healthy_sd)
     # If the neighbours explain as much, the rest is probably an error in the size of their effect.
-    from_neighbours = _to_map(panel, by_service["explained"].mean(), 0.0)
+    from_neighbours = _to_map(panel, by_tenant["explained"].mean().groupby("cell").mean(), 0.0)
     node = np.where(node > from_neighbours, node, 0.0)
     is_slow = ndimage.median_filter(node, (1, 3)) > threshold
 
     steal = pd.Series(panel.steal).groupby(panel.cells()).max()
     is_stolen = _to_map(panel, steal, 0.0) > MIN_STEAL
-    has_several_services = _to_map(panel, by_service.size(), 0.0) > 1
+    has_several_services = _to_map(panel, services.groupby("cell").size(), 0.0) > 1
     is_inflated = _measure_inflation_of_others(panel) > _MIN_INFLATION
-    on_slow_nodes = services[is_slow.ravel()[services["cell"]]]
-    # A slow period hides the findings in it, so one tenant's services must not outvote all others on the node.
-    slowness, workload, cells = (on_slow_nodes[name].to_numpy() for name in ("slowness", "workload", "cell"))
-    tenants_agree = panel.find_second_highest(slowness, workload, cells) > threshold / 4
-    pods_confirm = (has_several_services | is_inflated) & tenants_agree & ~_find_busy(panel, activity)
+    pods_confirm = (has_several_services | is_inflated) & ~_find_busy(panel, activity)
     is_confirmed = is_stolen | pods_confirm
     result = np.zeros_like(node)
     for period in _find_periods(is_slow, _min_windows(panel)):

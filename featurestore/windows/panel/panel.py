@@ -144,15 +144,19 @@ class Panel:
         """Return one number for each combination of node and window."""
         return self.node[rows].astype(np.int64) * self.n_windows + self.window[rows]
 
+    def find_tenants(self, workload: Ids) -> Ints:
+        """Return a code for each workload's namespace. A workload whose name has none is a tenant of its own."""
+        names = [WorkloadName.parse(name).namespace or name for name in self.workloads]
+        _, tenant = np.unique(names, return_inverse=True)
+        return np.asarray(tenant[workload])
+
     def find_second_highest(self, values: Floats | Singles, workload: Ids, cells: Ints) -> Floats:
         """Return the highest value that two namespaces reach, which one tenant cannot raise on its own.
 
         The arguments have the same shape. The result has the shape (n_nodes, n_windows), and is infinite where fewer
-        than two namespaces have a value. A workload whose name has no namespace is a tenant of its own.
+        than two namespaces have a value.
         """
-        names = [WorkloadName.parse(name).namespace or name for name in self.workloads]
-        _, tenant = np.unique(names, return_inverse=True)
-        by_tenant = pd.Series(values).groupby([cells, tenant[workload]]).max().dropna()
+        by_tenant = pd.Series(values).groupby([cells, self.find_tenants(workload)]).max().dropna()
         ranked = by_tenant.droplevel(1).sort_values(ascending=False)
         second = ranked[ranked.index.duplicated()].groupby(level=0).max()
         result = np.full((len(self.nodes), self.n_windows), np.inf)

@@ -19,6 +19,7 @@ from pipeline.collectors.windows.pod_history import (
     KnownCluster,
     PodHistory,
     container_from_labels,
+    list_credible_nodes,
     pod_from_labels,
 )
 from pipeline.collectors.windows.provenance import ORIGIN_LABELS
@@ -137,10 +138,11 @@ class ClusterSeries:
 
     def _map_hosts(self, known: KnownCluster) -> dict[str, str]:
         """Return the node of each name, and of each address that belonged to a single node."""
-        nodes = defaultdict[str, set[str]](set)
+        votes = defaultdict[str, set[tuple[PodName, str]]](set)
         for node, locations in self.locations.items():
             for location in locations:
-                nodes[strip_port(location.instance)].add(node)
+                votes[strip_port(location.instance)].add((location.pod, node))
+        nodes = defaultdict(set, {address: list_credible_nodes(of_address) for address, of_address in votes.items()})
         for address, holders in known.node_addresses.items():
             nodes[address].update(holder.node for holder in holders if holder.node in self.locations)
         for metric, label, name in (

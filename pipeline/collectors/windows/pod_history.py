@@ -254,7 +254,7 @@ class PodHistory:
             ports[strip_port(address)].append(reported)
         names = {}
         for address, reported in pods.items():
-            recorded = {self.find_node(pod) for pod in reported if self._nodes.get(pod)} - {""}
+            recorded = list_credible_nodes((pod, self.find_node(pod)) for pod in reported if self._nodes.get(pod))
             votes = {pod: node for pod in sorted(reported) if (node := labelled.get(pod) or self.find_node(pod))}
             if votes:
                 names[address] = "" if len(recorded) > 1 else _elect_node(votes)
@@ -671,6 +671,17 @@ def _is_from_weight(shares: float) -> bool:
     """Return whether cAdvisor can have computed these CPU shares from a weight of cgroup v2."""
     step = 262_142 / 9_999
     return (2 - shares) % step < 1
+
+
+def list_credible_nodes(votes: Iterable[tuple[PodName, str]]) -> set[str]:
+    """Return the nodes of the pods that one address has reported.
+
+    A node that only one namespace names does not count against one that several name. A tenant could otherwise make
+    an address ambiguous, by giving a pod's name to a pod on another node.
+    """
+    namespace_votes = {(namespace, node) for (namespace, _), node in votes if node}
+    namespaces = Counter(node for _, node in namespace_votes)
+    return {node for node, count in namespaces.items() if count > 1} or set(namespaces)
 
 
 def _elect_node(votes: Mapping[PodName, str]) -> str:

@@ -153,13 +153,13 @@ def test_a_profile_is_not_compared_with_those_of_other_teams(table: str, column:
     assert not any(shown[name] for name in levels)
 
 
-def test_finding_of_a_node_counts_only_the_teams_incidents() -> None:
+def test_finding_of_a_node_counts_only_the_teams_harm() -> None:
     own = build_kill(60)
     foreign = build_kill(30, victims=[msgspec.structs.replace(own.victims[0], workload=VICTIM)])
-    node = SlowNode(node="n1", victims=[WEB, VICTIM], incidents=[own.id, foreign.id], disruptions=2)
+    node = SlowNode(node="n1", victims=[WEB, VICTIM], incidents=[own.id, foreign.id], disruptions=2, slowdown=0.4)
     rows = [incident_row(own), incident_row(foreign)]
     [shown] = read_plan(restrict(Findings(other_causes=[node]), incidents=rows), "c1").other_causes
-    assert (shown.incidents, shown.disruptions) == ([own.id], 1)
+    assert (shown.incidents, shown.disruptions, shown.slowdown) == ([own.id], 1, None)
 
 
 def test_a_shared_incident_without_a_cause_keeps_its_id() -> None:

@@ -101,7 +101,7 @@ def test_trailer_count_is_limited(port: int) -> None:
     with _connect(port) as sock:
         sock.sendall(HEAD + b"Transfer-Encoding: chunked\r\n\r\n1\r\n{\r\n0\r\n")
         sock.sendall(b"X: x\r\n" * 1100)
-        assert _problem(_read_until_closed(sock)) == (431, "request has more than 1000 headers")
+        assert _problem(_read_until_closed(sock)) == (431, "request has more than 100 headers")
 
 
 def test_rejected_request_is_not_read_forever(port: int, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -145,12 +145,12 @@ def test_header_size_limit_is_exact(port: int, pieces: int, excess: int) -> None
             assert _read_response(sock) == (200, b"ok\n")
 
 
-@pytest.mark.parametrize("count", [1000, 1001])
+@pytest.mark.parametrize("count", [100, 101])
 def test_header_count_limit_is_exact(port: int, count: int) -> None:
     with _connect(port) as sock:
         sock.sendall(b"GET /healthz HTTP/1.1\r\nHost: x\r\n" + b"X: x\r\n" * (count - 1) + b"\r\n")
-        if count > 1000:
-            assert _problem(_read_until_closed(sock)) == (431, "request has more than 1000 headers")
+        if count > 100:
+            assert _problem(_read_until_closed(sock)) == (431, "request has more than 100 headers")
         else:
             assert _read_response(sock) == (200, b"ok\n")
 

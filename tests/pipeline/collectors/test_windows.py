@@ -14,7 +14,7 @@ import pytest
 from pipeline.clients.prometheus import PrometheusClient
 from pipeline.collectors.windows.collector import CollectedWindows, collect_windows
 from pipeline.collectors.windows.counters import Grid, interpolate_rates
-from pipeline.collectors.windows.pod_history import KnownCluster, PodHistory
+from pipeline.collectors.windows.pod_history import KnownCluster, PodHistory, list_credible_nodes
 from pipeline.collectors.windows.survey import QueryOptions, Survey, choose_window_length, survey_server
 from pipeline.collectors.workloads import ClusterObjects, CurrentPod
 from pipeline.errors import BadInput, PermanentError, SourceError
@@ -103,6 +103,13 @@ def test_one_namespace_cannot_rename_a_node_by_recreating_its_pods_elsewhere() -
     known = KnownCluster(ClusterObjects(pods=pods))
     history = PodHistory(source, Grid(0, 60, 60), Survey(0, 60), QueryOptions(), known)
     assert history.name_nodes([(pod, "10.0.0.1:10250") for pod in pods], {}) == {"10.0.0.1:10250": "n1"}
+
+
+@pytest.mark.parametrize(("namespaces", "expected"), [(["evil"] * 5, {"n1"}), (["evil", "other"], {"n1", "n2"})])
+def test_one_namespace_cannot_make_an_address_ambiguous(namespaces: list[str], expected: set[str]) -> None:
+    votes = [(("shop", "web"), "n1"), (("kube-system", "proxy"), "n1")]
+    votes += [((namespace, f"x{number}"), "n2") for number, namespace in enumerate(namespaces)]
+    assert list_credible_nodes(votes) == expected
 
 
 def _collect(source: MetricsSource, seconds: int, options: QueryOptions) -> list[CollectedWindows]:
