@@ -202,11 +202,19 @@ def restrict_snapshot(snapshot: Snapshot, namespace: Namespace, period: Period |
     tables["pair_plots"] = view.rename_rows(pa.Table.from_pylist(plots, TABLES["pair_plots"]))
     tables["incidents"] = _encode_incidents(cluster, map(view.show_incident, incidents))
     findings = published.read_plan(selected, cluster) or Findings()
+    findings = findings.with_causes([_hide_shared_slowdown(finding, namespace) for finding in findings.all_causes])
     if period := period or published.find_recent_period(select_harm(snapshot, namespace), cluster):
         findings = add_harm(findings, published.read_loss(selected, cluster, period), period)
     tables["plans"] = _encode_findings(cluster, view.show_findings(findings))
     empty = empty_snapshot(snapshot.created, snapshot.version)
     return dataclasses.replace(empty, clusters=(cluster,), tables={**empty.tables, **tables})
+
+
+def _hide_shared_slowdown(finding: Finding, namespace: Namespace) -> Finding:
+    """Remove a node's mean slowdown before a severity is rated by it, if foreign victims' traffic weights it."""
+    if isinstance(finding, NodeFinding) and not all(map(namespace.owns, finding.victims)):
+        return replace(finding, slowdown=None)
+    return finding
 
 
 def _select_findings(findings: Findings, namespace: Namespace) -> Findings:
@@ -363,8 +371,6 @@ class _TeamView:
         elif isinstance(finding, NodeFinding):
             fields["detail"] = finding.detail
         if isinstance(finding, NodeFinding) and "victim" not in own_roles:
-            # The mean over all victims is weighted by their traffic. The team's own slowdown is in `harm`.
-            fields["slowdown"] = None
             fields["incidents"] = [name for name in finding.incidents if name in self._incidents]
             injuries = [victim for name in fields["incidents"] for victim in self._incidents[name].victims]
             fields["disruptions"] = count_disruptions(victim for victim in injuries if self._owns(victim.workload))

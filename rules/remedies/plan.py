@@ -204,8 +204,11 @@ def _restrict_to_team(state: PlanState, team: str) -> PlanState:
     for finding in state.unresolved:
         if victims := [victim for victim in finding.victims if not state.is_foreign(victim)]:
             if isinstance(finding, NodeFinding) and victims != finding.victims:
-                # The cost includes that of foreign victims, which the order of the actions would reveal.
-                finding = structs.replace(finding, victims=victims, latency_cost_s_per_day=None)
+                # These figures include foreign victims, whose traffic the order of the actions would reveal.
+                harm = structs.replace(finding.harm, slowdown=None)
+                finding = structs.replace(
+                    finding, victims=victims, latency_cost_s_per_day=None, slowdown=None, harm=harm
+                )
             unresolved.append(finding)
     # Otherwise, nodes that tie would stay in the order of that cost.
     unresolved.sort(key=lambda finding: (finding.cause, finding.subject.node))

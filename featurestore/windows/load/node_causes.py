@@ -145,7 +145,8 @@ def find_slow_periods(
     healthy_sd = SD_PER_MAD * float(np.nanmedian(deviation))
     threshold = max(_MIN_SLOWNESS, _MIN_SLOWNESS_Z * healthy_sd)
     # If the neighbours explain as much, the rest is probably an error in the size of their effect.
-    from_neighbours = _to_map(panel, by_tenant["explained"].mean().groupby("cell").mean(), 0.0)
+    explained = by_tenant["explained"].mean().groupby("cell").median()
+    from_neighbours = _to_map(panel, explained, 0.0)
     node = np.where(node > from_neighbours, node, 0.0)
     is_slow = ndimage.median_filter(node, (1, 3)) > threshold
 

@@ -203,9 +203,9 @@ def _collect_part(
     usage, hosts = _read_usage(WindowReader(source, grid, survey.interval_s), survey, genuine, history)
     reader = LatencyReader(source, grid, options, history, usage)
     latency = reader.read(survey.latency, latency_sources)
-    # On a node without usage, a pod would seem to have no neighbours.
+    # Only its usage shows that a pod ran on a node. A tenant can bind one to any node, and report latency for it.
+    latency = {pod: columns for pod, columns in latency.items() if pod in usage}
     measured = {node for by_node in usage.values() for node in by_node}
-    latency = {pod: columns for pod, columns in latency.items() if pod in usage or history.find_node(pod) in measured}
     node_reader = WindowReader(source, grid, survey.steal_interval_s)
     read_mode = partial(_read_cpu_mode, node_reader, genuine, history, hosts)
     node_usage = {"node_steal_ratio": read_mode("steal")}
@@ -412,8 +412,7 @@ def _build_table(
     subjects: list[tuple[str, ...]] = []
     positions = []
     blocks = []
-    for pod in sorted(usage.keys() | latency.keys()):
-        by_node = usage.get(pod) or {history.find_node(pod): {}}
+    for pod, by_node in sorted(usage.items()):
         node_index = _assign_nodes(list(by_node.values()), len(grid))
         request, limit = history.find_cpu_settings(pod)
         for index, (node, columns) in enumerate(by_node.items()):
