@@ -206,8 +206,9 @@ def _restrict_to_team(state: PlanState, team: str) -> PlanState:
             if isinstance(finding, NodeFinding) and victims != finding.victims:
                 # These figures include foreign victims, whose traffic the order of the actions would reveal.
                 harm = structs.replace(finding.harm, slowdown=None)
+                slowdown = None if finding.slowdown is None else 0.0  # The remedies ask whether one was estimated.
                 finding = structs.replace(
-                    finding, victims=victims, latency_cost_s_per_day=None, slowdown=None, harm=harm
+                    finding, victims=victims, latency_cost_s_per_day=None, slowdown=slowdown, harm=harm
                 )
             unresolved.append(finding)
     # Otherwise, nodes that tie would stay in the order of that cost.

@@ -84,14 +84,14 @@ def test_applying_either_alternative_withdraws_both(findings: Findings, follows_
 
 
 def test_order_does_not_depend_on_the_loss_of_foreign_victims() -> None:
-    def list_steps(shared_cost: float) -> list[list[str]]:
+    def list_steps(shared_cost: float, slowdown: float) -> list[list[str]]:
         own = SlowNode(node="n1", victims=[WEB], slowdown=0.2, latency_cost_s_per_day=100)
         victims = ["shop/deployment/cart", "bank/deployment/ledger"]
-        shared = SlowNode(node="n2", victims=victims, slowdown=0.2, latency_cost_s_per_day=shared_cost)
+        shared = SlowNode(node="n2", victims=victims, slowdown=slowdown, latency_cost_s_per_day=shared_cost)
         planned = add_plan(Findings(other_causes=[own, shared]), for_teams=True)
         return [action.victims for action in planned.team_plans["shop"]]
 
-    assert list_steps(10) == list_steps(1000) == [[WEB], ["shop/deployment/cart"]]
+    assert list_steps(10, 0.2) == list_steps(1000, 0.4) == [[WEB], ["shop/deployment/cart"]]
 
 
 def test_a_service_on_the_next_node_of_an_own_aggressor_is_not_named() -> None:
