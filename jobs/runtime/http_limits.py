@@ -164,14 +164,19 @@ class BoundedProtocol(HttpToolsProtocol):
             self._in_flight.begin(self.transport, self._address)
         self._request_started = self.scope["state"]["arrived"] = perf_counter()
 
+    def on_header(self, name: bytes, value: bytes) -> None:
+        """Add a header, or a trailer after a chunked body, unless the request has too many."""
+        if len(self.headers) >= _MAX_HEADER_COUNT:
+            self._reject(431, _TOO_MANY_HEADERS)
+            raise BadInput(_TOO_MANY_HEADERS)  # Stops the parser.
+        super().on_header(name, value)
+
     def on_headers_complete(self) -> None:
         """Pass the request to the ASGI application, or reject it if its URL or its headers exceed a limit."""
         if len(self.pipeline) >= _MAX_PIPELINED_REQUESTS:
             self._in_flight.drop(self.transport)
         elif len(self.url) > MAX_URL_BYTES or self.url.count(b"&") >= MAX_QUERY_PARAMETERS:
             self._reject(414, _URL_TOO_LONG)
-        elif len(self.headers) > _MAX_HEADER_COUNT:
-            self._reject(431, _TOO_MANY_HEADERS)
         elif self._check_header_size and self._header_bytes() > MAX_HEADER_BYTES:
             self._reject(431, _HEADERS_TOO_LARGE)
         else:
@@ -213,9 +218,6 @@ class BoundedProtocol(HttpToolsProtocol):
                 self._reject(413, f"request exceeds {MAX_REQUEST_BYTES} bytes")
         elif self._received > MAX_HEADER_BYTES:
             self._reject(431, _HEADERS_TOO_LARGE)
-        # Trailers after a chunked body are appended to the headers.
-        if self.headers is not None and len(self.headers) > _MAX_HEADER_COUNT:
-            self._reject(431, _TOO_MANY_HEADERS)
 
     def _waiting_since(self) -> float | None:
         """Return since when the connection has been waiting for the client, or None if it is not."""

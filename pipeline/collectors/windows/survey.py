@@ -355,7 +355,7 @@ def _survey_with(
             last_seen[name] = at
 
     usage = Counter(select_pod_cpu(cpu_metric, match))
-    interval_s = _measure_intervals(source, usage, last_seen.get(cpu_metric, until)).get("", _DEFAULT_INTERVAL_S)
+    interval_s = _measure_genuine_interval(source, usage, last_seen.get(cpu_metric, probes[-1]), targets)
     signals = []
     timers_in = defaultdict[str, int](int)
     for family in families:
@@ -387,7 +387,9 @@ def _survey_with(
 
     steal, idle = (build_selector(NODE_CPU, match, f'mode="{mode}"') for mode in ("steal", "idle"))
     has_steal = NODE_CPU in series and _query_number(source, f"max({steal})", last_seen[NODE_CPU]) > 0
-    steal_intervals = _measure_intervals(source, Counter(idle), last_seen[NODE_CPU]) if has_steal else {"": 0}
+    steal_interval_s = 0
+    if has_steal:
+        steal_interval_s = _measure_genuine_interval(source, Counter(idle), last_seen[NODE_CPU], targets)
     pressure = build_selector(PRESSURE, match, 'pod!=""')
     return Survey(
         since=max(since, times[0] - _LOOKBACK_S),
@@ -400,7 +402,7 @@ def _survey_with(
         per_pod=frozenset(per_pod),
         latency=tuple(signals),
         has_pressure=PRESSURE in series and _query_number(source, f"max({pressure})", last_seen[PRESSURE]) > 0,
-        steal_interval_s=steal_intervals.get("", _DEFAULT_INTERVAL_S),
+        steal_interval_s=steal_interval_s,
         timers=tuple(timer for timer in list_timers(names) if not timer.is_native),
         notes=frozenset(notes),
         has_bare_pods=CPU in per_pod & per_container and _has_bare_pods(source, match, since, last_step),
@@ -623,7 +625,8 @@ def _find_signal(
     is_direct = "target_info" not in names and all(
         labels.keys() - {"namespace", "job", "instance"} == {"pod"} for labels, _ in targets
     )
-    intervals = _measure_intervals(source, family.build_counters(match)[0], at, "namespace")
+    by_namespace = _measure_intervals(source, family.build_counters(match)[0], at, "namespace")
+    intervals = {labels.get("namespace", ""): interval_s for labels, interval_s in by_namespace}
     has_buckets = f"{family.metric}_bucket" in names and not family.count_metric
     series = max(int(sum(number for _, number in targets) - excluded), 1)
     return LatencySignal(family, series, _DEFAULT_INTERVAL_S, has_buckets, pod_labels, is_direct, intervals)
@@ -655,18 +658,27 @@ def _find_floods(
     return floods
 
 
-def _measure_intervals(source: MetricsSource, counter: Counter, at: float, by: str = "") -> dict[str, int]:
-    """Estimate the seconds between two samples of a counter, for each value of the label `by` at which it rises."""
+def _measure_genuine_interval(
+    source: MetricsSource, counter: Counter, at: float, probes: Mapping[float, ScrapeTargets]
+) -> int:
+    """Return the median interval of the targets that may report on nodes, at the time of a probe."""
+    by_target = _measure_intervals(source, counter, at, "job, instance")
+    genuine = [interval_s for labels, interval_s in by_target if probes[at].is_monitoring(labels, "")]
+    return statistics.median_low(genuine or [_DEFAULT_INTERVAL_S])
+
+
+def _measure_intervals(source: MetricsSource, counter: Counter, at: float, by: str) -> list[tuple[Labels, int]]:
+    """Estimate the seconds between two samples of a counter, for each value of the labels `by` at which it rises."""
     if counter.is_selector and not counter.function:
         # The last increase, divided by the last rate, is the time between the last two samples.
         samples = f"{counter.promql}[10m]"
         promql = f"quantile by ({by}) (0.5, (idelta({samples}) > 0) / irate({samples}))"
     else:
         promql = f"300 / (max by ({by}) (changes({counter.function}({counter.promql})[5m:5s])) > 3)"
-    return {
-        labels.get(by, ""): min(_USUAL_INTERVALS_S, key=lambda usual: abs(usual - measured))
+    return [
+        (labels, min(_USUAL_INTERVALS_S, key=lambda usual: abs(usual - measured)))
         for labels, measured in _query_values(source, promql, at)
-    }
+    ]
 
 
 def _query_values(source: MetricsSource, promql: str, at: float) -> list[tuple[Labels, float]]:

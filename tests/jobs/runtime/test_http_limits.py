@@ -104,6 +104,12 @@ def test_trailer_count_is_limited(port: int) -> None:
         assert _problem(_read_until_closed(sock)) == (431, "request has more than 100 headers")
 
 
+def test_trailers_of_a_request_in_one_read_are_limited(port: int) -> None:
+    with _connect(port) as sock:
+        sock.sendall(HEAD + b"Transfer-Encoding: chunked\r\n\r\n0\r\n" + b"X: x\r\n" * 200 + b"\r\n")
+        assert _problem(_read_until_closed(sock))[0] == 431
+
+
 def test_rejected_request_is_not_read_forever(port: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http_limits, "MAX_REQUEST_BYTES", 1 << 20)
     with _connect(port) as sock:

@@ -2,6 +2,7 @@
 
 from contextlib import closing
 from itertools import product
+from pathlib import Path
 
 import pytest
 
@@ -51,3 +52,14 @@ def test_counters_of_time_use_up_no_other_namespaces_timers(survey: Survey) -> N
 
 def test_flood_excludes_no_pod_of_the_same_name_in_another_namespace(survey: Survey) -> None:
     assert survey.latency[0].family.matchers == 'k8s_namespace_name!="evil"'
+
+
+def test_a_tenants_many_series_do_not_set_the_interval(tmp_path: Path) -> None:
+    history = MetricHistory(START, START + 900, every=30)
+    history.add(CPU, linear_counter(1), job="kubelet", instance="n1", namespace="shop", pod="cart", container="app")
+    for number in range(25):  # more than a query can exclude
+        target = {"job": "pods", "instance": f"p{number}", "namespace": "evil", "pod": f"p{number}"}
+        history.add("up", lambda _: 1, **target)
+        history.add(CPU, lambda seconds: None if seconds % 300 else seconds, container="app", **target)
+    with start_prometheus(history.write(tmp_path / "history.txt")) as url, closing(PrometheusClient(url)) as client:
+        assert survey_server(client, history.since, history.until, QueryOptions()).interval_s == 30
