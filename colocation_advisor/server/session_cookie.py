@@ -22,9 +22,9 @@ def decrypt_token(cookie: bytes, secret: bytes) -> bytes:
     """Return the token in a cookie. It is empty if the cookie is altered, expired or made with another secret."""
     try:
         token = _create_cipher(secret).decrypt_at_time(cookie, LIFETIME_S, int(time.time()))
-    except InvalidToken:
+        is_unaltered = urlsafe_b64encode(urlsafe_b64decode(cookie)) == cookie  # The decoder skips stray characters.
+    except (InvalidToken, ValueError):
         return b""
-    is_unaltered = urlsafe_b64encode(urlsafe_b64decode(cookie)) == cookie  # The decoder skips stray characters.
     return token if is_unaltered else b""
 
 

@@ -302,13 +302,16 @@ class PodHistory:
             return None  # The label is the target's address.
         instance = labels.get("exported_instance") or labels.get("instance", "")
         namespace, _, rest = instance.partition(".")
-        if namespace in running.get(name := rest.rpartition(".")[0], ()):
-            return self._find_by_name(name, labels, [namespace])
+        name = rest.rpartition(".")[0]
+        if namespace in running.get(name, ()) and (pod := self._find_by_name(name, labels, [namespace])):
+            return pod
         return self._find_by_name(instance, labels, running.get(instance, ()))
 
     def _find_by_name(self, name: str, labels: Labels, running_in: Sequence[str]) -> PodName | None:
         """Return the only pod with a name. Any tenant can use that name, so a stated namespace must agree."""
         candidates = set(running_in)
+        if tenants := self.targets.find_tenants(labels):  # A foreign match would confirm a guessed name.
+            candidates &= tenants
         job = labels.get("exported_job") or labels.get("job", "")
         stated = {labels[label] for label in NAMESPACE_LABELS if label in labels and label not in ORIGIN_LABELS}
         of_target = {labels[label] for label in NAMESPACE_LABELS if label in labels} - self.targets.trusted

@@ -71,6 +71,8 @@ _CLUSTER_METRICS: Final = (
     PROBES,
     *DISK_OPERATIONS,
 )
+#: The labels that identify a scrape target.
+_TARGET: Final = ("job", "instance")
 _POD_METRICS: Final = ("target_info", *ISTIO_CALLS, *LINKERD_CALLS)
 
 #: Labels that name a pod and its namespace. ``pod`` comes last, because it names the scraped pod, which may be an
@@ -343,16 +345,20 @@ def _survey_with(
     namespaces = defaultdict[str, set[str]](set)
     for at in probes:
         totals = defaultdict[str, int](int)
-        for name, labels, count in (
-            *query_by_name(source, "count", ("container",), cluster_metrics, match, at),
-            *query_by_name(source, "count", ("namespace",), wanted, options.match, at),
-        ):
+        for level, at_level in (('container=~"|POD"', per_pod), ('container!~"|POD"', per_container)):
+            of_level = join_matchers(match, level)
+            for name, labels, count in query_by_name(source, "count", _TARGET, cluster_metrics, of_level, at):
+                totals[name] += int(count)  # Forged series add to the size of a query too.
+                if targets[at].is_monitoring(labels, ""):
+                    at_level.add(name)
+                    last_seen[name] = at
+        for name, labels, count in query_by_name(source, "count", ("namespace",), wanted, options.match, at):
             totals[name] += int(count)
-            (per_pod if labels.get("container", "") in ("", "POD") else per_container).add(name)
+            per_pod.add(name)
             namespaces[name].add(labels.get("namespace", ""))
+            last_seen[name] = at
         for name, total in totals.items():
             series[name] = max(total, series.get(name, 0))
-            last_seen[name] = at
 
     usage = Counter(select_pod_cpu(cpu_metric, match))
     interval_s = _measure_genuine_interval(source, usage, last_seen.get(cpu_metric, probes[-1]), targets)
@@ -386,7 +392,7 @@ def _survey_with(
     )
 
     steal, idle = (build_selector(NODE_CPU, match, f'mode="{mode}"') for mode in ("steal", "idle"))
-    has_steal = NODE_CPU in series and _query_number(source, f"max({steal})", last_seen[NODE_CPU]) > 0
+    has_steal = NODE_CPU in last_seen and _has_genuine_value(source, steal, last_seen[NODE_CPU], targets)
     steal_interval_s = 0
     if has_steal:
         steal_interval_s = _measure_genuine_interval(source, Counter(idle), last_seen[NODE_CPU], targets)
@@ -401,7 +407,7 @@ def _survey_with(
         per_container=frozenset(per_container),
         per_pod=frozenset(per_pod),
         latency=tuple(signals),
-        has_pressure=PRESSURE in series and _query_number(source, f"max({pressure})", last_seen[PRESSURE]) > 0,
+        has_pressure=PRESSURE in last_seen and _has_genuine_value(source, pressure, last_seen[PRESSURE], targets),
         steal_interval_s=steal_interval_s,
         timers=tuple(timer for timer in list_timers(names) if not timer.is_native),
         notes=frozenset(notes),
@@ -478,7 +484,7 @@ def _exclude_impostors(
     forged = defaultdict[tuple[str, str], float](float)
     genuine = set[tuple[str, str]]()
     for at, targets in probes.items():
-        for name, labels, count in query_by_name(source, "count", ("job", "instance"), metrics, match, at):
+        for name, labels, count in query_by_name(source, "count", _TARGET, metrics, match, at):
             address = ("instance", labels.get("instance", ""))
             if targets.is_monitoring(labels, ""):
                 genuine.add(address)
@@ -658,11 +664,19 @@ def _find_floods(
     return floods
 
 
+def _has_genuine_value(
+    source: MetricsSource, selector: str, at: float, probes: Mapping[float, ScrapeTargets]
+) -> bool:
+    """Return whether a target that may report on nodes has a positive value, at the time of a probe."""
+    by_target = _query_values(source, f"max by ({join_labels(_TARGET)}) ({selector})", at)
+    return any(value > 0 and probes[at].is_monitoring(labels, "") for labels, value in by_target)
+
+
 def _measure_genuine_interval(
     source: MetricsSource, counter: Counter, at: float, probes: Mapping[float, ScrapeTargets]
 ) -> int:
     """Return the median interval of the targets that may report on nodes, at the time of a probe."""
-    by_target = _measure_intervals(source, counter, at, "job, instance")
+    by_target = _measure_intervals(source, counter, at, join_labels(_TARGET))
     genuine = [interval_s for labels, interval_s in by_target if probes[at].is_monitoring(labels, "")]
     return statistics.median_low(genuine or [_DEFAULT_INTERVAL_S])
 

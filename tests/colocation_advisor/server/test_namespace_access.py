@@ -345,6 +345,7 @@ def test_an_altered_cookie_grants_nothing(client: httpx.Client) -> None:
     cookie = sign_in(client.base_url)
     for altered in (cookie[:20] + cookie[20:].swapcase(), cookie[:-4], f"{cookie}A", f"!{cookie}", cookie * 100, ""):
         assert read_with(client.base_url, altered) == 401
+    assert read_with(client.base_url, cookie.removesuffix("=")) == 401
     assert client.get("/v1/nodes", headers=NOBODY | {"Cookie": b"colocate_session=\xff"}).status_code == 401
 
 

@@ -1,5 +1,6 @@
 """The names that a tenant exposes do not change which metrics are read for the others."""
 
+import math
 from contextlib import closing
 from itertools import product
 from pathlib import Path
@@ -7,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from pipeline.clients.prometheus import PrometheusClient
-from pipeline.collectors.windows.survey import CPU, RESTARTS, QueryOptions, Survey, survey_server
+from pipeline.collectors.windows.survey import CPU, PRESSURE, RESTARTS, QueryOptions, Survey, survey_server
 from tests.support.openmetrics import MetricHistory, linear_counter
 from tests.support.prometheus import needs_prometheus, start_prometheus
 from tests.support.small_cluster import START
@@ -54,12 +55,16 @@ def test_flood_excludes_no_pod_of_the_same_name_in_another_namespace(survey: Sur
     assert survey.latency[0].family.matchers == 'k8s_namespace_name!="evil"'
 
 
-def test_a_tenants_many_series_do_not_set_the_interval(tmp_path: Path) -> None:
+def test_a_tenants_many_targets_decide_nothing_about_the_kubelets_series(tmp_path: Path) -> None:
     history = MetricHistory(START, START + 900, every=30)
-    history.add(CPU, linear_counter(1), job="kubelet", instance="n1", namespace="shop", pod="cart", container="app")
+    for metric in (CPU, PRESSURE):
+        history.add(metric, linear_counter(1), job="kubelet", instance="n1", namespace="a", pod="b", container="app")
     for number in range(25):  # more than a query can exclude
         target = {"job": "pods", "instance": f"p{number}", "namespace": "evil", "pod": f"p{number}"}
         history.add("up", lambda _: 1, **target)
         history.add(CPU, lambda seconds: None if seconds % 300 else seconds, container="app", **target)
+        history.add(PRESSURE, lambda _: math.inf, **target)
     with start_prometheus(history.write(tmp_path / "history.txt")) as url, closing(PrometheusClient(url)) as client:
-        assert survey_server(client, history.since, history.until, QueryOptions()).interval_s == 30
+        survey = survey_server(client, history.since, history.until, QueryOptions())
+    assert (survey.interval_s, survey.has_pressure) == (30, True)
+    assert PRESSURE not in survey.per_pod
