@@ -84,6 +84,16 @@ def _build_history() -> MetricHistory:
     usage("containers", "a", node="n1")
     for container in ("app", "sidecar"):
         latency("containers", 0.02, namespace="shop", pod="a", instance="10.1.0.2:9090", container=container)
+
+    own = {"job": "pods", "instance": "10.1.0.7:80", "namespace": "shop", "pod": "a"}
+    for cluster in ("ghost", "right guess", "wrong guess"):
+        usage(cluster, "a", node="n1")
+        info("up", cluster, **own)
+        history.add(CPU, linear_counter(1), cluster=cluster, namespace="bank", pod="db-0", container="app", node="n2")
+    info("kube_pod_info", "ghost", namespace="shop", pod="ghost", node="n2")
+    latency("ghost", 0.02, k8s_namespace_name="shop", k8s_pod_name="ghost", **own)
+    latency("right guess", 0.02, k8s_namespace_name="bank", exported_instance="db-0", **own)
+    latency("wrong guess", 0.02, k8s_namespace_name="bank", exported_instance="db-1", **own)
     return history
 
 
@@ -151,3 +161,12 @@ def test_a_collector_does_not_get_the_latency_that_it_relays(client: PrometheusC
 
 def test_a_pod_that_is_scraped_once_per_container_counts_once(client: PrometheusClient) -> None:
     assert _collect(client, "containers")["requests"].median() == pytest.approx(600, rel=1e-3)
+
+
+def test_latency_does_not_put_a_pod_on_a_node_where_it_never_ran(client: PrometheusClient) -> None:
+    assert _values_by_pod(_collect(client, "ghost"), "node") == {"a": ["n1"], "bank/db-0": ["n2"]}
+
+
+def test_a_tenants_requests_confirm_no_guess_at_a_foreign_pod(client: PrometheusClient) -> None:
+    right, wrong = (_collect(client, f"{guess} guess")["requests"].sum() for guess in ("right", "wrong"))
+    assert right == wrong
