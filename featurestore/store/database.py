@@ -15,14 +15,14 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from functools import partial
 from pathlib import Path
-from typing import BinaryIO, Final, Self, TypeVar
+from typing import BinaryIO, Self, TypeVar
 
 import duckdb
 import filelock
 import structlog
 from duckdb import DuckDBPyConnection
 
-from featurestore.store import migrations, recovery
+from featurestore.store import migrations, recovery, rollback_journal
 from pipeline.cpu_limit import available_cpus
 from pipeline.errors import BadInput, ColocationError, CorruptFileError, PermanentError, TemporaryError
 from pipeline.file_io import atomic_write
@@ -158,10 +158,6 @@ class _StagingPool:
 _staging_pool = _StagingPool()
 
 
-# The main header and the two alternating database headers.
-_HEADER_BYTES: Final = 3 * 4096
-
-
 class FileHeaders:
     """Context manager that detects whether another process commits while this one opens a DuckDB file.
 
@@ -170,6 +166,9 @@ class FileHeaders:
     headers, so comparing them detects the race.
 
     Leaving the block closes the file, which releases any lock that this process has on it.
+
+    Attributes:
+        descriptor: The file, open for reading, or -1 if it cannot be opened.
     """
 
     def __init__(self, path: Path) -> None:
@@ -177,26 +176,26 @@ class FileHeaders:
 
     def __enter__(self) -> Self:
         try:
-            self._file = os.open(self._path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
+            self.descriptor = os.open(self._path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
         except (OSError, AttributeError):  # DuckDB will report a clearer error; Windows lacks these flags
-            self._file = -1
+            self.descriptor = -1
         self._before = self._read()
         return self
 
     def __exit__(self, *_: object) -> None:
-        if self._file >= 0:
-            os.close(self._file)
+        if self.descriptor >= 0:
+            os.close(self.descriptor)
 
     def changed(self) -> bool:
         """Return whether the DuckDB file's headers changed since entry, or the file was replaced."""
         with suppress(OSError):
-            if not os.path.samestat(os.fstat(self._file), self._path.stat()):
+            if not os.path.samestat(os.fstat(self.descriptor), self._path.stat()):
                 return True
         return self._read() != self._before
 
     def _read(self) -> bytes:
         try:
-            return os.pread(self._file, _HEADER_BYTES, 0) if self._file >= 0 else b""
+            return os.pread(self.descriptor, rollback_journal.HEADER_BYTES, 0) if self.descriptor >= 0 else b""
         except OSError:  # it is a directory
             return b""
 
@@ -273,6 +272,7 @@ class Store:
         """
         until = time.monotonic() + self.deadline.total_seconds()
         with self._thread_lock(until), self._copy_lock(), ExitStack() as stack:
+            rollback_journal.finish_write(self.path)
             yield retry_while_locked(until)(lambda: stack.enter_context(recovery.exclude_writers(self.path)))
 
     @contextmanager
@@ -370,6 +370,7 @@ class Store:
         Raises:
             TemporaryError: If another process has the file locked or has just changed it.
         """
+        rollback_journal.finish_write(self.path)
         if recovery.log_path(self.path).exists():
             try:
                 with suppress(OSError):  # DuckDB reports what matters, such as missing permissions
@@ -393,7 +394,11 @@ class Store:
             if headers.changed():
                 con.execute("DETACH store")
                 raise self._locked_error()
+            stack.callback(rollback_journal.finish_write, self.path)
             stack.callback(self._detach, con, time.monotonic())
+            if not read_only and headers.descriptor >= 0:
+                with suppress(OSError):  # DuckDB reports a full disk, unless the transaction still fits
+                    rollback_journal.save_blocks(con, self.path, headers.descriptor)
             return stack.pop_all()
 
     def _detach(self, con: DuckDBPyConnection, opened: float) -> None:
