@@ -115,6 +115,10 @@ def map_function_teams(snapshot: Snapshot, cluster: str) -> dict[str, str]:
     """Return the namespace that may see each function, or "" if none may."""
     origins = snapshot["function_origins"].filter(pc.field("cluster") == cluster)
     functions = published.list_functions(snapshot, cluster).union(origins["function"].to_pylist())
+    # The loss is kept for longer than the activations.
+    loss = snapshot["hourly_loss"]
+    is_of_function = pc.and_(pc.equal(loss["source"], "activations"), pc.equal(loss["cluster"], cluster))
+    functions.update(loss["victim"].filter(is_of_function).unique().to_pylist())
     return dict.fromkeys(functions, "") | map_function_namespaces(snapshot, cluster)
 
 

@@ -189,3 +189,8 @@ def test_a_team_learns_only_that_there_are_foreign_suspects() -> None:
     assert shown == show({"c": 0.2})
     assert shown.suspects == [own]
     assert len(shown.caveats) == len(show({}).caveats) + 1
+
+
+def test_loss_of_an_expired_function_is_hidden_from_the_namesake_of_its_openwhisk_namespace() -> None:
+    loss = [loss_row("shop/resize", VICTIM, 60, source="activations"), loss_row(WEB, VICTIM, 60)]
+    assert restrict(Findings(), hourly_loss=loss)["hourly_loss"]["victim"].to_pylist() == [WEB]
