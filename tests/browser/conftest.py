@@ -18,7 +18,8 @@ def chromium() -> Iterator[Browser]:
         yield instance
 
 
-@pytest.fixture(scope="session")
+# Module scope: the demo keeps working in the background, which would slow down all later tests.
+@pytest.fixture(scope="module")
 def demo(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Demo]:
     with serve_demo(tmp_path_factory.mktemp("shown")) as served:
         wait_until(lambda: httpx.get(f"{served.url}/v1/decisions").json()["total"] > 10, DEMO_TIMEOUT_S)

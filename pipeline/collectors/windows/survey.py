@@ -73,6 +73,8 @@ _CLUSTER_METRICS: Final = (
 )
 #: The labels that identify a scrape target.
 _TARGET: Final = ("job", "instance")
+#: A timer is sampled in each namespace of its targets, so that one tenant's series cannot displace another's.
+_SAMPLE_GROUPS: Final = "job, namespace, kubernetes_namespace"
 _POD_METRICS: Final = ("target_info", *ISTIO_CALLS, *LINKERD_CALLS)
 
 #: Labels that name a pod and its namespace. ``pod`` comes last, because it names the scraped pod, which may be an
@@ -598,7 +600,7 @@ def _find_signal(
         # The counter of requests may have labels that the counter of time lacks.
         needs_total = not family.is_native and (family.count_metric or not names_time(family.metric))
         counter = total if needs_total else count
-        sample = _query_values(source, f"topk by (job) (20, {counter.function}({counter.promql}))", at)
+        sample = _query_values(source, f"topk by ({_SAMPLE_GROUPS}) (20, {counter.function}({counter.promql}))", at)
         dotted = sorted({label for labels, _ in sample for label in labels if quote_label(label) != label})
         if dotted and not _query_number(source, 'count by ("http.route") (vector(1))', at, optional=True):
             # The server stores such labels, but its query language cannot quote them.

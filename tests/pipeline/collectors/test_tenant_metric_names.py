@@ -68,3 +68,17 @@ def test_a_tenants_many_targets_decide_nothing_about_the_kubelets_series(tmp_pat
         survey = survey_server(client, history.since, history.until, QueryOptions())
     assert (survey.interval_s, survey.has_pressure) == (30, True)
     assert PRESSURE not in survey.per_pod
+
+
+@pytest.mark.parametrize("label", ["namespace", "kubernetes_namespace"])
+def test_a_tenants_values_do_not_discredit_the_timer_of_another(tmp_path: Path, label: str) -> None:
+    metric = "registry_query_duration_seconds"
+    history = MetricHistory(START, START + 900, every=30)
+    history.add(CPU, linear_counter(1), job="kubelet", instance="n1", namespace="shop", pod="cart", container="app")
+    for suffix in ("count", "sum"):
+        history.add(f"{metric}_{suffix}", linear_counter(1), job="pods", pod="cart", **{label: "shop"})
+    for number in range(25):
+        history.add(f"{metric}_count", lambda _: float("inf"), job="pods", pod=f"p{number}", **{label: "evil"})
+    with start_prometheus(history.write(tmp_path / "history.txt")) as url, closing(PrometheusClient(url)) as client:
+        survey = survey_server(client, history.since, history.until, QueryOptions())
+    assert [signal.family.metric for signal in survey.latency] == [metric]
