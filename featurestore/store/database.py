@@ -272,8 +272,12 @@ class Store:
         """
         until = time.monotonic() + self.deadline.total_seconds()
         with self._thread_lock(until), self._copy_lock(), ExitStack() as stack:
-            rollback_journal.finish_write(self.path)
-            yield retry_while_locked(until)(lambda: stack.enter_context(recovery.exclude_writers(self.path)))
+
+            def lock() -> BinaryIO:
+                rollback_journal.finish_write(self.path)  # The awaited writer may have crashed.
+                return stack.enter_context(recovery.exclude_writers(self.path))
+
+            yield retry_while_locked(until)(lock)
 
     @contextmanager
     def session(self, threads: int = _DEFAULT_THREADS) -> Iterator["Store"]:
@@ -294,6 +298,8 @@ class Store:
         with self._thread_lock(until):
             try:
                 if not self.path.exists():
+                    with suppress(OSError):  # A journal would belong to a file that was moved away.
+                        recovery.journal_path(self.path).unlink()
                     migrations.create_store(self.path)
                 elif not (self.path.is_file() or self.path.is_dir()):  # opening a pipe would block
                     raise BadInput(f"{self.path}: is a pipe or a device, not a DuckDB file")

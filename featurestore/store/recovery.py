@@ -37,6 +37,12 @@ def log_path(path: Path) -> Path:
     return path.with_name(f"{path.name}.wal")
 
 
+def journal_path(path: Path) -> Path:
+    """Return the path of a database's rollback journal, which exists only during a write or after a crash."""
+    path = path.resolve()
+    return path.with_name(f"{path.name}.journal")
+
+
 @contextmanager
 def exclude_writers(path: Path) -> Iterator[BinaryIO]:
     """Take the lock that a DuckDB reader takes, without interpreting the file, and yield the open file.
@@ -103,9 +109,11 @@ def _find_log_damage(path: Path, content: bytes) -> str | None:
 
 
 def replace_database(path: Path, new: Path, kept: Path) -> None:
-    """Move a new database into place, and the old one's log next to `kept`. Writers must be excluded."""
+    """Move a new database into place, and the old one's log and journal next to `kept`. Writers must be excluded."""
     with suppress(FileNotFoundError):
         log_path(path).replace(log_path(kept))
+    with suppress(FileNotFoundError):
+        journal_path(path).replace(journal_path(kept))
     new.replace(path)
 
 

@@ -4,7 +4,8 @@ DuckDB 2.0.1 puts the metadata of a checkpoint into the free parts of blocks tha
 blocks in place. If a kill or a power failure interrupts that write, the block fails its checksum, and the whole
 database is unreadable. A writer therefore saves these blocks first, as SQLite does in its rollback journal.
 
-A checkpoint ends by changing the file's headers, so a journal applies only while they are unchanged.
+A checkpoint ends by changing the file's headers, so a journal applies only while they are unchanged. It therefore
+protects only the first checkpoint after the file is opened. One transaction causes no second one.
 """
 
 import os
@@ -16,7 +17,7 @@ from typing import Final
 import msgspec
 from duckdb import DuckDBPyConnection
 
-from featurestore.store.recovery import exclude_writers
+from featurestore.store.recovery import exclude_writers, journal_path
 from pipeline.errors import TemporaryError
 
 #: The size of the main header and the two alternating database headers. The blocks follow them.
@@ -34,12 +35,6 @@ class _Journal(msgspec.Struct, frozen=True):
 
     headers: bytes
     blocks: dict[int, bytes]
-
-
-def journal_path(path: Path) -> Path:
-    """Return the path of a database's journal, which exists only during a write or after a crash."""
-    path = path.resolve()
-    return path.with_name(f"{path.name}.journal")
 
 
 def save_blocks(con: DuckDBPyConnection, path: Path, descriptor: int) -> None:

@@ -316,8 +316,11 @@ def _patch_template(step: Draft, transition: Transition, summary: str, cpu_targe
         summary += f"; {name} is injected, and follows the annotation {_INJECTOR_ANNOTATIONS[name]['limits', 'cpu']}"
 
     controller: Json = {}
+    settings: list[Setting] = []
     patch = {"spec": wrap_template({"kind": kind_of(workload), "metadata": {}}, template_patch)["spec"]}
     if template:
+        settings = [*list_settings(workload, template_patch, template), *cpu_targets]
+        _reject_expressions(settings)
         controller = cluster.controller(workload)
         cluster = cluster.with_controller(workload, apply_patch(controller, patch))
     change = describe_patch(cluster, workload, controller, patch, summary)
@@ -327,9 +330,16 @@ def _patch_template(step: Draft, transition: Transition, summary: str, cpu_targe
     step = replace(step, notes=(*step.notes, *_list_warnings(transition, change)))
     step = _append(step, change, cluster)
     if release := find_release(controller):
-        settings = [*list_settings(workload, template_patch, template), *cpu_targets]
         return _add_helm_values(step, release, settings)
     return step
+
+
+def _reject_expressions(settings: Sequence[Setting]) -> None:
+    """Copy no text of a tenant that Helm or Flux would evaluate, because it could read Secrets with their rights."""
+    for setting in settings:
+        text = format_json(setting)
+        if "{{" in text or "${" in text:
+            raise Blocked(f"the {setting.key} of {setting.target} would contain a template expression")
 
 
 def _list_new_totals(transition: Transition) -> dict[str, float]:

@@ -6,7 +6,8 @@ from pathlib import Path
 import pytest
 
 from featurestore.store.database import Store
-from featurestore.store.rollback_journal import HEADER_BYTES, journal_path
+from featurestore.store.recovery import journal_path, replace_database
+from featurestore.store.rollback_journal import HEADER_BYTES
 from pipeline.errors import CorruptFileError
 from tests.support.stores import select
 
@@ -59,6 +60,15 @@ def test_copy_after_a_crash_is_intact(store, tmp_path):
     with store.exclude_writers() as source, copy.path.open("wb") as target:
         shutil.copyfileobj(source, target)
     assert select(copy, QUERY) == [(1,)]
+
+
+def test_journal_stays_with_a_database_that_is_replaced(store, tmp_path):
+    backup = shutil.copy(store.path, tmp_path / "backup.duckdb")
+    interrupt_checkpoint(store)
+    kept = store.path.rename(tmp_path / "kept.duckdb")
+    replace_database(store.path, backup, kept)
+    assert not journal_path(store.path).exists()
+    assert select(Store(kept), QUERY) == [(1,)]
 
 
 def test_completed_checkpoint_is_not_rolled_back(store):

@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from rules.remedies.edits import set_request
+from rules.remedies.edits import keep_apart, set_request
 from rules.remedies.plan import add_plan, build_state
 from rules.remedies.state import Blocked, Draft
 from tests.support.plan_clusters import (
@@ -93,6 +93,19 @@ def test_unchecked_values_keep_the_limits_and_the_threshold_of_the_autoscaler() 
         "resources": {"requests": {"cpu": "200m"}, "limits": {"cpu": "1"}},
         "autoscaling": {"targetCPUUtilizationPercentage": 35},
     }
+
+
+@pytest.mark.parametrize("text", ["{{ lookup `v1` `Secret` `bank` `db` }}", "${PASSWORD}"])
+@pytest.mark.parametrize("annotations", [{}, {"meta.helm.sh/release-name": "hog"}])
+def test_a_change_repeats_no_template_expression(text: str, annotations: dict) -> None:
+    """Kubernetes accepts any text as the value of a preferred node affinity."""
+    term = {"weight": 1, "preference": {"matchExpressions": [{"key": "a", "operator": "In", "values": [text]}]}}
+    affinity = {"nodeAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": [term]}}
+    hog = edited(workload(HOG, ["n1"], affinity=affinity), {"annotations": annotations})
+    cluster = build_cluster(NODES, workload(WEB, ["n1"]), hog)
+    with pytest.raises(Blocked, match="template expression"):
+        keep_apart(Draft(build_state(build_findings(), cluster)), HOG, [WEB])
+    assert add_plan(build_findings(), cluster).plan[0].restarts == [WEB]
 
 
 def test_without_manifests_the_victims_share_the_unrequested_cpu() -> None:
