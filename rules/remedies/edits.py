@@ -228,7 +228,15 @@ def _add(draft: Draft, transition: Transition, summary: str) -> Draft:
     )
 
 
+def _reject_expressions(target: str, content: object) -> None:
+    """Copy no text of a tenant that Helm or Flux would evaluate, because it could read Secrets with their rights."""
+    text = format_json(content)
+    if "{{" in text or "${" in text:
+        raise Blocked(f"the change of {target} would repeat a template expression from its manifest")
+
+
 def _append(step: Draft, change: Change, cluster: Cluster) -> Draft:
+    _reject_expressions(change.target, [change.summary, change.patch])
     state = replace(step.state, cluster=cluster)
     return replace(step, state=state, changes=(*step.changes, change))
 
@@ -316,11 +324,8 @@ def _patch_template(step: Draft, transition: Transition, summary: str, cpu_targe
         summary += f"; {name} is injected, and follows the annotation {_INJECTOR_ANNOTATIONS[name]['limits', 'cpu']}"
 
     controller: Json = {}
-    settings: list[Setting] = []
     patch = {"spec": wrap_template({"kind": kind_of(workload), "metadata": {}}, template_patch)["spec"]}
     if template:
-        settings = [*list_settings(workload, template_patch, template), *cpu_targets]
-        _reject_expressions(settings)
         controller = cluster.controller(workload)
         cluster = cluster.with_controller(workload, apply_patch(controller, patch))
     change = describe_patch(cluster, workload, controller, patch, summary)
@@ -330,16 +335,10 @@ def _patch_template(step: Draft, transition: Transition, summary: str, cpu_targe
     step = replace(step, notes=(*step.notes, *_list_warnings(transition, change)))
     step = _append(step, change, cluster)
     if release := find_release(controller):
+        settings = [*list_settings(workload, template_patch, template), *cpu_targets]
+        _reject_expressions(workload, settings)  # Values also repeat the unchanged parts of a field.
         return _add_helm_values(step, release, settings)
     return step
-
-
-def _reject_expressions(settings: Sequence[Setting]) -> None:
-    """Copy no text of a tenant that Helm or Flux would evaluate, because it could read Secrets with their rights."""
-    for setting in settings:
-        text = format_json(setting)
-        if "{{" in text or "${" in text:
-            raise Blocked(f"the {setting.key} of {setting.target} would contain a template expression")
 
 
 def _list_new_totals(transition: Transition) -> dict[str, float]:

@@ -19,6 +19,7 @@ from tests.support.plan_clusters import (
 )
 
 NODES = dict.fromkeys(["n1", "n2", "n3", "n4"], "4")
+EXPRESSIONS = ["{{ lookup `v1` `Secret` `bank` `db` }}", "${PASSWORD}"]
 CLAIM = {"name": "data", "persistentVolumeClaim": {"claimName": "data"}}
 
 
@@ -95,13 +96,21 @@ def test_unchecked_values_keep_the_limits_and_the_threshold_of_the_autoscaler() 
     }
 
 
-@pytest.mark.parametrize("text", ["{{ lookup `v1` `Secret` `bank` `db` }}", "${PASSWORD}"])
-@pytest.mark.parametrize("annotations", [{}, {"meta.helm.sh/release-name": "hog"}])
-def test_a_change_repeats_no_template_expression(text: str, annotations: dict) -> None:
+@pytest.mark.parametrize("text", EXPRESSIONS)
+def test_a_patch_repeats_no_template_expression(text: str) -> None:
+    [scaler] = autoscaler()
+    scaler["spec"]["metrics"].append({"type": "External", "external": {"metric": {"name": text}}})
+    cluster = build_cluster(NODES, workload(WEB, ["n1"]), workload(HOG, ["n1"]), [scaler])
+    with pytest.raises(Blocked, match="template expression"):
+        set_request(Draft(build_state(build_findings(), cluster)), WEB, 0.2)
+
+
+@pytest.mark.parametrize("text", EXPRESSIONS)
+def test_values_repeat_no_template_expression(text: str) -> None:
     """Kubernetes accepts any text as the value of a preferred node affinity."""
     term = {"weight": 1, "preference": {"matchExpressions": [{"key": "a", "operator": "In", "values": [text]}]}}
     affinity = {"nodeAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": [term]}}
-    hog = edited(workload(HOG, ["n1"], affinity=affinity), {"annotations": annotations})
+    hog = edited(workload(HOG, ["n1"], affinity=affinity), {"annotations": {"meta.helm.sh/release-name": "hog"}})
     cluster = build_cluster(NODES, workload(WEB, ["n1"]), hog)
     with pytest.raises(Blocked, match="template expression"):
         keep_apart(Draft(build_state(build_findings(), cluster)), HOG, [WEB])
