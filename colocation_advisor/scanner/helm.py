@@ -319,6 +319,8 @@ def _override(values: Json, path: _FieldPath, value: object) -> Json:
 
 def _flatten(value: object, path: _FieldPath = ()) -> dict[_FieldPath, object]:
     """Return the scalars of a document by their paths, with quantities as numbers."""
+    if value == {} and path and path[-1] in ("labelSelector", "namespaceSelector"):
+        return {path: value}  # Unlike a missing selector, an empty one matches everything.
     if isinstance(value, list):
         value = dict(enumerate(value))
     if isinstance(value, dict):

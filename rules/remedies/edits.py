@@ -4,6 +4,7 @@ Every public function that adds a change raises `Blocked` if the change breaks a
 """
 
 import math
+import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -53,6 +54,7 @@ from rules.view.workloads import LabelSelector
 _LOW_WEIGHTS: Final = (100, 297)
 #: Rounding an autoscaler's target to a whole percentage may move its threshold by this share.
 _MAX_ROUNDING: Final = 0.02
+_JSON_STRING: Final = re.compile(r'"(?:[^"\\]|\\.)*"')
 #: By the name of an injected container, the pod annotations that set its resources. Istio drops all its defaults as
 #: soon as one annotation is present, so its memory is written too.
 _INJECTOR_ANNOTATIONS: Final = {
@@ -229,14 +231,16 @@ def _add(draft: Draft, transition: Transition, summary: str) -> Draft:
 
 
 def _reject_expressions(target: str, content: object) -> None:
-    """Copy no text of a tenant that Helm or Flux would evaluate, because it could read Secrets with their rights."""
-    text = format_json(content)
-    if "{{" in text or "${" in text:
-        raise Blocked(f"the change of {target} would repeat a template expression from its manifest")
+    """Copy no text of a tenant that Helm or Flux could evaluate, because it could read Secrets with their rights.
+
+    A single brace counts, because Helm can delete the text between two.
+    """
+    if any("{" in text for text in _JSON_STRING.findall(format_json(content))):
+        raise Blocked(f"the change of {target} would repeat text with a brace, which could be a template expression")
 
 
 def _append(step: Draft, change: Change, cluster: Cluster) -> Draft:
-    _reject_expressions(change.target, [change.summary, change.patch])
+    _reject_expressions(change.target, [change.manager, change.patch])
     state = replace(step.state, cluster=cluster)
     return replace(step, state=state, changes=(*step.changes, change))
 
@@ -331,6 +335,7 @@ def _patch_template(step: Draft, transition: Transition, summary: str, cpu_targe
     change = describe_patch(cluster, workload, controller, patch, summary)
     change = structs.replace(change, pod_resources=_list_new_totals(transition))
     if transition.placement and change.patch is None:
+        _reject_expressions(workload, transition.placement)
         change = structs.replace(change, summary=f"{change.summary}: {format_json(transition.placement)}")
     step = replace(step, notes=(*step.notes, *_list_warnings(transition, change)))
     step = _append(step, change, cluster)

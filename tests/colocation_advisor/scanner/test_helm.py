@@ -99,6 +99,16 @@ def test_component_keeps_its_affinity(tmp_path: Path, is_string: bool) -> None:
     assert (first, second["podAffinityTerm"]["namespaces"]) == (term, ["batch"])
 
 
+def test_an_empty_selector_that_the_chart_lacks_is_not_proven(tmp_path: Path) -> None:
+    term = {"topologyKey": "rack"}
+    affinity = {"podAntiAffinity": {PREFERRED: [{"weight": 1, "podAffinityTerm": term}]}}
+    write_chart(tmp_path, {"affinity": affinity}, "toJson dict", "toJson .Values.affinity")
+    term["namespaceSelector"] = {}
+    chart = load_charts([f"web={tmp_path}"], [])["web"]
+    with pytest.raises(Blocked, match="as it runs"):
+        chart.find_values("shop/web", [Setting(WEB, "affinity", affinity, affinity)], {})
+
+
 def test_chart_without_affinity_gets_the_next_remedy(tmp_path: Path) -> None:
     write_chart(tmp_path, {"cart": RESOURCES, "front": RESOURCES}, "toJson .Values.front.resources")
     assert plan(tmp_path, 3).restarts == [HOG]

@@ -19,7 +19,7 @@ from tests.support.plan_clusters import (
 )
 
 NODES = dict.fromkeys(["n1", "n2", "n3", "n4"], "4")
-EXPRESSIONS = ["{{ lookup `v1` `Secret` `bank` `db` }}", "${PASSWORD}"]
+EXPRESSIONS = ["{{ lookup `v1` `Secret` `bank` `db` }}", "${PASSWORD}", '"{<no value>{ now }}']
 CLAIM = {"name": "data", "persistentVolumeClaim": {"claimName": "data"}}
 
 
