@@ -111,7 +111,7 @@ def write_patches(plan: Sequence[Action], directory: Path) -> WrittenPatches:
         written.files.extend(_write_values(action, directory))
         for change in action.changes:
             if change.patch is not None:
-                header = "".join(f"# {escape_unprintable(line)}\n" for line in (action.title, action.reason))
+                header = _format_comments(action.title, action.reason)
                 if change.helm:
                     header += "# This is a Kustomize patch. As a values file for Helm, it changes nothing.\n"
                 written.files.append(directory / f"{action.rank}-{patch_file_name(change.target)}")
@@ -129,9 +129,15 @@ def _write_values(action: Action, directory: Path) -> Iterator[Path]:
             by_release[helm.release] = merge_values(by_release.get(helm.release), helm.values)
     for release, values in by_release.items():
         path = directory / f"{action.rank}-values-{patch_file_name(release)}"
-        header = f"# {escape_unprintable(action.title)}\n# Pass this file after the other values of {release}.\n"
+        header = _format_comments(action.title, f"Pass this file after the other values of {release}.")
         _write(path, header + dump_yaml(to_jsonable(values)))
         yield path
+
+
+def _format_comments(*lines: str) -> str:
+    """Return YAML comments without opening braces, because Helm evaluates template expressions in comments too."""
+    comments = "".join(f"# {escape_unprintable(line)}\n" for line in lines)
+    return comments.replace("{", r"\x7b")
 
 
 def patch_file_name(workload: str) -> str:

@@ -3,6 +3,7 @@
 from pathlib import Path
 
 import yaml
+from msgspec import structs
 
 from colocation_advisor.scanner.output_files import patch_file_name, write_patches
 from rules.remedies.plan import add_plan
@@ -19,6 +20,14 @@ def test_patch_is_named_after_its_action_and_workload(tmp_path: Path) -> None:
     [preference] = anti_affinity["preferredDuringSchedulingIgnoredDuringExecution"]
     term = preference["podAffinityTerm"]
     assert (term["labelSelector"], term["namespaces"]) == ({"matchLabels": {"app": "hog"}}, ["batch"])
+
+
+def test_comments_hold_no_template_expression(tmp_path: Path) -> None:
+    cluster = build_cluster({"n1": "4", "n2": "4"}, workload(WEB, ["n1"]), workload(HOG, ["n1"]))
+    [action] = add_plan(build_findings(kind="other"), cluster).plan
+    action = structs.replace(action, title="{{ lookup }}", reason="${TOKEN}\nkind: Secret")
+    [path] = write_patches([action], tmp_path).files
+    assert path.read_text().splitlines()[:2] == [r"# \x7b\x7b lookup }}", r"# $\x7bTOKEN}\nkind: Secret"]
 
 
 def test_file_names_are_distinct_and_stay_in_the_directory() -> None:
