@@ -8,7 +8,7 @@ from playwright.sync_api import Browser
 
 from tests.support.browser import launch_browser
 from tests.support.served_demo import DEMO_TIMEOUT_S, Demo, serve_demo
-from tests.support.service import wait_until
+from tests.support.waiting import wait_until
 
 
 # Module scope: Playwright keeps an event loop running in this thread, which would break other tests.

@@ -11,10 +11,11 @@ from jobs.certificates.secret_controller import CertificateConfig, CertificateCo
 from pipeline.clients.kubernetes import KubernetesClient
 from tests.cluster.conftest import ControlPlane
 from tests.support import installed
-from tests.support.cluster import Cluster, wait_for
+from tests.support.cluster import Cluster
 from tests.support.installed import BOOTSTRAP, NAME, PATHS, WEBHOOK, Installation
 from tests.support.service import review
 from tests.support.serving import TIMEOUT_S, SupervisorProcess
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
 PODS = "/api/v1/namespaces/default/pods"
@@ -86,7 +87,7 @@ def _check_rights(installation: Installation, server: SupervisorProcess) -> None
         (["editor", "metrics-reader"], "RoleBinding", [403] * 4),
     ):
         with installation.client(roles, kind) as client:
-            wait_for(lambda client=client, expected=expected: statuses(client) == expected)
+            wait_until(lambda client=client, expected=expected: statuses(client) == expected)
             assert (client.post(f"{server.url}/v1/trials/reset").status_code == 403) == (expected[-1] == 403)
     with installation.client([]) as client:
         client.headers["Authorization"] = "Bearer invented"
@@ -100,7 +101,7 @@ def _check_session(installation: Installation, writer: SupervisorProcess, replic
     with installation.client(["viewer"]) as client:
         cookie = client.post(f"{writer.url}/v1/session").cookies["colocate_session"]
         token = client.headers.pop("Authorization").removeprefix("Bearer ")
-        wait_for(lambda: client.get(f"{replica.url}/v1/nodes").status_code == 200)
+        wait_until(lambda: client.get(f"{replica.url}/v1/nodes").status_code == 200)
     assert installation.is_cluster_credential(token)
     assert not installation.is_cluster_credential(cookie)
 
@@ -126,14 +127,14 @@ def test_writer_and_replica_work_with_only_their_service_account_permissions(
         ):
             installation.wait_for_url(replica)
             for server in (writer, replica):
-                wait_for(lambda server=server: _readiness(client, server).get("live", False), TIMEOUT_S)
+                wait_until(lambda server=server: _readiness(client, server).get("live", False), TIMEOUT_S)
             for task in ("nodes", "workflows", "placements", "learn"):
-                wait_for(
+                wait_until(
                     lambda task=task: writer.metric(
                         "colocation_job_runs_total", client=client, task=task, outcome="ok"
                     ) is not None, TIMEOUT_S,
                 )  # fmt: skip
-            wait_for(
+            wait_until(
                 lambda: _readiness(client, replica)["snapshot"] == _readiness(client, writer)["snapshot"] != "",
                 TIMEOUT_S,
             )
@@ -145,9 +146,9 @@ def test_writer_and_replica_work_with_only_their_service_account_permissions(
                 installation.cluster.pod(f"reviewed-{number}", labels={"deployed": installation.cluster.prefix})
                 for number in range(3)
             ]
-            wait_for(lambda: set(pods) & set(_decided_pods(client, replica)) != set(), TIMEOUT_S)
+            wait_until(lambda: set(pods) & set(_decided_pods(client, replica)) != set(), TIMEOUT_S)
             seen = set(_decided_pods(client, replica))
-            wait_for(lambda: seen <= set(_decided_pods(client, writer)), TIMEOUT_S)
+            wait_until(lambda: seen <= set(_decided_pods(client, writer)), TIMEOUT_S)
             for server in (writer, replica):
                 watched = server.metric("colocation_watch_staleness_seconds", client=client, resource="services")
                 assert watched is not None
@@ -229,7 +230,7 @@ def test_a_features_request_is_forbidden_until_the_feature_is_enabled(
     added = [document for key, document in installation.objects.items() if key[1] == f"{NAME}-{feature}"]
     assert {document["kind"] for document in added} >= {"ConfigMap", "ClusterRole", "ClusterRoleBinding"}
     installation.apply(added)
-    wait_for(lambda: _dry_run_status(installation, NAME, method, path, body) != 403)
+    wait_until(lambda: _dry_run_status(installation, NAME, method, path, body) != 403)
     assert _dry_run_status(installation, NAME, method, path, body) in (200, 201, 404, 422)
     if feature != "disks":
         assert _dry_run_status(installation, WEBHOOK, method, path, body) == 403

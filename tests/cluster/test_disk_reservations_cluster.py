@@ -8,9 +8,10 @@ import pytest
 from rules.disks.automatic_taints import PROVISIONAL
 from rules.disks.taints import TAINT, encode_taint
 from tests.cluster.test_disks_cluster import Disks, disks
-from tests.support.cluster import MERGE, NODES, PODS, wait_for
+from tests.support.cluster import MERGE, NODES, PODS
 from tests.support.disk_cluster import CAPACITIES, CLAIMS, GROUP, RESERVATIONS
 from tests.support.disks import API
+from tests.support.waiting import wait_until
 
 __all__ = ["disks"]
 pytestmark = pytest.mark.cluster
@@ -28,13 +29,13 @@ def spec(env: Disks, pod: str) -> dict[str, Any]:
 
 def wait_for_status(env: Disks, pod: str, status: str) -> dict[str, Any]:
     """Wait until the pod's reservation has this status."""
-    wait_for(lambda: spec(env, pod).get("Status") == status, 120)
+    wait_until(lambda: spec(env, pod).get("Status") == status, 120)
     return spec(env, pod)
 
 
 def wait_until_bound(env: Disks, pod: str) -> str:
     """Wait until the pod is bound."""
-    wait_for(lambda: bool(env.cluster.node_of(pod)), 120)
+    wait_until(lambda: bool(env.cluster.node_of(pod)), 120)
     return env.cluster.node_of(pod)
 
 
@@ -54,7 +55,7 @@ def wait_for_taints(env: Disks, expected: dict[str, tuple[str, str, str]]) -> No
         return actual == expected
 
     try:
-        wait_for(as_expected, 90)
+        wait_until(as_expected, 90)
     except AssertionError:
         raise AssertionError(f"taints are {actual}") from None
 
@@ -103,7 +104,7 @@ def test_a_disk_is_dedicated_reserved_used_and_released(disks: Disks) -> None:
 @pytest.mark.parametrize("disks", [{"settings": "reserve = true"}], indirect=True)
 def test_a_namespace_that_is_not_allowed_cannot_dedicate_a_disk(disks: Disks) -> None:
     pod = disks.pod("shop", app="shop", DED="true")
-    wait_for(lambda: spec(disks, pod).get("Status") in ("REJECTED", "RESERVED"), 120)
+    wait_until(lambda: spec(disks, pod).get("Status") in ("REJECTED", "RESERVED"), 120)
     assert [taint_state(disks, node) for node in disks.nodes] == [FREE, FREE]
 
 
@@ -117,7 +118,7 @@ def test_rejected_pod_is_scheduled_once_a_disk_is_large_enough(disks: Disks) -> 
         seen.add(spec(disks, pod).get("Status", ""))
         return "REJECTED" in seen
 
-    wait_for(rejected, 120)
+    wait_until(rejected, 120)
     assert disks.cluster.node_of(pod) == ""
     grown = {"spec": {"Size": 600 * 2**30}}
     assert disks.cluster.call("PATCH", f"{CAPACITIES}/ac-d-{large}", grown, MERGE)[0] == 200
@@ -134,7 +135,7 @@ def test_sequential_mode_reserves_one_pod_at_a_time(disks: Disks) -> None:
         statuses.update({pod: spec(disks, pod).get("Status", "") for pod in (first, second)})
         return sorted(statuses.values()) == ["REQUESTED", "RESERVED"]
 
-    wait_for(one_holds, 120)
+    wait_until(one_holds, 120)
     for _ in range(20):
         assert one_holds(), "the second pod waits while the first has a reservation"
     disks.provisioner.paused = False
@@ -146,7 +147,7 @@ def test_reservations_resume_after_the_service_is_killed(disks: Disks) -> None:
     text = "app=shop:default"
     disks.provisioner.paused = True
     pod = disks.pod("shop", app="shop", DED="true")
-    wait_for(lambda: bool(spec(disks, pod)), 120)
+    wait_until(lambda: bool(spec(disks, pod)), 120)
     disks.kill(signal.SIGKILL)
     assert spec(disks, pod)["Status"] in ("REQUESTED", "RESERVED")
     disks.process = disks.start()

@@ -13,7 +13,7 @@ import pytest
 
 from tests.cluster.conftest import ControlPlane
 from tests.support import ports
-from tests.support.cluster import Cluster, wait_for
+from tests.support.cluster import Cluster
 from tests.support.disk_cluster import (
     CLAIMS,
     GROUP,
@@ -26,6 +26,7 @@ from tests.support.disk_cluster import (
 )
 from tests.support.disks import ANNOTATIONS, capacity, claim, storage_classes
 from tests.support.processes import terminating
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
 CLASSES = "/apis/storage.k8s.io/v1/storageclasses"
@@ -75,7 +76,7 @@ class Disks:
             return any(part in message for message in messages)
 
         try:
-            wait_for(has_event, 90)
+            wait_until(has_event, 90)
         except AssertionError:
             raise AssertionError(f"no matching event in {messages}") from None
 
@@ -119,7 +120,7 @@ def disks(
             [sys.executable, "-m", "colocation_advisor.cli", "--config", str(config), "serve", "--no-schedule"],
             stderr=log,
         )
-        wait_for(lambda: _has_cached(url, small), 60)
+        wait_until(lambda: _has_cached(url, small), 60)
         return process
 
     process = start()

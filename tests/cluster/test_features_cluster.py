@@ -21,7 +21,7 @@ from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.errors import SourceError
 from tests.cluster.conftest import ControlPlane
 from tests.support import installed
-from tests.support.cluster import MERGE, NODES, PODS, wait_for
+from tests.support.cluster import MERGE, NODES, PODS
 from tests.support.disk_cluster import CAPACITIES, CLAIMS, CRDS, RESERVATIONS, enable_affinity_rules, install_crds
 from tests.support.disks import ANNOTATIONS, capacity, claim, storage_classes
 from tests.support.fake_pes import Behaviour
@@ -30,6 +30,7 @@ from tests.support.intents import label, meta
 from tests.support.region_jobs import JobFixture, free_ports, free_udp_port
 from tests.support.region_operators import ProcessOperator, simulated_pes
 from tests.support.serving import TIMEOUT_S, SupervisorProcess
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
 FEATURES = ("disks", "disk-reservations", "streams", "host-pools")
@@ -53,7 +54,7 @@ def full_installation(installation: Installation) -> Installation:
             status, response = deployed.cluster.call("POST", CRDS, item)
             assert status in (201, 409), (name, response)
     for path in CRD_COLLECTIONS.values():
-        wait_for(lambda path=path: deployed.cluster.call("GET", path)[0] == 200)
+        wait_until(lambda path=path: deployed.cluster.call("GET", path)[0] == 200)
     names = {f"{NAME}-{item}" for item in FEATURES} | {"colocation-regions"}
     deployed.apply([item for key, item in deployed.objects.items() if key[1] in names])
     assert deployed.run_bootstrap() == 3, "the CA bundle cannot be injected before the webhook is registered"
@@ -103,7 +104,7 @@ def run_writer(installation: Installation, **extra: str) -> Iterator[tuple[httpx
     """Run the writer under its service account, and yield an authenticated client and the process."""
     with installation.serve("StatefulSet", NAME, **extra) as writer, installation.client() as client:
         installation.wait_for_url(writer)
-        wait_for(lambda: is_live(client, writer), TIMEOUT_S)
+        wait_until(lambda: is_live(client, writer), TIMEOUT_S)
         yield client, writer
 
 
@@ -182,7 +183,7 @@ def exercise_disk_reservation(
         return response.status_code == 200 and bool(response.json().get("nodenames"))
 
     try:
-        wait_for(passes, 120)
+        wait_until(passes, 120)
     except AssertionError:
         raise AssertionError(last_response) from None
     name = f"default-{pod}"
@@ -205,20 +206,20 @@ def exercise_region_operator(installation: Installation, directory: Path) -> Non
         return dict(response) if status == 200 else {}
 
     job.apply()
-    wait_for(lambda: bool(fetch(deployment)) and bool(fetch(service)), TIMEOUT_S)
+    wait_until(lambda: bool(fetch(deployment)) and bool(fetch(service)), TIMEOUT_S)
     for path in (deployment, service):
         old = {"metadata": {"annotations": {operator_deployer.HASH_ANNOTATION: "another-version"}}}
         assert installation.cluster.call("PATCH", path, old, MERGE)[0] == 200
     assert installation.cluster.call("PATCH", operator_path, {"spec": {"logLevel": "debug"}}, MERGE)[0] == 200
     for path in (deployment, service):
-        wait_for(
+        wait_until(
             lambda path=path: (
                 "another" not in fetch(path)["metadata"]["annotations"][operator_deployer.HASH_ANNOTATION]
             ),
             TIMEOUT_S,
         )
     job.send("DELETE", operator_path)
-    wait_for(lambda: not fetch(deployment) and not fetch(service), TIMEOUT_S)
+    wait_until(lambda: not fetch(deployment) and not fetch(service), TIMEOUT_S)
     for path in (
         f"{api_paths.REGIONS.path('default')}/{job.name}-cr0",
         f"{api_paths.STREAM_JOBS.path('default')}/{job.name}",
@@ -260,7 +261,7 @@ def test_hardware_intents_reach_pods_without_write_permissions(
                 )
                 return bool(installation.cluster.call("GET", f"{PODS}/{name}")[1]["spec"].get("nodeSelector"))
 
-            wait_for(new_pod_is_patched, TIMEOUT_S)
+            wait_until(new_pod_is_patched, TIMEOUT_S)
     assert [write for write in audited_writes(control_plane, audit_offset) if write[0] == WEBHOOK] == []
 
 
@@ -279,9 +280,9 @@ def test_a_region_operator_uses_exactly_its_namespaced_role(
         job.apply()
         with simulated_pes(job, server, port, Behaviour(poll=0.5)):
             job.wait(0, seconds=TIMEOUT_S, state="STARTED")
-            wait_for(server.is_listening, TIMEOUT_S)
+            wait_until(server.is_listening, TIMEOUT_S)
             job.run_pes()
-            wait_for(lambda: job.status(0).get("lastCompletedSeqID", 0) >= 2, TIMEOUT_S)
+            wait_until(lambda: job.status(0).get("lastCompletedSeqID", 0) >= 2, TIMEOUT_S)
             assert job.has_started()
         assert server.stop() == 0
     finally:

@@ -4,7 +4,8 @@ from typing import Any
 
 import pytest
 
-from tests.support.cluster import PODS, wait_for
+from tests.support.cluster import PODS
+from tests.support.waiting import wait_until
 from tests.support.webhook_cluster import WebhookCluster
 
 pytestmark = pytest.mark.cluster
@@ -45,7 +46,7 @@ def test_webhook_adds_host_constraints_that_the_scheduler_enforces(
         assert status == 201, pod
         return any("hostexlocation" in key for key in pod["metadata"]["labels"])
 
-    wait_for(is_loaded)
+    wait_until(is_loaded)
     bound = [
         advised.cluster.wait_bound(advised.cluster.pod(str(pe), advised.node_selector(), labels=labels(pe)))
         for pe in range(len(placements))

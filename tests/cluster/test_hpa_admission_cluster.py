@@ -5,8 +5,9 @@ from typing import Any
 
 import pytest
 
-from tests.support.cluster import PODS, wait_for
+from tests.support.cluster import PODS
 from tests.support.intents import label, meta
+from tests.support.waiting import wait_until
 from tests.support.webhook_cluster import WebhookCluster
 
 pytestmark = pytest.mark.cluster
@@ -44,4 +45,4 @@ def test_webhook_applies_a_stored_intent_that_the_scheduler_enforces(advised: We
         assert advised.cluster.wait_bound(name) == fast
         return True
 
-    wait_for(is_applied)
+    wait_until(is_applied)

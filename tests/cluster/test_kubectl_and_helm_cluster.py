@@ -8,9 +8,10 @@ from typing import Any
 
 import pytest
 
-from tests.support.cluster import Cluster, wait_for
+from tests.support.cluster import Cluster
 from tests.support.installed import PATHS
 from tests.support.renderers import DEPLOY, find_program, render_chart, render_kustomize
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
 KUSTOMIZATION = str(DEPLOY / "kustomize")
@@ -64,7 +65,7 @@ def _finalize(cluster: Cluster, namespace: str) -> None:
     status, current = cluster.call("GET", path)
     if status == 200:
         cluster.call("PUT", f"{path}/finalize", {**current, "spec": {"finalizers": []}})
-    wait_for(lambda: cluster.call("GET", path)[0] == 404)
+    wait_until(lambda: cluster.call("GET", path)[0] == 404)
 
 
 def _crd_names(cluster: Cluster) -> set[str]:
@@ -79,7 +80,7 @@ def namespace(cluster: Cluster) -> Iterator[str]:
     _finalize(cluster, cluster.prefix)
     for name in _crd_names(cluster) - before:
         cluster.call("DELETE", f"{PATHS['CustomResourceDefinition']}/{name}")
-    wait_for(lambda: _crd_names(cluster) <= before)
+    wait_until(lambda: _crd_names(cluster) <= before)
 
 
 @pytest.fixture
@@ -103,7 +104,7 @@ def test_kubectl_apply_is_idempotent_and_delete_removes_everything(cluster: Clus
     _run(cluster, "kubectl", "delete", "-k", KUSTOMIZATION, "--wait=false")
     _finalize(cluster, system)
     # The server removes a CRD once its objects are gone.
-    wait_for(lambda: not any(_existing(cluster, documents, system).values()))
+    wait_until(lambda: not any(_existing(cluster, documents, system).values()))
 
 
 def test_helm_uninstall_removes_everything_except_crds_and_the_history(cluster: Cluster, namespace: str) -> None:
@@ -218,8 +219,8 @@ def test_the_certificate_controller_cannot_obtain_other_secrets(cluster: Cluster
 
     _run(cluster, "helm", "install", "advisor", str(DEPLOY / "chart"), "-n", namespace, "--create-namespace")
     try:
-        wait_for(lambda: not may_set("0/rules/0/resources", ["secrets"]))  # Policies are loaded once a second.
-        wait_for(lambda: not is_allowed("create", "secret", "generic", "other"))
+        wait_until(lambda: not may_set("0/rules/0/resources", ["secrets"]))  # Policies are loaded once a second.
+        wait_until(lambda: not is_allowed("create", "secret", "generic", "other"))
         elsewhere = {"url": "https://attacker.example"}
         second = {"name": "a.b.example", "sideEffects": "None", "admissionReviewVersions": ["v1"]}
         assert not may_set("-", {**second, "clientConfig": elsewhere})

@@ -15,7 +15,8 @@ from pipeline.clients.watch import Watcher
 from pipeline.collectors import nodes, placements, workflows
 from pipeline.errors import PermanentError, TemporaryError
 from pipeline.function_names import FunctionIndex
-from tests.support.cluster import Cluster, create_many, wait_for
+from tests.support.cluster import Cluster, create_many
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
 AT = datetime(2026, 3, 1, tzinfo=UTC)
@@ -64,9 +65,9 @@ def test_watch_reports_changes_until_closed(client: KubernetesClient, cluster: C
     reader = threading.Thread(target=lambda: seen.extend((event.type, name(event.object)) for event in stream))
     reader.start()
     created = cluster.node("seen")
-    wait_for(lambda: ("ADDED", created) in seen)
+    wait_until(lambda: ("ADDED", created) in seen)
     cluster.ready(created, False)
-    wait_for(lambda: ("MODIFIED", created) in seen)
+    wait_until(lambda: ("MODIFIED", created) in seen)
     stream.close()
     reader.join(10)
     assert not reader.is_alive()
@@ -115,15 +116,15 @@ def test_watcher_relists_after_version_expires(
     )
     thread = watcher.start()
     try:
-        wait_for(lambda: first in names)
+        wait_until(lambda: first in names)
         second = create_event(cluster, "second")
-        wait_for(lambda: second in names)
+        wait_until(lambda: second in names)
         assert watcher.staleness() < 60
         compact_history()
         watcher._version = "1"  # simulate a long outage; takes effect when the watch restarts
-        wait_for(lambda: len(lists) > 1)
+        wait_until(lambda: len(lists) > 1)
         third = create_event(cluster, "third")
-        wait_for(lambda: third in names)
+        wait_until(lambda: third in names)
     finally:
         watcher.stop()
         thread.join(20)

@@ -9,7 +9,8 @@ from colocation_advisor.demo.recording import load_recording
 from colocation_advisor.demo.replay_environment import CLUSTER, replay
 from colocation_advisor.demo.run import collect_and_learn
 from jobs.config import load_settings
-from tests.support.cluster import MERGE, NODES, wait_for
+from tests.support.cluster import MERGE, NODES
+from tests.support.waiting import wait_until
 from tests.support.webhook_cluster import serving
 
 pytestmark = pytest.mark.cluster
@@ -49,7 +50,7 @@ def test_recorded_victims_avoid_the_aggressor_with_and_without_its_labels(cluste
         _, admitted = cluster.call("POST", f"{PODS}?dryRun=All", {"metadata": metadata, "spec": pods[name]["spec"]})
         admitted["metadata"]["labels"].pop("advised", None)
         cluster.create(PODS, admitted)
-        wait_for(lambda: find_node(name))
+        wait_until(lambda: find_node(name))
         return find_node(name)
 
     def sees_only_the_aggressor():
@@ -58,7 +59,7 @@ def test_recorded_victims_avoid_the_aggressor_with_and_without_its_labels(cluste
         return [node["name"] for node in nodes if "neighbours would slow it" in str(node["reasons"])] == ["node-1"]
 
     def place_alone(name, labels):
-        wait_for(sees_only_the_aggressor)
+        wait_until(sees_only_the_aggressor)
         node = create(name, labels)
         cluster.call("DELETE", f"{PODS}/{name}", {"gracePeriodSeconds": 0})
         return node

@@ -7,8 +7,9 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.support.cluster import create_many, wait_for
+from tests.support.cluster import create_many
 from tests.support.sample_snapshot import AGGRESSOR_LABELS, LABELS
+from tests.support.waiting import wait_until
 from tests.support.webhook_cluster import PODS, WebhookCluster
 
 pytestmark = pytest.mark.cluster
@@ -133,4 +134,4 @@ def test_later_aggressor_avoids_a_strict_victim(advised: WebhookCluster) -> None
     later = [_create_pod(advised, f"late{number}", AGGRESSOR_LABELS) for number in range(4)]
     used_nodes = {advised.cluster.wait_bound(other_pod) for other_pod in later}
     assert used_nodes == set(nodes) - {where}
-    wait_for(lambda: bool(advised.get("/v1/decisions").json()["total"]))
+    wait_until(lambda: bool(advised.get("/v1/decisions").json()["total"]))

@@ -16,10 +16,11 @@ import pytest
 from rules.recommend import recommend
 from rules.view.policy_settings import Policy
 from rules.view.view import load_view
-from tests.support.cluster import PODS, Cluster, wait_for
+from tests.support.cluster import PODS, Cluster
 from tests.support.generated_clusters import GeneratedCluster
 from tests.support.scenarios import NOW
 from tests.support.scheduler_oracle import REQUIRED
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
 
@@ -37,7 +38,7 @@ def schedule(cluster: Cluster, pod: dict[str, Any], *, keep: bool = False) -> st
         conditions = current["status"].get("conditions") or ()
         return "nodeName" in current["spec"] or any(entry.get("reason") == "Unschedulable" for entry in conditions)
 
-    wait_for(is_decided, 120)
+    wait_until(is_decided, 120)
     node: str = current["spec"].get("nodeName", "")
     if not (node and keep):
         cluster.call("DELETE", f"{path}?gracePeriodSeconds=0", {"gracePeriodSeconds": 0})

@@ -9,8 +9,9 @@ from typing import Any
 
 import pytest
 
-from tests.support.cluster import Cluster, create_many, wait_for
+from tests.support.cluster import Cluster, create_many
 from tests.support.scenarios import Scenario
+from tests.support.waiting import wait_until
 from tests.support.webhook_cluster import PODS, WebhookCluster, serving
 
 pytestmark = pytest.mark.cluster
@@ -80,7 +81,7 @@ def prepare(service: WebhookCluster, cluster: Cluster, zones: str, app: str, on_
         affected = {entry["name"] for entry in ranked if "would slow" in str(entry["reasons"])}
         return len(ranked) == len(nodes) and affected == {nodes[number] for number in on_nodes}
 
-    wait_for(is_seen)
+    wait_until(is_seen)
     return nodes
 
 

@@ -22,11 +22,12 @@ from jobs.streams.regions.metrics import GAUGES
 from pipeline.clients import api_paths
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.errors import ColocationError
-from tests.support.cluster import MERGE, NODES, PODS, STRATEGIC, Cluster, wait_for
+from tests.support.cluster import MERGE, NODES, PODS, STRATEGIC, Cluster
 from tests.support.fake_pes import Behaviour
 from tests.support.installed import NAME, Installation
 from tests.support.region_jobs import JobFixture, free_ports, free_udp_port
 from tests.support.region_operators import ProcessOperator, simulated_pes
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
 CRDS = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions"
@@ -128,7 +129,7 @@ class Streams:
 
     def wait_bound(self, count: int) -> list[str]:
         """Wait until all pods are bound, and return their nodes in the order of the PEs."""
-        wait_for(lambda: sum("nodeName" in pod["spec"] for pod in self.pods().values()) == count, TIMEOUT_S)
+        wait_until(lambda: sum("nodeName" in pod["spec"] for pod in self.pods().values()) == count, TIMEOUT_S)
         return [pod["spec"]["nodeName"] for _, pod in sorted(self.pods().items())]
 
     def start(self, pe: int) -> None:
@@ -154,7 +155,7 @@ def accounts(cluster: Cluster, documents: list[Any], tmp_path: Path) -> Installa
     for document in documents:
         if document["kind"] == "CustomResourceDefinition" and document["spec"]["group"] == "streams.ibm.com":
             assert cluster.call("POST", CRDS, document)[0] in (201, 409)
-    wait_for(lambda: all(cluster.call("GET", path)[0] == 200 for path in COLLECTIONS), TIMEOUT_S)
+    wait_until(lambda: all(cluster.call("GET", path)[0] == 200 for path in COLLECTIONS), TIMEOUT_S)
     rules = {item["metadata"]["name"]: item["rules"] for item in documents if "rules" in item}
     for account in ("user", "operator"):
         cluster.create(
@@ -181,7 +182,7 @@ def streams(
     cluster: Cluster, accounts: Installation, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> Iterator[Streams]:
     commands = Streams(cluster, accounts.kubeconfig(f"{cluster.prefix}-user", "default"), tmp_path, capsys)
-    wait_for(lambda: commands.run("status", commands.job)[0] == 1, TIMEOUT_S)  # until the roles apply
+    wait_until(lambda: commands.run("status", commands.job)[0] == 1, TIMEOUT_S)  # until the roles apply
     yield commands
     commands.run("cancel", commands.job, "--grace-period", "0")
 
@@ -230,7 +231,7 @@ def test_one_submission_runs_through_drain_and_reset(
             loop.run(pes.start([1]))
             streams.start(1)
             job.wait(0, seconds=TIMEOUT_S, state="DRAINING", lastCompletedReset=2)
-            wait_for(lambda: metrics()["state"] == 3, TIMEOUT_S)
+            wait_until(lambda: metrics()["state"] == 3, TIMEOUT_S)
             gauges = metrics()
             assert set(gauges) == {name for name, _, _ in GAUGES}
             for name in ("last_completed_drain_seq_id", "last_completed_reset_seq_id", "last_completed_seq_id"):
@@ -395,7 +396,7 @@ def test_sink_is_alone_on_its_node_in_every_start_order(streams: Streams) -> Non
         assert nodes[2] not in nodes[:2], order
         for pod in pods:
             streams.cluster.call("DELETE", f"{PODS}/{pod['metadata']['name']}")
-        wait_for(lambda: not streams.pods())
+        wait_until(lambda: not streams.pods())
 
 
 def test_colocated_pods_share_a_node_and_exlocated_pods_do_not(streams: Streams) -> None:
@@ -425,7 +426,7 @@ def test_an_exclusive_pool_keeps_a_foreign_pod_out_until_the_job_is_cancelled(st
     indexed, pooled, other = streams.wait_bound(3)
     assert indexed == chosen[1] and pooled in chosen and other not in chosen
     foreign = streams.cluster.pod("foreign", {"nodeSelector": {"kubernetes.io/hostname": chosen[0]}})
-    wait_for(lambda: "Unschedulable" in str(streams.get(f"{PODS}/{foreign}")["status"]))
+    wait_until(lambda: "Unschedulable" in str(streams.get(f"{PODS}/{foreign}")["status"]))
 
     assert streams.run("cancel", streams.job)[0] == 0
     assert streams.cluster.wait_bound(foreign) == chosen[0]

@@ -15,7 +15,8 @@ from tests.support.alert_link import list_alerts
 from tests.support.browser import launch_browser, needs_chromium, open_tab
 from tests.support.installed import NAME, Installation
 from tests.support.prometheus import needs_prometheus
-from tests.support.service import FakeBackend, serve_app, wait_until
+from tests.support.service import FakeBackend, serve_app
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, needs_chromium, needs_prometheus]
 

@@ -16,12 +16,13 @@ from jobs.trial.guardrail import update_trials
 from jobs.trial.lifecycle import TrialOptions, start_trial
 from jobs.trial.trial_store import list_statuses
 from tests.support.certificate import make_certificate
-from tests.support.cluster import Cluster, wait_for
+from tests.support.cluster import Cluster
 from tests.support.installed import NAME, Installation
 from tests.support.sample_snapshot import LABELS
 from tests.support.service import FakeBackend, serve_app
 from tests.support.stores import select
 from tests.support.trial_evidence import store_pending_advised_pods
+from tests.support.waiting import wait_until
 from tests.support.webhook_cluster import PODS, WEBHOOKS, WebhookCluster
 
 pytestmark = pytest.mark.cluster
@@ -58,7 +59,7 @@ def test_reinvoked_pods_are_enrolled_once(advised: WebhookCluster, tmp_path: Pat
         return "decided" in labels and ARM not in labels
 
     with second_webhook(advised, tmp_path / "second"):
-        wait_for(is_ready)
+        wait_until(is_ready)
         pods = [advised.create_victim(f"p{number}") for number in range(20)]
     arms = {pod["metadata"]["labels"][ENROLMENT]: pod["metadata"]["labels"][ARM] for pod in pods}
     assert ["advised" if "affinity" in pod["spec"] else "held-out" for pod in pods] == list(arms.values())

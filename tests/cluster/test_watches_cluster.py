@@ -11,7 +11,8 @@ from featurestore.store.database import Store
 from jobs.config import ClusterSettings, KubernetesSettings, Settings, StoreSettings
 from jobs.scheduler.status_writer import StatusWriter
 from jobs.watches.placement_recorder import HistoryWatches
-from tests.support.cluster import PODS, Cluster, wait_for
+from tests.support.cluster import PODS, Cluster
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
 
@@ -44,18 +45,18 @@ def test_supervisor_records_short_lived_pod_and_node_change(
     watches.start()
     try:
         node = cluster.node("watched")
-        wait_for(lambda: bool(specs(node)))
+        wait_until(lambda: bool(specs(node)))
         pod = cluster.pod("brief", {"nodeSelector": {"kubernetes.io/hostname": node}})
         assert cluster.wait_bound(pod) == node
-        wait_for(lambda: placement(pod).get("node") == node)
+        wait_until(lambda: placement(pod).get("node") == node)
         path = f"{PODS}/{pod}"
         labels = {"openwhisk/namespace": "guest", "openwhisk/action": "hello"}
         cluster.call("PATCH", path, {"metadata": {"labels": labels}}, "application/merge-patch+json")
-        wait_for(lambda: placement(pod)["function"] == "guest/hello")
+        wait_until(lambda: placement(pod)["function"] == "guest/hello")
         cluster.call("DELETE", f"{path}?gracePeriodSeconds=0")
-        wait_for(lambda: placement(pod)["ended"] is not None)
+        wait_until(lambda: placement(pod)["ended"] is not None)
         cluster.ready(node, False)
-        wait_for(lambda: specs(node)[-1] == (False, True))
+        wait_until(lambda: specs(node)[-1] == (False, True))
     finally:
         watches.close()
     seen = placement(pod)

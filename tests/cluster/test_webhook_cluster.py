@@ -6,8 +6,8 @@ import uuid
 
 import pytest
 
-from tests.support.cluster import wait_for
 from tests.support.sample_snapshot import LABELS
+from tests.support.waiting import wait_until
 from tests.support.webhook_cluster import WebhookCluster, is_live
 
 pytestmark = pytest.mark.cluster
@@ -83,7 +83,7 @@ def test_pods_can_be_created_after_the_service_is_killed(advised: WebhookCluster
     node = advised.node("a")
     advised.process.kill()
     advised.process.wait()
-    wait_for(lambda: not is_live(advised))
+    wait_until(lambda: not is_live(advised))
     began = time.monotonic()
     pod = advised.create_victim("orphan")
     assert time.monotonic() - began < 10

@@ -31,7 +31,7 @@ from tests.support.http_server import Reply, serve_http
 from tests.support.pod_windows import CART, REPORT, simulate_windows
 from tests.support.processes import terminating
 from tests.support.prometheus import needs_prometheus, start_prometheus
-from tests.support.service import wait_until
+from tests.support.waiting import wait_until
 
 ALERTMANAGER = shutil.which("prometheus-alertmanager") or shutil.which("alertmanager")
 pytestmark = [

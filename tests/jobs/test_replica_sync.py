@@ -29,9 +29,10 @@ from tests.featurestore.store.test_decision_spool import decision
 from tests.support.http_server import ReceivedRequest, Reply, serve_http
 from tests.support.processes import is_alive
 from tests.support.sample_snapshot import AGGRESSOR, LABELS, make_sample_snapshot, node_row, placement_row
-from tests.support.service import AT, encode_json, review, serve_app, wait_until
+from tests.support.service import AT, encode_json, review, serve_app
 from tests.support.serving import TIMEOUT_S, SupervisorProcess, run_supervisor, write_config
 from tests.support.snapshots import snapshot
+from tests.support.waiting import wait_until
 
 Handler = Callable[[ReceivedRequest], Reply]
 

@@ -13,6 +13,7 @@ from typing import Any
 from kubernetes.client import ApiClient
 
 from pipeline.clients.kubeconfig import load_configuration
+from tests.support.waiting import wait_until
 
 NODES = "/api/v1/nodes"
 PODS = "/api/v1/namespaces/default/pods"
@@ -137,7 +138,7 @@ class Cluster:
 
     def wait_bound(self, pod: str, seconds: float = 60.0) -> str:
         """Wait until the pod is bound and return its node."""
-        wait_for(lambda: bool(self.node_of(pod)), seconds)
+        wait_until(lambda: bool(self.node_of(pod)), seconds)
         return self.node_of(pod)
 
     def clean(self) -> None:
@@ -164,7 +165,7 @@ def wait_scheduler(port: int, log: Path) -> None:
         return False
 
     try:
-        wait_for(is_healthy, 60)
+        wait_until(is_healthy, 60)
     except AssertionError:
         lines = log.read_text(errors="replace").strip().splitlines() or ["nothing"]
         raise AssertionError(f"the scheduler did not become healthy; last log line: {lines[-1]}") from None
@@ -174,11 +175,3 @@ def create_many(make: Callable[[int], str], count: int) -> list[str]:
     """Create several objects concurrently."""
     with ThreadPoolExecutor(8) as pool:
         return list(pool.map(make, range(count)))
-
-
-def wait_for(condition: Callable[[], bool], seconds: float = 30.0) -> None:
-    """Wait until a condition is true, or fail after a timeout."""
-    end = time.monotonic() + seconds
-    while not condition():
-        assert time.monotonic() < end, "timed out waiting for a condition"
-        time.sleep(0.05)

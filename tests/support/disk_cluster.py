@@ -10,9 +10,10 @@ from typing import Any
 
 import yaml
 
-from tests.support.cluster import MERGE, Cluster, wait_for, wait_scheduler
+from tests.support.cluster import MERGE, Cluster, wait_scheduler
 from tests.support.disks import API, GIB, Object
 from tests.support.processes import terminate_process
+from tests.support.waiting import wait_until
 
 GROUP = "/apis/csi-baremetal.dell.com/v1"
 CLAIMS = "/api/v1/namespaces/default/persistentvolumeclaims"
@@ -86,7 +87,7 @@ def install_crds(cluster: Cluster) -> None:
         status, response = cluster.call("POST", CRDS, body)
         assert status == 201 or response["reason"] == "AlreadyExists", (status, response)
     for plural in PLURALS.values():
-        wait_for(lambda plural=plural: cluster.call("GET", f"{GROUP}/{plural}")[0] == 200)
+        wait_until(lambda plural=plural: cluster.call("GET", f"{GROUP}/{plural}")[0] == 200)
 
 
 def enable_affinity_rules(cluster: Cluster) -> None:
@@ -107,7 +108,7 @@ def enable_affinity_rules(cluster: Cluster) -> None:
         cluster.call("DELETE", f"{RESERVATIONS}/{cluster.prefix}-probe")
         return created.get("spec", {}).get("AffinityRules") == rules
 
-    wait_for(rules_survive, 60)
+    wait_until(rules_survive, 60)
 
 
 @contextmanager

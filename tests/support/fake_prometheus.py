@@ -114,14 +114,23 @@ class FakePrometheus:
     ) -> Iterator[tuple[Series, Ints, Ints]]:
         """Yield the matching series, with the bounds of the samples in the span before each time."""
         ends = times - (selector.offset or timedelta(0)).total_seconds()
-        matchers = selector.matchers.matchers
-        for name in [selector.name] if selector.name else self._by_name:
-            for series in self._by_name.get(name, ()):
-                if all(_matches(matcher, series.labels.get(matcher.name, "")) for matcher in matchers):
-                    first = np.searchsorted(series.times, ends - span.total_seconds(), "right")
-                    stop = np.searchsorted(series.times, ends, "right")
-                    if (stop > first).any():
-                        yield series, first, stop
+        starts = ends - span.total_seconds()
+        names = [selector.name] if selector.name else self._by_name
+        candidates = [series for name in names for series in self._by_name.get(name, ())]
+        for matcher in selector.matchers.matchers:
+            candidates = _filter_series(candidates, matcher)
+        for series in candidates:
+            first = series.times.searchsorted(starts, "right")
+            stop = series.times.searchsorted(ends, "right")
+            if (stop > first).any():
+                yield series, first, stop
+
+
+def _filter_series(candidates: Sequence[Series], matcher: ast.Matcher) -> list[Series]:
+    label = matcher.name
+    values = [series.labels.get(label, "") for series in candidates]
+    accepted = {value for value in set(values) if _matches(matcher, value)}
+    return [series for series, value in zip(candidates, values, strict=True) if value in accepted]
 
 
 def _matches(matcher: ast.Matcher, value: str) -> bool:

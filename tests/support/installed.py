@@ -19,9 +19,10 @@ from typing import Any
 import httpx
 import yaml
 
-from tests.support.cluster import Cluster, wait_for
+from tests.support.cluster import Cluster
 from tests.support.processes import terminate_process
 from tests.support.serving import TIMEOUT_S, SupervisorProcess
+from tests.support.waiting import wait_until
 
 NAME, WEBHOOK, BOOTSTRAP = "colocation-advisor", "colocation-advisor-webhook", "colocation-advisor-bootstrap"
 SYSTEM = "/api/v1/namespaces/colocation-system"
@@ -179,7 +180,7 @@ class Installation:
 
     def wait_for_url(self, served: SupervisorProcess) -> str:
         """Wait until the server listens, and return a URL that matches its certificate."""
-        wait_for(lambda: served.address() is not None, TIMEOUT_S)
+        wait_until(lambda: served.address() is not None, TIMEOUT_S)
         served.url = f"https://localhost:{served.address()}"
         return served.url
 

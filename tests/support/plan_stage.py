@@ -20,7 +20,7 @@ import yaml
 
 from featurestore.records.finding_parts import Change
 from tests.support.certificate import make_certificate
-from tests.support.cluster import MERGE, NODES, Cluster, wait_for
+from tests.support.cluster import MERGE, NODES, Cluster
 from tests.support.http_server import ReceivedRequest, Reply, serve_http
 from tests.support.plan_scenarios import (
     CLAIM,
@@ -41,6 +41,7 @@ from tests.support.plan_scenarios import (
     pods_of,
     template_of,
 )
+from tests.support.waiting import wait_until
 
 #: Pods are bound before their nodes exist, and nothing may happen by the clock.
 CLUSTER_SETTINGS = {
@@ -126,7 +127,7 @@ class Stage:
                     self._create(manifest)
         self.sync()
         self._replace_children()
-        wait_for(lambda: len(self._list_pods()) == sum(len(app.nodes) for app in scenario.apps))
+        wait_until(lambda: len(self._list_pods()) == sum(len(app.nodes) for app in scenario.apps))
         pods = self._list_pods()
         for app in scenario.apps:
             for pod, node in zip(pods_of(pods, app), app.nodes, strict=True):
@@ -210,7 +211,7 @@ class Stage:
     def settle(self) -> None:
         """Start pods until every rollout is complete. Fails if a pod stays Pending."""
         self._replace_children()
-        wait_for(self._start_pods)
+        wait_until(self._start_pods)
 
     def _start_pods(self) -> bool:
         pods = self._list_pods()
@@ -252,12 +253,12 @@ class Stage:
                 self._call("DELETE", f"{path}?propagationPolicy=Background")
             return not self._call("GET", path)["items"]
 
-        wait_for(are_gone)
+        wait_until(are_gone)
 
     def add_quota(self, spec: Json) -> None:
         """Give the victim's namespace a quota until the next scenario."""
         self._call("POST", _QUOTAS, {"metadata": {"name": "quota"}, "spec": spec})
-        wait_for(lambda: "used" in self._call("GET", f"{_QUOTAS}/quota")["status"])
+        wait_until(lambda: "used" in self._call("GET", f"{_QUOTAS}/quota")["status"])
 
     def has_exceeded_quota(self) -> bool:
         """Return whether the quota has rejected a pod of a present ReplicaSet, which then backs off."""
@@ -285,7 +286,7 @@ class Stage:
             self._call("POST", "/api/v1/persistentvolumes", {"metadata": {"name": name}, "spec": spec})
             claim = {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": metadata, "spec": CLAIM}
             self._create(claim)
-            wait_for(lambda claim=claim: self._call("GET", _path(claim))["status"]["phase"] == "Bound")
+            wait_until(lambda claim=claim: self._call("GET", _path(claim))["status"]["phase"] == "Bound")
 
     def _clear(self) -> None:
         self._call("DELETE", _QUOTAS)
@@ -341,7 +342,7 @@ class Stage:
         }
         definition["spec"]["versions"] = versions
         self._call("POST", "/apis/apiextensions.k8s.io/v1/customresourcedefinitions", definition)
-        wait_for(lambda: self._cluster.call("GET", f"/apis/{group}/{version}/{plural}")[0] == 200)
+        wait_until(lambda: self._cluster.call("GET", f"/apis/{group}/{version}/{plural}")[0] == 200)
 
     def _list_pods(self) -> list[Json]:
         return [{"apiVersion": "v1", "kind": "Pod", **pod} for pod in self._call("GET", "/api/v1/pods")["items"]]

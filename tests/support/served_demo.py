@@ -24,7 +24,7 @@ from featurestore.store.decisions import Decision
 from jobs.trial.trial_store import StoredTrial, delete_trial, put_result, put_trial
 from tests.support.processes import terminate_process
 from tests.support.sample_trials import halted_status, sample_result, sample_status
-from tests.support.service import wait_until
+from tests.support.waiting import wait_until
 
 DEMO_TIMEOUT_S = 240.0
 #: Number of recorded pods that get a synthetic decision.

@@ -4,7 +4,6 @@ import json
 import socket
 import ssl
 import threading
-import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
@@ -55,6 +54,7 @@ from pipeline.errors import BadInput
 from rules.view.view import View
 from tests.support.metrics import InspectableCounters
 from tests.support.scenarios import NOW, Scenario
+from tests.support.waiting import wait_until
 
 AT = datetime(2026, 3, 1, 12, tzinfo=UTC)
 
@@ -226,15 +226,6 @@ def serve_app(app: ASGIApp, tls: ssl.SSLContext | None = None, port: int = 0) ->
         finally:
             server.should_exit = True
             thread.join(10)
-
-
-def wait_until(condition: Callable[[], object], seconds: float = 20.0) -> None:
-    """Poll until the condition is true, or raise `AssertionError` after the timeout."""
-    deadline = time.monotonic() + seconds
-    while not condition():
-        if time.monotonic() > deadline:
-            raise AssertionError(f"condition not met within {seconds} s")
-        time.sleep(0.02)
 
 
 def review(pod: Mapping[str, Any] | None = None, **changes: Any) -> dict[str, Any]:

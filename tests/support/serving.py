@@ -12,7 +12,7 @@ import httpx
 from prometheus_client.parser import text_string_to_metric_families
 
 from tests.support.processes import child_processes, terminate_process
-from tests.support.service import wait_until
+from tests.support.waiting import wait_until
 
 TIMEOUT_S = 60.0
 

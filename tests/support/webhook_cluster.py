@@ -19,8 +19,9 @@ from featurestore.registry import snapshot_file
 from featurestore.snapshot import Snapshot
 from pipeline.collectors import workflows
 from tests.support.certificate import make_certificate
-from tests.support.cluster import Cluster, wait_for
+from tests.support.cluster import Cluster
 from tests.support.sample_snapshot import AGGRESSOR_LABELS, LABELS, make_sample_snapshot
+from tests.support.waiting import wait_until
 
 WEBHOOKS = "/apis/admissionregistration.k8s.io/v1/mutatingwebhookconfigurations"
 PODS = "/api/v1/namespaces/default/pods"
@@ -52,7 +53,7 @@ class WebhookCluster:
                 response = client.post(f"{self.url}/v1/recommendations", json=pod).json()
             return not any("was not found" in entry["sentence"] for entry in response["reasons"])
 
-        wait_for(seen)
+        wait_until(seen)
 
     def get(self, path: str) -> httpx.Response:
         with self.client() as client:
@@ -68,7 +69,7 @@ class WebhookCluster:
             reasons = {entry["name"]: entry["reasons"] for entry in response["nodes"]}
             return any("neighbours would slow it" in reason for reason in reasons.get(node, ()))
 
-        wait_for(reported)
+        wait_until(reported)
 
     def client(self) -> httpx.Client:
         return httpx.Client(verify=ssl.create_default_context(cafile=str(self.certificate)))
@@ -117,12 +118,12 @@ def serving(
         command = [sys.executable, "-m", "colocation_advisor.cli", "--config", str(config), "serve", "--no-schedule"]
         process = subprocess.Popen(command, stderr=stderr)
     try:
-        wait_for(lambda: '"listening"' in log.read_text())
+        wait_until(lambda: '"listening"' in log.read_text())
         match = re.search(r'"port": (\d+)', log.read_text())
         assert match is not None
         service = WebhookCluster(cluster, process, f"https://127.0.0.1:{match[1]}", certificate, tmp_path)
         service.labels = {"advised": cluster.prefix}
-        wait_for(lambda: is_live(service))
+        wait_until(lambda: is_live(service))
         _register(service)
         yield service
     finally:
@@ -136,10 +137,10 @@ def _define_workflows(cluster: Cluster) -> None:
     definition = yaml.safe_load(DEFINITION.read_text(encoding="utf-8"))
     path = f"{CRDS}/{definition['metadata']['name']}"
     # The previous test's CRD may still be terminating.
-    wait_for(lambda: "deletionTimestamp" not in (cluster.call("GET", path)[1].get("metadata") or {}))
+    wait_until(lambda: "deletionTimestamp" not in (cluster.call("GET", path)[1].get("metadata") or {}))
     if cluster.call("GET", path)[0] == 404:
         cluster.create(CRDS, definition)
-    wait_for(lambda: cluster.call("GET", workflows.PATH)[0] == 200)
+    wait_until(lambda: cluster.call("GET", workflows.PATH)[0] == 200)
 
 
 def is_live(service: WebhookCluster) -> bool:
@@ -178,4 +179,4 @@ def _register(service: WebhookCluster) -> None:
         assert status == 201, response
         return "colocation.internal/function" in response["metadata"]["labels"]
 
-    wait_for(is_called)
+    wait_until(is_called)

@@ -28,8 +28,9 @@ from tests.support.panels import GrafanaCheck, PanelChecker
 from tests.support.prometheus import needs_prometheus, start_prometheus
 from tests.support.sample_findings import UNTIL, pair, wait_row
 from tests.support.served_demo import DEMO_TIMEOUT_S, Demo, enrich, serve_demo
-from tests.support.service import encode_json, review, wait_until
+from tests.support.service import encode_json, review
 from tests.support.snapshots import snapshot
+from tests.support.waiting import wait_until
 from tools.docgen import metrics
 
 pytestmark = pytest.mark.slow

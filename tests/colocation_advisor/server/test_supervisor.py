@@ -17,9 +17,10 @@ from featurestore.store.database import Store
 from tests.support import kube_objects
 from tests.support.kube_server import serving
 from tests.support.processes import is_alive
-from tests.support.service import AT, encode_json, review, wait_until
+from tests.support.service import AT, encode_json, review
 from tests.support.serving import TIMEOUT_S, SupervisorProcess, run_supervisor, write_config
 from tests.support.snapshots import snapshot
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not sys.platform.startswith("linux"), reason="reads /proc")]
 

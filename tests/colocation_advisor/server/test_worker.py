@@ -23,7 +23,8 @@ from jobs.config import Settings, served_cluster_name
 from pipeline.errors import BadInput
 from tests.support.kube_server import KubeServer, serving
 from tests.support.sample_snapshot import AGGRESSOR, LABELS, make_sample_snapshot, node_row, placement_row
-from tests.support.service import encode_json, review, serve_app, wait_until
+from tests.support.service import encode_json, review, serve_app
+from tests.support.waiting import wait_until
 
 Patched = dict[str, Any]
 

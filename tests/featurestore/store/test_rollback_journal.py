@@ -65,10 +65,10 @@ def test_copy_after_a_crash_is_intact(store, tmp_path):
 def test_journal_stays_with_a_database_that_is_replaced(store, tmp_path):
     backup = shutil.copy(store.path, tmp_path / "backup.duckdb")
     interrupt_checkpoint(store)
-    kept = store.path.rename(tmp_path / "kept.duckdb")
-    replace_database(store.path, backup, kept)
+    previous = store.path.rename(tmp_path / "previous.duckdb")
+    replace_database(store.path, backup, previous)
     assert not journal_path(store.path).exists()
-    assert select(Store(kept), QUERY) == [(1,)]
+    assert select(Store(previous), QUERY) == [(1,)]
 
 
 def test_completed_checkpoint_is_not_rolled_back(store):

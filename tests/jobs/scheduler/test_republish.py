@@ -13,9 +13,10 @@ from featurestore.registry import snapshot_file
 from jobs.config import load_settings
 from jobs.scheduler import republish
 from tests.support.kube_objects import node
-from tests.support.service import AT, wait_until
+from tests.support.service import AT
 from tests.support.serving import TIMEOUT_S, run_supervisor, write_config
 from tests.support.snapshots import snapshot
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.skipif(not sys.platform.startswith("linux"), reason="reads /proc")
 

@@ -16,7 +16,7 @@ from jobs.scheduler.processes import ExitStatus
 from jobs.scheduler.schedule import ScheduledJob, Scheduler, job_names
 from jobs.scheduler.status_writer import StatusWriter, job_outcome
 from tests.support.processes import is_alive
-from tests.support.service import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.skipif(not sys.platform.startswith("linux"), reason="reads /proc")
 

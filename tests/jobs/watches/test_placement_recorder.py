@@ -19,7 +19,7 @@ from jobs.watches import placement_recorder
 from jobs.watches.placement_recorder import HistoryWatches
 from tests.support import kube_objects, kube_server
 from tests.support.kube_server import KubeServer, serving
-from tests.support.service import wait_until
+from tests.support.waiting import wait_until
 
 NODES, PODS = "/api/v1/nodes", "/api/v1/pods"
 LABELS = {"openwhisk/namespace": "guest", "openwhisk/action": "hello"}

@@ -10,7 +10,7 @@ from pipeline.clients.prometheus import PrometheusClient
 from pipeline.collectors.windows.provenance import ScrapeTargets
 from tests.support.http_server import Reply, serve_http
 from tests.support.prometheus import needs_prometheus, start_prometheus
-from tests.support.service import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, needs_prometheus]
 

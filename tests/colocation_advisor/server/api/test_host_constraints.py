@@ -18,8 +18,9 @@ from featurestore.store.control_store import ControlStore
 from jobs.config import Settings
 from jobs.streams.hosts.job_service import load_host_rules
 from tests.support.sample_snapshot import make_sample_snapshot, node_row
-from tests.support.service import review, serve_app, wait_until
+from tests.support.service import review, serve_app
 from tests.support.stream_jobs import APART, TOGETHER, term
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.slow
 

@@ -13,7 +13,7 @@ from colocation_advisor.server.state.cluster_cache import ClusterCache
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.clients.watch import WatchCache
 from tests.support.kube_server import KubeServer, serving
-from tests.support.service import wait_until
+from tests.support.waiting import wait_until
 
 NODES, PODS, SERVICES = "/api/v1/nodes", "/api/v1/pods", "/api/v1/services"
 NAMESPACES = "/api/v1/namespaces"

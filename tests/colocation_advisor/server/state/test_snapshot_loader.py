@@ -15,7 +15,8 @@ from structlog.testing import capture_logs
 from colocation_advisor.server.state.snapshot_loader import UNREADABLE, StateLoader
 from featurestore.registry import snapshot_file
 from featurestore.snapshot import TABLES, Snapshot, empty_snapshot
-from tests.support.service import AT, wait_until
+from tests.support.service import AT
+from tests.support.waiting import wait_until
 
 
 @dataclasses.dataclass(frozen=True)
