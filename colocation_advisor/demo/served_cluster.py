@@ -64,6 +64,7 @@ _PATHS: Final = {
 #: How busy the example drives are.
 _DRIVE_USAGE: Final = (("node-1", "sda", 0.1), ("node-1", "sdb", 0.7), ("node-2", "sda", 0.3))
 _POD_INTERVAL_S: Final = 5.0
+_TRIAL_INTERVAL: Final = timedelta(seconds=30)
 _TIMEOUT_S: Final = 60.0
 
 
@@ -155,19 +156,27 @@ class _Client:
         self._owners = [item for item in recording.objects if item["kind"] == "ReplicaSet"]
         self._next_owners = cycle(self._owners)
         self._has_started = False
+        self._next_trial_update = datetime.now(UTC)
 
     def send(self) -> None:
         try:
             if self._has_started:
                 self._admit_pod(next(self._next_owners))
-                # The fake API server cannot confirm the pods of any other trial.
-                if len(list_statuses(ControlStore(self._settings.store.control))) == 1:
-                    update_trials(self._settings, datetime.now(UTC))
+                self._update_trial()
             elif self._http.get("/readyz").is_success:
                 self._post_examples()
                 self._has_started = True
         except httpx.TransportError:
             return  # The server is starting or stopping.
+
+    def _update_trial(self) -> None:
+        now = datetime.now(UTC)
+        if now < self._next_trial_update:
+            return
+        self._next_trial_update = now + _TRIAL_INTERVAL
+        # The fake API server cannot confirm the pods of any other trial.
+        if len(list_statuses(ControlStore(self._settings.store.control))) == 1:
+            update_trials(self._settings, now)
 
     def _post_examples(self) -> None:
         for document in read_documents(example_inputs.INTENTS):
