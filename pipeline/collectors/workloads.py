@@ -16,7 +16,7 @@ from pipeline.collectors.kubernetes_helpers import canonical_json, parse_items, 
 from pipeline.errors import PermanentError, SourceError
 from pipeline.function_names import FUNCTION_LABELS, FunctionIndex
 from pipeline.node_timeline import ExitReport
-from pipeline.objects import api_structs, parse_pod
+from pipeline.objects import EPOCH, api_structs, parse_pod
 from pipeline.objects.exit_reports import parse_exits
 from pipeline.objects.pod_resources import IndirectRequest, find_indirect_request
 from pipeline.objects.workloads import (
@@ -63,6 +63,7 @@ class CurrentPod(NamedTuple):
     memory_settings: tuple[float, float] = (math.nan, math.nan)
     exits: tuple[ExitReport, ...] = ()
     indirect_request: IndirectRequest = IndirectRequest()
+    created: datetime = EPOCH
 
 
 @dataclass(frozen=True, slots=True)
@@ -244,6 +245,7 @@ def read_objects(
             memory,
             parse_exits(item),
             find_indirect_request(spec),
+            pod.created,
         )
         if pod.owner_kind != "Job":  # its template is a member
             add_member(current.workload, pod.name, pod.labels)

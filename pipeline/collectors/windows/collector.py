@@ -159,7 +159,12 @@ def locate_pods(
     promql = f"count by ({join_labels(by)}) (last_over_time({cpu}[300s]))"
     result = source(promql, to_datetime(grid.start), to_datetime(grid.end + 300), timedelta(seconds=300))
     rows = [(*row, series) for series in result if (row := identify_usage(series.labels, options, history))]
-    names = history.name_nodes({(pod, host) for pod, label, host, _ in rows if label == "instance" and host}, {})
+    hosts = {
+        (pod, host, float(np.median(series.times)))
+        for pod, label, host, series in rows
+        if label == "instance" and host
+    }
+    names = history.name_nodes(hosts, {})
     for pod, label, host, series in rows:
         node = history.find_node_by_address(pod, host, to_datetime(grid.end)) if label == "instance" else host
         node = node or names.get(host) or history.find_node(pod)
@@ -268,7 +273,11 @@ def _read_usage(
             ):
                 readings.append((column, *subject, labels.get("instance", ""), values))
     names = history.name_nodes(
-        {(pod, host) for _, pod, label, host, *_ in readings if label == "instance" and host},
+        {
+            (pod, host, _find_median_time(values, reader.grid))
+            for _, pod, label, host, _, values in readings
+            if label == "instance" and host
+        },
         {pod: host for _, pod, label, host, *_ in readings if label != "instance"},
     )
     usage: dict[PodName, dict[str, Columns]] = {}
@@ -276,7 +285,7 @@ def _read_usage(
     for column, pod, label, host, instance, values in sorted(readings, key=lambda reading: not reading[3]):
         node = host
         if label == "instance" and host:
-            middle = reader.grid.start + (np.median(np.flatnonzero(~np.isnan(values))) + 1) * reader.grid.seconds
+            middle = _find_median_time(values, reader.grid)
             node = history.find_node_by_address(pod, host, to_datetime(middle)) or names[host]
         # A user's query may drop the node's label, which the other columns have.
         node = node or history.find_node(pod) or (next(iter(usage[pod])) if len(usage.get(pod, ())) == 1 else "")
@@ -290,6 +299,12 @@ def _read_usage(
                 columns[column] = np.where(np.isnan(first), here, first)
     hosts = {host: list_credible_nodes(of_host) for host, of_host in votes.items()}
     return usage, {host: nodes.pop() for host, nodes in hosts.items() if len(nodes) == 1}
+
+
+def _find_median_time(values: Floats, grid: Grid) -> float:
+    """Return the median end of the windows that have a value, in Unix seconds."""
+    window = float(np.median(np.flatnonzero(~np.isnan(values))))
+    return grid.start + (window + 1) * grid.seconds
 
 
 def _subtract_idle(idle: Mapping[str, Floats], iowait: Mapping[str, Floats]) -> dict[str, Floats]:

@@ -209,13 +209,16 @@ class PodHistory:
         claimed = WorkloadName.parse(name).namespace
         return claimed == namespace or claimed not in self._namespaces or name in self._known.functions
 
-    def find_node(self, pod: PodName) -> str:
-        """Return the only node on which a pod is known to have run, or an empty string."""
+    def find_node(self, pod: PodName, at: float = math.inf) -> str:
+        """Return the only node on which a pod is known to have run, or an empty string.
+
+        A pod of the API that was created after the Unix time `at` only has the same name, and is ignored.
+        """
         nodes = self._nodes.get(pod, set())
         if nodes:
             return next(iter(nodes)) if len(nodes) == 1 else ""
         current = self._known.objects.pods.get(pod)
-        return current.node if current else ""
+        return current.node if current and current.created.timestamp() <= at else ""
 
     def list_nodes(self) -> set[str]:
         """Return the nodes on which kube-state-metrics reports a pod."""
@@ -236,28 +239,35 @@ class PodHistory:
         # An end is only an upper bound, so the latest holder takes precedence.
         return max(holders, key=lambda entry: entry.since.timestamp() if entry.since else 0.0).node if holders else ""
 
-    def name_nodes(self, hosts: Iterable[tuple[PodName, str]], labelled: Mapping[PodName, str]) -> dict[str, str]:
+    def name_nodes(
+        self, hosts: Iterable[tuple[PodName, str, float]], labelled: Mapping[PodName, str]
+    ) -> dict[str, str]:
         """Map the addresses of kubelets to node names.
 
         Args:
-            hosts: Each pod with the address that reported it.
+            hosts: Each pod with an address that reported it, and a Unix time at which it did.
             labelled: The nodes of the pods for which another scrape has a node label.
 
         Returns:
             The name for each address. It is empty if the address serves several nodes, as a proxy does.
         """
         pods = defaultdict[str, set[PodName]](set)
-        for pod, address in hosts:
+        votes = defaultdict[str, dict[PodName, str]](dict)
+        for pod, address, at in sorted(hosts):
             pods[address].add(pod)
+            if node := labelled.get(pod) or self.find_node(pod, at):
+                votes[address][pod] = node
         ports = defaultdict[str, list[set[PodName]]](list)
         for address, reported in pods.items():
             ports[strip_port(address)].append(reported)
         names = {}
         for address, reported in pods.items():
             recorded = list_credible_nodes((pod, self.find_node(pod)) for pod in reported if self._nodes.get(pod))
-            votes = {pod: node for pod in sorted(reported) if (node := labelled.get(pod) or self.find_node(pod))}
-            if votes:
-                names[address] = "" if len(recorded) > 1 else _elect_node(votes)
+            # A tenant can reuse a pod's name on any node, so it must not decide alone where other namespaces ran.
+            is_shared = len({namespace for namespace, _ in reported} & self._namespaces) > 1
+            quorum = 2 if is_shared and not recorded else 1
+            if node := _elect_node(votes[address], quorum):
+                names[address] = "" if len(recorded) > 1 else node
             else:  # Two ports of one host are different nodes if they report different pods.
                 host = strip_port(address)
                 names[address] = address if any(map(reported.isdisjoint, ports[host])) else host
@@ -687,9 +697,13 @@ def list_credible_nodes(votes: Iterable[tuple[PodName, str]]) -> set[str]:
     return {node for node, count in namespaces.items() if count > 1} or set(namespaces)
 
 
-def _elect_node(votes: Mapping[PodName, str]) -> str:
-    """Return the node that most namespaces name. Pods only break a tie, because a tenant can create any number."""
+def _elect_node(votes: Mapping[PodName, str], quorum: int) -> str:
+    """Return the node that most namespaces name, or "" if they are fewer than `quorum`.
+
+    Pods only break a tie, because a tenant can create any number.
+    """
     pods = Counter(votes.values())
     namespace_votes = {(namespace, node) for (namespace, _), node in votes.items()}
     namespaces = Counter(node for _, node in namespace_votes)
-    return max(pods, key=lambda node: (namespaces[node], pods[node]))
+    candidates = [node for node in pods if namespaces[node] >= quorum]
+    return max(candidates, key=lambda node: (namespaces[node], pods[node]), default="")

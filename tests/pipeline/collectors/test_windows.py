@@ -13,7 +13,7 @@ import pytest
 
 from pipeline.clients.prometheus import PrometheusClient
 from pipeline.collectors.windows.collector import CollectedWindows, collect_windows
-from pipeline.collectors.windows.counters import Grid, interpolate_rates
+from pipeline.collectors.windows.counters import Grid, interpolate_rates, to_datetime
 from pipeline.collectors.windows.pod_history import KnownCluster, PodHistory, list_credible_nodes
 from pipeline.collectors.windows.survey import QueryOptions, Survey, choose_window_length, survey_server
 from pipeline.collectors.workloads import ClusterObjects, CurrentPod
@@ -96,13 +96,28 @@ def test_a_pod_cannot_invent_a_function_in_the_name_of_another_namespace(claim: 
     assert history.find_workload(("evil", "hog")) == expected
 
 
-def test_one_namespace_cannot_rename_a_node_by_recreating_its_pods_elsewhere() -> None:
-    nodes = {("shop", "web"): "n1", ("kube-system", "proxy"): "n1"} | {("evil", name): "n2" for name in "abcd"}
-    pods = {pod: CurrentPod(Workload(pod[0], "Pod", pod[1]), node) for pod, node in nodes.items()}
+@pytest.mark.parametrize(
+    ("nodes", "created", "expected"),
+    [
+        pytest.param({"shop": "n1", "system": "n1", "evil": "n2"}, 0, "n1", id="outvoted"),
+        pytest.param({"shop": "n1", "evil": "n2"}, 0, "10.0.0.1", id="most pods"),
+        pytest.param({"evil": "n2"}, 0, "10.0.0.1", id="removed node"),
+        pytest.param({"shop": "n2", "evil": "n2"}, 31, "10.0.0.1", id="both moved later"),
+    ],
+)
+def test_pods_that_are_recreated_elsewhere_do_not_rename_a_node(
+    nodes: dict[str, str], created: int, expected: str
+) -> None:
+    reported = [("shop", "web"), ("system", "proxy"), *(("evil", name) for name in "abcd")]
+    current = {pod: nodes[pod[0]] for pod in reported if pod[0] in nodes} | {("system", "other-proxy"): "n2"}
+    pods = {
+        pod: CurrentPod(Workload(pod[0], "Pod", pod[1]), node, created=to_datetime(created))
+        for pod, node in current.items()
+    }
     source: Any = SimpleNamespace(instant=lambda *_: [])
     known = KnownCluster(ClusterObjects(pods=pods))
     history = PodHistory(source, Grid(0, 60, 60), Survey(0, 60), QueryOptions(), known)
-    assert history.name_nodes([(pod, "10.0.0.1:10250") for pod in pods], {}) == {"10.0.0.1:10250": "n1"}
+    assert history.name_nodes([(pod, "10.0.0.1:10250", 30) for pod in reported], {}) == {"10.0.0.1:10250": expected}
 
 
 @pytest.mark.parametrize(("namespaces", "expected"), [(["evil"] * 5, {"n1"}), (["evil", "other"], {"n1", "n2"})])
