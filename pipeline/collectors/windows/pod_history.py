@@ -265,9 +265,12 @@ class PodHistory:
             recorded = list_credible_nodes((pod, self.find_node(pod)) for pod in reported if self._nodes.get(pod))
             # A tenant can reuse a pod's name on any node, so it must not decide alone where other namespaces ran.
             is_shared = len({namespace for namespace, _ in reported} & self._namespaces) > 1
-            quorum = 2 if is_shared and not recorded else 1
-            if node := _elect_node(votes[address], quorum):
-                names[address] = "" if len(recorded) > 1 else node
+            quorum = 2 if is_shared else 1
+            witnesses = {pod[0] for pod in reported if self._nodes.get(pod)}
+            if len(recorded) > 1 and len(witnesses) >= quorum:
+                names[address] = ""
+            elif node := _elect_node(votes[address], quorum):
+                names[address] = node
             else:  # Two ports of one host are different nodes if they report different pods.
                 host = strip_port(address)
                 names[address] = address if any(map(reported.isdisjoint, ports[host])) else host

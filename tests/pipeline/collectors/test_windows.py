@@ -120,6 +120,21 @@ def test_pods_that_are_recreated_elsewhere_do_not_rename_a_node(
     assert history.name_nodes([(pod, "10.0.0.1:10250", 30) for pod in reported], {}) == {"10.0.0.1:10250": expected}
 
 
+@pytest.mark.parametrize("second_node", ["n2", "n3"])
+def test_one_namespace_cannot_rename_a_node_that_kube_state_metrics_missed(second_node: str) -> None:
+    rows = [("evil", "a", "n2"), ("evil", "b", second_node), ("shop", "new", "n2")]
+    infos = [
+        Series({"namespace": namespace, "pod": pod, "node": node}, np.ones(1), np.ones(1))
+        for namespace, pod, node in rows
+    ]
+    source: Any = SimpleNamespace(instant=lambda promql, _: infos if "kube_pod_info" in promql else [])
+    survey = Survey(0, 60, series={"kube_pod_info": 3})
+    history = PodHistory(source, Grid(0, 60, 60), survey, QueryOptions(), KnownCluster())
+    assert history.find_node(("evil", "a")) == "n2"
+    hosts = [(pod, "10.0.0.1:10250", 30) for pod in (("evil", "a"), ("evil", "b"), ("shop", "old"))]
+    assert history.name_nodes(hosts, {}) == {"10.0.0.1:10250": "10.0.0.1"}
+
+
 @pytest.mark.parametrize(("namespaces", "expected"), [(["evil"] * 5, {"n1"}), (["evil", "other"], {"n1", "n2"})])
 def test_one_namespace_cannot_make_an_address_ambiguous(namespaces: list[str], expected: set[str]) -> None:
     votes = [(("shop", "web"), "n1"), (("kube-system", "proxy"), "n1")]
