@@ -36,6 +36,8 @@ MAX_BODY_BYTES: Final = 8 * 1024 * 1024
 MAX_REQUEST_BYTES: Final = 16 * 1024 * 1024
 #: Limit on the body of an admission review, which takes many times its size in memory once it is decoded.
 MAX_REVIEW_BYTES: Final = 1024 * 1024
+#: Limit on the parts in which a body arrives, each of which costs a call in the event loop.
+_MAX_CHUNK_COUNT: Final = 8192
 #: Key in ``scope["state"]`` that is set if Content-Length exceeds `MAX_BODY_BYTES`.
 OVERSIZED_BODY_KEY: Final = "oversized_body"
 
@@ -52,6 +54,7 @@ _LINGER_S: Final = 2.0
 
 _HEADERS_TOO_LARGE: Final = f"request headers exceed {MAX_HEADER_BYTES} bytes"
 _TOO_MANY_HEADERS: Final = f"request has more than {_MAX_HEADER_COUNT} headers"
+_TOO_MANY_CHUNKS: Final = f"request body has more than {_MAX_CHUNK_COUNT} chunks; send larger ones"
 _URL_TOO_LONG: Final = f"request URL exceeds {MAX_URL_BYTES} bytes or {MAX_QUERY_PARAMETERS} parameters"
 
 
@@ -115,6 +118,7 @@ class BoundedProtocol(HttpToolsProtocol):
     #: uvicorn creates a header list per request, so its identity tells which request `_received` belongs to.
     _counted_headers: list[tuple[bytes, bytes]] | None = None
     _received = 0
+    _chunk_count = 0
     _check_header_size = False
     _rejected = False
     _timer: asyncio.TimerHandle
@@ -160,6 +164,7 @@ class BoundedProtocol(HttpToolsProtocol):
     def on_message_begin(self) -> None:
         """Record the arrival time, which the webhook uses to detect overload."""
         super().on_message_begin()
+        self._chunk_count = 0
         if not self.transport.is_closing():
             self._in_flight.begin(self.transport, self._address)
         self._request_started = self.scope["state"]["arrived"] = perf_counter()
@@ -183,6 +188,14 @@ class BoundedProtocol(HttpToolsProtocol):
             super().on_headers_complete()
             return
         raise BadInput("request headers rejected")  # Stops the parser.
+
+    def on_body(self, body: bytes) -> None:
+        """Pass a part of the body to the application, unless the request has too many."""
+        self._chunk_count += 1
+        if self._chunk_count > _MAX_CHUNK_COUNT:
+            self._reject(413, _TOO_MANY_CHUNKS)
+            raise BadInput(_TOO_MANY_CHUNKS)  # Stops the parser.
+        super().on_body(body)
 
     def on_message_complete(self) -> None:
         """Stop the request timeout, because the whole request has arrived."""

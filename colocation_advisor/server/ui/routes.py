@@ -75,6 +75,7 @@ _HEADERS: Final = {
     ),
     "X-Content-Type-Options": "nosniff",
     "Referrer-Policy": "no-referrer",
+    "Cross-Origin-Opener-Policy": "same-origin",
     "Cross-Origin-Resource-Policy": "same-origin",
     # Always revalidate, so that a browser never mixes files of different versions.
     "Cache-Control": "no-cache",

@@ -97,6 +97,17 @@ def test_endless_headers_are_431(port: int, piece: bytes) -> None:
         assert sent < 10 * http_limits.MAX_HEADER_BYTES
 
 
+def test_chunk_count_is_limited_per_request(port: int) -> None:
+    head = HEAD + b"Content-Type: application/json\r\nTransfer-Encoding: chunked\r\n\r\n"
+    chunks = b"".join(b"1\r\n%c\r\n" % byte for byte in encode_json(review()).ljust(8192))
+    with _connect(port) as sock:
+        for _ in range(2):
+            sock.sendall(head + chunks + b"0\r\n\r\n")
+            assert _read_response(sock)[0] == 200
+        sock.sendall(head + chunks + b"1\r\n \r\n0\r\n\r\n")
+        assert _problem(_read_until_closed(sock))[0] == 413
+
+
 def test_trailer_count_is_limited(port: int) -> None:
     with _connect(port) as sock:
         sock.sendall(HEAD + b"Transfer-Encoding: chunked\r\n\r\n1\r\n{\r\n0\r\n")

@@ -40,6 +40,7 @@ def test_files_have_media_types_and_strict_content_security_policy(
     headers = client.get(path).headers
     assert headers["content-type"].split(";")[0] == media
     assert headers["x-content-type-options"] == "nosniff"
+    assert headers["cross-origin-opener-policy"] == "same-origin"
     policy = dict(item.strip().split(" ", 1) for item in headers["content-security-policy"].split(";"))
     assert policy["default-src"] == "'none'"
     assert {policy[kind] for kind in ("script-src", "style-src", "img-src", "connect-src")} == {"'self'"}
