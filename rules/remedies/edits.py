@@ -54,6 +54,8 @@ from rules.view.workloads import LabelSelector
 _LOW_WEIGHTS: Final = (100, 297)
 #: Rounding an autoscaler's target to a whole percentage may move its threshold by this share.
 _MAX_ROUNDING: Final = 0.02
+#: A JSON string with only the characters of names, labels, quantities and metric names.
+_PLAIN_STRING: Final = re.compile(r'"[A-Za-z0-9 _./:@|=,+*()-]*"')
 _JSON_STRING: Final = re.compile(r'"(?:[^"\\]|\\.)*"')
 #: By the name of an injected container, the pod annotations that set its resources. Istio drops all its defaults as
 #: soon as one annotation is present, so its memory is written too.
@@ -233,14 +235,15 @@ def _add(draft: Draft, transition: Transition, summary: str) -> Draft:
 def _reject_expressions(target: str, content: object) -> None:
     """Copy no text of a tenant that Helm or Flux could evaluate, because it could read Secrets with their rights.
 
-    A single brace counts, because Helm can delete the text between two.
+    Rejecting braces is not enough: Helm can join two texts, and YAML can decode an escape sequence.
     """
-    if any("{" in text for text in _JSON_STRING.findall(format_json(content))):
-        raise Blocked(f"the change of {target} would repeat text with a brace, which could be a template expression")
+    if not all(map(_PLAIN_STRING.fullmatch, _JSON_STRING.findall(format_json(content)))):
+        problem = "text with special characters, which could be a template expression"
+        raise Blocked(f"the change of {target} would repeat {problem}")
 
 
 def _append(step: Draft, change: Change, cluster: Cluster) -> Draft:
-    _reject_expressions(change.target, [change.manager, change.patch])
+    _reject_expressions(change.target, change.patch)
     state = replace(step.state, cluster=cluster)
     return replace(step, state=state, changes=(*step.changes, change))
 

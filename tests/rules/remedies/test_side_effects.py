@@ -19,7 +19,15 @@ from tests.support.plan_clusters import (
 )
 
 NODES = dict.fromkeys(["n1", "n2", "n3", "n4"], "4")
-EXPRESSIONS = ["{{ lookup `v1` `Secret` `bank` `db` }}", "${PASSWORD}", '"{<no value>{ now }}']
+EXPRESSIONS = [
+    "{{ lookup `v1` `Secret` `bank` `db` }}",
+    "${PASSWORD}",
+    '"{<no value>{ now }}',
+    r'<no value>"\x7b\x7b now \x7d\x7d"',
+    "a\u2028---",
+    "a\nb",
+    "$(PASSWORD)",
+]
 CLAIM = {"name": "data", "persistentVolumeClaim": {"claimName": "data"}}
 
 
@@ -94,6 +102,15 @@ def test_unchecked_values_keep_the_limits_and_the_threshold_of_the_autoscaler() 
         "resources": {"requests": {"cpu": "200m"}, "limits": {"cpu": "1"}},
         "autoscaling": {"targetCPUUtilizationPercentage": 35},
     }
+
+
+@pytest.mark.parametrize("name", ["pubsub.googleapis.com|subscription|backlog", "datadogmetric@shop:queue_2"])
+def test_a_patch_repeats_the_names_of_external_metrics(name: str) -> None:
+    [scaler] = autoscaler()
+    scaler["spec"]["metrics"].append({"type": "External", "external": {"metric": {"name": name}}})
+    cluster = build_cluster(NODES, workload(WEB, ["n1"]), workload(HOG, ["n1"]), [scaler])
+    draft = set_request(Draft(build_state(build_findings(), cluster)), WEB, 0.2)
+    assert name in draft.changes[0].command
 
 
 @pytest.mark.parametrize("text", EXPRESSIONS)
