@@ -144,6 +144,8 @@ class BoundedProtocol(HttpToolsProtocol):
         """Parse the data, and check the limits if the request is still incomplete."""
         if self._rejected:
             return
+        if self._request_started is None:  # Pipelined requests share one limit.
+            self._chunk_count = 0
         # The headers of a request that arrives in one small read cannot be too large.
         self._check_header_size = len(data) > MAX_HEADER_BYTES or self._request_started is not None
         super().data_received(data)
@@ -164,7 +166,6 @@ class BoundedProtocol(HttpToolsProtocol):
     def on_message_begin(self) -> None:
         """Record the arrival time, which the webhook uses to detect overload."""
         super().on_message_begin()
-        self._chunk_count = 0
         if not self.transport.is_closing():
             self._in_flight.begin(self.transport, self._address)
         self._request_started = self.scope["state"]["arrived"] = perf_counter()

@@ -108,6 +108,14 @@ def test_chunk_count_is_limited_per_request(port: int) -> None:
         assert _problem(_read_until_closed(sock))[0] == 413
 
 
+def test_pipelined_requests_share_the_chunk_limit(port: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(http_limits, "_MAX_CHUNK_COUNT", 10)
+    request = HEAD + b"Transfer-Encoding: chunked\r\n\r\n" + b"1\r\n \r\n" * 6 + b"0\r\n\r\n"
+    with _connect(port) as sock:
+        sock.sendall(request * 2)
+        assert b"HTTP/1.1 413 " in _read_until_closed(sock)
+
+
 def test_trailer_count_is_limited(port: int) -> None:
     with _connect(port) as sock:
         sock.sendall(HEAD + b"Transfer-Encoding: chunked\r\n\r\n1\r\n{\r\n0\r\n")
