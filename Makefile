@@ -76,7 +76,7 @@ accuracy: $(INSTALLED_DEV)
 
 # These tests often wait for servers and child processes, so they use more workers.
 test-slow: $(INSTALLED_DEV)
-	$(PYTEST) -m slow -n 3 --dist loadfile --ignore tests/cluster --ignore tests/e2e --ignore tests/spark
+	$(PYTEST) -m slow -n 4 --dist loadfile --ignore tests/cluster --ignore tests/e2e --ignore tests/spark
 
 test-cluster: $(INSTALLED_DEV)
 	COLOCATION_CLUSTER_TESTS=1 $(PYTEST) tests/cluster

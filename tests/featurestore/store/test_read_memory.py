@@ -30,10 +30,8 @@ with store.session() as session:
 
 
 @pytest.mark.skipif(not sys.platform.startswith("linux"), reason="resident memory is read from /proc")
-def test_memory_is_released_after_scan(tmp_path, monkeypatch):
+def test_memory_is_released_after_scan(tmp_path):
     """A distinct count over three million values needs more than 100 MB, and less than a third may remain."""
-    for name in ("LD_PRELOAD", "PYTHONMALLOC"):  # Measure with the standard allocator.
-        monkeypatch.delenv(name, raising=False)
     store = Store(tmp_path / "history.duckdb")
     store.write(lambda con: con.execute("CREATE TABLE numbers AS SELECT range * 7 AS value FROM range(3000000)"))
     ran = subprocess.run([sys.executable, "-c", READER, str(store.path)], capture_output=True, text=True, check=True)
