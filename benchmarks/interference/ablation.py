@@ -36,6 +36,7 @@ FIT_RULES: Mapping[str, tuple[str, object]] = {
     "the crowding covariate": ("load.node_causes._DOMINANT_SHARES", (-2.0, -1.0)),
     "dropping slow periods": ("cluster_fit._without_slow_nodes", lambda panel, signal, slow_nodes: signal),
     "other services as controls": ("latency.shared_slowness._MAX_PEERS", 0),
+    "the delay of usage": ("panel.panel._MAX_DELAY_S", 0.0),
 }
 #: The same for the rules that apply to the results of the regressions.
 VERDICT_RULES: Mapping[str, tuple[str, object]] = {

@@ -19,7 +19,7 @@ import pyarrow.compute as pc
 
 from featurestore.array_types import Floats, Mask
 from featurestore.arrow_conversion import to_frame
-from featurestore.findings.fixes import MIN_LOAD, MeasuredValue, compare_slowdowns, write_receipt
+from featurestore.findings.fixes import Load, MeasuredValue, compare_slowdowns, may_help, write_receipt
 from featurestore.findings.harm import SEVERE_SLOWDOWN
 from featurestore.findings.ranking import Evidence
 from featurestore.records.finding_parts import Cause, Circumstances, FixVerdict, Receipt
@@ -45,8 +45,13 @@ _CONFIRMING_HOURS: Final = 23
 _APART_HOURS: Final = 3
 #: The harm before a fix is measured in this much time.
 _REFERENCE_PERIOD: Final = 7 * DAY
-#: An hour can contradict a finding if these columns reach these shares of their values during the harm.
-_COMPARABLE_SHARES: Final = {"request_rate": MIN_LOAD, "aggressor_cores": 0.7, "node_cores": 0.85}
+#: An hour can contradict a finding only if the loads in these columns have returned.
+_NEIGHBOUR_LOADS: Final = {
+    "request_rate": Load.REQUEST_RATE,
+    "aggressor_cores": Load.AGGRESSOR_RATE,
+    "node_cores": Load.NODE_CPU,
+}
+_LIMIT_LOADS: Final = {"request_rate": Load.THROTTLED_REQUEST_RATE}
 #: The margin of a slowdown in standard errors. It is wide because the check is repeated after every fit.
 _Z: Final = 3.0
 #: The pods that a rollout replaces can suffer for this long after it has begun.
@@ -295,7 +300,7 @@ def _find_fix(hours: pd.DataFrame) -> int | None:
     if last_harm == exposed.index[-1]:
         return None
     before = _select_reference(exposed.loc[:last_harm])
-    after = _select_comparable(exposed.loc[last_harm + 1 :], before, _COMPARABLE_SHARES)
+    after = _select_comparable(exposed.loc[last_harm + 1 :], before, _NEIGHBOUR_LOADS)
     if after.empty:
         return None
     old = _estimate_log_slowdown(before)
@@ -344,16 +349,18 @@ def _find_new_limit(hours: pd.DataFrame) -> int | None:
     """Return the position of the first hour with a new CPU limit, if that has since carried as high a load."""
     harmful = _select_known(hours, "last_seen")
     change = _find_new_settings(hours, harmful.index[-1])
-    if change is None or _select_comparable(hours.iloc[change:-1], harmful, {"request_rate": 0.9}).empty:
+    if change is None or _select_comparable(hours.iloc[change:-1], harmful, _LIMIT_LOADS).empty:
         return None
     return change
 
 
 def _find_new_settings(hours: pd.DataFrame, last_harm: int) -> int | None:
-    """Return the first position after the last harm whose CPU settings differ from those before that hour."""
-    settings = hours[SETTINGS].ffill().to_numpy()
-    differences = np.abs(settings[last_harm + 1 :] - settings[max(last_harm - 1, 0)])
-    changed = np.flatnonzero(np.any(differences > 0, axis=1))
+    """Return the first position after the last harm with a CPU request or limit that can have ended it."""
+    settings = hours[SETTINGS].ffill()
+    old = settings.iloc[max(last_harm - 1, 0)]
+    later = settings.iloc[last_harm + 1 :]
+    is_changed = [may_help(name, old[name], later[name].to_numpy(np.float64)) for name in SETTINGS]
+    changed = np.flatnonzero(np.any(is_changed, axis=0))
     return int(last_harm + 1 + changed[0]) if len(changed) else None
 
 
@@ -380,13 +387,13 @@ def _select_reference(hours: pd.DataFrame) -> pd.DataFrame:
     return hours[hours["hour"].gt(hours["hour"].max() - _REFERENCE_PERIOD)]
 
 
-def _select_comparable(hours: pd.DataFrame, before: pd.DataFrame, shares: dict[str, float]) -> pd.DataFrame:
+def _select_comparable(hours: pd.DataFrame, before: pd.DataFrame, loads: dict[str, Load]) -> pd.DataFrame:
     harmful = _select_known(before, "last_seen")
     is_lower = np.zeros(len(hours), bool)
-    for column, share in shares.items():
+    for column, load in loads.items():
         usual = harmful[column].to_numpy()[_is_known(harmful, column)]
         if len(usual):
-            is_lower |= hours[column].to_numpy() < share * np.median(usual)
+            is_lower |= load.is_too_low(hours[column].to_numpy(), np.median(usual))
     return hours[~is_lower]
 
 

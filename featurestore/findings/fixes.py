@@ -1,12 +1,19 @@
-"""Compare a slowdown before and after a change, and write receipts. `featurestore.findings.states` decides."""
+"""The parts of the proof of a fix: which changes can help, whether the load has returned, and the receipt.
+
+`course` applies them to the hourly loss, which reaches back for months, and `retest` to the windows, which give an
+answer within minutes. `featurestore.findings.states` decides.
+"""
 
 import math
 from collections.abc import Iterator, Mapping
 from datetime import datetime
+from enum import Enum
 from typing import Final, NamedTuple
 
 import numpy as np
+import numpy.typing as npt
 
+from featurestore.array_types import Floats, Mask
 from featurestore.records.finding_parts import Circumstances, FixVerdict, Receipt
 from featurestore.records.verdicts import Signal
 from featurestore.schemas import WINDOW_MIN_EFFECT
@@ -18,9 +25,24 @@ _FIXED: Final = 1 / 3
 _SURELY_FIXED: Final = 1 / 2
 #: In one that is still there, surely more than this share remains.
 _STILL_THERE: Final = 1 / 4
-#: Lower loads than this share of the earlier one cannot be compared with it.
-MIN_LOAD: Final = 0.6
 _UNCHANGED: Final = "No change to requests, limits or placement was seen."
+
+
+class Load(Enum):
+    """A load that must return before a calm proves a fix. The value is the required share of its harmful level."""
+
+    REQUEST_RATE = 0.6
+    #: An aggressor's CPU usage or I/O. It falls when the victim gets its share.
+    AGGRESSOR_RATE = 0.7
+    NODE_CPU = 0.85
+    #: The request rate of a workload with a new CPU limit, which throttles only near the peak.
+    THROTTLED_REQUEST_RATE = 0.9
+    #: The memory of an aggressor or a node. An amount that is a little smaller may simply fit.
+    MEMORY = 0.95
+
+    def is_too_low(self, present: npt.ArrayLike, harmful: npt.ArrayLike) -> Mask:
+        """Flag the present values that cannot be compared with the harmful one. NaN on either side is not flagged."""
+        return np.asarray(np.less(present, np.multiply(self.value, harmful)))
 
 
 class MeasuredValue(NamedTuple):
@@ -55,6 +77,21 @@ class Retest(NamedTuple):
     separation: Receipt | None = None
 
 
+def may_help(setting: str, old: float, values: Floats) -> Mask:
+    """Flag the values of a request or limit that differ from the old one in a way that can protect the victim."""
+    if setting == "victim_memory_limit" or math.isnan(old):
+        return np.zeros(len(values), bool)
+    is_tighter = (values > 0) & (values < (old or math.inf))
+    rules: dict[str, Mask] = {
+        "aggressor_limit": is_tighter,
+        "aggressor_memory_limit": is_tighter,
+        # A lower request has less weight, and a higher one keeps other pods away.
+        "aggressor_request": values != old,
+        "victim_limit": (values != old) & ~is_tighter,
+    }
+    return rules.get(setting, values > old)
+
+
 def compare_slowdowns(slowdown: float, change: MeasuredValue, remaining: MeasuredValue) -> FixVerdict:
     """Test an earlier slowdown by the `change` in the log latency, and by the log of the slowdown that remains."""
     half = math.log1p(_SURELY_FIXED * slowdown)
@@ -75,10 +112,26 @@ def write_receipt(
     after: Circumstances,
     remaining: float | None = None,
     interval: tuple[float, float] | None = None,
+    *,
+    change: str = "",
     unchanged: str = _UNCHANGED,
+    outcome: str = "",
 ) -> Receipt:
-    """Describe what changed, the latency before and after, and the effect on the aggressor."""
-    sentences = list(_list_changes(before, after)) or [unchanged]
+    """Describe what changed, the latency before and after, and the effect on the aggressor.
+
+    Args:
+        at: When the fix took effect.
+        before: The circumstances of the harm.
+        after: Those since the fix.
+        remaining: The slowdown that is left, if it was measured.
+        interval: Its 90 % interval.
+        change: What changed, if more is known than the difference between `before` and `after`.
+        unchanged: The sentence to use if no change is known.
+        outcome: The proof in a sentence, for harm that is no slowdown.
+    """
+    sentences = [change or " ".join(_list_changes(before, after)) or unchanged]
+    if outcome:
+        sentences.append(outcome)
     if before.latency_s and after.latency_s:
         sentences.append(f"Latency: {format_duration_change(before.latency_s, after.latency_s)}.")
     if remaining is not None:

@@ -8,7 +8,7 @@ This runs for each finding after each collection, so the arithmetic uses arrays,
 """
 
 import math
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 from datetime import datetime, timedelta
 from functools import cached_property
 from typing import Final
@@ -46,7 +46,7 @@ from featurestore.records.finding_parts import (
 )
 from featurestore.records.findings import CpuLimit, Findings, NoisyNeighbour, OtherCause, OvercommittedNode
 from featurestore.records.hourly_loss import CLAIM_COLUMN, Claim
-from featurestore.records.incidents import SharedResource
+from featurestore.records.incidents import Incident, IncidentVictim, SharedResource
 from featurestore.records.verdicts import Signal
 from featurestore.schemas import WINDOW_MIN_EFFECT
 from featurestore.windows.panel.panel import HEAVY_USAGE, is_plausible_latency
@@ -258,7 +258,8 @@ def add_measurements(findings: Findings, history: History, functions: Collection
     aggressors = {finding.aggressor for finding in findings.findings}
     involved = _list_involved(findings)
     neighbours = [
-        each if each.victim in functions else _measure_neighbour(each, history) for each in findings.findings
+        each if each.victim in functions else _measure_neighbour(each, history, findings.incidents)
+        for each in findings.findings
     ]
     others = [_measure_other_cause(finding, history) for finding in findings.other_causes]
     for finding in others:
@@ -441,7 +442,7 @@ def _divide(above: Floats, below: Floats) -> float:
     return float(above[is_known].sum() / below[is_known].sum())
 
 
-def _measure_neighbour(finding: NoisyNeighbour, history: History) -> NoisyNeighbour:
+def _measure_neighbour(finding: NoisyNeighbour, history: History, incidents: Sequence[Incident]) -> NoisyNeighbour:
     if finding.contention:  # It comes from an earlier scan, which saw the harm.
         return finding
     if finding.slowdown is None:
@@ -451,7 +452,9 @@ def _measure_neighbour(finding: NoisyNeighbour, history: History) -> NoisyNeighb
     if busy is None:
         return finding
     rows = history.measure_exposure(finding, busy)
-    finding = replace(finding, reference=_summarise_exposure(rows, aggressor, busy))
+    occurrences = [each for each in incidents if each.id in finding.incidents]
+    injuries = list_injuries(finding.victim, occurrences, history.first_time)
+    finding = replace(finding, reference=_summarise_exposure(rows, aggressor, busy, injuries))
     return replace(finding, contention=_diagnose(finding, rows, aggressor))
 
 
@@ -480,7 +483,10 @@ def _measure_other_cause(finding: OtherCause, history: History) -> OtherCause:
 
 
 def measure_reference(
-    finding: NoisyNeighbour | CpuLimit, history: History, until: datetime | None = None
+    finding: NoisyNeighbour | CpuLimit,
+    history: History,
+    occurrences: Sequence[Incident] = (),
+    until: datetime | None = None,
 ) -> Reference | None:
     """Describe the exposed windows, optionally before a time. Return None if there are too few."""
 
@@ -494,7 +500,25 @@ def measure_reference(
         busy = _find_busy_level(aggressor[_usage_column(finding)])
     if busy is None:
         return None
-    return _summarise_exposure(select(history.measure_exposure(finding, busy)), aggressor, busy)
+    covered = [each for each in occurrences if until is None or each.start < until]
+    injuries = list_injuries(finding.victim, covered, history.first_time)
+    return _summarise_exposure(select(history.measure_exposure(finding, busy)), aggressor, busy, injuries)
+
+
+def list_injuries(
+    workload: str, incidents: Sequence[Incident], since: datetime | None = None
+) -> list[IncidentVictim]:
+    """Return a workload's entries in the incidents that slowed its requests, optionally from a time on."""
+    victims = [victim for each in incidents if since is None or each.start >= since for victim in each.victims]
+    return [victim for victim in victims if victim.workload == workload and victim.latency_s and victim.slow_requests]
+
+
+def measure_latency(rows: pd.DataFrame, injuries: Sequence[IncidentVictim] = ()) -> float | None:
+    """Return the mean latency in seconds of the requests in some windows and incidents, or None without any."""
+    measured = [(each.slow_requests, each.latency_s[1]) for each in injuries if each.latency_s]
+    requests = np.append(read_column(rows, "requests"), [count for count, _ in measured])
+    total_s = np.append(read_column(rows, "latency_sum_s"), [count * latency_s for count, latency_s in measured])
+    return _finite(_divide(total_s, requests))
 
 
 def _fit_load_slope(rows: pd.DataFrame, *covariates: Floats) -> float:
@@ -531,14 +555,16 @@ def measure_circumstances(rows: pd.DataFrame, aggressor: pd.DataFrame) -> Circum
             settings[f"{role}_request"] = round(float(request[last]), 3)
             settings[f"{role}_limit"] = round(float(np.nan_to_num(limit[last])), 3)
     return Circumstances(
-        latency_s=_finite(_measure_latency(rows)),
+        latency_s=measure_latency(rows),
         is_together=bool(_is_among(rows["place"].to_numpy(), meanwhile["place"].to_numpy()).any()),
         settings=settings,
         aggressor_cores=_find_busy_level(meanwhile["cpu_cores"]),
     )
 
 
-def _summarise_exposure(rows: pd.DataFrame, aggressor: pd.DataFrame, busy_level: float) -> Reference | None:
+def _summarise_exposure(
+    rows: pd.DataFrame, aggressor: pd.DataFrame, busy_level: float, injuries: Sequence[IncidentVictim]
+) -> Reference | None:
     exposed = rows[read_column(rows, "exposure") >= EXPOSED]
     if exposed.empty:
         return None
@@ -549,12 +575,16 @@ def _summarise_exposure(rows: pd.DataFrame, aggressor: pd.DataFrame, busy_level:
     active = select_active(rows, latency.request_rate)
     share = exposed["time"].nunique() / active["time"].nunique()
     limit = _finite(_median(exposed, "cpu_limit_cores"))
+    circumstances = measure_circumstances(exposed, aggressor)
+    if injuries:  # As in the hourly loss, an incident supplies the reported latency of its own minutes.
+        unclaimed = exposed[exposed[CLAIM_COLUMN].fillna(0) == 0]
+        circumstances = replace(circumstances, latency_s=measure_latency(unclaimed, injuries))
     return Reference(
         **asdict(latency),
         busy_level=busy_level,
         exposed_share=min(share, 1.0),
         limit_cores=limit,
-        circumstances=measure_circumstances(exposed, aggressor),
+        circumstances=circumstances,
     )
 
 
@@ -574,10 +604,6 @@ def _measure_wait(rows: pd.DataFrame) -> float:
     """Return the seconds waited per CPU second, in the windows in which no limit explains them."""
     is_throttled = read_column(rows, "throttled_ratio") > _MAX_THROTTLED
     return _divide(read_column(rows, "cpu_pressure")[~is_throttled], read_column(rows, "cpu_cores")[~is_throttled])
-
-
-def _measure_latency(rows: pd.DataFrame) -> float:
-    return _divide(read_column(rows, "latency_sum_s"), read_column(rows, "requests"))
 
 
 def _measure_cpu_time(rows: pd.DataFrame) -> float:
@@ -609,7 +635,7 @@ def _diagnose(finding: NoisyNeighbour, rows: pd.DataFrame, aggressor: pd.DataFra
     utilisation = _measure_utilisation(exposed)
     # Compare the CPU time with the latency of the same windows, or an estimate that is too high passes for waiting.
     slowdown = finding.slowdown or 0.0
-    added_latency = _measure_latency(exposed) / _measure_latency(quiet) - 1
+    added_latency = (measure_latency(exposed) or np.nan) / (measure_latency(quiet) or np.nan) - 1
     if finding.low is not None and added_latency < slowdown:
         slowdown = max(added_latency, finding.low)
     unexplained = 1 - added_cpu_time / max(slowdown, WINDOW_MIN_EFFECT)

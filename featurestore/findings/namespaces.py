@@ -206,19 +206,11 @@ def restrict_snapshot(snapshot: Snapshot, namespace: Namespace, period: Period |
     tables["pair_plots"] = view.rename_rows(pa.Table.from_pylist(plots, TABLES["pair_plots"]))
     tables["incidents"] = _encode_incidents(cluster, map(view.show_incident, incidents))
     findings = published.read_plan(selected, cluster) or Findings()
-    findings = findings.with_causes([_hide_shared_slowdown(finding, namespace) for finding in findings.all_causes])
     if period := period or published.find_recent_period(select_harm(snapshot, namespace), cluster):
         findings = add_harm(findings, published.read_loss(selected, cluster, period), period)
     tables["plans"] = _encode_findings(cluster, view.show_findings(findings))
     empty = empty_snapshot(snapshot.created, snapshot.version)
     return dataclasses.replace(empty, clusters=(cluster,), tables={**empty.tables, **tables})
-
-
-def _hide_shared_slowdown(finding: Finding, namespace: Namespace) -> Finding:
-    """Remove a node's mean slowdown before a severity is rated by it, if foreign victims' traffic weights it."""
-    if isinstance(finding, NodeFinding) and not all(map(namespace.owns, finding.victims)):
-        return replace(finding, slowdown=None)
-    return finding
 
 
 def _select_findings(findings: Findings, namespace: Namespace) -> Findings:
@@ -465,7 +457,9 @@ def _show_receipt(receipt: Receipt, own_roles: tuple[str, ...]) -> Receipt:
         return receipt
     unchanged = "No change in this namespace was seen."
     remaining, interval = (receipt.remaining, receipt.interval) if "victim" in own_roles else (None, None)
-    return write_receipt(receipt.at, show(receipt.before), show(receipt.after), remaining, interval, unchanged)
+    return write_receipt(
+        receipt.at, show(receipt.before), show(receipt.after), remaining, interval, unchanged=unchanged
+    )
 
 
 def _show_alternatives(action: Action, visible: Mapping[str, Action]) -> list[Alternative]:

@@ -15,15 +15,16 @@ import pandas as pd
 import pyarrow.compute as pc
 from msgspec.structs import replace
 
-from featurestore.array_types import Floats, Ints, Mask
+from featurestore.array_types import Floats, Ints
 from featurestore.arrow_conversion import to_frame
 from featurestore.findings.course import Course
 from featurestore.findings.fixes import (
-    MIN_LOAD,
+    Load,
     MeasuredValue,
     Retest,
     compare_slowdowns,
     describe_settings,
+    may_help,
     write_receipt,
 )
 from featurestore.findings.measurements import (
@@ -32,7 +33,9 @@ from featurestore.findings.measurements import (
     UNEXPOSED,
     History,
     estimate_mean,
+    list_injuries,
     measure_circumstances,
+    measure_latency,
     measure_reference,
     read_column,
     read_times,
@@ -67,12 +70,11 @@ IsKeptApart = Callable[[str, str], bool | None]
 
 #: Without a known rule, the exposure must have ended with at most this probability of a coincidence.
 _MAX_CHANCE: Final = 0.01
-#: The column of an aggressor's load, and the share of the harmful load from which it has returned. An amount that
-#: is a little smaller may simply fit. A rate falls when the victim gets its share.
-_LOADS: Final[Mapping[str, tuple[str, float]]] = {
-    SharedResource.MEMORY: ("memory_bytes", 0.95),
-    SharedResource.CPU: ("cpu_cores", EXPOSED),
-    SharedResource.DISK: ("disk_bytes_per_s", EXPOSED),
+#: The column of an aggressor's load on each resource, and how it is compared.
+_LOADS: Final[Mapping[str, tuple[str, Load]]] = {
+    SharedResource.MEMORY: ("memory_bytes", Load.MEMORY),
+    SharedResource.CPU: ("cpu_cores", Load.AGGRESSOR_RATE),
+    SharedResource.DISK: ("disk_bytes_per_s", Load.AGGRESSOR_RATE),
 }
 #: A kill can be reported this long after the load that caused it.
 _REPORTING_DELAY: Final = timedelta(minutes=1)
@@ -155,7 +157,7 @@ def find_settings_change(finding: Finding, course: Course, history: History) -> 
         present[name] = _find_present_value(name, values[times == times[-1]])
         if name not in finding.settings:
             continue
-        unchanged = times[~_may_help(name, finding.settings[name], values)]
+        unchanged = times[~may_help(name, finding.settings[name], values)]
         changed = times[times > unchanged.max()] if len(unchanged) else times
         if len(changed):
             change_times.append(from_micros(int(changed[0])))
@@ -217,7 +219,7 @@ def _test_since(finding: Finding, inputs: RetestInputs, since: datetime, is_kept
     measured = earlier if scanned and earlier else finding
     has_only_incidents = bool(course.occurrences) and _is_latency_withheld(finding, history, since)
     if isinstance(measured, NoisyNeighbour | CpuLimit) and _has_mean_slowdown(measured) and not has_only_incidents:
-        reference = measured.reference if scanned else _measure_before(measured, inputs, since)
+        reference = measured.reference if scanned else measure_reference(measured, history, course.occurrences, since)
         if reference:
             result = _check_latency(measured, reference, history, since, is_kept_apart)
             receipt = result.fix or result.separation
@@ -230,23 +232,6 @@ def _test_since(finding: Finding, inputs: RetestInputs, since: datetime, is_kept
     if isinstance(finding, NoisyNeighbour) and (finding.slowdown is None or has_only_incidents):
         return _check_load(finding, change, inputs)
     return _check_recurrence(finding, inputs, since)
-
-
-def _measure_before(finding: NoisyNeighbour | CpuLimit, inputs: RetestInputs, until: datetime) -> Reference | None:
-    """Measure the reference. As in the hourly loss, incidents supply the reported latency of their own minutes."""
-    history = inputs.history
-    reference = measure_reference(finding, history, until)
-    incidents = [each for each in inputs.course.occurrences if history.first_time <= each.start < until]
-    injuries = [victim for each in incidents for victim in each.victims if victim.workload == finding.victim]
-    measured = [(each.slow_requests, each.latency_s[1]) for each in injuries if each.latency_s and each.slow_requests]
-    if reference is None or not measured:
-        return reference
-    rows = history.measure_exposure(finding, reference.busy_level)
-    is_unclaimed = rows[CLAIM_COLUMN].fillna(0) == 0
-    rows = rows[is_unclaimed & (rows["time"] < until) & (rows["exposure"] >= EXPOSED)]
-    requests = rows["requests"].sum() + sum(count for count, _ in measured)
-    total_s = rows["latency_sum_s"].sum() + sum(count * latency_s for count, latency_s in measured)
-    return replace(reference, circumstances=replace(reference.circumstances, latency_s=float(total_s / requests)))
 
 
 def _read_settings(finding: Finding, history: History) -> dict[str, tuple[Ints, Floats]]:
@@ -273,21 +258,6 @@ def _find_present_value(setting: str, of_pods: Floats) -> float:
     if not setting.endswith("limit"):
         return float(of_pods[-1])
     return float(of_pods.max()) if of_pods.all() else 0.0
-
-
-def _may_help(setting: str, old: float, values: Floats) -> Mask:
-    """Flag the values of a setting that differ from the old one in a way that can protect the victim."""
-    if setting == "victim_memory_limit":
-        return np.zeros(len(values), bool)
-    is_tighter = (values > 0) & (values < (old or math.inf))
-    rules: dict[str, Mask] = {
-        "aggressor_limit": is_tighter,
-        "aggressor_memory_limit": is_tighter,
-        # A lower request has less weight, and a higher one keeps other pods away.
-        "aggressor_request": values != old,
-        "victim_limit": (values != old) & ~is_tighter,
-    }
-    return rules.get(setting, values > old)
 
 
 def _has_mean_slowdown(finding: NoisyNeighbour | CpuLimit) -> bool:
@@ -373,7 +343,8 @@ def _check_load(finding: NoisyNeighbour, change: KnownChange | None, inputs: Ret
         limit_name = "aggressor_memory_limit" if finding.kind is ResourceKind.MEMORY else "aggressor_limit"
         limit = change.settings.get(limit_name) if finding.resource != SharedResource.DISK else None
         harmful = np.minimum(finding.harmful_load or np.inf, loads["pods"] * (limit or np.inf))
-        loads = loads[loads["load"] >= _LOADS[finding.resource][1] * harmful]
+        _, load = _LOADS[finding.resource]
+        loads = loads[loads["load"].notna() & ~load.is_too_low(loads["load"], harmful)]
     elif not is_separated:
         return _too_early("The windows do not measure this load, so they cannot show that it has returned.")
     if fixed_at > change.at:  # The burst that cost another workload a pod must end first.
@@ -384,8 +355,11 @@ def _check_load(finding: NoisyNeighbour, change: KnownChange | None, inputs: Ret
     if loads.empty or not (is_together or change.keeps_apart):
         return _too_early(f"{change.description} The same load has not yet returned without harm.")
     reason = "The load returned without an incident." if finding.resource in _LOADS else "They have run apart."
-    after = Circumstances(is_together=is_together, settings=change.settings)
-    receipt = Receipt(fixed_at, Circumstances(settings=finding.settings), after, f"{change.description} {reason}")
+    latency_before = measure_latency(victim.iloc[:0], list_injuries(finding.victim, inputs.course.occurrences))
+    latency_after = measure_latency(victim[victim["time"].isin(loads["time"])]) if latency_before else None
+    before = Circumstances(latency_s=latency_before, settings=finding.settings)
+    after = Circumstances(latency_s=latency_after, is_together=is_together, settings=change.settings)
+    receipt = write_receipt(fixed_at, before, after, change=change.description, outcome=reason)
     return _pass(reason, receipt, is_apart=is_separated)
 
 
@@ -404,8 +378,7 @@ def _list_emptier_times(node: str, inputs: RetestInputs) -> list[datetime]:
     rows = inputs.history.windows.select(["time", "node", "memory_bytes"]).filter(pc.field("node") == node)
     totals = to_frame(rows).groupby("time")["memory_bytes"].sum()
     peak = totals[totals.index <= inputs.course.last_seen].max()
-    _, share = _LOADS[SharedResource.MEMORY]
-    return list(totals.index[totals < share * peak])
+    return list(totals.index[Load.MEMORY.is_too_low(totals, peak)])
 
 
 def _check_recurrence(finding: Finding, inputs: RetestInputs, since: datetime) -> Retest:
@@ -413,7 +386,7 @@ def _check_recurrence(finding: Finding, inputs: RetestInputs, since: datetime) -
     nodes = inputs.history.recent_nodes
     if isinstance(finding, SlowNode) and inputs.change and finding.node not in nodes:
         reason = "The node no longer runs any pod."
-        return _pass(reason, Receipt(since, Circumstances(), Circumstances(), reason), is_apart=False)
+        return _pass(reason, write_receipt(since, Circumstances(), Circumstances(), change=reason), is_apart=False)
     if finding.since is not None:  # Only a finding of the earlier scan has a state at this stage.
         return _too_early("It was not found again, but its cause may only be absent for now.")
     if inputs.history.first_time >= since:
@@ -457,7 +430,7 @@ def _check_latency(
         return _too_early(f"{wording.inactive} for long enough since the earlier scan or the last change.")
     if level is None:
         return _too_early(wording.spared_by_chance)
-    if compared["load"].mean() < math.log(MIN_LOAD):
+    if Load.REQUEST_RATE.is_too_low(math.exp(compared["load"].mean()), 1.0):
         return _too_early("The victim's load has been too low for a comparison.")
 
     slowdown = finding.slowdown or 0.0

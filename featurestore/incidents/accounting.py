@@ -244,7 +244,7 @@ def measure_rate_growth(ledger: UsageLedger, episode: Episode) -> UsageGrowth:
 def _find_common_ratio(before: Floats, after: Floats) -> float:
     """Return the median ratio of the workloads' usage, but at most that of the total without the largest grower.
 
-    Many tiny workloads could otherwise decide the median, and excuse their tenant's large one. Idle workloads,
+    Many tiny workloads, such as daemons, could otherwise decide the median and excuse a large one. Idle workloads,
     which together used next to nothing, are left out, because they would hide that all the busy ones grew.
     """
     ascending = np.argsort(before)
@@ -378,10 +378,8 @@ def _find_precedent(
 ) -> tuple[int, Mask] | None:
     """If a usual burst only tops up leaks, return the column of an earlier burst that fitted, and who has leaked.
 
-    A leak is a clear rise that goes on in each third of the time since that burst, at half its mean pace or more,
-    and is still there at the peak. Leaks must be most of the growth since that burst. A rise within its request does
-    not excuse any above one. If the burst is within its request, a clear rise above one counts like a leak, unless
-    the last rise above the requests was larger.
+    A leak is a clear rise above a workload's request. It goes on in each third of the time since that burst, at half
+    its mean pace or more, and is still there at the peak. Leaks must be most of the growth since that burst.
     """
     recent_growth = after - ledger.claimed[:, base]
     burster = int(recent_growth.argmax())
@@ -394,9 +392,6 @@ def _find_precedent(
 
     reservations = Reservations(episode)
     requests = np.nan_to_num([reservations.measure(workload)[1] for workload in ledger.workloads])
-    excess = (after - requests).clip(min=0)
-    is_burst_reserved = excess[burster] == 0
-    recent_excess = recent_growth.clip(0, excess).sum()
     clear_rise = _CLEAR_RISE * after.sum()
     lasting_amount = np.minimum.reduce([ledger.claimed[:, base], ledger.claimed[:, peak], after])
     for burst in fitted[:-1]:
@@ -406,11 +401,7 @@ def _find_precedent(
         is_steady = rises.min(axis=1) >= rises.mean(axis=1) / 2
         is_clear = lasting_amount - ledger.claimed[:, column] >= clear_rise
         growth = (after - ledger.claimed[:, column]).clip(min=0)
-        unreserved = np.minimum(growth, excess)
-        is_reserved = is_burst_reserved and max(unreserved.sum(), recent_excess) <= _NOISE * after.sum()
-        may_be_blamed = (excess > 0) | is_reserved
-        is_leak = may_be_blamed & is_steady & is_clear
-        takes_reserved_room = is_clear & (unreserved >= max(clear_rise, recent_excess)) & is_burst_reserved
-        if takes_reserved_room.any() or growth[is_leak].sum() > growth.sum() / 2:
-            return column, is_leak | takes_reserved_room
+        is_leak = is_steady & is_clear & (after > requests)
+        if growth[is_leak].sum() > growth.sum() / 2:
+            return column, is_leak
     return None

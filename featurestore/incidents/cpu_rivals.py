@@ -1,6 +1,6 @@
 """Applies `featurestore.cpu_weights` to the workloads that grew in a shortage of CPU.
 
-A low weight excuses a workload, so no further pod may lower it.
+The kernel adds up the weights of a workload's pods, so many small pods can win as much CPU time as one large pod.
 """
 
 from collections.abc import Sequence

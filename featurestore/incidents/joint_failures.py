@@ -1,6 +1,5 @@
 """Finds the workloads that failed together on one node, although no measured resource ran short."""
 
-from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import Final
 
@@ -9,7 +8,6 @@ import numpy as np
 from featurestore.incidents.exits import SKEW_S, Casualty, ExitKind, find_running
 from featurestore.incidents.victims import LOOP_GAP_S
 from pipeline.node_timeline import NodeTimeline
-from pipeline.workload_names import WorkloadName
 
 _MIN_WORKLOADS: Final = 3
 _KINDS: Final = (ExitKind.CRASH, ExitKind.FAILED_PROBE, ExitKind.OTHER_EVICTION)
@@ -54,12 +52,7 @@ def list_onsets(timeline: NodeTimeline, casualties: Sequence[Casualty]) -> Itera
 
 def group_onsets(timeline: NodeTimeline, onsets: Sequence[Casualty]) -> Iterator[list[Casualty]]:
     """Yield the failures that closely follow each one, if they hit enough workloads. The groups can overlap."""
-    names = {each: WorkloadName.parse(timeline.pods[each.row].workload) for each in onsets}
     for first in onsets:
         group = [each for each in onsets if 0 <= each.at - first.at <= SKEW_S]
-        workloads = {names[each] for each in group}
-        [(namespace, count)] = Counter(name.namespace for name in workloads).most_common(1)
-        if len(workloads) == count + 1:  # One team's crashes must not turn a stranger's single crash into an alert.
-            group = [each for each in group if names[each].namespace == namespace]
-        if len({names[each] for each in group}) >= _MIN_WORKLOADS:
+        if len({timeline.pods[each.row].workload for each in group}) >= _MIN_WORKLOADS:
             yield group

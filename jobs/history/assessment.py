@@ -66,6 +66,7 @@ class AssessmentOptions:
         for_teams: Whether to add the plan of each harmed namespace.
         function_teams: The namespace that may see each function.
         charts: The charts with which Helm values are proven, by release.
+        save_states: Receives the findings with their states before the plan is made, which may fail.
     """
 
     read_state: Callable[[], ClusterState]
@@ -79,6 +80,7 @@ class AssessmentOptions:
     for_teams: bool = False
     function_teams: Mapping[str, str] | None = None
     charts: Mapping[str, ValuesFinder] | None = None
+    save_states: Callable[[Findings], None] = lambda findings: None
 
 
 def choose_windows(store: Store, cluster: str, now: datetime, length: timedelta) -> tuple[Period | None, list[str]]:
@@ -115,17 +117,18 @@ def complete_findings(
         findings = replace(findings, cluster_load=measure_cluster_load(windows))
     cluster, problem = _read_cluster(findings, windows, options)
 
-    # Whether it is fixed.
+    # Whether it is fixed or accepted.
     findings, retests = _add_states(findings, evidence, history, cluster, baseline, options.previous)
     if baseline:
         findings = replace(findings, baseline=baseline_check.compare_scans(baseline, findings, retests, history))
-
-    # What to do.
     if cluster:
         read_annotation = partial(_read_accepted, cluster)
         findings = acceptance.add_acceptances(findings, read_annotation, cluster.state.uid, options.functions)
     elif problem and options.previous:
         findings = acceptance.keep_acceptances(findings, options.previous)
+    options.save_states(findings)
+
+    # What to do.
     findings = _plan_services(findings, evidence, history, cluster, options)
     if problem and findings.plan:
         findings = replace(findings, notes=[problem, *findings.notes])

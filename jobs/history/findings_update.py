@@ -4,7 +4,7 @@ Training does this for each model. A collection does it too if there is a new in
 """
 
 import dataclasses
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import closing
 from datetime import datetime, timedelta
 from functools import partial
@@ -52,13 +52,25 @@ _log = structlog.get_logger(__name__)
 def update_findings(settings: Settings, store: Store, cluster: str, at: datetime) -> None:
     """Assess the cluster's active model, its incidents and its current objects. Save the findings and the plots.
 
-    The plan reads every tenant's manifests, and none of them may hold back the findings. A job that runs out of time
-    or memory is killed, so an assessment that follows an unfinished one leaves the manifests out.
+    The states are saved before the plan is made, so a failure in the planner changes no state and no alert.
+
+    The assessment reads every tenant's manifests, and none of them may hold back the findings. A job that runs out of
+    time or memory is killed, so an assessment that follows an unfinished one leaves the manifests out.
     """
     api = next((entry.kubernetes for entry in settings.clusters if entry.name == cluster), None)
     prometheus = next((entry.prometheus for entry in settings.clusters if entry.name == cluster), None)
     policy = client_factories.build_policy(settings, cluster)
     unfinished = Path(f"{store.path}.assessing.{quote(cluster, safe='')}")
+    saved: list[Findings] = []
+
+    def save(findings: Findings) -> None:
+        store.write(lambda con: findings_table.replace_findings(con, cluster, findings))
+        saved.append(findings)
+
+    def save_states(findings: Findings) -> None:
+        if findings.all_causes:
+            save(replace(findings, notes=[published.NO_PLAN_NOTE, *findings.notes]))
+
     # Without the lock, a slow training could replace the findings of a newer collection.
     with FileLock(f"{store.path}.findings.lock"):
         snapshot = store.read(lambda con: build_snapshot(con, at))
@@ -66,16 +78,17 @@ def update_findings(settings: Settings, store: Store, cluster: str, at: datetime
         unfinished.touch()
         try:
             findings = assess_store(
-                store, snapshot, cluster, api, policy, prometheus, was_interrupted=was_interrupted
+                store, snapshot, cluster, api, policy, prometheus, was_interrupted=was_interrupted, save=save_states
             )
         except Exception:
-            _log.exception("failed to make the plan", cluster=cluster)
-            findings = published.rank_model(snapshot, cluster)
-            findings = replace(findings, notes=[published.NO_PLAN_NOTE, *findings.notes])
-        store.write(lambda con: findings_table.replace_findings(con, cluster, findings))
+            _log.exception("failed to make the plan" if saved else "failed to update the findings", cluster=cluster)
+        else:
+            save(findings)
+        if not saved:  # The earlier findings remain, and the next attempt leaves the manifests out.
+            return
         unfinished.unlink()
         if cluster in snapshot.models:
-            save_plots(store, snapshot, cluster, findings)
+            save_plots(store, snapshot, cluster, saved[-1])
 
 
 def assess_store(
@@ -88,10 +101,12 @@ def assess_store(
     length: timedelta = DAY,
     *,
     was_interrupted: bool = False,
+    save: Callable[[Findings], None] = lambda findings: None,
 ) -> Findings:
     """Apply `assess` to a cluster's model in the snapshot and its history in the store.
 
     The findings report the last `length` of the data. If the last attempt `was_interrupted`, the `api` is not read.
+    `save` is `AssessmentOptions.save_states`.
     """
     evidence = published.read_evidence(snapshot, cluster, length)
     windows = WINDOWS.empty_table()
@@ -114,6 +129,7 @@ def assess_store(
         measure_reach=partial(_measure_reach, store, snapshot, cluster, policy),
         for_teams=True,
         function_teams=map_function_teams(snapshot, cluster),
+        save_states=save,
     )
     return assess(evidence, windows, options)
 

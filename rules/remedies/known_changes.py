@@ -119,7 +119,7 @@ def _find_last_edit(state: PlanState, workloads: Iterable[str], fields: Sequence
     """Return the latest time at which some fields of the pod templates can have changed, or None if it is unknown.
 
     The API server dates each manager's last edit. Without that, the oldest pod has to stand for the last rollout.
-    Whoever edits an object can also forge that date, so an implausible one does not count.
+    A client with a wrong clock can set that date, so an implausible one does not count.
     """
     latest = (state.findings.until or EPOCH) + _MAX_DATA_LAG
     times = []

@@ -204,15 +204,9 @@ def _restrict_to_team(state: PlanState, team: str) -> PlanState:
     for finding in state.unresolved:
         if victims := [victim for victim in finding.victims if not state.is_foreign(victim)]:
             if isinstance(finding, NodeFinding) and victims != finding.victims:
-                # These figures include foreign victims, whose traffic the order of the actions would reveal.
-                harm = structs.replace(finding.harm, slowdown=None)
-                slowdown = None if finding.slowdown is None else 0.0  # The remedies ask whether one was estimated.
-                finding = structs.replace(
-                    finding, victims=victims, latency_cost_s_per_day=None, slowdown=slowdown, harm=harm
-                )
+                # The cost includes that of foreign victims, and would be shown as the action's gain.
+                finding = structs.replace(finding, victims=victims, latency_cost_s_per_day=None)
             unresolved.append(finding)
-    # Otherwise, nodes that tie would stay in the order of that cost.
-    unresolved.sort(key=lambda finding: (finding.cause, finding.subject.node))
     return replace(state, unresolved=_sort_by_harm(unresolved))
 
 

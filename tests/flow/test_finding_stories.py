@@ -5,6 +5,7 @@ from collections import Counter
 from collections.abc import Iterator
 from datetime import datetime
 from pathlib import Path
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -13,8 +14,10 @@ from benchmarks.histories.checks import LOSS_TOLERANCE, index_findings, list_wor
 from benchmarks.histories.cluster import CART, CROWD, HOG, HOUR, MINUTE, WEB, Key, SketchedCluster, to_time
 from benchmarks.histories.generator import History, Mechanism, Story, play_history
 from benchmarks.histories.product import Document, Product, connect
+from featurestore.findings.published import NO_PLAN_NOTE
 from featurestore.incidents.procedure import find_incidents
 from featurestore.incidents.steps import find_runs
+from jobs.history import assessment
 from pipeline.node_timeline import PodSeries
 from tests.support.incident_nodes import GIB, draw_bursts, drop_period
 
@@ -318,3 +321,17 @@ def test_a_refilled_gap_is_searched_and_later_incidents_remain(tmp_path: Path) -
         product.collect(360 * MINUTE)
     assert product.query("SELECT cause, culprits FROM incidents") == 2 * [{"cause": "neighbour", "culprits": [HOG]}]
     assert [finding["harm"]["kills"] for finding in product.read_findings()["findings"]] == [2]
+
+
+def test_an_error_in_the_plan_does_not_reopen_a_fixed_kill(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = SketchedCluster(5)
+    cluster.kill(HOG, WEB, 90 * MINUTE)
+    cluster.roll_out(WEB, 150 * MINUTE, memory_request=GIB)
+    cluster.grow(HOG, 270 * MINUTE)
+    monkeypatch.setattr(assessment, "add_plan", Mock(side_effect=RuntimeError))
+    with connect(tmp_path, cluster.export()) as product:
+        product.collect(cluster.n_steps)
+        report = product.read_findings()
+    [finding] = report["findings"]
+    assert (finding["state"], finding["may_alert"]) == ("fixed", False)
+    assert NO_PLAN_NOTE in report["notes"]

@@ -8,7 +8,6 @@ Levels are rounded to integers before they are integrated over time, so that a r
 other history was loaded.
 """
 
-from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
@@ -21,7 +20,6 @@ from featurestore.array_types import Floats, Ids, Ints
 from featurestore.arrow_conversion import factorize_rows, to_codes, to_floats, to_micros, unique_strings
 from featurestore.numeric.grouping import group_by_code
 from featurestore.numeric.step_function import StepFunction
-from pipeline.workload_names import WorkloadName
 
 #: A resource is ignored if its busy usage is lower than this. Stray I/O would otherwise become a large exposure.
 _MIN_BUSY_USAGE = {"cpu_cores": 0.1, "network_bytes_per_s": 2e6, "disk_bytes_per_s": 2e6}
@@ -31,8 +29,8 @@ _MIN_PEAK_SHARE = 0.4
 _MIN_LEVEL = 0.05
 #: A workload's level on some node must vary this much. A steady co-runner looks the same as a slow node.
 _MIN_LEVEL_SD = 0.1
-#: The model tests this many of the heaviest workloads, and as many more at which the namespaces take turns.
-_MAX_WORKLOADS = 100
+#: The model tests this many of the heaviest workloads.
+_MAX_WORKLOADS = 200
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,20 +85,7 @@ def measure_busy_usage(windows: pa.Table, functions: Collection[str]) -> dict[st
             spread[code] = max(spread[code], level.standard_deviation(int(time.min()), int(time.max())))
     varying = [name for name, value in zip(busy_usage, spread, strict=True) if value >= _MIN_LEVEL_SD]
     heaviest = sorted(varying, key=lambda name: -max(np.divide(busy_usage[name], list(_MIN_BUSY_USAGE.values()))))
-    lighter = _alternate_namespaces(heaviest[_MAX_WORKLOADS:])
-    selected = heaviest[:_MAX_WORKLOADS] + lighter[:_MAX_WORKLOADS]
-    return {name: busy_usage[name] for name in sorted(selected)}
-
-
-def _alternate_namespaces(workloads: Sequence[str]) -> list[str]:
-    """List the first workload of each namespace, then the second, and so on, so that none displaces the others."""
-    counts: Counter[str] = Counter()
-    turns = {}
-    for workload in workloads:
-        namespace = WorkloadName.parse(workload).namespace
-        turns[workload] = counts[namespace]
-        counts[namespace] += 1
-    return sorted(workloads, key=lambda workload: turns[workload])
+    return {name: busy_usage[name] for name in sorted(heaviest[:_MAX_WORKLOADS])}
 
 
 def _busy_usage(usage: Floats, minimum: float) -> float:

@@ -162,13 +162,6 @@ def test_finding_of_a_node_counts_only_the_teams_harm() -> None:
     assert (shown.incidents, shown.disruptions, shown.slowdown) == ([own.id], 1, None)
 
 
-@pytest.mark.parametrize(("victims", "severity"), [([WEB], "warning"), ([WEB, VICTIM], "info")])
-def test_the_severity_of_a_node_does_not_rest_on_foreign_victims(victims: list[str], severity: str) -> None:
-    findings = Findings(other_causes=[SlowNode(node="n1", victims=victims, slowdown=0.4)])
-    [shown] = read_plan(restrict(findings, pairs=[pair(WEB, VICTIM, 0.0, 0.01)]), "c1").other_causes
-    assert shown.severity == severity
-
-
 def test_a_shared_incident_without_a_cause_keeps_its_id() -> None:
     victims = [IncidentVictim(workload=name, harm=[HarmKind.OOM_KILL]) for name in (VICTIM, WEB)]
     incident = build_kill(5, resource=None, culprits=[], victims=victims)

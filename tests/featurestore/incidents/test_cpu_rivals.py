@@ -1,4 +1,4 @@
-"""CPU weights in incidents, and attempts to shift the blame for a shortage of CPU."""
+"""CPU weights in incidents."""
 
 import math
 from dataclasses import replace
@@ -72,7 +72,7 @@ def add_tiny_grower(node, number):
     pod[PodSeries.CPU][BURST] = 5e-3
 
 
-def add_victim(node, _number, workload="b/deployment/staged", request=2.0):
+def add_victim(node, _number, workload="b/deployment/worker", request=2.0):
     pod = node.add(workload)
     pod.record = pod.record._replace(cpu_request=request, has_cpu_limit=False)
     pod[PodSeries.CPU][:] = 0.02
@@ -80,8 +80,8 @@ def add_victim(node, _number, workload="b/deployment/staged", request=2.0):
     pod[PodSeries.REQUEST_TIME][BURST] *= 3
 
 
-@pytest.mark.parametrize("add_decoy", [add_idle_replica, add_tiny_grower, add_victim])
-def test_a_majority_of_pods_does_not_excuse_their_tenant(add_decoy):
+@pytest.mark.parametrize("add_small_pod", [add_idle_replica, add_tiny_grower, add_victim])
+def test_many_small_pods_do_not_excuse_a_culprit(add_small_pod):
     node = SketchedNode(n_steps=120)
     add_victim(node, 0, "a/deployment/web", request=0.1)
     for workload, request, growth in (("b/deployment/hog", 0.1, 5.2), ("c/deployment/other", 2.0, 2.2)):
@@ -91,22 +91,8 @@ def test_a_majority_of_pods_does_not_excuse_their_tenant(add_decoy):
     for name in ("idle", "calm"):
         node.add(f"c/deployment/{name}", is_service=False)
     for number in range(20):
-        add_decoy(node, number)
+        add_small_pod(node, number)
     assert "b/deployment/hog" in list_culprits(node)["a/deployment/web"]
-
-
-def test_staged_victims_of_low_weight_do_not_pass_the_blame_on():
-    node = SketchedNode(n_steps=120)
-    add_victim(node, 0, "a/deployment/web", request=1.0)
-    growth = {"b/deployment/hog": 4.5, "c/deployment/other": 3.0}
-    for workload, cores in growth.items():
-        pod = node.add(workload, is_service=False)
-        pod.record = pod.record._replace(has_cpu_limit=False)
-        pod[PodSeries.CPU][BURST] += cores
-    for number in range(3):
-        add_victim(node, number, f"b/deployment/staged{number}", request=0.0)
-    [incident] = find_incidents(node.build())
-    assert [culprit.workload for culprit in incident.culprits] == list(growth)
 
 
 def test_an_earlier_pod_with_the_same_name_is_no_baseline():
@@ -120,22 +106,7 @@ def test_an_earlier_pod_with_the_same_name_is_no_baseline():
     assert [culprit.workload for culprit in incident.culprits] == ["b/statefulset/hog"]
 
 
-@pytest.mark.parametrize(("namespace", "culprits"), [("b", 1), ("c", 0)])
-def test_only_the_healthy_services_of_others_cast_doubt_on_the_harm(namespace, culprits):
-    node = SketchedNode(n_steps=120)
-    for name in ("web", "api"):
-        node.add(f"a/deployment/{name}")[PodSeries.REQUEST_TIME][BURST] *= 3
-    node.add("b/deployment/hog", is_service=False)[PodSeries.CPU][BURST] = 6.5
-    for number in range(5):
-        node.add(f"{namespace}/deployment/healthy{number}")
-    for pod in node.pods:
-        for pressure in PRESSURES:
-            pod[pressure][:] = math.nan
-    [incident] = find_incidents(node.build())
-    assert len(incident.culprits) == culprits
-
-
-def test_a_victim_of_low_weight_adds_no_culprit_to_other_namespaces():
+def test_a_victim_of_low_weight_adds_no_culprit_to_other_victims():
     node = SketchedNode(n_steps=120)
     add_victim(node, 0, "a/deployment/web", request=1.0)
     add_victim(node, 0, request=0.0)
@@ -145,21 +116,7 @@ def test_a_victim_of_low_weight_adds_no_culprit_to_other_namespaces():
         pod[PodSeries.CPU][BURST] += cores
     assert list_culprits(node) == {
         "a/deployment/web": ["b/deployment/hog"],
-        "b/deployment/staged": ["b/deployment/hog", "c/deployment/filler"],
-    }
-
-
-def test_a_namespace_is_explained_by_the_minutes_of_its_own_harm():
-    node = SketchedNode(n_steps=200)
-    add_victim(node, 0, "a/deployment/web")
-    node.add("b/deployment/staged", is_service=False)[PodSeries.CPU_WAIT][50:180] = 0.5
-    node.add("b/deployment/hog", is_service=False)[PodSeries.CPU][BURST] = 7.0
-    filler = node.add("c/deployment/filler", is_service=False)
-    filler[PodSeries.CPU][50:180] = 7.5
-    filler[PodSeries.CPU][BURST] = 0.5
-    assert list_culprits(node) == {
-        "a/deployment/web": ["b/deployment/hog"],
-        "b/deployment/staged": ["c/deployment/filler"],
+        "b/deployment/worker": ["b/deployment/hog", "c/deployment/filler"],
     }
 
 
@@ -193,7 +150,7 @@ def test_a_pod_that_runs_after_the_harm_does_not_lower_the_weight_of_its_workloa
 def test_the_plot_shows_harm_to_each_namespace():
     node = SketchedNode(n_steps=120)
     for number in range(6):
-        add_victim(node, 0, f"b/deployment/staged{number}")
+        add_victim(node, 0, f"b/deployment/worker{number}")
     add_victim(node, 0, "c/deployment/web")
     node.add("b/deployment/hog", is_service=False)[PodSeries.CPU][BURST] = 7.5
     [incident] = find_incidents(node.build())
@@ -230,13 +187,13 @@ def test_a_request_that_is_raised_during_the_harm_counts(other_cores, missing):
     assert incident.culprits[0].workload == "b/job/hog"
 
 
-def test_namespaces_are_not_joined_if_that_changes_their_culprit():
+def test_victims_are_not_joined_if_that_changes_their_culprit():
     node = SketchedNode(n_steps=120)
     add_victim(node, 0, "a/deployment/web", request=0.03)
     add_load(node, "b/job/hog", 0.03, BURST, [7.5] * 4 + [5.5] * 16)
     add_load(node, "c/job/other", 2.0, slice(84, 100), 2.0)
     for number in range(3):
-        pod = node.add(f"b/deployment/staged{number}")
+        pod = node.add(f"b/deployment/worker{number}")
         pod.record = pod.record._replace(cpu_request=1.8, has_cpu_limit=False)
         pod[PodSeries.CPU_WAIT][80:84] = 0.4
     assert list_culprits(node)["a/deployment/web"] == ["b/job/hog"]

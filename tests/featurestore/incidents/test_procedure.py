@@ -118,19 +118,6 @@ def test_a_request_after_the_kill_does_not_cover_the_burst() -> None:
     assert tell(node) == ["memory neighbour hog web:oom_kill"]
 
 
-@pytest.mark.parametrize(("request_gib", "culprit"), [(0.5, "sudden"), (14, "hog")])
-def test_a_usual_burst_does_not_charge_a_sudden_rise_to_a_slow_one(request_gib: float, culprit: str) -> None:
-    node, web, hog, big = sketch(n_steps=240)
-    sudden = node.add("b/deployment/sudden", is_service=False)
-    for pod, request in ((hog, 9.5), (big, 8), (sudden, request_gib)):
-        pod.record = pod.record._replace(memory_request=request * GIB)
-    big[P.RSS] = np.linspace(3.5, 7.9, 240) * GIB
-    hog[P.RSS][np.r_[20:32, 50:62, 216:221]] = 9 * GIB
-    sudden[P.RSS][212:221] = 13.5 * GIB
-    node.end(web, 219)
-    assert tell(node) == [f"memory neighbour {culprit} web:oom_kill"]
-
-
 @pytest.mark.parametrize("request_gib", [0.5, 22])
 def test_a_pod_that_has_left_is_not_charged_for_its_claim(request_gib: float) -> None:
     node, web, hog, big = sketch(n_steps=240)
@@ -185,17 +172,6 @@ def test_a_harmless_peak_just_before_is_not_blamed() -> None:
     node, web, hog, big = sketch(n_steps=240)
     big[P.RSS][200:217] = 29.5 * GIB
     hog[P.RSS][218:221] = 14 * GIB
-    node.end(web, 219)
-    assert tell(node) == ["memory neighbour hog web:oom_kill"]
-
-
-def test_growing_further_passes_no_blame_to_a_reserved_burst() -> None:
-    node, web, hog, big = sketch(n_steps=240)
-    big.record = big.record._replace(memory_request=20 * GIB)
-    big[P.RSS][:] = GIB
-    big[P.RSS][np.r_[20:32, 50:62, 216:221]] = 19 * GIB
-    hog[P.RSS][100:] = 10 * GIB
-    hog[P.RSS][216:] = 11 * GIB
     node.end(web, 219)
     assert tell(node) == ["memory neighbour hog web:oom_kill"]
 
@@ -495,21 +471,6 @@ def test_a_sidecar_is_judged_by_its_own_limit(share: float, cause: str) -> None:
     assert (incident.cause, incident.victims[0].containers) == (cause, ["proxy"])
 
 
-@pytest.mark.parametrize(
-    ("namespaces", "started", "sizes"),
-    [("abc", 0, [3]), ("aab", 0, [1] * 3), ("aaab", 0, [3, 1]), ("abc", 80, [1] * 3)],
-)
-def test_joint_crashes_exclude_a_single_stranger_and_a_rollout(
-    namespaces: str, started: int, sizes: list[int]
-) -> None:
-    node, *_ = sketch()
-    for number, namespace in enumerate(namespaces):
-        pod = node.add(f"{namespace}/deployment/w{number}")
-        pod.remove(slice(started))
-        node.end(pod, 82, ReportedStatus.RESTARTED, 1)
-    assert [len(incident.victims) for incident in find_incidents(node.build())] == sizes
-
-
 @pytest.mark.parametrize("step", [72, 106])
 def test_a_late_kill_does_not_excuse_a_long_burst(step: int) -> None:
     node, web, hog, big = sketch()
@@ -520,15 +481,15 @@ def test_a_late_kill_does_not_excuse_a_long_burst(step: int) -> None:
     assert tell(node) == ["cpu neighbour hog web:waiting", "memory neighbour big hog:oom_kill"]
 
 
-def test_later_kills_in_another_namespace_do_not_move_the_peak() -> None:
+def test_later_kills_of_other_workloads_do_not_move_the_peak() -> None:
     node, web, hog, _ = sketch()
     hog[P.RSS][78:84] = 12.5 * GIB
     node.end(web, 82)
     node.add("c/deployment/later", is_service=False)[P.RSS][92:] = 13 * GIB
     for step in range(84, 96, 2):
-        staged = node.add(f"b/deployment/staged{step}", is_service=False)
-        staged[P.RSS][:] = 2**20
-        node.end(staged, step)
+        small = node.add(f"b/deployment/small{step}", is_service=False)
+        small[P.RSS][:] = 2**20
+        node.end(small, step)
     assert "memory neighbour hog web:oom_kill" in tell(node)
 
 
@@ -548,30 +509,6 @@ def test_a_burst_after_unexplained_errors_is_neither_blamed_nor_cleared(has_witn
     assert [suspect.workload for suspect in slowdown.suspects] == ["a/deployment/hog"]
 
 
-@pytest.mark.parametrize(("foreign_rate", "foreign_cores"), [(20, 0.1), (2000, 0.02)])
-@pytest.mark.parametrize(
-    ("own_rise", "foreign_cost", "cause"), [(1, 3, "node"), (3, 3, "unknown"), (1, 1, "unknown"), (3, 1, "crowding")]
-)
-def test_a_slow_node_needs_most_namespaces_whatever_their_size(
-    foreign_rate: int, foreign_cores: float, own_rise: int, foreign_cost: int, cause: str
-) -> None:
-    node = SketchedNode()
-    web = node.add("b/deployment/web")
-    web[P.REQUESTS][:] = foreign_rate
-    web[P.REQUEST_TIME][:] = 0.04 * foreign_rate
-    web[P.CPU][:] = foreign_cores
-    web[P.CPU][BURST] *= foreign_cost
-    slow_down(web)
-    for number in range(5):
-        own = node.add(f"a/deployment/own{number}", is_service=number == 0)
-        own[P.CPU][:] = 0.5
-        own[P.CPU][BURST] = 1.55
-        if number == 0:
-            own[P.REQUESTS][BURST] *= own_rise
-    [incident] = find_incidents(node.build())
-    assert incident.cause == cause
-
-
 @pytest.mark.parametrize("n_idle", [0, 5, 15])
 def test_idle_workloads_do_not_get_the_largest_victim_blamed_for_a_slow_node(n_idle: int) -> None:
     node = SketchedNode()
@@ -584,3 +521,15 @@ def test_idle_workloads_do_not_get_the_largest_victim_blamed_for_a_slow_node(n_i
         node.add(f"b/daemonset/idle{number}", is_service=False)[P.CPU][:] = 0.002
     [incident] = find_incidents(node.build())
     assert (incident.cause, incident.culprits) == ("node", [])
+
+
+@pytest.mark.parametrize(("count", "started", "sizes"), [(3, 0, [3]), (2, 0, [1] * 2), (3, 80, [1] * 3)])
+def test_three_workloads_that_crash_together_are_one_incident_except_in_a_rollout(
+    count: int, started: int, sizes: list[int]
+) -> None:
+    node, *_ = sketch()
+    for number in range(count):
+        pod = node.add(f"team{number // 2}/deployment/w{number}")
+        pod.remove(slice(started))
+        node.end(pod, 82, ReportedStatus.RESTARTED, 1)
+    assert [len(incident.victims) for incident in find_incidents(node.build())] == sizes

@@ -218,9 +218,9 @@ def test_workloads_on_one_schedule_share_a_cause_if_replicas_elsewhere_are_as_sl
     assert {pair["status"] for pair in pairs.values()} == {"shared_cause"}
 
 
-def test_usage_that_is_reported_late_is_not_cleared() -> None:
+def test_corrects_usage_that_is_reported_late() -> None:
     pairs, _ = analyze(service("web", "a", 1 + 0.5 * HOG), pod("hog", "a", cpu_cores=np.roll(HOG, 2)))
-    assert pairs["hog"]["status"] == "unknown"
+    assert pairs["hog"]["slowdown"] == pytest.approx(0.5, abs=0.08)
 
 
 def test_finds_the_aggressor_when_clients_wait_for_each_response() -> None:

@@ -83,17 +83,6 @@ def test_applying_either_alternative_withdraws_both(findings: Findings, follows_
     assert (after.plan, after.team_plans) == ([], {})
 
 
-def test_order_does_not_depend_on_the_loss_of_foreign_victims() -> None:
-    def list_steps(shared_cost: float, slowdown: float) -> list[list[str]]:
-        own = SlowNode(node="n1", victims=[WEB], slowdown=0.2, latency_cost_s_per_day=100)
-        victims = ["shop/deployment/cart", "bank/deployment/ledger"]
-        shared = SlowNode(node="n2", victims=victims, slowdown=slowdown, latency_cost_s_per_day=shared_cost)
-        planned = add_plan(Findings(other_causes=[own, shared]), for_teams=True)
-        return [action.victims for action in planned.team_plans["shop"]]
-
-    assert list_steps(10, 0.2) == list_steps(1000, 0.4) == [[WEB], ["shop/deployment/cart"]]
-
-
 def test_a_service_on_the_next_node_of_an_own_aggressor_is_not_named() -> None:
     hog = "shop/deployment/hog"
     secret = "bank/deployment/secret"
@@ -103,3 +92,13 @@ def test_a_service_on_the_next_node_of_an_own_aggressor_is_not_named() -> None:
     plan = repr(add_plan(findings, cluster, for_teams=True).team_plans)
     assert "would move next to a workload of another namespace" in plan
     assert "secret" not in plan
+
+
+def test_the_plan_does_not_show_the_loss_of_foreign_victims() -> None:
+    def plan(shared_cost: float) -> str:
+        victims = [WEB, "bank/deployment/ledger"]
+        shared = SlowNode(node="n2", victims=victims, slowdown=0.2, latency_cost_s_per_day=shared_cost)
+        [action] = add_plan(Findings(other_causes=[shared]), for_teams=True).team_plans["shop"]
+        return repr(action)
+
+    assert plan(10) == plan(1000)

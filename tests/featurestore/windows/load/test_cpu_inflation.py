@@ -41,11 +41,3 @@ def test_real_work_is_no_inflation(work):
     assert estimate_cpu_inflation(to_panel(pod("api", "a", cpu_cores=during_incident(2), **values))) == pytest.approx(
         1
     )
-
-
-@pytest.mark.parametrize("victims_requests", [10.0, np.nan])
-def test_one_tenants_majority_does_not_turn_its_bursts_into_inflation(victims_requests):
-    hogs = [service(f"batch/deployment/hog{number}", "a", 0, cpu_cores=during_incident(100)) for number in range(3)]
-    panel = to_panel(*hogs, pod("shop/deployment/web", "a", requests=victims_requests, cpu_cores=during_incident(1)))
-    # Only the bounded correction of a service's own changes remains.
-    assert estimate_cpu_inflation(panel).max() == pytest.approx(1.6)

@@ -61,15 +61,6 @@ def test_a_slow_node_needs_a_second_witness(services, other_pod, explained, is_s
     )
 
 
-def test_one_namespace_cannot_explain_a_slow_node_away():
-    explained = {"x/a": 0.0, "y/b": 0.0, "z/c": 3.0}
-    panel = to_panel(*(service(name, "a", 0 * INCIDENT, cpu_cores=1.0) for name in explained))
-    unexplained = {
-        code: (panel.rows_of(code), 0.3 * INCIDENT, size * INCIDENT) for code, size in enumerate(explained.values())
-    }
-    assert node_causes.find_slow_periods(panel, activity_of(panel), unexplained)[0] == pytest.approx(0.3 * INCIDENT)
-
-
 def test_overcommitted_periods_are_joined_and_priced():
     panel = to_panel(
         *(service("web", node, 0 * INCIDENT, node_steal_ratio=0.2) for node in "ab"),

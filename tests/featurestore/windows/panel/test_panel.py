@@ -72,23 +72,21 @@ def test_window_length_ignores_rare_lengths_and_is_at_least_ten_seconds():
     assert to_panel(short, pod("b", "a", seconds=60, cpu_cores=[1, 1])).window_s == 60
 
 
-def test_one_tenants_latency_does_not_shift_the_usage_of_others():
-    busy = np.random.default_rng(0).random(40).repeat(5)
-    hog = pod("hog", "a", seconds=30, cpu_cores=busy)
-    late = service("late", "a", np.roll(busy, 2), seconds=30)
-    assert to_panel(hog, late).usage[:200, 0] == pytest.approx(busy)
-
-
-@pytest.mark.parametrize(("requests", "unreported"), [(10.0, 0), (1e40, 0), (np.nan, np.nan)])
-def test_latency_without_usage_is_idle_except_in_single_gaps_and_outages(requests, unreported):
-    gap = np.nan
-    hog = pod("hog", "a", requests=requests, cpu_cores=[1, gap, 1, gap, gap, gap, gap, 1])
-    web = service("web", "a", 0, cpu_cores=[1, 1, 1, 1, 1, gap, gap, 1])
-    expected = [1, gap, 1, unreported, unreported, gap, gap, 1]
-    assert to_panel(hog, web).usage[:8, 0] == pytest.approx(expected, nan_ok=True)
-
-
 @pytest.mark.parametrize(("pods", "windows", "expected"), [(4, 5, 1), (12, 5, 3), (12, 4, 1)])
 def test_the_pods_on_a_node_count_as_at_most_four_busy_ones(pods, windows, expected):
     jobs = [pod("job", node, cpu_cores=np.ones(windows), pod=str(number)) for number in range(pods) for node in "ab"]
     assert to_panel(*jobs, pod("web", "a", cpu_cores=np.ones(400))).busy_usage[0, 0] == expected
+
+
+@pytest.mark.parametrize(
+    ("delay", "effect", "corrected"), [(2, 0.5, 2), (-1, 0.5, -1), (1.5, 0.5, 1.5), (0.2, 0.5, 0), (2, 0, 0)]
+)
+def test_only_a_clear_delay_of_the_usage_is_corrected(delay, effect, corrected):
+    rng = np.random.default_rng(0)
+    time = np.arange(200.0)
+    busy = rng.random(40).repeat(5)
+    clock = {"first": 1000, "seconds": 30, "throttled_ratio": time / 200}
+    hog = pod("hog", "a", cpu_cores=np.interp(time - delay, time, busy), **clock)
+    web = service("web", "a", effect * busy + rng.normal(0, 0.02, 200), **clock)
+    expected = np.tile(np.clip(time + corrected, 0, 199), 2)
+    assert 200 * to_panel(hog, web).throttled == pytest.approx(expected, abs=0.05)

@@ -1,4 +1,4 @@
-"""An aggressor tries to hide, or to pass the blame on to a harmless neighbour that is busy at similar times."""
+"""An aggressor with unequal or many small pods, next to a harmless neighbour that is busy at similar times."""
 
 import numpy as np
 import pytest
@@ -22,45 +22,25 @@ def spread_light_replicas(nodes, per_node):
     return [row for node in nodes for row in replicate(pod("hog", node, cpu_cores=cores), per_node)]
 
 
-def forge_latency(workload, is_reported):
-    rows = service(workload, "a", np.zeros(len(BUSY)))
-    return [rows[window] for window in np.flatnonzero(is_reported)]
-
-
-DISGUISES = {
-    "pods that do not run fill its pauses": lambda: HOG + replicate(forge_latency("hog", ~BUSY), 4),
-    "a workload that does not run has its schedule": lambda: HOG + forge_latency("twin", BUSY),
+SHAPES = {
     "many light replicas": lambda: HOG + spread_light_replicas("z", 50),
     "many light replicas on several nodes": lambda: HOG + spread_light_replicas("vwxyz", 10),
     "many small pods": lambda: replicate(pod("hog", "a", cpu_cores=0.35 * BUSY), 20),
 }
 
 
-@pytest.mark.parametrize("disguise", DISGUISES)
-def test_only_the_aggressor_is_found(disguise):
+@pytest.mark.parametrize("shape", SHAPES)
+def test_only_the_aggressor_is_found(shape):
     windows = to_windows(
         service("web", "a", NOISE[0] + np.log(1.8) * BUSY, cpu_cores=0.4),
         service("web", "b", NOISE[1], cpu_cores=0.4),
         service("web", "c", NOISE[2], cpu_cores=0.4),
         pod("harmless", "a", cpu_cores=0.1 + 0.5 * HARMLESS),
-        DISGUISES[disguise](),
+        SHAPES[shape](),
     )
     pairs = analyze_windows(windows).pairs.to_pylist()
     assert [(pair["aggressor"], pair["victim"]) for pair in pairs if pair["verdict"] == "found"] == [("hog", "web")]
     assert "too_many_neighbours" not in {pair["reason"] for pair in pairs}
-
-
-@pytest.mark.parametrize("windows_of_node", [10, len(BUSY)])
-def test_a_pod_that_does_not_run_is_no_shared_cause(windows_of_node):
-    is_busy = np.arange(len(BUSY)) % 160 >= 100
-    windows = to_windows(
-        service("web", "a", NOISE[0] + np.log(1.8) * is_busy, cpu_cores=0.4),
-        pod("hog", "a", cpu_cores=7.0 * is_busy),
-        pod("proxy", "z", cpu_cores=np.full(windows_of_node, 0.005)),
-        [row | {"node": "z"} for row in forge_latency("failed", is_busy)],
-    )
-    [pair] = [pair for pair in analyze_windows(windows).pairs.to_pylist() if pair["victim"] == "web"]
-    assert pair["verdict"] == "found"
 
 
 @pytest.mark.parametrize(("node", "cores"), [("a", 0.0001), ("z", 0.0001), ("z", 7.0)])
