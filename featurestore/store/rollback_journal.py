@@ -6,6 +6,8 @@ database is unreadable. A writer therefore saves these blocks first, as SQLite d
 
 A checkpoint ends by changing the file's headers, so a journal applies only while they are unchanged. It therefore
 protects only the first checkpoint after the file is opened. One transaction causes no second one.
+
+This depends on DuckDB's internals. Read ``docs/adr/0014-exact-duckdb-version.md`` before you change its version.
 """
 
 import os
