@@ -32,7 +32,7 @@ def find_weight(cpu_request: Floats | Singles, memory_request: Floats | Singles)
 
 
 def round_up(weight: Floats) -> Floats:
-    """Return the most that pods can weigh. It overstates a tiny pod, but bounds what many of them win together."""
+    """Return the most that pods can weigh. With cgroup v2, ten pods of 1m each weigh as much as ten of 26m."""
     return np.where(weight > 0, np.maximum(weight, _LOWEST_WEIGHT_CORES), weight)
 
 

@@ -133,7 +133,7 @@ class Activity:
     def measure_priority(self, nearby: NodeExposure, victim: int) -> Floats:
         """Average `cpu_weights.measure_priority` over each workload's pods next to a victim, shape (W,).
 
-        Pods count by their usage, so that idle or distant replicas cannot lower the weight of a busy one.
+        Pods count by their CPU usage, because an idle replica does not compete with the victim.
         """
         panel = self._panel
         rows = nearby.members.indices

@@ -208,7 +208,7 @@ def _collect_part(
     usage, hosts = _read_usage(WindowReader(source, grid, survey.interval_s), survey, genuine, history)
     reader = LatencyReader(source, grid, options, history, usage)
     latency = reader.read(survey.latency, latency_sources)
-    # Only its usage shows that a pod ran on a node. A tenant can bind one to any node, and report latency for it.
+    # Only its usage shows that a pod ran on a node. A collector can keep exporting latency after a pod has ended.
     latency = {pod: columns for pod, columns in latency.items() if pod in usage}
     measured = {node for by_node in usage.values() for node in by_node}
     node_reader = WindowReader(source, grid, survey.steal_interval_s)

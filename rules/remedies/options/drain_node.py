@@ -130,7 +130,7 @@ def _drain(draft: Draft, node: str, selector: LabelSelector) -> Draft:
 
 
 def _is_evicted(cluster: Cluster, workload: str, pod: Json) -> bool:
-    """Return whether ``kubectl drain`` evicts a pod, or raise `Blocked` if its owner can make the command fail."""
+    """Return whether ``kubectl drain`` evicts a pod, or raise `Blocked` if the command would refuse to."""
     if MIRROR_ANNOTATION in read_mapping(pod, "metadata", "annotations"):
         return False
     owners = pod["metadata"].get("ownerReferences")
