@@ -16,7 +16,7 @@ import numpy as np
 from featurestore.array_types import Floats, Mask
 from featurestore.records.finding_parts import Cause
 from featurestore.records.findings import Subject
-from featurestore.records.incidents import Incident, IncidentCause
+from featurestore.records.incidents import LASTING, HarmKind, Incident, IncidentCause, SharedResource
 from featurestore.records.verdicts import THRESHOLDS, Reason, Verdict
 from pipeline.function_names import is_unidentified
 
@@ -62,6 +62,8 @@ class PairChecks:
         is_one_of_crowd: Its usage rose mainly during incidents of crowding, together with that of many others.
         is_culprit: The aggressor's growth explains an incident of the victim.
         has_returned: It explains another one that began after the first had ended.
+        was_brief: Its only incident was a brief shortage of CPU, without kills or errors.
+        was_in_crowd: It was one of the workloads that filled the node in an incident of the victim.
         is_suspect: It grew during an incident that has no culprit.
         coincided: The same, but only the time links the harm to the shortage.
         met_unexplained: The two shared a node during an incident that no usage explains.
@@ -104,14 +106,28 @@ class PairChecks:
     # The incidents
     is_culprit: Flags = np.False_
     has_returned: Flags = np.False_
+    was_brief: Flags = np.False_
+    was_in_crowd: Flags = np.False_
     is_suspect: Flags = np.False_
     coincided: Flags = np.False_
     met_unexplained: Flags = np.False_
 
 
 #: The fields of `PairChecks` that `check_incidents` fills in.
-INCIDENT_CHECKS: Final = ("is_culprit", "has_returned", "is_suspect", "coincided", "met_unexplained")
-_NODE_CAUSES: Final = {IncidentCause.CROWDING: Cause.OVERCOMMITTED_NODE, IncidentCause.NODE: Cause.SLOW_NODE}
+INCIDENT_CHECKS: Final = (
+    "is_culprit",
+    "has_returned",
+    "was_brief",
+    "was_in_crowd",
+    "is_suspect",
+    "coincided",
+    "met_unexplained",
+)
+_NODE_CAUSES: Final = {
+    IncidentCause.CROWDING: Cause.OVERCOMMITTED_NODE,
+    IncidentCause.NODE: Cause.SLOW_NODE,
+    IncidentCause.UNKNOWN: Cause.UNKNOWN,
+}
 
 
 def decide(pairs: PairChecks) -> list[Reason]:
@@ -173,10 +189,12 @@ def decide(pairs: PairChecks) -> list[Reason]:
     is_refuted = pairs.is_related | (is_decided & is_unlikely & ~pairs.is_from_pressure)
     grew = pairs.is_suspect | (pairs.coincided & ~is_refuted)
     has_better_evidence = has_slowdown | (is_decided & is_likely)
+    is_measured = np.isfinite(probability) & ~is_doubtful & ~is_too_noisy
 
     rules = {
-        # The regression sees neither kills nor errors nor memory, so it cannot excuse a culprit.
+        # The regression sees neither kills nor errors nor memory, so it can only doubt a brief shortage of CPU.
         Reason.REPEATED_INCIDENTS: pairs.has_returned & ~has_slowdown,
+        Reason.BRIEF_INCIDENT: pairs.was_brief & is_measured & ~has_slowdown & ~is_likely,
         Reason.INCIDENT: pairs.is_culprit & ~has_slowdown,
         Reason.INCIDENT_SUSPECT: grew & ~has_better_evidence,
         **doubts,
@@ -198,6 +216,7 @@ def decide(pairs: PairChecks) -> list[Reason]:
         # No slowdown was seen.
         Reason.ADDS_LOAD: is_unlikely & pairs.load_harms,
         Reason.CPU_PRESSURE_ONLY: is_unlikely & pairs.is_from_pressure,
+        Reason.MEMBER_OF_CROWD: is_unlikely & pairs.was_in_crowd,
         Reason.UNEXPLAINED_INCIDENT: is_unlikely & pairs.met_unexplained,
         Reason.NO_EFFECT: is_unlikely & pairs.excludes_harm,
         Reason.UNLIKELY: is_unlikely,
@@ -211,12 +230,15 @@ def decide(pairs: PairChecks) -> list[Reason]:
 def share_blame(incident: Incident, victim: str) -> dict[Subject, float]:
     """Return the findings that own what a victim lost in an incident, with shares that add up to 1.
 
-    Culprits share it in proportion to their growth. An incident that is not explained belongs to no finding.
+    Culprits share it in proportion to their growth.
     """
-    if not incident.is_explained:
+    if not incident.is_occurrence:
         return {}
+    if incident.has_outgrown_node:
+        return {Subject(Cause.OWN_MEMORY, victim, kind=incident.kind): 1.0}
     if incident.cause in _NODE_CAUSES:
-        return {Subject(_NODE_CAUSES[incident.cause], node=incident.node, kind=incident.kind): 1.0}
+        cause = Cause.OUTSIDE_PODS if incident.is_outside_pods else _NODE_CAUSES[incident.cause]
+        return {Subject(cause, node=incident.node, kind=incident.kind): 1.0}
     total = sum(culprit.share for culprit in incident.culprits)
     return {
         Subject(Cause.NEIGHBOUR, victim, culprit.workload, kind=incident.kind): culprit.share / total
@@ -239,18 +261,36 @@ def has_returned(incidents: Sequence[Incident]) -> bool:
     return max(incident.start for incident in incidents) > min(incident.last_seen for incident in incidents)
 
 
+def is_one_brief_incident(incidents: Sequence[Incident], victim: str) -> bool:
+    """Return whether a finding's occurrences are one brief shortage of CPU that only delayed a victim."""
+    if has_returned(incidents):
+        return False
+    harms = {harm for each in incidents for hurt in each.victims if hurt.workload == victim for harm in hurt.harm}
+    is_brief = all(
+        each.resource is SharedResource.CPU and each.last_seen - each.start < LASTING for each in incidents
+    )
+    return is_brief and harms <= {HarmKind.LATENCY, HarmKind.WAITING}
+
+
 def check_incidents(incidents: Sequence[Incident]) -> dict[str, set[tuple[str, str]]]:
     """Return the victims and aggressors for which each of `INCIDENT_CHECKS` holds."""
     checks: dict[str, set[tuple[str, str]]] = {name: set() for name in INCIDENT_CHECKS}
+    serious = set()
     for subject, occurrences in group_occurrences(incidents).items():
-        if subject.aggressor:
-            checks["is_culprit"].add((subject.victim, subject.aggressor))
-        if subject.aggressor and has_returned(occurrences):
-            checks["has_returned"].add((subject.victim, subject.aggressor))
+        if not subject.aggressor:
+            continue
+        pair = (subject.victim, subject.aggressor)
+        checks["is_culprit"].add(pair)
+        if has_returned(occurrences):
+            checks["has_returned"].add(pair)
+        if not is_one_brief_incident(occurrences, subject.victim):
+            serious.add(pair)
+    checks["was_brief"] = checks["is_culprit"] - serious
     for incident in incidents:
         suspicion = "coincided" if incident.may_be_coincidence else "is_suspect"
         for victim in incident.victims:
             checks[suspicion].update((victim.workload, suspect.workload) for suspect in incident.suspects)
+            checks["was_in_crowd"].update((victim.workload, member.workload) for member in incident.crowd)
             checks["met_unexplained"].update((victim.workload, name) for name in incident.not_cleared)
     return checks
 

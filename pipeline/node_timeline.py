@@ -42,7 +42,6 @@ class PodSeries(Enum):
     LIFETIME_WRITES = auto()
     #: Bytes read and written on the node's busy disks, plus `OPERATION_BYTES` for each operation.
     DISK_WORK = auto()
-    SOCKETS = auto()
     SENT_BYTES = auto()
     #: The rate of successful requests, and of the seconds that they took.
     REQUESTS = auto()
@@ -72,8 +71,6 @@ class NodeSeries(Enum):
     #: The fullest file system that is written to.
     SPACE_USED = auto()
     SPACE_TOTAL = auto()
-    CONNECTIONS = auto()
-    CONNECTION_LIMIT = auto()
     MEMORY_PRESSURE = auto()
     DISK_PRESSURE = auto()
     READY = auto()
@@ -86,6 +83,23 @@ class NodeSeries(Enum):
     OTHER_EVICTIONS = auto()
 
 
+class NodeCount(NamedTuple):
+    """The node's usage or limit of a row of `pipeline.counted_resources`."""
+
+    resource: str
+    is_limit: bool = False
+
+
+class PodCount(NamedTuple):
+    """Each pod's usage of such a resource."""
+
+    resource: str
+
+
+#: The keys of the measurements of a timeline.
+PodKey = PodSeries | PodCount
+NodeKey = NodeSeries | NodeCount
+
 #: Disks limit both bytes and operations. One operation costs about as much as this many bytes.
 OPERATION_BYTES = 65_536
 #: A disk is saturated above this share of the time, or above this mean length of its queue.
@@ -93,6 +107,10 @@ SATURATED_DISK_SHARE = 0.8
 SATURATED_DISK_QUEUE = 10
 #: The exit code of a killed process.
 SIGKILL_CODE = 137
+#: Exits of one pod that are at most this many seconds apart are one crash loop.
+LOOP_GAP_S = 1800
+#: A pod that has run for longer than the kubelet's longest back-off is neither in a crash loop nor in a rollout.
+SETTLED_S = 360
 
 
 class TimelinePod(NamedTuple):
@@ -188,10 +206,15 @@ class NodeTimeline:
         pod_series: Arrays of shape (n_pods, n_steps).
         node_series: Arrays of shape (n_steps,).
         exits: The exits of `pods` in the period.
-        earlier: The memory and the connections of the day before, in longer steps. It shows slow leaks.
+        earlier: The memory and the counted resources of the day before, in longer steps. It shows slow leaks.
         resizes: The changes to `pods` after the first step, in time order.
         container_rss: The process memory by pod and container, shape (n_steps,). It is read only if a pod exited.
         restarts_elsewhere: When the containers of each workload restarted on other nodes.
+        first_restarts: The time and workload of each restart in the whole cluster that hit a settled pod and
+            continued no crash loop, in time order.
+        system_services: The usage of the node's system services by name, shape (n_steps,). Like `creating`, it is
+            read only if the pods do not account for a shortage.
+        creating: When a pod of each workload was being created, shape (n_steps,).
         unmatched_disks: The series that include other disks than the one that ran short, whose name was not found.
     """
 
@@ -200,18 +223,21 @@ class NodeTimeline:
     step_s: float
     n_steps: int
     pods: Sequence[TimelinePod] = ()
-    pod_series: Mapping[PodSeries, _Floats] = field(default_factory=dict)
-    node_series: Mapping[NodeSeries, _Floats] = field(default_factory=dict)
+    pod_series: Mapping[PodKey, _Floats] = field(default_factory=dict)
+    node_series: Mapping[NodeKey, _Floats] = field(default_factory=dict)
     exits: Sequence[PodExit] = ()
     earlier: "NodeTimeline | None" = None
     resizes: Sequence[PodResize] = ()
     container_rss: Mapping[str, Mapping[str, _Floats]] = field(default_factory=dict)
     restarts_elsewhere: Mapping[str, _Floats] = field(default_factory=dict)
+    first_restarts: Sequence[tuple[float, str]] = ()
+    system_services: Mapping[PodSeries | None, Mapping[str, _Floats]] = field(default_factory=dict)
+    creating: Mapping[str, npt.NDArray[np.bool_]] = field(default_factory=dict)
     unmatched_disks: frozenset[PodSeries] = frozenset()
 
-    def __getitem__(self, series: PodSeries | NodeSeries) -> _Floats:
+    def __getitem__(self, series: PodKey | NodeKey) -> _Floats:
         """Return a measurement, which is all NaN if it is missing."""
-        if isinstance(series, PodSeries):
+        if isinstance(series, PodKey):
             return self.pod_series.get(series, np.broadcast_to(np.nan, (len(self.pods), self.n_steps)))
         return self.node_series.get(series, np.broadcast_to(np.nan, self.n_steps))
 
@@ -220,7 +246,7 @@ class NodeTimeline:
         resized = {resize.row: resize.pod for resize in self.resizes if resize.at <= at}
         return replace(self, pods=[resized.get(row, pod) for row, pod in enumerate(self.pods)])
 
-    def has(self, series: PodSeries | NodeSeries) -> bool:
+    def has(self, series: PodKey | NodeKey) -> bool:
         """Return whether a measurement has any value."""
         return bool(np.isfinite(self[series]).any())
 

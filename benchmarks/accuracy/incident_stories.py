@@ -7,7 +7,8 @@ import numpy as np
 
 from benchmarks.accuracy.scoring import read_accusations
 from featurestore.incidents.steps import find_runs
-from pipeline.node_timeline import OPERATION_BYTES, NodeSeries, NodeTimeline, ReportedStatus
+from pipeline.counted_resources import CONNTRACK
+from pipeline.node_timeline import OPERATION_BYTES, NodeTimeline, ReportedStatus
 from pipeline.node_timeline import PodSeries as P
 from tests.support.incident_nodes import GIB, PRESSURES, SketchedNode, SketchedPod, draw_bursts
 
@@ -52,7 +53,7 @@ def _fill_conntrack(stage: Stage) -> None:
     is_busy = draw_bursts(stage.rng, stage.node.n_steps)
     stage.aggressor[P.CPU] = 0.02 + 0.68 * is_busy
     stage.aggressor[P.SENT_BYTES][is_busy] = 2e6
-    stage.node.series[NodeSeries.CONNECTIONS][is_busy] = 100_000
+    stage.node.series[CONNTRACK.used][is_busy] = 100_000
     for service in stage.services:
         service[P.FAILED_REQUESTS][is_busy] = 4
         service[P.REQUESTS][is_busy] *= 0.8

@@ -8,6 +8,7 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 
 from featurestore.array_types import Floats
+from pipeline.counted_resources import CONNTRACK
 from pipeline.node_timeline import NodeSeries, NodeTimeline, ReportedStatus
 from pipeline.node_timeline import PodSeries as P
 from tests.support.incident_nodes import GIB, START, RawSeries, SketchedNode, SketchedPod, export_series
@@ -21,7 +22,7 @@ STEP_S: Final = 30
 MINUTE: Final = 2
 HOUR: Final = 120
 #: What the pods of a full node use together.
-_FULL: Final = {P.CPU: 7.8, P.RSS: 31.3 * GIB, P.SOCKETS: 99_000}
+_FULL: Final = {P.CPU: 7.8, P.RSS: 31.3 * GIB, CONNTRACK.of_pods: 99_000}
 _NOISE: Final = {P.CPU: 0.005, P.REQUEST_TIME: 0.05, P.CPU_WAIT: 0.05}
 
 
@@ -77,7 +78,7 @@ class SketchedCluster:
             self._nodes[node].series[NodeSeries.MEMORY_EVICTIONS] = np.zeros(self.n_steps)
         if (workload, node) not in self._pods:
             pod = self._nodes[node].add(workload, is_service=is_service)
-            pod[P.SOCKETS] = np.full(self.n_steps, 10.0)
+            pod[CONNTRACK.of_pods] = np.full(self.n_steps, 10.0)
             if not is_service:  # It stays within its requests, which protect it.
                 pod[P.CPU][:] = 0.02
                 pod[P.RSS][:] = 0.4 * GIB
@@ -134,7 +135,7 @@ class SketchedCluster:
 
     def fill_conntrack(self, aggressor: str, victims: Sequence[str], steps: slice, node: str = "n1") -> None:
         """Let a pod's sockets fill the table. Half of the victims' requests fail."""
-        self.place(aggressor, node)[P.SOCKETS][steps] += self._measure_free(node, P.SOCKETS)[steps]
+        self.place(aggressor, node)[CONNTRACK.of_pods][steps] += self._measure_free(node, CONNTRACK.of_pods)[steps]
         for victim in victims:
             pod = self._pods[victim, node]
             pod[P.REQUESTS][steps] /= 2
@@ -153,7 +154,7 @@ class SketchedCluster:
     def build(self) -> list[NodeTimeline]:
         """Add noise, replace the pods, and return the nodes. Call this or `export` once, after all planting."""
         for node in self._nodes.values():
-            node.series[NodeSeries.CONNECTIONS] += _add_up(node, P.SOCKETS)
+            node.series[CONNTRACK.used] += _add_up(node, CONNTRACK.of_pods)
             free = node.series[NodeSeries.ALLOCATABLE] - _add_up(node, P.RSS)
             cached_share = free / np.maximum(_add_up(node, P.CACHE), free)
             for pod in node.pods:

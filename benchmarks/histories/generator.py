@@ -12,6 +12,7 @@ from enum import StrEnum, auto
 from typing import Any, Final, NamedTuple
 
 from benchmarks.histories.cluster import CART, CROWD, HOG, HOUR, MINUTE, WEB, Key, SketchedCluster
+from pipeline.counted_resources import CONNTRACK
 from pipeline.node_timeline import PodSeries as P
 from tests.support.incident_nodes import GIB, draw_bursts
 
@@ -224,10 +225,16 @@ def _plant_load(cluster: SketchedCluster, history: History, story: Story, steps:
     if ending in (Ending.STOPS, Ending.UNTESTED):
         return
     if ending is Ending.SMALLER:
-        series, half = {"compute": (P.CPU, 3.5), "memory": (P.RSS, 10 * GIB), "conntrack": (P.SOCKETS, 5e4)}[kind]
+        series, half = {"compute": (P.CPU, 3.5), "memory": (P.RSS, 10 * GIB), "conntrack": (CONNTRACK.of_pods, 5e4)}[
+            kind
+        ]
         cluster.place(story.aggressor, story.node)[series][steps] = half
     elif ending is Ending.ELSEWHERE:
-        series, whole = {"compute": (P.CPU, 7.3), "memory": (P.RSS, 25 * GIB), "conntrack": (P.SOCKETS, 98e3)}[kind]
+        series, whole = {
+            "compute": (P.CPU, 7.3),
+            "memory": (P.RSS, 25 * GIB),
+            "conntrack": (CONNTRACK.of_pods, 98e3),
+        }[kind]
         cluster.place(story.aggressor, "n3")[series][steps] = whole
     elif is_remedied and kind == "memory":  # Now the kernel kills the aggressor, at its limit or on the full node.
         peak = _MEMORY_LIMIT if story.by_limit else None

@@ -183,8 +183,7 @@ def _split_losses(losses: Mapping[str, LostTime], label: Label) -> tuple[list[_B
         for aggressor, cost in lost.aggressors.items():
             by_aggressor[aggressor] += cost
     crowding = ("crowding", sum(lost.crowding_s_per_day for lost in losses.values()), True)
-    unexplained = ("other causes, or unexplained", sum(lost.unexplained_s_per_day for lost in losses.values()), True)
-    causes = [*_list_largest(by_aggressor, label, "other aggressor"), crowding, unexplained]
+    causes = [*_list_largest(by_aggressor, label, "other aggressor"), crowding]
     victims = _list_largest(by_victim, label, "other victim")
     return causes, victims
 

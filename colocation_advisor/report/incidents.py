@@ -3,7 +3,7 @@
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from datetime import datetime
-from typing import Final, NamedTuple
+from typing import Final
 
 from colocation_advisor.report.blocks import Block, IncidentStory, Paragraph, Section
 from colocation_advisor.report.times import format_time
@@ -19,6 +19,8 @@ from featurestore.records.incidents import (
     IncidentVictim,
     SharedResource,
 )
+from featurestore.records.shortage_wording import SHORTAGE_WORDING
+from pipeline.counted_resources import COUNTED_RESOURCES
 from pipeline.formats import (
     format_bytes,
     format_duration,
@@ -28,45 +30,23 @@ from pipeline.formats import (
 )
 from pipeline.workload_names import FOREIGN_WORKLOAD
 
-
-class _Wording(NamedTuple):
-    """The words for a shortage, for what to do if no neighbour can be named, and for a rise in the related usage."""
-
-    shortage: str
-    next_step: str
-    hint: str = "filled more page cache"
-
-
-_WORDING: Final = {
-    SharedResource.MEMORY: _Wording("ran out of memory", "The node's kernel log lists every process at a kill."),
-    SharedResource.DISK_SPACE: _Wording(
-        "ran out of disk space",
-        "Check the sizes of the logs, images and emptyDir volumes on the node.",
-        "wrote to the disk",
-    ),
-    SharedResource.CONNTRACK: _Wording(
-        "had a full conntrack table",
-        "Run conntrack -L on the node, or raise kube-proxy's conntrack.maxPerCore.",
-        "sent more traffic",
-    ),
-    SharedResource.DISK: _Wording(
-        "had a saturated disk", "Check the disk's burst credits, and run pidstat -d on the node when it recurs."
-    ),
-    SharedResource.CPU: _Wording("ran out of CPU", "Run top on the node when it recurs."),
-}
 DISRUPTION_VERBS: Final = {
     HarmKind.OOM_KILL: "killed",
     HarmKind.EVICTION: "evicted",
     HarmKind.RESTART: "restarted",
     HarmKind.UNAVAILABLE: "lost with the node",
 }
+_EXIT_TITLES: Final = {
+    IncidentCause.OWN: "Own crashes and limits",
+    IncidentCause.UNKNOWN: "Exits without a known cause",
+}
 _MAX_NAMES: Final = 3
 
 
 def outline_incidents(findings: Findings, names: Names, limit: int, *, is_brief: bool) -> Section:
     """Tell the worst occurrence of the first groups of repeats. Pods' own failures get one line in all."""
-    own = [each for each in findings.incidents if each.cause is IncidentCause.OWN and not findings.workload]
-    others = [each for each in findings.incidents if each.cause is not IncidentCause.OWN or findings.workload]
+    own = [each for each in findings.incidents if each.concerns_one_pod and not findings.workload]
+    others = [each for each in findings.incidents if not each.concerns_one_pod or findings.workload]
     groups = group_repeats(others)
     if is_brief:  # Mere suspects must not crowd out the plan.
         limit = min(limit, sum(not group[0].may_be_coincidence for group in groups) + _MAX_NAMES)
@@ -86,31 +66,36 @@ def outline_incidents(findings: Findings, names: Names, limit: int, *, is_brief:
 
 
 def describe_own_failures(incidents: Sequence[Incident], names: Names) -> str:
-    """Count the exits for which no neighbour is to blame."""
-    counts = Counter[str]()
-    for incident in incidents:
-        for victim in incident.victims:
+    """Count the exits that concern only one pod, separately for those whose cause is known."""
+    sentences = []
+    for cause, title in _EXIT_TITLES.items():
+        counts = Counter[str]()
+        for victim in (victim for each in incidents if each.cause is cause for victim in each.victims):
             subject = _name_containers(names.get(victim.workload, victim.workload), victim.containers)
             counts[subject] += len(victim.disruptions)
-    workloads = join_names([f"{name} ({count:,})" for name, count in counts.most_common()], _MAX_NAMES)
+        if counts:
+            workloads = join_names([f"{name} ({count:,})" for name, count in counts.most_common()], _MAX_NAMES)
+            sentences.append(f"{title}: {workloads}.")
     doubts = [caveat for incident in incidents if incident.resource is None for caveat in incident.caveats]
-    return " ".join([f"Own crashes and limits: {workloads}.", *doubts[:1]])
+    return " ".join([*sentences, *doubts[:1]])
 
 
 def describe_shortage(incident: Incident) -> str:
     """Say what ran short, without a full stop."""
     if incident.cause is IncidentCause.OWN:
         return f"A pod on {incident.node} ended, and no neighbour is to blame"
+    if incident.is_lone_exit:
+        return f"A pod on {incident.node} ended for an unknown reason"
     if incident.resource is None:
         return f"{incident.node} lost pods"
     if incident.resource is SharedResource.MEMORY and incident.cause is IncidentCause.UNKNOWN:
         return f"{incident.node} may have run out of memory"
-    return f"{incident.node} {_WORDING[incident.resource].shortage}"
+    return f"{incident.node} {SHORTAGE_WORDING[incident.resource].shortage}"
 
 
 def tell_incident(incident: Incident, names: Names, *, is_brief: bool = False) -> Iterator[str]:
     """Yield the sentences. A brief story omits the caveats if it has a culprit."""
-    if incident.cause is IncidentCause.OWN:
+    if incident.concerns_one_pod:
         yield _describe_own_exit(incident, names)
         yield from () if is_brief else incident.caveats
         return
@@ -136,7 +121,7 @@ def tell_incident(incident: Incident, names: Names, *, is_brief: bool = False) -
     if not is_brief and resource is SharedResource.DISK:
         yield "Each I/O operation counts as 64 KiB besides its bytes."
     if resource and (incident.not_cleared or incident.cause is IncidentCause.NODE):
-        yield _WORDING[resource].next_step
+        yield SHORTAGE_WORDING[resource].next_step
 
 
 def _describe_own_exit(incident: Incident, names: Names) -> str:
@@ -150,8 +135,8 @@ def _describe_own_exit(incident: Incident, names: Names) -> str:
 
 
 def list_own_exits(incidents: Sequence[Incident], workload: str, names: Names) -> list[str]:
-    """Say in a line each why a workload's pods last ended without a neighbour's fault, the latest first."""
-    own = [each for each in incidents if each.cause is IncidentCause.OWN and each.involves(workload)]
+    """Say in a line each why a workload's pods last ended without a sign of a neighbour's fault, the latest first."""
+    own = [each for each in incidents if each.concerns_one_pod and each.involves(workload)]
     latest = sorted((group[0] for group in group_repeats(own)), key=lambda each: each.last_seen, reverse=True)
     return [f"{format_time(each.last_seen)}: {_describe_own_exit(each, names)}" for each in latest[:_MAX_NAMES]]
 
@@ -183,8 +168,8 @@ def format_usage(amount: float, resource: SharedResource | None) -> str:
     """Format the usage of a resource with its unit."""
     if resource is SharedResource.CPU:
         return "1 core" if amount == 1 else f"{format_two_digits(round(amount, 2))} cores"
-    if resource is SharedResource.CONNTRACK:
-        return f"{amount:,.0f} connections"
+    if resource and resource in COUNTED_RESOURCES:
+        return f"{amount:,.0f} {COUNTED_RESOURCES[resource].unit}"
     return format_bytes(amount) + ("/s" if resource is SharedResource.DISK else "")
 
 
@@ -192,8 +177,10 @@ def _describe_growth(consumer: IncidentConsumer, resource: SharedResource | None
     name = names.get(consumer.workload, consumer.workload)
     if name.startswith(FOREIGN_WORKLOAD):
         return f"{name.capitalize()} used more"
+    if consumer.after is None and consumer.is_new:
+        return f"{name} had a pod being created"
     if consumer.after is None:
-        return f"{name} {_WORDING[resource or SharedResource.MEMORY].hint}"
+        return f"{name} {SHORTAGE_WORDING[resource or SharedResource.MEMORY].hint}"
     after = format_usage(consumer.after, resource)
     if consumer.before is None:
         text = f"{name} used {after}"
@@ -245,7 +232,7 @@ def _describe_victim(victim: IncidentVictim, resource: SharedResource | None, na
 def preview_incidents(incidents: Sequence[Incident]) -> list[str]:
     """Tell the newest incidents, other than pods' own failures, while a scan is still running."""
     latest = [max(group, key=lambda each: each.last_seen) for group in group_repeats(incidents)]
-    latest = [each for each in latest if each.cause is not IncidentCause.OWN]
+    latest = [each for each in latest if not each.concerns_one_pod]
     latest.sort(key=lambda each: each.last_seen, reverse=True)
     names = omit_kinds({name for incident in latest for name in incident.workloads})
     lines = []

@@ -154,9 +154,9 @@ def _outline_account(title: str, account: Account | None, days: float, names: Na
     rows = []
     for victim, lost in account.victims.items():
         daily = {"#Neighbours": sum(lost.aggressors.values()), "#Crowding": lost.crowding_s_per_day}
-        if account.cluster.unexplained_s_per_day:
-            daily["#Unexplained"] = lost.unexplained_s_per_day
         daily["#Total"] = lost.total_s_per_day
+        if account.cluster.unexplained_s_per_day:
+            daily["#Not counted: other or no cause"] = lost.unexplained_s_per_day
         daily |= {_EXCLUDED_WAITS[part]: lost.excluded.get(part, 0.0) for part in excluded}
         cells = [wording.format_lost(days * each) if each else "-" for each in daily.values()]
         rows.append((names[victim], *cells))

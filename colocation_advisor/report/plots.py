@@ -16,6 +16,7 @@ from featurestore.findings.pair_plots import PairPlot, Series
 from featurestore.records.finding_parts import Harm
 from featurestore.records.incidents import NO_POD, OTHER_PODS, HarmLine, Incident, IncidentVictim, SharedResource
 from featurestore.records.trials import GainPoint
+from pipeline.counted_resources import COUNTED_RESOURCES
 from pipeline.formats import format_duration, format_share, format_two_digits
 
 #: Vertical layout in pixels: (top, height) of the two panels, and the baseline of the time labels.
@@ -108,7 +109,7 @@ def render_incident(incident: Incident, names: Mapping[str, str]) -> Element | N
 
     top, height = _STACK_PANEL
     highest = 1.05 * max(*totals, plot.capacity or 0.0)
-    unit = next((unit for unit in (2**30, 2**20) if highest >= unit and resource is not SharedResource.CONNTRACK), 1)
+    unit = next((unit for unit in (2**30, 2**20) if highest >= unit and resource not in COUNTED_RESOURCES), 1)
     maximum = unit * _axis_maximum([[highest / unit]])
     areas = []
     for style, values in reversed(tops.items()):

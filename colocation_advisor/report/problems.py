@@ -1,6 +1,7 @@
 """The list of problems with which every report begins, and the words for a finding's harm and state.
 
-A *problem* is all findings of one aggressor, or one other cause. Severity, state and actions are only read here.
+A *problem* is all findings of one aggressor, one cause and resource on any number of nodes, or one other cause.
+Severity, state and actions are only read here.
 """
 
 from collections import Counter, defaultdict
@@ -22,10 +23,16 @@ from featurestore.records.findings import (
     FindingState,
     NodeFinding,
     NoisyNeighbour,
+    OvercommittedNode,
+    OwnMemory,
     SharedCause,
+    SlowNode,
     SlowReplica,
+    UnknownCause,
+    WorkOutsidePods,
 )
-from featurestore.records.incidents import IncidentCause, SharedResource
+from featurestore.records.incidents import SharedResource
+from featurestore.records.shortage_wording import SHORTAGE_WORDING
 from featurestore.records.verdicts import Reason
 from pipeline.formats import (
     format_duration,
@@ -51,7 +58,7 @@ def build_problems(findings: Findings, names: Names, selected: Iterable[Finding]
         selected = [finding for finding in findings.all_causes if finding.is_current]
     groups = defaultdict[str, list[Finding]](list)
     for finding in sorted(selected, key=rank_urgency, reverse=True):
-        groups[finding.subject.aggressor or finding.id].append(finding)
+        groups[_identify_problem(finding)].append(finding)
     actions: dict[str, Action] = {}
     for action in sorted(findings.plan, key=lambda action: not action.changes):
         for name in action.finding_ids:
@@ -62,7 +69,8 @@ def build_problems(findings: Findings, names: Names, selected: Iterable[Finding]
     lasting = {each.id for each in unfinished if each.last_seen >= (findings.until or each.last_seen)}
     problems = []
     for worst, *others in groups.values():
-        sentence = _tell_finding(worst, names)
+        nodes = [each.node for each in (worst, *others) if isinstance(each, NodeFinding)]
+        sentence = _tell_finding(worst, names, nodes)
         if victims := {name for finding in others for name in finding.victims}.difference(worst.victims):
             sentence += f"; {wording.count_noun(len(victims), 'more victim')}"
         status = _describe_status(worst, findings.until, is_lasting=not lasting.isdisjoint(worst.incidents))
@@ -74,25 +82,52 @@ def build_problems(findings: Findings, names: Names, selected: Iterable[Finding]
     return problems
 
 
-def _tell_finding(finding: Finding, names: Names) -> str:
+def _identify_problem(finding: Finding) -> str:
+    if isinstance(finding, OwnMemory):  # If it also gets its neighbours killed, that is the same problem.
+        return finding.victim
+    if isinstance(finding, SlowNode | OvercommittedNode):  # The model's findings name no resource.
+        return f"{finding.cause} {finding.resource or SharedResource.CPU}"
+    if isinstance(finding, WorkOutsidePods | UnknownCause):
+        return f"{finding.cause} {finding.resource}"
+    return finding.subject.aggressor or finding.id
+
+
+def _tell_finding(finding: Finding, names: Names, nodes: Sequence[str]) -> str:
     victims = wording.join_workloads(finding.victims, names, 1)
     harm = finding.harm
     effect = describe_effect(finding)
     verb = "harmed" if harm.is_disruptive or finding.disruptions else "slowed down"
     if isinstance(finding, SlowReplica):
         return f"{victims} was slower on {wording.join_names(finding.node.split(', '), 2)} than elsewhere: {effect}"
+    if isinstance(finding, OwnMemory):
+        return f"{victims} outgrew its memory request until its node was full: {effect}"
+    if isinstance(finding, UnknownCause):
+        return f"{victims} was {verb} {_describe_unknown(finding, nodes, names)}: {effect}"
     if not isinstance(finding, NoisyNeighbour):
-        return f"{victims} was {verb} by {name_cause(finding, names)}: {effect}"
+        return f"{victims} was {verb} by {name_cause(finding, names, nodes)}: {effect}"
     aggressor = names[finding.aggressor].replace(FOREIGN_WORKLOAD, wording.capitalize(FOREIGN_WORKLOAD))
     resource = _name_resource(finding)
     if resource and (harm.kills or harm.evictions or harm.node_losses or harm.restarts):
         return f"{aggressor} took the node's {resource}, and {victims} was {effect}"
     means = f" through {resource}" if resource else ""
+    if finding.aggressor == finding.victim:
+        action = "harmed each other" if verb == "harmed" else "slowed each other down"
+        return f"The replicas of {victims} {action}{means}: {effect}"
     if finding.is_solved:  # Its proof follows, and has the figures.
         return f"{aggressor} {verb} {victims}{means}"
     if finding.slowdown is not None and not harm.has_loss:
         verb = "can slow down"
     return f"{aggressor} {verb} {victims}{means}: {effect}"
+
+
+def _describe_unknown(finding: UnknownCause, nodes: Sequence[str], names: Names) -> str:
+    place = wording.join_names(sorted(nodes), 2)
+    text = f"on {place} for an unknown reason"
+    if finding.resource:
+        text = f"while {place} {SHORTAGE_WORDING[finding.resource].shortage}, and the cause is unknown"
+    if finding.suspects:
+        text += f" (suspect: {wording.join_workloads(finding.suspects, names, 2)})"
+    return text
 
 
 def _name_resource(finding: Finding) -> str:
@@ -101,15 +136,19 @@ def _name_resource(finding: Finding) -> str:
     return RESOURCE_NAMES.get(finding.resource, "")
 
 
-def name_cause(finding: Finding, names: Names) -> str:
-    """Name a finding's aggressor or other cause."""
+def name_cause(finding: Finding, names: Names, nodes: Sequence[str] = ()) -> str:
+    """Name a finding's aggressor or other cause, with all `nodes` that have it."""
     if isinstance(finding, NoisyNeighbour):
         return names[finding.aggressor]
     cause = wording.CAUSES[finding.cause]
     if isinstance(finding, SharedCause):
         return f"{cause} (with {names[finding.related]})"
+    if isinstance(finding, SlowNode) and finding.steal:
+        cause = f"CPU steal of {format_share(finding.steal)}"
+    if isinstance(finding, WorkOutsidePods):
+        cause += f" that took the {_name_resource(finding)}"
     if isinstance(finding, NodeFinding):
-        return f"{cause} ({wording.join_names(finding.node.split(', '), 2)})"
+        return f"{cause} ({wording.join_names(sorted(nodes) or finding.node.split(', '), 2)})"
     return cause
 
 
@@ -165,7 +204,7 @@ def describe_result(findings: Findings, problems: Sequence[Problem]) -> str:
         return (
             f"{wording.count_noun(len(problems), 'problem')} in {format_duration(86_400 * findings.days)}: {parts}."
         )
-    if count := sum(incident.cause is not IncidentCause.OWN for incident in findings.incidents):
+    if count := sum(not incident.concerns_one_pod for incident in findings.incidents):
         return f"{wording.count_noun(count, 'incident')} occurred, but no neighbour can be named as the culprit."
     if findings.findings:
         return "No known noisy neighbour did harm in this period."

@@ -14,6 +14,7 @@ from featurestore.records.findings import (
     NoisyNeighbour,
     OtherCause,
     OwnCause,
+    OwnMemory,
     SharedCause,
     SlowReplica,
 )
@@ -34,6 +35,9 @@ CAUSES: Final = {
     "own_load": "its own load",
     "shared_backend": "a shared backend",
     "shared_cause": "a shared cause",
+    "outside_pods": "work outside pods",
+    "own_memory": "its own memory usage",
+    "unknown": "an unknown cause",
     "unexplained": "unexplained",
 }
 
@@ -90,7 +94,7 @@ def format_harm(finding: NoisyNeighbour) -> str:
 
 def describe_other_cause(finding: OtherCause, names: Names) -> str:
     """Say where and when a cause other than a neighbour was seen."""
-    if isinstance(finding, OwnCause):
+    if isinstance(finding, OwnCause | OwnMemory):
         return names[finding.victim]
     if isinstance(finding, SharedCause):
         return f"{names[finding.victim]} with {names[finding.related]}"
@@ -207,7 +211,6 @@ def _describe_lost_time(lost: LostTime, measure: str, days: float) -> str:
     parts = {
         "named neighbours": sum(lost.aggressors.values()),
         "crowding": lost.crowding_s_per_day,
-        "unexplained": lost.unexplained_s_per_day,
     }
     shares = [f"{format_share(part / lost.total_s_per_day)} {cause}" for cause, part in parts.items() if part]
     return f"{format_lost(lost.total_s_per_day * days)} of {measure} ({', '.join(shares)})"

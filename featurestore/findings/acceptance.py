@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from featurestore.records.finding_parts import Acceptance, AcceptedAnnotation, Cause
 from featurestore.records.findings import Findings, FindingState, Subject
-from featurestore.records.incidents import Incident, IncidentCause
+from featurestore.records.incidents import Incident
 from pipeline.workload_names import WorkloadName
 
 ANNOTATION: Final = "colocation.internal/accepted"
@@ -36,7 +36,7 @@ def today() -> date:
 
 def list_incident_subjects(incident: Incident) -> list[Subject]:
     """Return what accepts the harm to each victim, the largest culprit first."""
-    if incident.cause is IncidentCause.OWN:
+    if incident.concerns_one_pod:
         return []
     aggressors = [culprit.workload for culprit in incident.culprits] or [""]
     return [

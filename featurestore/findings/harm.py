@@ -39,6 +39,7 @@ _MEASURES: Final = [
     *_LOSSES,
     *AFFECTED,
 ]
+_NODE_CAUSES: Final = [Cause.SLOW_NODE, Cause.OVERCOMMITTED_NODE, Cause.OUTSIDE_PODS, Cause.UNKNOWN]
 _CROWDING: Final = (Remainder.CROWDING, Cause.OVERCOMMITTED_NODE)
 _IS_NEIGHBOUR: Final = pc.field("cause") == Cause.NEIGHBOUR.value
 _TOTALS: Final = ["requests", "latency_s", "pod_s"]
@@ -116,7 +117,7 @@ def _sum_totals(rows: pd.DataFrame, subject: "pd.Series[int]") -> pd.DataFrame:
 def _name_subjects(loss: pa.Table) -> pa.Table:
     """Return the fields of each row's `Subject`. The finding of a node stands for all its victims."""
     names = {name: loss[name].cast(pa.string()).fill_null("") for name in _NAMES}
-    is_of_node = pc.is_in(names["cause"], pa.array([Cause.SLOW_NODE, Cause.OVERCOMMITTED_NODE]))
+    is_of_node = pc.is_in(names["cause"], pa.array(_NODE_CAUSES))
     names["victim"] = pc.if_else(is_of_node, "", names["victim"])
     resources = names.pop("resource")
     kinds = pa.array(map(classify_resource, resources.unique().to_pylist()), pa.string())
@@ -266,7 +267,7 @@ def _divide_node_load(sums: Iterable[dict[str, Any]], loss: pa.Table) -> Iterato
 
 
 def _split(rows: Iterable[Mapping[str, Any]], measure: str, days: float) -> LostTime:
-    """Add up sums by cause. Pods also wait on a node of their own, so unexplained waiting is no cost of sharing."""
+    """Add up sums by cause. Pods are also slow on a node of their own, so unexplained time is no cost of sharing."""
     aggressors = defaultdict[str, float](float)
     excluded = defaultdict[str, float](float)
     crowding = 0.0
@@ -282,5 +283,5 @@ def _split(rows: Iterable[Mapping[str, Any]], measure: str, days: float) -> Lost
         else:
             unexplained += daily
     ranked = sorted(aggressors.items(), key=lambda item: -item[1])
-    total = sum(aggressors.values()) + crowding + unexplained
+    total = sum(aggressors.values()) + crowding
     return LostTime(total, dict(ranked), crowding, unexplained, dict(excluded))

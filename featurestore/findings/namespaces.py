@@ -337,6 +337,9 @@ class _TeamView:
             suspects=suspects,
             crowd=[each for each in incident.crowd if self._owns(each.workload)],
             above_request=[each for each in incident.above_request if self._owns(each.workload)],
+            is_outside_pods=incident.is_outside_pods,
+            steal=incident.steal,
+            is_lone_exit=incident.is_lone_exit,
             is_provisional=incident.is_provisional,
             victims=sort_victims(victims),
             not_cleared=list(filter(self._owns, incident.not_cleared)),
@@ -355,7 +358,7 @@ class _TeamView:
             fields = _round_ratios(fields)
         for role, workload in _read_fields(finding, (*_ROLES, "related")).items():
             fields[role] = self._rename(workload)
-        for role, workloads in _read_fields(finding, ("victims", "underrequested")).items():
+        for role, workloads in _read_fields(finding, ("victims", "underrequested", "suspects")).items():
             fields[role] = list(filter(self._owns, workloads))
         if self._namespace.owns_any(finding.victims):
             fields |= _read_fields(finding, visible_fields.OWN_LOSS)

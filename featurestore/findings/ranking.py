@@ -27,11 +27,14 @@ from featurestore.records.findings import (
     OvercommittedNode,
     OwnCause,
     OwnLoad,
+    OwnMemory,
     SharedBackend,
     SharedCause,
     SlowNode,
     SlowReplica,
     Subject,
+    UnknownCause,
+    WorkOutsidePods,
 )
 from featurestore.records.hourly_loss import HOURLY_LOSS
 from featurestore.records.incidents import HarmKind, Incident, IncidentVictim, rank_harm
@@ -43,7 +46,7 @@ from featurestore.schemas import (
     WINDOW_EXPLANATIONS,
     WORKLOAD_ASSESSMENTS,
 )
-from featurestore.verdict_rules import group_occurrences, has_returned
+from featurestore.verdict_rules import group_occurrences, has_returned, is_one_brief_incident
 from pipeline.objects.workloads import is_batch
 from pipeline.records import Period
 from pipeline.workload_names import WorkloadName
@@ -58,6 +61,12 @@ NO_CALLS_NOTE: Final = (
 
 RESOURCE_NAMES: Final = {"cpu": "CPU", "network": "network", "disk": "disk"}
 
+_NODE_RECORDS: Final[Mapping[Cause, type[SlowNode | OvercommittedNode | WorkOutsidePods | UnknownCause]]] = {
+    Cause.SLOW_NODE: SlowNode,
+    Cause.OVERCOMMITTED_NODE: OvercommittedNode,
+    Cause.OUTSIDE_PODS: WorkOutsidePods,
+    Cause.UNKNOWN: UnknownCause,
+}
 _MAX_NAMES: Final = 3
 #: The kinds that a short name omits, besides those of batch workloads. Any other might be a function's package.
 _KINDS: Final = (
@@ -127,7 +136,11 @@ def build_findings(
         *_list_shared_causes(pairs),
     ]
     by_subject = {finding.subject: finding for finding in estimated}
+    is_doubted = pairs["reason"].eq(Reason.BRIEF_INCIDENT)
+    doubted = set(zip(pairs.loc[is_doubted, "victim"], pairs.loc[is_doubted, "aggressor"], strict=True))
     for subject, occurrences in group_occurrences(incidents).items():
+        if (subject.victim, subject.aggressor) in doubted and is_one_brief_incident(occurrences, subject.victim):
+            continue
         by_subject[subject] = _add_occurrences(by_subject.get(subject), subject, occurrences)
     for finding in earlier:
         if any(map(is_reported, finding.victims)):
@@ -196,22 +209,40 @@ def _add_occurrences(estimated: Finding | None, subject: Subject, incidents: Seq
             above_request=worst.above_request,
         )
         finding = replace(finding, worst=occurrence)
+    elif subject.cause is Cause.OWN_MEMORY:
+        finding = OwnMemory(victim=subject.victim, usage=worst.above_request[0])
     else:
-        record = SlowNode if subject.cause is Cause.SLOW_NODE else OvercommittedNode
-        detail = worst.reason[:1].lower() + worst.reason[1:].removesuffix(".")
-        finding = estimated or record(node=subject.node, detail=detail)
-        assert isinstance(finding, NodeFinding)
-        victims = sorted({*finding.victims, *(victim.workload for victim in injuries)})
-        periods = sorted([*finding.periods, *((each.start, each.last_seen) for each in incidents)])
-        finding = replace(finding, victims=victims, periods=periods)
-        if isinstance(finding, OvercommittedNode) and not estimated:
-            finding = replace(finding, crowd=worst.crowd)
+        finding = _describe_node(estimated, subject, incidents, worst)
+    resources = Counter(str(incident.resource) for incident in incidents if incident.resource)
     return replace(
         finding,
-        resource=finding.resource or str(worst.resource),
+        resource=max(resources, key=resources.__getitem__, default=""),
         incidents=[incident.id for incident in incidents],
         disruptions=count_disruptions(injuries),
     )
+
+
+def _describe_node(
+    estimated: Finding | None, subject: Subject, incidents: Sequence[Incident], worst: Incident
+) -> Finding:
+    """Add the victims, the periods and the suspects of some incidents to the finding of their node."""
+    detail = worst.reason[:1].lower() + worst.reason[1:].removesuffix(".")
+    finding = estimated or _NODE_RECORDS[subject.cause](node=subject.node, detail=detail)
+    assert isinstance(finding, NodeFinding)
+    victims = {victim.workload for incident in incidents for victim in incident.victims}
+    periods = [(incident.start, incident.last_seen) for incident in incidents]
+    suspects = Counter(suspect.workload for incident in incidents for suspect in incident.suspects)
+    finding = replace(
+        finding,
+        victims=sorted(victims.union(finding.victims)),
+        periods=sorted(finding.periods + periods),
+        suspects=[name for name, _ in suspects.most_common(_MAX_NAMES)],
+    )
+    if isinstance(finding, OvercommittedNode) and not estimated:
+        return replace(finding, crowd=worst.crowd)
+    if isinstance(finding, SlowNode):
+        return replace(finding, steal=worst.steal)
+    return finding
 
 
 def count_disruptions(injuries: Iterable[IncidentVictim]) -> int:
@@ -233,6 +264,8 @@ def shorten_names(findings: Findings) -> dict[str, str]:
         names |= {finding.subject.aggressor, *finding.victims}
         if isinstance(finding, SharedCause):
             names.add(finding.related)
+        if isinstance(finding, NodeFinding):
+            names.update(finding.suspects)
     for incident in findings.incidents:
         names |= incident.workloads
     for group in findings.neighbours:

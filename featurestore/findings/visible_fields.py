@@ -16,6 +16,7 @@ FINDING: Final = (
     "incidents",
     "disruptions",
     "periods",
+    "steal",
     "slowdown",
     "at_least",
     "low",
@@ -33,6 +34,7 @@ FINDING: Final = (
 #: The further fields of a finding whose victim is in the team.
 OWN_LOSS: Final = (
     "harm",
+    "usage",
     "request_s",
     "latency_cost_s_per_day",
     "wait_s",

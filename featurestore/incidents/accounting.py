@@ -9,6 +9,7 @@ import numpy as np
 from featurestore.array_types import Floats, Mask
 from featurestore.incidents.exits import SKEW_S, Casualty, find_running
 from featurestore.incidents.resources import ResourceModel
+from featurestore.incidents.rollouts import find_replacements, remove_overlaps
 from featurestore.incidents.shortages import Shortage
 from featurestore.incidents.steps import (
     divide,
@@ -49,14 +50,15 @@ class UsageLedger:
         workloads: The names, in the order of the rows.
         times: Start of each column, shape (n_times,). Only times at which the node reported are included.
         usage: The measured usage, shape (n_workloads, n_times).
-        claimed: The same, but a steady workload keeps its amount after an exit, so that refilling is no growth.
+        retained: The same, but a steady workload keeps its amount after an exit or a rollout, so that refilling is no
+            growth.
         total: The usage of the whole node, or NaN, shape (n_times,).
     """
 
     workloads: list[str]
     times: Floats
     usage: Floats
-    claimed: Floats
+    retained: Floats
     total: Floats
 
     def between(self, since: float, until: float) -> slice:
@@ -159,24 +161,30 @@ def build_ledger(
         parts.insert(0, timeline.earlier)
     workloads = sorted({pod.workload for part in parts for pod in part.pods})
     by_workload = []
+    totals = []
     for part in parts:
         filled = _fill_gaps(part, resource.usage(part), resource.total(part))
-        by_workload.append(sum_rows(filled, [pod.workload for pod in part.pods], workloads))
+        counted = remove_overlaps(part, filled) if resource.is_reserved else filled
+        by_workload.append(sum_rows(counted, [pod.workload for pod in part.pods], workloads))
+        totals.append(resource.total(part) - np.nansum(filled - counted, axis=0))
     is_reported = np.concatenate([find_running(part).any(axis=0) for part in parts])
     times = np.concatenate([part.times for part in parts])[is_reported]
-    total = np.concatenate([resource.total(part) for part in parts])[is_reported]
+    total = np.concatenate(totals)[is_reported]
     usage = np.hstack(by_workload)[:, is_reported]
     ledger = UsageLedger(workloads, times, usage, usage.copy(), total)
-    for casualty in casualties if resource.is_amount else ():
-        row = workloads.index(timeline.pods[casualty.row].workload)
-        claimed = ledger.claimed[row]
-        # Only a shortage renews a claim. A crash loop could otherwise keep it for ever.
-        amounts = claimed if shortage.steps[timeline.find_step(casualty.at)] else usage[row]
-        earlier = amounts[ledger.between(casualty.at - _REFILL_S, casualty.at - timeline.step_s)]
-        refilling = ledger.between(casualty.at - 2 * timeline.step_s, casualty.at + _REFILL_S)
+    losses = [(casualty.row, casualty.at) for casualty in casualties if resource.is_amount]
+    if resource.is_reserved:
+        losses += [(each.old, each.at) for each in find_replacements(timeline)]
+    for pod, at in sorted(losses, key=lambda loss: loss[1]):
+        row = workloads.index(timeline.pods[pod].workload)
+        retained = ledger.retained[row]
+        # Only a shortage renews what is retained. A crash loop could otherwise keep it for ever.
+        amounts = retained if shortage.steps[timeline.find_step(at)] else usage[row]
+        earlier = amounts[ledger.between(at - _REFILL_S, at - timeline.step_s)]
+        refilling = ledger.between(at - 2 * timeline.step_s, at + _REFILL_S)
         level = quantile(earlier, 0.25)
         if level >= (1 - _CLEAR_RISE) * highest(earlier):
-            claimed[refilling] = np.maximum(claimed[refilling], level)
+            retained[refilling] = np.maximum(retained[refilling], level)
     return ledger
 
 
@@ -242,7 +250,7 @@ def measure_rate_growth(ledger: UsageLedger, episode: Episode) -> UsageGrowth:
 
 
 def _find_common_ratio(before: Floats, after: Floats) -> float:
-    """Return the median ratio of the workloads' usage, but at most that of the total without the largest grower.
+    """Return the median ratio of the workloads' usage, but at most that of the total without the largest consumer.
 
     Many tiny workloads, such as daemons, could otherwise decide the median and excuse a large one. Idle workloads,
     which together used next to nothing, are left out, because they would hide that all the busy ones grew.
@@ -282,25 +290,25 @@ def measure_amount_growth(ledger: UsageLedger, episode: Episode) -> UsageGrowth:
     near_peak = ledger.between(ledger.times[peak] - margin_s, ledger.times[peak] + margin_s + 1)
     after = highest((ledger.usage + lost)[:, near_peak])
 
-    # Other claims only raise the baseline. One that has expired by the peak would look like a fall in usage.
-    lasting_claims = np.minimum(ledger.claimed, ledger.claimed[:, [peak]])
-    ledger = replace(ledger, claimed=np.maximum(ledger.usage, lasting_claims))
+    # What others retain only raises the baseline. If it has expired by the peak, it would look like a fall in usage.
+    still_retained = np.minimum(ledger.retained, ledger.retained[:, [peak]])
+    ledger = replace(ledger, retained=np.maximum(ledger.usage, still_retained))
     if episode.resource.is_reserved:
         ledger = _ignore_old_starts(ledger, episode.start)
-    unused_claims = (ledger.claimed - ledger.usage).sum(axis=0)
-    total = total + unused_claims
-    base = _find_base(ledger, level + unused_claims, peak)
-    own = np.fmax(after - ledger.claimed[:, base], 0)
+    unused = (ledger.retained - ledger.usage).sum(axis=0)
+    total = total + unused
+    base = _find_base(ledger, level + unused, peak)
+    own = np.fmax(after - ledger.retained[:, base], 0)
     if precedent := _find_precedent(ledger, episode, after, base, peak):
         base, is_leak = precedent
-        since_precedent = np.fmax(after - ledger.claimed[:, base], 0)
+        since_precedent = np.fmax(after - ledger.retained[:, base], 0)
         own = np.where(is_leak, since_precedent, np.minimum(own, since_precedent))
-    of_pods = np.fmax(highest(ledger.claimed[:, near_peak]) - ledger.claimed[:, base], 0).sum()
+    of_pods = np.fmax(highest(ledger.retained[:, near_peak]) - ledger.retained[:, base], 0).sum()
     outside = float(np.fmax(total[peak] - total[base] - of_pods, 0))
-    starts = [_find_start(row, base, peak) for row in ledger.claimed]
+    starts = [_find_start(row, base, peak) for row in ledger.retained]
     if episode.resource.is_cumulative:
         return UsageGrowth(0 * own, own, own, own * np.nan, 0.0, outside, ledger.times[base])
-    before = ledger.claimed[np.arange(len(starts)), starts]
+    before = ledger.retained[np.arange(len(starts)), starts]
     seconds = ledger.times[peak] - ledger.times[starts]
     since = ledger.times[min(base, starts[own.argmax()])]
     growth = UsageGrowth(before, after, own, seconds, 0.0, outside, since)
@@ -311,7 +319,7 @@ def _measure_lost(ledger: UsageLedger, episode: Episode, columns: slice) -> Floa
     """Return what the casualties of an episode have lost since the start of some columns, shaped like the usage."""
     casualties = [casualty for casualty in episode.shortage.casualties if episode.start <= casualty.at < episode.end]
     is_hit = np.isin(ledger.workloads, [episode.timeline.pods[casualty.row].workload for casualty in casualties])
-    unused = ledger.claimed - ledger.usage
+    unused = ledger.retained - ledger.usage
     lost = (unused - unused[:, [columns.start]]).clip(min=0)
     return np.asarray(lost * is_hit[:, np.newaxis])
 
@@ -324,16 +332,16 @@ def _find_peak(level: Floats, is_before_harm: Mask) -> int:
 
 
 def _ignore_old_starts(ledger: UsageLedger, now: float) -> UsageLedger:
-    """Let a workload that started long ago claim its initial size from the beginning."""
-    claimed = ledger.claimed.copy()
-    for usage in claimed:
+    """Count the initial size of a workload that started long ago from the beginning."""
+    retained = ledger.retained.copy()
+    for usage in retained:
         absent = np.flatnonzero(usage[ledger.between(-np.inf, now)] == 0)
         if len(absent) and ledger.times[absent[-1]] < now - NEW_S:
             first = min(absent[-1] + 1, len(usage) - 1)
             settled = ledger.between(-np.inf, ledger.times[first] + _START_UP_S + 1).stop - 1
             if ledger.times[first] < now - NEW_S:
                 usage[:settled] = np.maximum(usage[:settled], usage[settled])
-    return replace(ledger, claimed=claimed)
+    return replace(ledger, retained=retained)
 
 
 def _list_rising(ledger: UsageLedger, episode: Episode, growth: UsageGrowth) -> frozenset[str]:
@@ -343,7 +351,7 @@ def _list_rising(ledger: UsageLedger, episode: Episode, growth: UsageGrowth) -> 
         return frozenset()
     lead_s = np.maximum(growth.seconds / 10, max(SKEW_S / 2, episode.timeline.step_s))
     columns = (np.searchsorted(ledger.times, min(exits) - lead_s, "right") - 1).clip(min=0)
-    late_growth = growth.after - ledger.claimed[np.arange(len(columns)), columns]
+    late_growth = growth.after - ledger.retained[np.arange(len(columns)), columns]
     return frozenset(ledger.workloads[row] for row in np.flatnonzero(late_growth > _NOISE * growth.after))
 
 
@@ -381,10 +389,10 @@ def _find_precedent(
     A leak is a clear rise above a workload's request. It goes on in each third of the time since that burst, at half
     its mean pace or more, and is still there at the peak. Leaks must be most of the growth since that burst.
     """
-    recent_growth = after - ledger.claimed[:, base]
-    burster = int(recent_growth.argmax())
+    recent_growth = after - ledger.retained[:, base]
+    bursting = int(recent_growth.argmax())
     is_recent = ledger.times[:base] >= ledger.times[base] - _DAY_S
-    bursts = find_runs(is_recent & (ledger.claimed[burster, :base] >= (1 - _CLEAR_RISE) * after[burster]))
+    bursts = find_runs(is_recent & (ledger.retained[bursting, :base] >= (1 - _CLEAR_RISE) * after[bursting]))
     is_short = np.isin(ledger.times, episode.timeline.times[widen(episode.shortage.steps, 1, 1)])
     fitted = [burst for burst in bursts if not is_short[burst].any()]
     if len(fitted) < 2:
@@ -393,14 +401,14 @@ def _find_precedent(
     reservations = Reservations(episode)
     requests = np.nan_to_num([reservations.measure(workload)[1] for workload in ledger.workloads])
     clear_rise = _CLEAR_RISE * after.sum()
-    lasting_amount = np.minimum.reduce([ledger.claimed[:, base], ledger.claimed[:, peak], after])
+    lasting_amount = np.minimum.reduce([ledger.retained[:, base], ledger.retained[:, peak], after])
     for burst in fitted[:-1]:
-        column = int(burst.start) + int(ledger.claimed[burster, burst].argmax())
+        column = int(burst.start) + int(ledger.retained[bursting, burst].argmax())
         thirds = np.searchsorted(ledger.times, np.linspace(ledger.times[column], ledger.times[base], 4))
-        rises = np.diff(ledger.claimed[:, thirds])
+        rises = np.diff(ledger.retained[:, thirds])
         is_steady = rises.min(axis=1) >= rises.mean(axis=1) / 2
-        is_clear = lasting_amount - ledger.claimed[:, column] >= clear_rise
-        growth = (after - ledger.claimed[:, column]).clip(min=0)
+        is_clear = lasting_amount - ledger.retained[:, column] >= clear_rise
+        growth = (after - ledger.retained[:, column]).clip(min=0)
         is_leak = is_steady & is_clear & (after > requests)
         if growth[is_leak].sum() > growth.sum() / 2:
             return column, is_leak

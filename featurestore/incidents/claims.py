@@ -1,4 +1,4 @@
-"""Mark the windows that explained incidents claim, before any model sees them.
+"""Mark the windows that incidents claim, before any model sees them.
 
 An incident has measured what its victims lost in its minutes, so no other cause may count or explain that loss.
 """
@@ -11,7 +11,7 @@ import pyarrow as pa
 
 from featurestore.arrow_conversion import to_codes, to_floats, to_micros, unique_strings
 from featurestore.records.hourly_loss import CLAIM_COLUMN, Claim
-from featurestore.records.incidents import Incident, IncidentCause, ResourceKind, SharedResource
+from featurestore.records.incidents import Incident, IncidentCause, ResourceKind
 from pipeline.records import Period
 
 
@@ -31,13 +31,11 @@ def list_claims(incidents: Iterable[Incident], period: Period) -> list[ClaimedTi
     for incident in incidents:
         since = max(incident.start, period.since).timestamp()
         until = min(incident.last_seen, period.until).timestamp()
-        if since >= until:
+        if since >= until or incident.resource is None:
             continue
-        if not incident.is_explained:
-            # Any pod may have taken the resource, so this slowness does not show that the node's CPUs are slow.
-            if incident.not_cleared and incident.resource is not SharedResource.CPU:
-                hurt = [victim.workload for victim in incident.victims]
-                claims += [ClaimedTime(incident.node, name, since, until, Claim.EXPLAINED) for name in hurt]
+        if not incident.concerns_one_pod:
+            claims.append(ClaimedTime(incident.node, "", since, until, Claim.INCIDENT))
+        if not incident.is_occurrence or incident.concerns_one_pod:
             continue
         for victim in incident.victims:
             claim = Claim.EXPLAINED

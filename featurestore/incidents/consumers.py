@@ -17,7 +17,7 @@ from pipeline.node_timeline import PodSeries
 _MAX_ABOVE_REQUEST: Final = 3
 
 
-def list_consumers(
+def describe_consumers(
     episode: Episode, ledger: UsageLedger, growth: UsageGrowth, min_share: float = 0.0
 ) -> list[IncidentConsumer]:
     """Describe the ledger's workloads that have at least a share of the growth, in its order."""
@@ -54,26 +54,28 @@ def excuse_newcomers(episode: Episode, ledger: UsageLedger, growth: UsageGrowth)
 
     The scheduler counts only requests, so it gave away room that this workload had already taken.
     """
-    consumers = list_consumers(episode, ledger, growth)
+    consumers = describe_consumers(episode, ledger, growth)
     excess = np.array([each.excess for each in consumers])
     is_newcomer = np.array([each.is_new and bool(each.request) and not each.excess for each in consumers])
     added = growth.own[is_newcomer].sum()
-    hoarder = int(excess.argmax())
-    if not 0 < added <= excess[hoarder]:
+    largest = int(excess.argmax())
+    if not 0 < added <= excess[largest]:
         return growth
     own = np.where(is_newcomer, 0.0, growth.own)
     before = growth.before.copy()
     seconds = growth.seconds.copy()
-    if own[hoarder] < added:  # Its size is the cause, and not its growth.
-        before[hoarder] = np.nan
-        seconds[hoarder] = np.nan
-    own[hoarder] += added
+    if own[largest] < added:  # Its size is the cause, and not its growth.
+        before[largest] = np.nan
+        seconds[largest] = np.nan
+    own[largest] += added
     return replace(growth, own=own, before=before, seconds=seconds)
 
 
 def list_above_request(episode: Episode, ledger: UsageLedger, growth: UsageGrowth) -> list[IncidentConsumer]:
     """Return the workloads that exceeded their requests most, the largest excess first."""
-    notable = [each for each in list_consumers(episode, ledger, growth) if each.excess >= episode.resource.min_growth]
+    notable = [
+        each for each in describe_consumers(episode, ledger, growth) if each.excess >= episode.resource.min_growth
+    ]
     return sorted(notable, key=lambda each: -each.excess)[:_MAX_ABOVE_REQUEST]
 
 

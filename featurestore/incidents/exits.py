@@ -16,7 +16,15 @@ import numpy as np
 from featurestore.array_types import Mask
 from featurestore.incidents.steps import find_runs, highest, list_true, quantile, widen
 from featurestore.records.incidents import HarmKind
-from pipeline.node_timeline import SIGKILL_CODE, NodeSeries, NodeTimeline, PodExit, PodSeries, ReportedStatus
+from pipeline.node_timeline import (
+    SETTLED_S,
+    SIGKILL_CODE,
+    NodeSeries,
+    NodeTimeline,
+    PodExit,
+    PodSeries,
+    ReportedStatus,
+)
 from pipeline.objects.workloads import is_batch
 from pipeline.workload_names import WorkloadName
 
@@ -26,7 +34,7 @@ SKEW_S: Final = 75
 #: Three failed probes and the grace period take about this long.
 PROBE_DELAY_S: Final = 120
 #: The exit codes of a container that the kubelet stops.
-_STOPPED: Final = (0, SIGKILL_CODE, 143)
+STOP_CODES: Final = (0, SIGKILL_CODE, 143)
 #: Without kube-state-metrics, a node counts as lost if its scrapes fail for this long.
 _MIN_OUTAGE_S: Final = 180
 #: From this share of a node's memory or of a limit, nothing is left.
@@ -170,7 +178,7 @@ def _classify_container_exit(
         has_spare_kill = pod_exit.code == SIGKILL_CODE and round(np.nansum(kills)) > explained
         if not explained or has_spare_kill:
             return ExitKind.KILL
-    if np.isnan(probes).all() and pod_exit.code in _STOPPED:
+    if np.isnan(probes).all() and pod_exit.code in STOP_CODES:
         return ExitKind.FAILED_PROBE
     return ExitKind.CRASH
 
@@ -232,7 +240,10 @@ def _classify_end(timeline: NodeTimeline, pod_exit: PodExit) -> ExitKind | None:
 
 
 def _find_deleted_pods(timeline: NodeTimeline, reported: Sequence[Casualty]) -> Iterator[Casualty]:
-    """Match the evictions that the kubelet counted with services that vanished, if that is unambiguous."""
+    """Match the evictions that the kubelet counted with services that vanished.
+
+    If more pods vanished, those that a rollout had already replaced come last, and otherwise the first ones count.
+    """
     is_running = find_running(timeline)
     node_goes_on = widen(np.logical_or.reduce(is_running), 1, 0)
     vanishes = np.zeros_like(is_running)
@@ -245,9 +256,18 @@ def _find_deleted_pods(timeline: NodeTimeline, reported: Sequence[Casualty]) -> 
     for series, kind in _COUNTERS.items():
         for run in find_runs(widen(timeline[series] > 0, skew, skew)):
             n_reported = sum(run.start <= timeline.find_step(casualty.at) < run.stop for casualty in counted)
-            vanished = np.argwhere(vanishes[:, run])
-            if len(vanished) <= timeline[series][run].sum() - n_reported:
-                yield from (Casualty(int(row), timeline.times[run][step], kind) for row, step in vanished)
+            n_unreported = max(round(timeline[series][run].sum()) - n_reported, 0)
+            vanished = [(int(row), run.start + int(step)) for row, step in np.argwhere(vanishes[:, run])]
+            vanished.sort(key=lambda end: (_was_replaced(timeline, is_running, *end), end[1]))
+            yield from (Casualty(row, timeline.times[step], kind) for row, step in vanished[:n_unreported])
+
+
+def _was_replaced(timeline: NodeTimeline, is_running: Mask, row: int, step: int) -> bool:
+    """Return whether a new pod of the same workload had started on the node shortly before a pod vanished."""
+    earlier = max(step - timeline.count_steps(SETTLED_S), 0)
+    is_new = is_running[:, step - 1] & ~is_running[:, earlier]
+    workload = timeline.pods[row].workload
+    return any(other != row and timeline.pods[other].workload == workload for other in list_true(is_new))
 
 
 def _find_lost_pods(timeline: NodeTimeline, outages: Sequence[slice]) -> Iterator[Casualty]:
@@ -263,5 +283,10 @@ def _find_lost_pods(timeline: NodeTimeline, outages: Sequence[slice]) -> Iterato
         for row in list_true(is_running[:, timeline.around(at, timeline.step_s, 0)].any(axis=1)):
             if timeline.pods[row].name in drained:
                 continue
-            if WorkloadName.parse(timeline.pods[row].workload).kind not in ("daemonset", "node", "controller", "pod"):
+            if WorkloadName.parse(timeline.pods[row].workload).kind not in (
+                "daemonset",
+                "staticpod",
+                "controller",
+                "pod",
+            ):
                 yield Casualty(int(row), at + timeline.step_s, ExitKind.LOST_NODE)

@@ -1,18 +1,17 @@
 """Finds the workloads that failed together on one node, although no measured resource ran short."""
 
+from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from typing import Final
 
 import numpy as np
 
 from featurestore.incidents.exits import SKEW_S, Casualty, ExitKind, find_running
-from featurestore.incidents.victims import LOOP_GAP_S
-from pipeline.node_timeline import NodeTimeline
+from pipeline.node_timeline import LOOP_GAP_S, SETTLED_S, NodeTimeline
 
-_MIN_WORKLOADS: Final = 3
+#: This many workloads that fail together are a problem, even without a known cause.
+MIN_WORKLOADS: Final = 3
 _KINDS: Final = (ExitKind.CRASH, ExitKind.FAILED_PROBE, ExitKind.OTHER_EVICTION)
-#: A pod that has run for longer than the kubelet's longest back-off is neither in a crash loop nor in a rollout.
-_SETTLED_S: Final = 360
 
 
 def find_joint_failures(timeline: NodeTimeline, casualties: Sequence[Casualty]) -> Iterator[list[Casualty]]:
@@ -20,7 +19,7 @@ def find_joint_failures(timeline: NodeTimeline, casualties: Sequence[Casualty]) 
     is_running = find_running(timeline)
     onsets = []
     for casualty in list_onsets(timeline, casualties):
-        long_before = slice(timeline.find_step(casualty.at - _SETTLED_S))
+        long_before = slice(timeline.find_step(casualty.at - SETTLED_S))
         if is_running[casualty.row, long_before].any():
             onsets.append(casualty)
     taken = set[Casualty]()
@@ -54,5 +53,16 @@ def group_onsets(timeline: NodeTimeline, onsets: Sequence[Casualty]) -> Iterator
     """Yield the failures that closely follow each one, if they hit enough workloads. The groups can overlap."""
     for first in onsets:
         group = [each for each in onsets if 0 <= each.at - first.at <= SKEW_S]
-        if len({timeline.pods[each.row].workload for each in group}) >= _MIN_WORKLOADS:
+        if len({timeline.pods[each.row].workload for each in group}) >= MIN_WORKLOADS:
             yield group
+
+
+def count_companions(timeline: NodeTimeline, casualty: Casualty) -> int:
+    """Count the other workloads, on any node, that began to fail with an exit."""
+    # One exporter dates all these exits, so they differ by about one scrape.
+    margin_s = max(timeline.step_s, SKEW_S / 2)
+    restarts = timeline.first_restarts
+    first, stop = (bisect_left(restarts, (casualty.at + offset_s, "")) for offset_s in (-margin_s, margin_s + 1))
+    workloads = {workload for _, workload in restarts[first:stop]}
+    own = timeline.pods[casualty.row].workload
+    return len(workloads) - 1 if own in workloads else 0

@@ -21,13 +21,13 @@ _EVENT_COLUMNS: Final = {
 
 
 def tabulate_loss(incidents: Iterable[Incident], since: datetime) -> pa.Table:
-    """Return what the victims of the explained incidents lost from a time on."""
+    """Return what the victims of the findings' incidents lost from a time on."""
     rows = []
     for incident in incidents:
         for victim in incident.victims:
             for subject, share in share_blame(incident, victim.workload).items():
                 names = {"cause": subject.cause.value, "victim": victim.workload, "aggressor": subject.aggressor}
-                names |= {"node": subject.node, "resource": str(incident.resource)}
+                names |= {"node": subject.node, "resource": str(incident.resource or "")}
                 rows += [names | row for row in _split_by_hour(incident, victim, share, since)]
     if not rows:
         return HOURLY_LOSS.empty_table()

@@ -13,6 +13,7 @@ import numpy as np
 
 from featurestore.array_types import Floats, Ints, Mask
 from featurestore.incidents.exits import EXHAUSTED, SKEW_S, Casualty, ExitKind, find_eviction_signal, find_running
+from featurestore.incidents.rollouts import remove_overlaps
 from featurestore.incidents.shortages import SEVERE_WAIT, Shortage, mark_casualties, measure_io
 from featurestore.incidents.steps import (
     divide,
@@ -64,6 +65,7 @@ class _ExitEvidence:
         fullness: The highest used share of the node's memory around the exit.
         next_fullness: The share that cannot be reclaimed, after one more step of its steepest rise.
         has_witness: Another pod starved or was killed then, or the kubelet's series show a lack of memory.
+        has_been_at_limit: The pod's peak shows that the container has reached its limit, now or earlier.
         was_below_limit: The container's own limit cannot have killed it.
         is_disputed: See `Casualty`. A program can choose its exit code.
         is_repeat: The pod had just ended before, perhaps at its own limit.
@@ -75,6 +77,7 @@ class _ExitEvidence:
     fullness: float
     next_fullness: float
     has_witness: bool
+    has_been_at_limit: bool
     was_below_limit: bool
     is_disputed: bool
     is_repeat: bool
@@ -93,6 +96,7 @@ def _judge_exit(evidence: _ExitEvidence) -> _Link:
         "evicted from a nearly full node": (is_evicted and is_nearly_full, _Link.CERTAIN),
         "only the pod's status says so": (is_evicted, _Link.POSSIBLE),
         "about to be exhausted": (is_nearly_full and evidence.next_fullness >= EXHAUSTED, _Link.CERTAIN),
+        "known to reach its limit, and memory was left": (evidence.has_been_at_limit, _Link.NONE),
         "only its exit code says so": (evidence.was_below_limit and evidence.is_disputed, _Link.POSSIBLE),
         "below its limit on a nearly full node": (evidence.was_below_limit and is_nearly_full, _Link.CERTAIN),
         "a spike that no sample shows": (evidence.was_below_limit, _Link.POSSIBLE),
@@ -146,9 +150,13 @@ def measure_usable(timeline: NodeTimeline, calm: Ints, steps: slice) -> float:
 
 
 def measure_fullness(timeline: NodeTimeline, usage: Floats) -> Floats:
-    """Return the used share of the pods' memory or of the machine's, whichever is higher."""
+    """Apply `measure_used_share` to each pod's usage, shape (n_pods, n_steps)."""
     # Each pod is sampled at its own times, so a victim can have shrunk before the culprit is seen to have grown.
-    total = np.nansum(trailing_max(usage, 1), axis=0)
+    return measure_used_share(timeline, np.nansum(remove_overlaps(timeline, trailing_max(usage, 1)), axis=0))
+
+
+def measure_used_share(timeline: NodeTimeline, total: Floats) -> Floats:
+    """Return the pods' `total` as a share of their memory, or the machine's used share if that is higher."""
     of_machine = divide(measure_machine(timeline), timeline[NodeSeries.MEMORY_TOTAL])
     return np.asarray(np.fmax(divide(total, measure_capacity(timeline)), of_machine))
 
@@ -160,23 +168,28 @@ def find_memory_shortage(timeline: NodeTimeline, casualties: Sequence[Casualty])
     unreclaimable = measure_fullness(timeline, held)
     is_starved = _find_starved(timeline, casualties, held, fullness)
     kinds = (ExitKind.KILL, ExitKind.MEMORY_EVICTION, ExitKind.UNEXPLAINED_EVICTION, ExitKind.LOST_NODE)
-    candidates = [each for each in casualties if each.kind in kinds and not reached_own_limit(timeline, each, held)]
+    exits = [each for each in casualties if each.kind in kinds and not reached_own_limit(timeline, each, held)]
     links: dict[Casualty, _Link] = {}
     unproven: dict[int, float] = {}
-    for position, casualty in enumerate(candidates):
-        nearby = candidates[max(position - len(timeline.pods), 0) : position + len(timeline.pods)]
-        steps = timeline.around(casualty.at, SKEW_S, timeline.step_s)
+    for position, casualty in enumerate(exits):
+        nearby = exits[max(position - len(timeline.pods), 0) : position + len(timeline.pods)]
+        steps = _select_lead_up(timeline, casualty, nearby)
         level = float(highest(fullness[steps]))
         steepest_rise = np.fmax(highest(np.diff(unreclaimable[steps])), 0)
         others_starved = np.delete(is_starved[:, steps], casualty.row, axis=0).any()
         others_died = level >= FULL and _has_other_kill(timeline, casualty, nearby)
         has_pressure = (timeline[NodeSeries.MEMORY_PRESSURE][steps] > 0).any()
+        # The condition stays for five minutes after a shortage, so it says little about a kill at that time.
+        if casualty.kind is ExitKind.KILL and level < _NEARLY_FULL:
+            has_pressure &= timeline[NodeSeries.MEMORY_PRESSURE][max(steps.start - 1, 0)] != 1
+            others_starved &= not is_starved[:, max(steps.start - 1, 0)].any()
         is_counted = find_eviction_signal(timeline, casualty.at) is casualty.kind
         evidence = _ExitEvidence(
             kind=casualty.kind,
             fullness=level,
             next_fullness=float(highest(unreclaimable[steps]) + steepest_rise),
             has_witness=bool(others_starved or others_died or has_pressure or is_counted),
+            has_been_at_limit=has_been_at_limit(timeline, casualty, held),
             was_below_limit=_was_below_limit(timeline, casualty),
             is_disputed=casualty.is_disputed,
             is_repeat=casualty.at - unproven.pop(casualty.row, -np.inf) <= _LOOP_S,
@@ -190,6 +203,15 @@ def find_memory_shortage(timeline: NodeTimeline, casualties: Sequence[Casualty])
     doubtful = [casualty for casualty, link in links.items() if link is _Link.POSSIBLE]
     is_short = is_starved.any(axis=0) | mark_casualties(timeline, linked)
     return Shortage(is_short, linked, doubtful, is_starved)
+
+
+def _select_lead_up(timeline: NodeTimeline, casualty: Casualty, exits: Sequence[Casualty]) -> slice:
+    """Return the steps that led to an exit. They begin after an earlier exit has freed memory and samples show it."""
+    steps = timeline.around(casualty.at, SKEW_S, timeline.step_s)
+    lag_s = max(SKEW_S / 2, _LAG_STEPS * timeline.step_s)
+    earlier = [each.at for each in exits if each.row != casualty.row and each.at + lag_s < casualty.at - lag_s / 2]
+    first = timeline.find_step(max(earlier, default=timeline.start - lag_s) + lag_s)
+    return slice(max(steps.start, first), steps.stop)
 
 
 def is_fresh_kill(timeline: NodeTimeline, casualty: Casualty) -> bool:
@@ -217,6 +239,19 @@ def reached_own_limit(timeline: NodeTimeline, casualty: Casualty, held: Floats) 
     return bool(is_close) and not _was_below_limit(timeline, casualty)
 
 
+def has_been_at_limit(timeline: NodeTimeline, casualty: Casualty, held: Floats) -> bool:
+    """Like `reached_own_limit`, but an old peak counts too. A second kill at one limit sets no new peak."""
+    if casualty.kind is not ExitKind.KILL or not np.isfinite(casualty.memory_limit):
+        return False
+    steps = timeline.around(casualty.at, SKEW_S, SKEW_S)
+    containers = timeline.container_rss.get(timeline.pods[casualty.row].name, {})
+    others = [quantile(rss[steps], 0.5) for name, rss in containers.items() if name != casualty.container]
+    peak = highest(timeline[PodSeries.PEAK_MEMORY][casualty.row, steps]) - np.nansum(others)
+    # The peak includes cache, with which a pod that reads files is always at its limit.
+    peak -= np.nan_to_num(quantile(timeline[PodSeries.CACHE][casualty.row, steps], 0))
+    return bool(peak >= FULL * casualty.memory_limit) or reached_own_limit(timeline, casualty, held)
+
+
 def _was_below_limit(timeline: NodeTimeline, casualty: Casualty) -> bool:
     """Return whether a kill cannot be due to the container's limit: it has none, or its pod never held as much."""
     if casualty.kind is not ExitKind.KILL:
@@ -226,12 +261,10 @@ def _was_below_limit(timeline: NodeTimeline, casualty: Casualty) -> bool:
     return bool(casualty.memory_limit == np.inf or 0 < peak_afterwards < FULL * casualty.memory_limit)
 
 
-def _has_other_kill(timeline: NodeTimeline, casualty: Casualty, candidates: Sequence[Casualty]) -> bool:
+def _has_other_kill(timeline: NodeTimeline, casualty: Casualty, exits: Sequence[Casualty]) -> bool:
     """Return whether another workload, which is not in a crash loop, was killed at the same time."""
     workload = timeline.pods[casualty.row].workload
-    others = [
-        each for each in candidates if each.kind is ExitKind.KILL and timeline.pods[each.row].workload != workload
-    ]
+    others = [each for each in exits if each.kind is ExitKind.KILL and timeline.pods[each.row].workload != workload]
     looping = {each.row for each in others if SKEW_S < casualty.at - each.at <= _LOOP_S}
     return any(abs(each.at - casualty.at) <= SKEW_S and each.row not in looping for each in others)
 

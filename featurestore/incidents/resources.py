@@ -3,6 +3,7 @@
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from operator import attrgetter, itemgetter
 from typing import Final
 
@@ -12,7 +13,8 @@ from featurestore.array_types import Floats
 from featurestore.incidents import memory, shortages
 from featurestore.incidents.exits import Casualty
 from featurestore.records.incidents import SharedResource
-from pipeline.node_timeline import NodeSeries, NodeTimeline, PodSeries, TimelinePod
+from pipeline.counted_resources import COUNTED_RESOURCES, CountedResource
+from pipeline.node_timeline import NodeKey, NodeSeries, NodeTimeline, PodKey, PodSeries, TimelinePod
 
 _Measure = Callable[[NodeTimeline], Floats]
 
@@ -32,6 +34,8 @@ class ResourceModel:
         is_amount: Whether usage builds up, like memory. Otherwise it is a rate.
         is_cumulative: Whether `usage` is only what was added since the start of the timeline.
         is_reserved: Whether a pod takes an amount at its start, for which the scheduler counts its request.
+        is_per_device: Whether only the usage of whole devices is known, and not that of the pods that share one.
+        of_services: The key of the system services' usage in `NodeTimeline.system_services`.
         on_disk: The series behind `usage`, if it depends on the name of a disk.
         wait: The time that a pod waits for it, if the kernel measures that.
         own_limit: The share of the time in which a pod's own limit makes it wait.
@@ -51,18 +55,39 @@ class ResourceModel:
     is_amount: bool = False
     is_cumulative: bool = False
     is_reserved: bool = False
+    is_per_device: bool = False
+    of_services: PodSeries | None = None
     on_disk: PodSeries | None = None
     wait: PodSeries | None = None
     own_limit: PodSeries | None = None
     request: Callable[[TimelinePod], float] = lambda pod: math.nan
     related_usage: _Measure | None = None
     blind_spot: Callable[[NodeTimeline], str] = lambda timeline: ""
-    metrics: Mapping[PodSeries | NodeSeries, str]
+    metrics: Mapping[PodKey | NodeKey, str]
 
 
 def _describe_uncounted_io(timeline: NodeTimeline) -> str:
     has_cgroup_v2 = timeline.has(PodSeries.IO_WAIT)
     return "" if has_cgroup_v2 else "with cgroup v1, buffered writes are charged to no pod"
+
+
+def _model_counted(resource: CountedResource) -> ResourceModel:
+    def measure_nothing(timeline: NodeTimeline) -> Floats:
+        return np.full((len(timeline.pods), timeline.n_steps), np.nan)
+
+    return ResourceModel(
+        name=SharedResource(resource.name),
+        find_shortage=partial(shortages.find_count_shortage, resource),
+        usage=itemgetter(resource.of_pods) if resource.pod_usage else measure_nothing,
+        is_per_device=not resource.pod_usage,
+        total=itemgetter(resource.used),
+        capacity=itemgetter(resource.limit),
+        min_growth=resource.min_growth,
+        is_amount=True,
+        related_usage=itemgetter(resource.related_usage) if resource.related_usage else None,
+        blind_spot=lambda timeline: resource.blind_spot,
+        metrics={resource.of_pods: resource.pod_usage} if resource.pod_usage else {},
+    )
 
 
 #: A shortage can cause those below it: a pod that loses its cache reads from the disk, and a restart takes CPU time.
@@ -77,6 +102,7 @@ RESOURCES: Final = (
         min_growth=32 * 2**20,
         is_amount=True,
         is_reserved=True,
+        of_services=PodSeries.WORKING_SET,
         wait=PodSeries.MEMORY_WAIT,
         request=attrgetter("memory_request"),
         related_usage=memory.measure_charged,
@@ -103,24 +129,14 @@ RESOURCES: Final = (
             NodeSeries.SPACE_USED: "node_filesystem_avail_bytes",
         },
     ),
-    ResourceModel(
-        name=SharedResource.CONNTRACK,
-        find_shortage=shortages.find_conntrack_shortage,
-        usage=itemgetter(PodSeries.SOCKETS),
-        total=itemgetter(NodeSeries.CONNECTIONS),
-        capacity=itemgetter(NodeSeries.CONNECTION_LIMIT),
-        min_growth=50,
-        is_amount=True,
-        related_usage=itemgetter(PodSeries.SENT_BYTES),
-        blind_spot=lambda timeline: "a closed connection stays in the table, but has no socket",
-        metrics={PodSeries.SOCKETS: "container_sockets"},
-    ),
+    *map(_model_counted, COUNTED_RESOURCES.values()),
     ResourceModel(
         name=SharedResource.DISK,
         find_shortage=shortages.find_disk_shortage,
         usage=lambda timeline: shortages.measure_io(timeline, PodSeries.DISK_WORK),
         total=itemgetter(NodeSeries.DISK_WORK),
         min_growth=2**20,
+        of_services=PodSeries.DISK_WORK,
         on_disk=PodSeries.DISK_WORK,
         wait=PodSeries.IO_WAIT,
         related_usage=itemgetter(PodSeries.CACHE),
@@ -138,6 +154,7 @@ RESOURCES: Final = (
         total=lambda timeline: timeline[NodeSeries.CPU_BUSY] * timeline[NodeSeries.CORES],
         capacity=itemgetter(NodeSeries.CORES),
         min_growth=0.1,
+        of_services=PodSeries.CPU,
         wait=PodSeries.CPU_WAIT,
         own_limit=PodSeries.THROTTLED,
         request=attrgetter("cpu_request"),

@@ -22,8 +22,8 @@ from featurestore.incidents.exits import (
 from featurestore.incidents.joint_failures import group_onsets, list_onsets
 from featurestore.incidents.resources import RESOURCES
 from featurestore.incidents.steps import divide, find_runs, highest, quantile, trailing_max, widen
-from featurestore.incidents.victims import LOOP_GAP_S, MIN_RISE, SLOW
-from pipeline.node_timeline import NodeSeries, NodeTimeline, PodSeries, TimelinePod
+from featurestore.incidents.victims import MIN_RISE, SLOW
+from pipeline.node_timeline import LOOP_GAP_S, NodeKey, NodeSeries, NodeTimeline, PodKey, PodSeries, TimelinePod
 
 _POD_COLUMNS: Final = {
     PodSeries.CPU: "cpu_cores",
@@ -110,10 +110,12 @@ class WindowTimelines:
             values[pod_rows, steps] = rows[column].to_numpy()
             return values
 
-        pod_series = {series: spread(column) for series, column in _POD_COLUMNS.items()}
+        pod_series: dict[PodKey, Floats] = {series: spread(column) for series, column in _POD_COLUMNS.items()}
         if not (pod_series[PodSeries.CPU_WAIT] > 0).any():  # cgroup v1
             del pod_series[PodSeries.CPU_WAIT]
-        node_series = {series: highest(spread(column).T) for series, column in _NODE_COLUMNS.items()}
+        node_series: dict[NodeKey, Floats] = {
+            series: highest(spread(column).T) for series, column in _NODE_COLUMNS.items()
+        }
         return NodeTimeline(node, self._start, self._step_s, self._n_steps, pods, pod_series, node_series)
 
     def add_other_nodes(self, timeline: NodeTimeline) -> NodeTimeline:
@@ -162,7 +164,7 @@ def find_clues(overview: NodeTimeline, windows: NodeTimeline, since: float) -> I
     working_sets = np.nansum(windows[PodSeries.WORKING_SET], axis=0)
     recent_low = -trailing_max(-working_sets, windows.count_steps(LOOP_GAP_S))
     has_more_memory = align(working_sets > _MEMORY_RISE * recent_low) > 0
-    is_memory_full = memory.measure_fullness(overview, align(working_sets)[np.newaxis]) >= memory.FULL
+    is_memory_full = memory.measure_used_share(overview, trailing_max(align(working_sets), 1)) >= memory.FULL
     is_saturated = np.zeros(overview.n_steps, bool)
     for find_shortage in (resource.find_shortage for resource in RESOURCES if not resource.is_amount):
         is_saturated |= find_shortage(overview, ()).steps | (align(find_shortage(windows, ()).steps) > 0)
@@ -176,7 +178,7 @@ def find_clues(overview: NodeTimeline, windows: NodeTimeline, since: float) -> I
     masks = {
         Urgency.DISRUPTION: disruptions,
         Urgency.HARM_AND_SHORTAGE: kills | (is_harmed & (is_saturated | is_memory_full)),
-        Urgency.HINT: is_saturated | may_lack_cache | _find_unclaimed_kills(overview),
+        Urgency.HINT: is_saturated | may_lack_cache | _find_unreported_kills(overview),
         Urgency.NO_REFERENCE: np.full(overview.n_steps, not has_reference),
     }
     size = np.where(kills, np.inf, slowdown + added_wait)
@@ -185,7 +187,7 @@ def find_clues(overview: NodeTimeline, windows: NodeTimeline, since: float) -> I
             yield Clue(overview.node, run, urgency, float(size[run].max()))
 
 
-def _find_unclaimed_kills(overview: NodeTimeline) -> Mask:
+def _find_unreported_kills(overview: NodeTimeline) -> Mask:
     """Return when the node counted a kill, but no container died of one."""
     kills = [casualty for casualty in list_casualties(overview) if casualty.kind is ExitKind.KILL]
     skew = overview.count_steps(SKEW_S)
@@ -204,7 +206,9 @@ def _find_disruptions(overview: NodeTimeline, is_saturated: Mask, is_memory_full
     kills = np.zeros(overview.n_steps, bool)
     disruptions = np.zeros(overview.n_steps, bool)
     for resource in RESOURCES:
-        if resource.is_amount and not resource.is_reserved:  # A shortage of memory shows only in the pods' series.
+        if resource.is_per_device:  # Many programs fill their device on purpose, so only a crash is a clue.
+            is_saturated = is_saturated | widen(resource.find_shortage(overview, ()).steps, 1, 2)
+        elif resource.is_amount and not resource.is_reserved:  # A shortage of memory shows only in the pods' series.
             disruptions |= resource.find_shortage(overview, ()).steps
     for series in EVICTION_SIGNALS:
         disruptions |= overview[series] > 0

@@ -1,4 +1,4 @@
-"""Finds when a node ran short of CPU, disk I/O, disk space or conntrack entries. `memory` does so for memory."""
+"""Finds when a node ran short of CPU, disk I/O, disk space or a counted resource. `memory` does so for memory."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -9,13 +9,13 @@ import numpy as np
 from featurestore.array_types import Floats, Mask
 from featurestore.incidents.exits import SKEW_S, Casualty, ExitKind, find_eviction_signal, find_running
 from featurestore.incidents.steps import divide, highest, quantile
+from pipeline.counted_resources import FULL_SHARE, CountedResource
 from pipeline.node_timeline import SATURATED_DISK_QUEUE, SATURATED_DISK_SHARE, NodeSeries, NodeTimeline, PodSeries
 
 FULL_CPU: Final = 0.85
 HIGH_STEAL: Final = 0.1
 #: A pod that waits for this share of the time can fail its probes.
 SEVERE_WAIT: Final = 0.2
-_FULL_TABLE: Final = 0.95
 #: Journals and metadata make the written bytes differ from the added space by up to this share.
 _WRITE_OVERHEAD: Final = 0.25
 #: By default, the kubelet evicts pods when the file system of the images is this full.
@@ -61,10 +61,19 @@ def find_disk_shortage(timeline: NodeTimeline, casualties: Sequence[Casualty]) -
     return Shortage(is_saturated | (np.isnan(busy) & (n_waiting >= 2)))
 
 
-def find_conntrack_shortage(timeline: NodeTimeline, casualties: Sequence[Casualty]) -> Shortage:
-    """Find when the table was full. The kernel then drops new connections of every pod."""
-    is_full = timeline[NodeSeries.CONNECTIONS] >= _FULL_TABLE * timeline[NodeSeries.CONNECTION_LIMIT]
-    return Shortage(is_full, exposed=np.broadcast_to(is_full, (len(timeline.pods), timeline.n_steps)))
+def find_count_shortage(
+    resource: CountedResource, timeline: NodeTimeline, casualties: Sequence[Casualty]
+) -> Shortage:
+    """Find when a counted resource was used up. Every pod of the node, or of the full device, then lacks it."""
+    limit = timeline[resource.limit]
+    is_full = divide(timeline[resource.used], limit) >= FULL_SHARE
+    exposed = np.broadcast_to(is_full, (len(timeline.pods), timeline.n_steps))
+    if resource.device_label:
+        exposed = divide(timeline[resource.of_pods], limit) >= FULL_SHARE
+    kinds = (ExitKind.CRASH, ExitKind.OTHER_EVICTION) if resource.ends_processes else ()
+    crashes = [each for each in casualties if each.kind in kinds]
+    crashes = [each for each in crashes if exposed[each.row, timeline.around(each.at, SKEW_S / 2, 0)].any()]
+    return Shortage(is_full | mark_casualties(timeline, crashes), crashes, exposed=exposed)
 
 
 def find_space_shortage(timeline: NodeTimeline, casualties: Sequence[Casualty]) -> Shortage:

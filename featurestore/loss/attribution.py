@@ -112,8 +112,8 @@ def split_loss(
     reference = _measure_reference_activity(rows, activity, work * is_quiet)
     exposed_work = np.maximum(reach - reference, 0.0) * is_exposed * work[:, None]
     sizes, _ = optimize.nnls(exposed_work, excess, maxiter=1_000)
-    claims = exposed_work * (sizes + 1e-3 * sizes.max() + 1e-30)
-    shares = divide(claims, claims.sum(axis=1, keepdims=True))
+    predicted = exposed_work * (sizes + 1e-3 * sizes.max() + 1e-30)
+    shares = divide(predicted, predicted.sum(axis=1, keepdims=True))
     # Next to another cause, the noise is as large as the row's, however small this cause's share is.
     variance = expected.variance[:, None] * (shares > 0)
     return LossSplit(
@@ -121,7 +121,7 @@ def split_loss(
         usual=expected.total[:, None].repeat(len(sizes), axis=1),
         excess=np.where(varies, shares * excess[:, None], unknown),
         variance=variance,
-        split_variance=_estimate_split_variance(exposed_work, claims, variance),
+        split_variance=_estimate_split_variance(exposed_work, predicted, variance),
         added_activity=np.where(varies, (activity - reference) * is_exposed, activity),
     )
 
@@ -134,14 +134,14 @@ def _measure_reference_activity(rows: VictimRows, activity: Floats, quiet_work: 
     return np.asarray(np.where(pod_work > 0, pod_means, mean)[rows.pod])
 
 
-def _estimate_split_variance(exposed_work: Floats, claims: Floats, variance: Floats) -> Floats:
+def _estimate_split_variance(exposed_work: Floats, predicted: Floats, variance: Floats) -> Floats:
     """Apply the variance inflation factors, which are large for causes that are busy at the same times."""
     columns = divide(exposed_work, np.linalg.norm(exposed_work, axis=0))
     gram = columns.T @ columns + 1e-9 * np.eye(columns.shape[1])
     inflation = np.maximum(np.diag(np.linalg.inv(gram)), 1.0)
-    # At worst, a cause is responsible for the claims of all others, in all of its rows.
-    other_claims = claims.sum(axis=1, keepdims=True) - claims
-    upper_bound = np.count_nonzero(exposed_work, axis=0) * other_claims**2
+    # At worst, a cause is responsible for the predicted of all others, in all of its rows.
+    of_others = predicted.sum(axis=1, keepdims=True) - predicted
+    upper_bound = np.count_nonzero(exposed_work, axis=0) * of_others**2
     # Effects do not add up exactly, and more rows do not reduce that error.
     misfit = RELATIVE_ERROR**2 * upper_bound * (exposed_work > 0)
     return np.asarray(np.minimum((inflation - 1) * (variance + misfit), upper_bound))

@@ -282,9 +282,9 @@ class _VictimLoss:
         added_wait, from_pods_s = self._read_computed_shares(estimates)
         is_computed &= np.isfinite(added_wait)
         left = np.nan_to_num(wait_s - np.nansum(np.maximum(split.excess, 0.0), axis=1))[:, None]
-        claims = np.nan_to_num(added_wait) * self._activity * split.work[:, None] * is_computed
-        claimed = claims.sum(axis=1, keepdims=True)
-        shares = claims * divide(np.minimum(left, claimed), claimed)
+        predicted = np.nan_to_num(added_wait) * self._activity * split.work[:, None] * is_computed
+        total = predicted.sum(axis=1, keepdims=True)
+        shares = predicted * divide(np.minimum(left, total), total)
         hourly_s = self._index.sum_by_hour(shares.sum(axis=1))
         shares *= divide(np.minimum(from_pods_s, hourly_s), hourly_s)[self._index.hour, None]
         usual = np.where(is_computed, left - shares, split.usual)

@@ -22,6 +22,9 @@ class Cause(StrEnum):
     OWN_LOAD = "own_load"
     SHARED_BACKEND = "shared_backend"
     SHARED_CAUSE = "shared_cause"
+    OUTSIDE_PODS = "outside_pods"
+    OWN_MEMORY = "own_memory"
+    UNKNOWN = "unknown"
 
 
 class ContentionKind(StrEnum):
@@ -47,6 +50,7 @@ class ActionKind(StrEnum):
     MOVE_REPLICA = "move_replica"
     ADD_REPLICAS = "add_replicas"
     CHECK_BACKEND = "check_backend"
+    EXAMINE_NODE = "examine_node"
     ENABLE_WEBHOOK = "enable_webhook"
     USE_WEBHOOK = "use_webhook"
     LEAVE_PREWARMED_PODS = "leave_prewarmed_pods"
@@ -108,7 +112,7 @@ class Breakdown(msgspec.Struct, frozen=True, kw_only=True):
         mean_latency_s: Its mean latency in that period.
         usual_latency_s: Its mean latency before the period, or else in the fastest quarter of the history.
         lost_s: Request seconds lost to ``neighbours``, ``slow_node``, ``overcommitted_node``, ``cpu_limit``,
-            ``own_load`` and ``shared_backend``, and the ``unexplained`` rest.
+            ``outside_pods``, ``own_load`` and ``shared_backend``, and the ``unexplained`` rest.
         suspects: The most likely culprits first.
     """
 
@@ -249,11 +253,11 @@ class LostTime(msgspec.Struct, frozen=True):
     """The seconds per day that were lost in a period, by cause.
 
     Attributes:
-        total_s_per_day: The sum of the next three.
+        total_s_per_day: The sum of the next two.
         aggressors: The part of each aggressor that was found, and of each workload that has a share of the load.
             The largest comes first.
         crowding_s_per_day: The part that the load of all other pods together explains.
-        unexplained_s_per_day: Request time that no pod explains, such as that on slow nodes.
+        unexplained_s_per_day: Request time that no pod explains, such as that on slow nodes. It is not in the total.
         excluded: Waiting that is not in the total: for a pod's own ``cpu_limit`` (an upper bound), for its
             ``own_threads``, for ``memory``, and the ``unexplained`` rest.
     """

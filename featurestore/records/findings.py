@@ -32,7 +32,7 @@ from featurestore.records.finding_parts import (
     Severity,
     WorstOccurrence,
 )
-from featurestore.records.incidents import Incident, IncidentConsumer, ResourceKind, classify_resource
+from featurestore.records.incidents import LASTING, Incident, IncidentConsumer, ResourceKind, classify_resource
 from featurestore.records.verdicts import PRESSURES, Reason, Signal, Verdict
 from featurestore.schemas import WINDOW_MIN_EFFECT
 
@@ -253,6 +253,21 @@ class OwnLoad(WorkloadFinding, frozen=True, kw_only=True, tag=Cause.OWN_LOAD.val
     """A workload whose latency rises with its request rate. The slowdown is that of its worst periods."""
 
 
+class OwnMemory(WorkloadFinding, frozen=True, kw_only=True, tag=Cause.OWN_MEMORY.value):
+    """A workload that grows beyond its memory request until its node is full, and is then killed or evicted.
+
+    Attributes:
+        usage: Its usage and its request in the worst occurrence.
+    """
+
+    usage: IncidentConsumer | None = None
+
+    @property
+    def subject(self) -> Subject:
+        """What identifies this finding."""
+        return Subject(self.cause, self.victim, kind=self.kind)
+
+
 class SharedBackend(WorkloadFinding, frozen=True, kw_only=True, tag=Cause.SHARED_BACKEND.value):
     """A workload whose latency rises with that of other services. The slowdown is that of its worst periods."""
 
@@ -282,12 +297,14 @@ class NodeFinding(_Finding, frozen=True, kw_only=True):
         victims: The workloads that were slow on it.
         periods: Start and end of each time in which they were.
         detail: What is different about the node, as a phrase.
+        suspects: The workloads that may have a part in it, if incidents name any.
     """
 
     node: str
     victims: list[str] = []
     periods: list[tuple[datetime, datetime]] = []
     detail: str = ""
+    suspects: list[str] = []
 
     @property
     def subject(self) -> Subject:
@@ -296,7 +313,21 @@ class NodeFinding(_Finding, frozen=True, kw_only=True):
 
 
 class SlowNode(NodeFinding, frozen=True, kw_only=True, tag=Cause.SLOW_NODE.value):
-    """A node on which workloads are slow although its pods do not fill it."""
+    """A node on which workloads are slow although its pods do not fill it.
+
+    Attributes:
+        steal: The share of the CPU time that the hypervisor took in its worst incident, if that was the reason.
+    """
+
+    steal: float | None = None
+
+
+class WorkOutsidePods(NodeFinding, frozen=True, kw_only=True, tag=Cause.OUTSIDE_PODS.value):
+    """A node that something other than its pods fills, such as a system service or an image pull."""
+
+
+class UnknownCause(NodeFinding, frozen=True, kw_only=True, tag=Cause.UNKNOWN.value):
+    """A node on which pods suffered for a reason that the data does not show. `detail` says what is missing."""
 
 
 class OvercommittedNode(NodeFinding, frozen=True, kw_only=True, tag=Cause.OVERCOMMITTED_NODE.value):
@@ -312,8 +343,9 @@ class OvercommittedNode(NodeFinding, frozen=True, kw_only=True, tag=Cause.OVERCO
 
     @property
     def is_joint_start(self) -> bool:
-        """Whether it was filled by workloads that started together."""
-        return bool(self.crowd) and all(member.is_new for member in self.crowd)
+        """Whether it was filled only briefly, by workloads that started together."""
+        is_brief = all(end - start < LASTING for start, end in self.periods)
+        return is_brief and bool(self.crowd) and all(member.is_new for member in self.crowd)
 
 
 class SlowReplica(NodeFinding, frozen=True, kw_only=True, tag=Cause.SLOW_REPLICA.value):
@@ -333,7 +365,9 @@ class SlowReplica(NodeFinding, frozen=True, kw_only=True, tag=Cause.SLOW_REPLICA
 #: A slowdown that a workload causes itself.
 OwnCause = CpuLimit | OwnLoad | SharedBackend
 #: A slowdown for which no neighbour is to blame.
-OtherCause = OwnCause | SharedCause | SlowNode | OvercommittedNode | SlowReplica
+OtherCause = (
+    OwnCause | OwnMemory | SharedCause | SlowNode | OvercommittedNode | SlowReplica | WorkOutsidePods | UnknownCause
+)
 #: One reason why a workload is slow.
 Finding = NoisyNeighbour | OtherCause
 SomeFinding = TypeVar("SomeFinding", bound=Finding)

@@ -4,8 +4,8 @@ A pair says how much an aggressor *can* harm. This table says how much it *did*.
 alerts are all derived from it. A null loss is unknown, not zero. Request time and waiting overlap, so they must not
 be added. A request or a pod is *affected* while the cause is busy on its node.
 
-Each lost second is written once. An explained incident *claims* its victims' minutes, and the causes that the models
-find share the rest.
+Each lost second is written once. The incident of a finding *claims* its victims' minutes, and the causes that the
+models find share the rest.
 """
 
 from datetime import UTC, datetime, timedelta
@@ -72,6 +72,8 @@ class Claim(IntFlag):
     NO_EVIDENCE = auto()
     #: Many pods filled its node at once. The fits use it, but such windows alone decide no verdict and test no fix.
     CROWDED = auto()
+    #: Its node had an incident, whose symptoms must not also become own load, a shared backend or a slow node.
+    INCIDENT = auto()
 
 
 #: The optional column of the windows that holds a `Claim`.

@@ -1,19 +1,23 @@
 """The record of an incident: what ran short on one node at one time, who took it, and who was hurt.
 
-Usage is in cores for the CPU, in bytes for memory and disk space, in connections for the conntrack table, and for a
+Usage is in cores for the CPU, in bytes for memory and disk space, in its own unit for a counted resource, and for a
 disk in bytes per second, to which each operation adds 64 KiB.
 """
 
 import hashlib
 from collections.abc import Iterable
-from datetime import datetime
+from datetime import datetime, timedelta
 from enum import StrEnum, auto
 
 import msgspec
 
+from pipeline.counted_resources import COUNTED_RESOURCES
+
 #: The layers of a plot that are no single workload.
 OTHER_PODS = "other pods"
 NO_POD = "not attributed"
+#: A shortage of this length is no passing burst.
+LASTING = timedelta(minutes=30)
 
 
 class SharedResource(StrEnum):
@@ -22,13 +26,17 @@ class SharedResource(StrEnum):
     MEMORY = auto()
     DISK_SPACE = auto()
     CONNTRACK = auto()
+    PROCESS_IDS = auto()
+    GPU_MEMORY = auto()
     DISK = auto()
     CPU = auto()
 
     @property
     def label(self) -> str:
         """Its name in a sentence."""
-        labels = {"disk_space": "disk space", "conntrack": "conntrack entries", "disk": "disk I/O", "cpu": "CPU"}
+        if self.value in COUNTED_RESOURCES:
+            return COUNTED_RESOURCES[self.value].label
+        labels = {"disk_space": "disk space", "disk": "disk I/O", "cpu": "CPU"}
         return labels.get(self.value, self.value)
 
 
@@ -42,6 +50,8 @@ class ResourceKind(StrEnum):
     MEMORY = auto()
     DISK_SPACE = auto()
     CONNTRACK = auto()
+    PROCESS_IDS = auto()
+    GPU_MEMORY = auto()
 
 
 class IncidentCause(StrEnum):
@@ -194,6 +204,10 @@ class Incident(msgspec.Struct, frozen=True, kw_only=True):
         crowd: For crowding, the largest of the workloads that filled the node together. None of them is accused.
         above_request: For memory, the workloads that exceeded their requests most.
         usable_memory: What all pods could hold when the node ran out, if that is clearly below its capacity.
+        is_outside_pods: For the cause ``node``, whether work outside pods took the resource.
+        steal: For that cause, the share of the CPU time that the hypervisor took, if that is the reason.
+        is_lone_exit: For an unknown cause, whether one workload exited, and nothing links that to a shortage or to
+            other workloads.
         is_provisional: Whether the next samples may show that a kill was due to the container's own limit.
         victims: Those that were hurt, the worst first.
         not_cleared: If the usage does not add up, all workloads on the node.
@@ -215,6 +229,9 @@ class Incident(msgspec.Struct, frozen=True, kw_only=True):
     crowd: list[IncidentConsumer] = []
     above_request: list[IncidentConsumer] = []
     usable_memory: float | None = None
+    is_outside_pods: bool = False
+    steal: float | None = None
+    is_lone_exit: bool = False
     is_provisional: bool = False
     victims: list[IncidentVictim]
     not_cleared: list[str] = []
@@ -239,6 +256,31 @@ class Incident(msgspec.Struct, frozen=True, kw_only=True):
     def is_explained(self) -> bool:
         """Whether a shortage is known to have come from a neighbour, from crowding or from the node."""
         return self.resource is not None and self.cause not in (IncidentCause.OWN, IncidentCause.UNKNOWN)
+
+    @property
+    def is_unknown_harm(self) -> bool:
+        """Whether pods surely suffered from something on their node, although the cause is unknown.
+
+        Mere waiting for a CPU is left to the regression, which can divide it among steady neighbours.
+        """
+        if self.cause is not IncidentCause.UNKNOWN or self.is_lone_exit or self.may_be_coincidence:
+            return False
+        return self.resource is not SharedResource.CPU or self.worst_harm is not HarmKind.WAITING
+
+    @property
+    def has_outgrown_node(self) -> bool:
+        """Whether a pod above its memory request filled the node, and only it suffered."""
+        return self.cause is IncidentCause.OWN and bool(self.above_request)
+
+    @property
+    def is_occurrence(self) -> bool:
+        """Whether it belongs to a finding, which then owns what its victims lost."""
+        return self.is_explained or self.is_unknown_harm or self.has_outgrown_node
+
+    @property
+    def concerns_one_pod(self) -> bool:
+        """Whether nothing suggests that another workload or the node had a part in it."""
+        return self.cause is IncidentCause.OWN or self.is_lone_exit
 
     @property
     def is_removal(self) -> bool:
@@ -280,8 +322,8 @@ def rank_harm(harm: HarmKind) -> int:
 
 def classify_resource(resource: str | None) -> ResourceKind:
     """Return the kind of a `SharedResource`, or of the resource that a fit names."""
-    if resource in (SharedResource.MEMORY, SharedResource.DISK_SPACE, SharedResource.CONNTRACK):
-        return ResourceKind(resource)
+    if resource in (SharedResource.MEMORY, SharedResource.DISK_SPACE, *COUNTED_RESOURCES):
+        return ResourceKind(str(resource))
     return ResourceKind.COMPUTE
 
 

@@ -119,7 +119,9 @@ class Reason(StrEnum):
     INCONCLUSIVE = "inconclusive"
     REPEATED_INCIDENTS = "repeated_incidents"
     INCIDENT = "incident"
+    BRIEF_INCIDENT = "brief_incident"
     INCIDENT_SUSPECT = "incident_suspect"
+    MEMBER_OF_CROWD = "member_of_crowd"
     UNEXPLAINED_INCIDENT = "unexplained_incident"
 
     @property
@@ -246,6 +248,12 @@ _MEANINGS: Final = {
     Reason.INCIDENT_SUSPECT: _Meaning(
         Verdict.SUSPECTED, "the neighbour's usage grew during an incident of the victim", PairStatus.UNKNOWN
     ),
+    Reason.BRIEF_INCIDENT: _Meaning(
+        Verdict.SUSPECTED,
+        "the neighbour caused one brief shortage of CPU, but the other times show no slowdown",
+        PairStatus.UNKNOWN,
+    ),
+    Reason.MEMBER_OF_CROWD: _no_estimate("the neighbour was one of many pods that filled the victim's node together"),
     Reason.UNEXPLAINED_INCIDENT: _no_estimate("the two shared a node during an incident that no usage explains"),
     Reason.INSEPARABLE: _no_estimate(
         "the neighbour only ran together with others, so their effects cannot be separated"

@@ -47,7 +47,7 @@ def read_loss(con: DuckDBPyConnection, cluster: str, since: datetime) -> pa.Tabl
 
 def measure_traffic(con: DuckDBPyConnection, cluster: str, period: Period, incidents: Iterable[Incident]) -> pa.Table:
     """Return a row of `Remainder.TRAFFIC` for each hour of each victim of the explained incidents."""
-    victims = {victim.workload for incident in incidents if incident.is_explained for victim in incident.victims}
+    victims = {victim.workload for incident in incidents if incident.is_occurrence for victim in incident.victims}
     if not victims:
         return HOURLY_LOSS.empty_table()
     query = f"""

@@ -34,6 +34,7 @@ _ACCOUNT_CAUSES: Final[Mapping[str, list[str]]] = {
     "slow_node": [Cause.SLOW_NODE],
     "slow_replica": [Cause.SLOW_REPLICA],
     "overcommitted_node": [Cause.OVERCOMMITTED_NODE, Remainder.CROWDING],
+    "outside_pods": [Cause.OUTSIDE_PODS],
     "cpu_limit": [Cause.CPU_LIMIT],
 }
 

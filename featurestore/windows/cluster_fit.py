@@ -197,14 +197,35 @@ class _VictimFitter:
             design = build_own_design(self.panel, self.activity, signal, self.crowding)
             windows = np.unique(design.window)
             peers = shared.find_peers(first.victim, [])[windows]
-            return add_other_slowdowns(first, replace(design, peers=peers))
+            design = replace(design, peers=peers)
+            return self._recheck_own_causes(add_other_slowdowns(first, design), signal, design)
         design = replace(self._build_design(signal, shared), needs_levels=True)
         if np.array_equal(first.neighbours.workload, design.neighbours.workload):
             design = replace(design, start=first.slowdown)
         fit = fit_window_victim(design, may_be_quiet=first.is_quiet)
         if fit.is_quiet:
-            return add_other_slowdowns(fit, design)
-        return fit
+            fit = add_other_slowdowns(fit, design)
+        return self._recheck_own_causes(fit, signal, design)
+
+    def _recheck_own_causes(self, fit: WindowFit, signal: SignalRows, design: WindowDesign) -> WindowFit:
+        """Keep own load and a shared backend only if they also show outside incidents.
+
+        Throttling is measured, so it counts if either fit shows it. The noise of incidents can hide it.
+        """
+        is_calm = self.panel.is_unclaimed(signal.rows, Claim.INCIDENT)
+        is_throttled = design.covariates[Part.CPU_LIMIT].any()
+        if is_calm.all() or not (fit.other_slowdowns or is_throttled):
+            return fit
+        outside: Mapping[Part, float] = {}
+        adjusted = replace(signal, response=signal.response - fit.parts[Part.NEIGHBOURS])
+        if calm := select_for_fit(self.panel, adjusted.select(is_calm), self.options):
+            calm_design = build_own_design(self.panel, self.activity, calm, self.crowding)
+            peers = design.peers[np.isin(np.unique(design.window), calm_design.window)]
+            outside = add_other_slowdowns(fit, replace(calm_design, peers=peers)).other_slowdowns
+        slowdowns = {part: size for part, size in outside.items() if part in fit.other_slowdowns}
+        if throttling := fit.other_slowdowns.get(Part.CPU_LIMIT) or outside.get(Part.CPU_LIMIT):
+            slowdowns[Part.CPU_LIMIT] = throttling
+        return replace(fit, other_slowdowns=slowdowns)
 
     def fit_tail(self, signal: SignalRows, shared: SharedSlowness) -> WindowFit:
         return self._fit(self._build_design(signal, shared))
@@ -251,7 +272,7 @@ def _find_slow_nodes(
     for code, signal in services.items():
         parts = fits[code].parts
         explained = parts[Part.NEIGHBOURS] + parts[Part.OVERCOMMITTED]
-        slowness = shared.local[signal.rows] * panel.is_unclaimed(signal.rows, Claim.EXPLAINED)
+        slowness = shared.local[signal.rows] * panel.is_unclaimed(signal.rows, Claim.INCIDENT)
         unexplained[code] = signal.rows, slowness, explained
     return node_causes.find_slow_periods(panel, activity, unexplained)
 

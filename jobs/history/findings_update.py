@@ -114,7 +114,7 @@ def assess_store(
         # The snapshot has only the newest incidents, and single hours for only a month. A fix can be older.
         incidents = store.read(lambda con: incident_queries.read_incidents(con, cluster, period.until - RETENTION))
         newest, notes = _choose_windows(store, cluster, snapshot.created)
-        if newest and any(incident.is_explained for incident in incidents):
+        if newest and any(incident.is_occurrence for incident in incidents):
             store.write(lambda con: _update_traffic(con, cluster, newest, incidents))
         loss = store.read(lambda con: loss_queries.read_loss(con, cluster, period.since))
         evidence = dataclasses.replace(evidence, incidents=incidents, loss=loss, notes=[*evidence.notes, *notes])

@@ -19,7 +19,7 @@ from featurestore.array_types import Mask
 from featurestore.incidents import loss
 from featurestore.incidents.continuation import continue_incidents
 from featurestore.incidents.occurrences import LOOP_GAP, is_plain_exit, is_same, update_occurrences
-from featurestore.incidents.procedure import find_incidents, needs_earlier_day
+from featurestore.incidents.procedure import find_incidents, needs_earlier_day, needs_usage_outside_pods
 from featurestore.incidents.screening import Urgency, WindowTimelines, find_clues, select_clues
 from featurestore.incidents.steps import find_runs
 from featurestore.records.hourly_loss import HOUR, RETENTION, floor_hour
@@ -156,7 +156,11 @@ def _examine_steps(
         if needs_earlier_day(timeline):
             timeline = reader.read_earlier(timeline)
         begun = [each for each in incidents if each.start.timestamp() < start and not is_plain_exit(each)]
-        found = continue_incidents(begun, find_incidents(timeline), timeline)
+        found = find_incidents(timeline)
+        if needs_usage_outside_pods(found):
+            timeline = reader.read_outside_pods(timeline)
+            found = find_incidents(timeline)
+        found = continue_incidents(begun, found, timeline)
         incidents = update_occurrences(incidents, found, to_datetime(start))
         if any(incident.end is None for incident in incidents):
             unread[stop : stop + length] = True
@@ -230,7 +234,7 @@ def save_incidents(con: DuckDBPyConnection, cluster: str, found: Sequence[Incide
     if updated == stored:
         return
     incident_queries.replace_incidents(con, cluster, first, updated)
-    if blamed := [incident for incident in stored + updated if incident.is_explained]:
+    if blamed := [incident for incident in stored + updated if incident.is_occurrence]:
         first_hour = floor_hour(min(incident.start for incident in blamed))
         until = floor_hour(max(period.until, *(incident.last_seen for incident in blamed))) + HOUR
         rows = loss.tabulate_loss(incident_queries.read_incidents(con, cluster, first_hour), first_hour)

@@ -12,7 +12,6 @@ import pyarrow as pa
 import structlog
 from duckdb import DuckDBPyConnection
 
-from featurestore.records.incidents import IncidentCause
 from featurestore.registry.findings_table import has_open_findings
 from featurestore.registry.snapshot_builder import publish_snapshot
 from featurestore.store import collected_windows, gaps, incident_queries, ingest, queries, window_queries
@@ -260,7 +259,7 @@ class _ScheduledCollector:
             _log.info("limitation of the incidents", cluster=cluster, note=note)
         store.write(lambda con: incident_queries.write_searched_until(con, cluster, until))
         recent = store.read(lambda con: incident_queries.read_incidents(con, cluster, since))
-        has_news = any(incident.cause is not IncidentCause.OWN for incident in recent)
+        has_news = any(incident.is_occurrence or not incident.concerns_one_pod for incident in recent)
         needs_assessment = has_news or store.read(lambda con: has_open_findings(con, cluster))
         if needs_assessment:
             update_findings(self._settings, store, cluster, now)

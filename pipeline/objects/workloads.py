@@ -17,6 +17,19 @@ from pipeline.workload_names import WorkloadName
 
 KNATIVE_SERVICE_LABEL: Final = "serving.knative.dev/service"
 
+#: The kind of a pod that the kubelet runs from a file, such as etcd. Unlike other bare pods, it is a service.
+STATIC_POD: Final = "StaticPod"
+#: The labels that name the CI runner, workflow template or DAG of a run, and the kind of workload that they define.
+_RUN_TEMPLATE_LABELS: Final = {
+    "actions.github.com/scale-set-name": "EphemeralRunner",
+    "manager.runner.gitlab.com/name": "Runner",
+    "workflows.argoproj.io/cron-workflow": "Workflow",
+    "workflows.argoproj.io/workflow-template": "Workflow",
+    "workflows.argoproj.io/cluster-workflow-template": "Workflow",
+    "tekton.dev/pipeline": "PipelineRun",
+    "dag_id": "DagRun",
+}
+
 #: Labels whose values change with each revision or run of a workload.
 REVISION_LABELS: Final = frozenset(
     {
@@ -66,19 +79,22 @@ _GENERATED_POD: Final = re.compile(rf"(.+)-{_GENERATED}{{5}}")
 _TRUNCATED_POD: Final = re.compile(rf"(?=.{{63}}$)(.+)-[4-9bcdf]{{1,10}}{_GENERATED}{{5}}")
 _ORDINAL_POD: Final = re.compile(r"(.+)-(?:0|[1-9][0-9]{0,2})")
 _SPARK_POD: Final = re.compile(r"(.+-[0-9a-f]{10,})-(?:driver|exec-[0-9]+)")
+#: GitLab names a job's pod after the runner's token, the project and a slot.
+_GITLAB_POD: Final = re.compile(r"(runner-[-a-z0-9]+?)-project-[0-9]+-concurrent-[0-9]+.*")
+#: The kubelet appends the node's name to that of a static pod.
+_CONTROL_PLANE_POD: Final = re.compile(r"(?:etcd|kube-apiserver|kube-controller-manager|kube-scheduler)-.+")
 #: Generated parts of a run's name, after the first part.
 _RUN_ID: Final = re.compile(
     rf"""[-.](?:
         [0-9a-f]{{8}}(?:-[0-9a-f]{{4}}){{3}}-[0-9a-f]{{12}}                 # UUID
         | 20[0-9]{{2}}(?:-?[0-9]{{2}}){{2}}(?:[-t][0-9]{{2}}(?:-?[0-9]{{2}}){{1,2}}z?)?  # date and time
         | [0-9]{{4,}}                                                       # timestamp or build number
-        | concurrent-[0-9]+                                                 # slot of a GitLab runner
         | (?=[a-f]*[0-9])[0-9a-f]{{7,}}                                     # hash
         | (?!https|pgsql|smtps|nfsv4){_GENERATED}{{5}}                      # metadata.generateName
     )(?=[-.]|$)""",
     re.VERBOSE,
 )
-#: Airflow and GitLab end a pod's name with eight random letters and digits.
+#: Airflow ends a pod's name with eight random letters and digits.
 _RANDOM_SUFFIX: Final = re.compile(r"-(?=[a-z]*[0-9]+[a-z]|[a-z0-9]*[^aeiouy-]{5})[a-z0-9]{8}$")
 #: The kinds of runs, as they are spelled in the name of a workload.
 _RUN_KIND: Final = re.compile(r"pod|controller|workflow|build|(?!cronjob).*(job|run|runner|application)")
@@ -122,12 +138,14 @@ def is_valid_owner(kind: str, name: str) -> bool:
 def group_runs(workload: Workload) -> Workload:
     """Return the workload that comprises all runs like this one. Other workloads are returned unchanged."""
     namespace, kind, name = workload
-    if kind in (*LONG_RUNNING_KINDS, "CronJob"):
+    if kind in (*LONG_RUNNING_KINDS, "CronJob", STATIC_POD):
         return workload
     if kind.lower() == "pod":
         if spark := _SPARK_POD.fullmatch(name):
             kind = "SparkApplication"
             name = spark[1]
+        if job := _GITLAB_POD.fullmatch(name):
+            return Workload(namespace, kind, job[1])
         name = _RANDOM_SUFFIX.sub("", _RUN_ID.sub("", name))
     return Workload(namespace, kind, _RUN_ID.sub("", name))
 
@@ -165,8 +183,8 @@ def identify_workload(
     """
     if service := labels.get(KNATIVE_SERVICE_LABEL):
         return Workload(namespace, "Service", service)
-    if owner_kind == "Node":  # a static pod
-        return Workload(namespace, "Pod", name)
+    if owner_kind == "Node":
+        return Workload(namespace, STATIC_POD, name)
     if not is_valid_owner(owner_kind, owner_name):
         owner_kind = "Pod"
         owner_name = name.rstrip("-")
@@ -181,9 +199,20 @@ def identify_workload(
         if owner is None or not is_valid_owner(owner.kind, owner.name):
             break
         workload = owner
+    if workload.kind not in (*LONG_RUNNING_KINDS, "CronJob") and (template := _find_run_template(namespace, labels)):
+        return template
     if not labels and workload.kind == "Deployment" and (revision := _KNATIVE_DEPLOYMENT.fullmatch(workload.name)):
         return Workload(namespace, "Service", revision[1])
     return group_runs(workload)
+
+
+def _find_run_template(namespace: str, labels: Labels) -> Workload | None:
+    """Return the CI runner, workflow template or DAG that a run's labels name."""
+    for label, kind in _RUN_TEMPLATE_LABELS.items():
+        name = labels.get(label, "").lower().replace("_", "-")
+        if is_valid_name(name):
+            return Workload(namespace, kind, name)
+    return None
 
 
 def workload_of_pod(pod: Pod, owners: Owners | None = None) -> Workload:
@@ -218,6 +247,8 @@ def guess_workload(namespace: str, pod: str, known: Mapping[tuple[str, str], Wor
             run = identify_workload(namespace, pod, {}, "Job", job[1])
         existing = known.get((namespace, run.name), run)
         return run if existing.kind in LONG_RUNNING_KINDS else existing
+    if namespace == "kube-system" and _CONTROL_PLANE_POD.fullmatch(pod):
+        return Workload(namespace, STATIC_POD, pod)
     if truncated := _TRUNCATED_POD.fullmatch(pod):
         return identify_workload(namespace, pod, {}, "Deployment", truncated[1])
     if ordinal := _ORDINAL_POD.fullmatch(pod):

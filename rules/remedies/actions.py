@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from featurestore.records.finding_parts import Action, ActionKind, ContentionKind
 from featurestore.records.findings import FindingState, NoisyNeighbour
 from featurestore.records.incidents import SharedResource
+from featurestore.records.shortage_wording import SHORTAGE_WORDING
 from pipeline.formats import format_change, format_cores
 from pipeline.workload_names import FOREIGN_WORKLOAD
 from rules.remedies.cpu_weights import build_model
@@ -34,13 +35,6 @@ _REASONS: Final = {
     ContentionKind.CPU_WAIT: "{victim} waits for a CPU: {evidence}.",
     ContentionKind.OTHER: "{victim} does not mainly wait for a CPU, so requests would not help: {evidence}.",
     ContentionKind.UNKNOWN: "The data cannot tell whether {victim} waits for a CPU: {evidence}.",
-}
-#: What the plan leaves to others after an incident, by resource.
-_OTHER_CHOICES: Final = {
-    "memory": "A memory limit on {} would protect all its neighbours, but kill it at that size. Its owner decides.",
-    "disk_space": "A storage limit on {} would evict it instead, and delete its emptyDir. Its owner decides.",
-    "conntrack": "All its neighbours gain if {} reuses connections, or kube-proxy's conntrack.maxPerCore is raised.",
-    "disk": "Kubernetes cannot limit I/O. A volume on another device for {} would help too.",
 }
 _WORKLOAD_NAME: Final = re.compile(r"(?<![\w.-])[\w.-]++(?:/[\w.-]*\w){1,2}")
 #: A sizing tool's request for an aggressor earns a warning if it adds this share to the victim's wait.
@@ -74,11 +68,9 @@ def build_action(state: PlanState, option: Option, action_id: str) -> Action:
     if neighbours:
         reason = option.reason or _explain(state, neighbours)
         notes += _list_warnings(state, option, neighbours)
-    notes += [
-        _OTHER_CHOICES[each.resource].format(state.describe(each.aggressor))
-        for each in incidents
-        if each.resource in _OTHER_CHOICES
-    ]
+    for finding in incidents:
+        if finding.resource in SHORTAGE_WORDING and (advice := SHORTAGE_WORDING[finding.resource].advice):
+            notes.append(advice.format(state.describe(finding.aggressor)))
     notes += [note for each in incidents for note in list_memory_notes(state, each)]
     costs = [*_list_reservation_costs(draft), option.cost]
     changes = list(draft.changes)

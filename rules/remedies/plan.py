@@ -284,7 +284,7 @@ def _advance(state: PlanState, option: Option) -> PlanState:
 def _identify_group(finding: Finding) -> Subject:
     """Return what the findings have in common that one action can resolve."""
     subject = finding.subject
-    if subject.cause in (Cause.CPU_LIMIT, Cause.SLOW_NODE):
+    if subject.cause in (Cause.CPU_LIMIT, Cause.SLOW_NODE, Cause.OWN_MEMORY):
         return subject
     return Subject(subject.cause, aggressor=subject.aggressor, kind=subject.kind)
 

@@ -11,6 +11,7 @@ from benchmarks.histories.checks import Outputs, Truth, find_violations
 from benchmarks.histories.cluster import CART, HOG, STEP_S, WEB, Key, PlantedHarm, to_time
 from benchmarks.histories.generator import draw_history, play_history
 from benchmarks.histories.product import Document
+from pipeline.counted_resources import CONNTRACK
 from pipeline.node_timeline import NodeSeries as N
 from pipeline.node_timeline import PodSeries as P
 
@@ -28,7 +29,7 @@ def test_harm_occurs_on_full_nodes_and_nothing_exceeds_its_limit(seed: int) -> N
     for node in cluster.build():
         fullness[node.node, "compute"] = np.nansum(node[P.CPU], axis=0) / node[N.CORES]
         fullness[node.node, "memory"] = np.nansum(node[P.RSS] + node[P.CACHE], axis=0) / node[N.ALLOCATABLE]
-        fullness[node.node, "conntrack"] = node[N.CONNECTIONS] / node[N.CONNECTION_LIMIT]
+        fullness[node.node, "conntrack"] = node[CONNTRACK.used] / node[CONNTRACK.limit]
         extra_s += np.nansum(node[P.REQUEST_TIME] - 0.04 * node[P.REQUESTS]) * STEP_S
         for pod, memory, cores in zip(node.pods, node[P.RSS], node[P.CPU], strict=True):
             assert np.nanmax(memory) <= pod.memory_limit

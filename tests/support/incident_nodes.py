@@ -8,7 +8,16 @@ from typing import Any, Final
 import numpy as np
 
 from featurestore.array_types import Floats, Mask
-from pipeline.node_timeline import OPERATION_BYTES, NodeTimeline, PodExit, ReportedStatus, TimelinePod
+from pipeline.counted_resources import CONNTRACK
+from pipeline.node_timeline import (
+    OPERATION_BYTES,
+    NodeKey,
+    NodeTimeline,
+    PodExit,
+    PodKey,
+    ReportedStatus,
+    TimelinePod,
+)
 from pipeline.node_timeline import NodeSeries as N
 from pipeline.node_timeline import PodSeries as P
 
@@ -20,12 +29,17 @@ PRESSURES: Final = (P.CPU_WAIT, P.IO_WAIT, P.MEMORY_WAIT)
 RawSeries = tuple[str, dict[str, str], Floats, Floats]
 
 
-class SketchedPod(dict[P, Floats]):
+class SketchedPod(dict[PodKey, Floats]):
     """The series of a pod, to be edited in place. A service answers 20 requests a second in 40 ms."""
 
     def __init__(self, record: TimelinePod, n_steps: int, is_service: bool) -> None:
         zeros = (*PRESSURES, P.FAILED_LIVENESS, P.FAILED_READINESS, P.MAJOR_FAULTS, P.READ_BYTES, P.THROTTLED)
-        levels = dict.fromkeys(zeros, 0.0) | {P.CPU: 0.2, P.RSS: 0.8 * GIB, P.CACHE: 0.0, P.CPU_WAIT: 0.001}
+        levels: dict[PodKey, float] = dict.fromkeys(zeros, 0.0) | {
+            P.CPU: 0.2,
+            P.RSS: 0.8 * GIB,
+            P.CACHE: 0.0,
+            P.CPU_WAIT: 0.001,
+        }
         levels |= {P.WRITTEN_BYTES: 2e4, P.SENT_BYTES: 1e5}
         if is_service:
             levels |= {P.REQUESTS: 20.0, P.REQUEST_TIME: 0.8, P.FAILED_REQUESTS: 0.0}
@@ -48,9 +62,17 @@ class SketchedNode:
         self.pods: list[SketchedPod] = []
         self.exits: list[PodExit] = []
         self.outside = {series: np.zeros(n_steps) for series in (P.CPU, P.RSS, P.DISK_WORK)}
-        levels = {N.CORES: 8, N.ALLOCATABLE: 31.5 * GIB, N.MEMORY_TOTAL: 32 * GIB, N.READY: 1, N.SCRAPED: 1}
-        levels |= {N.CONNECTIONS: 1000, N.CONNECTION_LIMIT: 100_000, N.OOM_KILLS: 0}
-        self.series = {series: np.full(n_steps, float(level)) for series, level in levels.items()}
+        levels: dict[NodeKey, float] = {
+            N.CORES: 8,
+            N.ALLOCATABLE: 31.5 * GIB,
+            N.MEMORY_TOTAL: 32 * GIB,
+            N.READY: 1,
+            N.SCRAPED: 1,
+        }
+        levels |= {CONNTRACK.used: 1000, CONNTRACK.limit: 100_000, N.OOM_KILLS: 0}
+        self.series: dict[NodeKey, Floats] = {
+            series: np.full(n_steps, float(level)) for series, level in levels.items()
+        }
 
     def add(self, workload: str, *, is_service: bool = True, limit: float = math.inf) -> SketchedPod:
         """Add a pod of ``namespace/kind/name``, which requests 100m and 512 MiB."""
@@ -79,7 +101,7 @@ class SketchedNode:
             if pod_exit.pod == pod.record.name and pod_exit.at >= START + step * self.step_s:
                 self.exits[position] = pod_exit._replace(pod=name, memory_limit=successor.record.memory_limit)
 
-    def build(self, without: Iterable[P | N] = ()) -> NodeTimeline:
+    def build(self, without: Iterable[PodKey | NodeKey] = ()) -> NodeTimeline:
         """Return the timeline, without some series."""
         missing = np.full(self.n_steps, np.nan)
         names = {series for pod in self.pods for series in pod}
@@ -100,7 +122,7 @@ class SketchedNode:
         )
 
 
-def drop_series(timeline: NodeTimeline, names: Iterable[P | N]) -> NodeTimeline:
+def drop_series(timeline: NodeTimeline, names: Iterable[PodKey | NodeKey]) -> NodeTimeline:
     """Return a timeline without some series."""
     pods = {series: values for series, values in timeline.pod_series.items() if series not in names}
     node = {series: values for series, values in timeline.node_series.items() if series not in names}
@@ -124,7 +146,7 @@ _CADVISOR: Final = {
     P.READ_BYTES: "container_fs_reads_bytes_total",
     P.WRITTEN_BYTES: "container_fs_writes_bytes_total",
     P.SENT_BYTES: "container_network_transmit_bytes_total",
-    P.SOCKETS: "container_sockets",
+    CONNTRACK.of_pods: "container_sockets",
     P.CPU_WAIT: "container_pressure_cpu_waiting_seconds_total",
     P.IO_WAIT: "container_pressure_io_waiting_seconds_total",
     P.MEMORY_WAIT: "container_pressure_memory_waiting_seconds_total",
@@ -135,8 +157,8 @@ _EXPORTER: Final = {
     N.DISK_BUSY: "node_disk_io_time_seconds_total",
     N.DISK_WORK: "node_disk_written_bytes_total",
     N.SPACE_TOTAL: "node_filesystem_size_bytes",
-    N.CONNECTIONS: "node_nf_conntrack_entries",
-    N.CONNECTION_LIMIT: "node_nf_conntrack_entries_limit",
+    CONNTRACK.used: "node_nf_conntrack_entries",
+    CONNTRACK.limit: "node_nf_conntrack_entries_limit",
 }
 _STATE: Final = {"job": "kube-state-metrics", "instance": "state:8080"}
 _LATENCY: Final = "http_server_request_duration_seconds"
@@ -211,7 +233,7 @@ def _list_values(timeline: NodeTimeline) -> Iterator[tuple[str, dict[str, str], 
         identity = {"namespace": namespace, "pod": pod.name.partition("/")[2]}
         container = kubelet | identity | {"container": "app"}
         state = _STATE | identity | {"container": "app"}
-        own = {series: timeline[series][row] for series in P}
+        own = {series: timeline[series][row] for series in (*P, CONNTRACK.of_pods)}
         one = 0 * own[P.CPU] + 1
         yield from ((name, container, own[series]) for series, name in _CADVISOR.items())
         operations = (own[P.DISK_WORK] - own[P.READ_BYTES] - own[P.WRITTEN_BYTES]) / OPERATION_BYTES

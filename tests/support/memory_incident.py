@@ -13,6 +13,7 @@ import numpy as np
 
 from featurestore.incidents.procedure import find_incidents
 from featurestore.records.incidents import Incident
+from pipeline.counted_resources import CONNTRACK
 from pipeline.node_timeline import NodeSeries, NodeTimeline, PodExit, PodSeries, ReportedStatus, TimelinePod
 
 
@@ -24,7 +25,8 @@ def explain_recorded_kill(until: datetime | None = None) -> Incident:
         TimelinePod(name, workload, float(cpu), float(memory), float(limit))
         for name, workload, cpu, memory, limit in data["pods"]
     ]
-    pod_series = {PodSeries[name]: np.array(values, float) for name, values in data["pod_series"].items()}
+    keys = {"SOCKETS": CONNTRACK.of_pods, **PodSeries.__members__}
+    pod_series = {keys[name]: np.array(values, float) for name, values in data["pod_series"].items()}
     node_series = {NodeSeries[name]: np.array(values, float) for name, values in data["node_series"].items()}
     exits = [
         PodExit(pod, start + offset_s, ReportedStatus[status], code, float(limit))

@@ -11,10 +11,10 @@ from featurestore.findings.acceptance import list_accepted, list_incident_subjec
 from featurestore.findings.harm import rank_urgency
 from featurestore.findings.namespaces import identify_for_victim, map_function_teams
 from featurestore.findings.published import read_incidents, read_plan
-from featurestore.records.finding_parts import Severity
-from featurestore.records.findings import Findings
+from featurestore.records.finding_parts import Cause, Severity
+from featurestore.records.findings import Finding, Findings
 from featurestore.records.hourly_loss import DAY
-from featurestore.records.incidents import HarmKind, IncidentCause, rank_harm
+from featurestore.records.incidents import HarmKind, rank_harm
 from featurestore.snapshot import Snapshot, map_function_namespaces
 from pipeline.workload_names import WorkloadName
 
@@ -63,7 +63,7 @@ def _list_victims(snapshot: Snapshot, cluster: str) -> Iterator[tuple[dict[str, 
     positions = {subject: position for position, subject in enumerate(by_subject)}
     of_nodes = {name: finding for finding in findings.other_causes for name in finding.incidents}
     for incident in read_incidents(snapshot, cluster, snapshot.created - DAY):
-        if incident.cause is IncidentCause.OWN or incident.may_be_coincidence or incident.is_provisional:
+        if incident.concerns_one_pod or incident.may_be_coincidence or incident.is_provisional:
             continue
         harms = {victim.workload: victim.harm[0] for victim in incident.victims}
         subjects = [subject for subject in list_incident_subjects(incident) if subject not in closed]
@@ -82,9 +82,16 @@ def _list_victims(snapshot: Snapshot, cluster: str) -> Iterator[tuple[dict[str, 
                 "victim_namespace": namespace,
                 "harm": harms[subject.victim],
                 "kind": incident.kind,
-                "severity": finding.severity if finding else Severity.WARNING,
+                "severity": _rate_alert(finding),
                 "finding": identify_for_victim(snapshot, finding.subject, teams) if finding else "",
                 "worst": "no" if (subject.aggressor, namespace) in alerts else "yes",
             }
             alerts.add((subject.aggressor, namespace))
             yield labels, incident.last_seen
+
+
+def _rate_alert(finding: Finding | None) -> Severity:
+    """Harm without a known cause is at most a warning, because nobody could act on it at once."""
+    if finding is None or (finding.cause is Cause.UNKNOWN and finding.severity is Severity.CRITICAL):
+        return Severity.WARNING
+    return finding.severity

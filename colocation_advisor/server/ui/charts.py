@@ -14,7 +14,7 @@ from colocation_advisor.report.markup import element
 from colocation_advisor.report.plots import MAX_VICTIM_ROWS, PEAK_HELP, Values
 from colocation_advisor.server.ui.context import Context
 from featurestore.findings.pair_plots import PairPlot
-from featurestore.records.incidents import NO_POD, OTHER_PODS, Incident, IncidentCause, SharedResource
+from featurestore.records.incidents import NO_POD, OTHER_PODS, Incident, SharedResource
 from featurestore.store.timelines import MAX_REPLICAS, OTHERS, Timeline, Usage
 from pipeline.formats import format_cores, format_mebibytes
 
@@ -236,7 +236,7 @@ def _list_marks(context: Context, times: Sequence[float], node: str = "", worklo
     """Return the incidents and fixes of a node, of a workload, or of all. The last time starts a step."""
     marks = []
     for incident in context.incidents:
-        is_involved = incident.involves(workload) if workload else incident.cause is not IncidentCause.OWN
+        is_involved = incident.involves(workload) if workload else not incident.concerns_one_pod
         if is_involved and node in ("", incident.node):
             marks.append(_Mark(incident.start.timestamp(), describe_shortage(incident)))
     for finding in context.findings.all_causes:

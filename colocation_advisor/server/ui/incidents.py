@@ -37,10 +37,8 @@ _HEADERS = ("When", "Node", "Resource", "Culprit or cause", "Victim", "Harm")
 
 def render_incidents(context: Context) -> Content:
     """List the incidents, the latest first. Pods' own failures get one line."""
-    own = [
-        incident for incident in context.incidents if incident.cause is IncidentCause.OWN and not incident.is_removal
-    ]
-    others = [incident for incident in context.incidents if incident.cause is not IncidentCause.OWN]
+    own = [incident for incident in context.incidents if incident.concerns_one_pod and not incident.is_removal]
+    others = [incident for incident in context.incidents if not incident.concerns_one_pod]
     yield element("h1", "", "Incidents")
     yield note("Repeats share a row, with the start of the last one. Select it to see the cause and each occurrence.")
     yield note("With the default range, older incidents are listed too.")
@@ -115,6 +113,8 @@ def _describe_group(context: Context, group: Sequence[Incident]) -> list[Cell]:
     cause = "unknown; may be a coincidence" if worst.may_be_coincidence else worst.cause
     if worst.cause is IncidentCause.OWN:
         cause = "no neighbour"
+    elif worst.is_outside_pods:
+        cause = "work outside pods"
     return [
         _join_cells([node_cell(incident.node) for incident in group]),
         Cell(worst.resource.label if worst.resource else "-"),

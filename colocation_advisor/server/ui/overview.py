@@ -1,6 +1,5 @@
 """The overview: the problems, the map, and then the totals and what was checked."""
 
-from dataclasses import replace
 from datetime import timedelta
 from typing import Final
 
@@ -13,8 +12,6 @@ from colocation_advisor.report.problems import (
 )
 from colocation_advisor.server.ui.charts import render_trend
 from colocation_advisor.server.ui.context import Content, Context
-from colocation_advisor.server.ui.incidents import list_incidents
-from colocation_advisor.server.ui.listing import render_listing
 from colocation_advisor.server.ui.parts import (
     note,
     panel,
@@ -25,7 +22,6 @@ from colocation_advisor.server.ui.parts import (
 from featurestore.findings.harm import rank_urgency, select_loss, sum_by_hour
 from featurestore.findings.published import read_loss
 from featurestore.findings.ranking import shorten_names
-from featurestore.records.incidents import IncidentCause
 
 #: The loss is known by hour, so a shorter period shows the latency instead.
 _MIN_HOURLY_PERIOD: Final = timedelta(hours=12)
@@ -52,10 +48,6 @@ def render_overview(context: Context) -> Content:
     checked = panel(scope.title, *map(render_block, scope.blocks), *map(note, findings.notes))
     yield element("h1", "", describe_result(findings, problems))
     yield render_problems(context, problems) if problems else checked
-    unknown = [incident for incident in findings.incidents if incident.cause is IncidentCause.UNKNOWN]
-    if unexplained := [incident for incident in unknown if not incident.may_be_coincidence]:
-        listing = list_incidents(context, unexplained, title="Clear harm without a known cause")
-        yield render_listing(context, replace(listing, page_size=3))
     yield render_node_map(context, _MAX_NODES)
     yield from _render_trend(context)
     yield element("div", "columns", *render_costs(findings, context.link_workload))

@@ -8,6 +8,7 @@ from dataclasses import replace
 from typing import Final, NamedTuple
 
 import numpy as np
+import numpy.typing as npt
 
 from pipeline.collectors.incidents.cluster_series import ClusterSeries, resample_gauge
 from pipeline.collectors.incidents.overview import PHYSICAL_DISKS, RATE, ClusterOverview
@@ -27,13 +28,16 @@ from pipeline.collectors.windows.latency import LatencyReader
 from pipeline.collectors.windows.pod_history import LIMITS, pod_from_labels
 from pipeline.collectors.windows.survey import CONTAINERS, FROM_KUBELET, WHOLE_POD, LatencySignal
 from pipeline.collectors.workloads import PodName
+from pipeline.counted_resources import COUNTED_RESOURCES, FULL_SHARE, CountedResource
 from pipeline.latency_families import include_failures
 from pipeline.node_timeline import (
     OPERATION_BYTES,
     SATURATED_DISK_QUEUE,
     SATURATED_DISK_SHARE,
+    NodeKey,
     NodeSeries,
     NodeTimeline,
+    PodKey,
     PodResize,
     PodSeries,
     TimelinePod,
@@ -57,6 +61,14 @@ _DISK_WORK: Final = (
     (metrics.DISK_OPERATIONS[0], "node_disk_reads_completed_total", OPERATION_BYTES),
     (metrics.DISK_OPERATIONS[1], "node_disk_writes_completed_total", OPERATION_BYTES),
 )
+_SERVICE_USAGE: Final = {
+    PodSeries.CPU: (metrics.CPU,),
+    PodSeries.WORKING_SET: (metrics.MEMORY,),
+    PodSeries.DISK_WORK: metrics.DISK,
+}
+_SYSTEM_SERVICE: Final = "/system.slice/[a-zA-Z0-9_.@-]{1,100}"
+_WAITING: Final = "kube_pod_container_status_waiting_reason"
+_CREATING: Final = 'reason=~"ContainerCreating|PodInitializing"'
 _EARLIER_S: Final = 86_400
 _EARLIER_STEP_S: Final = 300
 
@@ -103,6 +115,8 @@ class NodeDetailReader:
 
         kubelet = _KubeletReader(self._cluster, node, grid)
         measured = kubelet.read_usage()
+        for resource in _list_short_counts(node_series):
+            measured[resource.of_pods] = kubelet.read_count(resource)
         exited = {pod_exit.pod for pod_exit in exits}
         pods = {*measured[PodSeries.CPU], *measured[PodSeries.WORKING_SET]}
         pods.update(each.pod for each in self._cluster.locations[node] if "/".join(each.pod) in exited)
@@ -142,13 +156,30 @@ class NodeDetailReader:
     def read_earlier(self, timeline: NodeTimeline) -> NodeTimeline:
         """Return a timeline with `NodeTimeline.earlier`."""
         grid = Grid.within(timeline.start - _EARLIER_S, timeline.start, _EARLIER_STEP_S)
-        measured = _KubeletReader(self._cluster, timeline.node, grid).read_amounts()
+        kubelet = _KubeletReader(self._cluster, timeline.node, grid)
+        counts = [resource for resource in _list_short_counts(timeline.node_series) if resource.pod_usage]
+        measured = kubelet.read_memory() | {resource.of_pods: kubelet.read_count(resource) for resource in counts}
         rows = sorted(measured[PodSeries.WORKING_SET])
         pods = [TimelinePod("/".join(pod), self._cluster.history.find_workload(pod)) for pod in rows]
-        node_series = _ExporterReader(self._cluster, self._overview.exporters[timeline.node], grid).read_amounts()
+        exporter = _ExporterReader(self._cluster, self._overview.exporters[timeline.node], grid)
+        node_series = exporter.read_amounts(counts)
         pod_series = _stack(measured, rows, grid)
         earlier = NodeTimeline(timeline.node, grid.start, grid.seconds, len(grid), pods, pod_series, node_series)
         return replace(timeline, earlier=earlier)
+
+    def read_outside_pods(self, timeline: NodeTimeline) -> NodeTimeline:
+        """Return a timeline with `NodeTimeline.system_services` and `NodeTimeline.creating`."""
+        cluster = self._cluster
+        grid = Grid(
+            int(timeline.start), int(timeline.start + timeline.n_steps * timeline.step_s), cluster.grid.seconds
+        )
+        pods = {location.pod for location in cluster.locations[timeline.node]}
+        creating = defaultdict[str, npt.NDArray[np.bool_]](lambda: np.zeros(len(grid), bool))
+        for (pod, _), statuses in cluster.read_containers("{0}", _WAITING, pods, _CREATING, grid=grid).items():
+            for series in statuses:
+                creating[cluster.history.find_workload(pod)] |= resample_gauge(series, grid, grid.seconds) > 0
+        services = _KubeletReader(cluster, timeline.node, grid).read_system_services()
+        return replace(timeline, system_services=services, creating=dict(creating))
 
     def _describe_pods(
         self, pods: list[PodName], grid: Grid, steps: slice
@@ -192,7 +223,7 @@ class NodeDetailReader:
                 totals[pod] = np.where(total > 0, total, no_limit)
         return totals
 
-    def _read_requests(self, node: str, pods: Collection[PodName], grid: Grid) -> dict[PodSeries, _ByPod]:
+    def _read_requests(self, node: str, pods: Collection[PodName], grid: Grid) -> dict[PodKey, _ByPod]:
         """Read the successful requests, and then all requests, from the metrics that the windows use."""
         cluster = self._cluster
         sources = self._latency_sources
@@ -204,7 +235,7 @@ class NodeDetailReader:
         signals = [replace(signal, family=include_failures(signal.family)) for signal in signals]
         answered = reader.read(signals, sources, with_slow_requests=False)
 
-        measured = defaultdict[PodSeries, _ByPod](dict)
+        measured = defaultdict[PodKey, _ByPod](dict)
         for pod, columns in succeeded.items():
             failed = answered.get(pod, columns)["requests"] - columns["requests"]
             measured[PodSeries.REQUESTS][pod] = columns["requests"] / grid.seconds
@@ -249,15 +280,46 @@ class _KubeletReader:
         self._scraped_since = math.inf
         self._lacks_pod_cgroups = False
 
-    def read_amounts(self) -> dict[PodSeries, _ByPod]:
-        """Read memory and sockets."""
-        measured = {series: self._read(metric) for series, metric in _AMOUNTS.items()}
-        measured[PodSeries.SOCKETS] = self._read("container_sockets")
-        return measured
+    def read_memory(self) -> dict[PodKey, _ByPod]:
+        """Read the amounts of memory."""
+        return {series: self._read(metric) for series, metric in _AMOUNTS.items()}
 
-    def read_usage(self) -> dict[PodSeries, _ByPod]:
-        """Read everything except disks and probes."""
-        measured = self.read_amounts()
+    def read_count(self, resource: CountedResource) -> _ByPod:
+        """Read `CountedResource.of_pods`."""
+        if resource.pod_usage:
+            return self._read(resource.pod_usage)
+        cluster = self._cluster
+        on_node = {location.pod for location in cluster.locations[self._node]}
+        devices = defaultdict[str, _ByPod](dict)
+        for labels, values in cluster.read_steps("{0}", resource.node_usage, grid=self._grid):
+            if (pod := pod_from_labels(labels)) and pod in on_node:
+                devices[labels.get(resource.device_label, "")][pod] = values
+        usage: _ByPod = {}
+        for of_device in devices.values():
+            for pod, values in of_device.items():
+                workload = cluster.history.find_workload(pod)
+                others = [
+                    each for other, each in of_device.items() if cluster.history.find_workload(other) != workload
+                ]
+                shared = np.where(np.isfinite(others).any(axis=0), values, np.nan)
+                usage[pod] = np.fmax(usage.get(pod, shared), shared)
+        return usage
+
+    def read_system_services(self) -> dict[PodSeries | None, dict[str, Floats]]:
+        """Return `NodeTimeline.system_services`. Many set-ups drop these series."""
+        matchers = (self._on_node, f'id=~"{_SYSTEM_SERVICE}"', 'pod=""')
+        services = defaultdict[PodSeries | None, dict[str, Floats]](dict)
+        for key, names in _SERVICE_USAGE.items():
+            for metric in names:
+                for series in self._cluster.read_period("{0}", metric, *matchers, grid=self._grid):
+                    name = series.labels["id"].rpartition("/")[2]
+                    values = self._resample(metric, series)
+                    services[key][name] = add_observed(services[key].get(name, 0 * values), values)
+        return dict(services)
+
+    def read_usage(self) -> dict[PodKey, _ByPod]:
+        """Read everything except counted resources, disks and probes."""
+        measured = self.read_memory()
         measured[PodSeries.CPU] = self._read(metrics.CPU, 'cpu=~"|total"') or self._read(metrics.CPU)
         measured[PodSeries.PEAK_MEMORY] = self._read("container_memory_max_usage_bytes", levels=(WHOLE_POD,))
         measured[PodSeries.MAJOR_FAULTS] = self._read("container_memory_failures_total", 'failure_type="pgmajfault"')
@@ -270,7 +332,7 @@ class _KubeletReader:
             measured[PodSeries.THROTTLED] = throttled
         return measured | self._read_pressure()
 
-    def read_probes(self, pods: Iterable[PodName]) -> dict[PodSeries, _ByPod]:
+    def read_probes(self, pods: Iterable[PodName]) -> dict[PodKey, _ByPod]:
         """Read the failed probes, or nothing if the server has no probes."""
         metric = metrics.PROBES
         if metric not in self._cluster.survey.series:
@@ -301,9 +363,7 @@ class _KubeletReader:
                 by_pod["/".join(pod)][container] = values
         return dict(by_pod)
 
-    def read_disks(
-        self, busy: _Disks | None, fullest: _Disks
-    ) -> tuple[dict[PodSeries, _ByPod], frozenset[PodSeries]]:
+    def read_disks(self, busy: _Disks | None, fullest: _Disks) -> tuple[dict[PodKey, _ByPod], frozenset[PodSeries]]:
         """Return the series of the disks, and `NodeTimeline.unmatched_disks`. If all were idle, `busy` is None."""
         parts = _DISK_WORK if busy else _DISK_WORK[:2]
         custom = {metric: self._read(metric) for metric in metrics.DISK if self._is_replaced(metric)}
@@ -339,7 +399,7 @@ class _KubeletReader:
         }
         return measured, frozenset(unmatched)
 
-    def _read_pressure(self) -> dict[PodSeries, _ByPod]:
+    def _read_pressure(self) -> dict[PodKey, _ByPod]:
         """Prefer the time in which all of a pod's tasks waited, because its own threads cannot cause that."""
         measured = {}
         for series, resource in _PRESSURES.items():
@@ -394,17 +454,12 @@ class _KubeletReader:
 
     def _combine(self, metric: str, samples: Iterable[Series]) -> _ByPod:
         """Add up the parts of each pod. The maximum counts a part once if it was restarted or is scraped twice."""
-        interval_s = self._cluster.survey.interval_s
         parts: dict[tuple[PodName, tuple[str, ...]], Floats] = {}
         for series in samples:
             pod = (series.labels.get("namespace", ""), series.labels.get("pod", ""))
             if pod in self._elsewhere or not all(map(is_valid_name, pod)):
                 continue
-            if metric.endswith(("_total", "_failcnt")):
-                counter = add_origin(series, self._grid, scraped_since=self._scraped_since)
-                values = interpolate_rates(counter, self._grid, find_max_gap(interval_s))
-            else:
-                values = resample_gauge(series, self._grid, interval_s)
+            values = self._resample(metric, series)
             part = tuple(series.labels.get(label, "") for label in ("container", "device", "interface", "cpu"))
             parts[pod, part] = np.fmax(parts.get((pod, part), values), values)
         add = np.fmax if "_pressure_" in metric else add_observed
@@ -412,6 +467,14 @@ class _KubeletReader:
         for (pod, _), values in parts.items():
             totals[pod] = add(totals[pod], values) if pod in totals else values
         return totals
+
+    def _resample(self, metric: str, series: Series) -> Floats:
+        """Return a counter's rate, or a gauge's value, in each step."""
+        interval_s = self._cluster.survey.interval_s
+        if metric.endswith(("_total", "_failcnt")):
+            counter = add_origin(series, self._grid, scraped_since=self._scraped_since)
+            return interpolate_rates(counter, self._grid, find_max_gap(interval_s))
+        return resample_gauge(series, self._grid, interval_s)
 
 
 class _ExporterReader:
@@ -454,13 +517,13 @@ class _ExporterReader:
         disk = partition.expand(r"\1\2") if partition else fullest
         return space, _Disks({disk}, set(self._read(RATE, "node_disk_io_time_seconds_total", PHYSICAL_DISKS)))
 
-    def read_amounts(self) -> dict[NodeSeries, Floats]:
-        """Read memory and connections."""
-        names = {
+    def read_amounts(self, counts: Iterable[CountedResource]) -> dict[NodeKey, Floats]:
+        """Read memory and some counted resources."""
+        names: dict[NodeKey, str] = {
             NodeSeries.MEMORY_TOTAL: "node_memory_MemTotal_bytes",
             NodeSeries.MEMORY_AVAILABLE: "node_memory_MemAvailable_bytes",
-            NodeSeries.CONNECTIONS: "node_nf_conntrack_entries",
         }
+        names |= {resource.used: resource.node_usage for resource in counts}
         return {series: values for series, metric in names.items() for values in self._read("{0}", metric).values()}
 
     def _read(self, template: str, metric: str, matcher: str = "") -> dict[str, Floats]:
@@ -474,6 +537,12 @@ class _ExporterReader:
         return devices
 
 
+def _list_short_counts(node_series: Mapping[NodeKey, Floats]) -> list[CountedResource]:
+    """Return the counted resources that were short at any time. The pods' usage of the others is not read."""
+    measured = [resource for resource in COUNTED_RESOURCES.values() if resource.used in node_series]
+    return [each for each in measured if (node_series[each.used] >= FULL_SHARE * node_series[each.limit]).any()]
+
+
 def _name_disk(labels: Labels) -> str:
     return labels.get("device", "").removeprefix("/dev/")
 
@@ -482,7 +551,7 @@ def _has_positive(by_pod: _ByPod) -> bool:
     return any((values > 0).any() for values in by_pod.values())
 
 
-def _stack(measured: Mapping[PodSeries, _ByPod], pods: list[PodName], grid: Grid) -> dict[PodSeries, Floats]:
+def _stack(measured: Mapping[PodKey, _ByPod], pods: list[PodName], grid: Grid) -> dict[PodKey, Floats]:
     missing = np.full(len(grid), np.nan)
     return {
         series: np.stack([by_pod.get(pod, missing) for pod in pods])

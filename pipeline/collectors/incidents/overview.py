@@ -1,6 +1,7 @@
 """Reads what is cheap to read for a whole cluster: a few series of each node, and the exits of its pods."""
 
 from collections import defaultdict
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final, NamedTuple
 
@@ -13,7 +14,17 @@ from pipeline.collectors.windows.collector import PodLocation
 from pipeline.collectors.windows.counters import LATE_S, Floats, Grid
 from pipeline.collectors.windows.survey import CPU, NODE_CPU
 from pipeline.collectors.workloads import PodName
-from pipeline.node_timeline import NodeSeries, NodeTimeline, PodExit, ReportedStatus, TimelinePod
+from pipeline.counted_resources import COUNTED_RESOURCES, CountedResource
+from pipeline.node_timeline import (
+    LOOP_GAP_S,
+    SETTLED_S,
+    NodeKey,
+    NodeSeries,
+    NodeTimeline,
+    PodExit,
+    ReportedStatus,
+    TimelinePod,
+)
 
 PHYSICAL_DISKS: Final = f'device!~"{VIRTUAL_BLOCK_DEVICES}"'
 RATE: Final = f"irate({{0}}[{LOOKBACK_S}s])"
@@ -44,7 +55,6 @@ _CAPACITIES: Final = (
     _NodeQuery(NodeSeries.MEMORY_TOTAL, "node_memory_MemTotal_bytes"),
     _NodeQuery(NodeSeries.MEMORY_TOTAL, "machine_memory_bytes"),
     _NodeQuery(NodeSeries.MEMORY_TOTAL, "kube_node_status_capacity", 'resource="memory"'),
-    _NodeQuery(NodeSeries.CONNECTION_LIMIT, "node_nf_conntrack_entries_limit"),
 )
 _MEASUREMENTS: Final = (
     _NodeQuery(NodeSeries.CPU_BUSY, NODE_CPU, 'mode=~"idle|iowait"', _NOT_IDLE),
@@ -54,7 +64,6 @@ _MEASUREMENTS: Final = (
     _NodeQuery(
         NodeSeries.DISK_QUEUE, "node_disk_io_time_weighted_seconds_total", PHYSICAL_DISKS, f"{_HIGHEST_RATE} > 1"
     ),
-    _NodeQuery(NodeSeries.CONNECTIONS, "node_nf_conntrack_entries"),
     _NodeQuery(NodeSeries.MEMORY_PRESSURE, _CONDITION, 'condition="MemoryPressure",status="true"', f"{_GAUGE} > 0"),
     _NodeQuery(NodeSeries.DISK_PRESSURE, _CONDITION, 'condition="DiskPressure",status="true"', f"{_GAUGE} > 0"),
     _NodeQuery(NodeSeries.READY, _CONDITION, 'condition="Ready",status="true"'),
@@ -81,7 +90,7 @@ def read_overview(cluster: ClusterSeries) -> ClusterOverview:
     """Read all nodes that ran pods. Raises `SourceError` if a query fails."""
     grid = cluster.grid
     overview = ClusterOverview()
-    measured: dict[str, dict[NodeSeries, Floats]] = {node: {} for node in cluster.locations}
+    measured: dict[str, dict[NodeKey, Floats]] = {node: {} for node in cluster.locations}
 
     def read(query: _NodeQuery, steps: Grid) -> dict[str, Floats]:
         lacking = {node for node, series in measured.items() if query.series not in series}
@@ -111,16 +120,72 @@ def read_overview(cluster: ClusterSeries) -> ClusterOverview:
         for node, totals in read(query, grid).items():
             first_step = _find_first_step(measured[node], grid)
             measured[node][query.series] = count_events(totals, first_step + LATE_S // grid.seconds)
+    for resource in COUNTED_RESOURCES.values():
+        for node, series in _read_counts(cluster, resource, coarse).items():
+            measured[node] |= series
 
     exits = _assign_exits(cluster)
+    first_restarts = _list_first_restarts(cluster, exits)
     for node, locations in cluster.locations.items():
         names = sorted({location.pod for location in locations})
         pods = [TimelinePod("/".join(pod), cluster.history.find_workload(pod)) for pod in names]
         overview.timelines[node] = NodeTimeline(
-            node, grid.start, grid.seconds, len(grid), pods, node_series=measured[node], exits=exits[node]
+            node,
+            grid.start,
+            grid.seconds,
+            len(grid),
+            pods,
+            node_series=measured[node],
+            exits=exits[node],
+            first_restarts=first_restarts,
         )
     overview.timelines = _add_restarts_elsewhere(overview.timelines)
     return overview
+
+
+def _read_counts(cluster: ClusterSeries, resource: CountedResource, coarse: Grid) -> dict[str, dict[NodeKey, Floats]]:
+    """Return the usage and the limit of each node that reports both. Of several devices, the fullest counts."""
+    grid = cluster.grid
+    labels = ", ".join(filter(None, ("{by}", resource.node_label)))
+
+    def read(metric: str, aggregation: str, steps: Grid) -> dict[str, Floats]:
+        result = cluster.read_steps(f"{aggregation} by ({labels}) ({{0}})", metric, grid=steps)
+        combine = np.fmax if aggregation == "max" else np.fmin
+        by_node: dict[str, Floats] = {}
+        for series_labels, values in result:
+            node = cluster.find_node(series_labels) or series_labels.get(resource.node_label, "")
+            if node in cluster.locations:
+                by_node[node] = combine(by_node.get(node, values), values)
+        return by_node
+
+    used = read(resource.node_usage, "max", grid)
+    limits = defaultdict[str, list[Floats]](list)
+    for metric in resource.node_limits if used else ():
+        for node, values in read(metric, "max", coarse).items():
+            if (values > 0).any():
+                limits[node].append(_spread_capacity(values, coarse, grid))
+    if used and resource.node_free:
+        for node, free in read(resource.node_free, "min", grid).items():
+            limits[node].append(used.get(node, np.nan) + free)
+    nodes = used.keys() & limits.keys()
+    return {node: {resource.used: used[node], resource.limit: np.fmin.reduce(limits[node])} for node in nodes}
+
+
+def _list_first_restarts(cluster: ClusterSeries, exits: Mapping[str, Sequence[PodExit]]) -> list[tuple[float, str]]:
+    """Return `NodeTimeline.first_restarts`."""
+    restarts = []
+    for node, of_node in exits.items():
+        pods = {"/".join(location.pod): location for location in cluster.locations.get(node, ())}
+        last_exits: dict[str, float] = {}
+        for pod_exit in sorted(of_node, key=lambda each: each.at):
+            is_repeat = pod_exit.at - last_exits.get(pod_exit.pod, -np.inf) <= LOOP_GAP_S
+            last_exits[pod_exit.pod] = pod_exit.at
+            location = pods.get(pod_exit.pod)
+            if pod_exit.status is not ReportedStatus.RESTARTED or is_repeat or location is None:
+                continue
+            if location.times.min() <= pod_exit.at - SETTLED_S:
+                restarts.append((pod_exit.at, cluster.history.find_workload(location.pod)))
+    return sorted(restarts)
 
 
 def _add_restarts_elsewhere(timelines: dict[str, NodeTimeline]) -> dict[str, NodeTimeline]:
@@ -148,7 +213,7 @@ def count_events(totals: Floats, scraped_by: int) -> Floats:
     return events
 
 
-def _find_first_step(measured: dict[NodeSeries, Floats], grid: Grid) -> int:
+def _find_first_step(measured: dict[NodeKey, Floats], grid: Grid) -> int:
     """Return the first step at which the node was scraped."""
     series = [measured[query.series] for query in _MEASUREMENTS if query.series in measured]
     return min((int(np.isfinite(values).argmax()) for values in series), default=len(grid))

@@ -65,7 +65,7 @@ _PODS_PER_QUERY: Final = 30
 #: Kinds by the ``workload_type`` of the recording rule.
 _KINDS: Final = {
     kind.lower(): kind for kind in ("Deployment", "StatefulSet", "DaemonSet", "ReplicaSet", "Job", "CronJob")
-} | {"barepod": "", "staticpod": ""}
+} | {"barepod": "", "staticpod": "Node"}
 
 
 #: The metadata of a short-lived pod may be scraped this many seconds before or after its usage.
@@ -193,9 +193,11 @@ class PodHistory:
                 return name_unidentified(namespace)
             if workload is None and guess not in self._known.objects.selectors:
                 self.guessed.add(pod)
-                if owner := self._owners_of_guesses.get(guess.key):
-                    return owner
             workload = guess
+        # A run that is gone has no labels, but the known runs that are named like it have.
+        is_gone = current is None and workload not in self._known.objects.selectors
+        if is_gone and (owner := self._owners_of_guesses.get(workload.key)):
+            return owner
         self.workloads[workload.key] = workload
         return workload.key
 

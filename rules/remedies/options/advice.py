@@ -4,8 +4,17 @@ from collections.abc import Sequence
 from typing import Final
 
 from featurestore.records.finding_parts import ActionKind, Cause
-from featurestore.records.findings import Finding, NodeFinding, OvercommittedNode
+from featurestore.records.findings import (
+    Finding,
+    NodeFinding,
+    OvercommittedNode,
+    OwnMemory,
+    UnknownCause,
+    WorkOutsidePods,
+)
 from featurestore.records.incidents import ResourceKind, SharedResource
+from featurestore.records.shortage_wording import SHORTAGE_WORDING
+from pipeline.formats import format_bytes
 from rules.remedies.options import drain_node
 from rules.remedies.state import Draft, Option, PlanState, join_names, list_victims
 
@@ -53,6 +62,10 @@ _ADVICE: Final = {
 def propose(state: PlanState, findings: Sequence[Finding]) -> Option:
     """Return an option without changes, which is always possible."""
     worst = findings[0]
+    if isinstance(worst, WorkOutsidePods | UnknownCause):
+        return _advise_examination(state, worst, [each for each in findings if isinstance(each, NodeFinding)])
+    if isinstance(worst, OwnMemory):
+        return _advise_memory_request(state, worst)
     if isinstance(worst, OvercommittedNode) and worst.is_joint_start and worst.kind is ResourceKind.COMPUTE:
         starters = [member.workload for member in worst.crowd if not state.is_foreign(member.workload)]
         if starters:
@@ -73,3 +86,36 @@ def propose(state: PlanState, findings: Sequence[Finding]) -> Option:
     nodes = join_names(subject.node for subject in subjects)
     title = title.format(victims=victims, nodes=nodes, aggressor=subjects[0].aggressor)
     return Option(kind, title, Draft(state), dict.fromkeys(subjects, 1.0), is_predicted=False, reason=reason)
+
+
+def _advise_examination(
+    state: PlanState, worst: WorkOutsidePods | UnknownCause, findings: Sequence[NodeFinding]
+) -> Option:
+    """Name the next thing to look at. No pod is proven guilty, so nothing is changed."""
+    findings = [finding for finding in findings if finding.resource == worst.resource]
+    nodes = join_names(sorted(finding.node for finding in findings))
+    suspects = join_names([name for name in worst.suspects if not state.is_foreign(name)])
+    wording = SHORTAGE_WORDING.get(worst.resource)
+    reason = f"{worst.detail[:1].upper()}{worst.detail[1:]}."
+    if wording:
+        reason = f"{worst.node} {wording.shortage}. {reason}"
+    if state.team:
+        title = f"Ask the platform team to examine {nodes}."
+    elif isinstance(worst, WorkOutsidePods) and suspects:
+        title = f"Make the image of {suspects} smaller, limit parallel image pulls, or give {nodes} faster disks."
+    elif wording:
+        title = f"Find what takes the {SharedResource(worst.resource).label} on {nodes}. {wording.next_step}"
+    else:
+        title = f"Compare the logs of {join_names(sorted(list_victims(findings)))} from just before they exited."
+    shares = {finding.subject: 1.0 for finding in findings}
+    return Option(ActionKind.EXAMINE_NODE, title, Draft(state), shares, is_predicted=False, reason=reason)
+
+
+def _advise_memory_request(state: PlanState, finding: OwnMemory) -> Option:
+    """Give no command, because the pod died before it showed how much it needs."""
+    usage = finding.usage
+    assert usage is not None and usage.after is not None
+    peak = format_bytes(usage.after / usage.pods)
+    title = f"Raise the memory request of {finding.victim} to more than {peak}, or find out why it grows."
+    reason = "It needs more memory than its node has left, and the scheduler counts only its request."
+    return Option(ActionKind.RAISE_REQUEST, title, Draft(state), {finding.subject: 1.0}, False, reason=reason)

@@ -1,5 +1,6 @@
 """Drain a slow node or, if some of its pods must stay, move only its victims."""
 
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
 from datetime import timedelta
@@ -32,15 +33,35 @@ def propose(state: PlanState, findings: Sequence[SlowNode]) -> Option:
     short_for = sum((end - start for start, end in finding.periods), timedelta(0))
     if finding.slowdown is None and short_for < _MIN_SHORTAGE:
         raise Blocked("the node ran short only briefly")
+    if finding.suspects:
+        raise Blocked("its pods may exhaust the burst credits of the next node too")
     if not state.cluster.is_known:
         raise Blocked("the Kubernetes API was not read, so disruption budgets and free room are unknown")
     draft = Draft(_cordon(state, node))
     try:
         draft = _drain(draft, node, LabelSelector())
     except Blocked as reason:
-        return _move_victims(draft, finding, str(reason))
-    shares = {finding.subject: 1.0}
-    return Option(ActionKind.DRAIN_NODE, f"Drain or replace {node}.", draft, shares, cost=_COST, reason=REASON)
+        option = _move_victims(draft, finding, str(reason))
+    else:
+        title = f"Drain or replace {node}."
+        option = Option(ActionKind.DRAIN_NODE, title, draft, {finding.subject: 1.0}, cost=_COST, reason=REASON)
+    _check_destinations(state, option.draft.state.cluster, finding)
+    return option
+
+
+def _check_destinations(state: PlanState, after: Cluster, finding: SlowNode) -> None:
+    """A drain helps only if most of the pods land on nodes that are clearly less slow."""
+
+    def measure_slowdown(each: SlowNode) -> float:
+        return each.slowdown or each.harm.slowdown or 0.0
+
+    others = [each for each in state.findings.other_causes if isinstance(each, SlowNode) and each.needs_action]
+    as_slow = {each.node for each in others if measure_slowdown(each) >= measure_slowdown(finding) / 2}
+    arrivals = Counter[str]()
+    for workload in state.cluster.state.pods:
+        arrivals += Counter(after.nodes_of(workload)) - Counter(state.cluster.nodes_of(workload))
+    if 2 * sum(arrivals[node] for node in as_slow) > arrivals.total():
+        raise Blocked("the nodes that would take its pods are as slow")
 
 
 def _move_victims(draft: Draft, finding: SlowNode, obstacle: str) -> Option:

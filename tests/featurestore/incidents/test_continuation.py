@@ -11,7 +11,7 @@ from featurestore.incidents.continuation import continue_incidents
 from featurestore.incidents.occurrences import update_occurrences
 from featurestore.incidents.procedure import find_incidents
 from featurestore.records.incidents import Incident
-from pipeline.node_timeline import NodeSeries as N
+from pipeline.counted_resources import CONNTRACK
 from pipeline.node_timeline import NodeTimeline, PodResize, ReportedStatus
 from pipeline.node_timeline import PodSeries as P
 from tests.support.incident_nodes import GIB, START, SketchedNode
@@ -33,9 +33,9 @@ def sketch(resource: str) -> SketchedNode:
         hog[P.CPU][OUTAGE] = 7.7
         web[P.CPU_WAIT][OUTAGE] = 0.4
     elif resource == "conntrack":
-        hog[P.SOCKETS] = np.full(node.n_steps, 10.0)
-        hog[P.SOCKETS][OUTAGE] = 99_000
-        node.series[N.CONNECTIONS][OUTAGE] = 100_000
+        hog[CONNTRACK.of_pods] = np.full(node.n_steps, 10.0)
+        hog[CONNTRACK.of_pods][OUTAGE] = 99_000
+        node.series[CONNTRACK.used][OUTAGE] = 100_000
     else:
         hog[P.RSS][OUTAGE] = 30.5 * GIB
         web[P.CACHE][:] = 2 * GIB

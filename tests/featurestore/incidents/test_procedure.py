@@ -8,6 +8,7 @@ import pytest
 
 from featurestore.incidents.occurrences import join_crash_loops
 from featurestore.incidents.procedure import find_incidents
+from pipeline.counted_resources import CONNTRACK
 from pipeline.node_timeline import NodeSeries as N
 from pipeline.node_timeline import PodSeries as P
 from pipeline.node_timeline import ReportedStatus
@@ -362,7 +363,7 @@ def test_earlier_crashes_do_not_hide_the_culprit_of_an_eviction() -> None:
     assert tell(node) == ["None own web:restart", "memory neighbour hog web:eviction"]
 
 
-@pytest.mark.parametrize("missing", [(), (N.CONNECTIONS,)])
+@pytest.mark.parametrize("missing", [(), (CONNTRACK.used,)])
 def test_failed_probes_name_the_shortage_that_could_not_be_seen(missing: tuple[N, ...]) -> None:
     node, web, _, _ = sketch()
     web[P.FAILED_LIVENESS][80:83] = 0.1
@@ -498,7 +499,7 @@ def test_a_burst_after_unexplained_errors_is_neither_blamed_nor_cleared(has_witn
     node = SketchedNode(n_steps=240)
     hog = node.add("a/deployment/hog")
     web = node.add("b/deployment/web")
-    node.series[N.CONNECTIONS][194:199] = 1e5
+    node.series[CONNTRACK.used][194:199] = 1e5
     hog[P.FAILED_REQUESTS][194:199] = 10
     web[P.FAILED_REQUESTS][194:199] = 10 * has_witness
     hog[P.CPU][200:220] = 7.4

@@ -15,18 +15,18 @@ from pipeline.node_timeline import TimelinePod
 
 
 def weigh_growth(
-    episode: Episode, victims: Sequence[PodHarm], growers: Sequence[IncidentConsumer]
+    episode: Episode, victims: Sequence[PodHarm], consumers: Sequence[IncidentConsumer]
 ) -> dict[str, float]:
-    """Divide the growers' shares again, by the CPU time that each can win against the median victim.
+    """Divide the consumers' shares again, by the CPU time that each can win against the median victim.
 
     The sum stays the same, so a pod of low weight keeps its share if no other grew.
     """
-    shares = np.array([grower.share for grower in growers])
-    if growers and episode.resource.name is SharedResource.CPU:
+    shares = np.array([consumer.share for consumer in consumers])
+    if consumers and episode.resource.name is SharedResource.CPU:
         hurt = [episode.timeline.pods[harm.row] for harm in victims]
-        won = shares * [_measure_priority(episode, hurt, grower.workload) for grower in growers]
+        won = shares * [_measure_priority(episode, hurt, consumer.workload) for consumer in consumers]
         shares = won * (shares.sum() / won.sum())
-    return {grower.workload: float(share) for grower, share in zip(growers, shares, strict=True)}
+    return {consumer.workload: float(share) for consumer, share in zip(consumers, shares, strict=True)}
 
 
 def sum_weights(episode: Episode, workload: str) -> float:
