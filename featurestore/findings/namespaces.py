@@ -367,6 +367,7 @@ class _TeamView:
         elif isinstance(finding, NodeFinding):
             fields["detail"] = finding.detail
         if isinstance(finding, NodeFinding) and "victim" not in own_roles:
+            fields["slowdown"] = None  # It is a mean over foreign victims too.
             fields["incidents"] = [name for name in finding.incidents if name in self._incidents]
             injuries = [victim for name in fields["incidents"] for victim in self._incidents[name].victims]
             fields["disruptions"] = count_disruptions(victim for victim in injuries if self._owns(victim.workload))

@@ -16,6 +16,7 @@ from featurestore.records.findings import (
     Findings,
     NoisyNeighbour,
 )
+from featurestore.records.incidents import HarmKind, Incident, IncidentCause, IncidentVictim, SharedResource
 from rules.remedies.model.cluster import Cluster
 from tests.support.assessments import complete_findings, measure
 from tests.support.history import BEGIN
@@ -117,3 +118,18 @@ def test_one_pod_with_a_tight_limit_does_not_limit_its_workload(limit: float, ex
     finding = replace(FINDING, settings={"aggressor_request": 1.0})
     change = find_settings_change(finding, Course(last_clear_harm=BEGIN), history)
     assert change.settings["aggressor_limit"] == expected
+
+
+def test_the_latency_before_a_fix_includes_its_incidents() -> None:
+    # So many requests outweigh those of the windows.
+    injury = IncidentVictim(workload=CART, harm=[HarmKind.LATENCY], latency_s=(0.02, 0.5), slow_requests=1e12)
+    start = BEGIN + timedelta(hours=1)
+    times = {"start": start, "end": start, "last_seen": start}
+    incident = Incident(
+        node="n1", resource=SharedResource.CPU, cause=IncidentCause.NEIGHBOUR, reason="", victims=[injury], **times
+    )
+    findings = replace(FINDINGS, findings=[replace(FINDING, incidents=[incident.id])], incidents=[incident])
+    before = measure(findings, simulate_windows(6))
+    windows = pa.Table.from_pandas(later(0.0), preserve_index=False)
+    [outcome] = complete_findings(before, windows, baseline=before).baseline.outcomes
+    assert outcome.receipt.before.latency_s == pytest.approx(0.5, rel=1e-3)

@@ -490,7 +490,7 @@ def test_later_kills_of_other_workloads_do_not_move_the_peak() -> None:
         small = node.add(f"b/deployment/small{step}", is_service=False)
         small[P.RSS][:] = 2**20
         node.end(small, step)
-    assert "memory neighbour hog web:oom_kill" in tell(node)
+    assert tell(node)[0].startswith("memory neighbour hog web:oom_kill")
 
 
 @pytest.mark.parametrize("has_witness", [False, True])

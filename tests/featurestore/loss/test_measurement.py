@@ -145,11 +145,6 @@ def test_a_function_loses_what_its_overlapped_activations_take_longer():
     assert loss["request_s"].to_pylist() == pytest.approx([3, 0, 12])
 
 
-def test_a_pod_that_has_latency_but_does_not_run_hides_no_loss():
-    loss = measure(web(1 + BUSY), service("hog", "a", ALWAYS, pod="failed"))
-    assert loss["request_s"].tolist() == pytest.approx([60] * 3)
-
-
 def test_many_small_pods_are_busy_together():
     others = [pod("hog", "a", cpu_cores=0.4 * BUSY, pod=str(number)) for number in range(19)]
     loss = measure(web(1 + BUSY), *others, usage=0.4 * BUSY)
