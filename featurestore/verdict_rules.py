@@ -8,6 +8,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from functools import reduce
+from itertools import permutations
 from operator import or_
 from typing import Final
 
@@ -64,6 +65,7 @@ class PairChecks:
         has_returned: It explains another one that began after the first had ended.
         was_brief: Its only incident was a brief shortage of CPU, without kills or errors.
         was_in_crowd: It was one of the workloads that filled the node in an incident of the victim.
+        are_equals: The victim was one of them too.
         is_suspect: It grew during an incident that has no culprit.
         coincided: The same, but only the time links the harm to the shortage.
         met_unexplained: The two shared a node during an incident that no usage explains.
@@ -108,6 +110,7 @@ class PairChecks:
     has_returned: Flags = np.False_
     was_brief: Flags = np.False_
     was_in_crowd: Flags = np.False_
+    are_equals: Flags = np.False_
     is_suspect: Flags = np.False_
     coincided: Flags = np.False_
     met_unexplained: Flags = np.False_
@@ -119,6 +122,7 @@ INCIDENT_CHECKS: Final = (
     "has_returned",
     "was_brief",
     "was_in_crowd",
+    "are_equals",
     "is_suspect",
     "coincided",
     "met_unexplained",
@@ -174,13 +178,14 @@ def decide(pairs: PairChecks) -> list[Reason]:
         Reason.IDLE_CPUS: is_likely & pairs.had_idle_cpus,
         Reason.EXCLUSIVE_CPUS: adds_waiting & pairs.may_be_pinned,
     }
+    # A share of the load is computed, not observed, so it cannot single out one of the workloads that filled a node.
     slowdowns = {
-        Reason.SHARE_OF_WAIT: adds_waiting & pairs.is_steady,
-        Reason.WAIT_RISES: adds_waiting,
+        Reason.SHARE_OF_WAIT: adds_waiting & pairs.is_steady & ~pairs.are_equals,
+        Reason.WAIT_RISES: adds_waiting & ~pairs.is_steady,
         Reason.CLEAR_EFFECT: has_clear_effect,
         Reason.LEVELS_AGREE: is_shown_twice,
         Reason.MANY_NODES: is_shown_by_nodes,
-        Reason.HEAVY_LOAD: pairs.adds_heavy_load,
+        Reason.HEAVY_LOAD: pairs.adds_heavy_load & ~pairs.are_equals,
     }
     is_doubtful = reduce(or_, doubts.values())
     has_slowdown = reduce(or_, slowdowns.values()) & ~is_doubtful
@@ -287,6 +292,7 @@ def check_incidents(incidents: Sequence[Incident]) -> dict[str, set[tuple[str, s
             serious.add(pair)
     checks["was_brief"] = checks["is_culprit"] - serious
     for incident in incidents:
+        checks["are_equals"].update(permutations((member.workload for member in incident.crowd), 2))
         suspicion = "coincided" if incident.may_be_coincidence else "is_suspect"
         for victim in incident.victims:
             checks[suspicion].update((victim.workload, suspect.workload) for suspect in incident.suspects)

@@ -31,7 +31,7 @@ class CountedResource:
         blind_spot: The usage by pods that `pod_usage` misses. Without one, the rest is work outside pods.
         related_usage: What makes a pod a suspect if `pod_usage` does not explain a shortage.
         hint: The evidence against a suspect whose usage is not known, as a phrase after its name.
-        ends_processes: Whether programs crash if they cannot get any.
+        ends_processes: Whether programs crash if they cannot get any, instead of becoming slow.
         shortage: What happened, as a phrase after the node's name.
         next_step: What to do if no culprit can be named.
         advice: What helps besides separating the pods. ``{}`` stands for the culprit.

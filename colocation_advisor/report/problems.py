@@ -9,6 +9,8 @@ from collections.abc import Iterable, Sequence
 from datetime import datetime
 from typing import Final
 
+from msgspec.structs import replace
+
 from colocation_advisor.report import wording
 from colocation_advisor.report.blocks import Item, Problem
 from colocation_advisor.report.times import format_time
@@ -31,6 +33,7 @@ from featurestore.records.findings import (
     UnknownCause,
     WorkOutsidePods,
 )
+from featurestore.records.hourly_loss import EVENTS
 from featurestore.records.incidents import SharedResource
 from featurestore.records.shortage_wording import SHORTAGE_WORDING
 from featurestore.records.verdicts import Reason
@@ -69,10 +72,7 @@ def build_problems(findings: Findings, names: Names, selected: Iterable[Finding]
     lasting = {each.id for each in unfinished if each.last_seen >= (findings.until or each.last_seen)}
     problems = []
     for worst, *others in groups.values():
-        nodes = [each.node for each in (worst, *others) if isinstance(each, NodeFinding)]
-        sentence = _tell_finding(worst, names, nodes)
-        if victims := {name for finding in others for name in finding.victims}.difference(worst.victims):
-            sentence += f"; {wording.count_noun(len(victims), 'more victim')}"
+        sentence = _tell_problem(worst, others, names)
         status = _describe_status(worst, findings.until, is_lasting=not lasting.isdisjoint(worst.incidents))
         status += _describe_later_harm(worst, others, findings.until)
         if until := accepted.get(worst.subject):
@@ -92,19 +92,34 @@ def _identify_problem(finding: Finding) -> str:
     return finding.subject.aggressor or finding.id
 
 
+def _tell_problem(worst: Finding, others: Sequence[Finding], names: Names) -> str:
+    """Tell the worst finding. That of a node stands for all nodes, with their victims and their counted losses."""
+    victims = {name for finding in others for name in finding.victims}.difference(worst.victims)
+    if not others:
+        return _tell_finding(worst, names, ())
+    if not isinstance(worst, NodeFinding):
+        more = f"; {wording.count_noun(len(victims), 'more victim')}" if victims else ""
+        return _tell_finding(worst, names, ()) + more
+    group = [worst, *others]
+    counts = {name: sum(getattr(finding.harm, name) or 0.0 for finding in group) for name in EVENTS}
+    whole = replace(worst, victims=[*worst.victims, *sorted(victims)], harm=replace(worst.harm, **counts))
+    return _tell_finding(whole, names, [finding.subject.node for finding in group])
+
+
 def _tell_finding(finding: Finding, names: Names, nodes: Sequence[str]) -> str:
     victims = wording.join_workloads(finding.victims, names, 1)
     harm = finding.harm
     effect = describe_effect(finding)
     verb = "harmed" if harm.is_disruptive or finding.disruptions else "slowed down"
+    was = "was" if len(finding.victims) == 1 else "were"
     if isinstance(finding, SlowReplica):
         return f"{victims} was slower on {wording.join_names(finding.node.split(', '), 2)} than elsewhere: {effect}"
     if isinstance(finding, OwnMemory):
         return f"{victims} outgrew its memory request until its node was full: {effect}"
     if isinstance(finding, UnknownCause):
-        return f"{victims} was {verb} {_describe_unknown(finding, nodes, names)}: {effect}"
+        return f"{victims} {was} {verb} {_describe_unknown(finding, nodes, names)}: {effect}"
     if not isinstance(finding, NoisyNeighbour):
-        return f"{victims} was {verb} by {name_cause(finding, names, nodes)}: {effect}"
+        return f"{victims} {was} {verb} by {name_cause(finding, names, nodes)}: {effect}"
     aggressor = names[finding.aggressor].replace(FOREIGN_WORKLOAD, wording.capitalize(FOREIGN_WORKLOAD))
     resource = _name_resource(finding)
     if resource and (harm.kills or harm.evictions or harm.node_losses or harm.restarts):
@@ -121,7 +136,7 @@ def _tell_finding(finding: Finding, names: Names, nodes: Sequence[str]) -> str:
 
 
 def _describe_unknown(finding: UnknownCause, nodes: Sequence[str], names: Names) -> str:
-    place = wording.join_names(sorted(nodes), 2)
+    place = wording.join_names(sorted(nodes) or [finding.node], 3)
     text = f"on {place} for an unknown reason"
     if finding.resource:
         text = f"while {place} {SHORTAGE_WORDING[finding.resource].shortage}, and the cause is unknown"
@@ -148,7 +163,7 @@ def name_cause(finding: Finding, names: Names, nodes: Sequence[str] = ()) -> str
     if isinstance(finding, WorkOutsidePods):
         cause += f" that took the {_name_resource(finding)}"
     if isinstance(finding, NodeFinding):
-        return f"{cause} ({wording.join_names(sorted(nodes) or finding.node.split(', '), 2)})"
+        return f"{cause} ({wording.join_names(sorted(nodes) or finding.node.split(', '), 3)})"
     return cause
 
 

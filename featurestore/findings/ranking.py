@@ -77,6 +77,7 @@ _KINDS: Final = (
     "job",
     "replicaset",
     "pod",
+    "staticpod",
     "service",
     "rollout",
 )

@@ -4,9 +4,11 @@ Full memory alone is normal. It is a shortage only when the kernel or the kubele
 that a pod needs, by a kill, or by an eviction. The samples usually miss the peak.
 """
 
+from bisect import bisect_left
 from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
+from operator import attrgetter
 from typing import Final
 
 import numpy as np
@@ -173,7 +175,7 @@ def find_memory_shortage(timeline: NodeTimeline, casualties: Sequence[Casualty])
     unproven: dict[int, float] = {}
     for position, casualty in enumerate(exits):
         nearby = exits[max(position - len(timeline.pods), 0) : position + len(timeline.pods)]
-        steps = _select_lead_up(timeline, casualty, nearby)
+        steps = select_lead_up(timeline, casualty, exits)
         level = float(highest(fullness[steps]))
         steepest_rise = np.fmax(highest(np.diff(unreclaimable[steps])), 0)
         others_starved = np.delete(is_starved[:, steps], casualty.row, axis=0).any()
@@ -205,13 +207,17 @@ def find_memory_shortage(timeline: NodeTimeline, casualties: Sequence[Casualty])
     return Shortage(is_short, linked, doubtful, is_starved)
 
 
-def _select_lead_up(timeline: NodeTimeline, casualty: Casualty, exits: Sequence[Casualty]) -> slice:
-    """Return the steps that led to an exit. They begin after an earlier exit has freed memory and samples show it."""
+def select_lead_up(timeline: NodeTimeline, casualty: Casualty, exits: Sequence[Casualty]) -> slice:
+    """Return the steps that led to an exit, given all exits in time order.
+
+    If an earlier exit has freed memory, they begin when the samples show that.
+    """
     steps = timeline.around(casualty.at, SKEW_S, timeline.step_s)
     lag_s = max(SKEW_S / 2, _LAG_STEPS * timeline.step_s)
-    earlier = [each.at for each in exits if each.row != casualty.row and each.at + lag_s < casualty.at - lag_s / 2]
-    first = timeline.find_step(max(earlier, default=timeline.start - lag_s) + lag_s)
-    return slice(max(steps.start, first), steps.stop)
+    n_earlier = bisect_left(exits, casualty.at - lag_s, key=attrgetter("at"))
+    if not n_earlier or exits[n_earlier - 1].row == casualty.row:
+        return steps
+    return slice(max(steps.start, timeline.find_step(exits[n_earlier - 1].at + lag_s)), steps.stop)
 
 
 def is_fresh_kill(timeline: NodeTimeline, casualty: Casualty) -> bool:

@@ -34,6 +34,7 @@ class ResourceModel:
         is_amount: Whether usage builds up, like memory. Otherwise it is a rate.
         is_cumulative: Whether `usage` is only what was added since the start of the timeline.
         is_reserved: Whether a pod takes an amount at its start, for which the scheduler counts its request.
+        can_delay: Whether its lack can slow a pod down. Otherwise, the pod only fails.
         is_per_device: Whether only the usage of whole devices is known, and not that of the pods that share one.
         of_services: The key of the system services' usage in `NodeTimeline.system_services`.
         on_disk: The series behind `usage`, if it depends on the name of a disk.
@@ -55,6 +56,7 @@ class ResourceModel:
     is_amount: bool = False
     is_cumulative: bool = False
     is_reserved: bool = False
+    can_delay: bool = True
     is_per_device: bool = False
     of_services: PodSeries | None = None
     on_disk: PodSeries | None = None
@@ -79,6 +81,7 @@ def _model_counted(resource: CountedResource) -> ResourceModel:
         name=SharedResource(resource.name),
         find_shortage=partial(shortages.find_count_shortage, resource),
         usage=itemgetter(resource.of_pods) if resource.pod_usage else measure_nothing,
+        can_delay=not resource.ends_processes,
         is_per_device=not resource.pod_usage,
         total=itemgetter(resource.used),
         capacity=itemgetter(resource.limit),

@@ -24,6 +24,7 @@ CASES = [
     (1.0, "is_one_of_crowd", "unknown one_of_crowd"),
     (0.0, "is_one_of_crowd excludes_harm", "unknown one_of_crowd"),
     (0.0, "excludes_harm load_harms adds_heavy_load", "found heavy_load"),
+    (0.0, "excludes_harm load_harms adds_heavy_load are_equals", "unknown adds_load"),
     (0.0, "adds_heavy_load is_one_of_crowd", "unknown one_of_crowd"),
     (0.0, "excludes_harm load_harms adds_untested_load", "unknown untested_load"),
     (0.899, "", "suspected likely"),
@@ -72,7 +73,9 @@ def test_each_reason_has_a_case():
     of_incidents = {
         Reason.REPEATED_INCIDENTS,
         Reason.INCIDENT,
+        Reason.BRIEF_INCIDENT,
         Reason.INCIDENT_SUSPECT,
+        Reason.MEMBER_OF_CROWD,
         Reason.UNEXPLAINED_INCIDENT,
     }
     assert {expected.split()[1] for _, _, expected in CASES} == set(Reason) - of_incidents - {

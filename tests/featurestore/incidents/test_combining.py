@@ -5,6 +5,7 @@ from datetime import timedelta
 import numpy as np
 import pyarrow as pa
 import pytest
+from msgspec.structs import replace
 
 from featurestore.findings.measurements import History
 from featurestore.findings.retest import describe_finished_job
@@ -56,12 +57,20 @@ def test_loss_is_split_by_hour_and_culprit() -> None:
     assert (row["kills"], row["restarts"]) == (1, None)
 
 
+BRIEF_BURST = build_kill(start=UNTIL - 5 * MINUTE, last_seen=UNTIL, resource=SharedResource.CPU, victims=[SLOWED])
+
+
 @pytest.mark.parametrize(
     ("probability", "incidents", "reason"),
     [
         (0.01, [build_kill()], "incident"),
         (0.01, [build_kill(90), build_kill()], "repeated_incidents"),
         (0.99, [build_kill(90), build_kill()], "clear_effect"),
+        (0.01, [BRIEF_BURST], "brief_incident"),
+        (np.nan, [BRIEF_BURST], "incident"),
+        (0.6, [BRIEF_BURST], "incident"),
+        (0.01, [replace(BRIEF_BURST, start=UNTIL - HOUR)], "incident"),
+        (0.01, [build_kill(culprits=[], crowd=[IncidentConsumer(HOG, 0.2)])], "member_of_crowd"),
         (0.01, [build_kill(culprits=[], not_cleared=[HOG])], "unexplained_incident"),
         (0.01, [build_kill(culprits=[], suspects=[IncidentConsumer(HOG, 1)])], "incident_suspect"),
     ],
@@ -82,6 +91,7 @@ def test_an_incident_claims_the_windows_that_it_overlaps(resource: SharedResourc
     ]
     incident = build_kill(-1, last_seen=UNTIL + 2.5 * MINUTE, resource=resource, victims=[SLOWED])
     marked = mark_windows(pa.Table.from_pylist(rows), list_claims([incident], Period(UNTIL, UNTIL + HOUR)))
+    of_node |= Claim.INCIDENT
     of_victim = Claim.EXPLAINED | Claim.REQUEST_TIME | of_node
     assert marked["claim"].to_pylist() == [0, of_victim, of_victim, 0, 0, of_node, of_node, 0, 0, 0, 0, 0]
 

@@ -120,7 +120,7 @@ def test_a_request_after_the_kill_does_not_cover_the_burst() -> None:
 
 
 @pytest.mark.parametrize("request_gib", [0.5, 22])
-def test_a_pod_that_has_left_is_not_charged_for_its_claim(request_gib: float) -> None:
+def test_a_pod_that_has_left_is_not_charged_for_its_former_memory(request_gib: float) -> None:
     node, web, hog, big = sketch(n_steps=240)
     hog.record = hog.record._replace(memory_request=request_gib * GIB)
     big.record = big.record._replace(memory_request=10 * GIB)
@@ -146,7 +146,7 @@ def test_a_reserved_burst_excuses_no_other_burst() -> None:
 
 
 @pytest.mark.parametrize("exit_step", range(184, 189))
-def test_an_expiring_claim_does_not_hide_the_peak(exit_step: int) -> None:
+def test_the_end_of_a_refill_does_not_hide_the_peak(exit_step: int) -> None:
     node, web, hog, big = sketch(n_steps=240)
     decoy = node.add("b/deployment/decoy", is_service=False)
     decoy[P.RSS][: exit_step + 1] = 25 * GIB
@@ -157,7 +157,7 @@ def test_an_expiring_claim_does_not_hide_the_peak(exit_step: int) -> None:
     assert tell(node)[-1] == "memory neighbour hog web:oom_kill"
 
 
-def test_an_expired_claim_does_not_hide_the_growth() -> None:
+def test_an_old_exit_does_not_hide_the_growth() -> None:
     node, web, hog, big = sketch(n_steps=240)
     decoy = node.add("b/deployment/decoy", is_service=False)
     decoy[P.RSS][:188] = 26 * GIB
@@ -186,7 +186,7 @@ def test_a_burst_that_killed_before_is_not_excused() -> None:
     assert tell(node) == ["memory neighbour hog web:oom_kill"] * 3
 
 
-def test_a_crash_loop_keeps_no_claim_to_memory() -> None:
+def test_a_crash_loop_does_not_retain_memory() -> None:
     node, web, hog, big = sketch(n_steps=240)
     big[P.RSS][:150] = 13 * GIB
     hog[P.RSS][:40] = 14 * GIB
@@ -290,7 +290,7 @@ def test_a_limit_whose_throttling_is_not_measured_leaves_only_a_suspect() -> Non
     assert tell(node, P.THROTTLED) == ["cpu unknown hog? web:latency+waiting"]
 
 
-def test_a_pod_that_hangs_without_waiting_restarts_by_its_own_fault() -> None:
+def test_the_restart_of_a_pod_that_hangs_without_waiting_is_not_blamed_on_a_neighbour() -> None:
     node, web, hog, _ = sketch()
     hog[P.CPU][BURST] = 7.5
     slow_down(web)
@@ -298,18 +298,7 @@ def test_a_pod_that_hangs_without_waiting_restarts_by_its_own_fault() -> None:
     node.end(web, 87, ReportedStatus.RESTARTED)
     assert tell(node) == ["cpu neighbour hog web:errors+restart+latency+waiting"]
     web[P.CPU_WAIT][85:88] = 0
-    assert tell(node) == ["cpu neighbour hog web:latency+waiting", "None own web:restart"]
-
-
-def test_work_outside_pods_is_the_nodes_unless_a_scrape_failed() -> None:
-    node, web, _, _ = sketch()
-    node.outside[P.CPU][BURST] = 7
-    slow_down(web)
-    assert tell(node) == ["cpu node web:latency+waiting"]
-    node.series[N.SCRAPED][85] = 0
-    [incident] = find_incidents(node.build())
-    assert (incident.cause, len(incident.not_cleared)) == ("unknown", 3)
-    assert "scrape" in incident.caveats[0]
+    assert tell(node) == ["cpu neighbour hog web:latency+waiting", "None unknown web:restart"]
 
 
 def test_a_disk_that_saturates_without_growth_has_lost_capacity() -> None:
@@ -350,7 +339,7 @@ def test_a_loop_of_kills_on_a_full_node_does_not_accuse_the_next_burst() -> None
     hog[P.RSS][BURST] = 14 * GIB
     for step in range(30, 120, 10):
         node.end(web, step)
-    assert tell(node) == ["memory unknown web:oom_kill", "memory own web:oom_kill"]
+    assert tell(node) == ["memory unknown web:oom_kill"] * 2
 
 
 def test_earlier_crashes_do_not_hide_the_culprit_of_an_eviction() -> None:

@@ -1,0 +1,269 @@
+"""Each cause needs its own evidence. The examples are those of ``docs/explanation/incidents.md``."""
+
+import math
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from featurestore.incidents.procedure import find_incidents
+from featurestore.records.incidents import HarmKind, Incident
+from pipeline.counted_resources import GPU_MEMORY, PROCESS_IDS
+from pipeline.node_timeline import NodeSeries as N
+from pipeline.node_timeline import PodSeries as P
+from pipeline.node_timeline import ReportedStatus
+from tests.support.incident_nodes import GIB, START, SketchedNode, SketchedPod
+
+BURST = slice(80, 90)
+WEB = "shop/deployment/web"
+HOG = "batch/deployment/hog"
+
+
+def sketch(limit: float = math.inf) -> tuple[SketchedNode, SketchedPod, SketchedPod]:
+    """Return an hour of a node with 8 cores and 32 GiB, the service web, and the pod hog."""
+    node = SketchedNode()
+    return node, node.add(WEB, limit=limit), node.add(HOG, is_service=False)
+
+
+def slow_down(pod: SketchedPod, wait: P = P.CPU_WAIT) -> None:
+    pod[P.REQUEST_TIME][BURST] *= 3
+    pod[wait][BURST] = 0.4
+
+
+def explain(node: SketchedNode, *without: P | N, **fields) -> Incident:
+    [incident] = find_incidents(replace(node.build(without), **fields))
+    return incident
+
+
+def list_suspects(incident: Incident) -> list[str]:
+    return [suspect.workload for suspect in incident.suspects]
+
+
+@pytest.mark.parametrize(
+    ("code", "cause"), [(1, "own"), (139, "own"), *((code, "unknown") for code in (0, 137, 143, math.nan))]
+)
+def test_only_an_error_code_makes_a_crash_the_pods_own(code: float, cause: str) -> None:
+    node, web, _ = sketch()
+    node.end(web, 82, ReportedStatus.RESTARTED, code)
+    incident = explain(node)
+    assert (incident.cause, incident.is_occurrence) == (cause, False)
+
+
+def test_a_crash_during_a_shortage_is_unknown_and_names_it() -> None:
+    node, web, hog = sketch()
+    hog[P.CPU][BURST] = 7.5
+    node.end(web, 82, ReportedStatus.RESTARTED, 1)
+    incident = explain(node)
+    assert (incident.cause, incident.suspects, incident.is_occurrence) == ("unknown", [], False)
+    assert "short of CPU" in incident.reason
+
+
+@pytest.mark.parametrize(("others", "is_problem"), [(1, False), (2, True)])
+def test_a_crash_is_unknown_if_workloads_on_other_nodes_exit_with_it(others: int, is_problem: bool) -> None:
+    node, web, _ = sketch()
+    node.end(web, 82, ReportedStatus.RESTARTED, 1)
+    at = node.exits[0].at
+    restarts = [(at, WEB), *((at + 10, f"ops/deployment/controller{number}") for number in range(others))]
+    incident = explain(node, first_restarts=restarts)
+    assert (incident.cause, incident.is_occurrence) == ("unknown", is_problem)
+
+
+@pytest.mark.parametrize(("limit", "cause"), [(GIB, "own"), (math.nan, "unknown")])
+def test_a_kill_on_a_node_with_free_memory_is_the_pods_own_if_its_limit_is_known(limit: float, cause: str) -> None:
+    node, web, _ = sketch(limit)
+    node.end(web, 82)
+    incident = explain(node)
+    assert (incident.cause, incident.is_occurrence) == (cause, False)
+
+
+@pytest.mark.parametrize(
+    ("status", "resource"), [(ReportedStatus.PREEMPTED, None), (ReportedStatus.OVER_STORAGE_LIMIT, "disk_space")]
+)
+def test_the_api_explains_a_removal_and_a_storage_limit(status: ReportedStatus, resource: str | None) -> None:
+    node, web, _ = sketch()
+    node.end(web, 82, status)
+    incident = explain(node)
+    assert (incident.cause, incident.resource) == ("own", resource)
+
+
+def test_a_second_kill_at_the_same_limit_is_the_pods_own_on_a_nearly_full_node() -> None:
+    node, web, hog = sketch(limit=2 * GIB)
+    web[P.PEAK_MEMORY] = np.full(120, 2.0 * GIB)
+    hog[P.RSS][60:] = 28 * GIB
+    node.end(web, 82)
+    assert explain(node).cause == "own"
+
+
+def test_a_probe_kill_belongs_to_the_shortage_in_which_the_pod_waited() -> None:
+    node, web, hog = sketch()
+    hog[P.CPU][BURST] = 7.5
+    web[P.REQUEST_TIME][BURST] *= 3
+    web[P.CPU_WAIT][BURST] = 0.15
+    web[P.FAILED_LIVENESS][85:88] = 0.1
+    node.end(web, 87, ReportedStatus.RESTARTED, 143)
+    incident = explain(node)
+    assert (incident.cause, incident.victims[0].count(HarmKind.RESTART)) == ("neighbour", 1)
+
+
+def test_a_pod_that_fills_the_node_above_its_request_is_a_problem() -> None:
+    node, _, hog = sketch()
+    hog[P.RSS][75:83] = np.linspace(2, 30.5, 8) * GIB
+    node.end(hog, 82)
+    incident = explain(node)
+    assert (incident.cause, incident.has_outgrown_node) == ("own", True)
+
+
+def test_an_evicted_pod_that_grew_less_than_the_system_is_its_victim() -> None:
+    node, web, _ = sketch()
+    web[P.RSS][76:83] = 12 * GIB
+    node.outside[P.RSS][76:83] = 18 * GIB
+    web.remove(slice(83, None))
+    node.end(web, 82, ReportedStatus.EVICTED)
+    incident = explain(node)
+    assert (incident.cause, incident.is_outside_pods, incident.victims[0].workload) == ("node", True, WEB)
+
+
+def sketch_work_outside_pods() -> SketchedNode:
+    node, web, _ = sketch()
+    node.outside[P.CPU][BURST] = 7
+    slow_down(web)
+    return node
+
+
+@pytest.mark.parametrize(("missed", "cause"), [(slice(84, 86), "node"), (slice(82, 90), "unknown")])
+def test_work_outside_pods_needs_three_scrapes_of_the_pods(missed: slice, cause: str) -> None:
+    node = sketch_work_outside_pods()
+    node.series[N.SCRAPED][missed] = 0
+    for pod in node.pods:
+        pod[P.CPU][missed] = pod[P.RSS][missed] = np.nan
+    incident = explain(node)
+    assert (incident.cause, incident.is_outside_pods, incident.is_occurrence) == (cause, cause == "node", True)
+
+
+def test_work_outside_pods_names_the_system_service_or_else_a_pod_being_created() -> None:
+    node = sketch_work_outside_pods()
+    creating = {HOG: node.outside[P.CPU] > 0}
+    pull = explain(node, creating=creating)
+    assert list_suspects(pull) == [HOG]
+    assert "image pull" in pull.reason
+    services = {P.CPU: {"kubelet.service": np.full(120, 0.2), "clamav.service": node.outside[P.CPU]}}
+    scan = explain(node, creating=creating, system_services=services)
+    assert not scan.suspects
+    assert "clamav.service" in scan.reason
+
+
+@pytest.mark.parametrize(("earlier_cores", "suspects"), [(0.2, []), (5.0, [HOG])])
+def test_steal_after_long_heavy_use_suspects_the_heaviest_user(earlier_cores: float, suspects: list[str]) -> None:
+    node, web, hog = sketch()
+    hog[P.CPU][:80] = earlier_cores
+    node.series[N.CPU_STEAL] = np.zeros(120)
+    node.series[N.CPU_STEAL][BURST] = 0.6
+    slow_down(web)
+    incident = explain(node)
+    assert (incident.cause, incident.steal, list_suspects(incident)) == ("node", 0.6, suspects)
+    assert ("credits" in incident.reason) == bool(suspects)
+
+
+def test_a_busy_disk_whose_throughput_falls_after_heavy_use_suspects_the_heaviest_user() -> None:
+    node, web, hog = sketch()
+    hog[P.WRITTEN_BYTES][:] = 60e6
+    hog[P.WRITTEN_BYTES][BURST] = 10e6
+    node.series[N.DISK_BUSY] = np.full(120, 0.5)
+    node.series[N.DISK_BUSY][BURST] = 1
+    slow_down(web, P.IO_WAIT)
+    incident = explain(node)
+    assert (incident.cause, list_suspects(incident)) == ("node", [HOG])
+    assert "credits" in incident.reason
+
+
+def test_a_node_that_was_nearly_full_before_is_not_called_slow() -> None:
+    node, web, hog = sketch()
+    hog[P.CPU][:] = 6.55
+    hog[P.CPU][BURST] = 6.65
+    slow_down(web)
+    assert explain(node).cause == "unknown"
+
+
+def test_three_workloads_that_start_together_are_a_crowd() -> None:
+    node, web, _ = sketch()
+    for number in range(3):
+        starter = node.add(f"java/deployment/app{number}", is_service=False)
+        starter[P.CPU][BURST] = 2.4
+        starter.remove(slice(80))
+    slow_down(web)
+    incident = explain(node)
+    assert (incident.cause, len(incident.crowd)) == ("crowding", 3)
+
+
+def exhaust_process_ids(limit: float) -> SketchedNode:
+    node, web, hog = sketch()
+    web[PROCESS_IDS.of_pods] = np.full(120, 30.0)
+    hog[PROCESS_IDS.of_pods] = np.interp(range(120), [20, 82, 84, 85], [30, 32_000, 32_000, 30])
+    node.series[PROCESS_IDS.used] = 700 + hog[PROCESS_IDS.of_pods]
+    node.series[PROCESS_IDS.limit] = np.full(120, limit)
+    node.end(web, 83, ReportedStatus.RESTARTED, 2)
+    return node
+
+
+def test_a_leak_of_threads_is_the_culprit_of_a_crash() -> None:
+    incident = explain(exhaust_process_ids(32_768))
+    assert (incident.resource, [culprit.workload for culprit in incident.culprits]) == ("process_ids", [HOG])
+
+
+def test_a_limit_of_zero_is_no_shortage() -> None:
+    assert explain(exhaust_process_ids(0)).cause == "own"
+
+
+@pytest.mark.parametrize("is_shared", [True, False])
+def test_a_full_gpu_makes_only_suspects_of_the_pods_that_share_it(is_shared: bool) -> None:
+    node, web, hog = sketch()
+    used = np.interp(range(120), [20, 82, 83], [11_000, 15_080, 11_000])
+    node.series |= {GPU_MEMORY.used: used, GPU_MEMORY.limit: np.full(120, 15_100.0)}
+    if is_shared:
+        web[GPU_MEMORY.of_pods] = hog[GPU_MEMORY.of_pods] = used
+    node.end(web, 83, ReportedStatus.RESTARTED, 1)
+    incident = explain(node)
+    assert (incident.cause, list_suspects(incident)) == ("unknown", [HOG] * is_shared)
+    assert "GPU memory" in (incident.resource.label if is_shared else incident.reason)
+
+
+@pytest.mark.parametrize("offset", [-6, -2, 0, 1, 4])
+@pytest.mark.parametrize("step", [74, 78, 80, 82])
+def test_a_rollout_of_equal_size_makes_no_culprit(step: int, offset: int) -> None:
+    """The new pod starts `offset` steps after the old one ends. Web is killed by a spike that no sample shows."""
+    node, web, hog = sketch()
+    hog[P.RSS][:] = 12 * GIB
+    old, new = (node.add("shop/deployment/search", is_service=False) for _ in range(2))
+    old[P.RSS][:] = new[P.RSS][:] = 15 * GIB
+    old.remove(slice(step, None))
+    new.remove(slice(step + offset))
+    node.end(web, 82)
+    incident = explain(node)
+    assert (incident.culprits, incident.suspects) == ([], [])
+
+
+def test_a_shortage_that_has_ended_explains_no_later_kill() -> None:
+    node, web, hog = sketch(limit=2 * GIB)
+    hog[P.RSS][74:79] = 30.5 * GIB
+    hog.remove(slice(79, None))
+    node.end(hog, 78, ReportedStatus.EVICTED)
+    node.series[N.MEMORY_PRESSURE] = np.where((np.arange(120) >= 78) & (np.arange(120) < 88), 1.0, np.nan)
+    node.end(web, 81)
+    _, kill = find_incidents(node.build())
+    assert (kill.cause, kill.victims[0].workload) == ("own", WEB)
+
+
+@pytest.mark.parametrize("n_steps", [86, 120])
+def test_an_eviction_stays_if_a_rollout_then_removes_another_pod(n_steps: int) -> None:
+    node = SketchedNode(n_steps=n_steps)
+    web = node.add(WEB)
+    node.add(HOG, is_service=False)[P.RSS][78:84] = 29.5 * GIB
+    web.remove(slice(83, None))
+    node.add("shop/deployment/search").remove(slice(84, None))
+    node.series[N.MEMORY_EVICTIONS] = 1.0 * (np.arange(n_steps) == 82)
+    [victim] = explain(node).victims
+    assert (victim.workload, victim.harm, victim.disruptions[0].at.timestamp()) == (
+        WEB,
+        ["eviction"],
+        START + 83 * 30,
+    )
