@@ -56,6 +56,7 @@ nav:
       - how-to/host-constraints.md
       - how-to/consistent-regions.md
       - how-to/disk-affinity.md
+      - how-to/add-a-counted-resource.md
   - Explanation:
       - explanation/interference.md
       - explanation/function-model.md

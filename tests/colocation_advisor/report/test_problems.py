@@ -12,7 +12,10 @@ from rich.text import Text
 from colocation_advisor.report.html import render_report
 from colocation_advisor.report.markdown import render_markdown
 from colocation_advisor.report.plan_outline import format_gain, outline_action_page
+from colocation_advisor.report.problems import build_problems
 from colocation_advisor.report.terminal import render_summary
+from featurestore.findings.ranking import Evidence, build_findings, shorten_names
+from featurestore.incidents.loss import tabulate_loss
 from featurestore.records.finding_parts import (
     Account,
     Action,
@@ -23,7 +26,17 @@ from featurestore.records.finding_parts import (
     Receipt,
     Severity,
 )
-from featurestore.records.findings import CpuLimit, Findings, FindingState, NoisyNeighbour, NotAssessed
+from featurestore.records.findings import (
+    CpuLimit,
+    Findings,
+    FindingState,
+    NoisyNeighbour,
+    NotAssessed,
+    WorkOutsidePods,
+)
+from featurestore.records.incidents import HarmKind, IncidentCause, IncidentConsumer, IncidentVictim, SharedResource
+from pipeline.records import Period
+from rules.remedies.plan import add_plan
 from tests.support.sample_findings import UNTIL
 from tests.support.sample_incidents import build_kill
 
@@ -120,3 +133,32 @@ def test_only_harm_in_the_newest_sample_is_still_going_on(calm_s: int, status: s
     incident = replace(build_kill(), end=None, last_seen=UNTIL - timedelta(seconds=calm_s))
     findings = Findings(until=UNTIL, findings=[replace(KILL, incidents=[incident.id])], incidents=[incident])
     assert status in render_summary(findings)
+
+
+def test_one_cause_on_several_nodes_is_one_problem() -> None:
+    harm = Harm(restarts=2)
+    causes = [WorkOutsidePods(node=node, resource="cpu", victims=[f"web-{node}"], harm=harm) for node in ("n1", "n2")]
+    causes.append(WorkOutsidePods(node="n3", resource="memory", victims=["db"], harm=Harm(restarts=1)))
+    findings = Findings(other_causes=causes)
+    of_cpu, of_memory = build_problems(findings, shorten_names(findings))
+    assert all(part in of_cpu.sentence for part in ("CPU", "n1", "n2", "restarted 4 times"))
+    assert "n3" in of_memory.sentence
+
+
+def test_unknown_harm_is_a_problem_with_its_facts_and_without_a_command() -> None:
+    victim = IncidentVictim(workload="web", harm=[HarmKind.ERRORS], failed_requests=500)
+    unknown = {"cause": IncidentCause.UNKNOWN, "culprits": [], "suspects": [IncidentConsumer("prober", 1.0)]}
+    incident = build_kill(
+        resource=SharedResource.CONNTRACK, victims=[victim], not_cleared=["web"], last_seen=UNTIL, **unknown
+    )
+    period = Period(UNTIL - timedelta(hours=2), UNTIL)
+    evidence = Evidence(incidents=[incident], loss=tabulate_loss([incident], period.since), period=period)
+    findings = add_plan(build_findings(evidence))
+    [problem] = build_problems(findings, shorten_names(findings))
+    assert (problem.label, problem.action.changes) == ("critical", [])
+    assert all(part in problem.sentence for part in ("web", "conntrack", "unknown", "prober", "500 errors"))
+
+
+def test_replicas_are_not_called_their_own_neighbour() -> None:
+    [problem] = build_problems(Findings(findings=[replace(SLOW, aggressor="web")]), {"web": "web"})
+    assert problem.sentence.startswith("The replicas of web slowed each other down")

@@ -12,6 +12,7 @@ from pipeline.objects.workloads import (
     group_run_names,
     guess_workload,
     identify_workload,
+    is_batch,
     stable_selector,
 )
 from pipeline.records import Listing
@@ -30,7 +31,11 @@ from pipeline.records import Listing
         ({"serving.knative.dev/service": "hi"}, "ReplicaSet", "hi-00002-deployment-5d8f7c9b6", "shop/service/hi"),
         ({}, "ReplicaSet", "hi-00002-deployment-5d8f7c9b6", "shop/service/hi"),
         ({}, "SparkApplication", "etl", "shop/sparkapplication/etl"),
-        ({}, "Node", "n1", "shop/pod/p"),
+        ({}, "Node", "n1", "shop/staticpod/p"),
+        ({"dag_id": "Daily_Sales", "task_id": "load"}, "", "", "shop/dagrun/daily-sales"),
+        ({"workflows.argoproj.io/workflow-template": "etl"}, "Workflow", "nightly-run", "shop/workflow/etl"),
+        ({"manager.runner.gitlab.com/name": "shared"}, "", "", "shop/runner/shared"),
+        ({"dag_id": "sales"}, "StatefulSet", "db", "shop/statefulset/db"),
         ({}, "", "", "shop/pod/p"),
     ],
 )
@@ -59,7 +64,7 @@ def test_known_owners_take_precedence_over_names() -> None:
         ("backup-29971560-0-x2x7k", "cronjob/backup"),
         ("agent-x7k2p-9dnjj", "job/agent"),
         ("proxy-https-9dnjj", "controller/proxy-https"),
-        ("runner-project-42-concurrent-3-k3j9x0qa", "pod/runner-project-42"),
+        ("runner-t7qe4xazk-project-42-concurrent-3-slmayjqi", "pod/runner-t7qe4xazk"),
         ("redis-cache", "pod/redis-cache"),
     ],
 )
@@ -147,3 +152,9 @@ def test_drops_a_selector_that_would_bloat_the_pods_of_others(labels: int, is_ke
 
     [encoded] = read_objects(list_objects).selectors.values()
     assert (encoded is not None) == is_kept
+
+
+def test_a_pod_of_the_control_plane_is_a_service_even_if_its_owner_is_not_known() -> None:
+    workload = guess_workload("kube-system", "etcd-node-1")
+    assert workload == identify_workload("kube-system", "etcd-node-1", {}, "Node", "node-1")
+    assert not is_batch(workload.key)

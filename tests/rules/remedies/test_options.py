@@ -278,3 +278,11 @@ def test_usage_shows_the_settings_of_the_manifests() -> None:
         (1, 2),
         (0.1, None),
     ]
+
+
+@pytest.mark.parametrize(("elsewhere", "is_drained"), [(0.2, True), (0.9, False)])
+def test_a_node_is_drained_only_onto_nodes_that_are_less_slow(elsewhere: float, is_drained: bool) -> None:
+    slowdowns = dict.fromkeys(NODES, elsewhere) | {"n1": 1.0}
+    causes = [SlowNode(node=node, slowdown=slowdown, victims=[WEB]) for node, slowdown in slowdowns.items()]
+    first, *_ = add_plan(Findings(other_causes=causes), build_cluster(NODES, SPREAD_WEB)).plan
+    assert bool(first.changes) == is_drained
