@@ -9,7 +9,7 @@ import numpy as np
 
 from featurestore.array_types import Floats
 from pipeline.counted_resources import CONNTRACK
-from pipeline.node_timeline import NodeSeries, NodeTimeline, ReportedStatus
+from pipeline.node_timeline import NodeSeries, NodeTimeline, PodKey, ReportedStatus
 from pipeline.node_timeline import PodSeries as P
 from tests.support.incident_nodes import GIB, START, RawSeries, SketchedNode, SketchedPod, export_series
 
@@ -22,7 +22,7 @@ STEP_S: Final = 30
 MINUTE: Final = 2
 HOUR: Final = 120
 #: What the pods of a full node use together.
-_FULL: Final = {P.CPU: 7.8, P.RSS: 31.3 * GIB, CONNTRACK.of_pods: 99_000}
+_FULL: Final[dict[PodKey, float]] = {P.CPU: 7.8, P.RSS: 31.3 * GIB, CONNTRACK.of_pods: 99_000}
 _NOISE: Final = {P.CPU: 0.005, P.REQUEST_TIME: 0.05, P.CPU_WAIT: 0.05}
 
 
@@ -173,10 +173,10 @@ class SketchedCluster:
         """Build the nodes, and return their series."""
         return [series for timeline in self.build() for series in export_series(timeline)]
 
-    def _measure_free(self, node: str, series: P) -> Floats:
+    def _measure_free(self, node: str, series: PodKey) -> Floats:
         return _FULL[series] - _add_up(self._nodes[node], series)
 
 
-def _add_up(node: SketchedNode, series: P) -> Floats:
+def _add_up(node: SketchedNode, series: PodKey) -> Floats:
     total: Floats = np.nansum([pod[series] for pod in node.pods], axis=0)
     return total

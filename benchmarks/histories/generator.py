@@ -13,6 +13,7 @@ from typing import Any, Final, NamedTuple
 
 from benchmarks.histories.cluster import CART, CROWD, HOG, HOUR, MINUTE, WEB, Key, SketchedCluster
 from pipeline.counted_resources import CONNTRACK
+from pipeline.node_timeline import PodKey
 from pipeline.node_timeline import PodSeries as P
 from tests.support.incident_nodes import GIB, draw_bursts
 
@@ -23,6 +24,13 @@ _BYSTANDER: Final = "tools/deployment/indexer"
 _SLOT: Final = 20 * MINUTE
 _RELAPSE: Final = 9 * HOUR
 _MEMORY_LIMIT: Final = 12 * GIB
+
+#: The series of each kind of load, about half of what fills a node, and nearly all of it.
+_LOADS: Final[dict[str, tuple[PodKey, float, float]]] = {
+    "compute": (P.CPU, 3.5, 7.3),
+    "memory": (P.RSS, 10 * GIB, 25 * GIB),
+    "conntrack": (CONNTRACK.of_pods, 5e4, 98e3),
+}
 
 
 class Mechanism(StrEnum):
@@ -225,16 +233,10 @@ def _plant_load(cluster: SketchedCluster, history: History, story: Story, steps:
     if ending in (Ending.STOPS, Ending.UNTESTED):
         return
     if ending is Ending.SMALLER:
-        series, half = {"compute": (P.CPU, 3.5), "memory": (P.RSS, 10 * GIB), "conntrack": (CONNTRACK.of_pods, 5e4)}[
-            kind
-        ]
+        series, half, _ = _LOADS[kind]
         cluster.place(story.aggressor, story.node)[series][steps] = half
     elif ending is Ending.ELSEWHERE:
-        series, whole = {
-            "compute": (P.CPU, 7.3),
-            "memory": (P.RSS, 25 * GIB),
-            "conntrack": (CONNTRACK.of_pods, 98e3),
-        }[kind]
+        series, _, whole = _LOADS[kind]
         cluster.place(story.aggressor, "n3")[series][steps] = whole
     elif is_remedied and kind == "memory":  # Now the kernel kills the aggressor, at its limit or on the full node.
         peak = _MEMORY_LIMIT if story.by_limit else None

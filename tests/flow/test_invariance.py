@@ -1,4 +1,4 @@
-"""Changes that must not matter change no cause. ``python -m benchmarks.histories.invariance`` checks more histories."""
+"""Irrelevant changes change no cause. ``python -m benchmarks.histories.invariance`` checks more histories."""
 
 import pytest
 

@@ -1,12 +1,15 @@
 """Raise the requests that are too low on overcommitted nodes, so that the scheduler spreads the load."""
 
+import math
 from collections.abc import Sequence
+from statistics import median
 
-from featurestore.records.finding_parts import ActionKind
+from featurestore.records.finding_parts import ActionKind, Change
 from featurestore.records.findings import OvercommittedNode
+from pipeline.formats import format_cores
 from rules.remedies.edits import require_order, set_request
 from rules.remedies.model.pod_cpu import round_up
-from rules.remedies.state import Blocked, Draft, Option, PlanState, join_names
+from rules.remedies.state import Blocked, Draft, Option, PlanState, count_nodes, join_names
 
 
 def propose(state: PlanState, findings: Sequence[OvercommittedNode]) -> Option | None:
@@ -16,6 +19,8 @@ def propose(state: PlanState, findings: Sequence[OvercommittedNode]) -> Option |
     too_low = [name for name in names if _exceeds_request(state, name)]
     if not too_low:
         return None
+    if more_nodes := _make_room(state, findings, too_low):
+        return more_nodes
     services = [name for name in too_low if name in state.findings.latency_metrics]
     others = [name for name in too_low if name not in services]
     draft = Draft(state)
@@ -37,6 +42,32 @@ def propose(state: PlanState, findings: Sequence[OvercommittedNode]) -> Option |
     shares = {finding.subject: share for finding in findings}
     draft = require_order(draft)
     return Option(ActionKind.CORRECT_REQUESTS, title, draft, shares, False, reason=reason, rejected=rejected)
+
+
+def _make_room(state: PlanState, findings: Sequence[OvercommittedNode], too_low: Sequence[str]) -> Option | None:
+    """Add nodes if the raised requests cannot all fit. Raising only some would starve the others."""
+    cluster = state.cluster
+    sizes = [node.allocatable.get("cpu", 0.0) for node in cluster.state.nodes if node.schedulable]
+    if state.team or not any(sizes):
+        return None
+    cores = sum(pod.record.requests.get("cpu", 0.0) for pods in cluster.state.pods.values() for pod in pods)
+    for name in too_low:
+        cores += state.count_pods(name) * (round_up(state.usage[name].busy_cores) - state.request_of(name))
+    size = median(filter(None, sizes))
+    count = math.ceil(round((cores - sum(sizes)) / size, 3))
+    if count <= 0:
+        return None
+    nodes = f"{count_nodes(count)} of {format_cores(size)} CPUs"
+    change = Change("nodes", f"add {nodes}", undo="Drain and remove the nodes.")
+    note = "No pod moves to the new nodes until its request is raised. The next plan has those commands."
+    return Option(
+        ActionKind.ADD_NODES,
+        f"Add {nodes}, so that {join_names(too_low)} can request what they use.",
+        Draft(state, changes=(change,), notes=(note,)),
+        {finding.subject: 1.0 for finding in findings},
+        is_predicted=False,
+        reason=f"With such requests, the pods need {cores:.0f} CPUs. The nodes have {sum(sizes):.0f}.",
+    )
 
 
 def _exceeds_request(state: PlanState, workload: str) -> bool:

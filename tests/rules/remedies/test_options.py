@@ -282,7 +282,15 @@ def test_usage_shows_the_settings_of_the_manifests() -> None:
 
 @pytest.mark.parametrize(("elsewhere", "is_drained"), [(0.2, True), (0.9, False)])
 def test_a_node_is_drained_only_onto_nodes_that_are_less_slow(elsewhere: float, is_drained: bool) -> None:
-    slowdowns = dict.fromkeys(NODES, elsewhere) | {"n1": 1.0}
+    slowdowns = dict.fromkeys(TWO, elsewhere) | {"n1": 1.0}
     causes = [SlowNode(node=node, slowdown=slowdown, victims=[WEB]) for node, slowdown in slowdowns.items()]
-    first, *_ = add_plan(Findings(other_causes=causes), build_cluster(NODES, SPREAD_WEB)).plan
+    first, *_ = add_plan(Findings(other_causes=causes), build_cluster(TWO, SPREAD_WEB)).plan
     assert bool(first.changes) == is_drained
+
+
+def test_nodes_are_added_if_the_raised_requests_cannot_all_fit() -> None:
+    cause = OvercommittedNode(node="n1", slowdown=1.0, underrequested=[WEB, CART])
+    findings = Findings(other_causes=[cause], cpu_usage=[usage(WEB, 3.0), usage(CART, 3.0)])
+    option = propose(correct_requests, findings, SPREAD_WEB, workload(CART, TWO))
+    # Four pods need 12 CPUs, and the two nodes have 8.
+    assert [change.summary for change in option.draft.changes] == ["add 1 node of 4 CPUs"]
