@@ -19,7 +19,6 @@ from pipeline.collectors.windows.pod_history import (
     KnownCluster,
     PodHistory,
     container_from_labels,
-    list_credible_nodes,
     pod_from_labels,
 )
 from pipeline.collectors.windows.provenance import ORIGIN_LABELS
@@ -138,11 +137,10 @@ class ClusterSeries:
 
     def _map_hosts(self, known: KnownCluster) -> dict[str, str]:
         """Return the node of each name, and of each address that belonged to a single node."""
-        votes = defaultdict[str, set[tuple[PodName, str]]](set)
+        nodes = defaultdict[str, set[str]](set)
         for node, locations in self.locations.items():
             for location in locations:
-                votes[strip_port(location.instance)].add((location.pod, node))
-        nodes = defaultdict(set, {address: list_credible_nodes(of_address) for address, of_address in votes.items()})
+                nodes[strip_port(location.instance)].add(node)
         for address, holders in known.node_addresses.items():
             nodes[address].update(holder.node for holder in holders if holder.node in self.locations)
         for metric, label, name in (

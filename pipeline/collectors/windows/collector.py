@@ -27,7 +27,7 @@ from pipeline.collectors.windows.counters import (
     to_datetime,
 )
 from pipeline.collectors.windows.latency import Columns, LatencyReader
-from pipeline.collectors.windows.pod_history import KnownCluster, PodHistory, list_credible_nodes
+from pipeline.collectors.windows.pod_history import KnownCluster, PodHistory
 from pipeline.collectors.windows.provenance import ORIGIN_LABELS
 from pipeline.collectors.windows.survey import QueryOptions, Survey, skip_if_refused
 from pipeline.collectors.workloads import PodName, workload_row
@@ -281,7 +281,7 @@ def _read_usage(
         {pod: host for _, pod, label, host, *_ in readings if label != "instance"},
     )
     usage: dict[PodName, dict[str, Columns]] = {}
-    votes = defaultdict[str, set[tuple[PodName, str]]](set)
+    hosts = defaultdict[str, set[str]](set)
     for column, pod, label, host, instance, values in sorted(readings, key=lambda reading: not reading[3]):
         node = host
         if label == "instance" and host:
@@ -290,14 +290,13 @@ def _read_usage(
         # A user's query may drop the node's label, which the other columns have.
         node = node or history.find_node(pod) or (next(iter(usage[pod])) if len(usage.get(pod, ())) == 1 else "")
         for name, present in ({node: np.ones(len(values), bool)} if node else history.read_moves(pod)).items():
-            votes[strip_port(instance)].add((pod, name))
-            votes[name].add((pod, name))
+            hosts[strip_port(instance)].add(name)
+            hosts[name].add(name)
             if name in options.nodes or not options.nodes:
                 columns = usage.setdefault(pod, {}).setdefault(name, {})
                 here = np.where(present, values, np.nan)
                 first = columns.get(column, here)
                 columns[column] = np.where(np.isnan(first), here, first)
-    hosts = {host: list_credible_nodes(of_host) for host, of_host in votes.items()}
     return usage, {host: nodes.pop() for host, nodes in hosts.items() if len(nodes) == 1}
 
 

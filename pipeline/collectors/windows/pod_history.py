@@ -242,7 +242,7 @@ class PodHistory:
     def name_nodes(
         self, hosts: Iterable[tuple[PodName, str, float]], labelled: Mapping[PodName, str]
     ) -> dict[str, str]:
-        """Map the addresses of kubelets to node names.
+        """Map the address of each kubelet to the node on which most of its pods ran.
 
         Args:
             hosts: Each pod with an address that reported it, and a Unix time at which it did.
@@ -262,15 +262,11 @@ class PodHistory:
             ports[strip_port(address)].append(reported)
         names = {}
         for address, reported in pods.items():
-            recorded = list_credible_nodes((pod, self.find_node(pod)) for pod in reported if self._nodes.get(pod))
-            # A tenant can reuse a pod's name on any node, so it must not decide alone where other namespaces ran.
-            is_shared = len({namespace for namespace, _ in reported} & self._namespaces) > 1
-            quorum = 2 if is_shared else 1
-            witnesses = {pod[0] for pod in reported if self._nodes.get(pod)}
-            if len(recorded) > 1 and len(witnesses) >= quorum:
+            recorded = {self.find_node(pod) for pod in reported if self._nodes.get(pod)} - {""}
+            if len(recorded) > 1:
                 names[address] = ""
-            elif node := _elect_node(votes[address], quorum):
-                names[address] = node
+            elif votes[address]:
+                [(names[address], _)] = Counter(votes[address].values()).most_common(1)
             else:  # Two ports of one host are different nodes if they report different pods.
                 host = strip_port(address)
                 names[address] = address if any(map(reported.isdisjoint, ports[host])) else host
@@ -687,26 +683,3 @@ def _is_from_weight(shares: float) -> bool:
     """Return whether cAdvisor can have computed these CPU shares from a weight of cgroup v2."""
     step = 262_142 / 9_999
     return (2 - shares) % step < 1
-
-
-def list_credible_nodes(votes: Iterable[tuple[PodName, str]]) -> set[str]:
-    """Return the nodes of the pods that one address has reported.
-
-    A node that only one namespace names does not count against one that several name. A tenant could otherwise make
-    an address ambiguous, by giving a pod's name to a pod on another node.
-    """
-    namespace_votes = {(namespace, node) for (namespace, _), node in votes if node}
-    namespaces = Counter(node for _, node in namespace_votes)
-    return {node for node, count in namespaces.items() if count > 1} or set(namespaces)
-
-
-def _elect_node(votes: Mapping[PodName, str], quorum: int) -> str:
-    """Return the node that most namespaces name, or "" if they are fewer than `quorum`.
-
-    Pods only break a tie, because a tenant can create any number.
-    """
-    pods = Counter(votes.values())
-    namespace_votes = {(namespace, node) for (namespace, _), node in votes.items()}
-    namespaces = Counter(node for _, node in namespace_votes)
-    candidates = [node for node in pods if namespaces[node] >= quorum]
-    return max(candidates, key=lambda node: (namespaces[node], pods[node]), default="")

@@ -14,7 +14,7 @@ import pytest
 from pipeline.clients.prometheus import PrometheusClient
 from pipeline.collectors.windows.collector import CollectedWindows, collect_windows
 from pipeline.collectors.windows.counters import Grid, interpolate_rates, to_datetime
-from pipeline.collectors.windows.pod_history import KnownCluster, PodHistory, list_credible_nodes
+from pipeline.collectors.windows.pod_history import KnownCluster, PodHistory
 from pipeline.collectors.windows.survey import QueryOptions, Survey, choose_window_length, survey_server
 from pipeline.collectors.workloads import ClusterObjects, CurrentPod
 from pipeline.errors import BadInput, PermanentError, SourceError
@@ -99,47 +99,21 @@ def test_a_pod_cannot_invent_a_function_in_the_name_of_another_namespace(claim: 
 @pytest.mark.parametrize(
     ("nodes", "created", "expected"),
     [
-        pytest.param({"shop": "n1", "system": "n1", "evil": "n2"}, 0, "n1", id="outvoted"),
-        pytest.param({"shop": "n1", "evil": "n2"}, 0, "10.0.0.1", id="most pods"),
-        pytest.param({"evil": "n2"}, 0, "10.0.0.1", id="removed node"),
-        pytest.param({"shop": "n2", "evil": "n2"}, 31, "10.0.0.1", id="both moved later"),
+        pytest.param({"db-0": "n2", "db-1": "n1", "db-2": "n1"}, 0, "n1", id="most pods"),
+        pytest.param({"db-0": "n2", "db-1": "n2"}, 31, "10.0.0.1", id="recreated later"),
     ],
 )
-def test_pods_that_are_recreated_elsewhere_do_not_rename_a_node(
+def test_an_address_gets_the_node_of_most_pods_that_existed_then(
     nodes: dict[str, str], created: int, expected: str
 ) -> None:
-    reported = [("shop", "web"), ("system", "proxy"), *(("evil", name) for name in "abcd")]
-    current = {pod: nodes[pod[0]] for pod in reported if pod[0] in nodes} | {("system", "other-proxy"): "n2"}
     pods = {
-        pod: CurrentPod(Workload(pod[0], "Pod", pod[1]), node, created=to_datetime(created))
-        for pod, node in current.items()
+        ("shop", name): CurrentPod(Workload("shop", "StatefulSet", "db"), node, created=to_datetime(created))
+        for name, node in nodes.items()
     }
     source: Any = SimpleNamespace(instant=lambda *_: [])
     known = KnownCluster(ClusterObjects(pods=pods))
     history = PodHistory(source, Grid(0, 60, 60), Survey(0, 60), QueryOptions(), known)
-    assert history.name_nodes([(pod, "10.0.0.1:10250", 30) for pod in reported], {}) == {"10.0.0.1:10250": expected}
-
-
-@pytest.mark.parametrize("second_node", ["n2", "n3"])
-def test_one_namespace_cannot_rename_a_node_that_kube_state_metrics_missed(second_node: str) -> None:
-    rows = [("evil", "a", "n2"), ("evil", "b", second_node), ("shop", "new", "n2")]
-    infos = [
-        Series({"namespace": namespace, "pod": pod, "node": node}, np.ones(1), np.ones(1))
-        for namespace, pod, node in rows
-    ]
-    source: Any = SimpleNamespace(instant=lambda promql, _: infos if "kube_pod_info" in promql else [])
-    survey = Survey(0, 60, series={"kube_pod_info": 3})
-    history = PodHistory(source, Grid(0, 60, 60), survey, QueryOptions(), KnownCluster())
-    assert history.find_node(("evil", "a")) == "n2"
-    hosts = [(pod, "10.0.0.1:10250", 30) for pod in (("evil", "a"), ("evil", "b"), ("shop", "old"))]
-    assert history.name_nodes(hosts, {}) == {"10.0.0.1:10250": "10.0.0.1"}
-
-
-@pytest.mark.parametrize(("namespaces", "expected"), [(["evil"] * 5, {"n1"}), (["evil", "other"], {"n1", "n2"})])
-def test_one_namespace_cannot_make_an_address_ambiguous(namespaces: list[str], expected: set[str]) -> None:
-    votes = [(("shop", "web"), "n1"), (("kube-system", "proxy"), "n1")]
-    votes += [((namespace, f"x{number}"), "n2") for number, namespace in enumerate(namespaces)]
-    assert list_credible_nodes(votes) == expected
+    assert history.name_nodes([(pod, "10.0.0.1:10250", 30) for pod in pods], {}) == {"10.0.0.1:10250": expected}
 
 
 def _collect(source: MetricsSource, seconds: int, options: QueryOptions) -> list[CollectedWindows]:
