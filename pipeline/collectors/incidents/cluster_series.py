@@ -19,7 +19,7 @@ from pipeline.collectors.windows.pod_history import (
     KnownCluster,
     PodHistory,
     container_from_labels,
-    pod_from_labels,
+    pod_from_cluster_labels,
 )
 from pipeline.collectors.windows.provenance import ORIGIN_LABELS
 from pipeline.collectors.windows.survey import CONTAINERS, MEMORY_LIMIT, QueryOptions, Survey, skip_if_refused
@@ -115,7 +115,7 @@ class ClusterSeries:
         for first in range(0, len(names), _PODS_PER_QUERY):
             of_pods = match_any(label, names[first : first + _PODS_PER_QUERY])
             for series in self.read_period(template, metric, of_pods, matcher, grid=grid):
-                pod = pod_from_labels(series.labels)
+                pod = pod_from_cluster_labels(series.labels)
                 container = container_from_labels(series.labels)
                 if pod and pod in wanted:
                     containers[pod, container].append(series)
@@ -132,7 +132,7 @@ class ClusterSeries:
         return build_selector(metric, self.options.match, self.survey.without_impostors, *matchers)
 
     def _is_genuine(self, labels: Labels) -> bool:
-        namespace, _ = pod_from_labels(labels) or ("", "")
+        namespace, _ = pod_from_cluster_labels(labels) or ("", "")
         return self.history.targets.is_monitoring(labels, namespace)
 
     def _map_hosts(self, known: KnownCluster) -> dict[str, str]:

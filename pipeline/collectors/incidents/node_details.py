@@ -24,7 +24,7 @@ from pipeline.collectors.windows.counters import (
     interpolate_rates,
 )
 from pipeline.collectors.windows.latency import LatencyReader
-from pipeline.collectors.windows.pod_history import LIMITS, pod_from_labels
+from pipeline.collectors.windows.pod_history import LIMITS, pod_from_cluster_labels
 from pipeline.collectors.windows.survey import CONTAINERS, FROM_KUBELET, WHOLE_POD, LatencySignal
 from pipeline.collectors.workloads import PodName
 from pipeline.latency_families import include_failures
@@ -386,8 +386,8 @@ class _KubeletReader:
             if result := self._cluster.read_period("{0}", metric, *matchers, grid=self._grid):
                 self._scraped_since = min(self._scraped_since, *(series.times[0] for series in result))
                 self._lacks_pod_cgroups |= metric == metrics.MEMORY and level == CONTAINERS and not samples
-                measured = {pod_from_labels(series.labels) for series in samples}
-                samples += [series for series in result if pod_from_labels(series.labels) not in measured]
+                measured = {pod_from_cluster_labels(series.labels) for series in samples}
+                samples += [series for series in result if pod_from_cluster_labels(series.labels) not in measured]
                 if not self._cluster.survey.has_bare_pods:
                     break
         return samples

@@ -13,7 +13,7 @@ import numpy as np
 
 from pipeline.collectors.incidents.cluster_series import ClusterSeries, ContainerName
 from pipeline.collectors.windows.counters import LATE_S, Grid
-from pipeline.collectors.windows.pod_history import CONTAINER_LABELS, pod_from_labels
+from pipeline.collectors.windows.pod_history import CONTAINER_LABELS, pod_from_cluster_labels
 from pipeline.collectors.windows.survey import CPU, RESTARTS
 from pipeline.collectors.workloads import PodName
 from pipeline.node_timeline import ExitReport, PodExit, ReportedStatus
@@ -131,7 +131,7 @@ def _find_pods(cluster: ClusterSeries, template: str, metric: str, matcher: str 
     running = {location.pod for locations in cluster.locations.values() for location in locations}
     values = {}
     for series in cluster.read_period(template, metric, matcher, grid=cluster.grid):
-        pod = pod_from_labels(series.labels)
+        pod = pod_from_cluster_labels(series.labels)
         if pod and pod in running:
             values[pod] = float(series.values[-1])
     return values

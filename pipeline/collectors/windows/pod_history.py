@@ -105,11 +105,27 @@ class KnownCluster:
 
 
 def pod_from_labels(labels: Labels) -> PodName | None:
-    """Return the pod that a series describes, or None if it has no pod label. The namespace may be empty."""
+    """Return the pod of an application's series, or None if it has no pod label. The namespace may be empty."""
     for pod_label, namespace_label in zip(POD_LABELS, NAMESPACE_LABELS, strict=True):
         if name := labels.get(pod_label):
             return next(filter(None, map(labels.get, (namespace_label, *NAMESPACE_LABELS))), ""), name
     return None
+
+
+def pod_from_cluster_labels(labels: Labels) -> PodName | None:
+    """Like `pod_from_labels`, for a series of the kubelet or kube-state-metrics.
+
+    These write the label ``pod`` themselves. A ``k8s_pod_name`` next to it names the exporter or a collector.
+    """
+    if name := labels.get("exported_pod"):
+        return _find_cluster_namespace(labels), name
+    if name := labels.get("pod"):
+        return labels.get("namespace", ""), name
+    return pod_from_labels(labels)
+
+
+def _find_cluster_namespace(labels: Labels) -> str:
+    return next(filter(None, map(labels.get, ("exported_namespace", "namespace", *NAMESPACE_LABELS))), "")
 
 
 def container_from_labels(labels: Labels) -> str:
@@ -487,7 +503,7 @@ class PodHistory:
         changed = set[str]()
         uids = defaultdict[tuple[PodName, str], set[str]](set)
         for labels, value in self._query_cluster(metric, ("container", "exported_container", "uid"), matchers):
-            if (pod := pod_from_labels(labels)) and value > 0:
+            if (pod := pod_from_cluster_labels(labels)) and value > 0:
                 container = container_from_labels(labels)
                 if metric in (REQUESTS, LIMITS) and "uid" in labels and pod in self._uids:
                     if labels["uid"] not in self._uids[pod]:  # This pod of that name was never scheduled.
@@ -526,7 +542,7 @@ class PodHistory:
         samples = f"{build_selector(metric, matchers)}[{self._span_s}s]"
         highest, lowest = (f"{name} by ({CONTAINER_LABELS}) ({name}_over_time({samples}))" for name in ("max", "min"))
         varying = self._source.instant(f"{highest} > {lowest}", to_datetime(self._grid.end + MARGIN_S))
-        names = sorted(changed | {pod[1] for series in varying if (pod := pod_from_labels(series.labels))})
+        names = sorted(changed | {pod[1] for series in varying if (pod := pod_from_cluster_labels(series.labels))})
         label = self.pod_label if metric.startswith("kube_") else "pod"
         reader = WindowReader(self._source, self._grid, self._survey.interval_s)
         changes: dict[tuple[PodName, str], Floats] = {}
@@ -534,7 +550,7 @@ class PodHistory:
             selector = build_selector(metric, matchers, match_any(label, names[start : start + _PODS_PER_QUERY]))
             for key, values in reader.read_expression(f"max by ({CONTAINER_LABELS}) ({selector} > 0)", "").items():
                 labels = dict(key)
-                pod = pod_from_labels(labels)
+                pod = pod_from_cluster_labels(labels)
                 if pod and self.targets.is_monitoring(labels, pod[0]) and np.isfinite(values).any():
                     container = (pod, container_from_labels(labels))
                     changes[container] = np.fmax(changes.get(container, values), values)
@@ -582,7 +598,7 @@ class PodHistory:
             times = " or ".join(f"timestamp({selector})" for selector in selectors)
             promql = f"max by ({join_labels((*IDENTITY_LABELS, *ORIGIN_LABELS, label))}) ({times})"
             for series in self._source(promql, to_datetime(first), to_datetime(grid.end), step):
-                pod = pod_from_labels(series.labels)
+                pod = pod_from_cluster_labels(series.labels)
                 value = series.labels.get(label, "")
                 if pod and value in values.get(pod, ()) and self.targets.is_monitoring(series.labels, pod[0]):
                     latest = reported[pod].setdefault(value, np.zeros(len(grid)))
@@ -610,7 +626,7 @@ class PodHistory:
             ("kube_job_owner", "Job", "job_name"),
         ):
             for labels, _ in self._query_cluster(metric, (label, *by), controller):
-                namespace = labels.get("exported_namespace") or labels.get("namespace", "")
+                namespace = _find_cluster_namespace(labels)
                 owner = Workload(namespace, *_owner(labels))
                 owners[Workload(namespace, kind, labels.get(label, ""))] = owner if owner.kind else None
         return {
@@ -620,7 +636,7 @@ class PodHistory:
 
     def _list_pods(self, metric: str, by: Sequence[str], matchers: str = "") -> Iterator[tuple[PodName, Labels]]:
         for labels, _ in self._query_cluster(metric, by, matchers):
-            if (pod := pod_from_labels(labels)) and all(map(is_valid_name, pod)):
+            if (pod := pod_from_cluster_labels(labels)) and all(map(is_valid_name, pod)):
                 yield pod, labels
 
     def _find_host_network(self, infos: Sequence[tuple[PodName, Labels]]) -> set[PodName]:
@@ -641,7 +657,7 @@ class PodHistory:
         return [
             (labels, value)
             for labels, value in self._query((metric,), (*IDENTITY_LABELS, *by), matchers)
-            if self.targets.is_monitoring(labels, next(filter(None, map(labels.get, NAMESPACE_LABELS)), ""))
+            if self.targets.is_monitoring(labels, _find_cluster_namespace(labels))
         ]
 
     def _query(

@@ -77,8 +77,8 @@ _TARGET: Final = ("job", "instance")
 _SAMPLE_GROUPS: Final = "job, namespace, kubernetes_namespace"
 _POD_METRICS: Final = ("target_info", *ISTIO_CALLS, *LINKERD_CALLS)
 
-#: Labels that name a pod and its namespace. ``pod`` comes last, because it names the scraped pod, which may be an
-#: agent that reports on other pods.
+#: Labels that name an application's pod and its namespace. ``pod`` comes last, because it names the scraped pod,
+#: which may be an agent that reports on other pods.
 POD_LABELS: Final = ("k8s_pod_name", "exported_pod", "pod_name", "kubernetes_pod_name", "pod")
 NAMESPACE_LABELS: Final = (
     "k8s_namespace_name",
