@@ -15,8 +15,7 @@ from colocation_advisor.doctor import endpoint_checks, kubernetes_checks, learna
 from colocation_advisor.doctor.endpoint_checks import T, call_with_timeout
 from colocation_advisor.doctor.finding import Finding, Verdict, suggest_fix
 from featurestore.store import queries
-from featurestore.store.database import Store
-from jobs.config import ClusterSettings, Settings, StoreSettings, client_factories
+from jobs.config import ClusterSettings, Settings, client_factories
 from pipeline.collectors import node_usage, nodes, placements, regions, workflows, workloads
 from pipeline.errors import ColocationError, SourceError, TemporaryError
 from pipeline.function_names import FunctionIndex
@@ -279,7 +278,7 @@ def _check_prometheus(
             # Samples are taken at multiples of the step, and a new Prometheus may not have reached one yet.
             step = min(step, timedelta(minutes=1))
         window = Period(now - 3 * step, now)
-        addresses = _node_addresses(settings.store, cluster.name)
+        addresses = storage.read_stored(settings.store, queries.read_node_addresses, cluster.name)
         collect_nodes = partial(
             node_usage.collect_node_usage,
             client,
@@ -290,7 +289,8 @@ def _check_prometheus(
             queries=source_settings.queries,
             match=source_settings.match,
         )
-        yield from endpoint_checks.check_node_metrics(cluster.name, collect_nodes)
+        was_seen = bool(storage.read_stored(settings.store, queries.has_node_usage, cluster.name))
+        yield from endpoint_checks.check_node_metrics(cluster.name, collect_nodes, was_seen=was_seen)
         yield from learnability.check_signals(cluster.name, client, source_settings, now, seen)
     finally:
         client.close()
@@ -348,10 +348,3 @@ _SOURCE_CHECKS: dict[str, _Check] = {
     "prometheus": _check_prometheus,
     "openwhisk": _check_openwhisk,
 }
-
-
-def _node_addresses(store: StoreSettings, cluster: str) -> dict[str, str]:
-    path = store.path
-    if not path.exists():
-        return {}
-    return Store(path, store.deadline).read(lambda con: queries.read_node_addresses(con, cluster))

@@ -38,8 +38,8 @@ def check_scrape_interval(
         yield Finding(cluster, "prometheus", "scrapes", "warning" if too_few else "ok", message, fix)
 
 
-def check_node_metrics(cluster: str, collect: Callable[[], Batch]) -> Iterator[Finding]:
-    """Check that Prometheus has each node usage metric."""
+def check_node_metrics(cluster: str, collect: Callable[[], Batch], *, was_seen: bool) -> Iterator[Finding]:
+    """Check that Prometheus has each node usage metric. node-exporter is optional unless it `was_seen` before."""
     try:
         batch = collect()
     except SourceError as error:
@@ -58,7 +58,9 @@ def check_node_metrics(cluster: str, collect: Callable[[], Batch]) -> Iterator[F
     for failure in batch.failures:
         if failure.reason != "empty":  # empty results are reported per metric below
             yield Finding(cluster, "prometheus", "node usage", "failed", str(failure), suggest_fix(failure.reason))
-    for metric, query in node_usage.NODE_QUERIES.items():
+    if not counts:
+        yield _describe_absent_exporter(cluster, was_seen=was_seen)
+    for metric, query in node_usage.NODE_QUERIES.items() if counts else ():
         finding = describe_metric(cluster, "node", metric, counts.get(metric, 0), required=query.required)
         if finding.verdict == "ok" and metric.endswith("_pressure") and not has_pressure:
             message = f"{finding.said}, but always zero"
@@ -68,6 +70,14 @@ def check_node_metrics(cluster: str, collect: Callable[[], Batch]) -> Iterator[F
         first = batch.rejected[0]
         fix = "set prometheus.node_label to the label with the node name"
         yield Finding(cluster, "prometheus", "node labels", "warning", f"{first.what}: {first.why}", fix)
+
+
+def _describe_absent_exporter(cluster: str, *, was_seen: bool) -> Finding:
+    if was_seen:
+        message = "no usable samples, although earlier collections had some"
+        return Finding(cluster, "prometheus", "node-exporter", "failed", message, suggest_fix("empty"))
+    fix = "optional: scrape it, so that recommendations know the load of each node"
+    return Finding(cluster, "prometheus", "node-exporter", "warning", "no usable samples", fix)
 
 
 def describe_metric(cluster: str, scope: str, metric: str, count: int, *, required: bool) -> Finding:

@@ -1,10 +1,12 @@
 """Doctor checks of local files: the database, free disk space and the snapshot."""
 
 import shutil
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from datetime import datetime, timedelta
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
+
+from duckdb import DuckDBPyConnection
 
 from colocation_advisor.doctor.finding import Finding, Verdict, suggest_fix
 from colocation_advisor.doctor.webhook_checks import check_findings
@@ -21,6 +23,8 @@ from jobs.trial.lifecycle import describe_halt, describe_scope
 from jobs.trial.trial_store import list_trials
 from pipeline.errors import ColocationError, CorruptFileError, TemporaryError
 from pipeline.formats import format_duration, format_minute
+
+T = TypeVar("T")
 
 #: A slice of 1,000 functions can take a part of the first; DuckDB's log alone can take the second.
 _LOW_DISK_BYTES = 256 * 1024**2
@@ -176,6 +180,13 @@ def _history_fix(row: Mapping[str, str], verdict: Verdict) -> str:
     if row["source"] == "learn":
         return "run colocate learn"
     return "run colocate collect" if row["outcome"] == "ok" else "see the failures below, then run colocate collect"
+
+
+def read_stored(store: StoreSettings, read: Callable[[DuckDBPyConnection, str], T], cluster: str) -> T | None:
+    """Apply a query to a cluster's stored data, or return None if there is no store yet."""
+    if not store.path.exists():
+        return None
+    return Store(store.path, store.deadline).read(lambda con: read(con, cluster))
 
 
 def check_without_clusters(store: StoreSettings) -> Iterator[Finding]:

@@ -385,6 +385,13 @@ def _select_clusters(table: str) -> str:
     return f"SELECT cluster FROM {table}"
 
 
+def has_node_usage(con: DuckDBPyConnection, cluster: str) -> bool:
+    """Return whether the database holds any sample of a cluster's node-exporter."""
+    query = "SELECT count(*) FROM (FROM usage WHERE cluster = ? AND scope = 'node' LIMIT 1)"
+    [[count]] = con.execute(query, [cluster]).fetchall()
+    return bool(count)
+
+
 def has_drives(con: DuckDBPyConnection, cluster: str) -> bool:
     """Return whether the database holds any physical disk (a csi-baremetal Drive object) of a cluster."""
     query = "SELECT count(*) FROM (FROM disks WHERE cluster = ? AND kind = 'Drive' LIMIT 1)"

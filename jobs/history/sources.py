@@ -224,6 +224,8 @@ def _usage_source(
                 addresses={entry.node: entry.node for entry in history},
                 node_labels=settings.node_label,
             )
+            if not store.read(lambda con: queries.has_node_usage(con, cluster)):
+                batch = node_usage.accept_absence(batch)
             return replace(
                 batch, rejected=(*batch.rejected, *client.pop_rejections(), *sorted(genuine.rejected, key=str))
             )

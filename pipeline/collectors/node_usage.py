@@ -6,9 +6,11 @@ excluded, because the kernel would count their bytes twice.
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from datetime import datetime, timedelta
 
 import numpy as np
+import pyarrow.compute as pc
 
 from pipeline.collectors.usage_query_runner import (
     VIRTUAL_BLOCK_DEVICES,
@@ -102,6 +104,15 @@ def collect_node_usage(
     return collect_usage(
         query, window, step, "node", NODE_QUERIES, identify, queries=queries or {}, match=match, by=node_labels
     )
+
+
+def accept_absence(batch: Batch) -> Batch:
+    """Drop the failures and gaps before a batch's first sample, in a cluster that never had node-exporter."""
+    first = pc.min(batch.rows["at"]).as_py() if batch.rows is not None else None
+    if first is not None:
+        return replace(batch, gaps=tuple(gap for gap in batch.gaps if gap.until > first))
+    failures = tuple(failure for failure in batch.failures if failure.reason != "empty")
+    return replace(batch, failures=failures, gaps=())
 
 
 def check_labels(node_labels: Sequence[str]) -> None:

@@ -105,9 +105,7 @@ def collect_usage(
         if table.num_rows:
             tables.append(table)
         elif required and len(list_steps(window, step)):
-            problem = (
-                "the query returned no usable samples; check that the metric is scraped and has the required labels"
-            )
+            problem = "no usable samples; check that node-exporter is scraped and has the required labels"
             failures.append(PermanentError("prometheus", "empty", f"{scope}.{metric}: {problem}"))
     if failures and not any_succeeded:
         raise failures[0]

@@ -95,7 +95,7 @@ def test_prometheus_failure_affects_only_usage(cluster: FakeCluster, fault: Repl
     result = cluster.colocate("collect", "-o", "json")
     assert result.returncode == 3
     by_source = outcomes(result.stdout)
-    expected = {"usage/node", "windows"}
+    expected = {"windows"} if reason == "empty" else {"usage/node", "windows"}  # node-exporter is optional
     assert {name for name, row in by_source.items() if row["outcome"] != "ok"} == expected
     assert by_source["windows"]["reason"] == reason
     assert count_rows(cluster)["activations"] == 500

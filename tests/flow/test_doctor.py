@@ -143,14 +143,26 @@ def test_missing_required_metric_fails_and_optional_metric_warns(cluster: FakeCl
     cluster.prometheus_faults.append(Reply('{"status":"success","data":{"resultType":"matrix","result":[]}}'))
     findings = run_doctor(cluster)
     assert ("prometheus", "node usage") not in findings, "the failure is reported only once, for the metric"
-    for metric in ("node.cpu_cores", "node.memory_bytes", "pod.cpu_cores", "pod.memory_bytes"):
+    for metric in ("pod.cpu_cores", "pod.memory_bytes"):
         finding = findings["prometheus", metric]
-        assert (finding.verdict, finding.said) == ("failed", f"found for 0 {metric.partition('.')[0]}s")
+        assert (finding.verdict, finding.said) == ("failed", "found for 0 pods")
         assert "scraped" in finding.fix and "optional" not in finding.fix
-    hint = findings["prometheus", "node.io_pressure"]
-    assert (hint.verdict, hint.said) == ("warning", "found for 0 nodes")
+    hint = findings["prometheus", "node-exporter"]
+    assert hint.verdict == "warning"
     assert hint.fix.startswith("optional")
     assert findings["kubernetes", "list nodes"].verdict == "ok", "other sources are not affected"
+
+
+def test_node_exporter_fails_only_after_it_was_seen(cluster: FakeCluster) -> None:
+    empty = Reply('{"status":"success","data":{"resultType":"matrix","result":[]}}')
+    cluster.prometheus_faults.append(empty)
+    assert cluster.colocate("collect", "usage").returncode == 0
+    cluster.prometheus_faults.clear()
+    assert cluster.colocate("collect", "usage").returncode == 0
+    cluster.prometheus_faults.append(empty)
+    result = cluster.colocate("collect", "usage")
+    assert (result.returncode, "node-exporter" in result.stdout) == (3, True)
+    assert run_doctor(cluster)["prometheus", "node-exporter"].verdict == "failed"
 
 
 def test_mode_on_a_namespace_is_reported(cluster: FakeCluster) -> None:
