@@ -17,6 +17,7 @@ from colocation_advisor.doctor.finding import Finding, Verdict, suggest_fix
 from featurestore.store import queries
 from jobs.config import ClusterSettings, Settings, client_factories
 from pipeline.collectors import node_usage, nodes, placements, regions, workflows, workloads
+from pipeline.collectors.windows.provenance import NodeSeriesFilter, list_trusted_namespaces
 from pipeline.errors import ColocationError, SourceError, TemporaryError
 from pipeline.function_names import FunctionIndex
 from pipeline.records import Batch, Period
@@ -278,10 +279,11 @@ def _check_prometheus(
             # Samples are taken at multiples of the step, and a new Prometheus may not have reached one yet.
             step = min(step, timedelta(minutes=1))
         window = Period(now - 3 * step, now)
-        addresses = storage.read_stored(settings.store, queries.read_node_addresses, cluster.name)
+        addresses = storage.read_stored(settings.store, queries.read_node_addresses, cluster.name) or {}
+        trusted = list_trusted_namespaces(source_settings.url, source_settings.monitoring_namespaces)
         collect_nodes = partial(
             node_usage.collect_node_usage,
-            client,
+            NodeSeriesFilter(client, source_settings.match, {*addresses, *addresses.values()}, trusted),
             window,
             addresses=addresses,
             node_labels=source_settings.node_label,

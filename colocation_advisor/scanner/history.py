@@ -32,6 +32,7 @@ from pipeline.collectors.throttling import read_throttling
 from pipeline.collectors.windows.collector import locate_workloads
 from pipeline.collectors.windows.counters import Grid, to_datetime
 from pipeline.collectors.windows.pod_history import KnownCluster
+from pipeline.collectors.windows.provenance import list_trusted_namespaces
 from pipeline.collectors.windows.survey import QueryOptions, Survey, survey_server
 from pipeline.errors import BadInput, SourceError
 from pipeline.formats import format_duration
@@ -111,13 +112,12 @@ def open_history(
     headers = parse_headers(options)
     if options.url is None:
         client, source, notes = connect_through_cluster(options, headers, end)
-        # The namespace of the server can forge all series anyway.
-        trusted = (*queries.monitoring_namespaces, WorkloadName.parse(source).namespace)
-        queries = replace(queries, monitoring_namespaces=trusted)
     else:
         client = connect_to_url(options.url, options, headers)
         source = client.url
         notes = []
+    trusted = list_trusted_namespaces(client.url, queries.monitoring_namespaces)
+    queries = replace(queries, monitoring_namespaces=trusted)
     if end == now - SCRAPE_DELAY and until - since < 3600:  # Such a scan asks what is happening now.
         notes.append(f"The last {SCRAPE_DELAY.seconds} s are left out, because their samples may not have arrived.")
     for text in options.ignore_warnings:

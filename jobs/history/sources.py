@@ -30,7 +30,7 @@ from pipeline.collectors import (
     workflows,
     workloads,
 )
-from pipeline.collectors.windows.provenance import NodeSeriesFilter
+from pipeline.collectors.windows.provenance import NodeSeriesFilter, list_trusted_namespaces
 from pipeline.errors import SourceError
 from pipeline.function_names import FunctionIndex
 from pipeline.records import Batch, Period
@@ -207,6 +207,7 @@ _USAGE_COLLECTORS: Mapping[str, Callable[..., Batch]] = {
 def _usage_source(
     settings: PrometheusSettings, step: timedelta, collect: Callable[..., Batch], store: Store, cluster: str
 ) -> Iterator[Collector]:
+    trusted = list_trusted_namespaces(settings.url, settings.monitoring_namespaces)
     client = connect_prometheus(settings)
     try:
 
@@ -214,7 +215,7 @@ def _usage_source(
             # Each sample belongs to the node that had its name or address at the time.
             history = store.read(lambda con: queries.read_address_history(con, cluster, window.since))
             hosts = {host for entry in history for host in (entry.node, entry.address)}
-            genuine = NodeSeriesFilter(client, settings.match, hosts, settings.monitoring_namespaces)
+            genuine = NodeSeriesFilter(client, settings.match, hosts, trusted)
             batch = collect(
                 node_usage.resolve_addresses(genuine, history, settings.node_label),
                 window,

@@ -27,6 +27,7 @@ from pipeline.collectors.kubernetes_helpers import rows_to_table
 from pipeline.collectors.windows.collector import collect_windows
 from pipeline.collectors.windows.counters import Grid, to_datetime
 from pipeline.collectors.windows.pod_history import KnownCluster
+from pipeline.collectors.windows.provenance import list_trusted_namespaces
 from pipeline.collectors.windows.survey import (
     CPU_METRICS,
     WINDOW_LENGTHS_S,
@@ -62,7 +63,7 @@ def build_query_options(settings: PrometheusSettings) -> QueryOptions:
         settings.node_label,
         settings.replica_labels,
         settings.queries,
-        monitoring_namespaces=settings.monitoring_namespaces,
+        monitoring_namespaces=list_trusted_namespaces(settings.url, settings.monitoring_namespaces),
     )
 
 

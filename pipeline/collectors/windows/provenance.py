@@ -12,6 +12,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from datetime import datetime, timedelta
 from functools import cached_property
 from typing import Final, Literal
+from urllib.parse import urlsplit
 
 from pipeline.collectors.node_usage import strip_port
 from pipeline.collectors.windows.counters import to_datetime
@@ -57,6 +58,10 @@ MONITORING_NAMESPACES: Final = (
     "default",
 )
 
+#: The addresses of a Service: through the API server, as ``NAME.NAMESPACE.svc`` in any domain, or ``NAME.NAMESPACE``.
+_SERVICE_PROXY: Final = re.compile(r"/api/v1/namespaces/([^/]+)/services/[^/]+/proxy")
+_SERVICE_HOST: Final = re.compile(r"(?:[\w-]+\.){1,2}([\w-]+)\.svc(?:\..*)?|[\w-]+\.([\w-]+)")
+
 #: The labels in which scrape configurations name the target's namespace and pod.
 _TARGET_PODS: Final = (("namespace", "pod"), ("kubernetes_namespace", "kubernetes_pod_name"))
 #: `ScrapeTargets` needs these labels of a series.
@@ -77,6 +82,19 @@ _CLUSTER_LABEL: Final = re.compile(r"(.*[._])?cluster([._]?(name|id|uid))?", re.
 _IGNORED_LABEL: Final = re.compile("node$|node_?name|host|instance$|^container_(label|env)_")
 #: Labels that differ between two scrapes of the same node.
 _SCRAPE_LABEL: Final = re.compile("replica|prometheus|shard|receive|^(job|service|endpoint|metrics_path)$")
+
+
+def list_trusted_namespaces(url: str, configured: Iterable[str]) -> tuple[str, ...]:
+    """Return the namespaces that every command trusts in addition to `MONITORING_NAMESPACES`.
+
+    These are the `configured` ones, and that of the server's Service if its `url` names one. Whoever runs the server
+    can forge all series anyway.
+    """
+    parts = urlsplit(url)
+    service = _SERVICE_PROXY.search(parts.path) or _SERVICE_HOST.fullmatch(parts.hostname or "")
+    if service is None:
+        return tuple(configured)
+    return *configured, service[service.lastindex or 0]
 
 
 class ScrapeTargets:
@@ -100,6 +118,7 @@ class ScrapeTargets:
         promql = f"count by ({join_labels(ORIGIN_LABELS)}) (last_over_time({up}[{span_s}s]))"
         end = to_datetime(until + _BACKDATING_S)
         self._targets = _index_targets(series.labels for series in source.instant(promql, end))
+        self._is_list_refused = False
         self._source = source
         self._series_request = (up, end - timedelta(seconds=span_s), end)
 
@@ -144,11 +163,17 @@ class ScrapeTargets:
         return witnesses or parties
 
     def list_notes(self) -> Iterator[str]:
-        """Say which series were rejected."""
+        """Say which series were rejected, and what could not be checked."""
         for namespace in filter(is_valid_name, sorted(self.distrusted)):
             yield (
                 f"Pods in the namespace {namespace} expose series about other namespaces or the cluster, which were"
-                f" ignored. If it runs your collectors, list it with --monitoring-namespace {namespace}."
+                f" ignored. If it runs your collectors, list it with --monitoring-namespace {namespace}, or in"
+                " prometheus.monitoring_namespaces."
+            )
+        if self._is_list_refused:
+            yield (
+                "The server refused to list its series, so the targets of tenants were recognised only by their"
+                " series up."
             )
 
     def _find_origins(self, labels: Labels) -> tuple[set[PodName], bool]:
@@ -173,6 +198,7 @@ class ScrapeTargets:
         try:
             return _index_targets(self._source.list_series(*self._series_request))
         except PermanentError:  # Not every server offers the list.
+            self._is_list_refused = True
             return {}
 
     def _accept(self, namespaces: Iterable[str]) -> bool:
