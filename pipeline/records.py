@@ -300,6 +300,20 @@ class KubeContext(NamedTuple):
     kubeconfig: tuple[str, ...] = ()
 
 
+class ClusterSelection(NamedTuple):
+    """The matcher that selects one of a server's clusters, and the quoted names of the first few others."""
+
+    match: str
+    others: tuple[str, ...]
+
+    def describe(self) -> str:
+        """Say what was read and what was left out."""
+        return (
+            f"Prometheus holds several clusters. Only {self.match} was read, which has the kubeconfig's nodes, and"
+            f" not {', '.join(self.others)}."
+        )
+
+
 class LatencySource(NamedTuple):
     """A workload's latency metric, and the label ``le`` of the bucket above which a request is slow, if any."""
 

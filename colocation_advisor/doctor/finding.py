@@ -50,6 +50,7 @@ _REMEDIES: Final[Mapping[str, str]] = {
     "unknown_format": "let the invokers log in OpenWhisk's default format",
     "bad_query": "correct the configured query",
     "partial_response": "repair the store that the server names, or set prometheus.ignore_warnings if it is harmless",
+    "several_clusters": "select this cluster's series with --match or prometheus.match",
     "too_large": "raise the server's query limit, or narrow the queries with prometheus.match",
     "missing_usage": "check that Prometheus scrapes the kubelet's /metrics/cadvisor on these nodes",
     "proxy": "check the address and the routes of the proxy in front of the server",

@@ -17,10 +17,17 @@ from featurestore.store.database import Store
 from jobs.config import ClusterSettings, PrometheusSettings, Settings
 from jobs.config.client_factories import expects_usage_of_all_pods
 from jobs.history.window_collection import build_query_options
+from pipeline.collectors.windows.cluster_selection import index_nodes
 from pipeline.collectors.windows.collector import collect_windows
 from pipeline.collectors.windows.counters import Grid
 from pipeline.collectors.windows.pod_history import KnownCluster
-from pipeline.collectors.windows.survey import PRESSURE, choose_window_length, survey_server
+from pipeline.collectors.windows.survey import (
+    PRESSURE,
+    ApiHosts,
+    choose_window_length,
+    read_own_cluster,
+    survey_server,
+)
 from pipeline.errors import ColocationError
 from pipeline.records import Period
 from pipeline.schemas import WINDOWS
@@ -51,9 +58,12 @@ def check_signals(
     """
     if not settings.windows:
         return
-    options = build_query_options(settings)
     since = (now - _PERIOD).timestamp()
-    survey = survey_server(source, since, now.timestamp(), options)
+    hosts = ApiHosts(index_nodes(seen.tables.get("nodes")))
+    options, survey = read_own_cluster(
+        lambda options: (options, survey_server(source, since, now.timestamp(), options, hosts)),
+        build_query_options(settings),
+    )
     grid = Grid.within(since, now.timestamp(), choose_window_length(0, survey.resolution_s, 0))
     sources: dict[str, str] = {}
     unmatched = set[str]()

@@ -12,6 +12,8 @@ from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.clients.prometheus import PrometheusClient
 from pipeline.collectors import nodes, workloads
 from pipeline.collectors.cluster_state import read_cluster_state
+from pipeline.collectors.windows.cluster_selection import index_nodes
+from pipeline.collectors.windows.survey import ApiHosts
 from pipeline.errors import BadInput, ColocationError
 from pipeline.objects.cluster_state import ClusterState
 from pipeline.records import Batch, KubeContext
@@ -29,6 +31,11 @@ class ClusterView:
     problem: str = ""
     list_objects: ListObjects | None = None
     context: KubeContext = field(default_factory=KubeContext)
+
+    @property
+    def hosts(self) -> ApiHosts:
+        """What a survey of Prometheus needs to know."""
+        return ApiHosts(index_nodes(self.nodes.rows if self.nodes else None))
 
     def read_state(self) -> ClusterState:
         """Read the objects that a plan needs. Raises `BadInput` if the API is not available."""
@@ -91,5 +98,5 @@ def read_cluster(options: ScanOptions, now: datetime) -> ClusterView:
         return ClusterView(problem=str(error))
     try:
         return replace(view, nodes=nodes.collect(client.list, now))
-    except ColocationError:  # nodes add only their hardware types
+    except ColocationError:  # Prometheus usually has their capacities.
         return view

@@ -5,7 +5,7 @@ import hashlib
 import math
 from bisect import bisect
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache, partial
@@ -33,7 +33,7 @@ from pipeline.collectors.windows.collector import locate_workloads
 from pipeline.collectors.windows.counters import Grid, to_datetime
 from pipeline.collectors.windows.pod_history import KnownCluster
 from pipeline.collectors.windows.provenance import list_trusted_namespaces
-from pipeline.collectors.windows.survey import QueryOptions, Survey, survey_server
+from pipeline.collectors.windows.survey import QueryOptions, Survey, read_own_cluster, survey_server
 from pipeline.errors import BadInput, SourceError
 from pipeline.formats import format_duration
 from pipeline.objects.cluster_state import ClusterState
@@ -123,12 +123,13 @@ def open_history(
     for text in options.ignore_warnings:
         notes.append(f'Responses with the warning "{text}" were accepted as complete.')
     server = (client.url, options.username, sorted(headers.items()), *options.ignore_warnings)
-    identity = (CACHE_VERSION, *server, queries, options.workload, bisect(_CACHE_LENGTHS_DAYS, options.days))
-    key = hashlib.sha256(repr(identity).encode()).hexdigest()[:16]
-    with closing(client), lock_cache(options.cache_directory or default_cache_directory(), key) as directory:
-        view = read_cluster(options, now)
+
+    def read(queries: QueryOptions) -> ScanHistory:
+        identity = (CACHE_VERSION, *server, queries, options.workload, bisect(_CACHE_LENGTHS_DAYS, options.days))
+        key = hashlib.sha256(repr(identity).encode()).hexdigest()[:16]
+        directory = locks.enter_context(lock_cache(options.cache_directory or default_cache_directory(), key))
         workload = None
-        survey_period = lru_cache(partial(survey_server, client, options=queries))
+        survey_period = lru_cache(partial(survey_server, client, options=queries, hosts=view.hosts))
         try:
             if options.workload is not None:
                 workload, queries = _locate(client, options.workload, survey_period(since, until), queries, view)
@@ -140,20 +141,29 @@ def open_history(
             raise
         if not cache.confirm_guesses(view.objects):
             grids = cache.restart(since, until)
-        pod_days = sum(survey.pod_seconds for _, survey in grids) / 86_400
-        if pod_days > _POD_DAYS_PER_MINUTE and workload is None:
-            announce(
-                f"Reading {format_duration(sum(survey.until - survey.since for _, survey in grids))} of up to"
-                f" {max(survey.peak_pods for _, survey in grids):,} pods. With the analysis, this can take"
-                f" {math.ceil(pod_days / _POD_DAYS_PER_MINUTE)} minutes or more; --days shortens it."
-            )
+        if workload is None:
+            _announce_size([survey for _, survey in grids], announce)
         cache.fill(grids, view, progress)
         incidents = cache.find_incidents(since, until, view)
-        notes += sorted(cache.state.search_notes - cache.state.notes)
-        if not view.objects.pods and any(victim.disruptions for each in incidents for victim in each.victims):
-            notes.append("The pods' statuses could not be read, so it is less certain why pods ended.")
         history = _describe(client, cache, queries, source, since, until, view, options.namespaces)
-        yield replace(history, workload=workload, incidents=incidents, notes=(*history.notes, *notes))
+        all_notes = [*history.notes, *notes, *sorted(cache.state.search_notes - cache.state.notes)]
+        if not view.objects.pods and any(victim.disruptions for each in incidents for victim in each.victims):
+            all_notes.append("The pods' statuses could not be read, so it is less certain why pods ended.")
+        return replace(history, workload=workload, incidents=incidents, notes=tuple(all_notes))
+
+    with closing(client), ExitStack() as locks:
+        view = read_cluster(options, now)
+        yield read_own_cluster(read, queries)
+
+
+def _announce_size(surveys: Sequence[Survey], announce: Callable[[str], None]) -> None:
+    pod_days = sum(survey.pod_seconds for survey in surveys) / 86_400
+    if pod_days > _POD_DAYS_PER_MINUTE:
+        announce(
+            f"Reading {format_duration(sum(survey.until - survey.since for survey in surveys))} of up to"
+            f" {max(survey.peak_pods for survey in surveys):,} pods. With the analysis, this can take"
+            f" {math.ceil(pod_days / _POD_DAYS_PER_MINUTE)} minutes or more; --days shortens it."
+        )
 
 
 def _locate(

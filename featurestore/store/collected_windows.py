@@ -2,8 +2,10 @@
 
 from datetime import UTC, datetime
 
+import pyarrow as pa
 from duckdb import DuckDBPyConnection
 
+from featurestore.store.queries import query_arrow
 from pipeline.node_timeline import ExitReport
 from pipeline.objects.exit_reports import decode_exits
 from pipeline.records import LatencySource, NodeFacts
@@ -73,6 +75,15 @@ def read_nodes(con: DuckDBPyConnection, cluster: str) -> dict[str, NodeFacts]:
         [cluster],
     ).fetchall()
     return {node: NodeFacts(*facts) for node, *facts in rows}
+
+
+def read_node_hosts(con: DuckDBPyConnection, cluster: str) -> pa.Table:
+    """Return the columns `node`, `addresses` and `labels` of the latest version of each node that ever existed."""
+    query = """
+        SELECT DISTINCT ON (node) node, addresses, labels FROM node_specs WHERE cluster = ?
+        ORDER BY node, valid_from DESC
+    """
+    return query_arrow(con, query, [cluster])
 
 
 def read_first_window(con: DuckDBPyConnection, cluster: str, *, with_latency: bool = False) -> datetime | None:

@@ -24,6 +24,7 @@ from jobs.history.incident_search import CONTEXT_S, IncidentSearch
 from jobs.history.sources import Collector, Source, read_functions
 from pipeline.collectors import missing_usage, workloads
 from pipeline.collectors.kubernetes_helpers import rows_to_table
+from pipeline.collectors.windows.cluster_selection import index_nodes
 from pipeline.collectors.windows.collector import collect_windows
 from pipeline.collectors.windows.counters import Grid, to_datetime
 from pipeline.collectors.windows.pod_history import KnownCluster
@@ -31,9 +32,11 @@ from pipeline.collectors.windows.provenance import list_trusted_namespaces
 from pipeline.collectors.windows.survey import (
     CPU_METRICS,
     WINDOW_LENGTHS_S,
+    ApiHosts,
     QueryOptions,
     Survey,
     choose_window_length,
+    read_own_cluster,
     select_pod_cpu,
     survey_server,
 )
@@ -172,7 +175,7 @@ class _ScheduledCollector:
         cluster = self._cluster
         since = window.since - SCRAPE_DELAY
         until = window.until - SCRAPE_DELAY
-        survey = survey_server(self._source, (since - _LONGEST_WINDOW).timestamp(), until.timestamp(), self._options)
+        survey = self._survey(Period(since - _LONGEST_WINDOW, until))
         if not survey.peak_pods:
             failure = PermanentError("prometheus", "empty", f"{_EMPTY}; check that cAdvisor's metrics are scraped")
             gap = Gap(window.since, window.until, "empty", _EMPTY)
@@ -227,6 +230,17 @@ class _ScheduledCollector:
         return Batch(
             "windows", rows, rejected=rejected, watermark=window.until, gaps=self._find_gaps(rows, grid, window)
         )
+
+    def _survey(self, period: Period) -> Survey:
+        """Survey the server. If it holds several clusters, all further queries select this one."""
+        nodes = self._store.read(lambda con: collected_windows.read_node_hosts(con, self._cluster))
+        hosts = ApiHosts(index_nodes(nodes))
+
+        def survey(options: QueryOptions) -> Survey:
+            self._options = options
+            return survey_server(self._source, period.since.timestamp(), period.until.timestamp(), options, hosts)
+
+        return read_own_cluster(survey, self._options)
 
     def _reopen_search(self, grid: Grid, n_windows: int) -> None:
         """Let the next search begin with a period that now has more windows than when it was searched."""

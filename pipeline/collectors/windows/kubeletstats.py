@@ -46,4 +46,4 @@ def read_column(reader: WindowReader, column: str, cpu_metric: str, match: str) 
 def build_cluster_query(cpu_metric: str, match: str) -> str:
     """Return a query whose labels tell clusters apart. The series' other labels describe workloads."""
     selector = build_selector(cpu_metric, match, OF_PODS)
-    return f"count by (job, instance, cluster, k8s_cluster_name, k8s_cluster_uid) ({selector})"
+    return f"count by (job, instance, cluster, k8s_cluster_name, k8s_cluster_uid, {NODE}) ({selector})"

@@ -1,4 +1,4 @@
-"""Decides whether a series can be believed, and whether a server mixes the series of several clusters.
+"""Decides whether a series can be believed.
 
 A pod can expose any series with any labels. Prometheus adds ``job`` and ``instance``, and its own series ``up`` says
 which pod that target is. A series is believed about the namespace that it was scraped from. Only targets in the
@@ -7,8 +7,8 @@ which pod that target is. A series is believed about the namespace that it was s
 
 import math
 import re
-from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator
 from datetime import datetime, timedelta
 from functools import cached_property
 from typing import Final, Literal
@@ -19,7 +19,7 @@ from pipeline.collectors.windows.counters import to_datetime
 from pipeline.collectors.workloads import PodName
 from pipeline.errors import PermanentError
 from pipeline.objects.workloads import is_valid_name
-from pipeline.promql import build_selector, join_labels, quote_label, quote_string
+from pipeline.promql import build_selector, join_labels
 from pipeline.records import Labels, Rejection, Series
 from pipeline.source_interfaces import MetricsSource
 
@@ -75,13 +75,6 @@ _BACKDATING_S = 3900
 Trust = Literal["own", "relayed", "forged"]
 #: The pods behind each ``job`` and ``instance``.
 _Targets = dict[tuple[str, str], set[PodName]]
-
-_CONTAINER_LABELS: Final = "id, name, image, container, pod, namespace, cpu, uid"
-_CLUSTER_LABEL: Final = re.compile(r"(.*[._])?cluster([._]?(name|id|uid))?", re.IGNORECASE)
-#: Labels that name a node, or that cAdvisor copies from a tenant's container.
-_IGNORED_LABEL: Final = re.compile("node$|node_?name|host|instance$|^container_(label|env)_")
-#: Labels that differ between two scrapes of the same node.
-_SCRAPE_LABEL: Final = re.compile("replica|prometheus|shard|receive|^(job|service|endpoint|metrics_path)$")
 
 
 def list_trusted_namespaces(url: str, configured: Iterable[str]) -> tuple[str, ...]:
@@ -249,81 +242,3 @@ class NodeSeriesFilter:
         reason = "comes from a tenant's pod; if not, add its namespace to prometheus.monitoring_namespaces"
         self.rejected.update(Rejection(f"node usage series of {address}", reason) for address in forged)
         return [series for series in result if series.labels.get("instance") not in forged]
-
-
-def build_cluster_query(cpu_metric: str, match: str) -> str:
-    """Return a query for those labels of a cAdvisor metric that might tell clusters apart."""
-    cpu = build_selector(cpu_metric, match, 'pod!=""', 'exported_pod=""')
-    return f"count without ({_CONTAINER_LABELS}) ({cpu})"
-
-
-def check_single_cluster(
-    source: MetricsSource, cluster_query: str, cpu_selector: str, match: str, probes: Mapping[float, ScrapeTargets]
-) -> None:
-    """Raise `PermanentError` if the series come from several clusters at two or more of the times `probes`.
-
-    A label separates clusters if it is named like that, if one node name occurs with several of its values, or if
-    kube-state-metrics, of which a cluster has one, reports several of its values. Two servers may scrape the same
-    node, so the label ``prometheus`` counts only if they see different pods there.
-    """
-    votes = Counter[str]()
-    examples = dict[str, list[str]]()
-    for at, targets in probes.items():
-        rows = [series.labels for series in source.instant(cluster_query, to_datetime(at))]
-        if not _group_nodes(rows):
-            continue
-        groups = _group_nodes([labels for labels in rows if targets.is_monitoring(labels, "")])
-        promql = f"count by ({join_labels((*groups, 'job', 'instance'))}) ({build_selector('kube_pod_info', match)})"
-        infos = [series.labels for series in source.instant(promql, to_datetime(at))]
-        for label, nodes in groups.items():
-            reported = {labels.get(label) for labels in infos if targets.is_monitoring(labels, "")}
-            shares_nodes = sum(map(len, nodes.values())) > len(set[str]().union(*nodes.values()))
-            is_split = not _SCRAPE_LABEL.search(label) if shares_nodes else len(reported & nodes.keys()) > 1
-            if shares_nodes and label == "prometheus":
-                is_split = _have_different_pods(source, cpu_selector, label, at, targets)
-            if is_split or _CLUSTER_LABEL.fullmatch(label):
-                votes[label] += 1
-                examples[label] = sorted(nodes)
-    if mixed := [label for label, count in votes.items() if count >= min(2, len(probes))]:
-        label = min(mixed, key=lambda label: (not _CLUSTER_LABEL.fullmatch(label), -len(examples[label]), label))
-        values = [quote_string(value[:100]) for value in examples[label][:5]]
-        raise PermanentError(
-            "prometheus",
-            "several_clusters",
-            f"Prometheus holds several clusters (label {label}: {', '.join(values)}); select one with"
-            f" --match '{quote_label(label)}={values[0]}', or with prometheus.match in the settings",
-        )
-
-
-def _have_different_pods(
-    source: MetricsSource, cpu_selector: str, label: str, at: float, targets: ScrapeTargets
-) -> bool:
-    """Return whether, on at least half of the shared nodes, no value of a label has all the pods.
-
-    Two scrapes of one cluster differ in this way only where a pod has just been replaced.
-    """
-    pods = defaultdict[str, dict[str, set[str]]](dict)
-    for series in source.instant(
-        f"count without (id, name, image, container, cpu) ({cpu_selector})", to_datetime(at)
-    ):
-        labels = series.labels
-        if label in labels and not targets.is_tenant(labels):
-            pods[_find_node(labels)].setdefault(labels[label], set()).add(labels.get("pod", ""))
-    shared = [list(by_value.values()) for by_value in pods.values() if len(by_value) > 1]
-    differing = sum(set[str]().union(*sets) not in sets for sets in shared)
-    return differing > 0 and 2 * differing >= len(shared)
-
-
-def _find_node(labels: Labels) -> str:
-    return labels.get("node") or labels.get("kubernetes_io_hostname") or labels.get("instance", "")
-
-
-def _group_nodes(rows: Iterable[Labels]) -> dict[str, dict[str, set[str]]]:
-    """Return the nodes that have each value of each label, for the labels that have several values."""
-    groups = defaultdict[str, dict[str, set[str]]](dict)
-    for labels in rows:
-        node = _find_node(labels)
-        for label, value in labels.items():
-            if not _IGNORED_LABEL.search(label):
-                groups[label].setdefault(value, set()).update([node] if node else [])
-    return {label: nodes for label, nodes in groups.items() if len(nodes) > 1}

@@ -3,17 +3,23 @@
 import math
 import statistics
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
-from typing import Final
+from typing import Final, TypeVar
 
 import numpy as np
 
 from pipeline.collectors.windows import kubeletstats
+from pipeline.collectors.windows.cluster_selection import (
+    OwnNodes,
+    SeveralClusters,
+    build_cluster_query,
+    check_single_cluster,
+)
 from pipeline.collectors.windows.counters import MIN_SERVER_WINDOW_S, Floats, Grid, to_datetime, uses_raw_samples
-from pipeline.collectors.windows.provenance import ScrapeTargets, build_cluster_query, check_single_cluster
+from pipeline.collectors.windows.provenance import ScrapeTargets
 from pipeline.errors import SourceError
 from pipeline.latency_families import (
     LATENCY_FAMILIES,
@@ -25,8 +31,10 @@ from pipeline.latency_families import (
     select_by_name,
 )
 from pipeline.promql import Counter, build_selector, join_labels, join_matchers, match_any, quote_label, quote_string
-from pipeline.records import Labels
+from pipeline.records import ClusterSelection, Labels
 from pipeline.source_interfaces import MetricsSource
+
+T = TypeVar("T")
 
 CPU: Final = "container_cpu_usage_seconds_total"
 MEMORY: Final = "container_memory_working_set_bytes"
@@ -145,6 +153,7 @@ class QueryOptions:
         monitoring_namespaces: Further namespaces whose pods may report on others. See `provenance`.
         nodes: If not empty, only the pods on these nodes are read.
         node_match: A matcher for cAdvisor's series of these nodes, if one is known.
+        selection: The part of `match` that `read_own_cluster` has added.
     """
 
     match: str = ""
@@ -155,6 +164,22 @@ class QueryOptions:
     monitoring_namespaces: tuple[str, ...] = ()
     nodes: tuple[str, ...] = ()
     node_match: str = ""
+    selection: ClusterSelection | None = None
+
+    def select(self, cluster: ClusterSelection) -> "QueryOptions":
+        """Return the options for one of the server's clusters."""
+        selection = cluster
+        if self.selection:
+            both = join_matchers(self.selection.match, cluster.match)
+            selection = ClusterSelection(both, self.selection.others + cluster.others)
+        return replace(self, match=join_matchers(self.match, cluster.match), selection=selection)
+
+
+@dataclass(frozen=True, slots=True)
+class ApiHosts:
+    """The nodes that the Kubernetes API lists. There are none if it is not available."""
+
+    nodes: OwnNodes = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -294,15 +319,33 @@ def order_cgroups(metric: str, *, prefers_pod: bool) -> tuple[str, str]:
     return CONTAINERS, WHOLE_POD
 
 
-def survey_server(source: MetricsSource, since: float, until: float, options: QueryOptions) -> Survey:
+def read_own_cluster(read: Callable[[QueryOptions], T], options: QueryOptions) -> T:
+    """Call a function that surveys a server. If it meets several clusters, repeat it for that of the API's nodes.
+
+    Raises:
+        SeveralClusters: If the nodes do not identify one.
+    """
+    try:
+        return read(options)
+    except SeveralClusters as error:
+        if error.own is None or error.own.match in options.match:
+            raise
+        narrower = options.select(error.own)
+    return read_own_cluster(read, narrower)
+
+
+def survey_server(
+    source: MetricsSource, since: float, until: float, options: QueryOptions, hosts: ApiHosts | None = None
+) -> Survey:
     """Find out when a server has data between two times in epoch seconds, and which metrics it has.
 
     Raises:
-        SourceError: If a query fails, or if the series come from several clusters.
+        SourceError: If a query fails.
+        SeveralClusters: If the series come from several clusters.
     """
     untrusted = None
     for cpu_metric in CPU_METRICS:
-        survey = _survey_with(source, cpu_metric, since, until, options)
+        survey = _survey_with(source, cpu_metric, since, until, options, hosts or ApiHosts())
         if survey and cpu_metric in survey.series:
             return survey
         untrusted = untrusted or survey  # Only tenants expose the metric. The notes name them.
@@ -310,7 +353,7 @@ def survey_server(source: MetricsSource, since: float, until: float, options: Qu
 
 
 def _survey_with(
-    source: MetricsSource, cpu_metric: str, since: float, until: float, options: QueryOptions
+    source: MetricsSource, cpu_metric: str, since: float, until: float, options: QueryOptions, hosts: ApiHosts
 ) -> Survey | None:
     """Survey the time in which pods have one of `CPU_METRICS`, or return None if there is none."""
     last_step = math.ceil(until / _LOOKBACK_S) * _LOOKBACK_S
@@ -333,7 +376,10 @@ def _survey_with(
     cluster_metrics, without_impostors = _exclude_impostors(source, cluster_metrics, options.match, targets)
     match = join_matchers(options.match, without_impostors)
     build_query = build_cluster_query if cpu_metric == CPU else kubeletstats.build_cluster_query
-    check_single_cluster(source, build_query(cpu_metric, match), select_pod_cpu(cpu_metric, match), match, targets)
+    scrapes = {at: _list_genuine(source, build_query(cpu_metric, match), at, targets) for at in probes}
+    check_single_cluster(source, scrapes, select_pod_cpu(cpu_metric, match), match, targets, hosts.nodes)
+    if options.selection:
+        notes.add(options.selection.describe())
     notes.update(note for each in targets.values() for note in each.list_notes())
 
     families = select_by_name(names, options.families)
@@ -664,6 +710,13 @@ def _find_floods(
             if number > _MAX_SERIES_PER_POD:  # A selector cannot exclude a name in only one namespace.
                 floods[pod if len(by_namespace) == 1 else namespace] += number
     return floods
+
+
+def _list_genuine(
+    source: MetricsSource, promql: str, at: float, probes: Mapping[float, ScrapeTargets]
+) -> list[Labels]:
+    """Return the results of the targets that may report on nodes, at the time of a probe."""
+    return [labels for labels, _ in _query_values(source, promql, at) if probes[at].is_monitoring(labels, "")]
 
 
 def _has_genuine_value(
