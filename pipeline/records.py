@@ -4,6 +4,7 @@ Nodes, pods and workflows are structs. High-volume data (usage samples and activ
 `Batch`.
 """
 
+import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import datetime
@@ -322,9 +323,33 @@ class LatencySource(NamedTuple):
 
 
 class NodeFacts(NamedTuple):
-    """A node's hardware type, cloud instance type, zone and CPU capacity. Each may be empty or NaN."""
+    """A node's hardware type, cloud instance type, zone, capacities, and Unix time of creation.
+
+    A name may be empty, and a capacity NaN.
+    """
 
     node_type: str = ""
     instance_type: str = ""
     zone: str = ""
-    cpu_cores: float = float("nan")
+    cpu_cores: float = math.nan
+    memory_bytes: float = math.nan
+    allocatable_bytes: float = math.nan
+    created: float = 0.0
+
+
+class PodResources(NamedTuple):
+    """The requests and limits of a pod that has existed since a Unix time. A missing limit is NaN."""
+
+    since: float = 0.0
+    cpu_request: float = math.nan
+    cpu_limit: float = math.nan
+    memory_request: float = math.nan
+    memory_limit: float = math.nan
+
+
+class PodAddress(NamedTuple):
+    """An IP address that a pod had between two Unix times."""
+
+    since: float
+    until: float
+    address: str

@@ -12,8 +12,7 @@ from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.clients.prometheus import PrometheusClient
 from pipeline.collectors import nodes, workloads
 from pipeline.collectors.cluster_state import read_cluster_state
-from pipeline.collectors.windows.cluster_selection import index_nodes
-from pipeline.collectors.windows.survey import ApiHosts
+from pipeline.collectors.windows.survey import ApiHosts, index_hosts
 from pipeline.errors import BadInput, ColocationError
 from pipeline.objects.cluster_state import ClusterState
 from pipeline.records import Batch, KubeContext
@@ -35,7 +34,7 @@ class ClusterView:
     @property
     def hosts(self) -> ApiHosts:
         """What a survey of Prometheus needs to know."""
-        return ApiHosts(index_nodes(self.nodes.rows if self.nodes else None))
+        return index_hosts(self.nodes.rows if self.nodes else None, self.objects)
 
     def read_state(self) -> ClusterState:
         """Read the objects that a plan needs. Raises `BadInput` if the API is not available."""

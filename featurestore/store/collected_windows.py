@@ -8,7 +8,7 @@ from duckdb import DuckDBPyConnection
 from featurestore.store.queries import query_arrow
 from pipeline.node_timeline import ExitReport
 from pipeline.objects.exit_reports import decode_exits
-from pipeline.records import LatencySource, NodeFacts
+from pipeline.records import LatencySource, NodeFacts, PodResources
 
 
 def read_pod_workloads(con: DuckDBPyConnection, cluster: str, since: datetime) -> dict[tuple[str, str], str]:
@@ -42,19 +42,24 @@ def read_exit_reports(
     return {(namespace, pod): set(decode_exits(lines)) for namespace, pod, lines in rows}
 
 
-def read_memory_settings(
+def read_pod_resources(
     con: DuckDBPyConnection, cluster: str, since: datetime
-) -> dict[tuple[str, str], tuple[float, float]]:
-    """Return the last memory request, and the limit or NaN, of the pods with a request that existed after `since`."""
+) -> dict[tuple[str, str], list[PodResources]]:
+    """Return the requests and limits of the pods with a request that existed after `since`, the oldest first."""
     rows = con.execute(
         """
-        SELECT namespace, pod, memory_request_bytes, coalesce(memory_limit_bytes, 'NaN') FROM placements
-        WHERE cluster = $cluster AND coalesce(ended, $since) >= $since AND memory_request_bytes IS NOT NULL
+        SELECT namespace, pod, epoch(started), coalesce(cpu_request_cores, 0), coalesce(cpu_limit_cores, 'NaN'),
+            coalesce(memory_request_bytes, 0), coalesce(memory_limit_bytes, 'NaN')
+        FROM placements WHERE cluster = $cluster AND coalesce(ended, $since) >= $since
+            AND coalesce(cpu_request_cores, memory_request_bytes) IS NOT NULL
         ORDER BY started
         """,
         {"cluster": cluster, "since": since},
     ).fetchall()
-    return {(namespace, pod): (request, limit) for namespace, pod, request, limit in rows}
+    by_name: dict[tuple[str, str], list[PodResources]] = {}
+    for namespace, pod, *resources in rows:
+        by_name.setdefault((namespace, pod), []).append(PodResources(*resources))
+    return by_name
 
 
 def read_latency_sources(con: DuckDBPyConnection, cluster: str) -> dict[str, LatencySource]:
@@ -69,7 +74,9 @@ def read_nodes(con: DuckDBPyConnection, cluster: str) -> dict[str, NodeFacts]:
         """
         SELECT DISTINCT ON (node) node, node_type, coalesce(labels ->> '$."node.kubernetes.io/instance-type"', ''),
             coalesce(labels ->> '$."topology.kubernetes.io/zone"', ''),
-            coalesce(try_cast(capacity ->> 'cpu' AS DOUBLE), 'NaN')
+            coalesce(try_cast(capacity ->> 'cpu' AS DOUBLE), 'NaN'),
+            coalesce(try_cast(capacity ->> 'memory' AS DOUBLE), 'NaN'), coalesce(memory_bytes, 'NaN'),
+            coalesce(epoch(created), 0)
         FROM node_specs WHERE cluster = ? ORDER BY node, valid_from DESC
         """,
         [cluster],

@@ -31,7 +31,7 @@ from pipeline.collectors.incidents.node_details import NodeDetailReader
 from pipeline.collectors.incidents.overview import read_overview
 from pipeline.collectors.windows.counters import Grid, to_datetime
 from pipeline.collectors.windows.pod_history import KnownCluster
-from pipeline.collectors.windows.survey import CPU, QueryOptions, Survey
+from pipeline.collectors.windows.survey import QueryOptions, Survey
 from pipeline.node_timeline import NodeTimeline
 from pipeline.records import Batch, Period
 from pipeline.source_interfaces import MetricsSource
@@ -80,9 +80,6 @@ class IncidentSearch:
         Raises:
             SourceError: If a query fails. The days before it are stored.
         """
-        if self.survey.cpu_metric != CPU:
-            search_windows(self.store, self.cluster, Period(to_datetime(since), to_datetime(until)))
-            return {"Without cAdvisor's series, only incidents of the CPU can be found."}
         step_s = max(self.survey.interval_s, _MIN_STEP_S)
         first = max(since, self.survey.since) // step_s * step_s
         days = list(Grid.within(first, min(until, self.survey.until), step_s).split(_DAY_S))

@@ -24,7 +24,6 @@ from jobs.history.incident_search import CONTEXT_S, IncidentSearch
 from jobs.history.sources import Collector, Source, read_functions
 from pipeline.collectors import missing_usage, workloads
 from pipeline.collectors.kubernetes_helpers import rows_to_table
-from pipeline.collectors.windows.cluster_selection import index_nodes
 from pipeline.collectors.windows.collector import collect_windows
 from pipeline.collectors.windows.counters import Grid, to_datetime
 from pipeline.collectors.windows.pod_history import KnownCluster
@@ -32,10 +31,10 @@ from pipeline.collectors.windows.provenance import list_trusted_namespaces
 from pipeline.collectors.windows.survey import (
     CPU_METRICS,
     WINDOW_LENGTHS_S,
-    ApiHosts,
     QueryOptions,
     Survey,
     choose_window_length,
+    index_hosts,
     read_own_cluster,
     select_pod_cpu,
     survey_server,
@@ -84,7 +83,7 @@ def read_known_cluster(
         node_addresses=addresses,
         nodes=collected_windows.read_nodes(con, cluster),
         exits=collected_windows.read_exit_reports(con, cluster, context_since),
-        memory_settings=collected_windows.read_memory_settings(con, cluster, context_since),
+        resources=collected_windows.read_pod_resources(con, cluster, context_since),
     )
 
 
@@ -234,7 +233,7 @@ class _ScheduledCollector:
     def _survey(self, period: Period) -> Survey:
         """Survey the server. If it holds several clusters, all further queries select this one."""
         nodes = self._store.read(lambda con: collected_windows.read_node_hosts(con, self._cluster))
-        hosts = ApiHosts(index_nodes(nodes))
+        hosts = index_hosts(nodes, self._objects)
 
         def survey(options: QueryOptions) -> Survey:
             self._options = options

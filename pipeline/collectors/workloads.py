@@ -29,7 +29,7 @@ from pipeline.objects.workloads import (
     stable_selector,
     workload_of_pod,
 )
-from pipeline.records import Batch, Labels, Rejection
+from pipeline.records import Batch, Labels, Pod, PodAddress, PodResources, Rejection
 from pipeline.schemas import WORKLOADS
 from pipeline.source_interfaces import ListObjects
 
@@ -59,11 +59,12 @@ class CurrentPod(NamedTuple):
     node: str
     host_network: bool = False
     function: str | None = None
-    #: Its request and its limit in bytes, or NaN.
-    memory_settings: tuple[float, float] = (math.nan, math.nan)
+    resources: PodResources = PodResources()
     exits: tuple[ExitReport, ...] = ()
     indirect_request: IndirectRequest = IndirectRequest()
     created: datetime = EPOCH
+    #: A pod on the host network has none of its own.
+    addresses: tuple[PodAddress, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,8 +95,18 @@ class _Spec(api_structs.PodSpec, frozen=True):
     host_network: bool | None = None
 
 
+class _PodIp(msgspec.Struct):
+    ip: str = ""
+
+
+class _Status(msgspec.Struct, rename={"primary_ip": "podIP", "all_ips": "podIPs"}):
+    primary_ip: str | None = None
+    all_ips: list[_PodIp] | None = None
+
+
 class _PodObject(msgspec.Struct):
     spec: _Spec | None = None
+    status: _Status | None = None
 
 
 _OWNER_DECODER: Final = msgspec.json.Decoder(_OwnerObject)
@@ -129,6 +140,24 @@ def _encode_selector(selector: Mapping[str, Any] | None) -> str | None:
     text = canonical_json(selector)
     conditions = sum(len(part) for part in selector.values() if isinstance(part, dict | list))
     return text if len(text) <= _MAX_SELECTOR_BYTES and conditions <= _MAX_SELECTOR_CONDITIONS else None
+
+
+def _read_resources(pod: Pod) -> PodResources:
+    return PodResources(
+        pod.created.timestamp(),
+        pod.requests.get("cpu", 0.0),
+        pod.limits.get("cpu", math.nan),
+        pod.requests.get("memory", 0.0),
+        pod.limits.get("memory", math.nan),
+    )
+
+
+def _read_addresses(pod: Pod, status: _Status) -> tuple[PodAddress, ...]:
+    """A finished pod keeps its address in its status, although another pod may have it by now."""
+    since = pod.started or pod.created
+    until = (pod.ended or since).timestamp() if pod.terminal else math.inf
+    addresses = {status.primary_ip or "", *(entry.ip for entry in status.all_ips or ())} - {""}
+    return tuple(PodAddress(since.timestamp(), until, address) for address in sorted(addresses))
 
 
 def list_owners(list_objects: ListObjects, path: str) -> tuple[tuple[msgspec.Raw, ...], list[SourceError]]:
@@ -233,19 +262,20 @@ def read_objects(
 
     def parse_current_pod(item: msgspec.Raw) -> tuple[PodName, CurrentPod]:
         pod = parse_pod(item)
-        spec = api_structs.decode(_POD_DECODER, "pod", item).spec or _Spec()
+        details = api_structs.decode(_POD_DECODER, "pod", item)
+        spec = details.spec or _Spec()
         function = index.identify(pod.namespace, pod.name, pod.labels, function_labels)
-        memory = (pod.requests.get("memory", 0.0), pod.limits.get("memory", math.nan))
         workload = workload_of_pod(pod, owners)
         current = CurrentPod(
             workload,
             pod.node,
             bool(spec.host_network),
             function,
-            memory,
+            _read_resources(pod),
             parse_exits(item),
             find_indirect_request(spec),
             pod.created,
+            () if spec.host_network else _read_addresses(pod, details.status or _Status()),
         )
         if pod.owner_kind != "Job":  # its template is a member
             add_member(current.workload, pod.name, pod.labels)

@@ -9,6 +9,7 @@ from typing import Final
 import numpy as np
 
 from pipeline.collectors.node_usage import strip_port
+from pipeline.collectors.windows import kubeletstats
 from pipeline.collectors.windows.collector import PodLocation, locate_pods
 from pipeline.collectors.windows.counters import Floats, Grid, LabelKey, find_max_gap, read_in_parts, to_datetime
 from pipeline.collectors.windows.pod_history import (
@@ -20,6 +21,7 @@ from pipeline.collectors.windows.pod_history import (
     PodHistory,
     container_from_labels,
     pod_from_cluster_labels,
+    pod_from_labels,
 )
 from pipeline.collectors.windows.provenance import ORIGIN_LABELS
 from pipeline.collectors.windows.survey import CONTAINERS, MEMORY_LIMIT, QueryOptions, Survey, skip_if_refused
@@ -44,6 +46,7 @@ class ClusterSeries:
     Attributes:
         history: The workloads of the pods, and notes on the queries that the server rejected.
         locations: The pods that had any usage, by node.
+        api_nodes: What the Kubernetes API said about each node.
     """
 
     def __init__(
@@ -53,6 +56,7 @@ class ClusterSeries:
         self.grid = grid
         self.survey = survey
         self.options = options
+        self.api_nodes = known.nodes
         self.history = PodHistory(source, grid, survey, options, known)
         self.locations = defaultdict[str, list[PodLocation]](list)
         for location in locate_pods(source, grid, survey, options, self.history):
@@ -102,7 +106,7 @@ class ClusterSeries:
         result = []
         with skip_if_refused(metric, self.history.notes, too_large=True):
             result = _join_parts(read_in_parts([grid], read))
-        return [series for series in result if self._is_genuine(series.labels)]
+        return [series for series in result if self._is_genuine(metric, series.labels)]
 
     def read_containers(
         self, template: str, metric: str, pods: Iterable[PodName], matcher: str = "", *, grid: Grid
@@ -131,8 +135,9 @@ class ClusterSeries:
     def _select(self, metric: str, matchers: Sequence[str]) -> str:
         return build_selector(metric, self.options.match, self.survey.without_impostors, *matchers)
 
-    def _is_genuine(self, labels: Labels) -> bool:
-        namespace, _ = pod_from_cluster_labels(labels) or ("", "")
+    def _is_genuine(self, metric: str, labels: Labels) -> bool:
+        find_pod = pod_from_labels if metric.startswith(kubeletstats.PREFIX) else pod_from_cluster_labels
+        namespace, _ = find_pod(labels) or ("", "")
         return self.history.targets.is_monitoring(labels, namespace)
 
     def _map_hosts(self, known: KnownCluster) -> dict[str, str]:

@@ -12,6 +12,7 @@ import numpy as np
 from pipeline.collectors.incidents.cluster_series import ClusterSeries, resample_gauge
 from pipeline.collectors.incidents.overview import PHYSICAL_DISKS, RATE, ClusterOverview
 from pipeline.collectors.usage_query_runner import VIRTUAL_INTERFACES
+from pipeline.collectors.windows import kubeletstats
 from pipeline.collectors.windows import survey as metrics
 from pipeline.collectors.windows.collector import find_custom_query, identify_usage
 from pipeline.collectors.windows.counters import (
@@ -125,7 +126,7 @@ class NodeDetailReader:
         measured |= disk_series
 
         rows = sorted(pods)
-        described, resizes = self._describe_pods(rows, grid, steps)
+        described, resizes = self._describe_pods(rows, grid, steps, measured[PodSeries.WORKING_SET])
         return replace(
             whole,
             start=grid.start,
@@ -151,7 +152,7 @@ class NodeDetailReader:
         return replace(timeline, earlier=earlier)
 
     def _describe_pods(
-        self, pods: list[PodName], grid: Grid, steps: slice
+        self, pods: list[PodName], grid: Grid, steps: slice, working_sets: _ByPod
     ) -> tuple[list[TimelinePod], list[PodResize]]:
         """Return the pods with their requests and limits in the first of some steps, and the later changes."""
         history = self._cluster.history
@@ -161,13 +162,17 @@ class NodeDetailReader:
         described = []
         resizes = []
         for row, pod in enumerate(pods):
-            cpu_request, _ = history.find_cpu_settings(pod)
+            cpu_request, cpu_limit = history.find_cpu_settings(pod)
+            has_cpu_limit = pod in cpu_limits or bool(np.isfinite(cpu_limit).any())
             memory_request, _ = history.find_memory_settings(pod)
             settings = np.column_stack([cpu_request, memory_request, memory_limits[pod]])[steps]
+            if pod in working_sets:  # The API has no settings from before the pod's creation, which is no resize.
+                first = np.isfinite(working_sets[pod]).argmax()
+                settings[:first] = settings[first]
             is_unchanged = np.isclose(settings[1:], settings[:-1], equal_nan=True).all(axis=1)
             for step in np.flatnonzero(np.r_[True, ~is_unchanged]).tolist():
                 cpu, memory, limit = settings[step].tolist()
-                record = TimelinePod("/".join(pod), history.find_workload(pod), cpu, memory, limit, pod in cpu_limits)
+                record = TimelinePod("/".join(pod), history.find_workload(pod), cpu, memory, limit, has_cpu_limit)
                 if step:
                     resizes.append(PodResize(grid.start + step * grid.seconds, row, record))
                 else:
@@ -186,6 +191,9 @@ class NodeDetailReader:
             held = limited_bytes if container in limits[pod] else unlimited_bytes
             held[pod] += max(series.values.max() for series in runs)
         totals: _ByPod = dict.fromkeys(pods, np.full(len(cluster.grid), no_limit))
+        for pod in set(pods) - with_limit:
+            in_api = cluster.history.find_in_api(pod, "memory_limit")
+            totals[pod] = np.where(np.isnan(in_api), no_limit, in_api)
         for pod in with_limit:
             if limited_bytes[pod] >= unlimited_bytes[pod]:
                 total = np.nansum(list(limits[pod].values()), axis=0)
@@ -378,6 +386,8 @@ class _KubeletReader:
     def _query(self, metric: str, matcher: str, levels: tuple[str, ...] = ()) -> list[Series]:
         """Return the raw samples of the first level that has any, for each pod if their levels differ."""
         levels = levels or metrics.order_cgroups(metric, prefers_pod=True)
+        if self._cluster.survey.cpu_metric != metrics.CPU:
+            return self._query_kubeletstats(metric) if WHOLE_POD in levels else []
         if self._lacks_pod_cgroups:
             levels = tuple(sorted(levels, key=lambda level: level == WHOLE_POD))
         samples: list[Series] = []
@@ -391,6 +401,17 @@ class _KubeletReader:
                 if not self._cluster.survey.has_bare_pods:
                     break
         return samples
+
+    def _query_kubeletstats(self, metric: str) -> list[Series]:
+        cluster = self._cluster
+        name = kubeletstats.translate_metric(metric, cluster.survey.cpu_metric)
+        if not name:
+            return []
+        names_node = cluster.locations[self._node][0].label == kubeletstats.NODE
+        matcher = self._on_node if names_node else kubeletstats.OF_PODS
+        samples = cluster.read_period("{0}", name, matcher, grid=self._grid)
+        self._scraped_since = min([self._scraped_since, *(series.times[0] for series in samples)])
+        return list(map(kubeletstats.translate_series, samples))
 
     def _combine(self, metric: str, samples: Iterable[Series]) -> _ByPod:
         """Add up the parts of each pod. The maximum counts a part once if it was restarted or is scraped twice."""

@@ -14,6 +14,7 @@ from pipeline.collectors.windows.counters import LATE_S, Floats, Grid
 from pipeline.collectors.windows.survey import CPU, NODE_CPU
 from pipeline.collectors.workloads import PodName
 from pipeline.node_timeline import NodeSeries, NodeTimeline, PodExit, ReportedStatus, TimelinePod
+from pipeline.records import NodeFacts
 
 PHYSICAL_DISKS: Final = f'device!~"{VIRTUAL_BLOCK_DEVICES}"'
 RATE: Final = f"irate({{0}}[{LOOKBACK_S}s])"
@@ -101,6 +102,8 @@ def read_overview(cluster: ClusterSeries) -> ClusterOverview:
         for node, values in read(query, coarse).items():
             if (values > 0).any():
                 measured[node][query.series] = _spread_capacity(values, coarse, grid)
+    for node in measured.keys() & cluster.api_nodes.keys():
+        measured[node] = _repeat_capacities(cluster.api_nodes[node], grid) | measured[node]
     for query in _MEASUREMENTS:
         for node, values in read(query, grid).items():
             measured[node][query.series] = values
@@ -160,6 +163,17 @@ def _spread_capacity(values: Floats, coarse: Grid, grid: Grid) -> Floats:
     reported_at = coarse.start + (steps + 1) * coarse.seconds
     latest = np.searchsorted(reported_at, np.arange(grid.start, grid.end, grid.seconds), "right") - 1
     return np.asarray(values[steps[latest.clip(min=0)]])
+
+
+def _repeat_capacities(node: NodeFacts, grid: Grid) -> dict[NodeSeries, Floats]:
+    """Return the capacities that the API shows. They do not describe an earlier node of the same name."""
+    exists = np.arange(grid.start, grid.end, grid.seconds) + grid.seconds > node.created
+    capacities = {
+        NodeSeries.CORES: node.cpu_cores,
+        NodeSeries.ALLOCATABLE: node.allocatable_bytes,
+        NodeSeries.MEMORY_TOTAL: node.memory_bytes,
+    }
+    return {series: np.where(exists, value, np.nan) for series, value in capacities.items() if value > 0}
 
 
 def _assign_exits(cluster: ClusterSeries) -> defaultdict[str, list[PodExit]]:

@@ -6,7 +6,9 @@ from pipeline.collectors.usage_query_runner import VIRTUAL_INTERFACES
 from pipeline.collectors.windows.counters import Aggregation, WindowReader, WindowValues
 from pipeline.collectors.windows.provenance import ORIGIN_LABELS
 from pipeline.promql import Counter, build_selector
+from pipeline.records import Series
 
+PREFIX: Final = "k8s_pod_"
 NAMESPACE: Final = "k8s_namespace_name"
 POD: Final = "k8s_pod_name"
 NODE: Final = "k8s_node_name"
@@ -41,6 +43,23 @@ def read_column(reader: WindowReader, column: str, cpu_metric: str, match: str) 
         selector = build_selector(network, match, OF_PODS, f'interface!~"{VIRTUAL_INTERFACES}"')
         return reader.read_rates([Counter(selector)], per_pod)
     return {}
+
+
+def translate_metric(cadvisor_metric: str, cpu_metric: str) -> str:
+    """Return the receiver's name for the CPU time or memory of a whole pod, or "" for any other metric."""
+    working_set, _ = SPELLINGS[cpu_metric]
+    names = {
+        "container_cpu_usage_seconds_total": cpu_metric,
+        "container_memory_working_set_bytes": working_set,
+        "container_memory_rss": working_set.replace("working_set", "rss"),
+    }
+    return names.get(cadvisor_metric, "")
+
+
+def translate_series(series: Series) -> Series:
+    """Label a series like cAdvisor's for a whole pod."""
+    labels = {"namespace": series.labels.get(NAMESPACE, ""), "pod": series.labels.get(POD, "")}
+    return Series(labels, series.times, series.values)
 
 
 def build_cluster_query(cpu_metric: str, match: str) -> str:

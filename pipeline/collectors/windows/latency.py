@@ -8,6 +8,7 @@ from functools import reduce
 from typing import Final
 
 import numpy as np
+import numpy.typing as npt
 
 from pipeline.collectors.windows.counters import (
     Aggregation,
@@ -68,6 +69,12 @@ class _Scrape:
     def total_s(self) -> float:
         return float(np.nansum(self.columns["latency_sum_s"]))
 
+    def add(self, key: LabelKey, columns: Columns) -> None:
+        self.keys.append(key)
+        for column, values in columns.items():
+            earlier = self.columns.get(column)
+            self.columns[column] = values if earlier is None else add_observed(earlier, values)
+
 
 class LatencyReader:
     """Reads the latency of one period. `running` holds the pods that have usage.
@@ -90,7 +97,7 @@ class LatencyReader:
         self._grid = grid
         self._options = options
         self._history = history
-        self._running = running
+        self._running = set(running)
         self._namespaces = defaultdict[str, list[str]](list)
         for namespace, name in running:
             self._namespaces[name].append(namespace)
@@ -156,7 +163,7 @@ class LatencyReader:
             with skip_if_refused(signal.family, self.notes, too_large=True):
                 for series in self._source.instant(promql, to_datetime(self._grid.end)):
                     labels = {label.replace(".", "_"): value for label, value in series.labels.items()}
-                    if pod := self._find_pod(signal, labels):
+                    for pod in self._find_pods(signal, labels):
                         by_pod[pod].append(series.labels)
         return by_pod
 
@@ -213,24 +220,32 @@ class LatencyReader:
             if missing.all():
                 continue
             labels = {label.replace(".", "_"): value for label, value in key}
-            pod = self._find_pod(signal, labels)
-            if pod is None or not (pod in self._running or self._history.find_node(pod)):
-                if np.nansum(requests) > 0 and family.tier < Tier.POSSIBLE and not self._options.nodes:
-                    self.unmatched.add(family.name)
-                continue
-            trust = self._history.targets.judge(labels, pod)
-            is_elsewhere = self._options.nodes and pod not in self._running
-            if trust == "forged" or is_elsewhere or not times_own_requests(family, pod[1], labels):
-                continue
-            target = tuple(labels.get(name, "") for name in self._list_target_labels(signal))
-            scrape = scrapes.setdefault((pod, target), _Scrape(pod, signal, trust == "own", unit_s))
-            scrape.keys.append(key)
-            for column, values in (("requests", requests), ("latency_sum_s", latency)):
-                earlier = scrape.columns.get(column)
-                scrape.columns[column] = values if earlier is None else add_observed(earlier, values)
+            pods = self._find_pods(signal, labels)
+            if not pods and np.nansum(requests) > 0 and family.tier < Tier.POSSIBLE and not self._options.nodes:
+                self.unmatched.add(family.name)
+            for pod, windows in pods.items():
+                trust = self._history.targets.judge(labels, pod)
+                is_elsewhere = self._options.nodes and pod not in self._running
+                if trust == "forged" or is_elsewhere or not times_own_requests(family, pod[1], labels):
+                    continue
+                is_own = trust == "own" or (windows is not None and self._history.targets.is_scraped(labels))
+                columns = {"requests": requests, "latency_sum_s": latency}
+                if windows is not None:
+                    if missing[windows].all():
+                        continue
+                    columns = {column: np.where(windows, values, np.nan) for column, values in columns.items()}
+                target = tuple(labels.get(name, "") for name in self._list_target_labels(signal))
+                scrapes.setdefault((pod, target), _Scrape(pod, signal, is_own, unit_s)).add(key, columns)
         yield from scrapes.values()
 
-    def _find_pod(self, signal: LatencySignal, labels: Mapping[str, str]) -> PodName | None:
+    def _find_pods(self, signal: LatencySignal, labels: Labels) -> Mapping[PodName, npt.NDArray[np.bool_] | None]:
+        """Return the pod that a series names or, each with its windows, the pods that had the series' address."""
+        pod = self._find_named_pod(signal, labels)
+        if pod is None:
+            return self._history.find_pods_by_address(labels, self._running)
+        return {pod: None} if pod in self._running or self._history.find_node(pod) else {}
+
+    def _find_named_pod(self, signal: LatencySignal, labels: Labels) -> PodName | None:
         if signal.family.pod_labels:
             namespace, name = (labels.get(label, "") for label in signal.family.pod_labels)
             return namespace, name

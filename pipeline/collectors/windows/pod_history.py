@@ -1,12 +1,13 @@
 """The workloads, nodes, requests and limits of the pods in Prometheus, and the calls between workloads."""
 
+import ipaddress
 import math
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from functools import cached_property
-from typing import Final
+from typing import Final, Literal
 
 import numpy as np
 import numpy.typing as npt
@@ -40,7 +41,7 @@ from pipeline.objects.workloads import (
     map_guesses_to_owners,
 )
 from pipeline.promql import build_selector, join_labels, join_matchers, match_any
-from pipeline.records import Labels, NodeAddress, NodeFacts, Series
+from pipeline.records import Labels, NodeAddress, NodeFacts, PodAddress, PodResources, Series
 from pipeline.source_interfaces import MetricsSource
 from pipeline.workload_names import WorkloadName
 
@@ -58,6 +59,9 @@ _HOST_INTERFACES: Final = "(cni|cbr|docker)[0-9]+|(veth|cali|cilium_|lxc|flannel
 
 #: The kubelet treats a Burstable pod without a CPU request like one that requests this many cores.
 _SMALLEST_REQUEST: Final = 0.001
+
+#: The lifetimes of the pods' addresses are read in at most this many steps, of at least a minute.
+_ADDRESS_STEPS: Final = 300
 
 #: Limits the length of a query that lists pods by name.
 _PODS_PER_QUERY: Final = 30
@@ -92,7 +96,7 @@ class KnownCluster:
         node_addresses: The nodes that had each address, and when.
         nodes: What the Kubernetes API said about each node.
         exits: The exits that it showed earlier.
-        memory_settings: The memory requests and limits that it showed earlier.
+        resources: The requests and limits that it showed earlier for the pods of each name, the oldest first.
     """
 
     objects: ClusterObjects = field(default_factory=ClusterObjects)
@@ -101,7 +105,7 @@ class KnownCluster:
     node_addresses: Mapping[str, Sequence[NodeAddress]] = field(default_factory=dict)
     nodes: Mapping[str, NodeFacts] = field(default_factory=dict)
     exits: Mapping[PodName, set[ExitReport]] = field(default_factory=dict)
-    memory_settings: Mapping[PodName, tuple[float, float]] = field(default_factory=dict)
+    resources: Mapping[PodName, Sequence[PodResources]] = field(default_factory=dict)
 
 
 def pod_from_labels(labels: Labels) -> PodName | None:
@@ -347,6 +351,57 @@ class PodHistory:
             candidates &= namespaces
         return (candidates.pop(), name) if len(candidates) == 1 else None
 
+    def find_pods_by_address(
+        self, labels: Labels, running: Collection[PodName]
+    ) -> dict[PodName, npt.NDArray[np.bool_]]:
+        """Return the `running` pods behind a series that names none, and the windows in which each had its address.
+
+        A namespace that the series or its target states must be the pod's.
+        """
+        address = strip_port(labels.get("instance", ""))
+        is_relayed = "exported_job" in labels or "exported_instance" in labels
+        if is_relayed or self._identify_process(labels) in self._processes or pod_from_labels(labels):
+            return {}
+        if not _is_ip_address(address):
+            return {}
+        starts = np.arange(self._grid.start, self._grid.end, self._grid.seconds)
+        ends = starts + self._grid.seconds
+        holders = sorted((entry, pod) for pod, entry in self._address_holders[address].items() if pod in running)
+        owner = np.full(len(self._grid), -1)
+        for index, (entry, _) in enumerate(holders):
+            owner[ends > entry.since] = -1  # The previous holder has ended by then, whatever its source says.
+            owner[(starts >= entry.since) & (ends <= entry.until)] = index
+        stated = {labels[label] for label in NAMESPACE_LABELS if label in labels} | self.targets.find_tenants(labels)
+        return {pod: owner == index for index, (_, pod) in enumerate(holders) if stated <= {pod[0]}}
+
+    @cached_property
+    def _address_holders(self) -> defaultdict[str, dict[PodName, PodAddress]]:
+        """The pods that had each address. The API's times are exact, but only kube-state-metrics has deleted pods."""
+        holders = defaultdict[str, dict[PodName, PodAddress]](dict)
+        for series in self._query_addresses():
+            pod = pod_from_cluster_labels(series.labels)
+            if pod and pod not in self.host_network and self.targets.is_monitoring(series.labels, pod[0]):
+                entry = PodAddress(series.times[0], series.times[-1], series.labels.get("pod_ip", ""))
+                other = holders[entry.address].get(pod, entry)  # from a second exporter
+                since = min(entry.since, other.since)
+                holders[entry.address][pod] = PodAddress(since, max(entry.until, other.until), entry.address)
+        for pod, current in self._known.objects.pods.items():
+            for entry in current.addresses:
+                holders[entry.address][pod] = entry
+        return holders
+
+    def _query_addresses(self) -> list[Series]:
+        if "kube_pod_info" not in self._survey.series:
+            return []
+        step_s = max(self._span_s // _ADDRESS_STEPS, 60)
+        selector = build_selector("kube_pod_info", self._options.match, self._survey.without_impostors, 'pod_ip!=""')
+        promql = f"max by ({join_labels((*IDENTITY_LABELS, *ORIGIN_LABELS, 'pod_ip'))}) ({selector})"
+        since = to_datetime(self._grid.start - step_s)
+        until = to_datetime(self._grid.end + step_s)
+        with skip_if_refused("kube_pod_info over time", self.notes, too_large=True):
+            return self._source(promql, since, until, timedelta(seconds=step_s))
+        return []
+
     def read_calls(self) -> set[tuple[str, str]]:
         """Return the callers and callees among `workloads` that Istio's or Linkerd's proxies report.
 
@@ -404,6 +459,26 @@ class PodHistory:
 
     def find_cpu_settings(self, pod: PodName) -> tuple[Floats, Floats]:
         """Return a pod's CPU request and limit in each window, or NaN. It has no limit if one container has none."""
+        request, limit = self._read_cpu_settings(pod)
+        if np.isnan(request).all():
+            return self.find_in_api(pod, "cpu_request"), self.find_in_api(pod, "cpu_limit")
+        return request, limit
+
+    def find_in_api(
+        self, pod: PodName, setting: Literal["cpu_request", "cpu_limit", "memory_request", "memory_limit"]
+    ) -> Floats:
+        """Return a setting in each window according to the API, or NaN. It says nothing about an earlier namesake."""
+        records = list(self._known.resources.get(pod, ()))
+        if current := self._known.objects.pods.get(pod):
+            records = [record for record in records if record.since < current.resources.since]
+            records.append(current.resources)
+        ends = np.arange(self._grid.start, self._grid.end, self._grid.seconds) + self._grid.seconds
+        values = np.full(len(self._grid), np.nan)
+        for record in records:
+            values[ends > record.since] = getattr(record, setting)
+        return values
+
+    def _read_cpu_settings(self, pod: PodName) -> tuple[Floats, Floats]:
         if requests := self.read_settings(REQUESTS, 'resource="cpu"'):
             limits = self.read_settings(LIMITS, 'resource="cpu"').get(pod, {})
             # kube-state-metrics has no series for a container without a request.
@@ -464,16 +539,15 @@ class PodHistory:
 
     def find_memory_settings(self, pod: PodName) -> tuple[Floats, Floats]:
         """Like `find_cpu_settings`, in bytes instead of cores."""
-        if REQUESTS in self._survey.series:
-            requests = self.read_settings(REQUESTS, 'resource="memory"').get(pod, {})
+        memory = self.read_settings(REQUESTS, 'resource="memory"')
+        cpu = self.read_settings(REQUESTS, 'resource="cpu"')
+        # kube-state-metrics may have been installed after the pod had ended.
+        is_listed = pod in self._nodes if self._nodes else bool(memory or cpu)
+        if pod in memory or pod in cpu or (is_listed and REQUESTS in self._survey.series):
             limits = self.read_settings(LIMITS, 'resource="memory"').get(pod, {})
-            others = self.read_settings(REQUESTS, 'resource="cpu"').get(pod, {})
-            without_request = {container: 0 * cores for container, cores in others.items()}
-            return self._add_containers(without_request | requests, limits, 0.0)
-        current = self._known.objects.pods.get(pod)
-        earlier = self._known.memory_settings.get(pod, (math.nan, math.nan))
-        request, limit = current.memory_settings if current else earlier
-        return self._repeat(request), self._repeat(limit)
+            without_request = {container: 0 * cores for container, cores in cpu.get(pod, {}).items()}
+            return self._add_containers(without_request | memory.get(pod, {}), limits, 0.0)
+        return self.find_in_api(pod, "memory_request"), self.find_in_api(pod, "memory_limit")
 
     def list_exit_reports(self, pod: PodName) -> set[ExitReport]:
         """Return the exits of a pod that the Kubernetes API shows or showed."""
@@ -681,6 +755,14 @@ def _owner(labels: Labels) -> tuple[str, str]:
     kind = labels.get("owner_kind", "")
     name = labels.get("owner_name", "")
     return (kind, name) if is_valid_name(kind.lower()) and is_valid_name(name) else ("", "")
+
+
+def _is_ip_address(text: str) -> bool:
+    try:
+        ipaddress.ip_address(text)
+    except ValueError:
+        return False
+    return True
 
 
 def _fill_setting(values: Floats) -> Floats:

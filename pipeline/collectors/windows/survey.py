@@ -10,16 +10,20 @@ from datetime import timedelta
 from typing import Final, TypeVar
 
 import numpy as np
+import pyarrow as pa
 
+from pipeline.collectors.node_usage import strip_port
 from pipeline.collectors.windows import kubeletstats
 from pipeline.collectors.windows.cluster_selection import (
     OwnNodes,
     SeveralClusters,
     build_cluster_query,
     check_single_cluster,
+    index_nodes,
 )
 from pipeline.collectors.windows.counters import MIN_SERVER_WINDOW_S, Floats, Grid, to_datetime, uses_raw_samples
 from pipeline.collectors.windows.provenance import ScrapeTargets
+from pipeline.collectors.workloads import ClusterObjects
 from pipeline.errors import SourceError
 from pipeline.latency_families import (
     LATENCY_FAMILIES,
@@ -177,9 +181,16 @@ class QueryOptions:
 
 @dataclass(frozen=True, slots=True)
 class ApiHosts:
-    """The nodes that the Kubernetes API lists. There are none if it is not available."""
+    """The nodes and the pods' addresses that the Kubernetes API lists. There are none if it is not available."""
 
     nodes: OwnNodes = field(default_factory=dict)
+    pod_addresses: frozenset[str] = frozenset()
+
+
+def index_hosts(nodes: pa.Table | None, objects: ClusterObjects) -> ApiHosts:
+    """Combine the table for `index_nodes` with the current pods."""
+    addresses = frozenset(entry.address for pod in objects.pods.values() for entry in pod.addresses)
+    return ApiHosts(index_nodes(nodes), addresses)
 
 
 @dataclass(frozen=True, slots=True)
@@ -431,7 +442,7 @@ def _survey_with(
             probe_times = list(reversed(probes))
         with skip_if_refused(family, notes, too_large=True):
             for at in probe_times:
-                if signal := _find_signal(source, family, options.match, at, targets[at], names, notes):
+                if signal := _find_signal(source, family, options.match, at, targets[at], names, hosts, notes):
                     signals.append(replace(signal, interval_s=_vote(signal.intervals_s, interval_s)))
                     break
     # Labels for the path or the status allow health checks and failures to be excluded.
@@ -635,6 +646,7 @@ def _find_signal(
     at: float,
     scraped: ScrapeTargets,
     names: Collection[str],
+    hosts: ApiHosts,
     notes: set[str],
 ) -> LatencySignal | None:
     """Inspect a timer's series at one time. Return None if they do not describe the requests of pods."""
@@ -662,7 +674,9 @@ def _find_signal(
     targets = _query_values(source, f"count by ({join_labels(by)}) ({count.function}({count.promql}))", at)
     # Series that were pushed name their pod in target_info. Those of kubelets and the API server have a namespace.
     if family.tier > Tier.KNOWN and not any(
-        labels.keys() & {*POD_LABELS, *pod_labels} or ("namespace" not in labels and "target_info" in names)
+        labels.keys() & {*POD_LABELS, *pod_labels}
+        or ("namespace" not in labels and "target_info" in names)
+        or strip_port(labels.get("instance", "")) in hosts.pod_addresses
         for labels, _ in targets
     ):
         return None
