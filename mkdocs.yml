@@ -78,6 +78,7 @@ nav:
       - reference/http.md
       - reference/metrics.md
       - reference/accuracy.md
+      - reference/monitoring-setups.md
       - reference/tested-integrations.md
       - reference/workflows.md
       - reference/region-protocol.md

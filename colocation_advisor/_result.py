@@ -9,6 +9,7 @@ import pyarrow.compute as pc
 
 from colocation_advisor.report.html import render_report
 from colocation_advisor.report.terminal import render_summary
+from colocation_advisor.report.wording import list_limitations
 from colocation_advisor.scanner.analysis import ScanResult
 from featurestore.arrow_conversion import to_frame
 from featurestore.records.finding_parts import Action
@@ -99,7 +100,7 @@ class Result:
     @property
     def notes(self) -> list[str]:
         """Missing data and limitations, in sentences."""
-        return list(self._findings.notes)
+        return list_limitations(self._findings)
 
     @property
     def windows(self) -> pd.DataFrame:

@@ -2,7 +2,7 @@
 
 import math
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import groupby
 from typing import Any, Final
@@ -11,7 +11,7 @@ import msgspec
 from msgspec.structs import replace
 
 from benchmarks.accuracy.incident_stories import STORIES, Story, is_told_right, play_story
-from benchmarks.accuracy.incident_truth import read_events, score_incidents
+from benchmarks.accuracy.incident_truth import Event, read_events, score_incidents
 from benchmarks.accuracy.inputs import RECORDINGS, drop_kind, read_recording, read_series, scan_samples
 from benchmarks.accuracy.messy_week import generate_nodes
 from benchmarks.accuracy.one_job import is_job_blamed
@@ -62,6 +62,13 @@ def scan_story(story: Story, seed: int) -> dict[str, Any]:
     return scan_samples(samples, START, START + 12 * 3600).to_dict()
 
 
+def count_false_pairs(events: Sequence[Event], scan: dict[str, Any]) -> int:
+    """Count the pairs that a scan accuses, although no event has that culprit and victim."""
+    true_pairs = {(victim, event.culprit) for event in events for victim in event.victims}
+    accused = {(drop_kind(victim), drop_kind(aggressor)) for victim, aggressor in read_accusations(scan)}
+    return len(accused - true_pairs)
+
+
 def _measure_recording(variant: Variant) -> Scores:
     directory = RECORDINGS / "incidents"
     samples = variant(read_recording(directory / "recording.jsonl.xz", RECORDED_SINCE, RECORDED_UNTIL))
@@ -69,13 +76,11 @@ def _measure_recording(variant: Variant) -> Scores:
     events = read_events(directory / "truth.csv")
     right, wrong_accusations = score_incidents(events, scan["incidents"])
     explained = sum(bool(event.culprit) for event in right)
-    true_pairs = {(victim, event.culprit) for event in events for victim in event.victims}
-    accused = {(drop_kind(victim), drop_kind(aggressor)) for victim, aggressor in read_accusations(scan)}
     return {
         "explained of 7": Score(explained, Best.HIGH),
         "decoys right of 3": Score(len(right) - explained, Best.HIGH),
         "wrong accusations": Score(wrong_accusations, Best.LOW),
-        "false pairs": Score(len(accused - true_pairs), Best.LOW),
+        "false pairs": Score(count_false_pairs(events, scan), Best.LOW),
     }
 
 

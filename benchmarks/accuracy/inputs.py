@@ -7,7 +7,7 @@ import lzma
 import os
 import re
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
@@ -44,8 +44,13 @@ def read_series(path: Path) -> Iterator[RawSeries]:
 
 def read_recording(path: Path, since: int, until: int) -> list[str]:
     """Convert a period of a recording to OpenMetrics samples."""
+    return format_period(read_series(path), since, until)
+
+
+def format_period(series: Iterable[RawSeries], since: int, until: int) -> list[str]:
+    """Convert a period of some series to OpenMetrics samples."""
     samples = []
-    for name, labels, times, values in read_series(path):
+    for name, labels, times, values in series:
         selector = ",".join(f"{key}={json.dumps(value)}" for key, value in labels.items())
         for at, value in zip(times.tolist(), values.tolist(), strict=True):
             if since <= at <= until:
@@ -53,11 +58,14 @@ def read_recording(path: Path, since: int, until: int) -> list[str]:
     return samples
 
 
-def scan_samples(samples: list[str], since: int, until: int) -> Result:
+def scan_samples(samples: list[str], since: int, until: int, kubeconfig: Path | None = None) -> Result:
     """Load OpenMetrics samples into Prometheus and scan a period, or raise `MissingInput` if it is not installed."""
     if prometheus.MISSING:
         raise MissingInput(f"needs the program {prometheus.MISSING[0]}")
-    with tempfile.TemporaryDirectory() as home, mock.patch.dict(os.environ, KUBECONFIG=f"{home}/missing"):
+    with (
+        tempfile.TemporaryDirectory() as home,
+        mock.patch.dict(os.environ, KUBECONFIG=str(kubeconfig or f"{home}/missing")),
+    ):
         history = Path(home, "history")
         history.write_text("\n".join([*samples, "# EOF", ""]))
         with prometheus.start_prometheus(history) as url:

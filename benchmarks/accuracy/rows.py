@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from benchmarks.accuracy import busy_nodes, functions, incidents, services, weeks
+from benchmarks.accuracy import busy_nodes, functions, incidents, monitoring_setups, services, weeks
 from benchmarks.accuracy.results import Summaries, summarize
 from benchmarks.accuracy.scoring import ScorecardRow
 
@@ -12,6 +12,7 @@ ROWS: Final = (
     *weeks.ROWS,
     *functions.ROWS,
     *incidents.ROWS,
+    *monitoring_setups.ROWS,
 )
 
 

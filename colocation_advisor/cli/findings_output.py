@@ -86,9 +86,11 @@ def _render(findings: "Findings", output: FindingsFormat, limit: int | None, ver
 
 
 def _warn_of_missing_data(findings: "Findings") -> None:
+    from colocation_advisor.report.wording import list_limitations
+
     if findings.not_assessed:
         warn(f"{len(findings.not_assessed):,} of {findings.workloads:,} workloads were not checked; see -o json")
     if findings.coverage and findings.coverage.next_step:
         warn(findings.coverage.next_step)
-    for note in findings.notes:
+    for note in list_limitations(findings):
         warn(note)

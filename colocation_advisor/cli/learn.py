@@ -8,6 +8,7 @@ from urllib.parse import urlsplit
 
 import typer
 
+from colocation_advisor.cli import connection_options as connection
 from colocation_advisor.cli.common import (
     EXIT_OK,
     EXIT_PARTIAL,
@@ -273,16 +274,66 @@ def purge(
     typer.echo(render_rows(("table", "rows", "cluster"), rows, output), nl=False)
 
 
-def doctor(context: typer.Context, output: Output = Format.table) -> None:
+def doctor(
+    command: typer.Context,
+    output: Output = Format.table,
+    prometheus: connection.PrometheusUrl = None,
+    kubeconfig: connection.Kubeconfig = None,
+    context: connection.KubeContext = None,
+    token_file: connection.TokenFile = None,
+    username: connection.Username = None,
+    password_file: connection.PasswordFile = None,
+    auth: connection.Auth = None,
+    header: connection.Headers = None,
+    cert_file: connection.CertFile = None,
+    key_file: connection.KeyFile = None,
+    insecure: connection.Insecure = False,
+    ca_file: connection.CaFile = None,
+    tenant: connection.Tenant = None,
+    ignore_warning: connection.IgnoredWarnings = None,
+    match: connection.Match = "",
+    latency_metric: connection.LatencyMetrics = None,
+    monitoring_namespace: connection.MonitoringNamespaces = None,
+) -> None:
     """Check the data sources and suggest fixes.
 
-    The command checks connections, permissions, metrics and labels, and ends with a verdict on what can be learned.
+    The command checks connections, permissions, metrics and labels. It says what cannot be seen, and prints the
+    values or manifests that add the missing metrics in your monitoring set-up. It ends with a verdict on what can be
+    learned. If no cluster is configured, or with any option of the connection, it ignores the settings and checks
+    the Prometheus that colocate scan would read.
+
     Exits with code 3 if a check fails or nothing can be learned.
     """
     from colocation_advisor.doctor import check_runner
     from colocation_advisor.doctor.text_output import render_findings
+    from colocation_advisor.scanner.options import ScanOptions
+    from jobs.runtime import logs
 
-    findings = list(check_runner.run_checks(read_settings(context), utc_now()))
+    options = ScanOptions(
+        url=prometheus,
+        kubeconfig=kubeconfig,
+        context=context,
+        token_file=token_file,
+        username=username,
+        password_file=password_file,
+        auth=None if auth is None else auth.value,
+        headers=tuple(header or ()),
+        cert_file=cert_file,
+        key_file=key_file,
+        insecure=insecure,
+        ca_file=ca_file,
+        tenant=tenant,
+        ignore_warnings=tuple(ignore_warning or ()),
+        match=match,
+        latency_metrics=tuple(latency_metric or ()),
+        monitoring_namespaces=tuple(monitoring_namespace or ()),
+    )
+    if options == ScanOptions():
+        findings = check_runner.run_checks_or_search(read_settings(command), utc_now())
+    else:
+        if not command.find_root().params.get("verbose"):
+            logs.configure(logs.LEVELS["error"])
+        findings = check_runner.check_scan(options, utc_now())
     if output in (Format.json, Format.yaml):
         typer.echo(render_document(findings, output), nl=False)
     elif output is Format.csv:

@@ -1,11 +1,11 @@
 """The commands ``scan`` and ``helm-values``."""
 
-from enum import Enum
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
+from colocation_advisor.cli import connection_options as connection
 from colocation_advisor.cli.common import (
     EXIT_NEGATIVE,
     EXIT_PARTIAL,
@@ -26,12 +26,6 @@ from colocation_advisor.cli.findings_output import (
 )
 
 
-class _Cloud(Enum):
-    sigv4 = "sigv4"
-    google = "google"
-    azure = "azure"
-
-
 def register(app: typer.Typer) -> None:
     """Add the commands of this module to the application."""
     app.command()(scan)
@@ -40,10 +34,7 @@ def register(app: typer.Typer) -> None:
 
 def scan(
     command: typer.Context,
-    prometheus: Annotated[
-        str | None,
-        typer.Option("--prometheus", metavar="URL", help="address of Prometheus; default: find it in the cluster"),
-    ] = None,
+    prometheus: connection.PrometheusUrl = None,
     days: Annotated[float, typer.Option("--days", help="length of the period; fractions are allowed")] = 7.0,
     since: Annotated[
         str | None, typer.Option("--since", metavar="TIME", help="start of the period: RFC 3339, or an age like 1h")
@@ -79,52 +70,22 @@ def scan(
     limit: Rows = None,
     verbose: Verbose = False,
     output: FindingsOutput = FindingsFormat.table,
-    kubeconfig: Annotated[
-        Path | None, typer.Option("--kubeconfig", metavar="FILE", help="default: $KUBECONFIG, or ~/.kube/config")
-    ] = None,
-    context: Annotated[str | None, typer.Option("--context", metavar="NAME", help="kubeconfig context")] = None,
-    token_file: Annotated[
-        Path | None, typer.Option("--token-file", metavar="FILE", help="bearer token for Prometheus")
-    ] = None,
-    username: Annotated[
-        str | None, typer.Option("--username", metavar="NAME", help="user for basic authentication")
-    ] = None,
-    password_file: Annotated[
-        Path | None, typer.Option("--password-file", metavar="FILE", help="password for basic authentication")
-    ] = None,
-    auth: Annotated[
-        _Cloud | None, typer.Option("--auth", help="use a cloud provider's credentials; default: by the host name")
-    ] = None,
-    header: Annotated[
-        list[str] | None,
-        typer.Option("--header", metavar="HEADER", help="'Name: value', or @FILE with such lines; may be repeated"),
-    ] = None,
-    cert_file: Annotated[Path | None, typer.Option("--cert-file", metavar="FILE", help="client certificate")] = None,
-    key_file: Annotated[Path | None, typer.Option("--key-file", metavar="FILE", help="its private key")] = None,
-    insecure: Annotated[bool, typer.Option("--insecure", help="do not verify the certificate of Prometheus")] = False,
-    ca_file: Annotated[
-        Path | None, typer.Option("--ca-file", metavar="FILE", help="CA certificates for verifying Prometheus")
-    ] = None,
-    tenant: Annotated[
-        str | None, typer.Option("--tenant", metavar="ID", help="X-Scope-OrgID header for Mimir or Cortex")
-    ] = None,
-    ignore_warning: Annotated[
-        list[str] | None,
-        typer.Option("--ignore-warning", metavar="TEXT", help="accept responses with this warning; may be repeated"),
-    ] = None,
-    match: Annotated[
-        str, typer.Option("--match", metavar="MATCHERS", help='select one cluster\'s series, such as cluster="prod"')
-    ] = "",
-    latency_metric: Annotated[
-        list[str] | None,
-        typer.Option("--latency-metric", metavar="NAME", help="your own histogram or summary; may be repeated"),
-    ] = None,
-    monitoring_namespace: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--monitoring-namespace", metavar="NS", help="trust Prometheus and collectors there; may be repeated"
-        ),
-    ] = None,
+    kubeconfig: connection.Kubeconfig = None,
+    context: connection.KubeContext = None,
+    token_file: connection.TokenFile = None,
+    username: connection.Username = None,
+    password_file: connection.PasswordFile = None,
+    auth: connection.Auth = None,
+    header: connection.Headers = None,
+    cert_file: connection.CertFile = None,
+    key_file: connection.KeyFile = None,
+    insecure: connection.Insecure = False,
+    ca_file: connection.CaFile = None,
+    tenant: connection.Tenant = None,
+    ignore_warning: connection.IgnoredWarnings = None,
+    match: connection.Match = "",
+    latency_metric: connection.LatencyMetrics = None,
+    monitoring_namespace: connection.MonitoringNamespaces = None,
     cache_dir: Annotated[
         Path | None, typer.Option("--cache-dir", metavar="DIR", help="default: ~/.cache/colocate/scan")
     ] = None,

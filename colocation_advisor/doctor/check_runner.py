@@ -3,7 +3,8 @@
 import json
 import time
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field
+from contextlib import closing
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
 
@@ -14,11 +15,14 @@ import structlog
 from colocation_advisor.doctor import endpoint_checks, kubernetes_checks, learnability, storage, usage_checks
 from colocation_advisor.doctor.endpoint_checks import T, call_with_timeout
 from colocation_advisor.doctor.finding import Finding, Verdict, suggest_fix
-from featurestore.store import queries
-from jobs.config import ClusterSettings, Settings, client_factories
+from colocation_advisor.scanner.connection import Connection, connect_prometheus, read_cluster
+from colocation_advisor.scanner.options import ScanOptions, validate_options
+from featurestore.store import collected_windows, queries
+from jobs.config import ClusterSettings, PrometheusSettings, Settings, client_factories
+from jobs.history.window_collection import build_query_options, read_current_objects
 from pipeline.collectors import node_usage, nodes, placements, regions, workflows, workloads
 from pipeline.collectors.windows.provenance import NodeSeriesFilter, list_trusted_namespaces
-from pipeline.errors import ColocationError, SourceError, TemporaryError
+from pipeline.errors import BadInput, ColocationError, SourceError, TemporaryError
 from pipeline.function_names import FunctionIndex
 from pipeline.records import Batch, Period
 from rules.affinity.recommendation_warnings import AUTOSCALER_WARNING, detect_autoscalers
@@ -48,6 +52,48 @@ def run_checks(settings: Settings, now: datetime, clock: endpoint_checks.Clock =
     findings = list(_check_everything(settings, now, clock))
     yield from findings
     yield from learnability.give_verdicts(settings, findings)
+
+
+def run_checks_or_search(settings: Settings, now: datetime) -> list[Finding]:
+    """Apply `run_checks`. Without a configured cluster or imported data, check what a scan would find."""
+    findings = list(run_checks(settings, now))
+    if not any(finding.check == "clusters" and finding.verdict == "failed" for finding in findings):
+        return findings
+    try:
+        return check_scan(ScanOptions(), now)
+    except BadInput as error:
+        return [Finding("", "prometheus", "search", "warning", str(error), "see the message"), *findings]
+
+
+def check_scan(options: ScanOptions, now: datetime) -> list[Finding]:
+    """Check the server that a scan with the same options would read.
+
+    Raises:
+        BadInput: If an option is invalid, or Prometheus cannot be found.
+    """
+    connection = connect_prometheus(options, validate_options(options), now)
+    with closing(connection.client):
+        view = read_cluster(options, now)
+        seen = usage_checks.Observations(objects=view.objects)
+        if view.nodes and view.nodes.rows is not None:
+            seen.tables["nodes"] = view.nodes.rows
+        findings = list(_run_guarded("", "prometheus", partial(_check_connection, connection, now, seen)))
+    if view.problem:
+        fix = "optional: pass --kubeconfig, because the API fills in what Prometheus lacks"
+        findings.append(Finding("", "kubernetes", "reach", "warning", view.problem, fix))
+    cluster = ClusterSettings(name=connection.source, prometheus=PrometheusSettings(url=connection.client.url))
+    verdict = replace(learnability.judge_cluster(cluster, findings, []), cluster="")
+    if verdict.verdict == "ok":
+        verdict = replace(verdict, fix="run colocate scan with the same options")
+    return [*findings, verdict]
+
+
+def _check_connection(connection: Connection, now: datetime, seen: usage_checks.Observations) -> Iterator[Finding]:
+    connection.client.instant("vector(1)", now)
+    yield Finding("", "prometheus", "reach", "ok", connection.source)
+    for note in connection.notes:
+        yield Finding("", "prometheus", "search", "warning", note, "see the message")
+    yield from learnability.check_signals("", connection.client, connection.queries, now, seen)
 
 
 def _check_everything(settings: Settings, now: datetime, clock: endpoint_checks.Clock) -> Iterator[Finding]:
@@ -293,7 +339,14 @@ def _check_prometheus(
         )
         was_seen = bool(storage.read_stored(settings.store, queries.has_node_usage, cluster.name))
         yield from endpoint_checks.check_node_metrics(cluster.name, collect_nodes, was_seen=was_seen)
-        yield from learnability.check_signals(cluster.name, client, source_settings, now, seen)
+        if source_settings.windows:
+            if "placements" in seen.tables:
+                seen.objects = read_current_objects(cluster, FunctionIndex(namespaces=cluster.function_namespaces))
+            stored = storage.read_stored(settings.store, collected_windows.read_seen_metrics, cluster.name)
+            seen.metrics = stored or seen.metrics
+            yield from learnability.check_signals(
+                cluster.name, client, build_query_options(source_settings), now, seen
+            )
     finally:
         client.close()
 

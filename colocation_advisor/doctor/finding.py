@@ -9,7 +9,10 @@ Verdict = Literal["ok", "warning", "failed"]
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """Result of one check. `said` describes what was observed, and `fix` how to resolve a warning or failure."""
+    """Result of one check.
+
+    `said` describes what was observed, and `fix` how to resolve a warning or failure. `snippet` is the YAML for that.
+    """
 
     cluster: str
     source: str
@@ -17,9 +20,10 @@ class Finding:
     verdict: Verdict
     said: str
     fix: str = ""
+    snippet: str = ""
 
 
-PRESSURE_FIX: Final = "optional: pressure needs cgroup v2, a kernel with psi=1, and for pods Kubernetes 1.34"
+PRESSURE_FIX: Final = "optional: pressure needs cgroup v2 and a kernel with psi=1"
 
 _WRONG_SERVER: Final = "check the address: the server there is not the expected API"
 _REDIRECTED: Final = "use the address that the server redirects to"

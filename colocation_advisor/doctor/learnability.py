@@ -11,24 +11,24 @@ from duckdb import DuckDBPyConnection
 
 from colocation_advisor.doctor import usage_checks
 from colocation_advisor.doctor.endpoint_checks import describe_metric
-from colocation_advisor.doctor.finding import PRESSURE_FIX, Finding, Verdict
-from colocation_advisor.doctor.incident_checks import check_incident_series
+from colocation_advisor.doctor.finding import Finding, Verdict
+from colocation_advisor.doctor.inventory_checks import check_inventory
 from featurestore.store.database import Store
-from jobs.config import ClusterSettings, PrometheusSettings, Settings
+from jobs.config import ClusterSettings, Settings
 from jobs.config.client_factories import expects_usage_of_all_pods
-from jobs.history.window_collection import build_query_options
-from pipeline.collectors.windows.cluster_selection import index_nodes
-from pipeline.collectors.windows.collector import collect_windows
+from pipeline.collectors.windows.collector import collect_windows, list_seen_metrics
 from pipeline.collectors.windows.counters import Grid
 from pipeline.collectors.windows.pod_history import KnownCluster
 from pipeline.collectors.windows.survey import (
     PRESSURE,
-    ApiHosts,
+    QueryOptions,
     choose_window_length,
+    index_hosts,
     read_own_cluster,
     survey_server,
 )
 from pipeline.errors import ColocationError
+from pipeline.inventory import take_inventory
 from pipeline.records import Period
 from pipeline.schemas import WINDOWS
 from pipeline.source_interfaces import MetricsSource
@@ -49,27 +49,24 @@ _ADD_LATENCY: Final = (
 
 
 def check_signals(
-    cluster: str, source: MetricsSource, settings: PrometheusSettings, now: datetime, seen: usage_checks.Observations
+    cluster: str, source: MetricsSource, options: QueryOptions, now: datetime, seen: usage_checks.Observations
 ) -> Iterator[Finding]:
     """Read the last few windows as a collection would, and report which usage and signals they contain.
 
     Raises:
         SourceError: If a query fails.
     """
-    if not settings.windows:
-        return
     since = (now - _PERIOD).timestamp()
-    hosts = ApiHosts(index_nodes(seen.tables.get("nodes")))
+    hosts = index_hosts(seen.tables.get("nodes"), seen.objects)
     options, survey = read_own_cluster(
-        lambda options: (options, survey_server(source, since, now.timestamp(), options, hosts)),
-        build_query_options(settings),
+        lambda selected: (selected, survey_server(source, since, now.timestamp(), selected, hosts)), options
     )
     grid = Grid.within(since, now.timestamp(), choose_window_length(0, survey.resolution_s, 0))
     sources: dict[str, str] = {}
     unmatched = set[str]()
     notes = set[str]()
     tables = [WINDOWS.empty_table()]
-    for part in collect_windows(source, grid, survey, options, KnownCluster(), {}):
+    for part in collect_windows(source, grid, survey, options, KnownCluster(seen.objects), {}):
         sources.update((workload, source.metric) for workload, source in part.latency_sources.items())
         notes |= part.notes
         unmatched |= part.unmatched_families
@@ -78,10 +75,10 @@ def check_signals(
     with_pressure = set(windows.filter(pc.field("cpu_pressure") > 0)["workload"].to_pylist())
 
     for metric in ("cpu_cores", "memory_bytes", "network_bytes_per_s", "disk_bytes_per_s", "throttled_ratio"):
-        if settings.queries.get(f"pod.{metric}", "built-in").strip():
+        if options.queries.get(f"pod.{metric}", "built-in").strip():
             count = len(windows.filter(pc.field(metric).is_valid())["pod"].unique())
             yield describe_metric(cluster, "pod", metric, count, required=metric in ("cpu_cores", "memory_bytes"))
-    if expects_usage_of_all_pods(settings):
+    if expects_usage_of_all_pods(options.match, options.queries):
         yield from usage_checks.check_running_pods(cluster, seen, Period(now - _PERIOD / 2, now - _STEP), _STEP)
 
     if sources:
@@ -107,8 +104,13 @@ def check_signals(
         yield Finding(cluster, "prometheus", _PRESSURE_CHECK, "ok", message)
     else:
         message = "the series exist, but are always zero" if PRESSURE in survey.series else "no series"
-        yield Finding(cluster, "prometheus", _PRESSURE_CHECK, "warning", message, PRESSURE_FIX)
-    yield check_incident_series(cluster, survey)
+        yield Finding(cluster, "prometheus", _PRESSURE_CHECK, "warning", message, "see the check inventory")
+
+    metrics = list_seen_metrics(survey, options)
+    if inventory := take_inventory(metrics, since, now.timestamp(), has_api="nodes" in seen.tables):
+        yield from check_inventory(cluster, inventory)
+        if problem := seen.metrics.merge(metrics).describe_disappearance(since):
+            yield Finding(cluster, "prometheus", "kube-state-metrics", "failed", problem, "check that it is scraped")
 
 
 def give_verdicts(settings: Settings, findings: Sequence[Finding]) -> Iterator[Finding]:
@@ -127,7 +129,7 @@ def give_verdicts(settings: Settings, findings: Sequence[Finding]) -> Iterator[F
     clusters = settings.clusters or [ClusterSettings(name=name) for name in stored]
     for cluster in clusters:
         own = [finding for finding in findings if finding.cluster in (cluster.name, "")]
-        yield _judge_cluster(cluster, own, stored.get(cluster.name, []))
+        yield judge_cluster(cluster, own, stored.get(cluster.name, []))
     # If the store is unreadable, it is not known what it holds.
     if not clusters and not any(item.check == "file" and item.verdict == "failed" for item in findings):
         serves = any(item.check == "snapshot" and item.verdict == "ok" for item in findings)
@@ -136,7 +138,8 @@ def give_verdicts(settings: Settings, findings: Sequence[Finding]) -> Iterator[F
         yield Finding("", "learning", VERDICT_CHECK, "warning" if serves else "failed", message, fix)
 
 
-def _judge_cluster(cluster: ClusterSettings, findings: Sequence[Finding], stored: list[str]) -> Finding:
+def judge_cluster(cluster: ClusterSettings, findings: Sequence[Finding], stored: list[str]) -> Finding:
+    """Return the verdict on one cluster, given its findings and the kinds of evidence that were imported for it."""
     passed = {(item.source, item.check): item.said for item in findings if item.verdict == "ok"}
     latency, pressure = (passed.get(("prometheus", check)) for check in (_LATENCY_CHECK, _PRESSURE_CHECK))
     can = []

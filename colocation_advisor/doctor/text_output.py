@@ -21,6 +21,8 @@ def render_findings(findings: Sequence[Finding]) -> str:
         lines.append(wrap_text(f"{check.source} {check.check}{cluster}: {check.said}", check.verdict.ljust(_INDENT)))
         if check.fix:
             lines.append(wrap_text(check.fix, " " * _INDENT + "Fix: "))
+        if check.snippet:  # It is neither wrapped nor indented, so that it can be copied.
+            lines += ["", check.snippet]
     for verdict in (finding for finding in findings if finding.check == VERDICT_CHECK):
         cluster = f" for cluster {verdict.cluster}" if verdict.cluster else ""
         sentences = verdict.said.replace(". Cannot", ".\nCannot").splitlines()

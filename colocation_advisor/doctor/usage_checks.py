@@ -9,6 +9,8 @@ import pyarrow as pa
 
 from colocation_advisor.doctor.finding import Finding, suggest_fix
 from pipeline.collectors.missing_usage import RunningPod, find_pods_without_usage, list_cpu_samples
+from pipeline.collectors.workloads import ClusterObjects
+from pipeline.inventory import SeenMetrics
 from pipeline.records import Batch, Period
 from pipeline.workload_names import WorkloadName
 
@@ -23,9 +25,11 @@ _STORAGE_SETTINGS: Final = (
 
 @dataclass(slots=True)
 class Observations:
-    """The rows that earlier checks of one cluster have read, by table name."""
+    """What earlier checks of one cluster have read: rows by table name, the API's objects, and the stored metrics."""
 
     tables: dict[str, pa.Table] = field(default_factory=dict)
+    objects: ClusterObjects = field(default_factory=ClusterObjects)
+    metrics: SeenMetrics = field(default_factory=SeenMetrics)
 
     def keep(self, collect: Callable[[], Batch]) -> Batch:
         """Run a collector, remember its rows unless a request failed, and return its batch."""

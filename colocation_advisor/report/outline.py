@@ -76,6 +76,7 @@ def outline_summary(findings: Findings, extent: Extent, rows: int, report_hint: 
     return _assemble(
         describe_result(findings, problems),
         _outline_problems(problems, extent.problems),
+        _outline_blind_spots(findings),
         _outline_breakdown(findings.breakdown, names),
         _outline_baseline(findings, names, rows),
         plan,
@@ -104,6 +105,7 @@ def outline_report(findings: Findings, pairs: int, rows: int) -> Outline:
     return _assemble(
         describe_result(findings, problems),
         _outline_problems(problems, max(pairs, rows)),
+        _outline_blind_spots(findings),
         _outline_breakdown(findings.breakdown, names),
         _outline_baseline(findings, names, rows),
         _outline_plan(findings, names, [Detail.EVERYTHING] * len(findings.plan)),
@@ -129,11 +131,18 @@ def _tabulate(title: str, headers: Sequence[str], rows: Sequence[Sequence[str]],
     return Section(title, [table])
 
 
+def _outline_blind_spots(findings: Findings) -> Section | None:
+    text = wording.describe_blind_spots(findings)
+    return Section("", [Paragraph(text)]) if text else None
+
+
 def outline_scope(findings: Findings, names: Names, *, names_unchecked: bool) -> Section:
     """Say what was checked and what cost most. Optionally name the workloads that could not be checked."""
     blocks = []
     if findings.workloads:
         blocks.append(Paragraph(wording.describe_scope(findings)))
+    if findings.inventory and findings.inventory.remarks:
+        blocks.append(Paragraph(" ".join(findings.inventory.remarks)))
     if partial_loss := wording.describe_partial_loss(findings, names):
         blocks.append(Paragraph(partial_loss, is_quiet=True))
     if findings.coverage and findings.coverage.services:

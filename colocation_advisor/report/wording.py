@@ -240,6 +240,21 @@ def describe_empty_result(findings: Findings) -> str:
     return f"No victim of a noisy neighbour was found {assessed}{caveat}."
 
 
+def describe_blind_spots(findings: Findings) -> str:
+    """Say what the series in Prometheus cannot show and how to change that, or return ""."""
+    if findings.inventory is None:
+        return ""
+    is_scan = findings.coverage is not None
+    setting = "add --monitoring-namespace {}" if is_scan else "add it to prometheus.monitoring_namespaces"
+    return findings.inventory.describe(setting)
+
+
+def list_limitations(findings: Findings) -> list[str]:
+    """Return the inventory and the notes as sentences, for an output that has no outline."""
+    remarks = findings.inventory.remarks if findings.inventory else []
+    return list(filter(None, [describe_blind_spots(findings), *remarks, *findings.notes]))
+
+
 def describe_scope(findings: Findings) -> str:
     """Say how many workloads were assessed, and in which period."""
     workloads = count_noun(findings.workloads, "workload")

@@ -31,6 +31,7 @@ from pipeline.collectors.windows.collector import collect_windows
 from pipeline.collectors.windows.counters import Grid, to_datetime
 from pipeline.collectors.windows.survey import QueryOptions, Survey, choose_window_length
 from pipeline.errors import BadInput, CorruptFileError
+from pipeline.inventory import SeenMetrics
 from pipeline.node_timeline import ExitReport
 from pipeline.objects.workloads import map_guesses_to_owners
 from pipeline.records import Batch
@@ -39,7 +40,7 @@ from pipeline.source_interfaces import MetricsSource
 #: Name of the cluster in the cached store.
 CLUSTER: Final = "default"
 #: Raise the first number when the meaning of cached rows changes. A cache of another version is not opened.
-CACHE_VERSION: Final = (5, migrations.latest_version())
+CACHE_VERSION: Final = (6, migrations.latest_version())
 #: Samples may arrive this late, so the next scan reads the most recent windows again.
 _LATE_SAMPLES_S: Final = 300
 #: At most this many timers are considered as candidates for workloads without a latency metric.
@@ -62,6 +63,7 @@ class CacheState(msgspec.Struct):
     unmatched_families: set[str] = set()
     nodes_without_usage: set[str] = set()
     notes: set[str] = set()
+    seen: SeenMetrics = SeenMetrics()
     timers: dict[str, list[str]] = {}
     nodes: tuple[str, ...] = ()
     day_start_s: int = 0
@@ -86,7 +88,6 @@ class CacheSummary:
     first: float | None
     last: float | None
     has_pressure: bool
-    has_disk: bool
     pods: Mapping[str, str]
     nodes: frozenset[str]
     serving: frozenset[str]
@@ -257,6 +258,7 @@ class Cache:
         total = sum(part.end - part.start for grid, survey in grids for part in survey.split_for_queries(grid))
         progress(done, total)
         for grid, survey in grids:
+            state.seen = state.seen.merge(survey.seen)
             state.timers |= _find_timers(self._source, survey, self._queries.match)
             state.found_families.update(signal.family.name for signal in survey.latency)
             for part in collect_windows(self._source, grid, survey, self._queries, known, sources):
@@ -341,10 +343,10 @@ def _find_timers(source: MetricsSource, survey: Survey, match: str) -> dict[str,
 
 
 def _summarise(con: DuckDBPyConnection) -> CacheSummary:
-    [[windows, periods, first, last, has_pressure, has_disk]] = con.execute(
+    [[windows, periods, first, last, has_pressure]] = con.execute(
         """
         SELECT count(*), count(DISTINCT "time"), epoch(min("time")), epoch(max("time")) + max(seconds),
-            count(cpu_pressure) > 0, count(disk_bytes_per_s) > 0
+            count(cpu_pressure) > 0
         FROM windows
         """
     ).fetchall()
@@ -354,4 +356,4 @@ def _summarise(con: DuckDBPyConnection) -> CacheSummary:
     pods = {pod: workload for pod, workload, *_ in rows}
     node_names = frozenset(node for _, _, node, _ in rows)
     serving = frozenset(workload for _, workload, _, has_requests in rows if has_requests)
-    return CacheSummary(windows, periods, first, last, has_pressure, has_disk, pods, node_names, serving)
+    return CacheSummary(windows, periods, first, last, has_pressure, pods, node_names, serving)

@@ -3,16 +3,17 @@
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from functools import lru_cache
-from typing import Final
+from typing import Final, NamedTuple
 
 from colocation_advisor.scanner.discovery import discover_prometheus
-from colocation_advisor.scanner.options import ScanOptions
+from colocation_advisor.scanner.options import ScanOptions, parse_headers
 from pipeline.clients.kubeconfig import resolve_context
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.clients.prometheus import PrometheusClient
 from pipeline.collectors import nodes, workloads
 from pipeline.collectors.cluster_state import read_cluster_state
-from pipeline.collectors.windows.survey import ApiHosts, index_hosts
+from pipeline.collectors.windows.provenance import list_trusted_namespaces
+from pipeline.collectors.windows.survey import ApiHosts, QueryOptions, index_hosts
 from pipeline.errors import BadInput, ColocationError
 from pipeline.objects.cluster_state import ClusterState
 from pipeline.records import Batch, KubeContext
@@ -43,6 +44,35 @@ class ClusterView:
         return read_cluster_state(self.list_objects, self.objects, self.context)
 
 
+class Connection(NamedTuple):
+    """A client for Prometheus.
+
+    Attributes:
+        client: The client, which the caller must close.
+        source: The URL or the name of the Service, without credentials.
+        queries: The options of the queries, which trust the namespace of that Service.
+        notes: Sentences on the choice of the Service, if it was not obvious.
+    """
+
+    client: PrometheusClient
+    source: str
+    queries: QueryOptions
+    notes: list[str]
+
+
+def connect_prometheus(options: ScanOptions, queries: QueryOptions, at: datetime) -> Connection:
+    """Connect to the URL in the options, or else find the server that has data at a time. Raises `BadInput`."""
+    headers = parse_headers(options)
+    if options.url is None:
+        client, source, notes = _connect_through_cluster(options, headers, at)
+    else:
+        client = connect_to_url(options.url, options, headers)
+        source = client.url
+        notes = []
+    trusted = list_trusted_namespaces(client.url, queries.monitoring_namespaces)
+    return Connection(client, source, replace(queries, monitoring_namespaces=trusted), notes)
+
+
 def connect_to_url(url: str, options: ScanOptions, headers: dict[str, str]) -> PrometheusClient:
     """Create a client for the Prometheus at `url`, with the login that the options name."""
     certificate = None
@@ -62,7 +92,7 @@ def connect_to_url(url: str, options: ScanOptions, headers: dict[str, str]) -> P
     )
 
 
-def connect_through_cluster(
+def _connect_through_cluster(
     options: ScanOptions, headers: dict[str, str], at: datetime
 ) -> tuple[PrometheusClient, str, list[str]]:
     """Find Prometheus through the Kubernetes API. Return a client, the name of the Service, and notes."""

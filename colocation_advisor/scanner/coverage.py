@@ -31,7 +31,7 @@ _NOISE: Final = """
 
 
 def add_coverage(findings: Findings, history: ScanHistory, assessments: pd.DataFrame) -> Findings:
-    """Add the coverage, the metrics that could be used, and a note if the history is too short.
+    """Add the coverage, the inventory, the metrics that could be used, and a note if the history is too short.
 
     Args:
         findings: The findings of the scan.
@@ -58,6 +58,7 @@ def add_coverage(findings: Findings, history: ScanHistory, assessments: pd.DataF
         findings,
         coverage=Coverage(len(services), len(assessed), share, " ".join(steps)),
         not_assessed=not_assessed,
+        inventory=history.inventory,
         notes=notes + findings.notes,
     )
 
@@ -76,6 +77,8 @@ def _list_steps(
             f"If {metric} measures requests, add --latency-metric {metric} for {count_noun(count, 'service')}.",
         )
     count = sum(name not in history.candidates for name in unmeasured)
+    if history.unmatched_families:
+        yield count, f"Give the series of {history.unmatched_families[0]} the labels namespace and pod."
     yield count, f"Let Prometheus scrape a histogram of request latency from {count_noun(count, 'more service')}."
 
 

@@ -20,7 +20,7 @@ from colocation_advisor.scanner.cache import (
     default_cache_directory,
     lock_cache,
 )
-from colocation_advisor.scanner.connection import ClusterView, connect_through_cluster, connect_to_url, read_cluster
+from colocation_advisor.scanner.connection import ClusterView, connect_prometheus, read_cluster
 from colocation_advisor.scanner.notes import list_notes
 from colocation_advisor.scanner.options import ScanOptions, parse_headers, validate_options
 from featurestore.records.incidents import Incident
@@ -32,10 +32,10 @@ from pipeline.collectors.throttling import read_throttling
 from pipeline.collectors.windows.collector import locate_workloads
 from pipeline.collectors.windows.counters import Grid, to_datetime
 from pipeline.collectors.windows.pod_history import KnownCluster
-from pipeline.collectors.windows.provenance import list_trusted_namespaces
 from pipeline.collectors.windows.survey import QueryOptions, Survey, read_own_cluster, survey_server
 from pipeline.errors import BadInput, SourceError
 from pipeline.formats import format_duration
+from pipeline.inventory import Inventory, take_inventory
 from pipeline.objects.cluster_state import ClusterState
 from pipeline.objects.workloads import guess_workload
 from pipeline.source_interfaces import MetricsSource
@@ -67,6 +67,8 @@ class ScanHistory:
         candidates: For workloads without one, the busiest timers that they expose.
         day_start: The time of day at which the first scan's period began. A daily scan adds one whole day from there.
         incidents: The incidents on the nodes that were read, in time order.
+        inventory: What the server's series cannot show.
+        unmatched_families: The latency metrics whose series could not be assigned to pods.
     """
 
     store: Store
@@ -84,6 +86,8 @@ class ScanHistory:
     candidates: Mapping[str, list[str]] = field(default_factory=dict)
     day_start: timedelta = timedelta(0)
     incidents: Sequence[Incident] = ()
+    inventory: Inventory | None = None
+    unmatched_families: Sequence[str] = ()
 
 
 @contextmanager
@@ -110,14 +114,7 @@ def open_history(
     since = min(options.until or now, now).timestamp() - round(options.days * 86_400)
     until = end.timestamp()
     headers = parse_headers(options)
-    if options.url is None:
-        client, source, notes = connect_through_cluster(options, headers, end)
-    else:
-        client = connect_to_url(options.url, options, headers)
-        source = client.url
-        notes = []
-    trusted = list_trusted_namespaces(client.url, queries.monitoring_namespaces)
-    queries = replace(queries, monitoring_namespaces=trusted)
+    client, source, queries, notes = connect_prometheus(options, queries, end)
     if end == now - SCRAPE_DELAY and until - since < 3600:  # Such a scan asks what is happening now.
         notes.append(f"The last {SCRAPE_DELAY.seconds} s are left out, because their samples may not have arrived.")
     for text in options.ignore_warnings:
@@ -237,4 +234,6 @@ def _describe(
         latency_metrics=metrics,
         candidates=candidates,
         day_start=timedelta(seconds=cache.state.day_start_s),
+        inventory=take_inventory(cache.state.seen, since, until, has_api=view.nodes is not None),
+        unmatched_families=sorted(cache.state.unmatched_families),
     )

@@ -36,7 +36,7 @@ def list_notes(
         consequence = (
             "The results rest on pressure, which is weaker evidence and shows only waiting for a CPU or for I/O."
             if summary.has_pressure
-            else "CPU pressure is missing or always zero too (it needs cgroup v2), so no slowdown can be measured."
+            else "CPU pressure is missing or always zero too, so no slowdown can be measured."
         )
         yield f"No latency metric was found. {consequence} Name a histogram of your own with --latency-metric."
     for family in sorted(state.unmatched_families):
@@ -65,8 +65,6 @@ def list_notes(
             f" lasts less than {format_duration(3 * state.resolution_s)} at a time. Scrape cAdvisor and the services"
             " every 15 s."
         )
-    if not summary.has_disk:
-        yield "Prometheus has no disk usage for these pods, so a neighbour that only uses the disk may be missed."
     if guessed := len(state.guessed_pods & summary.pods.keys()):
         yield (
             f"The workloads of {guessed:,} of {len(summary.pods):,} pods were guessed from their names, because"

@@ -54,6 +54,7 @@ from featurestore.records.incidents import (
 )
 from featurestore.records.verdicts import Verdict
 from featurestore.snapshot import TABLES, Snapshot, empty_snapshot, iter_rows, map_function_namespaces
+from pipeline.inventory import Inventory
 from pipeline.records import Period
 from pipeline.workload_names import FOREIGN_WORKLOAD, WorkloadName
 
@@ -235,6 +236,7 @@ def _select_findings(findings: Findings, namespace: Namespace) -> Findings:
         },
         not_assessed=[entry for entry in findings.not_assessed if namespace.owns(entry.workload)],
         latency_metrics={name: metric for name, metric in findings.latency_metrics.items() if namespace.owns(name)},
+        inventory=findings.inventory,
     )
 
 
@@ -322,7 +324,10 @@ class _TeamView:
             for each in findings.acceptances
         ]
         acceptances.sort(key=lambda each: (each.victim, each.aggressor, each.kind))
-        report = Findings(acceptances=acceptances, **_read_fields(findings, visible_fields.REPORT))
+        inventory = findings.inventory and Inventory(**_read_fields(findings.inventory, visible_fields.INVENTORY))
+        report = Findings(
+            acceptances=acceptances, inventory=inventory, **_read_fields(findings, visible_fields.REPORT)
+        )
         # The cluster's order depends on the traffic and the names of foreign workloads.
         report = rank_findings(report.with_causes(sorted(causes.values(), key=lambda finding: finding.subject)))
         return replace(report, plan=_renumber_plan(plan, own_steps, report.findings))

@@ -48,6 +48,8 @@ OWN_LOSS: Final = (
 FOREIGN_HARM: Final = ("last_seen", "slowdown", "kills", "evictions", "node_losses", "restarts")
 #: The fields of `Findings` that describe only the selected namespace.
 REPORT: Final = ("workloads", "assessed", "accepted_annotations", "not_assessed", "latency_metrics")
+#: The other fields of the inventory name foreign namespaces and clusters.
+INVENTORY: Final = ("setup", "blind_spots", "missing")
 #: The further fields of an action of the team's own plan.
 OWN_ACTION: Final = (
     "kind",

@@ -35,6 +35,7 @@ from featurestore.records.finding_parts import (
 from featurestore.records.incidents import Incident, IncidentConsumer, ResourceKind, classify_resource
 from featurestore.records.verdicts import PRESSURES, Reason, Signal, Verdict
 from featurestore.schemas import WINDOW_MIN_EFFECT
+from pipeline.inventory import Inventory
 
 
 class Subject(NamedTuple):
@@ -405,6 +406,7 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
         neighbours: The verdicts on all other pairs that shared a node.
         not_assessed: The workloads that could not be assessed, services first.
         latency_metrics: The metric that was used for each workload.
+        inventory: What the series in Prometheus cannot show, or None if the data has another source.
         notes: Missing data and limitations, in sentences.
         breakdown: The answer to ``scan --workload``.
         workload: The workload that ``scan --workload`` names, or "".
@@ -434,6 +436,7 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
     neighbours: list[Neighbours] = []
     not_assessed: list[NotAssessed] = []
     latency_metrics: dict[str, str] = {}
+    inventory: Inventory | None = None
     notes: list[str] = []
     breakdown: Breakdown | None = None
     workload: str = ""

@@ -1,11 +1,13 @@
-"""Queries on earlier collections for the collector of windows, and trimming of stored windows."""
+"""What the collector of windows knows from earlier collections, and trimming of stored windows."""
 
 from datetime import UTC, datetime
 
+import msgspec
 import pyarrow as pa
 from duckdb import DuckDBPyConnection
 
 from featurestore.store.queries import query_arrow
+from pipeline.inventory import SeenMetrics
 from pipeline.node_timeline import ExitReport
 from pipeline.objects.exit_reports import decode_exits
 from pipeline.records import LatencySource, NodeFacts, PodResources
@@ -91,6 +93,19 @@ def read_node_hosts(con: DuckDBPyConnection, cluster: str) -> pa.Table:
         ORDER BY node, valid_from DESC
     """
     return query_arrow(con, query, [cluster])
+
+
+def read_seen_metrics(con: DuckDBPyConnection, cluster: str) -> SeenMetrics:
+    """Return what all collections of windows together have found in Prometheus."""
+    row = con.execute("SELECT document FROM seen_metrics WHERE cluster = ?", [cluster]).fetchone()
+    return msgspec.json.decode(row[0], type=SeenMetrics) if row else SeenMetrics()
+
+
+def add_seen_metrics(con: DuckDBPyConnection, cluster: str, seen: SeenMetrics) -> SeenMetrics:
+    """Merge the result of one survey into the stored one, and return both together."""
+    merged = read_seen_metrics(con, cluster).merge(seen)
+    con.execute("INSERT OR REPLACE INTO seen_metrics VALUES (?, ?)", [cluster, msgspec.json.encode(merged).decode()])
+    return merged
 
 
 def read_first_window(con: DuckDBPyConnection, cluster: str, *, with_latency: bool = False) -> datetime | None:

@@ -1,7 +1,7 @@
 """Build clients and the rule policy from the settings, and resolve cluster names."""
 
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 
@@ -112,10 +112,10 @@ def build_policy(settings: Settings, cluster: str, mode: Mode | None = None) -> 
     )
 
 
-def expects_usage_of_all_pods(settings: PrometheusSettings) -> bool:
-    """Return False if the settings disable the CPU usage of pods, or restrict it to some namespaces or pods."""
-    restricted = re.search(r"\b(namespace|pod|container)\s*[=!]", settings.match)
-    return not restricted and bool(settings.queries.get("pod.cpu_cores", "built-in").strip())
+def expects_usage_of_all_pods(match: str, queries: Mapping[str, str]) -> bool:
+    """Return False if the `queries` disable the CPU usage of pods, or `match` selects some namespaces or pods."""
+    restricted = re.search(r"\b(namespace|pod|container)\s*[=!]", match)
+    return not restricted and bool(queries.get("pod.cpu_cores", "built-in").strip())
 
 
 def _secret_value(secret: SecretStr | None) -> str | None:

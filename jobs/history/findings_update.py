@@ -25,7 +25,7 @@ from featurestore.records.incidents import Incident
 from featurestore.registry import findings_table, models
 from featurestore.registry.snapshot_builder import build_snapshot
 from featurestore.snapshot import Snapshot, iter_rows, map_function_namespaces
-from featurestore.store import incident_queries, loss_queries, window_queries
+from featurestore.store import collected_windows, incident_queries, loss_queries, window_queries
 from featurestore.store.action_pods import read_function_index
 from featurestore.store.database import Store
 from featurestore.store.pod_starts import read_pod_starts
@@ -36,6 +36,7 @@ from pipeline.clients.kubeconfig import resolve_context
 from pipeline.collectors import throttling, workloads
 from pipeline.collectors.cluster_state import read_cluster_state
 from pipeline.errors import BadInput
+from pipeline.inventory import take_inventory
 from pipeline.objects.cluster_state import ClusterState, Throttling
 from pipeline.records import Period
 from pipeline.schemas import WINDOWS
@@ -57,6 +58,10 @@ def update_findings(settings: Settings, store: Store, cluster: str, at: datetime
     """
     api = next((entry.kubernetes for entry in settings.clusters if entry.name == cluster), None)
     prometheus = next((entry.prometheus for entry in settings.clusters if entry.name == cluster), None)
+    seen = store.read(lambda con: collected_windows.read_seen_metrics(con, cluster))
+    inventory = take_inventory(seen, (at - DAY).timestamp(), at.timestamp(), has_api=api is not None)
+    if prometheus and seen.selection and not prometheus.match:
+        prometheus = prometheus.model_copy(update={"match": seen.selection.match})
     policy = client_factories.build_policy(settings, cluster)
     unfinished = Path(f"{store.path}.assessing.{quote(cluster, safe='')}")
     # Without the lock, a slow training could replace the findings of a newer collection.
@@ -72,6 +77,7 @@ def update_findings(settings: Settings, store: Store, cluster: str, at: datetime
             _log.exception("failed to make the plan", cluster=cluster)
             findings = published.rank_model(snapshot, cluster)
             findings = replace(findings, notes=[published.NO_PLAN_NOTE, *findings.notes])
+        findings = replace(findings, inventory=inventory)
         store.write(lambda con: findings_table.replace_findings(con, cluster, findings))
         unfinished.unlink()
         if cluster in snapshot.models:

@@ -24,7 +24,7 @@ from jobs.history.incident_search import CONTEXT_S, IncidentSearch
 from jobs.history.sources import Collector, Source, read_functions
 from pipeline.collectors import missing_usage, workloads
 from pipeline.collectors.kubernetes_helpers import rows_to_table
-from pipeline.collectors.windows.collector import collect_windows
+from pipeline.collectors.windows.collector import collect_windows, list_seen_metrics
 from pipeline.collectors.windows.counters import Grid, to_datetime
 from pipeline.collectors.windows.pod_history import KnownCluster
 from pipeline.collectors.windows.provenance import list_trusted_namespaces
@@ -126,20 +126,25 @@ def _resume_windows(
     return progress
 
 
+def read_current_objects(cluster: ClusterSettings, functions: FunctionIndex) -> workloads.ClusterObjects:
+    """Return the pods and their owners, or none if the API is not configured or fails."""
+    if (kubernetes := cluster.kubernetes) is not None:
+        try:
+            client = connect_kubernetes(kubernetes)
+            return workloads.read_objects(
+                client.list, function_labels=kubernetes.function_labels, functions=functions
+            )
+        except ColocationError as error:  # the Kubernetes sources report the failure
+            _log.debug("owners come from earlier collections", cluster=cluster.name, error=str(error))
+    return workloads.ClusterObjects()
+
+
 @contextmanager
 def _open_collector(
     settings: Settings, cluster: ClusterSettings, prometheus: PrometheusSettings, store: Store
 ) -> Iterator[Collector]:
     functions = read_functions(store, cluster)
-    objects = workloads.ClusterObjects()
-    if (kubernetes := cluster.kubernetes) is not None:
-        try:
-            client = connect_kubernetes(kubernetes)
-            objects = workloads.read_objects(
-                client.list, function_labels=kubernetes.function_labels, functions=functions
-            )
-        except ColocationError as error:  # the Kubernetes sources report the failure
-            _log.debug("owners come from earlier collections", cluster=cluster.name, error=str(error))
+    objects = read_current_objects(cluster, functions)
     with closing(connect_prometheus(prometheus)) as source:
         collector = _ScheduledCollector(settings, cluster.name, prometheus, store, source, objects, functions)
         yield collector
@@ -167,6 +172,9 @@ class _ScheduledCollector:
         self._objects = objects
         self._functions = functions
         self._options = build_query_options(prometheus)
+        selection = store.read(lambda con: collected_windows.read_seen_metrics(con, cluster)).selection
+        if selection and not prometheus.match:  # While this cluster has no samples, another could be the only one.
+            self._options = self._options.select(selection)
         self._surveys: dict[datetime, Survey] = {}
 
     def __call__(self, window: Period, _spool: Path) -> Batch:
@@ -227,8 +235,20 @@ class _ScheduledCollector:
         self._reopen_search(grid, len(rows))
         self._surveys[window.until] = survey
         return Batch(
-            "windows", rows, rejected=rejected, watermark=window.until, gaps=self._find_gaps(rows, grid, window)
+            "windows",
+            rows,
+            rejected=rejected,
+            watermark=window.until,
+            failures=self._record_metrics(survey),
+            gaps=self._find_gaps(rows, grid, window),
         )
+
+    def _record_metrics(self, survey: Survey) -> tuple[SourceError, ...]:
+        """Store the input of the inventory, and return a failure if an exporter has disappeared."""
+        seen = list_seen_metrics(survey, self._options)
+        merged = self._store.write(lambda con: collected_windows.add_seen_metrics(con, self._cluster, seen))
+        problem = merged.describe_disappearance(survey.since)
+        return (PermanentError("prometheus", "empty", problem),) if problem else ()
 
     def _survey(self, period: Period) -> Survey:
         """Survey the server. If it holds several clusters, all further queries select this one."""
@@ -304,7 +324,7 @@ class _ScheduledCollector:
         ends = Period(to_datetime(periods.start + 1), to_datetime(periods.end + 1))
         samples = missing_usage.list_cpu_samples(rows, ends, step)
         found = [("empty", _EMPTY, missing_usage.find_empty_steps(samples, ends, step))]
-        if expects_usage_of_all_pods(self._prometheus):
+        if expects_usage_of_all_pods(self._prometheus.match, self._prometheus.queries):
             missing = self._find_missing_usage(samples, ends)
             found += [("missing_usage", missing.describe(), list(missing.steps))] if missing else []
         # A gap names the time at which its period is collected. The first one includes the incomplete period before.

@@ -106,7 +106,10 @@ def test_collection_publishes_a_kill_without_training_and_counts_it_once(url: st
             assert [(each.labels["aggressor"], each.labels["severity"]) for each in metric.samples] == [
                 (LEAK, "critical")
             ]
-            assert [each.harm.kills for each in read_findings(snapshot, "c").findings] == [1]
+            findings = read_findings(snapshot, "c")
+            assert [each.harm.kills for each in findings.findings] == [1]
+            assert "container_cpu_usage_seconds_total" not in findings.inventory.missing
+            assert "machine_memory_bytes" in findings.inventory.missing
     rows = run_command(tmp_path, "sql", "SELECT node, culprits, worst_harm FROM incidents", "-o", "json")
     assert json.loads(rows) == [{"node": "n1", "culprits": [LEAK], "worst_harm": "oom_kill"}]
 

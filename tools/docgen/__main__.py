@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from tools.docgen import commands, http_api, metrics, region_transitions, settings
+from tools.docgen import commands, http_api, metrics, monitoring_setups, region_transitions, settings
 
 DIRECTORY = Path(__file__).resolve().parents[2] / "docs" / "reference"
 #: Function that renders each page, by file name.
@@ -10,6 +10,7 @@ PAGES = {
     "commands.md": commands.markdown,
     "http.md": http_api.markdown,
     "metrics.md": metrics.markdown,
+    "monitoring-setups.md": monitoring_setups.markdown,
     "region-transitions.md": region_transitions.markdown,
     "settings.md": settings.markdown,
 }

@@ -52,8 +52,8 @@ def render_findings(context: Context) -> Content:
         yield element("p", "warning", problem)
     pairs = list_pairs(context, "Noisy neighbours", findings.findings, describe_result(findings, []))
     yield from render_listings(context, pairs, list_other_causes(context, findings.other_causes), _list_plan(context))
-    if findings.notes:
-        yield panel("Missing data and limitations", bullets(findings.notes))
+    if limitations := wording.list_limitations(findings):
+        yield panel("Missing data and limitations", bullets(limitations))
 
 
 def render_finding(context: Context) -> Content:

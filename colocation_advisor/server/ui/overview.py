@@ -11,6 +11,7 @@ from colocation_advisor.report.problems import (
     build_problems,
     describe_result,
 )
+from colocation_advisor.report.wording import describe_blind_spots
 from colocation_advisor.server.ui.charts import render_trend
 from colocation_advisor.server.ui.context import Content, Context
 from colocation_advisor.server.ui.incidents import list_incidents
@@ -51,6 +52,8 @@ def render_overview(context: Context) -> Content:
     scope = outline_scope(findings, names, names_unchecked=True)
     checked = panel(scope.title, *map(render_block, scope.blocks), *map(note, findings.notes))
     yield element("h1", "", describe_result(findings, problems))
+    if blind_spots := describe_blind_spots(findings):
+        yield element("p", "warning", blind_spots)
     yield render_problems(context, problems) if problems else checked
     unknown = [incident for incident in findings.incidents if incident.cause is IncidentCause.UNKNOWN]
     if unexplained := [incident for incident in unknown if not incident.may_be_coincidence]:

@@ -8,6 +8,7 @@ from datetime import timedelta
 from functools import partial
 from typing import Final, Literal, NamedTuple
 
+import msgspec
 import numpy as np
 import pyarrow as pa
 
@@ -31,6 +32,7 @@ from pipeline.collectors.windows.pod_history import KnownCluster, PodHistory
 from pipeline.collectors.windows.provenance import ORIGIN_LABELS
 from pipeline.collectors.windows.survey import QueryOptions, Survey, skip_if_refused
 from pipeline.collectors.workloads import PodName, workload_row
+from pipeline.inventory import EXPORTERS, SeenMetrics
 from pipeline.objects.workloads import is_valid_name
 from pipeline.promql import Counter, build_selector, join_labels, join_matchers, match_any
 from pipeline.records import Batch, Labels, LatencySource, NodeFacts
@@ -362,6 +364,16 @@ def find_custom_query(metric: str, options: QueryOptions) -> str | None:
             names = dict(zip(column.metrics, column.queries, strict=False))
             return options.queries.get(names.get(metric, ""), "").strip()
     return None
+
+
+def list_seen_metrics(survey: Survey, options: QueryOptions) -> SeenMetrics:
+    """Return `Survey.seen`, in which a metric that the user has replaced or disabled does not count as missing."""
+    seen = survey.seen
+    if seen.checked is None:
+        return seen
+    replaced = {name: seen.checked for name in EXPORTERS if find_custom_query(name, options) is not None}
+    has_pressure = seen.has_pressure or metrics.PRESSURE in replaced
+    return msgspec.structs.replace(seen, metrics=seen.metrics | replaced, has_pressure=has_pressure)
 
 
 def _add_queries(reader: WindowReader, queries: Iterable[str], match: str) -> WindowValues:

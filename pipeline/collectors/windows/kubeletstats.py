@@ -24,11 +24,6 @@ SPELLINGS: Final = {
     "k8s_pod_cpu_time": ("k8s_pod_memory_working_set", "k8s_pod_network_io"),
 }
 
-NOTE: Final = (
-    "The usage comes from OpenTelemetry's kubeletstats, which has no CPU throttling or pressure. To recognise"
-    " slowdowns from a workload's own limit, also scrape the kubelets' /metrics/cadvisor."
-)
-
 
 def read_column(reader: WindowReader, column: str, cpu_metric: str, match: str) -> WindowValues:
     """Read one column of the windows, or nothing if the receiver lacks it. Raises `SourceError` if a query fails."""

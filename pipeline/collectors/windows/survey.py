@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
-from typing import Final, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 import numpy as np
 import pyarrow as pa
@@ -25,6 +25,7 @@ from pipeline.collectors.windows.counters import MIN_SERVER_WINDOW_S, Floats, Gr
 from pipeline.collectors.windows.provenance import ScrapeTargets
 from pipeline.collectors.workloads import ClusterObjects
 from pipeline.errors import SourceError
+from pipeline.inventory import EXPORTERS, Exporter, SeenMetrics, Span, join_spans
 from pipeline.latency_families import (
     LATENCY_FAMILIES,
     LatencyFamily,
@@ -34,6 +35,8 @@ from pipeline.latency_families import (
     refine_by_labels,
     select_by_name,
 )
+from pipeline.monitoring_setups import recognise_setup
+from pipeline.objects.workloads import is_valid_name
 from pipeline.promql import Counter, build_selector, join_labels, join_matchers, match_any, quote_label, quote_string
 from pipeline.records import ClusterSelection, Labels
 from pipeline.source_interfaces import MetricsSource
@@ -61,7 +64,7 @@ NODE_CPU: Final = "node_cpu_seconds_total"
 RESTARTS: Final = "kube_pod_container_status_restarts_total"
 PROBES: Final = "prober_probe_total"
 DISK_OPERATIONS: Final = ("container_fs_reads_total", "container_fs_writes_total")
-#: The metrics that only the cluster's monitoring may expose, and those that any pod may.
+#: The metrics of the cluster's monitoring whose series are counted. Any pod may expose `_POD_METRICS`.
 _CLUSTER_METRICS: Final = (
     *_CADVISOR,
     "kube_pod_info",
@@ -238,6 +241,7 @@ class Survey:
         without_impostors: Matchers that exclude the tenants' pods that expose metrics of cAdvisor or the cluster.
         cpu_metric: The first of `CPU_METRICS` that the server has.
         names: The names of all metrics, or None if the server does not list them. Any tenant can add one.
+        seen: The input of the inventory.
     """
 
     since: float
@@ -257,6 +261,7 @@ class Survey:
     without_impostors: str = ""
     cpu_metric: str = CPU
     names: frozenset[str] | None = None
+    seen: SeenMetrics = field(default_factory=SeenMetrics)
 
     @property
     def resolution_s(self) -> int:
@@ -380,17 +385,15 @@ def _survey_with(
     targets = {
         at: ScrapeTargets(source, options.match, at, _LOOKBACK_S, options.monitoring_namespaces) for at in probes
     }
-    cluster_metrics: list[str] = [name for name in _CLUSTER_METRICS if name in names]
-    if cpu_metric != CPU:
-        cluster_metrics.append(cpu_metric)
-        notes.add(kubeletstats.NOTE)
-    cluster_metrics, without_impostors = _exclude_impostors(source, cluster_metrics, options.match, targets)
+    counted = dict.fromkeys((*_CLUSTER_METRICS, cpu_metric))
+    exposed = _list_exposed(source, [name for name in counted | EXPORTERS if name in names], options.match, targets)
+    confirmed = {each.metric for each in exposed if each.is_genuine}
+    cluster_metrics = [name for name in counted if name in confirmed]
+    without_impostors = _exclude_impostors(exposed)
     match = join_matchers(options.match, without_impostors)
     build_query = build_cluster_query if cpu_metric == CPU else kubeletstats.build_cluster_query
     scrapes = {at: _list_genuine(source, build_query(cpu_metric, match), at, targets) for at in probes}
     check_single_cluster(source, scrapes, select_pod_cpu(cpu_metric, match), match, targets, hosts.nodes)
-    if options.selection:
-        notes.add(options.selection.describe())
     notes.update(note for each in targets.values() for note in each.list_notes())
 
     families = select_by_name(names, options.families)
@@ -456,6 +459,20 @@ def _survey_with(
     if has_steal:
         steal_interval_s = _measure_genuine_interval(source, Counter(idle), last_seen[NODE_CPU], targets)
     pressure = build_selector(PRESSURE, match, 'pod!=""')
+    has_pressure = PRESSURE in last_seen and _has_genuine_value(source, pressure, last_seen[PRESSURE], targets)
+    signs = [{"__name__": cpu_metric}, *(labels for rows in scrapes.values() for labels in rows)]
+    signs += [each.target for each in exposed if each.is_genuine]
+    # If the data ends within the period, the last probe may see only cAdvisor's series.
+    checked = probes if times[-1] >= until else probes[:-1] or probes
+    seen = SeenMetrics(
+        checked=(checked[0], checked[-1]),
+        metrics=_find_spans(exposed),
+        has_pressure=has_pressure,
+        untrusted=_find_untrusted(exposed, targets),
+        setup=recognise_setup(signs),
+        state_targets=_count_state_targets(exposed),
+        selection=options.selection,
+    )
     return Survey(
         since=max(since, times[0] - _LOOKBACK_S),
         until=min(until, times[-1] + _LOOKBACK_S),
@@ -466,7 +483,7 @@ def _survey_with(
         per_container=frozenset(per_container),
         per_pod=frozenset(per_pod),
         latency=tuple(signals),
-        has_pressure=PRESSURE in last_seen and _has_genuine_value(source, pressure, last_seen[PRESSURE], targets),
+        has_pressure=has_pressure,
         steal_interval_s=steal_interval_s,
         timers=tuple(timer for timer in list_timers(names) if not timer.is_native),
         notes=frozenset(notes),
@@ -474,6 +491,7 @@ def _survey_with(
         without_impostors=without_impostors,
         cpu_metric=cpu_metric,
         names=None if _UNLISTED_NOTE in notes else frozenset(names),
+        seen=seen,
     )
 
 
@@ -535,23 +553,60 @@ def _count_pods(
     return counts.times[is_count], counts.values[is_count]
 
 
-def _exclude_impostors(
+class _Exposed(NamedTuple):
+    """The series of one metric that one target had at the time of a probe."""
+
+    at: float
+    metric: str
+    target: Labels
+    series: float
+    is_genuine: bool
+
+
+def _list_exposed(
     source: MetricsSource, metrics: Sequence[str], match: str, probes: Mapping[float, ScrapeTargets]
-) -> tuple[list[str], str]:
-    """Return the metrics that have genuine series, and matchers that keep those of tenants out of responses."""
-    confirmed = set[str]()
+) -> list[_Exposed]:
+    return [
+        _Exposed(at, name, labels, count, targets.is_monitoring(labels, ""))
+        for at, targets in probes.items()
+        for name, labels, count in query_by_name(source, "count", _TARGET, metrics, match, at)
+    ]
+
+
+def _exclude_impostors(exposed: Sequence[_Exposed]) -> str:
+    """Return matchers that keep the series of tenants out of responses."""
+    genuine = {each.target.get("instance", "") for each in exposed if each.is_genuine}
     forged = defaultdict[tuple[str, str], float](float)
-    genuine = set[tuple[str, str]]()
-    for at, targets in probes.items():
-        for name, labels, count in query_by_name(source, "count", _TARGET, metrics, match, at):
-            address = ("instance", labels.get("instance", ""))
-            if targets.is_monitoring(labels, ""):
-                genuine.add(address)
-                confirmed.add(name)
-            else:
-                forged[address] += count
-    matchers, _ = _exclude_largest({address: count for address, count in forged.items() if address not in genuine})
-    return [name for name in metrics if name in confirmed], matchers
+    for each in exposed:
+        if (address := each.target.get("instance", "")) not in genuine:
+            forged["instance", address] += each.series
+    matchers, _ = _exclude_largest(forged)
+    return matchers
+
+
+def _find_spans(exposed: Sequence[_Exposed]) -> dict[str, Span]:
+    spans: dict[str, Span] = {}
+    for each in exposed:
+        if each.is_genuine and each.metric in EXPORTERS:
+            span = (each.at, each.at)
+            spans[each.metric] = join_spans([span, spans.get(each.metric, span)])
+    return spans
+
+
+def _find_untrusted(exposed: Sequence[_Exposed], probes: Mapping[float, ScrapeTargets]) -> dict[Exporter, str]:
+    """Return for each exporter the untrusted namespace that has the most of its metrics."""
+    metrics = defaultdict[tuple[Exporter, str], set[str]](set)
+    for each in exposed:
+        if not each.is_genuine and each.metric in EXPORTERS:
+            for namespace in filter(is_valid_name, probes[each.at].find_tenants(each.target)):
+                metrics[EXPORTERS[each.metric], namespace].add(each.metric)
+    return dict(sorted(metrics, key=lambda key: (len(metrics[key]), key)))
+
+
+def _count_state_targets(exposed: Sequence[_Exposed]) -> int:
+    """Count at the last probe that has any, because a replaced exporter would count twice over the period."""
+    times = [each.at for each in exposed if each.is_genuine and each.metric == "kube_pod_info"]
+    return times.count(max(times, default=0.0))
 
 
 def _exclude_largest(counts: Mapping[tuple[str, str], float]) -> tuple[str, float]:
@@ -626,7 +681,7 @@ def _list_names(
     notes.add(_UNLISTED_NOTE)
     metrics = [family.metric for family in (*options.families, *LATENCY_FAMILIES) if family.metric]
     parts = ("", "_count", "_sum", "_bucket")
-    return {*_CLUSTER_METRICS, *_POD_METRICS, *(name + part for name in metrics for part in parts)}
+    return {*_CLUSTER_METRICS, *EXPORTERS, *_POD_METRICS, *(name + part for name in metrics for part in parts)}
 
 
 def _has_bare_pods(source: MetricsSource, match: str, since: float, until: float) -> bool:

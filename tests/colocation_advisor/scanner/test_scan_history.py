@@ -13,6 +13,7 @@ from urllib.parse import urlencode
 
 import pytest
 
+from colocation_advisor.cli import main
 from colocation_advisor.doctor import check_runner
 from colocation_advisor.scanner.cache import Cache
 from colocation_advisor.scanner.history import ScanHistory, open_history
@@ -143,6 +144,19 @@ def test_finds_prometheus_and_reads_owners_through_the_api_server(cluster: Clust
     assert sources["shop/deployment/web"] == "http_server_request_duration_seconds"
     assert sources["shop/cluster/postgres"] == sources["batch/scaledjob/encoder"] == ""
     assert history.read_state().selectors["shop/deployment/web"] == '{"matchLabels":{"app":"web"}}'
+
+
+@pytest.mark.parametrize("has_url", [False, True])
+def test_doctor_finds_prometheus_as_a_scan_does(
+    cluster: Cluster, has_url: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("colocation_advisor.cli.learn.utc_now", lambda: END)
+    assert main(["doctor", "-o", "json", *["--prometheus", cluster.url] * has_url]) == 0
+    findings = {finding["check"]: finding for finding in json.loads(capsys.readouterr().out)}
+    assert findings["reach"]["said"] == (cluster.url if has_url else "monitoring/stack-prometheus")
+    assert "prober_probe_total" in findings["inventory"]["fix"]
+    assert "colocate scan" in findings["verdict"]["fix"]
 
 
 def test_a_tenants_service_does_not_become_the_data_source(cluster: Cluster, options: ScanOptions) -> None:

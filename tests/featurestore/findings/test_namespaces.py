@@ -19,6 +19,7 @@ from featurestore.records.finding_parts import (
 from featurestore.records.findings import Findings, NoisyNeighbour, SlowNode
 from featurestore.records.incidents import HarmKind, Incident, IncidentConsumer, IncidentVictim
 from featurestore.snapshot import Snapshot
+from pipeline.inventory import Exporter, Inventory
 from rules.remedies.safety import CONSENT_ANNOTATION
 from tests.support.sample_findings import UNTIL, WEB, hour_row, loss_row, pair, wait_row
 from tests.support.sample_incidents import build_kill, incident_row
@@ -30,6 +31,13 @@ VICTIM = "bank/deployment/ledger"
 def restrict(findings: Findings, namespace: str = "shop", **rows: list) -> Snapshot:
     model = snapshot(UNTIL, {"plans": [{"cluster": "c1", "document": encode_plan(findings)}], **rows})
     return restrict_snapshot(model, Namespace(model, "c1", namespace, is_strict=True))
+
+
+def test_a_team_sees_the_blind_spots_but_no_foreign_namespace_or_cluster() -> None:
+    shared = {"setup": "OpenShift", "blind_spots": {"conntrack": ["container_sockets"]}}
+    inventory = Inventory(**shared, ignored={Exporter.NODE: "bank"}, remarks=['Only cluster="prod" was read.'])
+    findings = read_plan(restrict(Findings(inventory=inventory)), "c1")
+    assert findings.inventory == Inventory(**shared)
 
 
 def view_victim(scale: int, namespace: str) -> dict[str, list]:

@@ -171,7 +171,7 @@ def test_a_scan_says_that_the_api_failed_and_its_cache_keeps_what_the_api_adds(
     node.end(node.pods[0], STEP, ReportedStatus.RESTARTED)
     source = FakePrometheus(export_series(node.build()))
     vars(source).update(url="http://prometheus", close=lambda: None)
-    monkeypatch.setattr(history, "connect_to_url", lambda *_: source)
+    monkeypatch.setattr("colocation_advisor.scanner.connection.connect_to_url", lambda *_: source)
 
     def scan(status: int, seconds: int) -> str:
         def reply(path: str, _: object) -> tuple[int, bytes]:
