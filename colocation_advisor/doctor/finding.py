@@ -9,7 +9,10 @@ Verdict = Literal["ok", "warning", "failed"]
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """Result of one check. `said` describes what was observed, and `fix` how to resolve a warning or failure."""
+    """Result of one check.
+
+    `said` describes what was observed, and `fix` how to resolve a warning or failure. `snippet` is the YAML for that.
+    """
 
     cluster: str
     source: str
@@ -17,9 +20,10 @@ class Finding:
     verdict: Verdict
     said: str
     fix: str = ""
+    snippet: str = ""
 
 
-PRESSURE_FIX: Final = "optional: pressure needs cgroup v2, a kernel with psi=1, and for pods Kubernetes 1.34"
+PRESSURE_FIX: Final = "optional: pressure needs cgroup v2 and a kernel with psi=1"
 
 _WRONG_SERVER: Final = "check the address: the server there is not the expected API"
 _REDIRECTED: Final = "use the address that the server redirects to"
@@ -50,6 +54,7 @@ _REMEDIES: Final[Mapping[str, str]] = {
     "unknown_format": "let the invokers log in OpenWhisk's default format",
     "bad_query": "correct the configured query",
     "partial_response": "repair the store that the server names, or set prometheus.ignore_warnings if it is harmless",
+    "several_clusters": "select this cluster's series with --match or prometheus.match",
     "too_large": "raise the server's query limit, or narrow the queries with prometheus.match",
     "missing_usage": "check that Prometheus scrapes the kubelet's /metrics/cadvisor on these nodes",
     "proxy": "check the address and the routes of the proxy in front of the server",

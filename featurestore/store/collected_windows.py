@@ -1,12 +1,16 @@
-"""Queries on earlier collections for the collector of windows, and trimming of stored windows."""
+"""What the collector of windows knows from earlier collections, and trimming of stored windows."""
 
 from datetime import UTC, datetime
 
+import msgspec
+import pyarrow as pa
 from duckdb import DuckDBPyConnection
 
+from featurestore.store.queries import query_arrow
+from pipeline.inventory import SeenMetrics
 from pipeline.node_timeline import ExitReport
 from pipeline.objects.exit_reports import decode_exits
-from pipeline.records import LatencySource, NodeFacts
+from pipeline.records import LatencySource, NodeFacts, PodResources
 
 
 def read_pod_workloads(con: DuckDBPyConnection, cluster: str, since: datetime) -> dict[tuple[str, str], str]:
@@ -40,19 +44,24 @@ def read_exit_reports(
     return {(namespace, pod): set(decode_exits(lines)) for namespace, pod, lines in rows}
 
 
-def read_memory_settings(
+def read_pod_resources(
     con: DuckDBPyConnection, cluster: str, since: datetime
-) -> dict[tuple[str, str], tuple[float, float]]:
-    """Return the last memory request, and the limit or NaN, of the pods with a request that existed after `since`."""
+) -> dict[tuple[str, str], list[PodResources]]:
+    """Return the requests and limits of the pods with a request that existed after `since`, the oldest first."""
     rows = con.execute(
         """
-        SELECT namespace, pod, memory_request_bytes, coalesce(memory_limit_bytes, 'NaN') FROM placements
-        WHERE cluster = $cluster AND coalesce(ended, $since) >= $since AND memory_request_bytes IS NOT NULL
+        SELECT namespace, pod, epoch(started), coalesce(cpu_request_cores, 0), coalesce(cpu_limit_cores, 'NaN'),
+            coalesce(memory_request_bytes, 0), coalesce(memory_limit_bytes, 'NaN')
+        FROM placements WHERE cluster = $cluster AND coalesce(ended, $since) >= $since
+            AND coalesce(cpu_request_cores, memory_request_bytes) IS NOT NULL
         ORDER BY started
         """,
         {"cluster": cluster, "since": since},
     ).fetchall()
-    return {(namespace, pod): (request, limit) for namespace, pod, request, limit in rows}
+    by_name: dict[tuple[str, str], list[PodResources]] = {}
+    for namespace, pod, *resources in rows:
+        by_name.setdefault((namespace, pod), []).append(PodResources(*resources))
+    return by_name
 
 
 def read_latency_sources(con: DuckDBPyConnection, cluster: str) -> dict[str, LatencySource]:
@@ -67,12 +76,36 @@ def read_nodes(con: DuckDBPyConnection, cluster: str) -> dict[str, NodeFacts]:
         """
         SELECT DISTINCT ON (node) node, node_type, coalesce(labels ->> '$."node.kubernetes.io/instance-type"', ''),
             coalesce(labels ->> '$."topology.kubernetes.io/zone"', ''),
-            coalesce(try_cast(capacity ->> 'cpu' AS DOUBLE), 'NaN')
+            coalesce(try_cast(capacity ->> 'cpu' AS DOUBLE), 'NaN'),
+            coalesce(try_cast(capacity ->> 'memory' AS DOUBLE), 'NaN'), coalesce(memory_bytes, 'NaN'),
+            coalesce(epoch(created), 0)
         FROM node_specs WHERE cluster = ? ORDER BY node, valid_from DESC
         """,
         [cluster],
     ).fetchall()
     return {node: NodeFacts(*facts) for node, *facts in rows}
+
+
+def read_node_hosts(con: DuckDBPyConnection, cluster: str) -> pa.Table:
+    """Return the columns `node`, `addresses` and `labels` of the latest version of each node that ever existed."""
+    query = """
+        SELECT DISTINCT ON (node) node, addresses, labels FROM node_specs WHERE cluster = ?
+        ORDER BY node, valid_from DESC
+    """
+    return query_arrow(con, query, [cluster])
+
+
+def read_seen_metrics(con: DuckDBPyConnection, cluster: str) -> SeenMetrics:
+    """Return what all collections of windows together have found in Prometheus."""
+    row = con.execute("SELECT document FROM seen_metrics WHERE cluster = ?", [cluster]).fetchone()
+    return msgspec.json.decode(row[0], type=SeenMetrics) if row else SeenMetrics()
+
+
+def add_seen_metrics(con: DuckDBPyConnection, cluster: str, seen: SeenMetrics) -> SeenMetrics:
+    """Merge the result of one survey into the stored one, and return both together."""
+    merged = read_seen_metrics(con, cluster).merge(seen)
+    con.execute("INSERT OR REPLACE INTO seen_metrics VALUES (?, ?)", [cluster, msgspec.json.encode(merged).decode()])
+    return merged
 
 
 def read_first_window(con: DuckDBPyConnection, cluster: str, *, with_latency: bool = False) -> datetime | None:

@@ -23,15 +23,18 @@ from jobs.history.incident_search import CONTEXT_S, IncidentSearch
 from jobs.history.sources import Collector, Source, read_functions
 from pipeline.collectors import missing_usage, workloads
 from pipeline.collectors.kubernetes_helpers import rows_to_table
-from pipeline.collectors.windows.collector import collect_windows
+from pipeline.collectors.windows.collector import collect_windows, list_seen_metrics
 from pipeline.collectors.windows.counters import Grid, to_datetime
 from pipeline.collectors.windows.pod_history import KnownCluster
+from pipeline.collectors.windows.provenance import list_trusted_namespaces
 from pipeline.collectors.windows.survey import (
     CPU_METRICS,
     WINDOW_LENGTHS_S,
     QueryOptions,
     Survey,
     choose_window_length,
+    index_hosts,
+    read_own_cluster,
     select_pod_cpu,
     survey_server,
 )
@@ -61,7 +64,7 @@ def build_query_options(settings: PrometheusSettings) -> QueryOptions:
         settings.node_label,
         settings.replica_labels,
         settings.queries,
-        monitoring_namespaces=settings.monitoring_namespaces,
+        monitoring_namespaces=list_trusted_namespaces(settings.url, settings.monitoring_namespaces),
     )
 
 
@@ -79,7 +82,7 @@ def read_known_cluster(
         node_addresses=addresses,
         nodes=collected_windows.read_nodes(con, cluster),
         exits=collected_windows.read_exit_reports(con, cluster, context_since),
-        memory_settings=collected_windows.read_memory_settings(con, cluster, context_since),
+        resources=collected_windows.read_pod_resources(con, cluster, context_since),
     )
 
 
@@ -122,20 +125,25 @@ def _resume_windows(
     return progress
 
 
+def read_current_objects(cluster: ClusterSettings, functions: FunctionIndex) -> workloads.ClusterObjects:
+    """Return the pods and their owners, or none if the API is not configured or fails."""
+    if (kubernetes := cluster.kubernetes) is not None:
+        try:
+            client = connect_kubernetes(kubernetes)
+            return workloads.read_objects(
+                client.list, function_labels=kubernetes.function_labels, functions=functions
+            )
+        except ColocationError as error:  # the Kubernetes sources report the failure
+            _log.debug("owners come from earlier collections", cluster=cluster.name, error=str(error))
+    return workloads.ClusterObjects()
+
+
 @contextmanager
 def _open_collector(
     settings: Settings, cluster: ClusterSettings, prometheus: PrometheusSettings, store: Store
 ) -> Iterator[Collector]:
     functions = read_functions(store, cluster)
-    objects = workloads.ClusterObjects()
-    if (kubernetes := cluster.kubernetes) is not None:
-        try:
-            client = connect_kubernetes(kubernetes)
-            objects = workloads.read_objects(
-                client.list, function_labels=kubernetes.function_labels, functions=functions
-            )
-        except ColocationError as error:  # the Kubernetes sources report the failure
-            _log.debug("owners come from earlier collections", cluster=cluster.name, error=str(error))
+    objects = read_current_objects(cluster, functions)
     with closing(connect_prometheus(prometheus)) as source:
         collector = _ScheduledCollector(settings, cluster.name, prometheus, store, source, objects, functions)
         yield collector
@@ -163,6 +171,9 @@ class _ScheduledCollector:
         self._objects = objects
         self._functions = functions
         self._options = build_query_options(prometheus)
+        selection = store.read(lambda con: collected_windows.read_seen_metrics(con, cluster)).selection
+        if selection and not prometheus.match:  # While this cluster has no samples, another could be the only one.
+            self._options = self._options.select(selection)
         self._surveys: dict[datetime, Survey] = {}
 
     def __call__(self, window: Period, _spool: Path) -> Batch:
@@ -170,7 +181,7 @@ class _ScheduledCollector:
         cluster = self._cluster
         since = window.since - SCRAPE_DELAY
         until = window.until - SCRAPE_DELAY
-        survey = survey_server(self._source, (since - _LONGEST_WINDOW).timestamp(), until.timestamp(), self._options)
+        survey = self._survey(Period(since - _LONGEST_WINDOW, until))
         if not survey.peak_pods:
             failure = PermanentError("prometheus", "empty", f"{_EMPTY}; check that cAdvisor's metrics are scraped")
             gap = Gap(window.since, window.until, "empty", _EMPTY)
@@ -223,8 +234,31 @@ class _ScheduledCollector:
         self._reopen_search(grid, len(rows))
         self._surveys[window.until] = survey
         return Batch(
-            "windows", rows, rejected=rejected, watermark=window.until, gaps=self._find_gaps(rows, grid, window)
+            "windows",
+            rows,
+            rejected=rejected,
+            watermark=window.until,
+            failures=self._record_metrics(survey),
+            gaps=self._find_gaps(rows, grid, window),
         )
+
+    def _record_metrics(self, survey: Survey) -> tuple[SourceError, ...]:
+        """Store the input of the inventory, and return a failure if an exporter has disappeared."""
+        seen = list_seen_metrics(survey, self._options)
+        merged = self._store.write(lambda con: collected_windows.add_seen_metrics(con, self._cluster, seen))
+        problem = merged.describe_disappearance(survey.since)
+        return (PermanentError("prometheus", "empty", problem),) if problem else ()
+
+    def _survey(self, period: Period) -> Survey:
+        """Survey the server. If it holds several clusters, all further queries select this one."""
+        nodes = self._store.read(lambda con: collected_windows.read_node_hosts(con, self._cluster))
+        hosts = index_hosts(nodes, self._objects)
+
+        def survey(options: QueryOptions) -> Survey:
+            self._options = options
+            return survey_server(self._source, period.since.timestamp(), period.until.timestamp(), options, hosts)
+
+        return read_own_cluster(survey, self._options)
 
     def _reopen_search(self, grid: Grid, n_windows: int) -> None:
         """Let the next search begin with a period that now has more windows than when it was searched."""
@@ -289,7 +323,7 @@ class _ScheduledCollector:
         ends = Period(to_datetime(periods.start + 1), to_datetime(periods.end + 1))
         samples = missing_usage.list_cpu_samples(rows, ends, step)
         found = [("empty", _EMPTY, missing_usage.find_empty_steps(samples, ends, step))]
-        if expects_usage_of_all_pods(self._prometheus):
+        if expects_usage_of_all_pods(self._prometheus.match, self._prometheus.queries):
             missing = self._find_missing_usage(samples, ends)
             found += [("missing_usage", missing.describe(), list(missing.steps))] if missing else []
         # A gap names the time at which its period is collected. The first one includes the incomplete period before.

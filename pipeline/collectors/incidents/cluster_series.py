@@ -9,6 +9,7 @@ from typing import Final
 import numpy as np
 
 from pipeline.collectors.node_usage import strip_port
+from pipeline.collectors.windows import kubeletstats
 from pipeline.collectors.windows.collector import PodLocation, locate_pods
 from pipeline.collectors.windows.counters import Floats, Grid, LabelKey, find_max_gap, read_in_parts, to_datetime
 from pipeline.collectors.windows.pod_history import (
@@ -19,7 +20,7 @@ from pipeline.collectors.windows.pod_history import (
     KnownCluster,
     PodHistory,
     container_from_labels,
-    list_credible_nodes,
+    pod_from_cluster_labels,
     pod_from_labels,
 )
 from pipeline.collectors.windows.provenance import ORIGIN_LABELS
@@ -45,6 +46,7 @@ class ClusterSeries:
     Attributes:
         history: The workloads of the pods, and notes on the queries that the server rejected.
         locations: The pods that had any usage, by node.
+        api_nodes: What the Kubernetes API said about each node.
     """
 
     def __init__(
@@ -54,6 +56,7 @@ class ClusterSeries:
         self.grid = grid
         self.survey = survey
         self.options = options
+        self.api_nodes = known.nodes
         self.history = PodHistory(source, grid, survey, options, known)
         self.locations = defaultdict[str, list[PodLocation]](list)
         for location in locate_pods(source, grid, survey, options, self.history):
@@ -103,7 +106,7 @@ class ClusterSeries:
         result = []
         with skip_if_refused(metric, self.history.notes, too_large=True):
             result = _join_parts(read_in_parts([grid], read))
-        return [series for series in result if self._is_genuine(series.labels)]
+        return [series for series in result if self._is_genuine(metric, series.labels)]
 
     def read_containers(
         self, template: str, metric: str, pods: Iterable[PodName], matcher: str = "", *, grid: Grid
@@ -116,7 +119,7 @@ class ClusterSeries:
         for first in range(0, len(names), _PODS_PER_QUERY):
             of_pods = match_any(label, names[first : first + _PODS_PER_QUERY])
             for series in self.read_period(template, metric, of_pods, matcher, grid=grid):
-                pod = pod_from_labels(series.labels)
+                pod = pod_from_cluster_labels(series.labels)
                 container = container_from_labels(series.labels)
                 if pod and pod in wanted:
                     containers[pod, container].append(series)
@@ -132,17 +135,17 @@ class ClusterSeries:
     def _select(self, metric: str, matchers: Sequence[str]) -> str:
         return build_selector(metric, self.options.match, self.survey.without_impostors, *matchers)
 
-    def _is_genuine(self, labels: Labels) -> bool:
-        namespace, _ = pod_from_labels(labels) or ("", "")
+    def _is_genuine(self, metric: str, labels: Labels) -> bool:
+        find_pod = pod_from_labels if metric.startswith(kubeletstats.PREFIX) else pod_from_cluster_labels
+        namespace, _ = find_pod(labels) or ("", "")
         return self.history.targets.is_monitoring(labels, namespace)
 
     def _map_hosts(self, known: KnownCluster) -> dict[str, str]:
         """Return the node of each name, and of each address that belonged to a single node."""
-        votes = defaultdict[str, set[tuple[PodName, str]]](set)
+        nodes = defaultdict[str, set[str]](set)
         for node, locations in self.locations.items():
             for location in locations:
-                votes[strip_port(location.instance)].add((location.pod, node))
-        nodes = defaultdict(set, {address: list_credible_nodes(of_address) for address, of_address in votes.items()})
+                nodes[strip_port(location.instance)].add(node)
         for address, holders in known.node_addresses.items():
             nodes[address].update(holder.node for holder in holders if holder.node in self.locations)
         for metric, label, name in (

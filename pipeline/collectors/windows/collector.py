@@ -8,6 +8,7 @@ from datetime import timedelta
 from functools import partial
 from typing import Final, Literal, NamedTuple
 
+import msgspec
 import numpy as np
 import pyarrow as pa
 
@@ -27,10 +28,11 @@ from pipeline.collectors.windows.counters import (
     to_datetime,
 )
 from pipeline.collectors.windows.latency import Columns, LatencyReader
-from pipeline.collectors.windows.pod_history import KnownCluster, PodHistory, list_credible_nodes
+from pipeline.collectors.windows.pod_history import KnownCluster, PodHistory
 from pipeline.collectors.windows.provenance import ORIGIN_LABELS
 from pipeline.collectors.windows.survey import QueryOptions, Survey, skip_if_refused
 from pipeline.collectors.workloads import PodName, workload_row
+from pipeline.inventory import EXPORTERS, SeenMetrics
 from pipeline.objects.workloads import is_valid_name
 from pipeline.promql import Counter, build_selector, join_labels, join_matchers, match_any
 from pipeline.records import Batch, Labels, LatencySource, NodeFacts
@@ -281,7 +283,7 @@ def _read_usage(
         {pod: host for _, pod, label, host, *_ in readings if label != "instance"},
     )
     usage: dict[PodName, dict[str, Columns]] = {}
-    votes = defaultdict[str, set[tuple[PodName, str]]](set)
+    hosts = defaultdict[str, set[str]](set)
     for column, pod, label, host, instance, values in sorted(readings, key=lambda reading: not reading[3]):
         node = host
         if label == "instance" and host:
@@ -290,14 +292,13 @@ def _read_usage(
         # A user's query may drop the node's label, which the other columns have.
         node = node or history.find_node(pod) or (next(iter(usage[pod])) if len(usage.get(pod, ())) == 1 else "")
         for name, present in ({node: np.ones(len(values), bool)} if node else history.read_moves(pod)).items():
-            votes[strip_port(instance)].add((pod, name))
-            votes[name].add((pod, name))
+            hosts[strip_port(instance)].add(name)
+            hosts[name].add(name)
             if name in options.nodes or not options.nodes:
                 columns = usage.setdefault(pod, {}).setdefault(name, {})
                 here = np.where(present, values, np.nan)
                 first = columns.get(column, here)
                 columns[column] = np.where(np.isnan(first), here, first)
-    hosts = {host: list_credible_nodes(of_host) for host, of_host in votes.items()}
     return usage, {host: nodes.pop() for host, nodes in hosts.items() if len(nodes) == 1}
 
 
@@ -363,6 +364,16 @@ def find_custom_query(metric: str, options: QueryOptions) -> str | None:
             names = dict(zip(column.metrics, column.queries, strict=False))
             return options.queries.get(names.get(metric, ""), "").strip()
     return None
+
+
+def list_seen_metrics(survey: Survey, options: QueryOptions) -> SeenMetrics:
+    """Return `Survey.seen`, in which a metric that the user has replaced or disabled does not count as missing."""
+    seen = survey.seen
+    if seen.checked is None:
+        return seen
+    replaced = {name: seen.checked for name in EXPORTERS if find_custom_query(name, options) is not None}
+    has_pressure = seen.has_pressure or metrics.PRESSURE in replaced
+    return msgspec.structs.replace(seen, metrics=seen.metrics | replaced, has_pressure=has_pressure)
 
 
 def _add_queries(reader: WindowReader, queries: Iterable[str], match: str) -> WindowValues:

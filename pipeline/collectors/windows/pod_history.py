@@ -1,12 +1,13 @@
 """The workloads, nodes, requests and limits of the pods in Prometheus, and the calls between workloads."""
 
+import ipaddress
 import math
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from functools import cached_property
-from typing import Final
+from typing import Final, Literal
 
 import numpy as np
 import numpy.typing as npt
@@ -40,7 +41,7 @@ from pipeline.objects.workloads import (
     map_guesses_to_owners,
 )
 from pipeline.promql import build_selector, join_labels, join_matchers, match_any
-from pipeline.records import Labels, NodeAddress, NodeFacts, Series
+from pipeline.records import Labels, NodeAddress, NodeFacts, PodAddress, PodResources, Series
 from pipeline.source_interfaces import MetricsSource
 from pipeline.workload_names import WorkloadName
 
@@ -58,6 +59,9 @@ _HOST_INTERFACES: Final = "(cni|cbr|docker)[0-9]+|(veth|cali|cilium_|lxc|flannel
 
 #: The kubelet treats a Burstable pod without a CPU request like one that requests this many cores.
 _SMALLEST_REQUEST: Final = 0.001
+
+#: The lifetimes of the pods' addresses are read in at most this many steps, of at least a minute.
+_ADDRESS_STEPS: Final = 300
 
 #: Limits the length of a query that lists pods by name.
 _PODS_PER_QUERY: Final = 30
@@ -92,7 +96,7 @@ class KnownCluster:
         node_addresses: The nodes that had each address, and when.
         nodes: What the Kubernetes API said about each node.
         exits: The exits that it showed earlier.
-        memory_settings: The memory requests and limits that it showed earlier.
+        resources: The requests and limits that it showed earlier for the pods of each name, the oldest first.
     """
 
     objects: ClusterObjects = field(default_factory=ClusterObjects)
@@ -101,15 +105,31 @@ class KnownCluster:
     node_addresses: Mapping[str, Sequence[NodeAddress]] = field(default_factory=dict)
     nodes: Mapping[str, NodeFacts] = field(default_factory=dict)
     exits: Mapping[PodName, set[ExitReport]] = field(default_factory=dict)
-    memory_settings: Mapping[PodName, tuple[float, float]] = field(default_factory=dict)
+    resources: Mapping[PodName, Sequence[PodResources]] = field(default_factory=dict)
 
 
 def pod_from_labels(labels: Labels) -> PodName | None:
-    """Return the pod that a series describes, or None if it has no pod label. The namespace may be empty."""
+    """Return the pod of an application's series, or None if it has no pod label. The namespace may be empty."""
     for pod_label, namespace_label in zip(POD_LABELS, NAMESPACE_LABELS, strict=True):
         if name := labels.get(pod_label):
             return next(filter(None, map(labels.get, (namespace_label, *NAMESPACE_LABELS))), ""), name
     return None
+
+
+def pod_from_cluster_labels(labels: Labels) -> PodName | None:
+    """Like `pod_from_labels`, for a series of the kubelet or kube-state-metrics.
+
+    These write the label ``pod`` themselves. A ``k8s_pod_name`` next to it names the exporter or a collector.
+    """
+    if name := labels.get("exported_pod"):
+        return _find_cluster_namespace(labels), name
+    if name := labels.get("pod"):
+        return labels.get("namespace", ""), name
+    return pod_from_labels(labels)
+
+
+def _find_cluster_namespace(labels: Labels) -> str:
+    return next(filter(None, map(labels.get, ("exported_namespace", "namespace", *NAMESPACE_LABELS))), "")
 
 
 def container_from_labels(labels: Labels) -> str:
@@ -244,7 +264,7 @@ class PodHistory:
     def name_nodes(
         self, hosts: Iterable[tuple[PodName, str, float]], labelled: Mapping[PodName, str]
     ) -> dict[str, str]:
-        """Map the addresses of kubelets to node names.
+        """Map the address of each kubelet to the node on which most of its pods ran.
 
         Args:
             hosts: Each pod with an address that reported it, and a Unix time at which it did.
@@ -264,15 +284,11 @@ class PodHistory:
             ports[strip_port(address)].append(reported)
         names = {}
         for address, reported in pods.items():
-            recorded = list_credible_nodes((pod, self.find_node(pod)) for pod in reported if self._nodes.get(pod))
-            # A tenant can reuse a pod's name on any node, so it must not decide alone where other namespaces ran.
-            is_shared = len({namespace for namespace, _ in reported} & self._namespaces) > 1
-            quorum = 2 if is_shared else 1
-            witnesses = {pod[0] for pod in reported if self._nodes.get(pod)}
-            if len(recorded) > 1 and len(witnesses) >= quorum:
+            recorded = {self.find_node(pod) for pod in reported if self._nodes.get(pod)} - {""}
+            if len(recorded) > 1:
                 names[address] = ""
-            elif node := _elect_node(votes[address], quorum):
-                names[address] = node
+            elif votes[address]:
+                [(names[address], _)] = Counter(votes[address].values()).most_common(1)
             else:  # Two ports of one host are different nodes if they report different pods.
                 host = strip_port(address)
                 names[address] = address if any(map(reported.isdisjoint, ports[host])) else host
@@ -337,6 +353,57 @@ class PodHistory:
             candidates &= namespaces
         return (candidates.pop(), name) if len(candidates) == 1 else None
 
+    def find_pods_by_address(
+        self, labels: Labels, running: Collection[PodName]
+    ) -> dict[PodName, npt.NDArray[np.bool_]]:
+        """Return the `running` pods behind a series that names none, and the windows in which each had its address.
+
+        A namespace that the series or its target states must be the pod's.
+        """
+        address = strip_port(labels.get("instance", ""))
+        is_relayed = "exported_job" in labels or "exported_instance" in labels
+        if is_relayed or self._identify_process(labels) in self._processes or pod_from_labels(labels):
+            return {}
+        if not _is_ip_address(address):
+            return {}
+        starts = np.arange(self._grid.start, self._grid.end, self._grid.seconds)
+        ends = starts + self._grid.seconds
+        holders = sorted((entry, pod) for pod, entry in self._address_holders[address].items() if pod in running)
+        owner = np.full(len(self._grid), -1)
+        for index, (entry, _) in enumerate(holders):
+            owner[ends > entry.since] = -1  # The previous holder has ended by then, whatever its source says.
+            owner[(starts >= entry.since) & (ends <= entry.until)] = index
+        stated = {labels[label] for label in NAMESPACE_LABELS if label in labels} | self.targets.find_tenants(labels)
+        return {pod: owner == index for index, (_, pod) in enumerate(holders) if stated <= {pod[0]}}
+
+    @cached_property
+    def _address_holders(self) -> defaultdict[str, dict[PodName, PodAddress]]:
+        """The pods that had each address. The API's times are exact, but only kube-state-metrics has deleted pods."""
+        holders = defaultdict[str, dict[PodName, PodAddress]](dict)
+        for series in self._query_addresses():
+            pod = pod_from_cluster_labels(series.labels)
+            if pod and pod not in self.host_network and self.targets.is_monitoring(series.labels, pod[0]):
+                entry = PodAddress(series.times[0], series.times[-1], series.labels.get("pod_ip", ""))
+                other = holders[entry.address].get(pod, entry)  # from a second exporter
+                since = min(entry.since, other.since)
+                holders[entry.address][pod] = PodAddress(since, max(entry.until, other.until), entry.address)
+        for pod, current in self._known.objects.pods.items():
+            for entry in current.addresses:
+                holders[entry.address][pod] = entry
+        return holders
+
+    def _query_addresses(self) -> list[Series]:
+        if "kube_pod_info" not in self._survey.series:
+            return []
+        step_s = max(self._span_s // _ADDRESS_STEPS, 60)
+        selector = build_selector("kube_pod_info", self._options.match, self._survey.without_impostors, 'pod_ip!=""')
+        promql = f"max by ({join_labels((*IDENTITY_LABELS, *ORIGIN_LABELS, 'pod_ip'))}) ({selector})"
+        since = to_datetime(self._grid.start - step_s)
+        until = to_datetime(self._grid.end + step_s)
+        with skip_if_refused("kube_pod_info over time", self.notes, too_large=True):
+            return self._source(promql, since, until, timedelta(seconds=step_s))
+        return []
+
     def read_calls(self) -> set[tuple[str, str]]:
         """Return the callers and callees among `workloads` that Istio's or Linkerd's proxies report.
 
@@ -394,6 +461,26 @@ class PodHistory:
 
     def find_cpu_settings(self, pod: PodName) -> tuple[Floats, Floats]:
         """Return a pod's CPU request and limit in each window, or NaN. It has no limit if one container has none."""
+        request, limit = self._read_cpu_settings(pod)
+        if np.isnan(request).all():
+            return self.find_in_api(pod, "cpu_request"), self.find_in_api(pod, "cpu_limit")
+        return request, limit
+
+    def find_in_api(
+        self, pod: PodName, setting: Literal["cpu_request", "cpu_limit", "memory_request", "memory_limit"]
+    ) -> Floats:
+        """Return a setting in each window according to the API, or NaN. It says nothing about an earlier namesake."""
+        records = list(self._known.resources.get(pod, ()))
+        if current := self._known.objects.pods.get(pod):
+            records = [record for record in records if record.since < current.resources.since]
+            records.append(current.resources)
+        ends = np.arange(self._grid.start, self._grid.end, self._grid.seconds) + self._grid.seconds
+        values = np.full(len(self._grid), np.nan)
+        for record in records:
+            values[ends > record.since] = getattr(record, setting)
+        return values
+
+    def _read_cpu_settings(self, pod: PodName) -> tuple[Floats, Floats]:
         if requests := self.read_settings(REQUESTS, 'resource="cpu"'):
             limits = self.read_settings(LIMITS, 'resource="cpu"').get(pod, {})
             # kube-state-metrics has no series for a container without a request.
@@ -454,16 +541,15 @@ class PodHistory:
 
     def find_memory_settings(self, pod: PodName) -> tuple[Floats, Floats]:
         """Like `find_cpu_settings`, in bytes instead of cores."""
-        if REQUESTS in self._survey.series:
-            requests = self.read_settings(REQUESTS, 'resource="memory"').get(pod, {})
+        memory = self.read_settings(REQUESTS, 'resource="memory"')
+        cpu = self.read_settings(REQUESTS, 'resource="cpu"')
+        # kube-state-metrics may have been installed after the pod had ended.
+        is_listed = pod in self._nodes if self._nodes else bool(memory or cpu)
+        if pod in memory or pod in cpu or (is_listed and REQUESTS in self._survey.series):
             limits = self.read_settings(LIMITS, 'resource="memory"').get(pod, {})
-            others = self.read_settings(REQUESTS, 'resource="cpu"').get(pod, {})
-            without_request = {container: 0 * cores for container, cores in others.items()}
-            return self._add_containers(without_request | requests, limits, 0.0)
-        current = self._known.objects.pods.get(pod)
-        earlier = self._known.memory_settings.get(pod, (math.nan, math.nan))
-        request, limit = current.memory_settings if current else earlier
-        return self._repeat(request), self._repeat(limit)
+            without_request = {container: 0 * cores for container, cores in cpu.get(pod, {}).items()}
+            return self._add_containers(without_request | memory.get(pod, {}), limits, 0.0)
+        return self.find_in_api(pod, "memory_request"), self.find_in_api(pod, "memory_limit")
 
     def list_exit_reports(self, pod: PodName) -> set[ExitReport]:
         """Return the exits of a pod that the Kubernetes API shows or showed."""
@@ -493,7 +579,7 @@ class PodHistory:
         changed = set[str]()
         uids = defaultdict[tuple[PodName, str], set[str]](set)
         for labels, value in self._query_cluster(metric, ("container", "exported_container", "uid"), matchers):
-            if (pod := pod_from_labels(labels)) and value > 0:
+            if (pod := pod_from_cluster_labels(labels)) and value > 0:
                 container = container_from_labels(labels)
                 if metric in (REQUESTS, LIMITS) and "uid" in labels and pod in self._uids:
                     if labels["uid"] not in self._uids[pod]:  # This pod of that name was never scheduled.
@@ -532,7 +618,7 @@ class PodHistory:
         samples = f"{build_selector(metric, matchers)}[{self._span_s}s]"
         highest, lowest = (f"{name} by ({CONTAINER_LABELS}) ({name}_over_time({samples}))" for name in ("max", "min"))
         varying = self._source.instant(f"{highest} > {lowest}", to_datetime(self._grid.end + MARGIN_S))
-        names = sorted(changed | {pod[1] for series in varying if (pod := pod_from_labels(series.labels))})
+        names = sorted(changed | {pod[1] for series in varying if (pod := pod_from_cluster_labels(series.labels))})
         label = self.pod_label if metric.startswith("kube_") else "pod"
         reader = WindowReader(self._source, self._grid, self._survey.interval_s)
         changes: dict[tuple[PodName, str], Floats] = {}
@@ -540,7 +626,7 @@ class PodHistory:
             selector = build_selector(metric, matchers, match_any(label, names[start : start + _PODS_PER_QUERY]))
             for key, values in reader.read_expression(f"max by ({CONTAINER_LABELS}) ({selector} > 0)", "").items():
                 labels = dict(key)
-                pod = pod_from_labels(labels)
+                pod = pod_from_cluster_labels(labels)
                 if pod and self.targets.is_monitoring(labels, pod[0]) and np.isfinite(values).any():
                     container = (pod, container_from_labels(labels))
                     changes[container] = np.fmax(changes.get(container, values), values)
@@ -588,7 +674,7 @@ class PodHistory:
             times = " or ".join(f"timestamp({selector})" for selector in selectors)
             promql = f"max by ({join_labels((*IDENTITY_LABELS, *ORIGIN_LABELS, label))}) ({times})"
             for series in self._source(promql, to_datetime(first), to_datetime(grid.end), step):
-                pod = pod_from_labels(series.labels)
+                pod = pod_from_cluster_labels(series.labels)
                 value = series.labels.get(label, "")
                 if pod and value in values.get(pod, ()) and self.targets.is_monitoring(series.labels, pod[0]):
                     latest = reported[pod].setdefault(value, np.zeros(len(grid)))
@@ -616,7 +702,7 @@ class PodHistory:
             ("kube_job_owner", "Job", "job_name"),
         ):
             for labels, _ in self._query_cluster(metric, (label, *by), controller):
-                namespace = labels.get("exported_namespace") or labels.get("namespace", "")
+                namespace = _find_cluster_namespace(labels)
                 owner = Workload(namespace, *_owner(labels))
                 owners[Workload(namespace, kind, labels.get(label, ""))] = owner if owner.kind else None
         return {
@@ -626,7 +712,7 @@ class PodHistory:
 
     def _list_pods(self, metric: str, by: Sequence[str], matchers: str = "") -> Iterator[tuple[PodName, Labels]]:
         for labels, _ in self._query_cluster(metric, by, matchers):
-            if (pod := pod_from_labels(labels)) and all(map(is_valid_name, pod)):
+            if (pod := pod_from_cluster_labels(labels)) and all(map(is_valid_name, pod)):
                 yield pod, labels
 
     def _find_host_network(self, infos: Sequence[tuple[PodName, Labels]]) -> set[PodName]:
@@ -647,7 +733,7 @@ class PodHistory:
         return [
             (labels, value)
             for labels, value in self._query((metric,), (*IDENTITY_LABELS, *by), matchers)
-            if self.targets.is_monitoring(labels, next(filter(None, map(labels.get, NAMESPACE_LABELS)), ""))
+            if self.targets.is_monitoring(labels, _find_cluster_namespace(labels))
         ]
 
     def _query(
@@ -673,6 +759,14 @@ def _owner(labels: Labels) -> tuple[str, str]:
     return (kind, name) if is_valid_name(kind.lower()) and is_valid_name(name) else ("", "")
 
 
+def _is_ip_address(text: str) -> bool:
+    try:
+        ipaddress.ip_address(text)
+    except ValueError:
+        return False
+    return True
+
+
 def _fill_setting(values: Floats) -> Floats:
     """Give each window without a value the last one before it, or else the first."""
     is_known = np.isfinite(values)
@@ -689,26 +783,3 @@ def _is_from_weight(shares: float) -> bool:
     """Return whether cAdvisor can have computed these CPU shares from a weight of cgroup v2."""
     step = 262_142 / 9_999
     return (2 - shares) % step < 1
-
-
-def list_credible_nodes(votes: Iterable[tuple[PodName, str]]) -> set[str]:
-    """Return the nodes of the pods that one address has reported.
-
-    A node that only one namespace names does not count against one that several name. A tenant could otherwise make
-    an address ambiguous, by giving a pod's name to a pod on another node.
-    """
-    namespace_votes = {(namespace, node) for (namespace, _), node in votes if node}
-    namespaces = Counter(node for _, node in namespace_votes)
-    return {node for node, count in namespaces.items() if count > 1} or set(namespaces)
-
-
-def _elect_node(votes: Mapping[PodName, str], quorum: int) -> str:
-    """Return the node that most namespaces name, or "" if they are fewer than `quorum`.
-
-    Pods only break a tie, because a tenant can create any number.
-    """
-    pods = Counter(votes.values())
-    namespace_votes = {(namespace, node) for (namespace, _), node in votes.items()}
-    namespaces = Counter(node for _, node in namespace_votes)
-    candidates = [node for node in pods if namespaces[node] >= quorum]
-    return max(candidates, key=lambda node: (namespaces[node], pods[node]), default="")

@@ -3,18 +3,29 @@
 import math
 import statistics
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
-from typing import Final
+from typing import Final, NamedTuple, TypeVar
 
 import numpy as np
+import pyarrow as pa
 
+from pipeline.collectors.node_usage import strip_port
 from pipeline.collectors.windows import kubeletstats
+from pipeline.collectors.windows.cluster_selection import (
+    OwnNodes,
+    SeveralClusters,
+    build_cluster_query,
+    check_single_cluster,
+    index_nodes,
+)
 from pipeline.collectors.windows.counters import MIN_SERVER_WINDOW_S, Floats, Grid, to_datetime, uses_raw_samples
-from pipeline.collectors.windows.provenance import ScrapeTargets, build_cluster_query, check_single_cluster
+from pipeline.collectors.windows.provenance import ScrapeTargets
+from pipeline.collectors.workloads import ClusterObjects
 from pipeline.errors import SourceError
+from pipeline.inventory import EXPORTERS, Exporter, SeenMetrics, Span, join_spans
 from pipeline.latency_families import (
     LATENCY_FAMILIES,
     LatencyFamily,
@@ -24,9 +35,13 @@ from pipeline.latency_families import (
     refine_by_labels,
     select_by_name,
 )
+from pipeline.monitoring_setups import recognise_setup
+from pipeline.objects.workloads import is_valid_name
 from pipeline.promql import Counter, build_selector, join_labels, join_matchers, match_any, quote_label, quote_string
-from pipeline.records import Labels
+from pipeline.records import ClusterSelection, Labels
 from pipeline.source_interfaces import MetricsSource
+
+T = TypeVar("T")
 
 CPU: Final = "container_cpu_usage_seconds_total"
 MEMORY: Final = "container_memory_working_set_bytes"
@@ -49,7 +64,7 @@ NODE_CPU: Final = "node_cpu_seconds_total"
 RESTARTS: Final = "kube_pod_container_status_restarts_total"
 PROBES: Final = "prober_probe_total"
 DISK_OPERATIONS: Final = ("container_fs_reads_total", "container_fs_writes_total")
-#: The metrics that only the cluster's monitoring may expose, and those that any pod may.
+#: The metrics of the cluster's monitoring whose series are counted. Any pod may expose `_POD_METRICS`.
 _CLUSTER_METRICS: Final = (
     *_CADVISOR,
     "kube_pod_info",
@@ -77,8 +92,8 @@ _TARGET: Final = ("job", "instance")
 _SAMPLE_GROUPS: Final = "job, namespace, kubernetes_namespace"
 _POD_METRICS: Final = ("target_info", *ISTIO_CALLS, *LINKERD_CALLS)
 
-#: Labels that name a pod and its namespace. ``pod`` comes last, because it names the scraped pod, which may be an
-#: agent that reports on other pods.
+#: Labels that name an application's pod and its namespace. ``pod`` comes last, because it names the scraped pod,
+#: which may be an agent that reports on other pods.
 POD_LABELS: Final = ("k8s_pod_name", "exported_pod", "pod_name", "kubernetes_pod_name", "pod")
 NAMESPACE_LABELS: Final = (
     "k8s_namespace_name",
@@ -145,6 +160,7 @@ class QueryOptions:
         monitoring_namespaces: Further namespaces whose pods may report on others. See `provenance`.
         nodes: If not empty, only the pods on these nodes are read.
         node_match: A matcher for cAdvisor's series of these nodes, if one is known.
+        selection: The part of `match` that `read_own_cluster` has added.
     """
 
     match: str = ""
@@ -155,6 +171,29 @@ class QueryOptions:
     monitoring_namespaces: tuple[str, ...] = ()
     nodes: tuple[str, ...] = ()
     node_match: str = ""
+    selection: ClusterSelection | None = None
+
+    def select(self, cluster: ClusterSelection) -> "QueryOptions":
+        """Return the options for one of the server's clusters."""
+        selection = cluster
+        if self.selection:
+            both = join_matchers(self.selection.match, cluster.match)
+            selection = ClusterSelection(both, self.selection.others + cluster.others)
+        return replace(self, match=join_matchers(self.match, cluster.match), selection=selection)
+
+
+@dataclass(frozen=True, slots=True)
+class ApiHosts:
+    """The nodes and the pods' addresses that the Kubernetes API lists. There are none if it is not available."""
+
+    nodes: OwnNodes = field(default_factory=dict)
+    pod_addresses: frozenset[str] = frozenset()
+
+
+def index_hosts(nodes: pa.Table | None, objects: ClusterObjects) -> ApiHosts:
+    """Combine the table for `index_nodes` with the current pods."""
+    addresses = frozenset(entry.address for pod in objects.pods.values() for entry in pod.addresses)
+    return ApiHosts(index_nodes(nodes), addresses)
 
 
 @dataclass(frozen=True, slots=True)
@@ -202,6 +241,7 @@ class Survey:
         without_impostors: Matchers that exclude the tenants' pods that expose metrics of cAdvisor or the cluster.
         cpu_metric: The first of `CPU_METRICS` that the server has.
         names: The names of all metrics, or None if the server does not list them. Any tenant can add one.
+        seen: The input of the inventory.
     """
 
     since: float
@@ -221,6 +261,7 @@ class Survey:
     without_impostors: str = ""
     cpu_metric: str = CPU
     names: frozenset[str] | None = None
+    seen: SeenMetrics = field(default_factory=SeenMetrics)
 
     @property
     def resolution_s(self) -> int:
@@ -294,15 +335,33 @@ def order_cgroups(metric: str, *, prefers_pod: bool) -> tuple[str, str]:
     return CONTAINERS, WHOLE_POD
 
 
-def survey_server(source: MetricsSource, since: float, until: float, options: QueryOptions) -> Survey:
+def read_own_cluster(read: Callable[[QueryOptions], T], options: QueryOptions) -> T:
+    """Call a function that surveys a server. If it meets several clusters, repeat it for that of the API's nodes.
+
+    Raises:
+        SeveralClusters: If the nodes do not identify one.
+    """
+    try:
+        return read(options)
+    except SeveralClusters as error:
+        if error.own is None or error.own.match in options.match:
+            raise
+        narrower = options.select(error.own)
+    return read_own_cluster(read, narrower)
+
+
+def survey_server(
+    source: MetricsSource, since: float, until: float, options: QueryOptions, hosts: ApiHosts | None = None
+) -> Survey:
     """Find out when a server has data between two times in epoch seconds, and which metrics it has.
 
     Raises:
-        SourceError: If a query fails, or if the series come from several clusters.
+        SourceError: If a query fails.
+        SeveralClusters: If the series come from several clusters.
     """
     untrusted = None
     for cpu_metric in CPU_METRICS:
-        survey = _survey_with(source, cpu_metric, since, until, options)
+        survey = _survey_with(source, cpu_metric, since, until, options, hosts or ApiHosts())
         if survey and cpu_metric in survey.series:
             return survey
         untrusted = untrusted or survey  # Only tenants expose the metric. The notes name them.
@@ -310,7 +369,7 @@ def survey_server(source: MetricsSource, since: float, until: float, options: Qu
 
 
 def _survey_with(
-    source: MetricsSource, cpu_metric: str, since: float, until: float, options: QueryOptions
+    source: MetricsSource, cpu_metric: str, since: float, until: float, options: QueryOptions, hosts: ApiHosts
 ) -> Survey | None:
     """Survey the time in which pods have one of `CPU_METRICS`, or return None if there is none."""
     last_step = math.ceil(until / _LOOKBACK_S) * _LOOKBACK_S
@@ -326,14 +385,15 @@ def _survey_with(
     targets = {
         at: ScrapeTargets(source, options.match, at, _LOOKBACK_S, options.monitoring_namespaces) for at in probes
     }
-    cluster_metrics: list[str] = [name for name in _CLUSTER_METRICS if name in names]
-    if cpu_metric != CPU:
-        cluster_metrics.append(cpu_metric)
-        notes.add(kubeletstats.NOTE)
-    cluster_metrics, without_impostors = _exclude_impostors(source, cluster_metrics, options.match, targets)
+    counted = dict.fromkeys((*_CLUSTER_METRICS, cpu_metric))
+    exposed = _list_exposed(source, [name for name in counted | EXPORTERS if name in names], options.match, targets)
+    confirmed = {each.metric for each in exposed if each.is_genuine}
+    cluster_metrics = [name for name in counted if name in confirmed]
+    without_impostors = _exclude_impostors(exposed)
     match = join_matchers(options.match, without_impostors)
     build_query = build_cluster_query if cpu_metric == CPU else kubeletstats.build_cluster_query
-    check_single_cluster(source, build_query(cpu_metric, match), select_pod_cpu(cpu_metric, match), match, targets)
+    scrapes = {at: _list_genuine(source, build_query(cpu_metric, match), at, targets) for at in probes}
+    check_single_cluster(source, scrapes, select_pod_cpu(cpu_metric, match), match, targets, hosts.nodes)
     notes.update(note for each in targets.values() for note in each.list_notes())
 
     families = select_by_name(names, options.families)
@@ -385,7 +445,7 @@ def _survey_with(
             probe_times = list(reversed(probes))
         with skip_if_refused(family, notes, too_large=True):
             for at in probe_times:
-                if signal := _find_signal(source, family, options.match, at, targets[at], names, notes):
+                if signal := _find_signal(source, family, options.match, at, targets[at], names, hosts, notes):
                     signals.append(replace(signal, interval_s=_vote(signal.intervals_s, interval_s)))
                     break
     # Labels for the path or the status allow health checks and failures to be excluded.
@@ -399,6 +459,20 @@ def _survey_with(
     if has_steal:
         steal_interval_s = _measure_genuine_interval(source, Counter(idle), last_seen[NODE_CPU], targets)
     pressure = build_selector(PRESSURE, match, 'pod!=""')
+    has_pressure = PRESSURE in last_seen and _has_genuine_value(source, pressure, last_seen[PRESSURE], targets)
+    signs = [{"__name__": cpu_metric}, *(labels for rows in scrapes.values() for labels in rows)]
+    signs += [each.target for each in exposed if each.is_genuine]
+    # If the data ends within the period, the last probe may see only cAdvisor's series.
+    checked = probes if times[-1] >= until else probes[:-1] or probes
+    seen = SeenMetrics(
+        checked=(checked[0], checked[-1]),
+        metrics=_find_spans(exposed),
+        has_pressure=has_pressure,
+        untrusted=_find_untrusted(exposed, targets),
+        setup=recognise_setup(signs),
+        state_targets=_count_state_targets(exposed),
+        selection=options.selection,
+    )
     return Survey(
         since=max(since, times[0] - _LOOKBACK_S),
         until=min(until, times[-1] + _LOOKBACK_S),
@@ -409,7 +483,7 @@ def _survey_with(
         per_container=frozenset(per_container),
         per_pod=frozenset(per_pod),
         latency=tuple(signals),
-        has_pressure=PRESSURE in last_seen and _has_genuine_value(source, pressure, last_seen[PRESSURE], targets),
+        has_pressure=has_pressure,
         steal_interval_s=steal_interval_s,
         timers=tuple(timer for timer in list_timers(names) if not timer.is_native),
         notes=frozenset(notes),
@@ -417,6 +491,7 @@ def _survey_with(
         without_impostors=without_impostors,
         cpu_metric=cpu_metric,
         names=None if _UNLISTED_NOTE in notes else frozenset(names),
+        seen=seen,
     )
 
 
@@ -478,23 +553,60 @@ def _count_pods(
     return counts.times[is_count], counts.values[is_count]
 
 
-def _exclude_impostors(
+class _Exposed(NamedTuple):
+    """The series of one metric that one target had at the time of a probe."""
+
+    at: float
+    metric: str
+    target: Labels
+    series: float
+    is_genuine: bool
+
+
+def _list_exposed(
     source: MetricsSource, metrics: Sequence[str], match: str, probes: Mapping[float, ScrapeTargets]
-) -> tuple[list[str], str]:
-    """Return the metrics that have genuine series, and matchers that keep those of tenants out of responses."""
-    confirmed = set[str]()
+) -> list[_Exposed]:
+    return [
+        _Exposed(at, name, labels, count, targets.is_monitoring(labels, ""))
+        for at, targets in probes.items()
+        for name, labels, count in query_by_name(source, "count", _TARGET, metrics, match, at)
+    ]
+
+
+def _exclude_impostors(exposed: Sequence[_Exposed]) -> str:
+    """Return matchers that keep the series of tenants out of responses."""
+    genuine = {each.target.get("instance", "") for each in exposed if each.is_genuine}
     forged = defaultdict[tuple[str, str], float](float)
-    genuine = set[tuple[str, str]]()
-    for at, targets in probes.items():
-        for name, labels, count in query_by_name(source, "count", _TARGET, metrics, match, at):
-            address = ("instance", labels.get("instance", ""))
-            if targets.is_monitoring(labels, ""):
-                genuine.add(address)
-                confirmed.add(name)
-            else:
-                forged[address] += count
-    matchers, _ = _exclude_largest({address: count for address, count in forged.items() if address not in genuine})
-    return [name for name in metrics if name in confirmed], matchers
+    for each in exposed:
+        if (address := each.target.get("instance", "")) not in genuine:
+            forged["instance", address] += each.series
+    matchers, _ = _exclude_largest(forged)
+    return matchers
+
+
+def _find_spans(exposed: Sequence[_Exposed]) -> dict[str, Span]:
+    spans: dict[str, Span] = {}
+    for each in exposed:
+        if each.is_genuine and each.metric in EXPORTERS:
+            span = (each.at, each.at)
+            spans[each.metric] = join_spans([span, spans.get(each.metric, span)])
+    return spans
+
+
+def _find_untrusted(exposed: Sequence[_Exposed], probes: Mapping[float, ScrapeTargets]) -> dict[Exporter, str]:
+    """Return for each exporter the untrusted namespace that has the most of its metrics."""
+    metrics = defaultdict[tuple[Exporter, str], set[str]](set)
+    for each in exposed:
+        if not each.is_genuine and each.metric in EXPORTERS:
+            for namespace in filter(is_valid_name, probes[each.at].find_tenants(each.target)):
+                metrics[EXPORTERS[each.metric], namespace].add(each.metric)
+    return dict(sorted(metrics, key=lambda key: (len(metrics[key]), key)))
+
+
+def _count_state_targets(exposed: Sequence[_Exposed]) -> int:
+    """Count at the last probe that has any, because a replaced exporter would count twice over the period."""
+    times = [each.at for each in exposed if each.is_genuine and each.metric == "kube_pod_info"]
+    return times.count(max(times, default=0.0))
 
 
 def _exclude_largest(counts: Mapping[tuple[str, str], float]) -> tuple[str, float]:
@@ -569,7 +681,7 @@ def _list_names(
     notes.add(_UNLISTED_NOTE)
     metrics = [family.metric for family in (*options.families, *LATENCY_FAMILIES) if family.metric]
     parts = ("", "_count", "_sum", "_bucket")
-    return {*_CLUSTER_METRICS, *_POD_METRICS, *(name + part for name in metrics for part in parts)}
+    return {*_CLUSTER_METRICS, *EXPORTERS, *_POD_METRICS, *(name + part for name in metrics for part in parts)}
 
 
 def _has_bare_pods(source: MetricsSource, match: str, since: float, until: float) -> bool:
@@ -589,6 +701,7 @@ def _find_signal(
     at: float,
     scraped: ScrapeTargets,
     names: Collection[str],
+    hosts: ApiHosts,
     notes: set[str],
 ) -> LatencySignal | None:
     """Inspect a timer's series at one time. Return None if they do not describe the requests of pods."""
@@ -616,7 +729,9 @@ def _find_signal(
     targets = _query_values(source, f"count by ({join_labels(by)}) ({count.function}({count.promql}))", at)
     # Series that were pushed name their pod in target_info. Those of kubelets and the API server have a namespace.
     if family.tier > Tier.KNOWN and not any(
-        labels.keys() & {*POD_LABELS, *pod_labels} or ("namespace" not in labels and "target_info" in names)
+        labels.keys() & {*POD_LABELS, *pod_labels}
+        or ("namespace" not in labels and "target_info" in names)
+        or strip_port(labels.get("instance", "")) in hosts.pod_addresses
         for labels, _ in targets
     ):
         return None
@@ -664,6 +779,13 @@ def _find_floods(
             if number > _MAX_SERIES_PER_POD:  # A selector cannot exclude a name in only one namespace.
                 floods[pod if len(by_namespace) == 1 else namespace] += number
     return floods
+
+
+def _list_genuine(
+    source: MetricsSource, promql: str, at: float, probes: Mapping[float, ScrapeTargets]
+) -> list[Labels]:
+    """Return the results of the targets that may report on nodes, at the time of a probe."""
+    return [labels for labels, _ in _query_values(source, promql, at) if probes[at].is_monitoring(labels, "")]
 
 
 def _has_genuine_value(
