@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from pipeline.counted_resources import CONNTRACK, COUNTED_RESOURCES
 from pipeline.monitoring_setups import Remedy, list_remedies
 from pipeline.records import ClusterSelection
 
@@ -27,6 +28,11 @@ class Exporter(StrEnum):
     NODE = "node-exporter"
 
 
+_COUNTED: Final = tuple(
+    metric
+    for resource in COUNTED_RESOURCES.values()
+    for metric in (resource.node_usage, *resource.node_limits, resource.pod_usage)
+)
 #: All metrics of the exporters that windows and incidents are read from.
 METRICS: Final[Mapping[Exporter, tuple[str, ...]]] = {
     Exporter.CADVISOR: (
@@ -52,13 +58,13 @@ METRICS: Final[Mapping[Exporter, tuple[str, ...]]] = {
         "container_pressure_io_waiting_seconds_total",
         "container_pressure_memory_stalled_seconds_total",
         "container_pressure_memory_waiting_seconds_total",
-        "container_sockets",
         "container_spec_cpu_period",
         "container_spec_cpu_quota",
         "container_spec_cpu_shares",
         "container_spec_memory_limit_bytes",
         "machine_cpu_cores",
         "machine_memory_bytes",
+        *(metric for metric in _COUNTED if metric.startswith("container_")),
     ),
     Exporter.KUBELET: ("kubelet_evictions",),
     Exporter.PROBES: ("prober_probe_total",),
@@ -94,10 +100,9 @@ METRICS: Final[Mapping[Exporter, tuple[str, ...]]] = {
         "node_filesystem_size_bytes",
         "node_memory_MemAvailable_bytes",
         "node_memory_MemTotal_bytes",
-        "node_nf_conntrack_entries",
-        "node_nf_conntrack_entries_limit",
         "node_uname_info",
         "node_vmstat_oom_kill",
+        *(metric for metric in _COUNTED if metric.startswith("node_")),
     ),
 }
 EXPORTERS: Final = {metric: exporter for exporter, metrics in METRICS.items() for metric in metrics}
@@ -132,7 +137,7 @@ _NEEDS: Final = (
     _Need("cache loss", ("container_memory_cache", "container_memory_failures_total")),
     _Need("disk load", ("node_disk_io_time_seconds_total", _WRITES)),
     _Need("full disks", ("node_filesystem_avail_bytes", _WRITES)),
-    _Need("conntrack", ("node_nf_conntrack_entries", "container_sockets")),
+    _Need("conntrack", (CONNTRACK.node_usage, CONNTRACK.pod_usage)),
     _Need("failed probes", ("prober_probe_total",)),
 )
 #: The first screen shortens the metrics that begin like these.
