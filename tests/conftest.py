@@ -1,4 +1,4 @@
-"""Shared fixtures, and the split between the fast and the slow test suite."""
+"""Shared fixtures, the marker ``external``, and the report of CPU time."""
 
 import contextlib
 import functools
@@ -7,7 +7,10 @@ import inspect
 import os
 import shutil
 import uuid
+from collections import Counter
 from collections.abc import Generator, Iterator
+from datetime import timedelta
+from itertools import chain
 from pathlib import Path
 
 import pytest
@@ -15,7 +18,7 @@ import typer.main
 from httpx._transports import default as httpx_transports
 from hypothesis import settings
 
-from featurestore.store import migrations
+from featurestore.store import database, migrations
 from pipeline import retry
 from tests.support.locations import REPOSITORY, SHARED
 
@@ -24,10 +27,30 @@ settings.register_profile("steady", deadline=None, derandomize="CI" in os.enviro
 settings.load_profile("steady")
 
 
-#: Tests with one of these markers or fixtures, or in one of these directories, need more than Python and make.
-_SLOW_MARKERS = {"cluster", "prometheus", "spark", "wheel"}
-_SLOW_FIXTURES = {"external_inputs"}
-_SLOW_DIRECTORIES = [REPOSITORY / "tests" / name for name in ("browser", "cluster", "e2e", "spark")]
+#: Tests with one of these markers or fixtures, or in one of these directories, get the marker ``external``.
+_EXTERNAL_MARKERS = {"cluster", "prometheus", "spark", "wheel"}
+_EXTERNAL_FIXTURES = {"external_inputs"}
+_EXTERNAL_DIRECTORIES = [REPOSITORY / "tests" / name for name in ("browser", "cluster", "e2e", "spark")]
+#: Number of test files whose CPU time is reported.
+_REPORTED_FILES = 10
+
+
+class _CpuTimer:
+    """Measures the CPU time of this process and of the child processes that it has waited for."""
+
+    def __init__(self) -> None:
+        self._previous_s = 0.0
+
+    def lap(self) -> float:
+        """Return the seconds since the previous call."""
+        times = os.times()
+        total_s = times.user + times.system + times.children_user + times.children_system
+        lap_s = total_s - self._previous_s
+        self._previous_s = total_s
+        return lap_s
+
+
+_cpu_timer = _CpuTimer()
 
 
 def pytest_configure() -> None:
@@ -37,6 +60,7 @@ def pytest_configure() -> None:
 
 def pytest_collection_finish() -> None:
     gc.freeze()
+    _cpu_timer.lap()  # The first test is not charged with the collection.
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -45,24 +69,40 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark every test that needs an external program or input as slow."""
+    """Mark the tests that need a program or an external input, and skip those whose program is missing."""
     for item in items:
         if (
-            _SLOW_MARKERS.intersection(marker.name for marker in item.iter_markers())
-            or _SLOW_FIXTURES.intersection(getattr(item, "fixturenames", ()))
-            or any(item.path.is_relative_to(directory) for directory in _SLOW_DIRECTORIES)
+            _EXTERNAL_MARKERS.intersection(marker.name for marker in item.iter_markers())
+            or _EXTERNAL_FIXTURES.intersection(getattr(item, "fixturenames", ()))
+            or any(item.path.is_relative_to(directory) for directory in _EXTERNAL_DIRECTORIES)
         ):
-            item.add_marker(pytest.mark.slow)
+            item.add_marker(pytest.mark.external)
+        programs = [program for marker in item.iter_markers("external") for program in marker.args]
+        if missing := [program for program in programs if shutil.which(program) is None]:
+            item.add_marker(pytest.mark.skip(reason=f"not installed: {', '.join(missing)}"))
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """With ``--no-skips``, report a skipped test as a failure."""
+    """Add the CPU time to a report. With ``--no-skips``, report a skipped test as a failure."""
     report = yield
+    report.cpu_s = _cpu_timer.lap()
     if report.skipped and item.config.getoption("--no-skips") and isinstance(report.longrepr, tuple):
         report.outcome = "failed"
         report.longrepr = f"--no-skips: {report.longrepr[2]}"
     return report
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    """List the test files that took the most CPU time."""
+    seconds_by_file: Counter[str] = Counter()
+    for report in chain.from_iterable(terminalreporter.stats.values()):
+        if hasattr(report, "cpu_s"):
+            seconds_by_file[report.fspath] += report.cpu_s
+    if len(seconds_by_file) > 1:
+        terminalreporter.section(f"CPU time of the tests: {seconds_by_file.total():.0f} s")
+        for file, seconds in seconds_by_file.most_common(_REPORTED_FILES):
+            terminalreporter.line(f"{seconds:6.1f} s  {file}")
 
 
 @pytest.fixture(scope="session")
@@ -125,6 +165,14 @@ def _retry_quickly() -> Iterator[None]:
     """Shorten the backoff between the attempts of a failed request."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(retry, "INITIAL_BACKOFF_S", 0.002)
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _allow_slow_transactions() -> Iterator[None]:
+    """Keep a busy machine from adding the warning "slow store transaction" to the output of commands."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(database, "MAX_LOCK_TIME", timedelta.max)
         yield
 
 

@@ -1,7 +1,6 @@
 """The Prometheus recording and alert rules pass promtool and use metrics that exist."""
 
 import re
-import shutil
 import subprocess
 from pathlib import Path
 
@@ -11,7 +10,7 @@ import yaml
 from tools.docgen import metrics
 
 RULES = Path(__file__).parents[2] / "dashboards" / "prometheus"
-needs_promtool = pytest.mark.skipif(shutil.which("promtool") is None, reason="not installed: promtool")
+needs_promtool = pytest.mark.external("promtool")
 
 
 def _promtool(*arguments: str) -> None:
@@ -19,19 +18,16 @@ def _promtool(*arguments: str) -> None:
     assert result.returncode == 0, result.stdout + result.stderr
 
 
-@pytest.mark.prometheus
 @needs_promtool
 def test_rules_are_valid() -> None:
     _promtool("check", "rules", "--lint=all", "--lint-fatal", "rules.yaml")
 
 
-@pytest.mark.prometheus
 @needs_promtool
 def test_example_configuration_is_valid() -> None:
     _promtool("check", "config", "prometheus.yml")
 
 
-@pytest.mark.prometheus
 @needs_promtool
 def test_alerts_fire_when_expected() -> None:
     _promtool("test", "rules", "rules_test.yaml")

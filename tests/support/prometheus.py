@@ -1,6 +1,5 @@
 """Run a real Prometheus or VictoriaMetrics server on a loopback port."""
 
-import shutil
 import subprocess
 import tempfile
 import time
@@ -16,11 +15,8 @@ import pytest
 from tests.support import ports
 from tests.support.processes import terminate_process
 
-PROGRAMS = ("prometheus", "promtool")
-MISSING = [program for program in PROGRAMS if shutil.which(program) is None]
-
 #: Skips a test if Prometheus is not installed.
-needs_prometheus = pytest.mark.skipif(bool(MISSING), reason=f"not installed: {', '.join(MISSING)}")
+needs_prometheus = pytest.mark.external("prometheus", "promtool")
 
 
 @contextmanager

@@ -7,7 +7,6 @@ import base64
 import json
 import os
 import re
-import shutil
 import subprocess
 import sys
 import time
@@ -501,7 +500,7 @@ def test_reads_only_the_nodes_of_one_workload(options: dict[str, Any]) -> None:
         read(f"batch/{ENCODERS[0].name}")
 
 
-@pytest.mark.skipif(shutil.which("victoria-metrics") is None, reason="not installed: victoria-metrics")
+@pytest.mark.external("victoria-metrics")
 @pytest.mark.parametrize("metric", [HTTP, DOTTED])
 def test_victoria_metrics(scan: Scan, tmp_path: Path, metric: str) -> None:
     history = MetricHistory(START, START + LENGTH_S, STEP_S)
