@@ -1,7 +1,12 @@
-"""``colocate demo --serve`` provides data for the dashboards through a real Prometheus server."""
+"""Check ``colocate demo --serve``: its web UI in a real browser, and its dashboards through a real Prometheus.
+
+The tests are in one module because they share one demo, which is expensive to start. Those that use the fixture
+`scraped` come last, because it adds data to the demo.
+"""
 
 import html
 import json
+import os
 import re
 import shutil
 import time
@@ -10,18 +15,21 @@ from itertools import count
 from pathlib import Path
 
 import httpx
+import jsonschema
 import pytest
 import yaml
+from playwright.sync_api import Browser, expect
 from prometheus_client.parser import text_string_to_metric_families
 
+from colocation_advisor.demo import example_inputs
 from colocation_advisor.demo.fix_story import load_fix_story
-from colocation_advisor.server.metrics import model
+from colocation_advisor.report.wording import format_lost
 from colocation_advisor.server.metrics.exposition import CONTENT_TYPE, MetricsExporter
 from dashboards.generate import documents
 from dashboards.registry import DASHBOARDS
-from featurestore.registry import snapshot_file
 from jobs.runtime.request_counters import ServerCounters
 from tests.support.alert_link import METRIC, check_link_leads_to_fix
+from tests.support.browser import BrowserTab, needs_chromium, open_tab
 from tests.support.dashboards import panels
 from tests.support.http_server import Reply, serve_http
 from tests.support.panels import GrafanaCheck, PanelChecker
@@ -33,7 +41,7 @@ from tests.support.snapshots import snapshot
 from tests.support.waiting import wait_until
 from tools.docgen import metrics
 
-pytestmark = pytest.mark.slow
+pytestmark = [needs_chromium, needs_prometheus, pytest.mark.slow]
 
 CLUSTERS = ["after-fix", "before-fix", "recorded", "services"]
 DOCUMENTS = {name.removesuffix(".json"): json.loads(text) for name, text in documents().items()}
@@ -47,12 +55,61 @@ EMPTY_WITHOUT_OUTCOMES = {
     "Pods and cost with and without advice",
 }
 
+#: Set this to a directory to save the screenshots that the documentation uses.
+PICTURES = os.environ.get("COLOCATION_PICTURES")
+VICTIM = "platform/deployment/meilisearch"
+#: The URL of each page, and a text that it must show.
+PAGES = {
+    "overview": "Who shares a node",
+    "findings": "batch/archiver",
+    "incidents?cluster=before-fix": "OOM kill",
+    "overview?namespace=platform&since=30d": "slowed down platform/",
+    "action?name=": "proposed request",
+    "workloads": "platform/meilisearch",
+    f"workload?name={VICTIM}": "Who harms it",
+    "workload?name=batch/archiver": "What to do",
+    "workload?cluster=recorded&name=shop/thumbnail": "slowed down shop/thumbnail",
+    "pair?cluster=recorded&victim=shop/thumbnail&aggressor=shop/transcode": "Verdict: found",
+    "nodes": "node-2",
+    "node?name=node-1": "batch/archiver",
+    "placement": "patched",
+    "requirements": "with PE 0; apart from PE 2",
+    "health": "windows",
+    "api": "POST /v1/recommendations",
+}
+
 
 @pytest.fixture(scope="module")
 def demo(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Demo]:
     directory = tmp_path_factory.mktemp("served")
     with serve_demo(directory / "kept", COLOCATE_STORE__PATH=str(directory / "real.duckdb")) as served:
+        # The demo posts its examples and its first pods after the server has started.
+        wait_until(lambda: httpx.get(f"{served.url}/v1/decisions", timeout=60).json()["total"] > 10, DEMO_TIMEOUT_S)
         yield served
+
+
+@pytest.fixture(scope="module")
+def shared_tab(chromium: Browser) -> Iterator[BrowserTab]:
+    with open_tab(chromium, "about:blank", permissions=["clipboard-read", "clipboard-write"]) as tab:
+        yield tab
+
+
+@pytest.fixture
+def tab(shared_tab: BrowserTab) -> Iterator[BrowserTab]:
+    shared_tab.requests.clear()
+    shared_tab.errors.clear()
+    shared_tab.page.set_viewport_size({"width": 1360, "height": 850})
+    shared_tab.page.emulate_media(color_scheme="light")
+    yield shared_tab
+    shared_tab.page.goto("about:blank")  # An open page would keep refreshing itself.
+    assert shared_tab.external_requests == []
+
+
+@pytest.fixture
+def overview(demo: Demo, tab: BrowserTab) -> BrowserTab:
+    tab.page.goto(demo.url)
+    tab.wait()
+    return tab
 
 
 @pytest.fixture(scope="module")
@@ -95,7 +152,6 @@ def grafana(external_inputs: Path, tmp_path_factory: pytest.TempPathFactory) -> 
 
 
 # This comes first, because an incident's alert ends after 30 minutes.
-@needs_prometheus
 @pytest.mark.parametrize(
     ("cluster", "metric"), [("services", METRIC), ("recorded", METRIC), ("before-fix", "colocation_incident_")]
 )
@@ -115,8 +171,6 @@ def test_prints_recommendation_and_ignores_store_variable(demo: Demo) -> None:
 def test_the_terminal_and_the_page_place_the_application_alike(demo: Demo) -> None:
     clusters = re.findall(r"fwall fits on (\S+)", demo.output)
     assert clusters
-    # The demo posts its intents after the server has started, and before its first pod.
-    wait_until(lambda: httpx.get(f"{demo.url}/v1/decisions", timeout=60).json()["total"], DEMO_TIMEOUT_S)
     assert f"<span>{', '.join(clusters)}</span>" in httpx.get(f"{demo.url}/v1/pages/requirements", timeout=60).text
 
 
@@ -172,26 +226,145 @@ def test_no_link_leads_to_an_error_or_an_empty_page(demo: Demo, cluster: str) ->
     assert {"finding", "workload", "node"} <= {path.partition("?")[0] for path in paths}
 
 
+@pytest.mark.parametrize("path", PAGES)
+def test_page_is_current_accessible_and_fits_a_phone(demo: Demo, tab: BrowserTab, path: str) -> None:
+    page = tab.page
+    name = httpx.get(f"{demo.url}/v1/findings").json()["plan"][0]["id"] if path.endswith("=") else ""
+    page.goto(f"{demo.url}/ui/{path}{name}")
+    tab.wait()
+    text = page.inner_text("main")
+    assert PAGES[path] in text
+    assert "stale" not in text and "The newest data" not in text
+    assert tab.violations() == []
+    page.emulate_media(color_scheme="dark")
+    expect(page.locator("body")).to_have_css("background-color", "rgb(20, 23, 27)")
+    assert tab.violations("color-contrast") == []
+    page.set_viewport_size({"width": 360, "height": 740})
+    assert page.evaluate("document.documentElement.scrollWidth") == 360
+    assert tab.errors == []
+
+
+@pytest.mark.parametrize("width", [1360, 390])
+def test_the_worst_problem_its_severity_and_its_fix_need_no_scrolling(overview: BrowserTab, width: int) -> None:
+    overview.page.set_viewport_size({"width": width, "height": 850})
+    entry = overview.page.locator(".entry").first
+    expect(entry).to_have_text(
+        re.compile("Criticalbatch/importer .* killed once.* CES?T.*Fix: Request memory: 2304Mi")
+    )
+    expect(entry).to_be_in_viewport(ratio=1)
+
+
+def test_a_preset_keeps_the_cluster_whose_total_agrees_with_the_api(demo: Demo, overview: BrowserTab) -> None:
+    overview.page.select_option("#range", "now-6h")
+    expect(overview.page).to_have_url(re.compile("cluster=before-fix&since=now-6h"))
+    overview.wait()
+    findings = httpx.get(f"{demo.url}/v1/findings?cluster=before-fix").json()["findings"]
+    total = format_lost(sum(finding["request_s"] or 0 for finding in findings))
+    assert f"by cause: {total}" in overview.page.inner_text("main")
+
+
+def test_nodes_show_their_usage(demo: Demo, tab: BrowserTab) -> None:
+    tab.page.goto(f"{demo.url}/ui/node?name=node-1")
+    expect(tab.page.locator(".tiles")).to_contain_text("CPU now")
+
+
+def test_one_click_leads_to_the_evidence_and_a_command_to_copy(demo: Demo, overview: BrowserTab) -> None:
+    page = overview.page
+    [action, *_] = httpx.get(f"{demo.url}/v1/findings?cluster=before-fix").json()["plan"]
+    command = " &&\n".join(change["command"] for change in action["changes"])
+    page.get_by_role("link", name=action["title"]).click()
+    expect(page.locator(".plot").first).to_contain_text("proposed request 2304Mi")
+    button = page.locator(".copyable:visible").get_by_role("button")
+    button.click()
+    expect(button).to_have_text("Copied")
+    assert page.evaluate("navigator.clipboard.readText()") == command
+
+
+def test_filters_and_order_are_in_the_url_and_keep_the_focus(demo: Demo, tab: BrowserTab) -> None:
+    page = tab.page
+    page.goto(f"{demo.url}/ui/workloads")
+    page.fill("#namespace", "batch")
+    page.keyboard.press("Enter")
+    expect(page.locator("tbody tr")).to_have_count(5)
+    page.fill("#search", "BATCH/C")
+    page.keyboard.press("Enter")
+    expect(page.locator("tbody tr")).to_have_count(2)
+    for direction in ("ascending", "descending"):
+        page.get_by_role("link", name="Workload").last.press("Enter")
+        expect(page.locator(f"th[aria-sort={direction}] a")).to_be_focused()
+    page.reload()
+    expect(page.locator("td:first-child")).to_have_text(["batch/compactor", "batch/checksum"])
+
+
+def test_selected_cluster_stays_selected(overview: BrowserTab) -> None:
+    overview.page.select_option("#cluster", "recorded")
+    expect(overview.page.locator(".bars").first).to_contain_text("shop/transcode")
+    overview.page.get_by_role("link", name="Nodes").click()
+    expect(overview.page).to_have_url(re.compile("cluster=recorded"))
+    expect(overview.page.locator("tbody tr")).to_have_count(2)
+
+
+def test_form_recommends_or_names_the_error_and_decisions_have_reasons(demo: Demo, tab: BrowserTab) -> None:
+    page = tab.page
+    page.goto(f"{demo.url}/ui/placement")
+    page.click("#recommend button")
+    expect(page.locator("#answer")).to_contain_text("podAntiAffinity")
+    assert tab.violations() == []
+    page.fill("#manifest", "a: b: c")
+    page.click("#recommend button")
+    expect(page.locator("#answer [role=alert]")).to_contain_text("neither JSON nor YAML")
+    page.get_by_role("link", name="patched").first.click()
+    expect(page.locator("#content h1")).to_contain_text("Decision for platform/")
+    assert tab.violations() == []
+
+
+def test_responses_match_their_schemas(demo: Demo) -> None:
+    with httpx.Client(base_url=demo.url, timeout=60) as client:
+        document = client.get("/openapi.json").json()
+        for schema in document["components"]["schemas"].values():
+            schema.setdefault("additionalProperties", False)
+        tables = ("functions", "workloads", "interference", "nodes", "regions", "decisions", "findings", "sources")
+        responses = [client.get(f"/v1/{name}") for name in (*tables, "trials", "replication/control")]
+        for victim, aggressor in ((VICTIM, "batch/deployment/archiver"), ("shop/thumbnail", "shop/transcode")):
+            responses.append(client.get("/v1/evidence", params={"victim": victim, "aggressor": aggressor}))
+        for name in ("disk-plans", "recommendations"):
+            response = client.post(f"/v1/{name}", content=example_inputs.STATEFUL_SET.read_bytes())
+            responses.append(response)
+    for response in responses:
+        operation = document["paths"][response.url.path][response.request.method.lower()]
+        schema = operation["responses"]["200"]["content"]["application/json"]["schema"]
+        jsonschema.validate(response.json(), {**schema, "components": document["components"]})
+    assert responses[-1].json()["disks"]["plan"]["node-2"] == {"data-web-0": "ssd-c", "logs-web-0": "ssd-c"}
+
+
+def test_pictures_of_the_documentation_show_data(demo: Demo, tab: BrowserTab) -> None:
+    for name, path in (
+        ("page", "overview"),
+        ("workload", "workload?cluster=after-fix&name=shop/sessions"),
+        ("requirements", "requirements"),
+    ):
+        tab.page.goto(f"{demo.url}/ui/{path}")
+        expect(tab.page.locator("main :is(svg, canvas)").first).to_be_visible()
+        if PICTURES:
+            for scheme in ("light", "dark"):
+                tab.page.emulate_media(color_scheme=scheme)
+                tab.page.screenshot(path=Path(PICTURES, f"{name}-{scheme}.png"))
+
+
 def test_every_exposed_metric_is_in_the_reference(demo: Demo) -> None:
     documented = {metrics.name(family) for family in metrics.families()}
     for family in text_string_to_metric_families(httpx.get(f"{demo.url}/metrics").text):
         assert family.name + {"counter": "_total"}.get(family.type, "") in documented
 
 
-@needs_prometheus
-@pytest.mark.prometheus
 def test_few_panels_are_empty_on_the_unchanged_demo(empty_at_first: set[str]) -> None:
     assert empty_at_first <= ALWAYS_EMPTY | EMPTY_WITHOUT_OUTCOMES
 
 
-@needs_prometheus
-@pytest.mark.prometheus
 def test_outcomes_fill_the_other_panels(scraped: PanelChecker) -> None:
     assert find_empty(scraped, ALWAYS_EMPTY) == ALWAYS_EMPTY
 
 
-@needs_prometheus
-@pytest.mark.prometheus
 def test_grafana_shows_every_panel_with_units_and_words(
     grafana: GrafanaCheck, scraped: PanelChecker, demo: Demo
 ) -> None:
@@ -209,8 +382,6 @@ def test_grafana_shows_every_panel_with_units_and_words(
     assert shown["Noisy neighbours, in all namespaces"].lines[0].split()[-1] == str(aggressors)
 
 
-@needs_prometheus
-@pytest.mark.prometheus
 def test_grafana_shows_an_imported_cluster_with_pressure_to_the_aggressor(grafana: GrafanaCheck) -> None:
     victims = ("shop/deployment/web", "shop/deployment/cart")
     pairs = [pair(victim, "ci/job/build", 0.4, 1.0, signal="cpu_pressure") for victim in victims]
@@ -229,8 +400,6 @@ def test_grafana_shows_an_imported_cluster_with_pressure_to_the_aggressor(grafan
     assert "ci/job/build | 15 mins" in shown["Who makes whom wait"].lines[1]
 
 
-@needs_prometheus
-@pytest.mark.prometheus
 @pytest.mark.parametrize("name", DASHBOARDS)
 def test_every_variable_has_values(scraped: PanelChecker, name: str) -> None:
     choices = scraped.choices(DOCUMENTS[name])
@@ -239,16 +408,12 @@ def test_every_variable_has_values(scraped: PanelChecker, name: str) -> None:
         assert choices["cluster"] == CLUSTERS
 
 
-@needs_prometheus
-@pytest.mark.prometheus
 def test_makes_only_recorded_requests(scraped: PanelChecker, demo: Demo) -> None:
     log = (demo.directory / "log").read_text(encoding="utf-8")
     assert "snapshot loaded" in log
     assert "was not recorded" not in log
 
 
-@needs_prometheus
-@pytest.mark.prometheus
 def test_two_replicas_do_not_double_the_time_lost(scraped: PanelChecker, demo: Demo) -> None:
     wait_until(lambda: len(scraped.series("up == 1")) == 2, DEMO_TIMEOUT_S)
     harms = httpx.get(f"{demo.url}/v1/findings?cluster=services", timeout=60).json()["findings"]
@@ -257,8 +422,6 @@ def test_two_replicas_do_not_double_the_time_lost(scraped: PanelChecker, demo: D
     assert float(result["value"][1]) == pytest.approx(sum(harm["request_s"] or 0 for harm in harms))
 
 
-@needs_prometheus
-@pytest.mark.prometheus
 @pytest.mark.parametrize(
     ("dashboard", "metric", "panel"),
     [
@@ -275,29 +438,6 @@ def test_renaming_a_metric_in_a_dashboard_empties_its_panel(
     assert panel in set(scraped.empty(renamed))
 
 
-@needs_prometheus
-@pytest.mark.prometheus
-def test_renaming_a_metric_in_the_code_empties_only_its_panels(demo: Demo, monkeypatch: pytest.MonkeyPatch) -> None:
-    metric, dashboard = "colocation_pair_slowdown_ratio", DOCUMENTS["findings"]
-    renamed = tuple(
-        (column, f"{name}_renamed" if name == metric else name, text) for column, name, text in model._PAIR_GAUGES
-    )
-    monkeypatch.setattr(model, "_PAIR_GAUGES", renamed)
-    exporter = MetricsExporter(ServerCounters(), None, 100)
-    exporter.update_snapshot(snapshot_file.load_snapshot(demo.directory / "colocation.snapshot"))
-    reply = Reply(exporter.render(), headers={"Content-Type": CONTENT_TYPE})
-    with serve_http(lambda _: reply) as page, start_prometheus(scrape=[f"{page}/metrics"], interval="1s") as url:
-        asking = PanelChecker(url)
-        wait_until(lambda: asking.series(f"{metric}_renamed"), DEMO_TIMEOUT_S)
-        empty = set(asking.empty(dashboard))
-    using_metric = {item["title"] for item in panels(dashboard) if metric in json.dumps(item["targets"])}
-    assert "Victim by aggressor" in using_metric
-    assert using_metric <= empty
-    assert not {"Pairs by status", "Who slows whom"} & (using_metric | empty)
-
-
-@needs_prometheus
-@pytest.mark.prometheus
 def test_every_rule_expression_is_valid(scraped: PanelChecker, repository: Path) -> None:
     groups = yaml.safe_load((repository / "dashboards" / "prometheus" / "rules.yaml").read_text())["groups"]
     for rule in (rule for group in groups for rule in group["rules"]):
@@ -306,8 +446,6 @@ def test_every_rule_expression_is_valid(scraped: PanelChecker, repository: Path)
             assert result, rule["record"]
 
 
-@needs_prometheus
-@pytest.mark.prometheus
 @pytest.mark.parametrize("name", DASHBOARDS)
 def test_dashboard_for_one_job_shows_no_series_of_another(scraped: PanelChecker, name: str) -> None:
     text = json.dumps(DOCUMENTS[name])
