@@ -13,6 +13,7 @@ from datetime import timedelta
 from itertools import chain
 from pathlib import Path
 
+import kubernetes_validate.utils
 import pytest
 import typer.main
 from httpx._transports import default as httpx_transports
@@ -178,9 +179,13 @@ def _allow_slow_transactions() -> Iterator[None]:
 
 @pytest.fixture(scope="session", autouse=True)
 def _share_setup_of_libraries() -> Iterator[None]:
-    """Parse the system's certificates and the commands' signatures once, not for each client and each command."""
+    """Parse the system's certificates, the commands' signatures and the schemas of Kubernetes only once."""
     with pytest.MonkeyPatch.context() as patch:
-        for module, name in ((httpx_transports, "create_ssl_context"), (typer.main, "get_params_from_function")):
+        for module, name in (
+            (httpx_transports, "create_ssl_context"),
+            (typer.main, "get_params_from_function"),
+            (kubernetes_validate.utils, "schema_contents"),
+        ):
             patch.setattr(module, name, functools.cache(getattr(module, name)))
         yield
 

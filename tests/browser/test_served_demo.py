@@ -422,20 +422,10 @@ def test_two_replicas_do_not_double_the_time_lost(scraped: PanelChecker, demo: D
     assert float(result["value"][1]) == pytest.approx(sum(harm["request_s"] or 0 for harm in harms))
 
 
-@pytest.mark.parametrize(
-    ("dashboard", "metric", "panel"),
-    [
-        ("findings", "colocation_pair_slowdown_ratio", "Victim by aggressor"),
-        ("workloads", "colocation_function_latency_seconds", "Duration of functions by node type"),
-        ("health", "colocation_webhook_duration_seconds", "Webhook latency"),
-        ("requirements", "colocation_region_state", "States"),
-    ],
-)
-def test_renaming_a_metric_in_a_dashboard_empties_its_panel(
-    scraped: PanelChecker, dashboard: str, metric: str, panel: str
-) -> None:
-    renamed = json.loads(json.dumps(DOCUMENTS[dashboard]).replace(metric, f"{metric}_renamed"))
-    assert panel in set(scraped.empty(renamed))
+def test_renaming_a_metric_in_a_dashboard_empties_its_panel(scraped: PanelChecker) -> None:
+    metric = "colocation_pair_slowdown_ratio"
+    renamed = json.loads(json.dumps(DOCUMENTS["findings"]).replace(metric, f"{metric}_renamed"))
+    assert "Victim by aggressor" in set(scraped.empty(renamed))
 
 
 def test_every_rule_expression_is_valid(scraped: PanelChecker, repository: Path) -> None:

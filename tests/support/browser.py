@@ -53,7 +53,11 @@ class BrowserTab:
 
     def violations(self, *rules: str) -> list[str]:
         """Run an accessibility check, optionally limited to some rules, and return the violations."""
-        result = Axe().run(self.page, options={"runOnly": list(rules)} if rules else None).response
+        # Describing every element that passed would take longer than the check.
+        options: dict[str, Any] = {"resultTypes": ["violations"]}
+        if rules:
+            options["runOnly"] = list(rules)
+        result = Axe().run(self.page, options=options).response
         # Proves that the check ran.
         assert {rule["id"] for rule in result["passes"]} >= set(rules or ["color-contrast"])
         return [

@@ -1,7 +1,7 @@
 """Synthetic metric histories in the OpenMetrics format, for loading into a real Prometheus."""
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 
 
@@ -14,7 +14,13 @@ class MetricHistory:
 
     def add(self, name: str, value: Callable[[float], float | None], **labels: str) -> None:
         """Add a series. Times for which `value` returns None have no sample."""
-        self.add_raw(name, value, ",".join(f'{label}="{text}"' for label, text in labels.items()))
+        self.add_raw(name, value, _format_labels(labels))
+
+    def add_samples(self, name: str, samples: Iterable[tuple[int, float]], **labels: str) -> None:
+        """Add a series from pairs of the seconds since `since` and a value."""
+        series = f"{name}{{{_format_labels(labels)}}}"
+        lines = self._families.setdefault(name, [])
+        lines += (f"{series} {_number(value)} {self.since + at}" for at, value in samples)
 
     def add_raw(self, name: str, value: Callable[[float], float | None], inner: str) -> None:
         """Add a series whose labels are already formatted, without the braces."""
@@ -40,6 +46,10 @@ class MetricHistory:
             lines += samples
         path.write_text("\n".join([*lines, "# EOF", ""]), encoding="utf-8")
         return path
+
+
+def _format_labels(labels: dict[str, str]) -> str:
+    return ",".join(f'{label}="{text}"' for label, text in labels.items())
 
 
 def _number(value: float) -> str:

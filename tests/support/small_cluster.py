@@ -71,9 +71,10 @@ class SmallCluster:
         """Add a series. It has a sample in each step in which it is `alive`, and in the next one unless `once`."""
         samples = np.broadcast_to(values, STEPS + 1)
         exists = np.ones(STEPS, bool) if alive is None else alive if once else alive | np.roll(alive, 1)
-        self._history.add(
-            metric, lambda at: samples[step] if exists[step := int(at) // STEP_S] else None, **self._labels | labels
-        )
+        times = np.arange(0, self._history.until - self._history.since + 1, self._history.every)
+        times = times[exists[times // STEP_S]]
+        pairs = zip(times.tolist(), samples[times // STEP_S].tolist(), strict=True)
+        self._history.add_samples(metric, pairs, **self._labels | labels)
 
     def timer(self, metric: str, rate: float, latency_s: np.ndarray | float, **labels: str) -> None:
         self.counter(f"{metric}_count", rate, **labels)

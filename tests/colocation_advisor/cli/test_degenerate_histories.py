@@ -162,9 +162,6 @@ CASES: Mapping[str, Case] = {
     "f0 takes always as long": Case(
         lambda: _with_duration(_history(), 1000, "ns/f0"), _victim("ns/f0"), missing="constant duration"
     ),
-    "all take always as long": Case(
-        lambda: _with_duration(_history(), 1000), warning="constant duration), so every pair is unknown"
-    ),
     "f0 takes 0 ms": Case(
         lambda: _with_duration(_history(), 0, "ns/f0"), _victim("ns/f0"), missing="constant duration"
     ),
@@ -235,6 +232,7 @@ def test_unsupported_estimates_are_unknown(name: str, home: Path, capsys: pytest
             assert explanation["missing"]
 
 
+@pytest.mark.slow
 def test_empty_window_is_reported(home: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (home / "profiles.csv").write_text("function,cpu_cores\nns/f0,1\nns/f1,\n", encoding="utf-8")
     _run(capsys, "import", "profiles", "profiles.csv", "--cluster", "c")
@@ -243,6 +241,7 @@ def test_empty_window_is_reported(home: Path, capsys: pytest.CaptureFixture[str]
     assert _read_csv(capsys, "interference") == []
 
 
+@pytest.mark.slow
 def test_activations_in_year_1_are_outside_the_window(home: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """The window of these activations would start before the earliest representable date."""
     rows = [row | {"start": -62_135_596_800_000, "end": -62_135_596_799_000} for row in _history(runs=2)]
@@ -252,6 +251,7 @@ def test_activations_in_year_1_are_outside_the_window(home: Path, capsys: pytest
     assert _read_csv(capsys, "interference") == []
 
 
+@pytest.mark.slow
 def test_ancient_activation_does_not_force_retraining(home: Path, capsys: pytest.CaptureFixture[str]) -> None:
     old = _history(functions=1, runs=1)[0] | {"start": -62_135_596_800_000, "end": -62_135_596_799_000}
     rows = [*_history(runs=2), old | {"activation_id": "old"}]

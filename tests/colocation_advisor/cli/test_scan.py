@@ -21,7 +21,7 @@ from tests.support.http_server import ReceivedRequest, Reply, serve_http
 from tests.support.ports import free_port
 from tests.support.prometheus import needs_prometheus, start_prometheus
 
-pytestmark = [needs_prometheus, pytest.mark.prometheus]
+pytestmark = [pytest.mark.slow, needs_prometheus]
 
 END = datetime(2026, 3, 2, 11, 55, tzinfo=UTC)
 LENGTH_S, SCRAPE_S = 6480, 15

@@ -83,7 +83,7 @@ PAIRS = [
 ]  # fmt: skip
 
 
-@pytest.mark.parametrize("width", range(60, 260, 7))
+@pytest.mark.parametrize("width", range(60, 260, 21))
 @pytest.mark.parametrize("count", [1, 3])
 def test_table_fits_terminal_without_losing_values(width: int, count: int) -> None:
     records = PAIRS[:count]

@@ -3,15 +3,16 @@
 import io
 import re
 import socket
+from collections.abc import Callable
 from contextlib import redirect_stdout
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import pytest
 from scipy import stats
 
 from colocation_advisor.cli import main
-from colocation_advisor.demo import output, replay_environment, run
+from colocation_advisor.demo import output, replay_environment, run, service_scan
 from colocation_advisor.demo import recording as demo_recording
 from colocation_advisor.demo.results import (
     DemoResult,
@@ -20,6 +21,7 @@ from colocation_advisor.demo.results import (
     most_harmless_pair,
     strongest_pair,
 )
+from colocation_advisor.scanner.analysis import ScanResult
 from jobs import config
 from pipeline.errors import BadInput
 
@@ -32,35 +34,40 @@ def _run(directory: Path, swap: tuple[str, str] | None = None) -> DemoResult:
         return run.run_pipeline(recording, config.load_settings(settings))
 
 
-@pytest.fixture(scope="module")
-def demo_run() -> tuple[DemoResult, str]:
-    """Run ``colocate demo`` once, and return its result and its output."""
-    results = []
-    run_pipeline = run.run_pipeline
+class DemoRun(NamedTuple):
+    output: str
+    scans: list[ScanResult]
+    result: DemoResult
 
-    def run_and_remember(*args: Any) -> DemoResult:
-        results.append(run_pipeline(*args))
-        return results[0]
+
+@pytest.fixture(scope="module")
+def demo_run() -> DemoRun:
+    """Run ``colocate demo`` once, and keep what it computed."""
+    results = []
+
+    def remember(function: Callable[..., Any]) -> Callable[..., Any]:
+        def call(*args: Any) -> Any:
+            results.append(function(*args))
+            return results[-1]
+
+        return call
 
     with pytest.MonkeyPatch.context() as patch, redirect_stdout(io.StringIO()) as stdout:
         patch.setenv("COLUMNS", "100")
-        patch.setattr(run, "run_pipeline", run_and_remember)
+        patch.setattr(service_scan, "scan_recording", remember(service_scan.scan_recording))
+        patch.setattr(run, "run_pipeline", remember(run.run_pipeline))
         assert main(["demo"]) == 0
-    return results[0], stdout.getvalue()
+    *scans, result = results
+    return DemoRun(stdout.getvalue(), scans, result)
 
 
 @pytest.fixture(scope="module")
-def result(demo_run: tuple[DemoResult, str]) -> DemoResult:
-    return demo_run[0]
+def result(demo_run: DemoRun) -> DemoResult:
+    return demo_run.result
 
 
-@pytest.fixture(scope="module")
-def swapped(tmp_path_factory: pytest.TempPathFactory) -> DemoResult:
-    return _run(tmp_path_factory.mktemp("swapped"), _SWAP)
-
-
-def test_output_shows_every_part_in_75_lines(demo_run: tuple[DemoResult, str]) -> None:
-    result, text = demo_run
+def test_output_shows_every_part_in_75_lines(demo_run: DemoRun) -> None:
+    text, _, result = demo_run
     lines = text.splitlines()
     assert len(lines) <= 75
     assert max(map(len, lines)) <= 100
@@ -76,8 +83,8 @@ def test_output_shows_every_part_in_75_lines(demo_run: tuple[DemoResult, str]) -
     assert "processing > draining > processing > unhealthy > resetting > processing" in text
 
 
-def test_output_goes_from_harm_to_a_proven_fix(demo_run: tuple[DemoResult, str]) -> None:
-    _, text = demo_run
+def test_output_goes_from_harm_to_a_proven_fix(demo_run: DemoRun) -> None:
+    text = demo_run.output
     assert re.search("CRITICAL +batch/importer.*killed once.*Fix: Request memory", " ".join(text.splitlines()[:24]))
     assert text.count("SOLVED") == 2
     for amount in ("2304Mi", "3584Mi", "250m"):  # The plan, the applied command and the receipt agree.
@@ -86,11 +93,12 @@ def test_output_goes_from_harm_to_a_proven_fix(demo_run: tuple[DemoResult, str])
     assert "0 kills, and a slowdown of +8 % for query and -1 % for web" in text
 
 
-@pytest.mark.slow
 def test_verbose_output_adds_the_details(
-    result: DemoResult, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    demo_run: DemoRun, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(run, "run_pipeline", lambda *_: result)
+    scans = iter(demo_run.scans)
+    monkeypatch.setattr(service_scan, "scan_recording", lambda _: next(scans))
+    monkeypatch.setattr(run, "run_pipeline", lambda *_: demo_run.result)
     assert main(["demo", "--verbose"]) == 0
     text = capsys.readouterr().out
     sections = (
@@ -188,7 +196,9 @@ def test_only_functions_that_compute_have_a_dominant_resource(result: DemoResult
 
 
 @pytest.mark.slow
-def test_results_follow_swapped_names(result: DemoResult, swapped: DemoResult) -> None:
+def test_results_follow_swapped_names(tmp_path_factory: pytest.TempPathFactory) -> None:
+    result = _run(tmp_path_factory.mktemp("original"))
+    swapped = _run(tmp_path_factory.mktemp("swapped"), _SWAP)
     other = {_SWAP[0]: _SWAP[1], _SWAP[1]: _SWAP[0]}
     before = {
         (

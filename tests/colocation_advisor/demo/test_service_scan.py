@@ -15,6 +15,8 @@ from colocation_advisor.scanner.analysis import ScanResult
 from tests.support.prometheus import needs_prometheus, start_prometheus
 from tools.service_recorder import prometheus_data
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def recording() -> ServiceRecording:

@@ -51,6 +51,7 @@ def test_no_cluster_and_no_data_fails(tmp_path: Path, monkeypatch: pytest.Monkey
     assert _verdicts(Settings())[CLUSTERS] == ("failed", "none is configured", "add a [[clusters]] section")
 
 
+@pytest.mark.slow
 def test_imported_history_needs_no_configured_cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     settings = Settings()
@@ -63,6 +64,7 @@ def test_imported_history_needs_no_configured_cluster(tmp_path: Path, monkeypatc
     assert findings["", "store", "snapshot"][2] == "run colocate learn"
 
 
+@pytest.mark.slow
 def test_store_is_empty_after_purging_only_cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     settings = Settings()
@@ -162,6 +164,7 @@ def test_snapshot_age_is_human_readable(
     assert _verdicts(Settings())["", "store", "snapshot"][1].endswith(expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("cluster", "outcome", "expected"),
     [

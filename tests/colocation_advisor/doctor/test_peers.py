@@ -61,7 +61,7 @@ def test_html_server_is_not_accepted_as_a_peer(tmp_path: Path) -> None:
     assert findings[0].said == f"{url}/v1/replication/control: unexpected response from a different kind of server"
 
 
-@pytest.mark.slow
+@pytest.mark.external("openssl")
 def test_untrusted_certificate_is_reported(tmp_path: Path, token_file: Path) -> None:
     certificate, key = make_certificate(tmp_path)
     with serve_http(writer, (certificate, key)) as url:

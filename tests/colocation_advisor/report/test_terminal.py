@@ -22,6 +22,7 @@ def test_row_shows_slowdown_interval_latency_and_cost() -> None:
     assert "3 shop/cache ops/logs waits +1.8 s per CPU second 1.4 to 2.2 s 24 h waiting" in lines
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("columns", [80, 100])
 def test_summary_of_1000_workloads_fits_50_lines_with_whole_actions(
     columns: int, monkeypatch: pytest.MonkeyPatch

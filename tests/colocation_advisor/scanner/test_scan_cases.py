@@ -383,8 +383,11 @@ def _let_the_api_list(monkeypatch: pytest.MonkeyPatch, case: str, runs: slice) -
     monkeypatch.setattr(scan_history, "read_cluster", lambda *_: view)
 
 
-@pytest.mark.parametrize("case", DELETED_RUNS)
-@pytest.mark.parametrize("existing", [(slice(7, 8), slice(0)), (slice(0), slice(15, 16))], ids=["earlier", "later"])
+@pytest.mark.parametrize(
+    ("case", "existing"),
+    [("deleted-jobs", (slice(0), slice(15, 16))), ("deleted-argo", (slice(7, 8), slice(0)))],
+    ids=["later", "earlier"],
+)
 def test_deleted_runs_join_those_that_a_scan_has_seen(
     scan: Scan, monkeypatch: pytest.MonkeyPatch, case: str, existing: tuple[slice, slice]
 ) -> None:

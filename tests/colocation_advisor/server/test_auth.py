@@ -78,7 +78,7 @@ def _client(authority: CertificateAuthority, certificate: tuple[Path, Path] | No
     return httpx.Client(verify=context)
 
 
-@pytest.mark.slow
+@pytest.mark.external("openssl")
 def test_client_certificate_replaces_token_only_for_webhook(authority: CertificateAuthority) -> None:
     server, caller = authority.issue("server"), authority.issue("caller")
     tls = ReloadingContext.from_files(*server, authority.certificate)
@@ -92,7 +92,7 @@ def test_client_certificate_replaces_token_only_for_webhook(authority: Certifica
             assert client.get(url + "/healthz").status_code == 200
 
 
-@pytest.mark.slow
+@pytest.mark.external("openssl")
 def test_client_ca_without_token_requires_certificate(authority: CertificateAuthority) -> None:
     server, caller = authority.issue("server"), authority.issue("caller")
     with serve_app(
@@ -105,7 +105,7 @@ def test_client_ca_without_token_requires_certificate(authority: CertificateAuth
             assert client.get(url + "/readyz").status_code == 200
 
 
-@pytest.mark.slow
+@pytest.mark.external("openssl")
 def test_certificate_from_other_ca_is_rejected(authority: CertificateAuthority, tmp_path: Path) -> None:
     stranger = CertificateAuthority(tmp_path / "other", "other-ca").issue("stranger")
     tls = ReloadingContext.from_files(*authority.issue("server"), authority.certificate)
@@ -193,7 +193,7 @@ def test_admission_token_opens_only_its_path() -> None:
         assert client.post("/mutate/s3cret", json=review()).json()["response"]["patch"]
 
 
-@pytest.mark.slow
+@pytest.mark.external("openssl")
 def test_certificate_needs_a_listed_name(authority: CertificateAuthority) -> None:
     tls = ReloadingContext.from_files(*authority.issue("server"), authority.certificate)
     auth = AuthPolicy(client_ca=True, client_names=frozenset({"kube-apiserver"}))

@@ -176,6 +176,7 @@ def test_the_platform_team_opens_the_very_action_that_a_team_sends() -> None:
             assert "secret-command" in referred_page and "First apply step 1" in referred_page
 
 
+@pytest.mark.slow
 def test_the_period_does_not_date_the_incidents_of_others() -> None:
     def read_period(*incidents: Incident) -> list[str]:
         rows = {
@@ -194,6 +195,7 @@ def test_the_period_does_not_date_the_incidents_of_others() -> None:
     assert read_period(*foreign) == read_period() != read_period(*own)
 
 
+@pytest.mark.slow
 def test_a_teams_id_opens_the_same_finding_for_both(client: httpx.Client) -> None:
     def search(name: str, headers: dict) -> str:
         return client.get(f"/v1/pages/findings?search={name}", headers=headers).text.replace(name, "")
@@ -210,6 +212,7 @@ def test_a_teams_id_opens_the_same_finding_for_both(client: httpx.Client) -> Non
         assert search(original["id"], {}) == search("0123456789abcdef", {})
 
 
+@pytest.mark.slow
 def test_the_page_of_an_incident_alert_shows_the_action_and_its_alternative(client: httpx.Client) -> None:
     [metric] = incident_metrics(team_cluster.build_snapshot(), 10)
     [labels] = [sample.labels for sample in metric.samples if sample.labels["victim"] == WEB]

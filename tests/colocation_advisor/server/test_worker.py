@@ -129,6 +129,7 @@ def _settings_without_clusters(directory: Path, named: str | None) -> Settings:
     return Settings.model_validate(_settings(directory).model_dump() | {"clusters": [], "serve": {"cluster": named}})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("clusters", "selected", "warned"),
     [(("c1",), None, []), (("c1", "c2"), None, ["c1, c2"]), (("c1", "c2"), "c1", []), (("c1", "default"), None, [])],
@@ -145,6 +146,7 @@ def test_warns_when_no_cluster_is_selected(
     assert [item["clusters"] for item in logs if "serve.cluster" in item["event"]] == warned
 
 
+@pytest.mark.slow
 def test_only_cluster_in_snapshot_is_selected_automatically(tmp_path: Path) -> None:
     """Imported history appears after startup. A second cluster then makes the choice ambiguous."""
     process = Worker(_settings_without_clusters(tmp_path, None), None)
@@ -193,6 +195,7 @@ def test_malformed_pod_is_admitted_and_counted(client: httpx.Client) -> None:
     assert 'colocation_webhook_errors_total{cause="bad_input"} 1.0' in client.get("/metrics").text
 
 
+@pytest.mark.slow
 def test_invalid_mode_is_counted_and_recorded(client: httpx.Client, tmp_path: Path) -> None:
     pod = _pod()
     pod["metadata"]["annotations"] = {"colocation.internal/mode": "requrie"}
@@ -205,6 +208,7 @@ def test_invalid_mode_is_counted_and_recorded(client: httpx.Client, tmp_path: Pa
     assert "unknown mode 'requrie' is ignored; use one of observe, prefer, require" in sentence
 
 
+@pytest.mark.slow
 def test_observe_mode_records_without_patching(tmp_path: Path) -> None:
     _publish(tmp_path)
     process = Worker(_settings(tmp_path, mode="observe"), None)
@@ -225,6 +229,7 @@ def test_observe_mode_records_without_patching(tmp_path: Path) -> None:
     assert json.loads(document)["nodes"][0]["name"] == "b"
 
 
+@pytest.mark.slow
 def test_new_snapshot_changes_recommendation(client: httpx.Client, tmp_path: Path) -> None:
     assert _best_node(client) == "b"
     _publish(tmp_path, "v2", busy="b")

@@ -64,6 +64,7 @@ def test_sources_report_snapshot_and_data_age(client: httpx.Client) -> None:
     assert usage["staleness_s"] == pytest.approx(body["age_s"] + 300, abs=60)
 
 
+@pytest.mark.slow
 def test_staleness_follows_the_setting() -> None:
     with serve_app(FakeBackend(SNAPSHOT).app(stale_after=timedelta(days=36500))) as url:
         assert httpx.get(f"{url}/v1/sources").json()["stale"] is False
@@ -79,6 +80,7 @@ def test_source_is_stale_only_after_its_own_interval() -> None:
         assert [source.stale for source in report.items] == expected
 
 
+@pytest.mark.slow
 def test_findings_are_served_with_the_status_of_the_webhook() -> None:
     with serve_app(FakeBackend(sample_findings.build_snapshot()).app()) as url, httpx.Client(base_url=url) as client:
         body = _json(client, "/v1/findings")
@@ -88,6 +90,7 @@ def test_findings_are_served_with_the_status_of_the_webhook() -> None:
         assert client.get("/v1/findings?cluster=other").status_code == 400
 
 
+@pytest.mark.slow
 def test_newer_supervisor_status_overrides_snapshot(tmp_path: Path) -> None:
     later = AT.timestamp() + 60
     health = status_files.SourceHealth("c1", "nodes", later, later, "ok", "", 0, None, 8, 2)

@@ -279,6 +279,7 @@ def test_staleness_is_known_after_the_first_list(live: ClusterCache, server: Kub
     assert not unsynced.synced
 
 
+@pytest.mark.slow
 def test_the_rules_of_deleted_pods_with_equal_labels_are_freed(server: KubeServer, tmp_path: Path) -> None:
     live = ClusterCache(KubernetesClient(kubeconfig=server.kubeconfig(tmp_path)), annotations=())
     pod = _pod_with_affinity("large")

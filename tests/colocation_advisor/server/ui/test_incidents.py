@@ -74,6 +74,7 @@ def test_own_failures_and_old_incidents_have_no_series(snapshot: Snapshot) -> No
     assert series == [("shop", harm, RECORDED.last_seen.timestamp()) for harm in ("latency", "oom_kill")]
 
 
+@pytest.mark.slow
 def test_fifty_repeats_are_one_row_that_opens_to_its_occurrences() -> None:
     victim = IncidentVictim(workload=WEB, harm=[HarmKind.LATENCY], latency_s=(0.01, 0.03))
     repeats = [

@@ -16,6 +16,8 @@ from tests.support.sample_findings import CART, ENCODE, UNTIL, WEB, build_snapsh
 from tests.support.service import FakeBackend, serve_app
 from tests.support.snapshots import table
 
+pytestmark = pytest.mark.slow
+
 SNAPSHOT = build_snapshot()
 BACKEND = FakeBackend(SNAPSHOT)
 

@@ -128,6 +128,7 @@ def decode_patch(body: bytes) -> list[Any]:
     return patch
 
 
+@pytest.mark.slow
 @settings(max_examples=100, deadline=None)
 @given(PODS, NAMESPACES)
 def test_response_equals_the_recommendation(pod, namespace):
