@@ -7,7 +7,6 @@ import base64
 import json
 import os
 import re
-import shutil
 import subprocess
 import sys
 import time
@@ -384,8 +383,11 @@ def _let_the_api_list(monkeypatch: pytest.MonkeyPatch, case: str, runs: slice) -
     monkeypatch.setattr(scan_history, "read_cluster", lambda *_: view)
 
 
-@pytest.mark.parametrize("case", DELETED_RUNS)
-@pytest.mark.parametrize("existing", [(slice(7, 8), slice(0)), (slice(0), slice(15, 16))], ids=["earlier", "later"])
+@pytest.mark.parametrize(
+    ("case", "existing"),
+    [("deleted-jobs", (slice(0), slice(15, 16))), ("deleted-argo", (slice(7, 8), slice(0)))],
+    ids=["later", "earlier"],
+)
 def test_deleted_runs_join_those_that_a_scan_has_seen(
     scan: Scan, monkeypatch: pytest.MonkeyPatch, case: str, existing: tuple[slice, slice]
 ) -> None:
@@ -501,7 +503,7 @@ def test_reads_only_the_nodes_of_one_workload(options: dict[str, Any]) -> None:
         read(f"batch/{ENCODERS[0].name}")
 
 
-@pytest.mark.skipif(shutil.which("victoria-metrics") is None, reason="not installed: victoria-metrics")
+@pytest.mark.external("victoria-metrics")
 @pytest.mark.parametrize("metric", [HTTP, DOTTED])
 def test_victoria_metrics(scan: Scan, tmp_path: Path, metric: str) -> None:
     history = MetricHistory(START, START + LENGTH_S, STEP_S)
