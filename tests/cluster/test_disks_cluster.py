@@ -165,6 +165,9 @@ def test_pods_go_where_their_volumes_fit_and_events_explain_failures(disks: Disk
     disks.wait_event(refused, "No available capacity found on the node")
     disks.wait_event(refused, f"on the node {small}: capacity:")
     assert disks.cluster.node_of(refused) == ""
+    invalid = disks.pod("invalid", TYPES="pod-bond")
+    disks.wait_event(invalid, "unsupported affinity type")
+    assert disks.cluster.node_of(invalid) == ""
 
 
 def test_anti_affinity_keeps_pods_off_an_applications_drives(disks: Disks) -> None:
@@ -177,12 +180,6 @@ def test_anti_affinity_keeps_pods_off_an_applications_drives(disks: Disks) -> No
     refused = disks.pod("third", **away)
     disks.wait_event(refused, f"anti-affinity: drive d-{where} used by default/{first}")
     assert disks.cluster.node_of(refused) == ""
-
-
-def test_invalid_annotation_is_reported_as_an_event(disks: Disks) -> None:
-    wrong = disks.pod("wrong", TYPES="pod-bond")
-    disks.wait_event(wrong, "unsupported affinity type")
-    assert disks.cluster.node_of(wrong) == ""
 
 
 def test_pods_wait_until_a_killed_extender_restarts(disks: Disks) -> None:

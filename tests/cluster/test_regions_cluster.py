@@ -4,7 +4,6 @@ import contextlib
 import json
 import os
 import subprocess
-import sys
 import time
 import uuid
 from collections.abc import Iterator
@@ -14,6 +13,7 @@ from typing import Any
 import pytest
 import yaml
 
+from colocation_advisor.cli import main
 from jobs.config import KubernetesSettings
 from jobs.streams.regions import kubernetes_resources
 from jobs.streams.regions.cli_client import list_regions
@@ -25,6 +25,7 @@ from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.errors import SourceError
 from rules.regions.events import Notification
 from rules.regions.model import RegionStatus, State
+from tests.support.fake_cluster import process_environment
 from tests.support.fake_pes import Behaviour
 from tests.support.region_jobs import MERGE, JobFixture, free_ports, free_udp_port, wait_for
 from tests.support.region_operators import ProcessOperator, simulated_pes
@@ -81,15 +82,10 @@ def crds(client: KubernetesClient) -> None:
 
 
 def colocate(kubeconfig: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
-    """Run the command."""
-    return subprocess.run(
-        [sys.executable, "-m", "colocation_advisor.cli", *arguments],
-        env={**os.environ, "KUBECONFIG": str(kubeconfig)},
-        capture_output=True,
-        text=True,
-        check=False,
-        timeout=60,
-    )
+    """Run the command in this process."""
+    with process_environment(Path.cwd(), {**os.environ, "KUBECONFIG": str(kubeconfig)}) as (stdout, stderr):
+        code = main(arguments)
+    return subprocess.CompletedProcess(arguments, code, stdout.getvalue(), stderr.getvalue())
 
 
 def expected_notification(status: RegionStatus) -> Notification | None:
