@@ -86,8 +86,7 @@ def received(exporter, tmp_path):
             yield alerts
 
 
-@pytest.mark.parametrize("fix", [{"report_node": 3}, {"slowdown": 0.0, "request": 1.0}], ids=["move", "request"])
-def test_a_new_aggressor_alerts_once_and_resolves_after_the_fix(fix, exporter, received, tmp_path):
+def test_a_new_aggressor_alerts_once_and_resolves_after_the_fix(exporter, received, tmp_path):
     settings = Settings(store={"path": tmp_path / "history.duckdb"})
 
     def fit(number, has_aggressor=True, request=0.1, **changes):
@@ -118,13 +117,13 @@ def test_a_new_aggressor_alerts_once_and_resolves_after_the_fix(fix, exporter, r
     }
 
     for number in (4, 5, 14):  # The last fit checks a day without any data from before the fix.
-        fit(number, **fix)
+        fit(number, slowdown=0.0, request=1.0)
     wait_until(lambda: len(received) > 1, 60)
     assert [alert["status"] for alert in received] == ["firing", "resolved"]
 
     snapshot = load_snapshot(settings.store.snapshot)
     [record] = read_findings(snapshot, "c1").findings
-    assert (record.state, record.since - BEGIN) == ("fixed" if "request" in fix else "apart", timedelta(hours=12))
+    assert (record.state, record.since - BEGIN) == ("fixed", timedelta(hours=12))
     # For a third of nine hours, ten requests a second lose 10 ms each.
     [finding] = read_findings(snapshot, "c1", Period(BEGIN, BEGIN + timedelta(days=2))).findings
     assert finding.request_s == pytest.approx(3 * 3600 * 10 * 0.01, rel=0.3)

@@ -51,33 +51,6 @@ def changed(rows, **values):
     return [row | values for row in rows]
 
 
-def with_duration(rows, ms):
-    return [row | {"end": row["start"] + ms, "duration_ms": ms} for row in rows]
-
-
-def always_overlapping():
-    """Build a history on one node in which a runs only while b runs."""
-    a = busy("a", nodes=1)
-    length = 2000 * np.random.default_rng(3).lognormal(1.0, 0.2, len(a))
-    b = [
-        row | {"activation_id": f"b{i}", "function": "guest/b", "start": row["start"] - 100, "duration_ms": int(ms)}
-        for i, (row, ms) in enumerate(zip(a, length, strict=True))
-    ]
-    return a + [row | {"end": row["start"] + row["duration_ms"]} for row in b]
-
-
-def identical():
-    """Build a history in which b and c always run at the same times, together with a."""
-    b = busy("b")
-    copies = [row | {"activation_id": f"c{i}", "function": "guest/c"} for i, row in enumerate(b)]
-    return busy("a") + b + copies
-
-
-def mostly_once():
-    often = [row for f in range(12) for row in runs(f"f{f:02}", 120, hours=1.0)]
-    return often + [row for f in range(108) for row in runs(f"once{f:03}", 1, hours=1.0)]
-
-
 def cycle():
     """Build a history in which a and b are each other's parent, and every activation of c triggers the next."""
     rows = []
@@ -86,19 +59,9 @@ def cycle():
     return rows
 
 
-#: Each history, and the victims for which it supports no estimate.
+#: Each history, and the victims for which it supports no estimate. ``test_degenerate_histories.py`` has more.
 HISTORIES = {
-    "one function": (busy("a"), set()),
     "two functions that never meet": (busy("a", nodes=1) + changed(busy("b", nodes=1), node="n1"), set()),
-    "one node": (busy("a", "b", "c", nodes=1), set()),
-    "no run alone": (always_overlapping(), set()),
-    "all cold": (changed(busy("a", "b", "c"), init_ms=200), set()),
-    "one always fails": (busy("a", "b") + changed(busy("c"), status_code=1), {"c"}),
-    "constant duration": (busy("a", "b") + with_duration(busy("c"), 700), {"c"}),
-    "0 ms": (busy("a", "b") + with_duration(busy("c"), 0), {"c"}),
-    "negative waits": (changed(busy("a", "b"), wait_ms=-5), set()),
-    "identical functions": (identical(), set()),
-    "most ran once": (mostly_once(), {f"once{f:03}" for f in range(108)}),
     "three activations": (busy("a", "b") + busy("c", n=3), {"c"}),
     "a cycle in a workflow": (cycle(), set()),
     "nothing": ([], set()),
@@ -162,11 +125,10 @@ def test_no_unsupported_estimate_is_reported(colocate, tmp_path, name):
         assert outcome in (("neutral", False), ("unknown", True))
 
 
-@pytest.mark.parametrize("value", ["nan", "inf"])
-def test_training_works_after_invalid_profiles_are_rejected(colocate, tmp_path, value):
+def test_training_works_after_invalid_profiles_are_rejected(colocate, tmp_path):
     colocate("import", "activations", write_csv(tmp_path, busy("a", "b", n=300)), "--cluster", "c1")
     profiles = tmp_path / "profiles.csv"
-    profiles.write_text(f"function,node_type,cpu_cores\nguest/a,,{value}\nguest/b,,0.5\n", encoding="utf-8")
+    profiles.write_text("function,node_type,cpu_cores\nguest/a,,nan\nguest/b,,0.5\n", encoding="utf-8")
     code, _, error = colocate("import", "profiles", str(profiles), "--cluster", "c1")
     assert (code, error.count("\n")) == (2, 1)
     assert "cpu_cores" in error

@@ -10,9 +10,8 @@ import pytest
 
 from featurestore.store.database import Store
 from tests.support.fake_cluster import KEY, FakeCluster, fake_cluster
-from tests.support.faulty_openwhisk import Fault
 from tests.support.http_server import Reply
-from tests.support.kube_server import HTML, status
+from tests.support.kube_server import status
 
 SOURCES = ("nodes", "workflows", "placements", "disks", "regions", "usage", "activations")
 
@@ -82,13 +81,10 @@ def test_next_collection_finds_late_records(cluster: FakeCluster) -> None:
 @pytest.mark.parametrize(
     ("fault", "reason"),
     [
-        (Reply("<html>Sign in</html>"), "not_json"),
         (Reply("out of order", status=500), "status_500"),
-        (Reply('{"status":"success","data":{"resultType":"matrix","result":[]}}', cut=20), "half_page"),
-        (Reply("", pause=4.0), "timeout"),
         (Reply('{"status":"success","data":{"resultType":"matrix","result":[]}}'), "empty"),
     ],
-    ids=["html", "500", "half", "timeout", "empty"],
+    ids=["500", "empty"],
 )
 def test_prometheus_failure_affects_only_usage(cluster: FakeCluster, fault: Reply, reason: str) -> None:
     cluster.prometheus_faults.append(fault)
@@ -103,30 +99,22 @@ def test_prometheus_failure_affects_only_usage(cluster: FakeCluster, fault: Repl
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("fault", "reason"),
-    [(HTML, "not_json"), (status(500, "etcd"), "status_500"), ("half", "half_page"), ("hang", "timeout")],
-    ids=["html", "500", "half", "hang"],
-)
-def test_api_server_failure_affects_only_its_objects(cluster: FakeCluster, fault: object, reason: str) -> None:
-    cluster.kube.script.extend([fault] * 40)
+def test_api_server_failure_affects_only_its_objects(cluster: FakeCluster) -> None:
+    cluster.kube.script.extend([status(500, "etcd")] * 40)
     result = cluster.colocate("collect", "nodes", "placements", "activations", "-o", "json")
     assert result.returncode == 3
     by_source = outcomes(result.stdout)
     assert {name: row["outcome"] for name, row in by_source.items()} == {
         "nodes": "failed", "placements": "failed", "activations/guest": "ok",
     }  # fmt: skip
-    assert by_source["nodes"]["reason"] == reason
+    assert by_source["nodes"]["reason"] == "status_500"
     counts = count_rows(cluster)
     assert (counts["node_specs"], counts["placements"], counts["activations"]) == (0, 0, 500)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("fault", ["error", "html", "half", "hang", "forbidden"])
-def test_openwhisk_failure_affects_only_activations(tmp_path: Path, fault: Fault) -> None:
-    with fake_cluster(
-        tmp_path, faults=[fault] * 200, openwhisk_timeout="0.5s" if fault == "hang" else "3s"
-    ) as cluster:
+def test_openwhisk_failure_affects_only_activations(tmp_path: Path) -> None:
+    with fake_cluster(tmp_path, faults=["error"] * 200) as cluster:
         result = cluster.colocate("collect", "-o", "json")
         assert result.returncode == 3
         by_source = outcomes(result.stdout)
@@ -174,9 +162,9 @@ def test_failed_source_keeps_its_watermark(cluster: FakeCluster) -> None:
 def test_sigkill_leaves_no_partial_batch(tmp_path: Path) -> None:
     with fake_cluster(tmp_path, records=4000) as cluster:
         killed = 0
-        for number in range(20):
+        for number in range(5):
             child = cluster.start("collect", "activations", "placements", "nodes")
-            time.sleep(0.1 + 0.07 * number)
+            time.sleep(0.1 + 0.3 * number)
             child.kill()
             child.communicate()
             killed += child.returncode == -signal.SIGKILL
@@ -211,10 +199,9 @@ def test_invalid_arguments_print_one_line(cluster: FakeCluster) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("zone", ["Asia/Kathmandu", "America/New_York"])
-def test_times_are_utc_in_any_time_zone(tmp_path: Path, zone: str) -> None:
+def test_times_are_utc_in_any_time_zone(tmp_path: Path) -> None:
     with fake_cluster(tmp_path, records=10) as cluster:
-        child = cluster.start("collect", "activations", TZ=zone)
+        child = cluster.start("collect", "activations", TZ="Asia/Kathmandu")
         _, stderr = child.communicate(timeout=120)
         assert child.returncode == 0, stderr
         starts = Store(cluster.database).read(

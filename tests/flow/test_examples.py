@@ -35,6 +35,8 @@ EXPECTED = {
 ONLINE = re.compile(r"colocate (-v )?(scan|collect|doctor|serve|streams(?!.*--nodes))|--serve|://")
 #: All commands of this page follow a collection. ``test_documented_commands.py`` runs them against a fake cluster.
 ONLINE_PAGE = "connect-a-cluster.md"
+#: Several examples and the tutorial start with this expensive command. It runs once, and they copy its result.
+DEMO = "colocate demo --directory"
 
 
 def list_offline_commands(page: Path) -> list[str]:
@@ -59,31 +61,36 @@ def test_every_example_is_listed_and_the_demo_has_the_same_files() -> None:
         assert file.read_text() == (EXAMPLES / file.relative_to(example_inputs.DIRECTORY)).read_text()
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("name", EXPECTED)
-def test_example_shows_its_result_and_leaves_nothing_behind(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        monkeypatch.setenv("PORT", str(listener.getsockname()[1]))
-    files = set(EXAMPLES.rglob("*"))
-    result = subprocess.run([f"examples/{name}/run.sh"], cwd=ROOT, capture_output=True, text=True, timeout=600)
-    assert result.returncode == 0, result.stderr
-    assert re.search(EXPECTED[name], result.stdout), result.stdout
-    assert set(EXAMPLES.rglob("*")) == files
-
-
 @pytest.fixture(scope="module")
 def checkout(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The files that the pages use. At the top is the reader's own store, with a trained cluster ``edge``."""
+    """The files that the examples and pages use, and the reader's own store, with a trained cluster ``edge``."""
     home = tmp_path_factory.mktemp("checkout")
     for folder in ("examples", "deploy/samples"):
         shutil.copytree(ROOT / folder, home / folder)
     shutil.copy(EXAMPLES / "affinity/deployment.yaml", home)
+    setup = home / "examples/setup.sh"
+    setup.write_text(setup.read_text().replace(f'{DEMO} "$work"', f'cp -R {home}/demo/. "$work"'))
     with pytest.MonkeyPatch.context() as patch:
         patch.chdir(home)
+        assert main([*DEMO.split()[1:], "demo"]) == 0
         assert main(["import", "windows", "examples/findings/windows.csv", "--cluster", "edge"]) == 0
         assert main(["import", "nodes", "examples/imports/nodes.yaml", "--cluster", "edge"]) == 0
         assert main(["learn"]) == 0
     return home
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", EXPECTED)
+def test_example_shows_its_result_and_leaves_nothing_behind(
+    name: str, checkout: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        monkeypatch.setenv("PORT", str(listener.getsockname()[1]))
+    files = set(checkout.rglob("*"))
+    result = subprocess.run([f"examples/{name}/run.sh"], cwd=checkout, capture_output=True, text=True, timeout=600)
+    assert result.returncode == 0, result.stderr
+    assert re.search(EXPECTED[name], result.stdout), result.stdout
+    assert set(checkout.rglob("*")) == files
 
 
 @pytest.mark.slow
@@ -93,6 +100,8 @@ def test_offline_commands_succeed_in_their_order(
 ) -> None:
     monkeypatch.chdir(shutil.copytree(checkout, tmp_path / "checkout"))
     for line in list_offline_commands(page):
+        if line == f"{DEMO} demo":
+            continue
         program, *arguments = shlex.split(line, comments=True)
         if program == "cd":
             monkeypatch.chdir(*arguments)

@@ -153,38 +153,29 @@ def test_a_lost_cache_during_a_burst_does_not_undo_a_cpu_fix(tmp_path: Path) -> 
     assert read_states(scan_cluster(cluster, tmp_path)) == {COMPUTE: "fixed", Key(WEB, CART, "memory"): "active"}
 
 
-class TestTwoKillsAtConstantLatency:
-    @pytest.fixture
-    def product(self, tmp_path: Path) -> Iterator[Product]:
-        cluster = SketchedCluster(6)
-        cluster.kill(HOG, WEB, 2 * HOUR)
-        cluster.kill(HOG, WEB, 330 * MINUTE)
-        with connect(tmp_path, cluster.export()) as product:
-            product.collect(6 * HOUR)
-            product.learn(6 * HOUR)
-            yield product
-
-    def test_are_no_slowdown(self, product: Product) -> None:
-        assert product.query("FROM pairs WHERE verdict = 'found' AND signal = 'latency' AND slowdown != 0") == []
-        [finding] = product.read_findings()["findings"]
-        assert (finding["slowdown"], finding["low"], finding["high"]) == (None, None, None)
-
-    def test_are_one_finding_in_each_format(self, product: Product) -> None:
-        [finding] = product.read_findings()["findings"]
-        expected = {"id": finding["id"], "victim": WEB, "aggressor": HOG, "resource": "memory", "state": "active"}
+def test_two_kills_at_constant_latency_are_no_slowdown_and_one_finding_in_each_format(tmp_path: Path) -> None:
+    cluster = SketchedCluster(6)
+    cluster.kill(HOG, WEB, 2 * HOUR)
+    cluster.kill(HOG, WEB, 330 * MINUTE)
+    with connect(tmp_path, cluster.export()) as product:
+        product.collect(6 * HOUR)
+        product.learn(6 * HOUR)
         lines = product.scan(0, 6 * HOUR, output="csv").stdout.splitlines()
-        for rows in (csv.DictReader(lines), product.query("FROM findings")):
-            assert [{column: row[column] for column in expected} for row in rows] == [expected]
-        assert product.count_exported_states() == Counter(active=1)
+    assert product.query("FROM pairs WHERE verdict = 'found' AND signal = 'latency' AND slowdown != 0") == []
+    [finding] = product.read_findings()["findings"]
+    assert (finding["slowdown"], finding["low"], finding["high"]) == (None, None, None)
+    expected = {"id": finding["id"], "victim": WEB, "aggressor": HOG, "resource": "memory", "state": "active"}
+    for rows in (csv.DictReader(lines), product.query("FROM findings")):
+        assert [{column: row[column] for column in expected} for row in rows] == [expected]
+    assert product.count_exported_states() == Counter(active=1)
 
 
-@pytest.mark.parametrize("has_sidecar", [False, True])
-def test_a_lost_cache_has_a_culprit_even_if_a_sidecar_has_a_limit(tmp_path: Path, has_sidecar: bool) -> None:
+def test_a_lost_cache_has_a_culprit_even_if_a_sidecar_has_a_limit(tmp_path: Path) -> None:
     cluster = SketchedCluster(4)
     cluster.take_cache(HOG, [WEB], slice(3 * HOUR, 200 * MINUTE))
     series = cluster.export()
     for name, labels, times, values in list(series):
-        if has_sidecar and labels.get("pod", "").startswith("web-"):
+        if labels.get("pod", "").startswith("web-"):
             proxy = labels | {"container": "proxy"}
             if name in ("container_memory_working_set_bytes", "container_memory_rss"):
                 series.append((name, proxy, times, np.full_like(values, 2**24)))

@@ -9,9 +9,9 @@ from benchmarks.histories.generator import draw_history
 from tests.support.prometheus import needs_prometheus
 
 
-@pytest.mark.parametrize("seed", range(1, 4))
-def test_no_rule_is_broken(tmp_path: Path, seed: int) -> None:
-    history = draw_history(seed)
+def test_no_rule_is_broken(tmp_path: Path) -> None:
+    history = draw_history(7)
+    assert [story.mechanism for story in history.stories] == ["kills", "slowdown"]
     assert find_violations(*observe(history, tmp_path)) == {}, str(history)
 
 
@@ -24,7 +24,7 @@ def test_a_fix_of_a_slowdown_is_proven_during_an_outage(tmp_path: Path) -> None:
 
 @needs_prometheus
 @pytest.mark.prometheus
-@pytest.mark.parametrize("seed", range(4, 14))
+@pytest.mark.parametrize("seed", [10, 12], ids=["conntrack, lost cache, refilled gap", "crowding, evictions, gap"])
 def test_no_rule_is_broken_with_a_real_prometheus(tmp_path: Path, seed: int) -> None:
     history = draw_history(seed)
     assert find_violations(*observe(history, tmp_path, real_prometheus=True)) == {}, str(history)

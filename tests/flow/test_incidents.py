@@ -71,7 +71,7 @@ def without_cluster(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("options", [{}, {"workload": "shop/web"}])
 def test_a_few_minutes_show_the_whole_leak_and_only_the_genuine_one(url: str, tmp_path: Path, options: dict) -> None:
-    for end in (120, 120, 900):  # The later scans use the cache.
+    for end in (120, 900):  # The second scan uses the cache.
         result = scan(url, since=after_kill(-180), until=after_kill(end), cache_directory=tmp_path, **options)
         assert result.incidents[["node", "culprits", "victims"]].to_numpy().tolist() == [["n1", [LEAK], [WEB]]]
         document = result.to_dict()

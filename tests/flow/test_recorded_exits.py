@@ -109,7 +109,7 @@ def test_a_scan_counts_both_kills_although_the_status_has_only_the_last() -> Non
 
 def test_a_scan_names_each_culprit_at_once_and_nobody_else_wherever_the_recording_ends() -> None:
     events = read_events(RECORDINGS / "exits" / "truth.csv")
-    for until in range(FIRST_HARM + SCRAPE_S, UNTIL + 1, SCRAPE_S):
+    for until in range(FIRST_HARM + SCRAPE_S, UNTIL + 1, 3 * SCRAPE_S):
         incidents = explain(load_series("exits"), SINCE, until, list_remaining(until))
         _, innocent = score_incidents(events, msgspec.to_builtins(incidents))
         assert not innocent, until

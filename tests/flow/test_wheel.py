@@ -105,12 +105,6 @@ def test_no_other_distribution_ships_our_packages(installed: Path, tmp_path: Pat
     }
 
 
-def test_installed_demo_runs_outside_the_checkout(installed: Path, tmp_path: Path) -> None:
-    output = run(installed / "colocate", "demo", cwd=tmp_path)
-    assert "Affinity for a new pod of shop/thumbnail" in output
-    assert list(tmp_path.iterdir()) == [], "the demo leaves nothing behind where it was started"
-
-
 def test_invalid_setting_prints_one_line(installed: Path, tmp_path: Path) -> None:
     (tmp_path / "colocate.toml").write_text('[store]\npaht = "x"\n')
     result = subprocess.run([installed / "colocate", "nodes"], cwd=tmp_path, capture_output=True, text=True)

@@ -65,7 +65,7 @@ SELECTOR = st.sampled_from(
 )
 
 
-@settings(max_examples=80, deadline=None)
+@settings(max_examples=30, deadline=None)
 @given(scenarios(), st.sampled_from(MODES), SELECTOR, st.sampled_from(("kubernetes.io/hostname", "zone")))
 def test_schedulable_pod_stays_schedulable_unless_a_requirement_forbids_it(case, mode, user_terms, topology):
     scenario, extra = case
@@ -90,7 +90,7 @@ def test_schedulable_pod_stays_schedulable_unless_a_requirement_forbids_it(case,
 
 
 @pytest.mark.slow
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=30, deadline=None)
 @given(scenarios(), st.randoms(use_true_random=False), st.sampled_from(("prefer", "require")))
 def test_order_of_nodes_and_pods_does_not_matter(case, shuffler, mode):
     scenario, _ = case

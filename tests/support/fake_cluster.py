@@ -161,7 +161,6 @@ def fake_cluster(
     nodes: int = 2,
     extra: str = "",
     faults: Sequence[Fault] = (),
-    openwhisk_timeout: str = "3s",
 ) -> Iterator[FakeCluster]:
     """Run a cluster with one pod per action and node, and `records` activations in the last half hour.
 
@@ -202,7 +201,7 @@ url = "{prometheus}"
 timeout = "3s"
 [clusters.openwhisk]
 url = "{whisk.url}"
-timeout = "{openwhisk_timeout}"
+timeout = "3s"
 [[clusters.openwhisk.namespaces]]
 name = "guest"
 key = "{KEY}"

@@ -7,8 +7,6 @@ A scenario has ``nodes``, ``pods`` and ``steps``, and optionally ``series``, ``w
 import json
 import os
 import re
-import subprocess
-import sys
 import threading
 import time
 from datetime import UTC, datetime, timedelta
@@ -19,6 +17,8 @@ from urllib.parse import parse_qsl, urlsplit
 
 import requests
 
+from tests.support.forked import ForkedCommand
+
 
 class Replay(NamedTuple):
     exit_codes: list[int]
@@ -28,7 +28,8 @@ class Replay(NamedTuple):
 
 def replay_scenario(scenario: dict, directory: Path, prometheus_url: str = "") -> Replay:
     """Run the steps in a directory, which then holds the store."""
-    runs = []
+    exit_codes = []
+    stderr = ""
     with ThreadingHTTPServer(("127.0.0.1", 0), _Handler) as server:
         server.scenario = scenario
         server.prometheus_url = prometheus_url
@@ -40,12 +41,12 @@ def replay_scenario(scenario: dict, directory: Path, prometheus_url: str = "") -
                     scenario.update(step)
                     continue
                 _configure(scenario, directory, f"http://127.0.0.1:{server.server_port}")
-                command = [sys.executable, "-m", "colocation_advisor.cli", *step["run"].split()]
-                environment = os.environ | scenario.get("env", {})
-                runs.append(subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True))
+                command = ForkedCommand(directory, step["run"].split(), os.environ | scenario.get("env", {}))
+                stderr += command.communicate()[1]
+                exit_codes.append(command.returncode)
         finally:
             server.shutdown()
-    return Replay([run.returncode for run in runs], "".join(run.stderr for run in runs), list(server.first_refusal))
+    return Replay(exit_codes, stderr, list(server.first_refusal))
 
 
 def _configure(scenario: dict, directory: Path, url: str) -> None:

@@ -35,8 +35,7 @@ COMPARISONS = ("changes", "levels", "pods")
 
 def read_resources(evidence: pd.DataFrame, name: str) -> Floats:
     """Return the three columns of one value, shape (n, 3)."""
-    columns = [f"{name}_{resource}" for resource in RESOURCES]
-    return evidence[columns].to_numpy(np.float64)
+    return np.column_stack([evidence[f"{name}_{resource}"].to_numpy(np.float64) for resource in RESOURCES])
 
 
 def read_comparison(evidence: pd.DataFrame, name: str) -> NormalEvidence:

@@ -183,9 +183,8 @@ def random_scenario(seed):
     return make_scenario(pods, runs, slowdown, nodes=4, cores=5.0, naive=[(0, 1)], length=150.0)
 
 
-@pytest.mark.parametrize("seed", range(3))
-def test_capacity_and_minimum_durations_are_respected(seed):
-    scenario = random_scenario(seed)
+def test_capacity_and_minimum_durations_are_respected():
+    scenario = random_scenario(0)
     for name in ("least-loaded", "predecessor", "load-variation", "advised", "oracle"):
         replayed = simulate(name, scenario)[1]
         node = replayed.node

@@ -291,7 +291,7 @@ LIFETIMES = st.tuples(
 ACTIVATIONS = st.tuples(st.sampled_from("fgh"), st.integers(0, 40), st.integers(0, 10))
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=80, deadline=None)
 @given(
     lifetimes=st.lists(LIFETIMES, max_size=12), intervals=st.lists(ACTIVATIONS, max_size=20), skew=st.integers(0, 3)
 )

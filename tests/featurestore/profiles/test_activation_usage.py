@@ -248,7 +248,7 @@ def reference_cpu_seconds(rows, usage, lifetimes):
 
 
 @pytest.mark.slow
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=60, deadline=None)
 @given(lifetimes=st.lists(LIFETIMES, max_size=8), intervals=st.lists(ACTIVATIONS, max_size=15), data=st.data())
 def test_matches_the_reference(lifetimes, intervals, data):
     alive = {

@@ -16,8 +16,8 @@ from tests.support.stores import NOON, OVERLAP, minutes, put, put_pages, record,
 
 pytestmark = pytest.mark.slow
 
-#: Number of times that the ingesting process is killed.
-KILLS = 20
+#: Number of times that the ingesting process is killed. The soak test ``ingestion`` kills it more often.
+KILLS = 3
 
 
 def test_kills_cause_no_lost_duplicate_or_partial_batches(tmp_path: Path) -> None:

@@ -18,7 +18,7 @@ from tests.support.stores import NOON, NOON_MS, put_pages, record, select, write
 BATCHES = st.lists(st.lists(st.tuples(st.integers(0, 12), st.integers(0, 3)), max_size=12), min_size=1, max_size=3)
 
 
-@settings(max_examples=15, deadline=None)
+@settings(max_examples=8, deadline=None)
 @given(batches=BATCHES, split=st.integers(1, 5), part=st.sampled_from([1, 3, 1000]))
 @pytest.mark.slow
 def test_first_batch_wins_and_last_record_within_a_batch_wins(

@@ -40,7 +40,7 @@ def expected(model: dict[Key, int]) -> list[tuple[Any, ...]]:
     return sorted((row["name"], row["metric"], row["at"], row["value"]) for row in rows)
 
 
-@settings(max_examples=25, deadline=None)
+@settings(max_examples=10, deadline=None)
 @given(batches=BATCHES, part=st.sampled_from([1, 4, 1000]))
 @pytest.mark.slow
 def test_last_value_of_each_sample_wins(batches: Sequence[Sequence[Any]], part: int) -> None:

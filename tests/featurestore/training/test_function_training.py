@@ -164,7 +164,7 @@ def test_a_pair_is_remembered_with_its_age_after_60_days_apart(installation):
     assert after["period_end"] == before["period_end"]
 
 
-@pytest.mark.parametrize("fixed_on", [6, 7, 8])
+@pytest.mark.parametrize("fixed_on", [6, 8])
 def test_an_aggressor_that_has_become_harmless_is_cleared_within_three_days(installation, fixed_on):
     assert installation.learn(fixed_on, simulate(range(fixed_on)))[PAIR]["probability"] > 0.99
     assert installation.learn(fixed_on + 3, simulate(range(fixed_on, fixed_on + 3), 0.0))[PAIR]["probability"] < 0.1

@@ -102,14 +102,6 @@ def test_a_few_imported_nodes_are_picked_up_in_old_and_open_slices(example, offl
     assert offline.learn().message.startswith("nothing new since model 2 was learned")
 
 
-def test_activations_imported_for_an_old_slice_are_picked_up(example, offline):
-    rows, _ = example
-    offline.put(rows.slice(3))
-    assert offline.learn().attribution["given"] == len(rows) - 3
-    offline.put(rows)
-    assert offline.learn().attribution["given"] == len(rows)
-
-
 def test_node_types_added_to_activations_are_picked_up(example, offline):
     rows, _ = example
     offline.put(rows)

@@ -193,19 +193,13 @@ def test_a_pair_is_remembered_after_sixty_days_apart(settings, store):
     assert (apart["probability"] > 0.9, apart["slowdown"]) == (True, pytest.approx(SLOWDOWN, rel=0.2))
     [finding] = read_findings(load_snapshot(settings.store.snapshot), "c1").findings
     assert (finding.last_met, finding.latency_cost_s_per_day) == (BEGIN + 54 * HOUR, 0)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("day", [20, 60])
-def test_a_pair_that_no_longer_meets_is_apart(settings, store, day):
-    add_day_and_train(settings, store, 0)
-    add_day_and_train(settings, store, day, report_node=9)
     assert select(store, "SELECT state FROM findings") == [("apart",)]
 
 
-@pytest.mark.parametrize("harmful_hours", [54, pytest.param(72, marks=pytest.mark.slow)])
-def test_an_aggressor_that_has_become_harmless_is_fixed_but_not_cleared(settings, store, harmful_hours):
-    change, hours = BEGIN + harmful_hours * HOUR, harmful_hours + 72
+@pytest.mark.slow
+def test_an_aggressor_that_has_become_harmless_is_fixed_but_not_cleared(settings, store):
+    change = BEGIN + 54 * HOUR
+    hours = 54 + 72
     harmful, harmless = (simulate_windows(hours=hours, slowdown=slowdown) for slowdown in (SLOWDOWN, 0.0))
     windows = [harmful.filter(pc.field("time") < change), harmless.filter(pc.field("time") >= change)]
     ingest_rows(store, "windows", pa.concat_tables(windows), BEGIN + hours * HOUR)

@@ -65,16 +65,15 @@ def test_reports_each_rejected_record(store, tmp_path):
 
 
 @pytest.mark.parametrize("invalid", ["\x1b[31m", "\x07", "\x7f", "\x9b1m", "a\nb", "\x00"])
-@pytest.mark.parametrize("field", ["name", "node", "pod", "node_type"])
 @pytest.mark.slow
-def test_rejects_records_with_control_characters(store, tmp_path, field, invalid):
+def test_rejects_records_with_control_characters(store, tmp_path, invalid):
     record = {"activationId": "a", "namespace": "ns", "name": "f\u00e9", "start": START, "end": START + 5}
-    bad = record | {"activationId": "b", field: f"x{invalid}y"}
+    bad = [record | {"activationId": field, field: f"x{invalid}y"} for field in ("name", "node", "pod", "node_type")]
     path = tmp_path / "a.json"
-    path.write_text(json.dumps([record, bad]))
+    path.write_text(json.dumps([record, *bad]))
     outcome = importing.import_files(Settings(), "activations", [path], cluster="c1", now=lambda: NOW, store=store)
-    assert (outcome.rows, outcome.refused) == (1, 1)
-    assert [rejection.why for rejection in outcome.refusals] == ["a name contains control characters"]
+    assert (outcome.rows, outcome.refused) == (1, 4)
+    assert {rejection.why for rejection in outcome.refusals} == {"a name contains control characters"}
 
 
 @pytest.mark.parametrize(

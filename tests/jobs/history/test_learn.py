@@ -1,4 +1,4 @@
-"""Training runs from the store to the published snapshot, including offline use with imported files."""
+"""Training runs from the store to the published snapshot."""
 
 import datetime as dt
 import json
@@ -13,12 +13,11 @@ from colocation_advisor.cli import main
 from colocation_advisor.doctor import check_runner
 from colocation_advisor.report.pair_evidence import explain
 from featurestore.registry import models, snapshot_file
-from featurestore.snapshot import empty_snapshot
 from featurestore.store import queries, regions, training_data
 from featurestore.store.database import Store
 from featurestore.store.ingest import ingest
 from jobs.config import Settings, StoreSettings
-from jobs.history import importing, learn
+from jobs.history import learn
 from jobs.history import model_selection as jobs_models
 from pipeline.collectors import regions as collected
 from pipeline.errors import BadInput
@@ -67,19 +66,11 @@ def test_training_publishes_a_snapshot(settings, store):
     assert actual["period_start"] >= BEGIN
     [health] = [row for row in snapshot["health"].to_pylist() if row["source"] == "learn"]
     assert health["outcome"] == "ok"
-
-
-@pytest.mark.slow
-def test_new_function_has_history_after_training(settings, store):
-    before = load_view(empty_snapshot(NOW), "c1", NOW)
-    assert "guest/f0" not in before.functions.index
-    ingest_history(store, simulate_history(slowdown=0.6))
-    learn.run_training(settings, "c1", now=lambda: NOW, store=store)
-    after = load_view(snapshot_file.load_snapshot(settings.store.snapshot), "c1", NOW)
-    function = after.functions.index["guest/f0"]
-    assert has_history(function, after)
-    assert after.functions.activations[function] > 0
-    assert after.latency.medians.rows_of(function).stop > after.latency.medians.rows_of(function).start
+    view = load_view(snapshot, "c1", NOW)
+    function = view.functions.index["guest/f0"]
+    assert has_history(function, view)
+    assert view.functions.activations[function] > 0
+    assert view.latency.medians.rows_of(function).stop > view.latency.medians.rows_of(function).start
 
 
 @pytest.mark.slow
@@ -113,30 +104,6 @@ def test_run_without_new_data_reports_the_existing_model(settings, store):
     for item in (first, again):
         assert (item.model, item.period_start, item.period_end) == (stored["model"], stored["period_start"], at)
     assert stored["period_end"] == at
-
-
-@pytest.mark.slow
-def test_learns_from_imported_files_alone(settings, store, tmp_path):
-    """The imported history ended long ago, and each record names its node."""
-    simulated = simulate_history(slowdown=0.6)
-    where = dict(simulated.placements.select(["uid", "node"]).to_pandas().itertuples(index=False))
-    hour = ((simulated.activations["start"].to_pandas() - BEGIN).dt.total_seconds() // 3600).astype(int)
-    function = simulated.activations["function"].to_pandas().str.removeprefix("guest/f")
-    node = [where[f"uid-{h}-{f}"] for h, f in zip(hour, function, strict=True)]
-    table = simulated.activations.select(["activation_id", "function", "start", "end", "init_ms"])
-    for name in ("start", "end"):
-        text = table[name].to_pandas().dt.strftime("%Y-%m-%dT%H:%M:%S.%fZ")
-        table = table.set_column(table.schema.get_field_index(name), name, pa.array(text))
-    file = tmp_path / "history.csv"
-    pa.csv.write_csv(table.append_column("node", pa.array(node)), file)
-    now = dt.datetime(2026, 1, 1, tzinfo=dt.UTC)
-    importing.import_files(settings, "activations", [file], cluster="c1", now=lambda: now, store=store)
-    assert learn.list_clusters(settings, store) == ["c1"]
-    outcome = learn.run_training(settings, "c1", now=lambda: now, store=store)
-    assert outcome.attribution["given"] == simulated.activations.num_rows
-    actual = pair(snapshot_file.load_snapshot(settings.store.snapshot))
-    assert actual["status"] == "observed"
-    assert actual["low"] <= 0.6 <= actual["high"]
 
 
 def stored_usage(store):

@@ -1,5 +1,6 @@
 """Tests of ``colocate store purge``."""
 
+import shutil
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -18,15 +19,21 @@ pytestmark = pytest.mark.slow
 NOW = datetime(2024, 5, 4, tzinfo=UTC)
 
 
-@pytest.fixture
-def settings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Settings:
-    monkeypatch.chdir(tmp_path)
-    defaults = Settings()
-    store = Store(defaults.store.path)
+@pytest.fixture(scope="module")
+def trained(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A directory with a store of two trained clusters."""
+    directory = tmp_path_factory.mktemp("trained")
+    settings = Settings(store={"path": directory / "colocation.duckdb"})
     for cluster in ("edge", "trial"):
-        ingest_history(store, simulate_history(hours=24, an_hour=8), cluster)
-        learn.run_training(defaults, cluster, now=lambda: NOW)
-    return defaults
+        ingest_history(Store(settings.store.path), simulate_history(hours=24, an_hour=8), cluster)
+        learn.run_training(settings, cluster, now=lambda: NOW)
+    return directory
+
+
+@pytest.fixture
+def settings(trained: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Settings:
+    monkeypatch.chdir(shutil.copytree(trained, tmp_path / "copy"))
+    return Settings()
 
 
 def rows(settings: Settings, cluster: str) -> dict[str, int]:

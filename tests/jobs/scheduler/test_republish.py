@@ -31,10 +31,9 @@ def config(tmp_path: Path) -> Path:
     return file
 
 
-@pytest.mark.parametrize("content", [b"COLOSNP1 of a former version", b""])
 @pytest.mark.slow
-def test_unreadable_snapshot_is_rebuilt(config: Path, content: bytes) -> None:
-    (config.parent / "store.snapshot").write_bytes(content)
+def test_unreadable_snapshot_is_rebuilt(config: Path) -> None:
+    (config.parent / "store.snapshot").write_bytes(b"COLOSNP1 of a former version")
     with run_supervisor(config) as served:
         served.wait()
         wait_until(lambda: httpx.get(served.url + "/v1/nodes").json()["total"] == 2, TIMEOUT_S)

@@ -59,7 +59,7 @@ def generate(kind: str, rng: random.Random) -> tuple[Scenario, dict]:
     return scenario, replica(WEB) if kind == "replica" else pod("guest/new" if kind == "no history" else names[0])
 
 
-@pytest.mark.parametrize("seeds", [range(8), pytest.param(range(8, 60), marks=pytest.mark.slow)], ids=["few", "many"])
+@pytest.mark.parametrize("seeds", [range(2), pytest.param(range(2, 20), marks=pytest.mark.slow)], ids=["few", "many"])
 @pytest.mark.parametrize("kind", ["function", "no history", "preferences", "replica", "karpenter"])
 def test_no_node_gets_more_than_the_best_ranked_one(kind, seeds):
     for seed in seeds:

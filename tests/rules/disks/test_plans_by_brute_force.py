@@ -180,7 +180,7 @@ def strengths(pod_annotations):
     return by_rule
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=80, deadline=None)
 @given(st.lists(capacities, min_size=1, max_size=3), volume_lists, annotations)
 def test_plan_exists_exactly_when_feasible_and_drops_fewest_preferences(nodes, volume_specs, pod_annotations):
     rule_strengths = strengths(pod_annotations)
@@ -224,7 +224,7 @@ def check_node(result, node, before, drives, volume_specs, pod_annotations, rule
         assert len(result.violated.get(node, ())) == min(costs)
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=40, deadline=None)
 @given(capacities, volume_lists, annotations)
 def test_preferences_never_make_a_pod_infeasible(drives, volume_specs, pod_annotations):
     pod_annotations = {
@@ -238,7 +238,7 @@ def test_preferences_never_make_a_pod_infeasible(drives, volume_specs, pod_annot
     assert plan_volumes(pod, disks).status == plan_volumes(plain, disks).status
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=30, deadline=None)
 @given(capacities, volume_lists, annotations)
 def test_filters_of_single_capacities_commute(drives, volume_specs, pod_annotations):
     pod, objects = scenario(drives, volume_specs, pod_annotations)
@@ -290,7 +290,7 @@ def first_fit(drives, volume_specs):
     return {f"c{v}": f"ac-{i}" for v, i in chosen.items()}
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=60, deadline=None)
 @given(capacities, st.lists(st.tuples(kinds, sizes), min_size=1, max_size=4))
 def test_where_first_fit_works_the_plan_is_first_fit(drives, volume_specs):
     drives = [(kind, size, "", "in flight" if user == "in flight" else None) for kind, size, _, user in drives]

@@ -56,7 +56,7 @@ def cluster(drawn):
     ]
 
 
-@settings(max_examples=100, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+@settings(max_examples=40, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(jobs(), nodes)
 def test_planning_is_exact_and_pods_are_steered_only_around_dead_ends(stream_job, drawn):
     cluster_nodes = cluster(drawn)

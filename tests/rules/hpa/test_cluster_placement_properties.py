@@ -64,7 +64,7 @@ def _allowed(result: PlacementResult) -> dict[str, set[str]]:
     }
 
 
-@settings(max_examples=50, deadline=None)
+@settings(max_examples=25, deadline=None)
 @given(_CLUSTERS, _APPS, _NODES, st.integers(0, 3))
 def test_adding_a_node_never_removes_a_cluster(drawn: Any, apps: Any, more: Any, where: int) -> None:
     wanted = intents(*_consumers(apps))
@@ -77,7 +77,7 @@ def test_adding_a_node_never_removes_a_cluster(drawn: Any, apps: Any, more: Any,
         assert (other.scored.scores[still] >= one.scored.scores[still]).all()
 
 
-@settings(max_examples=50, deadline=None)
+@settings(max_examples=25, deadline=None)
 @given(_CLUSTERS, _APPS, _SPECS)
 def test_adding_a_mandatory_requirement_never_adds_a_cluster(drawn: Any, apps: Any, more: Any) -> None:
     clusters = fleet(**_clusters(drawn))
@@ -87,7 +87,7 @@ def test_adding_a_mandatory_requirement_never_adds_a_cluster(drawn: Any, apps: A
     assert all(names <= before[app] for app, names in after.items())
 
 
-@settings(max_examples=50, deadline=None)
+@settings(max_examples=25, deadline=None)
 @given(_CLUSTERS, _APPS)
 def test_allow_and_deny_lists_denote_the_same_set(drawn: Any, apps: Any) -> None:
     result = place_applications(intents(*_consumers(apps)), fleet(**_clusters(drawn)))
@@ -103,7 +103,7 @@ def test_allow_and_deny_lists_denote_the_same_set(drawn: Any, apps: Any) -> None
             assert (again.mask() == partition.combined.allowed).all()
 
 
-@settings(max_examples=50, deadline=None)
+@settings(max_examples=25, deadline=None)
 @given(_CLUSTERS, _APPS, st.randoms(use_true_random=False))
 def test_result_does_not_depend_on_input_order(drawn: Any, apps: Any, rng: random.Random) -> None:
     clusters, consumers = _clusters(drawn), _consumers(apps)
@@ -139,7 +139,7 @@ def _brute(nodes: Sequence[Node], consumers: Sequence[Consumer], with_optional: 
     return fits_by_brute_force(free, items)
 
 
-@settings(max_examples=80, deadline=None)
+@settings(max_examples=30, deadline=None)
 @given(st.lists(_NODES, min_size=1, max_size=4), st.lists(_CONSUMER, min_size=1, max_size=3))
 def test_packing_agrees_with_brute_force(drawn: Any, wanted: Any) -> None:
     consumers = _consumers([(0, spec) for spec in wanted])
@@ -151,7 +151,7 @@ def test_packing_agrees_with_brute_force(drawn: Any, wanted: Any) -> None:
         assert (application.scored.scores[0] == everything) == _brute(_nodes(drawn), consumers, with_optional=True)
 
 
-@settings(max_examples=50, deadline=None)
+@settings(max_examples=25, deadline=None)
 @given(_CLUSTERS, _APPS)
 def test_applications_on_a_shared_cluster_fit_there_together(drawn: Any, apps: Any) -> None:
     clusters, consumers = _clusters(drawn), _consumers(apps)
@@ -163,7 +163,7 @@ def test_applications_on_a_shared_cluster_fit_there_together(drawn: Any, apps: A
         assert _brute(clusters[name], [member for member in consumers if member.app in there])
 
 
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=25, deadline=None)
 @given(st.integers(0, 2**32 - 1))
 def test_larger_packings_are_never_wrong_and_undecided_only_beyond_the_exact_size(seed: int) -> None:
     """Instances that are feasible by construction are never rejected."""

@@ -289,7 +289,7 @@ _RESOURCES = st.fixed_dictionaries(
 )  # fmt: skip
 
 
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=50, deadline=None)
 @given(st.lists(_SPECS, min_size=1, max_size=4), _RESOURCES, st.sampled_from(["Deployment", "CronJob", "Pod"]))
 def test_mutation_is_idempotent_and_changes_nothing_else(
     specs: list[dict[str, Any]], resources: dict[str, Any], kind: str

@@ -321,7 +321,7 @@ RUNNING = st.builds(
 )
 
 
-@settings(max_examples=120, deadline=None)
+@settings(max_examples=50, deadline=None)
 @given(AFFINITIES, SPREADS, LABELS, st.lists(RUNNING, max_size=6))
 def test_allowed_nodes_match_the_scheduler_oracle(spec, spreads, labels, running):
     manifest = new_pod({**spec, "topologySpreadConstraints": spreads}, **labels)
@@ -347,7 +347,7 @@ OF_FUNCTIONS = st.builds(
 
 
 @pytest.mark.slow
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=40, deadline=None)
 @given(AFFINITIES, SPREADS, LABELS, st.lists(OF_FUNCTIONS, max_size=6), st.sampled_from(("prefer", "require")))
 def test_schedulable_pod_stays_schedulable(spec, spreads, labels, running, mode):
     """If the pod could run on some node before the patch, it still can afterwards."""

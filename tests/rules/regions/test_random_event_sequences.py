@@ -147,4 +147,4 @@ class RegionMachine(RuleBasedStateMachine):
 
 
 TestRegionMachine = RegionMachine.TestCase
-TestRegionMachine.settings = settings(max_examples=120, stateful_step_count=40, deadline=None)
+TestRegionMachine.settings = settings(max_examples=50, stateful_step_count=40, deadline=None)

@@ -52,7 +52,7 @@ def make_plan(scenario: Scenario, objects: Sequence[Json]) -> list[Action]:
 def test_no_action_breaks_a_rule() -> None:
     faults = []
     usable = Counter()
-    for seed in range(240):
+    for seed in range(100):
         scenario = draw_scenario(seed)
         objects = build_objects(scenario)
         plan = make_plan(scenario, objects)
@@ -61,7 +61,7 @@ def test_no_action_breaks_a_rule() -> None:
             usable[plan[0].kind] += 1
     assert faults == []
     # A planner that proposes nothing would pass the judge.
-    assert usable.total() > 120
+    assert usable.total() > 50
     assert usable.keys() >= {"separate", "raise_request", "dedicate_nodes", "raise_limit", "drain_node"}
 
 

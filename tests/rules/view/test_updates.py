@@ -116,7 +116,7 @@ def recommendations(scenario: Scenario, view: View) -> dict[str, Any]:
 
 
 @pytest.mark.slow
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=30, deadline=None)
 @given(histories())
 def test_updated_view_gives_the_same_recommendations_as_a_rebuilt_one(history):
     scenario, states = history

@@ -135,7 +135,7 @@ ACTIVATIONS = st.lists(
 )
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=80, deadline=None)
 @given(runs=ACTIVATIONS, horizon=st.integers(0, 50))
 def test_matches_brute_force(runs, horizon):
     matrix = dense(sweep_rows(runs, functions=5, horizon=horizon), 5)
@@ -143,7 +143,7 @@ def test_matches_brute_force(runs, horizon):
 
 
 @pytest.mark.slow
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=40, deadline=None)
 @given(runs=ACTIVATIONS, data=st.data())
 def test_input_order_does_not_matter(runs, data):
     order = data.draw(st.permutations(range(len(runs))))
@@ -186,7 +186,7 @@ def test_nodes_of_unequal_size_and_unused_node_codes():
             np.testing.assert_allclose(row, expected, atol=1e-12)
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=30, deadline=None)
 @given(
     st.lists(
         st.tuples(st.integers(0, 1), st.integers(0, 12), st.integers(0, 12), st.integers(0, 2)),

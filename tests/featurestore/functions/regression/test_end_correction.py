@@ -23,9 +23,9 @@ def fit_history(seed, spread, median, aggressor_s, slowdown, count=1_500):
     return fit_victim(build_designs(series)[0])
 
 
-@pytest.mark.parametrize("slowdown", [*(pytest.param(value, marks=pytest.mark.slow) for value in (0.0, 0.5)), 1.5])
 @pytest.mark.parametrize(
-    ("spread", "median", "aggressor_s"), [(0.25, 5, 1), (0.8, 5, 1), (0.8, 1, 5), (0.8, 5, 5), (1.3, 2, 1)]
+    ("spread", "median", "aggressor_s", "slowdown"),
+    [(0.8, 5, 1, 0.0), (0.8, 5, 1, 1.5), (0.8, 1, 5, 1.5), (0.8, 5, 5, 0.5), (1.3, 2, 1, 0.5)],
 )
 @pytest.mark.slow
 def test_slowdowns_are_unbiased(spread, median, aggressor_s, slowdown):

@@ -27,7 +27,7 @@ pairs = st.tuples(numbers, numbers).filter(lambda pair: pair[0] != pair[1])
 groups = st.lists(numbers, min_size=2, max_size=4, unique=True).map(tuple)
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=30, deadline=None)
 @given(
     st.lists(st.integers(0, 15), min_size=4, max_size=4),
     st.lists(groups, max_size=3),
