@@ -3,12 +3,14 @@
 from datetime import UTC, datetime, timedelta
 
 import pyarrow.compute as pc
+import pytest
 
 from benchmarks.simulation import cluster, event_loop, histories
 
 END = datetime(2024, 6, 3, tzinfo=UTC)
 
 
+@pytest.mark.slow
 def test_days_are_consecutive_and_activation_ids_are_unique(monkeypatch):
     # For so few activations, Python is faster than compiling the kernels.
     for module in (cluster, event_loop):

@@ -53,6 +53,7 @@ def test_no_owner_wins_a_function(tmp_path: Path, owner: str) -> None:
     assert list_owners(tmp_path, [collect_pod("openwhisk", 1), *impostors]) == {"openwhisk"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("suffix", ["other-action", "guest-hello"])
 def test_no_majority_wins_a_function(tmp_path: Path, suffix: str) -> None:
     majority = [collect_pod("second", number, suffix=suffix) for number in range(4)]

@@ -1,6 +1,7 @@
 """Test the hashes of co-runner sets."""
 
 import numpy as np
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -29,6 +30,7 @@ def test_hashes_are_equal_exactly_if_the_sets_are(rows):
             assert (first_hash == second_hash) == (first_set == second_set)
 
 
+@pytest.mark.slow
 @given(ROWS)
 def test_node_hash_matches_the_hash_of_an_activation_there(rows):
     node = np.array([at for at, row in enumerate(rows) for _ in row], dtype=np.int32)

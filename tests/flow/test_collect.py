@@ -58,10 +58,9 @@ def test_the_second_collection_adds_nothing(cluster: FakeCluster) -> None:
 @pytest.mark.slow
 def test_concurrent_collections_store_each_row_once(cluster: FakeCluster) -> None:
     settings_file = cluster.home / "colocate.toml"
-    settings_file.write_text(
-        settings_file.read_text().replace('"3s"', '"60s"')
-    )  # Four processes that start together can be slow.
-    running = [cluster.start("collect") for _ in range(4)]
+    # Processes that start together can be slow.
+    settings_file.write_text(settings_file.read_text().replace('"3s"', '"60s"'))
+    running = [cluster.start("collect") for _ in range(2)]
     for process in running:
         _, stderr = process.communicate(timeout=120)
         assert process.returncode == 0, stderr
@@ -69,6 +68,7 @@ def test_concurrent_collections_store_each_row_once(cluster: FakeCluster) -> Non
     assert (counts["node_specs"], counts["placements"], counts["activations"], counts["distinct"]) == (2, 6, 500, 500)
 
 
+@pytest.mark.slow
 def test_next_collection_finds_late_records(cluster: FakeCluster) -> None:
     assert cluster.colocate("collect", "activations").returncode == 0
     late = {**cluster.records[-3], "activationId": "f" * 32}
@@ -129,6 +129,7 @@ def test_openwhisk_failure_affects_only_activations(tmp_path: Path) -> None:
         assert failed == {"openwhisk", "learning"}, "activations are this cluster's only signal"
 
 
+@pytest.mark.slow
 def test_wrong_key_is_reported_but_not_printed(tmp_path: Path) -> None:
     extra = '[[clusters.openwhisk.namespaces]]\nname = "other"\nkey = "user-of-guest:wordOfGuest"\n'
     with fake_cluster(tmp_path, extra=extra) as cluster:

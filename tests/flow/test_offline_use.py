@@ -4,6 +4,7 @@ import csv
 import io
 
 import numpy as np
+import pytest
 
 from benchmarks.simulated import function_name, write_history
 from benchmarks.simulation import cluster
@@ -12,6 +13,7 @@ from colocation_advisor.cli import main
 SETTING = cluster.ScenarioConfig(functions=10, nodes=3, activations=6_000, hosts=2, renewed=0.0, throttled=0.0)
 
 
+@pytest.mark.slow
 def test_import_learn_and_interference_find_the_true_pairs(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     scenario = cluster.draw_scenario(5, SETTING)

@@ -12,6 +12,8 @@ from tests.support import scheduler_oracle
 from tests.support.pod_validation import assert_valid_pod
 from tests.support.scenarios import Scenario, critical_action, make_workflow, node, running_pod, workflow_pod
 
+pytestmark = pytest.mark.slow
+
 FUNCTIONS = ("hello", "batch", "guest/crunch", "world")
 LABELS = st.dictionaries(st.sampled_from(("disktype", "gpu", "zone")), st.sampled_from(("ssd", "yes", "z")))
 EXTRA = st.dictionaries(st.sampled_from(("gpu", "disktype")), st.sampled_from((True, False, "ssd")), max_size=2)
@@ -89,7 +91,6 @@ def test_schedulable_pod_stays_schedulable_unless_a_requirement_forbids_it(case,
     assert again.patch == ()
 
 
-@pytest.mark.slow
 @settings(max_examples=30, deadline=None)
 @given(scenarios(), st.randoms(use_true_random=False), st.sampled_from(("prefer", "require")))
 def test_order_of_nodes_and_pods_does_not_matter(case, shuffler, mode):

@@ -8,6 +8,8 @@ from benchmarks.placement.replay.baselines import find_naive_pairs
 from benchmarks.placement.replay.events import ReplayInput, assign_round_robin
 from featurestore.functions.features.exposure import sweep_exposure
 
+pytestmark = pytest.mark.slow
+
 
 def ints(*values):
     return np.array(values, np.int64)

@@ -30,6 +30,7 @@ def activations() -> str:
     return out.getvalue()
 
 
+@pytest.mark.slow
 def test_outcomes_with_true_slowdowns(tmp_path: Path) -> None:
     config, file = tmp_path / "colocate.toml", tmp_path / "runs.csv"
     config.write_text(f"[store]\npath = '{tmp_path / 'db'}'\n")

@@ -151,6 +151,7 @@ def test_price_of_a_change_is_reported() -> None:
     assert (latency.workload, "+100 %" in latency.description) == (WEB, True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("limit", "verdict"), [(2.0, "fixed"), (1.0, "too_early")])
 def test_throttling_must_end_through_a_higher_limit(limit: float, verdict: str) -> None:
     before = assessments.measure(LIMIT, table(web(throttled_ratio=0.5 * BUSY, cpu_limit_cores=1.0)))

@@ -291,6 +291,7 @@ LIFETIMES = st.tuples(
 ACTIVATIONS = st.tuples(st.sampled_from("fgh"), st.integers(0, 40), st.integers(0, 10))
 
 
+@pytest.mark.slow
 @settings(max_examples=80, deadline=None)
 @given(
     lifetimes=st.lists(LIFETIMES, max_size=12), intervals=st.lists(ACTIVATIONS, max_size=20), skew=st.integers(0, 3)
@@ -309,6 +310,7 @@ def test_matches_brute_force(lifetimes, intervals, skew):
         assert row == expected or (row[0], expected[0]) == ("inferred", "ambiguous")
 
 
+@pytest.mark.slow
 def test_chunks_and_threads_do_not_change_the_result(monkeypatch):
     records = [("fgh"[i % 3], i * 7 % 40, i * 7 % 40 + i % 5) for i in range(50)]
     placements = make_placements(

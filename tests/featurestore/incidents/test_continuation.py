@@ -88,6 +88,7 @@ def test_an_incident_ends_with_its_harm_although_the_shortage_lasts() -> None:
     assert incident.end.timestamp() == START + 5 * 3600
 
 
+@pytest.mark.slow
 def test_a_culprit_is_not_charged_for_the_workload_that_takes_its_place() -> None:
     node = sketch("cpu")
     node.pods[1][P.CPU][4 * HOUR :] = 0.1
@@ -99,6 +100,7 @@ def test_a_culprit_is_not_charged_for_the_workload_that_takes_its_place() -> Non
     assert 5 * 4 * 3600 <= second.victims[0].failed_requests <= 5 * 5 * 3600
 
 
+@pytest.mark.slow
 def test_two_incidents_of_one_shortage_keep_their_victims_and_exits() -> None:
     node = sketch("cpu")
     node.pods[1][P.CPU][OUTAGE] = 4.5

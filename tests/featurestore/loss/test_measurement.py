@@ -58,11 +58,13 @@ def test_slowness_that_the_replicas_elsewhere_share_is_no_loss():
     assert loss["request_s"].tolist() == pytest.approx([60] * 3, rel=0.1)
 
 
+@pytest.mark.slow
 def test_a_fixed_aggressor_gets_no_part_of_another_ones_harm():
     loss = measure(web(1 + OTHER), pod("job", "a", cpu_cores=2 * OTHER), causes=[HOG, HOG._replace(aggressor="job")])
     assert loss.groupby("aggressor")["request_s"].sum().to_dict() == pytest.approx({"hog": 0, "job": 180}, rel=0.01)
 
 
+@pytest.mark.slow
 def test_the_slowdown_by_an_aggressor_that_is_never_idle_refers_to_its_rise():
     """At 40 % of its busy usage, a request takes 1.2 s. All of that usage adds 0.5 s, but only 0.3 s is observed."""
     activity = 0.4 + 0.6 * BUSY
@@ -71,6 +73,7 @@ def test_the_slowdown_by_an_aggressor_that_is_never_idle_refers_to_its_rise():
     assert loss["request_s"].tolist() == pytest.approx([60 * 0.3] * 3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("slowdown", [1.0, 0.0])
 def test_aggressors_that_are_always_busy_together_are_only_shown_harmless_together(slowdown):
     causes = [HOG, HOG._replace(aggressor="job")]
@@ -81,6 +84,7 @@ def test_aggressors_that_are_always_busy_together_are_only_shown_harmless_togeth
     assert loss["request_s"].sum() == pytest.approx(180 * slowdown, rel=0.01)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("others", "expected"), [([], np.nan), ([web(ALWAYS, "b")], 120)])
 def test_a_steady_neighbour_needs_a_replica_elsewhere(others, expected):
     loss = measure(web(2 * ALWAYS), *others, usage=2 * ALWAYS)
@@ -94,6 +98,7 @@ def test_an_hour_without_requests_loses_nothing_and_one_without_the_metric_is_un
     assert loss["is_measured"].tolist() == [True, True, False]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("cores", "expected"), [(2.2, [720, 360, 0]), (32.0, [0, 0, 0])])
 def test_a_computed_share_is_bounded_by_the_measured_waiting_and_the_nodes_load(cores, expected):
     """On average the pod waits for 20 % of the time, which is 720 s an hour."""
@@ -104,11 +109,13 @@ def test_a_computed_share_is_bounded_by_the_measured_waiting_and_the_nodes_load(
     assert loss["wait_s"].sum() == pytest.approx(0.6 * 3600)
 
 
+@pytest.mark.slow
 def test_a_limit_costs_what_the_throttled_windows_lose():
     loss = measure(web(1 + OTHER, throttled_ratio=0.3 * OTHER), causes=[KnownCause(Cause.CPU_LIMIT, "web")])
     assert loss["request_s"].tolist() == pytest.approx([60] * 3)
 
 
+@pytest.mark.slow
 def test_the_loss_to_a_pair_that_is_not_found_is_unexplained():
     loss = measure(web(1 + BUSY), web(ALWAYS, "b"), causes=[])
     assert loss.groupby("cause")["request_s"].sum().to_dict() == pytest.approx({"unexplained": 180})
@@ -150,6 +157,7 @@ def test_a_pod_that_has_latency_but_does_not_run_hides_no_loss():
     assert loss["request_s"].tolist() == pytest.approx([60] * 3)
 
 
+@pytest.mark.slow
 def test_many_small_pods_are_busy_together():
     others = [pod("hog", "a", cpu_cores=0.4 * BUSY, pod=str(number)) for number in range(19)]
     loss = measure(web(1 + BUSY), *others, usage=0.4 * BUSY)

@@ -35,6 +35,7 @@ def test_search_matches_bisect(rows, queries):
         assert positions.tolist() == [bisect(rows, query) for query in queries]
 
 
+@pytest.mark.slow
 @given(PAIRS, PAIRS)
 def test_as_of_join_finds_the_latest_row_or_else_the_earliest(rows, queries):
     def expected(group, time):

@@ -65,6 +65,7 @@ def test_thresholds_minimise_the_sum_of_squares(exponents):
     assert cost(groups) == pytest.approx(best, abs=1e-9)
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.integers(0, 3), st.floats(-5, 5)), max_size=40))
 def test_grouped_quantiles_match_numpy(rows):
     group = np.array([row[0] for row in rows], np.int64)

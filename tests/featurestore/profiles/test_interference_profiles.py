@@ -86,6 +86,7 @@ def predict(cores):
     return build(pairs, usage | {"light": {"cpu_cores": 1}, "heavy": {"cpu_cores": 2}, "blank": {}})
 
 
+@pytest.mark.slow
 def test_a_new_function_gets_the_class_of_those_with_similar_usage():
     profiles = predict(np.tile([1, 2], 10))
     assert describe_profile(profiles["heavy"]) == "noisy: predicted from functions with similar usage"
@@ -93,6 +94,7 @@ def test_a_new_function_gets_the_class_of_those_with_similar_usage():
     assert outcome(profiles["blank"]) == ("unknown", "no_usage")
 
 
+@pytest.mark.slow
 def test_nothing_is_predicted_without_skill_or_examples():
     assert outcome(predict(np.repeat([1, 2], 10))["heavy"]) == ("unknown", "no_skill")
     assert outcome(predict([1, 2])["heavy"]) == ("unknown", "too_few_examples")

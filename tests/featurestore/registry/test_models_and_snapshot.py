@@ -67,6 +67,7 @@ def names(store: Store) -> list[tuple[str, bool]]:
     return [(model.model, model.active) for model in store.read(lambda con: models.list_models(con, "east"))]
 
 
+@pytest.mark.slow
 def test_active_model_replaces_the_active_one(store: Store) -> None:
     save(store, "m1", 1)
     save(store, "m2", 2)
@@ -120,6 +121,7 @@ def test_empty_store_gives_an_empty_snapshot(store: Store, tmp_path: Path) -> No
     assert snapshot_file.load_snapshot(tmp_path / "snapshot").version == snapshot.version
 
 
+@pytest.mark.slow
 def test_damaged_header_error_names_the_file(store: Store, tmp_path: Path) -> None:
     file = tmp_path / "snapshot"
     snapshot_file.write_snapshot(store.read(lambda con: snapshot_builder.build_snapshot(con, NOON)), file)
@@ -130,6 +132,7 @@ def test_damaged_header_error_names_the_file(store: Store, tmp_path: Path) -> No
             snapshot_file.load_snapshot(file)
 
 
+@pytest.mark.slow
 def test_damaged_table_error_names_the_file(store: Store, tmp_path: Path) -> None:
     file = tmp_path / "snapshot"
     save(store, "m1", 1)
@@ -232,6 +235,7 @@ def test_snapshot_holds_the_current_state(store: Store) -> None:
     assert [(row["cluster"], row["outcome"]) for row in snapshot["health"].to_pylist()] == [("west", "failed")]
 
 
+@pytest.mark.slow
 def test_version_depends_on_time_and_content(store: Store) -> None:
     populate(store)
     first, again = (store.read(lambda con: snapshot_builder.build_snapshot(con, NOON)).version for _ in range(2))

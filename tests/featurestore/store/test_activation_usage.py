@@ -26,7 +26,8 @@ def usage_rows(*numbers: int, cpu: float = 1.0) -> pa.Table:
     return pa.Table.from_pylist([dict.fromkeys(RESOURCE_USAGE.names) | row for row in rows], schema=RESOURCE_USAGE)
 
 
-@pytest.mark.parametrize("part", [pytest.param(1, marks=pytest.mark.slow), 7, 1000])
+@pytest.mark.slow
+@pytest.mark.parametrize("part", [1, 7, 1000])
 def test_inserts_new_rows_and_replaces_changed_ones(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, part: int
 ) -> None:

@@ -77,6 +77,7 @@ def test_session_releases_file_between_calls(tmp_path: Path) -> None:
     assert read_markers(store) == ["one", "three", "two"]
 
 
+@pytest.mark.slow
 def test_failed_transaction_is_rolled_back(tmp_path: Path) -> None:
     store = Store(tmp_path / "s.duckdb")
     store.write(insert_marker("kept"))
@@ -90,6 +91,7 @@ def test_failed_transaction_is_rolled_back(tmp_path: Path) -> None:
     assert read_markers(store) == ["kept"]
 
 
+@pytest.mark.slow
 def test_sql_error_does_not_affect_next_transaction(tmp_path: Path) -> None:
     store = Store(tmp_path / "s.duckdb")
     with pytest.raises(duckdb.CatalogException):
@@ -104,6 +106,7 @@ def test_read_transaction_cannot_write(tmp_path: Path) -> None:
         store.read(insert_marker("never"))
 
 
+@pytest.mark.slow
 def test_waits_for_lock_of_another_process(tmp_path: Path) -> None:
     store = Store(tmp_path / "s.duckdb", timedelta(seconds=30))
     store.write(insert_marker("first"))
@@ -256,6 +259,7 @@ def test_full_disk_preserves_committed_data(tmp_path: Path, rows: int) -> None:
     assert read_markers(store) == ["first", "second"]
 
 
+@pytest.mark.slow
 def test_failed_state_reports_cause(tmp_path: Path) -> None:
     """The transaction commits to the write-ahead log, and the checkpoint fails when the file is closed."""
     store = Store(tmp_path / "s.duckdb")
@@ -311,6 +315,7 @@ def test_reports_unwritable_directory() -> None:
     assert "cannot be opened for writing" in error_detail(caught, path)
 
 
+@pytest.mark.slow
 def test_rejects_newer_schema(tmp_path: Path) -> None:
     store = Store(tmp_path / "s.duckdb")
     store.write(lambda con: con.execute("INSERT INTO schema_version VALUES (9001, now())"))
@@ -320,6 +325,7 @@ def test_rejects_newer_schema(tmp_path: Path) -> None:
         assert "written by a newer version (schema 9001" in error_detail(caught, store.path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("version", [1, 8])
 def test_store_of_an_earlier_build_is_rejected_and_left_unchanged(tmp_path: Path, version: int) -> None:
     store = Store(tmp_path / "s.duckdb")
@@ -342,6 +348,7 @@ def test_migration_preserves_rows(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     assert select(store, "FROM added") == []
 
 
+@pytest.mark.slow
 def test_failed_migration_is_rolled_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     store = Store(tmp_path / "s.duckdb")
     store.write(insert_marker("kept"))
@@ -374,6 +381,7 @@ def test_replays_log_of_killed_writer(tmp_path: Path) -> None:
     assert read_markers(store) == ["before", "killed"]
 
 
+@pytest.mark.slow
 def test_write_each_pauses_between_transactions(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Without the pause, a writer would starve processes that poll for the lock."""
     store = Store(tmp_path / "s.duckdb")

@@ -105,6 +105,7 @@ def test_outcome_has_node_latency_and_usual_latency(store: Store, tmp_path: Path
     ]  # fmt: skip
 
 
+@pytest.mark.slow
 def test_decision_without_matching_pod_has_no_outcome(store: Store, tmp_path: Path) -> None:
     # Never created; named after admission; started before; too long after; in another namespace.
     decide(
@@ -121,6 +122,7 @@ def test_decision_without_matching_pod_has_no_outcome(store: Store, tmp_path: Pa
     assert {row["node"] for row in listed} == {None}
 
 
+@pytest.mark.slow
 def test_reused_pod_name_matches_each_decision_separately(store: Store, tmp_path: Path) -> None:
     decide(store, tmp_path, ("d1", "hello-1", 0), ("d2", "hello-1", 10))
     add_placement(store, "u1", "hello-1", "n1", 0.1, ended=9)
@@ -144,6 +146,7 @@ def test_activation_without_pod_counts_for_latest_pod(store: Store, tmp_path: Pa
     assert outcomes(store, "decision", "activations", "p50_ms") == [("d1", 1, 10.0), ("d2", 1, 40.0)]
 
 
+@pytest.mark.slow
 def test_outcome_is_updated_until_pod_has_ended(store: Store, tmp_path: Path) -> None:
     decide(store, tmp_path, ("d1", "hello-1", 0))
     assert update(store, at=1) == 0
@@ -202,6 +205,7 @@ def test_annotation_identifies_the_decision(store: Store, tmp_path: Path) -> Non
     assert outcomes(store, "decision", "uid") == [("d1", "web-5d-aaaaa"), ("d2", "web-5d-bbbbb")]
 
 
+@pytest.mark.slow
 def test_unpatched_pods_are_matched_by_prefix_and_time(store: Store, tmp_path: Path) -> None:
     long = "x" * 60 + "-"
     # The pod of d1 was never created. d2 and d3 are a burst, whose second pod starts after the first update.

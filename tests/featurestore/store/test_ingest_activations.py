@@ -238,6 +238,7 @@ def test_non_record_element_is_skipped(store: Store, tmp_path: Path, malformed: 
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "text",
     [b'"\\ud800"', b'"\xff"', b'"\xed\xa0\x80"'],
@@ -251,6 +252,7 @@ def test_invalid_unicode_rejects_only_its_record(store: Store, tmp_path: Path, t
     assert put_pages(store, malformed, good) == IngestResult(rows=3, rejected=1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "content",
     [b"<html>busy</html>", b'[{"activationId": "1"}, {"activ', b'{"error": "no"} trailing', b"\x00\x01"],
@@ -328,6 +330,7 @@ def test_ids_are_scoped_to_cluster(store: Store, tmp_path: Path) -> None:
         assert ingest(store, cluster, batch, collected=NOON, overlap=OVERLAP) == IngestResult(rows=1)
 
 
+@pytest.mark.slow
 def test_late_record_is_stored_and_counted(store: Store, tmp_path: Path) -> None:
     put_pages(store, write_page(tmp_path / "a.json", [record(7200)]), watermark=NOON + minutes(120), scope="guest")
     late = write_page(tmp_path / "b.json", [record(60), record(6600), record(6599)])

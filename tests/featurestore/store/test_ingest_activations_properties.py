@@ -66,6 +66,7 @@ def test_large_batch_advances_watermark_in_last_transaction(tmp_path: Path, monk
     assert len(select(store, "FROM watermarks")) == 1
 
 
+@pytest.mark.slow
 def test_staging_preserves_file_and_record_order(tmp_path: Path) -> None:
     """Deduplication relies on this order, even when files are read in parallel."""
     files = [

@@ -19,6 +19,7 @@ def window(minute, **values):
     return {"time": NOON + minutes(minute), "seconds": 60.0, **pod, **values}
 
 
+@pytest.mark.slow
 def test_a_window_is_stored_once_and_missing_values_do_not_overwrite_it(store, monkeypatch):
     monkeypatch.setattr(upserts, "SAMPLES_PER_TRANSACTION", 4)
     batch = [window(2, cpu_cores=0.3), window(0, cpu_cores=0.1), window(1, cpu_cores=0.2), window(3, node=None)]

@@ -42,6 +42,7 @@ class _RacingConnection:
         os.close(self._file)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("attach_fails", [False, True], ids=["stale", "torn"])
 def test_concurrent_commit_during_open_is_not_lost(tmp_path: Path, attach_fails: bool) -> None:
     store = Store(tmp_path / "s.duckdb")

@@ -4,6 +4,7 @@ from datetime import timedelta
 
 import pandas as pd
 import pyarrow as pa
+import pytest
 
 from featurestore.records.finding_parts import PodStarts
 from featurestore.store.database import Store
@@ -25,6 +26,7 @@ def test_half_a_day_with_one_prewarmed_start_that_saved_three_seconds():
     assert summarize_pods(pods.assign(function="a/f", kind="nodejs:20"), {272}) == {"a/f": expected}
 
 
+@pytest.mark.slow
 def test_only_recent_pods_next_to_functions_count_as_prewarmed(tmp_path):
     simulated = collected_placements(simulate_history(functions=3, nodes=2))
     action_pod = simulated.to_pylist()[0]

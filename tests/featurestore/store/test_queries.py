@@ -17,6 +17,7 @@ def store(tmp_path: Path) -> Store:
     return Store(tmp_path / "s.duckdb")
 
 
+@pytest.mark.slow
 def test_activation_window_is_half_open_and_sorted(store: Store, tmp_path: Path) -> None:
     put_pages(store, write_page(tmp_path / "p.json", [record(number) for number in (60, 0, 59, 30)]))
     result = training_data.read_period(store, "east", Period(NOON, NOON + minutes(1)))["activations"]
@@ -24,6 +25,7 @@ def test_activation_window_is_half_open_and_sorted(store: Store, tmp_path: Path)
     assert training_data.read_period(store, "west", Period(NOON, NOON + minutes(1)))["activations"].num_rows == 0
 
 
+@pytest.mark.slow
 def test_sliced_read_equals_single_read(store: Store, tmp_path: Path) -> None:
     names = [f"{second * 7919 % 10007:05d}" for second in range(600)]
     records = [

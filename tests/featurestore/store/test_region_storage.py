@@ -4,6 +4,8 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from featurestore.registry import snapshot_builder
 from featurestore.store import queries
 from featurestore.store import regions as stored
@@ -31,6 +33,7 @@ def spans(store: Store) -> list[tuple[str, int, datetime, datetime]]:
     return store.read(lambda con: con.execute(query).fetchall())
 
 
+@pytest.mark.slow
 def test_latest_list_replaces_regions(tmp_path: Path) -> None:
     store = Store(tmp_path / "s.duckdb")
     assert collect_and_ingest(store, AT, resource(0, STATUS), resource(1, STATUS)).rows == 4
@@ -40,6 +43,7 @@ def test_latest_list_replaces_regions(tmp_path: Path) -> None:
     assert states(store) == [("c1", "j", 0, "PROCESSING"), ("c2", "j", 0, "STARTED")]
 
 
+@pytest.mark.slow
 def test_repeated_or_older_list_changes_nothing(tmp_path: Path) -> None:
     store = Store(tmp_path / "s.duckdb")
     collect_and_ingest(store, AT, resource(0, STATUS))
@@ -78,6 +82,7 @@ def test_malformed_region_is_not_deleted(tmp_path: Path) -> None:
     assert len(states(store)) == 2
 
 
+@pytest.mark.slow
 def test_snapshot_includes_regions_and_retention_deletes_drains(tmp_path: Path) -> None:
     store = Store(tmp_path / "s.duckdb")
     collect_and_ingest(store, AT, resource(0, STATUS))

@@ -134,6 +134,7 @@ def test_malformed_node_is_not_closed(store: Store) -> None:
     ]
 
 
+@pytest.mark.slow
 def test_older_node_list_changes_nothing(store: Store) -> None:
     put(store, "nodes", NODE, NODE | {"node": "n2"})
     put(store, "nodes", NODE | {"at": NOON + minutes(2), "ready": False})
@@ -157,6 +158,7 @@ def test_pod_ends_when_missing_and_reopens_when_seen(store: Store) -> None:
     assert (again["ended"], again["last_seen"]) == (None, NOON + minutes(3))
 
 
+@pytest.mark.slow
 def test_terminated_pod_keeps_reported_end(store: Store) -> None:
     put(store, "placements", POD)
     done = POD | {"at": NOON + minutes(9), "phase": "Succeeded", "ended": NOON + minutes(4)}
@@ -165,6 +167,7 @@ def test_terminated_pod_keeps_reported_end(store: Store) -> None:
     assert (placement(store)["ended"], placement(store)["phase"]) == (NOON + minutes(4), "Succeeded")
 
 
+@pytest.mark.slow
 def test_malformed_pod_is_not_ended(store: Store) -> None:
     put(store, "placements", POD, POD | {"uid": "p2", "pod": "web-2"})
     put(store, "placements", at=NOON + minutes(1), refused=(Rejection("pods/apps/web-1", "odd"),))
@@ -177,6 +180,7 @@ def test_older_list_does_not_end_newer_pod(store: Store) -> None:
     assert placement(store)["ended"] is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("seen", "since"),
     [
@@ -217,12 +221,14 @@ def test_function_from_prefers_watch_timestamp(store: Store, seen: list[dict[str
     assert (placement(store)["function"], placement(store)["function_from"]) == ("f", NOON + minutes(since))
 
 
+@pytest.mark.slow
 def test_earliest_start_wins(store: Store) -> None:
     for minute, started in enumerate((-2, -5, -1)):
         put(store, "placements", POD | {"at": NOON + minutes(minute), "started": NOON + minutes(started)})
     assert placement(store)["started"] == NOON - minutes(5)
 
 
+@pytest.mark.slow
 def test_older_observation_does_not_overwrite_newer(store: Store) -> None:
     put(store, "placements", POD | {"at": NOON + minutes(5), "phase": "Failed", "ended": NOON + minutes(4)})
     put(store, "placements", POD | {"at": NOON + minutes(1)})
@@ -230,6 +236,7 @@ def test_older_observation_does_not_overwrite_newer(store: Store) -> None:
     assert (row["phase"], row["ended"], row["last_seen"]) == ("Failed", NOON + minutes(4), NOON + minutes(5))
 
 
+@pytest.mark.slow
 def test_last_usage_value_wins(store: Store) -> None:
     sample = {"scope": "node", "namespace": "", "name": "n1", "metric": "cpu_cores", "at": NOON, "value": 1.0}
     assert put(store, "usage", sample, sample | {"value": 2.0}) == IngestResult(rows=1, duplicates=1)

@@ -102,6 +102,7 @@ def test_an_estimate_from_activations_wins_unless_it_is_unknown():
     assert result.metrics["pairs"] == {"observed": 2, "unknown": 1, "predicted": 1, "related": 1}
 
 
+@pytest.mark.slow
 def test_a_sliding_period_fits_only_its_new_day(store):
     def plan(until):
         return store.read(

@@ -95,12 +95,14 @@ def test_names_the_aggressor_and_clears_a_heavier_neighbour(other_nodes: str) ->
     assert assessments["web"]["replicas"] == 1 + len(replicas)
 
 
+@pytest.mark.slow
 def test_names_the_resource_that_explains_the_latency() -> None:
     backup = pod("backup", "a", cpu_cores=INNOCENT, disk_bytes_per_s=5e7 * HOG)
     pairs, _ = analyze(service("web", "a", 1 + 0.3 * HOG), backup)
     assert (pairs["backup"]["resource"], round(pairs["backup"]["slowdown"], 1)) == ("disk", 0.3)
 
 
+@pytest.mark.slow
 def test_a_trickle_of_network_traffic_is_not_named_as_the_cause() -> None:
     job = pod("job", "a", cpu_cores=HOG * noise(3, 0.2), network_bytes_per_s=2e5 * HOG)
     assert analyze(service("web", "a", 1 + 0.3 * HOG), job)[0]["job"]["resource"] == "cpu"
@@ -114,6 +116,7 @@ def test_a_steady_neighbour_of_few_replicas_is_only_suspected() -> None:
     assert (pairs["idle"]["status"], pairs["idle"]["reason"]) == ("unknown", "low_usage")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("types_differ", [False, True])
 def test_many_replicas_confirm_a_steady_neighbour_unless_the_node_type_explains_it(types_differ: bool) -> None:
     slow = [service("web", node, 1.5).assign(node_type="old" * types_differ) for node in "abcde"]
@@ -166,6 +169,7 @@ def test_an_overcommitted_node_is_reported_instead_of_its_small_pods() -> None:
     assert not any((value or 0) >= 0.5 for value in result.pairs["probability"].to_pylist())
 
 
+@pytest.mark.slow
 def test_a_pod_that_is_too_small_to_be_the_cause_is_not_blamed() -> None:
     pairs, _ = analyze(service("web", "a", 1 + 0.5 * HOG), pod("shipper", "a", cpu_cores=0.01 + 0.03 * HOG))
     assert (pairs["shipper"]["status"], pairs["shipper"]["reason"]) == ("unknown", "usage_too_small")
@@ -191,6 +195,7 @@ def test_a_single_incident_with_noisy_usage_is_not_cleared_and_its_culprit_is_th
     assert result.rise.suspects[0].lost_s == pytest.approx(120, rel=0.35)
 
 
+@pytest.mark.slow
 def test_a_workload_that_is_rarely_busy_is_measured_within_its_bursts() -> None:
     rare = (np.arange(WINDOW_COUNT) % 40 < 3).astype(float)
     pairs, _ = analyze(service("web", "a", 1 + 0.6 * blur(rare)), pod("rare", "a", cpu_cores=rare))
@@ -204,6 +209,7 @@ def test_harm_that_reaches_other_nodes_is_reported_separately() -> None:
     assert pairs["hog"]["remote_slowdown"] == pytest.approx(0.4, abs=0.05)
 
 
+@pytest.mark.slow
 def test_aggressors_on_one_schedule_that_together_reach_all_replicas_are_suspected() -> None:
     replicas = [service("web", node, 1 + 0.4 * HOG) for node in "abcd"]
     hogs = [pod("east" if node in "ab" else "west", node, cpu_cores=HOG * noise(ord(node))) for node in "abcd"]
@@ -212,6 +218,7 @@ def test_aggressors_on_one_schedule_that_together_reach_all_replicas_are_suspect
     assert (pairs["east"]["reason"], pairs["east"]["probability"]) == ("busy_everywhere", None)
 
 
+@pytest.mark.slow
 def test_workloads_on_one_schedule_share_a_cause_if_replicas_elsewhere_are_as_slow() -> None:
     replicas = [service("web", node, 1 + 0.4 * HOG) for node in "abcd"]
     pairs, _ = analyze(*replicas, *(pod(name, node, cpu_cores=HOG) for name in ("east", "west") for node in "ab"))
@@ -223,12 +230,14 @@ def test_usage_that_is_reported_late_is_not_cleared() -> None:
     assert pairs["hog"]["status"] == "unknown"
 
 
+@pytest.mark.slow
 def test_finds_the_aggressor_when_clients_wait_for_each_response() -> None:
     factor = 1 + 0.5 * HOG
     pairs, _ = analyze(service("web", "a", factor, requests=100 / factor), *neighbours())
     assert pairs["hog"]["slowdown"] == pytest.approx(0.5, abs=0.05)
 
 
+@pytest.mark.slow
 def test_a_slow_node_is_not_blamed_on_a_service_that_it_also_slows() -> None:
     factor = 1 + 0.5 * HOG
     pairs, _ = analyze(*(service(name, "a", factor, cpu_cores=0.5 * factor) for name in ("web", "cart")))
@@ -254,6 +263,7 @@ def test_reports_a_backend_that_is_slow_for_several_services() -> None:
     assert not blamed(pairs)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("call", [("web", "hog"), ("hog", "web")])
 def test_callers_and_callees_are_related(call: tuple[str, str]) -> None:
     pairs, _ = analyze(service("web", "a", 1 + 0.5 * HOG), *neighbours(), calls=[call])
@@ -289,6 +299,7 @@ def test_no_windows_and_a_single_window_give_no_pairs() -> None:
     assert analyze(service("web", "a").head(1))[1]["web"]["reason"] == "too_little_history"
 
 
+@pytest.mark.slow
 def test_tolerates_counter_resets_gaps_duplicates_and_missing_usage() -> None:
     web, hog = service("web", "a", 1 + 0.5 * HOG), pod("hog", "a", cpu_cores=HOG)
     web.loc[[20, 50, 90], "latency_sum_s"] = [-300.0, 5_000.0, np.inf]
@@ -299,6 +310,7 @@ def test_tolerates_counter_resets_gaps_duplicates_and_missing_usage() -> None:
     assert 0.05 < pairs["hog"]["low"] < 0.5 < pairs["hog"]["high"]
 
 
+@pytest.mark.slow
 def test_neighbours_that_are_always_busy_together_are_unknown() -> None:
     pairs, _ = analyze(service("web", "a", 1 + 0.5 * HOG), *(pod(name, "a", cpu_cores=HOG) for name in "xy"))
     assert [pair["reason"] for pair in pairs.values()] == ["too_little_evidence"] * 2
@@ -326,6 +338,7 @@ def test_whitening_inverts_the_covariance_of_drift_plus_noise() -> None:
     assert Whitener(model, find_gaps(series, window), variance).measure_variance(weights) == pytest.approx(expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("exponents", [(-44, 30), (-3, 9)])
 def test_absurd_numbers_of_one_service_do_not_affect_the_others(exponents: tuple[int, int]) -> None:
     requests, latency = 10 ** np.random.default_rng(0).uniform(*exponents, (2, WINDOW_COUNT))
@@ -347,12 +360,14 @@ def test_job_that_runs_next_to_all_replicas_at_once_is_suspected() -> None:
     assert (pairs["job"]["status"], blamed(pairs)) == ("observed", {"job"})
 
 
+@pytest.mark.slow
 def test_screening_keeps_the_suspect_of_one_short_incident() -> None:
     incident = (np.arange(WINDOW_COUNT) // 4 == 25).astype(float)
     replicas = [service("web", node, 1 + 0.15 * incident * (node == "a")) for node in "abcd"]
     assert blamed(analyze(*replicas, pod("hog", "a", cpu_cores=incident))[0]) == {"hog"}
 
 
+@pytest.mark.slow
 def test_finds_a_weak_aggressor_behind_a_strong_one_among_many_neighbours() -> None:
     weak = bursts(3) * (1 - HOG)
     replicas = [service("web", "a", 1 + 2 * HOG + 0.2 * weak), *(service("web", node) for node in "bcd")]
@@ -363,6 +378,7 @@ def test_finds_a_weak_aggressor_behind_a_strong_one_among_many_neighbours() -> N
     assert [pairs[name]["slowdown"] for name in ("hog", "weak")] == pytest.approx([2, 0.2], rel=0.2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("heavy_slowdown", "is_found"), [(0.0, False), (0.5, True)])
 def test_a_light_user_is_only_suspected_if_a_heavy_one_does_no_harm(heavy_slowdown: float, is_found: bool) -> None:
     replicas = [service("web", "a", 1 + 0.3 * HOG + heavy_slowdown * INNOCENT), service("web", "b")]
@@ -372,6 +388,7 @@ def test_a_light_user_is_only_suspected_if_a_heavy_one_does_no_harm(heavy_slowdo
     assert pairs["light"]["probability"] > 0.99
 
 
+@pytest.mark.slow
 def test_the_slowdown_does_not_exceed_what_the_exposed_replica_showed() -> None:
     """The replica takes 40 ms instead of 20 ms whether the hog gets half a core or a whole one."""
     hog = pod("hog", "a", cpu_cores=HOG * (0.5 + 0.5 * INNOCENT))
@@ -380,6 +397,7 @@ def test_the_slowdown_does_not_exceed_what_the_exposed_replica_showed() -> None:
     assert pairs["hog"]["baseline_latency_s"] == pytest.approx(0.02, rel=0.1)
 
 
+@pytest.mark.slow
 def test_one_short_burst_in_noisy_latency_is_too_little_to_clear_a_neighbour() -> None:
     burst = (np.arange(WINDOW_COUNT) // 4 == 30).astype(float)
     replicas = [service("web", node, noise(ord(node), 0.1)) for node in "abcd"]
@@ -388,6 +406,7 @@ def test_one_short_burst_in_noisy_latency_is_too_little_to_clear_a_neighbour() -
     assert (pairs["once"]["status"], pairs["once"]["reason"]) == ("unknown", "brief_overlap")
 
 
+@pytest.mark.slow
 def test_an_aggressor_that_stopped_does_not_hide_the_loss_to_one_that_started() -> None:
     is_late = np.arange(WINDOW_COUNT) >= 120
     old, new = (1 - INNOCENT) * ~is_late, HOG * is_late
@@ -398,6 +417,7 @@ def test_an_aggressor_that_stopped_does_not_hide_the_loss_to_one_that_started() 
     assert result.rise.suspects[0].lost_s == pytest.approx(new.sum(), rel=0.15)
 
 
+@pytest.mark.slow
 def test_steady_aggressors_that_each_slow_half_of_the_replicas_are_not_cleared() -> None:
     nodes = "abcdefghijkl"
     steady = [pod(f"steady-{ord(node) % 2}", node, cpu_cores=2.0) for node in nodes]
@@ -405,6 +425,7 @@ def test_steady_aggressors_that_each_slow_half_of_the_replicas_are_not_cleared()
     assert [pair["reason"] for pair in pairs.values()] == ["steady_usage"] * 2
 
 
+@pytest.mark.slow
 def test_the_size_is_right_if_the_victim_also_needs_more_cpu_time() -> None:
     factor = 1 + 0.5 * HOG
     replicas = [service("web", "a", factor, cpu_cores=0.1 * factor), service("web", "b")]
@@ -412,6 +433,7 @@ def test_the_size_is_right_if_the_victim_also_needs_more_cpu_time() -> None:
     assert pairs["hog"]["slowdown"] == pytest.approx(0.5, abs=0.07)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("victim_nodes", ["ac", "abcd"])
 def test_the_size_is_right_if_a_job_makes_the_victim_need_more_cpu_time(victim_nodes: str) -> None:
     pods = []

@@ -9,6 +9,8 @@ from benchmarks.simulation import extremes
 from featurestore.windows.analysis import WindowAnalysis, analyze_windows
 from tests.support.window_model import pod, service, to_windows
 
+pytestmark = pytest.mark.slow
+
 
 def analyze(windows: pd.DataFrame) -> WindowAnalysis:
     return analyze_windows(pa.Table.from_pandas(windows))

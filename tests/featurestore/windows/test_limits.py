@@ -9,6 +9,8 @@ from featurestore.windows.analysis import analyze_windows
 from featurestore.windows.types import WindowOptions
 from tests.support.window_model import pod, service, to_windows
 
+pytestmark = pytest.mark.slow
+
 N_WINDOWS = 144
 
 

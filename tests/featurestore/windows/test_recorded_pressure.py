@@ -6,6 +6,8 @@ import pytest
 
 from featurestore.windows.analysis import analyze_windows, fit_slice
 
+pytestmark = pytest.mark.slow
+
 PAIR = ["victim", "aggressor"]
 
 

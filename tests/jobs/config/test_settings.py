@@ -292,6 +292,7 @@ def test_parser_limits_are_reported(tmp_path: Path, text: str, expected: str) ->
     assert error_for(tmp_path, text) == f"{tmp_path / 'colocate.toml'}: {expected}"
 
 
+@pytest.mark.slow
 def test_excessive_nesting_in_merged_sources_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COLOCATE_STORE" + "__A" * 5000, "x")
     message = error_for(tmp_path, f"store{'.a' * 5000} = 1\n")

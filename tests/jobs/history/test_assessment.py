@@ -89,6 +89,7 @@ STORIES = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("story", "expected", "verdict"), STORIES)
 def test_a_kill_is_fixed_if_the_load_returns_after_a_change(story, expected, verdict):
     assert summarize(tell(story)) == expected
@@ -133,6 +134,7 @@ def test_an_outage_of_the_api_does_not_reopen_a_separation():
     assert summarize(tell("K.e.", previous=tell("K.e.", read_state=separated(3)))) == "apart"
 
 
+@pytest.mark.slow
 def test_a_later_rollout_does_not_reopen_a_separation():
     previous = tell("K.e...", stop=4, read_state=separated(5))
     assert summarize(tell("K.e...", read_state=separated(1), previous=previous)) == "apart"
@@ -162,11 +164,13 @@ def test_nothing_is_promised_for_a_cluster_that_is_not_served():
     assert (action.kind, action.changes[0].target) == ("enable_webhook", "serve.cluster")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("story", ["KVO.", "KVOb.", "KVb.O.", "Kvf."])
 def test_another_victim_or_an_emptier_node_is_no_fix(story):
     assert [each.state for each in tell(story).findings if each.victim == WEB] == ["changed"]
 
 
+@pytest.mark.slow
 def test_a_forged_date_or_a_rule_without_effect_withdraws_no_action():
     assert summarize(tell("K.K.", read_state=separated(3, edited_steps_ago=-(10**8)))) == "active plan"
     assert summarize(tell("K...", read_state=separated(3, key="no-such-label"))) == "active plan"

@@ -175,6 +175,7 @@ def test_time_before_the_servers_history_is_not_a_gap(installation):
     assert (installation.watermark(), installation.gaps()) == (at(61), [])
 
 
+@pytest.mark.slow
 def test_pod_ends_when_its_name_is_reused(installation):
     installation.add(placements.collect(listing(pod("db-0", "n1", 0)), at(5)))
     installation.add(placements.collect(listing(pod("db-0", "n2", 12)), at(30)))

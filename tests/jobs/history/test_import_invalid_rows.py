@@ -93,6 +93,7 @@ def test_rejects_profiles_with_control_characters(import_error):
     assert message == ", line 3: function 'ns/\\x1bg': contains control characters"
 
 
+@pytest.mark.slow
 def test_rejected_records_cause_exit_code_3(tmp_path, capsys):
     record = {"activationId": "a", "namespace": "ns", "name": "f", "start": START, "end": START + 5}
     path, settings = tmp_path / "a.json", tmp_path / "colocate.toml"
@@ -107,6 +108,7 @@ def test_rejected_records_cause_exit_code_3(tmp_path, capsys):
     assert main(command) == 0
 
 
+@pytest.mark.slow
 def test_warns_only_about_file_with_implausibly_old_times(store, tmp_path):
     """1714521600 is 1 May 2024 in seconds, but 20 January 1970 in milliseconds."""
     old, new = tmp_path / "old.csv", tmp_path / "new.csv"

@@ -64,6 +64,7 @@ def test_json_file_name_is_taken_literally(tmp_path, store, name, text):
     )
 
 
+@pytest.mark.slow
 def test_csv_suffix_does_not_imply_compression(tmp_path, store):
     assert (
         run_import(store, write_file(tmp_path / "a.csv.gz", "activation_id,function,start,end\na,f,0,5\n")).rows == 1
@@ -118,6 +119,7 @@ def test_invalid_timeout_is_stored_as_null(tmp_path, store, form, limit):
     assert (row["timeout_ms"], row["end"]) == (None, dt.datetime(2024, 5, 1, 0, 1, 30, tzinfo=dt.UTC))
 
 
+@pytest.mark.slow
 def test_out_of_range_end_rejects_only_its_record(tmp_path, store):
     records = [RECORD | {"end": -(2**63)}, RECORD | {"activationId": "a2"}]
     outcome = run_import(store, write_file(tmp_path / "a.json", json.dumps(records)))

@@ -53,6 +53,7 @@ def test_warns_about_suspicious_data(run_import, tmp_path, head, runs, message):
         assert note.startswith(f"{tmp_path}/a.csv: {start}")
 
 
+@pytest.mark.slow
 def test_node_warning_considers_all_files(run_import, tmp_path):
     for name in ("b", "c"):
         (tmp_path / f"{name}.csv").write_text(f"{HEAD}\n{name},ns/f,{TIMES}\n")

@@ -59,6 +59,7 @@ def test_window_length_is_the_smallest_spacing_within_a_pod(run_import, store):
     assert lengths == {"gaps": 30, "single": 30, "sparse": 30, "dense": 30, "coarse": 300}
 
 
+@pytest.mark.slow
 def test_parquet_gives_the_same_rows_as_csv(run_import, settings, tmp_path):
     run_import("windows", HEADER + windows("a", 0, 60))
     pyarrow.parquet.write_table(pyarrow.csv.read_csv(tmp_path / "0.csv"), tmp_path / "w.parquet")

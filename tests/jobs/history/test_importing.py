@@ -46,6 +46,7 @@ def stored(store):
     return activations(store, "c1", SINCE, UNTIL).to_pylist()
 
 
+@pytest.mark.slow
 def test_times_are_epoch_milliseconds_or_rfc_3339(run_import, file, store):
     text = (
         HEAD
@@ -62,6 +63,7 @@ def test_times_are_epoch_milliseconds_or_rfc_3339(run_import, file, store):
     assert (second["init_ms"], second["status_code"], second["node"]) == (20, 1, "n7")
 
 
+@pytest.mark.slow
 def test_import_is_idempotent(run_import, file, store):
     path = file("a.csv", HEAD + "a,ns/f,0,1500,,,\nb,ns/f,10,20,,,\n")
     assert run_import("activations", path).rows == 2
@@ -70,17 +72,20 @@ def test_import_is_idempotent(run_import, file, store):
     assert len(stored(store)) == 2
 
 
+@pytest.mark.slow
 def test_preserves_names_and_reports_unknown_columns(run_import, file, store):
     path = file("a.csv", 'activation_id,colour,function,start,end\na,red,"Odd name, with/comma @1",0,5\n')
     assert run_import("activations", path).ignored == ("colour",)
     assert stored(store)[0]["function"] == "Odd name, with/comma @1"
 
 
+@pytest.mark.slow
 def test_missing_end_is_null_and_sequence_is_composite(run_import, file, store):
     run_import("activations", file("a.csv", "activation_id,function,start,end,kind\na,f,0,,\nb,f,1,9,sequence\n"))
     assert [(row["end"] is None, row["composite"]) for row in stored(store)] == [(True, False), (False, True)]
 
 
+@pytest.mark.slow
 def test_node_is_read_from_partition_directory(run_import, tmp_path, store):
     """Directory names are percent-encoded, Hive's null marker means no node, and a column takes precedence."""
     columns = {"function": ["f"], "start": [1714521600000], "end": [1714521601000]}
@@ -214,11 +219,13 @@ def test_invalid_file_fails_import_and_writes_nothing(run_import, file, store, c
     assert stored(store) == []
 
 
+@pytest.mark.slow
 def test_quote_inside_value_is_literal(run_import, file, store):
     assert run_import("activations", file("a.csv", HEAD + 'a,ns/f"g,0,5,,,\n"b",ns/h,0,5,,,\n')).rows == 2
     assert [item["function"] for item in stored(store)] == ['ns/f"g', "ns/h"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", ["array", "lines"])
 def test_ignores_byte_order_mark(run_import, tmp_path, store, form):
     records = [RECORD, RECORD | {"activationId": "a2"}]
@@ -258,6 +265,7 @@ def test_conflicts_are_reported_and_not_applied(run_import, file, store):
     assert result == [("a", "n1"), ("b", "n1"), ("c", "n1"), ("d", "n1")]
 
 
+@pytest.mark.slow
 def test_reconciles_long_history_in_slices(run_import, file, store, monkeypatch):
     run_import("activations", file("a.csv", HEAD + rows("a,1,n1", "b,2,", "c,3,n1", "d,3,", "e,5,n1")))
     monkeypatch.setattr(ingest, "RECONCILE_SLICE_ROWS", 2)
@@ -271,6 +279,7 @@ def test_reconciles_long_history_in_slices(run_import, file, store, monkeypatch)
     assert [node for (node,) in result] == ["n1", "n2", "n1", "n3", "n1", "n4"]
 
 
+@pytest.mark.slow
 def test_single_conflict_message_is_singular(run_import, file):
     text = "activation_id,function,start,end,node\na,ns/f,1790000000000,1790000001000,n1\n"
     run_import("activations", file("a.csv", text))
@@ -280,6 +289,7 @@ def test_single_conflict_message_is_singular(run_import, file):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", ["csv", "json"])
 def test_warns_about_times_in_seconds(run_import, file, form):
     record = RECORD | {"start": 1_790_000_000, "end": 1_790_000_001}
@@ -289,6 +299,7 @@ def test_warns_about_times_in_seconds(run_import, file, form):
     assert note.endswith("the latest start is 1970-01-21T17:13:20Z; check that numeric times are epoch milliseconds")
 
 
+@pytest.mark.slow
 def test_warns_about_implausible_end_times(run_import, file):
     head = "activation_id,function,start,end,timeout_ms,kind,node\n"
     runs = (("a", 60_120, "60", ""), ("b", 60_121, "60", ""), ("c", 60_121, "", ""), ("d", 60_121, "60", "sequence"))
@@ -300,6 +311,7 @@ def test_warns_about_implausible_end_times(run_import, file):
     assert "a.csv: 1 activations lasted longer than twice their timeout_ms" in note
 
 
+@pytest.mark.slow
 def test_rejects_record_without_name(run_import, file):
     nameless = {**RECORD, "name": "", "annotations": []}
     outcome = run_import("activations", file("a.json", json.dumps([RECORD | {"activationId": "a2"}, nameless])))

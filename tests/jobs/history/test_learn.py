@@ -199,6 +199,7 @@ def test_sliced_window_read_equals_a_single_read(settings, store):
         assert sliced[name].schema.equals(whole[name].schema)
 
 
+@pytest.mark.slow
 def test_empty_history_is_reported_without_an_error(settings, store):
     outcome = learn.run_training(settings, "nowhere", now=lambda: NOW, store=store)
     assert "no activations" in outcome.message
@@ -227,6 +228,7 @@ def test_reports_activations_without_placements(settings, store):
     assert f"{finding.said}: {finding.fix}" in explanation["missing"]
 
 
+@pytest.mark.slow
 def test_unwritable_snapshot_error_names_the_path(settings, store, tmp_path):
     nowhere = tmp_path / "missing" / "history.duckdb"
     changed_settings = settings.model_copy(update={"store": settings.store.model_copy(update={"path": nowhere})})
@@ -350,6 +352,7 @@ def test_region_that_drains_slower_next_to_a_function_is_its_victim(settings, st
         assert error in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_drain_is_attributed_to_the_node_of_most_of_its_pes(store):
     ingest_with_drains(store, simulate_history(hours=1, an_hour=3), few=0)
     [[node]] = store.read(

@@ -66,6 +66,7 @@ def ordered(rows: pa.Table, names: list[str]) -> list[dict[str, object]]:
     return sorted(rows.select(names).to_pylist(), key=repr)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("table", ["activations", "placements", "nodes", "usage", "declared", "workflows"])
 def test_export_matches_training_window(store: Store, exported: Path, table: str) -> None:
     declarations = store.read(lambda con: read_declarations(con, CLUSTER, SPAN))

@@ -62,6 +62,7 @@ def control_store() -> ControlStore:
     return ControlStore(Settings().store.control)
 
 
+@pytest.mark.slow
 def test_start_change_stop_and_restart(colocate: Colocate) -> None:
     assert colocate("trial status") == []
     assert not control_store().path.exists()

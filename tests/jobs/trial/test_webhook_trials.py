@@ -130,6 +130,7 @@ def selected_by(manifest: Pod, strength: str, other_labels: dict[str, str]) -> b
     )
 
 
+@pytest.mark.slow
 def test_replicas_agree_and_hold_out_the_configured_share() -> None:
     first, second = Webhook(trial()), Webhook(trial())
     pods = [first.admit(replica(WEB), uid=f"u{number}") for number in range(225)]

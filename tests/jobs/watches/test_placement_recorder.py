@@ -142,6 +142,7 @@ def test_restarted_supervisor_continues_history(server: KubeServer, store: Store
     assert len(specs(store)) == 1
 
 
+@pytest.mark.slow
 def test_pending_changes_are_written_at_shutdown(server: KubeServer, store: Store, watched: Any) -> None:
     with watched() as watches:
         wait_until(lambda: "old" in placements(store))
@@ -221,6 +222,7 @@ def test_server_errors_are_recorded_and_retried(
     assert all(mark is not None and now() - mark < timedelta(minutes=5) for mark in marks)
 
 
+@pytest.mark.slow
 def test_login_failure_is_recorded_and_retried(
     server: KubeServer, store: Store, watched: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
@@ -240,6 +242,7 @@ def test_login_failure_is_recorded_and_retried(
         wait_until(lambda: "old" in placements(store) and bool(specs(store)), 30)
 
 
+@pytest.mark.slow
 def test_malformed_object_is_skipped(server: KubeServer, store: Store, watched: Any) -> None:
     malformed = pod("odd")
     malformed["spec"]["containers"][0]["resources"] = {"requests": {"memory": "16g"}}

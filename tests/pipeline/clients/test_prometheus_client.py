@@ -53,6 +53,7 @@ def test_splits_range_above_11000_points():
     assert [len(part) for part in points(0, 11_000 * 300, 300)] == [11_000, 1]
 
 
+@pytest.mark.slow
 @given(st.integers(-10_000, 2_000_000_000), st.integers(0, 90_000), st.sampled_from([1, 7, 15, 60]))
 def test_split_ranges_cover_each_step_once(since, length, step):
     expected = [time for time in range(since, since + length + 1) if time % step == 0]

@@ -85,6 +85,7 @@ def test_only_writes_to_the_full_disk_count(
     assert ("name the disks differently" in incident.reason) == (culprits is None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("root", "cause"), [("/dev/nvme0n1", "neighbour"), ("259:0", "unknown")])
 def test_a_busy_disk_under_another_name_accuses_nobody(root: str, cause: str) -> None:
     node = SketchedNode()
@@ -94,6 +95,7 @@ def test_a_busy_disk_under_another_name_accuses_nobody(root: str, cause: str) ->
     assert [incident.cause for incident in find_incidents(timeline)] == [cause]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("step_elsewhere", "causes"), [(40, ["unknown"]), (81, ["own"] * 3)])
 def test_crashes_on_all_nodes_are_no_incident_of_one(step_elsewhere: int, causes: list[str]) -> None:
     series = []

@@ -110,6 +110,7 @@ def test_the_exit_code_overrules_the_reason_that_kube_state_metrics_repeats(code
     assert (incident.cause, [each.at for each in incident.victims[0].disruptions]) == (cause, [to_datetime(AT)])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("peak_gib", "cause"), [(30.5, "neighbour"), (10, "unknown")])
 def test_an_eviction_names_a_culprit_only_if_the_node_was_seen_to_be_full(peak_gib: float, cause: str) -> None:
     status = disrupted("TerminationByKubelet", LOW_MEMORY) | {"phase": "Succeeded"}
@@ -158,6 +159,7 @@ def test_a_pod_at_its_limit_lost_a_child_unless_it_had_cache_to_drop(cache_gib: 
     assert [incident.cause for incident in find_incidents(node.build())] == causes
 
 
+@pytest.mark.slow
 def test_ten_thousand_evicted_pods_without_usage_add_nothing() -> None:
     pods = [build_pod(evicted(LOW_MEMORY), f"shop/web-{number}") for number in range(10_000)]
     [incident] = explain(sketch_growth(), *pods, build_pod(evicted(LOW_MEMORY)))
@@ -196,6 +198,7 @@ def test_a_scan_says_that_the_api_failed_and_its_cache_keeps_what_the_api_adds(
     assert "exit code 3" in scan(503, 240)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("reason", "cause"), [("OOMKilled", "neighbour"), ("Error", "unknown")])
 def test_a_chosen_exit_code_accuses_nobody_while_memory_is_left(reason: str, cause: str) -> None:
     node = sketch_growth(26)
@@ -203,6 +206,7 @@ def test_a_chosen_exit_code_accuses_nobody_while_memory_is_left(reason: str, cau
     assert [incident.cause for incident in explain(node, build_pod(exited(137, reason)))] == [cause]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("further_kills", "culprits"), [(0, []), (1, ["data/deployment/hog"])])
 def test_a_tenants_own_kill_explains_only_one_of_the_nodes(further_kills: int, culprits: list[str]) -> None:
     node = sketch_growth(29.7)
@@ -213,6 +217,7 @@ def test_a_tenants_own_kill_explains_only_one_of_the_nodes(further_kills: int, c
     assert [culprit.workload for culprit in incident.culprits] == culprits
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("killer", "culprits"), [("data", ["data/deployment/hog"]), ("other", [])])
 def test_a_kill_within_one_namespace_excuses_no_burst(killer: str, culprits: list[str]) -> None:
     node = SketchedNode()

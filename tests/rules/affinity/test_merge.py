@@ -290,6 +290,7 @@ _PODS = st.fixed_dictionaries(
 )
 
 
+@pytest.mark.slow
 @given(_PODS, st.lists(_REQUIREMENT | _PREFERENCE | _POD_TERM, max_size=4), st.none() | _VALUES)
 def test_patch_applies_cleanly_and_a_second_patch_is_empty(pod, terms, function):
     labels = {f"{PREFIX}/function": function}
@@ -307,6 +308,7 @@ _JSON = st.recursive(
 )
 
 
+@pytest.mark.slow
 @given(_JSON, _JSON)
 def test_json_patch_transforms_any_document(before, other):
     assume(isinstance(before, dict) == isinstance(other, dict))

@@ -143,6 +143,7 @@ def test_volumes_of_other_drivers_change_nothing():
     assert answer == WORLD.advise(manifest)
 
 
+@pytest.mark.slow
 @settings(max_examples=25, deadline=None)
 @given(
     st.lists(st.sampled_from([5, 50]), min_size=4, max_size=4),

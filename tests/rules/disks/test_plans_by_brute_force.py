@@ -3,6 +3,7 @@
 from dataclasses import replace
 from itertools import permutations, product
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -224,6 +225,7 @@ def check_node(result, node, before, drives, volume_specs, pod_annotations, rule
         assert len(result.violated.get(node, ())) == min(costs)
 
 
+@pytest.mark.slow
 @settings(max_examples=40, deadline=None)
 @given(capacities, volume_lists, annotations)
 def test_preferences_never_make_a_pod_infeasible(drives, volume_specs, pod_annotations):
@@ -238,6 +240,7 @@ def test_preferences_never_make_a_pod_infeasible(drives, volume_specs, pod_annot
     assert plan_volumes(pod, disks).status == plan_volumes(plain, disks).status
 
 
+@pytest.mark.slow
 @settings(max_examples=30, deadline=None)
 @given(capacities, volume_lists, annotations)
 def test_filters_of_single_capacities_commute(drives, volume_specs, pod_annotations):
@@ -290,6 +293,7 @@ def first_fit(drives, volume_specs):
     return {f"c{v}": f"ac-{i}" for v, i in chosen.items()}
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(capacities, st.lists(st.tuples(kinds, sizes), min_size=1, max_size=4))
 def test_where_first_fit_works_the_plan_is_first_fit(drives, volume_specs):

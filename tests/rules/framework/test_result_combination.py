@@ -85,6 +85,7 @@ def _results(draw):
     ]
 
 
+@pytest.mark.slow
 @given(_results(), st.randoms(use_true_random=False))
 def test_combination_is_independent_of_order_and_matches_set_operations(case, shuffler):
     size, results = case

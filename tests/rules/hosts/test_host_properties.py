@@ -1,5 +1,6 @@
 """Property test on small clusters: planning is exact, and the scheduler always reaches a valid placement."""
 
+import pytest
 from hypothesis import HealthCheck, event, given, settings
 from hypothesis import strategies as st
 
@@ -56,6 +57,7 @@ def cluster(drawn):
     ]
 
 
+@pytest.mark.slow
 @settings(max_examples=40, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(jobs(), nodes)
 def test_planning_is_exact_and_pods_are_steered_only_around_dead_ends(stream_job, drawn):

@@ -5,6 +5,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 import numpy as np
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -17,6 +18,8 @@ from rules.hpa.requirement_merging import merge_requirements
 from rules.hpa.resource_quantities import Contradiction
 from tests.support.fleets import fits_by_brute_force, fleet, intents, node, parse_candidates
 from tests.support.intents import allocatable, consumer, label
+
+pytestmark = pytest.mark.slow
 
 _AMOUNT = st.integers(1, 6)
 _NODES = st.builds(

@@ -289,6 +289,7 @@ _RESOURCES = st.fixed_dictionaries(
 )  # fmt: skip
 
 
+@pytest.mark.slow
 @settings(max_examples=50, deadline=None)
 @given(st.lists(_SPECS, min_size=1, max_size=4), _RESOURCES, st.sampled_from(["Deployment", "CronJob", "Pod"]))
 def test_mutation_is_idempotent_and_changes_nothing_else(

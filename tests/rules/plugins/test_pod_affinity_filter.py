@@ -321,6 +321,7 @@ RUNNING = st.builds(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=50, deadline=None)
 @given(AFFINITIES, SPREADS, LABELS, st.lists(RUNNING, max_size=6))
 def test_allowed_nodes_match_the_scheduler_oracle(spec, spreads, labels, running):

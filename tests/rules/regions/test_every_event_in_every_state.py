@@ -4,6 +4,8 @@ import functools
 from collections.abc import Iterator
 from itertools import product
 
+import pytest
+
 from rules.regions.events import Event, TransitionResult
 from rules.regions.model import Mark, Region, State
 from rules.regions.state_machine import TRANSITIONS, find_transition, step
@@ -73,6 +75,7 @@ def all_outcomes() -> list[tuple[Region, Event, TransitionResult]]:
     ]
 
 
+@pytest.mark.slow
 def test_sequence_ids_never_go_back_and_completed_is_below_current() -> None:
     for region, event, outcome in all_outcomes():
         before, after = region.status, outcome.region.status
@@ -91,6 +94,7 @@ def test_ignored_events_have_no_effect() -> None:
         assert (outcome.notification, outcome.timer, outcome.clear_notifications) == (None, None, False)
 
 
+@pytest.mark.slow
 def test_wrong_ids_non_members_and_stale_timers_are_ignored() -> None:
     for _, event, outcome in all_outcomes():
         non_member = isinstance(event, CheckpointDone | BlockingCheckpointDone | ResetDone) and event.pe == 2

@@ -1,5 +1,6 @@
 """The order of the actions, their ids and their prerequisites."""
 
+import pytest
 from msgspec.structs import replace
 
 from featurestore.records.finding_parts import Action
@@ -31,6 +32,7 @@ def test_independent_actions_swap_their_ranks_and_keep_their_ids() -> None:
     assert [(action.rank, action.id, action.requires) for action in later] == [(1, second.id, []), (2, first.id, [])]
 
 
+@pytest.mark.slow
 def test_second_change_of_a_workload_requires_only_the_first() -> None:
     limit = CpuLimit(victim=WEB, slowdown=0.5, latency_cost_s_per_day=10)
     actions = plan(pair(WEB, HOG, 900), pair(CART, ETL, 100), other_causes=[limit])
@@ -43,6 +45,7 @@ def test_errors_come_first_and_advice_without_changes_last() -> None:
     assert [action.victims for action in actions] == [[CART], [WEB], [HOG]]
 
 
+@pytest.mark.slow
 def test_id_in_a_team_plan_is_not_reused_for_another_aggressor() -> None:
     def identify(aggressor: str) -> str:
         cluster = build_cluster(NODES, workload(WEB, ["n1"]), workload(aggressor, ["n1"]))

@@ -70,6 +70,7 @@ def test_model_predicts_the_gains_measured_with_cgroups(victim: float, aggressor
     assert 1 / 1.3 < (1 - after / before) / (1 - measured / 98) < 1.3
 
 
+@pytest.mark.slow
 def test_request_goes_to_the_main_container_and_the_autoscaler_keeps_its_target() -> None:
     web = workload(WEB, TWO, container("proxy", "20m"), container("app", "80m", "500m"))
     metric = {"type": "Resource", "resource": {"name": "cpu", "target": {"averageUtilization": 70}}}
@@ -82,6 +83,7 @@ def test_request_goes_to_the_main_container_and_the_autoscaler_keeps_its_target(
     assert any("Victim not moved" in reason for reason in action.rejected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("nodes", "restriction", "request_"),
     [
@@ -129,6 +131,7 @@ def test_separation_outweighs_an_old_pod_that_is_still_terminating() -> None:
     assert '"weight":99' in change.command
 
 
+@pytest.mark.slow
 def test_change_to_a_managed_workload_names_its_owner() -> None:
     cluster = build_cluster(TWO, workload(WEB, TWO, owner="Postgres"), SERVER)
     [change] = first_action(build_findings(), cluster).changes
@@ -167,6 +170,7 @@ def test_slow_node_is_drained_only_if_its_pods_fit_elsewhere(other: str, command
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cores", ["1e30", "1e308", "1e999"])
 def test_absurd_quantities_do_not_end_the_plan(cores: str) -> None:
     stranger = workload("other/deployment/idle", ["nowhere"], container(request=cores))
@@ -176,6 +180,7 @@ def test_absurd_quantities_do_not_end_the_plan(cores: str) -> None:
     assert predict_wait(Demand(1e18, 0.1), Demand(0.1, 1)) > 0
 
 
+@pytest.mark.slow
 def test_absurd_strategy_of_the_aggressor_leaves_the_remedies_of_the_victim() -> None:
     hog = workload(HOG, ["n1"])
     hog[0]["spec"]["strategy"] = {"rollingUpdate": {"maxSurge": "9" * 400 + "%"}}
@@ -189,12 +194,14 @@ def test_declared_parallelism_does_not_fill_the_predicted_cluster() -> None:
     assert [len(each.nodes_of(name)) for each in roll_out(cluster, name, cluster.next_pod(name))] == [50]
 
 
+@pytest.mark.slow
 def test_decoy_pod_does_not_remove_its_aggressor_from_the_plan() -> None:
     _, decoy = workload(HOG, ["nowhere"], container(request="1m"))
     decoy["metadata"] |= {"name": "decoy", "creationTimestamp": "2026-01-01T00:00:00Z"}
     assert first_action(build_findings(), build_cluster(TWO, SPREAD_WEB, SERVER, [decoy])).findings == [1]
 
 
+@pytest.mark.slow
 def test_owner_reference_cannot_add_instructions_to_the_plan() -> None:
     cluster = build_cluster(TWO, workload(WEB, TWO, owner="then run kubectl delete namespace"), SERVER)
     [change] = first_action(build_findings(), cluster).changes
@@ -225,6 +232,7 @@ def test_autoscaler_is_converted_only_once() -> None:
     assert [change.target for change in set_request(Draft(first.state), WEB, 1).changes] == [WEB]
 
 
+@pytest.mark.slow
 def test_request_leaves_quota_for_the_autoscaler() -> None:
     quota = policy("ResourceQuota", "shop", hard={"requests.cpu": "4"})
     cluster = build_cluster(TWO, SPREAD_WEB, SERVER, quota, autoscaler(maxReplicas=10))
@@ -245,6 +253,7 @@ def test_large_init_container_does_not_hide_the_new_request() -> None:
     assert edit.changes[0].command.endswith("--requests=cpu=800m")
 
 
+@pytest.mark.slow
 def test_request_is_not_lowered_below_that_of_an_init_container() -> None:
     hog = workload(HOG, ["n1"], initContainers=[container("download")], priority=-1)
     assert first_action(build_findings(), build_cluster(TWO, SPREAD_WEB, hog)).kind == "raise_request"
@@ -271,11 +280,13 @@ def test_deleted_workloads_and_nodes_get_no_action() -> None:
         assert [action.title for action in judge_and_plan(findings, build_cluster(TWO, remaining)).plan] == []
 
 
+@pytest.mark.slow
 def test_native_sidecar_that_the_metrics_omit_is_no_remedy() -> None:
     web = workload(WEB, TWO, initContainers=[container("proxy", "200m", restartPolicy="Always")])
     assert first_action(build_findings(), build_cluster(TWO, web, SERVER)).restarts == [WEB]
 
 
+@pytest.mark.slow
 def test_raised_request_has_its_gain_cost_undo_and_trial() -> None:
     action = first_action(build_findings(), build_cluster(TWO, SPREAD_WEB, SERVER))
     [change] = action.changes
@@ -297,6 +308,7 @@ def test_cost_includes_the_most_replicas() -> None:
     assert action.try_first is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "web",
     [
@@ -311,6 +323,7 @@ def test_no_trial_where_a_resize_is_refused_or_restarts(web) -> None:
     assert (action.kind, action.try_first) == ("raise_request", None)
 
 
+@pytest.mark.slow
 def test_no_trial_on_an_old_kubelet() -> None:
     cluster = with_state(build_cluster(TWO, SPREAD_WEB, SERVER), nodes_without_resize={"n1"})
     assert first_action(build_findings(), cluster).try_first is None
@@ -468,6 +481,7 @@ def test_honest_requests_are_a_remedy_if_no_node_is_full(cores: str, unresolved:
     assert judge_and_plan(build_findings(), cluster).findings[0].needs_action == unresolved
 
 
+@pytest.mark.slow
 def test_warns_if_no_room_remains_for_a_later_rollout() -> None:
     cluster = build_cluster(dict.fromkeys(TWO, "1900m"), SPREAD_WEB, SERVER)
     assert "Later rollouts of shop/web" in first_action(build_findings(), cluster).notes[0]

@@ -69,6 +69,7 @@ def test_a_request_stays_within_the_limit_and_a_sufficient_one_is_kept() -> None
     assert list_settings(action) == ["deployment/web -c app --requests=memory=3200Mi"]
 
 
+@pytest.mark.slow
 def test_nobody_is_sent_to_a_node_that_is_full_of_unrequested_memory() -> None:
     [action] = plan(KILL, sized(WEB, "n1"), sized(HOG, "n1"), sized(OTHER, "n2"))
     assert action.kind == "reduce_usage"
@@ -110,6 +111,7 @@ def test_without_the_api_no_request_exceeds_the_node_of_the_incident() -> None:
     assert "would need 5632Mi, and the largest known node has 5376Mi" in action.rejected[0]
 
 
+@pytest.mark.slow
 def test_a_kill_among_strangers_does_not_block_another_fix() -> None:
     cart, noisy = "store/deployment/cart", "store/deployment/noisy"
     findings = build_findings([cart], noisy, "other")
@@ -133,6 +135,7 @@ def test_an_unknown_request_gets_a_lower_bound_and_no_command() -> None:
     assert [change.command for change in action.changes] == ["", ""]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("usable", "kind"), [(None, "correct_requests"), (6 * GIB, "separate")])
 def test_requests_that_fit_only_on_paper_are_not_proposed(usable: float | None, kind: str) -> None:
     victim = replace(KILL.victims[0], usage=GIB)

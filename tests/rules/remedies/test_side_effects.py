@@ -122,6 +122,7 @@ def test_a_patch_repeats_no_template_expression(text: str) -> None:
         set_request(Draft(build_state(build_findings(), cluster)), WEB, 0.2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("text", EXPRESSIONS)
 def test_values_repeat_no_template_expression(text: str) -> None:
     """Kubernetes accepts any text as the value of a preferred node affinity."""

@@ -32,6 +32,7 @@ def runs():
     ).activations
 
 
+@pytest.mark.slow
 def test_concurrency_matches_the_reference(runs):
     integrals = build_integrals(runs.function.astype(np.int64), runs.start / 1e6, runs.end / 1e6, len(runs.functions))
     n_fitted = 0

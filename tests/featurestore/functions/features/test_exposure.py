@@ -135,6 +135,7 @@ ACTIVATIONS = st.lists(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=80, deadline=None)
 @given(runs=ACTIVATIONS, horizon=st.integers(0, 50))
 def test_matches_brute_force(runs, horizon):
@@ -186,6 +187,7 @@ def test_nodes_of_unequal_size_and_unused_node_codes():
             np.testing.assert_allclose(row, expected, atol=1e-12)
 
 
+@pytest.mark.slow
 @settings(max_examples=30, deadline=None)
 @given(
     st.lists(

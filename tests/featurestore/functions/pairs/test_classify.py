@@ -163,6 +163,7 @@ def test_no_functions_give_an_empty_table():
     assert len(table.victim) == len(table.probability) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("profiles", [None, np.full((40, 4), NAN), np.zeros((40, 0))])
 def test_functions_that_ran_once_stay_unknown(profiles):
     """Of 40 functions, 36 ran once. They cause no warning and get no estimate."""

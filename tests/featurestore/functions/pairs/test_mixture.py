@@ -41,6 +41,7 @@ def make_mixture(share=0.12):
     return Mixture(*component_masses(0.012, np.log(0.25), 0.45, 0.05), share, 1.0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("estimate", "error", "prior"),
     [(0.3, 0.1, 0.12), (0.1, 0.1, 0.12), (0.0, 0.03, 0.5), (0.8, 0.4, 0.05), (np.log(1.123), 0.046 / 1.123, 0.2)],

@@ -87,6 +87,7 @@ def test_too_few_pairs_give_no_predictions():
     assert predict(odds, np.isfinite(odds).astype(float), None, 0.12) is None
 
 
+@pytest.mark.slow
 def test_function_without_data_has_no_prediction():
     evidence, demand, _, _ = simulate_cluster(8)
     odds, weight, profile = (np.array(part) for part in (*evidence, demand))
@@ -106,6 +107,7 @@ def test_profiles_are_standardised_and_unknown_values_get_the_mean():
     assert standardize_profiles(np.full((3, 2), np.nan)).shape == (3, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("error")
 def test_tree_predictions_are_out_of_bag():
     rng = np.random.default_rng(3)

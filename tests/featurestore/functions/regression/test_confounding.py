@@ -9,8 +9,9 @@ from benchmarks.simulation.pair_matrices import estimate_pairs
 from featurestore.functions.regression.victim_fit import fit_victim
 from tests.support.exact_histories import NODES, SPAN_S, build_designs, sequential_activations, slowed_durations
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.slow
+
 def test_variable_duration_is_not_blamed_on_co_runners():
     """The victim takes 4 to 12 s regardless of its eight short co-runners."""
     rng, series = np.random.default_rng(7), []

@@ -6,6 +6,8 @@ import pytest
 from featurestore.functions.regression.victim_fit import fit_victim
 from tests.support.exact_histories import NODES, SPAN_S, build_designs, sequential_activations, slowed_durations
 
+pytestmark = pytest.mark.slow
+
 
 def fit_history(seed, spread, median, aggressor_s, slowdown, count=1_500):
     """Fit a victim with log-normal durations that runs next to an aggressor of nearly constant duration."""
@@ -27,7 +29,6 @@ def fit_history(seed, spread, median, aggressor_s, slowdown, count=1_500):
     ("spread", "median", "aggressor_s", "slowdown"),
     [(0.8, 5, 1, 0.0), (0.8, 5, 1, 1.5), (0.8, 1, 5, 1.5), (0.8, 5, 5, 0.5), (1.3, 2, 1, 0.5)],
 )
-@pytest.mark.slow
 def test_slowdowns_are_unbiased(spread, median, aggressor_s, slowdown):
     """Without the correction, a slowdown of 1.5 is estimated as 0.6 for spread 0.8 and a short aggressor.
 
@@ -41,7 +42,6 @@ def test_slowdowns_are_unbiased(spread, median, aggressor_s, slowdown):
     assert mean == pytest.approx(slowdown, abs=3 * error + 0.05 * slowdown)
 
 
-@pytest.mark.slow
 def test_standard_errors_match_the_spread_over_histories():
     """With 24 histories, the observed standard deviation is accurate to about 15 %."""
     fits = [fit_history(seed, 0.8, 5, 1, 0.5, count=300) for seed in range(100, 124)]

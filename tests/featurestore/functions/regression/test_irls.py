@@ -140,6 +140,7 @@ def test_constrained_step_freezes_coefficients_that_would_decrease(seed):
     np.testing.assert_allclose(step[~frozen], np.linalg.lstsq(matrix[:, ~frozen], y, rcond=None)[0], atol=1e-9)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("n", [900, 7_000])
 def test_solution_is_optimal_when_slowdowns_reach_their_lower_bound(n):
     rng = np.random.default_rng(5)

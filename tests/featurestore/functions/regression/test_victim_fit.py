@@ -65,6 +65,7 @@ def test_bystander_is_not_blamed():
     assert fit.slowdown[0] == pytest.approx(0.8, abs=3 * fit.se[0])
 
 
+@pytest.mark.slow
 @settings(max_examples=8, deadline=None)
 @given(st.integers(0, 10_000))
 def test_row_order_does_not_matter(seed):

@@ -92,6 +92,7 @@ def test_latency_excludes_initialization_and_is_split_by_node(simulated, trained
     assert sum(row["activations"] for row in by_node) == selected.num_rows
 
 
+@pytest.mark.slow
 def test_co_runner_medians_match_a_direct_calculation(simulated, trained):
     """Brute force: select the f0 activations that only f1 overlapped for at least half of their duration."""
     node_of = {(row["function"], row["started"]): row["node"] for row in simulated.placements.to_pylist()}
@@ -273,6 +274,7 @@ def test_no_training_rows_without_placements(simulated):
     assert result.metrics["training_rows"] == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("defect", ["failed", "cold", "constant", "zero"])
 def test_degenerate_histories_give_unknown_pairs(simulated, defect):
     table = simulated.activations
@@ -299,6 +301,7 @@ def test_progress_counts_the_victims(simulated):
     assert calls == [(k + 1, functions) for k in range(functions)]
 
 
+@pytest.mark.slow
 def test_declarations_apply_until_a_profile_is_measured(simulated):
     import msgspec
 

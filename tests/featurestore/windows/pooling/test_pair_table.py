@@ -21,6 +21,7 @@ def judge(rows, window_s=300):
     return pairs.set_index("aggressor").loc[evidence["aggressor"].unique()]
 
 
+@pytest.mark.slow
 def test_each_kind_of_evidence_gets_its_reason():
     cases = [
         ("clear_effect", evidence_row(0.3, remote_slowdown=0.2)),
@@ -54,6 +55,7 @@ def test_each_kind_of_evidence_gets_its_reason():
     assert pairs["slowdown"].notna().equals(pairs["status"] == "observed")
 
 
+@pytest.mark.slow
 def test_agreeing_levels_change_the_verdict_but_not_the_probability():
     agreed = judge([evidence_row(0.17, 0.05, **measured("levels", 0.15))]).iloc[0]
     alone = judge([evidence_row(0.17, 0.05, **measured("levels", 0.15, 0.1))]).iloc[0]

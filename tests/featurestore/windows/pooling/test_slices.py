@@ -110,6 +110,7 @@ def test_node_causes_are_weighted_by_time_and_their_periods_joined():
     ]
 
 
+@pytest.mark.slow
 def test_only_findings_outlast_the_period():
     earlier = [
         evidence_row(0.4),

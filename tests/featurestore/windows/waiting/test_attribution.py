@@ -35,6 +35,7 @@ def test_the_queue_is_close_to_erlangs_formula():
     assert waits == pytest.approx([0.75 / 0.25, 0.64 / 0.36, 0], rel=0.02)
 
 
+@pytest.mark.slow
 def test_a_pod_of_3m_waits_for_one_neighbour_and_not_for_a_heavier_one():
     web = pod("web", "a", cpu_cores=0.003, cpu_pressure=0.003 * (0.5 + 3 * BUSY))
     web[4]["cpu_pressure"] = 900.0
@@ -97,6 +98,7 @@ def test_a_larger_share_of_the_wait_leaves_a_smaller_baseline():
     assert interval == pytest.approx([2.2 / (2.2 - 0.4) - 1, 2.2 / 1 - 1], rel=0.01)
 
 
+@pytest.mark.slow
 def test_waiting_keeps_a_latency_metric_from_clearing_a_pair():
     web = service("web", "a", 0 * BUSY, cpu_cores=0.1, cpu_pressure=0.01 + 0.2 * BUSY)
     pairs = judge(web, service("web", "b", 0 * BUSY), pod("hog", "a", cpu_cores=BUSY))
@@ -135,6 +137,7 @@ def test_a_steady_neighbour_is_not_blamed_if_the_replicas_without_it_wait_as_lon
     assert judge(*web, pod("hog", "a", cpu_cores=1.4 * ALWAYS)).loc["hog", "verdict"] == "unknown"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("control_cores", "remaining_wait"), [(0.0, 0.05), (0.3, 0.05 / 4)])
 def test_a_steady_neighbour_is_not_charged_with_the_wait_that_would_remain(control_cores, remaining_wait):
     """A queue with one server waits u / (1 - u), which is four times as long at 50 % utilisation as at 20 %."""
@@ -182,6 +185,7 @@ def test_many_idle_cpus(busy, cores, expected):
     assert has_many_idle_cpus(busy, cores) == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("values", "reason"),
     [
@@ -200,6 +204,7 @@ def test_a_neighbour_is_accused_only_if_it_can_have_taken_the_cpu(values, reason
     assert fit(web, hog)["crowding"] == pytest.approx(0.2 * 12_000 * (reason == "wait_rises"), rel=0.02)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("nodes", "verdict"), [("a", "suspected"), ("ab", "unknown")])
 def test_a_database_that_may_have_exclusive_cpus_only_suspects_the_job_that_fills_its_node(nodes, verdict):
     settings = {"cpu_request_cores": 2.0, "cpu_limit_cores": 2.0, "node_cpu_cores": 8.0}
@@ -216,6 +221,7 @@ def test_a_client_is_not_blamed_for_the_peaks_of_its_database_on_an_idle_node():
     assert judge(database, pod("client", "a", cpu_cores=load)).loc["client", "reason"] == "idle_cpus"
 
 
+@pytest.mark.slow
 def test_a_weekend_with_a_short_queue_does_not_hide_a_steady_neighbour():
     def fit_day(traffic_cores):
         pods = [pod("hog", "a", cpu_cores=3.6 * ALWAYS)]

@@ -352,6 +352,7 @@ def test_failing_region_does_not_block_others(reason: str) -> None:
     assert harness.reconciler.regions[0].status.state is State.RESETTING
 
 
+@pytest.mark.slow
 def test_unexpected_write_error_is_retried() -> None:
     harness = Harness(periodic_region())
     harness.server.faults = [KeyError("resourceVersion")]
@@ -361,6 +362,7 @@ def test_unexpected_write_error_is_retried() -> None:
     assert harness.state is State.PROCESSING
 
 
+@pytest.mark.slow
 def test_resource_with_changed_index_stays_one_region() -> None:
     harness = Harness(periodic_region()).list_regions().become_healthy()
     resource = harness.server.resource(0)

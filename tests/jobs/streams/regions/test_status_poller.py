@@ -37,6 +37,7 @@ def api() -> Iterator[KubeApi]:
         yield api
 
 
+@pytest.mark.slow
 def test_polled_regions_are_written_to_store_and_file(api: KubeApi, tmp_path: Path) -> None:
     settings = Settings(
         store=StoreSettings(path=tmp_path / "s.duckdb"),
