@@ -157,7 +157,6 @@ def test_a_pod_that_has_latency_but_does_not_run_hides_no_loss():
     assert loss["request_s"].tolist() == pytest.approx([60] * 3)
 
 
-@pytest.mark.slow
 def test_many_small_pods_are_busy_together():
     others = [pod("hog", "a", cpu_cores=0.4 * BUSY, pod=str(number)) for number in range(19)]
     loss = measure(web(1 + BUSY), *others, usage=0.4 * BUSY)
