@@ -65,16 +65,15 @@ def test_reports_each_rejected_record(store, tmp_path):
 
 
 @pytest.mark.parametrize("invalid", ["\x1b[31m", "\x07", "\x7f", "\x9b1m", "a\nb", "\x00"])
-@pytest.mark.parametrize("field", ["name", "node", "pod", "node_type"])
 @pytest.mark.slow
-def test_rejects_records_with_control_characters(store, tmp_path, field, invalid):
+def test_rejects_records_with_control_characters(store, tmp_path, invalid):
     record = {"activationId": "a", "namespace": "ns", "name": "f\u00e9", "start": START, "end": START + 5}
-    bad = record | {"activationId": "b", field: f"x{invalid}y"}
+    bad = [record | {"activationId": field, field: f"x{invalid}y"} for field in ("name", "node", "pod", "node_type")]
     path = tmp_path / "a.json"
-    path.write_text(json.dumps([record, bad]))
+    path.write_text(json.dumps([record, *bad]))
     outcome = importing.import_files(Settings(), "activations", [path], cluster="c1", now=lambda: NOW, store=store)
-    assert (outcome.rows, outcome.refused) == (1, 1)
-    assert [rejection.why for rejection in outcome.refusals] == ["a name contains control characters"]
+    assert (outcome.rows, outcome.refused) == (1, 4)
+    assert {rejection.why for rejection in outcome.refusals} == {"a name contains control characters"}
 
 
 @pytest.mark.parametrize(
@@ -94,6 +93,7 @@ def test_rejects_profiles_with_control_characters(import_error):
     assert message == ", line 3: function 'ns/\\x1bg': contains control characters"
 
 
+@pytest.mark.slow
 def test_rejected_records_cause_exit_code_3(tmp_path, capsys):
     record = {"activationId": "a", "namespace": "ns", "name": "f", "start": START, "end": START + 5}
     path, settings = tmp_path / "a.json", tmp_path / "colocate.toml"
@@ -108,6 +108,7 @@ def test_rejected_records_cause_exit_code_3(tmp_path, capsys):
     assert main(command) == 0
 
 
+@pytest.mark.slow
 def test_warns_only_about_file_with_implausibly_old_times(store, tmp_path):
     """1714521600 is 1 May 2024 in seconds, but 20 January 1970 in milliseconds."""
     old, new = tmp_path / "old.csv", tmp_path / "new.csv"
