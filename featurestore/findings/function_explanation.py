@@ -74,13 +74,13 @@ def format_verdict(pair: Row) -> str:
     """State a pair's stored verdict and its reason in one sentence."""
     victim = pair["victim"]
     aggressor = pair["aggressor"]
-    claims = {
+    statements = {
         Verdict.FOUND: f"{aggressor} slows down {victim}",
         Verdict.SUSPECTED: f"{aggressor} is suspected of slowing down {victim}",
         Verdict.CLEARED: f"{aggressor} is cleared of slowing down {victim}",
         Verdict.UNKNOWN: f"it is not known whether {aggressor} slows down {victim}",
     }
-    return f"{claims[pair['verdict']]}: {Reason(pair['reason']).explanation}"
+    return f"{statements[pair['verdict']]}: {Reason(pair['reason']).explanation}"
 
 
 def start_explanation(pair: Row, model: Row, reverse: Row | None) -> dict[str, Any]:

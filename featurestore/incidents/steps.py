@@ -77,11 +77,11 @@ def fill_forward(values: Floats) -> Floats:
     return np.take_along_axis(values, np.maximum.accumulate(positions, axis=-1), axis=-1)
 
 
-def first_known(*candidates: Floats) -> Floats:
-    """Return, for each element, the first of the candidates that is not NaN."""
-    result = candidates[0]
-    for candidate in candidates[1:]:
-        result = np.where(np.isnan(result), candidate, result)
+def first_known(*arrays: Floats) -> Floats:
+    """Return, for each element, the first of the arrays that is not NaN."""
+    result = arrays[0]
+    for array in arrays[1:]:
+        result = np.where(np.isnan(result), array, result)
     return result
 
 

@@ -300,7 +300,7 @@ class _KubeletReader:
         on_node = {location.pod for location in cluster.locations[self._node]}
         devices = defaultdict[str, _ByPod](dict)
         for labels, values in cluster.read_steps("{0}", resource.node_usage, grid=self._grid):
-            if (pod := pod_from_labels(labels)) and pod in on_node:
+            if (pod := pod_from_cluster_labels(labels)) and pod in on_node:
                 devices[labels.get(resource.device_label, "")][pod] = values
         usage: _ByPod = {}
         for of_device in devices.values():

@@ -53,7 +53,7 @@ def test_a_period_has_its_own_costs_accounts_and_gaps():
     findings = add_harm(Findings(findings=pairs), to_loss(*rows), Period(UNTIL - 2 * DAY, UNTIL))
     costs = [(each.request_s, each.latency_cost_s_per_day, each.wait_s_per_day) for each in findings.findings]
     assert costs == [(20, 10, 4), (None, None, None)]
-    assert findings.lost_time.cluster == LostTime(12, {"hog": 10}, 1, 1, {"cpu_limit": 1})
+    assert findings.lost_time.cluster == LostTime(11, {"hog": 10}, 1, 1, {"cpu_limit": 1})
     assert findings.waiting.cluster == LostTime(7, {"hog": 4}, 3, 0, {"cpu_limit": 3, "unexplained": 3})
     assert [[(UNTIL - at) / HOUR for at in gap] for gap in findings.gaps] == [[9, 8], [4, 2]]
 

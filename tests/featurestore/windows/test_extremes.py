@@ -6,6 +6,7 @@ import pyarrow as pa
 import pytest
 
 from benchmarks.simulation import extremes
+from featurestore.records.hourly_loss import CLAIM_COLUMN, Claim
 from featurestore.windows.analysis import WindowAnalysis, analyze_windows
 from tests.support.window_model import pod, service, to_windows
 
@@ -26,6 +27,19 @@ def test_three_minutes_of_throttling_show_in_a_day():
     windows = extremes.simulate_brief_throttling(1, 1440).query("workload == 'shop/deployment/limited3'")
     [workload] = analyze(windows).workload_assessments.to_pylist()
     assert 1 + workload["cpu_limit_slowdown"] == pytest.approx(3, rel=0.3)
+
+
+def test_later_incidents_do_not_hide_throttling():
+    rng = np.random.default_rng(0)
+    window = np.arange(480)
+    is_throttled = (window >= 60) & (window < 66)
+    in_incident = (window >= 160) & np.repeat(rng.random(120) < 0.5, 4)
+    log_latency = rng.normal(np.log(0.02), 0.1, 480) + np.log(1.6) * is_throttled
+    log_latency += in_incident * rng.uniform(0.5, 5, 480)
+    windows = to_windows(service("web", "a", log_latency, throttled_ratio=0.8 * is_throttled, cpu_limit_cores=0.5))
+    claims = pa.array(in_incident * Claim.INCIDENT.value, pa.int8())
+    [workload] = analyze_windows(windows.append_column(CLAIM_COLUMN, claims)).workload_assessments.to_pylist()
+    assert 1 + workload["cpu_limit_slowdown"] == pytest.approx(1.6, rel=0.15)
 
 
 def analyze_never_idle(base_cores, at_base, in_bursts, replicas):
