@@ -83,6 +83,7 @@ METRICS: Final[Mapping[Exporter, tuple[str, ...]]] = {
         "kube_pod_container_status_last_terminated_timestamp",
         "kube_pod_container_status_restarts_total",
         "kube_pod_container_status_terminated_reason",
+        "kube_pod_container_status_waiting_reason",
         "kube_pod_info",
         "kube_pod_owner",
         "kube_pod_status_reason",

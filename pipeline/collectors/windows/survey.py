@@ -618,7 +618,7 @@ def _exclude_largest(counts: Mapping[tuple[str, str], float]) -> tuple[str, floa
 
 
 def _vote(intervals_s: Mapping[str, int], cadvisor_s: int) -> int:
-    """Return the median interval of the namespaces, so that no tenant decides it. That of cAdvisor breaks a tie."""
+    """Return the median of the namespaces' scrape intervals, which often differ. That of cAdvisor breaks a tie."""
     return statistics.median_low([*intervals_s.values(), *[cadvisor_s] * (1 - len(intervals_s) % 2)])
 
 

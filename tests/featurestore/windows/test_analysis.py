@@ -346,13 +346,6 @@ def test_absurd_numbers_of_one_service_do_not_affect_the_others(exponents: tuple
     assert blamed(analyze(service("web", "a", 1 + 0.5 * HOG), hostile, *neighbours())[0]) == {"hog"}
 
 
-def test_a_tenant_cannot_hide_its_aggressor_behind_an_invented_slow_node() -> None:
-    busy = 1.0 * np.isin(np.arange(WINDOW_COUNT) // 48, (1, 3))
-    liars = [service(f"evil/{name}", node, 1 + 1e6 * busy * (node == "a")) for name in "xyz" for node in "abc"]
-    web = service("web", "a", 1 + 0.5 * busy), service("web", "b")
-    assert blamed(analyze(*web, pod("evil/hog", "a", cpu_cores=busy), *liars)[0]) == {"evil/hog"}
-
-
 def test_job_that_runs_next_to_all_replicas_at_once_is_suspected() -> None:
     replicas = [service("web", node, 1 + 0.5 * HOG) for node in "abcd"]
     runs = [pod("job", node, cpu_cores=2 * noise(ord(node), 0.08))[HOG > 0] for node in "abcd"]

@@ -85,19 +85,19 @@ def test_each_exit_counts_once_whichever_source_has_it(measured: list[int], merg
 
 
 @pytest.mark.parametrize(
-    ("pod", "phrase"),
+    ("pod", "cause", "phrase"),
     [
-        (build_pod(exited(137, "OOMKilled")), "counted no kill"),
-        (build_pod(exited(3, HOSTILE)), "exit code 3"),
-        (build_pod(exited(143), restartPolicy="Never"), "exit code 143"),
-        (build_pod(evicted(HOSTILE)), "not analysed"),
-        (build_pod(disrupted(HOSTILE, LOW_MEMORY), is_deleted=True), "not analysed"),
-        (build_pod(evicted(f'Usage of EmptyDir volume "{HOSTILE}" exceeds the limit "1Mi". ')), "ephemeral storage"),
+        (build_pod(exited(137, "OOMKilled")), "unknown", "counted no kill"),
+        (build_pod(exited(3, HOSTILE)), "own", "exit code 3"),
+        (build_pod(exited(143), restartPolicy="Never"), "unknown", "exit code was 143"),
+        (build_pod(evicted(HOSTILE)), "own", "for another reason"),
+        (build_pod(disrupted(HOSTILE, LOW_MEMORY), is_deleted=True), "own", "for another reason"),
+        (build_pod(evicted(f'Usage of EmptyDir volume "{HOSTILE}" exceeds the limit "1Mi". ')), "own", "storage"),
     ],
 )
-def test_an_odd_status_on_a_full_node_accuses_nobody_and_stores_no_text(pod: Json, phrase: str) -> None:
+def test_an_odd_status_on_a_full_node_accuses_nobody_and_stores_no_text(pod: Json, cause: str, phrase: str) -> None:
     [incident] = explain(sketch_growth(), pod)
-    assert (incident.cause, incident.suspects) == ("own", [])
+    assert (incident.cause, incident.suspects) == (cause, [])
     assert phrase in incident.reason
     assert "hunter2" not in f"{incident} {encode_exits(parse_exits(msgspec.json.encode(pod)))}"
 
@@ -193,7 +193,7 @@ def test_a_scan_says_that_the_api_failed_and_its_cache_keeps_what_the_api_adds(
                 [incident] = scanned.incidents
                 return incident.reason
 
-    assert "exit code is not known" in scan(403, 120)
+    assert "No source gives its exit code" in scan(403, 120)
     assert "exit code 3" in scan(200, 120)
     assert "exit code 3" in scan(503, 240)
 
