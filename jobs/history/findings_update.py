@@ -32,6 +32,7 @@ from featurestore.store.pod_starts import read_pod_starts
 from featurestore.training.model_plots import save_plots
 from jobs.config import KubernetesSettings, PrometheusSettings, Settings, client_factories
 from jobs.history.assessment import AssessmentOptions, assess, choose_windows
+from jobs.history.sources import select_own_series
 from pipeline.clients.kubeconfig import resolve_context
 from pipeline.collectors import throttling, workloads
 from pipeline.collectors.cluster_state import read_cluster_state
@@ -60,10 +61,9 @@ def update_findings(settings: Settings, store: Store, cluster: str, at: datetime
     """
     api = next((entry.kubernetes for entry in settings.clusters if entry.name == cluster), None)
     prometheus = next((entry.prometheus for entry in settings.clusters if entry.name == cluster), None)
+    prometheus = prometheus and select_own_series(store, cluster, prometheus)
     seen = store.read(lambda con: collected_windows.read_seen_metrics(con, cluster))
     inventory = take_inventory(seen, (at - DAY).timestamp(), at.timestamp(), has_api=api is not None)
-    if prometheus and seen.selection and not prometheus.match:
-        prometheus = prometheus.model_copy(update={"match": seen.selection.match})
     policy = client_factories.build_policy(settings, cluster)
     unfinished = Path(f"{store.path}.assessing.{quote(cluster, safe='')}")
     saved: list[Findings] = []

@@ -7,7 +7,7 @@ from datetime import datetime, timedelta
 from functools import partial
 from pathlib import Path
 
-from featurestore.store import action_pods, queries
+from featurestore.store import action_pods, collected_windows, queries
 from featurestore.store.database import Store
 from jobs.config import (
     ClusterSettings,
@@ -123,6 +123,14 @@ def read_functions(store: Store, cluster: ClusterSettings) -> FunctionIndex:
     return store.read(lambda con: action_pods.read_function_index(con, cluster.name, cluster.function_namespaces))
 
 
+def select_own_series(store: Store, cluster: str, settings: PrometheusSettings) -> PrometheusSettings:
+    """Add the matcher with which the windows have selected this cluster among several, unless the user gave one."""
+    selection = store.read(lambda con: collected_windows.read_seen_metrics(con, cluster)).selection
+    if selection is None or settings.match:
+        return settings
+    return settings.model_copy(update={"match": selection.match})
+
+
 def reconcile_action_pods(store: Store, cluster: ClusterSettings, collected: datetime) -> None:
     """Apply the data that was collected since a time to the cluster's action pods."""
     labels = (cluster.kubernetes or KubernetesSettings()).function_labels
@@ -207,6 +215,7 @@ _USAGE_COLLECTORS: Mapping[str, Callable[..., Batch]] = {
 def _usage_source(
     settings: PrometheusSettings, step: timedelta, collect: Callable[..., Batch], store: Store, cluster: str
 ) -> Iterator[Collector]:
+    settings = select_own_series(store, cluster, settings)
     trusted = list_trusted_namespaces(settings.url, settings.monitoring_namespaces)
     client = connect_prometheus(settings)
     try:

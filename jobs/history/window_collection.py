@@ -41,6 +41,7 @@ from pipeline.collectors.windows.survey import (
 )
 from pipeline.errors import ColocationError, PermanentError, SourceError
 from pipeline.function_names import FunctionIndex
+from pipeline.inventory import take_inventory
 from pipeline.promql import build_selector
 from pipeline.records import Batch, Gap, NodeAddress, Period, Rejection
 from pipeline.schemas import WINDOWS, WORKLOADS
@@ -151,6 +152,13 @@ def _open_collector(
         collector.update_incidents()  # The windows are stored by now.
 
 
+def _list_ignored_exporters(survey: Survey) -> tuple[Rejection, ...]:
+    inventory = take_inventory(survey.seen, survey.since, survey.until, has_api=True)
+    reason = "is not trusted; if it is yours, add that namespace to prometheus.monitoring_namespaces"
+    ignored = inventory.ignored if inventory else {}
+    return tuple(Rejection(f"{exporter} in the namespace {place}", reason) for exporter, place in ignored.items())
+
+
 class _ScheduledCollector:
     """Collects the windows of consecutive periods. It stores workloads and calls itself, and returns the windows."""
 
@@ -184,7 +192,10 @@ class _ScheduledCollector:
         until = window.until - SCRAPE_DELAY
         survey = self._survey(Period(since - _LONGEST_WINDOW, until))
         if not survey.peak_pods:
-            failure = PermanentError("prometheus", "empty", f"{_EMPTY}; check that cAdvisor's metrics are scraped")
+            advice = "check that cAdvisor's metrics are scraped"
+            if self._options.selection:
+                advice += f" with the label {self._options.selection.match}, or set prometheus.match"
+            failure = PermanentError("prometheus", "empty", f"{_EMPTY}; {advice}")
             gap = Gap(window.since, window.until, "empty", _EMPTY)
             return Batch("windows", watermark=window.until, failures=(failure,), gaps=(gap,))
         first, ends, known, sources = store.read(
@@ -231,6 +242,7 @@ class _ScheduledCollector:
             Rejection(f"latency metric {name}", "its series have no labels that name a running pod")
             for name in sorted(unmatched)
         )
+        rejected += _list_ignored_exporters(survey)
         rows = pa.concat_tables(tables)
         self._reopen_search(grid, len(rows))
         self._surveys[window.until] = survey
