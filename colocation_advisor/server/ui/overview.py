@@ -52,9 +52,12 @@ def render_overview(context: Context) -> Content:
     scope = outline_scope(findings, names, names_unchecked=True)
     checked = panel(scope.title, *map(render_block, scope.blocks), *map(note, findings.notes))
     yield element("h1", "", describe_result(findings, problems))
+    if problems:
+        yield render_problems(context, problems)
     if blind_spots := describe_blind_spots(findings):
         yield element("p", "warning", blind_spots)
-    yield render_problems(context, problems) if problems else checked
+    if not problems:
+        yield checked
     unknown = [incident for incident in findings.incidents if incident.cause is IncidentCause.UNKNOWN]
     if unexplained := [incident for incident in unknown if not incident.may_be_coincidence]:
         listing = list_incidents(context, unexplained, title="Clear harm without a known cause")

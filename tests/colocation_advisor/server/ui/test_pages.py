@@ -12,6 +12,7 @@ from featurestore.findings.published import encode_plan, rank_model
 from featurestore.records.finding_parts import Action, ActionKind, Cause
 from featurestore.records.findings import Subject
 from featurestore.snapshot import empty_snapshot
+from pipeline.inventory import Inventory
 from tests.support.sample_findings import CART, ENCODE, UNTIL, WEB, build_snapshot, hour_row, loss_row
 from tests.support.service import FakeBackend, serve_app
 from tests.support.snapshots import table
@@ -57,6 +58,15 @@ def test_account_includes_crowding_and_unexplained_time(
     assert "by victim: 4 h shop/web 3 h shop/cart 60 min" in text
     text = read_text(client, f"workload?name={WEB}")
     assert "by cause: 3 h batch/encode 2.1 h crowding 44 min other causes, or unexplained 10 min" in text
+
+
+@pytest.mark.parametrize("page", ["overview", "findings"])
+def test_pages_say_what_cannot_be_seen(client: httpx.Client, monkeypatch: pytest.MonkeyPatch, page: str) -> None:
+    inventory = Inventory(blind_spots={"conntrack": ["container_sockets"]}, missing=["container_sockets"])
+    findings = msgspec.structs.replace(rank_model(SNAPSHOT, "c1"), inventory=inventory)
+    plans = table("plans", [{"cluster": "c1", "document": encode_plan(findings)}])
+    monkeypatch.setattr(BACKEND, "snapshot", replace(SNAPSHOT, tables={**SNAPSHOT.tables, "plans": plans}))
+    assert "Cannot see conntrack. Missing: container_sockets." in read_text(client, page)
 
 
 def test_pages_of_a_finding_from_pressure_show_the_waiting(client: httpx.Client) -> None:
