@@ -1,6 +1,7 @@
 """Reads what is cheap to read for a whole cluster: a few series of each node, and the exits of its pods."""
 
 from collections import defaultdict
+from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from typing import Final, NamedTuple
 
@@ -117,6 +118,8 @@ def read_overview(cluster: ClusterSeries) -> ClusterOverview:
 
     exits = _assign_exits(cluster)
     for node, locations in cluster.locations.items():
+        if (evictions := _count_space_evictions(exits[node], grid)).any():
+            measured[node].setdefault(NodeSeries.SPACE_EVICTIONS, evictions)
         names = sorted({location.pod for location in locations})
         pods = [TimelinePod("/".join(pod), cluster.history.find_workload(pod)) for pod in names]
         overview.timelines[node] = NodeTimeline(
@@ -174,6 +177,15 @@ def _repeat_capacities(node: NodeFacts, grid: Grid) -> dict[NodeSeries, Floats]:
         NodeSeries.MEMORY_TOTAL: node.memory_bytes,
     }
     return {series: np.where(exists, value, np.nan) for series, value in capacities.items() if value > 0}
+
+
+def _count_space_evictions(exits: Iterable[PodExit], grid: Grid) -> Floats:
+    """Replace the kubelet's counter with what it wrote into the pods' statuses: that the node was low on space."""
+    evictions = np.zeros(len(grid))
+    for pod_exit in exits:
+        if pod_exit.report and pod_exit.report.resource == "ephemeral-storage":
+            evictions[int(pod_exit.at - grid.start) // grid.seconds] += 1
+    return evictions
 
 
 def _assign_exits(cluster: ClusterSeries) -> defaultdict[str, list[PodExit]]:

@@ -398,9 +398,10 @@ class PodHistory:
         promql = f"max by ({join_labels((*IDENTITY_LABELS, *ORIGIN_LABELS, 'pod_ip'))}) ({selector})"
         since = to_datetime(self._grid.start - step_s)
         until = to_datetime(self._grid.end + step_s)
+        result: list[Series] = []
         with skip_if_refused("kube_pod_info over time", self.notes, too_large=True):
-            return self._source(promql, since, until, timedelta(seconds=step_s))
-        return []
+            result += self._source(promql, since, until, timedelta(seconds=step_s))
+        return result
 
     def read_calls(self) -> set[tuple[str, str]]:
         """Return the callers and callees among `workloads` that Istio's or Linkerd's proxies report.

@@ -136,3 +136,11 @@ def test_the_api_supplies_capacities_and_exits_next_to_kubeletstats() -> None:
     assert [(each.pod, each.at) for each in timeline.exits] == [("shop/web", 400)]
     np.testing.assert_equal(timeline[NodeSeries.ALLOCATABLE][:2], [np.nan, 7e9])
     assert (timeline[PodSeries.CPU][0, 10], timeline[PodSeries.WORKING_SET][0, 10]) == (1, 315)
+
+
+def test_an_eviction_for_space_in_a_status_replaces_the_kubelets_counter() -> None:
+    pod = build_pod("web", 0, 400)
+    message = "The node was low on resource: ephemeral-storage."
+    pod["status"] |= {"phase": "Failed", "reason": "Evicted", "message": message}
+    [timeline] = read_timelines([use_cpu("web", 0, 400)], Grid(0, 600, 30), known=KnownCluster(list_pods([pod])))
+    assert list(timeline.times[timeline[NodeSeries.SPACE_EVICTIONS] > 0]) == [390]
