@@ -48,9 +48,12 @@ def render_overview(context: Context) -> Content:
     scope = outline_scope(findings, names, names_unchecked=True)
     checked = panel(scope.title, *map(render_block, scope.blocks), *map(note, findings.notes))
     yield element("h1", "", describe_result(findings, problems))
+    if problems:
+        yield render_problems(context, problems)
     if blind_spots := describe_blind_spots(findings):
         yield element("p", "warning", blind_spots)
-    yield render_problems(context, problems) if problems else checked
+    if not problems:
+        yield checked
     yield render_node_map(context, _MAX_NODES)
     yield from _render_trend(context)
     yield element("div", "columns", *render_costs(findings, context.link_workload))

@@ -1,7 +1,7 @@
 """Reads what is cheap to read for a whole cluster: a few series of each node, and the exits of its pods."""
 
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final, NamedTuple
 
@@ -130,6 +130,8 @@ def read_overview(cluster: ClusterSeries) -> ClusterOverview:
     exits = _assign_exits(cluster)
     first_restarts = _list_first_restarts(cluster, exits)
     for node, locations in cluster.locations.items():
+        if (evictions := _count_space_evictions(exits[node], grid)).any():
+            measured[node].setdefault(NodeSeries.SPACE_EVICTIONS, evictions)
         names = sorted({location.pod for location in locations})
         pods = [TimelinePod("/".join(pod), cluster.history.find_workload(pod)) for pod in names]
         overview.timelines[node] = NodeTimeline(
@@ -239,6 +241,13 @@ def _repeat_capacities(node: NodeFacts, grid: Grid) -> dict[NodeSeries, Floats]:
         NodeSeries.MEMORY_TOTAL: node.memory_bytes,
     }
     return {series: np.where(exists, value, np.nan) for series, value in capacities.items() if value > 0}
+
+
+def _count_space_evictions(exits: Iterable[PodExit], grid: Grid) -> Floats:
+    """Replace the kubelet's counter with what it wrote into the pods' statuses: that the node was low on space."""
+    times = [each.at for each in exits if each.report and each.report.resource == "ephemeral-storage"]
+    counts, _ = np.histogram(times, bins=len(grid), range=(grid.start, grid.end))
+    return counts.astype(np.float64)
 
 
 def _assign_exits(cluster: ClusterSeries) -> defaultdict[str, list[PodExit]]:

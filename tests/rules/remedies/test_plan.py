@@ -265,13 +265,12 @@ def test_one_action_corrects_the_requests_for_all_overcommitted_nodes() -> None:
     assert len(judge_and_plan(findings, build_cluster(TWO, SPREAD_WEB)).plan) == 1
 
 
-def test_drains_do_not_count_on_each_others_nodes() -> None:
-    findings = Findings(other_causes=[node_finding("slow_node", node) for node in TWO])
-    plan = judge_and_plan(findings, build_cluster(TWO, SPREAD_WEB)).plan
-    assert [commands(action) for action in plan] == [
-        ["kubectl --context prod drain n1 --ignore-daemonsets --timeout=10m"],
-        [],
-    ]
+@pytest.mark.parametrize(("other_slowdown", "is_drained"), [(0.1, True), (0.3, False)])
+def test_only_a_node_that_is_worse_than_the_next_one_is_drained(other_slowdown: float, is_drained: bool) -> None:
+    causes = [node_finding("slow_node", "n1"), replace(node_finding("slow_node", "n2"), slowdown=other_slowdown)]
+    plan = judge_and_plan(Findings(other_causes=causes), build_cluster(TWO, SPREAD_WEB)).plan
+    drain = "kubectl --context prod drain n1 --ignore-daemonsets --timeout=10m"
+    assert [commands(action) for action in plan] == [[drain] * is_drained, []]
 
 
 def test_deleted_workloads_and_nodes_get_no_action() -> None:
