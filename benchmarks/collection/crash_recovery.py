@@ -48,9 +48,9 @@ def kill_repeatedly(directory: Path, kills: int, *, seed: int = 0, max_delay: fl
     store = Store(directory / "killed.duckdb")
     acknowledged = directory / "acknowledged"
     acknowledged.touch()
-    batches = [
-        write_pages(directory / f"pages-{number}", RECORDS, page=1000, seed=number) for number in range(4 * kills)
-    ]
+    # Each batch belongs to its own cluster, so all batches can have the same records.
+    pages = write_pages(directory / "pages", RECORDS, page=1000, seed=seed)
+    batches = [pages] * (4 * kills)
     first = 0
     total = RecoveryReport(kills, 0)
     for number in range(kills):
