@@ -47,6 +47,7 @@ def test_no_owner_spares_a_pod_from_blame(owner: str) -> None:
     assert spare_unidentified([found] * 2, ["shop/web"] * 2, aggressors) == [found, Reason.UNIDENTIFIED_PODS]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("owner", RESERVED_NAMES)
 def test_no_owner_wins_a_function(tmp_path: Path, owner: str) -> None:
     impostors = [collect_pod("evil", number, owner) for number in range(4)]

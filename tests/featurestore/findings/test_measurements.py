@@ -120,6 +120,7 @@ def test_requests_are_too_low_only_on_a_full_node(node_cores: float, names: list
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("slowdown", "load", "verdict"), [(0, 2, "fixed"), (1, 0.7, "still_there"), (0, 0.5, "too_early")]
 )

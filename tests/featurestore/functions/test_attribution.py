@@ -107,6 +107,7 @@ def test_two_pods_on_one_node_give_only_the_node():  # A2
 TWO_NODES = make_placements(("p1", "n1", "f", 0, None), ("p2", "n2", "f", 0, None))
 
 
+@pytest.mark.slow
 def test_cpu_usage_decides_between_two_nodes():  # A3
     row = attribute_one(
         make_activations(("f", 10, 20)), TWO_NODES, make_cpu_samples(("p1", 20, 0.0), ("p2", 20, 0.8))

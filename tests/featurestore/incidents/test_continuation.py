@@ -68,6 +68,7 @@ def search(node: SketchedNode, hours: int) -> list[Incident]:
     return incidents
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("resource", ["cpu", "conntrack", "memory"])
 @pytest.mark.parametrize(("hours", "harm_s", "is_open"), [(7, 6 * 3600, True), (10, 8 * 3600, False)])
 def test_harm_is_counted_once_for_its_whole_length(resource: str, hours: int, harm_s: int, is_open: bool) -> None:

@@ -51,6 +51,7 @@ def cost(groups):
     return sum(np.sum((np.array(group) - np.mean(group)) ** 2) for group in groups)
 
 
+@pytest.mark.slow
 @given(st.lists(st.integers(-40, 0), min_size=3, max_size=12, unique=True))
 def test_thresholds_minimise_the_sum_of_squares(exponents):
     values = np.sort(np.exp(np.array(exponents) / 8))

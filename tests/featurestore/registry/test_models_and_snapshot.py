@@ -79,6 +79,7 @@ def test_active_model_replaces_the_active_one(store: Store) -> None:
         store.write(lambda con: models.select_model(con, "east", "m9"))
 
 
+@pytest.mark.slow
 def test_keeps_recent_models_and_the_active_one(store: Store) -> None:
     save(store, "m0", 0, keep=3)
     for number in range(1, 6):

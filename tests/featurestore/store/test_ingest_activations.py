@@ -206,6 +206,7 @@ BROKEN = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("changed", BROKEN)
 def test_invalid_record_is_skipped(store: Store, tmp_path: Path, changed: dict[str, Any]) -> None:
     records = [record(1), record(2, **changed), record(3)]
@@ -231,6 +232,7 @@ def test_find_rejections_names_file_and_record(tmp_path: Path) -> None:
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("malformed", [5, None, "text", [record(2)], {}])
 def test_non_record_element_is_skipped(store: Store, tmp_path: Path, malformed: object) -> None:
     assert put_pages(store, write_page(tmp_path / "p.json", [record(1), malformed, record(3)])) == IngestResult(
@@ -293,6 +295,7 @@ def test_ingests_record_above_reader_limit(store: Store, tmp_path: Path) -> None
     assert put_pages(store, write_page(tmp_path / "large.json", [large])) == IngestResult(rows=1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("seconds", "plausible"), [(60, True), (180, True), (181, False), (4e9, False)])
 def test_implausible_end_is_dropped(store: Store, tmp_path: Path, seconds: float, plausible: bool) -> None:
     """With a timeout of one minute, the longest plausible duration is three minutes."""

@@ -144,6 +144,7 @@ def test_older_node_list_changes_nothing(store: Store) -> None:
     assert node_history(store) == before
 
 
+@pytest.mark.slow
 def test_pod_ends_when_missing_and_reopens_when_seen(store: Store) -> None:
     put(store, "placements", POD)
     assert put(store, "placements", POD) == IngestResult(duplicates=1)

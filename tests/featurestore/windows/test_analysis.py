@@ -108,6 +108,7 @@ def test_a_trickle_of_network_traffic_is_not_named_as_the_cause() -> None:
     assert analyze(service("web", "a", 1 + 0.3 * HOG), job)[0]["job"]["resource"] == "cpu"
 
 
+@pytest.mark.slow
 def test_a_steady_neighbour_of_few_replicas_is_only_suspected() -> None:
     stray_io = pod("idle", "a", cpu_cores=0.001, disk_bytes_per_s=1e3 * HOG)
     replicas = [service("web", node, 2.0 if node in "ab" else 1.0) for node in "abcdefgh"]
@@ -159,6 +160,7 @@ def test_a_slow_node_is_reported_instead_of_the_pods_that_need_more_cpu_time_on_
     assert not any((value or 0) >= 0.5 for value in result.pairs["probability"].to_pylist())
 
 
+@pytest.mark.slow
 def test_an_overcommitted_node_is_reported_instead_of_its_small_pods() -> None:
     usage = [0.5 + 0.3 * bursts(seed) + 0.3 * HOG for seed in range(10, 20)]
     factor = 1 + 0.25 * np.maximum(sum(usage) - 7, 0)
@@ -175,6 +177,7 @@ def test_a_pod_that_is_too_small_to_be_the_cause_is_not_blamed() -> None:
     assert (pairs["shipper"]["status"], pairs["shipper"]["reason"]) == ("unknown", "usage_too_small")
 
 
+@pytest.mark.slow
 def test_finds_an_aggressor_that_only_adds_slow_requests() -> None:
     slow = np.random.default_rng(0).poisson(20 * (1 + HOG)).astype(float)
     pairs, _ = analyze(service("web", "a", requests=1000.0, slow_requests=slow), *neighbours())
@@ -244,6 +247,7 @@ def test_a_slow_node_is_not_blamed_on_a_service_that_it_also_slows() -> None:
     assert (list(pairs), blamed(pairs)) == (["cart"], set())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("cause", "measurements"),
     [("cpu_limit", {"throttled_ratio": 0.3 * HOG}), ("own_load", {"requests": 100 + 200 * HOG})],
@@ -278,6 +282,7 @@ def test_cpu_pressure_replaces_latency_without_counting_own_throttling() -> None
     assert pairs["hog"]["added_wait"] == pytest.approx(0.5, abs=0.1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("web", "reason"),
     [

@@ -45,6 +45,7 @@ def cluster():
     return fit_cluster(to_panel(*pods), WindowOptions())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("since", "mean_s", "rise"), [(datetime.fromtimestamp(6100, UTC), 2.5, 0.5), (None, 2.25, 0.25)]
 )

@@ -30,6 +30,7 @@ def run_import(tmp_path):
     return call
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("head", "runs", "message"),
     [

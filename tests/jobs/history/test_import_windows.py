@@ -123,6 +123,7 @@ PLACEMENTS = (
 ACTIVATIONS = f"activation_id,function,start,end\na,ns/f,{ms(10)},{ms(11)}\nb,ns/f,{ms(110)},{ms(112)}\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", [1, -1])
 def test_a_pod_belongs_to_the_function_that_its_workload_names(run_import, store, order):
     for kind, text in (("placements", PLACEMENTS), ("activations", ACTIVATIONS))[::order]:
@@ -132,6 +133,7 @@ def test_a_pod_belongs_to_the_function_that_its_workload_names(run_import, store
     assert dict(select(store, "SELECT pod, function FROM placements")) == {"f-1": "ns/f", "f-2": "ns/f", "db-0": None}
 
 
+@pytest.mark.slow
 def test_windows_of_function_pods_are_usage_samples(run_import, store):
     run_import("placements", PLACEMENTS)
     run_import("activations", ACTIVATIONS)

@@ -144,6 +144,7 @@ RECORD = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", ["array", "lines"])
 def test_openwhisk_records_with_node_and_pod(run_import, file, store, form):
     records = [RECORD, RECORD | {"activationId": "a2"}]
@@ -236,6 +237,7 @@ def test_ignores_byte_order_mark(run_import, tmp_path, store, form):
     assert len(stored(store)) == 2
 
 
+@pytest.mark.slow
 def test_fills_in_missing_node_of_stored_activation(run_import, file, store):
     records = [RECORD | {"activationId": item, "node": None, "pod": None} for item in ("a1", "a2")]
     run_import("activations", file("a.json", json.dumps(records)))

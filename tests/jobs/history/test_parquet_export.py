@@ -81,6 +81,7 @@ def test_export_matches_training_window(store: Store, exported: Path, table: str
         assert result.schema.field(name).type == EXPORT_TABLES[table].field(name).type
 
 
+@pytest.mark.slow
 def test_partitions_by_cluster_day_and_node(exported: Path) -> None:
     days = exported / "activations" / f"cluster={quote(CLUSTER, safe='')}"
     assert sorted(day.name for day in days.iterdir()) == ["day=2024-05-01", "day=2024-05-02"]

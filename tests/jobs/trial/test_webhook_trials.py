@@ -265,6 +265,7 @@ def test_labels_set_by_a_user_do_not_count(mode: Mode) -> None:
     assert len(webhook.enrolments) == 2
 
 
+@pytest.mark.slow
 def test_switchback_draws_one_arm_per_period_and_keeps_earlier_periods() -> None:
     def arms(stored: StoredTrial) -> list[tuple[str, float]]:
         webhook = Webhook(stored)

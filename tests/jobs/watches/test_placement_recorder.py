@@ -97,6 +97,7 @@ def test_short_lived_pod_is_recorded(server: KubeServer, store: Store, watched: 
     assert placements(store)["old"]["ended"] is None
 
 
+@pytest.mark.slow
 def test_node_changes_are_recorded_but_heartbeats_are_not(server: KubeServer, store: Store, watched: Any) -> None:
     with watched():
         wait_until(lambda: bool(specs(store)))

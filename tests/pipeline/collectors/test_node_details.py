@@ -64,6 +64,7 @@ def test_restarts_are_found_if_the_matchers_exclude_kube_state_metrics() -> None
     assert [timeline.find_step(each.at) for each in timeline.exits] == [60]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("file_system", "root", "filling_rate", "culprits"),
     [

@@ -84,6 +84,7 @@ def test_each_exit_counts_once_whichever_source_has_it(measured: list[int], merg
     assert [each.at for each in merge_exits("a/b", restarts, reports, 15)] == merged
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("pod", "phrase"),
     [
@@ -132,6 +133,7 @@ def test_other_statuses_show_no_exit(pod: Json) -> None:
     assert parse_exits(msgspec.json.encode(pod)) == ()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("status", "is_deleted", "causes"),
     [

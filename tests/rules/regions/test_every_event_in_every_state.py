@@ -86,6 +86,7 @@ def test_sequence_ids_never_go_back_and_completed_is_below_current() -> None:
         assert after.current_timer_seq_id >= before.current_timer_seq_id, (before, event)
 
 
+@pytest.mark.slow
 def test_ignored_events_have_no_effect() -> None:
     ignored = [case for case in all_outcomes() if case[2].ignored]
     assert ignored

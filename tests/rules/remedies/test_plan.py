@@ -387,6 +387,7 @@ def test_own_nodes_have_a_number_a_taint_and_a_patch_but_no_command_until_they_e
     assert commands(action) == ["", ""]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("others", "kind"), [(0.5, "correct_requests"), (1.5, "dedicate_nodes")])
 def test_honest_requests_only_if_no_node_stays_full(others: float, kind: str) -> None:
     """Two pods of 2 cores fill n1. The victim requests all it may, and runs everywhere."""
@@ -404,6 +405,7 @@ def test_aggressor_moves_if_the_victim_would_be_down() -> None:
     assert (action.kind, action.restarts) == ("separate", [HOG])
 
 
+@pytest.mark.slow
 def test_batch_victim_gets_no_more_weight() -> None:
     findings = build_findings()
     findings = replace(findings, findings=[replace(findings.findings[0], signal="cpu_pressure")])

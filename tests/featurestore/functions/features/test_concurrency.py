@@ -35,6 +35,7 @@ TIMES = st.integers(0, 60)
 ACTIVATIONS = st.lists(st.tuples(st.integers(0, 2), TIMES, TIMES), min_size=1, max_size=25)
 
 
+@pytest.mark.slow
 @given(ACTIVATIONS)
 def test_integrals_match_pairwise_overlaps(activations):
     function = np.array([f for f, _, _ in activations])

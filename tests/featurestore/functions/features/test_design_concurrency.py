@@ -55,6 +55,7 @@ def test_concurrency_matches_the_reference(runs):
     assert n_fitted > 1
 
 
+@pytest.mark.slow
 def test_exposure_pairs_all_draws_of_different_functions_but_equal_draws_of_one(runs):
     """Three activations run at the same time. The first two belong to one function and never share a node."""
     draws = np.array([[0, 0, 0, 1], [1, 1, 1, 0], [0, 0, 1, 0]], np.int32)

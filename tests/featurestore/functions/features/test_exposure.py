@@ -107,6 +107,7 @@ def test_one_long_activation_with_many_short_ones():
     assert (table[1:] == [1, 0]).all()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("longest", [300, 3_000, 30_000])
 def test_thousands_of_overlaps_are_summed_exactly(longest):
     """Starts lie both near and far from the ends, and many events have the same time."""

@@ -7,6 +7,7 @@ from scipy import integrate, sparse, special, stats
 from featurestore.functions.pairs import ordered_probit
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mean", [-3.0, -0.2, 1.5, 7.0])
 def test_moments_match_quadrature(mean):
     limits = np.array([-np.inf, 0.0, 0.8, np.inf])

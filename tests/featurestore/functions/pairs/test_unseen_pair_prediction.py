@@ -36,6 +36,7 @@ def auroc(probability, truth):
     return np.mean(ones[:, None] > zeros[None])
 
 
+@pytest.mark.slow
 def test_unseen_pairs_are_ranked_well():
     scores = []
     for seed in range(4):

@@ -53,6 +53,7 @@ def test_the_update_is_bayes_rule():
     assert posterior.sd[0, 0] ** 2 == pytest.approx(np.cov(GRID, aweights=masses, ddof=0))
 
 
+@pytest.mark.slow
 def test_intervals_and_probabilities_are_calibrated_under_the_prior():
     rng = np.random.default_rng(0)
     truth = rng.choice(GRID, 12_000, p=PRIOR)
