@@ -6,7 +6,6 @@ import json
 import lzma
 import os
 import re
-import shutil
 import tempfile
 from collections.abc import Iterator
 from datetime import UTC, datetime
@@ -56,9 +55,8 @@ def read_recording(path: Path, since: int, until: int) -> list[str]:
 
 def scan_samples(samples: list[str], since: int, until: int) -> Result:
     """Load OpenMetrics samples into Prometheus and scan a period, or raise `MissingInput` if it is not installed."""
-    for program in ("prometheus", "promtool"):
-        if shutil.which(program) is None:
-            raise MissingInput(f"needs the program {program}")
+    if prometheus.MISSING:
+        raise MissingInput(f"needs the program {prometheus.MISSING[0]}")
     with tempfile.TemporaryDirectory() as home, mock.patch.dict(os.environ, KUBECONFIG=f"{home}/missing"):
         history = Path(home, "history")
         history.write_text("\n".join([*samples, "# EOF", ""]))
