@@ -1,5 +1,6 @@
 """Run a real Prometheus or VictoriaMetrics server on a loopback port."""
 
+import shutil
 import subprocess
 import tempfile
 import time
@@ -15,8 +16,11 @@ import pytest
 from tests.support import ports
 from tests.support.processes import terminate_process
 
+PROGRAMS = ("prometheus", "promtool")
+MISSING = [program for program in PROGRAMS if shutil.which(program) is None]
+
 #: Skips a test if Prometheus is not installed.
-needs_prometheus = pytest.mark.external("prometheus", "promtool")
+needs_prometheus = pytest.mark.external(*PROGRAMS)
 
 
 @contextmanager

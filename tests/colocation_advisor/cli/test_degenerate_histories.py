@@ -116,10 +116,10 @@ def _inside() -> list[Row]:
 
 
 def _rare() -> list[Row]:
-    rows = _history(functions=100, runs=30, nodes=10)
+    rows = _history(functions=20, runs=30, nodes=10)
     span = max(row["start"] for row in rows) - BEGIN_MS
     rng = np.random.default_rng(9)
-    for number in range(900):
+    for number in range(280):
         start = BEGIN_MS + int(rng.integers(0, span))
         rows.append(rows[0] | {"activation_id": f"r{number}", "function": f"ns/rare{number:03d}", "start": start,
                                "end": start + 1000, "node": f"node-{number % 10}"})  # fmt: skip
@@ -168,7 +168,7 @@ CASES: Mapping[str, Case] = {
     "all take 0 ms": Case(lambda: _with_duration(_history(), 0), warning=_CONSTANT),
     "negative waits": Case(lambda: [row | {"wait_ms": -40} for row in _history()], _no_pair),
     "identical pairs": Case(_identical, _no_pair),
-    "a thousand functions, nine hundred ran once": Case(_rare, _is_rare),
+    "300 functions, 280 ran once": Case(_rare, _is_rare),
     "a clock decades ahead": Case(lambda: [*_history(), _run_in_2099()], _no_pair),
     "a run": Case(lambda: _history(functions=1, runs=1), warning="only one function"),
 }

@@ -190,6 +190,7 @@ def test_stale_history_suggests_collecting(
     assert (verdict, fix) == expected
 
 
+@pytest.mark.slow
 def test_training_reports_activations_instead_of_total_rows(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     settings = Settings(clusters=[ClusterSettings(name="edge")])

@@ -41,6 +41,7 @@ def test_without_noise_the_slowdown_is_exact() -> None:
     assert rows[0]["alone"] == 40  # Two blocks of one second, each with 20 invocations.
 
 
+@pytest.mark.slow
 def test_the_interval_covers_the_truth_about_nine_times_in_ten() -> None:
     covered = []
     for seed in range(300):

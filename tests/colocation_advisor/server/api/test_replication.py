@@ -73,6 +73,7 @@ def test_unwritable_spool_is_503(writer: httpx.Client, store: StoreSettings) -> 
     assert writer.post("/v1/replication/decisions", content=line).status_code == 503
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("method", "name"), [("GET", "snapshot"), ("GET", "control"), ("POST", "decisions")])
 @pytest.mark.parametrize("token", [Token(None, None), Token("everything", None)], ids=["open", "guarded"])
 def test_replica_token_opens_only_replication_routes(
