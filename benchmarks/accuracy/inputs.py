@@ -6,7 +6,6 @@ import json
 import lzma
 import os
 import re
-import shutil
 import tempfile
 from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime
@@ -61,9 +60,8 @@ def format_period(series: Iterable[RawSeries], since: int, until: int) -> list[s
 
 def scan_samples(samples: list[str], since: int, until: int, kubeconfig: Path | None = None) -> Result:
     """Load OpenMetrics samples into Prometheus and scan a period, or raise `MissingInput` if it is not installed."""
-    for program in ("prometheus", "promtool"):
-        if shutil.which(program) is None:
-            raise MissingInput(f"needs the program {program}")
+    if prometheus.MISSING:
+        raise MissingInput(f"needs the program {prometheus.MISSING[0]}")
     with (
         tempfile.TemporaryDirectory() as home,
         mock.patch.dict(os.environ, KUBECONFIG=str(kubeconfig or f"{home}/missing")),

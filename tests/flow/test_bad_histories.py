@@ -3,13 +3,11 @@
 import csv
 import io
 import math
-from datetime import timedelta
 
 import numpy as np
 import pytest
 
 from colocation_advisor.cli import main
-from featurestore.store import database
 from tests.support.strict_warnings import warnings_as_errors
 
 pytestmark = pytest.mark.slow
@@ -69,10 +67,7 @@ HISTORIES = {
 
 
 @pytest.fixture
-def colocate(tmp_path, capsys, monkeypatch):
-    monkeypatch.setattr(
-        database, "MAX_LOCK_TIME", timedelta(hours=1)
-    )  # Avoid warnings about long locks on a busy machine.
+def colocate(tmp_path, capsys):
     config = tmp_path / "colocate.toml"
     config.write_text(f'[store]\npath = "{tmp_path}/h.duckdb"\n', encoding="utf-8")
 

@@ -1,6 +1,5 @@
 """Certificates pass OpenSSL and TLS verification, and stay trusted through ten years of rotation."""
 
-import shutil
 import ssl
 import subprocess
 from dataclasses import replace
@@ -36,10 +35,8 @@ def _write_pair(directory: Path, pair: KeyPair, name: str) -> tuple[Path, Path]:
     return certificate, key
 
 
-@pytest.mark.slow
+@pytest.mark.external("openssl")
 def test_openssl_accepts_certificate_only_for_its_hosts_and_ca(tmp_path: Path) -> None:
-    if shutil.which("openssl") is None:
-        pytest.skip("not installed: openssl")
     certificates = _rotate(datetime.now(UTC))
     assert certificates.ca is not None and certificates.server is not None
     ca, _ = _write_pair(tmp_path, certificates.ca, "ca")

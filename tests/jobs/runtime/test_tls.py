@@ -13,7 +13,7 @@ from pipeline.errors import BadInput
 from tests.support.certificate_authority import CertificateAuthority
 from tests.support.service import FakeBackend, encode_json, review, serve_app
 
-pytestmark = pytest.mark.slow  # Needs openssl.
+pytestmark = pytest.mark.external("openssl")
 
 
 def _subject(url: str, authority: CertificateAuthority) -> str:

@@ -308,7 +308,7 @@ def test_reads_key_from_settings_file_or_environment(tmp_path, monkeypatch):
         assert "nocolon" not in str(caught.value)
 
 
-@pytest.mark.slow
+@pytest.mark.external("openssl")
 def test_verifies_certificate_by_default(tmp_path):
     certificate = make_certificate(tmp_path)
     with serve_http(lambda _: Reply('{"activations": 4}'), certificate) as url:

@@ -113,7 +113,7 @@ def test_repeats_a_request_whose_token_was_rotated_on_the_way(tmp_path: Path, is
         assert client.instant("up") == []
 
 
-@pytest.mark.slow
+@pytest.mark.external("openssl")
 def test_presents_a_client_certificate(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     certificate, key = make_certificate(tmp_path)
     wrap_socket = ssl.SSLContext.wrap_socket

@@ -299,7 +299,7 @@ def test_invalid_token_error_hides_content(tmp_path: Path, content: str):
     assert caught.value.reason == "token"
 
 
-@pytest.mark.slow
+@pytest.mark.external("openssl")
 def test_verifies_certificate_by_default(tmp_path: Path):
     certificate = make_certificate(tmp_path)
     with serve_http(lambda _: Reply(EMPTY), certificate) as url:
