@@ -151,7 +151,7 @@ def _render_block(block: Block) -> Iterator[RenderableType]:
         case Step():
             if block.rank > 1:
                 yield ""
-            yield _text(f"{block.rank}. {block.title}", "bold")
+            yield _render_labelled(_text(f"{block.rank}.", "bold"), _text(block.title, "bold"))
             for child in block.blocks:
                 yield from _render_block(child)
 
@@ -169,11 +169,16 @@ def _render_problem(problem: Problem) -> RenderableType:
 
 def _render_item(item: Item) -> RenderableType:
     label = item.label.ljust(_LABEL_WIDTH) if item.label else "-"
+    return Padding.indent(_render_labelled(_text(label, "cyan"), _text(item.text)), 3)
+
+
+def _render_labelled(label: Text, text: Text) -> RenderableType:
+    """Put a text to the right of its label, on all its lines."""
     grid = rich.table.Table.grid(padding=(0, 1))
     grid.add_column(no_wrap=True)
     grid.add_column(overflow="fold")
-    grid.add_row(_text(label, "cyan"), _text(item.text))
-    return Padding.indent(grid, 3)
+    grid.add_row(label, text)
+    return grid
 
 
 def _render_table(table: Table) -> RenderableType:
