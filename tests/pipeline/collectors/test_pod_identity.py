@@ -141,6 +141,11 @@ def test_the_api_supplies_capacities_and_exits_next_to_kubeletstats() -> None:
 def test_an_eviction_for_space_in_a_status_replaces_the_kubelets_counter() -> None:
     pod = build_pod("web", 0, 400)
     message = "The node was low on resource: ephemeral-storage."
-    pod["status"] |= {"phase": "Failed", "reason": "Evicted", "message": message}
+    pod["status"] |= {
+        "phase": "Failed",
+        "reason": "Evicted",
+        "message": message,
+        "containerStatuses": [{"name": "app"}],
+    }
     [timeline] = read_timelines([use_cpu("web", 0, 400)], Grid(0, 600, 30), known=KnownCluster(list_pods([pod])))
     assert list(timeline.times[timeline[NodeSeries.SPACE_EVICTIONS] > 0]) == [390]
