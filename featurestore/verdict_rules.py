@@ -195,11 +195,12 @@ def decide(pairs: PairChecks) -> list[Reason]:
     grew = pairs.is_suspect | (pairs.coincided & ~is_refuted)
     has_better_evidence = has_slowdown | (is_decided & is_likely)
     is_measured = np.isfinite(probability) & ~is_doubtful & ~is_too_noisy
+    is_likely_slower = is_likely & ~pairs.is_from_pressure
 
     rules = {
         # The regression sees neither kills nor errors nor memory, so it can only doubt a brief shortage of CPU.
         Reason.REPEATED_INCIDENTS: pairs.has_returned & ~has_slowdown,
-        Reason.BRIEF_INCIDENT: pairs.was_brief & is_measured & ~has_slowdown & ~is_likely,
+        Reason.BRIEF_INCIDENT: pairs.was_brief & is_measured & ~has_slowdown & ~is_likely_slower,
         Reason.INCIDENT: pairs.is_culprit & ~has_slowdown,
         Reason.INCIDENT_SUSPECT: grew & ~has_better_evidence,
         **doubts,

@@ -250,7 +250,7 @@ _MEANINGS: Final = {
     ),
     Reason.BRIEF_INCIDENT: _Meaning(
         Verdict.SUSPECTED,
-        "the neighbour caused one brief shortage of CPU, but the other times show no slowdown",
+        "the neighbour caused one brief shortage of CPU, but the whole period shows no clear slowdown",
         PairStatus.UNKNOWN,
     ),
     Reason.MEMBER_OF_CROWD: _no_estimate("the neighbour was one of many pods that filled the victim's node together"),

@@ -220,16 +220,15 @@ def test_a_tenants_own_kill_explains_only_one_of_the_nodes(further_kills: int, c
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("killer", "culprits"), [("data", ["data/deployment/hog"]), ("other", [])])
-def test_a_kill_within_one_namespace_excuses_no_burst(killer: str, culprits: list[str]) -> None:
+def test_the_burst_after_a_kill_is_no_fault_of_its_victim() -> None:
     node = SketchedNode()
     web = node.add("shop/statefulset/web")
     web[PodSeries.CPU_WAIT][55:70] = 0.3
     web[PodSeries.REQUEST_TIME][55:70] *= 3
     hog = node.add("data/deployment/hog")
     hog[PodSeries.CPU][55:70] = 7.5
-    leak = node.add(f"{killer}/deployment/leak", is_service=False)
+    leak = node.add("data/deployment/leak", is_service=False)
     leak[PodSeries.RSS][50:57] = np.linspace(1, 29.7, 7) * GIB
     node.end(hog, 56)
     [incident] = [each for each in explain(node) if each.resource == "cpu"]
-    assert [culprit.workload for culprit in incident.culprits] == culprits
+    assert incident.culprits == []
