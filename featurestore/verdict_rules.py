@@ -65,7 +65,7 @@ class PairChecks:
         has_returned: It explains another one that began after the first had ended.
         was_brief: Its only incident was a brief shortage of CPU, without kills or errors.
         was_in_crowd: It was one of the workloads that filled the node in an incident of the victim.
-        are_equals: The victim was one of them too.
+        are_equals: The victim was one of them too, and used at least half as much.
         is_suspect: It grew during an incident that has no culprit.
         coincided: The same, but only the time links the harm to the shortage.
         met_unexplained: The two shared a node during an incident that no usage explains.
@@ -293,7 +293,9 @@ def check_incidents(incidents: Sequence[Incident]) -> dict[str, set[tuple[str, s
             serious.add(pair)
     checks["was_brief"] = checks["is_culprit"] - serious
     for incident in incidents:
-        checks["are_equals"].update(permutations((member.workload for member in incident.crowd), 2))
+        for member, other in permutations(incident.crowd, 2):
+            if 2 * (member.after or 0.0) >= (other.after or 0.0):
+                checks["are_equals"].add((member.workload, other.workload))
         suspicion = "coincided" if incident.may_be_coincidence else "is_suspect"
         for victim in incident.victims:
             checks[suspicion].update((victim.workload, suspect.workload) for suspect in incident.suspects)

@@ -347,7 +347,7 @@ class _KubeletReader:
             return {}
         containers = self._cluster.read_containers("{0}", metric, pods, 'result="failed"', grid=self._grid)
         failures = [series for of_container in containers.values() for series in of_container]
-        measured = {}
+        measured: dict[PodKey, _ByPod] = {}
         for name, probe in _PROBES.items():
             rates = self._combine(metric, [each for each in failures if each.labels.get("probe_type") == probe])
             measured[name] = {pod: np.nan_to_num(rates.get(pod, np.zeros(len(self._grid)))) for pod in pods}
@@ -399,7 +399,7 @@ class _KubeletReader:
             unmatched.add(PodSeries.WRITTEN_BYTES)
         else:
             written = {pod: 0 * rates for pod, rates in written.items()} | add_up(writes, full_devices)
-        measured = {
+        measured: dict[PodKey, _ByPod] = {
             PodSeries.READ_BYTES: add_up(reads, devices),
             PodSeries.WRITTEN_BYTES: written,
             PodSeries.DISK_WORK: work,
@@ -409,7 +409,7 @@ class _KubeletReader:
 
     def _read_pressure(self) -> dict[PodKey, _ByPod]:
         """Prefer the time in which all of a pod's tasks waited, because its own threads cannot cause that."""
-        measured = {}
+        measured: dict[PodKey, _ByPod] = {}
         for series, resource in _PRESSURES.items():
             names = [f"container_pressure_{resource}_{kind}_seconds_total" for kind in ("stalled", "waiting")]
             replaced = [metric for metric in names if self._is_replaced(metric)]
@@ -524,7 +524,7 @@ class _ExporterReader:
                         work = add_observed(work, weight * rates)
         return work
 
-    def read_space(self) -> tuple[dict[NodeSeries, Floats], _Disks]:
+    def read_space(self) -> tuple[dict[NodeKey, Floats], _Disks]:
         """Read the fullest file system whose usage changes, and name its disk."""
         on_disk = 'fstype!~"tmpfs|ramfs|overlay|squashfs|nfs.*",mountpoint!~".*/(pods|plugins)/.*"'
         available = self._read("{0}", "node_filesystem_avail_bytes", on_disk)
@@ -533,7 +533,10 @@ class _ExporterReader:
         if not written:
             return {}, _Disks(set(), set())
         fullest = min(written, key=lambda disk: np.fmin.reduce(available[disk] / sizes[disk]))
-        space = {NodeSeries.SPACE_USED: sizes[fullest] - available[fullest], NodeSeries.SPACE_TOTAL: sizes[fullest]}
+        space: dict[NodeKey, Floats] = {
+            NodeSeries.SPACE_USED: sizes[fullest] - available[fullest],
+            NodeSeries.SPACE_TOTAL: sizes[fullest],
+        }
         partition = _PARTITION.fullmatch(fullest)
         disk = partition.expand(r"\1\2") if partition else fullest
         return space, _Disks({disk}, set(self._read(RATE, "node_disk_io_time_seconds_total", PHYSICAL_DISKS)))

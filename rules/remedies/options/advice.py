@@ -106,7 +106,8 @@ def _advise_examination(
     elif wording:
         title = f"Find what takes the {SharedResource(worst.resource).label} on {nodes}. {wording.next_step}"
     else:
-        title = f"Compare the logs of {join_names(sorted(list_victims(findings)))} from just before they exited."
+        victims = sorted({name for finding in findings for name in finding.victims})
+        title = f"Compare the logs of {join_names(victims)} from just before they exited."
     shares = {finding.subject: 1.0 for finding in findings}
     return Option(ActionKind.EXAMINE_NODE, title, Draft(state), shares, is_predicted=False, reason=reason)
 

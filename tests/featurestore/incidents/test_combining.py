@@ -121,3 +121,8 @@ def test_only_a_single_run_that_has_ended_is_finished(name: str, runs: str, is_f
     ]
     history = History(pa.Table.from_pylist([row | {"node": "n1"} for row in rows]), [name])
     assert bool(describe_finished_job(NoisyNeighbour(victim=WEB, aggressor=name), history)) == is_finished
+
+
+def test_a_member_of_a_crowd_is_no_equal_of_one_that_uses_far_more() -> None:
+    crowd = [IncidentConsumer(WEB, 0.2, after=0.1), IncidentConsumer(HOG, 0.2, after=0.6)]
+    assert check_incidents([build_kill(culprits=[], crowd=crowd)])["are_equals"] == {(HOG, WEB)}
