@@ -106,7 +106,7 @@ endef
 
 test-all:
 	@echo "Tests are skipped if a program that they need is missing. On Debian, install the programs with:"
-	@echo "  apt-get install prometheus chromium openssl default-jre-headless"
+	@echo "  apt-get install prometheus prometheus-alertmanager victoria-metrics chromium openssl npm default-jre-headless"
 	@echo "For a test cluster, see CONTRIBUTING.md."
 	@$(MAKE) --no-print-directory test test-slow test-cluster test-spark
 

@@ -254,7 +254,7 @@ class Inventory(msgspec.Struct, frozen=True):
         explanation = " ".join([*self._describe_ignored(trust_setting), *self._describe_missing()])
         for count in range(len(subjects), 0, -1):
             listed = subjects if count == len(subjects) else [*subjects[:count], "more"]
-            text = f"Cannot see {_join(listed, 'or')}. {explanation}"
+            text = f"Cannot fully see {_join(listed, 'or')}. {explanation}"
             if len(textwrap.wrap(text, _LINE_WIDTH, break_on_hyphens=False)) <= _MAX_LINES:
                 break
         return text

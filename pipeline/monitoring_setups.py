@@ -65,6 +65,7 @@ _PROXIED_PROBES_JOB: Final = """\
     replacement: /api/v1/nodes/$1/proxy/metrics/probes
 """
 _INSTALL: Final = """\
+# First run these two commands:
 # helm repo add prometheus-community https://prometheus-community.github.io/helm-charts
 # helm install {chart} prometheus-community/{chart} -n {namespace} --create-namespace
 """
@@ -216,7 +217,7 @@ SETUPS: Final = (
         "Google Cloud Managed Service for Prometheus (GKE)",
         ({"project_id": ".+", "location": ".+"},),
         "The managed packages lack pressure, the page cache, sockets, probes, node-exporter, and the parts of"
-        " kube-state-metrics that are read.",
+        " kube-state-metrics that are read. Autopilot does not admit node-exporter.",
         (
             Remedy("(container|prober)_.*", "Add a ClusterNodeMonitoring", _GKE_NODE_MONITORING),
             Remedy("node_.*", _INSTALL_NODE, _monitor_on_gke(_NODE_CHART, "metrics", "$node")),

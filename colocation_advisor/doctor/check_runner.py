@@ -62,7 +62,8 @@ def run_checks_or_search(settings: Settings, now: datetime) -> list[Finding]:
     try:
         return check_scan(ScanOptions(), now)
     except BadInput as error:
-        return [Finding("", "prometheus", "search", "warning", str(error), "see the message"), *findings]
+        fix = "run colocate doctor with the options of your scan, such as --prometheus URL"
+        return [Finding("", "prometheus", "search", "warning", str(error), fix), *findings]
 
 
 def check_scan(options: ScanOptions, now: datetime) -> list[Finding]:

@@ -10,7 +10,6 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from featurestore.incidents.exits import STOP_CODES, Casualty, ExitKind
-from featurestore.incidents.joint_failures import MIN_WORKLOADS
 from featurestore.records.incidents import IncidentCause, SharedResource
 from pipeline.formats import format_bytes
 from pipeline.node_timeline import SIGKILL_CODE
@@ -24,16 +23,18 @@ class ExitEvidence:
         casualty: The exit.
         shortage: What its node was short of then, if anything.
         companions: The number of other workloads that began to fail then, on any node.
+        is_joint: Whether those are enough to be a problem.
         was_at_limit: Whether the container was seen at its memory limit.
-        was_node_full: Whether the node's memory was seen to be full.
+        had_memory_left: Whether the node's memory was measured, and was not full.
         has_conditions: Whether the node's conditions are known.
     """
 
     casualty: Casualty
     shortage: SharedResource | None
     companions: int
+    is_joint: bool
     was_at_limit: bool
-    was_node_full: bool
+    had_memory_left: bool
     has_conditions: bool
 
 
@@ -67,7 +68,7 @@ def _blame_memory_limit(evidence: ExitEvidence) -> ExitCause | None:
         return ExitCause(IncidentCause.OWN, reason, SharedResource.MEMORY)
     if casualty.kind is not ExitKind.KILL or not np.isfinite(casualty.memory_limit):
         return None
-    if evidence.was_node_full and not evidence.was_at_limit:
+    if not evidence.was_at_limit and not evidence.had_memory_left:
         return None
     reason = f"It probably reached its own limit of {format_bytes(casualty.memory_limit)}."
     return ExitCause(IncidentCause.OWN, reason, SharedResource.MEMORY)
@@ -131,7 +132,7 @@ def _describe_unknown(evidence: ExitEvidence) -> ExitCause:
             reason = "It was killed for memory, but no source gives its limit."
             return ExitCause(unknown, reason, SharedResource.MEMORY, is_lone_exit=True)
         case ExitKind.KILL if np.isfinite(casualty.memory_limit):
-            reason = "It was killed on a nearly full node, and no sample shows it at its own limit."
+            reason = "It was killed, and no sample shows it at its own limit, or the node with memory left."
             return ExitCause(unknown, reason, SharedResource.MEMORY, is_lone_exit=True)
         case ExitKind.KILL | ExitKind.MEMORY_EVICTION:
             return ExitCause(unknown, unread, SharedResource.MEMORY)
@@ -145,7 +146,7 @@ def _describe_unknown(evidence: ExitEvidence) -> ExitCause:
         reason += f" {others} exited at the same time."
     if evidence.shortage:
         reason += f" The node was short of {evidence.shortage.label}, but nothing shows that this pod lacked any."
-    return ExitCause(unknown, reason, is_lone_exit=evidence.companions + 1 < MIN_WORKLOADS)
+    return ExitCause(unknown, reason, is_lone_exit=not evidence.is_joint)
 
 
 def _describe_status(casualty: Casualty) -> str:

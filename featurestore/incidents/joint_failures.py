@@ -5,12 +5,15 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 import numpy as np
+from scipy.special import pdtrc
 
 from featurestore.incidents.exits import SKEW_S, Casualty, ExitKind, find_running
 from pipeline.node_timeline import LOOP_GAP_S, SETTLED_S, NodeTimeline
 
 #: This many workloads that fail together are a problem, even without a known cause.
 MIN_WORKLOADS: Final = 3
+#: Restarts on different nodes are a joint failure only if chance joins that many less often than this.
+_MAX_CHANCE: Final = 0.001
 _KINDS: Final = (ExitKind.CRASH, ExitKind.FAILED_PROBE, ExitKind.OTHER_EVICTION)
 
 
@@ -59,10 +62,25 @@ def group_onsets(timeline: NodeTimeline, onsets: Sequence[Casualty]) -> Iterator
 
 def count_companions(timeline: NodeTimeline, casualty: Casualty) -> int:
     """Count the other workloads, on any node, that began to fail with an exit."""
-    # One exporter dates all these exits, so they differ by about one scrape.
-    margin_s = max(timeline.step_s, SKEW_S / 2)
+    margin_s = _find_margin(timeline)
     restarts = timeline.first_restarts
     first, stop = (bisect_left(restarts, (casualty.at + offset_s, "")) for offset_s in (-margin_s, margin_s + 1))
     workloads = {workload for _, workload in restarts[first:stop]}
     own = timeline.pods[casualty.row].workload
     return len(workloads) - 1 if own in workloads else 0
+
+
+def is_joint_failure(timeline: NodeTimeline, casualty: Casualty) -> bool:
+    """Return whether an exit has more companions than the cluster's other restarts make likely (a Poisson test)."""
+    companions = count_companions(timeline, casualty)
+    if companions + 1 < MIN_WORKLOADS:
+        return False
+    restarts = timeline.first_restarts
+    span_s = max(restarts[-1][0] - restarts[0][0], LOOP_GAP_S)
+    expected = (len(restarts) - companions - 1) * 2 * _find_margin(timeline) / span_s
+    return bool(pdtrc(companions - 1, expected) < _MAX_CHANCE)
+
+
+def _find_margin(timeline: NodeTimeline) -> float:
+    """One exporter dates all restarts, so those of one moment differ by about one scrape."""
+    return max(timeline.step_s, SKEW_S / 2)

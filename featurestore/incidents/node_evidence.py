@@ -10,8 +10,10 @@ from featurestore.incidents.shortages import HIGH_STEAL
 from featurestore.incidents.steps import divide, highest, mean, quantile, to_optional
 from featurestore.incidents.victims import Episode
 from featurestore.records.incidents import IncidentConsumer, SharedResource
-from pipeline.node_timeline import NodeSeries
+from pipeline.node_timeline import NodeSeries, PodSeries
 
+#: If the requests rose by less than this factor, they do not explain that all pods used more.
+SAME_LOAD: Final = 1.1
 #: Burst credits run out after heavy use for at least this long.
 _HEAVY_USE_S: Final = 1200
 #: That is this share of the CPUs, which is more than the baseline of the usual burstable instances.
@@ -22,13 +24,26 @@ _SLOWER_DISK: Final = 1.5
 _HEAVY_USER_SHARE: Final = 0.25
 
 
+def measure_rise_in_load(episode: Episode) -> float:
+    """Return the ratio by which the services' requests rose, weighted by their usual usage, or NaN without any."""
+    requests = episode.timeline[PodSeries.REQUESTS]
+    rise = divide(mean(requests[:, episode.acute]), mean(requests[:, episode.calm]))
+    weights = mean(episode.usage[:, episode.calm])
+    is_known = np.isfinite(rise) & np.isfinite(weights)
+    return float(divide((rise[is_known] * weights[is_known]).sum(), weights[is_known].sum()))
+
+
 def measure_steal(episode: Episode, growth: UsageGrowth) -> float:
-    """Return the share of the CPU that the hypervisor took if that exceeds the growth of the pods, or else 0."""
+    """Return the share of the CPU that the hypervisor took if that exceeds the growth of the pods, or else 0.
+
+    Steal itself can raise the usage of all pods by one ratio, so that part counts only if their requests rose.
+    """
     if episode.resource.name is not SharedResource.CPU:
         return 0.0
     steal = float(quantile(episode.timeline[NodeSeries.CPU_STEAL][episode.acute], 0.5))
     cores = mean(episode.timeline[NodeSeries.CORES][episode.steps])
-    return steal if steal >= HIGH_STEAL and steal * cores >= growth.own.sum() else 0.0
+    added = growth.own.sum() + (growth.shared if measure_rise_in_load(episode) >= SAME_LOAD else 0.0)
+    return steal if steal >= HIGH_STEAL and steal * cores >= added else 0.0
 
 
 def has_disk_slowed(episode: Episode) -> bool:
@@ -92,9 +107,12 @@ def find_system_service(episode: Episode, growth: UsageGrowth) -> str:
 
 
 def list_created(episode: Episode) -> list[IncidentConsumer]:
-    """Return the workloads that had a pod being created for most of a shortage that an image pull can cause."""
+    """Return the workloads that had a pod being created for most of a shortage of CPU or disk, but not before."""
     if episode.resource.name not in (SharedResource.DISK, SharedResource.CPU):
         return []
     creating = episode.timeline.creating
-    names = [name for name, steps in sorted(creating.items()) if steps[episode.acute].mean() >= 0.5]
-    return [IncidentConsumer(name, 0.0, is_new=True) for name in names]
+    return [
+        IncidentConsumer(name, 0.0, is_new=True)
+        for name, steps in sorted(creating.items())
+        if steps[episode.acute].mean() >= 0.5 and 2 * steps[episode.calm].sum() <= len(episode.calm)
+    ]

@@ -52,3 +52,8 @@ def remove_overlaps(timeline: NodeTimeline, usage: Floats) -> Floats:
     for old, new, _ in find_replacements(timeline):
         usage[new] -= np.nan_to_num(np.minimum(usage[old], usage[new]))
     return usage
+
+
+def measure_overlap(timeline: NodeTimeline, usage: Floats) -> Floats:
+    """Return what `remove_overlaps` leaves out in each step."""
+    return np.asarray(np.nansum(usage - remove_overlaps(timeline, usage), axis=0))

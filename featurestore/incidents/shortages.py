@@ -8,7 +8,7 @@ import numpy as np
 
 from featurestore.array_types import Floats, Mask
 from featurestore.incidents.exits import SKEW_S, Casualty, ExitKind, find_eviction_signal, find_running
-from featurestore.incidents.steps import divide, highest, quantile
+from featurestore.incidents.steps import divide, highest, quantile, trailing_max
 from pipeline.counted_resources import FULL_SHARE, CountedResource
 from pipeline.node_timeline import SATURATED_DISK_QUEUE, SATURATED_DISK_SHARE, NodeSeries, NodeTimeline, PodSeries
 
@@ -46,6 +46,10 @@ def mark_casualties(timeline: NodeTimeline, casualties: Sequence[Casualty]) -> M
     return steps
 
 
+#: A change in the usage of a device is recent for this long.
+_RECENT_CHANGE_S: Final = 1800
+
+
 def find_cpu_shortage(timeline: NodeTimeline, casualties: Sequence[Casualty]) -> Shortage:
     """Find when few CPUs were idle, or the hypervisor took them."""
     of_pods = divide(np.nansum(timeline[PodSeries.CPU], axis=0), timeline[NodeSeries.CORES])
@@ -64,12 +68,19 @@ def find_disk_shortage(timeline: NodeTimeline, casualties: Sequence[Casualty]) -
 def find_count_shortage(
     resource: CountedResource, timeline: NodeTimeline, casualties: Sequence[Casualty]
 ) -> Shortage:
-    """Find when a counted resource was used up. Every pod of the node, or of the full device, then lacks it."""
+    """Find when a counted resource was used up. Every pod of the node, or of the full device, then lacks it.
+
+    Some programs reserve a whole device at their start, so a device is short only if its usage has changed recently.
+    """
     limit = timeline[resource.limit]
     is_full = divide(timeline[resource.used], limit) >= FULL_SHARE
     exposed = np.broadcast_to(is_full, (len(timeline.pods), timeline.n_steps))
     if resource.device_label:
-        exposed = divide(timeline[resource.of_pods], limit) >= FULL_SHARE
+        used = timeline[resource.used]
+        recent = timeline.count_steps(_RECENT_CHANGE_S)
+        has_changed = trailing_max(used, recent) + trailing_max(-used, recent) >= resource.min_growth
+        is_full = is_full & has_changed
+        exposed = (divide(timeline[resource.of_pods], limit) >= FULL_SHARE) & has_changed
     kinds = (ExitKind.CRASH, ExitKind.OTHER_EVICTION) if resource.ends_processes else ()
     crashes = [each for each in casualties if each.kind in kinds]
     crashes = [each for each in crashes if exposed[each.row, timeline.around(each.at, SKEW_S / 2, 0)].any()]

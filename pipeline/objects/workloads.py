@@ -274,6 +274,19 @@ def map_guesses_to_owners(pods: Mapping[tuple[str, str], str]) -> dict[str, str]
     return {guess: names.pop() for guess, names in owners.items() if len(names) == 1}
 
 
+def map_owners_to_templates(
+    owners: Mapping[tuple[str, str], Workload], labelled: Mapping[tuple[str, str], str]
+) -> dict[str, str]:
+    """Like `map_guesses_to_owners`, given the workloads that pods have by their owner alone, and by their labels."""
+    kinds = {kind.lower() for kind in _RUN_TEMPLATE_LABELS.values()}
+    templates: dict[str, set[str]] = {}
+    for pod, owner in owners.items():
+        name = labelled.get(pod, owner.key)
+        if name != owner.key and name.rpartition("/")[0] in {f"{owner.namespace}/{kind}" for kind in kinds}:
+            templates.setdefault(owner.key, set()).add(name)
+    return {owner: names.pop() for owner, names in templates.items() if len(names) == 1}
+
+
 def _derive_owner(owned: Workload, labels: Labels) -> Workload | None:
     """Derive the controller of a ReplicaSet or Job from the naming conventions of Kubernetes."""
     if owned.kind == "Job" and (scheduled := _SCHEDULED_JOB.fullmatch(owned.name)):

@@ -107,7 +107,7 @@ def test_the_api_fills_some_blind_spots(has_api: bool, subjects: list[str]) -> N
 
 def test_a_summary_without_problems_says_what_it_cannot_see() -> None:
     findings = Findings(workloads=3, assessed=3, inventory=lack("prober", CHART))
-    assert render_summary(findings).split("\n\n")[1].startswith("Cannot see failed probes.")
+    assert render_summary(findings).split("\n\n")[1].startswith("Cannot fully see failed probes.")
 
 
 @pytest.mark.parametrize(("trusted", "ignored"), [((), {Exporter.STATE: "infra"}), (("infra",), {})])

@@ -128,7 +128,7 @@ def read_overview(cluster: ClusterSeries) -> ClusterOverview:
             measured[node] |= series
 
     exits = _assign_exits(cluster)
-    first_restarts = _list_first_restarts(cluster, exits)
+    first_restarts = _list_first_restarts(cluster, exits, measured)
     for node, locations in cluster.locations.items():
         if (evictions := _count_space_evictions(exits[node], grid)).any():
             measured[node].setdefault(NodeSeries.SPACE_EVICTIONS, evictions)
@@ -176,10 +176,17 @@ def _read_counts(cluster: ClusterSeries, resource: CountedResource, coarse: Grid
     return {node: {resource.used: used[node], resource.limit: np.fmin.reduce(limits[node])} for node in nodes}
 
 
-def _list_first_restarts(cluster: ClusterSeries, exits: Mapping[str, Sequence[PodExit]]) -> list[tuple[float, str]]:
-    """Return `NodeTimeline.first_restarts`."""
+def _list_first_restarts(
+    cluster: ClusterSeries, exits: Mapping[str, Sequence[PodExit]], measured: Mapping[str, Mapping[NodeKey, Floats]]
+) -> list[tuple[float, str]]:
+    """Return `NodeTimeline.first_restarts`, without those around an outage, which may be a reboot."""
+    grid = cluster.grid
+    times = np.arange(grid.start, grid.end, grid.seconds)
     restarts = []
     for node, of_node in exits.items():
+        series = measured.get(node, {})
+        state = series.get(NodeSeries.READY, series.get(NodeSeries.SCRAPED, np.ones(len(grid))))
+        down_at = times[state == 0]
         pods = {"/".join(location.pod): location for location in cluster.locations.get(node, ())}
         last_exits: dict[str, float] = {}
         for pod_exit in sorted(of_node, key=lambda each: each.at):
@@ -188,7 +195,8 @@ def _list_first_restarts(cluster: ClusterSeries, exits: Mapping[str, Sequence[Po
             location = pods.get(pod_exit.pod)
             if pod_exit.status is not ReportedStatus.RESTARTED or is_repeat or location is None:
                 continue
-            if location.times.min() <= pod_exit.at - SETTLED_S:
+            follows_outage = (np.abs(down_at - pod_exit.at) <= SETTLED_S).any()
+            if location.times.min() <= pod_exit.at - SETTLED_S and not follows_outage:
                 restarts.append((pod_exit.at, cluster.history.find_workload(location.pod)))
     return sorted(restarts)
 

@@ -100,7 +100,7 @@ def check_single_cluster(
         for label, nodes in groups.items():
             reported = {labels.get(label) for labels in infos if targets.is_monitoring(labels, "")}
             if _CLUSTER_LABEL.fullmatch(label):
-                is_split = len(nodes.keys() - {""}) > 1 or _find_own_value(nodes, own_nodes) is not None
+                is_split = len(nodes.keys() - {""}) > 1 or _identifies_own_nodes(nodes, own_nodes)
             elif not _shares_nodes(nodes):
                 is_split = len(reported & nodes.keys()) > 1 or _separates_own_nodes(label, nodes, own_nodes)
             elif label == "prometheus":
@@ -125,15 +125,22 @@ def _find_own_value(nodes: _NodesByValue, own_nodes: OwnNodes) -> str | None:
     return values[0] if len(values) == 1 else None
 
 
+def _identifies_own_nodes(nodes: _NodesByValue, own_nodes: OwnNodes) -> bool:
+    """Return whether the API's nodes have one value of a label, and it was not copied from their own labels.
+
+    A copied label may be that of a pool or a zone, which can lose all its nodes.
+    """
+    value = _find_own_value(nodes, own_nodes)
+    if value is None:
+        return False
+    return not value or not any(value in own_nodes.get(strip_port(name), ()) for name in nodes[value])
+
+
 def _separates_own_nodes(label: str, nodes: _NodesByValue, own_nodes: OwnNodes) -> bool:
     """Return whether the nodes that the API lacks belong to another cluster, and were not merely deleted since."""
-    value = _find_own_value(nodes, own_nodes)
-    if value is None or (label != "prometheus" and _SCRAPE_LABEL.search(label)):
-        return False
+    is_of_scrape = label != "prometheus" and _SCRAPE_LABEL.search(label)
     differs_for_each_node = all(len(names) < 2 for names in nodes.values())
-    # A pool or a zone may have lost all its nodes.
-    is_copied_from_node = any(value in own_nodes.get(strip_port(name), ()) for name in nodes[value])
-    return not (differs_for_each_node or is_copied_from_node)
+    return not is_of_scrape and not differs_for_each_node and _identifies_own_nodes(nodes, own_nodes)
 
 
 def _have_different_pods(

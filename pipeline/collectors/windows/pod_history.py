@@ -39,6 +39,7 @@ from pipeline.objects.workloads import (
     identify_workload,
     is_valid_name,
     map_guesses_to_owners,
+    map_owners_to_templates,
 )
 from pipeline.promql import build_selector, join_labels, join_matchers, match_any
 from pipeline.records import Labels, NodeAddress, NodeFacts, PodAddress, PodResources, Series
@@ -224,7 +225,13 @@ class PodHistory:
     @cached_property
     def _owners_of_guesses(self) -> dict[str, str]:
         owned = self._owned | {name: pod.workload for name, pod in self._known.objects.pods.items()}
-        return map_guesses_to_owners({**self._known.pod_workloads, **{pod: each.key for pod, each in owned.items()}})
+        by_name = map_guesses_to_owners(
+            {**self._known.pod_workloads, **{pod: each.key for pod, each in owned.items()}}
+        )
+        # kube-state-metrics gives a run's owner, but not the labels that name its runner or template.
+        labelled = {**self._known.pod_workloads}
+        labelled |= {name: pod.workload.key for name, pod in self._known.objects.pods.items()}
+        return by_name | map_owners_to_templates(self._owned, labelled)
 
     def _may_claim(self, namespace: str, name: str) -> bool:
         """Return False if a pod's labels have invented a function that looks like another namespace's workload."""

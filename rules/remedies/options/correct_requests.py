@@ -47,10 +47,17 @@ def propose(state: PlanState, findings: Sequence[OvercommittedNode]) -> Option |
 def _make_room(state: PlanState, findings: Sequence[OvercommittedNode], too_low: Sequence[str]) -> Option | None:
     """Add nodes if the raised requests cannot all fit. Raising only some would starve the others."""
     cluster = state.cluster
-    sizes = [node.allocatable.get("cpu", 0.0) for node in cluster.state.nodes if node.schedulable]
+    in_use = {node for name in too_low for node in cluster.nodes_of(name)}
+    usable = {
+        node.name: node.allocatable.get("cpu", 0.0)
+        for node in cluster.state.nodes
+        if node.schedulable and (node.name in in_use or not node.taints)
+    }
+    sizes = list(usable.values())
     if state.team or not any(sizes):
         return None
-    cores = sum(pod.record.requests.get("cpu", 0.0) for pods in cluster.state.pods.values() for pod in pods)
+    records = (pod.record for pods in cluster.state.pods.values() for pod in pods)
+    cores = sum(record.requests.get("cpu", 0.0) for record in records if record.node in usable)
     for name in too_low:
         cores += state.count_pods(name) * (round_up(state.usage[name].busy_cores) - state.request_of(name))
     size = median(filter(None, sizes))
@@ -59,11 +66,14 @@ def _make_room(state: PlanState, findings: Sequence[OvercommittedNode], too_low:
         return None
     nodes = f"{count_nodes(count)} of {format_cores(size)} CPUs"
     change = Change("nodes", f"add {nodes}", undo="Drain and remove the nodes.")
-    note = "No pod moves to the new nodes until its request is raised. The next plan has those commands."
+    notes = (
+        "No pod moves to the new nodes until its request is raised. The next plan has those commands.",
+        "A node autoscaler removes empty nodes, so raise its minimum until then.",
+    )
     return Option(
         ActionKind.ADD_NODES,
         f"Add {nodes}, so that {join_names(too_low)} can request what they use.",
-        Draft(state, changes=(change,), notes=(note,)),
+        Draft(state, changes=(change,), notes=notes),
         {finding.subject: 1.0 for finding in findings},
         is_predicted=False,
         reason=f"With such requests, the pods need {cores:.0f} CPUs. The nodes have {sum(sizes):.0f}.",

@@ -211,7 +211,7 @@ def test_time_can_be_an_age() -> None:
 
 def test_short_history_without_findings_says_so_at_the_top(scan: Scan) -> None:
     _, blind_spots, scope, *_ = scan("complete", "--days", "0.002").out.split("\n\n")
-    assert blind_spots.startswith("Cannot see")
+    assert blind_spots.startswith("Cannot fully see")
     assert "history is too short" in " ".join(scope.split())
 
 

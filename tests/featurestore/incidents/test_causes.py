@@ -267,3 +267,62 @@ def test_an_eviction_stays_if_a_rollout_then_removes_another_pod(n_steps: int) -
         ["eviction"],
         START + 83 * 30,
     )
+
+
+def test_a_rollout_that_may_have_filled_the_node_leaves_a_smaller_consumer_only_a_suspect() -> None:
+    node, web, hog = sketch()
+    hog[P.RSS] = np.interp(range(120), [20, 60], [2.7, 6.7]) * GIB
+    old, new = (node.add("shop/deployment/search", is_service=False) for _ in range(2))
+    old[P.RSS][:] = 12 * GIB
+    new[P.RSS] = np.interp(range(120), [76, 82], [1, 12]) * GIB
+    old.remove(slice(86, None))
+    new.remove(slice(76))
+    node.end(web, 82)
+    incident = explain(node)
+    assert (incident.cause, list_suspects(incident)) == ("unknown", [HOG])
+
+
+@pytest.mark.parametrize("steal", [0.0, 0.11])
+def test_a_peak_of_traffic_is_no_slow_node_next_to_a_cheap_busy_service(steal: float) -> None:
+    node = SketchedNode()
+    for number in range(5):
+        service = node.add(f"shop/deployment/s{number}")
+        service[P.CPU][:] = 0.7
+        service[P.CPU][BURST] = 1.38
+        service[P.REQUESTS][BURST] *= 2
+        service[P.REQUEST_TIME][BURST] *= 6
+        service[P.CPU_WAIT][BURST] = 0.4
+    telemetry = node.add("shop/deployment/telemetry")
+    telemetry[P.REQUESTS][:] = 1500
+    telemetry[P.REQUEST_TIME][:] = 1.5
+    node.series[N.CPU_STEAL] = np.full(120, min(steal, 0.08))
+    node.series[N.CPU_STEAL][BURST] = steal
+    assert explain(node).cause == "crowding"
+
+
+def test_a_gpu_that_is_always_full_explains_no_crash() -> None:
+    node, web, hog = sketch()
+    web[GPU_MEMORY.of_pods] = hog[GPU_MEMORY.of_pods] = used = np.full(120, 14_800.0)
+    node.series |= {GPU_MEMORY.used: used, GPU_MEMORY.limit: np.full(120, 15_100.0)}
+    node.end(web, 83, ReportedStatus.RESTARTED, 1)
+    assert explain(node).cause == "own"
+
+
+def test_a_kill_is_not_the_victims_own_if_no_memory_was_measured() -> None:
+    node, web, _ = sketch(limit=8 * GIB)
+    node.end(web, 82)
+    [kill] = find_incidents(node.build((P.RSS, P.WORKING_SET, N.MEMORY_AVAILABLE)))
+    assert kill.cause == "unknown"
+
+
+@pytest.mark.parametrize(("other_restarts", "is_problem"), [(10, True), (200, False)])
+def test_three_restarts_at_once_are_a_problem_only_if_restarts_are_rare(
+    other_restarts: int, is_problem: bool
+) -> None:
+    """At 200 a day, 0.17 fall into 75 s on average, and two or more do in 1.3 % of the cases."""
+    node, web, _ = sketch()
+    node.end(web, 82, ReportedStatus.RESTARTED, 1)
+    at = node.exits[0].at
+    earlier = [(time, "a/deployment/other") for time in np.linspace(at - 86_400, at - 3600, other_restarts)]
+    together = [(at, WEB), (at + 10, "b/deployment/cart"), (at + 20, "c/deployment/feed")]
+    assert explain(node, first_restarts=earlier + together).is_occurrence == is_problem

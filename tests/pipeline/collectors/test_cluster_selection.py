@@ -51,6 +51,7 @@ def test_selects_by_a_second_label_if_two_clusters_have_one_name() -> None:
     "nodes",
     [
         pytest.param([("n1", {"pool": "blue"}), ("n2", {"pool": "blue"}), ("old", {"pool": "green"})], id="pool"),
+        pytest.param([("n1", {"eks_cluster": "blue"}), ("n2", {"eks_cluster": "blue"}), ("old", {})], id="spot"),
         pytest.param([("n1", {"agent": "a"}), ("old", {"agent": "b"}), ("older", {"agent": "c"})], id="per node"),
         pytest.param([("n1", {"rack": "a"}), ("n2", {"rack": "b"}), ("old", {"rack": "b"})], id="own in both"),
     ],

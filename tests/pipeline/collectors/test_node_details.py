@@ -97,7 +97,7 @@ def test_a_busy_disk_under_another_name_accuses_nobody(root: str, cause: str) ->
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("step_elsewhere", "causes"), [(40, ["unknown"]), (81, ["own"] * 3)])
+@pytest.mark.parametrize(("step_elsewhere", "causes"), [(40, ["unknown"]), (81, ["unknown"] * 3)])
 def test_crashes_on_all_nodes_are_no_incident_of_one(step_elsewhere: int, causes: list[str]) -> None:
     series = []
     for name, step in (("n1", 80), ("n2", step_elsewhere)):

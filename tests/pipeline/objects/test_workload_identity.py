@@ -13,6 +13,7 @@ from pipeline.objects.workloads import (
     guess_workload,
     identify_workload,
     is_batch,
+    map_owners_to_templates,
     stable_selector,
 )
 from pipeline.records import Listing
@@ -158,3 +159,9 @@ def test_a_pod_of_the_control_plane_is_a_service_even_if_its_owner_is_not_known(
     workload = guess_workload("kube-system", "etcd-node-1")
     assert workload == identify_workload("kube-system", "etcd-node-1", {}, "Node", "node-1")
     assert not is_batch(workload.key)
+
+
+def test_a_deleted_run_joins_the_template_that_the_labels_of_a_live_run_name() -> None:
+    owners = {("ci", pod): Workload("ci", "Workflow", "etl-run") for pod in ("live", "deleted")}
+    labelled = {("ci", "live"): "ci/workflow/etl"}
+    assert map_owners_to_templates(owners, labelled) == {"ci/workflow/etl-run": "ci/workflow/etl"}

@@ -46,20 +46,16 @@ def test_total_is_the_request_time_of_the_last_day(client: httpx.Client, monkeyp
     assert "20 → 26 ms for 34 % of requests" in text
 
 
-def test_account_includes_crowding_and_unexplained_time(
+def test_account_includes_crowding_but_no_unexplained_time(
     client: httpx.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # With the 7,560 s and 90 s of their neighbours, the two lose 3 h and 1 h.
+    # With the 7,560 s and 90 s of their neighbours, the two lose 10,200 s and 3,600 s.
     parts = [(WEB, "crowding", 2640.0), (WEB, "unexplained", 600.0), (CART, "crowding", 3510.0)]
     add_loss(monkeypatch, *(hour_row(victim, "", cause=cause, request_s=lost_s) for victim, cause, lost_s in parts))
     text = read_text(client, "overview")
-    assert (
-        "by cause: 4 h batch/encode 2.1 h batch/backup 90 s crowding 1.7 h other causes, or unexplained 10 min"
-        in text
-    )
-    assert "by victim: 4 h shop/web 3 h shop/cart 60 min" in text
-    text = read_text(client, f"workload?name={WEB}")
-    assert "by cause: 3 h batch/encode 2.1 h crowding 44 min other causes, or unexplained 10 min" in text
+    assert "by cause: 3.8 h batch/encode 2.1 h batch/backup 90 s crowding 1.7 h" in text
+    assert "by victim: 3.8 h shop/web 2.8 h shop/cart 60 min" in text
+    assert "by cause: 2.8 h batch/encode 2.1 h crowding 44 min" in read_text(client, f"workload?name={WEB}")
 
 
 @pytest.mark.parametrize("page", ["overview", "findings"])
@@ -68,7 +64,7 @@ def test_pages_say_what_cannot_be_seen(client: httpx.Client, monkeypatch: pytest
     findings = msgspec.structs.replace(rank_model(SNAPSHOT, "c1"), inventory=inventory)
     plans = table("plans", [{"cluster": "c1", "document": encode_plan(findings)}])
     monkeypatch.setattr(BACKEND, "snapshot", replace(SNAPSHOT, tables={**SNAPSHOT.tables, "plans": plans}))
-    assert "Cannot see conntrack. Missing: container_sockets." in read_text(client, page)
+    assert "Cannot fully see conntrack. Missing: container_sockets." in read_text(client, page)
 
 
 def test_pages_of_a_finding_from_pressure_show_the_waiting(client: httpx.Client) -> None:
