@@ -1,13 +1,9 @@
-"""Build clients and the rule policy from the settings, and resolve cluster names.
-
-The clients of Prometheus and OpenWhisk are imported on use, because they load slowly and few commands need them.
-"""
+"""Build clients and the rule policy from the settings, and resolve cluster names."""
 
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import TYPE_CHECKING
 
 from pydantic import SecretStr
 
@@ -22,14 +18,12 @@ from jobs.config import (
 )
 from jobs.config.sources import CLUSTER_NAME_PATTERN
 from pipeline.clients.kubernetes import KubernetesClient
+from pipeline.clients.openwhisk import OpenWhiskClient, read_key
+from pipeline.clients.prometheus import PrometheusClient
 from pipeline.errors import BadInput
 from pipeline.function_names import ALL_NAMESPACES
 from pipeline.retry import MAX_ATTEMPTS
 from rules.view.policy_settings import Mode, Policy
-
-if TYPE_CHECKING:
-    from pipeline.clients.openwhisk import OpenWhiskClient
-    from pipeline.clients.prometheus import PrometheusClient
 
 
 def connect_kubernetes(settings: KubernetesSettings) -> KubernetesClient:
@@ -53,10 +47,8 @@ def connect_cluster(settings: Settings, cluster: str, timeout: timedelta | None 
     return connect_kubernetes(api_settings.model_copy(update={"timeout": timeout or api_settings.timeout}))
 
 
-def connect_prometheus(settings: PrometheusSettings) -> "PrometheusClient":
+def connect_prometheus(settings: PrometheusSettings) -> PrometheusClient:
     """Connect to a Prometheus server."""
-    from pipeline.clients.prometheus import PrometheusClient
-
     return PrometheusClient(
         settings.url,
         token=_secret_value(settings.token),
@@ -79,10 +71,8 @@ def connect_prometheus(settings: PrometheusSettings) -> "PrometheusClient":
 
 def connect_openwhisk(
     settings: OpenWhiskSettings, namespace: OpenWhiskNamespace, *, attempts: int = MAX_ATTEMPTS
-) -> "OpenWhiskClient":
+) -> OpenWhiskClient:
     """Connect to one namespace of an OpenWhisk API host."""
-    from pipeline.clients.openwhisk import OpenWhiskClient, read_key
-
     return OpenWhiskClient(
         settings.url,
         namespace.name,

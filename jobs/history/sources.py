@@ -18,9 +18,6 @@ from jobs.config import (
     Settings,
 )
 from jobs.config.client_factories import connect_kubernetes, connect_openwhisk, connect_prometheus
-
-# Sources are collected in threads, which must not import the clients' libraries concurrently.
-from pipeline.clients import kubeconfig, openwhisk, prometheus  # noqa: F401
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.collectors import (
     activations,

@@ -18,10 +18,12 @@ from urllib.parse import urlencode, urlsplit
 
 import msgspec
 import urllib3
+from kubernetes.client import ApiClient
 from urllib3 import exceptions as transport
 
 from pipeline.clients.failures import Response, connection_error, not_json_error, redact, status_error
 from pipeline.clients.http_helpers import find_certificate_problem, is_header_safe, parse_http_date
+from pipeline.clients.kubeconfig import load_configuration
 from pipeline.errors import JSON_ERRORS, BadInput, PermanentError, SourceError, TemporaryError
 from pipeline.records import Listing
 from pipeline.retry import MAX_ATTEMPTS, retry_request
@@ -407,11 +409,6 @@ class KubernetesClient:
 
     def _login(self, instead_of: object = None) -> None:
         """Reload the credentials, unless another thread has already replaced the rejected client `instead_of`."""
-        # The library takes long to load, and many commands import this module without connecting to a cluster.
-        from kubernetes.client import ApiClient
-
-        from pipeline.clients.kubeconfig import load_configuration
-
         with self._lock:
             if instead_of is not None and instead_of is not self._api:
                 return

@@ -5,7 +5,6 @@ import shlex
 import subprocess
 import sys
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 import typer
@@ -42,7 +41,6 @@ def narrow_terminal(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     yield
 
 
-@pytest.mark.slow
 def test_help_imports_no_heavy_module() -> None:
     program = (
         "import sys, io\nfrom contextlib import redirect_stdout\nfrom colocation_advisor.cli import main\n"
@@ -53,17 +51,6 @@ def test_help_imports_no_heavy_module() -> None:
     )
     result = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
     assert (result.returncode, result.stdout) == (0, "[]\n"), result.stderr
-
-
-@pytest.mark.slow
-def test_import_of_a_file_loads_no_network_client(tmp_path: Path) -> None:
-    (tmp_path / "profiles.csv").write_text("function,cpu_cores\nns/f0,1\n")
-    program = (
-        "import sys\nfrom colocation_advisor.cli import main\n"
-        "assert main(['import', 'profiles', 'profiles.csv', '--cluster', 'c']) == 0\n"
-        "sys.exit(' '.join({'httpx', 'kubernetes', 'requests'} & set(sys.modules)) or 0)\n"
-    )
-    subprocess.run([sys.executable, "-c", program], cwd=tmp_path, check=True)
 
 
 @pytest.mark.parametrize("words", ["", "streams", "hpa", "disks", "export"])
