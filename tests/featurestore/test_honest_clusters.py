@@ -9,6 +9,8 @@ from pipeline.node_timeline import PodSeries as P
 from tests.support.incident_nodes import GIB, PRESSURES, SketchedNode
 from tests.support.window_model import pod, service, to_windows
 
+pytestmark = pytest.mark.slow
+
 BURST = slice(80, 100)
 WEB = "shop/deployment/web"
 HOG = "batch/deployment/hog"

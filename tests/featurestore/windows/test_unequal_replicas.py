@@ -6,6 +6,8 @@ import pytest
 from featurestore.windows.analysis import analyze_windows
 from tests.support.window_model import pod, service, to_windows
 
+pytestmark = pytest.mark.slow
+
 RNG = np.random.default_rng(3)
 HARMLESS = np.repeat(RNG.random(80) < 0.3, 6)
 BUSY = HARMLESS & np.repeat(RNG.random(80) < 0.8, 6)

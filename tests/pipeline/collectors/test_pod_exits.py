@@ -168,6 +168,7 @@ def test_ten_thousand_evicted_pods_without_usage_add_nothing() -> None:
     assert [each.pod for each in incident.victims[0].disruptions] == ["shop/web-n1-0"]
 
 
+@pytest.mark.slow
 def test_a_scan_says_that_the_api_failed_and_its_cache_keeps_what_the_api_adds(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
