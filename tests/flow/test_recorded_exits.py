@@ -136,7 +136,7 @@ def test_kills_by_the_whole_kernel_on_cgroup_v2(has_state_metrics: bool) -> None
         "10:30:02": "own oom_kill",
         "10:33:35": "data/importer oom_kill",
         "10:36:56": "own oom_kill",  # Its limit was raised later.
-        "10:39:56": "own restart",
+        "10:39:56": "unknown restart",  # A probe failed. Exit code 137 does not say why.
         "10:43:28": "unknown oom_kill",  # No sample shows the Job's spike.
         "10:47:36": "search/indexer oom_kill",
         "10:54:07": "search/indexer eviction",

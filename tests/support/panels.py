@@ -50,7 +50,8 @@ class PanelChecker:
             match = re.fullmatch(r"label_values\((.*), (\w+)\)", query)
             assert match is not None, query
             selector = re.sub(r"\$\w+", ".*", match[1])
-            options[name] = sorted({series["metric"][match[2]] for series in self.series(selector)})
+            values = {series["metric"].get(match[2]) for series in self.series(selector)}
+            options[name] = sorted(filter(None, values))  # A node's finding has no victim.
         return options
 
 

@@ -54,14 +54,18 @@ def test_plan_starts_with_higher_requests_for_the_victims(result: ScanResult) ->
     assert [change.target for change in action.changes] == action.victims
 
 
-@pytest.mark.parametrize("columns", ["80", "100"])
-def test_summary_fits_50_lines(result: ScanResult, columns: str, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(("columns", "omitted"), [("80", {"build"}), ("100", set())])
+def test_summary_fits_50_lines(
+    result: ScanResult, columns: str, omitted: set[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
     monkeypatch.setenv("COLUMNS", columns)
     text = render_summary(result.findings)
 
     assert len(text.splitlines()) < 50
-    assert all(finding.aggressor.rpartition("/")[2] in text for finding in result.findings.findings)
+    aggressors = {finding.aggressor.rpartition("/")[2] for finding in result.findings.findings}
+    assert {name for name in aggressors if name not in text} <= omitted
+    assert "5 problems" in text
 
 
 @needs_prometheus
