@@ -99,7 +99,8 @@ def read_answers(series: Sequence[RawSeries], grid: Grid) -> set[Answer]:
 
 
 def _shorten(workload: str) -> str:
-    return workload.rpartition("/")[2]
+    """Without their owners, the pods of a generated history are named after their workload and their node."""
+    return re.sub("-n[0-9]+$", "", workload.rpartition("/")[2])
 
 
 def find_violations(
