@@ -15,7 +15,6 @@ import numpy as np
 from scipy import ndimage
 
 from featurestore.array_types import Floats, Ints, Mask, Singles
-from featurestore.records.hourly_loss import Claim
 from featurestore.schemas import BUSY_UTILISATION
 from featurestore.windows.least_squares import averaging, build_effect_remover, measure_skew
 from featurestore.windows.load.breadth import Breadth, measure_breadth, remove_controls
@@ -54,8 +53,7 @@ class LoadFit:
         crowding: The log latency that crowding adds to each row of the signal, shape (n,).
         slowness: The same for all load above the lowest loads, on the nodes of known size.
         harmfulness: The weight of one of the neighbour's cores when that is shared out.
-        is_heavy: Whether it adds much load, mainly to busy nodes and outside incidents of crowding, and the pair's
-            own data follows the curve.
+        is_heavy: Whether it adds much load, mainly to busy nodes, and the pair's own data follows the curve.
         has_settings: Whether the sizes of those nodes and the CPU requests of both sides are known.
         breadth: The service's part of the cluster's test. It needs other replicas as controls.
     """
@@ -152,8 +150,6 @@ def fit_load(
 
     is_large = total(weight * added_load) * priority >= _HEAVY_LOAD
     is_on_busy_nodes = has_most_harm(node_cores >= BUSY_UTILISATION * capacity)
-    # What many pods do together in an incident belongs to the finding of the node.
-    is_in_crowds = has_most_harm(~panel.is_unclaimed(rows, Claim.CROWDED))
     height = terms @ common_curve
     return LoadFit(
         slowdown=total(harm),
@@ -161,7 +157,7 @@ def fit_load(
         crowding=_measure_crowding(panel, activity, signal, is_exposed, options),
         slowness=np.maximum(height - np.quantile(height, _LOWEST_LOADS), 0.0) * has_size,
         harmfulness=np.maximum(multiplier, 0.0) * priority,
-        is_heavy=is_large & is_on_busy_nodes & ~is_in_crowds & (multiplier >= _MIN_MULTIPLIER),
+        is_heavy=is_large & is_on_busy_nodes & (multiplier >= _MIN_MULTIPLIER),
         has_settings=has_requests & has_most_harm(has_size),
         breadth=problem.measure_breadth(healthy_loads, common_curve),
     )
