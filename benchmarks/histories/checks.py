@@ -1,4 +1,4 @@
-"""The six rules that the outputs for any history must obey. Each yields a sentence for every violation."""
+"""The rules that the outputs for any history must obey. Each yields a sentence for every violation."""
 
 import csv
 import math
@@ -37,12 +37,14 @@ class Outputs(NamedTuple):
         tables: The rows of the service's findings in other formats.
         exported_states: The number of findings in each state, from the service's metrics.
         loss: The rows of the view ``hourly_loss``.
+        untrained: The service's findings after the last collection, before the training on the same data.
     """
 
     reports: Mapping[str, Document]
     tables: Mapping[str, Sequence[Document]]
     exported_states: Counter[str]
     loss: Sequence[Document]
+    untrained: Sequence[Document] = ()
 
 
 def observe(history: History, home: Path, *, real_prometheus: bool = False) -> tuple[Truth, Outputs]:
@@ -54,11 +56,12 @@ def observe(history: History, home: Path, *, real_prometheus: bool = False) -> t
         product.collect(5 * HOUR)
     with connect(home, complete if history.is_refilled else with_gap, real_prometheus=real_prometheus) as product:
         product.collect(cluster.n_steps)
+        untrained = product.read_published()
         product.learn(cluster.n_steps)
         reports = {"scan": product.scan(0, cluster.n_steps).parse(), "service": product.read_findings()}
     lines = product.run("findings", "-o", "csv").stdout.splitlines()
     tables = {"CSV": list(csv.DictReader(lines)), "SQL": product.query("FROM findings")}
-    outputs = Outputs(reports, tables, product.count_exported_states(), product.query("FROM hourly_loss"))
+    outputs = Outputs(reports, tables, product.count_exported_states(), product.query("FROM hourly_loss"), untrained)
     unseen = [] if history.is_refilled else list(history.gap)
     errors = {service: counts.sum() - counts[unseen].sum() for service, counts in cluster.errors.items()}
     return Truth(cluster.harms, history.fixed, cluster.lost_s, errors), outputs
@@ -163,6 +166,19 @@ def check_outputs_agree(truth: Truth, outputs: Outputs) -> Iterator[str]:
         yield f"the metrics count {dict(outputs.exported_states)}, and the service's JSON {dict(states)}"
 
 
+def check_training_reopens_nothing(truth: Truth, outputs: Outputs) -> Iterator[str]:
+    """A training without new data drops no finding, withdraws no proof, and fires no alert again."""
+    trained = index_findings(outputs.reports["service"])
+    for key, before in index_findings({"findings": outputs.untrained}).items():
+        after = trained.get(key)
+        if after is None:
+            yield f"{key} vanishes"
+        elif before["receipt"] and not after["receipt"]:
+            yield f"{key} was {before['state']}, and is {after['state']}"
+        elif after["may_alert"] and not before["may_alert"]:
+            yield f"{key} alerts again"
+
+
 RULES: Final = (
     check_planted_truth,
     check_no_false_fix,
@@ -170,6 +186,7 @@ RULES: Final = (
     check_loss_adds_up,
     check_plan_answers_findings,
     check_outputs_agree,
+    check_training_reopens_nothing,
 )
 
 

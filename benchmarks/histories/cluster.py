@@ -89,6 +89,15 @@ class SketchedCluster:
         """Replace a workload's pods by new ones with other fields of `TimelinePod`."""
         self._recreations[step, workload, ""].update(settings)
 
+    def replace_pod(self, workload: str, step: int, node: str) -> None:
+        """Replace a pod by one of equal size, which takes 90 s to fill its memory."""
+        self._pods[workload, node][P.RSS][step : step + 3] *= [0.1, 0.4, 0.8]
+        self._recreations[step, workload, node] = {}
+
+    def kill_at_limit(self, workload: str, step: int, node: str) -> None:
+        """Let the kernel kill a pod for a spike to its own limit, which no sample shows."""
+        self._nodes[node].end(self._pods[workload, node], step)
+
     def take_cpu(self, users: Sequence[str], victims: Sequence[str], steps: slice, node: str = "n1") -> None:
         """Let workloads share the idle CPUs, which doubles the victims' latency. Only a single one is to blame."""
         pods = [self.place(user, node) for user in users]

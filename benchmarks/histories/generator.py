@@ -21,6 +21,7 @@ HOURS: Final = 10
 SERVICES: Final = (WEB, CART)
 _SECOND_HOG: Final = "ml/deployment/trainer"
 _BYSTANDER: Final = "tools/deployment/indexer"
+_LIMITED: Final = "tools/deployment/worker"
 _SLOT: Final = 20 * MINUTE
 _RELAPSE: Final = 9 * HOUR
 _MEMORY_LIMIT: Final = 12 * GIB
@@ -187,13 +188,16 @@ def _draw_story(rng: random.Random, mechanism: Mechanism, *, has_rival: bool) ->
 
 
 def play_history(history: History) -> SketchedCluster:
-    """Plant a history next to a large bystander, which has harmless bursts of CPU."""
+    """Plant a history next to a large bystander, which has harmless bursts of CPU, and a pod with a memory limit."""
     cluster = SketchedCluster(HOURS, SERVICES, history.seed)
     for node in ("n1", "n2"):
         bystander = cluster.place(_BYSTANDER, node)
         bystander.record = bystander.record._replace(cpu_request=1, memory_request=6 * GIB)
         bystander[P.RSS][:] = 5 * GIB
         bystander[P.CPU] += 0.5 * draw_bursts(cluster.rng, cluster.n_steps)
+        limited = cluster.place(_LIMITED, node)
+        limited.record = limited.record._replace(memory_limit=GIB)
+    rng = random.Random(history.seed)
     for story in history.stories:
         for workload in CROWD if story.mechanism is Mechanism.CROWDING else [story.aggressor]:
             cluster.place(workload, story.node)
@@ -212,7 +216,17 @@ def play_history(history: History) -> SketchedCluster:
                     is_due = history.is_refilled
                 if is_due:
                     _plant_load(cluster, history, story, steps)
+                if is_due and kind == "memory":
+                    _plant_decoy(cluster, rng, story.node, steps)
     return cluster
+
+
+def _plant_decoy(cluster: SketchedCluster, rng: random.Random, node: str, load: slice) -> None:
+    """Roll the bystander out shortly before a load of memory, or kill the limited pod 90 or 120 s after it."""
+    if rng.random() < 0.5:
+        cluster.replace_pod(_BYSTANDER, load.start - rng.randint(3, 8 * MINUTE), node)
+    else:
+        cluster.kill_at_limit(_LIMITED, load.stop + rng.randint(3, 4), node)
 
 
 def _plant_change(cluster: SketchedCluster, story: Story) -> None:

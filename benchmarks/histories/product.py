@@ -10,9 +10,12 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 from unittest import mock
 
+import msgspec
+
 from benchmarks.histories.cluster import to_time
 from colocation_advisor.cli import main
 from colocation_advisor.server.metrics.findings import finding_metrics
+from featurestore.findings.published import read_plan
 from featurestore.records.incidents import Incident
 from featurestore.registry.snapshot_file import load_snapshot
 from featurestore.store.database import Store
@@ -85,6 +88,12 @@ class Product:
         """Return what the service has published."""
         document: Document = self.run("findings", "-o", "json").parse()
         return document
+
+    def read_published(self) -> list[Document]:
+        """Return the noisy neighbours in the snapshot, which need no model. Each call loads it as a restart does."""
+        snapshot = self._settings.store.snapshot
+        findings = read_plan(load_snapshot(snapshot), _CLUSTER) if snapshot.exists() else None
+        return [msgspec.to_builtins(finding) for finding in findings.findings] if findings else []
 
     def query(self, sql: str) -> list[Document]:
         """Return the rows of ``colocate sql``."""

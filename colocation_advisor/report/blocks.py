@@ -108,7 +108,9 @@ class Problem:
 
     @property
     def label(self) -> str:
-        """Its severity, or "solved"."""
+        """Its severity, "solved" or "withdrawn"."""
+        if self.worst.is_withdrawn:
+            return self.worst.state.label
         return "solved" if self.worst.is_solved else self.worst.severity.value
 
 

@@ -52,13 +52,14 @@ _STATES: Final = {
     FindingState.FIXED: "Fixed",
     FindingState.APART: "On separate nodes",
     FindingState.NOT_MEASURED: "Not measured",
+    FindingState.WITHDRAWN: "Withdrawn",
 }
 
 
 def build_problems(findings: Findings, names: Names, selected: Iterable[Finding] | None = None) -> list[Problem]:
-    """Group the `selected` findings, by default the current ones, by their cause. The worst comes first."""
+    """Group the `selected` findings, by default the current and withdrawn ones, by their cause, worst first."""
     if selected is None:
-        selected = [finding for finding in findings.all_causes if finding.is_current]
+        selected = [each for each in findings.all_causes if each.is_current or each.is_withdrawn]
     groups = defaultdict[str, list[Finding]](list)
     for finding in sorted(selected, key=rank_urgency, reverse=True):
         groups[_identify_problem(finding)].append(finding)
@@ -89,6 +90,8 @@ def _identify_problem(finding: Finding) -> str:
         return f"{finding.cause} {finding.resource or SharedResource.CPU}"
     if isinstance(finding, WorkOutsidePods | UnknownCause):
         return f"{finding.cause} {finding.resource}"
+    if finding.is_withdrawn:
+        return finding.id
     return finding.subject.aggressor or finding.id
 
 
@@ -121,6 +124,8 @@ def _tell_finding(finding: Finding, names: Names, nodes: Sequence[str]) -> str:
     if not isinstance(finding, NoisyNeighbour):
         return f"{victims} {was} {verb} by {name_cause(finding, names, nodes)}: {effect}"
     aggressor = names[finding.aggressor].replace(FOREIGN_WORKLOAD, wording.capitalize(FOREIGN_WORKLOAD))
+    if finding.is_withdrawn:
+        return f"{aggressor} is no longer believed to have harmed {victims}"
     resource = _name_resource(finding)
     if resource and (harm.kills or harm.evictions or harm.node_losses or harm.restarts):
         return f"{aggressor} took the node's {resource}, and {victims} was {effect}"

@@ -37,7 +37,7 @@ _MAX_SUMMARY_LINES: Final = 47
 _MIN_WIDTH: Final = 72
 _MAX_WIDTH: Final = 100
 _LABEL_WIDTH: Final = 9
-_PROBLEM_STYLES: Final = {"critical": "bold red", "warning": "bold yellow", "info": "bold", "solved": "bold green"}
+_PROBLEM_STYLES: Final = {"critical": "bold red", "warning": "bold yellow", "solved": "bold green"}
 #: Stands for a space until the text is wrapped, because Rich also breaks lines at a no-break space.
 _UNBREAKABLE_SPACE: Final = "\ue000"
 
@@ -161,7 +161,7 @@ def _render_problem(problem: Problem) -> RenderableType:
     grid.add_column(no_wrap=True)
     grid.add_column(overflow="fold")
     status = Text(problem.status.replace(" ", _UNBREAKABLE_SPACE))
-    label = _text(problem.label.upper().ljust(len("critical")), _PROBLEM_STYLES[problem.label])
+    label = _text(problem.label.upper().ljust(len("critical")), _PROBLEM_STYLES.get(problem.label, "bold"))
     grid.add_row(label, Text(" ").join([_text(problem.sentence, "bold"), status]))
     grid.add_row("", Text(" ").join([_text(f"{problem.remedy.label}:", "cyan"), _text(problem.remedy.text)]))
     return grid

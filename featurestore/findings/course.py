@@ -55,7 +55,7 @@ _LIMIT_LOADS: Final = {"request_rate": Load.THROTTLED_REQUEST_RATE}
 #: The margin of a slowdown in standard errors. It is wide because the check is repeated after every fit.
 _Z: Final = 3.0
 #: The pods that a rollout replaces can suffer for this long after it has begun.
-_ROLLOUT: Final = timedelta(minutes=2)
+ROLLOUT: Final = timedelta(minutes=2)
 _LATENCY_SUMS: Final = ["affected_latency_s", "affected_requests"]
 
 
@@ -101,7 +101,7 @@ class Course:
         """Return the last harm before a fix. The hourly loss cannot tell it from what remains afterwards."""
         if self.last_seen is None or self.last_seen <= fixed_at:
             return self.last_seen
-        ends = [each.last_seen for each in self.occurrences if fixed_at - _ROLLOUT <= each.last_seen <= fixed_at]
+        ends = [each.last_seen for each in self.occurrences if fixed_at - ROLLOUT <= each.last_seen <= fixed_at]
         return max(ends, default=fixed_at)
 
     def has_harmful_hour_after(self, at: datetime | None) -> bool:
@@ -243,7 +243,7 @@ def _read_periods(
         first_seen=periods[0][0],
         last_seen=end,
         since=start,
-        last_clear_harm=max(start, end - _ROLLOUT),
+        last_clear_harm=max(start, end - ROLLOUT),
         is_calm=is_calm,
         is_forgotten=calm_hours > planned_hours,
         is_running=is_recent,

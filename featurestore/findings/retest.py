@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from featurestore.array_types import Floats, Ints
 from featurestore.arrow_conversion import to_frame
-from featurestore.findings.course import Course
+from featurestore.findings.course import ROLLOUT, Course
 from featurestore.findings.fixes import (
     Load,
     MeasuredValue,
@@ -60,7 +60,7 @@ from featurestore.records.findings import (
     SomeFinding,
 )
 from featurestore.records.hourly_loss import CLAIM_COLUMN, Claim
-from featurestore.records.incidents import Incident, IncidentCause, ResourceKind, SharedResource, rank_harm
+from featurestore.records.incidents import HarmKind, Incident, IncidentCause, ResourceKind, SharedResource, rank_harm
 from featurestore.records.verdicts import Signal
 from pipeline.formats import format_change
 from pipeline.workload_names import WorkloadName
@@ -181,6 +181,13 @@ def date_change(
     return change
 
 
+def precedes_harm(change: KnownChange, finding: Finding, course: Course, history: History) -> bool:
+    """Return whether all known harm came after a change. In the hour of the change, only the windows can tell."""
+    if not isinstance(finding, NoisyNeighbour | CpuLimit) or change.at is None or course.first_seen is None:
+        return False
+    return course.first_seen > change.at + ROLLOUT and measure_reference(finding, history, until=change.at) is None
+
+
 def describe_finished_job(finding: Finding, history: History, first_seen: datetime | None = None) -> str:
     """Say so if the aggressor is a Job that had a single run, which has ended. A CronJob is never one."""
     aggressor = finding.subject.aggressor
@@ -199,14 +206,14 @@ def describe_finished_job(finding: Finding, history: History, first_seen: dateti
 
 
 def run_retest(finding: Finding, inputs: RetestInputs, is_kept_apart: IsKeptApart) -> Retest | None:
-    """Test a finding since its change and since the earlier scan. Return None if there is neither."""
+    """Test a finding since its change and since the earlier scan. Without either, only an earlier proof counts."""
     course, history, _, change, _, scanned = inputs
     if change and course.has_clear_harm_after(change.at):
         change = None
     changed = change.at if change else None
     since = max(filter(None, (changed, scanned)), default=None)
     if since is None or not len(history.windows):
-        return None
+        return _recall_proof(inputs)
     result = _test_since(finding, inputs._replace(change=change), since, is_kept_apart)
     if result.verdict is FixVerdict.STILL_THERE:
         return result
@@ -265,19 +272,26 @@ def _has_mean_slowdown(finding: NoisyNeighbour | CpuLimit) -> bool:
 
 
 def _recall_proof(inputs: RetestInputs) -> Retest | None:
-    """Repeat an earlier result's proof that these windows cannot repeat, unless its change was undone."""
+    """Repeat an earlier result's proof, unless there was new harm or its change was undone."""
     earlier = inputs.earlier
     if earlier is None or earlier.receipt is None or earlier.needs_action:
         return None
     receipt = earlier.receipt
-    can_be_repeated = earlier.last_seen is not None and earlier.last_seen > inputs.history.first_time
-    is_undone = earlier.change is not None and inputs.change is None
     has_harmed_others = any(at > receipt.at for at in _list_disruptions(earlier, inputs.incidents))
     if has_harmed_others and earlier.state is FindingState.FIXED:
         return None
-    if is_undone or inputs.course.has_clear_harm_after(receipt.at) or (can_be_repeated and not inputs.scanned):
+    if any(each.start > receipt.at and _is_open_case(each, earlier) for each in inputs.incidents):
+        return None
+    if _is_undone(earlier.change, inputs.change) or inputs.course.has_clear_harm_after(receipt.at):
         return None
     return _pass("It has done no harm since its fix.", receipt, is_apart=earlier.state is FindingState.APART)
+
+
+def _is_undone(earlier: KnownChange | None, present: KnownChange | None) -> bool:
+    """Return whether a change is gone, or was replaced by one that is not expected to help."""
+    if earlier is None or present is None:
+        return earlier is not None
+    return present.description != earlier.description and not present.is_remedy
 
 
 def _pass(reason: str, receipt: Receipt, *, is_apart: bool) -> Retest:
@@ -324,14 +338,19 @@ def _check_load(finding: NoisyNeighbour, change: KnownChange | None, inputs: Ret
     fixed_at = change.at if is_separated else max([change.at, *_list_disruptions(finding, inputs.incidents)])
     since = max(fixed_at, inputs.course.last_seen or fixed_at)
     for incident in inputs.incidents:
-        is_victim = any(victim.workload == finding.victim for victim in incident.victims)
-        is_open_case = incident.cause in (IncidentCause.UNKNOWN, IncidentCause.CROWDING)
-        if is_victim and is_open_case and incident.resource == finding.resource and incident.start > since:
+        if incident.start > since and _is_open_case(incident, finding):
             if any(suspect.workload == finding.aggressor for suspect in incident.suspects):
                 return Retest(FixVerdict.STILL_THERE, "There was another incident, in which it is a suspect.")
             since = incident.last_seen  # The load up to then was not without harm.
 
     victim = history.rows(finding.victim)
+    if any(each.start > since and _has_spared_victim(each, finding, victim) for each in inputs.incidents):
+        reason = "The node ran out of memory again, and the culprit lost its pod instead of the victim."
+        before = Circumstances(settings=finding.settings)
+        after = Circumstances(settings=change.settings)
+        receipt = write_receipt(fixed_at, before, after, change=change.description, outcome=reason)
+        return _pass(reason, receipt, is_apart=is_separated)
+
     loads = _sum_load(finding, history)
     loads = loads[(loads["time"] > since) & (loads["end"] <= history.end - _REPORTING_DELAY)]
     loads = loads[loads["time"].isin(victim["time"])]
@@ -361,6 +380,25 @@ def _check_load(finding: NoisyNeighbour, change: KnownChange | None, inputs: Ret
     after = Circumstances(latency_s=latency_after, is_together=is_together, settings=change.settings)
     receipt = write_receipt(fixed_at, before, after, change=change.description, outcome=reason)
     return _pass(reason, receipt, is_apart=is_separated)
+
+
+def _is_open_case(incident: Incident, finding: Finding) -> bool:
+    """Return whether a finding's victim lacked the same resource in an incident that has no culprit."""
+    is_victim = any(victim.workload == finding.subject.victim for victim in incident.victims)
+    has_no_culprit = incident.cause in (IncidentCause.UNKNOWN, IncidentCause.CROWDING)
+    return is_victim and has_no_culprit and incident.resource == finding.resource
+
+
+def _has_spared_victim(incident: Incident, finding: NoisyNeighbour, victim: pd.DataFrame) -> bool:
+    """Return whether the aggressor filled the memory of a node on which the victim ran, and only it suffered."""
+    is_own = incident.cause is IncidentCause.OWN and incident.victims[0].workload == finding.aggressor
+    was_node_full = incident.has_outgrown_node or incident.worst_harm is HarmKind.EVICTION
+    if not (is_own and was_node_full and incident.kind is finding.kind is ResourceKind.MEMORY):
+        return False
+    on_node = victim[victim["node"] == incident.node]
+    before = on_node.loc[on_node["time"] <= incident.start, "pod"]
+    afterwards = on_node.loc[on_node["time"] > incident.last_seen, "pod"]
+    return bool(afterwards.isin(before).any())
 
 
 def _list_disruptions(finding: Finding, incidents: Sequence[Incident]) -> list[datetime]:

@@ -1,15 +1,22 @@
 """Decide whether a finding is fixed. The scan, ``--baseline``, the service and the plan all use `judge_state`.
 
 It weighs three kinds of evidence: the `Course` of the harm, a `KnownChange`, and the `Retest` of the time since then.
-Every call starts from the evidence, so harm that returns undoes any earlier proof.
+Harm that returns undoes any earlier proof. Nothing else does, and nothing else makes a finding alert again.
 """
+
+from collections.abc import Iterator
+from datetime import timedelta
+from typing import Final
 
 from msgspec.structs import replace
 
 from featurestore.findings.course import Course
 from featurestore.findings.fixes import Retest
-from featurestore.records.finding_parts import FixVerdict, KnownChange, Receipt
-from featurestore.records.findings import FindingState, SomeFinding
+from featurestore.records.finding_parts import FixVerdict, Harm, KnownChange, Receipt, Severity
+from featurestore.records.findings import Finding, Findings, FindingState, NoisyNeighbour, SomeFinding
+
+#: A finding that has lost its evidence stays in the list for this long after its last change of state.
+_KEPT_FOR: Final = timedelta(days=3)
 
 
 def judge_state(
@@ -18,6 +25,7 @@ def judge_state(
     change: KnownChange | None = None,
     retest: Retest | None = None,
     obstacle: str = "",
+    previous: Finding | None = None,
 ) -> SomeFinding:
     """Return a finding with its state, its receipt, and whether it needs an action.
 
@@ -27,6 +35,7 @@ def judge_state(
         change: What has been changed against it.
         retest: What the windows show since that change, or since an earlier scan.
         obstacle: Why nothing is left to change, such as a deleted aggressor.
+        previous: The same finding as the service last published it.
     """
     has_failed = retest is not None and retest.verdict is FixVerdict.STILL_THERE
     is_changed = change is not None and not course.has_clear_harm_after(change.at)
@@ -57,6 +66,7 @@ def judge_state(
     }
     state, since = next((state, since) for state, (applies, since) in rules.items() if applies)
     is_forgotten = is_calm and course.is_forgotten
+    stays_silent = previous is not None and not has_failed and _has_been_silent(previous, course)
     return replace(
         finding,
         state=state,
@@ -65,7 +75,46 @@ def judge_state(
         last_seen=course.find_last_harm(fix.at) if fix else course.last_seen,
         needs_action=not (fix or planned_separation or is_remedied or is_forgotten or obstacle),
         obstacle=obstacle,
-        may_alert=course.is_running and not (receipt or is_remedied or is_calm),
+        may_alert=course.is_running and not (receipt or is_remedied or is_calm or stays_silent),
         change=change,
         receipt=receipt,
     )
+
+
+def _has_been_silent(previous: Finding, course: Course) -> bool:
+    """Return whether a finding's alert has ended, and it has done no harm since."""
+    known_times = [at for at in (previous.last_seen, previous.since) if at]
+    if previous.may_alert or course.last_seen is None or not known_times:
+        return False
+    return course.last_seen <= max(known_times)
+
+
+def list_unsupported(previous: Findings, findings: Findings) -> Iterator[NoisyNeighbour]:
+    """Yield the noisy neighbours that the service last published, and that its present evidence lacks.
+
+    A proven fix stays proven. Any other finding becomes `FindingState.WITHDRAWN`.
+    """
+    present = {finding.id for finding in findings.findings}
+    reasons = {(group.victim, name): group.explanation for group in findings.neighbours for name in group.workloads}
+    now = findings.until or previous.until
+    for finding in previous.findings:
+        is_recent = now is not None and finding.since is not None and now - finding.since <= _KEPT_FOR
+        if finding.id in present or not (is_recent or finding.state.is_open):
+            continue
+        if finding.is_solved:
+            yield replace(finding, incidents=[], harm=Harm(), severity=Severity.INFO)
+            continue
+        reason = reasons.get((finding.victim, finding.aggressor), "")
+        yield NoisyNeighbour(
+            victim=finding.victim,
+            aggressor=finding.aggressor,
+            resource=finding.resource,
+            signal=finding.signal,
+            state=FindingState.WITHDRAWN,
+            since=finding.since if finding.state is FindingState.WITHDRAWN else now,
+            first_seen=finding.first_seen,
+            last_seen=finding.last_seen,
+            needs_action=False,
+            obstacle=f"The newest data no longer supports this finding. {reason}".strip(),
+            may_alert=False,
+        )

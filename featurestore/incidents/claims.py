@@ -11,7 +11,7 @@ import pyarrow as pa
 
 from featurestore.arrow_conversion import to_codes, to_floats, to_micros, unique_strings
 from featurestore.records.hourly_loss import CLAIM_COLUMN, Claim
-from featurestore.records.incidents import Incident, IncidentCause, ResourceKind
+from featurestore.records.incidents import LASTING, Incident, IncidentCause, ResourceKind
 from pipeline.records import Period
 
 
@@ -49,8 +49,14 @@ def list_claims(incidents: Iterable[Incident], period: Period) -> list[ClaimedTi
         if incident.kind is not ResourceKind.COMPUTE or incident.cause is IncidentCause.NODE:
             claims.append(ClaimedTime(incident.node, "", since, until, Claim.NO_EVIDENCE))
         elif incident.cause is IncidentCause.CROWDING:
-            claims.append(ClaimedTime(incident.node, "", since, until, Claim.CROWDED))
+            claim = Claim.CROWDED | Claim.OVERFILLED if _is_overfilled(incident) else Claim.CROWDED
+            claims.append(ClaimedTime(incident.node, "", since, until, claim))
     return claims
+
+
+def _is_overfilled(incident: Incident) -> bool:
+    is_lasting = incident.last_seen - incident.start >= LASTING
+    return is_lasting and bool(incident.crowd) and all(member.is_new for member in incident.crowd)
 
 
 def mark_windows(windows: pa.Table, claims: Sequence[ClaimedTime]) -> pa.Table:

@@ -70,7 +70,7 @@ def _prolong(incident: Incident, timeline: NodeTimeline) -> Incident:
         is_short = is_short | (masks.any(axis=0) & lacks_cache).any(axis=0)
     may_last = is_short | ~find_running(timeline).any(axis=0)
     may_last[:first_new] = True
-    stop = find_episodes(timeline, may_last)[0].stop
+    stop = find_episodes(timeline, resource, may_last)[0].stop
     if incident.culprits and not resource.is_amount:
         stop = min(stop, _find_end_of_load(incident, episode))
     masks[..., :first_new] = False

@@ -71,6 +71,7 @@ class _ExitEvidence:
         was_below_limit: The container's own limit cannot have killed it.
         is_disputed: See `Casualty`. A program can choose its exit code.
         is_repeat: The pod had just ended before, perhaps at its own limit.
+        follows_release: The node had been full, but a sample from before the exit shows that this was over.
         is_fresh: The samples from after the kill have not arrived yet.
         reports_peak: Those samples will show whether it reached its limit.
     """
@@ -83,6 +84,7 @@ class _ExitEvidence:
     was_below_limit: bool
     is_disputed: bool
     is_repeat: bool
+    follows_release: bool
     is_fresh: bool
     reports_peak: bool
 
@@ -94,6 +96,7 @@ def _judge_exit(evidence: _ExitEvidence) -> _Link:
     is_evicted = evidence.kind is ExitKind.MEMORY_EVICTION
     rules = {
         "already being killed while memory was left": (evidence.is_repeat and may_be_own_limit, _Link.NONE),
+        "the shortage had ended": (evidence.follows_release and may_be_own_limit, _Link.NONE),
         "others lacked memory too": (evidence.has_witness, _Link.CERTAIN),
         "evicted from a nearly full node": (is_evicted and is_nearly_full, _Link.CERTAIN),
         "only the pod's status says so": (is_evicted, _Link.POSSIBLE),
@@ -195,6 +198,7 @@ def find_memory_shortage(timeline: NodeTimeline, casualties: Sequence[Casualty])
             was_below_limit=_was_below_limit(timeline, casualty),
             is_disputed=casualty.is_disputed,
             is_repeat=casualty.at - unproven.pop(casualty.row, -np.inf) <= _LOOP_S,
+            follows_release=_follows_release(timeline, casualty, nearby, held, steps),
             is_fresh=is_fresh_kill(timeline, casualty),
             reports_peak=bool(highest(timeline[PodSeries.PEAK_MEMORY][casualty.row, steps]) > 0),
         )
@@ -218,6 +222,22 @@ def select_lead_up(timeline: NodeTimeline, casualty: Casualty, exits: Sequence[C
     if not n_earlier or exits[n_earlier - 1].row == casualty.row:
         return steps
     return slice(max(steps.start, timeline.find_step(exits[n_earlier - 1].at + lag_s)), steps.stop)
+
+
+def _follows_release(
+    timeline: NodeTimeline, casualty: Casualty, exits: Sequence[Casualty], held: Floats, lead_up: slice
+) -> bool:
+    """Return `_ExitEvidence.follows_release`. What an exit freed does not count, because reports can be late."""
+    steps = slice(max(lead_up.start - 1, 0), lead_up.stop)
+    usage = held[:, steps].copy()
+    exited = [each.row for each in exits if abs(each.at - casualty.at) <= SKEW_S]
+    usage[exited] = highest(usage[exited])[:, np.newaxis]
+    total = np.full(timeline.n_steps, np.nan)
+    total[steps] = np.nansum(usage, axis=0)
+    share = measure_used_share(timeline, total)
+    last_before = max(timeline.find_step(casualty.at) - 1, steps.start)
+    was_full = highest(share[steps.start : last_before]) >= FULL
+    return bool(was_full and 0 < highest(share[last_before : steps.stop]) < _NEARLY_FULL)
 
 
 def is_fresh_kill(timeline: NodeTimeline, casualty: Casualty) -> bool:

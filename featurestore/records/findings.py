@@ -65,6 +65,8 @@ class FindingState(StrEnum):
     FIXED = "fixed"
     APART = "apart"
     NOT_MEASURED = "not_measured"
+    #: The service reported it, but its newer evidence does not support it.
+    WITHDRAWN = "withdrawn"
 
     @property
     def is_open(self) -> bool:
@@ -104,7 +106,8 @@ class _Finding(msgspec.Struct, frozen=True, kw_only=True, tag_field="cause"):
         last_seen: The last one.
         needs_action: Whether it belongs in the plan.
         obstacle: Why it needs no action although it may be active, or "".
-        may_alert: Whether its victim still runs, and it was active when it was last measured.
+        may_alert: Whether its victim still runs, and it was active when it was last measured. Once this is false,
+            only new harm makes it true again.
         change: The last known change that was made against it.
         receipt: The proof, if it is fixed or the two run apart.
     """
@@ -143,6 +146,11 @@ class _Finding(msgspec.Struct, frozen=True, kw_only=True, tag_field="cause"):
     def is_solved(self) -> bool:
         """Whether a receipt shows that the harm has ended, and nothing is left to do."""
         return self.state.is_proven and not self.needs_action
+
+    @property
+    def is_withdrawn(self) -> bool:
+        """Whether the service no longer has evidence for it."""
+        return self.state is FindingState.WITHDRAWN
 
     @property
     def cause(self) -> Cause:

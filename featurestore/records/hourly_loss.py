@@ -74,6 +74,8 @@ class Claim(IntFlag):
     CROWDED = auto()
     #: Its node had an incident, whose symptoms must not also become own load, a shared backend or a slow node.
     INCIDENT = auto()
+    #: Newcomers have filled its node for a long time. That explains the load, whichever other pod adds to it.
+    OVERFILLED = auto()
 
 
 #: The optional column of the windows that holds a `Claim`.

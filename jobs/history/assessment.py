@@ -19,13 +19,14 @@ from msgspec.structs import replace
 from featurestore.arrow_conversion import to_frame
 from featurestore.findings import acceptance, baseline_check, retest
 from featurestore.findings.cluster_load import measure_cluster_load
-from featurestore.findings.course import read_courses
+from featurestore.findings.course import Course, read_courses
 from featurestore.findings.fixes import Retest
 from featurestore.findings.measurements import History, add_measurements, read_history
 from featurestore.findings.ranking import Evidence, build_findings
-from featurestore.findings.states import judge_state
+from featurestore.findings.states import judge_state, list_unsupported
 from featurestore.incidents.claims import list_claims, mark_windows
-from featurestore.records.findings import CpuLimit, Findings, NoisyNeighbour
+from featurestore.records.finding_parts import KnownChange
+from featurestore.records.findings import CpuLimit, Finding, Findings, NoisyNeighbour
 from featurestore.records.verdicts import Reason
 from featurestore.store import window_queries
 from featurestore.store.database import Store
@@ -119,6 +120,10 @@ def complete_findings(
 
     # Whether it is fixed or accepted.
     findings, retests = _add_states(findings, evidence, history, cluster, baseline, options.previous)
+    if options.previous:
+        unsupported = enumerate(list_unsupported(options.previous, findings), len(findings.findings) + 1)
+        kept = [replace(finding, rank=rank) for rank, finding in unsupported]
+        findings = replace(findings, findings=[*findings.findings, *kept])
     if baseline:
         findings = replace(findings, baseline=baseline_check.compare_scans(baseline, findings, retests, history))
     if cluster:
@@ -163,23 +168,32 @@ def _add_states(
     earlier_by_id = {finding.id: finding for finding in (baseline or previous or Findings()).all_causes}
     courses = read_courses(findings, evidence)
     state = build_state(findings, cluster, history.memory_peaks)
+
+    def find_change(
+        finding: Finding, course: Course, earlier: Finding | None, scanned: datetime | None
+    ) -> tuple[Finding, KnownChange | None]:
+        finding = retest.add_conditions(finding, course, history, earlier)
+        change = recognise_change(state, finding, retest.find_settings_change(finding, course, history))
+        if cluster is None and previous and earlier and earlier.change and not earlier.change.settings:
+            change = earlier.change  # Only the API shows it, and the API is down.
+        return finding, retest.date_change(change, history, earlier, scanned)
+
     judged = []
     retests = {}
     for finding in findings.all_causes:
         course = courses[finding.id]
         earlier = earlier_by_id.get(finding.id)
-        finding = retest.add_conditions(finding, course, history, earlier)
-        change = recognise_change(state, finding, retest.find_settings_change(finding, course, history))
-        if cluster is None and previous and earlier and earlier.change and not earlier.change.settings:
-            change = earlier.change  # Only the API shows it, and the API is down.
         scanned = baseline.until if baseline and earlier else None
-        change = retest.date_change(change, history, earlier, scanned)
+        measured, change = find_change(finding, course, earlier, scanned)
+        if change and retest.precedes_harm(change, measured, course, history):
+            course = dataclasses.replace(course, last_clear_harm=course.first_seen)
+            measured, change = find_change(finding, course, earlier, scanned)
         inputs = retest.RetestInputs(course, history, evidence.incidents, change, earlier, scanned)
-        if result := retest.run_retest(finding, inputs, partial(is_kept_apart, state)):
+        if result := retest.run_retest(measured, inputs, partial(is_kept_apart, state)):
             retests[finding.id] = result
         first_seen = earlier.first_seen if earlier else course.first_seen
         obstacle = describe_removal(state, finding) or retest.describe_finished_job(finding, history, first_seen)
-        judged.append(judge_state(finding, course, change, result, obstacle))
+        judged.append(judge_state(measured, course, change, result, obstacle, earlier if previous else None))
     return findings.with_causes(judged), retests
 
 

@@ -15,6 +15,7 @@ import numpy as np
 from scipy import ndimage
 
 from featurestore.array_types import Floats, Ints, Mask, Singles
+from featurestore.records.hourly_loss import Claim
 from featurestore.schemas import BUSY_UTILISATION
 from featurestore.windows.least_squares import averaging, build_effect_remover, measure_skew
 from featurestore.windows.load.breadth import Breadth, measure_breadth, remove_controls
@@ -53,7 +54,8 @@ class LoadFit:
         crowding: The log latency that crowding adds to each row of the signal, shape (n,).
         slowness: The same for all load above the lowest loads, on the nodes of known size.
         harmfulness: The weight of one of the neighbour's cores when that is shared out.
-        is_heavy: Whether it adds much load, mainly to busy nodes, and the pair's own data follows the curve.
+        is_heavy: Whether it adds much load, mainly to busy nodes that others have not overfilled, and the pair's own
+            data follows the curve.
         has_settings: Whether the sizes of those nodes and the CPU requests of both sides are known.
         breadth: The service's part of the cluster's test. It needs other replicas as controls.
     """
@@ -150,6 +152,7 @@ def fit_load(
 
     is_large = total(weight * added_load) * priority >= _HEAVY_LOAD
     is_on_busy_nodes = has_most_harm(node_cores >= BUSY_UTILISATION * capacity)
+    is_on_busy_nodes &= ~has_most_harm(~panel.is_unclaimed(rows, Claim.OVERFILLED))
     height = terms @ common_curve
     return LoadFit(
         slowdown=total(harm),

@@ -6,10 +6,13 @@ import pyarrow as pa
 import pytest
 from msgspec.structs import replace
 
+from colocation_advisor.report.terminal import render_summary
 from featurestore.findings.ranking import Evidence
 from featurestore.incidents.loss import tabulate_loss
 from featurestore.records.findings import Findings, NoisyNeighbour
-from featurestore.records.incidents import IncidentCause
+from featurestore.records.hourly_loss import HOURLY_LOSS
+from featurestore.records.incidents import HarmKind, IncidentCause, IncidentVictim
+from jobs.history import assessment
 from jobs.history.assessment import AssessmentOptions, assess
 from pipeline.records import Period
 from pipeline.schemas import WINDOWS
@@ -21,7 +24,7 @@ from tests.support.sample_incidents import build_kill
 
 STEP = timedelta(minutes=10)
 #: The aggressor's node and GiB. ``K`` kills the victim on n1, ``U`` does so for an unknown reason.
-#: ``O`` kills another workload, and in ``f`` the victim happens to use less.
+#: ``O`` kills another workload, and in ``f`` the victim happens to use less. In ``E`` the aggressor is evicted.
 BURSTS = {
     "K": ("n1", 5),
     "U": ("n1", 5),
@@ -30,6 +33,7 @@ BURSTS = {
     "e": ("n2", 5),
     "O": ("n1", 5),
     "f": ("n1", 5),
+    "E": ("n1", 4),
 }
 #: A new memory request in GiB. The victim uses 3.
 REQUESTS = {"V": {WEB: 3.5}, "v": {WEB: 0.1}, "A": {HOG: 5.5}, "0": {WEB: 0, HOG: 0}}
@@ -56,6 +60,10 @@ def tell(story, first=0, stop=None, read_state=NO_API, **options):
         if letter == "O":
             kill = build_kill(10 * steps_ago - 5)
             incidents.append(replace(kill, victims=[replace(kill.victims[0], workload="shop/deployment/cart")]))
+        if letter == "E":
+            own = build_kill(10 * steps_ago - 5, cause=IncidentCause.OWN, culprits=[])
+            evicted = IncidentVictim(workload=HOG, harm=[HarmKind.EVICTION])
+            incidents.append(replace(own, victims=[evicted]))
         if letter == "U":
             incidents.append(build_kill(10 * steps_ago - 5, cause=IncidentCause.UNKNOWN, culprits=[]))
     period = Period(rows[0]["time"], rows[-1]["time"] + STEP)
@@ -80,6 +88,8 @@ STORIES = [
     ("KVb.", "fixed", "fixed"),
     ("Kvb.", "fixed", "fixed"),
     ("KVs.", "changed", "too_early"),
+    ("KVE.", "fixed", "fixed"),
+    ("K.E.", "active plan", "too_early"),
     ("KVe.", "changed", "too_early"),
     ("KAe.", "fixed", "fixed"),
     ("KVU.", "changed", "too_early"),
@@ -107,6 +117,57 @@ def test_a_relapse_is_new():
 def test_a_fix_stays_proven_in_a_later_scan_without_load():
     story = "KVb..."
     assert summarize(tell(story, first=4, baseline=tell(story, stop=4))) == "fixed"
+
+
+@pytest.mark.parametrize(
+    ("story", "expected"), [("KVb...", "fixed"), ("KVb.U.", "changed"), ("KVb.K.", "active plan")]
+)
+def test_only_new_harm_withdraws_a_proof_that_the_windows_no_longer_show(story, expected):
+    previous = tell(story, stop=4)
+    assert summarize(tell(story.replace("b", "."), previous=previous)) == expected
+
+
+def test_a_rollback_fires_no_alert_until_there_is_new_harm():
+    silent = tell("KV.0.K.", stop=5, previous=tell("KV.0.K.", stop=3))
+    assert (silent.findings[0].state, silent.findings[0].may_alert) == ("active", False)
+    assert tell("KV.0.K.", previous=silent).findings[0].may_alert
+
+
+def test_a_finding_that_loses_its_evidence_is_withdrawn_for_three_days():
+    def assess_calm(days, previous):
+        evidence = Evidence(period=Period(UNTIL, UNTIL + timedelta(days)))
+        return assess(evidence, NO_WINDOWS, AssessmentOptions(read_state=NO_API, previous=previous))
+
+    withdrawn = assess_calm(1, tell("K.."))
+    assert summarize(withdrawn) == "withdrawn"
+    assert not withdrawn.findings[0].may_alert
+    assert "1 withdrawn" in render_summary(withdrawn)
+    assert summarize(assess_calm(4, withdrawn)) == "withdrawn"
+    assert assess_calm(4.1, withdrawn).findings == []
+
+
+def test_a_change_that_came_before_the_harm_is_no_fix():
+    """The aggressor gets a request at 16 past, and the hour's only harm is at 25 past."""
+    hour = UNTIL - timedelta(hours=1)
+    rows = [
+        {"time": hour + minute * timedelta(minutes=1), "seconds": 60, "workload": HOG, "pod": HOG, "node": "n1"}
+        | {"cpu_cores": 0.1, "cpu_request_cores": 0.15 * (minute >= 16)}
+        for minute in range(60)
+    ]
+    loss = {
+        "hour": hour,
+        "cause": "neighbour",
+        "victim": WEB,
+        "aggressor": HOG,
+        "kind": "compute",
+        "is_measured": True,
+    }
+    loss |= {"node": "", "related": "", "source": "activations", "last_seen": hour + timedelta(minutes=25)}
+    evidence = Evidence(period=Period(hour, UNTIL), loss=pa.Table.from_pylist([loss], HOURLY_LOSS))
+    windows = pa.Table.from_pylist(rows, WINDOWS)
+    options = AssessmentOptions(read_state=NO_API, functions=(WEB,))
+    [finding] = assessment.complete_findings(Findings(findings=[PAIR]), evidence, windows, options).findings
+    assert (finding.state, finding.change, finding.settings["aggressor_request"]) == ("active", None, 0.15)
 
 
 def separated(steps_ago, edited_steps_ago=None, key=HOSTNAME):
