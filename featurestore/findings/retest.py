@@ -183,9 +183,11 @@ def date_change(
 
 def precedes_harm(change: KnownChange, finding: Finding, course: Course, history: History) -> bool:
     """Return whether all known harm came after a change. In the hour of the change, only the windows can tell."""
-    if not isinstance(finding, NoisyNeighbour | CpuLimit) or change.at is None or course.first_seen is None:
+    if not isinstance(finding, NoisyNeighbour | CpuLimit) or finding.kind is not ResourceKind.COMPUTE:
         return False
-    return course.first_seen > change.at + ROLLOUT and measure_reference(finding, history, until=change.at) is None
+    if change.at is None or course.first_seen is None or course.first_seen <= change.at + ROLLOUT:
+        return False
+    return measure_reference(finding, history, until=change.at) is None
 
 
 def describe_finished_job(finding: Finding, history: History, first_seen: datetime | None = None) -> str:

@@ -97,3 +97,12 @@ def test_omissions_break_their_rules(outputs: Outputs) -> None:
         "check_plan_answers_findings",
         "check_outputs_agree",
     ]
+
+
+@pytest.mark.parametrize("earlier", [{"aggressor": CART}, {"receipt": {"at": 0}}, {"may_alert": False}])
+def test_a_training_that_reopens_a_finding_breaks_its_rule(outputs: Outputs, earlier: Document) -> None:
+    [finding] = outputs.reports["service"]["findings"]
+    finding |= {"receipt": None, "may_alert": True}
+    assert find_violations(TRUTH, outputs._replace(untrained=[finding])) == {}
+    violations = find_violations(TRUTH, outputs._replace(untrained=[finding | earlier]))
+    assert list(violations) == ["check_training_reopens_nothing"]

@@ -119,12 +119,10 @@ def test_a_fix_stays_proven_in_a_later_scan_without_load():
     assert summarize(tell(story, first=4, baseline=tell(story, stop=4))) == "fixed"
 
 
-@pytest.mark.parametrize(
-    ("story", "expected"), [("KVb...", "fixed"), ("KVb.U.", "changed"), ("KVb.K.", "active plan")]
-)
-def test_only_new_harm_withdraws_a_proof_that_the_windows_no_longer_show(story, expected):
-    previous = tell(story, stop=4)
-    assert summarize(tell(story.replace("b", "."), previous=previous)) == expected
+@pytest.mark.parametrize(("later", "expected"), [(".", "fixed"), ("U", "changed"), ("K", "active plan")])
+def test_only_new_harm_withdraws_a_proof_that_the_windows_no_longer_show(later, expected):
+    previous = tell(f"KVb.{later}.", stop=4)
+    assert summarize(tell(f"KV..{later}.", previous=previous)) == expected
 
 
 def test_a_rollback_fires_no_alert_until_there_is_new_harm():
@@ -154,15 +152,8 @@ def test_a_change_that_came_before_the_harm_is_no_fix():
         | {"cpu_cores": 0.1, "cpu_request_cores": 0.15 * (minute >= 16)}
         for minute in range(60)
     ]
-    loss = {
-        "hour": hour,
-        "cause": "neighbour",
-        "victim": WEB,
-        "aggressor": HOG,
-        "kind": "compute",
-        "is_measured": True,
-    }
-    loss |= {"node": "", "related": "", "source": "activations", "last_seen": hour + timedelta(minutes=25)}
+    loss = PAIR.subject._asdict() | {"hour": hour, "source": "activations", "resource": "", "is_measured": True}
+    loss |= {"last_seen": hour + timedelta(minutes=25), "is_together": True, "is_busy": True}
     evidence = Evidence(period=Period(hour, UNTIL), loss=pa.Table.from_pylist([loss], HOURLY_LOSS))
     windows = pa.Table.from_pylist(rows, WINDOWS)
     options = AssessmentOptions(read_state=NO_API, functions=(WEB,))
