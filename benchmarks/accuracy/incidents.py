@@ -26,6 +26,7 @@ RECORDED_SINCE: Final = 1_798_455_075
 RECORDED_UNTIL: Final = RECORDED_SINCE + 900
 _FIRST_HARM: Final = RECORDED_SINCE + 210
 _SCRAPE_S: Final = 15
+_STACK_PERIOD: Final = (1_798_798_560, 1_798_801_500)
 #: The series that the chart kube-prometheus-stack drops by default, which include all cgroups without a pod.
 _DROPPED_BY_CHART: Final = (
     "container_(spec|cpu_(cfs_throttled_seconds|load_average|system|user)|fs_(io_|.*merged|sector)"
@@ -84,6 +85,23 @@ def _measure_recording(variant: Variant) -> Scores:
     }
 
 
+def _measure_stack() -> Scores:
+    """Scan the recording of a real kube-prometheus-stack. Its bursts of CPU run into each other, so pairs count."""
+    directory = RECORDINGS / "stack"
+    scan = scan_samples(read_recording(directory / "recording.jsonl.xz", *_STACK_PERIOD), *_STACK_PERIOD).to_dict()
+    events = read_events(directory / "truth.csv")
+    _, wrong_accusations = score_incidents(events, scan["incidents"])
+    true_pairs = {
+        (victim, each.culprit) for each in events for victim in each.victims - {each.culprit} if each.culprit
+    }
+    accused = {(drop_kind(victim), drop_kind(aggressor)) for victim, aggressor in read_accusations(scan)}
+    return {
+        "pairs found of 6": Score(len(true_pairs & accused), Best.HIGH),
+        "wrong accusations": Score(wrong_accusations, Best.LOW),
+        "false pairs": Score(count_false_pairs(events, scan), Best.LOW),
+    }
+
+
 def _measure_cut_recording() -> Scores:
     """End the recording at every scrape after the first harm, and apply the procedure to all that is left."""
     directory = RECORDINGS / "incidents"
@@ -130,6 +148,7 @@ ROWS: Final = (
         for name, each in VARIANTS.items()
     ),
     ScorecardRow("incidents, recorded: cut at every scrape", _measure_cut_recording),
+    ScorecardRow("incidents, recorded: a real stack", _measure_stack),
     ScorecardRow("incidents: six stories", _measure_stories, SEEDS[:1]),
     ScorecardRow("incidents: one Job", _measure_one_job),
     ScorecardRow("incidents: harmless week", _measure_messy_week, SEEDS[:1]),

@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
+from benchmarks.accuracy.incident_truth import read_events
 from benchmarks.accuracy.inputs import RECORDINGS, read_series
 from benchmarks.histories.cluster import STEP_S
 from benchmarks.histories.generator import draw_history, play_history
@@ -23,7 +24,7 @@ from pipeline.collectors.windows.survey import CPU, MEMORY
 from tests.support.incident_nodes import START, RawSeries
 from tests.support.timeline_reader import read_timelines
 
-_RECORDED: Final = ("incidents", "kernel-oom", "exits")
+_RECORDED: Final = ("incidents", "kernel-oom", "exits", "stack")
 _RECORDED_STEP_S: Final = 15
 _IDLE_PODS: Final = 5
 
@@ -87,7 +88,7 @@ REMOVALS: Final[dict[str, Change]] = {
 
 
 def read_answers(series: Sequence[RawSeries], grid: Grid) -> set[Answer]:
-    """Examine all steps of all nodes."""
+    """Examine all steps of all nodes, without the Kubernetes API."""
     answers = set()
     for timeline in read_timelines(series, grid):
         for incident in find_incidents(timeline):
@@ -108,7 +109,10 @@ def find_violations(
 ) -> Iterator[str]:
     """Yield each broken rule, given the workloads that are known to be guilty. `report` gets the other changes."""
     original = read_answers(series, grid)
-    guilty = {_shorten(name) for name in guilty}.union(*(answer.culprits for answer in original))
+    guilty = {_shorten(name) for name in guilty}
+    for answer in sorted(original, key=_describe):
+        if answer.culprits - guilty:
+            yield f"no API: {_describe(answer)}"
     for name, change in IRRELEVANT.items():
         if difference := read_answers(change(series), grid) ^ original:
             yield f"{name}: {sorted(map(_describe, difference))}"
@@ -135,10 +139,11 @@ def check_history(seed: int, report: Callable[[str], None] = lambda line: None) 
 
 
 def check_recording(name: str, report: Callable[[str], None]) -> list[str]:
-    """Apply `find_violations` to a recording. Those that it accuses with all its series count as guilty."""
+    """Apply `find_violations` to a recording."""
     series = list(read_series(RECORDINGS / name / "recording.jsonl.xz"))
     times = np.concatenate([times for metric, _, times, _ in series if metric == CPU])
-    return list(find_violations(series, Grid.within(times.min(), times.max(), _RECORDED_STEP_S), set(), report))
+    guilty = {event.culprit for event in read_events(RECORDINGS / name / "truth.csv")}
+    return list(find_violations(series, Grid.within(times.min(), times.max(), _RECORDED_STEP_S), guilty, report))
 
 
 def main(seeds: str = "1:30") -> int:
