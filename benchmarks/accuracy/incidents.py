@@ -91,9 +91,7 @@ def _measure_stack() -> Scores:
     scan = scan_samples(read_recording(directory / "recording.jsonl.xz", *_STACK_PERIOD), *_STACK_PERIOD).to_dict()
     events = read_events(directory / "truth.csv")
     _, wrong_accusations = score_incidents(events, scan["incidents"])
-    true_pairs = {
-        (victim, each.culprit) for each in events for victim in each.victims - {each.culprit} if each.culprit
-    }
+    true_pairs = {(victim, event.culprit) for event in events for victim in event.victims}
     accused = {(drop_kind(victim), drop_kind(aggressor)) for victim, aggressor in read_accusations(scan)}
     return {
         "pairs found of 6": Score(len(true_pairs & accused), Best.HIGH),

@@ -253,6 +253,19 @@ def test_a_shortage_that_has_ended_explains_no_later_kill() -> None:
     assert (kill.cause, kill.victims[0].workload) == ("own", WEB)
 
 
+def test_coarse_samples_keep_shortages_and_a_later_kill_apart() -> None:
+    """At 60 s, hog gets db killed at 80 and importer gets it killed at 83. At 85, web is killed at its limit."""
+    node = SketchedNode(step_s=60)
+    web = node.add(WEB, limit=2 * GIB)
+    database, hog, importer = (node.add(f"data/deployment/{name}") for name in ("db", "hog", "importer"))
+    hog[P.RSS][80] = importer[P.RSS][83] = 28.5 * GIB
+    node.end(database, 80)
+    node.end(database, 83)
+    node.end(web, 85)
+    culprits = [[culprit.workload for culprit in incident.culprits] for incident in find_incidents(node.build())]
+    assert culprits == [["data/deployment/hog"], ["data/deployment/importer"], []]
+
+
 @pytest.mark.parametrize("n_steps", [86, 120])
 def test_an_eviction_stays_if_a_rollout_then_removes_another_pod(n_steps: int) -> None:
     node = SketchedNode(n_steps=n_steps)
