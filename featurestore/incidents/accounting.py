@@ -276,7 +276,9 @@ def measure_amount_growth(ledger: UsageLedger, episode: Episode) -> UsageGrowth:
         return UsageGrowth(nothing, nothing, nothing, nothing, 0.0, 0.0, episode.start)
     level = ledger.usage.sum(axis=0)
     total = ledger.total if episode.resource.limits_node(episode.timeline, episode.steps) else level * np.nan
+    is_measured = np.ones(len(level), bool)
     if np.isfinite(total[steps]).any():
+        is_measured = np.isfinite(total)
         total = fill_forward(total)
         level = total
     if episode.resource.is_cumulative:
@@ -298,6 +300,8 @@ def measure_amount_growth(ledger: UsageLedger, episode: Episode) -> UsageGrowth:
     unused = (ledger.retained - ledger.usage).sum(axis=0)
     total = total + unused
     base = _find_base(ledger, level + unused, peak)
+    # A failed scrape leaves an older value of the node's usage, so the pods' usage must be as old.
+    base = int(np.flatnonzero(is_measured[: base + 1])[-1])
     own = np.fmax(after - ledger.retained[:, base], 0)
     if precedent := _find_precedent(ledger, episode, after, base, peak):
         base, is_leak = precedent

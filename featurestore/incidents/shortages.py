@@ -8,7 +8,7 @@ import numpy as np
 
 from featurestore.array_types import Floats, Mask
 from featurestore.incidents.exits import SKEW_S, Casualty, ExitKind, find_eviction_signal, find_running
-from featurestore.incidents.steps import divide, highest, quantile, trailing_max
+from featurestore.incidents.steps import divide, highest, quantile, trailing_max, widen
 from pipeline.counted_resources import FULL_SHARE, CountedResource
 from pipeline.node_timeline import SATURATED_DISK_QUEUE, SATURATED_DISK_SHARE, NodeSeries, NodeTimeline, PodSeries
 
@@ -83,7 +83,9 @@ def find_count_shortage(
         exposed = (divide(timeline[resource.of_pods], limit) >= FULL_SHARE) & has_changed
     kinds = (ExitKind.CRASH, ExitKind.OTHER_EVICTION) if resource.ends_processes else ()
     crashes = [each for each in casualties if each.kind in kinds]
-    crashes = [each for each in crashes if exposed[each.row, timeline.around(each.at, SKEW_S / 2, 0)].any()]
+    # The first crash comes before the first sample that shows the shortage.
+    was_exposed = widen(exposed, 1, 0)
+    crashes = [each for each in crashes if was_exposed[each.row, timeline.around(each.at, SKEW_S / 2, 0)].any()]
     return Shortage(is_full | mark_casualties(timeline, crashes), crashes, exposed=exposed)
 
 

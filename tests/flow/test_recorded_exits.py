@@ -153,3 +153,11 @@ def test_kills_by_the_whole_kernel_on_cgroup_v2(has_state_metrics: bool) -> None
         "data/importer",
         "unavailable",
     }
+
+
+def test_a_leak_of_threads_is_blamed_although_scrapes_of_the_node_failed() -> None:
+    pods = json.loads(lzma.decompress((RECORDINGS / "process-ids" / "pods.json.xz").read_bytes()))
+    [incident] = explain(load_series("process-ids"), 1_798_820_940, 1_798_821_240, KnownCluster(list_pods(pods)))
+    assert incident.resource == "process_ids"
+    assert [drop_kind(culprit.workload) for culprit in incident.culprits] == ["batch/crawler"]
+    assert [drop_kind(victim.workload) for victim in incident.victims] == ["shop/worker"]

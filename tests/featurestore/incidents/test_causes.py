@@ -253,6 +253,16 @@ def test_a_shortage_that_has_ended_explains_no_later_kill() -> None:
     assert (kill.cause, kill.victims[0].workload) == ("own", WEB)
 
 
+def test_a_failed_scrape_of_the_node_does_not_turn_a_pods_growth_into_work_outside_pods() -> None:
+    node, web, hog = sketch()
+    hog[P.RSS][76:83] = np.linspace(1, 30, 7) * GIB
+    node.end(web, 82)
+    timeline = node.build()
+    timeline[N.MEMORY_AVAILABLE][77:82] = np.nan
+    [incident] = find_incidents(timeline)
+    assert [culprit.workload for culprit in incident.culprits] == [HOG]
+
+
 def test_coarse_samples_keep_shortages_and_a_later_kill_apart() -> None:
     """At 60 s, hog gets db killed at 80 and importer gets it killed at 83. At 85, web is killed at its limit."""
     node = SketchedNode(step_s=60)
