@@ -5,6 +5,7 @@ period. A *blind spot* is a kind of harm or shortage that a missing metric hides
 """
 
 import textwrap
+from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from enum import StrEnum
@@ -153,7 +154,7 @@ _PREFIXES: Final = (
     "prober_probe_",
 )
 _MAX_LINES: Final = 3
-_LINE_WIDTH: Final = 100
+_LINE_WIDTH: Final = 80
 #: An exporter that has been gone for this many seconds counts as removed on purpose.
 _REMOVED_AFTER_S: Final = 86_400
 
@@ -248,16 +249,28 @@ class Inventory(msgspec.Struct, frozen=True):
 
         `trust_setting` is the option or setting that admits a namespace, which replaces ``{}`` in it.
         """
-        subjects = list(self.blind_spots)
-        if not subjects:
+        if not self.blind_spots:
             return ""
-        explanation = " ".join([*self._describe_ignored(trust_setting), *self._describe_missing()])
-        for count in range(len(subjects), 0, -1):
-            listed = subjects if count == len(subjects) else [*subjects[:count], "more"]
-            text = f"Cannot fully see {_join(listed, 'or')}. {explanation}"
+        # If the text is too long, it first omits the subjects that the name of a missing metric gives away.
+        subjects = sorted(self.blind_spots, key=self._lacks_whole_exporter)
+        metrics = self._list_short_names()
+        choices = [(subjects[first:], len(metrics)) for first in range(len(subjects))]
+        choices += [(subjects[-1:], count) for count in range(len(metrics) - 1, 0, -1)]
+        for shown, count in choices:
+            listed = [subject for subject in self.blind_spots if subject in shown]
+            if len(shown) < len(subjects):
+                listed.append("more")
+            sentences = [f"Cannot fully see {_join(listed, 'or')}.", *self._describe_ignored(trust_setting)]
+            if metrics:
+                sentences.append(f"Missing: {', '.join(metrics[:count])}{' and more' * (count < len(metrics))}.")
+            text = " ".join([*sentences, *self._describe_remedies()])
             if len(textwrap.wrap(text, _LINE_WIDTH, break_on_hyphens=False)) <= _MAX_LINES:
                 break
         return text
+
+    def _lacks_whole_exporter(self, subject: str) -> bool:
+        metric = self.blind_spots[subject][0]
+        return self._shorten(metric) == EXPORTERS[metric]
 
     def _describe_ignored(self, trust_setting: str) -> Iterator[str]:
         for namespace in sorted(set(self.ignored.values())):
@@ -265,14 +278,23 @@ class Inventory(msgspec.Struct, frozen=True):
             setting = trust_setting.format(namespace)
             yield f"Ignored {_join(exporters, 'and')} in the untrusted namespace {namespace}; if yours, {setting}."
 
-    def _describe_missing(self) -> Iterator[str]:
+    def _list_short_names(self) -> list[str]:
+        """Name one missing metric for each subject, unless a remedy names its exporter. The doctor lists all."""
         needed = self.needed
-        # One metric for each subject keeps this short. The doctor lists all.
+        advice = " ".join(remedy.advice for remedy in self.remedies)
         firsts = (next((name for name in metrics if name in needed), "") for metrics in self.blind_spots.values())
-        if names := dict.fromkeys(map(self._shorten, filter(None, firsts))):
-            yield f"Missing: {', '.join(names)}."
-        if remedies := self.remedies:
-            yield f"{remedies[0].advice}; see colocate doctor."
+        unnamed = [metric for metric in firsts if metric and EXPORTERS[metric] not in advice]
+        return list(dict.fromkeys(map(self._shorten, unnamed)))
+
+    def _describe_remedies(self) -> Iterator[str]:
+        needed = self.needed
+        objects_by_verb = defaultdict(list)
+        for remedy in self.remedies:
+            verb, _, rest = remedy.advice.partition(" ")
+            objects_by_verb[verb].append(rest)
+        if objects_by_verb:
+            steps = ". ".join(f"{verb} {_join(objects, 'and')}" for verb, objects in objects_by_verb.items())
+            yield f"{steps}; see colocate doctor."
         elif set(needed) - {_PRESSURE}:
             yield "Let Prometheus scrape them; see colocate doctor."
         elif self.lacks_pressure:

@@ -15,7 +15,7 @@ class Remedy(NamedTuple):
 
     Attributes:
         covers: A regular expression for the names of these metrics.
-        advice: A short instruction that names the setting.
+        advice: A short instruction that names the setting. A summary joins those that begin with the same verb.
         snippet: YAML. ``$cadvisor``, ``$kubelet``, ``$state`` and ``$node`` stand for an exporter's missing metrics.
     """
 
@@ -91,9 +91,9 @@ spec:
 """
 _NODE_CHART: Final = "prometheus-node-exporter"
 _STATE_CHART: Final = "kube-state-metrics"
-_INSTALL_NODE: Final = "Install and scrape node-exporter"
-_INSTALL_STATE: Final = "Install and scrape kube-state-metrics"
-_SCRAPE_PROBES: Final = "Add a scrape job for the kubelets' /metrics/probes"
+_INSTALL_NODE: Final = "Install node-exporter"
+_INSTALL_STATE: Final = "Install kube-state-metrics"
+_SCRAPE_PROBES: Final = "Scrape /metrics/probes"
 
 _GRAFANA_VALUES: Final = """\
 # Add these values to the chart k8s-monitoring.
@@ -189,7 +189,7 @@ SETUPS: Final = (
         (
             Remedy(
                 "container_.*",
-                "Scrape the kubelets' /metrics/cadvisor",
+                "Scrape /metrics/cadvisor",
                 _RECEIVER_JOBS + _KUBELET_JOB.format(name="cadvisor"),
             ),
             *_scrape_exporters(_RECEIVER_JOBS),
@@ -249,7 +249,7 @@ SETUPS: Final = (
             _scrape_probes(_CHART_JOBS),
             Remedy(
                 "container_(memory_failures_total|sockets)",
-                "Scrape /metrics/cadvisor without a filter",
+                "Scrape all of /metrics/cadvisor",
                 _CHART_JOBS + _KUBELET_JOB.format(name="cadvisor"),
             ),
         ),

@@ -12,10 +12,7 @@ import pandas as pd
 from colocation_advisor.demo.service_scan import ServiceRecording, load_service_recording
 
 DIRECTORY: Final = Path(__file__).parent / "fix_recording"
-BURSTS_NOTE: Final = (
-    "The first scan reports one CPU burst, because the next had not yet slowed anyone for 45 s."
-    " The second scan reports the mean of all three before the fix."
-)
+BURSTS_NOTE: Final = "The first scan saw one CPU burst. The second scan averages all three bursts before the fix."
 #: The recorder left this much quiet time before each burst.
 _PAUSE_S: Final = 35
 

@@ -46,7 +46,7 @@ def print_line(text: str = "") -> None:
 
 def print_harm(findings: Findings, *, verbose: bool) -> None:
     """Print what a scan found before the fixes."""
-    print_line("1. From harm to a proven fix (recorded: two real nodes; the advisor itself ran on node-1)")
+    print_line("1. From harm to a proven fix (recorded on two real nodes)")
     if verbose:
         _write(render_summary(findings))
     else:
@@ -55,7 +55,7 @@ def print_harm(findings: Findings, *, verbose: bool) -> None:
 
 def print_fixes(story: FixStory, findings: Findings, html: Path | None) -> None:
     """Print the applied commands, what a scan found after them, and what was measured without the advisor."""
-    print_line("The plan's commands were applied, those for the CPU two bursts later. Then both loads returned.")
+    print_line("We applied these commands from the plan. Then both batch workloads became busy again.")
     for command in story.commands:
         _write("  " + re.sub(r'--context "[^"]*"', "...", command))
     print_line()
@@ -63,8 +63,8 @@ def print_fixes(story: FixStory, findings: Findings, html: Path | None) -> None:
     print_line(BURSTS_NOTE)
     slowdowns = [f"{_percent(value)} for {name}" for name, value in story.measure_remaining_slowdowns().items()]
     print_line(
-        f"What remained for the clients: {story.count_restarts('shop')} kills, and a slowdown of"
-        f" {' and '.join(slowdowns)}. They measured this themselves."
+        f"An independent check after the fixes found {story.count_restarts('shop')} kills, and a slowdown of"
+        f" {' and '.join(slowdowns)}."
     )
     print_line("Add --html FILE for a report with plots." if html is None else f"Report with plots: {html}")
 
@@ -78,7 +78,7 @@ def print_introduction(recording: Recording) -> None:
     """Say which recording of functions the demo is about to analyse."""
     print_line()
     print_line(
-        f"2. Findings for functions (recorded: {len(recording.activations):,} activations of"
+        f"2. Findings for functions (recorded: {len(recording.activations):,} runs of"
         f" {len(recording.manifest['functions'])} functions on a real OpenWhisk)"
     )
 
@@ -104,7 +104,7 @@ def print_pairs(result: DemoResult, *, verbose: bool) -> None:
         (
             "victim",
             "aggressor",
-            "estimate if busy",
+            "estimated slowdown",
             "90 % interval",
             "measured directly",
             *(("90 % interval",) * verbose),
@@ -112,7 +112,7 @@ def print_pairs(result: DemoResult, *, verbose: bool) -> None:
         [_pair_row(pair, verbose) for pair in pairs],
         right_aligned=range(2, 6),
     )
-    _write("  These check the model on a typical run. Reports show the mean harm, which slow runs raise.")
+    _write("  The direct measurement comes from a separate experiment, and checks the estimates.")
     _write(wrap_text(_describe_detections(count_detections(result.pairs, threshold), threshold), "  "))
     if verbose:
         consistent, compared = count_consistent(result.pairs)
@@ -162,15 +162,15 @@ def print_profiles(result: DemoResult) -> None:
         if row["workload"] in result.recording.manifest["functions"]:
             by_class[row["interference_class"]].append(f"{row['workload']} ({row['dominant']})")
     lines = [f"{name}: {join_names(functions, 3)}" for name, functions in sorted(by_class.items())]
-    _print_part("3. Profiles: noisy, sensitive, both or neutral, and the main resource (recorded)", lines)
+    _print_part("3. Which functions are noisy or sensitive, and the resource that each uses most (recorded)", lines)
 
 
 def print_examples(served: Snapshot | None = None) -> None:
     """Run the planners for hardware, hosts, disks and regions on the example inputs, and print their results."""
     _print_part("5. Hardware intents (example)", _describe_intents(served))
-    _print_part("6. Host constraints of a stream job's processing elements (example)", _describe_hosts())
+    _print_part("6. Host constraints of a stream job's processing elements, or PEs (example)", _describe_hosts())
     _print_part("7. Disks (example)", _describe_disks())
-    _print_part("8. Consistent region (example: scripted PEs, of which one fails)", _describe_region())
+    _print_part("8. Consistent region (example: a checkpoint, a failure, and the rollback)", _describe_region())
 
 
 def _describe_intents(served: Snapshot | None) -> Iterator[str]:
@@ -202,7 +202,7 @@ def _describe_region() -> Iterator[str]:
     last = statuses[-1]
     yield (
         f"Checkpoint {last.last_completed_seq_id} took {last.avg_drain_time_metric} ms,"
-        f" and the reset to it {last.avg_reset_time_metric} ms."
+        f" and rolling back to it took {last.avg_reset_time_metric} ms."
     )
 
 
@@ -242,8 +242,8 @@ def colocate_command() -> str:
 
 def _describe_detections(counts: tuple[int, int, int, int], threshold: float) -> str:
     detected, harmful, false_alarms, harmless = counts
-    flagged = f", and flagged {false_alarms} of the {harmless} clearly below" if harmless else ""
-    return f"Found {detected} of the {harmful} pairs measured clearly above {_percent(threshold)}{flagged}."
+    flagged = f", and accused {false_alarms} of {harmless} below" if harmless else ""
+    return f"The advisor found {detected} of {harmful} pairs measured clearly above {_percent(threshold)}{flagged}."
 
 
 def _print_collection(result: DemoResult) -> None:

@@ -14,7 +14,7 @@ from pipeline.workload_names import WorkloadName
 
 DIRECTORY = Path(__file__).parent / "recording"
 
-OWN_BUILD_NOTE = "An earlier build of the advisor ran on node-2, and is a real noisy neighbour in this recording."
+OWN_BUILD_NOTE = "During this recording, the advisor itself ran on node-2, and really slowed the functions down."
 
 #: The file of recorded Prometheus responses.
 RESPONSES_FILE = "prometheus_answers.json.gz"

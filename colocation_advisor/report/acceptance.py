@@ -11,8 +11,9 @@ from featurestore.records.incidents import ResourceKind, SharedResource
 
 ACCEPT_TITLE: Final = "Accept as known"
 _HELP: Final = (
-    "An accepted finding stays visible, but raises no alert and does not fail --fail-on-new. Put its annotation on"
-    " the victim's workload or pod template, with a date of your choice. Separate several entries with commas."
+    "To silence a finding that you cannot fix yet, put this annotation on the victim's workload or pod template, and"
+    " choose the date. Until then, the finding stays visible, but raises no alert and does not fail --fail-on-new."
+    " Separate several entries with commas."
 )
 
 
@@ -43,6 +44,8 @@ def describe_subject(subject: Subject, names: Names) -> str:
     """Say what an ID accepts, without a full stop."""
     victim = names.get(subject.victim, subject.victim)
     aggressor = names.get(subject.aggressor, subject.aggressor)
+    if subject.aggressor == subject.victim:
+        aggressor = "its other replicas"
     if subject.kind is not ResourceKind.COMPUTE:
         cause = f"because of {aggressor}" if aggressor else "without a known culprit"
         return f"{victim} runs short of {SharedResource(subject.kind).label} {cause}"

@@ -23,7 +23,7 @@ from colocation_advisor.report.blocks import (
     Step,
     Table,
 )
-from colocation_advisor.report.incidents import describe_shortage
+from colocation_advisor.report.incidents import describe_shortage, summarize_incident
 from colocation_advisor.report.markup import element, to_html
 from colocation_advisor.report.node_map import MAP_TITLE, render_map
 from colocation_advisor.report.outline import SCOPE_TITLE, outline_report
@@ -60,12 +60,11 @@ _MAX_UNBROKEN: Final = 40
 _MIN_LOST_S: Final = 1e-4
 _MAX_NAMES_IN_CARD: Final = 8
 ESTIMATE_HELP: Final = (
-    "A model estimates the typical effect of one fully busy neighbour, adjusted for load and other neighbours. It"
-    " uses the whole history, including any time after a fix. The harm that was measured can be higher or lower."
+    "A model estimates how much slower the victim is while one pod of the aggressor is at its busiest. The measured"
+    " harm differs, because the aggressor is not always that busy."
 )
 _NO_DELAY_HELP: Final = (
-    "The model found this effect in the whole history. Delay is counted separately, hour by hour, and is shared with"
-    " the neighbours that were busy at the same time. That left none for this neighbour in this period."
+    "The aggressor slows the victim down in the whole history, but no delay in this period was attributed to it."
 )
 
 
@@ -147,7 +146,7 @@ def render_costs(findings: Findings, label: Label, victim: str = "") -> Iterator
             chart.append(element("p", "quiet", wording.CROWDING_HELP))
         yield chart
         if not victim:
-            yield _render_bars(f"{title}, from all these causes, by victim", by_victim, findings.days)
+            yield _render_bars(f"{title}, by victim", by_victim, findings.days)
 
 
 def render_card(
@@ -159,10 +158,13 @@ def render_card(
         card.append(element("p", "figures measured", element("strong", "", describe_effect(finding))))
     if share := finding.harm.latency_share:
         delay = wording.format_cost(finding)
-        total = f"The total delay is {delay}, or {format_share(share)} of the time that all its requests took."
+        total = f"The total delay is {delay}, or {format_share(share)} of the victim's total request time."
         card.append(element("p", "quiet", total))
     elif finding.request_s == 0 and not finding.harm.has_loss:
         card.append(element("p", "quiet", _NO_DELAY_HELP))
+    if (shares := wording.format_slow_requests(finding)) != "-":
+        text = f"Share of slow requests, without and with the busy aggressor: {shares}. {wording.SLOW_REQUESTS_HELP}"
+        card.append(element("p", "quiet", text))
     if finding.slowdown is None:  # Its incidents have the plots.
         return card
     if plot := plots.get((finding.victim, finding.aggressor)):
@@ -246,9 +248,13 @@ def render_section(section: Section) -> Element:
         if isinstance(block, Step) and position:
             content = collapse(f"{block.rank}. {block.title}", content)
         elif isinstance(block, IncidentStory) and position:
-            content = collapse(f"{block.label}: {describe_shortage(block.incident)}", content)
+            content = collapse(_name_story(block), content)
         part.append(content)
     return part
+
+
+def _name_story(story: IncidentStory) -> str:
+    return f"{story.label}: {describe_shortage(story.incident)}. {summarize_incident(story.incident, story.names)}"
 
 
 def render_problem(problem: Problem, fix_url: str = "", evidence_url: str = "") -> Element:
@@ -282,7 +288,7 @@ def render_block(block: Block) -> Element:
         case Paragraph():
             return element("p", "help" if block.is_quiet else "", block.text)
         case IncidentStory():
-            title = element("h2", "", f"{block.label}: {describe_shortage(block.incident)}")
+            title = element("h2", "", _name_story(block))
             figure = render_incident(block.incident, block.names)
             return element("article", "panel incident", title, element("p", "", block.text), figure)
         case Item():
@@ -351,11 +357,11 @@ def _render_badges(finding: NoisyNeighbour) -> Iterator[Element]:
     if finding.is_from_pressure:
         yield element("span", "badge", "waiting, not latency")
     if finding.reason == Reason.SHARE_OF_WAIT:
-        yield element("span", "badge", "steady usage: computed share")
+        yield element("span", "badge", "always busy: inferred")
     if finding.reason == Reason.HEAVY_LOAD:
-        yield element("span", "badge", "rests on load")
+        yield element("span", "badge", "inferred from load")
     if finding.remote_slowdown is not None:
-        yield element("span", "badge", "crosses nodes")
+        yield element("span", "badge", "also on other nodes")
 
 
 def _render_cards(findings: Findings, plots: Plots, names: wording.Names) -> Iterator[Element]:
@@ -366,8 +372,9 @@ def _render_cards(findings: Findings, plots: Plots, names: wording.Names) -> Ite
     for finding in findings.slowdowns[:MAX_ROWS]:
         card = render_card(finding, plots, names)
         if harmless := wording.join_workloads(cleared[finding.victim], names, _MAX_NAMES_IN_CARD):
-            card.append(element("p", "quiet", f"Cleared for this victim: {harmless}."))
-        title = f"{finding.rank}. {names[finding.aggressor]} slows down {names[finding.victim]}"
+            card.append(element("p", "quiet", f"These neighbours were checked and do not slow it down: {harmless}."))
+        victim = "its own replicas" if finding.victim == finding.aggressor else names[finding.victim]
+        title = f"{finding.rank}. {names[finding.aggressor]} slows down {victim}"
         yield card if finding.rank <= _OPEN_CARDS else collapse(title, card)
 
 
@@ -376,7 +383,7 @@ def _render_title(finding: NoisyNeighbour) -> Iterator[Element | str]:
     yield " "
     yield element("span", "name", finding.aggressor)
     yield element("span", "verb", " slowed down " if finding.is_solved else " slows down ")
-    yield element("span", "name", finding.victim)
+    yield element("span", "name", "its own replicas" if finding.victim == finding.aggressor else finding.victim)
     yield from _render_badges(finding)
 
 

@@ -7,7 +7,7 @@ from typing import Final
 
 from colocation_advisor.report.blocks import Block, IncidentStory, Paragraph, Section
 from colocation_advisor.report.times import format_time
-from colocation_advisor.report.wording import Names, count_noun, join_names
+from colocation_advisor.report.wording import Names, capitalize, count_noun, join_names, join_workloads
 from featurestore.findings.ranking import omit_kinds
 from featurestore.incidents.occurrences import group_repeats
 from featurestore.records.findings import Findings
@@ -16,6 +16,7 @@ from featurestore.records.incidents import (
     Incident,
     IncidentCause,
     IncidentConsumer,
+    IncidentPlot,
     IncidentVictim,
     SharedResource,
 )
@@ -35,6 +36,21 @@ DISRUPTION_VERBS: Final = {
     HarmKind.EVICTION: "evicted",
     HarmKind.RESTART: "restarted",
     HarmKind.UNAVAILABLE: "lost with the node",
+}
+HARM_NAMES: Final = {
+    HarmKind.OOM_KILL: "OOM kill",
+    HarmKind.EVICTION: "eviction",
+    HarmKind.UNAVAILABLE: "loss of the node",
+    HarmKind.ERRORS: "errors",
+    HarmKind.RESTART: "restart",
+    HarmKind.LATENCY: "slowdown",
+    HarmKind.WAITING: "waiting",
+}
+_CAUSE_NAMES: Final = {
+    IncidentCause.NEIGHBOUR: "a neighbour",
+    IncidentCause.OWN: "no neighbour",
+    IncidentCause.NODE: "the node itself",
+    IncidentCause.CROWDING: "crowding",
 }
 _EXIT_TITLES: Final = {
     IncidentCause.OWN: "Own crashes and limits",
@@ -56,7 +72,8 @@ def outline_incidents(findings: Findings, names: Names, limit: int, *, is_brief:
         sentences = list(tell_incident(worst, names, is_brief=is_brief))
         if len(group) > 1:
             nodes = join_names(sorted({incident.node for incident in group}), _MAX_NAMES)
-            sentences.insert(0, f"It happened {describe_repeats(group, findings.until)}, on {nodes}. In this one,")
+            repeats = describe_repeats(group, findings.until)
+            sentences.insert(0, f"{summarize_incident(worst, names)}, {repeats}, on {nodes}. At this time,")
         blocks.append(IncidentStory(format_time(worst.start, findings.until), " ".join(sentences), worst, names))
     if omitted := len(groups[limit:]):
         blocks.append(Paragraph(f"... and {omitted:,} more; use --verbose or -o json to see them.", is_quiet=True))
@@ -93,6 +110,26 @@ def describe_shortage(incident: Incident) -> str:
     return f"{incident.node} {SHORTAGE_WORDING[incident.resource].shortage}"
 
 
+def summarize_incident(incident: Incident, names: Names) -> str:
+    """Name the harm and the cause, by which groups of repeats differ: "OOM kill caused by batch/import"."""
+    harm = capitalize(HARM_NAMES[incident.worst_harm])
+    if incident.culprits:
+        return f"{harm} caused by {join_workloads([each.workload for each in incident.culprits], names, 2)}"
+    return f"{harm} ({name_cause(incident, names)})"
+
+
+def name_cause(incident: Incident, names: Names) -> str:
+    """Name the cause of an incident that has no culprit."""
+    if incident.is_outside_pods:
+        return "work outside pods"
+    if incident.cause is not IncidentCause.UNKNOWN:
+        return _CAUSE_NAMES[incident.cause]
+    if incident.suspects:
+        suspect = incident.suspects[0].workload
+        return f"cause unknown; suspect: {names.get(suspect, suspect)}"
+    return "cause unknown; may be a coincidence" if incident.may_be_coincidence else "cause unknown"
+
+
 def tell_incident(incident: Incident, names: Names, *, is_brief: bool = False) -> Iterator[str]:
     """Yield the sentences. A brief story omits the caveats if it has a culprit."""
     if incident.concerns_one_pod:
@@ -101,8 +138,10 @@ def tell_incident(incident: Incident, names: Names, *, is_brief: bool = False) -
         return
     resource = incident.resource
     duration_s = (incident.last_seen - incident.start).total_seconds()
-    if incident.end is None:
-        yield f"{describe_shortage(incident)}, and it is too early to call it over."
+    if incident.end is None and duration_s:
+        yield f"{describe_shortage(incident)}, and pods have suffered for {format_duration(duration_s)} so far."
+    elif incident.end is None:
+        yield f"{describe_shortage(incident)}, and this may not be over."
     elif duration_s:
         yield f"{describe_shortage(incident)}, and pods suffered for {format_duration(duration_s)}."
     else:
@@ -118,8 +157,6 @@ def tell_incident(incident: Incident, names: Names, *, is_brief: bool = False) -
     yield from (f"Suspect: {_describe_growth(suspect, resource, names)}." for suspect in incident.suspects)
     if not is_brief or incident.cause is IncidentCause.UNKNOWN:
         yield from incident.caveats
-    if not is_brief and resource is SharedResource.DISK:
-        yield "Each I/O operation counts as 64 KiB besides its bytes."
     if resource and (incident.not_cleared or incident.cause is IncidentCause.NODE):
         yield SHORTAGE_WORDING[resource].next_step
 
@@ -150,14 +187,14 @@ def _describe_memory(incident: Incident, names: Names, *, is_brief: bool) -> Ite
         if culprit.container:
             yield f"The growth of {name} was in its container {culprit.container}."
         if culprit.was_rising and not is_brief:
-            yield f"{name} grew until a pod died, so moving one victim may only expose the next."
+            yield f"{name} grew until a pod died. If you move only the victim, another pod may die next."
     described = {each.workload for each in incident.culprits + incident.suspects + incident.crowd}
     others = [each for each in incident.above_request if each.workload not in described]
     if others:
         excesses = [f"{names.get(each.workload, each.workload)} by {format_bytes(each.excess)}" for each in others]
         yield f"Others above their requests: {join_names(excesses, _MAX_NAMES)}."
     if incident.is_provisional:
-        yield "The next samples may settle this."
+        yield "The next samples may show that the container only reached its own memory limit."
 
 
 def _name_containers(workload: str, containers: Sequence[str]) -> str:
@@ -165,12 +202,31 @@ def _name_containers(workload: str, containers: Sequence[str]) -> str:
 
 
 def format_usage(amount: float, resource: SharedResource | None) -> str:
-    """Format the usage of a resource with its unit."""
+    """Format the usage of a resource with its unit. For a busy disk, it is a share of the load that saturates it."""
+    if resource is SharedResource.DISK:
+        return format_share(amount)
     if resource is SharedResource.CPU:
         return "1 core" if amount == 1 else f"{format_two_digits(round(amount, 2))} cores"
     if resource and resource in COUNTED_RESOURCES:
         return f"{amount:,.0f} {COUNTED_RESOURCES[resource].unit}"
-    return format_bytes(amount) + ("/s" if resource is SharedResource.DISK else "")
+    return format_bytes(amount)
+
+
+def scale_plot(plot: IncidentPlot, resource: SharedResource) -> IncidentPlot:
+    """Convert a plot to the unit of `format_usage`. A disk's load mixes bytes and operations, so it has no unit."""
+    if resource is not SharedResource.DISK:
+        return plot
+    full = plot.capacity or max(map(sum, zip(*plot.usage.values(), strict=True)), default=0.0) or 1.0
+    usage = {name: [value / full for value in values] for name, values in plot.usage.items()}
+    return IncidentPlot(plot.times, usage, plot.capacity and 1.0, plot.harm)
+
+
+def describe_peak(plot: IncidentPlot, resource: SharedResource) -> str:
+    """Return the legend's entry for the peak of memory, or "" for another resource."""
+    peak = plot.find_peak()
+    if resource is not SharedResource.MEMORY or peak is None:
+        return ""
+    return f"Measured peak of all pods: {format_bytes(plot.sum_pods(peak))}"
 
 
 def _describe_growth(consumer: IncidentConsumer, resource: SharedResource | None, names: Names) -> str:
@@ -181,6 +237,9 @@ def _describe_growth(consumer: IncidentConsumer, resource: SharedResource | None
         return f"{name} had a pod being created"
     if consumer.after is None:
         return f"{name} {SHORTAGE_WORDING[resource or SharedResource.MEMORY].hint}"
+    if resource is SharedResource.DISK:
+        text = f"{name} caused {format_share(consumer.share)} of the extra load on the disk"
+        return f"{text}, reading and writing {format_bytes(consumer.bytes_per_s)}/s" if consumer.bytes_per_s else text
     after = format_usage(consumer.after, resource)
     if consumer.before is None:
         text = f"{name} used {after}"
@@ -189,7 +248,7 @@ def _describe_growth(consumer: IncidentConsumer, resource: SharedResource | None
     else:
         before = format_usage(consumer.before, resource).removesuffix(f" {after.split()[-1]}")
         text = f"{name} grew from {before} to {after}"
-    if resource in (SharedResource.CPU, SharedResource.DISK):
+    if resource is SharedResource.CPU:
         text += " on average"
     if consumer.growth_s:
         text += f" in {format_duration(consumer.growth_s)}"
@@ -225,7 +284,7 @@ def _describe_victim(victim: IncidentVictim, resource: SharedResource | None, na
     subject = subject.replace(FOREIGN_WORKLOAD, FOREIGN_WORKLOAD.capitalize())
     subject = _name_containers(subject, victim.containers)
     if victim.request == 0 and (victim.disruptions or resource is SharedResource.CPU):
-        subject += ", which requested none,"
+        subject += f", which has no {resource.label} request," if resource else ", which has no request,"
     return f"{subject} {' and '.join(parts) or 'was hurt'}."
 
 

@@ -11,7 +11,7 @@ from colocation_advisor.report.times import format_time
 from colocation_advisor.report.wording import capitalize, count_noun
 from featurestore.findings.node_map import NodeLoad, NodeMap
 from featurestore.findings.ranking import omit_kinds
-from featurestore.records.incidents import SharedResource
+from featurestore.records.incidents import OTHER_PODS, SharedResource
 from featurestore.store.timelines import USAGE_COLUMNS
 
 MAP_TITLE: Final = "Who shares a node"
@@ -43,15 +43,15 @@ def render_map(
                 card.append(element("p", "quiet", f"Its {resource.label} usage was not measured."))
                 continue
             if resource is SharedResource.MEMORY and memory_bytes:
-                load = load._replace(capacity=memory_bytes.get(node))
+                load = load._replace(capacity=load.capacity or memory_bytes.get(node))
             largest = max(others[resource].usage for others in nodes.values() if resource in others)
             width = max(load.capacity or largest, load.usage) or 1.0
             card.extend([_describe_load(load, resource, until), _draw_pods(load, resource, width, names, link)])
         card.append(_list_workloads(loads, names, link))
         cards.append(card)
-    text = "A node is drawn at the peak of its aggressors and victims, if it has any. That can be before a fix."
+    text = "The wider a pod, the more it used."
     if node_map.total > len(nodes):
-        text += f" These are the first {len(nodes)} of {node_map.total:,} nodes, the worst first."
+        text += f" These are the worst {len(nodes)} of {node_map.total:,} nodes."
     roles = [element("span", f"pod {role}", role) for role in ("aggressor", "victim", "other")]
     return element("div", "", element("p", "pods quiet", *roles, text), cards)
 
@@ -81,7 +81,7 @@ def _draw_pods(
         box.append(element("rect", width="100%", height="100%"))
         if share >= _MIN_LABELLED_SHARE:
             box.append(element("text", "", names[pod.workload], x=6, y=19))
-        target = link("", "workload", pod.workload).get("href")
+        target = pod.workload != OTHER_PODS and link("", "workload", pod.workload).get("href")
         bar.append(element("a", "", box, href=target, tabindex=-1) if target else box)
         left += share
     if rest := load.pods[_MAX_PODS:]:
@@ -94,6 +94,7 @@ def _draw_pods(
 
 def _list_workloads(loads: Mapping[SharedResource, NodeLoad], names: Mapping[str, str], link: Link) -> Element:
     roles = {pod.workload: pod.role for load in loads.values() for pod in load.pods}
+    roles.pop(OTHER_PODS, None)
     workloads = sorted(roles, key=lambda name: ("aggressor", "victim", "").index(roles[name]))
     line = element("p", "pods")
     for name in workloads[:_MAX_PODS]:

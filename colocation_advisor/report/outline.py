@@ -37,15 +37,18 @@ _MAX_NAMES: Final = 30
 _MIN_SHARE: Final = 0.01
 
 _COLUMN_HELP: Final = (
-    "These are estimates for a fully busy neighbour, so they can exceed the harm that was measured. They give the"
-    " rise in the victim's mean latency (≥ if the bursts are too short to measure fully) and, as Tail, in its slow"
-    " requests. Total delay adds up the extra latency of all its requests in the period, or else the waiting of"
-    " all its pods."
+    '"If fully busy" estimates how much the victim\'s mean latency rises while the aggressor is at its busiest'
+    ' (≥ means at least). "Total delay" adds up the extra time of all requests in the period.'
 )
-_WAIT_HELP: Final = "Waits gives the seconds of waiting for a CPU or I/O per second of CPU time. It is not latency."
-_EXCLUDED_HELP: Final = "The columns after Total are not part of it. Own limit is an upper bound."
+_TAIL_HELP: Final = (
+    f'"Slow requests" gives their share without and with the busy aggressor. {wording.SLOW_REQUESTS_HELP}'
+)
+_WAIT_HELP: Final = (
+    '"waits +1.5 s per CPU second" means that the victim waits 1.5 s longer for each second in which it runs.'
+)
+_EXCLUDED_HELP: Final = 'Neighbours do not cause the waiting in the columns after "Total", so it is not in the total.'
 _EXCLUDED_WAITS: Final = {
-    "cpu_limit": "#Own limit",
+    "cpu_limit": "#Own limit (at most)",
     "own_threads": "#Own threads",
     "memory": "#Memory",
     "unexplained": "#Unexplained",
@@ -251,7 +254,8 @@ def _name_subject(finding: Subject | FindingOutcome, names: Names) -> str:
     place = names[finding.victim] if finding.victim else finding.node
     if finding.aggressor:
         kind = "" if finding.kind is ResourceKind.COMPUTE else f" ({SharedResource(finding.kind).label})"
-        return f"{place} next to {names[finding.aggressor]}{kind}"
+        neighbour = "its other replicas" if finding.aggressor == finding.victim else names[finding.aggressor]
+        return f"{place} next to {neighbour}{kind}"
     return f"{place} ({wording.CAUSES[finding.cause]})"
 
 
@@ -304,12 +308,14 @@ def _outline_evidence(findings: Findings, names: Names, limit: int) -> Section |
     shown = findings.slowdowns[:limit]
     if not shown:
         return None
-    has_tail = any(finding.slow_request_increase is not None for finding in shown)
+    has_tail = any(finding.slow_request_shares for finding in shown)
     cells = [dict(_format_pair(finding, names, has_tail)) for finding in shown]
     headers = list(cells[0])
     rows = [list(row.values()) for row in cells]
     ranking = Ranking("Pairs by their harm", headers, rows, len(findings.slowdowns), findings=shown)
     blocks: list[Block] = [Paragraph(_COLUMN_HELP, is_quiet=True)]
+    if has_tail:
+        blocks.append(Paragraph(_TAIL_HELP, is_quiet=True))
     if any(finding.added_wait for finding in shown):
         blocks.append(Paragraph(_WAIT_HELP, is_quiet=True))
     if costs := wording.describe_accounts(findings):
@@ -324,7 +330,7 @@ def _format_pair(finding: NoisyNeighbour, names: Names, has_tail: bool) -> Itera
     yield "#If fully busy", wording.describe_size(finding)
     yield "#90 % interval", wording.format_interval(finding)
     if has_tail:
-        yield "#Tail", format_change(finding.slow_request_increase)
+        yield "#Slow requests", wording.format_slow_requests(finding)
     yield "#Total delay", wording.format_cost(finding)
 
 

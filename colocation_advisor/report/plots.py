@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 from typing import Final
 from xml.etree.ElementTree import Element
 
-from colocation_advisor.report.incidents import DISRUPTION_VERBS, format_usage
+from colocation_advisor.report.incidents import DISRUPTION_VERBS, describe_peak, format_usage, scale_plot
 from colocation_advisor.report.markup import element
 from featurestore.findings.pair_plots import PairPlot, Series
 from featurestore.records.finding_parts import Harm
@@ -44,7 +44,6 @@ _USAGE_NAMES: Final = {
     "disk": "disk traffic",
     "activations": "overlapping activations",
 }
-PEAK_HELP: Final = "Pods are sampled at different times, so their sum can miss the peak or exceed the capacity."
 
 Values = Sequence[float | None]
 #: Draws the timeline of a plot, given its description.
@@ -57,7 +56,7 @@ def render_plot(
     """Return a figure with a legend, the signal by usage, and the timeline. It marks both latencies of the harm."""
     marks = {}
     if harm and harm.latency_s and harm.usual_latency_s and plot.signal == "latency":
-        marks = {"usual mean": harm.usual_latency_s, "affected mean": harm.latency_s}
+        marks = {"usual mean": harm.usual_latency_s, "slowed mean": harm.latency_s}
     signal = _SIGNAL_NAMES[plot.signal]
     usage = _USAGE_NAMES.get(plot.resource, "usage")
     has_elsewhere = any(value is not None for value in plot.timeline.elsewhere)
@@ -70,9 +69,9 @@ def render_plot(
     )
     description = f"{signal} of {victim} next to {aggressor} and elsewhere"
     draw_timeline = draw_timeline or _timeline_chart
-    views = [("Over time, where the usage varies most", draw_timeline(plot, f"{description}, over time"))]
+    views = [("An excerpt over time", draw_timeline(plot, f"{description}, over time"))]
     if plot.levels:
-        title = f"By the aggressor's {usage}: median and middle half of all windows"
+        title = f"{signal} by the aggressor's {usage} (the band holds half of the measurements)"
         views.insert(0, (title, _usage_chart(plot, marks, f"{description}, by the aggressor's {usage}")))
     charts = (element("div", "", element("p", "quiet", title), chart) for title, chart in views)
     return element("figure", "plot", element("div", "charts", *charts), legend)
@@ -91,6 +90,7 @@ def render_incident(incident: Incident, names: Mapping[str, str]) -> Element | N
     resource = incident.resource
     if plot is None or resource is None:
         return None
+    plot = scale_plot(plot, resource)
     series = Series(list(plot.times), [], [], [], math.inf)
     roles = {victim.workload: " (victim)" for victim in incident.victims}
     roles |= {suspect.workload: " (suspect)" for suspect in incident.suspects}
@@ -126,7 +126,8 @@ def render_incident(incident: Incident, names: Mapping[str, str]) -> Element | N
         parts.append(element("line", "capacity", x1=0, x2="100%", y1=y, y2=y))
         text = f"{'full at' if is_inferred else 'capacity'} {format_usage(plot.capacity, resource)}"
         legend.append(element("span", "capacity", text))
-    legend.append(element("em", "quiet", PEAK_HELP))
+    if peak := describe_peak(plot, resource):
+        legend.append(element("strong", "", peak))
 
     bottom = top + height
     lines = {line.workload: line for line in plot.harm}

@@ -18,7 +18,7 @@ from colocation_advisor.report.wording import Names
 from featurestore.findings.acceptance import list_accepted
 from featurestore.findings.harm import rank_urgency
 from featurestore.findings.ranking import RESOURCE_NAMES
-from featurestore.records.finding_parts import Action, Harm, Severity
+from featurestore.records.finding_parts import Action, ContentionKind, Harm, Severity
 from featurestore.records.findings import (
     Finding,
     Findings,
@@ -47,8 +47,8 @@ from pipeline.workload_names import FOREIGN_WORKLOAD
 
 _STATES: Final = {
     FindingState.ACTIVE: "Not fixed",
-    FindingState.CHANGED: "Changed and waiting for a test",
-    FindingState.QUIET: "Quiet",
+    FindingState.CHANGED: "Changed, and waiting for the load to return",
+    FindingState.QUIET: "No harm seen",
     FindingState.FIXED: "Fixed",
     FindingState.APART: "On separate nodes",
     FindingState.NOT_MEASURED: "Not measured",
@@ -70,9 +70,11 @@ def build_problems(findings: Findings, names: Names, selected: Iterable[Finding]
     # An incident stays open for a little longer than its harm, in case that only pauses.
     unfinished = [each for each in findings.incidents if each.end is None]
     lasting = {each.id for each in unfinished if each.last_seen >= (findings.until or each.last_seen)}
+    incident_nodes = {each.id: each.node for each in findings.incidents}
     problems = []
     for worst, *others in groups.values():
-        sentence = _tell_problem(worst, others, names)
+        places = sorted({incident_nodes[name] for name in worst.incidents if name in incident_nodes})
+        sentence = _tell_problem(worst, others, names, places)
         status = _describe_status(worst, findings.until, is_lasting=not lasting.isdisjoint(worst.incidents))
         status += _describe_later_harm(worst, others, findings.until)
         if until := accepted.get(worst.subject):
@@ -92,14 +94,17 @@ def _identify_problem(finding: Finding) -> str:
     return finding.subject.aggressor or finding.id
 
 
-def _tell_problem(worst: Finding, others: Sequence[Finding], names: Names) -> str:
-    """Tell the worst finding. That of a node stands for all nodes, with their victims and their counted losses."""
+def _tell_problem(worst: Finding, others: Sequence[Finding], names: Names, nodes: Sequence[str]) -> str:
+    """Tell the worst finding, whose incidents were on `nodes`.
+
+    That of a node stands for all nodes, with their victims and their counted losses.
+    """
     victims = {name for finding in others for name in finding.victims}.difference(worst.victims)
-    if not others:
-        return _tell_finding(worst, names, ())
     if not isinstance(worst, NodeFinding):
         more = f"; {wording.count_noun(len(victims), 'more victim')}" if victims else ""
-        return _tell_finding(worst, names, ()) + more
+        return _tell_finding(worst, names, nodes) + more
+    if not others:
+        return _tell_finding(worst, names, ())
     group = [worst, *others]
     counts = {name: sum(getattr(finding.harm, name) or 0.0 for finding in group) for name in EVENTS}
     whole = replace(worst, victims=[*worst.victims, *sorted(victims)], harm=replace(worst.harm, **counts))
@@ -113,7 +118,8 @@ def _tell_finding(finding: Finding, names: Names, nodes: Sequence[str]) -> str:
     verb = "harmed" if harm.is_disruptive or finding.disruptions else "slowed down"
     was = "was" if len(finding.victims) == 1 else "were"
     if isinstance(finding, SlowReplica):
-        return f"{victims} was slower on {wording.join_names(finding.node.split(', '), 2)} than elsewhere: {effect}"
+        place = wording.join_names(finding.node.split(", "), 2)
+        return f"{victims} was slower on {place} than elsewhere{_name_suspects(finding, names)}: {effect}"
     if isinstance(finding, OwnMemory):
         return f"{victims} outgrew its memory request until its node was full: {effect}"
     if isinstance(finding, UnknownCause):
@@ -122,10 +128,14 @@ def _tell_finding(finding: Finding, names: Names, nodes: Sequence[str]) -> str:
         return f"{victims} {was} {verb} by {name_cause(finding, names, nodes)}: {effect}"
     aggressor = names[finding.aggressor].replace(FOREIGN_WORKLOAD, wording.capitalize(FOREIGN_WORKLOAD))
     resource = _name_resource(finding)
+    is_own = finding.aggressor == finding.victim
     if resource and (harm.kills or harm.evictions or harm.node_losses or harm.restarts):
-        return f"{aggressor} took the node's {resource}, and {victims} was {effect}"
-    means = f" through {resource}" if resource else ""
-    if finding.aggressor == finding.victim:
+        taken = f"the {resource} of {wording.join_names(nodes, 2)}" if nodes else f"the node's {resource}"
+        if is_own:
+            return f"The replicas of {victims} together took {taken}, and a replica was {effect}"
+        return f"{aggressor} took {taken}, and {victims} was {effect}"
+    means = f" through {resource}" if resource and _is_resource_confirmed(finding) else ""
+    if is_own:
         action = "harmed each other" if verb == "harmed" else "slowed each other down"
         return f"The replicas of {victims} {action}{means}: {effect}"
     if finding.is_solved:  # Its proof follows, and has the figures.
@@ -140,9 +150,18 @@ def _describe_unknown(finding: UnknownCause, nodes: Sequence[str], names: Names)
     text = f"on {place} for an unknown reason"
     if finding.resource:
         text = f"while {place} {SHORTAGE_WORDING[finding.resource].shortage}, and the cause is unknown"
-    if finding.suspects:
-        text += f" (suspect: {wording.join_workloads(finding.suspects, names, 2)})"
-    return text
+    return text + _name_suspects(finding, names)
+
+
+def _name_suspects(finding: NodeFinding, names: Names) -> str:
+    return f" (suspect: {wording.join_workloads(finding.suspects, names, 2)})" if finding.suspects else ""
+
+
+def _is_resource_confirmed(finding: NoisyNeighbour) -> bool:
+    """Return False if a slowdown follows the aggressor's CPU usage, but the victim was not seen to wait for a CPU."""
+    if finding.resource != SharedResource.CPU or finding.contention is None:
+        return True
+    return finding.contention.kind is ContentionKind.CPU_WAIT
 
 
 def _name_resource(finding: Finding) -> str:
@@ -191,7 +210,7 @@ def _describe_later_harm(worst: Finding, others: Sequence[Finding], until: datet
     if own is None or worst.state is not FindingState.ACTIVE:
         return ""
     latest = format_time(max([own, *filter(None, map(read_last_harm, others))]), until)
-    return "" if latest == format_time(own, until) else f"; another of its findings was seen at {latest}"
+    return "" if latest == format_time(own, until) else f"; other harm from this cause was seen at {latest}"
 
 
 def _describe_remedy(finding: Finding, action: Action | None) -> Item:
@@ -202,7 +221,7 @@ def _describe_remedy(finding: Finding, action: Action | None) -> Item:
     if finding.state is FindingState.CHANGED and finding.change:
         return Item("Change", finding.change.description)
     if finding.needs_action:
-        return Item("Fix", "The plan has no action for it.")
+        return Item("Fix", "No fix was found.")
     return Item("Fix", f"None is needed now. {finding.obstacle}".strip())
 
 
@@ -243,17 +262,17 @@ def describe_effect(finding: Finding) -> str:
     if not isinstance(finding, NoisyNeighbour):
         is_measured = harm.is_disruptive or harm.slowdown or finding.slowdown is None
         return describe_harm(harm) if is_measured else wording.describe_size(finding)
-    basis = "; rests on load" if finding.reason == Reason.HEAVY_LOAD else ""
+    basis = "; inferred from its share of the load" if finding.reason == Reason.HEAVY_LOAD else ""
     if not harm.has_loss or finding.is_tail_only:
         return f"{wording.format_harm(finding)}, estimated for a fully busy neighbour{basis}"
     return describe_harm(harm) + basis
 
 
 def describe_harm(harm: Harm) -> str:
-    """Say what a victim lost: "killed 3 times", "8 → 28 ms for 13 % of requests"."""
+    """Say what a victim lost: "OOM-killed 3 times", "8 → 28 ms for 13 % of requests"."""
     parts = []
     counts = {
-        "killed": harm.kills,
+        "OOM-killed": harm.kills,
         "evicted": harm.evictions,
         "lost with its node": harm.node_losses,
         "restarted": harm.restarts,
@@ -292,5 +311,5 @@ def describe_state(finding: Finding) -> str:
     if finding.obstacle:
         return f"{text}. {finding.obstacle}"
     if finding.state is FindingState.NOT_MEASURED:
-        return f"{text}. Its metrics are missing, or it has no quiet time or replica to compare with."
+        return f"{text}. The victim's metrics are missing, or it never ran without the busy aggressor."
     return f"{text}."

@@ -44,12 +44,12 @@ CAUSES: Final = {
 #: Seconds of waiting per second of CPU time.
 WAIT_UNIT: Final = "s per CPU second"
 
-CROWDING_HELP: Final = "Crowding is the combined load of all other pods."
+CROWDING_HELP: Final = "Crowding is the combined load of many pods, of which none is to blame alone."
 HARM_HELP: Final = (
-    "The harm compares the requests next to the busy aggressor with those of the same pods at calm times, so its"
-    " starting point depends on the node and the time. The total delay is summed over all requests, including those"
-    " next to a partly busy aggressor, and leaves out what could be noise."
+    'A harm of "8 → 28 ms for 13 % of requests" means that 13 % of the requests ran next to the busy aggressor, and'
+    " took 28 ms on average instead of 8 ms. The total delay adds up the extra time of all requests."
 )
+SLOW_REQUESTS_HELP: Final = "A request counts as slow above a fixed limit, near the victim's usual 95th percentile."
 
 OUTCOMES: Final = {"still_there": "still there", "fixed": "fixed", "too_early": "too early to tell"}
 
@@ -90,6 +90,14 @@ def format_harm(finding: NoisyNeighbour) -> str:
     if finding.is_tail_only:
         return f"{format_change(finding.slow_request_increase)} slow requests"
     return describe_size(finding)
+
+
+def format_slow_requests(finding: NoisyNeighbour) -> str:
+    """Format the share of slow requests without and with the busy aggressor: "2.1 → 14 %"."""
+    if finding.slow_request_shares is None or finding.is_solved:  # The shares can include the time after a fix.
+        return "-"
+    calm, exposed = (format_two_digits(round(100 * share, 1)) for share in finding.slow_request_shares)
+    return f"{calm} → {exposed} %"
 
 
 def describe_other_cause(finding: OtherCause, names: Names) -> str:
@@ -136,7 +144,7 @@ def describe_suspect(suspect: Suspect, names: Names) -> str:
         text += f", which explains {format_duration(suspect.lost_s)}"
     if suspect.verdict == Verdict.FOUND:
         return f"{text}. It is a noisy neighbour of this service."
-    return f"{text}. One coincidence is not proof."
+    return f"{text}. This may be a coincidence."
 
 
 def describe_comparison(comparison: BaselineCheck) -> str:
@@ -175,7 +183,7 @@ def describe_accounts(findings: Findings) -> str:
                 explanation = f" {CROWDING_HELP}"
     if not costs:
         return ""
-    return f"In this period: {', and overlapping with that '.join(costs)}.{explanation}"
+    return f"In this period, sharing nodes cost {', and '.join(costs)}.{explanation}"
 
 
 def describe_costliest(findings: Findings, names: Names) -> str:
@@ -186,7 +194,7 @@ def describe_costliest(findings: Findings, names: Names) -> str:
     if len(costs) <= 3 and costs.keys() <= {finding.aggressor for finding in findings.findings}:
         return ""
     parts = [f"{names[name]} ({format_lost(costs[name] * findings.days)})" for name in list(costs)[:3]]
-    return f"Costliest, by delay summed over all requests: {', '.join(parts)}."
+    return f"These workloads caused the most delay, summed over all requests: {', '.join(parts)}."
 
 
 def describe_throttled_waiting(findings: Findings, names: Names) -> str:
@@ -203,7 +211,7 @@ def describe_throttled_waiting(findings: Findings, names: Names) -> str:
         return ""
     worst = sorted(throttled, key=lambda victim: -throttled[victim])
     total = format_lost(sum(throttled.values()) * findings.days)
-    return f"Own CPU limits caused at most {total} of waiting in {join_workloads(worst, names, 2)}."
+    return f"The pods of {join_workloads(worst, names, 2)} waited up to {total} because of their own CPU limits."
 
 
 def _describe_lost_time(lost: LostTime, measure: str, days: float) -> str:
@@ -268,7 +276,7 @@ def describe_scope(findings: Findings) -> str:
     if findings.since and findings.until:
         text += f", {format_period(findings.since, findings.until)}"
     if findings.gaps:
-        text += f". The loss is unknown in a gap in the data: {_describe_periods(findings.gaps)}"
+        text += f". There is a gap in the data: {_describe_periods(findings.gaps)}"
     if not findings.assessed and any(entry.reason == "too_little_history" for entry in findings.not_assessed):
         text += ". The history is too short"
     return f"{text}."
@@ -296,7 +304,7 @@ def describe_partial_loss(findings: Findings, names: Names) -> str:
             victims[finding.victim] = f"{names[finding.victim]} ({format_duration(3600 * missing_hours)})"
     if not victims:
         return ""
-    return f"The loss was not measured for a part of the period: {join_names(list(victims.values()), 1)}."
+    return f"Harm was not measured for a part of the period: {join_names(list(victims.values()), 1)}."
 
 
 def describe_coverage(coverage: Coverage) -> str:

@@ -16,10 +16,21 @@ tests:
     exp_alerts:
     - exp_labels: {severity: warning, cluster: c1, kind: compute, aggressor: ci/job/a&b, aggressor_namespace: ci, victim_namespace: shop, namespace: shop}
       exp_annotations:
-        summary: "c1: a noisy neighbour slows down shop/pod/a"
-        description: "The requests of shop/pod/a take 20 % longer next to it. The linked page has the evidence and the fix."
+        summary: "c1: ci/job/a&b slows down shop/pod/a"
+        description: "The requests of shop/pod/a take 20 % longer while the aggressor is busy. The linked page has the evidence and the fix."
         runbook_url: "http://localhost:8080/ui/finding?name=f1&cluster=c1&namespace=shop"
   - {alertname: ColocationNoisyNeighbour, eval_time: 110m, exp_alerts: []}
+- name: a large ratio on a fast service, which is only info, does not hide a warning from the same aggressor
+  interval: 1m
+  input_series:
+  - series: 'colocation_aggressor_slowdown_ratio{cluster="c1", victim="shop/pod/cache", aggressor="ci/job/a", aggressor_namespace="ci", victim_namespace="shop", severity="info", finding="f1"}'
+    values: '2x40'
+  - series: 'colocation_aggressor_slowdown_ratio{cluster="c1", victim="shop/pod/web", aggressor="ci/job/a", aggressor_namespace="ci", victim_namespace="shop", severity="warning", finding="f2"}'
+    values: '0.5x40'
+  promql_expr_test:
+  - expr: count by (severity, victim) (colocation:aggressor_slowdown_ratio:worst)
+    eval_time: 35m
+    exp_samples: [{labels: '{severity="warning", victim="shop/pod/web"}', value: 1}]
 - name: an incident alerts with its first sample, once for two victims, and for 30 minutes
   interval: 1m
   input_series:
@@ -35,8 +46,8 @@ tests:
     exp_alerts:
     - exp_labels: {severity: critical, cluster: c1, kind: memory, aggressor: ci/job/a, victim_namespace: shop, namespace: shop}
       exp_annotations:
-        summary: "c1: shop/pod/a was killed on n1"
-        description: "Resource: memory. A neighbour took it. The linked page has the evidence and the fix."
+        summary: "c1: shop/pod/a was OOM-killed on n1"
+        description: "Resource: memory. It was taken by ci/job/a. The linked page has the evidence and the fix."
         runbook_url: "http://localhost:8080/ui/finding?name=fa&cluster=c1&namespace=shop"
   - {alertname: ColocationIncident, eval_time: 31m, exp_alerts: []}
 - name: a neighbour that slows a service every 29 minutes on two nodes has one alert, also while it becomes critical

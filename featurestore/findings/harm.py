@@ -25,6 +25,8 @@ SEVERE_SLOWDOWN: Final = 0.25
 #: A finding is critical if it causes this share of its victim's latency, and a warning from the second share on.
 _CRITICAL_SHARE: Final = 0.5
 _WARNING_SHARE: Final = 0.05
+#: Below that share, a slowdown must add this much to a request to be a warning, however large its ratio is.
+_NOTICEABLE_DELAY_S: Final = 0.005
 
 _LOSSES: Final = ["request_s", "wait_s", *EVENTS]
 _NAMES: Final = [*SUBJECT, "resource"]
@@ -130,10 +132,16 @@ def rate_severity(finding: Finding) -> Severity:
     share = harm.latency_share or 0.0
     rules = {
         Severity.CRITICAL: harm.is_disruptive or share >= _CRITICAL_SHARE,
-        Severity.WARNING: share >= _WARNING_SHARE or _is_severe_slowdown(finding),
+        Severity.WARNING: share >= _WARNING_SHARE or (_is_severe_slowdown(finding) and not _is_slight(harm)),
         Severity.INFO: True,
     }
     return next(severity for severity, applies in rules.items() if applies)
+
+
+def _is_slight(harm: Harm) -> bool:
+    if harm.latency_s is None or harm.usual_latency_s is None or harm.latency_share is None:
+        return False
+    return harm.latency_s - harm.usual_latency_s < _NOTICEABLE_DELAY_S
 
 
 def _is_awaited(finding: Finding) -> bool:

@@ -455,7 +455,21 @@ def _measure_neighbour(finding: NoisyNeighbour, history: History, incidents: Seq
     occurrences = [each for each in incidents if each.id in finding.incidents]
     injuries = list_injuries(finding.victim, occurrences, history.first_time)
     finding = replace(finding, reference=_summarise_exposure(rows, aggressor, busy, injuries))
+    finding = replace(finding, slow_request_shares=_measure_slow_requests(rows))
     return replace(finding, contention=_diagnose(finding, rows, aggressor))
+
+
+def _measure_slow_requests(rows: pd.DataFrame) -> tuple[float, float] | None:
+    """Return the share of slow requests in the unexposed and the exposed windows, if both have any requests."""
+    slow = read_column(rows, "slow_requests")
+    requests = read_column(rows, "requests")
+    exposure = read_column(rows, "exposure")
+    is_counted = np.isfinite(slow) & (requests > 0)
+    groups = (is_counted & (exposure <= UNEXPOSED), is_counted & (exposure >= EXPOSED))
+    if not all(group.any() for group in groups):
+        return None
+    calm, exposed = (round(float(slow[group].sum() / requests[group].sum()), 4) for group in groups)
+    return calm, exposed
 
 
 def _diagnose_occurrence(finding: NoisyNeighbour) -> Contention:

@@ -1,21 +1,23 @@
 """Read which pods shared the worst nodes of a period, and what they used.
 
-A node is shown in one window for each resource, so that its pods really ran together. That is the window in which
-its aggressors and victims used most or, if it has none, its busiest one.
+A node is shown at one time for each resource, so that its pods really ran together. For an unsolved shortage of
+memory, that is the peak of its incident. Otherwise it is the window in which the node's aggressors and victims used
+most or, if it has none, its busiest one. Without an unsolved finding, windows after the latest fix are preferred.
 """
 
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, field
-from datetime import datetime
+from dataclasses import dataclass, field, replace
+from datetime import UTC, datetime
 from typing import Final, Literal, NamedTuple
 
 from duckdb import DuckDBPyConnection
 
 from featurestore.findings.harm import rank_urgency
+from featurestore.incidents.occurrences import group_repeats
 from featurestore.records.findings import Finding, Findings, NoisyNeighbour
-from featurestore.records.incidents import SharedResource
-from featurestore.store.timelines import IS_VISIBLE, USAGE_COLUMNS
+from featurestore.records.incidents import NO_POD, Incident, SharedResource, classify_resource
+from featurestore.store.timelines import IS_VISIBLE, OTHERS, USAGE_COLUMNS, Usage
 from pipeline.records import Period
 from pipeline.workload_names import FOREIGN_WORKLOAD
 
@@ -26,11 +28,12 @@ _RESIDENTS: Final = f"SELECT workload, list(node) FROM (SELECT DISTINCT workload
 _PODS: Final = f"""
 WITH pods AS (
     SELECT node, "time", workload, pod, {{usage}} AS amount, {{capacity}} AS capacity,
-        node || ' ' || workload IN (SELECT unnest($marked::VARCHAR[])) AS is_marked
+        node || ' ' || workload IN (SELECT unnest($marked::VARCHAR[])) AS is_marked,
+        node NOT IN (SELECT unnest($troubled::VARCHAR[])) AND "time" < $fixed_at::TIMESTAMPTZ AS is_outdated
     FROM {_WINDOWS} AND node IN (SELECT unnest($nodes::VARCHAR[])) AND isfinite({{usage}})
 ), peaks AS (
     SELECT DISTINCT ON (node) node, "time" FROM pods GROUP BY node, "time"
-    ORDER BY sum(amount) FILTER (is_marked) DESC NULLS LAST, sum(amount) DESC, "time" DESC
+    ORDER BY bool_or(is_outdated), sum(amount) FILTER (is_marked) DESC NULLS LAST, sum(amount) DESC, "time" DESC
 )
 SELECT node, "time", capacity, workload, pod, amount FROM pods SEMI JOIN peaks USING (node, "time")
 ORDER BY is_marked DESC, amount DESC, pod
@@ -38,7 +41,7 @@ ORDER BY is_marked DESC, amount DESC, pod
 
 
 class MappedPod(NamedTuple):
-    """A pod, its usage in cores or bytes, and its workload's role on this node."""
+    """A pod, its usage in cores or bytes, and its workload's role on this node. An incident has whole workloads."""
 
     workload: str
     name: str
@@ -47,7 +50,7 @@ class MappedPod(NamedTuple):
 
 
 class NodeLoad(NamedTuple):
-    """The usage of one resource in one window. Aggressors and victims come first, and then the largest pods."""
+    """The usage of one resource at one time. Aggressors and victims come first, and then the largest pods."""
 
     at: datetime
     capacity: float | None
@@ -96,12 +99,65 @@ def read_node_map(
     roles = {node: _assign_roles(located[node]) for node in ranked[:limit]}
     marked = [f"{node} {workload}" for node in roles for workload in roles[node]]
     result = NodeMap({node: {} for node in roles}, len(names))
+    fixed_at = max((each.since for each in findings.all_causes if each.is_solved and each.since), default=None)
+    scope |= {"nodes": list(roles), "marked": marked, "fixed_at": fixed_at}
     for resource, columns in USAGE_COLUMNS.items():
-        rows = con.execute(_PODS.format(**columns), scope | {"nodes": list(roles), "marked": marked}).fetchall()
+        unsolved = {node: _list_unsolved(located[node], resource) for node in roles}
+        troubled = [node for node in roles if unsolved[node]]
+        rows = con.execute(_PODS.format(**columns), scope | {"troubled": troubled}).fetchall()
         for node, at, capacity, workload, pod, amount in rows:
             load = result.nodes[node].setdefault(resource, NodeLoad(at, capacity, []))
             load.pods.append(MappedPod(workload, pod, amount, roles[node].get(workload, "")))
+        if resource is not SharedResource.MEMORY:
+            continue
+        for node in troubled:
+            on_node = [incident for incident in findings.incidents if incident.node == node]
+            if incident := find_worst_incident(unsolved[node], on_node):
+                result.nodes[node][resource] = _read_peak(incident, roles[node], visible)
     return result
+
+
+def _list_unsolved(findings: Sequence[Finding], resource: SharedResource) -> list[Finding]:
+    return [each for each in findings if each.kind is classify_resource(resource) and not each.is_solved]
+
+
+def find_worst_incident(findings: Sequence[Finding], incidents: Sequence[Incident]) -> Incident | None:
+    """Return the latest of the worst incidents that belong to some findings and have a plot, or None."""
+    ids = {name for finding in findings for name in finding.incidents}
+    groups = group_repeats(each for each in incidents if each.id in ids and each.plot)
+    return groups[0][0] if groups else None
+
+
+def _read_peak(incident: Incident, roles: Mapping[str, Role], visible: Sequence[str] | None) -> NodeLoad:
+    plot = incident.plot
+    assert plot is not None
+    peak = plot.find_peak() or 0
+    pods = []
+    for name, values in plot.usage.items():
+        if values[peak] and name != NO_POD and (visible is None or name in visible):
+            pods.append(MappedPod(name, name, values[peak], roles.get(name, "")))
+    pods.sort(key=lambda pod: (not pod.role, -pod.usage))
+    return NodeLoad(datetime.fromtimestamp(plot.times[peak], UTC), plot.capacity, pods)
+
+
+def insert_peaks(usage: Usage, incidents: Sequence[Incident], *, shows_others: bool) -> Usage:
+    """Replace the steps of a node's chart that some incidents' plots cover with the peaks of those plots."""
+    layers = {name: list(values) for name, values in usage.layers.items()}
+    step_s = usage.times[1] - usage.times[0]
+    replaced: dict[int, float] = {}
+    for plot in (incident.plot for incident in incidents if incident.plot):
+        for step, start in enumerate(usage.times):
+            point = plot.find_peak(start, start + step_s)
+            if point is None or plot.sum_pods(point) < replaced.get(step, 0.0):
+                continue
+            replaced[step] = plot.sum_pods(point)
+            named = {name: plot.usage[name][point] for name in layers.keys() & plot.usage.keys()}
+            if shows_others:
+                layers.setdefault(OTHERS, [None for _ in usage.times])
+                named[OTHERS] = replaced[step] - sum(named.values())
+            for name, values in layers.items():
+                values[step] = named.get(name, None if shows_others else values[step])
+    return replace(usage, layers=layers)
 
 
 def read_residents(

@@ -136,7 +136,7 @@ def build_findings(
         *_list_own_causes(workloads),
         *_list_shared_causes(pairs),
     ]
-    by_subject = {finding.subject: finding for finding in estimated}
+    by_subject = {finding.subject: _add_suspects(finding, incidents) for finding in estimated}
     is_doubted = pairs["reason"].eq(Reason.BRIEF_INCIDENT)
     doubted = set(zip(pairs.loc[is_doubted, "victim"], pairs.loc[is_doubted, "aggressor"], strict=True))
     for subject, occurrences in group_occurrences(incidents).items():
@@ -182,6 +182,17 @@ def rank_findings(findings: Findings) -> Findings:
     ordered = sorted(findings.findings, key=_order_of_pair, reverse=True)
     ranked = [replace(finding, rank=rank) for rank, finding in enumerate(ordered, 1)]
     return replace(findings, findings=ranked, other_causes=sorted(findings.other_causes, key=_order_of_cause))
+
+
+def _add_suspects(finding: Finding, incidents: Sequence[Incident]) -> Finding:
+    """Give a slow replica the suspects of the incidents that it suffered on its nodes."""
+    if not isinstance(finding, SlowReplica):
+        return finding
+    nodes = finding.node.split(", ")
+    suffered = [each for each in incidents if each.node in nodes and each.involves(finding.victim)]
+    suspects = Counter(suspect.workload for incident in suffered for suspect in incident.suspects)
+    del suspects[finding.victim]
+    return replace(finding, suspects=[name for name, _ in suspects.most_common(_MAX_NAMES)])
 
 
 def _add_occurrences(estimated: Finding | None, subject: Subject, incidents: Sequence[Incident]) -> Finding:

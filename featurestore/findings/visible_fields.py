@@ -40,6 +40,7 @@ OWN_LOSS: Final = (
     "wait_s",
     "wait_s_per_day",
     "baseline_latency_s",
+    "slow_request_shares",
     "affected_share",
     "added_wait",
     "remote_slowdown",

@@ -11,7 +11,7 @@ from featurestore.incidents.accounting import NEW_S, Reservations, UsageGrowth, 
 from featurestore.incidents.exits import SKEW_S, find_running
 from featurestore.incidents.steps import highest, quantile, to_optional
 from featurestore.incidents.victims import Episode
-from featurestore.records.incidents import IncidentConsumer
+from featurestore.records.incidents import IncidentConsumer, SharedResource
 from pipeline.node_timeline import PodSeries
 
 _MAX_ABOVE_REQUEST: Final = 3
@@ -44,9 +44,24 @@ def describe_consumers(
             growth_s=to_optional(growth.seconds[row]),
             is_new=bool(pods.any() and is_new[pods].all()),
             was_rising=workload in growth.rising,
+            bytes_per_s=_measure_disk_traffic(episode, workload),
         )
         consumers.append(consumer)
     return consumers
+
+
+def _measure_disk_traffic(episode: Episode, workload: str) -> float | None:
+    if episode.resource.name is not SharedResource.DISK:
+        return None
+    timeline = episode.timeline
+    rows = [pod.workload == workload for pod in timeline.pods]
+    rates = np.vstack(
+        [timeline[name][rows, episode.steps] for name in (PodSeries.READ_BYTES, PodSeries.WRITTEN_BYTES)]
+    )
+    is_measured = np.isfinite(rates).any(axis=0)
+    if not is_measured.any():
+        return None
+    return to_optional(np.nansum(rates[:, is_measured], axis=0).mean())
 
 
 def excuse_newcomers(episode: Episode, ledger: UsageLedger, growth: UsageGrowth) -> UsageGrowth:

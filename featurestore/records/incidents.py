@@ -5,6 +5,7 @@ disk in bytes per second, to which each operation adds 64 KiB.
 """
 
 import hashlib
+import math
 from collections.abc import Iterable
 from datetime import datetime, timedelta
 from enum import StrEnum, auto
@@ -94,6 +95,7 @@ class IncidentConsumer(msgspec.Struct, frozen=True):
         was_rising: Whether the amount kept rising until a pod was killed or evicted.
         container: The one whose memory grew, if its pod has several.
         process_memory: The memory of its processes, if most of its usage was files or shared memory.
+        bytes_per_s: For a busy disk, what it read and wrote during the incident, without the weight of operations.
     """
 
     workload: str
@@ -107,6 +109,7 @@ class IncidentConsumer(msgspec.Struct, frozen=True):
     was_rising: bool = False
     container: str = ""
     process_memory: float | None = None
+    bytes_per_s: float | None = None
 
     @property
     def excess(self) -> float:
@@ -185,6 +188,18 @@ class IncidentPlot(msgspec.Struct, frozen=True):
     usage: dict[str, list[float]]
     capacity: float | None
     harm: list[HarmLine]
+
+    def sum_pods(self, point: int) -> float:
+        """Return the usage of all pods at one of the times."""
+        return sum(values[point] for name, values in self.usage.items() if name != NO_POD)
+
+    def find_peak(self, since: float = -math.inf, until: float = math.inf) -> int | None:
+        """Return the point at which the pods used most, or None if no time is in the range.
+
+        Every picture of the incident shows this peak. Windows overstate it, because they add up the peaks of pods.
+        """
+        points = [point for point, at in enumerate(self.times) if since <= at < until]
+        return max(points, key=self.sum_pods, default=None)
 
 
 class Incident(msgspec.Struct, frozen=True, kw_only=True):

@@ -9,9 +9,15 @@ from xml.etree.ElementTree import Element
 import msgspec
 
 from colocation_advisor.report import wording
-from colocation_advisor.report.incidents import DISRUPTION_VERBS, describe_shortage, format_usage
+from colocation_advisor.report.incidents import (
+    DISRUPTION_VERBS,
+    describe_peak,
+    describe_shortage,
+    format_usage,
+    scale_plot,
+)
 from colocation_advisor.report.markup import element
-from colocation_advisor.report.plots import MAX_VICTIM_ROWS, PEAK_HELP, Values
+from colocation_advisor.report.plots import MAX_VICTIM_ROWS, Values
 from colocation_advisor.server.ui.context import Context
 from featurestore.findings.pair_plots import PairPlot
 from featurestore.records.incidents import NO_POD, OTHER_PODS, Incident, SharedResource
@@ -85,7 +91,7 @@ def render_timeline(context: Context, timeline: Timeline, workload: str) -> Elem
     if bands:
         figure.append(_draw("CPU usage by workload", timeline.times, bands, _USAGE_UNITS["cpu"], marks))
     keys = _link_bands(context, timeline.cpu_cores, bands)
-    keys.append(element("em", "quiet", "Usage is summed over all nodes of this workload."))
+    keys.append(element("em", "quiet", "CPU usage is added up over all nodes that run this workload."))
     figure.append(element("figcaption", "key", *keys, *_explain_marks(marks)))
     return figure
 
@@ -123,18 +129,14 @@ def render_usage(
             lines.append(level)
             label = f"{level.label} {format_amount(known[-1], resource)}"
             if node and level.values is usage.request:  # The last window can lack pods; the page has the total.
-                label = "requests of the pods drawn"
+                label = "sum of the requests"
             keys.append(_explain_line(level, label))
         elif known and resource is SharedResource.CPU:  # cAdvisor reports the same weight for 0m to 2m.
             keys.append(element("em", "quiet", f"no {level.label} above 2m"))
         else:
             keys.append(element("em", "quiet", f"no {level.label}" if known else f"no {level.label} known"))
     unit = _USAGE_UNITS[resource]
-    if resource is SharedResource.MEMORY and node:
-        keys.append(element("em", "quiet", "Each pod counts with its peak, so the sum can exceed the capacity."))
-    elif node:
-        keys.append(element("em", "quiet", PEAK_HELP))
-    elif resource is SharedResource.MEMORY:
+    if resource is SharedResource.MEMORY and not node:
         unit = ("MiB", 2**20)
     marks = _list_marks(context, usage.times, node, workload)
     chart = _draw(f"Used {resource.label} against the request", usage.times, lines, unit, marks)
@@ -152,6 +154,7 @@ def render_incident(context: Context, incident: Incident) -> Element | None:
     resource = incident.resource
     if plot is None or resource is None:
         return None
+    plot = scale_plot(plot, resource)
     roles = {victim.workload: " (victim)" for victim in incident.victims}
     roles |= {suspect.workload: " (suspect)" for suspect in incident.suspects}
     roles |= {culprit.workload: " (culprit)" for culprit in incident.culprits}
@@ -176,9 +179,11 @@ def render_incident(context: Context, incident: Incident) -> Element | None:
         verbs.add("first and last harm")
         marks = [_Mark(incident.start.timestamp(), "First harm"), _Mark(incident.last_seen.timestamp(), "Last harm")]
     legend.extend([element("span", "mark bad", verb) for verb in sorted(verbs)])
-    legend.append(element("em", "quiet", PEAK_HELP))
+    if peak := describe_peak(plot, resource):
+        legend.append(element("strong", "", peak))
     title = f"{'Added' if resource == 'disk_space' else 'Used'} {resource.label} on {incident.node}"
-    chart = _draw(title, plot.times, lines, _USAGE_UNITS.get(resource, ("", 1)), marks)
+    unit = ("%", 0.01) if resource is SharedResource.DISK else _USAGE_UNITS.get(resource, ("", 1))
+    chart = _draw(title, plot.times, lines, unit, marks)
     figure = element("figure", "plot", element("p", "lead", title), chart, legend)
     for harm in plot.harm[:MAX_VICTIM_ROWS]:
         title = f"{context.shorten(harm.workload)}: {harm.measure}"

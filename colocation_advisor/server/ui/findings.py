@@ -47,13 +47,22 @@ def render_findings(context: Context) -> Content:
         yield from _render_finding(dataclasses.replace(context, query={**context.query, "search": ""}), finding)
         return
     yield element("h1", "", "Findings")
-    yield note(f"A problem has one finding for each victim. {wording.HARM_HELP}")
+    yield note(f"Each finding names one victim and what harmed it. {wording.HARM_HELP}")
     for problem in list(list_problems(findings).values())[:_MAX_WARNINGS]:
         yield element("p", "warning", problem)
     pairs = list_pairs(context, "Noisy neighbours", findings.findings, describe_result(findings, []))
+    yield from _describe_webhook(context)
     yield from render_listings(context, pairs, list_other_causes(context, findings.other_causes), _list_plan(context))
     if limitations := wording.list_limitations(findings):
         yield panel("Missing data and limitations", bullets(limitations))
+
+
+def _describe_webhook(context: Context) -> Content:
+    if count := sum(status.is_futile for status in context.webhook.values()):
+        yield note(
+            f"For {wording.count_noun(count, 'finding')}, the webhook asks the scheduler to keep the two workloads"
+            " apart, but the advisor found no safe way to separate them. Follow the steps under What to do."
+        )
 
 
 def render_finding(context: Context) -> Content:
@@ -121,7 +130,10 @@ def _render_finding(context: Context, finding: Finding) -> Content:
         else context.link(subject.node, "node", name=subject.node)
     )
     cause = context.link_workload(subject.aggressor) if subject.aggressor else wording.CAUSES[finding.cause]
-    yield element("h1", "", place, " and ", cause)
+    if subject.aggressor and subject.aggressor == subject.victim:
+        yield element("h1", "", "The replicas of ", place)
+    else:
+        yield element("h1", "", place, " and ", cause)
     yield fold_problems([render_problem(problem, "#fix" if problem.action else "")])
     if isinstance(finding, NodeFinding):
         yield note(f"{wording.describe_other_cause(finding, context.names)}.")

@@ -18,11 +18,15 @@ def render_health(context: Context) -> Content:
     working = sum(source.outcome == "ok" and not source.stale for source in sources)
     yield element("h1", "", "Health")
     if report.stale:
-        yield element("p", "warning", "The snapshot is stale, so the webhook applies only declared requirements.")
+        yield element(
+            "p",
+            "warning",
+            "The results are stale, so the webhook no longer separates noisy neighbours.",
+        )
     yield tiles(
         {
             "Sources that work": f"{working} of {len(sources)}",
-            "Age of the snapshot": _age_cell(report.age_s).text,
+            "Age of the results": _age_cell(report.age_s).text,
             "Workloads checked": f"{context.findings.assessed:,} of {context.findings.workloads:,}",
         }
     )

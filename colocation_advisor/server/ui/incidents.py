@@ -6,9 +6,11 @@ from xml.etree.ElementTree import Element
 from litestar.exceptions import NotFoundException
 
 from colocation_advisor.report.incidents import (
+    HARM_NAMES,
     describe_own_failures,
     describe_repeats,
     describe_shortage,
+    name_cause,
     tell_incident,
 )
 from colocation_advisor.report.markup import element
@@ -30,7 +32,7 @@ from featurestore.findings.acceptance import list_incident_subjects
 from featurestore.findings.published import read_incidents
 from featurestore.findings.ranking import omit_kinds
 from featurestore.incidents.occurrences import group_repeats
-from featurestore.records.incidents import Incident, IncidentCause, rank_harm
+from featurestore.records.incidents import Incident, rank_harm
 
 _HEADERS = ("When", "Node", "Resource", "Culprit or cause", "Victim", "Harm")
 
@@ -40,9 +42,11 @@ def render_incidents(context: Context) -> Content:
     own = [incident for incident in context.incidents if incident.concerns_one_pod and not incident.is_removal]
     others = [incident for incident in context.incidents if not incident.concerns_one_pod]
     yield element("h1", "", "Incidents")
-    yield note("Repeats share a row, with the start of the last one. Select it to see the cause and each occurrence.")
-    yield note("With the default range, older incidents are listed too.")
-    empty = "No node has run short of a resource in a way that hurt a pod. colocate doctor says what can be seen."
+    yield note(
+        "An incident is one time at which a node ran short of a resource and pods suffered. Incidents with the same"
+        " cause share a row. Select a row to see each of them."
+    )
+    empty = "No incident was found. Run colocate doctor to check whether any metrics are missing."
     yield from render_listings(context, list_incidents(context, others, empty))
     if own:
         yield note(describe_own_failures(own, context.names))
@@ -54,16 +58,11 @@ def render_incident_page(context: Context) -> Content:
     incidents = {incident.id: incident for incident in read_incidents(context.snapshot, context.cluster)}
     incident = incidents.get(name)
     if incident is None:
-        raise NotFoundException("There is no such incident. Later data can revise one; see the Incidents page.")
+        raise NotFoundException("There is no such incident any more. The Incidents page lists the current ones.")
     yield element("h1", "", describe_shortage(incident))
     yield render_story(context, incident)
-    yield note(
-        "An incident lasts from the first harm to the last. That includes brief pauses, which its averages leave out."
-        " The last seconds of a pod's usage can be missing."
-    )
     in_range = {each.id: each for each in [*context.incidents, incident]}
     repeats = next(group for group in group_repeats(in_range.values()) if incident in group)
-    yield note("The occurrences are those with the same cause, whoever their victims were.")
     yield render_listing(context, _list_occurrences(context, repeats))
     if findings := [finding for finding in context.findings.all_causes if incident.id in finding.incidents]:
         yield render_remedies(context, findings)
@@ -77,7 +76,7 @@ def render_story(context: Context, incident: Incident) -> Element:
     return panel(
         f"The incident of {format_time(incident.start, context.findings.until)}",
         story,
-        render_incident(context, incident) if incident.plot else note("No plot was kept for this occurrence."),
+        render_incident(context, incident) if incident.plot else note("No chart was kept for this incident."),
     )
 
 
@@ -100,7 +99,7 @@ def _list_occurrences(context: Context, incidents: Iterable[Incident]) -> Listin
     for incident in sorted(incidents, key=lambda each: each.start, reverse=True):
         start = time_cell(incident.start)._replace(link=("incident", {"name": incident.id}))
         rows.append([start, time_cell(incident.last_seen), *_describe_group(context, [incident])])
-    return Listing("Occurrences", ("From", "To", *_HEADERS[1:]), rows, page_size=10)
+    return Listing("Incidents with the same cause", ("From", "To", *_HEADERS[1:]), rows, page_size=10)
 
 
 def _describe_group(context: Context, group: Sequence[Incident]) -> list[Cell]:
@@ -110,17 +109,12 @@ def _describe_group(context: Context, group: Sequence[Incident]) -> list[Cell]:
     if not any(map(context.owns, culprits)):
         victims = [victim for victim in victims if context.owns(victim.workload)]
     harms = sorted({harm for victim in victims for harm in victim.harm}, key=rank_harm)
-    cause = "unknown; may be a coincidence" if worst.may_be_coincidence else worst.cause
-    if worst.cause is IncidentCause.OWN:
-        cause = "no neighbour"
-    elif worst.is_outside_pods:
-        cause = "work outside pods"
     return [
         _join_cells([node_cell(incident.node) for incident in group]),
         Cell(worst.resource.label if worst.resource else "-"),
-        _join_cells([workload_cell(context, name) for name in culprits] or [Cell(cause)]),
+        _join_cells([workload_cell(context, name) for name in culprits] or [Cell(name_cause(worst, context.names))]),
         _join_cells([workload_cell(context, victim.workload) for victim in victims]),
-        Cell(", ".join(harms).replace("oom_kill", "OOM kill")),
+        Cell(", ".join(HARM_NAMES[harm] for harm in harms)),
     ]
 
 

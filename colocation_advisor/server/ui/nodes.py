@@ -36,18 +36,15 @@ from colocation_advisor.server.ui.parts import (
     render_problems,
     tiles,
 )
-from featurestore.findings.node_map import locate_findings, read_residents
+from featurestore.findings.node_map import insert_peaks, locate_findings, read_residents
 from featurestore.records.findings import Finding, NoisyNeighbour
 from featurestore.records.incidents import SharedResource
 from featurestore.snapshot import iter_rows
 from featurestore.store.timelines import Usage, read_usage
-from pipeline.formats import format_cores, format_share
+from pipeline.formats import format_number, format_share
 
 _HEADERS = ("Node", "State", "Type", "#Victims", "#Pods", "#CPUs", "#CPU requested", "#CPU now", "#Memory now")
-_CURRENT_HELP: Final = (
-    "The count of pods, their requests and the usage now are from the latest collection. That usage can include"
-    " processes outside pods, which the map and the charts omit."
-)
+_CURRENT_HELP: Final = "CPU now and Memory now include processes outside pods. The map and the charts show only pods."
 _MAX_MAPPED: Final = 24
 _POD_COLUMNS = ("node", "function", "workload", "cpu_request_cores")
 
@@ -65,7 +62,7 @@ def render_nodes(context: Context) -> Content:
     names = dict.fromkeys([*located, *sorted(nodes)])
     rows = [_describe_node(name, nodes.get(name, {}), pods[name], located[name]) for name in names]
     if nodes and all(node["cpu_used_cores"] is None for node in nodes.values()):
-        yield note("No node usage was collected in the last hour. Check the source usage on the Health page.")
+        yield note("No node usage was collected in the last hour. On the Health page, check the source named usage.")
     yield note(_CURRENT_HELP)
     yield render_listing(context, Listing("Victims and load", _HEADERS, rows, "No node has been collected yet."))
 
@@ -113,6 +110,9 @@ def _render_usage(
     for resource, usage in usages.items():
         if resource is SharedResource.MEMORY:
             usage = replace(usage, ceiling=[memory_bytes] * len(usage.times))
+            shortages = [each for each in context.incidents if each.node == node and each.resource is resource]
+            if usage.layers:
+                usage = insert_peaks(usage, shortages, shows_others=not context.selection.is_restricted)
         label = capitalize(resource.label)
         charts.append(panel(f"{label} by workload", render_usage(context, usage, resource, node=node)))
         rows = []
@@ -161,7 +161,7 @@ def _describe_node(name: str, node: Row, pods: Sequence[Row], findings: Sequence
         Cell(node.get("node_type") or "-"),
         count_cell(len({victim for finding in findings for victim in finding.victims})),
         count_cell(len(pods) if node else None),
-        Cell(format_cores(cores), cores) if cores else MISSING,
+        Cell(format_number(cores), cores) if cores else MISSING,
         _share_cell(requested, cores),
         _share_cell(node.get("cpu_used_cores"), cores),
         _share_cell(node.get("memory_used_bytes"), node.get("memory_bytes")),

@@ -1,17 +1,21 @@
 """The overview: the problems, the map, and then the totals and what was checked."""
 
+from collections.abc import Sequence
 from datetime import timedelta
 from typing import Final
 
+from colocation_advisor.report.blocks import Problem
 from colocation_advisor.report.html import render_block, render_costs
+from colocation_advisor.report.incidents import describe_shortage
 from colocation_advisor.report.markup import element
 from colocation_advisor.report.outline import outline_scope
 from colocation_advisor.report.problems import (
     build_problems,
     describe_result,
 )
+from colocation_advisor.report.times import format_time
 from colocation_advisor.report.wording import describe_blind_spots
-from colocation_advisor.server.ui.charts import render_trend
+from colocation_advisor.server.ui.charts import render_incident, render_trend
 from colocation_advisor.server.ui.context import Content, Context
 from colocation_advisor.server.ui.parts import (
     note,
@@ -21,8 +25,10 @@ from colocation_advisor.server.ui.parts import (
     render_problems,
 )
 from featurestore.findings.harm import rank_urgency, select_loss, sum_by_hour
+from featurestore.findings.node_map import find_worst_incident
 from featurestore.findings.published import read_loss
 from featurestore.findings.ranking import shorten_names
+from featurestore.records.incidents import Incident
 
 #: The loss is known by hour, so a shorter period shows the latency instead.
 _MIN_HOURLY_PERIOD: Final = timedelta(hours=12)
@@ -33,11 +39,14 @@ def render_overview(context: Context) -> Content:
     """Say what is wrong, how badly, and what to do."""
     findings = context.findings
     if not (findings.workloads or findings.all_causes or findings.incidents):
-        yield element("h1", "", "Nothing has been learned yet")
         if namespace := context.selection.namespace:
-            yield note(f"No workload of the namespace {namespace.name} is known in the cluster {context.cluster}.")
-            yield note("A function belongs to the Kubernetes namespace of its pods, such as openwhisk.")
+            yield element("h1", "", f"No workloads found in the namespace {namespace.name}")
+            yield note(
+                f"Check the spelling, and that {context.cluster} is the right cluster. For an OpenWhisk function,"
+                " enter the Kubernetes namespace of its pods, such as openwhisk."
+            )
             return
+        yield element("h1", "", "Nothing has been learned yet")
         yield note(
             "Findings appear after colocate collect and colocate learn, which the server runs on its schedule."
         )
@@ -55,20 +64,32 @@ def render_overview(context: Context) -> Content:
     if not problems:
         yield checked
     yield render_node_map(context, _MAX_NODES)
-    yield from _render_trend(context)
+    incident = _find_leading_incident(context, problems)
+    if incident:
+        title = f"{describe_shortage(incident)} at {format_time(incident.start, findings.until)}"
+        yield panel(title, render_incident(context, incident))
+    yield from _render_trend(context, shows_latency=incident is None)
     yield element("div", "columns", *render_costs(findings, context.link_workload))
     if problems:
         yield checked
 
 
-def _render_trend(context: Context) -> Content:
+def _find_leading_incident(context: Context, problems: Sequence[Problem]) -> Incident | None:
+    """Return the incident to draw if the first problem is unsolved, and a chart of latency would not show it."""
+    if not problems or problems[0].worst.is_solved or not problems[0].worst.harm.is_disruptive:
+        return None
+    return find_worst_incident([problems[0].worst], context.findings.incidents)
+
+
+def _render_trend(context: Context, *, shows_latency: bool) -> Content:
     period = context.selection.period
     slowed = [pair for pair in context.findings.findings if pair.request_s and context.owns(pair.victim)]
     if period is None or not slowed:
         return
     if period.until - period.since < _MIN_HOURLY_PERIOD:
         worst = max(slowed, key=rank_urgency)
-        yield render_history(context, worst.victim, [worst.aggressor])
+        if shows_latency:
+            yield render_history(context, worst.victim, [worst.aggressor])
         return
     if namespace := context.selection.namespace:
         loss = select_loss(namespace.select_rows(context.snapshot["hourly_loss"], "victim"), period)

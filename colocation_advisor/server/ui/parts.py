@@ -33,6 +33,7 @@ from pipeline.errors import ColocationError
 from rules.webhook_status import WebhookStatus
 
 _STATE_HEADERS: Final = ("#Total delay", "#Last seen", "Severity", "State")
+_SEVERITY_TONES: Final = {Severity.CRITICAL: "bad", Severity.WARNING: "fair", Severity.INFO: "quiet"}
 _MAX_SUBJECTS: Final = 20
 _Result = TypeVar("_Result")
 
@@ -109,7 +110,7 @@ def render_remedies(context: Context, findings: Sequence[Finding]) -> Element:
     for finding in findings:
         victims = wording.join_workloads(finding.victims, context.names, 1)
         state = context.link(finding.state.label, "finding", name=finding.id)
-        lines.append(element("p", "", f"Nothing for {victims}: ", state, f". {finding.obstacle}"))
+        lines.append(element("p", "", f"Nothing to do for {victims}: ", state, f". {finding.obstacle}"))
     return panel("What to do", *lines)
 
 
@@ -146,7 +147,7 @@ def read_stored(context: Context, read: Callable[..., _Result | None], **options
     try:
         result = context.read_history(read, **options)
     except FileNotFoundError:
-        return note("This server has no stored history. If it is a replica, open this page on the writer.")
+        return note("This server has no stored history. Open this page on the writer, the pod that collects data.")
     except ColocationError as error:
         cause = "" if context.selection.is_restricted else f" ({error})"
         return note(f"The history cannot be read now{cause}. Reload the page to try again.")
@@ -162,8 +163,7 @@ def render_history(context: Context, workload: str, first: Sequence[str] = ()) -
         return panel(title, timeline)
     if any(timeline.latency_s):
         title = f"Latency of {name}, and the CPU usage of its neighbours"
-    lag = note("A burst at the end of the data may be too new to count as harm.") if any(timeline.latency_s) else None
-    return panel(title, render_timeline(context, timeline, workload), lag)
+    return panel(title, render_timeline(context, timeline, workload))
 
 
 def render_workload_usage(context: Context, workload: str, proposed: Mapping[str, float] | None = None) -> Content:
@@ -203,18 +203,21 @@ def render_node_map(context: Context, limit: int) -> Element:
 def list_pairs(context: Context, title: str, pairs: Sequence[NoisyNeighbour], empty: str = "") -> Listing:
     """List noisy neighbours with their state. The harm links to the evidence."""
     rows = []
+    has_shares = any(pair.slow_request_shares for pair in pairs)
     for pair in pairs:
+        shares = Cell(wording.format_slow_requests(pair), pair.slow_request_shares and pair.slow_request_shares[1])
         evidence = ("finding", {"name": pair.id})
         rows.append(
             [
                 workload_cell(context, pair.victim),
                 workload_cell(context, pair.aggressor),
                 Cell(describe_effect(pair), pair.rank, evidence),
+                *([shares] if has_shares else []),
                 *_describe_state(context, pair),
                 *_describe_webhook(context.webhook.get(pair.id), is_solved=pair.is_solved),
             ]
         )
-    headers = ["Victim", "Aggressor", "Harm", *_STATE_HEADERS]
+    headers = ["Victim", "Aggressor", "Harm", *(["#Slow requests"] if has_shares else []), *_STATE_HEADERS]
     if context.webhook:
         headers.append("Webhook")
     return Listing(title, headers, rows, empty)
@@ -243,12 +246,13 @@ def _describe_state(context: Context, finding: Finding) -> list[Cell]:
     state = finding.state
     lost_s = measure_loss([finding]) if isinstance(finding, NoisyNeighbour) else finding.request_s
     label = state.label
+    severity_tone = "" if finding.is_solved else _SEVERITY_TONES[finding.severity]
     if until := context.accepted.get(finding.subject):
         label += f", accepted until {until}"
     return [
         Cell(wording.format_cost(finding), lost_s),
         time_cell(read_last_harm(finding)),
-        Cell(finding.severity, list(Severity).index(finding.severity)),
+        Cell(finding.severity, list(Severity).index(finding.severity), tone=severity_tone),
         Cell(label, tone="" if state.is_open else "good"),
     ]
 
@@ -258,10 +262,8 @@ def _describe_webhook(status: WebhookStatus | None, *, is_solved: bool) -> list[
         return []
     if is_solved and not status.acts:
         return [Cell("-")]
-    if status.is_futile:
-        return [Cell("may not help; follow the plan", tone="fair")]
     if status.acts:
-        return [Cell("acts", tone="good")]
+        return [Cell("acts", tone="" if status.is_futile else "good")]
     if status.setting:
         return [Cell(f"does not act; see {status.setting}", tone="fair")]
     return [Cell(status.explanation)]

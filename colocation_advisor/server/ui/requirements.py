@@ -41,7 +41,7 @@ def render_requirements(context: Context) -> Content:
     """List the requirements that apply whatever the model has learned."""
     control = ControlStore(context.backend.settings.store.control, STORE_TIMEOUT)
     yield element("h1", "", "Requirements")
-    yield note("What applications have declared about their hardware, hosts and disks.")
+    yield note("This page lists the hardware, nodes and disks that applications have asked for.")
     yield from render_listings(
         context,
         _list_intents(context, control),
@@ -145,6 +145,7 @@ def _list_drives(context: Context) -> Listing:
     rows = []
     for drive in inventory.objects.drives:
         free = sum(capacity.size for capacity in inventory.capacities_by_drive.get(drive.uuid, ()))
+        used = max(drive.size - free, 0)
         rows.append(
             [
                 Cell(drive.uuid),
@@ -152,9 +153,10 @@ def _list_drives(context: Context) -> Listing:
                 Cell(f"{drive.type} {drive.path}"),
                 Cell(drive.health.lower(), tone="good" if drive.health == "GOOD" else "fair"),
                 Cell(format_size(drive.size), drive.size),
-                Cell(format_size(free), free, share=free / drive.size if drive.size else None),
+                Cell(format_size(used), used, share=used / drive.size if drive.size else None),
+                Cell(format_size(free), free),
                 _join("/".join(user.key) for user in inventory.users.get(drive.uuid, ())),
             ]
         )
-    headers = ("Drive", "Node", "Device", "Health", "#Size", "#Free", "Pods")
+    headers = ("Drive", "Node", "Device", "Health", "#Size", "#Used", "#Free", "Pods")
     return Listing("Disks", headers, rows, "No drive of the csi-baremetal storage driver has been collected.")

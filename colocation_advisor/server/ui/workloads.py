@@ -83,10 +83,13 @@ def render_workloads(context: Context) -> Content:
         rows.append(list(cells.values()))
     yield element("h1", "", "Workloads")
     yield note(
-        "The class needs repeated slowdowns, and ignores kills: a noisy workload slows down a typical neighbour,"
-        " and a sensitive one is slowed down by it. Delays are those"
-        " between named neighbours, without other causes, and are summed over all requests."
-        " CPU and memory are a pod's 90th percentile, or one activation's usage."
+        "A noisy workload slows its neighbours down by 5 % or more on average. A sensitive workload is slowed down"
+        " that much by its neighbours. The class is unknown until the advisor has seen the workload next to busy"
+        " neighbours several times."
+    )
+    yield note(
+        "Delays add up the extra time of all requests. CPU and memory are what a busy pod uses (its 90th percentile),"
+        " or what one run of a function uses."
     )
     yield from render_listings(
         context, Listing("Profiles", headers, rows, "Profiles appear after the first training.")
@@ -173,7 +176,7 @@ def render_pair(context: Context) -> Content:
 
 
 def _render_explanation(explanation: Row) -> Content:
-    yield element("p", "", f"Meaning: {explanation['meaning']}.")
+    yield element("p", "", f"{wording.capitalize(explanation['meaning'])}.")
     sections = {
         "Evidence": list(describe_evidence(explanation)),
         "Checks": list(describe_checks(explanation)),
@@ -197,7 +200,7 @@ def _render_profile(
         if checked := describe_workload(profile):
             yield note(f"{wording.capitalize(checked)}.")
         estimate = element("div", "", note(f"{wording.capitalize(describe_profile(profile))}."), note(ESTIMATE_HELP))
-        yield collapse("Class, by the estimates for fully busy neighbours", estimate)
+        yield collapse("Is it noisy or sensitive?", estimate)
         figures["Main resource"] = profile["dominant"] or "-"
         cpu_label = "CPU of an activation" if profile["signal"] == "activations" else "CPU, 90th percentile"
         figures[cpu_label] = _cores_cell(profile["cpu_cores"]).text

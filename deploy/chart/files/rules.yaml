@@ -22,6 +22,7 @@ groups:
   - record: colocation:estimated_harm_avoided:ratio
     expr: max by (cluster, mode) (colocation_estimated_harm_avoided{job=~".*"} / (colocation_estimated_harm_baseline{job=~".*"} > 0))
 
+# The texts name the aggressor. To hide it from tenants, delete "or .Labels.aggressor" from them, as the chart can.
 - name: colocation-findings
   rules:
   # 0.25 is 25 % slower. The chart replaces this number, and the address of the web UI below.
@@ -38,6 +39,8 @@ groups:
     expr: >-
       topk by (cluster, aggressor, victim_namespace) (1,
       colocation:aggressor_slowdown_ratio:max{job="", severity="critical"} > scalar(max(colocation:slowdown_ratio:threshold{job=""}))
+      or on (cluster, aggressor, victim_namespace)
+      colocation:aggressor_slowdown_ratio:max{job="", severity="warning"} > scalar(max(colocation:slowdown_ratio:threshold{job=""}))
       or on (cluster, aggressor, victim_namespace) (
       colocation:aggressor_slowdown_ratio:max{job=""} > scalar(max(colocation:slowdown_ratio:threshold{job=""}))
       or colocation:aggressor_slowdown_ratio:max{job=""} > scalar(max(colocation:slowdown_ratio:threshold{job=""})) / 2
@@ -57,11 +60,12 @@ groups:
     annotations:
       summary: >-
         {{- range printf "colocation:aggressor_slowdown_ratio:worst{job='', cluster=%q, aggressor=%q, victim_namespace=%q}" $labels.cluster $labels.aggressor $labels.victim_namespace | query -}}
-        {{ .Labels.cluster }}: a noisy neighbour slows down {{ .Labels.victim }}{{ end }}
+        {{ .Labels.cluster }}: {{ if eq .Labels.aggressor .Labels.victim }}the replicas of {{ .Labels.victim }} slow each other down
+        {{- else }}{{ or .Labels.aggressor "a noisy neighbour" }} slows down {{ .Labels.victim }}{{ end }}{{ end }}
       description: >-
         {{- range printf "colocation:aggressor_slowdown_ratio:worst{job='', cluster=%q, aggressor=%q, victim_namespace=%q}" $labels.cluster $labels.aggressor $labels.victim_namespace | query -}}
         The {{ if eq .Labels.measure "waiting" }}pods{{ else }}requests{{ end }} of {{ .Labels.victim }}
-        take {{ printf "100 * %f" .Value | query | first | value | printf "%.0f %%" }} longer next to it.
+        take {{ printf "100 * %f" .Value | query | first | value | printf "%.0f %%" }} longer while the aggressor is busy.
         {{- end }} The linked page has the evidence and the fix.
       runbook_url: >-
         http://localhost:8080/ui/finding?
@@ -92,7 +96,7 @@ groups:
       summary: >-
         {{- range printf "colocation:incident_last_seen_timestamp_seconds:worst{job='', cluster=%q, aggressor=%q, kind=%q, victim_namespace=%q}" $labels.cluster $labels.aggressor $labels.kind $labels.victim_namespace | query -}}
         {{ .Labels.cluster }}: {{ .Labels.victim }}
-        {{ if eq .Labels.harm "oom_kill" }}was killed
+        {{ if eq .Labels.harm "oom_kill" }}was OOM-killed
         {{- else if eq .Labels.harm "eviction" }}was evicted
         {{- else if eq .Labels.harm "unavailable" }}became unavailable
         {{- else if eq .Labels.harm "errors" }}failed requests or probes
@@ -101,7 +105,7 @@ groups:
       description: >-
         {{- range printf "colocation:incident_last_seen_timestamp_seconds:worst{job='', cluster=%q, aggressor=%q, kind=%q, victim_namespace=%q}" $labels.cluster $labels.aggressor $labels.kind $labels.victim_namespace | query -}}
         Resource: {{ or .Labels.resource "unknown" }}.
-        {{ if .Labels.aggressor }}A neighbour took it.{{ else }}No neighbour can be named.{{ end }}
+        {{ if .Labels.aggressor }}It was taken by {{ or .Labels.aggressor "a noisy neighbour" }}.{{ else }}No neighbour can be named.{{ end }}
         The linked page has the evidence{{ if .Labels.finding }} and the fix{{ end }}.{{ end }}
       runbook_url: >-
         http://localhost:8080/ui/

@@ -72,7 +72,7 @@ def test_problems_are_sorted_by_severity_and_solved_ones_come_last(render: Calla
     text = render(Findings(findings=pairs, other_causes=[CpuLimit(victim="api", slowdown=0.1)], plan=[FIX]))
     phrases = [
         "4 problems in 24 h: 1 critical, 1 warning, 1 info, 1 solved.",
-        "leak took the node's memory, and db was killed 2 times; 1 more victim.",
+        "leak took the node's memory, and db was OOM-killed 2 times; 1 more victim.",
         "Not fixed.",
         "Request memory.",
         "hog slowed down web",
@@ -92,13 +92,15 @@ def test_a_hot_cluster_has_its_worst_problem_in_the_first_24_lines(monkeypatch: 
     findings = Findings(findings=[*pairs, KILL], plan=[FIX], lost_time=Account(lost, {}))
     lines = Text.from_ansi(render_summary(findings)).plain.splitlines()
     assert len(lines) <= 47
-    assert re.search("CRITICAL leak .* Fix: Request memory.*rests on load", " ".join(" ".join(lines[:24]).split()))
+    assert re.search(
+        "CRITICAL leak .* Fix: Request memory.*share of the load", " ".join(" ".join(lines[:24]).split())
+    )
     assert re.findall(r"hog-5\d", " ".join(lines)) == ["hog-50", "hog-51", "hog-52"]
 
 
 def test_seven_culprits_are_named_with_their_resource_and_victim() -> None:
     text = render_summary(Findings(findings=[replace(KILL, aggressor=f"leak-{number}") for number in range(7)]))
-    assert text.count("took the node's memory, and db was killed") == 7
+    assert text.count("took the node's memory, and db was OOM-killed") == 7
 
 
 def test_a_healthy_cluster_is_told_what_was_checked_and_what_was_not() -> None:

@@ -4,6 +4,7 @@ import { drawCharts } from "./charts.js";
 
 const SCOPE = ["namespace", "since", "until"];
 const TIMEOUT_MS = 30_000;
+const REFRESH_MS = 60_000;
 const ROOT = new URL("..", import.meta.url);
 
 const byId = (id) => document.getElementById(id);
@@ -60,10 +61,12 @@ async function load() {
   const { nodes = [], problem = "", needsToken = false } = await request(`pages/${currentPage()}${location.search}`, { headers });
   if (thisLoad !== latestLoad) return;
   const focused = document.activeElement.id;
+  content.style.minHeight = `${content.offsetHeight}px`; // Keeps the scroll position until the charts are drawn.
   content.replaceChildren(...nodes);
   const zone = byId("namespaces")?.dataset.zone ?? "UTC";
   byId("zone").textContent = zone;
   drawCharts(content, zone, (since, until) => selectScope(Object.entries({ since, until })));
+  requestAnimationFrame(() => (content.style.minHeight = ""));
   content.ariaBusy = "false";
   Object.assign(byId("problem"), { textContent: problem, hidden: !problem });
   byId("sign-in").hidden = !needsToken;
@@ -72,6 +75,12 @@ async function load() {
   byId(needsToken ? "token" : focused)?.focus({ preventScroll: true });
   updateNavigation();
   revealTarget();
+}
+
+/** Load new data, unless that would undo what the reader is doing. */
+function refresh() {
+  const inUse = "#sign-in:not([hidden]), #content :is(details[open], textarea, [data-chart]:hover), :is(input, select):focus";
+  if (!document.hidden && !document.querySelector(inUse) && getSelection().isCollapsed) load();
 }
 
 function updateNavigation() {
@@ -169,3 +178,4 @@ if (location.pathname === ROOT.pathname) {
   history.replaceState(null, "", `ui/overview${location.search}`);
 }
 load();
+setInterval(refresh, REFRESH_MS);
