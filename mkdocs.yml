@@ -25,38 +25,48 @@ not_in_nav: |
   adr/
   project/
 nav:
-  - README.md
+  - Home: README.md
   - Tutorials:
       - tutorial.md
+      - tutorials/pipeline.md
       - tutorial-trial.md
+  - concepts.md
   - How-to guides:
-      - project/deploy/README.md
-      - how-to/scan.md
-      - how-to/fix.md
-      - how-to/connect-a-cluster.md
-      - how-to/latency-metrics.md
-      - how-to/import-history.md
-      - how-to/import-windows.md
-      - how-to/openwhisk.md
-      - how-to/invoker-logs.md
-      - how-to/apply-recommendations.md
-      - how-to/gitops-patches.md
-      - how-to/trial.md
-      - how-to/web-ui.md
-      - how-to/teams.md
-      - how-to/operate.md
-      - how-to/back-up-and-recover.md
-      - how-to/alerts.md
-      - how-to/dashboards.md
-      - how-to/query.md
-      - how-to/export-parquet.md
-      - how-to/spark.md
-      - how-to/hardware-intents.md
-      - how-to/stream-jobs.md
-      - how-to/host-constraints.md
-      - how-to/consistent-regions.md
-      - how-to/disk-affinity.md
-      - how-to/add-a-counted-resource.md
+      - Find and fix problems:
+          - how-to/scan.md
+          - how-to/fix.md
+          - how-to/latency-metrics.md
+      - Run the service:
+          - project/deploy/README.md
+          - how-to/connect-a-cluster.md
+          - how-to/operate.md
+          - how-to/back-up-and-recover.md
+      - Watch the results:
+          - how-to/web-ui.md
+          - how-to/teams.md
+          - how-to/alerts.md
+          - how-to/dashboards.md
+      - Place new pods:
+          - how-to/apply-recommendations.md
+          - how-to/gitops-patches.md
+          - how-to/trial.md
+      - Use OpenWhisk:
+          - how-to/openwhisk.md
+          - how-to/invoker-logs.md
+          - how-to/import-history.md
+      - Work with the data:
+          - how-to/query.md
+          - how-to/import-windows.md
+          - how-to/export-parquet.md
+          - how-to/spark.md
+      - Declare requirements:
+          - how-to/hardware-intents.md
+          - how-to/disk-affinity.md
+          - how-to/stream-jobs.md
+          - how-to/host-constraints.md
+          - how-to/consistent-regions.md
+      - Extend the advisor:
+          - how-to/add-a-counted-resource.md
   - Explanation:
       - explanation/interference.md
       - explanation/function-model.md

@@ -163,8 +163,8 @@ def render_card(
     elif finding.request_s == 0 and not finding.harm.has_loss:
         card.append(element("p", "quiet", _NO_DELAY_HELP))
     if (shares := wording.format_slow_requests(finding)) != "-":
-        text = f"Share of slow requests, without and with the busy aggressor: {shares}. {wording.SLOW_REQUESTS_HELP}"
-        card.append(element("p", "quiet", text))
+        text = f"Share of slow requests at quiet times and next to the busy aggressor: {shares}."
+        card.append(element("p", "quiet", f"{text} {wording.SLOW_REQUESTS_HELP}"))
     if finding.slowdown is None:  # Its incidents have the plots.
         return card
     if plot := plots.get((finding.victim, finding.aggressor)):

@@ -53,8 +53,8 @@ _CAUSE_NAMES: Final = {
     IncidentCause.CROWDING: "crowding",
 }
 _EXIT_TITLES: Final = {
-    IncidentCause.OWN: "Own crashes and limits",
-    IncidentCause.UNKNOWN: "Exits without a known cause",
+    IncidentCause.OWN: "Crashed or hit their own limit",
+    IncidentCause.UNKNOWN: "Exited for an unknown reason",
 }
 _MAX_NAMES: Final = 3
 
@@ -192,7 +192,7 @@ def _describe_memory(incident: Incident, names: Names, *, is_brief: bool) -> Ite
     others = [each for each in incident.above_request if each.workload not in described]
     if others:
         excesses = [f"{names.get(each.workload, each.workload)} by {format_bytes(each.excess)}" for each in others]
-        yield f"Others above their requests: {join_names(excesses, _MAX_NAMES)}."
+        yield f"Also above their memory requests: {join_names(excesses, _MAX_NAMES)}."
     if incident.is_provisional:
         yield "The next samples may show that the container only reached its own memory limit."
 
@@ -226,7 +226,7 @@ def describe_peak(plot: IncidentPlot, resource: SharedResource) -> str:
     peak = plot.find_peak()
     if resource is not SharedResource.MEMORY or peak is None:
         return ""
-    return f"Measured peak of all pods: {format_bytes(plot.sum_pods(peak))}"
+    return f"Highest sample of all pods: {format_bytes(plot.sum_pods(peak))}"
 
 
 def _describe_growth(consumer: IncidentConsumer, resource: SharedResource | None, names: Names) -> str:

@@ -63,7 +63,10 @@ def _describe_load(load: NodeLoad, resource: SharedResource, until: datetime | N
     elif load.capacity:
         text += f" of {format_usage(load.capacity, resource)}"
     label = element("strong", "", capitalize(resource.label))
-    return element("p", "quiet", label, f" {text} at {format_time(load.at, until)}")
+    at = format_time(load.at, until)
+    if load.is_shortage:
+        return element("p", "quiet", label, f" ran short. Highest sample: {text} at {at}")
+    return element("p", "quiet", label, f" {text} at {at}")
 
 
 def _draw_pods(

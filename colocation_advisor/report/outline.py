@@ -41,7 +41,7 @@ _COLUMN_HELP: Final = (
     ' (≥ means at least). "Total delay" adds up the extra time of all requests in the period.'
 )
 _TAIL_HELP: Final = (
-    f'"Slow requests" gives their share without and with the busy aggressor. {wording.SLOW_REQUESTS_HELP}'
+    f'"Slow requests" gives their share at quiet times and next to the aggressor. {wording.SLOW_REQUESTS_HELP}'
 )
 _WAIT_HELP: Final = (
     '"waits +1.5 s per CPU second" means that the victim waits 1.5 s longer for each second in which it runs.'

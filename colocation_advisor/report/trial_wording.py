@@ -117,7 +117,7 @@ def list_facts(status: TrialStatus, now: datetime) -> Iterator[tuple[str, str]]:
             yield "Time to a verdict", _describe_wait(result)
         if result.pending_excess is not None:
             excess = _format_estimate(result.pending_excess, "points")
-            yield "Pending", f"{excess}, advised minus held-out share"
+            yield "Pending", f"{excess} more among advised pods"
         if causes := [f"{count:,} ({cause})" for cause, count in result.unscored.items()]:
             yield "Pods not measured", ", ".join(causes)
         if result.verdict == "faster" and trial.state != "halted":
@@ -134,7 +134,7 @@ def build_arm_table(trial: Trial, result: TrialResult) -> TextTable:
     """Build the table of the size and the cost of each arm."""
     advised = _describe_arm(result.advised)
     held_out = _describe_arm(result.held_out)
-    note = "Nodes used grows with the size of a group, so a hold-out cannot show whether advice needs more."
+    note = "The larger group uses more nodes anyway, so this trial cannot show whether the advice needs more nodes."
     if trial.design == "switchback":
         note = "Nodes used is the mean number of nodes in use during the group's periods."
     rows: list[tuple[str, ...]] = [(label, value, held_out[label]) for label, value in advised.items()]

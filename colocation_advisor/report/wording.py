@@ -49,7 +49,7 @@ HARM_HELP: Final = (
     'A harm of "8 → 28 ms for 13 % of requests" means that 13 % of the requests ran next to the busy aggressor, and'
     " took 28 ms on average instead of 8 ms. The total delay adds up the extra time of all requests."
 )
-SLOW_REQUESTS_HELP: Final = "A request counts as slow above a fixed limit, near the victim's usual 95th percentile."
+SLOW_REQUESTS_HELP: Final = "Slow means above a fixed latency, which a few percent of requests usually exceed."
 
 OUTCOMES: Final = {"still_there": "still there", "fixed": "fixed", "too_early": "too early to tell"}
 
@@ -93,7 +93,7 @@ def format_harm(finding: NoisyNeighbour) -> str:
 
 
 def format_slow_requests(finding: NoisyNeighbour) -> str:
-    """Format the share of slow requests without and with the busy aggressor: "2.1 → 14 %"."""
+    """Format the share of slow requests at quiet times and next to the busy aggressor: "2.1 → 14 %"."""
     if finding.slow_request_shares is None or finding.is_solved:  # The shares can include the time after a fix.
         return "-"
     calm, exposed = (format_two_digits(round(100 * share, 1)) for share in finding.slow_request_shares)
@@ -288,7 +288,8 @@ def describe_unchecked(findings: Findings, names: Names) -> Iterator[str]:
     for entry in findings.not_assessed:
         by_reason[entry.explanation].append(entry.workload)
     for reason, workloads in by_reason.items():
-        yield f"Not checked for slowdowns: {join_workloads(workloads, names, 3)} ({reason})."
+        explanation = reason.replace("it ", "each ", 1) if len(workloads) > 1 and reason.startswith("it ") else reason
+        yield f"Not checked for slowdowns: {join_workloads(workloads, names, 3)} ({explanation})."
 
 
 def describe_partial_loss(findings: Findings, names: Names) -> str:

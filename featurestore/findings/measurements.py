@@ -460,16 +460,16 @@ def _measure_neighbour(finding: NoisyNeighbour, history: History, incidents: Seq
 
 
 def _measure_slow_requests(rows: pd.DataFrame) -> tuple[float, float] | None:
-    """Return the share of slow requests in the unexposed and the exposed windows, if both have any requests."""
-    slow = read_column(rows, "slow_requests")
-    requests = read_column(rows, "requests")
-    exposure = read_column(rows, "exposure")
-    is_counted = np.isfinite(slow) & (requests > 0)
-    groups = (is_counted & (exposure <= UNEXPOSED), is_counted & (exposure >= EXPOSED))
-    if not all(group.any() for group in groups):
-        return None
-    calm, exposed = (round(float(slow[group].sum() / requests[group].sum()), 4) for group in groups)
-    return calm, exposed
+    """Return the share of slow requests in the quiet and in the exposed windows, if both are known."""
+    shares = []
+    for part in (_select_quiet(rows), rows[read_column(rows, "exposure") >= EXPOSED]):
+        slow = read_column(part, "slow_requests")
+        requests = read_column(part, "requests")
+        is_counted = np.isfinite(slow) & (requests > 0)
+        if not is_counted.any():
+            return None
+        shares.append(round(float(slow[is_counted].sum() / requests[is_counted].sum()), 4))
+    return shares[0], shares[1]
 
 
 def _diagnose_occurrence(finding: NoisyNeighbour) -> Contention:

@@ -2,7 +2,7 @@
 
 A node is shown at one time for each resource, so that its pods really ran together. For an unsolved shortage of
 memory, that is the peak of its incident. Otherwise it is the window in which the node's aggressors and victims used
-most or, if it has none, its busiest one. Without an unsolved finding, windows after the latest fix are preferred.
+most or, if it has none, its busiest one. Without an unsolved finding, windows after the fix are preferred.
 """
 
 from collections import defaultdict
@@ -29,7 +29,7 @@ _PODS: Final = f"""
 WITH pods AS (
     SELECT node, "time", workload, pod, {{usage}} AS amount, {{capacity}} AS capacity,
         node || ' ' || workload IN (SELECT unnest($marked::VARCHAR[])) AS is_marked,
-        node NOT IN (SELECT unnest($troubled::VARCHAR[])) AND "time" < $fixed_at::TIMESTAMPTZ AS is_outdated
+        "time" < ($fix_times::TIMESTAMPTZ[])[list_position($nodes::VARCHAR[], node)] AS is_outdated
     FROM {_WINDOWS} AND node IN (SELECT unnest($nodes::VARCHAR[])) AND isfinite({{usage}})
 ), peaks AS (
     SELECT DISTINCT ON (node) node, "time" FROM pods GROUP BY node, "time"
@@ -55,6 +55,7 @@ class NodeLoad(NamedTuple):
     at: datetime
     capacity: float | None
     pods: list[MappedPod]
+    is_shortage: bool = False
 
     @property
     def usage(self) -> float:
@@ -99,26 +100,31 @@ def read_node_map(
     roles = {node: _assign_roles(located[node]) for node in ranked[:limit]}
     marked = [f"{node} {workload}" for node in roles for workload in roles[node]]
     result = NodeMap({node: {} for node in roles}, len(names))
-    fixed_at = max((each.since for each in findings.all_causes if each.is_solved and each.since), default=None)
-    scope |= {"nodes": list(roles), "marked": marked, "fixed_at": fixed_at}
+    scope |= {"nodes": list(roles), "marked": marked}
+    latest_fix = _find_fix_time([finding for finding in findings.all_causes if finding.is_solved])
     for resource, columns in USAGE_COLUMNS.items():
-        unsolved = {node: _list_unsolved(located[node], resource) for node in roles}
-        troubled = [node for node in roles if unsolved[node]]
-        rows = con.execute(_PODS.format(**columns), scope | {"troubled": troubled}).fetchall()
+        kind = classify_resource(resource)
+        of_kind = {node: [finding for finding in located[node] if finding.kind is kind] for node in roles}
+        fix_times = [_find_fix_time(of_kind[node]) if of_kind[node] else latest_fix for node in roles]
+        rows = con.execute(_PODS.format(**columns), scope | {"fix_times": fix_times}).fetchall()
         for node, at, capacity, workload, pod, amount in rows:
             load = result.nodes[node].setdefault(resource, NodeLoad(at, capacity, []))
             load.pods.append(MappedPod(workload, pod, amount, roles[node].get(workload, "")))
         if resource is not SharedResource.MEMORY:
             continue
-        for node in troubled:
+        for node in roles:
+            unsolved = [finding for finding in of_kind[node] if not finding.is_solved]
             on_node = [incident for incident in findings.incidents if incident.node == node]
-            if incident := find_worst_incident(unsolved[node], on_node):
+            if incident := find_worst_incident(unsolved, on_node):
                 result.nodes[node][resource] = _read_peak(incident, roles[node], visible)
     return result
 
 
-def _list_unsolved(findings: Sequence[Finding], resource: SharedResource) -> list[Finding]:
-    return [each for each in findings if each.kind is classify_resource(resource) and not each.is_solved]
+def _find_fix_time(findings: Sequence[Finding]) -> datetime | None:
+    """Return when the last of some findings was solved, or None if any is not."""
+    if not all(finding.is_solved for finding in findings):
+        return None
+    return max((finding.since for finding in findings if finding.since), default=None)
 
 
 def find_worst_incident(findings: Sequence[Finding], incidents: Sequence[Incident]) -> Incident | None:
@@ -137,7 +143,7 @@ def _read_peak(incident: Incident, roles: Mapping[str, Role], visible: Sequence[
         if values[peak] and name != NO_POD and (visible is None or name in visible):
             pods.append(MappedPod(name, name, values[peak], roles.get(name, "")))
     pods.sort(key=lambda pod: (not pod.role, -pod.usage))
-    return NodeLoad(datetime.fromtimestamp(plot.times[peak], UTC), plot.capacity, pods)
+    return NodeLoad(datetime.fromtimestamp(plot.times[peak], UTC), plot.capacity, pods, is_shortage=True)
 
 
 def insert_peaks(usage: Usage, incidents: Sequence[Incident], *, shows_others: bool) -> Usage:

@@ -55,8 +55,8 @@ from pipeline.workload_names import WorkloadName
 MIN_REMOTE_SLOWDOWN: Final = 0.05
 
 NO_CALLS_NOTE: Final = (
-    "No service mesh metrics show which workloads call each other. A workload that waits for a busy callee on its"
-    " node looks like that callee's victim, so check whether a victim calls its aggressor before you separate them."
+    "Without service mesh metrics, the advisor cannot see which workloads call each other. Before you separate two"
+    " workloads, check whether the victim calls the aggressor: it may be slow only because it waits for the answers."
 )
 
 RESOURCE_NAMES: Final = {"cpu": "CPU", "network": "network", "disk": "disk"}

@@ -185,7 +185,7 @@ class NoisyNeighbour(WorkloadFinding, frozen=True, kw_only=True, tag=Cause.NEIGH
         measured_hours: The hours of that period in which the loss of a victim with windows is known, if counted.
         baseline_latency_s: The mean latency of the affected replicas without their noisy neighbours.
         slow_request_increase: Like `slowdown`, for the share of slow requests. None without a histogram.
-        slow_request_shares: The measured share of slow requests without and with the busy aggressor on the node.
+        slow_request_shares: The measured share of slow requests at quiet times, and next to the busy aggressor.
         affected_share: Share of the victim's requests that ran next to the busy aggressor.
         last_met: When the two last shared a node; for functions, the end of that slice of time. A finding remains
             after they have been separated.

@@ -19,12 +19,12 @@ SHORTAGE_WORDING: Final[dict[str, ShortageWording]] = {
     SharedResource.MEMORY: ShortageWording(
         "ran out of memory",
         "Read the node's kernel log, which lists every process at a kill.",
-        "A memory limit on {} would protect all its neighbours, but kill it at that size. Its owner decides.",
+        "The owner of {0} could also set a memory limit. Then {0} would be killed instead of its neighbours.",
     ),
     SharedResource.DISK_SPACE: ShortageWording(
         "ran out of disk space",
         "Check the sizes of the logs, images and emptyDir volumes on the node.",
-        "A storage limit on {} would evict it instead, and delete its emptyDir. Its owner decides.",
+        "The owner of {0} could set an ephemeral-storage limit. Then {0} would be evicted and lose its emptyDir.",
         "wrote to the disk",
     ),
     SharedResource.DISK: ShortageWording(

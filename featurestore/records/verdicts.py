@@ -159,14 +159,14 @@ _MEANINGS: Final = {
         Verdict.FOUND, "after adjusting for load, the victim is slower when the neighbour is busy"
     ),
     Reason.LEVELS_AGREE: _Meaning(
-        Verdict.FOUND, "both the changes and the level of the neighbour's usage show a slowdown"
+        Verdict.FOUND, "the victim is slower on the neighbour's nodes, and slower still when it gets busy"
     ),
     Reason.MANY_NODES: _Meaning(
         Verdict.FOUND, "replicas on many nodes with the neighbour are slower than those on many nodes without it"
     ),
     Reason.HEAVY_LOAD: _Meaning(
         Verdict.FOUND,
-        "this rests on load: any pod's CPU usage slows the victim, and this one adds much to busy nodes",
+        "the victim is slower whenever its node is busy, and this neighbour adds much of that load",
     ),
     Reason.UNTESTED_LOAD: _no_estimate(
         "the neighbour adds much load, but testing its harm needs the CPU requests, the node sizes, and three"
@@ -175,10 +175,10 @@ _MEANINGS: Final = {
     Reason.WAIT_RISES: _Meaning(Verdict.FOUND, "the victim clearly waits longer when the neighbour is busy"),
     Reason.SHARE_OF_WAIT: _Meaning(
         Verdict.FOUND,
-        "the victim waits for a CPU, of which this steady neighbour holds much; its share is computed, not tested",
+        "the victim waits for a CPU, and this neighbour always uses much of it; move one pod to confirm the effect",
     ),
     Reason.MODEST_SHARE: _Meaning(
-        Verdict.SUSPECTED, "this steady neighbour's computed share of the victim's waiting is too small for a finding"
+        Verdict.SUSPECTED, "this neighbour is always busy, but accounts for only a small part of the victim's waiting"
     ),
     Reason.EXCLUSIVE_CPUS: _Meaning(
         Verdict.SUSPECTED,
@@ -208,7 +208,8 @@ _MEANINGS: Final = {
         Verdict.SUSPECTED, "the neighbour is busy next to all replicas at once, so a shared cause would look the same"
     ),
     Reason.LIGHT_USER: _Meaning(
-        Verdict.SUSPECTED, "the victim tolerates a much heavier CPU user, so this neighbour may only react to it"
+        Verdict.SUSPECTED,
+        "a much busier neighbour does no harm, so this one may only get busy when the victim is slow",
     ),
     Reason.UNIDENTIFIED_PODS: _Meaning(
         Verdict.SUSPECTED,
@@ -277,6 +278,6 @@ _MEANINGS: Final = {
         "the victim is slower next to it, but does not react when its usage changes"
     ),
     Reason.TOO_LITTLE_EVIDENCE: _no_estimate(
-        "the neighbour's effect cannot be told from the victim's noise and from other neighbours"
+        "the victim's latency varies too much, or has too many possible causes, to judge this neighbour"
     ),
 }

@@ -217,7 +217,7 @@ def test_no_link_leads_to_an_error_or_an_empty_page(demo: Demo, cluster: str) ->
             response = client.get(path)
             text = html.unescape(response.text)
             content = text.partition("</h1>")[2]
-            has_content = re.search("<table|<li|<textarea|data-chart|<article|No node has run short", content)
+            has_content = re.search("<table|<li|<textarea|data-chart|<article|No incident was found", content)
             if not (response.is_success and has_content) or "The plan has no action" in text:
                 dead_ends.append(path)
             links = re.findall(rf'href="(\w+\?cluster={cluster}[^"]*)"', text)
@@ -249,7 +249,7 @@ def test_the_worst_problem_its_severity_and_its_fix_need_no_scrolling(overview: 
     overview.page.set_viewport_size({"width": width, "height": 850})
     entry = overview.page.locator(".entry").first
     expect(entry).to_have_text(
-        re.compile("Criticalbatch/importer .* killed once.* CES?T.*Fix: Request memory: 2304Mi")
+        re.compile("Criticalbatch/importer .*node-1.* OOM-killed once.* CES?T.*Fix: Request memory: 2304Mi")
     )
     expect(entry).to_be_in_viewport(ratio=1)
 

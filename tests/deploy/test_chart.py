@@ -292,3 +292,15 @@ def test_only_the_viewer_role_is_aggregated_and_only_on_request(values: dict, ro
     label = "rbac.authorization.k8s.io/aggregate-to-view"
     metadata = [item["metadata"] for item in render(**values)]
     assert [each["name"] for each in metadata if each.get("labels", {}).get(label) == "true"] == roles
+
+
+@pytest.mark.parametrize(
+    ("has_teams", "setting", "is_named"),
+    [(False, "auto", True), (True, "auto", False), (False, False, False), (True, True, True)],
+)
+def test_alerts_name_the_aggressor_unless_teams_have_access(has_teams: bool, setting: object, is_named: bool) -> None:
+    objects = render(aggregateViewerRole=has_teams, prometheusRule={"enabled": True, "nameAggressor": setting})
+    [rules] = [item["spec"]["groups"][1]["rules"] for item in objects if item["kind"] == "PrometheusRule"]
+    texts = [str(rule["annotations"]) for rule in rules if "alert" in rule]
+    prints_aggressor = [bool(re.search(r"{{-? (or )?\.Labels\.aggressor", text)) for text in texts]
+    assert prints_aggressor == [is_named, is_named]

@@ -67,11 +67,15 @@ def test_complete_series_need_no_words() -> None:
 @pytest.mark.parametrize(
     ("labels", "pattern", "words"),
     [
-        (CHART, "prober", ["failed probes", "prober_probe_*", "/metrics/probes"]),
+        (CHART, "prober", ["failed probes", "Scrape /metrics/probes"]),
         (GRAFANA, "container_pressure|node_nf", ["container_pressure_*", "node_nf_conntrack_*", "includeMetrics"]),
         (AZURE, "container_sockets", ["conntrack", "container_sockets", "keep-list"]),
-        (GKE, "container_pressure|node_|kube_", ["node-exporter", "kube-state-metrics", "ClusterNodeMonitoring"]),
-        ({"clusterArn": "prod"}, "node_", ["disk load", "Install and scrape node-exporter"]),
+        (
+            GKE,
+            "container_pressure|node_|kube_",
+            ["Install node-exporter and kube-state-metrics", "Add a ClusterNode"],
+        ),
+        ({"clusterArn": "prod"}, "node_", ["disk load", "Install node-exporter"]),
         ({"job": "mine"}, "node_filesystem", ["full disks", "node_filesystem_*", "Let Prometheus scrape"]),
     ],
 )
@@ -86,7 +90,7 @@ def test_names_the_blind_spot_the_metric_and_the_setting(
 def test_the_worst_case_has_three_lines(setup: str) -> None:
     all_but_one_of_each = f"(?!{CPU}|{MEMORY}|kube_pod_info|node_uname_info)"
     text = lack(all_but_one_of_each, {}, setup=setup).describe(OPTION)
-    assert len(textwrap.wrap(text, 100, break_on_hyphens=False)) <= 3
+    assert len(textwrap.wrap(text, 80, break_on_hyphens=False)) <= 3
 
 
 @pytest.mark.parametrize(

@@ -5,11 +5,13 @@ import sys
 from collections.abc import Callable
 from datetime import timedelta
 
+import pyarrow as pa
 import pytest
 from msgspec.structs import replace
 from rich.text import Text
 
 from colocation_advisor.report.html import render_report
+from colocation_advisor.report.incidents import outline_incidents, tell_incident
 from colocation_advisor.report.markdown import render_markdown
 from colocation_advisor.report.plan_outline import format_gain, outline_action_page
 from colocation_advisor.report.problems import build_problems
@@ -21,6 +23,8 @@ from featurestore.records.finding_parts import (
     Action,
     Change,
     Circumstances,
+    Contention,
+    ContentionKind,
     Harm,
     LostTime,
     Receipt,
@@ -35,6 +39,7 @@ from featurestore.records.findings import (
     WorkOutsidePods,
 )
 from featurestore.records.incidents import HarmKind, IncidentCause, IncidentConsumer, IncidentVictim, SharedResource
+from featurestore.schemas import NODE_CAUSES
 from pipeline.records import Period
 from rules.remedies.plan import add_plan
 from tests.support.sample_findings import UNTIL
@@ -144,6 +149,7 @@ def test_one_cause_on_several_nodes_is_one_problem() -> None:
     findings = Findings(other_causes=causes)
     of_cpu, of_memory = build_problems(findings, shorten_names(findings))
     assert all(part in of_cpu.sentence for part in ("CPU", "n1", "n2", "restarted 4 times"))
+    assert " and 1 more were harmed" in of_cpu.sentence
     assert "n3" in of_memory.sentence
 
 
@@ -164,3 +170,46 @@ def test_unknown_harm_is_a_problem_with_its_facts_and_without_a_command() -> Non
 def test_replicas_are_not_called_their_own_neighbour() -> None:
     [problem] = build_problems(Findings(findings=[replace(SLOW, aggressor="web")]), {"web": "web"})
     assert problem.sentence.startswith("The replicas of web slowed each other down")
+    [problem] = build_problems(Findings(findings=[replace(KILL, aggressor="db")]), {"db": "db"})
+    assert problem.sentence.startswith("The replicas of db together took")
+
+
+def test_a_kill_names_its_node() -> None:
+    incident = build_kill()
+    findings = Findings(findings=[replace(KILL, incidents=[incident.id])], incidents=[incident])
+    assert "leak took the memory of n1, and db was OOM-killed" in render_summary(findings)
+
+
+@pytest.mark.parametrize(("kind", "names_cpu"), [("cpu_wait", True), ("unknown", False), ("other", False)])
+def test_the_headline_blames_the_cpu_only_if_the_victim_waited_for_it(kind: str, names_cpu: bool) -> None:
+    contention = Contention(kind=ContentionKind(kind), wait_share=0.0, evidence="")
+    findings = Findings(findings=[replace(SLOW, resource="cpu", contention=contention)])
+    assert ("through CPU" in render_summary(findings)) == names_cpu
+
+
+def test_a_long_open_incident_gives_its_length() -> None:
+    incident = build_kill(180, end=None, last_seen=UNTIL)
+    assert "for 3 h so far" in next(tell_incident(incident, {}))
+
+
+def test_groups_of_incidents_begin_with_what_sets_them_apart() -> None:
+    slowed = [IncidentVictim(workload="web", harm=[HarmKind.LATENCY])]
+    incidents = [build_kill(age) for age in (10, 20)] + [build_kill(age, victims=slowed) for age in (30, 40)]
+    section = outline_incidents(Findings(incidents=incidents), {}, 5, is_brief=True)
+    assert [story.text.partition(" caused by")[0] for story in section.blocks] == ["OOM kill", "Slowdown"]
+
+
+def test_a_disk_is_described_by_its_bytes_without_the_weight_of_operations() -> None:
+    culprit = IncidentConsumer("backup", 0.96, 0.0, 362 * 2**20, bytes_per_s=124e6)
+    story = " ".join(tell_incident(build_kill(resource=SharedResource.DISK, culprits=[culprit]), {}))
+    assert re.findall(r"\d+ (?:%|MiB/s)", story) == ["96 %", "118 MiB/s"]
+
+
+def test_a_slow_replica_names_the_suspect_of_its_incident() -> None:
+    victim = IncidentVictim(workload="web", harm=[HarmKind.LATENCY])
+    unknown = {"cause": IncidentCause.UNKNOWN, "culprits": [], "suspects": [IncidentConsumer("backfill", 1.0)]}
+    incident = build_kill(resource=SharedResource.CPU, victims=[victim], **unknown)
+    row = {"cause": "slow_replica", "node": "n1", "victims": ["web"], "periods": [], "detail": "", "slowdown": 9.0}
+    findings = build_findings(Evidence(incidents=[incident], node_causes=pa.Table.from_pylist([row], NODE_CAUSES)))
+    [problem] = build_problems(findings, shorten_names(findings))
+    assert "slower on n1 than elsewhere (suspect: backfill)" in problem.sentence

@@ -80,7 +80,7 @@ def test_summary_names_a_workload_that_mainly_waits_for_its_own_limit() -> None:
     throttled = LostTime(60.0, {}, 60.0, 0.0, {"cpu_limit": 10_800.0})
     crowded = LostTime(9000.0, {}, 9000.0, 0.0, {"cpu_limit": 3600.0})
     waiting = Account(crowded, {"worker": throttled, "web": crowded})
-    assert "at most 3 h of waiting in worker." in render_summary(Findings(waiting=waiting))
+    assert "worker waited up to 3 h" in render_summary(Findings(waiting=waiting))
 
 
 def test_a_busy_cluster_has_one_row_for_each_aggressor_and_names_the_costliest() -> None:
@@ -88,6 +88,6 @@ def test_a_busy_cluster_has_one_row_for_each_aggressor_and_names_the_costliest()
     harms = [NoisyNeighbour(victim=victim, aggressor=name, harm=Harm(kills=1)) for victim, name in pairs]
     lost = LostTime(10.0, {"api": 4.0, "hog": 3.0, "cache": 2.0, "tiny": 1.0}, 0.0, 0.0)
     text = render_summary(Findings(findings=harms, lost_time=Account(lost, {"a": lost})), limit=1)
-    assert "hog harmed a: killed once; 2 more victims." in text
+    assert "hog harmed a: OOM-killed once; 2 more victims." in text
     assert "... and 1 more" in text
     assert [name for name in lost.aggressors if f"{name} (" in text] == ["api", "hog", "cache"]

@@ -77,3 +77,19 @@ def test_the_account_divides_an_overcommitted_node_but_its_finding_keeps_the_los
     findings = add_harm(Findings(), to_loss(*rows), Period(UNTIL - DAY, UNTIL))
     assert findings.lost_time.cluster == LostTime(205, {"api": 80}, 125, 0)
     assert [harm.request_s for harm in summarize_harm(to_loss(*rows)).values()] == [100, 100]
+
+
+@pytest.mark.parametrize(
+    ("usual_s", "slowdown", "share", "severity"),
+    [
+        (0.0015, 0.87, 0.01, "info"),  # 1.3 ms more, which is 0.9 % of the request time
+        (0.0015, 0.87, 0.1, "warning"),  # The same 1.3 ms are 8 % of it.
+        (0.004, 1.2, 0.01, "info"),  # 4.8 ms
+        (0.004, 1.3, 0.01, "warning"),  # 5.2 ms
+    ],
+)
+def test_a_slowdown_under_5_ms_and_5_percent_is_info(usual_s, slowdown, share, severity):
+    loss = to_loss(loss_row("web", "hog", 1, usual_s=usual_s, slowdown=slowdown, share=share))
+    findings = Findings(findings=[NoisyNeighbour(victim="web", aggressor="hog")])
+    [finding] = add_harm(findings, loss, Period(UNTIL - DAY, UNTIL)).findings
+    assert finding.severity == severity

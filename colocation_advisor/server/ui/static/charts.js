@@ -3,6 +3,8 @@
 const MARK_REACH_PX = 8;
 // More incidents than this become ticks at the top, so that they do not hide the data.
 const MAX_FULL_MARKS = 2;
+// uPlot's own steps jump from one minute to five, which can leave a narrow chart without a label.
+const TIME_STEPS_S = [1, 5, 15, 30, 60, 120, 300, 600, 900, 1800, ...[1, 2, 3, 6, 12, 24, 48, 96, 168, 336, 720, 2160, 8760].map((hours) => 3600 * hours)];
 const numbers = new Intl.NumberFormat("en", { maximumSignificantDigits: 3 });
 const charts = new Map();
 let timeZone = "UTC";
@@ -45,7 +47,7 @@ function drawChart(target, setRange) {
     cursor: { y: false, points: { show: false }, drag: { setScale: !setRange, dist: 5 } },
     scales: { y: { range: (_, low, high) => [0, 1.1 * high || 1] } },
     axes: [
-      { ...axis, size: 38, space: 70, values: [[86_400, "{MMM} {D}"], [60, "{HH}:{mm}", "\n{MMM} {D}", null, "\n{MMM} {D}", null, null, null, 1], [0.001, "{HH}:{mm}:{ss}"]] },
+      { ...axis, size: 38, space: 60, incrs: TIME_STEPS_S, values: [[86_400, "{MMM} {D}"], [60, "{HH}:{mm}", "\n{MMM} {D}", null, "\n{MMM} {D}", null, null, null, 1], [0.001, "{HH}:{mm}:{ss}"]] },
       { ...axis, size: 80, space: 24, values: (_, ticks) => ticks.map((tick) => formatValue(tick, chart.unit)) },
     ],
     series: [{}, ...layers.map(describeSeries)],

@@ -45,10 +45,10 @@ def read_rows(client: httpx.Client, path: str) -> list[str]:
 
 
 def test_each_page_lists_its_incidents_with_the_latest_first(client: httpx.Client) -> None:
-    recorded = ["node-1 memory data/importer shop/sessions, shop/catalog OOM kill, latency"]
+    recorded = ["node-1 memory data/importer shop/sessions, shop/catalog OOM kill, slowdown"]
     old = "n1 memory batch/hog shop/web OOM kill"
     assert read_rows(client, "incidents") == [*recorded, old]
-    assert "Own crashes and limits: shop/web (1)." in client.get("incidents").text
+    assert "Crashed or hit their own limit: shop/web (1)." in client.get("incidents").text
     assert read_rows(client, "node?name=node-1") == read_rows(client, "workload?name=data/importer") == recorded
     assert read_rows(client, "workload?name=shop/web") == ["n1 memory no neighbour shop/web OOM kill", old]
 
@@ -61,7 +61,7 @@ def test_an_incident_is_told_and_drawn(client: httpx.Client) -> None:
     page = client.get(f"incident?name={RECORDED.id}").text
     assert (
         "grew from 25 to 771 MiB in 45 s, within its request of 850 MiB."
-        " shop/sessions, which requested none, was killed." in page
+        " shop/sessions, which has no memory request, was killed." in page
     )
     for text in ("data/importer (culprit)", "capacity 2.3 GiB", "shop/catalog: latency", ">killed<", "What to do"):
         assert text in page
@@ -87,6 +87,6 @@ def test_fifty_repeats_are_one_row_that_opens_to_its_occurrences() -> None:
     base = build_snapshot()
     model = replace(base, tables={**base.tables, "incidents": table("incidents", rows)})
     with serve_app(FakeBackend(model).app()) as url, httpx.Client(base_url=f"{url}/v1/pages") as client:
-        assert read_rows(client, "incidents") == ["n0, n1 CPU batch/hog shop/web latency"]
+        assert read_rows(client, "incidents") == ["n0, n1 CPU batch/hog shop/web slowdown"]
         assert f'{repeats[0].id}">50 times in 24 h, last at 11:49 UTC' in client.get("incidents").text
         assert "1 to 10 of 50" in client.get(f"incident?name={repeats[0].id}").text
