@@ -259,7 +259,7 @@ class Inventory(msgspec.Struct, frozen=True):
         for shown, count in choices:
             listed = [subject for subject in self.blind_spots if subject in shown]
             if len(shown) < len(subjects):
-                listed.append("more")
+                listed = [*listed, "more"] if len(listed) > 1 else ["some causes"]
             sentences = [f"Cannot fully see {_join(listed, 'or')}.", *self._describe_ignored(trust_setting)]
             if metrics:
                 sentences.append(f"Missing: {', '.join(metrics[:count])}{' and more' * (count < len(metrics))}.")

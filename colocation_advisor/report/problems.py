@@ -130,10 +130,10 @@ def _tell_finding(finding: Finding, names: Names, nodes: Sequence[str]) -> str:
     resource = _name_resource(finding)
     is_own = finding.aggressor == finding.victim
     if resource and (harm.kills or harm.evictions or harm.node_losses or harm.restarts):
-        taken = f"the {resource} of {wording.join_names(nodes, 2)}" if nodes else f"the node's {resource}"
+        shortage = f"the {resource} of {wording.join_names(nodes, 2)}" if nodes else f"the node's {resource}"
         if is_own:
-            return f"The replicas of {victims} together took {taken}, and a replica was {effect}"
-        return f"{aggressor} took {taken}, and {victims} was {effect}"
+            return f"The replicas of {victims} together took {shortage}, and a replica was {effect}"
+        return f"{aggressor} took {shortage}, and {victims} was {effect}"
     means = f" through {resource}" if resource and _is_resource_confirmed(finding) else ""
     if is_own:
         action = "harmed each other" if verb == "harmed" else "slowed each other down"

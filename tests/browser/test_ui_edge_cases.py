@@ -1,5 +1,6 @@
 """Check the web UI in a real browser with hostile names, tokens, server failures and a large cluster."""
 
+import re
 from http import HTTPStatus
 from pathlib import Path
 
@@ -93,6 +94,21 @@ def test_pages_of_1000_workloads_are_small_and_paged(chromium: Browser) -> None:
         page.get_by_role("link", name="Next").click()
         expect(page.locator(".pager")).to_contain_text("51 to 100 of 1,000")
         assert tab.errors == []
+
+
+def test_a_page_refreshes_itself_unless_the_reader_is_typing(chromium: Browser) -> None:
+    with (
+        serve_app(FakeBackend(build_snapshot()).app()) as url,
+        open_tab(chromium, f"{url}/ui/findings", clock=True) as tab,
+    ):
+        tab.wait()
+        tab.page.fill("#search", "unfinished")
+        tab.page.clock.fast_forward(61_000)
+        tab.wait()
+        assert tab.page.input_value("#search") == "unfinished"
+        tab.page.locator("#search").blur()
+        with tab.page.expect_request(re.compile("/v1/pages/findings")):
+            tab.page.clock.fast_forward(61_000)
 
 
 def write_nodes(directory: Path, nodes: int, victim: str, aggressor: str, last_node: str) -> StoreSettings:

@@ -61,6 +61,14 @@ def compare(*pods: pd.DataFrame, before: Findings = BEFORE) -> BaselineCheck:
     return assess(Evidence(), table(*pods, start=END), options).baseline
 
 
+def test_the_share_of_slow_requests_is_measured_only_if_they_are_counted() -> None:
+    service = web()
+    service["slow_requests"] = service["requests"] * np.where(BUSY, 0.3, 0.02)
+    [finding] = assessments.measure(NEIGHBOUR, table(service, hog())).findings
+    assert finding.slow_request_shares == pytest.approx((0.02, 0.3))
+    assert BEFORE.findings[0].slow_request_shares is None
+
+
 def test_usage_and_reference() -> None:
     aggressor, victim = BEFORE.cpu_usage
     assert (aggressor.mean_cores, aggressor.busy_cores, aggressor.run_s) == pytest.approx((14 / 3, 14, 240))

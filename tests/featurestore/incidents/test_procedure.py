@@ -310,6 +310,16 @@ def test_a_disk_that_saturates_without_growth_has_lost_capacity() -> None:
     assert tell(node) == ["disk node web:latency+waiting"]
 
 
+def test_a_culprit_on_a_disk_has_its_traffic_in_plain_bytes() -> None:
+    node, web, hog, _ = sketch()
+    hog[P.WRITTEN_BYTES][BURST] = 124e6
+    node.series[N.DISK_BUSY] = np.full(120, 0.2)
+    node.series[N.DISK_BUSY][BURST] = 1
+    slow_down(web, P.IO_WAIT)
+    [incident] = find_incidents(node.build(()))
+    assert incident.culprits[0].bytes_per_s == pytest.approx(124e6, rel=0.01)
+
+
 def test_many_small_growers_are_crowding() -> None:
     node, web, _, _ = sketch()
     for number in range(6):

@@ -215,7 +215,7 @@ def test_an_aggressor_without_pods(open_page: OpenPage) -> None:
 
 
 def test_only_an_open_finding_misses_its_action(open_page: OpenPage) -> None:
-    assert "The plan has no action" in open_page("workload", name="shop/cache").text
+    assert "No fix was found" in open_page("workload", name="shop/cache").text
     assert "What to do" not in open_page("workload", name=IDLE).text
 
 
@@ -274,7 +274,7 @@ def test_health(open_page: OpenPage) -> None:
     assert page.read_column("Data sources", "Last run") == ["ok", "stale", "failed: timeout"]
     headers = ("Age of the data", "Rows", "Rejected", "Failed runs")
     assert [page.read_column("Data sources", header)[1] for header in headers] == ["3 d", "1,200", "2", "3"]
-    assert "The snapshot is stale" in page.text
+    assert "The results are stale" in page.text
 
 
 def test_a_sorted_and_paged_table_links_to_its_next_states(open_page: OpenPage) -> None:
