@@ -218,7 +218,9 @@ def test_no_link_leads_to_an_error_or_an_empty_page(demo: Demo, cluster: str) ->
             text = html.unescape(response.text)
             content = text.partition("</h1>")[2]
             has_content = re.search("<table|<li|<textarea|data-chart|<article|No incident was found", content)
-            if not (response.is_success and has_content) or "The plan has no action" in text:
+            if not (response.is_success and has_content) or re.search(
+                "The plan has no action|No fix was found", text
+            ):
                 dead_ends.append(path)
             links = re.findall(rf'href="(\w+\?cluster={cluster}[^"]*)"', text)
             paths += sorted({link for link in links if "table=" not in link} - set(paths))

@@ -18,7 +18,7 @@ from tests.support.documented_commands import ROOT, list_code_lines
 EXAMPLES = ROOT / "examples"
 #: What the output of each example must match.
 EXPECTED = {
-    "findings": r"batch/report slowed down shop/cart through CPU: 20 → (29|30|31) ms",
+    "findings": r"batch/report slowed down shop/cart: 20 → (29|30|31) ms",
     "profiles": r"shop/transcode .*cpu",
     "affinity": r"(?s)Best node: node-1.*podAntiAffinity.*transcode",
     "hardware-intents": r"(?s)edge: 9.*250m",
