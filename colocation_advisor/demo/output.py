@@ -63,7 +63,7 @@ def print_fixes(story: FixStory, findings: Findings, html: Path | None) -> None:
     print_line(BURSTS_NOTE)
     slowdowns = [f"{_percent(value)} for {name}" for name, value in story.measure_remaining_slowdowns().items()]
     print_line(
-        f"An independent check after the fixes found {story.count_restarts('shop')} kills, and a slowdown of"
+        f"A separate check then found {story.count_restarts('shop')} kills, and a slowdown of"
         f" {' and '.join(slowdowns)}."
     )
     print_line("Add --html FILE for a report with plots." if html is None else f"Report with plots: {html}")

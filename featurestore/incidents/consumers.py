@@ -58,10 +58,10 @@ def _measure_disk_traffic(episode: Episode, workload: str) -> float | None:
     rates = np.vstack(
         [timeline[name][rows, episode.steps] for name in (PodSeries.READ_BYTES, PodSeries.WRITTEN_BYTES)]
     )
-    is_measured = np.isfinite(rates).any(axis=0)
-    if not is_measured.any():
+    is_counted = np.isfinite(rates).any(axis=0) & episode.shortage.steps[episode.steps]
+    if not is_counted.any():
         return None
-    return to_optional(np.nansum(rates[:, is_measured], axis=0).mean())
+    return to_optional(np.nansum(rates[:, is_counted], axis=0).mean())
 
 
 def excuse_newcomers(episode: Episode, ledger: UsageLedger, growth: UsageGrowth) -> UsageGrowth:

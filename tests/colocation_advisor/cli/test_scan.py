@@ -165,7 +165,7 @@ def test_writes_the_report_and_explains_missing_patches(scan: Scan, tmp_path: Pa
     assert result.code == 3
     assert "action 1 has no patch" in result.err and "without the Kubernetes API" in result.out
     assert list((tmp_path / "patches").iterdir()) == []
-    assert "batch/hog slowed down shop/web through CPU" in result.out
+    assert "batch/hog slowed down shop/web: 20 → " in result.out
     html = (tmp_path / "report.html").read_text()
     assert all(f'<path class="{line}" d="M' in html for line in ("together", "elsewhere", "usage"))
 

@@ -290,7 +290,7 @@ def test_a_range_selects_its_hours(client: httpx.Client) -> None:
     report = client.get("/v1/findings?since=2026-02-28&until=2026-02-28T12:00:00Z").json()
     assert (report["findings"][0]["request_s"], report["incidents"]) == (600, [])
     assert client.get("/v1/findings?since=2000-01-01").json()["findings"][0]["request_s"] == 1800
-    assert "The loss is unknown" in client.get("/v1/pages/overview?since=1h").text
+    assert "There is a gap in the data" in client.get("/v1/pages/overview?since=1h").text
 
 
 @pytest.mark.parametrize(
