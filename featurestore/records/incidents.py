@@ -95,7 +95,7 @@ class IncidentConsumer(msgspec.Struct, frozen=True):
         was_rising: Whether the amount kept rising until a pod was killed or evicted.
         container: The one whose memory grew, if its pod has several.
         process_memory: The memory of its processes, if most of its usage was files or shared memory.
-        bytes_per_s: For a busy disk, what it read and wrote while that was saturated, without the weight of operations.
+        bytes_per_s: For a busy disk, the plain bytes that it read and wrote during the saturation.
     """
 
     workload: str
