@@ -455,7 +455,21 @@ def _measure_neighbour(finding: NoisyNeighbour, history: History, incidents: Seq
     occurrences = [each for each in incidents if each.id in finding.incidents]
     injuries = list_injuries(finding.victim, occurrences, history.first_time)
     finding = replace(finding, reference=_summarise_exposure(rows, aggressor, busy, injuries))
+    finding = replace(finding, slow_request_shares=_measure_slow_requests(rows))
     return replace(finding, contention=_diagnose(finding, rows, aggressor))
+
+
+def _measure_slow_requests(rows: pd.DataFrame) -> tuple[float, float] | None:
+    """Return the share of slow requests in the quiet and in the exposed windows, if both are known."""
+    shares = []
+    for part in (_select_quiet(rows), rows[read_column(rows, "exposure") >= EXPOSED]):
+        slow = read_column(part, "slow_requests")
+        requests = read_column(part, "requests")
+        is_counted = np.isfinite(slow) & (requests > 0)
+        if not is_counted.any():
+            return None
+        shares.append(round(float(slow[is_counted].sum() / requests[is_counted].sum()), 4))
+    return shares[0], shares[1]
 
 
 def _diagnose_occurrence(finding: NoisyNeighbour) -> Contention:
