@@ -11,7 +11,8 @@ from msgspec.structs import replace
 from colocation_advisor._result import Result
 from colocation_advisor._training import CLUSTER, train_model
 from colocation_advisor.scanner import options as scan_options
-from colocation_advisor.scanner.analysis import ScanResult, run_scan
+from colocation_advisor.scanner.analysis import run_scan
+from colocation_advisor.scanner.result import ScanResult
 from featurestore.arrow_conversion import to_frame
 from featurestore.findings.node_map import read_node_map
 from featurestore.findings.plot_queries import MAX_PLOTS, build_plots

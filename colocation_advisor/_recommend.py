@@ -10,7 +10,8 @@ from typing import Any
 from colocation_advisor.manifest_evaluation import evaluate_pods
 from featurestore.registry.snapshot_file import load_snapshot
 from jobs.config import load_settings
-from jobs.config.client_factories import ServedCluster, configured_clusters, require_known_cluster
+from jobs.config.client_factories import ServedCluster
+from jobs.config.cluster_names import configured_clusters, require_known_cluster
 from jobs.disks.inputs import read_pods
 from jobs.runtime import logs
 from pipeline.errors import BadInput

@@ -10,7 +10,7 @@ import pyarrow.compute as pc
 from colocation_advisor.report.html import render_report
 from colocation_advisor.report.terminal import render_summary
 from colocation_advisor.report.wording import list_limitations
-from colocation_advisor.scanner.analysis import ScanResult
+from colocation_advisor.scanner.result import ScanResult
 from featurestore.arrow_conversion import to_frame
 from featurestore.records.finding_parts import Action
 from featurestore.records.findings import Finding, NoisyNeighbour

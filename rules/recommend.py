@@ -81,6 +81,7 @@ _SKIPPED_BUT_CLEANED: Final = ("daemonset", "pinned", "prewarm")
 _RANK_CAUSES: Final[Mapping[Criterion | None, str]] = {
     "interference": "its expected slowdown, from interference and the node type, counts first",
     "preferences": "the workflow's preferences count first",
+    "findings": "its open finding counts first",
 }
 
 _PLAIN_JSON_DECODER: Final = msgspec.json.Decoder(tuple[dict[str, Any], tuple[dict[str, Any], ...]])

@@ -17,6 +17,7 @@ from rules.plugins.latency import score_latency
 from rules.plugins.least_loaded import score_least_loaded, score_most_free
 from rules.plugins.no_history import score_no_history
 from rules.plugins.node_selector_filter import filter_node_affinity
+from rules.plugins.open_findings import score_open_findings
 from rules.plugins.pod_affinity_filter import filter_pod_affinity
 from rules.plugins.resource_fit import filter_resources
 from rules.plugins.schedulable import filter_schedulable
@@ -72,6 +73,8 @@ RULES: Final[Mapping[str, RegisteredRule]] = {
     "interference": RegisteredRule("learned", score_interference),
     # Prefer empty nodes for a function that has no history, so that it can be measured.
     "unknown": RegisteredRule("learned", score_no_history),
+    # Break ties in favour of nodes on which the pod would meet no open finding.
+    "findings": RegisteredRule("preference", score_open_findings),
     # Prefer the nodes on which the function's estimated duration is shortest.
     "fastest": RegisteredRule("learned", score_latency),
     # Break ties by measured CPU and memory utilisation.

@@ -1,10 +1,20 @@
 """The ``collect`` command."""
 
+import os
+from datetime import datetime
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from colocation_advisor.cli.common import Clusters, Output, progress_bar, read_settings, report, utc_now
+from colocation_advisor.cli.common import (
+    LOGGED_VARIABLE,
+    Clusters,
+    Output,
+    progress_bar,
+    read_settings,
+    report,
+    utc_now,
+)
 from colocation_advisor.cli.output import Format, render_document, render_rows
 from colocation_advisor.cli.trial import update_trials
 from jobs.runtime.text_wrapping import wrap_text
@@ -35,22 +45,29 @@ def collect(
 ) -> None:
     """Copy data from the configured sources into the store.
 
-    Several collections may run at the same time. Exits with code 3 if some sources fail.
+    The summary goes to standard output, and only failures go to standard error. With >/dev/null in a crontab, you
+    therefore get mail only if a source fails. Several collections may run at the same time.
+
+    Exits with code 3 if some sources fail, and with code 2 if Prometheus holds several clusters and the settings have
+    to select one.
     """
     from jobs.history import collect as collection
 
     settings = read_settings(context)
+    is_logged = LOGGED_VARIABLE in os.environ or context.find_root().params.get("verbose")
+
+    def now() -> datetime:
+        return min(utc_now(), settings.schedule.collect_until or utc_now())
+
     with progress_bar() as bar:
         task = bar.add_task("collecting", total=None)
 
         def on_result(outcome: collection.CollectionResult) -> None:
             bar.advance(task)
-            if bar.disable:
+            if bar.disable and (is_logged or outcome.outcome != "ok"):
                 _report_result(outcome)
 
-        outcomes = collection.run(
-            settings, now=utc_now, only=sources or (), clusters=cluster or (), progress=on_result
-        )
+        outcomes = collection.run(settings, now=now, only=sources or (), clusters=cluster or (), progress=on_result)
     if not sources or not _TRIAL_SOURCES.isdisjoint(sources):
         update_trials(settings)
     if output in (Format.json, Format.yaml):
@@ -60,6 +77,8 @@ def collect(
         results = list(outcomes)
         if output is Format.table:
             columns.remove("message")
+            if len({result.cluster for result in results}) == 1:
+                columns.remove("cluster")
             results.sort(key=lambda result: result.outcome == "ok")
         rows = ({column: getattr(result, column) for column in columns} for result in results)
         typer.echo(render_rows(columns, rows, output), nl=False)

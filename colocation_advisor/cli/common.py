@@ -37,10 +37,10 @@ _PROGRESS_INTERVAL_S = 30.0
 
 def validate_cluster_option(value: Any) -> Any:
     """Check the value of ``--cluster`` (a name, a list of names or None) and return it."""
-    from jobs.config import client_factories
+    from jobs.config import cluster_names
 
     for name in [value] if isinstance(value, str) else value or ():
-        client_factories.validate_cluster_name(name)
+        cluster_names.validate_cluster_name(name)
     return value
 
 
@@ -128,11 +128,9 @@ def select_cluster(name: str | None, settings: "Settings", snapshot: "Snapshot")
 
 def require_cluster(name: str, settings: "Settings", snapshot: "Snapshot") -> str:
     """Return a cluster name, or raise `BadInput` if there are clusters and none has this name."""
-    from jobs.config import client_factories
+    from jobs.config import cluster_names
 
-    return client_factories.require_known_cluster(
-        name, client_factories.configured_clusters(settings), snapshot.clusters
-    )
+    return cluster_names.require_known_cluster(name, cluster_names.configured_clusters(settings), snapshot.clusters)
 
 
 def utc_now() -> datetime:

@@ -1,10 +1,16 @@
 """The options with which ``scan`` and ``doctor`` find Prometheus and select its series."""
 
+import inspect
+from collections.abc import Callable
 from enum import Enum
+from functools import wraps
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
+
+if TYPE_CHECKING:
+    from colocation_advisor.scanner.options import ScanOptions
 
 
 class Cloud(Enum):
@@ -15,49 +21,93 @@ class Cloud(Enum):
     azure = "azure"
 
 
-PrometheusUrl = Annotated[
-    str | None,
-    typer.Option("--prometheus", metavar="URL", help="address of Prometheus; default: find it in the cluster"),
-]
-Kubeconfig = Annotated[
-    Path | None, typer.Option("--kubeconfig", metavar="FILE", help="default: $KUBECONFIG, or ~/.kube/config")
-]
-KubeContext = Annotated[str | None, typer.Option("--context", metavar="NAME", help="kubeconfig context")]
-TokenFile = Annotated[Path | None, typer.Option("--token-file", metavar="FILE", help="bearer token for Prometheus")]
-Username = Annotated[str | None, typer.Option("--username", metavar="NAME", help="user for basic authentication")]
-PasswordFile = Annotated[
-    Path | None, typer.Option("--password-file", metavar="FILE", help="password for basic authentication")
-]
-Auth = Annotated[
-    Cloud | None, typer.Option("--auth", help="use a cloud provider's credentials; default: by the host name")
-]
-Headers = Annotated[
-    list[str] | None,
-    typer.Option("--header", metavar="HEADER", help="'Name: value', or @FILE with such lines; may be repeated"),
-]
-CertFile = Annotated[Path | None, typer.Option("--cert-file", metavar="FILE", help="client certificate")]
-KeyFile = Annotated[Path | None, typer.Option("--key-file", metavar="FILE", help="its private key")]
-Insecure = Annotated[bool, typer.Option("--insecure", help="do not verify the certificate of Prometheus")]
-CaFile = Annotated[
-    Path | None, typer.Option("--ca-file", metavar="FILE", help="CA certificates for verifying Prometheus")
-]
-Tenant = Annotated[
-    str | None, typer.Option("--tenant", metavar="ID", help="X-Scope-OrgID header for Mimir or Cortex")
-]
-IgnoredWarnings = Annotated[
-    list[str] | None,
-    typer.Option("--ignore-warning", metavar="TEXT", help="accept responses with this warning; may be repeated"),
-]
-Match = Annotated[
-    str, typer.Option("--match", metavar="MATCHERS", help='select one cluster\'s series, such as cluster="prod"')
-]
-LatencyMetrics = Annotated[
-    list[str] | None,
-    typer.Option("--latency-metric", metavar="NAME", help="your own histogram or summary; may be repeated"),
-]
-MonitoringNamespaces = Annotated[
-    list[str] | None,
-    typer.Option(
-        "--monitoring-namespace", metavar="NS", help="trust Prometheus and collectors there; may be repeated"
-    ),
-]
+def _connection(name: str, metavar: str | None, description: str) -> Any:
+    return typer.Option(name, metavar=metavar, help=description, rich_help_panel="Connection")
+
+
+def _login(name: str, metavar: str | None, description: str) -> Any:
+    return typer.Option(name, metavar=metavar, help=description, rich_help_panel="Credentials for Prometheus")
+
+
+def _series(name: str, metavar: str, description: str) -> Any:
+    return typer.Option(name, metavar=metavar, help=description, rich_help_panel="Series to read")
+
+
+def _read_connection(
+    prometheus: Annotated[
+        str | None, _connection("--prometheus", "URL", "address of Prometheus; default: find it in the cluster")
+    ] = None,
+    kubeconfig: Annotated[
+        Path | None, _connection("--kubeconfig", "FILE", "default: $KUBECONFIG, or ~/.kube/config")
+    ] = None,
+    context: Annotated[str | None, _connection("--context", "NAME", "kubeconfig context")] = None,
+    ca_file: Annotated[
+        Path | None, _connection("--ca-file", "FILE", "CA certificates for verifying Prometheus")
+    ] = None,
+    insecure: Annotated[bool, _connection("--insecure", None, "do not verify the certificate of Prometheus")] = False,
+    token_file: Annotated[Path | None, _login("--token-file", "FILE", "bearer token")] = None,
+    username: Annotated[str | None, _login("--username", "NAME", "user for basic authentication")] = None,
+    password_file: Annotated[
+        Path | None, _login("--password-file", "FILE", "password for basic authentication")
+    ] = None,
+    auth: Annotated[
+        Cloud | None, _login("--auth", None, "use a cloud provider's credentials; default: by the host name")
+    ] = None,
+    cert_file: Annotated[Path | None, _login("--cert-file", "FILE", "client certificate")] = None,
+    key_file: Annotated[Path | None, _login("--key-file", "FILE", "its private key")] = None,
+    header: Annotated[
+        list[str] | None, _login("--header", "HEADER", "'Name: value', or @FILE with such lines; may be repeated")
+    ] = None,
+    tenant: Annotated[str | None, _login("--tenant", "ID", "X-Scope-OrgID header for Mimir or Cortex")] = None,
+    match: Annotated[
+        str, _series("--match", "MATCHERS", 'select one cluster\'s series, such as cluster="prod"')
+    ] = "",
+    latency_metric: Annotated[
+        list[str] | None, _series("--latency-metric", "NAME", "your own histogram or summary; may be repeated")
+    ] = None,
+    monitoring_namespace: Annotated[
+        list[str] | None,
+        _series("--monitoring-namespace", "NS", "trust Prometheus and collectors there; may be repeated"),
+    ] = None,
+    ignore_warning: Annotated[
+        list[str] | None, _series("--ignore-warning", "TEXT", "accept responses with this warning; may be repeated")
+    ] = None,
+) -> "ScanOptions":
+    from colocation_advisor.scanner.options import ScanOptions
+
+    return ScanOptions(
+        url=prometheus,
+        kubeconfig=kubeconfig,
+        context=context,
+        ca_file=ca_file,
+        insecure=insecure,
+        token_file=token_file,
+        username=username,
+        password_file=password_file,
+        auth=None if auth is None else auth.value,
+        cert_file=cert_file,
+        key_file=key_file,
+        headers=tuple(header or ()),
+        tenant=tenant,
+        match=match,
+        latency_metrics=tuple(latency_metric or ()),
+        monitoring_namespaces=tuple(monitoring_namespace or ()),
+        ignore_warnings=tuple(ignore_warning or ()),
+    )
+
+
+def with_connection_options(command: Callable[..., None]) -> Callable[..., None]:
+    """Add the connection options to a command, which receives them together as its parameter `connection`."""
+    shared = inspect.signature(_read_connection).parameters
+    own = [parameter for name, parameter in inspect.signature(command).parameters.items() if name != "connection"]
+    parameters = [*own, *shared.values()]
+
+    @wraps(command)
+    def run(**values: Any) -> None:
+        connection = _read_connection(**{name: values.pop(name) for name in shared})
+        command(connection=connection, **values)
+
+    # Typer finds the options in the signature and the annotations.
+    run.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]
+    run.__annotations__ = {parameter.name: parameter.annotation for parameter in parameters}
+    return run

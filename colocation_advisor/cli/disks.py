@@ -47,6 +47,9 @@ def plan(
         bool, typer.Option("--symmetric", help="avoid drives whose pods have required anti-affinity to this pod")
     ] = False,
     cluster: Cluster = None,
+    namespace: Annotated[
+        str | None, typer.Option("--namespace", "-n", help="namespace of the pod; default: the one in the manifest")
+    ] = None,
     output: Output = Format.table,
 ) -> None:
     """Show the nodes and drives that a pod's volumes would use.
@@ -58,7 +61,9 @@ def plan(
     from jobs.disks.plan_output import plan_rows, workloads_document
     from rules.disks.replicas import plan_replicas
 
-    pods = inputs.read_pods(file, read_stdin() if str(file) == "-" else None, note=warn, all_replicas=True)
+    pods = inputs.read_pods(
+        file, read_stdin() if str(file) == "-" else None, namespace=namespace, note=warn, all_replicas=True
+    )
     if state is not None:
         objects = inputs.read_state_directory(state)
         inventories = [inputs.inventory_from_objects([*pod.extra_objects, *objects]) for pod in pods]

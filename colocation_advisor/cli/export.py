@@ -90,8 +90,8 @@ def duckdb(
 ) -> None:
     """Copy the views for analysts to a DuckDB file.
 
-    The file has the tables findings, pairs, profiles, windows, activations and decisions. Unlike the store, it can
-    stay open for any length of time.
+    The file has one table for each view that colocate sql knows. Unlike the store, it can stay open for any length of
+    time.
     """
     from featurestore.store.database import Store
     from jobs.history.sql_access import export_duckdb
@@ -110,8 +110,8 @@ def sql(
 ) -> None:
     """Query the results and the history with SQL.
 
-    The views are findings, pairs, profiles, windows, activations and decisions. The query runs on a copy of them, so
-    it can neither change the store nor delay a scheduled job.
+    The views are findings, incidents, hourly_loss, pairs, profiles, nodes, regions, windows, activations and
+    decisions. The query runs on a copy of them, so it can neither change the store nor delay a scheduled job.
     """
     from featurestore.store.database import Store
     from jobs.history.sql_access import run_query

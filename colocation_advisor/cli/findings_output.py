@@ -10,7 +10,7 @@ from colocation_advisor.cli.common import EXIT_OK, EXIT_PARTIAL, report, warn
 from colocation_advisor.cli.output import Format, render_document, render_rows
 
 if TYPE_CHECKING:
-    from colocation_advisor.scanner.analysis import ScanResult
+    from colocation_advisor.scanner.result import ScanResult
     from featurestore.records.findings import Findings
 
 
@@ -24,14 +24,31 @@ class FindingsFormat(StrEnum):
     markdown = "markdown"
 
 
-Html = Annotated[Path | None, typer.Option("--html", metavar="FILE", help="write a self-contained report with plots")]
-Patches = Annotated[Path | None, typer.Option("--patches", metavar="DIR", help="write the plan as Kustomize patches")]
+_HEADING = "Output"
+
+Html = Annotated[
+    Path | None,
+    typer.Option("--html", metavar="FILE", help="write a self-contained report with plots", rich_help_panel=_HEADING),
+]
+Patches = Annotated[
+    Path | None,
+    typer.Option("--patches", metavar="DIR", help="write the plan as Kustomize patches", rich_help_panel=_HEADING),
+]
 Rows = Annotated[
     int | None,
-    typer.Option("--limit", min=1, help="rows in a table; default: up to 10, and all pairs with --verbose"),
+    typer.Option(
+        "--limit",
+        min=1,
+        help="rows in a table; default: up to 10, and all pairs with --verbose",
+        rich_help_panel=_HEADING,
+    ),
 ]
-Verbose = Annotated[bool, typer.Option("--verbose", "-v", help="print the whole plan and the evidence")]
-FindingsOutput = Annotated[FindingsFormat, typer.Option("--output", "-o", help="output format")]
+Verbose = Annotated[
+    bool, typer.Option("--verbose", "-v", help="print the whole plan and the evidence", rich_help_panel=_HEADING)
+]
+FindingsOutput = Annotated[
+    FindingsFormat, typer.Option("--output", "-o", help="output format", rich_help_panel=_HEADING)
+]
 
 
 def write_result(

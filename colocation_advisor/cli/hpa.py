@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
-from typer.core import TyperCommand
 
 from colocation_advisor.cli.common import (
     EXIT_NEGATIVE,
@@ -20,6 +19,7 @@ from colocation_advisor.cli.common import (
     validate_cluster_option,
     warn,
 )
+from colocation_advisor.cli.help_layout import Command
 from colocation_advisor.cli.output import Format, render_document
 from jobs.runtime.json_conversion import escape_unprintable
 from pipeline.errors import BadInput
@@ -30,7 +30,11 @@ if TYPE_CHECKING:
     from rules.hpa.model import Intents
     from rules.hpa.requirement_merging import ConsumerRequirement, Workload
 
-hpa = typer.Typer(no_args_is_help=True, help="Place applications by their hardware intents.")
+hpa = typer.Typer(
+    no_args_is_help=True,
+    help="Place applications by their hardware intents.\n\nAn intent lists the hardware that an application needs."
+    " HPA stands for Hardware Platform Awareness. It is not the Horizontal Pod Autoscaler.",
+)
 
 Files = Annotated[
     list[Path] | None,
@@ -47,7 +51,7 @@ GroupName = Annotated[
 ]
 
 
-class MultiFileCommand(TyperCommand):
+class MultiFileCommand(Command):
     """A command whose ``-f`` and ``-m`` options accept several files, as in ``-f *.yaml``."""
 
     _FILE_OPTIONS: Final = ("-f", "--file", "-m", "--manifests")

@@ -8,8 +8,8 @@ from urllib.parse import urlsplit
 
 import typer
 
-from colocation_advisor.cli import connection_options as connection
 from colocation_advisor.cli.common import (
+    EXIT_BAD_INPUT,
     EXIT_OK,
     EXIT_PARTIAL,
     Clusters,
@@ -22,12 +22,14 @@ from colocation_advisor.cli.common import (
     validate_cluster_option,
     warn,
 )
+from colocation_advisor.cli.connection_options import with_connection_options
 from colocation_advisor.cli.output import Format, render_document, render_rows
 from colocation_advisor.cli.trial import update_trials
 from jobs.runtime.json_conversion import escape_unprintable
 from pipeline.errors import BadInput
 
 if TYPE_CHECKING:
+    from colocation_advisor.scanner.options import ScanOptions
     from featurestore.store.database import Store
     from featurestore.training.report import TrainingReport
     from jobs.config import Settings
@@ -92,7 +94,7 @@ def learn(
     are fitted on Spark from the output of `colocate export parquet`, and the results are saved locally.
     """
     from featurestore.store.database import Store
-    from jobs.config import client_factories
+    from jobs.config import cluster_names
     from jobs.history import learn as learn_job
     from jobs.runtime.heap import limit_heap_growth
 
@@ -112,7 +114,7 @@ def learn(
     store = Store(settings.store.path, settings.store.deadline)
     available = learn_job.list_clusters(settings, store) if settings.clusters or settings.store.path.exists() else []
     for name in cluster or ():
-        client_factories.require_known_cluster(name, available, ())
+        cluster_names.require_known_cluster(name, available, ())
     if not available:
         raise BadInput("nothing to learn from; configure a cluster in colocate.toml or run colocate import")
     if list_models:
@@ -216,7 +218,7 @@ def import_(
     files: Annotated[
         list[Path],
         typer.Argument(
-            metavar="FILE...", help="CSV or Parquet; also JSON for activations; JSON or YAML for nodes; text for logs"
+            metavar="FILE", help="CSV or Parquet; also JSON for activations; JSON or YAML for nodes; text for logs"
         ),
     ],
     cluster: Annotated[
@@ -274,27 +276,8 @@ def purge(
     typer.echo(render_rows(("table", "rows", "cluster"), rows, output), nl=False)
 
 
-def doctor(
-    command: typer.Context,
-    output: Output = Format.table,
-    prometheus: connection.PrometheusUrl = None,
-    kubeconfig: connection.Kubeconfig = None,
-    context: connection.KubeContext = None,
-    token_file: connection.TokenFile = None,
-    username: connection.Username = None,
-    password_file: connection.PasswordFile = None,
-    auth: connection.Auth = None,
-    header: connection.Headers = None,
-    cert_file: connection.CertFile = None,
-    key_file: connection.KeyFile = None,
-    insecure: connection.Insecure = False,
-    ca_file: connection.CaFile = None,
-    tenant: connection.Tenant = None,
-    ignore_warning: connection.IgnoredWarnings = None,
-    match: connection.Match = "",
-    latency_metric: connection.LatencyMetrics = None,
-    monitoring_namespace: connection.MonitoringNamespaces = None,
-) -> None:
+@with_connection_options
+def doctor(command: typer.Context, connection: "ScanOptions", output: Output = Format.table) -> None:
     """Check the data sources and suggest fixes.
 
     The command checks connections, permissions, metrics and labels. It says what cannot be seen, and prints the
@@ -302,38 +285,21 @@ def doctor(
     learned. If no cluster is configured, or with any option of the connection, it ignores the settings and checks
     the Prometheus that colocate scan would read.
 
-    Exits with code 3 if a check fails or nothing can be learned.
+    Exits with code 3 if a check fails or nothing can be learned, and with code 2 if Prometheus holds several clusters
+    and you have to select one.
     """
     from colocation_advisor.doctor import check_runner
     from colocation_advisor.doctor.text_output import render_findings
     from colocation_advisor.scanner.options import ScanOptions
     from jobs.runtime import logs
+    from pipeline.collectors.windows.cluster_selection import SeveralClusters
 
-    options = ScanOptions(
-        url=prometheus,
-        kubeconfig=kubeconfig,
-        context=context,
-        token_file=token_file,
-        username=username,
-        password_file=password_file,
-        auth=None if auth is None else auth.value,
-        headers=tuple(header or ()),
-        cert_file=cert_file,
-        key_file=key_file,
-        insecure=insecure,
-        ca_file=ca_file,
-        tenant=tenant,
-        ignore_warnings=tuple(ignore_warning or ()),
-        match=match,
-        latency_metrics=tuple(latency_metric or ()),
-        monitoring_namespaces=tuple(monitoring_namespace or ()),
-    )
-    if options == ScanOptions():
+    if connection == ScanOptions():
         findings = check_runner.run_checks_or_search(read_settings(command), utc_now())
     else:
         if not command.find_root().params.get("verbose"):
             logs.configure(logs.LEVELS["error"])
-        findings = check_runner.check_scan(options, utc_now())
+        findings = check_runner.check_scan(connection, utc_now())
     if output in (Format.json, Format.yaml):
         typer.echo(render_document(findings, output), nl=False)
     elif output is Format.csv:
@@ -342,6 +308,8 @@ def doctor(
         typer.echo(render_rows(columns, rows, output), nl=False)
     else:
         typer.echo(render_findings(findings))
+    if any(finding.reason == SeveralClusters.REASON for finding in findings):
+        raise typer.Exit(EXIT_BAD_INPUT)
     raise typer.Exit(EXIT_PARTIAL if any(finding.verdict == "failed" for finding in findings) else EXIT_OK)
 
 

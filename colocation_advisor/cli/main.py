@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Annotated, Any, get_type_hints
 
 import typer
-from typer.core import TyperGroup
+from typer.core import TyperCommand, TyperGroup
 
 from colocation_advisor.cli import (
     backup,
@@ -26,6 +26,7 @@ from colocation_advisor.cli import (
 )
 from colocation_advisor.cli.common import EXIT_BAD_INPUT, EXIT_OK, EXIT_PARTIAL, warn
 from colocation_advisor.cli.help_examples import add_examples, walk_commands
+from colocation_advisor.cli.help_layout import Command
 from pipeline.cpu_limit import limit_thread_pools
 from pipeline.errors import BadInput, ColocationError, TemporaryError
 
@@ -85,6 +86,18 @@ for _module in (
     _module.register(app)
 
 
+def _set_help_layout(group: typer.Typer) -> None:
+    for command in group.registered_commands:
+        if command.cls is TyperCommand:
+            command.cls = Command
+    for subgroup in group.registered_groups:
+        assert subgroup.typer_instance is not None
+        _set_help_layout(subgroup.typer_instance)
+
+
+_set_help_layout(app)
+
+
 def _print_version(requested: bool) -> None:
     if requested:
         from importlib.metadata import version
@@ -98,7 +111,12 @@ def root(
     context: typer.Context,
     config: Annotated[
         Path | None,
-        typer.Option("--config", "-c", help="settings file; default: $COLOCATE_CONFIG, or colocate.toml if present"),
+        typer.Option(
+            "--config",
+            "-c",
+            metavar="FILE",
+            help="settings file, before or after the command; default: $COLOCATE_CONFIG, or colocate.toml if present",
+        ),
     ] = None,
     verbose: Annotated[bool, typer.Option("--verbose", "-v", help="write log messages to standard error")] = False,
     _: Annotated[
@@ -144,7 +162,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     try:
         _reopen_closed_streams()
         command = add_examples(typer.main.get_command(app))
-        args = list(sys.argv[1:] if arguments is None else arguments)
+        args = _move_config_to_front(sys.argv[1:] if arguments is None else arguments)
         code = (
             EXIT_OK if _print_help(command, args) else command(args=args, prog_name=_PROGRAM, standalone_mode=False)
         )
@@ -174,6 +192,25 @@ def main(arguments: Sequence[str] | None = None) -> int:
         warn(str(error))
         return EXIT_BAD_INPUT
     return code if isinstance(code, int) else EXIT_OK
+
+
+def _move_config_to_front(arguments: Sequence[str]) -> list[str]:
+    """Turn ``collect -c FILE`` into ``-c FILE collect``, because Typer accepts global options only there."""
+    config: list[str] = []
+    others: list[str] = []
+    remaining = iter(arguments)
+    for argument in remaining:
+        if argument == "--":
+            others += [argument, *remaining]
+        elif argument.startswith("--config="):
+            config.append(argument)
+        elif argument in ("-c", "--config"):
+            if (file := next(remaining, None)) is None:
+                raise BadInput(f"{argument}: requires the name of a settings file")
+            config += [argument, file]
+        else:
+            others.append(argument)
+    return [*config, *others]
 
 
 def _print_help(command: Any, args: Sequence[str]) -> bool:

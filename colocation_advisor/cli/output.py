@@ -1,10 +1,11 @@
 """Render command results as a table for people, or as JSON, YAML or CSV for programs.
 
-Tables fit the terminal. They are not wrapped when standard output is a file or a pipe.
+Tables fit the terminal, and never split a name. In a file or a pipe, only ``COLUMNS`` limits their width.
 """
 
 import csv
 import io
+import os
 import re
 import shutil
 import sys
@@ -12,20 +13,19 @@ import textwrap
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from datetime import UTC, datetime
 from enum import StrEnum
-from typing import TYPE_CHECKING, Final
+from itertools import zip_longest
+from typing import Final
 
 import msgspec
 
 from jobs.runtime.json_conversion import escape_unprintable, to_jsonable
 from pipeline.formats import format_minute, format_slowdown
 
-if TYPE_CHECKING:
-    from rich.table import Table
-
 #: Table headers for the fields whose published names are not self-explanatory.
 _HEADERS: Final = {
     "asked": "request",
     "declared_otherwise": "declaration mismatch",
+    "interference_class": "class",
     "training_rows": "training rows",
     "refused": "rejected",
     "said": "detail",
@@ -35,10 +35,9 @@ _HEADERS: Final = {
 _SLOWDOWN_FIELDS: Final = ("slowdown", "low", "high", "slowdown_p95")
 #: A table shows smaller non-zero numbers as "<0.0001".
 _SMALLEST_NUMBER = 0.0001
-#: Wrapped text is unreadable in narrower columns.
-_MIN_COLUMN_WIDTH = 10
-#: Width of the border and padding of one column.
-_COLUMN_OVERHEAD = 3
+#: Shorter cells, such as times and percentages, are never wrapped.
+_MIN_WRAPPED_WIDTH = 20
+_COLUMN_GAP = "  "
 _UNLIMITED_WIDTH = 1_000_000
 
 #: Control characters that a terminal may interpret. JSON already escapes those below 0x20.
@@ -84,66 +83,103 @@ def render_rows(
 
 
 def render_table(
-    columns: Sequence[str], records: Sequence[Mapping[str, object]], title: str = "", width: int | None = None
+    columns: Sequence[str],
+    records: Sequence[Mapping[str, object]],
+    title: str = "",
+    width: int | None = None,
+    optional: Sequence[str] = (),
 ) -> str:
     """Render records as a table that fits `width`, by default the width of the terminal.
 
-    Empty columns are omitted. If the table is too wide, columns with one value in every row are printed below it.
-    If it is still too wide, each row is printed as a block of lines.
-    """
-    from rich.console import Console
+    Empty columns are omitted. A table that is too wide is narrowed in these steps, until it fits:
 
+    1. Columns with one value in every row move below the table.
+    2. Long cells wrap at their spaces.
+    3. The `optional` columns are left out in their order, and a last line names them.
+    4. Each row becomes a block of lines, with all columns.
+    """
     if not records:
         return f"{title}: none\n" if title else "none\n"
-    width = width or (shutil.get_terminal_size().columns if sys.stdout.isatty() else _UNLIMITED_WIDTH)
+    width = width or _find_terminal_width()
+    headers = {column: _choose_header(column, columns) for column in columns}
     cells: dict[str, list[str]] = {}
     numeric = set()
-    for column in columns:
-        header = _HEADERS[column] if column in _HEADERS and _HEADERS[column] not in columns else column
+    for column, header in headers.items():
         texts = [_format_cell(column, record.get(column)) for record in records]
         if any(text not in ("", "-") for text in texts):
             cells[header] = texts
         if any(isinstance(record.get(column), int | float) for record in records):
             numeric.add(header)
-    full_table = _build_table(title, cells, numeric)
-    if Console(width=_UNLIMITED_WIDTH).measure(full_table).maximum <= width:
-        return _table_to_text(full_table, width)
+    heading = f"{title}\n" if title else ""
+    widths = {header: max(map(len, [header, *texts])) for header, texts in cells.items()}
+    if _add_widths(widths) <= width:
+        return heading + _format_grid(cells, widths, numeric)
+
     constant = [header for header, texts in cells.items() if len(set(texts)) == 1] if len(records) > 1 else []
-    varying = {header: texts for header, texts in cells.items() if header not in constant}
-    full_widths = {header: max(map(len, texts)) for header, texts in varying.items()}
-    narrow_widths = {header: min(length, _MIN_COLUMN_WIDTH) for header, length in full_widths.items()}
-    for min_widths in (full_widths, narrow_widths):
-        if sum(min_widths.values()) + _COLUMN_OVERHEAD * len(min_widths) < width:
-            footer = "".join(_wrap(f"{header}: ", cells[header][0], width) for header in constant)
-            return _table_to_text(_build_table(title, varying, numeric, min_widths), width) + footer
-    return "\n".join([*([title] if title else []), *_row_blocks(cells, width)])
+    footer = "".join(_wrap(f"{header}: ", cells[header][0], width) for header in constant)
+    shown = {header: texts for header, texts in cells.items() if header not in constant}
+    expendable = [headers[column] for column in optional if headers.get(column) in shown]
+    for count in range(len(expendable) + 1):
+        left_out = expendable[:count]
+        remaining = {header: texts for header, texts in shown.items() if header not in left_out}
+        if fitted := _fit_widths(remaining, width):
+            if left_out:
+                footer += _wrap("Not shown: ", f"{', '.join(left_out)}. Widen the terminal, or use --wide.", width)
+            return heading + _format_grid(remaining, fitted, numeric) + footer
+    return heading + "\n".join(_row_blocks(cells, width))
 
 
-def _build_table(
-    title: str, cells: Mapping[str, Sequence[str]], numeric: Set[str], min_widths: Mapping[str, int] | None = None
-) -> "Table":
-    from rich.table import Table
-    from rich.text import Text
-
-    table = Table(title=Text(title) if title else None, title_justify="left")
-    for header in cells:
-        table.add_column(
-            header,
-            justify="right" if header in numeric else "left",
-            overflow="fold",
-            min_width=min_widths[header] if min_widths else None,
-        )
-    for row in zip(*cells.values(), strict=True):
-        table.add_row(*map(Text, row))
-    return table
+def _find_terminal_width() -> int:
+    if sys.stdout.isatty() or "COLUMNS" in os.environ:
+        return shutil.get_terminal_size().columns
+    return _UNLIMITED_WIDTH
 
 
-def _table_to_text(table: "Table", width: int) -> str:
-    from rich.console import Console
+def _choose_header(column: str, columns: Sequence[str]) -> str:
+    header = _HEADERS.get(column, column)
+    return column if header in columns else header
 
-    text = io.StringIO()
-    Console(file=text, width=width, force_terminal=sys.stdout.isatty()).print(table)
-    return text.getvalue()
+
+def _add_widths(widths: Mapping[str, int]) -> int:
+    return sum(widths.values()) + len(_COLUMN_GAP) * (len(widths) - 1)
+
+
+def _fit_widths(cells: Mapping[str, Sequence[str]], width: int) -> dict[str, int] | None:
+    """Return column widths that add up to at most `width`, or None if a word would have to be split."""
+    full = {header: max(map(len, [header, *texts])) for header, texts in cells.items()}
+    widths = {}
+    for header, texts in cells.items():
+        longest_word = max(len(word) for text in texts for word in text.split(" "))
+        widths[header] = max(len(header), longest_word, min(full[header], _MIN_WRAPPED_WIDTH))
+    spare = width - _add_widths(widths)
+    if spare < 0:
+        return None
+    wrapped = sorted((header for header in cells if widths[header] < full[header]), key=full.__getitem__)
+    for position, header in enumerate(wrapped):
+        extra = min(full[header] - widths[header], spare // (len(wrapped) - position))
+        widths[header] += extra
+        spare -= extra
+    return widths
+
+
+def _format_grid(cells: Mapping[str, Sequence[str]], widths: Mapping[str, int], numeric: Set[str]) -> str:
+    rule = ["-" * widths[header] for header in cells]
+    lines = []
+    for row in (list(cells), rule, *zip(*cells.values(), strict=True)):
+        wrapped = [_wrap_cell(text, widths[header]) for header, text in zip(cells, row, strict=True)]
+        for parts in zip_longest(*wrapped, fillvalue=""):
+            padded = (
+                part.rjust(widths[header]) if header in numeric else part.ljust(widths[header])
+                for header, part in zip(cells, parts, strict=True)
+            )
+            lines.append(_COLUMN_GAP.join(padded).rstrip())
+    return "".join(f"{line}\n" for line in lines)
+
+
+def _wrap_cell(text: str, width: int) -> list[str]:
+    if len(text) <= width:
+        return [text]
+    return textwrap.wrap(text, width, break_long_words=False, break_on_hyphens=False)
 
 
 def _row_blocks(cells: Mapping[str, Sequence[str]], width: int) -> Iterator[str]:
@@ -159,7 +195,9 @@ def _row_blocks(cells: Mapping[str, Sequence[str]], width: int) -> Iterator[str]
 
 def _wrap(label: str, text: str, width: int) -> str:
     indent = " " * min(len(label), width // 2)
-    lines = textwrap.wrap(text, width, initial_indent=label, subsequent_indent=indent, break_on_hyphens=False)
+    lines = textwrap.wrap(
+        text, width, initial_indent=label, subsequent_indent=indent, break_long_words=False, break_on_hyphens=False
+    )
     return "".join(f"{line}\n" for line in lines or [label])
 
 

@@ -1,11 +1,11 @@
 """The commands ``scan`` and ``helm-values``."""
 
+from dataclasses import replace
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from colocation_advisor.cli import connection_options as connection
 from colocation_advisor.cli.common import (
     EXIT_NEGATIVE,
     EXIT_PARTIAL,
@@ -15,6 +15,7 @@ from colocation_advisor.cli.common import (
     track_progress,
     warn,
 )
+from colocation_advisor.cli.connection_options import with_connection_options
 from colocation_advisor.cli.findings_output import (
     FindingsFormat,
     FindingsOutput,
@@ -25,6 +26,13 @@ from colocation_advisor.cli.findings_output import (
     write_result,
 )
 
+if TYPE_CHECKING:
+    from colocation_advisor.scanner.options import ScanOptions
+
+#: Headings in ``--help``.
+_SCOPE = "What to scan"
+_FIXES = "Fixes"
+
 
 def register(app: typer.Typer) -> None:
     """Add the commands of this module to the application."""
@@ -32,62 +40,82 @@ def register(app: typer.Typer) -> None:
     app.command("helm-values")(find_helm_values)
 
 
+@with_connection_options
 def scan(
     command: typer.Context,
-    prometheus: connection.PrometheusUrl = None,
-    days: Annotated[float, typer.Option("--days", help="length of the period; fractions are allowed")] = 7.0,
+    connection: "ScanOptions",
+    days: Annotated[
+        float, typer.Option("--days", help="length of the period; fractions are allowed", rich_help_panel=_SCOPE)
+    ] = 7.0,
     since: Annotated[
-        str | None, typer.Option("--since", metavar="TIME", help="start of the period: RFC 3339, or an age like 1h")
+        str | None,
+        typer.Option(
+            "--since", metavar="TIME", help="start of the period: RFC 3339, or an age like 1h", rich_help_panel=_SCOPE
+        ),
     ] = None,
     until: Annotated[
-        str | None, typer.Option("--until", metavar="TIME", help="end of the period (RFC 3339); default: now")
+        str | None,
+        typer.Option(
+            "--until", metavar="TIME", help="end of the period (RFC 3339); default: now", rich_help_panel=_SCOPE
+        ),
     ] = None,
     workload: Annotated[
-        str | None, typer.Option("--workload", metavar="NS/NAME", help="explain why this service was slow")
+        str | None,
+        typer.Option(
+            "--workload", metavar="NS/NAME", help="explain why this service was slow", rich_help_panel=_SCOPE
+        ),
     ] = None,
     namespace: Annotated[
         list[str] | None,
         typer.Option(
-            "--namespace", "-n", metavar="NS", help="report only victims in this namespace; may be repeated"
+            "--namespace",
+            "-n",
+            metavar="NS",
+            help="report only victims in this namespace; may be repeated",
+            rich_help_panel=_SCOPE,
         ),
     ] = None,
+    output: FindingsOutput = FindingsFormat.table,
+    verbose: Verbose = False,
+    limit: Rows = None,
     html: Html = None,
     patches: Patches = None,
     chart: Annotated[
         list[str] | None,
-        typer.Option("--chart", metavar="RELEASE=PATH", help="prove Helm values with this chart; may be repeated"),
+        typer.Option(
+            "--chart",
+            metavar="RELEASE=PATH",
+            help="prove Helm values with this chart; may be repeated",
+            rich_help_panel=_FIXES,
+        ),
     ] = None,
     values: Annotated[
         list[str] | None,
-        typer.Option("--values", "-f", metavar="FILE", help="its values, as FILE or RELEASE=FILE; may be repeated"),
+        typer.Option(
+            "--values",
+            "-f",
+            metavar="FILE",
+            help="its values, as FILE or RELEASE=FILE; may be repeated",
+            rich_help_panel=_FIXES,
+        ),
     ] = None,
     baseline: Annotated[
-        Path | None, typer.Option("--baseline", metavar="FILE", help="check the findings of an earlier -o json")
+        Path | None,
+        typer.Option(
+            "--baseline", metavar="FILE", help="check the findings of an earlier -o json", rich_help_panel=_FIXES
+        ),
     ] = None,
     fail_on_new: Annotated[
-        bool, typer.Option("--fail-on-new", help="exit with 1 if a noisy neighbour is new and not accepted")
+        bool,
+        typer.Option(
+            "--fail-on-new", help="exit with 1 if a noisy neighbour is new and not accepted", rich_help_panel=_FIXES
+        ),
     ] = False,
-    limit: Rows = None,
-    verbose: Verbose = False,
-    output: FindingsOutput = FindingsFormat.table,
-    kubeconfig: connection.Kubeconfig = None,
-    context: connection.KubeContext = None,
-    token_file: connection.TokenFile = None,
-    username: connection.Username = None,
-    password_file: connection.PasswordFile = None,
-    auth: connection.Auth = None,
-    header: connection.Headers = None,
-    cert_file: connection.CertFile = None,
-    key_file: connection.KeyFile = None,
-    insecure: connection.Insecure = False,
-    ca_file: connection.CaFile = None,
-    tenant: connection.Tenant = None,
-    ignore_warning: connection.IgnoredWarnings = None,
-    match: connection.Match = "",
-    latency_metric: connection.LatencyMetrics = None,
-    monitoring_namespace: connection.MonitoringNamespaces = None,
     cache_dir: Annotated[
-        Path | None, typer.Option("--cache-dir", metavar="DIR", help="default: ~/.cache/colocate/scan")
+        Path | None,
+        typer.Option(
+            "--cache-dir", metavar="DIR", help="default: ~/.cache/colocate/scan", rich_help_panel="Connection"
+        ),
     ] = None,
 ) -> None:
     """Find noisy neighbours in Prometheus's history.
@@ -104,35 +132,18 @@ def scan(
     from colocation_advisor.report.incidents import preview_incidents
     from colocation_advisor.scanner import output_files
     from colocation_advisor.scanner.analysis import run_scan
-    from colocation_advisor.scanner.options import ScanOptions
     from featurestore.findings import acceptance
     from jobs.runtime import logs
 
     if not command.find_root().params.get("verbose"):
         logs.configure(logs.LEVELS["error"])  # Retries and slow transactions in the private cache need no action.
-    options = ScanOptions(
-        url=prometheus,
-        kubeconfig=kubeconfig,
-        context=context,
-        token_file=token_file,
-        username=username,
-        password_file=password_file,
-        auth=None if auth is None else auth.value,
-        headers=tuple(header or ()),
-        cert_file=cert_file,
-        key_file=key_file,
-        insecure=insecure,
-        ca_file=ca_file,
-        tenant=tenant,
-        ignore_warnings=tuple(ignore_warning or ()),
+    options = replace(
+        connection,
         days=days,
         workload=workload,
         since=parse_time("--since", since),
         until=parse_time("--until", until),
         namespaces=tuple(namespace or ()),
-        match=match,
-        latency_metrics=tuple(latency_metric or ()),
-        monitoring_namespaces=tuple(monitoring_namespace or ()),
         baseline=baseline,
         charts=tuple(chart or ()),
         values=tuple(values or ()),

@@ -1,11 +1,14 @@
 """The ``serve``, ``demo`` and ``bootstrap`` commands."""
 
+import os
+from functools import partial
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
 from colocation_advisor.cli.common import read_settings
+from pipeline.errors import BadInput
 
 
 def register(app: typer.Typer) -> None:
@@ -20,6 +23,10 @@ def serve(
     schedule: Annotated[
         bool, typer.Option("--schedule/--no-schedule", help="collect and learn on a schedule")
     ] = True,
+    port: Annotated[
+        int | None,
+        typer.Option("--port", min=0, max=65535, help="port to listen on; default: the setting serve.port"),
+    ] = None,
 ) -> None:
     """Run the admission webhook, the API and the web UI.
 
@@ -28,6 +35,8 @@ def serve(
     from colocation_advisor.server.supervisor import serve as run
     from jobs.runtime.signals import run_and_exit_cleanly
 
+    if port is not None:
+        os.environ["COLOCATE_SERVE__PORT"] = str(port)  # The worker process reads the settings itself.
     settings = read_settings(context)
     config_path = context.find_root().obj
     raise typer.Exit(
@@ -41,7 +50,10 @@ def demo(
     directory: Annotated[
         Path | None, typer.Option("--directory", help="keep the demo's files here; default: a temporary directory")
     ] = None,
-    serve: Annotated[bool, typer.Option("--serve", help="start the web UI and the API afterwards")] = False,
+    serve: Annotated[bool, typer.Option("--serve", help="also run the web UI and the API")] = False,
+    sources: Annotated[
+        bool, typer.Option("--sources", help="only replay a recorded cluster, for colocate collect in --directory")
+    ] = False,
     port: Annotated[
         int | None, typer.Option("--port", min=0, max=65535, help="port for --serve; 0 selects a free port")
     ] = None,
@@ -58,17 +70,23 @@ def demo(
     ] = False,
 ) -> None:
     """Show every output on recordings and some examples."""
-    from colocation_advisor.demo.run import run_demo
+    from colocation_advisor.demo import run
     from jobs.runtime.signals import run_and_exit_cleanly
 
-    def run() -> int:
-        return run_demo(directory=directory, serve=serve, port=port, swap=swap, html=html, verbose=verbose)
-
-    raise typer.Exit(run_and_exit_cleanly(run) if serve else run())
+    if sources:
+        if serve:
+            raise BadInput("--sources: cannot be combined with --serve")
+        if directory is None:
+            raise BadInput("--sources: requires --directory, in which colocate collect finds the settings")
+        raise typer.Exit(run_and_exit_cleanly(partial(run.serve_sources, directory, swap)))
+    if serve:
+        work = partial(run.serve_demo, directory=directory, port=port, swap=swap, html=html, verbose=verbose)
+        raise typer.Exit(run_and_exit_cleanly(work))
+    raise typer.Exit(run.run_demo(directory=directory, swap=swap, html=html, verbose=verbose))
 
 
 def bootstrap(
-    namespace: Annotated[str, typer.Option("--namespace", help="namespace of the installation")],
+    namespace: Annotated[str, typer.Option("--namespace", "-n", help="namespace of the installation")],
     host: Annotated[list[str], typer.Option("--host", help="DNS name of the service; may be repeated")],
     webhook: Annotated[
         str,

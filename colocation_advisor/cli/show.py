@@ -1,9 +1,9 @@
 """The commands that show stored results, such as ``interference``, ``workloads`` and ``decisions``."""
 
-import shutil
-import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from datetime import timedelta
+from difflib import get_close_matches
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -26,38 +26,63 @@ from colocation_advisor.cli.findings_output import (
     Verbose,
     write_result,
 )
-from colocation_advisor.cli.output import Format, render_document, render_rows
+from colocation_advisor.cli.output import Format, render_document, render_rows, render_table
 from featurestore.records.interference_classes import describe_profile
 from featurestore.records.verdicts import PairStatus, Signal, Verdict
 from jobs.runtime.filter_validation import Dominant
 from jobs.runtime.text_wrapping import wrap_text
 from pipeline.errors import BadInput
 from pipeline.formats import format_minute
+from pipeline.workload_names import WorkloadName
 
 if TYPE_CHECKING:
     import pyarrow as pa
 
+    from featurestore.findings.namespaces import Namespace
+    from featurestore.records.findings import Findings
     from featurestore.snapshot import Snapshot
 
-#: Columns that the table of pairs shows only with ``--wide``.
-_WIDE_COLUMNS = ["reason", "effective_overlaps", "activations", "period_start", "period_end"]
+#: The columns of each table without ``--wide``.
+_PAIR_COLUMNS = (
+    "victim",
+    "aggressor",
+    "node_type",
+    "slowdown",
+    "low",
+    "high",
+    "verdict",
+    "status",
+    "signal",
+    "cluster",
+)
+_WORKLOAD_COLUMNS = ("workload", "interference_class", "dominant", "cpu", "memory", "network", "disk", "cluster")
+_FUNCTION_COLUMNS = (
+    *("function", "interference_class", "dominant", "cpu", "memory", "network", "disk", "p50_ms"),
+    *("declared_otherwise", "cluster"),
+)
+_NODE_COLUMNS = ("node", "status", "cores", "cores used", "memory", "memory used", "gpus", "cluster")
+_DECISION_COLUMNS = ("at", "namespace", "pod", "mode", "outcome", "node", "cluster")
+#: These are left out, in this order, if long names leave no room for them.
+_OPTIONAL_COLUMNS = ("p50_ms", "disk", "network", "memory", "cpu", "low", "high", "mode")
 _PAIRS_LEGEND = (
     "slowdown: extra latency of the victim while the aggressor is busy on its node.\nlow, high: its 90 % interval."
 )
-#: Legend lines for an optional column and for values of signal and status. They are printed if these occur.
+_P95_LEGEND = "slowdown_p95: the slowdown of the victim's 95th percentile of latency."
+#: Legend lines for values of signal and status. They are printed if these occur.
 _VALUE_LEGENDS = {
-    "slowdown_p95": "slowdown_p95: the slowdown of the victim's 95th percentile of latency.",
     "cpu_pressure": "cpu_pressure: the slowdown is that of the time spent running or waiting, not of the latency.",
     "io_pressure": "io_pressure: the victim waits for I/O; the slowdown is not that of its latency.",
     "related": "related: the two work on the same requests, so this is not counted as interference.",
 }
-#: Columns that the table of workloads shows without ``--wide``.
-_WORKLOAD_COLUMNS = (
-    *("workload", "interference_class", "dominant", "cpu", "memory", "network", "disk"),
-    *("signal", "assessed", "detail", "cluster"),
-)
+
+_LEARN_FIRST = "run colocate collect or colocate import, then colocate learn"
 
 Limit = Annotated[int, typer.Option("--limit", min=1, help="maximum number of rows")]
+Wide = Annotated[bool, typer.Option("--wide", help="show all columns")]
+InNamespace = Annotated[
+    str | None,
+    typer.Option("--namespace", "-n", help="only this Kubernetes namespace; a function is in that of its pods"),
+]
 
 
 def register(app: typer.Typer) -> None:
@@ -69,30 +94,40 @@ def register(app: typer.Typer) -> None:
 def findings(
     context: typer.Context,
     cluster: Cluster = None,
+    namespace: InNamespace = None,
+    days: Annotated[int, typer.Option("--days", min=1, max=90, help="report the loss of this many days")] = 1,
+    output: FindingsOutput = FindingsFormat.table,
+    verbose: Verbose = False,
+    limit: Rows = None,
     html: Html = None,
     patches: Patches = None,
-    days: Annotated[int, typer.Option("--days", min=1, max=90, help="report the loss of this many days")] = 1,
-    limit: Rows = None,
-    verbose: Verbose = False,
-    output: FindingsOutput = FindingsFormat.table,
 ) -> None:
     """Show the noisy neighbours and what to do.
 
     The result and its formats are those of colocate scan, but come from the last run of colocate learn. Run that
-    again after a change to the cluster. The exit code is 3 if --patches could not write a patch for a change.
+    again after a change to the cluster.
+
+    Exits with code 2 if nothing has been learned yet, and with code 3 if --patches could not write a patch.
     """
-    from colocation_advisor.scanner.analysis import ScanResult
     from colocation_advisor.scanner.output_files import check_destinations
+    from colocation_advisor.scanner.result import ScanResult
     from featurestore.findings.node_map import read_node_map
     from featurestore.findings.published import find_recent_period, read_findings, read_plots
     from featurestore.store.database import Store
 
     check_destinations(html, patches)
     settings = read_settings(context)
+    if not settings.store.snapshot.exists():
+        raise BadInput(f"{settings.store.snapshot}: no snapshot yet; {_LEARN_FIRST}")
     snapshot = read_snapshot(settings)
     cluster = select_cluster(cluster, settings, snapshot)
-    period = find_recent_period(snapshot, cluster, timedelta(days=days))
-    listed = read_findings(snapshot, cluster, period)
+    length = timedelta(days=days)
+    if namespace is None:
+        listed = read_findings(snapshot, cluster, find_recent_period(snapshot, cluster, length))
+    else:
+        listed = _read_namespace_findings(snapshot, _find_namespace(snapshot, cluster, namespace), length)
+    if cluster not in snapshot.models and not (listed.all_causes or listed.incidents):
+        raise BadInput(f"cluster {cluster!r}: no model yet; {_LEARN_FIRST}")
     node_map = None
     if html and settings.store.path.exists():
         store = Store(settings.store.path, settings.store.deadline)
@@ -101,28 +136,65 @@ def findings(
     raise typer.Exit(write_result(result, output, html=html, patches=patches, limit=limit, verbose=verbose))
 
 
+def _read_namespace_findings(snapshot: "Snapshot", namespace: "Namespace", length: timedelta) -> "Findings":
+    """Return the findings that the web UI shows for a namespace."""
+    from colocation_advisor.server.selection import Selection
+    from featurestore.findings.namespaces import select_harm, select_namespace
+    from featurestore.findings.published import find_recent_period
+
+    selection = Selection(
+        snapshot=select_namespace(snapshot, namespace),
+        cluster=namespace.cluster,
+        namespace=namespace,
+        is_restricted=False,
+        time_range=None,
+        period=find_recent_period(select_harm(snapshot, namespace), namespace.cluster, length),
+        data_end=None,
+    )
+    return selection.read_findings(with_neighbours=True)
+
+
+def _find_namespace(snapshot: "Snapshot", cluster: str, name: str) -> "Namespace":
+    """Return a namespace, or raise `BadInput` if none of the cluster's workloads is in it."""
+    from colocation_advisor.report.pair_evidence import names_by_cluster
+    from featurestore.findings.namespaces import Namespace
+    from featurestore.snapshot import iter_rows, map_function_namespaces
+
+    of_functions = map_function_namespaces(snapshot, cluster)
+    workloads = names_by_cluster(snapshot).get(cluster, set())
+    existing = {of_functions.get(workload, WorkloadName.parse(workload).namespace) for workload in workloads}
+    pods = iter_rows(snapshot["placements"], ("cluster", "namespace"))
+    existing.update(pod["namespace"] for pod in pods if pod["cluster"] == cluster)
+    existing.discard("")
+    if existing and name not in existing:
+        closest = " or ".join(get_close_matches(name, existing, 3, 0))
+        raise BadInput(f"--namespace: cluster {cluster} has no workload in {name!r}; did you mean {closest}?")
+    return Namespace(snapshot, cluster, name, is_strict=False)
+
+
 def interference(
     context: typer.Context,
     victim: Annotated[str | None, typer.Argument(help="only this victim, the workload that is slowed down")] = None,
     aggressor: Annotated[str | None, typer.Argument(help="only this aggressor, the workload that causes it")] = None,
+    show_all: Annotated[bool, typer.Option("--all", help="also list the pairs in which nothing was found")] = False,
     verdict: Annotated[Verdict | None, typer.Option(help="only pairs with this verdict")] = None,
     status: Annotated[PairStatus | None, typer.Option(help="only pairs with this status")] = None,
     node_type: Annotated[str | None, typer.Option(help="only this node type")] = None,
     min_slowdown: Annotated[float | None, typer.Option(help="minimum slowdown; 0.25 means +25 %")] = None,
     min_probability: Annotated[float | None, typer.Option(help="minimum probability of interference, 0 to 1")] = None,
     cluster: Cluster = None,
+    namespace: InNamespace = None,
     limit: Limit = 100_000,
-    wide: Annotated[
-        bool, typer.Option("--wide", help="add full names, reasons, and the amount and period of the data")
-    ] = False,
+    wide: Wide = False,
     output: Output = Format.table,
 ) -> None:
     """List which workloads slow each other down.
 
-    The strongest pair comes first. A slowdown of +25 % (0.25 in JSON, YAML and CSV) means that the victim takes 25 %
-    longer while one activation of the aggressor runs on the same node. If the aggressor is not a function, it refers
-    to one pod at the 90th percentile of its usage. A name may omit the kind if it is unique: shop/web stands for
-    shop/deployment/web.
+    The table shows the pairs with the verdict "found", strongest first. JSON, YAML and CSV have all pairs.
+
+    A slowdown of +25 % (0.25 in JSON, YAML and CSV) means that the victim takes 25 % longer while one activation of
+    the aggressor runs on the same node. If the aggressor is not a function, it refers to one pod at the 90th
+    percentile of its usage. A name may omit the kind if it is unique: shop/web stands for shop/deployment/web.
 
     With both VICTIM and AGGRESSOR, the command explains the estimate for that pair, except in CSV format.
     """
@@ -136,40 +208,53 @@ def interference(
         _explain_pair(context, victim, aggressor, cluster, node_type, output)
         return
     filters = {"victim": victim, "aggressor": aggressor, **thresholds, "node_type": node_type, "cluster": cluster}
-    pairs, snapshot = _query(context, "interference", filters, limit, required_names=(victim, aggressor))
-    if output is Format.table and not wide:
-        _print_compact_pairs(pairs, snapshot)
+    pairs, snapshot = _query(context, "interference", filters, namespace, required_names=(victim, aggressor))
+    if output is not Format.table:
+        _print_table(_limit_rows(pairs, limit), output, "interference")
+        return
+    is_found = [value == Verdict.FOUND for value in pairs["verdict"].to_pylist()]
+    order = sorted(range(len(pairs)), key=lambda row: not is_found[row])
+    n_shown = len(pairs) if show_all or verdict or status else sum(is_found)
+    pairs = pairs.take(order) if order else pairs
+    _print_pairs(_limit_rows(pairs[:n_shown], limit), snapshot, wide)
+    if others := Counter(pairs["verdict"][n_shown:].to_pylist()):
+        counts = ", ".join(f"{count:,} {name}" for name, count in others.most_common())
+        typer.echo(wrap_text(f"Use --all to see the other pairs: {counts}."))
+
+
+def _print_pairs(pairs: "pa.Table", snapshot: "Snapshot", wide: bool) -> None:
+    """Print the table of pairs and its legend."""
+    rows = pairs.to_pylist()
+    if wide:
+        _print_table(pairs, Format.table, "interference")
     else:
-        _print_table(pairs, output, "interference")
-    if output is Format.table and len(pairs):
-        values = {*pairs["signal"].unique().to_pylist(), *pairs["status"].unique().to_pylist()}
-        if pairs["slowdown_p95"].null_count < len(pairs) and (wide or not _is_narrow_terminal()):
-            values.add("slowdown_p95")
-        typer.echo("\n".join([_PAIRS_LEGEND, *(line for value, line in _VALUE_LEGENDS.items() if value in values)]))
+        usual = {"verdict": Verdict.FOUND, "status": PairStatus.OBSERVED, "signal": Signal.LATENCY}
+        obvious = [column for column, value in usual.items() if all(row[column] == value for row in rows)]
+        columns = [column for column in _PAIR_COLUMNS if column not in obvious]
+        _print_compact(columns, _shorten(rows, snapshot, "victim", "aggressor"), "interference", snapshot.clusters)
+    if not rows:
+        return
+    values = {row[column] for row in rows for column in ("signal", "status")}
+    legend = [*_PAIRS_LEGEND.splitlines(), *(line for value, line in _VALUE_LEGENDS.items() if value in values)]
+    if wide and pairs["slowdown_p95"].null_count < len(pairs):
+        legend.append(_P95_LEGEND)
+    typer.echo("\n".join(["", *map(wrap_text, legend)]))
 
 
-def _print_compact_pairs(pairs: "pa.Table", snapshot: "Snapshot") -> None:
-    """Print the pairs with short names, and without the cluster and the signal where these are obvious."""
+def _shorten(rows: Sequence[Mapping[str, Any]], snapshot: "Snapshot", *columns: str) -> list[dict[str, Any]]:
+    """Omit the kind from the names of workloads where that is unambiguous."""
     from colocation_advisor.report.pair_evidence import list_short_names
 
-    hidden = set(_WIDE_COLUMNS)
-    if len(snapshot.clusters) <= 1:
-        hidden.add("cluster")
-    if pairs["signal"].unique().to_pylist() == [Signal.LATENCY]:
-        hidden.add("signal")
-    if _is_narrow_terminal():
-        hidden.update(("slowdown_p95", "status"))
-    columns = [column for column in pairs.column_names if column not in hidden]
     short = list_short_names(snapshot)
-    rows = (
-        row | {role: short.get(row[role], row[role]) for role in ("victim", "aggressor")}
-        for row in pairs.select(columns).to_pylist()
-    )
-    typer.echo(render_rows(columns, rows, Format.table, title="interference"), nl=False)
+    return [{**row, **{column: short.get(row[column], row[column]) for column in columns}} for row in rows]
 
 
-def _is_narrow_terminal() -> bool:
-    return sys.stdout.isatty() and shutil.get_terminal_size().columns < 100
+def _print_compact(
+    columns: Sequence[str], rows: Sequence[Mapping[str, Any]], title: str, clusters: Collection[str]
+) -> None:
+    """Print a table without ``--wide``. It names the cluster only if there are several."""
+    shown = [column for column in columns if column != "cluster" or len(clusters) > 1]
+    typer.echo(render_table(shown, rows, title, optional=_OPTIONAL_COLUMNS), nl=False)
 
 
 def _explain_pair(
@@ -193,37 +278,52 @@ def workloads(
     context: typer.Context,
     workload: Annotated[str | None, typer.Argument(help="only this workload")] = None,
     dominant: Annotated[Dominant | None, typer.Option(help="only workloads that mainly use this resource")] = None,
-    functions: Annotated[
-        bool, typer.Option("--functions", help="list only functions, with their activations and latency")
-    ] = False,
+    functions: Annotated[bool, typer.Option("--functions", help="list only functions, with their latency")] = False,
     node_type: Annotated[str | None, typer.Option(help="with --functions, the profiles on this node type")] = None,
     cluster: Cluster = None,
+    namespace: InNamespace = None,
     limit: Limit = 100_000,
-    wide: Annotated[bool, typer.Option("--wide", help="add the usage, the requests and the latency")] = False,
+    wide: Wide = False,
     output: Output = Format.table,
 ) -> None:
     """List each workload's interference and resource classes.
 
-    A workload is a function or the top owner of a pod, such as a Deployment. The output shows the signal from which
-    its slowdowns are estimated, why it could not be checked, and slowdowns that are caused by its own CPU limit, its
-    own load or a shared backend. The usage is that of one pod at the 90th percentile.
-
-    A noisy workload slows down a typical neighbour by 5 % or more, and a sensitive one is slowed down by as much.
+    A workload is a function or the top owner of a pod, such as a Deployment. Its class is noisy if it slows down a
+    typical neighbour by 5 % or more, and sensitive if a typical neighbour slows it down by as much. The levels of
+    usage are those of one pod at the 90th percentile. Notes below the table say why a workload could not be checked,
+    and whether its own CPU limit, its own load or a shared backend slows it down.
 
     With --functions, it also shows where the measured usage differs from the profile that a workflow declares.
     """
     if functions:
         filters = {"function": workload, "dominant": dominant, "node_type": node_type, "cluster": cluster}
-        _print_function_profiles(context, filters, limit, wide, output)
+        _print_function_profiles(context, filters, namespace, limit, wide, output)
         return
     if node_type is not None:
         raise BadInput("--node-type: only functions have a profile per node type; add --functions")
     filters = {"workload": workload, "dominant": dominant, "cluster": cluster}
-    table, _ = _query(context, "workloads", filters, limit, required_names=(workload,))
-    rows = [{**row, "detail": _describe_workload(row)} for row in table.to_pylist()]
-    columns = (*table.column_names[:-1], "detail", "cluster")
-    shown = _WORKLOAD_COLUMNS if output is Format.table and not wide else columns
-    typer.echo(render_rows(shown, rows, output, title="workloads"), nl=False)
+    table, snapshot = _query(context, "workloads", filters, namespace, required_names=(workload,))
+    rows = [{**row, "detail": _describe_workload(row)} for row in _limit_rows(table, limit).to_pylist()]
+    if output is not Format.table or wide:
+        columns = (*table.column_names[:-1], "detail", "cluster")
+        typer.echo(render_rows(columns, rows, output, title="workloads"), nl=False)
+        return
+    rows = _shorten(rows, snapshot, "workload")
+    _print_compact(_WORKLOAD_COLUMNS, rows, "workloads", snapshot.clusters)
+    for note in _list_workload_notes(rows):
+        typer.echo(wrap_text(note, "- "))
+
+
+def _list_workload_notes(rows: Sequence[Mapping[str, Any]]) -> Iterator[str]:
+    """Yield each remark once, with the workloads to which it applies. A single workload also gets its profile."""
+    from featurestore.findings.service_explanation import describe_workload
+
+    names_by_remark = defaultdict(list)
+    for row in rows:
+        if remark := row["detail"] if len(rows) == 1 else describe_workload(row):
+            names_by_remark[remark].append(row["workload"])
+    for remark, names in names_by_remark.items():
+        yield f"{_list_names(names)}: {remark}"
 
 
 def _describe_workload(row: Mapping[str, Any]) -> str:
@@ -234,16 +334,26 @@ def _describe_workload(row: Mapping[str, Any]) -> str:
 
 
 def _print_function_profiles(
-    context: typer.Context, filters: Mapping[str, str | None], limit: int, wide: bool, output: Format
+    context: typer.Context,
+    filters: Mapping[str, str | None],
+    namespace: str | None,
+    limit: int,
+    wide: bool,
+    output: Format,
 ) -> None:
     from featurestore.profiles.function_profiles import describe_declared_mismatches
 
     profiles, snapshot = _query(
-        context, "functions", filters, limit, required_names=(filters["function"],), wide=wide
+        context, "functions", filters, namespace, required_names=(filters["function"],), wide=wide
     )
+    profiles = _limit_rows(profiles, limit)
     mismatches = describe_declared_mismatches(profiles, snapshot["workflows"])
     # The cluster stays the last column.
-    _print_table(profiles.add_column(profiles.num_columns - 1, "declared_otherwise", mismatches), output, "functions")
+    profiles = profiles.add_column(profiles.num_columns - 1, "declared_otherwise", mismatches)
+    if output is Format.table and not wide:
+        _print_compact(_FUNCTION_COLUMNS, profiles.to_pylist(), "functions", snapshot.clusters)
+    else:
+        _print_table(profiles, output, "functions")
     for note in _explain_missing_percentiles(profiles.to_pylist(), snapshot):
         _print_note(note, output)
     if not len(profiles) and snapshot.models and filters["dominant"] is None and filters["node_type"] is None:
@@ -268,7 +378,10 @@ def _explain_missing_percentiles(rows: Sequence[Mapping[str, Any]], snapshot: "S
 
 
 def _list_functions(rows: Sequence[Mapping[str, Any]]) -> str:
-    names = sorted({row["function"] for row in rows})
+    return _list_names(sorted({row["function"] for row in rows}))
+
+
+def _list_names(names: Sequence[str]) -> str:
     return ", ".join(names[:3]) + (f" and {len(names) - 3:,} more" if len(names) > 3 else "")
 
 
@@ -286,18 +399,22 @@ def nodes(
     node_type: Annotated[str | None, typer.Option(help="only this node type")] = None,
     cluster: Cluster = None,
     limit: Limit = 100_000,
+    wide: Wide = False,
     output: Output = Format.table,
 ) -> None:
     """List the nodes with their capacity and usage.
 
     The values are those of the last run of colocate learn.
     """
-    table, snapshot = _query(context, "nodes", {"node": node, "node_type": node_type, "cluster": cluster}, limit)
-    if output is Format.table and len(table):
-        rows = [_summarize_node(row) for row in table.to_pylist()]
-        typer.echo(render_rows(list(rows[0]), rows, output, title="nodes"), nl=False)
-    else:
+    table, snapshot = _query(context, "nodes", {"node": node, "node_type": node_type, "cluster": cluster})
+    table = _limit_rows(table, limit)
+    rows = [_summarize_node(row) for row in table.to_pylist()]
+    if output is not Format.table or not rows:
         _print_table(table, output, "nodes")
+    elif wide:
+        typer.echo(render_table(list(rows[0]), rows, "nodes"), nl=False)
+    else:
+        _print_compact(_NODE_COLUMNS, rows, "nodes", snapshot.clusters)
     if snapshot.clusters and not len(table) and node is None and node_type is None:
         _print_note(
             "No Node objects are stored. Windows and activations only name their nodes, which is enough to estimate"
@@ -345,15 +462,17 @@ def _summarize_node(row: Mapping[str, Any]) -> dict[str, object]:
 def decisions(
     context: typer.Context,
     cluster: Cluster = None,
-    namespace: Annotated[str | None, typer.Option(help="only pods in this namespace")] = None,
+    namespace: Annotated[str | None, typer.Option("--namespace", "-n", help="only pods in this namespace")] = None,
     function: Annotated[str | None, typer.Option(help="only this function")] = None,
     limit: Limit = 100,
+    wide: Wide = False,
     output: Output = Format.table,
 ) -> None:
     """List the recorded placement decisions, newest first.
 
-    Decisions from the last few seconds may not be stored yet. "harm" is the model's estimate of the slowdown that the
-    pod suffers and causes on its node, and "baseline_harm" is the mean over the nodes on which it could have run.
+    Decisions from the last few seconds may not be stored yet. With --wide, "harm" is the model's estimate of the
+    slowdown that the pod suffers and causes on its node, and "baseline_harm" is the mean over the nodes on which it
+    could have run.
     """
     from featurestore.store import decision_spool
     from featurestore.store.database import Store
@@ -368,14 +487,17 @@ def decisions(
     )
     if cluster is not None and not len(table):
         require_cluster(cluster, settings, read_snapshot(settings))
-    _print_table(table, output, "decisions")
+    if output is Format.table and not wide:
+        _print_compact(_DECISION_COLUMNS, table.to_pylist(), "decisions", table["cluster"].unique().to_pylist())
+    else:
+        _print_table(table, output, "decisions")
 
 
 def _query(
     context: typer.Context,
     table_name: str,
     filters: Mapping[str, str | None],
-    limit: int,
+    namespace: str | None = None,
     *,
     required_names: Sequence[str | None] = (),
     wide: bool = False,
@@ -384,22 +506,35 @@ def _query(
 
     If no row matches, raise `BadInput` for any function in `required_names` that does not exist.
     """
-    from colocation_advisor.report.pair_evidence import expand_filters, expand_name, names_by_cluster, require_names
     from colocation_advisor.report.tables import TABLE_SPECS, select_rows
 
     settings = read_settings(context)
     snapshot = read_snapshot(settings)
     if (cluster := filters.get("cluster")) is not None:
         require_cluster(cluster, settings, snapshot)
+    selected = snapshot
+    if namespace is not None:
+        from featurestore.findings.namespaces import select_namespace
+
+        scope = _find_namespace(snapshot, select_cluster(cluster, settings, snapshot), namespace)
+        selected = select_namespace(snapshot, scope)
     active_filters = {key: value for key, value in filters.items() if value is not None}
-    active_filters = expand_filters(active_filters, snapshot)
-    table = select_rows(TABLE_SPECS[table_name], snapshot, active_filters, wide=wide)
+    names = [name for name in required_names if name is not None]
+    if not names:
+        return select_rows(TABLE_SPECS[table_name], selected, active_filters, wide=wide), snapshot
+
+    from colocation_advisor.report.pair_evidence import expand_filters, expand_name, names_by_cluster, require_names
+
+    table = select_rows(TABLE_SPECS[table_name], selected, expand_filters(active_filters, snapshot), wide=wide)
     if not len(table):
-        names = [expand_name(name, snapshot) for name in required_names if name is not None]
-        require_names(names, names_by_cluster(snapshot), cluster)
+        require_names([expand_name(name, snapshot) for name in names], names_by_cluster(snapshot), cluster)
+    return table, snapshot
+
+
+def _limit_rows(table: "pa.Table", limit: int) -> "pa.Table":
     if len(table) > limit:
         warn(f"{limit:,} of {len(table):,} rows are shown; --limit {len(table)} shows all")
-    return table.slice(0, limit), snapshot
+    return table.slice(0, limit)
 
 
 def _print_table(table: "pa.Table", output: Format, title: str) -> None:

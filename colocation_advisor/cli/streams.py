@@ -32,6 +32,12 @@ _Image = Annotated[
 _Deadline = Annotated[
     float, typer.Option("--deadline", min=0.001, help="time limit for the placement search, in seconds")
 ]
+_FileNamespace = Annotated[
+    str | None,
+    typer.Option(
+        "--namespace", "-n", help="namespace; default: the one in the file", callback=validate_namespace_option
+    ),
+]
 _Namespace = Annotated[
     str | None,
     typer.Option(
@@ -59,6 +65,7 @@ def plan(
     nodes: Annotated[
         Path | None, typer.Option("--nodes", help="read nodes and pods from a file instead of the cluster")
     ] = None,
+    namespace: _FileNamespace = None,
     image: _Image = None,
     deadline: _Deadline = 5.0,
     cluster: Cluster = None,
@@ -72,7 +79,7 @@ def plan(
     from jobs.streams.hosts.evaluation import evaluate_job
     from jobs.streams.job_file import parse_host_constraints, read_job_file
 
-    job = parse_host_constraints(read_job_file(file, image=image), str(file))
+    job = parse_host_constraints(read_job_file(file, namespace=namespace, image=image), str(file))
     if nodes is None:
         state = inputs.fetch_cluster_state(connect(context, cluster), job.namespace)
     else:
@@ -86,12 +93,7 @@ def submit(
     context: typer.Context,
     file: _File,
     name: Annotated[str | None, typer.Option("--name", help="name of the job; default: the one in the file")] = None,
-    namespace: Annotated[
-        str | None,
-        typer.Option(
-            "--namespace", "-n", help="namespace; default: the one in the file", callback=validate_namespace_option
-        ),
-    ] = None,
+    namespace: _FileNamespace = None,
     image: _Image = None,
     change_nodes: Annotated[
         bool, typer.Option("--change-nodes", help="allow changing node labels and taints for host pools")

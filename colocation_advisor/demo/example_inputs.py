@@ -26,6 +26,14 @@ STREAM_JOB: Final = DIRECTORY / "host-constraints" / "job.yaml"
 STREAM_NODES: Final = DIRECTORY / "host-constraints" / "nodes.yaml"
 STATEFUL_SET: Final = DIRECTORY / "disks" / "web.yaml"
 DISK_STATE: Final = DIRECTORY / "disks" / "state"
+#: The files that the tutorial's commands read.
+TUTORIAL_FILES: Final = (
+    DIRECTORY / "affinity" / "pod.yaml",
+    DIRECTORY / "webhook" / "review.json",
+    DIRECTORY / "hardware-intents" / "manifests.yaml",
+    INTENTS,
+    STREAM_JOB,
+)
 
 #: The time between two replies of the scripted PEs.
 _REPLY_MS: Final = 400

@@ -14,6 +14,7 @@ from urllib.parse import parse_qsl, urlsplit
 
 from colocation_advisor.demo.recording import RangeQuery, Recording
 from pipeline.clients import api_paths
+from pipeline.collectors.regions import PATH as REGIONS_PATH
 
 #: Takes the path and the query or form parameters, and returns the status and the JSON body.
 JsonHandler = Callable[[str, Mapping[str, str]], tuple[int, bytes]]
@@ -72,10 +73,10 @@ _SERVICES = api_paths.SERVICES.path()
 _NAMESPACES = api_paths.NAMESPACES.path()
 
 
-def kubernetes_handler(recording: Recording, closing: threading.Event) -> JsonHandler:
-    """Create a handler for the recorded nodes, pods, namespaces and invoker log."""
+def kubernetes_handler(recording: Recording, closing: threading.Event, regions: Sequence[Any] = ()) -> JsonHandler:
+    """Create a handler for the recorded nodes, pods, namespaces and invoker log, and for ConsistentRegions."""
     namespaces = sorted({pod["metadata"]["namespace"] for pod in recording.pods})
-    lists: Mapping[str, tuple[str, Sequence[Any]]] = {
+    lists: dict[str, tuple[str, Sequence[Any]]] = {
         _NODES: ("Node", recording.nodes),
         _PODS: ("Pod", recording.pods),
         api_paths.PODS.path("openwhisk"): (
@@ -88,6 +89,8 @@ def kubernetes_handler(recording: Recording, closing: threading.Event) -> JsonHa
             [{"metadata": {"name": name, "labels": {"kubernetes.io/metadata.name": name}}} for name in namespaces],
         ),
     }
+    if regions:
+        lists[REGIONS_PATH] = ("ConsistentRegion", regions)
     list_objects = list_handler(lists, closing)
 
     def handle(path: str, parameters: Mapping[str, str]) -> tuple[int, bytes]:

@@ -2,6 +2,7 @@
 
 import os
 import re
+import shlex
 import shutil
 import sys
 from collections import defaultdict
@@ -25,6 +26,7 @@ from colocation_advisor.report.blocks import Outline, Section
 from colocation_advisor.report.host_rules import describe_pod_rules
 from colocation_advisor.report.problems import build_problems, describe_result
 from colocation_advisor.report.recommendation import format_recommendation
+from colocation_advisor.report.tables import read_function_profiles
 from colocation_advisor.report.terminal import render_outline, render_summary
 from colocation_advisor.report.wording import join_names
 from featurestore.findings.ranking import shorten_names
@@ -221,6 +223,18 @@ def print_next_steps(settings_file: Path | None) -> None:
         _write(f"Explore the stored results: {colocate_command()} --config {settings_file} interference")
 
 
+def print_loading(url: str) -> None:
+    """Say that the server can be used, although most clusters are still missing."""
+    _write(f"Open {url}/ to see these problems. The other clusters appear there as they are analysed.\n")
+
+
+def print_sources(settings_file: Path) -> None:
+    """Say that the fake servers are ready, and how to collect from them."""
+    print_line("Replaying the recording of a cluster with two nodes, its Prometheus and its OpenWhisk.")
+    _write(f"In another terminal, run: cd {shlex.quote(str(settings_file.parent))} && colocate collect")
+    _write("Press Ctrl-C to stop.")
+
+
 def print_serving(url: str, settings_file: Path) -> None:
     """Say where the server listens, and which of its data is real."""
     print_line()
@@ -266,14 +280,14 @@ def _print_profile_table(result: DemoResult) -> None:
     workloads = result.recording.manifest["functions"]
     _print_table(
         "Function profiles:",
-        ("function", "designed to use", "main resource", *RESOURCES),
+        ("function", "designed to use", "class", "main resource", *RESOURCES),
         [
             (
                 row["function"],
                 workloads.get(row["function"], "-"),
-                *(row[key] or "-" for key in ("dominant", *RESOURCES)),
+                *(row[key] or "-" for key in ("interference_class", "dominant", *RESOURCES)),
             )
-            for row in result.snapshot["functions"].to_pylist()
+            for row in read_function_profiles(result.snapshot).to_pylist()
             if row["cluster"] == CLUSTER and not row["node_type"]
         ],
     )

@@ -2,10 +2,11 @@
 
 import json
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from datetime import datetime, timedelta
 from pathlib import Path
+from typing import Any
 
 from colocation_advisor.demo import fake_openwhisk, fake_servers
 from colocation_advisor.demo.fake_servers import serve_json
@@ -18,16 +19,14 @@ CLUSTER = "recorded"
 _SETTINGS = """\
 # Written by the demo. A real cluster is configured in the same way.
 advice.stale_after = "36500d"
+# The recording is short.
+schedule.backfill = "{hours}h"
+schedule.step = "1m"
 {more_settings}
 [store]
 path = {path}
 # The recording is old, so disable retention.
 retention = "36500d"
-
-[schedule]
-backfill = "{hours}h"
-# The recording is short.
-step = "1m"
 
 [[clusters]]
 name = "{cluster}"
@@ -67,7 +66,12 @@ def check_directory(directory: Path) -> None:
 
 @contextmanager
 def replay(
-    recording: Recording, directory: Path, *, prometheus: str | None = None, more_settings: str = ""
+    recording: Recording,
+    directory: Path,
+    *,
+    prometheus: str | None = None,
+    more_settings: str = "",
+    regions: Sequence[Any] = (),
 ) -> Iterator[Path]:
     """Run the fake servers on loopback for the duration of the context.
 
@@ -76,6 +80,7 @@ def replay(
         directory: Directory for the settings, the kubeconfig and the store.
         prometheus: URL of a Prometheus server to use instead of the recorded responses.
         more_settings: TOML for the beginning of the settings file.
+        regions: ConsistentRegions that the Kubernetes API lists.
 
     Yields:
         The path of the settings file.
@@ -84,7 +89,7 @@ def replay(
     closing = threading.Event()
     with ExitStack() as servers:
         servers.callback(closing.set)
-        cluster = servers.enter_context(serve_json(fake_servers.kubernetes_handler(recording, closing)))
+        cluster = servers.enter_context(serve_json(fake_servers.kubernetes_handler(recording, closing, regions)))
         if prometheus is None:
             prometheus = servers.enter_context(
                 serve_json(fake_servers.prometheus_handler(recording.prometheus_responses))

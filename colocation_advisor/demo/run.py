@@ -1,16 +1,20 @@
 """Run the demo: follow recorded harm to its fix, learn from recorded functions, and plan the example inputs."""
 
 import os
+import shutil
+import signal
 import tempfile
+import threading
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
+from typing import Final
 
 from msgspec import structs
 
-from colocation_advisor.demo import output, served_cluster, service_scan, time_shift
+from colocation_advisor.demo import example_inputs, output, served_cluster, service_scan, time_shift
 from colocation_advisor.demo.fix_story import BURSTS_NOTE, FixStory, load_fix_story
 from colocation_advisor.demo.recording import OWN_BUILD_NOTE, Recording, load_recording
 from colocation_advisor.demo.replay_environment import CLUSTER, check_directory, collection_time, replay
@@ -18,7 +22,7 @@ from colocation_advisor.demo.results import DemoResult, compare_pairs, strongest
 from colocation_advisor.demo.service_scan import ServiceRecording
 from colocation_advisor.report.recommendation import evaluate_manifest
 from colocation_advisor.scanner import output_files
-from colocation_advisor.scanner.analysis import ScanResult
+from colocation_advisor.scanner.result import ScanResult
 from featurestore.findings.published import read_plan
 from featurestore.records.findings import Findings
 from featurestore.registry import findings_table, snapshot_file
@@ -30,14 +34,21 @@ from jobs.config import client_factories
 from jobs.history import collect
 from jobs.runtime import listen_socket
 from jobs.runtime.manifest_pods import Manifest
+from jobs.runtime.signals import SHUTDOWN_TIMEOUT_S
+from jobs.scheduler import processes
 from pipeline.records import Period
+
+_SOURCE_SETTINGS: Final = """\
+# The recording ends here. Without this line, each collection reads up to the present.
+schedule.collect_until = {end}
+# Let the webhook change pods. By default, it only records its advice.
+advice.mode = "prefer"
+"""
 
 
 def run_demo(
     *,
     directory: Path | None = None,
-    serve: bool = False,
-    port: int | None = None,
     swap: tuple[str, str] | None = None,
     html: Path | None = None,
     verbose: bool = False,
@@ -46,53 +57,107 @@ def run_demo(
 
     Args:
         directory: Directory for the store and the settings, or None for a temporary one.
-        serve: Whether to run the server afterwards, until it is interrupted.
-        port: Port of the server, or None for the default.
         swap: Two functions whose names are swapped in the recording, to show that the results come from the data.
         html: File for the report of the scan. Defaults to ``report.html`` in `directory`, or no report.
         verbose: Whether to print details.
     """
     functions = load_recording(swap)
     story = load_fix_story()
-    services = service_scan.load_service_recording()
-    stages = {served_cluster.BEFORE_FIX: story.before, served_cluster.AFTER_FIX: story.after}
-    with _work_directory(directory) as home, without_setting_variables(), ExitStack() as servers:
-        more_settings = ""
-        admitted: list[object] = []
-        shift = timedelta(0)
-        if serve:
-            more_settings = servers.enter_context(
-                served_cluster.serve_objects(services, home, _check_port(port), admitted)
-            )
-            for cluster, stage in stages.items():
-                more_settings += servers.enter_context(served_cluster.serve_cluster(cluster, stage.objects, home))
-            shift = time_shift.measure_age(collection_time(functions))
-        path = servers.enter_context(replay(functions, home, more_settings=more_settings))
+    report = html or (directory and directory / "report.html")
+    with _work_directory(directory) as home, without_setting_variables(), replay(functions, home) as path:
         settings = config.load_settings(path)
         _forget_earlier_run(settings)
-        scans = _tell_fix_story(story, html or (directory and directory / "report.html"), verbose=verbose)
-        output.print_introduction(functions)
-        result = run_pipeline(functions, settings, shift)
-        if verbose:
-            output.print_details(result)
-        output.print_pairs(result, verbose=verbose)
-        output.print_profiles(result)
-        output.print_recommendation(result, verbose=verbose)
-        if serve:
-            _add_note(settings, CLUSTER, OWN_BUILD_NOTE)
-            period = Period(story.after.since, story.after.until)
-            age = time_shift.keep_within_hour(period, time_shift.measure_age(period.until))
-            for (cluster, stage), scan in zip(stages.items(), scans, strict=True):
-                served_cluster.store_recording(cluster, stage, scan, settings, age)
-                _add_note(
-                    settings, cluster, f"before-fix and after-fix are two scans of one recording. {BURSTS_NOTE}"
-                )
-            served_cluster.collect_and_learn(services, settings)
-            output.print_examples(snapshot_file.load_snapshot(settings.store.snapshot))
-            return _serve(services, settings, path, admitted)
+        _show_harm(story, report, verbose=verbose)
+        _show_fixes(story, report)
+        result = _show_functions(functions, settings, timedelta(0), verbose=verbose)
         output.print_examples()
         output.print_next_steps(path if directory is not None else None)
     return collect.exit_code(result.collection)
+
+
+def serve_demo(
+    *,
+    directory: Path | None = None,
+    port: int | None = None,
+    swap: tuple[str, str] | None = None,
+    html: Path | None = None,
+    verbose: bool = False,
+) -> int:
+    """Like `run_demo`, and run ``colocate serve`` on `port` until the user interrupts it.
+
+    The server starts as soon as the first cluster is stored. It loads the others when their snapshots appear.
+    """
+    port = _check_port(port)
+    url = f"http://127.0.0.1:{port}"
+    functions = load_recording(swap)
+    story = load_fix_story()
+    services = service_scan.load_service_recording()
+    report = html or (directory and directory / "report.html")
+    admitted: list[object] = []
+    with _until_interrupted(), _work_directory(directory) as home, without_setting_variables(), ExitStack() as stack:
+        more_settings = stack.enter_context(served_cluster.serve_objects(services, home, port, admitted))
+        for cluster, stage in ((served_cluster.BEFORE_FIX, story.before), (served_cluster.AFTER_FIX, story.after)):
+            more_settings += stack.enter_context(served_cluster.serve_cluster(cluster, stage.objects, home))
+        path = stack.enter_context(replay(functions, home, more_settings=more_settings))
+        settings = config.load_settings(path)
+        _forget_earlier_run(settings)
+
+        period = Period(story.after.since, story.after.until)
+        age = time_shift.keep_within_hour(period, time_shift.measure_age(period.until))
+        before = _show_harm(story, report, verbose=verbose)
+        _store_stage(served_cluster.BEFORE_FIX, story.before, before, settings, age)
+        server = processes.start_child("colocation_advisor.cli", ("--config", str(path), "serve", "--no-schedule"))
+        stack.callback(processes.terminate_children, [server], SHUTDOWN_TIMEOUT_S)
+        served_cluster.wait_until_ready(url, server)
+        if server.returncode is not None:
+            return server.returncode
+        output.print_loading(url)
+
+        _store_stage(served_cluster.AFTER_FIX, story.after, _show_fixes(story, report), settings, age)
+        _show_functions(functions, settings, time_shift.measure_age(collection_time(functions)), verbose=verbose)
+        _add_note(settings, CLUSTER, OWN_BUILD_NOTE)
+        served_cluster.collect_and_learn(services, settings)
+        output.print_examples(snapshot_file.load_snapshot(settings.store.snapshot))
+        output.print_serving(url, path)
+        served_cluster.send_requests(services, url, settings, admitted, server)
+        return server.wait()
+    return 0
+
+
+def serve_sources(directory: Path, swap: tuple[str, str] | None = None) -> int:
+    """Replay the recording of functions until the user interrupts it, for a ``colocate collect`` of their own.
+
+    The directory gets the settings that point to the fake servers, and the example inputs.
+    """
+    recording = load_recording(swap)
+    more_settings = _SOURCE_SETTINGS.format(end=collection_time(recording).isoformat())
+    region = example_inputs.build_region_resource(recording.end - timedelta(minutes=1))
+    with (
+        _until_interrupted(),
+        _work_directory(directory) as home,
+        without_setting_variables(),
+        replay(recording, home, more_settings=more_settings, regions=[region]) as path,
+    ):
+        _forget_earlier_run(config.load_settings(path))
+        for file in example_inputs.TUTORIAL_FILES:
+            if not (home / file.name).exists():  # The user may have edited it.
+                shutil.copyfile(file, home / file.name)
+        output.print_sources(path)
+        threading.Event().wait()
+    return 0
+
+
+@contextmanager
+def _until_interrupted() -> Iterator[None]:
+    """Leave the context without an error on Ctrl-C, SIGTERM or SIGHUP."""
+    numbers = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+    handlers = [signal.signal(number, signal.default_int_handler) for number in numbers]
+    try:
+        with suppress(KeyboardInterrupt):
+            yield
+    finally:
+        for number, handler in zip(numbers, handlers, strict=True):
+            signal.signal(number, handler)
 
 
 def run_pipeline(recording: Recording, settings: config.Settings, shift: timedelta = timedelta(0)) -> DemoResult:
@@ -140,9 +205,10 @@ def _forget_earlier_run(settings: config.Settings) -> None:
     with Store(settings.store.path).session() as session:
         for cluster in (CLUSTER, served_cluster.CLUSTER, served_cluster.BEFORE_FIX, served_cluster.AFTER_FIX):
             queries.purge_cluster(session, cluster)
+    settings.store.snapshot.unlink(missing_ok=True)
 
 
-def _tell_fix_story(story: FixStory, html: Path | None, *, verbose: bool) -> tuple[ScanResult, ScanResult]:
+def _show_harm(story: FixStory, html: Path | None, *, verbose: bool) -> ScanResult:
     output_files.check_destinations(html, None)
     before = service_scan.scan_recording(story.before)
     output.print_harm(before.findings, verbose=verbose)
@@ -151,24 +217,39 @@ def _tell_fix_story(story: FixStory, html: Path | None, *, verbose: bool) -> tup
         output_files.write_report(
             replace(before, findings=findings, source="The demo's recording, before the fixes"), html
         )
+    return before
+
+
+def _show_fixes(story: FixStory, html: Path | None) -> ScanResult:
     after = service_scan.scan_recording(story.after)
     output.print_fixes(story, after.findings, html)
-    return before, after
+    return after
+
+
+def _show_functions(
+    recording: Recording, settings: config.Settings, shift: timedelta, *, verbose: bool
+) -> DemoResult:
+    output.print_introduction(recording)
+    result = run_pipeline(recording, settings, shift)
+    if verbose:
+        output.print_details(result)
+    output.print_pairs(result, verbose=verbose)
+    output.print_profiles(result)
+    output.print_recommendation(result, verbose=verbose)
+    return result
+
+
+def _store_stage(
+    cluster: str, stage: ServiceRecording, scan: ScanResult, settings: config.Settings, age: timedelta
+) -> None:
+    served_cluster.store_recording(cluster, stage, scan, settings, age)
+    _add_note(settings, cluster, f"before-fix and after-fix are two scans of one recording. {BURSTS_NOTE}")
 
 
 def _add_note(settings: config.Settings, cluster: str, note: str) -> None:
     findings = read_plan(snapshot_file.load_snapshot(settings.store.snapshot), cluster) or Findings()
     findings = structs.replace(findings, notes=[note, *findings.notes])
     Store(settings.store.path).write(lambda con: findings_table.replace_findings(con, cluster, findings))
-
-
-def _serve(services: ServiceRecording, settings: config.Settings, path: Path, admitted: list[object]) -> int:
-    from colocation_advisor.server.supervisor import serve
-
-    url = f"http://127.0.0.1:{settings.serve.port}"
-    output.print_serving(url, path)
-    with served_cluster.send_requests(services, url, settings, admitted):
-        return serve(settings, path, schedule=False)
 
 
 @contextmanager

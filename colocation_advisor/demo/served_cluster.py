@@ -3,9 +3,10 @@
 import base64
 import json
 import threading
+import time
 import uuid
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime, timedelta
 from itertools import cycle
 from pathlib import Path
@@ -18,7 +19,7 @@ import pyarrow.compute as pc
 from colocation_advisor.demo import example_inputs, time_shift
 from colocation_advisor.demo.fake_servers import list_handler, serve_json, write_kubeconfig
 from colocation_advisor.demo.service_scan import LIST_PATHS, ServiceRecording, scan_recording
-from colocation_advisor.scanner.analysis import ScanResult
+from colocation_advisor.scanner.result import ScanResult
 from colocation_advisor.server.webhook import admission_review
 from featurestore.registry.snapshot_builder import publish_snapshot
 from featurestore.store.control_store import ControlStore
@@ -28,7 +29,7 @@ from jobs.config import Settings
 from jobs.disks.inputs import read_state_directory
 from jobs.history import collect
 from jobs.history.incident_search import save_incidents
-from jobs.runtime.periodic import PeriodicTask
+from jobs.scheduler.processes import Process
 from jobs.streams.job_file import read_job_file
 from jobs.trial.guardrail import update_trials
 from jobs.trial.lifecycle import TrialOptions, start_trial
@@ -64,6 +65,7 @@ _PATHS: Final = {
 #: How busy the example drives are.
 _DRIVE_USAGE: Final = (("node-1", "sda", 0.1), ("node-1", "sdb", 0.7), ("node-2", "sda", 0.3))
 _POD_INTERVAL_S: Final = 5.0
+_POLL_INTERVAL_S: Final = 0.25
 _TRIAL_INTERVAL: Final = timedelta(seconds=30)
 _TIMEOUT_S: Final = 60.0
 
@@ -134,18 +136,29 @@ def _build_usage(windows: pa.Table, at: datetime) -> Batch:
     return Batch("usage", rows_to_table(USAGE, list(rows)))
 
 
-@contextmanager
-def send_requests(recording: ServiceRecording, url: str, settings: Settings, admitted: list[Any]) -> Iterator[None]:
-    """Act as the server's users and as the API server, in a background thread. New pods go to `admitted`."""
+def wait_until_ready(url: str, server: Process) -> None:
+    """Return when the server answers, or has exited."""
     with httpx.Client(base_url=url, timeout=_TIMEOUT_S, trust_env=False) as http:
-        task = PeriodicTask("demo requests", _POD_INTERVAL_S, _Client(http, recording, settings, admitted).send)
-        with closing(task):
-            task.start()
-            yield
+        while server.poll() is None:
+            with suppress(httpx.TransportError):
+                http.get("/healthz")
+                return
+            time.sleep(_POLL_INTERVAL_S)
+
+
+def send_requests(
+    recording: ServiceRecording, url: str, settings: Settings, admitted: list[Any], server: Process
+) -> None:
+    """Act as the server's users and as the API server, until the server exits. New pods go to `admitted`."""
+    with httpx.Client(base_url=url, timeout=_TIMEOUT_S, trust_env=False) as http:
+        client = _Client(http, recording, settings, admitted)
+        while server.poll() is None:
+            client.send()
+            time.sleep(_POD_INTERVAL_S if client.has_started else _POLL_INTERVAL_S)
 
 
 class _Client:
-    """Posts the examples and one pod of each workload once the server is ready, and from then on one pod per call."""
+    """Posts the examples and a pod of each workload once the server has the cluster, and then one pod per call."""
 
     def __init__(
         self, http: httpx.Client, recording: ServiceRecording, settings: Settings, admitted: list[Any]
@@ -155,19 +168,23 @@ class _Client:
         self._http = http
         self._owners = [item for item in recording.objects if item["kind"] == "ReplicaSet"]
         self._next_owners = cycle(self._owners)
-        self._has_started = False
+        self.has_started = False
         self._next_trial_update = datetime.now(UTC)
 
     def send(self) -> None:
         try:
-            if self._has_started:
+            if self.has_started:
                 self._admit_pod(next(self._next_owners))
                 self._update_trial()
-            elif self._http.get("/readyz").is_success:
+            elif self._has_loaded_cluster():
                 self._post_examples()
-                self._has_started = True
+                self.has_started = True
         except httpx.TransportError:
             return  # The server is starting or stopping.
+
+    def _has_loaded_cluster(self) -> bool:
+        """Return whether the server is ready, and has the last snapshot, which is the first one with a region."""
+        return self._http.get("/readyz").is_success and bool(self._http.get("/v1/regions").json()["total"])
 
     def _update_trial(self) -> None:
         now = datetime.now(UTC)

@@ -16,8 +16,9 @@ from urllib.parse import urlencode
 import msgspec
 
 from colocation_advisor.demo.fake_servers import JsonHandler, list_handler, serve_json, write_kubeconfig
-from colocation_advisor.scanner.analysis import ScanResult, run_scan
+from colocation_advisor.scanner.analysis import run_scan
 from colocation_advisor.scanner.options import ScanOptions
+from colocation_advisor.scanner.result import ScanResult
 from featurestore.records.findings import (
     Findings,
 )

@@ -115,7 +115,8 @@ def _run_guarded(cluster: str, source: str, check: Callable[[], Iterator[Finding
     try:
         yield from check()
     except SourceError as error:
-        yield Finding(cluster, source, "reach", "failed", str(error), suggest_fix(error.reason, source))
+        fix = suggest_fix(error.reason, source)
+        yield Finding(cluster, source, "reach", "failed", str(error), fix, reason=error.reason)
     except ColocationError as error:
         yield Finding(cluster, source, "settings", "failed", str(error), "correct the setting")
     except Exception as error:  # a bug in one check must not prevent the others

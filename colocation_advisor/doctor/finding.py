@@ -12,6 +12,7 @@ class Finding:
     """Result of one check.
 
     `said` describes what was observed, and `fix` how to resolve a warning or failure. `snippet` is the YAML for that.
+    `reason` is the error code of a request that failed.
     """
 
     cluster: str
@@ -21,6 +22,7 @@ class Finding:
     said: str
     fix: str = ""
     snippet: str = ""
+    reason: str = ""
 
 
 PRESSURE_FIX: Final = "optional: pressure needs cgroup v2 and a kernel with psi=1"
@@ -54,7 +56,7 @@ _REMEDIES: Final[Mapping[str, str]] = {
     "unknown_format": "let the invokers log in OpenWhisk's default format",
     "bad_query": "correct the configured query",
     "partial_response": "repair the store that the server names, or set prometheus.ignore_warnings if it is harmless",
-    "several_clusters": "select this cluster's series with --match or prometheus.match",
+    "several_clusters": "add the option or the setting in this message, with the value of your cluster",
     "too_large": "raise the server's query limit, or narrow the queries with prometheus.match",
     "missing_usage": "check that Prometheus scrapes the kubelet's /metrics/cadvisor on these nodes",
     "proxy": "check the address and the routes of the proxy in front of the server",

@@ -8,7 +8,8 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from featurestore.arrow_conversion import decode_dictionaries
-from featurestore.snapshot import Snapshot
+from featurestore.records.interference_classes import InterferenceClass
+from featurestore.snapshot import Snapshot, iter_rows
 from jobs.runtime.filter_validation import check_parameters, parse_minimum
 
 
@@ -41,10 +42,10 @@ class TableSpec:
 TABLE_SPECS: Mapping[str, TableSpec] = {
     "functions": TableSpec(
         "functions",
-        "List function profiles: resource usage classes and latency",
+        "List function profiles: interference class, resource usage classes and latency",
         (
             *("function", "dominant", "cpu", "memory", "network", "disk", "source"),
-            *("activations", "p50_ms", "p95_ms", "cluster"),
+            *("activations", "p50_ms", "p95_ms", "interference_class", "cluster"),
         ),
         {"cluster": "cluster", "function": "function", "node_type": "node_type", "dominant": "dominant"},
         (("cluster", "ascending"), ("function", "ascending")),
@@ -141,6 +142,18 @@ DECISION_SCHEMA = pa.schema(
 )
 
 
+def read_function_profiles(snapshot: Snapshot) -> pa.Table:
+    """Return the snapshot's table of functions with the column ``interference_class``."""
+    summaries = iter_rows(snapshot["workload_summaries"], ("cluster", "workload", "interference_class"))
+    by_workload = {(row["cluster"], row["workload"]): row["interference_class"] for row in summaries}
+    functions = snapshot["functions"]
+    classes = [
+        by_workload.get((row["cluster"], row["function"])) or InterferenceClass.UNKNOWN.value
+        for row in iter_rows(functions, ("cluster", "function"))
+    ]
+    return functions.append_column("interference_class", pa.array(classes, pa.string()))
+
+
 def select_rows(spec: TableSpec, snapshot: Snapshot, filters: Mapping[str, str], *, wide: bool = False) -> pa.Table:
     """Return the sorted rows that match all filters.
 
@@ -155,7 +168,7 @@ def select_rows(spec: TableSpec, snapshot: Snapshot, filters: Mapping[str, str],
     """
     check_parameters(filters, (*spec.filters, *spec.minimum_filters))
     filters = {**spec.default_filters, **filters}
-    table = snapshot[spec.table]
+    table = read_function_profiles(snapshot) if spec.table == "functions" else snapshot[spec.table]
 
     def matches(name: str) -> pa.ChunkedArray:
         if name in spec.minimum_filters:

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from datetime import UTC, datetime, tzinfo
+from datetime import UTC, datetime, timedelta, tzinfo
 from zoneinfo import ZoneInfo
 
 from pipeline.formats import format_duration, format_minute
@@ -32,14 +32,22 @@ def to_local(at: datetime) -> datetime:
 
 
 def format_time(at: datetime, until: datetime | None = None) -> str:
-    """Format a time with its zone, and with its date unless that is the last day of the period: "14:05 UTC"."""
-    at = to_local(at)
-    if until and at.date() == to_local(until).date():
-        return f"{at:%H:%M %Z}"
-    return f"{format_minute(at)} {at:%Z}"
+    """Format a time with its zone and date.
+
+    The date is left out, as in "14:05 UTC", if the time is less than a day ago and on the last day of the period.
+    """
+    is_recent = datetime.now(UTC) - at < timedelta(days=1)
+    return _format_on_day(at, until if is_recent else None)
 
 
 def format_period(since: datetime, until: datetime) -> str:
     """Format a period with its length."""
     length = format_duration((until - since).total_seconds())
-    return f"{format_minute(to_local(since))} to {format_time(until, since)} ({length})"
+    return f"{format_minute(to_local(since))} to {_format_on_day(until, since)} ({length})"
+
+
+def _format_on_day(at: datetime, day: datetime | None) -> str:
+    at = to_local(at)
+    if day and at.date() == to_local(day).date():
+        return f"{at:%H:%M %Z}"
+    return f"{format_minute(at)} {at:%Z}"

@@ -1,14 +1,13 @@
 """Run a scan: read the history, estimate the slowdowns, and build the findings."""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from difflib import get_close_matches
 from functools import partial
 from typing import Final
 
 import msgspec
-import pandas as pd
 import pyarrow as pa
 
 from colocation_advisor.scanner.baseline import check_baseline, read_baseline
@@ -17,10 +16,10 @@ from colocation_advisor.scanner.coverage import add_coverage
 from colocation_advisor.scanner.helm import load_charts
 from colocation_advisor.scanner.history import ScanHistory, open_history
 from colocation_advisor.scanner.options import MAX_DAYS, ScanOptions
+from colocation_advisor.scanner.result import ScanResult
 from featurestore.arrow_conversion import to_frame
 from featurestore.findings.harm import select_loss
-from featurestore.findings.node_map import NodeMap, read_node_map
-from featurestore.findings.pair_plots import PairPlot
+from featurestore.findings.node_map import read_node_map
 from featurestore.findings.plot_queries import MAX_PLOTS, build_plots
 from featurestore.findings.ranking import Evidence
 from featurestore.incidents.claims import ClaimedTime, list_claims, mark_windows
@@ -29,7 +28,7 @@ from featurestore.incidents.occurrences import select_period, select_victims
 from featurestore.loss.attribution import KnownCause, list_causes
 from featurestore.numeric.parallel_map import map_ordered
 from featurestore.records.findings import Findings
-from featurestore.records.hourly_loss import HOURLY_LOSS, Claim
+from featurestore.records.hourly_loss import Claim
 from featurestore.records.incidents import Incident
 from featurestore.registry.slices import Slice, read_range
 from featurestore.store import loss_queries, queries, window_queries
@@ -43,7 +42,6 @@ from jobs.history.assessment import MAX_WINDOWS, AssessmentOptions, assess, choo
 from pipeline.cpu_limit import available_cpus
 from pipeline.errors import BadInput
 from pipeline.records import Period
-from pipeline.schemas import WINDOWS
 from rules.remedies.delivery.helm_values import ValuesFinder
 
 #: A history with more windows or pod days is fitted day by day. That bounds the memory and can be cached, but misses
@@ -58,29 +56,6 @@ _REFERENCE_MULTIPLE, _MIN_REFERENCE = 3, timedelta(hours=6)
 
 #: Starts a task, given its name and the unit of its work, and returns its progress callback.
 StartTask = Callable[[str, str], Progress]
-
-
-@dataclass(frozen=True, slots=True)
-class ScanResult:
-    """The result of a scan.
-
-    Attributes:
-        findings: The findings, with notes on missing data.
-        source: The URL of Prometheus or the name of its Service, without credentials.
-        plots: Plot data by victim and aggressor.
-        windows: The analysed rows of `pipeline.schemas.WINDOWS`, or the newest few million of them.
-        pairs: The rows of the pair table whose victims are reported.
-        loss: The rows of `HOURLY_LOSS` of all victims.
-        node_map: The pods of the worst nodes.
-    """
-
-    findings: Findings
-    source: str
-    plots: Mapping[tuple[str, str], PairPlot] = field(default_factory=dict)
-    windows: pa.Table = field(default_factory=WINDOWS.empty_table)
-    pairs: pd.DataFrame = field(default_factory=pd.DataFrame)
-    loss: pa.Table = field(default_factory=HOURLY_LOSS.empty_table)
-    node_map: NodeMap | None = None
 
 
 def run_scan(

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from colocation_advisor.report.html import render_report
-from colocation_advisor.scanner.analysis import ScanResult
+from colocation_advisor.scanner.result import ScanResult
 from featurestore.records.finding_parts import Action
 from featurestore.records.findings import (
     Findings,

@@ -54,7 +54,7 @@ from colocation_advisor.server.webhook.handler import AdmissionHandler
 from featurestore.records.trials import TrialStatus
 from featurestore.snapshot import Snapshot
 from featurestore.store.control_store import ControlStore
-from jobs.config import DiskSettings, KubernetesSettings, Settings, client_factories, load_settings
+from jobs.config import DiskSettings, KubernetesSettings, Settings, client_factories, cluster_names, load_settings
 from jobs.disks.inputs import PodInput
 from jobs.disks.inventory_cache import DiskCache
 from jobs.disks.planning_service import DiskPlanner
@@ -223,7 +223,7 @@ class Worker:
 
     def _core_routers(self, advisor: Advisor) -> list[Router]:
         settings = self._settings
-        clusters = client_factories.configured_clusters(settings)
+        clusters = cluster_names.configured_clusters(settings)
         backend = Backend(
             settings=settings,
             directory=self._directory,

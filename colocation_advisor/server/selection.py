@@ -19,7 +19,7 @@ from featurestore.findings.namespaces import Namespace, restrict_snapshot, selec
 from featurestore.records.findings import Findings
 from featurestore.records.hourly_loss import DAY, HOUR, RETENTION, floor_hour
 from featurestore.snapshot import Snapshot
-from jobs.config import Settings, client_factories
+from jobs.config import Settings, client_factories, cluster_names
 from jobs.config.field_types import parse_time
 from jobs.runtime.litestar_setup import HttpRequest
 from pipeline.errors import BadInput
@@ -127,8 +127,8 @@ def read_granted_namespace(request: HttpRequest) -> str:
 def select_cluster(name: str | None, snapshot: Snapshot, settings: Settings) -> str | None:
     """Return the named cluster, or else the only or the served one, if any. Raise `BadInput` for an unknown name."""
     if name:
-        configured = client_factories.configured_clusters(settings)
-        return client_factories.require_known_cluster(name, configured, snapshot.clusters)
+        configured = cluster_names.configured_clusters(settings)
+        return cluster_names.require_known_cluster(name, configured, snapshot.clusters)
     if len(snapshot.clusters) == 1:
         return snapshot.clusters[0]
     return client_factories.ServedCluster.from_settings(settings).resolve(snapshot.clusters)

@@ -33,7 +33,15 @@ NO_PLAN_NOTE: Final = "This model has no plan. Run colocate learn, which makes o
 
 #: Two functions count as separated if the model has this much data after their last overlap.
 _SEPARATED_AFTER: Final = 3 * DAY
-_TABLES: Final = ("pairs", "window_pairs", "workload_assessments", "node_causes", "functions", "baselines")
+_TABLES: Final = (
+    "pairs",
+    "window_pairs",
+    "workload_assessments",
+    "workload_summaries",
+    "node_causes",
+    "functions",
+    "baselines",
+)
 
 
 def read_findings(
@@ -184,8 +192,11 @@ def _list_workloads(tables: Mapping[str, pa.Table]) -> pd.DataFrame:
     """Return the assessments. A function is assessed from its activations, even if its pods report no latency."""
     workloads = to_frame(tables["workload_assessments"])
     assessed = workloads[workloads["assessed"]]
-    functions = pd.DataFrame({"workload": _profile_functions(tables).index, "assessed": True})
-    return pd.concat([assessed, functions, workloads]).drop_duplicates("workload")
+    summaries = to_frame(tables["workload_summaries"].select(["workload", "assessed", "reason"]))
+    functions = _profile_functions(tables).index
+    unfitted = summaries[summaries["workload"].isin(functions) & ~summaries["assessed"]]
+    fitted = pd.DataFrame({"workload": functions.difference(pd.Index(unfitted["workload"])), "assessed": True})
+    return pd.concat([assessed, fitted, unfitted, workloads]).drop_duplicates("workload")
 
 
 def _list_latency_metrics(snapshot: Snapshot, cluster: str) -> dict[str, str]:

@@ -51,6 +51,23 @@ VIEWS: Final[Mapping[str, str]] = {
         FROM (FROM functions UNION ALL BY NAME FROM others) AS p {_OF_ACTIVE_MODEL}
         LEFT JOIN interference_profiles USING (model, cluster, workload)
     """,
+    "nodes": """
+        WITH latest AS (
+            SELECT cluster, name AS node, max("at") AS used_at,
+                arg_max(value, "at") FILTER (metric = 'cpu_cores') AS cpu_used_cores,
+                arg_max(value, "at") FILTER (metric = 'memory_bytes') AS memory_used_bytes
+            FROM usage WHERE scope = 'node' AND metric IN ('cpu_cores', 'memory_bytes') GROUP BY cluster, name
+        )
+        SELECT cluster, node, node_type, ready, schedulable, cpu_cores, memory_bytes, pods, gpu_count, gpu_model,
+            disk_type, network_bytes_per_s, cpu_used_cores, memory_used_bytes, used_at, labels, taints
+        FROM node_specs LEFT JOIN latest USING (cluster, node) WHERE valid_to IS NULL ORDER BY cluster, node
+    """,
+    "regions": """
+        SELECT cluster, namespace, stream_job, region, "trigger", state, healthy, pes, current_seq_id,
+            last_completed_seq_id, reset_attempts, max_reset_attempts, average_drain_ms, average_reset_ms,
+            last_consistent_at, last_reset_at, seen
+        FROM regions ORDER BY cluster, namespace, stream_job, region
+    """,
     "windows": """
         SELECT cluster, "time", seconds, workload, pod, node, node_type, requests, latency_sum_s, slow_requests,
             memory_bytes, memory_request_bytes, memory_limit_bytes,

@@ -1,7 +1,7 @@
 """Build clients and the rule policy from the settings, and resolve cluster names."""
 
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 
@@ -16,7 +16,7 @@ from jobs.config import (
     Settings,
     served_cluster_name,
 )
-from jobs.config.sources import CLUSTER_NAME_PATTERN
+from jobs.config.cluster_names import configured_clusters
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.clients.openwhisk import OpenWhiskClient, read_key
 from pipeline.clients.prometheus import PrometheusClient
@@ -154,26 +154,3 @@ class ServedCluster:
         Falls back to this object's default `name` if the choice is ambiguous.
         """
         return self.resolve(snapshot.clusters) or self.name
-
-
-def validate_cluster_name(name: str) -> str:
-    """Return the value of ``--cluster``, or raise `BadInput` if it is not a valid cluster name."""
-    if not name:
-        raise BadInput("--cluster: must not be empty")
-    if not re.fullmatch(CLUSTER_NAME_PATTERN, name):
-        raise BadInput(f"--cluster {name[:60]!r}: must not contain control characters")
-    return name
-
-
-def configured_clusters(settings: Settings) -> tuple[str, ...]:
-    """Return the names of all clusters in the settings, including `serve.cluster`."""
-    served = (settings.serve.cluster,) if settings.serve.cluster is not None else ()
-    return tuple(dict.fromkeys((*(cluster.name for cluster in settings.clusters), *served)))
-
-
-def require_known_cluster(name: str, configured: Iterable[str], imported: Iterable[str]) -> str:
-    """Return `name`, or raise `BadInput` if other clusters exist but this one does not."""
-    names = tuple(dict.fromkeys((*configured, *imported)))
-    if names and name not in names:
-        raise BadInput(f"cluster {name!r}: neither configured nor imported; available clusters: {', '.join(names)}")
-    return name

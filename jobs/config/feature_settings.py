@@ -5,7 +5,7 @@ from datetime import timedelta
 from pathlib import Path
 from typing import ClassVar
 
-from pydantic import Field, model_validator
+from pydantic import AwareDatetime, Field, model_validator
 
 from jobs.config.field_types import DOMAIN_PATTERN, Duration, File, SettingsGroup
 from rules.view.policy_settings import Mode
@@ -67,6 +67,9 @@ class ScheduleSettings(SettingsGroup):
         timedelta(minutes=15), description="how often the model is updated and the snapshot published"
     )
     backfill: Duration = Field(timedelta(hours=24), description="how far back the first collection reads")
+    collect_until: AwareDatetime | None = Field(
+        None, description="collect as if it were this time, to read a past period such as the demo's recording"
+    )
     step: Duration = Field(timedelta(minutes=5), description="step of the usage of nodes and drives")
     job_limit: Duration = Field(timedelta(minutes=10), description="timeout of one scheduled job")
 

@@ -24,6 +24,7 @@ from featurestore.store.ingest import IngestResult
 from jobs.config import ClusterSettings, Settings
 from jobs.history.sources import SOURCES, Collector, Source, configured_sources, reconcile_action_pods
 from jobs.history.window_collection import configured_window_sources
+from pipeline.collectors.windows.cluster_selection import SeveralClusters
 from pipeline.errors import BadInput, ColocationError, SourceError
 from pipeline.records import Batch, Gap, Period
 
@@ -129,7 +130,9 @@ def run(
 
 
 def exit_code(outcomes: Sequence[CollectionResult]) -> int:
-    """Return 0 if every source succeeded, and 3 (partial failure) otherwise."""
+    """Return 0 if every source succeeded, 2 if the settings must select a cluster, and otherwise 3."""
+    if any(outcome.reason == SeveralClusters.REASON for outcome in outcomes):
+        return 2
     return 0 if all(outcome.outcome == "ok" for outcome in outcomes) else 3
 
 

@@ -24,7 +24,7 @@ from featurestore.store import activation_staging, imported_pods, queries
 from featurestore.store.control_store import ControlStore
 from featurestore.store.database import Store, staging_connection
 from featurestore.store.ingest import IMPORT_SOURCE, ingest
-from jobs.config import Settings, client_factories
+from jobs.config import Settings, cluster_names
 from jobs.history.incident_search import search_import
 from jobs.trial.trial_store import delete_cluster_trials
 from pipeline.collectors import nodes
@@ -99,7 +99,7 @@ def import_files(
         raise BadInput(f"import {kind!r}: must be one of {', '.join(IMPORT_KINDS)}")
     if not cluster:
         raise BadInput("--cluster is required; name the cluster that the history belongs to")
-    client_factories.validate_cluster_name(cluster)
+    cluster_names.validate_cluster_name(cluster)
     if not files:
         raise BadInput(f"import {kind}: specify at least one file")
     for file in files:

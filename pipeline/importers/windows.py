@@ -28,6 +28,16 @@ _MAX_SECONDS = 86_400.0
 #: A pod has its own window length only if this many of its windows follow each other at that spacing.
 _MIN_SPACINGS = 10
 
+#: The columns that monitoring systems keep as cumulative counters.
+_COUNTED = ("requests", "latency_sum_s", "slow_requests", "cpu_cores", "network_bytes_per_s", "disk_bytes_per_s")
+#: A counter falls only when it is reset, whereas real usage falls about as often as it rises.
+_MIN_RISES_PER_FALL = 20
+#: Values beyond these limits are possible, but a wrong unit is far more likely.
+_MAX_POD_CORES = 256.0
+_MIN_PEAK_MEMORY_BYTES = 2.0**18
+_MIN_LATENCY_S = 0.0002
+_MAX_LATENCY_S = 5.0
+
 
 @dataclass(frozen=True, slots=True)
 class WindowFile:
@@ -63,6 +73,8 @@ def validate_windows(raw: RawTable) -> WindowFile:
         raise BadInput(f"{file}: no measurement column; add at least one of {', '.join(WINDOW_MEASUREMENTS)}")
     rows, notes = _drop_invalid_values(raw.convert(_convert))
     notes += _check_measurements(rows)
+    notes += _check_counters(rows)
+    notes += _check_units(rows)
     notes += sanity_checks.check_time_unit(pc.max(rows["time"].cast(pa.int64())).as_py())
     return WindowFile(rows, table_conversion.unknown_columns(raw, WINDOWS), tuple(f"{file}: {n}" for n in notes))
 
@@ -158,3 +170,40 @@ def _check_measurements(rows: pa.Table) -> Iterator[str]:
     for name in ratios:
         if (largest := pc.max(rows[name]).as_py() or 0.0) > MAX_RATIO:
             yield f"{name} reaches {largest:g}; it should be a fraction between 0 and 1, not a percentage"
+
+
+def _check_counters(rows: pa.Table) -> Iterator[str]:
+    """Warn of the columns that hardly ever fall from one window of a pod to its next."""
+    pod = rows["pod"].combine_chunks().dictionary_encode().indices.to_numpy()
+    order = np.lexsort((rows["time"].cast(pa.int64()).to_numpy(), pod))
+    within_pod = np.diff(pod[order]) == 0
+    cumulative = []
+    for name in _COUNTED:
+        steps = np.diff(rows[name].to_numpy()[order])[within_pod]
+        if np.count_nonzero(steps > 0) >= _MIN_RISES_PER_FALL * (np.count_nonzero(steps < 0) + 1):
+            cumulative.append(name)
+    if cumulative:
+        yield (
+            f"the values of {', '.join(cumulative)} almost never fall, like cumulative counters, which hide all"
+            " slowdowns; export the value of each window instead, with increase() or rate() in PromQL"
+        )
+
+
+def _check_units(rows: pa.Table) -> Iterator[str]:
+    for name in ("cpu_cores", "cpu_request_cores", "cpu_limit_cores"):
+        if (largest := pc.max(rows[name]).as_py() or 0.0) > _MAX_POD_CORES:
+            yield f"{name} reaches {largest:g}; if these are millicores, divide them by 1000"
+    for name in ("memory_bytes", "memory_request_bytes", "memory_limit_bytes"):
+        if 0 < (largest := pc.max(rows[name]).as_py() or 0.0) < _MIN_PEAK_MEMORY_BYTES:
+            yield f"{name} is at most {largest:g}; if these are MiB or GiB, convert them to bytes"
+    requests = rows["requests"].to_numpy()
+    latency_sum = rows["latency_sum_s"].to_numpy()
+    has_latency = (requests > 0) & (latency_sum > 0)
+    if not has_latency.any():
+        return
+    typical = float(np.median(latency_sum[has_latency] / requests[has_latency]))
+    observation = f"latency_sum_s divided by requests gives a typical latency of {typical:.2g} s"
+    if typical < _MIN_LATENCY_S:
+        yield f"{observation}; if latency_sum_s holds the mean latency, multiply it by requests"
+    elif typical > _MAX_LATENCY_S:
+        yield f"{observation}; if latency_sum_s is in milliseconds, divide it by 1000"

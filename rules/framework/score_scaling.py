@@ -13,9 +13,9 @@ import numpy as np
 from rules.framework.result_combination import Scores
 
 S = TypeVar("S", float, Scores)
-#: The criteria in order of priority: interference, the workflow's preferences, past latency, the node's load and its
-#: free resources.
-Criterion = Literal["interference", "preferences", "speed", "load", "free"]
+#: The criteria in order of priority: interference, the workflow's preferences, open findings, past latency, the
+#: node's load and its free resources.
+Criterion = Literal["interference", "preferences", "findings", "speed", "load", "free"]
 CRITERIA: tuple[Criterion, ...] = get_args(Criterion)
 #: Steps per percent of the first criterion. Whole percents would hide small differences, which add up in a full
 #: cluster.

@@ -22,6 +22,7 @@ from rules.view.function_arrays import Functions, LatencyTables, Pairs, with_imp
 from rules.view.labels import FunctionResolver, OverwritesLabels
 from rules.view.memo import Memo
 from rules.view.node_arrays import Nodes, index_nodes, with_requested
+from rules.view.open_findings import OpenFindings, read_open_findings
 from rules.view.plugin_inputs import PluginInputs
 from rules.view.pod_groups import NamespaceLabels, PodGroups, group_pods, with_namespace_labels
 from rules.view.policy_settings import Policy
@@ -50,6 +51,7 @@ class SnapshotIndex:
         tables: The cluster's rows of the snapshot's tables.
         full_nodes: The slowdown that an activation can expect on each node that is often full, by node name.
         profiles: The interference profile of each workload whose class is known, by name.
+        findings: The open findings.
     """
 
     cluster: str
@@ -63,6 +65,7 @@ class SnapshotIndex:
     tables: Mapping[str, pa.Table]
     full_nodes: Mapping[str, float]
     profiles: Mapping[str, Mapping[str, Any]]
+    findings: OpenFindings
 
 
 @dataclass(frozen=True, slots=True, eq=False, kw_only=True)
@@ -203,6 +206,7 @@ def index_snapshot(
         tables=tables,
         full_nodes=snapshot.learning.get(cluster, {}).get("full_nodes", {}),
         profiles=snapshot_conversion.read_interference_profiles(tables["workload_summaries"]),
+        findings=read_open_findings(tables),
     )
 
 

@@ -57,7 +57,7 @@ def activated(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_every_example_is_listed_and_the_demo_has_the_same_files() -> None:
     listed = re.findall(r"`examples/(.+)/run\.sh`", (EXAMPLES / "README.md").read_text())
     assert {folder.name for folder in EXAMPLES.iterdir() if folder.is_dir()} == set(listed) == set(EXPECTED)
-    for file in example_inputs.DIRECTORY.rglob("*.yaml"):
+    for file in example_inputs.DIRECTORY.rglob("*.*"):
         assert file.read_text() == (EXAMPLES / file.relative_to(example_inputs.DIRECTORY)).read_text()
 
 

@@ -72,8 +72,9 @@ def serve_demo(directory: Path, **environment: str) -> Iterator[Demo]:
         port = _port(log)
         assert port is not None, log.read_text()
         url = f"http://127.0.0.1:{port}"
-        wait_until(lambda: _ready(url), DEMO_TIMEOUT_S)
-        yield Demo(url, directory, process)
+        demo = Demo(url, directory, process)
+        wait_until(lambda: "Press Ctrl-C" in demo.output and _ready(url), DEMO_TIMEOUT_S)  # All clusters are stored.
+        yield demo
     finally:
         terminate_process(process)
 

@@ -45,7 +45,11 @@ In `/v1/workloads`, `/v1/interference` and `/v1/evidence`, a workload's name may
 """
 #: Descriptions and shell commands. The placeholder stands for the server's URL.
 EXAMPLES = (
-    ("Get a recommendation for a pod", "curl --data-binary @pod.yaml '{}/v1/recommendations?mode=require'"),
+    (
+        "Get a recommendation for a pod. If the server has several clusters, name one. In `colocate demo --serve`,"
+        " add `&cluster=recorded` for the pod in `examples/affinity`",
+        "curl --data-binary @pod.yaml '{}/v1/recommendations?mode=require'",
+    ),
     (
         "List the pairs that very probably interfere, strongest first",
         "curl '{}/v1/interference?verdict=found&min_slowdown=0.1&limit=20'",

@@ -15,7 +15,7 @@ from colocation_advisor.server.api.tables import PAGING_PARAMETERS, parse_paging
 from colocation_advisor.server.selection import RANGE_PARAMETERS, parse_range
 from colocation_advisor.server.webhook.handler import AdmissionResult
 from featurestore.snapshot import Snapshot
-from jobs.config.client_factories import require_known_cluster
+from jobs.config.cluster_names import require_known_cluster
 from jobs.runtime.litestar_setup import HttpRequest, as_problem, read_query, with_query
 from pipeline.errors import ColocationError, SourceError
 from pipeline.records import Period

@@ -10,7 +10,7 @@ from colocation_advisor.server.api.response_types import EVIDENCE_PAGE
 from colocation_advisor.server.api.tables import Page
 from featurestore.records.finding_parts import Action
 from featurestore.snapshot import Snapshot
-from jobs.config.client_factories import require_known_cluster
+from jobs.config.cluster_names import require_known_cluster
 from jobs.runtime.litestar_setup import HttpRequest, as_problem, read_query, with_query
 from pipeline.errors import BadInput, SourceError
 from rules.remedies.delivery.commands import remove_kubeconfig

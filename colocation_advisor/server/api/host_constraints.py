@@ -1,22 +1,42 @@
-"""Routes that store and delete the host constraints that the webhook adds to pods."""
+"""Routes that store, read and delete the host constraints that the webhook adds to pods."""
 
+from collections.abc import Mapping
 from typing import Any
 
 import msgspec
-from litestar import Response, Router, delete, post
+from litestar import Response, Router, delete, get, post
 from litestar.exceptions import NotFoundException
 from litestar.params import FromPath, RawBody
 
+from colocation_advisor.report.host_rules import describe_pod_rules
 from jobs.runtime.http_errors import PROBLEM_MEDIA_TYPE, Problem
 from jobs.runtime.litestar_setup import as_problem, parse_object
 from jobs.runtime.request_counters import OnFeatureRejection
 from jobs.streams.hosts.job_service import HostConstraints, HostConstraintsRequest, HostJobs
 from pipeline.errors import SourceError, TemporaryError
+from rules.affinity.merge import collect_additions, merge_into_pod
 from rules.hosts.model import Conflict
+from rules.hosts.pod_rules import PodRules
 
 
 class _ConflictProblem(Problem, frozen=True):
     refused: tuple[Conflict, ...] = ()
+
+
+class PeConstraints(msgspec.Struct, frozen=True):
+    """What the webhook adds to the pod of one processing element: in words, and as the fields of a Pod."""
+
+    pe: str
+    summary: str
+    pod: dict[str, Any]
+
+
+class JobConstraints(msgspec.Struct, frozen=True):
+    """The stored host constraints of one stream job."""
+
+    job: str
+    namespace: str
+    pes: list[PeConstraints]
 
 
 def create_router(host_jobs: HostJobs, on_rejection: OnFeatureRejection) -> Router:
@@ -39,6 +59,26 @@ def create_router(host_jobs: HostJobs, on_rejection: OnFeatureRejection) -> Rout
             on_rejection("hosts", kind)
         return _conflict_response(result.conflicts)
 
+    @get("/", operation_id="host_list", summary="List the stored host constraints of all jobs", sync_to_thread=True)
+    def list_jobs() -> list[JobConstraints]:
+        host_jobs.refresh()
+        jobs = host_jobs.rules
+        return [_describe_job(*key, jobs[key]) for key in sorted(jobs)]
+
+    @get(
+        "/{job:str}",
+        operation_id="host_get",
+        summary="Get a job's stored host constraints",
+        problems=(404,),
+        sync_to_thread=True,
+    )
+    def get_job(job: FromPath[str]) -> JobConstraints:
+        host_jobs.refresh()
+        for (namespace, name), rules in host_jobs.rules.items():
+            if name == job:
+                return _describe_job(namespace, name, rules)
+        raise NotFoundException(f"job {job} not found")
+
     @delete(
         "/{job:str}",
         operation_id="host_release",
@@ -52,9 +92,17 @@ def create_router(host_jobs: HostJobs, on_rejection: OnFeatureRejection) -> Rout
 
     return Router(
         "/v1/host-constraints",
-        route_handlers=[submit_job, release_job],
+        route_handlers=[submit_job, list_jobs, get_job, release_job],
         exception_handlers={TemporaryError: as_problem(503), SourceError: as_problem(502)},
     )
+
+
+def _describe_job(namespace: str, job: str, rules: Mapping[str, PodRules]) -> JobConstraints:
+    pes = []
+    for pe, pod_rules in rules.items():
+        pod = merge_into_pod({}, collect_additions(pod_rules.additions(), {}), prefix=None)
+        pes.append(PeConstraints(pe, describe_pod_rules(pe, rules), pod))
+    return JobConstraints(job, namespace, pes)
 
 
 def _conflict_response(conflicts: tuple[Conflict, ...]) -> Response[Any]:

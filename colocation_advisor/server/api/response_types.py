@@ -7,9 +7,9 @@ from typing import Any, Final
 import msgspec
 import pyarrow as pa
 
-from colocation_advisor.report.tables import DECISION_SCHEMA, TABLE_SPECS, TableSpec
+from colocation_advisor.report.tables import DECISION_SCHEMA, TABLE_SPECS, TableSpec, select_rows
 from featurestore.records.finding_parts import Action
-from featurestore.snapshot import TABLES
+from featurestore.snapshot import NEVER, empty_snapshot
 
 #: The columns that a time range adds to a table, and by table the columns of the hourly loss that identify a row.
 LOSS_COLUMNS: Final = ("request_s", "wait_s")
@@ -65,7 +65,7 @@ def _define_row(name: str, columns: Iterable[pa.Field], optional: Iterable[str] 
 
 def _define_table_row(name: str, spec: TableSpec) -> Any:
     optional = LOSS_COLUMNS if name in LOSS_KEYS else ()
-    return _define_row(name.capitalize(), map(TABLES[spec.table].field, spec.columns), optional)
+    return _define_row(name.capitalize(), select_rows(spec, empty_snapshot(NEVER), {}).schema, optional)
 
 
 def _define_page(row: Any) -> Any:

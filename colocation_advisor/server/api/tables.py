@@ -26,7 +26,7 @@ from featurestore.arrow_conversion import decode_dictionaries
 from featurestore.findings.harm import select_loss
 from featurestore.snapshot import Snapshot
 from jobs.config import Settings
-from jobs.config.client_factories import require_known_cluster
+from jobs.config.cluster_names import require_known_cluster
 from jobs.runtime.filter_validation import parse_count
 from jobs.runtime.litestar_setup import HttpRequest, read_query, with_query
 from jobs.runtime.status_files import with_latest_regions

@@ -30,7 +30,7 @@ _NODE_GAUGES = (
 
 
 def node_metrics(snapshot: Snapshot) -> Iterator[Metric]:
-    """Yield usage, capacity and running activations per node, and node counts.
+    """Yield usage and capacity per node, and node counts.
 
     Usage and capacity are yielded in consecutive chunks, which limits memory use on large clusters.
     """
@@ -42,21 +42,8 @@ def node_metrics(snapshot: Snapshot) -> Iterator[Metric]:
                 _NODE_LABELS,
                 list(iter_rows(nodes.slice(first, _NODES_PER_CHUNK), [*_NODE_LABELS, gauge[0]])),
             )
-    yield _running_activations(snapshot)
     states = iter_rows(nodes, ["cluster", "node_type", "ready", "schedulable"])
     yield _node_counts(Counter((row["cluster"], row["node_type"] or "", _node_state(row)) for row in states))
-
-
-def _running_activations(snapshot: Snapshot) -> Metric:
-    """Return the mean number of concurrent activations on each node."""
-    summed = iter_rows(snapshot["concurrency"].group_by([*_NODE_LABELS]).aggregate([("running", "sum")]))
-    by_node: dict[tuple[str, ...], float] = {(row["cluster"], row["node"]): row["running_sum"] for row in summed}
-    return gauge_from_counts(
-        "colocation_node_running_activations",
-        "Mean number of concurrent activations on the node in the last hour of training data",
-        _NODE_LABELS,
-        by_node,
-    )
 
 
 def _node_counts(states: Mapping[tuple[str, ...], float]) -> Metric:
@@ -72,7 +59,7 @@ def _node_state(row: Mapping[str, Any]) -> str:
 
 
 class _DiskObject(msgspec.Struct):
-    """The fields of a stored drive, volume or other storage object that the disk metrics need."""
+    """The fields of a stored drive or other storage object that the disk metrics need."""
 
     storage_class: str = ""
     size: int = 0
@@ -81,16 +68,14 @@ class _DiskObject(msgspec.Struct):
     status: str = ""
 
 
-_DISK_KINDS = pa.array(["Drive", "Volume", "AvailableCapacity", "AvailableCapacityReservation"])
+_DISK_KINDS = pa.array(["Drive", "AvailableCapacity", "AvailableCapacityReservation"])
 _decoder = msgspec.json.Decoder(_DiskObject)
 
 
 def disk_metrics(snapshot: Snapshot, limit: int) -> Iterator[Metric]:
-    """Yield the utilisation of the `limit` busiest drives, and totals for drives, volumes and reservations."""
+    """Yield the utilisation of the `limit` busiest drives, and totals for drives, free space and reservations."""
     yield drive_utilization(iter_rows(snapshot["drives"].sort_by([("busy_ratio", "descending")]).slice(0, limit)))
     drives: Counter[tuple[str, ...]] = Counter()
-    volumes: Counter[tuple[str, ...]] = Counter()
-    sizes: Counter[tuple[str, ...]] = Counter()
     free: Counter[tuple[str, ...]] = Counter()
     reservations: Counter[tuple[str, ...]] = Counter()
     table = snapshot["disks"].select(["cluster", "kind", "document"])
@@ -100,17 +85,12 @@ def disk_metrics(snapshot: Snapshot, limit: int) -> Iterator[Metric]:
         record = _decoder.decode(row["document"])
         if kind == "Drive":
             drives[cluster, record.type, record.health] += 1
-        elif kind == "Volume":
-            volumes[cluster, record.storage_class] += 1
-            sizes[cluster, record.storage_class] += record.size
         elif kind == "AvailableCapacity":
             free[cluster, record.storage_class] += record.size
         else:
             reservations[cluster, record.status] += 1
     labels = ("cluster", "storage_class")
     yield gauge_from_counts("colocation_drives", "Drives by type and health", ("cluster", "type", "health"), drives)
-    yield gauge_from_counts("colocation_disk_volumes", "Volumes by storage class", labels, volumes)
-    yield gauge_from_counts("colocation_disk_volumes_bytes", "Total size of volumes by storage class", labels, sizes)
     yield gauge_from_counts("colocation_disk_free_bytes", "Available capacity by storage class", labels, free)
     yield gauge_from_counts(
         "colocation_disk_reservations", "Capacity reservations by status", ("cluster", "status"), reservations

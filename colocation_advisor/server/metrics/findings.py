@@ -46,22 +46,10 @@ _SUMS: Final = (
         "Request time that an aggressor cost one namespace in the last day",
     ),
     (
-        "wait_s",
-        _BY_AGGRESSOR,
-        "colocation_aggressor_waiting_seconds",
-        "Waiting that an aggressor caused in one namespace in the last day",
-    ),
-    (
         "request_s",
         _BY_VICTIM,
         "colocation_victim_time_lost_seconds",
         "Request time that a victim lost to its aggressors in the last day",
-    ),
-    (
-        "wait_s",
-        _BY_VICTIM,
-        "colocation_victim_waiting_seconds",
-        "Waiting that a victim's aggressors caused in the last day",
     ),
 )
 

@@ -14,6 +14,7 @@ import pyarrow.compute as pc
 from prometheus_client.core import GaugeMetricFamily, InfoMetricFamily
 from prometheus_client.metrics_core import Metric
 
+from colocation_advisor.report.tables import read_function_profiles
 from colocation_advisor.server.metrics.gauge_builders import gauges_from_rows
 from featurestore.records.verdicts import PairStatus
 from featurestore.schemas import ATTRIBUTION_METHODS, compute_usable_share
@@ -82,21 +83,11 @@ def _calibration_metrics(snapshot: Snapshot) -> Iterator[Metric]:
 
 
 def version_metrics(snapshot: Snapshot) -> Iterator[Metric]:
-    """Yield Prometheus info metrics that identify the loaded training results (snapshot) and each cluster's model."""
-    yield InfoMetricFamily(
-        "colocation_snapshot",
-        "Version of the snapshot in use",
-        value={"version": snapshot.version},
-    )
-    yield _model_info(snapshot)
-
-
-def _model_info(snapshot: Snapshot) -> Metric:
-    """Return the name of each cluster's active model."""
+    """Yield the name of each cluster's active model."""
     family = InfoMetricFamily("colocation_model", "Name of the active model", labels=("cluster",))
     for cluster, model in snapshot.models.items():
         family.add_metric((cluster,), {"model": model})
-    return family
+    yield family
 
 
 _ESTIMATED_STATUSES = pa.array([PairStatus.OBSERVED, PairStatus.PREDICTED])
@@ -109,7 +100,6 @@ _PAIR_GAUGES = (
     ),
     ("low", "colocation_pair_slowdown_low_ratio", "Lower bound of the slowdown's 90 % interval"),
     ("high", "colocation_pair_slowdown_high_ratio", "Upper bound of the slowdown's 90 % interval"),
-    ("probability", "colocation_pair_interference_probability_ratio", "Probability that the pair interferes"),
     (
         "effective_overlaps",
         "colocation_pair_effective_overlaps",
@@ -125,7 +115,7 @@ def pair_metrics(snapshot: Snapshot, limit: int) -> Iterator[Metric]:
 
 
 def strongest_pair_metrics(table: pa.Table, limit: int) -> Iterator[Metric]:
-    """Yield gauges for the slowdown, interval and probability of the `limit` most interfering function pairs."""
+    """Yield gauges for the slowdown, interval and overlaps of the `limit` most interfering function pairs."""
     estimated = pc.is_in(table["status"].cast("string"), value_set=_ESTIMATED_STATUSES)
     columns = [*_PAIR_LABELS, "signal", *(column for column, _, _ in _PAIR_GAUGES)]
     table = table.filter(pc.and_(estimated, pc.fill_null(pc.is_finite(table["slowdown"]), False)))
@@ -152,7 +142,7 @@ def pair_counts(rows: Iterable[Mapping[str, Any]]) -> Metric:
 
 _FUNCTION_LABELS = ("cluster", "function")
 _ROWS_PER_CHUNK: Final = 250
-_CLASSES = ("dominant", "cpu", "memory", "network", "disk", "source")
+_CLASSES = ("dominant", "cpu", "memory", "network", "disk", "source", "interference_class")
 _USAGE_GAUGES = (
     ("cpu_cores", "colocation_function_cpu_used_cores", "CPU cores used by a running activation"),
     ("memory_bytes", "colocation_function_memory_used_bytes", "Memory used by a running activation"),
@@ -172,7 +162,8 @@ def function_metrics(snapshot: Snapshot, limit: int) -> Iterator[Metric]:
 
     The latency family is large, so it is yielded in consecutive chunks.
     """
-    rows = snapshot["functions"].filter(pc.equal(snapshot["functions"]["node_type"].cast("string"), ""))
+    profiles = read_function_profiles(snapshot)
+    rows = profiles.filter(pc.equal(profiles["node_type"].cast("string"), ""))
     ranked = rows.sort_by([("activations", "descending"), ("function", "ascending")])
     most_active = list(
         iter_rows(ranked.slice(0, limit), [*_FUNCTION_LABELS, *_CLASSES, *(column for column, _, _ in _USAGE_GAUGES)])
@@ -194,7 +185,7 @@ def profile_metrics(rows: Iterable[Mapping[str, Any]]) -> Iterator[Metric]:
     yield from gauges_from_rows(_USAGE_GAUGES, _FUNCTION_LABELS, rows)
     classes = InfoMetricFamily(
         "colocation_function_class",
-        "Resource usage classes of the function, in the labels dominant, cpu, memory, network, disk and source",
+        "Classes of the function, in the labels interference_class, dominant, cpu, memory, network, disk and source",
         labels=_FUNCTION_LABELS,
     )
     for row in rows:

@@ -1,6 +1,6 @@
 """Elements and tables that several pages share."""
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Final, TypeVar
 from xml.etree.ElementTree import Element
 
@@ -265,3 +265,12 @@ def _describe_webhook(status: WebhookStatus | None, *, is_solved: bool) -> list[
     if status.setting:
         return [Cell(f"does not act; see {status.setting}", tone="fair")]
     return [Cell(status.explanation)]
+
+
+def link_served_cluster(context: Context, introduction: str) -> Iterator[Element]:
+    """Yield a sentence that leads to the same page for the webhook's cluster, if another one is selected."""
+    if context.selection.is_restricted:
+        return
+    served = context.backend.settings.serve.cluster
+    if served and served != context.cluster:
+        yield element("p", "", introduction, context.link(served, context.page, cluster=served), ".")

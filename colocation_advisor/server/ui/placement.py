@@ -22,7 +22,7 @@ from colocation_advisor.server.ui.listing import (
     time_cell,
     workload_cell,
 )
-from colocation_advisor.server.ui.parts import bullets, note, panel, tiles
+from colocation_advisor.server.ui.parts import bullets, link_served_cluster, note, panel, tiles
 from jobs.runtime.json_conversion import to_jsonable
 from pipeline.errors import ColocationError
 from pipeline.formats import format_share
@@ -53,10 +53,7 @@ def render_placement(context: Context) -> Content:
         f"The webhook's mode is {wording.join_names([f'{advice.mode} by default', *modes], _PAGE_SIZE)}."
         " In mode observe, it records its advice and changes no pod."
     )
-    served = context.backend.settings.serve.cluster
-    if served and served != context.cluster:
-        link = context.link(served, "placement", cluster=served)
-        yield element("p", "", "The webhook of this server decides only for the cluster ", link, ".")
+    yield from link_served_cluster(context, "The webhook of this server decides only for the cluster ")
     namespace = context.query.get("namespace")
     filters = {"namespace": namespace} if namespace else {}
     decisions = list_decisions(context, _PAGE_SIZE, **filters)

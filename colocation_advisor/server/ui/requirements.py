@@ -20,7 +20,7 @@ from colocation_advisor.server.ui.listing import (
     render_listings,
     time_cell,
 )
-from colocation_advisor.server.ui.parts import note
+from colocation_advisor.server.ui.parts import link_served_cluster, note
 from colocation_advisor.server.webhook.decision_log import STORE_TIMEOUT
 from featurestore.snapshot import iter_rows
 from featurestore.store.control_store import ControlStore
@@ -42,6 +42,7 @@ def render_requirements(context: Context) -> Content:
     control = ControlStore(context.backend.settings.store.control, STORE_TIMEOUT)
     yield element("h1", "", "Requirements")
     yield note("What applications have declared about their hardware, hosts and disks.")
+    yield from link_served_cluster(context, "Host constraints that are posted to this server belong to the cluster ")
     yield from render_listings(
         context,
         _list_intents(context, control),

@@ -30,6 +30,7 @@ from colocation_advisor.server.ui.listing import (
 )
 from colocation_advisor.server.ui.parts import (
     bullets,
+    link_served_cluster,
     list_other_causes,
     list_pairs,
     note,
@@ -47,7 +48,7 @@ from featurestore.findings.acceptance import index_acceptances
 from featurestore.findings.published import read_plots
 from featurestore.findings.service_explanation import describe_workload
 from featurestore.records.findings import NoisyNeighbour
-from featurestore.records.interference_classes import describe_profile
+from featurestore.records.interference_classes import InterferenceClass, describe_profile
 from featurestore.records.verdicts import Reason, Verdict
 from pipeline.formats import format_cores
 
@@ -88,6 +89,8 @@ def render_workloads(context: Context) -> Content:
         " between named neighbours, without other causes, and are summed over all requests."
         " CPU and memory are a pod's 90th percentile, or one activation's usage."
     )
+    if {profile["interference_class"] for profile in profiles.values()} == {InterferenceClass.UNKNOWN}:
+        yield from link_served_cluster(context, "No workload here has a class yet. See also the cluster ")
     yield from render_listings(
         context, Listing("Profiles", headers, rows, "Profiles appear after the first training.")
     )

@@ -34,15 +34,18 @@ _NodesByValue = Mapping[str, set[str]]
 class SeveralClusters(PermanentError):
     """The series come from several clusters. `own` selects the one with the API's nodes, if only one has them."""
 
+    REASON: Final = "several_clusters"
+
     def __init__(self, label: str, nodes: _NodesByValue, own_nodes: OwnNodes) -> None:
         quoted = {value: quote_string(value[:100]) for value in sorted(nodes)[:_MAX_LISTED]}
         example = next(text for value, text in quoted.items() if value)
+        match = f"{quote_label(label)}={example}"
         super().__init__(
             "prometheus",
-            "several_clusters",
+            self.REASON,
             f"Prometheus holds several clusters (label {label}: {', '.join(quoted.values())}), and the kubeconfig's"
-            f" nodes do not identify one; select it with --match '{quote_label(label)}={example}', or with"
-            " prometheus.match in the settings",
+            f" nodes do not identify one; select it with --match '{match}' for a scan, or with"
+            f" prometheus.match = '{match}' in the cluster's settings",
         )
         self.own = None
         if (own_value := _find_own_value(nodes, own_nodes)) is not None:

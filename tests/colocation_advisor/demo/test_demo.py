@@ -21,7 +21,7 @@ from colocation_advisor.demo.results import (
     most_harmless_pair,
     strongest_pair,
 )
-from colocation_advisor.scanner.analysis import ScanResult
+from colocation_advisor.scanner.result import ScanResult
 from jobs import config
 from pipeline.errors import BadInput
 
@@ -229,7 +229,7 @@ def test_port_in_use_fails_before_any_output(capsys: pytest.CaptureFixture[str])
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port = listener.getsockname()[1]
         with pytest.raises(BadInput, match=f"serve.port: 127.0.0.1:{port} is in use by another program"):
-            run.run_demo(directory=None, serve=True, port=port)
+            run.serve_demo(port=port)
     assert capsys.readouterr().out == ""
 
 

@@ -11,7 +11,7 @@ from colocation_advisor import scan
 from colocation_advisor.demo import service_scan
 from colocation_advisor.demo.service_scan import ServiceRecording
 from colocation_advisor.report.terminal import render_summary
-from colocation_advisor.scanner.analysis import ScanResult
+from colocation_advisor.scanner.result import ScanResult
 from tests.support.prometheus import needs_prometheus, start_prometheus
 from tools.service_recorder import prometheus_data
 

@@ -24,10 +24,11 @@ import pytest
 from colocation_advisor.report.html import render_report
 from colocation_advisor.report.terminal import render_details
 from colocation_advisor.scanner import history as scan_history
-from colocation_advisor.scanner.analysis import ScanResult, run_scan
+from colocation_advisor.scanner.analysis import run_scan
 from colocation_advisor.scanner.connection import ClusterView
 from colocation_advisor.scanner.history import open_history
 from colocation_advisor.scanner.options import ScanOptions
+from colocation_advisor.scanner.result import ScanResult
 from featurestore.records.findings import Findings
 from pipeline.collectors.windows.counters import to_datetime
 from pipeline.collectors.workloads import ClusterObjects, CurrentPod

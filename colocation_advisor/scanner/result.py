@@ -1,0 +1,36 @@
+"""The result of a scan. ``colocate findings`` builds one from stored results, without loading the estimators."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+import pandas as pd
+import pyarrow as pa
+
+from featurestore.findings.node_map import NodeMap
+from featurestore.findings.pair_plots import PairPlot
+from featurestore.records.findings import Findings
+from featurestore.records.hourly_loss import HOURLY_LOSS
+from pipeline.schemas import WINDOWS
+
+
+@dataclass(frozen=True, slots=True)
+class ScanResult:
+    """The result of a scan.
+
+    Attributes:
+        findings: The findings, with notes on missing data.
+        source: The URL of Prometheus or the name of its Service, without credentials.
+        plots: Plot data by victim and aggressor.
+        windows: The analysed rows of `pipeline.schemas.WINDOWS`, or the newest few million of them.
+        pairs: The rows of the pair table whose victims are reported.
+        loss: The rows of `HOURLY_LOSS` of all victims.
+        node_map: The pods of the worst nodes.
+    """
+
+    findings: Findings
+    source: str
+    plots: Mapping[tuple[str, str], PairPlot] = field(default_factory=dict)
+    windows: pa.Table = field(default_factory=WINDOWS.empty_table)
+    pairs: pd.DataFrame = field(default_factory=pd.DataFrame)
+    loss: pa.Table = field(default_factory=HOURLY_LOSS.empty_table)
+    node_map: NodeMap | None = None

@@ -1,0 +1,81 @@
+"""The open findings of a snapshot, indexed by the nodes on which they could harm a new pod."""
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+
+import msgspec
+import pyarrow as pa
+
+from featurestore.records.finding_parts import Cause, Harm, Severity
+from featurestore.records.findings import FindingState
+from featurestore.snapshot import iter_rows
+
+
+class OpenFinding(msgspec.Struct, frozen=True):
+    """The fields of a `featurestore.records.findings.Finding` that placement needs. Missing names are empty."""
+
+    cause: Cause
+    severity: Severity
+    state: FindingState
+    harm: Harm
+    victim: str = ""
+    aggressor: str = ""
+    node: str = ""
+
+
+class _Document(msgspec.Struct):
+    findings: list[OpenFinding] = []
+    other_causes: list[OpenFinding] = []
+
+
+@dataclass(frozen=True, slots=True)
+class OpenFindings:
+    """Where a new pod would meet an open finding.
+
+    Attributes:
+        by_workload: The findings in which each workload is the victim or the aggressor.
+        shared: With their nodes, the findings that concern every pod there: those about the node itself, and the
+            critical ones whose victim and aggressor both run on it.
+        nodes_of: The nodes on which each victim and aggressor ran when the snapshot was published.
+    """
+
+    by_workload: Mapping[str, Sequence[OpenFinding]] = field(default_factory=dict)
+    shared: Sequence[tuple[str, OpenFinding]] = ()
+    nodes_of: Mapping[str, set[str]] = field(default_factory=dict)
+
+    def locate(self, workload: str) -> Iterator[tuple[str, OpenFinding]]:
+        """Yield the nodes and findings that concern a new pod of a workload, beginning with its own."""
+        for finding in self.by_workload.get(workload, ()):
+            other = finding.aggressor if finding.victim == workload else finding.victim
+            for node in self.nodes_of[other]:
+                yield node, finding
+        yield from self.shared
+
+
+def read_open_findings(tables: Mapping[str, pa.Table]) -> OpenFindings:
+    """Index the findings in one cluster's tables. A document that this version cannot read has none."""
+    try:
+        documents = [msgspec.json.decode(text, type=_Document) for text in tables["plans"]["document"].to_pylist()]
+    except msgspec.ValidationError:
+        return OpenFindings()
+    findings = [finding for document in documents for finding in (*document.findings, *document.other_causes)]
+    findings = [finding for finding in findings if finding.state.is_open]
+    if not findings:
+        return OpenFindings()
+
+    pairs = [finding for finding in findings if finding.cause == Cause.NEIGHBOUR]
+    by_workload = defaultdict(list)
+    for pair in pairs:
+        for workload in {pair.victim, pair.aggressor}:
+            by_workload[workload].append(pair)
+    nodes_of: dict[str, set[str]] = {workload: set() for workload in by_workload}
+    for pod in iter_rows(tables["placements"], ("function", "workload", "node")):
+        if (workload := pod["function"] or pod["workload"]) in nodes_of:
+            nodes_of[workload].add(pod["node"])
+
+    shared = [(finding.node, finding) for finding in findings if finding.node and not finding.victim]
+    for pair in pairs:
+        if pair.severity == Severity.CRITICAL:
+            shared += [(node, pair) for node in nodes_of[pair.victim] & nodes_of[pair.aggressor]]
+    return OpenFindings(dict(by_workload), shared, nodes_of)
