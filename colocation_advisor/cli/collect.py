@@ -1,7 +1,6 @@
 """The ``collect`` command."""
 
 import os
-from datetime import datetime
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -55,10 +54,6 @@ def collect(
 
     settings = read_settings(context)
     is_logged = LOGGED_VARIABLE in os.environ or context.find_root().params.get("verbose")
-
-    def now() -> datetime:
-        return min(utc_now(), settings.schedule.collect_until or utc_now())
-
     with progress_bar() as bar:
         task = bar.add_task("collecting", total=None)
 
@@ -67,7 +62,13 @@ def collect(
             if bar.disable and (is_logged or outcome.outcome != "ok"):
                 _report_result(outcome)
 
-        outcomes = collection.run(settings, now=now, only=sources or (), clusters=cluster or (), progress=on_result)
+        outcomes = collection.run(
+            settings,
+            now=lambda: settings.schedule.as_of or utc_now(),
+            only=sources or (),
+            clusters=cluster or (),
+            progress=on_result,
+        )
     if not sources or not _TRIAL_SOURCES.isdisjoint(sources):
         update_trials(settings)
     if output in (Format.json, Format.yaml):

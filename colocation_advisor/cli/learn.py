@@ -1,7 +1,9 @@
 """The ``learn``, ``import``, ``store purge`` and ``doctor`` commands."""
 
 from collections.abc import Callable, Sequence
+from datetime import datetime, timedelta
 from enum import StrEnum
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 from urllib.parse import urlsplit
@@ -133,7 +135,14 @@ def learn(
                 continue
             progress = track_progress(bar, f"learning {name}", "fits")
             outcomes.append(
-                learn_job.run_training(settings, name, now=utc_now, full=full, store=store, progress=progress)
+                learn_job.run_training(
+                    settings,
+                    name,
+                    now=partial(_read_training_clock, settings),
+                    full=full,
+                    store=store,
+                    progress=progress,
+                )
             )
     learn_job.join_decision_outcomes(store, utc_now())
     update_trials(settings)
@@ -144,6 +153,12 @@ def learn(
             (report if unchanged else warn)(f"{outcome.cluster}: {outcome.message}")
     _print_reports(outcomes, output)
     raise typer.Exit(EXIT_PARTIAL if any(outcome.held_back == "empty" for outcome in outcomes) else EXIT_OK)
+
+
+def _read_training_clock(settings: "Settings") -> datetime:
+    """Return the current time, or a time just after `schedule.as_of`. Training reads only earlier collections."""
+    as_of = settings.schedule.as_of
+    return utc_now() if as_of is None else as_of + timedelta(seconds=1)
 
 
 def _list_models(store: "Store", clusters: Sequence[str], output: Format) -> None:

@@ -33,7 +33,7 @@ from jobs.runtime.filter_validation import Dominant
 from jobs.runtime.text_wrapping import wrap_text
 from pipeline.errors import BadInput
 from pipeline.formats import format_minute
-from pipeline.workload_names import WorkloadName
+from pipeline.workload_names import REGION_PREFIX, WorkloadName
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -63,13 +63,14 @@ _FUNCTION_COLUMNS = (
 _NODE_COLUMNS = ("node", "status", "cores", "cores used", "memory", "memory used", "gpus", "cluster")
 _DECISION_COLUMNS = ("at", "namespace", "pod", "mode", "outcome", "node", "cluster")
 #: These are left out, in this order, if long names leave no room for them.
-_OPTIONAL_COLUMNS = ("p50_ms", "disk", "network", "memory", "cpu", "low", "high", "mode")
+_OPTIONAL_COLUMNS = ("p50_ms", "disk", "network", "memory", "cpu", "low", "high", "status", "mode")
 _PAIRS_LEGEND = (
     "slowdown: extra latency of the victim while the aggressor is busy on its node.\nlow, high: its 90 % interval."
 )
 _P95_LEGEND = "slowdown_p95: the slowdown of the victim's 95th percentile of latency."
-#: Legend lines for values of signal and status. They are printed if these occur.
+#: Legend lines for values of signal, status and verdict. They are printed if these occur.
 _VALUE_LEGENDS = {
+    "unknown": "unknown: there is too little evidence, so the slowdown is only a guess, however large it is.",
     "cpu_pressure": "cpu_pressure: the slowdown is that of the time spent running or waiting, not of the latency.",
     "io_pressure": "io_pressure: the victim waits for I/O; the slowdown is not that of its latency.",
     "related": "related: the two work on the same requests, so this is not counted as interference.",
@@ -126,7 +127,7 @@ def findings(
         listed = read_findings(snapshot, cluster, find_recent_period(snapshot, cluster, length))
     else:
         listed = _read_namespace_findings(snapshot, _find_namespace(snapshot, cluster, namespace), length)
-    if cluster not in snapshot.models and not (listed.all_causes or listed.incidents):
+    if cluster not in snapshot.models and not listed.all_causes:
         raise BadInput(f"cluster {cluster!r}: no model yet; {_LEARN_FIRST}")
     node_map = None
     if html and settings.store.path.exists():
@@ -162,7 +163,11 @@ def _find_namespace(snapshot: "Snapshot", cluster: str, name: str) -> "Namespace
 
     of_functions = map_function_namespaces(snapshot, cluster)
     workloads = names_by_cluster(snapshot).get(cluster, set())
-    existing = {of_functions.get(workload, WorkloadName.parse(workload).namespace) for workload in workloads}
+    existing = {
+        of_functions.get(workload, WorkloadName.parse(workload).namespace)
+        for workload in workloads
+        if not workload.startswith(REGION_PREFIX)
+    }
     pods = iter_rows(snapshot["placements"], ("cluster", "namespace"))
     existing.update(pod["namespace"] for pod in pods if pod["cluster"] == cluster)
     existing.discard("")
@@ -234,7 +239,7 @@ def _print_pairs(pairs: "pa.Table", snapshot: "Snapshot", wide: bool) -> None:
         _print_compact(columns, _shorten(rows, snapshot, "victim", "aggressor"), "interference", snapshot.clusters)
     if not rows:
         return
-    values = {row[column] for row in rows for column in ("signal", "status")}
+    values = {row[column] for row in rows for column in ("signal", "status", "verdict")}
     legend = [*_PAIRS_LEGEND.splitlines(), *(line for value, line in _VALUE_LEGENDS.items() if value in values)]
     if wide and pairs["slowdown_p95"].null_count < len(pairs):
         legend.append(_P95_LEGEND)

@@ -102,7 +102,11 @@ def build_region_resource(start: datetime) -> Mapping[str, Any]:
     return {
         "apiVersion": API_VERSION,
         "kind": REGION_KIND,
-        "metadata": {"name": region_name(definition.job.name, 0), "namespace": definition.job.namespace},
+        "metadata": {
+            "name": region_name(definition.job.name, 0),
+            "namespace": definition.job.namespace,
+            "resourceVersion": "1",
+        },
         "spec": to_wire_format(region.spec),
         "status": to_wire_format(region.status),
     }

@@ -39,8 +39,8 @@ from jobs.scheduler import processes
 from pipeline.records import Period
 
 _SOURCE_SETTINGS: Final = """\
-# The recording ends here. Without this line, each collection reads up to the present.
-schedule.collect_until = {end}
+# The recording ends here. Without this line, collect and learn read up to the present.
+schedule.as_of = {end}
 # Let the webhook change pods. By default, it only records its advice.
 advice.mode = "prefer"
 """

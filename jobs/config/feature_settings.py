@@ -67,8 +67,8 @@ class ScheduleSettings(SettingsGroup):
         timedelta(minutes=15), description="how often the model is updated and the snapshot published"
     )
     backfill: Duration = Field(timedelta(hours=24), description="how far back the first collection reads")
-    collect_until: AwareDatetime | None = Field(
-        None, description="collect as if it were this time, to read a past period such as the demo's recording"
+    as_of: AwareDatetime | None = Field(
+        None, description="collect and learn as if it were this time, for a past period such as the demo's recording"
     )
     step: Duration = Field(timedelta(minutes=5), description="step of the usage of nodes and drives")
     job_limit: Duration = Field(timedelta(minutes=10), description="timeout of one scheduled job")
