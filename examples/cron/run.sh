@@ -1,6 +1,6 @@
 #!/bin/sh
 # Runs each line of the crontab once. An import takes the place of colocate collect, which needs a cluster.
-# docs/tutorial-pipeline.md runs colocate collect against a recorded one.
+# docs/tutorials/pipeline.md runs colocate collect against a recorded one.
 . "$(dirname "$0")/../setup.sh"
 
 colocate import windows ../findings/windows.csv --cluster shop

@@ -27,6 +27,7 @@ from colocation_advisor.report.wording import format_lost
 from colocation_advisor.server.metrics.exposition import CONTENT_TYPE, MetricsExporter
 from dashboards.generate import documents
 from dashboards.registry import DASHBOARDS
+from jobs.history.sql_access import run_query
 from jobs.runtime.request_counters import ServerCounters
 from tests.support.alert_link import METRIC, check_link_leads_to_fix
 from tests.support.browser import BrowserTab, needs_chromium, open_tab
@@ -163,6 +164,7 @@ def test_an_alert_links_to_the_fix(demo: Demo, cluster: str, metric: str) -> Non
 
 def test_prints_recommendation_and_ignores_store_variable(demo: Demo) -> None:
     output = demo.output
+    assert output.index("CRITICAL") < output.index(f"Open {demo.url}/") < output.index("A second scan")
     assert output.index("Affinity for a new pod") < output.index("The web UI is")
     assert not (demo.directory.parent / "real.duckdb").exists()
     assert (demo.directory / "colocation.duckdb").exists()
@@ -302,6 +304,30 @@ def test_selected_cluster_stays_selected(overview: BrowserTab) -> None:
     overview.page.get_by_role("link", name="Nodes").click()
     expect(overview.page).to_have_url(re.compile("cluster=recorded"))
     expect(overview.page.locator("tbody tr")).to_have_count(2)
+
+
+def test_the_first_page_leads_to_classes_decisions_and_requirements(demo: Demo, tab: BrowserTab) -> None:
+    for entry, text in (("Workloads", "sensitive"), ("Placement", "patched"), ("Requirements", "apart from PE 2")):
+        tab.page.goto(demo.url)
+        tab.wait()
+        tab.page.get_by_role("navigation").get_by_role("link", name=entry).click()
+        expect(tab.page.locator("tbody").filter(has_text=text).first).to_be_visible()
+
+
+def test_the_victim_of_the_kill_is_advised_away_from_its_node(demo: Demo) -> None:
+    manifest = {"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "sessions", "namespace": "shop"}}
+    manifest["spec"] = {"template": {"spec": {"containers": [{"name": "main"}]}}}
+    response = httpx.post(f"{demo.url}/v1/recommendations?cluster=before-fix", json=manifest, timeout=60)
+    best, worst = response.json()["nodes"]
+    assert (best["name"], worst["name"]) == ("node-2", "node-1")
+    assert "batch/deployment/importer got shop/deployment/sessions killed" in " ".join(worst["reasons"])
+
+
+def test_sql_has_the_nodes_and_regions_of_the_api(demo: Demo) -> None:
+    for view, columns in (("nodes", "cluster node cpu_cores"), ("regions", "cluster stream_job average_drain_ms")):
+        items = httpx.get(f"{demo.url}/v1/{view}", timeout=60).json()["items"]
+        rows = run_query(demo.store, f"SELECT {', '.join(columns.split())} FROM {view}").to_pylist()
+        assert rows == [{column: item[column] for column in columns.split()} for item in items] != []
 
 
 def test_form_recommends_or_names_the_error_and_decisions_have_reasons(demo: Demo, tab: BrowserTab) -> None:

@@ -2,6 +2,7 @@
 
 import json
 import re
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -135,3 +136,13 @@ def test_provisioning_defines_a_data_source_and_a_directory() -> None:
     [provider] = yaml.safe_load((provisioning / "dashboards" / "colocation.yaml").read_text())["providers"]
     assert (provider["type"], provider["allowUiUpdates"]) == ("file", False)
     assert provider["options"]["path"] in (DIRECTORY.parents[2] / "docs/how-to/dashboards.md").read_text()
+
+
+def test_every_metric_is_in_a_dashboard_an_alert_or_a_guide(repository: Path) -> None:
+    """The metrics of function profiles and of regions are outputs in their own right."""
+    patterns = ("dashboards/grafana/boards/*.json", "dashboards/prometheus/rules.yaml", "docs/how-to/*.md")
+    text = " ".join(file.read_text() for pattern in patterns for file in repository.glob(pattern))
+    mentioned = {name.removesuffix("_bucket") for name in re.findall(r"colocation_\w+", text)}
+    names = set(map(metrics.name, metrics.families()))
+    outputs = ("colocation_function_", "colocation_workload_", "colocation_region_")
+    assert {name for name in names - mentioned if not name.startswith(outputs)} == set()

@@ -41,6 +41,7 @@ def outcomes(text: str) -> dict[str, dict[str, object]]:
 def test_the_second_collection_adds_nothing(cluster: FakeCluster) -> None:
     first = cluster.colocate("collect", "-o", "json")
     assert first.returncode == 0, first.stderr
+    assert "new rows" not in first.stderr
     counts = count_rows(cluster)
     assert counts["node_specs"] == 2
     assert counts["placements"] == 6

@@ -12,6 +12,7 @@ from colocation_advisor.doctor.finding import Finding
 from jobs import config
 from jobs.config import DiskSettings, ServeSettings
 from jobs.config.feature_settings import StreamsSettings
+from pipeline.collectors.windows.cluster_selection import SeveralClusters
 from tests.support.fake_cluster import FakeCluster, fake_cluster, node
 from tests.support.http_server import Reply
 from tests.support.kube_server import status
@@ -162,7 +163,7 @@ def test_node_exporter_fails_only_after_it_was_seen(cluster: FakeCluster) -> Non
     assert cluster.colocate("collect", "usage").returncode == 0
     cluster.prometheus_faults.append(empty)
     result = cluster.colocate("collect", "usage")
-    assert (result.returncode, "node-exporter" in result.stdout) == (3, True)
+    assert (result.returncode, "node-exporter" in result.stdout, "node-exporter" in result.stderr) == (3, True, True)
     assert run_doctor(cluster)["prometheus", "node-exporter"].verdict == "failed"
 
 
@@ -216,3 +217,18 @@ def test_step_too_short_for_scrape_interval_is_reported(tmp_path: Path, every: i
         }
     assert findings["scrapes"].verdict == verdict, findings["scrapes"].said
     assert ("schedule.step" in findings["scrapes"].fix) == (verdict == "warning")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("command", ["collect", "doctor"])
+def test_clusters_that_cannot_be_told_apart_are_bad_configuration(
+    command: str, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def survey(*_: object) -> None:
+        raise SeveralClusters("site", {"east": {"n1"}, "west": {"n1"}}, {})
+
+    monkeypatch.setattr("jobs.history.window_collection.survey_server", survey)
+    monkeypatch.setattr("colocation_advisor.doctor.learnability.survey_server", survey)
+    result = cluster.colocate(command)
+    assert result.returncode == 2
+    assert """prometheus.match = 'site="east"'""" in " ".join(result.stdout.split())

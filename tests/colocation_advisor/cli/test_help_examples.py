@@ -1,10 +1,12 @@
 """``--help`` is fast and shows valid examples, and shell completion works."""
 
 import os
+import re
 import shlex
 import subprocess
 import sys
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 import typer
@@ -12,6 +14,8 @@ import typer
 from colocation_advisor.cli import main
 from colocation_advisor.cli.help_examples import EXAMPLES, walk_commands
 from colocation_advisor.cli.main import app
+from featurestore.registry.snapshot_file import write_snapshot
+from tests.support.sample_findings import build_snapshot
 
 COMMANDS = dict(walk_commands(typer.main.get_command(app)))
 
@@ -53,6 +57,18 @@ def test_help_imports_no_heavy_module() -> None:
     assert (result.returncode, result.stdout) == (0, "[]\n"), result.stderr
 
 
+@pytest.mark.slow
+def test_reading_results_imports_no_estimator_and_no_api_client(tmp_path: Path) -> None:
+    write_snapshot(build_snapshot(), tmp_path / "colocation.snapshot")
+    program = (
+        "import sys\nfrom colocation_advisor.cli import main\n"
+        "assert main(['findings', '--cluster', 'c1']) == main(['nodes', '--cluster', 'c1']) == 0\n"
+        "print(sorted({'kubernetes', 'httpx', 'numba', 'scipy', 'sklearn'} & set(sys.modules)))\n"
+    )
+    result = subprocess.run([sys.executable, "-c", program], cwd=tmp_path, capture_output=True, text=True, check=True)
+    assert result.stdout.splitlines()[-1] == "[]"
+
+
 @pytest.mark.parametrize("words", ["", "streams", "hpa", "disks", "export"])
 def test_command_summaries_are_not_truncated(words: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main([*words.split(), "--help"]) == 0
@@ -70,9 +86,10 @@ def test_help_lists_every_command_that_is_not_hidden(capsys: pytest.CaptureFixtu
 
 
 @pytest.mark.parametrize("name", COMMANDS)
-def test_help_ends_with_examples(name: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_help_has_no_python_types_and_ends_with_examples(name: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main([*name.split(), "--help"]) == 0
-    output = capsys.readouterr().out.split("Examples:")[1]
+    description, output = capsys.readouterr().out.split("Examples:")
+    assert not re.search(r"<\w|\bx[<>]=|{", description)
     assert [item.strip() for item in output.splitlines() if item.strip()] == [
         f"colocate {item}" for item in EXAMPLES[name]
     ]

@@ -87,7 +87,7 @@ def test_list_shows_models_newest_first(home, store, capsys):
     table = capsys.readouterr().out
     [header] = [line for line in table.splitlines() if "number" in line]
     expected = ["number", "active", "created", "activations", "observed", "reason", "cluster"]
-    assert [cell.strip() for cell in header.strip("┃ ").split("┃")] == expected
+    assert header.split() == expected
     assert "newer history" in table
     assert max(map(len, table.splitlines())) <= 110
 

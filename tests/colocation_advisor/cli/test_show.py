@@ -9,6 +9,7 @@ import math
 import re
 import sys
 from bisect import bisect
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -72,7 +73,7 @@ def test_explanation_lists_overlaps_by_node(config, capsys):
     assert counts
     below = text[text.index("Overlaps by node") :]
     for node, number in counts.items():
-        assert any(node in line and str(number) in line.split("│")[4] for line in below.splitlines() if "│" in line)
+        assert any(line.split()[:1] == [node] and f"{number:,}" in line.split()[1:] for line in below.splitlines())
 
 
 def overlaps(row, others):
@@ -193,19 +194,56 @@ def test_csv_has_stable_columns_and_strongest_pair_first(config, capsys):
 def test_table_fits_terminal_and_wide_adds_columns(config, capsys, monkeypatch, options):
     file, _ = config
     assert headers(run_command(capsys, file, "interference", *options)) == [
-        "victim", "aggressor", "status", "slowdown", "low", "high", "probability", "verdict", "slowdown_p95",
-    ]  # fmt: skip
+        "victim",
+        "aggressor",
+        "slowdown",
+        "low",
+        "high",
+    ]
     wide = headers(run_command(capsys, file, "interference", *options, "--wide"))
     assert wide == [name for name in COLUMNS if name not in ("node_type", "signal")]  # empty columns
     monkeypatch.setenv("COLUMNS", "80")
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
-    lines = re.sub(r"\x1b\[[0-9;]*m", "", run_command(capsys, file, "interference", *options)).splitlines()
+    lines = run_command(capsys, file, "interference", "--all", *options).splitlines()
     assert max(map(len, lines)) <= 80
-    assert any(re.match(r"│ guest/f\d+ +│ ", line) for line in lines)  # A table, not one block per row.
+    assert re.match(r"guest/f0 +guest/f1 .* found", lines[3])  # A table, not one block per row.
 
 
 def headers(table):
-    return re.findall(r"\w+", next(line for line in table.splitlines() if "┃" in line))
+    return table.splitlines()[1].split()
+
+
+def test_table_has_the_found_pairs_and_counts_the_others(config, capsys):
+    file, _ = config
+    pairs = json.loads(run_command(capsys, file, "interference", "-o", "json"))
+    found = [(row["victim"], row["aggressor"]) for row in pairs if row["verdict"] == "found"]
+    text = run_command(capsys, file, "interference")
+    assert re.findall(r"^(guest/\S+) +(\S+)", text, re.MULTILINE) == found
+    assert sum(map(int, re.findall(r"\d+", text.partition("Use --all")[2]))) == len(pairs) - len(found) > 0
+    listed = re.findall(r"^(guest/\S+) +(\S+)", run_command(capsys, file, "interference", "--all"), re.MULTILINE)
+    assert (listed[: len(found)], len(listed)) == (found, len(pairs))
+
+
+@pytest.mark.parametrize("command", ["findings", "interference", "workloads"])
+def test_namespace_selects_its_workloads_and_a_misspelt_one_is_rejected(config, capsys, command):
+    file, _ = config
+    assert "guest/f0" in run_command(capsys, file, command, "-n", "guest")
+    assert main([command, "-n", "gust", "-c", str(file)]) == 2
+    assert "did you mean guest" in capsys.readouterr().err
+
+
+@pytest.mark.slow
+def test_findings_and_workloads_agree_on_what_was_checked(history, tmp_path, capsys):
+    """A function that ran only three times has a profile, but no fit."""
+    activations = history.activations
+    rare = [index for index, name in enumerate(activations["function"].to_pylist()) if name == "guest/f2"]
+    kept = sorted(set(range(len(activations))) - set(rare[3:]))
+    file, _ = train(SimpleNamespace(activations=activations.take(kept), placements=history.placements), tmp_path)
+    workloads = json.loads(run_command(capsys, file, "workloads", "-o", "json"))
+    findings = json.loads(run_command(capsys, file, "findings", "-o", "json"))
+    assert [row["workload"] for row in workloads if not row["assessed"]] == ["guest/f2"]
+    assert [row["workload"] for row in findings["not_assessed"]] == ["guest/f2"]
+    assert findings["assessed"] == len(workloads) - 1
 
 
 @pytest.mark.parametrize(
@@ -240,9 +278,18 @@ def test_wide_inserts_columns_before_the_last_two(config, capsys):
     usual = next(csv.reader(io.StringIO(run_command(capsys, file, "workloads", "--functions", "-o", "csv"))))
     assert usual == [
         "function", "dominant", "cpu", "memory", "network", "disk", "source", "activations", "p50_ms", "p95_ms",
-        "declared_otherwise", "cluster",
+        "interference_class", "declared_otherwise", "cluster",
     ]  # fmt: skip
     wide = next(csv.reader(io.StringIO(run_command(capsys, file, "workloads", "--functions", "--wide", "-o", "csv"))))
+    classes = {
+        row["function"]: row["interference_class"]
+        for row in json.loads(run_command(capsys, file, "workloads", "--functions", "-o", "json"))
+    }
+    assert classes == {
+        row["workload"]: row["interference_class"]
+        for row in json.loads(run_command(capsys, file, "workloads", "-o", "json"))
+    }
+    assert len(set(classes.values())) > 1
     assert wide[: len(usual) - 2] == usual[:-2]
     assert wide[-2:] == usual[-2:]
     assert {"cpu_seconds_per_run", "memory_bytes_p95", "network_bytes_per_run", "disk_bytes_per_run"} < set(wide)

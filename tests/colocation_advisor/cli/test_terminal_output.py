@@ -54,7 +54,7 @@ def test_times_are_utc_with_seconds() -> None:
     [
         (5.4e-5, "<0.0001"),
         (-5.4e-5, ">-0.0001"),
-        (0.0, " 0 "),
+        (0.0, " 0\n"),
         (True, "true"),
         (10886.4, "10,886"),
         (9999.6, "10,000"),
@@ -89,16 +89,20 @@ def test_table_fits_terminal_without_losing_values(width: int, count: int) -> No
     records = PAIRS[:count]
     text = render_table(tuple(PAIRS[0]), records, "pairs", width=width)
     assert max(map(len, text.splitlines())) <= width
-    compact = re.sub(r"[\s│]", "", text)
-    assert "+25%" in compact
-    if "│" not in text:  # Each row is printed as a block, and no word is split.
-        for record in records:
-            assert re.search(rf"^victim +{record['victim']}$", text, re.MULTILINE)
-            assert re.sub(r"\s", "", str(record["message"])) in compact
-        assert text.count("2026-01-05 08:00:00Z") == count
+    assert "+25 %" in text and "2026-01-05 08:00:00Z" in text
+    for record in records:  # No word is split or lost.
+        assert {record["victim"], record["aggressor"], *str(record["message"]).split()} <= set(text.split())
 
 
-def test_piped_output_is_not_wrapped() -> None:
+def test_optional_columns_give_way_to_long_names_and_are_named() -> None:
+    records = [{"pod": letter * 50, "node": letter * 20, "mode": letter * 9, "ok": letter} for letter in "ab"]
+    lines = render_table(tuple(records[0]), records, width=80, optional=("mode", "ok")).splitlines()
+    assert lines[2].split() == ["a" * 50, "a" * 20, "a"]
+    assert lines[-1].startswith("Not shown: mode.")
+
+
+def test_piped_output_is_not_wrapped(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("COLUMNS", raising=False)
     records = [{"message": letter * 5000, "also": letter * 5000} for letter in "ab"]
     text = render_rows(("message", "also"), records, Format.table)
     assert "a" * 5000 in text
@@ -116,7 +120,7 @@ def test_csv_booleans_match_json() -> None:
     assert render_rows(("ready",), [{"ready": True}, {"ready": False}], Format.csv) == "ready\ntrue\nfalse\n"
 
 
-@pytest.mark.parametrize("arguments", [["decisions"], ["learn"]])
+@pytest.mark.parametrize("arguments", [["decisions"], ["findings"], ["learn"]])
 def test_command_without_data_fails_and_creates_no_file(
     arguments: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

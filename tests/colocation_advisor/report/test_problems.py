@@ -3,7 +3,7 @@
 import re
 import sys
 from collections.abc import Callable
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 
 import pytest
 from msgspec.structs import replace
@@ -14,6 +14,7 @@ from colocation_advisor.report.markdown import render_markdown
 from colocation_advisor.report.plan_outline import format_gain, outline_action_page
 from colocation_advisor.report.problems import build_problems
 from colocation_advisor.report.terminal import render_summary
+from colocation_advisor.report.times import format_time
 from featurestore.findings.ranking import Evidence, build_findings, shorten_names
 from featurestore.incidents.loss import tabulate_loss
 from featurestore.records.finding_parts import (
@@ -162,3 +163,9 @@ def test_unknown_harm_is_a_problem_with_its_facts_and_without_a_command() -> Non
 def test_replicas_are_not_called_their_own_neighbour() -> None:
     [problem] = build_problems(Findings(findings=[replace(SLOW, aggressor="web")]), {"web": "web"})
     assert problem.sentence.startswith("The replicas of web slowed each other down")
+
+
+@pytest.mark.parametrize(("hours_ago", "has_date"), [(23, False), (25, True)])
+def test_a_time_has_its_date_after_a_day(hours_ago: int, has_date: bool) -> None:
+    at = datetime.now(UTC) - timedelta(hours=hours_ago)
+    assert format_time(at, until=at) == f"{at:%Y-%m-%d }" * has_date + f"{at:%H:%M} UTC"

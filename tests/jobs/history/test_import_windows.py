@@ -2,6 +2,7 @@
 
 import datetime as dt
 
+import pandas as pd
 import pyarrow.csv
 import pyarrow.parquet
 import pytest
@@ -12,6 +13,7 @@ from jobs.config import Settings, StoreSettings
 from jobs.history import importing, learn
 from jobs.history.parquet_export import export_parquet
 from pipeline.errors import BadInput
+from pipeline.importers.windows import read_windows
 from pipeline.records import Period
 from tests.support.stores import select
 
@@ -156,3 +158,22 @@ def test_placements_imported_after_training_give_activations_a_node_and_its_type
     assert select(store, "SELECT node FROM activation_usage ORDER BY activation_id") == [("n1",), ("n2",)]
     types = select(store, f"SELECT node, node_type FROM latencies WHERE node <> '' AND model = '{report.model}'")
     assert dict(types) == {"n1": "small", "n2": "large"}
+
+
+@pytest.mark.parametrize(
+    ("column", "mistake", "advice"),
+    [
+        ("requests", lambda rows: rows.groupby("pod")["requests"].cumsum(), "cumulative counters"),
+        ("cpu_cores", lambda rows: rows.groupby("pod")["cpu_cores"].cumsum(), "cumulative counters"),
+        ("cpu_cores", lambda rows: 1000 * rows["cpu_cores"], "millicores"),
+        ("memory_bytes", lambda rows: 512.0, "MiB"),
+        ("latency_sum_s", lambda rows: rows["latency_sum_s"] / rows["requests"], "mean latency"),
+        ("latency_sum_s", lambda rows: 1000 * rows["latency_sum_s"], "milliseconds"),
+    ],
+)
+def test_warns_of_counters_and_wrong_units(column, mistake, advice, repository, tmp_path):
+    original = repository / "examples/findings/windows.csv"
+    rows = pd.read_csv(original)
+    rows.assign(**{column: mistake(rows)}).to_csv(tmp_path / "wrong.csv", index=False)
+    assert read_windows(original).notes == ()
+    assert any(column in note and advice in note for note in read_windows(tmp_path / "wrong.csv").notes)

@@ -147,3 +147,14 @@ def test_unreadable_jobs_and_those_of_other_clusters_are_skipped(client: httpx.C
     store.write(lambda con: control_store.put_document(con, "host-job", "c1/odd", {"job": "odd"}, datetime.now(UTC)))
     assert list(load_host_rules(store, "c1")) == [("team", "ex")]
     assert load_host_rules(store, "c2") == {}
+
+
+def test_stored_constraints_can_be_read(client: httpx.Client) -> None:
+    assert _post(client, dryRun=True).is_success
+    assert client.get("/v1/host-constraints").json() == []
+    assert client.get("/v1/host-constraints/ex").status_code == 404
+    assert _post(client).is_success
+    [job] = client.get("/v1/host-constraints").json()
+    assert job == client.get("/v1/host-constraints/ex").json()
+    assert (job["job"], job["namespace"], [each["pe"] for each in job["pes"]]) == ("ex", "team", ["0", "1", "2"])
+    assert job["pes"][1]["pod"]["spec"]["affinity"]["podAntiAffinity"][REQUIRED] == [term(APART, "apart")]

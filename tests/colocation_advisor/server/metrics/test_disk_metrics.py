@@ -36,12 +36,10 @@ SNAPSHOT = snapshot(
 )
 
 
-def test_drives_volumes_capacity_and_reservations_are_summed() -> None:
+def test_drives_capacity_and_reservations_are_summed() -> None:
     values = samples(disk_metrics(SNAPSHOT, 100))
     assert values[key("drives", cluster="c1", type="HDD", health="GOOD")] == 2
     assert values[key("drives", cluster="c1", type="HDD", health="BAD")] == 1
-    assert values[key("disk_volumes", cluster="c1", storage_class="HDD")] == 1
-    assert values[key("disk_volumes_bytes", cluster="c1", storage_class="HDD")] == 60
     assert values[key("disk_free_bytes", cluster="c1", storage_class="HDD")] == 42
     assert values[key("disk_reservations", cluster="c1", status="REQUESTED")] == 1
 

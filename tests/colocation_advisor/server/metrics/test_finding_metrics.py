@@ -27,8 +27,6 @@ def test_sums_cover_the_last_day_although_only_the_largest_are_exported():
         "finding_time_lost_seconds": 50,
         "aggressor_time_lost_seconds": 70,
         "victim_time_lost_seconds": 80,
-        "aggressor_waiting_seconds": 700,
-        "victim_waiting_seconds": 800,
         "aggressor_slowdown_ratio": 2,
     }
     assert {name: values[name] for name in expected} == pytest.approx(expected)

@@ -17,6 +17,7 @@ SNAPSHOT = snapshot(
              "activations": number}
             for name, number in ACTIVATIONS.items() for kind in ("", "t1")
         ],
+        "workload_summaries": [{"cluster": "c1", "workload": "guest/b", "interference_class": "noisy"}],
         "latencies": [
             {"cluster": "c1", "function": name, "node_type": kind, "node": node, "activations": 9,
              "p50_ms": base, "p95_ms": 3 * base}
@@ -36,7 +37,8 @@ def test_only_most_active_functions_are_exported() -> None:
     assert values["colocation_function_cpu_used_cores", frozenset(labels_b.items())] == 0.75
     assert ("colocation_function_memory_used_bytes", frozenset(labels_b.items())) not in values
     classes = labels_b | {
-        "dominant": "cpu", "cpu": "high", "memory": "low", "network": "low", "disk": "low", "source": "measured"
+        "dominant": "cpu", "cpu": "high", "memory": "low", "network": "low", "disk": "low", "source": "measured",
+        "interference_class": "noisy",
     }  # fmt: skip
     assert values["colocation_function_class_info", frozenset(classes.items())] == 1
 

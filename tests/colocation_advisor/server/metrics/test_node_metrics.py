@@ -9,7 +9,7 @@ from tests.support.snapshots import snapshot
 AT = datetime(2026, 3, 1, 12, tzinfo=UTC)
 
 
-def test_nodes_are_counted_by_type_and_state_and_their_activations_summed() -> None:
+def test_nodes_are_counted_by_type_and_state() -> None:
     rows = [("n1", "t1", True, True), ("n2", "t1", True, True), ("n3", "t1", True, False), ("n4", "t2", False, True),
             ("n5", "t2", False, False)]  # fmt: skip
     current = snapshot(
@@ -19,15 +19,9 @@ def test_nodes_are_counted_by_type_and_state_and_their_activations_summed() -> N
                 {"cluster": "c1", "node": node, "node_type": kind, "ready": ready, "schedulable": schedulable}
                 for node, kind, ready, schedulable in rows
             ],
-            "concurrency": [
-                {"cluster": "c1", "node": "n1", "function": "f", "running": 1.5},
-                {"cluster": "c1", "node": "n1", "function": "g", "running": 0.25},
-            ],
         },
     )
     values = samples(node_metrics(current))
     assert values[key("nodes", cluster="c1", node_type="t1", state="ready")] == 2
     assert values[key("nodes", cluster="c1", node_type="t1", state="unschedulable")] == 1
     assert values[key("nodes", cluster="c1", node_type="t2", state="not_ready")] == 2
-    assert values[key("node_running_activations", cluster="c1", node="n1")] == 1.75
-    assert key("node_running_activations", cluster="c1", node="n2") not in values

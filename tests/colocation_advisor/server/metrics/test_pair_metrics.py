@@ -26,7 +26,6 @@ def test_a_pair_has_its_interval_probability_and_overlaps() -> None:
         key("pair_slowdown_ratio", **labels): 0.5,
         key("pair_slowdown_low_ratio", **labels): 0.25,
         key("pair_slowdown_high_ratio", **labels): 0.75,
-        key("pair_interference_probability_ratio", **labels): 0.99,
         key("pair_effective_overlaps", **labels): 41.5,
         key("pairs", cluster="c1", status="observed"): 2,
     }

@@ -88,5 +88,5 @@ def test_fifty_repeats_are_one_row_that_opens_to_its_occurrences() -> None:
     model = replace(base, tables={**base.tables, "incidents": table("incidents", rows)})
     with serve_app(FakeBackend(model).app()) as url, httpx.Client(base_url=f"{url}/v1/pages") as client:
         assert read_rows(client, "incidents") == ["n0, n1 CPU batch/hog shop/web latency"]
-        assert f'{repeats[0].id}">50 times in 24 h, last at 11:49 UTC' in client.get("incidents").text
+        assert f'{repeats[0].id}">50 times in 24 h, last at 2026-03-01 11:49 UTC' in client.get("incidents").text
         assert "1 to 10 of 50" in client.get(f"incident?name={repeats[0].id}").text
