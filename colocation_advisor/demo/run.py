@@ -182,7 +182,7 @@ def collect_and_learn(
     recording: Recording, settings: config.Settings, shift: timedelta = timedelta(0)
 ) -> tuple[list[collect.CollectionResult], Snapshot]:
     """Collect from the replayed cluster, move its history by `shift`, and train a model."""
-    from jobs.history import learn  # It loads Numba and scikit-learn, for which the scan should not wait.
+    from jobs.history import learn  # The scan should not wait for this slow import.
 
     collection = collect.run(settings, now=lambda: collection_time(recording), clusters=[CLUSTER])
     if shift:

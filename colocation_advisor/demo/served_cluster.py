@@ -99,7 +99,7 @@ def store_recording(
     cluster: str, recording: ServiceRecording, scan: ScanResult, settings: Settings, shift: timedelta
 ) -> None:
     """Store a recording's objects and its scanned windows and incidents, all moved by `shift`, and train."""
-    from jobs.history import learn  # It loads Numba and scikit-learn, for which the scan should not wait.
+    from jobs.history import learn  # The scan should not wait for this slow import.
 
     store = Store(settings.store.path)
     end = recording.until
@@ -137,12 +137,12 @@ def _build_usage(windows: pa.Table, at: datetime) -> Batch:
 
 
 def wait_until_ready(url: str, server: Process) -> None:
-    """Return when the server answers, or has exited."""
+    """Return when the server shows its first page, or has exited."""
     with httpx.Client(base_url=url, timeout=_TIMEOUT_S, trust_env=False) as http:
         while server.poll() is None:
             with suppress(httpx.TransportError):
-                http.get("/healthz")
-                return
+                if http.get("/v1/pages/overview").is_success:
+                    return
             time.sleep(_POLL_INTERVAL_S)
 
 

@@ -11,17 +11,12 @@ only if cross-validation shows that the model beats the majority class.
 import warnings
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 from scipy import sparse
-from sklearn.impute import SimpleImputer
-from sklearn.linear_model import LogisticRegression
-from sklearn.metrics import f1_score
-from sklearn.model_selection import KFold, cross_val_predict
-from sklearn.pipeline import Pipeline, make_pipeline
-from sklearn.preprocessing import StandardScaler
 
 from featurestore.array_types import Floats, Ids
 from featurestore.arrow_conversion import to_codes, to_floats
@@ -123,7 +118,13 @@ def fit_predict_levels(features: Floats, targets: Mapping[str, Sequence[str]]) -
     return PredictedLevels(predicted, scores)
 
 
-def _make_model() -> Pipeline:
+def _make_model() -> Any:
+    # scikit-learn takes seconds to import, and only clusters with many functions need it.
+    from sklearn.impute import SimpleImputer
+    from sklearn.linear_model import LogisticRegression
+    from sklearn.pipeline import make_pipeline
+    from sklearn.preprocessing import StandardScaler
+
     return make_pipeline(
         SimpleImputer(strategy="median", keep_empty_features=True),
         StandardScaler(),
@@ -132,6 +133,9 @@ def _make_model() -> Pipeline:
 
 
 def _cross_validate(features: Floats, labels: npt.NDArray[np.str_]) -> Mapping[str, float]:
+    from sklearn.metrics import f1_score
+    from sklearn.model_selection import KFold, cross_val_predict
+
     folds = KFold(_FOLDS, shuffle=True, random_state=0)
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # A fold may lack a rare class, or have no value for a feature.

@@ -15,12 +15,6 @@ from typing import Any
 import numpy as np
 import pandas as pd
 import pyarrow as pa
-from scipy import stats
-from sklearn.impute import SimpleImputer
-from sklearn.linear_model import RidgeCV
-from sklearn.model_selection import KFold, cross_val_predict
-from sklearn.pipeline import make_pipeline
-from sklearn.preprocessing import StandardScaler
 
 from featurestore.array_types import Floats
 from featurestore.arrow_conversion import to_frame
@@ -145,6 +139,8 @@ def _rises_with(slowdown: Floats, amount: Floats) -> bool:
     is_known = np.isfinite(amount)
     if is_known.sum() < _MIN_NEIGHBOURS_FOR_RESOURCE or np.ptp(amount[is_known]) == 0:
         return False
+    from scipy import stats  # Slow to import, and rarely needed.
+
     line = stats.linregress(amount[is_known], slowdown[is_known], alternative="greater")
     return bool(line.pvalue < _SIGNIFICANCE / len(RESOURCES))
 
@@ -233,6 +229,13 @@ def _build_features(usage: pd.DataFrame) -> pd.DataFrame:
 def _fit_predict(examples: pd.DataFrame, scores: Floats, new: pd.DataFrame) -> list[_Profile]:
     if len(examples) < _MIN_EXAMPLES:
         return [_unknown(ClassReason.TOO_FEW_EXAMPLES)] * len(new)
+    # scikit-learn takes seconds to import, and only clusters with many functions need it.
+    from sklearn.impute import SimpleImputer
+    from sklearn.linear_model import RidgeCV
+    from sklearn.model_selection import KFold, cross_val_predict
+    from sklearn.pipeline import make_pipeline
+    from sklearn.preprocessing import StandardScaler
+
     model = make_pipeline(
         SimpleImputer(strategy="median", keep_empty_features=True), StandardScaler(), RidgeCV(alpha_per_target=True)
     )
@@ -257,6 +260,8 @@ def _has_skill(actual: list[InterferenceClass], predicted: list[InterferenceClas
     """Return whether the predictions are right significantly more often than the most frequent class would be."""
     n_right = int(np.sum(np.array(actual) == np.array(predicted)))
     majority_share = max(map(actual.count, InterferenceClass)) / len(actual)
+    from scipy import stats
+
     test = stats.binomtest(n_right, len(actual), majority_share, alternative="greater")
     return bool(test.pvalue < _SIGNIFICANCE)
 

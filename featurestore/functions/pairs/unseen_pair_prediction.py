@@ -15,7 +15,6 @@ from dataclasses import dataclass
 
 import numpy as np
 from scipy import sparse, special
-from sklearn.ensemble import ExtraTreesRegressor
 
 from featurestore.array_types import Floats, Ints, Mask
 from featurestore.functions.pairs.ordered_probit import fit_ordered_probit, harm_probability
@@ -190,6 +189,8 @@ def _predict_trees(label: Floats, weight: Floats, observed: Mask, resources: Flo
     features = np.concatenate([own, other, own * other, score.reshape(-1, 1)], axis=1).astype(np.float32)
     rows = np.flatnonzero(observed.ravel())
     # With `n_jobs`, scikit-learn's threads race on the warning filters, and can then print a warning for every tree.
+    from sklearn.ensemble import ExtraTreesRegressor  # Slow to import, and needed only for functions.
+
     forest = ExtraTreesRegressor(100, min_samples_leaf=8, max_features=0.5, bootstrap=True, random_state=0)
     forest.fit(features[rows], label.ravel()[rows], sample_weight=weight.ravel()[rows])
     total = np.zeros(len(features))

@@ -157,4 +157,5 @@ def test_stored_constraints_can_be_read(client: httpx.Client) -> None:
     [job] = client.get("/v1/host-constraints").json()
     assert job == client.get("/v1/host-constraints/ex").json()
     assert (job["job"], job["namespace"], [each["pe"] for each in job["pes"]]) == ("ex", "team", ["0", "1", "2"])
-    assert job["pes"][1]["pod"]["spec"]["affinity"]["podAntiAffinity"][REQUIRED] == [term(APART, "apart")]
+    key = f"streams.ibm.com/hostexlocation.{APART}"
+    assert job["pes"][1]["pod"]["spec"]["affinity"]["podAntiAffinity"][REQUIRED] == [term(key, "apart")]
