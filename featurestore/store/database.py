@@ -413,7 +413,7 @@ class Store:
         seconds = time.monotonic() - opened
         con.execute(_SET_MEMORY_LIMIT)
         if seconds > MAX_LOCK_TIME.total_seconds():
-            _log.warning("slow store transaction", path=str(self.path), seconds=round(seconds, 2))
+            _log.info("slow store transaction", path=str(self.path), seconds=round(seconds, 2))
 
     @contextmanager
     def _thread_lock(self, until: float) -> Iterator[None]:
