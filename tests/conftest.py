@@ -9,7 +9,6 @@ import shutil
 import uuid
 from collections import Counter
 from collections.abc import Generator, Iterator
-from datetime import timedelta
 from itertools import chain
 from pathlib import Path
 
@@ -19,7 +18,7 @@ import typer.main
 from httpx._transports import default as httpx_transports
 from hypothesis import settings
 
-from featurestore.store import database, migrations
+from featurestore.store import migrations
 from pipeline import retry
 from tests.support.locations import REPOSITORY, SHARED
 
@@ -166,14 +165,6 @@ def _retry_quickly() -> Iterator[None]:
     """Shorten the backoff between the attempts of a failed request."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(retry, "INITIAL_BACKOFF_S", 0.002)
-        yield
-
-
-@pytest.fixture(scope="session", autouse=True)
-def _allow_slow_transactions() -> Iterator[None]:
-    """Keep a busy machine from adding the warning "slow store transaction" to the output of commands."""
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(database, "MAX_LOCK_TIME", timedelta.max)
         yield
 
 

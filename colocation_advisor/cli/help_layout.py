@@ -9,7 +9,8 @@ from typer.core import TyperCommand
 #: The placeholder for each type that Typer prints. Other options are named after themselves: ``--cluster CLUSTER``.
 _PLACEHOLDERS: Final = {"path": "PATH", "int": "N", "float": "NUMBER"}
 #: Typer prints the bounds of a number as a formula, such as ``[default: 1; 1<=x<=90]``.
-_BOUNDS: Final = re.compile(r"; [\d.<=]*x[<>=]+[\d.]+|  \[[\d.<=]*x[<>=]+[\d.]+\]")
+_FORMULA: Final = r"[\d.<=]*x[<>=]+[\d.]+"
+_BOUNDS: Final = re.compile(f"; {_FORMULA}|{_FORMULA}; |  \\[{_FORMULA}\\]")
 
 
 class Command(TyperCommand):

@@ -58,7 +58,8 @@ def demo(
         int | None, typer.Option("--port", min=0, max=65535, help="port for --serve; 0 selects a free port")
     ] = None,
     swap: Annotated[
-        tuple[str, str] | None, typer.Option("--swap", help="swap the names of two functions in the recording")
+        tuple[str, str] | None,
+        typer.Option("--swap", metavar="NAME NAME", help="swap the names of two functions in the recording"),
     ] = None,
     html: Annotated[
         Path | None,

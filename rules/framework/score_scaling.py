@@ -25,6 +25,8 @@ _STEP: Final = 101.0 ** (len(CRITERIA) - 1)
 PERCENT: Final = _STEPS_PER_PERCENT * _STEP
 #: Tolerance for floating-point errors in rounding.
 _EPSILON: Final = 1e-9
+#: The same for a display score. It must be smaller than one step of the last criterion.
+_DISPLAY_EPSILON: Final = 0.1 / _STEP
 
 
 def grades_to_scores(
@@ -62,7 +64,7 @@ def find_deciding_criterion(score: float, other: float) -> Criterion | None:
 
 def format_score(score: float) -> str:
     """Format a display score with one decimal. Further digits come from the criteria that break ties."""
-    return f"{math.floor(score * _STEPS_PER_PERCENT + _EPSILON) / _STEPS_PER_PERCENT:.1f}"
+    return f"{math.floor(score * _STEPS_PER_PERCENT + _DISPLAY_EPSILON) / _STEPS_PER_PERCENT:.1f}"
 
 
 def _round_in_place(values: Scores) -> None:

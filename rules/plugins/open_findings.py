@@ -10,6 +10,7 @@ from typing import Final
 import numpy as np
 
 from featurestore.records.finding_parts import Cause, Severity
+from pipeline.objects.workloads import identify_workload
 from rules.framework.advice import Advice, NodeMetric, Reason, empty_advice
 from rules.framework.request import Request
 from rules.framework.result_combination import Indices
@@ -35,8 +36,16 @@ _EXPLANATION: Final = (
 
 def score_open_findings(request: Request, view: View, policy: Policy) -> Advice:
     """Score each node by the worst open finding that the pod would meet there."""
-    name = request.identity.name
-    workload = name if name in view.snapshot.findings.by_workload else ""
+    findings = view.snapshot.findings
+    if not (findings.by_workload or findings.shared):
+        return empty_advice(NAME)
+    pod = request.pod
+    # A workload that only an incident has involved may be unknown to the model.
+    name = (
+        request.identity.name
+        or identify_workload(pod.namespace, pod.name, pod.labels, pod.owner_kind, pod.owner_name).key
+    )
+    workload = name if name in findings.by_workload else ""
     return view.memo.get_or_compute((NAME, workload), lambda: _advise(workload, view))
 
 

@@ -83,11 +83,21 @@ def _calibration_metrics(snapshot: Snapshot) -> Iterator[Metric]:
 
 
 def version_metrics(snapshot: Snapshot) -> Iterator[Metric]:
-    """Yield the name of each cluster's active model."""
+    """Yield Prometheus info metrics that identify the loaded training results (snapshot) and each cluster's model."""
+    yield InfoMetricFamily(
+        "colocation_snapshot",
+        "Version of the snapshot in use",
+        value={"version": snapshot.version},
+    )
+    yield _model_info(snapshot)
+
+
+def _model_info(snapshot: Snapshot) -> Metric:
+    """Return the name of each cluster's active model."""
     family = InfoMetricFamily("colocation_model", "Name of the active model", labels=("cluster",))
     for cluster, model in snapshot.models.items():
         family.add_metric((cluster,), {"model": model})
-    yield family
+    return family
 
 
 _ESTIMATED_STATUSES = pa.array([PairStatus.OBSERVED, PairStatus.PREDICTED])

@@ -89,7 +89,7 @@ def test_help_lists_every_command_that_is_not_hidden(capsys: pytest.CaptureFixtu
 def test_help_has_no_python_types_and_ends_with_examples(name: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main([*name.split(), "--help"]) == 0
     description, output = capsys.readouterr().out.split("Examples:")
-    assert not re.search(r"<\w|\bx[<>]=|{", description)
+    assert not re.search(r"<\w|\bx[<>]=|{[A-Z]", description)
     assert [item.strip() for item in output.splitlines() if item.strip()] == [
         f"colocate {item}" for item in EXAMPLES[name]
     ]

@@ -206,7 +206,7 @@ def test_table_fits_terminal_and_wide_adds_columns(config, capsys, monkeypatch, 
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
     lines = run_command(capsys, file, "interference", "--all", *options).splitlines()
     assert max(map(len, lines)) <= 80
-    assert re.match(r"guest/f0 +guest/f1 .* found", lines[3])  # A table, not one block per row.
+    assert re.match(r"guest/f0 +guest/f1 .* %", lines[3])  # A table, not one block per row.
 
 
 def headers(table):

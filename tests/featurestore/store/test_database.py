@@ -13,7 +13,7 @@ from types import SimpleNamespace
 
 import duckdb
 import pytest
-from structlog.testing import capture_logs
+from structlog.testing import CapturingLogger
 
 from featurestore.store import database, migrations
 from featurestore.store.database import Store, staging_connection
@@ -162,9 +162,10 @@ def test_threads_are_serialized_across_symlinks(tmp_path: Path) -> None:
 
 def test_logs_slow_transaction(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(database, "MAX_LOCK_TIME", timedelta(0))
-    with capture_logs() as logs:
-        Store(tmp_path / "s.duckdb").write(insert_marker("x"))
-    assert [entry["event"] for entry in logs] == ["slow store transaction"]
+    log = CapturingLogger()
+    monkeypatch.setattr(database, "_log", log)
+    Store(tmp_path / "s.duckdb").write(insert_marker("x"))
+    assert [(call.method_name, *call.args) for call in log.calls] == [("info", "slow store transaction")]
 
 
 def error_detail(error: pytest.ExceptionInfo[BadInput], path: Path) -> str:

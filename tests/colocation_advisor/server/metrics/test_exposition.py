@@ -127,9 +127,10 @@ def test_only_the_largest_drifts_are_exported() -> None:
     assert key("function_drift", cluster="c1", function="guest/a") not in values
 
 
-def test_snapshot_age_and_failures() -> None:
+def test_snapshot_version_age_and_failures() -> None:
     metrics = _metrics(get_load_status=lambda: pipeline_health.SnapshotLoadStatus(AT, 3, 2, unreadable=True))
     values = _samples(metrics.render())
+    assert values[key("snapshot_info", version="v1")] == 1
     assert values[key("snapshot_age_seconds")] > 0
     assert (values[key("snapshot_loads_total")], values[key("snapshot_load_failures_total")]) == (3, 2)
     assert values[key("snapshot_failing")] == 1
