@@ -2,7 +2,7 @@
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from datetime import timedelta
+from datetime import UTC, timedelta
 from difflib import get_close_matches
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -413,7 +413,7 @@ def nodes(
     """
     table, snapshot = _query(context, "nodes", {"node": node, "node_type": node_type, "cluster": cluster})
     table = _limit_rows(table, limit)
-    rows = [_summarize_node(row) for row in table.to_pylist()]
+    rows = [_summarize_node(row) for row in _list_rows(table)]
     if output is not Format.table or not rows:
         _print_table(table, output, "nodes")
     elif wide:
@@ -543,4 +543,16 @@ def _limit_rows(table: "pa.Table", limit: int) -> "pa.Table":
 
 
 def _print_table(table: "pa.Table", output: Format, title: str) -> None:
-    typer.echo(render_rows(table.column_names, table.to_pylist(), output, title=title), nl=False)
+    typer.echo(render_rows(table.column_names, _list_rows(table), output, title=title), nl=False)
+
+
+def _list_rows(table: "pa.Table") -> list[dict[str, Any]]:
+    """Like ``table.to_pylist()``, which would spend a quarter of a command on importing pandas for time zones."""
+    import pyarrow as pa
+
+    times = [field.name for field in table.schema if pa.types.is_timestamp(field.type)]
+    naive = [field.with_type(pa.timestamp("us")) if field.name in times else field for field in table.schema]
+    rows: list[dict[str, Any]] = table.cast(pa.schema(naive)).to_pylist()
+    for row in rows:
+        row.update({name: row[name].replace(tzinfo=UTC) for name in times if row[name] is not None})
+    return rows
