@@ -76,6 +76,7 @@ class PendingPod:
         pod_anti_affinity: The pod's required anti-affinity to other pods.
         spread: The pod's hard topology spread constraints.
         owner_kind: The kind of the pod's controller, or an empty string.
+        owner_name: The name of the pod's controller, or an empty string.
         unmodelled: Descriptions of the pod's constraints that may exclude nodes without the advisor's knowledge.
     """
 
@@ -89,6 +90,7 @@ class PendingPod:
     pod_anti_affinity: tuple[PodSelection, ...]
     spread: tuple[SpreadConstraint, ...]
     owner_kind: str
+    owner_name: str
     unmodelled: tuple[str, ...]
 
     @property
@@ -215,6 +217,7 @@ def parse_request(
             pod_anti_affinity=_rebase_namespace(record.anti_affinity, record.namespace, namespace),
             spread=record.spread,
             owner_kind=record.owner_kind,
+            owner_name=record.owner_name,
             unmodelled=find_unmodelled_constraints(manifest, policy.label_prefix),
         ),
         identity=identity,
