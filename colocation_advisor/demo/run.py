@@ -94,6 +94,7 @@ def serve_demo(
     services = service_scan.load_service_recording()
     report = html or (directory and directory / "report.html")
     admitted: list[object] = []
+    exit_code = 0
     with _until_interrupted(), _work_directory(directory) as home, without_setting_variables(), ExitStack() as stack:
         more_settings = stack.enter_context(served_cluster.serve_objects(services, home, port, admitted))
         for cluster, stage in ((served_cluster.BEFORE_FIX, story.before), (served_cluster.AFTER_FIX, story.after)):
@@ -120,8 +121,8 @@ def serve_demo(
         output.print_examples(snapshot_file.load_snapshot(settings.store.snapshot))
         output.print_serving(url, path)
         served_cluster.send_requests(services, url, settings, admitted, server)
-        return server.wait()
-    return 0
+        exit_code = server.wait()
+    return exit_code
 
 
 def serve_sources(directory: Path, swap: tuple[str, str] | None = None) -> int:
