@@ -19,6 +19,7 @@ from typing import Final
 import msgspec
 
 from jobs.runtime.json_conversion import escape_unprintable, to_jsonable
+from jobs.runtime.text_wrapping import share_width
 from pipeline.formats import format_minute, format_slowdown
 
 #: Table headers for the fields whose published names are not self-explanatory.
@@ -146,20 +147,13 @@ def _add_widths(widths: Mapping[str, int]) -> int:
 
 def _fit_widths(cells: Mapping[str, Sequence[str]], width: int) -> dict[str, int] | None:
     """Return column widths that add up to at most `width`, or None if a word would have to be split."""
-    full = {header: max(map(len, [header, *texts])) for header, texts in cells.items()}
-    widths = {}
-    for header, texts in cells.items():
+    maximums = [max(map(len, [header, *texts])) for header, texts in cells.items()]
+    minimums = []
+    for (header, texts), maximum in zip(cells.items(), maximums, strict=True):
         longest_word = max(len(word) for text in texts for word in text.split(" "))
-        widths[header] = max(len(header), longest_word, min(full[header], _MIN_WRAPPED_WIDTH))
-    spare = width - _add_widths(widths)
-    if spare < 0:
-        return None
-    wrapped = sorted((header for header in cells if widths[header] < full[header]), key=full.__getitem__)
-    for position, header in enumerate(wrapped):
-        extra = min(full[header] - widths[header], spare // (len(wrapped) - position))
-        widths[header] += extra
-        spare -= extra
-    return widths
+        minimums.append(max(len(header), longest_word, min(maximum, _MIN_WRAPPED_WIDTH)))
+    widths = share_width(minimums, maximums, width - len(_COLUMN_GAP) * (len(cells) - 1))
+    return None if widths is None else dict(zip(cells, widths, strict=True))
 
 
 def _format_grid(cells: Mapping[str, Sequence[str]], widths: Mapping[str, int], numeric: Set[str]) -> str:

@@ -94,8 +94,13 @@ def serve_demo(
     services = service_scan.load_service_recording()
     report = html or (directory and directory / "report.html")
     admitted: list[object] = []
-    exit_code = 0
-    with _until_interrupted(), _work_directory(directory) as home, without_setting_variables(), ExitStack() as stack:
+    with (
+        suppress(KeyboardInterrupt),
+        _interrupt_on_signals(),
+        _work_directory(directory) as home,
+        without_setting_variables(),
+        ExitStack() as stack,
+    ):
         more_settings = stack.enter_context(served_cluster.serve_objects(services, home, port, admitted))
         for cluster, stage in ((served_cluster.BEFORE_FIX, story.before), (served_cluster.AFTER_FIX, story.after)):
             more_settings += stack.enter_context(served_cluster.serve_cluster(cluster, stage.objects, home))
@@ -121,8 +126,8 @@ def serve_demo(
         output.print_examples(snapshot_file.load_snapshot(settings.store.snapshot))
         output.print_serving(url, path)
         served_cluster.send_requests(services, url, settings, admitted, server)
-        exit_code = server.wait()
-    return exit_code
+        return server.wait()
+    return 0
 
 
 def serve_sources(directory: Path, swap: tuple[str, str] | None = None) -> int:
@@ -134,7 +139,8 @@ def serve_sources(directory: Path, swap: tuple[str, str] | None = None) -> int:
     more_settings = _SOURCE_SETTINGS.format(end=collection_time(recording).isoformat())
     region = example_inputs.build_region_resource(recording.end - timedelta(minutes=1))
     with (
-        _until_interrupted(),
+        suppress(KeyboardInterrupt),
+        _interrupt_on_signals(),
         _work_directory(directory) as home,
         without_setting_variables(),
         replay(recording, home, more_settings=more_settings, regions=[region]) as path,
@@ -149,13 +155,12 @@ def serve_sources(directory: Path, swap: tuple[str, str] | None = None) -> int:
 
 
 @contextmanager
-def _until_interrupted() -> Iterator[None]:
-    """Leave the context without an error on Ctrl-C, SIGTERM or SIGHUP."""
+def _interrupt_on_signals() -> Iterator[None]:
+    """Treat SIGTERM and SIGHUP like Ctrl-C, so that the demo stops its server and deletes its files."""
     numbers = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
     handlers = [signal.signal(number, signal.default_int_handler) for number in numbers]
     try:
-        with suppress(KeyboardInterrupt):
-            yield
+        yield
     finally:
         for number, handler in zip(numbers, handlers, strict=True):
             signal.signal(number, handler)

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 import msgspec
 import rich.table
+from rich.cells import cell_len
 from rich.console import Console, RenderableType
 from rich.padding import Padding
 from rich.text import Text
@@ -30,6 +31,7 @@ from colocation_advisor.report.outline import Extent, outline_report, outline_su
 from colocation_advisor.report.plan_outline import Detail
 from featurestore.records.findings import Findings
 from jobs.runtime.json_conversion import escape_unprintable
+from jobs.runtime.text_wrapping import share_width
 
 DEFAULT_LIMIT: Final = 10
 #: This leaves three of 50 lines for the messages of the command.
@@ -113,24 +115,24 @@ def _measure_height(outline: Outline, width: int) -> int:
 def _render(outline: Outline, width: int, *, has_colours: bool) -> str:
     buffer = io.StringIO()
     console = Console(file=buffer, width=width, force_terminal=has_colours, force_jupyter=False)
-    for part in _render_sections(outline):
+    for part in _render_sections(outline, width):
         is_code = isinstance(part, Text) and part.no_wrap
         console.print(part, soft_wrap=is_code)
     text = buffer.getvalue().replace(_UNBREAKABLE_SPACE, " ")
     return "".join(f"{line.rstrip()}\n" for line in text.splitlines())
 
 
-def _render_sections(outline: Outline) -> Iterator[RenderableType]:
+def _render_sections(outline: Outline, width: int) -> Iterator[RenderableType]:
     yield _text(outline.headline, "bold")
     for section in outline.sections:
         yield ""
         if section.title:
             yield _text(section.title, "bold underline")
         for block in section.blocks:
-            yield from _render_block(block)
+            yield from _render_block(block, width)
 
 
-def _render_block(block: Block) -> Iterator[RenderableType]:
+def _render_block(block: Block, width: int) -> Iterator[RenderableType]:
     match block:
         case Problem():
             yield _render_problem(block)
@@ -145,7 +147,7 @@ def _render_block(block: Block) -> Iterator[RenderableType]:
         case Patch():
             yield from (_code(f"     {line}") for line in block.lines)
         case Table():
-            yield _render_table(block)
+            yield _render_table(block, width)
             if block.omission:
                 yield _text(block.omission, "dim")
         case Step():
@@ -153,7 +155,7 @@ def _render_block(block: Block) -> Iterator[RenderableType]:
                 yield ""
             yield _render_labelled(_text(f"{block.rank}.", "bold"), _text(block.title, "bold"))
             for child in block.blocks:
-                yield from _render_block(child)
+                yield from _render_block(child, width)
 
 
 def _render_problem(problem: Problem) -> RenderableType:
@@ -181,16 +183,41 @@ def _render_labelled(label: Text, text: Text) -> RenderableType:
     return grid
 
 
-def _render_table(table: Table) -> RenderableType:
+def _render_table(table: Table, width: int) -> RenderableType:
+    """Wrap the cells at their spaces. If a name would still have to be split, print each row as a block of lines."""
     is_crowded = isinstance(table, Ranking)
-    grid = rich.table.Table(box=None, pad_edge=False, collapse_padding=is_crowded, header_style="bold")
-    for header in table.headers:
-        if header.startswith("#"):
-            grid.add_column(header.removeprefix("#"), justify="right", no_wrap=True)
-        else:
-            grid.add_column(header, overflow="fold")
-    for row in table.rows:
-        grid.add_row(*map(_text, row))
+    headers = [_text(header.removeprefix("#")) for header in table.headers]
+    is_numeric = [header.startswith("#") for header in table.headers]
+    rows = [list(map(_text, row)) for row in table.rows]
+    minimums = []
+    maximums = []
+    for (header, *cells), numeric in zip(zip(headers, *rows, strict=True), is_numeric, strict=True):
+        unbreakable = header.plain.split(" ")
+        for cell in cells:
+            unbreakable += [cell.plain] if numeric else cell.plain.split(" ")
+        minimums.append(max(map(cell_len, unbreakable)))
+        maximums.append(max(text.cell_len for text in (header, *cells)))
+    gap = 1 if is_crowded else 2
+    widths = share_width(minimums, maximums, width - gap * (len(headers) - 1))
+    if widths is None:
+        return _render_row_blocks(headers, rows)
+    grid = rich.table.Table(box=None, padding=(0, gap, 0, 0), pad_edge=False, header_style="bold")
+    for header, numeric, column_width in zip(headers, is_numeric, widths, strict=True):
+        grid.add_column(header, justify="right" if numeric else "left", width=column_width)
+    for row in rows:
+        grid.add_row(*row)
+    return grid
+
+
+def _render_row_blocks(headers: list[Text], rows: list[list[Text]]) -> RenderableType:
+    grid = rich.table.Table.grid(padding=(0, 2))
+    grid.add_column(no_wrap=True, style="bold")
+    grid.add_column(overflow="fold")
+    for number, row in enumerate(rows):
+        if number:
+            grid.add_row()
+        for header, cell in zip(headers, row, strict=True):
+            grid.add_row(header, cell)
     return grid
 
 

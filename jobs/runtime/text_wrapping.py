@@ -2,7 +2,7 @@
 
 import shutil
 import textwrap
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from jobs.runtime.json_conversion import escape_unprintable
 
@@ -28,3 +28,18 @@ def wrap_text(text: str, prefix: str = "") -> str:
 def format_list(items: Iterable[str]) -> str:
     """Format sentences as an indented list."""
     return "\n".join(wrap_text(item, "  - ") for item in items)
+
+
+def share_width(minimums: Sequence[int], maximums: Sequence[int], available: int) -> list[int] | None:
+    """Give each column of a table its minimum width and an equal share of the rest, or return None."""
+    widths = list(minimums)
+    spare = available - sum(widths)
+    if spare < 0:
+        return None
+    wrapped = [column for column, width in enumerate(widths) if width < maximums[column]]
+    wrapped.sort(key=lambda column: maximums[column] - minimums[column])
+    for position, column in enumerate(wrapped):
+        extra = min(maximums[column] - minimums[column], spare // (len(wrapped) - position))
+        widths[column] += extra
+        spare -= extra
+    return widths

@@ -6,7 +6,8 @@ import pytest
 from msgspec.structs import replace
 from rich.text import Text
 
-from colocation_advisor.report.terminal import render_details, render_summary
+from colocation_advisor.report.blocks import Outline, Section, Table
+from colocation_advisor.report.terminal import render_details, render_outline, render_summary
 from featurestore.findings.published import read_findings
 from featurestore.records.finding_parts import Account, Action, Change, Harm, LostTime
 from featurestore.records.findings import Findings, Neighbours, NoisyNeighbour, OwnLoad
@@ -91,3 +92,13 @@ def test_a_busy_cluster_has_one_row_for_each_aggressor_and_names_the_costliest()
     assert "hog harmed a: killed once; 2 more victims." in text
     assert "... and 1 more" in text
     assert [name for name in lost.aggressors if f"{name} (" in text] == ["api", "hog", "cache"]
+
+
+@pytest.mark.parametrize("length", [30, 45, 70])
+def test_a_table_splits_no_name(length: int) -> None:
+    names = [letter * length for letter in "ab"]
+    rows = [[*names, "a sentence that has to be wrapped at its spaces", "12 s"]]
+    table = Table("Pairs", ("Victim", "Aggressor", "Harm", "#Total delay"), rows, total=1)
+    text = render_outline(Outline("Headline", [Section("", [table])]))
+    assert {*names, "sentence", "spaces", "12"} <= set(text.split())
+    assert max(map(len, text.splitlines())) <= 100
