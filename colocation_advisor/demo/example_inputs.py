@@ -26,6 +26,14 @@ STREAM_JOB: Final = DIRECTORY / "host-constraints" / "job.yaml"
 STREAM_NODES: Final = DIRECTORY / "host-constraints" / "nodes.yaml"
 STATEFUL_SET: Final = DIRECTORY / "disks" / "web.yaml"
 DISK_STATE: Final = DIRECTORY / "disks" / "state"
+#: The files that the tutorial's commands read.
+TUTORIAL_FILES: Final = (
+    DIRECTORY / "affinity" / "pod.yaml",
+    DIRECTORY / "webhook" / "review.json",
+    DIRECTORY / "hardware-intents" / "manifests.yaml",
+    INTENTS,
+    STREAM_JOB,
+)
 
 #: The time between two replies of the scripted PEs.
 _REPLY_MS: Final = 400
@@ -94,7 +102,11 @@ def build_region_resource(start: datetime) -> Mapping[str, Any]:
     return {
         "apiVersion": API_VERSION,
         "kind": REGION_KIND,
-        "metadata": {"name": region_name(definition.job.name, 0), "namespace": definition.job.namespace},
+        "metadata": {
+            "name": region_name(definition.job.name, 0),
+            "namespace": definition.job.namespace,
+            "resourceVersion": "1",
+        },
         "spec": to_wire_format(region.spec),
         "status": to_wire_format(region.status),
     }

@@ -3,7 +3,7 @@
 import re
 import sys
 from collections.abc import Callable
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 
 import pyarrow as pa
 import pytest
@@ -16,6 +16,7 @@ from colocation_advisor.report.markdown import render_markdown
 from colocation_advisor.report.plan_outline import format_gain, outline_action_page
 from colocation_advisor.report.problems import build_problems
 from colocation_advisor.report.terminal import render_summary
+from colocation_advisor.report.times import format_time
 from featurestore.findings.ranking import Evidence, build_findings, shorten_names
 from featurestore.incidents.loss import tabulate_loss
 from featurestore.records.finding_parts import (
@@ -213,3 +214,9 @@ def test_a_slow_replica_names_the_suspect_of_its_incident() -> None:
     findings = build_findings(Evidence(incidents=[incident], node_causes=pa.Table.from_pylist([row], NODE_CAUSES)))
     [problem] = build_problems(findings, shorten_names(findings))
     assert "slower on n1 than elsewhere (suspect: backfill)" in problem.sentence
+
+
+@pytest.mark.parametrize(("hours_ago", "has_date"), [(23, False), (25, True)])
+def test_a_time_has_its_date_after_a_day(hours_ago: int, has_date: bool) -> None:
+    at = datetime.now(UTC) - timedelta(hours=hours_ago)
+    assert format_time(at, until=at) == f"{at:%Y-%m-%d }" * has_date + f"{at:%H:%M} UTC"
