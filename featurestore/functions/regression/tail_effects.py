@@ -72,7 +72,9 @@ def find_tail_effects(
     relative = _SLOWDOWNS / factor[rows][entries.indices, None]
     covered = _estimate_coverage(entries, exposure[:, 0], end_counts[:, 0])[:, None]
     added = relative * exposure / (1.0 + _SLOWDOWNS * exposure * (1.0 / covered - 1.0))
-    search = _Search(residual[rows], entries, added, relative * end_counts, pooled)
+    # Without this limit, no slowdown in the grid could explain the longest durations.
+    winsorized = np.minimum(residual[rows], np.log1p(_SLOWDOWNS[-1]))
+    search = _Search(winsorized, entries, added, relative * end_counts, pooled)
 
     selected: dict[int, int] = {}
     for _ in range(_MAX_SELECTED):

@@ -26,6 +26,7 @@ from featurestore.functions.features.design_matrix import (
 )
 from featurestore.functions.features.exposure import Exposure
 from featurestore.functions.features.lineage import Lineage, build_lineage
+from featurestore.functions.features.stalls import trim_stalls
 from featurestore.functions.pooling import FunctionEvidence
 from featurestore.functions.regression.victim_fit import estimate_input_sizes, fit_sparse
 from featurestore.functions.types import SparseFit, VictimDesign
@@ -54,9 +55,13 @@ _ACTIVATIONS_PER_VICTIM = 1_000
 
 
 class PreparedData(NamedTuple):
-    """A slice's activations with their nodes, and what else is measured from the records."""
+    """A slice's activations with their nodes, and what else is measured from the records.
+
+    The descriptive tables use `activations`. The regressions use `trimmed`, which is the result of `trim_stalls`.
+    """
 
     activations: Activations
+    trimmed: Activations
     usage: pa.Table
     resource_usage: pa.Table
     attribution: dict[str, float]
@@ -76,9 +81,9 @@ def fit_slice(
         progress: Called after each victim with the number of fitted victims and their total.
         processes: Worker processes that several slices share, because starting them takes seconds.
     """
-    activations, usage, resource_usage, attribution, n_records, lineage = prepare_data(data, options)
+    activations, trimmed, usage, resource_usage, attribution, n_records, lineage = prepare_data(data, options)
     with single_threaded_blas(), ThreadPoolExecutor(1) as pool:  # The descriptive tables do not need the fits.
-        traits = find_traits(activations, data.other_pods, lineage)
+        traits = find_traits(trimmed, data.other_pods, lineage)
         activations = apply_traits(activations, traits, data.other_pods)
         features = classifier.build_function_features(activations, data.activations)
         data = replace(data, activations=data.activations.schema.empty_table())
@@ -87,7 +92,8 @@ def fit_slice(
         in_slice = _started_in(activations.start, data)
         activations = replace(activations, is_training_row=activations.is_training_row & in_slice)
         last_start = int(activations.start.max(where=in_slice, initial=data.since))
-        exposure = compute_exposure(activations)
+        trimmed = replace(activations, end=trimmed.end, is_training_row=trimmed.is_training_row & in_slice)
+        exposure = compute_exposure(trimmed)
         pending = {
             "function_stats": pool.submit(output_tables.build_function_stats, activations, in_slice),
             "latencies": pool.submit(output_tables.build_latency_table, activations),
@@ -96,7 +102,7 @@ def fit_slice(
                 output_tables.build_concurrency_table, activations, last_start + 1_000_000, data.placements
             ),
         }
-        fits = _fit_victims(activations, exposure, lineage, options, progress, processes)
+        fits = _fit_victims(trimmed, exposure, lineage, options, progress, processes)
         tables = {name: table.result() for name, table in pending.items()}
 
     weight = np.bincount(activations.function, minlength=len(activations.functions))
@@ -133,17 +139,20 @@ def prepare_data(data: TrainingData, options: TrainingOptions) -> PreparedData:
         records, data.placements, cpu, skew_us=options.skew_us, step_us=options.step_us, threads=options.threads
     )
     activations = build_activations(records, attributed, data.nodes, data.placements, data.until)
+    activations = add_pressure_covariates(activations, usage, options.step_us)
+    trimmed = trim_stalls(activations)
     resource_usage = activation_usage.measure_usage(
         records, attributed, data.placements, usage, step_us=options.step_us
     )
     in_slice = _started_in(to_micros(records["start"]), data)
     return PreparedData(
-        add_pressure_covariates(activations, usage, options.step_us),
+        activations,
+        trimmed,
         usage,
         resource_usage.filter(in_slice[~to_mask(records["composite"])]),
         dict(summarize_attribution(attributed.filter(in_slice))),
         int(in_slice.sum()),
-        build_lineage(records, activations),
+        build_lineage(records, trimmed),
     )
 
 
