@@ -45,6 +45,11 @@ PREDICTION_ROUNDS = 2
 #: share of interfering pairs is too low. The value was tuned on simulated clusters.
 _UNSEEN_LOG_ODDS_BIAS = 0.2
 
+#: The prediction from other pairs must not accuse a pair against its own data. With this prior, a probability of 0.9
+#: needs a Bayes factor of 3, the least that counts as positive evidence.
+#: See Kass and Raftery, J. Am. Statist. Assoc. 90 (1995) 773.
+_MAX_OBSERVED_PRIOR = 0.75
+
 #: A caller's slowdown is attributed to its callee if it is below this fraction of the callee's.
 _MAX_PASSED_ON = 0.8
 
@@ -183,7 +188,7 @@ def classify_pairs(
         shift = special.logit(calibration.apply(uncalibrated)) - clipped_logit(uncalibrated)
         pair_prior = np.where(has_enough_data, special.expit(clipped_logit(pair_prior) + shift), pair_prior)
     unseen_prior = special.expit(special.logit(pair_prior) + _UNSEEN_LOG_ODDS_BIAS)
-    pair_prior = np.where(has_enough_data, pair_prior, unseen_prior)
+    pair_prior = np.where(has_enough_data, np.minimum(pair_prior, _MAX_OBSERVED_PRIOR), unseen_prior)
     tail, cautious_tail = _weigh_tail_effects(posterior.corrected_fits, pairs)
     summary = np.array(summarize_posterior(mixture, estimate, error, pair_prior, options.interval, tail[:, :3]))
     # The error scale is fitted mostly to harmless pairs, whose errors are smaller than those of interfering ones.

@@ -118,6 +118,12 @@ def test_prediction_applies_until_there_is_enough_data():
     assert table.probability[row(table, 0, 0)] < 0.2
 
 
+def test_prediction_does_not_accuse_a_pair_against_its_own_data():
+    fits = [make_fit(0, [NAN, -0.05], [NAN, 0.14], [0, 50]), make_fit(1, [NAN, NAN], [NAN, NAN], [0, 0])]
+    table = classify_dense(fits, prior=to_predictions(np.full((2, 2), 0.999)))
+    assert table.probability[row(table, 0, 1)] < 0.9 < table.probability[row(table, 1, 0)]
+
+
 def test_unseen_pairs_get_slightly_higher_odds():
     """The odds are those of the prior, rescaled to the fitted share and multiplied by exp(0.2)."""
     seen = [make_fit(0, [NAN, 0.8, 0.0, 0.0], [NAN, 0.05, 0.02, 0.02], [0, 300, 300, 300])]
