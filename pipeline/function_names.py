@@ -3,9 +3,11 @@
 OpenWhisk names a pod ``wsk{invoker}-{n}-{namespace}-{action}``. The namespace is the caller's, and the package is
 omitted. Both parts keep their letters and digits in lower case, an underscore becomes a dash, and the name is cut to
 63 characters (see ``KubernetesContainer`` and ``ContainerProxy.containerName`` in OpenWhisk). Different functions can
-therefore have the same pod name. A prewarmed pod is named after its runtime.
+therefore have the same pod name. A prewarmed pod is named after its runtime. With the newer scheduler, the action's
+own namespace and its package are joined: ``guest/images/crop`` becomes ``guestimages-crop``.
 
-The invoker labels a pod once it has started, unless the action is in a package or a name is no valid label value.
+The invoker labels a pod once it has started, unless the action is in a package, a name is no valid label value, or
+the newer scheduler is used.
 """
 
 import copy
@@ -196,9 +198,9 @@ class FunctionIndex:
             namespace, _, path = function.partition("/")
             if not path:
                 continue
-            action = path.rpartition("/")[2]
-            for caller in (namespace, *self._callers.get(function, ())):
-                _append(self._by_name, spell_in_pod_name(f"{caller}_{action}").rstrip("-"), function)
+            package, _, action = path.rpartition("/")
+            for owner in {namespace, namespace + package, *self._callers.get(function, ())}:
+                _append(self._by_name, spell_in_pod_name(f"{owner}_{action}").rstrip("-"), function)
             # A modified invoker may drop the underscores or keep the package. These spellings are tried last.
             for part in {path, action}:
                 _append(self._by_loose_name, f"{spell_in_pod_name(namespace)}-{mangle(part)}", function)

@@ -9,8 +9,7 @@ Since 2019, the first line also names the container if one exists already. With 
 container ID is the name of the pod. With the Docker factory, it is a hash, and the container runs on the invoker's
 own node. The steps of a sequence can share a transaction ID.
 
-With the newer scheduler, the first line is ``received a message ID for NAMESPACE/NAME[@VERSION] in STATE``. This
-format was taken from OpenWhisk's source, and is untested against a running invoker.
+With the newer scheduler, the first line is ``received a message ID for NAMESPACE/NAME[@VERSION] in STATE``.
 
 Log lines can contain user data. Only activation IDs, pod names and times leave this module.
 """

@@ -48,6 +48,20 @@ def test_identifies_function_from_pod_name(pod: str, function: str | None) -> No
     assert FunctionIndex(KNOWN).function_for_pod(pod) == function
 
 
+@pytest.mark.parametrize(
+    ("name", "function"),
+    [
+        ("guestimages-crop", "guest/images/crop"),
+        ("guestvideo-crop", "guest/video/crop"),
+        ("whisksystemutils-echo", "whisk.system/utils/echo"),
+    ],
+)
+def test_newer_scheduler_joins_namespace_and_package(name: str, function: str) -> None:
+    """The names are from a real invoker."""
+    index = FunctionIndex(["guest/images/crop", "guest/video/crop", "whisk.system/utils/echo"])
+    assert index.function_for_pod(f"wskowdev-invoker-00-4-{name}") == function
+
+
 def test_ambiguous_name_identifies_no_function() -> None:
     index = FunctionIndex(["guest/Model.training", "guest/model-training"])
     pod = "wskowdev-invoker-00-19-guest-modeltraining"
