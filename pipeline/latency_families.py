@@ -212,8 +212,9 @@ _REMOTE: Final = _any_word(
     "client outbound outgoing egress upstream downstream backend remote external dependency forward proxy ingress"
     " traefik envoy haproxy dnsdist kong apisix hubble istio cilium probe prober temporal"
 )
-#: OpenWhisk has a timer for each HTTP method. Invocations are POSTs; the others time probes, scrapes and management.
-_OPENWHISK_MANAGEMENT: Final = re.compile(r"histogram_http_(?!post_)[a-z]+_counter_seconds")
+#: OpenWhisk has a timer for each HTTP method, and for each method and status. Invocations are POSTs; the others time
+#: probes, scrapes and management.
+_OPENWHISK_MANAGEMENT: Final = re.compile(r"histogram_http_(?!post_)[a-z]+(_[0-9]{3})?_counter_seconds")
 #: Parts of a program, and phases of a request. They may also be the program's name, as in ``storage_api_``.
 _COMPONENT: Final = _any_word(
     "queue queued queuing queueing workqueue wait waiting pending active idle lag delay age ttl timeout backoff retry"
@@ -234,6 +235,8 @@ _DATA_STORE: Final = _any_word(
     "redis valkey memcached mongo mongodb mysql postgres postgresql cassandra elasticsearch opensearch clickhouse"
     " kafka rabbitmq nats etcd consul vault aws gcs azure dynamodb kubernetes k8s"
 )
+#: The timers of Prometheus, VictoriaMetrics, Cortex and Mimir. Those of Thanos have a generic name.
+_METRICS_SERVER_TIMER: Final = re.compile("(prometheus|vm|vmselect|cortex)_")
 _RELAY_POD: Final = re.compile("exporter|pushgateway|collector|telegraf")
 
 #: Names with a colon belong to recording rules.
@@ -378,6 +381,11 @@ def times_own_requests(family: LatencyFamily, pod: str, labels: Labels) -> bool:
         return False
     context = " ".join((pod, *(labels.get(name, "") for name in ("container", "job", "service"))))
     return family.tier is Tier.KNOWN or not store or store[0] in context
+
+
+def is_metrics_server(workload: str, metric: str) -> bool:
+    """Return whether a workload with this timer answers PromQL queries, so that its load includes the advisor's."""
+    return _METRICS_SERVER_TIMER.match(metric) is not None or "thanos" in workload.rpartition("/")[2]
 
 
 def describe_unit_problem(family: LatencyFamily) -> str:

@@ -47,6 +47,7 @@ from featurestore.schemas import (
     WORKLOAD_ASSESSMENTS,
 )
 from featurestore.verdict_rules import group_occurrences, has_returned, is_one_brief_incident
+from pipeline.latency_families import is_metrics_server
 from pipeline.objects.workloads import is_batch
 from pipeline.records import Period
 from pipeline.workload_names import WorkloadName
@@ -133,7 +134,7 @@ def build_findings(
     estimated = [
         *map(_describe_neighbour, to_records(pairs[_has_slowdown(pairs)])),
         *_list_node_causes(evidence.node_causes, is_reported),
-        *_list_own_causes(workloads),
+        *_list_own_causes(workloads, evidence.latency_metrics),
         *_list_shared_causes(pairs),
     ]
     by_subject = {finding.subject: finding for finding in estimated}
@@ -349,7 +350,8 @@ def _to_time(epoch_s: float) -> datetime:
     return datetime.fromtimestamp(epoch_s, UTC)
 
 
-def _list_own_causes(workloads: pd.DataFrame) -> Iterator[OtherCause]:
+def _list_own_causes(workloads: pd.DataFrame, latency_metrics: Mapping[str, str]) -> Iterator[OtherCause]:
+    """The load of a metrics server is no finding, because it cannot be told apart from the advisor's own queries."""
     records: dict[str, type[OwnCause]] = {
         "cpu_limit_slowdown": CpuLimit,
         "own_load_slowdown": OwnLoad,
@@ -357,7 +359,9 @@ def _list_own_causes(workloads: pd.DataFrame) -> Iterator[OtherCause]:
     }
     for column, record in records.items():
         for row in to_records(workloads.dropna(subset=column)):
-            yield record(victim=row["workload"], slowdown=row[column])
+            name = row["workload"]
+            if record is not OwnLoad or not is_metrics_server(name, latency_metrics.get(name, "")):
+                yield record(victim=name, slowdown=row[column])
 
 
 def _list_shared_causes(pairs: pd.DataFrame) -> Iterator[OtherCause]:

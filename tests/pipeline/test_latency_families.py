@@ -102,6 +102,8 @@ def test_chooses_the_request_timer_of_a_real_program(program: str, metric: str |
         ("redis", "redis_command_duration_seconds", 0),
         ("redis-exporter", "redis_command_duration_seconds", None),
         ("storage", "storage_request_duration_seconds storage_api_request_duration_seconds", 1),
+        ("invoker", "histogram_http_get_counter_seconds histogram_http_get_200_counter_seconds", None),
+        ("controller", "histogram_http_get_200_counter_seconds histogram_http_post_200_counter_seconds", 1),
         ("api", "api_request_items http_request_attempts", None),
         ("checkout", "checkout_latency_seconds go_sched_latencies_seconds", 0),
     ],

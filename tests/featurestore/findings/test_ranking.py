@@ -1,9 +1,12 @@
 """Findings are ranked by cost, lead to a fitting plan, and never claim more than the model knows."""
 
+from dataclasses import replace
 from datetime import timedelta
 
-from featurestore.findings.published import rank_model
-from featurestore.findings.ranking import NO_CALLS_NOTE, shorten_names
+import pytest
+
+from featurestore.findings.published import rank_model, read_evidence
+from featurestore.findings.ranking import NO_CALLS_NOTE, build_findings, shorten_names
 from rules.remedies.plan import add_plan
 from tests.support.sample_findings import (
     BACKUP,
@@ -46,6 +49,20 @@ def test_other_causes_blame_no_neighbour() -> None:
         (WEB, "own_load"),
         (CART, "shared_backend"),
     ]
+
+
+@pytest.mark.parametrize(
+    ("metric", "is_finding"),
+    [
+        ("prometheus_http_request_duration_seconds", False),
+        ("vm_request_duration_seconds", False),
+        ("http_request_duration_seconds", True),
+    ],
+)
+def test_the_load_of_a_metrics_server_is_no_finding(metric: str, is_finding: bool) -> None:
+    evidence = replace(read_evidence(build_snapshot(), "c1"), latency_metrics={WEB: metric})
+    causes = [(each.victim, each.cause) for each in build_findings(evidence).other_causes]
+    assert ((WEB, "own_load") in causes) is is_finding
 
 
 def test_only_latency_evidence_clears_a_neighbour() -> None:
