@@ -33,7 +33,7 @@ class IndirectRequest(NamedTuple):
 
 
 def find_indirect_request(spec: PodSpec) -> IndirectRequest:
-    """Split off the CPU request that kube-state-metrics omits. Raises `BadInput` like `total_requests`."""
+    """Split off the CPU request that the regular containers omit. Raises `BadInput` like `total_requests`."""
 
     def count_cores(part: PodSpec) -> float:
         return total_requests(part, PodStatus()).get("cpu", 0.0)

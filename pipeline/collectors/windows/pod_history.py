@@ -78,6 +78,11 @@ MARGIN_S: Final = 300
 
 REQUESTS: Final = "kube_pod_container_resource_requests"
 LIMITS: Final = "kube_pod_container_resource_limits"
+#: The same settings of init containers. A native sidecar is an init container that keeps running.
+_INIT_SETTINGS: Final = {
+    REQUESTS: "kube_pod_init_container_resource_requests",
+    LIMITS: "kube_pod_init_container_resource_limits",
+}
 #: The labels that identify a container and the source of its series.
 CONTAINER_LABELS: Final = join_labels((*IDENTITY_LABELS, *ORIGIN_LABELS, "container", "exported_container"))
 
@@ -496,7 +501,9 @@ class PodHistory:
                 requests.get(pod, {}), limits, 0.0 if pod in self._nodes else math.nan
             )
             indirect = self._find_indirect_request(pod)
-            request = np.maximum(request + indirect.added, indirect.minimum)
+            sidecars = self._sidecars.get(pod, set()) & requests.get(pod, {}).keys()
+            counted = np.nansum([requests[pod][name] for name in sidecars], axis=0)
+            request = np.maximum(request + np.maximum(indirect.added - counted, 0.0), indirect.minimum)
             if not request.all():
                 request = np.maximum(request, _SMALLEST_REQUEST * self._only_looks_best_effort(pod))
             return request, limit
@@ -580,16 +587,35 @@ class PodHistory:
         return np.broadcast_to(value, len(self._grid))
 
     def read_settings(self, metric: str, matchers: str) -> ContainerSettings:
-        """Return a request or limit of the containers that have one. Only those that changed are read over time."""
-        if (metric, matchers) in self._settings:
-            return self._settings[metric, matchers]
+        """Return a request or limit of the containers that have one, including the native sidecars."""
+        if (metric, matchers) not in self._settings:
+            settings = self._query_settings(metric, matchers)
+            if metric in _INIT_SETTINGS and self._sidecars:
+                for pod, containers in self._query_settings(_INIT_SETTINGS[metric], matchers).items():
+                    for name in sorted(containers.keys() & self._sidecars.get(pod, ())):
+                        settings.setdefault(pod, {})[name] = containers[name]
+            self._settings[metric, matchers] = settings
+        return self._settings[metric, matchers]
+
+    @cached_property
+    def _sidecars(self) -> dict[PodName, set[str]]:
+        """The names of each pod's native sidecars."""
+        sidecars = defaultdict[PodName, set[str]](set)
+        by = ("container", "exported_container")
+        for labels, _ in self._query_cluster("kube_pod_init_container_info", by, 'restart_policy="Always"'):
+            if pod := pod_from_cluster_labels(labels):
+                sidecars[pod].add(container_from_labels(labels))
+        return dict(sidecars)
+
+    def _query_settings(self, metric: str, matchers: str) -> ContainerSettings:
+        """Only the settings that changed are read over time."""
         settings: ContainerSettings = {}
         changed = set[str]()
         uids = defaultdict[tuple[PodName, str], set[str]](set)
         for labels, value in self._query_cluster(metric, ("container", "exported_container", "uid"), matchers):
             if (pod := pod_from_cluster_labels(labels)) and value > 0:
                 container = container_from_labels(labels)
-                if metric in (REQUESTS, LIMITS) and "uid" in labels and pod in self._uids:
+                if metric.startswith("kube_") and "uid" in labels and pod in self._uids:
                     if labels["uid"] not in self._uids[pod]:  # This pod of that name was never scheduled.
                         continue
                     uids[pod, container].add(labels["uid"])
@@ -602,7 +628,6 @@ class PodHistory:
                     if container in settings.get(pod, {}):
                         settings[pod][container] = _fill_setting(values)
                 self._restrict_to_lifetimes(settings, uids)
-        self._settings[metric, matchers] = settings
         return settings
 
     def _restrict_to_lifetimes(

@@ -125,6 +125,27 @@ def test_a_pod_that_kube_state_metrics_never_saw_has_no_request_of_zero() -> Non
     assert list(requests) == ["shop/late"]
 
 
+@pytest.mark.parametrize("has_api", [False, True])
+@pytest.mark.parametrize(("column", "expected"), [("cpu_request_cores", 0.25), ("memory_request_bytes", 1500)])
+def test_a_native_sidecar_adds_to_the_request_once(column: str, expected: float, has_api: bool) -> None:
+    """The application requests 200m and 1000 bytes, and the sidecar 50m and 500."""
+
+    def state(metric: str, value: float = 1, **labels: str) -> RawSeries:
+        name, labels, times, _ = sample(metric, namespace="shop", pod="web", node="n1", **labels)
+        return name, labels, times, np.full(len(times), value)
+
+    series = [use_cpu("web"), state("kube_pod_info")]
+    series += [state("kube_pod_init_container_info", container="proxy", restart_policy="Always")]
+    series += [state("kube_pod_init_container_info", container="migrate")]
+    for container, cpu, memory in [("app", 0.2, 1000), ("proxy", 0.05, 500), ("migrate", 0.1, 700)]:
+        metric = REQUESTS if container == "app" else "kube_pod_init_container_resource_requests"
+        series += [state(metric, cpu, container=container, resource="cpu")]
+        series += [state(metric, memory, container=container, resource="memory")]
+    sidecar = {"name": "proxy", "restartPolicy": "Always", "resources": {"requests": {"cpu": "50m", "memory": "500"}}}
+    values = read_column(column, series, [build_pod("web", 0, initContainers=[sidecar])] * has_api)
+    assert values["shop/web"][300] == pytest.approx(expected)
+
+
 def test_the_api_supplies_capacities_and_exits_next_to_kubeletstats() -> None:
     labels = {"k8s_namespace_name": "shop", "k8s_pod_name": "web", "k8s_node_name": "n1"}
     series = [sample(f"k8s_pod_{name}", **labels) for name in ("cpu_time_seconds_total", "memory_working_set_bytes")]
