@@ -43,6 +43,7 @@ class Activations:
         version: Index into `versions`.
         is_training_row: Whether the model may learn from the activation: it succeeded, it has a node, and its
             duration is known and at most a day. Other activations count only as co-runners.
+        is_stalled: Set by `stalls.trim_stalls` if any activation stalled.
         throttled: CPU throttling, NaN if unknown. None if there are no samples at all.
         pressure: Memory pressure, in the same form as `throttled`.
         node_draws: Equally likely nodes of each activation, shape (n, n_draws). None if no node is uncertain.
@@ -66,6 +67,7 @@ class Activations:
     cold: Mask
     version: Ints
     is_training_row: Mask
+    is_stalled: Mask | None = None
     throttled: Floats | None = None
     pressure: Floats | None = None
     node_draws: Ids | None = None
@@ -82,10 +84,12 @@ class Activations:
     def is_co_runner(self) -> Mask:
         """Whether each activation counts as load for the others.
 
-        A drain of a consistent region does not. Its pods' usage already counts, and it would take their blame.
+        A stall does not. Nor does a drain of a consistent region: its pods' usage already counts, and it would take
+        their blame.
         """
         is_region = np.array([name.startswith(REGION_PREFIX) for name in self.functions.to_pylist()], np.bool_)
-        return ~is_region[self.function]
+        is_load = ~is_region[self.function]
+        return is_load if self.is_stalled is None else is_load & ~self.is_stalled
 
     def __len__(self) -> int:
         """Return the number of activations."""

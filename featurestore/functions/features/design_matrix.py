@@ -16,7 +16,7 @@ from featurestore.functions.features.concurrency import ClusterActivity
 from featurestore.functions.features.exposure import Exposure, from_matrix, sweep_exposure, take_csr_rows, to_matrix
 from featurestore.functions.features.lineage import Lineage
 from featurestore.functions.features.saturation import measure_saturation
-from featurestore.functions.types import VictimDesign
+from featurestore.functions.types import ClusterConcurrency, VictimDesign
 from featurestore.numeric.grouping import group_by_code, search_in_groups
 
 #: A function counts as working for at least this share of its duration, which bounds its effective overlaps.
@@ -158,7 +158,7 @@ def iter_designs(activations: Activations, exposure: Exposure, min_overlaps: flo
         end = activations.end[rows]
         overlaps = np.bincount(design.indices, design.values)
         columns = np.flatnonzero((overlaps >= min_overlaps) & (overlaps > 0))
-        concurrency = activity.measure(start, end, columns)
+        concurrency = _add_own_stalls(activity.measure(start, end, columns), activations, rows)
         for index, code in enumerate(columns.tolist()):
             if code in pod_usage:
                 concurrency.per_function[:, index] = pod_usage[code].mean(start, end)
@@ -183,6 +183,7 @@ def iter_work_designs(
         # The concurrency of its own request depends on the activation's duration, so it must not be a regressor.
         assert design.concurrency is not None
         own = within_request.measure(start[rows], end[rows], design.concurrency.columns)
+        own = _add_own_stalls(own, activations, rows)
         concurrency = replace(
             design.concurrency,
             total=design.concurrency.total - own.total + 1.0,
@@ -194,6 +195,15 @@ def iter_work_designs(
 def _measure_activity(activations: Activations, start: Ints, end: Ints) -> ClusterActivity:
     end = np.where(activations.is_co_runner, end, start)  # An activation of zero length adds no load.
     return ClusterActivity(activations.function, start, end)
+
+
+def _add_own_stalls(concurrency: ClusterConcurrency, activations: Activations, rows: Ints) -> ClusterConcurrency:
+    """Count a stall in its own row, like any other activation. Otherwise a low concurrency would explain it."""
+    if activations.is_stalled is None:
+        return concurrency
+    is_stalled = activations.is_stalled[rows]
+    is_own = is_stalled[:, None] & (activations.function[rows, None] == concurrency.columns)
+    return replace(concurrency, total=concurrency.total + is_stalled, per_function=concurrency.per_function + is_own)
 
 
 def build_design(victim: int, activations: Activations, exposure: Exposure, rows: Ids) -> VictimDesign:

@@ -1,62 +1,70 @@
 """Limit the influence of activations that stalled, for example because their node was starved of CPU for seconds.
 
-A *stall* is an activation that lasts several times as long as nine in ten activations of its function. Its length
-is also a regressor: one stall of 30 s would weigh as much as 300 co-runners of 100 ms, and functions that stall
-together would explain each other's durations. Huber weights do not prevent that. They bound the influence of an
-outlying response, but not that of an outlying regressor (a leverage point). Two rules do:
+An activation is *long* if it lasts several times as long as nine in ten activations of its function. It is a *stall*
+if it mostly ran together with other long activations, or if it had less than one ordinary co-runner on average. Any
+other long activation may have been slowed down by a co-runner throughout, and is left as it is.
 
-- In all exposures, the length of a stall is replaced by its function's median, as in a Hampel filter. Its duration
-  remains a response with a bounded weight, because a co-runner at its start may have caused it.
-- An activation that overlapped more with stalls than with other activations is trimmed from the responses, because
-  its exposure is unknown. This removes the stalls of a whole node.
+The length of a stall is also a regressor: one stall of 30 s would weigh as much as 300 co-runners of 100 ms, and
+functions that stall together would explain each other's durations. Huber weights do not prevent that. They bound the
+influence of an outlying response, but not that of an outlying regressor (a leverage point). Such points are trimmed:
+
+- A stall is no co-runner.
+- An activation that overlapped more with stalls than with other activations is no response, because its exposure is
+  unknown. This removes the stalls of a whole node.
+
+A stall that mostly ran alone remains a response with a bounded weight, because a co-runner may have set it off. Its
+exposure is that at its start, during a run of the median length.
 
 References:
     Rousseeuw and Leroy, Robust Regression and Outlier Detection (1987), ch. 1, for leverage points and trimming.
-    Pearson, IEEE Trans. Control Syst. Technol. 10 (2002) 55, for the filter. Its threshold, a multiple of the median
-    absolute deviation, is replaced by a quantile here, so that a second mode such as cache misses is not filtered.
 """
 
 from dataclasses import replace
 
 import numpy as np
 
-from featurestore.array_types import Mask
+from featurestore.array_types import Floats, Mask
 from featurestore.arrow_conversion import factorize_rows
 from featurestore.functions.features.activation_arrays import Activations
 from featurestore.functions.features.exposure import sweep_exposure, to_matrix
 from featurestore.numeric.quantiles import grouped_quantiles
 
-#: A stall exceeds this quantile of its function's lengths by this factor.
+#: A long activation exceeds this quantile of its function's lengths by this factor.
 _USUAL_QUANTILE = 0.9
-_STALL_FACTOR = 3.0
+_LONG_FACTOR = 3.0
 #: It also lasts longer than this, which is the resolution of the coarsest records.
-_MIN_STALL_US = 1_000_000
+_MIN_LONG_US = 1_000_000
 
 
 def trim_stalls(activations: Activations) -> Activations:
-    """Apply both rules, which change only `end` and `is_training_row`. Failed activations can stall too."""
+    """Set `is_stalled`, and change `end` and `is_training_row` accordingly. Failed activations can stall too."""
     function = activations.function
     length = (activations.end - activations.start).astype(np.float64)
     by_function = grouped_quantiles(function, length, len(activations.functions), [0.5, _USUAL_QUANTILE])
     median, usual = by_function[function].T
-    # Cold starts and a new version may be rare and slow, so a stall must also exceed the median of its own kind.
+    # Cold starts and a new version may be rare and slow, so the median of the activation's own kind counts too.
     kinds, kind = factorize_rows(function, activations.version, activations.cold.astype(np.int32))
     usual = np.maximum(usual, grouped_quantiles(kind, length, len(kinds), [0.5])[kind, 0])
-    is_stalled = length > np.maximum(_STALL_FACTOR * usual, _MIN_STALL_US)
-    if not is_stalled.any():
+    is_long = length > np.maximum(_LONG_FACTOR * usual, _MIN_LONG_US)
+    if not is_long.any():
         return activations
+    to_ordinary, to_long = _measure_exposures(activations, is_long).T
+    is_unaccompanied = is_long & (to_ordinary < 1.0)
+    is_stalled = is_unaccompanied | (is_long & (to_long >= 0.5))
+    to_others, to_stalls = _measure_exposures(activations, is_stalled).T
     return replace(
         activations,
-        end=np.where(is_stalled, activations.start + median.astype(np.int64), activations.end),
-        is_training_row=activations.is_training_row & ~_is_among_stalls(activations, is_stalled),
+        is_stalled=is_stalled,
+        end=np.where(is_unaccompanied, activations.start + median.astype(np.int64), activations.end),
+        is_training_row=activations.is_training_row & (to_stalls <= to_others),
     )
 
 
-def _is_among_stalls(activations: Activations, is_stalled: Mask) -> Mask:
+def _measure_exposures(activations: Activations, is_marked: Mask) -> Floats:
+    """Return each activation's exposure to the unmarked and to the marked activations, shape (n_activations, 2)."""
     placed = np.flatnonzero(activations.node >= 0)
     node, start, end = (column[placed] for column in (activations.node, activations.start, activations.end))
-    exposure = sweep_exposure(node, start, end, is_stalled[placed].astype(np.int32), functions=2)
-    to_others, to_stalls = to_matrix(exposure, (len(placed), 2)).real.toarray().T
-    is_among_stalls = np.zeros(len(activations), np.bool_)
-    is_among_stalls[placed] = to_stalls > to_others
-    return is_among_stalls
+    exposure = sweep_exposure(node, start, end, is_marked[placed].astype(np.int32), functions=2)
+    exposures = np.zeros((len(activations), 2))
+    exposures[placed] = to_matrix(exposure, (len(placed), 2)).real.toarray()
+    return exposures

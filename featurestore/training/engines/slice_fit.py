@@ -92,7 +92,8 @@ def fit_slice(
         in_slice = _started_in(activations.start, data)
         activations = replace(activations, is_training_row=activations.is_training_row & in_slice)
         last_start = int(activations.start.max(where=in_slice, initial=data.since))
-        trimmed = replace(activations, end=trimmed.end, is_training_row=trimmed.is_training_row & in_slice)
+        is_fitted = trimmed.is_training_row & in_slice
+        trimmed = replace(activations, is_stalled=trimmed.is_stalled, end=trimmed.end, is_training_row=is_fitted)
         exposure = compute_exposure(trimmed)
         pending = {
             "function_stats": pool.submit(output_tables.build_function_stats, activations, in_slice),

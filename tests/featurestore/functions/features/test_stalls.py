@@ -24,7 +24,7 @@ def run_in_turn(seconds: list[float]) -> Activations:
 
 
 def list_stalls(activations: Activations) -> list[int]:
-    return list(np.flatnonzero(trim_stalls(activations).end != activations.end))
+    return list(np.flatnonzero(~trim_stalls(activations).is_co_runner))
 
 
 @pytest.mark.parametrize(
@@ -47,7 +47,7 @@ def test_a_slow_new_version_or_cold_start_is_no_stall(kind: str) -> None:
     assert list_stalls(activations) == [59]
 
 
-def test_stalls_get_the_median_length_and_those_among_stalls_are_left_out() -> None:
+def test_those_among_stalls_are_left_out_and_lone_stalls_are_shortened() -> None:
     rows = [  # node, start and end in seconds, whether it stays a training row
         (0, 0, 30, False),  # Two stall together,
         (0, 1, 30, False),
@@ -55,13 +55,16 @@ def test_stalls_get_the_median_length_and_those_among_stalls_are_left_out() -> N
         (1, 10, 40, True),  # One stalls next to two ordinary activations.
         (1, 11, 12, True),
         (1, 11, 12, True),
+        (3, 0, 4, True),  # Another always has two of them, so it is no stall.
+        *[(3, second, second + 1, True) for second in range(4)] * 2,
         *[(2, second, second + 1, True) for second in range(20, 60)],
     ]
     node, start, end, expected = map(np.array, zip(*rows, strict=True))
     activations = make_activations(start * SECOND, end * SECOND, np.zeros(len(rows)), node)
     trimmed = trim_stalls(activations)
     assert trimmed.is_training_row.tolist() == expected.tolist()
-    assert set(trimmed.end - trimmed.start) == {SECOND}
+    assert ((trimmed.end - trimmed.start)[trimmed.is_stalled] / SECOND).tolist() == [1, 1, 1]
+    assert np.flatnonzero(~trimmed.is_co_runner).tolist() == [0, 1, 3]
     assert trimmed.execution.tolist() == activations.execution.tolist()
 
 
