@@ -63,8 +63,10 @@ def trim_stalls(activations: Activations) -> Activations:
 def _measure_exposures(activations: Activations, is_marked: Mask) -> Floats:
     """Return each activation's exposure to the unmarked and to the marked activations, shape (n_activations, 2)."""
     placed = np.flatnonzero(activations.node >= 0)
-    node, start, end = (column[placed] for column in (activations.node, activations.start, activations.end))
-    exposure = sweep_exposure(node, start, end, is_marked[placed].astype(np.int32), functions=2)
+    group = is_marked[placed].astype(np.int32)
+    exposure = sweep_exposure(
+        activations.node[placed], activations.start[placed], activations.end[placed], group, functions=2
+    )
     exposures = np.zeros((len(activations), 2))
     exposures[placed] = to_matrix(exposure, (len(placed), 2)).real.toarray()
     return exposures
