@@ -67,7 +67,7 @@ _PROXIED_PROBES_JOB: Final = """\
 _INSTALL: Final = """\
 # First run these two commands:
 # helm repo add prometheus-community https://prometheus-community.github.io/helm-charts
-# helm install {chart} prometheus-community/{chart} -n {namespace} --create-namespace
+# helm install {chart} prometheus-community/{chart} -n {namespace} --create-namespace --wait
 """
 #: These jobs select one namespace, so that a tenant's pod cannot pose as the exporter.
 _EXPORTER_JOB: Final = """\

@@ -12,7 +12,15 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import structlog
 
-from colocation_advisor.doctor import endpoint_checks, kubernetes_checks, learnability, storage, usage_checks
+from colocation_advisor.doctor import (
+    action_pod_checks,
+    alert_checks,
+    endpoint_checks,
+    kubernetes_checks,
+    learnability,
+    storage,
+    usage_checks,
+)
 from colocation_advisor.doctor.endpoint_checks import T, call_with_timeout
 from colocation_advisor.doctor.finding import Finding, Verdict, suggest_fix
 from colocation_advisor.scanner.connection import Connection, connect_prometheus, read_cluster
@@ -171,9 +179,8 @@ def _check_kubernetes(
         ("workflows", lambda: workflows.collect(client.list, now)),
         *([("regions", lambda: regions.collect(client.list, now))] if settings.streams.collect else []),
     ):
-        for finding in _check_listing(cluster.name, name, partial(seen.keep, check), signs):
-            if finding.check != "function labels" or cluster.openwhisk is not None:
-                yield finding
+        yield from _check_listing(cluster.name, name, partial(seen.keep, check), signs)
+    yield from action_pod_checks.check_action_pods(cluster.name, seen, are_expected=cluster.openwhisk is not None)
     yield _check_owners(cluster.name, partial(workloads.collect, client.list, now))
     yield from kubernetes_checks.check_namespace_modes(
         client.list, cluster.name, settings.advice.label_prefix, settings.advice.namespaces
@@ -255,21 +262,6 @@ def _check_listing(cluster: str, name: str, check: Callable[[], Batch], signs: _
     if name == "nodes" and batch.rows is not None:
         signs.labels |= _distinct_strings(batch.rows["labels"])
         signs.taints |= _distinct_strings(batch.rows["taints"])
-    if name == "pods" and batch.rows is not None and count:
-        labelled = count - batch.rows["function"].null_count
-        hint = (
-            ""
-            if labelled
-            else "no action pod was found; check kubernetes.function_namespaces and kubernetes.function_labels"
-        )
-        yield Finding(
-            cluster,
-            "kubernetes",
-            "function labels",
-            "ok" if labelled else "warning",
-            f"{labelled:,} of {count:,} pods",
-            hint,
-        )
     if name == "nodes" and batch.rows is not None and count:
         for column, setting in (("disk_type", "disk_label"), ("network_bytes_per_s", "bandwidth_label")):
             labelled_nodes = (
@@ -320,6 +312,7 @@ def _check_prometheus(
         yield Finding(cluster.name, "prometheus", "reach", "ok", client.url)
         reading = endpoint_checks.read_server_clock(client.server_time, clock)
         yield from endpoint_checks.check_clock(cluster.name, "prometheus", reading, settings.learn.skew)
+        yield from alert_checks.check_alerts(cluster.name, client, source_settings, now)
         step = settings.schedule.step
         yield from endpoint_checks.check_scrape_interval(cluster.name, client, step, now)
         if client.instant(f"count(up) unless count(up offset {int(step.total_seconds())}s)", now):

@@ -72,6 +72,7 @@ persistence:
 replicaCount: 2
 
 # Resources of the writer, which collects and trains, and of the CronJobs. docs/explanation/scale.md helps with sizing.
+# On nodes with one or two cores, add the CPU limits of values-small-nodes.yaml.
 resources:
   requests: {cpu: 250m, memory: 768Mi}
   limits: {memory: 4Gi}
@@ -146,6 +147,7 @@ prometheusRule:
   slowdownThreshold: 0.25
 
 # The labels by which your Prometheus selects ServiceMonitors and rules, such as {release: kube-prometheus-stack}.
+# `helm test` fails if Prometheus has not picked them up.
 monitoringLabels: {}
 
 # Create a ConfigMap with the dashboards for Grafana's sidecar.

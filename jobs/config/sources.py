@@ -102,6 +102,8 @@ class PrometheusSettings(SettingsGroup):
     windows: bool = Field(
         True, description="collect each pod's latency and usage; without them, function profiles are not measured"
     )
+    advisor_job: str = Field("", description="job as which the advisor must be scraped, for `doctor` to check")
+    advisor_rules: bool = Field(False, description="let `doctor` check that the advisor's alerting rules are loaded")
     window_seconds: int | None = Field(
         None, ge=5, le=300, description="length of these windows; default: chosen from the amount of data"
     )

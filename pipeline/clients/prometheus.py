@@ -11,6 +11,7 @@ import re
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -76,6 +77,29 @@ class _Envelope(msgspec.Struct, rename="camel"):
     error_type: str = ""
     warnings: list[str] | None = None
     is_partial: bool | None = None
+
+
+class Target(msgspec.Struct, rename="camel"):
+    """A scrape target. `last_error` is empty if the last scrape succeeded, or if there has been none."""
+
+    labels: dict[str, str]
+    last_error: str = ""
+
+
+class _Targets(msgspec.Struct, rename="camel"):
+    active_targets: list[Target]
+
+
+class _Rule(msgspec.Struct):
+    name: str
+
+
+class _RuleGroup(msgspec.Struct):
+    rules: list[_Rule] | None = None
+
+
+class _Rules(msgspec.Struct):
+    groups: list[_RuleGroup] | None
 
 
 class _DeadlineAdapter(requests.adapters.HTTPAdapter):
@@ -183,6 +207,7 @@ class PrometheusClient:
             session=session,
             timeout=math.ceil(timeout.total_seconds()),
         )
+        self._get = partial(session.get, headers=dict(headers or {}), timeout=timeout.total_seconds())
         session.mount(self.url, _DeadlineAdapter(max_retries=urllib3.Retry(total=0, read=False, redirect=False)))
 
     def __call__(self, promql: str, since: datetime, until: datetime, step: timedelta) -> list[Series]:
@@ -243,6 +268,18 @@ class PrometheusClient:
             return msgspec.convert(self._connect.get_series(since, until, {"match[]": selector}) or [], list[Labels])
 
         return self._retry(self._send, request)
+
+    def list_targets(self) -> list[Target]:
+        """Return the active scrape targets. Raises `SourceError` if the server lacks that API, as many do."""
+        return self._read_api("targets?state=active", _Targets).active_targets
+
+    def list_alerting_rules(self) -> list[str]:
+        """Return the names of the loaded alerting rules. Raises like `list_targets`."""
+        groups = self._read_api("rules?type=alert&exclude_alerts=true", _Rules).groups
+        return [rule.name for group in groups or () for rule in group.rules or ()]
+
+    def _read_api(self, path: str, data_type: type[T]) -> T:
+        return self._send(lambda: msgspec.convert(self._get(f"{self.url}/api/v1/{path}").json()["data"], data_type))
 
     def server_time(self) -> datetime | None:
         """Return the server's clock time, or None if it returns no value."""

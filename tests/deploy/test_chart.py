@@ -136,6 +136,43 @@ def test_a_change_of_settings_restarts_the_servers(change: dict[str, Any]) -> No
     assert before["writer"] != after["writer"] and before["webhook"] != after["webhook"]
 
 
+def test_the_doctor_expects_the_job_and_the_rules_that_are_enabled() -> None:
+    default = Settings(**settings_table(render())).clusters[0].prometheus
+    assert default is not None and (default.advisor_job, default.advisor_rules) == ("", False)
+    objects = render(serviceMonitor=True, prometheusRule={"enabled": True})
+    expected = Settings(**settings_table(objects)).clusters[0].prometheus
+    endpoints = [item["spec"]["endpoints"][0] for item in objects if item["kind"] == "ServiceMonitor"]
+    assert expected is not None and expected.advisor_rules
+    assert expected.advisor_job == min(endpoint["relabelings"][0]["replacement"] for endpoint in endpoints)
+
+
+@pytest.mark.parametrize(
+    ("setting", "expected"),
+    [
+        ("settings.advice.namespaces.shop=null", "in observe mode. It records decisions and changes no pods."),
+        (
+            "settings.advice.namespaces.shop=prefer",
+            "observe mode, except for prefer mode in the namespace shop.\n",
+        ),
+        ("settings.advice.mode=require", "in require mode.\n"),
+    ],
+)
+def test_the_notes_state_the_mode_of_each_namespace(setting: str, expected: str) -> None:
+    command = [str(find_program("helm")), "install", "advisor", str(CHART), "--dry-run=client", "--set", setting]
+    assert expected in subprocess.run(command, capture_output=True, text=True, check=True, timeout=120).stdout
+
+
+def test_the_values_for_small_nodes_leave_part_of_one_core() -> None:
+    by_component = pods(render(**yaml.safe_load((CHART / "values-small-nodes.yaml").read_text())))
+    millicores = 0
+    for component in ("writer", "webhook", "webhook", "bootstrap"):
+        resources = by_component[component]["spec"]["containers"][0]["resources"]
+        request, limit = (int(resources[kind]["cpu"].removesuffix("m")) for kind in ("requests", "limits"))
+        assert request <= limit
+        millicores += limit
+    assert millicores < 1000
+
+
 def test_an_existing_claim_replaces_the_charts_own() -> None:
     [claim] = [item for item in render(persistence={"storageClass": "fast"}) if item["kind"].endswith("Claim")]
     assert claim["spec"]["storageClassName"] == "fast"

@@ -6,6 +6,7 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
+import yaml
 
 from colocation_advisor.doctor import check_runner, kubernetes_checks
 from colocation_advisor.doctor.finding import Finding
@@ -45,7 +46,7 @@ def test_healthy_cluster_has_no_failures(cluster: FakeCluster) -> None:
     assert {item.verdict for item in findings.values()} == {"ok", "warning"}
     assert findings["kubernetes", "list nodes"].said == "2 found"
     assert findings["kubernetes", "list pods"].said == "6 found"
-    assert findings["kubernetes", "function labels"].said == "6 of 6 pods"
+    assert findings["kubernetes", "action pods"].said == "6 of 6 pods"
     assert findings["kubernetes", "disk_type"].said == "set on 2 of 2 nodes"
     assert findings["kubernetes", "network_bytes_per_s"].verdict == "warning", "no node carries the label"
     assert findings["prometheus", "node.cpu_cores"].said == "found for 2 nodes"
@@ -112,14 +113,38 @@ def test_node_autoscaler_is_reported(cluster: FakeCluster) -> None:
     assert findings.fix
 
 
-def test_pods_without_function_labels_are_reported(cluster: FakeCluster) -> None:
+@pytest.mark.parametrize(
+    ("name", "verdict", "said"),
+    [("web", "warning", "0 of 6 pods"), ("wskowdev-invoker-00-4-guestimages-crop", "ok", "6 of 6 pods")],
+)
+def test_action_pods_without_labels_are_known_by_name(
+    cluster: FakeCluster, name: str, verdict: str, said: str
+) -> None:
     pods = [json.loads(item) for item in cluster.kube.collections["/api/v1/pods"]]
-    for pod in pods:
-        pod["metadata"]["labels"] = {"app": "web"}
+    for number, pod in enumerate(pods):
+        pod["metadata"] |= {"name": f"{name}{number}", "labels": {"app": "web"}}
     cluster.kube.put("/api/v1/pods", pods)
-    finding = run_doctor(cluster)["kubernetes", "function labels"]
-    assert (finding.verdict, finding.said) == ("warning", "0 of 6 pods")
-    assert "kubernetes.function_labels" in finding.fix
+    finding = run_doctor(cluster)["kubernetes", "action pods"]
+    assert (finding.verdict, finding.said) == (verdict, said)
+    assert ("kubernetes.function_labels" in finding.fix) is (verdict == "warning")
+
+
+@pytest.mark.parametrize(("without_request", "verdict"), [(0, "ok"), (2, "warning")])
+def test_action_pods_without_a_cpu_request_get_a_limit_range(
+    cluster: FakeCluster, without_request: int, verdict: str
+) -> None:
+    pods = [json.loads(item) for item in cluster.kube.collections["/api/v1/pods"]]
+    for number, pod in enumerate(pods):
+        requests = {"memory": "256Mi"} if number < without_request else {"cpu": "100m"}
+        pod["spec"]["containers"] = [{"name": "user-action", "resources": {"requests": requests}}]
+    cluster.kube.put("/api/v1/pods", pods)
+    finding = run_doctor(cluster)["kubernetes", "CPU requests of actions"]
+    assert finding.verdict == verdict
+    if without_request:
+        assert finding.said.startswith("2 of 6 ")
+        limit_range = yaml.safe_load(finding.snippet)
+        assert limit_range["metadata"]["namespace"] == "openwhisk"
+        assert limit_range["spec"]["limits"] == [{"type": "Container", "defaultRequest": {"cpu": "100m"}}]
 
 
 def test_forbidden_pod_list_names_the_permission(cluster: FakeCluster) -> None:

@@ -37,6 +37,12 @@ clusters:
       {{- with .Values.prometheus.caKey }}
       ca_file: /etc/colocate/secrets/{{ . }}
       {{- end }}
+      {{- if .Values.serviceMonitor }}
+      advisor_job: {{ printf "%s/%s" .Release.Namespace (include "advisor.fullname" .) | quote }}
+      {{- end }}
+      {{- if .Values.prometheusRule.enabled }}
+      advisor_rules: true
+      {{- end }}
     {{- end }}
     {{- if .Values.openwhisk.url }}
     openwhisk:
