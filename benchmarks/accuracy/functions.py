@@ -1,6 +1,7 @@
 """The rows for the function model: recorded and simulated activations."""
 
 import io
+import lzma
 import tempfile
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -12,7 +13,7 @@ import numpy as np
 import pandas as pd
 from pyarrow import csv
 
-from benchmarks.accuracy.inputs import OWN_INPUTS, run_command
+from benchmarks.accuracy.inputs import OWN_INPUTS, RECORDINGS, run_command
 from benchmarks.accuracy.scoring import (
     PAIR,
     SEEDS,
@@ -103,6 +104,22 @@ def _measure_recording(directory: Path) -> Scores:
     return score_pairs(pairs, truth, _estimate_usage(activations))
 
 
+def _measure_two_invokers() -> Scores:
+    """The truth has no intervals, and its sizes are rough."""
+    recorded = RECORDINGS / "two-invokers"
+    with tempfile.TemporaryDirectory() as home:
+        directory = Path(home)
+        for kind in ("activations", "windows"):
+            path = directory / f"{kind}.csv"
+            path.write_bytes(lzma.decompress((recorded / f"{kind}.csv.xz").read_bytes()))
+            run_command(directory, "import", kind, str(path), "--cluster", "recorded")
+        run_command(directory, "learn")
+        pairs = _read_pairs(directory)
+    measured = pd.read_csv(recorded / "truth.csv")
+    truth = label_measured(measured.assign(low=measured["slowdown"]))
+    return score_pairs(pairs, truth, _estimate_usage(pd.read_csv(recorded / "activations.csv.xz")))
+
+
 def _measure_conditions(conditions: Conditions, seed: int) -> Scores:
     history = simulate(seed, conditions)
     with tempfile.TemporaryDirectory() as directory:
@@ -140,6 +157,7 @@ def _measure_cosim(seed: int) -> Scores:
 ROWS: Final = (
     ScorecardRow("functions, recorded: nine programs", partial(_measure_recording, OWN_INPUTS / "nine_functions")),
     ScorecardRow("functions, recorded: OpenWhisk", partial(_measure_recording, recording.DIRECTORY)),
+    ScorecardRow("functions, recorded: two invokers", _measure_two_invokers),
     *(
         ScorecardRow(f"functions: {name}", partial(_measure_conditions, conditions), SEEDS)
         for name, conditions in CONDITIONS.items()
