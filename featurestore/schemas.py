@@ -90,6 +90,8 @@ WORKLOAD_ASSESSMENTS = make_schema(
     cpu_limit_slowdown=_NUMBER,
     own_load_slowdown=_NUMBER,
     shared_backend_slowdown=_NUMBER,
+    load_curve=pa.list_(_NUMBER),  # see `featurestore.records.load_curves`; null unless any load slows it down
+    cpu_inflation=_NUMBER,
 )
 
 #: The slowdowns that a node causes, and the replicas that are always slower than their peers.

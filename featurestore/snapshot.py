@@ -152,6 +152,8 @@ TABLES: Mapping[str, pa.Schema] = {
         cpu_limit_slowdown=pa.float64(),
         own_load_slowdown=pa.float64(),
         shared_backend_slowdown=pa.float64(),
+        load_curve=pa.list_(pa.float64()),
+        cpu_inflation=pa.float64(),
     ),
     "node_causes": NODE_CAUSES.insert(0, pa.field("cluster", _TEXT)),
     "pair_plots": make_schema(  # A `featurestore.findings.pair_plots.PairPlot` as JSON for each top finding.

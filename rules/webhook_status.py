@@ -18,10 +18,11 @@ from featurestore.records.verdicts import Reason
 from featurestore.snapshot import Snapshot, iter_rows, map_function_namespaces
 from pipeline.workload_names import WorkloadName
 from rules.affinity.pod_terms import explain_missing_selector
+from rules.plugins.interference import MIXED_SIZES
 from rules.view.function_arrays import namespace_of
+from rules.view.node_arrays import index_nodes
 from rules.view.policy_settings import Policy
-from rules.view.snapshot_conversion import read_workloads, select_cluster
-from rules.view.workloads import Workloads
+from rules.view.snapshot_conversion import read_load_pairs, read_nodes, read_workloads, select_cluster
 
 
 class WebhookStatus(msgspec.Struct, frozen=True):
@@ -51,7 +52,7 @@ def check_webhook(
     """Return the status of each of a cluster's findings by its ID, for a webhook that has the given policy."""
     tables = select_cluster(snapshot, cluster)
     is_stale = now - snapshot.created > policy.stale_after
-    checker = _Checker(read_workloads(tables), _find_namespaces(snapshot, cluster, tables), policy, is_stale)
+    checker = _Checker(tables, _find_namespaces(snapshot, cluster, tables), policy, is_stale)
     inseparable = {rank for action in plan if action.is_inseparable for rank in action.findings}
     statuses = {}
     for finding in findings:
@@ -71,7 +72,7 @@ def list_avoidable(
     if len(tables["nodes"]) == 1:
         return set()
     enabled = replace(policy, mode="prefer", namespaces={}, is_served=True)
-    checker = _Checker(read_workloads(tables), _find_namespaces(snapshot, cluster, tables), enabled, is_stale=False)
+    checker = _Checker(tables, _find_namespaces(snapshot, cluster, tables), enabled, is_stale=False)
     return {(finding.victim, finding.aggressor) for finding in findings if checker.protects_victim(finding)}
 
 
@@ -89,11 +90,23 @@ def find_function_namespaces(placements: pa.Table) -> Mapping[str, set[str]]:
     return namespaces
 
 
+def _list_withheld(tables: Mapping[str, pa.Table]) -> frozenset[tuple[str, str]]:
+    pairs = read_load_pairs(tables)
+    if pairs and index_nodes(read_nodes(tables["nodes"]), {}).has_mixed_sizes:
+        return pairs
+    return frozenset()
+
+
 class _Checker:
     def __init__(
-        self, workloads: Workloads, function_namespaces: Mapping[str, set[str]], policy: Policy, is_stale: bool
+        self,
+        tables: Mapping[str, pa.Table],
+        function_namespaces: Mapping[str, set[str]],
+        policy: Policy,
+        is_stale: bool,
     ) -> None:
-        self._workloads = workloads
+        self._workloads = read_workloads(tables)
+        self._withheld = _list_withheld(tables)
         self._function_namespaces = function_namespaces
         # A function that has no pod now will get one where the others run.
         self._usual_namespaces = set[str]().union(*function_namespaces.values()) or {""}
@@ -108,6 +121,8 @@ class _Checker:
             return WebhookStatus(False, "The webhook does not act on a single incident. Follow the plan.")
         if finding.slowdown is not None and finding.slowdown < self._policy.min_slowdown:
             return WebhookStatus(False, "The mean latency rises too little for the webhook to act. Follow the plan.")
+        if (finding.victim, finding.aggressor) in self._withheld:
+            return WebhookStatus(False, f"The webhook adds no term, because {MIXED_SIZES}. Follow the plan.")
         sides = []
         for name, other in ((finding.victim, finding.aggressor), (finding.aggressor, finding.victim)):
             sides += [self._check_pods(name, namespace, other) for namespace in sorted(self._namespaces_of(name))]

@@ -10,6 +10,7 @@ import pandas as pd
 from featurestore.array_types import Floats
 from featurestore.records.finding_parts import Cause
 from featurestore.records.hourly_loss import Claim
+from featurestore.records.load_curves import LoadCurve
 from featurestore.records.verdicts import Signal
 from featurestore.windows.latency.design import build_design, build_own_design
 from featurestore.windows.latency.regression import add_other_slowdowns, fit_window_victim
@@ -78,6 +79,13 @@ class ClusterFit:
         if fit := self.wait_fits.get(code):
             return float(self.panel.presence[fit.rows].sum())
         return 0.0
+
+    def find_curve(self, code: int) -> LoadCurve | None:
+        """Return a service's load curve if it holds for any load. A single replica cannot object to the cluster."""
+        fit = self.load_fits.get(code)
+        if fit is None or not self.load_victims:
+            return None
+        return fit.curve if code in self.load_victims or fit.breadth is None else None
 
     def describe_nodes(self) -> list[dict[str, Any]]:
         """Return the rows of `NODE_CAUSES`."""

@@ -10,7 +10,8 @@ Every activation counts equally, by its relative slowdown. One activation of the
 co-runner, or only part of a long one, so the cost of a victim is scaled by the ratio of their median durations.
 
 Other workloads, such as Deployments, are treated like functions whose pods are always busy. Terms select them by
-their owner's selector, and are never required.
+their owner's selector, and are never required. A term counts pods, whatever the size of their node. If the sizes
+differ, it empties the largest nodes and fills the others, so a slowdown that follows the load gets no term there.
 """
 
 from collections import defaultdict
@@ -70,6 +71,12 @@ _LARGE_CLUSTER_HARM_RATIO: Final = 2.0
 #: A smaller cost does not change a score.
 _NEGLIGIBLE: Final = 0.0005
 
+#: Why a slowdown that follows the load gets no term, as a clause.
+MIXED_SIZES: Final = (
+    "any pod's load causes this slowdown, and the nodes differ in size; anti-affinity counts pods, so it would empty"
+    " the largest nodes and make the others busier"
+)
+
 
 class ConfidentPair(NamedTuple):
     """A slowdown between two functions that is certain and large enough to justify anti-affinity.
@@ -101,6 +108,7 @@ class InterferenceProfile:
     Attributes:
         weighted_cost: Each pair's cost, weighted by the victim's importance and the ratio of durations.
         confident: The pairs that produce terms and explanations, most costly first.
+        withheld: The workloads of the pairs that get no term because of `MIXED_SIZES`.
         weights: The weight of the anti-affinity to each function or workload that the terms can select.
         mutual_weights: The higher of each weight and that of the other side's term against this function.
         terms: The preferred anti-affinity terms, each with the action name labels that it selects, if any.
@@ -109,6 +117,7 @@ class InterferenceProfile:
     pairs: FunctionPairs
     weighted_cost: Floats
     confident: tuple[ConfidentPair, ...]
+    withheld: tuple[int, ...]
     weights: Mapping[int, int]
     mutual_weights: Mapping[int, int]
     terms: tuple[tuple[EncodedTerm, frozenset[Label]], ...]
@@ -170,6 +179,9 @@ def _advise(
         for other in dict.fromkeys(pair.other for pair in profile.confident):
             if obstacle := _explain_unselectable(other, request, view, policy):
                 yield Reason("no_term", obstacle)
+        if profile.withheld:
+            names = ", ".join(view.functions.names[other] for other in profile.withheld[: policy.max_pairs])
+            yield Reason("no_term", f"no term avoids {names}, because {MIXED_SIZES}")
         yield from explain_preferred_only(NAME, request, bool(profile.weights), bool(excluded))
         for other, counts in unlabelled.items():
             nodes = ", ".join(view.nodes.names[node] for node in np.flatnonzero(counts)[: policy.max_named_nodes])
@@ -265,6 +277,7 @@ def get_profile(request: Request, view: View, policy: Policy) -> InterferencePro
         request.pod.namespace if view.snapshot.workloads.names else None,
         policy.pair_terms_key,
         _is_large_cluster(view),
+        _withholds_load_terms(view),
     )
     return view.pairs.memo.get_or_compute(key, lambda: _build_profile(request, view, policy))
 
@@ -292,6 +305,18 @@ def _is_large_cluster(view: View) -> bool:
     return len(view.nodes) > _LARGE_CLUSTER or bool(view.pods.requested.pods.sum() > _LARGE_CLUSTER)
 
 
+def _withholds_load_terms(view: View) -> bool:
+    if not view.snapshot.load_pairs:
+        return False
+    return view.nodes.memo.get_or_compute("mixed sizes", lambda: view.nodes.has_mixed_sizes)
+
+
+def _is_withheld(view: View, pair: ConfidentPair) -> bool:
+    table = view.pairs
+    names = (table.names[table.victim[pair.row]], table.names[table.aggressor[pair.row]])
+    return _withholds_load_terms(view) and names in view.snapshot.load_pairs
+
+
 def _build_profile(request: Request, view: View, policy: Policy) -> InterferenceProfile:
     function = request.identity.function
     pairs = get_pairs(view, function)
@@ -304,6 +329,8 @@ def _build_profile(request: Request, view: View, policy: Policy) -> Interference
         for i in np.flatnonzero(_is_confident(view, pairs, policy))
     ]
     confident.sort(key=lambda pair: (-pair.cost, pair.row))
+    withheld = [pair.other for pair in confident if _is_withheld(view, pair)]
+    confident = [pair for pair in confident if not _is_withheld(view, pair)]
     selectable = (pair for pair in confident if not _explain_unselectable(pair.other, request, view, policy))
     harms = _group_harms(list(selectable)[: policy.max_pairs], function, view)
     weights = harms_to_weights(harms)
@@ -313,6 +340,7 @@ def _build_profile(request: Request, view: View, policy: Policy) -> Interference
         pairs=pairs,
         weighted_cost=weighted_cost,
         confident=tuple(confident[: policy.max_pairs]),
+        withheld=tuple(other for other in dict.fromkeys(withheld) if other not in weights),
         weights=weights,
         # The other side's weight is highest if this function is all that it avoids.
         mutual_weights={

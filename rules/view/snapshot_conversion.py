@@ -11,6 +11,7 @@ import pyarrow.compute as pc
 
 from featurestore.array_types import Floats, Ids, Ints, Mask
 from featurestore.arrow_conversion import to_codes, to_floats, to_ints, unique_strings
+from featurestore.records.load_curves import follows_load, read_curves
 from featurestore.records.verdicts import PairStatus, Reason, Verdict
 from featurestore.schemas import INTERFERENCE_PROFILES
 from featurestore.snapshot import FUNCTION_COLUMNS, Snapshot, iter_rows
@@ -398,6 +399,28 @@ def read_pairs(table: pa.Table, functions: Sequence[str]) -> Pairs:
         aggressor_start=_first_rows(aggressor[by_aggressor], len(functions)),
         by_aggressor=by_aggressor.astype(np.int32),
     )
+
+
+def read_load_pairs(tables: Mapping[str, pa.Table]) -> frozenset[tuple[str, str]]:
+    """Return the victim and the aggressor of each found slowdown that the load of the victim's node explains."""
+    assessments = tables["workload_assessments"]
+    curves = read_curves(iter_rows(assessments.filter(pc.is_valid(assessments["load_curve"]))))
+    if not curves:
+        return frozenset()
+    pairs = tables["pairs"]
+    is_found = _lookup(pairs["verdict"], [Verdict.FOUND]) == 0
+    is_from_incidents = _lookup(pairs["reason"], [Reason.INCIDENT, Reason.REPEATED_INCIDENTS]) >= 0
+    slowdowns = _decode_columns(pairs.filter(pa.array(is_found & ~is_from_incidents)), "signal")
+    rows = slowdowns.join(_decode_columns(tables["window_pairs"], "resource"), ["victim", "aggressor"])
+    return frozenset(
+        (row["victim"], row["aggressor"])
+        for row in iter_rows(rows)
+        if follows_load(row["victim"], row["signal"], row["resource"], curves)
+    )
+
+
+def _decode_columns(pairs: pa.Table, column: str) -> pa.Table:
+    return pa.table({name: pairs[name].cast(pa.string()) for name in ("victim", "aggressor", column)})
 
 
 def with_node_types(pairs: Pairs, types: Sequence[str]) -> Pairs:

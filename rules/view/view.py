@@ -50,6 +50,7 @@ class SnapshotIndex:
         tables: The cluster's rows of the snapshot's tables.
         full_nodes: The slowdown that an activation can expect on each node that is often full, by node name.
         profiles: The interference profile of each workload whose class is known, by name.
+        load_pairs: The victim and the aggressor of each found slowdown that the victim's load curve explains.
     """
 
     cluster: str
@@ -63,6 +64,7 @@ class SnapshotIndex:
     tables: Mapping[str, pa.Table]
     full_nodes: Mapping[str, float]
     profiles: Mapping[str, Mapping[str, Any]]
+    load_pairs: frozenset[tuple[str, str]]
 
 
 @dataclass(frozen=True, slots=True, eq=False, kw_only=True)
@@ -203,6 +205,7 @@ def index_snapshot(
         tables=tables,
         full_nodes=snapshot.learning.get(cluster, {}).get("full_nodes", {}),
         profiles=snapshot_conversion.read_interference_profiles(tables["workload_summaries"]),
+        load_pairs=snapshot_conversion.read_load_pairs(tables),
     )
 
 

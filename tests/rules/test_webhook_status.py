@@ -8,9 +8,10 @@ from colocation_advisor.doctor.webhook_checks import check_findings
 from featurestore.records.findings import CpuLimit, NoisyNeighbour
 from jobs.config import Settings
 from jobs.config.client_factories import build_policy
+from pipeline.records import Taint
 from rules.view.policy_settings import Policy
 from rules.webhook_status import check_webhook
-from tests.support.scenarios import NOW, Scenario, node, replica
+from tests.support.scenarios import NOW, Scenario, node, replica, running_replica
 
 WEB, HOG, ETL = "shop/deployment/web", "shop/deployment/hog", "data/deployment/etl"
 SELECTORS = {name: {"matchLabels": {"app": name[-3:]}} for name in (WEB, HOG, ETL)}
@@ -47,6 +48,53 @@ def test_the_status_agrees_with_the_patches(aggressor, changes, setting):
     patches = [scenario.advise(replica(name), **fields).patch for name in (WEB, aggressor)]
     assert status.acts == ("podAntiAffinity" in str(patches))
     assert (status.acts, status.setting) == (not setting, setting)
+
+
+def busy_cluster(sizes, resource="cpu", curve_of=WEB, **pair):
+    tables = {
+        "window_pairs": [{"victim": WEB, "aggressor": HOG, "resource": resource}],
+        "workload_assessments": [{"workload": curve_of, "load_curve": [0.5, 0.3], "cpu_inflation": 0.4}],
+    }
+    nodes = [node(f"n{number}", cpu=cores) for number, cores in enumerate(sizes)]
+    slowdowns = {(WEB, HOG): {"slowdown": 0.8, "signal": "latency", **pair}}
+    return Scenario(nodes, slowdowns=slowdowns, selectors=SELECTORS, tables=tables)
+
+
+@pytest.mark.parametrize(
+    ("scenario", "acts"),
+    [
+        (busy_cluster([16, 64]), False),
+        (busy_cluster([16, 64], curve_of=ETL, signal="cpu_pressure"), False),
+        (busy_cluster([16, 15.8]), True),
+        (busy_cluster([16, 64], resource="disk"), True),
+        (busy_cluster([16, 64], curve_of=ETL), True),
+        (busy_cluster([16, 64], verdict="found", reason="repeated_incidents"), True),
+    ],
+    ids=["latency", "waiting", "equal sizes", "disk", "no curve", "incidents"],
+)
+def test_a_slowdown_that_follows_the_load_gets_no_term_on_nodes_of_mixed_sizes(scenario, acts):
+    status = check(scenario, HOG, Policy(mode="prefer"))
+    results = [scenario.advise(replica(name), mode="prefer") for name in (WEB, HOG)]
+    assert ["podAntiAffinity" in str(result.patch) for result in results] == [acts, acts]
+    assert status.acts == acts
+    for explanation in (status.explanation, str(results[0].reasons)):
+        assert ("differ in size" in explanation) != acts
+
+
+def test_a_small_control_plane_does_not_make_the_sizes_mixed():
+    scenario = busy_cluster([16, 16])
+    scenario.nodes.append(node("control", cpu=2, taints=[Taint("control-plane", "NoSchedule", "")]))
+    assert "podAntiAffinity" in str(scenario.advise(replica(WEB), mode="prefer").patch)
+
+
+def test_a_withheld_term_leaves_the_declared_affinity():
+    term = {"labelSelector": SELECTORS[HOG], "topologyKey": "kubernetes.io/hostname"}
+    declared = {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [term]}}
+    scenario = busy_cluster([16, 64])
+    scenario.pods.append(running_replica(HOG, "n1"))
+    result = scenario.advise(replica(WEB, {"affinity": declared}), mode="prefer")
+    assert "affinity" not in str(result.patch).lower()
+    assert [each.name for each in result.nodes] == ["n0"]
 
 
 def test_all_obstacles_are_named_at_once():

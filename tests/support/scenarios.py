@@ -122,6 +122,7 @@ class Scenario:
     functions: tuple[str, ...] = ()  # functions that have history but no other data
     selectors: Mapping[str, Mapping[str, Any] | None] = field(default_factory=dict)  # workload -> LabelSelector
     summaries: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)  # workload -> interference profile
+    tables: Mapping[str, Sequence[Mapping[str, Any]]] = field(default_factory=dict)  # the rows of further tables
     assumed_pods: tuple[AssumedPod, ...] = ()
     age: timedelta = timedelta(minutes=5)
 
@@ -176,7 +177,7 @@ class Scenario:
             "workload_summaries": [
                 _row("workload_summaries", workload=name, **columns) for name, columns in self.summaries.items()
             ],
-            "health": [],
+            **{name: [_row(name, **row) for row in rows] for name, rows in self.tables.items()},
         }  # fmt: skip
         return Snapshot(
             version="s1",

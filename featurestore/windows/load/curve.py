@@ -15,6 +15,7 @@ import numpy as np
 from scipy import ndimage
 
 from featurestore.array_types import Floats, Ints, Mask, Singles
+from featurestore.records.load_curves import LoadCurve
 from featurestore.schemas import BUSY_UTILISATION
 from featurestore.windows.least_squares import averaging, build_effect_remover, measure_skew
 from featurestore.windows.load.breadth import Breadth, measure_breadth, remove_controls
@@ -56,6 +57,7 @@ class LoadFit:
         is_heavy: Whether it adds much load, mainly to busy nodes, and the pair's own data follows the curve.
         has_settings: Whether the sizes of those nodes and the CPU requests of both sides are known.
         breadth: The service's part of the cluster's test. It needs other replicas as controls.
+        curve: The curve for all neighbours alike, or None if the sizes of most of its nodes are unknown.
     """
 
     slowdown: Floats
@@ -66,6 +68,7 @@ class LoadFit:
     is_heavy: Mask
     has_settings: Mask
     breadth: Breadth | None
+    curve: LoadCurve | None
 
 
 def fit_load(
@@ -151,6 +154,8 @@ def fit_load(
     is_large = total(weight * added_load) * priority >= _HEAVY_LOAD
     is_on_busy_nodes = has_most_harm(node_cores >= BUSY_UTILISATION * capacity)
     height = terms @ common_curve
+    coefficients = common_curve / highest ** (2 ** np.arange(_TERMS))
+    stored_curve = LoadCurve(tuple(coefficients.tolist()), inflation / highest)
     return LoadFit(
         slowdown=total(harm),
         error=fit.measure_errors(gradient),
@@ -160,6 +165,7 @@ def fit_load(
         is_heavy=is_large & is_on_busy_nodes & (multiplier >= _MIN_MULTIPLIER),
         has_settings=has_requests & has_most_harm(has_size),
         breadth=problem.measure_breadth(healthy_loads, common_curve),
+        curve=stored_curve if has_size.mean() > 0.5 else None,
     )
 
 

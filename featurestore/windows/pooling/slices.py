@@ -100,6 +100,7 @@ def _describe_workload(cluster: ClusterFit, code: int) -> dict[str, Any]:
     signal, reason = _assess(cluster, code)
     requests = panel.total_requests[code]
     others = fit.other_slowdowns if fit and requests else {}
+    curve = cluster.find_curve(code)
     return {
         "workload": panel.workloads[code],
         "signal": signal,
@@ -109,6 +110,8 @@ def _describe_workload(cluster: ClusterFit, code: int) -> dict[str, Any]:
         "latency_sum_s": panel.total_latency[code],
         "work": cluster.measure_work(code),
         "window_s": panel.window_s,
+        "load_curve": list(curve.coefficients) if curve else None,
+        "cpu_inflation": curve.cpu_inflation if curve else np.nan,
         **{column: others.get(cause, np.nan) for column, cause in _OTHER_SLOWDOWNS.items()},
     }
 
@@ -127,7 +130,20 @@ def pool_workloads(slices: Sequence[SliceEstimates]) -> pd.DataFrame:
     largest = best[["window_s", *_OTHER_SLOWDOWNS]].max()
     work = best[["work"]].sum()
     traffic = rows.groupby("workload")[["requests", "latency_sum_s"]].sum()
-    return latest.join([largest, work, traffic])
+    return latest.join([largest, work, traffic]).join(_pool_curves(rows))
+
+
+def _pool_curves(rows: pd.DataFrame) -> pd.DataFrame:
+    """Average each service's load curves by their requests, if it has a curve for most of its requests."""
+    rows = rows.reindex(columns=["workload", "requests", "load_curve", "cpu_inflation"])  # Older slices have none.
+    totals = rows.groupby("workload")["requests"].sum().to_dict()
+    pooled = {}
+    for workload, fitted in rows[rows["load_curve"].notna()].groupby("workload"):
+        requests = fitted["requests"].to_numpy()
+        if 2 * requests.sum() > totals[workload]:
+            curve = np.average(fitted["load_curve"].to_list(), axis=0, weights=requests)
+            pooled[workload] = [curve.tolist(), np.average(fitted["cpu_inflation"], weights=requests)]
+    return pd.DataFrame.from_dict(pooled, orient="index", columns=["load_curve", "cpu_inflation"])
 
 
 def pool_node_causes(slices: Sequence[SliceEstimates]) -> pa.Table:
