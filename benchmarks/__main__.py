@@ -34,6 +34,8 @@ BENCHMARKS = {
     "simulated_placement": "placement.policies",
     "binding": "placement.binding",
     "remedies": "remedies.real_nodes",
+    "gain": "gain.score",
+    "batch_pool": "remedies.batch_pool",
     "incident_remedies": "remedies.incidents",
     "alert_to_fix": "remedies.alert_to_fix",
     "separation": "remedies.separation",

@@ -70,7 +70,7 @@ _UNIT_SCRIPT = 'TIMEFORMAT="$EPOCHREALTIME %U %S"; time head -c 1000000 /lab/cad
 _UNIT = "/usr/bin/bash /lab/unit.sh"
 _SECOND_WORKER = f"while :; do if [ -e /lab/busy ]; then {_UNIT}; else sleep 1; fi; done"
 #: Runs xz in the part of each burst that has not passed. The arguments are pairs of start and end.
-_WORKER = """while [ $# -gt 0 ]; do
+WORKER = """while [ $# -gt 0 ]; do
   now=$(date +%s); [ $1 -le $now ] || { sleep $(($1 - now)); now=$1; }
   [ $2 -le $now ] || /usr/bin/timeout $(($2 - now)) sh -c 'while :; do UNIT; done'
   shift 2
@@ -308,7 +308,7 @@ class _Situation:
         if self.name == "jobs":
             threading.Thread(target=self._run_jobs, daemon=True).start()
         elif with_aggressor:
-            command = ["sh", "-c", _WORKER, "sh", *(str(time) for burst in self.bursts for time in burst)]
+            command = ["sh", "-c", WORKER, "sh", *(str(time) for burst in self.bursts for time in burst)]
             pods.deploy(self.namespace, pods.build_pod(self.lab, "worker", command, "100m", self.nodes[0]))
 
     def _run_jobs(self) -> None:
@@ -316,7 +316,7 @@ class _Situation:
             if self.closed.wait(burst[0] - 2 - time.time()):
                 return
             self.burst_nodes[burst] = node = self.nodes[index % 2]
-            pod = pods.build_pod(self.lab, "build", ["sh", "-c", _WORKER, "sh", *map(str, burst)], "100m", node)
+            pod = pods.build_pod(self.lab, "build", ["sh", "-c", WORKER, "sh", *map(str, burst)], "100m", node)
             pods.start_job(self.namespace, pod)
 
     def _locate_pods(self) -> None:

@@ -25,6 +25,11 @@ class Item:
 
 
 @dataclass(frozen=True)
+class Risk(Item):
+    """What can go wrong after an action. A page highlights it."""
+
+
+@dataclass(frozen=True)
 class IncidentStory(Item):
     """The time and the story of an incident. It has the record and the short names, so that a page can draw it."""
 

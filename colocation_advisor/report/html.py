@@ -19,6 +19,7 @@ from colocation_advisor.report.blocks import (
     Patch,
     Problem,
     Ranking,
+    Risk,
     Section,
     Step,
     Table,
@@ -285,6 +286,8 @@ def render_block(block: Block) -> Element:
             title = element("h2", "", f"{block.label}: {describe_shortage(block.incident)}")
             figure = render_incident(block.incident, block.names)
             return element("article", "panel incident", title, element("p", "", block.text), figure)
+        case Risk():
+            return element("p", "risk", element("strong", "", f"{block.label}: "), block.text)
         case Item():
             label = f"{block.label}: " if block.label else "• "
             return element("p", "", element("span", "quiet", label), block.text)

@@ -2,14 +2,15 @@
 
 from collections.abc import Iterator
 from enum import IntEnum, auto
+from itertools import takewhile
 from typing import Final
 
 from msgspec.structs import replace
 
 from colocation_advisor.report import wording
-from colocation_advisor.report.blocks import Block, Command, Item, Patch, Section, Step
+from colocation_advisor.report.blocks import Block, Command, Item, Patch, Risk, Section, Step, Table
 from colocation_advisor.report.wording import Names
-from featurestore.records.finding_parts import Action, Change, HelmValues
+from featurestore.records.finding_parts import Action, Change, ComparedOption, HelmValues
 from jobs.runtime.json_conversion import to_jsonable
 from pipeline.formats import format_share
 from pipeline.yaml_output import dump_yaml
@@ -17,6 +18,7 @@ from rules.remedies.delivery.helm_values import CPU_TARGET
 
 _MAX_RESTARTS: Final = 4
 _MAX_MANAGERS: Final = 2
+_MAX_OPTIONS: Final = 3
 #: A scan of one day can lack its first and its last window.
 _MIN_DAYS: Final = 0.95
 
@@ -35,13 +37,15 @@ def outline_action(action: Action, names: Names, detail: Detail, days: float) ->
     """Describe an action at one level of detail, in a report on some `days`."""
     blocks: list[Block] = []
     if detail >= Detail.REASON:
-        blocks.append(Item("Why", action.reason))
+        blocks.append(Item("Why", f"{action.reason} {action.mechanism}".strip()))
     if detail >= Detail.GAIN_AND_COST:
         blocks += _describe_gain(action, detail, days)
         blocks += _describe_cost(action, names)
+    if detail is Detail.EVERYTHING:
+        blocks += _compare_options(action, days)
     if detail >= Detail.CHANGES:
         blocks += _describe_prerequisites(action)
-        blocks += [Item("Note", note) for note in action.notes]
+        blocks += _describe_warnings(action)
         blocks += _describe_trial(action, names, detail)
         blocks += _describe_changes(action, names, detail)
     elif action.changes:
@@ -54,14 +58,15 @@ def outline_action(action: Action, names: Names, detail: Detail, days: float) ->
 
 def outline_action_page(action: Action, names: Names, days: float) -> list[Section]:
     """Describe an action with one block to copy, which stops at the first error. The other sections are collapsed."""
-    summary = outline_action(replace(action, changes=[], try_first=None, requires=[]), names, Detail.REASON, days)
-    blocks = list(summary.blocks)
-    commands = [change.command for change in action.changes]
-    if commands and all(commands):
-        blocks += [Item("Change", _summarize_change(change, names)) for change in action.changes]
-        blocks.append(Patch([*(f"{command} &&" for command in commands[:-1]), commands[-1]]))
-    else:
-        blocks += _describe_changes(action, names, Detail.EVERYTHING)
+    summary = replace(action, changes=[], try_first=None, requires=[], notes=[], risks=[])
+    blocks = list(outline_action(summary, names, Detail.REASON, days).blocks)
+    blocks += _compare_options(action, days)
+    blocks += _describe_warnings(action)
+    pasted = list(takewhile(lambda change: change.command, action.changes))
+    if pasted:
+        blocks += [Item("Change", _summarize_change(change, names)) for change in pasted]
+        blocks.append(Patch([*(f"{change.command} &&" for change in pasted[:-1]), pasted[-1].command]))
+    blocks += _describe_changes(replace(action, changes=action.changes[len(pasted) :]), names, Detail.EVERYTHING)
     folded: dict[str, list[Block]] = {
         "Try it on one pod first": list(_describe_trial(action, names, Detail.EVERYTHING)),
         "Undo": list(_describe_undo(action.changes)),
@@ -69,6 +74,40 @@ def outline_action_page(action: Action, names: Names, days: float) -> list[Secti
     }
     sections = [Section(title, content, is_collapsed=True) for title, content in folded.items() if content]
     return [Section("", blocks), *sections]
+
+
+def _describe_warnings(action: Action) -> list[Item]:
+    """The risks come last, so that they stand directly above the commands."""
+    return [*(Item("Note", note) for note in action.notes), *(Risk("Risk", risk) for risk in action.risks)]
+
+
+def _compare_options(action: Action, days: float) -> Iterator[Table]:
+    rows = [
+        (
+            option.title.removesuffix("."),
+            _format_gain_range(option, days),
+            f"{option.nodes:,}",
+            f"{option.reserved_cores:g}",
+            f"{option.restarted_pods:,}",
+            option.losers or "Nobody",
+        )
+        for option in action.options[:_MAX_OPTIONS]
+    ]
+    if rows:
+        yield Table(
+            "Options", ("Option", "Gain", "#New nodes", "#Reserved cores", "#Restarts", "Who loses"), rows, len(rows)
+        )
+
+
+def _format_gain_range(option: ComparedOption, days: float) -> str:
+    if option.gain_share is None:
+        return "Not predicted"
+    share = format_share(option.gain_share)
+    if option.gain_range_s_per_day is None:
+        return share
+    length, period = (1.0, "a day") if days >= _MIN_DAYS else (days, "in this period")
+    low, high = (wording.format_lost(seconds * length) for seconds in option.gain_range_s_per_day)
+    return f"{share} ({low} to {high} {period})"
 
 
 def _describe_prerequisites(action: Action) -> Iterator[Item]:

@@ -1,29 +1,103 @@
-"""Measure how full a cluster's CPUs are as a whole."""
+"""Extract from the windows when each pod ran and how much CPU it used, so that the plan can place the pods again."""
 
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass
 from typing import Final
 
+import numpy as np
+import pandas as pd
 import pyarrow as pa
+import pyarrow.compute as pc
 
+from featurestore.array_types import Floats, Ints
 from featurestore.arrow_conversion import to_frame
-from featurestore.records.finding_parts import ClusterLoad
+from featurestore.records.load_curves import LoadCurve
+from pipeline.records import Period
 
+#: A longer period is sampled at this many evenly spaced windows.
+_MAX_STEPS: Final = 300
 #: The busy times are those from this quantile of the cluster's usage on.
 _BUSY_QUANTILE: Final = 0.75
+_NEEDED: Final = ("time", "seconds", "workload", "pod", "node", "cpu_cores", "node_cpu_cores")
+_OPTIONAL: Final = ("cpu_request_cores", "latency_sum_s")
 
 
-def measure_cluster_load(windows: pa.Table) -> ClusterLoad | None:
-    """Sum rows of `pipeline.schemas.WINDOWS` over the nodes of known size. Return None if there is no such node."""
-    if "node_cpu_cores" not in windows.column_names:
+@dataclass(frozen=True, kw_only=True, eq=False)
+class ClusterLoad:
+    """The pods of a period. Each array has one entry for each pod and step, which is a sampled window.
+
+    Attributes:
+        curves: The load curve of each service that has one.
+        workloads: The names that `workload` indexes.
+        requests: The CPU request of each of them when it last ran or, if that is unknown, its mean usage.
+        nodes: The CPUs of each node in the last step.
+        busy_capacity: The CPUs of all nodes at busy times.
+        workload: The pod's workload.
+        pod: A number for the pod, from 0.
+        step: The step, from 0.
+        cores: The pod's CPU usage.
+        node_load: The share of its node's CPUs that all pods used.
+        other_load: The same without the pod itself.
+        latency_s: The latency of its requests, scaled so that the sum over all steps is that of one day.
+    """
+
+    curves: Mapping[str, LoadCurve]
+    workloads: list[str]
+    requests: Floats
+    nodes: Mapping[str, float]
+    busy_capacity: float
+    workload: Ints
+    pod: Ints
+    step: Ints
+    cores: Floats
+    node_load: Floats
+    other_load: Floats
+    latency_s: Floats
+
+
+def read_cluster_load(windows: pa.Table, period: Period, curves: Mapping[str, LoadCurve]) -> ClusterLoad | None:
+    """Read a period in rows of `pipeline.schemas.WINDOWS`. Return None unless a service with a curve ran in it."""
+    if not curves or not set(_NEEDED).issubset(windows.column_names):
         return None
-    rows = windows.select(["time", "node", "cpu_cores", "node_cpu_cores"]).drop_null().unify_dictionaries()
-    if not len(rows):
+    rows = _sample_steps(windows, period)
+    if not (rows["workload"].isin(curves) & (rows["latency_sum_s"] > 0)).any():
         return None
-    nodes = to_frame(rows.group_by(["time", "node"]).aggregate([("cpu_cores", "sum"), ("node_cpu_cores", "max")]))
-    totals = nodes.groupby("time").agg(used=("cpu_cores_sum", "sum"), capacity=("node_cpu_cores_max", "sum"))
-    busy = totals[totals["used"] >= totals["used"].quantile(_BUSY_QUANTILE)]
+    step, _ = pd.factorize(rows["time"], sort=True)
+    workload, names = pd.factorize(rows["workload"], sort=True)
+    pod, _ = pd.factorize(rows["pod"])
+    rows = rows.assign(step=step)
+    used = rows.groupby(["step", "node"])["cpu_cores"].transform("sum")
+    by_workload = rows.groupby(workload)
+    requests = by_workload["cpu_request_cores"].last().fillna(by_workload["cpu_cores"].mean())
+    sizes = rows.groupby(["step", "node"])["node_cpu_cores"].max()
+    usage = rows.groupby("step")["cpu_cores"].sum()
+    capacity = sizes.groupby("step").sum()
+    windows_per_day = 86_400 / rows["seconds"]
     return ClusterLoad(
-        used_cores=float(busy["used"].median()),
-        capacity_cores=float(busy["capacity"].median()),
-        present_cores=float(totals["capacity"].iloc[-1]),
-        node_cores=float(nodes["node_cpu_cores_max"].quantile(0.5, interpolation="higher")),
+        curves=curves,
+        workloads=list(names),
+        requests=requests.to_numpy(),
+        nodes={str(node): cores for node, cores in sizes.loc[step.max() :].droplevel("step").items()},
+        busy_capacity=float(capacity[usage >= usage.quantile(_BUSY_QUANTILE)].median()),
+        workload=workload,
+        pod=pod,
+        step=step,
+        cores=rows["cpu_cores"].to_numpy(),
+        node_load=(used / rows["node_cpu_cores"]).to_numpy(),
+        other_load=((used - rows["cpu_cores"]) / rows["node_cpu_cores"]).to_numpy(),
+        latency_s=(rows["latency_sum_s"].fillna(0) * windows_per_day / len(usage)).to_numpy(),
     )
+
+
+def _sample_steps(windows: pa.Table, period: Period) -> pd.DataFrame:
+    """Return the usable rows of evenly spaced times up to the last one, in the order of time."""
+    columns = [name for name in (*_NEEDED, *_OPTIONAL) if name in windows.column_names]
+    is_inside = (pc.field("time") >= period.since) & (pc.field("time") < period.until)
+    is_usable = (pc.field("cpu_cores") >= 0) & (pc.field("node_cpu_cores") > 0) & (pc.field("node") != "")
+    table = windows.select(columns).filter(is_inside & is_usable)
+    times = table["time"].unique().sort("descending")
+    stride = max(math.ceil(len(times) / _MAX_STEPS), 1)
+    table = table.filter(pc.is_in(table["time"], times.take(np.arange(0, len(times), stride))))
+    rows = to_frame(table).reindex(columns=[*_NEEDED, *_OPTIONAL])
+    return rows.sort_values(["time", "pod"], ignore_index=True)

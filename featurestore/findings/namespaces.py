@@ -74,6 +74,7 @@ _OPERATOR_ACTIONS: Final = (
     ActionKind.DRAIN_NODE,
     ActionKind.DEDICATE_NODES,
     ActionKind.ADD_NODES,
+    ActionKind.BATCH_POOL,
     ActionKind.ENABLE_WEBHOOK,
 )
 _FOREIGN_SUSPECT: Final = "There are suspects outside this namespace, which the platform team can see."
@@ -413,6 +414,7 @@ class _TeamView:
             return replace(referral, **_read_fields(action, visible_fields.OWN_ACTION))
         if not action.changes or action.kind not in _RESIZE_ACTIONS:
             return referral
+        has_warnings = action.risks or action.notes
         targets = ", ".join(dict.fromkeys(change.target for change in action.changes))
         return replace(
             referral,
@@ -422,7 +424,7 @@ class _TeamView:
             reserved_cores=action.reserved_cores,
             restarts=action.restarts,
             changes=action.changes,
-            notes=["It has warnings that only the platform team can read. Ask them first."] if action.notes else [],
+            notes=["It has warnings that only the platform team can read. Ask them first."] if has_warnings else [],
         )
 
     def _show_consumer(self, consumer: IncidentConsumer) -> IncidentConsumer:
@@ -473,7 +475,7 @@ def _show_receipt(receipt: Receipt, own_roles: tuple[str, ...]) -> Receipt:
 
 def _show_alternatives(action: Action, visible: Mapping[str, Action]) -> list[Alternative]:
     """Return the alternatives that the team can see, given its actions by their original IDs."""
-    return [Alternative(visible[each.id].id, each.namespace) for each in action.alternatives if each.id in visible]
+    return [replace(each, id=visible[each.id].id) for each in action.alternatives if each.id in visible]
 
 
 def _read_fields(record: msgspec.Struct, names: Collection[str]) -> dict[str, Any]:

@@ -65,6 +65,9 @@ OWN_ACTION: Final = (
     "restarts",
     "changes",
     "try_first",
+    "mechanism",
+    "options",
+    "risks",
     "notes",
     "rejected",
 )

@@ -45,6 +45,7 @@ class ActionKind(StrEnum):
     SEPARATE = "separate"
     DEDICATE_NODES = "dedicate_nodes"
     ADD_NODES = "add_nodes"
+    BATCH_POOL = "batch_pool"
     DRAIN_NODE = "drain_node"
     REDUCE_USAGE = "reduce_usage"
     MOVE_REPLICA = "move_replica"
@@ -54,6 +55,8 @@ class ActionKind(StrEnum):
     ENABLE_WEBHOOK = "enable_webhook"
     USE_WEBHOOK = "use_webhook"
     LEAVE_PREWARMED_PODS = "leave_prewarmed_pods"
+    #: Stands for the actions that a plan did not reach.
+    PLAN_AGAIN = "plan_again"
     #: Stands for any action that a team may not see.
     ASK_PLATFORM_TEAM = "ask_platform_team"
 
@@ -302,22 +305,6 @@ class CpuUsage(msgspec.Struct, frozen=True, kw_only=True):
     unrequested_cores: float | None = None
 
 
-class ClusterLoad(msgspec.Struct, frozen=True, kw_only=True):
-    """The CPUs of all nodes together.
-
-    Attributes:
-        used_cores: The median usage in the busiest quarter of the time.
-        capacity_cores: The median capacity at those times.
-        present_cores: The capacity at the end of the period.
-        node_cores: That of the median node.
-    """
-
-    used_cores: float
-    capacity_cores: float
-    present_cores: float
-    node_cores: float
-
-
 class Contention(msgspec.Struct, frozen=True, kw_only=True):
     """How an aggressor slows its victim down.
 
@@ -434,6 +421,32 @@ class Alternative(msgspec.Struct, frozen=True):
 
     id: str
     namespace: str
+    #: Whether to prefer it to the action that lists it.
+    is_recommended: bool = False
+
+
+class ComparedOption(msgspec.Struct, frozen=True, kw_only=True):
+    """One of the options among which an action was chosen. A gain is None if it is not predicted.
+
+    Attributes:
+        title: What to do, in one sentence.
+        gain_share: The share of the lost time that it wins back.
+        gain_s_per_day: The request time that it wins back.
+        gain_range_s_per_day: A low and a high estimate of that time.
+        nodes: The number of nodes that it adds.
+        reserved_cores: The change in the CPU that the cluster reserves.
+        restarted_pods: The number of pods that restart.
+        losers: Who loses what, as a phrase, or "".
+    """
+
+    title: str
+    gain_share: float | None = None
+    gain_s_per_day: float | None = None
+    gain_range_s_per_day: tuple[float, float] | None = None
+    nodes: int = 0
+    reserved_cores: float = 0.0
+    restarted_pods: int = 0
+    losers: str = ""
 
 
 class Action(msgspec.Struct, frozen=True, kw_only=True):
@@ -446,6 +459,7 @@ class Action(msgspec.Struct, frozen=True, kw_only=True):
         kind: The remedy.
         title: What to do, in one sentence.
         reason: Why this is the remedy.
+        mechanism: Why its changes work, in one sentence, or "".
         victims: The workloads that gain.
         findings: The ranks of the noisy neighbours that it resolves.
         finding_ids: The ids of all findings that it resolves, including other causes.
@@ -459,7 +473,9 @@ class Action(msgspec.Struct, frozen=True, kw_only=True):
         restarts: The workloads whose pods restart.
         changes: The changes, in the order in which to apply them.
         try_first: An in-place resize of one pod, which tests the remedy without a restart.
-        notes: Warnings.
+        options: The options that were compared, this action's first. It is empty for most advice.
+        risks: What can go wrong after the changes.
+        notes: Other things to know.
         rejected: Why other remedies were not chosen.
     """
 
@@ -469,6 +485,7 @@ class Action(msgspec.Struct, frozen=True, kw_only=True):
     kind: ActionKind
     title: str
     reason: str
+    mechanism: str = ""
     victims: list[str]
     findings: list[int] = []
     finding_ids: list[str] = []
@@ -482,6 +499,8 @@ class Action(msgspec.Struct, frozen=True, kw_only=True):
     restarts: list[str] = []
     changes: list[Change] = []
     try_first: Change | None = None
+    options: list[ComparedOption] = []
+    risks: list[str] = []
     notes: list[str] = []
     rejected: list[str] = []
 

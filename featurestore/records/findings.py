@@ -21,7 +21,6 @@ from featurestore.records.finding_parts import (
     BaselineCheck,
     Breakdown,
     Cause,
-    ClusterLoad,
     Contention,
     CpuUsage,
     Harm,
@@ -103,7 +102,7 @@ class _Finding(msgspec.Struct, frozen=True, kw_only=True, tag_field="cause"):
         first_seen: The first harm in the stored history.
         last_seen: The last one.
         needs_action: Whether it belongs in the plan.
-        obstacle: Why it needs no action although it may be active, or "".
+        obstacle: Why its cause needs no action although it may be active, or "".
         may_alert: Whether its victim still runs, and it was active when it was last measured.
         change: The last known change that was made against it.
         receipt: The proof, if it is fixed or the two run apart.
@@ -435,7 +434,6 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
         other_causes: Slowdowns that are no neighbour's fault: those of nodes by their cost, then the largest first.
         incidents: Each occurrence of harm on one node in the period, in time order.
         cpu_usage: Usage, request and limit of the workloads that are involved in any of these.
-        cluster_load: How full all CPUs were, if a finding rests on load.
         latencies: The latency of each service, with which ``scan --baseline`` compares.
         neighbours: The verdicts on all other pairs that shared a node.
         not_assessed: The workloads that could not be assessed, services first.
@@ -465,7 +463,6 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
     other_causes: list[OtherCause] = []
     incidents: list[Incident] = []
     cpu_usage: list[CpuUsage] = []
-    cluster_load: ClusterLoad | None = None
     latencies: dict[str, Latency] = {}
     neighbours: list[Neighbours] = []
     not_assessed: list[NotAssessed] = []

@@ -55,8 +55,8 @@ def predict_latency(coefficients: Floats, load: Floats) -> Floats:
 def follows_load(victim: str, signal: str, resource: str, curves: Collection[str]) -> bool:
     """Return whether the load of the victim's node explains a slowdown, whichever pod causes that load.
 
-    Waiting for a CPU has no curve of its own. It counts if the services of the cluster have curves.
+    Waiting for a CPU and shortages of CPU have no curve of their own. They count if the cluster's services have some.
     """
     if resource != "cpu" or not curves:
         return False
-    return signal == Signal.CPU_PRESSURE or victim in curves
+    return signal != Signal.LATENCY or victim in curves

@@ -16,9 +16,9 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from msgspec.structs import replace
 
-from featurestore.arrow_conversion import to_frame
+from featurestore.arrow_conversion import to_frame, to_records
 from featurestore.findings import acceptance, baseline_check, retest
-from featurestore.findings.cluster_load import measure_cluster_load
+from featurestore.findings.cluster_load import read_cluster_load
 from featurestore.findings.course import read_courses
 from featurestore.findings.fixes import Retest
 from featurestore.findings.measurements import History, add_measurements, read_history
@@ -26,7 +26,7 @@ from featurestore.findings.ranking import Evidence, build_findings
 from featurestore.findings.states import judge_state
 from featurestore.incidents.claims import list_claims, mark_windows
 from featurestore.records.findings import CpuLimit, Findings, NoisyNeighbour
-from featurestore.records.verdicts import Reason
+from featurestore.records.load_curves import read_curves
 from featurestore.store import window_queries
 from featurestore.store.database import Store
 from pipeline.errors import ColocationError
@@ -37,6 +37,7 @@ from rules.remedies.delivery.helm_values import ValuesFinder
 from rules.remedies.known_changes import describe_removal, is_kept_apart, recognise_change
 from rules.remedies.model.cluster import Cluster
 from rules.remedies.model.patches import read_mapping
+from rules.remedies.options.reserve import list_unprotected
 from rules.remedies.plan import add_plan, build_state
 from rules.view.policy_settings import Mode
 
@@ -113,8 +114,6 @@ def complete_findings(
     claims = list_claims(evidence.incidents, _ALL_TIME)
     history = read_history(findings, mark_windows(windows, claims))
     findings = add_measurements(findings, history, options.functions)
-    if any(finding.reason == Reason.HEAVY_LOAD for finding in findings.findings):
-        findings = replace(findings, cluster_load=measure_cluster_load(windows))
     cluster, problem = _read_cluster(findings, windows, options)
 
     # Whether it is fixed or accepted.
@@ -179,7 +178,10 @@ def _add_states(
             retests[finding.id] = result
         first_seen = earlier.first_seen if earlier else course.first_seen
         obstacle = describe_removal(state, finding) or retest.describe_finished_job(finding, history, first_seen)
-        judged.append(judge_state(finding, course, change, result, obstacle))
+        if obstacle and list_unprotected(state, [finding]):  # The next shortage would kill the same pod.
+            judged.append(replace(judge_state(finding, course, change, result), obstacle=obstacle))
+        else:
+            judged.append(judge_state(finding, course, change, result, obstacle))
     return findings.with_causes(judged), retests
 
 
@@ -190,11 +192,16 @@ def _plan_services(
     if is_reported := options.is_reported:
         unreported = build_findings(evidence, lambda workload: not is_reported(workload))
     of_services = [finding for finding in findings.findings if not _is_for_webhook(finding, options)]
+    load = None
+    if evidence.period and any(finding.needs_action for finding in findings.all_causes):
+        curves = read_curves(to_records(evidence.workloads.filter(["workload", "load_curve", "cpu_inflation"])))
+        load = read_cluster_load(history.windows, evidence.period, curves)
     planned = add_plan(
         replace(findings, findings=of_services),
         cluster,
         unreported,
         history.memory_peaks,
+        load=load,
         for_teams=options.for_teams,
         function_teams=options.function_teams,
         charts=options.charts,

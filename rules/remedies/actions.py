@@ -10,7 +10,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from featurestore.records.finding_parts import Action, ActionKind, ContentionKind
+from featurestore.records.finding_parts import Action, ActionKind, ComparedOption, ContentionKind
 from featurestore.records.findings import FindingState, NoisyNeighbour
 from featurestore.records.incidents import SharedResource
 from featurestore.records.shortage_wording import SHORTAGE_WORDING
@@ -25,16 +25,27 @@ from rules.remedies.state import (
     Option,
     PlanState,
     count_nodes,
-    importance,
     join_names,
     list_victims,
-    lost_seconds,
 )
 
 _REASONS: Final = {
     ContentionKind.CPU_WAIT: "{victim} waits for a CPU: {evidence}.",
     ContentionKind.OTHER: "{victim} does not mainly wait for a CPU, so requests would not help: {evidence}.",
     ContentionKind.UNKNOWN: "The data cannot tell whether {victim} waits for a CPU: {evidence}.",
+}
+_MECHANISMS: Final = {
+    ActionKind.RAISE_REQUEST: (
+        "A CPU request is also a weight: on a full node, pods get CPU in proportion to their requests, so a request"
+        " above the usage shortens the wait."
+    ),
+    ActionKind.LOWER_REQUEST: "A CPU request is also a weight: on a full node, a pod with a lower one gives way.",
+    ActionKind.CORRECT_REQUESTS: "The scheduler counts only requests, so true ones keep it from overfilling a node.",
+    ActionKind.RAISE_LIMIT: "A container that reaches its CPU limit has to pause, even if its node has idle CPUs.",
+    ActionKind.SEPARATE: "Pods on different nodes share no CPUs, caches, memory or local disks.",
+    ActionKind.DEDICATE_NODES: "A taint keeps other pods off the new nodes, and an affinity sends it there.",
+    ActionKind.ADD_NODES: "With more nodes, all pods can request the CPU that they use.",
+    ActionKind.DRAIN_NODE: "The slowness belongs to the node, so it ends for the pods that leave.",
 }
 _WORKLOAD_NAME: Final = re.compile(r"(?<![\w.-])[\w.-]++(?:/[\w.-]*\w){1,2}")
 #: A sizing tool's request for an aggressor earns a warning if it adds this share to the victim's wait.
@@ -55,24 +66,24 @@ def build_action(state: PlanState, option: Option, action_id: str) -> Action:
     draft = option.draft
     resolved = option.list_resolved(state.unresolved)
     neighbours = [each for each in resolved if isinstance(each, NoisyNeighbour)]
-    share = None
-    gain_s = None
+    chosen = option.compared[0] if option.compared and draft.changes else ComparedOption(title=option.title)
     wait_gain_s = None
     incidents = [each for each in neighbours if each.slowdown is None]
-    if option.is_predicted and not incidents:  # How often an incident would recur is unknown.
-        share = option.sum_gain(resolved) / sum(map(importance, resolved))
-        gain_s = sum(option.shares[each.subject] * lost_seconds(each) for each in resolved)
+    if option.is_predicted and not incidents:
         wait_gain_s = sum(option.shares[each.subject] * (each.wait_s_per_day or 0.0) for each in neighbours)
     reason = option.reason
-    notes = [*_warn_of_stalls(state, draft), *draft.notes]
+    risks = [*_warn_of_stalls(state, draft), *option.risks]
+    notes = list(draft.notes)
     if neighbours:
         reason = option.reason or _explain(state, neighbours)
+    if neighbours and option.kind not in (ActionKind.BATCH_POOL, ActionKind.ADD_NODES):
         notes += _list_warnings(state, option, neighbours)
     for finding in incidents:
         if finding.resource in SHORTAGE_WORDING and (advice := SHORTAGE_WORDING[finding.resource].advice):
             notes.append(advice.format(state.describe(finding.aggressor)))
     notes += [note for each in incidents for note in list_memory_notes(state, each)]
     costs = [*_list_reservation_costs(draft), option.cost]
+    mechanism = option.mechanism or _MECHANISMS.get(option.kind, "")
     changes = list(draft.changes)
     if option.kind is ActionKind.SEPARATE:  # Only these name other workloads.
         changes = [replace(change, summary=shorten(change.summary)) for change in changes]
@@ -81,18 +92,21 @@ def build_action(state: PlanState, option: Option, action_id: str) -> Action:
         kind=option.kind,
         title=shorten(option.title),
         reason=shorten(reason),
+        mechanism=mechanism if changes else "",
         victims=list_victims(resolved),
         findings=[each.rank for each in neighbours if each.rank],
         finding_ids=[each.subject.id for each in resolved],
         is_inseparable=option.is_inseparable,
-        gain_s_per_day=gain_s or None,
+        gain_s_per_day=chosen.gain_s_per_day,
         wait_gain_s_per_day=wait_gain_s or None,
-        gain_share=share,
-        cost=" ".join(costs).strip(),
+        gain_share=chosen.gain_share,
+        cost=shorten(" ".join(costs).strip()),
         reserved_cores=round(draft.reserved_cores, 3),
-        restarts=list(draft.restarts),
+        restarts=list(dict.fromkeys(draft.restarts)),
         changes=changes,
         try_first=option.try_first,
+        options=[replace(each, title=shorten(each.title), losers=shorten(each.losers)) for each in option.compared],
+        risks=list(map(shorten, risks)),
         notes=list(map(shorten, dict.fromkeys(notes))),
         rejected=list(map(shorten, dict.fromkeys(option.rejected))),
     )
@@ -145,7 +159,10 @@ def _list_reservation_costs(draft: Draft) -> Iterator[str]:
 def _warn_of_stalls(state: PlanState, draft: Draft) -> Iterator[str]:
     raised = [name for name, cores in draft.added_cores.items() if cores > 0]
     if stalled := [name for name in raised if stalls_rollout(state.cluster, draft.state.cluster, name)]:
-        yield f"Later rollouts of {join_names(stalled)} need another node, or maxUnavailable of at least 1."
+        yield (
+            f"Later rollouts of {join_names(stalled)} will stall, because no node has room for an additional pod."
+            " Add a node, or set maxUnavailable to at least 1."
+        )
 
 
 def _list_warnings(state: PlanState, option: Option, findings: Sequence[NoisyNeighbour]) -> Iterator[str]:
@@ -155,7 +172,10 @@ def _list_warnings(state: PlanState, option: Option, findings: Sequence[NoisyNei
     if model and option.kind is ActionKind.RAISE_REQUEST and not state.is_foreign(worst.aggressor):
         relief = model.predict_relief(model.victim.request, model.aggressor.usage)
         if -relief >= _HARMFUL_WAIT:
-            yield f"Do not raise the request of {worst.aggressor}, even if a sizing tool says so."
+            yield (
+                f"Do not raise the request of {worst.aggressor}, even if a sizing tool says so. It would get more of"
+                " a full node, and slow its neighbours further."
+            )
     if remote := max(each.remote_slowdown or 0.0 for each in findings):
         yield (
             f"Replicas on other nodes also slow down, by {format_change(remote)}. That part will remain: look for"

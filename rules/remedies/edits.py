@@ -31,7 +31,7 @@ from rules.remedies.delivery.commands import (
 from rules.remedies.delivery.helm_values import CPU_TARGET, Setting, guess_values, list_settings, merge_values
 from rules.remedies.delivery.managers import Manager, find_release, is_applied_by_kubectl
 from rules.remedies.model import autoscalers
-from rules.remedies.model.cluster import POLICY, Cluster, kind_of
+from rules.remedies.model.cluster import MANIFEST_ERRORS, POLICY, Cluster, kind_of
 from rules.remedies.model.patches import apply_patch, read_mapping
 from rules.remedies.model.pod_cpu import (
     WHOLE_POD,
@@ -44,9 +44,10 @@ from rules.remedies.model.pod_cpu import (
     read_total,
 )
 from rules.remedies.model.reservations import MEMORY, ContainerRequest, format_quantity
-from rules.remedies.model.rollout import PREFERRED, restart
+from rules.remedies.model.rollout import restart
+from rules.remedies.model.scores import PREFERRED
 from rules.remedies.safety import check_safety
-from rules.remedies.state import MANIFEST_ERRORS, Blocked, Draft, PlanState, describe_step, join_names
+from rules.remedies.state import Blocked, Draft, PlanState, describe_step, join_names
 from rules.remedies.transition import Transition
 from rules.view.workloads import LabelSelector
 
@@ -153,6 +154,11 @@ def set_placement(draft: Draft, workload: str, placement: Json, avoid: Collectio
     return _add(draft, transition, summary)
 
 
+def join_pool(draft: Draft, workload: str, placement: Json, summary: str) -> Draft:
+    """Patch the scheduling constraints of a workload's pods, so that they move to the pool for batch work."""
+    return _add(draft, Transition(draft.state, workload, placement=placement, is_pooling=True), summary)
+
+
 def keep_apart(draft: Draft, workload: str, others: Collection[str]) -> Draft:
     """Add preferred anti-affinity against `others`, with the lowest weight that separates them."""
     _require_own(draft.state, (workload, *others))  # Any other obstacle would describe the foreign workload.
@@ -174,9 +180,9 @@ def keep_apart(draft: Draft, workload: str, others: Collection[str]) -> Draft:
     return set_placement(draft, workload, placement, others, summary)
 
 
-def replace_pods(draft: Draft, workload: str, evicted_from: str = "") -> Draft:
+def replace_pods(draft: Draft, workload: str, evicted_from: str = "", *, is_pooling: bool = False) -> Draft:
     """Play the eviction of a workload's pods from a cordoned node, or else a restart. The caller adds the command."""
-    transition = Transition(draft.state, workload, evicted_from=evicted_from)
+    transition = Transition(draft.state, workload, evicted_from=evicted_from, is_pooling=is_pooling)
     for doubt in check_safety(transition):
         raise Blocked(doubt)
     state = replace(draft.state, cluster=transition.results[0])
@@ -190,7 +196,8 @@ def require_order(draft: Draft) -> Draft:
     changes: list[Change] = []
     for change in draft.changes:
         if change.command and changes and not changes[-1].command:
-            summary = f"{change.summary}; apply its patch only after the step before"
+            verb = "apply its patch" if change.patch else "do this"
+            summary = f"{change.summary}; {verb} only after the step before"
             changes.append(structs.replace(without_command(change), summary=summary))
         else:
             changes.append(change)

@@ -5,6 +5,7 @@ This is evidence for `featurestore.findings.states`, which decides whether the f
 
 import hashlib
 import json
+import math
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime, timedelta
@@ -18,6 +19,7 @@ from featurestore.records.findings import (
     Finding,
     NoisyNeighbour,
     OvercommittedNode,
+    OwnMemory,
     SlowNode,
     SlowReplica,
 )
@@ -26,12 +28,13 @@ from pipeline.formats import format_cores
 from pipeline.objects.pods import EPOCH
 from pipeline.objects.workloads import is_batch
 from rules.remedies.cpu_weights import Demand, build_model, with_true_requests
+from rules.remedies.model.cluster import MANIFEST_ERRORS
 from rules.remedies.model.patches import read_mapping
 from rules.remedies.model.pod_cpu import WHOLE_POD, read_settings, read_total
 from rules.remedies.model.reservations import MEMORY, STORAGE, format_quantity, list_overfull_nodes
 from rules.remedies.model.rollout import restart
 from rules.remedies.options.raise_limit import MIN_RISE, find_throttling_limits, read_throttling
-from rules.remedies.state import MANIFEST_ERRORS, PlanState
+from rules.remedies.state import PlanState
 from rules.remedies.transition import Transition
 
 #: New requests have remedied a finding if they remove this share of its wait.
@@ -86,6 +89,10 @@ def _find_remedy(state: PlanState, finding: Finding, measured: KnownChange | Non
         at = _find_last_edit(state, corrected, ["resources"])
         description = "The pods that filled the node now request what they use."
         return KnownChange(kind=ChangeKind.SETTINGS, at=at, description=description, is_remedy=True)
+    if isinstance(finding, OwnMemory) and (usage := finding.usage):
+        request = read_total(state.next_pod(finding.victim)["spec"], MEMORY).request
+        if request * usage.pods >= (usage.after or math.inf):
+            return new_settings(f"It now requests {format_quantity(request)}.")
     if not isinstance(finding, NoisyNeighbour):
         return None
     if _is_separated(state, finding):

@@ -3,33 +3,36 @@
 The findings of one aggressor and one kind of resource are considered together.
 Each remedy in `REMEDIES` may propose an *option* that removes
 a share of each finding's slowdown. The best option is the one that recovers most, discounted by its drawbacks. Each
-action is planned on the cluster that the earlier ones leave.
+action is planned on the cluster that the earlier ones leave. Where any load hurts, a forecast first answers all
+findings that follow the load at once (`rules.remedies.options.rebalance`).
 
 To add a remedy, write a module in `rules.remedies.options` and list it in `REMEDIES`.
 """
 
 import heapq
-from collections.abc import Callable, Iterator, Mapping, Sequence
+import math
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final, Literal, NamedTuple
 
 from msgspec import structs
 
+from featurestore.findings.cluster_load import ClusterLoad
 from featurestore.findings.harm import SEVERE_SLOWDOWN, weigh_harm
 from featurestore.findings.ranking import shorten_names
-from featurestore.records.finding_parts import Action, ActionKind, Alternative, Cause, CpuUsage
+from featurestore.records.finding_parts import Action, ActionKind, Alternative, Cause, Change, CpuUsage
 from featurestore.records.findings import Finding, Findings, NodeFinding, NoisyNeighbour, Subject
 from pipeline.objects.cluster_state import ClusterState
 from pipeline.workload_names import WorkloadName
 from rules.remedies.actions import build_action, identify_action
+from rules.remedies.comparison import compare_options
 from rules.remedies.cpu_weights import with_true_requests
 from rules.remedies.delivery.helm_values import ValuesFinder
 from rules.remedies.delivery.managers import find_release
-from rules.remedies.model.cluster import Cluster
+from rules.remedies.model.cluster import MANIFEST_ERRORS, Cluster, OutOfRollouts, RolloutBudget
 from rules.remedies.model.pod_cpu import read_total
 from rules.remedies.options import (
-    add_nodes,
     advice,
     correct_requests,
     dedicate_nodes,
@@ -40,11 +43,11 @@ from rules.remedies.options import (
     move_victims,
     raise_limit,
     raise_request,
+    rebalance,
     reserve,
 )
 from rules.remedies.prerequisites import Step, find_prerequisites
 from rules.remedies.state import (
-    MANIFEST_ERRORS,
     Blocked,
     Option,
     PlanState,
@@ -71,6 +74,8 @@ class Remedy(NamedTuple):
     changes: Literal["aggressor", "nodes"] | None = None
 
 
+#: It leaves the shortage as it is, so it ranks last. It also follows any other action that leaves a victim exposed.
+_PROTECTION: Final = Remedy(reserve.protect_victims, "Victim's memory request not raised", 0.1)
 REMEDIES: Final[Mapping[Cause, Sequence[Remedy]]] = {
     Cause.NEIGHBOUR: (
         Remedy(reserve.propose, "Memory not requested", 1.0, "aggressor"),
@@ -78,18 +83,25 @@ REMEDIES: Final[Mapping[Cause, Sequence[Remedy]]] = {
         Remedy(move_aggressor.propose, "Aggressor not moved", 0.9, "aggressor"),
         Remedy(raise_request.propose, "CPU request not raised", 0.8),
         Remedy(reserve.propose_storage, "Storage not requested", 0.8, "aggressor"),
-        Remedy(reserve.protect_victims, "Victim not protected", 0.8),
         Remedy(honest_requests.propose, "Requests not set to the usage", 0.7, "aggressor"),
         Remedy(lower_request.propose, "CPU request not lowered", 0.5, "aggressor"),
         Remedy(dedicate_nodes.propose, "No nodes of its own", 0.2, "nodes"),
+        _PROTECTION,
     ),
     Cause.CPU_LIMIT: (Remedy(raise_limit.propose, "Limit not raised further"),),
+    Cause.OWN_MEMORY: (_PROTECTION,),
     Cause.SLOW_NODE: (Remedy(drain_node.propose, "Not drained", changes="nodes"),),
     Cause.OVERCOMMITTED_NODE: (
         Remedy(correct_requests.propose, "CPU request not raised"),
         Remedy(reserve.propose_for_crowd, "Memory not requested"),
     ),
 }
+
+#: The cluster's plan may play this many rollouts. The plans of the teams share as many, but each gets the minimum.
+MAX_ROLLOUTS: Final = 4000
+_MIN_TEAM_ROLLOUTS: Final = 200
+_TEAM_FALLBACK: Final = "We recommend the platform team's fix instead. Ask them first, and do not apply both."
+_UNCHECKED_TOGETHER: Final = "That change was checked without the other steps of this plan, which may need its room."
 
 #: The discount for each change, which prefers one change to an aggressor over one to each victim.
 _PER_CHANGE: Final = 0.99
@@ -107,6 +119,7 @@ def add_plan(
     unreported: Findings | None = None,
     memory_peaks: Mapping[str, float] | None = None,
     *,
+    load: ClusterLoad | None = None,
     for_teams: bool = False,
     function_teams: Mapping[str, str] | None = None,
     charts: Mapping[str, ValuesFinder] | None = None,
@@ -114,7 +127,7 @@ def add_plan(
     """Add the plan to the findings. Without the `cluster`, nothing can be checked, so the plan has no commands.
 
     The `unreported` findings, which a filter has left out, get no action. Their victims are still protected.
-    See `PlanState` for the mappings. With `for_teams`, each harmed namespace gets its own plan.
+    See `PlanState` for the mappings and the `load`. With `for_teams`, each harmed namespace gets its own plan.
     """
     state = build_state(findings, cluster, memory_peaks)
     if unreported:
@@ -126,30 +139,55 @@ def add_plan(
         notes += _check_releases(state)
     if state.unresolved and (unreadable := state.cluster.state.unreadable):
         notes.append(f"The plan could not check {', '.join(unreadable)}; it needs the permission to list them.")
-    plan = _make_plan(state)
+    plan = _make_plan(_limit_rollouts(replace(state, load=load), MAX_ROLLOUTS))
     team_plans = {}
     if for_teams:
-        state = replace(state, function_teams=function_teams or {})
-        teams = set(map(state.team_of, list_victims(state.unresolved)))
-        for team in sorted(teams - {""}):
-            team_plan = _make_plan(_restrict_to_team(state, team))
-            team_plans[team] = [_add_alternatives(action, plan, "") for action in team_plan]
-            plan = [_add_alternatives(action, team_plan, team) for action in plan]
+        state = replace(state, function_teams=function_teams or {}, cluster_plan=plan)
+        teams = sorted(set(map(state.team_of, list_victims(state.unresolved))) - {""})
+        for team in teams:
+            rollouts = max(MAX_ROLLOUTS // len(teams), _MIN_TEAM_ROLLOUTS)
+            team_plan = _make_plan(_limit_rollouts(_restrict_to_team(state, team), rollouts))
+            team_plans[team] = [_relate_to_cluster(action, plan) for action in team_plan]
+        plan = [_relate_to_teams(state, action, team_plans) for action in plan]
     return structs.replace(findings, plan=plan, team_plans=team_plans, cpu_usage=usage, notes=notes + findings.notes)
 
 
-def _add_alternatives(action: Action, other_plan: Sequence[Action], namespace: str) -> Action:
-    alternatives = [Alternative(other.id, namespace) for other in other_plan if _are_alternatives(action, other)]
-    return structs.replace(action, alternatives=action.alternatives + alternatives)
+def _limit_rollouts(state: PlanState, rollouts: int) -> PlanState:
+    return replace(state, cluster=replace(state.cluster, budget=RolloutBudget(rollouts)))
 
 
-def _are_alternatives(first: Action, second: Action) -> bool:
-    """Return whether two actions resolve a finding with different changes."""
-    if set(first.finding_ids).isdisjoint(second.finding_ids) or not (first.changes and second.changes):
-        return False
-    first_changes = {(change.target, change.summary) for change in first.changes}
-    second_changes = {(change.target, change.summary) for change in second.changes}
-    return first_changes != second_changes
+def _relate_to_cluster(action: Action, plan: Sequence[Action]) -> Action:
+    """Link a team's action to the cluster's other actions for its findings. Those with changes are recommended."""
+    if not action.changes:
+        return action
+    planned = [change for other in plan for change in other.changes]
+    others = [other for other in plan if not set(action.finding_ids).isdisjoint(other.finding_ids)]
+    if _includes(planned, action.changes):  # The cluster's action may still do more for the same victims.
+        others = [other for other in others if any(change.target not in other.victims for change in other.changes)]
+        others = [other for other in others if not _includes(action.changes, other.changes)]
+    alternatives = [Alternative(other.id, "", is_recommended=bool(other.changes)) for other in others]
+    is_fallback = any(each.is_recommended for each in alternatives)
+    return structs.replace(action, alternatives=alternatives, notes=[_TEAM_FALLBACK] * is_fallback + action.notes)
+
+
+def _relate_to_teams(state: PlanState, action: Action, team_plans: Mapping[str, Sequence[Action]]) -> Action:
+    """Link an action of the cluster to the teams' alternatives. Mere advice gives way to their changes."""
+    alternatives = []
+    victims: list[str] = []
+    for team, plan in team_plans.items():
+        for other in plan:
+            if any(each.id == action.id for each in other.alternatives):
+                alternatives.append(Alternative(other.id, team, is_recommended=not action.changes))
+                victims += [state.short_names.get(name, name) for name in other.victims]
+    if alternatives and not action.changes and advice.DEAD_END in action.title:
+        teams = join_names(each.namespace for each in alternatives)
+        title = f"Follow the plan of the namespace {teams}, which has a change for {join_names(victims)}."
+        action = structs.replace(action, title=title, notes=[_UNCHECKED_TOGETHER, *action.notes])
+    return structs.replace(action, alternatives=alternatives)
+
+
+def _includes(changes: Iterable[Change], others: Iterable[Change]) -> bool:
+    return {(each.target, each.summary) for each in changes} >= {(each.target, each.summary) for each in others}
 
 
 def _check_releases(state: PlanState) -> Iterator[str]:
@@ -211,36 +249,65 @@ def _restrict_to_team(state: PlanState, team: str) -> PlanState:
 
 
 def _make_plan(initial: PlanState) -> list[Action]:
-    """Give every finding an action. Advice without changes comes last, unless it is about kills or errors."""
-    state = initial
-    actions: list[Action] = []
-    postponed: list[Action] = []
-    steps: list[Step] = []
-    while state.unresolved:
-        worst = state.unresolved[0]
-        cause, option = _choose_next(state)
-        action_id = identify_action(option.kind, state.team + cause.id, {action.id for action in actions + postponed})
-        action = build_action(state, option, action_id)
-        required = find_prerequisites(initial, steps, option.draft)
-        if action.changes or is_disruptive(worst):
-            actions.append(structs.replace(action, requires=required))
+    """Give every finding an action, or say which ones are left when the rollouts run out."""
+    plan = _Plan(initial)
+    rollouts = initial.cluster.budget.remaining
+    needs_forecast = initial.load is not None
+    try:
+        while plan.state.unresolved:
+            if needs_forecast and not is_disruptive(plan.state.unresolved[0]):
+                needs_forecast = False
+                if option := rebalance.propose(plan.state):
+                    plan.add(Subject(Cause.NEIGHBOUR), option)
+            else:
+                _resolve_worst(plan)
+    except OutOfRollouts:
+        if plan.state.unresolved:
+            plan.add(Subject(Cause.UNKNOWN), advice.describe_remainder(plan.state, rollouts))
+    return plan.list_actions()
+
+
+class _Plan:
+    """The actions so far, and the `state` that they leave."""
+
+    def __init__(self, initial: PlanState) -> None:
+        self.state = initial
+        self._initial = initial
+        self._actions: list[Action] = []
+        self._postponed: list[Action] = []
+        self._steps: list[Step] = []
+
+    def add(self, cause: Subject, option: Option, findings: Sequence[Finding] = ()) -> None:
+        """Append an action, also for some `findings` that already have one. Advice comes last, unless pods died."""
+        state = replace(self.state, unresolved=[*findings, *self.state.unresolved])
+        taken = {action.id for action in self._actions + self._postponed}
+        action = build_action(state, option, identify_action(option.kind, state.team + cause.id, taken))
+        required = find_prerequisites(self._initial, self._steps, option.draft) if action.changes else []
+        is_urgent = is_disruptive(state.unresolved[0]) and option.kind is not ActionKind.PLAN_AGAIN
+        if action.changes or is_urgent:
+            self._actions.append(structs.replace(action, requires=required))
         else:
-            _postpone(postponed, action)
-        following = _advance(state, option)
-        if following.cluster is not state.cluster:
-            steps.append(Step(option.draft, len(actions), required))
-        state = following
-    return [structs.replace(action, rank=rank) for rank, action in enumerate(actions + postponed, 1)]
+            _postpone(self._postponed, action)
+        self.state = _advance(self.state, option)
+        if self.state.cluster is not state.cluster:
+            self._steps.append(Step(option.draft, len(self._actions), required))
+
+    def list_actions(self) -> list[Action]:
+        """Return all actions with their ranks."""
+        return [structs.replace(each, rank=rank) for rank, each in enumerate(self._actions + self._postponed, 1)]
 
 
-def _choose_next(state: PlanState) -> tuple[Subject, Option]:
-    """Return the next cause and its remedy. After kills and errors, a cluster that is full first needs room."""
-    worst = state.unresolved[0]
-    if not is_disruptive(worst) and (more_nodes := add_nodes.propose(state)):
-        return Subject(Cause.NEIGHBOUR), more_nodes
-    cause = _identify_group(worst)
-    group = [finding for finding in state.unresolved if _identify_group(finding) == cause]
-    return cause, _choose_remedy(state, group)
+def _resolve_worst(plan: _Plan) -> None:
+    """Add the action for the worst cause, and one for the memory requests that its victims still lack."""
+    cause = _identify_group(plan.state.unresolved[0])
+    group = [finding for finding in plan.state.unresolved if _identify_group(finding) == cause]
+    option = _choose_remedy(plan.state, group)
+    resolved = option.list_resolved(group)
+    state = replace(_advance(plan.state, option), unresolved=resolved)
+    protection, reasons = _try_remedy(_PROTECTION, state, resolved)
+    plan.add(cause, replace(option, rejected=[*option.rejected, *reasons]))
+    if protection:
+        plan.add(cause, replace(protection, compared=compare_options(state, resolved, [protection])), resolved)
 
 
 def _postpone(postponed: list[Action], action: Action) -> None:
@@ -290,6 +357,8 @@ def _identify_group(finding: Finding) -> Subject:
 
 
 def _list_remedies(state: PlanState, finding: Finding) -> list[Remedy]:
+    if finding.obstacle:
+        return [_PROTECTION]
     out_of_reach = set()
     if state.team:
         out_of_reach.add("nodes")
@@ -300,23 +369,25 @@ def _list_remedies(state: PlanState, finding: Finding) -> list[Remedy]:
 
 def _choose_remedy(state: PlanState, group: Sequence[Finding]) -> Option:
     """Return the best option for a group of findings, with the reasons against the others."""
-    best = advice.propose(state, group)
-    best_score = 0.0
-    rejected = []
+    ranked = [(0.0, advice.propose(state, group))]
+    rejected: list[str] = []
     blocked = set()
+    planned = state.list_cluster_changes(group)
     for remedy in _list_remedies(state, group[0]):
-        if best_score >= remedy.discount * sum(map(importance, group)):
-            continue  # It cannot win, and playing its rollouts takes time.
+        best_score = ranked[0][0]
+        may_win = best_score < remedy.discount * sum(map(importance, group)) or (planned and best_score < math.inf)
+        if not may_win:
+            continue  # Playing its rollouts takes time.
         option, reasons = _try_remedy(remedy, state, group)
-        rejected += [f"{remedy.rejection}: {reason}." for reason in reasons]
+        rejected += reasons
         if reasons:
             blocked.add(remedy.propose)
-        if option is None:
-            continue
-        score = remedy.discount * _discount_effort(option) * option.sum_gain(group)
-        if score > best_score:
-            best = option
-            best_score = score
+        if option and (gain := option.sum_gain(group)) > 0:
+            is_planned = bool(option.draft.changes) and _includes(planned, option.draft.changes)
+            ranked.append((math.inf if is_planned else remedy.discount * _discount_effort(option) * gain, option))
+            ranked.sort(key=lambda entry: -entry[0])
+    options = [option for _, option in ranked]
+    best = replace(options[0], compared=compare_options(state, group, options))
     if not best.draft.changes:
         best = replace(best, draft=replace(best.draft, notes=tuple(rejected[:1])))
         rejected = rejected[1:]
@@ -328,15 +399,15 @@ def _choose_remedy(state: PlanState, group: Sequence[Finding]) -> Option:
 
 
 def _try_remedy(remedy: Remedy, state: PlanState, group: Sequence[Finding]) -> tuple[Option | None, Sequence[str]]:
+    option = None
     try:
         option = remedy.propose(state, group)
+        reasons = option.rejected if option else []
     except Blocked as reason:
-        return None, [str(reason)]
+        reasons = [str(reason)]
     except MANIFEST_ERRORS:
-        return None, ["the result cannot be predicted from the manifests"]
-    if option is None:
-        return None, []
-    return option, option.rejected
+        reasons = ["the result cannot be predicted from the manifests"]
+    return option, [f"{remedy.rejection}: {reason}." for reason in reasons]
 
 
 def _discount_effort(option: Option) -> float:

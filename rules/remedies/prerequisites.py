@@ -4,8 +4,9 @@ from collections.abc import Collection, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
+from rules.remedies.model.cluster import MANIFEST_ERRORS
 from rules.remedies.safety import check_safety
-from rules.remedies.state import MANIFEST_ERRORS, Blocked, Draft, PlanState
+from rules.remedies.state import Blocked, Draft, PlanState
 
 
 class Step(NamedTuple):
@@ -35,7 +36,8 @@ def _select_steps(steps: Sequence[Step], workloads: Collection[str]) -> list[Ste
     """Return the steps that change any of the workloads, and their prerequisites."""
     ranks = set()
     for step in steps:
-        if any(transition.workload in workloads for transition in step.draft.transitions):
+        transitions = step.draft.transitions
+        if any(each.workload in workloads and not (each.is_pooling and each.evicted_from) for each in transitions):
             ranks |= {step.rank, *step.requires}
     return [step for step in steps if step.rank in ranks]
 

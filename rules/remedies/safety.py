@@ -46,7 +46,7 @@ from rules.remedies.model.pod_cpu import (
 from rules.remedies.model.quota_scopes import is_in_scope
 from rules.remedies.model.reservations import list_overfull_nodes
 from rules.remedies.model.rollout import find_tie_to_node, restart, roll_out, stalls_rollout
-from rules.remedies.state import Blocked, is_cpu_wait
+from rules.remedies.state import Blocked, PlanState, is_cpu_wait
 from rules.remedies.transition import Transition
 from rules.view.workloads import LabelSelector
 
@@ -76,6 +76,26 @@ def check_safety(change: Transition) -> list[str]:
     return doubts
 
 
+def has_consent(state: PlanState, workload: str, annotation: str) -> bool:
+    """Return whether a workload's owner accepts a loss for it, by a negative priority or by an annotation."""
+    return state.next_pod(workload)["spec"].get("priority", 0) < 0 or is_annotated(
+        state.cluster, workload, annotation
+    )
+
+
+def is_annotated(cluster: Cluster, workload: str, annotation: str) -> bool:
+    """Return whether an annotation is "true" on a workload, on its template or, without one, on all its pods."""
+
+    def is_set(manifest: Json) -> bool:
+        return read_mapping(manifest, "metadata", "annotations").get(annotation) == "true"
+
+    template = cluster.template(workload)
+    if is_set(cluster.controller(workload)) or is_set(template):
+        return True
+    pods = cluster.pods_of(workload)
+    return bool(pods) and not template and all(is_set(pod.manifest) for pod in pods)
+
+
 def size_is_bounded(change: Transition) -> None:
     """A workload with very long lists is not changed."""
     cluster = change.cluster
@@ -96,11 +116,8 @@ def size_is_bounded(change: Transition) -> None:
 
 def cut_needs_consent(change: Transition) -> None:
     """A request is lowered only for a workload with a negative priority or with `CONSENT_ANNOTATION`."""
-    if change.added_cores >= 0 or change.old_spec.get("priority", 0) < 0:
+    if change.added_cores >= 0 or has_consent(change.state, change.workload, CONSENT_ANNOTATION):
         return
-    for manifest in (change.cluster.controller(change.workload), change.cluster.template(change.workload)):
-        if read_mapping(manifest, "metadata", "annotations").get(CONSENT_ANNOTATION) == "true":
-            return
     raise Blocked(f"{change.workload} has neither a negative priority nor the annotation {CONSENT_ANNOTATION}")
 
 
@@ -365,14 +382,14 @@ def separations_last(change: Transition) -> None:
         if cluster.find_shared_nodes(workload, [rival]):
             continue
         will_meet = any(result.find_shared_nodes(workload, [rival]) for result in change.results)
-        if will_meet and cluster.is_kept_apart(workload, rival):
+        if will_meet and cluster.is_kept_apart(workload, rival, counts_pool=False):
             raise Blocked(f"{workload} would run next to {change.state.describe(rival)} again")
 
 
 def replicas_stay_spread(change: Transition) -> None:
     """The replicas keep all their zones, and most of their nodes."""
     workload = change.workload
-    if is_batch(workload) or change.evicted_from or not change.cluster.pods_of(workload):
+    if is_batch(workload) or change.evicted_from or change.is_pooling or not change.cluster.pods_of(workload):
         return
     references = [change.cluster]
     if not change.placement:  # A plain restart can cost some spread too, which is not the fault of a request.
@@ -405,7 +422,7 @@ def aggressor_gains_no_cpu(change: Transition) -> None:
 
 def no_node_gets_overfull(change: Transition) -> None:
     """Pods are not moved to where they would lack more CPU than they do today."""
-    if change.cpu:
+    if change.cpu or change.is_pooling:
         return
     tolerated = max(_find_peak_load(change, change.cluster), 1.0)
     for result in change.results:
@@ -414,8 +431,8 @@ def no_node_gets_overfull(change: Transition) -> None:
 
 
 def no_node_runs_out_of_memory(change: Transition) -> None:
-    """Neither side of a shortage of memory is sent to a further node that cannot hold its pods' peaks."""
-    peaks = change.state.list_relevant_peaks(change.workload)
+    """Neither side of a shortage of memory, nor a pool, sends pods to a further node that cannot hold the peaks."""
+    peaks = change.state.memory_peaks if change.is_pooling else change.state.list_relevant_peaks(change.workload)
     if not peaks:
         return
     usable = change.state.usable_memory

@@ -4,10 +4,18 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
-from featurestore.records.finding_parts import ActionKind, Change, ContentionKind, CpuUsage
+from featurestore.findings.cluster_load import ClusterLoad
+from featurestore.records.finding_parts import (
+    Action,
+    ActionKind,
+    Change,
+    ComparedOption,
+    ContentionKind,
+    CpuUsage,
+    Severity,
+)
 from featurestore.records.findings import Finding, Findings, NoisyNeighbour, Subject
 from featurestore.records.incidents import ResourceKind
-from pipeline.errors import BadInput
 from pipeline.formats import format_cores
 from pipeline.objects.workloads import is_batch
 from pipeline.workload_names import FOREIGN_WORKLOAD, WorkloadName
@@ -20,11 +28,10 @@ from rules.remedies.model.rollout import count_replicas
 if TYPE_CHECKING:
     from rules.remedies.transition import Transition
 
-#: A custom resource can have any content, and the API server accepts absurd values, such as a surge of 400 digits.
-#: They cost only the remedy that reads them.
-MANIFEST_ERRORS: Final = (BadInput, ArithmeticError, ValueError, LookupError, TypeError)
 #: An option resolves a finding if it removes this share of its slowdown.
 MIN_SHARE: Final = 0.2
+#: New nodes must win back this multiple of their share of the capacity: 15 % of the lost time for a tenth more CPUs.
+NODE_PRICE: Final = 1.5
 #: Puts kills and errors before any loss of time.
 _DISRUPTION_S: Final = 1e12
 _MAX_NAMES: Final = 3
@@ -49,6 +56,8 @@ class PlanState:
         function_teams: The team of each function, or "" if it has none. Its name does not show that.
         charts: The charts that the user has supplied, by release as ``name`` or ``namespace/name``.
         helm_values: The proven values of the actions so far, by release.
+        load: The recorded pods, if any load slows the cluster's services down.
+        cluster_plan: In the plan of a team, that of the cluster.
     """
 
     findings: Findings
@@ -61,6 +70,8 @@ class PlanState:
     function_teams: Mapping[str, str] = field(default_factory=dict)
     charts: Mapping[str, ValuesFinder] = field(default_factory=dict)
     helm_values: Mapping[str, Json] = field(default_factory=dict)
+    load: ClusterLoad | None = None
+    cluster_plan: Sequence[Action] = ()
 
     @property
     def usable_memory(self) -> dict[str, float]:
@@ -119,6 +130,12 @@ class PlanState:
         unrelated = {each.aggressor for each in shortages} - own_culprits
         return {name: peak for name, peak in self.memory_peaks.items() if name not in unrelated}
 
+    def list_cluster_changes(self, findings: Iterable[Finding]) -> list[Change]:
+        """Return the changes that the `cluster_plan` makes to the team's own objects for some findings."""
+        ids = {finding.id for finding in findings}
+        actions = [action for action in self.cluster_plan if not ids.isdisjoint(action.finding_ids)]
+        return [change for action in actions for change in action.changes if not self.is_foreign(change.target)]
+
     def list_suffered_by(self, victim: str) -> list[NoisyNeighbour]:
         """Return the unresolved noisy neighbours of a victim."""
         return [each for each in self.unresolved if isinstance(each, NoisyNeighbour) and each.victim == victim]
@@ -132,7 +149,7 @@ class Draft:
         state: The state after the changes.
         changes: The changes, in the order in which to apply them.
         restarts: The workloads whose pods restart.
-        notes: Warnings.
+        notes: Things to know.
         is_checked: Whether every safety rule could be checked.
         added_cores: The rise in the request of one pod, by workload.
         transitions: What the safety rules have judged.
@@ -151,6 +168,17 @@ class Draft:
         """The rise in the requests of all pods."""
         return sum(cores * self.state.count_pods(name) for name, cores in self.added_cores.items())
 
+    @property
+    def restarted_pods(self) -> int:
+        """The number of pods that are replaced."""
+        count = 0
+        for change in self.transitions:
+            if change.evicted_from:
+                count += change.cluster.nodes_of(change.workload).count(change.evicted_from)
+            elif not is_batch(change.workload):
+                count += change.state.count_pods(change.workload)
+        return count
+
 
 @dataclass(frozen=True)
 class Option:
@@ -162,6 +190,10 @@ class Option:
         is_predicted: Whether the shares are a prediction. Otherwise they only rank the options, and are not shown.
         cost: What it costs besides reserved CPU.
         reason: Why this is the remedy. For a noisy neighbour, the planner words it from the contention.
+        mechanism: Why it works, if the usual sentence for its kind does not fit.
+        nodes: The number of nodes that it adds.
+        losers: Who loses what, as a phrase.
+        compared: See `Action.options`. The first one supplies the gain. The planner fills it in if it is empty.
     """
 
     kind: ActionKind
@@ -171,6 +203,11 @@ class Option:
     is_predicted: bool = True
     cost: str = ""
     reason: str = ""
+    mechanism: str = ""
+    nodes: int = 0
+    losers: str = ""
+    compared: Sequence[ComparedOption] = ()
+    risks: Sequence[str] = ()
     try_first: Change | None = None
     rejected: Sequence[str] = ()
     is_inseparable: bool = False
@@ -207,6 +244,11 @@ def importance(finding: Finding) -> float:
 def is_disruptive(finding: Finding) -> bool:
     """Return whether a finding has cost pods or has made requests fail."""
     return finding.disruptions > 0
+
+
+def warrants_nodes(findings: Iterable[Finding]) -> bool:
+    """Return whether any of the findings matters enough to pay for nodes."""
+    return any(is_disruptive(finding) or finding.severity is not Severity.INFO for finding in findings)
 
 
 def is_cpu_wait(finding: NoisyNeighbour) -> bool:

@@ -29,6 +29,7 @@ class Transition:
         avoid: The workloads that it must no longer share a node with.
         evicted_from: The node from which its pods are evicted, or "".
         request: A new request for memory or storage, instead of `cpu`.
+        is_pooling: Whether it helps to form a pool for batch work, whose load and spread the forecast has judged.
     """
 
     state: PlanState
@@ -38,6 +39,7 @@ class Transition:
     avoid: Collection[str] = ()
     evicted_from: str = ""
     request: ContainerRequest | None = None
+    is_pooling: bool = False
 
     @property
     def cluster(self) -> Cluster:

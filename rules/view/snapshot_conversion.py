@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
+from itertools import product
 from typing import Any, Final
 
 import msgspec
@@ -11,8 +12,9 @@ import pyarrow.compute as pc
 
 from featurestore.array_types import Floats, Ids, Ints, Mask
 from featurestore.arrow_conversion import to_codes, to_floats, to_ints, unique_strings
+from featurestore.records.incidents import HarmKind, Incident
 from featurestore.records.load_curves import follows_load, read_curves
-from featurestore.records.verdicts import PairStatus, Reason, Verdict
+from featurestore.records.verdicts import PairStatus, Reason, Signal, Verdict
 from featurestore.schemas import INTERFERENCE_PROFILES
 from featurestore.snapshot import FUNCTION_COLUMNS, Snapshot, iter_rows
 from pipeline.function_names import FunctionIndex
@@ -44,6 +46,7 @@ _LABELS = msgspec.json.Decoder(dict[str, str])
 _AMOUNTS = msgspec.json.Decoder(dict[str, float])
 _TAINTS = msgspec.json.Decoder(tuple[Taint, ...])
 _SELECTIONS = msgspec.json.Decoder(tuple[PodSelection, ...])
+_INCIDENT = msgspec.json.Decoder(Incident)
 _WORKFLOW = msgspec.json.Decoder(Workflow)
 
 _NODE_COLUMNS: Final = (
@@ -402,7 +405,7 @@ def read_pairs(table: pa.Table, functions: Sequence[str]) -> Pairs:
 
 
 def read_load_pairs(tables: Mapping[str, pa.Table]) -> frozenset[tuple[str, str]]:
-    """Return the victim and the aggressor of each found slowdown that the load of the victim's node explains."""
+    """Return the victim and the aggressor of each found pair whose only known harm follows the load of the node."""
     assessments = tables["workload_assessments"]
     curves = read_curves(iter_rows(assessments.filter(pc.is_valid(assessments["load_curve"]))))
     if not curves:
@@ -412,11 +415,20 @@ def read_load_pairs(tables: Mapping[str, pa.Table]) -> frozenset[tuple[str, str]
     is_from_incidents = _lookup(pairs["reason"], [Reason.INCIDENT, Reason.REPEATED_INCIDENTS]) >= 0
     slowdowns = _decode_columns(pairs.filter(pa.array(is_found & ~is_from_incidents)), "signal")
     rows = slowdowns.join(_decode_columns(tables["window_pairs"], "resource"), ["victim", "aggressor"])
-    return frozenset(
+    of_load = {
         (row["victim"], row["aggressor"])
         for row in iter_rows(rows)
         if follows_load(row["victim"], row["signal"], row["resource"], curves)
-    )
+    }
+    of_other_harm = set()
+    for incident in map(_INCIDENT.decode, tables["incidents"]["document"].to_pylist()):
+        for victim, culprit in product(incident.victims, incident.culprits):
+            is_delayed = {HarmKind.LATENCY, HarmKind.WAITING}.issuperset(victim.harm)
+            if is_delayed and follows_load(victim.workload, Signal.INCIDENTS, incident.resource or "", curves):
+                of_load.add((victim.workload, culprit.workload))
+            else:
+                of_other_harm.add((victim.workload, culprit.workload))
+    return frozenset(of_load - of_other_harm)
 
 
 def _decode_columns(pairs: pa.Table, column: str) -> pa.Table:

@@ -2,15 +2,19 @@
 
 from datetime import timedelta
 
+import msgspec
 import pytest
+from msgspec.structs import replace
 
 from colocation_advisor.doctor.webhook_checks import check_findings
 from featurestore.records.findings import CpuLimit, NoisyNeighbour
+from featurestore.records.incidents import HarmKind, IncidentConsumer, IncidentVictim
 from jobs.config import Settings
 from jobs.config.client_factories import build_policy
 from pipeline.records import Taint
 from rules.view.policy_settings import Policy
 from rules.webhook_status import check_webhook
+from tests.support.sample_incidents import build_kill
 from tests.support.scenarios import NOW, Scenario, node, replica, running_replica
 
 WEB, HOG, ETL = "shop/deployment/web", "shop/deployment/hog", "data/deployment/etl"
@@ -50,11 +54,18 @@ def test_the_status_agrees_with_the_patches(aggressor, changes, setting):
     assert (status.acts, status.setting) == (not setting, setting)
 
 
-def busy_cluster(sizes, resource="cpu", curve_of=WEB, **pair):
+KILL = build_kill(culprits=[IncidentConsumer(HOG, 1.0)])
+DELAYED = IncidentVictim(workload=WEB, harm=[HarmKind.WAITING])
+
+
+def busy_cluster(sizes, resource="cpu", curve_of=WEB, incident=None, **pair):
     tables = {
         "window_pairs": [{"victim": WEB, "aggressor": HOG, "resource": resource}],
         "workload_assessments": [{"workload": curve_of, "load_curve": [0.5, 0.3], "cpu_inflation": 0.4}],
     }
+    if incident:
+        tables["incidents"] = [{"document": msgspec.json.encode(incident).decode()}]
+        pair |= {"verdict": "found", "reason": "repeated_incidents"}
     nodes = [node(f"n{number}", cpu=cores) for number, cores in enumerate(sizes)]
     slowdowns = {(WEB, HOG): {"slowdown": 0.8, "signal": "latency", **pair}}
     return Scenario(nodes, slowdowns=slowdowns, selectors=SELECTORS, tables=tables)
@@ -68,9 +79,10 @@ def busy_cluster(sizes, resource="cpu", curve_of=WEB, **pair):
         (busy_cluster([16, 15.8]), True),
         (busy_cluster([16, 64], resource="disk"), True),
         (busy_cluster([16, 64], curve_of=ETL), True),
-        (busy_cluster([16, 64], verdict="found", reason="repeated_incidents"), True),
+        (busy_cluster([16, 64], incident=KILL), True),
+        (busy_cluster([16, 64], incident=replace(KILL, resource="cpu", victims=[DELAYED])), False),
     ],
-    ids=["latency", "waiting", "equal sizes", "disk", "no curve", "incidents"],
+    ids=["latency", "waiting", "equal sizes", "disk", "no curve", "kills", "shortages of CPU"],
 )
 def test_a_slowdown_that_follows_the_load_gets_no_term_on_nodes_of_mixed_sizes(scenario, acts):
     status = check(scenario, HOG, Policy(mode="prefer"))

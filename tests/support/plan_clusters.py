@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 
-from featurestore.records.finding_parts import Contention, ContentionKind, CpuUsage
+from featurestore.records.finding_parts import Contention, ContentionKind, CpuUsage, Severity
 from featurestore.records.findings import (
     Findings,
     NoisyNeighbour,
@@ -152,7 +152,12 @@ def build_findings(
     contention = Contention(
         kind=ContentionKind(kind), wait_share=share, evidence="", nodes=["n1"], requests_cores=(request, request)
     )
-    common: Json = {"slowdown": 1.0, "latency_cost_s_per_day": 1000.0, "resource": "cpu"}
+    common: Json = {
+        "slowdown": 1.0,
+        "latency_cost_s_per_day": 1000.0,
+        "resource": "cpu",
+        "severity": Severity.WARNING,
+    }
     return Findings(
         findings=[
             NoisyNeighbour(rank=rank, victim=victim, aggressor=aggressor, contention=contention, **common)

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from colocation_advisor.scanner.connection import read_cluster
 from colocation_advisor.scanner.options import ScanOptions
-from featurestore.records.finding_parts import Action
+from featurestore.records.finding_parts import Action, Severity
 from featurestore.records.findings import Findings, NoisyNeighbour
 from tests.support.assessments import complete_findings
 from tests.support.history import BEGIN
@@ -112,7 +112,12 @@ class GeneratedCluster:
 
     def _make_plan(self) -> Action:
         names = {"victim": self._scenario.victim.key, "aggressor": self._scenario.aggressor.key}
-        loss = {"slowdown": 0.6, "affected_share": 1 / 3, "latency_cost_s_per_day": 1000.0}
+        loss = {
+            "slowdown": 0.6,
+            "affected_share": 1 / 3,
+            "latency_cost_s_per_day": 1000.0,
+            "severity": Severity.WARNING,
+        }
         findings = Findings(findings=[NoisyNeighbour(rank=1, resource="cpu", **names, **loss)])
         cluster = read_cluster(ScanOptions(kubeconfig=self._stage.kubeconfig, context=CONTEXT), BEGIN)
         windows = simulate_windows(self._scenario, self._before)

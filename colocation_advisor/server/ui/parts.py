@@ -67,19 +67,14 @@ def render_action(context: Context, action: Action) -> Element:
         if earlier.rank in action.requires:
             link = context.link(earlier.title, "action", name=earlier.id)
             content.append(element("p", "warning", f"First apply step {earlier.rank}: ", link))
-    for alternative in action.alternatives:
-        owner = f"the namespace {alternative.namespace}" if alternative.namespace else "the cluster"
-        link = context.link("an alternative", "action", name=alternative.id)
-        content.append(
-            element(
-                "p",
-                "warning",
-                f"The plan of {owner} has ",
-                link,
-                " to this action. Choose one; do not apply both."
-                " Their values can differ, because each plan allows for its own other steps.",
-            )
-        )
+    owners = {each.namespace: each for each in reversed(action.alternatives)}
+    for namespace, alternative in sorted(owners.items()):
+        title = f"the action of the namespace {namespace}" if namespace else "the cluster's action"
+        link = context.link(title, "action", name=alternative.id)
+        if alternative.is_recommended:
+            content.append(element("p", "", "Recommended: ", link, "."))
+        elif namespace:
+            content.append(element("p", "quiet", "We recommend this action. If you cannot apply it, see ", link, "."))
     content.extend(list(map(render_section, outline_action_page(action, context.names, context.findings.days))))
     return content
 

@@ -27,6 +27,7 @@ from rules.plugins.pod_affinity_filter import filter_pod_affinity
 from rules.plugins.resource_fit import filter_resources
 from rules.plugins.schedulable import filter_schedulable
 from rules.remedies.model.patches import read_mapping
+from rules.remedies.model.scores import count_soft_taints, weigh_node_affinity
 from rules.view.pod_groups import matches_pod
 from rules.view.policy_settings import Policy
 from rules.view.view import SnapshotIndex, View, build_view, index_snapshot
@@ -37,6 +38,9 @@ Filter = Callable[[Request, View, Policy], Advice]
 NODE_FILTERS: Final = (filter_schedulable, filter_node_affinity)
 ALL_FILTERS: Final = (filter_resources, *NODE_FILTERS, filter_pod_affinity)
 POLICY: Final = Policy()
+#: A custom resource can have any content, and the API server accepts absurd values, such as a surge of 400 digits.
+#: They cost only the remedy that reads them.
+MANIFEST_ERRORS: Final = (BadInput, ArithmeticError, ValueError, LookupError, TypeError)
 
 #: The fields of a pod's spec that admission controllers and injectors fill in.
 _ADMITTED_FIELDS: Final = (
@@ -64,6 +68,23 @@ class Strategy(NamedTuple):
     unavailable: int
 
 
+class OutOfRollouts(Exception):
+    """A plan has played as many rollouts as it may."""
+
+
+@dataclass
+class RolloutBudget:
+    """The number of rollouts that may still be played on a cluster and on all that derive from it."""
+
+    remaining: float = math.inf
+
+    def spend(self) -> None:
+        """Count one rollout, or raise `OutOfRollouts`."""
+        if self.remaining < 1:
+            raise OutOfRollouts
+        self.remaining -= 1
+
+
 @dataclass(frozen=True)
 class Cluster:
     """The objects of a cluster, an index of its nodes and pods, and the new pod of each `changed` workload."""
@@ -71,6 +92,7 @@ class Cluster:
     state: ClusterState
     view: View
     changed: Mapping[str, Json] = field(default_factory=dict)
+    budget: RolloutBudget = field(default_factory=RolloutBudget)
 
     @classmethod
     def load(cls, state: ClusterState) -> "Cluster":
@@ -87,7 +109,7 @@ class Cluster:
     def with_nodes(self, nodes: Sequence[Node]) -> "Cluster":
         """Return the same cluster with other nodes."""
         state = replace(self.state, nodes=nodes)
-        return replace(Cluster.load(state), changed=self.changed)
+        return replace(Cluster.load(state), changed=self.changed, budget=self.budget)
 
     def with_controller(self, workload: str, controller: Json) -> "Cluster":
         """Return the same cluster with a new version of the object that holds a workload's template."""
@@ -222,13 +244,24 @@ class Cluster:
             neighbours.subtract(own_nodes)
         return sorted(node for node in own_nodes if neighbours[node] > 0)
 
-    def is_kept_apart(self, workload: str, other: str) -> bool | None:
-        """Return whether anti-affinity, node affinity or taints separate two workloads. None if one is unknown."""
+    def is_kept_apart(self, workload: str, other: str, *, counts_pool: bool = True) -> bool | None:
+        """Return whether anti-affinity, node affinity or taints separate two workloads. None if one is unknown.
+
+        With `counts_pool`, it is enough that one prefers nodes whose PreferNoSchedule taint the other avoids.
+        """
         first = self._find_example(workload)
         second = self._find_example(other)
         if first is None or second is None:
             return None
+        if counts_pool and (self._avoids_pool(first, second) or self._avoids_pool(second, first)):
+            return True
         return self._avoids(first, second, other) or self._avoids(second, first, workload)
+
+    def _avoids_pool(self, pod: ScheduledPod, rival: ScheduledPod) -> bool:
+        nodes = self.view.nodes
+        is_preferred = weigh_node_affinity(nodes, rival.manifest) > 0
+        is_preferred &= count_soft_taints(nodes, rival.record.tolerations) == 0
+        return bool(is_preferred.any() and count_soft_taints(nodes, pod.record.tolerations)[is_preferred].all())
 
     def _avoids(self, pod: ScheduledPod, rival: ScheduledPod, rival_workload: str) -> bool:
         preferred = [term for weight, term in pod.preferences if weight < 0]

@@ -1,8 +1,7 @@
 """Predict where a workload's pods will run after a change to their template, or after an eviction.
 
 The model follows the controllers and the default profile of kube-scheduler 1.34. The filters are those of the
-placement rules. The scores are those of TaintToleration, NodeAffinity, InterPodAffinity, PodTopologySpread,
-NodeResourcesFit and NodeResourcesBalancedAllocation.
+placement rules, and the scores are in `rules.remedies.model.scores`.
 
 The scheduler breaks ties at random, and old pods take an unknown time to terminate. Each rollout is therefore played
 with three speeds of termination, and in two orders. A near tie goes to the worse node.
@@ -25,28 +24,20 @@ from pipeline.objects.cluster_state import ScheduledPod
 from pipeline.objects.pods import EPOCH, parse_spread_constraints
 from pipeline.objects.workloads import is_batch
 from pipeline.records import Requirement, SpreadConstraint
-from rules.affinity.node_selector_matching import term_mask
-from rules.affinity.node_terms import HOSTNAME
-from rules.affinity.replica_spreading import ZONE
 from rules.framework.advice import Json
 from rules.framework.scheduler_model import find_unmodelled_constraints
 from rules.plugins.resource_fit import filter_resources
-from rules.plugins.schedulable import untolerated_taints
+from rules.remedies.model import scores
 from rules.remedies.model.cluster import Cluster, create_pod, find_feasible_nodes, kind_of
 from rules.remedies.model.patches import read_mapping
 from rules.remedies.model.volumes import find_attachable_nodes
 from rules.view.pod_groups import matches_pod
 from rules.view.updates import Changes, apply_changes
 
-PREFERRED: Final = "preferredDuringSchedulingIgnoredDuringExecution"
-#: Scores that differ by at most this many points count as a tie, because the model rounds differently.
-_NEAR_TIE: Final = 3
 #: Marks the terminating pods, which count for everything but topology spread.
 _TERMINATING: Final = "/terminating"
 #: A Job can declare any parallelism. Its next run is played with at most this many pods, or as many as it has now.
 _MAX_RUN_PODS: Final = 50
-#: The scheduler's default topology spread: the largest skew for each key.
-_DEFAULT_SKEWS: Final = {HOSTNAME: 3, ZONE: 5}
 
 
 class _Termination(Enum):
@@ -162,15 +153,11 @@ def _ignore_terminating(spread: SpreadConstraint) -> SpreadConstraint:
     return structs.replace(spread, requirements=(*spread.requirements, is_running))
 
 
-def _normalise(scores: Floats, feasible: Mask) -> Floats:
-    highest = max(scores[feasible].max(), 1)
-    return np.floor(100 * scores / highest)
-
-
 class _Rollout:
     """One variant of a rollout. The methods that start pods return whether these fit."""
 
     def __init__(self, cluster: Cluster, workload: str, pod: Json, avoid: Collection[str], variant: _Variant) -> None:
+        cluster.budget.spend()
         self.cluster = cluster
         self.workload = workload
         self.manifest = pod
@@ -216,7 +203,7 @@ class _Rollout:
         state = self.cluster.state
         pods = {**state.pods, self.workload: self.old + self.new}
         changed = {**self.cluster.changed, self.workload: self.manifest}
-        return Cluster(replace(state, pods=pods), self.view, changed)
+        return Cluster(replace(state, pods=pods), self.view, changed, self.cluster.budget)
 
     def _replace_in_place(self) -> bool:
         surge, unavailable = self.cluster.read_strategy(self.workload)
@@ -321,11 +308,10 @@ class _Rollout:
         is_avoided = self.is_avoided
         if self.avoids_itself:
             is_avoided = is_avoided | has_replica
-        scores = self._score(feasible)
-        scores += _NEAR_TIE * is_avoided
-        scores += 0.5 * (is_avoided | has_replica)
-        scores[~feasible] = -np.inf
-        self._bind(names[int(scores.argmax())])
+        total = self._score(feasible)
+        total += scores.NEAR_TIE * is_avoided
+        total += 0.5 * (is_avoided | has_replica)
+        self._bind(names[int(total.argmax())])
         return True
 
     def _bind(self, node: str) -> None:
@@ -347,57 +333,32 @@ class _Rollout:
                 self.attraction[term.topology_key][node] += sign * weight
 
     def _score(self, feasible: Mask) -> Floats:
-        """Return the weighted sum of the plugins' scores for each node. It is meaningless where `feasible` is not."""
-        scores = self._score_resources()
-        scores += 2 * self._score_pod_affinity(feasible)
-        scores += 2 * self._score_node_affinity(feasible)
-        scores += 2 * self._score_spread(feasible)
-        scores -= 3 * self._score_soft_taints(feasible)
-        return scores
-
-    def _score_resources(self) -> Floats:
         nodes = self.view.nodes
         requests = self.pod.record.requests
         free_shares = []
         for resource in nodes.free.keys() & {"cpu", "memory"}:
             free = nodes.free[resource] - requests.get(resource, 0.0)
             free_shares.append(free / np.maximum(nodes.allocatable[resource], 1e-9))
-        if not free_shares:
-            return np.zeros(len(nodes))
-        least_allocated: Floats = np.mean(free_shares, axis=0)
-        balanced: Floats = 1 - np.std(free_shares, axis=0)
-        return np.floor(100 * least_allocated + 100 * balanced)
+        return scores.score_nodes(
+            feasible,
+            free_shares=free_shares,
+            node_affinity=scores.weigh_node_affinity(nodes, self.manifest),
+            soft_taints=scores.count_soft_taints(nodes, self.pod.record.tolerations),
+            spread_cost=self._weigh_spread(feasible),
+            pod_affinity=self._weigh_pod_affinity(),
+        )
 
-    def _score_pod_affinity(self, feasible: Mask) -> Floats:
+    def _weigh_pod_affinity(self) -> Floats:
         nodes = self.view.nodes
         groups = self.view.pods.groups
-        scores = np.zeros(len(nodes))
+        total = np.zeros(len(nodes))
         for key, weights in self.attraction.items():
-            scores += nodes.sum_by_domain(key, weights)
+            total += nodes.sum_by_domain(key, weights)
         for weight, term in self.pod.preferences:
             selected = groups.index.select(term)
             counts = groups.count_by_node(selected, len(nodes))
-            scores += weight * nodes.sum_by_domain(term.topology_key, counts.astype(float))
-        scores -= scores[feasible].min()
-        return _normalise(scores, feasible)
-
-    def _score_node_affinity(self, feasible: Mask) -> Floats:
-        nodes = self.view.nodes
-        affinity = read_mapping(self.manifest, "spec", "affinity", "nodeAffinity")
-        scores = np.zeros(len(nodes))
-        for term in affinity.get(PREFERRED) or ():
-            scores += term["weight"] * term_mask(nodes, term["preference"])
-        return _normalise(scores, feasible)
-
-    def _score_soft_taints(self, feasible: Mask) -> Floats:
-        nodes = self.view.nodes
-        counts = []
-        for taints in nodes.taints:
-            soft = [taint for taint in taints if taint.effect == "PreferNoSchedule"]
-            hardened = [structs.replace(taint, effect="NoSchedule") for taint in soft]
-            counts.append(len(untolerated_taints(hardened, self.pod.record.tolerations)))
-        by_node = np.array(counts, float)[nodes.taint_of]
-        return _normalise(by_node, feasible)
+            total += weight * nodes.sum_by_domain(term.topology_key, counts.astype(float))
+        return total
 
     @cached_property
     def _soft_spread(self) -> list[SpreadConstraint]:
@@ -405,15 +366,15 @@ class _Rollout:
         labels = self.pod.record.labels
         declared = self.manifest["spec"].get("topologySpreadConstraints") or ()
         soft = [each for each in declared if each.get("whenUnsatisfiable") == "ScheduleAnyway"]
-        if not declared and self.kind in ("Deployment", "StatefulSet", "ReplicaSet", "Rollout"):
-            for key, skew in _DEFAULT_SKEWS.items():
+        if not declared and self.kind in scores.SPREAD_KINDS:
+            for key, skew in scores.DEFAULT_SKEWS.items():
                 soft.append({"labelSelector": {"matchLabels": labels}, "topologyKey": key, "maxSkew": skew})
         # The parser keeps only required constraints.
         required = [{**each, "whenUnsatisfiable": None} for each in soft]
         decoded = msgspec.convert(required, list[api_structs.SpreadConstraint])
         return list(map(_ignore_terminating, parse_spread_constraints(decoded, labels)))
 
-    def _score_spread(self, feasible: Mask) -> Floats:
+    def _weigh_spread(self, feasible: Mask) -> Floats:
         nodes = self.view.nodes
         groups = self.view.pods.groups
         namespace = self.pod.record.namespace
@@ -424,9 +385,5 @@ class _Rollout:
             by_domain = nodes.sum_by_domain(spread.topology_key, by_node.astype(float))
             domains = nodes.domains(spread.topology_key)
             n_domains = len(np.unique(domains[feasible]))
-            weighted = by_domain * np.log(n_domains + 2)
-            cost += np.where(domains >= 0, weighted + spread.max_skew - 1, 0)
-        cost = np.round(cost)
-        lowest: float = cost[feasible].min()
-        highest: float = max(cost[feasible].max(), 1)
-        return np.floor(100 * (highest + lowest - cost) / highest)
+            cost += np.where(domains >= 0, scores.weigh_spread(by_domain, n_domains, spread.max_skew), 0)
+        return cost

@@ -18,6 +18,8 @@ from pipeline.formats import format_bytes
 from rules.remedies.options import drain_node
 from rules.remedies.state import Draft, Option, PlanState, join_names, list_victims
 
+#: The words in the title of advice whose remedies were all blocked.
+DEAD_END: Final = "no safe change was found"
 #: The kind, the title and the reason, by cause.
 _ADVICE: Final = {
     Cause.NEIGHBOUR: (
@@ -88,6 +90,19 @@ def propose(state: PlanState, findings: Sequence[Finding]) -> Option:
     return Option(kind, title, Draft(state), dict.fromkeys(subjects, 1.0), is_predicted=False, reason=reason)
 
 
+def describe_remainder(state: PlanState, rollouts: float) -> Option:
+    """Stand in for the actions that the plan did not reach within its number of rollouts."""
+    count = len(state.unresolved)
+    findings = "1 finding has" if count == 1 else f"{count:,} findings have"
+    title = f"{findings} no action yet, for {join_names(list_victims(state.unresolved))}."
+    reason = (
+        f"The plan stopped after {rollouts:,.0f} simulated rollouts. Its other actions are complete. Apply them, and"
+        " the next plan continues here, or scan with --namespace or --workload."
+    )
+    shares = {finding.subject: 1.0 for finding in state.unresolved}
+    return Option(ActionKind.PLAN_AGAIN, title, Draft(state), shares, is_predicted=False, reason=reason)
+
+
 def _advise_examination(
     state: PlanState, worst: WorkOutsidePods | UnknownCause, findings: Sequence[NodeFinding]
 ) -> Option:
@@ -113,7 +128,7 @@ def _advise_examination(
 
 
 def _advise_memory_request(state: PlanState, finding: OwnMemory) -> Option:
-    """Give no command, because the pod died before it showed how much it needs."""
+    """Give no command, because the pod may leak, or no safe request was found."""
     usage = finding.usage
     assert usage is not None and usage.after is not None
     peak = format_bytes(usage.after / usage.pods)

@@ -9,7 +9,7 @@ from featurestore.records.findings import OvercommittedNode
 from pipeline.formats import format_cores
 from rules.remedies.edits import require_order, set_request
 from rules.remedies.model.pod_cpu import round_up
-from rules.remedies.state import Blocked, Draft, Option, PlanState, count_nodes, join_names
+from rules.remedies.state import Blocked, Draft, Option, PlanState, count_nodes, join_names, warrants_nodes
 
 
 def propose(state: PlanState, findings: Sequence[OvercommittedNode]) -> Option | None:
@@ -64,6 +64,8 @@ def _make_room(state: PlanState, findings: Sequence[OvercommittedNode], too_low:
     count = math.ceil(round((cores - sum(sizes)) / size, 3))
     if count <= 0:
         return None
+    if not warrants_nodes(findings):
+        raise Blocked(f"the requests would need {count_nodes(count)} more, which the severity info does not justify")
     nodes = f"{count_nodes(count)} of {format_cores(size)} CPUs"
     change = Change("nodes", f"add {nodes}", undo="Drain and remove the nodes.")
     notes = (
@@ -76,6 +78,7 @@ def _make_room(state: PlanState, findings: Sequence[OvercommittedNode], too_low:
         Draft(state, changes=(change,), notes=notes),
         {finding.subject: 1.0 for finding in findings},
         is_predicted=False,
+        nodes=count,
         reason=f"With such requests, the pods need {cores:.0f} CPUs. The nodes have {sum(sizes):.0f}.",
     )
 

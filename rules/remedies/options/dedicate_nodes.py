@@ -9,6 +9,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from itertools import cycle, islice
+from statistics import median
 from typing import Final
 
 from msgspec import structs
@@ -26,10 +27,12 @@ from rules.framework.advice import Json
 from rules.remedies.edits import require_order, set_placement
 from rules.remedies.model.autoscalers import count_max_replicas
 from rules.remedies.model.cluster import POLICY, kind_of
+from rules.remedies.model.forecast import POOL_WEIGHT
 from rules.remedies.model.patches import read_mapping
-from rules.remedies.model.rollout import PREFERRED
+from rules.remedies.model.scores import PREFERRED
 from rules.remedies.safety import MIN_SPREAD
 from rules.remedies.state import (
+    NODE_PRICE,
     Blocked,
     Draft,
     Option,
@@ -41,11 +44,12 @@ from rules.remedies.state import (
     list_victims,
     lost_seconds,
     share_on_node,
+    warrants_nodes,
 )
 from rules.view.labels import label_value
 
 #: The key of the new nodes' label and taint.
-_KEY: Final = f"{POLICY.label_prefix}/dedicated"
+POOL_KEY: Final = f"{POLICY.label_prefix}/dedicated"
 #: Up to this many nodes are added to the estimate, if the rollout needs them.
 _MAX_EXTRA_NODES: Final = 3
 #: A workload that uses less of each new node would leave even a node with one CPU 90 % idle.
@@ -110,16 +114,16 @@ def _dedicate(state: PlanState, workload: str, avoid: Sequence[str], findings: S
 
     missing = count - len(_list_pool(state, workload))
     if missing > 0:
-        _check_worth(state, workload, findings, missing)
+        _check_worth(state, workload, findings, missing, examples)
         changes = (_describe_new_nodes(state, workload, missing, examples), *draft.changes)
         draft = replace(draft, notes=(*draft.notes, *_list_savings(state, workload, findings[0], count, examples)))
         # The commands of later actions must not count on nodes that do not exist yet.
         draft = require_order(replace(draft, state=state, changes=changes))
     title = f"Give {workload} {count_nodes(count)} of its own."
-    return Option(ActionKind.DEDICATE_NODES, title, draft, share_on_node(findings), cost=cost)
+    return Option(ActionKind.DEDICATE_NODES, title, draft, share_on_node(findings), cost=cost, nodes=max(missing, 0))
 
 
-def justifies_nodes(findings: Sequence[NoisyNeighbour]) -> bool:
+def _justifies_nodes(findings: Sequence[NoisyNeighbour]) -> bool:
     """Return whether a victim's loss would be a finding even if it were spread over the whole period."""
     losses = defaultdict[str, float](float)
     for finding in findings:
@@ -127,15 +131,24 @@ def justifies_nodes(findings: Sequence[NoisyNeighbour]) -> bool:
     return max(losses.values()) >= WINDOW_MIN_EFFECT
 
 
-def _check_worth(state: PlanState, workload: str, findings: Sequence[NoisyNeighbour], nodes: int) -> None:
+def _check_worth(
+    state: PlanState, workload: str, findings: Sequence[NoisyNeighbour], nodes: int, examples: Sequence[Node]
+) -> None:
     """Without kills or errors, new nodes need a loss that justifies them, and enough work."""
     if any(map(is_disruptive, findings)):
         return
-    if not justifies_nodes(findings):
+    if not _justifies_nodes(findings):
         raise Blocked(
             f"no victim is {format_share(WINDOW_MIN_EFFECT)} slower over the whole period, which does not justify"
             f" {count_nodes(nodes)} more"
         )
+    if not warrants_nodes(findings):
+        raise Blocked("a finding with the severity info does not justify new nodes")
+    if state.load and state.findings.lost_time:  # Where any load hurts, plain nodes set the price.
+        size = examples[0].capacity["cpu"] if examples else median(state.load.nodes.values())
+        price = NODE_PRICE * nodes * size / state.load.busy_capacity
+        if sum(map(lost_seconds, findings)) < price * state.findings.lost_time.cluster.total_s_per_day:
+            raise Blocked(f"{count_nodes(nodes)} more would have to win back {format_share(price)} of all lost time")
     if usage := state.usage.get(workload):
         cores = usage.busy_cores * state.count_pods(workload)
         if cores < nodes * _MIN_CORES_PER_NODE:
@@ -183,9 +196,9 @@ def _name_pool(workload: str) -> str:
 
 def _list_pool(state: PlanState, workload: str) -> list[Node]:
     """Return the nodes that already have the workload's label and taint."""
-    taint = Taint(_KEY, "NoSchedule", _name_pool(workload))
+    taint = Taint(POOL_KEY, "NoSchedule", _name_pool(workload))
     tainted = [node for node in state.cluster.state.nodes if taint in node.taints]
-    return [node for node in tainted if node.labels.get(_KEY) == taint.value]
+    return [node for node in tainted if node.labels.get(POOL_KEY) == taint.value]
 
 
 def _list_example_nodes(state: PlanState, workload: str, finding: NoisyNeighbour) -> list[Node]:
@@ -229,17 +242,17 @@ def _add_nodes(state: PlanState, workload: str, examples: Sequence[Node], count:
     for number in range(len(_list_pool(state, workload)), count):
         example = examples[number % len(examples)]
         name = f"new node {number}"
-        labels = {**example.labels, HOSTNAME: name, _KEY: pool}
+        labels = {**example.labels, HOSTNAME: name, POOL_KEY: pool}
         labels |= dict.fromkeys(_POOL_LABELS.intersection(labels), "new pool")
-        taints = (Taint(_KEY, "NoSchedule", pool),)
+        taints = (Taint(POOL_KEY, "NoSchedule", pool),)
         nodes.append(structs.replace(example, name=name, labels=labels, taints=taints, schedulable=True, ready=True))
     return replace(state, cluster=state.cluster.with_nodes(nodes))
 
 
 def _move_to_pool(state: PlanState, workload: str, avoid: Sequence[str]) -> Draft:
     pool = _name_pool(workload)
-    placement = _build_placement(state.next_pod(workload)["spec"], pool)
-    summary = f"toleration and preferred node affinity for {_KEY}={pool}"
+    placement = build_placement(state.next_pod(workload)["spec"], Taint(POOL_KEY, "NoSchedule", pool))
+    summary = f"toleration and preferred node affinity for {POOL_KEY}={pool}"
     if _REQUIRED in placement["affinity"]["nodeAffinity"]:
         summary += ", and a required node affinity that allows both its present pool and the new nodes"
     draft = set_placement(Draft(state), workload, placement, avoid, summary)
@@ -249,14 +262,29 @@ def _move_to_pool(state: PlanState, workload: str, avoid: Sequence[str]) -> Draf
     return draft
 
 
-def _build_placement(spec: Json, pool: str) -> Json:
-    toleration = {"key": _KEY, "operator": "Equal", "value": pool, "effect": "NoSchedule"}
-    requirement = {"key": _KEY, "operator": "In", "values": [pool]}
-    term = {"weight": 100, "preference": {"matchExpressions": [requirement]}}
+def has_placement(spec: Json, taint: Taint) -> bool:
+    """Return whether a pod's spec has the toleration and the preference that `build_placement` adds."""
+    wanted = build_placement({}, taint)
+    [toleration] = wanted["tolerations"]
+    [term] = wanted["affinity"]["nodeAffinity"][PREFERRED]
+    terms = read_mapping(spec, "affinity", "nodeAffinity").get(PREFERRED) or ()
+    return toleration in (spec.get("tolerations") or ()) and term in terms
+
+
+def build_placement(spec: Json, taint: Taint, *, on_new_nodes: bool = True) -> Json:
+    """Return the patch for a pod's spec that tolerates a pool's taint and prefers the label of the same name.
+
+    New nodes are in another of the provider's node pools, so a pod that selects one is allowed both.
+    """
+    toleration = {"key": taint.key, "operator": "Equal", "value": taint.value, "effect": taint.effect}
+    requirement = {"key": taint.key, "operator": "In", "values": [taint.value]}
+    term = {"weight": POOL_WEIGHT, "preference": {"matchExpressions": [requirement]}}
     tolerations = _append_once(spec.get("tolerations"), toleration)
     node_affinity = read_mapping(spec, "affinity", "nodeAffinity")
     terms = _append_once(node_affinity.get(PREFERRED), term)
     placement: Json = {"tolerations": tolerations, "affinity": {"nodeAffinity": {PREFERRED: terms}}}
+    if not on_new_nodes:
+        return placement
     if not _POOL_LABELS.isdisjoint(_list_selected_labels(spec)):
         placement["affinity"]["nodeAffinity"][_REQUIRED] = {"nodeSelectorTerms": _allow_both_pools(spec, requirement)}
     selector = read_mapping(spec, "nodeSelector")
@@ -297,12 +325,12 @@ def _append_once(entries: list[Json] | None, entry: Json) -> list[Json]:
 
 
 def _describe_new_nodes(state: PlanState, workload: str, count: int, examples: Sequence[Node]) -> Change:
-    label = f"{_KEY}={_name_pool(workload)}"
+    label = f"{POOL_KEY}={_name_pool(workload)}"
     summary = f"add {count_nodes(count)}"
     if examples:
         summary += f" like {join_names(node.name for node in examples[:count])}"
     summary += f", with the label {label} and the taint {label}:NoSchedule"
-    selected = _list_selected_labels(state.next_pod(workload)["spec"]) - _POOL_LABELS - {HOSTNAME, ZONE, _KEY}
+    selected = _list_selected_labels(state.next_pod(workload)["spec"]) - _POOL_LABELS - {HOSTNAME, ZONE, POOL_KEY}
     for node in examples[:1]:
         if labels := [f"{key}={node.labels[key]}" for key in sorted(selected.intersection(node.labels))]:
             summary += f"; its pods also require {', '.join(labels)}"

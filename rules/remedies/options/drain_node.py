@@ -1,7 +1,7 @@
 """Drain a slow node or, if some of its pods must stay, move only its victims."""
 
-from collections import Counter
-from collections.abc import Sequence
+from collections import Counter, defaultdict
+from collections.abc import Collection, Sequence
 from dataclasses import replace
 from datetime import timedelta
 from typing import Final
@@ -101,18 +101,84 @@ def _evict_or_restart(draft: Draft, node: str, workload: str, selector: LabelSel
         _check_selector(draft.state, workload, selector)
         return _drain(draft, node, selector)
     except Blocked:
-        is_paused = read_mapping(cluster.controller(workload), "spec").get("paused")
-        if kind_of(workload) != "Deployment" or not cluster.template(workload) or is_paused:
+        if not _can_restart(cluster, workload):
             raise
-    draft = replace_pods(draft, workload)
-    namespace, kind, name = WorkloadName.parse(workload)
     undo = kubectl(cluster, "uncordon", node)
-    changes = list(draft.changes)
-    if not changes:
-        changes.append(Change(node, "cordon", kubectl(cluster, "cordon", node), undo=undo))
+    if not draft.changes:
+        draft = replace(draft, changes=(Change(node, "cordon", kubectl(cluster, "cordon", node), undo=undo),))
+    return restart_pods(draft, workload, undo)
+
+
+def _can_restart(cluster: Cluster, workload: str) -> bool:
+    is_paused = read_mapping(cluster.controller(workload), "spec").get("paused")
+    return kind_of(workload) == "Deployment" and bool(cluster.template(workload)) and not is_paused
+
+
+def restart_pods(draft: Draft, workload: str, undo: str = "", *, is_pooling: bool = False) -> Draft:
+    """Add a rolling restart of a Deployment."""
+    cluster = draft.state.cluster
+    if not _can_restart(cluster, workload):
+        raise Blocked(f"{workload} cannot be restarted by a command")
+    draft = replace_pods(draft, workload, is_pooling=is_pooling)
+    namespace, kind, name = WorkloadName.parse(workload)
     command = kubectl(cluster, "-n", namespace, "rollout", "restart", f"{kind}/{name}")
-    changes.append(Change(workload, "rolling restart", command, undo=undo))
-    return replace(draft, changes=tuple(changes))
+    return replace(draft, changes=(*draft.changes, Change(workload, "rolling restart", command, undo=undo)))
+
+
+def vacate(draft: Draft, node: str, workloads: Collection[str], pool: Collection[str]) -> Draft:
+    """Move some workloads off one node of a `pool`, and leave the node open for new pods."""
+    cluster = draft.state.cluster
+    present = [name for name in workloads if node in cluster.nodes_of(name)]
+    if not present:
+        return draft
+    draft = replace(draft, state=_cordon(draft.state, node))
+    evicted = []
+    restarted = []
+    for workload in present:
+        try:
+            # A drain does not wait for the new pods, so the next one could evict the last running replica.
+            if set(pool).issuperset(cluster.nodes_of(workload)):
+                raise Blocked(f"{workload} would have no running replica while it restarts")
+            if all(_is_evicted(cluster, workload, pod.manifest) for pod in cluster.pods_of(workload)):
+                draft = replace_pods(draft, workload, node, is_pooling=True)
+                evicted.append(workload)
+        except Blocked:
+            if not _can_restart(cluster, workload):
+                raise
+            restarted.append(workload)
+    uncordon = kubectl(cluster, "uncordon", node)
+    changes = [
+        Change(node, f"evict the pods with {selector}", _format_drain(cluster, node, selector), undo=uncordon)
+        for selector in _select_pods(cluster, node, evicted)
+    ]
+    changes = changes or [Change(node, "cordon", kubectl(cluster, "cordon", node), undo=uncordon)]
+    draft = replace(draft, changes=(*draft.changes, *changes))
+    for workload in restarted:
+        draft = restart_pods(draft, workload, is_pooling=True)
+    state = replace(draft.state, cluster=draft.state.cluster.with_nodes(cluster.state.nodes))
+    return replace(draft, state=state, changes=(*draft.changes, Change(node, "uncordon", uncordon)))
+
+
+def _select_pods(cluster: Cluster, node: str, workloads: Collection[str]) -> list[str]:
+    """Return selectors that together match the pods of some workloads on a node, and no other pod there."""
+    staying: set[tuple[str, str]] = set()
+    for workload, pods in cluster.state.pods.items():
+        if workload not in workloads:
+            staying.update(label for pod in pods if pod.record.node == node for label in pod.record.labels.items())
+    values = defaultdict(set)
+    for workload in workloads:
+        selector = LabelSelector.parse(cluster.state.selectors.get(workload)) or LabelSelector()
+        labels = [label for label in selector.labels if label not in staying]
+        if not labels:
+            raise Blocked(f"no label tells the pods of {workload} from those that must stay")
+        key, value = max(labels, key=lambda label: label[0] in values)
+        values[key].add(value)
+    return [f"{key} in ({','.join(sorted(names))})" for key, names in values.items()]
+
+
+def _format_drain(cluster: Cluster, node: str, selector: str) -> str:
+    options = [f"--pod-selector={selector}"] if selector else []
+    return kubectl(cluster, "drain", node, "--ignore-daemonsets", "--timeout=10m", *options)
 
 
 def _check_selector(state: PlanState, workload: str, selector: LabelSelector) -> None:
@@ -140,13 +206,9 @@ def _drain(draft: Draft, node: str, selector: LabelSelector) -> Draft:
         evicted = [pod for pod in selected if _is_evicted(cluster, workload, pod.manifest)]
         if evicted:
             draft = replace_pods(draft, workload, node)
-    arguments = ["drain", node, "--ignore-daemonsets", "--timeout=10m"]
-    summary = "drain"
-    if labels := ",".join(map("=".join, selector.labels)):
-        arguments.append(f"--pod-selector={labels}")
-        summary = f"cordon, and evict the pods with {labels}"
-    undo = kubectl(cluster, "uncordon", node)
-    change = Change(node, summary, kubectl(cluster, *arguments), undo=undo)
+    labels = ",".join(map("=".join, selector.labels))
+    summary = f"cordon, and evict the pods with {labels}" if labels else "drain"
+    change = Change(node, summary, _format_drain(cluster, node, labels), undo=kubectl(cluster, "uncordon", node))
     return replace(draft, changes=(*draft.changes, change))
 
 

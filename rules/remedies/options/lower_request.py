@@ -39,4 +39,5 @@ def propose(state: PlanState, findings: Sequence[NoisyNeighbour]) -> Option | No
     shares, doubts = predict_shares(state, draft.state, findings)
     draft = replace(draft, notes=draft.notes + doubts)
     title = f"Lower the CPU request of {aggressor} from {format_cores(old)} to {format_cores(new)}."
-    return Option(ActionKind.LOWER_REQUEST, title, draft, shares, is_predicted=not doubts, cost=_COST)
+    losers = f"{aggressor}: CPU on full nodes"
+    return Option(ActionKind.LOWER_REQUEST, title, draft, shares, is_predicted=not doubts, cost=_COST, losers=losers)

@@ -2,6 +2,7 @@
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
+from itertools import groupby
 from typing import Final
 
 from featurestore.records.finding_parts import ActionKind, Change
@@ -35,13 +36,14 @@ def propose(state: PlanState, findings: Sequence[NoisyNeighbour]) -> Option | No
         if model and _is_service(state, finding.victim):
             models[finding.victim] = model
     rival_request = state.request_of(findings[0].aggressor)
+    choices = [_choose_requests(state, models, rival_request, target) for target in _TARGET_RELIEFS]
+    planned = {
+        each.target: each.pod_resources.get("cpu_request", 0.0) for each in state.list_cluster_changes(findings)
+    }
+    if planned := {victim: cores for victim, cores in planned.items() if cores > state.request_of(victim)}:
+        choices.insert(0, planned)  # A team gets the values of the cluster's plan, if these are safe by themselves.
     options = []
-    previous: dict[str, float] = {}
-    for target in _TARGET_RELIEFS:
-        requests = _choose_requests(state, models, rival_request, target)
-        if requests == previous:
-            continue
-        previous = requests
+    for requests, _ in groupby(filter(None, choices)):
         options.append(_build_option(state, requests))
         if not options[-1].rejected:
             break
@@ -103,6 +105,7 @@ def _build_option(state: PlanState, requests: Mapping[str, float]) -> Option:
         replace(draft, notes=draft.notes + doubts),
         shares,
         is_predicted=not doubts,
+        losers="Other busy pods: CPU on full nodes",
         rejected=rejected,
     )
 

@@ -5,14 +5,16 @@ A request protects no page cache, so that harm is left to separation.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from typing import Final, NamedTuple
 
 from featurestore.records.finding_parts import ActionKind, WorstOccurrence
-from featurestore.records.findings import NoisyNeighbour, OvercommittedNode, Subject
-from featurestore.records.incidents import HarmKind, IncidentConsumer, IncidentVictim, SharedResource
+from featurestore.records.findings import Finding, NoisyNeighbour, OvercommittedNode, OwnMemory, Subject
+from featurestore.records.incidents import HarmKind, IncidentConsumer, IncidentVictim, ResourceKind, SharedResource
 from pipeline.formats import format_duration
 from rules.remedies.edits import require_order, reserve_bytes
+from rules.remedies.model.cluster import MANIFEST_ERRORS
 from rules.remedies.model.pod_cpu import read_total
 from rules.remedies.model.reservations import MEMORY, STORAGE, format_quantity, list_overfull_nodes, round_up_bytes
 from rules.remedies.state import Blocked, Draft, Option, PlanState, join_names
@@ -36,12 +38,21 @@ class _Kill(NamedTuple):
     worst: WorstOccurrence
 
 
+class _Loss(NamedTuple):
+    """A pod that was killed or evicted: its usage and its request then, and who used the memory."""
+
+    workload: str
+    usage: float
+    request: float | None
+    consumers: Sequence[IncidentConsumer]
+
+
 def propose(state: PlanState, findings: Sequence[NoisyNeighbour]) -> Option | None:
     """Propose memory requests or, for a leak, leave the choice to its owner."""
     pairs = _select(findings, SharedResource.MEMORY)
     if not pairs:
         return None
-    if (pairs[0].culprit.growth_s or 0.0) >= _LEAK_S:
+    if _leaks(pairs[0].culprit):
         return _describe_leak(state, pairs)
     needs = _list_needs(state, pairs, MEMORY)
     option = _reserve(state, pairs, needs, MEMORY)
@@ -112,12 +123,6 @@ def _find_node_at_risk(option: Option, pairs: Sequence[_Kill], needs: Mapping[st
     return min(nodes, default="")
 
 
-def _is_next_to_die(pair: _Kill, protected: Sequence[str]) -> bool:
-    """Return whether the culprit is known to exceed its request by more than any pod that stays unprotected."""
-    others = [each for each in pair.worst.above_request if each.workload not in (pair.aggressor, *protected)]
-    return pair.culprit.excess / pair.culprit.pods > max((each.excess / each.pods for each in others), default=0.0)
-
-
 def propose_storage(state: PlanState, findings: Sequence[NoisyNeighbour]) -> Option | None:
     """Propose requests for ephemeral storage."""
     pairs = _select(findings, SharedResource.DISK_SPACE)
@@ -130,33 +135,64 @@ def propose_storage(state: PlanState, findings: Sequence[NoisyNeighbour]) -> Opt
     return option
 
 
-def protect_victims(state: PlanState, findings: Sequence[NoisyNeighbour]) -> Option | None:
-    """Let the victims request the memory that they use, if their team cannot change the culprit.
+def list_unprotected(state: PlanState, findings: Sequence[Finding]) -> dict[str, _Loss]:
+    """Return the workloads that a shortage killed above the memory request that they still have, except leaks."""
+    losses: dict[str, _Loss] = {}
+    for loss in (loss for finding in findings for loss in _list_losses(state, finding)):
+        if state.is_foreign(loss.workload) or state.cluster.is_deleted(loss.workload):
+            continue
+        with suppress(*MANIFEST_ERRORS):
+            request = read_total(state.next_pod(loss.workload)["spec"], MEMORY).request
+            if not state.cluster.has_manifest(loss.workload):
+                request = max(request, loss.request or 0.0)
+            own_usage = [each for each in loss.consumers if each.workload == loss.workload]
+            if request < loss.usage and not any(map(_leaks, own_usage)):
+                losses[loss.workload] = max(loss, losses.get(loss.workload, loss), key=lambda each: each.usage)
+    return losses
+
+
+def _list_losses(state: PlanState, finding: Finding) -> Iterator[_Loss]:
+    if finding.kind is not ResourceKind.MEMORY:
+        return
+    injuries: list[tuple[IncidentVictim, list[IncidentConsumer]]] = []
+    if isinstance(finding, OwnMemory) and (own := finding.usage):
+        request = own.request and own.request / own.pods
+        yield _Loss(finding.victim, (own.after or 0.0) / own.pods, request, [own])
+    elif isinstance(finding, NoisyNeighbour) and (worst := finding.worst):
+        injuries.append((worst.injury, [worst.culprit, *worst.above_request]))
+    else:
+        for incident in state.findings.incidents:
+            if incident.id in finding.incidents:
+                injuries += [(victim, incident.crowd + incident.above_request) for victim in incident.victims]
+    for injury, consumers in injuries:
+        if injury.harm[0] in (HarmKind.OOM_KILL, HarmKind.EVICTION):
+            yield _Loss(injury.workload, injury.usage or 0.0, injury.request, consumers)
+
+
+def _leaks(consumer: IncidentConsumer) -> bool:
+    return (consumer.growth_s or 0.0) >= _LEAK_S
+
+
+def protect_victims(state: PlanState, findings: Sequence[Finding]) -> Option | None:
+    """Let the pods that were killed above their memory requests request what they use.
 
     The kubelet evicts, and the kernel kills, the pods that exceed their requests most.
     """
-    pairs = [
-        pair for pair in _select(findings, SharedResource.MEMORY) if pair.injury.harm[0] is not HarmKind.UNAVAILABLE
-    ]
-    if not pairs or not state.is_foreign(pairs[0].aggressor):
+    losses = list_unprotected(state, findings)
+    if not losses:
         return None
-    needs = _list_needs(state, pairs, MEMORY)
-    pairs = [
-        pair
-        for pair in pairs
-        if _MARGIN * read_total(state.next_pod(pair.victim)["spec"], MEMORY).request < needs[pair.victim]
-    ]
-    if not pairs:
-        raise Blocked("it already requests the memory that it uses")
-    option = _reserve(state, pairs, {**needs, pairs[0].aggressor: 0.0}, MEMORY)
-    protected = [pair.victim for pair in pairs]
-    if not all(_is_next_to_die(pair, protected) for pair in pairs):
-        raise Blocked("the node could still run out of memory, and then lose the same pod or a bystander")
-    note = (
-        "A pod within its request is among the last to be killed or evicted. The node can still run out of memory,"
-        " and would then probably lose the pod that grew, so send this page to the platform team too."
-    )
-    return replace(option, draft=replace(option.draft, notes=(*option.draft.notes, note)))
+    needs = {name: _MARGIN * max(loss.usage, state.memory_peaks.get(name, 0.0)) for name, loss in losses.items()}
+    requests = {name: loss.request for name, loss in losses.items()}
+    subjects = [finding.subject for finding in findings if not losses.keys().isdisjoint(finding.victims)]
+    option = _raise_requests(state, subjects, requests, needs, MEMORY)
+    reason = f"A node ran out of memory, and {join_names(losses)} used more than requested."
+    risk = "A node can still run out of memory, and then loses another pod that exceeds its request."
+    if isinstance(findings[0], OwnMemory):
+        risk = "The pod died before it showed how much it needs, so this request may still be too low."
+    elif state.team:
+        risk += " Send this page to the platform team too."
+    mechanism = "A pod within its memory request is among the last to be killed or evicted."
+    return replace(option, reason=reason, mechanism=mechanism, risks=[risk])
 
 
 def _select(findings: Sequence[NoisyNeighbour], resource: SharedResource) -> list[_Kill]:

@@ -17,7 +17,7 @@ from featurestore.records.findings import Findings
 from pipeline.errors import BadInput
 from rules.remedies.delivery.helm_values import ANNOTATIONS, Setting
 from rules.remedies.model.cluster import Cluster
-from rules.remedies.model.rollout import PREFERRED
+from rules.remedies.model.scores import PREFERRED
 from rules.remedies.plan import add_plan
 from rules.remedies.state import Blocked
 from tests.support.assessments import list_incident_findings

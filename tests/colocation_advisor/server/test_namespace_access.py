@@ -221,9 +221,9 @@ def test_the_page_of_an_incident_alert_shows_the_action_and_its_alternative(clie
     of_team = client.get(path).text
     of_operator = client.get(path, headers=ADMIN).text
     assert "memory: 3584Mi" in of_team and "memory: 3584Mi" in of_operator
-    assert "alternative" not in of_team
-    link = re.findall('href="([^"]+)">an alternative', of_operator)[0]
-    assert "plan of the namespace shop has" in client.get(f"/v1/pages/{html.unescape(link)}", headers=ADMIN).text
+    assert "cluster's action" not in html.unescape(of_team)
+    link = re.findall('Recommended: <a href="([^"]+)">the cluster', of_operator)[0]
+    assert "action of the namespace shop" in client.get(f"/v1/pages/{html.unescape(link)}", headers=ADMIN).text
     [alternative, *_] = client.get("/v1/findings?namespace=shop", headers=ADMIN).json()["plan"][0]["alternatives"]
     assert alternative["id"] in link
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from featurestore.records.finding_parts import Action, ActionKind, Change
+from featurestore.records.finding_parts import Action, ActionKind, Change, Severity
 from featurestore.records.findings import CpuLimit, Findings, NoisyNeighbour, SlowNode
 from pipeline.records import KubeContext
 from tests.support.assessments import complete_findings
@@ -33,7 +33,7 @@ KUBECTL = f'kubectl --kubeconfig /k --context "{CONTEXT}"'
 def make_plan(scenario: Scenario, objects: Sequence[Json]) -> list[Action]:
     """Name the true culprit, and leave the diagnosis and the remedy to the product."""
     victims = [app.key for app in scenario.victims]
-    loss: Json = {"slowdown": 0.6, "latency_cost_s_per_day": 1000.0}
+    loss: Json = {"slowdown": 0.6, "latency_cost_s_per_day": 1000.0, "severity": Severity.WARNING}
     if scenario.throttled_container:
         findings = Findings(other_causes=[CpuLimit(victim=victims[0], **loss)])
     elif scenario.cause == "slow-node":

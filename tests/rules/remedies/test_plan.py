@@ -24,7 +24,8 @@ from pipeline.objects.pods import EPOCH
 from rules.remedies.cpu_weights import Demand, predict_wait
 from rules.remedies.edits import keep_apart, set_request
 from rules.remedies.model.cluster import Cluster
-from rules.remedies.model.rollout import PREFERRED, roll_out
+from rules.remedies.model.rollout import roll_out
+from rules.remedies.model.scores import PREFERRED
 from rules.remedies.plan import add_plan, build_state
 from rules.remedies.state import Blocked, Draft
 from tests.support.assessments import judge_and_plan
@@ -485,7 +486,7 @@ def test_honest_requests_are_a_remedy_if_no_node_is_full(cores: str, unresolved:
 @pytest.mark.slow
 def test_warns_if_no_room_remains_for_a_later_rollout() -> None:
     cluster = build_cluster(dict.fromkeys(TWO, "1900m"), SPREAD_WEB, SERVER)
-    assert "Later rollouts of shop/web" in first_action(build_findings(), cluster).notes[0]
+    assert "Later rollouts of shop/web" in first_action(build_findings(), cluster).risks[0]
 
 
 def test_victims_that_a_filter_leaves_out_are_protected() -> None:

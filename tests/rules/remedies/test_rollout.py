@@ -7,7 +7,8 @@ from pipeline.records import Taint
 from rules.affinity.replica_spreading import ZONE
 from rules.remedies.model.cluster import Cluster
 from rules.remedies.model.patches import apply_patch
-from rules.remedies.model.rollout import PREFERRED, count_replicas, evict, find_tie_to_node, roll_out
+from rules.remedies.model.rollout import count_replicas, evict, find_tie_to_node, roll_out
+from rules.remedies.model.scores import PREFERRED
 from tests.support.plan_clusters import (
     HOG,
     HOSTNAME,

@@ -9,7 +9,7 @@ from featurestore.records.findings import Findings, NoisyNeighbour
 from rules.remedies import safety
 from rules.remedies.model.pod_cpu import Amounts
 from rules.remedies.model.reservations import ContainerRequest
-from rules.remedies.model.rollout import PREFERRED
+from rules.remedies.model.scores import PREFERRED
 from rules.remedies.plan import build_state
 from rules.remedies.state import Blocked
 from rules.remedies.transition import Transition

@@ -73,7 +73,8 @@ def test_applying_either_alternative_withdraws_both(findings: Findings, follows_
     [of_cluster] = before.plan
     [of_team] = before.team_plans["shop"]
     assert of_cluster.alternatives == [Alternative(of_team.id, "shop")]
-    assert of_team.alternatives == [Alternative(of_cluster.id, "")]
+    assert of_team.alternatives == [Alternative(of_cluster.id, "", is_recommended=True)]
+    assert "We recommend the platform team" in of_team.notes[0]
 
     for change in (of_team if follows_team else of_cluster).changes:
         node = "n2" if change.target == WEB and not follows_team else "n1"

@@ -1,0 +1,1 @@
+"""What the plan and the webhook win back on busy simulated clusters."""

@@ -1,0 +1,217 @@
+"""Run the product on a world's first day with its Kubernetes objects, and turn its advice into a `Change`."""
+
+import json
+import re
+import time
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
+from typing import Any, Final, NamedTuple
+
+import msgspec
+import numpy as np
+import pyarrow as pa
+
+from benchmarks.gain.world import DAY, NODES, ZONES, Change, Run, World
+from benchmarks.simulation.independent import clustersim as sim
+from colocation_advisor._training import CLUSTER, train_model
+from featurestore.array_types import Floats, Ints
+from featurestore.findings.published import read_evidence
+from featurestore.records import finding_parts
+from featurestore.records.finding_parts import Action, ActionKind
+from featurestore.records.findings import Findings
+from featurestore.records.hourly_loss import RETENTION
+from featurestore.snapshot import Snapshot
+from jobs.history.assessment import AssessmentOptions, assess
+from pipeline.importers.frames import convert_windows
+from pipeline.objects import pod_from_mapping
+from pipeline.objects.cluster_state import ClusterState
+from pipeline.records import Batch, KubeContext, Pod
+from rules.recommend import evaluate
+from rules.request_builder import build_request
+from rules.view.policy_settings import Policy
+from rules.view.updates import Changes, apply_changes
+from rules.view.view import load_view
+from tests.support import plan_clusters
+
+_PREFERRED: Final = "preferredDuringSchedulingIgnoredDuringExecution"
+_CONSENT: Final = {"annotations": {"colocation.internal/allow-batch-pool": "true"}}
+#: To save time, the webhook's terms are reused for this many minutes. Only the weights among replicas would change.
+_REUSE_MINUTES: Final = 180
+
+
+class Model(NamedTuple):
+    """The windows of the first day, and what the product has learned from them."""
+
+    windows: pa.Table
+    snapshot: Snapshot
+
+
+def train(world: World) -> Model:
+    """Import the first day, and train on it."""
+    windows, _ = convert_windows(world.record_windows())
+    with train_model([Batch("windows", rows=windows)], windows["time"]) as (_, snapshot):
+        return Model(windows, snapshot)
+
+
+def make_plan(world: World, model: Model, *, has_consent: bool, for_teams: bool = False) -> tuple[Findings, float]:
+    """Return the findings with their whole plan, and the CPU seconds that the plan took."""
+    state = _read_state(world, has_consent=has_consent)
+    starts = []
+    options = AssessmentOptions(
+        read_state=lambda: state, for_teams=for_teams, save_states=lambda _: starts.append(time.process_time())
+    )
+    findings = assess(read_evidence(model.snapshot, CLUSTER, RETENTION), model.windows, options)
+    return findings, time.process_time() - starts[0]
+
+
+def _name_nodes(world: World) -> list[str]:
+    return [f"node-{number}" for number in world.machine[:, DAY - 1]]
+
+
+def _describe(workload: sim._Workload, nodes: Sequence[str]) -> list[dict[str, Any]]:
+    fields = {"ports": [{"containerPort": 80}]} if workload.role == "service" else {}
+    limit = None
+    if np.isfinite(workload.limit):
+        limit = f"{max(workload.limit, workload.request) * 1000:.0f}m"
+    container = plan_clusters.container("app", f"{workload.request * 1000:.0f}m", limit, **fields)
+    return plan_clusters.workload(workload.name, nodes, container)
+
+
+def _read_state(world: World, *, has_consent: bool) -> ClusterState:
+    names = _name_nodes(world)
+    zones = {name: f"zone-{number % ZONES}" for number, name in enumerate(names)}
+    sizes = {name: f"{cores:.0f}" for name, cores in zip(names, world.cores, strict=True)}
+    objects = plan_clusters.build_nodes(sizes, zones)
+    for number, workload in enumerate(world.with_agents):
+        nodes = [names[node] for node in world.history.node[world.owner == number] if node >= 0]
+        described = _describe(workload, names if workload.role == "agent" else nodes)
+        if has_consent and workload.role in ("batch", "worker"):
+            described = plan_clusters.edited(described, _CONSENT)
+        objects += described
+    return plan_clusters.read_state(objects, KubeContext("sim"))
+
+
+def _read_terms(world: World, affinity: dict[str, Any]) -> Iterator[tuple[int, int, str]]:
+    """Yield the avoided workload, the weight and the topology of each preferred term."""
+    apps = [name.split("/")[2] for name in world.names]
+    for entry in (affinity.get("podAntiAffinity") or {}).get(_PREFERRED) or ():
+        term = entry["podAffinityTerm"]
+        app = term["labelSelector"]["matchLabels"]["app"]
+        if app in apps:
+            yield apps.index(app), entry["weight"], term["topologyKey"]
+
+
+def translate(world: World, actions: Iterable[Action], *, adds_nodes: bool = True) -> Change:
+    """Apply the changes of some actions, optionally without their new nodes. DaemonSets stay as they are.
+
+    Raises:
+        ValueError: For an unknown kind of change, so that it is not scored as no action.
+    """
+    change = Change()
+    names = _name_nodes(world)
+    for action in actions:
+        own_nodes: list[int] = []
+        for step in action.changes:
+            named = [names.index(name) for name in re.findall(r"node-\d+", f"{step.target} {step.summary}")]
+            if step.summary.startswith("add "):
+                new_nodes = _add_nodes(world, change, step.summary, named) if adds_nodes else []
+                own_nodes += new_nodes if "taint" in step.summary else []
+            elif action.kind is ActionKind.BATCH_POOL and "toleration" not in step.summary:
+                own_nodes += named if "PreferNoSchedule" in step.summary else []  # A run empties the pool itself.
+            elif action.kind is ActionKind.DRAIN_NODE:
+                change.drained += named
+            elif "toleration" in step.summary:
+                number = world.names.index(step.target)
+                change.prefers[number] = change.prefers.get(number, []) + own_nodes
+                if action.kind is ActionKind.DEDICATE_NODES:
+                    change.tainted |= {node: [number] for node in own_nodes}
+            elif "/daemonset/" not in step.target:
+                _edit_workload(world, change, step)
+        if action.kind is ActionKind.BATCH_POOL:
+            change.pool += own_nodes
+    return change
+
+
+def _add_nodes(world: World, change: Change, summary: str, examples: list[int]) -> list[int]:
+    count = int(summary.split()[1])
+    sizes = [float(size) for size in re.findall(r"of (\d+) CPUs", summary)] or world.cores[examples].tolist()
+    first = NODES + len(change.nodes)
+    change.nodes += np.resize(sizes, count).tolist()
+    return list(range(first, first + count))
+
+
+def _edit_workload(world: World, change: Change, step: finding_parts.Change) -> None:
+    number = world.names.index(step.target)
+    text = json.dumps(step.patch) + step.summary
+    if step.pod_resources:
+        for key, values in (("cpu_request", change.requests), ("cpu_limit", change.limits)):
+            if key in step.pod_resources:
+                values[number] = step.pod_resources[key] or np.inf
+    elif "podAntiAffinity" in text:
+        affinity, _ = json.JSONDecoder().raw_decode(text.split('"affinity":')[1].lstrip())
+        change.avoids[number] = np.zeros(len(world.names))
+        for other, weight, _ in _read_terms(world, affinity):
+            change.avoids[number][other] += weight
+    else:
+        raise ValueError(f"the scorer cannot apply {step}")
+
+
+class Webhook:
+    """The product's rules for every new pod, in mode prefer and across namespaces, with the first day's model."""
+
+    def __init__(self, world: World, snapshot: Snapshot) -> None:
+        selectors = []
+        for name in world.names:
+            selector = {"matchLabels": {"app": name.split("/")[2]}}
+            selectors.append({"cluster": CLUSTER, "workload": name, "selector": json.dumps(selector)})
+        tables = {**snapshot.tables, "selectors": pa.Table.from_pylist(selectors, snapshot["selectors"].schema)}
+        nodes = _read_state(world, has_consent=False).nodes
+        self._world = world
+        self._policy = Policy(mode="prefer", across_namespaces=frozenset("*"))
+        self._view = load_view(replace(snapshot, tables=tables), CLUSTER, snapshot.created, nodes=nodes, pods=[])
+        self._manifests = [_describe(workload, [""])[1] for workload in world.workloads]
+        self._records = list(map(pod_from_mapping, self._manifests))
+        self._placement = np.full(len(world.owner), -1)
+        self._period = -1
+        self._terms: dict[int, list[tuple[int, int, str]]] = {}
+
+    def __call__(self, run: Run, number: int, minute: int) -> tuple[Floats, Floats]:
+        """See `benchmarks.gain.world.Webhook`."""
+        if minute // _REUSE_MINUTES != self._period:
+            self._period = minute // _REUSE_MINUTES
+            self._terms = {}
+        if number not in self._terms:
+            self._terms[number] = self._evaluate(run, number)
+        weights = np.zeros(len(run.count))
+        repulsion = np.zeros(len(run.cores))
+        zone = np.arange(len(run.cores)) % ZONES
+        for other, weight, key in self._terms[number]:
+            if other != number:
+                weights[other] += weight
+                continue
+            replicas = run.spread[number]
+            if key == plan_clusters.ZONE:
+                replicas = np.bincount(zone, replicas)[zone]
+            repulsion += 2 * weight * replicas  # The terms of the running replicas count too.
+        return weights, repulsion
+
+    def _evaluate(self, run: Run, number: int) -> list[tuple[int, int, str]]:
+        moved = np.flatnonzero(self._placement != run.node)
+        changes = Changes(added=self._bind(moved, run.node), removed=self._bind(moved, self._placement))
+        self._view = apply_changes(self._view, self._view.at, changes)
+        self._placement = run.node.copy()
+        pod = self._records[number]
+        request = build_request(
+            self._manifests[number], pod, self._view, namespace=pod.namespace, cluster=CLUSTER, policy=self._policy
+        )
+        result = evaluate(request, self._view, self._policy, decision="d")
+        affinity = json.loads(msgspec.json.encode(result.affinity))
+        if "nodeAffinity" in affinity:
+            raise ValueError("the scorer cannot apply node affinity from the webhook")
+        return list(_read_terms(self._world, affinity))
+
+    def _bind(self, replicas: Ints, placement: Ints) -> tuple[Pod, ...]:
+        names = _name_nodes(self._world)
+        running = replicas[placement[replicas] >= 0]
+        places = zip(self._world.owner[running], placement[running], strict=True)
+        return tuple(msgspec.structs.replace(self._records[number], node=names[node]) for number, node in places)

@@ -1,0 +1,64 @@
+"""Put the options for some findings into the form in which a report compares them."""
+
+from collections.abc import Sequence
+from typing import Final
+
+from featurestore.records.finding_parts import ComparedOption
+from featurestore.records.findings import Finding, NoisyNeighbour
+from featurestore.records.incidents import ResourceKind
+from pipeline.objects.workloads import is_batch
+from rules.remedies.state import Option, PlanState, importance, join_names, lost_seconds
+
+DOING_NOTHING: Final = ComparedOption(title="Do nothing.", gain_share=0.0, losers="The victims, as today")
+
+
+def compare_options(state: PlanState, findings: Sequence[Finding], options: Sequence[Option]) -> list[ComparedOption]:
+    """Describe the chosen option, which comes first, what the aggressor's owner can do, and the next best option."""
+    compared = []
+    if options[0].draft.changes:
+        compared = [_describe_option(state, option) for option in options[:2] if option.draft.changes]
+    worst = findings[0]
+    aggressor = worst.subject.aggressor
+    if aggressor and is_batch(aggressor) and not worst.obstacle and not state.is_foreign(aggressor):
+        compared.insert(1, describe_restraint([aggressor], worst.kind))
+    return [*compared, DOING_NOTHING] if compared else []
+
+
+def describe_restraint(jobs: Sequence[str], kind: ResourceKind) -> ComparedOption:
+    """Describe what only the owner of a Job or a CI runner can decide. A memory limit would kill it."""
+    means = "a CPU limit or less parallelism" if kind is ResourceKind.COMPUTE else "less parallelism"
+    names = join_names(jobs)
+    return ComparedOption(title=f"Whoever owns {names} can restrain it, by {means}.", losers=f"{names}: longer runs")
+
+
+def _describe_option(state: PlanState, option: Option) -> ComparedOption:
+    """Describe an option. Its range follows from the intervals of the slowdowns."""
+    draft = option.draft
+    resolved = option.list_resolved(state.unresolved)
+    share = None
+    gains = []
+    # How often an incident would recur is unknown.
+    has_incidents = any(isinstance(each, NoisyNeighbour) and each.slowdown is None for each in resolved)
+    if option.is_predicted and not has_incidents:
+        share = option.sum_gain(resolved) / sum(map(importance, resolved))
+        gains = [(option.shares[each.subject] * lost_seconds(each), *_read_interval(each)) for each in resolved]
+    gain_s = sum(seconds for seconds, _, _ in gains)
+    low_s = sum(seconds * low for seconds, low, _ in gains)
+    high_s = sum(seconds * high for seconds, _, high in gains)
+    return ComparedOption(
+        title=option.title,
+        gain_share=share,
+        gain_s_per_day=gain_s or None,
+        gain_range_s_per_day=(low_s, high_s) if low_s < high_s else None,
+        nodes=option.nodes,
+        reserved_cores=round(draft.reserved_cores, 3),
+        restarted_pods=draft.restarted_pods,
+        losers=option.losers,
+    )
+
+
+def _read_interval(finding: Finding) -> tuple[float, float]:
+    """Return the ends of a slowdown's interval, as multiples of the estimate."""
+    if isinstance(finding, NoisyNeighbour) and finding.slowdown and finding.low is not None and finding.high:
+        return max(finding.low / finding.slowdown, 0.0), finding.high / finding.slowdown
+    return 1.0, 1.0
