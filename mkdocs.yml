@@ -66,6 +66,7 @@ nav:
       - explanation/profiles.md
       - explanation/recommendations.md
       - explanation/scheduler-model.md
+      - explanation/forecast.md
       - explanation/trial.md
       - explanation/collection.md
       - explanation/scale.md

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from featurestore.findings import ranking
 from featurestore.records.finding_parts import Action
-from featurestore.records.findings import Findings
+from featurestore.records.findings import Findings, OwnMemory
 from featurestore.records.incidents import (
     HarmKind,
     Incident,
@@ -16,7 +16,7 @@ from featurestore.records.incidents import (
 )
 from rules.framework.advice import Json
 from rules.remedies.plan import add_plan
-from tests.support.assessments import judge_and_plan, list_incident_findings
+from tests.support.assessments import complete_findings, judge_and_plan, list_incident_findings
 from tests.support.incident_nodes import GIB
 from tests.support.plan_clusters import HOG, WEB, build_cluster, build_findings, workload
 from tests.support.sample_incidents import build_kill
@@ -82,8 +82,9 @@ def test_raised_requests_that_fit_need_no_action() -> None:
 
 def test_a_leak_is_left_to_its_owner() -> None:
     leak = build_kill(culprits=[replace(KILL.culprits[0], growth_s=1800)])
-    [action] = plan(leak, sized(WEB, "n1"), sized(HOG, "n1"))
+    action, protection = plan(leak, sized(WEB, "n1"), sized(HOG, "n1"))
     assert (action.kind, action.changes) == ("reduce_usage", [])
+    assert list_settings(protection) == ["deployment/web -c app --requests=memory=3584Mi"]
 
 
 def test_lost_cache_needs_separation() -> None:
@@ -149,14 +150,37 @@ def test_requests_that_fit_only_on_paper_are_not_proposed(usable: float | None, 
     assert any("2Gi" in note and "systemReserved" in note for note in action.notes) == bool(usable)
 
 
-@pytest.mark.parametrize(("requested", "other_excess", "is_safe"), [(1, 3, True), (1, 5, False), (5, 0, False)])
-def test_a_team_protects_its_pod_only_if_the_culprit_dies_next(
-    requested: int, other_excess: int, is_safe: bool
+def test_a_team_protects_its_pod_and_learns_that_another_may_die() -> None:
+    [action] = add_plan(Findings(findings=list_incident_findings([KILL])), for_teams=True).team_plans["shop"]
+    assert action.title == "Request memory: 3584Mi for shop/web."
+    assert "loses another pod" in action.risks[0]
+
+
+@pytest.mark.parametrize(
+    ("growth_s", "settings"), [(60, ["deployment/web -c app --requests=memory=3584Mi"]), (1800, [])]
+)
+def test_a_pod_that_outgrew_its_node_gets_a_higher_request_unless_it_leaks(
+    growth_s: int, settings: list[str]
 ) -> None:
-    bystander = IncidentConsumer(OTHER, 0.0, after=other_excess * GIB, request=0.0)
-    kill = build_kill(culprits=[replace(KILL.culprits[0], request=requested * GIB)], above_request=[bystander])
-    [action] = add_plan(Findings(findings=list_incident_findings([kill])), for_teams=True).team_plans["shop"]
-    assert (action.kind == "correct_requests") == is_safe
+    usage = IncidentConsumer(WEB, 1.0, after=3 * GIB, request=GIB, growth_s=growth_s)
+    findings = Findings(other_causes=[OwnMemory(victim=WEB, usage=usage, resource="memory", disruptions=1)])
+
+    def make_plan(request: str) -> list[Action]:
+        return judge_and_plan(findings, build_cluster({"n1": "4"}, sized(WEB, "n1", requests=request))).plan
+
+    [action] = make_plan("1Gi")
+    assert list_settings(action) == settings
+    assert make_plan("3584Mi") == []
+
+
+@pytest.mark.parametrize(("request_now", "targets"), [("1Gi", [WEB]), ("3584Mi", [])])
+def test_a_victim_is_protected_even_if_its_culprit_is_gone(request_now: str, targets: list[str]) -> None:
+    state = build_cluster({"n1": "4"}, sized(WEB, "n1", requests=request_now)).state
+    evidence = ranking.Evidence(incidents=[KILL])
+    findings = complete_findings(ranking.build_findings(evidence), read_state=lambda: state, evidence=evidence)
+    assert "deleted" in findings.findings[0].obstacle
+    assert findings.findings[0].needs_action == bool(targets)
+    assert [change.target for action in findings.plan for change in action.changes] == targets
 
 
 def test_memory_outside_processes_points_to_the_volume() -> None:

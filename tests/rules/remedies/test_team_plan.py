@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from featurestore.records.finding_parts import Alternative
+from featurestore.records.finding_parts import Alternative, Severity
 from featurestore.records.findings import Findings, OvercommittedNode, SlowNode
 from featurestore.records.incidents import SharedResource
 from rules.remedies.plan import add_plan
@@ -103,3 +103,32 @@ def test_the_plan_does_not_show_the_loss_of_foreign_victims() -> None:
         return repr(action)
 
     assert plan(10) == plan(1000)
+
+
+@pytest.mark.slow
+def test_a_team_gets_the_values_of_the_cluster_even_if_it_alone_would_have_more_room() -> None:
+    other = "bank/deployment/ledger"
+    cluster = build_cluster({"n1": "2"}, *(workload(name, ["n1"]) for name in (WEB, other, HOG)))
+    planned = add_plan(build_findings([WEB, other]), cluster, for_teams=True)
+    alone = add_plan(build_findings([WEB]), cluster).plan[0].changes
+    [of_team] = planned.team_plans["shop"]
+    assert of_team.changes == planned.plan[0].changes[:1] != alone
+    assert of_team.alternatives == planned.plan[0].alternatives == []
+
+
+@pytest.mark.slow
+def test_the_cluster_refers_to_a_team_that_has_a_change_instead_of_finding_none() -> None:
+    other = "bank/deployment/ledger"
+    second = build_findings([other], "batch/deployment/second")
+    findings = build_findings([WEB])
+    findings = replace(
+        findings.with_causes([*findings.findings, replace(second.findings[0], rank=2, severity=Severity.INFO)]),
+        cpu_usage=findings.cpu_usage + second.cpu_usage,
+        latency_metrics=findings.latency_metrics | second.latency_metrics,
+    )
+    cluster = build_cluster({"n1": "1700m"}, *(workload(usage.workload, ["n1"]) for usage in findings.cpu_usage))
+    planned = add_plan(findings, cluster, for_teams=True)
+    [of_team] = planned.team_plans["bank"]
+    assert of_team.changes
+    assert "namespace bank" in planned.plan[1].title
+    assert planned.plan[1].alternatives == [Alternative(of_team.id, "bank", is_recommended=True)]
