@@ -7,7 +7,7 @@ from featurestore.records.finding_parts import ComparedOption
 from featurestore.records.findings import Finding, NoisyNeighbour
 from featurestore.records.incidents import ResourceKind
 from pipeline.objects.workloads import is_batch
-from rules.remedies.state import Option, PlanState, importance, join_names, lost_seconds
+from rules.remedies.state import Option, PlanState, importance, is_cpu_wait, is_disruptive, join_names, lost_seconds
 
 DOING_NOTHING: Final = ComparedOption(title="Do nothing.", gain_share=0.0, losers="The victims, as today")
 
@@ -37,10 +37,10 @@ def _describe_option(state: PlanState, option: Option) -> ComparedOption:
     resolved = option.list_resolved(state.unresolved)
     share = None
     gains = []
-    # How often an incident would recur is unknown.
-    has_incidents = any(isinstance(each, NoisyNeighbour) and each.slowdown is None for each in resolved)
-    if option.is_predicted and not has_incidents:
+    incidents = [each for each in resolved if isinstance(each, NoisyNeighbour) and each.slowdown is None]
+    if option.is_predicted and all(is_cpu_wait(each) and not is_disruptive(each) for each in incidents):
         share = option.sum_gain(resolved) / sum(map(importance, resolved))
+    if option.is_predicted and not incidents:  # How often an incident would recur is unknown.
         gains = [(option.shares[each.subject] * lost_seconds(each), *_read_interval(each)) for each in resolved]
     gain_s = sum(seconds for seconds, _, _ in gains)
     low_s = sum(seconds * low for seconds, low, _ in gains)

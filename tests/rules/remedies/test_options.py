@@ -3,6 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
+from featurestore.records.finding_parts import Severity
 from featurestore.records.findings import CpuLimit, Findings, Neighbours, OvercommittedNode, SlowNode
 from featurestore.records.verdicts import Reason, Verdict
 from pipeline.records import Taint
@@ -289,7 +290,7 @@ def test_a_node_is_drained_only_onto_nodes_that_are_less_slow(elsewhere: float, 
 
 
 def test_nodes_are_added_if_the_raised_requests_cannot_all_fit() -> None:
-    cause = OvercommittedNode(node="n1", slowdown=1.0, underrequested=[WEB, CART])
+    cause = OvercommittedNode(node="n1", slowdown=1.0, underrequested=[WEB, CART], severity=Severity.WARNING)
     findings = Findings(other_causes=[cause], cpu_usage=[usage(WEB, 3.0), usage(CART, 3.0)])
     option = propose(correct_requests, findings, SPREAD_WEB, workload(CART, TWO))
     # Four pods need 12 CPUs, and the two nodes have 8.

@@ -296,7 +296,8 @@ def test_raised_request_has_its_gain_cost_undo_and_trial() -> None:
     assert action.gain_s_per_day == pytest.approx(1000 * (1 - 0.1214 / 1.4706), rel=1e-3)
     assert (action.rank, action.title) == (1, "Raise the CPU request of shop/web to 1.")
     assert action.cost == "Reserves 1800m more CPU. A node autoscaler may add 1 node for that."
-    assert action.notes == ["Do not raise the request of batch/hog, even if a sizing tool says so."]
+    [note] = action.notes
+    assert note.startswith("Do not raise the request of batch/hog") and "slow its neighbours further" in note
     assert "patch pod/web-0 --subresource=resize" in action.try_first.command
     assert action.try_first.undo == action.try_first.command.replace('"1"', '"100m"')
 

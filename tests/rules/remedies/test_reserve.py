@@ -61,7 +61,7 @@ def test_a_crowd_needs_no_action_once_all_request_what_they_used(second: str, st
     findings = ranking.build_findings(ranking.Evidence(incidents=[incident]))
     findings = judge_and_plan(findings, build_cluster({"n1": "4", "n2": "4"}, *groups))
     assert [each.state for each in findings.other_causes] == [state]
-    assert len(findings.plan) == (state == "active")
+    assert any(OTHER in str(action.changes) for action in findings.plan) == (state == "active")
 
 
 def test_a_request_stays_within_the_limit_and_a_sufficient_one_is_kept() -> None:
@@ -72,7 +72,7 @@ def test_a_request_stays_within_the_limit_and_a_sufficient_one_is_kept() -> None
 @pytest.mark.slow
 def test_nobody_is_sent_to_a_node_that_is_full_of_unrequested_memory() -> None:
     [action] = plan(KILL, sized(WEB, "n1"), sized(HOG, "n1"), sized(OTHER, "n2"))
-    assert action.kind == "reduce_usage"
+    assert [change.target for change in action.changes] == [WEB]  # It only gets what it uses on its own node.
     assert "single incident" in action.rejected[-1]
 
 
@@ -107,7 +107,8 @@ def test_without_manifests_a_victim_of_two_culprits_is_raised_once() -> None:
 
 
 def test_without_the_api_no_request_exceeds_the_node_of_the_incident() -> None:
-    [action] = plan(build_kill(plot=IncidentPlot([], {}, 5.25 * GIB, [])))
+    action, protection = plan(build_kill(plot=IncidentPlot([], {}, 5.25 * GIB, [])))
+    assert protection.title == "Request memory: 3584Mi for shop/web."
     assert action.kind == "separate"
     assert "would need 5632Mi, and the largest known node has 5376Mi" in action.rejected[0]
 
@@ -145,7 +146,7 @@ def test_requests_that_fit_only_on_paper_are_not_proposed(usable: float | None, 
         culprits=[culprit], victims=[victim], usable_memory=usable, plot=IncidentPlot([], {}, 8 * GIB, [])
     )
     cluster = build_cluster({"n1": "4", "n2": "4"}, sized(WEB, "n1"), sized(HOG, "n1", requests="5Gi"))
-    [action] = judge_and_plan(Findings(findings=list_incident_findings([kill])), cluster).plan
+    action = judge_and_plan(Findings(findings=list_incident_findings([kill])), cluster).plan[0]
     assert action.kind == kind
     assert any("2Gi" in note and "systemReserved" in note for note in action.notes) == bool(usable)
 
@@ -188,5 +189,5 @@ def test_memory_outside_processes_points_to_the_volume() -> None:
     for manifest in hog:
         spec = manifest["spec"].get("template", manifest)["spec"]
         spec["volumes"] = [{"name": "scratch", "emptyDir": {"medium": "Memory", "sizeLimit": "6Gi"}}]
-    [action] = plan(build_kill(culprits=[replace(KILL.culprits[0], process_memory=2**24)]), sized(WEB, "n1"), hog)
+    action, *_ = plan(build_kill(culprits=[replace(KILL.culprits[0], process_memory=2**24)]), sized(WEB, "n1"), hog)
     assert any("scratch" in note and "sizeLimit of 6Gi" in note for note in action.notes)

@@ -53,7 +53,7 @@ def test_team_gets_its_own_remedy_if_the_plan_spares_its_empty_dir() -> None:
     assert findings.plan[0].restarts == [HOG]
     [action] = findings.team_plans["shop"]
     assert action.kind == "raise_request"
-    assert "emptyDir" in action.notes[0]
+    assert "emptyDir" in action.notes[1]
     assert "hog" not in repr(action)
 
 

@@ -126,7 +126,7 @@ def test_the_cluster_refers_to_a_team_that_has_a_change_instead_of_finding_none(
         cpu_usage=findings.cpu_usage + second.cpu_usage,
         latency_metrics=findings.latency_metrics | second.latency_metrics,
     )
-    cluster = build_cluster({"n1": "1700m"}, *(workload(usage.workload, ["n1"]) for usage in findings.cpu_usage))
+    cluster = build_cluster({"n1": "1400m"}, *(workload(usage.workload, ["n1"]) for usage in findings.cpu_usage))
     planned = add_plan(findings, cluster, for_teams=True)
     [of_team] = planned.team_plans["bank"]
     assert of_team.changes
