@@ -165,6 +165,7 @@ def _move_members(draft: Draft, pool: Collection[str], members: Sequence[str], *
 
 def _move(draft: Draft, pool: Collection[str], workload: str, *, on_new_nodes: bool) -> Draft:
     state = draft.state
+    has_own_rules = not is_member(state, workload) and bool(state.next_pod(workload)["spec"].get("affinity"))
     if not consents(state, workload):
         raise Blocked(f"{workload} has neither a negative priority nor the annotation {CONSENT_ANNOTATION}")
     if not is_member(state, workload):
@@ -181,7 +182,7 @@ def _move(draft: Draft, pool: Collection[str], workload: str, *, on_new_nodes: b
         find_feasible_nodes(cluster.view, pod, filters)[positions].any() for filters in (NODE_FILTERS, ALL_FILTERS)
     )
     stays_outside = cluster.pods_of(workload) and set(pool).isdisjoint(cluster.nodes_of(workload))
-    if not is_allowed or (has_room and stays_outside):
+    if not is_allowed or (has_own_rules and has_room and stays_outside):
         raise Blocked(f"the node selector or the affinity of {workload} keeps it off the pool")
     return draft
 

@@ -65,7 +65,8 @@ def tell(story, first=0, stop=None, read_state=NO_API, **options):
 
 def summarize(findings):
     [finding] = findings.findings
-    actions = [action for action in findings.plan if action.kind != "examine_node"]  # for an unexplained kill
+    unexplained = [[cause.id] for cause in findings.other_causes]
+    actions = [action for action in findings.plan if action.finding_ids not in unexplained]
     assert [action.finding_ids for action in actions] == [[finding.id]] * finding.needs_action
     return finding.state + " plan" * finding.needs_action
 
