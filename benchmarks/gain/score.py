@@ -58,7 +58,7 @@ def score_case(world: World, model: advisor.Model) -> dict[str, float]:
     """Apply the whole plan with and without the consent of all batch work and queue workers, and the webhook."""
     nothing = world.measure(Change(), draws=4)
     with_plain_nodes: dict[tuple[float, ...], Outcome] = {(): nothing}
-    scores = {}
+    scores: dict[str, float] = {}
     for prefix, has_consent in (("", True), ("no consent: ", False)):
         findings, cpu_s = advisor.make_plan(world, model, has_consent=has_consent)
         change = advisor.translate(world, findings.plan)
@@ -105,7 +105,7 @@ def summarise(table: pd.DataFrame) -> Iterator[Figure]:
     usual = table[~table.index.str.endswith("light")]
 
     def of_both(name: str) -> "pd.Series[float]":
-        return pd.concat([table[name], table[f"no consent: {name}"]])
+        return pd.Series([*table[name], *table[f"no consent: {name}"]], dtype=float)
 
     yield _limit("Loss over that with as many plain nodes, mean", usual["over plain nodes"].mean(), highest=0.75)
     yield _limit("The same, worst", table["over plain nodes"].max(), highest=1.1)

@@ -234,7 +234,7 @@ def _draw_demand(rng: np.random.Generator, workload: sim._Workload) -> Iterator[
         return sim._draw_drift(rng, _LENGTH, sigma, minutes)
 
     def by_version(sigma: float) -> Floats:
-        return rng.lognormal(0, sigma, version[-1] + 1)[version]
+        return np.asarray(rng.lognormal(0, sigma, version[-1] + 1)[version])
 
     release = by_version(0.1)
     costly = 0.08 * drift(0.35, 120)

@@ -86,7 +86,8 @@ def _wait_for_rollouts() -> None:
 def _deploy_services(lab: Path, nodes: list[str]) -> None:
     load = [[name, path, 6, 1, []] for name, path in real_nodes.PATHS.items()]
     client = pods.build_pod(lab, "client", ["/usr/bin/python3", "-u", "/lab/client.py", json.dumps(load)], "50m")
-    _deploy_on(nodes[0], nodes, [client, *(real_nodes.build_server(lab, name, name, None) for name, *_ in load)])
+    servers = [real_nodes.build_server(lab, name, name, None) for name in real_nodes.PATHS]
+    _deploy_on(nodes[0], nodes, [client, *servers])
     kubectl("cordon", nodes[0])
     for name in real_nodes.PATHS:
         kubectl("scale", "-n", _NAMESPACE, f"deployment/{name}", "--replicas=2")

@@ -23,8 +23,8 @@ from rules.affinity.node_terms import HOSTNAME
 from rules.affinity.pod_terms import MAX_TOTAL_WEIGHT, split_weight
 from rules.affinity.replica_spreading import ZONE
 from rules.remedies import edits
-from rules.remedies.model import rollout
 from rules.remedies.model.cluster import Cluster as PlannedCluster
+from rules.remedies.model.scores import PREFERRED
 from rules.remedies.plan import build_state
 from rules.remedies.state import Blocked, Draft
 
@@ -83,9 +83,9 @@ def _run_batch(api: Cluster, client: KubernetesClient, seeds: Sequence[int]) -> 
             patch, predictions[seed] = edits.keep_apart(draft, web, [hog]).changes[0].patch, True
         except Blocked:
             term = {"labelSelector": {"matchLabels": {"app": f"hog-{seed}"}}, "topologyKey": HOSTNAME}
-            terms = spec.get("affinity", {}).get("podAntiAffinity", {}).get(rollout.PREFERRED, [])
+            terms = spec.get("affinity", {}).get("podAntiAffinity", {}).get(PREFERRED, [])
             terms = terms + [{"weight": weight, "podAffinityTerm": term} for weight in split_weight(MAX_TOTAL_WEIGHT)]
-            affinity = {"podAntiAffinity": {rollout.PREFERRED: terms}}
+            affinity = {"podAntiAffinity": {PREFERRED: terms}}
             patch, predictions[seed] = {"spec": {"template": {"spec": {"affinity": affinity}}}}, False
         api.call("PATCH", f"{_DEPLOYMENTS}/web-{seed}", patch, _PATCH)
     after, results = read_cluster(), []
@@ -137,7 +137,7 @@ def _create_cluster(api: Cluster, seed: int) -> Json:
     spread["whenUnsatisfiable"] = rng.choice(("ScheduleAnyway", "ScheduleAnyway", "DoNotSchedule"))
     spreading: tuple[Json, ...] = (
         {},
-        {"affinity": {"podAntiAffinity": {rollout.PREFERRED: [{"weight": 100, "podAffinityTerm": term}]}}},
+        {"affinity": {"podAntiAffinity": {PREFERRED: [{"weight": 100, "podAffinityTerm": term}]}}},
         {"topologySpreadConstraints": [spread]},
     )
     pod = describe_pod(

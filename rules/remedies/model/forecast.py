@@ -188,7 +188,7 @@ class Forecast:
                 sample.node[position, chosen] = chosen
                 sample.scale[position, chosen] = cores[group].sum() / cores[chosen].sum() / self._stride
         order = np.argsort(sample.scale == 0, axis=1, kind="stable")[:, : np.count_nonzero(sample.scale, 1).max()]
-        return _Sample(*(np.take_along_axis(values, order, axis=1) for values in sample))
+        return _Sample(np.take_along_axis(sample.node, order, 1), np.take_along_axis(sample.scale, order, 1))
 
     def _apply_layouts(self, layouts: Sequence[Layout], sample: _Sample) -> dict[int, _Needs]:
         """Return each workload's needs under the layouts. The values by node have the shape (n_layouts, 1, n)."""
@@ -279,10 +279,9 @@ class Forecast:
         shortage = np.maximum(demand - capacity, 0)
         withheld = np.minimum(shortage / (np.bincount(other_cell, excess, len(capacity)) + 1e-9), 1)
         work = (other_cores - excess * withheld[other_cell]) / stretch[other_cell]
-        count = len(load.workloads)
-        return np.bincount(load.workload[self._service_rows], latency, count), np.bincount(
-            other_workload, work, count
-        )
+        latency_by_workload = np.bincount(load.workload[self._service_rows], latency, len(load.workloads))
+        work_by_workload = np.bincount(other_workload, work, len(load.workloads))
+        return latency_by_workload.astype(float), work_by_workload.astype(float)
 
 
 def _order_events(pod: Ints, step: Ints) -> list[tuple[int, bool]]:
