@@ -98,7 +98,7 @@ REMEDIES: Final[Mapping[Cause, Sequence[Remedy]]] = {
 }
 
 #: The cluster's plan may play this many rollouts. The plans of the teams share as many, but each gets the minimum.
-MAX_ROLLOUTS: Final = 4000
+MAX_ROLLOUTS: Final = 8000
 _MIN_TEAM_ROLLOUTS: Final = 200
 _TEAM_FALLBACK: Final = "We recommend the platform team's fix instead. Ask them first, and do not apply both."
 _UNCHECKED_TOGETHER: Final = "That change was checked without the other steps of this plan, which may need its room."
