@@ -19,6 +19,7 @@ from colocation_advisor.report.blocks import (
     Patch,
     Problem,
     Ranking,
+    Risk,
     Section,
     Step,
     Table,
@@ -291,6 +292,8 @@ def render_block(block: Block) -> Element:
             title = element("h2", "", _name_story(block))
             figure = render_incident(block.incident, block.names)
             return element("article", "panel incident", title, element("p", "", block.text), figure)
+        case Risk():
+            return element("p", "risk", element("strong", "", f"{block.label}: "), block.text)
         case Item():
             label = f"{block.label}: " if block.label else "• "
             return element("p", "", element("span", "quiet", label), block.text)

@@ -144,8 +144,9 @@ def write_receipt(
 def _describe_remaining(slowdown: float, interval: tuple[float, float] | None) -> str:
     if interval:
         low, high = (round(100 * max(bound, 0.0)) for bound in interval)
-        size = f"{low} to {high} %" if low else f"at most {high} %"
-        return f"A slowdown of {size} remains (90 % interval)."
+        if not low:
+            return f"No slowdown is measurable any more (90 % interval: 0 to {high} %)."
+        return f"A slowdown of {low} to {high} % remains (90 % interval)."
     if slowdown < WINDOW_MIN_EFFECT:
         return f"A slowdown of less than {format_share(WINDOW_MIN_EFFECT)} remains."
     return f"A slowdown of {format_change(slowdown)} remains."

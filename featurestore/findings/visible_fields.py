@@ -66,6 +66,9 @@ OWN_ACTION: Final = (
     "restarts",
     "changes",
     "try_first",
+    "mechanism",
+    "options",
+    "risks",
     "notes",
     "rejected",
 )

@@ -9,6 +9,7 @@ from featurestore.records.findings import (
     NodeFinding,
     OvercommittedNode,
     OwnMemory,
+    SlowReplica,
     UnknownCause,
     WorkOutsidePods,
 )
@@ -18,6 +19,8 @@ from pipeline.formats import format_bytes
 from rules.remedies.options import drain_node
 from rules.remedies.state import Draft, Option, PlanState, join_names, list_victims
 
+#: The words in the title of advice whose remedies were all blocked.
+DEAD_END: Final = "no safe change was found"
 #: The kind, the title and the reason, by cause.
 _ADVICE: Final = {
     Cause.NEIGHBOUR: (
@@ -74,7 +77,16 @@ def propose(state: PlanState, findings: Sequence[Finding]) -> Option:
             return Option(ActionKind.REDUCE_USAGE, title, Draft(state), {worst.subject: 1.0}, False, reason=reason)
     subjects = [finding.subject for finding in findings]
     kind, title, reason = _ADVICE[subjects[0].cause]
-    if subjects[0].aggressor and state.is_foreign(subjects[0].aggressor):
+    suspects = (
+        [name for name in worst.suspects if not state.is_foreign(name)] if isinstance(worst, SlowReplica) else []
+    )
+    if suspects:
+        kind = ActionKind.EXAMINE_NODE
+        title = f"Check whether {join_names(suspects)} slows down {{victims}} on {{nodes}}."
+        reason = "Its usage grew while the replica was slow. Pause or move it, and see whether the replica recovers."
+    elif subjects[0].aggressor and list(list_victims(findings)) == [subjects[0].aggressor]:
+        title = "The replicas of {victims} slow each other down. Spread them over more nodes, or run fewer at once."
+    elif subjects[0].aggressor and state.is_foreign(subjects[0].aggressor):
         title = "Ask the platform team to protect {victims}; no safe change was found in this namespace."
     elif state.team and kind in (ActionKind.DRAIN_NODE, ActionKind.CORRECT_REQUESTS):
         title = "Ask the platform team to examine {nodes}."
@@ -82,10 +94,24 @@ def propose(state: PlanState, findings: Sequence[Finding]) -> Option:
         reason = (
             f"{findings[0].node} ran short of {SharedResource(findings[0].resource).label}: {findings[0].detail}."
         )
-    victims = join_names(sorted(list_victims(findings)))
+    others = set(list_victims(findings)) - {subjects[0].aggressor}
+    victims = join_names(sorted(others or list_victims(findings)))
     nodes = join_names(subject.node for subject in subjects)
     title = title.format(victims=victims, nodes=nodes, aggressor=subjects[0].aggressor)
     return Option(kind, title, Draft(state), dict.fromkeys(subjects, 1.0), is_predicted=False, reason=reason)
+
+
+def describe_remainder(state: PlanState, rollouts: float) -> Option:
+    """Stand in for the actions that the plan did not reach within its number of rollouts."""
+    count = len(state.unresolved)
+    findings = "1 finding has" if count == 1 else f"{count:,} findings have"
+    title = f"{findings} no action yet, for {join_names(list_victims(state.unresolved))}."
+    reason = (
+        f"The plan stopped after {rollouts:,.0f} simulated rollouts. Its other actions are complete. Apply them, and"
+        " the next plan continues here, or scan with --namespace or --workload."
+    )
+    shares = {finding.subject: 1.0 for finding in state.unresolved}
+    return Option(ActionKind.PLAN_AGAIN, title, Draft(state), shares, is_predicted=False, reason=reason)
 
 
 def _advise_examination(
@@ -113,7 +139,7 @@ def _advise_examination(
 
 
 def _advise_memory_request(state: PlanState, finding: OwnMemory) -> Option:
-    """Give no command, because the pod died before it showed how much it needs."""
+    """Give no command, because the pod may leak, or no safe request was found."""
     usage = finding.usage
     assert usage is not None and usage.after is not None
     peak = format_bytes(usage.after / usage.pods)

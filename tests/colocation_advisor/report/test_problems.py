@@ -214,9 +214,15 @@ def test_a_slow_replica_names_the_suspect_of_its_incident() -> None:
     findings = build_findings(Evidence(incidents=[incident], node_causes=pa.Table.from_pylist([row], NODE_CAUSES)))
     [problem] = build_problems(findings, shorten_names(findings))
     assert "slower on n1 than elsewhere (suspect: backfill)" in problem.sentence
+    assert add_plan(findings).plan[0].title == "Check whether backfill slows down web on n1."
 
 
 @pytest.mark.parametrize(("hours_ago", "has_date"), [(23, False), (25, True)])
 def test_a_time_has_its_date_after_a_day(hours_ago: int, has_date: bool) -> None:
     at = datetime.now(UTC) - timedelta(hours=hours_ago)
     assert format_time(at, until=at) == f"{at:%Y-%m-%d }" * has_date + f"{at:%H:%M} UTC"
+
+
+def test_the_advice_does_not_send_a_workload_to_its_own_owner() -> None:
+    findings = add_plan(Findings(findings=[replace(SLOW, aggressor="web", slowdown=0.5)]))
+    assert findings.plan[0].title.startswith("The replicas of web slow each other down.")
