@@ -215,6 +215,15 @@ class _VictimFitter:
             fit = add_other_slowdowns(fit, design)
         return self._recheck_own_causes(fit, signal, design)
 
+    def _find_own_causes(self, fit: WindowFit, signal: SignalRows, design: WindowDesign) -> Mapping[Part, float]:
+        """Return the clear slowdowns without neighbours, in a `signal` that has some of the rows of a design."""
+        usable = select_for_fit(self.panel, signal, self.options)
+        if not usable:
+            return {}
+        own_design = build_own_design(self.panel, self.activity, usable, self.crowding)
+        peers = design.peers[np.isin(np.unique(design.window), own_design.window)]
+        return add_other_slowdowns(fit, replace(own_design, peers=peers)).other_slowdowns
+
     def _recheck_own_causes(self, fit: WindowFit, signal: SignalRows, design: WindowDesign) -> WindowFit:
         """Keep own load and a shared backend only if they also show outside incidents.
 
@@ -224,13 +233,13 @@ class _VictimFitter:
         is_throttled = design.covariates[Part.CPU_LIMIT].any()
         if is_calm.all() or not (fit.other_slowdowns or is_throttled):
             return fit
-        outside: Mapping[Part, float] = {}
         adjusted = replace(signal, response=signal.response - fit.parts[Part.NEIGHBOURS])
-        if calm := select_for_fit(self.panel, adjusted.select(is_calm), self.options):
-            calm_design = build_own_design(self.panel, self.activity, calm, self.crowding)
-            peers = design.peers[np.isin(np.unique(design.window), calm_design.window)]
-            outside = add_other_slowdowns(fit, replace(calm_design, peers=peers)).other_slowdowns
+        outside = self._find_own_causes(fit, adjusted.select(is_calm), design)
         slowdowns = {part: size for part, size in outside.items() if part in fit.other_slowdowns}
+        # Services with the same aggressors share the errors of their fits, so the measured latency must show it too.
+        backend = Part.SHARED_BACKEND
+        if backend in slowdowns and backend not in self._find_own_causes(fit, signal.select(is_calm), design):
+            del slowdowns[backend]
         if throttling := fit.other_slowdowns.get(Part.CPU_LIMIT) or outside.get(Part.CPU_LIMIT):
             slowdowns[Part.CPU_LIMIT] = throttling
         return replace(fit, other_slowdowns=slowdowns)
