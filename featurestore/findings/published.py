@@ -194,7 +194,7 @@ def _list_workloads(tables: Mapping[str, pa.Table]) -> pd.DataFrame:
     assessed = workloads[workloads["assessed"]]
     summaries = to_frame(tables["workload_summaries"].select(["workload", "assessed", "reason"]))
     functions = _profile_functions(tables).index
-    unfitted = summaries[summaries["workload"].isin(functions) & ~summaries["assessed"]]
+    unfitted = summaries[summaries["workload"].isin(functions) & summaries["assessed"].eq(False)]
     fitted = pd.DataFrame({"workload": functions.difference(pd.Index(unfitted["workload"])), "assessed": True})
     return pd.concat([assessed, fitted, unfitted, workloads]).drop_duplicates("workload")
 
