@@ -194,7 +194,9 @@ def _list_workloads(tables: Mapping[str, pa.Table]) -> pd.DataFrame:
     assessed = workloads[workloads["assessed"]]
     summaries = to_frame(tables["workload_summaries"].select(["workload", "assessed", "reason"]))
     functions = _profile_functions(tables).index
-    unfitted = summaries[summaries["workload"].isin(functions) & summaries["assessed"].eq(False)]
+    unfitted = summaries[summaries["workload"].isin(functions) & summaries["assessed"].eq(False)].assign(
+        assessed=False
+    )
     fitted = pd.DataFrame({"workload": functions.difference(pd.Index(unfitted["workload"])), "assessed": True})
     return pd.concat([assessed, fitted, unfitted, workloads]).drop_duplicates("workload")
 

@@ -14,8 +14,9 @@ from featurestore.findings.course import Course
 from featurestore.findings.fixes import Retest
 from featurestore.records.finding_parts import FixVerdict, Harm, KnownChange, Receipt, Severity
 from featurestore.records.findings import Finding, Findings, FindingState, NoisyNeighbour, SomeFinding
+from featurestore.records.hourly_loss import RETENTION
 
-#: A finding that has lost its evidence stays in the list for this long after its last change of state.
+#: An unproven finding that has lost its evidence stays in the list for this long after its last change of state.
 _KEPT_FOR: Final = timedelta(days=3)
 
 
@@ -98,7 +99,8 @@ def list_unsupported(previous: Findings, findings: Findings) -> Iterator[NoisyNe
     reasons = {(group.victim, name): group.explanation for group in findings.neighbours for name in group.workloads}
     now = findings.until or previous.until
     for finding in previous.findings:
-        is_recent = now is not None and finding.since is not None and now - finding.since <= _KEPT_FOR
+        kept_for = RETENTION if finding.is_solved else _KEPT_FOR
+        is_recent = now is not None and finding.since is not None and now - finding.since <= kept_for
         if finding.id in present or not (is_recent or finding.state.is_open):
             continue
         if finding.is_solved:

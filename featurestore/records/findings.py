@@ -499,6 +499,11 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
         return [*self.findings, *self.other_causes]
 
     @property
+    def supported(self) -> list[NoisyNeighbour]:
+        """The noisy neighbours that are not withdrawn."""
+        return [finding for finding in self.findings if not finding.is_withdrawn]
+
+    @property
     def slowdowns(self) -> list[NoisyNeighbour]:
         """The noisy neighbours for which a model has estimated a slowdown."""
         return [finding for finding in self.findings if finding.slowdown is not None]

@@ -206,7 +206,7 @@ def _plan_services(
     unreported = None
     if is_reported := options.is_reported:
         unreported = build_findings(evidence, lambda workload: not is_reported(workload))
-    of_services = [finding for finding in findings.findings if not _is_for_webhook(finding, options)]
+    of_services = [finding for finding in findings.supported if not _is_for_webhook(finding, options)]
     load = None
     if evidence.period and any(finding.needs_action for finding in findings.all_causes):
         curves = read_curves(to_records(evidence.workloads.filter(["workload", "load_curve", "cpu_inflation"])))

@@ -209,7 +209,7 @@ def list_pairs(context: Context, title: str, pairs: Sequence[NoisyNeighbour], em
                 Cell(describe_effect(pair), pair.rank, evidence),
                 *([shares] if has_shares else []),
                 *_describe_state(context, pair),
-                *_describe_webhook(context.webhook.get(pair.id), is_solved=pair.is_solved),
+                *_describe_webhook(context.webhook.get(pair.id), is_over=pair.is_solved or pair.is_withdrawn),
             ]
         )
     headers = ["Victim", "Aggressor", "Harm", *(["#Slow requests"] if has_shares else []), *_STATE_HEADERS]
@@ -252,10 +252,10 @@ def _describe_state(context: Context, finding: Finding) -> list[Cell]:
     ]
 
 
-def _describe_webhook(status: WebhookStatus | None, *, is_solved: bool) -> list[Cell]:
+def _describe_webhook(status: WebhookStatus | None, *, is_over: bool) -> list[Cell]:
     if status is None:
         return []
-    if is_solved and not status.acts:
+    if is_over and not status.acts:
         return [Cell("-")]
     if status.acts:
         return [Cell("acts", tone="" if status.is_futile else "good")]

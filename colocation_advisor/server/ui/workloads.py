@@ -58,8 +58,8 @@ _VERDICT_ORDER: Final = (Verdict.SUSPECTED, Verdict.UNKNOWN, Verdict.CLEARED)
 
 def render_workloads(context: Context) -> Content:
     """List the profiles, beginning with the workloads that lose or cost the most time."""
-    suffered = group_pairs("victim", context.findings.findings)
-    caused = group_pairs("aggressor", context.findings.findings)
+    suffered = group_pairs("victim", context.findings.supported)
+    caused = group_pairs("aggressor", context.findings.supported)
     roles = {"aggressor": caused, "victim": suffered}
     largest_s = max(map(measure_loss, [*suffered.values(), *caused.values()]), default=0.0)
     profiles = {row["workload"]: row for row in context.rows("workload_summaries")}
@@ -150,9 +150,9 @@ def render_pair(context: Context) -> Content:
     aggressor = context.require_workload("aggressor")
     pairs = [pair for pair in context.findings.findings if pair.victim == victim and pair.aggressor == aggressor]
     # A culprit is a finding before the next model knows it.
-    has_only_incidents = bool(pairs) and all(pair.slowdown is None for pair in pairs)
+    has_no_estimate = bool(pairs) and all(pair.slowdown is None for pair in pairs)
     explanations: Sequence[Row] = ()
-    if not (context.selection.is_restricted or has_only_incidents):
+    if not (context.selection.is_restricted or has_no_estimate):
         explanations = context.backend.explain(
             context.backend.get_snapshot(), victim, aggressor, context.cluster, None
         )
@@ -160,8 +160,9 @@ def render_pair(context: Context) -> Content:
         raise NotFoundException("There is no such pair in this namespace. The Findings page lists them.")
     yield element("h1", "", "Effect of ", context.link_workload(aggressor), " on ", context.link_workload(victim))
     yield render_problems(context, build_problems(context.findings, context.names, pairs))
-    if has_only_incidents:
-        yield panel("Verdict: found", note(f"{wording.capitalize(Reason(pairs[0].reason).explanation)}."))
+    reasons = [pair.reason for pair in pairs if not pair.is_withdrawn]
+    if has_no_estimate and reasons:
+        yield panel("Verdict: found", note(f"{wording.capitalize(Reason(reasons[0]).explanation)}."))
     elif context.selection.is_restricted:
         for row in context.rows("pairs", victim=victim, aggressor=aggressor, node_type=""):
             yield panel(

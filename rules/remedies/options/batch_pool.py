@@ -117,6 +117,7 @@ def use_present_nodes(state: PlanState, pool: Sequence[str], members: Sequence[s
     leaving = [name for name in cluster.state.pods if not _may_stay(state, name)]
     for node in names:
         try:
+            _check_host_data(state, node, leaving)
             draft = drain_node.vacate(draft, node, leaving, pool)
         except Blocked as reason:
             raise Unsuitable(node, f"{node} cannot be emptied, because {reason}") from None
@@ -131,6 +132,14 @@ def use_new_nodes(state: PlanState, nodes: Sequence[Node], members: Sequence[str
     draft = _move_members(draft, pool, members, on_new_nodes=True)
     # The commands of later actions must not count on nodes that do not exist yet.
     return require_order(replace(draft, state=state))
+
+
+def _check_host_data(state: PlanState, node: str, workloads: Collection[str]) -> None:
+    """Raise `Blocked` if a pod that would leave a node can have written to its disk."""
+    for workload in workloads:
+        for pod in state.cluster.pods_of(workload):
+            if pod.record.node == node and (volume := _find_host_volume(pod.manifest["spec"])):
+                raise Blocked(f"{workload} may keep data there, in the hostPath volume {volume}")
 
 
 def _may_stay(state: PlanState, workload: str) -> bool:

@@ -10,6 +10,7 @@ from msgspec import structs
 
 from featurestore.records.finding_parts import ActionKind, Change
 from featurestore.records.findings import SlowNode
+from pipeline.objects.workloads import is_batch
 from pipeline.workload_names import WorkloadName
 from rules.framework.advice import Json
 from rules.framework.request import MIRROR_ANNOTATION
@@ -136,8 +137,7 @@ def vacate(draft: Draft, node: str, workloads: Collection[str], pool: Collection
     restarted = []
     for workload in present:
         try:
-            # A drain does not wait for the new pods, so the next one could evict the last running replica.
-            if set(pool).issuperset(cluster.nodes_of(workload)):
+            if set(pool).issuperset(pod.record.node for pod in cluster.pods_of(workload) if _is_ready(pod.manifest)):
                 raise Blocked(f"{workload} would have no running replica while it restarts")
             if all(_is_evicted(cluster, workload, pod.manifest) for pod in cluster.pods_of(workload)):
                 draft = replace_pods(draft, workload, node, is_pooling=True)
@@ -155,16 +155,47 @@ def vacate(draft: Draft, node: str, workloads: Collection[str], pool: Collection
     draft = replace(draft, changes=(*draft.changes, *changes))
     for workload in restarted:
         draft = restart_pods(draft, workload, is_pooling=True)
+        if any("emptyDir" in volume for volume in cluster.template(workload)["spec"].get("volumes") or ()):
+            note = f"{workload} restarts, which empties its emptyDir volumes, as each of its rollouts does."
+            draft = replace(draft, notes=(*draft.notes, note))
+    waits = _wait_until_ready(cluster, node, [*evicted, *restarted])
     state = replace(draft.state, cluster=draft.state.cluster.with_nodes(cluster.state.nodes))
-    return replace(draft, state=state, changes=(*draft.changes, Change(node, "uncordon", uncordon)))
+    return replace(draft, state=state, changes=(*draft.changes, *waits, Change(node, "uncordon", uncordon)))
+
+
+def _is_ready(pod: Json) -> bool:
+    """A pod that an earlier command creates has no status yet. That command waits for it."""
+    conditions = read_mapping(pod, "status").get("conditions") or ()
+    return not any(each.get("type") == "Ready" and each.get("status") != "True" for each in conditions)
+
+
+def _wait_until_ready(cluster: Cluster, node: str, workloads: Collection[str]) -> list[Change]:
+    """Neither a drain nor a restart waits for the new pods, so the next node could lose a second replica."""
+    by_namespace = defaultdict(list)
+    for namespace, kind, name in map(WorkloadName.parse, sorted(workloads)):
+        if kind in ("deployment", "statefulset"):
+            by_namespace[namespace].append(f"{kind}/{name}")
+    changes = []
+    for namespace, names in by_namespace.items():
+        command = kubectl(cluster, "-n", namespace, "rollout", "status", *names, "--timeout=10m")
+        changes.append(Change(node, f"wait until the moved pods in {namespace} are ready", command))
+    return changes
 
 
 def _select_pods(cluster: Cluster, node: str, workloads: Collection[str]) -> list[str]:
-    """Return selectors that together match the pods of some workloads on a node, and no other pod there."""
+    """Return selectors that together match the pods of some workloads on a node, and no other pod there.
+
+    They also spare all Jobs and single replicas, which may come to the node before the command runs.
+    """
     staying: set[tuple[str, str]] = set()
-    for workload, pods in cluster.state.pods.items():
-        if workload not in workloads:
-            staying.update(label for pod in pods if pod.record.node == node for label in pod.record.labels.items())
+    for workload in {*cluster.state.pods, *cluster.state.selectors}.difference(workloads):
+        pods = cluster.pods_of(workload)
+        is_fragile = is_batch(workload) or len(pods) == 1
+        for pod in pods:
+            if is_fragile or pod.record.node == node:
+                staying.update(pod.record.labels.items())
+        if is_fragile:
+            staying.update(read_mapping(cluster.template(workload), "metadata", "labels").items())
     values = defaultdict(set)
     for workload in workloads:
         selector = LabelSelector.parse(cluster.state.selectors.get(workload)) or LabelSelector()

@@ -5,7 +5,7 @@ load. ``docs/explanation/forecast.md`` explains the method and its limits.
 """
 
 import math
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -63,6 +63,8 @@ _MAX_ATTEMPTS: Final = 6
 _MAX_MISMATCH: Final = 2.0
 #: The error of a gain besides the scheduler's randomness, as a share of the gain.
 _MODEL_ERROR: Final = 0.3
+_CONTROL_PLANE: Final = "node-role.kubernetes.io/control-plane"
+_PLATFORM_LABELS: Final = ("kubernetes.io/os", "kubernetes.io/arch")
 
 _POOL_MECHANISM: Final = (
     "Latency rises ever faster with a node's load, so services gain much if batch work fills its own nodes instead."
@@ -107,7 +109,7 @@ class _Nodes:
 
     Attributes:
         present: The nodes at busy times. If an autoscaler has removed some since, copies stand in for them.
-        shared: Those that take any pod.
+        shared: Those that take any pod, have the usual platform, and have no other purpose.
         new: The nodes to add, in order. They are like the median shared node, and go to the zones with the fewest.
         counts: The numbers of new nodes to try.
         autoscaler: The name of what adds and removes nodes, or "".
@@ -116,7 +118,7 @@ class _Nodes:
     def __init__(self, state: PlanState, load: ClusterLoad) -> None:
         self.present = [node for node in state.cluster.state.nodes if _count_cores([node])]
         self.present = self.present or [_sketch_node(name, cores) for name, cores in load.nodes.items()]
-        self.shared = [node for node in self.present if node.schedulable and node.ready and not node.taints]
+        self.shared = _list_shared(self.present)
         examples = sorted(self.shared or self.present, key=lambda node: node.capacity["cpu"])
         self._example = examples[len(examples) // 2]
         self._zones = Counter(node.labels[ZONE] for node in examples if ZONE in node.labels)
@@ -161,6 +163,16 @@ class _Nodes:
             labels[ZONE] = min(sorted(self._zones), key=self._zones.__getitem__)
             self._zones[labels[ZONE]] += 1
         return structs.replace(self._example, name=name, labels=labels, schedulable=True, ready=True)
+
+
+def _list_shared(nodes: Sequence[Node]) -> list[Node]:
+    """A control plane or a node with a GPU need not have a taint. Nor need one whose images differ, as on Windows."""
+    untainted = [node for node in nodes if node.schedulable and node.ready and not node.taints]
+    general = [node for node in untainted if not node.gpu_count and _CONTROL_PLANE not in node.labels]
+    by_platform = defaultdict(list)
+    for node in general:
+        by_platform[tuple(map(node.labels.get, _PLATFORM_LABELS))].append(node)
+    return max(by_platform.values(), key=len, default=[])
 
 
 def _count_cores(nodes: Collection[Node]) -> float:
@@ -515,7 +527,8 @@ class _Proposal:
         sentences = []
         if count := ranking.count_new(layout):
             sentences.append(f"{format_share(count * self._nodes.new_cores / self._nodes.capacity)} more CPUs.")
-        if moved := [name for name in ranking.candidates if name in layout.members - ranking.today.members]:
+        in_pool_today = ranking.today.members if ranking.today.pool else frozenset()
+        if moved := [name for name in ranking.candidates if name in layout.members - in_pool_today]:
             loss = max(ranking.predict_throughput_loss(layout, layout.members), 0.0)
             sentences.append(
                 f"Batch work loses {format_share(loss)} of its throughput: {self._list_losses(layout, moved)}."

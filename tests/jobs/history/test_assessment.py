@@ -143,6 +143,7 @@ def test_a_finding_that_loses_its_evidence_is_withdrawn_for_three_days():
     assert "1 withdrawn" in render_summary(withdrawn)
     assert summarize(assess_calm(4, withdrawn)) == "withdrawn"
     assert assess_calm(4.1, withdrawn).findings == []
+    assert summarize(assess_calm(30, tell("KVb."))) == "fixed"
 
 
 def test_a_change_that_came_before_the_harm_is_no_fix():

@@ -111,7 +111,8 @@ def test_the_pool_is_emptied_before_its_members_move_and_names_their_loss():
     action = plan(build(hog()), load=record(inflation=0.4))
     verbs = [change.command.split()[3] for change in action.changes if change.command]
     assert action.kind == "batch_pool"
-    assert verbs == ["label", "taint", "drain", "uncordon", "drain", "uncordon", "-n"]
+    assert verbs == ["label", "taint", "drain", "-n", "uncordon", "drain", "-n", "uncordon", "-n"]
+    assert "rollout status deployment/api deployment/web" in action.changes[3].command
     assert "'--pod-selector=app in (api,web)'" in action.changes[2].command
     assert list_moved(action) == [HOG]
     assert any(f"batch/hog {loss} %" in action.cost for loss in (9, 10))
@@ -216,7 +217,7 @@ def test_nodes_that_are_tainted_or_cannot_be_emptied_are_left_out():
 def test_a_single_replica_leaves_the_pool_by_a_rolling_restart():
     single = workload("shop/deployment/admin", ["n5"], container(ports=[{"containerPort": 80}]))
     commands = [change.command for change in plan(build(hog(), single)).changes]
-    [mention] = [command for command in commands if "admin" in command]
+    [mention] = [command for command in commands if "admin" in command and "rollout status" not in command]
     assert mention.endswith("rollout restart deployment/admin")
 
 
@@ -243,3 +244,31 @@ def test_a_pool_that_was_formed_is_recognised_and_not_proposed_again():
     assert set(state.cluster.nodes_of(HOG)) == {"n4", "n5"}
     assert is_kept_apart(state, WEB, HOG)
     assert not plan(state.cluster).changes
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"gpu_count": 1},
+        *({"labels": {key: "x"}} for key in ("kubernetes.io/os", "node-role.kubernetes.io/control-plane")),
+    ],
+)
+def test_a_special_node_is_not_a_part_of_the_pool_although_it_has_no_taint(fields):
+    action = plan(change_nodes(build(hog()), ["n5"], **fields))
+    assert action.kind == "batch_pool"
+    assert "n5" not in action.changes[0].command
+
+
+@pytest.mark.slow
+def test_a_node_on_which_a_service_keeps_data_is_not_emptied():
+    database = workload("shop/deployment/db", ["n5", "n0"], volumes=[{"name": "data", "hostPath": {"path": "/data"}}])
+    action = plan(build(hog(), database))
+    assert "n5" not in action.changes[0].command
+    assert any("hostPath volume data" in reason for reason in action.rejected)
+
+
+@pytest.mark.slow
+def test_no_selector_could_evict_a_single_replica_that_comes_to_the_node_later():
+    action = plan(build(hog(), workload("staging/statefulset/web", ["n0"])))
+    assert not any("drain" in change.command and "web" in change.command for change in action.changes)

@@ -50,7 +50,7 @@ def test_both_sides_request_their_peaks_and_nobody_gets_a_limit() -> None:
     assert action.changes[1].undo.endswith("--requests=memory=1Gi")
     assert action.cost.startswith("Reserves 8Gi")
     assert (action.gain_share, action.findings) == (None, [1])
-    assert "owner decides" in action.notes[-1]
+    assert "The owner of batch/hog could also set a memory limit" in action.notes[-1]
 
 
 @pytest.mark.parametrize(("second", "state"), [("1Gi", "active"), ("3584Mi", "changed")])

@@ -157,7 +157,7 @@ def test_example_manifest_has_the_kind_of_a_victim(
     ("zone", "time"), [("Asia/Tokyo", "21:00 JST"), ("../etc", "12:00 UTC"), ("Asia", "12:00 UTC")]
 )
 def test_times_are_in_the_browsers_zone(client: httpx.Client, zone: str, time: str) -> None:
-    assert f"last seen {time}" in client.get("overview", headers={"Time-Zone": zone}).text
+    assert f"last seen 2026-03-01 {time}" in client.get("overview", headers={"Time-Zone": zone}).text
 
 
 def test_a_range_from_grafana_without_data_says_so(client: httpx.Client) -> None:
