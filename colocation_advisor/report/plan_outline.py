@@ -94,9 +94,8 @@ def _compare_options(action: Action, days: float) -> Iterator[Table]:
         for option in action.options[:_MAX_OPTIONS]
     ]
     if rows:
-        yield Table(
-            "Options", ("Option", "Gain", "#New nodes", "#Reserved cores", "#Restarts", "Who loses"), rows, len(rows)
-        )
+        headers = ("Option", "Gain", "#New nodes", "#Reserved cores", "#Restarts", "Who loses")
+        yield Table(f"Options: {action.title}", headers, rows, len(rows))
 
 
 def _format_gain_range(option: ComparedOption, days: float) -> str:

@@ -40,7 +40,7 @@ _MECHANISMS: Final = {
         " above the usage shortens the wait."
     ),
     ActionKind.LOWER_REQUEST: "A CPU request is also a weight: on a full node, a pod with a lower one gives way.",
-    ActionKind.CORRECT_REQUESTS: "The scheduler counts only requests, so true ones keep it from overfilling a node.",
+    ActionKind.CORRECT_REQUESTS: "The scheduler counts only requests, and overfills a node if they are too low.",
     ActionKind.RAISE_LIMIT: "A container that reaches its CPU limit has to pause, even if its node has idle CPUs.",
     ActionKind.SEPARATE: "Pods on different nodes share no CPUs, caches, memory or local disks.",
     ActionKind.DEDICATE_NODES: "A taint keeps other pods off the new nodes, and an affinity sends it there.",

@@ -135,7 +135,8 @@ _CONSTANT = "constant duration), so every pair is unknown"
 CASES: Mapping[str, Case] = {
     "one function": Case(lambda: _history(functions=1), _no_pair, warning="only one function"),
     "one node": Case(lambda: _history(nodes=1), _no_pair, missing="the cluster has one node"),
-    "no run of f0 alone": Case(
+    # Such a run counts as a stall, and not as a co-runner of every run of f0.
+    "one run of f1 lasts a day": Case(
         lambda: [
             *_change(_history(), "ns/f0", node="node-0", node_type="small"),
             {
@@ -151,7 +152,6 @@ CASES: Mapping[str, Case] = {
             },
         ],
         _no_pair,
-        missing="never ran without ns/f1",
     ),
     "f0 always within f1": Case(_inside, _victim("ns/f0"), missing="never ran without ns/f1"),
     "all cold": Case(lambda: [row | {"init_ms": 300, "end": row["end"] + 300} for row in _history()], _no_pair),

@@ -71,7 +71,8 @@ def active_model(home):
     return snapshot.models, [row["slowdown"] for row in snapshot["pairs"].to_pylist()]
 
 
-def test_list_shows_models_newest_first(home, store, capsys):
+def test_list_shows_models_newest_first(home, store, capsys, monkeypatch):
+    monkeypatch.setenv("COLUMNS", "110")
     save_model(store, 1)
     save_model(store, 2)
     assert run(home, "--list", "-o", "csv") == 0
