@@ -66,9 +66,9 @@ lint: $(INSTALLED_DEV)
 types: $(INSTALLED_DEV)
 	$(BIN)/mypy
 
-# One process, because each worker would collect all tests again. On more than two cores, try PYTEST_ARGS="-n 4".
+# Each worker collects all tests, so more than eight would gain little. PYTEST_ARGS="-n 0" uses one process.
 unit: $(INSTALLED_DEV)
-	$(PYTEST) $(FAST_TESTS)
+	$(PYTEST) $(FAST_TESTS) -n auto --maxprocesses 8 $(PYTEST_ARGS)
 
 test: lint
 	@$(MAKE) --no-print-directory --jobs 2 types unit

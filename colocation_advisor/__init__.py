@@ -15,7 +15,8 @@ if TYPE_CHECKING:
     from colocation_advisor._estimators import FunctionInterferenceModel, NoisyNeighbourModel
     from colocation_advisor._recommend import recommend
     from colocation_advisor._result import Result
-    from featurestore.records.finding_parts import Action, Cause, Change
+    from featurestore.records.causes import Cause
+    from featurestore.records.finding_parts import Action, Change
     from featurestore.records.verdicts import Reason, Verdict
     from pipeline.errors import BadInput, ColocationError, SourceError
     from rules.recommend import Recommendation

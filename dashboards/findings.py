@@ -49,8 +49,9 @@ def findings() -> Dashboard:
     waiting = _total("waiting_seconds", "waiting")
     aggressors = merge_replicas(f"colocation_noisy_workloads{{{CLUSTER}}}", "cluster")
     last_seen = _neighbours("last_seen_timestamp_seconds")
-    incidents = _select("incident_last_seen_timestamp_seconds")
-    incidents = merge_replicas(incidents, "cluster", "node", "resource", "cause", "aggressor", "victim", "harm")
+    problems = _select("problem_victims", label_suffix="_namespace")
+    labels = ("cluster", "severity", "state", "cause", "aggressor", "resource", "problem")
+    problems = f"sum by ({', '.join(labels)}) ({merge_replicas(problems, *labels, 'victim_namespace')})"
     summary = (
         stat_panel(
             "Time lost in the last day, in all namespaces",
@@ -76,6 +77,13 @@ def findings() -> Dashboard:
             empty="No open finding rests on latency here.",
         ),
         table_panel(
+            "Problems",
+            "Each cause that is open or did harm in the last day, with the number of its victims.",
+            Query(problems, "victims"),
+            width=24,
+            empty="No problem is open here, and none did harm in the last day.",
+        ),
+        table_panel(
             "Who slows whom",
             "The noisy neighbours of the last day. A name leads to its evidence and its fix.",
             Query(_neighbours("time_lost_seconds"), "lost in the last day"),
@@ -88,14 +96,6 @@ def findings() -> Dashboard:
             },
             width=24,
             empty=_NO_NEIGHBOUR,
-        ),
-        table_panel(
-            "Incidents in the last day",
-            "What ran short on which node, who took it, and who was hurt.",
-            Query(f"1000 * {incidents}", "last seen"),
-            units={"last seen": "dateTimeFromNow"},
-            width=24,
-            empty="No shortage on a node hurt a workload in the last day.",
         ),
         time_series_panel(
             "Time lost in the last day, by aggressor",

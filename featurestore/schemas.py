@@ -103,6 +103,8 @@ NODE_CAUSES = make_schema(
     periods=pa.list_(pa.list_(_NUMBER)),  # start and end in epoch seconds
     detail=_STRING,  # what is different about the node, as a phrase, or ''
 )
+#: The start of the ``detail`` of slow replicas that their node type explains.
+NODE_TYPE_DETAIL: Final = "the node type is"
 
 #: The resource class of each workload, and the 90th percentile of one pod's usage. Levels are low, medium or high.
 WORKLOAD_PROFILES = make_schema(

@@ -1,6 +1,10 @@
-"""The formats of times, durations, percentages and quantities in all text for people."""
+"""The formats of times, durations, percentages, quantities and lists in all text for people."""
 
+from collections.abc import Mapping, Sequence
 from datetime import datetime
+
+#: The short name of each workload.
+Names = Mapping[str, str]
 
 
 def format_minute(at: datetime) -> str:
@@ -78,3 +82,33 @@ def format_bytes(amount: float) -> str:
     if amount >= 1000 * 2**20:
         return f"{format_number(amount / 2**30)} GiB"
     return f"{format_two_digits(round(amount / 2**20, 1))} MiB"
+
+
+def count_noun(count: int, noun: str) -> str:
+    """Format a count with its noun: "1 node", "1,200 nodes"."""
+    return f"{count:,} {noun}{'' if count == 1 else 's'}"
+
+
+def format_lost(seconds: float) -> str:
+    """Format a time that is summed over requests or pods. It can exceed its period, so it is never given in days."""
+    return format_duration(seconds) if seconds < 86_400 else f"{seconds / 3600:,.0f} h"
+
+
+def join_names(names: Sequence[str], limit: int, separator: str = ", ") -> str:
+    """Join at most `limit` names, and count the rest."""
+    text = separator.join(names[:limit])
+    omitted = len(names) - limit
+    if omitted > 0:
+        text += f" and {omitted:,} more"
+    return text
+
+
+def join_workloads(workloads: Sequence[str], names: Names, limit: int) -> str:
+    """Apply `join_names` to the short names of workloads."""
+    short_names = [names.get(workload, workload) for workload in workloads]
+    return join_names(short_names, limit)
+
+
+def capitalize(text: str) -> str:
+    """Capitalise the first letter and leave the others as they are."""
+    return text[:1].upper() + text[1:]

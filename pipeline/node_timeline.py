@@ -49,8 +49,10 @@ class PodSeries(Enum):
     FAILED_REQUESTS = auto()
     FAILED_LIVENESS = auto()
     FAILED_READINESS = auto()
-    #: The latency of the workload's replicas on other nodes, as a multiple of their usual latency.
+    #: The latency of the workload's replicas on other nodes that were not short, as a multiple of their usual one.
     LATENCY_ELSEWHERE = auto()
+    #: Their latency in seconds, as far as they have the same node type and a similar rate of requests.
+    PEER_LATENCY = auto()
 
 
 class NodeSeries(Enum):

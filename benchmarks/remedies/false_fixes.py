@@ -19,7 +19,8 @@ from featurestore.findings.ranking import Evidence, build_findings
 from featurestore.findings.states import judge_state
 from featurestore.loss.attribution import list_causes
 from featurestore.loss.windows import measure_windows
-from featurestore.records.findings import Findings, FindingState
+from featurestore.records.finding_parts import FindingState
+from featurestore.records.findings import Findings
 from featurestore.records.hourly_loss import DAY, HOUR
 from featurestore.windows.analysis import fit_slice, pool_slices
 from pipeline.records import Period

@@ -62,14 +62,14 @@ def write_result(
 ) -> int:
     """Write the requested files, print the findings, and return the exit code."""
     from colocation_advisor.scanner import output_files
-    from featurestore.findings.acceptance import list_problems
+    from featurestore.findings.acceptance import list_annotation_errors
 
     # The files come first, because a reader such as `head` may close standard output.
     if html is not None:
         output_files.write_report(result, html)
     written = None if patches is None else output_files.write_patches(result.findings.plan, patches)
     typer.echo(_render(result.findings, output, limit, verbose), nl=False)
-    for problem in list_problems(result.findings).values():
+    for problem in list_annotation_errors(result.findings).values():
         warn(problem)
     if output is FindingsFormat.csv:
         _warn_of_missing_data(result.findings)

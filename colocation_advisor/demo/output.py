@@ -24,16 +24,16 @@ from colocation_advisor.demo.results import (
 )
 from colocation_advisor.report.blocks import Outline, Section
 from colocation_advisor.report.host_rules import describe_pod_rules
-from colocation_advisor.report.problems import build_problems, describe_result
+from colocation_advisor.report.problems import describe_result, outline_problems
 from colocation_advisor.report.recommendation import format_recommendation
 from colocation_advisor.report.tables import read_function_profiles
 from colocation_advisor.report.terminal import render_outline, render_summary
-from colocation_advisor.report.wording import join_names
 from featurestore.findings.ranking import shorten_names
 from featurestore.profiles.function_profiles import RESOURCES
 from featurestore.records.findings import Findings
 from featurestore.snapshot import Snapshot
 from jobs.runtime.text_wrapping import wrap_text
+from pipeline.formats import join_names
 from rules.view.labels import label_value
 
 #: Number of interfering pairs in the table, by default and with ``--verbose``.
@@ -72,7 +72,7 @@ def print_fixes(story: FixStory, findings: Findings, html: Path | None) -> None:
 
 
 def _print_problems(introduction: str, findings: Findings) -> None:
-    problems = build_problems(findings, shorten_names(findings))
+    problems = outline_problems(findings, shorten_names(findings))
     _write(render_outline(Outline(f"{introduction} {describe_result(findings, problems)}", [Section("", problems)])))
 
 

@@ -18,7 +18,7 @@ from pipeline.promql import build_selector, quote_string
 
 #: An alert of the advisor, and a series that its rules always record.
 ALERT: Final = "ColocationNoisyNeighbour"
-RECORDED_SERIES: Final = "colocation:slowdown_ratio:threshold"
+RECORDED_SERIES: Final = "colocation:rules:loaded"
 
 _SELECT: Final = (
     "set the chart's monitoringLabels to the labels in the {0}Selector of `kubectl get prometheus -A -o yaml`,"

@@ -4,10 +4,10 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from colocation_advisor.report.blocks import Block, Item, Paragraph, Patch
-from colocation_advisor.report.wording import Names
 from featurestore.findings.acceptance import format_annotation, index_acceptances, list_accepted
 from featurestore.records.findings import Findings, Subject
 from featurestore.records.incidents import ResourceKind, SharedResource
+from pipeline.formats import Names
 
 ACCEPT_TITLE: Final = "Accept as known"
 _HELP: Final = (

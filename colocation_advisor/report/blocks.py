@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from featurestore.records.finding_parts import Action
 from featurestore.records.findings import Finding, NoisyNeighbour
 from featurestore.records.incidents import Incident
+from featurestore.records.problems import Problem
 
 
 @dataclass(frozen=True)
@@ -94,20 +95,22 @@ class Step:
 
 
 @dataclass(frozen=True)
-class Problem:
-    """The harm of one aggressor or other cause.
+class ProblemCard:
+    """A problem as the first screen shows it.
 
     Attributes:
-        worst: Its worst finding, which the other fields describe.
-        sentence: Who did what to whom.
+        problem: The problem.
+        worst: Its first finding.
         status: Whether it still goes on.
+        consequence: A sentence on what else happened only during its shortages, or "".
         remedy: What to do, or what was done.
         action: The step of the plan that the remedy names, if any.
     """
 
+    problem: Problem
     worst: Finding
-    sentence: str
     status: str
+    consequence: str
     remedy: Item
     action: Action | None
 
@@ -116,10 +119,10 @@ class Problem:
         """Its severity, "solved" or "withdrawn"."""
         if self.worst.is_withdrawn:
             return self.worst.state.label
-        return "solved" if self.worst.is_solved else self.worst.severity.value
+        return "solved" if self.worst.is_solved else self.problem.severity.value
 
 
-Block = Problem | Paragraph | Item | Command | Patch | Table | Step
+Block = ProblemCard | Paragraph | Item | Command | Patch | Table | Step
 
 
 @dataclass(frozen=True)

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator, Mapping
 
-from colocation_advisor.report.wording import join_names
+from pipeline.formats import join_names
 from rules.framework.advice import Expression, PodTerm
 from rules.hosts.pod_rules import PodRules
 

@@ -17,7 +17,7 @@ from colocation_advisor.report.blocks import (
     Item,
     Paragraph,
     Patch,
-    Problem,
+    ProblemCard,
     Ranking,
     Risk,
     Section,
@@ -29,18 +29,16 @@ from colocation_advisor.report.markup import element, to_html
 from colocation_advisor.report.node_map import MAP_TITLE, render_map
 from colocation_advisor.report.outline import SCOPE_TITLE, outline_report
 from colocation_advisor.report.plots import DrawTimeline, render_incident, render_meter, render_plot
-from colocation_advisor.report.problems import (
-    describe_effect,
-)
 from featurestore.findings.node_map import NodeMap
 from featurestore.findings.pair_plots import PairPlot
+from featurestore.findings.problems.titles import describe_effect, describe_size
 from featurestore.findings.ranking import shorten_names
 from featurestore.records.finding_parts import LostTime
 from featurestore.records.findings import Findings, NoisyNeighbour
 from featurestore.records.incidents import ResourceKind
 from featurestore.records.verdicts import Reason, Verdict
 from jobs.runtime.json_conversion import escape_unprintable
-from pipeline.formats import format_change, format_share
+from pipeline.formats import Names, count_noun, format_change, format_lost, format_share, join_workloads
 
 Plots = Mapping[tuple[str, str], PairPlot]
 #: Returns the text or the link that stands for a workload.
@@ -151,7 +149,7 @@ def render_costs(findings: Findings, label: Label, victim: str = "") -> Iterator
 
 
 def render_card(
-    finding: NoisyNeighbour, plots: Plots, names: wording.Names, draw_timeline: DrawTimeline | None = None
+    finding: NoisyNeighbour, plots: Plots, names: Names, draw_timeline: DrawTimeline | None = None
 ) -> Element:
     """Show what was measured for one finding, and below it what the model estimates."""
     card = element("article", "finding", element("h2", "", *_render_title(finding)), id=f"finding-{finding.rank}")
@@ -196,18 +194,18 @@ def _list_largest(costs: Mapping[str, float], label: Label, noun: str) -> list[_
     names.sort(key=lambda name: -costs[name])
     bars = [(label(name), costs[name], True) for name in names[:_MAX_BARS]]
     if others := names[_MAX_BARS:]:
-        bars.append((wording.count_noun(len(others), noun), sum(costs[name] for name in others), False))
+        bars.append((count_noun(len(others), noun), sum(costs[name] for name in others), False))
     return bars
 
 
 def _render_bars(title: str, bars: Sequence[_Bar], days: float) -> Element:
     longest = max(cost for _, cost, is_drawn in bars if is_drawn)
-    total = wording.format_lost(days * sum(cost for _, cost, _ in bars))
+    total = format_lost(days * sum(cost for _, cost, _ in bars))
     chart = element("ul", "bars")
     for name, cost, is_drawn in bars:
         if days * cost >= _MIN_LOST_S:
             meter = render_meter(cost / longest) if is_drawn else element("span")
-            value = element("span", "number", wording.format_lost(days * cost))
+            value = element("span", "number", format_lost(days * cost))
             chart.append(element("li", "", element("span", "", name), meter, value))
     return element("section", "panel", element("h2", "", f"{title}: {total}"), chart)
 
@@ -218,7 +216,7 @@ def _render_findings(findings: Findings, plots: Plots, node_map: NodeMap | None)
     names = shorten_names(findings)
     page = element("div", "findings", element("p", "result", outline.headline))
     for section in outline.sections:
-        if isinstance(section.blocks[0], Problem):
+        if isinstance(section.blocks[0], ProblemCard):
             page.append(fold_problems(list(map(render_block, section.blocks))))
             continue
         page.append(render_section(section))
@@ -258,7 +256,7 @@ def _name_story(story: IncidentStory) -> str:
     return f"{story.label}: {describe_shortage(story.incident)}. {summarize_incident(story.incident, story.names)}"
 
 
-def render_problem(problem: Problem, fix_url: str = "", evidence_url: str = "") -> Element:
+def render_problem(problem: ProblemCard, fix_url: str = "", evidence_url: str = "") -> Element:
     """Render one entry of the list of problems, with the links that are given."""
     remedy = problem.remedy
     fix = element("a", "", remedy.text, href=fix_url) if fix_url else remedy.text
@@ -267,8 +265,8 @@ def render_problem(problem: Problem, fix_url: str = "", evidence_url: str = "") 
         "article",
         f"entry is-{problem.label}",
         element("span", "severity", problem.label.capitalize()),
-        element("p", "sentence", problem.sentence),
-        element("p", "quiet", f"{problem.status} ", evidence),
+        element("p", "sentence", problem.problem.title),
+        element("p", "quiet", f"{problem.consequence} {problem.status} ".lstrip(), evidence),
         element("p", "remedy", element("strong", "", f"{remedy.label}: "), fix),
     )
 
@@ -284,7 +282,7 @@ def fold_problems(entries: Sequence[Element]) -> Element:
 def render_block(block: Block) -> Element:
     """Render a block of an outline."""
     match block:
-        case Problem():
+        case ProblemCard():
             return render_problem(block, f"#step-{block.action.rank}" if block.action else "")
         case Paragraph():
             return element("p", "help" if block.is_quiet else "", block.text)
@@ -367,14 +365,14 @@ def _render_badges(finding: NoisyNeighbour) -> Iterator[Element]:
         yield element("span", "badge", "also on other nodes")
 
 
-def _render_cards(findings: Findings, plots: Plots, names: wording.Names) -> Iterator[Element]:
+def _render_cards(findings: Findings, plots: Plots, names: Names) -> Iterator[Element]:
     cleared = defaultdict[str, list[str]](list)
     for group in findings.neighbours:
         if group.verdict == Verdict.CLEARED:
             cleared[group.victim] += group.workloads
     for finding in findings.slowdowns[:MAX_ROWS]:
         card = render_card(finding, plots, names)
-        if harmless := wording.join_workloads(cleared[finding.victim], names, _MAX_NAMES_IN_CARD):
+        if harmless := join_workloads(cleared[finding.victim], names, _MAX_NAMES_IN_CARD):
             card.append(element("p", "quiet", f"These neighbours were checked and do not slow it down: {harmless}."))
         victim = "its own replicas" if finding.victim == finding.aggressor else names[finding.victim]
         title = f"{finding.rank}. {names[finding.aggressor]} slows down {victim}"
@@ -393,7 +391,7 @@ def _render_title(finding: NoisyNeighbour) -> Iterator[Element | str]:
 def _render_figures(finding: NoisyNeighbour) -> Element:
     affected = "of the time" if finding.is_from_pressure else "of requests"
     figures = {
-        f"slowdown (90 % interval {wording.format_interval(finding)})": wording.describe_size(finding),
+        f"slowdown (90 % interval {wording.format_interval(finding)})": describe_size(finding),
         "in the number of slow requests": format_change(finding.slow_request_increase),
     }
     if not finding.harm.has_loss:  # Otherwise the headline has the share that was observed in the period.

@@ -7,14 +7,13 @@ from typing import Final
 
 from colocation_advisor.report.blocks import Block, IncidentStory, Paragraph, Section
 from colocation_advisor.report.times import format_time
-from colocation_advisor.report.wording import Names, capitalize, count_noun, join_names, join_workloads
 from featurestore.findings.ranking import omit_kinds
 from featurestore.incidents.occurrences import group_repeats
+from featurestore.records.causes import CAUSES, Cause, IncidentCause
 from featurestore.records.findings import Findings
 from featurestore.records.incidents import (
     HarmKind,
     Incident,
-    IncidentCause,
     IncidentConsumer,
     IncidentPlot,
     IncidentVictim,
@@ -23,11 +22,16 @@ from featurestore.records.incidents import (
 from featurestore.records.shortage_wording import SHORTAGE_WORDING
 from pipeline.counted_resources import COUNTED_RESOURCES
 from pipeline.formats import (
+    Names,
+    capitalize,
+    count_noun,
     format_bytes,
     format_duration,
     format_duration_change,
     format_share,
     format_two_digits,
+    join_names,
+    join_workloads,
 )
 from pipeline.workload_names import FOREIGN_WORKLOAD
 
@@ -45,12 +49,6 @@ HARM_NAMES: Final = {
     HarmKind.RESTART: "restart",
     HarmKind.LATENCY: "slowdown",
     HarmKind.WAITING: "waiting",
-}
-_CAUSE_NAMES: Final = {
-    IncidentCause.NEIGHBOUR: "a neighbour",
-    IncidentCause.OWN: "no neighbour",
-    IncidentCause.NODE: "the node itself",
-    IncidentCause.CROWDING: "crowding",
 }
 _EXIT_TITLES: Final = {
     IncidentCause.OWN: "Crashed or hit their own limit",
@@ -77,7 +75,7 @@ def outline_incidents(findings: Findings, names: Names, limit: int, *, is_brief:
         blocks.append(IncidentStory(format_time(worst.start, findings.until), " ".join(sentences), worst, names))
     if omitted := len(groups[limit:]):
         blocks.append(Paragraph(f"... and {omitted:,} more; use --verbose or -o json to see them.", is_quiet=True))
-    if own := [each for each in own if not each.is_removal]:
+    if own := [each for each in own if each.diagnosis is not Cause.REMOVAL]:
         blocks.append(Paragraph(describe_own_failures(own, names), is_quiet=True))
     return Section("Incidents", blocks)
 
@@ -101,7 +99,7 @@ def describe_shortage(incident: Incident) -> str:
     """Say what ran short, without a full stop."""
     if incident.cause is IncidentCause.OWN:
         return f"A pod on {incident.node} ended, and no neighbour is to blame"
-    if incident.is_lone_exit:
+    if incident.diagnosis is Cause.LONE_EXIT:
         return f"A pod on {incident.node} ended for an unknown reason"
     if incident.resource is None:
         return f"{incident.node} lost pods"
@@ -120,10 +118,8 @@ def summarize_incident(incident: Incident, names: Names) -> str:
 
 def name_cause(incident: Incident, names: Names) -> str:
     """Name the cause of an incident that has no culprit."""
-    if incident.is_outside_pods:
-        return "work outside pods"
     if incident.cause is not IncidentCause.UNKNOWN:
-        return _CAUSE_NAMES[incident.cause]
+        return incident.origin or CAUSES[incident.diagnosis].name
     if incident.suspects:
         suspect = incident.suspects[0].workload
         return f"cause unknown; suspect: {names.get(suspect, suspect)}"
@@ -157,7 +153,7 @@ def tell_incident(incident: Incident, names: Names, *, is_brief: bool = False) -
     yield from (f"Suspect: {_describe_growth(suspect, resource, names)}." for suspect in incident.suspects)
     if not is_brief or incident.cause is IncidentCause.UNKNOWN:
         yield from incident.caveats
-    if resource and (incident.not_cleared or incident.cause is IncidentCause.NODE):
+    if resource and not incident.origin and (incident.not_cleared or incident.cause is IncidentCause.NODE):
         yield SHORTAGE_WORDING[resource].next_step
 
 
@@ -238,7 +234,8 @@ def _describe_growth(consumer: IncidentConsumer, resource: SharedResource | None
     if consumer.after is None:
         return f"{name} {SHORTAGE_WORDING[resource or SharedResource.MEMORY].hint}"
     if resource is SharedResource.DISK:
-        text = f"{name} caused {format_share(consumer.share)} of the extra load on the disk"
+        load = "load" if consumer.before is None else "extra load"
+        text = f"{name} caused {format_share(consumer.share)} of the {load} on the disk"
         return f"{text}, reading and writing {format_bytes(consumer.bytes_per_s)}/s" if consumer.bytes_per_s else text
     after = format_usage(consumer.after, resource)
     if consumer.before is None:

@@ -3,7 +3,7 @@
 import re
 from collections.abc import Iterable, Iterator, Sequence
 
-from colocation_advisor.report.blocks import Block, Command, Item, Paragraph, Patch, Problem, Step, Table
+from colocation_advisor.report.blocks import Block, Command, Item, Paragraph, Patch, ProblemCard, Step, Table
 from colocation_advisor.report.outline import outline_report
 from featurestore.records.findings import Findings
 from jobs.runtime.json_conversion import escape_unprintable
@@ -23,8 +23,10 @@ def render_markdown(findings: Findings, limit: int) -> str:
 def _render_blocks(blocks: Iterable[Block]) -> Iterator[str]:
     for block in blocks:
         match block:
-            case Problem():
-                yield f"- **{block.label.capitalize()}:** {_escape(block.sentence)} {_escape(block.status)}"
+            case ProblemCard():
+                yield f"- **{block.label.capitalize()}:** {_escape(block.problem.title)} {_escape(block.status)}"
+                if block.consequence:
+                    yield f"  {_escape(block.consequence)}"
                 yield f"  **{block.remedy.label}:** {_escape(block.remedy.text)}"
             case Paragraph():
                 yield _escape(block.text)

@@ -8,26 +8,31 @@ from typing import Final, Literal
 
 from colocation_advisor.report import wording
 from colocation_advisor.report.acceptance import ACCEPT_TITLE, outline_acceptances
-from colocation_advisor.report.blocks import Block, Item, Outline, Paragraph, Problem, Ranking, Section, Table
+from colocation_advisor.report.blocks import Block, Item, Outline, Paragraph, ProblemCard, Ranking, Section, Table
 from colocation_advisor.report.incidents import outline_incidents
 from colocation_advisor.report.plan_outline import Detail, outline_action
-from colocation_advisor.report.problems import (
-    build_problems,
-    describe_effect,
-    describe_result,
-    describe_state,
-    name_cause,
-)
+from colocation_advisor.report.problems import describe_result, describe_state, outline_problems
 from colocation_advisor.report.times import format_time
-from colocation_advisor.report.wording import Names
-from featurestore.findings.acceptance import list_acceptable, list_problems
+from featurestore.findings.acceptance import list_acceptable, list_annotation_errors
 from featurestore.findings.harm import rank_urgency
+from featurestore.findings.problems.titles import describe_effect, describe_size, name_cause
 from featurestore.findings.ranking import shorten_names
-from featurestore.records.finding_parts import Account, Breakdown, CpuUsage, FindingOutcome
-from featurestore.records.findings import Findings, FindingState, NodeFinding, NoisyNeighbour, Subject
+from featurestore.records.causes import CAUSES
+from featurestore.records.finding_parts import Account, Breakdown, CpuUsage, FindingOutcome, FindingState
+from featurestore.records.findings import Findings, NodeFinding, NoisyNeighbour, Subject
 from featurestore.records.incidents import ResourceKind, SharedResource
 from featurestore.records.verdicts import PRESSURES, Signal, Verdict
-from pipeline.formats import format_change, format_cores, format_duration, format_share
+from pipeline.formats import (
+    Names,
+    capitalize,
+    count_noun,
+    format_change,
+    format_cores,
+    format_duration,
+    format_lost,
+    format_share,
+    join_workloads,
+)
 from pipeline.objects.workloads import is_batch
 
 SCOPE_TITLE: Final = "What was checked"
@@ -73,12 +78,12 @@ def outline_summary(findings: Findings, extent: Extent, rows: int, report_hint: 
     `rows` limits the verdicts on a baseline, and `report_hint` says how to get the whole report.
     """
     names = shorten_names(findings)
-    problems = build_problems(findings, names)
+    problems = outline_problems(findings, names)
     details = (extent.first_action, extent.second_action, extent.third_action)
     plan = _outline_plan(findings, names, details)
     return _assemble(
         describe_result(findings, problems),
-        _outline_problems(problems, extent.problems),
+        _limit_problems(problems, extent.problems),
         _outline_blind_spots(findings),
         _outline_breakdown(findings.breakdown, names),
         _outline_baseline(findings, names, rows),
@@ -104,10 +109,10 @@ def outline_report(findings: Findings, pairs: int, rows: int) -> Outline:
         _outline_metrics(findings, names, rows),
         _outline_candidates(findings, names, rows),
     ]
-    problems = build_problems(findings, names)
+    problems = outline_problems(findings, names)
     return _assemble(
         describe_result(findings, problems),
-        _outline_problems(problems, max(pairs, rows)),
+        _limit_problems(problems, max(pairs, rows)),
         _outline_blind_spots(findings),
         _outline_breakdown(findings.breakdown, names),
         _outline_baseline(findings, names, rows),
@@ -117,7 +122,7 @@ def outline_report(findings: Findings, pairs: int, rows: int) -> Outline:
         outline_scope(findings, names, names_unchecked=not problems),
         _outline_evidence(findings, names, pairs),
         *(replace(section, is_collapsed=True) for section in appendix if section),
-        _outline_notes([*list_problems(findings).values(), *findings.notes]),
+        _outline_notes([*list_annotation_errors(findings).values(), *findings.notes]),
     )
 
 
@@ -170,7 +175,7 @@ def _outline_account(title: str, account: Account | None, days: float, names: Na
         if account.cluster.unexplained_s_per_day:
             daily["#Not counted: other or no cause"] = lost.unexplained_s_per_day
         daily |= {_EXCLUDED_WAITS[part]: lost.excluded.get(part, 0.0) for part in excluded}
-        cells = [wording.format_lost(days * each) if each else "-" for each in daily.values()]
+        cells = [format_lost(days * each) if each else "-" for each in daily.values()]
         rows.append((names[victim], *cells))
     headers = ["Victim", *daily]
     section = _tabulate(title, headers, rows, limit)
@@ -187,7 +192,7 @@ def _outline_breakdown(breakdown: Breakdown | None, names: Names) -> Section | N
     for cause, lost_s in sorted(breakdown.lost_s.items(), key=lambda item: -item[1]):
         if lost_s > _MIN_SHARE * total_s:
             share = format_share(lost_s / total_s)
-            blocks.append(Item(share, f"{wording.CAUSES[cause]}: {format_duration(lost_s)} lost"))
+            blocks.append(Item(share, f"{wording.LOSS_NAMES[cause]}: {format_duration(lost_s)} lost"))
     if not total_s:
         blocks.append(Paragraph("Its successful requests lost no time."))
     for rank, suspect in enumerate(breakdown.suspects, 1):
@@ -229,7 +234,7 @@ def _format_outcome(outcome: FindingOutcome, names: Names, until: datetime | Non
     return wording.OUTCOMES[outcome.verdict], _name_subject(outcome, names), result
 
 
-def _outline_problems(problems: Sequence[Problem], limit: int) -> Section:
+def _limit_problems(problems: Sequence[ProblemCard], limit: int) -> Section:
     blocks: list[Block] = list(problems[:limit])
     if omitted := len(problems[limit:]):
         blocks.append(Paragraph(f"... and {omitted:,} more; use --limit or -o json to see them.", is_quiet=True))
@@ -241,8 +246,8 @@ def _outline_findings(findings: Findings, names: Names, limit: int) -> Section |
     for finding in sorted(findings.all_causes, key=rank_urgency, reverse=True):
         cause = name_cause(finding, names)
         if isinstance(finding, NodeFinding):
-            cause = f"{wording.CAUSES[finding.cause]}: {wording.describe_other_cause(finding, names)}"
-        victims = wording.join_workloads(finding.victims, names, 3)
+            cause = f"{CAUSES[finding.cause].name}: {wording.describe_other_cause(finding, names)}"
+        victims = join_workloads(finding.victims, names, 3)
         state = (
             "Active." if finding.state is FindingState.ACTIVE and not finding.obstacle else describe_state(finding)
         )
@@ -256,7 +261,7 @@ def _name_subject(finding: Subject | FindingOutcome, names: Names) -> str:
         kind = "" if finding.kind is ResourceKind.COMPUTE else f" ({SharedResource(finding.kind).label})"
         neighbour = "its other replicas" if finding.aggressor == finding.victim else names[finding.aggressor]
         return f"{place} next to {neighbour}{kind}"
-    return f"{place} ({wording.CAUSES[finding.cause]})"
+    return f"{place} ({CAUSES[finding.cause].name})"
 
 
 def group_pairs(
@@ -280,7 +285,7 @@ def format_costs(group: Sequence[NoisyNeighbour]) -> str:
     """Format `measure_loss` with its unit."""
     if _is_mainly_waiting(group):
         return wording.format_waiting(sum_waiting(group))
-    return wording.format_lost(sum_costs(group))
+    return format_lost(sum_costs(group))
 
 
 def _is_mainly_waiting(group: Sequence[NoisyNeighbour]) -> bool:
@@ -327,7 +332,7 @@ def _format_pair(finding: NoisyNeighbour, names: Names, has_tail: bool) -> Itera
     yield "#No.", str(finding.rank)
     yield "Victim", names[finding.victim]
     yield "Aggressor", names[finding.aggressor]
-    yield "#If fully busy", wording.describe_size(finding)
+    yield "#If fully busy", describe_size(finding)
     yield "#90 % interval", wording.format_interval(finding)
     if has_tail:
         yield "#Slow requests", wording.format_slow_requests(finding)
@@ -360,7 +365,7 @@ def _outline_suspects(findings: Findings, names: Names, limit: int) -> Section |
     rows = []
     for group in findings.neighbours:
         if group.verdict == Verdict.SUSPECTED:
-            suspects = wording.join_workloads(group.workloads, names, _MAX_NAMES)
+            suspects = join_workloads(group.workloads, names, _MAX_NAMES)
             rows.append((names[group.victim], suspects, group.explanation))
     return _tabulate("Suspected neighbours", ("Victim", "Suspects", "Why"), rows, limit)
 
@@ -377,11 +382,11 @@ def _outline_neighbours(findings: Findings, names: Names, limit: int) -> Section
         reason = group.reason.replace("_", " ")
         counts[group.verdict, reason, group.explanation] += len(group.workloads)
         if group.victim in victims:
-            workloads = wording.join_workloads(group.workloads, names, _MAX_NAMES)
+            workloads = join_workloads(group.workloads, names, _MAX_NAMES)
             rows.append((names[group.victim], f"{group.verdict} ({reason})", workloads))
     blocks: list[Block] = []
     for (verdict, reason, explanation), count in sorted(counts.items()):
-        blocks.append(Item(verdict.capitalize(), f"{wording.count_noun(count, 'pair')} ({reason}): {explanation}."))
+        blocks.append(Item(verdict.capitalize(), f"{count_noun(count, 'pair')} ({reason}): {explanation}."))
     headers = ("Victim", "Verdict", "Neighbours")
     blocks.append(Table("Verdicts by victim", headers, rows, len(groups), is_collapsed=True))
     return Section("Other neighbours", blocks)
@@ -390,7 +395,7 @@ def _outline_neighbours(findings: Findings, names: Names, limit: int) -> Section
 def _outline_not_assessed(findings: Findings, names: Names, limit: int) -> Section | None:
     by_reason = defaultdict(list)
     for entry in findings.not_assessed:
-        by_reason[wording.capitalize(entry.explanation)].append(entry.workload)
+        by_reason[capitalize(entry.explanation)].append(entry.workload)
     rows = list(_count_workloads(by_reason, names, limit))
     return _tabulate("Not checked for slowdowns", ("Reason", "#Count", "Workloads"), rows, len(rows))
 
@@ -406,7 +411,7 @@ def _outline_metrics(findings: Findings, names: Names, limit: int) -> Section | 
 def _count_workloads(groups: dict[str, list[str]], names: Names, limit: int) -> Iterator[tuple[str, str, str]]:
     """Yield the label, size and first members of each group. Groups of services come first, then the largest."""
     for label, group in sorted(groups.items(), key=lambda item: (is_batch(item[1][0]), -len(item[1]))):
-        yield label, f"{len(group):,}", wording.join_workloads(group, names, limit)
+        yield label, f"{len(group):,}", join_workloads(group, names, limit)
 
 
 def _outline_candidates(findings: Findings, names: Names, limit: int) -> Section | None:
@@ -433,6 +438,6 @@ def _outline_omissions(findings: Findings, shown_actions: int, shown_notes: int,
         parts.append("each change with its undo")
     if findings.acceptances:
         parts.append("how to accept a finding")
-    parts += [wording.count_noun(count, noun) for noun, count in counts.items() if count > 0]
+    parts += [count_noun(count, noun) for noun, count in counts.items() if count > 0]
     text = f"{report_hint} for the whole report: {', '.join(parts)}."
     return Section("", [Paragraph(text, is_quiet=True)])

@@ -9,10 +9,9 @@ from msgspec.structs import replace
 
 from colocation_advisor.report import wording
 from colocation_advisor.report.blocks import Block, Command, Item, Patch, Risk, Section, Step, Table
-from colocation_advisor.report.wording import Names
 from featurestore.records.finding_parts import Action, Change, ComparedOption, HelmValues
 from jobs.runtime.json_conversion import to_jsonable
-from pipeline.formats import format_share
+from pipeline.formats import Names, count_noun, format_lost, format_share, join_names, join_workloads
 from pipeline.yaml_output import dump_yaml
 from rules.remedies.delivery.helm_values import CPU_TARGET
 
@@ -105,7 +104,7 @@ def _format_gain_range(option: ComparedOption, days: float) -> str:
     if option.gain_range_s_per_day is None:
         return share
     length, period = (1.0, "a day") if days >= _MIN_DAYS else (days, "in this period")
-    low, high = (wording.format_lost(seconds * length) for seconds in option.gain_range_s_per_day)
+    low, high = (format_lost(seconds * length) for seconds in option.gain_range_s_per_day)
     return f"{share} ({low} to {high} {period})"
 
 
@@ -123,7 +122,7 @@ def format_gain(action: Action, days: float) -> str:
     gains = {"delay over all requests": action.gain_s_per_day, "waiting over all pods": action.wait_gain_s_per_day}
     for measure, seconds in gains.items():
         if seconds and days >= _MIN_DAYS:
-            parts.append(f"{wording.format_lost(seconds)} a day of {measure}")
+            parts.append(f"{format_lost(seconds)} a day of {measure}")
     return ", ".join(parts)
 
 
@@ -137,7 +136,7 @@ def _describe_gain(action: Action, detail: Detail, days: float) -> Iterator[Item
 def _describe_cost(action: Action, names: Names) -> Iterator[Item]:
     cost = action.cost
     if action.restarts:
-        cost += f" Restarts {wording.join_workloads(action.restarts, names, _MAX_RESTARTS)}."
+        cost += f" Restarts {join_workloads(action.restarts, names, _MAX_RESTARTS)}."
     if cost:
         yield Item("Cost", cost.strip())
 
@@ -197,10 +196,10 @@ def _summarize_change(change: Change, names: Names) -> str:
 
 
 def _refer_to_changes(action: Action) -> Item:
-    text = f"The whole report shows the {wording.count_noun(len(action.changes), 'change')} to make."
+    text = f"The whole report shows the {count_noun(len(action.changes), 'change')} to make."
     managers = {change.manager for change in action.changes if change.manager}
     if managers:
-        text += f" This involves {wording.join_names(sorted(managers), _MAX_MANAGERS)}."
+        text += f" This involves {join_names(sorted(managers), _MAX_MANAGERS)}."
     return Item("How", text)
 
 

@@ -22,7 +22,7 @@ from colocation_advisor.report.blocks import (
     Outline,
     Paragraph,
     Patch,
-    Problem,
+    ProblemCard,
     Ranking,
     Step,
     Table,
@@ -134,7 +134,7 @@ def _render_sections(outline: Outline, width: int) -> Iterator[RenderableType]:
 
 def _render_block(block: Block, width: int) -> Iterator[RenderableType]:
     match block:
-        case Problem():
+        case ProblemCard():
             yield _render_problem(block)
         case Paragraph():
             yield _text(block.text, "dim" if block.is_quiet else "")
@@ -158,14 +158,16 @@ def _render_block(block: Block, width: int) -> Iterator[RenderableType]:
                 yield from _render_block(child, width)
 
 
-def _render_problem(problem: Problem) -> RenderableType:
+def _render_problem(card: ProblemCard) -> RenderableType:
     grid = rich.table.Table.grid(padding=(0, 2))
     grid.add_column(no_wrap=True)
     grid.add_column(overflow="fold")
-    status = Text(problem.status.replace(" ", _UNBREAKABLE_SPACE))
-    label = _text(problem.label.upper().ljust(len("critical")), _PROBLEM_STYLES.get(problem.label, "bold"))
-    grid.add_row(label, Text(" ").join([_text(problem.sentence, "bold"), status]))
-    grid.add_row("", Text(" ").join([_text(f"{problem.remedy.label}:", "cyan"), _text(problem.remedy.text)]))
+    status = Text(card.status.replace(" ", _UNBREAKABLE_SPACE))
+    label = _text(card.label.upper().ljust(len("critical")), _PROBLEM_STYLES.get(card.label, "bold"))
+    grid.add_row(label, Text(" ").join([_text(card.problem.title, "bold"), status]))
+    if card.consequence:
+        grid.add_row("", _text(card.consequence))
+    grid.add_row("", Text(" ").join([_text(f"{card.remedy.label}:", "cyan"), _text(card.remedy.text)]))
     return grid
 
 

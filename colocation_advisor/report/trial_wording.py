@@ -8,10 +8,9 @@ from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime, timedelta
 from typing import Final, NamedTuple
 
-from colocation_advisor.report.wording import capitalize, count_noun
 from featurestore.records.trials import ArmSummary, Interval, Trial, TrialResult, TrialStatus
 from jobs.trial.lifecycle import describe_scope
-from pipeline.formats import format_duration, format_minute
+from pipeline.formats import capitalize, count_noun, format_duration, format_minute
 
 NO_TRIALS: Final = (
     "There is no trial. A trial withholds the learned advice from a random share of new pods, and measures"

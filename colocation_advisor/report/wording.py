@@ -1,11 +1,12 @@
 """Phrases and number formats that the terminal summary and the HTML and Markdown reports share."""
 
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
 from typing import Final
 
 from colocation_advisor.report.times import format_period
+from featurestore.records.causes import CAUSES
 from featurestore.records.finding_parts import BaselineCheck, Breakdown, LostTime, Suspect
 from featurestore.records.findings import (
     Coverage,
@@ -20,29 +21,27 @@ from featurestore.records.findings import (
 )
 from featurestore.records.hourly_loss import HOUR
 from featurestore.records.verdicts import Reason, Signal, Verdict
-from pipeline.formats import format_change, format_duration, format_minute, format_share, format_two_digits
+from pipeline.formats import (
+    Names,
+    count_noun,
+    format_change,
+    format_duration,
+    format_lost,
+    format_minute,
+    format_share,
+    format_two_digits,
+    join_names,
+    join_workloads,
+)
 from pipeline.objects.workloads import is_batch
 
-#: The short name of each workload.
-Names = Mapping[str, str]
-
-CAUSES: Final = {
+#: The name of each key of `Breakdown.lost_s`.
+LOSS_NAMES: Final = {
     "neighbours": "noisy neighbours",
-    "slow_node": "a slow node",
-    "overcommitted_node": "an overcommitted node",
-    "slow_replica": "a slow replica",
-    "cpu_limit": "its own CPU limit",
-    "own_load": "its own load",
-    "shared_backend": "a shared backend",
-    "shared_cause": "a shared cause",
-    "outside_pods": "work outside pods",
-    "own_memory": "its own memory usage",
-    "unknown": "an unknown cause",
+    **{cause.value: row.name for cause, row in CAUSES.items()},
     "unexplained": "unexplained",
 }
 
-#: Seconds of waiting per second of CPU time.
-WAIT_UNIT: Final = "s per CPU second"
 
 CROWDING_HELP: Final = "Crowding is the combined load of many pods, of which none is to blame alone."
 HARM_HELP: Final = (
@@ -57,39 +56,10 @@ OUTCOMES: Final = {"still_there": "still there", "fixed": "fixed", "too_early": 
 _NOTABLE_GAP_SHARE: Final = 0.1
 
 
-def count_noun(count: int, noun: str) -> str:
-    """Format a count with its noun: "1 node", "1,200 nodes"."""
-    return f"{count:,} {noun}{'' if count == 1 else 's'}"
-
-
-def format_lost(seconds: float) -> str:
-    """Format a time that is summed over requests or pods. It can exceed its period, so it is never given in days."""
-    return format_duration(seconds) if seconds < 86_400 else f"{seconds / 3600:,.0f} h"
-
-
 def choose_time_unit(largest_s: float) -> tuple[str, float]:
     """Return one unit for all times of a chart, and its length in seconds."""
     unit = format_lost(largest_s).split()[-1]
     return unit, {"ms": 0.001, "s": 1.0, "min": 60.0, "h": 3600.0}[unit]
-
-
-def describe_size(finding: Finding) -> str:
-    """Format a slowdown, with a qualifier if it is a bound. A workload's own causes refer to its worst periods."""
-    if isinstance(finding, NoisyNeighbour) and finding.added_wait:
-        return f"waits +{format_two_digits(finding.added_wait)} {WAIT_UNIT}"
-    change = format_change(finding.harm.slowdown if finding.slowdown is None else finding.slowdown)
-    if isinstance(finding, OwnCause):
-        return f"up to {change}"
-    if isinstance(finding, NoisyNeighbour) and finding.at_least:
-        return f"≥ {change}"
-    return change
-
-
-def format_harm(finding: NoisyNeighbour) -> str:
-    """Format the slowdown, or the rise in slow requests if the mean latency hardly changes."""
-    if finding.is_tail_only:
-        return f"{format_change(finding.slow_request_increase)} slow requests"
-    return describe_size(finding)
 
 
 def format_slow_requests(finding: NoisyNeighbour) -> str:
@@ -315,26 +285,6 @@ def describe_coverage(coverage: Coverage) -> str:
     if coverage.request_share is not None:
         text += f", with {format_share(coverage.request_share)} of the measured requests"
     return f"{text}. {coverage.next_step}".strip()
-
-
-def join_names(names: Sequence[str], limit: int, separator: str = ", ") -> str:
-    """Join at most `limit` names, and count the rest."""
-    text = separator.join(names[:limit])
-    omitted = len(names) - limit
-    if omitted > 0:
-        text += f" and {omitted:,} more"
-    return text
-
-
-def join_workloads(workloads: Sequence[str], names: Names, limit: int) -> str:
-    """Apply `join_names` to the short names of workloads."""
-    short_names = [names.get(workload, workload) for workload in workloads]
-    return join_names(short_names, limit)
-
-
-def capitalize(text: str) -> str:
-    """Capitalise the first letter and leave the others as they are."""
-    return text[:1].upper() + text[1:]
 
 
 def format_ranks(ranks: Sequence[int]) -> str:

@@ -10,10 +10,9 @@ import numpy as np
 import pandas as pd
 from duckdb import DuckDBPyConnection
 
-from colocation_advisor.report.wording import count_noun
 from colocation_advisor.scanner.history import ScanHistory
 from featurestore.records.findings import Coverage, Findings, NotAssessed
-from pipeline.formats import format_duration
+from pipeline.formats import count_noun, format_duration
 from pipeline.objects.workloads import is_batch
 
 _NO_SIGNAL: Final = "no usable metric of its request latency or CPU pressure was found"

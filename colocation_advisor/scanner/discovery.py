@@ -13,13 +13,13 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from colocation_advisor.report.wording import join_names
 from pipeline.clients import api_paths
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.clients.prometheus import PrometheusClient
 from pipeline.collectors.windows.provenance import MONITORING_NAMESPACES
 from pipeline.collectors.windows.survey import CPU_METRICS
 from pipeline.errors import JSON_ERRORS, BadInput, SourceError
+from pipeline.formats import join_names
 from pipeline.objects.api_structs import Meta
 from pipeline.retry import MAX_ATTEMPTS
 from pipeline.source_interfaces import ListObjects

@@ -11,7 +11,6 @@ from datetime import UTC, datetime, timedelta
 from functools import lru_cache, partial
 from typing import Final
 
-from colocation_advisor.report.wording import join_names
 from colocation_advisor.scanner.cache import (
     CACHE_VERSION,
     CLUSTER,
@@ -34,7 +33,7 @@ from pipeline.collectors.windows.counters import Grid, to_datetime
 from pipeline.collectors.windows.pod_history import KnownCluster
 from pipeline.collectors.windows.survey import QueryOptions, Survey, read_own_cluster, survey_server
 from pipeline.errors import BadInput, SourceError
-from pipeline.formats import format_duration
+from pipeline.formats import format_duration, join_names
 from pipeline.inventory import Inventory, take_inventory
 from pipeline.objects.cluster_state import ClusterState
 from pipeline.objects.workloads import guess_workload

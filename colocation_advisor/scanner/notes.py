@@ -3,7 +3,6 @@
 import re
 from collections.abc import Iterator, Sequence
 
-from colocation_advisor.report.wording import join_names
 from colocation_advisor.scanner.cache import (
     CacheState,
     CacheSummary,
@@ -11,7 +10,7 @@ from colocation_advisor.scanner.cache import (
 from colocation_advisor.scanner.connection import ClusterView
 from pipeline.collectors.windows import survey as surveys
 from pipeline.collectors.windows.counters import to_datetime
-from pipeline.formats import format_duration
+from pipeline.formats import format_duration, join_names
 
 
 def list_notes(

@@ -16,6 +16,7 @@ from colocation_advisor.server.auth import GRANTED_NAMESPACE
 from featurestore.findings import published
 from featurestore.findings.harm import add_harm, rank_urgency
 from featurestore.findings.namespaces import Namespace, restrict_snapshot, select_harm, select_namespace
+from featurestore.findings.problems.grouping import add_problems
 from featurestore.records.findings import Findings
 from featurestore.records.hourly_loss import DAY, HOUR, RETENTION, floor_hour
 from featurestore.snapshot import Snapshot
@@ -62,7 +63,7 @@ class Selection:
         findings = published.read_findings(self.snapshot, self.cluster, period, with_neighbours=with_neighbours)
         if self.is_restricted:  # See `restrict_snapshot`.
             saved = published.read_plan(self.snapshot, self.cluster) or Findings()
-            findings = findings.with_causes(saved.all_causes)
+            findings = add_problems(findings.with_causes(saved.all_causes))
         elif period and self.namespace:
             own_loss = self.namespace.select_rows(self.snapshot["hourly_loss"], "victim")
             own = add_harm(Findings(), own_loss.drop_columns(["cluster"]), period)

@@ -18,9 +18,10 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from featurestore.records.finding_parts import Acceptance, AcceptedAnnotation, Cause
-from featurestore.records.findings import Findings, FindingState, Subject
-from featurestore.records.incidents import Incident
+from featurestore.records.causes import CAUSES, Cause
+from featurestore.records.finding_parts import Acceptance, AcceptedAnnotation, FindingState
+from featurestore.records.findings import Finding, Findings, Subject
+from featurestore.records.incidents import classify_resource
 from pipeline.workload_names import WorkloadName
 
 ANNOTATION: Final = "colocation.internal/accepted"
@@ -34,23 +35,17 @@ def today() -> date:
     return datetime.now(UTC).date()
 
 
-def list_incident_subjects(incident: Incident) -> list[Subject]:
-    """Return what accepts the harm to each victim, the largest culprit first."""
-    if incident.concerns_one_pod:
-        return []
-    aggressors = [culprit.workload for culprit in incident.culprits] or [""]
-    return [
-        Subject(Cause.NEIGHBOUR, victim.workload, aggressor, kind=incident.kind)
-        for aggressor in aggressors
-        for victim in incident.victims
-    ]
+def identify_acceptance(finding: Finding, victim: str) -> Subject:
+    """Return what accepts a finding's harm to one of its victims."""
+    return Subject(Cause.NEIGHBOUR, victim, finding.subject.aggressor, kind=classify_resource(finding.resource))
 
 
 def list_acceptable(findings: Findings) -> list[Subject]:
     """Return the noisy neighbours, followed by the victims of the incidents without a culprit."""
     subjects = [pair.subject for pair in findings.findings]
-    for incident in findings.incidents:
-        subjects += list_incident_subjects(incident)
+    for finding in findings.other_causes:
+        if finding.incidents and CAUSES[finding.cause].alerts:
+            subjects += [identify_acceptance(finding, victim) for victim in finding.victims]
     return list(dict.fromkeys(subjects))
 
 
@@ -152,7 +147,7 @@ def format_annotation(findings: Findings, acceptance: Acceptance) -> str:
     return f'{ANNOTATION}: "{value}"'
 
 
-def list_problems(findings: Findings) -> dict[str, str]:
+def list_annotation_errors(findings: Findings) -> dict[str, str]:
     """Return a sentence for each victim whose annotation is not applied in full."""
     annotations = findings.accepted_annotations.items()
     return {victim: f"{ANNOTATION} on {victim}: {value.problem}." for victim, value in annotations if value.problem}

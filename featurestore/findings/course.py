@@ -22,7 +22,8 @@ from featurestore.arrow_conversion import to_frame
 from featurestore.findings.fixes import Load, MeasuredValue, compare_slowdowns, may_help, write_receipt
 from featurestore.findings.harm import SEVERE_SLOWDOWN
 from featurestore.findings.ranking import Evidence
-from featurestore.records.finding_parts import Cause, Circumstances, FixVerdict, Receipt
+from featurestore.records.causes import Cause
+from featurestore.records.finding_parts import Circumstances, FixVerdict, Receipt
 from featurestore.records.findings import (
     Finding,
     Findings,

@@ -13,10 +13,10 @@ import pyarrow.compute as pc
 from msgspec.structs import replace
 
 from featurestore.arrow_conversion import to_frame, to_records
-from featurestore.records.finding_parts import Account, Cause, Harm, LostTime, Severity
-from featurestore.records.findings import Finding, Findings, NoisyNeighbour, Subject
+from featurestore.records.causes import CAUSES, Cause, Scope
+from featurestore.records.finding_parts import Account, Harm, LostTime, Severity
+from featurestore.records.findings import Finding, Findings, NoisyNeighbour, Subject, classify_finding
 from featurestore.records.hourly_loss import AFFECTED, EVENTS, HOUR, SUBJECT, Remainder, floor_hour
-from featurestore.records.incidents import classify_resource
 from pipeline.objects.workloads import is_batch
 from pipeline.records import Period
 
@@ -41,7 +41,6 @@ _MEASURES: Final = [
     *_LOSSES,
     *AFFECTED,
 ]
-_NODE_CAUSES: Final = [Cause.SLOW_NODE, Cause.OVERCOMMITTED_NODE, Cause.OUTSIDE_PODS, Cause.UNKNOWN]
 _CROWDING: Final = (Remainder.CROWDING, Cause.OVERCOMMITTED_NODE)
 _IS_NEIGHBOUR: Final = pc.field("cause") == Cause.NEIGHBOUR.value
 _TOTALS: Final = ["requests", "latency_s", "pod_s"]
@@ -119,11 +118,13 @@ def _sum_totals(rows: pd.DataFrame, subject: "pd.Series[int]") -> pd.DataFrame:
 def _name_subjects(loss: pa.Table) -> pa.Table:
     """Return the fields of each row's `Subject`. The finding of a node stands for all its victims."""
     names = {name: loss[name].cast(pa.string()).fill_null("") for name in _NAMES}
-    is_of_node = pc.is_in(names["cause"], pa.array(_NODE_CAUSES))
+    is_of_node = pc.is_in(
+        names["cause"], pa.array([cause for cause, row in CAUSES.items() if row.scope is Scope.RESOURCE])
+    )
     names["victim"] = pc.if_else(is_of_node, "", names["victim"])
-    resources = names.pop("resource")
-    kinds = pa.array(map(classify_resource, resources.unique().to_pylist()), pa.string())
-    return pa.table({**names, "kind": kinds.take(pc.index_in(resources, resources.unique()))})
+    keys = pc.binary_join_element_wise(names["cause"], names.pop("resource"), " ")
+    kinds = pa.array([classify_finding(*key.split(" ")) for key in keys.unique().to_pylist()], pa.string())
+    return pa.table({**names, "kind": kinds.take(pc.index_in(keys, keys.unique()))})
 
 
 def rate_severity(finding: Finding) -> Severity:
@@ -167,7 +168,7 @@ def weigh_harm(finding: Finding) -> tuple[float, ...]:
         harm.errors,
         harm.restarts,
         harm.has_loss,
-        -list(Severity).index(finding.severity),
+        finding.severity.level,
         _is_severe_slowdown(finding),
         _is_awaited(finding),
         harm.latency_share,
@@ -180,7 +181,7 @@ def weigh_harm(finding: Finding) -> tuple[float, ...]:
 
 def rank_urgency(finding: Finding) -> tuple[float, ...]:
     """Return the key by which problems are ranked: the unsolved above the solved, and then by severity and harm."""
-    return not finding.is_solved, -list(Severity).index(finding.severity), *weigh_harm(finding)
+    return not finding.is_solved, finding.severity.level, *weigh_harm(finding)
 
 
 def add_harm(findings: Findings, loss: pa.Table, period: Period) -> Findings:
@@ -195,7 +196,7 @@ def add_harm(findings: Findings, loss: pa.Table, period: Period) -> Findings:
 
     causes = []
     for finding in findings.all_causes:
-        harm = harms.get(finding.subject, Harm())
+        harm = Harm() if finding.is_withdrawn else harms.get(finding.subject, Harm())
         finding = replace(
             finding, harm=harm, request_s=harm.request_s, latency_cost_s_per_day=per_day(harm.request_s)
         )

@@ -33,7 +33,9 @@ from featurestore.arrow_conversion import (
     unique_strings,
 )
 from featurestore.findings.fixes import MeasuredValue
+from featurestore.findings.harm import SEVERE_SLOWDOWN
 from featurestore.findings.ranking import RESOURCE_NAMES
+from featurestore.incidents.steps import find_runs
 from featurestore.numeric.quantiles import sample_quantiles
 from featurestore.records.finding_parts import (
     Circumstances,
@@ -44,7 +46,15 @@ from featurestore.records.finding_parts import (
     Reference,
     has_idle_cpus,
 )
-from featurestore.records.findings import CpuLimit, Findings, NoisyNeighbour, OtherCause, OvercommittedNode
+from featurestore.records.findings import (
+    CpuLimit,
+    Findings,
+    NoisyNeighbour,
+    OtherCause,
+    OvercommittedNode,
+    OwnLoad,
+    ServiceSlowdown,
+)
 from featurestore.records.hourly_loss import CLAIM_COLUMN, Claim
 from featurestore.records.incidents import Incident, IncidentVictim, SharedResource
 from featurestore.records.verdicts import Signal
@@ -77,6 +87,9 @@ _USAGE_COLUMNS: Final = dict(zip(RESOURCE_NAMES, HEAVY_USAGE, strict=True))
 _RECENT: Final = timedelta(minutes=15)
 _MAX_UNDERREQUESTED: Final = 8
 _MAX_NODE_NAMES: Final = 5
+_MAX_PERIODS: Final = 100
+#: Traffic is uneven if one replica gets this multiple of an equal share.
+_UNEVEN: Final = 1.5
 _SETTINGS: Final = ["cpu_request_cores", "cpu_limit_cores"]
 _NUMBERS: Final = ["seconds", *WINDOW_MEASUREMENTS, CLAIM_COLUMN]
 
@@ -493,7 +506,36 @@ def _measure_other_cause(finding: OtherCause, history: History) -> OtherCause:
         return replace(finding, underrequested=history.find_underrequested(finding))
     if isinstance(finding, CpuLimit) and finding.reference is None:
         return replace(finding, reference=measure_reference(finding, history))
+    if isinstance(finding, ServiceSlowdown):
+        rows = add_logarithms(history.rows(finding.victim))
+        origin = _describe_imbalance(rows) if isinstance(finding, OwnLoad) else ""
+        return replace(finding, periods=_find_slow_periods(rows), origin=origin)
     return finding
+
+
+def _find_slow_periods(rows: pd.DataFrame) -> list[tuple[datetime, datetime]]:
+    """Return the latest times in which even a service's fastest replica had half of its worst slowness."""
+    fastest = rows.groupby("time")["log_latency"].min()
+    slowness = fastest - float(fastest.quantile(0.25))
+    is_slow = slowness > max(slowness.quantile(0.99) / 2, math.log1p(SEVERE_SLOWDOWN))
+    periods = []
+    for run in find_runs(is_slow.to_numpy(), max_gap=1)[-_MAX_PERIODS:]:
+        first, last = (fastest.index[position].to_pydatetime() for position in (run.start, run.stop - 1))
+        periods.append((first, last + timedelta(seconds=rows["seconds"].max())))
+    return periods
+
+
+def _describe_imbalance(rows: pd.DataFrame) -> str:
+    """Name uneven traffic as the cause if one replica has most of the requests at the slowest times, or return ""."""
+    by_time = rows.groupby("time")
+    requests = by_time["requests"].sum()
+    latency = by_time["latency_sum_s"].sum() / requests
+    is_slow = latency >= latency.quantile(0.9)
+    share = (by_time["requests"].max() / requests)[is_slow].median()
+    replicas = by_time.size()[is_slow].median()
+    if not share > max(0.5, _UNEVEN / replicas):
+        return ""
+    return f"uneven traffic (one replica gets {format_share(share)} of the requests)"
 
 
 def measure_reference(

@@ -23,13 +23,14 @@ from featurestore.findings import published, visible_fields
 from featurestore.findings.fixes import write_receipt
 from featurestore.findings.harm import add_harm
 from featurestore.findings.pair_plots import PairPlot, Series
+from featurestore.findings.problems.grouping import join_findings
 from featurestore.findings.ranking import count_disruptions, rank_findings
+from featurestore.records.causes import Cause
 from featurestore.records.finding_parts import (
     Acceptance,
     Action,
     ActionKind,
     Alternative,
-    Cause,
     Circumstances,
     Harm,
     Receipt,
@@ -206,11 +207,12 @@ def restrict_snapshot(snapshot: Snapshot, namespace: Namespace, period: Period |
     tables["hourly_loss"] = view.show_loss(selected["hourly_loss"])
     plots = [view.show_plot(row) for row in iter_rows(namespace.select_rows(selected["pair_plots"], "victim"))]
     tables["pair_plots"] = view.rename_rows(pa.Table.from_pylist(plots, TABLES["pair_plots"]))
-    tables["incidents"] = _encode_incidents(cluster, map(view.show_incident, incidents))
+    visible_incidents = list(map(view.show_incident, incidents))
+    tables["incidents"] = _encode_incidents(cluster, visible_incidents)
     findings = published.read_plan(selected, cluster) or Findings()
     if period := period or published.find_recent_period(select_harm(snapshot, namespace), cluster):
         findings = add_harm(findings, published.read_loss(selected, cluster, period), period)
-    tables["plans"] = _encode_findings(cluster, view.show_findings(findings))
+    tables["plans"] = _encode_findings(cluster, join_findings(view.show_findings(findings), visible_incidents))
     empty = empty_snapshot(snapshot.created, snapshot.version)
     return dataclasses.replace(empty, clusters=(cluster,), tables={**empty.tables, **tables})
 
@@ -338,14 +340,14 @@ class _TeamView:
             end=incident.end,
             last_seen=incident.last_seen,
             cause=incident.cause,
-            reason="Most of the growth in usage came from neighbours." if incident.culprits else incident.reason,
+            reason="Most of the excess usage came from neighbours." if incident.culprits else incident.reason,
             culprits=list(map(self._show_consumer, incident.culprits)),
             suspects=suspects,
             crowd=[each for each in incident.crowd if self._owns(each.workload)],
             above_request=[each for each in incident.above_request if self._owns(each.workload)],
-            is_outside_pods=incident.is_outside_pods,
+            specific_cause=incident.specific_cause,
+            origin=incident.origin if all(self._owns(each.workload) for each in incident.culprits) else "",
             steal=incident.steal,
-            is_lone_exit=incident.is_lone_exit,
             is_provisional=incident.is_provisional,
             victims=sort_victims(victims),
             not_cleared=list(filter(self._owns, incident.not_cleared)),
@@ -371,6 +373,8 @@ class _TeamView:
         else:
             harm = _round_ratios(_read_fields(finding.harm, visible_fields.FOREIGN_HARM))
             fields["harm"] = Harm(**harm)
+        if "aggressor" in own_roles and not isinstance(finding, SlowReplica):
+            fields["origin"] = finding.origin
         if isinstance(finding, SlowReplica):
             fields["detail"] = "the platform team can see what sets its node apart"
         elif isinstance(finding, NodeFinding):

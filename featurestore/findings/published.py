@@ -18,6 +18,7 @@ from featurestore.arrow_conversion import to_frame
 from featurestore.findings.course import read_courses
 from featurestore.findings.harm import add_harm, filter_loss, select_loss
 from featurestore.findings.pair_plots import PairPlot
+from featurestore.findings.problems.grouping import add_problems
 from featurestore.findings.ranking import Evidence, build_findings, group_neighbours
 from featurestore.findings.states import judge_state
 from featurestore.incidents.occurrences import drop_repeated_plots, select_period
@@ -67,10 +68,10 @@ def read_findings(
         findings = replace(findings, neighbours=neighbours)
     period = period or find_recent_period(snapshot, cluster)
     if period is None:
-        return findings
+        return add_problems(findings)
     incidents = [each for each in read_incidents(snapshot, cluster, period.since) if each.start <= period.until]
     findings = replace(findings, incidents=drop_repeated_plots(incidents))
-    return add_harm(findings, read_loss(snapshot, cluster, period), period)
+    return add_problems(add_harm(findings, read_loss(snapshot, cluster, period), period))
 
 
 def read_incidents(snapshot: Snapshot, cluster: str, since: datetime | None = None) -> list[Incident]:

@@ -1,6 +1,6 @@
 """List the findings that the verdicts and the incidents name, the most harmful first."""
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
@@ -14,8 +14,10 @@ from msgspec.structs import replace
 from featurestore.arrow_conversion import to_frame, to_records
 from featurestore.findings.harm import add_harm, weigh_harm
 from featurestore.incidents.occurrences import drop_repeated_plots, select_victims
-from featurestore.records.finding_parts import Cause, WorstOccurrence
+from featurestore.records.causes import Cause
+from featurestore.records.finding_parts import WorstOccurrence
 from featurestore.records.findings import (
+    RECORDS,
     CpuLimit,
     Finding,
     Findings,
@@ -33,14 +35,13 @@ from featurestore.records.findings import (
     SlowNode,
     SlowReplica,
     Subject,
-    UnknownCause,
-    WorkOutsidePods,
 )
 from featurestore.records.hourly_loss import HOURLY_LOSS
-from featurestore.records.incidents import HarmKind, Incident, IncidentVictim, rank_harm
+from featurestore.records.incidents import HarmKind, Incident, IncidentVictim, ResourceKind, rank_harm
 from featurestore.records.verdicts import PairStatus, Reason, Signal, Verdict
 from featurestore.schemas import (
     NODE_CAUSES,
+    NODE_TYPE_DETAIL,
     PARTLY_ASSESSED,
     WINDOW_ESTIMATES,
     WINDOW_EXPLANATIONS,
@@ -62,12 +63,6 @@ NO_CALLS_NOTE: Final = (
 
 RESOURCE_NAMES: Final = {"cpu": "CPU", "network": "network", "disk": "disk"}
 
-_NODE_RECORDS: Final[Mapping[Cause, type[SlowNode | OvercommittedNode | WorkOutsidePods | UnknownCause]]] = {
-    Cause.SLOW_NODE: SlowNode,
-    Cause.OVERCOMMITTED_NODE: OvercommittedNode,
-    Cause.OUTSIDE_PODS: WorkOutsidePods,
-    Cause.UNKNOWN: UnknownCause,
-}
 _MAX_NAMES: Final = 3
 #: The kinds that a short name omits, besides those of batch workloads. Any other might be a function's package.
 _KINDS: Final = (
@@ -131,8 +126,9 @@ def build_findings(
     skipped = workloads[~workloads["assessed"]]
     incidents = select_victims(evidence.incidents, is_reported)
 
+    saturated = _list_saturated(evidence.incidents)
     estimated = [
-        *map(_describe_neighbour, to_records(pairs[_has_slowdown(pairs)])),
+        *(_describe_neighbour(row, saturated[row["aggressor"]]) for row in to_records(pairs[_has_slowdown(pairs)])),
         *_list_node_causes(evidence.node_causes, is_reported),
         *_list_own_causes(workloads, evidence.latency_metrics),
         *_list_shared_causes(pairs),
@@ -232,6 +228,7 @@ def _add_occurrences(estimated: Finding | None, subject: Subject, incidents: Seq
         resource=max(resources, key=resources.__getitem__, default=""),
         incidents=[incident.id for incident in incidents],
         disruptions=count_disruptions(injuries),
+        origin=worst.origin,
     )
 
 
@@ -240,7 +237,7 @@ def _describe_node(
 ) -> Finding:
     """Add the victims, the periods and the suspects of some incidents to the finding of their node."""
     detail = worst.reason[:1].lower() + worst.reason[1:].removesuffix(".")
-    finding = estimated or _NODE_RECORDS[subject.cause](node=subject.node, detail=detail)
+    finding: Finding = estimated or RECORDS[subject.cause](node=subject.node, detail=detail)
     assert isinstance(finding, NodeFinding)
     victims = {victim.workload for incident in incidents for victim in incident.victims}
     periods = [(incident.start, incident.last_seen) for incident in incidents]
@@ -334,11 +331,23 @@ def _has_slowdown(pairs: pd.DataFrame) -> "pd.Series[bool]":
     return pairs["verdict"].eq(Verdict.FOUND) & pairs["slowdown"].notna()
 
 
-def _describe_neighbour(row: Mapping[str, Any]) -> NoisyNeighbour:
+def _list_saturated(incidents: Iterable[Incident]) -> defaultdict[str, set[str]]:
+    """Return whether each culprit has saturated CPUs, disks or both."""
+    resources = defaultdict(set)
+    for incident in incidents:
+        for culprit in incident.culprits if incident.kind is ResourceKind.COMPUTE else ():
+            resources[culprit.workload].add(str(incident.resource))
+    return resources
+
+
+def _describe_neighbour(row: Mapping[str, Any], saturated: set[str]) -> NoisyNeighbour:
     """Copy the columns that a `NoisyNeighbour` has. A null leaves the field's default."""
     fields = {name: row[name] for name in NoisyNeighbour.__struct_fields__ if row.get(name) is not None}
     if fields.get("remote_slowdown", 0.0) < MIN_REMOTE_SLOWDOWN:
         fields["remote_slowdown"] = None
+    # A workload's usage of all resources rises together, so what it saturates says more than a fit of latency.
+    if len(saturated) == 1 and row.get("signal") == Signal.LATENCY:
+        [fields["resource"]] = saturated
     return NoisyNeighbour(**fields)
 
 
@@ -350,7 +359,9 @@ def _list_node_causes(node_causes: pa.Table, is_reported: Callable[[str], bool])
         row["periods"] = [(_to_time(start), _to_time(end)) for start, end in row["periods"]]
         match row.pop("cause"):
             case Cause.SLOW_REPLICA:
-                yield SlowReplica(victim=row["victims"][0], **row)
+                difference, _, _ = row["detail"].partition(";")
+                origin = difference if difference.startswith(NODE_TYPE_DETAIL) else ""
+                yield SlowReplica(victim=row["victims"][0], origin=origin, **row)
             case Cause.SLOW_NODE:
                 yield SlowNode(**row)
             case Cause.OVERCOMMITTED_NODE:

@@ -42,25 +42,19 @@ from featurestore.findings.measurements import (
     select_active,
 )
 from featurestore.microseconds import from_micros, to_micros
+from featurestore.records.causes import Cause, IncidentCause
 from featurestore.records.finding_parts import (
-    Cause,
     ChangeKind,
     Circumstances,
+    FindingState,
     FixVerdict,
     KnownChange,
     Receipt,
     Reference,
 )
-from featurestore.records.findings import (
-    CpuLimit,
-    Finding,
-    FindingState,
-    NoisyNeighbour,
-    SlowNode,
-    SomeFinding,
-)
+from featurestore.records.findings import CpuLimit, Finding, NoisyNeighbour, SlowNode, SomeFinding
 from featurestore.records.hourly_loss import CLAIM_COLUMN, Claim
-from featurestore.records.incidents import HarmKind, Incident, IncidentCause, ResourceKind, SharedResource, rank_harm
+from featurestore.records.incidents import HarmKind, Incident, ResourceKind, SharedResource, rank_harm
 from featurestore.records.verdicts import Signal
 from pipeline.formats import format_change
 from pipeline.workload_names import WorkloadName
@@ -394,7 +388,7 @@ def _is_open_case(incident: Incident, finding: Finding) -> bool:
 def _has_spared_victim(incident: Incident, finding: NoisyNeighbour, victim: pd.DataFrame) -> bool:
     """Return whether the aggressor filled the memory of a node on which the victim ran, and only it suffered."""
     is_own = incident.cause is IncidentCause.OWN and incident.victims[0].workload == finding.aggressor
-    was_node_full = incident.has_outgrown_node or incident.worst_harm is HarmKind.EVICTION
+    was_node_full = incident.diagnosis is Cause.OWN_MEMORY or incident.worst_harm is HarmKind.EVICTION
     if not (is_own and was_node_full and incident.kind is finding.kind is ResourceKind.MEMORY):
         return False
     on_node = victim[victim["node"] == incident.node]

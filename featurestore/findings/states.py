@@ -4,20 +4,33 @@ It weighs three kinds of evidence: the `Course` of the harm, a `KnownChange`, an
 Harm that returns undoes any earlier proof. Nothing else does, and nothing else makes a finding alert again.
 """
 
-from collections.abc import Iterator
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import Final
 
 from msgspec.structs import replace
 
 from featurestore.findings.course import Course
 from featurestore.findings.fixes import Retest
-from featurestore.records.finding_parts import FixVerdict, Harm, KnownChange, Receipt, Severity
-from featurestore.records.findings import Finding, Findings, FindingState, NoisyNeighbour, SomeFinding
+from featurestore.records.finding_parts import FindingState, FixVerdict, Harm, KnownChange, Receipt, Severity
+from featurestore.records.findings import Finding, Findings, SomeFinding
 from featurestore.records.hourly_loss import RETENTION
 
 #: An unproven finding that has lost its evidence stays in the list for this long after its last change of state.
-_KEPT_FOR: Final = timedelta(days=3)
+SHOWN_FOR: Final = timedelta(days=3)
+#: What a withdrawn finding still says: whom it concerned, where and when.
+_KEPT_FIELDS: Final = (
+    "victim",
+    "victims",
+    "aggressor",
+    "related",
+    "node",
+    "resource",
+    "signal",
+    "origin",
+    "periods",
+    "first_seen",
+    "last_seen",
+)
 
 
 def judge_state(
@@ -90,33 +103,38 @@ def _has_been_silent(previous: Finding, course: Course) -> bool:
     return course.last_seen <= max(known_times)
 
 
-def list_unsupported(previous: Findings, findings: Findings) -> Iterator[NoisyNeighbour]:
-    """Yield the noisy neighbours that the service last published, and that its present evidence lacks.
+def keep_unsupported(previous: Findings, findings: Findings) -> Findings:
+    """Append the findings that the service last published, and that its present evidence lacks.
 
-    A proven fix stays proven. Any other finding becomes `FindingState.WITHDRAWN`.
+    A proven fix stays proven. Any other finding becomes `FindingState.WITHDRAWN`. If an alert has linked to it, it is
+    kept for the whole retention, so that the link keeps working.
     """
-    present = {finding.id for finding in findings.findings}
+    causes = findings.all_causes
+    present = {finding.id for finding in causes}
+    linked = {name for alert in previous.alerts for name in alert.linked}
     reasons = {(group.victim, name): group.explanation for group in findings.neighbours for name in group.workloads}
     now = findings.until or previous.until
-    for finding in previous.findings:
-        kept_for = RETENTION if finding.is_solved else _KEPT_FOR
+    for finding in previous.all_causes:
+        kept_for = RETENTION if finding.is_solved or finding.id in linked else SHOWN_FOR
         is_recent = now is not None and finding.since is not None and now - finding.since <= kept_for
         if finding.id in present or not (is_recent or finding.state.is_open):
             continue
         if finding.is_solved:
-            yield replace(finding, incidents=[], harm=Harm(), severity=Severity.INFO)
-            continue
-        reason = reasons.get((finding.victim, finding.aggressor), "")
-        yield NoisyNeighbour(
-            victim=finding.victim,
-            aggressor=finding.aggressor,
-            resource=finding.resource,
-            signal=finding.signal,
-            state=FindingState.WITHDRAWN,
-            since=finding.since if finding.state is FindingState.WITHDRAWN else now,
-            first_seen=finding.first_seen,
-            last_seen=finding.last_seen,
-            needs_action=False,
-            obstacle=f"The newest data no longer supports this finding. {reason}".strip(),
-            may_alert=False,
-        )
+            causes.append(replace(finding, incidents=[], harm=Harm(), severity=Severity.INFO))
+        else:
+            causes.append(_withdraw(finding, reasons.get((finding.subject.victim, finding.subject.aggressor)), now))
+    findings = findings.with_causes(causes)
+    return replace(findings, findings=[replace(pair, rank=rank) for rank, pair in enumerate(findings.findings, 1)])
+
+
+def _withdraw(finding: Finding, reason: str | None, now: datetime | None) -> Finding:
+    """Return a finding without its estimates and its harm."""
+    obstacle = "The newest data no longer supports this finding"
+    return type(finding)(
+        **{name: getattr(finding, name) for name in _KEPT_FIELDS if name in finding.__struct_fields__},
+        state=FindingState.WITHDRAWN,
+        since=finding.since if finding.is_withdrawn else now,
+        needs_action=False,
+        obstacle=f"{obstacle}: {reason}." if reason else f"{obstacle}.",
+        may_alert=False,
+    )

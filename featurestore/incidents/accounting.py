@@ -249,6 +249,20 @@ def measure_rate_growth(ledger: UsageLedger, episode: Episode) -> UsageGrowth:
     return UsageGrowth(before, after, own, np.full(len(own), np.nan), of_pods - float(own.sum()), outside, since)
 
 
+def measure_without_start(ledger: UsageLedger, episode: Episode) -> UsageGrowth:
+    """Describe a shortage whose start was not seen. No pod is known to have grown.
+
+    Work outside pods is usually small, so it counts as growth if it exceeds that of all pods.
+    """
+    during = np.isin(ledger.times, episode.timeline.times[episode.acute])
+    after = mean(ledger.usage[:, during])
+    outside = float(mean(ledger.total[during]) - after.sum())
+    if episode.resource.is_amount or not outside > after.sum():
+        outside = 0.0
+    unknown = np.full(len(after), np.nan)
+    return UsageGrowth(unknown, after, np.zeros(len(after)), unknown, 0.0, outside, episode.start)
+
+
 def _find_common_ratio(before: Floats, after: Floats) -> float:
     """Return the median ratio of the workloads' usage, but at most that of the total without the largest consumer.
 

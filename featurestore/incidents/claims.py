@@ -10,8 +10,9 @@ import numpy as np
 import pyarrow as pa
 
 from featurestore.arrow_conversion import to_codes, to_floats, to_micros, unique_strings
+from featurestore.records.causes import IncidentCause
 from featurestore.records.hourly_loss import CLAIM_COLUMN, Claim
-from featurestore.records.incidents import LASTING, Incident, IncidentCause, ResourceKind
+from featurestore.records.incidents import LASTING, Incident, ResourceKind
 from pipeline.records import Period
 
 

@@ -142,16 +142,18 @@ def _pool(old: _Change, old_loss: float, new: _Change, new_loss: float) -> _Chan
 def _add_reading(incident: Incident, reading: Incident) -> Incident:
     """Add the exits and the further victims of a reading that has missed the start."""
     victims = {victim.workload: victim for victim in incident.victims}
+    culprits = {each.workload for each in incident.culprits}
+    agrees = reading.cause is incident.cause and all(each.workload in culprits for each in reading.culprits)
     for new in reading.victims:
         if old := victims.get(new.workload):
             disruptions = sorted({*old.disruptions, *new.disruptions})
             harm = sorted({*old.harm, *(each.harm for each in disruptions)}, key=rank_harm)
             victims[new.workload] = replace(old, harm=harm, disruptions=disruptions)
-        elif new.disruptions or reading.cause is incident.cause:  # Otherwise it may always have had its symptoms.
+        elif new.disruptions or agrees:  # Otherwise it may always have had its symptoms.
             victims[new.workload] = new
     incident = replace(incident, victims=sort_victims(victims.values()))
     exits = [each.at for victim in incident.victims for each in victim.disruptions]
     last_seen = max([incident.last_seen, *exits])
-    if reading.cause is incident.cause and reading.last_seen > last_seen:
+    if agrees and reading.last_seen > last_seen:
         return replace(incident, end=reading.end, last_seen=reading.last_seen)
     return replace(incident, end=last_seen if incident.end else None, last_seen=last_seen)

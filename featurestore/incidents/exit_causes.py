@@ -1,18 +1,28 @@
-"""Decides the cause of an exit that belongs to no shortage's incident.
+"""Decides the cause of every exit: the pod itself, Kubernetes, or a resource that its node lacked.
+
+An exit for lack of a resource becomes a part of that shortage, whose cause `blame` decides. A pod that a shortage
+made fail its probes is a victim by its symptoms (`victims`), and its restart follows from those.
 
 As in `blame`, each rule needs its own evidence. An exit is not a pod's own merely because nothing else explains it.
 """
 
-from collections.abc import Callable
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from enum import Enum, auto
 from typing import Final, NamedTuple
 
 import numpy as np
 
-from featurestore.incidents.exits import STOP_CODES, Casualty, ExitKind
-from featurestore.records.incidents import IncidentCause, SharedResource
+from featurestore.incidents import memory
+from featurestore.incidents.exits import EXHAUSTED, SKEW_S, STOP_CODES, Casualty, ExitKind
+from featurestore.incidents.joint_failures import count_companions, is_joint_failure
+from featurestore.incidents.memory import FULL, NEARLY_FULL, MemoryEvidence
+from featurestore.incidents.shortages import Shortage, is_space_full, mark_casualties
+from featurestore.records.causes import Cause
+from featurestore.records.incidents import SharedResource
+from pipeline.counted_resources import COUNTED_RESOURCES
 from pipeline.formats import format_bytes
-from pipeline.node_timeline import SIGKILL_CODE
+from pipeline.node_timeline import SIGKILL_CODE, NodeSeries, NodeTimeline
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -24,8 +34,11 @@ class ExitEvidence:
         shortage: What its node was short of then, if anything.
         companions: The number of other workloads that began to fail then, on any node.
         is_joint: Whether those are enough to be a problem.
-        was_at_limit: Whether the container was seen at its memory limit.
-        had_memory_left: Whether the node's memory was measured, and was not full.
+        memory: What the memory of the pod and of the node says.
+        continues_own_loop: Whether the pod had just been killed, while its node had plenty of memory.
+        continues_doubtful_loop: Whether it had just been killed, perhaps at its own limit.
+        exhausted: The resource that the pod lacked then, if its lack ends processes.
+        is_space_full: Whether a file system was full enough for an eviction.
         has_conditions: Whether the node's conditions are known.
     """
 
@@ -33,18 +46,32 @@ class ExitEvidence:
     shortage: SharedResource | None
     companions: int
     is_joint: bool
-    was_at_limit: bool
-    had_memory_left: bool
+    memory: MemoryEvidence
+    continues_own_loop: bool
+    continues_doubtful_loop: bool
+    exhausted: SharedResource | None
+    is_space_full: bool
     has_conditions: bool
 
 
-class ExitCause(NamedTuple):
-    """The fields of an `Incident` that explain an exit."""
+class Link(Enum):
+    """Whether an exit was due to its node's lack of a resource."""
 
-    cause: IncidentCause
+    CERTAIN = auto()
+    POSSIBLE = auto()
+    NONE = auto()
+
+
+class ExitCause(NamedTuple):
+    """The decision on an exit. With a `link`, the cause and the reason apply only if no culprit can be sought."""
+
+    cause: Cause
     reason: str
     resource: SharedResource | None = None
-    is_lone_exit: bool = False
+    link: Link = Link.NONE
+
+
+_UNREAD: Final = "It keeps failing, or the usage at that time was not read."
 
 
 _REMOVALS: Final = {
@@ -57,7 +84,55 @@ _REMOVALS: Final = {
 def _blame_removal(evidence: ExitEvidence) -> ExitCause | None:
     """The API says that Kubernetes ended a pod that had not failed."""
     reason = _REMOVALS.get(evidence.casualty.kind)
-    return ExitCause(IncidentCause.OWN, reason) if reason else None
+    return ExitCause(Cause.REMOVAL, reason) if reason else None
+
+
+def _blame_lack_of_memory(evidence: ExitEvidence) -> ExitCause | None:
+    """The kubelet, the node's memory or the other pods show that the node ran out."""
+    casualty = evidence.casualty
+    seen = evidence.memory
+    is_nearly_full = seen.fullness >= NEARLY_FULL
+    may_be_own_limit = casualty.kind is ExitKind.KILL and not seen.was_below_limit
+    signs = {
+        "the kubelet says so": (casualty.kind is ExitKind.MEMORY_EVICTION, Link.CERTAIN),
+        "seen at its own limit": (seen.is_at_limit, Link.NONE),
+        "already being killed while memory was left": (evidence.continues_own_loop and may_be_own_limit, Link.NONE),
+        "the shortage had ended": (seen.follows_release and may_be_own_limit, Link.NONE),
+        "others lacked memory too": (seen.has_witness, Link.CERTAIN),
+        "already being killed": (
+            evidence.continues_doubtful_loop and may_be_own_limit and seen.fullness >= FULL,
+            Link.POSSIBLE,
+        ),
+        "about to be exhausted": (is_nearly_full and seen.next_held_share >= EXHAUSTED, Link.CERTAIN),
+        "known to reach its limit, and memory was left": (seen.has_been_at_limit, Link.NONE),
+        "only its exit code says so": (seen.was_below_limit and casualty.is_disputed, Link.POSSIBLE),
+        "below its limit on a nearly full node": (seen.was_below_limit and is_nearly_full, Link.CERTAIN),
+        "a spike that no sample shows": (seen.was_below_limit, Link.POSSIBLE),
+        "a full node or its own spike": (seen.fullness >= FULL, Link.POSSIBLE),
+        "too early to tell": (seen.is_fresh and (seen.reports_peak or is_nearly_full), Link.POSSIBLE),
+        "the node had memory left": (True, Link.NONE),
+    }
+    link = next(link for applies, link in signs.values() if applies)
+    return None if link is Link.NONE else ExitCause(Cause.UNKNOWN, _UNREAD, SharedResource.MEMORY, link)
+
+
+def _blame_lack_of_space(evidence: ExitEvidence) -> ExitCause | None:
+    """The kubelet evicted the pod for disk space, or for no known reason while a file system was full."""
+    kind = evidence.casualty.kind
+    if kind is ExitKind.SPACE_EVICTION:
+        return ExitCause(Cause.UNKNOWN, _UNREAD, SharedResource.DISK_SPACE, Link.CERTAIN)
+    if kind is ExitKind.UNEXPLAINED_EVICTION and evidence.is_space_full:
+        return ExitCause(Cause.UNKNOWN, _UNREAD, SharedResource.DISK_SPACE, Link.POSSIBLE)
+    return None
+
+
+def _blame_exhausted_resource(evidence: ExitEvidence) -> ExitCause | None:
+    """The pod crashed or was evicted while a resource such as process IDs was used up."""
+    kinds = (ExitKind.CRASH, ExitKind.OTHER_EVICTION, ExitKind.UNEXPLAINED_EVICTION)
+    if evidence.exhausted is None or evidence.casualty.kind not in kinds:
+        return None
+    reason = f"{_describe_status(evidence.casualty)} The node was short of {evidence.exhausted.label}."
+    return ExitCause(Cause.LONE_EXIT, reason, evidence.exhausted, Link.CERTAIN)
 
 
 def _blame_memory_limit(evidence: ExitEvidence) -> ExitCause | None:
@@ -65,27 +140,27 @@ def _blame_memory_limit(evidence: ExitEvidence) -> ExitCause | None:
     casualty = evidence.casualty
     if casualty.kind is ExitKind.CHILD_KILL:
         reason = "It reached its own memory limit, which probably killed a process in it."
-        return ExitCause(IncidentCause.OWN, reason, SharedResource.MEMORY)
+        return ExitCause(Cause.OWN_FAILURE, reason, SharedResource.MEMORY)
     if casualty.kind is not ExitKind.KILL or not np.isfinite(casualty.memory_limit):
         return None
-    if not evidence.was_at_limit and not evidence.had_memory_left:
+    seen = evidence.memory
+    had_memory_left = 0 < seen.held_share < FULL
+    if not (seen.is_at_limit or seen.has_been_at_limit or had_memory_left):
         return None
     reason = f"It probably reached its own limit of {format_bytes(casualty.memory_limit)}."
-    return ExitCause(IncidentCause.OWN, reason, SharedResource.MEMORY)
+    return ExitCause(Cause.OWN_FAILURE, reason, SharedResource.MEMORY)
 
 
 def _blame_storage_limit(evidence: ExitEvidence) -> ExitCause | None:
-    """The kubelet names a storage limit, or evicted the pod while the node had no pressure."""
+    """The kubelet names a storage limit."""
     casualty = evidence.casualty
     if casualty.kind is ExitKind.STORAGE_LIMIT and casualty.volume:
         reason = f"Its emptyDir {casualty.volume} exceeded its sizeLimit."
     elif casualty.kind is ExitKind.STORAGE_LIMIT:
         reason = "It exceeded its own limit of ephemeral storage."
-    elif casualty.kind is ExitKind.UNEXPLAINED_EVICTION and evidence.has_conditions:
-        reason = "The node had no pressure, so it exceeded its own storage limit."
     else:
         return None
-    return ExitCause(IncidentCause.OWN, reason, SharedResource.DISK_SPACE)
+    return ExitCause(Cause.OWN_FAILURE, reason, SharedResource.DISK_SPACE)
 
 
 def _blame_own_crash(evidence: ExitEvidence) -> ExitCause | None:
@@ -95,19 +170,22 @@ def _blame_own_crash(evidence: ExitEvidence) -> ExitCause | None:
         return None
     if casualty.code is None or casualty.code in STOP_CODES or evidence.shortage or evidence.companions:
         return None
-    return ExitCause(IncidentCause.OWN, f"It crashed with exit code {casualty.code}.")
+    return ExitCause(Cause.OWN_FAILURE, f"It crashed with exit code {casualty.code}.")
 
 
 def _blame_lost_node(evidence: ExitEvidence) -> ExitCause | None:
     """The node stopped reporting."""
     if evidence.casualty.kind is not ExitKind.LOST_NODE:
         return None
-    return ExitCause(IncidentCause.NODE, "The node stopped reporting, and its last samples do not show why.")
+    return ExitCause(Cause.LOST_NODE, "The node stopped reporting, and its last samples do not show why.")
 
 
 #: The first rule that returns a result applies. ``docs/explanation/incidents.md`` has an example for each.
 RULES: Final[dict[str, Callable[[ExitEvidence], ExitCause | None]]] = {
     "removal": _blame_removal,
+    "lack of memory": _blame_lack_of_memory,
+    "lack of disk space": _blame_lack_of_space,
+    "exhausted resource": _blame_exhausted_resource,
     "memory limit": _blame_memory_limit,
     "storage limit": _blame_storage_limit,
     "own crash": _blame_own_crash,
@@ -115,38 +193,99 @@ RULES: Final[dict[str, Callable[[ExitEvidence], ExitCause | None]]] = {
 }
 
 
-def decide_exit_cause(evidence: ExitEvidence) -> ExitCause:
-    """Apply the first of `RULES` that has its evidence, or else say why the cause is unknown."""
-    for rule in RULES.values():
-        if cause := rule(evidence):
-            return cause
-    return _describe_unknown(evidence)
+def decide_exits(
+    timeline: NodeTimeline, casualties: Sequence[Casualty], shortages: Mapping[SharedResource, Shortage]
+) -> dict[Casualty, ExitCause]:
+    """Apply the first of `RULES` that has its evidence to each of a node's exits, which must be in time order."""
+    of_memory = memory.gather_evidence(timeline, casualties, shortages[SharedResource.MEMORY].exposed)
+    own_kills: dict[int, float] = {}
+    doubtful_kills: dict[int, float] = {}
+    causes = {}
+    for casualty in casualties:
+        just_before = timeline.around(casualty.at, SKEW_S / 2, 0)
+        evidence = ExitEvidence(
+            casualty=casualty,
+            shortage=find_shortage_before(timeline, shortages, casualty.at),
+            companions=count_companions(timeline, casualty),
+            is_joint=is_joint_failure(timeline, casualty),
+            memory=of_memory.get(casualty, MemoryEvidence()),
+            continues_own_loop=casualty.at - own_kills.get(casualty.row, -np.inf) <= memory.LOOP_S,
+            continues_doubtful_loop=casualty.at - doubtful_kills.pop(casualty.row, -np.inf) <= memory.LOOP_S,
+            exhausted=_find_exhausted(shortages, casualty.row, just_before),
+            is_space_full=is_space_full(timeline, casualty.at),
+            has_conditions=timeline.has(NodeSeries.READY),
+        )
+        results = (rule(evidence) for rule in RULES.values())
+        causes[casualty] = next(filter(None, results), None) or _describe_unknown(evidence)
+        link = causes[casualty].link
+        if casualty.kind is ExitKind.KILL and link is not Link.CERTAIN:
+            doubtful_kills[casualty.row] = casualty.at
+            if link is Link.NONE and (evidence.continues_own_loop or evidence.memory.fullness < NEARLY_FULL):
+                own_kills[casualty.row] = casualty.at
+    return causes
+
+
+def add_exits(
+    timeline: NodeTimeline, resource: SharedResource, shortage: Shortage, causes: Mapping[Casualty, ExitCause]
+) -> Shortage:
+    """Return a shortage with the exits that were linked to its resource."""
+    linked = [each for each, cause in causes.items() if cause.resource is resource and cause.link is not Link.NONE]
+    doubtful = [each for each in linked if causes[each].link is Link.POSSIBLE]
+    return replace(
+        shortage, steps=shortage.steps | mark_casualties(timeline, linked), casualties=linked, doubtful=doubtful
+    )
+
+
+def describe_consumers_exit(resource: SharedResource, *, has_taken_most: bool) -> ExitCause:
+    """Explain the exit of a pod that is no victim of its shortage, because it had taken the resource itself."""
+    shortage = f"The node ran short of {resource.label}"
+    if has_taken_most:
+        return ExitCause(Cause.OWN_FAILURE, f"{shortage}, and its own usage had grown most.", resource)
+    return ExitCause(Cause.UNKNOWN, f"{shortage}, and its own usage was a part of that.", resource)
+
+
+def find_shortage_before(
+    timeline: NodeTimeline, shortages: Mapping[SharedResource, Shortage], at: float
+) -> SharedResource | None:
+    """Return what the node was short of just before a time."""
+    steps = timeline.around(at, SKEW_S / 2, 0)
+    return next((resource for resource, shortage in shortages.items() if shortage.steps[steps].any()), None)
+
+
+def _find_exhausted(shortages: Mapping[SharedResource, Shortage], row: int, steps: slice) -> SharedResource | None:
+    for name, resource in COUNTED_RESOURCES.items():
+        exposed = shortages[SharedResource(name)].exposed
+        # The first crash comes before the first sample that shows the shortage.
+        if resource.ends_processes and exposed is not None and exposed[row, steps.start : steps.stop + 1].any():
+            return SharedResource(name)
+    return None
 
 
 def _describe_unknown(evidence: ExitEvidence) -> ExitCause:
-    unknown = IncidentCause.UNKNOWN
     casualty = evidence.casualty
-    unread = "It keeps failing, or the usage at that time was not read."
     match casualty.kind:
-        case ExitKind.KILL if np.isnan(casualty.memory_limit):
-            reason = "It was killed for memory, but no source gives its limit."
-            return ExitCause(unknown, reason, SharedResource.MEMORY, is_lone_exit=True)
-        case ExitKind.KILL if np.isfinite(casualty.memory_limit):
+        case ExitKind.KILL:
             reason = "It was killed, and no sample shows it at its own limit, or the node with memory left."
-            return ExitCause(unknown, reason, SharedResource.MEMORY, is_lone_exit=True)
-        case ExitKind.KILL | ExitKind.MEMORY_EVICTION:
-            return ExitCause(unknown, unread, SharedResource.MEMORY)
-        case ExitKind.SPACE_EVICTION:
-            return ExitCause(unknown, unread, SharedResource.DISK_SPACE)
+            if np.isnan(casualty.memory_limit):
+                reason = "It was killed for memory, but no source gives its limit."
+            # Unless the node was seen to have memory left, a neighbour may be the cause, so the kill is listed.
+            seen = evidence.memory
+            is_lone = evidence.continues_own_loop or seen.follows_release or 0 < seen.held_share < NEARLY_FULL
+            return ExitCause(Cause.LONE_EXIT if is_lone else Cause.UNKNOWN, reason, SharedResource.MEMORY)
+        case ExitKind.UNEXPLAINED_EVICTION if evidence.has_conditions:
+            reason = "The node reported no lack of memory or disk space. Check the pod's own storage limits."
+            return ExitCause(Cause.LONE_EXIT, reason)
         case ExitKind.OTHER_EVICTION:
-            return ExitCause(unknown, "The node ran out of inodes or process IDs, but no series shows who took them.")
+            return ExitCause(
+                Cause.UNKNOWN, "The node ran out of inodes or process IDs, but no series shows who took them."
+            )
     reason = _describe_status(casualty)
     if evidence.companions:
         others = "Another workload" if evidence.companions == 1 else f"{evidence.companions} other workloads"
         reason += f" {others} exited at the same time."
     if evidence.shortage:
         reason += f" The node was short of {evidence.shortage.label}, but nothing shows that this pod lacked any."
-    return ExitCause(unknown, reason, is_lone_exit=not evidence.is_joint)
+    return ExitCause(Cause.UNKNOWN if evidence.is_joint else Cause.LONE_EXIT, reason)
 
 
 def _describe_status(casualty: Casualty) -> str:

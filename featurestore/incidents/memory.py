@@ -7,16 +7,15 @@ that a pod needs, by a kill, or by an eviction. The samples usually miss the pea
 from bisect import bisect_left
 from collections.abc import Sequence
 from dataclasses import dataclass
-from enum import Enum, auto
 from operator import attrgetter
 from typing import Final
 
 import numpy as np
 
 from featurestore.array_types import Floats, Ints, Mask
-from featurestore.incidents.exits import EXHAUSTED, SKEW_S, Casualty, ExitKind, find_eviction_signal, find_running
+from featurestore.incidents.exits import EXHAUSTED, SKEW_S, Casualty, ExitKind, find_running
 from featurestore.incidents.rollouts import remove_overlaps
-from featurestore.incidents.shortages import SEVERE_WAIT, Shortage, mark_casualties, measure_io
+from featurestore.incidents.shortages import SEVERE_WAIT, Shortage, measure_io
 from featurestore.incidents.steps import (
     divide,
     extend_while,
@@ -30,7 +29,7 @@ from featurestore.incidents.steps import (
 from pipeline.node_timeline import NodeSeries, NodeTimeline, PodSeries
 
 #: Shares of a node's memory or of a limit: from which a peak between samples is plausible, and from which it is full.
-_NEARLY_FULL: Final = 0.8
+NEARLY_FULL: Final = 0.8
 FULL: Final = 0.9
 #: A pod has lost its cache if it lacks this share, and this many bytes, of what it had within `_CACHE_MEMORY_S`.
 _LOST_CACHE_SHARE: Final = 0.2
@@ -39,77 +38,44 @@ _CACHE_MEMORY_S: Final = 3600
 #: A rate has surged if it exceeds this multiple of its lowest decile by a minimum.
 _SURGE: Final = 3
 _MIN_FAULTS: Final = 2
-_MIN_THRASHING_FAULTS: Final = 50
+MIN_THRASHING_FAULTS: Final = 50
 _MIN_READ_BYTES: Final = 2**18
 _MIN_WAIT: Final = 0.05
 #: A container reads its program and its data for this long after it starts.
 _WARM_UP_S: Final = 120
 #: Kills of one pod that are at most this far apart are a crash loop.
-_LOOP_S: Final = 600
+LOOP_S: Final = 600
 #: cAdvisor's samples lag, so only those from this many steps after a kill are sure to include it.
 _LAG_STEPS: Final = 2
 
 
-class _Link(Enum):
-    """Whether an exit was due to the node's lack of memory."""
-
-    CERTAIN = auto()
-    POSSIBLE = auto()
-    NONE = auto()
-
-
 @dataclass(frozen=True, slots=True, kw_only=True)
-class _ExitEvidence:
-    """What is known about an exit that was not seen at the container's own limit.
+class MemoryEvidence:
+    """What the memory of a pod and of its node says about an exit. The defaults say nothing.
 
     Attributes:
-        kind: How the pod ended.
-        fullness: The highest used share of the node's memory around the exit.
-        next_fullness: The share that cannot be reclaimed, after one more step of its steepest rise.
-        has_witness: Another pod starved or was killed then, or the kubelet's series show a lack of memory.
+        is_at_limit: The container was seen at its own limit then.
         has_been_at_limit: The pod's peak shows that the container has reached its limit, now or earlier.
         was_below_limit: The container's own limit cannot have killed it.
-        is_disputed: See `Casualty`. A program can choose its exit code.
-        is_repeat: The pod had just ended before, perhaps at its own limit.
+        fullness: The highest used share of the node's memory around the exit.
+        held_share: The share that cannot be reclaimed.
+        next_held_share: The same after one more step of its steepest rise.
+        has_witness: Another pod starved or was killed then, or the node reported memory pressure.
         follows_release: The node had been full, but a sample from before the exit shows that this was over.
         is_fresh: The samples from after the kill have not arrived yet.
         reports_peak: Those samples will show whether it reached its limit.
     """
 
-    kind: ExitKind
-    fullness: float
-    next_fullness: float
-    has_witness: bool
-    has_been_at_limit: bool
-    was_below_limit: bool
-    is_disputed: bool
-    is_repeat: bool
-    follows_release: bool
-    is_fresh: bool
-    reports_peak: bool
-
-
-def _judge_exit(evidence: _ExitEvidence) -> _Link:
-    """Apply the first rule that fits."""
-    is_nearly_full = evidence.fullness >= _NEARLY_FULL
-    may_be_own_limit = evidence.kind is ExitKind.KILL and not evidence.was_below_limit
-    is_evicted = evidence.kind is ExitKind.MEMORY_EVICTION
-    rules = {
-        "already being killed while memory was left": (evidence.is_repeat and may_be_own_limit, _Link.NONE),
-        "the shortage had ended": (evidence.follows_release and may_be_own_limit, _Link.NONE),
-        "others lacked memory too": (evidence.has_witness, _Link.CERTAIN),
-        "evicted from a nearly full node": (is_evicted and is_nearly_full, _Link.CERTAIN),
-        "only the pod's status says so": (is_evicted, _Link.POSSIBLE),
-        "about to be exhausted": (is_nearly_full and evidence.next_fullness >= EXHAUSTED, _Link.CERTAIN),
-        "known to reach its limit, and memory was left": (evidence.has_been_at_limit, _Link.NONE),
-        "only its exit code says so": (evidence.was_below_limit and evidence.is_disputed, _Link.POSSIBLE),
-        "below its limit on a nearly full node": (evidence.was_below_limit and is_nearly_full, _Link.CERTAIN),
-        "a spike that no sample shows": (evidence.was_below_limit, _Link.POSSIBLE),
-        "a full node or its own spike": (evidence.fullness >= FULL, _Link.POSSIBLE),
-        "too early to tell": (evidence.is_fresh and (evidence.reports_peak or is_nearly_full), _Link.POSSIBLE),
-        "the node had memory left": (True, _Link.NONE),
-    }
-    return next(link for applies, link in rules.values() if applies)
+    is_at_limit: bool = False
+    has_been_at_limit: bool = False
+    was_below_limit: bool = False
+    fullness: float = np.nan
+    held_share: float = np.nan
+    next_held_share: float = np.nan
+    has_witness: bool = False
+    follows_release: bool = False
+    is_fresh: bool = False
+    reports_peak: bool = False
 
 
 def measure_held(timeline: NodeTimeline) -> Floats:
@@ -139,7 +105,7 @@ def is_machine_full(timeline: NodeTimeline, steps: slice) -> bool:
     """Return whether the machine was nearly full in some steps or just before them."""
     share = divide(measure_machine(timeline), timeline[NodeSeries.MEMORY_TOTAL])
     first = max(steps.start - timeline.count_steps(SKEW_S), 0)
-    return bool(highest(share[first : steps.stop]) >= _NEARLY_FULL)
+    return bool(highest(share[first : steps.stop]) >= NEARLY_FULL)
 
 
 def measure_capacity(timeline: NodeTimeline) -> Floats:
@@ -167,15 +133,30 @@ def measure_used_share(timeline: NodeTimeline, total: Floats) -> Floats:
 
 
 def find_memory_shortage(timeline: NodeTimeline, casualties: Sequence[Casualty]) -> Shortage:
-    """Find when pods lost their cache, were killed or were evicted because the node lacked memory."""
+    """Find when pods lost their cache, or waited, because the node lacked memory."""
+    if not timeline.pod_series:
+        return Shortage(np.zeros(timeline.n_steps, bool))
+    held = measure_held(timeline)
+    fullness = measure_fullness(timeline, np.fmax(held, timeline[PodSeries.WORKING_SET]))
+    is_starved = _find_starved(timeline, casualties, held, fullness)
+    return Shortage(np.logical_or.reduce(is_starved), exposed=is_starved)
+
+
+def gather_evidence(
+    timeline: NodeTimeline, casualties: Sequence[Casualty], is_starved: Mask | None
+) -> dict[Casualty, MemoryEvidence]:
+    """Describe each exit that a lack of memory can cause, given `Shortage.exposed`."""
+    kinds = (ExitKind.KILL, ExitKind.MEMORY_EVICTION, ExitKind.UNEXPLAINED_EVICTION, ExitKind.LOST_NODE)
+    exits = [each for each in casualties if each.kind in kinds]
+    if not exits:
+        return {}
     held = measure_held(timeline)
     fullness = measure_fullness(timeline, np.fmax(held, timeline[PodSeries.WORKING_SET]))
     unreclaimable = measure_fullness(timeline, held)
-    is_starved = _find_starved(timeline, casualties, held, fullness)
-    kinds = (ExitKind.KILL, ExitKind.MEMORY_EVICTION, ExitKind.UNEXPLAINED_EVICTION, ExitKind.LOST_NODE)
-    exits = [each for each in casualties if each.kind in kinds and not reached_own_limit(timeline, each, held)]
-    links: dict[Casualty, _Link] = {}
-    unproven: dict[int, float] = {}
+    if is_starved is None:
+        is_starved = np.zeros(held.shape, bool)
+    evidence = {each: MemoryEvidence(is_at_limit=True) for each in exits if reached_own_limit(timeline, each, held)}
+    exits = [each for each in exits if each not in evidence]
     for position, casualty in enumerate(exits):
         nearby = exits[max(position - len(timeline.pods), 0) : position + len(timeline.pods)]
         steps = select_lead_up(timeline, casualty, exits)
@@ -185,30 +166,21 @@ def find_memory_shortage(timeline: NodeTimeline, casualties: Sequence[Casualty])
         others_died = level >= FULL and _has_other_kill(timeline, casualty, nearby)
         has_pressure = (timeline[NodeSeries.MEMORY_PRESSURE][steps] > 0).any()
         # The condition stays for five minutes after a shortage, so it says little about a kill at that time.
-        if casualty.kind is ExitKind.KILL and level < _NEARLY_FULL:
+        if casualty.kind is ExitKind.KILL and level < NEARLY_FULL:
             has_pressure &= timeline[NodeSeries.MEMORY_PRESSURE][max(steps.start - 1, 0)] != 1
             others_starved &= not is_starved[:, max(steps.start - 1, 0)].any()
-        is_counted = find_eviction_signal(timeline, casualty.at) is casualty.kind
-        evidence = _ExitEvidence(
-            kind=casualty.kind,
-            fullness=level,
-            next_fullness=float(highest(unreclaimable[steps]) + steepest_rise),
-            has_witness=bool(others_starved or others_died or has_pressure or is_counted),
+        evidence[casualty] = MemoryEvidence(
             has_been_at_limit=has_been_at_limit(timeline, casualty, held),
             was_below_limit=_was_below_limit(timeline, casualty),
-            is_disputed=casualty.is_disputed,
-            is_repeat=casualty.at - unproven.pop(casualty.row, -np.inf) <= _LOOP_S,
+            fullness=level,
+            held_share=float(highest(unreclaimable[steps])),
+            next_held_share=float(highest(unreclaimable[steps]) + steepest_rise),
+            has_witness=bool(others_starved or others_died or has_pressure),
             follows_release=_follows_release(timeline, casualty, nearby, held, steps),
             is_fresh=is_fresh_kill(timeline, casualty),
             reports_peak=bool(highest(timeline[PodSeries.PEAK_MEMORY][casualty.row, steps]) > 0),
         )
-        links[casualty] = _judge_exit(evidence)
-        if links[casualty] is not _Link.CERTAIN and not evidence.was_below_limit:
-            unproven[casualty.row] = casualty.at
-    linked = [casualty for casualty, link in links.items() if link is not _Link.NONE]
-    doubtful = [casualty for casualty, link in links.items() if link is _Link.POSSIBLE]
-    is_short = is_starved.any(axis=0) | mark_casualties(timeline, linked)
-    return Shortage(is_short, linked, doubtful, is_starved)
+    return evidence
 
 
 def select_lead_up(timeline: NodeTimeline, casualty: Casualty, exits: Sequence[Casualty]) -> slice:
@@ -227,7 +199,7 @@ def select_lead_up(timeline: NodeTimeline, casualty: Casualty, exits: Sequence[C
 def _follows_release(
     timeline: NodeTimeline, casualty: Casualty, exits: Sequence[Casualty], held: Floats, lead_up: slice
 ) -> bool:
-    """Return `_ExitEvidence.follows_release`. What an exit freed does not count, because reports can be late."""
+    """Return `MemoryEvidence.follows_release`. What an exit freed does not count, because reports can be late."""
     steps = slice(max(lead_up.start - 1, 0), lead_up.stop)
     usage = held[:, steps].copy()
     exited = [each.row for each in exits if abs(each.at - casualty.at) <= SKEW_S]
@@ -237,7 +209,7 @@ def _follows_release(
     share = measure_used_share(timeline, total)
     last_before = max(timeline.find_step(casualty.at) - 1, steps.start)
     was_full = highest(share[steps.start : last_before]) >= FULL
-    return bool(was_full and 0 < highest(share[last_before : steps.stop]) < _NEARLY_FULL)
+    return bool(was_full and 0 < highest(share[last_before : steps.stop]) < NEARLY_FULL)
 
 
 def is_fresh_kill(timeline: NodeTimeline, casualty: Casualty) -> bool:
@@ -291,7 +263,7 @@ def _has_other_kill(timeline: NodeTimeline, casualty: Casualty, exits: Sequence[
     """Return whether another workload, which is not in a crash loop, was killed at the same time."""
     workload = timeline.pods[casualty.row].workload
     others = [each for each in exits if each.kind is ExitKind.KILL and timeline.pods[each.row].workload != workload]
-    looping = {each.row for each in others if SKEW_S < casualty.at - each.at <= _LOOP_S}
+    looping = {each.row for each in others if SKEW_S < casualty.at - each.at <= LOOP_S}
     return any(abs(each.at - casualty.at) <= SKEW_S and each.row not in looping for each in others)
 
 
@@ -321,7 +293,7 @@ def _find_starved(timeline: NodeTimeline, casualties: Sequence[Casualty], held: 
     cache_before_loss = fill_forward(np.where(is_onset, former_cache, np.nan))
     still_misses = needs_cache & _is_clearly_less(cache, cache_before_loss)
     misses_cache = extend_while(has_lost & needs_cache, still_misses)
-    is_thrashing = _surges(timeline[PodSeries.MEMORY_WAIT], _MIN_WAIT) | _surges(faults, _MIN_THRASHING_FAULTS)
+    is_thrashing = _surges(timeline[PodSeries.MEMORY_WAIT], _MIN_WAIT) | _surges(faults, MIN_THRASHING_FAULTS)
     is_thrashing |= timeline[PodSeries.MEMORY_WAIT] >= SEVERE_WAIT
     is_starved = misses_cache | (is_thrashing & widen(fullness >= FULL, 1, 1))
 

@@ -101,7 +101,7 @@ def find_system_service(episode: Episode, growth: UsageGrowth) -> str:
         during = mean(usage[episode.acute])
         if episode.resource.is_amount:
             during = highest(usage[timeline.find_step(episode.start - SKEW_S) : episode.steps.stop])
-        if during - quantile(np.nan_to_num(usage[earlier]), 0.25) >= growth.outside / 2:
+        if during - np.nan_to_num(quantile(np.nan_to_num(usage[earlier]), 0.25)) >= growth.outside / 2:
             return name
     return ""
 

@@ -25,7 +25,7 @@ class ResourceModel:
 
     Attributes:
         name: The resource.
-        find_shortage: Finds when the node lacked it, given the exits that are not explained yet.
+        find_shortage: Finds when the node lacked it, given the exits, after which pods warm up.
         usage: Each pod's usage, shape (n_pods, n_steps).
         total: The usage of the whole node, including that outside pods, shape (n_steps,).
         limits_node: Whether `total`, and not a limit on all pods together, is what ran short in some steps.

@@ -35,6 +35,7 @@ _POD_COLUMNS: Final = {
     PodSeries.REQUESTS: "requests",
     PodSeries.REQUEST_TIME: "latency_sum_s",
     PodSeries.LATENCY_ELSEWHERE: "elsewhere",
+    PodSeries.PEER_LATENCY: "peer_latency",
 }
 _NODE_COLUMNS: Final = {
     NodeSeries.CORES: "node_cpu_cores",
@@ -47,6 +48,8 @@ _MIN_REFERENCE_S: Final = 3600
 _MARGIN_S: Final = 240
 #: The working sets of a node have risen if they are this multiple of their recent minimum.
 _MEMORY_RISE: Final = 1.1
+#: A replica with more than this multiple of its peers' requests may be slow because of those.
+_SIMILAR_LOAD: Final = 1.5
 #: One read has a fixed cost of about as much as the samples of this many seconds.
 _READ_COST_S: Final = 4 * 3600
 
@@ -71,9 +74,12 @@ class Clue(NamedTuple):
 
 
 class WindowTimelines:
-    """Rows of `pipeline.schemas.WINDOWS` as timelines. Their step is the longest window."""
+    """Rows of `pipeline.schemas.WINDOWS` as timelines. Their step is the longest window.
 
-    def __init__(self, windows: pa.Table) -> None:
+    The `overviews` of the nodes show further shortages, during which a node's pods are no reference for others.
+    """
+
+    def __init__(self, windows: pa.Table, overviews: Iterable[NodeTimeline] = ()) -> None:
         rows = windows.to_pandas()
         self._step_s = float(rows["seconds"].max())
         epoch_s = windows["time"].cast(pa.int64()).to_numpy() / 1e6
@@ -81,10 +87,15 @@ class WindowTimelines:
         rows["step"] = ((epoch_s - self._start) // self._step_s).astype(np.intp)
         for column in ("requests", "latency_sum_s"):
             rows[column] = rows[column] / rows["seconds"]
-        rows["elsewhere"] = _compare_other_nodes(rows)
         self._n_steps = int(rows["step"].to_numpy().max(initial=0)) + 1
         self._rows = rows
         self._positions = {str(node): own for node, own in rows.groupby("node", observed=True).indices.items()}
+        is_short = _find_full_cpus(rows)
+        for overview in overviews:
+            if (own := self._positions.get(overview.node)) is not None:
+                short_steps = (overview.times[_find_saturation(overview)] - self._start) // self._step_s
+                is_short[own] |= np.isin(rows["step"].to_numpy()[own], short_steps)
+        rows["elsewhere"], rows["peer_latency"] = _compare_other_nodes(rows, is_short)
 
     @property
     def nodes(self) -> list[str]:
@@ -119,26 +130,46 @@ class WindowTimelines:
         return NodeTimeline(node, self._start, self._step_s, self._n_steps, pods, pod_series, node_series)
 
     def add_other_nodes(self, timeline: NodeTimeline) -> NodeTimeline:
-        """Return a detailed timeline with `PodSeries.LATENCY_ELSEWHERE`."""
+        """Return a detailed timeline with the latency of its pods' replicas on other nodes."""
         coarse = self.build(timeline.node)
-        resampled = _resample(coarse[PodSeries.LATENCY_ELSEWHERE], coarse, timeline)
-        by_pod = {pod.name: values for pod, values in zip(coarse.pods, resampled, strict=True)}
-        elsewhere = timeline[PodSeries.LATENCY_ELSEWHERE].copy()
-        for row, pod in enumerate(timeline.pods):
-            elsewhere[row] = by_pod.get(pod.name, np.nan)
-        return replace(timeline, pod_series={**timeline.pod_series, PodSeries.LATENCY_ELSEWHERE: elsewhere})
+        pod_series = dict(timeline.pod_series)
+        for series in (PodSeries.LATENCY_ELSEWHERE, PodSeries.PEER_LATENCY):
+            resampled = _resample(coarse[series], coarse, timeline)
+            by_pod = {pod.name: values for pod, values in zip(coarse.pods, resampled, strict=True)}
+            pod_series[series] = timeline[series].copy()
+            for row, pod in enumerate(timeline.pods):
+                pod_series[series][row] = by_pod.get(pod.name, np.nan)
+        return replace(timeline, pod_series=pod_series)
 
 
-def _compare_other_nodes(rows: pd.DataFrame) -> Floats:
-    """Return the geometric mean of the relative latency of each row's workload on the other nodes."""
+def _find_full_cpus(rows: pd.DataFrame) -> Mask:
+    of_pods = rows.groupby(["node", "step"], observed=True)["cpu_cores"].transform("sum")
+    return np.fmax(divide(of_pods, rows["node_cpu_cores"]), rows["node_busy_ratio"].to_numpy()) >= shortages.FULL_CPU
+
+
+def _find_saturation(timeline: NodeTimeline) -> Mask:
+    """Return when the CPUs or a disk were saturated."""
+    rates = [resource for resource in RESOURCES if not resource.is_amount]
+    return np.asarray(np.logical_or.reduce([resource.find_shortage(timeline, ()).steps for resource in rates]))
+
+
+def _compare_other_nodes(rows: pd.DataFrame, is_short: Mask) -> tuple[Floats, Floats]:
+    """Return `PodSeries.LATENCY_ELSEWHERE` and `PodSeries.PEER_LATENCY` of each row, as geometric means."""
+
+    def average_elsewhere(values: "pd.Series[float]", *same: str) -> Floats:
+        values = values.mask(is_short)
+        keys = [rows[column] for column in ("workload", "step", *same)]
+        everywhere = values.groupby(keys, observed=True, dropna=False)
+        here = values.groupby([*keys, rows["node"]], observed=True, dropna=False)
+        total = everywhere.transform("sum") - here.transform("sum")
+        return divide(total, everywhere.transform("count") - here.transform("count"))
+
     latency = pd.Series(divide(rows["latency_sum_s"], rows["requests"]))
     logs = pd.Series(np.log(latency.where(latency > 0)))
-    excess = logs - logs.groupby(rows["pod"], observed=True).transform("median")
-    everywhere = excess.groupby([rows["workload"], rows["step"]], observed=True)
-    here = excess.groupby([rows["workload"], rows["step"], rows["node"]], observed=True)
-    total = everywhere.transform("sum") - here.transform("sum")
-    count = everywhere.transform("count") - here.transform("count")
-    return np.exp(divide(total, count))
+    excess = logs - logs.mask(is_short).groupby(rows["pod"], observed=True).transform("median")
+    has_similar_load = rows["requests"] <= _SIMILAR_LOAD * average_elsewhere(rows["requests"], "node_type")
+    of_peers = np.where(has_similar_load, average_elsewhere(logs, "node_type"), np.nan)
+    return np.exp(average_elsewhere(excess)), np.exp(of_peers)
 
 
 def _resample(values: Floats | Mask, source: NodeTimeline, target: NodeTimeline) -> Floats:
@@ -165,9 +196,7 @@ def find_clues(overview: NodeTimeline, windows: NodeTimeline, since: float) -> I
     recent_low = -trailing_max(-working_sets, windows.count_steps(LOOP_GAP_S))
     has_more_memory = align(working_sets > _MEMORY_RISE * recent_low) > 0
     is_memory_full = memory.measure_used_share(overview, trailing_max(align(working_sets), 1)) >= memory.FULL
-    is_saturated = np.zeros(overview.n_steps, bool)
-    for find_shortage in (resource.find_shortage for resource in RESOURCES if not resource.is_amount):
-        is_saturated |= find_shortage(overview, ()).steps | (align(find_shortage(windows, ()).steps) > 0)
+    is_saturated = _find_saturation(overview) | (align(_find_saturation(windows)) > 0)
     has_reference = find_running(windows).any(axis=0).sum() * windows.step_s > _MIN_REFERENCE_S
     may_lack_cache = is_harmed & has_more_memory & overview.has(NodeSeries.MEMORY_TOTAL)
     may_lack_cache |= has_more_memory & is_memory_full  # Harm that fills most of the windows looks usual.

@@ -7,8 +7,8 @@ from typing import Final
 import numpy as np
 
 from featurestore.array_types import Floats, Mask
-from featurestore.incidents.exits import SKEW_S, Casualty, ExitKind, find_eviction_signal, find_running
-from featurestore.incidents.steps import divide, highest, quantile, trailing_max, widen
+from featurestore.incidents.exits import SKEW_S, Casualty, find_running
+from featurestore.incidents.steps import divide, highest, quantile, trailing_max
 from pipeline.counted_resources import FULL_SHARE, CountedResource
 from pipeline.node_timeline import SATURATED_DISK_QUEUE, SATURATED_DISK_SHARE, NodeSeries, NodeTimeline, PodSeries
 
@@ -28,15 +28,17 @@ class Shortage:
 
     Attributes:
         steps: When it did, shape (n_steps,).
-        casualties: The exits that were due to the lack of this resource.
+        casualties: The exits that were due to the lack of this resource. Only `exit_causes` adds them.
         doubtful: Those among them that may have had another cause.
         exposed: When each pod is known to have lacked it, shape (n_pods, n_steps). If None, its waiting decides.
+        is_stolen: When the hypervisor took the resource, shape (n_steps,), or None.
     """
 
     steps: Mask
     casualties: Sequence[Casualty] = ()
     doubtful: Sequence[Casualty] = ()
     exposed: Mask | None = None
+    is_stolen: Mask | None = None
 
 
 def mark_casualties(timeline: NodeTimeline, casualties: Sequence[Casualty]) -> Mask:
@@ -54,7 +56,8 @@ def find_cpu_shortage(timeline: NodeTimeline, casualties: Sequence[Casualty]) ->
     """Find when few CPUs were idle, or the hypervisor took them."""
     of_pods = divide(np.nansum(timeline[PodSeries.CPU], axis=0), timeline[NodeSeries.CORES])
     is_full = np.fmax(timeline[NodeSeries.CPU_BUSY], of_pods) >= FULL_CPU
-    return Shortage(is_full | (timeline[NodeSeries.CPU_STEAL] >= HIGH_STEAL))
+    is_stolen = timeline[NodeSeries.CPU_STEAL] >= HIGH_STEAL
+    return Shortage(is_full | is_stolen, is_stolen=is_stolen)
 
 
 def find_disk_shortage(timeline: NodeTimeline, casualties: Sequence[Casualty]) -> Shortage:
@@ -81,28 +84,22 @@ def find_count_shortage(
         has_changed = trailing_max(used, recent) + trailing_max(-used, recent) >= resource.min_growth
         is_full = is_full & has_changed
         exposed = (divide(timeline[resource.of_pods], limit) >= FULL_SHARE) & has_changed
-    kinds = (ExitKind.CRASH, ExitKind.OTHER_EVICTION) if resource.ends_processes else ()
-    crashes = [each for each in casualties if each.kind in kinds]
-    # The first crash comes before the first sample that shows the shortage.
-    was_exposed = widen(exposed, 1, 0)
-    crashes = [each for each in crashes if was_exposed[each.row, timeline.around(each.at, SKEW_S / 2, 0)].any()]
-    return Shortage(is_full | mark_casualties(timeline, crashes), crashes, exposed=exposed)
+    return Shortage(is_full, exposed=exposed)
 
 
 def find_space_shortage(timeline: NodeTimeline, casualties: Sequence[Casualty]) -> Shortage:
-    """Find the evictions for disk space. The kubelet evicts before writes fail, so nothing else is harmed."""
-    used = divide(timeline[NodeSeries.SPACE_USED], timeline[NodeSeries.SPACE_TOTAL])
-    certain = []
-    doubtful = []
-    for casualty in casualties:
-        is_full = highest(used[timeline.around(casualty.at, SKEW_S, 0)]) >= _FULL_SPACE
-        is_for_space = casualty.kind is ExitKind.SPACE_EVICTION
-        if is_for_space and (is_full or find_eviction_signal(timeline, casualty.at)):
-            certain.append(casualty)
-        elif is_for_space or (is_full and casualty.kind is ExitKind.UNEXPLAINED_EVICTION):
-            doubtful.append(casualty)
+    """Return no shortage. The kubelet evicts before writes fail, so only its evictions show one."""
     nobody = np.zeros((len(timeline.pods), timeline.n_steps), bool)
-    return Shortage(mark_casualties(timeline, certain + doubtful), certain + doubtful, doubtful, nobody)
+    return Shortage(np.zeros(timeline.n_steps, bool), exposed=nobody)
+
+
+def is_space_full(timeline: NodeTimeline, at: float) -> bool:
+    """Return whether a file system was full enough for an eviction just before a time."""
+    steps = timeline.around(at, SKEW_S, 0)
+    return bool(
+        highest(divide(timeline[NodeSeries.SPACE_USED][steps], timeline[NodeSeries.SPACE_TOTAL][steps]))
+        >= _FULL_SPACE
+    )
 
 
 def measure_io(timeline: NodeTimeline, series: PodSeries) -> Floats:

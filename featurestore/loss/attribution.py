@@ -16,7 +16,7 @@ from scipy import optimize
 
 from featurestore.array_types import Floats, Mask
 from featurestore.arrow_conversion import to_records
-from featurestore.records.finding_parts import Cause
+from featurestore.records.causes import Cause
 from featurestore.records.hourly_loss import HOURLY_LOSS, to_loss_table
 from featurestore.records.verdicts import Signal, Verdict
 from featurestore.schemas import WINDOW_MIN_EFFECT

@@ -22,7 +22,7 @@ from featurestore.loss.attribution import (
     split_loss,
     sum_hours,
 )
-from featurestore.records.finding_parts import Cause
+from featurestore.records.causes import Cause
 from featurestore.records.hourly_loss import SUBJECT, Claim, Remainder
 from featurestore.records.verdicts import PRESSURES, Signal
 from featurestore.windows.least_squares import divide

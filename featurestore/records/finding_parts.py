@@ -7,24 +7,9 @@ from typing import Any
 
 import msgspec
 
+from featurestore.records.causes import Cause
 from featurestore.records.incidents import IncidentConsumer, IncidentVictim, ResourceKind
 from featurestore.records.verdicts import Signal, Verdict
-
-
-class Cause(StrEnum):
-    """Why a workload is slow. `featurestore.records.findings` has a record for each cause."""
-
-    NEIGHBOUR = "neighbour"
-    SLOW_NODE = "slow_node"
-    OVERCOMMITTED_NODE = "overcommitted_node"
-    SLOW_REPLICA = "slow_replica"
-    CPU_LIMIT = "cpu_limit"
-    OWN_LOAD = "own_load"
-    SHARED_BACKEND = "shared_backend"
-    SHARED_CAUSE = "shared_cause"
-    OUTSIDE_PODS = "outside_pods"
-    OWN_MEMORY = "own_memory"
-    UNKNOWN = "unknown"
 
 
 class ContentionKind(StrEnum):
@@ -67,6 +52,40 @@ class Severity(StrEnum):
     CRITICAL = "critical"
     WARNING = "warning"
     INFO = "info"
+
+    @property
+    def level(self) -> int:
+        """A number that is larger for a worse severity."""
+        return -list(Severity).index(self)
+
+
+class FindingState(StrEnum):
+    """What is true of a finding at the end of the data. `featurestore.findings.states` decides it."""
+
+    ACTIVE = "active"
+    #: Changed, not yet tested.
+    CHANGED = "changed"
+    QUIET = "quiet"
+    FIXED = "fixed"
+    APART = "apart"
+    NOT_MEASURED = "not_measured"
+    #: The service reported it, but its newer evidence does not support it.
+    WITHDRAWN = "withdrawn"
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the harm may be going on."""
+        return self in (FindingState.ACTIVE, FindingState.CHANGED, FindingState.NOT_MEASURED)
+
+    @property
+    def is_proven(self) -> bool:
+        """Whether a receipt shows that the harm has ended."""
+        return self in (FindingState.FIXED, FindingState.APART)
+
+    @property
+    def label(self) -> str:
+        """Its name in a sentence."""
+        return "changed, not yet tested" if self is FindingState.CHANGED else self.value.replace("_", " ")
 
 
 class FixVerdict(StrEnum):

@@ -8,11 +8,11 @@ A *finding* is one victim, one aggressor and one kind of resource, or one other 
 import hashlib
 from collections.abc import Sequence
 from datetime import datetime
-from enum import StrEnum
-from typing import NamedTuple, TypeVar
+from typing import Final, NamedTuple, TypeVar, get_args
 
 import msgspec
 
+from featurestore.records.causes import CAUSES, Cause, Scope
 from featurestore.records.finding_parts import (
     Acceptance,
     AcceptedAnnotation,
@@ -20,9 +20,9 @@ from featurestore.records.finding_parts import (
     Action,
     BaselineCheck,
     Breakdown,
-    Cause,
     Contention,
     CpuUsage,
+    FindingState,
     Harm,
     KnownChange,
     Latency,
@@ -31,7 +31,15 @@ from featurestore.records.finding_parts import (
     Severity,
     WorstOccurrence,
 )
-from featurestore.records.incidents import LASTING, Incident, IncidentConsumer, ResourceKind, classify_resource
+from featurestore.records.incidents import (
+    LASTING,
+    Incident,
+    IncidentConsumer,
+    ResourceKind,
+    SharedResource,
+    classify_resource,
+)
+from featurestore.records.problems import Alert, Problem
 from featurestore.records.verdicts import PRESSURES, Reason, Signal, Verdict
 from featurestore.schemas import WINDOW_MIN_EFFECT
 from pipeline.inventory import Inventory
@@ -54,33 +62,11 @@ class Subject(NamedTuple):
         return hashlib.sha256(text.encode()).hexdigest()[:16]
 
 
-class FindingState(StrEnum):
-    """What is true of a finding at the end of the data. `featurestore.findings.states` decides it."""
-
-    ACTIVE = "active"
-    #: Changed, not yet tested.
-    CHANGED = "changed"
-    QUIET = "quiet"
-    FIXED = "fixed"
-    APART = "apart"
-    NOT_MEASURED = "not_measured"
-    #: The service reported it, but its newer evidence does not support it.
-    WITHDRAWN = "withdrawn"
-
-    @property
-    def is_open(self) -> bool:
-        """Whether the harm may be going on."""
-        return self in (FindingState.ACTIVE, FindingState.CHANGED, FindingState.NOT_MEASURED)
-
-    @property
-    def is_proven(self) -> bool:
-        """Whether a receipt shows that the harm has ended."""
-        return self in (FindingState.FIXED, FindingState.APART)
-
-    @property
-    def label(self) -> str:
-        """Its name in a sentence."""
-        return "changed, not yet tested" if self is FindingState.CHANGED else self.value.replace("_", " ")
+def classify_finding(cause: str, resource: str) -> ResourceKind:
+    """Return a finding's kind. Without a resource, it is a slowdown that a model found, or unexplained exits."""
+    if cause == Cause.UNKNOWN and not resource:
+        return ResourceKind.UNKNOWN
+    return classify_resource(resource)
 
 
 class _Finding(msgspec.Struct, frozen=True, kw_only=True, tag_field="cause"):
@@ -109,6 +95,9 @@ class _Finding(msgspec.Struct, frozen=True, kw_only=True, tag_field="cause"):
             only new harm makes it true again.
         change: The last known change that was made against it.
         receipt: The proof, if it is fixed or the two run apart.
+        origin: A more exact name of its cause, such as "CPU steal of 40 %", or "". It names no workload.
+        part_of: The ID of the problem that it has joined because of its times, or "".
+        is_consequence: Whether it merely happened during that problem's shortages.
     """
 
     id: str = ""
@@ -131,9 +120,12 @@ class _Finding(msgspec.Struct, frozen=True, kw_only=True, tag_field="cause"):
     may_alert: bool = True
     change: KnownChange | None = None
     receipt: Receipt | None = None
+    origin: str = ""
+    part_of: str = ""
+    is_consequence: bool = False
 
     def __post_init__(self) -> None:
-        msgspec.structs.force_setattr(self, "kind", classify_resource(self.resource))
+        msgspec.structs.force_setattr(self, "kind", classify_finding(self.cause, self.resource))
         msgspec.structs.force_setattr(self, "id", self.subject.id)
 
     @property
@@ -160,6 +152,27 @@ class _Finding(msgspec.Struct, frozen=True, kw_only=True, tag_field="cause"):
     def subject(self) -> Subject:
         """What identifies this finding."""
         raise NotImplementedError
+
+    @property
+    def problem_subject(self) -> Subject:
+        """What it has in common with the other findings of the same problem, by the `Scope` of its cause."""
+        subject = self.subject
+        match CAUSES[self.cause].scope:
+            case Scope.CULPRIT:
+                return Subject(Cause.NEIGHBOUR, aggressor=subject.aggressor or subject.victim, kind=self.kind)
+            case Scope.RESOURCE:
+                # The models find only shortages of CPU, and name no resource.
+                return Subject(self.cause, kind=self.kind, related=self.resource or SharedResource.CPU)
+            case Scope.PLACE:
+                return Subject(self.cause, node=self.origin or subject.node)
+            case Scope.TIME:
+                return Subject(Cause.SHARED_BACKEND, related=subject.related)
+        return subject
+
+    @property
+    def problem_id(self) -> str:
+        """The ID of the problem to which it belongs."""
+        return self.part_of or self.problem_subject.id
 
 
 class WorkloadFinding(_Finding, frozen=True, kw_only=True):
@@ -259,7 +272,17 @@ class CpuLimit(WorkloadFinding, frozen=True, kw_only=True, tag=Cause.CPU_LIMIT.v
     reference: Reference | None = None
 
 
-class OwnLoad(WorkloadFinding, frozen=True, kw_only=True, tag=Cause.OWN_LOAD.value):
+class ServiceSlowdown(WorkloadFinding, frozen=True, kw_only=True):
+    """A slowdown that does not depend on the node.
+
+    Attributes:
+        periods: Start and end of the times in which the service was clearly slow on all its nodes.
+    """
+
+    periods: list[tuple[datetime, datetime]] = []
+
+
+class OwnLoad(ServiceSlowdown, frozen=True, kw_only=True, tag=Cause.OWN_LOAD.value):
     """A workload whose latency rises with its request rate. The slowdown is that of its worst periods."""
 
 
@@ -278,11 +301,11 @@ class OwnMemory(WorkloadFinding, frozen=True, kw_only=True, tag=Cause.OWN_MEMORY
         return Subject(self.cause, self.victim, kind=self.kind)
 
 
-class SharedBackend(WorkloadFinding, frozen=True, kw_only=True, tag=Cause.SHARED_BACKEND.value):
+class SharedBackend(ServiceSlowdown, frozen=True, kw_only=True, tag=Cause.SHARED_BACKEND.value):
     """A workload whose latency rises with that of other services. The slowdown is that of its worst periods."""
 
 
-class SharedCause(WorkloadFinding, frozen=True, kw_only=True, tag=Cause.SHARED_CAUSE.value):
+class SharedCause(ServiceSlowdown, frozen=True, kw_only=True, tag=Cause.SHARED_CAUSE.value):
     """A workload that is slow while another one is busy, whether or not they share a node.
 
     Attributes:
@@ -381,6 +404,8 @@ OtherCause = (
 #: One reason why a workload is slow.
 Finding = NoisyNeighbour | OtherCause
 SomeFinding = TypeVar("SomeFinding", bound=Finding)
+#: The record of each listed cause.
+RECORDS: Final = {Cause(record.__struct_config__.tag): record for record in get_args(Finding)}
 
 
 class Neighbours(msgspec.Struct, frozen=True):
@@ -434,6 +459,8 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
         workloads: Number of workloads and functions.
         assessed: Number of those that were assessed as victims.
         coverage: The same for services and requests. Only a scan has it.
+        problems: Each cause with all its victims, in the order of the first screen.
+        alerts: What the service has alerted on, including the alerts that have ended. A scan has none.
         plan: What to do, the worst harm first. Advice without changes, and the action for functions, come last.
         team_plans: By harmed namespace, the plan that changes and names only its own workloads. A scan has none.
         baseline: The answer to ``scan --baseline``.
@@ -463,6 +490,8 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
     workloads: int = 0
     assessed: int = 0
     coverage: Coverage | None = None
+    problems: list[Problem] = []
+    alerts: list[Alert] = []
     plan: list[Action] = []
     team_plans: dict[str, list[Action]] = {}
     baseline: BaselineCheck | None = None

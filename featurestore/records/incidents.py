@@ -12,6 +12,7 @@ from enum import StrEnum, auto
 
 import msgspec
 
+from featurestore.records.causes import CAUSES, Cause, IncidentCause, find_general_cause
 from pipeline.counted_resources import COUNTED_RESOURCES
 
 #: The layers of a plot that are no single workload.
@@ -53,18 +54,7 @@ class ResourceKind(StrEnum):
     CONNTRACK = auto()
     PROCESS_IDS = auto()
     GPU_MEMORY = auto()
-
-
-class IncidentCause(StrEnum):
-    """Who is responsible for an incident."""
-
-    NEIGHBOUR = auto()
-    #: The victim's own limit, crash or usage, or a removal such as a drain.
-    OWN = auto()
-    #: Less capacity, or work outside pods.
-    NODE = auto()
-    #: Many workloads grew together.
-    CROWDING = auto()
+    #: Pods failed, and no resource is known to have run short.
     UNKNOWN = auto()
 
 
@@ -219,10 +209,9 @@ class Incident(msgspec.Struct, frozen=True, kw_only=True):
         crowd: For crowding, the largest of the workloads that filled the node together. None of them is accused.
         above_request: For memory, the workloads that exceeded their requests most.
         usable_memory: What all pods could hold when the node ran out, if that is clearly below its capacity.
-        is_outside_pods: For the cause ``node``, whether work outside pods took the resource.
-        steal: For that cause, the share of the CPU time that the hypervisor took, if that is the reason.
-        is_lone_exit: For an unknown cause, whether one workload exited, and nothing links that to a shortage or to
-            other workloads.
+        specific_cause: The result of the rule that applied. Read it through `diagnosis`.
+        origin: A more exact name of that cause, such as "the system service backup.service", or "".
+        steal: The share of the CPU time that the hypervisor took, if that is the reason.
         is_provisional: Whether the next samples may show that a kill was due to the container's own limit.
         victims: Those that were hurt, the worst first.
         not_cleared: If the usage does not add up, all workloads on the node.
@@ -244,9 +233,9 @@ class Incident(msgspec.Struct, frozen=True, kw_only=True):
     crowd: list[IncidentConsumer] = []
     above_request: list[IncidentConsumer] = []
     usable_memory: float | None = None
-    is_outside_pods: bool = False
+    specific_cause: Cause | None = None
+    origin: str = ""
     steal: float | None = None
-    is_lone_exit: bool = False
     is_provisional: bool = False
     victims: list[IncidentVictim]
     not_cleared: list[str] = []
@@ -265,7 +254,12 @@ class Incident(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def kind(self) -> ResourceKind:
         """The kind of its resource."""
-        return classify_resource(self.resource)
+        return classify_resource(self.resource) if self.resource else ResourceKind.UNKNOWN
+
+    @property
+    def diagnosis(self) -> Cause:
+        """Its row in the table of causes."""
+        return self.specific_cause or find_general_cause(self.cause)
 
     @property
     def is_explained(self) -> bool:
@@ -273,34 +267,18 @@ class Incident(msgspec.Struct, frozen=True, kw_only=True):
         return self.resource is not None and self.cause not in (IncidentCause.OWN, IncidentCause.UNKNOWN)
 
     @property
-    def is_unknown_harm(self) -> bool:
-        """Whether pods surely suffered from something on their node, although the cause is unknown.
-
-        Mere waiting for a CPU is left to the regression, which can divide it among steady neighbours.
-        """
-        if self.cause is not IncidentCause.UNKNOWN or self.is_lone_exit or self.may_be_coincidence:
-            return False
-        return self.resource is not SharedResource.CPU or self.worst_harm is not HarmKind.WAITING
-
-    @property
-    def has_outgrown_node(self) -> bool:
-        """Whether a pod above its memory request filled the node, and only it suffered."""
-        return self.cause is IncidentCause.OWN and bool(self.above_request)
-
-    @property
     def is_occurrence(self) -> bool:
         """Whether it belongs to a finding, which then owns what its victims lost."""
-        return self.is_explained or self.is_unknown_harm or self.has_outgrown_node
+        if self.diagnosis is not Cause.UNKNOWN:
+            return CAUSES[self.diagnosis].is_listed
+        # Mere waiting for a CPU is left to the regression, which can divide it among steady neighbours.
+        has_only_waited = self.resource is SharedResource.CPU and self.worst_harm is HarmKind.WAITING
+        return not (has_only_waited or self.may_be_coincidence)
 
     @property
     def concerns_one_pod(self) -> bool:
         """Whether nothing suggests that another workload or the node had a part in it."""
-        return self.cause is IncidentCause.OWN or self.is_lone_exit
-
-    @property
-    def is_removal(self) -> bool:
-        """Whether Kubernetes ended a pod that had not failed, as in a drain or a preemption."""
-        return self.cause is IncidentCause.OWN and self.resource is None and self.worst_harm is HarmKind.EVICTION
+        return self.cause is IncidentCause.OWN or self.diagnosis is Cause.LONE_EXIT
 
     @property
     def workloads(self) -> set[str]:

@@ -1,7 +1,10 @@
 """Store a cluster's findings: as one document for the snapshot, and as rows for SQL."""
 
+from typing import Any
+
 import pyarrow as pa
 from duckdb import DuckDBPyConnection
+from msgspec.structs import asdict
 
 from featurestore.findings.published import encode_plan
 from featurestore.records.findings import Findings, NoisyNeighbour
@@ -29,9 +32,15 @@ def replace_findings(con: DuckDBPyConnection, cluster: str, findings: Findings) 
             if finding.is_from_pressure:
                 row["slowdown"] = None
         rows.append(row)
-    con.execute("DELETE FROM findings WHERE cluster = ?", [cluster])
-    schema = query_arrow(con, "FROM findings LIMIT 0").schema
-    con.from_arrow(pa.Table.from_pylist(rows, schema)).insert_into("findings")
+    _replace_rows(con, "findings", cluster, rows)
+    problems = [{"cluster": cluster, "rank": rank, **asdict(each)} for rank, each in enumerate(findings.problems, 1)]
+    _replace_rows(con, "problems", cluster, problems)
+
+
+def _replace_rows(con: DuckDBPyConnection, table: str, cluster: str, rows: list[dict[str, Any]]) -> None:
+    con.execute(f"DELETE FROM {table} WHERE cluster = ?", [cluster])
+    schema = query_arrow(con, f"FROM {table} LIMIT 0").schema
+    con.from_arrow(pa.Table.from_pylist(rows, schema)).insert_into(table)
 
 
 def has_open_findings(con: DuckDBPyConnection, cluster: str) -> bool:

@@ -20,6 +20,7 @@ _OF_ACTIVE_MODEL: Final = "SEMI JOIN (FROM models WHERE active) AS m USING (mode
 
 #: The query of each view.
 VIEWS: Final[Mapping[str, str]] = {
+    "problems": "FROM problems ORDER BY cluster, rank",
     "findings": "FROM findings ORDER BY cluster, rank NULLS LAST, id",
     "hourly_loss": """
         SELECT cluster, hour, cause, victim, aggressor, node, resource,

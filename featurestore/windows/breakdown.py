@@ -13,7 +13,8 @@ from msgspec.structs import replace
 
 from featurestore.array_types import Floats, Ints, Mask
 from featurestore.arrow_conversion import to_frame, to_records
-from featurestore.records.finding_parts import Breakdown, Cause, Suspect
+from featurestore.records.causes import Cause
+from featurestore.records.finding_parts import Breakdown, Suspect
 from featurestore.records.hourly_loss import Remainder
 from featurestore.records.verdicts import PairStatus, Signal, Verdict
 from featurestore.windows.cluster_fit import ClusterFit

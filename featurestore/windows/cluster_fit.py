@@ -8,7 +8,7 @@ import numpy as np
 import pandas as pd
 
 from featurestore.array_types import Floats
-from featurestore.records.finding_parts import Cause
+from featurestore.records.causes import Cause
 from featurestore.records.hourly_loss import Claim
 from featurestore.records.load_curves import LoadCurve
 from featurestore.records.verdicts import Signal

@@ -12,7 +12,7 @@ import numpy as np
 import pandas as pd
 
 from featurestore.array_types import Floats, Ints, Mask
-from featurestore.records.finding_parts import Cause
+from featurestore.records.causes import Cause
 from featurestore.records.hourly_loss import SUBJECT, Claim, Remainder
 from featurestore.windows.cluster_fit import ClusterFit
 from featurestore.windows.least_squares import summing

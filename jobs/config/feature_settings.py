@@ -74,6 +74,14 @@ class ScheduleSettings(SettingsGroup):
     job_limit: Duration = Field(timedelta(minutes=10), description="timeout of one scheduled job")
 
 
+class AlertSettings(SettingsGroup):
+    """When the service alerts."""
+
+    slowdown_threshold: float = Field(
+        0.25, ge=0, description="slowdown above which a noisy neighbour alerts after 30 minutes; 0.25 is 25 % slower"
+    )
+
+
 #: Smaller slices need less memory, but serve rare functions less well.
 DEFAULT_MAX_ACTIVATIONS = 1_000_000
 

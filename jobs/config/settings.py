@@ -19,6 +19,7 @@ from pydantic_settings import (
 
 from jobs.config.feature_settings import (
     AdviceSettings,
+    AlertSettings,
     DiskSettings,
     LearnSettings,
     ScheduleSettings,
@@ -55,6 +56,7 @@ class Settings(BaseSettings):
     store: StoreSettings = Field(default_factory=StoreSettings)
     clusters: list[ClusterSettings] = Field(default_factory=list, description="the clusters to collect from")
     schedule: ScheduleSettings = ScheduleSettings()
+    alerts: AlertSettings = AlertSettings()
     learn: LearnSettings = LearnSettings()
     advice: AdviceSettings = AdviceSettings()
     serve: ServeSettings = ServeSettings()

@@ -22,8 +22,10 @@ from featurestore.findings.cluster_load import read_cluster_load
 from featurestore.findings.course import Course, read_courses
 from featurestore.findings.fixes import Retest
 from featurestore.findings.measurements import History, add_measurements, read_history
+from featurestore.findings.problems.alerts import AlertOptions, update_alerts
+from featurestore.findings.problems.grouping import add_problems, join_findings, link_actions
 from featurestore.findings.ranking import Evidence, build_findings
-from featurestore.findings.states import judge_state, list_unsupported
+from featurestore.findings.states import judge_state, keep_unsupported
 from featurestore.incidents.claims import list_claims, mark_windows
 from featurestore.records.finding_parts import KnownChange
 from featurestore.records.findings import CpuLimit, Finding, Findings, NoisyNeighbour
@@ -62,6 +64,7 @@ class AssessmentOptions:
         is_reported: Selects the victims that are reported, if not all are. The plan still protects the others.
         baseline: The findings of an earlier scan, each of which gets an outcome.
         previous: The service's last findings, which remember the changes that the windows no longer show.
+        alerting: How the service updates its alerts. A scan has none.
         functions: The workloads that are functions. The webhook is their remedy.
         mode: The webhook's mode for their pods, or None if it serves another cluster.
         measure_reach: Finds which activations of some findings the webhook can help.
@@ -76,6 +79,7 @@ class AssessmentOptions:
     is_reported: Callable[[str], bool] | None = None
     baseline: Findings | None = None
     previous: Findings | None = None
+    alerting: AlertOptions | None = None
     functions: Collection[str] = ()
     mode: Mode | None = "observe"
     measure_reach: Callable[[Sequence[NoisyNeighbour]], function_remedy.WebhookReach | None] = lambda findings: None
@@ -115,28 +119,34 @@ def complete_findings(
     claims = list_claims(evidence.incidents, _ALL_TIME)
     history = read_history(findings, mark_windows(windows, claims))
     findings = add_measurements(findings, history, options.functions)
-    cluster, problem = _read_cluster(findings, windows, options)
+    cluster, api_note = _read_cluster(findings, windows, options)
 
     # Whether it is fixed or accepted.
     findings, retests = _add_states(findings, evidence, history, cluster, baseline, options.previous)
     if options.previous:
-        unsupported = enumerate(list_unsupported(options.previous, findings), len(findings.findings) + 1)
-        kept = [replace(finding, rank=rank) for rank, finding in unsupported]
-        findings = replace(findings, findings=[*findings.findings, *kept])
+        findings = keep_unsupported(options.previous, findings)
     if baseline:
         findings = replace(findings, baseline=baseline_check.compare_scans(baseline, findings, retests, history))
     if cluster:
         read_annotation = partial(_read_accepted, cluster)
         findings = acceptance.add_acceptances(findings, read_annotation, cluster.state.uid, options.functions)
-    elif problem and options.previous:
+    elif api_note and options.previous:
         findings = acceptance.keep_acceptances(findings, options.previous)
+
+    # What has one cause, and who is told.
+    findings = add_problems(join_findings(findings, evidence.incidents))
+    if options.alerting:
+        earlier_alerts = options.previous.alerts if options.previous else []
+        findings = replace(
+            findings, alerts=update_alerts(findings, evidence.incidents, earlier_alerts, options.alerting)
+        )
     options.save_states(findings)
 
     # What to do.
     findings = _plan_services(findings, evidence, history, cluster, options)
-    if problem and findings.plan:
-        findings = replace(findings, notes=[problem, *findings.notes])
-    return _plan_functions(findings, options)
+    if api_note and findings.plan:
+        findings = replace(findings, notes=[api_note, *findings.notes])
+    return link_actions(_plan_functions(findings, options))
 
 
 def _read_cluster(findings: Findings, windows: pa.Table, options: AssessmentOptions) -> tuple[Cluster | None, str]:

@@ -19,6 +19,7 @@ from msgspec.structs import replace
 
 from featurestore.findings import published
 from featurestore.findings.namespaces import map_function_teams
+from featurestore.findings.problems.alerts import AlertOptions
 from featurestore.records.findings import Findings, NoisyNeighbour
 from featurestore.records.hourly_loss import DAY, RETENTION, floor_hour
 from featurestore.records.incidents import Incident
@@ -80,11 +81,20 @@ def update_findings(settings: Settings, store: Store, cluster: str, at: datetime
     # Without the lock, a slow training could replace the findings of a newer collection.
     with FileLock(f"{store.path}.findings.lock"):
         snapshot = store.read(lambda con: build_snapshot(con, at))
+        alerting = AlertOptions(at, settings.alerts.slowdown_threshold, map_function_namespaces(snapshot, cluster))
         was_interrupted = unfinished.exists()
         unfinished.touch()
         try:
             findings = assess_store(
-                store, snapshot, cluster, api, policy, prometheus, was_interrupted=was_interrupted, save=save_states
+                store,
+                snapshot,
+                cluster,
+                api,
+                policy,
+                prometheus,
+                was_interrupted=was_interrupted,
+                alerting=alerting,
+                save=save_states,
             )
         except Exception:
             _log.exception("failed to make the plan" if saved else "failed to update the findings", cluster=cluster)
@@ -107,12 +117,13 @@ def assess_store(
     length: timedelta = DAY,
     *,
     was_interrupted: bool = False,
+    alerting: AlertOptions | None = None,
     save: Callable[[Findings], None] = lambda findings: None,
 ) -> Findings:
     """Apply `assess` to a cluster's model in the snapshot and its history in the store.
 
     The findings report the last `length` of the data. If the last attempt `was_interrupted`, the `api` is not read.
-    `save` is `AssessmentOptions.save_states`.
+    `alerting` and `save` are passed on in the `AssessmentOptions`.
     """
     evidence = published.read_evidence(snapshot, cluster, length)
     windows = WINDOWS.empty_table()
@@ -130,6 +141,7 @@ def assess_store(
         read_state=partial(_read_state, api, was_interrupted),
         read_throttling=partial(_read_throttling, prometheus),
         previous=published.read_plan(snapshot, cluster),
+        alerting=alerting,
         functions=published.list_functions(snapshot, cluster),
         mode=_find_function_mode(snapshot, cluster, policy) if policy.is_served else None,
         measure_reach=partial(_measure_reach, store, snapshot, cluster, policy),

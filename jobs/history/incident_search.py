@@ -5,7 +5,7 @@ looks for clues in it and in the stored windows, and reads a node's pods only ar
 """
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from functools import partial
@@ -100,7 +100,7 @@ class IncidentSearch:
         series = ClusterSeries(self.source, grid, self.survey, self.options, self.known)
         overview = read_overview(series)
         period = Period(to_datetime(grid.start), to_datetime(grid.end))
-        windows = _read_windows(self.store, self.cluster, period)
+        windows = _read_windows(self.store, self.cluster, period, overview.timelines.values())
         clues = []
         for node, timeline in overview.timelines.items():
             clues += list(find_clues(timeline, windows.build(node), since))
@@ -215,8 +215,10 @@ def _list_days(period: Period) -> Iterator[Period]:
         since = until
 
 
-def _read_windows(store: Store, cluster: str, period: Period) -> WindowTimelines:
-    return WindowTimelines(window_queries.read_windows(store, cluster, period))
+def _read_windows(
+    store: Store, cluster: str, period: Period, overviews: Iterable[NodeTimeline] = ()
+) -> WindowTimelines:
+    return WindowTimelines(window_queries.read_windows(store, cluster, period), overviews)
 
 
 def save_incidents(con: DuckDBPyConnection, cluster: str, found: Sequence[Incident], period: Period) -> None:

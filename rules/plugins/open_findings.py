@@ -9,7 +9,8 @@ from typing import Final
 
 import numpy as np
 
-from featurestore.records.finding_parts import Cause, Severity
+from featurestore.records.causes import Cause
+from featurestore.records.finding_parts import Severity
 from pipeline.objects.workloads import identify_workload
 from rules.framework.advice import Advice, NodeMetric, Reason, empty_advice
 from rules.framework.request import Request

@@ -10,8 +10,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from featurestore.records.finding_parts import Action, ActionKind, ComparedOption, ContentionKind
-from featurestore.records.findings import FindingState, NoisyNeighbour
+from featurestore.records.finding_parts import Action, ActionKind, ComparedOption, ContentionKind, FindingState
+from featurestore.records.findings import NoisyNeighbour
 from featurestore.records.incidents import SharedResource
 from featurestore.records.shortage_wording import SHORTAGE_WORDING
 from pipeline.formats import format_change, format_cores

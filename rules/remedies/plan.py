@@ -1,6 +1,6 @@
 """Choose a remedy for each cause, in the order of the harm that the causes do.
 
-The findings of one aggressor and one kind of resource are considered together.
+The findings of one problem are considered together.
 Each remedy in `REMEDIES` may propose an *option* that removes
 a share of each finding's slowdown. The best option is the one that recovers most, discounted by its drawbacks. Each
 action is planned on the cluster that the earlier ones leave. Where any load hurts, a forecast first answers all
@@ -21,8 +21,9 @@ from msgspec import structs
 from featurestore.findings.cluster_load import ClusterLoad
 from featurestore.findings.harm import SEVERE_SLOWDOWN, weigh_harm
 from featurestore.findings.ranking import shorten_names
-from featurestore.records.finding_parts import Action, ActionKind, Alternative, Cause, Change, CpuUsage
-from featurestore.records.findings import Finding, Findings, NodeFinding, NoisyNeighbour, Subject
+from featurestore.records.causes import Cause
+from featurestore.records.finding_parts import Action, ActionKind, Alternative, Change, CpuUsage
+from featurestore.records.findings import Finding, Findings, NodeFinding, NoisyNeighbour
 from pipeline.objects.cluster_state import ClusterState
 from pipeline.workload_names import WorkloadName
 from rules.remedies.actions import build_action, identify_action
@@ -210,7 +211,7 @@ def build_state(
     state = PlanState(findings, cluster, usage, shorten_names(findings), memory_peaks=memory_peaks or {})
     unresolved = []
     for finding in findings.all_causes:
-        if not finding.needs_action:
+        if not finding.needs_action or finding.is_consequence:
             continue
         with suppress(*MANIFEST_ERRORS):
             if isinstance(finding, NoisyNeighbour):
@@ -258,12 +259,12 @@ def _make_plan(initial: PlanState) -> list[Action]:
             if needs_forecast and not is_disruptive(plan.state.unresolved[0]):
                 needs_forecast = False
                 if option := rebalance.propose(plan.state):
-                    plan.add(Subject(Cause.NEIGHBOUR), option)
+                    plan.add(Cause.NEIGHBOUR, option)
             else:
                 _resolve_worst(plan)
     except OutOfRollouts:
         if plan.state.unresolved:
-            plan.add(Subject(Cause.UNKNOWN), advice.describe_remainder(plan.state, rollouts))
+            plan.add(Cause.UNKNOWN, advice.describe_remainder(plan.state, rollouts))
     return plan.list_actions()
 
 
@@ -277,11 +278,11 @@ class _Plan:
         self._postponed: list[Action] = []
         self._steps: list[Step] = []
 
-    def add(self, cause: Subject, option: Option, findings: Sequence[Finding] = ()) -> None:
+    def add(self, cause: str, option: Option, findings: Sequence[Finding] = ()) -> None:
         """Append an action, also for some `findings` that already have one. Advice comes last, unless pods died."""
         state = replace(self.state, unresolved=[*findings, *self.state.unresolved])
         taken = {action.id for action in self._actions + self._postponed}
-        action = build_action(state, option, identify_action(option.kind, state.team + cause.id, taken))
+        action = build_action(state, option, identify_action(option.kind, state.team + cause, taken))
         required = find_prerequisites(self._initial, self._steps, option.draft) if action.changes else []
         is_urgent = is_disruptive(state.unresolved[0]) and option.kind is not ActionKind.PLAN_AGAIN
         if action.changes or is_urgent:
@@ -348,12 +349,12 @@ def _advance(state: PlanState, option: Option) -> PlanState:
     return replace(state, unresolved=unresolved)
 
 
-def _identify_group(finding: Finding) -> Subject:
+def _identify_group(finding: Finding) -> str:
     """Return what the findings have in common that one action can resolve."""
-    subject = finding.subject
-    if subject.cause in (Cause.CPU_LIMIT, Cause.SLOW_NODE, Cause.OWN_MEMORY):
-        return subject
-    return Subject(subject.cause, aggressor=subject.aggressor, kind=subject.kind)
+    # Each node is drained by itself, and a culprit's own kills have another remedy than those of its neighbours.
+    if finding.cause in (Cause.SLOW_NODE, Cause.OWN_MEMORY):
+        return finding.id
+    return finding.problem_id
 
 
 def _list_remedies(state: PlanState, finding: Finding) -> list[Remedy]:

@@ -7,8 +7,8 @@ from dataclasses import dataclass, field
 import msgspec
 import pyarrow as pa
 
-from featurestore.records.finding_parts import Cause, Harm, Severity
-from featurestore.records.findings import FindingState
+from featurestore.records.causes import Cause
+from featurestore.records.finding_parts import FindingState, Harm, Severity
 from featurestore.snapshot import iter_rows
 
 

@@ -23,12 +23,12 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from colocation_advisor.demo import example_inputs
 from colocation_advisor.demo.fix_story import load_fix_story
-from colocation_advisor.report.wording import format_lost
 from colocation_advisor.server.metrics.exposition import CONTENT_TYPE, MetricsExporter
 from dashboards.generate import documents
 from dashboards.registry import DASHBOARDS
 from jobs.history.sql_access import run_query
 from jobs.runtime.request_counters import ServerCounters
+from pipeline.formats import format_lost
 from tests.support.alert_link import METRIC, check_link_leads_to_fix
 from tests.support.browser import BrowserTab, needs_chromium, open_tab
 from tests.support.dashboards import panels

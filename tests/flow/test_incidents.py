@@ -8,11 +8,11 @@ from unittest.mock import Mock
 
 import numpy as np
 import pytest
+from colocation_advisor.server.metrics.incidents import incident_metrics
 
 from benchmarks.accuracy.inputs import run_command
 from colocation_advisor import scan
 from colocation_advisor.cli import main
-from colocation_advisor.server.metrics.incidents import incident_metrics
 from featurestore.findings.published import read_findings
 from featurestore.registry.snapshot_file import load_snapshot
 from jobs.config import load_settings

@@ -12,10 +12,10 @@ from benchmarks.accuracy.inputs import run_command
 from benchmarks.accuracy.weeks import follow_installation
 from benchmarks.simulation.weeks import ARRIVAL, FIX, OUTAGE, THIRD_BURST, simulate_weeks
 from colocation_advisor import analyze
-from colocation_advisor.report.wording import format_lost
 from colocation_advisor.server.metrics.findings import finding_metrics
 from dashboards.generate import documents
 from featurestore.registry.snapshot_file import load_snapshot
+from pipeline.formats import format_lost
 from tests.support.metrics import samples
 from tests.support.service import FakeBackend, serve_app
 from tests.support.window_model import pod, service, to_windows

@@ -6,11 +6,11 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from featurestore.records.causes import IncidentCause
 from featurestore.records.incidents import (
     Disruption,
     HarmKind,
     Incident,
-    IncidentCause,
     IncidentConsumer,
     IncidentVictim,
     SharedResource,

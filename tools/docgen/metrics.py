@@ -6,6 +6,7 @@ from datetime import UTC, datetime
 from prometheus_client.metrics_core import Metric
 
 from colocation_advisor.server.metrics import cluster, decision_outcomes, pipeline_health, trials
+from colocation_advisor.server.metrics.alerts import AlertSeries
 from colocation_advisor.server.metrics.exposition import snapshot_families
 from featurestore.snapshot import TABLES, empty_snapshot
 from jobs.runtime.request_counters import ServerCounters
@@ -33,7 +34,9 @@ _SUFFIXES = {"counter": "_total", "info": "_info"}
 
 def families() -> Iterator[Metric]:
     """Yield every metric family that the server exports at ``/metrics``, without samples."""
-    yield from snapshot_families(empty_snapshot(datetime.fromtimestamp(0, UTC)), 0)
+    snapshot = empty_snapshot(datetime.fromtimestamp(0, UTC))
+    yield from snapshot_families(snapshot, 0)
+    yield from AlertSeries(snapshot, 0).collect(snapshot.created)
     for metric in ServerCounters().metrics:
         for family in metric.describe():
             vars(family)["_labelnames"] = metric._labelnames  # The other families have this attribute already.

@@ -1,9 +1,9 @@
 """Render the server's metrics in the Prometheus text format."""
 
-import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
 from zlib import compress, decompress
@@ -16,12 +16,11 @@ from colocation_advisor.server.metrics import (
     cluster,
     decision_outcomes,
     findings,
-    incidents,
     model,
     pipeline_health,
     trials,
 )
-from featurestore.findings import acceptance
+from colocation_advisor.server.metrics.alerts import AlertSeries
 from featurestore.records.trials import TrialStatus
 from featurestore.snapshot import Snapshot
 from jobs.runtime.request_counters import ServerCounters
@@ -38,7 +37,7 @@ _THROTTLE_DELAY_S: Final = 0.005
 
 
 class MetricsExporter:
-    """Renders ``/metrics``. Metrics that depend only on the snapshot are rendered once per snapshot and day.
+    """Renders ``/metrics``. Metrics that depend only on the snapshot are rendered once per snapshot.
 
     Args:
         counters: This worker's request counters.
@@ -71,24 +70,19 @@ class MetricsExporter:
         self._snapshot: Snapshot | None = None
         # Compressed, because the text for a large cluster takes megabytes.
         self._snapshot_text = compress(b"")
-        self._rendered_on = acceptance.today()
-        self._update_lock = threading.RLock()
+        self._alerts: AlertSeries | None = None
 
     def update_snapshot(self, snapshot: Snapshot) -> None:
         """Render and cache a new snapshot's metrics. Scrapes return the previous ones until this is finished."""
-        with self._update_lock:
-            self._rendered_on = acceptance.today()
-            families = snapshot_families(snapshot, self._limit)
-            if self._snapshot is not None:
-                families = self._throttle(families)
-            self._snapshot_text = compress(render_families(families), 1)
-            self._snapshot = snapshot
+        families = snapshot_families(snapshot, self._limit)
+        if self._snapshot is not None:
+            families = self._throttle(families)
+        self._snapshot_text = compress(render_families(families), 1)
+        self._alerts = AlertSeries(snapshot, self._limit)
+        self._snapshot = snapshot
 
     def render(self) -> bytes:
         """Return all metrics."""
-        if self._snapshot is not None and self._rendered_on != acceptance.today():  # An acceptance may have expired.
-            with self._update_lock:
-                self.update_snapshot(self._snapshot)
         return render_families(self._live_families(time.time())) + decompress(self._snapshot_text)
 
     def _throttle(self, families: Iterable[Metric]) -> Iterator[Metric]:
@@ -99,6 +93,8 @@ class MetricsExporter:
     def _live_families(self, now: float) -> Iterator[Metric]:
         status = read_shared_status(self._directory)
         yield from self._counters.collect()
+        if self._alerts is not None:
+            yield from self._alerts.collect(datetime.fromtimestamp(now, UTC))
         if (snapshot := self._snapshot) is not None:
             yield from pipeline_health.source_metrics(latest_health(snapshot, status), now)
             yield from cluster.region_metrics(read_latest_regions(self._directory, snapshot["regions"]))
@@ -123,7 +119,6 @@ def snapshot_families(snapshot: Snapshot, limit: int) -> Iterator[Metric]:
     """
     yield from model.version_metrics(snapshot)
     yield from cluster.node_metrics(snapshot)
-    yield from incidents.incident_metrics(snapshot, limit)
     yield from findings.finding_metrics(snapshot, limit)
     yield from model.pair_metrics(snapshot, limit)
     yield from model.function_metrics(snapshot, limit)

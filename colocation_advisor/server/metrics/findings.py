@@ -1,11 +1,11 @@
-"""Prometheus metrics about the findings: who harmed whom in the last day.
+"""Prometheus metrics about the problems and their findings: who harmed whom in the last day.
 
 Only the worst findings of each namespace have series, which bounds their number. Request time and waiting
 overlap, so they have separate metrics.
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -13,12 +13,9 @@ from msgspec.structs import asdict
 from prometheus_client.metrics_core import Metric
 
 from colocation_advisor.server.metrics.gauge_builders import gauge_from_counts, gauges_from_rows, limit_by_namespace
-from featurestore.findings.acceptance import list_accepted
-from featurestore.findings.namespaces import identify_for_victim, map_function_teams
 from featurestore.findings.published import read_findings
-from featurestore.records.findings import Findings, NoisyNeighbour, Subject
+from featurestore.records.findings import Findings, NoisyNeighbour
 from featurestore.snapshot import Snapshot, map_function_namespaces
-from pipeline.objects.workloads import is_batch
 from pipeline.workload_names import WorkloadName
 
 _Row = dict[str, Any]
@@ -37,6 +34,7 @@ _FINDING_GAUGES: Final = (
     ("last_seen_s", "colocation_finding_last_seen_timestamp_seconds", "When a finding last did harm"),
 )
 _BY_AGGRESSOR: Final = ("cluster", "aggressor", "aggressor_namespace", "victim_namespace")
+_PROBLEM_LABELS: Final = (*_BY_AGGRESSOR, "problem", "cause", "resource", "severity", "state")
 _BY_VICTIM: Final = ("cluster", "victim", "victim_namespace")
 _SUMS: Final = (
     (
@@ -61,13 +59,14 @@ def finding_metrics(snapshot: Snapshot, limit: int) -> Iterator[Metric]:
     waiting: dict[tuple[str, ...], float] = {}
     aggressor_counts: dict[tuple[str, ...], float] = {}
     rows: list[_Row] = []
+    problems: list[_Row] = []
     harms: list[_Row] = []
     for cluster in snapshot.clusters:
         findings = read_findings(snapshot, cluster, with_neighbours=False)
         counts.update((cluster, finding.cause.value, finding.state.value) for finding in findings.all_causes)
         label = partial(_add_labels, cluster, map_function_namespaces(snapshot, cluster))
-        identify = partial(identify_for_victim, snapshot, function_teams=map_function_teams(snapshot, cluster))
-        rows += map(label, _describe_findings(findings, identify))
+        rows += map(label, _describe_findings(findings))
+        problems += map(label, _describe_problems(findings))
         harms += [label(asdict(pair)) for pair in findings.findings]
         aggressors = {entry.aggressor for entry in findings.current}
         if aggressors or findings.assessed:
@@ -92,58 +91,31 @@ def finding_metrics(snapshot: Snapshot, limit: int) -> Iterator[Metric]:
     yield gauge_from_counts("colocation_noisy_workloads", description, ("cluster",), aggressor_counts)
     yield from gauges_from_rows(_FINDING_GAUGES, _FINDING_LABELS, worst_rows)
     for measure, labels, name, description in _SUMS:
-        yield gauge_from_counts(name, description, labels, _keep_largest(harms, measure, sum, labels, limit))
-    by_measure = (*_BY_AGGRESSOR, "measure", "victim", "severity", "finding")
-    yield gauge_from_counts(
-        "colocation_aggressor_slowdown_ratio",
-        "Largest rise in latency, or in the time running or waiting, from an active aggressor in one namespace",
-        by_measure,
-        _keep_largest(_select_worst_victims(rows), "alerting_slowdown", max, by_measure, limit),
-    )
+        yield gauge_from_counts(name, description, labels, _keep_largest(harms, measure, labels, limit))
+    victims = _keep_largest(problems, "count", _PROBLEM_LABELS, limit)
+    description = "Workloads of one namespace that are victims of a problem on the overview"
+    yield gauge_from_counts("colocation_problem_victims", description, _PROBLEM_LABELS, victims)
 
 
-def _select_worst_victims(rows: Sequence[_Row]) -> list[_Row]:
-    """Return the slowest victim of each aggressor, namespace, measure and severity. The alert picks one of them."""
-    alerting = [row for row in rows if row["alerting_slowdown"]]
-    alerting.sort(key=lambda row: row["alerting_slowdown"])
-    return list(
-        {tuple(row[label] for label in (*_BY_AGGRESSOR, "measure", "severity")): row for row in alerting}.values()
-    )
+def _describe_problems(findings: Findings) -> Iterator[_Row]:
+    """Yield a row for each victim of each current problem."""
+    for problem in findings.problems:
+        row = asdict(problem) | {"problem": problem.id, "aggressor": next(iter(problem.culprits), ""), "count": 1}
+        if problem.is_current:
+            yield from (row | {"victim": victim} for victim in problem.victims)
 
 
-def _describe_findings(findings: Findings, identify: Callable[[Subject], str]) -> Iterator[_Row]:
+def _describe_findings(findings: Findings) -> Iterator[_Row]:
     """Yield the findings that are open or did harm in the last day."""
-    accepted = list_accepted(findings)
     for position, finding in enumerate(findings.all_causes):
-        row = (
-            asdict(finding) | finding.subject._asdict() | dict.fromkeys(("added_wait", "wait_s", "alerting_slowdown"))
-        )
+        row = dict.fromkeys(("added_wait", "wait_s")) | asdict(finding) | finding.subject._asdict()
         row["position"] = position
-        row["finding"] = identify(finding.subject)
-        row["severity"] = finding.severity.value
         row["first_seen_s"] = finding.first_seen and finding.first_seen.timestamp()
         row["last_seen_s"] = finding.last_seen and finding.last_seen.timestamp()
-        if isinstance(finding, NoisyNeighbour):
-            row |= _describe_pair(finding)
-        if finding.subject in accepted:
-            row["alerting_slowdown"] = None
+        if isinstance(finding, NoisyNeighbour) and finding.is_from_pressure:
+            row["slowdown"] = None
         if finding.is_current:
             yield row
-
-
-def _describe_pair(finding: NoisyNeighbour) -> _Row:
-    row: _Row = {"added_wait": finding.added_wait, "wait_s": finding.wait_s}
-    if finding.is_from_pressure:
-        row["slowdown"] = None
-    slowdown = finding.slowdown
-    is_waiting = finding.is_from_pressure
-    if slowdown is not None and finding.harm.slowdown is not None:
-        slowdown = finding.harm.slowdown
-        is_waiting = finding.harm.latency_s is None
-    is_expected = is_waiting and is_batch(finding.victim)
-    if finding.may_alert and not is_expected:
-        row |= {"alerting_slowdown": slowdown, "measure": "waiting" if is_waiting else "latency"}
-    return row
 
 
 def _add_labels(cluster: str, namespaces: Mapping[str, str], row: _Row) -> _Row:
@@ -154,12 +126,12 @@ def _add_labels(cluster: str, namespaces: Mapping[str, str], row: _Row) -> _Row:
 
 
 def _keep_largest(
-    rows: Sequence[_Row], measure: str, combine: Callable[[list[float]], float], labels: Sequence[str], limit: int
+    rows: Sequence[_Row], measure: str, labels: Sequence[str], limit: int
 ) -> dict[tuple[str, ...], float]:
-    """Combine one measure by some labels, and keep the largest results."""
+    """Sum one measure by some labels, and keep the largest results."""
     groups = defaultdict(list)
     for row in rows:
         if row[measure]:
             groups[tuple(row[label] for label in labels)].append(row[measure])
-    results = {key: combine(values) for key, values in groups.items()}
+    results = {key: sum(values) for key, values in groups.items()}
     return limit_by_namespace(results, labels, limit)

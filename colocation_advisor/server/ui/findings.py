@@ -10,8 +10,8 @@ from colocation_advisor.report.html import fold_problems, render_problem
 from colocation_advisor.report.markup import element
 from colocation_advisor.report.plan_outline import format_gain
 from colocation_advisor.report.problems import (
-    build_problems,
     describe_result,
+    outline_problems,
 )
 from colocation_advisor.server.ui.context import Content, Context
 from colocation_advisor.server.ui.incidents import list_incidents, render_story
@@ -29,12 +29,15 @@ from colocation_advisor.server.ui.parts import (
     render_workload_usage,
 )
 from colocation_advisor.server.ui.workloads import render_evidence
-from featurestore.findings.acceptance import index_acceptances, list_problems
+from featurestore.findings.acceptance import index_acceptances, list_annotation_errors
 from featurestore.findings.namespaces import disguise, list_team_ids
+from featurestore.findings.problems.grouping import list_problems
 from featurestore.findings.published import read_plan
 from featurestore.incidents.occurrences import group_repeats, select_victims
+from featurestore.records.causes import CAUSES
 from featurestore.records.findings import Finding, Findings, NodeFinding, NoisyNeighbour
 from featurestore.records.incidents import ResourceKind
+from pipeline.formats import count_noun
 
 _MAX_PLOTTED_CHANGES: Final = 6
 _MAX_WARNINGS: Final = 5
@@ -48,7 +51,7 @@ def render_findings(context: Context) -> Content:
         return
     yield element("h1", "", "Findings")
     yield note(f"Each finding names one victim and what harmed it. {wording.HARM_HELP}")
-    for problem in list(list_problems(findings).values())[:_MAX_WARNINGS]:
+    for problem in list(list_annotation_errors(findings).values())[:_MAX_WARNINGS]:
         yield element("p", "warning", problem)
     pairs = list_pairs(context, "Noisy neighbours", findings.findings, describe_result(findings, []))
     yield from _describe_webhook(context)
@@ -60,7 +63,7 @@ def render_findings(context: Context) -> Content:
 def _describe_webhook(context: Context) -> Content:
     if count := sum(status.is_futile for status in context.webhook.values()):
         yield note(
-            f"For {wording.count_noun(count, 'finding')}, the webhook asks the scheduler to keep the two workloads"
+            f"For {count_noun(count, 'finding')}, the webhook asks the scheduler to keep the two workloads"
             " apart, but the advisor found no safe way to separate them. Follow the steps under What to do."
         )
 
@@ -123,13 +126,13 @@ def _find_by_id(context: Context, name: str) -> Finding | None:
 
 def _render_finding(context: Context, finding: Finding) -> Content:
     subject = finding.subject
-    [problem] = build_problems(context.findings, context.names, [finding])
+    [problem] = outline_problems(context.findings, context.names, list_problems(context.findings, [finding]))
     place = (
         context.link_workload(subject.victim)
         if subject.victim
         else context.link(subject.node, "node", name=subject.node)
     )
-    cause = context.link_workload(subject.aggressor) if subject.aggressor else wording.CAUSES[finding.cause]
+    cause = context.link_workload(subject.aggressor) if subject.aggressor else CAUSES[finding.cause].name
     if subject.aggressor and subject.aggressor == subject.victim:
         yield element("h1", "", "The replicas of ", place)
     else:

@@ -15,7 +15,6 @@ from colocation_advisor.report.incidents import (
 )
 from colocation_advisor.report.markup import element
 from colocation_advisor.report.times import format_time
-from colocation_advisor.report.wording import capitalize, join_names
 from colocation_advisor.server.ui.charts import render_incident
 from colocation_advisor.server.ui.context import Content, Context
 from colocation_advisor.server.ui.listing import (
@@ -28,18 +27,24 @@ from colocation_advisor.server.ui.listing import (
     workload_cell,
 )
 from colocation_advisor.server.ui.parts import note, panel, render_acceptances, render_remedies
-from featurestore.findings.acceptance import list_incident_subjects
+from featurestore.findings.acceptance import identify_acceptance
 from featurestore.findings.published import read_incidents
 from featurestore.findings.ranking import omit_kinds
 from featurestore.incidents.occurrences import group_repeats
+from featurestore.records.causes import Cause
 from featurestore.records.incidents import Incident, rank_harm
+from pipeline.formats import capitalize, join_names
 
 _HEADERS = ("When", "Node", "Resource", "Culprit or cause", "Victim", "Harm")
 
 
 def render_incidents(context: Context) -> Content:
     """List the incidents, the latest first. Pods' own failures get one line."""
-    own = [incident for incident in context.incidents if incident.concerns_one_pod and not incident.is_removal]
+    own = [
+        incident
+        for incident in context.incidents
+        if incident.concerns_one_pod and incident.diagnosis is not Cause.REMOVAL
+    ]
     others = [incident for incident in context.incidents if not incident.concerns_one_pod]
     yield element("h1", "", "Incidents")
     yield note(
@@ -66,7 +71,15 @@ def render_incident_page(context: Context) -> Content:
     yield render_listing(context, _list_occurrences(context, repeats))
     if findings := [finding for finding in context.findings.all_causes if incident.id in finding.incidents]:
         yield render_remedies(context, findings)
-    yield from render_acceptances(context, list_incident_subjects(incident))
+    yield from render_acceptances(
+        context,
+        [
+            identify_acceptance(each, victim)
+            for each in context.findings.all_causes
+            if incident.id in each.incidents
+            for victim in each.victims
+        ],
+    )
 
 
 def render_story(context: Context, incident: Incident) -> Element:

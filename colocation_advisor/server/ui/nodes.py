@@ -10,8 +10,7 @@ from litestar.exceptions import NotFoundException
 
 from colocation_advisor.report.incidents import format_usage
 from colocation_advisor.report.markup import element
-from colocation_advisor.report.problems import build_problems
-from colocation_advisor.report.wording import capitalize
+from colocation_advisor.report.problems import outline_problems
 from colocation_advisor.server.ui.charts import render_usage
 from colocation_advisor.server.ui.context import Content, Context, Row
 from colocation_advisor.server.ui.incidents import list_incidents
@@ -37,11 +36,12 @@ from colocation_advisor.server.ui.parts import (
     tiles,
 )
 from featurestore.findings.node_map import insert_peaks, locate_findings, read_residents
+from featurestore.findings.problems.grouping import list_problems
 from featurestore.records.findings import Finding, NoisyNeighbour
 from featurestore.records.incidents import SharedResource
 from featurestore.snapshot import iter_rows
 from featurestore.store.timelines import Usage, read_usage
-from pipeline.formats import format_number, format_share
+from pipeline.formats import capitalize, format_number, format_share
 
 _HEADERS = ("Node", "State", "Type", "#Victims", "#Pods", "#CPUs", "#CPU requested", "#CPU now", "#Memory now")
 _CURRENT_HELP: Final = "CPU now and Memory now include processes outside pods. The map and the charts show only pods."
@@ -80,7 +80,9 @@ def render_node(context: Context) -> Content:
     if isinstance(usages, Element) and not (node or pods[name] or findings or causes or incidents):
         raise NotFoundException(f"Nothing is known of the node {name} in this range. It may have been removed.")
     yield element("h1", "", name)
-    yield render_problems(context, build_problems(context.findings, context.names, findings))
+    yield render_problems(
+        context, outline_problems(context.findings, context.names, list_problems(context.findings, findings))
+    )
     if context.selection.is_restricted:
         yield note("Only the pods of your namespace are shown.")
     else:

@@ -4,14 +4,14 @@ from collections.abc import Sequence
 from datetime import timedelta
 from typing import Final
 
-from colocation_advisor.report.blocks import Problem
+from colocation_advisor.report.blocks import ProblemCard
 from colocation_advisor.report.html import render_block, render_costs
 from colocation_advisor.report.incidents import describe_shortage
 from colocation_advisor.report.markup import element
 from colocation_advisor.report.outline import outline_scope
 from colocation_advisor.report.problems import (
-    build_problems,
     describe_result,
+    outline_problems,
 )
 from colocation_advisor.report.times import format_time
 from colocation_advisor.report.wording import describe_blind_spots
@@ -52,7 +52,7 @@ def render_overview(context: Context) -> Content:
         )
         yield element("p", "", context.link("Check the data sources", "health"))
         return
-    problems = build_problems(findings, context.names)
+    problems = outline_problems(findings, context.names)
     names = shorten_names(findings) | context.names
     scope = outline_scope(findings, names, names_unchecked=True)
     checked = panel(scope.title, *map(render_block, scope.blocks), *map(note, findings.notes))
@@ -74,7 +74,7 @@ def render_overview(context: Context) -> Content:
         yield checked
 
 
-def _find_leading_incident(context: Context, problems: Sequence[Problem]) -> Incident | None:
+def _find_leading_incident(context: Context, problems: Sequence[ProblemCard]) -> Incident | None:
     """Return the incident to draw if the first problem is unsolved, and a chart of latency would not show it."""
     if not problems or problems[0].worst.is_solved or not problems[0].worst.harm.is_disruptive:
         return None

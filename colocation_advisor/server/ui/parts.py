@@ -6,13 +6,13 @@ from xml.etree.ElementTree import Element
 
 from colocation_advisor.report import wording
 from colocation_advisor.report.acceptance import ACCEPT_TITLE, outline_acceptances
-from colocation_advisor.report.blocks import Problem
+from colocation_advisor.report.blocks import ProblemCard
 from colocation_advisor.report.html import fold_problems, render_block, render_problem, render_section
 from colocation_advisor.report.markup import element
 from colocation_advisor.report.node_map import MAP_TITLE, render_map
 from colocation_advisor.report.outline import measure_loss
 from colocation_advisor.report.plan_outline import outline_action_page
-from colocation_advisor.report.problems import describe_effect, read_last_harm
+from colocation_advisor.report.problems import read_last_harm
 from colocation_advisor.server.ui.charts import render_timeline, render_usage
 from colocation_advisor.server.ui.context import Content, Context
 from colocation_advisor.server.ui.listing import (
@@ -23,13 +23,16 @@ from colocation_advisor.server.ui.listing import (
     time_cell,
     workload_cell,
 )
-from featurestore.findings.acceptance import list_problems
+from featurestore.findings.acceptance import list_annotation_errors
 from featurestore.findings.node_map import read_node_map
+from featurestore.findings.problems.titles import describe_effect
+from featurestore.records.causes import CAUSES
 from featurestore.records.finding_parts import Action, Severity
 from featurestore.records.findings import Finding, NoisyNeighbour, OtherCause, Subject
 from featurestore.snapshot import iter_rows
 from featurestore.store.timelines import read_timeline, read_usage
 from pipeline.errors import ColocationError
+from pipeline.formats import capitalize, join_workloads
 from rules.webhook_status import WebhookStatus
 
 _STATE_HEADERS: Final = ("#Total delay", "#Last seen", "Severity", "State")
@@ -103,7 +106,7 @@ def render_remedies(context: Context, findings: Sequence[Finding]) -> Element:
         return render_plan(context, select_actions(context, findings), empty)
     lines = []
     for finding in findings:
-        victims = wording.join_workloads(finding.victims, context.names, 1)
+        victims = join_workloads(finding.victims, context.names, 1)
         state = context.link(finding.state.label, "finding", name=finding.id)
         lines.append(element("p", "", f"Nothing to do for {victims}: ", state, f". {finding.obstacle}"))
     return panel("What to do", *lines)
@@ -119,14 +122,14 @@ def render_acceptances(context: Context, subjects: Iterable[Subject]) -> Content
     """Show the IDs and the annotations that accept some findings, and what is wrong with the current annotations."""
     subjects = list(dict.fromkeys(subjects))[:_MAX_SUBJECTS]
     victims = {subject.victim for subject in subjects}
-    for victim, problem in list_problems(context.findings).items():
+    for victim, problem in list_annotation_errors(context.findings).items():
         if victim in victims:
             yield element("p", "warning", problem)
     if blocks := list(outline_acceptances(context.findings, subjects, context.names)):
         yield panel(ACCEPT_TITLE, element("div", "plan", *map(render_block, blocks)))
 
 
-def render_problems(context: Context, problems: Sequence[Problem]) -> Element:
+def render_problems(context: Context, problems: Sequence[ProblemCard]) -> Element:
     """List problems, with links to their fixes and their evidence."""
     entries = []
     for problem in problems[:PAGE_SIZE]:
@@ -171,7 +174,7 @@ def render_workload_usage(context: Context, workload: str, proposed: Mapping[str
     for resource, usage in usages.items():
         if not proposed or any(setting.startswith(resource) for setting in proposed):
             chart = render_usage(context, usage, resource, workload=workload, proposed=proposed)
-            yield panel(f"{wording.capitalize(resource.label)} of {name}", chart)
+            yield panel(f"{capitalize(resource.label)} of {name}", chart)
 
 
 def render_node_map(context: Context, limit: int) -> Element:
@@ -224,7 +227,7 @@ def list_other_causes(context: Context, findings: Sequence[OtherCause]) -> Listi
     for finding in findings:
         subject = finding.subject
         place = workload_cell(context, subject.victim) if subject.victim else node_cell(subject.node)
-        cause = wording.capitalize(wording.CAUSES[finding.cause])
+        cause = capitalize(CAUSES[finding.cause].name)
         rows.append(
             [
                 place._replace(text=wording.describe_other_cause(finding, context.names)),

@@ -5,7 +5,6 @@ from xml.etree.ElementTree import Element
 
 import msgspec
 
-from colocation_advisor.report import wording
 from colocation_advisor.report.blocks import Patch
 from colocation_advisor.report.html import build_table, collapse, render_block
 from colocation_advisor.report.markup import element
@@ -25,7 +24,7 @@ from colocation_advisor.server.ui.listing import (
 from colocation_advisor.server.ui.parts import bullets, link_served_cluster, note, panel, tiles
 from jobs.runtime.json_conversion import to_jsonable
 from pipeline.errors import ColocationError
-from pipeline.formats import format_share
+from pipeline.formats import format_share, join_names
 from pipeline.workload_names import WorkloadName
 from pipeline.yaml_output import dump_yaml
 from rules.framework.score_scaling import format_score
@@ -50,7 +49,7 @@ def render_placement(context: Context) -> Content:
     modes = [f"{mode} in {namespace}" for namespace, mode in advice.namespaces.items()]
     yield element("h1", "", "Placement")
     yield note(
-        f"The webhook's mode is {wording.join_names([f'{advice.mode} by default', *modes], _PAGE_SIZE)}."
+        f"The webhook's mode is {join_names([f'{advice.mode} by default', *modes], _PAGE_SIZE)}."
         " In mode observe, it records its advice and changes no pod."
     )
     yield from link_served_cluster(context, "The webhook of this server decides only for the cluster ")

@@ -7,7 +7,6 @@ from typing import Final
 
 import pyarrow.compute as pc
 
-from colocation_advisor.report import wording
 from colocation_advisor.report.host_rules import describe_pod_rules
 from colocation_advisor.report.markup import element
 from colocation_advisor.server.ui.context import Content, Context
@@ -28,6 +27,7 @@ from jobs.disks.inputs import inventory_from_snapshot
 from jobs.hpa.stored_intents import load_intents
 from jobs.runtime.status_files import with_latest_regions
 from jobs.streams.hosts.job_service import load_host_rules
+from pipeline.formats import join_names
 from rules.disks.sizes import format_size
 from rules.hosts.label_keys import JOB_LABEL, PE_LABEL
 from rules.hpa.cluster_placement import place_applications
@@ -53,7 +53,7 @@ def render_requirements(context: Context) -> Content:
 
 
 def _join(names: Iterable[object]) -> Cell:
-    return Cell(wording.join_names(list(map(str, names)), _MAX_NAMES) or "-")
+    return Cell(join_names(list(map(str, names)), _MAX_NAMES) or "-")
 
 
 def _list_intents(context: Context, control: ControlStore) -> Listing:

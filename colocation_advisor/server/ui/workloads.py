@@ -7,13 +7,12 @@ from xml.etree.ElementTree import Element
 
 from litestar.exceptions import NotFoundException
 
-from colocation_advisor.report import wording
 from colocation_advisor.report.html import ESTIMATE_HELP, ESTIMATE_TITLE, collapse, render_card, render_costs
 from colocation_advisor.report.incidents import list_own_exits
 from colocation_advisor.report.markup import element
 from colocation_advisor.report.outline import format_costs, group_pairs, measure_loss, sum_costs, sum_waiting
 from colocation_advisor.report.pair_wording import describe_checks, describe_evidence
-from colocation_advisor.report.problems import build_problems
+from colocation_advisor.report.problems import outline_problems
 from colocation_advisor.server.ui.charts import render_excerpt
 from colocation_advisor.server.ui.context import Content, Context, Row
 from colocation_advisor.server.ui.incidents import list_incidents
@@ -45,12 +44,13 @@ from colocation_advisor.server.ui.parts import (
 )
 from colocation_advisor.server.ui.placement import list_decisions
 from featurestore.findings.acceptance import index_acceptances
+from featurestore.findings.problems.grouping import list_problems
 from featurestore.findings.published import read_plots
 from featurestore.findings.service_explanation import describe_workload
 from featurestore.records.findings import NoisyNeighbour
 from featurestore.records.interference_classes import InterferenceClass, describe_profile
 from featurestore.records.verdicts import Reason, Verdict
-from pipeline.formats import format_cores
+from pipeline.formats import capitalize, format_cores, format_lost
 
 _SHORT_PAGE: Final = 10
 _VERDICT_ORDER: Final = (Verdict.SUSPECTED, Verdict.UNKNOWN, Verdict.CLEARED)
@@ -121,7 +121,9 @@ def render_workload(context: Context) -> Content:
         yield element("p", "warning", "No pod of this workload is running. This page shows what was learned earlier.")
     yield from (element("p", "", line) for line in list_own_exits(context.incidents, name, context.names))
     current = [finding for finding in (*involved, *other_causes) if finding.is_current]
-    yield render_problems(context, build_problems(context.findings, context.names, current))
+    yield render_problems(
+        context, outline_problems(context.findings, context.names, list_problems(context.findings, current))
+    )
     yield element("div", "columns", *render_workload_usage(context, name))
     yield render_history(context, name, [pair.aggressor for pair in suffered])
     yield from _render_profile(context, name, suffered, caused)
@@ -159,15 +161,15 @@ def render_pair(context: Context) -> Content:
     elif not {victim, aggressor} <= context.names.keys():
         raise NotFoundException("There is no such pair in this namespace. The Findings page lists them.")
     yield element("h1", "", "Effect of ", context.link_workload(aggressor), " on ", context.link_workload(victim))
-    yield render_problems(context, build_problems(context.findings, context.names, pairs))
+    yield render_problems(
+        context, outline_problems(context.findings, context.names, list_problems(context.findings, pairs))
+    )
     reasons = [pair.reason for pair in pairs if not pair.is_withdrawn]
     if has_no_estimate and reasons:
-        yield panel("Verdict: found", note(f"{wording.capitalize(Reason(reasons[0]).explanation)}."))
+        yield panel("Verdict: found", note(f"{capitalize(Reason(reasons[0]).explanation)}."))
     elif context.selection.is_restricted:
         for row in context.rows("pairs", victim=victim, aggressor=aggressor, node_type=""):
-            yield panel(
-                f"Verdict: {row['verdict']}", note(f"{wording.capitalize(Reason(row['reason']).explanation)}.")
-            )
+            yield panel(f"Verdict: {row['verdict']}", note(f"{capitalize(Reason(row['reason']).explanation)}."))
     for explanation in explanations:
         node_type = f" on node type {explanation['node_type']}" if explanation["node_type"] else ""
         label = "Before the fix" if pairs and all(pair.is_solved for pair in pairs) else "Result"
@@ -180,7 +182,7 @@ def render_pair(context: Context) -> Content:
 
 
 def _render_explanation(explanation: Row) -> Content:
-    yield element("p", "", f"{wording.capitalize(explanation['meaning'])}.")
+    yield element("p", "", f"{capitalize(explanation['meaning'])}.")
     sections = {
         "Evidence": list(describe_evidence(explanation)),
         "Checks": list(describe_checks(explanation)),
@@ -202,8 +204,8 @@ def _render_profile(
     }
     for profile in context.rows("workload_summaries", workload=name):
         if checked := describe_workload(profile):
-            yield note(f"{wording.capitalize(checked)}.")
-        estimate = element("div", "", note(f"{wording.capitalize(describe_profile(profile))}."), note(ESTIMATE_HELP))
+            yield note(f"{capitalize(checked)}.")
+        estimate = element("div", "", note(f"{capitalize(describe_profile(profile))}."), note(ESTIMATE_HELP))
         yield collapse("Is it noisy or sensitive?", estimate)
         figures["Main resource"] = profile["dominant"] or "-"
         cpu_label = "CPU of an activation" if profile["signal"] == "activations" else "CPU, 90th percentile"
@@ -248,7 +250,7 @@ def _list_pods(pods: Sequence[Row]) -> Listing:
 
 
 def _format_total(lost_s: float) -> str:
-    return wording.format_lost(lost_s) if lost_s else "-"
+    return format_lost(lost_s) if lost_s else "-"
 
 
 def _loss_cell(pairs: Sequence[NoisyNeighbour], largest_s: float) -> Cell:

@@ -20,6 +20,8 @@ disks:
   collect: false
 streams:
   collect: false
+alerts:
+  slowdown_threshold: {{ .Values.prometheusRule.slowdownThreshold }}
 clusters:
   - name: {{ .Values.clusterName | quote }}
     {{- if and .Values.openwhisk.url .Values.openwhisk.invokerNamespace }}

@@ -6,11 +6,10 @@
 {{- $anyJob := `job=~".*"` }}
 {{- $job := ternary (printf `job=~"%s/%s(-webhook)?"` .Release.Namespace $name) $anyJob .Values.serviceMonitor }}
 {{- if .Values.prometheusRule.enabled }}
-{{- $threshold := printf "vector(%g)" (float64 .Values.prometheusRule.slowdownThreshold) }}
 {{- $rules := .Files.Get "files/rules.yaml" }}
 {{- $nameAggressor := .Values.prometheusRule.nameAggressor }}
 {{- if not (ternary $nameAggressor (not .Values.aggregateViewerRole) (kindIs "bool" $nameAggressor)) }}
-{{- $rules = replace "{{ or .Labels.aggressor " "{{ " $rules }}
+{{- $rules = replace ".Labels.named_cause" ".Labels.cause" $rules }}
 {{- end }}
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
@@ -20,7 +19,7 @@ metadata:
     {{- toYaml . | nindent 4 }}
     {{- end }}
 spec:
-  {{- $rules | replace $local $url | replace "vector(0.25)" $threshold | replace $anyJob $job | nindent 2 }}
+  {{- $rules | replace $local $url | replace $anyJob $job | nindent 2 }}
 {{- end }}
 {{- if .Values.dashboards.enabled }}
 {{- $anyJobInJson := replace `"` `\"` $anyJob }}

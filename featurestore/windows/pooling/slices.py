@@ -10,7 +10,7 @@ import pandas as pd
 import pyarrow as pa
 
 from featurestore.arrow_conversion import from_frame
-from featurestore.records.finding_parts import Cause
+from featurestore.records.causes import Cause
 from featurestore.records.verdicts import Signal
 from featurestore.schemas import NODE_CAUSES, PARTLY_ASSESSED
 from featurestore.windows.cluster_fit import ClusterFit

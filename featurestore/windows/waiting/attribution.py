@@ -17,7 +17,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from featurestore.array_types import Floats, Ints, Mask
-from featurestore.records.finding_parts import Cause
+from featurestore.records.causes import Cause
 from featurestore.records.hourly_loss import Claim, Remainder
 from featurestore.records.verdicts import Signal
 from featurestore.schemas import BUSY_UTILISATION

@@ -3,7 +3,8 @@
 from collections.abc import Sequence
 from typing import Final
 
-from featurestore.records.finding_parts import ActionKind, Cause
+from featurestore.records.causes import Cause
+from featurestore.records.finding_parts import ActionKind
 from featurestore.records.findings import (
     Finding,
     NodeFinding,
@@ -118,7 +119,6 @@ def _advise_examination(
     state: PlanState, worst: WorkOutsidePods | UnknownCause, findings: Sequence[NodeFinding]
 ) -> Option:
     """Name the next thing to look at. No pod is proven guilty, so nothing is changed."""
-    findings = [finding for finding in findings if finding.resource == worst.resource]
     nodes = join_names(sorted(finding.node for finding in findings))
     suspects = join_names([name for name in worst.suspects if not state.is_foreign(name)])
     wording = SHORTAGE_WORDING.get(worst.resource)
@@ -129,6 +129,11 @@ def _advise_examination(
         title = f"Ask the platform team to examine {nodes}."
     elif isinstance(worst, WorkOutsidePods) and suspects:
         title = f"Make the image of {suspects} smaller, limit parallel image pulls, or give {nodes} faster disks."
+    elif worst.origin:
+        title = f"Limit {worst.origin} on {nodes}, or run it at a quieter time."
+    elif wording and suspects:
+        title = f"Check whether {suspects} takes the {SharedResource(worst.resource).label} on {nodes}."
+        reason += f" {wording.next_step}"
     elif wording:
         title = f"Find what takes the {SharedResource(worst.resource).label} on {nodes}. {wording.next_step}"
     else:

@@ -19,6 +19,7 @@ from colocation_advisor.report.terminal import render_summary
 from colocation_advisor.report.times import format_time
 from featurestore.findings.ranking import Evidence, build_findings, shorten_names
 from featurestore.incidents.loss import tabulate_loss
+from featurestore.records.causes import IncidentCause
 from featurestore.records.finding_parts import (
     Account,
     Action,
@@ -26,20 +27,14 @@ from featurestore.records.finding_parts import (
     Circumstances,
     Contention,
     ContentionKind,
+    FindingState,
     Harm,
     LostTime,
     Receipt,
     Severity,
 )
-from featurestore.records.findings import (
-    CpuLimit,
-    Findings,
-    FindingState,
-    NoisyNeighbour,
-    NotAssessed,
-    WorkOutsidePods,
-)
-from featurestore.records.incidents import HarmKind, IncidentCause, IncidentConsumer, IncidentVictim, SharedResource
+from featurestore.records.findings import CpuLimit, Findings, NoisyNeighbour, NotAssessed, WorkOutsidePods
+from featurestore.records.incidents import HarmKind, IncidentConsumer, IncidentVictim, SharedResource
 from featurestore.schemas import NODE_CAUSES
 from pipeline.records import Period
 from rules.remedies.plan import add_plan

@@ -11,7 +11,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from colocation_advisor.server.metrics.exposition import MetricsExporter
 from featurestore.findings import acceptance
 from featurestore.findings.published import read_findings
-from featurestore.records.finding_parts import Cause
+from featurestore.records.causes import Cause
 from featurestore.records.findings import Findings, NoisyNeighbour, Subject
 from jobs.runtime.request_counters import ServerCounters
 from tests.support.assessments import complete_findings
@@ -67,14 +67,14 @@ def test_a_foreign_aggressor_has_no_id_that_names_alone_give(ids: dict) -> None:
     assert set(read_ids(uid="another").values()).isdisjoint(ids.values())
     findings = read_findings(build_snapshot(accepted=f"{ids[SLOWDOWN]}=2026-03-01", uid=""), "c1")
     assert findings.acceptances == []
-    assert "permission to list namespaces" in acceptance.list_problems(findings)[WEB]
+    assert "permission to list namespaces" in acceptance.list_annotation_errors(findings)[WEB]
 
 
 @pytest.mark.parametrize("suffix", ["=2026-02-30", "=20260401", ""])
 def test_a_malformed_date_accepts_nothing(ids: dict, suffix: str) -> None:
     findings = read_findings(build_snapshot(accepted=f"{ids[SLOWDOWN]}{suffix},{ids[KILL]}=2026-04-01"), "c1")
     assert list(acceptance.list_accepted(findings)) == [KILL]
-    assert f"'{ids[SLOWDOWN]}{suffix}' accepts nothing" in acceptance.list_problems(findings)[WEB]
+    assert f"'{ids[SLOWDOWN]}{suffix}' accepts nothing" in acceptance.list_annotation_errors(findings)[WEB]
 
 
 def test_the_page_keeps_an_accepted_finding_and_its_entry(ids: dict) -> None:
@@ -91,13 +91,13 @@ def test_errors_are_not_accepted_with_a_slowdown(disruptions: int, is_accepted: 
     pair = NoisyNeighbour(victim=WEB, aggressor="shop/deployment/hog", resource="disk", disruptions=disruptions)
     findings = acceptance.add_acceptances(Findings(findings=[pair]), lambda _: f"{pair.id}=2026-04-01", "", ())
     assert (pair.subject in acceptance.list_accepted(findings)) == is_accepted
-    assert acceptance.list_problems(findings) == {}
+    assert acceptance.list_annotation_errors(findings) == {}
 
 
 def test_an_unknown_id_gives_a_warning_even_if_it_is_a_right_guess() -> None:
     findings = read_findings(build_snapshot(accepted=f"{SLOWDOWN.id}=2026-04-01"), "c1")
     assert acceptance.list_accepted(findings) == {}
-    assert f"{SLOWDOWN.id} is the ID of none" in acceptance.list_problems(findings)[WEB]
+    assert f"{SLOWDOWN.id} is the ID of none" in acceptance.list_annotation_errors(findings)[WEB]
 
 
 @pytest.mark.parametrize(("disruptions", "is_accepted"), [(0, True), (1, False)])

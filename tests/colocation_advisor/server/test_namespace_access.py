@@ -11,6 +11,7 @@ from types import SimpleNamespace
 
 import httpx
 import pytest
+from colocation_advisor.server.metrics.incidents import incident_metrics
 from msgspec.structs import replace
 
 from colocation_advisor.server import session_cookie
@@ -24,7 +25,6 @@ from colocation_advisor.server.auth import (
     is_public,
 )
 from colocation_advisor.server.metrics.findings import finding_metrics
-from colocation_advisor.server.metrics.incidents import incident_metrics
 from colocation_advisor.server.session_cookie import MAX_TOKEN_BYTES
 from colocation_advisor.server.ui.routes import PAGES
 from featurestore.findings.namespaces import Namespace, restrict_snapshot

@@ -11,12 +11,13 @@ from msgspec.structs import replace
 from featurestore.findings.course import Course
 from featurestore.findings.measurements import History
 from featurestore.findings.retest import find_settings_change
+from featurestore.records.causes import IncidentCause
 from featurestore.records.finding_parts import FindingOutcome
 from featurestore.records.findings import (
     Findings,
     NoisyNeighbour,
 )
-from featurestore.records.incidents import HarmKind, Incident, IncidentCause, IncidentVictim, SharedResource
+from featurestore.records.incidents import HarmKind, Incident, IncidentVictim, SharedResource
 from rules.remedies.model.cluster import Cluster
 from tests.support.assessments import complete_findings, measure
 from tests.support.history import BEGIN

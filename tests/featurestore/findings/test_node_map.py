@@ -7,8 +7,8 @@ import pytest
 from msgspec.structs import replace
 
 from featurestore.findings.node_map import NodeLoad, insert_peaks, read_node_map
-from featurestore.records.finding_parts import Harm
-from featurestore.records.findings import Findings, FindingState, NoisyNeighbour
+from featurestore.records.finding_parts import FindingState, Harm
+from featurestore.records.findings import Findings, NoisyNeighbour
 from featurestore.records.incidents import NO_POD, IncidentPlot, SharedResource
 from featurestore.store.database import Store
 from featurestore.store.timelines import read_usage

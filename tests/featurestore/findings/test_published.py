@@ -8,7 +8,8 @@ from msgspec.structs import replace
 
 from featurestore.findings.published import NO_PLAN_NOTE, encode_plan, list_functions, read_findings, read_plots
 from featurestore.findings.ranking import omit_kinds, shorten_names
-from featurestore.records.finding_parts import Action, BaselineCheck, Breakdown, Cause, FindingOutcome
+from featurestore.records.causes import Cause
+from featurestore.records.finding_parts import Action, BaselineCheck, Breakdown, FindingOutcome
 from featurestore.records.findings import Findings, Neighbours, NoisyNeighbour, NotAssessed, SharedCause
 from pipeline.formats import format_change, format_cores
 from tests.support.sample_findings import BACKUP, CART, ENCODE, UNTIL, WEB, assessment, build_snapshot, hour_row, pair

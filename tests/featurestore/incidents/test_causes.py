@@ -110,7 +110,7 @@ def test_a_pod_that_fills_the_node_above_its_request_is_a_problem() -> None:
     hog[P.RSS][75:83] = np.linspace(2, 30.5, 8) * GIB
     node.end(hog, 82)
     incident = explain(node)
-    assert (incident.cause, incident.has_outgrown_node) == ("own", True)
+    assert (incident.cause, incident.diagnosis) == ("own", "own_memory")
 
 
 def test_an_evicted_pod_that_grew_less_than_the_system_is_its_victim() -> None:
@@ -120,7 +120,7 @@ def test_an_evicted_pod_that_grew_less_than_the_system_is_its_victim() -> None:
     web.remove(slice(83, None))
     node.end(web, 82, ReportedStatus.EVICTED)
     incident = explain(node)
-    assert (incident.cause, incident.is_outside_pods, incident.victims[0].workload) == ("node", True, WEB)
+    assert (incident.cause, incident.diagnosis, incident.victims[0].workload) == ("node", "outside_pods", WEB)
 
 
 def sketch_work_outside_pods() -> SketchedNode:
@@ -137,7 +137,11 @@ def test_work_outside_pods_needs_three_scrapes_of_the_pods(missed: slice, cause:
     for pod in node.pods:
         pod[P.CPU][missed] = pod[P.RSS][missed] = np.nan
     incident = explain(node)
-    assert (incident.cause, incident.is_outside_pods, incident.is_occurrence) == (cause, cause == "node", True)
+    assert (incident.cause, incident.diagnosis == "outside_pods", incident.is_occurrence) == (
+        cause,
+        cause == "node",
+        True,
+    )
 
 
 def test_work_outside_pods_names_the_system_service_or_else_a_pod_being_created() -> None:
@@ -178,6 +182,7 @@ def test_a_busy_disk_whose_throughput_falls_after_heavy_use_suspects_the_heavies
 
 def test_a_node_that_was_nearly_full_before_is_not_called_slow() -> None:
     node, web, hog = sketch()
+    hog.record = hog.record._replace(cpu_request=7.0)
     hog[P.CPU][:] = 6.55
     hog[P.CPU][BURST] = 6.65
     slow_down(web)
@@ -239,7 +244,8 @@ def test_a_rollout_of_equal_size_makes_no_culprit(step: int, offset: int) -> Non
     new.remove(slice(step + offset))
     node.end(web, 82)
     incident = explain(node)
-    assert (incident.culprits, incident.suspects) == ([], [])
+    assert incident.culprits == []
+    assert all(suspect.before is None for suspect in incident.suspects), "nobody is suspected of having grown"
 
 
 def test_a_shortage_that_has_ended_explains_no_later_kill() -> None:

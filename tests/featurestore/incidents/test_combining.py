@@ -12,16 +12,10 @@ from featurestore.findings.retest import describe_finished_job
 from featurestore.incidents.claims import list_claims, mark_windows
 from featurestore.incidents.loss import tabulate_loss
 from featurestore.incidents.occurrences import select_period, update_occurrences
+from featurestore.records.causes import IncidentCause
 from featurestore.records.findings import NoisyNeighbour
 from featurestore.records.hourly_loss import HOUR, Claim, floor_hour
-from featurestore.records.incidents import (
-    HarmKind,
-    Incident,
-    IncidentCause,
-    IncidentConsumer,
-    IncidentVictim,
-    SharedResource,
-)
+from featurestore.records.incidents import HarmKind, Incident, IncidentConsumer, IncidentVictim, SharedResource
 from featurestore.verdict_rules import PairChecks, check_incidents, decide
 from pipeline.records import Period
 from tests.support.assessments import list_incident_findings

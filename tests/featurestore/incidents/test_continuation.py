@@ -96,7 +96,7 @@ def test_a_culprit_is_not_charged_for_the_workload_that_takes_its_place() -> Non
     node.add("c/deployment/next", is_service=False)[P.CPU][4 * HOUR : 9 * HOUR] = 7.6
     first, second = search(node, 10)
     assert first.victims[0].failed_requests == pytest.approx(5 * 3 * 3600, abs=5 * 90)
-    assert [user.workload for user in second.suspects] == ["c/deployment/next"]
+    assert [user.workload for user in second.culprits] == ["c/deployment/next"]
     # It begins with the first search that no longer shows the first incident, so up to an hour is not counted.
     assert 5 * 4 * 3600 <= second.victims[0].failed_requests <= 5 * 5 * 3600
 
@@ -142,7 +142,9 @@ def test_a_late_restart_belongs_to_the_incident() -> None:
     ("resource", "usage"), [("cpu", "7.7 cores on average"), ("conntrack", "99,000 connections")]
 )
 def test_without_the_start_the_largest_user_is_a_suspect(resource: str, usage: str) -> None:
-    [incident] = find_incidents(cut(sketch(resource).build(), 4 * HOUR, 6 * HOUR))
+    node = sketch(resource)
+    node.pods[1].record = node.pods[1].record._replace(cpu_request=7.7)
+    [incident] = find_incidents(cut(node.build(), 4 * HOUR, 6 * HOUR))
     assert (incident.resource, incident.cause, incident.end) == (resource, "unknown", None)
     assert [(each.failed_requests, each.latency_s) for each in incident.victims] == [(5 * 7200, None)]
     assert f"Suspect: {HOG} used {usage}." in tell_incident(incident, {})

@@ -10,7 +10,7 @@ from featurestore.arrow_conversion import to_frame
 from featurestore.loss.activations import measure_activations
 from featurestore.loss.attribution import KnownCause
 from featurestore.loss.windows import measure_windows, subtract_named
-from featurestore.records.finding_parts import Cause
+from featurestore.records.causes import Cause
 from featurestore.windows.analysis import fit_slice
 from featurestore.windows.panel.quiet_times import VictimRows, expect_quiet, remove_noise
 from tests.support.window_model import pod, service, to_windows

@@ -9,9 +9,10 @@ from msgspec.structs import replace
 from colocation_advisor.report.terminal import render_summary
 from featurestore.findings.ranking import Evidence
 from featurestore.incidents.loss import tabulate_loss
+from featurestore.records.causes import IncidentCause
 from featurestore.records.findings import Findings, NoisyNeighbour
 from featurestore.records.hourly_loss import HOURLY_LOSS
-from featurestore.records.incidents import HarmKind, IncidentCause, IncidentVictim
+from featurestore.records.incidents import HarmKind, IncidentVictim
 from jobs.history import assessment
 from jobs.history.assessment import AssessmentOptions, assess
 from pipeline.records import Period

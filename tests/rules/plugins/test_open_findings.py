@@ -5,8 +5,8 @@ from dataclasses import replace
 import pytest
 
 from featurestore.findings.published import encode_plan
-from featurestore.records.finding_parts import Harm, Severity
-from featurestore.records.findings import Finding, Findings, FindingState, NoisyNeighbour, SlowNode
+from featurestore.records.finding_parts import FindingState, Harm, Severity
+from featurestore.records.findings import Finding, Findings, NoisyNeighbour, SlowNode
 from pipeline.objects import pod_from_mapping
 from rules.recommend import Recommendation, recommend
 from rules.request_builder import build_request

@@ -4,16 +4,10 @@ import pytest
 from msgspec.structs import replace
 
 from featurestore.findings import ranking
+from featurestore.records.causes import IncidentCause
 from featurestore.records.finding_parts import Action
 from featurestore.records.findings import Findings, OwnMemory
-from featurestore.records.incidents import (
-    HarmKind,
-    Incident,
-    IncidentCause,
-    IncidentConsumer,
-    IncidentPlot,
-    SharedResource,
-)
+from featurestore.records.incidents import HarmKind, Incident, IncidentConsumer, IncidentPlot, SharedResource
 from rules.framework.advice import Json
 from rules.remedies.plan import add_plan
 from tests.support.assessments import complete_findings, judge_and_plan, list_incident_findings

@@ -2,8 +2,8 @@
 
 import msgspec
 import pytest
-
 from colocation_advisor.server.metrics.incidents import incident_metrics
+
 from featurestore.records.incidents import HarmKind, IncidentVictim, SharedResource
 from tests.support.sample_findings import UNTIL, WEB
 from tests.support.sample_incidents import build_kill

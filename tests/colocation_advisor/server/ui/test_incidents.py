@@ -7,9 +7,10 @@ from dataclasses import replace
 import httpx
 import msgspec
 import pytest
-
 from colocation_advisor.server.metrics.incidents import incident_metrics
-from featurestore.records.incidents import HarmKind, IncidentCause, IncidentVictim
+
+from featurestore.records.causes import IncidentCause
+from featurestore.records.incidents import HarmKind, IncidentVictim
 from featurestore.snapshot import Snapshot
 from tests.support.memory_incident import explain_recorded_kill
 from tests.support.sample_findings import UNTIL, WEB, build_snapshot

@@ -9,7 +9,8 @@ import msgspec
 import pytest
 
 from featurestore.findings.published import encode_plan, rank_model
-from featurestore.records.finding_parts import Action, ActionKind, Cause
+from featurestore.records.causes import Cause
+from featurestore.records.finding_parts import Action, ActionKind
 from featurestore.records.findings import Subject
 from featurestore.snapshot import empty_snapshot
 from pipeline.inventory import Inventory

@@ -4,7 +4,7 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from featurestore.records.finding_parts import Cause
+from featurestore.records.causes import Cause
 from featurestore.windows.load import node_causes
 from featurestore.windows.load.node_causes import estimate_pod_sd
 from featurestore.windows.panel.signals import read_latency

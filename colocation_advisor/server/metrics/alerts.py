@@ -1,0 +1,53 @@
+"""Export the alerts that the service has stored. `featurestore.findings.problems.alerts` decides them."""
+
+from collections.abc import Iterator
+from datetime import datetime
+from typing import Final
+
+from prometheus_client.metrics_core import Metric
+
+from colocation_advisor.server.metrics.gauge_builders import gauge_from_counts, limit_by_namespace
+from featurestore.findings.namespaces import identify_for_victim, map_function_teams
+from featurestore.findings.published import read_plan
+from featurestore.records.findings import Findings
+from featurestore.records.problems import Alert
+from featurestore.snapshot import Snapshot, map_function_namespaces
+from pipeline.workload_names import WorkloadName
+
+_COPIED_LABELS: Final = ("name", "problem", "aggressor", "kind", "severity", "summary", "cause", "named_cause")
+_LABELS: Final = ("cluster", "victim_namespace", "aggressor_namespace", "finding", *_COPIED_LABELS)
+
+
+class AlertSeries:
+    """The alerts of one snapshot. They begin and end at their stored times, also between two snapshots."""
+
+    def __init__(self, snapshot: Snapshot, limit: int) -> None:
+        self._clusters = snapshot.clusters
+        self._limit = limit
+        self._alerts = dict(entry for cluster in snapshot.clusters for entry in _label_alerts(snapshot, cluster))
+
+    def collect(self, now: datetime) -> Iterator[Metric]:
+        """Yield the alerts that fire at a time: for each namespace at most `limit`, the most severe first."""
+        firing = {
+            labels: float(alert.severity.level) for labels, alert in self._alerts.items() if alert.is_firing(now)
+        }
+        exported = dict.fromkeys(limit_by_namespace(firing, _LABELS, self._limit), 1.0)
+        yield gauge_from_counts("colocation_alert", "A problem that alerts one namespace", _LABELS, exported)
+        counts: dict[tuple[str, ...], float] = {(cluster,): 0 for cluster in self._clusters}
+        for cluster, *_ in firing:
+            counts[cluster,] += 1
+        yield gauge_from_counts("colocation_alerts", "Number of firing alerts about problems", ("cluster",), counts)
+
+
+def _label_alerts(snapshot: Snapshot, cluster: str) -> Iterator[tuple[tuple[str, ...], Alert]]:
+    findings = read_plan(snapshot, cluster) or Findings()
+    subjects = {finding.id: finding.subject for finding in findings.all_causes}
+    of_functions = map_function_namespaces(snapshot, cluster)
+    teams = map_function_teams(snapshot, cluster)
+    for alert in findings.alerts:
+        if alert.finding not in subjects:  # It has ended, and its finding has expired.
+            continue
+        aggressor_namespace = of_functions.get(alert.aggressor) or WorkloadName.parse(alert.aggressor).namespace
+        link = identify_for_victim(snapshot, subjects[alert.finding], teams)
+        copied = (str(getattr(alert, label)) for label in _COPIED_LABELS)
+        yield (cluster, alert.namespace, aggressor_namespace, link, *copied), alert

@@ -1,0 +1,200 @@
+"""The sentences that say who did what to whom. The table of causes has their patterns."""
+
+from collections.abc import Sequence
+from typing import Final
+
+from msgspec.structs import replace
+
+from featurestore.findings.ranking import RESOURCE_NAMES
+from featurestore.records.causes import CAUSES
+from featurestore.records.finding_parts import ContentionKind, Harm
+from featurestore.records.findings import Finding, NoisyNeighbour, OwnCause
+from featurestore.records.hourly_loss import EVENTS
+from featurestore.records.incidents import SharedResource
+from featurestore.records.problems import Problem
+from featurestore.records.shortage_wording import SHORTAGE_WORDING
+from featurestore.records.verdicts import Reason
+from pipeline.formats import (
+    Names,
+    capitalize,
+    count_noun,
+    format_change,
+    format_duration,
+    format_duration_change,
+    format_lost,
+    format_share,
+    format_two_digits,
+    join_names,
+    join_workloads,
+)
+from pipeline.workload_names import FOREIGN_WORKLOAD
+
+#: Seconds of waiting per second of CPU time.
+WAIT_UNIT: Final = "s per CPU second"
+
+
+def write_title(problem: Problem, findings: Sequence[Finding], names: Names) -> str:
+    """Return the title of a problem, given its own findings, the most urgent first."""
+    worst = findings[0]
+    if worst.is_withdrawn:
+        victims = join_workloads(problem.victims, names, 1)
+        return f"The data no longer shows that {name_cause(worst, names)} harmed {victims}."
+    if isinstance(worst, NoisyNeighbour):
+        n_others = len(problem.victims) - 1
+        more = f"; {count_noun(n_others, 'more victim')}" if n_others else ""
+        return f"{_describe_pair(worst, problem.nodes, names)}{more}."
+    counts = {name: sum(getattr(finding.harm, name) or 0.0 for finding in findings) for name in EVENTS}
+    whole = replace(worst, harm=replace(worst.harm, **counts))
+    sentence = _fill_sentence(whole, problem.victims, problem.nodes, worst.origin or CAUSES[worst.cause].name, names)
+    if problem.suspects:
+        sentence += f" (suspect: {join_workloads(problem.suspects, names, 2)})"
+    return f"{sentence}: {describe_effect(whole)}."
+
+
+def describe_consequences(problem: Problem, consequences: Sequence[Finding], names: Names) -> str:
+    """Say what else happened only during a problem's shortages, or return ""."""
+    clauses = []
+    for has_failed, verb in ((True, "failed"), (False, "slowed down")):
+        victims = [name for each in consequences if bool(each.disruptions) is has_failed for name in each.victims]
+        if victims := [name for name in dict.fromkeys(victims) if name not in problem.culprits]:
+            clauses.append(f"{join_workloads(victims, names, 3)} {verb}")
+    return f"Possible consequence: {', and '.join(clauses)} at the same times." if clauses else ""
+
+
+def _fill_sentence(finding: Finding, victims: Sequence[str], nodes: Sequence[str], cause: str, names: Names) -> str:
+    place = join_names(nodes, 3)
+    wording = SHORTAGE_WORDING.get(finding.resource)
+    return CAUSES[finding.cause].sentence.format(
+        victims=join_workloads(victims, names, 1),
+        were="was" if len(victims) == 1 else "were",
+        harmed=_choose_verb(finding),
+        cause=cause,
+        origin=f" ({finding.origin})" if finding.origin else "",
+        nodes=place,
+        resource=_name_resource(finding),
+        circumstances=f"while {place} {wording.shortage}" if wording else f"on {place}",
+    )
+
+
+def _choose_verb(finding: Finding) -> str:
+    if finding.harm.is_disruptive or finding.disruptions:
+        return "harmed"
+    is_only_estimated = finding.slowdown is not None and not (finding.harm.has_loss or finding.is_solved)
+    return "can slow down" if is_only_estimated and finding.subject.aggressor else "slowed down"
+
+
+def _describe_pair(pair: NoisyNeighbour, nodes: Sequence[str], names: Names) -> str:
+    victim = names[pair.victim]
+    aggressor = names[pair.aggressor].replace(FOREIGN_WORKLOAD, capitalize(FOREIGN_WORKLOAD))
+    harm = pair.harm
+    effect = describe_effect(pair)
+    resource = _name_resource(pair)
+    is_own = pair.aggressor == pair.victim
+    if resource and (harm.kills or harm.evictions or harm.node_losses or harm.restarts):
+        shortage = f"the {resource} of {join_names(nodes, 2)}" if nodes else f"the node's {resource}"
+        if is_own:
+            return f"The replicas of {victim} together took {shortage}, and a replica was {effect}"
+        return f"{aggressor} took {shortage}, and {victim} was {effect}"
+    means = f" through {resource}" if resource and _is_resource_confirmed(pair) else ""
+    if pair.origin:
+        means += f" ({pair.origin})"
+    if is_own:
+        action = "harmed each other" if harm.is_disruptive or pair.disruptions else "slowed each other down"
+        return f"The replicas of {victim} {action}{means}: {effect}"
+    sentence = _fill_sentence(pair, [pair.victim], nodes, aggressor, names) + means
+    # The proof of a solved problem follows its title, and has the figures.
+    return sentence if pair.is_solved else f"{sentence}: {effect}"
+
+
+def name_cause(finding: Finding, names: Names) -> str:
+    """Name a finding's aggressor, or its other cause with its node or its related workload."""
+    subject = finding.subject
+    if subject.aggressor:
+        return names[subject.aggressor]
+    cause = CAUSES[finding.cause].name
+    if subject.related:
+        return f"{cause} (with {names[subject.related]})"
+    return f"{cause} ({subject.node})" if subject.node else cause
+
+
+def _is_resource_confirmed(finding: NoisyNeighbour) -> bool:
+    """Return False if a slowdown follows the aggressor's CPU usage, but the victim was not seen to wait for a CPU."""
+    if finding.resource != SharedResource.CPU or finding.contention is None:
+        return True
+    return finding.contention.kind is ContentionKind.CPU_WAIT
+
+
+def _name_resource(finding: Finding) -> str:
+    if finding.resource in set(SharedResource):
+        return SharedResource(finding.resource).label
+    return RESOURCE_NAMES.get(finding.resource, "")
+
+
+def describe_effect(finding: Finding) -> str:
+    """Say what a cause did in the period or, if that is not known, what it can do.
+
+    A solved slowdown quotes its receipt, because the period's mean can include the time after the fix.
+    """
+    harm = finding.harm
+    receipt = finding.receipt
+    if finding.is_solved and receipt and receipt.before.latency_s and not harm.is_disruptive:
+        return f"{format_duration(receipt.before.latency_s)} of latency before the fix"
+    if finding.slowdown is None and not harm.has_loss:
+        return "no incident in this period"
+    if not isinstance(finding, NoisyNeighbour):
+        is_measured = harm.is_disruptive or harm.slowdown or finding.slowdown is None
+        return describe_harm(harm) if is_measured else describe_size(finding)
+    basis = "; inferred from its share of the load" if finding.reason == Reason.HEAVY_LOAD else ""
+    if not harm.has_loss or finding.is_tail_only:
+        return f"{format_harm(finding)}, estimated for a fully busy neighbour{basis}"
+    return describe_harm(harm) + basis
+
+
+def describe_harm(harm: Harm) -> str:
+    """Say what a victim lost: "OOM-killed 3 times", "8 → 28 ms for 13 % of requests"."""
+    parts = []
+    counts = {
+        "OOM-killed": harm.kills,
+        "evicted": harm.evictions,
+        "lost with its node": harm.node_losses,
+        "restarted": harm.restarts,
+    }
+    for verb, count in counts.items():
+        if count:
+            parts.append(f"{verb} once" if count < 1.5 else f"{verb} {count:,.0f} times")
+    if harm.errors:
+        parts.append(count_noun(max(round(harm.errors), 1), "error"))
+    if harm.latency_s and harm.usual_latency_s:
+        change = format_duration_change(harm.usual_latency_s, harm.latency_s)
+        if harm.request_share is not None:
+            change += f" for {format_share(harm.request_share)} of requests"
+        parts.append(change)
+    elif harm.wait:
+        change = " → ".join(format_two_digits(round(100 * share, 1)) for share in (harm.usual_wait or 0.0, harm.wait))
+        parts.append(f"waits {change} % of the time")
+    elif harm.request_s:
+        parts.append(f"{format_lost(harm.request_s)} of delay over all requests")
+    elif harm.wait_s:
+        parts.append(f"waited for {format_lost(harm.wait_s)}")
+    elif harm.slowdown:
+        parts.append(f"{format_share(harm.slowdown)} slower")
+    return ", ".join(parts) or "disrupted"
+
+
+def describe_size(finding: Finding) -> str:
+    """Format a slowdown, with a qualifier if it is a bound. A workload's own causes refer to its worst periods."""
+    if isinstance(finding, NoisyNeighbour) and finding.added_wait:
+        return f"waits +{format_two_digits(finding.added_wait)} {WAIT_UNIT}"
+    change = format_change(finding.harm.slowdown if finding.slowdown is None else finding.slowdown)
+    if isinstance(finding, OwnCause):
+        return f"up to {change}"
+    if isinstance(finding, NoisyNeighbour) and finding.at_least:
+        return f"≥ {change}"
+    return change
+
+
+def format_harm(finding: NoisyNeighbour) -> str:
+    """Format the slowdown, or the rise in slow requests if the mean latency hardly changes."""
+    if finding.is_tail_only:
+        return f"{format_change(finding.slow_request_increase)} slow requests"
+    return describe_size(finding)

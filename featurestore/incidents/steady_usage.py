@@ -1,0 +1,85 @@
+"""Finds the workload whose size, and not its growth, causes a shortage.
+
+Size alone accuses nobody, because a pod may use what it requests. A workload's *excess* is its usage above its
+request. Nobody can request disk I/O, so all of that is excess.
+"""
+
+from typing import Final
+
+import numpy as np
+from msgspec import structs
+
+from featurestore.incidents import memory
+from featurestore.incidents.accounting import UsageGrowth, UsageLedger
+from featurestore.incidents.consumers import describe_consumers
+from featurestore.incidents.shortages import FULL_CPU
+from featurestore.incidents.steps import highest, mean, quantile
+from featurestore.incidents.victims import Episode
+from featurestore.records.incidents import IncidentConsumer, SharedResource
+from pipeline.node_timeline import PodSeries
+
+#: The share of its capacity from which a node is short of each resource that pods request.
+_FULL: Final = {SharedResource.CPU: FULL_CPU, SharedResource.MEMORY: memory.FULL}
+#: The excess must be this share of all usage. Otherwise a small pod above its request would be accused whenever
+#: large pods within theirs nearly fill the node.
+_MIN_EXCESS_SHARE: Final = 0.25
+#: What the others added explains the shortage better if it is this share of all usage.
+_MAX_OTHER_GROWTH: Final = 0.1
+
+
+def find_steady_culprit(episode: Episode, ledger: UsageLedger, growth: UsageGrowth) -> IncidentConsumer | None:
+    """Return the workload that has most of the excess, if that makes the node short and the others grew little.
+
+    Its ``share`` is that of the excess.
+    """
+    resource = episode.resource
+    is_disk = resource.name is SharedResource.DISK
+    if not is_disk and resource.name not in _FULL:
+        return None
+    consumers = describe_consumers(episode, ledger, growth)
+    # A workload whose request is unknown may have any excess, so it counts in full but is never accused.
+    excess = np.array([each.after or 0.0 if each.request is None else each.excess for each in consumers])
+    row = int(excess.argmax())
+    of_pods = float(np.nansum(growth.after))
+    total = of_pods
+    if not resource.is_amount:
+        total = float(np.fmax(of_pods, mean(resource.total(episode.timeline)[episode.acute])))
+    all_excess = excess.sum() + total - of_pods
+    if excess[row] <= max(all_excess / 2, _MIN_EXCESS_SHARE * total, resource.min_growth):
+        return None
+    others_growth = growth.total - growth.include_shared().own[row]
+    if others_growth >= _MAX_OTHER_GROWTH * total:
+        return None
+
+    culprit = structs.replace(
+        consumers[row], share=round(float(excess[row] / all_excess), 3), before=None, growth_s=None
+    )
+    if is_disk:
+        return None if _may_reread_lost_cache(episode, culprit.workload) else culprit
+    full = _FULL[resource.name] * highest(resource.capacity(episode.timeline)[episode.steps])
+    return culprit if culprit.request is not None and total - excess[row] < full <= total else None
+
+
+def rereads_at_own_limit(episode: Episode, workload: str) -> bool:
+    """Return whether a workload loads the disk because its memory limit leaves it no room for its page cache."""
+    if episode.resource.name is not SharedResource.DISK or not _mostly_reads(episode, workload):
+        return False
+    timeline = episode.timeline
+    limits = np.array([pod.memory_limit if pod.workload == workload else np.inf for pod in timeline.pods])
+    is_at_limit = mean(memory.measure_held(timeline)[:, episode.acute]) >= memory.NEARLY_FULL * limits
+    is_faulting = mean(timeline[PodSeries.MAJOR_FAULTS][:, episode.acute]) >= memory.MIN_THRASHING_FAULTS
+    return bool((is_at_limit & is_faulting).any())
+
+
+def _may_reread_lost_cache(episode: Episode, workload: str) -> bool:
+    timeline = episode.timeline
+    fullness = memory.measure_fullness(timeline, memory.measure_held(timeline))
+    lacks_room = quantile(fullness[episode.acute], 0.5) >= memory.FULL
+    return bool(lacks_room) and _mostly_reads(episode, workload) and not rereads_at_own_limit(episode, workload)
+
+
+def _mostly_reads(episode: Episode, workload: str) -> bool:
+    timeline = episode.timeline
+    rows = [pod.workload == workload for pod in timeline.pods]
+    read = np.nansum(timeline[PodSeries.READ_BYTES][rows, episode.steps])
+    return bool(read > np.nansum(timeline[PodSeries.WRITTEN_BYTES][rows, episode.steps]))
