@@ -61,7 +61,8 @@ class PairChecks:
         has_no_control: No replica of the victim ran without the steady aggressor.
         is_brief: The aggressor was busy next to the victim in only a few windows.
         is_one_of_crowd: Its usage rose mainly during incidents of crowding, together with that of many others.
-        is_fellow_victim: Both were victims of the same incidents for much of their time together.
+        is_bystander: Much of their time together was in incidents that the aggressor did not cause. It suffered
+            from them too, or uses little.
         is_culprit: The aggressor's growth explains an incident of the victim.
         has_returned: It explains another one that began after the first had ended.
         was_brief: Its only incident was a brief shortage of CPU, without kills or errors.
@@ -107,7 +108,7 @@ class PairChecks:
     is_brief: Flags = np.False_
     is_one_of_crowd: Flags = np.False_
     # The incidents
-    is_fellow_victim: Flags = np.False_
+    is_bystander: Flags = np.False_
     is_culprit: Flags = np.False_
     has_returned: Flags = np.False_
     was_brief: Flags = np.False_
@@ -170,7 +171,7 @@ def decide(pairs: PairChecks) -> list[Reason]:
         Reason.OTHER_RESOURCE: pairs.uses_other_resource,
         Reason.ONE_OF_CROWD: pairs.is_one_of_crowd,
         # The neighbour may only react to the victim.
-        Reason.FELLOW_VICTIM: pairs.is_fellow_victim & is_likely,
+        Reason.BYSTANDER: pairs.is_bystander & (is_likely | pairs.adds_heavy_load),
         Reason.USAGE_TOO_SMALL: is_likely & pairs.exceeds_usage,
         Reason.LIGHT_USER: is_convincing & pairs.is_light_user,
         Reason.IDLE_CPUS: is_likely & pairs.had_idle_cpus,
@@ -299,16 +300,6 @@ def check_incidents(incidents: Sequence[Incident]) -> dict[str, set[tuple[str, s
             checks["was_in_crowd"].update((victim.workload, member.workload) for member in incident.crowd)
             checks["met_unexplained"].update((victim.workload, name) for name in incident.not_cleared)
     return checks
-
-
-def count_minutes_as_victims(incidents: Iterable[Incident]) -> dict[tuple[str, str], float]:
-    """Return for how long each two workloads suffered together from a shortage that others had caused."""
-    minutes = defaultdict[tuple[str, str], float](float)
-    for incident in incidents:
-        if incident.is_occurrence and (incident.culprits or incident.suspects):
-            for victim, other in permutations(incident.victims, 2):
-                minutes[victim.workload, other.workload] += (incident.last_seen - incident.start).total_seconds() / 60
-    return dict(minutes)
 
 
 def spare_unidentified(reasons: Iterable[Reason], victims: Iterable[str], aggressors: Iterable[str]) -> list[Reason]:

@@ -16,6 +16,8 @@ from tests.support.incident_nodes import drop_period
 #: The field that counts each kind of disruption.
 _COUNTS: Final = {"oom_kill": "kills", "eviction": "evictions"}
 _COLUMNS: Final = ("id", "victim", "aggressor", "resource", "state", "severity")
+#: The last assessment runs at most this long after the end of the reported data.
+_LAG: Final = timedelta(minutes=10)
 #: The reported loss may differ from the planted one by this share.
 LOSS_TOLERANCE: Final = 0.15
 
@@ -179,7 +181,30 @@ def check_training_reopens_nothing(truth: Truth, outputs: Outputs) -> Iterator[s
             yield f"{key} alerts again"
 
 
+def check_alerts_follow_problems(truth: Truth, outputs: Outputs) -> Iterator[str]:
+    """Every alert has a listed problem with the same culprit, and recent or severe harm that is unsolved has one."""
+    report = outputs.reports["service"]
+    now = datetime.fromisoformat(report["until"])
+    problems = {problem["id"]: problem for problem in report["problems"] if problem["is_current"]}
+    alerts = [
+        each
+        for each in report["alerts"]
+        if not each["ends_at"] or datetime.fromisoformat(each["ends_at"]) > now + _LAG
+    ]
+    for alert in alerts:
+        if alert["problem"] not in problems or "".join(problems[alert["problem"]]["culprits"]) != alert["aggressor"]:
+            yield f"the alert {alert['summary']!r} has no problem with the culprit {alert['aggressor']!r}"
+    alerted = Counter((alert["namespace"], alert["aggressor"], alert["kind"]) for alert in alerts)
+    recent = {harm.key for harm in truth.harms if now - to_time(harm.step) < timedelta(minutes=30) - _LAG}
+    for key, finding in index_findings(report).items():
+        is_severe = finding["slowdown"] is not None and (finding["harm"]["slowdown"] or 0.0) > 0.25
+        count = alerted[key.victim.partition("/")[0], key.aggressor, key.kind]
+        if finding["state"] == "active" and (is_severe or key in recent) and count != 1:
+            yield f"{key} has {count} alerts"
+
+
 RULES: Final = (
+    check_alerts_follow_problems,
     check_planted_truth,
     check_no_false_fix,
     check_culprits_are_findings,

@@ -303,7 +303,7 @@ class _Experiment:
         labels = {"victim_namespace": story.namespace, "kind": classify_resource(story.resource).value}
         firing = [each for each in alerts if each["state"] == "firing" and labels.items() <= each["labels"].items()]
         link = min((alert["annotations"]["runbook_url"] for alert in firing), default="")
-        last_seen = installation.sum_metric(metrics, "colocation_incident_last_seen_timestamp_seconds", **labels)
+        n_alerts = installation.sum_metric(metrics, "colocation_alert", **labels)
         culprits = set[str]()
         for incident in report["incidents"]:
             if any(victim["workload"] in story.victims for victim in incident["victims"]):
@@ -314,7 +314,7 @@ class _Experiment:
             at=round(time.time(), 1),
             collections=installation.count_started_jobs(metrics, "windows"),
             trainings=installation.count_started_jobs(metrics, "learn"),
-            has_metric=last_seen > 0,
+            has_metric=n_alerts > 0,
             alert_link=link,
             clicks_to_action=installation.count_clicks_to_action(self._api, link, story.victims) if link else None,
             commands=installation.list_commands(report, story.victims),

@@ -49,7 +49,7 @@ def outline_problems(
         if until := accepted.get(worst.subject):
             status += f", accepted until {until}"
         step = None if problem.action is None else findings.plan[problem.action]
-        consequence = describe_consequences(problem, [by_id[name] for name in problem.consequences], names)
+        consequence = describe_consequences(problem, [by_id[name] for name in problem.findings], names)
         cards.append(ProblemCard(problem, worst, f"{status}.", consequence, _describe_remedy(worst, step), step))
     return cards
 

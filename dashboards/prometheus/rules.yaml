@@ -32,7 +32,7 @@ groups:
   - record: colocation:alert:bridged
     expr: >-
       max by (cluster, name, problem, aggressor, aggressor_namespace, kind, victim_namespace, severity, finding, summary, cause, named_cause) (
-      colocation_alert{job=~".*"}
+      colocation_alert{job=~".*"} == 1
       or (colocation:alert:bridged{job=""} unless on (cluster) colocation_alerts{job=~".*"})
       and on (cluster) last_over_time(colocation_alerts{job=~".*"}[15m]))
   - alert: ColocationNoisyNeighbour

@@ -2,78 +2,53 @@
 rule_files: [rules.yaml]
 evaluation_interval: 1m
 tests:
-- name: a slowdown that wavers around the threshold, a restart, and the fix; and a slowdown that stays below
+- name: an alert is pending, fires, outlasts a restart, ends at once, and does not return in the next restart
   interval: 1m
   input_series:
-  - series: 'colocation_aggressor_slowdown_ratio{cluster="c1", victim="shop/pod/a", aggressor="ci/job/a&b", aggressor_namespace="ci", victim_namespace="shop", severity="warning", finding="f1"}'
-    values: '0.3x40 0.2x20 stale _x9 0.2x20 stale'
-  - series: 'colocation_aggressor_slowdown_ratio{cluster="c1", victim="shop/pod/a", aggressor="ci/job/c", aggressor_namespace="ci", victim_namespace="shop", severity="warning", finding="f1"}'
-    values: '0.2x120'
+  - series: 'colocation_alert{name="ColocationNoisyNeighbour", cluster="c1", victim_namespace="shop", aggressor="ci/job/a", aggressor_namespace="ci", kind="compute", problem="p1", severity="warning", cause="Hidden.", named_cause="The cause is ci/job/a.", summary="a is slow", finding="f1"}'
+    values: '0x9 1x9 stale _x9 1x9 stale'
+  - series: 'colocation_alerts{cluster="c1"}'
+    values: '0x9 1x9 stale _x9 1x9 0 0 stale'
   alert_rule_test:
-  - {alertname: ColocationNoisyNeighbour, eval_time: 29m, exp_alerts: []}
+  - {alertname: ColocationNoisyNeighbour, eval_time: 9m, exp_alerts: []}
   - alertname: ColocationNoisyNeighbour
-    eval_time: 80m
+    eval_time: 28m
     exp_alerts:
-    - exp_labels: {severity: warning, cluster: c1, kind: compute, aggressor: ci/job/a&b, aggressor_namespace: ci, victim_namespace: shop, namespace: shop}
+    - exp_labels: {severity: warning, cluster: c1, problem: p1, kind: compute, aggressor: ci/job/a, aggressor_namespace: ci, victim_namespace: shop, namespace: shop}
       exp_annotations:
-        summary: "c1: ci/job/a&b slows down shop/pod/a"
-        description: "The requests of shop/pod/a take 20 % longer while the aggressor is busy. The linked page has the evidence and the fix."
-        runbook_url: "http://localhost:8080/ui/finding?name=f1&cluster=c1&namespace=shop"
-  - {alertname: ColocationNoisyNeighbour, eval_time: 110m, exp_alerts: []}
-- name: a large ratio on a fast service, which is only info, does not hide a warning from the same aggressor
+        summary: "c1: a is slow"
+        description: "The cause is ci/job/a. The linked page has the evidence and the fix."
+        runbook_url: "http://localhost:8080/ui/problem?name=f1&cluster=c1&namespace=shop"
+  - {alertname: ColocationIncident, eval_time: 28m, exp_alerts: []}
+  - {alertname: ColocationNoisyNeighbour, eval_time: 40m, exp_alerts: []}
+  - {alertname: ColocationNoisyNeighbour, eval_time: 44m, exp_alerts: []}
+- name: another worst victim changes only the text, and a server that stays down ends the alert
   interval: 1m
   input_series:
-  - series: 'colocation_aggressor_slowdown_ratio{cluster="c1", victim="shop/pod/cache", aggressor="ci/job/a", aggressor_namespace="ci", victim_namespace="shop", severity="info", finding="f1"}'
-    values: '2x40'
-  - series: 'colocation_aggressor_slowdown_ratio{cluster="c1", victim="shop/pod/web", aggressor="ci/job/a", aggressor_namespace="ci", victim_namespace="shop", severity="warning", finding="f2"}'
-    values: '0.5x40'
-  promql_expr_test:
-  - expr: count by (severity, victim) (colocation:aggressor_slowdown_ratio:worst)
-    eval_time: 35m
-    exp_samples: [{labels: '{severity="warning", victim="shop/pod/web"}', value: 1}]
-- name: an incident alerts with its first sample, once for two victims, and for 30 minutes
-  interval: 1m
-  input_series:
-  - series: 'colocation_incident_last_seen_timestamp_seconds{cluster="c1", node="n1", resource="memory", kind="memory", aggressor="ci/job/a", victim="shop/pod/a", victim_namespace="shop", harm="oom_kill", severity="critical", finding="fa", worst="yes"}'
-    values: '_x6 60x60'
-  - series: 'colocation_incident_last_seen_timestamp_seconds{cluster="c1", node="n1", resource="memory", kind="memory", aggressor="ci/job/a", victim="shop/pod/b", victim_namespace="shop", harm="oom_kill", severity="critical", finding="fb", worst="no"}'
-    values: '_x6 60x60'
-  - series: 'colocation_incident_last_seen_timestamp_seconds{cluster="c1", node="n2", resource="memory", kind="memory", aggressor="ci/job/a", victim="shop/pod/b", victim_namespace="shop", harm="latency", severity="warning", finding="fb", worst="yes"}'
-    values: '_x6 60x60'
+  - series: 'colocation_alert{name="ColocationIncident", cluster="c1", victim_namespace="shop", aggressor="ci/job/a", aggressor_namespace="ci", kind="compute", problem="p1", severity="warning", cause="Hidden.", named_cause="The cause is ci/job/a.", summary="a was evicted", finding="f1"}'
+    values: '1x4 stale'
+  - series: 'colocation_alert{name="ColocationIncident", cluster="c1", victim_namespace="shop", aggressor="ci/job/a", aggressor_namespace="ci", kind="compute", problem="p1", severity="warning", cause="Hidden.", named_cause="The cause is ci/job/a.", summary="b was evicted", finding="f2"}'
+    values: '_x5 1x4 stale'
+  - series: 'colocation_alerts{cluster="c1"}'
+    values: '1x9 stale'
   alert_rule_test:
+  - alertname: ColocationIncident
+    eval_time: 0m
+    exp_alerts:
+    - exp_labels: {severity: warning, cluster: c1, problem: p1, kind: compute, aggressor: ci/job/a, aggressor_namespace: ci, victim_namespace: shop, namespace: shop}
+      exp_annotations:
+        summary: "c1: a was evicted"
+        description: "The cause is ci/job/a. The linked page has the evidence and the fix."
+        runbook_url: "http://localhost:8080/ui/problem?name=f1&cluster=c1&namespace=shop"
   - alertname: ColocationIncident
     eval_time: 6m
     exp_alerts:
-    - exp_labels: {severity: critical, cluster: c1, kind: memory, aggressor: ci/job/a, victim_namespace: shop, namespace: shop}
+    - exp_labels: {severity: warning, cluster: c1, problem: p1, kind: compute, aggressor: ci/job/a, aggressor_namespace: ci, victim_namespace: shop, namespace: shop}
       exp_annotations:
-        summary: "c1: shop/pod/a was OOM-killed on n1"
-        description: "Resource: memory. It was taken by ci/job/a. The linked page has the evidence and the fix."
-        runbook_url: "http://localhost:8080/ui/finding?name=fa&cluster=c1&namespace=shop"
-  - {alertname: ColocationIncident, eval_time: 31m, exp_alerts: []}
-- name: a neighbour that slows a service every 29 minutes on two nodes has one alert, also while it becomes critical
-  interval: 1m
-  input_series:
-  - series: 'colocation_aggressor_slowdown_ratio{cluster="c1", victim="shop/pod/a", aggressor="ci/job/a", aggressor_namespace="ci", victim_namespace="shop", severity="warning", finding="f1"}'
-    values: '0.5x60 stale'
-  - series: 'colocation_aggressor_slowdown_ratio{cluster="c1", victim="shop/pod/a", aggressor="ci/job/a", aggressor_namespace="ci", victim_namespace="shop", severity="critical", finding="f1"}'
-    values: '_x61 1.5x60'
-  - series: 'colocation_incident_last_seen_timestamp_seconds{cluster="c1", node="n1", resource="cpu", kind="compute", aggressor="ci/job/a", victim="shop/pod/a", victim_namespace="shop", harm="latency", severity="warning", finding="fa", worst="yes"}'
-    values: '0x57 3480x57'
-  - series: 'colocation_incident_last_seen_timestamp_seconds{cluster="c1", node="n2", resource="disk", kind="compute", aggressor="ci/job/a", victim="shop/pod/a", victim_namespace="shop", harm="latency", severity="warning", finding="fa", worst="yes"}'
-    values: '_x29 1740x57 5220x30'
-  promql_expr_test:
-  - expr: count by (alertname, severity) (ALERTS{alertstate="firing", namespace="shop"})
-    eval_time: 29m
-    exp_samples: [{labels: '{alertname="ColocationIncident", severity="warning"}', value: 1}]
-  - expr: count by (alertname, severity) (ALERTS{alertstate="firing", namespace="shop"})
-    eval_time: 30m
-    exp_samples: [{labels: '{alertname="ColocationNoisyNeighbour", severity="warning"}', value: 1}]
-  - expr: count by (alertname, severity) (ALERTS{alertstate="firing", namespace="shop"})
-    eval_time: 80m
-    exp_samples: [{labels: '{alertname="ColocationNoisyNeighbour", severity="warning"}', value: 1}]
-  - expr: count by (alertname, severity) (ALERTS{alertstate="firing", namespace="shop"})
-    eval_time: 95m
-    exp_samples: [{labels: '{alertname="ColocationNoisyNeighbour", severity="critical"}', value: 1}]
+        summary: "c1: b was evicted"
+        description: "The cause is ci/job/a. The linked page has the evidence and the fix."
+        runbook_url: "http://localhost:8080/ui/problem?name=f2&cluster=c1&namespace=shop"
+  - {alertname: ColocationIncident, eval_time: 26m, exp_alerts: []}
 - name: sources that went silent, and one that did not
   interval: 1m
   input_series:

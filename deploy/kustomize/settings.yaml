@@ -23,6 +23,9 @@ data:
       excluded_namespaces = ["kube-system", "kube-public", "kube-node-lease", "colocation-system"]
       mode = "observe"
 
+    [alerts]
+      slowdown_threshold = 0.25
+
     [[clusters]]
       name = "cluster"
       [clusters.kubernetes]

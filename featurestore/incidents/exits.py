@@ -174,6 +174,10 @@ def _classify_container_exit(
     if _may_be_kill(pod_exit) and (kills > 0).any():
         others = [each.at for each in timeline.exits if _is_reported_kill(each) and each.pod != pod_exit.pod]
         others += [each.at for each in child_kills]
+        if not _has_peaked_at_limit(timeline, pod_exit):
+            unreported = (each for each in timeline.exits if _may_be_kill(each) and not _is_reported_kill(each))
+            nearby = (each for each in unreported if abs(each.at - pod_exit.at) <= SKEW_S)
+            others += [each.at for each in nearby if _has_peaked_at_limit(timeline, each)]
         explained = sum(abs(at - pod_exit.at) <= SKEW_S for at in others)
         has_spare_kill = pod_exit.code == SIGKILL_CODE and round(np.nansum(kills)) > explained
         if not explained or has_spare_kill:
@@ -181,6 +185,12 @@ def _classify_container_exit(
     if np.isnan(probes).all() and pod_exit.code in STOP_CODES:
         return ExitKind.FAILED_PROBE
     return ExitKind.CRASH
+
+
+def _has_peaked_at_limit(timeline: NodeTimeline, pod_exit: PodExit) -> bool:
+    row = [pod.name for pod in timeline.pods].index(pod_exit.pod)
+    peak = highest(timeline[PodSeries.PEAK_MEMORY][row, timeline.around(pod_exit.at, SKEW_S, SKEW_S)])
+    return bool(peak >= EXHAUSTED * pod_exit.memory_limit)
 
 
 def _may_be_kill(pod_exit: PodExit) -> bool:

@@ -23,12 +23,12 @@ _FULL: Final = {SharedResource.CPU: FULL_CPU, SharedResource.MEMORY: memory.FULL
 #: The excess must be this share of all usage. Otherwise a small pod above its request would be accused whenever
 #: large pods within theirs nearly fill the node.
 _MIN_EXCESS_SHARE: Final = 0.25
-#: What the others added explains the shortage better if it is this share of all usage.
-_MAX_OTHER_GROWTH: Final = 0.1
+#: Growth explains the shortage better if it is this share of the excess.
+_LARGE_GROWTH: Final = 1 / 3
 
 
 def find_steady_culprit(episode: Episode, ledger: UsageLedger, growth: UsageGrowth) -> IncidentConsumer | None:
-    """Return the workload that has most of the excess, if that makes the node short and the others grew little.
+    """Return the workload that has most of the excess, if that makes the node short and nobody grew much.
 
     Its ``share`` is that of the excess.
     """
@@ -48,7 +48,7 @@ def find_steady_culprit(episode: Episode, ledger: UsageLedger, growth: UsageGrow
     if excess[row] <= max(all_excess / 2, _MIN_EXCESS_SHARE * total, resource.min_growth):
         return None
     others_growth = growth.total - growth.include_shared().own[row]
-    if others_growth >= _MAX_OTHER_GROWTH * total:
+    if max(others_growth, growth.own[row]) >= _LARGE_GROWTH * excess[row]:
         return None
 
     culprit = structs.replace(

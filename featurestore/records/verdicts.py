@@ -89,7 +89,7 @@ class Reason(StrEnum):
     LOW_USAGE = "low_usage"
     TOO_MANY_NEIGHBOURS = "too_many_neighbours"
     ONE_OF_CROWD = "one_of_crowd"
-    FELLOW_VICTIM = "fellow_victim"
+    BYSTANDER = "bystander"
     USAGE_TOO_SMALL = "usage_too_small"
     LIGHT_USER = "light_user"
     UNIDENTIFIED_PODS = "unidentified_pods"
@@ -269,7 +269,7 @@ _MEANINGS: Final = {
         "the workload had so many neighbours that only the busiest and the most suspicious ones were estimated"
     ),
     Reason.ONE_OF_CROWD: _no_estimate("the neighbour was busy mainly while many pods filled the node together"),
-    Reason.FELLOW_VICTIM: _no_estimate("for much of their time together, both suffered from the same shortage"),
+    Reason.BYSTANDER: _no_estimate("for much of their time together, their node had a shortage that others caused"),
     Reason.USAGE_TOO_SMALL: _no_estimate(
         "its usage follows the victim's latency, but as measured it is too small to be the cause"
     ),

@@ -29,7 +29,7 @@ from dashboards.registry import DASHBOARDS
 from jobs.history.sql_access import run_query
 from jobs.runtime.request_counters import ServerCounters
 from pipeline.formats import format_lost
-from tests.support.alert_link import METRIC, check_link_leads_to_fix
+from tests.support.alert_link import check_link_leads_to_fix
 from tests.support.browser import BrowserTab, needs_chromium, open_tab
 from tests.support.dashboards import panels
 from tests.support.http_server import Reply, serve_http
@@ -153,13 +153,9 @@ def grafana(external_inputs: Path, tmp_path_factory: pytest.TempPathFactory) -> 
 
 
 # This comes first, because an incident's alert ends after 30 minutes.
-@pytest.mark.parametrize(
-    ("cluster", "metric"), [("services", METRIC), ("recorded", METRIC), ("before-fix", "colocation_incident_")]
-)
-def test_an_alert_links_to_the_fix(demo: Demo, cluster: str, metric: str) -> None:
-    check_link_leads_to_fix(
-        lambda path: httpx.get(demo.url + path, timeout=60).raise_for_status().text, cluster, metric
-    )
+@pytest.mark.parametrize("cluster", ["services", "recorded", "before-fix"])
+def test_an_alert_links_to_the_fix(demo: Demo, cluster: str) -> None:
+    check_link_leads_to_fix(lambda path: httpx.get(demo.url + path, timeout=60).raise_for_status().text, cluster)
 
 
 def test_prints_recommendation_and_ignores_store_variable(demo: Demo) -> None:

@@ -311,9 +311,8 @@ def test_alerts_and_dashboards_link_to_the_ingress() -> None:
     endpoints = [item["spec"]["endpoints"][0] for item in objects if item["kind"] == "ServiceMonitor"]
     jobs = [endpoint["relabelings"][0]["replacement"] for endpoint in endpoints]
     assert [bool(re.fullmatch(pattern, job)) for job in (*jobs, "colocation-advisor")] == [True, True, False]
-    threshold, *others = rules["spec"]["groups"][1]["rules"]
-    assert threshold["expr"] == "vector(1.5)"
-    links = [rule["annotations"]["runbook_url"] for rule in others if "alert" in rule]
+    assert Settings(**settings_table(objects)).alerts.slowdown_threshold == 1.5
+    links = [rule["annotations"]["runbook_url"] for rule in rules["spec"]["groups"][1]["rules"] if "alert" in rule]
     assert [link.partition("/ui/")[0] for link in links] == 2 * ["https://advisor.example"]
     [boards] = [item["data"] for item in objects if item["metadata"]["labels"].get("grafana_dashboard") == "1"]
     addresses = [json.loads(text)["templating"]["list"][-1]["query"] for text in boards.values()]
@@ -339,5 +338,5 @@ def test_alerts_name_the_aggressor_unless_teams_have_access(has_teams: bool, set
     objects = render(aggregateViewerRole=has_teams, prometheusRule={"enabled": True, "nameAggressor": setting})
     [rules] = [item["spec"]["groups"][1]["rules"] for item in objects if item["kind"] == "PrometheusRule"]
     texts = [str(rule["annotations"]) for rule in rules if "alert" in rule]
-    prints_aggressor = [bool(re.search(r"{{-? (or )?\.Labels\.aggressor", text)) for text in texts]
+    prints_aggressor = [bool(re.search(r"abels\.(aggressor|named_cause)", text)) for text in texts]
     assert prints_aggressor == [is_named, is_named]

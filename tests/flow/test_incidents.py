@@ -8,7 +8,6 @@ from unittest.mock import Mock
 
 import numpy as np
 import pytest
-from colocation_advisor.server.metrics.incidents import incident_metrics
 
 from benchmarks.accuracy.inputs import run_command
 from colocation_advisor import scan
@@ -19,6 +18,7 @@ from jobs.config import load_settings
 from jobs.history import collect
 from pipeline.node_timeline import PodSeries
 from tests.support.incident_nodes import GIB, START, RawSeries, SketchedNode, export_series, format_samples
+from tests.support.metrics import list_alert_labels
 from tests.support.prometheus import needs_prometheus, start_prometheus
 
 pytestmark = [pytest.mark.slow, pytest.mark.prometheus, needs_prometheus]
@@ -102,8 +102,7 @@ def test_collection_publishes_a_kill_without_training_and_counts_it_once(url: st
         assert outcome.outcome == "ok"
         if seconds > 0:
             snapshot = load_snapshot(settings.store.snapshot)
-            [metric] = incident_metrics(snapshot, 10)
-            assert [(each.labels["aggressor"], each.labels["severity"]) for each in metric.samples] == [
+            assert [(each["aggressor"], each["severity"]) for each in list_alert_labels(snapshot)] == [
                 (LEAK, "critical")
             ]
             findings = read_findings(snapshot, "c")

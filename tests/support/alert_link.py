@@ -12,9 +12,10 @@ from typing import NamedTuple
 import httpx
 
 from dashboards.generate import RULES
+from featurestore.records.finding_parts import Severity
 from tests.support.prometheus import start_prometheus
 
-METRIC = "colocation_aggressor_slowdown_ratio"
+METRIC = "colocation_alert"
 _TIMEOUT_S = 60
 
 
@@ -25,9 +26,10 @@ class Alert(NamedTuple):
     link: str
 
 
-def list_alerts(metrics: str, cluster: str, metric: str = METRIC) -> list[Alert]:
-    """Return the alerts that one metric raises for a cluster, the worst first. They may still be pending."""
-    samples = [f"{line} {int(time.time()) - 1}\n" for line in metrics.splitlines() if line.startswith(metric)]
+def list_alerts(metrics: str, cluster: str) -> list[Alert]:
+    """Return a cluster's alerts, the most severe first, as if the pending ones had begun to fire."""
+    series = [line.rpartition(" ")[0] for line in metrics.splitlines() if line.startswith(f"{METRIC}{{")]
+    samples = [f"{name} 1 {int(time.time()) - 1}\n" for name in series]
     with tempfile.TemporaryDirectory() as directory:
         history = Path(directory, "history.txt")
         history.write_text("".join(samples) + "# EOF\n")
@@ -42,15 +44,15 @@ def list_alerts(metrics: str, cluster: str, metric: str = METRIC) -> list[Alert]
                 time.sleep(0.2)
                 alerts = httpx.get(f"{url}/api/v1/alerts", timeout=_TIMEOUT_S).json()["data"]["alerts"]
                 alerts = [alert for alert in alerts if alert["labels"].get("cluster") == cluster]
-    alerts.sort(key=lambda alert: -float(alert["value"]))
+    alerts.sort(key=lambda alert: (-Severity(alert["labels"]["severity"]).level, alert["labels"]["aggressor"]))
     return [
         Alert(alert["labels"], httpx.URL(alert["annotations"]["runbook_url"]).raw_path.decode()) for alert in alerts
     ]
 
 
-def check_link_leads_to_fix(get: Callable[[str], str], cluster: str, metric: str = METRIC) -> None:
+def check_link_leads_to_fix(get: Callable[[str], str], cluster: str) -> None:
     """Check the page of a cluster's worst alert. `get` returns the server's response for a path."""
-    alert = list_alerts(get("/metrics"), cluster, metric)[0]
+    alert = list_alerts(get("/metrics"), cluster)[0]
     link = alert.link
     assert "<html" in get(link)
 

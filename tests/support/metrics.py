@@ -2,10 +2,13 @@
 
 from collections import Counter
 from collections.abc import Iterable, Mapping
+from datetime import datetime
 from typing import Any
 
 from prometheus_client.metrics_core import Metric
 
+from colocation_advisor.server.metrics.alerts import AlertSeries
+from featurestore.snapshot import Snapshot
 from jobs.runtime.request_counters import ServerCounters
 
 SampleKey = tuple[str, frozenset[tuple[str, str]]]
@@ -71,3 +74,9 @@ class InspectableCounters(ServerCounters):
     @property
     def latency_count(self) -> int:
         return self._read("webhook_duration_seconds_count")[()]
+
+
+def list_alert_labels(snapshot: Snapshot, at: datetime | None = None, limit: int = 100) -> list[dict[str, str]]:
+    """Return the labels of the firing and pending alerts, by default when the snapshot was made."""
+    alerts, _ = AlertSeries(snapshot, limit).collect(at or snapshot.created)
+    return [sample.labels for sample in alerts.samples]

@@ -8,6 +8,7 @@ import msgspec
 
 from featurestore.findings.acceptance import ANNOTATION
 from featurestore.findings.namespaces import map_function_teams
+from featurestore.findings.problems.alerts import AlertOptions
 from featurestore.findings.published import encode_plan, read_evidence
 from featurestore.findings.ranking import build_findings
 from featurestore.records.findings import OvercommittedNode, SharedCause, SlowReplica
@@ -44,6 +45,7 @@ SELECT 'c1' AS cluster, $until - to_minutes(10 * step) AS "time", 600 AS seconds
     if(node = 'n1', 3 + sin(step / 9), 2) AS latency_sum_s
 FROM range(1, 300) AS steps(step), unnest($names) AS names(workload), unnest(['n1', 'n2']) AS nodes(node)
 """
+KILLED_AT = UNTIL - timedelta(hours=20)
 
 
 def write_store(directory: Path) -> StoreSettings:
@@ -116,6 +118,7 @@ def build_snapshot(accepted: str = "", uid: str = "secret-uid", release: str = "
         lambda pod, period: {},
         functions=[FUNCTION],
         for_teams=True,
+        alerting=AlertOptions(KILLED_AT),
         function_teams=map_function_teams(model, "c1"),
         evidence=read_evidence(model, "c1"),
     )

@@ -27,15 +27,17 @@ class AlertSeries:
         self._alerts = dict(entry for cluster in snapshot.clusters for entry in _label_alerts(snapshot, cluster))
 
     def collect(self, now: datetime) -> Iterator[Metric]:
-        """Yield the alerts that fire at a time: for each namespace at most `limit`, the most severe first."""
-        firing = {
-            labels: float(alert.severity.level) for labels, alert in self._alerts.items() if alert.is_firing(now)
-        }
-        exported = dict.fromkeys(limit_by_namespace(firing, _LABELS, self._limit), 1.0)
-        yield gauge_from_counts("colocation_alert", "A problem that alerts one namespace", _LABELS, exported)
+        """Yield the alerts that have not ended: for each namespace at most `limit`, the most urgent first."""
+        urgency: dict[tuple[str, ...], tuple[float, ...]] = {}
         counts: dict[tuple[str, ...], float] = {(cluster,): 0 for cluster in self._clusters}
-        for cluster, *_ in firing:
-            counts[cluster,] += 1
+        for labels, alert in self._alerts.items():
+            if not alert.has_ended(now):
+                urgency[labels] = (alert.is_firing(now), alert.severity.level)
+                counts[labels[:1]] += alert.is_firing(now)
+        exported = limit_by_namespace(urgency, _LABELS, self._limit)
+        states = {labels: float(self._alerts[labels].is_firing(now)) for labels in exported}
+        description = "The alert of one namespace about a problem: 1 while it fires, 0 while it is pending"
+        yield gauge_from_counts("colocation_alert", description, _LABELS, states)
         yield gauge_from_counts("colocation_alerts", "Number of firing alerts about problems", ("cluster",), counts)
 
 

@@ -22,95 +22,55 @@ groups:
   - record: colocation:estimated_harm_avoided:ratio
     expr: max by (cluster, mode) (colocation_estimated_harm_avoided{job=~".*"} / (colocation_estimated_harm_baseline{job=~".*"} > 0))
 
-# The texts name the aggressor. To hide it from tenants, delete "or .Labels.aggressor" from them, as the chart can.
+# The advisor decides what alerts, and these rules only deliver it. The chart replaces the address of the web UI.
+# To hide culprits and suspects from tenants, use the label cause in the descriptions, as the chart can.
 - name: colocation-findings
   rules:
-  # 0.25 is 25 % slower. The chart replaces this number, and the address of the web UI below.
-  - record: colocation:slowdown_ratio:threshold
-    expr: vector(0.25)
-  # last_over_time() bridges a restart of the server.
-  - record: colocation:aggressor_slowdown_ratio:max
+  # colocate doctor looks for this series.
+  - record: colocation:rules:loaded
+    expr: vector(1)
+  # While the server restarts, this repeats its own last result for up to 15 minutes, so no ended alert returns.
+  - record: colocation:alert:bridged
     expr: >-
-      max by (cluster, aggressor, aggressor_namespace, victim_namespace, severity, victim, finding, measure) (
-      colocation_aggressor_slowdown_ratio{job=~".*"}
-      or on (cluster, aggressor, victim_namespace) last_over_time(colocation_aggressor_slowdown_ratio{job=~".*"}[15m]))
-  # The worst victim. A firing alert lasts down to half the threshold, so that a value near it does not flap.
-  - record: colocation:aggressor_slowdown_ratio:worst
-    expr: >-
-      topk by (cluster, aggressor, victim_namespace) (1,
-      colocation:aggressor_slowdown_ratio:max{job="", severity="critical"} > scalar(max(colocation:slowdown_ratio:threshold{job=""}))
-      or on (cluster, aggressor, victim_namespace)
-      colocation:aggressor_slowdown_ratio:max{job="", severity="warning"} > scalar(max(colocation:slowdown_ratio:threshold{job=""}))
-      or on (cluster, aggressor, victim_namespace) (
-      colocation:aggressor_slowdown_ratio:max{job=""} > scalar(max(colocation:slowdown_ratio:threshold{job=""}))
-      or colocation:aggressor_slowdown_ratio:max{job=""} > scalar(max(colocation:slowdown_ratio:threshold{job=""})) / 2
-      and on (cluster, aggressor, victim_namespace) ALERTS{job="", alertname="ColocationNoisyNeighbour", alertstate="firing"}))
-  # If the severity changes, the second part keeps the old alert until the new one fires.
+      max by (cluster, name, problem, aggressor, aggressor_namespace, kind, victim_namespace, severity, finding, summary, cause, named_cause) (
+      colocation_alert{job=~".*"} == 1
+      or (colocation:alert:bridged{job=""} unless on (cluster) colocation_alerts{job=~".*"})
+      and on (cluster) last_over_time(colocation_alerts{job=~".*"}[15m]))
   - alert: ColocationNoisyNeighbour
     expr: >-
-      max by (cluster, aggressor, aggressor_namespace, victim_namespace, severity) (
-      colocation:aggressor_slowdown_ratio:worst{job=""}
-      or ALERTS{job="", alertname="ColocationNoisyNeighbour", alertstate="firing"} and on (cluster, aggressor, victim_namespace) (
-      colocation:aggressor_slowdown_ratio:worst{job=""} unless on (cluster, aggressor, victim_namespace, severity)
-      ALERTS{job="", alertname="ColocationNoisyNeighbour", alertstate="firing"}))
-    for: 30m
+      max by (cluster, problem, aggressor, aggressor_namespace, kind, victim_namespace, severity)
+      (colocation:alert:bridged{job="", name="ColocationNoisyNeighbour"})
     labels:
-      kind: compute
       namespace: "{{ $labels.victim_namespace }}"
     annotations:
       summary: >-
-        {{- range printf "colocation:aggressor_slowdown_ratio:worst{job='', cluster=%q, aggressor=%q, victim_namespace=%q}" $labels.cluster $labels.aggressor $labels.victim_namespace | query -}}
-        {{ .Labels.cluster }}: {{ if eq .Labels.aggressor .Labels.victim }}the replicas of {{ .Labels.victim }} slow each other down
-        {{- else }}{{ or .Labels.aggressor "a noisy neighbour" }} slows down {{ .Labels.victim }}{{ end }}{{ end }}
+        {{- range printf "topk(1, colocation:alert:bridged{job='', cluster=%q, problem=%q, victim_namespace=%q})" $labels.cluster $labels.problem $labels.victim_namespace | query -}}
+        {{ .Labels.cluster }}: {{ .Labels.summary }}{{ end }}
       description: >-
-        {{- range printf "colocation:aggressor_slowdown_ratio:worst{job='', cluster=%q, aggressor=%q, victim_namespace=%q}" $labels.cluster $labels.aggressor $labels.victim_namespace | query -}}
-        The {{ if eq .Labels.measure "waiting" }}pods{{ else }}requests{{ end }} of {{ .Labels.victim }}
-        take {{ printf "100 * %f" .Value | query | first | value | printf "%.0f %%" }} longer while the aggressor is busy.
-        {{- end }} The linked page has the evidence and the fix.
+        {{- range printf "topk(1, colocation:alert:bridged{job='', cluster=%q, problem=%q, victim_namespace=%q})" $labels.cluster $labels.problem $labels.victim_namespace | query -}}
+        {{ .Labels.named_cause }}{{ end }} The linked page has the evidence and the fix.
       runbook_url: >-
-        http://localhost:8080/ui/finding?
-        {{- range printf "colocation:aggressor_slowdown_ratio:worst{job='', cluster=%q, aggressor=%q, victim_namespace=%q}" $labels.cluster $labels.aggressor $labels.victim_namespace | query -}}
+        http://localhost:8080/ui/problem?
+        {{- range printf "topk(1, colocation:alert:bridged{job='', cluster=%q, problem=%q, victim_namespace=%q})" $labels.cluster $labels.problem $labels.victim_namespace | query -}}
         name={{ .Labels.finding }}&{{ end -}}
         cluster={{ $labels.cluster | urlquery }}&namespace={{ $labels.victim_namespace | urlquery }}
-  - record: colocation:incident_last_seen_timestamp_seconds:recent
-    expr: >-
-      max by (cluster, aggressor, kind, victim_namespace, severity, victim, finding, harm, node, resource)
-      (last_over_time(colocation_incident_last_seen_timestamp_seconds{job=~".*", worst="yes"}[5m])) > time() - 1800
-  # The latest of the worst incidents.
-  - record: colocation:incident_last_seen_timestamp_seconds:worst
-    expr: >-
-      topk by (cluster, aggressor, kind, victim_namespace) (1,
-      colocation:incident_last_seen_timestamp_seconds:recent{job="", harm=~"oom_kill|eviction"}
-      or on (cluster, aggressor, kind, victim_namespace) colocation:incident_last_seen_timestamp_seconds:recent{job="", severity="critical"}
-      or on (cluster, aggressor, kind, victim_namespace) colocation:incident_last_seen_timestamp_seconds:recent{job="", severity="warning"}
-      or on (cluster, aggressor, kind, victim_namespace) colocation:incident_last_seen_timestamp_seconds:recent{job=""})
-  # It fires at once, and ends 30 minutes after the harm, or when the alert above takes over.
-  # A pod's own crashes and limits have no series.
   - alert: ColocationIncident
     expr: >-
-      max by (cluster, aggressor, kind, victim_namespace, severity) (colocation:incident_last_seen_timestamp_seconds:worst{job=""})
-      unless on (cluster, aggressor, kind, victim_namespace) ALERTS{job="", alertname="ColocationNoisyNeighbour", alertstate="firing"}
+      max by (cluster, problem, aggressor, aggressor_namespace, kind, victim_namespace, severity)
+      (colocation:alert:bridged{job="", name="ColocationIncident"})
     labels:
       namespace: "{{ $labels.victim_namespace }}"
     annotations:
       summary: >-
-        {{- range printf "colocation:incident_last_seen_timestamp_seconds:worst{job='', cluster=%q, aggressor=%q, kind=%q, victim_namespace=%q}" $labels.cluster $labels.aggressor $labels.kind $labels.victim_namespace | query -}}
-        {{ .Labels.cluster }}: {{ .Labels.victim }}
-        {{ if eq .Labels.harm "oom_kill" }}was OOM-killed
-        {{- else if eq .Labels.harm "eviction" }}was evicted
-        {{- else if eq .Labels.harm "unavailable" }}became unavailable
-        {{- else if eq .Labels.harm "errors" }}failed requests or probes
-        {{- else if eq .Labels.harm "restart" }}was restarted
-        {{- else }}was slowed down{{ end }} on {{ .Labels.node }}{{ end }}
+        {{- range printf "topk(1, colocation:alert:bridged{job='', cluster=%q, problem=%q, victim_namespace=%q})" $labels.cluster $labels.problem $labels.victim_namespace | query -}}
+        {{ .Labels.cluster }}: {{ .Labels.summary }}{{ end }}
       description: >-
-        {{- range printf "colocation:incident_last_seen_timestamp_seconds:worst{job='', cluster=%q, aggressor=%q, kind=%q, victim_namespace=%q}" $labels.cluster $labels.aggressor $labels.kind $labels.victim_namespace | query -}}
-        Resource: {{ or .Labels.resource "unknown" }}.
-        {{ if .Labels.aggressor }}It was taken by {{ or .Labels.aggressor "a noisy neighbour" }}.{{ else }}No neighbour can be named.{{ end }}
-        The linked page has the evidence{{ if .Labels.finding }} and the fix{{ end }}.{{ end }}
+        {{- range printf "topk(1, colocation:alert:bridged{job='', cluster=%q, problem=%q, victim_namespace=%q})" $labels.cluster $labels.problem $labels.victim_namespace | query -}}
+        {{ .Labels.named_cause }}{{ end }} The linked page has the evidence and the fix.
       runbook_url: >-
-        http://localhost:8080/ui/
-        {{- range printf "colocation:incident_last_seen_timestamp_seconds:worst{job='', cluster=%q, aggressor=%q, kind=%q, victim_namespace=%q}" $labels.cluster $labels.aggressor $labels.kind $labels.victim_namespace | query -}}
-        {{ if .Labels.finding }}finding?name={{ .Labels.finding }}{{ else }}incidents?search={{ .Labels.node | urlquery }}{{ end }}&{{ end -}}
+        http://localhost:8080/ui/problem?
+        {{- range printf "topk(1, colocation:alert:bridged{job='', cluster=%q, problem=%q, victim_namespace=%q})" $labels.cluster $labels.problem $labels.victim_namespace | query -}}
+        name={{ .Labels.finding }}&{{ end -}}
         cluster={{ $labels.cluster | urlquery }}&namespace={{ $labels.victim_namespace | urlquery }}
 
 - name: colocation-alerts

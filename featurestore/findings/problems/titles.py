@@ -5,6 +5,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from featurestore.findings.harm import SEVERE_SLOWDOWN
 from featurestore.findings.ranking import RESOURCE_NAMES
 from featurestore.records.causes import CAUSES
 from featurestore.records.finding_parts import ContentionKind, Harm
@@ -51,14 +52,18 @@ def write_title(problem: Problem, findings: Sequence[Finding], names: Names) -> 
     return f"{sentence}: {describe_effect(whole)}."
 
 
-def describe_consequences(problem: Problem, consequences: Sequence[Finding], names: Names) -> str:
-    """Say what else happened only during a problem's shortages, or return ""."""
+def describe_consequences(problem: Problem, findings: Sequence[Finding], names: Names) -> str:
+    """Say what else happened only while a problem's cause was active, given all its findings, or return ""."""
+    consequences = [each for each in findings if each.id in problem.consequences]
+    pairs = [each for each in findings if isinstance(each, NoisyNeighbour) and each.incidents and not each.is_solved]
+    slowed = [each for each in consequences if not each.incidents]
+    slowed += [pair for pair in pairs if (pair.remote_slowdown or 0.0) >= SEVERE_SLOWDOWN]
+    groups = {"suffered": [each for each in consequences if each.incidents], "slowed down on all nodes": slowed}
     clauses = []
-    for has_failed, verb in ((True, "failed"), (False, "slowed down")):
-        victims = [name for each in consequences if bool(each.disruptions) is has_failed for name in each.victims]
-        if victims := [name for name in dict.fromkeys(victims) if name not in problem.culprits]:
+    for verb, group in groups.items():
+        if victims := sorted({name for each in group for name in each.victims}.difference(problem.culprits)):
             clauses.append(f"{join_workloads(victims, names, 3)} {verb}")
-    return f"Possible consequence: {', and '.join(clauses)} at the same times." if clauses else ""
+    return f"Possible consequence: at the same times, {', and '.join(clauses)}." if clauses else ""
 
 
 def _fill_sentence(finding: Finding, victims: Sequence[str], nodes: Sequence[str], cause: str, names: Names) -> str:

@@ -23,6 +23,7 @@ class Overlaps:
         workload: Workload codes, ascending.
         windows: Number of the victim's rows next to the workload.
         minutes: The time for which they shared a node, summed over the victim's pods.
+        incident_minutes: The part of it in which that node had an incident.
         exposure: Sum of the workload's activity over these rows.
         variation: Sum of the squared rises of that activity above its mean next to each of the victim's pods. A
             regression learns about the workload in proportion to it.
@@ -36,6 +37,7 @@ class Overlaps:
     workload: Ints
     windows: Ints
     minutes: Floats
+    incident_minutes: Floats
     exposure: Floats
     variation: Floats
     crowded_variation: Floats
@@ -88,6 +90,9 @@ def summarize_overlaps(panel: Panel, activity: Activity, signal: SignalRows, nea
         workload=nearby.workload,
         windows=windows,
         minutes=minutes,
+        incident_minutes=total(shared_presence * ~panel.is_unclaimed(panel_row, Claim.INCIDENT))
+        * panel.window_s
+        / 60,
         exposure=total(mean_activity),
         variation=total(variation),
         crowded_variation=total(variation * is_crowded),

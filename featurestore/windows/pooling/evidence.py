@@ -71,6 +71,7 @@ def describe_overlaps(cluster: ClusterFit, victim: int, overlaps: Overlaps, sign
         "is_used": cluster.activity.is_used[overlaps.workload].any(axis=1),
         "shared_windows": overlaps.windows,
         "shared_minutes": overlaps.minutes,
+        "incident_minutes": overlaps.incident_minutes,
         "last_met": np.ceil(panel.window_start[overlaps.last_window] + panel.window_s),
         "effective_overlaps": overlaps.exposure,
         "variation": overlaps.variation,
@@ -107,6 +108,8 @@ def pool_overlaps(rows: pd.DataFrame, groups: PairGroups, scale: Floats, weight:
     variation = rows[["variation", "crowded_variation"]].fillna(0.0).to_numpy() * scale[:, None] ** 2
     in_all, in_crowds = groups.sum(variation).T
     pooled["is_one_of_crowd"] = in_crowds > in_all / 2
+    # The slices of earlier builds lack this column.
+    pooled["incident_minutes"] = pairs["incident_minutes"].sum() if "incident_minutes" in rows else 0.0
     pooled["last_met"] = pairs["last_met"].max()
     pooled["effective_overlaps"] = groups.sum(rows["effective_overlaps"].to_numpy() * scale)
     pooled["affected_work"] = groups.sum(rows["affected_work"].to_numpy() * (scale > IDLE_SCALE))

@@ -9,16 +9,10 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 import numpy as np
 import pandas as pd
 
-from featurestore.array_types import Ints
+from featurestore.array_types import Floats, Ints
 from featurestore.records.incidents import Incident
 from featurestore.records.verdicts import FOUND_BY_INCIDENTS, PRESSURES, PairStatus, Reason, Signal, Verdict
-from featurestore.verdict_rules import (
-    PairChecks,
-    check_incidents,
-    count_minutes_as_victims,
-    decide,
-    spare_unidentified,
-)
+from featurestore.verdict_rules import PairChecks, check_incidents, decide, spare_unidentified
 from featurestore.windows.latency.prior import largest_slowdown
 from featurestore.windows.panel.panel import HEAVY_USAGE
 from featurestore.windows.panel.signals import TAIL_SCALE
@@ -39,8 +33,8 @@ _MUCH_HEAVIER = 4.0
 _MIN_BURST_WINDOWS = 2.0
 #: A neighbour that was busy next to fewer windows of the victim met it only briefly.
 _BRIEF_WINDOWS = 10
-#: If two workloads were victims of the same incidents for this share of their time together, those can decide a fit.
-_FELLOW_SHARE = 0.2
+#: Incidents can decide the fit of a pair if they fill this share of its time together.
+_INCIDENT_SHARE = 0.2
 #: The columns that only latency has, or only waiting. They are NaN in the rows of the other.
 _OF_ONE_SIGNAL = ["baseline_latency_s", "remote_slowdown", "added_wait"]
 _SIZE_CHECKS = ("is_steady", "is_noisy", "exceeds_error", "exceeds_usage")
@@ -51,7 +45,7 @@ _PAIR_CHECKS = (
     "is_left_out",
     "is_brief",
     "is_one_of_crowd",
-    "is_fellow_victim",
+    "is_bystander",
 )
 _LEVEL_CHECKS = ("has_contrast", "is_from_levels", "levels_agree", "levels_disagree", "has_no_control")
 _LOAD_CHECKS = ("load_harms", "adds_heavy_load")
@@ -89,13 +83,14 @@ def judge_pairs(
     """
     related = {frozenset(call) for call in calls if call[0] != call[1]}
     seen = check_incidents(incidents)
-    victim_minutes = count_minutes_as_victims(incidents)
     candidates = []
     if len(waiting):
-        waiting = _judge_waiting(_start_checks(waiting, related, victim_minutes), options)
+        waiting = _flag_bystanders(waiting, waiting["usage"].to_numpy(), incidents)
+        waiting = _judge_waiting(_start_checks(waiting, related), options)
         candidates.append(_apply_rules(waiting, _WAITING_CHECKS, seen))
     if len(latency):
-        latency = _judge_latency(_start_checks(latency, related, victim_minutes), window_s, options)
+        latency = _flag_bystanders(latency, np.fmax.reduce(read_resources(latency, "usage"), axis=1), incidents)
+        latency = _judge_latency(_start_checks(latency, related), window_s, options)
         latency = _defer_to_waiting(latency, waiting)
         candidates.insert(0, _apply_rules(latency, [*_LATENCY_CHECKS, "waits_longer", "adds_untested_load"], seen))
     if named := seen["is_culprit"] | seen["is_suspect"]:
@@ -120,15 +115,23 @@ def _list_unmeasured(pairs: Collection[tuple[str, str]]) -> pd.DataFrame:
     return rows.assign(signal=Signal.INCIDENTS, resource="", shared_windows=1, effective_overlaps=0.0)
 
 
-def _start_checks(
-    evidence: pd.DataFrame, related: set[frozenset[str]], victim_minutes: Mapping[tuple[str, str], float]
-) -> pd.DataFrame:
+def _flag_bystanders(evidence: pd.DataFrame, usage: Floats, incidents: Sequence[Incident]) -> pd.DataFrame:
+    """Add ``is_bystander``. On a full node everyone's latency follows everyone's usage, which misleads a fit."""
+    attributed = [each for each in incidents if each.is_occurrence and (each.culprits or each.suspects)]
+    if not attributed:
+        return evidence.assign(is_bystander=False)
+    named = {user.workload for each in incidents for user in each.culprits + each.suspects + each.crowd}
+    hurt = {victim.workload for each in attributed for victim in each.victims}
+    is_minor = (evidence["aggressor"].isin(hurt) | (usage < _LIGHT_USAGE)) & ~evidence["aggressor"].isin(named)
+    was_often_short = evidence["incident_minutes"] > _INCIDENT_SHARE * evidence["shared_minutes"]
+    return evidence.assign(is_bystander=is_minor & was_often_short)
+
+
+def _start_checks(evidence: pd.DataFrame, related: set[frozenset[str]]) -> pd.DataFrame:
     """Index the evidence by victim and aggressor, and add the checks that need no estimate."""
     evidence = evidence.set_index(["victim", "aggressor"], drop=False)
     evidence = evidence.rename_axis([None, None])
     evidence["is_related"] = [frozenset(pair) in related for pair in evidence.index]
-    as_victims = np.array([victim_minutes.get(pair, 0.0) for pair in evidence.index])
-    evidence["is_fellow_victim"] = as_victims > _FELLOW_SHARE * evidence["shared_minutes"]
     evidence["has_low_usage"] = ~evidence["is_used"]
     evidence["is_brief"] = evidence["effective_overlaps"] < _BRIEF_WINDOWS
     return evidence

@@ -37,6 +37,7 @@ from pipeline.objects.workloads import (
     Workload,
     guess_workload,
     identify_workload,
+    is_batch,
     is_valid_name,
     map_guesses_to_owners,
     map_owners_to_templates,
@@ -224,6 +225,8 @@ class PodHistory:
         is_gone = current is None and workload not in self._known.objects.selectors
         if is_gone and (owner := self._owners_of_guesses.get(workload.key)):
             return owner
+        if is_gone and stored and stored != workload.key and is_batch(stored) and self._may_claim(namespace, stored):
+            return stored  # This name was recorded while the run still had its labels.
         self.workloads[workload.key] = workload
         return workload.key
 

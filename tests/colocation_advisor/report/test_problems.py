@@ -14,10 +14,10 @@ from colocation_advisor.report.html import render_report
 from colocation_advisor.report.incidents import outline_incidents, tell_incident
 from colocation_advisor.report.markdown import render_markdown
 from colocation_advisor.report.plan_outline import format_gain, outline_action_page
-from colocation_advisor.report.problems import build_problems
 from colocation_advisor.report.terminal import render_summary
 from colocation_advisor.report.times import format_time
-from featurestore.findings.ranking import Evidence, build_findings, shorten_names
+from featurestore.findings.problems.grouping import add_problems
+from featurestore.findings.ranking import Evidence, build_findings
 from featurestore.incidents.loss import tabulate_loss
 from featurestore.records.causes import IncidentCause
 from featurestore.records.finding_parts import (
@@ -58,6 +58,10 @@ FIX = Action(
 )
 
 
+def report(**fields) -> Findings:
+    return add_problems(Findings(**fields))
+
+
 @pytest.mark.parametrize(
     "render",
     [
@@ -69,8 +73,8 @@ FIX = Action(
 def test_problems_are_sorted_by_severity_and_solved_ones_come_last(render: Callable[[Findings], str]) -> None:
     receipt = Receipt(UNTIL, Circumstances(), Circumstances(), "It held.")
     solved = replace(KILL, aggressor="old", state=FindingState.FIXED, needs_action=False, receipt=receipt)
-    pairs = [solved, SLOW, replace(SLOW, aggressor="leak"), KILL]
-    text = render(Findings(findings=pairs, other_causes=[CpuLimit(victim="api", slowdown=0.1)], plan=[FIX]))
+    pairs = [solved, SLOW, replace(SLOW, aggressor="leak", resource="memory"), KILL]
+    text = render(report(findings=pairs, other_causes=[CpuLimit(victim="api", slowdown=0.1)], plan=[FIX]))
     phrases = [
         "4 problems in 24 h: 1 critical, 1 warning, 1 info, 1 solved.",
         "leak took the node's memory, and db was OOM-killed 2 times; 1 more victim.",
@@ -90,7 +94,7 @@ def test_a_hot_cluster_has_its_worst_problem_in_the_first_24_lines(monkeypatch: 
     monkeypatch.setenv("COLUMNS", "80")
     pairs = [replace(SLOW, victim=f"web-{number}", aggressor=f"hog-{number % 60}") for number in range(300)]
     lost = LostTime(10.0, {"hog-50": 4.0, "hog-51": 3.0, "hog-52": 2.0, "hog-53": 1.0}, 0.0, 0.0)
-    findings = Findings(findings=[*pairs, KILL], plan=[FIX], lost_time=Account(lost, {}))
+    findings = report(findings=[*pairs, KILL], plan=[FIX], lost_time=Account(lost, {}))
     lines = Text.from_ansi(render_summary(findings)).plain.splitlines()
     assert len(lines) <= 47
     assert re.search(
@@ -100,12 +104,12 @@ def test_a_hot_cluster_has_its_worst_problem_in_the_first_24_lines(monkeypatch: 
 
 
 def test_seven_culprits_are_named_with_their_resource_and_victim() -> None:
-    text = render_summary(Findings(findings=[replace(KILL, aggressor=f"leak-{number}") for number in range(7)]))
+    text = render_summary(report(findings=[replace(KILL, aggressor=f"leak-{number}") for number in range(7)]))
     assert text.count("took the node's memory, and db was OOM-killed") == 7
 
 
 def test_a_healthy_cluster_is_told_what_was_checked_and_what_was_not() -> None:
-    text = render_summary(Findings(workloads=3, assessed=2, not_assessed=[NotAssessed("queue", "", "no metric")]))
+    text = render_summary(report(workloads=3, assessed=2, not_assessed=[NotAssessed("queue", "", "no metric")]))
     assert "Checked 2 of 3 workloads" in text
     assert "Not checked for slowdowns: queue (no metric)" in text
 
@@ -126,7 +130,7 @@ def test_a_solved_slowdown_shows_only_the_latencies_of_its_receipt() -> None:
     receipt = Receipt(UNTIL, Circumstances(latency_s=0.027), Circumstances(latency_s=0.012), "Latency: 27 → 12 ms.")
     harm = Harm(request_s=9, usual_latency_s=0.010, latency_s=0.021)
     solved = replace(SLOW, harm=harm, slowdown=1.0, state=FindingState.FIXED, needs_action=False, receipt=receipt)
-    page = render_report(Findings(findings=[solved]), {}, "")
+    page = render_report(report(findings=[solved]), {}, "")
     assert "27 ms of latency before the fix" in page
     assert "21 ms" not in page
 
@@ -134,7 +138,7 @@ def test_a_solved_slowdown_shows_only_the_latencies_of_its_receipt() -> None:
 @pytest.mark.parametrize(("calm_s", "status"), [(0, "Still going on"), (30, "Not fixed")])
 def test_only_harm_in_the_newest_sample_is_still_going_on(calm_s: int, status: str) -> None:
     incident = replace(build_kill(), end=None, last_seen=UNTIL - timedelta(seconds=calm_s))
-    findings = Findings(until=UNTIL, findings=[replace(KILL, incidents=[incident.id])], incidents=[incident])
+    findings = report(until=UNTIL, findings=[replace(KILL, incidents=[incident.id])], incidents=[incident])
     assert status in render_summary(findings)
 
 
@@ -142,11 +146,11 @@ def test_one_cause_on_several_nodes_is_one_problem() -> None:
     harm = Harm(restarts=2)
     causes = [WorkOutsidePods(node=node, resource="cpu", victims=[f"web-{node}"], harm=harm) for node in ("n1", "n2")]
     causes.append(WorkOutsidePods(node="n3", resource="memory", victims=["db"], harm=Harm(restarts=1)))
-    findings = Findings(other_causes=causes)
-    of_cpu, of_memory = build_problems(findings, shorten_names(findings))
-    assert all(part in of_cpu.sentence for part in ("CPU", "n1", "n2", "restarted 4 times"))
-    assert " and 1 more were harmed" in of_cpu.sentence
-    assert "n3" in of_memory.sentence
+    findings = report(other_causes=causes)
+    of_cpu, of_memory = add_problems(findings).problems
+    assert all(part in of_cpu.title for part in ("CPU", "n1", "n2", "restarted 4 times"))
+    assert " and 1 more were harmed" in of_cpu.title
+    assert "n3" in of_memory.title
 
 
 def test_unknown_harm_is_a_problem_with_its_facts_and_without_a_command() -> None:
@@ -158,28 +162,28 @@ def test_unknown_harm_is_a_problem_with_its_facts_and_without_a_command() -> Non
     period = Period(UNTIL - timedelta(hours=2), UNTIL)
     evidence = Evidence(incidents=[incident], loss=tabulate_loss([incident], period.since), period=period)
     findings = add_plan(build_findings(evidence))
-    [problem] = build_problems(findings, shorten_names(findings))
-    assert (problem.label, problem.action.changes) == ("critical", [])
-    assert all(part in problem.sentence for part in ("web", "conntrack", "unknown", "prober", "500 errors"))
+    [problem] = add_problems(findings).problems
+    assert (problem.severity, findings.plan[problem.action].changes) == ("critical", [])
+    assert all(part in problem.title for part in ("web", "conntrack", "unknown", "prober", "500 errors"))
 
 
 def test_replicas_are_not_called_their_own_neighbour() -> None:
-    [problem] = build_problems(Findings(findings=[replace(SLOW, aggressor="web")]), {"web": "web"})
-    assert problem.sentence.startswith("The replicas of web slowed each other down")
-    [problem] = build_problems(Findings(findings=[replace(KILL, aggressor="db")]), {"db": "db"})
-    assert problem.sentence.startswith("The replicas of db together took")
+    [problem] = report(findings=[replace(SLOW, aggressor="web")]).problems
+    assert problem.title.startswith("The replicas of web slowed each other down")
+    [problem] = report(findings=[replace(KILL, aggressor="db")]).problems
+    assert problem.title.startswith("The replicas of db together took")
 
 
 def test_a_kill_names_its_node() -> None:
     incident = build_kill()
-    findings = Findings(findings=[replace(KILL, incidents=[incident.id])], incidents=[incident])
+    findings = report(findings=[replace(KILL, incidents=[incident.id])], incidents=[incident])
     assert "leak took the memory of n1, and db was OOM-killed" in render_summary(findings)
 
 
 @pytest.mark.parametrize(("kind", "names_cpu"), [("cpu_wait", True), ("unknown", False), ("other", False)])
 def test_the_headline_blames_the_cpu_only_if_the_victim_waited_for_it(kind: str, names_cpu: bool) -> None:
     contention = Contention(kind=ContentionKind(kind), wait_share=0.0, evidence="")
-    findings = Findings(findings=[replace(SLOW, resource="cpu", contention=contention)])
+    findings = report(findings=[replace(SLOW, resource="cpu", contention=contention)])
     assert ("through CPU" in render_summary(findings)) == names_cpu
 
 
@@ -191,7 +195,7 @@ def test_a_long_open_incident_gives_its_length() -> None:
 def test_groups_of_incidents_begin_with_what_sets_them_apart() -> None:
     slowed = [IncidentVictim(workload="web", harm=[HarmKind.LATENCY])]
     incidents = [build_kill(age) for age in (10, 20)] + [build_kill(age, victims=slowed) for age in (30, 40)]
-    section = outline_incidents(Findings(incidents=incidents), {}, 5, is_brief=True)
+    section = outline_incidents(report(incidents=incidents), {}, 5, is_brief=True)
     assert [story.text.partition(" caused by")[0] for story in section.blocks] == ["OOM kill", "Slowdown"]
 
 
@@ -207,8 +211,8 @@ def test_a_slow_replica_names_the_suspect_of_its_incident() -> None:
     incident = build_kill(resource=SharedResource.CPU, victims=[victim], **unknown)
     row = {"cause": "slow_replica", "node": "n1", "victims": ["web"], "periods": [], "detail": "", "slowdown": 9.0}
     findings = build_findings(Evidence(incidents=[incident], node_causes=pa.Table.from_pylist([row], NODE_CAUSES)))
-    [problem] = build_problems(findings, shorten_names(findings))
-    assert "slower on n1 than elsewhere (suspect: backfill)" in problem.sentence
+    [problem] = add_problems(findings).problems
+    assert "slower on n1 than elsewhere (suspect: backfill)" in problem.title
     assert add_plan(findings).plan[0].title == "Check whether backfill slows down web on n1."
 
 
@@ -219,5 +223,5 @@ def test_a_time_has_its_date_after_a_day(hours_ago: int, has_date: bool) -> None
 
 
 def test_the_advice_does_not_send_a_workload_to_its_own_owner() -> None:
-    findings = add_plan(Findings(findings=[replace(SLOW, aggressor="web", slowdown=0.5)]))
+    findings = add_plan(report(findings=[replace(SLOW, aggressor="web", slowdown=0.5)]))
     assert findings.plan[0].title.startswith("The replicas of web slow each other down.")

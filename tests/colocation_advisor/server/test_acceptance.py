@@ -6,18 +6,16 @@ from datetime import date
 import httpx
 import pytest
 from msgspec.structs import replace
-from prometheus_client.parser import text_string_to_metric_families
 
-from colocation_advisor.server.metrics.exposition import MetricsExporter
 from featurestore.findings import acceptance
 from featurestore.findings.published import read_findings
 from featurestore.records.causes import Cause
 from featurestore.records.findings import Findings, NoisyNeighbour, Subject
-from jobs.runtime.request_counters import ServerCounters
 from tests.support.assessments import complete_findings
+from tests.support.metrics import list_alert_labels
 from tests.support.sample_findings import WEB
 from tests.support.service import FakeBackend, serve_app
-from tests.support.team_cluster import CULPRIT, FUNCTION, HOG, build_snapshot
+from tests.support.team_cluster import CULPRIT, HOG, KILLED_AT, build_snapshot
 
 pytestmark = pytest.mark.slow
 SLOWDOWN = Subject(Cause.NEIGHBOUR, WEB, HOG)
@@ -39,27 +37,12 @@ def first_of_march(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(acceptance, "today", lambda: date(2026, 3, 1))
 
 
-def list_alerting(exporter: MetricsExporter) -> set[str]:
-    names = ("colocation_aggressor_slowdown_ratio", "colocation_incident_last_seen_timestamp_seconds")
-    families = [
-        family for family in text_string_to_metric_families(exporter.render().decode()) if family.name in names
-    ]
-    return {
-        sample.labels["aggressor"]
-        for family in families
-        for sample in family.samples
-        if sample.labels["victim"] == WEB
-    }
-
-
-def test_alerts_return_after_the_date_without_a_new_snapshot(ids: dict, monkeypatch: pytest.MonkeyPatch) -> None:
-    exporter = MetricsExporter(ServerCounters(), None, 100, sleep=lambda seconds: None)
-    exporter.update_snapshot(build_snapshot(accepted=f"{ids[SLOWDOWN]}=2026-03-01, {ids[KILL]}=2026-03-02"))
-    assert list_alerting(exporter) == {FUNCTION}
-    monkeypatch.setattr(acceptance, "today", lambda: date(2026, 3, 2))
-    assert list_alerting(exporter) == {FUNCTION, HOG}
-    monkeypatch.setattr(acceptance, "today", lambda: date(2026, 3, 3))
-    assert list_alerting(exporter) == {FUNCTION, HOG, CULPRIT}
+@pytest.mark.parametrize(("day", "aggressors"), [(1, set()), (2, {HOG}), (3, {HOG, CULPRIT})])
+def test_alerts_return_after_the_date(ids: dict, monkeypatch: pytest.MonkeyPatch, day: int, aggressors: set) -> None:
+    monkeypatch.setattr(acceptance, "today", lambda: date(2026, 3, day))
+    snapshot = build_snapshot(accepted=f"{ids[SLOWDOWN]}=2026-03-01, {ids[KILL]}=2026-03-02")
+    alerts = list_alert_labels(snapshot, KILLED_AT)
+    assert {each["aggressor"] for each in alerts if each["victim_namespace"] == "shop"} == aggressors
 
 
 def test_a_foreign_aggressor_has_no_id_that_names_alone_give(ids: dict) -> None:

@@ -11,7 +11,6 @@ from types import SimpleNamespace
 
 import httpx
 import pytest
-from colocation_advisor.server.metrics.incidents import incident_metrics
 from msgspec.structs import replace
 
 from colocation_advisor.server import session_cookie
@@ -24,7 +23,6 @@ from colocation_advisor.server.auth import (
     Token,
     is_public,
 )
-from colocation_advisor.server.metrics.findings import finding_metrics
 from colocation_advisor.server.session_cookie import MAX_TOKEN_BYTES
 from colocation_advisor.server.ui.routes import PAGES
 from featurestore.findings.namespaces import Namespace, restrict_snapshot
@@ -34,6 +32,7 @@ from featurestore.records.findings import Findings
 from featurestore.records.incidents import HarmKind, Incident, IncidentVictim
 from featurestore.store.database import Store
 from tests.support import team_cluster
+from tests.support.metrics import list_alert_labels
 from tests.support.sample_findings import UNTIL, WEB, loss_row, pair
 from tests.support.sample_incidents import build_kill, incident_row
 from tests.support.service import FakeBackend, serve_app
@@ -214,9 +213,8 @@ def test_a_teams_id_opens_the_same_finding_for_both(client: httpx.Client) -> Non
 
 @pytest.mark.slow
 def test_the_page_of_an_incident_alert_shows_the_action_and_its_alternative(client: httpx.Client) -> None:
-    [metric] = incident_metrics(team_cluster.build_snapshot(), 10)
-    [labels] = [sample.labels for sample in metric.samples if sample.labels["victim"] == WEB]
-    assert labels["worst"] == "yes"
+    alerts = list_alert_labels(team_cluster.build_snapshot(), team_cluster.KILLED_AT)
+    [labels] = [each for each in alerts if (each["victim_namespace"], each["kind"]) == ("shop", "memory")]
     path = f"/v1/pages/finding?cluster=c1&namespace=shop&name={labels['finding']}"
     of_team = client.get(path).text
     of_operator = client.get(path, headers=ADMIN).text
@@ -381,21 +379,6 @@ def test_a_token_that_does_not_fit_into_a_cookie_is_refused() -> None:
         assert len(f"colocate_session={sign_in(url, 'x' * MAX_TOKEN_BYTES)}") <= 4096  # RFC 6265, section 6.1
         with pytest.raises(httpx.HTTPStatusError, match="400 Bad Request"):
             sign_in(url, "x" * (MAX_TOKEN_BYTES + 1))
-
-
-@pytest.mark.slow
-def test_every_harmed_namespace_can_alert_despite_the_limit() -> None:
-    found = [
-        (f"team-{number % 25}/deployment/web-{number}", f"batch/deployment/hog-{number % 5}") for number in range(50)
-    ]
-    pairs = [pair(*names, 1.0, 0.99) for names in found]
-    model = snapshot(
-        UNTIL, {"pairs": pairs, "window_pairs": pairs, "hourly_loss": [loss_row(*names, 60) for names in found]}
-    )
-    [family] = [
-        family for family in finding_metrics(model, 10) if family.name == "colocation_aggressor_slowdown_ratio"
-    ]
-    assert len({sample.labels["victim_namespace"] for sample in family.samples}) == 25
 
 
 def test_reading_the_session_is_refused_before_the_queue(client: httpx.Client) -> None:

@@ -6,6 +6,8 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
+from featurestore.findings.problems.grouping import add_problems
+from featurestore.findings.ranking import Evidence, build_findings
 from featurestore.incidents.procedure import find_incidents
 from featurestore.records.incidents import HarmKind, Incident
 from pipeline.counted_resources import GPU_MEMORY, PROCESS_IDS
@@ -355,3 +357,67 @@ def test_three_restarts_at_once_are_a_problem_only_if_restarts_are_rare(
     earlier = [(time, "a/deployment/other") for time in np.linspace(at - 86_400, at - 3600, other_restarts)]
     together = [(at, WEB), (at + 10, "b/deployment/cart"), (at + 20, "c/deployment/feed")]
     assert explain(node, first_restarts=earlier + together).is_occurrence == is_problem
+
+
+def test_an_eviction_while_process_ids_are_used_up_is_not_the_pods_own() -> None:
+    node, web, hog = sketch()
+    web[PROCESS_IDS.of_pods] = np.full(120, 50.0)
+    hog[PROCESS_IDS.of_pods] = np.interp(np.arange(120), [60, 79], [50, 31_500])
+    node.series |= {PROCESS_IDS.used: 600 + hog[PROCESS_IDS.of_pods], PROCESS_IDS.limit: np.full(120, 32_768.0)}
+    node.end(web, 82, ReportedStatus.EVICTED)
+    web.remove(slice(83, None))
+    incident = explain(node)
+    assert (incident.resource, incident.cause) == ("process_ids", "neighbour")
+
+
+def test_a_kill_far_below_the_limit_is_not_the_pods_own() -> None:
+    node, web, hog = sketch(limit=16 * GIB)
+    web[P.PEAK_MEMORY] = np.full(120, 0.8 * GIB)
+    hog[P.RSS][:] = 22 * GIB
+    node.end(web, 82)
+    assert explain(node).cause == "unknown"
+
+
+def test_a_kill_is_listed_unless_the_node_is_known_to_have_had_memory_left() -> None:
+    node, web, hog = sketch(limit=2 * GIB)
+    hog[P.RSS][BURST] = 30 * GIB
+    node.end(web, 82)
+    assert explain(node, N.ALLOCATABLE, N.MEMORY_TOTAL, N.MEMORY_AVAILABLE, N.OOM_KILLS).is_occurrence
+
+
+@pytest.mark.parametrize(("request_cores", "cause"), [(0.1, "neighbour"), (7.0, "crowding")])
+def test_a_worker_with_most_of_a_common_growth_is_not_overlooked(request_cores: float, cause: str) -> None:
+    node, web, hog = sketch()
+    hog.record = hog.record._replace(cpu_request=request_cores)
+    hog[P.CPU][:] = 4.3
+    for pod in (web, node.add("shop/deployment/a"), node.add("shop/deployment/b")):
+        slow_down(pod)
+        pod[P.REQUESTS][BURST] *= 1.6
+        pod[P.REQUEST_TIME][BURST] *= 1.6
+    for pod in node.pods:
+        pod[P.CPU][BURST] *= 1.6
+    incident = explain(node)
+    assert incident.cause == cause
+    assert "none accounts" not in incident.reason
+
+
+def test_an_unexplained_shortage_and_crashes_five_hours_later_are_two_problems() -> None:
+    node = SketchedNode(n_steps=720)
+    slow_down(node.add(WEB))
+    hog, *others = (node.add(f"ops/deployment/{name}", is_service=False) for name in "habc")
+    hog[P.CPU][BURST] += 2.8
+    others[0][P.CPU][BURST] += 1.2
+    node.outside[P.CPU][BURST] = 2.8
+    for pod in others:
+        node.end(pod, 690, ReportedStatus.RESTARTED, 1)
+    findings = add_problems(build_findings(Evidence(incidents=find_incidents(node.build()))))
+    assert sorted((each.resource, len(each.victims)) for each in findings.problems) == [("", 3), ("cpu", 1)]
+
+
+def test_steal_keeps_its_cause_when_a_burst_follows_at_once() -> None:
+    node, web, hog = sketch()
+    node.series[N.CPU_STEAL] = np.zeros(120)
+    node.series[N.CPU_STEAL][80:84] = 0.3
+    hog[P.CPU][84:90] = 7.5
+    slow_down(web)
+    assert [each.cause for each in find_incidents(node.build())] == ["node", "neighbour"]

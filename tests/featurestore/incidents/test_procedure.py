@@ -389,6 +389,7 @@ def test_a_flat_victim_of_an_unseen_spike_is_not_blamed_for_its_start(started: i
 
 def test_a_pod_that_started_long_before_did_not_grow() -> None:
     node, web, hog, big = sketch()
+    big.record = big.record._replace(memory_request=25 * GIB)
     big[P.RSS][:] = 25 * GIB
     big.remove(slice(30))
     hog[P.RSS][BURST] = 5 * GIB

@@ -167,10 +167,10 @@ def add_load(node, workload, request, steps, cores):
 def test_a_replaced_pod_does_not_lower_the_weight_of_its_workload():
     node = SketchedNode(n_steps=120)
     add_victim(node, 0, "a/deployment/web", request=1.0)
-    add_load(node, "b/job/hog", 0.0, slice(BURST.start), 5.5)
-    add_load(node, "b/job/hog", 0.0, BURST, 5.5)
-    add_load(node, "b/job/hog", 1.0, BURST, 1.2)
-    add_load(node, "c/job/other", 1.0, BURST, 1.0)
+    add_load(node, "b/job/hog", 0.0, slice(BURST.start), 3.3)
+    add_load(node, "b/job/hog", 0.0, BURST, 3.3)
+    add_load(node, "b/job/hog", 1.0, BURST, 2.4)
+    add_load(node, "c/job/other", 1.0, BURST, 2.0)
     assert list_culprits(node) == {"a/deployment/web": ["b/job/hog", "c/job/other"]}
 
 

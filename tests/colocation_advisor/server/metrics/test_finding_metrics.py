@@ -1,4 +1,4 @@
-"""The time lost by aggressor and by victim, and the slowdown that raises the alert."""
+"""The time lost by aggressor and by victim, and the victims of a problem."""
 
 import pytest
 
@@ -27,11 +27,6 @@ def test_sums_cover_the_last_day_although_only_the_largest_are_exported():
         "finding_time_lost_seconds": 50,
         "aggressor_time_lost_seconds": 70,
         "victim_time_lost_seconds": 80,
-        "aggressor_slowdown_ratio": 2,
+        "problem_victims": 3,
     }
     assert {name: values[name] for name in expected} == pytest.approx(expected)
-
-
-@pytest.mark.parametrize(("victim", "slowdown"), [("shop/deployment/cache", 0.9), ("shop/job/report", None)])
-def test_the_waiting_of_batch_work_raises_no_alert(victim, slowdown):
-    assert export(wait_row(victim, "ci/build", 700)).get("aggressor_slowdown_ratio") == slowdown

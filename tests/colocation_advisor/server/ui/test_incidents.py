@@ -7,7 +7,6 @@ from dataclasses import replace
 import httpx
 import msgspec
 import pytest
-from colocation_advisor.server.metrics.incidents import incident_metrics
 
 from featurestore.records.causes import IncidentCause
 from featurestore.records.incidents import HarmKind, IncidentVictim
@@ -67,12 +66,6 @@ def test_an_incident_is_told_and_drawn(client: httpx.Client) -> None:
     for text in ("data/importer (culprit)", "capacity 2.3 GiB", "shop/catalog: latency", ">killed<", "What to do"):
         assert text in page
     assert client.get("incident?name=0").status_code == 404
-
-
-def test_own_failures_and_old_incidents_have_no_series(snapshot: Snapshot) -> None:
-    [metric] = incident_metrics(snapshot, 10)
-    series = [(each.labels["victim_namespace"], each.labels["harm"], each.value) for each in metric.samples]
-    assert series == [("shop", harm, RECORDED.last_seen.timestamp()) for harm in ("latency", "oom_kill")]
 
 
 @pytest.mark.slow
