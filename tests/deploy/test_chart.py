@@ -77,6 +77,8 @@ def test_the_usual_values_reach_every_pod() -> None:
         assert {"TZ", "COLOCATE_CONFIG"} <= {variable["name"] for variable in container["env"]}
     assert by_component["writer"]["spec"]["containers"][0]["resources"]["limits"]["cpu"] == 2
     assert by_component["test"]["spec"]["containers"][0]["args"] == ["doctor"]
+    requests = {name: pod["spec"]["containers"][0]["resources"]["requests"] for name, pod in by_component.items()}
+    assert (requests["jobs"], requests["test"]) == (requests["writer"], {"cpu": "10m", "memory": "128Mi"})
 
 
 @pytest.mark.parametrize(

@@ -128,7 +128,7 @@ livenessProbe:
 {{- end }}
 
 {{/*
-The spec of a pod that runs one command on the history. Takes (list ROOT CONTAINER_NAME ARGUMENTS).
+The spec of a pod that runs one command on the history. Takes (list ROOT CONTAINER_NAME RESOURCES ARGUMENTS).
 It runs on the writer's node, because the volume is ReadWriteOnce.
 */}}
 {{- define "advisor.commandPodSpec" -}}
@@ -156,7 +156,7 @@ containers:
     envFrom:
       {{- include "advisor.writerEnvFrom" $root | trim | nindent 6 }}
     resources:
-      {{- toYaml $root.Values.resources | nindent 6 }}
+      {{- index . 2 | toYaml | nindent 6 }}
     volumeMounts:
       {{- include "advisor.writerVolumeMounts" $root | nindent 6 }}
 volumes:

@@ -30,7 +30,7 @@ spec:
         metadata:
           {{- include "advisor.podMetadata" (list $ "jobs") | nindent 10 }}
         spec:
-          {{- include "advisor.commandPodSpec" (list $ "jobs" .args) | nindent 10 }}
+          {{- include "advisor.commandPodSpec" (list $ "jobs" $.Values.resources .args) | nindent 10 }}
 {{- end }}
 {{- end }}
 {{- end }}

@@ -1,5 +1,7 @@
 {{- $name := include "advisor.fullname" . }}
 {{- if ne .Values.mode "scan" }}
+{{- /* The pod has to fit next to the writer, whose node may be nearly full. It trains nothing. */}}
+{{- $resources := dict "requests" (dict "cpu" "10m" "memory" "128Mi") "limits" ((.Values.resources | default dict).limits | default dict) }}
 apiVersion: v1
 kind: Pod
 metadata:
@@ -9,5 +11,5 @@ metadata:
     helm.sh/hook: test
     helm.sh/hook-delete-policy: before-hook-creation
 spec:
-  {{- include "advisor.commandPodSpec" (list . "doctor" (list "doctor")) | nindent 2 }}
+  {{- include "advisor.commandPodSpec" (list . "doctor" $resources (list "doctor")) | nindent 2 }}
 {{- end }}
