@@ -25,7 +25,7 @@ from rules.framework.request import Request, parse_request
 from rules.plugins.node_selector_filter import filter_node_affinity
 from rules.plugins.pod_affinity_filter import filter_pod_affinity
 from rules.plugins.resource_fit import filter_resources
-from rules.plugins.schedulable import filter_schedulable
+from rules.plugins.schedulable import filter_schedulable, tolerated_nodes
 from rules.remedies.model.patches import read_mapping
 from rules.remedies.model.scores import count_soft_taints, weigh_node_affinity
 from rules.view.pod_groups import matches_pod
@@ -53,6 +53,8 @@ _ADMITTED_FIELDS: Final = (
     "preemptionPolicy",
     "overhead",
 )
+#: Kubernetes adds and removes the taints with this prefix as a node's state changes.
+_CONDITION_TAINT_PREFIX: Final = "node.kubernetes.io/"
 #: The label that a controller gives to the pods of one revision or run.
 _REVISION_LABELS: Final = {
     "Deployment": "pod-template-hash",
@@ -269,12 +271,20 @@ class Cluster:
             has_effect = any(term.topology_key in node.labels for node in self.state.nodes)
             if has_effect and matches_pod(term, rival.record.namespace, rival.record.labels):
                 return True
-        rival_nodes = find_feasible_nodes(self.view, rival, NODE_FILTERS)
+        rival_nodes = self._find_allowed_nodes(rival)
         has_node_affinity = read_mapping(rival.manifest, "spec", "affinity", "nodeAffinity")
         if has_node_affinity and self.pods_of(rival_workload):
             rival_nodes = np.isin(self.view.nodes.names, self.nodes_of(rival_workload))
-        own_nodes = find_feasible_nodes(self.view, pod, NODE_FILTERS)
+        own_nodes = self._find_allowed_nodes(pod)
         return not np.any(own_nodes & rival_nodes)
+
+    def _find_allowed_nodes(self, pod: ScheduledPod) -> Mask:
+        """Return the nodes that lasting rules allow. A cordon or a condition such as MemoryPressure passes."""
+        nodes = self.view.nodes
+        keys = {taint.key for taints in nodes.taints for taint in taints}
+        passing = [{"key": key, "operator": "Exists"} for key in keys if key.startswith(_CONDITION_TAINT_PREFIX)]
+        is_tolerated = tolerated_nodes(nodes, (*pod.record.tolerations, *passing))
+        return is_tolerated & find_feasible_nodes(self.view, pod, [filter_node_affinity])
 
     def _find_example(self, workload: str) -> ScheduledPod | None:
         if pods := self.pods_of(workload):

@@ -195,6 +195,19 @@ def test_rules_that_keep_workloads_apart(web: Json, hog: Json, is_kept_apart: bo
     assert cluster.is_kept_apart(WEB, JOB) is None
 
 
+@pytest.mark.parametrize(
+    ("fields", "is_kept_apart"),
+    [
+        ({"taints": (Taint("node.kubernetes.io/memory-pressure", "NoSchedule"),)}, False),
+        ({"schedulable": False}, False),
+        ({"taints": (Taint("dedicated", "NoSchedule"),)}, True),
+    ],
+)
+def test_a_passing_state_of_a_node_is_no_rule(fields: Json, is_kept_apart: bool) -> None:
+    cluster = build_cluster(TWO, workload(WEB, ["n1"]), occupy("n2", nodeSelector={HOSTNAME: "n2"}))
+    assert change_nodes(cluster, n2=fields).is_kept_apart(WEB, HOG) is is_kept_apart
+
+
 def test_only_a_listed_kind_can_count_as_deleted() -> None:
     cluster = build_cluster(TWO, workload(WEB, []))
     assert [cluster.is_deleted(name) for name in (WEB, HOG, JOB)] == [False, True, False]
