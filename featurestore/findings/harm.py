@@ -65,7 +65,7 @@ def summarize_harm(loss: pa.Table) -> dict[Subject, Harm]:
     traffic = to_frame(
         loss.select(["cause", "victim", *_TOTALS]).filter(pc.field("cause") == Remainder.TRAFFIC.value)
     )
-    loss = filter_loss(loss.select([*_NAMES, *_MEASURES]), pc.is_in(loss["cause"], pa.array(list(Cause))))
+    loss = filter_loss(loss.select(["source", *_NAMES, *_MEASURES]), pc.is_in(loss["cause"], pa.array(list(Cause))))
     if not loss.num_rows:
         return {}
     # A month has a million rows. Their names stay in Arrow, which does not hold the GIL and so delay the webhook.
@@ -85,7 +85,11 @@ def summarize_harm(loss: pa.Table) -> dict[Subject, Harm]:
     affected = affected.where(affected > 0)
     totals = _sum_totals(rows, subject)
     of_victims = traffic.groupby("victim")[_TOTALS].sum().reindex([each.victim for each in subjects])
-    totals = totals.where(totals > 0, of_victims.reset_index(drop=True))
+    of_victims = of_victims.reset_index(drop=True)
+    # Incidents and traffic are counted at each collection, but the totals in a model's rows only at each training.
+    incident_subjects = subject[pc.is_in(loss["source"], pa.array(["incidents"])).to_numpy()]
+    is_stale = totals.lt(of_victims.loc[incident_subjects.unique()])
+    totals = totals.where((totals > 0) & ~is_stale, of_victims)
     totals = totals.where(totals > 0)
 
     harms = rows.groupby(subject)[_LOSSES].sum(min_count=1)

@@ -69,6 +69,14 @@ def test_a_kill_and_a_slowdown_by_one_neighbour_are_summed_apart():
     assert sums == {"compute": (None, 0.15), "memory": (1, 0.08)}
 
 
+def test_an_incident_since_the_last_training_is_compared_with_the_newest_traffic():
+    rows = [hour_row(victim, "hog", request_s=10, latency_s=50) for victim in ("web", "cart")]
+    rows += [hour_row(victim, "", source="traffic", cause="traffic", latency_s=100) for victim in ("web", "cart")]
+    rows.append(hour_row("web", "hog", source="incidents", resource="cpu", request_s=30))
+    shares = {subject.victim: harm.latency_share for subject, harm in summarize_harm(to_loss(*rows)).items()}
+    assert shares == {"web": 40 / 100, "cart": 10 / 50}
+
+
 def test_the_account_divides_an_overcommitted_node_but_its_finding_keeps_the_loss():
     rows = [hour_row("web", "", cause="overcommitted_node", node=node, request_s=100) for node in ("n1", "n2")]
     weights = {"api": 3, "": 1}
