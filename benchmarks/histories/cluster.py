@@ -1,7 +1,7 @@
 """Plant harm and changes on sketched nodes, and record the truth. Times are steps of 30 s since `START`."""
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any, Final, NamedTuple
 
@@ -98,15 +98,23 @@ class SketchedCluster:
         """Let the kernel kill a pod for a spike to its own limit, which no sample shows."""
         self._nodes[node].end(self._pods[workload, node], step)
 
-    def take_cpu(self, users: Sequence[str], victims: Sequence[str], steps: slice, node: str = "n1") -> None:
-        """Let workloads share the idle CPUs, which doubles the victims' latency. Only a single one is to blame."""
+    def take_cpu(
+        self,
+        users: Sequence[str],
+        victims: Sequence[str],
+        steps: slice,
+        node: str = "n1",
+        slowdowns: Mapping[str, float] = {},
+    ) -> None:
+        """Let workloads share the idle CPUs. Only a single one is to blame. A victim's default slowdown is 100 %."""
         pods = [self.place(user, node) for user in users]
         share = self._measure_free(node, P.CPU)[steps] / len(users)
         for pod in pods:
             pod[P.CPU][steps] += share
         for victim in victims:
-            self._pods[victim, node][P.CPU_WAIT][steps] = 0.3
-            self.delay(victim, steps, 0.04, node)
+            slowdown = slowdowns.get(victim, 1.0)
+            self._pods[victim, node][P.CPU_WAIT][steps] = 0.3 * slowdown
+            self.delay(victim, steps, 0.04 * slowdown, node)
             if len(users) == 1:
                 self.harms.append(PlantedHarm(Key(victim, users[0], "compute"), "latency", node, steps.start))
 

@@ -25,6 +25,8 @@ _LIMITED: Final = "tools/deployment/worker"
 _SLOT: Final = 20 * MINUTE
 _RELAPSE: Final = 9 * HOUR
 _MEMORY_LIMIT: Final = 12 * GIB
+#: The slowdown before a partial fix.
+_SEVERE: Final = 3.0
 
 #: The series of each kind of load, about half of what fills a node, and nearly all of it.
 _LOADS: Final[dict[str, tuple[PodKey, float, float]]] = {
@@ -97,6 +99,7 @@ class Story(NamedTuple):
         victim: The service that a lack of memory harms, and whose request may change. Other shortages harm both.
         by_limit: Whether a change limits the aggressor, instead of raising the victim's request.
         turn: The step of the turning point.
+        residual: If it is not 0, the victim's slowdown is `_SEVERE`, and its new request only lowers it to this.
     """
 
     mechanism: Mechanism
@@ -106,12 +109,15 @@ class Story(NamedTuple):
     aggressor: str = HOG
     node: str = "n1"
     turn: int = 5 * HOUR
+    residual: float = 0.0
 
     def __str__(self) -> str:
         users = "eight pods" if self.mechanism is Mechanism.CROWDING else self.aggressor
         text = f"{self.mechanism} by {users} on {self.node}, {self.ending} at {self.turn / HOUR:.1f} h"
         if self.ending in _WITHOUT_CHANGE:
             return text
+        if self.residual:
+            text += f", leaving {self.residual:+.0%}"
         return f"{text} (limit)" if self.by_limit else f"{text} (request of {self.victim})"
 
     @property
@@ -161,6 +167,7 @@ def draw_history(seed: int) -> History:
     mechanisms = rng.sample(candidates, rng.choice([2, 3]))
     kinds = [each.kind for each in mechanisms if each is not Mechanism.CROWDING]
     stories = [_draw_story(rng, each, has_rival=kinds.count(each.kind) > 1) for each in mechanisms]
+    stories = [_draw_residual(random.Random(f"residual {seed}"), story) for story in stories]
     if rng.random() < 0.6:
         return History(stories, seed)
     is_refilled = rng.random() < 0.5
@@ -185,6 +192,14 @@ def _draw_story(rng: random.Random, mechanism: Mechanism, *, has_rival: bool) ->
         node="n1" if rng.random() < 0.8 else "n2",
         turn=5 * HOUR + rng.randrange(3) * _SLOT,
     )
+
+
+def _draw_residual(rng: random.Random, story: Story) -> Story:
+    """Make most fixes of a slowdown by a request partial. They leave 10 to 27 % of it, in every later hour."""
+    is_request = story.ending in (Ending.FIXED, Ending.RELAPSE) and not story.by_limit
+    if story.mechanism is not Mechanism.SLOWDOWN or not is_request:
+        return story
+    return story._replace(residual=rng.choice([0.0, 0.3, 0.6, 0.8]))
 
 
 def play_history(history: History) -> SketchedCluster:
@@ -265,6 +280,9 @@ def _plant_load(cluster: SketchedCluster, history: History, story: Story, steps:
 
 def _plant_harm(cluster: SketchedCluster, history: History, story: Story, steps: slice) -> None:
     match story.mechanism:
+        case Mechanism.SLOWDOWN if story.residual:
+            slowdown = story.residual if story.is_remedied(steps.start) else _SEVERE
+            cluster.take_cpu([story.aggressor], SERVICES, steps, story.node, {story.victim: slowdown})
         case Mechanism.SLOWDOWN | Mechanism.CROWDING:
             slowdowns = [each for each in history.stories if each.mechanism is Mechanism.SLOWDOWN]
             protected = {each.victim for each in slowdowns if each.is_remedied(steps.start) and not each.by_limit}

@@ -1,11 +1,13 @@
 """Read the course of each finding from its hourly loss and its occurrences, for `featurestore.findings.states`.
 
-Nothing is latched: every call reads the whole history, so one wrong check is undone by the next hour. Only hours in
-which the victim was measured count towards an improvement, so missing data is never good news.
+Every call reads the whole history, so one wrong check is undone by the next hour. Only a proof is remembered.
+Only hours in which the victim was measured count towards an improvement, so missing data is never good news.
 """
 
 import math
-from collections.abc import Sequence
+import statistics
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from itertools import pairwise
@@ -19,11 +21,20 @@ import pyarrow.compute as pc
 
 from featurestore.array_types import Floats, Mask
 from featurestore.arrow_conversion import to_frame
-from featurestore.findings.fixes import Load, MeasuredValue, compare_slowdowns, may_help, write_receipt
+from featurestore.findings.fixes import (
+    Load,
+    MeasuredValue,
+    compare_slowdowns,
+    find_relapse_limit,
+    is_clearly_worse,
+    may_help,
+    write_receipt,
+)
 from featurestore.findings.harm import SEVERE_SLOWDOWN
 from featurestore.findings.ranking import Evidence
 from featurestore.records.finding_parts import Cause, Circumstances, FixVerdict, Receipt
 from featurestore.records.findings import (
+    CpuLimit,
     Finding,
     Findings,
     NodeFinding,
@@ -31,7 +42,7 @@ from featurestore.records.findings import (
     Subject,
 )
 from featurestore.records.hourly_loss import DAY, HOUR, SETTINGS, SUBJECT, Remainder, floor_hour
-from featurestore.records.incidents import Incident, ResourceKind, classify_resource
+from featurestore.records.incidents import HarmKind, Incident, ResourceKind, classify_resource
 from featurestore.verdict_rules import group_occurrences
 from pipeline.records import Period
 
@@ -94,7 +105,7 @@ class Course:
     is_inherited: bool = False
 
     def has_clear_harm_after(self, at: datetime | None) -> bool:
-        """Return whether there was an occurrence, or an hour with most of the slowdown, from a time on."""
+        """Return whether there was an occurrence or an hour with more harm than a fix leaves, from a time on."""
         return at is not None and self.last_clear_harm is not None and self.last_clear_harm >= at
 
     def find_last_harm(self, fixed_at: datetime) -> datetime | None:
@@ -109,8 +120,10 @@ class Course:
         return at is not None and self.last_seen is not None and self.last_seen > at + HOUR
 
 
-def read_courses(findings: Findings, evidence: Evidence) -> dict[str, Course]:
-    """Return the course of each finding at the end of the data, by its ID."""
+def read_courses(
+    findings: Findings, evidence: Evidence, earlier: Mapping[str, Finding] | None = None
+) -> dict[str, Course]:
+    """Return the course of each finding at the end of the data, by its ID. `earlier` has the last result by ID."""
     if evidence.period is None:
         return {finding.id: Course() for finding in findings.all_causes}
     until = evidence.period.until
@@ -130,9 +143,76 @@ def read_courses(findings: Findings, evidence: Evidence) -> dict[str, Course]:
         elif isinstance(finding, NoisyNeighbour) and finding.last_met:
             parts.append(_read_periods([(finding.last_met, finding.last_met)], gaps, until))
         if subject in occurrences:
-            parts.append(_read_occurrences(occurrences[subject], gaps, until))
-        courses[finding.id] = _combine(*parts) if len(parts) > 1 else next(iter(parts), Course())
+            parts.append(_read_occurrences(occurrences[subject], subject.victim, gaps, until))
+        course = _combine(*parts) if len(parts) > 1 else next(iter(parts), Course())
+        if earlier and finding.id in earlier:
+            course = _uphold_proof(course, earlier[finding.id], hours.get(subject))
+        courses[finding.id] = course
     return courses
+
+
+def read_proof(finding: Finding | None) -> Receipt | None:
+    """Return the receipt of a finding for which nothing is left to do."""
+    return finding.receipt if finding and not finding.needs_action else None
+
+
+def measure_delays(incident: Incident, workload: str) -> dict[HarmKind, float]:
+    """Return a workload's slowdown, and then the added share of time that it waited, as far as an incident has them.
+
+    Only a delay for CPU or I/O can be a residual. With any other harm, the result is empty.
+    """
+    victim = next((each for each in incident.victims if each.workload == workload), None)
+    if victim is None or incident.kind is not ResourceKind.COMPUTE:
+        return {}
+    delays = {}
+    if victim.latency_s and victim.latency_s[0] > 0:
+        usual_s, slow_s = victim.latency_s
+        delays[HarmKind.LATENCY] = slow_s / usual_s - 1
+    if victim.wait_share:
+        usual, during = victim.wait_share
+        delays[HarmKind.WAITING] = during - usual
+    return delays if delays.keys() >= set(victim.harm) else {}
+
+
+def _uphold_proof(course: Course, earlier: Finding, hours: pd.DataFrame | None) -> Course:
+    """Date the last clear harm before a proven fix, unless later harm was clearly worse than at its proof."""
+    proof = read_proof(earlier)
+    if proof is None or not isinstance(earlier, NoisyNeighbour | CpuLimit):
+        return course
+    changed_at = earlier.change.at if earlier.change else None
+    fixed_at = min(proof.at, changed_at or proof.at)
+    if not course.has_clear_harm_after(fixed_at):
+        return course
+    clear = _select_clear(course.occurrences, earlier.victim)
+    if any(_contradicts(incident, earlier.victim, proof) for incident in clear):
+        return course
+    if hours is not None and _has_worse_hours(hours, proof):
+        return course
+    return replace(course, last_clear_harm=fixed_at - ROLLOUT)
+
+
+def _contradicts(incident: Incident, victim: str, proof: Receipt) -> bool:
+    delays = measure_delays(incident, victim)
+    if not delays:
+        return _date_harm(incident) >= proof.at
+    if incident.start < proof.at:  # Its mean says nothing about the time after the fix.
+        return False
+    slowdown = delays.get(HarmKind.LATENCY)
+    return slowdown is None or is_clearly_worse(slowdown, slowdown, proof)
+
+
+def _has_worse_hours(hours: pd.DataFrame, proof: Receipt) -> bool:
+    """Return whether one hour since a fix, or all of them together, were clearly worse than at its proof."""
+    later = hours[hours["is_measured"] & (hours["hour"] >= proof.at)]
+    if _select_known(later, "last_seen")["slowdown"].isna().any():
+        return True
+    exposed = _select_known(later, "slowdown")
+    if exposed.empty:
+        return False
+    mean = _estimate_log_slowdown(exposed)
+    slowdowns = [math.expm1(mean.value), *exposed["slowdown"]]
+    lower_bounds = [math.expm1(mean.value - mean.margin), *_find_lower_bounds(exposed)]
+    return any(is_clearly_worse(*estimate, proof) for estimate in zip(slowdowns, lower_bounds, strict=True))
 
 
 def _group_hours(loss: pa.Table) -> dict[Subject, pd.DataFrame]:
@@ -211,7 +291,7 @@ def _read_harmful_hours(hours: pd.DataFrame, cause: Cause, last_day: datetime) -
     returns = 1 + np.flatnonzero(np.diff(harmful.index) > _QUIET_HOURS + 1)
     last_clear = harmful.index[-1]
     if cause is Cause.NEIGHBOUR and harmful["slowdown"].notna().any():
-        last_clear = _find_last_harm(_select_known(hours, "slowdown"), _choose_harm_threshold(hours))
+        last_clear = _find_last_harm(_select_known(hours, "slowdown"))
     return Course(
         first_seen=_read_time(harmful, "last_seen", 0),
         last_seen=_read_time(harmful, "last_seen", -1),
@@ -252,16 +332,35 @@ def _read_periods(
     )
 
 
-def _read_occurrences(incidents: Sequence[Incident], gaps: list[datetime], until: datetime) -> Course:
+def _read_occurrences(incidents: Sequence[Incident], victim: str, gaps: list[datetime], until: datetime) -> Course:
     pauses = {later.start: later.start - earlier.last_seen for earlier, later in pairwise(incidents)}
     longest_pause = max(pauses.values(), default=timedelta(0))
     periods = [(incident.start, incident.last_seen) for incident in incidents]
     course = _read_periods(periods, gaps, until, max(_PLANNED_HOURS, 2 * longest_pause / HOUR))
     since = max((start for start, pause in pauses.items() if pause > DAY), default=course.first_seen)
-    course = replace(course, occurrences=incidents, since=since)
-    if any(incident.end is None for incident in incidents):
-        return replace(course, last_clear_harm=course.last_seen)
-    return course
+    last_clear_harm = max(map(_date_harm, _select_clear(incidents, victim)))
+    return replace(course, occurrences=incidents, since=since, last_clear_harm=last_clear_harm)
+
+
+def _date_harm(incident: Incident) -> datetime:
+    if incident.end is None:
+        return incident.last_seen
+    return max(incident.start, incident.last_seen - ROLLOUT)
+
+
+def _select_clear(incidents: Sequence[Incident], victim: str) -> list[Incident]:
+    """Leave out the occurrences that are so much milder than the earlier ones that they may be a residual."""
+    clear = []
+    earlier = defaultdict[HarmKind, list[float]](list)
+    for incident in incidents:
+        delays = measure_delays(incident, victim)
+        signal = next((each for each in delays if each in earlier), None)
+        if signal and delays[signal] <= find_relapse_limit(statistics.fmean(earlier[signal])):
+            continue
+        clear.append(incident)
+        for kind, delay in delays.items():
+            earlier[kind].append(delay)
+    return clear
 
 
 def _continue_earlier(finding: Finding, gaps: list[datetime], period: Period) -> Course:
@@ -295,8 +394,7 @@ def _find_fix(hours: pd.DataFrame) -> int | None:
     exposed = _select_known(hours, "slowdown")
     if exposed["last_seen"].isna().all():
         return None
-    threshold = _choose_harm_threshold(exposed)
-    last_harm = _find_last_harm(exposed, threshold)
+    last_harm = _find_last_harm(exposed)
     if last_harm == exposed.index[-1]:
         return None
     before = _select_reference(exposed.loc[:last_harm])
@@ -310,30 +408,48 @@ def _find_fix(hours: pd.DataFrame) -> int | None:
     first_calm = int(after.index[0])
     if change := _find_new_settings(hours.loc[:first_calm], last_harm):
         return change
+    threshold = find_relapse_limit(_measure_slowdown(exposed), math.expm1(new.value))
     if math.expm1(new.value) < SEVERE_SLOWDOWN and _has_lasted(hours, before, after, threshold):
         return first_calm
     return None
 
 
-def _choose_harm_threshold(hours: pd.DataFrame) -> float:
-    """Return half of the slowdown. It is weighted by the harm, so that weeks with a small rest do not lower it."""
-    is_harmful = _is_known(hours, "slowdown") & _is_known(hours, "last_seen")
-    slowdown = hours["slowdown"].to_numpy()[is_harmful]
-    harm = _weigh(hours)[is_harmful] * np.maximum(slowdown, 1e-9)
-    size = float(np.average(slowdown, weights=harm))
-    return min(size / 2, 2 * SEVERE_SLOWDOWN)
+def _measure_slowdown(exposed: pd.DataFrame) -> float:
+    """Return the slowdown that a fix has to remove. Weeks with a residual must not lower it.
+
+    The hours are therefore weighted by their harm, and those with the present settings can only raise the result.
+    """
+    harmful = _select_known(exposed, "last_seen")
+    slowdown = harmful["slowdown"].to_numpy()
+    harm = _weigh(harmful) * np.maximum(slowdown, 1e-9)
+    settings = harmful[SETTINGS].to_numpy(np.float64)
+    had_other_settings = np.any(np.abs(settings - settings[-1]) > 0, axis=1)
+    weightings = [harm, harm * had_other_settings]
+    return max(float(np.average(slowdown, weights=weights)) for weights in weightings if weights.any())
 
 
-def _find_last_harm(exposed: pd.DataFrame, threshold: float) -> int:
-    """Return the position after which the slowdown stays below the threshold, apart from noise."""
+def _find_last_harm(exposed: pd.DataFrame) -> int:
+    """Return the position after which the slowdown stays below the relapse limit, apart from noise."""
+    size = _measure_slowdown(exposed)
+    limit = find_relapse_limit(size)
     slowdown = exposed["slowdown"].to_numpy()
-    # The cumulative sum peaks where the mean falls below the threshold (Page, Biometrika 41 (1954) 100).
-    surplus = (_weigh(exposed) * (slowdown - threshold)).cumsum()
-    peak = exposed.index[int(surplus.argmax())]
-    is_clear = slowdown - _Z * exposed["slowdown_error"].to_numpy() > threshold / 2
-    relapses = exposed.index[is_clear & (slowdown > threshold)]
+    weight = _weigh(exposed)
+    lower_bounds = _find_lower_bounds(exposed)
+    # The cumulative sum peaks where the mean falls below the limit (Page, Biometrika 41 (1954) 100).
+    peak = int((weight * (slowdown - limit)).cumsum().argmax())
+    later = slice(peak + 1, None)
+    residuals = (weight * slowdown)[later].cumsum() / weight[later].cumsum()
+    last_harm = peak
+    for position, residual in enumerate(residuals, peak + 1):
+        if slowdown[position] > limit and lower_bounds[position] > limit / 2:
+            last_harm = position
+        limit = find_relapse_limit(size, residual)
     first_harm = exposed.index[_is_known(exposed, "last_seen")][0]
-    return int(max(peak, first_harm, *relapses[-1:]))
+    return int(max(exposed.index[last_harm], first_harm))
+
+
+def _find_lower_bounds(exposed: pd.DataFrame) -> Floats:
+    return exposed["slowdown"].to_numpy(np.float64) - _Z * exposed["slowdown_error"].to_numpy(np.float64)
 
 
 def _has_lasted(hours: pd.DataFrame, before: pd.DataFrame, after: pd.DataFrame, threshold: float) -> bool:

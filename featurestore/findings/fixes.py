@@ -1,7 +1,10 @@
-"""The parts of the proof of a fix: which changes can help, whether the load has returned, and the receipt.
+"""The definition of a fix: which changes can help, which load must return, how much harm may remain, and the receipt.
 
-`course` applies them to the hourly loss, which reaches back for months, and `retest` to the windows, which give an
-answer within minutes. `featurestore.findings.states` decides.
+A slowdown is fixed if less than a third of it remains, and surely less than half. What remains is the *residual*.
+It is no new harm until it exceeds the *relapse limit*, so a fix from +300 % to +60 % holds in an hour with +90 %.
+
+`course` applies this to the incidents and the hourly loss, which reach back for months, and `retest` to the windows,
+which give an answer within minutes. `featurestore.findings.states` decides.
 """
 
 import math
@@ -25,6 +28,8 @@ _FIXED: Final = 1 / 3
 _SURELY_FIXED: Final = 1 / 2
 #: In one that is still there, surely more than this share remains.
 _STILL_THERE: Final = 1 / 4
+#: However large the slowdown was, it has returned if the latency is this many times as high as after the fix.
+_RELAPSE_FACTOR: Final = 1.5
 _UNCHANGED: Final = "No change to requests, limits or placement was seen."
 
 
@@ -67,6 +72,7 @@ class Retest(NamedTuple):
         signal: What stands for the latency.
         fix: The receipt, if the load returned without harm.
         separation: The same if that is because the two are kept apart.
+        remaining: The log of the slowdown next to the busy cause, if it was measured.
     """
 
     verdict: FixVerdict
@@ -75,6 +81,7 @@ class Retest(NamedTuple):
     signal: str = Signal.LATENCY
     fix: Receipt | None = None
     separation: Receipt | None = None
+    remaining: MeasuredValue | None = None
 
 
 def may_help(setting: str, old: float, values: Floats) -> Mask:
@@ -104,6 +111,30 @@ def compare_slowdowns(slowdown: float, change: MeasuredValue, remaining: Measure
     if remaining.value - remaining.margin > math.log1p(_STILL_THERE * slowdown):
         return FixVerdict.STILL_THERE
     return FixVerdict.TOO_EARLY
+
+
+def find_relapse_limit(slowdown: float, residual: float = math.inf) -> float:
+    """Return the largest slowdown that a fix of `slowdown` may leave, given the `residual` that it left so far."""
+    return min(_SURELY_FIXED * slowdown, _RELAPSE_FACTOR * (1 + max(residual, 0.0)) - 1)
+
+
+def read_residual(proof: Receipt) -> float:
+    """Return the largest residual that agrees with a proof."""
+    return max(proof.remaining or 0.0, *(proof.interval or ()), 0.0)
+
+
+def is_clearly_worse(slowdown: float, at_least: float, proof: Receipt) -> bool:
+    """Return whether a slowdown exceeds the relapse limit of a proof, and its lower bound exceeds the residual.
+
+    Only the receipt is used, because the data from after a fix lowers the model's estimate with every training.
+    """
+    remaining = proof.remaining or 0.0
+    original = remaining / _FIXED
+    if proof.before.latency_s and proof.after.latency_s:
+        calm_latency_s = proof.after.latency_s / (1 + remaining)
+        original = max(original, proof.before.latency_s / calm_latency_s - 1)
+    residual = read_residual(proof)
+    return slowdown > find_relapse_limit(original, residual) and at_least > residual
 
 
 def write_receipt(
@@ -145,7 +176,7 @@ def _describe_remaining(slowdown: float, interval: tuple[float, float] | None) -
     if interval:
         low, high = (round(100 * max(bound, 0.0)) for bound in interval)
         if not low:
-            return f"No slowdown is measurable any more (90 % interval: 0 to {high} %)."
+            return f"A slowdown of up to {max(high, 1)} % may remain (90 % interval)."
         return f"A slowdown of {low} to {high} % remains (90 % interval)."
     if slowdown < WINDOW_MIN_EFFECT:
         return f"A slowdown of less than {format_share(WINDOW_MIN_EFFECT)} remains."

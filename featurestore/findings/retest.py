@@ -6,6 +6,7 @@ passes if the load that caused it has returned. `featurestore.findings.states` d
 """
 
 import math
+import statistics
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime, timedelta
 from typing import Final, NamedTuple
@@ -17,14 +18,16 @@ from msgspec.structs import replace
 
 from featurestore.array_types import Floats, Ints
 from featurestore.arrow_conversion import to_frame
-from featurestore.findings.course import ROLLOUT, Course
+from featurestore.findings.course import ROLLOUT, Course, measure_delays, read_proof
 from featurestore.findings.fixes import (
     Load,
     MeasuredValue,
     Retest,
     compare_slowdowns,
     describe_settings,
+    is_clearly_worse,
     may_help,
+    read_residual,
     write_receipt,
 )
 from featurestore.findings.measurements import (
@@ -62,7 +65,8 @@ from featurestore.records.findings import (
 from featurestore.records.hourly_loss import CLAIM_COLUMN, Claim
 from featurestore.records.incidents import HarmKind, Incident, IncidentCause, ResourceKind, SharedResource, rank_harm
 from featurestore.records.verdicts import Signal
-from pipeline.formats import format_change
+from pipeline.formats import format_change, format_share
+from pipeline.objects.workloads import is_batch
 from pipeline.workload_names import WorkloadName
 
 #: Returns whether a scheduling rule keeps a victim and an aggressor apart, or None if that is unknown.
@@ -78,6 +82,9 @@ _LOADS: Final[Mapping[str, tuple[str, Load]]] = {
 }
 #: A kill can be reported this long after the load that caused it.
 _REPORTING_DELAY: Final = timedelta(minutes=1)
+_MOVED_AWAY: Final = "No rule is known to keep them apart, and the new settings are untested on a shared node."
+#: The kinds of workloads that nothing starts again, and their names in a sentence.
+_ONE_OFF_KINDS: Final = {"job": "Job", "pod": "pod"}
 #: The columns of the request and the limit that bear on each kind of resource, by their names in `Circumstances`.
 _SETTINGS: Final = {
     ResourceKind.COMPUTE: {"request": "cpu_request_cores", "limit": "cpu_limit_cores"},
@@ -191,10 +198,11 @@ def precedes_harm(change: KnownChange, finding: Finding, course: Course, history
 
 
 def describe_finished_job(finding: Finding, history: History, first_seen: datetime | None = None) -> str:
-    """Say so if the aggressor is a Job that had a single run, which has ended. A CronJob is never one."""
+    """Say so if the aggressor is a Job or a bare pod whose single run has ended. A CronJob is never one."""
     aggressor = finding.subject.aggressor
     rows = history.rows(aggressor)
-    if WorkloadName.parse(aggressor).kind != "job" or rows.empty:
+    kind = _ONE_OFF_KINDS.get(WorkloadName.parse(aggressor).kind)
+    if kind is None or rows.empty:
         return ""
     lives = rows.groupby("pod")["time"].agg(["min", "max"])
     gap = timedelta(seconds=2 * rows["seconds"].max())
@@ -203,7 +211,7 @@ def describe_finished_job(finding: Finding, history: History, first_seen: dateti
     has_ended = lives["max"].max() + gap < history.last_time
     ran_before = first_seen is not None and first_seen + gap < lives["min"].min()
     if is_one_run and has_ended and not ran_before:
-        return "The aggressor is a Job that has finished, and no other run of it is known."
+        return f"The aggressor is a {kind} that has finished, and no other run of it is known."
     return ""
 
 
@@ -217,9 +225,7 @@ def run_retest(finding: Finding, inputs: RetestInputs, is_kept_apart: IsKeptApar
     if since is None or not len(history.windows):
         return _recall_proof(inputs)
     result = _test_since(finding, inputs._replace(change=change), since, is_kept_apart)
-    if result.verdict is FixVerdict.STILL_THERE:
-        return result
-    return _recall_proof(inputs) or result
+    return _recall_proof(inputs, result) or result
 
 
 def _test_since(finding: Finding, inputs: RetestInputs, since: datetime, is_kept_apart: IsKeptApart) -> Retest:
@@ -230,15 +236,18 @@ def _test_since(finding: Finding, inputs: RetestInputs, since: datetime, is_kept
     if isinstance(measured, NoisyNeighbour | CpuLimit) and _has_mean_slowdown(measured) and not has_only_incidents:
         reference = measured.reference if scanned else measure_reference(measured, history, course.occurrences, since)
         if reference:
-            result = _check_latency(measured, reference, history, since, is_kept_apart)
+            result = _check_latency(measured, reference, inputs, since, is_kept_apart)
             receipt = result.fix or result.separation
             if result.verdict is FixVerdict.STILL_THERE or not course.has_clear_harm_after(
                 receipt.at if receipt else since
             ):
                 return result
-    if course.has_clear_harm_after(since):
+    # Only new requests or limits can leave a residual.
+    may_be_residual = change is not None and change.kind is ChangeKind.SETTINGS
+    has_recurred = any(incident.start >= since for incident in course.occurrences)
+    if course.has_clear_harm_after(since) or (has_recurred and not may_be_residual):
         return Retest(FixVerdict.STILL_THERE, "It did harm again.")
-    if isinstance(finding, NoisyNeighbour) and (finding.slowdown is None or has_only_incidents):
+    if isinstance(finding, NoisyNeighbour) and (finding.slowdown is None or has_only_incidents or has_recurred):
         return _check_load(finding, change, inputs)
     return _check_recurrence(finding, inputs, since)
 
@@ -273,27 +282,42 @@ def _has_mean_slowdown(finding: NoisyNeighbour | CpuLimit) -> bool:
     return isinstance(finding, CpuLimit) or (finding.slowdown is not None and not finding.is_tail_only)
 
 
-def _recall_proof(inputs: RetestInputs) -> Retest | None:
-    """Repeat an earlier result's proof, unless there was new harm or its change was undone."""
+def _recall_proof(inputs: RetestInputs, present: Retest | None = None) -> Retest | None:
+    """Repeat an earlier result's proof, unless there was new harm or its change was rolled back."""
     earlier = inputs.earlier
-    if earlier is None or earlier.receipt is None or earlier.needs_action:
+    proof = read_proof(earlier)
+    if earlier is None or proof is None:
         return None
-    receipt = earlier.receipt
-    has_harmed_others = any(at > receipt.at for at in _list_disruptions(earlier, inputs.incidents))
-    if has_harmed_others and earlier.state is FindingState.FIXED:
+    is_rolled_back = earlier.change is not None and inputs.change is None
+    if is_rolled_back or inputs.course.has_clear_harm_after(proof.at):
         return None
-    if any(each.start > receipt.at and _is_open_case(each, earlier) for each in inputs.incidents):
+    open_cases = [each for each in inputs.incidents if each.start > proof.at and _is_open_case(each, earlier)]
+    victims = [victim for incident in open_cases for victim in incident.victims]
+    if any(victim.disruptions for victim in victims if victim.workload == earlier.subject.victim):
         return None
-    if _is_undone(earlier.change, inputs.change) or inputs.course.has_clear_harm_after(receipt.at):
-        return None
-    return _pass("It has done no harm since its fix.", receipt, is_apart=earlier.state is FindingState.APART)
+    if present and present.remaining and present.verdict is FixVerdict.STILL_THERE:
+        value, margin = present.remaining
+        if is_clearly_worse(math.expm1(value), math.expm1(value - margin), proof):
+            return None
+    is_apart = earlier.state is FindingState.APART
+    # The first proof may rest on one burst. It gives way to one that shows more harm, or the two on one node.
+    if present and present.fix and (is_apart or (present.fix.remaining or 0.0) > read_residual(proof)):
+        return present._replace(fix=replace(present.fix, at=proof.at))
+    return _pass("It has done no new harm since its fix.", proof, is_apart=is_apart)
 
 
-def _is_undone(earlier: KnownChange | None, present: KnownChange | None) -> bool:
-    """Return whether a change is gone, or was replaced by one that is not expected to help."""
-    if earlier is None or present is None:
-        return earlier is not None
-    return present.description != earlier.description and not present.is_remedy
+def _has_moved_away(finding: Finding, change: KnownChange | None, history: History) -> bool:
+    """Return whether the rollout of a remedy has put the two on different nodes, although no rule asks for that."""
+    if change is None or change.at is None or not change.is_remedy or change.keeps_apart:
+        return False
+    aggressor = history.rows(finding.subject.aggressor)
+    is_together = aggressor["place"].isin(history.rows(finding.subject.victim)["place"])
+    is_later = aggressor["time"] >= change.at + ROLLOUT
+    if not is_later.any() or (is_together & is_later).any():
+        return False
+    # Each run of a batch workload is placed again, so a run on a new node may be luck.
+    has_stayed = aggressor["node"][is_later].isin(aggressor["node"][is_together]).all()
+    return bool(has_stayed) or not is_batch(finding.subject.aggressor)
 
 
 def _pass(reason: str, receipt: Receipt, *, is_apart: bool) -> Retest:
@@ -338,10 +362,12 @@ def _check_load(finding: NoisyNeighbour, change: KnownChange | None, inputs: Ret
     history = inputs.history
     is_separated = change.kind is ChangeKind.SEPARATION
     fixed_at = change.at if is_separated else max([change.at, *_list_disruptions(finding, inputs.incidents)])
+    if not is_separated and (result := _check_residual(finding, change, fixed_at, inputs)):
+        return result
     since = max(fixed_at, inputs.course.last_seen or fixed_at)
     for incident in inputs.incidents:
         if incident.start > since and _is_open_case(incident, finding):
-            if any(suspect.workload == finding.aggressor for suspect in incident.suspects):
+            if _is_suspect(finding, incident):
                 return Retest(FixVerdict.STILL_THERE, "There was another incident, in which it is a suspect.")
             since = incident.last_seen  # The load up to then was not without harm.
 
@@ -361,10 +387,8 @@ def _check_load(finding: NoisyNeighbour, change: KnownChange | None, inputs: Ret
         if finding.kind is ResourceKind.MEMORY:
             loads = loads[~loads["time"].isin(_list_emptier_times(finding.worst.node, inputs))]
     if finding.resource in _LOADS:
-        limit_name = "aggressor_memory_limit" if finding.kind is ResourceKind.MEMORY else "aggressor_limit"
-        limit = change.settings.get(limit_name) if finding.resource != SharedResource.DISK else None
-        harmful = np.minimum(finding.harmful_load or np.inf, loads["pods"] * (limit or np.inf))
         _, load = _LOADS[finding.resource]
+        harmful = np.minimum(finding.harmful_load or np.inf, loads["pods"] * _read_limit(finding, change))
         loads = loads[loads["load"].notna() & ~load.is_too_low(loads["load"], harmful)]
     elif not is_separated:
         return _too_early("The windows do not measure this load, so they cannot show that it has returned.")
@@ -373,15 +397,68 @@ def _check_load(finding: NoisyNeighbour, change: KnownChange | None, inputs: Ret
         loads = loads[loads["time"] > pauses.min()]
 
     is_together = not loads.merge(victim[["time", "node"]]).empty
-    if loads.empty or not (is_together or change.keeps_apart):
+    has_moved = not is_together and _has_moved_away(finding, change, history)
+    if loads.empty or not (is_together or change.keeps_apart or has_moved):
         return _too_early(f"{change.description} The same load has not yet returned without harm.")
     reason = "The load returned without an incident." if finding.resource in _LOADS else "They have run apart."
+    if has_moved:
+        reason = f"The two no longer share a node. {reason} {_MOVED_AWAY}"
     latency_before = measure_latency(victim.iloc[:0], list_injuries(finding.victim, inputs.course.occurrences))
     latency_after = measure_latency(victim[victim["time"].isin(loads["time"])]) if latency_before else None
     before = Circumstances(latency_s=latency_before, settings=finding.settings)
     after = Circumstances(latency_s=latency_after, is_together=is_together, settings=change.settings)
     receipt = write_receipt(fixed_at, before, after, change=change.description, outcome=reason)
-    return _pass(reason, receipt, is_apart=is_separated)
+    return _pass(reason, receipt, is_apart=is_separated or has_moved)
+
+
+def _read_limit(finding: NoisyNeighbour, change: KnownChange) -> float:
+    """Return the most that one pod of the aggressor can now use of the finding's resource."""
+    if finding.resource == SharedResource.DISK:
+        return math.inf
+    name = "aggressor_memory_limit" if finding.kind is ResourceKind.MEMORY else "aggressor_limit"
+    return change.settings.get(name) or math.inf
+
+
+def _check_residual(
+    finding: NoisyNeighbour, change: KnownChange, since: datetime, inputs: RetestInputs
+) -> Retest | None:
+    """Compare the delays in the incidents before and after a change. Return None unless both times have some."""
+    occurrences = inputs.course.occurrences
+    suspected = [each for each in inputs.incidents if _is_open_case(each, finding) and _is_suspect(finding, each)]
+    earlier = [each for each in occurrences if each.start < since]
+    later = [each for each in (*occurrences, *suspected) if each.start >= since]
+    old_delays = [measure_delays(each, finding.victim) for each in earlier]
+    new_delays = [measure_delays(each, finding.victim) for each in later]
+    signals = (signal for delays in old_delays for signal in delays if all(signal in new for new in new_delays))
+    signal = next(signals, None)
+    if not later or signal is None or finding.resource not in _LOADS:
+        return None
+    slowdown = statistics.fmean(delays[signal] for delays in old_delays if signal in delays)
+    residual = statistics.fmean(delays[signal] for delays in new_delays)
+    remaining = MeasuredValue(math.log1p(residual), 0.0)
+    fall = remaining.minus(MeasuredValue(math.log1p(slowdown), 0.0))
+    if compare_slowdowns(slowdown, fall, remaining) is not FixVerdict.FIXED:
+        return Retest(FixVerdict.STILL_THERE, "The incidents go on, with more than a third of the earlier delay.")
+    _, load = _LOADS[finding.resource]
+    peak = _measure_harmful_load(finding, later, inputs.history) or 0.0
+    harmful = _measure_harmful_load(finding, earlier, inputs.history) or math.inf
+    if load.is_too_low(peak, min(harmful, _read_limit(finding, change))):
+        return _too_early(f"{change.description} The incidents are milder, but the same load has not yet returned.")
+    no_windows = inputs.history.rows(finding.victim).iloc[:0]
+    latency_before = measure_latency(no_windows, list_injuries(finding.victim, earlier))
+    latency_after = measure_latency(no_windows, list_injuries(finding.victim, later))
+    before = Circumstances(latency_s=latency_before, settings=finding.settings)
+    after = Circumstances(latency_s=latency_after, settings=change.settings)
+    reason = "The load returned, and the incidents are milder."
+    if signal is HarmKind.WAITING:
+        reason += f" They still make the victim wait for {format_share(residual)} of the time."
+    slowdown_now = residual if signal is HarmKind.LATENCY else None
+    receipt = write_receipt(since, before, after, slowdown_now, change=change.description, outcome=reason)
+    return _pass(reason, receipt, is_apart=False)
+
+
+def _is_suspect(finding: NoisyNeighbour, incident: Incident) -> bool:
+    return any(suspect.workload == finding.aggressor for suspect in incident.suspects)
 
 
 def _is_open_case(incident: Incident, finding: Finding) -> bool:
@@ -437,11 +514,12 @@ def _check_recurrence(finding: Finding, inputs: RetestInputs, since: datetime) -
 def _check_latency(
     finding: NoisyNeighbour | CpuLimit,
     reference: Reference,
-    history: History,
+    inputs: RetestInputs,
     since: datetime,
     is_kept_apart: IsKeptApart,
 ) -> Retest:
     """Compare the reference with the exposed windows or, if the exposure has ended, with the active ones since."""
+    history = inputs.history
     wording = _WORDING[finding.cause]
     rows = _read_since_last_change(finding, reference, history)
     rows = rows[rows["time"] >= since]
@@ -453,10 +531,11 @@ def _check_latency(
 
     is_deliberate = _is_end_deliberate(finding, reference, rows, is_kept_apart)
     ended = wording.ended
+    has_moved = not is_deliberate and _has_moved_away(finding, inputs.change, history)
     if is_deliberate is None:
         is_deliberate = _chance_of_no_exposure(finding, reference, history, spared) <= _MAX_CHANCE
         ended += " (no rule could be checked)"
-    if is_deliberate and spared["time"].nunique() >= MIN_WINDOWS:
+    if (is_deliberate or has_moved) and spared["time"].nunique() >= MIN_WINDOWS:
         compared = spared
         situation = ended
         control = None
@@ -474,6 +553,8 @@ def _check_latency(
         return _too_early("The victim's load has been too low for a comparison.")
 
     slowdown = finding.slowdown or 0.0
+    if not inputs.scanned:  # The model has also learned from the time after the change, which lowers its estimate.
+        slowdown = max(slowdown, _measure_earlier_slowdown(finding, reference, history, since))
     change = level.minus(MeasuredValue(0.0, reference.margin))
     remaining = MeasuredValue(math.log1p(slowdown) + change.value, change.margin)
     if control:  # No drift between the two periods can affect this comparison.
@@ -483,16 +564,30 @@ def _check_latency(
     result = f"the slowdown was {format_change(slowdown)} and is now {format_change(slowdown_now)}"
     if verdict is FixVerdict.TOO_EARLY:
         result = "the measurements are too few or too noisy to decide"
-    retest = Retest(verdict, f"{situation}, and {result}.")
+    retest = Retest(verdict, f"{situation}, and {result}.", remaining=remaining if compared is exposed else None)
     if verdict is FixVerdict.FIXED:
         after = measure_circumstances(compared, history.rows(finding.subject.aggressor))
         covered = spared if compared is spared else rows
         at = covered["time"].min().to_pydatetime()
         interval = (math.expm1(remaining.value - remaining.margin), math.expm1(remaining.value + remaining.margin))
-        receipt = write_receipt(at, reference.circumstances, after, slowdown_now, interval)
+        outcome = _MOVED_AWAY if has_moved and compared is spared else ""
+        receipt = write_receipt(at, reference.circumstances, after, slowdown_now, interval, outcome=outcome)
         retest = _pass(retest.reason, receipt, is_apart=isinstance(finding, NoisyNeighbour) and compared is spared)
     signal = finding.signal if isinstance(finding, NoisyNeighbour) else Signal.LATENCY
     return retest._replace(change=change, signal=signal)
+
+
+def _measure_earlier_slowdown(
+    finding: NoisyNeighbour | CpuLimit, reference: Reference, history: History, until: datetime
+) -> float:
+    """Return a lower bound on the slowdown before a time, from the unexposed windows of that period."""
+    rows = history.measure_exposure(finding, reference.busy_level)
+    unexposed = rows[(rows["time"] < until) & (rows["exposure"] <= UNEXPOSED)]
+    calm = estimate_mean(_add_excess(unexposed, reference), "excess")
+    if calm is None:
+        return 0.0
+    rise = MeasuredValue(0.0, reference.margin).minus(calm)
+    return math.expm1(rise.value - rise.margin)
 
 
 def _list_withheld_times(finding: NoisyNeighbour | CpuLimit, history: History) -> "pd.Series[pd.Timestamp]":
@@ -515,7 +610,7 @@ def _is_latency_withheld(finding: Finding, history: History, since: datetime) ->
 def _read_since_last_change(
     finding: NoisyNeighbour | CpuLimit, reference: Reference, history: History
 ) -> pd.DataFrame:
-    """Return the victim's windows with their `load` and their `excess` latency at equal load, as log ratios."""
+    """Return the victim's windows since both sides have their present settings, with the columns of `_add_excess`."""
     victim = finding.victim
     aggressor = finding.subject.aggressor
     busy_level = reference.busy_level
@@ -526,6 +621,11 @@ def _read_since_last_change(
     for workload in (victim, aggressor):
         if changed := history.find_last_change(workload):
             rows = rows[rows["time"] > changed]
+    return _add_excess(rows, reference)
+
+
+def _add_excess(rows: pd.DataFrame, reference: Reference) -> pd.DataFrame:
+    """Add the `load` of each window and its `excess` latency at equal load, as log ratios to the reference."""
     load = rows["log_rate"] - math.log(reference.request_rate)
     expected = math.log(reference.latency_s) + reference.load_slope * load
     return rows.assign(load=load, excess=rows["log_latency"] - expected)

@@ -1,7 +1,7 @@
 """Decide whether a finding is fixed. The scan, ``--baseline``, the service and the plan all use `judge_state`.
 
 It weighs three kinds of evidence: the `Course` of the harm, a `KnownChange`, and the `Retest` of the time since then.
-Harm that returns undoes any earlier proof. Nothing else does, and nothing else makes a finding alert again.
+New harm, which `fixes` tells from a residual, or a rollback undoes a proof. Only new harm restarts an alert.
 """
 
 from collections.abc import Iterator
@@ -68,6 +68,8 @@ def judge_state(
     state, since = next((state, since) for state, (applies, since) in rules.items() if applies)
     is_forgotten = is_calm and course.is_forgotten
     stays_silent = previous is not None and not has_failed and _has_been_silent(previous, course)
+    # An incident is news even if its culprit is gone. An estimated slowdown is not.
+    is_history = bool(obstacle) and not course.occurrences
     return replace(
         finding,
         state=state,
@@ -76,7 +78,7 @@ def judge_state(
         last_seen=course.find_last_harm(fix.at) if fix else course.last_seen,
         needs_action=not (fix or planned_separation or is_remedied or is_forgotten or obstacle),
         obstacle=obstacle,
-        may_alert=course.is_running and not (receipt or is_remedied or is_calm or stays_silent),
+        may_alert=course.is_running and not (receipt or is_remedied or is_calm or stays_silent or is_history),
         change=change,
         receipt=receipt,
     )

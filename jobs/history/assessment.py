@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from featurestore.arrow_conversion import to_frame, to_records
 from featurestore.findings import acceptance, baseline_check, retest
 from featurestore.findings.cluster_load import read_cluster_load
-from featurestore.findings.course import Course, read_courses
+from featurestore.findings.course import Course, read_courses, read_proof
 from featurestore.findings.fixes import Retest
 from featurestore.findings.measurements import History, add_measurements, read_history
 from featurestore.findings.ranking import Evidence, build_findings
@@ -165,7 +165,7 @@ def _add_states(
 ) -> tuple[Findings, dict[str, Retest]]:
     """Gather the evidence on each finding for `judge_state`. Also return the retests by the finding's ID."""
     earlier_by_id = {finding.id: finding for finding in (baseline or previous or Findings()).all_causes}
-    courses = read_courses(findings, evidence)
+    courses = read_courses(findings, evidence, earlier_by_id)
     state = build_state(findings, cluster, history.memory_peaks)
 
     def find_change(
@@ -184,7 +184,7 @@ def _add_states(
         earlier = earlier_by_id.get(finding.id)
         scanned = baseline.until if baseline and earlier else None
         measured, change = find_change(finding, course, earlier, scanned)
-        if change and retest.precedes_harm(change, measured, course, history):
+        if change and not read_proof(earlier) and retest.precedes_harm(change, measured, course, history):
             course = dataclasses.replace(course, last_clear_harm=course.first_seen)
             measured, change = find_change(finding, course, earlier, scanned)
         inputs = retest.RetestInputs(course, history, evidence.incidents, change, earlier, scanned)

@@ -12,7 +12,7 @@ import pytest
 
 from benchmarks.histories.checks import LOSS_TOLERANCE, index_findings, list_workloads
 from benchmarks.histories.cluster import CART, CROWD, HOG, HOUR, MINUTE, WEB, Key, SketchedCluster, to_time
-from benchmarks.histories.generator import History, Mechanism, Story, play_history
+from benchmarks.histories.generator import Ending, History, Mechanism, Story, play_history
 from benchmarks.histories.product import Document, Product, connect
 from featurestore.findings.published import NO_PLAN_NOTE
 from featurestore.incidents.procedure import find_incidents
@@ -139,6 +139,19 @@ def test_a_change_is_a_fix_from_the_return_of_the_load_until_the_next_kill(tmp_p
             report = product.read_findings()
             course.append((read_states(report)[MEMORY], bool(list_actions(report, MEMORY))))
     assert course == [("active", True), ("changed", False), ("changed", False), ("fixed", False), ("active", True)]
+
+
+def test_a_partial_fix_holds_across_hours_and_trainings_until_the_slowdown_returns(tmp_path: Path) -> None:
+    """A request lowers +300 % to +60 % at 5:20, and is rolled back at 9:00."""
+    story = Story(Mechanism.SLOWDOWN, Ending.RELAPSE, turn=320 * MINUTE, residual=0.6)
+    course = []
+    with connect(tmp_path, play_history(History([story])).export()) as product:
+        for hour in (7, 9, 10):
+            for run in (product.collect, product.learn):
+                run(hour * HOUR)
+                course.append(index_findings({"findings": product.read_published()})[COMPUTE])
+    assert [(each["state"], each["may_alert"]) for each in course] == 4 * [("fixed", False)] + 2 * [("active", True)]
+    assert [each["receipt"]["remaining"] for each in course[:4]] == pytest.approx(4 * [0.6], abs=0.1)
 
 
 def test_a_lost_cache_during_a_burst_does_not_undo_a_cpu_fix(tmp_path: Path) -> None:

@@ -1,13 +1,20 @@
 """A finding's state follows from its hourly loss. Each letter of a story is one hour."""
 
+from unittest.mock import Mock
+
 import pytest
 
 from featurestore.findings.course import read_courses
+from featurestore.findings.fixes import write_receipt
+from featurestore.findings.measurements import History
 from featurestore.findings.ranking import Evidence
+from featurestore.findings.retest import RetestInputs, run_retest
 from featurestore.findings.states import judge_state
+from featurestore.records.finding_parts import Circumstances
 from featurestore.records.findings import CpuLimit, Findings, NoisyNeighbour, SlowNode
 from featurestore.records.hourly_loss import HOUR, SUBJECT
 from pipeline.records import Period
+from tests.support.assessments import NO_WINDOWS
 from tests.support.sample_findings import UNTIL, hour_row
 from tests.support.snapshots import table
 
@@ -23,6 +30,10 @@ HOURS = {
     "h": BUSY | {"slowdown": 0.3},  # less harm
     "c": CALM,  # busy and harmless
     "r": CALM | {"victim_request": 1.0, "aggressor_cores": 2.5},  # the same with a higher request
+    "S": BUSY | {"slowdown": 3.0, "affected_latency_s": 2.0},  # severe harm
+    "p": BUSY | {"slowdown": 0.6, "affected_latency_s": 0.8, "victim_request": 1.0},  # a fifth of it remains
+    "q": BUSY | {"slowdown": 0.9, "victim_request": 1.0},  # a little more
+    "Q": BUSY | {"slowdown": 1.6, "victim_request": 1.0},  # more than half
     "w": CALM | {"requests": 55},  # little traffic
     "n": CALM | {"node_cores": 3.3},  # an emptier node
     "a": CALM | {"aggressor_cores": 2},  # a calmer aggressor
@@ -35,7 +46,7 @@ HOURS = {
 NIGHT = "." * 23
 
 
-def track(story, finding=PAIR):
+def track(story, finding=PAIR, earlier=None):
     rows = []
     for position, letter in enumerate(story):
         rows.append(
@@ -44,7 +55,9 @@ def track(story, finding=PAIR):
             | HOURS[letter]
         )
     evidence = Evidence(loss=table("hourly_loss", rows), period=Period(UNTIL - HOUR, UNTIL))
-    return judge_state(finding, read_courses(Findings(findings=[finding]), evidence)[finding.id])
+    course = read_courses(Findings(findings=[finding]), evidence, earlier and {finding.id: earlier})[finding.id]
+    retest = earlier and run_retest(finding, RetestInputs(course, History(NO_WINDOWS, []), earlier=earlier), Mock())
+    return judge_state(finding, course, retest=retest)
 
 
 @pytest.mark.parametrize(
@@ -59,6 +72,10 @@ def track(story, finding=PAIR):
         ("HH" + "c" * 22, "active plan alert"),
         ("HH" + "c" * 23, "fixed"),
         ("HHr", "fixed"),
+        ("SSpq", "fixed"),
+        ("SS" + "p" * 200, "fixed"),
+        ("SSppQ", "active plan alert"),
+        ("SSrrq", "active plan alert"),
         ("H" + NIGHT + "c", "fixed"),
         ("Hc" + "." * 30, "quiet plan"),
         ("HHcHH" + NIGHT + "cc", "quiet plan"),
@@ -83,6 +100,16 @@ def track(story, finding=PAIR):
 def test_state(story, expected):
     record = track(story)
     assert record.state + " plan" * record.needs_action + " alert" * record.may_alert == expected
+
+
+@pytest.mark.parametrize(("story", "state"), [("ppp", "fixed"), ("ppq", "fixed"), ("ppQ", "active")])
+def test_a_proof_outlives_the_hours_before_its_fix(story, state):
+    assert track(story, earlier=track("SSppp")).state == state
+
+
+def test_a_receipt_does_not_deny_a_slowdown_that_its_interval_allows():
+    receipt = write_receipt(UNTIL, Circumstances(), Circumstances(), 0.2, (-0.01, 0.45))
+    assert "up to 45 % may remain" in receipt.description
 
 
 def test_a_relapse_begins_a_new_episode():

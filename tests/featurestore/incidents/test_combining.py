@@ -108,6 +108,8 @@ def test_a_cpu_incident_becomes_a_pair_that_waits() -> None:
     ("name", "runs", "is_finished"),
     [
         ("a/job/b", "xx----", True),
+        ("a/pod/b", "xx----", True),
+        ("a/pod/b", "xy----", False),
         ("a/cronjob/b", "xx----", False),
         ("a/job/b", "xy----", False),
         ("a/job/b", "x---x----", False),

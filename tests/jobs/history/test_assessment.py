@@ -25,6 +25,7 @@ from tests.support.sample_incidents import build_kill
 STEP = timedelta(minutes=10)
 #: The aggressor's node and GiB. ``K`` kills the victim on n1, ``U`` does so for an unknown reason.
 #: ``O`` kills another workload, and in ``f`` the victim happens to use less. In ``E`` the aggressor is evicted.
+#: From ``M`` on, the victim runs on n2.
 BURSTS = {
     "K": ("n1", 5),
     "U": ("n1", 5),
@@ -36,7 +37,7 @@ BURSTS = {
     "E": ("n1", 4),
 }
 #: A new memory request in GiB. The victim uses 3.
-REQUESTS = {"V": {WEB: 3.5}, "v": {WEB: 0.1}, "A": {HOG: 5.5}, "0": {WEB: 0, HOG: 0}}
+REQUESTS = {"V": {WEB: 3.5}, "M": {WEB: 3.5}, "v": {WEB: 0.1}, "A": {HOG: 5.5}, "0": {WEB: 0, HOG: 0}}
 
 
 def tell(story, first=0, stop=None, read_state=NO_API, **options):
@@ -50,7 +51,7 @@ def tell(story, first=0, stop=None, read_state=NO_API, **options):
             continue
         steps_ago = len(story) - position
         for name, (node, size) in {
-            WEB: ("n1", 1 if letter == "f" else 3),
+            WEB: ("n2" if "M" in story[: position + 1] else "n1", 1 if letter == "f" else 3),
             HOG: BURSTS.get(letter, ("n1", 1)),
         }.items():
             row = {"time": UNTIL - steps_ago * STEP, "seconds": 600, "workload": name, "pod": name, "node": node}
@@ -92,6 +93,8 @@ STORIES = [
     ("KVE.", "fixed", "fixed"),
     ("K.E.", "active plan", "too_early"),
     ("KVe.", "changed", "too_early"),
+    ("KM..", "changed", "too_early"),
+    ("KMb.", "apart", "fixed"),
     ("KAe.", "fixed", "fixed"),
     ("KVU.", "changed", "too_early"),
     ("KVUb.", "fixed", "fixed"),
@@ -124,6 +127,11 @@ def test_a_fix_stays_proven_in_a_later_scan_without_load():
 def test_only_new_harm_withdraws_a_proof_that_the_windows_no_longer_show(later, expected):
     previous = tell(f"KVb.{later}.", stop=4)
     assert summarize(tell(f"KV..{later}.", previous=previous)) == expected
+
+
+def test_another_victim_withdraws_no_proof():
+    later = tell("KVb.O.", previous=tell("KVb.O.", stop=4))
+    assert {each.victim: each.state for each in later.findings} == {WEB: "fixed", "shop/deployment/cart": "active"}
 
 
 def test_a_rollback_fires_no_alert_until_there_is_new_harm():
