@@ -143,7 +143,7 @@ def read_courses(
         elif isinstance(finding, NoisyNeighbour) and finding.last_met:
             parts.append(_read_periods([(finding.last_met, finding.last_met)], gaps, until))
         if subject in occurrences:
-            parts.append(_read_occurrences(occurrences[subject], subject.victim, gaps, until))
+            parts.append(_read_occurrences(occurrences[subject], finding, gaps, until))
         course = _combine(*parts) if len(parts) > 1 else next(iter(parts), Course())
         if earlier and finding.id in earlier:
             course = _uphold_proof(course, earlier[finding.id], hours.get(subject))
@@ -332,14 +332,22 @@ def _read_periods(
     )
 
 
-def _read_occurrences(incidents: Sequence[Incident], victim: str, gaps: list[datetime], until: datetime) -> Course:
+def _read_occurrences(
+    incidents: Sequence[Incident], finding: Finding, gaps: list[datetime], until: datetime
+) -> Course:
     pauses = {later.start: later.start - earlier.last_seen for earlier, later in pairwise(incidents)}
     longest_pause = max(pauses.values(), default=timedelta(0))
     periods = [(incident.start, incident.last_seen) for incident in incidents]
     course = _read_periods(periods, gaps, until, max(_PLANNED_HOURS, 2 * longest_pause / HOUR))
     since = max((start for start, pause in pauses.items() if pause > DAY), default=course.first_seen)
-    last_clear_harm = max(map(_date_harm, _select_clear(incidents, victim)))
-    return replace(course, occurrences=incidents, since=since, last_clear_harm=last_clear_harm)
+    victim = finding.subject.victim
+    # A residual can prolong an incident beyond its fix. If a model has the slowdown, the windows test that time.
+    is_modelled = isinstance(finding, NoisyNeighbour) and finding.reference is not None
+    times = [
+        incident.start if is_modelled and measure_delays(incident, victim) else _date_harm(incident)
+        for incident in _select_clear(incidents, victim)
+    ]
+    return replace(course, occurrences=incidents, since=since, last_clear_harm=max(times))
 
 
 def _date_harm(incident: Incident) -> datetime:

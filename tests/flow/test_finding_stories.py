@@ -154,6 +154,18 @@ def test_a_partial_fix_holds_across_hours_and_trainings_until_the_slowdown_retur
     assert [each["receipt"]["remaining"] for each in course[:4]] == pytest.approx(4 * [0.6], abs=0.1)
 
 
+@pytest.mark.parametrize(("residual", "state"), [(0.6, "fixed"), (3.0, "active")])
+def test_a_request_is_tested_within_the_incident_that_it_interrupts(
+    tmp_path: Path, residual: float, state: str
+) -> None:
+    cluster = SketchedCluster(3)
+    for start in range(30 * MINUTE, 150 * MINUTE, 22 * MINUTE):
+        cluster.take_cpu([HOG], [WEB], slice(start, start + 10 * MINUTE), slowdowns={WEB: 3.0})
+    cluster.roll_out(WEB, 150 * MINUTE, cpu_request=1)
+    cluster.take_cpu([HOG], [WEB], slice(150 * MINUTE, 160 * MINUTE), slowdowns={WEB: residual})
+    assert read_states(scan_cluster(cluster, tmp_path)) == {COMPUTE: state}
+
+
 def test_a_lost_cache_during_a_burst_does_not_undo_a_cpu_fix(tmp_path: Path) -> None:
     cluster = SketchedCluster(8)
     cluster.place(CART, "n1")
