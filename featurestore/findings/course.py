@@ -32,7 +32,8 @@ from featurestore.findings.fixes import (
 )
 from featurestore.findings.harm import SEVERE_SLOWDOWN
 from featurestore.findings.ranking import Evidence
-from featurestore.records.finding_parts import Cause, Circumstances, FixVerdict, Receipt
+from featurestore.records.causes import Cause
+from featurestore.records.finding_parts import Circumstances, FixVerdict, Receipt
 from featurestore.records.findings import (
     CpuLimit,
     Finding,
