@@ -294,7 +294,7 @@ def _recall_proof(inputs: RetestInputs, present: Retest | None = None) -> Retest
         if is_clearly_worse(math.expm1(value), math.expm1(value - margin), proof):
             return None
     is_apart = earlier.state is FindingState.APART
-    # The first proof may rest on one burst. It gives way to one that shows more harm, or the two on one node.
+    # The first proof may rest on one burst. Replace it if a newer one shows more harm, or a shared node.
     if present and present.fix and (is_apart or (present.fix.remaining or 0.0) > read_residual(proof)):
         return present._replace(fix=replace(present.fix, at=proof.at))
     return _pass("It has done no new harm since its fix.", proof, is_apart=is_apart)

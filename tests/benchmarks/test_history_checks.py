@@ -39,7 +39,9 @@ def test_harm_occurs_on_full_nodes_and_nothing_exceeds_its_limit(seed: int) -> N
     assert extra_s == pytest.approx(sum(cluster.lost_s.values()), abs=500)  # The noise adds 144 ± 85 s.
     last_turn = max(story.turn for story in history.stories)
     for key in history.fixed:
-        assert max(harm.step for harm in cluster.harms if harm.key == key) < last_turn
+        is_partial = key.kind == "compute" and any(story.residual for story in history.stories)
+        last_harm = max(harm.step for harm in cluster.harms if harm.key == key)
+        assert (last_harm >= last_turn) == is_partial
 
 
 def build_report() -> Document:

@@ -51,9 +51,9 @@ def simulate_requests(factors: np.ndarray, per_window: float, seed: int) -> tupl
 def test_functions(factor: int, rate: float, n_victims: int) -> None:
     victims = ["guest/api", "guest/login"][:n_victims]
     pairs = FunctionInterferenceModel().fit(simulate_functions(factor, rate, victims)).pairs_
-    found = pairs.query("verdict == 'found'").set_index(["victim", "aggressor"])
+    harmful = pairs.query("verdict == 'found'").set_index(["victim", "aggressor"])
     expected = {(victim, "guest/encode"): factor for victim in victims}
-    assert dict(1 + found["slowdown"]) == pytest.approx(expected, rel=0.15)
+    assert dict(1 + harmful["slowdown"]) == pytest.approx(expected, rel=0.15)
 
 
 @pytest.mark.parametrize("rate", [0.5, 5, 50])
