@@ -13,10 +13,7 @@ import pandas as pd
 from benchmarks.accuracy.inputs import run_command
 from benchmarks.accuracy.scoring import Best, Score, ScorecardRow, Scores, score_count, score_share
 from benchmarks.simulation.weeks import END, FIX, OUTAGE, STORIES, THIRD_BURST, simulate_weeks
-from colocation_advisor.server.metrics.findings import finding_metrics
 from featurestore.arrow_conversion import to_frame
-from featurestore.findings.harm import SEVERE_SLOWDOWN
-from featurestore.registry.snapshot_file import load_snapshot
 from featurestore.windows.analysis import fit_slice, pool_slices
 from featurestore.windows.pooling.slices import SliceEstimates
 from pipeline.importers.frames import convert_windows
@@ -49,8 +46,7 @@ def follow_installation(windows: pd.DataFrame, hours: tuple[float, ...] = _CHECK
 
 def _read_reports(home: Path, truth: "pd.Series[float]") -> Iterator[dict[str, Any]]:
     document = json.loads(run_command(home, "findings", "-o", "json"))
-    *_, slowdowns = finding_metrics(load_snapshot(next(home.glob("*.snapshot"))), 100)
-    alerts = [each.labels["aggressor"] for each in slowdowns.samples if each.value > SEVERE_SLOWDOWN]
+    alerts = [each["aggressor"] for each in document["alerts"] if each["ends_at"] is None]
     accounts = (document["lost_time"] or {}).get("victims", {})
     for story, true_s in truth.items():
         victim = f"{story}/deployment/web"

@@ -17,7 +17,7 @@ from litestar.types import ControllerRouterHandler
 from litestar.typing import FieldDefinition
 
 from colocation_advisor.server.auth import is_public
-from jobs.runtime.http_errors import PROBLEM_MEDIA_TYPE, Problem
+from jobs.runtime.http_errors import PROBLEM_MEDIA_TYPE, ProblemDetails
 
 _Json = dict[str, Any]
 
@@ -71,7 +71,7 @@ def _add_responses(operation: _Json, options: _Json, schemas: "_MsgspecSchemas")
         success["content"]["text/csv"] = {"schema": {"type": "string"}}
     problem = {
         "description": "A problem document",
-        "content": {PROBLEM_MEDIA_TYPE: {"schema": schemas.describe(Problem)}},
+        "content": {PROBLEM_MEDIA_TYPE: {"schema": schemas.describe(ProblemDetails)}},
     }
     errors = [*map(str, options.get("problems", ())), "default"]
     operation["responses"] = {status: success, **dict.fromkeys(errors, problem)}

@@ -359,7 +359,7 @@ def _list_node_causes(node_causes: pa.Table, is_reported: Callable[[str], bool])
         row["periods"] = [(_to_time(start), _to_time(end)) for start, end in row["periods"]]
         match row.pop("cause"):
             case Cause.SLOW_REPLICA:
-                difference, _, _ = row["detail"].partition(";")
+                difference, _, _ = (row["detail"] or "").partition(";")
                 origin = difference if difference.startswith(NODE_TYPE_DETAIL) else ""
                 yield SlowReplica(victim=row["victims"][0], origin=origin, **row)
             case Cause.SLOW_NODE:

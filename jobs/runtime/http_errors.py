@@ -15,7 +15,7 @@ ASGIApp = Callable[[Scope, Receive, Send], Awaitable[None]]
 PROBLEM_MEDIA_TYPE = "application/problem+json"
 
 
-class Problem(msgspec.Struct, frozen=True, omit_defaults=True):
+class ProblemDetails(msgspec.Struct, frozen=True, omit_defaults=True):
     """An error response. `title` names the HTTP status, and `detail` explains this occurrence."""
 
     title: str
@@ -27,7 +27,7 @@ class Problem(msgspec.Struct, frozen=True, omit_defaults=True):
 
 def encode_problem(status: int, detail: str = "") -> bytes:
     """Encode an HTTP error as an RFC 9457 JSON body. The detail must not contain tracebacks or secrets."""
-    return msgspec.json.encode(Problem(HTTPStatus(status).phrase, status, detail))
+    return msgspec.json.encode(ProblemDetails(HTTPStatus(status).phrase, status, detail))
 
 
 def problem_response(status: int, detail: str = "", headers: Mapping[str, str] | None = None) -> ASGIApp:

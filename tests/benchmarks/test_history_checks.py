@@ -47,10 +47,13 @@ def test_harm_occurs_on_full_nodes_and_nothing_exceeds_its_limit(seed: int) -> N
 def build_report() -> Document:
     at = to_time(100).isoformat()
     finding = KEY._asdict() | {"id": "f", "resource": "memory", "state": "active", "severity": "critical"}
-    finding |= {"incidents": ["i"], "obstacle": "", "harm": HARM}
+    finding |= {"incidents": ["i"], "obstacle": "", "harm": HARM, "slowdown": None}
     incident = {"id": "i", "node": "n1", "resource": "memory", "start": at, "culprits": [{"workload": HOG}]}
     incident["victims"] = [{"workload": WEB, "disruptions": [{"at": at, "harm": "oom_kill"}]}]
     return {
+        "until": at,
+        "problems": [{"id": "p", "is_current": True, "culprits": [HOG]}],
+        "alerts": [KEY._asdict() | {"problem": "p", "namespace": "shop", "summary": "", "ends_at": None}],
         "findings": [finding],
         "incidents": [incident],
         "other_causes": [],
@@ -108,3 +111,9 @@ def test_a_training_that_reopens_a_finding_breaks_its_rule(outputs: Outputs, ear
     assert find_violations(TRUTH, outputs._replace(untrained=[finding])) == {}
     violations = find_violations(TRUTH, outputs._replace(untrained=[finding | earlier]))
     assert list(violations) == ["check_training_reopens_nothing"]
+
+
+@pytest.mark.parametrize("section", ["problems", "alerts"])
+def test_an_alert_needs_a_problem_and_a_recent_kill_an_alert(outputs: Outputs, section: str) -> None:
+    outputs.reports["service"][section] = []
+    assert list(find_violations(TRUTH, outputs)) == ["check_alerts_follow_problems"]

@@ -87,9 +87,10 @@ def test_there_are_few_panels_and_each_explains_missing_data() -> None:
     assert "vector(0)" not in json.dumps(everything), "a zero must not stand for missing data"
 
 
-def test_the_first_screen_ranks_the_findings_by_cost_and_links_to_the_ui() -> None:
+def test_the_problems_come_first_and_the_findings_are_ranked_by_cost_and_linked() -> None:
     [table] = [panel for panel in panels(BUILT["findings.json"]) if panel["title"] == "Who slows whom"]
-    assert table["gridPos"]["y"] + table["gridPos"]["h"] <= 16
+    [place] = [panel["gridPos"] for panel in panels(BUILT["findings.json"]) if panel["title"] == "Problems"]
+    assert place["y"] + place["h"] <= 16
     assert table["options"]["sortBy"] == [{"displayName": "lost in the last day", "desc": True}]
     linked = {
         each["matcher"]["options"] for each in table["fieldConfig"]["overrides"] if "/ui/workload?" in str(each)

@@ -9,7 +9,7 @@ from litestar.exceptions import NotFoundException
 from litestar.params import FromPath, RawBody
 
 from colocation_advisor.report.host_rules import describe_pod_rules
-from jobs.runtime.http_errors import PROBLEM_MEDIA_TYPE, Problem
+from jobs.runtime.http_errors import PROBLEM_MEDIA_TYPE, ProblemDetails
 from jobs.runtime.litestar_setup import as_problem, parse_object
 from jobs.runtime.request_counters import OnFeatureRejection
 from jobs.streams.hosts.job_service import HostConstraints, HostConstraintsRequest, HostJobs
@@ -19,7 +19,7 @@ from rules.hosts.model import Conflict
 from rules.hosts.pod_rules import PodRules
 
 
-class _ConflictProblem(Problem, frozen=True):
+class _ConflictProblem(ProblemDetails, frozen=True):
     refused: tuple[Conflict, ...] = ()
 
 

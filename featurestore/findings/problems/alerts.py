@@ -138,9 +138,10 @@ def _counts(trigger: _Trigger, old: Alert | None, options: AlertOptions) -> bool
     if old and old.is_firing(options.now):
         return trigger.incident is not None or trigger.slowdown > options.threshold / 2
     if trigger.incident:
-        return old is None or old.last_harm is None or trigger.incident.last_seen > old.last_harm
+        is_new = old is None or old.last_harm is None or trigger.incident.last_seen > old.last_harm
+        return is_new and trigger.finding.may_alert  # The mild incidents that a fix leaves start no alert.
     last_seen = trigger.finding.last_seen
-    was_covered = old and old.ends_at and last_seen and last_seen <= old.ends_at
+    was_covered = old and old.ends_at and old.starts_at < old.ends_at and last_seen and last_seen <= old.ends_at
     return trigger.slowdown > options.threshold and not was_covered
 
 

@@ -8,6 +8,7 @@ from rich.text import Text
 
 from colocation_advisor.report.blocks import Outline, Section, Table
 from colocation_advisor.report.terminal import render_details, render_outline, render_summary
+from featurestore.findings.problems.grouping import add_problems
 from featurestore.findings.published import read_findings
 from featurestore.records.finding_parts import Account, Action, Change, Harm, LostTime
 from featurestore.records.findings import Findings, Neighbours, NoisyNeighbour, OwnLoad
@@ -88,7 +89,7 @@ def test_a_busy_cluster_has_one_row_for_each_aggressor_and_names_the_costliest()
     pairs = [("a", "hog"), ("b", "hog"), ("c", "hog"), ("d", "job")]
     harms = [NoisyNeighbour(victim=victim, aggressor=name, harm=Harm(kills=1)) for victim, name in pairs]
     lost = LostTime(10.0, {"api": 4.0, "hog": 3.0, "cache": 2.0, "tiny": 1.0}, 0.0, 0.0)
-    text = render_summary(Findings(findings=harms, lost_time=Account(lost, {"a": lost})), limit=1)
+    text = render_summary(add_problems(Findings(findings=harms, lost_time=Account(lost, {"a": lost}))), limit=1)
     assert "hog harmed a: OOM-killed once; 2 more victims." in text
     assert "... and 1 more" in text
     assert [name for name in lost.aggressors if f"{name} (" in text] == ["api", "hog", "cache"]

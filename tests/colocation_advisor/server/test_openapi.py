@@ -60,7 +60,7 @@ def test_every_reference_resolves(document: Any) -> None:
     schemas = set(document["components"]["schemas"])
     references = set(re.findall(r'"\$ref": "([^"]*)"', json.dumps(document)))
     assert references == {f"#/components/schemas/{name}" for name in schemas}
-    assert {"Problem", "AdmissionReview", "NodesPage", "Recommendation"} <= schemas
+    assert {"ProblemDetails", "AdmissionReview", "NodesPage", "Recommendation"} <= schemas
 
 
 def test_every_json_response_names_its_schema(document: Any) -> None:
