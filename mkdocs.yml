@@ -73,6 +73,7 @@ nav:
       - explanation/window-model.md
       - explanation/hourly-loss.md
       - explanation/incidents.md
+      - explanation/problems.md
       - explanation/profiles.md
       - explanation/recommendations.md
       - explanation/scheduler-model.md

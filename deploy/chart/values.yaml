@@ -145,7 +145,7 @@ prometheusRule:
   enabled: false
   # An aggressor raises an alert if it slows the affected requests or pods down by more than this fraction.
   slowdownThreshold: 0.25
-  # Name the aggressor in the alerts' text. Set it to false if you send alerts to tenants who must not see each other.
+  # Name aggressors and suspects in alerts. Set it to false if you send alerts to tenants who must not see each other.
   # With auto, it is true unless `aggregateViewerRole` gives teams access.
   nameAggressor: auto
 
