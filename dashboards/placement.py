@@ -51,7 +51,7 @@ def placement() -> Dashboard:
     labels = ("cluster", "namespace", "design", "state", "verdict", "reason")
     trials = (
         table_panel(
-            "Verdicts",
+            "Results of trials",
             "Only the verdict `faster` proves a gain. The namespace `_all` is the whole cluster. A halted scope gets"
             " no advice on neighbours until you run `colocate trial reset`.",
             Query(merge_replicas(f"colocation_trial_info{{{CLUSTER}}}", *labels)),

@@ -32,13 +32,11 @@ class WebhookStatus(msgspec.Struct, frozen=True):
         acts: Whether new pods of the victim or of the aggressor get anti-affinity to the other.
         explanation: What it does, or all that prevents it, in sentences.
         setting: The first setting that prevents it, or "" if it acts or no setting would help.
-        is_futile: Whether it acts, although the plan found no safe way to separate the two.
     """
 
     acts: bool
     explanation: str
     setting: str = ""
-    is_futile: bool = False
 
 
 def check_webhook(
@@ -59,7 +57,7 @@ def check_webhook(
         status = checker.check(finding)
         if status.acts and isinstance(finding, NoisyNeighbour) and finding.rank in inseparable:
             explanation = f"{status.explanation} The plan found no safe way to separate them, so this may not help."
-            status = WebhookStatus(True, explanation, is_futile=True)
+            status = WebhookStatus(True, explanation)
         statuses[finding.subject.id] = status
     return statuses
 

@@ -70,7 +70,7 @@ def list_commands(report: Json, victims: Collection[str]) -> list[str]:
 
 
 def count_clicks_to_action(api: httpx.Client, link: str, victims: Collection[str]) -> int | None:
-    """Return 0 if an alert's page has a command for the victims, 1 if an incident on it has, and otherwise None."""
+    """Return 0 if an alert's page has a command for the victims, 1 if a page that it links to has, and otherwise None."""
     url = httpx.URL(link)
     team = {name: url.params[name] for name in ("cluster", "namespace") if name in url.params}
     commands = []
@@ -80,9 +80,9 @@ def count_clicks_to_action(api: httpx.Client, link: str, victims: Collection[str
     page = _read_page(api, url)
     if any(command in page for command in commands):
         return 0
-    for target in set(re.findall(r'href="((?:[^"]*/)?incident\?[^"]*)"', page)):
-        incident_page = _read_page(api, url.join(target))
-        if any(command in incident_page for command in commands):
+    for target in set(re.findall(r'href="((?:[^"]*/)?problem\?[^"]*)"', page)):
+        linked_page = _read_page(api, url.join(target))
+        if any(command in linked_page for command in commands):
             return 1
     return None
 

@@ -20,7 +20,7 @@ _PODS = 100
 _POD_INTERVAL_S = 0.5
 _WEBHOOK_TIMEOUT_S = 2
 _BROWSER_TIMEOUT_S = 30
-_PAGES = ("overview", "findings", "workloads", f"workload?name={scenario.function_name(0)}")
+_PAGES = ("overview", "workloads", f"workload?name={scenario.function_name(0)}")
 
 
 def run(scale: float = 1.0) -> list[Figure]:

@@ -30,7 +30,6 @@ MAX_PAGE_KB = 1000
 MAX_WEBHOOK_MS = 250
 PAGES = (
     "overview",
-    "findings",
     "workloads",
     f"workload?name={scenario.function_name(0)}",
     "nodes",
@@ -131,7 +130,7 @@ def run(scale: float = 1.0, rounds: int = ROUNDS) -> list[Figure]:
 
 def _browse(port: int, rounds: int, namespace: str) -> list[httpx.Response]:
     query = {"since": "30d"}
-    pages = list(map(httpx.URL, (*PAGES, "incidents")))
+    pages = list(map(httpx.URL, PAGES))
     if namespace:
         query["namespace"] = namespace
         pages = [page for page in pages if page.path in NAMESPACE_PAGES]

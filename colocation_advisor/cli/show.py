@@ -3,7 +3,6 @@
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from datetime import UTC, timedelta
-from difflib import get_close_matches
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -28,12 +27,11 @@ from colocation_advisor.cli.findings_output import (
 )
 from colocation_advisor.cli.output import Format, render_document, render_rows, render_table
 from featurestore.records.interference_classes import describe_profile
-from featurestore.records.verdicts import PairStatus, Signal, Verdict
+from featurestore.records.verdicts import PRESSURES, PairStatus, Signal, Verdict
 from jobs.runtime.filter_validation import Dominant
 from jobs.runtime.text_wrapping import wrap_text
 from pipeline.errors import BadInput
 from pipeline.formats import format_minute
-from pipeline.workload_names import REGION_PREFIX, WorkloadName
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -110,9 +108,10 @@ def findings(
 
     Exits with code 2 if nothing has been learned yet, and with code 3 if --patches could not write a patch.
     """
+    from colocation_advisor.report.pair_evidence import require_namespace
     from colocation_advisor.scanner.output_files import check_destinations
     from colocation_advisor.scanner.result import ScanResult
-    from featurestore.findings.node_map import read_node_map
+    from featurestore.findings.node_map import read_node_map, read_node_memory
     from featurestore.findings.published import find_recent_period, read_findings, read_plots
     from featurestore.store.database import Store
 
@@ -126,13 +125,14 @@ def findings(
     if namespace is None:
         listed = read_findings(snapshot, cluster, find_recent_period(snapshot, cluster, length))
     else:
-        listed = _read_namespace_findings(snapshot, _find_namespace(snapshot, cluster, namespace), length)
+        listed = _read_namespace_findings(snapshot, require_namespace(snapshot, cluster, namespace), length)
     if cluster not in snapshot.models and not listed.all_causes:
         raise BadInput(f"cluster {cluster!r}: no model yet; {_LEARN_FIRST}")
     node_map = None
     if html and settings.store.path.exists():
         store = Store(settings.store.path, settings.store.deadline)
-        node_map = store.read(lambda con: read_node_map(con, cluster, listed))
+        memory = read_node_memory(snapshot, cluster)
+        node_map = store.read(lambda con: read_node_map(con, cluster, listed, memory_bytes=memory))
     result = ScanResult(listed, f"Cluster {cluster}", read_plots(snapshot, cluster), node_map=node_map)
     raise typer.Exit(write_result(result, output, html=html, patches=patches, limit=limit, verbose=verbose))
 
@@ -153,28 +153,6 @@ def _read_namespace_findings(snapshot: "Snapshot", namespace: "Namespace", lengt
         data_end=None,
     )
     return selection.read_findings(with_neighbours=True)
-
-
-def _find_namespace(snapshot: "Snapshot", cluster: str, name: str) -> "Namespace":
-    """Return a namespace, or raise `BadInput` if none of the cluster's workloads is in it."""
-    from colocation_advisor.report.pair_evidence import names_by_cluster
-    from featurestore.findings.namespaces import Namespace
-    from featurestore.snapshot import iter_rows, map_function_namespaces
-
-    of_functions = map_function_namespaces(snapshot, cluster)
-    workloads = names_by_cluster(snapshot).get(cluster, set())
-    existing = {
-        of_functions.get(workload, WorkloadName.parse(workload).namespace)
-        for workload in workloads
-        if not workload.startswith(REGION_PREFIX)
-    }
-    pods = iter_rows(snapshot["placements"], ("cluster", "namespace"))
-    existing.update(pod["namespace"] for pod in pods if pod["cluster"] == cluster)
-    existing.discard("")
-    if existing and name not in existing:
-        closest = " or ".join(get_close_matches(name, existing, 3, 0))
-        raise BadInput(f"--namespace: cluster {cluster} has no workload in {name!r}; did you mean {closest}?")
-    return Namespace(snapshot, cluster, name, is_strict=False)
 
 
 def interference(
@@ -243,7 +221,20 @@ def _print_pairs(pairs: "pa.Table", snapshot: "Snapshot", wide: bool) -> None:
     legend = [*_PAIRS_LEGEND.splitlines(), *(line for value, line in _VALUE_LEGENDS.items() if value in values)]
     if wide and pairs["slowdown_p95"].null_count < len(pairs):
         legend.append(_P95_LEGEND)
+    legend += _describe_measured_latency(rows, snapshot)
     typer.echo("\n".join(["", *map(wrap_text, legend)]))
+
+
+def _describe_measured_latency(rows: Sequence[Mapping[str, Any]], snapshot: "Snapshot") -> Iterator[str]:
+    """Quote the latency that ``colocate findings`` shows for the pairs whose estimate is not about latency."""
+    from featurestore.findings.problems.titles import describe_effect
+    from featurestore.findings.published import read_findings
+
+    pairs = {(row["cluster"], row["victim"], row["aggressor"]) for row in rows if row["signal"] in PRESSURES}
+    for cluster in sorted({cluster for cluster, _, _ in pairs}):
+        for finding in read_findings(snapshot, cluster, with_neighbours=False).findings:
+            if finding.harm.latency_s and (cluster, finding.victim, finding.aggressor) in pairs:
+                yield f"Measured for {finding.victim} next to {finding.aggressor}: {describe_effect(finding)}."
 
 
 def _shorten(rows: Sequence[Mapping[str, Any]], snapshot: "Snapshot", *columns: str) -> list[dict[str, Any]]:
@@ -519,9 +510,10 @@ def _query(
         require_cluster(cluster, settings, snapshot)
     selected = snapshot
     if namespace is not None:
+        from colocation_advisor.report.pair_evidence import require_namespace
         from featurestore.findings.namespaces import select_namespace
 
-        scope = _find_namespace(snapshot, select_cluster(cluster, settings, snapshot), namespace)
+        scope = require_namespace(snapshot, select_cluster(cluster, settings, snapshot), namespace)
         selected = select_namespace(snapshot, scope)
     active_filters = {key: value for key, value in filters.items() if value is not None}
     names = [name for name in required_names if name is not None]

@@ -27,6 +27,6 @@ def render_findings(findings: Sequence[Finding]) -> str:
         cluster = f" for cluster {verdict.cluster}" if verdict.cluster else ""
         sentences = verdict.said.replace(". Cannot", ".\nCannot").splitlines()
         sentences += [f"Next step: {verdict.fix}."] if verdict.fix else []
-        lines += ["", wrap_text(f"Verdict{cluster}: {verdict.verdict}")]
+        lines += ["", wrap_text(f"Summary{cluster}: {verdict.verdict}")]
         lines += [wrap_text(sentence, "  ") for sentence in sentences]
     return "\n".join(lines)

@@ -35,7 +35,6 @@ from featurestore.findings.problems.titles import describe_effect, describe_size
 from featurestore.findings.ranking import shorten_names
 from featurestore.records.finding_parts import LostTime
 from featurestore.records.findings import Findings, NoisyNeighbour
-from featurestore.records.incidents import ResourceKind
 from featurestore.records.verdicts import Reason, Verdict
 from jobs.runtime.json_conversion import escape_unprintable
 from pipeline.formats import Names, count_noun, format_change, format_lost, format_share, join_workloads
@@ -49,7 +48,7 @@ _Bar = tuple[Element | str, float, bool]
 #: The report lists at most this many findings, and as many rows in each other table.
 MAX_ROWS: Final = 100
 ESTIMATE_TITLE: Final = "Estimate for a fully busy neighbour"
-_TOP_PROBLEMS: Final = 5
+TOP_PROBLEMS: Final = 5
 _TOP_ROWS: Final = 10
 _OPEN_CARDS: Final = 3
 _MAX_BARS: Final = 5
@@ -225,12 +224,7 @@ def _render_findings(findings: Findings, plots: Plots, node_map: NodeMap | None)
         if isinstance(section.blocks[-1], Ranking):
             page.extend(list(_render_cards(findings, plots, names)))
     if node_map and node_map.nodes:
-        memory = {
-            pair.worst.node: pair.worst.capacity
-            for pair in findings.findings
-            if pair.worst and pair.kind is ResourceKind.MEMORY
-        }
-        drawing = render_map(node_map, findings.until, memory_bytes=memory)
+        drawing = render_map(node_map, findings.until)
         page.insert(2, element("div", "", element("h2", "part", MAP_TITLE), drawing))
     return page
 
@@ -256,7 +250,7 @@ def _name_story(story: IncidentStory) -> str:
     return f"{story.label}: {describe_shortage(story.incident)}. {summarize_incident(story.incident, story.names)}"
 
 
-def render_problem(problem: ProblemCard, fix_url: str = "", evidence_url: str = "") -> Element:
+def render_problem(problem: ProblemCard, fix_url: str = "", evidence_url: str = "", title_tag: str = "p") -> Element:
     """Render one entry of the list of problems, with the links that are given."""
     remedy = problem.remedy
     fix = element("a", "", remedy.text, href=fix_url) if fix_url else remedy.text
@@ -265,7 +259,7 @@ def render_problem(problem: ProblemCard, fix_url: str = "", evidence_url: str = 
         "article",
         f"entry is-{problem.label}",
         element("span", "severity", problem.label.capitalize()),
-        element("p", "sentence", problem.problem.title),
+        element(title_tag, "sentence", problem.problem.title),
         element("p", "quiet", f"{problem.consequence} {problem.status} ".lstrip(), evidence),
         element("p", "remedy", element("strong", "", f"{remedy.label}: "), fix),
     )
@@ -273,8 +267,8 @@ def render_problem(problem: ProblemCard, fix_url: str = "", evidence_url: str = 
 
 def fold_problems(entries: Sequence[Element]) -> Element:
     """Show the first entries of the list of problems, and collapse the others."""
-    content = element("div", "problems", *entries[:_TOP_PROBLEMS])
-    if rest := entries[_TOP_PROBLEMS:]:
+    content = element("div", "problems", *entries[:TOP_PROBLEMS])
+    if rest := entries[TOP_PROBLEMS:]:
         content.append(collapse("More problems", element("div", "", *rest)))
     return content
 

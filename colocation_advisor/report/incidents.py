@@ -74,7 +74,8 @@ def outline_incidents(findings: Findings, names: Names, limit: int, *, is_brief:
             sentences.insert(0, f"{summarize_incident(worst, names)}, {repeats}, on {nodes}. At this time,")
         blocks.append(IncidentStory(format_time(worst.start, findings.until), " ".join(sentences), worst, names))
     if omitted := len(groups[limit:]):
-        blocks.append(Paragraph(f"... and {omitted:,} more; use --verbose or -o json to see them.", is_quiet=True))
+        count = f"... and {omitted:,} more" if blocks else count_noun(len(others), "incident")
+        blocks.append(Paragraph(f"{count}; use --verbose or -o json for details.", is_quiet=True))
     if own := [each for each in own if each.diagnosis is not Cause.REMOVAL]:
         blocks.append(Paragraph(describe_own_failures(own, names), is_quiet=True))
     return Section("Incidents", blocks)

@@ -27,9 +27,8 @@ def render_map(
     node_map: NodeMap,
     until: datetime | None,
     link: Link = lambda text, page, name: element("span", "", text),
-    memory_bytes: Mapping[str, float | None] | None = None,
 ) -> Element:
-    """Draw the nodes with a legend. `memory_bytes` has their memory, which the windows do not hold."""
+    """Draw the nodes with a legend."""
     if not node_map.nodes:
         return element("p", "quiet", "No usage of any pod is stored for this selection.")
     nodes = node_map.nodes
@@ -42,9 +41,8 @@ def render_map(
             if load is None:
                 card.append(element("p", "quiet", f"Its {resource.label} usage was not measured."))
                 continue
-            if resource is SharedResource.MEMORY and memory_bytes:
-                load = load._replace(capacity=load.capacity or memory_bytes.get(node))
-            largest = max(others[resource].usage for others in nodes.values() if resource in others)
+            peers = [others[resource] for others in nodes.values() if resource in others]
+            largest = max(peer.capacity or peer.usage for peer in peers)
             width = max(load.capacity or largest, load.usage) or 1.0
             card.extend([_describe_load(load, resource, until), _draw_pods(load, resource, width, names, link)])
         card.append(_list_workloads(loads, names, link))
@@ -62,6 +60,8 @@ def _describe_load(load: NodeLoad, resource: SharedResource, until: datetime | N
         text = f"full ({format_usage(load.capacity, resource)})"
     elif load.capacity:
         text += f" of {format_usage(load.capacity, resource)}"
+    else:
+        text += " (capacity unknown)"
     label = element("strong", "", capitalize(resource.label))
     at = format_time(load.at, until)
     if load.is_shortage:

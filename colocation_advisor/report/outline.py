@@ -65,7 +65,7 @@ class Extent:
     """How much the summary shows: numbers of rows and notes, and the detail of each of its three actions."""
 
     problems: int = 1
-    incidents: int = 1
+    incidents: int = 0
     notes: int = 0
     first_action: Detail = Detail.TITLE
     second_action: Detail | None = None
@@ -210,7 +210,7 @@ def _outline_baseline(findings: Findings, names: Names, limit: int) -> Section |
     rows += [_format_outcome(outcome, names, findings.until) for outcome in comparison.outcomes]
     blocks: list[Block] = []
     if rows:
-        blocks.append(Table(title, ("Verdict", "Finding", "Result"), rows[:limit], len(rows)))
+        blocks.append(Table(title, ("Outcome", "Finding", "Result"), rows[:limit], len(rows)))
     else:
         blocks.append(Paragraph("The earlier scan had no findings."))
     for effect in comparison.side_effects:

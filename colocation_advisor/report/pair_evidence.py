@@ -3,6 +3,7 @@
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime, timedelta
+from difflib import get_close_matches
 from functools import partial
 from typing import Any
 
@@ -12,6 +13,7 @@ from duckdb import DuckDBPyConnection
 
 from colocation_advisor.report.tables import TABLE_SPECS, select_rows
 from featurestore.findings.function_explanation import PairFacts, count_overlaps_by_node, explain_pair
+from featurestore.findings.namespaces import Namespace
 from featurestore.findings.published import read_plan
 from featurestore.findings.ranking import omit_kinds
 from featurestore.findings.service_explanation import WindowPairFacts, explain_window_pair
@@ -21,13 +23,13 @@ from featurestore.records.verdicts import PairStatus, Reason, Verdict
 from featurestore.registry import models
 from featurestore.registry.models import Model
 from featurestore.schemas import describe_usable_share
-from featurestore.snapshot import Snapshot
+from featurestore.snapshot import Snapshot, iter_rows, map_function_namespaces
 from featurestore.store import activation_staging, queries, regions
 from featurestore.store.database import Store
 from jobs.config import Settings
 from jobs.runtime.json_conversion import to_jsonable
 from pipeline.errors import BadInput
-from pipeline.workload_names import REGION_PREFIX
+from pipeline.workload_names import REGION_PREFIX, WorkloadName
 
 _LIST_COMMANDS: Mapping[str, str] = {
     "workload": "colocate workloads",
@@ -299,3 +301,21 @@ def _overlaps_by_node(store: Store, pair: Mapping[str, Any], cluster: str, since
         victim, aggressor, same=pair["victim"] == pair["aggressor"]
     ).to_pylist()
     return overlaps
+
+
+def require_namespace(snapshot: Snapshot, cluster: str, name: str, parameter: str = "--namespace") -> Namespace:
+    """Return a namespace, or raise `BadInput` if none of the cluster's workloads is in it."""
+    of_functions = map_function_namespaces(snapshot, cluster)
+    workloads = names_by_cluster(snapshot).get(cluster, set())
+    existing = {
+        of_functions.get(workload, WorkloadName.parse(workload).namespace)
+        for workload in workloads
+        if not workload.startswith(REGION_PREFIX)
+    }
+    pods = iter_rows(snapshot["placements"], ("cluster", "namespace"))
+    existing.update(pod["namespace"] for pod in pods if pod["cluster"] == cluster)
+    existing.discard("")
+    if existing and name not in existing:
+        closest = " or ".join(get_close_matches(name, existing, 3, 0))
+        raise BadInput(f"{parameter}: cluster {cluster} has no workload in {name!r}; did you mean {closest}?")
+    return Namespace(snapshot, cluster, name, is_strict=False)

@@ -13,6 +13,7 @@ from featurestore.records.finding_parts import Action, Change, ComparedOption, H
 from jobs.runtime.json_conversion import to_jsonable
 from pipeline.formats import Names, count_noun, format_lost, format_share, join_names, join_workloads
 from pipeline.yaml_output import dump_yaml
+from rules.remedies.comparison import DOING_NOTHING
 from rules.remedies.delivery.helm_values import CPU_TARGET
 
 _MAX_RESTARTS: Final = 4
@@ -92,8 +93,8 @@ def _compare_options(action: Action, days: float) -> Iterator[Table]:
         )
         for option in action.options[:_MAX_OPTIONS]
     ]
-    if rows:
-        headers = ("Option", "Gain", "#New nodes", "#Reserved cores", "#Restarts", "Who loses")
+    if any(option != DOING_NOTHING for option in action.options[1:]):
+        headers = ("Option", "Gain", "#Nodes you add", "#Reserved cores", "#Restarts", "Who loses")
         yield Table(f"Options: {action.title}", headers, rows, len(rows))
 
 

@@ -17,6 +17,7 @@ from pipeline.formats import (
     Names,
     count_noun,
     format_duration,
+    join_workloads,
 )
 
 _STATES: Final = {
@@ -33,7 +34,7 @@ _STATES: Final = {
 def outline_problems(
     findings: Findings, names: Names, selected: Iterable[Problem] | None = None
 ) -> list[ProblemCard]:
-    """Return a card for each of the `selected` problems, by default the current ones."""
+    """Return a card for each of the `selected` problems, by default the current ones. A fix is named once."""
     if selected is None:
         selected = [problem for problem in findings.problems if problem.is_current]
     by_id = {finding.id: finding for finding in findings.all_causes}
@@ -42,6 +43,7 @@ def outline_problems(
     unfinished = [each for each in findings.incidents if each.end is None]
     lasting = {each.id for each in unfinished if each.last_seen >= (findings.until or each.last_seen)}
     cards = []
+    first_with_action: dict[int | None, Problem] = {}
     for problem in selected:
         worst, *others = (by_id[name] for name in problem.findings if name not in problem.consequences)
         status = _describe_status(worst, findings.until, is_lasting=not lasting.isdisjoint(worst.incidents))
@@ -50,7 +52,12 @@ def outline_problems(
             status += f", accepted until {until}"
         step = None if problem.action is None else findings.plan[problem.action]
         consequence = describe_consequences(problem, [by_id[name] for name in problem.findings], names)
-        cards.append(ProblemCard(problem, worst, f"{status}.", consequence, _describe_remedy(worst, step), step))
+        remedy = _describe_remedy(worst, step)
+        first = first_with_action.setdefault(problem.action, problem)
+        if step and first is not problem:
+            subject = join_workloads(first.culprits or first.victims, names, 1)
+            remedy = Item(remedy.label, f"The same as for {subject} above (step {step.rank}).")
+        cards.append(ProblemCard(problem, worst, f"{status}.", consequence, remedy, step))
     return cards
 
 

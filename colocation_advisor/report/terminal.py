@@ -45,13 +45,17 @@ _UNBREAKABLE_SPACE: Final = "\ue000"
 
 #: Changes to the smallest `Extent`, the most useful first. The summary takes each one that still fits.
 _ADDITIONS: Final[tuple[dict[str, Any], ...]] = (
-    *({"problems": count} for count in (2, 3, 5, 7)),
+    *({"problems": count} for count in (2, 3)),
+    {"second_action": Detail.TITLE},
+    {"third_action": Detail.TITLE},
+    *({"problems": count} for count in (5, 7)),
     {"first_action": Detail.GAIN_AND_COST},
     {"first_action": Detail.CHANGES},
-    *({"incidents": count} for count in (2, 3)),
     {"second_action": Detail.GAIN_AND_COST},
     {"third_action": Detail.GAIN_AND_COST},
+    {"incidents": 1},
     {"second_action": Detail.CHANGES},
+    *({"incidents": count} for count in (2, 3)),
     {"notes": 1},
     {"first_action": Detail.REASON},
     {"problems": DEFAULT_LIMIT},

@@ -70,7 +70,7 @@ def describe_verdict(status: TrialStatus) -> str:
     trial = status.trial
     result = status.result
     if result is None or result.verdict == "none":
-        return "No verdict yet." if trial.state == "running" else "No verdict."
+        return "No result yet." if trial.state == "running" else "No result."
     if result.verdict == "pending":
         return "Advised pods stay Pending more often than held-out pods."
     change: str = result.verdict
@@ -113,7 +113,7 @@ def list_facts(status: TrialStatus, now: datetime) -> Iterator[tuple[str, str]]:
         if result.p95_gain is not None:
             yield "Gain in p95", _format_estimate(result.p95_gain)
         if result.verdict == "none" and trial.state == "running":
-            yield "Time to a verdict", _describe_wait(result)
+            yield "Time to a result", _describe_wait(result)
         if result.pending_excess is not None:
             excess = _format_estimate(result.pending_excess, "points")
             yield "Pending", f"{excess} more among advised pods"

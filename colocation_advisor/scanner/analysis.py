@@ -184,7 +184,7 @@ def _analyze(
     )
     plots = build_plots(store, cluster, period, findings.slowdowns[:MAX_PLOTS])
     reported_pairs = pairs.loc[[is_reported(name) for name in pairs["victim"]]]
-    node_map = store.read(lambda con: read_node_map(con, cluster, findings))
+    node_map = store.read(lambda con: read_node_map(con, cluster, findings, memory_bytes=history.node_memory))
     return ScanResult(findings, history.source, plots, windows, reported_pairs, loss, node_map)
 
 

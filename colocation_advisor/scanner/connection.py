@@ -37,6 +37,12 @@ class ClusterView:
         """What a survey of Prometheus needs to know."""
         return index_hosts(self.nodes.rows if self.nodes else None, self.objects)
 
+    @property
+    def node_memory(self) -> dict[str, float | None]:
+        """The allocatable memory of each node, in bytes."""
+        rows = self.nodes.rows.to_pylist() if self.nodes and self.nodes.rows else []
+        return {row["node"]: row["memory_bytes"] for row in rows}
+
     def read_state(self) -> ClusterState:
         """Read the objects that a plan needs. Raises `BadInput` if the API is not available."""
         if self.list_objects is None:

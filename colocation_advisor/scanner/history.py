@@ -68,6 +68,7 @@ class ScanHistory:
         incidents: The incidents on the nodes that were read, in time order.
         inventory: What the server's series cannot show.
         unmatched_families: The latency metrics whose series could not be assigned to pods.
+        node_memory: The memory of each node in bytes, if the API lists it.
     """
 
     store: Store
@@ -87,6 +88,7 @@ class ScanHistory:
     incidents: Sequence[Incident] = ()
     inventory: Inventory | None = None
     unmatched_families: Sequence[str] = ()
+    node_memory: Mapping[str, float | None] = field(default_factory=dict)
 
 
 @contextmanager
@@ -235,4 +237,5 @@ def _describe(
         day_start=timedelta(seconds=cache.state.day_start_s),
         inventory=take_inventory(cache.state.seen, since, until, has_api=view.nodes is not None),
         unmatched_families=sorted(cache.state.unmatched_families),
+        node_memory=view.node_memory,
     )

@@ -93,14 +93,19 @@ def make_alias(snapshot: Snapshot, workload: str) -> str:
     return f"{FOREIGN_WORKLOAD} ({disguise(snapshot, workload)[:8]})"
 
 
-def list_team_ids(snapshot: Snapshot, subject: Subject) -> list[str]:
-    """Return the IDs that a finding has for the teams that may see only one of its two workloads."""
-    aliased = (
-        subject._replace(victim=make_alias(snapshot, subject.victim)),
-        subject._replace(aggressor=make_alias(snapshot, subject.aggressor)),
-        subject._replace(related=make_alias(snapshot, subject.related)),
-    )
-    return [each.id for each in aliased]
+def list_team_ids(snapshot: Snapshot, finding: Finding) -> list[str]:
+    """Return the IDs that a finding and its problem can have for the teams that may see only a part of them."""
+    problem = replace(finding, origin="").problem_subject
+    # `join_findings` tells two shared backends apart by a victim.
+    subjects = [finding.subject, problem, problem._replace(victim=finding.subject.victim)]
+    aliased = []
+    for subject in subjects:
+        aliased += [
+            subject._replace(victim=make_alias(snapshot, subject.victim)),
+            subject._replace(aggressor=make_alias(snapshot, subject.aggressor)),
+            subject._replace(related=make_alias(snapshot, subject.related)),
+        ]
+    return [each.id for each in subjects + aliased]
 
 
 def identify_for_victim(snapshot: Snapshot, subject: Subject, function_teams: Mapping[str, str]) -> str:
@@ -405,7 +410,7 @@ class _TeamView:
             requires=action.requires,
             kind=ActionKind.ASK_PLATFORM_TEAM,
             title=f"Ask the platform team about the harm to {', '.join(victims) or FOREIGN_WORKLOAD}.",
-            reason="The plan for this involves something outside this namespace. Send them the link to this page.",
+            reason="The plan for this involves something outside this namespace. Send them the link to this step.",
             victims=victims,
             finding_ids=[new_ids[name] for name in action.finding_ids if name in new_ids],
         )

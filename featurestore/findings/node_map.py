@@ -17,6 +17,7 @@ from featurestore.findings.harm import rank_urgency
 from featurestore.incidents.occurrences import group_repeats
 from featurestore.records.findings import Finding, Findings, NoisyNeighbour
 from featurestore.records.incidents import NO_POD, Incident, SharedResource, classify_resource
+from featurestore.snapshot import Snapshot, iter_rows
 from featurestore.store.timelines import IS_VISIBLE, OTHERS, USAGE_COLUMNS, Usage
 from pipeline.records import Period
 from pipeline.workload_names import FOREIGN_WORKLOAD
@@ -80,6 +81,7 @@ def read_node_map(
     limit: int = 6,
     search: str = "",
     visible: Sequence[str] | None = None,
+    memory_bytes: Mapping[str, float | None] | None = None,
 ) -> NodeMap:
     """Read the map from the stored windows.
 
@@ -91,6 +93,7 @@ def read_node_map(
         limit: The largest number of nodes.
         search: A text that the names of the nodes must contain.
         visible: The only workloads whose windows may be read, if not all may.
+        memory_bytes: The memory of each node, which the windows do not hold. Incidents fill its gaps.
     """
     scope = _build_scope(cluster, period or findings, visible)
     nodes_of = read_residents(con, cluster, findings, period=period, visible=visible)
@@ -102,12 +105,17 @@ def read_node_map(
     result = NodeMap({node: {} for node in roles}, len(names))
     scope |= {"nodes": list(roles), "marked": marked}
     latest_fix = _find_fix_time([finding for finding in findings.all_causes if finding.is_solved])
+    shortages = [each for each in findings.incidents if each.resource is SharedResource.MEMORY]
+    memory = {each.node: each.plot.capacity for each in shortages if each.plot}
+    memory.update(memory_bytes or {})
     for resource, columns in USAGE_COLUMNS.items():
         kind = classify_resource(resource)
         of_kind = {node: [finding for finding in located[node] if finding.kind is kind] for node in roles}
         fix_times = [_find_fix_time(of_kind[node]) if of_kind[node] else latest_fix for node in roles]
         rows = con.execute(_PODS.format(**columns), scope | {"fix_times": fix_times}).fetchall()
         for node, at, capacity, workload, pod, amount in rows:
+            if resource is SharedResource.MEMORY:
+                capacity = memory.get(node)
             load = result.nodes[node].setdefault(resource, NodeLoad(at, capacity, []))
             load.pods.append(MappedPod(workload, pod, amount, roles[node].get(workload, "")))
         if resource is not SharedResource.MEMORY:
@@ -118,6 +126,12 @@ def read_node_map(
             if incident := find_worst_incident(unsolved, on_node):
                 result.nodes[node][resource] = _read_peak(incident, roles[node], visible)
     return result
+
+
+def read_node_memory(snapshot: Snapshot, cluster: str) -> dict[str, float | None]:
+    """Return the allocatable memory of each of a cluster's nodes, in bytes."""
+    nodes = iter_rows(snapshot["nodes"], ("cluster", "node", "memory_bytes"))
+    return {row["node"]: row["memory_bytes"] for row in nodes if row["cluster"] == cluster}
 
 
 def _find_fix_time(findings: Sequence[Finding]) -> datetime | None:

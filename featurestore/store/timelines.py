@@ -91,6 +91,11 @@ WHERE cluster = $cluster AND workload = $name AND "time" >= to_timestamp($since)
     AND requests > 0 AND latency_sum_s IS NOT NULL
 GROUP BY point
 """
+_THROTTLING = """
+SELECT floor((epoch("time") - $since) / $step)::INTEGER AS point, avg(throttled_ratio) FROM windows
+WHERE cluster = $cluster AND workload = $name AND "time" >= to_timestamp($since) AND "time" < to_timestamp($until)
+GROUP BY point
+"""
 _REPLICAS = """
 WITH points AS (
     SELECT pod || ' on ' || node AS replica, floor((epoch("time") - $since) / $step)::INTEGER AS point,
@@ -115,12 +120,14 @@ class Timeline:
         cpu_cores: The usage of at most `MAX_LAYERS` workloads, followed by `OTHERS`.
         latency_s: The mean latency of the workload in question, if there is one.
         replicas: The same for its `MAX_REPLICAS` pods with the most request time.
+        throttled: The mean share of CPU periods in which its pods were throttled.
     """
 
     times: list[float]
     cpu_cores: dict[str, list[float | None]]
     latency_s: list[float | None]
     replicas: dict[str, list[float | None]] = field(default_factory=dict)
+    throttled: list[float | None] = field(default_factory=list)
 
 
 @dataclass(frozen=True)
@@ -151,7 +158,7 @@ def read_timeline(
     period: Period | None = None,
     visible: Sequence[str] | None = None,
 ) -> Timeline | None:
-    """Read the latency of a workload, and the CPU usage of the others on its nodes.
+    """Read the latency and the throttling of a workload, and the CPU usage of the others on its nodes.
 
     The workloads in `first` get a layer before the busiest ones do. Returns None without two windows.
     If `visible` is given, no other workload gets a layer. The default period is the newest day.
@@ -165,7 +172,8 @@ def read_timeline(
     cpu_cores = _spread(con.execute(_NEIGHBOURS, scope | layers).fetchall(), times)
     replicas = _spread(con.execute(_REPLICAS, scope | {"limit": MAX_REPLICAS}).fetchall(), times)
     [latency_s] = _split_columns(con.execute(_LATENCY, scope).fetchall(), times, 1)
-    return Timeline(times, cpu_cores, latency_s, replicas)
+    [throttled] = _split_columns(con.execute(_THROTTLING, scope).fetchall(), times, 1)
+    return Timeline(times, cpu_cores, latency_s, replicas, throttled)
 
 
 def read_usage(

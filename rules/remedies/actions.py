@@ -151,9 +151,9 @@ def _list_reservation_costs(draft: Draft) -> Iterator[str]:
     sizes = [node.allocatable.get("cpu", 0.0) for node in state.cluster.state.nodes]
     if any(sizes):
         nodes = round(at_maximum, 3) / median(filter(None, sizes))
-        yield f"A node autoscaler may add {count_nodes(math.ceil(nodes))} for that."
+        yield f"If other pods then no longer fit, a node autoscaler may add {count_nodes(math.ceil(nodes))}."
     else:
-        yield "A node autoscaler may add nodes for that."
+        yield "If other pods then no longer fit, a node autoscaler may add nodes."
 
 
 def _warn_of_stalls(state: PlanState, draft: Draft) -> Iterator[str]:

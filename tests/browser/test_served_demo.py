@@ -62,13 +62,11 @@ VICTIM = "platform/deployment/meilisearch"
 #: The URL of each page, and a text that it must show.
 PAGES = {
     "overview": "Who shares a node",
-    "findings": "batch/archiver",
-    "incidents?cluster=before-fix": "OOM kill",
     "overview?namespace=platform&since=30d": "slowed down platform/",
-    "action?name=": "proposed request",
+    "problem?name=": "proposed request",
     "workloads": "platform/meilisearch",
     f"workload?name={VICTIM}": "Who harms it",
-    "workload?name=batch/archiver": "What to do",
+    "workload?name=batch/archiver": "Whom it harms",
     "workload?cluster=recorded&name=shop/thumbnail": "slowed down shop/thumbnail",
     "pair?cluster=recorded&victim=shop/thumbnail&aggressor=shop/transcode": "Verdict: found",
     "nodes": "node-2",
@@ -204,7 +202,7 @@ def test_a_node_counts_the_victims_that_the_map_marks(demo: Demo, node: str) -> 
 @pytest.mark.parametrize("cluster", CLUSTERS)
 def test_no_link_leads_to_an_error_or_an_empty_page(demo: Demo, cluster: str) -> None:
     """Follow every link, except those that reorder a table, and all but the first few to a pair."""
-    pages = ("overview", "findings", "incidents", "workloads", "nodes", "placement", "requirements", "health")
+    pages = ("overview", "workloads", "nodes", "placement", "requirements", "health")
     paths = [f"{page}?cluster={cluster}" for page in pages]
     dead_ends = []
     pairs = count()
@@ -215,15 +213,13 @@ def test_no_link_leads_to_an_error_or_an_empty_page(demo: Demo, cluster: str) ->
             response = client.get(path)
             text = html.unescape(response.text)
             content = text.partition("</h1>")[2]
-            has_content = re.search("<table|<li|<textarea|data-chart|<article|No incident was found", content)
-            if not (response.is_success and has_content) or re.search(
-                "The plan has no action|No fix was found", text
-            ):
+            has_content = re.search("<table|<li|<textarea|data-chart|<article", content)
+            if not (response.is_success and has_content) or re.search("No fix was found", text):
                 dead_ends.append(path)
-            links = re.findall(rf'href="(\w+\?cluster={cluster}[^"]*)"', text)
+            links = re.findall(rf'href="(\w+\?cluster={cluster}[^"#]*)', text)
             paths += sorted({link for link in links if "table=" not in link} - set(paths))
     assert dead_ends == []
-    assert {"finding", "workload", "node"} <= {path.partition("?")[0] for path in paths}
+    assert {"problem", "workload", "node"} <= {path.partition("?")[0] for path in paths}
 
 
 @pytest.mark.parametrize("path", PAGES)
@@ -273,7 +269,8 @@ def test_one_click_leads_to_the_evidence_and_a_command_to_copy(demo: Demo, overv
     [action, *_] = httpx.get(f"{demo.url}/v1/findings?cluster=before-fix").json()["plan"]
     command = " &&\n".join(change["command"] for change in action["changes"])
     page.get_by_role("link", name=action["title"]).click()
-    expect(page.locator(".plot").first).to_contain_text("proposed request 2304Mi")
+    expect(page.locator("#fix + .columns")).to_contain_text("proposed request 2304Mi")
+    expect(page.locator("#fix .lead")).to_be_in_viewport()
     button = page.locator(".copyable:visible").get_by_role("button")
     button.click()
     expect(button).to_have_text("Copied")

@@ -11,8 +11,11 @@ from benchmarks.serving.web_ui import PAGES
 from benchmarks.serving.web_ui import build_snapshot as build_large_snapshot
 from colocation_advisor.server.access_review import Access
 from colocation_advisor.server.auth import AuthPolicy
+from featurestore.records.causes import Cause
+from featurestore.records.findings import Subject
 from featurestore.store.database import Store
 from jobs.config import StoreSettings
+from tests.support import team_cluster
 from tests.support.browser import needs_chromium, open_tab
 from tests.support.sample_findings import ENCODE, UNTIL, WEB, build_snapshot
 from tests.support.service import FakeBackend, serve_app
@@ -34,7 +37,7 @@ class Reviewer:
 def test_markup_in_names_is_text(chromium: Browser) -> None:
     with serve_app(FakeBackend(build_snapshot(web=HOSTILE)).app()) as url, open_tab(chromium, url) as tab:
         page = tab.page
-        for link, heading in ((HOSTILE, HOSTILE), ("Findings", "Findings"), ("Placement", "Placement")):
+        for link, heading in ((HOSTILE, HOSTILE), ("Nodes", "Nodes"), ("Placement", "Placement")):
             page.get_by_role("link", name=link, exact=True).first.click()
             expect(page.locator("#content h1")).to_have_text(heading)
             assert page.locator("body img, body script").count() == 0
@@ -67,18 +70,21 @@ def test_link_survives_the_sign_in_and_no_script_can_read_the_token(chromium: Br
 
 
 def test_late_response_is_ignored_and_a_failure_is_shown(chromium: Browser) -> None:
-    with serve_app(FakeBackend(build_snapshot()).app()) as url, open_tab(chromium, f"{url}/ui/findings") as tab:
+    with (
+        serve_app(FakeBackend(team_cluster.build_snapshot()).app()) as url,
+        open_tab(chromium, f"{url}/ui/workloads") as tab,
+    ):
         page = tab.page
         waiting: list[Route] = []
         page.route("**/*search=encode*", lambda route: waiting.append(route))
-        for search in ("encode", "backup"):
+        for search in ("encode", "export"):
             page.fill("#search", search)
             page.keyboard.press("Enter")
-        expect(page.locator("td:first-child")).to_have_text(["shop/cart"])
+        expect(page.locator("td:first-child")).to_have_text(["shop/export"])
         with page.expect_request_finished():
             waiting[0].continue_()
         page.wait_for_timeout(100)
-        assert page.input_value("#search") == "backup"
+        assert page.input_value("#search") == "export"
         page.route("**/v1/pages/*", lambda route: route.abort())
         page.keyboard.press("Enter")
         expect(page.get_by_role("alert")).to_contain_text("Cannot reach the service")
@@ -98,8 +104,8 @@ def test_pages_of_1000_workloads_are_small_and_paged(chromium: Browser) -> None:
 
 def test_a_page_refreshes_itself_unless_the_reader_is_typing(chromium: Browser) -> None:
     with (
-        serve_app(FakeBackend(build_snapshot()).app()) as url,
-        open_tab(chromium, f"{url}/ui/findings", clock=True) as tab,
+        serve_app(FakeBackend(team_cluster.build_snapshot()).app()) as url,
+        open_tab(chromium, f"{url}/ui/workloads", clock=True) as tab,
     ):
         tab.wait()
         tab.page.fill("#search", "unfinished")
@@ -107,7 +113,7 @@ def test_a_page_refreshes_itself_unless_the_reader_is_typing(chromium: Browser) 
         tab.wait()
         assert tab.page.input_value("#search") == "unfinished"
         tab.page.locator("#search").blur()
-        with tab.page.expect_request(re.compile("/v1/pages/findings")):
+        with tab.page.expect_request(re.compile("/v1/pages/workloads")):
             tab.page.clock.fast_forward(61_000)
 
 
@@ -149,7 +155,7 @@ def test_one_crowded_node_with_long_names_and_no_memory_fits(chromium: Browser, 
         f"workload?name={victim}": "memory usage was not measured",
         f"workload?name={victim}&since=now-1h": "Too little usage is stored",
         "nodes?since=now-1h": "No usage of any pod is stored",
-        "findings": "v" * 253,
+        f"problem?name={Subject(Cause.NEIGHBOUR, victim, aggressor).id}": "v" * 253,
     }
     with serve_app(app) as url, open_tab(chromium, url) as tab:
         for number, (path, text) in enumerate(pages.items()):

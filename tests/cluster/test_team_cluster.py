@@ -61,8 +61,8 @@ def test_from_an_alert_to_yesterdays_incident_to_the_values(installation: Instal
                 page.screenshot(path=tmp_path / f"team-{name}-{width}.png", full_page=True)
                 assert page.evaluate("document.documentElement.scrollWidth") == width
 
-        check("finding", "What to do")
-        page.locator("#content h1 a").first.click()
+        check("problem", "What to do")
+        page.get_by_role("link", name="shop/web", exact=True).first.click()
         check("workload", "Who harms it")
         chart = page.get_by_label("Latency by replica").locator(".u-over")
         chart.hover(position={"x": 50, "y": 50})
@@ -73,8 +73,6 @@ def test_from_an_alert_to_yesterdays_incident_to_the_values(installation: Instal
         expect(page.locator("#until")).to_have_value(re.compile("2026-02-28"))
         page.get_by_role("link", name="17:00 CET").first.click()
         check("incident", "n1 ran out of memory")
-        page.get_by_role("link", name="Open this action").click()
-        expect(page).to_have_url(re.compile("/action"))
         check("action", "Unchecked: these are the conventional keys")
         # The pod used 3 GiB. A tenth more, rounded up to 256 MiB, is 3.5 GiB.
         expect(page.locator(".copyable", has_text="requests:")).to_contain_text("memory: 3584Mi")

@@ -2,7 +2,6 @@
 
 import html
 import json
-import re
 import tempfile
 import time
 from collections.abc import Callable
@@ -44,7 +43,9 @@ def list_alerts(metrics: str, cluster: str) -> list[Alert]:
                 time.sleep(0.2)
                 alerts = httpx.get(f"{url}/api/v1/alerts", timeout=_TIMEOUT_S).json()["data"]["alerts"]
                 alerts = [alert for alert in alerts if alert["labels"].get("cluster") == cluster]
-    alerts.sort(key=lambda alert: (-Severity(alert["labels"]["severity"]).level, alert["labels"]["aggressor"]))
+    alerts.sort(
+        key=lambda alert: (-Severity(alert["labels"]["severity"]).level, alert["labels"].get("aggressor", ""))
+    )
     return [
         Alert(alert["labels"], httpx.URL(alert["annotations"]["runbook_url"]).raw_path.decode()) for alert in alerts
     ]
@@ -59,12 +60,10 @@ def check_link_leads_to_fix(get: Callable[[str], str], cluster: str) -> None:
     content = html.unescape(get(link.replace("/ui/", "/v1/pages/")))
     query = httpx.URL(link).params
     report = json.loads(get(f"/v1/findings?{query.remove('name')}"))
-    victim, aggressor = re.findall(r'name=([^&"]+)', content.partition("<h1>")[2])[:2]
-    assert aggressor == alert.labels["aggressor"]
-    ranks = {
-        each["rank"] for each in report["findings"] if (each["victim"], each["aggressor"]) == (victim, aggressor)
-    }
-    action = next(action for action in report["plan"] if ranks & set(action["findings"]))
+    [problem] = [each for each in report["problems"] if each["id"] == alert.labels["problem"]]
+    assert problem["culprits"] == list(filter(None, [alert.labels.get("aggressor")]))
+    assert f"{problem['title']}</h1>" in content
+    action = report["plan"][problem["action"]]
     # The page shortens the names of workloads.
     assert all(word in content for word in action["title"].split() if "/" not in word)
     assert all(change["command"] in content for change in action["changes"])

@@ -7,6 +7,7 @@ from datetime import UTC, datetime, timedelta
 import msgspec
 from litestar import Router, get
 
+from colocation_advisor.report.pair_evidence import require_namespace
 from colocation_advisor.server.api.sources import MAX_DATA_DELAY
 from colocation_advisor.server.selection import (
     NAMESPACE_PARAMETER,
@@ -52,6 +53,9 @@ def create_router(get_snapshot: Callable[[], Snapshot], settings: Settings) -> R
         if select_cluster(query.get("cluster"), snapshot, settings) is None:
             raise BadInput(f"cluster: parameter is required; choose one of {', '.join(snapshot.clusters)}")
         findings = selection.read_findings(with_neighbours=True)
+        is_empty = not (findings.workloads or findings.all_causes or findings.incidents)
+        if is_empty and selection.namespace and not selection.is_restricted:  # The error names other namespaces.
+            require_namespace(get_snapshot(), selection.cluster, selection.namespace.name, "namespace")
         now = datetime.now(UTC)
         return ClusterFindings(
             snapshot=snapshot.version,

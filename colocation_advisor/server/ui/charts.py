@@ -73,8 +73,8 @@ def render_trend(context: Context, lost_s: Mapping[int, float]) -> Element:
     return element("figure", "plot sets-range", chart, caption)
 
 
-def render_timeline(context: Context, timeline: Timeline, workload: str) -> Element:
-    """Draw the latency of each replica, if there is any, above the neighbours' CPU usage."""
+def render_timeline(context: Context, timeline: Timeline, workload: str, *, is_throttled: bool) -> Element:
+    """Draw the latency of each replica, if there is any, above the throttling or the neighbours' CPU usage."""
     figure = element("figure", "plot sets-range")
     marks = _list_marks(context, timeline.times, workload=workload)
     if any(timeline.latency_s):
@@ -87,11 +87,16 @@ def render_timeline(context: Context, timeline: Timeline, workload: str) -> Elem
             legend.append(element("em", "", f"At most {MAX_REPLICAS} replicas are drawn."))
         chart = _draw("Latency by replica", timeline.times, lines, _choose_unit("latency", lines), marks)
         figure.extend([chart, legend])
-    bands = _list_bands(context, timeline.cpu_cores)
-    if bands:
-        figure.append(_draw("CPU usage by workload", timeline.times, bands, _USAGE_UNITS["cpu"], marks))
-    keys = _link_bands(context, timeline.cpu_cores, bands)
-    keys.append(element("em", "quiet", "CPU usage is added up over all nodes that run this workload."))
+    if is_throttled:
+        line = _Line("Share of CPU periods in which a pod was throttled", "--series-0", timeline.throttled, "band")
+        figure.append(_draw(line.label, timeline.times, [line], ("%", 0.01), marks))
+        keys = [_explain_line(line)]
+    else:
+        bands = _list_bands(context, timeline.cpu_cores)
+        if bands:
+            figure.append(_draw("CPU usage by workload", timeline.times, bands, _USAGE_UNITS["cpu"], marks))
+        keys = _link_bands(context, timeline.cpu_cores, bands)
+        keys.append(element("em", "quiet", "CPU usage is added up over all nodes that run this workload."))
     figure.append(element("figcaption", "key", *keys, *_explain_marks(marks)))
     return figure
 

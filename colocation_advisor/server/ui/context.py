@@ -25,8 +25,9 @@ from featurestore.findings.acceptance import list_accepted
 from featurestore.findings.namespaces import Namespace, make_alias, select_namespace
 from featurestore.findings.published import read_incidents
 from featurestore.findings.ranking import omit_kinds
-from featurestore.records.findings import Findings, NoisyNeighbour, Subject
+from featurestore.records.findings import Finding, Findings, NoisyNeighbour, Subject
 from featurestore.records.incidents import Incident
+from featurestore.records.problems import Problem
 from featurestore.records.trials import TrialStatus
 from featurestore.snapshot import Snapshot, iter_rows
 from featurestore.store.database import Store
@@ -143,6 +144,14 @@ class Context:
     def findings(self) -> Findings:
         """The cluster's findings and plan."""
         return self.selection.read_findings(with_neighbours=False)
+
+    @cached_property
+    def _findings_by_id(self) -> dict[str, Finding]:
+        return {finding.id: finding for finding in self.findings.all_causes}
+
+    def list_members(self, problem: Problem) -> list[Finding]:
+        """Return the findings of a problem, the most urgent first."""
+        return [self._findings_by_id[name] for name in problem.findings]
 
     @cached_property
     def incidents(self) -> list[Incident]:

@@ -16,8 +16,10 @@ from colocation_advisor.report.plots import render_meter
 from colocation_advisor.report.times import to_local
 from colocation_advisor.server.ui.context import Content, Context
 from jobs.runtime.filter_validation import parse_count
+from pipeline.formats import join_names
 
 PAGE_SIZE: Final = 50
+SHORT_PAGE: Final = 10
 
 
 class Cell(NamedTuple):
@@ -69,6 +71,12 @@ def node_cell(node: str | None) -> Cell:
     return Cell(node, link=("node", {"name": node})) if node else MISSING
 
 
+def join_cells(cells: Sequence[Cell]) -> Cell:
+    """Keep the link of a single name. Of several, show the first, and let the search find all."""
+    texts = list(dict.fromkeys(cell.text for cell in cells))
+    return cells[0] if len(texts) == 1 else Cell(join_names(texts, 2), keywords=" ".join(texts))
+
+
 def count_cell(count: int | None) -> Cell:
     """Show a whole number."""
     return MISSING if count is None else Cell(f"{count:,}", count)
@@ -104,6 +112,11 @@ def render_listings(context: Context, *listings: Listing) -> Content:
     """Render the filters, and each table that has rows or a text for their absence."""
     if any(listing.rows for listing in listings):
         yield render_filters(context)
+    yield from render_details(context, *listings)
+
+
+def render_details(context: Context, *listings: Listing) -> Content:
+    """Like `render_listings`, without the search field, for a page about one object."""
     for listing in listings:
         if listing.rows or listing.empty:
             yield render_listing(context, listing)

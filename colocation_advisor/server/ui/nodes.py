@@ -10,7 +10,6 @@ from litestar.exceptions import NotFoundException
 
 from colocation_advisor.report.incidents import format_usage
 from colocation_advisor.report.markup import element
-from colocation_advisor.report.problems import outline_problems
 from colocation_advisor.server.ui.charts import render_usage
 from colocation_advisor.server.ui.context import Content, Context, Row
 from colocation_advisor.server.ui.incidents import list_incidents
@@ -20,14 +19,13 @@ from colocation_advisor.server.ui.listing import (
     Listing,
     count_cell,
     node_cell,
+    render_details,
     render_filters,
     render_listing,
-    render_listings,
     workload_cell,
 )
 from colocation_advisor.server.ui.parts import (
-    list_other_causes,
-    list_pairs,
+    list_findings,
     note,
     panel,
     read_stored,
@@ -36,7 +34,6 @@ from colocation_advisor.server.ui.parts import (
     tiles,
 )
 from featurestore.findings.node_map import insert_peaks, locate_findings, read_residents
-from featurestore.findings.problems.grouping import list_problems
 from featurestore.records.findings import Finding, NoisyNeighbour
 from featurestore.records.incidents import SharedResource
 from featurestore.snapshot import iter_rows
@@ -53,7 +50,7 @@ def render_nodes(context: Context) -> Content:
     """Draw and list the nodes, the worst first."""
     yield element("h1", "", "Nodes")
     yield render_filters(context)
-    yield render_node_map(context, _MAX_MAPPED)
+    yield render_node_map(context, _MAX_MAPPED, context.query.get("search", "").strip())
     if context.selection.is_restricted:
         return
     pods = _group_pods(context)
@@ -80,9 +77,7 @@ def render_node(context: Context) -> Content:
     if isinstance(usages, Element) and not (node or pods[name] or findings or causes or incidents):
         raise NotFoundException(f"Nothing is known of the node {name} in this range. It may have been removed.")
     yield element("h1", "", name)
-    yield render_problems(
-        context, outline_problems(context.findings, context.names, list_problems(context.findings, findings))
-    )
+    yield render_problems(context, findings)
     if context.selection.is_restricted:
         yield note("Only the pods of your namespace are shown.")
     else:
@@ -95,11 +90,10 @@ def render_node(context: Context) -> Content:
         yield from _render_usage(context, name, usages, node.get("memory_bytes"))
     counts = Counter(map(_owner, pods[name]))
     rows = [[workload_cell(context, workload), count_cell(count)] for workload, count in counts.most_common()]
-    yield from render_listings(
+    yield from render_details(
         context,
-        list_pairs(context, "Who suffers here (figures for all nodes)", pairs, "No open finding involves this node."),
-        list_incidents(context, incidents, title="What happened on this node"),
-        list_other_causes(context, causes),
+        list_findings(context, "Who suffers here (figures for all nodes)", [*pairs, *causes]),
+        list_incidents(context, "What happened on this node", incidents),
         Listing("Running here", ("Workload", "#Pods"), rows),
     )
 

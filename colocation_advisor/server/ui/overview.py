@@ -1,11 +1,11 @@
-"""The overview: the problems, the map, and then the totals and what was checked."""
+"""The overview: the problems, the map, the totals, what the cards leave out, and what was checked."""
 
 from collections.abc import Sequence
 from datetime import timedelta
 from typing import Final
 
 from colocation_advisor.report.blocks import ProblemCard
-from colocation_advisor.report.html import render_block, render_costs
+from colocation_advisor.report.html import TOP_PROBLEMS, render_block, render_costs
 from colocation_advisor.report.incidents import describe_shortage
 from colocation_advisor.report.markup import element
 from colocation_advisor.report.outline import outline_scope
@@ -17,6 +17,8 @@ from colocation_advisor.report.times import format_time
 from colocation_advisor.report.wording import describe_blind_spots
 from colocation_advisor.server.ui.charts import render_incident, render_trend
 from colocation_advisor.server.ui.context import Content, Context
+from colocation_advisor.server.ui.incidents import list_incidents
+from colocation_advisor.server.ui.listing import SHORT_PAGE, Cell, Listing, count_cell, render_listings
 from colocation_advisor.server.ui.parts import (
     note,
     panel,
@@ -24,15 +26,18 @@ from colocation_advisor.server.ui.parts import (
     render_node_map,
     render_problems,
 )
+from featurestore.findings.acceptance import list_annotation_errors
 from featurestore.findings.harm import rank_urgency, select_loss, sum_by_hour
 from featurestore.findings.node_map import find_worst_incident
 from featurestore.findings.published import read_loss
 from featurestore.findings.ranking import shorten_names
+from featurestore.records.causes import Cause
 from featurestore.records.incidents import Incident
 
 #: The loss is known by hour, so a shorter period shows the latency instead.
 _MIN_HOURLY_PERIOD: Final = timedelta(hours=12)
 _MAX_NODES: Final = 6
+_MAX_WARNINGS: Final = 5
 
 
 def render_overview(context: Context) -> Content:
@@ -58,9 +63,11 @@ def render_overview(context: Context) -> Content:
     checked = panel(scope.title, *map(render_block, scope.blocks), *map(note, findings.notes))
     yield element("h1", "", describe_result(findings, problems))
     if problems:
-        yield render_problems(context, problems)
+        yield render_problems(context)
     if blind_spots := describe_blind_spots(findings):
         yield element("p", "warning", blind_spots)
+    for error in list(list_annotation_errors(findings).values())[:_MAX_WARNINGS]:
+        yield element("p", "warning", error)
     if not problems:
         yield checked
     yield render_node_map(context, _MAX_NODES)
@@ -70,8 +77,31 @@ def render_overview(context: Context) -> Content:
         yield panel(title, render_incident(context, incident))
     yield from _render_trend(context, shows_latency=incident is None)
     yield element("div", "columns", *render_costs(findings, context.link_workload))
+    yield from _render_tables(context, problems)
     if problems:
         yield checked
+
+
+def _render_tables(context: Context, cards: Sequence[ProblemCard]) -> Content:
+    """List all problems unless the first cards show them, and the steps and incidents that belong to no problem."""
+    findings = context.findings
+    problems = []
+    if len(findings.problems) > len(cards[:TOP_PROBLEMS]):
+        for position, card in enumerate(outline_problems(findings, context.names, findings.problems)):
+            problem = card.problem
+            keywords = " ".join([*map(context.shorten, problem.victims), *problem.nodes, *problem.findings])
+            title = Cell(problem.title, link=("problem", {"name": problem.id}), keywords=keywords)
+            problems.append([title, Cell(card.label, position), Cell(card.status)])
+    linked = {name for problem in findings.problems for name in (*problem.findings, *problem.incidents)}
+    actions = [each for each in findings.plan if linked.isdisjoint(each.finding_ids)]
+    steps = [[count_cell(each.rank), Cell(each.title, link=("problem", {"name": each.id}))] for each in actions]
+    incidents = [each for each in context.incidents if each.id not in linked and each.diagnosis is not Cause.REMOVAL]
+    yield from render_listings(
+        context,
+        Listing("All problems", ("Problem", "Severity", "State"), problems, page_size=SHORT_PAGE),
+        Listing("Other steps of the plan", ("#Step", "Action"), steps),
+        list_incidents(context, "Other incidents", incidents),
+    )
 
 
 def _find_leading_incident(context: Context, problems: Sequence[ProblemCard]) -> Incident | None:

@@ -5,39 +5,32 @@ from typing import Final, TypeVar
 from xml.etree.ElementTree import Element
 
 from colocation_advisor.report import wording
-from colocation_advisor.report.acceptance import ACCEPT_TITLE, outline_acceptances
-from colocation_advisor.report.blocks import ProblemCard
-from colocation_advisor.report.html import fold_problems, render_block, render_problem, render_section
+from colocation_advisor.report.html import fold_problems, render_problem
 from colocation_advisor.report.markup import element
 from colocation_advisor.report.node_map import MAP_TITLE, render_map
 from colocation_advisor.report.outline import measure_loss
-from colocation_advisor.report.plan_outline import outline_action_page
-from colocation_advisor.report.problems import read_last_harm
+from colocation_advisor.report.problems import outline_problems, read_last_harm
 from colocation_advisor.server.ui.charts import render_timeline, render_usage
 from colocation_advisor.server.ui.context import Content, Context
 from colocation_advisor.server.ui.listing import (
     PAGE_SIZE,
+    SHORT_PAGE,
     Cell,
     Listing,
-    node_cell,
+    join_cells,
     time_cell,
     workload_cell,
 )
-from featurestore.findings.acceptance import list_annotation_errors
-from featurestore.findings.node_map import read_node_map
-from featurestore.findings.problems.titles import describe_effect
-from featurestore.records.causes import CAUSES
-from featurestore.records.finding_parts import Action, Severity
-from featurestore.records.findings import Finding, NoisyNeighbour, OtherCause, Subject
-from featurestore.snapshot import iter_rows
+from featurestore.findings.node_map import read_node_map, read_node_memory
+from featurestore.findings.problems.grouping import list_problems
+from featurestore.findings.problems.titles import describe_effect, name_cause
+from featurestore.records.finding_parts import Severity
+from featurestore.records.findings import Finding, NoisyNeighbour
 from featurestore.store.timelines import read_timeline, read_usage
 from pipeline.errors import ColocationError
-from pipeline.formats import capitalize, join_workloads
-from rules.webhook_status import WebhookStatus
+from pipeline.formats import capitalize
 
-_STATE_HEADERS: Final = ("#Total delay", "#Last seen", "Severity", "State")
 _SEVERITY_TONES: Final = {Severity.CRITICAL: "bad", Severity.WARNING: "fair", Severity.INFO: "quiet"}
-_MAX_SUBJECTS: Final = 20
 _Result = TypeVar("_Result")
 
 
@@ -64,79 +57,13 @@ def tiles(figures: Mapping[str, str]) -> Element:
     return row
 
 
-def render_action(context: Context, action: Action) -> Element:
-    """Show an action without its title. The page's script adds a copy button to each command."""
-    content = element("div", "plan")
-    for earlier in context.findings.plan:
-        if earlier.rank in action.requires:
-            link = context.link(earlier.title, "action", name=earlier.id)
-            content.append(element("p", "warning", f"First apply step {earlier.rank}: ", link))
-    owners = {each.namespace: each for each in reversed(action.alternatives)}
-    for namespace, alternative in sorted(owners.items()):
-        title = f"the action of the namespace {namespace}" if namespace else "the cluster's action"
-        link = context.link(title, "action", name=alternative.id)
-        if alternative.is_recommended:
-            content.append(element("p", "", "Recommended: ", link, "."))
-        elif namespace:
-            content.append(element("p", "quiet", "We recommend this action. If you cannot apply it, see ", link, "."))
-    content.extend(list(map(render_section, outline_action_page(action, context.names, context.findings.days))))
-    return content
-
-
-def render_plan(context: Context, plan: Sequence[Action], empty: str) -> Element:
-    """Show the first of some actions and link to the others, or say why there are none."""
-    if not plan:
-        return panel("What to do", note(empty))
-    first, *later = plan
-    section = panel("What to do", element("p", "lead", first.title))
-    section.set("id", "fix")
-    section.append(render_action(context, first))
-    section.append(element("p", "", context.link("Open this action", "action", name=first.id)))
-    for action in later:
-        section.append(
-            element("p", "", f"Step {action.rank}: ", context.link(action.title, "action", name=action.id))
-        )
-    return section
-
-
-def render_remedies(context: Context, findings: Sequence[Finding]) -> Element:
-    """Show the actions for some findings or, if none is needed, link to the states that say why."""
-    if any(finding.needs_action for finding in findings):
-        empty = "The plan has no action. The Findings page says why."
-        return render_plan(context, select_actions(context, findings), empty)
-    lines = []
-    for finding in findings:
-        victims = join_workloads(finding.victims, context.names, 1)
-        state = context.link(finding.state.label, "finding", name=finding.id)
-        lines.append(element("p", "", f"Nothing to do for {victims}: ", state, f". {finding.obstacle}"))
-    return panel("What to do", *lines)
-
-
-def select_actions(context: Context, findings: Iterable[Finding]) -> list[Action]:
-    """Return the actions that resolve any of the findings."""
-    ids = {finding.id for finding in findings}
-    return [action for action in context.findings.plan if ids.intersection(action.finding_ids)]
-
-
-def render_acceptances(context: Context, subjects: Iterable[Subject]) -> Content:
-    """Show the IDs and the annotations that accept some findings, and what is wrong with the current annotations."""
-    subjects = list(dict.fromkeys(subjects))[:_MAX_SUBJECTS]
-    victims = {subject.victim for subject in subjects}
-    for victim, problem in list_annotation_errors(context.findings).items():
-        if victim in victims:
-            yield element("p", "warning", problem)
-    if blocks := list(outline_acceptances(context.findings, subjects, context.names)):
-        yield panel(ACCEPT_TITLE, element("div", "plan", *map(render_block, blocks)))
-
-
-def render_problems(context: Context, problems: Sequence[ProblemCard]) -> Element:
-    """List problems, with links to their fixes and their evidence."""
+def render_problems(context: Context, selected: Iterable[Finding] | None = None) -> Element:
+    """Show a card for each current problem, or cards that describe only the `selected` findings."""
+    problems = None if selected is None else list_problems(context.findings, selected)
     entries = []
-    for problem in problems[:PAGE_SIZE]:
-        fix_url = context.url("action", name=problem.action.id) if problem.action else ""
-        entries.append(render_problem(problem, fix_url, context.url("finding", name=problem.worst.id)))
-    if len(problems) > PAGE_SIZE:
-        entries.append(element("p", "", context.link("The Findings page lists the rest.", "findings")))
+    for card in outline_problems(context.findings, context.names, problems)[:PAGE_SIZE]:
+        url = context.url("problem", name=card.problem.id if selected is None else card.worst.id)
+        entries.append(render_problem(card, f"{url}#fix" if card.action else "", url))
     return fold_problems(entries)
 
 
@@ -152,16 +79,15 @@ def read_stored(context: Context, read: Callable[..., _Result | None], **options
     return note("Too little usage is stored for it in this range.") if result is None else result
 
 
-def render_history(context: Context, workload: str, first: Sequence[str] = ()) -> Element:
-    """Draw a workload's latency and its neighbours' usage, beginning with those in `first`."""
+def render_history(context: Context, workload: str, first: Sequence[str], *, is_throttled: bool = False) -> Element:
+    """Draw a workload's latency above its throttling, or above its neighbours' usage with those in `first` first."""
     name = context.shorten(workload)
-    title = f"CPU usage of the neighbours of {name}"
     timeline = read_stored(context, read_timeline, workload=workload, first=first)
     if isinstance(timeline, Element):
-        return panel(title, timeline)
-    if any(timeline.latency_s):
-        title = f"Latency of {name}, and the CPU usage of its neighbours"
-    return panel(title, render_timeline(context, timeline, workload))
+        return panel(f"History of {name}", timeline)
+    cause = "throttling by its CPU limit" if is_throttled else "CPU usage of its neighbours"
+    title = f"Latency of {name}, and the {cause}" if any(timeline.latency_s) else f"{name}: {cause}"
+    return panel(title, render_timeline(context, timeline, workload, is_throttled=is_throttled))
 
 
 def render_workload_usage(context: Context, workload: str, proposed: Mapping[str, float] | None = None) -> Content:
@@ -177,7 +103,7 @@ def render_workload_usage(context: Context, workload: str, proposed: Mapping[str
             yield panel(f"{capitalize(resource.label)} of {name}", chart)
 
 
-def render_node_map(context: Context, limit: int) -> Element:
+def render_node_map(context: Context, limit: int, search: str = "") -> Element:
     """Draw the worst nodes that match the search."""
 
     def link(text: str, page: str, name: str) -> Element:
@@ -188,56 +114,27 @@ def render_node_map(context: Context, limit: int) -> Element:
     section = element("section", "", element("h2", "", MAP_TITLE))
     if context.selection.is_restricted:
         section.append(note("Only the pods of your namespace are drawn."))
-    search = context.query.get("search", "").strip()
-    node_map = read_stored(context, read_node_map, findings=context.findings, limit=limit, search=search)
-    if isinstance(node_map, Element):
-        section.append(node_map)
-        return section
-    memory = {row["node"]: row["memory_bytes"] for row in iter_rows(context.table("nodes"), ("node", "memory_bytes"))}
-    section.append(render_map(node_map, context.findings.until, link, memory))
+    memory = read_node_memory(context.snapshot, context.cluster)
+    node_map = read_stored(
+        context, read_node_map, findings=context.findings, limit=limit, search=search, memory_bytes=memory
+    )
+    section.append(node_map if isinstance(node_map, Element) else render_map(node_map, context.findings.until, link))
     return section
 
 
-def list_pairs(context: Context, title: str, pairs: Sequence[NoisyNeighbour], empty: str = "") -> Listing:
-    """List noisy neighbours with their state. The harm links to the evidence."""
+def list_findings(context: Context, title: str, findings: Sequence[Finding]) -> Listing:
+    """List findings with their states. The harm links to its charts on the problem's page."""
     rows = []
-    has_shares = any(pair.slow_request_shares for pair in pairs)
-    for pair in pairs:
-        shares = Cell(wording.format_slow_requests(pair), pair.slow_request_shares and pair.slow_request_shares[1])
-        evidence = ("finding", {"name": pair.id})
-        rows.append(
-            [
-                workload_cell(context, pair.victim),
-                workload_cell(context, pair.aggressor),
-                Cell(describe_effect(pair), pair.rank, evidence),
-                *([shares] if has_shares else []),
-                *_describe_state(context, pair),
-                *_describe_webhook(context.webhook.get(pair.id), is_over=pair.is_solved or pair.is_withdrawn),
-            ]
-        )
-    headers = ["Victim", "Aggressor", "Harm", *(["#Slow requests"] if has_shares else []), *_STATE_HEADERS]
-    if context.webhook:
-        headers.append("Webhook")
-    return Listing(title, headers, rows, empty)
-
-
-def list_other_causes(context: Context, findings: Sequence[OtherCause]) -> Listing:
-    """List the slowdowns for which no neighbour is to blame."""
-    rows = []
-    for finding in findings:
+    for position, finding in enumerate(findings):
         subject = finding.subject
-        place = workload_cell(context, subject.victim) if subject.victim else node_cell(subject.node)
-        cause = capitalize(CAUSES[finding.cause].name)
-        rows.append(
-            [
-                place._replace(text=wording.describe_other_cause(finding, context.names)),
-                Cell(cause),
-                Cell(describe_effect(finding), finding.slowdown, ("finding", {"name": finding.id})),
-                *_describe_state(context, finding),
-            ]
-        )
-    headers = ("Where", "Cause", "Harm", *_STATE_HEADERS)
-    return Listing("Slow for other reasons", headers, rows)
+        victims = join_cells([workload_cell(context, victim) for victim in finding.victims])
+        cause = Cell(name_cause(finding, context.names))
+        if subject.aggressor:
+            cause = workload_cell(context, subject.aggressor)
+        harm = Cell(describe_effect(finding), position, ("problem", {"name": finding.id}))
+        rows.append([victims, cause, harm, *_describe_state(context, finding)])
+    headers = ("Victim", "Cause", "Harm", "#Total delay", "#Last seen", "Severity", "State")
+    return Listing(title, headers, rows, page_size=SHORT_PAGE)
 
 
 def _describe_state(context: Context, finding: Finding) -> list[Cell]:
@@ -253,18 +150,6 @@ def _describe_state(context: Context, finding: Finding) -> list[Cell]:
         Cell(finding.severity, list(Severity).index(finding.severity), tone=severity_tone),
         Cell(label, tone="" if state.is_open else "good"),
     ]
-
-
-def _describe_webhook(status: WebhookStatus | None, *, is_over: bool) -> list[Cell]:
-    if status is None:
-        return []
-    if is_over and not status.acts:
-        return [Cell("-")]
-    if status.acts:
-        return [Cell("acts", tone="" if status.is_futile else "good")]
-    if status.setting:
-        return [Cell(f"does not act; see {status.setting}", tone="fair")]
-    return [Cell(status.explanation)]
 
 
 def link_served_cluster(context: Context, introduction: str) -> Iterator[Element]:

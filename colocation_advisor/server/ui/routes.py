@@ -22,12 +22,11 @@ from colocation_advisor.server.api import recommendations
 from colocation_advisor.server.auth import NAMESPACE_PAGES, read_session_cookie
 from colocation_advisor.server.selection import NAMESPACE_PARAMETER, RANGE_PARAMETERS, select
 from colocation_advisor.server.ui import (
-    findings,
     health,
-    incidents,
     nodes,
     overview,
     placement,
+    problem,
     requirements,
     workloads,
 )
@@ -39,11 +38,7 @@ from pipeline.errors import CorruptFileError, SourceError
 
 PAGES: Final[Mapping[str, Callable[[Context], Content]]] = {
     "overview": overview.render_overview,
-    "findings": findings.render_findings,
-    "finding": findings.render_finding,
-    "action": findings.render_step,
-    "incidents": incidents.render_incidents,
-    "incident": incidents.render_incident_page,
+    "problem": problem.render_problem_page,
     "workloads": workloads.render_workloads,
     "workload": workloads.render_workload,
     "pair": workloads.render_pair,
@@ -53,10 +48,13 @@ PAGES: Final[Mapping[str, Callable[[Context], Content]]] = {
     "decision": placement.render_decision,
     "requirements": requirements.render_requirements,
     "health": health.render_health,
+    # Earlier versions sent links to these pages.
+    **dict.fromkeys(("findings", "incidents"), overview.render_overview),
+    **dict.fromkeys(("finding", "incident", "action"), problem.render_problem_page),
 }
 _PARAMETERS: Final = {
     "cluster": "The default is the cluster that the webhook serves or, for the overview, that with the worst problem",
-    "name": "The workload, node, finding, incident, action or decision to show",
+    "name": "The workload, node, problem or decision to show. A finding, incident or action opens its problem",
     "victim": "For the page of a pair",
     "aggressor": "For the page of a pair",
     "search": "Only rows that contain this text",

@@ -1,28 +1,24 @@
 """The list of workloads, the page of one workload, and the evidence on one pair."""
 
 from collections.abc import Sequence
-from dataclasses import replace
 from typing import Final
-from xml.etree.ElementTree import Element
 
 from litestar.exceptions import NotFoundException
 
-from colocation_advisor.report.html import ESTIMATE_HELP, ESTIMATE_TITLE, collapse, render_card, render_costs
+from colocation_advisor.report.html import ESTIMATE_HELP, ESTIMATE_TITLE, collapse, render_costs
 from colocation_advisor.report.incidents import list_own_exits
 from colocation_advisor.report.markup import element
 from colocation_advisor.report.outline import format_costs, group_pairs, measure_loss, sum_costs, sum_waiting
 from colocation_advisor.report.pair_wording import describe_checks, describe_evidence
-from colocation_advisor.report.problems import outline_problems
-from colocation_advisor.server.ui.charts import render_excerpt
 from colocation_advisor.server.ui.context import Content, Context, Row
 from colocation_advisor.server.ui.incidents import list_incidents
 from colocation_advisor.server.ui.listing import (
     MISSING,
+    SHORT_PAGE,
     Cell,
     Listing,
     node_cell,
-    render_filters,
-    render_listing,
+    render_details,
     render_listings,
     time_cell,
     workload_cell,
@@ -30,29 +26,21 @@ from colocation_advisor.server.ui.listing import (
 from colocation_advisor.server.ui.parts import (
     bullets,
     link_served_cluster,
-    list_other_causes,
-    list_pairs,
+    list_findings,
     note,
     panel,
-    render_acceptances,
     render_history,
     render_problems,
-    render_remedies,
     render_workload_usage,
-    select_actions,
     tiles,
 )
 from colocation_advisor.server.ui.placement import list_decisions
-from featurestore.findings.acceptance import index_acceptances
-from featurestore.findings.problems.grouping import list_problems
-from featurestore.findings.published import read_plots
 from featurestore.findings.service_explanation import describe_workload
 from featurestore.records.findings import NoisyNeighbour
 from featurestore.records.interference_classes import InterferenceClass, describe_profile
 from featurestore.records.verdicts import Reason, Verdict
 from pipeline.formats import capitalize, format_cores, format_lost
 
-_SHORT_PAGE: Final = 10
 _VERDICT_ORDER: Final = (Verdict.SUSPECTED, Verdict.UNKNOWN, Verdict.CLEARED)
 
 
@@ -100,13 +88,13 @@ def render_workloads(context: Context) -> Content:
 
 
 def render_workload(context: Context) -> Content:
-    """Show who slows a workload and whom it slows, with the evidence, the fix and its placement."""
+    """Show who slows a workload and whom it slows, with its usage and its placement."""
     if context.query.get("name") == "":  # Grafana also links the empty cell of an incident without a culprit.
         yield from render_workloads(context)
         return
     name = context.require_workload("name")
     pods = context.rows("placements", function=name) or context.rows("placements", workload=name)
-    decisions = [] if context.selection.is_restricted else [list_decisions(context, _SHORT_PAGE, function=name)]
+    decisions = [] if context.selection.is_restricted else [list_decisions(context, SHORT_PAGE, function=name)]
     if name not in context.names and not pods and not any(listing.rows for listing in decisions):
         raise NotFoundException(
             f"There is no such workload in cluster {context.cluster}. It may have been deleted, or it has"
@@ -121,29 +109,22 @@ def render_workload(context: Context) -> Content:
         yield element("p", "warning", "No pod of this workload is running. This page shows what was learned earlier.")
     yield from (element("p", "", line) for line in list_own_exits(context.incidents, name, context.names))
     current = [finding for finding in (*involved, *other_causes) if finding.is_current]
-    yield render_problems(
-        context, outline_problems(context.findings, context.names, list_problems(context.findings, current))
-    )
+    yield render_problems(context, current)
     yield element("div", "columns", *render_workload_usage(context, name))
     yield render_history(context, name, [pair.aggressor for pair in suffered])
     yield from _render_profile(context, name, suffered, caused)
     if charts := list(render_costs(context.findings, context.link_workload, name)):
         yield element("div", "columns", *charts)
-    leading = [list_pairs(context, "Who harms it", suffered), list_pairs(context, "Whom it harms", caused)]
     incidents = [each for each in context.incidents if each.involves(name)]
-    leading.append(list_incidents(context, incidents, title="The incidents of this workload"))
-    leading.append(list_other_causes(context, other_causes))
-    trailing = [_list_other_neighbours(context, name), _list_pods(pods), *decisions]
-    yield render_filters(context)
-    yield from (
-        render_listing(context, replace(listing, page_size=_SHORT_PAGE)) for listing in leading if listing.rows
+    yield from render_details(
+        context,
+        list_findings(context, "Who harms it", [*suffered, *other_causes]),
+        list_findings(context, "Whom it harms", caused),
+        list_incidents(context, "The incidents of this workload", incidents),
+        _list_other_neighbours(context, name),
+        _list_pods(pods),
+        *decisions,
     )
-    if select_actions(context, [*involved, *other_causes]):
-        yield render_remedies(context, [*involved, *other_causes])
-    yield from render_acceptances(
-        context, (subject for subject in index_acceptances(context.findings) if subject.victim == name)
-    )
-    yield from (render_listing(context, listing) for listing in trailing if listing.rows or listing.empty)
 
 
 def render_pair(context: Context) -> Content:
@@ -159,11 +140,9 @@ def render_pair(context: Context) -> Content:
             context.backend.get_snapshot(), victim, aggressor, context.cluster, None
         )
     elif not {victim, aggressor} <= context.names.keys():
-        raise NotFoundException("There is no such pair in this namespace. The Findings page lists them.")
+        raise NotFoundException("There is no such pair in this namespace. A workload's page lists its neighbours.")
     yield element("h1", "", "Effect of ", context.link_workload(aggressor), " on ", context.link_workload(victim))
-    yield render_problems(
-        context, outline_problems(context.findings, context.names, list_problems(context.findings, pairs))
-    )
+    yield render_problems(context, pairs)
     reasons = [pair.reason for pair in pairs if not pair.is_withdrawn]
     if has_no_estimate and reasons:
         yield panel("Verdict: found", note(f"{capitalize(Reason(reasons[0]).explanation)}."))
@@ -218,17 +197,6 @@ def _render_profile(
     yield tiles({label: value for label, value in figures.items() if value != "-"})
 
 
-def render_evidence(context: Context, pair: NoisyNeighbour) -> Element:
-    """Plot a slowdown that a model has estimated."""
-    plots = read_plots(context.snapshot, context.cluster, pair.victim)
-    card = render_card(pair, plots, context.names, render_excerpt)
-    if not pair.is_solved and (status := context.webhook.get(pair.id)):
-        card.append(note(status.explanation))
-    link = context.link("How the verdict was reached", "pair", victim=pair.victim, aggressor=pair.aggressor)
-    card.append(element("p", "", link))
-    return card
-
-
 def _list_other_neighbours(context: Context, victim: str) -> Listing:
     pairs = context.rows("pairs", victim=victim, node_type="")
     accused = {finding.aggressor for finding in context.findings.findings if finding.victim == victim}
@@ -238,7 +206,7 @@ def _list_other_neighbours(context: Context, victim: str) -> Listing:
     for pair in sorted(pairs, key=lambda pair: _VERDICT_ORDER.index(pair["verdict"])):
         verdict = Cell(pair["verdict"], link=("pair", {"victim": victim, "aggressor": pair["aggressor"]}))
         rows.append([workload_cell(context, pair["aggressor"]), verdict, Cell(Reason(pair["reason"]).explanation)])
-    return Listing("Other neighbours", ("Neighbour", "Verdict", "Why"), rows, page_size=_SHORT_PAGE)
+    return Listing("Other neighbours", ("Neighbour", "Verdict", "Why"), rows, page_size=SHORT_PAGE)
 
 
 def _list_pods(pods: Sequence[Row]) -> Listing:
@@ -246,7 +214,7 @@ def _list_pods(pods: Sequence[Row]) -> Listing:
         [Cell(pod["pod"]), node_cell(pod["node"]), _cores_cell(pod["cpu_request_cores"]), time_cell(pod["started"])]
         for pod in pods
     ]
-    return Listing("Pods", ("Pod", "Node", "#CPU request", "#Started"), rows, page_size=_SHORT_PAGE)
+    return Listing("Pods", ("Pod", "Node", "#CPU request", "#Started"), rows, page_size=SHORT_PAGE)
 
 
 def _format_total(lost_s: float) -> str:

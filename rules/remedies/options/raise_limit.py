@@ -123,6 +123,6 @@ def _name_subject(state: PlanState, workload: str, limits: Mapping[str, float]) 
 
 def _explain(finding: CpuLimit) -> str:
     return (
-        f"Its latency changes by up to {format_change(finding.slowdown)} while its limit throttles it. Clients"
-        " can gain more than predicted, because an application's timer misses the wait before its handler."
+        f"Its latency changes by up to {format_change(finding.slowdown)} while its limit throttles it. The real"
+        " gain can be larger, because its latency metric omits the time that requests wait to be accepted."
     )

@@ -253,7 +253,7 @@ def _raise_requests(
         raise Blocked("they already request what they use")
     title = f"Request {resource}: {join_names(raised)}."
     added = format_quantity(reserved) if is_exact else f"up to {format_quantity(reserved)}"
-    cost = f"Reserves {added} more {resource}. A node autoscaler may add nodes for that."
+    cost = f"Reserves {added} more {resource}. If other pods then no longer fit, a node autoscaler may add nodes."
     shares = dict.fromkeys(subjects, 1.0)
     return Option(ActionKind.CORRECT_REQUESTS, title, require_order(draft), shares, is_predicted=False, cost=cost)
 

@@ -34,7 +34,7 @@ def test_shows_gain_history_arms_and_cost(render: Render) -> None:
     assert "2026-03-03 01:00 250 +10.0 % +4.0 to +16.0 %" in text
     assert "Advised Held out Pods enrolled 208 52 Pods measured 200 50 Stayed Pending 2 (1.0 %) 0" in text
     assert "Median time to schedule 1.5 s 0 s Nodes used 19 12" in text
-    assert "Time to a verdict" not in text
+    assert "Time to a result" not in text
     assert "Next step" in text and "Next step" not in render(halted_status())
 
 
@@ -51,17 +51,17 @@ def test_only_a_switchback_speaks_of_the_whole_scope(render: Render, namespace: 
 @both_media
 def test_estimate_without_a_verdict_is_no_claim(render: Render) -> None:
     text = render(sample_status(sample_result(0.04)))
-    assert "No verdict yet. The interval includes zero." in text
-    assert "Time to a verdict about 3 d" in text
+    assert "No result yet. The interval includes zero." in text
+    assert "Time to a result about 3 d" in text
     assert "% faster" not in text
-    assert "Time to a verdict" not in render(sample_status(sample_result(0.04), state="stopped", ended=NOW))
+    assert "Time to a result" not in render(sample_status(sample_result(0.04), state="stopped", ended=NOW))
 
 
 @both_media
 @pytest.mark.parametrize("result", [None, TrialResult(at=NOW, reason="no pod has been enrolled")])
 def test_new_trial_has_no_verdict(render: Render, result: TrialResult | None) -> None:
     text = render(sample_status(result))
-    assert "No verdict yet." in text
+    assert "No result yet." in text
     assert "interval" not in text
 
 

@@ -63,8 +63,9 @@ def test_a_malformed_date_accepts_nothing(ids: dict, suffix: str) -> None:
 def test_the_page_keeps_an_accepted_finding_and_its_entry(ids: dict) -> None:
     entry = f"{ids[SLOWDOWN]}=2026-05-01"
     with serve_app(FakeBackend(build_snapshot(accepted=f"{entry},soon")).app()) as url:
-        page = html.unescape(httpx.get(f"{url}/v1/pages/workload?name={WEB}&namespace=shop", timeout=60).text)
-    assert "active, accepted until 2026-05-01" in page
+        links = [f"{url}/v1/pages/problem?name={ids[each]}&namespace=shop" for each in (SLOWDOWN, KILL)]
+        accepted, page = (html.unescape(httpx.get(link, timeout=60).text) for link in links)
+    assert "active, accepted until 2026-05-01" in accepted
     assert f'colocation.internal/accepted: "{entry},{ids[KILL]}=2026-03-31"' in page
     assert "'soon' accepts nothing" in page
 

@@ -90,8 +90,9 @@ def test_no_reachable_page_has_a_foreign_name_or_its_digest(client: httpx.Client
     findings = read_findings(team_cluster.build_snapshot(), "c1")
     secrets = [SECRET, *(finding.subject.id for finding in findings.findings)]
     secrets += [action.id for action in findings.plan + findings.team_plans["shop"]]
+    secrets += [problem.id for problem in findings.problems if SECRET in str(problem.culprits + problem.suspects)]
     paths = ["/v1/findings", "/v1/workloads", "/v1/functions", "/v1/interference?format=csv"]
-    paths += [f"/v1/pages/{page}" for page in ("overview", "findings", "incidents", "workloads", "nodes")]
+    paths += [f"/v1/pages/{page}" for page in ("overview", "workloads", "nodes")]
     for path in paths:
         text = html.unescape(client.get(path).raise_for_status().text)
         assert not [secret for secret in secrets if secret in text], path
@@ -107,9 +108,8 @@ def test_no_reachable_page_has_a_foreign_name_or_its_digest(client: httpx.Client
     [
         "pages/workload?name=",
         f"pages/pair?victim={WEB}&aggressor=",
-        "pages/findings?search=",
+        "pages/overview?search=",
         "pages/nodes?search=",
-        "pages/incidents?search=",
         "interference?aggressor=",
         "workloads?workload=",
     ],
@@ -170,8 +170,10 @@ def test_the_platform_team_opens_the_very_action_that_a_team_sends() -> None:
         assert SECRET not in str(plan)
         assert [action["kind"] for action in plan] == ["raise_request", "ask_platform_team"]
         for scope in ("", "&namespace=shop"):
-            own_page, referred_page = (client.get(f"/v1/pages/action?name={each['id']}{scope}").text for each in plan)
-            assert "<h1>Raise</h1>" in own_page
+            own_page, referred_page = (
+                client.get(f"/v1/pages/problem?name={each['id']}{scope}").text for each in plan
+            )
+            assert ": Raise</p>" in own_page
             assert "secret-command" in referred_page and "First apply step 1" in referred_page
 
 
@@ -195,33 +197,73 @@ def test_the_period_does_not_date_the_incidents_of_others() -> None:
 
 
 @pytest.mark.slow
-def test_a_teams_id_opens_the_same_finding_for_both(client: httpx.Client) -> None:
-    def search(name: str, headers: dict) -> str:
-        return client.get(f"/v1/pages/findings?search={name}", headers=headers).text.replace(name, "")
+def test_a_teams_id_opens_the_same_problem_for_both(client: httpx.Client) -> None:
+    def identify(finding: dict) -> tuple:
+        return finding["cause"], finding["last_seen"], "aggressor" in finding and finding["slowdown"]
 
-    originals = {
-        (finding["slowdown"], finding["last_seen"]): finding
-        for finding in client.get("/v1/findings", headers=ADMIN).json()["findings"]
-    }
-    for finding in client.get("/v1/findings").json()["findings"]:
-        original = originals[finding["slowdown"], finding["last_seen"]]
-        heading = search(finding["id"], ADMIN).partition("<h1>")[2]
-        assert re.findall('name=([^&"]+)', heading)[:2] == [original["victim"], original["aggressor"]]
-        assert search(finding["id"], {}).count('class="sentence"') == 1
-        assert search(original["id"], {}) == search("0123456789abcdef", {})
+    def map_problems(headers: dict) -> dict[tuple, tuple[str, dict]]:
+        report = client.get("/v1/findings", headers=headers).json()
+        problems = {name: problem for problem in report["problems"] for name in problem["findings"]}
+        findings = report["findings"] + report["other_causes"]
+        return {identify(each): (each["id"], problems[each["id"]]) for each in findings}
+
+    def read(name: str, headers: dict) -> str:
+        return html.unescape(client.get(f"/v1/pages/problem?name={name}", headers=headers).text)
+
+    originals = map_problems(ADMIN)
+    for key, (finding_id, problem) in map_problems({}).items():
+        _, original = originals[key]
+        for name in (finding_id, problem["id"]):
+            assert f"{problem['title']}</h1>" in read(name, {})
+            assert f"{original['title']}</h1>" in read(name, ADMIN)
+
+
+@pytest.mark.slow
+def test_the_true_id_of_a_foreign_culprits_problem_looks_like_a_random_one(client: httpx.Client) -> None:
+    whole = client.get("/v1/findings", headers=ADMIN).json()
+    foreign = [each for each in whole["problems"] if SECRET in str(each["culprits"] + each["suspects"])]
+    assert len(foreign) == 5  # HOG has two, and CULPRIT, FUNCTION and the suspect VICTIM have one each.
+    report = client.get("/v1/findings").json()
+    assert whole["alerts"] and report["alerts"] == []
+    assert report["problems"] and SECRET not in str(report["problems"])
+    unknown = client.get("/v1/pages/problem?name=0123456789abcdef")
+    for name in (name for problem in foreign for name in (problem["id"], *problem["findings"])):
+        response = client.get(f"/v1/pages/problem?name={name}")
+        assert (response.status_code, response.text) == (404, unknown.text)
+        assert name not in str(report)
+
+
+def test_a_mistyped_namespace_is_pointed_out(client: httpx.Client) -> None:
+    response = client.get("/v1/findings?namespace=shpo", headers=ADMIN)
+    assert response.status_code == 400
+    assert "did you mean shop" in response.text
+
+
+@pytest.mark.slow
+def test_the_links_of_earlier_versions_lead_to_the_problem(client: httpx.Client) -> None:
+    report = client.get("/v1/findings").json()
+    problem = report["problems"][0]
+    for path in (
+        f"finding?name={problem['findings'][0]}",
+        f"incident?name={problem['incidents'][0]}",
+        f"action?name={report['plan'][problem['action']]['id']}",
+        "incidents?search=n1",
+        "findings",
+    ):
+        assert problem["title"] in client.get(f"/v1/pages/{path}").text, path
 
 
 @pytest.mark.slow
 def test_the_page_of_an_incident_alert_shows_the_action_and_its_alternative(client: httpx.Client) -> None:
     alerts = list_alert_labels(team_cluster.build_snapshot(), team_cluster.KILLED_AT)
     [labels] = [each for each in alerts if (each["victim_namespace"], each["kind"]) == ("shop", "memory")]
-    path = f"/v1/pages/finding?cluster=c1&namespace=shop&name={labels['finding']}"
+    path = f"/v1/pages/problem?cluster=c1&namespace=shop&name={labels['finding']}"
     of_team = client.get(path).text
     of_operator = client.get(path, headers=ADMIN).text
     assert "memory: 3584Mi" in of_team and "memory: 3584Mi" in of_operator
-    assert "cluster's action" not in html.unescape(of_team)
-    link = re.findall('Recommended: <a href="([^"]+)">the cluster', of_operator)[0]
-    assert "action of the namespace shop" in client.get(f"/v1/pages/{html.unescape(link)}", headers=ADMIN).text
+    assert "fix for the whole cluster" not in html.unescape(of_team)
+    link = re.findall('Recommended instead: <a href="([^"]+)">the fix for the whole', of_operator)[0]
+    assert "changes only the namespace shop" in client.get(f"/v1/pages/{html.unescape(link)}", headers=ADMIN).text
     [alternative, *_] = client.get("/v1/findings?namespace=shop", headers=ADMIN).json()["plan"][0]["alternatives"]
     assert alternative["id"] in link
 
@@ -260,12 +302,10 @@ def test_an_imported_cluster_and_its_functions_are_only_for_operators() -> None:
 
 
 def test_an_incident_leads_only_to_an_action_for_its_resource(client: httpx.Client) -> None:
-    links = dict.fromkeys(
-        re.findall(r'href="(incident\?[^"]+)"', html.unescape(client.get("/v1/pages/incidents").text))
-    )
-    yesterday, older = (client.get(f"/v1/pages/{link}").text for link in links)
+    incidents = client.get("/v1/findings?since=2000-01-01").json()["incidents"]
+    older, yesterday = (client.get(f"/v1/pages/problem?name={each['id']}").text for each in incidents)
     assert "memory: 3584Mi" in yesterday
-    assert ">quiet</a>" in older
+    assert "No harm seen" in older
     assert "3584Mi" not in older
 
 

@@ -295,7 +295,9 @@ def test_raised_request_has_its_gain_cost_undo_and_trial() -> None:
     # The speed rises from 1/2 to 10/11, so the wait falls from 0.84 / 0.34 - 1 to 0.84 / 0.7491 - 1.
     assert action.gain_s_per_day == pytest.approx(1000 * (1 - 0.1214 / 1.4706), rel=1e-3)
     assert (action.rank, action.title) == (1, "Raise the CPU request of shop/web to 1.")
-    assert action.cost == "Reserves 1800m more CPU. A node autoscaler may add 1 node for that."
+    assert (
+        action.cost == "Reserves 1800m more CPU. If other pods then no longer fit, a node autoscaler may add 1 node."
+    )
     [note] = action.notes
     assert note.startswith("Do not raise the request of batch/hog") and "slow its neighbours further" in note
     assert "patch pod/web-0 --subresource=resize" in action.try_first.command

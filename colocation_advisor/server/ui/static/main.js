@@ -60,6 +60,7 @@ async function load() {
   const headers = { "Time-Zone": Intl.DateTimeFormat().resolvedOptions().timeZone };
   const { nodes = [], problem = "", needsToken = false } = await request(`pages/${currentPage()}${location.search}`, { headers });
   if (thisLoad !== latestLoad) return;
+  const isFirst = !content.hasChildNodes();
   const focused = document.activeElement.id;
   content.style.minHeight = `${content.offsetHeight}px`; // Keeps the scroll position until the charts are drawn.
   content.replaceChildren(...nodes);
@@ -74,7 +75,7 @@ async function load() {
   document.title = [content.querySelector("h1")?.textContent, "Co-location Advisor"].filter(Boolean).join(" · ");
   byId(needsToken ? "token" : focused)?.focus({ preventScroll: true });
   updateNavigation();
-  revealTarget();
+  if (isFirst) requestAnimationFrame(revealTarget);
 }
 
 /** Load new data, unless that would undo what the reader is doing. */
@@ -105,9 +106,8 @@ function updateNavigation() {
 
 function revealTarget() {
   const target = byId(location.hash.slice(1));
-  if (!target?.matches("details")) return;
-  target.open = true;
-  target.scrollIntoView();
+  if (target?.matches("details")) target.open = true;
+  target?.scrollIntoView();
 }
 
 /** Show another selection of this page's rows, and keep the scroll position. */
@@ -180,5 +180,6 @@ if (location.pathname === ROOT.pathname) {
   document.querySelector("link[rel=icon]").href = new URL("page/icon.svg", ROOT);
   history.replaceState(null, "", `ui/overview${location.search}`);
 }
+byId("scope").hidden = currentPage() === "api";
 load();
 setInterval(refresh, REFRESH_MS);

@@ -146,7 +146,7 @@ def open_page() -> Iterator[OpenPage]:
         yield lambda page, **query: Page(client.get(page, params=query).raise_for_status().text)
 
 
-@pytest.mark.parametrize("page", ["overview", "findings", "workloads", "workload", "nodes", "requirements", "health"])
+@pytest.mark.parametrize("page", ["overview", "workloads", "workload", "nodes", "requirements", "health"])
 def test_a_page_shows_only_its_own_cluster(open_page: OpenPage, page: str) -> None:
     assert "far" not in open_page(page, name=WEB).text
     other = open_page(page, name=WEB, cluster="c2")
@@ -162,22 +162,17 @@ def test_overview(open_page: OpenPage) -> None:
     assert "The newest data behind the findings is" in page.text
 
 
-def test_findings_and_actions(open_page: OpenPage) -> None:
-    page = open_page("findings")
+def test_a_problem(open_page: OpenPage) -> None:
+    page = open_page("problem", name="cart")
     expected = {
-        "Victim": ["shop/web", "shop/cart", "shop/cache"],
-        "Aggressor": ["batch/encode", "batch/backup", "ops/logs"],
-        "Total delay": ["2.1 h", "90 s", "24 h waiting"],
-        "Last seen": [NOON] * 3,
-        "State": ["active"] * 3,
+        "Victim": "shop/cart",
+        "Cause": "batch/backup",
+        "Total delay": "90 s",
+        "Last seen": NOON,
+        "State": "active",
     }
-    assert {header: page.read_column("Noisy neighbours", header) for header in expected} == expected
-    assert page.read_table("What to do") == [
-        "Step | Action | Removes about",
-        "1 | Help web. | 10 min a day of delay over all requests",
-        "2 | Help cart. | -",
-    ]
-    assert re.search("Help cart.*Action 2.*Because", open_page("action", name="cart").text)
+    assert {header: page.read_column("Victims", header)[0] for header in expected} == expected
+    assert re.search("batch/backup slowed down shop/cart.*Step 2: Help cart.*Because.*Victims", page.text)
 
 
 def test_workloads(open_page: OpenPage) -> None:
@@ -199,8 +194,8 @@ def test_a_victim(open_page: OpenPage) -> None:
         "Network usage": "high",
         "Disk usage": "low",
     }
-    assert page.read_column("Who harms it", "Aggressor") == ["batch/encode"]
-    assert page.read_column("Slow for other reasons", "Harm") == ["up to +15 %"]
+    assert page.read_column("Who harms it", "Cause") == ["batch/encode", "its own load"]
+    assert page.read_column("Who harms it", "Harm")[1] == "up to +15 %"
     assert page.read_column("Other neighbours", "Verdict") == ["suspected", "unknown", "unknown", "cleared"]
     assert page.read_table("Pods") == ["Pod | Node | CPU request | Started", f"web-1 | n2 | 500m | {NOON}"]
     assert "Help web." in page.text
@@ -211,12 +206,12 @@ def test_an_aggressor_without_pods(open_page: OpenPage) -> None:
     page = open_page("workload", name=BACKUP)
     assert page.tiles == {"Total delay caused": "90 s"}
     assert page.read_column("Whom it harms", "Victim") == ["shop/cart"]
-    assert re.search("No pod of this workload.*no stored history.*Help cart", page.text)
+    assert re.search("No pod of this workload.*Help cart.*no stored history", page.text)
 
 
 def test_only_an_open_finding_misses_its_action(open_page: OpenPage) -> None:
     assert "No fix was found" in open_page("workload", name="shop/cache").text
-    assert "What to do" not in open_page("workload", name=IDLE).text
+    assert "Fix:" not in open_page("workload", name=IDLE).text
 
 
 def test_a_pair(open_page: OpenPage) -> None:
@@ -241,7 +236,6 @@ def test_a_node(open_page: OpenPage) -> None:
     assert (page.tiles["CPU requested"], page.tiles["CPU now"]) == ("50 %", "75 %")
     assert page.read_column("Who suffers here (figures for all nodes)", "Victim") == ["shop/web"]
     assert page.read_table("Running here") == ["Workload | Pods", "shop/web | 1", "batch/encode | 1"]
-    assert not page.read_table("Slow for other reasons")
     with pytest.raises(httpx.HTTPStatusError, match="404"):
         open_page("node", name="far")
 

@@ -10,10 +10,14 @@ import httpx
 import pytest
 
 from featurestore.findings.namespaces import make_alias
+from featurestore.findings.published import read_incidents
+from featurestore.records.causes import Cause
+from featurestore.records.findings import Subject
 from featurestore.snapshot import Snapshot
+from featurestore.store.database import Store
 from tests.support import team_cluster
 from tests.support.plan_clusters import WEB
-from tests.support.sample_findings import UNTIL
+from tests.support.sample_findings import CART, UNTIL, build_snapshot
 from tests.support.service import FakeBackend, serve_app
 
 KILLED_AT = (UNTIL - timedelta(hours=20)).timestamp()
@@ -44,9 +48,8 @@ def test_a_timeline_has_each_replica_in_milliseconds_and_only_the_incidents_of_i
     assert [mark["at"] for mark in latency["marks"]] == [KILLED_AT]
 
 
-def test_an_incident_has_the_usage_the_capacity_and_the_kill(client) -> None:
-    link = re.search(r'href="(incident\?[^"]+)"', html.unescape(client.get("incidents").text))[1]
-    usage, *_ = read_charts(client, link)
+def test_an_incident_has_the_usage_the_capacity_and_the_kill(client, snapshot) -> None:
+    usage, *_ = read_charts(client, f"problem?name={read_incidents(snapshot, 'c1')[-1].id}")
     last_bytes = {line["label"].split()[-1]: line["values"][-1] * 2**30 for line in usage["lines"]}
     assert last_bytes == pytest.approx({"(victim)": 0, "(culprit)": 4e9, "capacity": 8e9}, rel=0.001)
     assert {mark["at"] for mark in usage["marks"]} == {KILLED_AT}
@@ -62,3 +65,13 @@ def test_the_trend_leaves_hours_without_data_empty(client) -> None:
 def test_an_operator_sees_the_name_behind_an_alias(client, snapshot) -> None:
     page = client.get("workload", params={"name": make_alias(snapshot, team_cluster.HOG)}).text
     assert f"{team_cluster.HOG}</h1>" in page
+
+
+def test_a_cpu_limit_is_drawn_with_its_throttling(tmp_path) -> None:
+    store = team_cluster.write_store(tmp_path)
+    change = "UPDATE windows SET workload = ?, throttled_ratio = if(node = 'n1', 0.5, 0.1) WHERE workload = ?"
+    Store(store.path).write(lambda con: con.execute(change, [CART, WEB]))
+    app = FakeBackend(build_snapshot()).app(store=store)
+    with serve_app(app) as url, httpx.Client(base_url=f"{url}/v1/pages", timeout=60) as client:
+        _, throttling = read_charts(client, f"problem?name={Subject(Cause.CPU_LIMIT, CART).id}")
+    assert (throttling["unit"], set(throttling["lines"][0]["values"])) == ("%", {30})

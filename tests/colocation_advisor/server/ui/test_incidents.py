@@ -40,32 +40,37 @@ def client(snapshot: Snapshot) -> Iterator[httpx.Client]:
 
 def read_rows(client: httpx.Client, path: str) -> list[str]:
     """Return the cells of each incident's row after its time."""
-    rows = re.findall(r'href="incident\?.*?</td>(.*?)</tr>', client.get(path).raise_for_status().text)
+    rows = re.findall(r'data-label="When".*?</td>(.*?)</tr>', client.get(path).raise_for_status().text)
     return [" ".join(re.sub(r"<[^>]*>", " ", row).split()) for row in rows]
 
 
 def test_each_page_lists_its_incidents_with_the_latest_first(client: httpx.Client) -> None:
     recorded = ["node-1 memory data/importer shop/sessions, shop/catalog OOM kill, slowdown"]
     old = "n1 memory batch/hog shop/web OOM kill"
-    assert read_rows(client, "incidents") == [*recorded, old]
-    assert "Crashed or hit their own limit: shop/web (1)." in client.get("incidents").text
+    own = "n1 memory its own failure shop/web OOM kill"
+    assert read_rows(client, "overview") == [own]
     assert read_rows(client, "node?name=node-1") == read_rows(client, "workload?name=data/importer") == recorded
-    assert read_rows(client, "workload?name=shop/web") == ["n1 memory no neighbour shop/web OOM kill", old]
+    assert read_rows(client, "workload?name=shop/web") == [own, old]
 
 
 def test_a_workloads_page_says_why_its_pod_died(client: httpx.Client) -> None:
     assert "shop/web was killed on n1. It reached its &lt;b&gt;limit." in client.get("workload?name=shop/web").text
 
 
+def test_an_incident_without_a_problem_opens_from_the_overview(client: httpx.Client) -> None:
+    [name] = re.findall(r'data-label="When".*?name=(\w+)', client.get("overview").text)
+    assert re.search("belongs to no problem.*It reached its", client.get(f"problem?name={name}").text)
+
+
 def test_an_incident_is_told_and_drawn(client: httpx.Client) -> None:
-    page = client.get(f"incident?name={RECORDED.id}").text
+    page = client.get(f"problem?name={RECORDED.id}").text
     assert (
         "grew from 25 to 771 MiB in 45 s, within its request of 850 MiB."
         " shop/sessions, which has no memory request, was killed." in page
     )
-    for text in ("data/importer (culprit)", "capacity 2.3 GiB", "shop/catalog: latency", ">killed<", "What to do"):
+    for text in ("data/importer (culprit)", "capacity 2.3 GiB", "shop/catalog: latency", ">killed<", "Victims"):
         assert text in page
-    assert client.get("incident?name=0").status_code == 404
+    assert client.get("problem?name=0").status_code == 404
 
 
 @pytest.mark.slow
@@ -81,6 +86,9 @@ def test_fifty_repeats_are_one_row_that_opens_to_its_occurrences() -> None:
     base = build_snapshot()
     model = replace(base, tables={**base.tables, "incidents": table("incidents", rows)})
     with serve_app(FakeBackend(model).app()) as url, httpx.Client(base_url=f"{url}/v1/pages") as client:
-        assert read_rows(client, "incidents") == ["n0, n1 CPU batch/hog shop/web slowdown"]
-        assert f'{repeats[0].id}">50 times in 24 h, last at 2026-03-01 11:49 UTC' in client.get("incidents").text
-        assert "1 to 10 of 50" in client.get(f"incident?name={repeats[0].id}").text
+        assert read_rows(client, "workload?name=shop/web") == ["n0, n1 CPU batch/hog shop/web slowdown"]
+        assert (
+            f'{repeats[0].id}">50 times in 24 h, last at 2026-03-01 11:49 UTC'
+            in client.get("workload?name=shop/web").text
+        )
+        assert "1 to 10 of 50" in client.get(f"problem?name={repeats[0].id}").text

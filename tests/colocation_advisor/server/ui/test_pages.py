@@ -3,6 +3,7 @@
 import re
 from collections.abc import Iterator
 from dataclasses import replace
+from datetime import timedelta
 
 import httpx
 import msgspec
@@ -10,8 +11,8 @@ import pytest
 
 from featurestore.findings.published import encode_plan, rank_model
 from featurestore.records.causes import Cause
-from featurestore.records.finding_parts import Action, ActionKind
-from featurestore.records.findings import Subject
+from featurestore.records.finding_parts import Action, ActionKind, FindingState
+from featurestore.records.findings import Findings, NoisyNeighbour, SharedBackend, Subject
 from featurestore.snapshot import empty_snapshot
 from pipeline.inventory import Inventory
 from tests.support.sample_findings import CART, ENCODE, UNTIL, WEB, build_snapshot, hour_row, loss_row
@@ -59,13 +60,11 @@ def test_account_includes_crowding_but_no_unexplained_time(
     assert "by cause: 2.8 h batch/encode 2.1 h crowding 44 min" in read_text(client, f"workload?name={WEB}")
 
 
-@pytest.mark.parametrize("page", ["overview", "findings"])
-def test_pages_say_what_cannot_be_seen(client: httpx.Client, monkeypatch: pytest.MonkeyPatch, page: str) -> None:
+def test_pages_say_what_cannot_be_seen(client: httpx.Client, monkeypatch: pytest.MonkeyPatch) -> None:
     inventory = Inventory(blind_spots={"conntrack": ["container_sockets"]}, missing=["container_sockets"])
     findings = msgspec.structs.replace(rank_model(SNAPSHOT, "c1"), inventory=inventory)
-    plans = table("plans", [{"cluster": "c1", "document": encode_plan(findings)}])
-    monkeypatch.setattr(BACKEND, "snapshot", replace(SNAPSHOT, tables={**SNAPSHOT.tables, "plans": plans}))
-    assert "Cannot fully see conntrack. Missing: container_sockets." in read_text(client, page)
+    publish(monkeypatch, findings)
+    assert "Cannot fully see conntrack. Missing: container_sockets." in read_text(client, "overview")
 
 
 def test_pages_of_a_finding_from_pressure_show_the_waiting(client: httpx.Client) -> None:
@@ -82,17 +81,50 @@ def test_a_finding_that_is_back_is_news(client: httpx.Client, monkeypatch: pytes
 @pytest.mark.parametrize(
     ("query", "victims"),
     [
-        ("sort=-Harm", ["cache", "cart", "web"]),
-        ("sort=-Total+delay", ["cache", "web", "cart"]),
-        ("sort=Aggressor", ["cart", "web", "cache"]),
-        ("sort=nothing&offset=1&utm_source=mail", ["cart", "cache"]),
-        ("namespace=ops", ["cache"]),
-        ("search=CronJob/enc", ["web"]),
+        ("sort=-Severity", ["cart", "cache", "web"]),
+        ("sort=Problem", ["cart", "web", "cache"]),
+        ("sort=nothing&offset=1&utm_source=mail", ["cache", "cart"]),
+        ("search=BATCH/enc", ["web"]),
     ],
 )
 def test_list_is_sorted_and_filtered(client: httpx.Client, query: str, victims: list[str]) -> None:
-    text = read_text(client, f"findings?table=Noisy+neighbours&{query}")
-    assert re.findall(r"shop/(\w+) (?:batch|ops)/", text) == victims
+    text = read_text(client, f"overview?table=All+problems&{query}").partition("All problems")[2]
+    assert re.findall(r"slowed down shop/(\w+)", text) == victims
+
+
+def publish(monkeypatch: pytest.MonkeyPatch, findings: Findings) -> None:
+    plans = table("plans", [{"cluster": "c1", "document": encode_plan(findings)}])
+    monkeypatch.setattr(BACKEND, "snapshot", replace(SNAPSHOT, tables={**SNAPSHOT.tables, "plans": plans}))
+
+
+def test_a_problem_that_was_withdrawn_long_ago_says_so(client: httpx.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    since = UNTIL - timedelta(days=20)
+    pair = NoisyNeighbour(victim=CART, aggressor=WEB, state=FindingState.WITHDRAWN, since=since, needs_action=False)
+    publish(monkeypatch, Findings(findings=[pair]))
+    overview = client.get("overview").text
+    assert pair.problem_id in overview and "is-withdrawn" not in overview
+    assert "is no longer supported" in read_text(client, f"problem?name={pair.id}")
+
+
+def test_a_consequence_opens_the_problem_that_it_has_joined(
+    client: httpx.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pair = rank_model(SNAPSHOT, "c1").findings[0]
+    joined = SharedBackend(victim=CART, slowdown=0.5, part_of=pair.problem_id, is_consequence=True)
+    publish(monkeypatch, Findings(findings=[pair], other_causes=[joined]))
+    text = read_text(client, f"problem?name={joined.problem_subject.id}")
+    victims, consequences = text.partition("Victims")[2].split("Possible consequences")
+    assert "shop/web batch/encode" in victims and "shop/cart" not in victims
+    assert "shop/cart a shared backend" in consequences
+
+
+def test_problems_that_share_a_fix_show_it_once(client: httpx.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    pairs = rank_model(SNAPSHOT, "c1").findings
+    ids = [pair.id for pair in pairs]
+    action = Action(rank=1, kind=ActionKind.ADD_NODES, title="Add a node.", reason="", finding_ids=ids)
+    publish(monkeypatch, Findings(findings=pairs, plan=[action]))
+    text = read_text(client, "overview")
+    assert (text.count("Add a node."), text.count("The same as for batch/encode above")) == (1, 2)
 
 
 @pytest.mark.parametrize(
@@ -120,12 +152,8 @@ def test_action_is_shown_with_its_victim(
         rank=1, kind=ActionKind.RAISE_LIMIT, title="Fix it.", reason="", victims=[victim], finding_ids=[subject.id]
     )
     findings = msgspec.structs.replace(rank_model(SNAPSHOT, "c1"), plan=[action])
-    tables = {
-        **SNAPSHOT.tables,
-        "plans": table("plans", [{"cluster": "c1", "document": encode_plan(findings)}]),
-    }
-    monkeypatch.setattr(BACKEND, "snapshot", replace(SNAPSHOT, tables=tables))
-    for page in ("overview", "findings", f"workload?name={victim}"):
+    publish(monkeypatch, findings)
+    for page in ("overview", f"problem?name={subject.id}", f"workload?name={victim}"):
         assert "Fix it." in read_text(client, page), page
 
 
@@ -133,7 +161,6 @@ def test_empty_store_is_explained(client: httpx.Client, monkeypatch: pytest.Monk
     monkeypatch.setattr(BACKEND, "snapshot", empty_snapshot(UNTIL))
     for page, text in {
         "overview": "Nothing has been learned yet",
-        "findings": "no data on any workload",
         "workloads": "after the first training",
         "nodes": "No node has been collected",
         "placement": "No decision was found",

@@ -1,0 +1,206 @@
+"""The page of one problem: what happened, a chart, the fix, and then its victims, occurrences and estimates.
+
+A link can also name one of the problem's findings, incidents or actions. The page then shows that one in full.
+"""
+
+from collections.abc import Sequence
+from typing import Final
+from xml.etree.ElementTree import Element
+
+from litestar.exceptions import NotFoundException
+from msgspec.structs import replace
+
+from colocation_advisor.report import wording
+from colocation_advisor.report.acceptance import ACCEPT_TITLE, outline_acceptances
+from colocation_advisor.report.blocks import Section
+from colocation_advisor.report.html import fold_problems, render_card, render_problem, render_section
+from colocation_advisor.report.incidents import describe_shortage
+from colocation_advisor.report.markup import element
+from colocation_advisor.report.plan_outline import outline_action_page
+from colocation_advisor.report.problems import outline_problems
+from colocation_advisor.server.ui.charts import render_excerpt
+from colocation_advisor.server.ui.context import Content, Context
+from colocation_advisor.server.ui.incidents import list_occurrences, render_story
+from colocation_advisor.server.ui.listing import render_details
+from colocation_advisor.server.ui.parts import list_findings, note, panel, render_history, render_workload_usage
+from featurestore.findings.acceptance import identify_acceptance, index_acceptances, list_annotation_errors
+from featurestore.findings.namespaces import disguise, list_team_ids
+from featurestore.findings.problems.titles import name_cause
+from featurestore.findings.published import read_incidents, read_plan, read_plots
+from featurestore.incidents.occurrences import group_repeats
+from featurestore.records.causes import Cause
+from featurestore.records.finding_parts import Action
+from featurestore.records.findings import Finding, Findings, NodeFinding, NoisyNeighbour, Subject
+from featurestore.records.incidents import Incident, ResourceKind
+from featurestore.records.problems import Problem
+from pipeline.formats import join_workloads
+
+_MAX_PLOTTED_CHANGES: Final = 6
+_MAX_ACCEPTANCES: Final = 20
+
+
+def render_problem_page(context: Context) -> Content:
+    """Show the problem to which an ID belongs, or an incident or an action that belongs to none."""
+    name = context.require("name")
+    if not context.selection.is_restricted:
+        context, name = _locate_action(context, name)
+    action = next((each for each in context.findings.plan if each.id == name), None)
+    incident = next((each for each in read_incidents(context.snapshot, context.cluster) if each.id == name), None)
+    if finding := _find_finding(context, set(action.finding_ids) if action else {name}):
+        yield from _render_problem(context, finding, incident, action)
+    elif incident:
+        yield element("h1", "", describe_shortage(incident))
+        yield note("This incident belongs to no problem.")
+        yield render_story(context, incident)
+        repeats = next((group for group in group_repeats(context.incidents) if incident in group), [incident])
+        yield from render_details(context, list_occurrences(context, repeats))
+    elif action:
+        yield element("h1", "", f"Step {action.rank} of the plan")
+        yield from _render_fix(context, action)
+    else:
+        raise NotFoundException("No problem has this ID, or it has expired. The overview lists all problems.")
+
+
+def _locate_action(context: Context, name: str) -> tuple[Context, str]:
+    """Return the context of the plan that has an action, and its ID there. A team may have sent the link."""
+    saved = read_plan(context.backend.get_snapshot(), context.cluster) or Findings()
+    for namespace, plan in {"": saved.plan, **saved.team_plans}.items():
+        for action in plan:
+            if name in (action.id, disguise(context.snapshot, action.id)):
+                return context.switch_namespace(namespace), action.id
+    return context, name
+
+
+def _find_finding(context: Context, ids: set[str]) -> Finding | None:
+    """Return the most urgent finding to which one of the IDs refers."""
+    findings = [finding for problem in context.findings.problems for finding in context.list_members(problem)]
+    for finding in findings:
+        if ids.intersection([finding.id, finding.problem_id, *finding.incidents]):
+            return finding
+    # A finding that has joined another problem shares the following IDs with those that have not.
+    acceptances = index_acceptances(context.findings)
+    for finding in findings:
+        aliases = [acceptances[subject].id for subject in _list_acceptable(finding) if subject in acceptances]
+        aliases.append(finding.problem_subject.id)
+        if not context.selection.is_restricted:
+            aliases += list_team_ids(context.snapshot, finding)
+        if ids.intersection(aliases):
+            return finding
+    return None
+
+
+def _list_acceptable(finding: Finding) -> list[Subject]:
+    victims = finding.victims if finding.subject.aggressor or finding.incidents else []
+    return [identify_acceptance(finding, victim) for victim in victims]
+
+
+def _render_problem(context: Context, finding: Finding, incident: Incident | None, action: Action | None) -> Content:
+    """Show the problem of a finding, with the charts and the fix of that finding."""
+    problem = next(each for each in context.findings.problems if each.id == finding.problem_id)
+    members = context.list_members(problem)
+    steps = [each for each in context.findings.plan if set(each.finding_ids).intersection(problem.findings)]
+    if steps and action is None:
+        action = min(steps, key=lambda each: (finding.id not in each.finding_ids, not each.changes))
+    position = context.findings.plan.index(action) if action else None
+    [card] = outline_problems(context.findings, context.names, [replace(problem, action=position)])
+    yield fold_problems([render_problem(card, "#fix" if action else "", title_tag="h1")])
+    if finding.is_withdrawn:
+        victims = join_workloads(finding.victims, context.names, 3)
+        claim = f"The finding that {name_cause(finding, context.names)} harmed {victims}"
+        yield element("p", "warning", f"{claim} is no longer supported by the data. Do not act on its alerts.")
+    elif isinstance(finding, NodeFinding):
+        yield note(f"{wording.describe_other_cause(finding, context.names)}.")
+    charts = _draw_charts(context, finding, incident)
+    yield from charts[:1]
+    if action:
+        yield from _render_fix(context, action, steps)
+    status = context.webhook.get(finding.id)
+    if status and finding.subject.aggressor and finding.state.is_open:
+        yield note(status.explanation)
+    yield from _render_tables(context, problem)
+    yield from charts[1:]
+    yield from _render_acceptances(context, [finding, *members])
+
+
+def _draw_charts(context: Context, finding: Finding, incident: Incident | None) -> list[Element]:
+    """Return a finding's charts, beginning with the one that shows its harm best or, once it is solved, the proof."""
+    evidence = []
+    if not finding.is_withdrawn:
+        occurrences = group_repeats(each for each in context.incidents if each.id in finding.incidents)
+        if occurrences and incident is None:
+            evidence.append(render_story(context, occurrences[0][0]))
+        if isinstance(finding, NoisyNeighbour) and finding.slowdown is not None:
+            evidence.append(_render_estimate(context, finding))
+    history = []
+    if victim := next(filter(context.owns, finding.victims), None):
+        if finding.kind is ResourceKind.COMPUTE:
+            is_throttled = finding.cause is Cause.CPU_LIMIT
+            history.append(render_history(context, victim, [finding.subject.aggressor], is_throttled=is_throttled))
+        else:
+            history.append(element("div", "columns", *render_workload_usage(context, victim)))
+    charts = history + evidence if finding.is_solved else evidence + history
+    return [render_story(context, incident), *charts] if incident else charts
+
+
+def _render_estimate(context: Context, pair: NoisyNeighbour) -> Element:
+    plots = read_plots(context.snapshot, context.cluster, pair.victim)
+    card = render_card(pair, plots, context.names, render_excerpt)
+    link = context.link("How the verdict was reached", "pair", victim=pair.victim, aggressor=pair.aggressor)
+    card.append(element("p", "", link))
+    return card
+
+
+def _render_fix(context: Context, action: Action, steps: Sequence[Action] = ()) -> Content:
+    """Show an action, and link to the problem's other steps. The page's script adds a copy button to each command."""
+    content = element("div", "plan")
+    for earlier in context.findings.plan:
+        if earlier.rank in action.requires:
+            link = context.link(earlier.title, "problem", name=earlier.id)
+            content.append(element("p", "warning", f"First apply step {earlier.rank}: ", link))
+    owners = {each.namespace: each for each in reversed(action.alternatives)}
+    for namespace, alternative in sorted(owners.items()):
+        title = f"a fix that changes only the namespace {namespace}" if namespace else "the fix for the whole cluster"
+        link = context.link(title, "problem", name=alternative.id)
+        if alternative.is_recommended:
+            content.append(element("p", "", "Recommended instead: ", link, "."))
+        elif namespace:
+            content.append(element("p", "quiet", "We recommend the fix below. There is also ", link, "."))
+    content.extend(list(map(render_section, outline_action_page(action, context.names, context.findings.days))))
+    for step in steps:
+        if step is not action:
+            link = context.link(step.title, "problem", name=step.id)
+            content.append(element("p", "", "Also for this problem: ", link))
+    title = element("p", "lead", context.link(f"Step {action.rank}", "problem", name=action.id), f": {action.title}")
+    section = panel("What to do", title, content)
+    section.set("id", "fix")
+    yield section
+    resized = [change for change in action.changes if change.pod_resources]
+    charts = element("div", "columns")
+    for change in resized[:_MAX_PLOTTED_CHANGES]:
+        charts.extend(list(render_workload_usage(context, change.target, change.pod_resources)))
+    yield charts
+
+
+def _render_tables(context: Context, problem: Problem) -> Content:
+    members = context.list_members(problem)
+    own = [each for each in members if each.id not in problem.consequences]
+    yield from render_details(context, list_findings(context, "Victims", own))
+    if any(each.harm.request_share for each in own):
+        yield note(wording.HARM_HELP)
+    if consequences := [each for each in members if each.id in problem.consequences]:
+        yield from render_details(context, list_findings(context, "Possible consequences", consequences))
+        yield note("This harm happened only during the problem's shortages, but it may have another cause.")
+    ids = set(problem.incidents)
+    occurrences = [each for each in context.incidents if each.id in ids]
+    yield from render_details(context, list_occurrences(context, occurrences))
+
+
+def _render_acceptances(context: Context, findings: Sequence[Finding]) -> Content:
+    """Show the annotations that accept some findings, and what is wrong with the current annotations."""
+    subjects = [subject for each in findings if not each.is_withdrawn for subject in _list_acceptable(each)]
+    victims = {subject.victim for subject in subjects}
+    for victim, error in list_annotation_errors(context.findings).items():
+        if victim in victims:
+            yield element("p", "warning", error)
+    if blocks := list(outline_acceptances(context.findings, subjects[:_MAX_ACCEPTANCES], context.names)):
+        yield render_section(Section(ACCEPT_TITLE, blocks, is_collapsed=True))
