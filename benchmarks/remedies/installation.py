@@ -70,7 +70,7 @@ def list_commands(report: Json, victims: Collection[str]) -> list[str]:
 
 
 def count_clicks_to_action(api: httpx.Client, link: str, victims: Collection[str]) -> int | None:
-    """Return 0 if an alert's page has a command for the victims, 1 if a page that it links to has, and otherwise None."""
+    """Return 0 if an alert's page has a command for the victims, 1 if a linked page has, and otherwise None."""
     url = httpx.URL(link)
     team = {name: url.params[name] for name in ("cluster", "namespace") if name in url.params}
     commands = []

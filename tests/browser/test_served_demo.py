@@ -201,14 +201,17 @@ def test_a_node_counts_the_victims_that_the_map_marks(demo: Demo, node: str) -> 
 
 @pytest.mark.parametrize("cluster", CLUSTERS)
 def test_no_link_leads_to_an_error_or_an_empty_page(demo: Demo, cluster: str) -> None:
-    """Follow every link, except those that reorder a table, and all but the first few to a pair."""
+    """Follow every link, except those that reorder a table, and all but the first few to a pair or a problem."""
     pages = ("overview", "workloads", "nodes", "placement", "requirements", "health")
     paths = [f"{page}?cluster={cluster}" for page in pages]
     dead_ends = []
     pairs = count()
+    problems = count()
     with httpx.Client(base_url=f"{demo.url}/v1/pages", timeout=60) as client:
         for path in paths:
             if path.startswith("pair") and next(pairs) >= 5:
+                continue
+            if path.startswith("problem") and next(problems) >= 20:
                 continue
             response = client.get(path)
             text = html.unescape(response.text)

@@ -1,4 +1,4 @@
-"""The page of one problem: what happened, a chart, the fix, and then its victims, occurrences and estimates.
+"""The page of one problem: what happened, a chart, the fix, and then its victims, occurrences and other charts.
 
 A link can also name one of the problem's findings, incidents or actions. The page then shows that one in full.
 """
@@ -126,17 +126,17 @@ def _draw_charts(context: Context, finding: Finding, incident: Incident | None) 
     """Return a finding's charts, beginning with the one that shows its harm best or, once it is solved, the proof."""
     evidence = []
     if not finding.is_withdrawn:
+        if isinstance(finding, NoisyNeighbour) and finding.slowdown is not None:
+            evidence.append(_render_estimate(context, finding))
         occurrences = group_repeats(each for each in context.incidents if each.id in finding.incidents)
         if occurrences and incident is None:
             evidence.append(render_story(context, occurrences[0][0]))
-        if isinstance(finding, NoisyNeighbour) and finding.slowdown is not None:
-            evidence.append(_render_estimate(context, finding))
     history = []
     if victim := next(filter(context.owns, finding.victims), None):
         if finding.kind is ResourceKind.COMPUTE:
             is_throttled = finding.cause is Cause.CPU_LIMIT
             history.append(render_history(context, victim, [finding.subject.aggressor], is_throttled=is_throttled))
-        else:
+        elif finding.is_solved or not (evidence or incident):
             history.append(element("div", "columns", *render_workload_usage(context, victim)))
     charts = history + evidence if finding.is_solved else evidence + history
     return [render_story(context, incident), *charts] if incident else charts
@@ -185,7 +185,7 @@ def _render_tables(context: Context, problem: Problem) -> Content:
     members = context.list_members(problem)
     own = [each for each in members if each.id not in problem.consequences]
     yield from render_details(context, list_findings(context, "Victims", own))
-    if any(each.harm.request_share for each in own):
+    if any(each.harm.request_share and not each.is_solved for each in own):
         yield note(wording.HARM_HELP)
     if consequences := [each for each in members if each.id in problem.consequences]:
         yield from render_details(context, list_findings(context, "Possible consequences", consequences))

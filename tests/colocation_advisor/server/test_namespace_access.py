@@ -242,7 +242,7 @@ def test_a_mistyped_namespace_is_pointed_out(client: httpx.Client) -> None:
 @pytest.mark.slow
 def test_the_links_of_earlier_versions_lead_to_the_problem(client: httpx.Client) -> None:
     report = client.get("/v1/findings").json()
-    problem = report["problems"][0]
+    problem = next(each for each in report["problems"] if each["incidents"])
     for path in (
         f"finding?name={problem['findings'][0]}",
         f"incident?name={problem['incidents'][0]}",

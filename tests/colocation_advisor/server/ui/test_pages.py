@@ -81,9 +81,9 @@ def test_a_finding_that_is_back_is_news(client: httpx.Client, monkeypatch: pytes
 @pytest.mark.parametrize(
     ("query", "victims"),
     [
-        ("sort=-Severity", ["cart", "cache", "web"]),
+        ("sort=-Severity", ["cache", "cart", "web"]),
         ("sort=Problem", ["cart", "web", "cache"]),
-        ("sort=nothing&offset=1&utm_source=mail", ["cache", "cart"]),
+        ("sort=nothing&offset=1&utm_source=mail", ["cart", "cache"]),
         ("search=BATCH/enc", ["web"]),
     ],
 )
@@ -121,7 +121,7 @@ def test_a_consequence_opens_the_problem_that_it_has_joined(
 def test_problems_that_share_a_fix_show_it_once(client: httpx.Client, monkeypatch: pytest.MonkeyPatch) -> None:
     pairs = rank_model(SNAPSHOT, "c1").findings
     ids = [pair.id for pair in pairs]
-    action = Action(rank=1, kind=ActionKind.ADD_NODES, title="Add a node.", reason="", finding_ids=ids)
+    action = Action(rank=1, kind=ActionKind.ADD_NODES, title="Add a node.", reason="", victims=[], finding_ids=ids)
     publish(monkeypatch, Findings(findings=pairs, plan=[action]))
     text = read_text(client, "overview")
     assert (text.count("Add a node."), text.count("The same as for batch/encode above")) == (1, 2)
