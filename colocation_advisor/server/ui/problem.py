@@ -170,8 +170,8 @@ def _render_fix(context: Context, action: Action, steps: Sequence[Action] = ()) 
         if step is not action:
             link = context.link(step.title, "problem", name=step.id)
             content.append(element("p", "", "Also for this problem: ", link))
-    title = element("p", "lead", context.link(f"Step {action.rank}", "problem", name=action.id), f": {action.title}")
-    section = panel("What to do", title, content)
+    lead = element("p", "lead", context.link(f"Step {action.rank}", "problem", name=action.id), f": {action.title}")
+    section = panel("What to do", lead, content)
     section.set("id", "fix")
     yield section
     resized = [change for change in action.changes if change.pod_resources]

@@ -46,12 +46,13 @@ def test_summary_of_1000_workloads_fits_50_lines_with_whole_actions(
         plan=[first, *(replace(first, rank=rank, changes=changes[2:]) for rank in range(2, 11))],
         notes=["Something is missing. " * 12] * 6,
     )
-    lines = Text.from_ansi(render_summary(findings)).plain.splitlines()
+    lines = Text.from_ansi(render_summary(add_problems(findings))).plain.splitlines()
     assert len(lines) <= 47
     assert [line for line in lines if "kubectl" in line or len(line) > columns] == [
         f"   $ {command}" for command in commands[:2]
     ]
     later_steps = sum("12 changes" in line for line in lines)
+    assert later_steps == 2
     assert f"{9 - later_steps} more actions, 1,000 suspected pairs" in " ".join(map(str.strip, lines))
 
 
