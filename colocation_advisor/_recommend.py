@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
-from colocation_advisor.manifest_evaluation import evaluate_pods
+from colocation_advisor.manifest_evaluation import evaluate_pods, recommend_pods
 from featurestore.registry.snapshot_file import load_snapshot
 from jobs.config import load_settings
 from jobs.config.client_factories import ServedCluster
@@ -27,7 +27,7 @@ def recommend(
     namespace: str | None = None,
     mode: Mode = "prefer",
 ) -> Recommendation:
-    """Rank the nodes for a new pod with the model of ``colocate learn``, as ``colocate recommend`` does.
+    """Say whether a manifest's pods would fit and be safe, and rank the nodes, as ``colocate recommend`` does.
 
     It warns if a trial has shown that such advice does harm.
 
@@ -65,14 +65,15 @@ def recommend(
     if cluster is None:
         raise BadInput(f"cluster: specify one of {', '.join(snapshot.clusters)}")
     require_known_cluster(cluster, configured_clusters(settings), snapshot.clusters)
-    [evaluation] = evaluate_pods(
+    now = datetime.now(UTC)
+    evaluations = evaluate_pods(
         pods,
         settings,
         snapshot,
         cluster=cluster,
         namespace=namespace,
         mode=mode,
-        at=datetime.now(UTC),
+        at=now,
         warn=warnings.warn,
     )
-    return evaluation.to_recommendation()
+    return recommend_pods(pods, evaluations, settings, cluster, now)[0]

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Sequence
 from datetime import datetime
 
-from colocation_advisor.report.recommendation import evaluate_manifest
+from colocation_advisor.report.recommendation import evaluate_manifest, is_always_patched
 from featurestore.snapshot import Snapshot
 from featurestore.store.control_store import ControlStore
 from jobs.config import Settings, client_factories
@@ -12,7 +12,8 @@ from jobs.streams.hosts.job_service import load_host_rules
 from jobs.trial.assignment import TrialIndex
 from jobs.trial.lifecycle import describe_halt
 from jobs.trial.trial_store import list_trials
-from rules.recommend import Evaluation
+from rules.outlook.answer import recommend_with_outlook
+from rules.recommend import Evaluation, Recommendation
 from rules.view.policy_settings import Mode
 
 
@@ -51,3 +52,17 @@ def evaluate_pods(
         if halted is not None:
             warn(f"this recommendation may do harm, because {describe_halt(halted)}")
     return evaluations
+
+
+def recommend_pods(
+    pods: Sequence[PodInput], evaluations: Sequence[Evaluation], settings: Settings, cluster: str, at: datetime
+) -> list[Recommendation]:
+    """Render the results of `evaluate_pods`, each with the outlook under the webhook's configured mode."""
+    policy = client_factories.build_policy(settings, cluster)
+    trials = TrialIndex(list_trials(ControlStore(settings.store.control, settings.store.deadline)))
+    return [
+        recommend_with_outlook(
+            evaluation, pod.manifest.owner_spec, at, is_patched=is_always_patched(evaluation.request, policy, trials)
+        )
+        for pod, evaluation in zip(pods, evaluations, strict=True)
+    ]

@@ -42,6 +42,7 @@ TABLES: Mapping[str, pa.Schema] = {
         cpu_used_cores=pa.float64(),
         memory_used_bytes=pa.float64(),
         used_at=TIME,
+        memory_capacity_bytes=pa.float64(),  # `memory_bytes` is only the allocatable part.
     ),
     "functions": make_schema(
         cluster=_TEXT,
@@ -179,6 +180,8 @@ TABLES: Mapping[str, pa.Schema] = {
         anti_affinity=_TEXT,  # Required terms as a JSON list of `pipeline.records.PodSelection`, or null.
         labels=pa.string(),
         workload=_TEXT,  # The pod's top owner. Null if unknown.
+        priority=pa.int64(),
+        memory_peak_bytes=pa.float64(),  # The largest working set of the last day. Null without recent usage.
     ),
     "concurrency": make_schema(  # Mean running activations and pods by function and node in the last hour.
         cluster=_TEXT,

@@ -73,6 +73,7 @@ PLACEMENTS = make_schema(
     workload=pa.string(),
     decision=pa.string(),  # The ID of the webhook's decision, or null if the pod was not patched.
     exits=pa.string(),  # See `pipeline.objects.exit_reports.encode_exits`. The store adds them to the earlier ones.
+    priority=pa.int64(),
 )
 
 #: Prefix of the `uid` of imported placements, which have no Kubernetes UID.

@@ -14,6 +14,7 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
+from featurestore.records.risks import Outlook
 from rules.affinity.json_patch import json_patch, pointer_to
 from rules.affinity.merge import collect_additions, merge_into_pod
 from rules.affinity.node_terms import is_implied, limit_required_terms, name_best_nodes, uses_node_names
@@ -88,12 +89,19 @@ _PLAIN_JSON_DECODER: Final = msgspec.json.Decoder(tuple[dict[str, Any], tuple[di
 _NO_NODES: Final = np.zeros(0, dtype=np.intp)
 
 
-class RankedNode(msgspec.Struct, frozen=True, gc=False):
-    """A candidate node, its score (higher is better) and the reasons for that score."""
+class RankedNode(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
+    """A candidate node, its score (higher is better) and the reasons for that score.
+
+    A recommendation with an outlook also has the node's `unrequested` and `unused` ``cpu`` in cores and ``memory`` in
+    bytes, as far as they are known, and a few words for each of its `risks`.
+    """
 
     name: str
     score: float
     reasons: tuple[str, ...]
+    unrequested: dict[str, float] | None = None
+    unused: dict[str, float] | None = None
+    risks: tuple[str, ...] | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -101,6 +109,7 @@ class Recommendation:
     """The recommendation for one pod.
 
     Attributes:
+        outlook: Whether all replicas would fit and be safe. The webhook's decisions have none.
         decision: The decision ID.
         snapshot: Version of the snapshot that was used.
         mode: The pod's mode.
@@ -109,6 +118,7 @@ class Recommendation:
         patch: The JSON Patch (RFC 6902) for the pod. Empty in mode observe.
         nodes: The best nodes, best first.
         reasons: Explanations of the recommendation.
+        avoided: The functions and workloads against which the pod gets a learned term.
         hpa: Summary of the hardware intents that match the pod.
         hosts: Node and labels of a stream job's pod.
         disks: Summary of the disk plan.
@@ -122,6 +132,7 @@ class Recommendation:
         pod: The pod's name.
     """
 
+    outlook: Outlook | None = None
     decision: str
     snapshot: str
     mode: Mode
@@ -130,6 +141,7 @@ class Recommendation:
     patch: tuple[Mapping[str, Any], ...]
     nodes: tuple[RankedNode, ...]
     reasons: tuple[Reason, ...]
+    avoided: tuple[str, ...] = ()
     hpa: Mapping[str, Any] | None = None
     hosts: Mapping[str, Any] | None = None
     disks: Mapping[str, Any] | None = None
@@ -240,6 +252,7 @@ class Evaluation:
             patch=patch,
             nodes=self._rank_nodes(),
             reasons=tuple(self._reasons()),
+            avoided=self._list_avoided(),
             hpa=None if intents is None else intents.summary,
             hosts=None if stream_job is None else {"node": stream_job.node, "labels": stream_job.labels},
             disks=self.advice_by_rule["disks"].details() if "disks" in self.advice_by_rule else None,
@@ -269,8 +282,14 @@ class Evaluation:
                 yield from advice.reasons()
                 yield from advice.comparisons(listed, partial(self._explain_rank, self.combined))
         yield from self.notes
-        if any(_is_required(term) and uses_node_names(term) for term in self.terms):
+        if any(is_required(term) and uses_node_names(term) for term in self.terms):
             yield from named_node_reasons(self.view)
+
+    def _list_avoided(self) -> tuple[str, ...]:
+        advice = self.advice_by_rule.get("interference")
+        if advice is None or self.requirements_unmet:
+            return ()
+        return tuple((advice.details() or {}).get("avoided", ()))
 
     def _estimate_harm(self) -> ExpectedHarm | None:
         if "interference" not in self.advice_by_rule:
@@ -528,11 +547,11 @@ def _plan_terms(request: Request, outcome: _RuleOutcome, view: View, policy: Pol
         for name, advice in outcome.advice_by_rule.items()
         if not outcome.requirements_unmet or RULES[name].category == "user_specified"
         for term in (advice.fallback_terms if name in outcome.combined.relaxed else advice.terms)
-        if not stale or _is_required(term)
+        if not stale or is_required(term)
     ]
     terms = tuple(_resolve_terms(proposed, request, outcome, view, policy))
     if uses_karpenter(view.nodes):  # Before version 1.5, it adds no node for a pod that merely prefers a node name.
-        terms = tuple(term for term in terms if _is_required(term) or not uses_node_names(term))
+        terms = tuple(term for term in terms if is_required(term) or not uses_node_names(term))
     unsteered = Agreement(outcome.combined, Ranking((), _NO_NODES))
     if stale or not outcome.satisfiable:
         return _TermPlan(terms, unsteered)
@@ -583,7 +602,7 @@ def _steer(
         node_terms=[term for term in terms if isinstance(term, PreferredNodeTerm)],
         pod_weights=pod_weights,
         may_name_nodes=may_name_nodes,
-        may_override=all(_is_required(term) for advice in declared for term in advice.terms),
+        may_override=all(is_required(term) for advice in declared for term in advice.terms),
     )
 
 
@@ -724,7 +743,8 @@ def _mutable_fields(pod: Mapping[str, Any]) -> dict[str, Any]:
     return copy
 
 
-def _is_required(term: Term) -> bool:
+def is_required(term: Term) -> bool:
+    """Return whether a term is more than a preference."""
     if isinstance(term, (RequiredNodeTerm, RequiredNodeSet, PreferredNodeTerm, PodFields)):
         return not isinstance(term, PreferredNodeTerm)
     return term.required if isinstance(term, EncodedTerm) else term.weight is None

@@ -17,12 +17,15 @@ from featurestore.records.findings import Finding, NoisyNeighbour
 from featurestore.records.verdicts import Reason
 from featurestore.snapshot import Snapshot, iter_rows, map_function_namespaces
 from pipeline.workload_names import WorkloadName
-from rules.affinity.pod_terms import explain_missing_selector
+from rules.affinity.pod_terms import find_term_obstacle
 from rules.plugins.interference import MIXED_SIZES
 from rules.view.function_arrays import namespace_of
 from rules.view.node_arrays import index_nodes
 from rules.view.policy_settings import Policy
 from rules.view.snapshot_conversion import read_load_pairs, read_nodes, read_workloads, select_cluster
+
+#: The rule ``interference`` decides this for each pod, from the pods that run at that time.
+BEST_NODE_NOTE = "A function's pod still joins an aggressor if all other nodes are worse."
 
 
 class WebhookStatus(msgspec.Struct, frozen=True):
@@ -64,16 +67,21 @@ def check_webhook(
     return statuses
 
 
-def list_avoidable(
+def explain_unavoidable(
     findings: Iterable[NoisyNeighbour], snapshot: Snapshot, cluster: str, policy: Policy
-) -> set[tuple[str, str]]:
-    """Return the victims and aggressors that an enabled webhook would separate when the victim gets a new pod."""
+) -> dict[tuple[str, str], str]:
+    """Say, by victim and aggressor, why even an enabled webhook would not protect a new pod of the victim."""
     tables = select_cluster(snapshot, cluster)
-    if len(tables["nodes"]) == 1:
-        return set()
     enabled = replace(policy, mode="prefer", namespaces={}, is_served=True)
     checker = _Checker(tables, _find_namespaces(snapshot, cluster, tables), enabled, is_stale=False)
-    return {(finding.victim, finding.aggressor) for finding in findings if checker.protects_victim(finding)}
+    obstacles = {}
+    for finding in findings:
+        status = checker.check(finding, only_victim=True)
+        if not status.acts:
+            obstacles[finding.victim, finding.aggressor] = status.explanation
+        elif len(tables["nodes"]) == 1:
+            obstacles[finding.victim, finding.aggressor] = "The cluster has only one node."
+    return obstacles
 
 
 def _find_namespaces(snapshot: Snapshot, cluster: str, tables: Mapping[str, pa.Table]) -> dict[str, set[str]]:
@@ -113,8 +121,11 @@ class _Checker:
         self._policy = policy
         self._is_stale = is_stale
 
-    def check(self, finding: Finding) -> WebhookStatus:
-        """Return the status of the side that gets a term, or else of one that a setting would help."""
+    def check(self, finding: Finding, *, only_victim: bool = False) -> WebhookStatus:
+        """Return the status of the side that gets a term, or else of one that a setting would help.
+
+        With `only_victim`, the webhook acts only if all new pods of the victim get a term.
+        """
         if not isinstance(finding, NoisyNeighbour):
             return WebhookStatus(False, "The webhook only separates noisy neighbours. Follow the plan.")
         if finding.reason == Reason.INCIDENT:
@@ -126,13 +137,9 @@ class _Checker:
         sides = []
         for name, other in ((finding.victim, finding.aggressor), (finding.aggressor, finding.victim)):
             sides += [self._check_pods(name, namespace, other) for namespace in sorted(self._namespaces_of(name))]
+            if only_victim:
+                return min(sides, key=lambda status: status.acts)
         return max(sides, key=lambda status: (status.acts, bool(status.setting)))
-
-    def protects_victim(self, finding: NoisyNeighbour) -> bool:
-        """Return whether all new pods of the victim get a term against the aggressor."""
-        namespaces = self._namespaces_of(finding.victim)
-        acts = all(self._check_pods(finding.victim, namespace, finding.aggressor).acts for namespace in namespaces)
-        return acts and (finding.slowdown or 0.0) >= self._policy.min_slowdown
 
     def _namespaces_of(self, name: str) -> set[str]:
         if name in self._workloads.names:
@@ -143,15 +150,24 @@ class _Checker:
         """Check whether new pods of `name` in one namespace get a term against `other`."""
         if WorkloadName.parse(name).kind == "daemonset":
             return WebhookStatus(False, "The webhook never changes the pods of a DaemonSet. Follow the plan.")
-        if other in self._workloads.names and other not in self._workloads.selectors:
-            return WebhookStatus(False, f"The webhook cannot act: {explain_missing_selector(other)}.")
-        if obstacles := self._find_obstacles(namespace, other):
+        clause, setting = find_term_obstacle(
+            namespace, other, self._namespaces_of(other), self._workloads, self._policy
+        )
+        if clause and not setting:
+            return WebhookStatus(False, f"The webhook cannot act: {clause}.")
+        obstacles = self._find_obstacles(namespace)
+        if setting:
+            obstacles[setting] = f"{clause[0].upper()}{clause[1:]}, or set the Helm value acrossNamespaces to true."
+        if obstacles:
             explanation = " ".join([f"New pods of {name} get no anti-affinity to {other}.", *obstacles.values()])
             return WebhookStatus(False, explanation, setting=next(iter(obstacles)))
-        return WebhookStatus(True, f"New pods of {name} get anti-affinity to {other}. Running pods are not moved.")
+        explanation = f"New pods of {name} get anti-affinity to {other}. Running pods are not moved."
+        return WebhookStatus(
+            True, explanation if name in self._workloads.names else f"{explanation} {BEST_NODE_NOTE}"
+        )
 
-    def _find_obstacles(self, namespace: str, other: str) -> dict[str, str]:
-        """Return a sentence for each setting that withholds the term."""
+    def _find_obstacles(self, namespace: str) -> dict[str, str]:
+        """Return a sentence for each setting that withholds all terms in a namespace."""
         policy = self._policy
         obstacles = {}
         if not policy.is_served:
@@ -169,12 +185,6 @@ class _Checker:
             )
         elif policy.mode_of(namespace, None) == "observe":
             obstacles["advice.mode"] = "The webhook only observes: set advice.mode (Helm value mode) to prefer."
-        if namespace not in self._namespaces_of(other) and not policy.may_cross_namespaces(namespace):
-            entry = namespace or "the namespace of the function pods"
-            obstacles["advice.across_namespaces"] = (
-                f"The two are in different namespaces: add {entry} to advice.across_namespaces, or set the Helm"
-                " value acrossNamespaces to true."
-            )
         if self._is_stale:
             obstacles["advice.stale_after"] = "The snapshot is older than advice.stale_after: run colocate learn."
         return obstacles

@@ -57,15 +57,18 @@ def recommend(
         RecommendationFormat,
         typer.Option("--output", "-o", help="output format; csv lists the nodes, patch and kustomize print a patch"),
     ] = RecommendationFormat.table,
+    verbose: Annotated[bool, typer.Option("--verbose", "-v", help="print all risks, nodes and reasons")] = False,
 ) -> None:
-    """Rank the nodes for a new pod and explain the ranking.
+    """Say whether a workload would fit and be safe, and rank the nodes.
+
+    The answer is yes, risky, no or unknown. It covers all replicas.
 
     Use -o yaml to see the recommended affinity, or -o patch to see the JSON patch that the webhook would apply. Use
     -o kustomize to get a patch for the manifest itself, which needs no webhook.
 
-    Exits with code 1 if no node meets the pod's requirements.
+    Exits with code 1 if the answer is no, which means that some pods would stay Pending.
     """
-    from colocation_advisor.manifest_evaluation import evaluate_pods
+    from colocation_advisor.manifest_evaluation import evaluate_pods, recommend_pods
     from jobs.disks.inputs import read_pods
 
     settings = read_settings(context)
@@ -73,6 +76,7 @@ def recommend(
     snapshot = read_snapshot(settings)
     cluster = select_cluster(cluster, settings, snapshot)
     static = output is RecommendationFormat.kustomize
+    now = utc_now()
     evaluations = evaluate_pods(
         pods,
         settings,
@@ -80,16 +84,22 @@ def recommend(
         cluster=cluster,
         namespace=namespace,
         mode=mode or "prefer",
-        at=utc_now(),
+        at=now,
         warn=warn,
         static=static,
     )
+    recommendations = recommend_pods(pods, evaluations, settings, cluster, now)
     if output is RecommendationFormat.kustomize:
         _print_kustomize([pod.manifest for pod in pods], evaluations)
     else:
-        recommendations = [evaluation.to_recommendation() for evaluation in evaluations]
-        typer.echo(_render([pod.manifest.name for pod in pods], recommendations, output), nl=False)
-    raise typer.Exit(EXIT_OK if all(result.satisfiable for result in evaluations) else EXIT_NEGATIVE)
+        typer.echo(_render([pod.manifest.name for pod in pods], recommendations, output, verbose), nl=False)
+    code = EXIT_OK
+    for result in recommendations:
+        if result.outlook and result.outlook.answer == "no":
+            code = EXIT_NEGATIVE
+            if output in ("csv", "patch", "kustomize"):  # These formats have no place for the answer.
+                warn(f"{result.namespace}/{result.pod}: {result.outlook.reason}")
+    raise typer.Exit(code)
 
 
 def _print_kustomize(manifests: list["Manifest"], evaluations: list["Evaluation"]) -> None:
@@ -107,17 +117,16 @@ def _print_kustomize(manifests: list["Manifest"], evaluations: list["Evaluation"
     typer.echo("---\n".join(documents), nl=False)
 
 
-def _render(names: list[str], recommendations: list["Recommendation"], output: RecommendationFormat) -> str:
-    from colocation_advisor.report.recommendation import format_recommendation
+def _render(
+    names: list[str], recommendations: list["Recommendation"], output: RecommendationFormat, verbose: bool
+) -> str:
+    from colocation_advisor.report.recommendation import describe_node, format_recommendation
 
     if output is RecommendationFormat.table:
-        text = "\n".join(f"{format_recommendation(result)}\n" for result in recommendations)
-        if any(result.patch for result in recommendations):
-            text += "\nUse -o yaml to see the affinity, or -o patch to see the JSON patch.\n"
-        return text
+        return "\n".join(f"{format_recommendation(result, verbose=verbose)}\n" for result in recommendations)
     if output is RecommendationFormat.csv:
         rows = (
-            {"pod": name, "node": node.name, "score": node.score, "reasons": "; ".join(node.reasons)}
+            {"pod": name, "node": node.name, "score": node.score, "reasons": describe_node(node)}
             for name, result in zip(names, recommendations, strict=True)
             for node in result.nodes
         )

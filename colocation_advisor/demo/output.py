@@ -34,7 +34,6 @@ from featurestore.profiles.function_profiles import RESOURCES
 from featurestore.records.findings import Findings
 from featurestore.snapshot import Snapshot
 from jobs.runtime.text_wrapping import wrap_text
-from rules.view.labels import label_value
 
 #: Number of interfering pairs in the table, by default and with ``--verbose``.
 _PAIRS = 3
@@ -129,7 +128,8 @@ def print_recommendation(result: DemoResult, *, verbose: bool) -> None:
         from pipeline.yaml_output import dump_yaml
 
         patch = dump_yaml(to_jsonable(recommendation.patch), default_flow_style=None, width=96)
-        _write(f"\nJSON patch for the new pod, shown as YAML:\n{patch}\n{format_recommendation(recommendation)}")
+        _write(f"\nJSON patch for the new pod, shown as YAML:\n{patch}")
+        _write(format_recommendation(recommendation, verbose=True))
     print_line()
     print_line(f"4. Affinity for a new pod of {recommendation.function} (recorded: {recommendation.pod})")
     if not recommendation.nodes:
@@ -148,8 +148,7 @@ def _describe_terms(result: DemoResult) -> Iterator[str]:
     """Name what the patch's preferred terms select."""
     affinity = result.recommendation.affinity
     preferred = "preferredDuringSchedulingIgnoredDuringExecution"
-    pod_terms = str(affinity.get("podAntiAffinity", {}).get(preferred))
-    if avoided := [name for name in result.recording.manifest["functions"] if label_value(name) in pod_terms]:
+    if avoided := result.recommendation.avoided:
         yield f"avoid the pods of {join_names(avoided, 3)}"
     for term in affinity.get("nodeAffinity", {}).get(preferred, ()):
         for selectors in term["preference"].values():

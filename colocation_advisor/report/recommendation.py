@@ -1,9 +1,14 @@
 """Compute and format the recommendation for one manifest, for ``colocate recommend`` and the demo."""
 
+import json
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime
+from typing import Final
 from uuid import uuid4
 
+from colocation_advisor.report.wording import join_names
+from featurestore.records.risks import Outlook
 from featurestore.snapshot import Snapshot
 from jobs.disks import inputs
 from jobs.disks.inputs import PodInput
@@ -11,14 +16,25 @@ from jobs.runtime.json_conversion import escape_unprintable
 from jobs.runtime.manifest_pods import Manifest
 from jobs.runtime.rule_runners import ThreadedRunner
 from jobs.runtime.text_wrapping import format_list, wrap_text
+from jobs.trial.assignment import TrialIndex
 from pipeline import objects
+from pipeline.formats import format_bytes, format_number
 from rules.disks.volume_requests import PodVolumes
+from rules.framework.message_formatting import summarize_evidence
+from rules.framework.request import Request
 from rules.framework.score_scaling import format_score
 from rules.hosts.pod_rules import HostRules, StreamJobRules
-from rules.recommend import Evaluation, Recommendation, evaluate
+from rules.recommend import Evaluation, RankedNode, Recommendation, evaluate
 from rules.request_builder import build_request
 from rules.view.policy_settings import Policy
 from rules.view.view import load_view
+
+_MAX_LINES: Final = 15
+_MAX_NODES: Final = 4
+_MAX_NAMES: Final = 3
+#: The reasons of these rules say why the webhook does less than usual.
+_LIMITS: Final = ("trial", "skipped", "hpa", "stale", "unknown_value", "skipped_rule", "unsatisfiable")
+_HINT: Final = "Use -v for all nodes and reasons, or -o yaml for the terms."
 
 
 def evaluate_manifest(
@@ -79,6 +95,13 @@ def evaluate_manifest(
     return evaluate(request, view, policy, decision=str(uuid4()), at=at, runner=ThreadedRunner())
 
 
+def is_always_patched(request: Request, policy: Policy, trials: TrialIndex) -> bool:
+    """Return whether a webhook with this policy gives every such pod its learned terms. A trial withholds some."""
+    mode = policy.mode_of(request.pod.namespace, request.pod.annotations.get(policy.key("mode")))
+    is_halted = trials.halted(request.cluster, request.pod.namespace) is not None
+    return policy.is_served and mode != "observe" and not is_halted and not trials.has_trial(request.cluster)
+
+
 def explain_patch(evaluation: Evaluation) -> list[str]:
     """Return what the reader of a Kustomize patch should know: why it is missing, or what it leaves out."""
     rules = ("no_term", "stale", "skipped", "unsatisfiable", "autoscaler", "spreading", "preferred_only")
@@ -88,29 +111,99 @@ def explain_patch(evaluation: Evaluation) -> list[str]:
     return [f"no patch: {note}" for note in notes or ["no other workload is known to interfere with it"]]
 
 
-def format_recommendation(recommendation: Recommendation) -> str:
-    """Format a recommendation as text: the outcome, the ranked nodes and the reasons."""
-    sections = [wrap_text(_describe_outcome(recommendation))]
-    if recommendation.nodes:
-        width = max(len(node.name) for node in recommendation.nodes)
-        lines = (
-            wrap_text(
-                "; ".join(node.reasons),
-                f"  {escape_unprintable(node.name):<{width}}  {format_score(node.score):>5}  ",
-            )
-            for node in recommendation.nodes
-        )
-        sections.append("\n".join(["Nodes, best first (score from 0 to 100):", *lines]))
-    if recommendation.reasons:
+def format_recommendation(recommendation: Recommendation, *, verbose: bool = False) -> str:
+    """Format the answer, the best nodes, the webhook's terms and why. Only `verbose` has all of them."""
+    outlook = recommendation.outlook
+    answer = list(_format_answer(recommendation, outlook)) if outlook else []
+    notes = [wrap_text(note, "Also: ") for note in list_further_notes(outlook)] if outlook else []
+    webhook = wrap_text(describe_webhook(recommendation))
+    if verbose:
+        nodes = format_list(f"{node.name}: {describe_node(node)}" for node in recommendation.nodes)
         reasons = format_list(f"{reason.rule}: {reason.sentence}" for reason in recommendation.reasons)
-        sections.append(f"Reasons:\n{reasons}")
-    return "\n\n".join(sections)
+        sections = ["\n".join([*answer, *notes]), "\n".join(_format_nodes(recommendation.nodes)), nodes]
+        return "\n\n".join(filter(None, [*sections, f"{webhook}\n{reasons}"]))
+
+    rows = _format_nodes(recommendation.nodes[:_MAX_NODES])
+    why = [wrap_text(sentence, "Why: ") for sentence in _list_main_reasons(recommendation)]
+    parts = [*answer, *notes, *rows, webhook, *why, _HINT]
+    # The last of these is the first to be left out.
+    optional = [*why[:1], *rows[2:3], *why[1:2], *notes[:1], *rows[3:], *why[2:], *notes[1:]]
+    while optional and len("\n".join(parts).splitlines()) > _MAX_LINES:
+        parts.remove(optional.pop())
+    return "\n".join(parts)
 
 
-def _describe_outcome(recommendation: Recommendation) -> str:
-    outcomes = {"patched": "would be patched", "unchanged": "would not be changed", "skipped": "is skipped"}
-    pod = f"{recommendation.namespace}/{recommendation.pod}"
-    text = f"Pod {pod} {outcomes[recommendation.outcome]} (mode {recommendation.mode})."
-    if not recommendation.satisfiable:
-        return f"{text} No node meets its requirements."
-    return f"{text} Best node: {recommendation.nodes[0].name}." if recommendation.nodes else text
+def _format_answer(recommendation: Recommendation, outlook: Outlook) -> Iterator[str]:
+    yield wrap_text(describe_answer(recommendation, outlook))
+    if outlook.advice:
+        yield wrap_text(outlook.advice, "Fix: ")
+    # These lines are pasted, so they are not wrapped.
+    if outlook.affinity:
+        yield f"     affinity: {json.dumps(outlook.affinity)}"
+    elif action := outlook.action:
+        yield from (escape_unprintable(f"     {change.command or change.summary}") for change in action.changes)
+
+
+def describe_answer(recommendation: Recommendation, outlook: Outlook) -> str:
+    """Return the answer, its subject and its reason."""
+    return f"{outlook.answer.capitalize()} for {recommendation.namespace}/{recommendation.pod}: {outlook.reason}"
+
+
+def list_further_notes(outlook: Outlook) -> list[str]:
+    """Return the risks and the unchecked matters that are not the reason for the answer."""
+    notes = [*(risk.text for risk in outlook.risks), *outlook.unchecked]
+    return [note for note in notes if note != outlook.reason]
+
+
+def tabulate_nodes(nodes: Sequence[RankedNode]) -> dict[str, list[str]]:
+    """Return the columns that describe the nodes, by header. Empty columns and equal scores are left out."""
+    scores = [format_score(node.score) for node in nodes]
+    columns = {
+        "Score": scores if len(set(scores)) > 1 else [],
+        "Unrequested": [_format_capacity(node.unrequested) for node in nodes],
+        "Unused": [_format_capacity(node.unused) for node in nodes],
+        "Risks": [join_names(node.risks, _MAX_NAMES) if node.risks else "" for node in nodes],
+    }
+    return {header: [cell or "-" for cell in cells] for header, cells in columns.items() if any(cells)}
+
+
+def _format_capacity(amounts: Mapping[str, float] | None) -> str:
+    formats = {"cpu": lambda cores: f"{format_number(round(cores, 1))} CPU", "memory": format_bytes}
+    return ", ".join(formats[resource](amount) for resource, amount in (amounts or {}).items())
+
+
+def _format_nodes(nodes: Sequence[RankedNode]) -> list[str]:
+    if not nodes:
+        return []
+    table = {"Best nodes": [node.name for node in nodes], **tabulate_nodes(nodes)}
+    columns = [[header, *map(escape_unprintable, cells)] for header, cells in table.items()]
+    padded = [[cell.ljust(max(map(len, column)) + 2) for cell in column] for column in columns]
+    return [f"  {''.join(row)}".rstrip() for row in zip(*padded, strict=True)]
+
+
+def describe_node(node: RankedNode) -> str:
+    """Return all that is known about a ranked node, in one line."""
+    unused = [f"{_format_capacity(node.unused)} unused"] if node.unused else []
+    return "; ".join([*node.reasons, *unused, *(f"risk: {risk}" for risk in node.risks or ())])
+
+
+def describe_webhook(recommendation: Recommendation) -> str:
+    """Say what the webhook would do with the pod."""
+    subject = f"In mode {recommendation.mode}, the webhook would"
+    if recommendation.outcome != "patched":
+        return f"{subject} not change the pod."
+    if recommendation.avoided:
+        return f"{subject} ask the scheduler to avoid {join_names(recommendation.avoided, _MAX_NAMES)}."
+    changed = [kind for kind in recommendation.affinity if kind in str(recommendation.patch)]
+    return f"{subject} patch the pod's {' and '.join(changed)}." if changed else f"{subject} patch the pod."
+
+
+def _list_main_reasons(recommendation: Recommendation) -> Iterator[str]:
+    reasons = recommendation.reasons
+    yield from (f"{reason.sentence}." for reason in reasons if reason.rule in _LIMITS)
+    pairs = [reason.evidence for reason in reasons if reason.evidence]
+    avoided = [pair for pair in pairs if {pair.victim, pair.aggressor} & set(recommendation.avoided)]
+    if avoided:
+        yield f"{summarize_evidence(avoided[0])}."
+    for rule in ("best_node", "no_term", "patch", "hardware", "hosts", "workflow", "disks", "unknown"):
+        yield from (f"{reason.sentence}." for reason in reasons if reason.rule == rule)

@@ -267,8 +267,10 @@ class Worker:
         ]
 
     def _recommend(self, advisor: Advisor, request: RecommendationRequest, source: PodInput | None) -> Recommendation:
-        volumes = None if source is None else self._disk_planner.volumes_of_manifest(source, request.cluster)
-        return advisor.recommend(request, volumes)
+        if source is None:
+            return advisor.recommend(request)
+        volumes = self._disk_planner.volumes_of_manifest(source, request.cluster)
+        return advisor.recommend(request, volumes, source.manifest.owner_spec)
 
     def _snapshot(self) -> Snapshot:
         return self.state.current.snapshot

@@ -37,15 +37,24 @@ WITH latest AS (
 )
 SELECT s.cluster, s.node, node_type, ready, schedulable, cpu_cores, memory_bytes, pods, gpu_count, gpu_model,
     disk_type, coalesce(network_bytes_per_s, speed) AS network_bytes_per_s, labels, taints, allocatable,
-    cpu_used_cores, memory_used_bytes, used_at
+    cpu_used_cores, memory_used_bytes, used_at, (capacity ->> 'memory')::DOUBLE AS memory_capacity_bytes
 FROM node_specs AS s LEFT JOIN latest ON latest.cluster = s.cluster AND latest.node = s.node
 WHERE valid_to IS NULL ORDER BY s.cluster, s.node
 """
 
+# A collected window names its pod as namespace/name. An imported one may have only the name.
 _PLACEMENTS = """
+WITH peaks AS (
+    SELECT cluster, if(contains(pod, '/'), pod, split_part(any_value(workload), '/', 1) || '/' || pod) AS name,
+        max(memory_bytes) AS peak
+    FROM windows WHERE "time" > $day_before AND "time" <= $at AND isfinite(memory_bytes)
+    GROUP BY cluster, pod HAVING max("time") > $since
+)
 SELECT cluster, uid, namespace, pod, node, function, phase, started, cpu_request_cores, memory_request_bytes,
-    other_requests, anti_affinity, labels, coalesce(function, workload) AS workload
-FROM placements WHERE ended IS NULL AND phase NOT IN ('Succeeded', 'Failed') ORDER BY cluster, node, namespace, pod
+    other_requests, anti_affinity, labels, coalesce(function, workload) AS workload, priority, memory_peak_bytes
+FROM (SELECT *, namespace || '/' || pod AS name FROM placements)
+LEFT JOIN (SELECT cluster, name, max(peak) AS memory_peak_bytes FROM peaks GROUP BY ALL) USING (cluster, name)
+WHERE ended IS NULL AND phase NOT IN ('Succeeded', 'Failed') ORDER BY cluster, node, namespace, pod
 """
 
 # A function that has activations is assessed by the activation model, even if its pods also have windows.
@@ -148,9 +157,10 @@ def build_snapshot(con: DuckDBPyConnection, at: datetime) -> Snapshot:
     the health of each source. The version consists of the time and a hash of the content.
     """
     models = con.execute("SELECT cluster, model, metrics FROM models WHERE active ORDER BY cluster").fetchall()
+    recent = {"since": at - MAX_USAGE_AGE, "at": at}
     raw_tables = {
-        "nodes": queries.query_arrow(con, _NODES, {"since": at - MAX_USAGE_AGE, "at": at}),
-        "placements": queries.query_arrow(con, _PLACEMENTS),
+        "nodes": queries.query_arrow(con, _NODES, recent),
+        "placements": queries.query_arrow(con, _PLACEMENTS, recent | {"day_before": at - timedelta(days=1)}),
         "selectors": queries.query_arrow(con, _SELECTORS),
         "function_origins": queries.query_arrow(con, _FUNCTION_ORIGINS),
         "workflows": queries.query_arrow(con, _WORKFLOWS),
@@ -159,7 +169,7 @@ def build_snapshot(con: DuckDBPyConnection, at: datetime) -> Snapshot:
         "incidents": incident_queries.read_published(con),
         "plans": queries.query_arrow(con, "FROM plans ORDER BY cluster"),
         "disks": queries.query_arrow(con, _DISKS),
-        "drives": queries.query_arrow(con, _DRIVES, {"since": at - MAX_USAGE_AGE, "at": at}),
+        "drives": queries.query_arrow(con, _DRIVES, recent),
         "regions": regions.read_regions(con),
         "health": queries.read_source_health(con),
         **{name: _read_model_table(con, name, store_table) for name, store_table in PUBLISHED_TABLES.items()},

@@ -157,7 +157,7 @@ def _qualify(table: str, columns: str) -> str:
 
 _LATEST_COLUMNS = (
     "namespace, pod, node, phase, cpu_limit_cores, memory_limit_bytes, cpu_request_cores, memory_request_bytes,"
-    " other_requests, anti_affinity, labels, decision"
+    " other_requests, anti_affinity, labels, decision, priority"
 )
 
 #: A pod keeps this many exits, which are eight hours of a crash loop. Its incidents are stored within minutes.

@@ -229,9 +229,7 @@ def _plan_functions(findings: Findings, options: AssessmentOptions) -> Findings:
     if not unresolved:
         return findings
     plan = list(findings.plan)
-    for action in function_remedy.propose(
-        unresolved, options.functions, options.mode, options.measure_reach(unresolved)
-    ):
+    for action in function_remedy.propose(unresolved, options.mode, options.measure_reach(unresolved)):
         plan.append(replace(action, rank=len(plan) + 1))
     return replace(findings, plan=plan)
 

@@ -43,7 +43,7 @@ from pipeline.records import Period
 from pipeline.schemas import WINDOWS
 from rules.remedies import functions as function_remedy
 from rules.view.policy_settings import MODES, Mode, Policy
-from rules.webhook_status import list_avoidable
+from rules.webhook_status import explain_unavoidable
 
 #: The findings are measured in at least this much of the newest windows, if there are as many.
 _MIN_PERIOD: Final = 7 * DAY
@@ -163,8 +163,8 @@ def _measure_reach(
     period = Period(model.period_start, model.period_end)
     starts = store.read(lambda con: read_pod_starts(con, cluster, period))
     index = store.read(lambda con: read_function_index(con, cluster, policy.function_namespaces))
-    recognised = [finding for finding in findings if index.has_unique_name(finding.victim)]
-    return function_remedy.WebhookReach(starts, list_avoidable(recognised, snapshot, cluster, policy))
+    recognised = {function: each for function, each in starts.items() if index.has_unique_name(function)}
+    return function_remedy.WebhookReach(recognised, explain_unavoidable(findings, snapshot, cluster, policy))
 
 
 def _read_state(api: KubernetesSettings | None, was_interrupted: bool) -> ClusterState:

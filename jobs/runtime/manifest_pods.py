@@ -19,7 +19,8 @@ class Manifest:
     """A pod from a manifest.
 
     `path` is the key path of its template in the document, and is empty for a Pod. `target` holds the fields that
-    identify the document in a patch: its API version, kind, name and, if it has one, namespace.
+    identify the document in a patch: its API version, kind, name and, if it has one, namespace. `owner_spec` is the
+    workload's ``spec``, which is empty for a Pod.
     """
 
     kind: str
@@ -28,6 +29,7 @@ class Manifest:
     path: tuple[str, ...]
     pod: Mapping[str, Any]
     target: Mapping[str, Any] = field(default_factory=dict)
+    owner_spec: Mapping[str, Any] = field(default_factory=dict)
 
 
 def find_template_path(document: Mapping[str, Any]) -> tuple[str, ...] | None:
@@ -125,4 +127,5 @@ def _build_manifest(
         metadata["ownerReferences"] = [owner]
     identity = {"name": object_name} | ({"namespace": outer["namespace"]} if outer.get("namespace") else {})
     target = {"apiVersion": document.get("apiVersion", "v1"), "kind": kind, "metadata": identity}
-    return Manifest(kind, name, namespace, path, {**pod, "metadata": metadata}, target)
+    owner_spec = document["spec"] if path[:1] == ("spec",) else {}
+    return Manifest(kind, name, namespace, path, {**pod, "metadata": metadata}, target, owner_spec)

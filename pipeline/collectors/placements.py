@@ -100,6 +100,7 @@ def placement_row(
         workload,
         _read_decision_id(pod),
         encode_exits(exits),
+        pod.priority,
     )
 
 

@@ -8,7 +8,7 @@ The scheduler compares every term with every pod. Preferred terms for several Op
 merged, as long as the merged term selects no other existing function.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Final, TypeVar
 
 from pipeline.objects.workloads import KINDS
@@ -16,7 +16,7 @@ from rules.framework.advice import Expression, PodTerm
 from rules.view.function_arrays import action_of, namespace_of
 from rules.view.labels import is_valid_label_value, label_value
 from rules.view.policy_settings import Policy
-from rules.view.workloads import LabelSelector, parse_workload_name
+from rules.view.workloads import LabelSelector, Workloads, parse_workload_name
 
 K = TypeVar("K")
 
@@ -65,6 +65,30 @@ def workload_term(workload: str, selector: LabelSelector, pod_namespace: str, we
     namespace = namespace_of(workload)
     other_namespace = "" if namespace == pod_namespace else namespace
     return PodTerm.avoiding(selector, policy.topology_key, weight, namespace=other_namespace)
+
+
+def find_term_obstacle(
+    namespace: str, other: str, other_namespaces: Collection[str], workloads: Workloads, policy: Policy
+) -> tuple[str, str]:
+    """Decide whether a pod can get a term against a workload. The webhook, the plan and the pages all ask this.
+
+    Args:
+        namespace: The pod's namespace, or "" for a function whose namespace is unknown.
+        other: The workload or function to avoid.
+        other_namespaces: The namespaces of its pods.
+        workloads: The selectors.
+        policy: The webhook's settings.
+
+    Returns:
+        A clause that says why not, and the setting that would help. Both are empty if nothing prevents the term.
+    """
+    if other in workloads.names and other not in workloads.selectors:
+        return explain_missing_selector(other), ""
+    if namespace in other_namespaces or policy.may_cross_namespaces(namespace):
+        return "", ""
+    setting = "advice.across_namespaces"
+    entry = namespace or "the namespace of the function pods"
+    return f"no term avoids {other}, because it is in another namespace; add {entry} to {setting}", setting
 
 
 def explain_missing_selector(workload: str) -> str:

@@ -74,7 +74,7 @@ def general_reasons(request: Request, view: View, combined: Combined, stale: boo
     if other_cluster := request.constraints.other_cluster:
         message = f"{workflow} targets cluster {other_cluster}, not {request.cluster}, so interference is ignored"
         yield Reason("cluster", message)
-    if request.mode != "observe" and (autoscalers := _autoscalers(view)):
+    if request.mode != "observe" and (autoscalers := list_autoscalers(view)):
         yield Reason("autoscaler", f"this cluster uses {' and '.join(autoscalers)}; {AUTOSCALER_WARNING}")
     if stale:
         problem = "cannot be read" if view.created == NEVER else f"from {format_minute(view.created)} UTC is too old"
@@ -90,7 +90,7 @@ def general_reasons(request: Request, view: View, combined: Combined, stale: boo
 
 def named_node_reasons(view: View) -> Iterator[Reason]:
     """Warn that an autoscaler, if the cluster has one, cannot help a pod whose required terms name nodes."""
-    if autoscalers := _autoscalers(view):
+    if autoscalers := list_autoscalers(view):
         message = (
             f"a required term lists nodes by name, so {' and '.join(autoscalers)} will not add a node for this pod; "
             "give the suitable nodes a common label in their node pool, or request the resource in the pod"
@@ -125,7 +125,8 @@ def detect_autoscalers(
     )
 
 
-def _autoscalers(view: View) -> tuple[str, ...]:
+def list_autoscalers(view: View) -> tuple[str, ...]:
+    """Apply `detect_autoscalers` to the nodes and pods of a view."""
     groups = view.pods.groups.index
     nodes = view.nodes
     taints = frozenset(taint.key for taints in nodes.taints for taint in taints)

@@ -19,13 +19,20 @@ def describe_slowdown(slowdown: float) -> str:
     return f"{percent:+.1f}".removesuffix(".0") + " %"
 
 
+def summarize_evidence(evidence: PairSlowdown) -> str:
+    """Say in a few words how one workload harms another."""
+    if evidence.signal == Signal.INCIDENTS:
+        return f"{evidence.aggressor} has harmed {evidence.victim} in repeated incidents"
+    return f"{evidence.aggressor} can slow {evidence.victim} by {describe_slowdown(evidence.slowdown)}"
+
+
 def describe_evidence(evidence: PairSlowdown, *, per_pod: bool = False) -> str:
     """Describe in one sentence how much one workload slows another, and the data that supports it.
 
     `per_pod` is set if the aggressor is not a function, so that the slowdown refers to one of its pods.
     """
     if evidence.signal == Signal.INCIDENTS:
-        return f"{evidence.aggressor} has harmed {evidence.victim} in repeated incidents"
+        return summarize_evidence(evidence)
     unit = "busy pod" if per_pod else "concurrent activation"
     node_types = f"node type {evidence.node_type}" if evidence.node_type else "all node types"
     source = "predicted from similar functions" if evidence.status == PairStatus.PREDICTED else "observed"

@@ -29,7 +29,7 @@ from rules.affinity.pod_terms import (
     DISTINCT_HARM_RATIO,
     anti_affinity_terms,
     bare_action_values,
-    explain_missing_selector,
+    find_term_obstacle,
     harms_to_weights,
     workload_term,
 )
@@ -189,6 +189,15 @@ def _advise(
             yield Reason(NAME, f"no label selects the pods of {name} on {nodes}, so node affinity avoids them")
         yield from notes
 
+    def explain_best_node(nodes: Indices, _: object) -> Iterator[Reason]:
+        for best in nodes[:1].tolist():
+            if names := ", ".join(view.functions.names[other] for other in list_present(best)):
+                node = view.nodes.names[best]
+                yield Reason("best_node", f"{node} ranks first although it runs {names}: no other node is better")
+
+    def list_present(node: int) -> list[int]:
+        return [other for other in profile.weights if node in view.pods.running.for_function(other).node]
+
     def encoded_weights() -> Floats | None:
         totals = _sum_over_pods({other: -weight for other, weight in profile.weights.items()}, view, policy)
         for other, counts in unlabelled.items():
@@ -197,7 +206,7 @@ def _advise(
         return totals
 
     def accepting(node: int) -> Advice | None:
-        accepted = [other for other in profile.weights if node in view.pods.running.for_function(other).node]
+        accepted = list_present(node)
         if not accepted:
             return None
         weights = {other: weight for other, weight in profile.weights.items() if other not in accepted}
@@ -220,6 +229,8 @@ def _advise(
         ),
         encoded_weights=encoded_weights,
         accepting=accepting,
+        comparisons=explain_best_node,
+        details=lambda: {"avoided": [view.functions.names[other] for other in profile.weights]},
     )
 
 
@@ -401,15 +412,10 @@ def _explain_unselectable(other: int, request: Request, view: View, policy: Poli
     if not view.functions.is_workload[other]:
         return ""
     name = view.functions.names[other]
-    namespace = request.pod.namespace
-    if name not in view.snapshot.workloads.selectors:
-        return explain_missing_selector(name)
     # Whoever commits a static patch can review the namespaces that it names.
-    if namespace_of(name) != namespace and not request.static and not _may_cross_namespaces(request, policy):
-        return (
-            f"no term avoids {name}, because it is in another namespace; add {namespace} to advice.across_namespaces"
-        )
-    return ""
+    namespace = namespace_of(name) if request.static else request.pod.namespace
+    obstacle, _ = find_term_obstacle(namespace, name, (namespace_of(name),), view.snapshot.workloads, policy)
+    return obstacle
 
 
 def _group_harms(pairs: Iterable[ConfidentPair], function: int, view: View) -> dict[int, float]:
@@ -586,7 +592,7 @@ def _node_metrics(function: int, view: View, profile: InterferenceProfile, nodes
                 totals[position] = total
                 notes[position] = _name_main_contributor(contributions, view)
                 if sum(part.slowdown for part in contributions if part.is_found) < total / 2:
-                    notes[position] += ", as an allowance for undecided pairs and not a measurement"
+                    notes[position] += ", which is a cautious guess, because these pairs have too little data"
         yield NodeMetric(describe, totals, notes)
 
 

@@ -1,7 +1,8 @@
 """The remedy for functions. Their pods have no manifest to patch, so only the webhook can keep them apart."""
 
 import shlex
-from collections.abc import Collection, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -11,7 +12,9 @@ from featurestore.records.finding_parts import Action, ActionKind, Change, PodSt
 from featurestore.records.findings import NoisyNeighbour
 from pipeline.formats import format_duration, format_share
 from rules.remedies.actions import identify_action
+from rules.remedies.state import join_names, list_victims
 from rules.view.policy_settings import Mode
+from rules.webhook_status import BEST_NODE_NOTE
 
 _ENABLE: Final = Change(
     target="advice.mode",
@@ -22,13 +25,11 @@ _ENABLE: Final = Change(
     undo="Set the mode to observe again.",
 )
 _SERVE: Final = Change(
-    target="serve.cluster", summary="run a server in which it names this cluster", undo="Stop that server."
+    target="serve.cluster",
+    summary="start another colocate serve, with this setting set to the name of this cluster",
+    undo="Stop that server.",
 )
 _TRIAL_NOTE: Final = "The mode applies to all new pods in its scope. To measure the gain, run colocate trial start."
-_WORKLOAD_NOTE: Final = (
-    "A non-function aggressor is avoided only if its selector is known and, if it runs in another namespace,"
-    " advice.across_namespaces lists that of the function pods."
-)
 _RESIZE_NOTE: Final = (
     "The update replaces the action's warm pods. Put the size into the action's manifest too, or the next deployment"
     " reverts it."
@@ -42,16 +43,15 @@ class WebhookReach:
 
     Attributes:
         starts: How each function gets its pods, if that is known.
-        avoidable: The victims and aggressors for which a pod that is created for the victim would get a term.
+        obstacles: By victim and aggressor, why a pod that is created for the victim would get no term.
     """
 
     starts: Mapping[str, PodStarts] = field(default_factory=dict)
-    avoidable: Collection[tuple[str, str]] = ()
+    obstacles: Mapping[tuple[str, str], str] = field(default_factory=dict)
 
 
 def propose(
     findings: Sequence[NoisyNeighbour],
-    functions: Collection[str],
     mode: Mode | None,
     reach: WebhookReach | None = None,
 ) -> list[Action]:
@@ -59,17 +59,37 @@ def propose(
 
     Args:
         findings: The findings whose victim is a function, the most costly first.
-        functions: The names of all functions.
         mode: The webhook's mode for their pods, or None if it serves another cluster.
         reach: Without it, no gain is predicted.
     """
-    if not findings:
-        return []
+    reach = reach or WebhookReach()
+    avoidable = []
+    by_aggressor = defaultdict(list)
+    for finding in findings:
+        if (finding.victim, finding.aggressor) in reach.obstacles:
+            by_aggressor[finding.aggressor].append(finding)
+        else:
+            avoidable.append(finding)
+    actions = _add_reach(_use_webhook(avoidable, mode), avoidable, reach) if avoidable else []
+    return actions + [_describe_obstacle(group, reach) for group in by_aggressor.values()]
+
+
+def _describe_obstacle(findings: Sequence[NoisyNeighbour], reach: WebhookReach) -> Action:
+    aggressor = findings[0].aggressor
+    victims = list_victims(findings)
+    return Action(
+        id=identify_action(ActionKind.REDUCE_USAGE, f"functions {aggressor}"),
+        kind=ActionKind.REDUCE_USAGE,
+        title=f"Move or limit {aggressor}: the webhook does not keep {join_names(victims)} away from it.",
+        reason=reach.obstacles[victims[0], aggressor],
+        victims=victims,
+        findings=[finding.rank for finding in findings],
+        finding_ids=[finding.subject.id for finding in findings],
+    )
+
+
+def _use_webhook(findings: Sequence[NoisyNeighbour], mode: Mode | None) -> Action:
     effect = _describe_effect(findings)
-    victims = dict.fromkeys(finding.victim for finding in findings)
-    notes = []
-    if any(finding.aggressor not in functions for finding in findings):
-        notes.append(_WORKLOAD_NOTE)
     action = Action(
         id=identify_action(ActionKind.USE_WEBHOOK, ""),
         kind=ActionKind.USE_WEBHOOK,
@@ -78,10 +98,10 @@ def propose(
             f"In mode {mode}, colocate serve adds anti-affinity to new pods, unless a trial withholds it or the model"
             " is stale. Running pods are not moved. colocate decisions shows what it did."
         ),
-        victims=list(victims),
+        victims=list_victims(findings),
         findings=[finding.rank for finding in findings],
         finding_ids=[finding.subject.id for finding in findings],
-        notes=notes,
+        notes=[BEST_NODE_NOTE],
     )
     if mode in (None, "observe"):
         action = replace(
@@ -91,12 +111,12 @@ def propose(
             reason="Function pods have no manifest to patch, and in mode observe the webhook changes nothing.",
             cost="Pods spread over more nodes, so a node autoscaler may keep more of them.",
             changes=[_ENABLE],
-            notes=[_TRIAL_NOTE, *notes],
+            notes=[_TRIAL_NOTE, *action.notes],
         )
     if mode is None:
         reason = "Function pods have no manifest to patch, and the configured webhook serves another cluster."
         action = replace(action, reason=reason, changes=[_SERVE, _ENABLE])
-    return _add_reach(action, findings, reach or WebhookReach())
+    return action
 
 
 def _add_reach(action: Action, findings: Sequence[NoisyNeighbour], reach: WebhookReach) -> list[Action]:
@@ -109,9 +129,7 @@ def _add_reach(action: Action, findings: Sequence[NoisyNeighbour], reach: Webhoo
     resizes = []
     for victim in victims:
         starts = reach.starts[victim]
-        avoidable = [
-            each for each in findings if each.victim == victim and (victim, each.aggressor) in reach.avoidable
-        ]
+        avoidable = [each for each in findings if each.victim == victim]
         gain += starts.own_share * _total_cost(avoidable)
         note = f"The webhook can reach {format_share(starts.own_share)} of the activations of {victim}."
         if starts.prewarmed_share:
@@ -132,8 +150,6 @@ def _total_cost(findings: Sequence[NoisyNeighbour]) -> float:
 
 
 def _object_to_resize(starts: PodStarts, avoidable: Sequence[NoisyNeighbour], *, is_enabled: bool) -> str:
-    if not avoidable:
-        return "the webhook could not keep the new pods from the aggressor"
     if starts.unshared_memory_mb is None:
         return "OpenWhisk may not allow a larger one"
     if starts.saved_s_per_day is None:
@@ -156,8 +172,11 @@ def _resize(function: str, starts: PodStarts, avoidable: Sequence[NoisyNeighbour
     return Action(
         id=identify_action(ActionKind.LEAVE_PREWARMED_PODS, function),
         kind=ActionKind.LEAVE_PREWARMED_PODS,
-        title=f"Give {function} {starts.unshared_memory_mb} MB, so that the webhook can place its pods.",
-        reason="No prewarmed pod has this size, so OpenWhisk creates each pod for the function.",
+        title=(
+            f"Keep {function} out of prewarmed pods, which bypass the webhook: change its memory size from"
+            f" {starts.memory_mb} to {starts.unshared_memory_mb} MB."
+        ),
+        reason="It needs no more memory, but no prewarmed pod has that size, so OpenWhisk creates a pod for it.",
         victims=[function],
         findings=[finding.rank for finding in avoidable],
         finding_ids=[finding.subject.id for finding in avoidable],
@@ -171,9 +190,10 @@ def _resize(function: str, starts: PodStarts, avoidable: Sequence[NoisyNeighbour
 
 
 def _describe_effect(findings: Sequence[NoisyNeighbour]) -> str:
-    first, *others = findings
-    if others:
-        return f"separate the new pods of the {len(findings):,} pairs in which a function is slowed down"
-    if first.victim == first.aggressor:
-        return f"spread the new pods of {first.victim} over the nodes"
-    return f"keep the new pods of {first.victim} away from {first.aggressor}"
+    victims = join_names(list_victims(findings))
+    if all(finding.victim == finding.aggressor for finding in findings):
+        return f"spread the new pods of {victims} over the nodes"
+    aggressors = join_names(finding.aggressor for finding in findings)
+    if len(list_victims(findings)) > 1:
+        return f"keep the new pods of {victims} away from their aggressors ({aggressors})"
+    return f"keep the new pods of {victims} away from {aggressors}"

@@ -7,8 +7,9 @@ from dataclasses import dataclass, field
 import msgspec
 import pyarrow as pa
 
-from featurestore.records.finding_parts import Cause, Harm, Severity
+from featurestore.records.finding_parts import Action, Cause, Harm, Severity
 from featurestore.records.findings import FindingState
+from featurestore.records.risks import Risk
 from featurestore.snapshot import iter_rows
 
 
@@ -24,7 +25,16 @@ class OpenFinding(msgspec.Struct, frozen=True):
     node: str = ""
 
 
+class _Problem(msgspec.Struct):
+    severity: Severity
+    state: FindingState
+    culprits: list[str] = []
+    victims: list[str] = []
+
+
 class _Document(msgspec.Struct):
+    problems: list[_Problem] = []
+    risks: list[Risk] = []
     findings: list[OpenFinding] = []
     other_causes: list[OpenFinding] = []
 
@@ -38,11 +48,15 @@ class OpenFindings:
         shared: With their nodes, the findings that concern every pod there: those about the node itself, and the
             critical ones whose victim and aggressor both run on it.
         nodes_of: The nodes on which each victim and aggressor ran when the snapshot was published.
+        culprits: The victims of each culprit of an open problem above ``info``, the worst problem first.
+        risk_actions: The action for each workload that has a listed risk.
     """
 
     by_workload: Mapping[str, Sequence[OpenFinding]] = field(default_factory=dict)
     shared: Sequence[tuple[str, OpenFinding]] = ()
     nodes_of: Mapping[str, set[str]] = field(default_factory=dict)
+    culprits: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    risk_actions: Mapping[str, Action | None] = field(default_factory=dict)
 
     def locate(self, workload: str) -> Iterator[tuple[str, OpenFinding]]:
         """Yield the nodes and findings that concern a new pod of a workload, beginning with its own."""
@@ -61,8 +75,14 @@ def read_open_findings(tables: Mapping[str, pa.Table]) -> OpenFindings:
         return OpenFindings()
     findings = [finding for document in documents for finding in (*document.findings, *document.other_causes)]
     findings = [finding for finding in findings if finding.state.is_open]
+    risk_actions = {risk.workload: risk.action for document in documents for risk in document.risks}
+    culprits: dict[str, list[str]] = {}
+    for problem in (problem for document in documents for problem in document.problems):
+        if problem.state.is_open and problem.severity != Severity.INFO:
+            for culprit in problem.culprits:
+                culprits.setdefault(culprit, []).extend(problem.victims)
     if not findings:
-        return OpenFindings()
+        return OpenFindings(culprits=culprits, risk_actions=risk_actions)
 
     pairs = [finding for finding in findings if finding.cause == Cause.NEIGHBOUR]
     by_workload = defaultdict(list)
@@ -78,4 +98,4 @@ def read_open_findings(tables: Mapping[str, pa.Table]) -> OpenFindings:
     for pair in pairs:
         if pair.severity == Severity.CRITICAL:
             shared += [(node, pair) for node in nodes_of[pair.victim] & nodes_of[pair.aggressor]]
-    return OpenFindings(dict(by_workload), shared, nodes_of)
+    return OpenFindings(dict(by_workload), shared, nodes_of, culprits, risk_actions)

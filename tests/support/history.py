@@ -209,6 +209,7 @@ def collected_placements(simulated):
         .append_column("named", pa.array([True] * n))
         .append_column("decision", pa.nulls(n, pa.string()))
         .append_column("exits", pa.nulls(n, pa.string()))
+        .append_column("priority", pa.nulls(n, pa.int64()))
     )
 
 

@@ -32,7 +32,7 @@ def create_router(recommend: Recommend) -> Router:
     @post(
         "/v1/recommendations",
         operation_id="recommendations",
-        summary="Recommend where a Pod or a workload should run, with a patch and reasons; several give a list",
+        summary="Say whether a Pod or a workload would fit and be safe, and where it should run; several give a list",
         status_code=200,
         body_types=(RecommendationRequest, dict[str, Any]),
         response_type=Recommendation | list[Recommendation],

@@ -1,5 +1,6 @@
 """The webhook's decisions, the form that asks for a recommendation, and the trials."""
 
+from collections.abc import Sequence
 from typing import Final
 from xml.etree.ElementTree import Element
 
@@ -9,6 +10,12 @@ from colocation_advisor.report import wording
 from colocation_advisor.report.blocks import Patch
 from colocation_advisor.report.html import build_table, collapse, render_block
 from colocation_advisor.report.markup import element
+from colocation_advisor.report.recommendation import (
+    describe_answer,
+    describe_webhook,
+    list_further_notes,
+    tabulate_nodes,
+)
 from colocation_advisor.report.trial_html import render_trials
 from colocation_advisor.server.api.recommendations import recommend_all
 from colocation_advisor.server.ui.context import Content, Context, Row
@@ -23,12 +30,13 @@ from colocation_advisor.server.ui.listing import (
     workload_cell,
 )
 from colocation_advisor.server.ui.parts import bullets, link_served_cluster, note, panel, tiles
+from featurestore.records.risks import Outlook
 from jobs.runtime.json_conversion import to_jsonable
 from pipeline.errors import ColocationError
 from pipeline.formats import format_share
 from pipeline.workload_names import WorkloadName
 from pipeline.yaml_output import dump_yaml
-from rules.framework.score_scaling import format_score
+from rules.recommend import RankedNode
 from rules.view.policy_settings import MODES
 
 #: Only this many of the newest decisions can be searched and sorted.
@@ -79,7 +87,7 @@ def list_decisions(context: Context, page_size: int, **filters: str) -> Listing:
         )[:_MAX_DECISIONS]
     ]
     headers = ("Time", "Pod", "Workload", "Mode", "Outcome", "Ran on")
-    empty = "No decision was found. On a replica, and while the store is busy, older ones can be missing."
+    empty = "No decision was found in this range. A server that cannot read the database lists only its newest ones."
     return Listing("Latest decisions", headers, rows, empty, page_size)
 
 
@@ -96,46 +104,63 @@ def render_decision(context: Context) -> Content:
     if row["function"]:
         yield element("p", "", "Workload: ", context.link_workload(row["function"]))
     document = msgspec.json.decode(msgspec.json.encode(row["document"]))  # A stored document is raw JSON.
-    yield panel("Reasons", *_render_reasons(context, document))
+    nodes = [RankedNode(node["name"], node["score"], node.get("reasons", ())) for node in document.get("nodes", ())]
+    yield panel("Reasons", *_render_nodes(context, nodes), *_render_reasons(document))
 
 
 def render_recommendations(context: Context, body: bytes) -> Content:
     """Answer the form, whose body is what ``POST /v1/recommendations`` accepts."""
     for result in recommend_all(context.backend.recommend, body, context.query):
-        document = to_jsonable(result)
-        yield element(
-            "h3", "", f"{result.namespace}/{result.pod} in mode {result.mode}: {_describe_outcome(document)}"
-        )
-        yield from _render_reasons(context, document)
+        if outlook := result.outlook:
+            yield element("h3", "", describe_answer(result, outlook))
+            yield from _render_advice(outlook)
+        yield from _render_nodes(context, result.nodes)
+        yield element("p", "", describe_webhook(result))
+        yield collapse("All reasons", *_render_reasons(to_jsonable(result)))
+
+
+def _render_advice(outlook: Outlook) -> Content:
+    if notes := list_further_notes(outlook):
+        yield bullets(notes)
+    if outlook.advice:
+        yield element("p", "", element("strong", "", "Fix: "), outlook.advice)
+    lines = []
+    if outlook.affinity:
+        lines = dump_yaml({"affinity": outlook.affinity}).splitlines()
+    elif action := outlook.action:
+        lines = [change.command or change.summary for change in action.changes]
+    if lines:
+        yield element("div", "plan", render_block(Patch(lines)))
 
 
 def _describe_outcome(decision: Row) -> str:
     return str(decision["outcome"]) if decision["satisfiable"] else f"{decision['outcome']}; no node fits"
 
 
-def _render_reasons(context: Context, document: Row) -> Content:
+def _render_reasons(document: Row) -> Content:
     """Render a recommendation in JSON form. That of a decision may be empty, if its namespace exceeded its quota."""
     sentences = [reason["sentence"] for reason in document.get("reasons", ())]
     yield bullets(sentences) if sentences else note("No reasons were recorded.")
     if skipped := document.get("skipped_rules"):
         yield element("p", "warning", f"Rules that were late or failed: {', '.join(skipped)}.")
-    if nodes := document.get("nodes"):
-        rows = [_describe_ranked_node(context, node) for node in nodes[:_MAX_NODES]]
-        yield build_table("Nodes, best first", ("Node, best first", "#Score", "Why"), rows, len(nodes))
-        yield note(
-            "These totals only rank the nodes. They assume busy neighbours, allow for the risk that an undecided pair"
-            " interferes, and count every pod on the node, including those that were just admitted and are expected"
-            " there. Free means not requested, and load is usage."
-        )
     for key, title in (("affinity", "Affinity"), ("patch", "JSON patch, as YAML")):
         if document.get(key):
             lines = dump_yaml(document[key]).splitlines()
             yield collapse(title, element("div", "plan", render_block(Patch(lines))))
 
 
-def _describe_ranked_node(context: Context, node: Row) -> list[Element | str]:
-    link = context.link(node["name"], "node", name=node["name"])
-    return [link, format_score(node["score"]), "; ".join(node.get("reasons", ()))]
+def _render_nodes(context: Context, nodes: Sequence[RankedNode]) -> Content:
+    if not nodes:
+        return
+    shown = nodes[:_MAX_NODES]
+    columns = tabulate_nodes(shown) | {"Why": ["; ".join(node.reasons) for node in shown]}
+    links = [context.link(node.name, "node", name=node.name) for node in shown]
+    rows = [list(row) for row in zip(links, *columns.values(), strict=True)]
+    yield build_table("Nodes, best first", ("Node, best first", *columns), rows, len(nodes))
+    yield note(
+        "The scheduler counts unrequested capacity as free, even if pods use it. Slowdowns only rank the nodes: they"
+        " assume busy neighbours, and include pods that were just admitted."
+    )
 
 
 def _render_form(context: Context) -> Element:

@@ -6,6 +6,7 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Any, Final
 
+from colocation_advisor.report.recommendation import is_always_patched
 from colocation_advisor.server.schemas import RecommendationRequest
 from colocation_advisor.server.state.snapshot_loader import StateLoader
 from featurestore.records.trials import ARM_LABEL
@@ -21,8 +22,9 @@ from rules.framework.request import Request
 from rules.framework.result_combination import SparseScores
 from rules.framework.score_scaling import to_display_score
 from rules.hpa.plugin import ConsumerIndex
+from rules.outlook.answer import recommend_with_outlook
 from rules.plugins.interference import score_interference
-from rules.recommend import Evaluation, Recommendation, evaluate, is_stale, recommend
+from rules.recommend import Evaluation, Recommendation, evaluate, is_stale
 from rules.request_builder import build_request
 from rules.view.policy_settings import Policy
 from rules.view.view import View
@@ -92,12 +94,18 @@ class Advisor:
         """Run the rules within the webhook's deadline."""
         return evaluate(request, view, self.policy, decision=decision, at=at, runner=self._admission_runner)
 
-    def recommend(self, body: RecommendationRequest, volumes: PodVolumes | None = None) -> Recommendation:
+    def recommend(
+        self,
+        body: RecommendationRequest,
+        volumes: PodVolumes | None = None,
+        owner_spec: Mapping[str, Any] | None = None,
+    ) -> Recommendation:
         """Recommend nodes for the pod in a ``POST /v1/recommendations`` request.
 
         Mode ``observe`` never changes a pod. Unless the request names a mode, such a pod is evaluated in mode
         ``prefer`` (preferred affinity), so that the caller sees the patch. If a trial has switched off learned
         terms in the pod's namespace, the first reason warns of that. `volumes` includes claims that do not exist yet.
+        `owner_spec` is the ``spec`` of the pod's workload, if the request has one.
 
         Raises:
             BadInput: If the pod is malformed, or the cluster is unknown or ambiguous.
@@ -111,7 +119,10 @@ class Advisor:
             request = self._parse_request(body.pod, namespace or "default", view).with_input(volumes)
         request = replace(request, mode=body.mode or ("prefer" if request.mode == "observe" else request.mode))
         decision = str(uuid.uuid4())
-        result = recommend(request, view, self.policy, decision=decision, at=self._now(), runner=self._api_runner)
+        now = self._now()
+        evaluation = evaluate(request, view, self.policy, decision=decision, at=now, runner=self._api_runner)
+        is_patched = view.cluster == self.state.cluster and is_always_patched(request, self.policy, self.trials())
+        result = recommend_with_outlook(evaluation, owner_spec or {}, now, is_patched=is_patched)
         if (halted := self.trials().halted(view.cluster, request.pod.namespace)) is None:
             return result
         return replace(result, reasons=(Reason("trial", describe_halt(halted)), *result.reasons))

@@ -5,7 +5,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgspec
 import numpy as np
@@ -204,30 +204,9 @@ class Cluster:
         return workload not in self.state.controllers and not self.pods_of(workload)
 
     def read_strategy(self, workload: str) -> Strategy:
-        """Return how a workload's current pods are replaced. The pods of a batch workload run to their end."""
-        if is_batch(workload):
-            return Strategy(surge=0, unavailable=0)
-        replicas = len(self.pods_of(workload))
+        """Return how a workload's current pods are replaced."""
         spec = read_mapping(self.controller(workload), "spec")
-        if kind_of(workload) in ("Deployment", "Rollout"):
-            strategy = read_mapping(spec, "strategy")
-            settings = {"maxSurge": "25%", "maxUnavailable": "25%"}
-            round_unavailable: Callable[[float], int] = math.floor
-        else:
-            strategy = read_mapping(spec, "updateStrategy")
-            settings = {"maxSurge": "0", "maxUnavailable": "1"}
-            round_unavailable = math.ceil
-        if strategy.get("type") == "Recreate":
-            return Strategy(surge=0, unavailable=replicas)
-        if "blueGreen" in strategy or kind_of(workload) == "Service":  # Knative starts a whole new revision.
-            return Strategy(surge=replicas, unavailable=0)
-        settings |= read_mapping(strategy, "rollingUpdate")
-        settings |= read_mapping(strategy, "canary")
-        surge = math.ceil(resolve_percentage(settings["maxSurge"], replicas))
-        unavailable = round_unavailable(resolve_percentage(settings["maxUnavailable"], replicas))
-        if surge <= 0:
-            return Strategy(surge=0, unavailable=max(unavailable, 1))
-        return Strategy(surge, unavailable)
+        return parse_strategy(workload, spec, len(self.pods_of(workload)))
 
     def count_spread(self, workload: str) -> tuple[int, int]:
         """Return the numbers of nodes and of zones that run a workload's pods."""
@@ -292,6 +271,31 @@ def _index_empty_snapshot() -> SnapshotIndex:
 def kind_of(workload: str) -> str:
     """Return a workload's kind as the API spells it, or "" if it is not a well-known one."""
     return KINDS.get(WorkloadName.parse(workload).kind, "")
+
+
+def parse_strategy(workload: str, spec: Mapping[str, Any], replicas: int) -> Strategy:
+    """Read the update strategy in a workload's ``spec``. The pods of a batch workload run to their end."""
+    if is_batch(workload):
+        return Strategy(surge=0, unavailable=0)
+    if kind_of(workload) in ("Deployment", "Rollout"):
+        strategy = read_mapping(spec, "strategy")
+        settings = {"maxSurge": "25%", "maxUnavailable": "25%"}
+        round_unavailable: Callable[[float], int] = math.floor
+    else:
+        strategy = read_mapping(spec, "updateStrategy")
+        settings = {"maxSurge": "0", "maxUnavailable": "1"}
+        round_unavailable = math.ceil
+    if strategy.get("type") == "Recreate":
+        return Strategy(surge=0, unavailable=replicas)
+    if "blueGreen" in strategy or kind_of(workload) == "Service":  # Knative starts a whole new revision.
+        return Strategy(surge=replicas, unavailable=0)
+    settings |= read_mapping(strategy, "rollingUpdate")
+    settings |= read_mapping(strategy, "canary")
+    surge = math.ceil(resolve_percentage(settings["maxSurge"], replicas))
+    unavailable = round_unavailable(resolve_percentage(settings["maxUnavailable"], replicas))
+    if surge <= 0:
+        return Strategy(surge=0, unavailable=max(unavailable, 1))
+    return Strategy(surge, unavailable)
 
 
 def resolve_percentage(value: int | str, total: int) -> float:

@@ -18,7 +18,7 @@ import msgspec
 import numpy as np
 from msgspec import structs
 
-from featurestore.array_types import Floats, Mask
+from featurestore.array_types import Floats, Ints, Mask
 from pipeline.objects import api_structs
 from pipeline.objects.cluster_state import ScheduledPod
 from pipeline.objects.pods import EPOCH, parse_spread_constraints
@@ -102,6 +102,15 @@ def evict(cluster: Cluster, workload: str, pod: Json, node: str) -> list[Cluster
     if not rollout.replace_on(node):
         return []
     return [rollout.finish()]
+
+
+def add_pods(cluster: Cluster, workload: str, pod: Json, count: int, allowed: Mask) -> tuple[Ints, Ints]:
+    """Start up to `count` further pods on the allowed nodes.
+
+    Returns:
+        The number of new pods on each node, and that number if a near tie goes to the node. Shape (n_nodes,).
+    """
+    return _Rollout(cluster, workload, pod, (), _Variant()).add(count, allowed)
 
 
 def stalls_rollout(before: Cluster, after: Cluster, workload: str) -> bool:
@@ -196,6 +205,22 @@ class _Rollout:
         evicted = [pod for pod in self.old if pod.record.node == node]
         self._stop_now(evicted)
         return all(self._start() for _ in evicted)
+
+    def add(self, count: int, allowed: Mask) -> tuple[Ints, Ints]:
+        """See `add_pods`."""
+        counts = np.zeros(len(allowed), np.int64)
+        most = counts.copy()
+        for _ in range(count):
+            feasible = allowed & find_feasible_nodes(self.view, self.pod)
+            if not feasible.any():
+                break
+            total = self._score(feasible)
+            is_near_tie = total >= total.max() - scores.NEAR_TIE
+            most[is_near_tie] = counts[is_near_tie] + 1
+            best = int(total.argmax())
+            counts[best] += 1
+            self._bind(self.view.nodes.names[best])
+        return counts, most
 
     def finish(self) -> Cluster:
         """Return the resulting cluster."""
@@ -316,7 +341,8 @@ class _Rollout:
 
     def _bind(self, node: str) -> None:
         pod = self.pod.with_fields(node=node)
-        if self.kind == "StatefulSet":  # The new pod has the name and the claims of the one that it replaces.
+        if self.kind == "StatefulSet" and self.stopped:
+            # The new pod has the name and the claims of the one that it replaces.
             previous = self.stopped[len(self.new)]
             manifest = pod.manifest
             manifest["spec"]["volumes"] = previous.manifest["spec"].get("volumes") or []

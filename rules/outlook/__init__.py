@@ -1,0 +1,1 @@
+"""Say whether all pods of a manifest would fit, and whether they would be safe on their nodes."""
