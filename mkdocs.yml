@@ -47,6 +47,7 @@ nav:
           - how-to/alerts.md
           - how-to/dashboards.md
       - Place new pods:
+          - how-to/check-a-placement.md
           - how-to/apply-recommendations.md
           - how-to/gitops-patches.md
           - how-to/trial.md

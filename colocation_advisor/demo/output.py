@@ -242,7 +242,7 @@ def print_serving(url: str, settings_file: Path) -> None:
         f" Part 1 is in the clusters {served_cluster.BEFORE_FIX} and"
         f" {served_cluster.AFTER_FIX}, and the functions are in {CLUSTER}. The cluster {served_cluster.CLUSTER} has a"
         " longer recording of six servers, and the examples. Copies of its pods go through the webhook. They never"
-        " run, so the verdict that their trial expects will not come."
+        " run, so their trial gets no verdict."
     )
     _write(f"\nThe web UI is at {url}/ and the metrics are at {url}/metrics.")
     _write(f"Settings: {settings_file}. Press Ctrl-C to stop.")

@@ -172,6 +172,8 @@ def _describe_arm(arm: ArmSummary) -> dict[str, str]:
 
 
 def _describe_wait(result: TrialResult) -> str:
+    if not result.advised.scored + result.held_out.scored:  # Its pods may never report any latency.
+        return "cannot be estimated until a pod has been measured"
     if result.seconds_to_verdict is None:
         return "cannot be estimated yet"
     return f"about {format_duration(max(60.0, result.seconds_to_verdict))}, at the current rate of new pods"

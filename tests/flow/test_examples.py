@@ -20,7 +20,7 @@ EXAMPLES = ROOT / "examples"
 EXPECTED = {
     "findings": r"batch/report slowed down shop/cart: 20 → (29|30|31) ms",
     "profiles": r"shop/transcode .*cpu",
-    "affinity": r"(?s)Best node: node-1.*podAntiAffinity.*transcode",
+    "affinity": r"(?s)Best nodes[^\n]*\n  node-1.*podAntiAffinity.*transcode",
     "hardware-intents": r"(?s)edge: 9.*250m",
     "host-constraints": r"clicks-0 .*node-1",
     "disks": r"data-web-0 -> ssd-a",

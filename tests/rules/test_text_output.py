@@ -15,22 +15,23 @@ SCENARIO = Scenario(
 )
 
 
-def test_output_has_a_headline_a_table_and_reasons():
-    lines = recommendation.format_recommendation(SCENARIO.advise(workflow_pod("hello"))).splitlines()
-    assert lines[0] == "Pod ow/new would be patched (mode prefer). Best node: B."
-    assert lines[2].startswith("Nodes, best first")
-    assert [line.split()[0] for line in lines[3:5]] == ["B", "A"]
-    assert "neighbours would slow it by +50 %" in lines[4]
-    assert any(line.startswith("  - interference: batch slows hello by +50 %") for line in lines)
+def test_output_has_the_nodes_the_terms_and_why():
+    result = SCENARIO.advise(workflow_pod("hello"))
+    _, best, worst, terms, why, _ = recommendation.format_recommendation(result).splitlines()
+    assert (best.split(), worst.split()[0]) == (["B", "100.0"], "A")
+    assert terms.endswith("avoid batch.")
+    assert "batch can slow hello by +50 %" in why
+    details = recommendation.format_recommendation(result, verbose=True)
+    assert "A: neighbours would slow it by +50 %" in details
+    assert "  - interference: batch slows hello by +50 %" in details
 
 
 def test_output_reports_unsatisfiable_and_skipped_pods():
     unsatisfiable = Scenario([node("A")], workflows=[make_workflow({"name": "f", "extraResources": {"fpga": True}})])
-    lines = recommendation.format_recommendation(unsatisfiable.advise(workflow_pod("f"))).splitlines()
-    assert lines[0].endswith("No node meets its requirements.")
-    assert any("fpga" in line for line in lines)
-    skipped = recommendation.format_recommendation(SCENARIO.advise(pod(spec={"nodeName": "A"})))
-    assert skipped.startswith("Pod ow/new is skipped")
+    text = recommendation.format_recommendation(unsatisfiable.advise(workflow_pod("f")))
+    assert "no node satisfies" in text
+    assert "fpga" in text
+    assert "skipped" in recommendation.format_recommendation(SCENARIO.advise(pod(spec={"nodeName": "A"})))
 
 
 @pytest.mark.parametrize(

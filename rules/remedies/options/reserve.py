@@ -84,6 +84,11 @@ def propose_for_crowd(state: PlanState, findings: Sequence[OvercommittedNode]) -
     return replace(option, reason=f"{nodes} ran out of memory, because the scheduler counts only requests.")
 
 
+def request_peak(state: PlanState, workload: str, request: float, peak: float) -> Option:
+    """Let a workload request its peak of memory, before any pod has died."""
+    return _raise_requests(state, (), {workload: request}, {workload: _MARGIN * peak}, MEMORY)
+
+
 def list_memory_notes(state: PlanState, finding: NoisyNeighbour) -> Iterator[str]:
     """Yield what to know about a shortage of memory, whichever remedy is chosen."""
     worst = finding.worst

@@ -15,18 +15,16 @@ BATCH = NoisyNeighbour(rank=2, victim=LOOKUP, aggressor="ci/job/build", slowdown
 
 
 def test_observing_webhook_is_to_be_enabled() -> None:
-    [action] = propose([ITSELF], {LOOKUP}, "observe")
+    [action] = propose([ITSELF], "observe")
     assert (action.kind, action.changes[0].target, action.gain_share) == ("enable_webhook", "advice.mode", None)
     assert "spread the new pods of data/lookup" in action.title
-    assert "across_namespaces" not in str(action.notes)
 
 
-def test_enabled_webhook_needs_no_change_but_may_not_see_a_workload() -> None:
-    [action] = propose([BATCH], {LOOKUP}, "prefer")
+def test_enabled_webhook_needs_no_change() -> None:
+    [action] = propose([BATCH], "prefer")
     assert (action.kind, action.changes) == ("use_webhook", [])
     assert "data/lookup away from ci/job/build" in action.title
-    assert "across_namespaces" in action.notes[0]
-    assert propose([], {LOOKUP}, "prefer") == []
+    assert propose([], "prefer") == []
 
 
 def test_all_functions_share_one_action_for_which_no_manifest_is_read() -> None:
@@ -35,7 +33,7 @@ def test_all_functions_share_one_action_for_which_no_manifest_is_read() -> None:
     )
     [action] = planned.plan
     assert (action.rank, action.findings, action.victims) == (1, [1, 2], [LOOKUP])
-    assert "2 pairs" in action.title
+    assert "away from data/lookup and ci/job/build" in action.title
     assert planned.findings == [ITSELF, BATCH]
 
 
@@ -48,8 +46,11 @@ COSTLY = [
 
 
 def test_gain_is_scaled_by_the_reach_and_a_larger_size_recovers_the_prewarmed_share() -> None:
-    webhook, resize = propose(COSTLY, {MAIL, LOOKUP}, "prefer", WebhookReach({MAIL: STARTS}, {(MAIL, LOOKUP)}))
-    assert (webhook.gain_s_per_day, webhook.gain_share) == (200, 0.2)
+    reach = WebhookReach({MAIL: STARTS}, {(MAIL, "ci/job/build"): "It has no selector."})
+    webhook, resize, advice = propose(COSTLY, "prefer", reach)
+    assert (webhook.gain_s_per_day, webhook.gain_share, webhook.findings) == (200, 0.25, [1])
+    assert "ci/job/build" not in webhook.title
+    assert (advice.reason, advice.findings) == ("It has no selector.", [2])
     assert "reach 25 %" in webhook.notes[0]
     assert (resize.gain_s_per_day, resize.gain_share, resize.findings) == (300, 0.375, [1])
     assert resize.changes[0].command == "wsk action update '/a@b.org/send mail' --memory 272"
@@ -57,15 +58,14 @@ def test_gain_is_scaled_by_the_reach_and_a_larger_size_recovers_the_prewarmed_sh
 
 
 @pytest.mark.parametrize(
-    ("changes", "mode", "aggressor", "objection"),
+    ("changes", "mode", "objection"),
     [
-        ({"saved_s_per_day": 400}, "prefer", LOOKUP, "cost more"),
-        ({"saved_s_per_day": None}, "prefer", LOOKUP, "not been measured"),
-        ({"unshared_memory_mb": None}, "prefer", LOOKUP, "may not allow"),
-        ({}, "observe", LOOKUP, "once the webhook is enabled"),
-        ({}, "prefer", "other", "could not keep"),
+        ({"saved_s_per_day": 400}, "prefer", "cost more"),
+        ({"saved_s_per_day": None}, "prefer", "not been measured"),
+        ({"unshared_memory_mb": None}, "prefer", "may not allow"),
+        ({}, "observe", "once the webhook is enabled"),
     ],
 )
-def test_larger_size_is_offered_only_if_it_pays(changes, mode, aggressor, objection) -> None:
-    [action] = propose(COSTLY, {MAIL}, mode, WebhookReach({MAIL: replace(STARTS, **changes)}, {(MAIL, aggressor)}))
+def test_larger_size_is_offered_only_if_it_pays(changes, mode, objection) -> None:
+    [action] = propose(COSTLY[:1], mode, WebhookReach({MAIL: replace(STARTS, **changes)}))
     assert objection in action.notes[0]
