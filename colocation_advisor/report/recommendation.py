@@ -7,7 +7,7 @@ from datetime import datetime
 from typing import Final
 from uuid import uuid4
 
-from colocation_advisor.report.wording import join_names
+from pipeline.formats import join_names
 from featurestore.records.risks import Outlook
 from featurestore.snapshot import Snapshot
 from jobs.disks import inputs

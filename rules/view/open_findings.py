@@ -7,8 +7,8 @@ from dataclasses import dataclass, field
 import msgspec
 import pyarrow as pa
 
-from featurestore.records.finding_parts import Action, Cause, Harm, Severity
-from featurestore.records.findings import FindingState
+from featurestore.records.causes import Cause
+from featurestore.records.finding_parts import Action, FindingState, Harm, Severity
 from featurestore.records.risks import Risk
 from featurestore.snapshot import iter_rows
 
