@@ -16,6 +16,7 @@ from featurestore.records.finding_parts import Action
 from featurestore.records.findings import Finding, NoisyNeighbour
 from featurestore.records.verdicts import Reason
 from featurestore.snapshot import Snapshot, iter_rows, map_function_namespaces
+from pipeline.formats import capitalize
 from pipeline.workload_names import WorkloadName
 from rules.affinity.pod_terms import find_term_obstacle
 from rules.plugins.interference import MIXED_SIZES
@@ -157,7 +158,7 @@ class _Checker:
             return WebhookStatus(False, f"The webhook cannot act: {clause}.")
         obstacles = self._find_obstacles(namespace)
         if setting:
-            obstacles[setting] = f"{clause[0].upper()}{clause[1:]}, or set the Helm value acrossNamespaces to true."
+            obstacles[setting] = f"{capitalize(clause)}, or set the Helm value acrossNamespaces to true."
         if obstacles:
             explanation = " ".join([f"New pods of {name} get no anti-affinity to {other}.", *obstacles.values()])
             return WebhookStatus(False, explanation, setting=next(iter(obstacles)))

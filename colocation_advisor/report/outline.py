@@ -21,6 +21,7 @@ from featurestore.records.causes import CAUSES
 from featurestore.records.finding_parts import Account, Breakdown, CpuUsage, FindingOutcome, FindingState
 from featurestore.records.findings import Findings, NodeFinding, NoisyNeighbour, Subject
 from featurestore.records.incidents import ResourceKind, SharedResource
+from featurestore.records.risks import Risk
 from featurestore.records.verdicts import PRESSURES, Signal, Verdict
 from pipeline.formats import (
     Names,
@@ -36,6 +37,7 @@ from pipeline.formats import (
 from pipeline.objects.workloads import is_batch
 
 SCOPE_TITLE: Final = "What was checked"
+MAX_RISKS: Final = 3
 #: A cell of the report lists at most this many workloads.
 _MAX_NAMES: Final = 30
 #: Causes with a smaller share of a service's lost time are left out.
@@ -65,6 +67,7 @@ class Extent:
     """How much the summary shows: numbers of rows and notes, and the detail of each of its three actions."""
 
     problems: int = 1
+    risks: int = 1
     incidents: int = 1
     notes: int = 0
     first_action: Detail = Detail.TITLE
@@ -84,6 +87,7 @@ def outline_summary(findings: Findings, extent: Extent, rows: int, report_hint: 
     return _assemble(
         describe_result(findings, problems),
         _limit_problems(problems, extent.problems),
+        outline_risks(findings.risks, names, extent.risks, Detail.TITLE),
         _outline_blind_spots(findings),
         _outline_breakdown(findings.breakdown, names),
         _outline_baseline(findings, names, rows),
@@ -113,6 +117,7 @@ def outline_report(findings: Findings, pairs: int, rows: int) -> Outline:
     return _assemble(
         describe_result(findings, problems),
         _limit_problems(problems, max(pairs, rows)),
+        outline_risks(findings.risks, names),
         _outline_blind_spots(findings),
         _outline_breakdown(findings.breakdown, names),
         _outline_baseline(findings, names, rows),
@@ -137,6 +142,22 @@ def _tabulate(title: str, headers: Sequence[str], rows: Sequence[Sequence[str]],
         return None
     table = Table(title, headers, rows[:limit], len(rows))
     return Section(title, [table])
+
+
+def outline_risks(
+    risks: Sequence[Risk], names: Names, limit: int = MAX_RISKS, detail: Detail = Detail.CHANGES
+) -> Section:
+    """Describe the largest risks, each with its fix."""
+    blocks: list[Block] = []
+    for risk in risks[:limit]:
+        blocks.append(Paragraph(risk.text))
+        if risk.action:
+            blocks.append(Item("Fix", risk.action.title))
+        if risk.action and detail > Detail.TITLE:
+            blocks += outline_action(risk.action, names, detail, days=1.0).blocks
+    if len(risks) > limit:
+        blocks.append(Paragraph(f"... and {len(risks) - limit:,} more, which the JSON lists.", is_quiet=True))
+    return Section("Risks", blocks)
 
 
 def _outline_blind_spots(findings: Findings) -> Section | None:

@@ -7,7 +7,6 @@ from datetime import datetime
 from typing import Final
 from uuid import uuid4
 
-from pipeline.formats import join_names
 from featurestore.records.risks import Outlook
 from featurestore.snapshot import Snapshot
 from jobs.disks import inputs
@@ -18,7 +17,7 @@ from jobs.runtime.rule_runners import ThreadedRunner
 from jobs.runtime.text_wrapping import format_list, wrap_text
 from jobs.trial.assignment import TrialIndex
 from pipeline import objects
-from pipeline.formats import format_bytes, format_number
+from pipeline.formats import format_bytes, format_number, join_names
 from rules.disks.volume_requests import PodVolumes
 from rules.framework.message_formatting import summarize_evidence
 from rules.framework.request import Request
@@ -33,7 +32,7 @@ _MAX_LINES: Final = 15
 _MAX_NODES: Final = 4
 _MAX_NAMES: Final = 3
 #: The reasons of these rules say why the webhook does less than usual.
-_LIMITS: Final = ("trial", "skipped", "hpa", "stale", "unknown_value", "skipped_rule", "unsatisfiable")
+_LIMITS: Final = ("trial", "skipped", "hpa", "stale", "unknown_value", "skipped_rule")
 _HINT: Final = "Use -v for all nodes and reasons, or -o yaml for the terms."
 
 

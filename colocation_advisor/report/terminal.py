@@ -27,7 +27,7 @@ from colocation_advisor.report.blocks import (
     Step,
     Table,
 )
-from colocation_advisor.report.outline import Extent, outline_report, outline_summary
+from colocation_advisor.report.outline import MAX_RISKS, Extent, outline_report, outline_summary
 from colocation_advisor.report.plan_outline import Detail
 from featurestore.records.findings import Findings
 from jobs.runtime.json_conversion import escape_unprintable
@@ -52,6 +52,7 @@ _ADDITIONS: Final[tuple[dict[str, Any], ...]] = (
     {"second_action": Detail.GAIN_AND_COST},
     {"third_action": Detail.GAIN_AND_COST},
     {"second_action": Detail.CHANGES},
+    {"risks": MAX_RISKS},
     {"notes": 1},
     {"first_action": Detail.REASON},
     {"problems": DEFAULT_LIMIT},

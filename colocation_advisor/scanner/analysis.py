@@ -172,6 +172,8 @@ def _analyze(
     assessment = AssessmentOptions(
         read_state=history.read_state,
         read_throttling=history.read_throttling,
+        read_held_peak=history.read_held_peak,
+        read_allocatable=history.read_allocatable,
         is_reported=is_reported if history.workload or options.namespaces else None,
         baseline=baseline,
         charts=charts,

@@ -25,8 +25,9 @@ from colocation_advisor.scanner.options import ScanOptions, parse_headers, valid
 from featurestore.records.incidents import Incident
 from featurestore.store import collected_windows
 from featurestore.store.database import Store
-from jobs.history.assessment import ReadThrottling
+from jobs.history.assessment import ReadHeldPeak, ReadThrottling
 from jobs.history.window_collection import SCRAPE_DELAY
+from pipeline.collectors import memory_peaks
 from pipeline.collectors.throttling import read_throttling
 from pipeline.collectors.windows.collector import locate_workloads
 from pipeline.collectors.windows.counters import Grid, to_datetime
@@ -37,6 +38,7 @@ from pipeline.formats import format_duration, join_names
 from pipeline.inventory import Inventory, take_inventory
 from pipeline.objects.cluster_state import ClusterState
 from pipeline.objects.workloads import guess_workload
+from pipeline.records import Period
 from pipeline.source_interfaces import MetricsSource
 from pipeline.workload_names import WorkloadName
 
@@ -61,6 +63,8 @@ class ScanHistory:
         notes: Sentences that say what is missing.
         read_state: Reads the cluster's current objects, or raises a `ColocationError` that says why it cannot.
         read_throttling: Asks Prometheus which containers of a pod were throttled.
+        read_held_peak: Asks it for a pod's peak of memory without cache.
+        read_allocatable: Returns the allocatable memory of each node.
         workload: The full name of `ScanOptions.workload`, if that is set.
         latency_metrics: The latency metric of each workload that has one.
         candidates: For workloads without one, the busiest timers that they expose.
@@ -80,6 +84,8 @@ class ScanHistory:
     notes: tuple[str, ...]
     read_state: Callable[[], ClusterState]
     read_throttling: ReadThrottling
+    read_held_peak: ReadHeldPeak
+    read_allocatable: Callable[[Period], Mapping[str, float]]
     workload: str | None = None
     latency_metrics: Mapping[str, str] = field(default_factory=dict)
     candidates: Mapping[str, list[str]] = field(default_factory=dict)
@@ -219,6 +225,12 @@ def _describe(
         for pod, timers in sorted(cache.state.timers.items())
         if (workload := summary.pods.get(pod)) and workload not in metrics
     }
+
+    def read_allocatable(period: Period) -> dict[str, float]:
+        if view.nodes is not None:
+            return memory_peaks.index_allocatable(view.nodes.rows)
+        return memory_peaks.read_allocatable(client, queries.match, period)
+
     return ScanHistory(
         cache.store,
         CLUSTER,
@@ -230,6 +242,8 @@ def _describe(
         (*notes, *(f"Prometheus has no histogram or summary named {name} in this period." for name in absent)),
         view.read_state,
         partial(read_throttling, client, queries.match),
+        partial(memory_peaks.read_held_peak, client, queries.match),
+        read_allocatable,
         latency_metrics=metrics,
         candidates=candidates,
         day_start=timedelta(seconds=cache.state.day_start_s),

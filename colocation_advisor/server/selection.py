@@ -70,7 +70,8 @@ class Selection:
             findings = replace(findings, lost_time=own.lost_time, waiting=own.waiting)
         if period and self.data_end and period.since >= self.data_end:
             findings = replace(findings, gaps=[(period.since, period.until)])
-        return replace(findings, plan=list(map(remove_kubeconfig, findings.plan)), team_plans={})
+        risks = [replace(risk, action=risk.action and remove_kubeconfig(risk.action)) for risk in findings.risks]
+        return replace(findings, plan=list(map(remove_kubeconfig, findings.plan)), risks=risks, team_plans={})
 
 
 def select(request: HttpRequest, snapshot: Snapshot, settings: Settings, *, prefers_worst: bool = False) -> Selection:

@@ -45,6 +45,8 @@ def find_memory_excess(
 
     risks: dict[str, list[MemoryExcess]] = {}
     smallest = min(filter(None, allocatable.values()), default=0.0)
+    if not smallest:
+        return risks
     for workload, pods in _list_large_pods(windows, period, MIN_SHARE * smallest).items():
         for pod in sorted(filter(is_risk, pods), key=_rank)[:_MAX_PODS]:
             held = read_held_peak(pod.pod)

@@ -53,6 +53,7 @@ from featurestore.records.incidents import (
     IncidentVictim,
     sort_victims,
 )
+from featurestore.records.risks import Risk
 from featurestore.records.verdicts import Verdict
 from featurestore.snapshot import TABLES, Snapshot, empty_snapshot, iter_rows, map_function_namespaces
 from pipeline.inventory import Inventory
@@ -223,6 +224,7 @@ def _select_findings(findings: Findings, namespace: Namespace) -> Findings:
     return Findings(
         findings=pairs,
         other_causes=other_causes,
+        risks=[risk for risk in findings.risks if namespace.owns(risk.workload)],
         plan=_select_plan(findings, namespace, {pair.rank for pair in pairs}),
         team_plans={namespace.name: findings.team_plans.get(namespace.name, [])},
         acceptances=[record for record in findings.acceptances if namespace.owns(record.victim)],
@@ -325,7 +327,8 @@ class _TeamView:
         )
         # The cluster's order depends on the traffic and the names of foreign workloads.
         report = rank_findings(report.with_causes(sorted(causes.values(), key=lambda finding: finding.subject)))
-        return replace(report, plan=_renumber_plan(plan, own_steps, report.findings))
+        risks = list(map(_show_risk, findings.risks))
+        return replace(report, plan=_renumber_plan(plan, own_steps, report.findings), risks=risks)
 
     def show_incident(self, incident: Incident) -> Incident:
         # The stored order follows the lost time, which would reveal a foreign victim's traffic.
@@ -460,6 +463,16 @@ def _renumber_plan(plan: Sequence[Action], own_steps: int, pairs: Sequence[Noisy
         actions.append(replace(action, findings=resolved, finding_ids=sorted(action.finding_ids)))
     of_cluster = sorted(actions[own_steps:], key=lambda action: (not action.findings, action.findings, action.id))
     return [replace(action, rank=rank) for rank, action in enumerate(actions[:own_steps] + of_cluster, 1)]
+
+
+def _show_risk(risk: Risk) -> Risk:
+    """Keep a request for the team's workload. The reason against one can describe nodes and foreign workloads."""
+    if risk.action and risk.action.changes:
+        action = Action(victims=[], **_read_fields(risk.action, visible_fields.OWN_ACTION))
+    else:
+        title = "Ask the platform team whether a higher request is safe."
+        action = Action(kind=ActionKind.ASK_PLATFORM_TEAM, title=title, reason="", victims=[])
+    return Risk(risk.kind, risk.workload, risk.nodes, risk.text, action)
 
 
 def _show_receipt(receipt: Receipt, own_roles: tuple[str, ...]) -> Receipt:

@@ -40,6 +40,7 @@ from featurestore.records.incidents import (
     classify_resource,
 )
 from featurestore.records.problems import Alert, Problem
+from featurestore.records.risks import Risk
 from featurestore.records.verdicts import PRESSURES, Reason, Signal, Verdict
 from featurestore.schemas import WINDOW_MIN_EFFECT
 from pipeline.inventory import Inventory
@@ -460,6 +461,7 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
         assessed: Number of those that were assessed as victims.
         coverage: The same for services and requests. Only a scan has it.
         problems: Each cause with all its victims, in the order of the first screen.
+        risks: The workloads that use far more memory than they request, the largest excess first.
         alerts: What the service has alerted on, including the alerts that have ended. A scan has none.
         plan: What to do, the worst harm first. Advice without changes, and the action for functions, come last.
         team_plans: By harmed namespace, the plan that changes and names only its own workloads. A scan has none.
@@ -491,6 +493,7 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
     assessed: int = 0
     coverage: Coverage | None = None
     problems: list[Problem] = []
+    risks: list[Risk] = []
     alerts: list[Alert] = []
     plan: list[Action] = []
     team_plans: dict[str, list[Action]] = {}

@@ -22,6 +22,7 @@ from featurestore.findings.cluster_load import read_cluster_load
 from featurestore.findings.course import Course, read_courses
 from featurestore.findings.fixes import Retest
 from featurestore.findings.measurements import History, add_measurements, read_history
+from featurestore.findings.memory_excess import MemoryExcess, find_memory_excess
 from featurestore.findings.problems.alerts import AlertOptions, update_alerts
 from featurestore.findings.problems.grouping import add_problems, join_findings, link_actions
 from featurestore.findings.ranking import Evidence, build_findings
@@ -38,6 +39,7 @@ from pipeline.records import Period
 from rules.remedies import functions as function_remedy
 from rules.remedies.delivery.helm_values import ValuesFinder
 from rules.remedies.known_changes import describe_removal, is_kept_apart, recognise_change
+from rules.remedies.memory_risks import list_risks
 from rules.remedies.model.cluster import Cluster
 from rules.remedies.model.patches import read_mapping
 from rules.remedies.options.reserve import list_unprotected
@@ -52,6 +54,8 @@ _ALL_TIME: Final = Period(datetime.min.replace(tzinfo=UTC), datetime.max.replace
 
 #: Reads the throttling by container of one pod in a period, or raises a `ColocationError`.
 ReadThrottling = Callable[[str, Period], Mapping[str, Throttling]]
+#: The same for its peak of memory without reclaimable cache, which is None if no series shows it.
+ReadHeldPeak = Callable[[str, Period], float | None]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -61,6 +65,8 @@ class AssessmentOptions:
     Attributes:
         read_state: Reads the cluster's objects. If it raises a `ColocationError`, the plan is made without them.
         read_throttling: Tells the plan which container a CPU limit throttles.
+        read_held_peak: Tells the risks how much of a pod's working set is not cache.
+        read_allocatable: Reads each node's allocatable memory at the end of a period. Risks need it.
         is_reported: Selects the victims that are reported, if not all are. The plan still protects the others.
         baseline: The findings of an earlier scan, each of which gets an outcome.
         previous: The service's last findings, which remember the changes that the windows no longer show.
@@ -76,6 +82,8 @@ class AssessmentOptions:
 
     read_state: Callable[[], ClusterState]
     read_throttling: ReadThrottling = lambda pod, period: {}
+    read_held_peak: ReadHeldPeak = lambda pod, period: None
+    read_allocatable: Callable[[Period], Mapping[str, float]] = lambda period: {}
     is_reported: Callable[[str], bool] | None = None
     baseline: Findings | None = None
     previous: Findings | None = None
@@ -119,7 +127,8 @@ def complete_findings(
     claims = list_claims(evidence.incidents, _ALL_TIME)
     history = read_history(findings, mark_windows(windows, claims))
     findings = add_measurements(findings, history, options.functions)
-    cluster, api_note = _read_cluster(findings, windows, options)
+    excess = _find_excess(history, evidence.period, options)
+    cluster, api_note = _read_cluster(findings, windows, options, has_risks=bool(excess))
 
     # Whether it is fixed or accepted.
     findings, retests = _add_states(findings, evidence, history, cluster, baseline, options.previous)
@@ -144,15 +153,41 @@ def complete_findings(
 
     # What to do.
     findings = _plan_services(findings, evidence, history, cluster, options)
+    if excess:
+        findings = replace(findings, risks=list_risks(build_state(findings, cluster, history.memory_peaks), excess))
     if api_note and findings.plan:
         findings = replace(findings, notes=[api_note, *findings.notes])
     return link_actions(_plan_functions(findings, options))
 
 
-def _read_cluster(findings: Findings, windows: pa.Table, options: AssessmentOptions) -> tuple[Cluster | None, str]:
+def _find_excess(
+    history: History, period: Period | None, options: AssessmentOptions
+) -> dict[str, list[MemoryExcess]]:
+    """Apply `find_memory_excess` to the reported workloads. A failing query must not hold back the findings."""
+    if not history.memory_peaks:
+        return {}
+    # The newest windows may be later than the model, and a model without pairs has no period.
+    searched = Period(period.since if period else history.end - timedelta(days=1), history.end)
+
+    def read_held_peak(pod: str) -> float | None:
+        with suppress(ColocationError):  # The risk then says that it may include cache.
+            return options.read_held_peak(pod, searched)
+        return None
+
+    try:
+        allocatable = options.read_allocatable(searched)
+    except ColocationError:
+        return {}
+    excess = find_memory_excess(history.windows, searched, allocatable, read_held_peak)
+    return {name: pods for name, pods in excess.items() if options.is_reported is None or options.is_reported(name)}
+
+
+def _read_cluster(
+    findings: Findings, windows: pa.Table, options: AssessmentOptions, *, has_risks: bool
+) -> tuple[Cluster | None, str]:
     """Return the cluster's objects if anything needs them, or a note on why they could not be read."""
     victims = {subject.victim for subject in acceptance.list_acceptable(findings)}
-    if not (victims.difference(options.functions) or findings.other_causes):
+    if not (victims.difference(options.functions) or findings.other_causes or has_risks):
         return None, ""
     try:
         state = options.read_state()

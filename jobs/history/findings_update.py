@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import quote
 
+import pyarrow.compute as pc
 import structlog
 from duckdb import DuckDBPyConnection
 from filelock import FileLock
@@ -35,7 +36,7 @@ from jobs.config import KubernetesSettings, PrometheusSettings, Settings, client
 from jobs.history.assessment import AssessmentOptions, assess, choose_windows
 from jobs.history.sources import select_own_series
 from pipeline.clients.kubeconfig import resolve_context
-from pipeline.collectors import throttling, workloads
+from pipeline.collectors import memory_peaks, throttling, workloads
 from pipeline.collectors.cluster_state import read_cluster_state
 from pipeline.errors import BadInput
 from pipeline.inventory import take_inventory
@@ -126,20 +127,20 @@ def assess_store(
     `alerting` and `save` are passed on in the `AssessmentOptions`.
     """
     evidence = published.read_evidence(snapshot, cluster, length)
-    windows = WINDOWS.empty_table()
+    newest, notes = _choose_windows(store, cluster, snapshot.created)
+    windows = window_queries.read_windows(store, cluster, newest) if newest else WINDOWS.empty_table()
     if period := evidence.period:
         # The snapshot has only the newest incidents, and single hours for only a month. A fix can be older.
         incidents = store.read(lambda con: incident_queries.read_incidents(con, cluster, period.until - RETENTION))
-        newest, notes = _choose_windows(store, cluster, snapshot.created)
         if newest and any(incident.is_occurrence for incident in incidents):
             store.write(lambda con: _update_traffic(con, cluster, newest, incidents))
         loss = store.read(lambda con: loss_queries.read_loss(con, cluster, period.since))
         evidence = dataclasses.replace(evidence, incidents=incidents, loss=loss, notes=[*evidence.notes, *notes])
-        if newest:
-            windows = window_queries.read_windows(store, cluster, newest)
     options = AssessmentOptions(
         read_state=partial(_read_state, api, was_interrupted),
         read_throttling=partial(_read_throttling, prometheus),
+        read_held_peak=partial(_read_held_peak, prometheus),
+        read_allocatable=partial(_read_allocatable, snapshot, cluster, prometheus),
         previous=published.read_plan(snapshot, cluster),
         alerting=alerting,
         functions=published.list_functions(snapshot, cluster),
@@ -196,6 +197,23 @@ def _read_throttling(prometheus: PrometheusSettings | None, pod: str, period: Pe
         return {}
     with closing(client_factories.connect_prometheus(prometheus)) as client:
         return throttling.read_throttling(client, prometheus.match, pod, period)
+
+
+def _read_held_peak(prometheus: PrometheusSettings | None, pod: str, period: Period) -> float | None:
+    if prometheus is None:
+        return None
+    with closing(client_factories.connect_prometheus(prometheus)) as client:
+        return memory_peaks.read_held_peak(client, prometheus.match, pod, period)
+
+
+def _read_allocatable(
+    snapshot: Snapshot, cluster: str, prometheus: PrometheusSettings | None, period: Period
+) -> dict[str, float]:
+    nodes = snapshot["nodes"].filter(pc.field("cluster") == cluster)
+    if len(nodes) or prometheus is None:
+        return memory_peaks.index_allocatable(nodes)
+    with closing(client_factories.connect_prometheus(prometheus)) as client:
+        return memory_peaks.read_allocatable(client, prometheus.match, period)
 
 
 def _find_function_mode(snapshot: Snapshot, cluster: str, policy: Policy) -> Mode:

@@ -2,6 +2,8 @@
 
 import math
 
+import pyarrow as pa
+
 from pipeline.collectors.windows.survey import MEMORY
 from pipeline.promql import build_selector, quote_string
 from pipeline.records import Period
@@ -35,6 +37,13 @@ def read_held_peak(source: MetricsSource, match: str, pod: str, period: Period) 
     query = f"max_over_time(({without_files} or {sum_containers('container_memory_rss')})[{seconds}s:15s])"
     peaks = (float(series.values[-1]) for series in source.instant(query, period.until))
     return next(filter(math.isfinite, peaks), None)
+
+
+def index_allocatable(nodes: pa.Table) -> dict[str, float]:
+    """Return each node's allocatable memory from the collected rows of the Kubernetes API."""
+    return {
+        row["node"]: row["memory_bytes"] for row in nodes.select(["node", "memory_bytes"]).drop_null().to_pylist()
+    }
 
 
 def read_allocatable(source: MetricsSource, match: str, period: Period) -> dict[str, float]:

@@ -1,6 +1,5 @@
 """Answer whether it is safe to apply a manifest: yes, risky, no or unknown. The webhook never runs this."""
 
-import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime
@@ -35,7 +34,6 @@ from rules.recommend import Evaluation, RankedNode, Recommendation, is_required,
 from rules.remedies.model.cluster import find_feasible_nodes, parse_strategy
 from rules.remedies.safety import MIN_SPREAD
 from rules.remedies.state import count_nodes, join_names
-from rules.view.snapshot_conversion import read_node_usage
 from rules.view.workloads import LabelSelector
 
 #: A term can send the replicas to a node with another risk. That risk then gets a term too, this many times.
@@ -62,7 +60,10 @@ def recommend_with_outlook(
     """
     recommendation = evaluation.to_recommendation()
     check = _Check(evaluation, owner_spec, at, is_patched)
-    return replace(recommendation, outlook=check.answer(), nodes=tuple(check.describe_nodes(recommendation.nodes)))
+    nodes = list(check.describe_nodes(recommendation.nodes))
+    if not evaluation.terms:  # Otherwise the ranking must agree with the patch.
+        nodes.sort(key=lambda node: bool(node.risks))
+    return replace(recommendation, outlook=check.answer(), nodes=tuple(nodes))
 
 
 class _Check:
@@ -244,19 +245,13 @@ class _Check:
     def describe_nodes(self, ranked: Sequence[RankedNode]) -> Iterator[RankedNode]:
         """Add each node's present capacity, and the risks for its replicas or else for a single one."""
         nodes = self._evaluation.view.nodes
-        usage = {} if self._is_stale else read_node_usage(self._view.snapshot.tables["nodes"])
         is_ranked = np.isin(self._view.nodes.names, [node.name for node in ranked])
         risks = self._risks.find(is_ranked * np.maximum(self._placement.most, 1))
         for node in ranked:
             index = nodes.index[node.name]
-            unrequested = {}
-            unused = {}
-            for resource, used in zip(("cpu", "memory"), usage.get(node.name, (math.nan, math.nan)), strict=True):
-                if resource not in nodes.allocatable:
-                    continue
-                unrequested[resource] = max(float(nodes.free[resource][index]), 0.0)
-                if not math.isnan(used):
-                    unused[resource] = max(float(nodes.allocatable[resource][index]) - used, 0.0)
+            resources = [resource for resource in ("cpu", "memory") if resource in nodes.free]
+            unrequested = {resource: max(float(nodes.free[resource][index]), 0.0) for resource in resources}
+            unused = {} if self._is_stale else self._risks.measure_unused(node.name)
             names = tuple(_name_risk(risk) for risk in risks if node.name in risk.nodes)
             yield structs.replace(node, unrequested=unrequested, unused=unused, risks=names)
 

@@ -52,14 +52,26 @@ class NodeRisks:
         left_by_pods = np.nan_to_num(to_floats(nodes["memory_bytes"])) - self._sum_by_node(pods, demand)
         # The system, or a pod without usage, may hold more memory than is reserved for it.
         available = to_floats(nodes["memory_capacity_bytes"]) - to_floats(nodes["memory_used_bytes"])
-        available += self._sum_by_node(replaced, to_floats(replaced["memory_peak_bytes"]))
-        self.room: Floats = np.fmin(left_by_pods, available)
+        released = self._sum_by_node(replaced, to_floats(replaced["memory_peak_bytes"]))
+        self.room: Floats = np.fmin(left_by_pods, available + released)
 
         has_node_usage = np.isfinite(available)
         has_some_pods = self._sum_by_node(pods, 1.0 * has_peak) > 0
         has_all_pods = self._sum_by_node(pods, 1.0 * ~has_peak) == 0
         is_collected = bool(has_peak.any() or own_peak)
         self.is_measured: Mask = np.where(has_node_usage, has_all_pods | has_some_pods, has_all_pods & is_collected)
+        self._unused = {
+            "cpu": to_floats(nodes["cpu_cores"]) - to_floats(nodes["cpu_used_cores"]),
+            "memory": np.where(self.is_measured, self.room - released, np.nan),
+        }
+
+    def measure_unused(self, name: str) -> dict[str, float]:
+        """Return the cores that a node does not use now, and the memory that its peaks leave, if they are known."""
+        node = self._view.nodes.index.get(name)
+        if node is None:
+            return {}
+        amounts = {resource: float(values[node]) for resource, values in self._unused.items()}
+        return {resource: max(amount, 0.0) for resource, amount in amounts.items() if np.isfinite(amount)}
 
     def _sum_by_node(self, pods: pa.Table, values: Floats) -> Floats:
         names = self._view.nodes.names

@@ -16,7 +16,7 @@ import pyarrow.compute as pc
 
 from featurestore.array_types import Ints, Mask
 from pipeline.errors import BadInput
-from pipeline.formats import format_bytes, format_cores, format_number
+from pipeline.formats import format_bytes, format_number
 from pipeline.objects.cluster_state import ClusterState, ScheduledPod
 from pipeline.objects.workloads import identify_workload, is_batch
 from rules.affinity.node_terms import HOSTNAME
@@ -197,7 +197,7 @@ def list_obstacles(replicas: Replicas, view: View, placement: Placement) -> Iter
         is_full = remaining & (slots <= placement.counts)
         remaining &= ~is_full
         if is_full.any():
-            yield f"{_describe_request(pod, resource)} is missing on {count_nodes(int(is_full.sum()))}"
+            yield _describe_lack(pod, resource, count_nodes(int(is_full.sum())))
     obstacles = {"pod affinity, anti-affinity or topology spread": remaining}
     if replicas.count is not None:
         is_selected = find_feasible_nodes(view, pod, [filter_node_affinity])
@@ -211,14 +211,14 @@ def list_obstacles(replicas: Replicas, view: View, placement: Placement) -> Iter
             yield f"{name} excludes {count_nodes(int(nodes.sum()))}"
 
 
-def _describe_request(pod: ScheduledPod, resource: str) -> str:
+def _describe_lack(pod: ScheduledPod, resource: str, nodes: str) -> str:
     if resource == "pods":
-        return "room within the limit on pods"
+        return f"the limit on pods is reached on {nodes}"
     amount = pod.record.requests[resource]
-    if resource == "cpu":
-        return f"unrequested CPU ({format_cores(amount)} per pod)"
     is_bytes = resource.startswith(("memory", "ephemeral-storage", "hugepages-"))
-    return f"unrequested {resource} ({format_bytes(amount) if is_bytes else format_number(amount)} per pod)"
+    request = format_bytes(amount) if is_bytes else format_number(amount)
+    name = "CPU" if resource == "cpu" else resource
+    return f"too little unrequested {name} is left on {nodes} (each pod requests {request})"
 
 
 def may_preempt(replicas: Replicas, view: View) -> bool:

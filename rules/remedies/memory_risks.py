@@ -3,9 +3,8 @@
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from featurestore.records.causes import Cause
-
 from featurestore.findings.memory_excess import MemoryExcess
+from featurestore.records.causes import Cause
 from featurestore.records.finding_parts import Action, ActionKind
 from featurestore.records.incidents import ResourceKind
 from featurestore.records.risks import Risk, RiskKind
@@ -35,7 +34,9 @@ def list_risks(state: PlanState, excess: Mapping[str, Sequence[MemoryExcess]]) -
             continue
         if read_total(state.next_pod(workload)["spec"], MEMORY).request >= peak:  # It has just been raised.
             continue
-        action = _propose_request(state, workload, pods[0].request, peak) if len(risks) < _MAX_ACTIONS else None
+        action = None
+        if len(risks) < _MAX_ACTIONS:
+            action, state = _propose_request(state, workload, pods[0].request, peak)
         text = _describe(state.short_names.get(workload, workload), pods[0])
         risks.append(Risk(RiskKind.MEMORY, workload, sorted({pod.node for pod in pods}), text, action))
     return risks
@@ -50,16 +51,18 @@ def _describe(name: str, pod: MemoryExcess) -> str:
     )
 
 
-def _propose_request(state: PlanState, workload: str, request: float, peak: float) -> Action:
+def _propose_request(state: PlanState, workload: str, request: float, peak: float) -> tuple[Action, PlanState]:
+    """Also return the state after the action, so that two requests do not count on the same room."""
     action_id = identify_action(ActionKind.CORRECT_REQUESTS, f"risk {workload}")
     if any(change.target == workload for action in state.findings.plan for change in action.changes):
         reason = "the plan changes this workload; apply that first"
     else:
         try:
-            return build_action(state, request_peak(state, workload, request, peak), action_id)
+            option = request_peak(state, workload, request, peak)
+            return build_action(state, option, action_id), option.draft.state
         except Blocked as obstacle:
             reason = str(obstacle)
         except MANIFEST_ERRORS:
             reason = "the result cannot be predicted from the manifests"
     title = f"No higher request is proposed, because {reason}."
-    return Action(id=action_id, kind=ActionKind.REDUCE_USAGE, title=title, reason="", victims=[])
+    return Action(id=action_id, kind=ActionKind.REDUCE_USAGE, title=title, reason="", victims=[]), state

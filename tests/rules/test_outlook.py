@@ -175,8 +175,8 @@ def test_only_an_enabled_webhook_protects_the_pod():
 def test_text_begins_with_the_answer_and_hides_equal_scores(monkeypatch):
     monkeypatch.setenv("COLUMNS", "80")
     scenario = cluster(resident(HOG, "A", peak=16), nodes=map(node, "ABCDEFGH"), problems=[problem()])
-    text = format_recommendation(recommend(replace(scenario, load={"A": 0.25})))
+    text = format_recommendation(recommend(replace(scenario, load={"B": 0.25})))
     assert text.startswith("Risky")
     assert len(text.splitlines()) <= 15
     assert "Score" not in text
-    assert "A 7 CPU, 16 GiB 6 CPU memory of" in " ".join(text.split())
+    assert "Unrequested Unused B 7 CPU, 16 GiB 6 CPU, 16 GiB" in " ".join(text.split())

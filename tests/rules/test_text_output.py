@@ -29,7 +29,6 @@ def test_output_has_the_nodes_the_terms_and_why():
 def test_output_reports_unsatisfiable_and_skipped_pods():
     unsatisfiable = Scenario([node("A")], workflows=[make_workflow({"name": "f", "extraResources": {"fpga": True}})])
     text = recommendation.format_recommendation(unsatisfiable.advise(workflow_pod("f")))
-    assert "no node satisfies" in text
     assert "fpga" in text
     assert "skipped" in recommendation.format_recommendation(SCENARIO.advise(pod(spec={"nodeName": "A"})))
 

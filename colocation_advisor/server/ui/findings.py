@@ -63,8 +63,8 @@ def render_findings(context: Context) -> Content:
 def _describe_webhook(context: Context) -> Content:
     if count := sum(status.is_futile for status in context.webhook.values()):
         yield note(
-            f"For {count_noun(count, 'finding')}, the webhook asks the scheduler to keep the two workloads"
-            " apart, but the advisor found no safe way to separate them. Follow the steps under What to do."
+            f"The webhook may not help with {count_noun(count, 'finding')}, because their workloads cannot safely"
+            " run apart on these nodes. Follow the steps under What to do."
         )
 
 

@@ -23,6 +23,7 @@ from colocation_advisor.server.ui.parts import (
     render_history,
     render_node_map,
     render_problems,
+    render_risks,
 )
 from featurestore.findings.harm import rank_urgency, select_loss, sum_by_hour
 from featurestore.findings.node_map import find_worst_incident
@@ -59,6 +60,7 @@ def render_overview(context: Context) -> Content:
     yield element("h1", "", describe_result(findings, problems))
     if problems:
         yield render_problems(context, problems)
+    yield from render_risks(context, findings.risks)
     if blind_spots := describe_blind_spots(findings):
         yield element("p", "warning", blind_spots)
     if not problems:

@@ -10,7 +10,7 @@ from colocation_advisor.report.blocks import ProblemCard
 from colocation_advisor.report.html import fold_problems, render_block, render_problem, render_section
 from colocation_advisor.report.markup import element
 from colocation_advisor.report.node_map import MAP_TITLE, render_map
-from colocation_advisor.report.outline import measure_loss
+from colocation_advisor.report.outline import measure_loss, outline_risks
 from colocation_advisor.report.plan_outline import outline_action_page
 from colocation_advisor.report.problems import read_last_harm
 from colocation_advisor.server.ui.charts import render_timeline, render_usage
@@ -29,6 +29,7 @@ from featurestore.findings.problems.titles import describe_effect
 from featurestore.records.causes import CAUSES
 from featurestore.records.finding_parts import Action, Severity
 from featurestore.records.findings import Finding, NoisyNeighbour, OtherCause, Subject
+from featurestore.records.risks import Risk
 from featurestore.snapshot import iter_rows
 from featurestore.store.timelines import read_timeline, read_usage
 from pipeline.errors import ColocationError
@@ -138,6 +139,13 @@ def render_problems(context: Context, problems: Sequence[ProblemCard]) -> Elemen
     if len(problems) > PAGE_SIZE:
         entries.append(element("p", "", context.link("The Findings page lists the rest.", "findings")))
     return fold_problems(entries)
+
+
+def render_risks(context: Context, risks: Sequence[Risk]) -> Content:
+    """Show the largest of some risks, if there are any."""
+    if risks:
+        section = outline_risks(risks, context.names)
+        yield panel(section.title, element("div", "plan", *map(render_block, section.blocks)))
 
 
 def read_stored(context: Context, read: Callable[..., _Result | None], **options: object) -> _Result | Element:

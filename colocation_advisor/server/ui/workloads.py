@@ -38,6 +38,7 @@ from colocation_advisor.server.ui.parts import (
     render_history,
     render_problems,
     render_remedies,
+    render_risks,
     render_workload_usage,
     select_actions,
     tiles,
@@ -63,6 +64,7 @@ def render_workloads(context: Context) -> Content:
     roles = {"aggressor": caused, "victim": suffered}
     largest_s = max(map(measure_loss, [*suffered.values(), *caused.values()]), default=0.0)
     profiles = {row["workload"]: row for row in context.rows("workload_summaries")}
+    has_classes = any(row["interference_class"] != InterferenceClass.UNKNOWN for row in profiles.values())
     headers = []
     rows = []
     for name in sorted(profiles, key=lambda name: -measure_loss(suffered[name] + caused[name])):
@@ -80,6 +82,8 @@ def render_workloads(context: Context) -> Content:
         }
         if context.selection.is_restricted:  # Its snapshot lacks this column.
             del cells["Main resource"]
+        if not has_classes:
+            del cells["Class"]
         headers = list(cells)
         rows.append(list(cells.values()))
     yield element("h1", "", "Workloads")
@@ -92,7 +96,7 @@ def render_workloads(context: Context) -> Content:
         "Delays add up the extra time of all requests. CPU and memory are what a busy pod uses (its 90th percentile),"
         " or what one run of a function uses."
     )
-    if {profile["interference_class"] for profile in profiles.values()} == {InterferenceClass.UNKNOWN}:
+    if profiles and not has_classes:
         yield from link_served_cluster(context, "No workload here has a class yet. See also the cluster ")
     yield from render_listings(
         context, Listing("Profiles", headers, rows, "Profiles appear after the first training.")
@@ -124,6 +128,7 @@ def render_workload(context: Context) -> Content:
     yield render_problems(
         context, outline_problems(context.findings, context.names, list_problems(context.findings, current))
     )
+    yield from render_risks(context, [risk for risk in context.findings.risks if risk.workload == name])
     yield element("div", "columns", *render_workload_usage(context, name))
     yield render_history(context, name, [pair.aggressor for pair in suffered])
     yield from _render_profile(context, name, suffered, caused)

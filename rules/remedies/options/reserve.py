@@ -86,7 +86,14 @@ def propose_for_crowd(state: PlanState, findings: Sequence[OvercommittedNode]) -
 
 def request_peak(state: PlanState, workload: str, request: float, peak: float) -> Option:
     """Let a workload request its peak of memory, before any pod has died."""
-    return _raise_requests(state, (), {workload: request}, {workload: _MARGIN * peak}, MEMORY)
+    option = _raise_requests(state, (), {workload: request}, {workload: _MARGIN * peak}, MEMORY)
+    # The restart can move it next to another pod that exceeds its request.
+    peaks = {**state.memory_peaks, workload: peak}
+    for result in option.draft.transitions[0].results:
+        overfull = list_overfull_nodes(result, workload, peaks, state.usable_memory)
+        for node in sorted(overfull.difference(state.cluster.nodes_of(workload))):
+            raise Blocked(f"{workload} could move to {node}, whose memory cannot hold the peaks of its pods")
+    return option
 
 
 def list_memory_notes(state: PlanState, finding: NoisyNeighbour) -> Iterator[str]:
