@@ -180,7 +180,7 @@ class _Check:
         fit = _describe_fit(self._placement)
         unmeasured = np.flatnonzero((self._placement.most > 0) & ~self._risks.is_measured)
         if len(unmeasured):
-            names = join_names(self._view.nodes.names[node] for node in unmeasured)
+            names = join_names(self._view.nodes.names[node] for node in unmeasured.tolist())
             yield f"{fit}, but the recent memory usage on {names} is not known; run colocate doctor."
         if not len(self._view.snapshot.tables["plans"]):
             yield f"{fit}, but the neighbours have not been assessed; run colocate learn."
@@ -246,7 +246,7 @@ class _Check:
         """Add each node's present capacity, and the risks for its replicas or else for a single one."""
         nodes = self._evaluation.view.nodes
         is_ranked = np.isin(self._view.nodes.names, [node.name for node in ranked])
-        risks = self._risks.find(is_ranked * np.maximum(self._placement.most, 1))
+        risks = self._risks.find(np.where(is_ranked, np.maximum(self._placement.most, 1), 0))
         for node in ranked:
             index = nodes.index[node.name]
             resources = [resource for resource in ("cpu", "memory") if resource in nodes.free]

@@ -97,7 +97,7 @@ class NodeRisks:
             excess[pod["node"]][pod["workload"] or ""] += above_request
 
         by_workload = defaultdict(list)
-        for node in sorted(np.flatnonzero(is_short), key=lambda node: -shortfall[node]):
+        for node in sorted(np.flatnonzero(is_short).tolist(), key=lambda node: -shortfall[node]):
             on_node = excess[names[node]]
             on_node[self._workload] += counts[node] * (self.need - self._request)
             [(workload, amount)] = on_node.most_common(1)
@@ -121,7 +121,7 @@ class NodeRisks:
             nodes = sorted(set(pods.filter(pc.field("workload") == culprit)["node"].to_pylist()))
             verb = "runs"
             if culprit == self._workload:
-                nodes = [self._view.nodes.names[node] for node in np.flatnonzero(is_chosen)]
+                nodes = [self._view.nodes.names[node] for node in np.flatnonzero(is_chosen).tolist()]
                 verb = "would run"
             if nodes:
                 text = f"{culprit} {verb} on {join_names(nodes)}, and its harm to {join_names(victims)} is not fixed."

@@ -99,7 +99,7 @@ def read_replicas(evaluation: Evaluation, owner_spec: Mapping[str, Any]) -> Repl
     for rule, advice in evaluation.advice_by_rule.items():
         is_declared = RULES[rule].category == "user_specified" or rule == "disks"
         if is_declared and advice.hard and advice.candidates is not None:
-            excluded.update(names[node] for node in np.flatnonzero(~advice.candidates.mask()))
+            excluded.update(names[node] for node in np.flatnonzero(~advice.candidates.mask()).tolist())
 
     tolerations = list(pod.tolerations)
     if node_name := pod.spec.get("nodeName"):  # Such a pod bypasses the scheduler.
@@ -184,7 +184,8 @@ def _count_slots(pod: ScheduledPod, view: View) -> dict[str, Ints]:
 def _distribute(count: int, slots: Ints) -> Ints:
     """Fill up to `count` slots, the same share on each node."""
     share = min(count / max(slots.sum(), 1), 1.0)
-    return np.diff(np.round(share * slots.cumsum()), prepend=0).astype(np.int64)
+    totals: Ints = np.round(share * slots.cumsum()).astype(np.int64)
+    return np.diff(totals, prepend=0)
 
 
 def list_obstacles(replicas: Replicas, view: View, placement: Placement) -> Iterator[str]:

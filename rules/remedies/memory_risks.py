@@ -1,6 +1,6 @@
 """Describe the pods that use far more memory than they request, with the request that removes the risk."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
 from featurestore.findings.memory_excess import MemoryExcess
@@ -36,7 +36,7 @@ def list_risks(state: PlanState, excess: Mapping[str, Sequence[MemoryExcess]]) -
             continue
         action = None
         if len(risks) < _MAX_ACTIONS:
-            action, state = _propose_request(state, workload, pods[0].request, peak)
+            action, state = _propose_request(state, workload, pods[0].request, peak, excess.keys() - {workload})
         text = _describe(state.short_names.get(workload, workload), pods[0])
         risks.append(Risk(RiskKind.MEMORY, workload, sorted({pod.node for pod in pods}), text, action))
     return risks
@@ -51,14 +51,16 @@ def _describe(name: str, pod: MemoryExcess) -> str:
     )
 
 
-def _propose_request(state: PlanState, workload: str, request: float, peak: float) -> tuple[Action, PlanState]:
+def _propose_request(
+    state: PlanState, workload: str, request: float, peak: float, rivals: Collection[str]
+) -> tuple[Action, PlanState]:
     """Also return the state after the action, so that two requests do not count on the same room."""
     action_id = identify_action(ActionKind.CORRECT_REQUESTS, f"risk {workload}")
     if any(change.target == workload for action in state.findings.plan for change in action.changes):
         reason = "the plan changes this workload; apply that first"
     else:
         try:
-            option = request_peak(state, workload, request, peak)
+            option = request_peak(state, workload, request, peak, rivals)
             return build_action(state, option, action_id), option.draft.state
         except Blocked as obstacle:
             reason = str(obstacle)

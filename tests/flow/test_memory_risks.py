@@ -62,7 +62,7 @@ def test_risk_has_the_request_but_is_no_problem_and_not_in_the_plan():
     [
         {"held": 2.5},
         {"last_request": 5},
-        {"findings": [NoisyNeighbour(victim=WEB, aggressor=HOG, resource="memory")]},
+        {"findings": [NoisyNeighbour(victim=WEB, aggressor=HOG, resource="memory", slowdown=1.0)]},
     ],
     ids=["cache", "resized", "culprit"],
 )

@@ -4,7 +4,7 @@ The scheduler then no longer puts more on a node than fits. A request for the vi
 A request protects no page cache, so that harm is left to separation.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Final, NamedTuple
@@ -17,6 +17,7 @@ from rules.remedies.edits import require_order, reserve_bytes
 from rules.remedies.model.cluster import MANIFEST_ERRORS
 from rules.remedies.model.pod_cpu import read_total
 from rules.remedies.model.reservations import MEMORY, STORAGE, format_quantity, list_overfull_nodes, round_up_bytes
+from rules.remedies.model.rollout import roll_out
 from rules.remedies.state import Blocked, Draft, Option, PlanState, join_names
 
 #: The samples miss the peak, so a request is this multiple of the highest one.
@@ -84,12 +85,16 @@ def propose_for_crowd(state: PlanState, findings: Sequence[OvercommittedNode]) -
     return replace(option, reason=f"{nodes} ran out of memory, because the scheduler counts only requests.")
 
 
-def request_peak(state: PlanState, workload: str, request: float, peak: float) -> Option:
-    """Let a workload request its peak of memory, before any pod has died."""
+def request_peak(state: PlanState, workload: str, request: float, peak: float, rivals: Collection[str]) -> Option:
+    """Let a workload request its peak of memory, before any pod has died.
+
+    Its restart must not overfill a node of the `rivals`, which also exceed their requests, even after a near tie.
+    """
     option = _raise_requests(state, (), {workload: request}, {workload: _MARGIN * peak}, MEMORY)
-    # The restart can move it next to another pod that exceeds its request.
+    if not state.cluster.has_manifest(workload):
+        return option
     peaks = {**state.memory_peaks, workload: peak}
-    for result in option.draft.transitions[0].results:
+    for result in roll_out(state.cluster, workload, option.draft.state.next_pod(workload), rivals):
         overfull = list_overfull_nodes(result, workload, peaks, state.usable_memory)
         for node in sorted(overfull.difference(state.cluster.nodes_of(workload))):
             raise Blocked(f"{workload} could move to {node}, whose memory cannot hold the peaks of its pods")
