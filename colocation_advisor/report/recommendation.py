@@ -154,14 +154,14 @@ def list_further_notes(outlook: Outlook) -> list[str]:
     return [note for note in notes if note != outlook.reason]
 
 
-def tabulate_nodes(nodes: Sequence[RankedNode]) -> dict[str, list[str]]:
+def tabulate_nodes(nodes: Sequence[RankedNode], max_risks: int = _MAX_NAMES) -> dict[str, list[str]]:
     """Return the columns that describe the nodes, by header. Empty columns and equal scores are left out."""
     scores = [format_score(node.score) for node in nodes]
     columns = {
         "Score": scores if len(set(scores)) > 1 else [],
         "Unrequested": [_format_capacity(node.unrequested) for node in nodes],
         "Unused": [_format_capacity(node.unused) for node in nodes],
-        "Risks": [join_names(node.risks, _MAX_NAMES) if node.risks else "" for node in nodes],
+        "Risks": [join_names(node.risks, max_risks) if node.risks else "" for node in nodes],
     }
     return {header: [cell or "-" for cell in cells] for header, cells in columns.items() if any(cells)}
 
@@ -174,7 +174,7 @@ def _format_capacity(amounts: Mapping[str, float] | None) -> str:
 def _format_nodes(nodes: Sequence[RankedNode]) -> list[str]:
     if not nodes:
         return []
-    table = {"Best nodes": [node.name for node in nodes], **tabulate_nodes(nodes)}
+    table = {"Best nodes": [node.name for node in nodes], **tabulate_nodes(nodes, max_risks=1)}
     columns = [[header, *map(escape_unprintable, cells)] for header, cells in table.items()]
     padded = [[cell.ljust(max(map(len, column)) + 2) for cell in column] for column in columns]
     return [f"  {''.join(row)}".rstrip() for row in zip(*padded, strict=True)]

@@ -10,6 +10,7 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pyarrow as pa
 from duckdb import DuckDBPyConnection
 
@@ -175,6 +176,9 @@ def build_snapshot(con: DuckDBPyConnection, at: datetime) -> Snapshot:
         **{name: _read_model_table(con, name, store_table) for name, store_table in PUBLISHED_TABLES.items()},
     }
     tables = {name: raw_tables[name].select(schema.names).cast(schema) for name, schema in TABLES.items()}
+    for name in ("nodes", "placements"):
+        # An outer join leaves arbitrary bytes under its nulls, which would change the version. A copy has zeros.
+        tables[name] = tables[name].take(np.arange(len(tables[name])))
     [(alias_key,)] = con.execute("SELECT coalesce(min(secret), '') FROM alias_key").fetchall()
     return Snapshot(
         version=f"{at.astimezone(UTC):%Y%m%dT%H%M%SZ}-{_content_digest(tables)}",

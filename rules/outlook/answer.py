@@ -199,10 +199,12 @@ class _Check:
     def _add_advice(self, outlook: Outlook) -> Outlook:
         if terms := self._find_safe_terms(outlook.risks):
             nodes = join_names(node for risk in outlook.risks for node in risk.nodes)
-            advice = f"Give the pod this affinity, which keeps it off {nodes} while other nodes have room."
+            advice = f"Give the pod this affinity, with which the scheduler would avoid {nodes}."
             return structs.replace(outlook, advice=advice, affinity=self._merge_affinity(terms))
         if action := outlook.action:
-            return structs.replace(outlook, advice=f"{action.title} Then ask again, because fewer replicas may fit.")
+            restart = ["That restarts its pods."] if action.restarts else []
+            sentences = [action.title, *restart, *action.notes, "Then ask again, because fewer replicas may fit."]
+            return structs.replace(outlook, advice=" ".join(sentences))
         return structs.replace(outlook, advice="No safe way around this was found; see colocate findings.")
 
     def _find_safe_terms(self, risks: Sequence[Risk]) -> list[ResolvedTerm]:

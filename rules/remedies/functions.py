@@ -80,7 +80,7 @@ def _describe_obstacle(findings: Sequence[NoisyNeighbour], reach: WebhookReach) 
     return Action(
         id=identify_action(ActionKind.REDUCE_USAGE, f"functions {aggressor}"),
         kind=ActionKind.REDUCE_USAGE,
-        title=f"Move or limit {aggressor}: the webhook does not keep {join_names(victims)} away from it.",
+        title=f"Run {aggressor} on other nodes: the webhook does not keep {join_names(victims)} away from it.",
         reason=reach.obstacles[victims[0], aggressor],
         victims=victims,
         findings=[finding.rank for finding in findings],

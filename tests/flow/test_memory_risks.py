@@ -5,19 +5,19 @@ from datetime import UTC, datetime, timedelta
 
 import msgspec
 import pyarrow as pa
-import pytest
 
 from colocation_advisor.report.terminal import render_details
 from featurestore.findings.namespaces import Namespace, restrict_snapshot
 from featurestore.findings.published import encode_plan, read_plan
-from featurestore.records.findings import Findings, NoisyNeighbour
+from featurestore.records.findings import Findings
 from jobs.config import PrometheusSettings, client_factories
 from pipeline.collectors.memory_peaks import read_allocatable, read_held_peak
 from pipeline.records import Period
 from pipeline.schemas import WINDOWS
-from tests.support.assessments import complete_findings
+from tests.support.assessments import complete_findings, list_incident_findings
 from tests.support.plan_clusters import HOG, WEB, build_cluster, workload
 from tests.support.prometheus import needs_prometheus, start_prometheus
+from tests.support.sample_incidents import build_kill
 from tests.support.scenarios import GIB, Scenario
 
 START = datetime(2026, 1, 1, tzinfo=UTC)
@@ -57,17 +57,14 @@ def test_risk_has_the_request_but_is_no_problem_and_not_in_the_plan():
     assert risk.action.changes[0].command.endswith("--requests=memory=3584Mi")  # 3.3 GiB, in steps of 256 MiB
 
 
-@pytest.mark.parametrize(
-    "options",
-    [
-        {"held": 2.5},
-        {"last_request": 5},
-        {"findings": [NoisyNeighbour(victim=WEB, aggressor=HOG, resource="memory", slowdown=1.0)]},
-    ],
-    ids=["cache", "resized", "culprit"],
-)
-def test_no_risk_is_listed(options):
-    assert assess({HOG: 6, WEB: 1}, **options).risks == []
+def test_cache_and_an_earlier_request_do_not_count():
+    assert assess({HOG: 6}, held=2.5).risks == []
+    assert assess({HOG: 6}, last_request=5).risks == []
+
+
+def test_culprit_of_a_memory_problem_is_not_listed_again():
+    findings = assess({HOG: 4, WEB: 3}, findings=list_incident_findings([build_kill()]))
+    assert [risk.workload for risk in findings.risks] == [WEB]
 
 
 def test_request_is_not_proposed_if_the_restart_could_overfill_another_node():
