@@ -49,8 +49,8 @@ def find_memory_excess(
         return risks
     for workload, pods in _list_large_pods(windows, period, MIN_SHARE * smallest).items():
         for pod in sorted(filter(is_risk, pods), key=_rank)[:_MAX_PODS]:
-            held = read_held_peak(pod.pod)
-            measured = pod if held is None else pod._replace(peak=min(held, pod.peak), may_include_cache=False)
+            peak = read_held_peak(pod.pod)
+            measured = pod if peak is None else pod._replace(peak=min(peak, pod.peak), may_include_cache=False)
             if is_risk(measured):
                 risks.setdefault(workload, []).append(measured)
     for pods in risks.values():

@@ -9,7 +9,7 @@ from featurestore.records.finding_parts import Action
 
 
 class RiskKind(StrEnum):
-    """What could harm the pods on a node."""
+    """The source of a risk."""
 
     #: Pods use memory that they do not request, so the scheduler can overfill the node.
     MEMORY = "memory"
@@ -43,7 +43,7 @@ class Answer(StrEnum):
 
 
 class Outlook(msgspec.Struct, frozen=True, kw_only=True):
-    """What would happen to all pods of a manifest.
+    """The predicted result of applying a manifest.
 
     Attributes:
         reason: The reason for the answer, in one sentence.

@@ -23,7 +23,7 @@ from rules.view.view import View
 
 
 class NodeRisks:
-    """What the replicas of one manifest would meet. The arrays have the shape (n_nodes,).
+    """The risks for the replicas of one manifest. The arrays have the shape (n_nodes,).
 
     Args:
         replicas: The new pods.

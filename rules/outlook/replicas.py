@@ -63,7 +63,7 @@ class Replicas:
 
 
 class Placement(NamedTuple):
-    """Where the replicas would run. The arrays have the shape (n_nodes,).
+    """The predicted nodes of the replicas. The arrays have the shape (n_nodes,).
 
     Attributes:
         wanted: The number of replicas.
@@ -110,7 +110,7 @@ def read_replicas(evaluation: Evaluation, owner_spec: Mapping[str, Any]) -> Repl
         tolerations += [{"key": f"node.kubernetes.io/{name}", "operator": "Exists"} for name in _DAEMON_TAINTS]
     else:
         count = _count_replicas(workload, owner_spec)
-    metadata = {"namespace": pod.namespace, "labels": dict(pod.labels)}
+    metadata = {"name": pod.name, "namespace": pod.namespace, "labels": dict(pod.labels)}
     manifest = {"metadata": metadata, "spec": {**pod.spec, "tolerations": tolerations}}
     return Replicas(workload, manifest, count, excluded)
 
@@ -150,7 +150,7 @@ def rebuild_view(view: View, **tables: pa.Table) -> View:
 
 
 def place(replicas: Replicas, view: View) -> Placement:
-    """Place as many of the replicas as fit."""
+    """Place as many of the replicas as fit. Raises `BadInput` for an absurd weight or skew."""
     pod = replicas.pod
     allowed = _find_allowed_nodes(replicas, view)
     if replicas.count is None:
@@ -158,7 +158,11 @@ def place(replicas: Replicas, view: View) -> Placement:
         return Placement(int(allowed.sum()), counts, counts)
 
     cluster = Cluster(ClusterState(), view)
-    counts, most = add_pods(cluster, replicas.workload, replicas.manifest, min(replicas.count, MAX_PLAYED), allowed)
+    played = min(replicas.count, MAX_PLAYED)
+    try:
+        counts, most = add_pods(cluster, replicas.workload, replicas.manifest, played, allowed)
+    except OverflowError:
+        raise BadInput(f"{replicas.workload}: a weight or a maxSkew is too large; use at most 100") from None
     if counts.sum() == MAX_PLAYED:
         slots = np.min(list(_count_slots(pod, view).values()), axis=0)
         counts = counts + _distribute(replicas.count - MAX_PLAYED, allowed * slots - counts)
