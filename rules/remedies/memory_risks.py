@@ -57,14 +57,13 @@ def _propose_request(
     """Also return the state after the action, so that two requests do not count on the same room."""
     action_id = identify_action(ActionKind.CORRECT_REQUESTS, f"risk {workload}")
     if any(change.target == workload for action in state.findings.plan for change in action.changes):
-        reason = "the plan changes this workload; apply that first"
+        title = "Follow the plan, which already changes this workload."
     else:
         try:
             option = request_peak(state, workload, request, peak, rivals)
             return build_action(state, option, action_id), option.draft.state
         except Blocked as obstacle:
-            reason = str(obstacle)
+            title = f"No higher request is proposed, because {obstacle}."
         except MANIFEST_ERRORS:
-            reason = "the result cannot be predicted from the manifests"
-    title = f"No higher request is proposed, because {reason}."
+            title = "The effect of a higher request cannot be predicted from the manifests."
     return Action(id=action_id, kind=ActionKind.REDUCE_USAGE, title=title, reason="", victims=[]), state
