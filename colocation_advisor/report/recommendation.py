@@ -120,7 +120,7 @@ def format_recommendation(recommendation: Recommendation, *, verbose: bool = Fal
         nodes = format_list(f"{node.name}: {describe_node(node)}" for node in recommendation.nodes)
         reasons = format_list(f"{reason.rule}: {reason.sentence}" for reason in recommendation.reasons)
         sections = ["\n".join([*answer, *notes]), "\n".join(_format_nodes(recommendation.nodes)), nodes]
-        return "\n\n".join(filter(None, [*sections, f"{webhook}\n{reasons}"]))
+        return "\n\n".join(filter(None, [*sections, f"{webhook} Reasons:\n{reasons}"]))
 
     rows = _format_nodes(recommendation.nodes[:_MAX_NODES])
     why = [wrap_text(sentence, "Why: ") for sentence in _list_main_reasons(recommendation)]
