@@ -43,7 +43,8 @@ def _read_usage(con: DuckDBPyConnection, cluster: str, span: Period) -> pa.Table
 
 def _read_placements(con: DuckDBPyConnection, cluster: str, span: Period) -> pa.Table:
     query = """
-        SELECT * EXCLUDE (cluster, decision, exits) FROM placements WHERE cluster = ? AND started >= ? AND started < ?
+        SELECT * EXCLUDE (cluster, decision, exits, priority) FROM placements
+        WHERE cluster = ? AND started >= ? AND started < ?
     """
     return queries.query_arrow(con, query, [cluster, span.since, span.until])
 

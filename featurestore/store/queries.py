@@ -34,7 +34,7 @@ def read_placements(con: DuckDBPyConnection, cluster: str, since: datetime, unti
     return query_arrow(
         con,
         """
-        SELECT * EXCLUDE (cluster, decision, exits) FROM placements
+        SELECT * EXCLUDE (cluster, decision, exits, priority) FROM placements
         WHERE cluster = ? AND started < ? AND coalesce(ended, ?) > ? ORDER BY started, uid
         """,
         [cluster, until, _FAR_FUTURE, since],
