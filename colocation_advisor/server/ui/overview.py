@@ -25,6 +25,7 @@ from colocation_advisor.server.ui.parts import (
     render_history,
     render_node_map,
     render_problems,
+    render_risks,
 )
 from featurestore.findings.acceptance import list_annotation_errors
 from featurestore.findings.harm import rank_urgency, select_loss, sum_by_hour
@@ -64,6 +65,7 @@ def render_overview(context: Context) -> Content:
     yield element("h1", "", describe_result(findings, problems))
     if problems:
         yield render_problems(context)
+    yield from render_risks(context, findings.risks)
     if blind_spots := describe_blind_spots(findings):
         yield element("p", "warning", blind_spots)
     for error in list(list_annotation_errors(findings).values())[:_MAX_WARNINGS]:

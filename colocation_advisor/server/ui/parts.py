@@ -5,10 +5,10 @@ from typing import Final, TypeVar
 from xml.etree.ElementTree import Element
 
 from colocation_advisor.report import wording
-from colocation_advisor.report.html import fold_problems, render_problem
+from colocation_advisor.report.html import fold_problems, render_block, render_problem
 from colocation_advisor.report.markup import element
 from colocation_advisor.report.node_map import MAP_TITLE, render_map
-from colocation_advisor.report.outline import measure_loss
+from colocation_advisor.report.outline import measure_loss, outline_risks
 from colocation_advisor.report.problems import outline_problems, read_last_harm
 from colocation_advisor.server.ui.charts import render_timeline, render_usage
 from colocation_advisor.server.ui.context import Content, Context
@@ -26,6 +26,7 @@ from featurestore.findings.problems.grouping import list_problems
 from featurestore.findings.problems.titles import describe_effect, name_cause
 from featurestore.records.finding_parts import Severity
 from featurestore.records.findings import Finding, NoisyNeighbour
+from featurestore.records.risks import Risk
 from featurestore.store.timelines import read_timeline, read_usage
 from pipeline.errors import ColocationError
 from pipeline.formats import capitalize
@@ -65,6 +66,13 @@ def render_problems(context: Context, selected: Iterable[Finding] | None = None)
         url = context.url("problem", name=card.problem.id if selected is None else card.worst.id)
         entries.append(render_problem(card, f"{url}#fix" if card.action else "", url))
     return fold_problems(entries)
+
+
+def render_risks(context: Context, risks: Sequence[Risk]) -> Content:
+    """Show the largest of some risks, if there are any."""
+    if risks:
+        section = outline_risks(risks, context.names)
+        yield panel(section.title, element("div", "plan", *map(render_block, section.blocks)))
 
 
 def read_stored(context: Context, read: Callable[..., _Result | None], **options: object) -> _Result | Element:

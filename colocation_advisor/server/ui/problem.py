@@ -107,7 +107,7 @@ def _render_problem(context: Context, finding: Finding, incident: Incident | Non
     if finding.is_withdrawn:
         victims = join_workloads(finding.victims, context.names, 3)
         claim = f"The finding that {name_cause(finding, context.names)} harmed {victims}"
-        yield element("p", "warning", f"{claim} is no longer supported by the data. Do not act on its alerts.")
+        yield element("p", "warning", f"{claim} is no longer supported by the data.")
     elif isinstance(finding, NodeFinding):
         yield note(f"{wording.describe_other_cause(finding, context.names)}.")
     charts = _draw_charts(context, finding, incident)
