@@ -30,6 +30,7 @@ from benchmarks.simulation.situations import SITUATIONS, simulate_situation
 from colocation_advisor import Result, analyze, datasets, scan
 from colocation_advisor.demo import service_scan
 from featurestore.array_types import Floats
+from pipeline.collectors.windows.survey import choose_window_length
 
 #: A simulated pair should be found if it shared a node for this long.
 MIN_SHARED_MINUTES: Final = 60
@@ -140,6 +141,18 @@ def _measure_mixed_cluster(harmful_share: float, seed: int) -> Scores:
     return score_simulation(analyze(history.windows.to_pandas()), history.truth)
 
 
+def _measure_short_bursts(seed: int) -> Scores:
+    """Analyse bursts of 90 s on average, in the windows that a scan chooses for one day of 1,000 pods.
+
+    Only twelve nodes are simulated, because a victim's fit depends on its own nodes and on the length of the windows.
+    """
+    day_s = 86_400
+    window_s = choose_window_length(1_000 * day_s, resolution_s=30, samples_per_pod_second=1.0)
+    scenario = Scenario(seed=seed, duration_s=day_s, window_s=window_s, step_s=30, burst_s=90, busy_share=0.1)
+    history = simulate_services(scenario)
+    return score_simulation(analyze(history.windows.to_pandas()), history.truth)
+
+
 def _measure_servicesim(seed: int) -> Scores:
     windows, truth = servicesim.simulate(seed)
     return score_simulation(analyze(windows), truth)
@@ -160,5 +173,6 @@ ROWS: Final = (
     ),
     ScorecardRow("services: mixed cluster", partial(_measure_mixed_cluster, 0.2), SEEDS),
     ScorecardRow("services: harmless cluster", partial(_measure_mixed_cluster, 0.0), SEEDS),
+    ScorecardRow("services: short bursts in a large scan", _measure_short_bursts, SEEDS),
     ScorecardRow("services: servicesim", _measure_servicesim, SEEDS),
 )

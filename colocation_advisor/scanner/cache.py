@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -227,8 +228,12 @@ class Cache:
         [[rows]] = self.store.read(lambda con: con.execute(query, kept).fetchall())
         if not rows:
             return None
-        grids = (replace(wanted, start=state.until), replace(wanted, end=state.since))
-        missing = [(grid, self._survey_period(grid.start, grid.end)) for grid in grids if grid]
+        missing = []
+        if newer := replace(wanted, start=state.until):
+            # The search for incidents covers this period, so one survey serves both.
+            missing.append((newer, self._survey_period(max(newer.start - OVERLAP_S, since), until)))
+        if older := replace(wanted, end=state.since):
+            missing.append((older, self._survey_period(older.start, older.end)))
         pod_seconds = rows * state.window_s + sum(survey.pod_seconds for _, survey in missing)
         # The margin keeps the cache when the amount of data is close to a threshold.
         shortest, longest = (
@@ -262,8 +267,14 @@ class Cache:
             state.timers |= _find_timers(self._source, survey, self._queries.match)
             state.found_families.update(signal.family.name for signal in survey.latency)
             for part in collect_windows(self._source, grid, survey, self._queries, known, sources):
-                for batch in (*part.build_workload_batches(), Batch("windows", part.windows)):
+                for batch in part.build_workload_batches():
                     self._ingest(batch)
+                # `plan` has deleted the windows that are read again.
+                store.write(
+                    partial(
+                        collected_windows.append_windows, cluster=CLUSTER, windows=part.windows, collected=self._now
+                    )
+                )
                 state.guessed_pods.update("/".join(pod) for pod in part.guessed_pods)
                 state.unmatched_families |= part.unmatched_families
                 state.notes |= part.notes

@@ -181,6 +181,11 @@ def find_clues(overview: NodeTimeline, windows: NodeTimeline, since: float) -> I
         Urgency.HINT: is_saturated | may_lack_cache | _find_unreported_kills(overview),
         Urgency.NO_REFERENCE: np.full(overview.n_steps, not has_reference),
     }
+    # Missing series make a node look unsteady, also before it was created and after it was deleted.
+    exists = (align(find_running(windows).any(axis=0)) > 0) | np.isfinite(overview[NodeSeries.SCRAPED])
+    if exists.any():
+        for urgency in (Urgency.HINT, Urgency.NO_REFERENCE):
+            masks[urgency] &= widen(exists, margin, margin)
     size = np.where(kills, np.inf, slowdown + added_wait)
     for urgency, mask in masks.items():
         for run in find_runs(widen(mask & (overview.times + overview.step_s > since), margin, margin)):

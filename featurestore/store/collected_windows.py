@@ -1,4 +1,4 @@
-"""What the collector of windows knows from earlier collections, and trimming of stored windows."""
+"""What the collector of windows knows from earlier collections, and appending and trimming of stored windows."""
 
 from datetime import UTC, datetime
 
@@ -124,6 +124,16 @@ def read_ends_by_length(con: DuckDBPyConnection, cluster: str, since: datetime, 
         [cluster, since, until],
     ).fetchall()
     return {int(seconds): float(end) for seconds, end in rows}
+
+
+def append_windows(con: DuckDBPyConnection, cluster: str, windows: pa.Table, collected: datetime) -> None:
+    """Store the windows of a period that has none yet, without the cost of merging them."""
+    con.register("new_windows", windows)
+    con.execute(
+        'INSERT INTO windows BY NAME SELECT ? AS cluster, ? AS collected, * FROM new_windows ORDER BY "time", pod',
+        [cluster, collected],
+    )
+    con.unregister("new_windows")
 
 
 def keep_only_period(con: DuckDBPyConnection, cluster: str, since: datetime, until: datetime) -> None:

@@ -8,8 +8,10 @@ a partial response is an error, and a range that is too large for the server is 
 import io
 import math
 import re
+import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import nullcontext
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
@@ -130,6 +132,9 @@ class _DeadlineAdapter(requests.adapters.HTTPAdapter):
 class PrometheusClient:
     """Client for a server with the Prometheus query API. Instances implement `RangeQuery`.
 
+    Threads may share a client. After a temporary failure, such as HTTP 429 or a timeout, their queries are sent one
+    at a time.
+
     Args:
         url: Base URL of the server.
         token: Bearer token, or a function that returns the current one.
@@ -194,6 +199,8 @@ class PrometheusClient:
         self._retry_if_asked = retry_request(timeout.total_seconds(), 1, sleep)
         #: Number of steps per request, for the queries that the server has rejected as too large.
         self._max_steps: dict[str, int] = {}
+        self._is_overloaded = False
+        self._query_lock = threading.Lock()
         session = requests.Session()
         session.verify = str(ca_file) if ca_file is not None and not insecure else not insecure
         session.cert = client_certificate
@@ -301,7 +308,12 @@ class PrometheusClient:
         self._connect.close()
 
     def _run_query(self, query: Callable[[], Any]) -> list[Series]:
-        series, rejections = self._send(lambda: parse_series(query()))
+        try:
+            with self._query_lock if self._is_overloaded else nullcontext():
+                series, rejections = self._send(lambda: parse_series(query()))
+        except TemporaryError:
+            self._is_overloaded = True
+            raise
         self._rejections += rejections
         return series
 

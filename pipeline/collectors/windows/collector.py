@@ -18,12 +18,14 @@ from pipeline.collectors.usage_query_runner import VIRTUAL_BLOCK_DEVICES, VIRTUA
 from pipeline.collectors.windows import kubeletstats
 from pipeline.collectors.windows import survey as metrics
 from pipeline.collectors.windows.counters import (
+    MIN_SERVER_WINDOW_S,
     Aggregation,
     Floats,
     Grid,
     WindowReader,
     WindowValues,
     add_observed,
+    read_concurrently,
     read_in_parts,
     to_datetime,
 )
@@ -41,6 +43,8 @@ from pipeline.source_interfaces import MetricsSource
 
 #: The name or address of a node.
 _HOST: Final = re.compile(r"[\w.:\[\]-]{0,260}", re.ASCII)
+#: Up to this many series per pod, such as its cgroup, its sandbox and two containers, are aggregated locally.
+_FEW_SERIES_PER_POD: Final = 4
 
 
 class _UsageColumn(NamedTuple):
@@ -113,7 +117,7 @@ def collect_windows(
     known: KnownCluster,
     latency_sources: Mapping[str, LatencySource],
 ) -> Iterator[CollectedWindows]:
-    """Read the windows of all pods in consecutive parts of limited size. The queries are sent one at a time.
+    """Read the windows of all pods in consecutive parts of limited size.
 
     Args:
         source: The Prometheus server.
@@ -259,14 +263,16 @@ def _read_usage(
     Returns:
         The usage, and the node for each node name and for each address of a single node.
     """
-    readings: list[tuple[str, PodName, str, str, str, Floats]] = []
-    for column in _USAGE_COLUMNS:
-        found: WindowValues = {}
+
+    def read_column(column: str) -> WindowValues:
         if column == "cpu_cores" or options.queries:
-            found = _read_usage_column(reader, column, survey, options)
-        else:
-            with skip_if_refused(_USAGE_COLUMNS[column].metrics[0], history.notes):
-                found = _read_usage_column(reader, column, survey, options)
+            return _read_usage_column(reader, column, survey, options)
+        with skip_if_refused(_USAGE_COLUMNS[column].metrics[0], history.notes):
+            return _read_usage_column(reader, column, survey, options)
+        return {}
+
+    readings: list[tuple[str, PodName, str, str, str, Floats]] = []
+    for column, found in zip(_USAGE_COLUMNS, read_concurrently(read_column, _USAGE_COLUMNS), strict=True):
         for key, values in found.items():
             if (subject := identify_usage(labels := dict(key), options, history)) and not (
                 np.isnan(values).all()
@@ -296,9 +302,9 @@ def _read_usage(
             hosts[name].add(name)
             if name in options.nodes or not options.nodes:
                 columns = usage.setdefault(pod, {}).setdefault(name, {})
-                here = np.where(present, values, np.nan)
-                first = columns.get(column, here)
-                columns[column] = np.where(np.isnan(first), here, first)
+                here = values if node else np.where(present, values, np.nan)
+                first = columns.get(column)
+                columns[column] = here if first is None else np.where(np.isnan(first), here, first)
     return usage, {host: nodes.pop() for host, nodes in hosts.items() if len(nodes) == 1}
 
 
@@ -337,6 +343,10 @@ def _read_usage_column(reader: WindowReader, column: str, survey: Survey, option
         return _add_queries(reader, filter(None, custom), options.match)
     if survey.cpu_metric != metrics.CPU:
         return kubeletstats.read_column(reader, column, survey.cpu_metric, options.match)
+    if reader.grid.seconds >= MIN_SERVER_WINDOW_S:  # Only small histories have shorter windows.
+        surveyed_metric = metrics.PRESSURE if column.endswith("_pressure") else definition.metrics[0]
+        has_few_series = survey.series.get(surveyed_metric, 0) <= _FEW_SERIES_PER_POD * survey.peak_pods
+        reader = replace(reader, aggregates_locally=has_few_series)
     if column in ("cpu_full_pressure", "io_pressure", "memory_pressure"):
         if not survey.has_pressure:
             return {}

@@ -11,6 +11,7 @@ sampling interval longer. That rate runs between the samples nearest to the boun
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Final, Literal, NamedTuple, TypeVar
@@ -52,6 +53,10 @@ _REORDERED_SHARE: Final = 0.9
 #: How often in a row a period is halved after a timeout before the server counts as unavailable.
 _MAX_TIMEOUTS: Final = 2
 
+#: Prometheus evaluates 20 queries at a time by default, so this leaves room for dashboards and rules.
+_CONCURRENT_QUERIES: Final = 3
+
+_Item = TypeVar("_Item")
 _Result = TypeVar("_Result")
 
 
@@ -106,6 +111,17 @@ def read_in_parts(parts: Sequence[Grid], read: Callable[[Grid], _Result]) -> Ite
         yield result
 
 
+def read_concurrently(read: Callable[[_Item], _Result], items: Iterable[_Item]) -> list[_Result]:
+    """Read a few items at a time, because Prometheus evaluates each query on a single core."""
+
+    def read_item(item: _Item) -> _Result:
+        with np.errstate(over="ignore", invalid="ignore"):  # a pod can expose any number
+            return read(item)
+
+    with ThreadPoolExecutor(_CONCURRENT_QUERIES) as threads:
+        return list(threads.map(read_item, items))
+
+
 class Aggregation(NamedTuple):
     """A PromQL aggregation, such as ``sum by (namespace, pod)``."""
 
@@ -122,12 +138,15 @@ class WindowReader:
         grid: The windows.
         interval_s: Typical time between two samples of a series.
         counts_from_start: Whether the counters are zero when their container starts. See `add_origin`.
+        aggregates_locally: Whether to fetch each series and aggregate here. If the groups are small, Prometheus
+            takes longer to aggregate the series than to send them.
     """
 
     source: MetricsSource
     grid: Grid
     interval_s: int
     counts_from_start: bool = False
+    aggregates_locally: bool = False
 
     def read_rates(
         self,
@@ -148,12 +167,14 @@ class WindowReader:
         Raises:
             SourceError: If a query fails.
         """
-        if not uses_raw_samples(self.grid.seconds, self.interval_s, precise=precise):
+        is_raw = uses_raw_samples(self.grid.seconds, self.interval_s, precise=precise)
+        if not (is_raw or self.aggregates_locally):
             first, *others = (_aggregate_promql(self._rate_promql(counter), aggregations) for counter in counters)
             for other in others:
                 first += f" + {other}" if combine == "add" else f" / clamp_min({other}, 1e-9)"
             return self._query_windows(first)
-        rates, *other_rates = (_aggregate(self._interpolate(counter), aggregations) for counter in counters)
+        read = self._interpolate if is_raw else self._query_rates
+        rates, *other_rates = (_aggregate(read(counter), aggregations) for counter in counters)
         for second in other_rates:
             rates = {
                 key: values + second[key] if combine == "add" else values / np.maximum(second[key], 1e-9)
@@ -164,7 +185,10 @@ class WindowReader:
 
     def read_peaks(self, selector: str, aggregations: Sequence[Aggregation]) -> WindowValues:
         """Return the highest value of a gauge in each window. Raises `SourceError` if the query fails."""
-        return self._query_windows(_aggregate_promql(f"max_over_time({selector}{self._range()})", aggregations))
+        promql = f"max_over_time({selector}{self._range()})"
+        if self.aggregates_locally:
+            return _aggregate(self._query_windows(promql).items(), aggregations)
+        return self._query_windows(_aggregate_promql(promql, aggregations))
 
     def read_expression(self, promql: str, match: str) -> WindowValues:
         """Evaluate a user's query at the end of each window. ``$step`` covers at least four samples."""
@@ -192,6 +216,9 @@ class WindowReader:
             return f"rate(({counter.promql}){self._range(subquery=True)})"
         rate = f"rate({counter.promql}{self._range()})"
         return f"{counter.function}({rate})" if counter.function else rate
+
+    def _query_rates(self, counter: Counter) -> Iterator[tuple[LabelKey, Floats]]:
+        yield from self._query_windows(self._rate_promql(counter)).items()
 
     def _query_windows(self, promql: str, steps_ahead: int | None = None) -> WindowValues:
         grid = self.grid

@@ -4,7 +4,7 @@ import math
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import reduce
+from functools import partial, reduce
 from typing import Final
 
 import numpy as np
@@ -17,6 +17,7 @@ from pipeline.collectors.windows.counters import (
     LabelKey,
     WindowReader,
     add_observed,
+    read_concurrently,
     to_datetime,
 )
 from pipeline.collectors.windows.pod_history import MARGIN_S, PROCESS_LABELS, PodHistory
@@ -207,7 +208,7 @@ class LatencyReader:
 
     def _read_scrapes(self, signal: LatencySignal, match: str) -> Iterator[_Scrape]:
         family = signal.family
-        counts, totals = (self._read_totals(signal, counter) for counter in family.build_counters(match))
+        counts, totals = read_concurrently(partial(self._read_totals, signal), family.build_counters(match))
         scrapes: dict[tuple[PodName, tuple[str, ...]], _Scrape] = {}
         in_milliseconds = self._find_milliseconds(signal, match)
         for key in sorted(counts.keys() & totals.keys()):

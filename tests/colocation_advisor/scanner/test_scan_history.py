@@ -233,20 +233,27 @@ def test_ignores_a_kubeconfig_of_another_cluster(cluster: Cluster, options: Scan
 def test_a_second_scan_reads_only_what_is_new(
     cluster: Cluster, options: ScanOptions, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    n_window_queries = []
-    search = Cache.find_incidents
+    window_queries = []
+    fill = Cache.fill
 
-    def count_and_search(*arguments: Any) -> object:
-        n_window_queries.append(len(cluster.queries()))
-        return search(*arguments)
+    def count_and_fill(*arguments: Any) -> None:
+        window_queries.append(len(cluster.queries()))
+        fill(*arguments)
+        window_queries.append(len(cluster.queries()))
 
-    monkeypatch.setattr(Cache, "find_incidents", count_and_search)
+    monkeypatch.setattr(Cache, "fill", count_and_fill)
     twenty_minutes = replace(options, days=1200 / 86_400)
     read_history(replace(twenty_minutes, until=END - timedelta(minutes=5)))
     cluster.requests.clear()
     extended = read_history(twenty_minutes)
-    ages_s = [END.timestamp() - float(query.get("start") or query["time"]) for query in cluster.queries()]
-    assert max(ages_s[: n_window_queries[-1]]) <= 300
+    queries = cluster.queries()
+    ages_s = [END.timestamp() - float(query.get("start") or query["time"]) for query in queries]
+    is_survey = [
+        query["query"].startswith("count(count by (namespace, pod)") and "unless" not in query["query"]
+        for query in queries
+    ]
+    assert sum(is_survey) == 1
+    assert max(ages_s[slice(*window_queries[-2:])]) <= 300
     # The search for incidents repeats ten minutes, and compares them with the two hours before.
     assert max(ages_s) <= 300 + 600 + 7200
     assert _windows(extended.store) == _windows(

@@ -2,6 +2,7 @@
 
 import json
 import math
+import threading
 from collections.abc import Callable
 from contextlib import nullcontext
 from datetime import UTC, datetime, timedelta
@@ -13,6 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pipeline.clients.prometheus import PrometheusClient, split_range
+from pipeline.collectors.windows.counters import read_concurrently
 from pipeline.errors import BadInput, PermanentError, SourceError, TemporaryError
 from pipeline.records import Series
 from tests.support.certificate import make_certificate
@@ -333,3 +335,27 @@ def test_long_warning_keeps_its_end_and_a_deadline_is_no_size_limit():
     with pytest.raises(SourceError, match="DeadlineExceeded") as caught:
         run_query(lambda _: reply)
     assert caught.value.reason == "partial_response"
+
+
+def test_concurrent_queries_are_sent_one_at_a_time_after_429():
+    first_attempts = threading.Barrier(3, timeout=60)
+    seen, in_flight, counts = set(), set(), []
+
+    def reply(request):
+        name = request.query["query"]
+        if name not in seen:
+            seen.add(name)
+            first_attempts.wait()
+            return Reply("", 429)
+        in_flight.add(name)
+        threading.Event().wait(0.05)
+        counts.append(len(in_flight))
+        in_flight.remove(name)
+        return Reply(matrix({"metric": {"name": name}, "values": [[0, "1"]]}))
+
+    with serve_http(reply) as url:
+        client = PrometheusClient(url, sleep=lambda seconds: None)
+        results = read_concurrently(client.instant, "abc")
+        client.close()
+    assert [series.labels["name"] for [series] in results] == ["a", "b", "c"]
+    assert counts == [1, 1, 1]
