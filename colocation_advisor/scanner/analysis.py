@@ -1,6 +1,6 @@
 """Run a scan: read the history, estimate the slowdowns, and build the findings."""
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from difflib import get_close_matches
@@ -26,20 +26,18 @@ from featurestore.incidents.claims import ClaimedTime, list_claims, mark_windows
 from featurestore.incidents.loss import tabulate_loss
 from featurestore.incidents.occurrences import select_period, select_victims
 from featurestore.loss.attribution import KnownCause, list_causes
-from featurestore.numeric.parallel_map import map_ordered
 from featurestore.records.findings import Findings
 from featurestore.records.hourly_loss import Claim
 from featurestore.records.incidents import Incident
-from featurestore.registry.slices import Slice, read_range
+from featurestore.registry.slices import read_range
 from featurestore.store import loss_queries, queries, window_queries
-from featurestore.store.database import Store
 from featurestore.training import window_slices
 from featurestore.training.loss_update import measure_stored_windows
-from featurestore.windows.analysis import analyze_windows, fit_panel, pool_slices
+from featurestore.windows.analysis import analyze_windows, pool_slices
 from featurestore.windows.breakdown import Question, build_breakdown
 from featurestore.windows.pooling.slices import SliceEstimates
+from featurestore.windows.victim_tasks import open_local_workers
 from jobs.history.assessment import MAX_WINDOWS, AssessmentOptions, assess, choose_windows
-from pipeline.cpu_limit import available_cpus
 from pipeline.errors import BadInput
 from pipeline.records import Period
 from rules.remedies.delivery.helm_values import ValuesFinder
@@ -48,9 +46,6 @@ from rules.remedies.delivery.helm_values import ValuesFinder
 #: a few of the smallest slowdowns.
 _MAX_WINDOWS: Final = MAX_WINDOWS
 _MAX_POD_DAYS: Final = 3_500
-_MAX_PROCESSES: Final = 4
-#: Days are fitted in parallel only while they have at most this many windows together, which bounds the memory.
-_MAX_PARALLEL_WINDOWS: Final = 4_000_000
 #: An incident is compared with the time before it: this multiple of its length, and at least this long.
 _REFERENCE_MULTIPLE, _MIN_REFERENCE = 3, timedelta(hours=6)
 
@@ -134,13 +129,15 @@ def _analyze(
     plan = _plan_slices(history)
     if question or (len(plan.wanted) == 1 and history.windows <= _MAX_WINDOWS):
         windows = window_queries.read_windows(store, cluster, period)
-        analysis = analyze_windows(
-            mark_windows(windows, claims),
-            calls,
-            incidents=history.incidents,
-            question=question,
-            progress=start_task("analysing", "regressions"),
-        )
+        with open_local_workers(processes=options.processes) as map_victims:
+            analysis = analyze_windows(
+                mark_windows(windows, claims),
+                calls,
+                incidents=history.incidents,
+                question=question,
+                progress=start_task("analysing", "regressions"),
+                map_victims=map_victims,
+            )
         slices = dict(zip([period], analysis.slices, strict=False))
     else:
         slices = _fit_slices(history, plan, options.processes, start_task("analysing", "slices"))
@@ -210,21 +207,13 @@ def _fit_slices(
     """Return the estimates of each slice, from the cache if its windows have not changed."""
     store = history.store
     cluster = history.cluster
-    window_slices.fit_slices(store, cluster, plan, partial(_fit_in_parallel, processes=processes), progress)
+    fit_windows = partial(window_slices.fit_locally, processes=processes)
+    window_slices.fit_slices(store, cluster, plan, fit_windows, progress)
     slices = {}
     for part in plan.wanted:
         for estimates in window_slices.load_slices(store, cluster, [part]):
             slices[read_range(part)] = estimates
     return slices
-
-
-def _fit_in_parallel(
-    store: Store, cluster: str, slices: Sequence[Slice], *, processes: bool
-) -> Iterator[SliceEstimates | None]:
-    largest = max((part.rows for part in slices), default=1)
-    workers = min(available_cpus(), _MAX_PROCESSES, len(slices), _MAX_PARALLEL_WINDOWS // largest)
-    panels = (window_slices.read_panel(store, cluster, part) for part in slices)
-    return map_ordered(fit_panel, panels, max(workers, 1), processes=processes)
 
 
 def _measure_loss(

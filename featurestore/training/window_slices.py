@@ -21,10 +21,12 @@ from featurestore.registry import slices
 from featurestore.registry.slices import Slice, compute_fingerprint, digest_code, read_range
 from featurestore.store import incident_queries, window_queries
 from featurestore.store.database import Store
+from featurestore.windows.analysis import fit_panel
 from featurestore.windows.panel.panel import Panel, build_panel
 from featurestore.windows.pooling.evidence import KEY
 from featurestore.windows.pooling.slices import SliceEstimates, join_evidence
 from featurestore.windows.pooling.suspects import find_suspects
+from featurestore.windows.victim_tasks import open_local_workers
 from pipeline.records import Period
 
 #: See `Engine.fit_windows`.
@@ -111,6 +113,15 @@ def read_panel(store: Store, cluster: str, part: Slice) -> Panel | None:
     panel = build_panel(mark_windows(window_queries.read_windows(store, cluster, period), claims))
     pa.default_memory_pool().release_unused()  # NumPy cannot use the memory that Arrow keeps for later.
     return panel
+
+
+def fit_locally(
+    store: Store, cluster: str, parts: Sequence[Slice], *, processes: bool
+) -> Iterator[SliceEstimates | None]:
+    """Fit the slices one after another, each with the workers of `open_local_workers`."""
+    with open_local_workers(processes=processes) as map_victims:
+        for part in parts:
+            yield fit_panel(read_panel(store, cluster, part), map_victims=map_victims)
 
 
 def _has_expired(part: Slice, days: Sequence[_Day], now: datetime) -> bool:

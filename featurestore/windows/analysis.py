@@ -30,6 +30,7 @@ from featurestore.windows.pooling.slices import (
 )
 from featurestore.windows.pooling.waiting_evidence import pool_waiting
 from featurestore.windows.types import WindowOptions
+from featurestore.windows.victim_tasks import MapVictims, map_serially
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,6 +60,7 @@ def analyze_windows(
     incidents: Sequence[Incident] = (),
     question: Question | None = None,
     progress: Callable[[int, int], None] = lambda done, total: None,
+    map_victims: MapVictims = map_serially,
 ) -> WindowAnalysis:
     """Estimate how much each workload is slowed down by each workload with which it shared a node.
 
@@ -69,6 +71,7 @@ def analyze_windows(
         incidents: Further evidence for the verdicts. The windows must carry their claims.
         question: Asks why one workload was slow. Only its pairs are then estimated.
         progress: Called with the number of regressions that are done, and their total.
+        map_victims: Runs the regressions.
 
     Returns:
         The estimates. Missing or insufficient data gives a reason for each workload, never an error.
@@ -79,7 +82,7 @@ def analyze_windows(
         return pool_slices([])
     victim = question.workload if question else None
     with single_threaded_blas():
-        cluster = fit_cluster(panel, options, progress, victim)
+        cluster = fit_cluster(panel, options, progress, victim, map_victims)
     analysis = pool_slices([summarize_slice(cluster)], calls, options, incidents=incidents)
     if question is None:
         return analysis
@@ -92,12 +95,14 @@ def fit_slice(windows: pa.Table, options: WindowOptions | None = None) -> SliceE
     return fit_panel(build_panel(windows, options.window_s), options)
 
 
-def fit_panel(panel: Panel | None, options: WindowOptions | None = None) -> SliceEstimates | None:
+def fit_panel(
+    panel: Panel | None, options: WindowOptions | None = None, map_victims: MapVictims = map_serially
+) -> SliceEstimates | None:
     """Like `fit_slice`, given the result of `build_panel`, so that the table need not stay in memory."""
     if panel is None:
         return None
     with single_threaded_blas():
-        return summarize_slice(fit_cluster(panel, options or WindowOptions()))
+        return summarize_slice(fit_cluster(panel, options or WindowOptions(), map_victims=map_victims))
 
 
 def pool_slices(

@@ -1,8 +1,9 @@
 """Run the regressions of all victims in a cluster."""
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field, replace
-from typing import Any
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any, NamedTuple
 
 import numpy as np
 import pandas as pd
@@ -30,6 +31,7 @@ from featurestore.windows.panel.signals import (
     select_for_fit,
 )
 from featurestore.windows.types import POD_SD, Part, WindowDesign, WindowFit, WindowOptions
+from featurestore.windows.victim_tasks import MapVictims, map_serially
 from featurestore.windows.waiting.attribution import WaitFit, fit_waiting
 
 #: If only one victim is of interest, the others serve as controls, and are adjusted for this many neighbours.
@@ -108,6 +110,7 @@ def fit_cluster(
     options: WindowOptions,
     progress: Callable[[int, int], None] = lambda done, total: None,
     victim: str | None = None,
+    map_victims: MapVictims = map_serially,
 ) -> ClusterFit:
     """Fit each service twice, then its load curve, and the waiting of all workloads.
 
@@ -119,6 +122,7 @@ def fit_cluster(
         options: Hyperparameters.
         progress: Called with the number of fits that are done, and their total.
         victim: If given, only this workload gets a second fit.
+        map_victims: Runs the first fits, and then all other fits.
     """
     activity = Activity(panel, estimate_cpu_inflation(panel))
     services = _read_signals(panel, read_latency, options)
@@ -129,61 +133,75 @@ def fit_cluster(
     if services:
         peers = node_causes.compare_with_peers(panel, services.values())
         fitter.pod_sd = node_causes.estimate_pod_sd(peers)
-    wanted = [code for code in services if fitter.is_wanted(code)]
-    n_fits = len(services) + len(wanted)
+    pressures = _read_signals(panel, read_pressure, options)
+    pressures = {code: signal for code, signal in pressures.items() if fitter.is_wanted(code)}
+    codes = sorted(services.keys() | pressures.keys())
+    n_fits = len(services) + len(codes)
+    n_rows = len(panel.pod)
 
     first_fits = {}
-    for done, (code, signal) in enumerate(services.items()):
-        progress(done, n_fits)
-        first_fits[code] = fitter.fit_first(signal)
+    overlaps = {}
+    progress(0, n_fits)
+    for first_fit, first_overlaps in map_victims(fitter.fit_first, list(services.values()), n_rows):
+        first_fits[first_fit.victim] = first_fit
+        overlaps[first_fit.victim] = first_overlaps
+        progress(len(first_fits), n_fits)
 
     residuals = {code: (signal.rows, first_fits[code].residual) for code, signal in services.items()}
     shared = SharedSlowness(panel, activity, residuals)
     slow_nodes = _find_slow_nodes(panel, activity, services, first_fits, shared)
     signals = {code: _without_slow_nodes(panel, signal, slow_nodes) for code, signal in services.items()}
+    pressures = {code: _without_slow_nodes(panel, signal, slow_nodes) for code, signal in pressures.items()}
 
-    fits = {}
-    tail_fits = {}
-    for done, code in enumerate(wanted, len(services)):
-        progress(done, n_fits)
-        fits[code] = fitter.fit_second(signals[code], first_fits[code], shared)
-        if tail := read_slow_requests(panel, signals[code]):
-            tail_fits[code] = fitter.fit_tail(tail, shared)
+    victims = [_Victim(signals.get(code), first_fits.get(code), pressures.get(code)) for code in codes]
+    results = {}
+    for code, result in zip(codes, map_victims(partial(fitter.fit_final, shared), victims, n_rows), strict=True):
+        results[code] = result
+        progress(len(services) + len(results), n_fits)
 
-    load_fits = {}
-    for code, signal in signals.items():
-        # The services that are not wanted take part only in the cluster's test.
-        is_exposed = fits[code].is_exposed if code in fits else np.ones(len(signal.rows), bool)
-        if load_fit := fit_load(panel, activity, signal, options, is_exposed):
-            load_fits[code] = load_fit
+    overlaps |= {code: result.overlaps for code, result in results.items() if result.overlaps}
+    load_fits = {code: result.load for code, result in results.items() if result.load}
     breadths = {code: fit.breadth for code, fit in load_fits.items() if fit.breadth}
-
-    wait_fits = {}
-    for code, signal in _read_signals(panel, read_pressure, options).items():
-        if fitter.is_wanted(code):
-            wait_fits[code] = fit_waiting(panel, activity, _without_slow_nodes(panel, signal, slow_nodes), options)
-    progress(1, 1)
     return ClusterFit(
         panel=panel,
         activity=activity,
         latencies=services,
         signals=signals,
-        overlaps=fitter.overlaps,
+        overlaps=overlaps,
         first_fits=first_fits,
-        fits=fits,
-        tail_fits=tail_fits,
+        fits={code: result.mean for code, result in results.items() if result.mean},
+        tail_fits={code: result.tail for code, result in results.items() if result.tail},
         load_fits=load_fits,
         load_victims=find_load_victims(breadths),
         is_load_tested=len(breadths) >= MIN_SERVICES,
-        wait_fits=wait_fits,
+        wait_fits={code: result.waiting for code, result in results.items() if result.waiting},
         slow_nodes=slow_nodes,
         peers=peers,
     )
 
 
+class _Victim(NamedTuple):
+    """The input of a workload's final fits. It has a latency with its first fit, pressure, or both."""
+
+    latency: SignalRows | None
+    first_fit: WindowFit | None
+    pressure: SignalRows | None
+
+
+@dataclass(slots=True)
+class _FinalFits:
+    """A workload's final fits. `overlaps` is None if those of the first fit still apply."""
+
+    mean: WindowFit | None = None
+    overlaps: Overlaps | None = None
+    tail: WindowFit | None = None
+    load: LoadFit | None = None
+    waiting: WaitFit | None = None
+
+
 @dataclass(slots=True)
 class _VictimFitter:
-    """Fits one victim at a time, and keeps its overlaps."""
+    """Fits one victim at a time. A fit must not change the fitter, because it may run on a copy."""
 
     panel: Panel
     activity: Activity
@@ -191,29 +209,47 @@ class _VictimFitter:
     crowding: Floats
     only_victim: str | None
     pod_sd: float = POD_SD
-    overlaps: dict[int, Overlaps] = field(default_factory=dict)
 
     def is_wanted(self, code: int) -> bool:
         return self.only_victim in (None, self.panel.workloads[code])
 
-    def fit_first(self, signal: SignalRows) -> WindowFit:
-        return self._fit(self._build_design(signal))
+    def fit_first(self, signal: SignalRows) -> tuple[WindowFit, Overlaps]:
+        design, overlaps = self._build_design(signal)
+        return self._fit(design), overlaps
 
-    def fit_second(self, signal: SignalRows, first: WindowFit, shared: SharedSlowness) -> WindowFit:
+    def fit_final(self, shared: SharedSlowness, victim: _Victim) -> _FinalFits:
+        fits = _FinalFits()
+        latency, first_fit, pressure = victim
+        if latency and first_fit:
+            # The services that are not wanted take part only in the cluster's test of the load.
+            is_exposed = np.ones(len(latency.rows), bool)
+            if self.is_wanted(first_fit.victim):
+                fits.mean, fits.overlaps = self._fit_second(latency, first_fit, shared)
+                fits.tail = self._fit_tail(latency, shared)
+                is_exposed = fits.mean.is_exposed
+            fits.load = fit_load(self.panel, self.activity, latency, self.options, is_exposed)
+        if pressure:
+            fits.waiting = fit_waiting(self.panel, self.activity, pressure, self.options)
+        return fits
+
+    def _fit_second(
+        self, signal: SignalRows, first: WindowFit, shared: SharedSlowness
+    ) -> tuple[WindowFit, Overlaps | None]:
         """Refit a victim. The neighbours of a quiet one (see `regression`) are tested again only if it lost rows."""
         if first.is_quiet and len(first.residual) == len(signal.rows):
             design = build_own_design(self.panel, self.activity, signal, self.crowding)
             windows = np.unique(design.window)
             peers = shared.find_peers(first.victim, [])[windows]
             design = replace(design, peers=peers)
-            return self._recheck_own_causes(add_other_slowdowns(first, design), signal, design)
-        design = replace(self._build_design(signal, shared), needs_levels=True)
+            return self._recheck_own_causes(add_other_slowdowns(first, design), signal, design), None
+        design, overlaps = self._build_design(signal, shared)
+        design = replace(design, needs_levels=True)
         if np.array_equal(first.neighbours.workload, design.neighbours.workload):
             design = replace(design, start=first.slowdown)
         fit = fit_window_victim(design, may_be_quiet=first.is_quiet)
         if fit.is_quiet:
             fit = add_other_slowdowns(fit, design)
-        return self._recheck_own_causes(fit, signal, design)
+        return self._recheck_own_causes(fit, signal, design), overlaps
 
     def _find_own_causes(self, fit: WindowFit, signal: SignalRows, design: WindowDesign) -> Mapping[Part, float]:
         """Return the clear slowdowns without neighbours, in a `signal` that has some of the rows of a design."""
@@ -244,22 +280,27 @@ class _VictimFitter:
             slowdowns[Part.CPU_LIMIT] = throttling
         return replace(fit, other_slowdowns=slowdowns)
 
-    def fit_tail(self, signal: SignalRows, shared: SharedSlowness) -> WindowFit:
-        return self._fit(self._build_design(signal, shared))
+    def _fit_tail(self, latency: SignalRows, shared: SharedSlowness) -> WindowFit | None:
+        slow_requests = read_slow_requests(self.panel, latency)
+        if not slow_requests:
+            return None
+        design, _ = self._build_design(slow_requests, shared)
+        return self._fit(design)
 
     def _fit(self, design: WindowDesign) -> WindowFit:
         name = self.panel.workloads[design.victim]
         return fit_window_victim(design, may_be_quiet=name != self.only_victim)
 
-    def _build_design(self, signal: SignalRows, shared: SharedSlowness | None = None) -> WindowDesign:
+    def _build_design(
+        self, signal: SignalRows, shared: SharedSlowness | None = None
+    ) -> tuple[WindowDesign, Overlaps]:
         options = self.options
         if not self.is_wanted(self.panel.workload[signal.rows[0]]):
             options = replace(options, max_neighbours=min(options.max_neighbours, _CONTROL_NEIGHBOURS))
         design, overlaps = build_design(self.panel, self.activity, signal, self.crowding, options, shared)
         if signal.name == Signal.LATENCY:
-            self.overlaps[design.victim] = overlaps
-            return replace(design, pod_sd=self.pod_sd)
-        return design
+            design = replace(design, pod_sd=self.pod_sd)
+        return design, overlaps
 
 
 def _read_signals(

@@ -1,4 +1,4 @@
-"""The local engine, which reads slices from the store and fits them in this process."""
+"""The local engine, which reads slices from the store and fits them on this machine."""
 
 from collections.abc import Iterator, Sequence
 from contextlib import nullcontext
@@ -11,8 +11,7 @@ from featurestore.store import training_data
 from featurestore.store.database import Store
 from featurestore.training.engines.base import Progress, SliceFit, TrainingData, TrainingOptions
 from featurestore.training.engines.slice_fit import fit_slice
-from featurestore.training.window_slices import read_panel
-from featurestore.windows.analysis import fit_panel
+from featurestore.training.window_slices import fit_locally
 from featurestore.windows.pooling.slices import SliceEstimates
 
 
@@ -37,7 +36,7 @@ class LocalEngine:
 
     def fit_windows(self, store: Store, cluster: str, slices: Sequence[Slice]) -> Iterator[SliceEstimates | None]:
         """Fit the slices one after another."""
-        return (fit_panel(read_panel(store, cluster, part)) for part in slices)
+        return fit_locally(store, cluster, slices, processes=self.processes)
 
 
 def _read_slice(store: Store, cluster: str, part: Slice) -> TrainingData:

@@ -14,7 +14,7 @@ def test_a_slow_period_is_left_out_of_the_second_fit_but_not_of_the_costs():
     pods = [service(name, node, slow * (node == "a"), cpu_cores=1.0) for name in ("api", "web") for node in "abc"]
     calls = []
     cluster = fit_cluster(to_panel(*pods), WindowOptions(), lambda *call: calls.append(call), victim="web")
-    assert calls == [(0, 3), (1, 3), (2, 3), (1, 1)]
+    assert calls == [(done, 4) for done in range(5)]
     assert list(cluster.fits) == [1]
     assert cluster.signals[1].rows.tolist() == [*range(90, 102), *range(108, 180)]
     [pair] = summarize_slice(cluster).latency.to_dict("records")
