@@ -1,11 +1,14 @@
 # docker build -f deploy/Dockerfile -t colocation-advisor:0.1.0 .
+# With --build-arg SPARK=true, the image also has Java and PySpark, which the setting learn.spark_master needs.
 # The stages are ordered so that a change to the code does not install the dependencies again.
 FROM python:3.11-slim AS requirements
+ARG SPARK=false
 WORKDIR /src
 COPY pyproject.toml ./
 RUN python -c "import tomllib; project = tomllib.load(open('pyproject.toml', 'rb'))['project']; \
 extras = project['optional-dependencies']; \
-print(*project['dependencies'], *extras['aws'], *extras['azure'], *extras['google'], sep='\n')" > requirements.txt
+spark = extras['spark'] if '$SPARK' == 'true' else []; \
+print(*project['dependencies'], *extras['aws'], *extras['azure'], *extras['google'], *spark, sep='\n')" > requirements.txt
 
 FROM python:3.11-slim AS dependencies
 WORKDIR /src
@@ -15,7 +18,10 @@ RUN apt-get update && apt-get install -y --no-install-recommends binutils && rm 
     && python -m venv /opt/installer && python -m venv --without-pip /opt/colocate
 COPY --from=requirements /src/requirements.txt ./
 COPY constraints.txt deploy/image/prune.sh ./
-RUN /opt/installer/bin/pip --python /opt/colocate/bin/python install --no-cache-dir --no-compile \
+ARG SPARK=false
+# PySpark needs an older pandas than the pinned one.
+RUN if [ "$SPARK" = true ]; then sed -i '/^pandas==/d' constraints.txt; fi \
+    && /opt/installer/bin/pip --python /opt/colocate/bin/python install --no-cache-dir --no-compile \
         --constraint constraints.txt --requirement requirements.txt \
     && bash prune.sh /opt/colocate/lib/python3.11/site-packages
 
@@ -30,6 +36,13 @@ RUN /opt/installer/bin/pip --python /opt/colocate/bin/python install --no-cache-
 
 # Deleting files makes an image smaller only if what remains is copied into a new one.
 FROM python:3.11-slim AS system
+ARG SPARK=false
+# Spark's scripts call ps, and its Hadoop libraries need a name for the user.
+# hadolint ignore=DL3008
+RUN if [ "$SPARK" = true ]; then \
+        apt-get update && apt-get install -y --no-install-recommends default-jre-headless procps \
+        && rm -rf /var/lib/apt/lists/* && useradd --no-log-init --uid 10001 --home-dir /tmp colocate; \
+    fi
 RUN rm -rf /usr/bin/perl* /usr/lib/*/perl-base /usr/lib/*/gconv /usr/lib/apt /usr/lib/*/libapt* /usr/bin/apt* /var/cache/* \
     /usr/local/bin/pip* /usr/local/lib/python3.11/ensurepip /usr/local/lib/python3.11/site-packages/*
 

@@ -2,7 +2,7 @@
 
 Spark runs in ``local-cluster`` mode: a master and two single-core workers, each with its own JVM and Python
 processes. The history is like that of ``learning_at_once``, over twelve days. Each round trains in a new process,
-on a small history first, so that start-up time is excluded.
+on a small history first, so that the driver's start-up is excluded. That of the workers is included.
 
 Set ``COLOCATION_SPARK_STORES`` to a directory to reuse the generated histories in later runs.
 """
@@ -34,9 +34,7 @@ from benchmarks.training.long_history import compare_memory
 from featurestore.registry import models
 from featurestore.store.database import Store
 from featurestore.training.spark.driver import SparkEngine
-from featurestore.training.spark.session import open_session
 from jobs.history import learn
-from jobs.history.parquet_export import export_parquet
 from jobs.runtime.heap import limit_heap_growth
 
 MASTER = "local-cluster[2,1,4096]"
@@ -60,7 +58,6 @@ DAYS = 12
 
 class _SparkRun(NamedTuple):
     seconds: float
-    startup_seconds: float
     driver_peak_mib: float
 
 
@@ -96,7 +93,6 @@ def run(scale: float = 1.0, rounds: int = ROUNDS) -> list[Figure]:
     local_peak = max(peak for _, peak in local_runs)
     driver_peak = max(result.driver_peak_mib for result in spark_runs)
     return [
-        Figure("Spark start-up", summarize([result.startup_seconds for result in spark_runs]).median, "s"),
         Figure(
             "full fit on two Spark workers",
             spark.median,
@@ -123,22 +119,20 @@ def run(scale: float = 1.0, rounds: int = ROUNDS) -> list[Figure]:
 
 
 def _prepare_history(directory: Path, activations: int, functions: int, nodes: int, days: int = DAYS) -> int:
-    """Create a store and its Parquet export unless they exist, and return the number of activations."""
+    """Create a store unless it exists, and return the number of activations."""
     marker = directory / "activations"
     if not marker.exists():
         shutil.rmtree(directory, ignore_errors=True)
         count = create_store(directory, activations, functions, nodes, days)
-        export_parquet(Store(directory / "history.duckdb"), directory / "tables")
         marker.write_text(str(count))
     return int(marker.read_text())
 
 
 def _copy_history(source: Path, target: Path) -> None:
-    """Replace the target with a copy of an untrained store and a link to its Parquet export."""
+    """Replace the target with a copy of an untrained store."""
     shutil.rmtree(target, ignore_errors=True)
     target.mkdir()
     shutil.copy(source / "history.duckdb", target / "history.duckdb")
-    (target / "tables").symlink_to((source / "tables").resolve())
     os.sync()  # Otherwise the first transaction would wait until the copy is flushed.
 
 
@@ -153,20 +147,16 @@ def _train_on_spark(warm_up: Path, measured: Path) -> _SparkRun:
     (warm_up / "spark-defaults.conf").write_text(config)
     repository = str(Path(__file__).resolve().parents[2])
     os.environ |= {"SPARK_CONF_DIR": str(warm_up), "SPARK_LOCAL_IP": "127.0.0.1", "PYTHONPATH": repository}
-    started = time.perf_counter()
-    with open_session(MASTER) as session:
-        startup_seconds = time.perf_counter() - started
-        for directory in (warm_up, measured):
-            started, settings = time.perf_counter(), build_settings(directory)
-            learn.run_training(
-                settings,
-                "bench",
-                engine=SparkEngine(session, str(directory / "tables")),
-                now=lambda: END + timedelta(seconds=1),  # Model versions are derived from the time.
-                full=True,
-                store=Store(settings.store.path),
-            )
-        return _SparkRun(time.perf_counter() - started, startup_seconds, peak_memory_mib())
+    for directory in (warm_up, measured):
+        started = time.perf_counter()
+        learn.run_training(
+            build_settings(directory),
+            "bench",
+            engine=SparkEngine(MASTER),
+            now=lambda: END + timedelta(seconds=1),  # Model versions are derived from the time.
+            full=True,
+        )
+    return _SparkRun(time.perf_counter() - started, peak_memory_mib())
 
 
 def _compare_pair_tables(store: Store, first: models.Model, second: models.Model) -> float:

@@ -19,7 +19,7 @@ EXAMPLES: Mapping[str, tuple[str, ...]] = {
         "learn --full --cluster edge",
         "learn --list",
         "learn --use 3 --cluster edge",
-        "learn --engine spark --master spark://head:7077 --from s3://history/tables --cluster edge",
+        "learn --engine spark --master spark://head:7077 --cluster edge",
     ),
     "import": (
         "import activations history.csv --cluster edge",

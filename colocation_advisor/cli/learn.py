@@ -1,12 +1,11 @@
 """The ``learn``, ``import``, ``store purge`` and ``doctor`` commands."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from datetime import datetime, timedelta
 from enum import StrEnum
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
-from urllib.parse import urlsplit
 
 import typer
 
@@ -28,7 +27,7 @@ from colocation_advisor.cli.connection_options import with_connection_options
 from colocation_advisor.cli.output import Format, render_document, render_rows
 from colocation_advisor.cli.trial import update_trials
 from jobs.runtime.json_conversion import escape_unprintable
-from pipeline.errors import BadInput
+from pipeline.errors import BadInput, PermanentError
 
 if TYPE_CHECKING:
     from colocation_advisor.scanner.options import ScanOptions
@@ -77,12 +76,12 @@ def learn(
             "--use", metavar="N", help="activate a saved model by number or name, or the newest one with 'newest'"
         ),
     ] = None,
-    engine: Annotated[Engine, typer.Option("--engine", help="compute engine")] = Engine.local,
-    master: Annotated[
-        str | None, typer.Option("--master", metavar="URL", help=f"Spark master; default: {_DEFAULT_MASTER}")
+    engine: Annotated[
+        Engine | None, typer.Option("--engine", help="default: spark if learn.spark_master is set, or else local")
     ] = None,
-    tables: Annotated[
-        str | None, typer.Option("--from", metavar="DIR", help="path or URL of the exported tables for Spark")
+    master: Annotated[
+        str | None,
+        typer.Option("--master", metavar="URL", help=f"Spark master; default: the setting, or {_DEFAULT_MASTER}"),
     ] = None,
     output: Output = Format.table,
 ) -> None:
@@ -92,8 +91,8 @@ def learn(
     profiles and the interference estimates that recommendations use.
 
     If the new model has no pairs although the active one has some, it is saved but not selected, and the exit code
-    is 3. A model selected with --use stays active until you run --use newest. With --engine spark, all activations
-    are fitted on Spark from the output of `colocate export parquet`, and the results are saved locally.
+    is 3. A model selected with --use stays active until you run --use newest. With --engine spark, the fits
+    run on Spark's workers, and the results are saved locally.
     """
     from featurestore.store.database import Store
     from jobs.config import cluster_names
@@ -106,13 +105,13 @@ def learn(
     if engine is Engine.spark:
         if conflicts := [name for name, enabled in modes[1:] if enabled]:
             raise BadInput(f"{conflicts[0]}: cannot be combined with --engine spark")
-        if tables is None:
-            raise BadInput("--engine spark: requires --from with the output of colocate export parquet")
-        if urlsplit(tables).password is not None:
-            raise BadInput("--from: the URL contains a password; put credentials in the Spark configuration instead")
-    elif conflicts := [name for name, value in (("--from", tables), ("--master", master)) if value is not None]:
-        raise BadInput(f"{conflicts[0]}: requires --engine spark")
+    elif master is not None:
+        raise BadInput("--master: requires --engine spark")
     settings = read_settings(context)
+    if engine is None:
+        master = settings.learn.spark_master
+    elif engine is Engine.spark:
+        master = master or settings.learn.spark_master or _DEFAULT_MASTER
     store = Store(settings.store.path, settings.store.deadline)
     available = learn_job.list_clusters(settings, store) if settings.clusters or settings.store.path.exists() else []
     for name in cluster or ():
@@ -127,23 +126,24 @@ def learn(
         return
     limit_heap_growth()
     outcomes = []
+    has_failed = False
     with progress_bar() as bar:
         for name in cluster or available:
-            if tables is not None:
-                steps = track_progress(bar, f"learning {name}", "tasks")
-                outcomes.append(_train_on_spark(settings, store, name, master or _DEFAULT_MASTER, tables, steps))
-                continue
-            progress = track_progress(bar, f"learning {name}", "fits")
-            outcomes.append(
-                learn_job.run_training(
+            try:
+                outcome = learn_job.run_training(
                     settings,
                     name,
                     now=partial(_read_training_clock, settings),
                     full=full,
                     store=store,
-                    progress=progress,
+                    progress=track_progress(bar, f"learning {name}", "fits"),
+                    engine=learn_job.choose_engine(master),
                 )
-            )
+            except PermanentError as error:  # While Spark is down, expired data must still be deleted.
+                warn(f"{name}: {error}")
+                has_failed = True
+            else:
+                outcomes.append(outcome)
     learn_job.join_decision_outcomes(store, utc_now())
     update_trials(settings)
     learn_job.apply_retention(settings, store, utc_now())
@@ -151,7 +151,10 @@ def learn(
         if outcome.message:
             unchanged = not outcome.changed and not outcome.held_back
             (report if unchanged else warn)(f"{outcome.cluster}: {outcome.message}")
-    _print_reports(outcomes, output)
+    if outcomes:
+        _print_reports(outcomes, output)
+    if has_failed:
+        raise typer.Exit(EXIT_BAD_INPUT)
     raise typer.Exit(EXIT_PARTIAL if any(outcome.held_back == "empty" for outcome in outcomes) else EXIT_OK)
 
 
@@ -183,16 +186,6 @@ def _select_model(settings: "Settings", store: "Store", clusters: Sequence[str],
         typer.echo(render_rows(columns, [{name: getattr(selection, name) for name in columns}], output), nl=False)
     else:
         typer.echo(selection.words)
-
-
-def _train_on_spark(
-    settings: "Settings", store: "Store", cluster: str, master: str, tables: str, progress: Callable[[int, int], None]
-) -> "TrainingReport":
-    from jobs.history import learn as jobs_learn
-
-    return jobs_learn.run_spark_training(
-        settings, cluster, master=master, tables=tables, now=utc_now, store=store, progress=progress
-    )
 
 
 def _print_reports(outcomes: "list[TrainingReport]", output: Format) -> None:

@@ -20,10 +20,10 @@ LAZY_IMPORTS = (
 
 
 def import_modules() -> None:
-    """Import all modules except the entry points and those that need Spark."""
+    """Import all modules except the entry points."""
     for package in PACKAGES:
         for module in pkgutil.walk_packages(importlib.import_module(package).__path__, f"{package}."):
-            if "spark" not in module.name and not module.name.endswith("__main__"):
+            if not module.name.endswith("__main__"):
                 importlib.import_module(module.name)
     for name in LAZY_IMPORTS:
         importlib.import_module(name)

@@ -4,14 +4,13 @@ from collections.abc import Collection
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from itertools import compress
-from typing import cast
 
 import pyarrow as pa
 from duckdb import DuckDBPyConnection
 
 from featurestore.arrow_conversion import encode_strings
 from featurestore.store import training_data
-from featurestore.store.database import Store, staging_connection
+from featurestore.store.database import Store
 from featurestore.store.queries import query_arrow
 from pipeline.records import Period
 from pipeline.schemas import WINDOW_MEASUREMENTS, WINDOWS
@@ -76,19 +75,6 @@ def summarize_days(
         days=1
     )
     return con.execute(query, [cluster, training_data.EARLIEST_TIME, midnight + day_start]).fetchall()
-
-
-def hash_stored(con: DuckDBPyConnection, cluster: str, period: Period) -> int | None:
-    """Return a checksum of the windows that start in a period, or None if there are none."""
-    [[checksum]] = con.execute(f"SELECT {_CHECKSUM} {_IN_PERIOD}", [cluster, period.since, period.until]).fetchall()
-    return cast(int | None, checksum)
-
-
-def hash_table(windows: pa.Table) -> int | None:
-    """Like `hash_stored`, for a copy of the windows in any order."""
-    with staging_connection(threads=1) as con:
-        [[checksum]] = con.from_arrow(windows).aggregate(_CHECKSUM).fetchall()
-    return cast(int | None, checksum)
 
 
 def read_windows(

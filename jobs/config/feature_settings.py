@@ -96,6 +96,9 @@ class LearnSettings(SettingsGroup):
         ge=1,
         description="maximum activations in one slice of time (at least one hour), which is fitted in memory",
     )
+    spark_master: str | None = Field(
+        None, description="URL of a Spark master, such as spark://head:7077, whose workers fit the changed slices"
+    )
 
 
 class AdviceSettings(SettingsGroup):

@@ -17,12 +17,13 @@ from featurestore.training.config import TrainingConfig
 from featurestore.training.engines.base import Engine, Progress, no_progress
 from featurestore.training.engines.local import LocalEngine
 from featurestore.training.report import TrainingReport
+from featurestore.training.spark.driver import SparkEngine
 from featurestore.training.trainer import Trainer
 from jobs.config import Settings
 from jobs.history.findings_update import update_findings
 from jobs.history.sources import reconcile_action_pods
 from jobs.trial.trial_store import list_trials
-from pipeline.errors import ColocationError
+from pipeline.errors import ColocationError, PermanentError
 from pipeline.records import Period
 from pipeline.version import code_version
 
@@ -46,10 +47,11 @@ def run_training(
         full: Fit all stored data again, even if it has not changed.
         store: The store to use. Defaults to the configured one.
         progress: Called with the completed and total work of the fits.
-        engine: Computes the fits. Defaults to the local engine.
+        engine: Computes the fits. By default, ``learn.spark_master`` decides.
 
     Raises:
         BadInput: If the store, the directory of the slices or the snapshot cannot be written.
+        PermanentError: If Spark fails. The active model stays, and the failed run is recorded.
     """
     store = store or Store(settings.store.path, settings.store.deadline)
     with store.session() as session:
@@ -58,7 +60,14 @@ def run_training(
         if step := session.read(lambda con: imported_pods.read_usage_step(con, cluster)):
             config = replace(config, usage_step=step)
         plan = partial(update_findings, settings, session, cluster)
-        report = Trainer(session, config, cluster, now, engine or LocalEngine(), progress, plan).train(full=full)
+        engine = engine or choose_engine(settings.learn.spark_master)
+        try:
+            report = Trainer(session, config, cluster, now, engine, progress, plan).train(full=full)
+        except PermanentError as error:
+            at = now()
+            run = queries.JobRun(cluster, "learn", at, at, outcome="failed", reason=error.reason, message=str(error))
+            session.write(lambda con: queries.record_run(con, run))
+            raise
         period = Period(report.period_start, report.period_end)
         report = report.with_unmatched_logs(session.read(lambda con: count_unmatched_pods(con, cluster, period)))
         if report.attribution.get("ambiguous"):
@@ -76,30 +85,9 @@ def _reconcile_since_last_model(settings: Settings, store: Store, cluster: str) 
             reconcile_action_pods(store, sources, since)
 
 
-def run_spark_training(
-    settings: Settings,
-    cluster: str,
-    *,
-    master: str,
-    tables: str,
-    now: Callable[[], datetime],
-    store: Store | None = None,
-    progress: Progress = no_progress,
-) -> TrainingReport:
-    """Fit all slices on the Spark cluster `master` from the Parquet export `tables`, a path or URL.
-
-    The slices and the model are saved as in a local run, which can continue from them.
-
-    Raises:
-        BadInput: If pyspark or Java is missing, or the export has no data for the cluster.
-        PermanentError: If Spark fails.
-    """
-    from featurestore.training.spark.driver import SparkEngine
-    from featurestore.training.spark.session import open_session
-
-    with open_session(master) as spark:
-        engine = SparkEngine(spark, tables)
-        return run_training(settings, cluster, now=now, full=True, store=store, progress=progress, engine=engine)
+def choose_engine(spark_master: str | None) -> Engine:
+    """Return the engine for the URL of a Spark master, or the local engine if there is none."""
+    return SparkEngine(spark_master) if spark_master else LocalEngine()
 
 
 def training_config(settings: Settings) -> TrainingConfig:

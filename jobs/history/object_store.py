@@ -1,4 +1,4 @@
-"""Upload the partitions of an export to an object store, with the file systems through which Spark reads them."""
+"""Upload the partitions of an export to an object store, with PyArrow's file systems."""
 
 import re
 import shutil

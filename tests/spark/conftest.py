@@ -12,7 +12,9 @@ import subprocess
 import sys
 import time
 import urllib.request
+import venv
 from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -112,8 +114,6 @@ def spark_directory(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
         "SPARK_LOCAL_IP": "127.0.0.1",
         "SPARK_DAEMON_JAVA_OPTS": JVM_OPTIONS,
         "SPARK_LOCAL_DIRS": str(spark_directory / "local"),
-        "PYSPARK_PYTHON": sys.executable,
-        "PYTHONPATH": str(REPOSITORY),
     }
     with pytest.MonkeyPatch.context() as patch:
         for name, value in environment.items():
@@ -121,9 +121,33 @@ def spark_directory(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
         yield spark_directory
 
 
+@pytest.fixture(autouse=True)
+def default_python(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Undo the choice of the interpreter that an earlier test's local master has made."""
+    monkeypatch.delenv("PYSPARK_PYTHON", raising=False)
+
+
+def _install_worker(directory: Path) -> None:
+    """Create an environment with its own interpreter and copy of the estimators. It borrows the libraries."""
+    venv.create(directory, symlinks=True)
+    [packages] = directory.glob("lib/*/site-packages")
+    (packages / "libraries.pth").write_text("\n".join(path for path in sys.path if path.endswith("site-packages")))
+    for name in ("featurestore", "pipeline"):
+        shutil.copytree(REPOSITORY / name, packages / name)
+
+
 @pytest.fixture(scope="session")
 def cluster(spark_directory: Path) -> Iterator[Cluster]:
-    """Start a master and two workers."""
+    """The cluster of the tests that leave it intact."""
+    with start_cluster(spark_directory) as started:
+        yield started
+
+
+@contextmanager
+def start_cluster(spark_directory: Path) -> Iterator[Cluster]:
+    """Start a master and two workers. Their Python is in ``worker``, and the driver is not told about it."""
+    _install_worker(spark_directory / "worker")
+    environment = {**os.environ, "PATH": f"{spark_directory}/worker/bin:{os.environ['PATH']}", "PYTHONPATH": ""}
     port, ui_port = ports.free_port(), ports.free_port()
     started: list[subprocess.Popen[bytes]] = []
 
@@ -131,7 +155,7 @@ def cluster(spark_directory: Path) -> Iterator[Cluster]:
         with (spark_directory / f"{len(started)}.log").open("wb") as log:
             program = Path(os.environ["SPARK_HOME"]) / "bin" / "spark-class"
             command = [str(program), f"org.apache.spark.deploy.{name}", *arguments]
-            started.append(subprocess.Popen(command, stdout=log, stderr=log, cwd=spark_directory))
+            started.append(subprocess.Popen(command, stdout=log, stderr=log, cwd=spark_directory, env=environment))
         return started[-1]
 
     url = f"spark://127.0.0.1:{port}"

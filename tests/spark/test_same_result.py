@@ -4,12 +4,10 @@ import datetime as dt
 import math
 import shutil
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pyarrow as pa
-import pytest
 
 from benchmarks.accuracy.functions import CONDITIONS, import_history
 from benchmarks.simulation.openwhisk import simulate
@@ -18,19 +16,16 @@ from featurestore.schemas import DETAIL_TABLES
 from featurestore.store.database import Store
 from jobs.config import LearnSettings, Settings, StoreSettings
 from jobs.history import learn
-from jobs.history.parquet_export import export_parquet
-from pipeline.errors import BadInput
 from tests.spark.conftest import Cluster
-from tests.support.history import BEGIN, activations_ended_between, ingest_history, ingest_rows, simulate_history
 
 
-def assert_engines_agree(directory: Path, name: str, master: str, tables: str) -> None:
+def assert_engines_agree(directory: Path, name: str, master: str) -> None:
     """Train copies of the store ``local.duckdb`` on both engines, with several slices."""
     shutil.copy(directory / "local.duckdb", directory / "spark.duckdb")
     local, spark = (_settings(directory / f"{engine}.duckdb") for engine in ("local", "spark"))
     now = dt.datetime.now(dt.UTC)
     learn.run_training(local, name, now=lambda: now)
-    learn.run_spark_training(spark, name, master=master, tables=tables, now=lambda: now)
+    learn.run_training(spark, name, engine=learn.choose_engine(master), now=lambda: now)
 
     def read_model(con: Any) -> dict[str, pa.Table]:
         [model] = models.list_models(con, name)
@@ -47,27 +42,7 @@ def test_spark_matches_local_under_all_conditions_of_real_clusters(tmp_path: Pat
     conditions = replace(CONDITIONS["all together"], invoker_logs=False, activations=4_000, functions=12, busy=0.3)
     import_history(simulate(2, conditions), tmp_path)
     (tmp_path / "store.duckdb").rename(tmp_path / "local.duckdb")
-    export_parquet(Store(tmp_path / "local.duckdb"), tmp_path / "tables")
-    assert_engines_agree(tmp_path, "simulated", cluster.url, str(tmp_path / "tables"))
-
-
-def test_only_the_newest_slices_may_change_after_the_export(tmp_path: Path, cluster: Cluster) -> None:
-    history, store = simulate_history(hours=24, an_hour=40), Store(tmp_path / "local.duckdb")
-    add = partial(ingest_rows, store, "activations", at=BEGIN + dt.timedelta(days=2))
-    ingest_history(store, replace(history, activations=activations_ended_between(history, 1, 23)))
-    export_parquet(store, tmp_path / "tables")
-    add(activations_ended_between(history, 23, 24))
-    assert_engines_agree(tmp_path, "c1", cluster.url, (tmp_path / "tables").as_uri())
-
-    add(activations_ended_between(history, 0, 1))
-    with pytest.raises(BadInput, match="export again"):
-        learn.run_spark_training(
-            _settings(store.path),
-            "c1",
-            master=cluster.url,
-            tables=str(tmp_path / "tables"),
-            now=lambda: BEGIN + dt.timedelta(days=2),
-        )
+    assert_engines_agree(tmp_path, "simulated", cluster.url)
 
 
 def _settings(path: Path) -> Settings:

@@ -2,16 +2,16 @@
 
 import datetime as dt
 from functools import partial
+from unittest import mock
 
 import pyarrow as pa
 import pytest
 
 from featurestore.registry import models
 from featurestore.store.database import Store
-from jobs.config import Settings, StoreSettings
+from featurestore.training.spark import driver
+from jobs.config import LearnSettings, Settings, StoreSettings
 from jobs.history import learn
-from jobs.history.parquet_export import export_parquet
-from pipeline.errors import BadInput
 from tests.support.history import BEGIN, ingest_rows
 from tests.support.pod_windows import CART, IDLE, REPORT, simulate_windows
 from tests.support.stores import select
@@ -21,7 +21,7 @@ def approx(value):
     return pytest.approx(value, rel=1e-6, abs=1e-9) if isinstance(value, float) else value
 
 
-def test_window_fits_on_spark_equal_the_local_ones(cluster, tmp_path, monkeypatch):
+def test_window_fits_on_spark_equal_the_local_ones(cluster, tmp_path):
     settings = Settings(store=StoreSettings(path=tmp_path / "history.duckdb"))
     store, now = Store(settings.store.path), BEGIN + dt.timedelta(days=1)
     windows = simulate_windows(hours=6).to_pandas()
@@ -33,10 +33,8 @@ def test_window_fits_on_spark_equal_the_local_ones(cluster, tmp_path, monkeypatc
         ingest_rows(store, "windows", pa.Table.from_pandas(frame), now)
 
     learn.run_training(settings, "c1", now=lambda: now)
-    export_parquet(store, tmp_path / "export")
-    monkeypatch.setattr("featurestore.training.spark.driver.read_panel", None)
     later = now + dt.timedelta(minutes=1)
-    learn.run_spark_training(settings, "c1", master=cluster.url, tables=str(tmp_path / "export"), now=lambda: later)
+    learn.run_training(settings, "c1", engine=learn.choose_engine(cluster.url), full=True, now=lambda: later)
 
     on_spark, local = store.read(lambda con: models.list_models(con, "c1"))
     for name in ("pairs", "window_pairs", "workload_assessments", "workload_profiles"):
@@ -50,18 +48,15 @@ def test_window_fits_on_spark_equal_the_local_ones(cluster, tmp_path, monkeypatc
     assert sorted(found) == [(CART, REPORT), (f"{CART}-2", f"{REPORT}-2")]
 
 
-def test_an_outdated_export_is_never_fitted(cluster, tmp_path):
-    settings = Settings(store=StoreSettings(path=tmp_path / "history.duckdb"))
-    store, now = Store(settings.store.path), BEGIN + dt.timedelta(days=6)
-    for day in (0, 2, 4):
-        ingest_rows(store, "windows", simulate_windows(hours=3, day=day, slowdown=0), now)
-    export_parquet(store, tmp_path / "export")
-    train = partial(learn.run_spark_training, master=cluster.url, tables=str(tmp_path / "export"), now=lambda: now)
+def test_the_setting_sends_only_changed_slices(cluster, tmp_path, monkeypatch):
+    files = StoreSettings(path=tmp_path / "history.duckdb")
+    store, now = Store(files.path), BEGIN + dt.timedelta(days=3)
+    ingest_rows(store, "windows", simulate_windows(hours=2), now)
+    learn.run_training(Settings(store=files), "c1", now=lambda: now)
 
-    ingest_rows(store, "windows", simulate_windows(hours=3, day=4), now)  # The number of rows stays the same.
-    train(settings, "c1")
-    assert select(store, "SELECT aggressor FROM pairs WHERE verdict = 'found'") == [(REPORT,)]
-
-    ingest_rows(store, "windows", simulate_windows(hours=3, day=0), now)
-    with pytest.raises(BadInput, match="export again"):
-        train(settings, "c1")
+    ingest_rows(store, "windows", simulate_windows(hours=3, day=2), now)
+    read_panel = mock.Mock(wraps=driver.read_panel)
+    monkeypatch.setattr(driver, "read_panel", read_panel)
+    settings = Settings(store=files, learn=LearnSettings(spark_master=cluster.url))
+    assert learn.run_training(settings, "c1", now=lambda: now + dt.timedelta(minutes=1)).changed
+    assert [call.args[2].rows for call in read_panel.call_args_list] == [7 * 180]

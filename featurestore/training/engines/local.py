@@ -32,13 +32,14 @@ class LocalEngine:
         uses_processes = self.processes and len(slices) > 1
         with create_pool(options.threads, processes=True) if uses_processes else nullcontext() as processes:
             for index, part in enumerate(slices):
-                yield fit_slice(_read_slice(store, cluster, part), options, partial(report, index), processes)
+                yield fit_slice(read_slice(store, cluster, part), options, partial(report, index), processes)
 
     def fit_windows(self, store: Store, cluster: str, slices: Sequence[Slice]) -> Iterator[SliceEstimates | None]:
         """Fit the slices one after another."""
         return fit_locally(store, cluster, slices, processes=self.processes)
 
 
-def _read_slice(store: Store, cluster: str, part: Slice) -> TrainingData:
+def read_slice(store: Store, cluster: str, part: Slice) -> TrainingData:
+    """Read the input of `fit_slice`."""
     tables = training_data.read_period(store, cluster, read_range(part))
     return TrainingData(**tables, since=part.since, until=part.until)

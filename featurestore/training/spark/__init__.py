@@ -1,1 +1,1 @@
-"""The Spark engine, which fits each slice of a Parquet export in its own task. Start with `driver`."""
+"""The Spark engine, which runs the fits of the changed slices on a Spark cluster. Start with `driver`."""

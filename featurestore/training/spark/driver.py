@@ -1,115 +1,99 @@
-"""Map slices to Spark tasks, which run the same functions as the local engine."""
+"""Run the functions of the local engine as Spark tasks.
 
-import operator
-from collections.abc import Callable, Iterator, Mapping, Sequence
+The driver reads each slice from the store and sends it through Spark, so the workers need no shared storage.
+"""
+
+import pickle
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
-import pyarrow.compute as pc
-import structlog
-
-from featurestore.incidents.claims import ClaimedTime, mark_windows
-from featurestore.registry.slices import Slice, read_range
-from featurestore.store import training_data, window_queries
+from featurestore.numeric.parallel_map import map_ordered
+from featurestore.registry.slices import Slice, digest_code
 from featurestore.store.database import Store
-from featurestore.training.engines.base import Progress, SliceFit, TrainingOptions, no_progress
-from featurestore.training.engines.local import LocalEngine
+from featurestore.training.engines.base import Progress, SliceFit, TrainingOptions
+from featurestore.training.engines.local import read_slice
 from featurestore.training.engines.slice_fit import fit_slice
-from featurestore.training.spark.parquet_reader import ExportReader
-from featurestore.training.window_slices import read_claims, read_panel
+from featurestore.training.spark.session import SOURCE, open_context
+from featurestore.training.window_slices import read_panel
 from featurestore.windows.analysis import fit_panel
-from featurestore.windows.panel.panel import build_panel
 from featurestore.windows.pooling.slices import SliceEstimates
-from pipeline.errors import BadInput
-from pipeline.workload_names import REGION_PREFIX
+from featurestore.windows.victim_tasks import map_in_groups
+from pipeline.errors import PermanentError
 
-#: Collection continues after an export, so this many of the newest slices may be outdated in it.
-_MAX_OUTDATED_SLICES = 2
-
-_Fit = TypeVar("_Fit")
-_log = structlog.get_logger(__name__)
+_Item = TypeVar("_Item")
+_Result = TypeVar("_Result")
 
 
 @dataclass(frozen=True, slots=True)
 class SparkEngine:
-    """An `Engine` that fits a Parquet export on a Spark cluster.
+    """An `Engine` for the Spark cluster at the URL `master`. It connects only if there is a slice to fit.
 
-    Attributes:
-        session: An open `SparkSession`.
-        export: Path or URL of the export, reachable from the driver and all workers.
+    Its methods raise `PermanentError` if Spark is unavailable or fails, or if a worker has other code.
     """
 
-    session: Any
-    export: str
+    master: str
 
     def fit_slices(
         self, store: Store, cluster: str, slices: Sequence[Slice], options: TrainingOptions, progress: Progress
     ) -> Iterator[SliceFit]:
-        """Fit each slice in its own task. The driver holds one result at a time.
-
-        The newest slices are read from the store and fitted on the driver if they have changed since the export.
-
-        Raises:
-            BadInput: If the export cannot be read, or if older slices differ from the store.
-        """
-        reader = ExportReader(self.export, cluster)
-        reader.require_activations()
-        count = partial(training_data.count_activations, cluster=cluster)
-        task = partial(_fit_exported, reader, replace(options, threads=1))
-        tasks = {part: partial(task, part, store.read(partial(count, span=read_range(part)))) for part in slices}
-        for done, (part, fit) in enumerate(self._run(tasks, "activations"), 1):
-            fit = fit or next(LocalEngine().fit_slices(store, cluster, [part], options, no_progress))
-            progress(done, len(slices))
-            yield fit
+        """Fit each slice of activations in its own task."""
+        if not slices:
+            return
+        inputs = (read_slice(store, cluster, part) for part in slices)
+        fit_on_one_core = partial(fit_slice, options=replace(options, threads=1))
+        with open_context(self.master) as context:
+            for done, fit in enumerate(map_tasks(context, fit_on_one_core, inputs), 1):
+                progress(done, len(slices))
+                yield fit
 
     def fit_windows(self, store: Store, cluster: str, slices: Sequence[Slice]) -> Iterator[SliceEstimates | None]:
-        """Like `fit_slices`, for windows."""
-        reader = ExportReader(self.export, cluster)
-        if slices and not reader.has_table("windows"):
-            _log.warning("the export has no windows", cluster=cluster)
-        tasks = {}
-        for part in slices:
-            checksum = store.read(partial(window_queries.hash_stored, cluster=cluster, period=read_range(part)))
-            claims = store.read(partial(read_claims, cluster=cluster, period=read_range(part)))
-            tasks[part] = partial(_fit_exported_windows, reader, part, checksum, claims)
-        for part, fit in self._run(tasks, "windows"):
-            yield fit or fit_panel(read_panel(store, cluster, part))
+        """Fit the slices one after another, with a group of victims for each core of the cluster."""
+        if not slices:
+            return
 
-    def _run(
-        self, tasks: Mapping[Slice, Callable[[], _Fit | None]], table: str
-    ) -> Iterator[tuple[Slice, _Fit | None]]:
-        """Yield each slice with the result of its task, which is None if the export is out of date."""
-        from pyspark import StorageLevel
+        def map_victims(fit: Callable[[_Item], _Result], victims: Sequence[_Item], n_rows: int) -> list[_Result]:
+            return map_in_groups(fit, victims, context.defaultParallelism, partial(map_tasks, context))
 
-        results = self.session.sparkContext.parallelize(list(tasks.values()), max(len(tasks), 1)).map(operator.call)
-        results.persist(StorageLevel.DISK_ONLY).count()  # The iterator alone would run one task after another.
-        for index, (part, fit) in enumerate(zip(tasks, results.toLocalIterator(), strict=True)):
-            day = f"{read_range(part).until:%Y-%m-%d}"
-            if fit is None and index < len(tasks) - _MAX_OUTDATED_SLICES:
-                raise BadInput(
-                    f"{self.export}: the {table} of {day} or the days before differ from those in the store; export"
-                    " again (colocate export parquet)"
-                )
-            if fit is None:
-                _log.warning("the export is out of date, so the driver fits this slice", table=table, until=day)
-            yield part, fit
+        with open_context(self.master) as context:
+            for part in slices:
+                yield fit_panel(read_panel(store, cluster, part), map_victims=map_victims)
 
 
-def _fit_exported_windows(
-    reader: ExportReader, part: Slice, checksum: int | None, claims: Sequence[ClaimedTime]
-) -> SliceEstimates | None:
-    """Fit one slice on a worker, or return None if the export has other windows than the store."""
-    windows = reader.read_windows(part)
-    if window_queries.hash_table(windows) != checksum:
-        return None
-    panel = build_panel(mark_windows(windows, claims))
-    del windows
-    return fit_panel(panel) or SliceEstimates()
+def map_tasks(context: Any, function: Callable[[_Item], _Result], items: Iterable[_Item]) -> Iterator[_Result]:
+    """Apply a function to each item on the workers of a `SparkContext`, and yield the results in order.
+
+    Each item is a job of its own, so that the driver reads only as far ahead as the cluster has cores.
+    """
+    shared_function = context.broadcast(pickle.dumps(function))
+    shared_items = (context.broadcast(pickle.dumps(item)) for item in items)
+    for result in map_ordered(partial(_run_job, context, shared_function), shared_items, context.defaultParallelism):
+        yield cast(_Result, result)
+    shared_function.destroy()
 
 
-def _fit_exported(reader: ExportReader, options: TrainingOptions, part: Slice, n_stored: int) -> SliceFit | None:
-    """Fit one slice on a worker, or return None if the export has another number of activations than the store."""
-    data = reader.read_slice(part)
-    drains = data.activations.filter(pc.starts_with(data.activations["activation_id"], REGION_PREFIX))
-    return fit_slice(data, options) if len(data.activations) - len(drains) == n_stored else None
+def _run_job(context: Any, function: Any, item: Any) -> object:
+    """Call a function on a worker. The function and its argument are broadcasts of pickled values."""
+
+    # Spark sends the code of a nested function, so this check also runs on a worker with another version. Every task
+    # checks, because a worker can join at any time.
+    def run_if_same_code(driver_digest: str) -> list[object]:
+        try:
+            from featurestore.registry.slices import digest_code as digest_worker_code
+        except ImportError:
+            return []
+        if digest_worker_code() != driver_digest:
+            return []
+        return [pickle.loads(function.value)(pickle.loads(item.value))]
+
+    results = context.parallelize([digest_code()], 1).flatMap(run_if_same_code).collect()
+    item.destroy()
+    if not results:
+        raise PermanentError(
+            SOURCE,
+            "spark_version_mismatch",
+            "a Spark worker lacks the driver's version of colocation-advisor; install the same wheel on all workers,"
+            " and set PYSPARK_PYTHON if it is not installed for their python3",
+        )
+    return results[0]

@@ -13,11 +13,14 @@ import pytest
 from colocation_advisor.cli import main
 from featurestore.registry import models, snapshot_file
 from featurestore.registry.models import Model
+from featurestore.store import queries
 from featurestore.store.database import Store
 from featurestore.store.ingest import ingest
 from featurestore.training.engines.output_tables import table_schema
 from pipeline.records import Batch
 from pipeline.schemas import TABLES
+from tests.support.history import BEGIN, ingest_rows
+from tests.support.pod_windows import simulate_windows
 
 pytestmark = pytest.mark.slow
 
@@ -128,11 +131,8 @@ def test_model_numbers_are_not_reused(store):
         (["--use", "m9"], "model 'm9': not found in cluster c1"),
         (["--use", "1", "--list"], "--use: use only one of"),
         (["--full", "--list"], "--list: use only one of"),
-        (["--engine", "spark"], "--engine spark: requires --from"),
-        (["--from", "tables"], "--from: requires --engine spark"),
         (["--master", "local[*]"], "--master: requires --engine spark"),
-        (["--engine", "spark", "--from", "tables", "--list"], "--list: cannot be combined with --engine spark"),
-        (["--engine", "spark", "--from", "s3a://key:secret@b/t"], "--from: the URL contains a password"),
+        (["--engine", "spark", "--list"], "--list: cannot be combined with --engine spark"),
         (["--list", "--cluster", "c9"], "cluster 'c9': neither configured nor imported"),
     ],
 )
@@ -146,13 +146,20 @@ def test_invalid_options_print_one_line(home, store, capsys, arguments, message)
     assert not (home / "history.snapshot").exists()
 
 
-def test_missing_pyspark_is_reported(home, store, capsys, monkeypatch):
+def test_without_spark_the_model_stays_and_the_health_names_the_reason(home, store, capsys, monkeypatch):
     save_model(store, 1)
+    active = store.read(lambda con: models.get_active_model(con, "c1"))
+    ingest_rows(store, "windows", simulate_windows(hours=1), BEGIN)
     monkeypatch.setitem(sys.modules, "pyspark", None)
-    monkeypatch.delitem(sys.modules, "pyspark.errors", raising=False)
-    assert run(home, "--engine", "spark", "--from", "tables") == 2
-    message = "--engine spark: pyspark is not installed; see docs/how-to/spark.md\n"
-    assert capsys.readouterr().err.endswith(message)
+    monkeypatch.setenv("COLOCATE_LEARN__SPARK_MASTER", "spark://head:7077")
+    cleanups = []
+    monkeypatch.setattr("jobs.history.learn.apply_retention", lambda *arguments: cleanups.append(arguments))
+    assert run(home) == 2
+    assert "spark://head:7077: pyspark is not installed" in capsys.readouterr().err.splitlines()[-1]
+    [health] = [row for row in store.read(queries.read_source_health).to_pylist() if row["source"] == "learn"]
+    assert (health["outcome"], health["reason"]) == ("failed", "spark_not_installed")
+    assert store.read(lambda con: models.get_active_model(con, "c1")) == active
+    assert len(cleanups) == 1
 
 
 def test_use_requires_cluster_if_there_are_several(home, store, capsys):

@@ -9,7 +9,6 @@ from pyarrow import dataset, fs
 
 from colocation_advisor.cli import main
 from featurestore.store.database import Store
-from featurestore.training.spark.parquet_reader import ExportReader
 from tests.support import ports
 from tests.support.history import BEGIN, ingest_rows
 from tests.support.pod_windows import simulate_windows
@@ -53,7 +52,8 @@ def test_a_second_export_replaces_the_first(options, store, tmp_path):
     files, root = fs.FileSystem.from_uri(url)
     windows = dataset.dataset(f"{root}/windows", filesystem=files, partitioning="hive").to_table().to_pandas()
     assert windows["node"].value_counts().to_dict() == {"n 9": 180, "n1": 120, "n2": 120}
-    assert ExportReader(url, "east")._read("activations")["function"].to_pylist() == ["guest/hello"]
+    activations = dataset.dataset(f"{root}/activations/cluster=east", filesystem=files).to_table()
+    assert activations["function"].to_pylist() == ["guest/hello"]
     assert not (tmp_path / "s3:").exists()
 
 
