@@ -61,6 +61,7 @@ class ScanOptions(TypedDict, total=False):
     ca_file: str | Path
     insecure: bool
     cache_directory: str | Path
+    cached: bool
 
 
 def scan(url: str | None = None, **options: Unpack[ScanOptions]) -> Result:

@@ -1,5 +1,7 @@
 """The commands ``scan`` and ``helm-values``."""
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -28,6 +30,7 @@ from colocation_advisor.cli.findings_output import (
 
 if TYPE_CHECKING:
     from colocation_advisor.scanner.options import ScanOptions
+    from featurestore.records.findings import Findings
 
 #: Headings in ``--help``.
 _SCOPE = "What to scan"
@@ -75,6 +78,9 @@ def scan(
             rich_help_panel=_SCOPE,
         ),
     ] = None,
+    cached: Annotated[
+        bool, typer.Option("--cached", help="report on what an interrupted scan has read", rich_help_panel=_SCOPE)
+    ] = False,
     output: FindingsOutput = FindingsFormat.table,
     verbose: Verbose = False,
     limit: Rows = None,
@@ -148,16 +154,18 @@ def scan(
         charts=tuple(chart or ()),
         values=tuple(values or ()),
         cache_directory=cache_dir,
+        cached=cached,
         processes=True,
     )
     output_files.check_destinations(html, patches)
     preview: list[str] = []
-    with progress_bar(preview) as bar:
+    with _explain_interruption(), progress_bar(preview) as bar:
         result = run_scan(
             options,
             lambda task, unit: track_progress(bar, task, unit),
             warn,
             lambda incidents: preview.extend(preview_incidents(incidents)),
+            None if bar.disable else _show_preview,
         )
     findings = result.findings
     exit_code = write_result(result, output, html=html, patches=patches, limit=limit, verbose=verbose)
@@ -178,6 +186,25 @@ def scan(
         warn("no workload could be checked")
         raise typer.Exit(EXIT_PARTIAL)
     raise typer.Exit(exit_code)
+
+
+def _show_preview(findings: "Findings") -> None:
+    from colocation_advisor.report.preview import preview_problems
+
+    for line in preview_problems(findings):
+        report(line)
+
+
+@contextmanager
+def _explain_interruption() -> Iterator[None]:
+    try:
+        yield
+    except (KeyboardInterrupt, RuntimeError) as error:
+        # DuckDB raises an error of its own if Ctrl-C arrives during a query.
+        if isinstance(error, RuntimeError) and str(error) != "Query interrupted":
+            raise
+        report("Interrupted. Repeat the command to continue, or add --cached for a report on what has been read.")
+        raise KeyboardInterrupt from None
 
 
 def find_helm_values(

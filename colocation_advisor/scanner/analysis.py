@@ -58,11 +58,13 @@ def run_scan(
     start_task: StartTask = lambda name, unit: lambda done, total: None,
     announce: Callable[[str], None] = lambda message: None,
     show_incidents: Callable[[Sequence[Incident]], None] = lambda incidents: None,
+    show_preview: Callable[[Findings], None] | None = None,
 ) -> ScanResult:
     """Read a cluster's history from Prometheus and analyse it.
 
     `announce` receives the size of a long scan, and warnings about charts. `show_incidents` receives the incidents
-    of the result before the fits begin.
+    of the result before the fits begin. `show_preview` receives the findings of a long scan's newest day before the
+    other days are read. It does not change the result.
 
     Raises:
         BadInput: If an option is invalid, Prometheus cannot be found, or the cache cannot be written.
@@ -80,12 +82,27 @@ def run_scan(
     baseline = read_baseline(options.baseline) if options.baseline else None
     charts = load_charts(options.charts, options.values)
     reading = start_task("reading Prometheus", "minutes")
-    with open_history(options, lambda done_s, total_s: reading(done_s // 60, total_s // 60), announce) as history:
+
+    def report_reading(done_s: int, total_s: int) -> None:
+        reading(done_s // 60, total_s // 60)
+
+    preview = partial(_preview, options, start_task, show_preview) if show_preview else None
+    with open_history(options, report_reading, announce, preview=preview) as history:
         result = _analyze(history, options, start_task, show_incidents, baseline, charts)
     for chart in charts.values():
         for warning in sorted(chart.warnings):
             announce(warning)
     return result
+
+
+def _preview(
+    options: ScanOptions, start_task: StartTask, show: Callable[[Findings], None], history: ScanHistory
+) -> None:
+    def start_preview_task(name: str, unit: str) -> Progress:
+        return start_task(f"{name} the newest data", unit)
+
+    result = _analyze(history, options, start_preview_task, lambda incidents: None, baseline=None, charts={})
+    show(result.findings)
 
 
 def _analyze(
@@ -105,7 +122,7 @@ def _analyze(
         return ScanResult(Findings(notes=notes), history.source)
     query = "SELECT DISTINCT split_part(workload, '/', 1) FROM windows"
     present = {name for (name,) in store.read(lambda con: con.execute(query).fetchall())}
-    if options.namespaces and present.isdisjoint(options.namespaces):
+    if options.namespaces and present.isdisjoint(options.namespaces) and not history.is_preliminary:
         closest = " or ".join(get_close_matches(options.namespaces[0], present, 1, 0))
         raise BadInput(f"--namespace: no pod ran in {options.namespaces[0]} in this period; did you mean {closest}?")
     period = Period(history.since, history.until)
@@ -127,7 +144,8 @@ def _analyze(
         first_s = options.since.timestamp() // history.window_s * history.window_s
         claims.append(ClaimedTime("", "", period.since.timestamp(), first_s, Claim.REQUEST_TIME | Claim.WAITING))
     plan = _plan_slices(history)
-    if question or (len(plan.wanted) == 1 and history.windows <= _MAX_WINDOWS):
+    is_small = len(plan.wanted) == 1 and history.windows <= _MAX_WINDOWS
+    if question or (is_small and not history.is_preliminary):  # The final analysis reuses a preview's stored slices.
         windows = window_queries.read_windows(store, cluster, period)
         with open_local_workers(processes=options.processes) as map_victims:
             analysis = analyze_windows(
@@ -195,7 +213,7 @@ def _include_incidents(period: Period, incidents: Sequence[Incident], since: dat
 def _plan_slices(history: ScanHistory) -> window_slices.SlicePlan:
     """Cut the history as training does, so that both agree. A large one is cut into days that can be cached."""
     pod_days = history.windows * history.window_s / 86_400
-    by_day = history.windows > _MAX_WINDOWS or pod_days > _MAX_POD_DAYS
+    by_day = history.windows > _MAX_WINDOWS or pod_days > _MAX_POD_DAYS or history.is_preliminary
     day_start = history.day_start if by_day else timedelta(0)
     plan = partial(window_slices.plan_slices, sliding=True, by_day=by_day, day_start=day_start)
     return history.store.read(lambda con: plan(con, history.cluster, history.until))

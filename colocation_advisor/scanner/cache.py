@@ -46,6 +46,9 @@ CACHE_VERSION: Final = (6, migrations.latest_version())
 _LATE_SAMPLES_S: Final = 300
 #: At most this many timers are considered as candidates for workloads without a latency metric.
 _MAX_TIMERS: Final = 1000
+_DAY_S: Final = 86_400
+#: A scan that has more pod days to read is *long*, and begins with the newest day.
+_LONG_POD_DAYS: Final = 2_500
 _LOCK_FILE: Final = "lock"
 #: Called with the seconds of history that have been read, and the total.
 Progress = Callable[[int, int], None]
@@ -174,8 +177,16 @@ class Cache:
         self.state = CacheState(seconds, grid.start, grid.start, survey.resolution_s, survey.samples_per_pod_second)
         self.state.series_counts = self._series_counts
         self.state.nodes = self._queries.nodes
-        self.state.day_start_s = grid.start % 86_400
+        self.state.day_start_s = grid.start % _DAY_S
+        if self._is_long(survey):
+            # The order decides which latency metric a workload gets, so it is the same with and without a preview.
+            with_data_s = min(grid.end, int(survey.until)) - grid.start
+            older_days = max(round(with_data_s / _DAY_S) - 1, 0)
+            self.state.since = self.state.until = grid.start + older_days * _DAY_S
         return [(grid, survey)]
+
+    def _is_long(self, survey: Survey) -> bool:
+        return survey.pod_seconds > _LONG_POD_DAYS * _DAY_S and not self._queries.nodes
 
     def confirm_guesses(self, objects: workloads.ClusterObjects) -> bool:
         """Compare the workloads that earlier scans guessed from pod names with the Kubernetes objects.
@@ -247,8 +258,14 @@ class Cache:
         self.store.write(lambda con: collected_windows.keep_only_period(con, *kept))
         return missing
 
-    def fill(self, grids: Sequence[tuple[Grid, Survey]], view: ClusterView, progress: Progress) -> None:
-        """Read the missing parts. An interrupted scan resumes after the last part that was stored."""
+    def fill(
+        self, grids: Sequence[tuple[Grid, Survey]], view: ClusterView, progress: Progress, preview: Callable[[], None]
+    ) -> None:
+        """Read the missing parts: first the newer ones, and then the older days, from the last to the first.
+
+        The cached period never has a hole, so an interrupted scan can resume. A long scan calls `preview` before it
+        reads the older days.
+        """
         state = self.state
         store = self.store
         for grid, _ in grids:  # What is read now has to be searched again.
@@ -262,10 +279,9 @@ class Cache:
         done = 0
         total = sum(part.end - part.start for grid, survey in grids for part in survey.split_for_queries(grid))
         progress(done, total)
-        for grid, survey in grids:
-            state.seen = state.seen.merge(survey.seen)
-            state.timers |= _find_timers(self._source, survey, self._queries.match)
-            state.found_families.update(signal.family.name for signal in survey.latency)
+
+        def read(grid: Grid, survey: Survey) -> None:
+            nonlocal done
             for part in collect_windows(self._source, grid, survey, self._queries, known, sources):
                 for batch in part.build_workload_batches():
                     self._ingest(batch)
@@ -279,7 +295,7 @@ class Cache:
                 state.unmatched_families |= part.unmatched_families
                 state.notes |= part.notes
                 state.nodes_without_usage |= part.nodes_without_usage
-                sources |= part.latency_sources
+                sources.update(part.latency_sources)
                 state.until = max(state.until, int(min(part.grid.end, complete_until)))
                 self._save_state()
                 done += part.grid.end - part.grid.start
@@ -288,6 +304,30 @@ class Cache:
             with_data = survey.until // state.window_s * state.window_s  # later samples may still be on their way
             state.until = max(state.until, int(min(grid.end, complete_until, with_data)))
             self._save_state()
+
+        for grid, survey in grids:
+            state.seen = state.seen.merge(survey.seen)
+            state.timers |= _find_timers(self._source, survey, self._queries.match)
+            state.found_families.update(signal.family.name for signal in survey.latency)
+            older = replace(grid, end=max(grid.start, state.since))
+            read(replace(grid, start=older.end), survey)
+            if survey.split_for_queries(older) and self._is_long(survey):
+                preview()
+            for day in reversed(list(older.split(_DAY_S))):
+                read(day, survey)
+
+    def preview_incidents(self, since: float, until: float, view: ClusterView) -> list[Incident]:
+        """Return the incidents in the part of a period that has been read.
+
+        An incident can begin on an earlier day, so `find_incidents` discards these and searches in time order.
+        """
+        start = to_datetime(self.state.since)
+        self._forget_incidents()
+        known = self.store.read(lambda con: read_known_cluster(con, CLUSTER, start, view.objects))
+        survey = self._survey_period(since, until)
+        search = IncidentSearch(self.store, CLUSTER, self._source, survey, self._queries, known)
+        search.run(self.state.since, until, budget_share=(until - self.state.since) / (until - since))
+        return self._read_incidents(start)
 
     def find_incidents(self, since: float, until: float, view: ClusterView) -> list[Incident]:
         """Return the incidents of the period, and search only the time that no earlier scan has."""
@@ -298,10 +338,7 @@ class Cache:
         if state.searched[0] <= since < state.searched[1] <= until:
             start = until if state.searched[1] == until else max(state.searched[1] - OVERLAP_S, since)
         else:
-            state.searched = (0, 0)
-            state.search_notes = set()
-            self._save_state()
-            store.write(lambda con: incident_queries.replace_incidents(con, CLUSTER, to_datetime(0), []))
+            self._forget_incidents()
         if start < until:
             known = store.read(lambda con: read_known_cluster(con, CLUSTER, to_datetime(start), view.objects))
             survey = self._survey_period(start, until)
@@ -310,8 +347,17 @@ class Cache:
             state.searched = (since, min(until, self._now.timestamp() - _LATE_SAMPLES_S))
             self._save_state()
             store.write(lambda con: incident_queries.expire_incidents(con, CLUSTER, to_datetime(since)))
-        incidents = store.read(lambda con: incident_queries.read_incidents(con, CLUSTER, to_datetime(since)))
-        return select_period(incidents, to_datetime(since))
+        return self._read_incidents(to_datetime(since))
+
+    def _read_incidents(self, since: datetime) -> list[Incident]:
+        incidents = self.store.read(lambda con: incident_queries.read_incidents(con, CLUSTER, since))
+        return select_period(incidents, since)
+
+    def _forget_incidents(self) -> None:
+        self.state.searched = (0, 0)
+        self.state.search_notes = set()
+        self._save_state()
+        self.store.write(lambda con: incident_queries.replace_incidents(con, CLUSTER, to_datetime(0), []))
 
     def _remember_exits(
         self, since: float, objects: workloads.ClusterObjects

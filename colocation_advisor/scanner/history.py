@@ -68,6 +68,7 @@ class ScanHistory:
         incidents: The incidents on the nodes that were read, in time order.
         inventory: What the server's series cannot show.
         unmatched_families: The latency metrics whose series could not be assigned to pods.
+        is_preliminary: Whether the older days of the period have yet to be read.
     """
 
     store: Store
@@ -87,6 +88,7 @@ class ScanHistory:
     incidents: Sequence[Incident] = ()
     inventory: Inventory | None = None
     unmatched_families: Sequence[str] = ()
+    is_preliminary: bool = False
 
 
 @contextmanager
@@ -96,10 +98,12 @@ def open_history(
     announce: Callable[[str], None] = lambda message: None,
     *,
     now: datetime | None = None,
+    preview: Callable[[ScanHistory], None] | None = None,
 ) -> Iterator[ScanHistory]:
     """Read a cluster's windows from Prometheus, except those that an earlier scan has cached.
 
-    Other scans that use the same cache wait until the context ends. `announce` receives the size of a long scan.
+    Other scans that use the same cache wait until the context ends. `announce` receives the size of a long scan,
+    and `preview` its newest part, before the older days are read.
 
     For a fixed `options.until` in the past and an empty cache, the requests are the same in every run.
 
@@ -137,11 +141,26 @@ def open_history(
             raise
         if not cache.confirm_guesses(view.objects):
             grids = cache.restart(since, until)
+        first = since
+        last = until
+        if options.cached and grids:
+            first = cache.state.since
+            last = cache.state.until
+            if first >= last:
+                raise BadInput("--cached: nothing of this period has been read with these options; scan without it")
+            grids = []
+            notes.append(f"With --cached, only {format_duration(last - first)} of the period could be analysed.")
         if workload is None:
             _announce_size([survey for _, survey in grids], announce)
-        cache.fill(grids, view, progress)
-        incidents = cache.find_incidents(since, until, view)
-        history = _describe(client, cache, queries, source, since, until, view, options.namespaces)
+
+        def preview_newest() -> None:
+            if preview is not None:
+                newest = _describe(client, cache, queries, source, cache.state.since, until, view, options.namespaces)
+                preview(replace(newest, incidents=cache.preview_incidents(since, until, view), is_preliminary=True))
+
+        cache.fill(grids, view, progress, preview_newest)
+        incidents = cache.find_incidents(first, last, view)
+        history = _describe(client, cache, queries, source, first, last, view, options.namespaces)
         all_notes = [*history.notes, *notes, *sorted(cache.state.search_notes - cache.state.notes)]
         if not view.objects.pods and any(victim.disruptions for each in incidents for victim in each.victims):
             all_notes.append("The pods' statuses could not be read, so it is less certain why pods ended.")

@@ -47,6 +47,7 @@ class ScanOptions:
         charts: Helm charts as ``RELEASE=PATH``.
         values: Their values files as ``RELEASE=FILE``, or ``FILE`` if there is one chart.
         cache_directory: Defaults to `default_cache_directory`.
+        cached: Report only on the part of the period that an earlier scan with the same options has read.
         processes: Analyse a large cluster in processes, not threads. Each of them imports the main module.
     """
 
@@ -76,6 +77,7 @@ class ScanOptions:
     charts: Sequence[str] = ()
     values: Sequence[str] = ()
     cache_directory: Path | None = None
+    cached: bool = False
     processes: bool = False
 
 

@@ -74,8 +74,10 @@ class IncidentSearch:
     options: QueryOptions
     known: KnownCluster
 
-    def run(self, since: float, until: float) -> set[str]:
+    def run(self, since: float, until: float, budget_share: float = 1.0) -> set[str]:
         """Update the stored incidents between two times in epoch seconds, and return notes on what was left out.
+
+        The search makes `budget_share` times the usual number of detailed reads at most.
 
         Raises:
             SourceError: If a query fails. The days before it are stored.
@@ -84,7 +86,7 @@ class IncidentSearch:
         first = max(since, self.survey.since) // step_s * step_s
         days = list(Grid.within(first, min(until, self.survey.until), step_s).split(_DAY_S))
         notes = set[str]()
-        size = max(self.survey.peak_pods / _PODS_PER_BUDGET, 1)
+        size = budget_share * max(self.survey.peak_pods / _PODS_PER_BUDGET, 1)
         for day in days:
             budgets = {urgency: size * reads / min(len(days), 7) for urgency, reads in _BUDGETS.items()}
             start = max(day.start - OVERLAP_S, since)

@@ -1,0 +1,21 @@
+"""The preliminary problems that a long scan shows while it reads the older days."""
+
+from typing import Final
+
+from colocation_advisor.report.times import format_period
+from featurestore.records.findings import Findings
+
+_MAX_PROBLEMS: Final = 5
+
+
+def preview_problems(findings: Findings) -> list[str]:
+    """Return the lines that list the worst problems. They name no fix, because more data can change a verdict."""
+    if findings.since is None or findings.until is None:
+        return []
+    lines = [f"Preliminary problems, from {format_period(findings.since, findings.until)}:"]
+    lines += [f"  {problem.severity}: {problem.title}" for problem in findings.problems[:_MAX_PROBLEMS]]
+    if not findings.problems:
+        lines.append("  None found so far.")
+    if len(findings.problems) > _MAX_PROBLEMS:
+        lines.append(f"  and {len(findings.problems) - _MAX_PROBLEMS:,} more")
+    return [*lines, "The older days can change this list. Ctrl-C stops the scan and keeps what it has read.", ""]
