@@ -30,6 +30,7 @@ BENCHMARKS = {
     "learning_at_rate": "training.sustained_rate",
     "long_history": "training.long_history",
     "learning_windows": "training.windows",
+    "limits": "training.limits",
     "spark": "training.spark",
     "simulated_placement": "placement.policies",
     "binding": "placement.binding",

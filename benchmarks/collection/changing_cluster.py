@@ -46,16 +46,16 @@ class _Pod(NamedTuple):
 class ChangingCluster:
     """Some days of the cluster, with `size` times as many pods and nodes."""
 
-    def __init__(self, days: int, size: int = 1) -> None:
+    def __init__(self, days: int, size: float = 1) -> None:
         self._rng = np.random.default_rng(0)
         self._n_steps = days * _DAY
-        nodes = [f"n{number}" for number in range(size * _NODES)]
+        nodes = [f"n{number}" for number in range(max(round(size * _NODES), _REPLICAS))]
         self._pods: dict[str, list[_Pod]] = {node: [] for node in nodes}
-        for number in range(size * _WORKERS):
+        for number in range(round(size * _WORKERS)):
             is_harmful = number < size * _WORKERS // 5
             worker = _Pod(f"batch/deployment/worker{number}", 0, self._n_steps, is_harmful=is_harmful)
             self._pods[nodes[number % len(nodes)]].append(worker)
-        for number in range(size * _SERVICES):
+        for number in range(round(size * _SERVICES)):
             workload = f"team{number % 12}/deployment/service{number}"
             rollouts = range(self._rng.integers(1, _DAY), self._n_steps, _DAY)
             for first, stop in pairwise([0, *rollouts, self._n_steps]):
@@ -63,10 +63,10 @@ class ChangingCluster:
                     self._pods[node].append(_Pod(workload, first, stop, is_sensitive=number % 10 == 0))
         for first in range(2 * _HOUR, self._n_steps, _DAY):
             self._pods[self._rng.choice(nodes)].append(_Pod(NIGHTLY, first, first + _HOUR, is_harmful=True))
-        for number in range(size * days * _RUNS_PER_DAY):
+        for number in range(round(size * days * _RUNS_PER_DAY)):
             length = int(self._rng.integers(8, 32))
             first = int(self._rng.integers(self._n_steps - length))
-            spot = f"spot{first // (6 * _HOUR)}-{self._rng.integers(4 * size)}"
+            spot = f"spot{first // (6 * _HOUR)}-{self._rng.integers(max(round(4 * size), 1))}"
             node = spot if self._rng.random() < 0.5 else self._rng.choice(nodes)
             self._pods.setdefault(node, []).append(_Pod(f"ci/cronjob/task{number % 50}", first, first + length))
 

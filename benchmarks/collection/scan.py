@@ -5,13 +5,17 @@ A scale below 1 shortens the period. A larger one multiplies the nodes, services
 """
 
 import json
+import math
 import os
+import pty
 import subprocess
 import sys
 import tempfile
 import time
 import urllib.request
 from collections.abc import Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -27,15 +31,22 @@ from tests.support.prometheus import start_victoria_metrics
 
 DAYS = 7
 MAX_MEMORY_MIB = 4096
+_QUERY_COUNTERS = 'vm_http_requests_total{path="/api/v1/'
 
 
 class TimedScan(NamedTuple):
-    """The CPU seconds of a scan and of the server, its memory, and the JSON output."""
+    """The CPU seconds of a scan and of the server, its memory, and the JSON output.
+
+    `preview_s` is the wall time until the preliminary problems appeared, or until the end if there were none.
+    """
 
     client_s: float
     server_s: float
     peak_mib: float
     result: dict[str, Any]
+    queries: float
+    wall_s: float
+    preview_s: float
 
 
 def run(scale: float = 1.0) -> list[Figure]:
@@ -56,7 +67,12 @@ def measure(url: str, home: Path, cluster: ChangingCluster, days: int) -> list[F
     recent = time_scan(url, home, ("--since", (until - timedelta(minutes=15)).isoformat(), *end))
     again = time_scan(url, home, ("--days", str(days), *end))
     report_mb = report.stat().st_size / 1e6
+    preview = compare_times(
+        "wall time until the preview, against the whole scan", first.preview_s, first.wall_s, 0.25
+    )
     return [
+        *([preview] if days == DAYS else []),
+        Figure("queries of the first scan, per day", first.queries / days, ""),
         compare_times("CPU time of the first scan, against the server's", first.client_s, first.server_s, 3),
         Figure("CPU time for 15 minutes, against the server's", recent.client_s, "s", baseline=recent.server_s),
         compare_times("CPU time of the repeated scan, against the first", again.client_s, first.client_s, 0.25),
@@ -92,21 +108,45 @@ def compare_times(name: str, seconds: float, baseline_s: float, max_ratio: float
 
 
 def time_scan(url: str, home: Path, options: Sequence[str]) -> TimedScan:
-    """Scan VictoriaMetrics with the cache in `home`."""
+    """Scan VictoriaMetrics in a terminal, with the cache in `home`."""
 
-    def read_cpu_times() -> tuple[float, float]:
+    def read_counters() -> tuple[float, float, float]:
         with urllib.request.urlopen(f"{url}/metrics") as response:
-            [line] = (line for line in response if line.startswith(b"process_cpu_seconds_total"))
-        return os.times().children_user + os.times().children_system, float(line.split()[1])
+            samples = dict(line.decode().rsplit(" ", 1) for line in response)
+        queries = sum(float(count) for name, count in samples.items() if name.startswith(_QUERY_COUNTERS))
+        client_s = os.times().children_user + os.times().children_system
+        return client_s, float(samples["process_cpu_seconds_total"]), queries
 
     home.mkdir(exist_ok=True)
     command = [sys.executable, "-m", "colocation_advisor.cli", "scan", "--prometheus", url, "-o", "json", *options]
     environment = {**os.environ, "XDG_CACHE_HOME": str(home / "cache"), "KUBECONFIG": str(home / "absent")}
-    before = read_cpu_times()
-    with (path := home / "result.json").open("wb") as output:
-        peak_mib = wait_for_peak_memory_mib(subprocess.Popen(command, stdout=output, env=environment))
-    client_s, server_s = np.subtract(read_cpu_times(), before)
-    return TimedScan(client_s, server_s, peak_mib, json.loads(path.read_bytes()))
+    before = read_counters()
+    screen, terminal = pty.openpty()
+    started = time.monotonic()
+    with (path := home / "result.json").open("wb") as output, ThreadPoolExecutor(1) as thread:
+        process = subprocess.Popen(command, stdout=output, stderr=terminal, env=environment)
+        os.close(terminal)
+        watcher = thread.submit(_watch_terminal, screen)
+        try:
+            peak_mib = wait_for_peak_memory_mib(process)
+        except subprocess.CalledProcessError as error:
+            error.add_note(watcher.result()[1])
+            raise
+        wall_s = time.monotonic() - started
+    preview_s = min(watcher.result()[0] - started, wall_s)
+    client_s, server_s, queries = np.subtract(read_counters(), before)
+    return TimedScan(client_s, server_s, peak_mib, json.loads(path.read_bytes()), queries, wall_s, preview_s)
+
+
+def _watch_terminal(screen: int) -> tuple[float, str]:
+    """Return the monotonic time at which the preview appeared, or infinity, and the last line."""
+    preview_at = math.inf
+    line = ""
+    with os.fdopen(screen, errors="replace") as lines, suppress(OSError):  # Linux reports the end as an error.
+        for line in lines:
+            if "Preliminary problems" in line:
+                preview_at = time.monotonic()
+    return preview_at, line
 
 
 def import_history(url: str, batches: Iterable[Iterable[RawSeries]], settle_s: float) -> None:

@@ -141,12 +141,17 @@ def _train_locally(warm_up: Path, measured: Path) -> TrainingCost:
     return train_locally(measured)
 
 
+def configure_spark(directory: Path) -> None:
+    """Let this process start `MASTER` with a configuration that is saved in a directory."""
+    config = "".join(f"{name} {value}\n" for name, value in SPARK_SETTINGS.items())
+    (directory / "spark-defaults.conf").write_text(config)
+    repository = str(Path(__file__).resolve().parents[2])
+    os.environ |= {"SPARK_CONF_DIR": str(directory), "SPARK_LOCAL_IP": "127.0.0.1", "PYTHONPATH": repository}
+
+
 def _train_on_spark(warm_up: Path, measured: Path) -> _SparkRun:
     limit_heap_growth()
-    config = "".join(f"{name} {value}\n" for name, value in SPARK_SETTINGS.items())
-    (warm_up / "spark-defaults.conf").write_text(config)
-    repository = str(Path(__file__).resolve().parents[2])
-    os.environ |= {"SPARK_CONF_DIR": str(warm_up), "SPARK_LOCAL_IP": "127.0.0.1", "PYTHONPATH": repository}
+    configure_spark(warm_up)
     for directory in (warm_up, measured):
         started = time.perf_counter()
         learn.run_training(
