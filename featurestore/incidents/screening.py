@@ -200,21 +200,18 @@ def find_clues(overview: NodeTimeline, windows: NodeTimeline, since: float) -> I
     has_reference = find_running(windows).any(axis=0).sum() * windows.step_s > _MIN_REFERENCE_S
     may_lack_cache = is_harmed & has_more_memory & overview.has(NodeSeries.MEMORY_TOTAL)
     may_lack_cache |= has_more_memory & is_memory_full  # Harm that fills most of the windows looks usual.
+    # Missing series would look like unsteady memory before a node was created and after it was deleted.
+    exists = (align(find_running(windows).any(axis=0)) > 0) | np.isfinite(overview[NodeSeries.SCRAPED])
     if not has_reference:  # The harm and the growth may have begun before the first window.
-        may_lack_cache |= is_memory_full | ~_find_steady_memory(overview)
+        may_lack_cache |= is_memory_full | (exists & ~_find_steady_memory(overview))
 
     kills, disruptions = _find_disruptions(overview, widen(is_saturated, 1, margin), widen(is_memory_full, 1, margin))
     masks = {
         Urgency.DISRUPTION: disruptions,
         Urgency.HARM_AND_SHORTAGE: kills | (is_harmed & (is_saturated | is_memory_full)),
         Urgency.HINT: is_saturated | may_lack_cache | _find_unreported_kills(overview),
-        Urgency.NO_REFERENCE: np.full(overview.n_steps, not has_reference),
+        Urgency.NO_REFERENCE: exists & (not has_reference),
     }
-    # Missing series make a node look unsteady, also before it was created and after it was deleted.
-    exists = (align(find_running(windows).any(axis=0)) > 0) | np.isfinite(overview[NodeSeries.SCRAPED])
-    if exists.any():
-        for urgency in (Urgency.HINT, Urgency.NO_REFERENCE):
-            masks[urgency] &= widen(exists, margin, margin)
     size = np.where(kills, np.inf, slowdown + added_wait)
     for urgency, mask in masks.items():
         for run in find_runs(widen(mask & (overview.times + overview.step_s > since), margin, margin)):
