@@ -349,7 +349,7 @@ def test_a_loop_of_kills_on_a_full_node_does_not_accuse_the_next_burst() -> None
     hog[P.RSS][BURST] = 14 * GIB
     for step in range(30, 120, 10):
         node.end(web, step)
-    assert tell(node) == ["memory unknown web:oom_kill"] * 9
+    assert tell(node) == ["memory unknown web:oom_kill"]
 
 
 def test_earlier_crashes_do_not_hide_the_culprit_of_an_eviction() -> None:
@@ -389,6 +389,7 @@ def test_a_flat_victim_of_an_unseen_spike_is_not_blamed_for_its_start(started: i
 
 def test_a_pod_that_started_long_before_did_not_grow() -> None:
     node, web, hog, big = sketch()
+    big.record = big.record._replace(memory_request=25 * GIB)
     big[P.RSS][:] = 25 * GIB
     big.remove(slice(30))
     hog[P.RSS][BURST] = 5 * GIB
