@@ -1,4 +1,4 @@
-"""What the collector of windows knows from earlier collections, and appending and trimming of stored windows."""
+"""Read the results of earlier collections of windows, and append or trim the stored windows."""
 
 from datetime import UTC, datetime
 

@@ -265,11 +265,13 @@ def _read_usage(
     """
 
     def read_column(column: str) -> WindowValues:
+        values = WindowValues()
         if column == "cpu_cores" or options.queries:
-            return _read_usage_column(reader, column, survey, options)
-        with skip_if_refused(_USAGE_COLUMNS[column].metrics[0], history.notes):
-            return _read_usage_column(reader, column, survey, options)
-        return {}
+            values = _read_usage_column(reader, column, survey, options)
+        else:
+            with skip_if_refused(_USAGE_COLUMNS[column].metrics[0], history.notes):
+                values = _read_usage_column(reader, column, survey, options)
+        return values
 
     readings: list[tuple[str, PodName, str, str, str, Floats]] = []
     for column, found in zip(_USAGE_COLUMNS, read_concurrently(read_column, _USAGE_COLUMNS), strict=True):
