@@ -1,4 +1,4 @@
-"""Where one machine ends: ``collect`` and ``learn`` for one day of `changing_cluster`, stage by stage.
+"""CPU time and memory of ``collect`` and ``learn`` for one day of `changing_cluster`, stage by stage.
 
 The cluster has 1,000 pods times the scale, so compare ``--scale 1`` with ``--scale 5``. The windows last five
 minutes, as in an installation of either size with two weeks of history. Up to scale 1, the training is repeated on

@@ -145,7 +145,7 @@ def cluster(spark_directory: Path) -> Iterator[Cluster]:
 
 @contextmanager
 def start_cluster(spark_directory: Path) -> Iterator[Cluster]:
-    """Start a master and two workers. Their Python is in ``worker``, and the driver is not told about it."""
+    """Start a master and two workers. Their Python is in ``worker``, which is only on their own PATH."""
     _install_worker(spark_directory / "worker")
     environment = {**os.environ, "PATH": f"{spark_directory}/worker/bin:{os.environ['PATH']}", "PYTHONPATH": ""}
     port, ui_port = ports.free_port(), ports.free_port()
