@@ -148,9 +148,16 @@ def _measure_short_bursts(seed: int) -> Scores:
     """
     day_s = 86_400
     window_s = choose_window_length(1_000 * day_s, resolution_s=30, samples_per_pod_second=1.0)
-    scenario = Scenario(seed=seed, duration_s=day_s, window_s=window_s, step_s=30, burst_s=90, busy_share=0.1)
+    scenario = Scenario(seed=seed, duration_s=day_s, window_s=window_s, step_s=30, burst_s=90)
     history = simulate_services(scenario)
-    return score_simulation(analyze(history.windows.to_pandas()), history.truth)
+    result = analyze(history.windows.to_pandas())
+    # Services harm each other too, but their load changes slowly, so they would hide the loss of the bursts.
+    has_bursts = history.truth["aggressor"].str.startswith(("worker", "job"))
+    has_met = history.truth["shared_minutes"] >= MIN_SHARED_MINUTES
+    truth = label_simulated(
+        history.truth.assign(has_met=has_met & has_bursts), sorted(result.windows["workload"].unique())
+    )
+    return _score_result(result, truth)
 
 
 def _measure_servicesim(seed: int) -> Scores:
