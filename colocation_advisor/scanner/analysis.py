@@ -1,6 +1,6 @@
 """Run a scan: read the history, estimate the slowdowns, and build the findings."""
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from difflib import get_close_matches
@@ -26,20 +26,18 @@ from featurestore.incidents.claims import ClaimedTime, list_claims, mark_windows
 from featurestore.incidents.loss import tabulate_loss
 from featurestore.incidents.occurrences import select_period, select_victims
 from featurestore.loss.attribution import KnownCause, list_causes
-from featurestore.numeric.parallel_map import map_ordered
 from featurestore.records.findings import Findings
 from featurestore.records.hourly_loss import Claim
 from featurestore.records.incidents import Incident
-from featurestore.registry.slices import Slice, read_range
+from featurestore.registry.slices import read_range
 from featurestore.store import loss_queries, queries, window_queries
-from featurestore.store.database import Store
 from featurestore.training import window_slices
 from featurestore.training.loss_update import measure_stored_windows
-from featurestore.windows.analysis import analyze_windows, fit_panel, pool_slices
+from featurestore.windows.analysis import analyze_windows, pool_slices
 from featurestore.windows.breakdown import Question, build_breakdown
 from featurestore.windows.pooling.slices import SliceEstimates
+from featurestore.windows.victim_tasks import open_local_workers
 from jobs.history.assessment import MAX_WINDOWS, AssessmentOptions, assess, choose_windows
-from pipeline.cpu_limit import available_cpus
 from pipeline.errors import BadInput
 from pipeline.records import Period
 from rules.remedies.delivery.helm_values import ValuesFinder
@@ -48,9 +46,6 @@ from rules.remedies.delivery.helm_values import ValuesFinder
 #: a few of the smallest slowdowns.
 _MAX_WINDOWS: Final = MAX_WINDOWS
 _MAX_POD_DAYS: Final = 3_500
-_MAX_PROCESSES: Final = 4
-#: Days are fitted in parallel only while they have at most this many windows together, which bounds the memory.
-_MAX_PARALLEL_WINDOWS: Final = 4_000_000
 #: An incident is compared with the time before it: this multiple of its length, and at least this long.
 _REFERENCE_MULTIPLE, _MIN_REFERENCE = 3, timedelta(hours=6)
 
@@ -63,11 +58,13 @@ def run_scan(
     start_task: StartTask = lambda name, unit: lambda done, total: None,
     announce: Callable[[str], None] = lambda message: None,
     show_incidents: Callable[[Sequence[Incident]], None] = lambda incidents: None,
+    show_preview: Callable[[Findings], None] | None = None,
 ) -> ScanResult:
     """Read a cluster's history from Prometheus and analyse it.
 
     `announce` receives the size of a long scan, and warnings about charts. `show_incidents` receives the incidents
-    of the result before the fits begin.
+    of the result before the fits begin. `show_preview` receives the findings of a long scan's newest day before the
+    other days are read. It does not change the result.
 
     Raises:
         BadInput: If an option is invalid, Prometheus cannot be found, or the cache cannot be written.
@@ -85,12 +82,27 @@ def run_scan(
     baseline = read_baseline(options.baseline) if options.baseline else None
     charts = load_charts(options.charts, options.values)
     reading = start_task("reading Prometheus", "minutes")
-    with open_history(options, lambda done_s, total_s: reading(done_s // 60, total_s // 60), announce) as history:
+
+    def report_reading(done_s: int, total_s: int) -> None:
+        reading(done_s // 60, total_s // 60)
+
+    preview = partial(_preview, options, start_task, show_preview) if show_preview else None
+    with open_history(options, report_reading, announce, preview=preview) as history:
         result = _analyze(history, options, start_task, show_incidents, baseline, charts)
     for chart in charts.values():
         for warning in sorted(chart.warnings):
             announce(warning)
     return result
+
+
+def _preview(
+    options: ScanOptions, start_task: StartTask, show: Callable[[Findings], None], history: ScanHistory
+) -> None:
+    def start_preview_task(name: str, unit: str) -> Progress:
+        return start_task(f"{name} the newest data", unit)
+
+    result = _analyze(history, options, start_preview_task, lambda incidents: None, baseline=None, charts={})
+    show(result.findings)
 
 
 def _analyze(
@@ -110,7 +122,7 @@ def _analyze(
         return ScanResult(Findings(notes=notes), history.source)
     query = "SELECT DISTINCT split_part(workload, '/', 1) FROM windows"
     present = {name for (name,) in store.read(lambda con: con.execute(query).fetchall())}
-    if options.namespaces and present.isdisjoint(options.namespaces):
+    if options.namespaces and present.isdisjoint(options.namespaces) and not history.is_preliminary:
         closest = " or ".join(get_close_matches(options.namespaces[0], present, 1, 0))
         raise BadInput(f"--namespace: no pod ran in {options.namespaces[0]} in this period; did you mean {closest}?")
     period = Period(history.since, history.until)
@@ -132,15 +144,18 @@ def _analyze(
         first_s = options.since.timestamp() // history.window_s * history.window_s
         claims.append(ClaimedTime("", "", period.since.timestamp(), first_s, Claim.REQUEST_TIME | Claim.WAITING))
     plan = _plan_slices(history)
-    if question or (len(plan.wanted) == 1 and history.windows <= _MAX_WINDOWS):
+    is_small = len(plan.wanted) == 1 and history.windows <= _MAX_WINDOWS
+    if question or (is_small and not history.is_preliminary):  # The final analysis reuses a preview's stored slices.
         windows = window_queries.read_windows(store, cluster, period)
-        analysis = analyze_windows(
-            mark_windows(windows, claims),
-            calls,
-            incidents=history.incidents,
-            question=question,
-            progress=start_task("analysing", "regressions"),
-        )
+        with open_local_workers(processes=options.processes) as map_victims:
+            analysis = analyze_windows(
+                mark_windows(windows, claims),
+                calls,
+                incidents=history.incidents,
+                question=question,
+                progress=start_task("analysing", "regressions"),
+                map_victims=map_victims,
+            )
         slices = dict(zip([period], analysis.slices, strict=False))
     else:
         slices = _fit_slices(history, plan, options.processes, start_task("analysing", "slices"))
@@ -200,7 +215,7 @@ def _include_incidents(period: Period, incidents: Sequence[Incident], since: dat
 def _plan_slices(history: ScanHistory) -> window_slices.SlicePlan:
     """Cut the history as training does, so that both agree. A large one is cut into days that can be cached."""
     pod_days = history.windows * history.window_s / 86_400
-    by_day = history.windows > _MAX_WINDOWS or pod_days > _MAX_POD_DAYS
+    by_day = history.windows > _MAX_WINDOWS or pod_days > _MAX_POD_DAYS or history.is_preliminary
     day_start = history.day_start if by_day else timedelta(0)
     plan = partial(window_slices.plan_slices, sliding=True, by_day=by_day, day_start=day_start)
     return history.store.read(lambda con: plan(con, history.cluster, history.until))
@@ -212,21 +227,13 @@ def _fit_slices(
     """Return the estimates of each slice, from the cache if its windows have not changed."""
     store = history.store
     cluster = history.cluster
-    window_slices.fit_slices(store, cluster, plan, partial(_fit_in_parallel, processes=processes), progress)
+    fit_windows = partial(window_slices.fit_locally, processes=processes)
+    window_slices.fit_slices(store, cluster, plan, fit_windows, progress)
     slices = {}
     for part in plan.wanted:
         for estimates in window_slices.load_slices(store, cluster, [part]):
             slices[read_range(part)] = estimates
     return slices
-
-
-def _fit_in_parallel(
-    store: Store, cluster: str, slices: Sequence[Slice], *, processes: bool
-) -> Iterator[SliceEstimates | None]:
-    largest = max((part.rows for part in slices), default=1)
-    workers = min(available_cpus(), _MAX_PROCESSES, len(slices), _MAX_PARALLEL_WINDOWS // largest)
-    panels = (window_slices.read_panel(store, cluster, part) for part in slices)
-    return map_ordered(fit_panel, panels, max(workers, 1), processes=processes)
 
 
 def _measure_loss(
