@@ -53,6 +53,7 @@ from featurestore.records.incidents import (
     IncidentVictim,
     sort_victims,
 )
+from featurestore.records.problems import Alert
 from featurestore.records.risks import Risk
 from featurestore.records.verdicts import Verdict
 from featurestore.snapshot import TABLES, Snapshot, empty_snapshot, iter_rows, map_function_namespaces
@@ -118,6 +119,14 @@ def identify_for_victim(snapshot: Snapshot, subject: Subject, function_teams: Ma
     if victim_team and victim_team == aggressor_team:
         return subject.id
     return subject._replace(aggressor=make_alias(snapshot, subject.aggressor)).id
+
+
+def identify_for_receiver(snapshot: Snapshot, alert: Alert, function_teams: Mapping[str, str]) -> str:
+    """Like `identify_for_victim`, for the problem of an alert."""
+    culprit = alert.aggressor
+    if not culprit or function_teams.get(culprit, WorkloadName.parse(culprit).namespace) == alert.namespace:
+        return alert.problem
+    return Subject(Cause.NEIGHBOUR, aggressor=make_alias(snapshot, culprit), kind=alert.kind).id
 
 
 def map_function_teams(snapshot: Snapshot, cluster: str) -> dict[str, str]:

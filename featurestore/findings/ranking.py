@@ -222,7 +222,9 @@ def _add_occurrences(estimated: Finding | None, subject: Subject, incidents: Seq
         finding = OwnMemory(victim=subject.victim, usage=worst.above_request[0])
     else:
         finding = _describe_node(estimated, subject, incidents, worst)
-    resources = Counter(str(incident.resource) for incident in incidents if incident.resource)
+    # The incidents of a node need not be related, so an old one must not name the resource of today's problem.
+    relevant = [max(incidents, key=lambda each: each.start)] if subject.node else incidents
+    resources = Counter(str(incident.resource) for incident in relevant if incident.resource)
     return replace(
         finding,
         resource=max(resources, key=resources.__getitem__, default=""),

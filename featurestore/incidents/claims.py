@@ -49,10 +49,15 @@ def list_claims(incidents: Iterable[Incident], period: Period) -> list[ClaimedTi
         # the pods that happened to be busy, or those that read their lost cache again.
         if incident.kind is not ResourceKind.COMPUTE or incident.cause is IncidentCause.NODE:
             claims.append(ClaimedTime(incident.node, "", since, until, Claim.NO_EVIDENCE))
-        elif incident.cause is IncidentCause.CROWDING:
+        elif incident.cause is IncidentCause.CROWDING and not _is_steady_crowd(incident):
             claim = Claim.CROWDED | Claim.OVERFILLED if _is_overfilled(incident) else Claim.CROWDED
             claims.append(ClaimedTime(incident.node, "", since, until, claim))
     return claims
+
+
+def _is_steady_crowd(incident: Incident) -> bool:
+    """Its members were not seen to grow together, so a regression can still tell their bursts apart."""
+    return bool(incident.crowd) and all(member.before is None for member in incident.crowd)
 
 
 def _is_overfilled(incident: Incident) -> bool:

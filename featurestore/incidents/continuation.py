@@ -16,6 +16,7 @@ from featurestore.incidents.exits import SKEW_S, find_running
 from featurestore.incidents.occurrences import is_parallel, is_same, select_victims, shows_start
 from featurestore.incidents.procedure import find_end, find_episodes
 from featurestore.incidents.resources import RESOURCES
+from featurestore.incidents.steady_usage import REMAINING_USAGE
 from featurestore.incidents.steps import widen
 from featurestore.incidents.victims import Episode, PodHarm, Symptoms, describe_victim, find_suffering
 from featurestore.records.incidents import Incident, IncidentVictim, SharedResource, rank_harm, sort_victims
@@ -95,7 +96,8 @@ def _find_end_of_load(incident: Incident, episode: Episode) -> int:
         rows = [pod.workload == culprit.workload for pod in episode.timeline.pods]
         before = culprit.before or 0.0
         growth = np.nansum(episode.usage[rows], axis=0) - before
-        is_loaded |= growth >= _REMAINING_GROWTH * ((culprit.after or 0.0) - before)
+        remaining = REMAINING_USAGE if culprit.before is None else _REMAINING_GROWTH
+        is_loaded |= growth >= remaining * ((culprit.after or 0.0) - before)
     # The pods of a node are sampled at different times.
     is_loaded = widen(is_loaded, 0, episode.timeline.count_steps(SKEW_S))
     return int(np.flatnonzero(is_loaded).max(initial=-1)) + 1

@@ -9,14 +9,15 @@ from typing import Final
 import numpy as np
 from msgspec import structs
 
+from featurestore.array_types import Floats
 from featurestore.incidents import memory
 from featurestore.incidents.accounting import UsageGrowth, UsageLedger
 from featurestore.incidents.consumers import describe_consumers
 from featurestore.incidents.shortages import FULL_CPU
-from featurestore.incidents.steps import highest, mean, quantile
+from featurestore.incidents.steps import highest, list_true, mean, quantile, sum_rows
 from featurestore.incidents.victims import Episode
 from featurestore.records.incidents import IncidentConsumer, SharedResource
-from pipeline.node_timeline import PodSeries
+from pipeline.node_timeline import NodeTimeline, PodSeries
 
 #: The share of its capacity from which a node is short of each resource that pods request.
 _FULL: Final = {SharedResource.CPU: FULL_CPU, SharedResource.MEMORY: memory.FULL}
@@ -25,6 +26,13 @@ _FULL: Final = {SharedResource.CPU: FULL_CPU, SharedResource.MEMORY: memory.FULL
 _MIN_EXCESS_SHARE: Final = 0.25
 #: Growth explains the shortage better if it is this share of the excess.
 _LARGE_GROWTH: Final = 1 / 3
+#: The same for a disk. A saturated one queues what a newcomer asks for, so its throughput understates the demand.
+_LARGE_DISK_GROWTH: Final = 0.1
+#: The excess must be this multiple of the second largest, or else noise would choose between two equal workloads.
+_MIN_LEAD: Final = 1.5
+#: A workload that was named for its size stays responsible while it keeps this share of its usage.
+REMAINING_USAGE: Final = 0.5
+_INITIAL_STEPS: Final = 5
 
 
 def find_steady_culprit(episode: Episode, ledger: UsageLedger, growth: UsageGrowth) -> IncidentConsumer | None:
@@ -45,10 +53,12 @@ def find_steady_culprit(episode: Episode, ledger: UsageLedger, growth: UsageGrow
     if not resource.is_amount:
         total = float(np.fmax(of_pods, mean(resource.total(episode.timeline)[episode.acute])))
     all_excess = excess.sum() + total - of_pods
-    if excess[row] <= max(all_excess / 2, _MIN_EXCESS_SHARE * total, resource.min_growth):
+    runner_up = np.delete(excess, row).max(initial=0.0)
+    if excess[row] <= max(all_excess / 2, _MIN_LEAD * runner_up, _MIN_EXCESS_SHARE * total, resource.min_growth):
         return None
     others_growth = growth.total - growth.include_shared().own[row]
-    if max(others_growth, growth.own[row]) >= _LARGE_GROWTH * excess[row]:
+    large_growth = _LARGE_DISK_GROWTH if is_disk else _LARGE_GROWTH
+    if max(others_growth, growth.own[row]) >= large_growth * excess[row]:
         return None
 
     culprit = structs.replace(
@@ -58,6 +68,20 @@ def find_steady_culprit(episode: Episode, ledger: UsageLedger, growth: UsageGrow
         return None if _may_reread_lost_cache(episode, culprit.workload) else culprit
     full = _FULL[resource.name] * highest(resource.capacity(episode.timeline)[episode.steps])
     return culprit if culprit.request is not None and total - excess[row] < full <= total else None
+
+
+def find_handover(timeline: NodeTimeline, usage: Floats, run: slice) -> int:
+    """Return the step from which the workload that had most of the usage at the start of a run uses much less.
+
+    `usage` has the shape (n_pods, n_steps). The result is the end of the run if there is no such step.
+    """
+    names = [pod.workload for pod in timeline.pods]
+    of_workloads = sum_rows(usage[:, run], names, sorted(set(names)))
+    initial = quantile(of_workloads[:, :_INITIAL_STEPS], 0.5)
+    leader = int(initial.argmax())
+    if not initial[leader] > initial.sum() / 2:
+        return int(run.stop)
+    return int(run.start) + list_true(of_workloads[leader] >= REMAINING_USAGE * initial[leader])[-1] + 1
 
 
 def rereads_at_own_limit(episode: Episode, workload: str) -> bool:

@@ -60,9 +60,10 @@ def check_link_leads_to_fix(get: Callable[[str], str], cluster: str) -> None:
     content = html.unescape(get(link.replace("/ui/", "/v1/pages/")))
     query = httpx.URL(link).params
     report = json.loads(get(f"/v1/findings?{query.remove('name')}"))
-    [problem] = [each for each in report["problems"] if each["id"] == alert.labels["problem"]]
+    [problem] = [each for each in report["problems"] if f"{each['title']}</h1>" in content]
     assert problem["culprits"] == list(filter(None, [alert.labels.get("aggressor")]))
-    assert f"{problem['title']}</h1>" in content
+    by_label = query.set("name", alert.labels["problem"])
+    assert f"{problem['title']}</h1>" in html.unescape(get(f"/v1/pages/problem?{by_label}"))
     action = report["plan"][problem["action"]]
     # The page shortens the names of workloads.
     assert all(word in content for word in action["title"].split() if "/" not in word)

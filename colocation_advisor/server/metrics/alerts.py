@@ -7,15 +7,15 @@ from typing import Final
 from prometheus_client.metrics_core import Metric
 
 from colocation_advisor.server.metrics.gauge_builders import gauge_from_counts, limit_by_namespace
-from featurestore.findings.namespaces import identify_for_victim, map_function_teams
+from featurestore.findings.namespaces import identify_for_receiver, identify_for_victim, map_function_teams
 from featurestore.findings.published import read_plan
 from featurestore.records.findings import Findings
 from featurestore.records.problems import Alert
 from featurestore.snapshot import Snapshot, map_function_namespaces
 from pipeline.workload_names import WorkloadName
 
-_COPIED_LABELS: Final = ("name", "problem", "aggressor", "kind", "severity", "summary", "cause", "named_cause")
-_LABELS: Final = ("cluster", "victim_namespace", "aggressor_namespace", "finding", *_COPIED_LABELS)
+_COPIED_LABELS: Final = ("name", "aggressor", "kind", "severity", "summary", "cause", "named_cause")
+_LABELS: Final = ("cluster", "victim_namespace", "aggressor_namespace", "finding", "problem", *_COPIED_LABELS)
 
 
 class AlertSeries:
@@ -51,5 +51,6 @@ def _label_alerts(snapshot: Snapshot, cluster: str) -> Iterator[tuple[tuple[str,
             continue
         aggressor_namespace = of_functions.get(alert.aggressor) or WorkloadName.parse(alert.aggressor).namespace
         link = identify_for_victim(snapshot, subjects[alert.finding], teams)
+        problem = identify_for_receiver(snapshot, alert, teams)
         copied = (str(getattr(alert, label)) for label in _COPIED_LABELS)
-        yield (cluster, alert.namespace, aggressor_namespace, link, *copied), alert
+        yield (cluster, alert.namespace, aggressor_namespace, link, problem, *copied), alert

@@ -96,7 +96,10 @@ def update_alerts(
                     triggers[options.find_namespace(trigger.victim)].append(trigger)
         for namespace, of_namespace in triggers.items():
             old = earlier.get((problem.id, namespace))
-            if valid := [trigger for trigger in of_namespace if _counts(trigger, old, options)]:
+            valid = [trigger for trigger in of_namespace if _counts(trigger, old, options)]
+            if not (old and old.is_firing(now)):
+                valid = [trigger for trigger in valid if not _was_told(trigger, namespace, previous)]
+            if valid:
                 alert = _open_alert(problem, namespace, valid, now)
                 alerts.append(_continue_alert(old, alert, silenced[namespace], now) if old else alert)
                 earlier.pop((problem.id, namespace), None)
@@ -143,6 +146,12 @@ def _counts(trigger: _Trigger, old: Alert | None, options: AlertOptions) -> bool
     last_seen = trigger.finding.last_seen
     was_covered = old and old.ends_at and old.starts_at < old.ends_at and last_seen and last_seen <= old.ends_at
     return trigger.slowdown > options.threshold and not was_covered
+
+
+def _was_told(trigger: _Trigger, namespace: str, previous: Sequence[Alert]) -> bool:
+    """Return whether an incident has already alerted, perhaps while its finding belonged to another problem."""
+    told = (each.last_harm for each in previous if each.namespace == namespace and trigger.finding.id in each.linked)
+    return trigger.incident is not None and any(trigger.incident.last_seen <= until for until in told if until)
 
 
 def _open_alert(problem: Problem, namespace: str, triggers: Sequence[_Trigger], now: datetime) -> Alert:

@@ -5,6 +5,7 @@ others have only their times as evidence, from which `join_findings` decides. `l
 for the reported period, and changes no membership.
 """
 
+import math
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime, timedelta
@@ -106,13 +107,16 @@ def _to_seconds(periods: _Periods) -> Floats:
 
 def _group_by_time(slowdowns: Sequence[ServiceSlowdown]) -> dict[str, str]:
     """Return the ID of each finding's problem, which has all services that slow down together."""
+    minutes = {each.id: _list_minutes(each.periods) for each in slowdowns}
     groups: list[list[ServiceSlowdown]] = []
     for finding in slowdowns:
-        related = [group for group in groups if any(_slow_down_together(finding, other) for other in group)]
+        related = [group for group in groups if any(_slow_down_together(finding, other, minutes) for other in group)]
         groups = [group for group in groups if group not in related]
         groups.append([finding, *(other for group in related for other in group)])
     problem_ids: dict[str, str] = {}
-    for group in sorted(groups, key=lambda group: (-len(group), min(each.victim for each in group))):
+    # The oldest group comes first, so that a new one cannot take its ID.
+    groups.sort(key=lambda group: min((min(minutes[each.id], default=0), each.victim) for each in group))
+    for group in groups:
         suspects = Counter(sorted(each.subject.related for each in group if each.subject.related))
         subject = group[0].problem_subject._replace(related=max(suspects, key=suspects.__getitem__, default=""))
         if subject.id in problem_ids.values():  # Only its victims tell a second unknown backend from the first.
@@ -121,14 +125,20 @@ def _group_by_time(slowdowns: Sequence[ServiceSlowdown]) -> dict[str, str]:
     return problem_ids
 
 
-def _slow_down_together(one: ServiceSlowdown, other: ServiceSlowdown) -> bool:
+def _list_minutes(periods: _Periods) -> set[int]:
+    """Return the minutes since the epoch that some periods touch."""
+    bounds = ((math.floor(start.timestamp() / 60), math.ceil(end.timestamp() / 60)) for start, end in periods)
+    return {minute for first, stop in bounds for minute in range(first, stop)}
+
+
+def _slow_down_together(one: ServiceSlowdown, other: ServiceSlowdown, minutes: Mapping[str, set[int]]) -> bool:
     has_same_suspect = one.subject.related == other.subject.related
     if one.victim == other.victim or (has_same_suspect and one.subject.related):
         return True
     if not one.periods or not other.periods:  # The model has found that they follow other services.
         return has_same_suspect
-    shares = _measure_coverage(one.periods, other.periods), _measure_coverage(other.periods, one.periods)
-    return min(shares) >= _TOGETHER
+    longest = max(len(minutes[one.id]), len(minutes[other.id]))
+    return len(minutes[one.id] & minutes[other.id]) >= _TOGETHER * longest
 
 
 def add_problems(findings: Findings) -> Findings:

@@ -58,10 +58,11 @@ def describe_consequences(problem: Problem, findings: Sequence[Finding], names: 
     pairs = [each for each in findings if isinstance(each, NoisyNeighbour) and each.incidents and not each.is_solved]
     slowed = [each for each in consequences if not each.incidents]
     slowed += [pair for pair in pairs if (pair.remote_slowdown or 0.0) >= SEVERE_SLOWDOWN]
-    groups = {"suffered": [each for each in consequences if each.incidents], "slowed down on all nodes": slowed}
+    hurt = {name for each in consequences if each.incidents for name in each.victims}.difference(problem.victims)
+    groups = {"suffered": hurt, "slowed down on all nodes": {name for each in slowed for name in each.victims}}
     clauses = []
     for verb, group in groups.items():
-        if victims := sorted({name for each in group for name in each.victims}.difference(problem.culprits)):
+        if victims := sorted(group.difference(problem.culprits)):
             clauses.append(f"{join_workloads(victims, names, 3)} {verb}")
     return f"Possible consequence: at the same times, {', and '.join(clauses)}." if clauses else ""
 

@@ -162,3 +162,17 @@ def test_a_victim_has_the_request_of_that_moment() -> None:
     resizes = [PodResize(START + at, 0, web._replace(cpu_request=cores)) for at, cores in ((600, 0.3), (32_400, 2))]
     [incident] = find_incidents(replace(timeline, resizes=resizes))
     assert incident.victims[0].request == 0.3
+
+
+@pytest.mark.parametrize("remaining_cores", [0, 2])
+def test_a_hog_that_takes_over_from_another_gets_its_own_incident(remaining_cores: int) -> None:
+    node = SketchedNode(n_steps=6 * HOUR)
+    node.add(WEB)[P.CPU_WAIT][:] = 0.4
+    first = node.add(HOG, is_service=False)
+    first[P.CPU][:] = 7.5
+    first[P.CPU][3 * HOUR :] = remaining_cores
+    node.add("b/deployment/next", is_service=False)[P.CPU][3 * HOUR :] = 7.5 - remaining_cores
+    incidents = search(node, 6)
+    assert [culprit.workload for each in incidents for culprit in each.culprits] == [HOG, "b/deployment/next"]
+    hours = [(time.timestamp() - START) / 3600 for each in incidents for time in (each.start, each.last_seen)]
+    assert hours == pytest.approx([0, 3, 3, 6], abs=0.05)

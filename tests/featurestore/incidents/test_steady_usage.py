@@ -43,6 +43,7 @@ def explain(node: SketchedNode, *without: P) -> list[str]:
         # The small one has most of the excess, and the node would be 82.5 % busy without it.
         ({"large": (6.1, 6.5), "small": (0.6, 0.1)}, ["unknown", "large?"]),
         ({"a": (3.8, 1), "b": (3.7, 1)}, ["unknown", "a?", "b?"]),
+        ({"a": (4, 1), "b": (3.5, 1)}, ["unknown", "a?", "b?"]),
         ({"hog": (7.5, np.nan)}, ["unknown", "hog?"]),
         (dict.fromkeys("abcdef", (1.2, 0.1)), ["overcommitted_node"]),
     ],
@@ -93,3 +94,27 @@ def test_a_reader_is_no_culprit_if_a_neighbour_left_it_no_cache(held_gib: int, e
     add_worker(node, "reader", 0.1, 1)[P.READ_BYTES][:] = 120e6
     add_worker(node, "cache", 0.1, 1)[P.RSS][:] = held_gib * GIB
     assert explain(node) == expected
+
+
+def test_a_backup_that_saturates_a_disk_outranks_a_database_that_was_harmless() -> None:
+    node = sketch(wait=None)
+    for pod in node.pods:
+        pod[P.IO_WAIT][60:90] = 0.4
+        pod[P.REQUEST_TIME][60:90] *= 3
+    add_worker(node, "database", 1, 2)[P.WRITTEN_BYTES][:] = 90e6
+    add_worker(node, "backup", 0.1, 1)[P.READ_BYTES][60:90] = 29e6
+    assert explain(node) == ["neighbour", "backup"]
+
+
+def test_one_pod_that_always_waits_for_a_disk_makes_no_culprit() -> None:
+    node = sketch(wait=None)
+    add_worker(node, "database", 0.3, 1)[P.IO_WAIT][:] = 0.25
+    add_worker(node, "writer", 1, 2)[P.WRITTEN_BYTES][:] = 120e6
+    assert explain(node) == ["unknown", "writer?"]
+
+
+def test_a_large_workload_within_its_request_can_be_the_victim() -> None:
+    node = sketch(wait=None)
+    add_worker(node, "api", 2.2, 2.5)[P.CPU_WAIT][:] = 0.4
+    add_worker(node, "hog", 5.3, 1)
+    assert explain(node) == ["neighbour", "hog"]
