@@ -107,7 +107,7 @@ class _Check:
         risks = self._risks.find(placement.most)
         outlook = structs.replace(outlook, risks=risks, unchecked=unchecked)
         if risks:
-            outlook = self._add_advice(outlook)
+            outlook = self._add_advice(outlook, is_modelled=not doubts)
         if risks and not doubts:
             return structs.replace(outlook, answer=Answer.RISKY, reason=risks[0].text)
         if doubts or missing:
@@ -167,7 +167,12 @@ class _Check:
             raise BadInput(f"{workload}: maxSurge and maxUnavailable must be numbers or percentages") from None
         if unavailable or not surge:
             return False
-        return not find_feasible_nodes(self._evaluation.view, self._replicas.pod).any()
+        view = self._evaluation.view
+        feasible = find_feasible_nodes(view, self._replicas.pod)
+        if self._replicas.count is None:  # A DaemonSet starts each new pod next to the old one.
+            updated = np.array(self._view.nodes.names)[self._placement.counts > 0]
+            return not feasible[np.isin(view.nodes.names, updated)].all()
+        return not feasible.any()
 
     def _list_staleness(self) -> Iterator[str]:
         if self._is_stale:
@@ -193,11 +198,14 @@ class _Check:
         limit = pod.limits.get("memory", 0.0)
         if not self._risks.need and any(pod.requests.values()):
             yield "The pod requests no memory, so its own usage was not counted."
+        elif 0 < limit < self._risks.own_peak:
+            peak = format_bytes(self._risks.own_peak)
+            yield f"A running pod used up to {peak} of memory, more than the new limit of {format_bytes(limit)}."
         elif limit > self._risks.need and (most * limit > self._risks.room)[most > 0].any():
             yield f"A node could run out of memory if the pods grow to their limit of {format_bytes(limit)}."
 
-    def _add_advice(self, outlook: Outlook) -> Outlook:
-        if terms := self._find_safe_terms(outlook.risks):
+    def _add_advice(self, outlook: Outlook, *, is_modelled: bool) -> Outlook:
+        if is_modelled and (terms := self._find_safe_terms(outlook.risks)):
             nodes = join_names(node for risk in outlook.risks for node in risk.nodes)
             advice = f"Give the pod this affinity, with which the scheduler would avoid {nodes}."
             return structs.replace(outlook, advice=advice, affinity=self._merge_affinity(terms))

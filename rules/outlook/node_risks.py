@@ -31,6 +31,7 @@ class NodeRisks:
         replaced: Those pods, as rows of the snapshot.
 
     Attributes:
+        own_peak: The highest peak of a replaced pod, or 0.
         need: The memory of one replica: its request, or the peak of a replaced pod if that is higher.
         room: See the module. A pod without usage counts with its request.
         is_measured: Whether enough usage is known to trust the room.
@@ -41,8 +42,8 @@ class NodeRisks:
         self._workload = replicas.workload
         pod = replicas.pod.record
         self._request = pod.requests.get("memory", 0.0)
-        own_peak = pc.max(replaced["memory_peak_bytes"]).as_py() or 0.0
-        self.need: float = max(self._request, min(own_peak, pod.limits.get("memory") or own_peak))
+        self.own_peak: float = pc.max(replaced["memory_peak_bytes"]).as_py() or 0.0
+        self.need: float = max(self._request, min(self.own_peak, pod.limits.get("memory") or np.inf))
 
         pods = view.snapshot.tables["placements"]
         nodes = view.snapshot.tables["nodes"].sort_by("node")
@@ -54,11 +55,14 @@ class NodeRisks:
         available = to_floats(nodes["memory_capacity_bytes"]) - to_floats(nodes["memory_used_bytes"])
         released = self._sum_by_node(replaced, to_floats(replaced["memory_peak_bytes"]))
         self.room: Floats = np.fmin(left_by_pods, available + released)
+        self._needs: Floats = np.full(len(released), self.need)
+        if replicas.count is None:  # The usage of a DaemonSet's pod depends on its node.
+            self._needs = np.where(released > 0, released.clip(self._request, self.need), self.need)
 
         has_node_usage = np.isfinite(available)
         has_some_pods = self._sum_by_node(pods, 1.0 * has_peak) > 0
         has_all_pods = self._sum_by_node(pods, 1.0 * ~has_peak) == 0
-        is_collected = bool(has_peak.any() or own_peak)
+        is_collected = bool(has_peak.any() or self.own_peak)
         self.is_measured: Mask = np.where(has_node_usage, has_all_pods | has_some_pods, has_all_pods & is_collected)
         self._unused = {
             "cpu": to_floats(nodes["cpu_cores"]) - to_floats(nodes["cpu_used_cores"]),
@@ -88,7 +92,7 @@ class NodeRisks:
 
     def _find_memory_risks(self, counts: Ints) -> Iterator[Risk]:
         names = self._view.nodes.names
-        shortfall = counts * self.need - self.room
+        shortfall = counts * self._needs - self.room
         is_short = (counts > 0) & (shortfall > 0)
         excess = defaultdict[str, Counter[str]](Counter)
         columns = ("node", "workload", "memory_peak_bytes", "memory_request_bytes")
@@ -99,7 +103,7 @@ class NodeRisks:
         by_workload = defaultdict(list)
         for node in sorted(np.flatnonzero(is_short).tolist(), key=lambda node: -shortfall[node]):
             on_node = excess[names[node]]
-            on_node[self._workload] += counts[node] * (self.need - self._request)
+            on_node[self._workload] += counts[node] * (self._needs[node] - self._request)
             [(workload, amount)] = on_node.most_common(1)
             # A workload is named only if the replicas would have room without its excess.
             by_workload[workload if amount >= shortfall[node] else ""].append(node)
@@ -108,7 +112,7 @@ class NodeRisks:
             worst = nodes[0]
             text = f"At its peak, {names[worst]} has {format_bytes(max(self.room[worst], 0))} of memory left"
             if self.need:
-                text += f" for new pods that need {format_bytes(counts[worst] * self.need)}"
+                text += f" for new pods that need {format_bytes(counts[worst] * self._needs[worst])}"
             if workload:
                 text += f"; {workload} uses {format_bytes(excess[names[worst]][workload])} more than it requests"
             action = self._view.snapshot.findings.risk_actions.get(workload)

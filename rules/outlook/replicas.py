@@ -108,6 +108,10 @@ def read_replicas(evaluation: Evaluation, owner_spec: Mapping[str, Any]) -> Repl
     count = None
     if owner_spec and kind_of(workload) == "DaemonSet":
         tolerations += [{"key": f"node.kubernetes.io/{name}", "operator": "Exists"} for name in _DAEMON_TAINTS]
+    elif owner_spec and owner_spec.get("replicas") is None and not is_batch(workload):
+        # The manifest leaves the number to an autoscaler, so applying it keeps the present one.
+        running, _ = split_pods(evaluation, workload, is_pod=False)
+        count = max(len(running), 1)
     else:
         count = _count_replicas(workload, owner_spec)
     metadata = {"name": pod.name, "namespace": pod.namespace, "labels": dict(pod.labels)}

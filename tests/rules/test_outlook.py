@@ -18,6 +18,7 @@ from tests.support.scheduler_oracle import PREFERRED, REQUIRED
 
 WEB = "shop/deployment/web"
 HOG = "shop/deployment/hog"
+DAEMON = "shop/daemonset/web"
 HOST = "kubernetes.io/hostname"
 APART = {"podAntiAffinity": {REQUIRED: [{"labelSelector": {"matchLabels": {"app": "web"}}, "topologyKey": HOST}]}}
 KARPENTER = {"karpenter.sh/nodepool": "default"}
@@ -108,6 +109,41 @@ def test_running_workload_replaces_its_pods_if_its_rollout_can_start():
     assert ask(scenario, 7, replicas=2, strategy={"type": "Recreate"}).answer == "yes"
     rolling = ask(scenario, 7, replicas=2)
     assert (rolling.answer, rolling.placed) == ("unknown", 2)
+
+
+def test_manifest_without_replicas_keeps_the_number_that_runs():
+    scenario = cluster(*(resident(WEB, name, pod=f"web-{number}") for number, name in enumerate("AAB")))
+    outlook = ask(scenario, 4)
+    assert (outlook.answer, outlook.replicas, outlook.placed) == ("no", 3, 2)
+    assert ask(scenario, 4, replicas=1).answer == "yes"
+
+
+def test_null_surge_means_the_default():
+    assert ask(cluster(resident(WEB, "A")), strategy={"rollingUpdate": {"maxSurge": None}}).answer == "yes"
+
+
+def test_surge_of_a_daemon_set_needs_room_on_each_node():
+    scenario = cluster(resident(DAEMON, "A", cpu=1), resident(DAEMON, "B", cpu=1), resident(HOG, "B", cpu=5))
+    surge = {"rollingUpdate": {"maxSurge": 1, "maxUnavailable": 0}}
+    assert [ask(scenario, cpu, kind="DaemonSet", updateStrategy=surge).answer for cpu in (1, 2)] == ["yes", "unknown"]
+
+
+@pytest.mark.parametrize(("where", "answer"), [("A", "risky"), ("B", "yes")])
+def test_daemon_set_needs_the_peak_of_its_pod_on_the_same_node(where, answer):
+    scenario = cluster(resident(DAEMON, "A", peak=6), resident(DAEMON, "B", peak=1), resident(HOG, where, peak=12))
+    assert ask(scenario, kind="DaemonSet").answer == answer
+
+
+def test_no_term_is_proposed_for_a_pod_that_its_volume_may_tie_to_the_node():
+    scenario = cluster(resident("shop/statefulset/web", "A"), resident(HOG, "A", peak=12))
+    outlook = ask(scenario, memory=7, kind="StatefulSet", volumeClaimTemplates=[{}])
+    assert (outlook.answer, len(outlook.risks), outlook.affinity) == ("unknown", 1, None)
+
+
+def test_limit_below_the_peak_of_a_running_pod_is_mentioned():
+    spec = {"containers": [{"name": "main", "resources": {"limits": {"memory": "1Gi"}}}]}
+    [note] = ask(cluster(resident(WEB, "A", peak=4)), spec=spec).unchecked
+    assert "4 GiB" in note
 
 
 def test_ordinary_pod_may_preempt_a_placeholder():

@@ -299,8 +299,8 @@ def parse_strategy(workload: str, spec: Mapping[str, Any], replicas: int) -> Str
         return Strategy(surge=0, unavailable=replicas)
     if "blueGreen" in strategy or kind_of(workload) == "Service":  # Knative starts a whole new revision.
         return Strategy(surge=replicas, unavailable=0)
-    settings |= read_mapping(strategy, "rollingUpdate")
-    settings |= read_mapping(strategy, "canary")
+    declared = read_mapping(strategy, "rollingUpdate") | read_mapping(strategy, "canary")
+    settings |= {key: value for key, value in declared.items() if value is not None}
     surge = math.ceil(resolve_percentage(settings["maxSurge"], replicas))
     unavailable = round_unavailable(resolve_percentage(settings["maxUnavailable"], replicas))
     if surge <= 0:
