@@ -59,7 +59,7 @@ def recommend(
     ] = RecommendationFormat.table,
     verbose: Annotated[bool, typer.Option("--verbose", "-v", help="print all risks, nodes and reasons")] = False,
 ) -> None:
-    """Say whether a workload would fit and be safe, and rank the nodes.
+    """Say whether a workload would fit and be safe, and where.
 
     The answer is yes, risky, no or unknown. It covers all replicas.
 

@@ -118,7 +118,9 @@ def format_recommendation(recommendation: Recommendation, *, verbose: bool = Fal
     webhook = wrap_text(describe_webhook(recommendation))
     if verbose:
         nodes = format_list(f"{node.name}: {describe_node(node)}" for node in recommendation.nodes)
-        reasons = format_list(f"{reason.rule}: {reason.sentence}" for reason in recommendation.reasons)
+        reasons = format_list(
+            f"{reason.rule}: {reason.sentence.removeprefix('skipped: ')}" for reason in recommendation.reasons
+        )
         sections = ["\n".join([*answer, *notes]), "\n".join(_format_nodes(recommendation.nodes)), nodes]
         return "\n\n".join(filter(None, [*sections, f"{webhook} Reasons:\n{reasons}"]))
 
@@ -151,7 +153,7 @@ def describe_answer(recommendation: Recommendation, outlook: Outlook) -> str:
 def list_further_notes(outlook: Outlook) -> list[str]:
     """Return the risks and the unchecked matters that are not the reason for the answer."""
     notes = [*(risk.text for risk in outlook.risks), *outlook.unchecked]
-    return [note for note in notes if note != outlook.reason]
+    return [note for note in notes if note not in outlook.reason]
 
 
 def tabulate_nodes(nodes: Sequence[RankedNode], max_risks: int = _MAX_NAMES) -> dict[str, list[str]]:

@@ -109,7 +109,9 @@ class _Check:
         if risks:
             outlook = self._add_advice(outlook, is_modelled=not doubts)
         if risks and not doubts:
-            return structs.replace(outlook, answer=Answer.RISKY, reason=risks[0].text)
+            return structs.replace(
+                outlook, answer=Answer.RISKY, reason=f"{risks[0].text} {_describe_fit(placement)}."
+            )
         if doubts or missing:
             return structs.replace(outlook, reason=unchecked[0])
         reason = f"{_describe_fit(placement)}, and no risk is known on the nodes that the scheduler would choose."
@@ -213,7 +215,9 @@ class _Check:
             restart = ["That restarts its pods."] if action.restarts else []
             sentences = [action.title, *restart, *action.notes, "Then ask again, because fewer replicas may fit."]
             return structs.replace(outlook, advice=" ".join(sentences))
-        return structs.replace(outlook, advice="No safe way around this was found; see colocate findings.")
+        has_culprit = any(risk.kind is RiskKind.CULPRIT for risk in outlook.risks)
+        step = "first fix the culprit with colocate findings" if has_culprit else "add a node with enough memory"
+        return structs.replace(outlook, advice=f"No safe change to the pod was found; {step}.")
 
     def _find_safe_terms(self, risks: Sequence[Risk]) -> list[ResolvedTerm]:
         """Return preferred terms with which all replicas fit, stay spread and meet no risk, or else none."""

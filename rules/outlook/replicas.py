@@ -226,7 +226,10 @@ def _describe_lack(pod: ScheduledPod, resource: str, nodes: str) -> str:
     amount = pod.record.requests[resource]
     is_bytes = resource.startswith(("memory", "ephemeral-storage", "hugepages-"))
     request = format_bytes(amount) if is_bytes else format_number(amount)
-    name = "CPU" if resource == "cpu" else resource
+    name = resource
+    if resource == "cpu":
+        name = "CPU"
+        request += " CPU"
     return f"too little unrequested {name} is left on {nodes} (each pod requests {request})"
 
 

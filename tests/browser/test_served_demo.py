@@ -299,7 +299,7 @@ def test_filters_and_order_are_in_the_url_and_keep_the_focus(demo: Demo, tab: Br
 def test_selected_cluster_stays_selected(overview: BrowserTab) -> None:
     overview.page.select_option("#cluster", "recorded")
     expect(overview.page.locator(".bars").first).to_contain_text("shop/transcode")
-    overview.page.get_by_role("link", name="Nodes").click()
+    overview.page.get_by_role("link", name="Nodes", exact=True).click()
     expect(overview.page).to_have_url(re.compile("cluster=recorded"))
     expect(overview.page.locator("tbody tr")).to_have_count(2)
 

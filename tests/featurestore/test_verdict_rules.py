@@ -21,6 +21,7 @@ CASES = [
     (np.nan, "uses_other_resource", "unknown other_resource"),
     (0.1, "is_steady has_no_control", "unknown no_control"),
     (0.3, "is_noisy is_brief has_no_control", "unknown brief_overlap"),
+    (1.0, "is_bystander", "unknown bystander"),
     (1.0, "is_one_of_crowd", "unknown one_of_crowd"),
     (0.0, "is_one_of_crowd excludes_harm", "unknown one_of_crowd"),
     (0.0, "excludes_harm load_harms adds_heavy_load", "found heavy_load"),

@@ -77,6 +77,12 @@ class FakePrometheus:
                 return self._roll_up("last_over_time", expression, _LOOKBACK, times)
             case ast.Call(args=[ast.MatrixSelector() as matrix]):
                 return self._roll_up(expression.func.name, matrix.vector_selector, matrix.range, times)
+            case ast.Call(func=ast.Function(name="max_over_time"), args=[ast.SubqueryExpr() as subquery]):
+                [end] = times
+                step_s = subquery.step.total_seconds()
+                steps = np.arange((end - subquery.range.total_seconds()) // step_s + 1, end // step_s + 1)
+                vector = self._evaluate(subquery.expr, steps * step_s)
+                return {labels: np.fmax.reduce(values, keepdims=True) for labels, values in vector.items()}
             case ast.Call(func=ast.Function(name="timestamp"), args=[selector]):
                 return self._roll_up("timestamp", selector, _LOOKBACK, times)
             case ast.Call(func=ast.Function(name="clamp_min"), args=[inner, bound]):

@@ -121,7 +121,9 @@ def _flag_bystanders(evidence: pd.DataFrame, usage: Floats, incidents: Sequence[
     if not attributed:
         return evidence.assign(is_bystander=False)
     named = {user.workload for each in incidents for user in each.culprits + each.suspects + each.crowd}
-    hurt = {victim.workload for each in attributed for victim in each.victims}
+    # A fit can assign the harm to a culprit whose usage changed. Only a steady one leaves it to the victims.
+    steady = [each for each in attributed if all(user.before is None for user in each.culprits + each.suspects)]
+    hurt = {victim.workload for each in steady for victim in each.victims}
     is_minor = (evidence["aggressor"].isin(hurt) | (usage < _LIGHT_USAGE)) & ~evidence["aggressor"].isin(named)
     was_often_short = evidence["incident_minutes"] > _INCIDENT_SHARE * evidence["shared_minutes"]
     return evidence.assign(is_bystander=is_minor & was_often_short)

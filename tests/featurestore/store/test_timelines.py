@@ -22,7 +22,9 @@ def test_three_minutes_in_two_steps(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     store = Store(tmp_path / "store.duckdb")
     store.write(lambda con: con.execute(WINDOWS))
     web = store.read(lambda con: timelines.read_timeline(con, "c1", workload="web", first=["small"]))
-    assert web == timelines.Timeline([60, 180], {"small": [3, 6], "": [6, 12]}, [4, 2], {"web on n1": [4, 2]})
+    assert web == timelines.Timeline(
+        [60, 180], {"small": [3, 6], "": [6, 12]}, [4, 2], {"web on n1": [4, 2]}, [None, None]
+    )
     hidden = store.read(lambda con: timelines.read_timeline(con, "c1", workload="web", visible=["web"]))
     assert hidden.cpu_cores == {"": [9, 18]}
     assert store.read(lambda con: timelines.read_usage(con, "c2", node="n1")) is None
