@@ -196,9 +196,13 @@ def check_alerts_follow_problems(truth: Truth, outputs: Outputs) -> Iterator[str
             yield f"the alert {alert['summary']!r} has no problem with the culprit {alert['aggressor']!r}"
     alerted = Counter((alert["namespace"], alert["aggressor"], alert["kind"]) for alert in alerts)
     recent = {harm.key for harm in truth.harms if now - to_time(harm.step) < timedelta(minutes=30) - _LAG}
+    ends = {(each["namespace"], each["aggressor"], each["kind"]): each["ends_at"] for each in report["alerts"]}
     for key, finding in index_findings(report).items():
         is_severe = finding["slowdown"] is not None and (finding["harm"]["slowdown"] or 0.0) > 0.25
-        count = alerted[key.victim.partition("/")[0], key.aggressor, key.kind]
+        labels = (key.victim.partition("/")[0], key.aggressor, key.kind)
+        count = alerted[labels]
+        if ends.get(labels) and finding["last_seen"] <= ends[labels]:  # Only newer harm may start an alert again.
+            is_severe = False
         if finding["state"] == "active" and (is_severe or key in recent) and count != 1:
             yield f"{key} has {count} alerts"
 

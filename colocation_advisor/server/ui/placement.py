@@ -115,7 +115,7 @@ def render_recommendations(context: Context, body: bytes) -> Content:
             yield from _render_advice(outlook)
         yield from _render_nodes(context, result.nodes)
         yield element("p", "", describe_webhook(result))
-        yield collapse("All reasons", *_render_reasons(to_jsonable(result)))
+        yield collapse("All reasons", element("div", "", *_render_reasons(to_jsonable(result))))
 
 
 def _render_advice(outlook: Outlook) -> Content:
