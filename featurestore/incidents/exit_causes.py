@@ -93,8 +93,13 @@ def _blame_lack_of_memory(evidence: ExitEvidence) -> ExitCause | None:
     seen = evidence.memory
     is_nearly_full = seen.fullness >= NEARLY_FULL
     may_be_own_limit = casualty.kind is ExitKind.KILL and not seen.was_below_limit
+    is_eviction = casualty.kind is ExitKind.MEMORY_EVICTION
     signs = {
-        "the kubelet says so": (casualty.kind is ExitKind.MEMORY_EVICTION, Link.CERTAIN),
+        "the kubelet says so, but the samples miss most of it": (
+            is_eviction and seen.fullness < 1 / 2,
+            Link.POSSIBLE,
+        ),
+        "the kubelet says so": (is_eviction, Link.CERTAIN),
         "seen at its own limit": (seen.is_at_limit, Link.NONE),
         "already being killed while memory was left": (evidence.continues_own_loop and may_be_own_limit, Link.NONE),
         "the shortage had ended": (seen.follows_release and may_be_own_limit, Link.NONE),
