@@ -17,7 +17,7 @@ from featurestore.records.hourly_loss import RETENTION
 
 #: An unproven finding that has lost its evidence stays in the list for this long after its last change of state.
 SHOWN_FOR: Final = timedelta(days=3)
-#: What a withdrawn finding still says: whom it concerned, where and when.
+#: The fields that a withdrawn finding keeps: its workloads, place and times.
 _KEPT_FIELDS: Final = (
     "victim",
     "victims",

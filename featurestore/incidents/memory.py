@@ -51,7 +51,7 @@ _LAG_STEPS: Final = 2
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MemoryEvidence:
-    """What the memory of a pod and of its node says about an exit. The defaults say nothing.
+    """The memory of a pod and of its node around an exit. The defaults mean that there is no evidence.
 
     Attributes:
         is_at_limit: The container was seen at its own limit then.

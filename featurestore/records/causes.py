@@ -34,7 +34,7 @@ class Cause(StrEnum):
 
 
 class IncidentCause(StrEnum):
-    """Who is responsible for an incident."""
+    """The party that is responsible for an incident."""
 
     NEIGHBOUR = auto()
     #: The victim's own limit, crash or usage, or a removal such as a drain.
@@ -47,7 +47,7 @@ class IncidentCause(StrEnum):
 
 
 class Scope(Enum):
-    """What the findings of one problem have in common, besides their cause."""
+    """The attribute that the findings of one problem share, besides their cause."""
 
     #: The workload that took a kind of resource.
     CULPRIT = auto()
@@ -62,7 +62,7 @@ class Scope(Enum):
 
 @dataclass(frozen=True, slots=True)
 class CauseRow:
-    """What follows from a cause.
+    """The properties of a cause.
 
     Attributes:
         name: Its name in a sentence.

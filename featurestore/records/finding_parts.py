@@ -60,7 +60,7 @@ class Severity(StrEnum):
 
 
 class FindingState(StrEnum):
-    """What is true of a finding at the end of the data. `featurestore.findings.states` decides it."""
+    """The state of a finding at the end of the data. `featurestore.findings.states` decides it."""
 
     ACTIVE = "active"
     #: Changed, not yet tested.

@@ -156,7 +156,7 @@ class _Finding(msgspec.Struct, frozen=True, kw_only=True, tag_field="cause"):
 
     @property
     def problem_subject(self) -> Subject:
-        """What it has in common with the other findings of the same problem, by the `Scope` of its cause."""
+        """The subject that it shares with the other findings of the same problem, by the `Scope` of its cause."""
         subject = self.subject
         match CAUSES[self.cause].scope:
             case Scope.CULPRIT:

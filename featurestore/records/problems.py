@@ -60,7 +60,7 @@ class AlertName(StrEnum):
 
 
 class Alert(msgspec.Struct, frozen=True, kw_only=True):
-    """What one namespace is told about one problem.
+    """The alert of one namespace about one problem.
 
     Attributes:
         problem: The problem's ID.

@@ -142,7 +142,7 @@ def complete_findings(
     elif api_note and options.previous:
         findings = acceptance.keep_acceptances(findings, options.previous)
 
-    # What has one cause, and who is told.
+    # Problems and their alerts.
     findings = add_problems(join_findings(findings, evidence.incidents))
     if options.alerting:
         earlier_alerts = options.previous.alerts if options.previous else []

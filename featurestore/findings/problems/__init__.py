@@ -1,1 +1,1 @@
-"""Problems: which findings have one cause (`grouping`), how that is worded (`titles`), and who is told (`alerts`)."""
+"""Problems: which findings have one cause (`grouping`), how that is worded (`titles`), and the alerts (`alerts`)."""

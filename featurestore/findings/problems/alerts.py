@@ -57,7 +57,7 @@ class AlertOptions:
     function_namespaces: Mapping[str, str] = field(default_factory=dict)
 
     def find_namespace(self, workload: str) -> str:
-        """Return the namespace that is told about harm to a workload."""
+        """Return the namespace that is notified of harm to a workload."""
         return self.function_namespaces.get(workload) or WorkloadName.parse(workload).namespace
 
 
@@ -98,7 +98,7 @@ def update_alerts(
             old = earlier.get((problem.id, namespace))
             valid = [trigger for trigger in of_namespace if _counts(trigger, old, options)]
             if not (old and old.is_firing(now)):
-                valid = [trigger for trigger in valid if not _was_told(trigger, namespace, previous)]
+                valid = [trigger for trigger in valid if not _has_alerted(trigger, namespace, previous)]
             if valid:
                 alert = _open_alert(problem, namespace, valid, now)
                 alerts.append(_continue_alert(old, alert, silenced[namespace], now) if old else alert)
@@ -148,10 +148,10 @@ def _counts(trigger: _Trigger, old: Alert | None, options: AlertOptions) -> bool
     return trigger.slowdown > options.threshold and not was_covered
 
 
-def _was_told(trigger: _Trigger, namespace: str, previous: Sequence[Alert]) -> bool:
+def _has_alerted(trigger: _Trigger, namespace: str, previous: Sequence[Alert]) -> bool:
     """Return whether an incident has already alerted, perhaps while its finding belonged to another problem."""
-    told = (each.last_harm for each in previous if each.namespace == namespace and trigger.finding.id in each.linked)
-    return trigger.incident is not None and any(trigger.incident.last_seen <= until for until in told if until)
+    ends = (each.last_harm for each in previous if each.namespace == namespace and trigger.finding.id in each.linked)
+    return trigger.incident is not None and any(trigger.incident.last_seen <= until for until in ends if until)
 
 
 def _open_alert(problem: Problem, namespace: str, triggers: Sequence[_Trigger], now: datetime) -> Alert:

@@ -176,7 +176,7 @@ def _rank_state(finding: Finding) -> tuple[bool, ...]:
 
 
 def _rank_finding(finding: Finding) -> tuple[float, ...]:
-    """What a culprit does to others comes before equally severe harm to itself."""
+    """Rank the harm of a culprit to others above equally severe harm to itself."""
     harms_others = finding.problem_subject.aggressor not in finding.victims
     return (
         not finding.is_consequence,

@@ -1,4 +1,4 @@
-"""What alerts, and what stays the same from one update to the next. Times are minutes after `UNTIL`."""
+"""Alerts and their labels from one update to the next. Times are minutes after `UNTIL`."""
 
 from datetime import date, datetime, timedelta
 
@@ -77,8 +77,8 @@ def test_each_namespace_hears_only_of_its_own_findings_that_are_not_accepted() -
     foreign = replace(WORSE, victim="bank/deployment/ledger")
     accepted = [Acceptance("", CART, HOG, WORSE.kind, date.max)]
     alerts = update(40, update(0, [], SLOW, WORSE, foreign), SLOW, WORSE, foreign, acceptances=accepted)
-    told = {each.namespace: (each.severity, each.finding) for each in alerts}
-    assert told == {"bank": ("critical", foreign.id), "shop": ("warning", SLOW.id)}
+    sent = {each.namespace: (each.severity, each.finding) for each in alerts}
+    assert sent == {"bank": ("critical", foreign.id), "shop": ("warning", SLOW.id)}
 
 
 def test_unknown_harm_is_a_warning_whose_suspect_can_be_hidden() -> None:

@@ -1,4 +1,4 @@
-"""Which findings are one problem."""
+"""The grouping of findings into problems."""
 
 from datetime import datetime, timedelta
 
