@@ -192,6 +192,7 @@ def test_csv_has_stable_columns_and_strongest_pair_first(config, capsys):
 
 @pytest.mark.parametrize("options", [[], ["guest/f0"], ["--limit", "1"]])
 def test_table_fits_terminal_and_wide_adds_columns(config, capsys, monkeypatch, options):
+    monkeypatch.delenv("COLUMNS", raising=False)  # Parallel test workers can inherit it.
     file, _ = config
     assert headers(run_command(capsys, file, "interference", *options)) == [
         "victim",
