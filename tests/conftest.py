@@ -161,6 +161,14 @@ def _copy_new_stores(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]
 
 
 @pytest.fixture(scope="session", autouse=True)
+def _fail_on_bugs_in_the_plan() -> Iterator[None]:
+    """The product only logs them, so that the rest of the plan is still made."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("rules.remedies.model.errors.report_bug", lambda error: pytest.fail(repr(error)))
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
 def _retry_quickly() -> Iterator[None]:
     """Shorten the backoff between the attempts of a failed request."""
     with pytest.MonkeyPatch.context() as patch:

@@ -89,7 +89,7 @@ def _compare_options(action: Action, days: float) -> Iterator[Table]:
             f"{option.nodes:,}",
             f"{option.reserved_cores:g}",
             f"{option.restarted_pods:,}",
-            option.losers or "Nobody",
+            option.losers or "Not known",
         )
         for option in action.options[:_MAX_OPTIONS]
     ]

@@ -52,7 +52,7 @@ def outline_problems(
             status += f", accepted until {until}"
         step = None if problem.action is None else findings.plan[problem.action]
         consequence = describe_consequences(problem, [by_id[name] for name in problem.findings], names)
-        remedy = _describe_remedy(worst, step)
+        remedy = _describe_remedy(worst, step, findings.plan)
         first = first_with_action.setdefault(problem.action, problem)
         if step and first is not problem:
             subject = join_workloads(first.culprits or first.victims, names, 1)
@@ -88,9 +88,14 @@ def _describe_later_harm(worst: Finding, others: Sequence[Finding], until: datet
     return "" if latest == format_time(own, until) else f"; other harm from this cause was seen at {latest}"
 
 
-def _describe_remedy(finding: Finding, action: Action | None) -> Item:
+def _describe_remedy(finding: Finding, action: Action | None, plan: Sequence[Action]) -> Item:
+    if action and action.changes:
+        return Item("Fix", action.title)
     if action:
-        return Item("Fix" if action.changes else "Advice", action.title)
+        for other in plan:
+            if other.changes and not set(other.finding_ids).isdisjoint(action.finding_ids):
+                return Item("Advice", f"{action.title} Step {other.rank} helps without that.")
+        return Item("Advice", action.title)
     if finding.receipt:
         return Item("Proof", finding.receipt.description)
     if finding.state is FindingState.CHANGED and finding.change:

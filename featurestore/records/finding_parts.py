@@ -32,6 +32,9 @@ class ActionKind(StrEnum):
     ADD_NODES = "add_nodes"
     BATCH_POOL = "batch_pool"
     DRAIN_NODE = "drain_node"
+    #: Advice to the culprit's owner, which never has a command.
+    RESTRAIN = "restrain"
+    BALANCE_TRAFFIC = "balance_traffic"
     REDUCE_USAGE = "reduce_usage"
     MOVE_REPLICA = "move_replica"
     ADD_REPLICAS = "add_replicas"
@@ -96,13 +99,17 @@ class FixVerdict(StrEnum):
     TOO_EARLY = "too_early"
 
 
-def has_idle_cpus(demand: float, capacity: float) -> bool:
-    """Return whether a node has enough idle CPUs that its tasks rarely wait. Both arguments are in cores.
+def count_spare_cpus(capacity: float) -> float:
+    """Return the CPUs that a node with `capacity` cores must leave idle so that its tasks rarely wait.
 
     The reserve that a queue needs grows with the square root of its servers (Halfin and Whitt, 1981).
     """
-    reserve = min(math.sqrt(capacity) / 2, capacity / 3)
-    return capacity - demand > reserve
+    return min(math.sqrt(capacity) / 2, capacity / 3)
+
+
+def has_idle_cpus(demand: float, capacity: float) -> bool:
+    """Return whether a node has more idle CPUs than `count_spare_cpus`. Both arguments are in cores."""
+    return capacity - demand > count_spare_cpus(capacity)
 
 
 class Suspect(msgspec.Struct, frozen=True):
@@ -486,7 +493,7 @@ class Action(msgspec.Struct, frozen=True, kw_only=True):
         is_inseparable: Whether moving the victims and moving the aggressor were both tried and rejected.
         gain_s_per_day: The request time that it is expected to recover, or None if that is unknown.
         wait_gain_s_per_day: The same for waiting. The two overlap, and must not be added.
-        gain_share: That time as a share of what its findings cost, or None if no share is predicted.
+        gain_share: That time as a share of the whole harm of its problem, or None if no share is predicted.
         cost: What it costs.
         reserved_cores: The change in the CPU that the cluster reserves.
         restarts: The workloads whose pods restart.
@@ -522,6 +529,11 @@ class Action(msgspec.Struct, frozen=True, kw_only=True):
     risks: list[str] = []
     notes: list[str] = []
     rejected: list[str] = []
+
+    @property
+    def is_fix(self) -> bool:
+        """Whether it says what to change, and not merely what to look into."""
+        return bool(self.changes) or self.kind is ActionKind.RESTRAIN
 
 
 class FindingOutcome(msgspec.Struct, frozen=True, kw_only=True):

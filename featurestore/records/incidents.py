@@ -18,6 +18,8 @@ from pipeline.counted_resources import COUNTED_RESOURCES
 #: The layers of a plot that are no single workload.
 OTHER_PODS = "other pods"
 NO_POD = "not attributed"
+#: The ``origin`` of a busy disk whose culprit lacks memory.
+REREADING = "rereading its files at its own memory limit"
 #: A shortage of this length is no passing burst.
 LASTING = timedelta(minutes=30)
 

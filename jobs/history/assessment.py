@@ -265,6 +265,7 @@ def _plan_services(
         for_teams=options.for_teams,
         function_teams=options.function_teams,
         charts=options.charts,
+        previous=options.previous,
     )
     return replace(planned, findings=findings.findings)
 

@@ -18,7 +18,6 @@ from pipeline.formats import format_change, format_cores
 from pipeline.workload_names import FOREIGN_WORKLOAD
 from rules.remedies.cpu_weights import build_model
 from rules.remedies.model.autoscalers import count_max_replicas
-from rules.remedies.model.rollout import stalls_rollout
 from rules.remedies.options.reserve import list_memory_notes
 from rules.remedies.state import (
     Draft,
@@ -66,19 +65,19 @@ def build_action(state: PlanState, option: Option, action_id: str) -> Action:
     draft = option.draft
     resolved = option.list_resolved(state.unresolved)
     neighbours = [each for each in resolved if isinstance(each, NoisyNeighbour)]
-    chosen = option.compared[0] if option.compared and draft.changes else ComparedOption(title=option.title)
+    chosen = option.compared[0] if option.compared else ComparedOption(title=option.title)
     wait_gain_s = None
     incidents = [each for each in neighbours if each.slowdown is None]
     if option.is_predicted and not incidents:
         wait_gain_s = sum(option.shares[each.subject] * (each.wait_s_per_day or 0.0) for each in neighbours)
     reason = option.reason
-    risks = [*_warn_of_stalls(state, draft), *option.risks]
+    risks = [*_warn_of_stalls(draft), *option.risks]
     notes = list(draft.notes)
     if neighbours:
         reason = option.reason or _explain(state, neighbours)
-    if neighbours and option.kind not in (ActionKind.BATCH_POOL, ActionKind.ADD_NODES):
+    if neighbours and option.kind not in (ActionKind.BATCH_POOL, ActionKind.ADD_NODES, ActionKind.RESTRAIN):
         notes += _list_warnings(state, option, neighbours)
-    for finding in incidents:
+    for finding in incidents if option.kind is not ActionKind.RESTRAIN else ():
         if finding.resource in SHORTAGE_WORDING and (advice := SHORTAGE_WORDING[finding.resource].advice):
             notes.append(advice.format(state.describe(finding.aggressor)))
     notes += [note for each in incidents for note in list_memory_notes(state, each)]
@@ -92,7 +91,7 @@ def build_action(state: PlanState, option: Option, action_id: str) -> Action:
         kind=option.kind,
         title=shorten(option.title),
         reason=shorten(reason),
-        mechanism=mechanism if changes else "",
+        mechanism=mechanism if changes else option.mechanism,
         victims=list_victims(resolved),
         findings=[each.rank for each in neighbours if each.rank],
         finding_ids=[each.subject.id for each in resolved],
@@ -156,9 +155,8 @@ def _list_reservation_costs(draft: Draft) -> Iterator[str]:
         yield "If other pods then no longer fit, a node autoscaler may add nodes."
 
 
-def _warn_of_stalls(state: PlanState, draft: Draft) -> Iterator[str]:
-    raised = [name for name, cores in draft.added_cores.items() if cores > 0]
-    if stalled := [name for name in raised if stalls_rollout(state.cluster, draft.state.cluster, name)]:
+def _warn_of_stalls(draft: Draft) -> Iterator[str]:
+    if stalled := draft.stalled_workloads:
         yield (
             f"Later rollouts of {join_names(stalled)} will stall, because no node has room for an additional pod."
             " Add a node, or set maxUnavailable to at least 1."

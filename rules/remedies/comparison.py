@@ -6,22 +6,27 @@ from typing import Final
 from featurestore.records.finding_parts import ComparedOption
 from featurestore.records.findings import Finding, NoisyNeighbour
 from featurestore.records.incidents import ResourceKind
-from pipeline.objects.workloads import is_batch
-from rules.remedies.state import Option, PlanState, importance, is_cpu_wait, is_disruptive, join_names, lost_seconds
+from rules.remedies.state import (
+    Option,
+    PlanState,
+    is_cpu_wait,
+    is_disruptive,
+    join_names,
+    lost_seconds,
+    weigh_delay,
+)
 
 DOING_NOTHING: Final = ComparedOption(title="Do nothing.", gain_share=0.0, losers="The victims, as today")
 
 
 def compare_options(state: PlanState, findings: Sequence[Finding], options: Sequence[Option]) -> list[ComparedOption]:
-    """Describe the chosen option, which comes first, what the aggressor's owner can do, and the next best option."""
-    compared = []
-    if options[0].draft.changes:
-        compared = [_describe_option(state, option) for option in options[:2] if option.draft.changes]
-    worst = findings[0]
-    aggressor = worst.subject.aggressor
-    if aggressor and is_batch(aggressor) and not worst.obstacle and not state.is_foreign(aggressor):
-        compared.insert(1, describe_restraint([aggressor], worst.kind))
-    return [*compared, DOING_NOTHING] if compared else []
+    """Describe some options for the findings of one problem. The chosen option comes first."""
+    problem_id = findings[0].problem_id
+    members = [each for each in state.findings.all_causes if each.problem_id == problem_id]
+    harms = [each for each in members if each.needs_action and not each.is_consequence]
+    if state.team:  # A share of the whole would reveal the losses of other teams.
+        harms = [each for each in harms if not any(map(state.is_foreign, each.victims))]
+    return [*(_describe_option(state, option, harms) for option in options), DOING_NOTHING]
 
 
 def describe_restraint(jobs: Sequence[str], kind: ResourceKind) -> ComparedOption:
@@ -31,15 +36,16 @@ def describe_restraint(jobs: Sequence[str], kind: ResourceKind) -> ComparedOptio
     return ComparedOption(title=f"Whoever owns {names} can restrain it, by {means}.", losers=f"{names}: longer runs")
 
 
-def _describe_option(state: PlanState, option: Option) -> ComparedOption:
-    """Describe an option. Its range follows from the intervals of the slowdowns."""
+def _describe_option(state: PlanState, option: Option, harms: Sequence[Finding]) -> ComparedOption:
+    """Give an option's gain as a share of all the `harms`. Its range follows from the intervals of the slowdowns."""
     draft = option.draft
     resolved = option.list_resolved(state.unresolved)
     share = None
     gains = []
     incidents = [each for each in resolved if isinstance(each, NoisyNeighbour) and each.slowdown is None]
-    if option.is_predicted and all(is_cpu_wait(each) and not is_disruptive(each) for each in incidents):
-        share = option.sum_gain(resolved) / sum(map(importance, resolved))
+    if option.is_predicted and harms and all(is_cpu_wait(each) and not is_disruptive(each) for each in incidents):
+        removed = sum(option.shares[each.subject] * weigh_delay(each) for each in option.list_resolved(harms))
+        share = removed / sum(map(weigh_delay, harms))
     if option.is_predicted and not incidents:  # How often an incident would recur is unknown.
         gains = [(option.shares[each.subject] * lost_seconds(each), *_read_interval(each)) for each in resolved]
     gain_s = sum(seconds for seconds, _, _ in gains)

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from featurestore.records.findings import NoisyNeighbour, Subject
 from rules.remedies.model.pod_cpu import Qos, classify_qos, read_amounts, read_running
-from rules.remedies.state import PlanState, is_cpu_wait
+from rules.remedies.state import UNCERTAIN_GAIN, PlanState, is_cpu_wait, share_on_node
 
 #: With cgroup v2, all smaller requests can get the same weight.
 _MIN_WEIGHT_CORES: Final = 0.025
@@ -25,8 +25,6 @@ _MIN_WEIGHT_CORES: Final = 0.025
 _MIN_SPARE_SPEED: Final = 0.02
 #: The model does not explain a slowdown that exceeds its wait by this factor.
 _MAX_UNDERESTIMATE: Final = 10
-#: Where the model does not hold, options are ranked by this part of its gain.
-_UNCERTAIN_GAIN: Final = 0.5
 
 
 class Demand(NamedTuple):
@@ -108,9 +106,9 @@ def predict_shares(
         if model is None:
             continue
         relief = model.predict_relief(after.request_of(finding.victim), after.request_of(finding.aggressor))
-        shares[finding.subject] = model.wait_share * relief
+        shares[finding.subject] = min(model.wait_share * relief, share_on_node([finding])[finding.subject])
         if model.doubt:
-            shares[finding.subject] *= _UNCERTAIN_GAIN
+            shares[finding.subject] *= UNCERTAIN_GAIN
             notes.append(f"The gain is not predicted, because {model.doubt}.")
     return shares, tuple(notes)
 

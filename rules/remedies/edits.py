@@ -31,7 +31,8 @@ from rules.remedies.delivery.commands import (
 from rules.remedies.delivery.helm_values import CPU_TARGET, Setting, guess_values, list_settings, merge_values
 from rules.remedies.delivery.managers import Manager, find_release, is_applied_by_kubectl
 from rules.remedies.model import autoscalers
-from rules.remedies.model.cluster import MANIFEST_ERRORS, POLICY, Cluster, kind_of
+from rules.remedies.model.cluster import POLICY, Cluster, kind_of
+from rules.remedies.model.errors import ErrorBoundary
 from rules.remedies.model.patches import apply_patch, read_mapping
 from rules.remedies.model.pod_cpu import (
     WHOLE_POD,
@@ -165,9 +166,10 @@ def keep_apart(draft: Draft, workload: str, others: Collection[str]) -> Draft:
     if kind_of(workload) == "DaemonSet":
         raise Blocked(f"{workload} is a DaemonSet, whose pods are bound to their nodes")
     cluster = draft.state.cluster
-    nodes = {node.name for node in cluster.state.nodes}
+    if list(others) == [workload] and cluster.is_spread(workload):
+        raise Blocked(f"the replicas of {workload} are already spread over the nodes")
     for name in others:
-        if kind_of(name) == "DaemonSet" and nodes.issubset(cluster.nodes_of(name)):
+        if cluster.runs_everywhere(name):
             raise Blocked(f"{name} is a DaemonSet, which runs on every node")
     summary = f"preferred pod anti-affinity against {join_names(sorted(others))}"
     if not draft.state.cluster.is_known:
@@ -439,7 +441,7 @@ def _list_returning(transition: Transition) -> list[str]:
     sides[transition.workload] = transition.avoid
     returning = []
     for name, others in sides.items():
-        with suppress(*MANIFEST_ERRORS):  # An absurd strategy of the other side must not block this change.
+        with ErrorBoundary():  # An absurd strategy of the other side must not block this change.
             later = restart(transition.results[0], name, others)
             if later and later.find_shared_nodes(name, others):
                 returning.append(name)

@@ -7,7 +7,6 @@ import hashlib
 import json
 import math
 from collections.abc import Iterable, Mapping, Sequence
-from contextlib import suppress
 from datetime import datetime, timedelta
 from typing import Final
 
@@ -28,7 +27,7 @@ from pipeline.formats import format_cores
 from pipeline.objects.pods import EPOCH
 from pipeline.objects.workloads import is_batch
 from rules.remedies.cpu_weights import Demand, build_model, with_true_requests
-from rules.remedies.model.cluster import MANIFEST_ERRORS
+from rules.remedies.model.errors import ErrorBoundary
 from rules.remedies.model.patches import read_mapping
 from rules.remedies.model.pod_cpu import WHOLE_POD, read_settings, read_total
 from rules.remedies.model.reservations import MEMORY, STORAGE, format_quantity, list_overfull_nodes
@@ -47,14 +46,14 @@ _MAX_DATA_LAG: Final = timedelta(hours=1)
 
 def recognise_change(state: PlanState, finding: Finding, measured: KnownChange | None = None) -> KnownChange | None:
     """Return the remedy that the cluster shows, or else the change of settings that the windows have `measured`."""
-    with suppress(*MANIFEST_ERRORS):
+    with ErrorBoundary():
         return _find_remedy(state, finding, measured) or measured
     return measured
 
 
 def is_kept_apart(state: PlanState, victim: str, aggressor: str) -> bool | None:
     """Return whether a scheduling rule separates two workloads, or None if a manifest is missing or malformed."""
-    with suppress(*MANIFEST_ERRORS):
+    with ErrorBoundary():
         return state.cluster.is_kept_apart(victim, aggressor)
     return None
 

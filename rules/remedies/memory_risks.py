@@ -10,7 +10,7 @@ from featurestore.records.incidents import ResourceKind
 from featurestore.records.risks import Risk, RiskKind
 from pipeline.formats import format_bytes
 from rules.remedies.actions import build_action, identify_action
-from rules.remedies.model.cluster import MANIFEST_ERRORS
+from rules.remedies.model.errors import ErrorBoundary
 from rules.remedies.model.pod_cpu import read_total
 from rules.remedies.model.reservations import MEMORY
 from rules.remedies.options.reserve import request_peak
@@ -60,10 +60,11 @@ def _propose_request(
         title = "Follow the plan, which already changes this workload."
     else:
         try:
-            option = request_peak(state, workload, request, peak, rivals)
-            return build_action(state, option, action_id), option.draft.state
-        except Blocked as obstacle:
-            title = f"No higher request is proposed, because {obstacle}."
-        except MANIFEST_ERRORS:
-            title = "The effect of a higher request cannot be predicted from the manifests."
+            with ErrorBoundary() as failure:
+                option = request_peak(state, workload, request, peak, rivals)
+                return build_action(state, option, action_id), option.draft.state
+            obstacle = failure.reason
+        except Blocked as reason:
+            obstacle = str(reason)
+        title = f"No higher request is proposed, because {obstacle}."
     return Action(id=action_id, kind=ActionKind.REDUCE_USAGE, title=title, reason="", victims=[]), state

@@ -1,20 +1,14 @@
-"""Choose a remedy for each cause, in the order of the harm that the causes do.
+"""Plan a fix for each problem, in the order of the harm that the problems do.
 
-The findings of one problem are considered together.
-Each remedy in `REMEDIES` may propose an *option* that removes
-a share of each finding's slowdown. The best option is the one that recovers most, discounted by its drawbacks. Each
-action is planned on the cluster that the earlier ones leave. Where any load hurts, a forecast first answers all
-findings that follow the load at once (`rules.remedies.options.rebalance`).
-
-To add a remedy, write a module in `rules.remedies.options` and list it in `REMEDIES`.
+`rules.remedies.choice` selects the fix. Each action is planned on the cluster that the earlier changes leave. Where
+any load hurts, a forecast first answers all findings that follow the load at once
+(`rules.remedies.options.rebalance`).
 """
 
 import heapq
-import math
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import Any, Final, Literal, NamedTuple
+from typing import Final
 
 from msgspec import structs
 
@@ -22,96 +16,39 @@ from featurestore.findings.cluster_load import ClusterLoad
 from featurestore.findings.harm import SEVERE_SLOWDOWN, weigh_harm
 from featurestore.findings.ranking import shorten_names
 from featurestore.records.causes import Cause
-from featurestore.records.finding_parts import Action, ActionKind, Alternative, Change, CpuUsage
+from featurestore.records.finding_parts import Action, ActionKind, Alternative, CpuUsage
 from featurestore.records.findings import Finding, Findings, NodeFinding, NoisyNeighbour
 from pipeline.objects.cluster_state import ClusterState
 from pipeline.workload_names import WorkloadName
 from rules.remedies.actions import build_action, identify_action
+from rules.remedies.choice import PROTECTION, choose_options, includes_changes, try_remedy
 from rules.remedies.comparison import compare_options
 from rules.remedies.cpu_weights import with_true_requests
 from rules.remedies.delivery.helm_values import ValuesFinder
 from rules.remedies.delivery.managers import find_release
-from rules.remedies.model.cluster import MANIFEST_ERRORS, Cluster, OutOfRollouts, RolloutBudget
+from rules.remedies.model.cluster import Cluster, OutOfRollouts, RolloutBudget
+from rules.remedies.model.errors import ErrorBoundary
 from rules.remedies.model.pod_cpu import read_total
 from rules.remedies.options import (
     advice,
-    correct_requests,
-    dedicate_nodes,
-    drain_node,
-    honest_requests,
-    lower_request,
-    move_aggressor,
-    move_victims,
-    raise_limit,
-    raise_request,
     rebalance,
-    reserve,
 )
 from rules.remedies.prerequisites import Step, find_prerequisites
 from rules.remedies.state import (
-    Blocked,
     Option,
     PlanState,
     importance,
     is_disruptive,
     join_names,
+    list_exposed,
     list_victims,
 )
-
-
-class Remedy(NamedTuple):
-    """A way to resolve findings.
-
-    Attributes:
-        propose: See `rules.remedies.options`.
-        rejection: The words before the reason if it is blocked.
-        discount: The factor on its gain for its drawbacks, such as reserved CPU or more nodes.
-        changes: What it changes besides the victims, which decides whether a team can apply it.
-    """
-
-    propose: Callable[[PlanState, Sequence[Any]], Option | None]
-    rejection: str
-    discount: float = 1.0
-    changes: Literal["aggressor", "nodes"] | None = None
-
-
-#: It leaves the shortage as it is, so it ranks last. It also follows any other action that leaves a victim exposed.
-_PROTECTION: Final = Remedy(reserve.protect_victims, "Victim's memory request not raised", 0.1)
-REMEDIES: Final[Mapping[Cause, Sequence[Remedy]]] = {
-    Cause.NEIGHBOUR: (
-        Remedy(reserve.propose, "Memory not requested", 1.0, "aggressor"),
-        Remedy(move_victims.propose, "Victim not moved", 0.9),
-        Remedy(move_aggressor.propose, "Aggressor not moved", 0.9, "aggressor"),
-        Remedy(raise_request.propose, "CPU request not raised", 0.8),
-        Remedy(reserve.propose_storage, "Storage not requested", 0.8, "aggressor"),
-        Remedy(honest_requests.propose, "Requests not set to the usage", 0.7, "aggressor"),
-        Remedy(lower_request.propose, "CPU request not lowered", 0.5, "aggressor"),
-        Remedy(dedicate_nodes.propose, "No nodes of its own", 0.2, "nodes"),
-        _PROTECTION,
-    ),
-    Cause.CPU_LIMIT: (Remedy(raise_limit.propose, "Limit not raised further"),),
-    Cause.OWN_MEMORY: (_PROTECTION,),
-    Cause.SLOW_NODE: (Remedy(drain_node.propose, "Not drained", changes="nodes"),),
-    Cause.OVERCOMMITTED_NODE: (
-        Remedy(correct_requests.propose, "CPU request not raised"),
-        Remedy(reserve.propose_for_crowd, "Memory not requested"),
-    ),
-}
 
 #: The cluster's plan may play this many rollouts. The plans of the teams share as many, but each gets the minimum.
 MAX_ROLLOUTS: Final = 8000
 _MIN_TEAM_ROLLOUTS: Final = 200
 _TEAM_FALLBACK: Final = "We recommend the platform team's fix instead. Ask them first, and do not apply both."
 _UNCHECKED_TOGETHER: Final = "That change was checked without the other steps of this plan, which may need its room."
-
-#: The discount for each change, which prefers one change to an aggressor over one to each victim.
-_PER_CHANGE: Final = 0.99
-#: The discount for an option that must be translated into an operator's settings.
-_BY_HAND: Final = 0.5
-#: The discount for an option that empties an emptyDir volume, which may hold only scratch files.
-_LOSES_DATA: Final = 0.5
-#: The discount for an option whose safety could not be checked. It ranks below new nodes.
-_UNCHECKED: Final = 0.15
 
 
 def add_plan(
@@ -124,12 +61,15 @@ def add_plan(
     for_teams: bool = False,
     function_teams: Mapping[str, str] | None = None,
     charts: Mapping[str, ValuesFinder] | None = None,
+    previous: Findings | None = None,
 ) -> Findings:
     """Add the plan to the findings. Without the `cluster`, nothing can be checked, so the plan has no commands.
 
     The `unreported` findings, which a filter has left out, get no action. Their victims are still protected.
     See `PlanState` for the mappings and the `load`. With `for_teams`, each harmed namespace gets its own plan.
+    A problem keeps its fix from the `previous` findings while that is safe and nearly the best.
     """
+    previous = previous or Findings()
     state = build_state(findings, cluster, memory_peaks)
     if unreported:
         state = replace(state, findings=_merge(findings, unreported))
@@ -140,14 +80,15 @@ def add_plan(
         notes += _check_releases(state)
     if state.unresolved and (unreadable := state.cluster.state.unreadable):
         notes.append(f"The plan could not check {', '.join(unreadable)}; it needs the permission to list them.")
-    plan = _make_plan(_limit_rollouts(replace(state, load=load), MAX_ROLLOUTS))
+    plan = _make_plan(_limit_rollouts(replace(state, load=load, previous_plan=previous.plan), MAX_ROLLOUTS))
     team_plans = {}
     if for_teams:
         state = replace(state, function_teams=function_teams or {}, cluster_plan=plan)
         teams = sorted(set(map(state.team_of, list_victims(state.unresolved))) - {""})
         for team in teams:
             rollouts = max(MAX_ROLLOUTS // len(teams), _MIN_TEAM_ROLLOUTS)
-            team_plan = _make_plan(_limit_rollouts(_restrict_to_team(state, team), rollouts))
+            of_team = replace(_restrict_to_team(state, team), previous_plan=previous.team_plans.get(team, ()))
+            team_plan = _make_plan(_limit_rollouts(of_team, rollouts))
             team_plans[team] = [_relate_to_cluster(action, plan) for action in team_plan]
         plan = [_relate_to_teams(state, action, team_plans) for action in plan]
     return structs.replace(findings, plan=plan, team_plans=team_plans, cpu_usage=usage, notes=notes + findings.notes)
@@ -163,9 +104,9 @@ def _relate_to_cluster(action: Action, plan: Sequence[Action]) -> Action:
         return action
     planned = [change for other in plan for change in other.changes]
     others = [other for other in plan if not set(action.finding_ids).isdisjoint(other.finding_ids)]
-    if _includes(planned, action.changes):  # The cluster's action may still do more for the same victims.
+    if includes_changes(planned, action.changes):  # The cluster's action may still do more for the same victims.
         others = [other for other in others if any(change.target not in other.victims for change in other.changes)]
-        others = [other for other in others if not _includes(action.changes, other.changes)]
+        others = [other for other in others if not includes_changes(action.changes, other.changes)]
     alternatives = [Alternative(other.id, "", is_recommended=bool(other.changes)) for other in others]
     is_fallback = any(each.is_recommended for each in alternatives)
     return structs.replace(action, alternatives=alternatives, notes=[_TEAM_FALLBACK] * is_fallback + action.notes)
@@ -185,10 +126,6 @@ def _relate_to_teams(state: PlanState, action: Action, team_plans: Mapping[str, 
         title = f"Follow the plan of the namespace {teams}, which has a change for {join_names(victims)}."
         action = structs.replace(action, title=title, notes=[_UNCHECKED_TOGETHER, *action.notes])
     return structs.replace(action, alternatives=alternatives)
-
-
-def _includes(changes: Iterable[Change], others: Iterable[Change]) -> bool:
-    return {(each.target, each.summary) for each in changes} >= {(each.target, each.summary) for each in others}
 
 
 def _check_releases(state: PlanState) -> Iterator[str]:
@@ -213,7 +150,7 @@ def build_state(
     for finding in findings.all_causes:
         if not finding.needs_action or finding.is_consequence:
             continue
-        with suppress(*MANIFEST_ERRORS):
+        with ErrorBoundary():
             if isinstance(finding, NoisyNeighbour):
                 finding = with_true_requests(state, finding)
         unresolved.append(finding)
@@ -250,7 +187,7 @@ def _restrict_to_team(state: PlanState, team: str) -> PlanState:
 
 
 def _make_plan(initial: PlanState) -> list[Action]:
-    """Give every finding an action, or say which ones are left when the rollouts run out."""
+    """Give every problem an action, or say which ones are left when the rollouts run out."""
     plan = _Plan(initial)
     rollouts = initial.cluster.budget.remaining
     needs_forecast = initial.load is not None
@@ -279,13 +216,14 @@ class _Plan:
         self._steps: list[Step] = []
 
     def add(self, cause: str, option: Option, findings: Sequence[Finding] = ()) -> None:
-        """Append an action, also for some `findings` that already have one. Advice comes last, unless pods died."""
-        state = replace(self.state, unresolved=[*findings, *self.state.unresolved])
+        """Append an action, also for some `findings` that already have one. Checks come last, unless pods died."""
+        by_id = {each.id: each for each in (*findings, *self.state.unresolved)}
+        state = replace(self.state, unresolved=list(by_id.values()))
         taken = {action.id for action in self._actions + self._postponed}
         action = build_action(state, option, identify_action(option.kind, state.team + cause, taken))
         required = find_prerequisites(self._initial, self._steps, option.draft) if action.changes else []
         is_urgent = is_disruptive(state.unresolved[0]) and option.kind is not ActionKind.PLAN_AGAIN
-        if action.changes or is_urgent:
+        if action.is_fix or is_urgent:
             self._actions.append(structs.replace(action, requires=required))
         else:
             _postpone(self._postponed, action)
@@ -299,16 +237,43 @@ class _Plan:
 
 
 def _resolve_worst(plan: _Plan) -> None:
-    """Add the action for the worst cause, and one for the memory requests that its victims still lack."""
+    """Add the fix for the worst problem, and an action for the memory requests that its victims still lack."""
     cause = _identify_group(plan.state.unresolved[0])
-    group = [finding for finding in plan.state.unresolved if _identify_group(finding) == cause]
-    option = _choose_remedy(plan.state, group)
-    resolved = option.list_resolved(group)
-    state = replace(_advance(plan.state, option), unresolved=resolved)
-    protection, reasons = _try_remedy(_PROTECTION, state, resolved)
-    plan.add(cause, replace(option, rejected=[*option.rejected, *reasons]))
+    members = [finding for finding in plan.state.unresolved if _identify_group(finding) == cause]
+    # A culprit that also slows itself down needs no fix of its own.
+    group = [finding for finding in members if finding.victims != [finding.subject.aggressor]] or members
+    *first_options, last = options = _list_options(plan.state, group)
+    protection, reasons = try_remedy(PROTECTION, replace(_advance(plan.state, last), unresolved=group), group)
+    exposed = list_exposed(group, [each for each in (*options, protection) if each and each.draft.changes])
+    for option in first_options:
+        plan.add(cause, option, group)
+    if exposed and last.draft.changes:
+        last = last.with_note(f"Still exposed afterwards: {join_names(exposed)}.")
+    plan.add(cause, replace(last, rejected=[*last.rejected, *reasons]), group)
     if protection:
-        plan.add(cause, replace(protection, compared=compare_options(state, resolved, [protection])), resolved)
+        compared = compare_options(replace(plan.state, unresolved=group), group, [protection])
+        plan.add(cause, replace(protection, compared=compared), group)
+    if group[0].cause is Cause.NEIGHBOUR:  # The next plan deals with what the fix has left.
+        others = [finding for finding in plan.state.unresolved if _identify_group(finding) != cause]
+        plan.state = replace(plan.state, unresolved=others)
+
+
+def _list_options(state: PlanState, group: Sequence[Finding]) -> list[Option]:
+    """Return a problem's fix. Further changes follow only for kills, or if it leaves most of the harm."""
+    options = choose_options(state, group)
+    has_removed_most = any(option.removes_most(group) for option in options)
+    while options[-1].draft.changes:
+        state = _advance(state, options[-1])
+        group = [finding for finding in group if not options[-1].list_resolved([finding])]
+        urgent = list(filter(is_disruptive, group)) if has_removed_most else group
+        if not urgent:
+            break
+        further = choose_options(state, urgent)[-1]
+        if not further.draft.changes:
+            break
+        options.append(further)
+        has_removed_most = True
+    return options
 
 
 def _postpone(postponed: list[Action], action: Action) -> None:
@@ -355,69 +320,3 @@ def _identify_group(finding: Finding) -> str:
     if finding.cause in (Cause.SLOW_NODE, Cause.OWN_MEMORY):
         return finding.id
     return finding.problem_id
-
-
-def _list_remedies(state: PlanState, finding: Finding) -> list[Remedy]:
-    if finding.obstacle:
-        return [_PROTECTION]
-    out_of_reach = set()
-    if state.team:
-        out_of_reach.add("nodes")
-    if state.is_foreign(finding.subject.aggressor):
-        out_of_reach.add("aggressor")
-    return [remedy for remedy in REMEDIES.get(finding.cause, ()) if remedy.changes not in out_of_reach]
-
-
-def _choose_remedy(state: PlanState, group: Sequence[Finding]) -> Option:
-    """Return the best option for a group of findings, with the reasons against the others."""
-    ranked = [(0.0, advice.propose(state, group))]
-    rejected: list[str] = []
-    blocked = set()
-    planned = state.list_cluster_changes(group)
-    for remedy in _list_remedies(state, group[0]):
-        best_score = ranked[0][0]
-        may_win = best_score < remedy.discount * sum(map(importance, group)) or (planned and best_score < math.inf)
-        if not may_win:
-            continue  # Playing its rollouts takes time.
-        option, reasons = _try_remedy(remedy, state, group)
-        rejected += reasons
-        if reasons:
-            blocked.add(remedy.propose)
-        if option and (gain := option.sum_gain(group)) > 0:
-            is_planned = bool(option.draft.changes) and _includes(planned, option.draft.changes)
-            ranked.append((math.inf if is_planned else remedy.discount * _discount_effort(option) * gain, option))
-            ranked.sort(key=lambda entry: -entry[0])
-    options = [option for _, option in ranked]
-    best = replace(options[0], compared=compare_options(state, group, options))
-    if not best.draft.changes:
-        best = replace(best, draft=replace(best.draft, notes=tuple(rejected[:1])))
-        rejected = rejected[1:]
-    is_inseparable = {
-        move_victims.propose,
-        move_aggressor.propose,
-    } <= blocked and best.kind is not ActionKind.SEPARATE
-    return replace(best, rejected=rejected, is_inseparable=is_inseparable)
-
-
-def _try_remedy(remedy: Remedy, state: PlanState, group: Sequence[Finding]) -> tuple[Option | None, Sequence[str]]:
-    option = None
-    try:
-        option = remedy.propose(state, group)
-        reasons = option.rejected if option else []
-    except Blocked as reason:
-        reasons = [str(reason)]
-    except MANIFEST_ERRORS:
-        reasons = ["the result cannot be predicted from the manifests"]
-    return option, [f"{remedy.rejection}: {reason}." for reason in reasons]
-
-
-def _discount_effort(option: Option) -> float:
-    changes = option.draft.changes
-    discount = _PER_CHANGE ** min(len(changes), 20)
-    if any(transition.lost_volumes for transition in option.draft.transitions):
-        discount *= _LOSES_DATA
-    if not option.draft.is_checked:
-        return discount * _UNCHECKED
-    if any(change.manager and not change.patch for change in changes):
-        return discount * _BY_HAND
-    return discount

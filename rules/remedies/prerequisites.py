@@ -4,7 +4,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
-from rules.remedies.model.cluster import MANIFEST_ERRORS
+from rules.remedies.model.errors import ErrorBoundary
 from rules.remedies.safety import check_safety
 from rules.remedies.state import Blocked, Draft, PlanState
 
@@ -51,8 +51,11 @@ def _is_safe(state: PlanState, drafts: Sequence[Draft]) -> bool:
                 cluster = cluster.with_nodes(nodes)
             transition = replace(planned, state=replace(state, cluster=cluster))
             try:
-                check_safety(transition)
-            except (Blocked, *MANIFEST_ERRORS):
+                with ErrorBoundary() as failure:
+                    check_safety(transition)
+            except Blocked:
+                return False
+            if failure.reason:
                 return False
             cluster = transition.results[0]
     return True

@@ -130,8 +130,7 @@ def cut_breaks_nothing(change: Transition) -> None:
     spec = change.old_spec
     if classify_qos(spec) is Qos.GUARANTEED:
         raise Blocked(f"{workload} is Guaranteed")
-    scales_itself = WorkloadName.parse(workload).kind in ("scaledjob", "service")  # KEDA and Knative
-    if scales_itself or autoscalers.list_horizontal(cluster, workload) or change.vertical_autoscaler:
+    if autoscalers.scales_out(cluster, workload) or change.vertical_autoscaler:
         raise Blocked(f"{workload} is autoscaled")
     fields = spec | read_mapping(cluster.controller(workload), "spec")
     if kind_of(workload) == "CronJob" or "activeDeadlineSeconds" in fields:

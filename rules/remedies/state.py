@@ -1,7 +1,8 @@
 """The input and the output of a remedy: the `PlanState` that it starts from, and the `Option` that it proposes."""
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from functools import cached_property
 from typing import TYPE_CHECKING, Final
 
 from featurestore.findings.cluster_load import ClusterLoad
@@ -22,14 +23,21 @@ from pipeline.workload_names import FOREIGN_WORKLOAD, WorkloadName
 from rules.framework.advice import Json
 from rules.remedies.delivery.helm_values import ValuesFinder
 from rules.remedies.model.cluster import Cluster
+from rules.remedies.model.errors import PlanSignal
 from rules.remedies.model.pod_cpu import Amounts, build_cpu_patch, read_total
-from rules.remedies.model.rollout import count_replicas
+from rules.remedies.model.rollout import count_replicas, stalls_rollout
 
 if TYPE_CHECKING:
     from rules.remedies.transition import Transition
 
 #: An option resolves a finding if it removes this share of its slowdown.
 MIN_SHARE: Final = 0.2
+#: A small fix changes at most this many workloads.
+MAX_CHANGED: Final = 3
+#: Where a model does not hold, options are ranked by this part of its gain.
+UNCERTAIN_GAIN: Final = 0.5
+#: The service keeps an action while it wins this share of what the best one would.
+NEARLY_BEST: Final = 0.75
 #: New nodes must win back this multiple of their share of the capacity: 15 % of the lost time for a tenth more CPUs.
 NODE_PRICE: Final = 1.5
 #: Puts kills and errors before any loss of time.
@@ -37,7 +45,7 @@ _DISRUPTION_S: Final = 1e12
 _MAX_NAMES: Final = 3
 
 
-class Blocked(Exception):
+class Blocked(PlanSignal):
     """A change would be unsafe, would be rejected or would not work. The message is a clause that says why."""
 
 
@@ -58,6 +66,7 @@ class PlanState:
         helm_values: The proven values of the actions so far, by release.
         load: The recorded pods, if any load slows the cluster's services down.
         cluster_plan: In the plan of a team, that of the cluster.
+        previous_plan: The plan that the service has last shown to the same readers.
     """
 
     findings: Findings
@@ -72,6 +81,7 @@ class PlanState:
     helm_values: Mapping[str, Json] = field(default_factory=dict)
     load: ClusterLoad | None = None
     cluster_plan: Sequence[Action] = ()
+    previous_plan: Sequence[Action] = ()
 
     @property
     def usable_memory(self) -> dict[str, float]:
@@ -136,6 +146,11 @@ class PlanState:
         actions = [action for action in self.cluster_plan if not ids.isdisjoint(action.finding_ids)]
         return [change for action in actions for change in action.changes if not self.is_foreign(change.target)]
 
+    def list_previous_fixes(self, findings: Iterable[Finding]) -> list[Action]:
+        """Return the fixes that the `previous_plan` has for some findings."""
+        ids = {finding.id for finding in findings}
+        return [action for action in self.previous_plan if action.is_fix and not ids.isdisjoint(action.finding_ids)]
+
     def list_suffered_by(self, victim: str) -> list[NoisyNeighbour]:
         """Return the unresolved noisy neighbours of a victim."""
         return [each for each in self.unresolved if isinstance(each, NoisyNeighbour) and each.victim == victim]
@@ -167,6 +182,17 @@ class Draft:
     def reserved_cores(self) -> float:
         """The rise in the requests of all pods."""
         return sum(cores * self.state.count_pods(name) for name, cores in self.added_cores.items())
+
+    @property
+    def changed_workloads(self) -> set[str]:
+        """The workloads that are edited or restarted."""
+        return {change.workload for change in self.transitions}
+
+    @cached_property
+    def stalled_workloads(self) -> list[str]:
+        """Those with a higher request whose later rollouts find no room for an additional pod."""
+        raised = dict.fromkeys(each.workload for each in self.transitions if each.added_cores > 0 or each.request)
+        return [name for name in raised if stalls_rollout(self.transitions[0].cluster, self.state.cluster, name)]
 
     @property
     def restarted_pods(self) -> int:
@@ -212,6 +238,10 @@ class Option:
     rejected: Sequence[str] = ()
     is_inseparable: bool = False
 
+    def with_note(self, note: str) -> "Option":
+        """Return a copy with one more note."""
+        return replace(self, draft=replace(self.draft, notes=(*self.draft.notes, note)))
+
     def list_resolved(self, findings: Iterable[Finding]) -> list[Finding]:
         """Return those of the findings that this option resolves."""
         return [each for each in findings if self.shares.get(each.subject, 0.0) >= MIN_SHARE]
@@ -219,6 +249,13 @@ class Option:
     def sum_gain(self, findings: Iterable[Finding]) -> float:
         """Return how much of the findings' `importance` this option removes."""
         return sum(importance(each) * self.shares[each.subject] for each in self.list_resolved(findings))
+
+    def removes_most(self, findings: Sequence[Finding], margin: float = 1.0) -> bool:
+        """Return whether it removes more than half of the findings' `importance`, times a `margin`."""
+        certainty = 1.0 if self.is_predicted else UNCERTAIN_GAIN
+        resolved = self.list_resolved(findings)
+        gain = sum(importance(each) * min(self.shares[each.subject] / certainty, 1.0) for each in resolved)
+        return gain > margin * sum(map(importance, findings)) / 2
 
 
 def lost_seconds(finding: Finding) -> float:
@@ -229,6 +266,11 @@ def lost_seconds(finding: Finding) -> float:
 
 
 def importance(finding: Finding) -> float:
+    """Return a finding's `weigh_delay`, and far more for each kill or error."""
+    return weigh_delay(finding) + _DISRUPTION_S * finding.disruptions
+
+
+def weigh_delay(finding: Finding) -> float:
     """Return the request time that a finding costs or else its waiting, unless only batch work waits.
 
     Findings without either come last, in the order of their slowdowns.
@@ -236,7 +278,6 @@ def importance(finding: Finding) -> float:
     seconds = lost_seconds(finding)
     if isinstance(finding, NoisyNeighbour) and not seconds and not is_batch(finding.victim):
         seconds = finding.wait_s_per_day or 0.0
-    seconds += _DISRUPTION_S * finding.disruptions
     slowdown = max(finding.slowdown or 0.0, 0.01)
     return max(seconds, 1e-6 * slowdown)
 
@@ -269,6 +310,11 @@ def share_on_node(findings: Iterable[NoisyNeighbour]) -> dict[Subject, float]:
 def list_victims(findings: Iterable[Finding]) -> list[str]:
     """Return the distinct victims of the findings."""
     return list(dict.fromkeys(name for finding in findings for name in finding.victims))
+
+
+def list_exposed(findings: Iterable[Finding], options: Sequence[Option]) -> list[str]:
+    """Return the victims of the findings that none of the options resolves."""
+    return list_victims(each for each in findings if not any(option.list_resolved([each]) for option in options))
 
 
 def join_names(names: Iterable[str]) -> str:

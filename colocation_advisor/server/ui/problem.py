@@ -95,12 +95,12 @@ def _list_acceptable(finding: Finding) -> list[Subject]:
 
 
 def _render_problem(context: Context, finding: Finding, incident: Incident | None, action: Action | None) -> Content:
-    """Show the problem of a finding, with the charts and the fix of that finding."""
+    """Show the problem of a finding, with the charts of that finding."""
     problem = next(each for each in context.findings.problems if each.id == finding.problem_id)
     members = context.list_members(problem)
     steps = [each for each in context.findings.plan if set(each.finding_ids).intersection(problem.findings)]
     if steps and action is None:
-        action = min(steps, key=lambda each: (finding.id not in each.finding_ids, not each.changes))
+        action = min(steps, key=lambda each: not each.is_fix)
     position = context.findings.plan.index(action) if action else None
     [card] = outline_problems(context.findings, context.names, [replace(problem, action=position)])
     yield fold_problems([render_problem(card, "#fix" if action else "", title_tag="h1")])

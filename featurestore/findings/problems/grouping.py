@@ -159,14 +159,12 @@ def list_problems(findings: Findings, selected: Iterable[Finding]) -> list[Probl
 
 
 def link_actions(findings: Findings) -> Findings:
-    """Give each problem the first action for its most urgent finding that has one. A change precedes mere advice."""
-    positions: dict[str, int] = {}
-    for position, action in sorted(enumerate(findings.plan), key=lambda entry: not entry[1].changes):
-        for name in action.finding_ids:
-            positions.setdefault(name, position)
+    """Give each problem the first action for any of its findings. A fix precedes the advice to look into it."""
+    steps = sorted(enumerate(findings.plan), key=lambda entry: not entry[1].is_fix)
     problems = []
     for problem in findings.problems:
-        planned = (positions[name] for name in problem.findings if name in positions)
+        members = set(problem.findings)
+        planned = (position for position, action in steps if not members.isdisjoint(action.finding_ids))
         problems.append(replace(problem, action=next(planned, None)))
     return replace(findings, problems=problems)
 

@@ -19,6 +19,12 @@ def list_horizontal(cluster: Cluster, workload: str) -> list[Json]:
     return _list_by_target(cluster, workload, HORIZONTAL, "scaleTargetRef")
 
 
+def scales_out(cluster: Cluster, workload: str) -> bool:
+    """Return whether an autoscaler decides the number of a workload's pods."""
+    scales_itself = WorkloadName.parse(workload).kind in ("scaledjob", "service")  # KEDA and Knative
+    return scales_itself or bool(list_horizontal(cluster, workload))
+
+
 def count_max_replicas(cluster: Cluster, workload: str) -> int:
     """Return the most pods that a workload can scale to."""
     counts = [len(cluster.pods_of(workload))]

@@ -1,6 +1,7 @@
 """The cluster as the changes that were planned so far leave it."""
 
 import math
+import re
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -26,6 +27,7 @@ from rules.plugins.node_selector_filter import filter_node_affinity
 from rules.plugins.pod_affinity_filter import filter_pod_affinity
 from rules.plugins.resource_fit import filter_resources
 from rules.plugins.schedulable import filter_schedulable, tolerated_nodes
+from rules.remedies.model.errors import PlanSignal
 from rules.remedies.model.patches import read_mapping
 from rules.remedies.model.scores import count_soft_taints, weigh_node_affinity
 from rules.view.pod_groups import matches_pod
@@ -38,9 +40,8 @@ Filter = Callable[[Request, View, Policy], Advice]
 NODE_FILTERS: Final = (filter_schedulable, filter_node_affinity)
 ALL_FILTERS: Final = (filter_resources, *NODE_FILTERS, filter_pod_affinity)
 POLICY: Final = Policy()
-#: A custom resource can have any content, and the API server accepts absurd values, such as a surge of 400 digits.
-#: They cost only the remedy that reads them.
-MANIFEST_ERRORS: Final = (BadInput, ArithmeticError, ValueError, LookupError, TypeError)
+#: The API server accepts a percentage of any length, and a custom resource can have any text there.
+_POD_COUNT: Final = re.compile(r"[0-9]{1,10}%?")
 
 #: The fields of a pod's spec that admission controllers and injectors fill in.
 _ADMITTED_FIELDS: Final = (
@@ -70,7 +71,7 @@ class Strategy(NamedTuple):
     unavailable: int
 
 
-class OutOfRollouts(Exception):
+class OutOfRollouts(PlanSignal):
     """A plan has played as many rollouts as it may."""
 
 
@@ -217,6 +218,18 @@ class Cluster:
         zones = {nodes.label(ZONE, nodes.index[name]) for name in names}
         return len(names), len(zones)
 
+    def is_spread(self, workload: str) -> bool:
+        """Return whether a workload has several pods, and they are as evenly spread as the number of nodes allows."""
+        pods = Counter(self.nodes_of(workload))
+        if pods.total() < 2 or not self.is_known:
+            return False
+        return max(pods.values()) <= math.ceil(pods.total() / len(self.state.nodes))
+
+    def runs_everywhere(self, workload: str) -> bool:
+        """Return whether a workload is a DaemonSet with a pod on every node."""
+        nodes = (node.name for node in self.state.nodes)
+        return kind_of(workload) == "DaemonSet" and set(self.nodes_of(workload)).issuperset(nodes)
+
     def find_shared_nodes(self, workload: str, others: Collection[str]) -> list[str]:
         """Return the nodes on which a pod of the workload runs next to another pod of one of `others`."""
         own_nodes = set(self.nodes_of(workload))
@@ -309,8 +322,10 @@ def parse_strategy(workload: str, spec: Mapping[str, Any], replicas: int) -> Str
 
 
 def resolve_percentage(value: int | str, total: int) -> float:
-    """Convert a number of pods, or a percentage of `total` such as "25%", to a number."""
+    """Convert a number of pods, or a percentage of `total` such as "25%", to a number, or raise `BadInput`."""
     text = str(value)
+    if not _POD_COUNT.fullmatch(text):
+        raise BadInput("maxSurge, maxUnavailable and minAvailable must be a number of pods or a percentage")
     if text.endswith("%"):
         return float(text[:-1]) * total / 100
     return int(text)

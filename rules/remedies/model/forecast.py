@@ -8,7 +8,6 @@ follows from its service's load curve. Ties make the scheduler's choice random, 
 import math
 from collections import defaultdict
 from collections.abc import Collection, Sequence
-from contextlib import suppress
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -22,13 +21,13 @@ from rules.affinity.replica_spreading import ZONE
 from rules.framework.advice import Json
 from rules.remedies.model import scores
 from rules.remedies.model.cluster import (
-    MANIFEST_ERRORS,
     NODE_FILTERS,
     Cluster,
     create_pod,
     find_feasible_nodes,
     kind_of,
 )
+from rules.remedies.model.errors import ErrorBoundary
 from rules.remedies.model.rollout import find_tie_to_node
 
 _DRAWS: Final = 4
@@ -170,7 +169,7 @@ class Forecast:
         """Read a workload's next pod. Without a usable manifest, it has only its recorded CPU request."""
         cluster = self._cluster
         workload = self._load.workloads[code]
-        with suppress(*MANIFEST_ERRORS):
+        with ErrorBoundary():
             if manifest := cluster.next_pod(workload):
                 return _describe_pod(cluster, workload, manifest)
         needs = _describe_pod(cluster, workload, {"metadata": {"labels": {}}, "spec": {}})

@@ -68,6 +68,11 @@ def list_containers(spec: Json) -> list[Json]:
     return [container for key in CONTAINER_LISTS for container in spec.get(key) or ()]
 
 
+def listens(spec: Json) -> bool:
+    """Return whether a pod may answer requests, because it has a port or a readiness probe."""
+    return any(each.get("ports") or each.get("readinessProbe") for each in list_containers(spec))
+
+
 def read_running(spec: Json) -> dict[str, Amounts]:
     """Return the CPU of the containers that keep running, including native sidecars, by name."""
     containers = list(spec.get("containers") or ())

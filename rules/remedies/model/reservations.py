@@ -33,8 +33,18 @@ def format_quantity(amount: float) -> str:
 
 def round_up_bytes(amount: float) -> int:
     """Round up by at most an eighth, or to a multiple of 16 MiB."""
-    unit: int = 2 ** (int(max(amount, 128 * _MIB)).bit_length() - 4)
+    unit = _choose_unit(amount)
     return math.ceil(amount / unit) * unit
+
+
+def round_down_bytes(amount: float) -> int:
+    """Round down by at most an eighth, or to a multiple of 16 MiB."""
+    unit = _choose_unit(amount)
+    return math.floor(amount / unit) * unit
+
+
+def _choose_unit(amount: float) -> int:
+    return 1 << (int(max(amount, 128 * _MIB)).bit_length() - 4)
 
 
 def list_overfull_nodes(

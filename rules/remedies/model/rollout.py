@@ -30,6 +30,7 @@ from rules.plugins.resource_fit import filter_resources
 from rules.remedies.model import scores
 from rules.remedies.model.cluster import Cluster, create_pod, find_feasible_nodes, kind_of
 from rules.remedies.model.patches import read_mapping
+from rules.remedies.model.schedules import read_job_spec
 from rules.remedies.model.volumes import find_attachable_nodes
 from rules.view.pod_groups import matches_pod
 from rules.view.updates import Changes, apply_changes
@@ -132,9 +133,7 @@ def count_replicas(cluster: Cluster, workload: str) -> int:
     running = len(cluster.pods_of(workload))
     if not is_batch(workload):
         return running
-    spec = read_mapping(cluster.controller(workload), "spec")
-    job = read_mapping(spec, "jobTemplate", "spec") or spec
-    parallelism: int = job.get("parallelism") or 1
+    parallelism: int = read_job_spec(cluster, workload).get("parallelism") or 1
     return max(running, min(parallelism, _MAX_RUN_PODS))
 
 

@@ -1,4 +1,4 @@
-"""The remedies, one in each module. `rules.remedies.plan.REMEDIES` says for which cause each is tried.
+"""The remedies, one in each module. `rules.remedies.choice.REMEDIES` says for which cause each is tried.
 
 Each module has a function ``propose(state, findings)``. The findings have the same cause and, for noisy neighbours,
 the same aggressor. It returns an `Option`, returns None if the remedy does not apply, or raises `Blocked` with the

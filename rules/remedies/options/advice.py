@@ -9,6 +9,7 @@ from featurestore.records.findings import (
     Finding,
     NodeFinding,
     OvercommittedNode,
+    OwnLoad,
     OwnMemory,
     SlowReplica,
     UnknownCause,
@@ -68,6 +69,8 @@ def propose(state: PlanState, findings: Sequence[Finding]) -> Option:
     worst = findings[0]
     if isinstance(worst, WorkOutsidePods | UnknownCause):
         return _advise_examination(state, worst, [each for each in findings if isinstance(each, NodeFinding)])
+    if isinstance(worst, OwnLoad) and worst.origin:
+        return _advise_balancing(state, worst)
     if isinstance(worst, OwnMemory):
         return _advise_memory_request(state, worst)
     if isinstance(worst, OvercommittedNode) and worst.is_joint_start and worst.kind is ResourceKind.COMPUTE:
@@ -85,8 +88,12 @@ def propose(state: PlanState, findings: Sequence[Finding]) -> Option:
         kind = ActionKind.EXAMINE_NODE
         title = f"Check whether {join_names(suspects)} slows down {{victims}} on {{nodes}}."
         reason = "Its usage grew while the replica was slow. Pause or move it, and see whether the replica recovers."
+    elif related := [each.related for each in subjects if each.related and not state.is_foreign(each.related)]:
+        title = f"Look for a backend, disk or network link that {join_names(related)} shares with {{victims}}."
     elif subjects[0].aggressor and list(list_victims(findings)) == [subjects[0].aggressor]:
         title = "The replicas of {victims} slow each other down. Spread them over more nodes, or run fewer at once."
+        if state.cluster.is_spread(subjects[0].aggressor):
+            title = "The replicas of {victims} slow each other down. Run fewer at once, or add nodes."
     elif subjects[0].aggressor and state.is_foreign(subjects[0].aggressor):
         title = "Ask the platform team to protect {victims}; no safe change was found in this namespace."
     elif state.team and kind in (ActionKind.DRAIN_NODE, ActionKind.CORRECT_REQUESTS):
@@ -141,6 +148,15 @@ def _advise_examination(
         title = f"Compare the logs of {join_names(victims)} from just before they exited."
     shares = {finding.subject: 1.0 for finding in findings}
     return Option(ActionKind.EXAMINE_NODE, title, Draft(state), shares, is_predicted=False, reason=reason)
+
+
+def _advise_balancing(state: PlanState, finding: OwnLoad) -> Option:
+    title = f"Balance the requests of {finding.victim} over its replicas, for example by a maximum connection age."
+    reason = (
+        f"It is slow because of {finding.origin}, so more replicas would stay idle. A Service balances connections,"
+        " not requests: look for gRPC or keep-alive clients, session affinity, or one busy key."
+    )
+    return Option(ActionKind.BALANCE_TRAFFIC, title, Draft(state), {finding.subject: 1.0}, False, reason=reason)
 
 
 def _advise_memory_request(state: PlanState, finding: OwnMemory) -> Option:

@@ -11,6 +11,7 @@ from typing import Final
 from msgspec import structs
 
 from featurestore.records.finding_parts import Change
+from pipeline.errors import BadInput
 from pipeline.objects.workloads import is_batch
 from pipeline.records import Node, Taint
 from rules.framework.advice import Json
@@ -18,7 +19,6 @@ from rules.remedies.delivery.commands import kubectl
 from rules.remedies.edits import join_pool, require_order
 from rules.remedies.model.cluster import (
     ALL_FILTERS,
-    MANIFEST_ERRORS,
     NODE_FILTERS,
     POLICY,
     create_pod,
@@ -99,7 +99,7 @@ def find_obstacle(state: PlanState, workload: str, shared: Collection[str]) -> s
         )
     except Blocked as reason:
         return str(reason)
-    except MANIFEST_ERRORS:
+    except BadInput:
         return f"the result for {workload} cannot be predicted from its manifest"
     return doubts[0] if doubts and state.cluster.has_manifest(workload) else ""
 

@@ -14,7 +14,7 @@ COST: Final = "The scheduler has fewer nodes to choose from. Karpenter may add o
 
 
 def propose(state: PlanState, findings: Sequence[NoisyNeighbour]) -> Option:
-    """Move each victim that can get away from all its aggressors. Load is on every node, so nobody avoids it."""
+    """Move each victim that can get away from its aggressor. Load is on every node, so nobody avoids it."""
     draft = Draft(state)
     separated = []
     rejected = []
@@ -27,7 +27,7 @@ def propose(state: PlanState, findings: Sequence[NoisyNeighbour]) -> Option:
         pairs = [each for each in pairs if each is finding or not state.is_foreign(each.aggressor)]
         try:
             _check_node_count(state, finding.victim)
-            draft = keep_apart(draft, finding.victim, list(dict.fromkeys(each.aggressor for each in pairs)))
+            draft, pairs = _move(draft, finding, pairs)
         except Blocked as reason:
             rejected.append(str(reason))
         else:
@@ -39,6 +39,26 @@ def propose(state: PlanState, findings: Sequence[NoisyNeighbour]) -> Option:
         title = f"Spread the replicas of {join_names(victims)}."
     shares = share_on_node(separated)
     return Option(ActionKind.SEPARATE, title, draft, shares, draft.is_checked, COST, rejected=rejected)
+
+
+def _move(draft: Draft, finding: NoisyNeighbour, pairs: list[NoisyNeighbour]) -> tuple[Draft, list[NoisyNeighbour]]:
+    """Avoid the aggressors of all pairs in one restart, or else only this one. Also return the separated pairs."""
+    victim = finding.victim
+    aggressors = list(dict.fromkeys(each.aggressor for each in pairs))
+    try:
+        return keep_apart(draft, victim, aggressors), pairs
+    except Blocked:
+        if aggressors == [finding.aggressor]:
+            raise
+    moved = keep_apart(draft, victim, [finding.aggressor])
+    for other in aggressors:
+        nodes = set(draft.state.cluster.nodes_of(other))
+        before, after = (
+            sum(node in nodes for node in each.state.cluster.nodes_of(victim)) for each in (draft, moved)
+        )
+        if other != finding.aggressor and after > before:
+            raise Blocked(f"{victim} would move next to {draft.state.describe(other)}, which slows it down too")
+    return moved, [finding]
 
 
 def _check_node_count(state: PlanState, victim: str) -> None:

@@ -16,8 +16,8 @@ from rules.remedies.delivery.commands import patch_command
 from rules.remedies.edits import distribute_request, set_request
 from rules.remedies.model import autoscalers
 from rules.remedies.model.patches import invert_patch
-from rules.remedies.model.pod_cpu import ROUND_VALUES, list_containers, read_settings
-from rules.remedies.state import Blocked, Draft, Option, PlanState, is_cpu_wait, join_names
+from rules.remedies.model.pod_cpu import ROUND_VALUES, list_containers, listens, read_settings
+from rules.remedies.state import NEARLY_BEST, Blocked, Draft, Option, PlanState, is_cpu_wait, join_names
 from rules.remedies.transition import Transition
 
 #: Requests are raised to remove the first of these shares of the wait that the cluster has room for.
@@ -37,20 +37,38 @@ def propose(state: PlanState, findings: Sequence[NoisyNeighbour]) -> Option | No
             models[finding.victim] = model
     rival_request = state.request_of(findings[0].aggressor)
     choices = [_choose_requests(state, models, rival_request, target) for target in _TARGET_RELIEFS]
-    planned = {
-        each.target: each.pod_resources.get("cpu_request", 0.0) for each in state.list_cluster_changes(findings)
-    }
-    if planned := {victim: cores for victim, cores in planned.items() if cores > state.request_of(victim)}:
+    if planned := _read_requests(state, state.list_cluster_changes(findings)):
         choices.insert(0, planned)  # A team gets the values of the cluster's plan, if these are safe by themselves.
     options = []
     for requests, _ in groupby(filter(None, choices)):
         options.append(_build_option(state, requests))
-        if not options[-1].rejected:
+        if not options[-1].rejected and not options[-1].draft.stalled_workloads:
             break
     if not options:
         return None
-    best = max(options, key=lambda option: option.sum_gain(findings))
+    previous = [change for action in state.list_previous_fixes(findings) for change in action.changes]
+    best = _select_best(options, findings)
+    if (requests := _read_requests(state, previous)) and requests.keys() == best.draft.changed_workloads:
+        earlier = _build_option(state, requests)
+        has_room = len(earlier.draft.stalled_workloads) <= len(best.draft.stalled_workloads)
+        if has_room and not earlier.rejected and earlier.sum_gain(findings) >= NEARLY_BEST * best.sum_gain(findings):
+            best = earlier
     return replace(best, try_first=_offer_resize(state, best.draft, findings))
+
+
+def _read_requests(state: PlanState, changes: Sequence[Change]) -> dict[str, float]:
+    """Return the requests of another plan's changes that are above the present ones."""
+    requests = {change.target: change.pod_resources.get("cpu_request", 0.0) for change in changes}
+    return {victim: cores for victim, cores in requests.items() if cores and cores > state.request_of(victim)}
+
+
+def _select_best(options: Sequence[Option], findings: Sequence[NoisyNeighbour]) -> Option:
+    """Give up some gain, so that later rollouts have room."""
+    best = max(options, key=lambda option: option.sum_gain(findings))
+    with_room = [each for each in options if not each.draft.stalled_workloads]
+    helpful = [each for each in with_room if each.removes_most(findings) >= best.removes_most(findings)]
+    helpful = [each for each in helpful if each.draft.changes]
+    return max(helpful, key=lambda option: option.sum_gain(findings), default=best)
 
 
 def _is_service(state: PlanState, workload: str) -> bool:
@@ -59,9 +77,7 @@ def _is_service(state: PlanState, workload: str) -> bool:
         return True
     if any(each.signal == Signal.LATENCY for each in state.list_suffered_by(workload)):
         return True
-    containers = list_containers(state.next_pod(workload)["spec"])
-    listens = any(each.get("ports") or each.get("readinessProbe") for each in containers)
-    return listens and not is_batch(workload)
+    return listens(state.next_pod(workload)["spec"]) and not is_batch(workload)
 
 
 def _choose_requests(

@@ -7,7 +7,6 @@ load. ``docs/explanation/forecast.md`` explains the method and its limits.
 import math
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 
@@ -27,7 +26,7 @@ from rules.affinity.recommendation_warnings import detect_autoscalers
 from rules.affinity.replica_spreading import ZONE
 from rules.remedies.comparison import DOING_NOTHING, describe_restraint
 from rules.remedies.edits import require_order
-from rules.remedies.model.cluster import MANIFEST_ERRORS
+from rules.remedies.model.errors import ErrorBoundary
 from rules.remedies.model.forecast import Forecast, Layout, Outlook, runs_on_every_node
 from rules.remedies.options import batch_pool
 from rules.remedies.state import (
@@ -204,7 +203,7 @@ class _Ranking:
         self.candidates = []
         members = set()
         for workload in sorted(load.workloads, key=self._usage.__getitem__, reverse=True):
-            with suppress(*MANIFEST_ERRORS):
+            with ErrorBoundary():
                 if (
                     runs_on_every_node(workload)
                     or workload in load.curves

@@ -1,20 +1,18 @@
-"""After a kill or an eviction, let both sides request the memory or disk space that they use.
+"""After a shortage, let both sides request the memory or disk space that they use.
 
 The scheduler then no longer puts more on a node than fits. A request for the victim alone may only change who dies.
-A request protects no page cache, so that harm is left to separation.
+A request protects no page cache, so it ends that harm only if the two no longer fit on one node.
 """
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from typing import Final, NamedTuple
 
 from featurestore.records.finding_parts import ActionKind, WorstOccurrence
 from featurestore.records.findings import Finding, NoisyNeighbour, OvercommittedNode, OwnMemory, Subject
 from featurestore.records.incidents import HarmKind, IncidentConsumer, IncidentVictim, ResourceKind, SharedResource
-from pipeline.formats import format_duration
 from rules.remedies.edits import require_order, reserve_bytes
-from rules.remedies.model.cluster import MANIFEST_ERRORS
+from rules.remedies.model.errors import ErrorBoundary
 from rules.remedies.model.pod_cpu import read_total
 from rules.remedies.model.reservations import MEMORY, STORAGE, format_quantity, list_overfull_nodes, round_up_bytes
 from rules.remedies.model.rollout import roll_out
@@ -28,7 +26,7 @@ _LOG_BYTES: Final = 50 * 2**20
 _LEAK_S: Final = 1800
 
 
-class _Kill(NamedTuple):
+class _Pair(NamedTuple):
     """A finding, and the parts of its two sides in its worst occurrence."""
 
     subject: Subject
@@ -37,6 +35,10 @@ class _Kill(NamedTuple):
     culprit: IncidentConsumer
     injury: IncidentVictim
     worst: WorstOccurrence
+
+    @property
+    def is_fatal(self) -> bool:
+        return self.injury.harm[0] in (HarmKind.OOM_KILL, HarmKind.EVICTION, HarmKind.UNAVAILABLE)
 
 
 class _Loss(NamedTuple):
@@ -49,12 +51,11 @@ class _Loss(NamedTuple):
 
 
 def propose(state: PlanState, findings: Sequence[NoisyNeighbour]) -> Option | None:
-    """Propose memory requests or, for a leak, leave the choice to its owner."""
-    pairs = _select(findings, SharedResource.MEMORY)
+    """Propose memory requests for the culprit and for those that it killed or, without any, that it slowed down."""
+    harmed = _select(findings, SharedResource.MEMORY)
+    pairs = [pair for pair in harmed if pair.is_fatal] or harmed
     if not pairs:
         return None
-    if _leaks(pairs[0].culprit):
-        return _describe_leak(state, pairs)
     needs = _list_needs(state, pairs, MEMORY)
     option = _reserve(state, pairs, needs, MEMORY)
     if node := _find_node_at_risk(option, pairs, needs):
@@ -62,12 +63,29 @@ def propose(state: PlanState, findings: Sequence[NoisyNeighbour]) -> Option | No
             f"{node} could still run out of memory, because its other pods or the system reserve too little"
         )
     note = "With these requests, the scheduler puts the two together only on a node that holds both peaks."
-    return replace(option, draft=replace(option.draft, notes=(*option.draft.notes, note)))
+    shares = {pair.subject: 1.0 for pair in harmed if not _still_loses_cache(option.draft.state, pair)}
+    if not shares:
+        raise Blocked("a request does not protect the page cache of a pod on the same node")
+    return replace(option, shares=shares).with_note(note)
+
+
+def _still_loses_cache(state: PlanState, pair: _Pair) -> bool:
+    if pair.is_fatal or not pair.injury.lost_cache:
+        return False
+    cluster = state.cluster
+    return not cluster.pods_of(pair.aggressor) or bool(cluster.find_shared_nodes(pair.aggressor, [pair.victim]))
+
+
+def is_leak(finding: Finding) -> bool:
+    """Return whether a neighbour's memory grew for a long time until its node was full."""
+    if not isinstance(finding, NoisyNeighbour) or finding.worst is None:
+        return False
+    return finding.kind is ResourceKind.MEMORY and _leaks(finding.worst.culprit)
 
 
 def propose_for_crowd(state: PlanState, findings: Sequence[OvercommittedNode]) -> Option | None:
     """Let the workloads that filled a node's memory together request what they used."""
-    findings = [each for each in findings if each.resource == SharedResource.MEMORY and each.disruptions]
+    findings = [each for each in findings if each.resource == SharedResource.MEMORY]
     needs: dict[str, float] = {}
     requests = {}
     for member in (member for finding in findings for member in finding.crowd):
@@ -125,7 +143,7 @@ def list_memory_notes(state: PlanState, finding: NoisyNeighbour) -> Iterator[str
                 yield f"Check the emptyDir {volume['name']} of {finding.aggressor}: it is in memory, and has {limit}."
 
 
-def _find_node_at_risk(option: Option, pairs: Sequence[_Kill], needs: Mapping[str, float]) -> str:
+def _find_node_at_risk(option: Option, pairs: Sequence[_Pair], needs: Mapping[str, float]) -> str:
     """Return a node that could run out of memory despite the new requests, or ""."""
     state = option.draft.state
     for pair in pairs:
@@ -142,7 +160,7 @@ def _find_node_at_risk(option: Option, pairs: Sequence[_Kill], needs: Mapping[st
 
 def propose_storage(state: PlanState, findings: Sequence[NoisyNeighbour]) -> Option | None:
     """Propose requests for ephemeral storage."""
-    pairs = _select(findings, SharedResource.DISK_SPACE)
+    pairs = [pair for pair in _select(findings, SharedResource.DISK_SPACE) if pair.is_fatal]
     if not pairs:
         return None
     option = _reserve(state, pairs, _list_needs(state, pairs, STORAGE), STORAGE)
@@ -158,7 +176,7 @@ def list_unprotected(state: PlanState, findings: Sequence[Finding]) -> dict[str,
     for loss in (loss for finding in findings for loss in _list_losses(state, finding)):
         if state.is_foreign(loss.workload) or state.cluster.is_deleted(loss.workload):
             continue
-        with suppress(*MANIFEST_ERRORS):
+        with ErrorBoundary():
             request = read_total(state.next_pod(loss.workload)["spec"], MEMORY).request
             if not state.cluster.has_manifest(loss.workload):
                 request = max(request, loss.request or 0.0)
@@ -200,8 +218,9 @@ def protect_victims(state: PlanState, findings: Sequence[Finding]) -> Option | N
         return None
     needs = {name: _MARGIN * max(loss.usage, state.memory_peaks.get(name, 0.0)) for name, loss in losses.items()}
     requests = {name: loss.request for name, loss in losses.items()}
-    subjects = [finding.subject for finding in findings if not losses.keys().isdisjoint(finding.victims)]
-    option = _raise_requests(state, subjects, requests, needs, MEMORY)
+    option = _raise_requests(state, (), requests, needs, MEMORY, optional=losses)
+    raised = option.draft.changed_workloads
+    shares = {finding.subject: 1.0 for finding in findings if not raised.isdisjoint(finding.victims)}
     reason = f"A node ran out of memory, and {join_names(losses)} used more than requested."
     risk = "A node can still run out of memory, and then loses another pod that exceeds its request."
     if isinstance(findings[0], OwnMemory):
@@ -209,21 +228,25 @@ def protect_victims(state: PlanState, findings: Sequence[Finding]) -> Option | N
     elif state.team:
         risk += " Send this page to the platform team too."
     mechanism = "A pod within its memory request is among the last to be killed or evicted."
-    return replace(option, reason=reason, mechanism=mechanism, risks=[risk])
+    return replace(
+        option,
+        shares=shares,
+        reason=reason,
+        mechanism=mechanism,
+        risks=[risk],
+        losers="The next pod above its request: killed instead",
+    )
 
 
-def _select(findings: Sequence[NoisyNeighbour], resource: SharedResource) -> list[_Kill]:
-    pairs = [
-        _Kill(each.subject, each.victim, each.aggressor, each.worst.culprit, each.worst.injury, each.worst)
+def _select(findings: Sequence[NoisyNeighbour], resource: SharedResource) -> list[_Pair]:
+    return [
+        _Pair(each.subject, each.victim, each.aggressor, each.worst.culprit, each.worst.injury, each.worst)
         for each in findings
         if each.worst and each.resource == resource
     ]
-    return [
-        pair for pair in pairs if pair.injury.harm[0] in (HarmKind.OOM_KILL, HarmKind.EVICTION, HarmKind.UNAVAILABLE)
-    ]
 
 
-def _list_peaks(state: PlanState, pairs: Sequence[_Kill], resource: str) -> dict[str, float]:
+def _list_peaks(state: PlanState, pairs: Sequence[_Pair], resource: str) -> dict[str, float]:
     """Return the highest usage of one pod of each side. The culprit comes first."""
     peaks = {pairs[0].aggressor: max((pair.culprit.after or 0.0) / pair.culprit.pods for pair in pairs)}
     peaks |= {pair.victim: pair.injury.usage or 0.0 for pair in pairs}
@@ -232,15 +255,16 @@ def _list_peaks(state: PlanState, pairs: Sequence[_Kill], resource: str) -> dict
     return {name: max(peak, state.memory_peaks.get(name, 0.0)) for name, peak in peaks.items()}
 
 
-def _list_needs(state: PlanState, pairs: Sequence[_Kill], resource: str) -> dict[str, float]:
+def _list_needs(state: PlanState, pairs: Sequence[_Pair], resource: str) -> dict[str, float]:
     return {name: _MARGIN * peak for name, peak in _list_peaks(state, pairs, resource).items()}
 
 
-def _reserve(state: PlanState, pairs: Sequence[_Kill], needs: Mapping[str, float], resource: str) -> Option:
+def _reserve(state: PlanState, pairs: Sequence[_Pair], needs: Mapping[str, float], resource: str) -> Option:
     """Raise the victims first, so that they are protected while the culprit restarts."""
     measured = {pair.victim: pair.injury.request for pair in pairs}
     measured[pairs[0].aggressor] = pairs[0].culprit.request and pairs[0].culprit.request / pairs[0].culprit.pods
-    return _raise_requests(state, [pair.subject for pair in pairs], measured, needs, resource)
+    victims = measured.keys() - {pairs[0].aggressor}
+    return _raise_requests(state, [pair.subject for pair in pairs], measured, needs, resource, optional=victims)
 
 
 def _raise_requests(
@@ -249,8 +273,13 @@ def _raise_requests(
     measured: Mapping[str, float | None],
     needs: Mapping[str, float],
     resource: str,
+    optional: Collection[str] = (),
 ) -> Option:
-    """Raise each workload to its need, in the order of the requests that were `measured` in the incident."""
+    """Raise each workload to its need, in the order of the requests that were `measured` in the incident.
+
+    An `optional` workload that cannot be raised does not block the others.
+    """
+    rejected = []
     is_exact = True
     draft = Draft(state)
     raised = []
@@ -261,26 +290,28 @@ def _raise_requests(
             request = max(request, request_then or 0.0)  # An earlier action may have raised it.
         amount = min(round_up_bytes(needs[workload]), limit or float("inf"))
         if _MARGIN * request < needs[workload] and request < amount:
-            draft = reserve_bytes(draft, workload, resource, amount)
+            try:
+                if _MARGIN * amount < needs[workload]:
+                    raise Blocked(f"the {resource} limit of {workload} is below its peak")
+                draft = reserve_bytes(draft, workload, resource, amount)
+            except Blocked as reason:
+                if workload not in optional:
+                    raise
+                rejected.append(str(reason))
+                note = f"{workload} stays above its request, and so among the first to be evicted: {reason}."
+                draft = replace(draft, notes=(*draft.notes, note))
+                continue
             is_known = state.cluster.has_manifest(workload) or request_then is not None
             is_exact &= is_known
             raised.append(f"{'' if is_known else 'at least '}{format_quantity(amount)} for {workload}")
             reserved += (amount - request) * state.count_pods(workload)
     if not raised:
-        raise Blocked("they already request what they use")
+        raise Blocked(rejected[0] if rejected else "they already request what they use")
     title = f"Request {resource}: {join_names(raised)}."
     added = format_quantity(reserved) if is_exact else f"up to {format_quantity(reserved)}"
     cost = f"Reserves {added} more {resource}. If other pods then no longer fit, a node autoscaler may add nodes."
     shares = dict.fromkeys(subjects, 1.0)
-    return Option(ActionKind.CORRECT_REQUESTS, title, require_order(draft), shares, is_predicted=False, cost=cost)
-
-
-def _describe_leak(state: PlanState, pairs: Sequence[_Kill]) -> Option:
-    culprit = pairs[0].culprit
-    title = f"Ask the owner of {culprit.workload} to stop its growth, or to choose a memory request and limit."
-    reason = (
-        f"It grew for {format_duration(culprit.growth_s or 0.0)} until the node was full. If that is a leak, no"
-        " request is enough, and moving it only changes the victims."
+    losers = "Pods that no longer fit, or that outgrow their requests"
+    return Option(
+        ActionKind.CORRECT_REQUESTS, title, require_order(draft), shares, is_predicted=False, cost=cost, losers=losers
     )
-    shares = {pair.subject: 1.0 for pair in pairs}
-    return Option(ActionKind.REDUCE_USAGE, title, Draft(state), shares, is_predicted=False, reason=reason)

@@ -1,0 +1,259 @@
+"""Choose the fix for one problem: the smallest change that removes most of its harm.
+
+Each remedy in `REMEDIES` may propose an *option* that removes a share of each finding's slowdown. Its score is what it
+recovers, discounted by its drawbacks. A *small fix* changes at most three workloads and removes most of the harm, and
+excludes all larger options. Without one, the advice to restrain the culprit comes before the best change.
+
+To add a remedy, write a module in `rules.remedies.options` and list it in `REMEDIES`.
+"""
+
+import heapq
+import math
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import replace
+from typing import Any, Final, Literal, NamedTuple
+
+from featurestore.records.causes import Cause
+from featurestore.records.finding_parts import ActionKind, Change
+from featurestore.records.findings import Finding
+from rules.remedies.comparison import compare_options
+from rules.remedies.model.errors import ErrorBoundary
+from rules.remedies.options import (
+    advice,
+    correct_requests,
+    dedicate_nodes,
+    drain_node,
+    honest_requests,
+    lower_request,
+    move_aggressor,
+    move_victims,
+    raise_limit,
+    raise_request,
+    reserve,
+    restrain,
+)
+from rules.remedies.state import (
+    MAX_CHANGED,
+    NEARLY_BEST,
+    Blocked,
+    Option,
+    PlanState,
+    importance,
+)
+
+
+class Remedy(NamedTuple):
+    """A way to resolve findings.
+
+    Attributes:
+        propose: See `rules.remedies.options`.
+        rejection: The words before the reason if it is blocked.
+        discount: The factor on its gain for its drawbacks, such as reserved CPU or more nodes.
+        changes: What it changes besides the victims, which decides whether a team can apply it.
+    """
+
+    propose: Callable[[PlanState, Sequence[Any]], Option | None]
+    rejection: str
+    discount: float = 1.0
+    changes: Literal["aggressor", "nodes"] | None = None
+
+
+#: It leaves the shortage as it is, so it ranks last. It also follows any other action that leaves a victim exposed.
+PROTECTION: Final = Remedy(reserve.protect_victims, "Victim's memory request not raised", 0.1)
+_RESTRAINT: Final = Remedy(restrain.propose, "Culprit not restrained")
+REMEDIES: Final[Mapping[Cause, Sequence[Remedy]]] = {
+    Cause.NEIGHBOUR: (
+        Remedy(reserve.propose, "Memory not requested", 1.0, "aggressor"),
+        Remedy(move_victims.propose, "Victim not moved", 0.9),
+        Remedy(move_aggressor.propose, "Aggressor not moved", 0.9, "aggressor"),
+        Remedy(raise_request.propose, "CPU request not raised", 0.8),
+        Remedy(reserve.propose_storage, "Storage not requested", 0.8, "aggressor"),
+        Remedy(honest_requests.propose, "Requests not set to the usage", 0.7, "aggressor"),
+        Remedy(lower_request.propose, "CPU request not lowered", 0.5, "aggressor"),
+        Remedy(dedicate_nodes.propose, "No nodes of its own", 0.2, "nodes"),
+        PROTECTION,
+    ),
+    Cause.CPU_LIMIT: (Remedy(raise_limit.propose, "Limit not raised further"),),
+    Cause.OWN_MEMORY: (PROTECTION,),
+    Cause.SLOW_NODE: (Remedy(drain_node.propose, "Not drained", changes="nodes"),),
+    Cause.OVERCOMMITTED_NODE: (
+        Remedy(correct_requests.propose, "CPU request not raised"),
+        Remedy(reserve.propose_for_crowd, "Memory not requested"),
+    ),
+}
+
+#: The discount for each change, which prefers one change to an aggressor over one to each victim.
+_PER_CHANGE: Final = 0.99
+#: The discount for an option that must be translated into an operator's settings.
+_BY_HAND: Final = 0.5
+#: The discount for an option that empties an emptyDir volume, which may hold only scratch files.
+_LOSES_DATA: Final = 0.5
+#: The discount for an option whose safety could not be checked. It ranks below new nodes.
+_UNCHECKED: Final = 0.15
+#: The discount for an option after which rollouts stall. One more setting avoids that, so it ranks above new nodes.
+_STALLS: Final = 0.5
+
+
+class _Candidate(NamedTuple):
+    """An option with changes, and its place in the ranking."""
+
+    option: Option
+    score: float
+    is_small_fix: bool
+    is_previous: bool
+
+
+def choose_options(state: PlanState, group: Sequence[Finding]) -> list[Option]:
+    """Return the best change for a problem's findings, or else advice. A restraint of the culprit may precede it."""
+    restraint, declined = try_remedy(_RESTRAINT, state, group)
+    candidates, reasons = _list_candidates(state, group)
+    rejected = [*(reason for remedy in reasons for reason in reasons[remedy]), *declined]
+    ranked = _rank(candidates, group, has_restraint=bool(restraint and restraint.removes_most(group)))
+    changes = [candidate.option for candidate in ranked[:2]]
+
+    if restraint and (not ranked or _prefers_restraint(state, group, restraint, ranked[0])):
+        options = [replace(restraint, compared=compare_options(state, group, [restraint, *changes[:1]]))]
+        if changes:
+            fallback = changes[0].with_note("This is needed only until the advice of the step before is followed.")
+            options.append(replace(fallback, compared=compare_options(state, group, changes)))
+    elif changes:
+        best, *others = changes
+        if restraint:
+            others.insert(0, restraint)
+        options = [replace(best, compared=compare_options(state, group, [best, *others]))]
+    else:
+        option = advice.propose(state, group)
+        options = [option.with_note(rejected.pop(0)) if rejected else option]
+
+    blocked = {remedy.propose for remedy in reasons if reasons[remedy]}
+    has_tried_both = {move_victims.propose, move_aggressor.propose} <= blocked
+    is_inseparable = has_tried_both and options[-1].kind is not ActionKind.SEPARATE
+    options[-1] = replace(options[-1], rejected=rejected, is_inseparable=is_inseparable)
+    return options
+
+
+def _prefers_restraint(state: PlanState, group: Sequence[Finding], restraint: Option, best: _Candidate) -> bool:
+    if restrain.is_defect(state, group):
+        return True
+    if not restraint.removes_most(group):
+        return restraint.sum_gain(group) > best.option.sum_gain(group)
+    was_first = any(action.kind is ActionKind.RESTRAIN for action in state.list_previous_fixes(group))
+    if was_first and restraint.sum_gain(group) >= NEARLY_BEST * best.option.sum_gain(group):
+        return True
+    return not best.is_small_fix or best.option.nodes > 0 or bool(best.option.draft.stalled_workloads)
+
+
+def _list_remedies(state: PlanState, group: Sequence[Finding]) -> list[Remedy]:
+    worst = group[0]
+    if worst.obstacle or reserve.is_leak(worst):  # A leak outgrows any request and any node.
+        return [PROTECTION]
+    out_of_reach = set()
+    if state.team or restrain.is_defect(state, group):
+        out_of_reach.add("nodes")
+    if state.is_foreign(worst.subject.aggressor):
+        out_of_reach.add("aggressor")
+    return [remedy for remedy in REMEDIES.get(worst.cause, ()) if remedy.changes not in out_of_reach]
+
+
+def _list_candidates(state: PlanState, group: Sequence[Finding]) -> tuple[list[_Candidate], dict[Remedy, list[str]]]:
+    """Try the remedies that can still win, because playing their rollouts takes time. Also return the obstacles."""
+    candidates: list[_Candidate] = []
+    reasons = {}
+    has_favourite = bool(state.list_cluster_changes(group) or state.list_previous_fixes(group))
+    for remedy in _list_remedies(state, group):
+        best_score = max((each.score for each in candidates if each.is_small_fix), default=0.0)
+        awaits_favourite = (
+            has_favourite and best_score < math.inf and not any(each.is_previous for each in candidates)
+        )
+        if best_score >= remedy.discount * sum(map(importance, group)) and not awaits_favourite:
+            continue
+        option, reasons[remedy] = try_remedy(remedy, state, group)
+        if option is None or option.sum_gain(group) <= 0:
+            continue
+        candidates.append(_rate(state, group, remedy, option))
+        if _is_large(option) and group[0].cause is Cause.NEIGHBOUR and remedy is not PROTECTION:
+            candidates += _try_worst_victims(state, group, remedy, option)
+    return candidates, reasons
+
+
+def _try_worst_victims(state: PlanState, group: Sequence[Finding], remedy: Remedy, whole: Option) -> list[_Candidate]:
+    """Apply a remedy to only those victims that gain most, if that is a small fix."""
+    previous = {name for action in state.list_previous_fixes(group) if action.changes for name in action.finding_ids}
+
+    def weigh(finding: Finding) -> float:
+        return whole.sum_gain([finding]) * (1.0 if finding.id in previous else NEARLY_BEST)
+
+    culprits = whole.draft.changed_workloads & {group[0].subject.aggressor}
+    worst = heapq.nlargest(MAX_CHANGED - len(culprits), whole.list_resolved(group), key=weigh)
+    option, _ = try_remedy(remedy, state, [finding for finding in group if finding in worst])
+    if option is None:
+        return []
+    candidate = _rate(state, group, remedy, option)
+    return [candidate] if candidate.is_small_fix else []
+
+
+def _rate(state: PlanState, group: Sequence[Finding], remedy: Remedy, option: Option) -> _Candidate:
+    changes = option.draft.changes
+    score = remedy.discount * _discount_effort(option) * option.sum_gain(group)
+    if includes_changes(state.list_cluster_changes(group), changes):  # A team follows the cluster's plan.
+        score = math.inf
+    targets = {change.target for change in changes}
+    earlier = [action for action in state.list_previous_fixes(group) if action.changes][:1]
+    is_previous = any(
+        action.kind is option.kind and targets == {change.target for change in action.changes} for action in earlier
+    )
+    removes_most = remedy is not PROTECTION and option.removes_most(group, NEARLY_BEST if is_previous else 1.0)
+    return _Candidate(option, score, removes_most and not _is_large(option), is_previous)
+
+
+def _rank(candidates: Sequence[_Candidate], group: Sequence[Finding], *, has_restraint: bool) -> list[_Candidate]:
+    """Put the best candidate first."""
+    small_fixes = [each.option for each in candidates if each.is_small_fix]
+    if has_restraint:  # The change beside that advice should have a command, and new nodes have none.
+        small_fixes = [option for option in small_fixes if not option.nodes]
+
+    def rank(candidate: _Candidate) -> tuple[bool, float]:
+        return not (small_fixes and _is_large(candidate.option)), candidate.score
+
+    def stays(candidate: _Candidate, best: _Candidate) -> bool:
+        old, new = (each.option.sum_gain(group) * _discount_effort(each.option) for each in (candidate, best))
+        is_as_small = candidate.is_small_fix >= best.is_small_fix and candidate.option.nodes <= best.option.nodes
+        return candidate.is_previous and best.score < math.inf and is_as_small and old >= NEARLY_BEST * new
+
+    ranked = sorted(candidates, key=rank, reverse=True)
+    return sorted(ranked, key=lambda candidate: not stays(candidate, ranked[0]))
+
+
+def _is_large(option: Option) -> bool:
+    return len(option.draft.changed_workloads) > MAX_CHANGED
+
+
+def includes_changes(changes: Iterable[Change], others: Iterable[Change]) -> bool:
+    """Return whether all the `others` are among some changes."""
+    return {(each.target, each.summary) for each in changes} >= {(each.target, each.summary) for each in others}
+
+
+def try_remedy(remedy: Remedy, state: PlanState, group: Sequence[Finding]) -> tuple[Option | None, list[str]]:
+    """Return a remedy's option, if it has one, and a sentence for each obstacle."""
+    try:
+        with ErrorBoundary() as failure:
+            option = remedy.propose(state, group)
+            reasons = option.rejected if option else []
+            return option, [f"{remedy.rejection}: {reason}." for reason in reasons]
+    except Blocked as reason:
+        return None, [f"{remedy.rejection}: {reason}."]
+    return None, [f"{remedy.rejection}: {failure.reason}."]
+
+
+def _discount_effort(option: Option) -> float:
+    changes = option.draft.changes
+    discount = _PER_CHANGE ** min(len(changes), 20)
+    if any(transition.lost_volumes for transition in option.draft.transitions):
+        discount *= _LOSES_DATA
+    if option.draft.stalled_workloads:
+        discount *= _STALLS
+    if not option.draft.is_checked:
+        return discount * _UNCHECKED
+    if any(change.manager and not change.patch for change in changes):
+        return discount * _BY_HAND
+    return discount

@@ -1,0 +1,324 @@
+"""Advise the culprit's owner to let it take less: fewer parallel pods or threads, a lower I/O rate, or a limit.
+
+That takes something from the owner, so the option has no changes, and the rest of the plan does not count on it.
+Each number follows from the room that the other pods leave on the node.
+"""
+
+import math
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import Final, NamedTuple
+
+from featurestore.records.finding_parts import ActionKind, WorstOccurrence, count_spare_cpus
+from featurestore.records.findings import Finding, NoisyNeighbour, Subject
+from featurestore.records.incidents import REREADING, ResourceKind, SharedResource
+from pipeline.formats import count_noun, format_bytes, format_cores, format_duration, format_share, format_two_digits
+from pipeline.objects.workloads import is_batch
+from pipeline.workload_names import WorkloadName
+from rules.remedies.model import autoscalers
+from rules.remedies.model.cluster import kind_of
+from rules.remedies.model.patches import read_mapping
+from rules.remedies.model.pod_cpu import ROUND_VALUES, list_containers, listens, read_total
+from rules.remedies.model.reservations import MEMORY, format_quantity, round_down_bytes, round_up_bytes
+from rules.remedies.model.schedules import read_interval, read_job_spec
+from rules.remedies.options.reserve import is_leak
+from rules.remedies.state import MIN_SHARE, Blocked, Draft, Option, PlanState, is_cpu_wait, join_names, list_exposed
+
+#: Even with spare CPUs, a task sometimes waits.
+_MAX_RELIEF: Final = 0.9
+#: A busy thread is measured at up to this many cores, with the program's housekeeping.
+_THREAD_CORES: Final = 1.05
+#: A disk's queue is short up to this share of the load that saturates it.
+_DISK_TARGET: Final = 0.6
+#: A memory limit leaves this share of the node for the page cache and for the peaks of other pods.
+_SPARE_MEMORY: Final = 0.1
+_THREAD_VARIABLES: Final = ("GOMAXPROCS", "OMP_NUM_THREADS", "RAYON_NUM_THREADS", "TOKIO_WORKER_THREADS")
+_ADVISOR: Final = "colocation-advisor"
+
+
+class _CpuLoad(NamedTuple):
+    """The culprit's `pods` on one node, the `cores` that they use together, and the cores that it has `room` for."""
+
+    node: str
+    pods: int
+    cores: float
+    room: float
+
+
+def propose(state: PlanState, findings: Sequence[Finding]) -> Option | None:
+    """Propose the restraint for the resource through which the culprit does most harm."""
+    worst = findings[0]
+    if not isinstance(worst, NoisyNeighbour) or worst.obstacle or state.is_foreign(worst.aggressor):
+        return None
+    pairs = [each for each in findings if isinstance(each, NoisyNeighbour) and each.victim != each.aggressor]
+    same_resource = [each for each in pairs if each.resource == worst.resource]
+    occurrence = next((each.worst for each in same_resource if each.worst), None)
+    shares = {each.subject: 1.0 for each in same_resource}
+    option = None
+    if _is_advisor(state, worst):
+        option = _name_own_settings(state, worst.aggressor, {each.subject: 1.0 for each in findings})
+    elif occurrence and worst.origin == REREADING:
+        option = _end_rereading(state, worst.aggressor, shares)
+    elif occurrence and worst.resource == SharedResource.MEMORY:
+        option = _limit_memory(state, occurrence, shares, leaks=is_leak(worst))
+    elif occurrence and worst.resource == SharedResource.DISK:
+        option = _limit_io(state, occurrence, shares)
+    elif waiting := list(filter(is_cpu_wait, pairs)):
+        option = _restrain_cpu(state, waiting)
+    if option is None or not option.list_resolved(findings):
+        return None
+    if exposed := list_exposed(findings, [option]):
+        return option.with_note(f"It is not known to help {join_names(exposed)}.")
+    return option
+
+
+def is_defect(state: PlanState, findings: Sequence[Finding]) -> bool:
+    """Return whether the culprit's usage is a fault or our own, so that no other workload should make way for it."""
+    worst = findings[0]
+    if state.is_foreign(worst.subject.aggressor):
+        return False
+    return is_leak(worst) or worst.origin == REREADING or _is_advisor(state, worst)
+
+
+def _is_advisor(state: PlanState, finding: Finding) -> bool:
+    culprit = finding.subject.aggressor
+    if not culprit or finding.kind is not ResourceKind.COMPUTE:
+        return False
+    labels = read_mapping(state.next_pod(culprit), "metadata", "labels")
+    return labels.get("app.kubernetes.io/name") == _ADVISOR or _ADVISOR in WorkloadName.parse(culprit).name
+
+
+def _advise(state: PlanState, title: str, shares: Mapping[Subject, float], reason: str) -> Option:
+    return Option(ActionKind.RESTRAIN, title, Draft(state), shares, is_predicted=False, reason=reason)
+
+
+def _name_own_settings(state: PlanState, culprit: str, shares: Mapping[Subject, float]) -> Option:
+    title = "Let the advisor train less often (settings.schedule.learn), or limit its CPU (resources.limits.cpu)."
+    reason = f"{culprit} is the advisor itself. These are values of its chart; see also its values-small-nodes.yaml."
+    return replace(_advise(state, title, shares, reason), cost="New slowdowns are found later.", losers="The advisor")
+
+
+def _end_rereading(state: PlanState, culprit: str, shares: Mapping[Subject, float]) -> Option:
+    title = f"Ask the owner of {culprit} to raise its memory limit"
+    if limit := read_total(state.next_pod(culprit)["spec"], MEMORY).limit:
+        title += f" from {format_quantity(limit)}, at first to {format_quantity(2 * limit)}"
+    reason = (
+        "At its limit, the kernel drops its cached files, and it reads them from the disk again. The metrics do not"
+        " show how much memory it needs."
+    )
+    return replace(_advise(state, f"{title}.", shares, reason), cost="It uses more memory; raise its request too.")
+
+
+def _limit_memory(
+    state: PlanState, occurrence: WorstOccurrence, shares: Mapping[Subject, float], *, leaks: bool
+) -> Option:
+    usage = occurrence.culprit
+    culprit = usage.workload
+    reason = f"{occurrence.node} ran out of memory."
+    if leaks:
+        reason = (
+            f"It grew for {format_duration(usage.growth_s or 0.0)} until the node was full. If that is a leak, no"
+            " request is enough, and moving it only changes the victims."
+        )
+    try:
+        limit = format_quantity(_choose_memory_limit(state, occurrence))
+    except Blocked as obstacle:
+        if not leaks:
+            raise
+        option = _advise(state, f"Ask the owner of {culprit} to stop its growth.", shares, reason)
+        return option.with_note(f"No limit is advised, because {obstacle}.")
+    task = "stop its growth" if leaks else "let it use less memory"
+    title = f"Ask the owner of {culprit} to {task}, and to set a memory limit of {limit}."
+    reason += f" One of its pods reached {format_bytes((usage.after or 0.0) / usage.pods)}."
+    cost = f"Whenever it needs more than {limit}, {culprit} is killed instead of its neighbours."
+    option = replace(_advise(state, title, shares, reason), cost=cost, losers=f"{culprit}: killed at its limit")
+    if not usage.request:
+        return option.with_note("Set a memory request too. Without one, Kubernetes requests the whole limit.")
+    return option
+
+
+def _choose_memory_limit(state: PlanState, occurrence: WorstOccurrence) -> float:
+    """Return the limit for one pod. The node was full at the culprit's usage, so the room is a little less."""
+    usage = occurrence.culprit
+    culprit = usage.workload
+    _check_not_critical(state, culprit)
+    if usage.after is None or occurrence.capacity is None:
+        raise Blocked(f"the metrics do not show how much memory is left for {culprit}")
+    request, present_limit = read_total(state.next_pod(culprit)["spec"], MEMORY)
+    growth = usage.after - (usage.before or 0.0)
+    room = usage.after - min(_SPARE_MEMORY * occurrence.capacity, growth / 2)
+    needed = max(usage.request or 0.0, usage.before or 0.0) / usage.pods
+    limit = max(round_down_bytes(room / usage.pods), round_up_bytes(needed), request)
+    if not 0 < limit * usage.pods < usage.after:
+        raise Blocked(f"a limit that helps would be below the request or the usual memory of {culprit}")
+    if 0 < present_limit <= limit:
+        raise Blocked(f"{culprit} already has a limit of {format_quantity(present_limit)}")
+    return limit
+
+
+def _limit_io(state: PlanState, occurrence: WorstOccurrence, shares: Mapping[Subject, float]) -> Option | None:
+    usage = occurrence.culprit
+    culprit = usage.workload
+    room = _DISK_TARGET - (1 - usage.share)
+    if not usage.bytes_per_s or room < MIN_SHARE:
+        return None
+    _check_may_slow_down(state, culprit)
+    stretch = usage.share / room
+    rate = format_bytes(usage.bytes_per_s / stretch)
+    title = f"Ask the owner of {culprit} to read and write at most {rate}/s on a node, or to use another disk."
+    reason = (
+        f"At {format_bytes(usage.bytes_per_s)}/s, it saturated the disk of {occurrence.node}. Kubernetes cannot limit"
+        " I/O, so this needs a rate limit or less parallelism in the program."
+    )
+    return _add_cost(_advise(state, title, shares, reason), culprit, stretch)
+
+
+def _restrain_cpu(state: PlanState, waiting: Sequence[NoisyNeighbour]) -> Option | None:
+    """Prefer less parallelism. Under a limit, all threads still run together until each period's quota is spent."""
+    culprit = waiting[0].aggressor
+    load = _measure_cpu_load(state, waiting)
+    if load is None or load.cores <= load.room:
+        return None
+    _check_may_slow_down(state, culprit)
+    if load.cores <= _THREAD_CORES * load.pods * state.request_of(culprit):
+        raise Blocked(f"{culprit} uses no more CPU than it requests")
+    if reduction := _reduce_parallelism(state, culprit, load):
+        task, cores = reduction
+        relief = _MAX_RELIEF
+        limit_relief = format_share(1 - cores / load.cores)
+        mechanism = f"At the same usage, a CPU limit would remove only about {limit_relief} of the waiting."
+    else:
+        limit = _choose_cpu_limit(state, culprit, load)
+        task = f"set a CPU limit of {format_cores(limit)}"
+        cores = limit * load.pods
+        relief = 1 - cores / load.cores
+        mechanism = "A limit helps only for the share of the time in which it throttles."
+    shares = {each.subject: relief * each.contention.wait_share for each in waiting if each.contention}
+    reason = (
+        f"It used {format_two_digits(load.cores)} cores on {load.node}, where the other pods leave room for"
+        f" {format_two_digits(load.room)}."
+    )
+    option = _advise(state, f"Ask the owner of {culprit} to {task}.", shares, reason)
+    # Nothing shows how much of a slowdown on other nodes follows from the waiting on this one.
+    is_predicted = not any(each.remote_slowdown for each in waiting)
+    return _add_cost(replace(option, mechanism=mechanism, is_predicted=is_predicted), culprit, load.cores / cores)
+
+
+def _measure_cpu_load(state: PlanState, waiting: Sequence[NoisyNeighbour]) -> _CpuLoad | None:
+    """Describe the worst occurrence or, without any, the node on which the culprit has the least room."""
+    culprit = waiting[0].aggressor
+    usage = state.usage.get(culprit)
+    if usage is None or not usage.other_cores:
+        return None
+
+    def measure_room(node: str, capacity: float, simultaneous: float = 0.0) -> float:
+        others = usage.other_cores.get(node, max(usage.other_cores.values()))
+        return max(capacity - count_spare_cpus(capacity) - others - simultaneous, 0.0)
+
+    for finding in waiting:
+        worst = finding.worst
+        if worst and finding.resource == SharedResource.CPU and worst.capacity and worst.culprit.after:
+            growth = worst.culprit.after - (worst.culprit.before or 0.0)
+            other_growth = growth * (1 - worst.culprit.share) / max(worst.culprit.share, MIN_SHARE)
+            room = measure_room(worst.node, worst.capacity, other_growth)
+            return _CpuLoad(worst.node, worst.culprit.pods, worst.culprit.after, room)
+    shared = {node for each in waiting if each.contention for node in each.contention.nodes}
+    pod_counts = Counter(state.cluster.nodes_of(culprit))
+    loads = []
+    for node in state.cluster.state.nodes:
+        if node.name in shared and "cpu" in node.capacity:
+            pods = max(pod_counts[node.name], 1)
+            room = measure_room(node.name, node.capacity["cpu"])
+            loads.append(_CpuLoad(node.name, pods, pods * usage.busy_cores, room))
+    return min(loads, key=lambda load: load.room - load.cores, default=None)
+
+
+def _reduce_parallelism(state: PlanState, culprit: str, load: _CpuLoad) -> tuple[str, float] | None:
+    """Return the owner's task and the cores that the culprit then uses, or None if not even one thread fits."""
+    # The usage was measured on a full node. With room, each thread takes a whole core.
+    threads = math.ceil(max(state.usage[culprit].busy_cores, load.cores / load.pods) / _THREAD_CORES)
+    spec = state.next_pod(culprit)["spec"]
+    demand = min(threads, read_total(spec).limit or math.inf)
+    pods = math.floor(load.room / demand)
+    if is_batch(culprit) and 0 < pods < load.pods:
+        task = f"run at most {count_noun(pods, 'pod')} at once on a node, instead of {load.pods}"
+        parallelism = read_job_spec(state.cluster, culprit).get("parallelism") or 0
+        if parallelism >= load.pods:
+            task += f" (parallelism: {parallelism * pods // load.pods})"
+        return task, pods * demand
+    fewer = math.floor(load.room / load.pods)
+    if not 0 < fewer < threads or load.room < load.pods * state.request_of(culprit):
+        return None
+    task = f"run at most {count_noun(fewer, 'busy thread')} in each pod"
+    variables = {variable["name"] for container in list_containers(spec) for variable in container.get("env") or ()}
+    if names := [name for name in _THREAD_VARIABLES if name in variables]:
+        task += f" ({names[0]}={fewer})"
+    return task, fewer * load.pods
+
+
+def _choose_cpu_limit(state: PlanState, culprit: str, load: _CpuLoad) -> float:
+    spec = state.next_pod(culprit)["spec"]
+    if not is_batch(culprit) and (listens(spec) or not state.cluster.has_manifest(culprit)):
+        raise Blocked(f"{culprit} may serve requests, which a CPU limit would delay")
+    if autoscalers.HORIZONTAL in state.cluster.state.unreadable and not is_batch(culprit):
+        raise Blocked(f"it could not be checked whether {culprit} is autoscaled")
+    fitting = [value for value in ROUND_VALUES if value * load.pods <= load.room]
+    if not fitting:
+        raise Blocked(f"the other pods alone fill {load.node}")
+    request, present_limit = read_total(spec)
+    limit = max(fitting[-1], request)
+    if 0 < present_limit <= limit:
+        raise Blocked(f"{culprit} already has a CPU limit of {format_cores(present_limit)}")
+    return limit
+
+
+def _check_not_critical(state: PlanState, culprit: str) -> None:
+    priority_class = state.next_pod(culprit)["spec"].get("priorityClassName") or ""
+    if priority_class.startswith("system-") or WorkloadName.parse(culprit).namespace == "kube-system":
+        raise Blocked(f"{culprit} is a system component")
+
+
+def _check_may_slow_down(state: PlanState, culprit: str) -> None:
+    _check_not_critical(state, culprit)
+    if culprit in {*state.findings.latency_metrics, *state.findings.latencies} and not is_batch(culprit):
+        raise Blocked(f"{culprit} serves requests, which would become slower")
+    if autoscalers.scales_out(state.cluster, culprit):
+        raise Blocked(f"{culprit} is autoscaled, so its number of pods would change")
+
+
+def _add_cost(option: Option, culprit: str, stretch: float) -> Option:
+    """Say that the culprit's work takes `stretch` times as long, or raise `Blocked` if it would then end too late."""
+    state = option.draft.state
+    usage = state.usage.get(culprit)
+    run_s = usage.run_s if usage else None
+    factor = format_two_digits(stretch)
+    risks = []
+    if is_batch(culprit):
+        cost = f"Each run will take about {factor} times as long."
+        deadlines = _list_deadlines(state, culprit)
+        for name, deadline_s in deadlines.items():
+            if run_s is None or deadline_s is None:
+                risks.append(f"It is not known whether a longer run stays within its {name}.")
+            elif run_s * stretch > deadline_s:
+                duration = format_duration(run_s * stretch)
+                raise Blocked(f"{culprit} would run for {duration}, but its {name} is {format_duration(deadline_s)}")
+    else:
+        cost = f"Its work will take about {factor} times as long."
+        if usage and usage.mean_cores * stretch > usage.busy_cores:
+            risks.append("It is busy most of the time, so a backlog can grow.")
+        if listens(state.next_pod(culprit)["spec"]):
+            risks.append("If it answers requests, they become slower.")
+    return replace(option, cost=cost, risks=risks, losers=f"{culprit}: takes {factor} times as long")
+
+
+def _list_deadlines(state: PlanState, culprit: str) -> dict[str, float | None]:
+    """Return the seconds that a run may take, by the name of each bound. None is unknown."""
+    deadlines: dict[str, float | None] = {}
+    if kind_of(culprit) == "CronJob":
+        schedule = read_mapping(state.cluster.controller(culprit), "spec").get("schedule", "")
+        deadlines["interval"] = read_interval(schedule)
+    specs = (read_job_spec(state.cluster, culprit), state.next_pod(culprit)["spec"])
+    if limits := [spec["activeDeadlineSeconds"] for spec in specs if spec.get("activeDeadlineSeconds")]:
+        deadlines["activeDeadlineSeconds"] = min(limits)
+    return deadlines
