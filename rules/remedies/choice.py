@@ -1,8 +1,8 @@
 """Choose the fix for one problem: the smallest change that removes most of its harm.
 
-Each remedy in `REMEDIES` may propose an *option* that removes a share of each finding's slowdown. Its score is what it
-recovers, discounted by its drawbacks. A *small fix* changes at most three workloads and removes most of the harm, and
-excludes all larger options. Without one, the advice to restrain the culprit comes before the best change.
+Each remedy in `REMEDIES` may propose an *option* that removes a share of each finding's slowdown. Its score is what
+it recovers, discounted by its drawbacks. A *small fix* changes at most three workloads and removes most of the harm.
+It excludes all larger options. Without one, the advice to restrain the culprit comes before the best change.
 
 To add a remedy, write a module in `rules.remedies.options` and list it in `REMEDIES`.
 """
@@ -35,6 +35,7 @@ from rules.remedies.options import (
 from rules.remedies.state import (
     MAX_CHANGED,
     NEARLY_BEST,
+    STALL_DISCOUNT,
     Blocked,
     Option,
     PlanState,
@@ -90,8 +91,6 @@ _BY_HAND: Final = 0.5
 _LOSES_DATA: Final = 0.5
 #: The discount for an option whose safety could not be checked. It ranks below new nodes.
 _UNCHECKED: Final = 0.15
-#: The discount for an option after which rollouts stall. One more setting avoids that, so it ranks above new nodes.
-_STALLS: Final = 0.5
 
 
 class _Candidate(NamedTuple):
@@ -106,15 +105,16 @@ class _Candidate(NamedTuple):
 def choose_options(state: PlanState, group: Sequence[Finding]) -> list[Option]:
     """Return the best change for a problem's findings, or else advice. A restraint of the culprit may precede it."""
     restraint, declined = try_remedy(_RESTRAINT, state, group)
-    candidates, reasons = _list_candidates(state, group)
-    rejected = [*(reason for remedy in reasons for reason in reasons[remedy]), *declined]
-    ranked = _rank(candidates, group, has_restraint=bool(restraint and restraint.removes_most(group)))
+    has_restraint = restraint is not None and restraint.removes_most(group)
+    candidates, reasons = _list_candidates(state, group, has_restraint=has_restraint)
+    rejected = [reason for remedy in reasons for reason in reasons[remedy]] + declined
+    ranked = _rank(candidates, group, has_restraint=has_restraint)
     changes = [candidate.option for candidate in ranked[:2]]
 
     if restraint and (not ranked or _prefers_restraint(state, group, restraint, ranked[0])):
         options = [replace(restraint, compared=compare_options(state, group, [restraint, *changes[:1]]))]
         if changes:
-            fallback = changes[0].with_note("This is needed only until the advice of the step before is followed.")
+            fallback = changes[0].with_note("If the owner follows the step before, this one may not be needed.")
             options.append(replace(fallback, compared=compare_options(state, group, changes)))
     elif changes:
         best, *others = changes
@@ -140,7 +140,7 @@ def _prefers_restraint(state: PlanState, group: Sequence[Finding], restraint: Op
     was_first = any(action.kind is ActionKind.RESTRAIN for action in state.list_previous_fixes(group))
     if was_first and restraint.sum_gain(group) >= NEARLY_BEST * best.option.sum_gain(group):
         return True
-    return not best.is_small_fix or best.option.nodes > 0 or bool(best.option.draft.stalled_workloads)
+    return not best.is_small_fix or best.option.nodes > 0 or best.option.draft.has_avoidable_stall
 
 
 def _list_remedies(state: PlanState, group: Sequence[Finding]) -> list[Remedy]:
@@ -155,7 +155,9 @@ def _list_remedies(state: PlanState, group: Sequence[Finding]) -> list[Remedy]:
     return [remedy for remedy in REMEDIES.get(worst.cause, ()) if remedy.changes not in out_of_reach]
 
 
-def _list_candidates(state: PlanState, group: Sequence[Finding]) -> tuple[list[_Candidate], dict[Remedy, list[str]]]:
+def _list_candidates(
+    state: PlanState, group: Sequence[Finding], *, has_restraint: bool
+) -> tuple[list[_Candidate], dict[Remedy, list[str]]]:
     """Try the remedies that can still win, because playing their rollouts takes time. Also return the obstacles."""
     candidates: list[_Candidate] = []
     reasons = {}
@@ -170,14 +172,22 @@ def _list_candidates(state: PlanState, group: Sequence[Finding]) -> tuple[list[_
         option, reasons[remedy] = try_remedy(remedy, state, group)
         if option is None or option.sum_gain(group) <= 0:
             continue
-        candidates.append(_rate(state, group, remedy, option))
-        if _is_large(option) and group[0].cause is Cause.NEIGHBOUR and remedy is not PROTECTION:
-            candidates += _try_worst_victims(state, group, remedy, option)
+        candidate = _rate(state, group, remedy, option)
+        if smaller := _try_worst_victims(state, group, remedy, option):
+            # Beside a restraint, the change is only a stopgap, which is not worth many restarts.
+            is_enough = has_restraint and smaller.score > candidate.score / 2
+            if smaller.is_small_fix or is_enough:
+                candidate = smaller
+        candidates.append(candidate)
     return candidates, reasons
 
 
-def _try_worst_victims(state: PlanState, group: Sequence[Finding], remedy: Remedy, whole: Option) -> list[_Candidate]:
-    """Apply a remedy to only those victims that gain most, if that is a small fix."""
+def _try_worst_victims(
+    state: PlanState, group: Sequence[Finding], remedy: Remedy, whole: Option
+) -> _Candidate | None:
+    """If an option against a neighbour is large, apply its remedy to only those victims that gain most."""
+    if not _is_large(whole) or group[0].cause is not Cause.NEIGHBOUR or remedy is PROTECTION:
+        return None
     previous = {name for action in state.list_previous_fixes(group) if action.changes for name in action.finding_ids}
 
     def weigh(finding: Finding) -> float:
@@ -186,10 +196,9 @@ def _try_worst_victims(state: PlanState, group: Sequence[Finding], remedy: Remed
     culprits = whole.draft.changed_workloads & {group[0].subject.aggressor}
     worst = heapq.nlargest(MAX_CHANGED - len(culprits), whole.list_resolved(group), key=weigh)
     option, _ = try_remedy(remedy, state, [finding for finding in group if finding in worst])
-    if option is None:
-        return []
-    candidate = _rate(state, group, remedy, option)
-    return [candidate] if candidate.is_small_fix else []
+    if option is None or not option.draft.changes:
+        return None
+    return _rate(state, group, remedy, option)
 
 
 def _rate(state: PlanState, group: Sequence[Finding], remedy: Remedy, option: Option) -> _Candidate:
@@ -250,8 +259,8 @@ def _discount_effort(option: Option) -> float:
     discount = _PER_CHANGE ** min(len(changes), 20)
     if any(transition.lost_volumes for transition in option.draft.transitions):
         discount *= _LOSES_DATA
-    if option.draft.stalled_workloads:
-        discount *= _STALLS
+    if option.draft.has_avoidable_stall:
+        discount *= STALL_DISCOUNT
     if not option.draft.is_checked:
         return discount * _UNCHECKED
     if any(change.manager and not change.patch for change in changes):

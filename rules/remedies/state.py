@@ -36,6 +36,8 @@ MIN_SHARE: Final = 0.2
 MAX_CHANGED: Final = 3
 #: Where a model does not hold, options are ranked by this part of its gain.
 UNCERTAIN_GAIN: Final = 0.5
+#: The discount for an option after which rollouts stall. One more setting avoids that, so it ranks above new nodes.
+STALL_DISCOUNT: Final = 0.5
 #: The service keeps an action while it wins this share of what the best one would.
 NEARLY_BEST: Final = 0.75
 #: New nodes must win back this multiple of their share of the capacity: 15 % of the lost time for a tenth more CPUs.
@@ -193,6 +195,11 @@ class Draft:
         """Those with a higher request whose later rollouts find no room for an additional pod."""
         raised = dict.fromkeys(each.workload for each in self.transitions if each.added_cores > 0 or each.request)
         return [name for name in raised if stalls_rollout(self.transitions[0].cluster, self.state.cluster, name)]
+
+    @property
+    def has_avoidable_stall(self) -> bool:
+        """Whether CPU requests stall rollouts. A request for the peak of memory cannot be lower."""
+        return any(self.added_cores.get(name, 0.0) > 0 for name in self.stalled_workloads)
 
     @property
     def restarted_pods(self) -> int:

@@ -17,11 +17,24 @@ from rules.remedies.edits import distribute_request, set_request
 from rules.remedies.model import autoscalers
 from rules.remedies.model.patches import invert_patch
 from rules.remedies.model.pod_cpu import ROUND_VALUES, list_containers, listens, read_settings
-from rules.remedies.state import NEARLY_BEST, Blocked, Draft, Option, PlanState, is_cpu_wait, join_names
+from rules.remedies.state import (
+    MAX_CHANGED,
+    NEARLY_BEST,
+    STALL_DISCOUNT,
+    Blocked,
+    Draft,
+    Option,
+    PlanState,
+    is_cpu_wait,
+    join_names,
+)
 from rules.remedies.transition import Transition
 
 #: Requests are raised to remove the first of these shares of the wait that the cluster has room for.
 _TARGET_RELIEFS: Final = (0.9, 0.85, 0.825, 0.8, 0.775, 0.75, 0.7, 0.6, 0.5)
+#: Lower requests leave room for rollouts. A few workloads can set maxUnavailable instead, so they give up at most
+#: this share of the gain for that.
+_MAX_LOSS_FOR_ROOM: Final = 0.05
 #: A request of more than one core is at most this multiple of a busy pod's usage.
 _MAX_OVERSIZE: Final = 6
 
@@ -42,16 +55,19 @@ def propose(state: PlanState, findings: Sequence[NoisyNeighbour]) -> Option | No
     options = []
     for requests, _ in groupby(filter(None, choices)):
         options.append(_build_option(state, requests))
-        if not options[-1].rejected and not options[-1].draft.stalled_workloads:
+        if not options[-1].rejected and (requests is planned or not options[-1].draft.stalled_workloads):
             break
     if not options:
         return None
     previous = [change for action in state.list_previous_fixes(findings) for change in action.changes]
-    best = _select_best(options, findings)
+    strongest = max(options, key=lambda option: option.sum_gain(findings))
+    if len(strongest.draft.changed_workloads) <= MAX_CHANGED:
+        least_gain = (1 - _MAX_LOSS_FOR_ROOM) * strongest.sum_gain(findings)
+        options = [option for option in options if option.sum_gain(findings) >= least_gain]
+    best = max(options or [strongest], key=lambda option: _score(option, findings))
     if (requests := _read_requests(state, previous)) and requests.keys() == best.draft.changed_workloads:
         earlier = _build_option(state, requests)
-        has_room = len(earlier.draft.stalled_workloads) <= len(best.draft.stalled_workloads)
-        if has_room and not earlier.rejected and earlier.sum_gain(findings) >= NEARLY_BEST * best.sum_gain(findings):
+        if not earlier.rejected and _score(earlier, findings) >= NEARLY_BEST * _score(best, findings):
             best = earlier
     return replace(best, try_first=_offer_resize(state, best.draft, findings))
 
@@ -62,13 +78,8 @@ def _read_requests(state: PlanState, changes: Sequence[Change]) -> dict[str, flo
     return {victim: cores for victim, cores in requests.items() if cores and cores > state.request_of(victim)}
 
 
-def _select_best(options: Sequence[Option], findings: Sequence[NoisyNeighbour]) -> Option:
-    """Give up some gain, so that later rollouts have room."""
-    best = max(options, key=lambda option: option.sum_gain(findings))
-    with_room = [each for each in options if not each.draft.stalled_workloads]
-    helpful = [each for each in with_room if each.removes_most(findings) >= best.removes_most(findings)]
-    helpful = [each for each in helpful if each.draft.changes]
-    return max(helpful, key=lambda option: option.sum_gain(findings), default=best)
+def _score(option: Option, findings: Sequence[NoisyNeighbour]) -> float:
+    return option.sum_gain(findings) * (STALL_DISCOUNT if option.draft.stalled_workloads else 1.0)
 
 
 def _is_service(state: PlanState, workload: str) -> bool:

@@ -11,16 +11,15 @@ from tests.support.plan_clusters import HOG, WEB, build_cluster, build_findings,
 CRON = "ci/cronjob/build"
 
 
-def test_a_job_can_be_restrained_and_the_range_follows_the_interval() -> None:
+def test_the_range_follows_the_interval() -> None:
     findings = build_findings(aggressor=CRON, kind="other")
     findings = findings.with_causes([replace(findings.findings[0], low=0.5, high=1.2)])
     cluster = build_cluster({"n1": "4", "n2": "4"}, workload(WEB, ["n1"]), workload(CRON, ["n1"]))
     [action] = plan.add_plan(findings, cluster).plan
     [table] = [block for block in outline_action_page(action, {}, 1.0)[0].blocks if isinstance(block, Table)]
-    chosen, restraint, _ = table.rows
+    chosen = table.rows[0]
     assert chosen[1:5] == ("100 % (8.3 min to 20 min a day)", "0", "0", "1")  # 500 to 1,200 s
-    assert "less parallelism" in restraint[0]
-    assert restraint[1] == "Not predicted"
+    assert chosen[-1] == "Not known"
 
 
 @pytest.mark.slow

@@ -399,7 +399,7 @@ def test_honest_requests_only_if_no_node_stays_full(others: float, kind: str) ->
     finding = replace(finding, contention=replace(finding.contention, requests_cores=(1, 0.1)))
     findings = Findings(findings=[finding], cpu_usage=[usage(WEB, 0.16), hog])
     cluster = build_cluster(TWO, workload(WEB, TWO, container(request="1")), workload(HOG, ["n1", "n1"]))
-    assert first_action(findings, cluster).kind == kind
+    assert [action.kind for action in add_plan(findings, cluster).plan if action.changes] == [kind]
 
 
 def test_aggressor_moves_if_the_victim_would_be_down() -> None:

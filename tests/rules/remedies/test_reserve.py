@@ -67,7 +67,7 @@ def test_a_request_stays_within_the_limit_and_a_sufficient_one_is_kept() -> None
 def test_nobody_is_sent_to_a_node_that_is_full_of_unrequested_memory() -> None:
     [action] = plan(KILL, sized(WEB, "n1"), sized(HOG, "n1"), sized(OTHER, "n2"))
     assert [change.target for change in action.changes] == [WEB]  # It only gets what it uses on its own node.
-    assert "single incident" in action.rejected[-1]
+    assert any("single incident" in reason for reason in action.rejected)
 
 
 def test_raised_requests_that_fit_need_no_action() -> None:
@@ -77,14 +77,33 @@ def test_raised_requests_that_fit_need_no_action() -> None:
 def test_a_leak_is_left_to_its_owner() -> None:
     leak = build_kill(culprits=[replace(KILL.culprits[0], growth_s=1800)])
     action, protection = plan(leak, sized(WEB, "n1"), sized(HOG, "n1"))
-    assert (action.kind, action.changes) == ("reduce_usage", [])
+    assert (action.kind, action.changes) == ("restrain", [])
     assert list_settings(protection) == ["deployment/web -c app --requests=memory=3584Mi"]
 
 
-def test_lost_cache_needs_separation() -> None:
+def test_harm_through_memory_gets_a_memory_fix_without_a_kill() -> None:
     victim = replace(KILL.victims[0], harm=[HarmKind.LATENCY], disruptions=[], latency_s=(1, 2))
     [action] = plan(build_kill(victims=[victim]), sized(WEB, "n1"), sized(HOG, "n1"))
-    assert action.kind == "separate"
+    assert action.title == "Request memory: 3584Mi for shop/web and 5632Mi for batch/hog."
+
+
+def test_requests_that_fit_on_one_node_protect_no_cache() -> None:
+    victim = replace(KILL.victims[0], harm=[HarmKind.LATENCY], disruptions=[], latency_s=(1, 2), lost_cache=True)
+    incident = build_kill(victims=[replace(victim, usage=GIB)])
+    findings = Findings(findings=list(list_incident_findings([incident])))
+    cluster = build_cluster({"n1": "4"}, sized(WEB, "n1"), sized(HOG, "n1"))
+    [action] = add_plan(findings, cluster).plan
+    assert not action.changes
+    assert "page cache" in action.notes[0]
+
+
+@pytest.mark.parametrize(("request_", "limit"), [("1Gi", "4Gi"), ("4500Mi", "4500Mi")])
+def test_the_limit_for_a_leak_leaves_room_and_is_not_below_the_request(request_: str, limit: str) -> None:
+    """The node was full at 5 GiB. A tenth of the node less is 4.2 GiB."""
+    leak = build_kill(culprits=[replace(KILL.culprits[0], growth_s=1800)], plot=IncidentPlot([], {}, 8 * GIB, []))
+    action, _ = plan(leak, sized(WEB, "n1"), sized(HOG, "n1", requests=request_))
+    assert action.title.endswith(f"memory limit of {limit}.")
+    assert "killed instead of its neighbours" in action.cost
 
 
 def test_storage_requests_include_logs_and_have_no_command_without_the_api() -> None:

@@ -1,0 +1,144 @@
+"""One problem gets one small fix. The culprit uses 12 of 16 cores, and the other pods use 4."""
+
+from collections.abc import Sequence
+
+import pytest
+from msgspec.structs import replace
+
+from featurestore.findings.problems.grouping import add_problems
+from featurestore.records.finding_parts import Action
+from featurestore.records.findings import Findings, OwnLoad
+from rules.remedies.model import errors
+from rules.remedies.model.schedules import read_interval
+from rules.remedies.options import raise_request
+from rules.remedies.plan import add_plan
+from tests.support.plan_clusters import (
+    HOG,
+    WEB,
+    Json,
+    autoscaler,
+    build_cluster,
+    build_findings,
+    container,
+    edited,
+    guaranteed,
+    usage,
+    workload,
+)
+
+CRON = "batch/cronjob/report"
+MANY = [f"shop/deployment/web{number}" for number in range(7)]
+TWO = {"n1": "16", "n2": "16"}
+
+
+def find(victims: Sequence[str] = (WEB,), culprit: str = HOG, cores: float = 12, others: float = 4) -> Findings:
+    findings = build_findings(victims, culprit)
+    hog = replace(usage(culprit, cores), other_cores={"n1": others}, run_s=540)
+    return replace(findings, cpu_usage=[*findings.cpu_usage[:-1], hog])
+
+
+def plan_without_restarts(findings: Findings, *culprit: list[Json], cores: str = "16") -> list[Action]:
+    """Plan on one node for a victim whose only replica may not restart."""
+    web = edited(workload(WEB, ["n1"]), strategy={"type": "Recreate"})
+    return add_plan(findings, build_cluster({"n1": cores}, web, *culprit)).plan
+
+
+def test_many_equal_victims_get_advice_first_and_a_command_beside_it() -> None:
+    hog = workload(HOG, ["n1"], container(env=[{"name": "GOMAXPROCS", "value": "16"}]))
+    cluster = build_cluster({"n1": "16"}, hog, *(workload(name, ["n1"]) for name in MANY))
+    planned = add_problems(add_plan(find(MANY), cluster))
+    advice, change = planned.plan
+    assert advice.title.endswith("at most 10 busy threads in each pod (GOMAXPROCS=10).")  # 2 cores stay idle.
+    assert "1.2 times as long" in advice.cost
+    assert (advice.changes, advice.try_first, planned.problems[0].action) == ([], None, 0)
+    assert change.changes[0].command
+    assert change.requires == []
+
+
+def test_three_victims_with_most_of_the_harm_are_enough() -> None:
+    findings = build_findings(MANY[:5], kind="other")
+    pinned = workload(HOG, ["n1"], nodeSelector={"kubernetes.io/hostname": "n1"})
+    [action] = add_plan(findings, build_cluster(TWO, pinned, *(workload(name, ["n1"]) for name in MANY[:5]))).plan
+    assert action.restarts == MANY[:3]
+    assert action.gain_share == pytest.approx(3 / 5)
+    assert "Still exposed afterwards: shop/web3 and shop/web4." in action.notes
+
+
+def test_a_daemon_set_among_the_victims_does_not_keep_the_culprit_in_place() -> None:
+    agent = "logs/daemonset/agent"
+    cluster = build_cluster(TWO, workload(agent, TWO), *(workload(name, ["n1"]) for name in (HOG, *MANY[:2])))
+    [action] = add_plan(build_findings([*MANY[:2], agent], kind="other"), cluster).plan
+    assert action.restarts == [HOG]
+    assert action.gain_share == pytest.approx(2 / 3)
+
+
+def test_a_job_gets_fewer_pods_and_its_own_field() -> None:
+    job = workload(CRON, ["n1"] * 6)
+    job[0]["spec"]["jobTemplate"]["spec"]["parallelism"] = 6
+    action, *_ = plan_without_restarts(find(culprit=CRON, cores=2), job)
+    assert action.title.endswith("at most 5 pods at once on a node, instead of 6 (parallelism: 5).")
+
+
+@pytest.mark.parametrize(("request_", "limit", "gain"), [("100m", "400m", 0.56), ("600m", "600m", 0.33)])
+def test_a_limit_gains_only_the_time_for_which_it_throttles(request_: str, limit: str, gain: float) -> None:
+    hog = edited(workload(HOG, ["n1"], container(request=request_)), strategy={"type": "Recreate"})
+    [action] = plan_without_restarts(find(cores=0.9, others=0.2), hog, cores="1")
+    assert action.title.endswith(f"CPU limit of {limit}.")
+    assert action.gain_share == pytest.approx(gain, abs=0.01)
+
+
+@pytest.mark.parametrize(
+    ("name", "objects", "reason"),
+    [
+        (HOG, workload(HOG, ["n1"], priorityClassName="system-node-critical"), "is a system component"),
+        (HOG, workload(HOG, ["n1"]) + autoscaler(HOG), "is autoscaled"),
+        (HOG, workload(HOG, ["n1"], guaranteed("900m")), "uses no more CPU than it requests"),
+        (HOG, workload(HOG, ["n1"], container(ports=[{"containerPort": 80}])), "may serve requests"),
+        (CRON, edited(workload(CRON, ["n1"]), schedule="*/10 * * * *"), "20 min, but its interval is 10 min"),
+    ],
+)
+def test_a_harmful_restraint_is_declined_with_its_reason(name: str, objects: list[Json], reason: str) -> None:
+    [action] = plan_without_restarts(find(culprit=name, cores=0.9, others=0.2), objects, cores="1")
+    assert action.kind != "restrain"
+    assert reason in action.rejected[-1]
+
+
+@pytest.mark.parametrize(
+    ("schedule", "minutes"),
+    [("@hourly", 60), ("5,50 * * * 7", 15), ("0 1,23 * * *", 120), ("@weekly", 1440), ("", 0)],
+)
+def test_the_shortest_interval_of_a_schedule(schedule: str, minutes: int) -> None:
+    assert read_interval(schedule) == (60 * minutes or None)
+
+
+def test_the_advisor_names_its_own_settings_and_gets_no_node() -> None:
+    advisor = "tools/deployment/colocation-advisor"
+    [action] = plan_without_restarts(find(culprit=advisor), workload(advisor, ["n1"]))
+    assert "settings.schedule.learn" in action.title
+
+
+def test_a_problem_keeps_its_action_until_that_is_unsafe() -> None:
+    web = workload(WEB, ["n1"])
+    hog = workload(HOG, ["n1"])
+    previous = add_plan(build_findings(), build_cluster({"n1": "16"}, web, hog))
+    larger = build_cluster(TWO, web, hog)
+    assert add_plan(build_findings(), larger).plan[0].kind == "separate"
+    assert add_plan(build_findings(), larger, previous=previous).plan[0].title == previous.plan[0].title
+    fragile = build_cluster(TWO, edited(web, strategy={"type": "Recreate"}), hog)
+    assert add_plan(build_findings(), fragile, previous=previous).plan[0].restarts == [HOG]
+
+
+def test_uneven_traffic_is_balanced_and_spread_replicas_stay() -> None:
+    uneven = Findings(other_causes=[OwnLoad(victim=WEB, slowdown=1.0, origin="uneven traffic")])
+    assert add_plan(uneven).plan[0].kind == "balance_traffic"
+    [action] = add_plan(build_findings([WEB], WEB, "other"), build_cluster(TWO, workload(WEB, TWO))).plan
+    assert "Spread" not in action.title
+
+
+def test_a_bug_in_a_remedy_is_reported_as_ours(monkeypatch: pytest.MonkeyPatch) -> None:
+    bugs: list[Exception] = []
+    monkeypatch.setattr(errors, "report_bug", bugs.append)
+    monkeypatch.setattr(raise_request, "Option", None)
+    [action] = add_plan(build_findings(), build_cluster(TWO, workload(WEB, TWO), workload(HOG, ["n1"]))).plan
+    assert isinstance(bugs[0], TypeError)
+    assert any("the advisor has a bug (TypeError)" in reason for reason in action.rejected)
