@@ -243,7 +243,7 @@ class LatencyReader:
         """Return the pod that a series names or, each with its windows, the pods that had the series' address."""
         pod = self._find_named_pod(signal, labels)
         if pod is None:
-            return self._history.find_pods_by_address(labels, self._running)
+            return self._history.find_pods_by_address(labels, self._running, self._grid)
         return {pod: None} if pod in self._running or self._history.find_node(pod) else {}
 
     def _find_named_pod(self, signal: LatencySignal, labels: Labels) -> PodName | None:

@@ -369,7 +369,7 @@ class PodHistory:
         return (candidates.pop(), name) if len(candidates) == 1 else None
 
     def find_pods_by_address(
-        self, labels: Labels, running: Collection[PodName]
+        self, labels: Labels, running: Collection[PodName], grid: Grid
     ) -> dict[PodName, npt.NDArray[np.bool_]]:
         """Return the `running` pods behind a series that names none, and the windows in which each had its address.
 
@@ -381,10 +381,10 @@ class PodHistory:
             return {}
         if not _is_ip_address(address):
             return {}
-        starts = np.arange(self._grid.start, self._grid.end, self._grid.seconds)
-        ends = starts + self._grid.seconds
+        starts = np.arange(grid.start, grid.end, grid.seconds)
+        ends = starts + grid.seconds
         holders = sorted((entry, pod) for pod, entry in self._address_holders[address].items() if pod in running)
-        owner = np.full(len(self._grid), -1)
+        owner = np.full(len(grid), -1)
         for index, (entry, _) in enumerate(holders):
             owner[ends > entry.since] = -1  # The previous holder has ended by then, whatever its source says.
             owner[(starts >= entry.since) & (ends <= entry.until)] = index

@@ -7,7 +7,13 @@ import pytest
 
 from pipeline.collectors.windows.collector import collect_windows
 from pipeline.collectors.windows.counters import Grid, to_datetime
-from pipeline.collectors.windows.pod_history import REQUESTS, KnownCluster, pod_from_cluster_labels, pod_from_labels
+from pipeline.collectors.windows.pod_history import (
+    REQUESTS,
+    KnownCluster,
+    PodHistory,
+    pod_from_cluster_labels,
+    pod_from_labels,
+)
 from pipeline.collectors.windows.survey import CPU, QueryOptions, index_hosts, survey_server
 from pipeline.node_timeline import NodeSeries, PodSeries
 from pipeline.records import NodeFacts
@@ -86,6 +92,15 @@ def test_an_address_identifies_a_pod_only_during_its_lifetime(metric: str) -> No
         "shop/old": dict.fromkeys(range(60, 180, 30), 30),
         "shop/new": dict.fromkeys(range(420, 600, 30), 30),
     }
+
+
+def test_an_address_is_resolved_for_a_part_of_the_history() -> None:
+    source = FakePrometheus([*serve(), use_cpu("new", 390)])
+    objects = list_pods([build_pod("new", 400)])
+    survey = survey_server(source, 0, 600, QueryOptions(), index_hosts(None, objects))
+    history = PodHistory(source, Grid(0, 600, 30), survey, QueryOptions(), KnownCluster(objects))
+    pods = history.find_pods_by_address({"instance": "10.1.0.5:8080"}, [("shop", "new")], Grid(360, 480, 30))
+    assert pods["shop", "new"].tolist() == [False, False, True, True]
 
 
 @pytest.mark.parametrize(
