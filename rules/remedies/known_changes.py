@@ -33,6 +33,7 @@ from rules.remedies.model.pod_cpu import WHOLE_POD, read_settings, read_total
 from rules.remedies.model.reservations import MEMORY, STORAGE, format_quantity, list_overfull_nodes
 from rules.remedies.model.rollout import restart
 from rules.remedies.options.raise_limit import MIN_RISE, find_throttling_limits, read_throttling
+from rules.remedies.options.restrain import find_lower_parallelism
 from rules.remedies.state import PlanState
 from rules.remedies.transition import Transition
 
@@ -102,6 +103,8 @@ def _find_remedy(state: PlanState, finding: Finding, measured: KnownChange | Non
     if _has_better_weights(state, finding):
         requests = [format_cores(state.request_of(name)) for name in (finding.victim, finding.aggressor)]
         return new_settings("The victim now requests {} CPU, and the aggressor {}.".format(*requests))
+    if setting := find_lower_parallelism(state, finding):
+        return new_settings(f"The aggressor now has {setting}.")
     settings = measured.settings if measured else {}
     if reserved := _list_new_reservations(state, finding, settings):
         sentences = [f"The {role} now requests {format_quantity(amount)}." for role, amount in reserved.items()]
@@ -150,7 +153,7 @@ def _list_corrected(state: PlanState, finding: OvercommittedNode) -> list[str]:
         request = read_total(state.next_pod(member.workload)["spec"], MEMORY).request
         if request * member.pods < (member.after or 0.0):
             return []
-    return [member.workload for member in short] if finding.disruptions else []  # A request protects no page cache.
+    return [member.workload for member in short]
 
 
 def _list_new_reservations(
@@ -159,7 +162,7 @@ def _list_new_reservations(
     """Return the requests, by role, that have been raised to what a pod used when memory or disk space ran out."""
     worst = finding.worst
     resource = {ResourceKind.MEMORY: MEMORY, ResourceKind.DISK_SPACE: STORAGE}.get(finding.kind)
-    if worst is None or resource is None or not worst.injury.disruptions:  # A request protects no page cache.
+    if worst is None or resource is None:
         return {}
     culprit = worst.culprit
     sides = {
@@ -182,6 +185,8 @@ def _list_new_reservations(
         if role in covering and earlier is not None and earlier < usage:
             raised[role] = request
     still_meet = state.cluster.find_shared_nodes(finding.victim, [finding.aggressor])
+    if still_meet and worst.injury.lost_cache and not worst.injury.disruptions:  # A request protects no page cache.
+        return {}
     if still_meet and "victim" not in covering:  # It exceeds its request, so it is still the first to go.
         return {}
     if worst.injury.request is not None or len(covering) < len(sides):

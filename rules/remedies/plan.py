@@ -32,6 +32,7 @@ from rules.remedies.model.pod_cpu import read_total
 from rules.remedies.options import (
     advice,
     rebalance,
+    restrain,
 )
 from rules.remedies.prerequisites import Step, find_prerequisites
 from rules.remedies.state import (
@@ -217,6 +218,14 @@ class _Plan:
 
     def add(self, cause: str, option: Option, findings: Sequence[Finding] = ()) -> None:
         """Append an action, also for some `findings` that already have one. Checks come last, unless pods died."""
+        # A move that also separates a victim from a leak must not end the advice about the leak.
+        resolved = option.list_resolved(self.state.unresolved)
+        defects = {each.subject for each in resolved if restrain.is_defect(self.state, [each])}
+        defects.difference_update(each.subject for each in findings)
+        if option.kind is ActionKind.SEPARATE:
+            option = replace(
+                option, shares={key: share for key, share in option.shares.items() if key not in defects}
+            )
         by_id = {each.id: each for each in (*findings, *self.state.unresolved)}
         state = replace(self.state, unresolved=list(by_id.values()))
         taken = {action.id for action in self._actions + self._postponed}

@@ -99,8 +99,8 @@ def _render_problem(context: Context, finding: Finding, incident: Incident | Non
     problem = next(each for each in context.findings.problems if each.id == finding.problem_id)
     members = context.list_members(problem)
     steps = [each for each in context.findings.plan if set(each.finding_ids).intersection(problem.findings)]
-    if steps and action is None:
-        action = min(steps, key=lambda each: not each.is_fix)
+    if action is None and problem.action is not None:
+        action = context.findings.plan[problem.action]
     position = context.findings.plan.index(action) if action else None
     [card] = outline_problems(context.findings, context.names, [replace(problem, action=position)])
     yield fold_problems([render_problem(card, "#fix" if action else "", title_tag="h1")])

@@ -20,6 +20,7 @@ from featurestore.findings.problems.titles import write_title
 from featurestore.findings.ranking import shorten_names
 from featurestore.findings.states import SHOWN_FOR
 from featurestore.records.causes import CAUSES, Cause, Scope
+from featurestore.records.finding_parts import ActionKind
 from featurestore.records.findings import (
     Finding,
     Findings,
@@ -159,13 +160,20 @@ def list_problems(findings: Findings, selected: Iterable[Finding]) -> list[Probl
 
 
 def link_actions(findings: Findings) -> Findings:
-    """Give each problem the first action for any of its findings. A fix precedes the advice to look into it."""
-    steps = sorted(enumerate(findings.plan), key=lambda entry: not entry[1].is_fix)
+    """Give each problem its restraint, or else the fix or the advice for its most urgent finding that has one."""
+    positions = defaultdict[str, list[int]](list)
+    for position, action in enumerate(findings.plan):
+        for name in action.finding_ids:
+            positions[name].append(position)
+
+    def rank(position: int) -> tuple[bool, bool]:
+        action = findings.plan[position]
+        return action.kind is ActionKind.RESTRAIN, action.is_fix
+
     problems = []
     for problem in findings.problems:
-        members = set(problem.findings)
-        planned = (position for position, action in steps if not members.isdisjoint(action.finding_ids))
-        problems.append(replace(problem, action=next(planned, None)))
+        planned = (position for name in problem.findings for position in positions[name])
+        problems.append(replace(problem, action=max(planned, key=rank, default=None)))
     return replace(findings, problems=problems)
 
 

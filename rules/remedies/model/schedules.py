@@ -28,7 +28,8 @@ def read_interval(schedule: str) -> float | None:
         return _DAY.total_seconds()
     try:
         minute, hour, *_ = schedule.replace("@hourly", "0 *").split()
-        trigger = CronTrigger(minute=minute, hour=hour, timezone=UTC)
+        # APScheduler rejects a step that is as long as its field's range.
+        trigger = CronTrigger(minute=minute.replace("*/60", "0"), hour=hour.replace("*/24", "0"), timezone=UTC)
     except ValueError:
         return None
     starts: list[datetime] = [trigger.get_next_fire_time(None, _ANY_MIDNIGHT)]

@@ -5,6 +5,7 @@ Each number follows from the room that the other pods leave on the node.
 """
 
 import math
+import re
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -16,10 +17,17 @@ from featurestore.records.incidents import REREADING, ResourceKind, SharedResour
 from pipeline.formats import count_noun, format_bytes, format_cores, format_duration, format_share, format_two_digits
 from pipeline.objects.workloads import is_batch
 from pipeline.workload_names import WorkloadName
+from rules.remedies.delivery.managers import find_manager
 from rules.remedies.model import autoscalers
 from rules.remedies.model.cluster import kind_of
 from rules.remedies.model.patches import read_mapping
-from rules.remedies.model.pod_cpu import ROUND_VALUES, list_containers, listens, read_total
+from rules.remedies.model.pod_cpu import (
+    ROUND_VALUES,
+    listens,
+    read_amounts,
+    read_running,
+    read_total,
+)
 from rules.remedies.model.reservations import MEMORY, format_quantity, round_down_bytes, round_up_bytes
 from rules.remedies.model.schedules import read_interval, read_job_spec
 from rules.remedies.options.reserve import is_leak
@@ -34,6 +42,7 @@ _DISK_TARGET: Final = 0.6
 #: A memory limit leaves this share of the node for the page cache and for the peaks of other pods.
 _SPARE_MEMORY: Final = 0.1
 _THREAD_VARIABLES: Final = ("GOMAXPROCS", "OMP_NUM_THREADS", "RAYON_NUM_THREADS", "TOKIO_WORKER_THREADS")
+_COUNT: Final = re.compile("[1-9][0-9]{0,3}")
 _ADVISOR: Final = "colocation-advisor"
 
 
@@ -59,7 +68,7 @@ def propose(state: PlanState, findings: Sequence[Finding]) -> Option | None:
     if _is_advisor(state, worst):
         option = _name_own_settings(state, worst.aggressor, {each.subject: 1.0 for each in findings})
     elif occurrence and worst.origin == REREADING:
-        option = _end_rereading(state, worst.aggressor, shares)
+        option = _end_rereading(state, occurrence, shares)
     elif occurrence and worst.resource == SharedResource.MEMORY:
         option = _limit_memory(state, occurrence, shares, leaks=is_leak(worst))
     elif occurrence and worst.resource == SharedResource.DISK:
@@ -68,6 +77,8 @@ def propose(state: PlanState, findings: Sequence[Finding]) -> Option | None:
         option = _restrain_cpu(state, waiting)
     if option is None or not option.list_resolved(findings):
         return None
+    if manager := find_manager(state.cluster.controller(worst.aggressor)):
+        option = option.with_note(f"Make the change in {manager.name}, which would revert a direct edit.")
     if exposed := list_exposed(findings, [option]):
         return option.with_note(f"It is not known to help {join_names(exposed)}.")
     return option
@@ -99,13 +110,17 @@ def _name_own_settings(state: PlanState, culprit: str, shares: Mapping[Subject, 
     return replace(_advise(state, title, shares, reason), cost="New slowdowns are found later.", losers="The advisor")
 
 
-def _end_rereading(state: PlanState, culprit: str, shares: Mapping[Subject, float]) -> Option:
+def _end_rereading(state: PlanState, occurrence: WorstOccurrence, shares: Mapping[Subject, float]) -> Option:
+    culprit = occurrence.culprit.workload
     title = f"Ask the owner of {culprit} to raise its memory limit"
-    if limit := read_total(state.next_pod(culprit)["spec"], MEMORY).limit:
+    request, limit = read_total(state.next_pod(culprit)["spec"], MEMORY)
+    nodes = state.cluster.view.nodes
+    free = nodes.free[MEMORY][nodes.index[occurrence.node]] if occurrence.node in nodes.index else 0.0
+    if limit and occurrence.culprit.pods * (2 * limit - request) <= free:
         title += f" from {format_quantity(limit)}, at first to {format_quantity(2 * limit)}"
     reason = (
         "At its limit, the kernel drops its cached files, and it reads them from the disk again. The metrics do not"
-        " show how much memory it needs."
+        " show how much memory it needs. If the limit was raised after the last harm, wait for the result."
     )
     return replace(_advise(state, f"{title}.", shares, reason), cost="It uses more memory; raise its request too.")
 
@@ -129,7 +144,9 @@ def _limit_memory(
         option = _advise(state, f"Ask the owner of {culprit} to stop its growth.", shares, reason)
         return option.with_note(f"No limit is advised, because {obstacle}.")
     task = "stop its growth" if leaks else "let it use less memory"
-    title = f"Ask the owner of {culprit} to {task}, and to set a memory limit of {limit}."
+    title = (
+        f"Ask the owner of {culprit} to {task}, and to set a memory limit of {limit}{_name_scope(state, culprit)}."
+    )
     reason += f" One of its pods reached {format_bytes((usage.after or 0.0) / usage.pods)}."
     cost = f"Whenever it needs more than {limit}, {culprit} is killed instead of its neighbours."
     option = replace(_advise(state, title, shares, reason), cost=cost, losers=f"{culprit}: killed at its limit")
@@ -143,6 +160,7 @@ def _choose_memory_limit(state: PlanState, occurrence: WorstOccurrence) -> float
     usage = occurrence.culprit
     culprit = usage.workload
     _check_not_critical(state, culprit)
+    _check_limit_stays(state, culprit, MEMORY)
     if usage.after is None or occurrence.capacity is None:
         raise Blocked(f"the metrics do not show how much memory is left for {culprit}")
     request, present_limit = read_total(state.next_pod(culprit)["spec"], MEMORY)
@@ -183,6 +201,9 @@ def _restrain_cpu(state: PlanState, waiting: Sequence[NoisyNeighbour]) -> Option
     _check_may_slow_down(state, culprit)
     if load.cores <= _THREAD_CORES * load.pods * state.request_of(culprit):
         raise Blocked(f"{culprit} uses no more CPU than it requests")
+    present_limit = read_total(state.next_pod(culprit)["spec"]).limit
+    if 0 < _THREAD_CORES * present_limit * load.pods < load.cores:
+        raise Blocked(f"the CPU limit of {culprit} has been lowered since its usage was measured")
     if reduction := _reduce_parallelism(state, culprit, load):
         task, cores = reduction
         relief = _MAX_RELIEF
@@ -190,7 +211,7 @@ def _restrain_cpu(state: PlanState, waiting: Sequence[NoisyNeighbour]) -> Option
         mechanism = f"At the same usage, a CPU limit would remove only about {limit_relief} of the waiting."
     else:
         limit = _choose_cpu_limit(state, culprit, load)
-        task = f"set a CPU limit of {format_cores(limit)}"
+        task = f"set a CPU limit of {format_cores(limit)}{_name_scope(state, culprit)}"
         cores = limit * load.pods
         relief = 1 - cores / load.cores
         mechanism = "A limit helps only for the share of the time in which it throttles."
@@ -228,7 +249,7 @@ def _measure_cpu_load(state: PlanState, waiting: Sequence[NoisyNeighbour]) -> _C
     loads = []
     for node in state.cluster.state.nodes:
         if node.name in shared and "cpu" in node.capacity:
-            pods = max(pod_counts[node.name], 1)
+            pods = pod_counts[node.name] or math.ceil(usage.pods / len(shared))  # A Job may be between its runs.
             room = measure_room(node.name, node.capacity["cpu"])
             loads.append(_CpuLoad(node.name, pods, pods * usage.busy_cores, room))
     return min(loads, key=lambda load: load.room - load.cores, default=None)
@@ -243,18 +264,48 @@ def _reduce_parallelism(state: PlanState, culprit: str, load: _CpuLoad) -> tuple
     pods = math.floor(load.room / demand)
     if is_batch(culprit) and 0 < pods < load.pods:
         task = f"run at most {count_noun(pods, 'pod')} at once on a node, instead of {load.pods}"
-        parallelism = read_job_spec(state.cluster, culprit).get("parallelism") or 0
-        if parallelism >= load.pods:
-            task += f" (parallelism: {parallelism * pods // load.pods})"
-        return task, pods * demand
+        if read_job_spec(state.cluster, culprit).get("parallelism") != load.pods:
+            return task, pods * demand
+        # All its pods shared the node. They now run in rounds, the last of which may not be full.
+        rounds = _count_rounds(state, culprit, pods) / _count_rounds(state, culprit, load.pods)
+        return f"{task} (parallelism: {pods})", min(pods * demand, load.pods * demand / rounds)
     fewer = math.floor(load.room / load.pods)
     if not 0 < fewer < threads or load.room < load.pods * state.request_of(culprit):
         return None
     task = f"run at most {count_noun(fewer, 'busy thread')} in each pod"
-    variables = {variable["name"] for container in list_containers(spec) for variable in container.get("env") or ()}
-    if names := [name for name in _THREAD_VARIABLES if name in variables]:
-        task += f" ({names[0]}={fewer})"
+    for name, value in _read_thread_variables(state, culprit).items():
+        if value > fewer:
+            task += f" ({name}={fewer})"
     return task, fewer * load.pods
+
+
+def _count_rounds(state: PlanState, culprit: str, parallelism: int = 0) -> int:
+    """Return how many pods a Job runs one after another, by default at its present parallelism."""
+    job = read_job_spec(state.cluster, culprit)
+    completions: int = job.get("completions") or 1
+    return math.ceil(completions / (parallelism or job.get("parallelism") or 1))
+
+
+def _read_thread_variables(state: PlanState, culprit: str) -> dict[str, int]:
+    """Return the numbers of threads that the environment sets for the workload's own largest container."""
+    pod = state.cluster.template(culprit) or state.next_pod(culprit)
+    main = max(pod["spec"]["containers"], key=lambda container: read_amounts(container).request)
+    values = {variable["name"]: variable.get("value") or "" for variable in main.get("env") or ()}
+    return {name: int(values[name]) for name in _THREAD_VARIABLES if _COUNT.fullmatch(values.get(name, ""))}
+
+
+def find_lower_parallelism(state: PlanState, finding: NoisyNeighbour) -> str:
+    """Return the present setting with which the culprit would have fitted on the node that it filled, or ""."""
+    load = _measure_cpu_load(state, [finding]) if is_cpu_wait(finding) else None
+    if load is None or load.cores <= load.room:
+        return ""
+    for name, threads in _read_thread_variables(state, finding.aggressor).items():
+        if threads * load.pods <= load.room:
+            return f"{name}={threads}"
+    parallelism = read_job_spec(state.cluster, finding.aggressor).get("parallelism")
+    if parallelism and parallelism * load.cores / load.pods <= load.room:
+        return f"a parallelism of {parallelism}"
+    return ""
 
 
 def _choose_cpu_limit(state: PlanState, culprit: str, load: _CpuLoad) -> float:
@@ -263,6 +314,7 @@ def _choose_cpu_limit(state: PlanState, culprit: str, load: _CpuLoad) -> float:
         raise Blocked(f"{culprit} may serve requests, which a CPU limit would delay")
     if autoscalers.HORIZONTAL in state.cluster.state.unreadable and not is_batch(culprit):
         raise Blocked(f"it could not be checked whether {culprit} is autoscaled")
+    _check_limit_stays(state, culprit, "cpu")
     fitting = [value for value in ROUND_VALUES if value * load.pods <= load.room]
     if not fitting:
         raise Blocked(f"the other pods alone fill {load.node}")
@@ -271,6 +323,17 @@ def _choose_cpu_limit(state: PlanState, culprit: str, load: _CpuLoad) -> float:
     if 0 < present_limit <= limit:
         raise Blocked(f"{culprit} already has a CPU limit of {format_cores(present_limit)}")
     return limit
+
+
+def _name_scope(state: PlanState, culprit: str) -> str:
+    has_sidecars = len(read_running(state.next_pod(culprit)["spec"])) > 1
+    return " for all its containers together" if has_sidecars else ""
+
+
+def _check_limit_stays(state: PlanState, culprit: str, resource: str) -> None:
+    containers = read_running(state.next_pod(culprit)["spec"])
+    if any(autoscalers.find_vertical(state.cluster, culprit, name, resource) for name in containers):
+        raise Blocked(f"a VerticalPodAutoscaler would change the limit of {culprit}")
 
 
 def _check_not_critical(state: PlanState, culprit: str) -> None:
@@ -291,7 +354,7 @@ def _add_cost(option: Option, culprit: str, stretch: float) -> Option:
     """Say that the culprit's work takes `stretch` times as long, or raise `Blocked` if it would then end too late."""
     state = option.draft.state
     usage = state.usage.get(culprit)
-    run_s = usage.run_s if usage else None
+    run_s = usage.run_s * _count_rounds(state, culprit) if usage and usage.run_s else None
     factor = format_two_digits(stretch)
     risks = []
     if is_batch(culprit):

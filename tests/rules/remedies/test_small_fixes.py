@@ -12,6 +12,7 @@ from rules.remedies.model import errors
 from rules.remedies.model.schedules import read_interval
 from rules.remedies.options import raise_request
 from rules.remedies.plan import add_plan
+from tests.support.assessments import judge_and_plan
 from tests.support.plan_clusters import (
     HOG,
     WEB,
@@ -23,6 +24,7 @@ from tests.support.plan_clusters import (
     edited,
     guaranteed,
     usage,
+    vertical_autoscaler,
     workload,
 )
 
@@ -77,6 +79,17 @@ def test_a_job_gets_fewer_pods_and_its_own_field() -> None:
     job[0]["spec"]["jobTemplate"]["spec"]["parallelism"] = 6
     action, *_ = plan_without_restarts(find(culprit=CRON, cores=2), job)
     assert action.title.endswith("at most 5 pods at once on a node, instead of 6 (parallelism: 5).")
+    job[0]["spec"]["jobTemplate"]["spec"]["completions"] = 6
+    [action] = plan_without_restarts(find(culprit=CRON, cores=2), edited(job, schedule="*/15 * * * *"))
+    assert "would run for 18 min" in action.rejected[-1]  # Two rounds of 9 minutes
+
+
+@pytest.mark.parametrize(("threads", "state"), [("10", "changed"), ("16", "active")])
+def test_the_advice_ends_once_the_manifest_follows_it(threads: str, state: str) -> None:
+    hog = workload(HOG, ["n1"], container(env=[{"name": "GOMAXPROCS", "value": threads}]))
+    planned = judge_and_plan(find(), build_cluster({"n1": "16"}, workload(WEB, ["n1"]), hog))
+    assert planned.findings[0].state == state
+    assert bool(planned.plan) == (state == "active")
 
 
 @pytest.mark.parametrize(("request_", "limit", "gain"), [("100m", "400m", 0.56), ("600m", "600m", 0.33)])
@@ -92,6 +105,7 @@ def test_a_limit_gains_only_the_time_for_which_it_throttles(request_: str, limit
     [
         (HOG, workload(HOG, ["n1"], priorityClassName="system-node-critical"), "is a system component"),
         (HOG, workload(HOG, ["n1"]) + autoscaler(HOG), "is autoscaled"),
+        (HOG, workload(HOG, ["n1"]) + vertical_autoscaler(HOG), "a VerticalPodAutoscaler"),
         (HOG, workload(HOG, ["n1"], guaranteed("900m")), "uses no more CPU than it requests"),
         (HOG, workload(HOG, ["n1"], container(ports=[{"containerPort": 80}])), "may serve requests"),
         (CRON, edited(workload(CRON, ["n1"]), schedule="*/10 * * * *"), "20 min, but its interval is 10 min"),
