@@ -6,7 +6,6 @@ from datetime import datetime
 from typing import Final
 
 from colocation_advisor.report.blocks import Block, IncidentStory, Paragraph, Section
-from colocation_advisor.report.times import format_time
 from featurestore.findings.ranking import omit_kinds
 from featurestore.incidents.occurrences import group_repeats
 from featurestore.records.causes import CAUSES, Cause, IncidentCause
@@ -33,6 +32,7 @@ from pipeline.formats import (
     join_names,
     join_workloads,
 )
+from pipeline.times import format_time
 from pipeline.workload_names import FOREIGN_WORKLOAD
 
 DISRUPTION_VERBS: Final = {

@@ -7,12 +7,12 @@ from xml.etree.ElementTree import Element
 
 from colocation_advisor.report.incidents import format_usage
 from colocation_advisor.report.markup import element
-from colocation_advisor.report.times import format_time
 from featurestore.findings.node_map import NodeLoad, NodeMap
 from featurestore.findings.ranking import omit_kinds
 from featurestore.records.incidents import OTHER_PODS, SharedResource
 from featurestore.store.timelines import USAGE_COLUMNS
 from pipeline.formats import capitalize, count_noun
+from pipeline.times import format_time
 
 MAP_TITLE: Final = "Who shares a node"
 #: Wraps a text, given the page ("node" or "workload") and the name to which it may link.

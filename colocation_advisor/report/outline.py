@@ -12,7 +12,6 @@ from colocation_advisor.report.blocks import Block, Item, Outline, Paragraph, Pr
 from colocation_advisor.report.incidents import outline_incidents
 from colocation_advisor.report.plan_outline import Detail, outline_action
 from colocation_advisor.report.problems import describe_result, describe_state, outline_problems
-from colocation_advisor.report.times import format_time
 from featurestore.findings.acceptance import list_acceptable, list_annotation_errors
 from featurestore.findings.harm import rank_urgency
 from featurestore.findings.problems.titles import describe_effect, describe_size, name_cause
@@ -35,6 +34,7 @@ from pipeline.formats import (
     join_workloads,
 )
 from pipeline.objects.workloads import is_batch
+from pipeline.times import format_time
 
 SCOPE_TITLE: Final = "What was checked"
 MAX_RISKS: Final = 3

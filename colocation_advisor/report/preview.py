@@ -2,8 +2,8 @@
 
 from typing import Final
 
-from colocation_advisor.report.times import format_period
 from featurestore.records.findings import Findings
+from pipeline.times import format_period
 
 _MAX_PROBLEMS: Final = 5
 

@@ -7,7 +7,6 @@ from typing import Final
 
 from colocation_advisor.report import wording
 from colocation_advisor.report.blocks import Item, ProblemCard
-from colocation_advisor.report.times import format_time
 from featurestore.findings.acceptance import list_accepted
 from featurestore.findings.problems.titles import describe_consequences
 from featurestore.records.finding_parts import Action, FindingState, Severity
@@ -19,6 +18,7 @@ from pipeline.formats import (
     format_duration,
     join_workloads,
 )
+from pipeline.times import format_time
 
 _STATES: Final = {
     FindingState.ACTIVE: "Not fixed",

@@ -5,7 +5,6 @@ from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
 from typing import Final
 
-from colocation_advisor.report.times import format_period
 from featurestore.records.causes import CAUSES
 from featurestore.records.finding_parts import BaselineCheck, Breakdown, LostTime, Suspect
 from featurestore.records.findings import (
@@ -34,6 +33,7 @@ from pipeline.formats import (
     join_workloads,
 )
 from pipeline.objects.workloads import is_batch
+from pipeline.times import format_period
 
 #: The name of each key of `Breakdown.lost_s`.
 LOSS_NAMES: Final = {

@@ -10,7 +10,6 @@ from colocation_advisor.report.incidents import (
     tell_incident,
 )
 from colocation_advisor.report.markup import element
-from colocation_advisor.report.times import format_time
 from colocation_advisor.server.ui.charts import render_incident
 from colocation_advisor.server.ui.context import Context
 from colocation_advisor.server.ui.listing import (
@@ -27,6 +26,7 @@ from featurestore.findings.ranking import omit_kinds
 from featurestore.incidents.occurrences import group_repeats
 from featurestore.records.incidents import Incident, rank_harm
 from pipeline.formats import capitalize
+from pipeline.times import format_time
 
 _HEADERS = ("When", "Node", "Resource", "Culprit or cause", "Victim", "Harm")
 

@@ -13,10 +13,10 @@ from xml.etree.ElementTree import Element
 from colocation_advisor.report.html import build_table
 from colocation_advisor.report.markup import element
 from colocation_advisor.report.plots import render_meter
-from colocation_advisor.report.times import to_local
 from colocation_advisor.server.ui.context import Content, Context
 from jobs.runtime.filter_validation import parse_count
 from pipeline.formats import join_names
+from pipeline.times import to_local
 
 PAGE_SIZE: Final = 50
 SHORT_PAGE: Final = 10

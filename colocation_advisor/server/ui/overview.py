@@ -13,7 +13,6 @@ from colocation_advisor.report.problems import (
     describe_result,
     outline_problems,
 )
-from colocation_advisor.report.times import format_time
 from colocation_advisor.report.wording import describe_blind_spots
 from colocation_advisor.server.ui.charts import render_incident, render_trend
 from colocation_advisor.server.ui.context import Content, Context
@@ -34,6 +33,7 @@ from featurestore.findings.published import read_loss
 from featurestore.findings.ranking import shorten_names
 from featurestore.records.causes import Cause
 from featurestore.records.incidents import Incident
+from pipeline.times import format_time
 
 #: The loss is known by hour, so a shorter period shows the latency instead.
 _MIN_HOURLY_PERIOD: Final = timedelta(hours=12)

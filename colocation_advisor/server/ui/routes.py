@@ -17,7 +17,6 @@ from litestar.params import FromPath, RawBody
 
 from colocation_advisor.report.html import read_style_sheet
 from colocation_advisor.report.markup import element, to_html
-from colocation_advisor.report.times import use_zone
 from colocation_advisor.server.api import recommendations
 from colocation_advisor.server.auth import NAMESPACE_PAGES, read_session_cookie
 from colocation_advisor.server.selection import NAMESPACE_PARAMETER, RANGE_PARAMETERS, select
@@ -35,6 +34,7 @@ from colocation_advisor.server.ui.listing import render_select
 from jobs.runtime.digest_headers import etag_matches, sha256_bytes
 from jobs.runtime.litestar_setup import HttpRequest, as_problem, read_query, with_query
 from pipeline.errors import CorruptFileError, SourceError
+from pipeline.times import use_zone
 
 PAGES: Final[Mapping[str, Callable[[Context], Content]]] = {
     "overview": overview.render_overview,

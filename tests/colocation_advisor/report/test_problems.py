@@ -15,7 +15,6 @@ from colocation_advisor.report.incidents import outline_incidents, tell_incident
 from colocation_advisor.report.markdown import render_markdown
 from colocation_advisor.report.plan_outline import format_gain, outline_action_page
 from colocation_advisor.report.terminal import render_summary
-from colocation_advisor.report.times import format_time
 from featurestore.findings.problems.grouping import add_problems
 from featurestore.findings.ranking import Evidence, build_findings
 from featurestore.incidents.loss import tabulate_loss
@@ -37,6 +36,7 @@ from featurestore.records.findings import CpuLimit, Findings, NoisyNeighbour, No
 from featurestore.records.incidents import HarmKind, IncidentConsumer, IncidentVictim, SharedResource
 from featurestore.schemas import NODE_CAUSES
 from pipeline.records import Period
+from pipeline.times import format_time
 from rules.remedies.plan import add_plan
 from tests.support.sample_findings import UNTIL
 from tests.support.sample_incidents import build_kill
