@@ -2,13 +2,14 @@
 
 from typing import Final
 
-from benchmarks.accuracy import busy_nodes, functions, incidents, monitoring_setups, services, weeks
+from benchmarks.accuracy import busy_nodes, functions, incidents, monitoring_setups, rollouts, services, weeks
 from benchmarks.accuracy.results import Summaries, summarize
 from benchmarks.accuracy.scoring import ScorecardRow
 
 ROWS: Final = (
     *services.ROWS,
     *busy_nodes.ROWS,
+    *rollouts.ROWS,
     *weeks.ROWS,
     *functions.ROWS,
     *incidents.ROWS,

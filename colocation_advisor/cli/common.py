@@ -13,6 +13,7 @@ import typer
 from colocation_advisor.cli.output import Format
 from jobs.runtime.json_conversion import escape_unprintable
 from pipeline.errors import BadInput, CorruptFileError
+from pipeline.times import parse_time
 
 if TYPE_CHECKING:
     from rich.progress import Progress
@@ -138,11 +139,10 @@ def utc_now() -> datetime:
     return datetime.now(UTC)
 
 
-def parse_time(option: str, text: str | None) -> datetime | None:
-    """Call `jobs.config.field_types.parse_time`, whose import would slow down ``--help``."""
-    from jobs.config import field_types
-
-    return field_types.parse_time(option, text)
+def validate_time_option(parameter: typer.CallbackParam, value: str | None) -> str | None:
+    """Reject a malformed time before the command spends seconds on its imports."""
+    parse_time(parameter.opts[0], value)
+    return value
 
 
 def warn(message: str) -> None:

@@ -5,9 +5,10 @@ from typing import Annotated
 
 import typer
 
-from colocation_advisor.cli.common import Clusters, Output, parse_time, progress_bar, read_settings, report
+from colocation_advisor.cli.common import Clusters, Output, progress_bar, read_settings, report
 from colocation_advisor.cli.output import Format, render_rows
 from pipeline.errors import BadInput
+from pipeline.times import parse_time
 
 _export = typer.Typer(help="Export the stored history.", no_args_is_help=True)
 

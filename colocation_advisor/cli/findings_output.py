@@ -2,11 +2,11 @@
 
 from enum import StrEnum
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from colocation_advisor.cli.common import EXIT_OK, EXIT_PARTIAL, report, warn
+from colocation_advisor.cli.common import EXIT_OK, EXIT_PARTIAL, report, validate_time_option, warn
 from colocation_advisor.cli.output import Format, render_document, render_rows
 
 if TYPE_CHECKING:
@@ -25,7 +25,23 @@ class FindingsFormat(StrEnum):
 
 
 _HEADING = "Output"
+SCOPE_HEADING = "What to report on"
 
+
+def _time_option(name: str, description: str) -> Any:
+    return typer.Option(
+        name, metavar="TIME", callback=validate_time_option, help=description, rich_help_panel=SCOPE_HEADING
+    )
+
+
+Since = Annotated[str | None, _time_option("--since", "start in UTC: 14:00, '2026-05-01 14:00', or an age like 1h")]
+Until = Annotated[str | None, _time_option("--until", "end, in the same form or RFC 3339; default: now")]
+Workload = Annotated[
+    str | None,
+    typer.Option(
+        "--workload", metavar="NS/NAME", help="explain why this service was slow", rich_help_panel=SCOPE_HEADING
+    ),
+]
 Html = Annotated[
     Path | None,
     typer.Option("--html", metavar="FILE", help="write a self-contained report with plots", rich_help_panel=_HEADING),

@@ -11,7 +11,6 @@ import typer
 from colocation_advisor.cli.common import (
     EXIT_NEGATIVE,
     EXIT_PARTIAL,
-    parse_time,
     progress_bar,
     report,
     track_progress,
@@ -19,21 +18,25 @@ from colocation_advisor.cli.common import (
 )
 from colocation_advisor.cli.connection_options import with_connection_options
 from colocation_advisor.cli.findings_output import (
+    SCOPE_HEADING,
     FindingsFormat,
     FindingsOutput,
     Html,
     Patches,
     Rows,
+    Since,
+    Until,
     Verbose,
+    Workload,
     write_result,
 )
+from pipeline.times import parse_bounds
 
 if TYPE_CHECKING:
     from colocation_advisor.scanner.options import ScanOptions
     from featurestore.records.findings import Findings
 
-#: Headings in ``--help``.
-_SCOPE = "What to scan"
+#: A heading in ``--help``.
 _FIXES = "Fixes"
 
 
@@ -48,26 +51,12 @@ def scan(
     command: typer.Context,
     connection: "ScanOptions",
     days: Annotated[
-        float, typer.Option("--days", help="length of the period; fractions are allowed", rich_help_panel=_SCOPE)
+        float,
+        typer.Option("--days", help="length of the period; fractions are allowed", rich_help_panel=SCOPE_HEADING),
     ] = 7.0,
-    since: Annotated[
-        str | None,
-        typer.Option(
-            "--since", metavar="TIME", help="start of the period: RFC 3339, or an age like 1h", rich_help_panel=_SCOPE
-        ),
-    ] = None,
-    until: Annotated[
-        str | None,
-        typer.Option(
-            "--until", metavar="TIME", help="end of the period (RFC 3339); default: now", rich_help_panel=_SCOPE
-        ),
-    ] = None,
-    workload: Annotated[
-        str | None,
-        typer.Option(
-            "--workload", metavar="NS/NAME", help="explain why this service was slow", rich_help_panel=_SCOPE
-        ),
-    ] = None,
+    since: Since = None,
+    until: Until = None,
+    workload: Workload = None,
     namespace: Annotated[
         list[str] | None,
         typer.Option(
@@ -75,11 +64,12 @@ def scan(
             "-n",
             metavar="NS",
             help="report only victims in this namespace; may be repeated",
-            rich_help_panel=_SCOPE,
+            rich_help_panel=SCOPE_HEADING,
         ),
     ] = None,
     cached: Annotated[
-        bool, typer.Option("--cached", help="report on what an interrupted scan has read", rich_help_panel=_SCOPE)
+        bool,
+        typer.Option("--cached", help="report on what an interrupted scan has read", rich_help_panel=SCOPE_HEADING),
     ] = False,
     output: FindingsOutput = FindingsFormat.table,
     verbose: Verbose = False,
@@ -134,6 +124,8 @@ def scan(
     Findings change the exit code only with --fail-on-new. It is 3 if Prometheus is unavailable, if --patches could
     not write a patch for a change in the plan, or if no workload could be checked.
     """
+    start, end = parse_bounds(since, until, "--")
+
     from colocation_advisor.report.acceptance import describe_subject
     from colocation_advisor.report.incidents import preview_incidents
     from colocation_advisor.scanner import output_files
@@ -147,8 +139,8 @@ def scan(
         connection,
         days=days,
         workload=workload,
-        since=parse_time("--since", since),
-        until=parse_time("--until", until),
+        since=start,
+        until=end,
         namespaces=tuple(namespace or ()),
         baseline=baseline,
         charts=tuple(chart or ()),

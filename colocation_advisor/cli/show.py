@@ -22,7 +22,10 @@ from colocation_advisor.cli.findings_output import (
     Html,
     Patches,
     Rows,
+    Since,
+    Until,
     Verbose,
+    Workload,
     write_result,
 )
 from colocation_advisor.cli.output import Format, render_document, render_rows, render_table
@@ -32,12 +35,11 @@ from jobs.runtime.filter_validation import Dominant
 from jobs.runtime.text_wrapping import wrap_text
 from pipeline.errors import BadInput
 from pipeline.formats import format_minute
+from pipeline.times import parse_bounds
 
 if TYPE_CHECKING:
     import pyarrow as pa
 
-    from featurestore.findings.namespaces import Namespace
-    from featurestore.records.findings import Findings
     from featurestore.snapshot import Snapshot
 
 #: The columns of each table without ``--wide``.
@@ -95,6 +97,9 @@ def findings(
     cluster: Cluster = None,
     namespace: InNamespace = None,
     days: Annotated[int, typer.Option("--days", min=1, max=90, help="report the loss of this many days")] = 1,
+    since: Since = None,
+    until: Until = None,
+    workload: Workload = None,
     output: FindingsOutput = FindingsFormat.table,
     verbose: Verbose = False,
     limit: Rows = None,
@@ -104,15 +109,18 @@ def findings(
     """Show the noisy neighbours and what to do.
 
     The result and its formats are those of colocate scan, but come from the last run of colocate learn. Run that
-    again after a change to the cluster.
+    again after a change to the cluster. Without --workload, a range is rounded to whole hours.
 
     Exits with code 2 if nothing has been learned yet, and with code 3 if --patches could not write a patch.
     """
+    start, end = parse_bounds(since, until, "--")
+
     from colocation_advisor.report.pair_evidence import require_namespace
     from colocation_advisor.scanner.output_files import check_destinations
     from colocation_advisor.scanner.result import ScanResult
+    from colocation_advisor.server.selection import build_selection, complete_range
     from featurestore.findings.node_map import read_node_map, read_node_memory
-    from featurestore.findings.published import find_recent_period, read_findings, read_plots
+    from featurestore.findings.published import read_findings, read_plots
     from featurestore.store.database import Store
 
     check_destinations(html, patches)
@@ -122,37 +130,23 @@ def findings(
     snapshot = read_snapshot(settings)
     cluster = select_cluster(cluster, settings, snapshot)
     length = timedelta(days=days)
-    if namespace is None:
-        listed = read_findings(snapshot, cluster, find_recent_period(snapshot, cluster, length))
+    selected = None if namespace is None else require_namespace(snapshot, cluster, namespace)
+    selection = build_selection(snapshot, cluster, selected, complete_range(start, end, length), length=length)
+    if selected:
+        listed = selection.read_findings(with_neighbours=True)
     else:
-        listed = _read_namespace_findings(snapshot, require_namespace(snapshot, cluster, namespace), length)
+        listed = read_findings(snapshot, cluster, selection.period)
     if cluster not in snapshot.models and not listed.all_causes:
         raise BadInput(f"cluster {cluster!r}: no model yet; {_LEARN_FIRST}")
+    store = Store(settings.store.path, settings.store.deadline)
+    if workload is not None:
+        listed = selection.explain_workload(listed, store, selection.find_workload(workload, "--workload"))
     node_map = None
-    if html and settings.store.path.exists():
-        store = Store(settings.store.path, settings.store.deadline)
+    if html and store.path.exists():
         memory = read_node_memory(snapshot, cluster)
         node_map = store.read(lambda con: read_node_map(con, cluster, listed, memory_bytes=memory))
     result = ScanResult(listed, f"Cluster {cluster}", read_plots(snapshot, cluster), node_map=node_map)
     raise typer.Exit(write_result(result, output, html=html, patches=patches, limit=limit, verbose=verbose))
-
-
-def _read_namespace_findings(snapshot: "Snapshot", namespace: "Namespace", length: timedelta) -> "Findings":
-    """Return the findings that the web UI shows for a namespace."""
-    from colocation_advisor.server.selection import Selection
-    from featurestore.findings.namespaces import select_harm, select_namespace
-    from featurestore.findings.published import find_recent_period
-
-    selection = Selection(
-        snapshot=select_namespace(snapshot, namespace),
-        cluster=namespace.cluster,
-        namespace=namespace,
-        is_restricted=False,
-        time_range=None,
-        period=find_recent_period(select_harm(snapshot, namespace), namespace.cluster, length),
-        data_end=None,
-    )
-    return selection.read_findings(with_neighbours=True)
 
 
 def interference(

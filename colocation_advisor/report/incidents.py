@@ -136,9 +136,9 @@ def tell_incident(incident: Incident, names: Names, *, is_brief: bool = False) -
     resource = incident.resource
     duration_s = (incident.last_seen - incident.start).total_seconds()
     if incident.end is None and duration_s:
-        yield f"{describe_shortage(incident)}, and pods have suffered for {format_duration(duration_s)} so far."
+        yield f"{describe_shortage(incident)}, and pods suffered for at least {format_duration(duration_s)}."
     elif incident.end is None:
-        yield f"{describe_shortage(incident)}, and this may not be over."
+        yield f"{describe_shortage(incident)}, and the data does not show its end."
     elif duration_s:
         yield f"{describe_shortage(incident)}, and pods suffered for {format_duration(duration_s)}."
     else:

@@ -13,6 +13,7 @@ from colocation_advisor.report.incidents import outline_incidents
 from colocation_advisor.report.plan_outline import Detail, outline_action
 from colocation_advisor.report.problems import describe_result, describe_state, outline_problems
 from featurestore.findings.acceptance import list_acceptable, list_annotation_errors
+from featurestore.findings.breakdown import LOSS_NAMES
 from featurestore.findings.harm import rank_urgency
 from featurestore.findings.problems.titles import describe_effect, describe_size, name_cause
 from featurestore.findings.ranking import shorten_names
@@ -28,7 +29,6 @@ from pipeline.formats import (
     count_noun,
     format_change,
     format_cores,
-    format_duration,
     format_lost,
     format_share,
     join_workloads,
@@ -86,10 +86,10 @@ def outline_summary(findings: Findings, extent: Extent, rows: int, report_hint: 
     plan = _outline_plan(findings, names, details)
     return _assemble(
         describe_result(findings, problems),
+        outline_breakdown(findings.breakdown, names),
         _limit_problems(problems, extent.problems),
         outline_risks(findings.risks, names, extent.risks, Detail.TITLE),
         _outline_blind_spots(findings),
-        _outline_breakdown(findings.breakdown, names),
         _outline_baseline(findings, names, rows),
         plan,
         outline_incidents(findings, names, extent.incidents, is_brief=True),
@@ -116,10 +116,10 @@ def outline_report(findings: Findings, pairs: int, rows: int) -> Outline:
     problems = outline_problems(findings, names)
     return _assemble(
         describe_result(findings, problems),
+        outline_breakdown(findings.breakdown, names),
         _limit_problems(problems, max(pairs, rows)),
         outline_risks(findings.risks, names),
         _outline_blind_spots(findings),
-        _outline_breakdown(findings.breakdown, names),
         _outline_baseline(findings, names, rows),
         _outline_plan(findings, names, [Detail.EVERYTHING] * len(findings.plan)),
         outline_incidents(findings, names, rows, is_brief=False),
@@ -205,20 +205,22 @@ def _outline_account(title: str, account: Account | None, days: float, names: Na
     return section
 
 
-def _outline_breakdown(breakdown: Breakdown | None, names: Names) -> Section | None:
+def outline_breakdown(breakdown: Breakdown | None, names: Names) -> Section:
+    """List the causes of one workload's delay. The headline has the summary."""
     if breakdown is None:
-        return None
-    blocks: list[Block] = [Paragraph(wording.describe_breakdown(breakdown, names))]
+        return Section("", [])
+    blocks: list[Block] = []
     total_s = sum(breakdown.lost_s.values())
     for cause, lost_s in sorted(breakdown.lost_s.items(), key=lambda item: -item[1]):
         if lost_s > _MIN_SHARE * total_s:
             share = format_share(lost_s / total_s)
-            blocks.append(Item(share, f"{wording.LOSS_NAMES[cause]}: {format_duration(lost_s)} lost"))
-    if not total_s:
-        blocks.append(Paragraph("Its successful requests lost no time."))
+            blocks.append(
+                Item(share, f"{LOSS_NAMES[cause]} ({format_lost(lost_s)} of delay, summed over all requests)")
+            )
     for rank, suspect in enumerate(breakdown.suspects, 1):
         blocks.append(Item(f"Suspect {rank}", wording.describe_suspect(suspect, names)))
-    return Section("Why the service was slow", blocks)
+    blocks += [Paragraph(note, is_quiet=True) for note in breakdown.notes]
+    return Section("Why the service was slow" if total_s else "", blocks)
 
 
 def _outline_baseline(findings: Findings, names: Names, limit: int) -> Section | None:
@@ -327,7 +329,8 @@ def sum_costs(group: Iterable[NoisyNeighbour]) -> float:
 def _outline_plan(findings: Findings, names: Names, details: Sequence[Detail | None]) -> Section:
     shown = zip(findings.plan, details, strict=False)
     steps = [outline_action(action, names, detail, findings.days) for action, detail in shown if detail]
-    return Section("What to do", steps)
+    as_of = f", as of {format_time(findings.plan_as_of)}" if findings.plan_as_of else ""
+    return Section(f"What to do{as_of}", steps)
 
 
 def _outline_evidence(findings: Findings, names: Names, limit: int) -> Section | None:

@@ -15,7 +15,7 @@ from colocation_advisor.report.tables import TABLE_SPECS, select_rows
 from featurestore.findings.function_explanation import PairFacts, count_overlaps_by_node, explain_pair
 from featurestore.findings.namespaces import Namespace
 from featurestore.findings.published import read_plan
-from featurestore.findings.ranking import omit_kinds
+from featurestore.findings.ranking import omit_kinds, suggest_workloads
 from featurestore.findings.service_explanation import WindowPairFacts, explain_window_pair
 from featurestore.functions.types import EstimatorOptions
 from featurestore.records.findings import Findings
@@ -77,7 +77,9 @@ def require_names(names: Sequence[str], existing: Mapping[str, Collection[str]],
         if not any(name in existing.get(candidate, ()) for candidate in clusters):
             kind = "region" if name.startswith(REGION_PREFIX) else "workload"
             where = "" if cluster is None else f" in cluster {cluster}"
-            raise BadInput(f"{kind} {name!r}: no such {kind}{where} ({_LIST_COMMANDS[kind]} lists them)")
+            message = f"{kind} {name!r}: no such {kind}{where} ({_LIST_COMMANDS[kind]} lists them)"
+            known = [each for candidate in clusters for each in existing.get(candidate, ())]
+            raise BadInput(message if "/" in name else f"{message}; {suggest_workloads(name, known)}")
 
 
 _UNKNOWN_PAIR: Mapping[str, Any] = {

@@ -40,13 +40,13 @@ def outline_problems(
     by_id = {finding.id: finding for finding in findings.all_causes}
     accepted = list_accepted(findings)
     # An incident stays open for a little longer than its harm, in case that only pauses.
-    unfinished = [each for each in findings.incidents if each.end is None]
+    unfinished = [each for each in findings.incidents if each.end is None or findings.is_past]
     lasting = {each.id for each in unfinished if each.last_seen >= (findings.until or each.last_seen)}
     cards = []
     first_with_action: dict[int | None, Problem] = {}
     for problem in selected:
         worst, *others = (by_id[name] for name in problem.findings if name not in problem.consequences)
-        status = _describe_status(worst, findings.until, is_lasting=not lasting.isdisjoint(worst.incidents))
+        status = _describe_status(worst, findings, is_lasting=not lasting.isdisjoint(worst.incidents))
         status += _describe_later_harm(worst, others, findings.until)
         if until := accepted.get(worst.subject):
             status += f", accepted until {until}"
@@ -67,12 +67,16 @@ def read_last_harm(finding: Finding) -> datetime | None:
     return None if is_assumed else finding.last_seen
 
 
-def _describe_status(finding: Finding, until: datetime | None, *, is_lasting: bool) -> str:
+def _describe_status(finding: Finding, findings: Findings, *, is_lasting: bool) -> str:
+    until = findings.until
     text = _STATES[finding.state]
     if finding.state is not FindingState.ACTIVE:
         return f"{text} since {format_time(finding.since, until)}" if finding.since else text
     if is_lasting:
-        text = "Still going on"
+        text = "Was going on at the end" if findings.is_past else "Still going on"
+    elif findings.is_past or (finding.obstacle and not finding.needs_action):
+        last_seen = read_last_harm(finding)
+        return f"Last seen {format_time(last_seen, until)}" if last_seen else "No harm seen"
     elif finding.since and finding.first_seen and finding.since > finding.first_seen:
         text = "Back again"
     if last_seen := read_last_harm(finding):
@@ -102,6 +106,15 @@ def _describe_remedy(finding: Finding, action: Action | None) -> Item:
 
 def describe_result(findings: Findings, problems: Sequence[ProblemCard]) -> str:
     """Summarise the problems in one sentence, without claiming more than was checked."""
+    breakdown = findings.breakdown
+    if breakdown is None:
+        return _count_problems(findings, problems)
+    if breakdown.main_cause is None and findings.incidents:  # Kills and errors need not show in the latency.
+        return f"{breakdown.summary} {_count_problems(findings, problems)}"
+    return breakdown.summary
+
+
+def _count_problems(findings: Findings, problems: Sequence[ProblemCard]) -> str:
     if findings.gaps == [(findings.since, findings.until)]:
         return "There is no data in this range."
     if problems:

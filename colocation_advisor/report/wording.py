@@ -5,8 +5,7 @@ from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
 from typing import Final
 
-from featurestore.records.causes import CAUSES
-from featurestore.records.finding_parts import BaselineCheck, Breakdown, LostTime, Suspect
+from featurestore.records.finding_parts import BaselineCheck, LostTime, Suspect
 from featurestore.records.findings import (
     Coverage,
     Finding,
@@ -17,13 +16,13 @@ from featurestore.records.findings import (
     OwnMemory,
     SharedCause,
     SlowReplica,
+    SlowRollout,
 )
 from featurestore.records.hourly_loss import HOUR
 from featurestore.records.verdicts import Reason, Signal, Verdict
 from pipeline.formats import (
     Names,
     count_noun,
-    format_change,
     format_duration,
     format_lost,
     format_minute,
@@ -34,14 +33,6 @@ from pipeline.formats import (
 )
 from pipeline.objects.workloads import is_batch
 from pipeline.times import format_period
-
-#: The name of each key of `Breakdown.lost_s`.
-LOSS_NAMES: Final = {
-    "neighbours": "noisy neighbours",
-    **{cause.value: row.name for cause, row in CAUSES.items()},
-    "unexplained": "unexplained",
-}
-
 
 CROWDING_HELP: Final = "Crowding is the combined load of many pods, of which none is to blame alone."
 HARM_HELP: Final = (
@@ -72,7 +63,7 @@ def format_slow_requests(finding: NoisyNeighbour) -> str:
 
 def describe_other_cause(finding: OtherCause, names: Names) -> str:
     """Say where and when a cause other than a neighbour was seen."""
-    if isinstance(finding, OwnCause | OwnMemory):
+    if isinstance(finding, OwnCause | OwnMemory | SlowRollout):
         return names[finding.victim]
     if isinstance(finding, SharedCause):
         return f"{names[finding.victim]} with {names[finding.related]}"
@@ -95,23 +86,11 @@ def _describe_periods(periods: Sequence[tuple[datetime, datetime]]) -> str:
     return f"{total} in {len(periods)} periods, longest {longest}"
 
 
-def describe_breakdown(breakdown: Breakdown, names: Names) -> str:
-    """Say how slow a service was."""
-    mean = format_duration(breakdown.mean_latency_s)
-    usual = format_duration(breakdown.usual_latency_s)
-    change = format_change(breakdown.mean_latency_s / breakdown.usual_latency_s - 1)
-    latency = f"{names[breakdown.workload]} took {mean} per request"
-    if breakdown.since is None:
-        return f"{latency}, against {usual} in the fastest quarter of the time ({change})."
-    start = format_minute(breakdown.since.astimezone(UTC))
-    return f"{latency} from {start} UTC on, against {usual} before ({change})."
-
-
 def describe_suspect(suspect: Suspect, names: Names) -> str:
     """Say what points to a neighbour that was busier while a service was slow."""
     text = f"{names[suspect.workload]} was busier on {suspect.node}"
     if suspect.lost_s:
-        text += f", which explains {format_duration(suspect.lost_s)}"
+        text += f", which explains {format_lost(suspect.lost_s)} of that delay"
     if suspect.verdict == Verdict.FOUND:
         return f"{text}. It is a noisy neighbour of this service."
     return f"{text}. This may be a coincidence."

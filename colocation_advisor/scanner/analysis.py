@@ -18,7 +18,7 @@ from colocation_advisor.scanner.history import ScanHistory, open_history
 from colocation_advisor.scanner.options import MAX_DAYS, ScanOptions
 from colocation_advisor.scanner.result import ScanResult
 from featurestore.arrow_conversion import to_frame
-from featurestore.findings.harm import select_loss
+from featurestore.findings.breakdown import build_breakdown, choose_reference, read_range_latency
 from featurestore.findings.node_map import read_node_map
 from featurestore.findings.plot_queries import MAX_PLOTS, build_plots
 from featurestore.findings.ranking import Evidence
@@ -26,6 +26,7 @@ from featurestore.incidents.claims import ClaimedTime, list_claims, mark_windows
 from featurestore.incidents.loss import tabulate_loss
 from featurestore.incidents.occurrences import select_period, select_victims
 from featurestore.loss.attribution import KnownCause, list_causes
+from featurestore.loss.rollouts import find_slow_revisions, measure_revisions
 from featurestore.records.findings import Findings
 from featurestore.records.hourly_loss import Claim
 from featurestore.records.incidents import Incident
@@ -34,20 +35,19 @@ from featurestore.store import loss_queries, queries, window_queries
 from featurestore.training import window_slices
 from featurestore.training.loss_update import measure_stored_windows
 from featurestore.windows.analysis import analyze_windows, pool_slices
-from featurestore.windows.breakdown import Question, build_breakdown
+from featurestore.windows.breakdown import Question
 from featurestore.windows.pooling.slices import SliceEstimates
 from featurestore.windows.victim_tasks import open_local_workers
 from jobs.history.assessment import MAX_WINDOWS, AssessmentOptions, assess, choose_windows
 from pipeline.errors import BadInput
 from pipeline.records import Period
+from pipeline.times import is_past
 from rules.remedies.delivery.helm_values import ValuesFinder
 
 #: A history with more windows or pod days is fitted day by day. That bounds the memory and can be cached, but misses
 #: a few of the smallest slowdowns.
 _MAX_WINDOWS: Final = MAX_WINDOWS
 _MAX_POD_DAYS: Final = 3_500
-#: An incident is compared with the time before it: this multiple of its length, and at least this long.
-_REFERENCE_MULTIPLE, _MIN_REFERENCE = 3, timedelta(hours=6)
 
 #: Starts a task, given its name and the unit of its work, and returns its progress callback.
 StartTask = Callable[[str, str], Progress]
@@ -77,7 +77,7 @@ def run_scan(
                 f"--since: must be before the end of the period, by at most {MAX_DAYS} days; an age counts from now"
             )
         if options.workload is not None:
-            length += max(_REFERENCE_MULTIPLE * length, _MIN_REFERENCE)
+            length += choose_reference(length)
         options = replace(options, days=min(length / timedelta(days=1), MAX_DAYS))
     baseline = read_baseline(options.baseline) if options.baseline else None
     charts = load_charts(options.charts, options.values)
@@ -137,10 +137,11 @@ def _analyze(
 
     question = Question(history.workload, options.since) if history.workload else None
     claims = list_claims(history.incidents, period)
+    end = options.until or datetime.now(UTC)
     reported = period
-    if question and options.since and period.since < options.since < period.until:
+    if question and options.since and period.since < options.since:
         # The time before is read only for comparison, so the account leaves it out.
-        reported = Period(options.since, period.until)
+        reported = Period(options.since, period.until if options.since < period.until else end)
         first_s = options.since.timestamp() // history.window_s * history.window_s
         claims.append(ClaimedTime("", "", period.since.timestamp(), first_s, Claim.REQUEST_TIME | Claim.WAITING))
     plan = _plan_slices(history)
@@ -162,8 +163,6 @@ def _analyze(
         analysis = pool_slices(list(slices.values()), calls, incidents=history.incidents)
         windows = window_queries.read_windows(store, cluster, newest)
         notes += limit_notes
-    if question and analysis.rise is None:
-        notes.append(f"{question.workload} has too little latency data in the period or before it to split its time.")
 
     if len(select_victims(history.incidents, is_reported)) > len(select_victims(incidents, is_reported)):
         notes.insert(0, "The time before --since was read only for comparison, and has incidents that are not shown.")
@@ -171,6 +170,8 @@ def _analyze(
     workloads = to_frame(analysis.workload_assessments)
     reported = _include_incidents(reported, incidents, options.since)
     loss = _measure_loss(history, slices, list_causes(pairs, workloads), claims, reported)
+    revisions = find_slow_revisions(windows, claims, calls)
+    loss = pa.concat_tables([loss, measure_revisions(windows, revisions, loss, reported.since)]).unify_dictionaries()
     if baseline:
         check_baseline(baseline, period.until, history.source, windows)
     evidence = Evidence(
@@ -180,6 +181,7 @@ def _analyze(
         loss=loss,
         period=reported,
         incidents=incidents,
+        revisions=revisions,
         knows_calls=bool(calls),
         latency_metrics=history.latency_metrics,
         notes=notes,
@@ -195,10 +197,16 @@ def _analyze(
     )
     findings = assess(evidence, windows, assessment)
     findings = add_coverage(findings, history, workloads[[is_reported(name) for name in workloads["workload"]]])
-    breakdown = build_breakdown(analysis.rise, select_loss(loss, reported)) if analysis.rise else None
-    findings = msgspec.structs.replace(
-        findings, source=history.source, breakdown=breakdown, workload=history.workload or ""
-    )
+    findings = msgspec.structs.replace(findings, source=history.source, workload=history.workload or "")
+    if options.until and is_past(options.until):
+        findings = msgspec.structs.replace(findings, is_past=True, plan_as_of=period.until)
+    if workload := history.workload:
+        asked = Period(options.since or period.since, end)
+        latency = store.read(lambda con: read_range_latency(con, cluster, workload, asked, findings))
+        own_s, suspects = analysis.rise or ({}, [])
+        findings = msgspec.structs.replace(
+            findings, breakdown=build_breakdown(findings, latency, loss, own_s, suspects)
+        )
     plots = build_plots(store, cluster, period, findings.slowdowns[:MAX_PLOTS])
     reported_pairs = pairs.loc[[is_reported(name) for name in pairs["victim"]]]
     node_map = store.read(lambda con: read_node_map(con, cluster, findings, memory_bytes=history.node_memory))

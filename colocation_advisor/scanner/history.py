@@ -1,6 +1,5 @@
 """Reads the history that ``colocate scan`` analyses. Nothing is written to the cluster."""
 
-import difflib
 import hashlib
 import math
 from bisect import bisect
@@ -22,6 +21,7 @@ from colocation_advisor.scanner.cache import (
 from colocation_advisor.scanner.connection import ClusterView, connect_prometheus, read_cluster
 from colocation_advisor.scanner.notes import list_notes
 from colocation_advisor.scanner.options import ScanOptions, parse_headers, validate_options
+from featurestore.findings.ranking import suggest_workloads
 from featurestore.records.incidents import Incident
 from featurestore.store import collected_windows
 from featurestore.store.database import Store
@@ -207,12 +207,7 @@ def _locate(
         raise BadInput(f"--workload: {name} does not name a workload; did you mean {owner}?")
     recent = Grid.within(max(survey.since, survey.until - 3600), survey.until, 60)
     keys = located or locate_workloads(source, recent, survey, queries, known, "")
-    spellings: dict[str, str] = {}
-    for key in keys:
-        parts = WorkloadName.parse(key)
-        spellings |= dict.fromkeys((key, parts.without_kind, parts.name), key)
-    close = dict.fromkeys(spellings[spelling] for spelling in difflib.get_close_matches(str(wanted), spellings))
-    advice = f"did you mean {' or '.join(close)}?" if close else "use namespace/name or namespace/kind/name"
+    advice = suggest_workloads(str(wanted), keys) if keys else "Prometheus has no pods then, so choose a later range"
     raise BadInput(f"--workload: no pod of {name} ran in this period; {advice}")
 
 

@@ -40,6 +40,7 @@ from featurestore.records.findings import (
     Findings,
     NodeFinding,
     NoisyNeighbour,
+    SlowRollout,
     Subject,
 )
 from featurestore.records.hourly_loss import DAY, HOUR, SETTINGS, SUBJECT, Remainder, floor_hour
@@ -137,7 +138,7 @@ def read_courses(
         parts = []
         if subject in hours:
             parts.append(_read_hours(hours[subject], finding, evidence.period))
-        elif isinstance(finding, NodeFinding) and finding.periods:
+        elif isinstance(finding, NodeFinding | SlowRollout) and finding.periods:
             parts.append(_read_periods(finding.periods, gaps, until))
         elif finding.since or finding.last_seen:
             parts.append(_continue_earlier(finding, gaps, evidence.period))

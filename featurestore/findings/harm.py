@@ -133,6 +133,8 @@ def _name_subjects(loss: pa.Table) -> pa.Table:
 
 def rate_severity(finding: Finding) -> Severity:
     """Return how much a finding's harm in the period matters. Nobody waits for batch work without requests."""
+    if CAUSES[finding.cause].is_always_info:
+        return Severity.INFO
     harm = finding.harm
     share = harm.latency_share or 0.0
     rules = {

@@ -4,6 +4,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
+from difflib import get_close_matches
 from typing import Any, Final
 
 import pandas as pd
@@ -15,7 +16,7 @@ from featurestore.arrow_conversion import to_frame, to_records
 from featurestore.findings.harm import add_harm, weigh_harm
 from featurestore.incidents.occurrences import drop_repeated_plots, select_victims
 from featurestore.records.causes import Cause
-from featurestore.records.finding_parts import WorstOccurrence
+from featurestore.records.finding_parts import SlowRevision, WorstOccurrence
 from featurestore.records.findings import (
     RECORDS,
     CpuLimit,
@@ -34,6 +35,7 @@ from featurestore.records.findings import (
     SharedCause,
     SlowNode,
     SlowReplica,
+    SlowRollout,
     Subject,
 )
 from featurestore.records.hourly_loss import HOURLY_LOSS
@@ -90,6 +92,7 @@ class Evidence:
         loss: Rows of `HOURLY_LOSS`, including those before the period.
         period: The period to report, which ends with the data, or None if there is no data.
         incidents: The incidents in time order, including those before the period.
+        revisions: The revisions that are slower than their predecessors.
         knows_calls: Whether any calls between workloads are known.
         latency_metrics: The metric that was used for each workload.
         nodes: The current nodes, if they are known without the windows.
@@ -102,6 +105,7 @@ class Evidence:
     loss: pa.Table = field(default_factory=HOURLY_LOSS.empty_table)
     period: Period | None = None
     incidents: Sequence[Incident] = ()
+    revisions: Sequence[SlowRevision] = ()
     knows_calls: bool = False
     latency_metrics: Mapping[str, str] = field(default_factory=dict)
     nodes: Sequence[str] = ()
@@ -132,6 +136,7 @@ def build_findings(
         *_list_node_causes(evidence.node_causes, is_reported),
         *_list_own_causes(workloads, evidence.latency_metrics),
         *_list_shared_causes(pairs),
+        *_list_rollouts([each for each in evidence.revisions if is_reported(each.workload)], evidence.loss),
     ]
     by_subject = {finding.subject: _add_suspects(finding, incidents) for finding in estimated}
     is_doubted = pairs["reason"].eq(Reason.BRIEF_INCIDENT)
@@ -299,6 +304,19 @@ def omit_kinds(names: set[str]) -> dict[str, str]:
     return short
 
 
+def suggest_workloads(name: str, workloads: Iterable[str]) -> str:
+    """Return the advice for an unknown name: "did you mean shop/checkout?" for ``checkout``."""
+    spellings = defaultdict(list)
+    for full, short in sorted(omit_kinds(set(workloads)).items()):
+        parts = WorkloadName.parse(full)
+        for spelling in (full, parts.without_kind, parts.name):
+            spellings[spelling].append(short)
+    closest = [short for spelling in get_close_matches(name[:253], spellings, 1) for short in spellings[spelling]]
+    if not closest:
+        return "use namespace/name or namespace/kind/name"
+    return f"did you mean {' or '.join(sorted(set(closest))[:_MAX_NAMES])}?"
+
+
 def _omit_kind(workload: str) -> str:
     name = WorkloadName.parse(workload)
     if name.kind in _KINDS or is_batch(workload):
@@ -386,6 +404,18 @@ def _list_own_causes(workloads: pd.DataFrame, latency_metrics: Mapping[str, str]
             name = row["workload"]
             if record is not OwnLoad or not is_metrics_server(name, latency_metrics.get(name, "")):
                 yield record(victim=name, slowdown=row[column])
+
+
+def _list_rollouts(revisions: Iterable[SlowRevision], loss: pa.Table) -> Iterator[OtherCause]:
+    """Leave out the revisions whose whole loss other causes explain."""
+    rows = loss.select(["cause", "victim", "last_seen"]).filter(pc.field("cause") == Cause.ROLLOUT.value)
+    by_workload = defaultdict(list)
+    for revision in sorted(revisions, key=lambda each: each.start):
+        times = rows.filter(pc.field("victim") == revision.workload)["last_seen"].drop_null().to_pylist()
+        if any(revision.start < at <= revision.end for at in times):
+            by_workload[revision.workload].append(revision)
+    for workload, own in by_workload.items():
+        yield SlowRollout(victim=workload, revisions=own, slowdown=own[-1].added_s / own[-1].old_latency_s)
 
 
 def _list_shared_causes(pairs: pd.DataFrame) -> Iterator[OtherCause]:

@@ -6,6 +6,7 @@ passes if the load that caused it has returned. `featurestore.findings.states` d
 """
 
 import math
+import re
 import statistics
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime, timedelta
@@ -55,7 +56,7 @@ from featurestore.records.finding_parts import (
     Receipt,
     Reference,
 )
-from featurestore.records.findings import CpuLimit, Finding, NoisyNeighbour, SlowNode, SomeFinding
+from featurestore.records.findings import CpuLimit, Finding, NoisyNeighbour, SlowNode, SlowRollout, SomeFinding
 from featurestore.records.hourly_loss import CLAIM_COLUMN, Claim
 from featurestore.records.incidents import HarmKind, Incident, ResourceKind, SharedResource, rank_harm
 from featurestore.records.verdicts import Signal
@@ -191,21 +192,39 @@ def precedes_harm(change: KnownChange, finding: Finding, course: Course, history
     return measure_reference(finding, history, until=change.at) is None
 
 
-def describe_finished_job(finding: Finding, history: History, first_seen: datetime | None = None) -> str:
-    """Say so if the aggressor is a Job or a bare pod whose single run has ended. A CronJob is never one."""
+def describe_finished_job(
+    finding: Finding, history: History, first_seen: datetime | None = None, *, is_finished: bool | None = None
+) -> str:
+    """Say so if the aggressor is a Job or a bare pod whose single run has ended. A CronJob is never one.
+
+    `is_finished` is what the API says of the Job now. Only that can end a run that lasts until the end of the data.
+    """
     aggressor = finding.subject.aggressor
     rows = history.rows(aggressor)
     kind = _ONE_OFF_KINDS.get(WorkloadName.parse(aggressor).kind)
-    if kind is None or rows.empty:
+    if kind is None or rows.empty or is_finished is False:
         return ""
     lives = rows.groupby("pod")["time"].agg(["min", "max"])
     gap = timedelta(seconds=2 * rows["seconds"].max())
     has_pause = rows["time"].diff().max() > gap
     is_one_run = lives["min"].max() <= lives["max"].min() and not has_pause
-    has_ended = lives["max"].max() + gap < history.last_time
+    # A Job with a generated name, such as a CI build, is one of a series.
+    own_pod = rf"(.*/)?{re.escape(WorkloadName.parse(aggressor).name)}(-\d{{1,3}})?-\w{{5}}"
+    is_one_off = all(re.fullmatch(own_pod, pod) for pod in lives.index)
+    has_ended = (is_finished and is_one_off) or lives["max"].max() + gap < history.last_time
     ran_before = first_seen is not None and first_seen + gap < lives["min"].min()
     if is_one_run and has_ended and not ran_before:
         return f"The aggressor is a {kind} that has finished, and no other run of it is known."
+    return ""
+
+
+def describe_ended_rollout(finding: Finding, history: History) -> str:
+    """Say so if a workload has run on after the time for which its last slow revision is blamed."""
+    if not isinstance(finding, SlowRollout) or not finding.revisions:
+        return ""
+    rows = history.rows(finding.victim)
+    if (rows.loc[rows["requests"] > 0, "time"] >= finding.revisions[-1].end).any():
+        return "A rollout counts as a cause only while its revision runs, and for at most a day."
     return ""
 
 

@@ -35,6 +35,7 @@ FINDING: Final = (
 OWN_LOSS: Final = (
     "harm",
     "usage",
+    "revisions",
     "request_s",
     "latency_cost_s_per_day",
     "wait_s",

@@ -1,7 +1,7 @@
 """Converts incidents to rows of `featurestore.records.hourly_loss`, in which they are ranked with the pairs."""
 
 from collections.abc import Iterable, Iterator
-from datetime import datetime
+from datetime import UTC, datetime
 from typing import Any, Final
 
 import pandas as pd
@@ -12,6 +12,7 @@ from featurestore.records.incidents import HarmKind, Incident, IncidentVictim
 from featurestore.verdict_rules import share_blame
 
 SOURCE: Final = "incidents"
+_NEVER: Final = datetime.max.replace(tzinfo=UTC)
 _EVENT_COLUMNS: Final = {
     HarmKind.OOM_KILL: "kills",
     HarmKind.EVICTION: "evictions",
@@ -20,15 +21,15 @@ _EVENT_COLUMNS: Final = {
 }
 
 
-def tabulate_loss(incidents: Iterable[Incident], since: datetime) -> pa.Table:
-    """Return what the victims of the findings' incidents lost from a time on."""
+def tabulate_loss(incidents: Iterable[Incident], since: datetime, until: datetime = _NEVER) -> pa.Table:
+    """Return what the victims of the findings' incidents lost between two times."""
     rows = []
     for incident in incidents:
         for victim in incident.victims:
             for subject, share in share_blame(incident, victim.workload).items():
                 names = {"cause": subject.cause.value, "victim": victim.workload, "aggressor": subject.aggressor}
                 names |= {"node": subject.node, "resource": str(incident.resource or "")}
-                rows += [names | row for row in _split_by_hour(incident, victim, share, since)]
+                rows += [names | row for row in _split_by_hour(incident, victim, share, since, until)]
     if not rows:
         return HOURLY_LOSS.empty_table()
     groups = pd.DataFrame(rows).groupby(["hour", *SUBJECT, "resource"])
@@ -37,11 +38,11 @@ def tabulate_loss(incidents: Iterable[Incident], since: datetime) -> pa.Table:
 
 
 def _split_by_hour(
-    incident: Incident, victim: IncidentVictim, share: float, since: datetime
+    incident: Incident, victim: IncidentVictim, share: float, since: datetime, end: datetime
 ) -> Iterator[dict[str, Any]]:
     """Count each disruption in its hour, and spread the other losses evenly over the incident."""
     for disruption in victim.disruptions:
-        if disruption.at < since:
+        if not since <= disruption.at < end:
             continue
         yield {"hour": floor_hour(disruption.at), "last_seen": disruption.at, _EVENT_COLUMNS[disruption.harm]: share}
     losses: dict[str, float] = {}
@@ -59,8 +60,9 @@ def _split_by_hour(
         losses |= {"wait_s": victim.wait_s, "affected_pod_s": pod_s}
         losses |= {"usual_wait_s": usual * pod_s, "affected_wait_s": during * pod_s}
     since = max(since, incident.start)
-    while losses and since < incident.last_seen:
-        until = min(floor_hour(since) + HOUR, incident.last_seen)
+    end = min(end, incident.last_seen)
+    while losses and since < end:
+        until = min(floor_hour(since) + HOUR, end)
         part = share * ((until - since) / (incident.last_seen - incident.start))
         yield {"hour": floor_hour(since), "last_seen": until, **{name: part * loss for name, loss in losses.items()}}
         since = until

@@ -21,6 +21,7 @@ class Cause(StrEnum):
     OWN_LOAD = auto()
     SHARED_BACKEND = auto()
     SHARED_CAUSE = auto()
+    ROLLOUT = auto()
     OUTSIDE_PODS = auto()
     OWN_MEMORY = auto()
     UNKNOWN = auto()
@@ -70,6 +71,7 @@ class CauseRow:
         scope: Which findings are one problem, or None if the cause is not listed.
         alerts: Whether its incidents raise an alert.
         sentence: The title of a problem without its figures. `featurestore.findings.problems.titles` fills it in.
+        is_always_info: Whether its severity is ``info`` whatever the harm.
     """
 
     name: str
@@ -77,6 +79,7 @@ class CauseRow:
     scope: Scope | None = None
     alerts: bool = False
     sentence: str = "{victims} {were} {harmed} by {cause}"
+    is_always_info: bool = False
 
     @property
     def is_listed(self) -> bool:
@@ -125,6 +128,9 @@ CAUSES: Final[Mapping[Cause, CauseRow]] = {
     Cause.OWN_LOAD: CauseRow("its own load", scope=Scope.VICTIM),
     Cause.SHARED_BACKEND: CauseRow("a shared backend", scope=Scope.TIME),
     Cause.SHARED_CAUSE: CauseRow("a shared cause", scope=Scope.TIME),
+    Cause.ROLLOUT: CauseRow(
+        "a rollout", scope=Scope.VICTIM, sentence="{victims} {were} slower since {cause}", is_always_info=True
+    ),
 }
 
 

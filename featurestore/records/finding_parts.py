@@ -1,9 +1,9 @@
 """The parts of the findings that the reports show: why a service was slow, the plan, and the check of a fix."""
 
 import math
-from datetime import date, datetime
+from datetime import date, datetime, timedelta
 from enum import StrEnum
-from typing import Any
+from typing import Any, ClassVar
 
 import msgspec
 
@@ -36,6 +36,7 @@ class ActionKind(StrEnum):
     MOVE_REPLICA = "move_replica"
     ADD_REPLICAS = "add_replicas"
     CHECK_BACKEND = "check_backend"
+    REVIEW_ROLLOUT = "review_rollout"
     EXAMINE_NODE = "examine_node"
     ENABLE_WEBHOOK = "enable_webhook"
     USE_WEBHOOK = "use_webhook"
@@ -130,20 +131,57 @@ class Breakdown(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         workload: The service.
-        since: Start of the period in question, or None for the whole history.
-        mean_latency_s: Its mean latency in that period.
-        usual_latency_s: Its mean latency before the period, or else in the fastest quarter of the history.
+        summary: How slow it was against its usual latency, and the main cause, in one sentence.
+        since: Start of the first window that was used or, without any, of the range.
+        until: End of the last one.
+        mean_latency_s: Its mean latency in that time, or None if it was not measured.
+        usual_latency_s: Its typical latency before then, or else the mean in the fastest quarter of that time.
+        main_cause: The key of the largest entry of `lost_s`, or None if nothing was lost.
         lost_s: Request seconds lost to ``neighbours``, ``slow_node``, ``overcommitted_node``, ``cpu_limit``,
-            ``outside_pods``, ``own_load`` and ``shared_backend``, and the ``unexplained`` rest.
-        suspects: The most likely culprits first.
+            ``outside_pods``, ``rollout``, ``own_load`` and ``shared_backend``, and the ``unexplained`` rest.
+        suspects: The most likely culprits first. Only a scan has them.
+        notes: Sentences on what limits the answer.
     """
 
     workload: str
+    summary: str = ""
     since: datetime | None
-    mean_latency_s: float
-    usual_latency_s: float
+    until: datetime | None = None
+    mean_latency_s: float | None
+    usual_latency_s: float | None
+    main_cause: str | None = None
     lost_s: dict[str, float]
     suspects: list[Suspect]
+    notes: list[str] = []
+
+
+class SlowRevision(msgspec.Struct, frozen=True):
+    """A revision of a workload that is slower than the one that it replaced.
+
+    Attributes:
+        revision: The hash of its pod template.
+        start: When its first pod served requests.
+        end: When it was last seen, at most `BLAMED` later.
+        old_latency_s: The typical latency of the old revision.
+        latency_s: Its own, under the same conditions.
+    """
+
+    #: The revisions are compared for this long before and after the rollout.
+    COMPARED: ClassVar[timedelta] = timedelta(hours=2)
+    #: After this time, the new latency is the usual one.
+    BLAMED: ClassVar[timedelta] = timedelta(days=1)
+
+    workload: str
+    revision: str
+    start: datetime
+    end: datetime
+    old_latency_s: float
+    latency_s: float
+
+    @property
+    def added_s(self) -> float:
+        """The latency that it adds to a request."""
+        return self.latency_s - self.old_latency_s
 
 
 class Harm(msgspec.Struct, frozen=True, kw_only=True):

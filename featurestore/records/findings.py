@@ -29,6 +29,7 @@ from featurestore.records.finding_parts import (
     Receipt,
     Reference,
     Severity,
+    SlowRevision,
     WorstOccurrence,
 )
 from featurestore.records.incidents import (
@@ -323,6 +324,17 @@ class SharedCause(ServiceSlowdown, frozen=True, kw_only=True, tag=Cause.SHARED_C
         return Subject(self.cause, self.victim, related=self.related)
 
 
+class SlowRollout(WorkloadFinding, frozen=True, kw_only=True, tag=Cause.ROLLOUT.value):
+    """A workload that a rollout made slower. The slowdown is that of the last of its slow `revisions`."""
+
+    revisions: list[SlowRevision] = []
+
+    @property
+    def periods(self) -> list[tuple[datetime, datetime]]:
+        """The times for which the revisions are blamed."""
+        return [(each.start, each.end) for each in self.revisions]
+
+
 class NodeFinding(_Finding, frozen=True, kw_only=True):
     """A slowdown on one node for which no single neighbour is to blame. It is the mean in the `periods`.
 
@@ -400,7 +412,15 @@ class SlowReplica(NodeFinding, frozen=True, kw_only=True, tag=Cause.SLOW_REPLICA
 OwnCause = CpuLimit | OwnLoad | SharedBackend
 #: A slowdown for which no neighbour is to blame.
 OtherCause = (
-    OwnCause | OwnMemory | SharedCause | SlowNode | OvercommittedNode | SlowReplica | WorkOutsidePods | UnknownCause
+    OwnCause
+    | OwnMemory
+    | SlowRollout
+    | SharedCause
+    | SlowNode
+    | OvercommittedNode
+    | SlowReplica
+    | WorkOutsidePods
+    | UnknownCause
 )
 #: One reason why a workload is slow.
 Finding = NoisyNeighbour | OtherCause
@@ -457,6 +477,8 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         since: Start of the reported period, or None without data.
         until: End of that period.
+        is_past: Whether the states are those at the end of a past period, and not the present ones.
+        plan_as_of: The end of the data behind the plan, if that may not be the present.
         workloads: Number of workloads and functions.
         assessed: Number of those that were assessed as victims.
         coverage: The same for services and requests. Only a scan has it.
@@ -479,8 +501,8 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
         latency_metrics: The metric that was used for each workload.
         inventory: What the series in Prometheus cannot show, or None if the data has another source.
         notes: Missing data and limitations, in sentences.
-        breakdown: The answer to ``scan --workload``.
-        workload: The workload that ``scan --workload`` names, or "".
+        breakdown: The answer to ``--workload``.
+        workload: The workload that ``--workload`` names, or "".
         source: The Prometheus server that a scan read, without credentials.
         nodes: The nodes at the end of the period, if they are known.
         acceptances: The ID with which each noisy neighbour or kind of incident can be accepted, and until when it is.
@@ -489,6 +511,8 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
 
     since: datetime | None = None
     until: datetime | None = None
+    is_past: bool = False
+    plan_as_of: datetime | None = None
     workloads: int = 0
     assessed: int = 0
     coverage: Coverage | None = None

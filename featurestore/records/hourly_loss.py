@@ -87,7 +87,7 @@ _NUMBER = pa.float64()
 #: A noisy neighbour or a CPU limit has a row for each hour of its victim. Other causes have one if there is a loss.
 HOURLY_LOSS: Final = make_schema(
     hour=TIME,
-    source=TEXT,  # windows, activations, incidents, traffic or gaps
+    source=TEXT,  # windows, activations, incidents, rollouts, traffic or gaps
     **dict.fromkeys(SUBJECT, TEXT),  # the cause is a `Cause` or a `Remainder`
     resource=TEXT,
     last_seen=TIME,  # the end of the last harm in this hour, or null

@@ -40,7 +40,8 @@ def read_loss(con: DuckDBPyConnection, cluster: str, since: datetime) -> pa.Tabl
     """Return a cluster's rows from a time on, and the earlier ones from which the states of its findings follow."""
     query = """
         FROM hourly_loss
-        WHERE cluster = ? AND (hour >= ? OR is_measured IS NOT NULL OR source IN ('incidents', 'gaps')) ORDER BY ALL
+        WHERE cluster = ? AND (hour >= ? OR is_measured IS NOT NULL OR source IN ('incidents', 'rollouts', 'gaps'))
+        ORDER BY ALL
     """
     return query_arrow(con, query, [cluster, floor_hour(since)]).select(HOURLY_LOSS.names).cast(HOURLY_LOSS)
 

@@ -6,9 +6,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
+import pandas as pd
 from duckdb import DuckDBPyConnection
 
 from featurestore.records.incidents import SharedResource
+from pipeline.objects.revisions import Rollout, list_rollouts
 from pipeline.records import Period
 
 MAX_POINTS: Final = 180
@@ -109,6 +111,23 @@ SELECT replica, point, total_s / served FROM points
 WHERE replica IN (SELECT replica FROM points GROUP BY replica ORDER BY sum(total_s) DESC LIMIT $limit)
 ORDER BY replica
 """
+_OF_WORKLOAD = """
+cluster = $cluster AND workload = $name AND "time" >= to_timestamp($since) AND "time" < to_timestamp($until)
+"""
+_LIFETIMES = f"""
+SELECT pod, epoch(min("time")), max(epoch("time") + seconds) FROM windows WHERE {_OF_WORKLOAD} GROUP BY pod
+"""
+_REQUESTS = f"""
+SELECT epoch("time") AS start_s, max(epoch("time") + seconds) AS end_s, sum(requests) AS requests,
+    sum(latency_sum_s) AS latency_s, sum(pod_s) AS pod_s
+FROM (
+    SELECT cluster, workload, "time", seconds, requests, latency_sum_s, seconds AS pod_s FROM windows
+    UNION ALL SELECT cluster, function, to_timestamp(60 * floor(epoch("start") / 60)), 60, 1, latency_ms / 1000, NULL
+    FROM activation_usage
+)
+WHERE {_OF_WORKLOAD} AND requests > 0 AND latency_sum_s > 0 AND isfinite(requests + latency_sum_s)
+GROUP BY start_s ORDER BY start_s
+"""
 
 
 @dataclass(frozen=True)
@@ -121,6 +140,7 @@ class Timeline:
         latency_s: The mean latency of the workload in question, if there is one.
         replicas: The same for its `MAX_REPLICAS` pods with the most request time.
         throttled: The mean share of CPU periods in which its pods were throttled.
+        rollouts: Its rollouts.
     """
 
     times: list[float]
@@ -128,6 +148,7 @@ class Timeline:
     latency_s: list[float | None]
     replicas: dict[str, list[float | None]] = field(default_factory=dict)
     throttled: list[float | None] = field(default_factory=list)
+    rollouts: list[Rollout] = field(default_factory=list)
 
 
 @dataclass(frozen=True)
@@ -140,6 +161,7 @@ class Usage:
         request: The request of all the node's pods, or of that pod.
         ceiling: The node's capacity, or that pod's limit.
         excesses: The workloads whose pods exceeded their requests most on a node, with that usage and request.
+        rollouts: A workload's rollouts.
     """
 
     times: list[float]
@@ -147,6 +169,7 @@ class Usage:
     request: list[float | None]
     ceiling: list[float | None]
     excesses: list[tuple[str, float, float]] = field(default_factory=list)
+    rollouts: list[Rollout] = field(default_factory=list)
 
 
 def read_timeline(
@@ -173,7 +196,26 @@ def read_timeline(
     replicas = _spread(con.execute(_REPLICAS, scope | {"limit": MAX_REPLICAS}).fetchall(), times)
     [latency_s] = _split_columns(con.execute(_LATENCY, scope).fetchall(), times, 1)
     [throttled] = _split_columns(con.execute(_THROTTLING, scope).fetchall(), times, 1)
-    return Timeline(times, cpu_cores, latency_s, replicas, throttled)
+    rollouts = read_rollouts(con, cluster, workload, steps["since"], steps["until"])
+    return Timeline(times, cpu_cores, latency_s, replicas, throttled, rollouts)
+
+
+def read_rollouts(
+    con: DuckDBPyConnection, cluster: str, workload: str, since_s: float, until_s: float
+) -> list[Rollout]:
+    """Read a workload's rollouts between two times in epoch seconds."""
+    scope = {"cluster": cluster, "name": workload, "since": since_s - _PERIOD_S, "until": until_s}
+    return [each for each in list_rollouts(con.execute(_LIFETIMES, scope).fetchall()) if each.start_s >= since_s]
+
+
+def read_requests(
+    con: DuckDBPyConnection, cluster: str, workload: str, since_s: float, until_s: float
+) -> pd.DataFrame:
+    """Sum a workload's `requests`, `latency_s` and `pod_s` by window, with `start_s` and `end_s` in epoch seconds.
+
+    The activations of a function are summed by minute.
+    """
+    return con.execute(_REQUESTS, {"cluster": cluster, "name": workload, "since": since_s, "until": until_s}).df()
 
 
 def read_usage(
@@ -195,6 +237,7 @@ def read_usage(
     if len(times) < 2:
         return None
     scope = {**subject, **steps}
+    rollouts = [] if node else read_rollouts(con, cluster, workload, steps["since"], steps["until"])
     result = {}
     for resource, columns in USAGE_COLUMNS.items():
         pods = _PODS.format(column=column, **columns)
@@ -207,7 +250,7 @@ def read_usage(
         else:
             rows = con.execute(pods + _BUSIEST_POD, scope).fetchall()
             used, request, limit = _split_columns(rows, times, 3)
-            result[resource] = Usage(times, {workload: used} if rows else {}, request, limit)
+            result[resource] = Usage(times, {workload: used} if rows else {}, request, limit, rollouts=rollouts)
     return result
 
 

@@ -7,7 +7,8 @@ and other training runs can use the store in the meantime.
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
+from time import monotonic
 
 from duckdb import DuckDBPyConnection
 
@@ -64,6 +65,7 @@ class Trainer:
             BadInput: If the store, the directory of the slices or the snapshot cannot be written.
         """
         started = self.now()
+        started_s = monotonic()  # With `schedule.as_of`, `now` stands still.
         previous = self.store.read(lambda con: models.get_newest_model(con, self.cluster))
         windows = window_training.train_windows(
             self.store, self.cluster, started, self.config, self.engine, self.progress, previous, full=full
@@ -86,6 +88,7 @@ class Trainer:
         if result.changed:
             result = _add_interference_profiles(result)
         finished = self.now()
+        duration = timedelta(seconds=monotonic() - started_s)
 
         held_back = self._validate(result)
         model = Model(
@@ -105,7 +108,7 @@ class Trainer:
         self.before_publishing(finished)
         snapshot = publish_snapshot(self.store, self.config.snapshot_path, finished)
         current_model = model if result.changed else previous or model
-        return build_report(result, current_model, held_back, snapshot.version, finished - started)
+        return build_report(result, current_model, held_back, snapshot.version, duration)
 
     def _validate(self, result: TrainingResult) -> HeldBack:
         if not result.changed:

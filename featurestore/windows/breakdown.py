@@ -1,27 +1,21 @@
-"""Answer why one service was slow: read its account of lost time, and rank the suspects."""
+"""Read from a fit why one service was slow: the part of its own causes, and the suspects."""
 
-from collections.abc import Mapping
 from datetime import datetime
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 import numpy as np
 import pandas as pd
-import pyarrow as pa
-import pyarrow.compute as pc
-from msgspec.structs import replace
 
 from featurestore.array_types import Floats, Ints, Mask
-from featurestore.arrow_conversion import to_frame, to_records
-from featurestore.records.causes import Cause
-from featurestore.records.finding_parts import Breakdown, Suspect
-from featurestore.records.hourly_loss import Remainder
+from featurestore.arrow_conversion import to_records
+from featurestore.records.finding_parts import Suspect
 from featurestore.records.verdicts import PairStatus, Signal, Verdict
 from featurestore.windows.cluster_fit import ClusterFit
 from featurestore.windows.panel.panel import Panel
 from featurestore.windows.panel.signals import SignalRows, read_latency
 from featurestore.windows.pooling.pair_table import BLAMED
-from featurestore.windows.types import OWN_CAUSES, RESOURCES
+from featurestore.windows.types import RESOURCES, Part
 
 #: A neighbour without an estimate is a suspect only on the nodes where its activity rose by this much.
 _MIN_RISE = 0.2
@@ -29,15 +23,6 @@ _MIN_RISE = 0.2
 _MIN_CORRELATION = 0.2
 #: The number of suspects that are listed.
 _MAX_SUSPECTS = 5
-#: The causes of the hourly loss behind each entry of `Breakdown.lost_s`.
-_ACCOUNT_CAUSES: Final[Mapping[str, list[str]]] = {
-    "neighbours": [Cause.NEIGHBOUR],
-    "slow_node": [Cause.SLOW_NODE],
-    "slow_replica": [Cause.SLOW_REPLICA],
-    "overcommitted_node": [Cause.OVERCOMMITTED_NODE, Remainder.CROWDING],
-    "outside_pods": [Cause.OUTSIDE_PODS],
-    "cpu_limit": [Cause.CPU_LIMIT],
-}
 
 
 class Question(NamedTuple):
@@ -48,42 +33,15 @@ class Question(NamedTuple):
 
 
 class LatencyRise(NamedTuple):
-    """How much slower a service was. `Breakdown` describes the attributes that are not listed.
+    """What a fit adds to a `Breakdown`.
 
     Attributes:
-        total_s: The request time that it lost.
-        own_s: What its fit gives to the causes within the service, whose loss the account does not hold.
+        own_s: The request time that it gives to the causes within the service, which the hourly loss lacks.
+        suspects: The most likely culprits first.
     """
 
-    question: Question
-    mean_latency_s: float
-    usual_latency_s: float
-    total_s: float
     own_s: dict[str, float]
     suspects: list[Suspect]
-
-
-def build_breakdown(rise: LatencyRise, loss: pa.Table) -> Breakdown:
-    """Give each cause what it has in the period's rows of `HOURLY_LOSS`. The service's own causes share the rest."""
-    rows = to_frame(loss.filter(pc.field("victim") == rise.question.workload))
-    lost_s = {}
-    for label, causes in _ACCOUNT_CAUSES.items():
-        lost_s[label] = float(rows.loc[rows["cause"].isin(causes), "request_s"].sum())
-    rest_s = max(rise.total_s - sum(lost_s.values()), 0.0)
-    own_s = sum(rise.own_s.values())
-    scale = rest_s / own_s if own_s > rest_s else 1.0
-    lost_s |= {cause: scale * seconds for cause, seconds in rise.own_s.items()}
-    lost_s["unexplained"] = max(rest_s - own_s, 0.0)
-    by_aggressor = rows.groupby("aggressor")["request_s"].sum()
-    suspects = [replace(each, lost_s=float(by_aggressor.get(each.workload, 0.0))) for each in rise.suspects]
-    return Breakdown(
-        workload=rise.question.workload,
-        since=rise.question.since,
-        mean_latency_s=rise.mean_latency_s,
-        usual_latency_s=rise.usual_latency_s,
-        lost_s=lost_s,
-        suspects=suspects,
-    )
 
 
 def measure_rise(cluster: ClusterFit, pairs: pd.DataFrame, question: Question) -> LatencyRise | None:
@@ -106,9 +64,6 @@ def measure_rise(cluster: ClusterFit, pairs: pd.DataFrame, question: Question) -
     if not is_inside.any() or not is_reference.any():
         return None
 
-    def measure_mean(selected: Mask) -> float:
-        return float(latency[selected].sum() / requests[selected].sum())
-
     def measure_loss(slowness: Floats) -> float:
         usual = np.average(slowness[is_reference], weights=requests[is_reference])
         lost_share = -np.expm1(usual - slowness[is_inside])
@@ -123,11 +78,8 @@ def measure_rise(cluster: ClusterFit, pairs: pd.DataFrame, question: Question) -
     fitted = pd.DataFrame(cluster.fits[code].parts, cluster.signals[code].rows)
     # The fit left out the periods of slow nodes and of some incidents.
     fitted = fitted.reindex(rows).fillna(fitted.mean())
-    own_s = {part.value: measure_loss(fitted[part].to_numpy()) for part in OWN_CAUSES if part not in _ACCOUNT_CAUSES}
-    mean_s = measure_mean(is_inside)
-    usual_s = measure_mean(is_reference)
-    total_s = (mean_s - usual_s) * float(requests[is_inside].sum())
-    return LatencyRise(question, mean_s, usual_s, total_s, own_s, _rank_suspects(neighbours))
+    own_s = {part.value: measure_loss(fitted[part].to_numpy()) for part in (Part.OWN_LOAD, Part.SHARED_BACKEND)}
+    return LatencyRise(own_s, _rank_suspects(neighbours))
 
 
 def _split_rows(panel: Panel, rows: Ints, since: datetime | None) -> tuple[Mask, Mask]:

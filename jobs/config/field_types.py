@@ -1,7 +1,7 @@
 """Validated field types for settings: durations, files, URLs, secrets and headers."""
 
 import re
-from datetime import UTC, datetime, timedelta
+from datetime import timedelta
 from pathlib import Path
 from typing import Annotated
 
@@ -9,22 +9,7 @@ from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Sec
 
 from pipeline.clients.http_helpers import is_header_safe, parse_base_url
 from pipeline.errors import BadInput
-
-_UNIT_SECONDS = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
-_DURATION_PART = r"(\d+(?:\.\d+)?)(ms|s|m|h|d)"
-
-
-def parse_duration(value: object) -> object:
-    """Parse ``30s``, ``5m``, ``24h``, ``14d`` and ``1h30m``. Leave other formats to pydantic."""
-    # Match first, because a search in other text takes quadratic time, and a request can supply the text.
-    if not isinstance(value, str) or not re.fullmatch(f"(?:{_DURATION_PART})+", value):
-        return value
-    parts = re.findall(_DURATION_PART, value)
-    try:
-        return timedelta(seconds=sum(float(number) * _UNIT_SECONDS[unit] for number, unit in parts))
-    except OverflowError:
-        return timedelta.max
-
+from pipeline.times import parse_duration
 
 _MAX_DURATION = timedelta(days=36525)
 
@@ -113,29 +98,3 @@ class SettingsGroup(BaseModel):
     """Base class for immutable groups of settings. Unknown fields are errors."""
 
     model_config = ConfigDict(extra="forbid", frozen=True)
-
-
-def parse_time(option: str, text: str | None) -> datetime | None:
-    """Parse the value of a time option: an RFC 3339 time, a date (midnight UTC), or an age such as ``1h``.
-
-    Grafana's ``now`` and ``now-1h`` are accepted too.
-
-    Raises:
-        BadInput: If the value is malformed or has no time zone.
-    """
-    if text is None:
-        return None
-    if text == "now":
-        return datetime.now(UTC)
-    try:
-        if isinstance(age := parse_duration(text.removeprefix("now-")), timedelta):
-            return datetime.now(UTC) - age
-        time = datetime.fromisoformat(text)
-        if time.tzinfo is not None:
-            return time.astimezone(UTC)
-        if time.date().isoformat() == text:
-            return time.replace(tzinfo=UTC)
-        missing = " with a time zone"
-    except (ValueError, OverflowError):  # Conversion to UTC can leave the years 1 to 9999.
-        missing = ""
-    raise BadInput(f"{option}: {text!r} is not an age (1h) or an RFC 3339 time{missing} (2026-05-01T12:00:00Z)")

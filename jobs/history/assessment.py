@@ -38,7 +38,7 @@ from pipeline.objects.cluster_state import ClusterState, Throttling
 from pipeline.records import Period
 from rules.remedies import functions as function_remedy
 from rules.remedies.delivery.helm_values import ValuesFinder
-from rules.remedies.known_changes import describe_removal, is_kept_apart, recognise_change
+from rules.remedies.known_changes import describe_removal, is_job_finished, is_kept_apart, recognise_change
 from rules.remedies.memory_risks import list_risks
 from rules.remedies.model.cluster import Cluster
 from rules.remedies.model.patches import read_mapping
@@ -236,7 +236,12 @@ def _add_states(
         if result := retest.run_retest(measured, inputs, partial(is_kept_apart, state)):
             retests[finding.id] = result
         first_seen = earlier.first_seen if earlier else course.first_seen
-        obstacle = describe_removal(state, finding) or retest.describe_finished_job(finding, history, first_seen)
+        is_finished = is_job_finished(state, finding.subject.aggressor)
+        obstacle = (
+            describe_removal(state, finding)
+            or retest.describe_finished_job(finding, history, first_seen, is_finished=is_finished)
+            or retest.describe_ended_rollout(finding, history)
+        )
         # Without its culprit, a pod above its request would still be the first to die in the next shortage.
         is_unprotected = bool(obstacle and list_unprotected(state, [measured]))
         published = earlier if previous else None

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import quote
 
+import pyarrow as pa
 import pyarrow.compute as pc
 import structlog
 from duckdb import DuckDBPyConnection
@@ -21,13 +22,16 @@ from msgspec.structs import replace
 from featurestore.findings import published
 from featurestore.findings.namespaces import map_function_teams
 from featurestore.findings.problems.alerts import AlertOptions
-from featurestore.records.findings import Findings, NoisyNeighbour
-from featurestore.records.hourly_loss import DAY, RETENTION, floor_hour
+from featurestore.incidents.claims import list_claims
+from featurestore.loss import rollouts
+from featurestore.records.finding_parts import SlowRevision
+from featurestore.records.findings import Findings, NoisyNeighbour, SlowRollout
+from featurestore.records.hourly_loss import DAY, HOUR, RETENTION, floor_hour
 from featurestore.records.incidents import Incident
 from featurestore.registry import findings_table, models
 from featurestore.registry.snapshot_builder import build_snapshot
 from featurestore.snapshot import Snapshot, iter_rows, map_function_namespaces
-from featurestore.store import collected_windows, incident_queries, loss_queries, window_queries
+from featurestore.store import collected_windows, incident_queries, loss_queries, queries, window_queries
 from featurestore.store.action_pods import read_function_index
 from featurestore.store.database import Store
 from featurestore.store.pod_starts import read_pod_starts
@@ -129,11 +133,15 @@ def assess_store(
     evidence = published.read_evidence(snapshot, cluster, length)
     newest, notes = _choose_windows(store, cluster, snapshot.created)
     windows = window_queries.read_windows(store, cluster, newest) if newest else WINDOWS.empty_table()
+    previous = published.read_plan(snapshot, cluster)
     if period := evidence.period:
         # The snapshot has only the newest incidents, and single hours for only a month. A fix can be older.
         incidents = store.read(lambda con: incident_queries.read_incidents(con, cluster, period.until - RETENTION))
         if newest and any(incident.is_occurrence for incident in incidents):
             store.write(lambda con: _update_traffic(con, cluster, newest, incidents))
+        if newest:
+            revisions = _update_rollouts(store, cluster, newest, windows, incidents, previous or Findings())
+            evidence = dataclasses.replace(evidence, revisions=revisions)
         loss = store.read(lambda con: loss_queries.read_loss(con, cluster, period.since))
         evidence = dataclasses.replace(evidence, incidents=incidents, loss=loss, notes=[*evidence.notes, *notes])
     options = AssessmentOptions(
@@ -141,7 +149,7 @@ def assess_store(
         read_throttling=partial(_read_throttling, prometheus),
         read_held_peak=partial(_read_held_peak, prometheus),
         read_allocatable=partial(_read_allocatable, snapshot, cluster, prometheus),
-        previous=published.read_plan(snapshot, cluster),
+        previous=previous,
         alerting=alerting,
         functions=published.list_functions(snapshot, cluster),
         mode=_find_function_mode(snapshot, cluster, policy) if policy.is_served else None,
@@ -160,6 +168,29 @@ def _choose_windows(store: Store, cluster: str, now: datetime) -> tuple[Period |
     if model and model.period_start and model.period_end:
         length = max(length, model.period_end - model.period_start)
     return choose_windows(store, cluster, now, length)
+
+
+def _update_rollouts(
+    store: Store, cluster: str, period: Period, windows: pa.Table, incidents: Sequence[Incident], previous: Findings
+) -> list[SlowRevision]:
+    """Store the loss of the slow revisions in the windows of a period. Return them, and those found before it."""
+    calls = store.read(lambda con: queries.read_workload_calls(con, cluster))
+    revisions = rollouts.find_slow_revisions(windows, list_claims(incidents, period), calls)
+    current = {(each.workload, each.start) for each in revisions}
+    earlier = [each for cause in previous.other_causes if isinstance(cause, SlowRollout) for each in cause.revisions]
+    since = period.since
+    for revision in earlier:
+        is_out_of_reach = revision.start < period.since + SlowRevision.COMPARED
+        is_decided = revision.start < period.until - 2 * SlowRevision.COMPARED
+        if is_out_of_reach and is_decided and (revision.workload, revision.start) not in current:
+            revisions.append(revision)
+            since = floor_hour(period.since) + HOUR  # A part of the first hour must not replace the whole.
+    if revisions or earlier:
+        loss = store.read(lambda con: loss_queries.read_loss(con, cluster, since))
+        rows = rollouts.measure_revisions(windows, revisions, loss, since)
+        hours = Period(since, period.until)
+        store.write(lambda con: loss_queries.replace_loss(con, cluster, rollouts.SOURCE, hours, rows))
+    return revisions
 
 
 def _update_traffic(con: DuckDBPyConnection, cluster: str, period: Period, incidents: Sequence[Incident]) -> None:

@@ -14,11 +14,11 @@ from msgspec import structs
 from featurestore.records.trials import Design, Trial, TrialStatus
 from featurestore.store.control_store import ControlStore
 from jobs.config import Settings
-from jobs.config.field_types import parse_duration
 from jobs.trial import trial_store
 from jobs.trial.assignment import period_number
 from jobs.trial.trial_store import StoredTrial
 from pipeline.errors import BadInput
+from pipeline.times import parse_duration
 
 #: A switchback compares few periods, and equal arms need the fewest of them.
 _DEFAULT_SHARES: Final = {"holdout": 0.2, "switchback": 0.5}

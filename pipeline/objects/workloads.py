@@ -162,6 +162,15 @@ def is_batch(workload: str) -> bool:
     return kind == "cronjob" or _RUN_KIND.fullmatch(kind) is not None
 
 
+def read_template_hash(pod: str) -> str:
+    """Return the hash of the pod template in the name of a ReplicaSet's pod, or "" for any other pod."""
+    name = pod.rpartition("/")[2]
+    generated = _GENERATED_POD.fullmatch(name)
+    if generated and _HASHED_REPLICA_SET.fullmatch(generated[1]):
+        return generated[1].rpartition("-")[2]
+    return ""
+
+
 def identify_workload(
     namespace: str,
     name: str,

@@ -27,6 +27,7 @@ from featurestore.records.incidents import ResourceKind
 from pipeline.formats import format_cores
 from pipeline.objects.pods import EPOCH
 from pipeline.objects.workloads import is_batch
+from pipeline.workload_names import WorkloadName
 from rules.remedies.cpu_weights import Demand, build_model, with_true_requests
 from rules.remedies.model.cluster import MANIFEST_ERRORS
 from rules.remedies.model.patches import read_mapping
@@ -68,6 +69,19 @@ def describe_removal(state: PlanState, finding: Finding) -> str:
     if isinstance(finding, OvercommittedNode) and nodes and finding.node not in nodes:
         return "The node has been deleted."
     return ""
+
+
+def is_job_finished(state: PlanState, workload: str) -> bool | None:
+    """Return whether the API shows that a Job has finished or been deleted, or None if it cannot tell."""
+    cluster = state.cluster
+    if WorkloadName.parse(workload).kind != "job" or not cluster.is_known or "jobs" in cluster.state.unreadable:
+        return None
+    if cluster.pods_of(workload):
+        return False
+    if workload not in cluster.state.controllers:
+        return True
+    conditions = read_mapping(cluster.controller(workload), "status").get("conditions") or ()
+    return any(each.get("type") in ("Complete", "Failed") and each.get("status") == "True" for each in conditions)
 
 
 def _find_remedy(state: PlanState, finding: Finding, measured: KnownChange | None) -> KnownChange | None:

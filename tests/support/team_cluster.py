@@ -1,5 +1,6 @@
 """A cluster in which every name outside the namespace shop contains `SECRET`, with a plan and an incident."""
 
+import json
 from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
@@ -151,3 +152,18 @@ def _build_incident(culprit: str, hours_ago: int) -> dict:
         "last_seen": incident.last_seen,
         "document": msgspec.json.encode(incident).decode(),
     }
+
+
+def review(method: str, path: str, body: bytes) -> bytes:
+    """Answer like an API server on which admin may do anything, and team may do anything in shop."""
+    spec = json.loads(body)["spec"]
+    if "token" in spec:
+        status = {
+            "authenticated": spec["token"] in ("admin", "team"),
+            "user": {"username": f"system:serviceaccount:shop:{spec['token']}"},
+        }
+    else:
+        status = {
+            "allowed": spec["user"].endswith("admin") or spec.get("resourceAttributes", {}).get("namespace") == "shop"
+        }
+    return json.dumps({"status": status}).encode()

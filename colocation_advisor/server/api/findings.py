@@ -6,10 +6,12 @@ from datetime import UTC, datetime, timedelta
 
 import msgspec
 from litestar import Router, get
+from litestar.exceptions import ServiceUnavailableException
 
 from colocation_advisor.report.pair_evidence import require_namespace
 from colocation_advisor.server.api.sources import MAX_DATA_DELAY
 from colocation_advisor.server.selection import (
+    HISTORY_TIMEOUT,
     NAMESPACE_PARAMETER,
     RANGE_PARAMETERS,
     Selection,
@@ -18,9 +20,10 @@ from colocation_advisor.server.selection import (
 )
 from featurestore.records.findings import Findings
 from featurestore.snapshot import Snapshot
+from featurestore.store.database import Store
 from jobs.config import Settings, client_factories
 from jobs.runtime.litestar_setup import HttpRequest, read_query, with_query
-from pipeline.errors import BadInput
+from pipeline.errors import BadInput, ColocationError
 from rules.webhook_status import WebhookStatus, check_webhook
 
 
@@ -44,6 +47,7 @@ def create_router(get_snapshot: Callable[[], Snapshot], settings: Settings) -> R
         "/v1/findings",
         operation_id="findings",
         summary="List the noisy neighbours by the latency that they cost, with a plan and what could not be checked",
+        problems=(503,),
         sync_to_thread=True,
     )
     def get_findings(request: HttpRequest) -> ClusterFindings:
@@ -56,6 +60,14 @@ def create_router(get_snapshot: Callable[[], Snapshot], settings: Settings) -> R
         is_empty = not (findings.workloads or findings.all_causes or findings.incidents)
         if is_empty and selection.namespace and not selection.is_restricted:  # The error names other namespaces.
             require_namespace(get_snapshot(), selection.cluster, selection.namespace.name, "namespace")
+        if name := query.get("workload"):
+            workload = selection.find_workload(name, "workload")
+            try:
+                findings = selection.explain_workload(findings, Store(settings.store.path, HISTORY_TIMEOUT), workload)
+            except ColocationError:  # Its message can name files, which teams may not see.
+                raise ServiceUnavailableException(
+                    "the history cannot be read; try again, or ask the writer"
+                ) from None
         now = datetime.now(UTC)
         return ClusterFindings(
             snapshot=snapshot.version,
@@ -69,6 +81,7 @@ def create_router(get_snapshot: Callable[[], Snapshot], settings: Settings) -> R
         get_findings,
         {
             "cluster": "The default is the only cluster, or the one that the webhook serves",
+            "workload": "Say why this workload was slow in the range, and list only what harmed it",
             **NAMESPACE_PARAMETER,
             **RANGE_PARAMETERS,
         },

@@ -23,6 +23,7 @@ from featurestore.findings.pair_plots import PairPlot
 from featurestore.records.incidents import NO_POD, OTHER_PODS, Incident, SharedResource
 from featurestore.store.timelines import MAX_REPLICAS, OTHERS, Timeline, Usage
 from pipeline.formats import format_cores, format_mebibytes
+from pipeline.objects.revisions import Rollout
 
 _MAX_MARKS: Final = 200
 _PALETTE: Final = [f"--series-{number}" for number in range(1, 6)]
@@ -76,7 +77,7 @@ def render_trend(context: Context, lost_s: Mapping[int, float]) -> Element:
 def render_timeline(context: Context, timeline: Timeline, workload: str, *, is_throttled: bool) -> Element:
     """Draw the latency of each replica, if there is any, above the throttling or the neighbours' CPU usage."""
     figure = element("figure", "plot sets-range")
-    marks = _list_marks(context, timeline.times, workload=workload)
+    marks = _list_marks(context, timeline.times, workload=workload) + _mark_rollouts(timeline.rollouts)
     if any(timeline.latency_s):
         replicas = timeline.replicas if len(timeline.replicas) > 1 else {}
         colours = _choose_colours(replicas)
@@ -143,7 +144,7 @@ def render_usage(
     unit = _USAGE_UNITS[resource]
     if resource is SharedResource.MEMORY and not node:
         unit = ("MiB", 2**20)
-    marks = _list_marks(context, usage.times, node, workload)
+    marks = _list_marks(context, usage.times, node, workload) + _mark_rollouts(usage.rollouts)
     chart = _draw(f"Used {resource.label} against the request", usage.times, lines, unit, marks)
     return element("figure", "plot sets-range", chart, element("figcaption", "key", *keys, *_explain_marks(marks)))
 
@@ -258,9 +259,13 @@ def _list_marks(context: Context, times: Sequence[float], node: str = "", worklo
     return [mark for mark in marks if times[0] <= mark.at <= end]
 
 
+def _mark_rollouts(rollouts: Iterable[Rollout]) -> list[_Mark]:
+    return [_Mark(each.start_s, f"Rollout of revision {each.revision}", "--fair") for each in rollouts]
+
+
 def _explain_marks(marks: Sequence[_Mark]) -> list[Element]:
     colours = {mark.colour for mark in marks}
-    labels = {"bad": "incident", "good": "fixed from here"}
+    labels = {"bad": "incident", "good": "fixed from here", "fair": "rollout"}
     return [element("span", f"mark {tone}", label) for tone, label in labels.items() if f"--{tone}" in colours]
 
 

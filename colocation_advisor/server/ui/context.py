@@ -2,10 +2,10 @@
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from datetime import date, datetime, timedelta
+from datetime import date, datetime
 from functools import cached_property
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, TypeVar
 from urllib.parse import urlencode
 from xml.etree.ElementTree import Element
 
@@ -20,7 +20,7 @@ from colocation_advisor.server.api.findings import check_own_webhook, is_stale
 from colocation_advisor.server.api.recommendations import Recommend
 from colocation_advisor.server.api.sources import Sources
 from colocation_advisor.server.auth import NAMESPACE_PAGES
-from colocation_advisor.server.selection import Selection
+from colocation_advisor.server.selection import HISTORY_TIMEOUT, Selection
 from featurestore.findings.acceptance import list_accepted
 from featurestore.findings.namespaces import Namespace, make_alias, select_namespace
 from featurestore.findings.published import read_incidents
@@ -40,8 +40,6 @@ Row = Mapping[str, Any]
 #: The elements of a page, or of a part of one.
 Content = Iterator[Element]
 _Result = TypeVar("_Result")
-#: Pages take turns at the store, so a page must be able to outwait the longest query of another user.
-_HISTORY_TIMEOUT: Final = timedelta(seconds=10)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -60,13 +58,14 @@ class Backend:
 
 @dataclass(frozen=True)
 class Context:
-    """One request for the page named `page`."""
+    """One request for the page named `page`. The `explained` findings replace those of the selection."""
 
     _backend: Backend
     selection: Selection
     page: str
     query: Mapping[str, str]
     now: datetime
+    explained: Findings | None = None
 
     @property
     def backend(self) -> Backend:
@@ -99,6 +98,11 @@ class Context:
             snapshot = select_namespace(snapshot, namespace)
         return replace(self, selection=replace(self.selection, snapshot=snapshot, namespace=namespace))
 
+    def explain_workload(self, workload: str) -> "Context":
+        """Return the same request with the result of `Selection.explain_workload` as its findings."""
+        store = Store(self._backend.settings.store.path, HISTORY_TIMEOUT)
+        return replace(self, explained=self.selection.explain_workload(self.findings, store, workload))
+
     def owns(self, workload: str) -> bool:
         """Return whether a workload is in the selected namespace, or none is selected."""
         return self.selection.namespace is None or self.selection.namespace.owns(workload)
@@ -109,7 +113,7 @@ class Context:
         Raises:
             FileNotFoundError: If this server has no store.
         """
-        store = Store(self._backend.settings.store.path, _HISTORY_TIMEOUT)
+        store = Store(self._backend.settings.store.path, HISTORY_TIMEOUT)
         if not store.path.exists():
             raise FileNotFoundError(store.path)
         visible = list(filter(self.owns, self.names)) if self.selection.is_restricted else None
@@ -143,7 +147,7 @@ class Context:
     @cached_property
     def findings(self) -> Findings:
         """The cluster's findings and plan."""
-        return self.selection.read_findings(with_neighbours=False)
+        return self.explained or self.selection.read_findings(with_neighbours=False)
 
     @cached_property
     def _findings_by_id(self) -> dict[str, Finding]:

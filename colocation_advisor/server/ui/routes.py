@@ -98,8 +98,8 @@ def create_router(backend: Backend) -> Router:
         query = {
             name: value for name, value in read_query(request, allow_unknown=True).items() if name in _PARAMETERS
         }
-        context = _build_context(backend, request, page, query)
         with use_zone(request.headers.get("Time-Zone", "UTC")) as zone:
+            context = _build_context(backend, request, page, query)
             scope = _describe_scope(context, request, zone)
             return respond_with_html(
                 [scope, *_render_clusters(context), *health.render_warnings(context), *PAGES[page](context)]
@@ -143,14 +143,17 @@ def _build_context(backend: Backend, request: HttpRequest, page: str, query: Map
 
 
 def _describe_scope(context: Context, request: HttpRequest, zone: str) -> Element:
-    """Tell the script which namespaces and pages to offer, and the time zone of the page."""
+    """Tell the script which namespaces and pages to offer, and the range and time zone of the page."""
     names = sorted(filter(None, context.table("placements")["namespace"].unique().to_pylist()))
+    period = context.selection.time_range
     return element(
         "datalist",
         "",
         *(element("option", value=name) for name in names),
         id="namespaces",
         data_zone=zone,
+        data_from=period.since.isoformat() if period else "",
+        data_to=period.until.isoformat() if period else "",
         data_selected=context.query.get("namespace", ""),
         data_pages=" ".join(NAMESPACE_PAGES) if context.selection.is_restricted else "",
         data_session="yes" if read_session_cookie(dict(request.scope)) else "",

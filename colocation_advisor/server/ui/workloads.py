@@ -2,13 +2,21 @@
 
 from collections.abc import Sequence
 from typing import Final
+from xml.etree.ElementTree import Element
 
 from litestar.exceptions import NotFoundException
 
-from colocation_advisor.report.html import ESTIMATE_HELP, ESTIMATE_TITLE, collapse, render_costs
+from colocation_advisor.report.html import ESTIMATE_HELP, ESTIMATE_TITLE, collapse, render_block, render_costs
 from colocation_advisor.report.incidents import list_own_exits
 from colocation_advisor.report.markup import element
-from colocation_advisor.report.outline import format_costs, group_pairs, measure_loss, sum_costs, sum_waiting
+from colocation_advisor.report.outline import (
+    format_costs,
+    group_pairs,
+    measure_loss,
+    outline_breakdown,
+    sum_costs,
+    sum_waiting,
+)
 from colocation_advisor.report.pair_wording import describe_checks, describe_evidence
 from colocation_advisor.server.ui.context import Content, Context, Row
 from colocation_advisor.server.ui.incidents import list_incidents
@@ -36,11 +44,14 @@ from colocation_advisor.server.ui.parts import (
     tiles,
 )
 from colocation_advisor.server.ui.placement import list_decisions
+from featurestore.findings.ranking import suggest_workloads
 from featurestore.findings.service_explanation import describe_workload
 from featurestore.records.findings import NoisyNeighbour
 from featurestore.records.interference_classes import InterferenceClass, describe_profile
 from featurestore.records.verdicts import Reason, Verdict
+from pipeline.errors import ColocationError
 from pipeline.formats import capitalize, format_cores, format_lost
+from pipeline.times import format_time
 
 _VERDICT_ORDER: Final = (Verdict.SUSPECTED, Verdict.UNKNOWN, Verdict.CLEARED)
 
@@ -102,23 +113,30 @@ def render_workload(context: Context) -> Content:
     if name not in context.names and not pods and not any(listing.rows for listing in decisions):
         raise NotFoundException(
             f"There is no such workload in cluster {context.cluster}. It may have been deleted, or it has"
-            " not been collected yet. Look for it under Workloads."
+            f" not been collected yet. Look for it under Workloads; {suggest_workloads(name, context.names)}"
         )
-    suffered = [pair for pair in context.findings.findings if pair.victim == name]
-    caused = [pair for pair in context.findings.findings if pair.aggressor == name]
-    involved = [pair for pair in context.findings.findings if name in (pair.victim, pair.aggressor)]
-    other_causes = [finding for finding in context.findings.other_causes if name in finding.victims]
     yield element("h1", "", name)
+    as_victim, answer = _explain_range(context, name)
+    yield from answer
+    suffered = [pair for pair in as_victim.findings.findings if pair.victim == name]
+    caused = [pair for pair in context.findings.findings if pair.aggressor == name]
+    involved = [pair for pair in as_victim.findings.findings if name in (pair.victim, pair.aggressor)]
+    other_causes = [finding for finding in as_victim.findings.other_causes if name in finding.victims]
     if not pods and context.table("placements").num_rows:
         yield element("p", "warning", "No pod of this workload is running. This page shows what was learned earlier.")
     yield from (element("p", "", line) for line in list_own_exits(context.incidents, name, context.names))
     current = [finding for finding in (*involved, *other_causes) if finding.is_current]
-    yield render_problems(context, current)
+    yield render_problems(as_victim, current)
+    if as_victim.findings.plan and (as_of := as_victim.findings.plan_as_of):
+        yield note(f"The fixes and the advice hold as of {format_time(as_of)}.")
+    if as_victim.explained and (to_others := [pair for pair in caused if pair.is_current and pair.victim != name]):
+        yield note("Its harm to other workloads is counted in whole hours, and shown with its present state.")
+        yield render_problems(context, to_others)
     yield from render_risks(context, [risk for risk in context.findings.risks if risk.workload == name])
     yield element("div", "columns", *render_workload_usage(context, name))
     yield render_history(context, name, [pair.aggressor for pair in suffered])
     yield from _render_profile(context, name, suffered, caused)
-    if charts := list(render_costs(context.findings, context.link_workload, name)):
+    if charts := list(render_costs(as_victim.findings, context.link_workload, name)):
         yield element("div", "columns", *charts)
     incidents = [each for each in context.incidents if each.involves(name)]
     yield from render_details(
@@ -130,6 +148,22 @@ def render_workload(context: Context) -> Content:
         _list_pods(pods),
         *decisions,
     )
+
+
+def _explain_range(context: Context, name: str) -> tuple[Context, list[Element]]:
+    """Return the context with only what harmed a workload in the chosen range, and the answer to show."""
+    if not context.owns(name):
+        return context, []
+    if context.selection.time_range is None:
+        return context, [note("To see why it was slow at some time, choose a range above, or drag across a chart.")]
+    try:
+        context = context.explain_workload(name)
+    except ColocationError:
+        return context, [note("The stored latency cannot be read, so the harm is counted in whole hours.")]
+    breakdown = context.findings.breakdown
+    assert breakdown is not None
+    details = map(render_block, outline_breakdown(breakdown, context.names).blocks)
+    return context, [element("section", "panel", element("p", "lead", breakdown.summary), *details, id="why")]
 
 
 def render_pair(context: Context) -> Content:

@@ -9,7 +9,7 @@ from featurestore.findings.harm import SEVERE_SLOWDOWN
 from featurestore.findings.ranking import RESOURCE_NAMES
 from featurestore.records.causes import CAUSES
 from featurestore.records.finding_parts import ContentionKind, Harm
-from featurestore.records.findings import Finding, NoisyNeighbour, OwnCause
+from featurestore.records.findings import Finding, NoisyNeighbour, OwnCause, SlowRollout
 from featurestore.records.hourly_loss import EVENTS
 from featurestore.records.incidents import SharedResource
 from featurestore.records.problems import Problem
@@ -28,6 +28,7 @@ from pipeline.formats import (
     join_names,
     join_workloads,
 )
+from pipeline.times import format_time
 from pipeline.workload_names import FOREIGN_WORKLOAD
 
 #: Seconds of waiting per second of CPU time.
@@ -46,10 +47,18 @@ def write_title(problem: Problem, findings: Sequence[Finding], names: Names) -> 
         return f"{_describe_pair(worst, problem.nodes, names)}{more}."
     counts = {name: sum(getattr(finding.harm, name) or 0.0 for finding in findings) for name in EVENTS}
     whole = replace(worst, harm=replace(worst.harm, **counts))
-    sentence = _fill_sentence(whole, problem.victims, problem.nodes, worst.origin or CAUSES[worst.cause].name, names)
+    sentence = _fill_sentence(whole, problem.victims, problem.nodes, _name_origin(worst), names)
     if problem.suspects:
         sentence += f" (suspect: {join_workloads(problem.suspects, names, 2)})"
     return f"{sentence}: {describe_effect(whole)}."
+
+
+def _name_origin(finding: Finding) -> str:
+    if isinstance(finding, SlowRollout) and finding.revisions:
+        last_harm = finding.harm.last_seen or finding.revisions[-1].end
+        if starts := [each.start for each in finding.revisions if each.start < last_harm]:
+            return f"the rollout at {format_time(starts[-1])}"
+    return finding.origin or CAUSES[finding.cause].name
 
 
 def describe_consequences(problem: Problem, findings: Sequence[Finding], names: Names) -> str:

@@ -50,6 +50,11 @@ _ADVICE: Final = {
         "Add replicas to {victims}, or scale up earlier.",
         "Latency rises with the request rate.",
     ),
+    Cause.ROLLOUT: (
+        ActionKind.REVIEW_ROLLOUT,
+        "Review what the rollout of {victims} changed.",
+        "After its warm-up, the new revision was slower than the old one on comparable nodes at a similar load.",
+    ),
     Cause.SHARED_BACKEND: (
         ActionKind.CHECK_BACKEND,
         "Check the databases and services behind {victims}.",

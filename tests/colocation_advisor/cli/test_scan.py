@@ -15,7 +15,7 @@ import pytest
 import yaml
 
 from colocation_advisor.cli import main
-from colocation_advisor.cli.common import parse_time
+from pipeline.times import parse_time
 from tests.support import kube_server, plan_clusters
 from tests.support.http_server import ReceivedRequest, Reply, serve_http
 from tests.support.ports import free_port
@@ -155,7 +155,7 @@ def test_explains_why_one_service_was_slow(scan: Scan) -> None:
     assert breakdown["suspects"][0]["workload"] == HOG
     assert breakdown["lost_s"]["neighbours"] > 0.7 * sum(breakdown["lost_s"].values())
     result = scan("complete", "--workload", "shop/web", "--since", (END - timedelta(minutes=10)).isoformat())
-    assert (result.code, "from 2026-03-02 11:45 UTC on" in result.out) == (0, True)
+    assert (result.code, result.out.startswith("From 2026-03-02 11:45 to 11:55 UTC")) == (0, True)
     assert "**Suspect 1:** batch/hog" in scan("complete", "--workload", "shop/web", "-o", "markdown").out
     assert scan("complete", "--since", END.isoformat()).code == 2
 

@@ -2,7 +2,6 @@
 
 import html
 import http.client
-import json
 import re
 import time
 from collections.abc import Iterator
@@ -37,25 +36,10 @@ from tests.support.sample_findings import UNTIL, WEB, loss_row, pair
 from tests.support.sample_incidents import build_kill, incident_row
 from tests.support.service import FakeBackend, serve_app
 from tests.support.snapshots import snapshot
-from tests.support.team_cluster import CRON, HOG, SECRET
+from tests.support.team_cluster import CRON, HOG, SECRET, review
 
 ADMIN = {"Authorization": "Bearer admin"}
 NOBODY = {"Authorization": ""}
-
-
-def review(method: str, path: str, body: bytes) -> bytes:
-    """Answer like an API server on which admin may do anything, and team may do anything in shop."""
-    spec = json.loads(body)["spec"]
-    if "token" in spec:
-        status = {
-            "authenticated": spec["token"] in ("admin", "team"),
-            "user": {"username": f"system:serviceaccount:shop:{spec['token']}"},
-        }
-    else:
-        status = {
-            "allowed": spec["user"].endswith("admin") or spec.get("resourceAttributes", {}).get("namespace") == "shop"
-        }
-    return json.dumps({"status": status}).encode()
 
 
 @pytest.fixture(scope="module")

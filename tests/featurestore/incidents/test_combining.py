@@ -1,5 +1,6 @@
 """Incidents over time, in the hourly loss, and as evidence."""
 
+import json
 from datetime import timedelta
 
 import numpy as np
@@ -13,11 +14,16 @@ from featurestore.incidents.claims import list_claims, mark_windows
 from featurestore.incidents.loss import tabulate_loss
 from featurestore.incidents.occurrences import select_period, update_occurrences
 from featurestore.records.causes import IncidentCause
-from featurestore.records.findings import NoisyNeighbour
+from featurestore.records.findings import Findings, NoisyNeighbour
 from featurestore.records.hourly_loss import HOUR, Claim, floor_hour
 from featurestore.records.incidents import HarmKind, Incident, IncidentConsumer, IncidentVictim, SharedResource
 from featurestore.verdict_rules import PairChecks, check_incidents, decide
+from pipeline.objects import parse_node
+from pipeline.objects.cluster_state import ClusterState
 from pipeline.records import Period
+from rules.remedies.known_changes import is_job_finished
+from rules.remedies.model.cluster import Cluster
+from rules.remedies.plan import build_state
 from tests.support.assessments import list_incident_findings
 from tests.support.plan_clusters import HOG, WEB
 from tests.support.sample_findings import UNTIL
@@ -122,3 +128,27 @@ def test_only_a_single_run_that_has_ended_is_finished(name: str, runs: str, is_f
 def test_a_member_of_a_crowd_is_no_equal_of_one_that_uses_far_more() -> None:
     crowd = [IncidentConsumer(WEB, 0.2, after=0.1), IncidentConsumer(HOG, 0.2, after=0.6)]
     assert check_incidents([build_kill(culprits=[], crowd=crowd)])["are_equals"] == {(HOG, WEB)}
+
+
+@pytest.mark.parametrize(
+    ("name", "pod", "conditions", "unreadable", "is_over"),
+    [
+        ("a/job/b", "b-x7k2p", None, [], True),
+        ("a/job/b", "b-x7k2p", [{"type": "Complete", "status": "True"}], [], True),
+        ("a/job/b", "b-x7k2p", [{"type": "Suspended", "status": "True"}], [], False),
+        ("a/job/b", "b-x7k2p", None, ["jobs"], False),
+        ("a/job/b", "b-9dnjj-x7k2p", None, [], False),
+        ("a/cronjob/b", "b-x7k2p", None, [], False),
+        ("a/workflow/b", "b-x7k2p", None, [], False),
+    ],
+)
+def test_only_the_api_ends_a_job_that_outlasts_the_data(
+    name: str, pod: str, conditions: list[dict[str, str]] | None, unreadable: list[str], is_over: bool
+) -> None:
+    controllers = {name: json.dumps({"status": {"conditions": conditions}}).encode()} if conditions else {}
+    nodes = [parse_node(b'{"metadata": {"name": "n1"}}')]
+    state = build_state(Findings(), Cluster.load(ClusterState(nodes, controllers=controllers, unreadable=unreadable)))
+    row = {"workload": name, "pod": f"a/{pod}", "time": UNTIL, "seconds": 60.0, "node": "n1"}
+    history = History(pa.Table.from_pylist([row]), [name])
+    finding = NoisyNeighbour(victim=WEB, aggressor=name)
+    assert bool(describe_finished_job(finding, history, is_finished=is_job_finished(state, name))) == is_over

@@ -6,11 +6,9 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from featurestore.windows.breakdown import Question, build_breakdown, measure_rise
+from featurestore.windows.breakdown import Question, measure_rise
 from featurestore.windows.cluster_fit import fit_cluster
 from featurestore.windows.types import WindowOptions
-from tests.support.sample_findings import hour_row
-from tests.support.snapshots import table
 from tests.support.window_model import (
     pod,
     service,
@@ -46,17 +44,11 @@ def cluster():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("since", "mean_s", "rise"), [(datetime.fromtimestamp(6100, UTC), 2.5, 0.5), (None, 2.25, 0.25)]
-)
-def test_the_loss_is_split_and_the_suspects_are_ranked(cluster, since, mean_s, rise):
-    loss = table("hourly_loss", [hour_row("web", "hog", request_s=60), hour_row("other", "hog", request_s=7)])
-    breakdown = build_breakdown(measure_rise(cluster, PAIRS, Question("web", since)), loss)
-    assert (breakdown.usual_latency_s, breakdown.mean_latency_s) == pytest.approx((2, mean_s))
-    # The account explains 60 of the 100 s that were lost.
-    assert (breakdown.lost_s["neighbours"], breakdown.lost_s["unexplained"]) == pytest.approx((60, 40))
-    assert [suspect.workload for suspect in breakdown.suspects] == ["hog", "heavy", "light"]
-    hog = breakdown.suspects[0]
+@pytest.mark.parametrize(("since", "rise"), [(datetime.fromtimestamp(6100, UTC), 0.5), (None, 0.25)])
+def test_the_suspects_are_ranked(cluster, since, rise):
+    suspects = measure_rise(cluster, PAIRS, Question("web", since)).suspects
+    assert [suspect.workload for suspect in suspects] == ["hog", "heavy", "light"]
+    hog = suspects[0]
     assert (hog.node, hog.usage_rise, hog.verdict) == ("a", rise, "found")
 
 

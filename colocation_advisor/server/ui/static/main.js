@@ -93,6 +93,10 @@ function updateNavigation() {
   if (selected) query.set("namespace", selected);
   if (byId("cluster")) query.set("cluster", byId("cluster").value);
   for (const name of SCOPE) byId(name).value = query.get(name) ?? "";
+  for (const picker of document.querySelectorAll("[data-sets]")) {
+    const at = new Date(byId("namespaces")?.dataset[picker.id] ?? byId(picker.dataset.sets).value);
+    picker.valueAsNumber = 60_000 * (Math.floor(at / 60_000) - at.getTimezoneOffset());
+  }
   const isPreset = !query.get("until") && [...byId("range").options].some(({ value }) => value === byId("since").value);
   byId("range").value = isPreset ? byId("since").value : "custom";
   const scope = new URLSearchParams([...query].filter(([name]) => ["cluster", ...SCOPE].includes(name)));
@@ -158,6 +162,8 @@ document.addEventListener("submit", (event) => {
   handle(event.target);
 });
 document.addEventListener("change", ({ target }) => {
+  // The URL holds UTC, so that a link means the same time to a reader in another zone.
+  if (target.dataset.sets) byId(target.dataset.sets).value = new Date(target.value).toJSON()?.replace(".000", "") ?? "";
   if (target.id === "range" && target.value !== "custom") selectScope(Object.entries({ since: target.value, until: "" }));
   if (target.id === "cluster") {
     updateNavigation();

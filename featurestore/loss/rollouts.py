@@ -1,0 +1,274 @@
+"""Find the rollouts that made a service slower, and measure the loss that no other cause explains.
+
+Each window of the new revision is matched with the most similar windows of the old one (nearest-neighbour matching
+with calipers; Cochran and Rubin, Sankhya A 35 (1973) 417). Its *rise* is the difference of their log latencies.
+"""
+
+import math
+from collections.abc import Collection, Sequence
+from datetime import UTC, datetime
+from typing import Final
+
+import numpy as np
+import pandas as pd
+import pyarrow as pa
+import pyarrow.compute as pc
+from scipy.spatial import KDTree
+
+from featurestore.arrow_conversion import to_floats, to_frame, to_micros
+from featurestore.incidents.claims import ClaimedTime, mark_windows
+from featurestore.loss.attribution import join_rows
+from featurestore.records.causes import Cause
+from featurestore.records.finding_parts import SlowRevision
+from featurestore.records.hourly_loss import CLAIM_COLUMN, Claim
+from featurestore.windows.panel.panel import is_plausible_latency
+from pipeline.objects.revisions import Rollout, list_rollouts
+from pipeline.objects.workloads import is_batch, read_template_hash
+
+SOURCE: Final = "rollouts"
+#: A pod's first minutes are not compared.
+_WARM_UP_S: Final = 600
+#: Each revision needs comparable windows for this long.
+_MIN_COMPARED_S: Final = 900
+#: The typical rise must reach the first value. Each node, each part of the time and each hour must reach the second.
+_MIN_RISE: Final = math.log(1.15)
+_CLEAR_RISE: Final = math.log(1.1)
+#: Two windows are comparable if no column differs by more than this.
+_CALIPERS: Final = {"log_pod_rate": 0.2, "log_total_rate": 0.2, "neighbour_load": 0.15, "waiting": 0.05}
+_MATCHES: Final = 5
+#: Without a node that ran both revisions, it takes this many nodes to rule out that the new ones are slower.
+_MIN_NEW_NODES: Final = 3
+#: This share of the other services may slow down at the same time by chance.
+_CHANCE_SHARE: Final = 0.02
+#: The size of a node whose capacity is unknown. A small one makes the matching strict.
+_ASSUMED_CORES: Final = 2.0
+_WAITS: Final = ["cpu_pressure", "io_pressure", "memory_pressure", "throttled_ratio", "node_steal_ratio"]
+
+
+def find_slow_revisions(
+    windows: pa.Table, claims: Sequence[ClaimedTime] = (), calls: Collection[tuple[str, str]] = ()
+) -> list[SlowRevision]:
+    """Return the revisions that are slower than their predecessors, each workload's in time order.
+
+    Args:
+        windows: Rows of `pipeline.schemas.WINDOWS` of all workloads.
+        claims: The claims of the incidents, whose windows are not compared.
+        calls: The workloads that call each other, as (caller, callee).
+    """
+    start_s = to_micros(windows["time"]) / 1e6
+    reach_s = SlowRevision.COMPARED.total_seconds()
+    revisions = []
+    for name, pods in _list_serving_pods(windows).groupby("workload"):
+        workload = str(name)
+        rollouts = list_rollouts(zip(pods["pod"], pods["start_s"], pods["end_s"], strict=True))
+        if not rollouts or is_batch(workload):
+            continue
+        own = _read_latencies(windows.filter(pc.field("workload") == workload))
+        for rollout in rollouts:
+            if not _has_step(own, rollout):
+                continue
+            nearby = mark_windows(windows.filter(np.abs(start_s - rollout.start_s) < reach_s), claims)
+            latencies_s = _compare_revisions(_describe_conditions(nearby, workload), rollout)
+            if latencies_s is None:
+                continue
+            old_s, new_s = latencies_s
+            if _have_others_slowed(nearby, rollout, math.log(new_s / old_s), _list_callers(workload, calls)):
+                continue
+            start, end = [
+                datetime.fromtimestamp(at, UTC) for at in (rollout.start_s, _find_end(own, rollout, rollouts))
+            ]
+            revisions.append(SlowRevision(workload, rollout.revision, start, end, old_s, new_s))
+    return revisions
+
+
+def _list_serving_pods(windows: pa.Table) -> pd.DataFrame:
+    start_s = to_micros(windows["time"]) / 1e6
+    times = {"start_s": start_s, "end_s": start_s + to_floats(windows["seconds"])}
+    rows = pa.table({"workload": windows["workload"], "pod": windows["pod"], **times})
+    groups = rows.filter(pc.greater(windows["requests"], 0)).unify_dictionaries().group_by(["workload", "pod"])
+    pods = to_frame(groups.aggregate([("start_s", "min"), ("end_s", "max")]))
+    return pods.rename(columns={"start_s_min": "start_s", "end_s_max": "end_s"})
+
+
+def _read_latencies(windows: pa.Table) -> pd.DataFrame:
+    """Return the windows that have a latency, with their `start_s`, `end_s`, `revision` and `log_latency`."""
+    serving = windows.filter(
+        is_plausible_latency(to_floats(windows["requests"]), to_floats(windows["latency_sum_s"]))
+    )
+    rows = to_frame(serving)
+    rows["start_s"] = to_micros(serving["time"]) / 1e6
+    rows["end_s"] = rows["start_s"] + rows["seconds"]
+    rows["revision"] = rows["pod"].map({pod: read_template_hash(pod) for pod in rows["pod"].unique()})
+    rows["log_latency"] = np.log(rows["latency_sum_s"] / rows["requests"])
+    return rows
+
+
+def _split_revisions(rows: pd.DataFrame, rollout: Rollout) -> tuple[pd.DataFrame, pd.DataFrame]:
+    """Return the windows of the old revision around a rollout, and those of the new one after its warm-up."""
+    rows = rows[(rows["start_s"] - rollout.start_s).abs() < SlowRevision.COMPARED.total_seconds()]
+    new = rows[rows["revision"].eq(rollout.revision) & (rows["start_s"] >= rollout.start_s)]
+    age_s = new["start_s"] - new.groupby("pod")["start_s"].transform("min")
+    return rows[rows["revision"] == rollout.previous], new[age_s >= _WARM_UP_S]
+
+
+def _has_step(rows: pd.DataFrame, rollout: Rollout) -> bool:
+    """Return whether the new revision is slower than the old one was at nearly all times, and at its end."""
+    old, new = _split_revisions(rows, rollout)
+    if old.empty or new.empty:
+        return False
+    by_time = old.groupby("start_s")["log_latency"].median()
+    final = by_time[by_time.index > by_time.index.max() - _WARM_UP_S].median()
+    return bool(new["log_latency"].median() > max(by_time.quantile(0.9), final + _CLEAR_RISE))
+
+
+def _describe_conditions(windows: pa.Table, workload: str) -> pd.DataFrame:
+    """Return a workload's windows outside incidents, with the columns of `_CALIPERS`."""
+    is_own = pc.field("workload") == workload
+    rows = _read_latencies(windows.filter(is_own))
+    place = ["time", "node"]
+    others = to_frame(windows.select(["workload", *place, "cpu_cores"]).filter(~is_own))
+    cores = rows[place].join(others.groupby(place)["cpu_cores"].sum(), on=place)["cpu_cores"].fillna(0.0)
+    capacity = rows["node_cpu_cores"].where(rows["node_cpu_cores"] > 0, _ASSUMED_CORES)
+    rate = rows["requests"] / rows["seconds"]
+    rows["neighbour_load"] = cores / capacity
+    rows["log_pod_rate"] = np.log(rate)
+    rows["log_total_rate"] = np.log(rate.groupby(rows["start_s"]).transform("sum"))
+    rows["waiting"] = rows[_WAITS].sum(axis=1)
+    if CLAIM_COLUMN in rows:
+        rows = rows[rows[CLAIM_COLUMN] & Claim.INCIDENT.value == 0]
+    return rows[rows[list(_CALIPERS)].abs().lt(np.inf).all(axis=1)]
+
+
+def _compare_revisions(rows: pd.DataFrame, rollout: Rollout) -> tuple[float, float] | None:
+    """Return the typical latency of both revisions under the same conditions, if the new one is clearly slower."""
+    old, new = _split_revisions(rows, rollout)
+    # A lower request loses CPU to the same neighbours, which only pressure metrics would show.
+    if new["cpu_request_cores"].max() < old["cpu_request_cores"].min():
+        return None
+    new = _match_windows(old, new)
+    if min(part.groupby("start_s")["seconds"].max().sum() for part in (old, new)) < _MIN_COMPARED_S:
+        return None
+    if not (_is_slower_on_most_nodes(old, new) and _stays_slower(new)):
+        return None
+    log_latency = new["log_latency"].median()
+    return math.exp(log_latency - new["rise"].median()), math.exp(log_latency)
+
+
+def _match_windows(old: pd.DataFrame, new: pd.DataFrame) -> pd.DataFrame:
+    """Return the new windows that have a match, with their `rise`."""
+    rises = [_measure_rise(old, on_node) for _, on_node in new.groupby("node")]
+    return new.assign(rise=pd.concat(rises) if rises else np.nan).dropna(subset="rise")
+
+
+def _measure_rise(old: pd.DataFrame, new: pd.DataFrame) -> "pd.Series[float]":
+    """Match one node's windows with old ones on the same node or else node type. Those without a match get NaN."""
+    node, node_type = new[["node", "node_type"]].iloc[0]
+    candidates = old[old["node"] == node]
+    if candidates.empty and node_type:
+        candidates = old[old["node_type"] == node_type]
+    known, wanted = (rows[list(_CALIPERS)].to_numpy(float) / list(_CALIPERS.values()) for rows in (candidates, new))
+    # For a missing match, the tree returns the position after its last point.
+    _, matches = KDTree(known).query(wanted, _MATCHES, p=np.inf, distance_upper_bound=1.0)
+    matched = np.append(candidates["log_latency"], np.nan)[matches]
+    return pd.Series(new["log_latency"].to_numpy() - np.median(matched, axis=1), new.index)
+
+
+def _is_slower_on_most_nodes(old: pd.DataFrame, new: pd.DataFrame) -> bool:
+    by_node = new.groupby("node")["rise"].median()
+    if by_node.quantile(0.25, interpolation="lower") < _CLEAR_RISE:
+        return False
+    on_same_nodes = by_node[by_node.index.isin(old["node"])]
+    if on_same_nodes.empty:
+        return len(by_node) >= _MIN_NEW_NODES
+    return bool(on_same_nodes.median() >= _MIN_RISE)
+
+
+def _stays_slower(new: pd.DataFrame) -> bool:
+    """Return whether each third of the time shows the rise, and its trend would not end it within two hours."""
+    by_time = new.groupby("start_s")["rise"].median()
+    if len(by_time) < 3:
+        return False
+    first, middle, last = (np.median(part) for part in np.array_split(by_time.to_numpy(), 3))
+    fall_per_s = (first - last) / (2 / 3 * np.ptp(by_time.index))
+    is_fading = fall_per_s * SlowRevision.COMPARED.total_seconds() > last
+    return bool(np.median(by_time) >= _MIN_RISE and min(first, middle, last) >= _CLEAR_RISE and not is_fading)
+
+
+def _list_callers(workload: str, calls: Collection[tuple[str, str]]) -> set[str]:
+    """Return a workload and all that wait for it, directly or through others."""
+    callers = {workload}
+    while further := {caller for caller, callee in calls if callee in callers} - callers:
+        callers |= further
+    return callers
+
+
+def _have_others_slowed(windows: pa.Table, rollout: Rollout, own_rise: float, ignored: Collection[str]) -> bool:
+    """Return whether other services became slower at the same time, which suggests a shared backend."""
+    rows = _read_latencies(windows.select(["time", "seconds", "workload", "pod", "requests", "latency_sum_s"]))
+    rows = rows[~rows["workload"].isin(ignored)]
+    fastest = rows.groupby(["workload", "start_s"])["log_latency"].min().reset_index()
+    is_before = fastest["start_s"] < rollout.start_s
+    before = fastest[is_before].groupby("workload")["log_latency"].quantile(0.75)
+    after = fastest[~is_before].groupby("workload")["log_latency"].median()
+    rises = (after - before).dropna()
+    # The latency of any service drifts a little, which cannot explain a much larger rise.
+    min_rise = min(own_rise / 2, _MIN_RISE)
+    n_slowed = 0
+    for workload in rises.index[rises >= min_rise]:
+        n_slowed += not _is_explained(_describe_conditions(windows, workload), rollout.start_s, min_rise)
+        if n_slowed > _CHANCE_SHARE * len(rises):
+            return True
+    return False
+
+
+def _is_explained(rows: pd.DataFrame, since_s: float, min_rise: float) -> bool:
+    """Return whether a service that has slowed down since a time is as fast as before under the same conditions."""
+    is_before = rows["start_s"] < since_s
+    matched = _match_windows(rows[is_before], rows[~is_before])
+    return len(matched) >= _MATCHES and matched["rise"].median() < min_rise
+
+
+def _find_end(rows: pd.DataFrame, rollout: Rollout, rollouts: Sequence[Rollout]) -> float:
+    """Return the end of a revision's last window, within its first day and before it is rolled out again."""
+    starts_s = [each.start_s for each in rollouts if each.revision == rollout.revision]
+    repeats_s = [start_s for start_s in starts_s if start_s > rollout.start_s]
+    limit_s = min([rollout.start_s + SlowRevision.BLAMED.total_seconds(), *repeats_s])
+    return float(rows.loc[rows["revision"].eq(rollout.revision) & (rows["end_s"] <= limit_s), "end_s"].max())
+
+
+def measure_revisions(
+    windows: pa.Table, revisions: Sequence[SlowRevision], loss: pa.Table, since: datetime
+) -> pa.Table:
+    """Return the revisions' rows of `HOURLY_LOSS` from a time on. They get only what the rows in `loss` leave."""
+    parts = []
+    for revision in revisions:
+        if revision.end <= since:
+            continue
+        workload = revision.workload
+        rows = _read_latencies(windows.filter(pc.field("workload") == workload))
+        rows = rows[rows["end_s"] > since.timestamp()]
+        rows = rows.assign(hour=rows["start_s"] // 3600 * 3600)
+        is_during = rows["start_s"].between(revision.start.timestamp(), revision.end.timestamp(), "left")
+        affected = rows[is_during & rows["revision"].eq(revision.revision)].groupby("hour")
+        requests = affected["requests"].sum()
+        usual_s = requests * revision.old_latency_s
+
+        others = loss.filter((pc.field("victim") == workload) & (pc.field("source") != SOURCE))
+        explained_s = pd.Series(to_floats(others["request_s"])).groupby(to_micros(others["hour"]) / 1e6).sum()
+        left_s = affected["latency_sum_s"].sum() - usual_s - explained_s.reindex(requests.index, fill_value=0.0)
+        lost_s = left_s.clip(upper=requests * revision.added_s)
+        hours = pd.DataFrame(
+            {
+                "last_seen": affected["end_s"].max(),
+                "request_s": lost_s,
+                "affected_requests": requests,
+                "affected_latency_s": usual_s + lost_s,
+                "usual_latency_s": usual_s,
+            }
+        )
+        is_clear = hours["request_s"] >= math.expm1(_CLEAR_RISE) * hours["usual_latency_s"]
+        # The other hours get a row too, so that the affected share refers to all requests of a period.
+        totals = rows.groupby("hour").agg(requests=("requests", "sum"), latency_s=("latency_sum_s", "sum"))
+        hours = totals.join(hours[is_clear]).fillna({"request_s": 0.0})
+        parts.append(hours.reset_index().assign(cause=Cause.ROLLOUT.value, victim=workload))
+    return join_rows(parts, SOURCE)

@@ -1,0 +1,122 @@
+"""Ask the command, the API and the web UI why the service of `tests.support.slow_afternoon` was slow."""
+
+import json
+from collections.abc import Iterator
+from types import SimpleNamespace
+
+import httpx
+import pandas as pd
+import pytest
+from playwright.sync_api import Browser, expect
+
+from benchmarks.accuracy.inputs import run_command
+from colocation_advisor.server.access_review import AccessReviewer
+from colocation_advisor.server.auth import AuthPolicy
+from featurestore.findings.breakdown import explain_range, read_range_latency
+from featurestore.records.findings import CpuLimit, Findings
+from featurestore.records.hourly_loss import HOUR, to_loss_table
+from featurestore.registry.snapshot_file import load_snapshot
+from featurestore.store.database import Store
+from jobs.config import StoreSettings
+from pipeline.records import Period
+from tests.support import team_cluster
+from tests.support.browser import needs_chromium, open_tab
+from tests.support.service import FakeBackend, serve_app
+from tests.support.slow_afternoon import CART, START, train
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(scope="module")
+def store(tmp_path_factory: pytest.TempPathFactory) -> StoreSettings:
+    return train(tmp_path_factory.mktemp("afternoon"))
+
+
+@pytest.fixture(scope="module")
+def url(store: StoreSettings) -> Iterator[str]:
+    with serve_app(FakeBackend(load_snapshot(store.snapshot)).app(store=store)) as address:
+        yield address
+
+
+def ask(since: str, until: str, workload: str = "shop/cart") -> dict[str, str]:
+    return {"workload": workload, "since": f"2026-01-05 {since}", "until": f"2026-01-05 {until}"}
+
+
+@pytest.mark.parametrize(
+    ("since", "until", "mean_s", "cause", "lost_s", "severities"),
+    [
+        ("12:00", "12:10", 0.06, "neighbours", 6000 * 0.08, ["critical"]),
+        ("12:30", "12:50", 0.02, None, 0, []),
+        ("15:30", "15:40", 0.04, "rollout", 12_000 * 0.02, ["info"]),
+        ("18:00", "18:10", None, None, 0, []),
+    ],
+)
+def test_the_command_and_the_api_count_only_the_range(store, url, since, until, mean_s, cause, lost_s, severities):
+    question = ask(since, until)
+    options = [f"--{name}={value}" for name, value in question.items()]
+    report = json.loads(run_command(store.path.parent, "findings", *options, "-o", "json"))
+    breakdown = report["breakdown"]
+    assert httpx.get(f"{url}/v1/findings", params=question).json()["breakdown"] == breakdown
+    assert (breakdown["mean_latency_s"], breakdown["main_cause"]) == (pytest.approx(mean_s), cause)
+    assert sum(breakdown["lost_s"].values()) == pytest.approx(lost_s, rel=0.02)
+    harm_s = sum(each["harm"]["request_s"] for each in report["findings"] + report["other_causes"])
+    assert harm_s == pytest.approx(lost_s, rel=0.02)
+    assert [problem["severity"] for problem in report["problems"]] == severities
+    assert not any(action["changes"] for action in report["plan"])
+
+
+@pytest.mark.parametrize(
+    ("offset_h", "hourly_s", "expected_s"), [(0, 576, (480, 0)), (0, 60, (60, 420)), (0.5, 576, (0, 0))]
+)
+def test_hourly_loss_is_marked_and_limited_to_the_excess_of_the_range(store, offset_h, hourly_s, expected_s):
+    noon = START.to_pydatetime() + 2 * HOUR
+    since = noon + offset_h * HOUR
+    findings = Findings(other_causes=[CpuLimit(victim=CART)])
+    latency = Store(store.path).read(
+        lambda con: read_range_latency(con, "c1", CART, Period(since, since + HOUR / 6), findings)
+    )
+    row = {"hour": noon, "last_seen": noon, "source": "windows", "cause": "cpu_limit", "victim": CART}
+    loss = to_loss_table(pd.DataFrame([row]).assign(request_s=hourly_s))
+    breakdown = explain_range(findings, latency, loss, noon + HOUR).breakdown
+    assert (breakdown.lost_s["cpu_limit"], breakdown.lost_s["unexplained"]) == pytest.approx(expected_s)
+    assert any("hourly" in note for note in breakdown.notes) == any(expected_s)
+
+
+def test_a_team_gets_its_answer_without_foreign_names(store):
+    auth = AuthPolicy(reviewer=AccessReviewer(SimpleNamespace(send=team_cluster.review)))
+    app = FakeBackend(load_snapshot(store.snapshot)).app(store=store, auth=auth, served="c1")
+    with serve_app(app) as url, httpx.Client(base_url=url, headers={"Authorization": "Bearer team"}) as client:
+        own, foreign, absent, bare = (
+            client.get("/v1/findings", params=ask("12:00", "12:10", name))
+            for name in ("shop/cart", "ml/reindex", "ml/reindey", "cart")
+        )
+        rollout = client.get("/v1/findings", params=ask("15:30", "15:40")).json()
+    assert own.json()["breakdown"]["lost_s"]["neighbours"] == pytest.approx(480, rel=0.02)
+    assert "reindex" not in own.text
+    assert (foreign.status_code, foreign.text) == (400, absent.text)
+    assert "did you mean shop/cart?" in bare.text
+    assert rollout["breakdown"]["main_cause"] == "rollout"
+
+
+@needs_chromium
+def test_the_page_answers_for_times_in_the_zone_of_the_browser(chromium: Browser, url: str) -> None:
+    answers = {
+        ("13:00", "13:10"): "60 ms per request against the usual 20 ms (+200 %), mainly because of ml/reindex",
+        ("13:30", "13:50"): "was not notably slower",
+        ("15:50", "16:40"): "the rollout at 2026-01-05 16:02 CET",
+    }
+    with open_tab(chromium, f"{url}/ui/workload?name=shop/cart") as tab:
+        page = tab.page
+        tab.wait()
+        page.select_option("#range", "custom")
+        for (since, until), answer in answers.items():
+            page.fill("#from", f"2026-01-05T{since}")
+            page.fill("#to", f"2026-01-05T{until}")
+            page.click("#show")
+            expect(page.locator("#why")).to_contain_text(f"From 2026-01-05 {since} to {until} CET")
+            assert answer in page.inner_text("#why")
+            assert page.input_value("#from") == f"2026-01-05T{since}"
+            assert page.locator("article.entry").count() == (0 if "not" in answer else 1)
+            page.screenshot(path=f"/tmp/w/s{since[1::2]}.png", full_page=True)
+        assert page.locator(".key .mark", has_text="rollout").count() == 2
+        assert (tab.errors, tab.violations()) == ([], [])

@@ -1,0 +1,44 @@
+"""Which rollouts are blamed, and for how much."""
+
+import pandas as pd
+import pytest
+
+from benchmarks.accuracy.rollouts import HARMLESS, simulate_rollout
+from colocation_advisor._analysis import convert_windows
+from featurestore.loss.rollouts import find_slow_revisions, measure_revisions
+from featurestore.records.hourly_loss import DAY, HOUR, to_loss_table
+from pipeline.objects.revisions import list_rollouts
+from tests.support.slow_afternoon import CART, START, build_windows
+
+
+def test_a_rollback_is_a_rollout_but_a_new_replica_is_not() -> None:
+    old, new = "7d9f8c6b54", "5c6b7f9d88"
+    lives = [(old, 0, 20), (old, 5, 22), (new, 19, 40), (old, 21, 23), (new, 45, 60), (old, 59, 90)]
+    pods = [(f"shop/cart-{revision}-x7k2p", start, end) for revision, start, end in lives]
+    assert list_rollouts(pods) == [(19, new, old), (59, old, new)]
+    assert list_rollouts([("db-0", 0, 9), ("agent-x7k2p", 10, 20)]) == []
+
+
+def test_a_rollout_takes_what_other_causes_leave_for_one_day() -> None:
+    rows = build_windows()
+    last = rows[rows["time"] == rows["time"].max()]
+    windows, _ = convert_windows(pd.concat([rows, last.assign(time=last["time"] + DAY)], ignore_index=True))
+    other = {"hour": START + 5 * HOUR, "source": "windows", "cause": "cpu_limit", "victim": CART, "request_s": 392.0}
+    loss = measure_revisions(windows, find_slow_revisions(windows), to_loss_table(pd.DataFrame([other])), START)
+    # For 58 minutes, 1,200 requests a minute took 20 ms longer, which makes 1,392 s.
+    assert sum(loss["request_s"].to_pylist()) == pytest.approx(1000)
+
+
+@pytest.mark.slow
+def test_a_slower_caller_is_no_sign_of_a_shared_backend() -> None:
+    rows = build_windows()
+    caller = rows[rows["node"] == "c"].assign(workload="shop/statefulset/front", pod="front-0")
+    windows, _ = convert_windows(pd.concat([rows, caller], ignore_index=True))
+    assert find_slow_revisions(windows) == []
+    assert len(find_slow_revisions(windows, calls=[("shop/statefulset/front", CART)])) == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", HARMLESS)
+def test_a_harmless_rollout_is_not_blamed(kind: str) -> None:
+    assert find_slow_revisions(convert_windows(simulate_rollout(kind, 1))[0]) == []
