@@ -13,7 +13,9 @@ from scipy.signal import lfilter
 
 from benchmarks.accuracy.scoring import SEEDS, ScorecardRow, Scores, score_count, score_share
 from colocation_advisor import analyze
+from colocation_advisor._analysis import convert_windows
 from featurestore.array_types import Floats
+from featurestore.loss.rollouts import find_slow_revisions
 
 SERVICE: Final = "shop/deployment/cart"
 START: Final = pd.Timestamp("2026-01-05 09:00", tz="UTC")
@@ -129,10 +131,15 @@ def simulate_rollout(kind: str, *seed: int) -> pd.DataFrame:
     return _Simulation(kind, np.random.default_rng(seed)).run()
 
 
+def _is_blamed(windows: pd.DataFrame) -> bool:
+    """Run the whole analysis only if there is a slow revision, because it takes ten times as long."""
+    rows, _ = convert_windows(windows)
+    return bool(find_slow_revisions(rows)) and "rollout" in set(analyze(windows).other_causes["cause"])
+
+
 def _measure_rollouts(seed: int) -> Scores:
     kinds = pd.Series([*islice(cycle(HARMFUL), 20), *islice(cycle(HARMLESS), 40)])
-    results = (analyze(simulate_rollout(kind, seed, number)) for number, kind in enumerate(kinds))
-    is_blamed = pd.Series(["rollout" in set(result.other_causes["cause"]) for result in results])
+    is_blamed = pd.Series([_is_blamed(simulate_rollout(kind, seed, number)) for number, kind in enumerate(kinds)])
     is_harmful = kinds.isin(HARMFUL)
     return {"recall": score_share(is_blamed[is_harmful]), "false findings": score_count(is_blamed[~is_harmful])}
 

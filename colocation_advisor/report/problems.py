@@ -76,7 +76,7 @@ def _describe_status(finding: Finding, findings: Findings, *, is_lasting: bool) 
         text = "Was going on at the end" if findings.is_past else "Still going on"
     elif findings.is_past or (finding.obstacle and not finding.needs_action):
         last_seen = read_last_harm(finding)
-        return f"Last seen {format_time(last_seen, until)}" if last_seen else "No harm seen"
+        return f"Last seen {format_time(last_seen, until)}" if last_seen else "Estimated from the history"
     elif finding.since and finding.first_seen and finding.since > finding.first_seen:
         text = "Back again"
     if last_seen := read_last_harm(finding):

@@ -117,6 +117,5 @@ def test_the_page_answers_for_times_in_the_zone_of_the_browser(chromium: Browser
             assert answer in page.inner_text("#why")
             assert page.input_value("#from") == f"2026-01-05T{since}"
             assert page.locator("article.entry").count() == (0 if "not" in answer else 1)
-            page.screenshot(path=f"/tmp/w/s{since[1::2]}.png", full_page=True)
         assert page.locator(".key .mark", has_text="rollout").count() == 2
         assert (tab.errors, tab.violations()) == ([], [])

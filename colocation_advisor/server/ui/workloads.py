@@ -111,9 +111,10 @@ def render_workload(context: Context) -> Content:
     pods = context.rows("placements", function=name) or context.rows("placements", workload=name)
     decisions = [] if context.selection.is_restricted else [list_decisions(context, SHORT_PAGE, function=name)]
     if name not in context.names and not pods and not any(listing.rows for listing in decisions):
+        advice = "Look for it under Workloads." if "/" in name else capitalize(suggest_workloads(name, context.names))
         raise NotFoundException(
             f"There is no such workload in cluster {context.cluster}. It may have been deleted, or it has"
-            f" not been collected yet. Look for it under Workloads; {suggest_workloads(name, context.names)}"
+            f" not been collected yet. {advice}"
         )
     yield element("h1", "", name)
     as_victim, answer = _explain_range(context, name)

@@ -189,7 +189,7 @@ def test_the_headline_blames_the_cpu_only_if_the_victim_waited_for_it(kind: str,
 
 def test_a_long_open_incident_gives_its_length() -> None:
     incident = build_kill(180, end=None, last_seen=UNTIL)
-    assert "for 3 h so far" in next(tell_incident(incident, {}))
+    assert "for at least 3 h" in next(tell_incident(incident, {}))
 
 
 def test_groups_of_incidents_begin_with_what_sets_them_apart() -> None:

@@ -498,7 +498,7 @@ def test_reads_only_the_nodes_of_one_workload(options: dict[str, Any]) -> None:
     read("batch/encoder")
     assert not (directory / "history.duckdb.tmp").exists()  # as left by a killed scan
     for typo in ("shop/wep", "shpo/web"):
-        with pytest.raises(BadInput, match=f"did you mean {WEB}"):
+        with pytest.raises(BadInput, match="did you mean shop/web"):
             read(typo)
     with pytest.raises(BadInput, match=f"not name a workload; did you mean {ENCODER}"):
         read(f"batch/{ENCODERS[0].name}")

@@ -322,7 +322,7 @@ def test_a_range_selects_its_hours(client: httpx.Client) -> None:
         ("since=2999-01-01", {}, 400, "in the future"),
         ("until=2020-01-01", {}, 400, "begins at 2026-02-22"),
         ("until=0001-01-01", {}, 400, "older than the history"),
-        ("since=soon", {}, 400, "not an age"),
+        ("since=soon", {}, 400, "not a time"),
         ("namespace=secret-a", {}, 403, "lacks the permission"),
         ("namespace=secret-a&namespace=shop", {}, 400, "repeated"),
         ("cluster=secret-cluster", {}, 403, "only to the cluster"),
