@@ -116,9 +116,9 @@ def findings(
     start, end = parse_bounds(since, until, "--")
 
     from colocation_advisor.report.pair_evidence import require_namespace
+    from colocation_advisor.report.selection import build_selection, complete_range
     from colocation_advisor.scanner.output_files import check_destinations
     from colocation_advisor.scanner.result import ScanResult
-    from colocation_advisor.server.selection import build_selection, complete_range
     from featurestore.findings.node_map import read_node_map, read_node_memory
     from featurestore.findings.published import read_findings, read_plots
     from featurestore.store.database import Store

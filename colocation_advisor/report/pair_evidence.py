@@ -78,8 +78,8 @@ def require_names(names: Sequence[str], existing: Mapping[str, Collection[str]],
             kind = "region" if name.startswith(REGION_PREFIX) else "workload"
             where = "" if cluster is None else f" in cluster {cluster}"
             message = f"{kind} {name!r}: no such {kind}{where} ({_LIST_COMMANDS[kind]} lists them)"
-            known = [each for candidate in clusters for each in existing.get(candidate, ())]
-            raise BadInput(message if "/" in name else f"{message}; {suggest_workloads(name, known)}")
+            workloads = [each for candidate in clusters for each in existing.get(candidate, ())]
+            raise BadInput(message if "/" in name else f"{message}; {suggest_workloads(name, workloads)}")
 
 
 _UNKNOWN_PAIR: Mapping[str, Any] = {

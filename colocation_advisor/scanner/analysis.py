@@ -201,8 +201,8 @@ def _analyze(
     if options.until and is_past(options.until):
         findings = msgspec.structs.replace(findings, is_past=True, plan_as_of=period.until)
     if workload := history.workload:
-        asked = Period(options.since or period.since, end)
-        latency = store.read(lambda con: read_range_latency(con, cluster, workload, asked, findings))
+        requested = Period(options.since or period.since, end)
+        latency = store.read(lambda con: read_range_latency(con, cluster, workload, requested, findings))
         own_s, suspects = analysis.rise or ({}, [])
         findings = msgspec.structs.replace(
             findings, breakdown=build_breakdown(findings, latency, loss, own_s, suspects)

@@ -33,7 +33,7 @@ class Question(NamedTuple):
 
 
 class LatencyRise(NamedTuple):
-    """What a fit adds to a `Breakdown`.
+    """The parts of a `Breakdown` that need a fit.
 
     Attributes:
         own_s: The request time that it gives to the causes within the service, which the hourly loss lacks.

@@ -9,12 +9,12 @@ from litestar import Router, get
 from litestar.exceptions import ServiceUnavailableException
 
 from colocation_advisor.report.pair_evidence import require_namespace
+from colocation_advisor.report.selection import Selection
 from colocation_advisor.server.api.sources import MAX_DATA_DELAY
 from colocation_advisor.server.selection import (
     HISTORY_TIMEOUT,
     NAMESPACE_PARAMETER,
     RANGE_PARAMETERS,
-    Selection,
     select,
     select_cluster,
 )

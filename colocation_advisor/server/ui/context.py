@@ -14,13 +14,14 @@ import pyarrow.compute as pc
 from litestar.exceptions import PermissionDeniedException
 
 from colocation_advisor.report.markup import element
+from colocation_advisor.report.selection import Selection
 from colocation_advisor.server.api.decisions import DecisionReader
 from colocation_advisor.server.api.evidence import Explain
 from colocation_advisor.server.api.findings import check_own_webhook, is_stale
 from colocation_advisor.server.api.recommendations import Recommend
 from colocation_advisor.server.api.sources import Sources
 from colocation_advisor.server.auth import NAMESPACE_PAGES
-from colocation_advisor.server.selection import HISTORY_TIMEOUT, Selection
+from colocation_advisor.server.selection import HISTORY_TIMEOUT
 from featurestore.findings.acceptance import list_accepted
 from featurestore.findings.namespaces import Namespace, make_alias, select_namespace
 from featurestore.findings.published import read_incidents

@@ -1,4 +1,4 @@
-"""Which rollouts are blamed, and for how much."""
+"""Test the detection of slow revisions, and their loss."""
 
 import pandas as pd
 import pytest
