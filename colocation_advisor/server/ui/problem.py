@@ -185,7 +185,7 @@ def _render_tables(context: Context, problem: Problem) -> Content:
     members = context.list_members(problem)
     own = [each for each in members if each.id not in problem.consequences]
     yield from render_details(context, list_findings(context, "Victims", own))
-    if any(each.harm.request_share and not each.is_solved for each in own):
+    if problem.culprits and any(each.harm.request_share and not each.is_solved for each in own):
         yield note(wording.HARM_HELP)
     if consequences := [each for each in members if each.id in problem.consequences]:
         yield from render_details(context, list_findings(context, "Possible consequences", consequences))
