@@ -13,9 +13,9 @@ from scipy.signal import lfilter
 
 from benchmarks.accuracy.scoring import SEEDS, ScorecardRow, Scores, score_count, score_share
 from colocation_advisor import analyze
-from colocation_advisor._analysis import convert_windows
 from featurestore.array_types import Floats
 from featurestore.loss.rollouts import find_slow_revisions
+from pipeline.importers.frames import convert_windows
 
 SERVICE: Final = "shop/deployment/cart"
 START: Final = pd.Timestamp("2026-01-05 09:00", tz="UTC")

@@ -4,9 +4,9 @@ import pandas as pd
 import pytest
 
 from benchmarks.accuracy.rollouts import HARMLESS, simulate_rollout
-from colocation_advisor._analysis import convert_windows
 from featurestore.loss.rollouts import find_slow_revisions, measure_revisions
 from featurestore.records.hourly_loss import DAY, HOUR, to_loss_table
+from pipeline.importers.frames import convert_windows
 from pipeline.objects.revisions import list_rollouts
 from tests.support.slow_afternoon import CART, START, build_windows
 
