@@ -6,7 +6,6 @@ from datetime import datetime
 from typing import Final
 
 from colocation_advisor.report.blocks import Block, IncidentStory, Paragraph, Section
-from colocation_advisor.report.times import format_time
 from featurestore.findings.ranking import omit_kinds
 from featurestore.incidents.occurrences import group_repeats
 from featurestore.records.causes import CAUSES, Cause, IncidentCause
@@ -33,6 +32,7 @@ from pipeline.formats import (
     join_names,
     join_workloads,
 )
+from pipeline.times import format_time
 from pipeline.workload_names import FOREIGN_WORKLOAD
 
 DISRUPTION_VERBS: Final = {
@@ -136,9 +136,9 @@ def tell_incident(incident: Incident, names: Names, *, is_brief: bool = False) -
     resource = incident.resource
     duration_s = (incident.last_seen - incident.start).total_seconds()
     if incident.end is None and duration_s:
-        yield f"{describe_shortage(incident)}, and pods have suffered for {format_duration(duration_s)} so far."
+        yield f"{describe_shortage(incident)}, and pods suffered for at least {format_duration(duration_s)}."
     elif incident.end is None:
-        yield f"{describe_shortage(incident)}, and this may not be over."
+        yield f"{describe_shortage(incident)}, and the data does not show its end."
     elif duration_s:
         yield f"{describe_shortage(incident)}, and pods suffered for {format_duration(duration_s)}."
     else:

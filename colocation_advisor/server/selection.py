@@ -4,74 +4,31 @@ The routes in `colocation_advisor.server.auth.NAMESPACE_PATHS` read their data o
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass
-from datetime import UTC, datetime
+from datetime import timedelta
 from functools import partial
 from typing import Final
 
 from litestar.exceptions import PermissionDeniedException
-from msgspec.structs import replace
 
+from colocation_advisor.report.selection import Selection, build_selection, complete_range
 from colocation_advisor.server.auth import GRANTED_NAMESPACE
 from featurestore.findings import published
-from featurestore.findings.harm import add_harm, rank_urgency
-from featurestore.findings.namespaces import Namespace, restrict_snapshot, select_harm, select_namespace
-from featurestore.findings.problems.grouping import add_problems
+from featurestore.findings.harm import rank_urgency
+from featurestore.findings.namespaces import Namespace
 from featurestore.records.findings import Findings
-from featurestore.records.hourly_loss import DAY, HOUR, RETENTION, floor_hour
 from featurestore.snapshot import Snapshot
 from jobs.config import Settings, client_factories, cluster_names
-from jobs.config.field_types import parse_time
 from jobs.runtime.litestar_setup import HttpRequest
-from pipeline.errors import BadInput
-from pipeline.formats import format_minute
 from pipeline.records import Period
-from rules.remedies.delivery.commands import remove_kubeconfig
+from pipeline.times import parse_bounds
 
 RANGE_PARAMETERS: Final = {
-    "since": "Start of the time range, as an age (7d) or an RFC 3339 time; the default is a day before its end",
+    "since": "Start of the range: 14:00, 2026-05-01 14:00, RFC 3339 or an age (7d); by default a day before its end",
     "until": "End of the time range, in the same form",
 }
+#: Requests take turns at the store, so each must be able to outwait the longest query of another user.
+HISTORY_TIMEOUT: Final = timedelta(seconds=10)
 NAMESPACE_PARAMETER: Final = {"namespace": "Only what concerns this Kubernetes namespace"}
-
-
-@dataclass(frozen=True, kw_only=True)
-class Selection:
-    """The data for one request.
-
-    Attributes:
-        snapshot: The snapshot, reduced to the namespace if there is one.
-        cluster: The cluster's name.
-        namespace: The selected namespace, if any.
-        is_restricted: Whether the user has access to only that namespace.
-        time_range: The range that the request names, if any.
-        period: The period whose loss is reported: the range in whole hours, or the last day of the data.
-        data_end: The time up to which the loss has been measured.
-    """
-
-    snapshot: Snapshot
-    cluster: str
-    namespace: Namespace | None
-    is_restricted: bool
-    time_range: Period | None
-    period: Period | None
-    data_end: datetime | None
-
-    def read_findings(self, *, with_neighbours: bool) -> Findings:
-        """Return the findings of the period. A namespace's accounts hold only what its own workloads lost."""
-        period = self.period
-        findings = published.read_findings(self.snapshot, self.cluster, period, with_neighbours=with_neighbours)
-        if self.is_restricted:  # See `restrict_snapshot`.
-            saved = published.read_plan(self.snapshot, self.cluster) or Findings()
-            findings = add_problems(findings.with_causes(saved.all_causes))
-        elif period and self.namespace:
-            own_loss = self.namespace.select_rows(self.snapshot["hourly_loss"], "victim")
-            own = add_harm(Findings(), own_loss.drop_columns(["cluster"]), period)
-            findings = replace(findings, lost_time=own.lost_time, waiting=own.waiting)
-        if period and self.data_end and period.since >= self.data_end:
-            findings = replace(findings, gaps=[(period.since, period.until)])
-        risks = [replace(risk, action=risk.action and remove_kubeconfig(risk.action)) for risk in findings.risks]
-        return replace(findings, plan=list(map(remove_kubeconfig, findings.plan)), risks=risks, team_plans={})
 
 
 def select(request: HttpRequest, snapshot: Snapshot, settings: Settings, *, prefers_worst: bool = False) -> Selection:
@@ -89,27 +46,9 @@ def select(request: HttpRequest, snapshot: Snapshot, settings: Settings, *, pref
         cluster = select_cluster(query.get("cluster"), snapshot, settings) or snapshot.clusters[0]
         if prefers_worst and len(snapshot.clusters) > 1 and not (query.get("cluster") or query.get("namespace")):
             cluster = max(dict.fromkeys([cluster, *snapshot.clusters]), key=partial(_rank_cluster, snapshot))
-    time_range = parse_range(query)
-    namespace = None
-    history = snapshot
-    if name := granted or query.get("namespace"):
-        namespace = Namespace(snapshot, cluster, name, is_strict=bool(granted))
-        history = select_harm(snapshot, namespace)  # The period must not date the incidents of others.
-    recent = published.find_recent_period(history, cluster)
-    period = _fit_to_history(time_range, history, cluster) if time_range else recent
-    if namespace and granted:
-        snapshot = restrict_snapshot(snapshot, namespace, period)
-    elif namespace:
-        snapshot = select_namespace(snapshot, namespace)
-    return Selection(
-        snapshot=snapshot,
-        cluster=cluster,
-        namespace=namespace,
-        is_restricted=bool(granted),
-        time_range=time_range,
-        period=period,
-        data_end=recent.until if recent else None,
-    )
+    name = granted or query.get("namespace")
+    namespace = Namespace(snapshot, cluster, name, is_strict=bool(granted)) if name else None
+    return build_selection(snapshot, cluster, namespace, parse_range(query), is_restricted=bool(granted))
 
 
 def select_snapshot(request: HttpRequest, snapshot: Snapshot, settings: Settings) -> Snapshot:
@@ -138,36 +77,9 @@ def select_cluster(name: str | None, snapshot: Snapshot, settings: Settings) -> 
 
 def parse_range(query: Mapping[str, str]) -> Period | None:
     """Return the range of `RANGE_PARAMETERS` up to the present, or None if there is none. Raise `BadInput`."""
-    since = parse_time("since", query.get("since") or None)
-    until = parse_time("until", query.get("until") or None)
-    if since is None and until is None:
-        return None
-    now = datetime.now(UTC)
-    until = until or now
-    if until.timestamp() < 0:
-        raise BadInput("until: the range is older than the history; choose a later end")
-    since = since or until - DAY
-    if since >= now:
-        raise BadInput("since: the range is in the future; choose an earlier start")
-    if since >= until:
-        raise BadInput("until: the range must end after its start; swap since and until")
-    return Period(since, min(until, now))
+    return complete_range(*parse_bounds(query.get("since") or None, query.get("until") or None))
 
 
 def _rank_cluster(snapshot: Snapshot, cluster: str) -> tuple[float, ...]:
     findings = published.read_plan(snapshot, cluster) or Findings()
     return max((rank_urgency(finding) for finding in findings.all_causes if finding.is_current), default=())
-
-
-def _fit_to_history(time_range: Period, snapshot: Snapshot, cluster: str) -> Period:
-    history = published.find_recent_period(snapshot, cluster, RETENTION)
-    if history is None:
-        return time_range
-    start = min([history.since, *(incident.start for incident in published.read_incidents(snapshot, cluster))])
-    if time_range.until <= start:
-        raise BadInput(f"until: the range is older than the history, which begins at {format_minute(start)} UTC")
-    since = max(floor_hour(time_range.since), start)
-    until = floor_hour(time_range.until)
-    if until < time_range.until:
-        until += HOUR
-    return Period(since, min(until, history.until) if since < history.until else time_range.until)

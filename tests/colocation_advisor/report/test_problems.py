@@ -15,7 +15,6 @@ from colocation_advisor.report.incidents import outline_incidents, tell_incident
 from colocation_advisor.report.markdown import render_markdown
 from colocation_advisor.report.plan_outline import format_gain, outline_action_page
 from colocation_advisor.report.terminal import render_summary
-from colocation_advisor.report.times import format_time
 from featurestore.findings.problems.grouping import add_problems
 from featurestore.findings.ranking import Evidence, build_findings
 from featurestore.incidents.loss import tabulate_loss
@@ -37,6 +36,7 @@ from featurestore.records.findings import CpuLimit, Findings, NoisyNeighbour, No
 from featurestore.records.incidents import HarmKind, IncidentConsumer, IncidentVictim, SharedResource
 from featurestore.schemas import NODE_CAUSES
 from pipeline.records import Period
+from pipeline.times import format_time
 from rules.remedies.plan import add_plan
 from tests.support.sample_findings import UNTIL
 from tests.support.sample_incidents import build_kill
@@ -189,7 +189,7 @@ def test_the_headline_blames_the_cpu_only_if_the_victim_waited_for_it(kind: str,
 
 def test_a_long_open_incident_gives_its_length() -> None:
     incident = build_kill(180, end=None, last_seen=UNTIL)
-    assert "for 3 h so far" in next(tell_incident(incident, {}))
+    assert "for at least 3 h" in next(tell_incident(incident, {}))
 
 
 def test_groups_of_incidents_begin_with_what_sets_them_apart() -> None:

@@ -2,7 +2,6 @@
 
 import html
 import http.client
-import json
 import re
 import time
 from collections.abc import Iterator
@@ -37,25 +36,10 @@ from tests.support.sample_findings import UNTIL, WEB, loss_row, pair
 from tests.support.sample_incidents import build_kill, incident_row
 from tests.support.service import FakeBackend, serve_app
 from tests.support.snapshots import snapshot
-from tests.support.team_cluster import CRON, HOG, SECRET
+from tests.support.team_cluster import CRON, HOG, SECRET, review
 
 ADMIN = {"Authorization": "Bearer admin"}
 NOBODY = {"Authorization": ""}
-
-
-def review(method: str, path: str, body: bytes) -> bytes:
-    """Answer like an API server on which admin may do anything, and team may do anything in shop."""
-    spec = json.loads(body)["spec"]
-    if "token" in spec:
-        status = {
-            "authenticated": spec["token"] in ("admin", "team"),
-            "user": {"username": f"system:serviceaccount:shop:{spec['token']}"},
-        }
-    else:
-        status = {
-            "allowed": spec["user"].endswith("admin") or spec.get("resourceAttributes", {}).get("namespace") == "shop"
-        }
-    return json.dumps({"status": status}).encode()
 
 
 @pytest.fixture(scope="module")
@@ -338,7 +322,7 @@ def test_a_range_selects_its_hours(client: httpx.Client) -> None:
         ("since=2999-01-01", {}, 400, "in the future"),
         ("until=2020-01-01", {}, 400, "begins at 2026-02-22"),
         ("until=0001-01-01", {}, 400, "older than the history"),
-        ("since=soon", {}, 400, "not an age"),
+        ("since=soon", {}, 400, "not a time"),
         ("namespace=secret-a", {}, 403, "lacks the permission"),
         ("namespace=secret-a&namespace=shop", {}, 400, "repeated"),
         ("cluster=secret-cluster", {}, 403, "only to the cluster"),
