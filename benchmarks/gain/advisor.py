@@ -1,4 +1,4 @@
-"""Run the product on a world's first day with its Kubernetes objects, and turn its advice into a `Change`."""
+"""Run the product on one day of a world with its Kubernetes objects, and turn its advice into a `Change`."""
 
 import json
 import re
@@ -12,7 +12,6 @@ import numpy as np
 import pyarrow as pa
 
 from benchmarks.gain.world import DAY, NODES, ZONES, Change, Run, World
-from benchmarks.simulation.independent import clustersim as sim
 from colocation_advisor._training import CLUSTER, train_model
 from featurestore.array_types import Floats, Ints
 from featurestore.findings.published import read_evidence
@@ -25,8 +24,12 @@ from jobs.history.assessment import AssessmentOptions, assess
 from pipeline.importers.frames import convert_windows
 from pipeline.objects import pod_from_mapping
 from pipeline.objects.cluster_state import ClusterState
-from pipeline.records import Batch, KubeContext, Pod
+from pipeline.records import Batch, KubeContext, Pod, Taint
+from rules.affinity.node_terms import HOSTNAME
+from rules.affinity.pod_terms import split_weight
 from rules.recommend import evaluate
+from rules.remedies.options.batch_pool import TAINT
+from rules.remedies.options.dedicate_nodes import build_placement
 from rules.request_builder import build_request
 from rules.view.policy_settings import Policy
 from rules.view.updates import Changes, apply_changes
@@ -40,22 +43,22 @@ _REUSE_MINUTES: Final = 180
 
 
 class Model(NamedTuple):
-    """The windows of the first day, and what the product has learned from them."""
+    """The windows of one day, and what the product has learned from them."""
 
     windows: pa.Table
     snapshot: Snapshot
 
 
-def train(world: World) -> Model:
-    """Import the first day, and train on it."""
-    windows, _ = convert_windows(world.record_windows())
+def train(run: Run) -> Model:
+    """Import the last day of a run, and train on it."""
+    windows, _ = convert_windows(run.world.record_windows(run, np.arange(run.end - DAY, run.end)))
     with train_model([Batch("windows", rows=windows)], windows["time"]) as (_, snapshot):
         return Model(windows, snapshot)
 
 
-def make_plan(world: World, model: Model, *, has_consent: bool, for_teams: bool = False) -> tuple[Findings, float]:
+def make_plan(run: Run, model: Model, *, has_consent: bool, for_teams: bool = False) -> tuple[Findings, float]:
     """Return the findings with their whole plan, and the CPU seconds that the plan took."""
-    state = _read_state(world, has_consent=has_consent)
+    state = _read_state(run, has_consent=has_consent)
     starts = []
     options = AssessmentOptions(
         read_state=lambda: state, for_teams=for_teams, save_states=lambda _: starts.append(time.process_time())
@@ -64,27 +67,54 @@ def make_plan(world: World, model: Model, *, has_consent: bool, for_teams: bool 
     return findings, time.process_time() - starts[0]
 
 
-def _name_nodes(world: World) -> list[str]:
-    return [f"node-{number}" for number in world.machine[:, DAY - 1]]
+def _name_nodes(run: Run) -> list[str]:
+    return [f"node-{number}" for number in run.world.machine[: len(run.cores), run.end - 1]]
 
 
-def _describe(workload: sim._Workload, nodes: Sequence[str]) -> list[dict[str, Any]]:
+def _find_taint(run: Run, node: int) -> Taint | None:
+    if node in run.change.tainted:
+        namespace, _, name = run.world.names[run.change.tainted[node][0]].split("/")
+        return Taint(TAINT.key, "NoSchedule", f"{namespace}.{name}")
+    return TAINT if node in run.change.pool else None
+
+
+def _describe_placement(run: Run, number: int) -> dict[str, Any]:
+    """Return the scheduling rules that the run's change has given to a workload."""
+    spec: dict[str, Any] = {}
+    for node in run.change.prefers.get(number, ()):
+        spec = build_placement(spec, _find_taint(run, node) or TAINT)
+    terms = []
+    for other in np.flatnonzero(run.change.avoids.get(number, ())):
+        namespace, _, app = run.world.names[other].split("/")
+        term = {"labelSelector": {"matchLabels": {"app": app}}, "namespaces": [namespace], "topologyKey": HOSTNAME}
+        weights = split_weight(int(run.change.avoids[number][other]))
+        terms += [{"weight": weight, "podAffinityTerm": term} for weight in weights]
+    if terms:
+        spec.setdefault("affinity", {})["podAntiAffinity"] = {_PREFERRED: terms}
+    return spec
+
+
+def _describe(run: Run, number: int, nodes: Sequence[str]) -> list[dict[str, Any]]:
+    workload = run.world.with_agents[number]
     fields = {"ports": [{"containerPort": 80}]} if workload.role == "service" else {}
-    limit = None
-    if np.isfinite(workload.limit):
-        limit = f"{max(workload.limit, workload.request) * 1000:.0f}m"
-    container = plan_clusters.container("app", f"{workload.request * 1000:.0f}m", limit, **fields)
-    return plan_clusters.workload(workload.name, nodes, container)
+    limit = f"{run.limit[number] * 1000:.0f}m" if np.isfinite(run.limit[number]) else None
+    container = plan_clusters.container("app", f"{run.request[number] * 1000:.0f}m", limit, **fields)
+    return plan_clusters.workload(workload.name, nodes, container, **_describe_placement(run, number))
 
 
-def _read_state(world: World, *, has_consent: bool) -> ClusterState:
-    names = _name_nodes(world)
-    zones = {name: f"zone-{number % ZONES}" for number, name in enumerate(names)}
-    sizes = {name: f"{cores:.0f}" for name, cores in zip(names, world.cores, strict=True)}
+def _read_state(run: Run, *, has_consent: bool) -> ClusterState:
+    world = run.world
+    names = {number: name for number, name in enumerate(_name_nodes(run)) if number not in run.change.removed}
+    zones = {name: f"zone-{number % ZONES}" for number, name in names.items()}
+    sizes = {name: f"{run.cores[number]:.0f}" for number, name in names.items()}
     objects = plan_clusters.build_nodes(sizes, zones)
+    for number, manifest in zip(names, objects, strict=True):
+        if taint := _find_taint(run, number):
+            manifest["metadata"]["labels"][taint.key] = taint.value
+            manifest["spec"] = {"taints": [msgspec.structs.asdict(taint)]}
     for number, workload in enumerate(world.with_agents):
-        nodes = [names[node] for node in world.history.node[world.owner == number] if node >= 0]
-        described = _describe(workload, names if workload.role == "agent" else nodes)
+        nodes = [names[node] for node in run.node[world.owner == number] if node >= 0]
+        described = _describe(run, number, list(names.values()) if workload.role == "agent" else nodes)
         if has_consent and workload.role in ("batch", "worker"):
             described = plan_clusters.edited(described, _CONSENT)
         objects += described
@@ -101,23 +131,25 @@ def _read_terms(world: World, affinity: dict[str, Any]) -> Iterator[tuple[int, i
             yield apps.index(app), entry["weight"], term["topologyKey"]
 
 
-def translate(world: World, actions: Iterable[Action], *, adds_nodes: bool = True) -> Change:
-    """Apply the changes of some actions, optionally without their new nodes. DaemonSets stay as they are.
+def translate(world: World, actions: Iterable[Action]) -> Change:
+    """Apply the changes of some actions. DaemonSets stay as they are.
 
     Raises:
         ValueError: For an unknown kind of change, so that it is not scored as no action.
     """
     change = Change()
-    names = _name_nodes(world)
+    names = _name_nodes(world.history)
     for action in actions:
         own_nodes: list[int] = []
         for step in action.changes:
             named = [names.index(name) for name in re.findall(r"node-\d+", f"{step.target} {step.summary}")]
             if step.summary.startswith("add "):
-                new_nodes = _add_nodes(world, change, step.summary, named) if adds_nodes else []
+                new_nodes = _add_nodes(world, change, step.summary, named)
                 own_nodes += new_nodes if "taint" in step.summary else []
-            elif action.kind is ActionKind.BATCH_POOL and "toleration" not in step.summary:
-                own_nodes += named if "PreferNoSchedule" in step.summary else []  # A run empties the pool itself.
+            elif step.summary.startswith("shrink "):
+                change.removed += named
+            elif step.summary.startswith("ask "):
+                continue
             elif action.kind is ActionKind.DRAIN_NODE:
                 change.drained += named
             elif "toleration" in step.summary:
@@ -165,11 +197,11 @@ class Webhook:
             selector = {"matchLabels": {"app": name.split("/")[2]}}
             selectors.append({"cluster": CLUSTER, "workload": name, "selector": json.dumps(selector)})
         tables = {**snapshot.tables, "selectors": pa.Table.from_pylist(selectors, snapshot["selectors"].schema)}
-        nodes = _read_state(world, has_consent=False).nodes
+        nodes = _read_state(world.history, has_consent=False).nodes
         self._world = world
         self._policy = Policy(mode="prefer", across_namespaces=frozenset("*"))
         self._view = load_view(replace(snapshot, tables=tables), CLUSTER, snapshot.created, nodes=nodes, pods=[])
-        self._manifests = [_describe(workload, [""])[1] for workload in world.workloads]
+        self._manifests = [_describe(world.history, number, [""])[1] for number in range(len(world.names))]
         self._records = list(map(pod_from_mapping, self._manifests))
         self._placement = np.full(len(world.owner), -1)
         self._period = -1
@@ -211,7 +243,7 @@ class Webhook:
         return list(_read_terms(self._world, affinity))
 
     def _bind(self, replicas: Ints, placement: Ints) -> tuple[Pod, ...]:
-        names = _name_nodes(self._world)
+        names = _name_nodes(self._world.history)
         running = replicas[placement[replicas] >= 0]
         places = zip(self._world.owner[running], placement[running], strict=True)
         return tuple(msgspec.structs.replace(self._records[number], node=names[node]) for number, node in places)

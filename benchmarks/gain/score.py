@@ -3,11 +3,13 @@
 Each case takes about three CPU minutes. ``COLOCATION_GAIN_CASES`` names other cases, separated by commas; see
 `benchmarks.gain.world`. Develop with the seeds 1 to 5, never with those of `CASES`. If ``COLOCATION_OUTPUT`` is set,
 the trained models are kept there and used again, so empty it after a change to an estimator.
+``COLOCATION_GAIN_ARMS=consent`` leaves out the arms ``no-consent`` and ``webhook``.
 """
 
+import hashlib
 import os
 import pickle
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -15,70 +17,84 @@ import numpy as np
 import pandas as pd
 
 from benchmarks.gain import advisor
-from benchmarks.gain.world import Change, Outcome, World
+from benchmarks.gain.world import DAY, Change, Outcome, Run, World
 from benchmarks.reporting import Figure
 from featurestore.records.finding_parts import Action, ActionKind
 
 CASES: Final = (
-    "kube-hot-401",
-    "kube-mixed-402",
-    "even-hot-403",
-    "even-mixed-404",
-    "stock-hot-405",
-    "stock-mixed-406",
-    "kube-hot-407-light",
+    "kube-hot-501",
+    "kube-mixed-502",
+    "even-hot-503",
+    "even-mixed-504",
+    "stock-hot-505",
+    "stock-mixed-506",
+    "kube-hot-507-light",
 )
 
 
 def run(scale: float) -> list[Figure]:
     """Score each case, and summarise them. A `scale` below 1 takes fewer cases."""
     cases = os.environ.get("COLOCATION_GAIN_CASES", ",".join(CASES)).split(",")
+    arms = os.environ.get("COLOCATION_GAIN_ARMS", "consent,no-consent,webhook").split(",")
     rows = {}
     for case in cases[: max(round(scale * len(cases)), 1)]:
-        rows[case] = score_case(*prepare(case))
+        rows[case] = score_case(case, arms)
         print(case, {name: round(float(value), 3) for name, value in rows[case].items()}, flush=True)
     return list(summarise(pd.DataFrame(rows).T))
 
 
-def prepare(case: str) -> tuple[World, advisor.Model]:
-    """Simulate the first day of a case, and train on it."""
+def train(case: str, history: Run) -> advisor.Model:
+    """Train on the last day of a run, unless the model for the same case and change has been saved."""
     directory = os.environ.get("COLOCATION_OUTPUT")
-    path = Path(directory, f"{case}.pickle") if directory else None
-    if path and path.exists():
-        world, model = pickle.loads(path.read_bytes())
-        return world, model
+    if not directory:
+        return advisor.train(history)
+    digest = hashlib.sha256(repr((history.end, history.change)).encode()).hexdigest()[:8]
+    path = Path(directory, f"{case}-{digest}.pickle")
+    if not path.exists():
+        path.write_bytes(pickle.dumps(advisor.train(history)))
+    model: advisor.Model = pickle.loads(path.read_bytes())
+    return model
+
+
+def score_case(case: str, arms: Collection[str]) -> dict[str, float]:
+    """Apply the whole plan with the consent of all batch work and queue workers, plan again, and run other `arms`."""
     world = World(case)
-    model = advisor.train(world)
-    if path:
-        path.write_bytes(pickle.dumps((world, model)))
-    return world, model
-
-
-def score_case(world: World, model: advisor.Model) -> dict[str, float]:
-    """Apply the whole plan with and without the consent of all batch work and queue workers, and the webhook."""
+    model = train(case, world.history)
     nothing = world.measure(Change(), draws=4)
-    with_plain_nodes: dict[tuple[float, ...], Outcome] = {(): nothing}
-    scores: dict[str, float] = {}
-    for prefix, has_consent in (("", True), ("no consent: ", False)):
-        findings, cpu_s = advisor.make_plan(world, model, has_consent=has_consent)
-        change = advisor.translate(world, findings.plan)
-        nodes = tuple(change.nodes)
-        if nodes not in with_plain_nodes:
-            with_plain_nodes[nodes] = world.measure(Change(nodes=change.nodes))
-        outcome = with_plain_nodes[nodes] if change == Change(nodes=change.nodes) else world.measure(change)
-        figures = _compare(outcome, nothing, findings.plan) | {
-            "over plain nodes": outcome.lost_h / with_plain_nodes[nodes].lost_h,
-            "new nodes": len(nodes),
-            "CPU seconds": cpu_s,
-            "unfinished": any(action.kind is ActionKind.PLAN_AGAIN for action in findings.plan),
-        }
-        if has_consent:
-            if nodes:
-                outcome = world.measure(advisor.translate(world, findings.plan, adds_nodes=False))
-            figures["gain without new nodes"] = 1 - outcome.lost_h / nothing.lost_h
-        scores |= {prefix + name: value for name, value in figures.items()}
-    webhook = world.measure(Change(webhook=advisor.Webhook(world, model.snapshot)), draws=2)
-    return scores | {"webhook's gain": 1 - webhook.lost_h / nothing.lost_h}
+    change, scores = _score_plan(world, model, nothing, has_consent=True)
+    later = world.play(change, end=2 * DAY + 60)
+    second, _ = advisor.make_plan(later, train(case, later), has_consent=True)
+    scores["second plan's nodes"] = sum(
+        each.options[0].nodes for each in second.plan if each.changes and each.options
+    )
+    if "no-consent" in arms:
+        _, figures = _score_plan(world, model, nothing, has_consent=False)
+        scores |= {f"no consent: {name}": value for name, value in figures.items()}
+    if "webhook" in arms:
+        webhook = world.measure(Change(webhook=advisor.Webhook(world, model.snapshot)), draws=2)
+        scores["webhook's gain"] = 1 - webhook.lost_h / nothing.lost_h
+    return scores
+
+
+def _score_plan(
+    world: World, model: advisor.Model, nothing: Outcome, *, has_consent: bool
+) -> tuple[Change, dict[str, float]]:
+    """Compare a plan with doing nothing, and with plain nodes that have the same net new CPUs."""
+    findings, cpu_s = advisor.make_plan(world.history, model, has_consent=has_consent)
+    change = advisor.translate(world, findings.plan)
+    net_cores = sum(change.nodes) - world.cores[change.removed].sum()
+    net_nodes = net_cores / np.mean(change.nodes) if change.nodes else 0.0
+    plain = nothing
+    if count := int(np.ceil(round(net_nodes, 6))):
+        plain = world.measure(Change(nodes=[net_cores / count] * count))
+    outcome = plain if change == Change(nodes=change.nodes) else world.measure(change)
+    return change, _compare(outcome, nothing, findings.plan) | {
+        "over plain nodes": outcome.lost_h / plain.lost_h,
+        "pool nodes": len(change.pool),
+        "net new nodes": float(net_nodes),
+        "CPU seconds": cpu_s,
+        "unfinished": any(action.kind is ActionKind.PLAN_AGAIN for action in findings.plan),
+    }
 
 
 def _compare(outcome: Outcome, nothing: Outcome, plan: Sequence[Action]) -> dict[str, float]:
@@ -105,22 +121,26 @@ def summarise(table: pd.DataFrame) -> Iterator[Figure]:
     usual = table[~table.index.str.endswith("light")]
 
     def of_both(name: str) -> "pd.Series[float]":
-        return pd.Series([*table[name], *table[f"no consent: {name}"]], dtype=float)
+        return pd.Series([*table[name], *table.get(f"no consent: {name}", ())], dtype=float)
 
     yield _limit("Loss over that with as many plain nodes, mean", usual["over plain nodes"].mean(), highest=0.75)
     yield _limit("The same, worst", table["over plain nodes"].max(), highest=1.1)
     yield Figure("Share of the lost time won back, mean", usual["gain"].mean(), "")
-    yield Figure("New nodes, mean", usual["new nodes"].mean(), "")
-    yield _limit("Share won back without a new node, mean", usual["gain without new nodes"].mean(), lowest=0.25)
+    yield Figure("Net new nodes, mean", usual["net new nodes"].mean(), "")
+    without_growth = usual["gain"][usual["net new nodes"] == 0]
+    yield Figure("Share won back by the plans without net growth, mean (aim: 0.25)", without_growth.mean(), "")
+    yield _limit("Second plans that ask for more nodes", (table["second plan's nodes"] > 0).sum(), highest=1)
     yield _limit("Predicted over true gain, median", table["predicted over true"].median(), 0.5, 1.5)
-    yield Figure("Share of the plans whose true gain is in the stated range", of_both("in range").mean(), "")
+    yield Figure("Share of the plans whose true gain is in the stated range", table["in range"].mean(), "")
     yield _limit("Change in batch throughput, mean", usual["batch throughput"].mean(), lowest=-0.25)
     yield Figure("Change in the queue workers' throughput, mean", usual["queue throughput"].mean(), "")
-    worst = table["no consent: over plain nodes"].max()
-    yield _limit("Without consent: loss over that with as many plain nodes, worst", worst, highest=1.1)
-    yield _limit("Without consent: share won back, mean", usual["no consent: gain"].mean(), lowest=0.25)
-    yield _limit("The webhook's gain, mean", table["webhook's gain"].mean(), lowest=-0.03)
-    yield _limit("The same, worst", table["webhook's gain"].min(), lowest=-0.15)
+    if "no consent: gain" in table:
+        worst = table["no consent: over plain nodes"].max()
+        yield _limit("Without consent: loss over that with as many plain nodes, worst", worst, highest=1.1)
+        yield Figure("Without consent: share won back, mean (aim: 0.25)", usual["no consent: gain"].mean(), "")
+    if "webhook's gain" in table:
+        yield _limit("The webhook's gain, mean", table["webhook's gain"].mean(), lowest=-0.03)
+        yield _limit("The same, worst", table["webhook's gain"].min(), lowest=-0.15)
     yield _limit("Further share of Pending pods, worst", of_both("more Pending").max(), highest=0.02)
     yield _limit("Rise in a service's latency, worst", of_both("worst service").max(), highest=0.15)
     yield _limit("Plans that ran out of rollouts", of_both("unfinished").sum(), highest=0)

@@ -30,6 +30,8 @@ _LENGTH: Final = 3 * DAY
 _MAX_NODES: Final = 64
 #: The result is judged in one random minute of this many.
 _STRIDE: Final = 10
+#: The old node group shrinks in this minute, when the members of a pool have moved. Only the later time is judged.
+_SHRUNK: Final = DAY + 30
 _HEAT: Final = {"cool": 0.6, "mixed": 1.0, "hot": 1.3}
 _TRAITS: Final = ("memory_gb", "disk_mb", "disk_ops", "threads", "sibling", "stalls", "cache")
 #: The CPU requests of the DaemonSets on each node.
@@ -46,6 +48,7 @@ class Change:
     Attributes:
         nodes: The cores of each new node.
         drained: The nodes that are emptied once.
+        removed: The nodes by which the old group shrinks.
         avoids: The weights of each workload's preferred anti-affinity, by the other workload.
         prefers: The nodes of each workload's preferred node affinity.
         tainted: The workloads that tolerate each node's NoSchedule taint.
@@ -54,6 +57,7 @@ class Change:
 
     nodes: list[float] = field(default_factory=list)
     drained: list[int] = field(default_factory=list)
+    removed: list[int] = field(default_factory=list)
     requests: dict[int, float] = field(default_factory=dict)
     limits: dict[int, float] = field(default_factory=dict)
     avoids: dict[int, Floats] = field(default_factory=dict)
@@ -157,36 +161,40 @@ class World:
         for number, workload in enumerate(workloads):
             for start in workload.rollouts:
                 self.rollouts[start].append(number)
-        self.samples = np.arange(DAY, _LENGTH, _STRIDE) + rng.integers(_STRIDE, size=2 * DAY // _STRIDE)
+        self.samples = np.arange(_SHRUNK, _LENGTH, _STRIDE)
+        self.samples += rng.integers(_STRIDE, size=len(self.samples))
         self.history = Run(self)
         self.history.play(0, DAY)
-        rows = self._play(Change(), 0).describe(self.samples)
+        rows = self.play(Change(), 0).describe(self.samples)
         self._alone_h = self._sum_hours(rows, sim._model_hardware(rows, isolated=True).latency)
 
     def read(self, attribute: str) -> sim.Column:
         """Return an attribute of each workload, including the DaemonSets."""
         return np.array([getattr(each, attribute) for each in self.with_agents])
 
-    def record_windows(self) -> pd.DataFrame:
-        """Return the first day, as monitoring recorded it."""
-        rows = self.history.describe(np.arange(DAY))
+    def record_windows(self, run: "Run", minutes: Ints) -> pd.DataFrame:
+        """Return some minutes of a run, as monitoring recorded them."""
+        rows = run.describe(minutes)
         state = sim._model_hardware(rows)
-        rows["inherited_s"] = sim._sum_time_in_callees(self.with_agents, rows, state.latency, DAY)
+        rows["inherited_s"] = sim._sum_time_in_callees(self.with_agents, rows, state.latency, _LENGTH)
         rows["node"] = self.machine[rows["node"], rows["minute"]]
+        new = [{"type": f"gen1-{cores:.0f}", "zone": self.machines["zone"][0]} for cores in run.change.nodes]
+        machines = pd.concat([self.machines, pd.DataFrame(new)], ignore_index=True)
         is_new = np.diff([rows[key] for key in ("replica", "workload", "node", "born")], prepend=-9).any(axis=0)
         rows["pod"] = np.cumsum(is_new) - 1
         rng = np.random.default_rng(self.seed)
-        return sim._record_windows(rng, self.with_agents, self.machines, rows, state, 300)
+        return sim._record_windows(rng, self.with_agents, machines, rows, state, 300)
 
     def measure(self, change: Change, draws: int = 3) -> Outcome:
         """Return the mean outcome of a change over some random orders of the scheduler."""
-        outcomes = [self._judge(self._play(change, draw)) for draw in range(draws)]
+        outcomes = [self._judge(self.play(change, draw)) for draw in range(draws)]
         return Outcome._make(np.mean(values, axis=0) for values in zip(*outcomes, strict=True))
 
     def _draw_machines(self, rng: np.random.Generator) -> None:
         """Find each node's machine and pace by minute, and the nodes that are replaced in each minute."""
         self.pace = np.ones((_MAX_NODES, _LENGTH), np.float32)
-        self.machine = np.zeros((NODES, _LENGTH), int)
+        self.machine = np.zeros((_MAX_NODES, _LENGTH), int)
+        self.machine[NODES:] = len(self.machines) + np.arange(_MAX_NODES - NODES)[:, None]
         self.replaced = defaultdict[int, list[int]](list)
         node = -1
         for number, machine in enumerate(self.machines.to_dict("records")):
@@ -198,15 +206,16 @@ class World:
             self.machine[node, begin:end] = number
             self.replaced[end].append(node)
 
-    def _play(self, change: Change, draw: int) -> "Run":
+    def play(self, change: Change, draw: int = 0, end: int = _LENGTH) -> "Run":
+        """Continue the history after a change, with one random order of the scheduler."""
         run = copy.deepcopy(self.history, {id(self): self})
         run.apply(change, draw)
-        run.play(DAY, _LENGTH)
+        run.play(DAY, end)
         return run
 
     def _sum_hours(self, rows: sim.Rows, latency: sim.Column) -> Floats:
         """Return each workload's request time a day."""
-        return np.bincount(rows["workload"], rows["rate"] * latency, len(self.with_agents)) * _STRIDE / 120
+        return np.bincount(rows["workload"], rows["rate"] * latency, len(self.with_agents)) * 24 / len(self.samples)
 
     def _judge(self, run: "Run") -> Outcome:
         rows = run.describe(self.samples)
@@ -275,7 +284,7 @@ class Run:
         self.apply(Change(), 99)
 
     def apply(self, change: Change, draw: int) -> None:
-        """Make a change. The edited workloads roll out, and pods leave the nodes that are tainted against them."""
+        """Make a change. The edited workloads roll out, and pods leave the drained nodes."""
         world = self.world
         added = len(change.nodes)
         self.change = change
@@ -302,14 +311,14 @@ class Run:
         self.own_rollouts = {DAY + position: [number] for position, number in enumerate(restarted)}
         self.restarts = int(self.count[restarted].sum())
         for replica in np.flatnonzero(self.node >= 0).tolist():
-            place = world.owner[replica], self.node[replica]
-            if self.node[replica] in change.drained or self.is_shunned[place] or not self.allowed[place]:
+            if self.node[replica] in change.drained:
                 self.due[DAY].add(replica)
                 self.restarts += 1
 
     def play(self, begin: int, end: int) -> None:
         """Start and stop the pods that are due in some minutes."""
         world = self.world
+        self.end = end
         for minute in range(begin, end):
             for number in world.rollouts.get(minute, []) + self.own_rollouts.get(minute, []):
                 replicas = np.flatnonzero(world.owner == number).tolist()
@@ -322,6 +331,11 @@ class Run:
                 for replica in np.flatnonzero(self.node == node).tolist():
                     due.add(replica)
                     self._stop(replica)
+            if minute == _SHRUNK:
+                self.allowed[:, self.change.removed] = False
+                evicted = np.flatnonzero(np.isin(self.node, self.change.removed))
+                due.update(evicted.tolist())
+                self.restarts += int(np.count_nonzero(~world.is_job[world.owner[evicted]]))
             order = sorted(due)
             self.rng.shuffle(order)
             for replica in order:
@@ -336,7 +350,10 @@ class Run:
         world = self.world
         pods = self._describe_pods(minutes)
         traffic = np.bincount(pods["cell"], pods["rate"], len(self.cores) * len(minutes))
-        agent, node, step = np.nonzero(np.ones((len(sim.AGENTS), len(self.cores), len(minutes))))
+        exists = np.ones((len(sim.AGENTS), len(self.cores), len(minutes)), bool)
+        exists[:, NODES:] = minutes >= DAY
+        exists[:, self.change.removed] = minutes < _SHRUNK
+        agent, node, step = np.nonzero(exists)
         idle, per_request = np.array([each[1:] for each in sim.AGENTS])[agent].T
         cell = node * len(minutes) + step
         agents = dict.fromkeys(pods, 0 * step) | {

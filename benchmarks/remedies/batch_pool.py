@@ -118,9 +118,16 @@ def _draw_bursts(rng: random.Random, length: int) -> list[Interval]:
 
 
 def _form_pool(node: str) -> None:
+    """Form the node group from an emptied node, as a cluster of fixed size would, and run the members' commands."""
+    label = f"{batch_pool.TAINT.key}={batch_pool.TAINT.value}"
+    kubectl("label", "nodes", node, label)
+    kubectl("taint", "nodes", node, f"{label}:{batch_pool.TAINT.effect}")
+    kubectl("drain", node, f"--pod-selector=app in ({','.join(real_nodes.PATHS)})", "--timeout=120s")
+    _wait_for_rollouts()
+    kubectl("uncordon", node)
     view = read_cluster(ScanOptions(kubeconfig=Path(os.environ["KUBECONFIG"])), datetime.now(UTC))
     state = build_state(Findings(), Cluster.load(view.read_state()))
-    draft = batch_pool.use_present_nodes(state, [node], [f"{_NAMESPACE}/deployment/{name}" for name in _WORKERS])
+    draft = batch_pool.move_members(state, [], [f"{_NAMESPACE}/deployment/{name}" for name in _WORKERS])
     script = " &&\n".join(change.command for change in draft.changes)
     print(script, flush=True)
     subprocess.run(["sh", "-c", script], check=True)

@@ -83,6 +83,7 @@ FEATURE_PERMISSIONS: Mapping[str, FeaturePermissions] = {
             Permission("", "resourcequotas", ("list",)),
             Permission("autoscaling", "horizontalpodautoscalers", ("list",)),
             Permission("policy", "poddisruptionbudgets", ("list",)),
+            Permission("scheduling.k8s.io", "priorityclasses", ("list",)),
             Permission("autoscaling.k8s.io", "verticalpodautoscalers", ("list",)),
             Permission("argoproj.io", "rollouts", ("list",)),
         ),

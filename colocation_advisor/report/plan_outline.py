@@ -102,6 +102,8 @@ def _format_gain_range(option: ComparedOption, days: float) -> str:
     if option.gain_share is None:
         return "Not predicted"
     share = format_share(option.gain_share)
+    if option.latency_gain:
+        share += f" of the slowdown, {format_share(option.latency_gain)} of the latency"
     if option.gain_range_s_per_day is None:
         return share
     length, period = (1.0, "a day") if days >= _MIN_DAYS else (days, "in this period")
@@ -129,7 +131,10 @@ def format_gain(action: Action, days: float) -> str:
 
 def _describe_gain(action: Action, detail: Detail, days: float) -> Iterator[Item]:
     if gain := format_gain(action, days):
-        yield Item("Gain", f"Removes about {gain}.")
+        text = f"Removes about {gain}."
+        if action.options and (latency_gain := action.options[0].latency_gain):
+            text += f" The services' mean latency falls by about {format_share(latency_gain)}."
+        yield Item("Gain", text)
     if action.findings and detail is Detail.EVERYTHING:
         yield Item("Findings", wording.format_ranks(action.findings))
 
@@ -166,6 +171,8 @@ def _describe_changes(action: Action, names: Names, detail: Detail) -> Iterator[
             yield Item("Change", _summarize_change(change, names))
         if change.command:
             yield Command(change.command)
+        elif change.manifest:
+            yield _format_yaml(change.manifest)
         elif change.helm:
             yield from _describe_values(change.helm)
         elif change.patch and is_complete and change.manager not in with_values:

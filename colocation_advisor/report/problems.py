@@ -17,6 +17,7 @@ from pipeline.formats import (
     Names,
     count_noun,
     format_duration,
+    format_share,
     join_workloads,
 )
 
@@ -101,7 +102,18 @@ def _describe_remedy(finding: Finding, action: Action | None) -> Item:
 
 
 def describe_result(findings: Findings, problems: Sequence[ProblemCard]) -> str:
-    """Summarise the problems in one sentence, without claiming more than was checked."""
+    """Summarise the problems, after what an earlier plan has won."""
+    summary = _summarise_problems(findings, problems)
+    if won := findings.improvement:
+        return (
+            f"Since {format_time(won.since, findings.until)}, the latency of {count_noun(won.services, 'service')} is"
+            f" {format_share(won.latency_gain)} lower on average. {summary}"
+        )
+    return summary
+
+
+def _summarise_problems(findings: Findings, problems: Sequence[ProblemCard]) -> str:
+    """Write one sentence, without claiming more than was checked."""
     if findings.gaps == [(findings.since, findings.until)]:
         return "There is no data in this range."
     if problems:

@@ -62,6 +62,8 @@ def compare_scans(
 
 def _is_new(finding: NoisyNeighbour, earlier: Finding | None, since: datetime) -> bool:
     """The first kills or errors of a known slowdown are new too."""
+    if finding.has_consent:
+        return False
     did_harm_since = finding.last_seen is not None and finding.last_seen > since
     if earlier is None:
         return did_harm_since or finding.slowdown is not None

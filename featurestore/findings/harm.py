@@ -134,6 +134,8 @@ def _name_subjects(loss: pa.Table) -> pa.Table:
 def rate_severity(finding: Finding) -> Severity:
     """Return how much a finding's harm in the period matters. Nobody waits for batch work without requests."""
     harm = finding.harm
+    if finding.has_consent and not harm.is_disruptive:
+        return Severity.INFO
     share = harm.latency_share or 0.0
     rules = {
         Severity.CRITICAL: harm.is_disruptive or share >= _CRITICAL_SHARE,

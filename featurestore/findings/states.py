@@ -97,6 +97,18 @@ def judge_state(
     )
 
 
+def apply_consent(finding: SomeFinding) -> SomeFinding:
+    """Return a slowdown among members of the pool for batch work as information, which needs no action."""
+    return replace(
+        finding,
+        has_consent=True,
+        severity=Severity.INFO,
+        needs_action=False,
+        may_alert=False,
+        obstacle="The members of the pool for batch work have agreed to share its nodes.",
+    )
+
+
 def _has_been_silent(previous: Finding, course: Course) -> bool:
     """Return whether a finding's alert has ended, and it has done no harm since."""
     known_times = [at for at in (previous.last_seen, previous.since) if at]

@@ -30,6 +30,7 @@ FINDING: Final = (
     "needs_action",
     "obstacle",
     "may_alert",
+    "has_consent",
 )
 #: The further fields of a finding whose victim is in the team.
 OWN_LOSS: Final = (

@@ -423,6 +423,7 @@ class Change(msgspec.Struct, frozen=True):
             to put there, and no command.
         helm: The same change as Helm values, if Helm renders the workload. They include its autoscaler's change.
         pod_resources: The totals of a pod that change, such as ``cpu_request`` in cores or ``memory_limit`` in bytes.
+        manifest: A new object to review and create, such as a NodePool of Karpenter.
     """
 
     target: str
@@ -433,6 +434,7 @@ class Change(msgspec.Struct, frozen=True):
     manager: str = ""
     helm: HelmValues | None = None
     pod_resources: dict[str, float] = {}
+    manifest: dict[str, Any] | None = None
 
 
 class Alternative(msgspec.Struct, frozen=True):
@@ -452,7 +454,8 @@ class ComparedOption(msgspec.Struct, frozen=True, kw_only=True):
         gain_share: The share of the lost time that it wins back.
         gain_s_per_day: The request time that it wins back.
         gain_range_s_per_day: A low and a high estimate of that time.
-        nodes: The number of nodes that it adds.
+        latency_gain: The share by which the mean latency of all services falls. Only the forecast predicts it.
+        nodes: The number of nodes that it adds, less those that it removes.
         reserved_cores: The change in the CPU that the cluster reserves.
         restarted_pods: The number of pods that restart.
         losers: Who loses what, as a phrase, or "".
@@ -462,6 +465,7 @@ class ComparedOption(msgspec.Struct, frozen=True, kw_only=True):
     gain_share: float | None = None
     gain_s_per_day: float | None = None
     gain_range_s_per_day: tuple[float, float] | None = None
+    latency_gain: float | None = None
     nodes: int = 0
     reserved_cores: float = 0.0
     restarted_pods: int = 0
@@ -577,6 +581,14 @@ class BaselineCheck(msgspec.Struct, frozen=True):
     outcomes: list[FindingOutcome]
     new_findings: list[int]
     side_effects: list[SideEffect] = []
+
+
+class Improvement(msgspec.Struct, frozen=True):
+    """The share by which the latency of a number of `services` has fallen `since` a change, as a geometric mean."""
+
+    since: datetime
+    services: int
+    latency_gain: float
 
 
 class Acceptance(msgspec.Struct, frozen=True):

@@ -24,6 +24,7 @@ from featurestore.records.finding_parts import (
     CpuUsage,
     FindingState,
     Harm,
+    Improvement,
     KnownChange,
     Latency,
     Receipt,
@@ -99,6 +100,7 @@ class _Finding(msgspec.Struct, frozen=True, kw_only=True, tag_field="cause"):
         origin: A more exact name of its cause, such as "CPU steal of 40 %", or "". It names no workload.
         part_of: The ID of the problem that it has joined because of its times, or "".
         is_consequence: Whether it merely happened during that problem's shortages.
+        has_consent: Whether its victims have accepted this slowdown by joining the pool for batch work.
     """
 
     id: str = ""
@@ -124,6 +126,7 @@ class _Finding(msgspec.Struct, frozen=True, kw_only=True, tag_field="cause"):
     origin: str = ""
     part_of: str = ""
     is_consequence: bool = False
+    has_consent: bool = False
 
     def __post_init__(self) -> None:
         msgspec.structs.force_setattr(self, "kind", classify_finding(self.cause, self.resource))
@@ -466,6 +469,7 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
         plan: What to do, the worst harm first. Advice without changes, and the action for functions, come last.
         team_plans: By harmed namespace, the plan that changes and names only its own workloads. A scan has none.
         baseline: The answer to ``scan --baseline``.
+        improvement: What the services of a cluster in which any load hurts have won since a change, if anything.
         findings: The noisy neighbours, the most harmful in the period first. It includes fixed and quiet ones.
         gaps: The times of an hour or more in the period that have no data.
         lost_time: The request time that sharing nodes costs, if any is known.
@@ -498,6 +502,7 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
     plan: list[Action] = []
     team_plans: dict[str, list[Action]] = {}
     baseline: BaselineCheck | None = None
+    improvement: Improvement | None = None
     findings: list[NoisyNeighbour] = []
     gaps: list[tuple[datetime, datetime]] = []
     lost_time: Account | None = None

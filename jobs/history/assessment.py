@@ -21,16 +21,17 @@ from featurestore.findings import acceptance, baseline_check, retest
 from featurestore.findings.cluster_load import read_cluster_load
 from featurestore.findings.course import Course, read_courses, read_proof
 from featurestore.findings.fixes import Retest
+from featurestore.findings.improvement import measure_improvement
 from featurestore.findings.measurements import History, add_measurements, read_history
 from featurestore.findings.memory_excess import MemoryExcess, find_memory_excess
 from featurestore.findings.problems.alerts import AlertOptions, update_alerts
 from featurestore.findings.problems.grouping import add_problems, join_findings, link_actions
 from featurestore.findings.ranking import Evidence, build_findings
-from featurestore.findings.states import judge_state, keep_unsupported
+from featurestore.findings.states import apply_consent, judge_state, keep_unsupported
 from featurestore.incidents.claims import list_claims, mark_windows
 from featurestore.records.finding_parts import KnownChange
 from featurestore.records.findings import CpuLimit, Finding, Findings, NoisyNeighbour
-from featurestore.records.load_curves import read_curves
+from featurestore.records.load_curves import LoadCurve, read_curves
 from featurestore.store import window_queries
 from featurestore.store.database import Store
 from pipeline.errors import ColocationError
@@ -42,6 +43,7 @@ from rules.remedies.known_changes import describe_removal, is_kept_apart, recogn
 from rules.remedies.memory_risks import list_risks
 from rules.remedies.model.cluster import Cluster
 from rules.remedies.model.patches import read_mapping
+from rules.remedies.options.batch_pool import is_accepted_harm
 from rules.remedies.options.reserve import list_unprotected
 from rules.remedies.plan import add_plan, build_state
 from rules.view.policy_settings import Mode
@@ -136,6 +138,8 @@ def complete_findings(
         findings = keep_unsupported(options.previous, findings)
     if baseline:
         findings = replace(findings, baseline=baseline_check.compare_scans(baseline, findings, retests, history))
+    services = list(filter(options.is_reported, _read_load_curves(evidence)))
+    findings = replace(findings, improvement=measure_improvement(findings, history.windows, services, baseline))
     if cluster:
         read_annotation = partial(_read_accepted, cluster)
         findings = acceptance.add_acceptances(findings, read_annotation, cluster.state.uid, options.functions)
@@ -241,8 +245,13 @@ def _add_states(
         is_unprotected = bool(obstacle and list_unprotected(state, [measured]))
         published = earlier if previous else None
         finding = judge_state(measured, course, change, result, "" if is_unprotected else obstacle, published)
-        judged.append(replace(finding, obstacle=obstacle))
+        finding = replace(finding, obstacle=obstacle, has_consent=False)
+        judged.append(apply_consent(finding) if is_accepted_harm(state, finding) else finding)
     return findings.with_causes(judged), retests
+
+
+def _read_load_curves(evidence: Evidence) -> dict[str, LoadCurve]:
+    return read_curves(to_records(evidence.workloads.filter(["workload", "load_curve", "cpu_inflation"])))
 
 
 def _plan_services(
@@ -254,8 +263,7 @@ def _plan_services(
     of_services = [finding for finding in findings.supported if not _is_for_webhook(finding, options)]
     load = None
     if evidence.period and any(finding.needs_action for finding in findings.all_causes):
-        curves = read_curves(to_records(evidence.workloads.filter(["workload", "load_curve", "cpu_inflation"])))
-        load = read_cluster_load(history.windows, evidence.period, curves)
+        load = read_cluster_load(history.windows, evidence.period, _read_load_curves(evidence))
     planned = add_plan(
         replace(findings, findings=of_services),
         cluster,

@@ -83,6 +83,9 @@ def read_cluster_state(list_objects: ListObjects, objects: ClusterObjects, conte
             policies[resource.plural, meta.namespace or ""].append(policy)
     has_stateful_set = any(workload.kind == "StatefulSet" for workload in objects.selectors)
     volumes = _read_volumes(optional) if has_stateful_set else {}
+    # A pod shows its priority, but a template only names the class.
+    needs_classes = any(b'"priorityClassName"' in bytes(raw) for name, raw in controllers.items() if name not in pods)
+    priorities = _read_priorities(optional) if needs_classes else {}
     return ClusterState(
         nodes=[node for node, _ in nodes],
         pods=dict(pods),
@@ -94,12 +97,18 @@ def read_cluster_state(list_objects: ListObjects, objects: ClusterObjects, conte
         uid=_read_cluster_uid(list_objects),
         context=context,
         volumes=volumes,
+        priorities=priorities,
     )
 
 
 def _read_cluster_uid(list_objects: ListObjects) -> str:
     namespaces = _OptionalLists(list_objects).read(api_paths.NAMESPACES.path())
     return next((meta.uid or "" for meta, _ in namespaces if meta.name == "kube-system"), "")
+
+
+def _read_priorities(lists: _OptionalLists) -> dict[str, int]:
+    classes = lists.read(api_paths.PRIORITY_CLASSES.path())
+    return {meta.name or "": msgspec.json.decode(raw).get("value", 0) for meta, raw in classes}
 
 
 def _read_volumes(lists: _OptionalLists) -> dict[tuple[str, str], dict[str, Any]]:

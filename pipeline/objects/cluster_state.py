@@ -73,6 +73,7 @@ class ClusterState:
         uid: The UID of the namespace kube-system, which identifies the cluster, or "" if it is unknown.
         context: How commands reach this cluster.
         volumes: The spec of each PersistentVolume, by the namespace and the name of its claim.
+        priorities: The value of each PriorityClass. It is read only if a workload without pods names a class.
     """
 
     nodes: Sequence[Node] = ()
@@ -86,3 +87,4 @@ class ClusterState:
     uid: str = ""
     context: KubeContext = field(default_factory=KubeContext)
     volumes: Mapping[tuple[str, str], dict[str, Any]] = field(default_factory=dict)
+    priorities: Mapping[str, int] = field(default_factory=dict)

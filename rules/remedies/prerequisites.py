@@ -36,8 +36,7 @@ def _select_steps(steps: Sequence[Step], workloads: Collection[str]) -> list[Ste
     """Return the steps that change any of the workloads, and their prerequisites."""
     ranks = set()
     for step in steps:
-        transitions = step.draft.transitions
-        if any(each.workload in workloads and not (each.is_pooling and each.evicted_from) for each in transitions):
+        if any(each.workload in workloads for each in step.draft.transitions):
             ranks |= {step.rank, *step.requires}
     return [step for step in steps if step.rank in ranks]
 

@@ -78,9 +78,9 @@ def check_safety(change: Transition) -> list[str]:
 
 def has_consent(state: PlanState, workload: str, annotation: str) -> bool:
     """Return whether a workload's owner accepts a loss for it, by a negative priority or by an annotation."""
-    return state.next_pod(workload)["spec"].get("priority", 0) < 0 or is_annotated(
-        state.cluster, workload, annotation
-    )
+    spec = state.next_pod(workload)["spec"]
+    priority = spec.get("priority", state.cluster.state.priorities.get(spec.get("priorityClassName"), 0))
+    return priority < 0 or is_annotated(state.cluster, workload, annotation)
 
 
 def is_annotated(cluster: Cluster, workload: str, annotation: str) -> bool:

@@ -30,8 +30,6 @@ if TYPE_CHECKING:
 
 #: An option resolves a finding if it removes this share of its slowdown.
 MIN_SHARE: Final = 0.2
-#: New nodes must win back this multiple of their share of the capacity: 15 % of the lost time for a tenth more CPUs.
-NODE_PRICE: Final = 1.5
 #: Puts kills and errors before any loss of time.
 _DISRUPTION_S: Final = 1e12
 _MAX_NAMES: Final = 3

@@ -109,6 +109,7 @@ def test_the_default_roles_write_nothing_but_events() -> None:
         *owners,
         *autoscalers,
         "poddisruptionbudgets",
+        "priorityclasses",
         "resourcequotas",
         "limitranges",
         "persistentvolumes",

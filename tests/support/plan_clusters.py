@@ -1,5 +1,6 @@
 """Small clusters and findings for the tests of the plan."""
 
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
@@ -93,7 +94,7 @@ def read_state(objects: Sequence[Json], context: KubeContext, forbidden: str = "
     def list_objects(path: str, *, label_selector: str = "", field_selector: str = "") -> Listing:
         if path.endswith(f"/{forbidden}"):
             raise SourceError("kubernetes", "status_403", "forbidden")
-        selected = (item for item in objects if path.endswith(f"/{item['kind'].lower()}s"))
+        selected = (item for item in objects if re.search(f"/{item['kind'].lower()}e?s$", path))
         return Listing(tuple(msgspec.Raw(msgspec.json.encode(item)) for item in selected), "1")
 
     return read_cluster_state(list_objects, read_objects(list_objects), context)

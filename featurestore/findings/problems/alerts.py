@@ -108,7 +108,7 @@ def update_alerts(
 
 
 def _list_triggers(finding: Finding, recent: Mapping[str, Incident]) -> Iterator[_Trigger]:
-    if not CAUSES[finding.cause].alerts or finding.state.is_proven:
+    if not CAUSES[finding.cause].alerts or finding.state.is_proven or finding.has_consent:
         return
     for incident in (recent[name] for name in finding.incidents if name in recent):
         for victim in incident.victims:

@@ -60,12 +60,15 @@ class Outlook(NamedTuple):
         latency: Each service's latency, in any unit. Without a curve, the mean one is used.
         throughput: The same for the work that each other workload gets done.
         pending_share: The share of the pods that fit on no node.
+        slowdown: The time that all services lose, as a share of the time that their requests take on empty nodes.
+            For a service without a curve, that is the time for which it runs or waits.
     """
 
     lost_s: Floats
     latency: Floats
     throughput: Floats
     pending_share: float
+    slowdown: float
 
 
 class _Needs(NamedTuple):
@@ -101,6 +104,7 @@ class Forecast:
 
     Attributes:
         recorded_loss_s: What `Outlook.lost_s` is at the loads that were recorded.
+        recorded_latency_s: All request time a day of the same services.
     """
 
     def __init__(self, load: ClusterLoad, cluster: Cluster, today: Layout, services: Collection[str]) -> None:
@@ -141,7 +145,11 @@ class Forecast:
                 draws = [self._read_curves(nodes, cores) for nodes in placements[position]]
                 latency, throughput = np.array(draws).swapaxes(0, 1)
                 lost_s = self._stride * (latency - self._calm_by_workload) @ self._has_curve
-                self._outlooks[layout] = Outlook(lost_s, latency.mean(0), throughput.mean(0), pending[position])
+                mean_latency = latency.mean(0)
+                slowdown = (mean_latency @ self._to_seconds) / (self._calm_by_workload @ self._to_seconds) - 1
+                self._outlooks[layout] = Outlook(
+                    lost_s, mean_latency, throughput.mean(0), pending[position], slowdown
+                )
         return [self._outlooks[layout] for layout in layouts]
 
     def _sample_pods(self, rows: Ints) -> Ints:
@@ -165,6 +173,8 @@ class Forecast:
         self._calm_latency = np.where(has_curve, calm_s, self._calm_cores)
         self._calm_by_workload = np.bincount(workload, self._calm_latency, len(load.workloads))
         self.recorded_loss_s = self._stride * float((load.latency_s[rows] - calm_s) @ has_curve)
+        self.recorded_latency_s = self._stride * float(load.latency_s[rows] @ has_curve)
+        self._to_seconds = np.where(self._has_curve, 1.0, 86_400 / self._steps)
 
     def _read_needs(self, code: int) -> _Needs:
         """Read a workload's next pod. Without a usable manifest, it has only its recorded CPU request."""

@@ -96,10 +96,10 @@ def restart(cluster: Cluster, workload: str, avoid: Collection[str] = ()) -> Clu
     return rollout.finish()
 
 
-def evict(cluster: Cluster, workload: str, pod: Json, node: str) -> list[Cluster]:
-    """Replace a workload's pods on a cordoned node. The arguments and the result are like those of `roll_out`."""
+def evict(cluster: Cluster, workload: str, pod: Json, *nodes: str) -> list[Cluster]:
+    """Replace a workload's pods on cordoned nodes. The arguments and the result are like those of `roll_out`."""
     rollout = _Rollout(cluster, workload, pod, (), _Variant())
-    if not rollout.replace_on(node):
+    if not rollout.replace_on(nodes):
         return []
     return [rollout.finish()]
 
@@ -200,9 +200,9 @@ class _Rollout:
             return self._replace_in_place()
         return self._update_rolling()
 
-    def replace_on(self, node: str) -> bool:
-        """Replace only the pods on one node."""
-        evicted = [pod for pod in self.old if pod.record.node == node]
+    def replace_on(self, nodes: Collection[str]) -> bool:
+        """Replace only the pods on some nodes."""
+        evicted = [pod for pod in self.old if pod.record.node in nodes]
         self._stop_now(evicted)
         return all(self._start() for _ in evicted)
 

@@ -1,21 +1,21 @@
 """Build the changes that give batch work one shared pool of nodes. `rules.remedies.options.rebalance` chooses it.
 
-The pool's nodes have a label and a PreferNoSchedule taint. Its *members* tolerate the taint and prefer the label.
-Both are only preferences, so no pod stays Pending because of them.
+The pool is a node group with a label and a PreferNoSchedule taint. Its *members* tolerate the taint and prefer the
+label. Both are only preferences, so no pod stays Pending because of them.
 """
 
 from collections.abc import Collection, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 
 from msgspec import structs
 
-from featurestore.records.finding_parts import Change
+from featurestore.records.findings import Finding, NoisyNeighbour, OvercommittedNode
 from pipeline.objects.workloads import is_batch
 from pipeline.records import Node, Taint
 from rules.framework.advice import Json
-from rules.remedies.delivery.commands import kubectl
-from rules.remedies.edits import join_pool, require_order
+from rules.remedies.edits import join_pool
 from rules.remedies.model.cluster import (
     ALL_FILTERS,
     MANIFEST_ERRORS,
@@ -24,25 +24,23 @@ from rules.remedies.model.cluster import (
     create_pod,
     find_feasible_nodes,
 )
-from rules.remedies.model.forecast import runs_on_every_node
 from rules.remedies.model.patches import read_mapping
 from rules.remedies.model.pod_cpu import list_containers
 from rules.remedies.options import drain_node
 from rules.remedies.options.dedicate_nodes import POOL_KEY, build_placement, has_placement
 from rules.remedies.safety import check_safety, has_consent, is_annotated
-from rules.remedies.state import Blocked, Draft, PlanState
+from rules.remedies.state import Blocked, Draft, PlanState, is_disruptive
 from rules.remedies.transition import Transition
 
 #: With the value "true" on a workload or its pod template, its owner accepts that it moves to the pool.
 CONSENT_ANNOTATION: Final = f"{POLICY.label_prefix}/allow-batch-pool"
 TAINT: Final = Taint(POOL_KEY, "PreferNoSchedule", "batch")
 _LABEL: Final = f"{TAINT.key}={TAINT.value}"
-_TAINT_TEXT: Final = f"{_LABEL}:{TAINT.effect}"
-MARKS: Final = f"the label {_LABEL} and the taint {_TAINT_TEXT}"
+MARKS: Final = f"the label {_LABEL} and the taint {_LABEL}:{TAINT.effect}"
 
 
 class Unsuitable(Blocked):
-    """A node or a workload, the `subject`, cannot be a part of the pool."""
+    """A workload, the `subject`, cannot be a member of the pool."""
 
     def __init__(self, subject: str, reason: str) -> None:
         super().__init__(reason)
@@ -92,7 +90,7 @@ def find_obstacle(state: PlanState, workload: str, shared: Collection[str]) -> s
             is_allowed = find_feasible_nodes(view, create_pod(workload, state.next_pod(workload)), NODE_FILTERS)
             if not all(is_allowed[view.nodes.index[name]] for name in shared):
                 return f"the node selector or the affinity of {workload} limits it to some nodes"
-        if volume := _find_host_volume(state.next_pod(workload)["spec"]):
+        if volume := find_host_volume(state.next_pod(workload)["spec"]):
             return f"{workload} may keep data on its node, in the hostPath volume {volume}"
         doubts = check_safety(
             Transition(state, workload, placement=_build_placement(state, workload), is_pooling=True)
@@ -104,81 +102,41 @@ def find_obstacle(state: PlanState, workload: str, shared: Collection[str]) -> s
     return doubts[0] if doubts and state.cluster.has_manifest(workload) else ""
 
 
-def use_present_nodes(state: PlanState, pool: Sequence[str], members: Sequence[str]) -> Draft:
-    """Mark some nodes, move the other pods off them, and move the members there.
-
-    Raises:
-        Unsuitable: If a node cannot be emptied, or a member cannot move.
-    """
-    cluster = state.cluster
-    names = [node.name for node in cluster.state.nodes if node.name in pool and not is_in_pool(node)]
-    nodes = [mark(node) if node.name in names else node for node in cluster.state.nodes]
-    draft = Draft(replace(state, cluster=cluster.with_nodes(nodes)), changes=_describe_marks(state, names))
-    leaving = [name for name in cluster.state.pods if not _may_stay(state, name)]
-    for node in names:
-        try:
-            _check_host_data(state, node, leaving)
-            draft = drain_node.vacate(draft, node, leaving, pool)
-        except Blocked as reason:
-            raise Unsuitable(node, f"{node} cannot be emptied, because {reason}") from None
-    return _move_members(draft, pool, members, on_new_nodes=False)
-
-
-def use_new_nodes(state: PlanState, nodes: Sequence[Node], members: Sequence[str], first_step: Change) -> Draft:
-    """Move the members to nodes that the `first_step` adds by hand. Raises `Unsuitable` if a member cannot move."""
-    cluster = state.cluster.with_nodes([*state.cluster.state.nodes, *map(mark, nodes)])
+def move_members(state: PlanState, new_nodes: Sequence[Node], members: Sequence[str]) -> Draft:
+    """Move the members to the pool, which has grown by some nodes. Raises `Unsuitable` if a member cannot move."""
+    cluster = state.cluster.with_nodes([*state.cluster.state.nodes, *map(mark, new_nodes)])
     pool = [node.name for node in cluster.state.nodes if is_in_pool(node)]
-    draft = Draft(replace(state, cluster=cluster), changes=(first_step,))
-    draft = _move_members(draft, pool, members, on_new_nodes=True)
-    # The commands of later actions must not count on nodes that do not exist yet.
-    return require_order(replace(draft, state=state))
-
-
-def _check_host_data(state: PlanState, node: str, workloads: Collection[str]) -> None:
-    """Raise `Blocked` if a pod that would leave a node can have written to its disk."""
-    for workload in workloads:
-        for pod in state.cluster.pods_of(workload):
-            if pod.record.node == node and (volume := _find_host_volume(pod.manifest["spec"])):
-                raise Blocked(f"{workload} may keep data there, in the hostPath volume {volume}")
-
-
-def _may_stay(state: PlanState, workload: str) -> bool:
-    """Return whether a workload's pods are left on a node of the pool. A running Job ends by itself."""
-    if runs_on_every_node(workload):
-        return True
-    return not serves_requests(state, workload) and (is_batch(workload) or consents(state, workload))
-
-
-def _describe_marks(state: PlanState, nodes: Sequence[str]) -> tuple[Change, ...]:
-    if not nodes:
-        return ()
-    changes = []
-    for verb, value, removal in (("label", _LABEL, TAINT.key), ("taint", _TAINT_TEXT, _TAINT_TEXT)):
-        command = kubectl(state.cluster, verb, "nodes", *nodes, value)
-        undo = kubectl(state.cluster, verb, "nodes", *nodes, f"{removal}-")
-        changes.append(Change("nodes", f"{verb} {', '.join(nodes)} with {value}", command, undo=undo))
-    return tuple(changes)
-
-
-def _move_members(draft: Draft, pool: Collection[str], members: Sequence[str], *, on_new_nodes: bool) -> Draft:
-    """The changes that need an edit elsewhere come last, so that the commands can be run in one go."""
-    start = len(draft.changes)
+    draft = Draft(replace(state, cluster=cluster))
     for workload in members:
         try:
-            draft = _move(draft, pool, workload, on_new_nodes=on_new_nodes)
+            draft = _move(draft, pool, workload)
         except Blocked as reason:
             raise Unsuitable(workload, str(reason)) from None
-    of_members = sorted(draft.changes[start:], key=lambda change: not change.command)
-    return replace(draft, changes=(*draft.changes[:start], *of_members))
+    # The changes that need an edit elsewhere come last, so that the commands can be run in one go.
+    return replace(draft, changes=tuple(sorted(draft.changes, key=lambda change: not change.command)))
 
 
-def _move(draft: Draft, pool: Collection[str], workload: str, *, on_new_nodes: bool) -> Draft:
+def is_accepted_harm(state: PlanState, finding: Finding) -> bool:
+    """Return whether a finding only slows down consenting members of the pool, and the pool is its cause."""
+    pool = {node.name for node in state.cluster.state.nodes if is_in_pool(node)}
+    if not pool or not finding.victims or is_disruptive(finding) or finding.harm.is_disruptive:
+        return False
+    if isinstance(finding, NoisyNeighbour):
+        involved = [finding.victim, finding.aggressor]
+    elif isinstance(finding, OvercommittedNode) and finding.node in pool:
+        involved = finding.victims
+    else:
+        return False
+    with suppress(*MANIFEST_ERRORS):
+        return all(is_member(state, name) and consents(state, name) for name in involved)
+    return False
+
+
+def _move(draft: Draft, pool: Collection[str], workload: str) -> Draft:
     state = draft.state
     has_own_rules = not is_member(state, workload) and bool(state.next_pod(workload)["spec"].get("affinity"))
-    if not consents(state, workload):
-        raise Blocked(f"{workload} has neither a negative priority nor the annotation {CONSENT_ANNOTATION}")
     if not is_member(state, workload):
-        placement = _build_placement(state, workload, on_new_nodes=on_new_nodes)
+        placement = _build_placement(state, workload)
         draft = join_pool(draft, workload, placement, f"toleration and preferred node affinity for {_LABEL}")
     elif is_batch(workload) or set(pool).issuperset(state.cluster.nodes_of(workload)):
         return draft
@@ -196,11 +154,11 @@ def _move(draft: Draft, pool: Collection[str], workload: str, *, on_new_nodes: b
     return draft
 
 
-def _build_placement(state: PlanState, workload: str, *, on_new_nodes: bool = False) -> Json:
-    return build_placement(state.next_pod(workload)["spec"], TAINT, on_new_nodes=on_new_nodes)
+def _build_placement(state: PlanState, workload: str) -> Json:
+    return build_placement(state.next_pod(workload)["spec"], TAINT)
 
 
-def _find_host_volume(spec: Json) -> str:
+def find_host_volume(spec: Json) -> str:
     """Return the name of a directory of the node that a container can write to, or ""."""
     mounts = [mount for container in list_containers(spec) for mount in container.get("volumeMounts") or ()]
     read_only = {mount["name"] for mount in mounts if mount.get("readOnly")}

@@ -9,7 +9,6 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from itertools import cycle, islice
-from statistics import median
 from typing import Final
 
 from msgspec import structs
@@ -32,7 +31,6 @@ from rules.remedies.model.patches import read_mapping
 from rules.remedies.model.scores import PREFERRED
 from rules.remedies.safety import MIN_SPREAD
 from rules.remedies.state import (
-    NODE_PRICE,
     Blocked,
     Draft,
     Option,
@@ -114,7 +112,7 @@ def _dedicate(state: PlanState, workload: str, avoid: Sequence[str], findings: S
 
     missing = count - len(_list_pool(state, workload))
     if missing > 0:
-        _check_worth(state, workload, findings, missing, examples)
+        _check_worth(state, workload, findings, missing)
         changes = (_describe_new_nodes(state, workload, missing, examples), *draft.changes)
         draft = replace(draft, notes=(*draft.notes, *_list_savings(state, workload, findings[0], count, examples)))
         # The commands of later actions must not count on nodes that do not exist yet.
@@ -131,9 +129,7 @@ def _justifies_nodes(findings: Sequence[NoisyNeighbour]) -> bool:
     return max(losses.values()) >= WINDOW_MIN_EFFECT
 
 
-def _check_worth(
-    state: PlanState, workload: str, findings: Sequence[NoisyNeighbour], nodes: int, examples: Sequence[Node]
-) -> None:
+def _check_worth(state: PlanState, workload: str, findings: Sequence[NoisyNeighbour], nodes: int) -> None:
     """Without kills or errors, new nodes need a loss that justifies them, and enough work."""
     if any(map(is_disruptive, findings)):
         return
@@ -144,11 +140,6 @@ def _check_worth(
         )
     if not warrants_nodes(findings):
         raise Blocked("a finding with the severity info does not justify new nodes")
-    if state.load and state.findings.lost_time:  # Where any load hurts, plain nodes set the price.
-        size = examples[0].capacity["cpu"] if examples else median(state.load.nodes.values())
-        price = NODE_PRICE * nodes * size / state.load.busy_capacity
-        if sum(map(lost_seconds, findings)) < price * state.findings.lost_time.cluster.total_s_per_day:
-            raise Blocked(f"{count_nodes(nodes)} more would have to win back {format_share(price)} of all lost time")
     if usage := state.usage.get(workload):
         cores = usage.busy_cores * state.count_pods(workload)
         if cores < nodes * _MIN_CORES_PER_NODE:
@@ -271,7 +262,7 @@ def has_placement(spec: Json, taint: Taint) -> bool:
     return toleration in (spec.get("tolerations") or ()) and term in terms
 
 
-def build_placement(spec: Json, taint: Taint, *, on_new_nodes: bool = True) -> Json:
+def build_placement(spec: Json, taint: Taint) -> Json:
     """Return the patch for a pod's spec that tolerates a pool's taint and prefers the label of the same name.
 
     New nodes are in another of the provider's node pools, so a pod that selects one is allowed both.
@@ -283,8 +274,6 @@ def build_placement(spec: Json, taint: Taint, *, on_new_nodes: bool = True) -> J
     node_affinity = read_mapping(spec, "affinity", "nodeAffinity")
     terms = _append_once(node_affinity.get(PREFERRED), term)
     placement: Json = {"tolerations": tolerations, "affinity": {"nodeAffinity": {PREFERRED: terms}}}
-    if not on_new_nodes:
-        return placement
     if not _POOL_LABELS.isdisjoint(_list_selected_labels(spec)):
         placement["affinity"]["nodeAffinity"][_REQUIRED] = {"nodeSelectorTerms": _allow_both_pools(spec, requirement)}
     selector = read_mapping(spec, "nodeSelector")

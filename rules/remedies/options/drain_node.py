@@ -1,6 +1,6 @@
 """Drain a slow node or, if some of its pods must stay, move only its victims."""
 
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 from datetime import timedelta
@@ -10,7 +10,6 @@ from msgspec import structs
 
 from featurestore.records.finding_parts import ActionKind, Change
 from featurestore.records.findings import SlowNode
-from pipeline.objects.workloads import is_batch
 from pipeline.workload_names import WorkloadName
 from rules.framework.advice import Json
 from rules.framework.request import MIRROR_ANNOTATION
@@ -38,7 +37,7 @@ def propose(state: PlanState, findings: Sequence[SlowNode]) -> Option:
         raise Blocked("its pods may exhaust the burst credits of the next node too")
     if not state.cluster.is_known:
         raise Blocked("the Kubernetes API was not read, so disruption budgets and free room are unknown")
-    draft = Draft(_cordon(state, node))
+    draft = Draft(replace(state, cluster=cordon(state.cluster, [node])))
     try:
         draft = _drain(draft, node, LabelSelector())
     except Blocked as reason:
@@ -126,92 +125,6 @@ def restart_pods(draft: Draft, workload: str, undo: str = "", *, is_pooling: boo
     return replace(draft, changes=(*draft.changes, Change(workload, "rolling restart", command, undo=undo)))
 
 
-def vacate(draft: Draft, node: str, workloads: Collection[str], pool: Collection[str]) -> Draft:
-    """Move some workloads off one node of a `pool`, and leave the node open for new pods."""
-    cluster = draft.state.cluster
-    present = [name for name in workloads if node in cluster.nodes_of(name)]
-    if not present:
-        return draft
-    draft = replace(draft, state=_cordon(draft.state, node))
-    evicted = []
-    restarted = []
-    for workload in present:
-        try:
-            if set(pool).issuperset(pod.record.node for pod in cluster.pods_of(workload) if _is_ready(pod.manifest)):
-                raise Blocked(f"{workload} would have no running replica while it restarts")
-            if all(_is_evicted(cluster, workload, pod.manifest) for pod in cluster.pods_of(workload)):
-                draft = replace_pods(draft, workload, node, is_pooling=True)
-                evicted.append(workload)
-        except Blocked:
-            if not _can_restart(cluster, workload):
-                raise
-            restarted.append(workload)
-    uncordon = kubectl(cluster, "uncordon", node)
-    changes = [
-        Change(node, f"evict the pods with {selector}", _format_drain(cluster, node, selector), undo=uncordon)
-        for selector in _select_pods(cluster, node, evicted)
-    ]
-    changes = changes or [Change(node, "cordon", kubectl(cluster, "cordon", node), undo=uncordon)]
-    draft = replace(draft, changes=(*draft.changes, *changes))
-    for workload in restarted:
-        draft = restart_pods(draft, workload, is_pooling=True)
-        if any("emptyDir" in volume for volume in cluster.template(workload)["spec"].get("volumes") or ()):
-            note = f"{workload} restarts, which empties its emptyDir volumes, as each of its rollouts does."
-            draft = replace(draft, notes=(*draft.notes, note))
-    waits = _wait_until_ready(cluster, node, [*evicted, *restarted])
-    state = replace(draft.state, cluster=draft.state.cluster.with_nodes(cluster.state.nodes))
-    return replace(draft, state=state, changes=(*draft.changes, *waits, Change(node, "uncordon", uncordon)))
-
-
-def _is_ready(pod: Json) -> bool:
-    """A pod that an earlier command creates has no status yet. That command waits for it."""
-    conditions = read_mapping(pod, "status").get("conditions") or ()
-    return not any(each.get("type") == "Ready" and each.get("status") != "True" for each in conditions)
-
-
-def _wait_until_ready(cluster: Cluster, node: str, workloads: Collection[str]) -> list[Change]:
-    """Neither a drain nor a restart waits for the new pods, so the next node could lose a second replica."""
-    by_namespace = defaultdict(list)
-    for namespace, kind, name in map(WorkloadName.parse, sorted(workloads)):
-        if kind in ("deployment", "statefulset"):
-            by_namespace[namespace].append(f"{kind}/{name}")
-    changes = []
-    for namespace, names in by_namespace.items():
-        command = kubectl(cluster, "-n", namespace, "rollout", "status", *names, "--timeout=10m")
-        changes.append(Change(node, f"wait until the moved pods in {namespace} are ready", command))
-    return changes
-
-
-def _select_pods(cluster: Cluster, node: str, workloads: Collection[str]) -> list[str]:
-    """Return selectors that together match the pods of some workloads on a node, and no other pod there.
-
-    They also spare all Jobs and single replicas, which may come to the node before the command runs.
-    """
-    staying: set[tuple[str, str]] = set()
-    for workload in {*cluster.state.pods, *cluster.state.selectors}.difference(workloads):
-        pods = cluster.pods_of(workload)
-        is_fragile = is_batch(workload) or len(pods) == 1
-        for pod in pods:
-            if is_fragile or pod.record.node == node:
-                staying.update(pod.record.labels.items())
-        if is_fragile:
-            staying.update(read_mapping(cluster.template(workload), "metadata", "labels").items())
-    values = defaultdict(set)
-    for workload in workloads:
-        selector = LabelSelector.parse(cluster.state.selectors.get(workload)) or LabelSelector()
-        labels = [label for label in selector.labels if label not in staying]
-        if not labels:
-            raise Blocked(f"no label tells the pods of {workload} from those that must stay")
-        key, value = max(labels, key=lambda label: label[0] in values)
-        values[key].add(value)
-    return [f"{key} in ({','.join(sorted(names))})" for key, names in values.items()]
-
-
-def _format_drain(cluster: Cluster, node: str, selector: str) -> str:
-    options = [f"--pod-selector={selector}"] if selector else []
-    return kubectl(cluster, "drain", node, "--ignore-daemonsets", "--timeout=10m", *options)
-
-
 def _check_selector(state: PlanState, workload: str, selector: LabelSelector) -> None:
     """A tenant chooses the selector, so it must match no pod of another namespace, wherever that runs for now."""
     namespace = WorkloadName.parse(workload).namespace
@@ -223,10 +136,12 @@ def _check_selector(state: PlanState, workload: str, selector: LabelSelector) ->
             raise Blocked(f"the selector of {workload} could also evict pods of another namespace")
 
 
-def _cordon(state: PlanState, name: str) -> PlanState:
-    nodes = {node.name: node for node in state.cluster.state.nodes}
-    nodes[name] = structs.replace(nodes[name], schedulable=False)
-    return replace(state, cluster=state.cluster.with_nodes(list(nodes.values())))
+def cordon(cluster: Cluster, names: Collection[str]) -> Cluster:
+    """Return the cluster in which some nodes take no new pods."""
+    nodes = {node.name: node for node in cluster.state.nodes}
+    for name in names:
+        nodes[name] = structs.replace(nodes[name], schedulable=False)
+    return cluster.with_nodes(list(nodes.values()))
 
 
 def _drain(draft: Draft, node: str, selector: LabelSelector) -> Draft:
@@ -239,7 +154,9 @@ def _drain(draft: Draft, node: str, selector: LabelSelector) -> Draft:
             draft = replace_pods(draft, workload, node)
     labels = ",".join(map("=".join, selector.labels))
     summary = f"cordon, and evict the pods with {labels}" if labels else "drain"
-    change = Change(node, summary, _format_drain(cluster, node, labels), undo=kubectl(cluster, "uncordon", node))
+    options = [f"--pod-selector={labels}"] if labels else []
+    command = kubectl(cluster, "drain", node, "--ignore-daemonsets", "--timeout=10m", *options)
+    change = Change(node, summary, command, undo=kubectl(cluster, "uncordon", node))
     return replace(draft, changes=(*draft.changes, change))
 
 

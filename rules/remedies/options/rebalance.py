@@ -9,7 +9,7 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import Final
+from typing import Final, NamedTuple
 
 import numpy as np
 from msgspec import structs
@@ -29,9 +29,9 @@ from rules.remedies.comparison import DOING_NOTHING, describe_restraint
 from rules.remedies.edits import require_order
 from rules.remedies.model.cluster import MANIFEST_ERRORS
 from rules.remedies.model.forecast import Forecast, Layout, Outlook, runs_on_every_node
-from rules.remedies.options import batch_pool
+from rules.remedies.options import batch_pool, node_groups
 from rules.remedies.state import (
-    NODE_PRICE,
+    Blocked,
     Draft,
     Option,
     PlanState,
@@ -43,6 +43,9 @@ from rules.remedies.state import (
 
 #: On smaller nodes, a single pod fills the node, and the remedies for single pairs work.
 _MIN_NODE_CORES: Final = 4
+#: Each tenth of net new capacity must win back this share of the time that requests take without interference.
+#: That time is the same after a plan, so the next plan rejects the same nodes.
+_PRICE_OF_A_TENTH: Final = 0.05
 #: New nodes are tried in steps of this share of the capacity, up to the largest share.
 _GROWTH_STEP: Final = 0.1
 _MAX_GROWTH: Final = 0.5
@@ -58,7 +61,9 @@ _MAX_PENDING: Final = 0.01
 #: A workload with a smaller share of the cluster's CPU usage is not worth a restart.
 _MIN_USAGE_SHARE: Final = 0.002
 #: This many pools are checked against the safety rules.
-_MAX_ATTEMPTS: Final = 6
+_MAX_ATTEMPTS: Final = 10
+#: If the pods do not fit after the old group has shrunk, the next attempt removes this share of those CPUs.
+_SHRINK_BACKOFF: Final = 0.75
 #: The forecast for doing nothing must be within this factor of the recorded loss.
 _MAX_MISMATCH: Final = 2.0
 #: The error of a gain besides the scheduler's randomness, as a share of the gain.
@@ -70,14 +75,15 @@ _POOL_MECHANISM: Final = (
     "Latency rises ever faster with a node's load, so services gain much if batch work fills its own nodes instead."
 )
 _NODE_MECHANISM: Final = "Latency rises ever faster with a node's load, and more nodes lower the load of each."
-_NODE_NOTES: Final = (
-    "Pods move to the new nodes only as they are replaced. Measure again after that, before you add more.",
-    "A node autoscaler removes nodes that no request needs, so raise its minimum.",
+_NODE_NOTE: Final = (
+    "Pods move to the new nodes only as they are replaced. Measure again after that, before you add more."
 )
-_POOL_RISK: Final = (
-    "The label and the taint belong on a node group. A node that is replaced loses what kubectl has set, and the pool"
-    " shrinks."
+_AUTOSCALER_NOTE: Final = "A node autoscaler removes nodes that no request needs, so keep {} CPUs for the services."
+_KARPENTER_NOTE: Final = (
+    "Karpenter keeps a fixed number of nodes only in a NodePool with replicas, which needs version 1.8 and the"
+    " feature gate StaticCapacity."
 )
+_FIXED_SIZE_NOTE: Final = "A cluster of fixed size can form the group from nodes that you have emptied."
 _FORECAST_NOTE: Final = "The gain is a forecast, whose accuracy has been tested only on simulated clusters."
 
 
@@ -111,8 +117,10 @@ class _Nodes:
         present: The nodes at busy times. If an autoscaler has removed some since, copies stand in for them.
         shared: Those that take any pod, have the usual platform, and have no other purpose.
         new: The nodes to add, in order. They are like the median shared node, and go to the zones with the fewest.
-        counts: The numbers of new nodes to try.
-        autoscaler: The name of what adds and removes nodes, or "".
+        counts: The numbers of net new nodes to try.
+        has_karpenter: Whether Karpenter adds and removes nodes.
+        is_autoscaled: Whether anything does.
+        pinned: Why each node cannot be removed, as a clause.
     """
 
     def __init__(self, state: PlanState, load: ClusterLoad) -> None:
@@ -127,24 +135,31 @@ class _Nodes:
         missing = int((self.capacity - _count_cores(self.present)) / self.new_cores)
         pods = (group[0].record.labels for group in state.cluster.state.pods.values() if group)
         taints = (taint.key for node in self.present for taint in node.taints)
-        self.autoscaler = " and ".join(detect_autoscalers(state.cluster.view.nodes.labels, taints, pods))
-        if missing and not self.autoscaler:
-            self.autoscaler = "a node autoscaler or an operator"
+        autoscalers = detect_autoscalers(state.cluster.view.nodes.labels, taints, pods)
+        self.has_karpenter = "Karpenter" in autoscalers
+        self.is_autoscaled = bool(autoscalers or missing)
+        self.pinned = _find_pinned_nodes(state)
         self.present += [self._copy_example(f"removed node {number}") for number in range(missing)]
         step = max(round(_GROWTH_STEP * self.capacity / self.new_cores), 1)
         most = max(math.ceil(_MAX_GROWTH * self.capacity / self.new_cores), step)
         self.counts = range(step, most + 1, step)
-        self.new = [self._copy_example(f"new node {number}") for number in range(most)]
+        doubling = math.ceil(self.capacity / self.new_cores)
+        self.new = [self._copy_example(f"new node {number}") for number in range(doubling)]
 
-    def choose_pool(self, cores: float, excluded: Collection[str]) -> frozenset[str]:
-        """Choose few shared nodes with about this many CPUs. The other pods keep all their zones, and two nodes."""
+    def count_cores(self, names: Collection[str]) -> float:
+        """Return the CPUs of some present or new nodes."""
+        return _count_cores([node for node in (*self.present, *self.new) if node.name in names])
+
+    def choose_removed(self, cores: float) -> frozenset[str]:
+        """Choose few shared nodes with at most this many CPUs. The services keep each zone, and two nodes."""
         remaining = list(self.shared)
         chosen = set()
-        tolerance = min(node.capacity["cpu"] for node in remaining) / 2
         while len(remaining) > 2:
             zones = Counter(node.labels.get(ZONE) for node in remaining)
-            suitable = [node for node in remaining if node.name not in excluded and zones[node.labels.get(ZONE)] > 1]
-            fitting = [node for node in suitable if node.capacity["cpu"] <= cores + tolerance]
+            suitable = [
+                node for node in remaining if node.name not in self.pinned and zones[node.labels.get(ZONE)] > 1
+            ]
+            fitting = [node for node in suitable if node.capacity["cpu"] <= cores]
             if not fitting:
                 break
             node = max(fitting, key=lambda node: (node.capacity["cpu"], zones[node.labels.get(ZONE)], node.name))
@@ -153,16 +168,24 @@ class _Nodes:
             cores -= node.capacity["cpu"]
         return frozenset(chosen)
 
-    def describe_new(self, count: int) -> str:
-        """Return "2 nodes of 16 CPUs"."""
-        return f"{count_nodes(count)} of {format_number(self.new_cores)} CPUs"
-
     def _copy_example(self, name: str) -> Node:
         labels = {**self._example.labels, HOSTNAME: name}
         if self._zones:
             labels[ZONE] = min(sorted(self._zones), key=self._zones.__getitem__)
             self._zones[labels[ZONE]] += 1
         return structs.replace(self._example, name=name, labels=labels, schedulable=True, ready=True)
+
+
+def _find_pinned_nodes(state: PlanState) -> dict[str, str]:
+    pinned: dict[str, str] = {}
+    for workload in filter(state.cluster.pods_of, state.cluster.state.pods):
+        try:
+            reason = node_groups.explain_pinning(state, workload)
+        except MANIFEST_ERRORS:
+            reason = f"the result for {workload} cannot be predicted from its manifest"
+        if reason:
+            pinned |= dict.fromkeys(state.cluster.nodes_of(workload), reason)
+    return pinned
 
 
 def _list_shared(nodes: Sequence[Node]) -> list[Node]:
@@ -220,26 +243,30 @@ class _Ranking:
         self.today = Layout(frozenset(node.name for node in nodes.present), pool, frozenset(members))
         cluster = state.cluster.with_nodes([*nodes.present, *nodes.new])
         self._forecast = Forecast(load, cluster, self.today, services)
-        self._baseline, *_ = self._forecast.predict([self.today, *self._list_growth(self.today)])
+        self._plain = [self.grow(count) for count in (0, *nodes.counts)]
+        self._baseline, *_ = self._forecast.predict(self._plain)
         self.lost_s = self._forecast.recorded_loss_s
+        self.latency_s = self._forecast.recorded_latency_s
         expected_s = self._baseline.lost_s.mean()
         has_changed = bool(pool) or nodes.capacity > load.busy_capacity + nodes.new_cores / 2
         is_too_low = expected_s * _MAX_MISMATCH < self.lost_s and not has_changed
         self.holds = 0 < expected_s <= _MAX_MISMATCH * self.lost_s and not is_too_low
 
-    def grow(self, layout: Layout, count: int) -> Layout:
-        """Return a layout with this many new nodes outside its pool."""
-        return layout._replace(nodes=self.today.nodes.union(node.name for node in self.nodes.new[:count]))
+    def grow(self, count: int) -> Layout:
+        """Return the present layout with this many plain new nodes."""
+        return self.today._replace(nodes=self.today.nodes.union(node.name for node in self.nodes.new[:count]))
 
-    def count_new(self, layout: Layout) -> int:
-        """Return the number of a layout's new nodes."""
-        return len(layout.nodes - self.today.nodes)
+    def count_net_cores(self, layout: Layout) -> float:
+        """Return the CPUs that a layout adds, less those that it removes."""
+        return self.nodes.count_cores(layout.nodes) - self.nodes.count_cores(self.today.nodes)
+
+    def count_net_nodes(self, layout: Layout) -> int:
+        """Return `count_net_cores` as a number of new nodes."""
+        return max(math.ceil(self.count_net_cores(layout) / self.nodes.new_cores), 0)
 
     def predict_gain(self, layout: Layout) -> tuple[float, float]:
         """Return the request time a day that a layout wins back, and its uncertainty."""
-        baseline = self._baseline.lost_s
-        # If the forecast overestimates today's loss, it overestimates the gain as much.
-        gains = (baseline - self._predict(layout).lost_s) * min(self.lost_s / baseline.mean(), 1.0)
+        gains = self._calibration * (self._baseline.lost_s - self._predict(layout).lost_s)
         return float(gains.mean()), math.hypot(_MODEL_ERROR * gains.mean(), gains.std(ddof=1))
 
     def predict_throughput_loss(self, layout: Layout, workloads: Collection[str]) -> float:
@@ -250,42 +277,32 @@ class _Ranking:
             return self.predict_throughput_loss(layout, layout.members) if workloads != layout.members else 0.0
         return float(1 - self._predict(layout).throughput[selected].sum() / before)
 
-    def choose_growth(self, layouts: Sequence[Layout]) -> Layout:
-        """Return the layout whose gain most exceeds the price of its new nodes."""
-
-        def subtract_price(layout: Layout) -> float:
-            growth = self.count_new(layout) * self.nodes.new_cores / self.nodes.capacity
-            return self.predict_gain(layout)[0] / self.lost_s - NODE_PRICE * growth
-
-        return max((each for each in layouts if self.may_add_nodes or not self.count_new(each)), key=subtract_price)
+    def subtract_price(self, layout: Layout) -> float:
+        """Return a layout's gain less the price of its net new capacity, in the unit of `Outlook.slowdown`."""
+        tenths = 10 * self.count_net_cores(layout) / self.nodes.capacity
+        if tenths > 0 and not self.may_add_nodes:
+            return -math.inf
+        gain = self._calibration * (self._baseline.slowdown - self._predict(layout).slowdown)
+        return gain - _PRICE_OF_A_TENTH * tenths
 
     def choose_plain(self) -> Layout:
         """Return the best number of plain nodes, which may be none."""
-        return self.choose_growth([self.today, *self._list_growth(self.today)])
+        return max(self._plain, key=self.subtract_price)
 
-    def choose_pool(self, members: Collection[str], excluded: Collection[str] = ()) -> Layout | str:
-        """Return the best layout with a pool for some workloads, or else why no pool is worth it, as a clause.
-
-        A pool of present nodes must be safe without any new node, so that it can be applied first.
-        """
-        layouts, problem = self._list_present_pools(members, excluded)
+    def choose_pool(self, members: Collection[str], removable_cores: float) -> Layout | str:
+        """Return the best layout with a pool for some workloads, or else why no pool is worth it, as a clause."""
+        layouts = list(self._list_pools(self.today.members.union(members), removable_cores))
         self._forecast.predict(layouts)
         safe = [layout for layout in layouts if not self.find_harm(layout)]
-        if safe:
-            best = max(safe, key=self.predict_gain)
-            layouts = [best, *self._list_growth(best)]
-        else:
-            problem = problem or self.find_harm(layouts[-1])
-            layouts = [self._put_new_nodes_in_pool(each, members) for each in self._list_growth(self.today)]
-        self._forecast.predict(layouts)
-        useful = [layout for layout in layouts if not self.find_harm(layout) and self._beats_plain_nodes(layout)]
-        plain = self.choose_plain()
-        best = self.choose_growth([plain, *useful])
-        if best is not plain:
-            return best
-        if safe:
+        if layouts and not safe:
+            return self.find_harm(layouts[-1])
+        useful = list(filter(self._beats_plain_nodes, safe))
+        if not useful:
             return "it would win back too little more than the same nodes without it"
-        return f"{problem}; a pool of new nodes would not be worth them"
+        best = max(useful, key=self.subtract_price)
+        if self.subtract_price(best) <= self.subtract_price(self.choose_plain()):
+            return "it would not be worth its new nodes"
+        return best
 
     def find_harm(self, layout: Layout) -> str:
         """Return the harm that a layout would do, as a clause, or ""."""
@@ -306,32 +323,32 @@ class _Ranking:
     def _predict(self, layout: Layout) -> Outlook:
         return self._forecast.predict([layout])[0]
 
-    def _list_growth(self, layout: Layout) -> list[Layout]:
-        return [self.grow(layout, count) for count in self.nodes.counts]
+    @property
+    def _calibration(self) -> float:
+        """If the forecast overestimates today's loss, it overestimates a gain as much."""
+        return min(self.lost_s / float(self._baseline.lost_s.mean()), 1.0)
 
     def _beats_plain_nodes(self, layout: Layout) -> bool:
-        plain = self.grow(self.today, self.count_new(layout))
+        plain = self.grow(self.count_net_nodes(layout))
         return bool(self._predict(layout).lost_s.mean() < (1 - _MIN_POOL_GAIN) * self._predict(plain).lost_s.mean())
 
-    def _put_new_nodes_in_pool(self, layout: Layout, members: Collection[str]) -> Layout:
-        return Layout(layout.nodes, layout.pool | (layout.nodes - self.today.nodes), layout.members.union(members))
-
-    def _list_present_pools(self, members: Collection[str], excluded: Collection[str]) -> tuple[list[Layout], str]:
-        """Return pools of present nodes, the smallest first, or else none and the reason."""
+    def _list_pools(self, members: frozenset[str], removable_cores: float) -> Iterator[Layout]:
+        """Yield each size of the pool with each net growth. The old group shrinks or grows by the difference."""
         nodes = self.nodes
-        today = self.today._replace(members=self.today.members.union(members))
-        usage = sum(self._usage[name] for name in today.members)
-        in_pool = _count_cores([node for node in nodes.present if node.name in today.pool])
-        pools = [today.pool]
-        if nodes.autoscaler:
-            problem = f"{nodes.autoscaler} removes nodes, so the pool needs a node group of its own"
-        elif len(nodes.shared) <= 2:
-            problem = f"only {count_nodes(len(nodes.shared))} can take any pod, and the services need two"
-        else:
-            problem = "no suitable node can be spared" if excluded else "batch work is too small for a whole node"
-            pools += [today.pool | nodes.choose_pool(size * usage - in_pool, excluded) for size in _POOL_SIZES]
-        layouts = [today._replace(pool=pool) for pool in dict.fromkeys(pools) if pool]
-        return layouts, "" if layouts else problem
+        today = self.today
+        usage = sum(self._usage[name] for name in members)
+        in_pool = nodes.count_cores(today.pool)
+        # The old group has not yet shrunk for a pool that has no members.
+        unused = 0.0 if today.members else in_pool
+        sizes = [round((factor * usage - in_pool) / nodes.new_cores) for factor in _POOL_SIZES]
+        fewest = 0 if today.pool else 1
+        for size in np.unique(np.clip(sizes, fewest, len(nodes.new))).tolist():
+            pool = today.pool.union(node.name for node in nodes.new[:size])
+            for growth in (0, *nodes.counts):
+                surplus = (size - growth) * nodes.new_cores + unused
+                removed = nodes.choose_removed(min(surplus, removable_cores))
+                plain = max(int(-surplus / nodes.new_cores), 0)
+                yield Layout(self.grow(size + plain).nodes - removed, pool, members)
 
 
 def _may_be_batch_work(state: PlanState, workload: str) -> bool:
@@ -339,6 +356,15 @@ def _may_be_batch_work(state: PlanState, workload: str) -> bool:
     if state.cluster.is_deleted(workload):
         return False
     return is_batch(workload) or bool(state.list_caused_by(workload)) or batch_pool.consents(state, workload)
+
+
+class _Choice(NamedTuple):
+    """A layout, the changes that lead to it, and what removing its old nodes costs."""
+
+    layout: Layout
+    draft: Draft
+    evicted_pods: int = 0
+    risks: Sequence[str] = ()
 
 
 class _Proposal:
@@ -349,7 +375,7 @@ class _Proposal:
         self._ranking = ranking
         self._nodes = ranking.nodes
         self._covered = covered
-        #: Why each node or workload cannot be a part of the pool.
+        #: Why each workload cannot be a member of the pool.
         self._excluded: dict[str, str] = {}
         shared = [node.name for node in self._nodes.shared]
         for name in ranking.candidates:
@@ -360,116 +386,156 @@ class _Proposal:
     def build(self) -> Option:
         """Return the action."""
         ranking = self._ranking
-        layout, draft = self._find_pool() or self._add_plain_nodes()
-        has_pool = layout.members != ranking.today.members or layout.pool != ranking.today.pool
-        count = ranking.count_new(layout)
-        layouts = [layout]
-        if has_pool and layout.pool <= ranking.today.nodes:
-            layouts.append(ranking.grow(layout, 0))
-        notes = [*draft.notes, *_NODE_NOTES * bool(count)]
-        if with_consent := self._find_further_gain(layout):
-            layouts.append(with_consent)
-            notes.insert(0, self._ask_for_consent(layout, with_consent))
-        layouts.insert(2, ranking.grow(ranking.today, count or self._nodes.counts[0]))
-        compared = [self._compare(each) for each in dict.fromkeys([*layouts, ranking.today])]
-        if draft.changes:
-            compared[0] = structs.replace(compared[0], restarted_pods=draft.restarted_pods)
-            notes.append(_FORECAST_NOTE)
-        if jobs := [name for name in ranking.candidates if is_batch(name) and self._state.list_caused_by(name)]:
-            notes.append(describe_restraint(jobs, ResourceKind.COMPUTE).title)
-        option = Option(
-            ActionKind.BATCH_POOL if has_pool else ActionKind.ADD_NODES if count else ActionKind.REDUCE_USAGE,
-            compared[0].title,
-            replace(draft, notes=tuple(notes)),
-            {finding.subject: 1.0 for finding in [*self._covered, *self._list_separated(layout)]},
-            is_predicted=False,
-            cost=self._describe_cost(layout),
-            reason="Any pod's CPU load slows these services down, so separating two workloads would only shift it.",
-            mechanism=_POOL_MECHANISM if has_pool else _NODE_MECHANISM,
-            risks=[_POOL_RISK] if has_pool else [],
-            rejected=[*self._rejected, *(f"Not in the pool: {reason}." for reason in self._excluded.values())],
-            compared=compared,
-        )
-        return option if draft.changes else self._advise(option, with_consent)
+        movable = [name for name in ranking.candidates if name not in self._excluded]
+        consenting = [name for name in movable if batch_pool.consents(self._state, name)]
+        plain = self._add_plain_nodes(ranking.choose_plain())
+        pool = self._find_pool(consenting, "No pool for batch work") if consenting or not movable else None
+        chosen = pool or plain
+        if consenting == movable:
+            return self._describe(chosen)
+        best = self._find_pool(movable, "No pool, even with the consent of all owners")
+        is_better = best and ranking.subtract_price(best.layout) > ranking.subtract_price(chosen.layout)
+        if best is None or not is_better or not self._list_undecided(best.layout):
+            return self._describe(chosen)
+        if pool is None:
+            return self._offer(best, plain)
+        notes = (self._describe_further_gain(best), *pool.draft.notes)
+        return self._describe(pool._replace(draft=replace(pool.draft, notes=notes)), best)
 
-    def _list_movable(self) -> list[str]:
-        return [name for name in self._ranking.candidates if name not in self._excluded]
-
-    def _find_pool(self) -> tuple[Layout, Draft] | None:
-        """Try the best pool of the consenting workloads, and then the best without what turned out unsuitable."""
+    def _find_pool(self, workloads: Sequence[str], rejection: str) -> _Choice | None:
+        """Try the best pool, and then the best without an unsuitable member, or with more of the old nodes."""
         result: Layout | str = ""
+        removable_cores = math.inf
         for _ in range(_MAX_ATTEMPTS):
-            members = [name for name in self._list_movable() if batch_pool.consents(self._state, name)]
-            result = self._ranking.choose_pool(members, self._excluded) if members else self._explain_no_members()
+            members = [name for name in workloads if name not in self._excluded]
+            result = self._ranking.choose_pool(members, removable_cores) if members else self._explain_no_members()
             if isinstance(result, str):
                 break
+            removed = self._ranking.today.nodes - result.nodes
             try:
-                return result, self._build_pool(result, members)
+                return self._build_pool(result, members, removed)
             except batch_pool.Unsuitable as reason:
                 self._excluded[reason.subject] = result = str(reason)
-        self._rejected.append(f"No pool for batch work: {result}.")
+            except Blocked as reason:
+                removable_cores = _SHRINK_BACKOFF * self._nodes.count_cores(removed)
+                result = str(reason)
+                self._rejected.append(f"The old node group cannot shrink by {count_nodes(len(removed))}: {reason}.")
+        self._rejected.append(f"{rejection}: {result}.")
         return None
 
     def _explain_no_members(self) -> str:
         if not self._ranking.candidates:
             return "no Job, CI runner or other workload without requests uses much CPU"
-        if not self._list_movable():
-            return "no batch work can move"
-        if not self._state.cluster.is_known:
-            return "the Kubernetes API was not read, so it is unknown whose owners consent"
-        return "no owner of batch work that can move has consented"
+        return "no batch work can move"
 
-    def _build_pool(self, layout: Layout, members: Sequence[str]) -> Draft:
-        ranking = self._ranking
-        count = ranking.count_new(layout)
-        if not layout.pool <= ranking.today.nodes:
-            summary = (
-                f"add {self._nodes.describe_new(count)}, as a node group of this fixed size with {batch_pool.MARKS}"
+    def _build_pool(self, layout: Layout, members: Sequence[str], removed: Collection[str]) -> _Choice:
+        if not self._state.cluster.is_known:  # Nobody is known to consent, so the pool is only offered.
+            return _Choice(layout, Draft(self._state))
+        added = [node for node in self._nodes.new if node.name in layout.pool]
+        draft = batch_pool.move_members(self._state, added, members)
+        moved = draft.state
+        changes = [*draft.changes, *self._add_plain_nodes(layout).draft.changes]
+        if removed:
+            try:
+                node_groups.check_shrinking(moved, removed)
+            except MANIFEST_ERRORS:
+                raise Blocked("the result cannot be predicted from the manifests") from None
+            changes.append(node_groups.describe_shrinking(removed))
+        if added:
+            changes.insert(
+                0, node_groups.describe_group(added, len(layout.pool), has_karpenter=self._nodes.has_karpenter)
             )
-            first_step = Change("nodes", summary, undo="Remove the nodes.")
-            return batch_pool.use_new_nodes(self._state, self._nodes.new[:count], members, first_step)
-        draft = batch_pool.use_present_nodes(self._state, sorted(layout.pool), members)
-        by_hand = {change.target for change in draft.changes if not change.command}
-        if by_hand and ranking.find_harm(ranking.grow(layout, 0)._replace(members=layout.members - by_hand)):
-            # The commands alone would empty nodes that too little batch work then uses.
-            summary = "first make their changes, which are listed below; the next plan then has the other commands"
-            first_step = Change(join_names(sorted(by_hand)), summary)
-            draft = require_order(replace(draft, state=self._state, changes=(first_step, *draft.changes)))
-        return replace(draft, changes=(*draft.changes, *self._describe_plain_nodes(count)))
+            # The commands of later actions must not count on nodes that do not exist yet.
+            draft = replace(draft, state=self._state)
+        evicted = node_groups.count_evictions(moved.cluster, removed)
+        draft = require_order(replace(draft, changes=tuple(changes), restarts=(*draft.restarts, *evicted)))
+        return _Choice(layout, draft, evicted.total(), list(node_groups.list_drain_risks(moved, removed)))
 
-    def _add_plain_nodes(self) -> tuple[Layout, Draft]:
-        layout = self._ranking.choose_plain()
-        return layout, Draft(self._state, changes=self._describe_plain_nodes(self._ranking.count_new(layout)))
+    def _list_plain_nodes(self, layout: Layout) -> list[Node]:
+        return [node for node in self._nodes.new if node.name in layout.nodes and node.name not in layout.pool]
 
-    def _describe_plain_nodes(self, count: int) -> tuple[Change, ...]:
-        summary = f"add {self._nodes.describe_new(count)} for the services"
-        return (Change("nodes", summary, undo="Drain and remove the new nodes."),) if count else ()
+    def _add_plain_nodes(self, layout: Layout) -> _Choice:
+        draft = Draft(self._state)
+        if nodes := self._list_plain_nodes(layout):
+            summary = f"add {node_groups.describe_nodes(nodes)} for the services"
+            draft = replace(draft, changes=(Change("nodes", summary, undo="Drain and remove the new nodes."),))
+        return _Choice(layout, draft)
 
-    def _find_further_gain(self, chosen: Layout) -> Layout | None:
-        """Return the best pool if all owners consented, unless it needs more nodes and wins back no more."""
+    def _changes_pool(self, layout: Layout) -> bool:
+        today = self._ranking.today
+        return layout.members != today.members or layout.pool != today.pool
+
+    def _describe(self, chosen: _Choice, *alternatives: _Choice) -> Option:
         ranking = self._ranking
-        movable = self._list_movable()
-        if all(batch_pool.consents(self._state, name) for name in movable):
-            return None
-        layout = ranking.choose_pool(movable, self._excluded)
-        if isinstance(layout, str):
-            self._rejected.append(f"No pool, even with the consent of all owners: {layout}.")
-            return None
-        if layout.pool <= ranking.today.nodes:
-            layout = ranking.grow(layout, ranking.count_new(chosen))
-        return layout if ranking.predict_gain(layout) > ranking.predict_gain(chosen) else None
+        layout = chosen.layout
+        has_pool = self._changes_pool(layout)
+        as_many_nodes = self._add_plain_nodes(ranking.grow(ranking.count_net_nodes(layout) or self._nodes.counts[0]))
+        compared = list(dict.fromkeys([*map(self._compare, (chosen, *alternatives, as_many_nodes)), DOING_NOTHING]))
+        rejected = [*self._rejected, *(f"Not in the pool: {reason}." for reason in self._excluded.values())]
+        if ranking.candidates and (pinned := self._nodes.pinned):
+            rejected.append(f"{join_names(pinned)} cannot be removed. For example, {next(iter(pinned.values()))}.")
+        option = Option(
+            ActionKind.BATCH_POOL if has_pool else ActionKind.ADD_NODES,
+            compared[0].title,
+            replace(chosen.draft, notes=(*chosen.draft.notes, *self._list_notes(layout))),
+            {finding.subject: 1.0 for finding in [*self._covered, *self._list_separated(layout)]},
+            is_predicted=False,
+            cost=self._describe_cost(layout),
+            reason="Any pod's CPU load slows these services down, so separating two workloads would only shift it.",
+            mechanism=_POOL_MECHANISM if has_pool else _NODE_MECHANISM,
+            risks=chosen.risks,
+            rejected=rejected,
+            compared=compared,
+        )
+        return self._advise(option) if layout == ranking.today else option
+
+    def _list_notes(self, layout: Layout) -> Iterator[str]:
+        ranking = self._ranking
+        nodes = self._nodes
+        if self._list_plain_nodes(layout):
+            yield _NODE_NOTE
+        if layout != ranking.today:
+            if nodes.is_autoscaled:
+                yield _AUTOSCALER_NOTE.format(format_number(nodes.count_cores(layout.nodes - layout.pool)))
+            elif layout.pool != ranking.today.pool:
+                yield _FIXED_SIZE_NOTE
+            if nodes.has_karpenter:
+                yield _KARPENTER_NOTE
+            yield _FORECAST_NOTE
+        if jobs := [name for name in ranking.candidates if is_batch(name) and self._state.list_caused_by(name)]:
+            yield describe_restraint(jobs, ResourceKind.COMPUTE).title
+
+    def _offer(self, pool: _Choice, plain: _Choice) -> Option:
+        """Show the pool's gain and cost. The only step is to ask for consent, so nothing moves."""
+        owners = join_names(self._list_undecided(pool.layout))
+        summary = f'ask their owners to set the annotation {batch_pool.CONSENT_ANNOTATION}: "true", and scan again'
+        notes = [
+            f"The next plan then has the steps: {self._name_layout(pool.layout)}.",
+            f"The best option without consent is: {self._compare(plain).title}",
+            _FORECAST_NOTE,
+        ]
+        if not self._state.cluster.is_known:
+            notes.append(
+                "The Kubernetes API was not read, so it is unknown who consents and which pods can move."
+            )
+        return replace(
+            self._describe(pool, plain),
+            title=f"Ask the owners of {owners} to allow a pool for batch work.",
+            draft=Draft(self._state, changes=(Change("batch workloads", summary),), notes=tuple(notes)),
+            shares={finding.subject: 1.0 for finding in self._covered},
+            risks=(),
+        )
 
     def _list_undecided(self, layout: Layout) -> list[str]:
         names = [name for name in self._ranking.candidates if name in layout.members]
         return [name for name in names if not batch_pool.consents(self._state, name)]
 
-    def _ask_for_consent(self, chosen: Layout, with_consent: Layout) -> str:
-        ranking = self._ranking
-        further = (ranking.predict_gain(with_consent)[0] - ranking.predict_gain(chosen)[0]) / ranking.lost_s
-        losses = self._list_losses(with_consent, self._list_undecided(with_consent))
+    def _describe_further_gain(self, with_consent: _Choice) -> str:
+        layout = with_consent.layout
+        share = self._ranking.predict_gain(layout)[0] / self._ranking.lost_s
         return (
-            f"A further {format_share(further)} of the lost time could be won back if these workloads moved to a pool"
-            f" for batch work, at this loss of throughput: {losses}."
+            f"A pool would win back {format_share(share)} of the lost time if these workloads joined it too, at this"
+            f" loss of throughput: {self._list_losses(layout, self._list_undecided(layout))}."
             f' Their owners can agree with the annotation {batch_pool.CONSENT_ANNOTATION}: "true".'
         )
 
@@ -485,48 +551,51 @@ class _Proposal:
             if finding.subject.aggressor in moved and is_avoidable:
                 yield finding
 
-    def _compare(self, layout: Layout) -> ComparedOption:
+    def _name_layout(self, layout: Layout) -> str:
+        today = self._ranking.today
+        plain = self._list_plain_nodes(layout)
+        if not self._changes_pool(layout):
+            return f"Add {node_groups.describe_nodes(plain)}"
+        title = f"Move batch work to a {'pool' if today.pool else 'new pool'} of {count_nodes(len(layout.pool))}"
+        if plain:
+            return f"{title}, and add {node_groups.describe_nodes(plain)}"
+        if removed := today.nodes - layout.nodes:
+            return f"{title}, then shrink the old node group by {len(removed):,}"
+        return title
+
+    def _compare(self, choice: _Choice) -> ComparedOption:
         ranking = self._ranking
-        today = ranking.today
-        if layout == today:
+        layout = choice.layout
+        if layout == ranking.today:
             return DOING_NOTHING
-        count = ranking.count_new(layout)
+        title = self._name_layout(layout)
+        losers = ""
+        if self._changes_pool(layout):
+            loss = max(ranking.predict_throughput_loss(layout, layout.members), 0.0)
+            losers = f"Batch work: {format_share(loss)} of its throughput"
+            if self._list_undecided(layout):
+                title += ", if all owners consent"
         gain_s, error_s = ranking.predict_gain(layout)
-        option = ComparedOption(
-            title=f"Add {self._nodes.describe_new(count)}.",
+        return ComparedOption(
+            title=f"{title}.",
             gain_share=gain_s / ranking.lost_s,
             gain_s_per_day=gain_s,
             gain_range_s_per_day=(max(gain_s - error_s, 0.0), min(gain_s + error_s, ranking.lost_s)),
-            nodes=count,
+            latency_gain=gain_s / ranking.latency_s,
+            nodes=ranking.count_net_nodes(layout),
+            restarted_pods=choice.draft.restarted_pods + choice.evicted_pods,
+            losers=losers,
         )
-        if layout._replace(nodes=today.nodes) == today:
-            return option
-        title = f"Move batch work to a pool of {count_nodes(len(layout.pool))}"
-        if not layout.pool <= today.nodes:
-            title = f"Move batch work to a pool with {self._nodes.describe_new(count)} that you add"
-        elif count:
-            title += f", and add {self._nodes.describe_new(count)}"
-        if self._list_undecided(layout):
-            title += ", if all its owners consent"
-        loss = max(ranking.predict_throughput_loss(layout, layout.members), 0.0)
-        losers = f"Batch work: {format_share(loss)} of its throughput"
-        return structs.replace(option, title=f"{title}.", restarted_pods=self._count_restarts(layout), losers=losers)
-
-    def _count_restarts(self, layout: Layout) -> int:
-        """Count the pods of the new members, and the others on the pool's new nodes."""
-        today = self._ranking.today
-        count = 0
-        for workload, pods in self._state.cluster.state.pods.items():
-            if is_batch(workload) or runs_on_every_node(workload) or workload in today.members:
-                continue
-            count += sum(workload in layout.members or pod.record.node in layout.pool - today.pool for pod in pods)
-        return count
 
     def _describe_cost(self, layout: Layout) -> str:
         ranking = self._ranking
         sentences = []
-        if count := ranking.count_new(layout):
-            sentences.append(f"{format_share(count * self._nodes.new_cores / self._nodes.capacity)} more CPUs.")
+        growth = ranking.count_net_cores(layout) / self._nodes.capacity
+        cpus = f"{format_share(growth)} more CPUs" if growth > 0 else "No more CPUs"
+        if ranking.today.nodes - layout.nodes:
+            sentences.append(f"{cpus} once the old node group has shrunk.")
+        elif growth > 0:
+            sentences.append(f"{cpus}.")
         in_pool_today = ranking.today.members if ranking.today.pool else frozenset()
         if moved := [name for name in ranking.candidates if name in layout.members - in_pool_today]:
             loss = max(ranking.predict_throughput_loss(layout, layout.members), 0.0)
@@ -535,14 +604,14 @@ class _Proposal:
             )
         return " ".join(sentences)
 
-    def _advise(self, option: Option, with_consent: Layout | None) -> Option:
-        """Word the choice to do nothing, or to ask for consent first."""
-        title = "Leave the nodes as they are; neither new nodes nor a pool for batch work are worth their cost."
-        if with_consent:
-            title = (
-                f"Ask the owners of {join_names(self._list_undecided(with_consent))} to allow a pool for batch work."
-            )
-        reason = f"each further tenth of the CPUs must win back {format_share(NODE_PRICE / 10)} of the lost time"
+    def _advise(self, option: Option) -> Option:
+        """Word the choice to do nothing."""
+        title = "Leave the nodes as they are; neither new nodes nor a new pool for batch work are worth their cost."
+        reason = (
+            f"each further tenth of the CPUs must win back {format_share(_PRICE_OF_A_TENTH)} of the time that"
+            " requests would take without interference"
+        )
         if not self._ranking.may_add_nodes:
             reason = "all of these findings have the severity info"
-        return replace(option, title=title, rejected=[f"No new nodes: {reason}.", *option.rejected])
+        rejected = [f"No new nodes: {reason}.", *option.rejected]
+        return replace(option, kind=ActionKind.REDUCE_USAGE, title=title, rejected=rejected)
