@@ -83,9 +83,9 @@ def _score_plan(
     findings, cpu_s = advisor.make_plan(world.history, model, has_consent=has_consent)
     change = advisor.translate(world, findings.plan)
     net_cores = sum(change.nodes) - world.cores[change.removed].sum()
-    net_nodes = net_cores / np.mean(change.nodes) if change.nodes else 0.0
+    net_nodes = net_cores / np.median(world.cores)
     plain = nothing
-    if count := int(np.ceil(round(net_nodes, 6))):
+    if count := int(np.ceil(net_nodes)):
         plain = world.measure(Change(nodes=[net_cores / count] * count))
     outcome = plain if change == Change(nodes=change.nodes) else world.measure(change)
     return change, _compare(outcome, nothing, findings.plan) | {

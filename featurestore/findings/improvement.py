@@ -6,7 +6,7 @@ A pool or new nodes help all services at once, so the receipt of no single findi
 import math
 from collections.abc import Collection, Mapping
 from datetime import datetime, timedelta
-from statistics import fmean
+from statistics import fmean, pstdev
 from typing import Final
 
 import pyarrow as pa
@@ -18,6 +18,8 @@ from featurestore.records.findings import Findings
 
 #: A period of this length has all times of the day. A scan of one day can lack its first and its last window.
 _WHOLE_DAY: Final = timedelta(hours=23)
+#: The half width of a 90 % interval, in standard errors.
+_Z_90: Final = 1.645
 
 
 def measure_improvement(
@@ -57,7 +59,10 @@ def _compare(since: datetime, before: Mapping[str, Latency], after: Mapping[str,
         from_load = old.load_slope * math.log(new.request_rate / old.request_rate)
         changes.append(math.log(new.latency_s / old.latency_s) - min(from_load, 0.0))
         margins.append(math.hypot(old.margin, new.margin))
-    # The services share their nodes, so their errors do not average out.
-    if not changes or fmean(changes) + fmean(margins) >= 0:
+    if not changes:
+        return None
+    # Releases and backends also change a service's latency, which only the spread among the services shows.
+    margin = max(fmean(margins), _Z_90 * pstdev(changes)) / math.sqrt(len(changes))
+    if fmean(changes) + margin >= 0:
         return None
     return Improvement(since, len(changes), -math.expm1(fmean(changes)))

@@ -47,7 +47,7 @@ from rules.remedies.model.reservations import MEMORY, ContainerRequest, format_q
 from rules.remedies.model.rollout import restart
 from rules.remedies.model.scores import PREFERRED
 from rules.remedies.safety import check_safety
-from rules.remedies.state import Blocked, Draft, PlanState, describe_step, join_names
+from rules.remedies.state import Blocked, Draft, PlanState, count_nodes, describe_step, join_names
 from rules.remedies.transition import Transition
 from rules.view.workloads import LabelSelector
 
@@ -426,7 +426,7 @@ def _list_warnings(transition: Transition, change: Change) -> Iterator[str]:
     before, _ = transition.cluster.count_spread(workload)
     after, _ = transition.results[0].count_spread(workload)
     if transition.placement and after < before:
-        yield f"The replicas of {workload} will run on {after} nodes instead of {before}."
+        yield f"The replicas of {workload} will run on {count_nodes(after)} instead of {before}."
     if returning := _list_returning(transition):
         yield f"The next rollout of {join_names(returning)} may bring them together again, for lack of spare room."
 

@@ -51,10 +51,14 @@ _GROWTH_STEP: Final = 0.1
 _MAX_GROWTH: Final = 0.5
 #: The sizes of the pools that are tried, as multiples of their members' mean usage.
 _POOL_SIZES: Final = (1.0, 1.2, 1.4, 1.6, 1.8, 2.1, 2.5, 3.0)
+#: In a cluster of fewer nodes, whole nodes are too coarse to fit a pool to its members. It gets nodes of half the
+#: size, if those have at least this many CPUs.
+_FEW_NODES: Final = 20
+_MIN_HALF_CORES: Final = 8
 #: A pool must remove this share of what the same nodes lose without it.
 _MIN_POOL_GAIN: Final = 0.15
 #: A pool may cost its members this share of their throughput, and make a service this much slower.
-_MAX_THROUGHPUT_LOSS: Final = 0.2
+_MAX_THROUGHPUT_LOSS: Final = 0.25
 _MAX_SLOWDOWN: Final = 0.1
 #: It may raise the share of the pods that fit on no node by this much.
 _MAX_PENDING: Final = 0.01
@@ -116,7 +120,8 @@ class _Nodes:
     Attributes:
         present: The nodes at busy times. If an autoscaler has removed some since, copies stand in for them.
         shared: Those that take any pod, have the usual platform, and have no other purpose.
-        new: The nodes to add, in order. They are like the median shared node, and go to the zones with the fewest.
+        new: The plain nodes to add, in order. They are like the median shared node.
+        for_pool: The nodes to add to the pool, in order.
         counts: The numbers of net new nodes to try.
         has_karpenter: Whether Karpenter adds and removes nodes.
         is_autoscaled: Whether anything does.
@@ -128,9 +133,9 @@ class _Nodes:
         self.present = self.present or [_sketch_node(name, cores) for name, cores in load.nodes.items()]
         self.shared = _list_shared(self.present)
         examples = sorted(self.shared or self.present, key=lambda node: node.capacity["cpu"])
-        self._example = examples[len(examples) // 2]
+        example = examples[len(examples) // 2]
         self._zones = Counter(node.labels[ZONE] for node in examples if ZONE in node.labels)
-        self.new_cores = self._example.capacity["cpu"]
+        self.new_cores = example.capacity["cpu"]
         self.capacity = max(_count_cores(self.present), load.busy_capacity)
         missing = int((self.capacity - _count_cores(self.present)) / self.new_cores)
         pods = (group[0].record.labels for group in state.cluster.state.pods.values() if group)
@@ -139,41 +144,63 @@ class _Nodes:
         self.has_karpenter = "Karpenter" in autoscalers
         self.is_autoscaled = bool(autoscalers or missing)
         self.pinned = _find_pinned_nodes(state)
-        self.present += [self._copy_example(f"removed node {number}") for number in range(missing)]
+        self.present += self._copy(example, "removed node", missing)
         step = max(round(_GROWTH_STEP * self.capacity / self.new_cores), 1)
         most = max(math.ceil(_MAX_GROWTH * self.capacity / self.new_cores), step)
         self.counts = range(step, most + 1, step)
-        doubling = math.ceil(self.capacity / self.new_cores)
-        self.new = [self._copy_example(f"new node {number}") for number in range(doubling)]
+        self.new = self._copy(example, "new node", most)
+        pool_example = self._choose_pool_example(example)
+        self.for_pool = self._copy(pool_example, "pool node", math.ceil(self.capacity / pool_example.capacity["cpu"]))
+        self.all = [*self.present, *self.new, *self.for_pool]
 
     def count_cores(self, names: Collection[str]) -> float:
         """Return the CPUs of some present or new nodes."""
-        return _count_cores([node for node in (*self.present, *self.new) if node.name in names])
+        return _count_cores([node for node in self.all if node.name in names])
 
-    def choose_removed(self, cores: float) -> frozenset[str]:
-        """Choose few shared nodes with at most this many CPUs. The services keep each zone, and two nodes."""
-        remaining = list(self.shared)
-        chosen = set()
-        while len(remaining) > 2:
-            zones = Counter(node.labels.get(ZONE) for node in remaining)
-            suitable = [
-                node for node in remaining if node.name not in self.pinned and zones[node.labels.get(ZONE)] > 1
-            ]
-            fitting = [node for node in suitable if node.capacity["cpu"] <= cores]
-            if not fitting:
-                break
-            node = max(fitting, key=lambda node: (node.capacity["cpu"], zones[node.labels.get(ZONE)], node.name))
-            remaining.remove(node)
-            chosen.add(node.name)
-            cores -= node.capacity["cpu"]
+    def choose_removed(self, cores: float, *, smallest_first: bool) -> frozenset[str]:
+        """Choose shared nodes with at most this many CPUs. The services keep each zone, and two nodes."""
+        by_zone = defaultdict(list)
+        for node in self.shared:
+            by_zone[node.labels.get(ZONE)].append(node)
+        sign = 1 if smallest_first else -1
+        # Among nodes of one size, those of the largest zone go first. The first node of each zone stays.
+        candidates = []
+        for nodes in by_zone.values():
+            nodes.sort(key=lambda node: (node.name not in self.pinned, -sign * node.capacity["cpu"]))
+            for position, node in enumerate(nodes[1:]):
+                candidates.append((sign * node.capacity["cpu"], -position, node.name, node.capacity["cpu"]))
+        chosen: set[str] = set()
+        for *_, name, size in sorted(candidates):
+            if name not in self.pinned and size <= cores and len(self.shared) - len(chosen) > 2:
+                chosen.add(name)
+                cores -= size
         return frozenset(chosen)
 
-    def _copy_example(self, name: str) -> Node:
-        labels = {**self._example.labels, HOSTNAME: name}
-        if self._zones:
-            labels[ZONE] = min(sorted(self._zones), key=self._zones.__getitem__)
-            self._zones[labels[ZONE]] += 1
-        return structs.replace(self._example, name=name, labels=labels, schedulable=True, ready=True)
+    def _choose_pool_example(self, usual: Node) -> Node:
+        if present := next(filter(batch_pool.is_in_pool, self.present), None):
+            # The forecast adds the effects of the label and the taint itself.
+            labels = {key: value for key, value in present.labels.items() if key != batch_pool.TAINT.key}
+            return structs.replace(present, labels=labels, taints=())
+        # A NodePool names an instance type, and only the types of the present nodes are known.
+        if self.has_karpenter or len(self.present) >= _FEW_NODES or self.new_cores < 2 * _MIN_HALF_CORES:
+            return usual
+        labels = {key: value for key, value in usual.labels.items() if not key.endswith("/instance-type")}
+        capacity = {name: amount / 2 for name, amount in usual.capacity.items()}
+        allocatable = {name: amount / 2 for name, amount in usual.allocatable.items()}
+        return structs.replace(usual, labels=labels, capacity=capacity, allocatable=allocatable)
+
+    def _copy(self, example: Node, prefix: str, count: int) -> list[Node]:
+        """Return copies of a node, each in the zone that then has the fewest nodes."""
+        zones = self._zones.copy()
+        copies = []
+        for number in range(count):
+            name = f"{prefix} {number}"
+            labels = {**example.labels, HOSTNAME: name}
+            if zones:
+                labels[ZONE] = min(sorted(zones), key=zones.__getitem__)
+                zones[labels[ZONE]] += 1
+            copies.append(structs.replace(example, name=name, labels=labels, schedulable=True, ready=True))
+        return copies
 
 
 def _find_pinned_nodes(state: PlanState) -> dict[str, str]:
@@ -241,7 +268,7 @@ class _Ranking:
                     self.candidates.append(workload)
         pool = frozenset(node.name for node in nodes.present if batch_pool.is_in_pool(node))
         self.today = Layout(frozenset(node.name for node in nodes.present), pool, frozenset(members))
-        cluster = state.cluster.with_nodes([*nodes.present, *nodes.new])
+        cluster = state.cluster.with_nodes(nodes.all)
         self._forecast = Forecast(load, cluster, self.today, services)
         self._plain = [self.grow(count) for count in (0, *nodes.counts)]
         self._baseline, *_ = self._forecast.predict(self._plain)
@@ -261,7 +288,7 @@ class _Ranking:
         return self.nodes.count_cores(layout.nodes) - self.nodes.count_cores(self.today.nodes)
 
     def count_net_nodes(self, layout: Layout) -> int:
-        """Return `count_net_cores` as a number of new nodes."""
+        """Return `count_net_cores` as a number of plain nodes, rounded up."""
         return max(math.ceil(self.count_net_cores(layout) / self.nodes.new_cores), 0)
 
     def predict_gain(self, layout: Layout) -> tuple[float, float]:
@@ -291,10 +318,10 @@ class _Ranking:
 
     def choose_pool(self, members: Collection[str], removable_cores: float) -> Layout | str:
         """Return the best layout with a pool for some workloads, or else why no pool is worth it, as a clause."""
-        layouts = list(self._list_pools(self.today.members.union(members), removable_cores))
+        layouts = list(dict.fromkeys(self._list_pools(self.today.members.union(members), removable_cores)))
         self._forecast.predict(layouts)
         safe = [layout for layout in layouts if not self.find_harm(layout)]
-        if layouts and not safe:
+        if not safe:
             return self.find_harm(layouts[-1])
         useful = list(filter(self._beats_plain_nodes, safe))
         if not useful:
@@ -329,8 +356,10 @@ class _Ranking:
         return min(self.lost_s / float(self._baseline.lost_s.mean()), 1.0)
 
     def _beats_plain_nodes(self, layout: Layout) -> bool:
-        plain = self.grow(self.count_net_nodes(layout))
-        return bool(self._predict(layout).lost_s.mean() < (1 - _MIN_POOL_GAIN) * self._predict(plain).lost_s.mean())
+        cores = list(map(self.count_net_cores, self._plain))
+        lost_s = [self._predict(plain).lost_s.mean() for plain in self._plain]
+        without_pool_s = np.interp(self.count_net_cores(layout), cores, lost_s)
+        return bool(self._predict(layout).lost_s.mean() < (1 - _MIN_POOL_GAIN) * without_pool_s)
 
     def _list_pools(self, members: frozenset[str], removable_cores: float) -> Iterator[Layout]:
         """Yield each size of the pool with each net growth. The old group shrinks or grows by the difference."""
@@ -340,15 +369,17 @@ class _Ranking:
         in_pool = nodes.count_cores(today.pool)
         # The old group has not yet shrunk for a pool that has no members.
         unused = 0.0 if today.members else in_pool
-        sizes = [round((factor * usage - in_pool) / nodes.new_cores) for factor in _POOL_SIZES]
-        fewest = 0 if today.pool else 1
-        for size in np.unique(np.clip(sizes, fewest, len(nodes.new))).tolist():
-            pool = today.pool.union(node.name for node in nodes.new[:size])
+        node_cores = nodes.for_pool[0].capacity["cpu"]
+        # Sizes are rounded up, because the pods that do not fit in the pool return to the services' nodes.
+        sizes = [math.ceil((factor * usage - in_pool) / node_cores) for factor in _POOL_SIZES]
+        for size in np.unique(np.clip(sizes, 0, len(nodes.for_pool))).tolist():
+            pool = today.pool.union(node.name for node in nodes.for_pool[:size])
             for growth in (0, *nodes.counts):
-                surplus = (size - growth) * nodes.new_cores + unused
-                removed = nodes.choose_removed(min(surplus, removable_cores))
+                surplus = size * node_cores + unused - growth * nodes.new_cores
                 plain = max(int(-surplus / nodes.new_cores), 0)
-                yield Layout(self.grow(size + plain).nodes - removed, pool, members)
+                for smallest_first in (True, False):
+                    removed = nodes.choose_removed(min(surplus, removable_cores), smallest_first=smallest_first)
+                    yield Layout((self.grow(plain).nodes | pool) - removed, pool, members)
 
 
 def _may_be_batch_work(state: PlanState, workload: str) -> bool:
@@ -431,7 +462,7 @@ class _Proposal:
     def _build_pool(self, layout: Layout, members: Sequence[str], removed: Collection[str]) -> _Choice:
         if not self._state.cluster.is_known:  # Nobody is known to consent, so the pool is only offered.
             return _Choice(layout, Draft(self._state))
-        added = [node for node in self._nodes.new if node.name in layout.pool]
+        added = [node for node in self._nodes.for_pool if node.name in layout.pool]
         draft = batch_pool.move_members(self._state, added, members)
         moved = draft.state
         changes = [*draft.changes, *self._add_plain_nodes(layout).draft.changes]
@@ -452,7 +483,7 @@ class _Proposal:
         return _Choice(layout, draft, evicted.total(), list(node_groups.list_drain_risks(moved, removed)))
 
     def _list_plain_nodes(self, layout: Layout) -> list[Node]:
-        return [node for node in self._nodes.new if node.name in layout.nodes and node.name not in layout.pool]
+        return [node for node in self._nodes.new if node.name in layout.nodes]
 
     def _add_plain_nodes(self, layout: Layout) -> _Choice:
         draft = Draft(self._state)
@@ -510,14 +541,12 @@ class _Proposal:
         owners = join_names(self._list_undecided(pool.layout))
         summary = f'ask their owners to set the annotation {batch_pool.CONSENT_ANNOTATION}: "true", and scan again'
         notes = [
-            f"The next plan then has the steps: {self._name_layout(pool.layout)}.",
-            f"The best option without consent is: {self._compare(plain).title}",
+            f"With their consent, the plan is: {self._name_layout(pool.layout)}.",
+            f"Without it, the best option is: {self._compare(plain).title}",
             _FORECAST_NOTE,
         ]
         if not self._state.cluster.is_known:
-            notes.append(
-                "The Kubernetes API was not read, so it is unknown who consents and which pods can move."
-            )
+            notes.append("The Kubernetes API was not read, so it is unknown who consents and which pods can move.")
         return replace(
             self._describe(pool, plain),
             title=f"Ask the owners of {owners} to allow a pool for batch work.",
@@ -556,11 +585,12 @@ class _Proposal:
         plain = self._list_plain_nodes(layout)
         if not self._changes_pool(layout):
             return f"Add {node_groups.describe_nodes(plain)}"
-        title = f"Move batch work to a {'pool' if today.pool else 'new pool'} of {count_nodes(len(layout.pool))}"
+        pool = [node for node in self._nodes.all if node.name in layout.pool]
+        title = f"Move batch work to a {'pool' if today.pool else 'new pool'} with {node_groups.describe_nodes(pool)}"
         if plain:
             return f"{title}, and add {node_groups.describe_nodes(plain)}"
         if removed := today.nodes - layout.nodes:
-            return f"{title}, then shrink the old node group by {len(removed):,}"
+            return f"{title}, then shrink the old node group by {count_nodes(len(removed))}"
         return title
 
     def _compare(self, choice: _Choice) -> ComparedOption:

@@ -4,8 +4,10 @@ Each of six nodes with 16 CPUs runs one replica of two services at 2 cores each,
 The log latency of both services is twice the square of the load.
 """
 
+import dataclasses
 import math
 from collections.abc import Sequence
+from contextlib import nullcontext
 from datetime import UTC, datetime, timedelta
 
 import pyarrow as pa
@@ -13,18 +15,21 @@ import pytest
 from msgspec.structs import replace
 
 from featurestore.findings.cluster_load import ClusterLoad, read_cluster_load
-from featurestore.records.finding_parts import Action, Severity
+from featurestore.findings.harm import rate_severity
+from featurestore.records.finding_parts import Action, Harm, Severity
 from featurestore.records.findings import Findings
 from featurestore.records.load_curves import LoadCurve
 from featurestore.records.verdicts import Reason
-from pipeline.records import Node, Period, Taint
+from pipeline.records import Node, Period
 from rules.remedies.known_changes import is_kept_apart
 from rules.remedies.model.cluster import Cluster
 from rules.remedies.model.forecast import Forecast, Layout
-from rules.remedies.options import batch_pool
+from rules.remedies.options import batch_pool, node_groups
 from rules.remedies.plan import add_plan, build_state
+from rules.remedies.state import Blocked, PlanState
 from tests.support.plan_clusters import (
     HOG,
+    HOSTNAME,
     WEB,
     Json,
     budget,
@@ -102,21 +107,25 @@ def test_the_forecast_for_a_pool_of_a_third_of_the_nodes(size):
     seconds_a_day = 2 * size * 288
     assert forecast.recorded_loss_s == pytest.approx(seconds_a_day * excess(6))
     assert outlook.lost_s.mean() == pytest.approx(seconds_a_day * excess(4), rel=0.1)
+    assert outlook.slowdown == pytest.approx(excess(4), rel=0.1)
     assert outlook.pending_share == 0
 
 
 @pytest.mark.slow
-def test_the_pool_is_emptied_before_its_members_move_and_names_their_loss():
-    """The batch pods' nodes go from half full to three quarters, which costs 1 - exp(-0.4 / 4) of their work."""
+def test_the_pool_is_a_new_node_group_and_the_old_group_shrinks_last():
+    """The batch pods' nodes go from half full to full, which costs 1 - exp(-0.4 / 2) of their work."""
     action = plan(build(hog()), load=record(inflation=0.4))
-    verbs = [change.command.split()[3] for change in action.changes if change.command]
+    group, member, shrinking = action.changes
     assert action.kind == "batch_pool"
-    assert verbs == ["label", "taint", "drain", "-n", "uncordon", "drain", "-n", "uncordon", "-n"]
-    assert "rollout status deployment/api deployment/web" in action.changes[3].command
-    assert "'--pod-selector=app in (api,web)'" in action.changes[2].command
-    assert list_moved(action) == [HOG]
-    assert any(f"batch/hog {loss} %" in action.cost for loss in (9, 10))
-    assert "node group" in action.risks[0]
+    assert group.summary.startswith("add 3 nodes of 8 CPUs as a node group")
+    assert "colocation.internal/dedicated=batch:PreferNoSchedule" in group.summary
+    assert member.target == HOG and member.patch
+    assert shrinking.summary.startswith("shrink the old node group by 1 node")
+    assert not any(change.command for change in action.changes)
+    assert action.cost.startswith("8 % more CPUs")  # 24 - 16 of 96
+    assert any(f"batch/hog {loss} %" in action.cost for loss in (17, 18))
+    assert action.options[0].restarted_pods == 6 + 2
+    assert action.options[0].latency_gain == pytest.approx(action.gain_share * excess(6) / (1 + excess(6)))
     assert action.findings == [1, 2]
     titles = [option.title for option in action.options]
     assert titles[0] == action.title and titles[-1] == "Do nothing."
@@ -130,15 +139,32 @@ def test_the_pool_is_emptied_before_its_members_move_and_names_their_loss():
 def test_only_consent_moves_a_workload(priority, is_moved):
     action = plan(build(workload(HOG, NODES, container(request="4"), priority=priority)))
     assert list_moved(action) == [HOG] * is_moved
-    assert any("allow-batch-pool" in note and "batch/hog" in note for note in action.notes) != is_moved
+    assert action.kind == "batch_pool" and action.gain_share > 0
+    assert action.title.startswith("Ask the owners of batch/hog") != is_moved
+    assert bool(action.restarts) == is_moved
 
 
-def test_without_the_api_only_nodes_and_consent_are_proposed():
+@pytest.mark.parametrize("value", [-1, 1])
+def test_a_negative_priority_class_is_consent_while_no_pod_runs(value):
+    job = "batch/cronjob/report"
+    priority_class = {"kind": "PriorityClass", "metadata": {"name": "other"}, "value": value}
+    cluster = build(workload(job, [], priorityClassName="other"), [priority_class])
+    assert batch_pool.consents(build_state(FINDINGS, cluster), job) == (value < 0)
+
+
+def test_without_the_api_the_pool_is_only_offered():
     job = "batch/job/hog"
-    action = plan(None, build_findings([WEB, API], job), record(batch=job))
-    assert {change.target for change in action.changes} <= {"nodes"}
-    assert "allow-batch-pool" in action.notes[0]
-    assert "less parallelism" in action.notes[-1]
+    [change] = plan(None, build_findings([WEB, API], job), record(batch=job)).changes
+    assert "allow-batch-pool" in change.summary
+    assert not change.command and not change.patch
+
+
+def test_no_node_is_bought_for_a_large_share_of_a_small_loss():
+    """Requests take only exp(0.3 * (6 / 16) ** 2) - 1 = 4 % longer than alone, and a tenth more CPUs must win 5 %."""
+    nodes = [f"n{number}" for number in range(10)]
+    load = dataclasses.replace(record(nodes), curves=dict.fromkeys((WEB, API), LoadCurve((0.0, 0.3), 0.4)))
+    service = workload(HOG, nodes, container(request="4", ports=[{"containerPort": 80}]))
+    assert plan(build(service, nodes=nodes), load=load).title.startswith("Leave the nodes")
 
 
 @pytest.mark.parametrize(("severity", "kind"), [(Severity.WARNING, "add_nodes"), (Severity.INFO, "reduce_usage")])
@@ -191,84 +217,114 @@ def test_a_workload_that_cannot_move_stays(groups, reason):
 
 @pytest.mark.slow
 def test_the_pool_must_hold_the_memory_of_its_members():
-    """Three batch pods at 3 GiB do not fit on a node of 8 GiB."""
+    """Two batch pods at 3 GiB do not fit on a node of 4 GiB."""
     [action] = add_plan(FINDINGS, build(hog()), memory_peaks={HOG: 3 * 2**30}, load=record()).plan
     assert action.kind != "batch_pool"
     assert "memory cannot hold" in " ".join(action.rejected)
 
 
-def test_two_nodes_get_no_pool():
+def describe_shrinking(action: Action) -> str:
+    return "".join(change.summary for change in action.changes if change.summary.startswith("shrink"))
+
+
+def form_pool(*groups: list[Json]) -> PlanState:
+    cluster = build(hog(), *groups)
+    nodes = [replace(cluster.state.nodes[0], name=name, labels={HOSTNAME: name}) for name in ("p0", "p1")]
+    return batch_pool.move_members(build_state(FINDINGS, cluster), nodes, [HOG]).state
+
+
+def test_the_services_keep_two_nodes():
     nodes = NODES[:2]
-    action = plan(build(hog(nodes), nodes=nodes), load=record(nodes))
-    assert "label" not in str(action.changes[:1]) or action.changes[0].summary.startswith("add")
-    assert action.kind == "batch_pool" or "only 2 nodes" in " ".join(action.rejected)
+    assert not describe_shrinking(plan(build(hog(nodes), nodes=nodes), load=record(nodes)))
 
 
-@pytest.mark.slow
-def test_nodes_that_are_tainted_or_cannot_be_emptied_are_left_out():
-    database = workload("shop/statefulset/db", ["n5"], container(ports=[{"containerPort": 80}]))
-    cluster = change_nodes(build(hog(), database), ["n4"], taints=(Taint("spot", "PreferNoSchedule"),))
-    action = plan(cluster)
-    assert action.changes[0].summary.startswith("label n2, n3 ")
-    assert "n5 cannot be emptied" in " ".join(action.rejected)
-
-
-@pytest.mark.slow
-def test_a_single_replica_leaves_the_pool_by_a_rolling_restart():
-    single = workload("shop/deployment/admin", ["n5"], container(ports=[{"containerPort": 80}]))
-    commands = [change.command for change in plan(build(hog(), single)).changes]
-    [mention] = [command for command in commands if "admin" in command and "rollout status" not in command]
-    assert mention.endswith("rollout restart deployment/admin")
-
-
-@pytest.mark.slow
-def test_with_a_node_autoscaler_the_pool_is_a_new_node_group():
-    cluster = build(hog(), workload("kube-system/deployment/cluster-autoscaler", ["n0"]))
-    action = plan(cluster)
-    assert action.kind == "batch_pool"
-    assert "as a node group" in action.changes[0].summary
-    assert not any(change.command for change in action.changes)
-
-
-@pytest.mark.slow
-def test_no_command_empties_the_pool_if_its_members_must_be_changed_by_hand():
-    job = "batch/job/hog"
-    action = plan(build(hog(name=job)), build_findings([WEB, API], job), record(batch=job))
-    assert list_moved(action) == [job]
-    assert not any(change.command for change in action.changes)
-
-
-@pytest.mark.slow
-def test_a_pool_that_was_formed_is_recognised_and_not_proposed_again():
-    state = batch_pool.use_present_nodes(build_state(FINDINGS, build(hog())), ["n4", "n5"], [HOG]).state
-    assert set(state.cluster.nodes_of(HOG)) == {"n4", "n5"}
-    assert is_kept_apart(state, WEB, HOG)
-    assert not plan(state.cluster).changes
+DATABASE = "shop/deployment/db"
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "fields",
+    ("groups", "fields"),
     [
-        {"gpu_count": 1},
-        *({"labels": {key: "x"}} for key in ("kubernetes.io/os", "node-role.kubernetes.io/control-plane")),
+        ([], {"gpu_count": 1}),
+        ([], {"labels": {"kubernetes.io/os": "x"}}),
+        ([], {"labels": {"node-role.kubernetes.io/control-plane": ""}}),
+        ([workload(DATABASE, ["n5"], volumes=[{"name": "a", "hostPath": {"path": "/data"}}])], {}),
+        ([workload(DATABASE, ["n5"], volumes=[{"name": "a", "persistentVolumeClaim": {"claimName": "a"}}])], {}),
+        ([workload(DATABASE, ["n5"]), budget(DATABASE, maxUnavailable=0)], {}),
+    ],
+    ids=["GPU", "platform", "control plane", "host path", "claim", "budget"],
+)
+def test_a_node_that_is_special_or_cannot_be_emptied_is_not_removed(groups, fields):
+    shrinking = describe_shrinking(plan(change_nodes(build(hog(), *groups), ["n5"], **fields)))
+    assert "n4" in shrinking and "n5" not in shrinking
+
+
+@pytest.mark.slow
+def test_a_service_with_scratch_data_does_not_prevent_the_pool():
+    database = workload(DATABASE, NODES, volumes=[{"name": "a", "emptyDir": {}}])
+    action = plan(build(hog(), database, budget(DATABASE, maxUnavailable=1)))
+    assert "n5" in describe_shrinking(action)
+    assert "emptyDir" in action.risks[0]
+
+
+@pytest.mark.parametrize(("removed", "reason"), [(2, ""), (3, "next rollout"), (4, "the pods of")])
+def test_the_remaining_nodes_must_hold_the_pods_and_their_rollouts(removed, reason):
+    """Each node holds one of three replicas, and a rollout needs a fourth. The pool's room does not count."""
+    large = {"name": "app", "resources": {"requests": {"memory": "5Gi"}}}
+    state = form_pool(workload(DATABASE, NODES[:3], large))
+    with pytest.raises(Blocked, match=reason) if reason else nullcontext():
+        node_groups.check_shrinking(state, NODES[:removed])
+
+
+@pytest.mark.slow
+def test_karpenter_gets_a_static_node_pool():
+    cluster = build(hog())
+    labels = {"karpenter.k8s.aws/ec2nodeclass": "main", "node.kubernetes.io/instance-type": "m6i.4xlarge"}
+    action = plan(cluster.with_nodes([replace(node, labels=node.labels | labels) for node in cluster.state.nodes]))
+    spec = action.changes[0].manifest["spec"]
+    assert spec["replicas"] == 2  # 24 cores of batch work
+    assert spec["template"]["metadata"] == {"labels": {"colocation.internal/dedicated": "batch"}}
+    assert spec["template"]["spec"] == {
+        "nodeClassRef": {"group": "karpenter.k8s.aws", "kind": "EC2NodeClass", "name": "main"},
+        "requirements": [{"key": "node.kubernetes.io/instance-type", "operator": "In", "values": ["m6i.4xlarge"]}],
+        "taints": [{"key": "colocation.internal/dedicated", "value": "batch", "effect": "PreferNoSchedule"}],
+    }
+
+
+@pytest.mark.slow
+def test_argo_cd_gets_the_same_steps_in_one_round():
+    annotations = CONSENT["annotations"] | {"argocd.argoproj.io/tracking-id": "batch:apps/Deployment:batch/hog"}
+    managed = plan(build(edited(hog(), {"annotations": annotations})))
+    unmanaged = plan(build(hog()))
+    assert "Argo" in managed.changes[1].manager
+    assert [change.patch for change in managed.changes] == [change.patch for change in unmanaged.changes]
+    assert managed.options == unmanaged.options
+
+
+@pytest.mark.slow
+def test_once_the_group_exists_the_members_get_commands_and_the_old_group_still_shrinks():
+    member, shrinking = plan(build(hog()).with_nodes(form_pool().cluster.state.nodes)).changes
+    assert member.target == HOG and member.command
+    assert shrinking.summary.startswith("shrink")
+
+
+@pytest.mark.slow
+def test_a_pool_that_was_formed_is_recognised_and_not_proposed_again():
+    state = form_pool()
+    assert set(state.cluster.nodes_of(HOG)) == {"p0", "p1"}
+    assert is_kept_apart(state, WEB, HOG)
+    assert not plan(state.cluster).changes
+
+
+@pytest.mark.parametrize(
+    ("victim", "harm", "is_accepted"),
+    [
+        (HOG, Harm(wait_s=100, slowdown=1.0), True),
+        (WEB, Harm(wait_s=100, slowdown=1.0), False),
+        *((HOG, Harm(**{event: 1}), False) for event in ("kills", "evictions", "errors")),
     ],
 )
-def test_a_special_node_is_not_a_part_of_the_pool_although_it_has_no_taint(fields):
-    action = plan(change_nodes(build(hog()), ["n5"], **fields))
-    assert action.kind == "batch_pool"
-    assert "n5" not in action.changes[0].command
-
-
-@pytest.mark.slow
-def test_a_node_on_which_a_service_keeps_data_is_not_emptied():
-    database = workload("shop/deployment/db", ["n5", "n0"], volumes=[{"name": "data", "hostPath": {"path": "/data"}}])
-    action = plan(build(hog(), database))
-    assert "n5" not in action.changes[0].command
-    assert any("hostPath volume data" in reason for reason in action.rejected)
-
-
-@pytest.mark.slow
-def test_no_selector_could_evict_a_single_replica_that_comes_to_the_node_later():
-    action = plan(build(hog(), workload("staging/statefulset/web", ["n0"])))
-    assert not any("drain" in change.command and "web" in change.command for change in action.changes)
+def test_members_accept_only_slowdowns_among_themselves(victim, harm, is_accepted):
+    finding = replace(FINDINGS.findings[0], victim=victim, harm=harm)
+    assert batch_pool.is_accepted_harm(form_pool(), finding) == is_accepted
+    assert (rate_severity(replace(finding, has_consent=is_accepted)) is Severity.INFO) == is_accepted
