@@ -76,7 +76,8 @@ def describe_shrinking(removed: Collection[str]) -> Change:
     """Describe the last step."""
     summary = (
         f"shrink the old node group by {count_nodes(len(removed))} once the batch work has moved: cordon"
-        f" {', '.join(sorted(removed))}, let running Jobs finish, then drain and remove one node at a time"
+        f" {', '.join(sorted(removed))}, let running Jobs finish, then drain and remove one node at a time;"
+        " scan again before any later action, which was checked on the old nodes"
     )
     return Change("nodes", summary, undo="Restore the size of the old node group.")
 
