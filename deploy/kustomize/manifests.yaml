@@ -229,6 +229,12 @@ rules:
   verbs:
   - list
 - apiGroups:
+  - scheduling.k8s.io
+  resources:
+  - priorityclasses
+  verbs:
+  - list
+- apiGroups:
   - autoscaling.k8s.io
   resources:
   - verticalpodautoscalers
