@@ -1,4 +1,4 @@
-"""What a plan has won, for a service that takes 100 ms until noon and 200 ms afterwards."""
+"""The measured gain of a plan, for a service that takes 100 ms until noon and 200 ms afterwards."""
 
 from datetime import UTC, datetime, timedelta
 

@@ -170,7 +170,7 @@ def test_no_node_is_bought_for_a_large_share_of_a_small_loss():
 @pytest.mark.parametrize(("severity", "kind"), [(Severity.WARNING, "add_nodes"), (Severity.INFO, "reduce_usage")])
 def test_nodes_need_a_finding_above_info(severity, kind):
     nodes = [f"n{number}" for number in range(10)]
-    load = dataclasses.replace(record(nodes), curves=dict.fromkeys((WEB, API), LoadCurve((0.0, 4.0), 0.4)))
+    load = dataclasses.replace(record(nodes), curves=dict.fromkeys((WEB, API, HOG), LoadCurve((0.0, 4.0), 0.4)))
     findings = FINDINGS.with_causes([replace(each, severity=severity) for each in FINDINGS.findings])
     service = workload(HOG, nodes, container(request="4", ports=[{"containerPort": 80}]))
     action = plan(build(service, nodes=nodes), findings, load)
