@@ -44,7 +44,7 @@ from rules.remedies.state import (
 #: On smaller nodes, a single pod fills the node, and the remedies for single pairs work.
 _MIN_NODE_CORES: Final = 4
 #: Each tenth of net new capacity must win back this share of the time that requests take without interference.
-#: That time is the same after a plan, so the next plan rejects the same nodes.
+#: That time is the same after a plan, so a plan's success does not make further nodes look better.
 _PRICE_OF_A_TENTH: Final = 0.05
 #: New nodes are tried in steps of this share of the capacity, up to the largest share.
 _GROWTH_STEP: Final = 0.1
