@@ -16,6 +16,7 @@ from pipeline.formats import (
     Names,
     count_noun,
     format_duration,
+    format_share,
     join_workloads,
 )
 from pipeline.times import format_time
@@ -112,6 +113,11 @@ def _describe_remedy(finding: Finding, action: Action | None, plan: Sequence[Act
 def describe_result(findings: Findings, problems: Sequence[ProblemCard]) -> str:
     """Summarise the problems in one sentence, without claiming more than was checked."""
     breakdown = findings.breakdown
+    if breakdown is None and (won := findings.improvement):
+        return (
+            f"Since {format_time(won.since, findings.until)}, the latency of {count_noun(won.services, 'service')} is"
+            f" {format_share(won.latency_gain)} lower on average. {_count_problems(findings, problems)}"
+        )
     if breakdown is None:
         return _count_problems(findings, problems)
     if breakdown.main_cause is None and findings.incidents:  # Kills and errors need not show in the latency.

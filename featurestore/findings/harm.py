@@ -136,6 +136,8 @@ def rate_severity(finding: Finding) -> Severity:
     if CAUSES[finding.cause].is_always_info:
         return Severity.INFO
     harm = finding.harm
+    if finding.has_consent and not harm.is_disruptive:
+        return Severity.INFO
     share = harm.latency_share or 0.0
     rules = {
         Severity.CRITICAL: harm.is_disruptive or share >= _CRITICAL_SHARE,

@@ -5,13 +5,11 @@ from typing import Final
 
 from featurestore.records.finding_parts import ComparedOption
 from featurestore.records.findings import Finding, NoisyNeighbour
-from featurestore.records.incidents import ResourceKind
 from rules.remedies.state import (
     Option,
     PlanState,
     is_cpu_wait,
     is_disruptive,
-    join_names,
     lost_seconds,
     weigh_delay,
 )
@@ -27,13 +25,6 @@ def compare_options(state: PlanState, findings: Sequence[Finding], options: Sequ
     if state.team:  # A share of the whole would reveal the losses of other teams.
         harms = [each for each in harms if not any(map(state.is_foreign, each.victims))]
     return [*(_describe_option(state, option, harms) for option in options), DOING_NOTHING]
-
-
-def describe_restraint(jobs: Sequence[str], kind: ResourceKind) -> ComparedOption:
-    """Describe what only the owner of a Job or a CI runner can decide. A memory limit would kill it."""
-    means = "a CPU limit or less parallelism" if kind is ResourceKind.COMPUTE else "less parallelism"
-    names = join_names(jobs)
-    return ComparedOption(title=f"Whoever owns {names} can restrain it, by {means}.", losers=f"{names}: longer runs")
 
 
 def _describe_option(state: PlanState, option: Option, harms: Sequence[Finding]) -> ComparedOption:

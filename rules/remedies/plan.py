@@ -6,6 +6,7 @@ any load hurts, a forecast first answers all findings that follow the load at on
 """
 
 import heapq
+from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Final
@@ -21,7 +22,7 @@ from featurestore.records.findings import Finding, Findings, NodeFinding, NoisyN
 from pipeline.objects.cluster_state import ClusterState
 from pipeline.workload_names import WorkloadName
 from rules.remedies.actions import build_action, identify_action
-from rules.remedies.choice import PROTECTION, choose_options, includes_changes, try_remedy
+from rules.remedies.choice import PROTECTION, Remedy, choose_options, includes_changes, try_remedy
 from rules.remedies.comparison import compare_options
 from rules.remedies.cpu_weights import with_true_requests
 from rules.remedies.delivery.helm_values import ValuesFinder
@@ -48,6 +49,7 @@ from rules.remedies.state import (
 #: The cluster's plan may play this many rollouts. The plans of the teams share as many, but each gets the minimum.
 MAX_ROLLOUTS: Final = 8000
 _MIN_TEAM_ROLLOUTS: Final = 200
+_FORECAST: Final = Remedy(lambda state, _: rebalance.propose(state), "No forecast")
 _TEAM_FALLBACK: Final = "We recommend the platform team's fix instead. Ask them first, and do not apply both."
 _UNCHECKED_TOGETHER: Final = "That change was checked without the other steps of this plan, which may need its room."
 
@@ -196,10 +198,9 @@ def _make_plan(initial: PlanState) -> list[Action]:
         while plan.state.unresolved:
             if needs_forecast and not is_disruptive(plan.state.unresolved[0]):
                 needs_forecast = False
-                if option := rebalance.propose(plan.state):
-                    plan.add(Cause.NEIGHBOUR, option)
+                _resolve_load(plan)
             else:
-                _resolve_worst(plan)
+                _resolve_problem(plan, _identify_group(plan.state.unresolved[0]))
     except OutOfRollouts:
         if plan.state.unresolved:
             plan.add(Cause.UNKNOWN, advice.describe_remainder(plan.state, rollouts))
@@ -240,14 +241,41 @@ class _Plan:
         if self.state.cluster is not state.cluster:
             self._steps.append(Step(option.draft, len(self._actions), required))
 
+    def close(self, cause: str) -> None:
+        """Leave the rest of a problem to the next plan, which sees what its fix has achieved."""
+        others = [finding for finding in self.state.unresolved if _identify_group(finding) != cause]
+        self.state = replace(self.state, unresolved=others)
+
     def list_actions(self) -> list[Action]:
         """Return all actions with their ranks."""
         return [structs.replace(each, rank=rank) for rank, each in enumerate(self._actions + self._postponed, 1)]
 
 
-def _resolve_worst(plan: _Plan) -> None:
-    """Add the fix for the worst problem, and an action for the memory requests that its victims still lack."""
-    cause = _identify_group(plan.state.unresolved[0])
+def _resolve_load(plan: _Plan) -> None:
+    """Add the forecast's action. A culprit that filled its nodes and did most of the harm gets its fix first."""
+    option, _ = try_remedy(_FORECAST, plan.state, ())
+    if option is None:
+        return
+    groups = defaultdict[str, list[Finding]](list)
+    for finding in plan.state.unresolved:
+        groups[_identify_group(finding)].append(finding)
+    cause, group = max(groups.items(), key=lambda entry: sum(map(importance, entry[1])))
+    has_most_harm = sum(map(importance, group)) > sum(map(importance, plan.state.unresolved)) / 2
+    has_filled_node = group[0].cause is Cause.NEIGHBOUR and any(finding.incidents for finding in group)
+    if has_most_harm and has_filled_node and not option.draft.transitions:
+        fix = choose_options(plan.state, group)[0]
+        if fix.kind is not ActionKind.REDUCE_USAGE and not fix.nodes and fix.removes_most(group):
+            _resolve_problem(plan, cause)
+            option, _ = try_remedy(_FORECAST, plan.state, ())
+    if option:
+        plan.add(Cause.NEIGHBOUR, option)
+        for cause, group in groups.items():
+            if sum(map(importance, group)) < 2 * option.sum_gain(group):
+                plan.close(cause)
+
+
+def _resolve_problem(plan: _Plan, cause: str) -> None:
+    """Add the fix for a problem, and an action for the memory requests that its victims still lack."""
     members = [finding for finding in plan.state.unresolved if _identify_group(finding) == cause]
     # A culprit that also slows itself down needs no fix of its own.
     group = [finding for finding in members if finding.victims != [finding.subject.aggressor]] or members
@@ -262,9 +290,8 @@ def _resolve_worst(plan: _Plan) -> None:
     if protection:
         compared = compare_options(replace(plan.state, unresolved=group), group, [protection])
         plan.add(cause, replace(protection, compared=compared), group)
-    if group[0].cause is Cause.NEIGHBOUR:  # The next plan deals with what the fix has left.
-        others = [finding for finding in plan.state.unresolved if _identify_group(finding) != cause]
-        plan.state = replace(plan.state, unresolved=others)
+    if group[0].cause is Cause.NEIGHBOUR:
+        plan.close(cause)
 
 
 def _list_options(state: PlanState, group: Sequence[Finding]) -> list[Option]:

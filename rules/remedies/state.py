@@ -40,8 +40,6 @@ UNCERTAIN_GAIN: Final = 0.5
 STALL_DISCOUNT: Final = 0.5
 #: The service keeps an action while it wins this share of what the best one would.
 NEARLY_BEST: Final = 0.75
-#: New nodes must win back this multiple of their share of the capacity: 15 % of the lost time for a tenth more CPUs.
-NODE_PRICE: Final = 1.5
 #: Puts kills and errors before any loss of time.
 _DISRUPTION_S: Final = 1e12
 _MAX_NAMES: Final = 3
