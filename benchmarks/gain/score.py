@@ -22,13 +22,13 @@ from benchmarks.reporting import Figure
 from featurestore.records.finding_parts import Action, ActionKind
 
 CASES: Final = (
-    "kube-hot-501",
-    "kube-mixed-502",
-    "even-hot-503",
-    "even-mixed-504",
-    "stock-hot-505",
-    "stock-mixed-506",
-    "kube-hot-507-light",
+    "kube-hot-601",
+    "kube-mixed-602",
+    "even-hot-603",
+    "even-mixed-604",
+    "stock-hot-605",
+    "stock-mixed-606",
+    "kube-hot-607-light",
 )
 
 

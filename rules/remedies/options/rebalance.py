@@ -309,6 +309,9 @@ class _Ranking:
         if tenths > 0 and not self.may_add_nodes:
             return -math.inf
         gain = self._calibration * (self._baseline.slowdown - self._predict(layout).slowdown)
+        if self.today.pool and self.today.members:
+            # The plan for the pool has rejected further nodes. One busier day should not reverse a close decision.
+            gain *= 1 - _MODEL_ERROR
         return gain - _PRICE_OF_A_TENTH * tenths
 
     def choose_plain(self) -> Layout:
