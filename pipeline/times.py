@@ -102,6 +102,8 @@ def parse_time(option: str, text: str | None, now: datetime | None = None) -> da
 
 
 def _parse_clock_time(text: str, now: datetime) -> datetime:
+    if re.search(r"[ T]\d\d(:\d\d)?[.,]|^\d\d?:\d\d[.,]", text):  # Python reads 12.30 as 0.3 s after noon.
+        raise ValueError(text)
     abbreviation = ""
     if named := re.fullmatch(r"(.+) ([A-Z]{3,5})", text):
         text, abbreviation = named.groups()

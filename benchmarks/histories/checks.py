@@ -143,9 +143,10 @@ def check_loss_adds_up(truth: Truth, outputs: Outputs) -> Iterator[str]:
 
 
 def check_plan_answers_findings(truth: Truth, outputs: Outputs) -> Iterator[str]:
-    """Every active finding has an action or an obstacle, and every action has a finding or another cause."""
+    """Every active finding has an obstacle or an action for its problem, and every action has a cause."""
     for source, report in outputs.reports.items():
-        answered = {each for action in report["plan"] for each in action["finding_ids"]}
+        planned = [problem for problem in report["problems"] if problem["action"] is not None]
+        answered = {name for problem in planned for name in problem["findings"]}
         for key, finding in index_findings(report).items():
             if finding["state"] == "active" and finding["id"] not in answered and not finding["obstacle"]:
                 yield f"{source}: {key} has neither an action nor an obstacle"

@@ -53,7 +53,7 @@ def outline_problems(
             status += f", accepted until {until}"
         step = None if problem.action is None else findings.plan[problem.action]
         consequence = describe_consequences(problem, [by_id[name] for name in problem.findings], names)
-        remedy = _describe_remedy(worst, step, findings.plan)
+        remedy = _describe_remedy(worst, step, findings)
         first = first_with_action.setdefault(problem.action, problem)
         if step and first is not problem:
             subject = join_workloads(first.culprits or first.victims, names, 1)
@@ -93,11 +93,11 @@ def _describe_later_harm(worst: Finding, others: Sequence[Finding], until: datet
     return "" if latest == format_time(own, until) else f"; other harm from this cause was seen at {latest}"
 
 
-def _describe_remedy(finding: Finding, action: Action | None, plan: Sequence[Action]) -> Item:
+def _describe_remedy(finding: Finding, action: Action | None, findings: Findings) -> Item:
     if action and action.changes:
         return Item("Fix", action.title)
     if action:
-        for other in plan:
+        for other in findings.plan:
             if other.changes and not set(other.finding_ids).isdisjoint(action.finding_ids):
                 return Item("Advice", f"{action.title} Step {other.rank} helps without that.")
         return Item("Advice", action.title)
@@ -105,6 +105,8 @@ def _describe_remedy(finding: Finding, action: Action | None, plan: Sequence[Act
         return Item("Proof", finding.receipt.description)
     if finding.state is FindingState.CHANGED and finding.change:
         return Item("Change", finding.change.description)
+    if finding.needs_action and (findings.plan or findings.workload) and finding.subject.aggressor:
+        return Item("Fix", "None yet. The plan first helps other victims of this cause, and the next plan continues.")
     if finding.needs_action:
         return Item("Fix", "No fix was found.")
     return Item("Fix", f"None is needed now. {finding.obstacle}".strip())

@@ -91,6 +91,10 @@ class RangeLatency:
         """Return the windows that start between two times."""
         return self.windows[self.windows["start_s"].between(since.timestamp(), until.timestamp(), "left")]
 
+    def sum_added(self, revision: SlowRevision) -> float:
+        """Return the request time that a slow revision added in the range."""
+        return revision.added_s * float(self.select(revision.start, revision.end)["requests"].sum())
+
     def sum_excess(self, windows: pd.DataFrame) -> float:
         """Return the request time above the usual latency in some windows, or 0 if the range was not slower."""
         if not self.is_slower:
@@ -132,7 +136,7 @@ def read_range_latency(
     for rollout in read_rollouts(con, cluster, workload, since_s, until_s)[-1:]:
         if rollout.revision not in blamed:
             start = format_time(_to_time(rollout.start_s))
-            notes.append(f"A rollout began at {start}. The data does not show that its revision is slower.")
+            notes.append(f"A rollout began at {start}. It was neither confirmed nor ruled out as a cause.")
     return RangeLatency(workload, period, inside, float(usual_s), len(before) > 0, revisions, notes)
 
 
@@ -146,7 +150,7 @@ def _overlaps(period: Period, start: datetime, end: datetime) -> bool:
 
 def _explain_absence(rows: pd.DataFrame, period: Period) -> str:
     if rows.empty:
-        return "No requests are stored for that time. It may have no latency metric, or the data may have expired."
+        return "No requests are stored for that time. It may have no latency metric, or the time is outside the data."
     start_s, end_s = rows[["start_s", "end_s"]].iloc[-1]
     if (period.until - period.since).total_seconds() < end_s - start_s:
         return f"The range is shorter than a window. Choose a range of at least {format_duration(end_s - start_s)}."
@@ -165,6 +169,7 @@ def _cut_loss(findings: Findings, latency: RangeLatency, loss: pa.Table) -> pd.D
         exact = to_frame(incident_loss.tabulate_loss(incidents, period.since, period.until))
         is_replaced = rows["source"].eq(incident_loss.SOURCE) & (rows["hour"] >= floor_hour(incidents[0].start))
         rows = pd.concat([rows[~is_replaced], exact.assign(is_estimate=False)], ignore_index=True)
+    rows = rows[~(rows["last_seen"] <= period.since)].copy()
     if latency.windows.empty:
         return rows
 
@@ -178,7 +183,7 @@ def _cut_loss(findings: Findings, latency: RangeLatency, loss: pa.Table) -> pd.D
         return min(total_s, max(most_s, 0.0))
 
     is_rollout = rows["cause"] == Cause.ROLLOUT
-    added_s = sum(each.added_s * latency.select(each.start, each.end)["requests"].sum() for each in latency.revisions)
+    added_s = sum(map(latency.sum_added, latency.revisions))
     whole_hours = rows["hour"].between(period.since, period.until - HOUR)
     left_s = latency.sum_excess(latency.windows) - rows.loc[~rows["is_estimate"] & ~is_rollout, "request_s"].sum()
     left_s -= limit(is_rollout, min(added_s, max(left_s, rows.loc[is_rollout & whole_hours, "request_s"].sum())))
@@ -246,7 +251,7 @@ def _name_cause(cause: str | None, latency: RangeLatency, rows: pd.DataFrame, na
         worst = rows[rows["cause"] == Cause.NEIGHBOUR].groupby("aggressor")["request_s"].sum().idxmax()
         name = "its other replicas" if worst == latency.workload else names[str(worst)]
     elif cause == Cause.ROLLOUT and latency.revisions:
-        name = f"the rollout at {format_time(max(latency.revisions, key=lambda each: each.added_s).start)}"
+        name = f"the rollout at {format_time(max(latency.revisions, key=latency.sum_added).start)}"
     return f"mainly because of {name}"
 
 

@@ -197,12 +197,13 @@ def describe_finished_job(
 ) -> str:
     """Say so if the aggressor is a Job or a bare pod whose single run has ended. A CronJob is never one.
 
-    `is_finished` is what the API says of the Job now. Only that can end a run that lasts until the end of the data.
+    `is_finished` is what the API says of the Job now. Missing samples alone do not show that a Job has finished.
     """
     aggressor = finding.subject.aggressor
     rows = history.rows(aggressor)
     kind = _ONE_OFF_KINDS.get(WorkloadName.parse(aggressor).kind)
-    if kind is None or rows.empty or is_finished is False:
+    is_job = WorkloadName.parse(aggressor).kind == "job"
+    if kind is None or rows.empty or (is_job and not is_finished):
         return ""
     lives = rows.groupby("pod")["time"].agg(["min", "max"])
     gap = timedelta(seconds=2 * rows["seconds"].max())
@@ -224,7 +225,7 @@ def describe_ended_rollout(finding: Finding, history: History) -> str:
         return ""
     rows = history.rows(finding.victim)
     if (rows.loc[rows["requests"] > 0, "time"] >= finding.revisions[-1].end).any():
-        return "A rollout counts as a cause only while its revision runs, and for at most a day."
+        return "A rollout counts as a cause only while its latency lasts, and for at most a day."
     return ""
 
 

@@ -48,7 +48,7 @@ _WAITS: Final = ["cpu_pressure", "io_pressure", "memory_pressure", "throttled_ra
 def find_slow_revisions(
     windows: pa.Table, claims: Sequence[ClaimedTime] = (), calls: Collection[tuple[str, str]] = ()
 ) -> list[SlowRevision]:
-    """Return the revisions that are slower than their predecessors, each workload's in time order.
+    """Return the revisions that are slower than their predecessors, in time order.
 
     Args:
         windows: Rows of `pipeline.schemas.WINDOWS` of all workloads.
@@ -64,7 +64,8 @@ def find_slow_revisions(
         if not rollouts or is_batch(workload):
             continue
         own = _read_latencies(windows.filter(pc.field("workload") == workload))
-        for rollout in rollouts:
+        limit_s = math.inf  # The start of the next slow revision
+        for rollout in reversed(rollouts):
             if not _has_step(own, rollout):
                 continue
             nearby = mark_windows(windows.filter(np.abs(start_s - rollout.start_s) < reach_s), claims)
@@ -74,11 +75,11 @@ def find_slow_revisions(
             old_s, new_s = latencies_s
             if _have_others_slowed(nearby, rollout, math.log(new_s / old_s), _list_callers(workload, calls)):
                 continue
-            start, end = [
-                datetime.fromtimestamp(at, UTC) for at in (rollout.start_s, _find_end(own, rollout, rollouts))
-            ]
+            end_s = _find_end(own[own["start_s"] < limit_s], rollout, rollouts, math.sqrt(old_s * new_s))
+            start, end = (datetime.fromtimestamp(at, UTC) for at in (rollout.start_s, end_s))
             revisions.append(SlowRevision(workload, rollout.revision, start, end, old_s, new_s))
-    return revisions
+            limit_s = rollout.start_s
+    return sorted(revisions, key=lambda revision: revision.start)
 
 
 def _list_serving_pods(windows: pa.Table) -> pd.DataFrame:
@@ -228,12 +229,18 @@ def _is_explained(rows: pd.DataFrame, since_s: float, min_rise: float) -> bool:
     return len(matched) >= _MATCHES and matched["rise"].median() < min_rise
 
 
-def _find_end(rows: pd.DataFrame, rollout: Rollout, rollouts: Sequence[Rollout]) -> float:
-    """Return the end of a revision's last window, within its first day and before it is rolled out again."""
-    starts_s = [each.start_s for each in rollouts if each.revision == rollout.revision]
-    repeats_s = [start_s for start_s in starts_s if start_s > rollout.start_s]
-    limit_s = min([rollout.start_s + SlowRevision.BLAMED.total_seconds(), *repeats_s])
-    return float(rows.loc[rows["revision"].eq(rollout.revision) & (rows["end_s"] <= limit_s), "end_s"].max())
+def _find_end(rows: pd.DataFrame, rollout: Rollout, rollouts: Sequence[Rollout], slow_s: float) -> float:
+    """Return when a slow revision's latency ended, within a day. Later revisions above `slow_s` have inherited it."""
+    rows = rows[rows["end_s"] <= rollout.start_s + SlowRevision.BLAMED.total_seconds()]
+    revisions = [rollout.revision]
+    for later in rollouts[rollouts.index(rollout) + 1 :]:
+        is_later = rows["revision"].eq(later.revision) & (rows["start_s"] >= later.start_s)
+        is_still_slow = rows.loc[is_later, "log_latency"].median() > math.log(slow_s)
+        if later.revision == rollout.previous or not is_still_slow:
+            rows = rows[rows["start_s"] < later.start_s + _WARM_UP_S]
+            break
+        revisions.append(later.revision)
+    return float(max(rows.loc[rows["revision"].isin(revisions), "end_s"], default=rollout.start_s))
 
 
 def measure_revisions(
@@ -246,10 +253,12 @@ def measure_revisions(
             continue
         workload = revision.workload
         rows = _read_latencies(windows.filter(pc.field("workload") == workload))
+        is_just_before = (revision.start.timestamp() - rows["end_s"]).between(0, _WARM_UP_S)
+        replaced = set(rows.loc[is_just_before, "revision"]) - {revision.revision}
         rows = rows[rows["end_s"] > since.timestamp()]
         rows = rows.assign(hour=rows["start_s"] // 3600 * 3600)
         is_during = rows["start_s"].between(revision.start.timestamp(), revision.end.timestamp(), "left")
-        affected = rows[is_during & rows["revision"].eq(revision.revision)].groupby("hour")
+        affected = rows[is_during & ~rows["revision"].isin(replaced)].groupby("hour")
         requests = affected["requests"].sum()
         usual_s = requests * revision.old_latency_s
 

@@ -168,7 +168,7 @@ class SlowRevision(msgspec.Struct, frozen=True):
     Attributes:
         revision: The hash of its pod template.
         start: When its first pod served requests.
-        end: When it was last seen, at most `BLAMED` later.
+        end: When it or an equally slow successor was last seen, at most `BLAMED` later.
         old_latency_s: The typical latency of the old revision.
         latency_s: Its own, under the same conditions.
     """

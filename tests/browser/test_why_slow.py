@@ -62,7 +62,8 @@ def test_the_command_and_the_api_count_only_the_range(store, url, since, until, 
     harm_s = sum(each["harm"]["request_s"] for each in report["findings"] + report["other_causes"])
     assert harm_s == pytest.approx(lost_s, rel=0.02)
     assert [problem["severity"] for problem in report["problems"]] == severities
-    assert not any(action["changes"] for action in report["plan"])
+    # Without the API, nothing shows that the Job has finished, so its action stays.
+    assert len(report["plan"]) == len(severities)
 
 
 @pytest.mark.parametrize(

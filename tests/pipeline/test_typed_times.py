@@ -29,7 +29,7 @@ def test_a_time_is_read_in_the_zone_in_which_it_is_printed(text: str, in_utc: st
         assert f"{parse_time('since', text, NOW):%d %H:%M}" == in_utc
 
 
-@pytest.mark.parametrize("text", ["", "25:00", "2pm", "14:00 PST", "0001-01-01", "9" * 30 + "d"])
+@pytest.mark.parametrize("text", ["", "25:00", "2pm", "2026-01-05 12.30", "14:00 PST", "0001-01-01", "9" * 30 + "d"])
 def test_a_bad_time_gets_examples(text: str) -> None:
     with use_zone("Europe/Berlin"), pytest.raises(BadInput, match=r"use 14:00 .*Europe/Berlin"):
         parse_time("since", text, NOW)

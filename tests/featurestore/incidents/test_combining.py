@@ -122,7 +122,9 @@ def test_only_a_single_run_that_has_ended_is_finished(name: str, runs: str, is_f
         for step, pod in enumerate(runs)
     ]
     history = History(pa.Table.from_pylist([row | {"node": "n1"} for row in rows]), [name])
-    assert bool(describe_finished_job(NoisyNeighbour(victim=WEB, aggressor=name), history)) == is_finished
+    finding = NoisyNeighbour(victim=WEB, aggressor=name)
+    assert bool(describe_finished_job(finding, history, is_finished=True)) == is_finished
+    assert bool(describe_finished_job(finding, history)) == (is_finished and "/pod/" in name)
 
 
 def test_a_member_of_a_crowd_is_no_equal_of_one_that_uses_far_more() -> None:

@@ -29,6 +29,16 @@ def test_a_rollout_takes_what_other_causes_leave_for_one_day() -> None:
     assert sum(loss["request_s"].to_pylist()) == pytest.approx(1000)
 
 
+@pytest.mark.parametrize(("factor", "minutes"), [(1.0, 58), (0.5, 38)])
+def test_the_next_revision_ends_the_loss_only_if_it_is_fast_again(factor: float, minutes: int) -> None:
+    rows = build_windows()
+    is_next = rows["time"] >= START + 340 * HOUR / 60
+    rows.loc[is_next, "pod"] = rows["pod"].str.replace("5c6b7f9d88", "6d8c9b7f55")
+    rows.loc[is_next, "latency_sum_s"] *= factor
+    [revision] = find_slow_revisions(convert_windows(rows)[0])
+    assert revision.end - revision.start == minutes * HOUR / 60
+
+
 @pytest.mark.slow
 def test_a_slower_caller_is_no_sign_of_a_shared_backend() -> None:
     rows = build_windows()
