@@ -335,7 +335,7 @@ def create_pod(workload: str, manifest: Json) -> ScheduledPod:
     """Return an unbound pod of a workload's next revision or run."""
     metadata = read_mapping(manifest, "metadata")
     if label := _REVISION_LABELS.get(kind_of(workload)):
-        metadata["labels"] = {**metadata["labels"], label: "next"}
+        metadata["labels"] = {**read_mapping(metadata, "labels"), label: "next"}
     encoded = msgspec.json.encode({**manifest, "metadata": metadata})
     return ScheduledPod.parse(encoded)
 
