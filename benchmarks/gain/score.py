@@ -22,13 +22,13 @@ from benchmarks.reporting import Figure
 from featurestore.records.finding_parts import Action, ActionKind
 
 CASES: Final = (
-    "kube-hot-601",
-    "kube-mixed-602",
-    "even-hot-603",
-    "even-mixed-604",
-    "stock-hot-605",
-    "stock-mixed-606",
-    "kube-hot-607-light",
+    "kube-hot-701",
+    "kube-mixed-702",
+    "even-hot-703",
+    "even-mixed-704",
+    "stock-hot-705",
+    "stock-mixed-706",
+    "kube-hot-707-light",
 )
 
 

@@ -137,6 +137,8 @@ def list_drain_risks(state: PlanState, removed: Collection[str]) -> Iterator[str
     volumes = {name: state.next_pod(name)["spec"].get("volumes") or () for name in evicted}
     if with_data := [name for name in evicted if any("emptyDir" in volume for volume in volumes[name])]:
         yield f"A drain deletes the data in the emptyDir volumes of {join_names(with_data)}."
+    if evicted:
+        yield "A service can become slower if it leaves a fast or quiet node. Check its latency after each drain."
 
 
 def _has_allowed_node(cluster: Cluster, workload: str) -> bool:
