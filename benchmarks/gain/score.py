@@ -60,7 +60,7 @@ def score_case(case: str, arms: Collection[str]) -> dict[str, float]:
     """Apply the whole plan with the consent of all batch work and queue workers, plan again, and run other `arms`."""
     world = World(case)
     model = train(case, world.history)
-    nothing = world.measure(Change(), draws=4)
+    nothing = world.measure(Change())
     change, scores = _score_plan(world, model, nothing, has_consent=True)
     later = world.play(change, end=2 * DAY + 60)
     second, _ = advisor.make_plan(later, train(case, later), has_consent=True)

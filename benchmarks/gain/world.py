@@ -30,6 +30,8 @@ _LENGTH: Final = 3 * DAY
 _MAX_NODES: Final = 64
 #: The result is judged in one random minute of this many.
 _STRIDE: Final = 10
+#: With three orders of the scheduler, some service appears 20 % slower even without any change.
+_DRAWS: Final = 12
 #: The old node group shrinks in this minute, when the members of a pool have moved. Only the later time is judged.
 _SHRUNK: Final = DAY + 30
 _HEAT: Final = {"cool": 0.6, "mixed": 1.0, "hot": 1.3}
@@ -185,7 +187,7 @@ class World:
         rng = np.random.default_rng(self.seed)
         return sim._record_windows(rng, self.with_agents, machines, rows, state, 300)
 
-    def measure(self, change: Change, draws: int = 3) -> Outcome:
+    def measure(self, change: Change, draws: int = _DRAWS) -> Outcome:
         """Return the mean outcome of a change over some random orders of the scheduler."""
         outcomes = [self._judge(self.play(change, draw)) for draw in range(draws)]
         return Outcome._make(np.mean(values, axis=0) for values in zip(*outcomes, strict=True))

@@ -140,6 +140,9 @@ def _prefers_restraint(state: PlanState, group: Sequence[Finding], restraint: Op
     was_first = any(action.kind is ActionKind.RESTRAIN for action in state.list_previous_fixes(group))
     if was_first and restraint.sum_gain(group) >= NEARLY_BEST * best.option.sum_gain(group):
         return True
+    # Victims without a latency metric weigh little, so most of the measured harm can belong to a few of many.
+    if len(restraint.list_resolved(group)) - len(best.option.list_resolved(group)) > MAX_CHANGED:
+        return True
     return not best.is_small_fix or best.option.nodes > 0 or best.option.draft.has_avoidable_stall
 
 

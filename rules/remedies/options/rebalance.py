@@ -156,18 +156,17 @@ class _Nodes:
         """Return the CPUs of some present or new nodes."""
         return _count_cores([node for node in self.all if node.name in names])
 
-    def choose_removed(self, cores: float, *, smallest_first: bool) -> frozenset[str]:
-        """Choose shared nodes with at most this many CPUs. The services keep each zone, and two nodes."""
+    def choose_removed(self, cores: float) -> frozenset[str]:
+        """Choose the fewest shared nodes with up to this many CPUs. The services keep each zone, and two nodes."""
         by_zone = defaultdict(list)
         for node in self.shared:
             by_zone[node.labels.get(ZONE)].append(node)
-        sign = 1 if smallest_first else -1
         # Among nodes of one size, those of the largest zone go first. The first node of each zone stays.
         candidates = []
         for nodes in by_zone.values():
-            nodes.sort(key=lambda node: (node.name not in self.pinned, -sign * node.capacity["cpu"]))
+            nodes.sort(key=lambda node: (node.name not in self.pinned, node.capacity["cpu"]))
             for position, node in enumerate(nodes[1:]):
-                candidates.append((sign * node.capacity["cpu"], -position, node.name, node.capacity["cpu"]))
+                candidates.append((-node.capacity["cpu"], -position, node.name, node.capacity["cpu"]))
         chosen: set[str] = set()
         for *_, name, size in sorted(candidates):
             if name not in self.pinned and size <= cores and len(self.shared) - len(chosen) > 2:
@@ -379,9 +378,8 @@ class _Ranking:
             for growth in (0, *nodes.counts):
                 surplus = size * node_cores + unused - growth * nodes.new_cores
                 plain = max(int(-surplus / nodes.new_cores), 0)
-                for smallest_first in (True, False):
-                    removed = nodes.choose_removed(min(surplus, removable_cores), smallest_first=smallest_first)
-                    yield Layout((self.grow(plain).nodes | pool) - removed, pool, members)
+                removed = nodes.choose_removed(min(surplus, removable_cores))
+                yield Layout((self.grow(plain).nodes | pool) - removed, pool, members)
 
 
 def _may_be_batch_work(state: PlanState, workload: str) -> bool:

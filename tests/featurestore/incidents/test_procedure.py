@@ -320,6 +320,16 @@ def test_a_culprit_on_a_disk_has_its_traffic_in_plain_bytes() -> None:
     assert incident.culprits[0].bytes_per_s == pytest.approx(124e6, rel=0.01)
 
 
+def test_small_swings_that_coincide_on_a_busy_node_are_crowding() -> None:
+    node, web, _, _ = sketch()
+    for number in range(3):
+        usage = node.add(f"c/deployment/w{number}", is_service=False)[P.CPU]
+        usage[:] = 1.7
+        usage[BURST] = 2.4
+    slow_down(web)
+    assert tell(node) == ["cpu crowding web:latency+waiting"]
+
+
 def test_many_small_growers_are_crowding() -> None:
     node, web, _, _ = sketch()
     for number in range(6):
