@@ -263,7 +263,7 @@ def _reduce_parallelism(state: PlanState, culprit: str, load: _CpuLoad) -> tuple
     demand = min(threads, read_total(spec).limit or math.inf)
     pods = math.floor(load.room / demand)
     if is_batch(culprit) and 0 < pods < load.pods:
-        task = f"run at most {count_noun(pods, 'pod')} at once on a node, instead of {load.pods}"
+        task = f"run at most {count_noun(pods, 'parallel pod')} on a node, instead of {load.pods}"
         if read_job_spec(state.cluster, culprit).get("parallelism") != load.pods:
             return task, pods * demand
         # All its pods shared the node. They now run in rounds, the last of which may not be full.
@@ -272,7 +272,7 @@ def _reduce_parallelism(state: PlanState, culprit: str, load: _CpuLoad) -> tuple
     fewer = math.floor(load.room / load.pods)
     if not 0 < fewer < threads or load.room < load.pods * state.request_of(culprit):
         return None
-    task = f"run at most {count_noun(fewer, 'busy thread')} in each pod"
+    task = f"run at most {count_noun(fewer, 'parallel thread')} in each pod"
     for name, value in _read_thread_variables(state, culprit).items():
         if value > fewer:
             task += f" ({name}={fewer})"

@@ -50,7 +50,7 @@ def test_many_equal_victims_get_advice_first_and_a_command_beside_it() -> None:
     cluster = build_cluster({"n1": "16"}, hog, *(workload(name, ["n1"]) for name in MANY))
     planned = add_problems(add_plan(find(MANY), cluster))
     advice, change = planned.plan
-    assert advice.title.endswith("at most 10 busy threads in each pod (GOMAXPROCS=10).")  # 2 cores stay idle.
+    assert advice.title.endswith("at most 10 parallel threads in each pod (GOMAXPROCS=10).")  # 2 cores stay idle.
     assert "1.2 times as long" in advice.cost
     assert (advice.changes, advice.try_first, planned.problems[0].action) == ([], None, 0)
     assert change.changes[0].command
@@ -78,7 +78,7 @@ def test_a_job_gets_fewer_pods_and_its_own_field() -> None:
     job = workload(CRON, ["n1"] * 6)
     job[0]["spec"]["jobTemplate"]["spec"]["parallelism"] = 6
     action, *_ = plan_without_restarts(find(culprit=CRON, cores=2), job)
-    assert action.title.endswith("at most 5 pods at once on a node, instead of 6 (parallelism: 5).")
+    assert action.title.endswith("at most 5 parallel pods on a node, instead of 6 (parallelism: 5).")
     job[0]["spec"]["jobTemplate"]["spec"]["completions"] = 6
     [action] = plan_without_restarts(find(culprit=CRON, cores=2), edited(job, schedule="*/15 * * * *"))
     assert "would run for 18 min" in action.rejected[-1]  # Two rounds of 9 minutes
