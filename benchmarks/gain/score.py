@@ -22,13 +22,13 @@ from benchmarks.reporting import Figure
 from featurestore.records.finding_parts import Action, ActionKind
 
 CASES: Final = (
-    "kube-hot-701",
-    "kube-mixed-702",
-    "even-hot-703",
-    "even-mixed-704",
-    "stock-hot-705",
-    "stock-mixed-706",
-    "kube-hot-707-light",
+    "kube-hot-801",
+    "kube-mixed-802",
+    "even-hot-803",
+    "even-mixed-804",
+    "stock-hot-805",
+    "stock-mixed-806",
+    "kube-hot-807-light",
 )
 
 

@@ -198,10 +198,16 @@ def _try_worst_victims(
 
     culprits = whole.draft.changed_workloads & {group[0].subject.aggressor}
     worst = heapq.nlargest(MAX_CHANGED - len(culprits), whole.list_resolved(group), key=weigh)
-    option, _ = try_remedy(remedy, state, [finding for finding in group if finding in worst])
-    if option is None or not option.draft.changes:
-        return None
-    return _rate(state, group, remedy, option)
+    candidates = []
+    while worst:
+        option, _ = try_remedy(remedy, state, [finding for finding in group if finding in worst])
+        if option is None or not option.draft.changes:
+            break
+        candidates.append(_rate(state, group, remedy, option))
+        if not option.draft.has_avoidable_stall:
+            break
+        worst.pop()  # Fewer requests leave more room for rollouts.
+    return max(candidates, key=lambda candidate: (candidate.is_small_fix, candidate.score), default=None)
 
 
 def _rate(state: PlanState, group: Sequence[Finding], remedy: Remedy, option: Option) -> _Candidate:
