@@ -100,11 +100,7 @@ def propose(state: PlanState) -> Option | None:
     if not covered or nodes.new_cores < _MIN_NODE_CORES:
         return None
     ranking = _Ranking(state, load, nodes, may_add_nodes=warrants_nodes(covered))
-    if not ranking.holds:
-        return None
-    option = _Proposal(state, ranking, covered).build()
-    # A forecast that misses much of the loss understates each gain. It can justify a change, but not doing nothing.
-    return None if ranking.is_too_low and not option.draft.changes else option
+    return _Proposal(state, ranking, covered).build() if ranking.holds else None
 
 
 def _follows_load(finding: Finding, load: ClusterLoad) -> bool:
@@ -243,8 +239,7 @@ class _Ranking:
     Attributes:
         today: The present layout.
         candidates: The workloads that a pool could take, the heaviest first.
-        holds: Whether the forecast is not far above the recorded loss.
-        is_too_low: Whether it is far below that loss, and no change of the cluster explains the difference.
+        holds: Whether the forecast reproduces the recorded loss, or a change of the cluster explains the difference.
     """
 
     def __init__(self, state: PlanState, load: ClusterLoad, nodes: _Nodes, *, may_add_nodes: bool) -> None:
@@ -279,8 +274,8 @@ class _Ranking:
         self.latency_s = self._forecast.recorded_latency_s
         expected_s = self._baseline.lost_s.mean()
         has_changed = bool(pool) or nodes.capacity > load.busy_capacity + nodes.new_cores / 2
-        self.is_too_low = expected_s * _MAX_MISMATCH < self.lost_s and not has_changed
-        self.holds = 0 < expected_s <= _MAX_MISMATCH * self.lost_s
+        is_too_low = expected_s * _MAX_MISMATCH < self.lost_s and not has_changed
+        self.holds = 0 < expected_s <= _MAX_MISMATCH * self.lost_s and not is_too_low
 
     def grow(self, count: int) -> Layout:
         """Return the present layout with this many plain new nodes."""
