@@ -106,7 +106,7 @@ def _describe_remedy(finding: Finding, action: Action | None, findings: Findings
     if finding.state is FindingState.CHANGED and finding.change:
         return Item("Change", finding.change.description)
     if finding.needs_action and (findings.plan or findings.workload) and finding.subject.aggressor:
-        return Item("Fix", "None yet. The plan first helps other victims of this cause, and the next plan continues.")
+        return Item("Fix", "None yet. The plan helps other victims of this cause first.")
     if finding.needs_action:
         return Item("Fix", "No fix was found.")
     return Item("Fix", f"None is needed now. {finding.obstacle}".strip())
