@@ -177,7 +177,7 @@ def _list_candidates(
             continue
         candidate = _rate(state, group, remedy, option)
         if smaller := _try_worst_victims(state, group, remedy, option):
-            # Beside a restraint, the change is only a stopgap, which is not worth many restarts.
+            # After a restraint, the change is only a stopgap, which is not worth many restarts.
             is_enough = has_restraint and smaller.score > candidate.score / 2
             if smaller.is_small_fix or is_enough:
                 candidate = smaller
@@ -227,7 +227,7 @@ def _rate(state: PlanState, group: Sequence[Finding], remedy: Remedy, option: Op
 def _rank(candidates: Sequence[_Candidate], group: Sequence[Finding], *, has_restraint: bool) -> list[_Candidate]:
     """Put the best candidate first."""
     small_fixes = [each.option for each in candidates if each.is_small_fix]
-    if has_restraint:  # The change beside that advice should have a command, and new nodes have none.
+    if has_restraint:  # The change after that advice should have a command, and new nodes have none.
         small_fixes = [option for option in small_fixes if not option.nodes]
 
     def rank(candidate: _Candidate) -> tuple[bool, float]:

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 MIN_SHARE: Final = 0.2
 #: A small fix changes at most this many workloads.
 MAX_CHANGED: Final = 3
-#: Where a model does not hold, options are ranked by this part of its gain.
+#: The factor on a gain that only ranks options, because its model does not hold.
 UNCERTAIN_GAIN: Final = 0.5
 #: The discount for an option after which rollouts stall. One more setting avoids that, so it ranks above new nodes.
 STALL_DISCOUNT: Final = 0.5

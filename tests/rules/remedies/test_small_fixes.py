@@ -45,7 +45,7 @@ def plan_without_restarts(findings: Findings, *culprit: list[Json], cores: str =
     return add_plan(findings, build_cluster({"n1": cores}, web, *culprit)).plan
 
 
-def test_many_equal_victims_get_advice_first_and_a_command_beside_it() -> None:
+def test_many_equal_victims_get_advice_first_and_then_a_command() -> None:
     hog = workload(HOG, ["n1"], container(env=[{"name": "GOMAXPROCS", "value": "16"}]))
     cluster = build_cluster({"n1": "16"}, hog, *(workload(name, ["n1"]) for name in MANY))
     planned = add_problems(add_plan(find(MANY), cluster))
