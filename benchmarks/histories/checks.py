@@ -145,8 +145,10 @@ def check_loss_adds_up(truth: Truth, outputs: Outputs) -> Iterator[str]:
 def check_plan_answers_findings(truth: Truth, outputs: Outputs) -> Iterator[str]:
     """Every active finding has an obstacle or an action for its problem, and every action has a cause."""
     for source, report in outputs.reports.items():
-        planned = [problem for problem in report["problems"] if problem["action"] is not None]
-        answered = {name for problem in planned for name in problem["findings"]}
+        answered = {each for action in report["plan"] for each in action["finding_ids"]}
+        for problem in report["problems"]:
+            if not answered.isdisjoint(problem["findings"]):
+                answered.update(problem["findings"])
         for key, finding in index_findings(report).items():
             if finding["state"] == "active" and finding["id"] not in answered and not finding["obstacle"]:
                 yield f"{source}: {key} has neither an action nor an obstacle"

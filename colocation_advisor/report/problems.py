@@ -105,7 +105,8 @@ def _describe_remedy(finding: Finding, action: Action | None, findings: Findings
         return Item("Proof", finding.receipt.description)
     if finding.state is FindingState.CHANGED and finding.change:
         return Item("Change", finding.change.description)
-    if finding.needs_action and (findings.plan or findings.workload) and finding.subject.aggressor:
+    has_planned_problem = any(each.id == finding.problem_id and each.action is not None for each in findings.problems)
+    if finding.needs_action and has_planned_problem:
         return Item("Fix", "None yet. The plan helps other victims of this cause first.")
     if finding.needs_action:
         return Item("Fix", "No fix was found.")

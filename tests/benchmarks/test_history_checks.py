@@ -52,7 +52,7 @@ def build_report() -> Document:
     incident["victims"] = [{"workload": WEB, "disruptions": [{"at": at, "harm": "oom_kill"}]}]
     return {
         "until": at,
-        "problems": [{"id": "p", "is_current": True, "culprits": [HOG]}],
+        "problems": [{"id": "p", "is_current": True, "culprits": [HOG], "findings": []}],
         "alerts": [KEY._asdict() | {"problem": "p", "namespace": "shop", "summary": "", "ends_at": None}],
         "findings": [finding],
         "incidents": [incident],
