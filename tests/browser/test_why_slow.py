@@ -83,6 +83,14 @@ def test_hourly_loss_is_marked_and_limited_to_the_excess_of_the_range(store, off
     assert any("hourly" in note for note in breakdown.notes) == any(expected_s)
 
 
+def test_without_earlier_data_the_fastest_quarter_gives_the_usual_latency(store):
+    since = START.to_pydatetime()
+    period = Period(since, since + 6 * HOUR)
+    latency = Store(store.path).read(lambda con: read_range_latency(con, "c1", CART, period, Findings()))
+    # Of 360 minutes, the Job added 40 ms to 12, and the rollout 20 ms to 58.
+    assert (latency.usual_s, latency.mean_s) == pytest.approx((0.02, 0.02 + (12 * 0.04 + 58 * 0.02) / 360))
+
+
 def test_a_team_gets_its_answer_without_foreign_names(store):
     auth = AuthPolicy(reviewer=AccessReviewer(SimpleNamespace(send=team_cluster.review)))
     app = FakeBackend(load_snapshot(store.snapshot)).app(store=store, auth=auth, served="c1")
