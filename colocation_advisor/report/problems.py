@@ -43,6 +43,7 @@ def outline_problems(
     # An incident stays open for a little longer than its harm, in case that only pauses.
     unfinished = [each for each in findings.incidents if each.end is None or findings.is_past]
     lasting = {each.id for each in unfinished if each.last_seen >= (findings.until or each.last_seen)}
+    planned = {problem.id for problem in findings.problems if problem.action is not None}
     cards = []
     first_with_action: dict[int | None, Problem] = {}
     for problem in selected:
@@ -53,7 +54,7 @@ def outline_problems(
             status += f", accepted until {until}"
         step = None if problem.action is None else findings.plan[problem.action]
         consequence = describe_consequences(problem, [by_id[name] for name in problem.findings], names)
-        remedy = _describe_remedy(worst, step, findings)
+        remedy = _describe_remedy(worst, step, findings, has_planned_problem=worst.problem_id in planned)
         first = first_with_action.setdefault(problem.action, problem)
         if step and first is not problem:
             subject = join_workloads(first.culprits or first.victims, names, 1)
@@ -93,7 +94,9 @@ def _describe_later_harm(worst: Finding, others: Sequence[Finding], until: datet
     return "" if latest == format_time(own, until) else f"; other harm from this cause was seen at {latest}"
 
 
-def _describe_remedy(finding: Finding, action: Action | None, findings: Findings) -> Item:
+def _describe_remedy(
+    finding: Finding, action: Action | None, findings: Findings, *, has_planned_problem: bool
+) -> Item:
     if action and action.changes:
         return Item("Fix", action.title)
     if action:
@@ -105,7 +108,6 @@ def _describe_remedy(finding: Finding, action: Action | None, findings: Findings
         return Item("Proof", finding.receipt.description)
     if finding.state is FindingState.CHANGED and finding.change:
         return Item("Change", finding.change.description)
-    has_planned_problem = any(each.id == finding.problem_id and each.action is not None for each in findings.problems)
     if finding.needs_action and has_planned_problem:
         return Item("Fix", "None yet. The plan helps other victims of this cause first.")
     if finding.needs_action:
