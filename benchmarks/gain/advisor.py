@@ -107,7 +107,7 @@ def _read_state(run: Run, *, has_consent: bool) -> ClusterState:
     names = {number: name for number, name in enumerate(_name_nodes(run)) if number not in run.change.removed}
     zones = {name: f"zone-{number % ZONES}" for number, name in names.items()}
     sizes = {name: f"{run.cores[number]:.0f}" for number, name in names.items()}
-    objects = plan_clusters.build_nodes(sizes, zones)
+    objects = plan_clusters.build_nodes(sizes, zones, max_pods=world.max_pods)
     for number, manifest in zip(names, objects, strict=True):
         if taint := _find_taint(run, number):
             manifest["metadata"]["labels"][taint.key] = taint.value

@@ -22,13 +22,13 @@ from benchmarks.reporting import Figure
 from featurestore.records.finding_parts import Action, ActionKind
 
 CASES: Final = (
-    "kube-hot-801",
-    "kube-mixed-802",
-    "even-hot-803",
-    "even-mixed-804",
-    "stock-hot-805",
-    "stock-mixed-806",
-    "kube-hot-807-light",
+    "kube-hot-901",
+    "kube-mixed-902",
+    "even-hot-903",
+    "even-mixed-904",
+    "stock-hot-905",
+    "stock-mixed-906",
+    "kube-hot-907-light",
 )
 
 

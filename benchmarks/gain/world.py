@@ -38,6 +38,9 @@ _HEAT: Final = {"cool": 0.6, "mixed": 1.0, "hot": 1.3}
 _TRAITS: Final = ("memory_gb", "disk_mb", "disk_ops", "threads", "sibling", "stalls", "cache")
 #: The CPU requests of the DaemonSets on each node.
 _AGENT_REQUESTS: Final = 0.5
+#: The pods that a node holds besides those of the DaemonSets, and the same in the layout ``stock``.
+_SLOTS: Final = 105
+_STOCK_SLOTS: Final = 45
 
 #: Given a workload and the minute, returns its new pod's anti-affinity by workload, and its repulsion from each node.
 Webhook = Callable[["Run", int, int], tuple[Floats, Floats]]
@@ -103,7 +106,7 @@ def _choose_node(
     noise: Floats,
 ) -> tuple[int, bool]:
     """Return a node, and whether the pod fits. As in clustersim, a pod that would be Pending runs anyway."""
-    has_slot = pods < (45 if is_stock else 105)
+    has_slot = pods < (_STOCK_SLOTS if is_stock else _SLOTS)
     fits = allowed & (share <= 1) & has_slot
     if not fits.any():
         return int(np.where(allowed, share + 9 * ~has_slot, np.inf).argmin()), False
@@ -130,6 +133,7 @@ class World:
     def __init__(self, case: str) -> None:
         self.layout, heat, seed, *variant = case.split("-")
         self.seed = int(seed)
+        self.max_pods = (_STOCK_SLOTS if self.layout == "stock" else _SLOTS) + len(sim.AGENTS)
         rng = np.random.default_rng(self.seed)
         machines = sim._draw_nodes(rng, NODES, _LENGTH)
         workloads = sim._draw_services(rng, 0.5, _HEAT[heat], _LENGTH)

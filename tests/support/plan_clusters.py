@@ -74,13 +74,13 @@ def list_by_path(objects: Sequence[Json]) -> dict[str, list[Json]]:
     }
 
 
-def build_nodes(nodes: Mapping[str, str], zones: Mapping[str, str] = {}) -> list[Json]:
+def build_nodes(nodes: Mapping[str, str], zones: Mapping[str, str] = {}, max_pods: int = 110) -> list[Json]:
     return [
         {
             "kind": "Node",
             "metadata": {"name": name, "labels": {HOSTNAME: name} | ({ZONE: zones[name]} if zones else {})},
             "status": {
-                "capacity": {"cpu": cores, "memory": "8Gi", "pods": "110"},
+                "capacity": {"cpu": cores, "memory": "8Gi", "pods": str(max_pods)},
                 "conditions": [{"type": "Ready", "status": "True"}],
             },
         }

@@ -15,7 +15,6 @@ from msgspec import structs
 
 from featurestore.records.finding_parts import ActionKind, Change, ContentionKind
 from featurestore.records.findings import NoisyNeighbour
-from featurestore.records.incidents import SharedResource
 from featurestore.records.verdicts import Reason
 from featurestore.schemas import WINDOW_MIN_EFFECT
 from pipeline.formats import format_cores, format_number, format_share
@@ -141,11 +140,6 @@ def _check_worth(state: PlanState, workload: str, findings: Sequence[NoisyNeighb
         )
     if not warrants_nodes(findings):
         raise Blocked("a finding with the severity info does not justify new nodes")
-    if state.load and (account := state.findings.lost_time):
-        # Each of many busy workloads would otherwise get nodes, where a few shared ones would help all services.
-        is_minor = sum(map(lost_seconds, findings)) < account.cluster.total_s_per_day / 2
-        if is_minor and all(finding.resource == SharedResource.CPU for finding in findings):
-            raise Blocked("any pod's load slows the services down, and most of their delay has other causes")
     if usage := state.usage.get(workload):
         cores = usage.busy_cores * state.count_pods(workload)
         if cores < nodes * _MIN_CORES_PER_NODE:

@@ -6,7 +6,7 @@ load. ``docs/explanation/forecast.md`` explains the method and its limits.
 
 import math
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Final, NamedTuple
 
@@ -30,11 +30,13 @@ from rules.remedies.model.errors import ErrorBoundary
 from rules.remedies.model.forecast import Forecast, Layout, Outlook, runs_on_every_node
 from rules.remedies.options import batch_pool, node_groups
 from rules.remedies.state import (
+    MAX_CHANGED,
     Blocked,
     Draft,
     Option,
     PlanState,
     count_nodes,
+    importance,
     is_disruptive,
     join_names,
     warrants_nodes,
@@ -59,8 +61,9 @@ _MIN_POOL_GAIN: Final = 0.15
 #: A pool may cost its members this share of their throughput, and make a service this much slower.
 _MAX_THROUGHPUT_LOSS: Final = 0.25
 _MAX_SLOWDOWN: Final = 0.1
-#: It may raise the share of the pods that fit on no node by this much.
-_MAX_PENDING: Final = 0.01
+#: It may raise the share of the pods that fit on no node by this much. The forecast has neither the surge of
+#: rollouts nor a busier day, so the true rise is several times larger.
+_MAX_PENDING: Final = 0.002
 #: A workload with a smaller share of the cluster's CPU usage is not worth a restart.
 _MIN_USAGE_SHARE: Final = 0.002
 #: This many pools are checked against the safety rules.
@@ -74,6 +77,7 @@ _MODEL_ERROR: Final = 0.3
 _CONTROL_PLANE: Final = "node-role.kubernetes.io/control-plane"
 _PLATFORM_LABELS: Final = ("kubernetes.io/os", "kubernetes.io/arch")
 
+_REASON: Final = "Any pod's CPU load slows these services down, so separating two workloads would only shift it."
 _POOL_MECHANISM: Final = (
     "Latency rises ever faster with a node's load, so services gain much if batch work fills its own nodes instead."
 )
@@ -91,7 +95,7 @@ _FORECAST_NOTE: Final = "The gain is a forecast, whose accuracy has been tested 
 
 
 def propose(state: PlanState) -> Option | None:
-    """Answer the findings that follow the load, or return None if the forecast does not hold."""
+    """Answer the findings that follow the load, or return None if the remedies for single pairs should."""
     load = state.load
     if load is None or all(map(runs_on_every_node, load.curves)):
         return None
@@ -100,7 +104,31 @@ def propose(state: PlanState) -> Option | None:
     if not covered or nodes.new_cores < _MIN_NODE_CORES:
         return None
     ranking = _Ranking(state, load, nodes, may_add_nodes=warrants_nodes(covered))
-    return _Proposal(state, ranking, covered).build() if ranking.holds else None
+    if ranking.holds:
+        return _Proposal(state, ranking, covered).build()
+    return _advise_without_forecast(state, covered) if _has_many_causes(covered) else None
+
+
+def _has_many_causes(findings: Sequence[Finding]) -> bool:
+    """Return whether there are more than a few problems, none of which does most of the harm."""
+    harm = defaultdict[str, float](float)
+    for finding in findings:
+        harm[finding.problem_id] += importance(finding)
+    return len(harm) > MAX_CHANGED and max(harm.values()) < sum(harm.values()) / 2
+
+
+def _advise_without_forecast(state: PlanState, covered: Sequence[Finding]) -> Option:
+    """A fix for each problem would pass the load on to other services, and its requests would leave pods Pending."""
+    note = "No gain can be stated, because the forecast does not reproduce the recorded loss."
+    return Option(
+        ActionKind.REDUCE_USAGE,
+        "Lower the CPU load of the nodes: run less batch work at once, or try more nodes and measure again.",
+        Draft(state, notes=(note,)),
+        {finding.subject: 1.0 for finding in covered},
+        is_predicted=False,
+        reason=_REASON,
+        mechanism=_NODE_MECHANISM,
+    )
 
 
 def _follows_load(finding: Finding, load: ClusterLoad) -> bool:
@@ -183,9 +211,9 @@ class _Nodes:
         if self.has_karpenter or len(self.present) >= _FEW_NODES or self.new_cores < 2 * _MIN_HALF_CORES:
             return usual
         labels = {key: value for key, value in usual.labels.items() if not key.endswith("/instance-type")}
-        capacity = {name: amount / 2 for name, amount in usual.capacity.items()}
-        allocatable = {name: amount / 2 for name, amount in usual.allocatable.items()}
-        return structs.replace(usual, labels=labels, capacity=capacity, allocatable=allocatable)
+        return structs.replace(
+            usual, labels=labels, capacity=_halve(usual.capacity), allocatable=_halve(usual.allocatable)
+        )
 
     def _copy(self, example: Node, prefix: str, count: int) -> list[Node]:
         """Return copies of a node, each in the zone that then has the fewest nodes."""
@@ -199,6 +227,11 @@ class _Nodes:
                 zones[labels[ZONE]] += 1
             copies.append(structs.replace(example, name=name, labels=labels, schedulable=True, ready=True))
         return copies
+
+
+def _halve(resources: Mapping[str, float]) -> dict[str, float]:
+    """The limit on pods is a setting of the kubelet, so a smaller node can keep it."""
+    return {name: amount if name == "pods" else amount / 2 for name, amount in resources.items()}
 
 
 def _find_pinned_nodes(state: PlanState) -> dict[str, str]:
@@ -512,7 +545,7 @@ class _Proposal:
             {finding.subject: 1.0 for finding in [*self._covered, *self._list_separated(layout)]},
             is_predicted=False,
             cost=self._describe_cost(layout),
-            reason="Any pod's CPU load slows these services down, so separating two workloads would only shift it.",
+            reason=_REASON,
             mechanism=_POOL_MECHANISM if has_pool else _NODE_MECHANISM,
             risks=chosen.risks,
             rejected=rejected,
