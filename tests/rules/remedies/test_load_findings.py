@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from contextlib import nullcontext
 from datetime import UTC, datetime, timedelta
 
+import numpy as np
 import pyarrow as pa
 import pytest
 from msgspec.structs import replace
@@ -157,6 +158,17 @@ def test_without_the_api_the_pool_is_only_offered():
     [change] = plan(None, build_findings([WEB, API], job), record(batch=job)).changes
     assert "allow-batch-pool" in change.summary
     assert not change.command and not change.patch
+
+
+def test_many_small_problems_get_one_piece_of_advice_if_the_forecast_does_not_hold():
+    """The recorded nodes were full, which the pods' usage of 8 of 16 cores does not explain."""
+    load = record()
+    load = dataclasses.replace(load, other_load=np.ones_like(load.other_load))
+    pairs = [replace(FINDINGS.findings[0], rank=rank, aggressor=f"{HOG}{rank}") for rank in range(1, 5)]
+    action = plan(build(hog()), FINDINGS.with_causes(pairs), load)
+    assert action.title.startswith("Lower the CPU load")
+    assert not action.changes
+    assert not action.gain_s_per_day
 
 
 def test_no_node_is_bought_for_a_large_share_of_a_small_loss():
