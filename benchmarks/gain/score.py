@@ -22,13 +22,13 @@ from benchmarks.reporting import Figure
 from featurestore.records.finding_parts import Action, ActionKind
 
 CASES: Final = (
-    "kube-hot-901",
-    "kube-mixed-902",
-    "even-hot-903",
-    "even-mixed-904",
-    "stock-hot-905",
-    "stock-mixed-906",
-    "kube-hot-907-light",
+    "kube-hot-1001",
+    "kube-mixed-1002",
+    "even-hot-1003",
+    "even-mixed-1004",
+    "stock-hot-1005",
+    "stock-mixed-1006",
+    "kube-hot-1007-light",
 )
 
 

@@ -1,7 +1,7 @@
 """Extract from the windows when each pod ran and how much CPU it used, so that the plan can place the pods again."""
 
 import math
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import Final
 
@@ -19,6 +19,8 @@ from pipeline.records import Period
 _MAX_STEPS: Final = 300
 #: The busy times are those from this quantile of the cluster's usage on.
 _BUSY_QUANTILE: Final = 0.75
+#: Nodes cannot be filled to the last core, and a rollout starts new pods before the old ones end.
+_HEADROOM: Final = 1.05
 _NEEDED: Final = ("time", "seconds", "workload", "pod", "node", "cpu_cores", "node_cpu_cores")
 _OPTIONAL: Final = ("cpu_request_cores", "latency_sum_s")
 
@@ -54,6 +56,14 @@ class ClusterLoad:
     node_load: Floats
     other_load: Floats
     latency_s: Floats
+
+    def count_needed_cores(self, without: Collection[str] = ()) -> float:
+        """Return the allocatable CPUs that hold the peak requests of all workloads except some."""
+        last_step = np.zeros(self.pod.max() + 1, np.int64)
+        np.maximum.at(last_step, self.pod, self.step)
+        # A pod shares its last window with its successor, so only one of them counts there.
+        is_counted = (self.step < last_step[self.pod]) & ~np.isin(self.workloads, list(without))[self.workload]
+        return _HEADROOM * float(np.bincount(self.step, self.requests[self.workload] * is_counted).max())
 
 
 def read_cluster_load(windows: pa.Table, period: Period, curves: Mapping[str, LoadCurve]) -> ClusterLoad | None:

@@ -57,13 +57,15 @@ def find_slow_revisions(
     """
     start_s = to_micros(windows["time"]) / 1e6
     reach_s = SlowRevision.COMPARED.total_seconds()
+    rows_of = to_frame(windows.select(["workload"])).groupby("workload", observed=True).indices
+    windows = windows.combine_chunks()  # Otherwise each take() would do this.
     revisions = []
     for name, pods in _list_serving_pods(windows).groupby("workload"):
         workload = str(name)
         rollouts = list_rollouts(zip(pods["pod"], pods["start_s"], pods["end_s"], strict=True))
         if not rollouts or is_batch(workload):
             continue
-        own = _read_latencies(windows.filter(pc.field("workload") == workload))
+        own = _read_latencies(windows.take(np.asarray(rows_of[workload])))
         limit_s = math.inf  # The start of the next slow revision
         for rollout in reversed(rollouts):
             if not _has_step(own, rollout):

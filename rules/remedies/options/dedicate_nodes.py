@@ -15,6 +15,7 @@ from msgspec import structs
 
 from featurestore.records.finding_parts import ActionKind, Change, ContentionKind
 from featurestore.records.findings import NoisyNeighbour
+from featurestore.records.incidents import SharedResource
 from featurestore.records.verdicts import Reason
 from featurestore.schemas import WINDOW_MIN_EFFECT
 from pipeline.formats import format_cores, format_number, format_share
@@ -52,6 +53,8 @@ POOL_KEY: Final = f"{POLICY.label_prefix}/dedicated"
 _MAX_EXTRA_NODES: Final = 3
 #: A workload that uses less of each new node would leave even a node with one CPU 90 % idle.
 _MIN_CORES_PER_NODE: Final = 0.1
+#: A pool is large if it has more than two nodes, and more than this share of the cluster's nodes.
+_LARGE_SHARE: Final = 0.2
 #: The labels in which a provider puts the name of a node's pool. Nodes with another taint belong to another pool.
 _POOL_LABELS: Final = frozenset(
     {
@@ -140,6 +143,12 @@ def _check_worth(state: PlanState, workload: str, findings: Sequence[NoisyNeighb
         )
     if not warrants_nodes(findings):
         raise Blocked("a finding with the severity info does not justify new nodes")
+    is_large = nodes > max(_LARGE_SHARE * len(state.cluster.state.nodes), 2) and state.cluster.is_known
+    if (state.load or is_large) and (account := state.findings.lost_time):
+        # Each of many busy workloads would otherwise get nodes, where a few shared ones would help all services.
+        is_minor = sum(map(lost_seconds, findings)) < account.cluster.total_s_per_day / 2
+        if is_minor and all(finding.resource == SharedResource.CPU for finding in findings):
+            raise Blocked("most of the services' delay has other causes, so shared nodes would help more")
     if usage := state.usage.get(workload):
         cores = usage.busy_cores * state.count_pods(workload)
         if cores < nodes * _MIN_CORES_PER_NODE:

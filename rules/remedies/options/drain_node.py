@@ -38,6 +38,7 @@ def propose(state: PlanState, findings: Sequence[SlowNode]) -> Option:
     if not state.cluster.is_known:
         raise Blocked("the Kubernetes API was not read, so disruption budgets and free room are unknown")
     draft = Draft(replace(state, cluster=cordon(state.cluster, [node])))
+    _check_peak(draft.state)
     try:
         draft = _drain(draft, node, LabelSelector())
     except Blocked as reason:
@@ -47,6 +48,13 @@ def propose(state: PlanState, findings: Sequence[SlowNode]) -> Option:
         option = Option(ActionKind.DRAIN_NODE, title, draft, {finding.subject: 1.0}, cost=_COST, reason=REASON)
     _check_destinations(state, option.draft.state.cluster, finding)
     return option
+
+
+def _check_peak(state: PlanState) -> None:
+    """A drain is played with the present pods, but the node is also missing at the busiest time."""
+    cores = sum(node.allocatable.get("cpu", 0.0) for node in state.cluster.state.nodes if node.schedulable)
+    if state.load and cores < state.load.count_needed_cores():
+        raise Blocked("the other nodes cannot hold the requests of the busiest time, so add its replacement first")
 
 
 def _check_destinations(state: PlanState, after: Cluster, finding: SlowNode) -> None:

@@ -278,6 +278,7 @@ class _Ranking:
     def __init__(self, state: PlanState, load: ClusterLoad, nodes: _Nodes, *, may_add_nodes: bool) -> None:
         self.nodes = nodes
         self.may_add_nodes = may_add_nodes
+        self._load = load
         self._workloads = load.workloads
         cores = np.bincount(load.workload, load.cores) / (load.step.max() + 1)
         self._usage = dict(zip(load.workloads, cores.tolist(), strict=True))
@@ -403,6 +404,8 @@ class _Ranking:
         in_pool = nodes.count_cores(today.pool)
         # The old group has not yet shrunk for a pool that has no members.
         unused = 0.0 if today.members else in_pool
+        outside = sum(node.allocatable.get("cpu", 0.0) for node in nodes.present if node.name not in today.pool)
+        spare_cores = outside - self._load.count_needed_cores(without=members)
         node_cores = nodes.for_pool[0].capacity["cpu"]
         # Sizes are rounded up, because the pods that do not fit in the pool return to the services' nodes.
         sizes = [math.ceil((factor * usage - in_pool) / node_cores) for factor in _POOL_SIZES]
@@ -411,7 +414,7 @@ class _Ranking:
             for growth in (0, *nodes.counts):
                 surplus = size * node_cores + unused - growth * nodes.new_cores
                 plain = max(int(-surplus / nodes.new_cores), 0)
-                removed = nodes.choose_removed(min(surplus, removable_cores))
+                removed = nodes.choose_removed(min(surplus, removable_cores, spare_cores))
                 yield Layout((self.grow(plain).nodes | pool) - removed, pool, members)
 
 

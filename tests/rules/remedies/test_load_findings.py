@@ -171,6 +171,14 @@ def test_many_small_problems_get_one_piece_of_advice_if_the_forecast_does_not_ho
     assert not action.gain_s_per_day
 
 
+def test_the_old_group_keeps_room_for_the_recorded_requests():
+    """The twelve replicas requested 84 cores, which five nodes of 16 do not hold."""
+    load = record()
+    load = dataclasses.replace(load, requests=np.full(3, 7.0))
+    assert load.count_needed_cores(without=[HOG]) == pytest.approx(1.05 * 84)
+    assert "shrink" not in plan(build(hog()), load=load).title
+
+
 def test_no_node_is_bought_for_a_large_share_of_a_small_loss():
     """Requests take only exp(0.3 * (6 / 16) ** 2) - 1 = 4 % longer than alone, and a tenth more CPUs must win 5 %."""
     nodes = [f"n{number}" for number in range(10)]
