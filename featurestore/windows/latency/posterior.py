@@ -88,7 +88,8 @@ class SlowdownPosterior:
         levels = (middle, (1 - interval) / 2, (1 + interval) / 2)
         log_grid = np.log(GRID + 1e-3)
         distance = (log_grid[:, None] - log_grid) / relative_error
-        blur = np.exp(-0.5 * distance**2) * np.gradient(log_grid)
+        # Smaller weights would give subnormal products, which processors handle very slowly.
+        blur = np.exp(np.maximum(-0.5 * distance**2, -200)) * np.gradient(log_grid)
         blur /= blur.sum(axis=1, keepdims=True)
         blurred_masses = self.masses.sum(axis=1) @ blur
         return np.array([_find_quantile(blurred_masses, level) for level in levels])
