@@ -10,6 +10,8 @@ References:
     Efron, Biometrika 103 (2016) 1 (fitting an exponential family of priors by penalised marginal likelihood).
 """
 
+from collections.abc import Iterator
+
 import numpy as np
 from scipy import optimize, sparse
 
@@ -42,6 +44,8 @@ _density = CELL_WIDTH / (GRID + 0.005) / (1 + GRID)
 #: The distribution of slowdowns within each class, shape (n_classes, n_grid).
 CLASS_MASSES: Floats = np.eye(len(_SCORES))[:, _SIZE_CLASS] * _density / np.bincount(_SIZE_CLASS, _density)[:, None]
 
+#: Pairs that are evaluated at a time. Larger arrays leave the processor's cache, so each pair would cost more.
+_BATCH = 2000
 #: Effect of the log usage on the propensity before any data is seen.
 _DEFAULT_USAGE_EFFECT = 0.5
 #: Prior standard deviation of the shift in a size class's log odds.
@@ -101,25 +105,31 @@ def fit_prior(victim: Ints, neighbours: Neighbours, likelihood: Floats) -> Float
     usable = neighbours.usable
     log_usage = _log_usage(neighbours)
     features = _build_features(victim, aggressor, log_usage)
-    by_class = likelihood.T.copy()
+    batches = [slice(first, first + _BATCH) for first in range(0, len(victim), _BATCH)]
+    likelihoods = [likelihood[rows].T.copy() for rows in batches]
 
-    def predict(coefficients: Floats) -> Floats:
+    def predict(coefficients: Floats) -> Iterator[Floats]:
+        """Yield the prior of each batch."""
         class_shifts, weights = np.split(coefficients, [len(_SCORES)])
         propensity = _DEFAULT_USAGE_EFFECT * log_usage + (features @ weights).reshape(log_usage.shape)
-        return _class_probabilities(propensity, _CLASS_SD * class_shifts, usable)
+        for rows in batches:
+            yield _class_probabilities(propensity[rows], _CLASS_SD * class_shifts, usable[rows])
 
     def loss(coefficients: Floats, included: Floats) -> tuple[float, Floats]:
-        prior = predict(coefficients).T
-        marginal = np.einsum("cra,cra->a", prior, by_class) + 1e-300
-        # excess = (posterior - prior) * included
-        excess = by_class * (included / marginal)
-        excess -= included
-        excess *= prior
-        class_gradient = _CLASS_SD * excess.sum(axis=(1, 2))
-        weight_gradient = features.T @ np.tensordot(_SCORES, excess, 1).T.ravel()
-        gradient = np.concatenate([class_gradient, weight_gradient])
+        log_likelihood = 0.0
+        class_gradient = np.zeros(len(_SCORES))
+        propensity_gradient = np.empty(log_usage.shape)
+        for rows, by_class, prior in zip(batches, likelihoods, predict(coefficients), strict=True):
+            marginal = np.einsum("cra,cra->a", prior.T, by_class) + 1e-300
+            log_likelihood += float(included[rows] @ np.log(marginal))
+            # excess = (posterior - prior) * included
+            excess = by_class * (included[rows] / marginal)
+            excess -= included[rows]
+            excess *= prior.T
+            class_gradient += _CLASS_SD * excess.sum(axis=(1, 2))
+            propensity_gradient[rows] = np.tensordot(_SCORES, excess, 1).T
+        gradient = np.concatenate([class_gradient, features.T @ propensity_gradient.ravel()])
         penalty = coefficients @ coefficients / 2
-        log_likelihood = included @ np.log(marginal)
         return penalty - log_likelihood, coefficients - gradient
 
     fold = (victim + aggressor) % _FOLDS
@@ -130,7 +140,7 @@ def fit_prior(victim: Ints, neighbours: Neighbours, likelihood: Floats) -> Float
         included = (~held_out).astype(float)
         settings = {"maxiter": 60, "ftol": 1e-5}
         coefficients = optimize.minimize(loss, coefficients, (included,), "L-BFGS-B", jac=True, options=settings).x
-        prior[held_out] = predict(coefficients)[held_out]
+        prior[held_out] = np.concatenate(list(predict(coefficients)))[held_out]
     return prior
 
 
