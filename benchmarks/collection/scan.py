@@ -92,9 +92,8 @@ def check_answers(result: dict[str, Any], cluster: ChangingCluster, days: int) -
         yield Figure(f"{name}: found", count, "", goal=f"95 % of {len(wanted)}", met=count >= 0.95 * len(wanted))
     false = found - cluster.list_slowed_pairs() - {(DATABASE, LEAK)}
     yield Figure("false findings", len(false), "", goal="0", met=not false)
-    planned = {name for action in result["plan"] for name in action["finding_ids"]}
-    unplanned = {finding["id"] for finding in result["findings"] if finding["needs_action"]} - planned
-    yield Figure("open findings without an action", len(unplanned), "", goal="0", met=not unplanned)
+    unplanned = [each for each in result["problems"] if each["needs_action"] and each["action"] is None]
+    yield Figure("open problems without an action", len(unplanned), "", goal="0", met=not unplanned)
     kills = sum(culprit["workload"] == LEAK for incident in result["incidents"] for culprit in incident["culprits"])
     yield Figure("kills traced to the leak", kills, "", goal=str(days), met=kills == days)
 

@@ -105,13 +105,11 @@ def learn(
     if engine is Engine.spark:
         if conflicts := [name for name, enabled in modes[1:] if enabled]:
             raise BadInput(f"{conflicts[0]}: cannot be combined with --engine spark")
+    settings = read_settings(context)
+    if engine is Engine.spark or (engine is None and settings.learn.spark_master):
+        master = master or settings.learn.spark_master or _DEFAULT_MASTER
     elif master is not None:
         raise BadInput("--master: requires --engine spark")
-    settings = read_settings(context)
-    if engine is None:
-        master = settings.learn.spark_master
-    elif engine is Engine.spark:
-        master = master or settings.learn.spark_master or _DEFAULT_MASTER
     store = Store(settings.store.path, settings.store.deadline)
     available = learn_job.list_clusters(settings, store) if settings.clusters or settings.store.path.exists() else []
     for name in cluster or ():

@@ -30,12 +30,13 @@ from pipeline.collectors import workloads
 from pipeline.collectors.windows import survey as surveys
 from pipeline.collectors.windows.collector import collect_windows
 from pipeline.collectors.windows.counters import Grid, to_datetime
+from pipeline.collectors.windows.pod_history import KnownCluster
 from pipeline.collectors.windows.survey import QueryOptions, Survey, choose_window_length
 from pipeline.errors import BadInput, CorruptFileError
 from pipeline.inventory import SeenMetrics
 from pipeline.node_timeline import ExitReport
 from pipeline.objects.workloads import map_guesses_to_owners
-from pipeline.records import Batch
+from pipeline.records import Batch, LatencySource
 from pipeline.source_interfaces import MetricsSource
 
 #: Name of the cluster in the cached store.
@@ -47,6 +48,8 @@ _LATE_SAMPLES_S: Final = 300
 #: At most this many timers are considered as candidates for workloads without a latency metric.
 _MAX_TIMERS: Final = 1000
 _DAY_S: Final = 86_400
+#: This much of the oldest data decides between a workload's latency metrics.
+_SAMPLE_S: Final = 7200
 #: A scan that has more pod days to read is *long*, and begins with the newest day.
 _LONG_POD_DAYS: Final = 2_500
 _LOCK_FILE: Final = "lock"
@@ -310,11 +313,23 @@ class Cache:
             state.timers |= _find_timers(self._source, survey, self._queries.match)
             state.found_families.update(signal.family.name for signal in survey.latency)
             older = replace(grid, end=max(grid.start, state.since))
+            if not sources:
+                sources.update(self._find_first_sources(older, survey, known))
             read(replace(grid, start=older.end), survey)
             if survey.split_for_queries(older) and self._is_long(survey):
                 preview()
             for day in reversed(list(older.split(_DAY_S))):
                 read(day, survey)
+
+    def _find_first_sources(self, grid: Grid, survey: Survey, known: KnownCluster) -> dict[str, LatencySource]:
+        """Choose latency metrics by the oldest data. The newest day could prefer one that the older days lack."""
+        sources: dict[str, LatencySource] = {}
+        if len({signal.family.name for signal in survey.latency}) > 1:
+            for first in survey.split_for_queries(grid)[:1]:
+                oldest = next(iter(first.split(_SAMPLE_S)))
+                for part in collect_windows(self._source, oldest, survey, self._queries, known, {}):
+                    sources.update(part.latency_sources)
+        return sources
 
     def preview_incidents(self, since: float, until: float, view: ClusterView) -> list[Incident]:
         """Return the incidents in the part of a period that has been read.

@@ -158,6 +158,7 @@ def open_history(
                 raise BadInput("--cached: nothing of this period has been read with these options; scan without it")
             grids = []
             notes.append(f"With --cached, only {format_duration(last - first)} of the period could be analysed.")
+            announce(notes[-1])
         if workload is None:
             _announce_size([survey for _, survey in grids], announce)
 

@@ -7,10 +7,12 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Executor, Future, ProcessPoolExecutor, ThreadPoolExecutor
+from concurrent.futures.process import BrokenProcessPool
 from contextlib import contextmanager, nullcontext
 from typing import TypeVar
 
 from featurestore.numeric.linalg import single_threaded_blas
+from pipeline.errors import PermanentError
 
 Item = TypeVar("Item")
 Result = TypeVar("Result")
@@ -41,16 +43,31 @@ def map_ordered(
     pending: deque[Future[Result]] = deque()
     with nullcontext(pool) if pool else create_pool(workers, processes=processes) as executor:
         for item in items:
-            pending.append(executor.submit(function, item))
+            pending.append(executor.submit(_run_task, function, item))
             if len(pending) >= workers + prefetch:
                 yield pending.popleft().result()
         while pending:
             yield pending.popleft().result()
 
 
+def _run_task(function: Callable[[Item], Result], item: Item) -> Result:
+    """Let Ctrl-C interrupt the task of a worker process, because a pool waits for its tasks before it closes."""
+    if threading.current_thread() is not threading.main_thread():
+        return function(item)
+    handler = signal.signal(signal.SIGINT, signal.default_int_handler)
+    try:
+        return function(item)
+    finally:
+        signal.signal(signal.SIGINT, handler)
+
+
 @contextmanager
 def create_pool(workers: int, *, processes: bool) -> Iterator[Executor]:
-    """Open a pool of threads or processes, which start with the first tasks."""
+    """Open a pool of threads or processes, which start with the first tasks.
+
+    Raises:
+        PermanentError: If a worker process is killed.
+    """
     if not processes:
         with ThreadPoolExecutor(workers) as threads:
             yield threads
@@ -58,7 +75,11 @@ def create_pool(workers: int, *, processes: bool) -> Iterator[Executor]:
     # Forking is unsafe, because DuckDB and Arrow have started threads.
     context = multiprocessing.get_context("spawn")
     with _safe_import_path(), ProcessPoolExecutor(workers, context, initializer=_initialize_process) as pool:
-        yield pool
+        try:
+            yield pool
+        except BrokenProcessPool:
+            message = "a worker process ended during the fits; if memory ran out, allow more memory or fewer CPUs"
+            raise PermanentError("learn", "worker_killed", message) from None
 
 
 @contextmanager
@@ -74,7 +95,7 @@ def _safe_import_path() -> Iterator[None]:
 
 
 def _initialize_process() -> None:
-    """Limit a worker process to one BLAS thread, and leave it to the parent to handle Ctrl-C."""
+    """Limit a worker process to one BLAS thread, and ignore Ctrl-C between its tasks."""
     single_threaded_blas()  # the limit applies from now on, because the context is never exited
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     threading.Thread(target=_exit_with_parent, daemon=True).start()

@@ -11,7 +11,6 @@ import re
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import nullcontext
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
@@ -200,7 +199,8 @@ class PrometheusClient:
         #: Number of steps per request, for the queries that the server has rejected as too large.
         self._max_steps: dict[str, int] = {}
         self._is_overloaded = False
-        self._query_lock = threading.Lock()
+        self._turn = threading.Condition()
+        self._queries_in_flight = 0
         session = requests.Session()
         session.verify = str(ca_file) if ca_file is not None and not insecure else not insecure
         session.cert = client_certificate
@@ -308,12 +308,18 @@ class PrometheusClient:
         self._connect.close()
 
     def _run_query(self, query: Callable[[], Any]) -> list[Series]:
+        with self._turn:
+            self._turn.wait_for(lambda: not (self._is_overloaded and self._queries_in_flight))
+            self._queries_in_flight += 1
         try:
-            with self._query_lock if self._is_overloaded else nullcontext():
-                series, rejections = self._send(lambda: parse_series(query()))
+            series, rejections = self._send(lambda: parse_series(query()))
         except TemporaryError:
             self._is_overloaded = True
             raise
+        finally:
+            with self._turn:
+                self._queries_in_flight -= 1
+                self._turn.notify_all()
         self._rejections += rejections
         return series
 

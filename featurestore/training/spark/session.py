@@ -70,6 +70,8 @@ def open_context(master: str) -> Iterator[Any]:
             )
             raise _build_error(master, "spark_no_workers", problem) from error
         raise _build_error(master, "spark_task_failed", summarize_error(str(error))) from error
+    except ConnectionError as error:
+        raise _build_error(master, "spark_task_failed", "the driver's JVM has exited; check its memory") from error
     finally:
         watchdog.stop()
         with suppress(Py4JError, OSError):  # the JVM may already have exited

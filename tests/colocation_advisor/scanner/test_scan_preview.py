@@ -19,7 +19,10 @@ STEP_S = 120
 
 @pytest.fixture(scope="module")
 def prometheus(tmp_path_factory):
-    """Three days, on which the bursts of a hog slow down one of two replicas by 50 %."""
+    """Three days, on which the bursts of a hog slow down one of two replicas by 50 %.
+
+    The last 12 hours also have a preferred latency metric with other values, which must not be mixed in.
+    """
     times = np.arange(START, START + 3 * DAY_S, STEP_S)
     rng = np.random.default_rng(1)
     is_busy = np.repeat(rng.random(len(times) // 10) < 1 / 3, 10)
@@ -28,12 +31,15 @@ def prometheus(tmp_path_factory):
     for node, slowdown in enumerate((0.5, 0.0)):
         latency_s = 0.04 * (1 + slowdown * is_busy) * rng.lognormal(0, 0.05, len(times))
         rates.append(("container_cpu_usage_seconds_total", "web", node, requests / 100))
-        rates.append(("http_server_request_duration_seconds_count", "web", node, requests))
-        rates.append(("http_server_request_duration_seconds_sum", "web", node, requests * latency_s))
+        rates.append(("http_request_duration_seconds_count", "web", node, requests))
+        rates.append(("http_request_duration_seconds_sum", "web", node, requests * latency_s))
     series = []
     for metric, name, node, rate in rates:
         labels = {"namespace": "shop", "pod": f"{name}-{node}", "container": "app", "node": f"n{node}"}
         series.append((metric, labels, times + STEP_S, STEP_S * np.cumsum(rate)))
+        if metric.startswith("http_"):
+            counter = STEP_S * np.cumsum(rate[-360:]) * (2 if metric.endswith("_sum") else 1)
+            series.append((metric.replace("http_", "http_server_"), labels, times[-360:] + STEP_S, counter))
     history = tmp_path_factory.mktemp("preview") / "history"
     history.write_text("\n".join([*format_samples(series), "# EOF", ""]))
     with start_prometheus(history) as url:
@@ -74,7 +80,7 @@ def test_an_interrupted_scan_can_report_on_its_days_or_continue(scan, monkeypatc
         for part in collect(source, grid, *arguments):
             days.append((part.grid.start - START) // DAY_S)
             yield part
-            if days == [2, 1]:
+            if days == [0, 2, 1]:
                 raise KeyboardInterrupt
 
     monkeypatch.setattr(cache, "collect_windows", interrupt_second_day)
@@ -84,9 +90,9 @@ def test_an_interrupted_scan_can_report_on_its_days_or_continue(scan, monkeypatc
     newest = json.loads(scan("cache", "--cached")[1])
     assert newest["since"].startswith(f"{to_datetime(START + 2 * DAY_S):%Y-%m-%dT%H:%M}")
     assert [finding["aggressor"] for finding in newest["findings"]] == ["shop/statefulset/hog"]
-    assert days == [2, 1]
+    assert days == [0, 2, 1]
 
     resumed = json.loads(scan("cache")[1])
-    assert days == [2, 1, 1, 0]
+    assert days == [0, 2, 1, 1, 0]
     monkeypatch.setattr(cache, "_LONG_POD_DAYS", np.inf)
     assert resumed["findings"] == json.loads(scan("in time order")[1])["findings"]

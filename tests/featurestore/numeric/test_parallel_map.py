@@ -1,10 +1,12 @@
 """`map_ordered` yields results in order and limits the number of items in flight."""
 
+import signal
 import threading
 
 import pytest
 
 from featurestore.numeric.parallel_map import create_pool, map_ordered
+from pipeline.errors import PermanentError
 
 
 @pytest.mark.parametrize("prefetch", [1, 5])
@@ -38,3 +40,10 @@ def test_single_thread_evaluates_lazily():
     results = map_ordered(consumed.append, iter(range(3)), 1, 9)
     next(results)
     assert consumed == [0]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("number", "error"), [(signal.SIGKILL, PermanentError), (signal.SIGINT, KeyboardInterrupt)])
+def test_a_signal_to_a_busy_worker_reaches_the_caller(number: int, error: type[BaseException]) -> None:
+    with pytest.raises(error):
+        list(map_ordered(signal.raise_signal, [number], 2, processes=True))
