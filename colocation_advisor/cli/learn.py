@@ -102,9 +102,8 @@ def learn(
     modes = (("--full", full), ("--list", list_models), ("--use", use is not None))
     if conflicts := [name for name, enabled in modes if enabled][1:]:
         raise BadInput(f"{conflicts[0]}: use only one of {', '.join(name for name, _ in modes)}")
-    if engine is Engine.spark:
-        if conflicts := [name for name, enabled in modes[1:] if enabled]:
-            raise BadInput(f"{conflicts[0]}: cannot be combined with --engine spark")
+    if engine is Engine.spark and (conflicts := [name for name, enabled in modes[1:] if enabled]):
+        raise BadInput(f"{conflicts[0]}: cannot be combined with --engine spark")
     settings = read_settings(context)
     if engine is Engine.spark or (engine is None and settings.learn.spark_master):
         master = master or settings.learn.spark_master or _DEFAULT_MASTER
