@@ -121,7 +121,7 @@ def own_inputs() -> Path:
 def external_inputs() -> Path:
     """The directory of other projects' files, which are not part of the repository."""
     if not SHARED.is_dir():
-        pytest.skip(f"no external test inputs at {SHARED}; set COLOCATION_SHARED")
+        pytest.skip("needs files that are not in the repository; see tests/inputs/EXTERNAL.md")
     return SHARED
 
 

@@ -53,3 +53,15 @@ jobs:
       - run: make e2e
         env:
           COLOCATION_DISPOSABLE_CLUSTER: "1"
+
+  cluster:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - uses: mamba-org/setup-micromamba@v2
+      - run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends prometheus
+      - run: make test-cluster PYTEST_ARGS=--no-skips

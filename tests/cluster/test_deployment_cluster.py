@@ -9,9 +9,9 @@ import pytest
 
 from jobs.certificates.secret_controller import CertificateConfig, CertificateController
 from pipeline.clients.kubernetes import KubernetesClient
-from tests.cluster.conftest import ControlPlane
 from tests.support import installed
 from tests.support.cluster import Cluster
+from tests.support.control_plane import ControlPlane
 from tests.support.installed import BOOTSTRAP, NAME, PATHS, WEBHOOK, Installation
 from tests.support.service import review
 from tests.support.serving import TIMEOUT_S, SupervisorProcess
@@ -109,8 +109,6 @@ def _check_session(installation: Installation, writer: SupervisorProcess, replic
 def test_writer_and_replica_work_with_only_their_service_account_permissions(
     installation: Installation, control_plane: ControlPlane
 ) -> None:
-    if control_plane.audit is None:
-        pytest.skip("this API server's audit log cannot be read")
     before = installed.audit_length(control_plane.audit)
     node = installation.cluster.node("a")
     assert installation.run_bootstrap() == 3, "the CA bundle cannot be injected before the webhook is registered"

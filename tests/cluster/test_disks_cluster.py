@@ -11,9 +11,9 @@ from typing import Any
 import httpx
 import pytest
 
-from tests.cluster.conftest import ControlPlane
 from tests.support import ports
 from tests.support.cluster import Cluster
+from tests.support.control_plane import ControlPlane
 from tests.support.disk_cluster import (
     CLAIMS,
     GROUP,
@@ -89,8 +89,6 @@ def _create(kind: str, manifest: dict[str, Any], cluster: Cluster) -> None:
 def disks(
     control_plane: ControlPlane, cluster: Cluster, tmp_path: Path, request: pytest.FixtureRequest
 ) -> Iterator[Disks]:
-    if control_plane.home is None:
-        pytest.skip("only the local cluster tool brings a scheduler that can be started again")
     options = getattr(request, "param", {})
     ignorable = bool(options.get("ignorable"))
     install_crds(cluster)
@@ -128,9 +126,7 @@ def disks(
     chosen = {node: f"d-{node}" for node in (small, large)}
     with (
         terminating(process),
-        scheduler(
-            control_plane.home, cluster.kubeconfig, name, f"{url}/extender", ports.free_port(), ignorable=ignorable
-        ),
+        scheduler(control_plane, name, f"{url}/extender", ignorable=ignorable),
         Provisioner(cluster, chosen) as provisioner,
     ):
         env = Disks(cluster, name, start, process, (small, large), url, provisioner)

@@ -19,9 +19,9 @@ from jobs.streams.regions import kubernetes_resources, operator_deployer
 from pipeline.clients import api_paths
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.errors import SourceError
-from tests.cluster.conftest import ControlPlane
 from tests.support import installed
 from tests.support.cluster import MERGE, NODES, PODS
+from tests.support.control_plane import ControlPlane
 from tests.support.disk_cluster import CAPACITIES, CLAIMS, CRDS, RESERVATIONS, enable_affinity_rules, install_crds
 from tests.support.disks import ANNOTATIONS, capacity, claim, storage_classes
 from tests.support.fake_pes import Behaviour
@@ -75,7 +75,6 @@ def granted_writes(installation: Installation, account: str, *roles: tuple[str, 
 
 def audited_writes(control_plane: ControlPlane, audit_offset: int) -> set[tuple[str, str, str]]:
     """Return the writes that service accounts made after an offset in the audit log. None may have been denied."""
-    assert control_plane.audit is not None
     assert installed.denied_requests(control_plane.audit, audit_offset) == []
     requests = installed.allowed_requests(control_plane.audit, audit_offset)
     reviews = ("selfsubjectaccessreviews", "subjectaccessreviews", "tokenreviews")
@@ -86,8 +85,6 @@ def audited_writes(control_plane: ControlPlane, audit_offset: int) -> set[tuple[
 
 @pytest.fixture
 def audit_offset(control_plane: ControlPlane) -> int:
-    if control_plane.audit is None:
-        pytest.skip("this API server's audit log cannot be read")
     return installed.audit_length(control_plane.audit)
 
 

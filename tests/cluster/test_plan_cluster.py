@@ -25,6 +25,7 @@ from pipeline.objects.cluster_state import ClusterState
 from pipeline.records import Period
 from tests.support.assessments import complete_findings
 from tests.support.cluster import Cluster
+from tests.support.control_plane import PROGRAMS, start_control_plane
 from tests.support.history import BEGIN
 from tests.support.plan_judge import judge_action, limits_of
 from tests.support.plan_outcomes import GeneratedCluster
@@ -41,7 +42,7 @@ from tests.support.plan_scenarios import (
     web,
     worker,
 )
-from tests.support.plan_stage import CLUSTER_SETTINGS, Stage
+from tests.support.plan_stage import Stage
 
 pytestmark = pytest.mark.cluster
 
@@ -113,12 +114,12 @@ CASES = {
 
 
 @pytest.fixture(scope="module")
-def stage(start_cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Stage]:
+def stage(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Stage]:
     """A cluster of its own, because controllers would disturb the other tests."""
     home = tmp_path_factory.mktemp("plan-cluster")
-    with start_cluster(home, **CLUSTER_SETTINGS):
-        cluster = Cluster(home / "kubeconfig", "")
-        with Stage(cluster, home / "bin", tmp_path_factory.mktemp("user")).install() as installed:
+    with start_control_plane(home, controllers=True) as control_plane:
+        cluster = Cluster(control_plane.kubeconfig, "")
+        with Stage(cluster, PROGRAMS, tmp_path_factory.mktemp("user")).install() as installed:
             yield installed
 
 

@@ -19,15 +19,17 @@ class CertificateAuthority:
         self._openssl(
             "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-days", "2",
             "-subj", f"/CN={name}", "-keyout", str(self._key), "-out", str(self.certificate),
+            "-addext", "keyUsage=critical,keyCertSign",  # Python 3.13 rejects a CA without it.
         )  # fmt: skip
 
-    def issue(self, name: str) -> tuple[Path, Path]:
+    def issue(self, name: str, organization: str = "") -> tuple[Path, Path]:
         """Return a certificate and key that are valid for a server on 127.0.0.1 and for a client."""
         certificate, key = self.directory / f"{name}.crt", self.directory / f"{name}.key"
         request, extension = self.directory / f"{name}.csr", self.directory / f"{name}.ext"
+        subject = f"/O={organization}/CN={name}" if organization else f"/CN={name}"
         extension.write_text("subjectAltName=IP:127.0.0.1,DNS:localhost\nextendedKeyUsage=serverAuth,clientAuth\n")
         self._openssl(
-            "req", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-subj", f"/CN={name}",
+            "req", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-subj", subject,
             "-keyout", str(key), "-out", str(request),
         )  # fmt: skip
         self._openssl(

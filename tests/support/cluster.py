@@ -1,10 +1,7 @@
 """Create and delete objects in a real test cluster, and report the statuses that a kubelet would."""
 
-import contextlib
 import json
-import ssl
 import time
-import urllib.request
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -152,23 +149,6 @@ class Cluster:
         with ThreadPoolExecutor(8) as pool:
             list(pool.map(delete, reversed(self._created)))
         self._created.clear()
-
-
-def wait_scheduler(port: int, log: Path) -> None:
-    """Wait until a scheduler is healthy, or fail with the last line of its log."""
-    unverified = ssl._create_unverified_context()  # its certificate is self-signed
-
-    def is_healthy() -> bool:
-        with contextlib.suppress(OSError):
-            urllib.request.urlopen(f"https://127.0.0.1:{port}/healthz", timeout=10, context=unverified).close()
-            return True
-        return False
-
-    try:
-        wait_until(is_healthy, 60)
-    except AssertionError:
-        lines = log.read_text(errors="replace").strip().splitlines() or ["nothing"]
-        raise AssertionError(f"the scheduler did not become healthy; last log line: {lines[-1]}") from None
 
 
 def create_many(make: Callable[[int], str], count: int) -> list[str]:

@@ -1,18 +1,16 @@
 """Disk tests on a real cluster: the driver's CRDs, a scheduler with an extender, and a fake provisioner."""
 
-import subprocess
 import threading
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any
 
 import yaml
 
-from tests.support.cluster import MERGE, Cluster, wait_scheduler
+from tests.support.cluster import MERGE, Cluster
+from tests.support.control_plane import ControlPlane
 from tests.support.disks import API, GIB, Object
-from tests.support.processes import terminate_process
 from tests.support.waiting import wait_until
 
 GROUP = "/apis/csi-baremetal.dell.com/v1"
@@ -111,43 +109,18 @@ def enable_affinity_rules(cluster: Cluster) -> None:
     wait_until(rules_survive, 60)
 
 
-@contextmanager
-def scheduler(
-    home: Path, kubeconfig: Path, name: str, extender: str, port: int, *, ignorable: bool
-) -> Iterator[None]:
+def scheduler(control_plane: ControlPlane, name: str, url: str, *, ignorable: bool) -> AbstractContextManager[None]:
     """Run a second scheduler that calls the extender at the given URL for every pod."""
-    config = {
-        "apiVersion": "kubescheduler.config.k8s.io/v1",
-        "kind": "KubeSchedulerConfiguration",
-        "clientConnection": {"kubeconfig": str(kubeconfig), "qps": 500, "burst": 1000},
-        "leaderElection": {"leaderElect": False},
-        "podInitialBackoffSeconds": 1,
-        "podMaxBackoffSeconds": 1,
-        "profiles": [{"schedulerName": name}],
-        "extenders": [
-            {
-                "urlPrefix": extender,
-                "filterVerb": "filter",
-                "prioritizeVerb": "prioritize",
-                "weight": 5,
-                "nodeCacheCapable": True,
-                "ignorable": ignorable,
-                "httpTimeout": "5s",
-            }
-        ],
+    extender = {
+        "urlPrefix": url,
+        "filterVerb": "filter",
+        "prioritizeVerb": "prioritize",
+        "weight": 5,
+        "nodeCacheCapable": True,
+        "ignorable": ignorable,
+        "httpTimeout": "5s",
     }
-    file = home / f"{name}.yaml"
-    file.write_text(yaml.safe_dump(config))
-    authority = [f"--authentication-kubeconfig={kubeconfig}", f"--authorization-kubeconfig={kubeconfig}"]
-    command = [str(home / "bin" / "kube-scheduler"), f"--config={file}", f"--secure-port={port}"]
-    command.append("--bind-address=127.0.0.1")
-    with (home / f"{name}.log").open("wb") as log:
-        process = subprocess.Popen([*command, *authority], stdout=log, stderr=log)
-    try:
-        wait_scheduler(port, home / f"{name}.log")
-        yield
-    finally:
-        terminate_process(process)
+    return control_plane.run_scheduler(name, extenders=[extender], podInitialBackoffSeconds=1, podMaxBackoffSeconds=1)
 
 
 class Provisioner:

@@ -43,13 +43,6 @@ from tests.support.plan_scenarios import (
 )
 from tests.support.waiting import wait_until
 
-#: Pods are bound before their nodes exist, and nothing may happen by the clock.
-CLUSTER_SETTINGS = {
-    "CONTROLLERS": "1",
-    "CONTROLLER_ARGS": "--controllers=-pod-garbage-collector-controller,-cronjob-controller"
-    " --pvclaimbinder-sync-period=1s",
-    "APISERVER_ARGS": "--disable-admission-plugins=TaintNodesByCondition",
-}
 _NAMESPACES = ("shop", "batch", "tools", "kube-system")
 _QUOTAS = "/api/v1/namespaces/shop/resourcequotas"
 #: Longer than the scheduler's longest backoff.
