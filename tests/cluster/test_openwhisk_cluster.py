@@ -18,8 +18,8 @@ PODS = "/api/v1/namespaces/openwhisk/pods"
 ACTION_LABELS = {"openwhisk/namespace": "shop", "openwhisk/action": "transcode"}
 
 
-def test_recorded_victims_avoid_the_aggressor_with_and_without_its_labels(cluster, external_inputs, tmp_path):
-    with lzma.open(external_inputs / "data/openwhisk/webhook/admission.jsonl.xz") as lines:
+def test_recorded_victims_avoid_the_aggressor_with_and_without_its_labels(cluster, own_inputs, tmp_path):
+    with lzma.open(own_inputs / "openwhisk/admission.jsonl.xz") as lines:
         requests = [json.loads(line)["review"]["request"] for line in lines]
     pods = {request["name"]: request["object"] for request in requests if request["operation"] == "CREATE"}
     [aggressor] = (name for name in pods if name.endswith("transcode"))

@@ -54,9 +54,9 @@ def test_stale_lists_lose_no_record(lag, tmp_path):
 
 @needs_prometheus
 @pytest.mark.prometheus
-def test_pods_between_two_collections_come_from_prometheus(external_inputs, tmp_path):
+def test_pods_between_two_collections_come_from_prometheus(own_inputs, tmp_path):
     """The invoker restarts three times in this recording, so pod names repeat."""
-    folder = external_inputs / "data/openwhisk/cases"
+    folder = own_inputs / "openwhisk"
     plan = json.loads((folder / "plan.json").read_text())
     since, until = (datetime.fromtimestamp(plan[key], UTC) for key in ("since", "until"))
 

@@ -109,13 +109,14 @@ def test_namespace_is_url_decoded():
         assert numbers(get(running, "/api/v1/namespaces/a%20b%40c%2Fd.e/activations", "k:v")) == [1]
 
 
-def test_responses_equal_those_of_a_real_openwhisk(external_inputs):
+@pytest.mark.slow
+def test_responses_equal_those_of_a_real_openwhisk(own_inputs):
     def read(name):
-        with lzma.open(external_inputs / "data/openwhisk" / name) as lines:
+        with lzma.open(own_inputs / "openwhisk" / name) as lines:
             return [json.loads(line) for line in lines]
 
     exchanges = read("api.jsonl.xz")
-    records = [record for record in read("cases/activations.jsonl.xz") if record["start"] < 1000 * exchanges[0]["at"]]
+    records = [record for record in read("activations.jsonl.xz") if record["start"] < 1000 * exchanges[0]["at"]]
     keys = {name: f"{name}:key" for name in ("guest", "shop", "whisk.system", "Team_B@example.org")}
     compared = 0
     with FakeOpenWhisk(records, keys) as fake:
