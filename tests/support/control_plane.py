@@ -88,7 +88,7 @@ class ControlPlane:
     def run_api_server(self, disabled_admission_plugin: str) -> AbstractContextManager[None]:
         """Run the API server with RBAC and an audit log."""
         certificate, key = self._authority.issue("kube-apiserver")
-        _, token_key = self._authority.issue("service-accounts")
+        token_certificate, token_key = self._authority.issue("service-accounts")
         audit_policy = self._write("audit-policy.json", _AUDIT_POLICY)
         egress_config = self._write("egress.json", _EGRESS_CONFIG)
         flags = [
@@ -104,7 +104,7 @@ class ControlPlane:
             f"--client-ca-file={self._authority.certificate}",
             "--authorization-mode=RBAC",
             "--service-account-issuer=https://kubernetes.default.svc",
-            f"--service-account-key-file={token_key}",
+            f"--service-account-key-file={token_certificate}",
             f"--service-account-signing-key-file={token_key}",
             f"--disable-admission-plugins={disabled_admission_plugin}",
             f"--audit-policy-file={audit_policy}",
