@@ -17,7 +17,7 @@ from tests.support.ports import free_port
 from tests.support.processes import terminate_process
 from tests.support.waiting import wait_until
 
-#: Where ``make test-cluster`` installs etcd, Kubernetes and Helm.
+#: The directory of etcd, Kubernetes and Helm, which ``make test-cluster`` installs.
 PROGRAMS = Path(sys.prefix) / "kubernetes" / "bin"
 
 _START_TIMEOUT_S = 240

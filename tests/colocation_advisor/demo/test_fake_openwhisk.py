@@ -109,7 +109,6 @@ def test_namespace_is_url_decoded():
         assert numbers(get(running, "/api/v1/namespaces/a%20b%40c%2Fd.e/activations", "k:v")) == [1]
 
 
-@pytest.mark.slow
 def test_responses_equal_those_of_a_real_openwhisk(own_inputs):
     def read(name):
         with lzma.open(own_inputs / "openwhisk" / name) as lines:
