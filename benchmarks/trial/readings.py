@@ -110,6 +110,7 @@ def write_cluster(store: Store, scenario: Scenario, cluster: Cluster) -> Trial:
         id="t",
         cluster="c",
         design=scenario.design,
+        holdout_share=scenario.shares[-1],
         period_s=scenario.period_windows * WINDOW_S,
         follow_up_s=FOLLOW_UP_WINDOWS * WINDOW_S,
         started=started,

@@ -65,7 +65,7 @@ def start(
     cluster: Cluster = None,
     namespace: Namespace = None,
     holdout: Annotated[
-        str | None, typer.Option("--holdout", help="share to hold out; default: 20%, or 50% of the periods")
+        str | None, typer.Option("--holdout", help="share of the pods or periods to hold out; default: 50%")
     ] = None,
     design: Annotated[
         Literal["holdout", "switchback"] | None,

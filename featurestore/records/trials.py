@@ -25,6 +25,9 @@ HARMFUL_VERDICTS: Final = ("slower", "pending")
 ARM_LABEL: Final = "trial-arm"
 ENROLMENT_LABEL: Final = "trial-enrolment"
 
+#: Arms of equal size need the fewest pods or periods for a verdict.
+DEFAULT_HOLDOUT_SHARE: Final = 0.5
+
 
 class Trial(msgspec.Struct, frozen=True, kw_only=True):
     """The definition and state of a trial.
@@ -47,7 +50,7 @@ class Trial(msgspec.Struct, frozen=True, kw_only=True):
     cluster: str
     namespace: str = ""
     design: Design = "holdout"
-    holdout_share: float = 0.2
+    holdout_share: float = DEFAULT_HOLDOUT_SHARE
     period_s: float = 0.0
     follow_up_s: float = 7200.0
     started: datetime

@@ -11,7 +11,7 @@ from typing import Final
 
 from msgspec import structs
 
-from featurestore.records.trials import Design, Trial, TrialStatus
+from featurestore.records.trials import DEFAULT_HOLDOUT_SHARE, Design, Trial, TrialStatus
 from featurestore.store.control_store import ControlStore
 from jobs.config import Settings
 from jobs.trial import trial_store
@@ -20,8 +20,6 @@ from jobs.trial.trial_store import StoredTrial
 from pipeline.errors import BadInput
 from pipeline.times import parse_duration
 
-#: A switchback compares few periods, and equal arms need the fewest of them.
-_DEFAULT_SHARES: Final = {"holdout": 0.2, "switchback": 0.5}
 _DEFAULT_PERIOD: Final = timedelta(hours=6)
 _DEFAULT_FOLLOW_UP: Final = timedelta(hours=2)
 _MIN_DURATION: Final = timedelta(seconds=1)
@@ -120,7 +118,7 @@ def start_trial(
                 cluster=cluster,
                 namespace=namespace,
                 design=design,
-                holdout_share=share or _DEFAULT_SHARES[design],
+                holdout_share=share or DEFAULT_HOLDOUT_SHARE,
                 period_s=(period_s or _DEFAULT_PERIOD.total_seconds()) if design == "switchback" else 0.0,
                 follow_up_s=follow_up_s or _DEFAULT_FOLLOW_UP.total_seconds(),
                 started=now,

@@ -37,7 +37,7 @@ def sample_result(gain: float = 0.1, /, **changes: Any) -> TrialResult:
 
 def sample_status(result: TrialResult | None, **changes: Any) -> TrialStatus:
     """Return a running hold-out in cluster c1. The keyword arguments change the trial's definition."""
-    return TrialStatus(replace(Trial(id="t1", cluster="c1", started=STARTED), **changes), result)
+    return TrialStatus(replace(Trial(id="t1", cluster="c1", holdout_share=0.2, started=STARTED), **changes), result)
 
 
 def halted_status(**changes: Any) -> TrialStatus:

@@ -25,7 +25,7 @@ from tests.support.stores import select
 pytestmark = pytest.mark.slow
 
 START = datetime(2026, 3, 2, tzinfo=UTC)
-HOLDOUT = Trial(id="t", cluster="c", started=START, follow_up_s=600)
+HOLDOUT = Trial(id="t", cluster="c", holdout_share=0.2, started=START, follow_up_s=600)
 WEB = "shop/deployment/web"
 
 

@@ -11,7 +11,7 @@ from msgspec import structs
 from featurestore.records.trials import Trial
 from featurestore.trial.verdict import Measurements, Samples, build_result
 
-TRIAL = Trial(id="t", cluster="c", started=datetime(2026, 3, 2, tzinfo=UTC))
+TRIAL = Trial(id="t", cluster="c", holdout_share=0.2, started=datetime(2026, 3, 2, tzinfo=UTC))
 NOW = TRIAL.started + timedelta(days=1)
 
 

@@ -67,7 +67,7 @@ def test_start_change_stop_and_restart(colocate: Colocate) -> None:
     assert colocate("trial status") == []
     assert not control_store().path.exists()
     started = colocate("trial start")["trial"]
-    assert (started["cluster"], started["design"], started["holdout_share"]) == ("c1", "holdout", 0.2)
+    assert (started["cluster"], started["design"], started["holdout_share"]) == ("c1", "holdout", 0.5)
     assert colocate("trial start --holdout 35%")["trial"] == {**started, "holdout_share": 0.35}
     assert colocate("trial start")["trial"]["holdout_share"] == 0.35
     assert "stop it first" in colocate("trial start --design switchback")
