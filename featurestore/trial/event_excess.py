@@ -43,4 +43,6 @@ def compute_log_evidence(occurred: Mask, advised: Mask, holdout_share: Floats) -
 
 def shows_excess(occurred: Mask, advised: Mask, holdout_share: Floats, alpha: float) -> bool:
     """Return whether all samples together show an excess at level alpha. See `compute_log_evidence`."""
-    return len(occurred) > 0 and bool(compute_log_evidence(occurred, advised, holdout_share)[-1] > -np.log(alpha))
+    if not occurred[advised].any():  # The test would only notice that chance has made the advised arm small.
+        return False
+    return bool(compute_log_evidence(occurred, advised, holdout_share)[-1] > -np.log(alpha))

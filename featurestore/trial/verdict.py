@@ -187,10 +187,7 @@ def _is_more_frequent(trial: Trial, events: Samples, level: float) -> bool:
     # A period counts if more of its pods had the event than in the average earlier period.
     usual = (np.cumsum(events.values) - events.values) / np.maximum(np.arange(len(events.values)), 1)
     occurred = events.values > (0 if trial.design == "holdout" else usual)
-    # Without any such event, the test would only notice that advised pods are missing from the samples.
-    return bool(occurred[events.advised].any()) and shows_excess(
-        occurred, events.advised, events.holdout_share, level
-    )
+    return shows_excess(occurred, events.advised, events.holdout_share, level)
 
 
 def _holds_despite_missing(scores: Samples, tuning: Tuning, verdict: Verdict) -> bool:

@@ -56,6 +56,14 @@ def test_gives_no_verdict_on_too_few_pods(measurements: Measurements, reason: st
     assert reason in result.reason
 
 
+@pytest.mark.parametrize("share", [0.2, 0.8])
+def test_an_arm_that_is_smaller_than_expected_lacks_no_scores(share: float) -> None:
+    measurements = measure(400, 0.5, one_in=2)
+    measurements.scores.holdout_share[:] = share
+
+    assert build_result(TRIAL, measurements, NOW).verdict == "faster"
+
+
 def test_claims_no_gain_if_advised_pods_lack_scores_more_often() -> None:
     measurements = measure(400, 0.8)
     measurements.scores.values[1::5] = np.nan
