@@ -52,7 +52,7 @@ def backup(
     if target.exists() and not is_backup(target):
         raise BadInput(f"{target}: exists and is not a backup; choose another name")
     with atomic_write(target, sync=True) as file:
-        write_backup(settings.store, file, now)
+        write_backup(settings.store, file, now, spare_directory=target.parent)
     typer.echo(f"Wrote {target} ({target.stat().st_size / 2**20:,.1f} MiB).")
 
 

@@ -7,6 +7,7 @@ no store: it fetches the writer's snapshot and forwards its decisions instead.
 
 import contextlib
 import os
+import shutil
 import tempfile
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -162,7 +163,11 @@ class _Supervisor:
             _log.warning("failed to read source health", error=f"{type(error).__name__}: {error}")
 
     def _report_outcomes(self) -> None:
-        """Publish the outcomes of decisions, the gaps in the history, and any damage to the stored files."""
+        """Publish the outcomes of decisions, the gaps in the history, the free disk space and any damaged files."""
+        # The directory may not exist yet, and some network file systems report no size.
+        with contextlib.suppress(OSError, ZeroDivisionError):
+            disk = shutil.disk_usage(self._store.path.resolve().parent)
+            self._status_writer.set_disk_free_ratio(disk.free / disk.total)
         unusable = []
         control = ControlStore(self._files.control, _STORE_TIMEOUT)
         for kind, path, read in (

@@ -292,6 +292,19 @@ tests:
         description: "The gaps are no longer retried. Run `colocate doctor` to see their time ranges and causes."
   - {alertname: ColocationCollectionGapsLost, eval_time: 190m, exp_alerts: []}
   - {alertname: ColocationCollectionGapsLost, eval_time: 300m, exp_alerts: []}
+- name: a disk that stays almost full, but not the temporary copy of a backup
+  interval: 1m
+  input_series:
+  - {series: colocation_store_disk_free_ratio, values: '0.05x9 0.5x9 0.08x20'}
+  alert_rule_test:
+  - {alertname: ColocationStoreDiskAlmostFull, eval_time: 9m, exp_alerts: []}
+  - alertname: ColocationStoreDiskAlmostFull
+    eval_time: 36m
+    exp_alerts:
+    - exp_labels: {severity: warning}
+      exp_annotations:
+        summary: "Only 8% of the store's disk is free"
+        description: "On a full disk, collection and training fail. Enlarge the volume, or delete other files from it."
 - name: a damaged file until it is deleted, and a database until it is restored
   interval: 1m
   input_series:

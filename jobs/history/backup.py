@@ -4,6 +4,7 @@ A backup is one tar archive with the database, its fitted slices, the control st
 the database yet, and a manifest with the SHA-256 digest of each. The snapshot is rebuilt after a restore.
 """
 
+import errno
 import os
 import re
 import shutil
@@ -31,6 +32,8 @@ _FORMAT: Final = 2
 _MANIFEST = "manifest.json"
 _DATABASE = "store.duckdb"
 _CONTROL = "control.json"
+#: Space that a backup needs besides the database and the slices, for logs and small files.
+_RESERVE_BYTES: Final = 16 << 20
 #: All files that an archive may contain. Nothing else is extracted.
 _MEMBER: Final = re.compile(
     r"manifest\.json|control\.json|store\.duckdb|store\.duckdb\.slices/\w+\.slice|spool/[\w.-]+\.jsonl"
@@ -47,18 +50,22 @@ class BackupManifest(msgspec.Struct, frozen=True):
     files: dict[str, str]
 
 
-def write_backup(settings: StoreSettings, out: BinaryIO, now: datetime) -> BackupManifest:
+def write_backup(
+    settings: StoreSettings, out: BinaryIO, now: datetime, spare_directory: Path | None = None
+) -> BackupManifest:
     """Write a verified, consistent archive. Writers wait only while the database file is copied.
 
+    The copy is made next to the store or, if it does not fit there, in `spare_directory`.
+
     Raises:
-        BadInput: If there is no store, or if a part of it is damaged.
+        BadInput: If there is no store, a part of it is damaged, or there is no space for the copy.
         TemporaryError: If the store stays locked.
     """
     if not settings.path.exists() and not settings.control.exists():
         raise BadInput(f"store.path: {settings.path}: no such file, so there is nothing to back up")
     store = Store(settings.path, settings.deadline)
     store.read(lambda con: None)
-    with _work_directory(settings) as directory:
+    with _work_directory(_find_space_for_copy(store, spare_directory)) as directory:
         # The spool comes first: a decision that moves to the database meanwhile is then saved twice, not lost.
         (directory / "spool").mkdir()
         for path in decision_spool.list_ready_files(settings.spool):
@@ -85,6 +92,22 @@ def is_backup(path: Path) -> bool:
             return getattr(archive.next(), "name", "") == _MANIFEST
     except _ARCHIVE_ERRORS:
         return False
+
+
+def _find_space_for_copy(store: Store, spare_directory: Path | None) -> Path:
+    """Prefer the store's directory, because writers wait for the copy, and another disk may be slow or remote."""
+    needed_bytes = _RESERVE_BYTES
+    for path in (store.path, *store.slice_directory.glob(f"*{slices.SUFFIX}")):
+        with suppress(FileNotFoundError):  # Training may have replaced the slice.
+            needed_bytes += path.stat().st_size
+    home = store.path.resolve().parent
+    for directory in (home, spare_directory):
+        if directory and shutil.disk_usage(directory).free >= needed_bytes:
+            return directory
+    raise BadInput(
+        f"{home}: a backup needs {needed_bytes / 2**20:,.0f} MiB for a temporary copy of the store;"
+        " free that space, or write the backup to a file on a disk that has twice as much"
+    )
 
 
 def _copy_store(store: Store, copy: Store) -> None:
@@ -129,7 +152,8 @@ def restore_backup(
     control = ControlStore(settings.control, settings.deadline)
     for path in (settings.path, settings.control, settings.snapshot):
         path.parent.mkdir(parents=True, exist_ok=True)
-    with _work_directory(settings) as directory:
+    # Files can be renamed into place only within one file system.
+    with _work_directory(settings.path.resolve().parent) as directory:
         manifest = _extract(source, name, directory)
         restored = Store(directory / _DATABASE, settings.deadline)
         dump = (directory / _CONTROL).read_bytes()
@@ -187,6 +211,10 @@ def _extract(source: BinaryIO, name: str, directory: Path) -> BackupManifest:
         manifest = msgspec.json.decode((directory / _MANIFEST).read_bytes(), type=BackupManifest)
     except (*_ARCHIVE_ERRORS, RecursionError, msgspec.MsgspecError):
         raise invalid from None
+    except OSError as error:
+        if error.errno == errno.ENOSPC:
+            raise BadInput(f"{directory.parent}: no space to unpack {name}; free some and try again") from None
+        raise
     if manifest.format != _FORMAT:
         raise BadInput(f"{name}: has backup format {manifest.format}, not {_FORMAT}; use the version that wrote it")
     if digests != manifest.files or not {_DATABASE, _CONTROL} <= digests.keys():
@@ -195,7 +223,6 @@ def _extract(source: BinaryIO, name: str, directory: Path) -> BackupManifest:
 
 
 @contextmanager
-def _work_directory(settings: StoreSettings) -> Iterator[Path]:
-    """Yield a temporary directory on the database's file system, from which files can be renamed into place."""
-    with tempfile.TemporaryDirectory(prefix=".backup-", dir=settings.path.resolve().parent) as name:
+def _work_directory(parent: Path) -> Iterator[Path]:
+    with tempfile.TemporaryDirectory(prefix=".backup-", dir=parent) as name:
         yield Path(name)

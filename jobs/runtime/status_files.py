@@ -123,6 +123,7 @@ class Status(msgspec.Struct):
     writer: WriterStatus | None = None
     damaged_files: dict[str, int] = msgspec.field(default_factory=dict)
     unusable_files: list[str] = msgspec.field(default_factory=list)
+    disk_free_ratio: float | None = None
     gaps: list[GapSummary] = msgspec.field(default_factory=list)
 
 

@@ -93,6 +93,12 @@ class StatusWriter:
                 self._status.unusable_files = unusable
                 self._write()
 
+    def set_disk_free_ratio(self, ratio: float) -> None:
+        """Update the share of the store's disk that is free."""
+        with self._lock:
+            self._status.disk_free_ratio = ratio
+            self._write()
+
     def set_watches(self, watches: list[status_files.WatchStatus]) -> None:
         """Update the status of the watches."""
         with self._lock:

@@ -120,6 +120,7 @@ def test_gaps_and_damage_appear_in_the_metrics_and_a_backup_is_restored_while_se
     with serve(cluster, port):
         wait_until(lambda: up(port), "the server")
         wait_until(lambda: metric(port, "colocation_store_damaged_files", kind="log") == 1, "the damaged log")
+        assert 0 < metric(port, "colocation_store_disk_free_ratio") < 1
         wait_until(lambda: bool(metric(port, "colocation_source_gap_seconds", reason="partial_response")), "the gap")
         for command in ("backup", "restore"):
             result = cluster.colocate("store", command, "saved.tar")

@@ -45,7 +45,7 @@ def families() -> Iterator[Metric]:
     yield from trials.trial_metrics(())
     yield from pipeline_health.source_metrics((), 0.0)
     yield from pipeline_health.gap_metrics(())
-    yield from pipeline_health.damage_metrics(Status())
+    yield from pipeline_health.store_metrics(Status())
     yield from cluster.region_metrics(TABLES["regions"].empty_table())
     yield from pipeline_health.snapshot_load_metrics(pipeline_health.SnapshotLoadStatus(), 0.0)
     yield from pipeline_health.watch_metrics((), 0.0)

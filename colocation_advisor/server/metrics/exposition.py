@@ -106,7 +106,7 @@ class MetricsExporter:
         if status is not None:
             yield from pipeline_health.scheduler_metrics(status)
             yield from pipeline_health.gap_metrics(status.gaps)
-            yield from pipeline_health.damage_metrics(status)
+            yield from pipeline_health.store_metrics(status)
             yield from decision_outcomes.outcome_metrics(status.outcomes)
             if status.writer is not None:
                 yield from pipeline_health.replica_metrics(status.writer, now)

@@ -75,8 +75,8 @@ def gap_metrics(gaps: Iterable[GapSummary]) -> Iterator[Metric]:
     yield seconds
 
 
-def damage_metrics(status: Status) -> Iterator[Metric]:
-    """Yield metrics about damaged files: those that were recovered from, and those that need a restore."""
+def store_metrics(status: Status) -> Iterator[Metric]:
+    """Yield the free disk space, the damaged files that were recovered from, and those that need a restore."""
     kept = GaugeMetricFamily(
         "colocation_store_damaged_files", "Damaged files that were moved aside and not deleted yet", labels=("kind",)
     )
@@ -88,6 +88,9 @@ def damage_metrics(status: Status) -> Iterator[Metric]:
     for kind in ("control", "database"):
         unusable.add_metric((kind,), float(kind in status.unusable_files))
     yield from (kept, unusable)
+    yield GaugeMetricFamily(
+        "colocation_store_disk_free_ratio", "Share of the store's disk that is free", status.disk_free_ratio
+    )
 
 
 #: Prometheus reserves the label "job" for scrape targets.

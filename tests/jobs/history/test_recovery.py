@@ -14,6 +14,7 @@ import sys
 import tarfile
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import duckdb
 import pytest
@@ -228,6 +229,16 @@ def test_restore_replaces_damaged_files_and_keeps_them(intact, copy, monkeypatch
     assert not slices.find_damaged_files(Store(copy / DATABASE))
     assert load_snapshot(copy / SNAPSHOT)["pairs"].equals(load_snapshot(intact / SNAPSHOT)["pairs"])
     assert [path.stat().st_size for path in copy.glob(f"{DATABASE}.replaced-*")] == [100]
+
+
+def test_store_on_a_full_disk_is_backed_up_to_another_disk(copy, tmp_path_factory, monkeypatch, capsys):
+    other_disk = tmp_path_factory.mktemp("other")
+    monkeypatch.chdir(copy)
+    monkeypatch.setattr(shutil, "disk_usage", lambda path: SimpleNamespace(free=2**30 if path == other_disk else 0))
+    assert main(["store", "backup"]) == 2
+    assert f"{copy}: a backup needs" in capsys.readouterr().err
+    assert main(["store", "backup", str(other_disk)]) == 0
+    assert [path.suffix for path in other_disk.iterdir()] == [".tar"]
 
 
 def test_damaged_or_foreign_archive_changes_nothing(copy):
