@@ -39,8 +39,8 @@ def atomic_write(path: Path, *, sync: bool = False) -> Iterator[BinaryIO]:
         temporary.replace(path)
     finally:
         temporary.unlink(missing_ok=True)
-    if sync:
-        directory = os.open(path.parent, os.O_RDONLY)
+    if sync and hasattr(os, "O_DIRECTORY"):  # Windows cannot open a directory.
+        directory = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
         try:
             os.fsync(directory)
         finally:
@@ -57,11 +57,16 @@ def read_text(file: Path, max_bytes: int | None = None) -> str:
     Raises:
         BadInput: If the input is unreadable, too large or not UTF-8.
     """
+    # Without this flag, opening a named pipe waits for a writer forever. Windows neither has nor needs it.
+    non_blocking = getattr(os, "O_NONBLOCK", 0)
     try:
-        with FileIO(str(file), opener=lambda path, flags: os.open(path, flags | os.O_NONBLOCK)) as stream:
+        with FileIO(str(file), opener=lambda path, flags: os.open(path, flags | non_blocking)) as stream:
             mode = os.fstat(stream.fileno()).st_mode
-            first = _read_first_byte(file, stream) if stat.S_ISFIFO(mode) else b""
-            os.set_blocking(stream.fileno(), True)
+            first = b""
+            if non_blocking:
+                if stat.S_ISFIFO(mode):
+                    first = _read_first_byte(file, stream)
+                os.set_blocking(stream.fileno(), True)
             limit = max_bytes if max_bytes is not None or stat.S_ISREG(mode) else MAX_STREAM_BYTES
             return _decode(str(file), _read_all(str(file), stream, limit, first))
     except OSError as error:

@@ -35,6 +35,21 @@ jobs:
         run: sudo apt-get update && sudo apt-get install -y --no-install-recommends prometheus prometheus-alertmanager
       - run: make ${{ matrix.target }}
 
+  other-systems:
+    strategy:
+      fail-fast: false
+      matrix:
+        system: [macos-15, windows-2025]
+    runs-on: ${{ matrix.system }}
+    timeout-minutes: 20
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - run: python -m pip install --constraint constraints.txt .
+      - run: python tests/support/portable_commands.py
+
   e2e:
     runs-on: ubuntu-24.04
     timeout-minutes: 30

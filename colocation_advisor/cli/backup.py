@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-from colocation_advisor.cli.common import read_settings, report, utc_now
+from colocation_advisor.cli.common import read_settings, report, require_posix, utc_now
 from colocation_advisor.cli.learn import purge
 from pipeline.errors import BadInput
 from pipeline.file_io import atomic_write
@@ -36,6 +36,7 @@ def backup(
     It holds the history, the models, the intents, the stream jobs and the trials, but no settings. The server may
     keep running.
     """
+    require_posix("store backup")
     from jobs.history.backup import is_backup, write_backup
 
     settings = read_settings(context)
@@ -66,6 +67,7 @@ def restore(
 
     The server may keep running. The archive is verified first, and the files that it replaces are kept.
     """
+    require_posix("store restore")
     from jobs.history.backup import restore_backup
 
     settings = read_settings(context)

@@ -56,6 +56,12 @@ Clusters = Annotated[
 ]
 
 
+def require_posix(command: str) -> None:
+    """Raise `BadInput` on Windows, for a command that needs the process groups, signals or file locks of POSIX."""
+    if not hasattr(os, "setsid"):
+        raise BadInput(f"{command}: does not run on Windows; use Linux, for example in WSL or in a container")
+
+
 def read_settings(context: typer.Context) -> "Settings":
     """Load the settings selected by ``--config`` and configure logging from them."""
     from jobs import config

@@ -5,7 +5,7 @@ from typing import Annotated
 
 import typer
 
-from colocation_advisor.cli.common import Clusters, Output, progress_bar, read_settings, report
+from colocation_advisor.cli.common import Clusters, Output, progress_bar, read_settings, report, require_posix
 from colocation_advisor.cli.output import Format, render_rows
 from pipeline.errors import BadInput
 from pipeline.times import parse_time
@@ -56,6 +56,7 @@ def parquet(
     The files are partitioned by cluster, day and node. Each day is written atomically and replaces any earlier
     export. In an object store, only each file is written atomically.
     """
+    require_posix("export parquet")
     from featurestore.store.database import Store
     from jobs.history.parquet_export import ExportedPartition, export_parquet, upload_parquet
 

@@ -1,5 +1,6 @@
 """The entry point of ``colocate``: global options, command registration and error handling."""
 
+import io
 import os
 import re
 import sys
@@ -161,6 +162,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     os.umask(0o077)  # Files hold secrets or the history of all tenants. Child processes inherit the mask.
     try:
         _reopen_closed_streams()
+        if isinstance(sys.stdout, io.TextIOWrapper):
+            # Windows encodes redirected output in a code page that lacks characters of the reports, such as arrows.
+            sys.stdout.reconfigure(encoding="utf-8", errors=sys.stdout.errors)
         command = add_examples(typer.main.get_command(app))
         args = _move_config_to_front(sys.argv[1:] if arguments is None else arguments)
         code = (

@@ -7,7 +7,16 @@ from typing import TYPE_CHECKING, Annotated, NoReturn
 
 import typer
 
-from colocation_advisor.cli.common import EXIT_NEGATIVE, EXIT_OK, EXIT_PARTIAL, Cluster, Output, read_settings, warn
+from colocation_advisor.cli.common import (
+    EXIT_NEGATIVE,
+    EXIT_OK,
+    EXIT_PARTIAL,
+    Cluster,
+    Output,
+    read_settings,
+    require_posix,
+    warn,
+)
 from colocation_advisor.cli.output import Format, render_rows
 from pipeline.errors import BadInput
 
@@ -210,6 +219,7 @@ def run_operator(
 
     One replica is active. The others wait for its lease. The operator also replaces deleted and failed pods.
     """
+    require_posix("streams operator")
     from jobs.runtime import logs
     from jobs.runtime.signals import install_shutdown_handlers
     from jobs.streams.processing_elements import create_launcher

@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from colocation_advisor.cli.common import read_settings
+from colocation_advisor.cli.common import read_settings, require_posix
 from pipeline.errors import BadInput
 
 
@@ -32,6 +32,7 @@ def serve(
 
     The server also exposes metrics, and it collects data and trains on a schedule.
     """
+    require_posix("serve")
     from colocation_advisor.server.supervisor import serve as run
     from jobs.runtime.signals import run_and_exit_cleanly
 
@@ -81,6 +82,7 @@ def demo(
             raise BadInput("--sources: requires --directory, in which colocate collect finds the settings")
         raise typer.Exit(run_and_exit_cleanly(partial(run.serve_sources, directory, swap)))
     if serve:
+        require_posix("demo --serve")
         work = partial(run.serve_demo, directory=directory, port=port, swap=swap, html=html, verbose=verbose)
         raise typer.Exit(run_and_exit_cleanly(work))
     raise typer.Exit(run.run_demo(directory=directory, swap=swap, html=html, verbose=verbose))
@@ -104,6 +106,7 @@ def bootstrap(
 
     The Secrets hold the API tokens, the CA and the server certificate. Certificates are renewed before they expire.
     """
+    require_posix("bootstrap")
     from jobs.certificates.secret_controller import CertificateConfig, CertificateController, run_controller
     from jobs.runtime import logs
     from jobs.runtime.signals import ShutdownEvent, install_shutdown_handlers

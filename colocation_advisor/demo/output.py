@@ -250,7 +250,11 @@ def print_serving(url: str, settings_file: Path) -> None:
 
 def colocate_command() -> str:
     """Return ``colocate`` if it is on the PATH, or else its relative path."""
-    return "colocate" if shutil.which("colocate") else os.path.relpath(Path(sys.executable).with_name("colocate"))
+    if shutil.which("colocate"):
+        return "colocate"
+    program = Path(sys.executable).with_name("colocate")
+    # On Windows, no relative path leads to another drive.
+    return os.path.relpath(program) if program.drive == Path.cwd().drive else str(program)
 
 
 def _describe_detections(counts: tuple[int, int, int, int], threshold: float) -> str:

@@ -4,7 +4,7 @@ import os
 import shutil
 import signal
 import tempfile
-import threading
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
@@ -150,14 +150,15 @@ def serve_sources(directory: Path, swap: tuple[str, str] | None = None) -> int:
             if not (home / file.name).exists():  # The user may have edited it.
                 shutil.copyfile(file, home / file.name)
         output.print_sources(path)
-        threading.Event().wait()
+        while True:
+            time.sleep(3600)  # On Windows, Ctrl-C interrupts a sleep, but not the wait for an event.
     return 0
 
 
 @contextmanager
 def _interrupt_on_signals() -> Iterator[None]:
     """Treat SIGTERM and SIGHUP like Ctrl-C, so that the demo stops its server and deletes its files."""
-    numbers = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+    numbers = [number for number in signal.Signals if number.name in ("SIGINT", "SIGTERM", "SIGHUP")]
     handlers = [signal.signal(number, signal.default_int_handler) for number in numbers]
     try:
         yield

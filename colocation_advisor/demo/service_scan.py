@@ -85,7 +85,8 @@ def scan_recording(recording: ServiceRecording, prometheus: JsonHandler | None =
         result = run_scan(options)
     # The kubeconfig is gone, so the commands keep only the name of its context.
     option = f"--kubeconfig {shlex.quote(str(options.kubeconfig))} "
-    document = msgspec.json.encode(result.findings).replace(option.encode(), b"")
+    escaped = msgspec.json.encode(option)[1:-1]  # JSON doubles the backslashes of a Windows path.
+    document = msgspec.json.encode(result.findings).replace(escaped, b"")
     return replace(result, findings=msgspec.json.decode(document, type=Findings))
 
 

@@ -46,8 +46,14 @@ def _date_remedies(findings: Findings) -> datetime | None:
 
 def _measure_same_hours(windows: pa.Table, others: pa.Table) -> dict[str, Latency]:
     """Use only the hours of the day that both periods have, so that a quiet night does not pass for a gain."""
-    shared = windows.filter(pc.is_in(pc.hour(windows["time"]), pc.hour(others["time"]).unique()))
+    shared = windows.filter(pc.is_in(_read_hours(windows), _read_hours(others).unique()))
     return measure_latencies(shared) if shared.num_rows else {}
+
+
+def _read_hours(windows: pa.Table) -> pa.ChunkedArray:
+    """Return the hours in UTC. The cast drops the time zone, which Arrow may be unable to look up on Windows."""
+    times = windows["time"]
+    return pc.hour(times.cast(pa.timestamp(times.type.unit)))
 
 
 def _compare(since: datetime, before: Mapping[str, Latency], after: Mapping[str, Latency]) -> Improvement | None:

@@ -10,7 +10,6 @@ acknowledged, and the receiver syncs it to disk before acknowledging.
 """
 
 import contextlib
-import fcntl
 import os
 import re
 import secrets
@@ -32,6 +31,10 @@ from featurestore.store.decisions import Decision, RawDecision
 from featurestore.store.queries import query_arrow
 from pipeline.errors import BadInput, TemporaryError
 from pipeline.file_io import atomic_write
+
+# Windows lacks this module. Only the server creates the files that are locked, and it does not run there.
+with contextlib.suppress(ImportError):
+    import fcntl
 
 #: Columns of a decision listing, and the join that provides them.
 _DECISION_COLUMNS = """decision, "at", namespace, pod, function, mode, outcome, satisfiable, node, compliant,

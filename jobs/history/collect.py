@@ -5,18 +5,18 @@ concurrently with itself, because each watermark advances in the same transactio
 does not deliver completely is recorded as a gap, and later collections retry it.
 """
 
-import fcntl
+import secrets
 import shutil
-import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import structlog
 from duckdb import DuckDBPyConnection
+from filelock import FileLock
 
 from featurestore.store import decision_spool, gaps, ingest, queries
 from featurestore.store.database import Store
@@ -382,7 +382,6 @@ def utc_now() -> datetime:
 
 
 _PAGE_DIRECTORY_PREFIX = "pages-"
-_LOCK_FILE = "lock"
 
 
 def prepare_spool(spool: Path) -> None:
@@ -396,12 +395,9 @@ def prepare_spool(spool: Path) -> None:
     except OSError as error:
         raise BadInput(f"store.path: {spool}: {error.strerror}") from None
     for leftover in spool.glob(f"{_PAGE_DIRECTORY_PREFIX}*"):
-        try:
-            with (leftover / _LOCK_FILE).open("w") as lock:
-                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        if leftover.is_dir():
+            with suppress(OSError), _lock_pages(leftover):  # A directory that is in use cannot be locked.
                 shutil.rmtree(leftover, ignore_errors=True)
-        except OSError:  # still in use, or already deleted
-            continue
 
 
 @contextmanager
@@ -413,17 +409,25 @@ def page_directory(spool: Path, name: str) -> Iterator[Path]:
     Raises:
         BadInput: If the directory cannot be created.
     """
-    try:
-        directory = Path(tempfile.mkdtemp(prefix=f".{name}-", dir=spool))
-        lock = (directory / _LOCK_FILE).open("w")
-        fcntl.flock(lock, fcntl.LOCK_EX)  # released by the kernel when this process exits
-        directory = directory.rename(
-            spool / f"{_PAGE_DIRECTORY_PREFIX}{directory.name[1:]}"
-        )  # clean-up sees it only once it is locked
-    except OSError as error:
-        raise BadInput(f"store.path: {spool}: {error.strerror}") from None
-    with lock:
+    directory = spool / f"{_PAGE_DIRECTORY_PREFIX}{name}-{secrets.token_hex(8)}"
+    with ExitStack() as stack:
         try:
-            yield directory
-        finally:
-            shutil.rmtree(directory, ignore_errors=True)
+            stack.enter_context(_lock_pages(directory))
+            directory.mkdir(mode=0o700)  # `prepare_spool` sees it only once it is locked.
+        except OSError as error:
+            raise BadInput(f"store.path: {spool}: {error.strerror}") from None
+        stack.callback(shutil.rmtree, directory, ignore_errors=True)
+        yield directory
+
+
+@contextmanager
+def _lock_pages(directory: Path) -> Iterator[None]:
+    """Lock a directory, or raise `OSError`. The lock file is outside it, since Windows cannot delete an open file."""
+    path = directory.with_name(f".{directory.name}.lock")
+    lock = FileLock(path)
+    lock.acquire(blocking=False)
+    try:
+        yield
+    finally:
+        lock.release()
+        path.unlink(missing_ok=True)
