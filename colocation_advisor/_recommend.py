@@ -8,7 +8,8 @@ from pathlib import Path
 from typing import Any
 
 from colocation_advisor.manifest_evaluation import evaluate_pods, recommend_pods
-from featurestore.registry.snapshot_file import load_snapshot
+from featurestore.registry.snapshot_builder import load_or_upgrade_snapshot
+from featurestore.store.database import Store
 from jobs.config import load_settings
 from jobs.config.client_factories import ServedCluster
 from jobs.config.cluster_names import configured_clusters, require_known_cluster
@@ -60,12 +61,13 @@ def recommend(
     settings = load_settings(Path(config) if config else None)
     if not settings.store.snapshot.exists():
         raise BadInput(f"{settings.store.snapshot}: no model has been published; run colocate learn")
-    snapshot = load_snapshot(settings.store.snapshot)
+    now = datetime.now(UTC)
+    store = Store(settings.store.path, settings.store.deadline)
+    snapshot = load_or_upgrade_snapshot(store, settings.store.snapshot, now)
     cluster = cluster or ServedCluster.from_settings(settings).resolve(snapshot.clusters)
     if cluster is None:
         raise BadInput(f"cluster: specify one of {', '.join(snapshot.clusters)}")
     require_known_cluster(cluster, configured_clusters(settings), snapshot.clusters)
-    now = datetime.now(UTC)
     evaluations = evaluate_pods(
         pods,
         settings,

@@ -76,41 +76,24 @@ def read_settings(context: typer.Context) -> "Settings":
 
 def read_snapshot(settings: "Settings") -> "Snapshot":
     """Load the published snapshot. If there is none, print a warning and return an empty snapshot."""
-    from featurestore.registry import snapshot_file
+    from featurestore.registry.snapshot_builder import load_or_upgrade_snapshot, publish_snapshot
     from featurestore.snapshot import empty_snapshot
+    from featurestore.store.database import Store
 
     if settings.store.snapshot.exists():
+        store = Store(settings.store.path, settings.store.deadline)
         try:
-            return snapshot_file.load_snapshot(settings.store.snapshot)
+            return load_or_upgrade_snapshot(store, settings.store.snapshot, utc_now())
         except CorruptFileError as error:
-            return _rebuild_snapshot(settings, error)
-        except BadInput:
-            _check_store_version(settings)
-            raise
+            if store.path.exists():
+                return publish_snapshot(store, settings.store.snapshot, utc_now())
+            advice = "there is no store to rebuild it from, so copy it again or run colocate store restore"
+            raise CorruptFileError(f"{error}; {advice}") from None
     warn(
         f"{settings.store.snapshot}: no snapshot yet, so no cluster data or model is used;"
         " run colocate collect or colocate import, then colocate learn"
     )
     return empty_snapshot(utc_now())
-
-
-def _check_store_version(settings: "Settings") -> None:
-    """Raise `BadInput` for a store of an earlier build, from which no new snapshot can be published."""
-    from featurestore.store.database import Store
-
-    if settings.store.path.exists():
-        Store(settings.store.path, settings.store.deadline).read(lambda con: None)
-
-
-def _rebuild_snapshot(settings: "Settings", error: CorruptFileError) -> "Snapshot":
-    from featurestore.registry.snapshot_builder import publish_snapshot
-    from featurestore.store.database import Store
-
-    store = settings.store
-    if not store.path.exists():
-        advice = "there is no store to rebuild it from, so copy it again or run colocate store restore"
-        raise CorruptFileError(f"{error}; {advice}") from None
-    return publish_snapshot(Store(store.path, store.deadline), store.snapshot, utc_now())
 
 
 def select_cluster(name: str | None, settings: "Settings", snapshot: "Snapshot") -> str:

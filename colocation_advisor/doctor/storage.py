@@ -11,6 +11,7 @@ from duckdb import DuckDBPyConnection
 from colocation_advisor.doctor.finding import Finding, Verdict, suggest_fix
 from colocation_advisor.doctor.webhook_checks import check_findings
 from featurestore.registry import slices, snapshot_file
+from featurestore.registry.snapshot_builder import load_or_upgrade_snapshot
 from featurestore.schemas import compute_usable_share, describe_usable_share
 from featurestore.store import gaps, queries, training_data
 from featurestore.store.control_store import ControlStore
@@ -146,7 +147,7 @@ def _check_snapshot(settings: Settings, now: datetime, snapshot_fix: str) -> Ite
     if not snapshot.exists():
         yield Finding("", "store", "snapshot", "warning", f"{snapshot}: does not exist yet", snapshot_fix)
         return
-    loaded = snapshot_file.load_snapshot(snapshot)
+    loaded = load_or_upgrade_snapshot(Store(settings.store.path, settings.store.deadline), snapshot, now)
     age = now - loaded.created
     stale = age > settings.advice.stale_after
     message = f"{snapshot}: {format_duration(age.total_seconds())} old"

@@ -16,7 +16,7 @@ from duckdb import DuckDBPyConnection
 
 from featurestore.records.interference_classes import ClassReason, InterferenceClass
 from featurestore.registry.models import PUBLISHED_TABLES
-from featurestore.registry.snapshot_file import is_damaged, write_snapshot
+from featurestore.registry.snapshot_file import OutdatedSnapshot, is_damaged, load_snapshot, write_snapshot
 from featurestore.snapshot import TABLES, Snapshot
 from featurestore.store import damaged_files, incident_queries, loss_queries, queries, regions
 from featurestore.store.database import Store
@@ -135,6 +135,20 @@ def publish_snapshot(store: Store, path: Path, at: datetime) -> Snapshot:
     snapshot = store.read(lambda con: build_snapshot(con, at))
     write_snapshot_file(snapshot, path)
     return snapshot
+
+
+def load_or_upgrade_snapshot(store: Store, path: Path, at: datetime) -> Snapshot:
+    """Load a snapshot. If an earlier version wrote it in another format, publish a new one with the time `at`.
+
+    Raises:
+        BadInput: If the file is missing or damaged, or if it is outdated and there is no usable store.
+    """
+    try:
+        return load_snapshot(path)
+    except OutdatedSnapshot:
+        if not store.path.exists():
+            raise
+    return publish_snapshot(store, path, at)
 
 
 def write_snapshot_file(snapshot: Snapshot, path: Path) -> None:

@@ -53,6 +53,10 @@ class _Header(msgspec.Struct, frozen=True):
     alias_key: str = ""
 
 
+class OutdatedSnapshot(BadInput):
+    """Another version wrote the snapshot, in a format that this one cannot read."""
+
+
 class TruncatedFile(OSError):
     """The file became shorter while it was being read."""
 
@@ -137,7 +141,7 @@ def load_snapshot(path: Path, directory: Path | None = None) -> Snapshot:
         raise BadInput(f"{path}: cannot be read as a snapshot: {str(error).splitlines()[0]}") from error
     for name, schema in TABLES.items():
         if name not in tables or not tables[name].schema.equals(schema):
-            raise BadInput(
+            raise OutdatedSnapshot(
                 f"{path}: table {name} has an outdated schema; run colocate learn to publish a new snapshot"
             )
     if directory is not None:
@@ -221,7 +225,7 @@ def _read_header(path: Path, file: FileIO) -> tuple[_Header, int, str]:
     """
     preamble = file.read(_PREAMBLE_BYTES)
     if preamble[:8] != _MAGIC:
-        raise (BadInput if preamble[:7] == _MAGIC[:7] else CorruptFileError)(
+        raise (OutdatedSnapshot if preamble[:7] == _MAGIC[:7] else CorruptFileError)(
             f"{path}: not a snapshot in the current format; run colocate learn to publish one"
         )
     if len(preamble) < _PREAMBLE_BYTES:

@@ -14,8 +14,9 @@ import pyarrow.compute as pc
 
 from featurestore.records.trials import Trial
 from featurestore.records.verdicts import Verdict
-from featurestore.registry import snapshot_file
+from featurestore.registry.snapshot_builder import load_or_upgrade_snapshot
 from featurestore.snapshot import Snapshot, iter_rows
+from featurestore.store.database import Store
 from jobs.config import Settings
 from jobs.config.client_factories import build_policy
 from pipeline.errors import ColocationError
@@ -60,8 +61,9 @@ def check_eligibility(settings: Settings, trial: Trial, now: datetime) -> Eligib
     """Check the trial's scope against the published snapshot. A missing or unreadable snapshot is a problem."""
     if not settings.store.snapshot.exists():
         return Eligibility(problems=("there is no model yet; run colocate collect, then colocate learn",))
+    store = Store(settings.store.path, settings.store.deadline)
     try:
-        snapshot = snapshot_file.load_snapshot(settings.store.snapshot)
+        snapshot = load_or_upgrade_snapshot(store, settings.store.snapshot, now)
     except ColocationError as error:
         return Eligibility(problems=(f"the model cannot be read: {error}",))
     if now - snapshot.created > settings.advice.stale_after:

@@ -43,9 +43,8 @@ def test_an_earlier_baseline_is_rejected_in_one_line(upgraded: Product, tmp_path
     assert "build" in line.rpartition("scan.json")[2]
 
 
-def test_an_earlier_snapshot_shows_its_kill_or_asks_for_training(upgraded: Product) -> None:
-    result = upgraded.run("findings")
-    assert "killed" in result.stdout or "colocate learn" in result.stdout + result.stderr
+def test_an_earlier_snapshot_shows_its_kill(upgraded: Product) -> None:
+    assert "killed" in upgraded.run("findings").stdout
 
 
 def test_an_earlier_store_keeps_its_windows_and_incidents(upgraded: Product) -> None:
