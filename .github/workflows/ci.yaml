@@ -48,7 +48,7 @@ jobs:
         with:
           python-version: "3.11"
       - run: python -m pip install --constraint constraints.txt .
-      - run: python tests/support/portable_commands.py
+      - run: python -P tests/support/portable_commands.py
 
   e2e:
     runs-on: ubuntu-24.04

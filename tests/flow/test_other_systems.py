@@ -11,7 +11,7 @@ from colocation_advisor.cli import main
 
 _SITE_CUSTOMIZE = """
 # These have their own code for Windows, which cannot run here.
-import asyncio, filelock, multiprocessing.connection, random, subprocess, threading
+import asyncio, multiprocessing.connection, random, subprocess, threading
 import os, select, signal, stat, sys
 
 sys.modules.update(dict.fromkeys(["fcntl", "resource", "termios"]))
@@ -44,7 +44,7 @@ sys.addaudithook(protect_open_files)
 def test_scan_doctor_and_demo_need_no_posix_calls(repository: Path, tmp_path: Path) -> None:
     (tmp_path / "sitecustomize.py").write_text(_SITE_CUSTOMIZE)
     result = subprocess.run(
-        [sys.executable, repository / "tests/support/portable_commands.py"],
+        [sys.executable, "-P", repository / "tests/support/portable_commands.py"],
         env=os.environ | {"PYTHONPATH": str(tmp_path), "PYTHONIOENCODING": "cp1252"},
         capture_output=True,
         encoding="utf-8",

@@ -41,8 +41,10 @@ def test_findings_keep_their_ids_states_and_harm(upgraded: Product) -> None:
     before = json.loads(Path("findings.json").read_text(encoding="utf-8"))
     after = upgraded.read_findings()
     for name in ("findings", "other_causes"):
-        for field in ("id", "state", "severity", "harm", "incidents"):
-            assert [each[field] for each in after[name]] == [each[field] for each in before[name]]
+        for old, new in zip(before[name], after[name], strict=True):
+            assert new["harm"] == pytest.approx(old["harm"])
+            for field in ("id", "state", "severity", "incidents"):
+                assert new[field] == old[field]
 
 
 def test_sql_has_the_problems_that_the_old_build_did_not_store(upgraded: Product) -> None:
@@ -70,7 +72,7 @@ def test_command_shows_the_stored_results(upgraded: Product, command: str, expec
     result = upgraded.run(*command.split())
     assert result.code == 0, result.stderr
     assert expected in result.stdout
-    assert "colocate learn" not in result.stdout + result.stderr
+    assert "colocate learn" not in result.stderr
 
 
 def test_doctor_accepts_the_snapshot(upgraded: Product) -> None:

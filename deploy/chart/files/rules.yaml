@@ -111,6 +111,13 @@ groups:
     annotations:
       summary: "{{ $labels.cluster }}: source {{ $labels.source }} lost {{ $value | humanizeDuration }} of data: {{ $labels.reason }}"
       description: "The gaps are no longer retried. Run `colocate doctor` to see their time ranges and causes."
+  - alert: ColocationStoreDiskAlmostFull
+    expr: min(colocation_store_disk_free_ratio{job=~".*"}) < 0.1
+    for: 15m
+    labels: {severity: warning}
+    annotations:
+      summary: "Only {{ $value | humanizePercentage }} of the store's disk is free"
+      description: "On a full disk, collection and training fail. Enlarge the volume, or delete other files from it."
   - alert: ColocationStoreDamaged
     expr: max by (kind) (colocation_store_damaged_files{job=~".*"}) > 0
     labels: {severity: warning}
