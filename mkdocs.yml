@@ -29,7 +29,6 @@ nav:
   - Tutorials:
       - tutorial.md
       - tutorials/pipeline.md
-      - tutorial-trial.md
   - concepts.md
   - How-to guides:
       - Find and fix problems:
@@ -50,22 +49,17 @@ nav:
           - how-to/check-a-placement.md
           - how-to/apply-recommendations.md
           - how-to/gitops-patches.md
-          - how-to/trial.md
-      - Use OpenWhisk:
           - how-to/openwhisk.md
-          - how-to/invoker-logs.md
-          - how-to/import-history.md
+          - how-to/trial.md
       - Work with the data:
           - how-to/query.md
-          - how-to/import-windows.md
+          - how-to/import.md
           - how-to/export-parquet.md
           - how-to/spark.md
       - Declare requirements:
           - how-to/hardware-intents.md
           - how-to/disk-affinity.md
           - how-to/stream-jobs.md
-          - how-to/host-constraints.md
-          - how-to/consistent-regions.md
       - Extend the advisor:
           - how-to/add-a-counted-resource.md
   - Explanation:
@@ -79,7 +73,6 @@ nav:
       - explanation/recommendations.md
       - explanation/scheduler-model.md
       - explanation/forecast.md
-      - explanation/trial.md
       - explanation/collection.md
       - explanation/scale.md
       - project/ARCHITECTURE.md
@@ -95,5 +88,4 @@ nav:
       - reference/monitoring-setups.md
       - reference/tested-integrations.md
       - reference/workflows.md
-      - reference/region-protocol.md
       - reference/region-transitions.md

@@ -53,13 +53,12 @@ def run(words: list[str]) -> None:
     assert main(words) == 0, words
 
 
-@pytest.mark.parametrize("page", ["stream-jobs", "host-constraints"])
-def test_documented_job_is_planned_submitted_and_cancelled(api: KubeApi, page: str) -> None:
+def test_documented_job_is_planned_submitted_and_cancelled(api: KubeApi) -> None:
     for name in ("n0", "n1", "n2"):
         tagged = node(name)
         tagged["metadata"]["labels"] |= {"streams.ibm.com/hostpool": "ib", "streams.ibm.com/offered": "true"}
         api.put(NODES, tagged)
-    Path("job.yaml").write_text(example(f"docs/how-to/{page}.md", "job: ex"))
+    Path("job.yaml").write_text(example("docs/how-to/stream-jobs.md", "job: ex"))
     before = api.all(NODES)
     [planned] = [words for words in documented("streams plan") if "--nodes" not in words]
     dry_run, submitted, _ = documented("streams submit")
@@ -80,7 +79,7 @@ def test_documented_job_is_planned_submitted_and_cancelled(api: KubeApi, page: s
 @pytest.mark.slow
 def test_documented_regions_are_listed_reset_and_drained(api: KubeApi) -> None:
     """Region 1 is operator-driven, as in the guide. The operator is reached by URL."""
-    document = yaml.safe_load(example("docs/how-to/consistent-regions.md", "job: j"))
+    document = yaml.safe_load(example("docs/how-to/stream-jobs.md", "job: j"))
     regions = document["consistentRegions"]
     driven = {
         "regionIndex": 1,

@@ -23,7 +23,7 @@ from tools.docgen.commands import OUTPUT_FIELDS
 
 #: Commands that work against the fake cluster.
 RUNNABLE = {"collect", "learn", "doctor", "recommend", "interference", "findings", "workloads", "nodes", "decisions"}
-ONLINE_PAGES = {"README.md", "connect-a-cluster.md", "tutorial-trial.md"}
+ONLINE_PAGES = {"README.md", "connect-a-cluster.md", "trial.md"}
 #: Values for the placeholders in the documentation.
 PLACEHOLDERS = {
     "JOB": "ex",
@@ -99,7 +99,7 @@ def test_json_has_the_documented_fields(words: str, name: str, cluster: FakeClus
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("page", ["README.md", "tutorial-trial.md"])
+@pytest.mark.parametrize("page", ["README.md", "trial.md"])
 def test_trial_commands_succeed_in_their_order(page: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     commands = [words for name, words in DOCUMENTED if name == page and words[0] == "trial"]

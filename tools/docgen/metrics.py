@@ -27,7 +27,7 @@ _OPERATOR_SECTION = """
 ## Region operator
 
 The operator of each stream job exports these metrics on port 9696
-([consistent regions](../how-to/consistent-regions.md)).
+([consistent regions](../how-to/stream-jobs.md#consistent-regions)).
 """
 _SUFFIXES = {"counter": "_total", "info": "_info"}
 
