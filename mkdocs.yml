@@ -1,5 +1,7 @@
 site_name: Co-location Advisor
 site_dir: build/site
+# MkDocs does not rewrite the paths in <picture> elements, so each page must stay in the directory of its source.
+use_directory_urls: false
 theme:
   name: material
   font: false
