@@ -15,7 +15,6 @@ from benchmarks.reporting import ROUNDS, Figure, format_table, save_results
 #: The module of each benchmark. A module defines ``run(scale)``, ``soak(scale)`` or both, which return a list of
 #: figures. A function that repeats its measurement also takes ``rounds``.
 BENCHMARKS = {
-    "demo": "demo",
     "ingestion": "collection.ingestion",
     "cycle": "collection.cycle",
     "scan": "collection.scan",
@@ -24,10 +23,7 @@ BENCHMARKS = {
     "webhook": "serving.webhook",
     "interference": "interference.probabilities",
     "slices": "interference.slices",
-    "ablation": "interference.ablation",
-    "learning": "training.refit",
     "learning_at_once": "training.full_fit",
-    "learning_at_rate": "training.sustained_rate",
     "long_history": "training.long_history",
     "learning_windows": "training.windows",
     "limits": "training.limits",
@@ -47,7 +43,7 @@ BENCHMARKS = {
     "closed_loop": "placement.closed_loop",
     "regions": "regions.soak",
 }
-DEFAULT = ("demo", "ingestion")
+DEFAULT = ("ingestion",)
 RESULTS = Path(__file__).with_name("RESULTS.md")
 
 
@@ -91,9 +87,7 @@ def _parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
     )
     parser.add_argument("--all", action="store_true", help="run every benchmark")
     parser.add_argument("--scale", type=float, default=1.0, help="fraction of the full size (default: 1)")
-    parser.add_argument(
-        "--rounds", type=int, metavar="N", help=f"repetitions of each timing (default: {ROUNDS}; 3 for demo)"
-    )
+    parser.add_argument("--rounds", type=int, metavar="N", help=f"repetitions of each timing (default: {ROUNDS})")
     parser.add_argument("--results", action="store_true", help="save the tables in benchmarks/RESULTS.md")
     parser.add_argument("--soak", action="store_true", help="run the soak tests instead of the benchmarks")
     args = parser.parse_args(arguments)

@@ -36,7 +36,7 @@ from benchmarks.interference.metrics import Bools, Floats, ScoredPairs
 from benchmarks.simulation import cluster
 from benchmarks.simulation.design_matrices import build_designs, fit_victims, naive_ratio
 from benchmarks.simulation.pair_matrices import estimate_pairs, to_dense, to_evidence, to_predictions
-from benchmarks.training.refit import END, fit_period, to_activation_table
+from benchmarks.training.activations import END, fit_period, to_activation_table
 from featurestore.arrow_conversion import to_codes, to_floats
 from featurestore.functions.pairs.classify import PairTable
 from featurestore.functions.pairs.posterior import fit_posterior
@@ -205,7 +205,7 @@ def _predict_informed(scenario: cluster.Scenario, fitted: Sequence[VictimFit]) -
     return probability
 
 
-def predict_row_and_column(ours: TrainedPairs | PairTable, functions: int) -> Floats:
+def predict_row_and_column(ours: TrainedPairs, functions: int) -> Floats:
     """Predict each pair from the mean probabilities of the victim's and the aggressor's other seen pairs."""
     seen = (ours.effective_overlaps >= 30).reshape(functions, functions)
     p = np.where(seen, np.nan_to_num(ours.probability).reshape(functions, functions), 0.0)

@@ -28,7 +28,6 @@ from benchmarks.interference.metrics import (
     seen_pairs,
     unseen_pairs,
 )
-from benchmarks.placement import feedback
 from benchmarks.reporting import Figure
 from benchmarks.simulation import cluster
 from featurestore.functions.types import VictimFit
@@ -112,8 +111,6 @@ def run(scale: float = 1.0) -> list[Figure]:
     ]
     return [
         *figures,
-        *feedback.measure_latency_gain(seeds),
-        feedback.measure_stability(seeds[:3]),
         *dominant_resource.measure_accuracy(small_scenarios, small_fits),
     ]
 

@@ -17,7 +17,7 @@ import pyarrow as pa
 
 from benchmarks.reporting import Figure
 from benchmarks.simulation import cluster, openwhisk
-from benchmarks.training.refit import END, to_activation_table
+from benchmarks.training.activations import END, to_activation_table
 from featurestore.array_types import Floats
 from featurestore.arrow_conversion import to_codes, to_floats
 from featurestore.records.verdicts import Verdict

@@ -25,7 +25,7 @@ from benchmarks.processes import enter_in_subprocess
 from benchmarks.reporting import Figure
 from benchmarks.serving.client import Client, Workload, unpatched_figure
 from benchmarks.serving.scenario import ClusterSize, function_name, review_templates, write_config, write_snapshot
-from benchmarks.training import refit
+from benchmarks.training.activations import END, simulate_activations
 from featurestore.store.database import Store
 from featurestore.store.ingest import ingest
 from jobs.scheduler import processes
@@ -132,10 +132,10 @@ def _is_live(port: int) -> bool:
 
 def _ingest_history(store: Store, count: int) -> None:
     """Ingest simulated activations that end at the current time."""
-    rows, now = refit.simulate_activations(count), datetime.now(UTC)
+    rows, now = simulate_activations(count), datetime.now(UTC)
     for name in ("start", "end"):
         index = rows.schema.get_field_index(name)
-        shifted = pc.add(rows[name], pa.scalar(now - refit.END, pa.duration("us"))).cast(rows.schema.field(name).type)
+        shifted = pc.add(rows[name], pa.scalar(now - END, pa.duration("us"))).cast(rows.schema.field(name).type)
         rows = rows.set_column(index, rows.schema.field(name), shifted)
     batch = Batch("activations", rows=rows, watermark=now)
     ingest(store, "bench", batch, collected=now, overlap=timedelta(minutes=10))

@@ -259,12 +259,3 @@ def run(scenario: Scenario, advice: Floats | None = None, repeat: int = 0) -> Re
 def with_advised_placement(scenario: Scenario) -> Scenario:
     """Return the same scenario with a placement policy that follows the advice."""
     return replace(scenario, setting=replace(scenario.setting, policy=ADVISED))
-
-
-def concatenate_records(before: Records, after: Records) -> Records:
-    """Join two histories so that the second starts one minute after the first ends."""
-    shift = float(before.end.max() - after.start.min()) + 60.0
-    later = replace(after, start=after.start + shift, end=after.end + shift)
-    return Records(
-        *(np.concatenate([getattr(before, name), getattr(later, name)]) for name in Records.__dataclass_fields__)
-    )

@@ -7,12 +7,10 @@ from numpy.typing import NDArray
 from threadpoolctl import threadpool_limits
 
 from benchmarks.simulation.cluster import Records
-from benchmarks.simulation.pair_matrices import estimate_pairs, to_dense
 from featurestore.functions.features.concurrency import (
     ClusterActivity,
 )
 from featurestore.functions.features.exposure import sweep_exposure
-from featurestore.functions.pairs.classify import PairTable
 from featurestore.functions.regression.victim_fit import fit_victim
 from featurestore.functions.types import EstimatorOptions, VictimDesign, VictimFit
 
@@ -101,20 +99,6 @@ def fit_victims(
     designs = build_designs(records, node_type, functions, execution)
     with threadpool_limits(1), ThreadPoolExecutor(threads) as pool:
         return list(pool.map(lambda design: fit_victim(design, options), designs))
-
-
-def learn_pair_table(
-    records: Records,
-    node_type: Ints,
-    functions: int,
-    profiles: Floats,
-    options: EstimatorOptions | None = None,
-    execution: Floats | None = None,
-) -> PairTable:
-    """Return the pair table that training would produce from the records."""
-    fits = fit_victims(records, node_type, functions, options, execution)
-    with threadpool_limits(1):
-        return to_dense(estimate_pairs(fits, profiles, options), functions)
 
 
 def naive_ratio(design: VictimDesign) -> Floats:

@@ -78,26 +78,6 @@ class Scenario:
     usage_delay_s: float = 0.0
 
 
-#: Twenty minutes on two nodes with short bursts, like a recording in a laboratory.
-SHORT_RECORDING = Scenario(
-    nodes=2,
-    services=6,
-    max_replicas=2,
-    service_size=0.08,
-    jobs=0,
-    daemon_sets=0,
-    duration_s=1_200,
-    window_s=5,
-    step_s=1,
-    burst_s=25.0,
-    moves_per_day=0.0,
-    harmful_share=0.6,
-    calling_share=0.0,
-    scale_to_zero_share=0.0,
-    usage_interval_s=15.0,
-)
-
-
 @dataclass(frozen=True, slots=True)
 class ServiceHistory:
     """The result of a simulation.

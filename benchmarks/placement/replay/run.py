@@ -9,7 +9,7 @@ from benchmarks.placement.replay.policy_registry import POLICIES
 from benchmarks.placement.replay.scenario import Scenario
 from benchmarks.placement.replay.scenario_builder import FittedPeriod, build_scenario
 from benchmarks.placement.replay.scheduling import ReplayResult, replay_scenario
-from benchmarks.training.refit import fit_period
+from benchmarks.training.activations import fit_period
 from featurestore.array_types import Floats
 from featurestore.store.database import Store
 from jobs.config import Settings, client_factories

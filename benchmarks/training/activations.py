@@ -1,82 +1,25 @@
-"""Time of a full fit, and of a run that only fits the open slice again.
+"""Simulated activations in the store's schema, and a fit of one period, which several benchmarks share."""
 
-The records of a simulated cluster are stretched over two weeks and ingested. The timings cover all of ``colocate
-learn``, from the store to the published snapshot.
-"""
-
-import tempfile
-from datetime import UTC, datetime, timedelta
-from pathlib import Path
+from datetime import UTC, datetime
 
 import numpy as np
 import pyarrow as pa
 
-from benchmarks.reporting import ROUNDS, Figure, summarize
 from benchmarks.simulation import cluster
 from featurestore.microseconds import to_micros
 from featurestore.numeric.linalg import single_threaded_blas
 from featurestore.store.database import Store
-from featurestore.store.ingest import ingest
 from featurestore.store.training_data import read_period
 from featurestore.training.engines.base import TrainingData, TrainingOptions, TrainingResult
 from featurestore.training.engines.slice_fit import fit_slice
 from featurestore.training.engines.slice_pooling import build_model
 from featurestore.training.function_training import read_declarations
-from jobs.config import Settings, StoreSettings
-from jobs.history import learn
-from pipeline.records import Batch, Period
+from pipeline.records import Period
 from pipeline.schemas import TABLES
 
 #: The end of the simulated history.
 END = datetime(2024, 6, 3, 12, tzinfo=UTC)
-STEP = timedelta(minutes=5)
 SEED = 90_101
-ACTIVATIONS = 60_000
-
-
-def run(scale: float = 1.0, rounds: int = ROUNDS) -> list[Figure]:
-    """Measure training on ``60,000 * scale`` activations of 40 functions over two weeks."""
-    rows = simulate_activations(round(ACTIVATIONS * scale), days=14.0)
-    with tempfile.TemporaryDirectory(prefix="learning-") as directory:
-        settings = _settings(Path(directory))
-        store = Store(settings.store.path)
-        now = END - (rounds + 1) * STEP
-        _ingest_period(store, rows, None, now)
-        # Model versions are derived from the time, so each fit needs a different one.
-        full_seconds = [
-            _time_training(settings, store, now + timedelta(seconds=offset), full=True) for offset in range(3)
-        ]
-        update_seconds = []
-        while now < END:
-            _ingest_period(store, rows, now, now + STEP)
-            now += STEP
-            update_seconds.append(_time_training(settings, store, now))
-    full, update = summarize(full_seconds), summarize(update_seconds[1:])
-    note = f"{rows.num_rows:,} activations of 40 functions over 14 days, store to snapshot"
-    ratio = update.median / full.median
-    return [
-        Figure("full fit", full.median, "s", spread=full.spread, note=note),
-        Figure("update after 5 minutes", update.median, "s", full.median, ratio, update.spread, note=note),
-    ]
-
-
-def _settings(directory: Path) -> Settings:
-    return Settings(store=StoreSettings(path=directory / "history.duckdb"))
-
-
-def _time_training(settings: Settings, store: Store, at: datetime, *, full: bool = False) -> float:
-    started = datetime.now(UTC)
-    learn.run_training(settings, "bench", now=lambda: at, store=store, full=full)
-    return (datetime.now(UTC) - started).total_seconds()
-
-
-def _ingest_period(store: Store, rows: pa.Table, since: datetime | None, until: datetime) -> None:
-    """Ingest the activations that ended in a period."""
-    end = rows["end"].cast(pa.int64()).to_numpy()
-    low = -np.inf if since is None else since.timestamp() * 1e6
-    part = rows.filter(pa.array((end >= low) & (end < until.timestamp() * 1e6)))
-    batch = Batch("activations", rows=part, watermark=until)
-    ingest(store, "bench", batch, collected=until, overlap=timedelta(minutes=10))
 
 
 def fit_period(
