@@ -10,7 +10,7 @@ import traceback
 from collections.abc import Sequence
 from pathlib import Path
 
-from benchmarks.reporting import ROUNDS, Figure, format_table, save_results
+from benchmarks.reporting import ROUNDS, Figure, format_table, read_commit, save_results
 
 #: The module of each benchmark. A module defines ``run(scale)``, ``soak(scale)`` or both, which return a list of
 #: figures. A function that repeats its measurement also takes ``rounds``.
@@ -52,7 +52,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     args = _parse_arguments(arguments)
     names = BENCHMARKS if args.all or (args.soak and not args.names) else (args.names or DEFAULT)
     machine = f"{platform.machine()}, {os.cpu_count()} CPUs, Python {platform.python_version()}, scale {args.scale:g}"
-    print(machine)
+    commit = read_commit()
+    print(f"commit {commit}; {machine}")
     missed: list[str] = []
     failed: list[str] = []
     for name in names:
@@ -72,7 +73,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         print(f"\n## {name}\n{table}", flush=True)
         if args.results:
             section = name + (", soak" if args.soak else "") + (f", scale {args.scale:g}" if args.scale != 1 else "")
-            save_results(RESULTS, section, machine, table)
+            save_results(RESULTS, section, commit, machine, table)
         missed += [figure.name for figure in figures if figure.met is False]
     for label, entries in (("missed", missed), ("failed", failed)):
         if entries:

@@ -1,6 +1,7 @@
 """Figures, summaries of repeated timings, and the Markdown tables in RESULTS.md."""
 
 import platform
+import subprocess
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
@@ -83,13 +84,26 @@ def _format_references(figures: Sequence[Figure]) -> list[str]:
     return rows
 
 
-def save_results(path: Path, section: str, machine: str, table: str) -> None:
+def read_commit() -> str:
+    """Return the checked-out commit, with the suffix ``-dirty`` if files have changed, or ``unknown`` without Git."""
+    git = ["git", "-C", str(Path(__file__).parents[1])]
+    # Documents and saved results change no figure, and one run must not make the next one dirty.
+    excluded = [":!*.md", ":!benchmarks/accuracy/*.json"]
+    try:
+        commit = subprocess.check_output([*git, "rev-parse", "--short=8", "HEAD"], text=True).strip()
+        changes = subprocess.check_output([*git, "status", "--porcelain", "--", *excluded])
+    except (OSError, subprocess.CalledProcessError):
+        return "unknown"
+    return f"{commit}-dirty" if changes else commit
+
+
+def save_results(path: Path, section: str, commit: str, machine: str, table: str) -> None:
     """Add or replace one section of a results file, keeping its summary, and the sections sorted by name."""
     text = path.read_text(encoding="utf-8") if path.exists() else "# Results\n"
     summary, sections = text.partition("\n## ")[0], _parse_sections(text)
     timestamp = f"{datetime.now(UTC):%Y-%m-%d %H:%M} UTC"
     system = f"{_describe_hardware()}, {platform.system()} {platform.release()}"
-    sections[section] = f"{timestamp}; {machine}; {system}\n\n{table}\n"
+    sections[section] = f"{timestamp}, commit {commit}; {machine}; {system}\n\n{table}\n"
     body = "".join(f"\n## {name}\n\n{content}" for name, content in sorted(sections.items()))
     path.write_text(summary + body, encoding="utf-8")
 

@@ -10,12 +10,17 @@ import msgspec
 
 from benchmarks.accuracy.scoring import Best, Scores
 
+#: The results with which a change is compared before a merge.
 RESULTS: Final = Path(__file__).with_name("results.json")
+#: The results of the published seeds, which decide nothing.
+PUBLISHED: Final = Path(__file__).with_name("published.json")
 PAGE: Final = Path(__file__).parents[2] / "docs" / "reference" / "accuracy.md"
 
 _COLUMNS: Final = ("precision", "recall", "size", "coverage", "wrong acquittals", "naive precision", "naive recall")
 _DECIMALS: Final = 4
-_TABLE_MARKER: Final = "<!-- make accuracy ARGS=--update writes the rest of this page. -->\n"
+#: The share of its value that a figure such as recall may lose. With few cases, it could otherwise pass at zero.
+_MAX_RELATIVE_LOSS: Final = 0.25
+_TABLE_MARKER: Final = "<!-- make accuracy ARGS=--publish writes the rest of this page. -->\n"
 
 
 class Summary(msgspec.Struct, frozen=True):
@@ -29,10 +34,19 @@ class Summary(msgspec.Struct, frozen=True):
 Summaries = Mapping[str, Summary]
 
 
+class RowResult(msgspec.Struct, frozen=True):
+    """The figures of a row, and the commit and seeds that gave them."""
+
+    commit: str
+    seeds: Sequence[int]
+    figures: Summaries
+
+
 def summarize(runs: Sequence[Scores]) -> dict[str, Summary]:
     """Average the runs of a row, and leave out the figures that have no case.
 
-    The tolerance is two standard errors of the mean, or one case if only one run has the figure.
+    The tolerance is two standard errors of the mean, or one case if only one run has the figure. If higher is
+    better, it is at most a quarter of the mean.
     """
     summaries = {}
     for name in dict.fromkeys(name for run in runs for name in run):
@@ -43,9 +57,11 @@ def summarize(runs: Sequence[Scores]) -> dict[str, Summary]:
         tolerance = float(scores[0].one_case)
         if len(values) > 1:
             tolerance = 2 * statistics.stdev(values) / math.sqrt(len(values))
-        summaries[name] = Summary(
-            round(statistics.mean(values), _DECIMALS), scores[0].best, round(tolerance, _DECIMALS)
-        )
+        mean = statistics.mean(values)
+        best = scores[0].best
+        if best is Best.HIGH:
+            tolerance = min(tolerance, _MAX_RELATIVE_LOSS * mean)
+        summaries[name] = Summary(round(mean, _DECIMALS), best, round(tolerance, _DECIMALS))
     return summaries
 
 
@@ -70,34 +86,36 @@ def _measure_error(summary: Summary) -> float:
     return -summary.value if summary.best is Best.HIGH else summary.value
 
 
-def format_table(current: Mapping[str, Summaries], committed: Mapping[str, Summaries]) -> str:
+def format_table(current: Mapping[str, RowResult], committed: Mapping[str, Summaries]) -> str:
     """Format a Markdown table in which each committed figure follows the current one in parentheses."""
-    lines = [["Data", *map(str.capitalize, _COLUMNS), "Other figures"]]
-    for row, summaries in current.items():
-        cells = {name: f"{summary.value:.2f}" for name, summary in summaries.items()}
+    lines = [["Data", *map(str.capitalize, _COLUMNS), "Commit", "Seeds", "Other figures"]]
+    for row, result in sorted(current.items()):
+        cells = {name: f"{summary.value:.2f}" for name, summary in result.figures.items()}
         for name, before in committed.get(row, {}).items():
             if before.best is not Best.UNCHECKED:
                 cells[name] = f"{cells.get(name, '-')} ({before.value:.2f})"
         others = "; ".join(f"{name} {cell}" for name, cell in cells.items() if name not in _COLUMNS)
-        lines.append([row, *(cells.get(name, "-") for name in _COLUMNS), others])
+        seeds = ", ".join(map(str, result.seeds)) or "-"
+        lines.append([row, *(cells.get(name, "-") for name in _COLUMNS), result.commit, seeds, others])
     widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
     widths[-1] = len(lines[0][-1])
     lines.insert(1, ["-" * width for width in widths])
     return "".join(f"| {' | '.join(map(str.ljust, line, widths))} |\n" for line in lines)
 
 
-def read_results() -> dict[str, dict[str, Summary]]:
-    """Return the committed figures by row and name."""
-    return msgspec.json.decode(RESULTS.read_bytes(), type=dict[str, dict[str, Summary]])
+def read_results(path: Path) -> dict[str, RowResult]:
+    """Return the rows of `RESULTS` or `PUBLISHED` by name."""
+    return msgspec.json.decode(path.read_bytes(), type=dict[str, RowResult])
 
 
-def write_results(results: Mapping[str, Summaries]) -> None:
-    """Replace the committed figures, and the table in the documentation."""
-    RESULTS.write_bytes(msgspec.json.format(msgspec.json.encode(results, order="deterministic"), indent=1) + b"\n")
-    PAGE.write_text(render_page(read_results()), encoding="utf-8")
+def write_results(path: Path, results: Mapping[str, RowResult]) -> None:
+    """Replace `RESULTS` or `PUBLISHED`, and update the table in the documentation."""
+    path.write_bytes(msgspec.json.format(msgspec.json.encode(results, order="deterministic"), indent=1) + b"\n")
+    PAGE.write_text(render_page(), encoding="utf-8")
 
 
-def render_page(results: Mapping[str, Summaries]) -> str:
-    """Return the page of the documentation with these results."""
+def render_page() -> str:
+    """Return the page of the documentation. A row without a published result shows that of the merge check."""
+    results = read_results(RESULTS) | read_results(PUBLISHED)
     introduction = PAGE.read_text(encoding="utf-8").partition(_TABLE_MARKER)[0]
     return f"{introduction}{_TABLE_MARKER}\n{format_table(results, {})}"

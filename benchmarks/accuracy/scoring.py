@@ -22,8 +22,10 @@ PAIR: Final = ["victim", "aggressor"]
 MIN_HARMFUL: Final = 0.05
 MIN_SIMULATED_TARGET: Final = 0.1
 MIN_RECORDED_TARGET: Final = 0.25
-#: The seeds of the reported simulations. Use others to develop a model.
+#: The seeds that decide on a merge. Use others to develop a model.
 SEEDS: Final = (9101, 9102, 9103)
+#: Only changes that do well on those seeds are merged, which flatters their figures. Published seeds add this number.
+PUBLISHED_SEED_OFFSET: Final = 20_000
 
 
 class Best(StrEnum):

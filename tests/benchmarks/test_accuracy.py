@@ -1,14 +1,25 @@
 """The scorecard's figures and tolerances, on worked examples."""
 
+import shutil
+from concurrent.futures import ThreadPoolExecutor
+
 import numpy as np
 import pandas as pd
 import pytest
 
+from benchmarks.accuracy import __main__ as command
 from benchmarks.accuracy import results
-from benchmarks.accuracy.__main__ import main
 from benchmarks.accuracy.results import Summary, find_regressions, summarize
 from benchmarks.accuracy.rows import ROWS
-from benchmarks.accuracy.scoring import Best, Score, label_measured, label_simulated, read_accusations, score_pairs
+from benchmarks.accuracy.scoring import (
+    Best,
+    Score,
+    ScorecardRow,
+    label_measured,
+    label_simulated,
+    read_accusations,
+    score_pairs,
+)
 
 
 def test_scores_of_a_worked_example() -> None:
@@ -35,7 +46,7 @@ def test_scores_of_a_worked_example() -> None:
             "naive recall": 1 / 3,
         }
     )
-    assert summarize([scores])["recall"].tolerance == 0.3333
+    assert scores["recall"].one_case == 1 / 3
 
 
 def test_an_accusation_counts_wherever_the_report_makes_it() -> None:
@@ -65,8 +76,14 @@ def test_an_uncertain_measurement_is_no_target() -> None:
 
 
 def test_the_tolerance_of_a_simulation_is_two_standard_errors() -> None:
-    runs = [{"recall": Score(value, Best.HIGH)} for value in (0.7, 0.9, np.nan)]
-    assert summarize(runs) == {"recall": Summary(0.8, Best.HIGH, 0.2)}
+    runs = [{"recall": Score(value, Best.HIGH)} for value in (0.75, 0.85, np.nan)]
+    assert summarize(runs) == {"recall": Summary(0.8, Best.HIGH, 0.1)}
+
+
+@pytest.mark.parametrize(("values", "one_case", "tolerance"), [([1], 0.1, 0.1), ([1], 0.5, 0.25), ([0, 0.8], 0, 0.1)])
+def test_recall_may_lose_at_most_a_quarter(values: list[float], one_case: float, tolerance: float) -> None:
+    runs = [{"recall": Score(value, Best.HIGH, one_case)} for value in values]
+    assert summarize(runs)["recall"].tolerance == tolerance
 
 
 @pytest.mark.parametrize(
@@ -80,15 +97,37 @@ def test_a_figure_may_fall_by_its_committed_tolerance(best: Best, tolerated: flo
 
 
 def test_every_row_has_committed_results_and_the_documentation_shows_them() -> None:
-    committed = results.read_results()
-    assert set(committed) == {row.name for row in ROWS}
-    assert results.PAGE.read_text(encoding="utf-8") == results.render_page(committed)
+    committed = results.read_results(results.RESULTS)
+    seeds = {name: list(result.seeds) for name, result in committed.items()}
+    assert seeds == {row.name: list(row.seeds) for row in ROWS}
+    assert results.PAGE.read_text(encoding="utf-8") == results.render_page()
+
+
+def test_publishing_uses_other_seeds_and_saves_each_row_with_its_commit(monkeypatch, tmp_path) -> None:
+    for name in ("RESULTS", "PUBLISHED", "PAGE"):
+        shutil.copy(getattr(results, name), tmp_path / name)
+        monkeypatch.setattr(results, name, tmp_path / name)
+    rows = [
+        ScorecardRow("works", lambda seed: {"seed": Score(seed, Best.LOW)}, [7]),
+        ScorecardRow("breaks", lambda: 1 / 0),
+    ]
+    monkeypatch.setattr(command, "ROWS", rows)
+    monkeypatch.setattr(command, "read_commit", lambda: "0123abcd")
+    monkeypatch.setattr(command, "ProcessPoolExecutor", lambda jobs, context: ThreadPoolExecutor(jobs))
+    monkeypatch.setattr(command, "as_completed", iter)  # The first row finishes first.
+    assert command.main(["--update", "works"]) == 0
+
+    with pytest.raises(ZeroDivisionError):
+        command.main(["--publish"])
+
+    assert "| 0123abcd | 20007 | seed 20007.00 |" in results.PAGE.read_text(encoding="utf-8")
+    assert results.read_results(results.RESULTS)["works"].figures["seed"].value == 7
 
 
 @pytest.mark.slow
 def test_names_the_rows_that_lack_their_input(monkeypatch, tmp_path, capsys) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
-    assert main(["--jobs", "1", "recorded: decoys", "recorded: two cores"]) == 0
+    assert command.main(["--jobs", "1", "recorded: decoys", "recorded: two cores"]) == 0
     output = capsys.readouterr().out
     assert "Left out: services, recorded: decoys needs the program prom" in output
     assert "| services, recorded: two cores" in output

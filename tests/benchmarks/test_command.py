@@ -94,10 +94,11 @@ def test_rounds_are_passed_to_the_benchmarks_that_take_them(
 def test_saving_results_replaces_only_their_section(tmp_path: Path) -> None:
     path = tmp_path / "RESULTS.md"
     for section, table in (("two", "| old |"), ("one", "| other |"), ("two", "| new |")):
-        save_results(path, section, "a machine", table)
+        save_results(path, section, "0123abcd", "a machine", table)
 
     text = path.read_text()
-    assert "old" not in text
+    assert "| old |" not in text
+    assert text.count("commit 0123abcd; a machine") == 2
     assert text.index("## one") < text.index("| other |") < text.index("## two") < text.index("| new |")
 
 
