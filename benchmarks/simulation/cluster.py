@@ -196,12 +196,11 @@ def _draw_arrivals(scenario: Scenario, rng: np.random.Generator) -> tuple[Ints, 
     return function[order].astype(np.int64), arrival[order], work[order], throttling[order], np.array([window, day])
 
 
-def run(scenario: Scenario, advice: Floats | None = None, repeat: int = 0) -> Records:
+def run(scenario: Scenario, repeat: int = 0) -> Records:
     """Simulate the cluster.
 
     Args:
         scenario: The ground truth.
-        advice: The slowdowns that the `ADVISED` policy assumes, shape (F, F). The default is the true slowdowns.
         repeat: Selects one of many independent workloads for the same scenario.
     """
     config = scenario.setting
@@ -209,7 +208,6 @@ def run(scenario: Scenario, advice: Floats | None = None, repeat: int = 0) -> Re
     function, arrival, work, throttling, (window, day) = _draw_arrivals(scenario, rng)
     n = len(function)
     noisy = np.where(rng.random((config.nodes, int(config.days) + 1)) < config.noisy, rng.uniform(1.1, 1.4), 1.0)
-    assumed_slowdown = scenario.slowdown if advice is None else advice
     node, start, end, cold, init = simulate(
         function,
         arrival,
@@ -228,7 +226,7 @@ def run(scenario: Scenario, advice: Floats | None = None, repeat: int = 0) -> Re
         config.capacity,
         window / 120,
         config.policy,
-        assumed_slowdown,
+        scenario.slowdown,
         np.exp(rng.normal(0, 0.05, n)),
         np.exp(rng.normal(0, 0.3, n)),
         rng.random((n, 2)),
@@ -257,5 +255,5 @@ def run(scenario: Scenario, advice: Floats | None = None, repeat: int = 0) -> Re
 
 
 def with_advised_placement(scenario: Scenario) -> Scenario:
-    """Return the same scenario with a placement policy that follows the advice."""
+    """Return the same scenario with a placement policy that knows the true slowdowns."""
     return replace(scenario, setting=replace(scenario.setting, policy=ADVISED))

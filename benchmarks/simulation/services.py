@@ -50,8 +50,6 @@ class Scenario:
         calling_share: Share of the services that call another service and wait for it.
         scale_to_zero_share: Share of the services that have no pods half of the time.
         closed_loop: Whether clients wait for each response, so that a slow pod gets fewer requests.
-        usage_interval_s: If not zero, usage is sampled about this often and interpolated.
-        usage_delay_s: Usage is reported this much too late.
     """
 
     seed: int = 1
@@ -74,8 +72,6 @@ class Scenario:
     calling_share: float = 0.3
     scale_to_zero_share: float = 0.15
     closed_loop: bool = False
-    usage_interval_s: float = 0.0
-    usage_delay_s: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,9 +147,10 @@ class _Simulation:
             "requests": self._sum_windows(requests),
             "latency_sum_s": self._sum_windows(latency * self.rng.gamma(2.0 * requests, 0.5)),
             **{
-                name: unit * self._sample(part) for (name, unit), part in zip(_RESOURCES.values(), usage, strict=True)
+                name: unit * self._average_windows(part)
+                for (name, unit), part in zip(_RESOURCES.values(), usage, strict=True)
             },
-            "throttled_ratio": self._sample(throttled),
+            "throttled_ratio": self._average_windows(throttled),
         }
         calls = [(self.names[caller], self.names[callee]) for caller, callee in self.calls]
         return ServiceHistory(self._to_table(columns, alive, node, pod), truth, calls)
@@ -255,19 +252,8 @@ class _Simulation:
         sums: Floats = values.reshape(len(values), -1, self.scenario.window_s // self.scenario.step_s).sum(2, float)
         return sums
 
-    def _sample(self, usage: Floats) -> Floats:
-        """Return the mean usage per window, as it is reconstructed from samples of a counter."""
-        scenario = self.scenario
-        if not scenario.usage_interval_s:
-            return self._sum_windows(usage) * scenario.step_s / scenario.window_s
-        steps = np.arange(self.steps + 1) * scenario.step_s
-        edges = steps[:: scenario.window_s // scenario.step_s] - scenario.usage_delay_s
-        means = []
-        for counter in np.cumsum(np.pad(usage, ((0, 0), (1, 0))), axis=1) * scenario.step_s:
-            gaps = self.rng.uniform(2 / 3, 4 / 3, int(2 * scenario.duration_s / scenario.usage_interval_s))
-            times = np.append(0, gaps.cumsum() * scenario.usage_interval_s)
-            means.append(np.diff(np.interp(edges, times, np.interp(times, steps, counter))) / scenario.window_s)
-        return np.array(means)
+    def _average_windows(self, usage: Floats) -> Floats:
+        return self._sum_windows(usage) * self.scenario.step_s / self.scenario.window_s
 
     def _to_table(self, columns: dict[str, Floats], alive: Mask, node: Ints, pod: Ints) -> pa.Table:
         stride = self.scenario.window_s // self.scenario.step_s
