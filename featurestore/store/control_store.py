@@ -97,13 +97,17 @@ class ControlStore:
         )
         return CorruptFileError(f"{self.path}: {problem}; {advice}")
 
-    def _open(self, until: float) -> sqlite3.Connection:
+    def _open(self, until: float, locking_mode: str = "NORMAL") -> sqlite3.Connection:
         con = sqlite3.connect(self.path, timeout=max(0.0, until - time.monotonic()), isolation_level=None)
         try:
+            con.execute(f"PRAGMA locking_mode = {locking_mode}")
             con.execute("PRAGMA journal_mode = WAL")
             con.execute("PRAGMA foreign_keys = ON")
-        except BaseException:
+        except BaseException as error:
             con.close()
+            if getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_IOERR_SHMSIZE:
+                # A full disk has no space for the log's index, which an exclusive connection keeps in memory.
+                return self._open(until, "EXCLUSIVE")
             raise
         return con
 

@@ -10,6 +10,7 @@ import pytest
 from featurestore.store import control_store, migrations
 from featurestore.store.control_store import ControlStore, Document, RevisionConflictError
 from pipeline.errors import BadInput, TemporaryError
+from tests.support.full_disk import limit_file_size
 from tests.support.stores import NOON, minutes
 
 
@@ -131,3 +132,11 @@ def test_new_file_has_latest_schema_and_wal_mode(store: ControlStore) -> None:
         [version] = store.read(lambda con: con.execute("PRAGMA user_version").fetchone())
         assert version == migrations.latest_version("control")
     assert store.read(lambda con: con.execute("PRAGMA journal_mode").fetchone()) == ("wal",)
+
+
+def test_can_be_read_on_a_full_disk(tmp_path):
+    control = ControlStore(tmp_path / "control.sqlite")
+    control.write(lambda con: con.execute("CREATE TABLE answers AS SELECT 42"))
+    with limit_file_size(100):
+        rows = control.read(lambda con: con.execute("SELECT * FROM answers").fetchall())
+    assert rows == [(42,)]
