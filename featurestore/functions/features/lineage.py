@@ -5,6 +5,8 @@ are no evidence of interference. Overlaps between different requests are evidenc
 
 A caller neither suffers nor causes interference while it waits for its callee. Its *work periods* are the remaining
 parts of its duration. Every other activation has one work period.
+
+The scorecard's case "workflows" needs this module. Without it, more harmful pairs are missed, and some are cleared.
 """
 
 from dataclasses import dataclass, replace

@@ -14,6 +14,8 @@ An aggressor's slowdown S refers to a node that is not full. At a load L above 1
 
 With a dilution of 0, the effects multiply, as when the aggressor makes the victim need more CPU time. With 1, they
 add up, as when it makes the victim wait for something else. The dilution is fitted too.
+
+The scorecard's case "functionsim, full nodes" needs this correction. Without it, most accusations are wrong.
 """
 
 from collections.abc import Iterator

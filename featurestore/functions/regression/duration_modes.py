@@ -4,6 +4,8 @@ The distance between two modes would otherwise count as noise and hide all but t
 in the residuals of a first regression, not in the durations, because a strong aggressor also makes durations bimodal.
 Each activation's duration is then scaled to the most frequent mode, and the unchanged regression runs again.
 
+The scorecard's case "bimodal" needs this correction. Without it, many harmful pairs are missed.
+
 References:
     Silverman, Density Estimation for Statistics and Data Analysis (1986), sections 3.4 and 6.3.
 """

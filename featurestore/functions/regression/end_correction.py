@@ -18,6 +18,8 @@ The derivation assumes that co-runners slow down all parts of an activation equa
 ends with a wait or starts its successor. `coefficient_estimation` detects such cases, and the fit is repeated without
 the correction.
 
+``test_slowdowns_are_unbiased`` needs this correction. Without it, a slowdown of 150 % is estimated at about half.
+
 References:
     Stein, Ann. Statist. 9 (1981) 1135. Kalbfleisch and Prentice, The Statistical Analysis of Failure Time Data
     (2002), ch. 6, for time-dependent covariates. Combining them in this way is specific to this project.

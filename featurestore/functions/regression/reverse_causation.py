@@ -15,6 +15,9 @@ with variance (1 + s)^2 rate E[w^2] / T. If log T has variance v, regressing it 
 v / 2 * s / (1 + s). If co-runners last longer than the activation, the slope is smaller by about T / w. This
 derivation is specific to this project. For log-normal durations with T >= w, the exact slope is 0.7 to 1.8 times
 this value.
+
+``test_aggressor_is_not_reported_as_the_victim_of_a_short_function`` needs this correction. Without it, the victim
+appears to slow down its aggressor.
 """
 
 from collections.abc import Sequence

@@ -13,6 +13,8 @@ respect to the log duration. The mean slowdown is q S_b.
 Both q and S_b are marginalised on a grid. Aggressors are selected one at a time, so that a harmless function that
 often runs next to a harmful one gets no credit for the same outliers. Another aggressor may hit the same activations
 as those already selected, or others at random. Both cases count as equally likely.
+
+The scorecard's case "tail only" needs this module. Without it, harmful pairs are cleared instead of found.
 """
 
 from dataclasses import dataclass
