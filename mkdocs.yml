@@ -1,5 +1,7 @@
 site_name: Co-location Advisor
 site_dir: build/site
+# MkDocs does not rewrite the paths in <picture> elements, so each page must stay in the directory of its source.
+use_directory_urls: false
 theme:
   name: material
   font: false
@@ -29,7 +31,6 @@ nav:
   - Tutorials:
       - tutorial.md
       - tutorials/pipeline.md
-      - tutorial-trial.md
   - concepts.md
   - How-to guides:
       - Find and fix problems:
@@ -50,22 +51,17 @@ nav:
           - how-to/check-a-placement.md
           - how-to/apply-recommendations.md
           - how-to/gitops-patches.md
-          - how-to/trial.md
-      - Use OpenWhisk:
           - how-to/openwhisk.md
-          - how-to/invoker-logs.md
-          - how-to/import-history.md
+          - how-to/trial.md
       - Work with the data:
           - how-to/query.md
-          - how-to/import-windows.md
+          - how-to/import.md
           - how-to/export-parquet.md
           - how-to/spark.md
       - Declare requirements:
           - how-to/hardware-intents.md
           - how-to/disk-affinity.md
           - how-to/stream-jobs.md
-          - how-to/host-constraints.md
-          - how-to/consistent-regions.md
       - Extend the advisor:
           - how-to/add-a-counted-resource.md
   - Explanation:
@@ -79,7 +75,6 @@ nav:
       - explanation/recommendations.md
       - explanation/scheduler-model.md
       - explanation/forecast.md
-      - explanation/trial.md
       - explanation/collection.md
       - explanation/scale.md
       - project/ARCHITECTURE.md
@@ -95,5 +90,4 @@ nav:
       - reference/monitoring-setups.md
       - reference/tested-integrations.md
       - reference/workflows.md
-      - reference/region-protocol.md
       - reference/region-transitions.md

@@ -11,7 +11,7 @@ from msgspec import structs
 from featurestore.records.trials import Trial
 from featurestore.trial.verdict import Measurements, Samples, build_result
 
-TRIAL = Trial(id="t", cluster="c", started=datetime(2026, 3, 2, tzinfo=UTC))
+TRIAL = Trial(id="t", cluster="c", holdout_share=0.2, started=datetime(2026, 3, 2, tzinfo=UTC))
 NOW = TRIAL.started + timedelta(days=1)
 
 
@@ -54,6 +54,14 @@ def test_gives_no_verdict_on_too_few_pods(measurements: Measurements, reason: st
 
     assert (result.verdict, result.gain, result.history) == ("none", None, ())
     assert reason in result.reason
+
+
+@pytest.mark.parametrize("share", [0.2, 0.8])
+def test_an_arm_that_is_smaller_than_expected_lacks_no_scores(share: float) -> None:
+    measurements = measure(400, 0.5, one_in=2)
+    measurements.scores.holdout_share[:] = share
+
+    assert build_result(TRIAL, measurements, NOW).verdict == "faster"
 
 
 def test_claims_no_gain_if_advised_pods_lack_scores_more_often() -> None:
