@@ -129,7 +129,7 @@ def fit_prior(victim: Ints, neighbours: Neighbours, likelihood: Floats) -> Float
             class_gradient += _CLASS_SD * excess.sum(axis=(1, 2))
             propensity_gradient[rows] = np.tensordot(_SCORES, excess, 1).T
         gradient = np.concatenate([class_gradient, features.T @ propensity_gradient.ravel()])
-        penalty = coefficients @ coefficients / 2
+        penalty = float(coefficients @ coefficients) / 2
         return penalty - log_likelihood, coefficients - gradient
 
     fold = (victim + aggressor) % _FOLDS
