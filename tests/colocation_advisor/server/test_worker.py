@@ -13,6 +13,7 @@ import httpx
 import jsonpatch
 import kubernetes_validate
 import pytest
+import structlog
 from structlog.testing import capture_logs
 
 from colocation_advisor.server.main import Worker
@@ -141,6 +142,7 @@ def test_warns_when_no_cluster_is_selected(
         replace(make_sample_snapshot(version="v1", nodes=[node_row("a")]), clusters=clusters),
         tmp_path / "db.snapshot",
     )
+    structlog.reset_defaults()  # An earlier command in this process may have raised the log level.
     with capture_logs() as logs:
         Worker(_settings_without_clusters(tmp_path, selected), None)
     assert [item["clusters"] for item in logs if "serve.cluster" in item["event"]] == warned
