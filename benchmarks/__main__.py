@@ -10,7 +10,7 @@ import traceback
 from collections.abc import Sequence
 from pathlib import Path
 
-from benchmarks.reporting import ROUNDS, Figure, format_table, read_commit, save_results
+from benchmarks.reporting import ROUNDS, Figure, MissingProgram, format_table, read_commit, save_results
 
 #: The module of each benchmark. A module defines ``run(scale)``, ``soak(scale)`` or both, which return a list of
 #: figures. A function that repeats its measurement also takes ``rounds``.
@@ -40,6 +40,7 @@ BENCHMARKS = {
     "false_fixes": "remedies.false_fixes",
     "histories": "histories.run",
     "trial": "trial.verdicts",
+    "trial_times": "trial.daily_rollouts",
     "closed_loop": "placement.closed_loop",
     "regions": "regions.soak",
 }
@@ -61,6 +62,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
             figures = _run_benchmark(name, args)
         except ModuleNotFoundError as error:
             print(f"\n## {name}\nneeds {error.name}, which `make test` installs", flush=True)
+            failed.append(name)
+            continue
+        except MissingProgram as error:
+            print(f"\n## {name}\n{error}", flush=True)
             failed.append(name)
             continue
         except Exception:  # One failure must not prevent the remaining benchmarks from running.

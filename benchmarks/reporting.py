@@ -13,6 +13,10 @@ import numpy as np
 ROUNDS = 7
 
 
+class MissingProgram(Exception):
+    """A measurement cannot run on this machine. The message says what to install."""
+
+
 @dataclass(frozen=True, slots=True)
 class Figure:
     """One row of a benchmark's table.

@@ -11,11 +11,10 @@ from multiprocessing import get_context
 from pathlib import Path
 
 from benchmarks.accuracy import results
-from benchmarks.accuracy.inputs import MissingInput
 from benchmarks.accuracy.results import RowResult, find_regressions, format_table, read_results, write_results
 from benchmarks.accuracy.rows import ROWS, measure_row
 from benchmarks.accuracy.scoring import PUBLISHED_SEED_OFFSET, ScorecardRow
-from benchmarks.reporting import read_commit
+from benchmarks.reporting import MissingProgram, read_commit
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -84,7 +83,7 @@ def _measure_rows(
                 row = futures[future]
                 try:
                     measured[row.name] = RowResult(commit, row.seeds, future.result())
-                except MissingInput as error:
+                except MissingProgram as error:
                     left_out.append(f"{row.name} {error}")
                     continue
                 if destination:

@@ -15,6 +15,7 @@ from unittest import mock
 
 import numpy as np
 
+from benchmarks.reporting import MissingProgram
 from colocation_advisor import Result, scan
 from colocation_advisor.cli import main
 from tests.support import prometheus
@@ -23,10 +24,6 @@ from tests.support.locations import REPOSITORY
 
 OWN_INPUTS: Final = REPOSITORY / "tests" / "inputs"
 RECORDINGS: Final = REPOSITORY / "benchmarks" / "recordings"
-
-
-class MissingInput(Exception):
-    """A row cannot be measured on this machine."""
 
 
 def drop_kind(workload: str) -> str:
@@ -59,9 +56,9 @@ def format_period(series: Iterable[RawSeries], since: int, until: int) -> list[s
 
 
 def scan_samples(samples: list[str], since: int, until: int, kubeconfig: Path | None = None) -> Result:
-    """Load OpenMetrics samples into Prometheus and scan a period, or raise `MissingInput` if it is not installed."""
+    """Load OpenMetrics samples into Prometheus and scan a period. Raises `MissingProgram` without Prometheus."""
     if prometheus.MISSING:
-        raise MissingInput(f"needs the program {prometheus.MISSING[0]}")
+        raise MissingProgram(f"needs the program {prometheus.MISSING[0]}")
     with (
         tempfile.TemporaryDirectory() as home,
         mock.patch.dict(os.environ, KUBECONFIG=str(kubeconfig or f"{home}/missing")),

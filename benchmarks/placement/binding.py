@@ -1,18 +1,13 @@
 """The rate at which a real scheduler binds pods, with and without the webhook's patch.
 
-The pods resemble those that OpenWhisk invokers create. The benchmark needs a disposable cluster: set
-``COLOCATION_DISPOSABLE_CLUSTER=1`` and ``KUBECONFIG``.
-
-By default the timings include creating the pods. To time binding alone, set ``COLOCATION_SCHEDULER_PID``. The
-scheduler is then paused while the pods are created, so it must run without leader election.
+The pods resemble those that OpenWhisk invokers create. The timings include creating them.
+The benchmark starts its own control plane.
 """
 
 import base64
 import itertools
 import json
-import os
 import random
-import signal
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -22,14 +17,7 @@ from typing import Any, cast
 import jsonpatch
 import pyarrow as pa
 
-from benchmarks.placement.cluster import (
-    INVOKER_ROLE,
-    NAMESPACE,
-    ROUND_LABEL,
-    Cluster,
-    action_pod,
-    find_disposable_cluster,
-)
+from benchmarks.placement.cluster import INVOKER_ROLE, NAMESPACE, ROUND_LABEL, Cluster, action_pod, start_cluster
 from benchmarks.reporting import ROUNDS, Figure, summarize
 from benchmarks.serving.scenario import CLUSTER, build_snapshot, function_name
 from colocation_advisor.server.state.assumed_pods import AssumedPods
@@ -51,14 +39,11 @@ _PodFactory = Callable[[str, str], dict[str, Any]]
 
 def run(scale: float = 1.0, rounds: int = ROUNDS) -> list[Figure]:
     """Measure 500 pods per round on 1,000 nodes at full scale, with and without running pods."""
-    kubeconfig = find_disposable_cluster("binding")
-    if kubeconfig is None:
-        return []
     nodes, pods = max(20, int(_NODES * scale)), max(20, int(_PODS * scale))
     full, running = _build_scenario(nodes, pods)
     empty = replace(full, tables={**full.tables, "placements": full["placements"].slice(0, 0)})
-    cluster = Cluster(kubeconfig)
-    try:
+    with start_cluster() as kubeconfig:
+        cluster = Cluster(kubeconfig)
         labels = map(json.loads, full["nodes"]["labels"].to_pylist())
         cluster.create_nodes(dict(zip(full["nodes"]["node"].to_pylist(), labels, strict=True)), cpu="32")
         empty_view = load_view(empty, CLUSTER, empty.created)
@@ -74,8 +59,6 @@ def run(scale: float = 1.0, rounds: int = ROUNDS) -> list[Figure]:
             _figure(f"{description}, with {pods} running pods", pods, with_running_pods),
             _figure(f"{description}, without their own node affinity", pods, without_affinity),
         ]
-    finally:
-        cluster.clean()
 
 
 def _measure_rounds(
@@ -98,7 +81,6 @@ def _measure_rounds(
 def _figure(description: str, pods: int, durations: Mapping[str, Sequence[float]]) -> Figure:
     plain, patched = summarize(durations["plain"]), summarize(durations["patched"])
     ratio = plain.median / patched.median
-    scope = "binding only" if _scheduler_pid() else "including creation"
     return Figure(
         f"binding rate of {description}",
         pods / patched.median,
@@ -106,7 +88,7 @@ def _figure(description: str, pods: int, durations: Mapping[str, Sequence[float]
         pods / plain.median,
         ratio,
         patched.spread,
-        note=f"{len(durations['plain'])} interleaved rounds, {scope}; baseline: unpatched pods",
+        note=f"{len(durations['plain'])} interleaved rounds, including creation; baseline: unpatched pods",
     )
 
 
@@ -174,26 +156,13 @@ def _encode_review(pod: Mapping[str, Any]) -> bytes:
     return json.dumps({"kind": "AdmissionReview", "apiVersion": "admission.k8s.io/v1", "request": request}).encode()
 
 
-def _scheduler_pid() -> int | None:
-    pid = os.environ.get("COLOCATION_SCHEDULER_PID", "")
-    return int(pid) if pid.isdigit() else None
-
-
 def _time_binding(cluster: Cluster, pods: Sequence[Mapping[str, Any]], label: str) -> float:
     """Create the pods with a round label, return the seconds until all are bound, and delete them."""
-    scheduler = _scheduler_pid()
     for pod in pods:
         pod["metadata"]["labels"][ROUND_LABEL] = label
     with cluster.watch_bound(label) as bound:
         started = time.perf_counter()
-        if scheduler:
-            os.kill(scheduler, signal.SIGSTOP)
-        try:
-            cluster.create_pods(pods)
-        finally:
-            if scheduler:
-                started = time.perf_counter()
-                os.kill(scheduler, signal.SIGCONT)
+        cluster.create_pods(pods)
         if sum(1 for _ in itertools.islice(bound, len(pods))) < len(pods):
             raise RuntimeError(f"the pods of round {label} were not bound in time")
         seconds = time.perf_counter() - started

@@ -10,8 +10,7 @@ The webhook runs as ``colocate serve``, watches the cluster, and has a nearly pe
 A pod's first-ranked node is the first one in its ``expected`` annotation. Many nodes tie, and the ranking ages
 quickly, so few pods land there even when the placement is good.
 
-The benchmark needs a disposable cluster without other nodes: set ``COLOCATION_DISPOSABLE_CLUSTER=1`` and
-``KUBECONFIG``. The API server must be able to reach ``localhost``.
+The benchmark starts its own control plane.
 """
 
 import base64
@@ -32,7 +31,7 @@ from typing import Any, NamedTuple
 import httpx
 import numpy as np
 
-from benchmarks.placement.cluster import INVOKER_ROLE, PODS, ROUND_LABEL, Cluster, action_pod, find_disposable_cluster
+from benchmarks.placement.cluster import INVOKER_ROLE, PODS, ROUND_LABEL, Cluster, action_pod, start_cluster
 from benchmarks.reporting import Figure
 from benchmarks.serving.scenario import CLUSTER, build_table, function_name, write_config
 from featurestore.array_types import Floats, Ints
@@ -114,17 +113,15 @@ class _Result(NamedTuple):
 
 def run(scale: float = 1.0, seeds: Sequence[int] = SEEDS) -> list[Figure]:
     """Measure each setting and arrival pattern for five seeds at full scale, which takes about five minutes."""
-    kubeconfig = find_disposable_cluster("closed_loop")
-    if kubeconfig is None:
-        return []
     results: dict[tuple[Setting, str], list[_Result]] = {}
-    cluster = Cluster(kubeconfig)
-    for seed in seeds[: max(round(scale * len(seeds)), 1)]:
-        scenario = generate_scenario(seed)
-        with tempfile.TemporaryDirectory() as directory, _serve(scenario, kubeconfig, Path(directory)) as webhook:
-            for setting in SETTINGS:
-                for arrival, result in _measure(cluster, webhook, scenario, setting).items():
-                    results.setdefault((setting, arrival), []).append(result)
+    with start_cluster() as kubeconfig:
+        cluster = Cluster(kubeconfig)
+        for seed in seeds[: max(round(scale * len(seeds)), 1)]:
+            scenario = generate_scenario(seed)
+            with tempfile.TemporaryDirectory() as directory, _serve(scenario, kubeconfig, Path(directory)) as webhook:
+                for setting in SETTINGS:
+                    for arrival, result in _measure(cluster, webhook, scenario, setting).items():
+                        results.setdefault((setting, arrival), []).append(result)
     return [_figure(setting, arrival, by_seed) for (setting, arrival), by_seed in results.items()]
 
 

@@ -2,6 +2,7 @@
 
 import json
 import os
+import tempfile
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -10,7 +11,9 @@ from typing import Any, TypeVar
 
 from kubernetes.client import ApiClient
 
+from benchmarks.reporting import MissingProgram
 from pipeline.clients.kubeconfig import load_configuration
+from tests.support.control_plane import PROGRAMS, start_control_plane
 
 T = TypeVar("T")
 
@@ -33,6 +36,19 @@ def find_disposable_cluster(benchmark: str) -> Path | None:
         return Path(kubeconfig)
     print(f"{benchmark}: skipped; set COLOCATION_DISPOSABLE_CLUSTER=1 and point KUBECONFIG to a disposable cluster")
     return None
+
+
+@contextmanager
+def start_cluster(*, controllers: bool = False) -> Iterator[Path]:
+    """Run a control plane without nodes, optionally with the controller manager, and yield its kubeconfig.
+
+    Raises:
+        MissingProgram: If Kubernetes is not installed.
+    """
+    if not PROGRAMS.is_dir():
+        raise MissingProgram("needs etcd and Kubernetes, which `make install-kubernetes` installs")
+    with tempfile.TemporaryDirectory() as home, start_control_plane(Path(home), controllers=controllers) as plane:
+        yield plane.kubeconfig
 
 
 def action_pod(serial: str, function: str, cpu: str = "100m") -> dict[str, Any]:

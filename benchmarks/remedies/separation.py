@@ -2,8 +2,7 @@
 
 Each generated cluster is a pool of fake nodes with a victim, an aggressor and other pods. The victim may have its own
 anti-affinity, topology spread and update strategy. If the plan rejects a separation, the strongest patch is applied
-anyway, to see whether that was necessary. The benchmark needs a disposable cluster with a controller manager but
-without the node lifecycle controller, and plays the kubelets itself.
+anyway, to see whether that was necessary. The benchmark starts its own control plane, and plays the kubelets itself.
 """
 
 import random
@@ -12,7 +11,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
-from benchmarks.placement.cluster import Cluster, find_disposable_cluster
+from benchmarks.placement.cluster import Cluster, start_cluster
 from benchmarks.reporting import Figure
 from featurestore.records.findings import Findings
 from pipeline.clients.kubernetes import KubernetesClient
@@ -38,19 +37,12 @@ Json = dict[str, Any]
 
 def run(scale: float) -> list[Figure]:
     """Generate the clusters in batches, apply a patch in each, and compare the result with the prediction."""
-    if (kubeconfig := find_disposable_cluster("separation")) is None:
-        return []
-    api, client = Cluster(kubeconfig), KubernetesClient(kubeconfig=kubeconfig)
     results: list[tuple[bool, bool]] = []
     seeds = range(_SEED, _SEED + max(round(CLUSTERS * scale), 1))
     for first in range(0, len(seeds), _BATCH):
-        try:
-            results += _run_batch(api, client, seeds[first : first + _BATCH])
-        finally:
-            api.call("DELETE", f"{_DEPLOYMENTS}?labelSelector=pool")
-            api.call("DELETE", f"{_DEPLOYMENTS.replace('deployments', 'replicasets')}?labelSelector=pool")
-            api.call("DELETE", f"{_PODS}?labelSelector=pool&gracePeriodSeconds=0")
-            api.clean()
+        with start_cluster(controllers=True) as kubeconfig:
+            client = KubernetesClient(kubeconfig=kubeconfig)
+            results += _run_batch(Cluster(kubeconfig), client, seeds[first : first + _BATCH])
     accepted, rejected = ([worked for predicted, worked in results if predicted == kind] for kind in (True, False))
     right = 100 * sum(accepted) / max(len(accepted), 1)
     needless = 100 * sum(rejected) / max(len(rejected), 1)
