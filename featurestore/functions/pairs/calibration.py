@@ -4,6 +4,9 @@ True labels are never available, so each probability is checked against data tha
 prediction from other pairs is checked against the pair's own measurements. An estimate from one half of the
 measurements is checked against the other half. Errors that affect both halves alike cannot be detected.
 
+The case "60 k" of the benchmark ``interference`` needs the correction. Without it, the probabilities of pairs that
+never met are too cautious in some clusters, and their calibration error exceeds the benchmark's limit there.
+
 References:
     Platt, Advances in Large Margin Classifiers (1999) 61 (intercept and slope of the log odds).
     DeGroot and Fienberg, The Statistician 32 (1983) 12 (reliability).
