@@ -10,7 +10,7 @@ import traceback
 from collections.abc import Sequence
 from pathlib import Path
 
-from benchmarks.reporting import ROUNDS, Figure, MissingProgram, format_table, read_commit, save_results
+from benchmarks.reporting import ROUNDS, Figure, MissingRequirement, format_table, read_commit, save_results
 
 #: The module of each benchmark. A module defines ``run(scale)``, ``soak(scale)`` or both, which return a list of
 #: figures. A function that repeats its measurement also takes ``rounds``.
@@ -64,7 +64,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             print(f"\n## {name}\nneeds {error.name}, which `make test` installs", flush=True)
             failed.append(name)
             continue
-        except MissingProgram as error:
+        except MissingRequirement as error:
             print(f"\n## {name}\n{error}", flush=True)
             failed.append(name)
             continue

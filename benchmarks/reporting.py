@@ -1,6 +1,7 @@
 """Figures, summaries of repeated timings, and the Markdown tables in RESULTS.md."""
 
 import platform
+import shutil
 import subprocess
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -13,8 +14,15 @@ import numpy as np
 ROUNDS = 7
 
 
-class MissingProgram(Exception):
-    """A measurement cannot run on this machine. The message says what to install."""
+class MissingRequirement(Exception):
+    """A measurement cannot run on this machine. The message says what it needs."""
+
+
+def require_programs(*names: str) -> None:
+    """Raise `MissingRequirement` unless all these programs are on PATH."""
+    for name in names:
+        if shutil.which(name) is None:
+            raise MissingRequirement(f"needs the program {name}; CONTRIBUTING.md says how to install it")
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,7 +14,7 @@ from benchmarks.accuracy import results
 from benchmarks.accuracy.results import RowResult, find_regressions, format_table, read_results, write_results
 from benchmarks.accuracy.rows import ROWS, measure_row
 from benchmarks.accuracy.scoring import PUBLISHED_SEED_OFFSET, ScorecardRow
-from benchmarks.reporting import MissingProgram, read_commit
+from benchmarks.reporting import MissingRequirement, read_commit
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -83,7 +83,7 @@ def _measure_rows(
                 row = futures[future]
                 try:
                     measured[row.name] = RowResult(commit, row.seeds, future.result())
-                except MissingProgram as error:
+                except MissingRequirement as error:
                     left_out.append(f"{row.name} {error}")
                     continue
                 if destination:

@@ -15,7 +15,7 @@ from unittest import mock
 
 import numpy as np
 
-from benchmarks.reporting import MissingProgram
+from benchmarks.reporting import require_programs
 from colocation_advisor import Result, scan
 from colocation_advisor.cli import main
 from tests.support import prometheus
@@ -56,9 +56,8 @@ def format_period(series: Iterable[RawSeries], since: int, until: int) -> list[s
 
 
 def scan_samples(samples: list[str], since: int, until: int, kubeconfig: Path | None = None) -> Result:
-    """Load OpenMetrics samples into Prometheus and scan a period. Raises `MissingProgram` without Prometheus."""
-    if prometheus.MISSING:
-        raise MissingProgram(f"needs the program {prometheus.MISSING[0]}")
+    """Load OpenMetrics samples into Prometheus and scan a period."""
+    require_programs("prometheus", "promtool")
     with (
         tempfile.TemporaryDirectory() as home,
         mock.patch.dict(os.environ, KUBECONFIG=str(kubeconfig or f"{home}/missing")),

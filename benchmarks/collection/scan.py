@@ -25,7 +25,7 @@ import numpy as np
 
 from benchmarks.collection.changing_cluster import DATABASE, LEAK, NIGHTLY, ChangingCluster
 from benchmarks.processes import wait_for_peak_memory_mib
-from benchmarks.reporting import Figure
+from benchmarks.reporting import Figure, require_programs
 from tests.support.incident_nodes import START, RawSeries
 from tests.support.prometheus import start_victoria_metrics
 
@@ -51,6 +51,7 @@ class TimedScan(NamedTuple):
 
 def run(scale: float = 1.0) -> list[Figure]:
     """Scan with an empty cache, then the last 15 minutes, and then the whole period again."""
+    require_programs("victoria-metrics")
     days = max(1, round(min(scale, 1) * DAYS))
     cluster = ChangingCluster(days, size=max(1, round(scale)))
     with tempfile.TemporaryDirectory(prefix="scan-") as name, start_victoria_metrics(Path(name, "data")) as url:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from benchmarks.histories.checks import RULES, find_violations, observe
 from benchmarks.histories.generator import History, draw_history
-from benchmarks.reporting import Figure
+from benchmarks.reporting import Figure, require_programs
 from jobs.runtime import logs
 
 _CRASH = "no exception"
@@ -16,6 +16,7 @@ _CRASH = "no exception"
 
 def run(scale: float) -> list[Figure]:
     """Check 200 histories, and print each violation with its seed and stories."""
+    require_programs("prometheus", "promtool")
     logs.configure(logs.LEVELS["error"])
     bounds = os.environ.get("COLOCATION_HISTORY_SEEDS", f"0:{max(round(200 * scale), 1)}")
     seeds = range(*map(int, bounds.split(":")))

@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 
 from kubernetes.client import ApiClient
 
-from benchmarks.reporting import MissingProgram
+from benchmarks.reporting import MissingRequirement
 from pipeline.clients.kubeconfig import load_configuration
 from tests.support.control_plane import PROGRAMS, start_control_plane
 
@@ -29,13 +29,12 @@ _WORKERS = 8
 _WATCH_TIMEOUT_S = 300
 
 
-def find_disposable_cluster(benchmark: str) -> Path | None:
-    """Return the kubeconfig of the disposable cluster. Without one, print that the benchmark is skipped."""
-    kubeconfig = os.environ.get("KUBECONFIG")
-    if os.environ.get("COLOCATION_DISPOSABLE_CLUSTER") == "1" and kubeconfig:
-        return Path(kubeconfig)
-    print(f"{benchmark}: skipped; set COLOCATION_DISPOSABLE_CLUSTER=1 and point KUBECONFIG to a disposable cluster")
-    return None
+def require_disposable_cluster() -> None:
+    """Raise `MissingRequirement` unless the user has named a cluster that may be changed."""
+    if os.environ.get("COLOCATION_DISPOSABLE_CLUSTER") != "1" or not os.environ.get("KUBECONFIG"):
+        raise MissingRequirement(
+            "needs real nodes; point KUBECONFIG to a disposable cluster and set COLOCATION_DISPOSABLE_CLUSTER=1"
+        )
 
 
 @contextmanager
@@ -43,10 +42,10 @@ def start_cluster(*, controllers: bool = False) -> Iterator[Path]:
     """Run a control plane without nodes, optionally with the controller manager, and yield its kubeconfig.
 
     Raises:
-        MissingProgram: If Kubernetes is not installed.
+        MissingRequirement: If Kubernetes is not installed.
     """
     if not PROGRAMS.is_dir():
-        raise MissingProgram("needs etcd and Kubernetes, which `make install-kubernetes` installs")
+        raise MissingRequirement("needs etcd and Kubernetes, which `make install-kubernetes` installs")
     with tempfile.TemporaryDirectory() as home, start_control_plane(Path(home), controllers=controllers) as plane:
         yield plane.kubeconfig
 

@@ -34,7 +34,7 @@ import httpx
 import numpy as np
 import pandas as pd
 
-from benchmarks.placement.cluster import find_disposable_cluster
+from benchmarks.placement.cluster import require_disposable_cluster
 from benchmarks.remedies import installation, real_nodes, state_metrics
 from benchmarks.reporting import Figure
 from colocation_advisor.demo.service_scan import load_service_recording
@@ -122,8 +122,7 @@ class _Story:
 
 def run(scale: float) -> list[Figure]:
     """Play both stories side by side, in at most 15 minutes. `scale` stretches that limit."""
-    if find_disposable_cluster("alert_to_fix") is None:
-        return []
+    require_disposable_cluster()
     deadline = time.time() + _LIMIT_S * scale
     kill = _Story(
         name="kill",

@@ -20,7 +20,7 @@ from typing import Final
 import numpy as np
 import pandas as pd
 
-from benchmarks.placement.cluster import find_disposable_cluster
+from benchmarks.placement.cluster import require_disposable_cluster
 from benchmarks.remedies import real_nodes
 from benchmarks.reporting import Figure
 from colocation_advisor.scanner.connection import read_cluster
@@ -41,8 +41,7 @@ _START_S, _PHASE_S, _CHANGE_S = 25, 150, 60
 
 def run(scale: float) -> list[Figure]:
     """Measure, in about seven minutes. `scale` stretches the two measurements."""
-    if find_disposable_cluster("batch_pool") is None:
-        return []
+    require_disposable_cluster()
     nodes = sorted(node["metadata"]["name"] for node in list_objects("nodes"))
     length = round(_PHASE_S * scale)
     with tempfile.TemporaryDirectory() as directory:

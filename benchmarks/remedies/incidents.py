@@ -24,7 +24,7 @@ from typing import NamedTuple
 import httpx
 import msgspec
 
-from benchmarks.placement.cluster import find_disposable_cluster
+from benchmarks.placement.cluster import require_disposable_cluster
 from benchmarks.remedies import incident_pod, state_metrics
 from benchmarks.reporting import Figure
 from colocation_advisor.report.terminal import render_summary
@@ -56,8 +56,7 @@ _SITUATIONS = (
 
 def run(scale: float) -> list[Figure]:
     """Run the four situations side by side, in about 12 minutes. `scale` stretches the quiet time before the load."""
-    if find_disposable_cluster("incident_remedies") is None:
-        return []
+    require_disposable_cluster()
     stop = threading.Event()
     with tempfile.TemporaryDirectory() as directory, ThreadPoolExecutor(len(_SITUATIONS) + 1) as pool:
         lab = Path(directory)

@@ -42,7 +42,7 @@ import msgspec
 import numpy as np
 import pandas as pd
 
-from benchmarks.placement.cluster import find_disposable_cluster
+from benchmarks.placement.cluster import require_disposable_cluster
 from benchmarks.remedies import client
 from benchmarks.reporting import Figure
 from colocation_advisor.report.terminal import render_summary
@@ -79,8 +79,7 @@ done; true""".replace("UNIT", _UNIT)
 
 def run(scale: float) -> list[Figure]:
     """Run the selected situations, in about 24 minutes for all. `scale` stretches their history."""
-    if find_disposable_cluster("remedies") is None:
-        return []
+    require_disposable_cluster()
     figures = []
     with tempfile.TemporaryDirectory() as directory:
         lab = Path(directory)

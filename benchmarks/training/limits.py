@@ -23,7 +23,7 @@ from benchmarks.accuracy.inputs import run_command
 from benchmarks.collection.changing_cluster import ChangingCluster
 from benchmarks.collection.scan import compare_times, import_history
 from benchmarks.processes import run_in_subprocess, run_with_peak_memory
-from benchmarks.reporting import Figure
+from benchmarks.reporting import Figure, require_programs
 from benchmarks.training.spark import MASTER, configure_spark
 from tests.support.incident_nodes import START
 from tests.support.prometheus import start_victoria_metrics
@@ -56,6 +56,7 @@ class _Times(NamedTuple):
 
 def run(scale: float = 1.0) -> list[Figure]:
     """Collect a day without its last five minutes, then those minutes, and train on it."""
+    require_programs("victoria-metrics")
     end = datetime.fromtimestamp(START, UTC) + timedelta(days=1)
     figures: list[Figure] = []
     with tempfile.TemporaryDirectory(prefix="limits-") as name:

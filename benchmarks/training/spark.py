@@ -20,7 +20,7 @@ from typing import NamedTuple
 import numpy as np
 
 from benchmarks.processes import peak_memory_mib, run_in_subprocess, run_with_peak_memory
-from benchmarks.reporting import ROUNDS, Figure, summarize
+from benchmarks.reporting import ROUNDS, Figure, MissingRequirement, require_programs, summarize
 from benchmarks.training.full_fit import (
     END,
     WARM_UP_SIZE,
@@ -62,10 +62,10 @@ class _SparkRun(NamedTuple):
 
 
 def run(scale: float = 1.0, rounds: int = ROUNDS) -> list[Figure]:
-    """Compare the engines on ``10,000,000 * scale`` activations. Skipped if PySpark or Java is missing."""
-    if importlib.util.find_spec("pyspark") is None or shutil.which("java") is None:
-        print("\nspark: skipped; install Java and the [spark] extra")
-        return []
+    """Compare the engines on ``10,000,000 * scale`` activations."""
+    require_programs("java")
+    if importlib.util.find_spec("pyspark") is None:
+        raise MissingRequirement("needs PySpark; use .venv-spark/bin/python, which `make test-spark` installs")
     activations, functions, nodes = history_size(scale)
     local_runs, spark_runs = [], []
     with tempfile.TemporaryDirectory(prefix="spark-") as name:

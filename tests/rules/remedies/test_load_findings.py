@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from featurestore.findings.cluster_load import ClusterLoad, read_cluster_load
 from featurestore.findings.harm import rate_severity
 from featurestore.records.finding_parts import Action, Harm, Severity
-from featurestore.records.findings import Findings
+from featurestore.records.findings import Findings, SlowNode
 from featurestore.records.load_curves import LoadCurve
 from featurestore.records.verdicts import Reason
 from pipeline.records import Node, Period
@@ -169,6 +169,14 @@ def test_many_small_problems_get_one_piece_of_advice_if_the_forecast_does_not_ho
     assert action.title.startswith("Lower the CPU load")
     assert not action.changes
     assert not action.gain_s_per_day
+
+
+@pytest.mark.parametrize(("peak_request", "is_drained"), [(4.0, True), (5.0, False)])
+def test_a_drain_keeps_room_for_the_recorded_requests(peak_request, is_drained):
+    """The eighteen pods requested 72 or 90 cores, and five nodes have 80."""
+    load = dataclasses.replace(record(), requests=np.full(3, peak_request))
+    findings = Findings(other_causes=[SlowNode(node="n0", slowdown=1.0, victims=[WEB])])
+    assert bool(plan(build(hog()), findings, load).changes) == is_drained
 
 
 def test_the_old_group_keeps_room_for_the_recorded_requests():

@@ -3,10 +3,11 @@
 import pytest
 from msgspec.structs import replace
 
-from featurestore.records.finding_parts import Action, Harm
+from featurestore.records.finding_parts import Account, Action, Harm, LostTime
 from featurestore.records.findings import Findings
+from featurestore.records.incidents import SharedResource
 from rules.remedies.plan import add_plan
-from tests.support.plan_clusters import HOG, WEB, Json, build_cluster, build_findings, usage, workload
+from tests.support.plan_clusters import HOG, WEB, Json, build_cluster, build_findings, container, usage, workload
 
 POOL = "karpenter.sh/nodepool"
 REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"
@@ -38,6 +39,18 @@ def test_loss_counts_relative_to_the_victim(loss: Json, kind: str) -> None:
     harm = Harm(slowdown=0.5, request_s=1000, **loss)
     pair = replace(FINDINGS.findings[0], harm=harm, disruptions=int(harm.is_disruptive))
     assert plan(replace(FINDINGS, findings=[pair])).kind == kind
+
+
+@pytest.mark.parametrize(("other_loss_s", "gets_nodes"), [(500, True), (2000, False)])
+def test_only_the_main_cause_of_delay_gets_a_large_pool(other_loss_s: float, gets_nodes: bool) -> None:
+    """The aggressor costs 1,000 s a day, and its pool would double the cluster."""
+    nodes = dict.fromkeys(("n1", "n2", "n3"), "4")
+    cluster = build_cluster(nodes, workload(WEB, list(nodes)), workload(HOG, list(nodes), container(request="3")))
+    lost = LostTime(1000 + other_loss_s, {HOG: 1000}, crowding_s_per_day=other_loss_s, unexplained_s_per_day=0)
+    pair = replace(FINDINGS.findings[0], resource=SharedResource.CPU)
+    findings = replace(FINDINGS, findings=[pair], lost_time=Account(cluster=lost, victims={WEB: lost}))
+    [action] = add_plan(findings, cluster).plan
+    assert (action.title == "Give batch/hog 3 nodes of its own.") == gets_nodes
 
 
 def test_tiny_workloads_get_no_nodes() -> None:
