@@ -1,5 +1,6 @@
 """Read and validate the earlier scan that ``--baseline`` names."""
 
+import json
 from datetime import datetime, timedelta
 from pathlib import Path
 from typing import Final
@@ -19,7 +20,8 @@ def read_baseline(path: Path) -> Findings:
     """Read the JSON output of an earlier scan. Raises `BadInput` if the file is anything else."""
     advice = "write it with colocate scan -o json"
     try:
-        document = path.read_bytes()
+        content = path.read_bytes()
+        document = content.decode(json.detect_encoding(content))  # Windows PowerShell redirects output as UTF-16.
         if "tracked" in msgspec.json.decode(document, type=dict[str, msgspec.Raw]):
             raise BadInput(
                 f"--baseline: {path}: comes from an older build; scan its period again with --until and -o json"

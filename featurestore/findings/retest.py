@@ -244,13 +244,15 @@ def run_retest(finding: Finding, inputs: RetestInputs, is_kept_apart: IsKeptApar
 
 def _test_since(finding: Finding, inputs: RetestInputs, since: datetime, is_kept_apart: IsKeptApart) -> Retest:
     course, history, _, change, earlier, scanned = inputs
-    # An earlier scan has measured the slowdown before anything changed.
+    # An earlier scan has measured the slowdown before anything changed, unless it saw only incidents.
+    if isinstance(earlier, NoisyNeighbour) and earlier.slowdown is None:
+        scanned = None
     measured = earlier if scanned and earlier else finding
     has_only_incidents = bool(course.occurrences) and _is_latency_withheld(finding, history, since)
     if isinstance(measured, NoisyNeighbour | CpuLimit) and _has_mean_slowdown(measured) and not has_only_incidents:
         reference = measured.reference if scanned else measure_reference(measured, history, course.occurrences, since)
         if reference:
-            result = _check_latency(measured, reference, inputs, since, is_kept_apart)
+            result = _check_latency(measured, reference, inputs._replace(scanned=scanned), since, is_kept_apart)
             receipt = result.fix or result.separation
             if result.verdict is FixVerdict.STILL_THERE or not course.has_clear_harm_after(
                 receipt.at if receipt else since

@@ -391,7 +391,7 @@ class Store:
                 path = str(self.path.absolute())
                 con.execute("ATTACH ? AS store (READ_ONLY)" if read_only else "ATTACH ? AS store", [path])
             except duckdb.Error as error:
-                if "Could not set lock" in str(error) or headers.changed():
+                if recovery.is_locked(error) or headers.changed():
                     raise self._locked_error() from None
                 if "replaying WAL" in str(error) and not recovery.is_damage(error):
                     advice = f"make its directory writable, or move {recovery.log_path(self.path)} away"

@@ -26,6 +26,11 @@ RESTORE_ADVICE: Final = "run colocate store restore with a backup, or move the f
 _DAMAGE_MESSAGES: Final = ("Corrupt database file", "Could not read enough bytes")
 
 
+def is_locked(error: duckdb.Error) -> bool:
+    """Return whether another process holds the file. DuckDB gives the second message on Windows."""
+    return "Could not set lock" in str(error) or "File is already open in" in str(error)
+
+
 def is_damage(error: duckdb.Error) -> bool:
     """Return whether an error shows that the database file is corrupt or truncated."""
     return any(message in str(error) for message in _DAMAGE_MESSAGES)
@@ -97,7 +102,7 @@ def _find_log_damage(path: Path, content: bytes) -> str | None:
             with _attached(alias):
                 return None
         except duckdb.Error as error:
-            if "Could not set lock" in str(error):
+            if is_locked(error):
                 raise TemporaryError("store", "locked", f"{path}: locked by another process") from None
             return error
 

@@ -173,7 +173,7 @@ def test_writes_the_report_and_explains_missing_patches(scan: Scan, tmp_path: Pa
 def test_baseline_checks_earlier_findings_and_fails_only_on_new_ones(scan: Scan, tmp_path: Path) -> None:
     before = scan("complete", "-o", "json", "--fail-on-new", until=END - timedelta(minutes=40))
     assert before.code == 1
-    (tmp_path / "before.json").write_text(before.out)
+    (tmp_path / "before.json").write_text(before.out, encoding="utf-16")  # As Windows PowerShell writes it.
     result = scan("complete", "--baseline", "before.json", "--fail-on-new", "-o", "markdown")
     assert (result.code, "| still there | shop/web next to batch/hog |" in result.out) == (0, True)
     assert "seconds | 1 | shop/web |" in result.out
