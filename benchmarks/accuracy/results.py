@@ -115,7 +115,7 @@ def write_results(path: Path, results: Mapping[str, RowResult]) -> None:
 
 
 def render_page() -> str:
-    """Return the page of the documentation. A row without a published result shows that of the merge check."""
-    results = read_results(RESULTS) | read_results(PUBLISHED)
+    """Return the page of the documentation, with the published results."""
+    results = read_results(PUBLISHED)
     introduction = PAGE.read_text(encoding="utf-8").partition(_TABLE_MARKER)[0]
     return f"{introduction}{_TABLE_MARKER}\n{format_table(results, {})}"
