@@ -100,6 +100,7 @@ def test_every_row_has_committed_results_and_the_documentation_shows_them() -> N
     committed = results.read_results(results.RESULTS)
     seeds = {name: list(result.seeds) for name, result in committed.items()}
     assert seeds == {row.name: list(row.seeds) for row in ROWS}
+    assert results.read_results(results.PUBLISHED).keys() == committed.keys()
     assert results.PAGE.read_text(encoding="utf-8") == results.render_page()
 
 
