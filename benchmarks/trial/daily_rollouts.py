@@ -27,7 +27,7 @@ _POD_NOISE: Final = 0.045
 
 @dataclass(frozen=True, slots=True)
 class Effect:
-    """What happens to held-out pods, and never to advised ones.
+    """A change in latency that affects only held-out pods.
 
     Attributes:
         factor: The factor on the latency of an affected pod. Below 1, the advice does harm.
