@@ -5,6 +5,7 @@ Set ``COLOCATION_COMPARED_PODS`` to compare more pods than the default 200.
 
 import os
 import time
+import uuid
 from collections import Counter
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -30,11 +31,17 @@ POLICY = Policy(mode="require", workflow_namespaces=frozenset({"ow"}))
 
 def schedule(cluster: Cluster, pod: dict[str, Any], *, keep: bool = False) -> str:
     """Create a pod and return its node, or "" if the scheduler finds none. Only a bound pod can be kept."""
-    path = f"{PODS}/{cluster.create(PODS, pod)['metadata']['name']}"
+    # Each attempt needs its own name: a late status update of a deleted pod can delete a new pod of the same name.
+    # The end of the name must stay, because it identifies the function.
+    name = pod["metadata"]["name"].replace("wsk", f"wsk{uuid.uuid4().hex[:8]}", 1)
+    cluster.create(PODS, {**pod, "metadata": {**pod["metadata"], "name": name}})
+    path = f"{PODS}/{name}"
     current: dict[str, Any] = {}
 
     def is_decided() -> bool:
-        current.update(cluster.call("GET", path)[1])
+        status, response = cluster.call("GET", path)
+        assert status == 200, (status, response)
+        current.update(response)
         conditions = current["status"].get("conditions") or ()
         return "nodeName" in current["spec"] or any(entry.get("reason") == "Unschedulable" for entry in conditions)
 
