@@ -7,9 +7,10 @@ import httpx
 import pytest
 import structlog
 from structlog.contextvars import merge_contextvars
-from structlog.testing import LogCapture, capture_logs
+from structlog.testing import LogCapture
 
 from colocation_advisor.server.auth import Token
+from tests.support.logs import capture_logs
 from tests.support.service import FakeBackend, encode_json, review, serve_app
 
 

@@ -13,8 +13,6 @@ import httpx
 import jsonpatch
 import kubernetes_validate
 import pytest
-import structlog
-from structlog.testing import capture_logs
 
 from colocation_advisor.server.main import Worker
 from featurestore.registry import snapshot_file
@@ -23,6 +21,7 @@ from featurestore.store.database import Store
 from jobs.config import Settings, served_cluster_name
 from pipeline.errors import BadInput
 from tests.support.kube_server import KubeServer, serving
+from tests.support.logs import capture_logs
 from tests.support.sample_snapshot import AGGRESSOR, LABELS, make_sample_snapshot, node_row, placement_row
 from tests.support.service import encode_json, review, serve_app
 from tests.support.waiting import wait_until
@@ -142,7 +141,6 @@ def test_warns_when_no_cluster_is_selected(
         replace(make_sample_snapshot(version="v1", nodes=[node_row("a")]), clusters=clusters),
         tmp_path / "db.snapshot",
     )
-    structlog.reset_defaults()  # An earlier command in this process may have raised the log level.
     with capture_logs() as logs:
         Worker(_settings_without_clusters(tmp_path, selected), None)
     assert [item["clusters"] for item in logs if "serve.cluster" in item["event"]] == warned

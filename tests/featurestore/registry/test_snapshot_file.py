@@ -7,11 +7,11 @@ import time
 from pathlib import Path
 
 import pytest
-from structlog.testing import capture_logs
 
 from featurestore.registry import snapshot_file
 from featurestore.snapshot import Snapshot
 from pipeline.errors import BadInput
+from tests.support.logs import capture_logs
 from tests.support.snapshots import read_header, snapshot
 from tests.support.stores import NOON
 

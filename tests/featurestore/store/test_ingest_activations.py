@@ -10,7 +10,6 @@ from typing import Any
 
 import pyarrow as pa
 import pytest
-from structlog.testing import capture_logs
 
 from featurestore.store import activation_staging as store_activations
 from featurestore.store import queries
@@ -19,6 +18,7 @@ from featurestore.store.ingest import IngestResult, ingest
 from pipeline.errors import BadInput
 from pipeline.records import Batch
 from pipeline.schemas import ACTIVATIONS
+from tests.support.logs import capture_logs
 from tests.support.stores import (
     NOON,
     NOON_MS,

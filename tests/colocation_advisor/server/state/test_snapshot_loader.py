@@ -10,11 +10,11 @@ from typing import Any
 
 import pyarrow as pa
 import pytest
-from structlog.testing import capture_logs
 
 from colocation_advisor.server.state.snapshot_loader import UNREADABLE, StateLoader
 from featurestore.registry import snapshot_file
 from featurestore.snapshot import TABLES, Snapshot, empty_snapshot
+from tests.support.logs import capture_logs
 from tests.support.service import AT
 from tests.support.waiting import wait_until
 

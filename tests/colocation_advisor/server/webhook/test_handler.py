@@ -13,11 +13,11 @@ from urllib.parse import urlsplit
 import httpx
 import jsonpatch
 import pytest
-from structlog.testing import capture_logs
 
 from colocation_advisor.server.webhook.admission_review import AdmissionRequest
 from colocation_advisor.server.webhook.handler import AdmissionResult
 from pipeline.errors import BadInput
+from tests.support.logs import capture_logs
 from tests.support.service import FakeBackend, encode_json, make_decision, review, serve_app
 
 
