@@ -80,8 +80,9 @@ PLACEMENTS = make_schema(
 IMPORTED_UID_PREFIX = "import:"
 
 #: One row per pod and time window. `time` is the start of the window and `seconds` its length. A collected pod is
-#: named ``namespace/name``. `node_type` and `zone` are '' if unknown. `requests`, `latency_sum_s` and `slow_requests`
-#: (those above a threshold that is fixed for the workload) are totals, and the other measurements are means.
+#: named ``namespace/name``. `node_type` and `zone` are '' if unknown. `requests`, `latency_sum_s`, `slow_requests`
+#: (those above a threshold that is fixed for the workload) and `failed_requests` are totals, and the other
+#: measurements are means. The first three describe successful requests, so `requests` excludes the failed ones.
 #: `node_steal_ratio` is the share of the node's CPU time that the hypervisor took, and `node_busy_ratio` the share
 #: that was not idle. Null means missing, not zero.
 WINDOWS = make_schema(
@@ -111,6 +112,7 @@ WINDOWS = make_schema(
     cpu_full_pressure=pa.float64(),
     memory_request_bytes=pa.float64(),
     memory_limit_bytes=pa.float64(),
+    failed_requests=pa.float64(),
 )
 
 #: A measured share of the time can slightly exceed 1. Above this value, it is an error.

@@ -71,7 +71,7 @@ VIEWS: Final[Mapping[str, str]] = {
     """,
     "windows": """
         SELECT cluster, "time", seconds, workload, pod, node, node_type, requests, latency_sum_s, slow_requests,
-            memory_bytes, memory_request_bytes, memory_limit_bytes,
+            failed_requests, memory_bytes, memory_request_bytes, memory_limit_bytes,
             cpu_cores, network_bytes_per_s, disk_bytes_per_s, throttled_ratio, cpu_pressure,
             cpu_request_cores, cpu_limit_cores, node_cpu_cores
         FROM windows

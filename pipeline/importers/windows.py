@@ -29,7 +29,10 @@ _MAX_SECONDS = 86_400.0
 _MIN_SPACINGS = 10
 
 #: The columns that monitoring systems keep as cumulative counters.
-_COUNTED = ("requests", "latency_sum_s", "slow_requests", "cpu_cores", "network_bytes_per_s", "disk_bytes_per_s")
+_COUNTED = (
+    *("requests", "latency_sum_s", "slow_requests", "failed_requests"),
+    *("cpu_cores", "network_bytes_per_s", "disk_bytes_per_s"),
+)
 #: A counter falls only when it is reset, whereas real usage falls about as often as it rises.
 _MIN_RISES_PER_FALL = 20
 #: Values beyond these limits are possible, but a wrong unit is far more likely.

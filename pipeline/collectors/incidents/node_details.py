@@ -30,7 +30,6 @@ from pipeline.collectors.windows.pod_history import LIMITS, pod_from_cluster_lab
 from pipeline.collectors.windows.survey import CONTAINERS, FROM_KUBELET, WHOLE_POD, LatencySignal
 from pipeline.collectors.workloads import PodName
 from pipeline.counted_resources import COUNTED_RESOURCES, FULL_SHARE, CountedResource
-from pipeline.latency_families import include_failures
 from pipeline.node_timeline import (
     OPERATION_BYTES,
     SATURATED_DISK_QUEUE,
@@ -232,23 +231,20 @@ class NodeDetailReader:
         return totals
 
     def _read_requests(self, node: str, pods: Collection[PodName], grid: Grid) -> dict[PodKey, _ByPod]:
-        """Read the successful requests, and then all requests, from the metrics that the windows use."""
+        """Read the successful and the failed requests from the metrics that the windows use."""
         cluster = self._cluster
         sources = self._latency_sources
         workloads = {cluster.history.find_workload(pod) for pod in pods}
         in_use = {sources[workload].metric for workload in workloads & sources.keys()}
         signals = [self._narrow(signal, pods) for signal in cluster.survey.latency if signal.family.name in in_use]
         reader = LatencyReader(cluster.source, grid, replace(cluster.options, nodes=(node,)), cluster.history, pods)
-        succeeded = reader.read(signals, sources, with_slow_requests=False)
-        signals = [replace(signal, family=include_failures(signal.family)) for signal in signals]
-        answered = reader.read(signals, sources, with_slow_requests=False)
 
         measured = defaultdict[PodKey, _ByPod](dict)
-        for pod, columns in succeeded.items():
-            failed = answered.get(pod, columns)["requests"] - columns["requests"]
+        for pod, columns in reader.read(signals, sources, with_slow_requests=False).items():
+            failed = columns.get("failed_requests", 0 * columns["requests"])
             measured[PodSeries.REQUESTS][pod] = columns["requests"] / grid.seconds
             measured[PodSeries.REQUEST_TIME][pod] = columns["latency_sum_s"] / grid.seconds
-            measured[PodSeries.FAILED_REQUESTS][pod] = failed.clip(min=0) / grid.seconds
+            measured[PodSeries.FAILED_REQUESTS][pod] = failed / grid.seconds
         return measured
 
     def _narrow(self, signal: LatencySignal, pods: Collection[PodName]) -> LatencySignal:

@@ -30,7 +30,7 @@ from pipeline.collectors.windows.survey import (
     skip_if_refused,
 )
 from pipeline.collectors.workloads import PodName
-from pipeline.latency_families import Tier, describe_unit_problem, times_own_requests
+from pipeline.latency_families import Tier, describe_unit_problem, include_failures, times_own_requests
 from pipeline.promql import Counter, build_selector, join_labels, join_matchers, match_any
 from pipeline.records import Labels, LatencySource
 from pipeline.source_interfaces import MetricsSource
@@ -113,7 +113,7 @@ class LatencyReader:
         *,
         with_slow_requests: bool = True,
     ) -> dict[PodName, Columns]:
-        """Return each pod's requests, latency sum and slow requests. Raises `SourceError` if a query fails.
+        """Return each pod's requests, latency sum, slow and failed requests. Raises `SourceError` if a query fails.
 
         Args:
             signals: The server's latency metrics, in order of preference.
@@ -136,10 +136,14 @@ class LatencyReader:
             self.notes.update(
                 filter(None, [describe_unit_problem(family), "" if scrapes[0].is_own else _RELAYED_NOTE])
             )
-        for signal in filter(lambda signal: signal.has_buckets and with_slow_requests, signals):
+        for signal in signals:
             users = {name: [each for each in scrapes if each.signal is signal] for name, scrapes in chosen.items()}
-            with skip_if_refused(f"{signal.family.metric}_bucket", self.notes):
-                self._add_slow_requests(signal, {name: scrapes for name, scrapes in users.items() if scrapes})
+            users = {name: scrapes for name, scrapes in users.items() if scrapes}
+            with skip_if_refused(f"{signal.family.count_series} of failed requests", self.notes):
+                self._add_failed_requests(signal, [scrape for scrapes in users.values() for scrape in scrapes])
+            if signal.has_buckets and with_slow_requests:
+                with skip_if_refused(f"{signal.family.metric}_bucket", self.notes):
+                    self._add_slow_requests(signal, users)
 
         latency: dict[PodName, Columns] = {}
         for scrapes in chosen.values():
@@ -253,6 +257,18 @@ class LatencyReader:
         # The known metrics have no label ``job`` of their own, so a collector or gateway must have added it.
         relayed = "exported_job" in labels and (signal.family.tier is Tier.KNOWN or "exported_instance" in labels)
         return self._history.find_reporting_pod(labels, self._namespaces, relayed=relayed)
+
+    def _add_failed_requests(self, signal: LatencySignal, scrapes: Sequence[_Scrape]) -> None:
+        """Count all requests and subtract the successful ones, because no single selector matches every failure."""
+        family = include_failures(signal.family)
+        if not scrapes or family == signal.family:
+            return
+        count, _ = family.build_counters(join_matchers(self._options.match, _narrow(scrapes)))
+        answered = self._read_totals(signal, count)
+        for scrape in scrapes:
+            if all(key in answered for key in scrape.keys):
+                failed = reduce(add_observed, (answered[key] for key in scrape.keys)) - scrape.columns["requests"]
+                scrape.columns["failed_requests"] = failed.clip(min=0).round(3)
 
     def _add_slow_requests(self, signal: LatencySignal, users: Mapping[str, Sequence[_Scrape]]) -> None:
         """Read one bucket for each of the workloads that use a histogram."""

@@ -169,6 +169,7 @@ class TestRealPrometheus:
             "throttled_ratio": 0.1,
             "cpu_pressure": 0.3,
             "requests": 10 * parts[0].grid.seconds,
+            "failed_requests": parts[0].grid.seconds,
         }
         assert frame.loc[WEB][list(expected)].median().to_dict() == pytest.approx(expected, rel=1e-3)
         assert frame.loc[HOG]["disk_bytes_per_s"].median() == pytest.approx(500, rel=1e-3)
