@@ -107,6 +107,37 @@ def test_a_probe_kill_belongs_to_the_shortage_in_which_the_pod_waited() -> None:
     assert (incident.cause, incident.victims[0].count(HarmKind.RESTART)) == ("neighbour", 1)
 
 
+def pack_replicas(workload: str, count: int, steps: slice = BURST) -> SketchedNode:
+    """Return a node that the replicas of one workload fill, which makes them three times as slow."""
+    node = SketchedNode()
+    for _ in range(count):
+        pod = node.add(workload)
+        pod[P.CPU][:] = 4.5 / count
+        pod[P.CPU][steps] = 7.8 / count
+        pod[P.REQUEST_TIME][steps] *= 3
+        pod[P.CPU_WAIT][steps] = 0.6
+    return node
+
+
+def test_replicas_that_fill_their_node_slow_each_other_down() -> None:
+    incident = explain(pack_replicas(WEB, 4))
+    assert (incident.cause, [each.workload for each in incident.culprits]) == ("neighbour", [WEB])
+    [victim] = incident.victims
+    assert (victim.workload, victim.latency_s) == (WEB, pytest.approx((0.04, 0.12)))
+
+
+def test_replicas_that_have_always_filled_their_node_wait_for_each_other() -> None:
+    incident = explain(pack_replicas(WEB, 4, slice(None)))
+    assert (incident.culprits[0].workload, incident.worst_harm) == (WEB, "waiting")
+
+
+@pytest.mark.parametrize(
+    ("workload", "count", "without"), [(WEB, 1, ()), ("batch/job/render", 4, ()), (WEB, 4, (P.CPU_WAIT,))]
+)
+def test_a_full_node_is_no_incident_for_one_pod_a_batch_job_or_mere_load(workload: str, count: int, without) -> None:
+    assert find_incidents(pack_replicas(workload, count).build(without)) == []
+
+
 def test_a_pod_that_fills_the_node_above_its_request_is_a_problem() -> None:
     node, _, hog = sketch()
     hog[P.RSS][75:83] = np.linspace(2, 30.5, 8) * GIB
