@@ -148,6 +148,7 @@ def _flag_slow_nodes(node_causes: pd.DataFrame, panel: Panel) -> Floats:
     for node, periods in zip(slow["node"], slow["periods"], strict=True):
         for start, end in periods:
             is_slow[panel.nodes.index(node), (panel.window_start >= start) & (panel.window_start < end)] = 1
+    is_slow[is_slow.mean(axis=1) > 0.9] = 0  # A node that is always slow is its pods' usual state.
     return is_slow
 
 

@@ -56,6 +56,7 @@ class ClusterFit:
         is_load_tested: Whether there were enough services for that test.
         wait_fits: The waiting of each workload that has enough pressure for a fit.
         slow_nodes: The result of `node_causes.find_slow_periods`.
+        always_slow_nodes: The result of `node_causes.find_always_slow_nodes`. Their rows remain in the fits.
         peers: The result of `node_causes.compare_with_peers`. It is empty if no workload has latency.
     """
 
@@ -72,6 +73,7 @@ class ClusterFit:
     is_load_tested: bool
     wait_fits: Mapping[int, WaitFit]
     slow_nodes: Floats
+    always_slow_nodes: Floats
     peers: pd.DataFrame
 
     def measure_work(self, code: int) -> float:
@@ -99,9 +101,11 @@ class ClusterFit:
         if not crowding_effects:
             return []
         overcommitted = node_causes.find_overcommitted_periods(self.panel, crowding_effects)
-        causes = list(node_causes.describe_periods(self.panel, Cause.SLOW_NODE, self.slow_nodes))
+        slow_nodes = self.slow_nodes + self.always_slow_nodes
+        causes = list(node_causes.describe_periods(self.panel, Cause.SLOW_NODE, slow_nodes))
         causes += node_causes.describe_periods(self.panel, Cause.OVERCOMMITTED_NODE, overcommitted)
-        causes += node_causes.describe_slow_replicas(self.panel, self.activity, self.peers)
+        is_elsewhere = self.panel.look_up(self.always_slow_nodes, self.peers.index.to_numpy()) == 0
+        causes += node_causes.describe_slow_replicas(self.panel, self.activity, self.peers[is_elsewhere])
         return causes
 
 
@@ -162,6 +166,13 @@ def fit_cluster(
     overlaps |= {code: result.overlaps for code, result in results.items() if result.overlaps}
     load_fits = {code: result.load for code, result in results.items() if result.load}
     breadths = {code: fit.breadth for code, fit in load_fits.items() if fit.breadth}
+    fits = {code: result.mean for code, result in results.items() if result.mean}
+    always_slow_nodes = np.zeros_like(slow_nodes)
+    if fits:
+        exposed_rows = np.concatenate([signals[code].rows[fit.is_exposed] for code, fit in fits.items()])
+        always_slow_nodes = node_causes.find_always_slow_nodes(panel, activity, peers, exposed_rows)
+    for code, fit in fits.items():
+        fits[code] = _recheck_backend(fit, panel.look_up(always_slow_nodes, signals[code].rows))
     return ClusterFit(
         panel=panel,
         activity=activity,
@@ -169,13 +180,14 @@ def fit_cluster(
         signals=signals,
         overlaps=overlaps,
         first_fits=first_fits,
-        fits={code: result.mean for code, result in results.items() if result.mean},
+        fits=fits,
         tail_fits={code: result.tail for code, result in results.items() if result.tail},
         load_fits=load_fits,
         load_victims=find_load_victims(breadths),
         is_load_tested=len(breadths) >= MIN_SERVICES,
         wait_fits={code: result.waiting for code, result in results.items() if result.waiting},
         slow_nodes=slow_nodes,
+        always_slow_nodes=always_slow_nodes,
         peers=peers,
     )
 
@@ -333,6 +345,14 @@ def _find_slow_nodes(
         slowness = shared.local[signal.rows] * panel.is_unclaimed(signal.rows, Claim.INCIDENT)
         unexplained[code] = signal.rows, slowness, explained
     return node_causes.find_slow_periods(panel, activity, unexplained)
+
+
+def _recheck_backend(fit: WindowFit, node_slowness: Floats) -> WindowFit:
+    """Drop a backend that adds less than the slow nodes of most replicas, whose services vary together anyway."""
+    slowdowns = dict(fit.other_slowdowns)
+    if np.log1p(slowdowns.get(Part.SHARED_BACKEND, np.inf)) < np.median(node_slowness):
+        del slowdowns[Part.SHARED_BACKEND]
+    return replace(fit, other_slowdowns=slowdowns)
 
 
 def _without_slow_nodes(panel: Panel, signal: SignalRows, slow_nodes: Floats) -> SignalRows:

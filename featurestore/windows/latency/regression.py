@@ -16,6 +16,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, fields, replace
 
 import numpy as np
+import pandas as pd
+from scipy import ndimage, special
 from scipy.sparse.csgraph import connected_components
 
 from featurestore.array_types import Floats, Mask
@@ -59,6 +61,10 @@ _MIN_JOINT_NEIGHBOURS = 8
 _MIN_CLEAR_EFFECT = 0.05
 #: It must also be this many standard errors above zero.
 _MIN_CLEAR_Z = 4.0
+#: Most replicas must show this share of an effect that is said to reach all nodes.
+_MIN_SHOWN_SHARE = 0.5
+#: The largest probability with which the bursts of a suspect may coincide with a slowdown by chance.
+_MAX_CHANCE = 0.05
 #: Two workloads are on one schedule if the changes in their activity have at least this correlation.
 _SAME_SCHEDULE = 0.9
 
@@ -350,9 +356,36 @@ def _find_remote_slowdowns(design: WindowDesign, over_time: ComparisonResult) ->
     slowdowns: dict[int, float] = {}
     for number in range(count):
         is_member = schedule == number
-        if slowdown := _clear_slowdown(over_time, first, is_member[owner].astype(float)):
+        weights = is_member[owner].astype(float)
+        slowdown = _clear_slowdown(over_time, first, weights)
+        if slowdown and _exceeds_chance(design, over_time, design.placebos @ (weights * over_time.effects[first:])):
             slowdowns |= dict.fromkeys(workloads[is_member].tolist(), slowdown)
     return slowdowns
+
+
+def _exceeds_chance(design: WindowDesign, over_time: ComparisonResult, fitted: Floats) -> bool:
+    """Return whether a workload's bursts show its `fitted` effect, shape (n_windows,), more often than chance would.
+
+    This is a binomial test. The chance of one coincidence is the share of the equally long idle times that are slow.
+    """
+    is_busy = fitted > fitted.mean()
+    if not is_busy.any() or is_busy.all():
+        return False
+    slowness = _measure_most_replicas(design, over_time)
+    effect = fitted[is_busy].mean() - fitted[~is_busy].mean()
+    threshold = np.median(slowness[~is_busy]) + _MIN_SHOWN_SHARE * effect
+    burst, n_bursts = ndimage.label(is_busy)
+    n_slow = np.sum(ndimage.mean(slowness, burst, np.arange(n_bursts) + 1) > threshold)
+    idle_means = ndimage.uniform_filter1d(slowness[~is_busy], is_busy.sum() // n_bursts)
+    chance = np.mean(idle_means > threshold)
+    return bool(special.bdtrc(n_slow - 1, n_bursts, chance) <= _MAX_CHANCE)
+
+
+def _measure_most_replicas(design: WindowDesign, over_time: ComparisonResult) -> Floats:
+    """Return the log latency that most replicas reach, without the effects of the covariates, shape (n_windows,)."""
+    covariates = design.stack_covariates()
+    adjusted = design.response - covariates @ over_time.effects[: covariates.shape[1]]
+    return pd.Series(adjusted).groupby(design.window).quantile(0.5, interpolation="lower").to_numpy()
 
 
 def _find_other_slowdowns(design: WindowDesign, over_time: ComparisonResult) -> Mapping[Part, float]:
@@ -365,13 +398,20 @@ def _find_other_slowdowns(design: WindowDesign, over_time: ComparisonResult) -> 
         if part in OWN_CAUSES and columns.size:
             order = np.argsort(columns @ over_time.effects[first:end])
             tenth = max(len(order) // 10, 1)
-            worst = columns[order[-tenth:]]
+            best = order[:tenth]
+            worst = order[-tenth:]
             if part == Part.CPU_LIMIT:
                 # A pod can be throttled all the time, so throttling is compared with none.
-                change = _select_severe(worst).mean(axis=0)
+                change = _select_severe(columns[worst]).mean(axis=0)
             else:
-                change = worst.mean(axis=0) - columns[order[:tenth]].mean(axis=0)
-            if slowdown := _clear_slowdown(over_time, first, change):
+                change = columns[worst].mean(axis=0) - columns[best].mean(axis=0)
+            slowdown = _clear_slowdown(over_time, first, change)
+            if slowdown and part == Part.SHARED_BACKEND:
+                # A few slow replicas also raise the mean, but a backend would delay the others too.
+                slowness = _measure_most_replicas(design, over_time)
+                if slowness[worst].mean() - slowness[best].mean() < _MIN_SHOWN_SHARE * np.log1p(slowdown):
+                    slowdown = 0.0
+            if slowdown:
                 slowdowns[part] = slowdown
         first = end
     return slowdowns

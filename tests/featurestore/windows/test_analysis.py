@@ -139,6 +139,44 @@ def test_reports_a_slow_replica_with_what_is_different_about_its_node() -> None:
     assert "steady" in cause["detail"]
 
 
+def stall_nodes() -> list[pd.DataFrame]:
+    """Return services that take 1.4 times as long on the nodes a and b. Auth and tax run nowhere else."""
+    stalls = {node: 1 + 0.4 * noise(ord(node), 0.3) for node in "ab"}
+    placement = {"web": "abcde", "cart": "abcde", "auth": "ab", "tax": "ab"}
+    return [service(name, node, stalls.get(node, 1.0)) for name, nodes in placement.items() for node in nodes]
+
+
+@pytest.mark.slow
+def test_nodes_on_which_several_services_are_always_slow_are_slow_nodes_and_no_backend() -> None:
+    result = analyze_windows(to_table(*stall_nodes()))
+    causes = result.node_causes.to_pandas()
+    assert causes[["cause", "node"]].drop_duplicates().to_numpy().tolist() == [["slow_node", "a"], ["slow_node", "b"]]
+    assert causes["slowdown"].to_numpy() == pytest.approx(0.4, abs=0.04)
+    assert result.workload_assessments["shared_backend_slowdown"].null_count == 4
+
+
+@pytest.mark.slow
+def test_slow_replicas_on_a_busy_node_do_not_make_it_a_slow_node() -> None:
+    steady = [pod("steady", node, cpu_cores=6.0, node_cpu_cores=8.0) for node in "ab"]
+    causes = analyze_windows(to_table(*stall_nodes(), *steady)).node_causes
+    assert set(causes["cause"].to_pylist()) == {"slow_replica"}
+
+
+def test_one_slow_replica_of_each_service_is_no_backend() -> None:
+    factor = 1 + 2 * bursts(3)
+    placement = {"web": "abc", "cart": "def"}
+    pods = [service(name, node, factor if node in "ad" else 1.0) for name in placement for node in placement[name]]
+    assert analyze_windows(to_table(*pods)).workload_assessments["shared_backend_slowdown"].null_count == 2
+
+
+@pytest.mark.parametrize(("slow_parts", "is_suspect"), [([5], True), ([1, 5, 8, 9], False)])
+def test_one_run_of_a_job_is_no_shared_cause_if_the_service_is_often_slow(slow_parts: Any, is_suspect: bool) -> None:
+    part = np.arange(WINDOW_COUNT) // 20
+    replicas = [service("web", node, 1 + 0.5 * np.isin(part, slow_parts)) for node in "abc"]
+    pairs, _ = analyze(*replicas, pod("job", "a", cpu_cores=1.0 * (part == 5)))
+    assert (pairs["job"]["status"] == "shared_cause", blamed(pairs)) == (is_suspect, set())
+
+
 def test_a_slow_node_is_reported_instead_of_the_pods_that_need_more_cpu_time_on_it() -> None:
     """From minute 20 to 40, everything on node a takes 1.6 times as long."""
     slow = np.where((np.arange(WINDOW_COUNT) // 80) == 1, 1.6, 1.0)
