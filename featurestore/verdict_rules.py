@@ -276,6 +276,12 @@ def is_one_brief_incident(incidents: Sequence[Incident], victim: str) -> bool:
     return is_brief and harms <= {HarmKind.LATENCY, HarmKind.WAITING}
 
 
+def is_one_kill_at_limit(incidents: Sequence[Incident]) -> bool:
+    """Return whether the occurrences of a subject are a single kill at a pod's own limit, which is no finding yet."""
+    kills = sum(len(victim.disruptions) for incident in incidents for victim in incident.victims)
+    return incidents[0].diagnosis is Cause.MEMORY_LIMIT and kills < 2
+
+
 def check_incidents(incidents: Sequence[Incident]) -> dict[str, set[tuple[str, str]]]:
     """Return the victims and aggressors for which each of `INCIDENT_CHECKS` holds."""
     checks: dict[str, set[tuple[str, str]]] = {name: set() for name in INCIDENT_CHECKS}

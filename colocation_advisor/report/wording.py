@@ -10,6 +10,7 @@ from featurestore.records.findings import (
     Coverage,
     Finding,
     Findings,
+    MemoryLimit,
     NoisyNeighbour,
     OtherCause,
     OwnCause,
@@ -63,7 +64,7 @@ def format_slow_requests(finding: NoisyNeighbour) -> str:
 
 def describe_other_cause(finding: OtherCause, names: Names) -> str:
     """Say where and when a cause other than a neighbour was seen."""
-    if isinstance(finding, OwnCause | OwnMemory | SlowRollout):
+    if isinstance(finding, OwnCause | OwnMemory | MemoryLimit | SlowRollout):
         return names[finding.victim]
     if isinstance(finding, SharedCause):
         return f"{names[finding.victim]} with {names[finding.related]}"

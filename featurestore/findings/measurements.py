@@ -49,6 +49,7 @@ from featurestore.records.finding_parts import (
 from featurestore.records.findings import (
     CpuLimit,
     Findings,
+    MemoryLimit,
     NoisyNeighbour,
     OtherCause,
     OvercommittedNode,
@@ -56,7 +57,7 @@ from featurestore.records.findings import (
     ServiceSlowdown,
 )
 from featurestore.records.hourly_loss import CLAIM_COLUMN, Claim
-from featurestore.records.incidents import Incident, IncidentVictim, SharedResource
+from featurestore.records.incidents import Disruption, Incident, IncidentVictim, SharedResource
 from featurestore.records.verdicts import Signal
 from featurestore.schemas import WINDOW_MIN_EFFECT
 from featurestore.windows.panel.panel import HEAVY_USAGE, is_plausible_latency
@@ -88,6 +89,11 @@ _RECENT: Final = timedelta(minutes=15)
 _MAX_UNDERREQUESTED: Final = 8
 _MAX_NODE_NAMES: Final = 5
 _MAX_PERIODS: Final = 100
+#: The memory before this many of the latest kills is examined, if it has enough windows.
+_MAX_KILLS: Final = 20
+_MIN_GROWTH_WINDOWS: Final = 8
+#: Memory grows steadily if each quarter of the time adds this share of its final size.
+_MIN_GROWTH: Final = 0.03
 #: Traffic is uneven if one replica gets this multiple of an equal share.
 _UNEVEN: Final = 1.5
 _SETTINGS: Final = ["cpu_request_cores", "cpu_limit_cores"]
@@ -274,7 +280,7 @@ def add_measurements(findings: Findings, history: History, functions: Collection
         each if each.victim in functions else _measure_neighbour(each, history, findings.incidents)
         for each in findings.findings
     ]
-    others = [_measure_other_cause(finding, history) for finding in findings.other_causes]
+    others = [_measure_other_cause(finding, history, findings.incidents) for finding in findings.other_causes]
     for finding in others:
         if isinstance(finding, OvercommittedNode):
             involved.update(finding.underrequested)
@@ -501,7 +507,11 @@ def _diagnose_occurrence(finding: NoisyNeighbour) -> Contention:
     return Contention(kind=kind, wait_share=1.0, evidence=evidence, nodes=[worst.node], requests_cores=requests)
 
 
-def _measure_other_cause(finding: OtherCause, history: History) -> OtherCause:
+def _measure_other_cause(finding: OtherCause, history: History, incidents: Sequence[Incident]) -> OtherCause:
+    if isinstance(finding, MemoryLimit):
+        own = [incident for incident in incidents if incident.id in finding.incidents]
+        kills = sorted(kill for incident in own for kill in incident.victims[0].disruptions)
+        return replace(finding, grew_steadily=_grew_until_kill(history.rows(finding.victim), kills))
     if isinstance(finding, OvercommittedNode) and finding.resource in ("", SharedResource.CPU):
         return replace(finding, underrequested=history.find_underrequested(finding))
     if isinstance(finding, CpuLimit) and finding.reference is None:
@@ -511,6 +521,27 @@ def _measure_other_cause(finding: OtherCause, history: History) -> OtherCause:
         origin = _describe_imbalance(rows) if isinstance(finding, OwnLoad) else ""
         return replace(finding, periods=_find_slow_periods(rows), origin=origin)
     return finding
+
+
+def _grew_until_kill(rows: pd.DataFrame, kills: Sequence[Disruption]) -> bool:
+    """Return whether a pod's memory rose through each quarter of the time between its start and one of the kills.
+
+    The medians of the quarters ignore the warm-up of a program, and a spike just before the kill.
+    """
+    rows = rows.dropna(subset="memory_bytes")
+    restarted_at: dict[str, datetime] = {}
+    for kill in kills[-_MAX_KILLS:]:
+        is_before = (rows["pod"] == kill.pod) & (rows["time"] < kill.at)
+        if kill.pod in restarted_at:
+            is_before &= rows["time"] > restarted_at[kill.pod]
+        restarted_at[kill.pod] = kill.at
+        memory = read_column(rows[is_before], "memory_bytes")
+        if len(memory) < _MIN_GROWTH_WINDOWS:
+            continue
+        quarters = np.array([np.median(quarter) for quarter in np.array_split(memory, 4)])
+        if (np.diff(quarters) > _MIN_GROWTH * quarters[-1]).all():
+            return True
+    return False
 
 
 def _find_slow_periods(rows: pd.DataFrame) -> list[tuple[datetime, datetime]]:

@@ -22,6 +22,7 @@ from featurestore.records.findings import (
     CpuLimit,
     Finding,
     Findings,
+    MemoryLimit,
     Neighbours,
     NodeFinding,
     NoisyNeighbour,
@@ -49,7 +50,7 @@ from featurestore.schemas import (
     WINDOW_EXPLANATIONS,
     WORKLOAD_ASSESSMENTS,
 )
-from featurestore.verdict_rules import group_occurrences, has_returned, is_one_brief_incident
+from featurestore.verdict_rules import group_occurrences, has_returned, is_one_brief_incident, is_one_kill_at_limit
 from pipeline.latency_families import is_metrics_server
 from pipeline.objects.workloads import is_batch
 from pipeline.records import Period
@@ -144,6 +145,8 @@ def build_findings(
     for subject, occurrences in group_occurrences(incidents).items():
         if (subject.victim, subject.aggressor) in doubted and is_one_brief_incident(occurrences, subject.victim):
             continue
+        if is_one_kill_at_limit(occurrences) and all(finding.subject != subject for finding in earlier):
+            continue
         by_subject[subject] = _add_occurrences(by_subject.get(subject), subject, occurrences)
     for finding in earlier:
         if any(map(is_reported, finding.victims)):
@@ -225,6 +228,8 @@ def _add_occurrences(estimated: Finding | None, subject: Subject, incidents: Seq
         finding = replace(finding, worst=occurrence)
     elif subject.cause is Cause.OWN_MEMORY:
         finding = OwnMemory(victim=subject.victim, usage=worst.above_request[0])
+    elif subject.cause is Cause.MEMORY_LIMIT:
+        finding = MemoryLimit(victim=subject.victim, limit=injury.memory_limit, containers=injury.containers)
     else:
         finding = _describe_node(estimated, subject, incidents, worst)
     # The incidents of a node need not be related, so an old one must not name the resource of today's problem.

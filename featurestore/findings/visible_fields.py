@@ -36,6 +36,9 @@ FINDING: Final = (
 OWN_LOSS: Final = (
     "harm",
     "usage",
+    "limit",
+    "containers",
+    "grew_steadily",
     "revisions",
     "request_s",
     "latency_cost_s_per_day",

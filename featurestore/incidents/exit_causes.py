@@ -145,7 +145,7 @@ def _blame_memory_limit(evidence: ExitEvidence) -> ExitCause | None:
     casualty = evidence.casualty
     if casualty.kind is ExitKind.CHILD_KILL:
         reason = "It reached its own memory limit, which probably killed a process in it."
-        return ExitCause(Cause.OWN_FAILURE, reason, SharedResource.MEMORY)
+        return ExitCause(Cause.MEMORY_LIMIT, reason, SharedResource.MEMORY)
     if casualty.kind is not ExitKind.KILL or not np.isfinite(casualty.memory_limit):
         return None
     seen = evidence.memory
@@ -153,7 +153,7 @@ def _blame_memory_limit(evidence: ExitEvidence) -> ExitCause | None:
     if not (seen.is_at_limit or seen.has_been_at_limit or had_memory_left):
         return None
     reason = f"It probably reached its own limit of {format_bytes(casualty.memory_limit)}."
-    return ExitCause(Cause.OWN_FAILURE, reason, SharedResource.MEMORY)
+    return ExitCause(Cause.MEMORY_LIMIT, reason, SharedResource.MEMORY)
 
 
 def _blame_storage_limit(evidence: ExitEvidence) -> ExitCause | None:

@@ -24,8 +24,9 @@ class Cause(StrEnum):
     ROLLOUT = auto()
     OUTSIDE_PODS = auto()
     OWN_MEMORY = auto()
+    MEMORY_LIMIT = auto()
     UNKNOWN = auto()
-    #: A pod crashed, or reached its own limit.
+    #: A pod crashed, or reached its own limit of storage.
     OWN_FAILURE = auto()
     #: Kubernetes ended a pod that had not failed, as in a drain or a preemption.
     REMOVAL = auto()
@@ -117,6 +118,9 @@ CAUSES: Final[Mapping[Cause, CauseRow]] = {
         IncidentCause.OWN,
         Scope.CULPRIT,
         sentence="{victims} outgrew its memory request until its node was full",
+    ),
+    Cause.MEMORY_LIMIT: CauseRow(
+        "its own memory limit", IncidentCause.OWN, Scope.VICTIM, sentence="{victims} reached {cause}"
     ),
     Cause.REMOVAL: CauseRow("a removal by Kubernetes", IncidentCause.OWN),
     Cause.LONE_EXIT: CauseRow("an unknown cause", IncidentCause.UNKNOWN),

@@ -306,6 +306,25 @@ class OwnMemory(WorkloadFinding, frozen=True, kw_only=True, tag=Cause.OWN_MEMORY
         return Subject(self.cause, self.victim, kind=self.kind)
 
 
+class MemoryLimit(WorkloadFinding, frozen=True, kw_only=True, tag=Cause.MEMORY_LIMIT.value):
+    """A workload whose containers were killed at their own memory limit at least twice.
+
+    Attributes:
+        limit: The limit of the container that was killed last, in bytes, if it is known.
+        containers: Those that were killed in the last occurrence, if its pods are known to have several.
+        grew_steadily: Whether a pod's memory grew steadily until one of the kills, as it does with a leak.
+    """
+
+    limit: float | None = None
+    containers: list[str] = []
+    grew_steadily: bool = False
+
+    @property
+    def subject(self) -> Subject:
+        """What identifies this finding."""
+        return Subject(self.cause, self.victim, kind=self.kind)
+
+
 class SharedBackend(ServiceSlowdown, frozen=True, kw_only=True, tag=Cause.SHARED_BACKEND.value):
     """A workload whose latency rises with that of other services. The slowdown is that of its worst periods."""
 
@@ -417,6 +436,7 @@ OwnCause = CpuLimit | OwnLoad | SharedBackend
 OtherCause = (
     OwnCause
     | OwnMemory
+    | MemoryLimit
     | SlowRollout
     | SharedCause
     | SlowNode

@@ -137,6 +137,7 @@ class IncidentVictim(msgspec.Struct, frozen=True, kw_only=True):
         wait_s: The additional time that its pods waited.
         usage: The most that one of its pods used, if that is known. For disk space, it is all that the pod wrote.
         request: That pod's request, if it is known.
+        memory_limit: The limit of the container that was killed last, if it reached that limit and that is known.
     """
 
     workload: str
@@ -153,6 +154,7 @@ class IncidentVictim(msgspec.Struct, frozen=True, kw_only=True):
     wait_s: float = 0.0
     usage: float | None = None
     request: float | None = None
+    memory_limit: float | None = None
 
     def count(self, harm: HarmKind) -> int:
         """Return the number of disruptions of one kind."""

@@ -28,6 +28,7 @@ from rules.remedies.options import (
     move_aggressor,
     move_victims,
     raise_limit,
+    raise_memory_limit,
     raise_request,
     reserve,
     restrain,
@@ -75,6 +76,7 @@ REMEDIES: Final[Mapping[Cause, Sequence[Remedy]]] = {
         PROTECTION,
     ),
     Cause.CPU_LIMIT: (Remedy(raise_limit.propose, "Limit not raised further"),),
+    Cause.MEMORY_LIMIT: (Remedy(raise_memory_limit.propose, "Limit not raised"),),
     Cause.OWN_MEMORY: (PROTECTION,),
     Cause.SLOW_NODE: (Remedy(drain_node.propose, "Not drained", changes="nodes"),),
     Cause.OVERCOMMITTED_NODE: (

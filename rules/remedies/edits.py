@@ -137,6 +137,23 @@ def reserve_bytes(draft: Draft, workload: str, resource: str, amount: float) -> 
     return _add(draft, Transition(state, workload, request=ContainerRequest(name, resource, new)), summary)
 
 
+def raise_memory_limit(draft: Draft, workload: str, container: str, memory: Amounts) -> Draft:
+    """Give one container a higher memory limit, and a request that is at least as high as before."""
+    state = draft.state
+    spec = state.next_pod(workload)["spec"]
+    if spec.get("resources"):
+        raise Blocked(f"the pod-level resources of {workload} may leave no room for a higher limit")
+    if memory.limit >= (largest := _find_largest_node(state, MEMORY)):
+        raise Blocked(f"the largest known node has only {format_quantity(largest)} for all its pods")
+    [old] = [read_amounts(each, MEMORY) for each in list_containers(spec) if each["name"] == container]
+    is_regular = any(each["name"] == container for each in spec["containers"])
+    group = "containers" if is_regular else "initContainers"
+    summary = f"memory limit {format_quantity(old.limit)} → {format_quantity(memory.limit)}"
+    summary += f" and request {format_quantity(old.request)} → {format_quantity(memory.request)}"
+    request = ContainerRequest(container, MEMORY, memory.request, memory.limit, group)
+    return _add(draft, Transition(state, workload, request=request), f"{summary} for the container {container}")
+
+
 def _find_largest_node(state: PlanState, resource: str) -> float:
     """Return the most memory or storage of a node that the API lists or, without the API, that an incident shows."""
     kind = ResourceKind.MEMORY if resource == MEMORY else ResourceKind.DISK_SPACE
@@ -329,15 +346,16 @@ def _patch_template(step: Draft, transition: Transition, summary: str, cpu_targe
     own = {name: cpu for name, cpu in transition.cpu.items() if name not in injected}
     template_patch = build_cpu_patch(transition.old_spec, own)
     template_patch["spec"] |= transition.placement
-    if transition.request:
+    if transition.request and not injected:
         template_patch["spec"] |= transition.request.to_patch()
     for name, container in injected.items():
+        annotation = _INJECTOR_ANNOTATIONS.get(name, {}).get(("limits", transition.resource))
         # The JSON patch for the containers of a Rollout cannot also carry annotations.
-        if name not in _INJECTOR_ANNOTATIONS or (own and kind_of(workload) == "Rollout"):
+        if not annotation or (own and kind_of(workload) == "Rollout"):
             injector = Manager(f"the settings of the webhook that injects {name}")
             return _append(step, describe_setting(workload, summary, injector), cluster)
         template_patch = apply_patch(template_patch, {"metadata": {"annotations": _annotate(container)}})
-        summary += f"; {name} is injected, and follows the annotation {_INJECTOR_ANNOTATIONS[name]['limits', 'cpu']}"
+        summary += f"; {name} is injected, and follows the annotation {annotation}"
 
     controller: Json = {}
     patch = {"spec": wrap_template({"kind": kind_of(workload), "metadata": {}}, template_patch)["spec"]}
@@ -396,7 +414,8 @@ def _list_injected(transition: Transition, template: Json) -> dict[str, Json]:
     if not template:
         return {}
     declared = {container["name"] for container in list_containers(template["spec"])}
-    injected = transition.cpu.keys() - declared
+    changed = {transition.request.container} if transition.request else set(transition.cpu)
+    injected = changed - declared
     return {each["name"]: each for each in list_containers(transition.new_spec) if each["name"] in injected}
 
 

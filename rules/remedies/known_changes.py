@@ -16,6 +16,7 @@ from featurestore.records.finding_parts import ChangeKind, KnownChange
 from featurestore.records.findings import (
     CpuLimit,
     Finding,
+    MemoryLimit,
     NoisyNeighbour,
     OvercommittedNode,
     OwnMemory,
@@ -34,6 +35,7 @@ from rules.remedies.model.pod_cpu import WHOLE_POD, read_settings, read_total
 from rules.remedies.model.reservations import MEMORY, STORAGE, format_quantity, list_overfull_nodes
 from rules.remedies.model.rollout import restart
 from rules.remedies.options.raise_limit import MIN_RISE, find_throttling_limits, read_throttling
+from rules.remedies.options.raise_memory_limit import has_been_raised
 from rules.remedies.options.restrain import find_lower_parallelism
 from rules.remedies.state import PlanState
 from rules.remedies.transition import Transition
@@ -99,6 +101,8 @@ def _find_remedy(state: PlanState, finding: Finding, measured: KnownChange | Non
         return separation("The victims have left the node, which takes no new pods.", None)
     if isinstance(finding, CpuLimit) and _has_higher_limit(state, finding):
         return new_settings("The CPU limit has been raised or removed.")
+    if isinstance(finding, MemoryLimit) and has_been_raised(state, finding):
+        return new_settings("The memory limit has been raised or removed.")
     if isinstance(finding, OvercommittedNode) and (corrected := _list_corrected(state, finding)):
         at = _find_last_edit(state, corrected, ["resources"])
         description = "The pods that filled the node now request what they use."

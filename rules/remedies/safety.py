@@ -259,7 +259,8 @@ def autoscalers_ignore_request(change: Transition) -> None:
     """A request for memory or storage changes only if no autoscaler sets it or scales by it."""
     if change.request is None:
         return
-    container, resource, _ = change.request
+    container = change.request.container
+    resource = change.request.resource
     if autoscalers.find_vertical(change.cluster, change.workload, container, resource):
         raise Blocked(f"a VerticalPodAutoscaler sets the {resource} of {change.workload}; raise its minAllowed")
     for autoscaler in autoscalers.list_horizontal(change.cluster, change.workload):
@@ -309,7 +310,7 @@ def limit_ranges_allow(change: Transition) -> None:
     resource = change.resource
     containers = [cpu for name, cpu in change.cpu.items() if name != WHOLE_POD]
     if change.request:
-        changed = [each for each in change.new_spec["containers"] if each["name"] == change.request.container]
+        changed = [each for each in list_containers(change.new_spec) if each["name"] == change.request.container]
         containers = [read_amounts(container, resource) for container in changed]
     values = {"Container": containers, "Pod": [read_total(change.new_spec, resource)]}
     for name, bounds in _list_limit_ranges(change):

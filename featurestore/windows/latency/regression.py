@@ -385,7 +385,8 @@ def _measure_most_replicas(design: WindowDesign, over_time: ComparisonResult) ->
     """Return the log latency that most replicas reach, without the effects of the covariates, shape (n_windows,)."""
     covariates = design.stack_covariates()
     adjusted = design.response - covariates @ over_time.effects[: covariates.shape[1]]
-    return pd.Series(adjusted).groupby(design.window).quantile(0.5, interpolation="lower").to_numpy()
+    by_window = pd.Series(adjusted).groupby(design.window)
+    return by_window.quantile(0.5, interpolation="lower").to_numpy(np.float64)
 
 
 def _find_other_slowdowns(design: WindowDesign, over_time: ComparisonResult) -> Mapping[Part, float]:

@@ -13,16 +13,28 @@ _MIB: Final = 2**20
 
 
 class ContainerRequest(NamedTuple):
-    """A new request of one container for `MEMORY` or `STORAGE`. Limits never change, because they kill."""
+    """A new request of one container for `MEMORY` or `STORAGE`.
+
+    Attributes:
+        container: Its name.
+        resource: The resource.
+        amount: The request in bytes.
+        limit: A higher limit in bytes, or 0 to keep the limit. None is ever added or lowered, because a limit kills.
+        group: The list of the pod's spec that has the container.
+    """
 
     container: str
     resource: str
     amount: float
+    limit: float = 0.0
+    group: str = "containers"
 
     def to_patch(self) -> Json:
         """Return it as a strategic merge patch for a pod's spec."""
         resources = {"requests": {self.resource: format_quantity(self.amount)}}
-        return {"containers": [{"name": self.container, "resources": resources}]}
+        if self.limit:
+            resources["limits"] = {self.resource: format_quantity(self.limit)}
+        return {self.group: [{"name": self.container, "resources": resources}]}
 
 
 def format_quantity(amount: float) -> str:

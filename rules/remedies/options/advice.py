@@ -7,6 +7,7 @@ from featurestore.records.causes import Cause
 from featurestore.records.finding_parts import ActionKind
 from featurestore.records.findings import (
     Finding,
+    MemoryLimit,
     NodeFinding,
     OvercommittedNode,
     OwnLoad,
@@ -18,7 +19,7 @@ from featurestore.records.findings import (
 from featurestore.records.incidents import ResourceKind, SharedResource
 from featurestore.records.shortage_wording import SHORTAGE_WORDING
 from pipeline.formats import format_bytes
-from rules.remedies.options import drain_node
+from rules.remedies.options import drain_node, raise_memory_limit
 from rules.remedies.state import Draft, Option, PlanState, join_names, list_victims
 
 #: The words in the title of advice whose remedies were all blocked.
@@ -78,6 +79,10 @@ def propose(state: PlanState, findings: Sequence[Finding]) -> Option:
         return _advise_balancing(state, worst)
     if isinstance(worst, OwnMemory):
         return _advise_memory_request(state, worst)
+    if isinstance(worst, MemoryLimit):
+        title = f"Raise the memory limit and the request of {worst.victim}, or find out why it needs more."
+        reason = raise_memory_limit.explain(worst)
+        return Option(ActionKind.RAISE_LIMIT, title, Draft(state), {worst.subject: 1.0}, False, reason=reason)
     if isinstance(worst, OvercommittedNode) and worst.is_joint_start and worst.kind is ResourceKind.COMPUTE:
         starters = [member.workload for member in worst.crowd if not state.is_foreign(member.workload)]
         if starters:

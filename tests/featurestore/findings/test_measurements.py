@@ -13,13 +13,15 @@ from featurestore.findings.fixes import MeasuredValue, compare_slowdowns
 from featurestore.findings.measurements import estimate_mean
 from featurestore.findings.ranking import Evidence
 from featurestore.records.finding_parts import BaselineCheck
-from featurestore.records.findings import CpuLimit, Findings, NoisyNeighbour, OvercommittedNode, SlowNode
+from featurestore.records.findings import CpuLimit, Findings, MemoryLimit, NoisyNeighbour, OvercommittedNode, SlowNode
 from featurestore.records.hourly_loss import HOUR
+from featurestore.records.incidents import Disruption, HarmKind, IncidentVictim
 from jobs.history.assessment import AssessmentOptions, assess
 from pipeline.records import Period
 from tests.support import assessments
 from tests.support.history import BEGIN
 from tests.support.plan_clusters import build_cluster
+from tests.support.sample_incidents import build_kill
 
 WEB = "shop/deployment/web"
 HOG = "batch/deployment/hog"
@@ -67,6 +69,24 @@ def test_the_share_of_slow_requests_is_measured_only_if_they_are_counted() -> No
     [finding] = assessments.measure(NEIGHBOUR, table(service, hog())).findings
     assert finding.slow_request_shares == pytest.approx((0.02, 0.3))
     assert BEFORE.findings[0].slow_request_shares is None
+
+
+@pytest.mark.parametrize(
+    ("minutes", "shares", "is_steady"),
+    [
+        pytest.param([0, 50], [0.4, 1], True, id="leak"),
+        pytest.param([0, 10, 48, 50], [0.1, 0.6, 0.6, 1], False, id="warm-up and spike"),
+    ],
+)
+def test_memory_grew_steadily_only_if_it_kept_rising(
+    minutes: list[int], shares: list[float], is_steady: bool
+) -> None:
+    kill = Disruption(BEGIN + timedelta(minutes=50), HarmKind.OOM_KILL, WEB)
+    incident = replace(build_kill(), victims=[IncidentVictim(workload=WEB, harm=[kill.harm], disruptions=[kill])])
+    finding = MemoryLimit(victim=WEB, resource="memory", incidents=[incident.id])
+    windows = table(web(memory_bytes=1e9 * np.interp(MINUTES, minutes, shares)))
+    findings = assessments.measure(Findings(other_causes=[finding], incidents=[incident], until=END), windows)
+    assert findings.other_causes[0].grew_steadily is is_steady
 
 
 def test_usage_and_reference() -> None:

@@ -75,7 +75,7 @@ def test_a_kill_on_a_node_with_free_memory_is_the_pods_own_if_its_limit_is_known
     node, web, _ = sketch(limit)
     node.end(web, 82)
     incident = explain(node)
-    assert (incident.cause, incident.is_occurrence) == (cause, False)
+    assert (incident.cause, incident.diagnosis) == (cause, "memory_limit" if cause == "own" else "lone_exit")
 
 
 @pytest.mark.parametrize(
@@ -136,6 +136,17 @@ def test_replicas_that_have_always_filled_their_node_wait_for_each_other() -> No
 )
 def test_a_full_node_is_no_incident_for_one_pod_a_batch_job_or_mere_load(workload: str, count: int, without) -> None:
     assert find_incidents(pack_replicas(workload, count).build(without)) == []
+
+
+@pytest.mark.parametrize(("steps", "limits"), [([40], []), ([40, 100], [2 * GIB])])
+def test_the_second_kill_at_a_pods_own_limit_is_a_finding(steps: list[int], limits: list[float]) -> None:
+    node, web, _ = sketch(limit=2 * GIB)
+    for step in steps:
+        web[P.RSS][step - 3 : step] = 1.98 * GIB
+        node.end(web, step)
+    findings = build_findings(Evidence(incidents=find_incidents(node.build())))
+    assert [finding.limit for finding in findings.other_causes] == limits
+    assert [problem.cause for problem in add_problems(findings).problems] == ["memory_limit"] * len(limits)
 
 
 def test_a_pod_that_fills_the_node_above_its_request_is_a_problem() -> None:
