@@ -386,7 +386,7 @@ def _measure_most_replicas(design: WindowDesign, over_time: ComparisonResult) ->
     covariates = design.stack_covariates()
     adjusted = design.response - covariates @ over_time.effects[: covariates.shape[1]]
     by_window = pd.Series(adjusted).groupby(design.window)
-    return by_window.quantile(0.5, interpolation="lower").to_numpy(np.float64)
+    return np.asarray(by_window.quantile(0.5, interpolation="lower"), np.float64)
 
 
 def _find_other_slowdowns(design: WindowDesign, over_time: ComparisonResult) -> Mapping[Part, float]:
