@@ -32,6 +32,7 @@ BENCHMARKS = {
     "binding": "placement.binding",
     "remedies": "remedies.real_nodes",
     "gain": "gain.score",
+    "alerts": "alerts",
     "batch_pool": "remedies.batch_pool",
     "incident_remedies": "remedies.incidents",
     "alert_to_fix": "remedies.alert_to_fix",

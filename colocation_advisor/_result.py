@@ -14,7 +14,7 @@ from colocation_advisor.scanner.result import ScanResult
 from featurestore.arrow_conversion import to_frame
 from featurestore.records.finding_parts import Action
 from featurestore.records.findings import Finding, NoisyNeighbour
-from featurestore.records.hourly_loss import EVENTS, SUBJECT
+from featurestore.records.hourly_loss import EVENTS, NO_LOSS, SUBJECT
 from jobs.runtime.json_conversion import to_jsonable
 
 PAIR_COLUMNS = [
@@ -79,7 +79,7 @@ class Result:
     @property
     def hourly_loss(self) -> pd.DataFrame:
         """What each ``victim`` lost in each ``hour`` to each ``cause``, like the SQL view of this name."""
-        loss = self._result.loss.filter(pc.field("source") != "traffic")
+        loss = self._result.loss.filter(~pc.field("cause").isin([cause.value for cause in NO_LOSS]))
         return to_frame(loss.select(["hour", *SUBJECT, "resource", "request_s", "wait_s", *EVENTS]))
 
     @property

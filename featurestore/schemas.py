@@ -97,7 +97,7 @@ WORKLOAD_ASSESSMENTS = make_schema(
 #: The slowdowns that a node causes, and the replicas that are always slower than their peers.
 NODE_CAUSES = make_schema(
     cause=_STRING,  # slow_node, overcommitted_node or slow_replica
-    node=_STRING,  # for slow replicas that their node type explains, several names with commas
+    node=_STRING,
     victims=pa.list_(_STRING),
     slowdown=_NUMBER,  # mean over the affected requests
     periods=pa.list_(pa.list_(_NUMBER)),  # start and end in epoch seconds

@@ -10,16 +10,19 @@ from dataclasses import dataclass
 from functools import reduce
 from itertools import permutations
 from operator import or_
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import numpy as np
 
 from featurestore.array_types import Floats, Mask
 from featurestore.records.causes import Cause
-from featurestore.records.findings import Subject
+from featurestore.records.findings import Subject, identify_node_finding
 from featurestore.records.incidents import LASTING, HarmKind, Incident, SharedResource
-from featurestore.records.verdicts import THRESHOLDS, Reason, Verdict
+from featurestore.records.verdicts import THRESHOLDS, PairStatus, Reason, Verdict
 from pipeline.function_names import is_unidentified
+
+if TYPE_CHECKING:
+    import pandas as pd
 
 Flags = Mask | np.bool_
 
@@ -242,7 +245,8 @@ def share_blame(incident: Incident, victim: str) -> dict[Subject, float]:
     if incident.concerns_one_pod:
         return {Subject(incident.diagnosis, victim, kind=incident.kind): 1.0}
     if incident.diagnosis is not Cause.NEIGHBOUR:
-        return {Subject(incident.diagnosis, node=incident.node, kind=incident.kind): 1.0}
+        resource = incident.resource or ""
+        return {identify_node_finding(incident.diagnosis, victim, incident.node, resource, incident.origin): 1.0}
     total = sum(culprit.share for culprit in incident.culprits)
     return {
         Subject(Cause.NEIGHBOUR, victim, culprit.workload, kind=incident.kind): culprit.share / total
@@ -258,6 +262,13 @@ def group_occurrences(incidents: Iterable[Incident]) -> dict[Subject, list[Incid
         for subject in sorted(subjects):
             occurrences[subject].append(incident)
     return dict(occurrences)
+
+
+def select_shared_causes(pairs: "pd.DataFrame") -> "pd.DataFrame":
+    """Return one row of `WINDOW_ESTIMATES` for each victim of a shared cause: the one with the largest slowdown."""
+    shared = pairs[pairs["status"].eq(PairStatus.SHARED_CAUSE)]
+    ordered = shared.sort_values(["remote_slowdown", "aggressor"], ascending=[False, True])
+    return ordered.drop_duplicates("victim")
 
 
 def has_returned(incidents: Sequence[Incident]) -> bool:

@@ -8,7 +8,7 @@ from datetime import datetime, timedelta
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from benchmarks.histories.cluster import HOUR, Key, PlantedHarm, to_time
+from benchmarks.histories.cluster import HOUR, MINUTE, Key, PlantedHarm, to_time
 from benchmarks.histories.generator import SERVICES, History, play_history
 from benchmarks.histories.product import Document, connect
 from tests.support.incident_nodes import drop_period
@@ -185,7 +185,7 @@ def check_training_reopens_nothing(truth: Truth, outputs: Outputs) -> Iterator[s
 
 
 def check_alerts_follow_problems(truth: Truth, outputs: Outputs) -> Iterator[str]:
-    """Every alert has a listed problem with the same culprit, and recent or severe harm that is unsolved has one."""
+    """Every alert has a listed problem with the same culprit, and recent harm that was felt has one."""
     report = outputs.reports["service"]
     now = datetime.fromisoformat(report["until"])
     problems = {problem["id"]: problem for problem in report["problems"] if problem["is_current"]}
@@ -198,15 +198,16 @@ def check_alerts_follow_problems(truth: Truth, outputs: Outputs) -> Iterator[str
         if alert["problem"] not in problems or "".join(problems[alert["problem"]]["culprits"]) != alert["aggressor"]:
             yield f"the alert {alert['summary']!r} has no problem with the culprit {alert['aggressor']!r}"
     alerted = Counter((alert["namespace"], alert["aggressor"], alert["kind"]) for alert in alerts)
-    recent = {harm.key for harm in truth.harms if now - to_time(harm.step) < timedelta(minutes=30) - _LAG}
-    ends = {(each["namespace"], each["aggressor"], each["kind"]): each["ends_at"] for each in report["alerts"]}
+    recent = [harm for harm in truth.harms if now - to_time(harm.step) < timedelta(minutes=30) - _LAG]
+    disrupted = {harm.key for harm in recent if harm.harm not in ("latency", "waiting")}
     for key, finding in index_findings(report).items():
-        is_severe = finding["slowdown"] is not None and (finding["harm"]["slowdown"] or 0.0) > 0.25
-        labels = (key.victim.partition("/")[0], key.aggressor, key.kind)
-        count = alerted[labels]
-        if ends.get(labels) and finding["last_seen"] <= ends[labels]:  # Only newer harm may start an alert again.
-            is_severe = False
-        if finding["state"] == "active" and (is_severe or key in recent) and count != 1:
+        count = alerted[key.victim.partition("/")[0], key.aggressor, key.kind]
+        last_hour = [
+            harm for harm in truth.harms if harm.key == key and now - to_time(harm.step) < timedelta(hours=1)
+        ]
+        # One of at most three replicas takes twice as long, so 50 minutes of an hour are an impact above 25 %.
+        was_felt = sum(harm.length for harm in last_hour) >= 50 * MINUTE
+        if finding["state"] == "active" and (was_felt or key in disrupted) and count != 1:
             yield f"{key} has {count} alerts"
 
 

@@ -35,12 +35,16 @@ class Key(NamedTuple):
 
 
 class PlantedHarm(NamedTuple):
-    """What a neighbour did to a victim, from one step on. `harm` is named as in an incident."""
+    """What a neighbour did to a victim, from one step on, and for a `length` of steps if it is a delay.
+
+    `harm` is named as in an incident.
+    """
 
     key: Key
     harm: str
     node: str
     step: int
+    length: int = 0
 
 
 def to_time(step: float) -> datetime:
@@ -116,7 +120,8 @@ class SketchedCluster:
             self._pods[victim, node][P.CPU_WAIT][steps] = 0.3 * slowdown
             self.delay(victim, steps, 0.04 * slowdown, node)
             if len(users) == 1:
-                self.harms.append(PlantedHarm(Key(victim, users[0], "compute"), "latency", node, steps.start))
+                key = Key(victim, users[0], "compute")
+                self.harms.append(PlantedHarm(key, "latency", node, steps.start, len(share)))
 
     def grow(self, workload: str, step: int, node: str = "n1", peak: float | None = None) -> None:
         """Let a pod's memory grow in the five minutes up to a step, by default until the node is full."""

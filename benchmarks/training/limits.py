@@ -33,7 +33,7 @@ _COLLECTION_STAGES = {
     "windows": "pipeline.collectors.windows.collector._collect_part",
     "store": "featurestore.store.ingest.ingest",
     "incidents": "jobs.history.incident_search.IncidentSearch.run",
-    "findings and plan": "jobs.history.window_collection.update_findings",
+    "findings and plan": "jobs.history.findings_update.update_findings",
 }
 _TRAINING_STAGES = {
     "panel": "featurestore.training.window_slices.build_panel",
@@ -42,8 +42,8 @@ _TRAINING_STAGES = {
     "pooling": "featurestore.training.window_training.pool_slices",
     "profiles": "featurestore.training.window_training._build_profiles",
     "hourly loss": "featurestore.training.trainer.update_loss",
-    "findings and plan": "jobs.history.learn.update_findings",
-    "snapshot": "featurestore.training.trainer.publish_snapshot",
+    "findings and plan": "jobs.history.findings_update.update_findings",
+    "snapshot": "jobs.history.findings_update.publish_snapshot",
 }
 
 

@@ -116,9 +116,11 @@ class ProblemCard:
 
     @property
     def label(self) -> str:
-        """Its severity, "solved" or "withdrawn"."""
+        """Its severity, "background", "solved" or "withdrawn"."""
         if self.worst.is_withdrawn:
             return self.worst.state.label
+        if self.problem.is_background:
+            return "background"
         return "solved" if self.worst.is_solved else self.problem.severity.value
 
 

@@ -166,7 +166,7 @@ def _outline_blind_spots(findings: Findings) -> Section | None:
 
 
 def outline_scope(findings: Findings, names: Names, *, names_unchecked: bool) -> Section:
-    """Say what was checked and what cost most. Optionally name the workloads that could not be checked."""
+    """Say what was checked, and what the background cost. Optionally name the workloads that could not be checked."""
     blocks = []
     if findings.workloads:
         blocks.append(Paragraph(wording.describe_scope(findings)))
@@ -178,8 +178,8 @@ def outline_scope(findings: Findings, names: Names, *, names_unchecked: bool) ->
         blocks.append(Paragraph(wording.describe_coverage(findings.coverage)))
     if names_unchecked and findings.workloads:
         blocks += map(Paragraph, wording.describe_unchecked(findings, names))
-    if costliest := wording.describe_costliest(findings, names):
-        blocks.append(Paragraph(costliest))
+    if background := wording.describe_background(findings, names):
+        blocks.append(Paragraph(background))
     if throttling := wording.describe_throttled_waiting(findings, names):
         blocks.append(Paragraph(throttling))
     return Section(SCOPE_TITLE, blocks)
@@ -217,8 +217,8 @@ def outline_breakdown(breakdown: Breakdown | None, names: Names) -> Section:
             blocks.append(
                 Item(share, f"{LOSS_NAMES[cause]} ({format_lost(lost_s)} of delay, summed over all requests)")
             )
-    for rank, suspect in enumerate(breakdown.suspects, 1):
-        blocks.append(Item(f"Suspect {rank}", wording.describe_suspect(suspect, names)))
+    suspects = dict.fromkeys(names[suspect.workload] for suspect in breakdown.suspects)
+    blocks += [Item("Suspect", f"{name} was busy at those times. This may be a coincidence.") for name in suspects]
     blocks += [Paragraph(note, is_quiet=True) for note in breakdown.notes]
     return Section("Why the service was slow" if total_s else "", blocks)
 
@@ -270,16 +270,15 @@ def _outline_findings(findings: Findings, names: Names, limit: int) -> Section |
         cause = name_cause(finding, names)
         if isinstance(finding, NodeFinding):
             cause = f"{CAUSES[finding.cause].name}: {wording.describe_other_cause(finding, names)}"
-        victims = join_workloads(finding.victims, names, 3)
         state = (
             "Active." if finding.state is FindingState.ACTIVE and not finding.obstacle else describe_state(finding)
         )
-        rows.append((cause, victims, describe_effect(finding), state))
+        rows.append((cause, names[finding.victim], describe_effect(finding), state))
     return _tabulate("All findings", ("Cause", "Victim", "Harm", "State"), rows, limit)
 
 
 def _name_subject(finding: Subject | FindingOutcome, names: Names) -> str:
-    place = names[finding.victim] if finding.victim else finding.node
+    place = f"{names[finding.victim]} on {finding.node}" if finding.node else names[finding.victim]
     if finding.aggressor:
         kind = "" if finding.kind is ResourceKind.COMPUTE else f" ({SharedResource(finding.kind).label})"
         neighbour = "its other replicas" if finding.aggressor == finding.victim else names[finding.aggressor]

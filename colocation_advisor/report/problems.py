@@ -8,7 +8,7 @@ from typing import Final
 from colocation_advisor.report import wording
 from colocation_advisor.report.blocks import Item, ProblemCard
 from featurestore.findings.acceptance import list_accepted
-from featurestore.findings.problems.titles import describe_consequences
+from featurestore.findings.problems.titles import describe_consequences, describe_impact
 from featurestore.records.finding_parts import Action, FindingState, Severity
 from featurestore.records.findings import Finding, Findings
 from featurestore.records.problems import Problem
@@ -59,7 +59,10 @@ def outline_problems(
         if step and first is not problem:
             subject = join_workloads(first.culprits or first.victims, names, 1)
             remedy = Item(remedy.label, f"The same as for {subject} above (step {step.rank}).")
-        cards.append(ProblemCard(problem, worst, f"{status}.", consequence, remedy, step))
+        status += "."
+        if (impact := describe_impact(worst)) and impact not in problem.title and not worst.is_solved:
+            status += f" Impact: {impact}."
+        cards.append(ProblemCard(problem, worst, status, consequence, remedy, step))
     return cards
 
 
@@ -110,6 +113,8 @@ def _describe_remedy(
         return Item("Change", finding.change.description)
     if finding.needs_action and has_planned_problem:
         return Item("Fix", "None yet. The plan helps other victims of this cause first.")
+    if finding.needs_action and finding.severity is Severity.INFO:
+        return Item("Fix", "No change is worth its cost for so little harm.")
     if finding.needs_action:
         return Item("Fix", "No fix was found.")
     return Item("Fix", f"None is needed now. {finding.obstacle}".strip())
@@ -125,7 +130,7 @@ def describe_result(findings: Findings, problems: Sequence[ProblemCard]) -> str:
         )
     if breakdown is None:
         return _count_problems(findings, problems)
-    if breakdown.main_cause is None and findings.incidents:  # Kills and errors need not show in the latency.
+    if breakdown.main_cause is None and findings.incidents:  # Waiting need not show in the latency.
         return f"{breakdown.summary} {_count_problems(findings, problems)}"
     return breakdown.summary
 
@@ -140,6 +145,10 @@ def _count_problems(findings: Findings, problems: Sequence[ProblemCard]) -> str:
             for label, count in counts.items()
         )
         return f"{count_noun(len(problems), 'problem')} in {format_duration(86_400 * findings.days)}: {parts}."
+    if any(finding.harm.has_loss for finding in findings.background):
+        return (
+            f"No problem in {format_duration(86_400 * findings.days)}. The harm that was found is too small to list."
+        )
     if count := sum(not incident.concerns_one_pod for incident in findings.incidents):
         return f"{count_noun(count, 'incident')} occurred, but no neighbour can be named as the culprit."
     if findings.findings:

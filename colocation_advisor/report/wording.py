@@ -5,19 +5,17 @@ from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
 from typing import Final
 
-from featurestore.records.finding_parts import BaselineCheck, LostTime, Suspect
+from featurestore.records.causes import CAUSES
+from featurestore.records.finding_parts import BaselineCheck, LostTime
 from featurestore.records.findings import (
     Coverage,
     Finding,
     Findings,
-    MemoryLimit,
+    NodeFinding,
     NoisyNeighbour,
     OtherCause,
-    OwnCause,
-    OwnMemory,
     SharedCause,
     SlowReplica,
-    SlowRollout,
 )
 from featurestore.records.hourly_loss import HOUR
 from featurestore.records.verdicts import Reason, Signal, Verdict
@@ -64,10 +62,10 @@ def format_slow_requests(finding: NoisyNeighbour) -> str:
 
 def describe_other_cause(finding: OtherCause, names: Names) -> str:
     """Say where and when a cause other than a neighbour was seen."""
-    if isinstance(finding, OwnCause | OwnMemory | MemoryLimit | SlowRollout):
-        return names[finding.victim]
     if isinstance(finding, SharedCause):
         return f"{names[finding.victim]} with {names[finding.related]}"
+    if not isinstance(finding, NodeFinding):
+        return names[finding.victim]
     if isinstance(finding, SlowReplica):
         place = f"{names[finding.victim]} on {finding.node}"
     else:
@@ -85,16 +83,6 @@ def _describe_periods(periods: Sequence[tuple[datetime, datetime]]) -> str:
         return longest
     total = format_duration(sum(lengths_s))
     return f"{total} in {len(periods)} periods, longest {longest}"
-
-
-def describe_suspect(suspect: Suspect, names: Names) -> str:
-    """Say what points to a neighbour that was busier while a service was slow."""
-    text = f"{names[suspect.workload]} was busier on {suspect.node}"
-    if suspect.lost_s:
-        text += f", which explains {format_lost(suspect.lost_s)} of that delay"
-    if suspect.verdict == Verdict.FOUND:
-        return f"{text}. It is a noisy neighbour of this service."
-    return f"{text}. This may be a coincidence."
 
 
 def describe_comparison(comparison: BaselineCheck) -> str:
@@ -136,15 +124,21 @@ def describe_accounts(findings: Findings) -> str:
     return f"In this period, sharing nodes cost {', and '.join(costs)}.{explanation}"
 
 
-def describe_costliest(findings: Findings, names: Names) -> str:
-    """Name the three workloads that cost the most request time, or return "" if a short list of problems has all."""
-    if findings.lost_time is None:
+def describe_background(findings: Findings, names: Names) -> str:
+    """Give the cost of the harm that is too small for a problem, and its three largest contributors, or return ""."""
+    background = [finding for finding in findings.background if not finding.is_withdrawn]
+    has_latency = any(finding.request_s for finding in background)
+    costs = defaultdict[str, float](float)
+    for finding in background:
+        contributor = finding.subject.aggressor
+        label = names[contributor] if contributor else CAUSES[finding.cause].name
+        costs[label] += (finding.request_s if has_latency else finding.harm.wait_s) or 0.0
+    largest = sorted(filter(costs.get, costs), key=lambda label: -costs[label])[:3]
+    if not largest:
         return ""
-    costs = findings.lost_time.cluster.aggressors
-    if len(costs) <= 3 and costs.keys() <= {finding.aggressor for finding in findings.findings}:
-        return ""
-    parts = [f"{names[name]} ({format_lost(costs[name] * findings.days)})" for name in list(costs)[:3]]
-    return f"These workloads caused the most delay, summed over all requests: {', '.join(parts)}."
+    measure = "delay over all requests" if has_latency else "waiting over all pods"
+    parts = ", ".join(f"{label} ({format_lost(costs[label])})" for label in largest)
+    return f"Background, too small to list: {format_lost(sum(costs.values()))} of {measure}, most from {parts}."
 
 
 def describe_throttled_waiting(findings: Findings, names: Names) -> str:

@@ -14,28 +14,28 @@ from colocation_advisor.scanner.baseline import check_baseline, read_baseline
 from colocation_advisor.scanner.cache import Progress
 from colocation_advisor.scanner.coverage import add_coverage
 from colocation_advisor.scanner.helm import load_charts
-from colocation_advisor.scanner.history import ScanHistory, open_history
+from colocation_advisor.scanner.history import ScanHistory, add_other_nodes, open_history
 from colocation_advisor.scanner.options import MAX_DAYS, ScanOptions
 from colocation_advisor.scanner.result import ScanResult
 from featurestore.arrow_conversion import to_frame
-from featurestore.findings.breakdown import build_breakdown, choose_reference, read_range_latency
+from featurestore.findings.breakdown import choose_reference, explain_range, read_range_latency
 from featurestore.findings.node_map import read_node_map
 from featurestore.findings.plot_queries import MAX_PLOTS, build_plots
 from featurestore.findings.ranking import Evidence
-from featurestore.incidents.claims import ClaimedTime, list_claims, mark_windows
+from featurestore.incidents.claims import list_claims, mark_windows
 from featurestore.incidents.loss import tabulate_loss
 from featurestore.incidents.occurrences import select_period, select_victims
 from featurestore.loss.attribution import KnownCause, list_causes
-from featurestore.loss.rollouts import find_slow_revisions, measure_revisions
+from featurestore.loss.rollouts import find_slow_revisions
+from featurestore.loss.services import measure_services
+from featurestore.loss.windows import measure_windows
 from featurestore.records.findings import Findings
-from featurestore.records.hourly_loss import Claim
 from featurestore.records.incidents import Incident
 from featurestore.registry.slices import read_range
-from featurestore.store import loss_queries, queries, window_queries
+from featurestore.store import loss_queries, queries
 from featurestore.training import window_slices
 from featurestore.training.loss_update import measure_stored_windows
-from featurestore.windows.analysis import analyze_windows, pool_slices
-from featurestore.windows.breakdown import Question
+from featurestore.windows.analysis import WindowAnalysis, analyze_windows, pool_slices
 from featurestore.windows.pooling.slices import SliceEstimates
 from featurestore.windows.victim_tasks import open_local_workers
 from jobs.history.assessment import MAX_WINDOWS, AssessmentOptions, assess, choose_windows
@@ -88,6 +88,8 @@ def run_scan(
 
     preview = partial(_preview, options, start_task, show_preview) if show_preview else None
     with open_history(options, report_reading, announce, preview=preview) as history:
+        if history.workload and history.windows:
+            history = add_other_nodes(history, options, report_reading)
         result = _analyze(history, options, start_task, show_incidents, baseline, charts)
     for chart in charts.values():
         for warning in sorted(chart.warnings):
@@ -134,53 +136,47 @@ def _analyze(
 
     incidents = select_period(history.incidents, options.since) if options.since else history.incidents
     show_incidents(select_victims(incidents, is_reported))
+    if len(select_victims(history.incidents, is_reported)) > len(select_victims(incidents, is_reported)):
+        notes.insert(0, "The time before --since was read only for comparison, and has incidents that are not shown.")
 
-    question = Question(history.workload, options.since) if history.workload else None
     claims = list_claims(history.incidents, period)
-    end = options.until or datetime.now(UTC)
-    reported = period
-    if question and options.since and period.since < options.since:
-        # The time before is read only for comparison, so the account leaves it out.
-        reported = Period(options.since, period.until if options.since < period.until else end)
-        first_s = options.since.timestamp() // history.window_s * history.window_s
-        claims.append(ClaimedTime("", "", period.since.timestamp(), first_s, Claim.REQUEST_TIME | Claim.WAITING))
     plan = _plan_slices(history)
     is_small = len(plan.wanted) == 1 and history.windows <= _MAX_WINDOWS
-    if question or (is_small and not history.is_preliminary):  # The final analysis reuses a preview's stored slices.
-        windows = window_queries.read_windows(store, cluster, period)
+    # The final analysis reuses a preview's stored slices.
+    if history.workload or (is_small and not history.is_preliminary):
+        windows = history.read_windows(period)
+        marked = mark_windows(windows, claims)
         with open_local_workers(processes=options.processes) as map_victims:
+            progress = start_task("analysing", "regressions")
             analysis = analyze_windows(
-                mark_windows(windows, claims),
-                calls,
-                incidents=history.incidents,
-                question=question,
-                progress=start_task("analysing", "regressions"),
-                map_victims=map_victims,
+                marked, calls, incidents=history.incidents, progress=progress, map_victims=map_victims
             )
-        slices = dict(zip([period], analysis.slices, strict=False))
+        causes = _list_causes(analysis)
+        fitted = [measure_windows(marked, estimates, causes) for estimates in analysis.slices]
     else:
         slices = _fit_slices(history, plan, options.processes, start_task("analysing", "slices"))
         analysis = pool_slices(list(slices.values()), calls, incidents=history.incidents)
-        windows = window_queries.read_windows(store, cluster, newest)
+        causes = _list_causes(analysis)
+        fitted = [measure_stored_windows(store, cluster, *part, causes, claims) for part in slices.items()]
+        windows = history.read_windows(newest)
         notes += limit_notes
-
-    if len(select_victims(history.incidents, is_reported)) > len(select_victims(incidents, is_reported)):
-        notes.insert(0, "The time before --since was read only for comparison, and has incidents that are not shown.")
-    pairs = to_frame(analysis.pairs)
-    workloads = to_frame(analysis.workload_assessments)
-    reported = _include_incidents(reported, incidents, options.since)
-    loss = _measure_loss(history, slices, list_causes(pairs, workloads), claims, reported)
-    revisions = find_slow_revisions(windows, claims, calls)
-    loss = pa.concat_tables([loss, measure_revisions(windows, revisions, loss, reported.since)]).unify_dictionaries()
     if baseline:
         check_baseline(baseline, period.until, history.source, windows)
+
+    pairs = to_frame(analysis.pairs)
+    workloads = to_frame(analysis.workload_assessments)
+    revisions = find_slow_revisions(windows, claims, calls)
+    reported = _include_incidents(period, incidents, options.since)
+    gaps = store.read(lambda con: loss_queries.find_gaps(con, cluster, period))
+    loss = pa.concat_tables([tabulate_loss(history.incidents, reported.since), *fitted, gaps]).unify_dictionaries()
+    loss = pa.concat_tables([loss, measure_services(windows, loss, period.since, revisions, pairs)])
     evidence = Evidence(
         pairs=pairs,
         workloads=workloads,
         node_causes=analysis.node_causes,
-        loss=loss,
+        loss=loss.unify_dictionaries(),
         period=reported,
-        incidents=incidents,
+        incidents=history.incidents,
         revisions=revisions,
         knows_calls=bool(calls),
         latency_metrics=history.latency_metrics,
@@ -191,26 +187,49 @@ def _analyze(
         read_throttling=history.read_throttling,
         read_held_peak=history.read_held_peak,
         read_allocatable=history.read_allocatable,
-        is_reported=is_reported if history.workload or options.namespaces else None,
+        is_reported=is_reported if options.namespaces and not history.workload else None,
+        planned_for=history.workload or "",
         baseline=baseline,
         charts=charts,
     )
     findings = assess(evidence, windows, assessment)
+    if history.workload:
+        findings = _explain_workload(findings, history, options, evidence)
     findings = add_coverage(findings, history, workloads[[is_reported(name) for name in workloads["workload"]]])
-    findings = msgspec.structs.replace(findings, source=history.source, workload=history.workload or "")
+    findings = msgspec.structs.replace(findings, source=history.source, is_past=False, plan_as_of=None)
     if options.until and is_past(options.until):
         findings = msgspec.structs.replace(findings, is_past=True, plan_as_of=period.until)
-    if workload := history.workload:
-        requested = Period(options.since or period.since, end)
-        latency = store.read(lambda con: read_range_latency(con, cluster, workload, requested, findings))
-        own_s, suspects = analysis.rise or ({}, [])
-        findings = msgspec.structs.replace(
-            findings, breakdown=build_breakdown(findings, latency, loss, own_s, suspects)
-        )
     plots = build_plots(store, cluster, period, findings.slowdowns[:MAX_PLOTS])
     reported_pairs = pairs.loc[[is_reported(name) for name in pairs["victim"]]]
     node_map = store.read(lambda con: read_node_map(con, cluster, findings, memory_bytes=history.node_memory))
-    return ScanResult(findings, history.source, plots, windows, reported_pairs, loss, node_map)
+    return ScanResult(findings, history.source, plots, windows, reported_pairs, evidence.loss, node_map)
+
+
+def _list_causes(analysis: WindowAnalysis) -> list[KnownCause]:
+    return list_causes(to_frame(analysis.pairs), to_frame(analysis.workload_assessments))
+
+
+def _explain_workload(findings: Findings, history: ScanHistory, options: ScanOptions, evidence: Evidence) -> Findings:
+    """Apply `explain_range`, and leave out what the scan knows about other workloads."""
+    workload = history.workload
+    assert workload and evidence.period
+    requested = Period(options.since or evidence.period.since, options.until or datetime.now(UTC))
+    latency = history.store.read(lambda con: read_range_latency(con, history.cluster, workload, requested, findings))
+    answer = explain_range(findings, latency, evidence.loss, history.until)
+    check = answer.baseline
+    if check:
+        outcomes = [each for each in check.outcomes if each.victim == workload]
+        new = [each.rank for each in answer.findings if each.rank in check.new_findings]
+        check = msgspec.structs.replace(check, outcomes=outcomes, new_findings=new)
+    return msgspec.structs.replace(
+        answer,
+        until=min(requested.until, evidence.period.until) if requested.since < history.until else requested.until,
+        workloads=1,
+        assessed=1 - len(answer.not_assessed),
+        baseline=check,
+        latency_metrics={name: metric for name, metric in answer.latency_metrics.items() if name == workload},
+        acceptances=[each for each in answer.acceptances if each.victim == workload],
+    )
 
 
 def _include_incidents(period: Period, incidents: Sequence[Incident], since: datetime | None) -> Period:
@@ -242,22 +261,3 @@ def _fit_slices(
         for estimates in window_slices.load_slices(store, cluster, [part]):
             slices[read_range(part)] = estimates
     return slices
-
-
-def _measure_loss(
-    history: ScanHistory,
-    slices: Mapping[Period, SliceEstimates],
-    causes: list[KnownCause],
-    claims: Sequence[ClaimedTime],
-    reported: Period,
-) -> pa.Table:
-    store = history.store
-    cluster = history.cluster
-    parts = [
-        measure_stored_windows(store, cluster, span, estimates, causes, claims) for span, estimates in slices.items()
-    ]
-    gaps = store.read(lambda con: loss_queries.find_gaps(con, cluster, Period(history.since, history.until)))
-    traffic = store.read(lambda con: loss_queries.measure_traffic(con, cluster, reported, history.incidents))
-    return pa.concat_tables(
-        [tabulate_loss(history.incidents, reported.since), *parts, traffic, gaps]
-    ).unify_dictionaries()

@@ -10,6 +10,9 @@ from datetime import UTC, datetime, timedelta
 from functools import lru_cache, partial
 from typing import Final
 
+import pyarrow as pa
+import pyarrow.compute as pc
+
 from colocation_advisor.scanner.cache import (
     CACHE_VERSION,
     CLUSTER,
@@ -23,7 +26,7 @@ from colocation_advisor.scanner.notes import list_notes
 from colocation_advisor.scanner.options import ScanOptions, parse_headers, validate_options
 from featurestore.findings.ranking import suggest_workloads
 from featurestore.records.incidents import Incident
-from featurestore.store import collected_windows
+from featurestore.store import collected_windows, window_queries
 from featurestore.store.database import Store
 from jobs.history.assessment import ReadHeldPeak, ReadThrottling
 from jobs.history.window_collection import SCRAPE_DELAY
@@ -33,7 +36,7 @@ from pipeline.collectors.windows.collector import locate_workloads
 from pipeline.collectors.windows.counters import Grid, to_datetime
 from pipeline.collectors.windows.pod_history import KnownCluster
 from pipeline.collectors.windows.survey import QueryOptions, Survey, read_own_cluster, survey_server
-from pipeline.errors import BadInput, SourceError
+from pipeline.errors import BadInput, ColocationError, SourceError
 from pipeline.formats import format_duration, join_names
 from pipeline.inventory import Inventory, take_inventory
 from pipeline.objects.cluster_state import ClusterState
@@ -46,6 +49,9 @@ from pipeline.workload_names import WorkloadName
 _POD_DAYS_PER_MINUTE: Final = 2_500
 #: A scan drops what lies outside its period, so periods below, between and from these lengths have separate caches.
 _CACHE_LENGTHS_DAYS: Final = (1, 7)
+#: For a question about one workload, all nodes are read from this long before its range, for less than a day.
+_CONTEXT: Final = timedelta(hours=4)
+_MAX_CONTEXT: Final = timedelta(hours=23)
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,6 +80,7 @@ class ScanHistory:
         unmatched_families: The latency metrics whose series could not be assigned to pods.
         node_memory: The memory of each node in bytes, if the API lists it.
         is_preliminary: Whether the older days of the period have yet to be read.
+        other_windows: With `workload`, the recent windows of the nodes on which it did not run.
     """
 
     store: Store
@@ -97,6 +104,14 @@ class ScanHistory:
     unmatched_families: Sequence[str] = ()
     node_memory: Mapping[str, float | None] = field(default_factory=dict)
     is_preliminary: bool = False
+    other_windows: pa.Table | None = None
+
+    def read_windows(self, period: Period) -> pa.Table:
+        """Return the stored rows of `pipeline.schemas.WINDOWS` in a period, and the `other_windows`."""
+        windows = window_queries.read_windows(self.store, self.cluster, period)
+        if self.other_windows is None:
+            return windows
+        return pa.concat_tables([windows, self.other_windows]).unify_dictionaries()
 
 
 @contextmanager
@@ -178,6 +193,30 @@ def open_history(
     with closing(client), ExitStack() as locks:
         view = read_cluster(options, now)
         yield read_own_cluster(read, queries)
+
+
+def add_other_nodes(history: ScanHistory, options: ScanOptions, progress: Progress) -> ScanHistory:
+    """Add the rest of the cluster to the history of one workload, for the range in question and the hours before it.
+
+    Only other services show whether a backend was slow. If they cannot be read, a note says so.
+    """
+    length = history.until - (options.since or history.since) + _CONTEXT
+    days = min(length, history.until - history.since, _MAX_CONTEXT) / timedelta(days=1)
+    query = "SELECT DISTINCT node FROM windows"
+    nodes = {node for (node,) in history.store.read(lambda con: con.execute(query).fetchall())}
+    try:
+        with open_history(replace(options, workload=None, days=days), progress) as cluster:
+            windows = cluster.read_windows(Period(cluster.since, cluster.until))
+    except ColocationError as error:
+        note = f"Only the nodes of this workload were read ({error}), so a shared backend may be missed."
+        return replace(history, notes=(*history.notes, note))
+    incidents = [*history.incidents, *(each for each in cluster.incidents if each.node not in nodes)]
+    return replace(
+        history,
+        other_windows=windows.filter(~pc.field("node").isin(pa.array(nodes, pa.string()))),
+        incidents=sorted(incidents, key=lambda incident: (incident.start, incident.node)),
+        latency_metrics={**cluster.latency_metrics, **history.latency_metrics},
+    )
 
 
 def _announce_size(surveys: Sequence[Survey], announce: Callable[[str], None]) -> None:

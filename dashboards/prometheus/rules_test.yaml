@@ -2,11 +2,11 @@
 rule_files: [rules.yaml]
 evaluation_interval: 1m
 tests:
-- name: an alert is pending, fires, outlasts a restart, ends at once, and does not return in the next restart
+- name: an alert fires, outlasts a restart, ends at once, and does not return in the next restart
   interval: 1m
   input_series:
   - series: 'colocation_alert{name="ColocationNoisyNeighbour", cluster="c1", victim_namespace="shop", aggressor="ci/job/a", aggressor_namespace="ci", kind="compute", problem="p1", severity="warning", cause="Hidden.", named_cause="The cause is ci/job/a.", summary="a is slow", finding="f1"}'
-    values: '0x9 1x9 stale _x9 1x9 stale'
+    values: '_x10 1x9 stale _x9 1x9 stale'
   - series: 'colocation_alerts{cluster="c1"}'
     values: '0x9 1x9 stale _x9 1x9 0 0 stale'
   alert_rule_test:

@@ -143,7 +143,7 @@ serviceMonitor: false
 # Create a PrometheusRule with the alerts.
 prometheusRule:
   enabled: false
-  # An aggressor raises an alert if it slows the affected requests or pods down by more than this fraction.
+  # A slowdown alerts if it has added this fraction to the time of all requests of a service over 60 minutes.
   slowdownThreshold: 0.25
   # Name aggressors and suspects in alerts. Set it to false if you send alerts to tenants who must not see each other.
   # With auto, it is true unless `aggregateViewerRole` gives teams access.

@@ -35,17 +35,18 @@ def today() -> date:
     return datetime.now(UTC).date()
 
 
-def identify_acceptance(finding: Finding, victim: str) -> Subject:
-    """Return what accepts a finding's harm to one of its victims."""
-    return Subject(Cause.NEIGHBOUR, victim, finding.subject.aggressor, kind=classify_resource(finding.resource))
+def identify_acceptance(finding: Finding) -> Subject:
+    """Return what accepts a finding's harm."""
+    return Subject(
+        Cause.NEIGHBOUR, finding.victim, finding.subject.aggressor, kind=classify_resource(finding.resource)
+    )
 
 
 def list_acceptable(findings: Findings) -> list[Subject]:
-    """Return the noisy neighbours, followed by the victims of the incidents without a culprit."""
+    """Return the noisy neighbours, followed by the harm without a culprit that can alert."""
     subjects = [pair.subject for pair in findings.findings]
-    for finding in findings.other_causes:
-        if finding.incidents and CAUSES[finding.cause].alerts:
-            subjects += [identify_acceptance(finding, victim) for victim in finding.victims]
+    alerting = [each for each in findings.other_causes if CAUSES[each.cause].alerts]
+    subjects += [identify_acceptance(each) for each in alerting if each.incidents or not each.is_background]
     return list(dict.fromkeys(subjects))
 
 
@@ -107,7 +108,8 @@ def keep_acceptances(findings: Findings, previous: Findings) -> Findings:
 
 
 def _list_disruptive(findings: Findings) -> set[Subject]:
-    return {pair.subject for pair in findings.findings if pair.disruptions}
+    alerting = [each for each in findings.all_causes if CAUSES[each.cause].alerts]
+    return {identify_acceptance(finding) for finding in alerting if finding.disruptions}
 
 
 def _sign(key: str, text: str) -> str:
@@ -131,9 +133,8 @@ def list_accepted(findings: Findings) -> dict[Subject, date]:
 def list_news(findings: Findings) -> list[Subject]:
     """Return what fails ``--fail-on-new``: the noisy neighbours that are not in the baseline, accepted or fixed."""
     accepted = list_accepted(findings)
-    pairs = [
-        pair for pair in findings.findings if pair.subject not in accepted and pair.state is not FindingState.FIXED
-    ]
+    felt = [pair for pair in findings.findings if not pair.is_background]
+    pairs = [pair for pair in felt if pair.subject not in accepted and pair.state is not FindingState.FIXED]
     check = findings.baseline
     return [pair.subject for pair in pairs if check is None or pair.rank in check.new_findings]
 

@@ -21,8 +21,6 @@ from featurestore.records.findings import (
     Finding,
     Findings,
     NoisyNeighbour,
-    SlowReplica,
-    WorkloadFinding,
 )
 from pipeline.formats import format_change
 from pipeline.workload_names import WorkloadName
@@ -32,9 +30,13 @@ _SLOWER: Final = 0.1
 
 
 def follow_names(before: Findings, windows: pa.Table) -> Findings:
-    """Return an earlier scan with the present names of its workloads. Undated findings get the scan's time."""
+    """Return an earlier scan without its background, and with the present names of its workloads.
+
+    Undated findings get the scan's time.
+    """
     current_names = set(windows["workload"].unique().to_pylist())
-    causes = [replace(_rename(each, current_names), since=each.since or before.until) for each in before.all_causes]
+    listed = [each for each in before.all_causes if not each.is_background]
+    causes = [replace(_rename(each, current_names), since=each.since or before.until) for each in listed]
     usage = [replace(each, workload=_find_current_name(each.workload, current_names)) for each in before.cpu_usage]
     return replace(before.with_causes(causes), cpu_usage=usage)
 
@@ -62,7 +64,7 @@ def compare_scans(
 
 def _is_new(finding: NoisyNeighbour, earlier: Finding | None, since: datetime) -> bool:
     """The first kills or errors of a known slowdown are new too."""
-    if finding.has_consent:
+    if finding.has_consent or finding.is_background:
         return False
     did_harm_since = finding.last_seen is not None and finding.last_seen > since
     if earlier is None:
@@ -135,9 +137,7 @@ def _find_slower_services(before: Findings, windows: pa.Table) -> Iterator[SideE
 def _rename(finding: Finding, current_names: Collection[str]) -> Finding:
     if isinstance(finding, NoisyNeighbour):
         finding = replace(finding, aggressor=_find_current_name(finding.aggressor, current_names))
-    if isinstance(finding, WorkloadFinding | SlowReplica):
-        finding = replace(finding, victim=_find_current_name(finding.victim, current_names))
-    return finding
+    return replace(finding, victim=_find_current_name(finding.victim, current_names))
 
 
 def _find_current_name(workload: str, current_names: Collection[str]) -> str:

@@ -1,10 +1,11 @@
 """Answer why one workload was slow in a range of time. The scan, the commands, the API and the web UI share this.
 
-The latency comes from the range's windows. Incidents and rollouts have exact times. All other loss is known only by
-hour, so an hour that reaches beyond the range gets no more than those two leave unexplained. Nothing is fitted here.
+The latency comes from the range's windows, and the causes from the hourly loss, cut to the range. Nothing is fitted
+here, so the answer has the same problems and fixes as the list, and also their background.
 """
 
-from collections.abc import Mapping, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Final
@@ -13,44 +14,58 @@ import pandas as pd
 import pyarrow as pa
 import pyarrow.compute as pc
 from duckdb import DuckDBPyConnection
+from msgspec import convert
 from msgspec.structs import replace
 
 from featurestore.arrow_conversion import to_frame
-from featurestore.findings.harm import add_harm, select_loss
-from featurestore.findings.problems.grouping import add_problems
+from featurestore.findings.harm import add_harm
+from featurestore.findings.impact import is_only_estimated
+from featurestore.findings.loss_rows import cut_loss
+from featurestore.findings.problems.grouping import list_problems
+from featurestore.findings.problems.titles import describe_harm
 from featurestore.findings.ranking import omit_kinds, shorten_names
 from featurestore.incidents import loss as incident_loss
 from featurestore.incidents.occurrences import select_period, select_victims
 from featurestore.records.causes import CAUSES, Cause
-from featurestore.records.finding_parts import Action, Breakdown, FindingState, SlowRevision, Suspect
-from featurestore.records.findings import Finding, Findings, NodeFinding, ServiceSlowdown, SlowRollout
-from featurestore.records.hourly_loss import AFFECTED, HOUR, Remainder, floor_hour, to_loss_table
+from featurestore.records.finding_parts import Action, Breakdown, FindingState, Harm, SlowRevision, Suspect
+from featurestore.records.findings import BUSY_CLUSTER, Finding, Findings, SlowRollout
+from featurestore.records.hourly_loss import HOUR, Remainder, floor_hour, to_loss_table
+from featurestore.records.incidents import Incident
 from featurestore.store.timelines import read_requests, read_rollouts
-from pipeline.formats import format_change, format_duration
+from pipeline.formats import count_noun, format_change, format_duration, format_duration_change, join_names
+from pipeline.objects.revisions import Rollout
 from pipeline.records import Period
 from pipeline.times import format_period, format_time, is_past
 
+#: The key of `Breakdown.lost_s` for each cause of delay.
+_KEYS: Final[Mapping[Cause, str]] = {
+    Cause.NEIGHBOUR: "neighbours",
+    Cause.SLOW_NODE: Cause.SLOW_NODE.value,
+    Cause.SLOW_REPLICA: Cause.SLOW_REPLICA.value,
+    Cause.OVERCOMMITTED_NODE: Cause.OVERCOMMITTED_NODE.value,
+    Cause.CROWDING: Cause.OVERCOMMITTED_NODE.value,
+    Cause.OUTSIDE_PODS: Cause.OUTSIDE_PODS.value,
+    Cause.CPU_LIMIT: Cause.CPU_LIMIT.value,
+    Cause.ROLLOUT: Cause.ROLLOUT.value,
+    Cause.OWN_LOAD: Cause.OWN_LOAD.value,
+    Cause.SHARED_BACKEND: Cause.SHARED_BACKEND.value,
+    Cause.SHARED_CAUSE: Cause.SHARED_BACKEND.value,
+}
+_UNEXPLAINED: Final = Cause.UNEXPLAINED.value
 #: The name of each key of `Breakdown.lost_s`.
 LOSS_NAMES: Final = {
     "neighbours": "noisy neighbours",
     **{cause.value: row.name for cause, row in CAUSES.items()},
-    "unexplained": "unexplained",
-}
-#: The causes of the hourly loss behind those keys.
-_ACCOUNT_CAUSES: Final[Mapping[str, list[str]]] = {
-    "neighbours": [Cause.NEIGHBOUR],
-    "slow_node": [Cause.SLOW_NODE],
-    "slow_replica": [Cause.SLOW_REPLICA],
-    "overcommitted_node": [Cause.OVERCOMMITTED_NODE, Remainder.CROWDING],
-    "outside_pods": [Cause.OUTSIDE_PODS],
-    "cpu_limit": [Cause.CPU_LIMIT],
-    "rollout": [Cause.ROLLOUT],
+    Cause.OVERCOMMITTED_NODE.value: "busy or overcommitted nodes",
+    _UNEXPLAINED: "unexplained",
 }
 #: A range was slower if its mean latency is this much above the usual one.
 _MIN_SLOWDOWN: Final = 0.1
 #: The usual latency is the median of the means of such blocks, so that an earlier incident does not raise it.
 _BLOCK_S: Final = 600
-_SCALED: Final = ["request_s", "wait_s", *AFFECTED]
+#: The latency stepped up at a rollout if nine tenths of the later windows were this much slower than those before.
+_MIN_STEP: Final = 0.3
+_BEFORE_STEP_S: Final = 1800
 
 
 @dataclass(frozen=True)
@@ -65,6 +80,7 @@ class RangeLatency:
         has_reference: Whether that comes from the time before the range, and not from its fastest quarter.
         revisions: The slow revisions that ran in the range.
         notes: Sentences on what limits the answer.
+        step: A clause on a step in the latency at a rollout that is not confirmed, or "".
     """
 
     workload: str
@@ -74,6 +90,7 @@ class RangeLatency:
     has_reference: bool
     revisions: Sequence[SlowRevision]
     notes: list[str]
+    step: str = ""
 
     @property
     def mean_s(self) -> float | None:
@@ -87,19 +104,19 @@ class RangeLatency:
         """Whether the mean latency is clearly above the usual one."""
         return (self.mean_s or 0.0) > (1 + _MIN_SLOWDOWN) * (self.usual_s or 0.0)
 
-    def select(self, since: datetime, until: datetime) -> pd.DataFrame:
-        """Return the windows that start between two times."""
-        return self.windows[self.windows["start_s"].between(since.timestamp(), until.timestamp(), "left")]
+    @property
+    def measured(self) -> Period:
+        """The time of the windows or, without any, the range."""
+        if self.windows.empty:
+            return self.period
+        return Period(_to_time(self.windows["start_s"].min()), _to_time(self.windows["end_s"].max()))
 
-    def sum_added(self, revision: SlowRevision) -> float:
-        """Return the request time that a slow revision added in the range."""
-        return revision.added_s * float(self.select(revision.start, revision.end)["requests"].sum())
-
-    def sum_excess(self, windows: pd.DataFrame) -> float:
-        """Return the request time above the usual latency in some windows, or 0 if the range was not slower."""
+    @property
+    def excess_s(self) -> float:
+        """The request time above the usual latency, or 0 if the range was not slower."""
         if not self.is_slower:
             return 0.0
-        return max(float(windows["latency_s"].sum() - self.usual_s * windows["requests"].sum()), 0.0)
+        return float(self.windows["latency_s"].sum() - self.usual_s * self.windows["requests"].sum())
 
 
 def choose_reference(length: timedelta) -> timedelta:
@@ -123,7 +140,19 @@ def read_range_latency(
     if inside.empty:
         return RangeLatency(workload, period, inside, None, False, revisions, [_explain_absence(rows, period)])
 
-    before = rows[rows["end_s"] <= min([since_s, *(each.start.timestamp() for each in revisions)])]
+    blamed = {each.revision for rollout in rollouts for each in rollout.revisions}
+    recent = read_rollouts(con, cluster, workload, since_s - SlowRevision.BLAMED.total_seconds(), until_s)
+    changes_s = [since_s, *(each.start.timestamp() for each in revisions)]
+    notes = []
+    step = ""
+    for rollout in (each for each in recent[-1:] if each.revision not in blamed):
+        if step := _describe_step(rows, rollout):
+            changes_s.append(rollout.start_s)
+        elif rollout.start_s >= since_s:
+            start = format_time(_to_time(rollout.start_s))
+            notes.append(f"A rollout began at {start}. It was neither confirmed nor ruled out as a cause.")
+
+    before = rows[rows["end_s"] <= min(changes_s)]
     if len(before):
         blocks = before.groupby(before["start_s"] // _BLOCK_S).sum()
         usual_s = (blocks["latency_s"] / blocks["requests"]).median()
@@ -131,13 +160,19 @@ def read_range_latency(
         means_s = inside["latency_s"] / inside["requests"]
         fastest = inside[means_s <= means_s.quantile(0.25)]
         usual_s = fastest["latency_s"].sum() / fastest["requests"].sum()
-    notes = []
-    blamed = {each.revision for each in revisions}
-    for rollout in read_rollouts(con, cluster, workload, since_s, until_s)[-1:]:
-        if rollout.revision not in blamed:
-            start = format_time(_to_time(rollout.start_s))
-            notes.append(f"A rollout began at {start}. It was neither confirmed nor ruled out as a cause.")
-    return RangeLatency(workload, period, inside, float(usual_s), len(before) > 0, revisions, notes)
+    return RangeLatency(workload, period, inside, float(usual_s), len(before) > 0, revisions, notes, step)
+
+
+def _describe_step(rows: pd.DataFrame, rollout: Rollout) -> str:
+    """Say so if the latency rose at a rollout and has stayed higher, given the result of `read_requests`."""
+    means_s = rows["latency_s"] / rows["requests"]
+    before_s = means_s[(rollout.start_s - rows["end_s"]).between(0, _BEFORE_STEP_S)].median()
+    after = means_s[rows["start_s"] > rollout.start_s]  # The first window still has old pods.
+    if not after.quantile(0.1) >= (1 + _MIN_STEP) * before_s:
+        return ""
+    change = format_duration_change(before_s, after.median())
+    start = format_time(_to_time(rollout.start_s))
+    return f"its latency stepped up ({change}) at the rollout at {start}, which is not confirmed as the cause"
 
 
 def _to_time(epoch_s: float) -> datetime:
@@ -157,108 +192,162 @@ def _explain_absence(rows: pd.DataFrame, period: Period) -> str:
     return f"Its last stored requests before then ended at {format_time(_to_time(end_s))}."
 
 
-def _cut_loss(findings: Findings, latency: RangeLatency, loss: pa.Table) -> pd.DataFrame:
-    """Return the workload's part of `HOURLY_LOSS` in the range. `is_estimate` flags the rows of a longer time."""
-    period = latency.period
-    rows = to_frame(select_loss(loss, period).filter(pc.field("victim") == latency.workload))
-    rows = rows[rows["cause"] != Remainder.TRAFFIC]
-    is_whole = (rows["hour"] >= period.since) & (rows["hour"] + HOUR <= period.until)
-    rows = rows.assign(is_estimate=~is_whole & rows["cause"].ne(Cause.ROLLOUT))
-    # The snapshot has the hourly loss of old incidents for longer than their records.
-    if incidents := select_victims(findings.incidents, lambda name: name == latency.workload):
-        exact = to_frame(incident_loss.tabulate_loss(incidents, period.since, period.until))
-        is_replaced = rows["source"].eq(incident_loss.SOURCE) & (rows["hour"] >= floor_hour(incidents[0].start))
-        rows = pd.concat([rows[~is_replaced], exact.assign(is_estimate=False)], ignore_index=True)
-    rows = rows[~(rows["last_seen"] <= period.since)].copy()
-    if latency.windows.empty:
-        return rows
-
-    def limit(is_selected: "pd.Series[bool]", most_s: float) -> float:
-        total_s = float(rows.loc[is_selected, "request_s"].sum())
-        if most_s <= 0:
-            rows.loc[is_selected, _SCALED] *= 0.0
-            rows.loc[is_selected, "last_seen"] = None
-        elif total_s > most_s:
-            rows.loc[is_selected, _SCALED] *= most_s / total_s
-        return min(total_s, max(most_s, 0.0))
-
-    is_rollout = rows["cause"] == Cause.ROLLOUT
-    added_s = sum(map(latency.sum_added, latency.revisions))
-    whole_hours = rows["hour"].between(period.since, period.until - HOUR)
-    left_s = latency.sum_excess(latency.windows) - rows.loc[~rows["is_estimate"] & ~is_rollout, "request_s"].sum()
-    left_s -= limit(is_rollout, min(added_s, max(left_s, rows.loc[is_rollout & whole_hours, "request_s"].sum())))
-    if latency.has_reference:
-        limit(rows["is_estimate"], left_s)
-    return rows
-
-
-def build_breakdown(
-    findings: Findings,
-    latency: RangeLatency,
-    loss: pa.Table,
-    own_s: Mapping[str, float],
-    suspects: Sequence[Suspect] = (),
-) -> Breakdown:
-    """Give each cause what it has in the range.
+def explain_range(findings: Findings, latency: RangeLatency, loss: pa.Table, trained: datetime | None) -> Findings:
+    """Reduce a cluster's findings to what harmed one workload in a range, and add the `Breakdown`.
 
     Args:
         findings: The findings, with the incidents of the hours that the range touches.
         latency: The workload's latency in the range.
         loss: Rows of `HOURLY_LOSS`.
-        own_s: The request time of the causes within the service, which `loss` lacks. They share what it leaves.
-        suspects: The neighbours that were busier in the range.
+        trained: The end of the model's data.
     """
-    rows = _cut_loss(findings, latency, loss)
-    lost_s = {}
-    for label, causes in _ACCOUNT_CAUSES.items():
-        lost_s[label] = float(rows.loc[rows["cause"].isin(causes), "request_s"].sum())
-    rest_s = max(latency.sum_excess(latency.windows) - sum(lost_s.values()), 0.0)
-    total_own_s = sum(own_s.values())
-    scale = rest_s / total_own_s if total_own_s > rest_s else 1.0
-    lost_s |= {cause.value: scale * own_s.get(cause, 0.0) for cause in (Cause.OWN_LOAD, Cause.SHARED_BACKEND)}
-    lost_s["unexplained"] = max(rest_s - total_own_s, 0.0)
+    workload = latency.workload
+    period = latency.period
+    names = omit_kinds({workload, *shorten_names(findings)})
+    incidents = select_victims(findings.incidents, lambda name: name == workload)
+    rows = _cut_loss(loss, incidents, latency)
+    own = [each for each in findings.all_causes if each.victim == workload and not each.is_withdrawn]
+    hours = Period(min(period.since, latency.measured.since), period.until)
+    rated = add_harm(findings.with_causes(own), to_loss_table(rows), hours)
+    harmful = [each for each in rated.all_causes if each.harm.has_loss or is_only_estimated(each)]
+    listed = [each for each in findings.problems if each.id in {finding.problem_id for finding in harmful}]
+    answer = replace(
+        rated.with_causes([_rewind_state(each, period.until) for each in harmful]),
+        workload=workload,
+        is_past=is_past(period.until),
+        plan_as_of=trained,
+        plan=_select_actions(findings.plan, {name for each in listed for name in each.findings}),
+        team_plans={},
+        alerts=[],
+        incidents=[each for each in select_period(incidents, period.since) if each.start < period.until],
+        risks=[each for each in findings.risks if each.workload == workload],
+        neighbours=[each for each in findings.neighbours if each.victim == workload],
+        not_assessed=[each for each in findings.not_assessed if each.workload == workload],
+    )
+    # Each problem has the fix that the list gives it, even if that is sized for another victim.
+    fixes = {each.id: answer.plan.index(findings.plan[each.action]) for each in listed if each.action is not None}
+    problems = [replace(each, action=fixes.get(each.id)) for each in list_problems(answer, answer.all_causes)]
+    answer = replace(answer, problems=problems)
+    notes = [*latency.notes, *_list_limits(rows, latency, trained)]
+    return replace(answer, breakdown=_build_breakdown(answer, latency, names, notes))
+
+
+def _cut_loss(loss: pa.Table, incidents: Sequence[Incident], latency: RangeLatency) -> pd.DataFrame:
+    """Return the workload's part of `HOURLY_LOSS` in the range."""
+    loss = loss.filter(pc.field("victim") == latency.workload)
+    # The snapshot has the hourly loss of old incidents for longer than their records.
+    if incidents:
+        is_recorded = pc.field("hour") >= floor_hour(incidents[0].start)
+        loss = loss.filter((pc.field("source") != incident_loss.SOURCE) | ~is_recorded)
+    rows = cut_loss(loss, latency.measured)
+    exact = to_frame(incident_loss.tabulate_loss(incidents, latency.period.since, latency.period.until))
+    rows = pd.concat([rows, exact], ignore_index=True)
+    if latency.windows.empty:
+        return rows
+    # The totals of a cause's rows have been cut by the times of its loss, and not by those of the requests.
+    rows.loc[rows["cause"] != Remainder.TRAFFIC, ["requests", "latency_s", "pod_s"]] = None
+    return rows
+
+
+def _list_limits(rows: pd.DataFrame, latency: RangeLatency, trained: datetime | None) -> Iterator[str]:
+    period = latency.measured
+    is_whole = (rows["hour"] >= period.since) & (rows["hour"] + HOUR <= period.until)
+    if ((rows["request_s"] > 0) & rows["minutes"].isna() & ~is_whole).any():
+        yield "Some loss is known only by the hour or the day, so its cause may have acted at another time."
+    if trained is None or trained < period.until:
+        after = f"after {format_time(trained)}" if trained else "yet"
+        yield f"No data has been learned {after}, so causes other than incidents may be missing."
+
+
+def _build_breakdown(
+    answer: Findings, latency: RangeLatency, names: Mapping[str, str], notes: list[str]
+) -> Breakdown:
+    """Give each cause what its findings have in the range. The rest of the delay is unexplained."""
+    lost_s = dict.fromkeys(_KEYS.values(), 0.0)
+    by_key = defaultdict[str, list[Finding]](list)
+    for finding in answer.all_causes:
+        cause = BUSY_CLUSTER.cause if finding.problem_subject == BUSY_CLUSTER else finding.cause
+        if cause in _KEYS and finding.request_s:
+            lost_s[_KEYS[cause]] += finding.request_s
+            by_key[_KEYS[cause]].append(finding)
+    lost_s[_UNEXPLAINED] = max(latency.excess_s - sum(lost_s.values()), 0.0)
     main_cause = max(lost_s, key=lost_s.__getitem__) if any(lost_s.values()) else None
 
-    by_aggressor = rows.groupby("aggressor")["request_s"].sum()
-    suspects = [replace(each, lost_s=float(by_aggressor.get(each.workload, 0.0))) for each in suspects]
-    names = omit_kinds({latency.workload, *by_aggressor.index, *shorten_names(findings)})
-    measured = latency.period
-    if len(latency.windows):
-        measured = Period(_to_time(latency.windows["start_s"].min()), _to_time(latency.windows["end_s"].max()))
-    verdict = _describe_latency(latency, _name_cause(main_cause, latency, rows, names))
-    subject = names[latency.workload] if len(latency.windows) else f"the latency of {names[latency.workload]}"
+    reason = ""
+    if main_cause == _UNEXPLAINED:
+        reason = "mainly for an unknown reason"
+    elif main_cause:
+        reason = f"mainly because of {_name_main_cause(by_key[main_cause], latency, names)}"
+    measured = latency.measured
+    name = names[latency.workload]
+    failures = _describe_failures(answer, latency, names)
+    if latency.windows.empty and not failures:
+        sentence = f"the latency of {name} was not measured"
+    else:
+        sentence = f"{name} {', and '.join(filter(None, [failures, _describe_latency(latency, reason)]))}"
+    if latency.step and latency.is_slower:
+        sentence += f"; {latency.step}"
     return Breakdown(
         workload=latency.workload,
-        summary=f"From {format_period(measured.since, measured.until)}, {subject} {verdict}.",
+        summary=f"From {format_period(measured.since, measured.until)}, {sentence}.",
         since=measured.since,
         until=measured.until,
         mean_latency_s=latency.mean_s,
         usual_latency_s=latency.usual_s,
         main_cause=main_cause,
         lost_s=lost_s,
-        suspects=suspects if main_cause else [],
-        notes=latency.notes,
+        suspects=[Suspect(name, problem.id) for problem in answer.problems for name in problem.suspects],
+        notes=notes,
     )
 
 
-def _name_cause(cause: str | None, latency: RangeLatency, rows: pd.DataFrame, names: Mapping[str, str]) -> str:
-    if cause is None:
-        return ""
-    if cause == "unexplained":
-        return "mainly for an unknown reason"
-    name = LOSS_NAMES[cause]
-    if cause == "neighbours":
-        worst = rows[rows["cause"] == Cause.NEIGHBOUR].groupby("aggressor")["request_s"].sum().idxmax()
-        name = "its other replicas" if worst == latency.workload else names[str(worst)]
-    elif cause == Cause.ROLLOUT and latency.revisions:
-        name = f"the rollout at {format_time(max(latency.revisions, key=latency.sum_added).start)}"
-    return f"mainly because of {name}"
+def _name_main_cause(findings: Sequence[Finding], latency: RangeLatency, names: Mapping[str, str]) -> str:
+    """Name the problem that cost most among some findings of one kind."""
+    costs = defaultdict[str, float](float)
+    for finding in findings:
+        costs[finding.problem_id] += finding.request_s or 0.0
+    worst = max(findings, key=lambda finding: (costs[finding.problem_id], finding.request_s))
+    if worst.cause is Cause.ROLLOUT and latency.revisions:
+        return f"the rollout at {format_time(latency.revisions[-1].start)}"
+    return _name_cause(worst, names)
+
+
+def _name_cause(finding: Finding, names: Mapping[str, str]) -> str:
+    subject = finding.subject
+    if finding.problem_subject == BUSY_CLUSTER and not finding.incidents:
+        return CAUSES[Cause.CROWDING].name
+    if subject.aggressor:
+        return "its other replicas" if subject.aggressor == finding.victim else names[subject.aggressor]
+    name = finding.origin if finding.cause is Cause.OUTSIDE_PODS and finding.origin else CAUSES[finding.cause].name
+    return f"{name} ({subject.node})" if subject.node else name
+
+
+def _describe_failures(answer: Findings, latency: RangeLatency, names: Mapping[str, str]) -> str:
+    """Return the predicate on the pods and the requests that were lost in the range, or ""."""
+    causes = {name: _name_cause(finding, names) for finding in answer.all_causes for name in finding.incidents}
+    exits = defaultdict[str, Counter[str]](Counter)
+    for incident in answer.incidents:
+        if incident.diagnosis is Cause.REMOVAL:
+            continue
+        for disruption in incident.victims[0].disruptions:
+            if latency.period.since <= disruption.at < latency.period.until:
+                cause = causes.get(incident.id, CAUSES[incident.diagnosis].name)
+                exits[cause][incident_loss.EVENT_COLUMNS[disruption.harm]] += 1
+    clauses = [f"was {describe_harm(convert(counts, Harm))} because of {cause}" for cause, counts in exits.items()]
+    errors = defaultdict[str, float](float)
+    for finding in answer.all_causes:
+        errors[_name_cause(finding, names)] += finding.harm.errors or 0.0
+    if total := round(sum(errors.values())):
+        cause = max(errors, key=errors.__getitem__)
+        reason = "for" if cause == CAUSES[Cause.UNEXPLAINED].name else "because of"
+        clauses.append(f"had {count_noun(total, 'error')} {reason} {cause}")
+    return join_names(clauses, len(clauses)) if clauses else ""
 
 
 def _describe_latency(latency: RangeLatency, reason: str) -> str:
-    """Return the predicate of the first sentence."""
+    """Return the predicate on the latency."""
     if latency.mean_s is None or latency.usual_s is None:
-        return "was not measured"
+        return "its latency was not measured"
     mean = f"{format_duration(latency.mean_s)} per request"
     usual = format_duration(latency.usual_s)
     usual = f"the usual {usual}" if latency.has_reference else f"{usual} in the fastest quarter of that time"
@@ -268,60 +357,6 @@ def _describe_latency(latency: RangeLatency, reason: str) -> str:
     if reason:
         return f"{comparison}, and some requests were delayed, {reason}"
     return f"was not notably slower: it {comparison}" if latency.has_reference else comparison
-
-
-def explain_range(findings: Findings, latency: RangeLatency, loss: pa.Table, trained: datetime | None) -> Findings:
-    """Reduce the service's findings to what harmed one workload in a range, and add the `Breakdown`.
-
-    `trained` is the end of the model's data. See `build_breakdown` for the other arguments.
-    """
-    workload = latency.workload
-    period = latency.period
-    causes = [each for each in findings.all_causes if workload in each.victims and not each.is_withdrawn]
-    causes = [replace(each, victims=[workload]) if isinstance(each, NodeFinding) else each for each in causes]
-    own_s: dict[str, float] = {}
-    for finding in causes:
-        if isinstance(finding, ServiceSlowdown) and finding.cause is not Cause.SHARED_CAUSE:
-            own_s[finding.cause] = sum(latency.sum_excess(latency.select(*each)) for each in finding.periods)
-    breakdown = build_breakdown(findings, latency, loss, own_s)
-    rows = _cut_loss(findings, latency, loss)
-    notes = list(breakdown.notes)
-    if (rows["is_estimate"] & rows["last_seen"].notna() & rows["cause"].ne(Remainder.UNEXPLAINED)).any():
-        notes.append(
-            "Some causes come from the hourly loss, so they may have acted at another time of the same hour."
-        )
-    if trained is None or trained < (breakdown.until or period.until):
-        after = f"after {format_time(trained)}" if trained else "yet"
-        notes.append(f"No data has been learned {after}, so causes other than incidents may be missing.")
-
-    findings = add_harm(findings.with_causes(causes), _with_range_totals(rows, latency), period)
-    harmful = [each for each in findings.all_causes if each.harm.has_loss or own_s.get(each.cause)]
-    incidents = select_victims(select_period(findings.incidents, period.since), lambda name: name == workload)
-    findings = replace(
-        findings.with_causes([_rewind_state(each, period.until) for each in harmful]),
-        workload=workload,
-        breakdown=replace(breakdown, notes=notes),
-        is_past=is_past(period.until),
-        plan_as_of=trained,
-        plan=_select_actions(findings.plan, {each.id for each in harmful}),
-        team_plans={},
-        alerts=[],
-        incidents=[each for each in incidents if each.start < period.until],
-        risks=[each for each in findings.risks if each.workload == workload],
-        neighbours=[each for each in findings.neighbours if each.victim == workload],
-        not_assessed=[each for each in findings.not_assessed if each.workload == workload],
-    )
-    return add_problems(findings)
-
-
-def _with_range_totals(rows: pd.DataFrame, latency: RangeLatency) -> pa.Table:
-    """Replace the requests of whole hours with those of the range, from which the severity follows."""
-    if latency.windows.empty:
-        return to_loss_table(rows)
-    totals = {name: latency.windows[name].sum() for name in ("requests", "latency_s", "pod_s")}
-    names = {"source": "traffic", "cause": Remainder.TRAFFIC.value, "victim": latency.workload}
-    traffic = pd.DataFrame([{"hour": floor_hour(latency.period.since), **names, **totals}])
-    return pa.concat_tables([to_loss_table(rows.drop(columns=list(totals))), to_loss_table(traffic)])
 
 
 def _rewind_state(finding: Finding, until: datetime) -> Finding:

@@ -30,7 +30,6 @@ from featurestore.findings.fixes import (
     may_help,
     write_receipt,
 )
-from featurestore.findings.harm import SEVERE_SLOWDOWN
 from featurestore.findings.ranking import Evidence
 from featurestore.records.causes import Cause
 from featurestore.records.finding_parts import Circumstances, FixVerdict, Receipt
@@ -40,6 +39,7 @@ from featurestore.records.findings import (
     Findings,
     NodeFinding,
     NoisyNeighbour,
+    ServiceSlowdown,
     SlowRollout,
     Subject,
 )
@@ -56,6 +56,8 @@ _PLANNED_HOURS: Final = 72
 _CONFIRMING_HOURS: Final = 23
 #: Two workloads are apart sooner than that if the aggressor was busy elsewhere in this many hours.
 _APART_HOURS: Final = 3
+#: Without a known change, a larger slowdown is no residual of a fix.
+_MAX_RESIDUAL: Final = 0.25
 #: The harm before a fix is measured in this much time.
 _REFERENCE_PERIOD: Final = 7 * DAY
 #: An hour can contradict a finding only if the loads in these columns have returned.
@@ -138,7 +140,7 @@ def read_courses(
         parts = []
         if subject in hours:
             parts.append(_read_hours(hours[subject], finding, evidence.period))
-        elif isinstance(finding, NodeFinding | SlowRollout) and finding.periods:
+        elif isinstance(finding, NodeFinding | SlowRollout | ServiceSlowdown) and finding.periods:
             parts.append(_read_periods(finding.periods, gaps, until))
         elif finding.since or finding.last_seen:
             parts.append(_continue_earlier(finding, gaps, evidence.period))
@@ -228,7 +230,9 @@ def _group_hours(loss: pa.Table) -> dict[Subject, pd.DataFrame]:
         sums = rows[key].join(claimed.groupby(key)[_LATENCY_SUMS].sum(), on=key)
         rows[_LATENCY_SUMS] += sums[_LATENCY_SUMS].fillna(0.0)
     rows = rows[rows["cause"].isin(list(Cause))].astype({"is_measured": bool})
-    numbers = rows.drop(columns=[*SUBJECT, "source", "resource"]).copy()  # Strings make each selection slow.
+    numbers = rows.drop(
+        columns=[*SUBJECT, "source", "resource", "origin", "minutes"]
+    ).copy()  # Strings make each selection slow.
     groups = numbers.groupby([rows[name] for name in SUBJECT])
     return {msgspec.convert(names, Subject): hours for names, hours in groups}
 
@@ -419,7 +423,7 @@ def _find_fix(hours: pd.DataFrame) -> int | None:
     if change := _find_new_settings(hours.loc[:first_calm], last_harm):
         return change
     threshold = find_relapse_limit(_measure_slowdown(exposed), math.expm1(new.value))
-    if math.expm1(new.value) < SEVERE_SLOWDOWN and _has_lasted(hours, before, after, threshold):
+    if math.expm1(new.value) < _MAX_RESIDUAL and _has_lasted(hours, before, after, threshold):
         return first_calm
     return None
 

@@ -1,7 +1,7 @@
-"""Sum the hourly loss of any period: the harm of each finding, its severity, and the accounts of lost time."""
+"""Sum the hourly loss of any period: the harm of each finding, its rank, and the accounts of lost time."""
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import Any, Final
 
@@ -13,23 +13,15 @@ import pyarrow.compute as pc
 from msgspec.structs import replace
 
 from featurestore.arrow_conversion import to_frame, to_records
-from featurestore.records.causes import CAUSES, Cause, Scope
-from featurestore.records.finding_parts import Account, Harm, LostTime, Severity
-from featurestore.records.findings import Finding, Findings, NoisyNeighbour, Subject, classify_finding
-from featurestore.records.hourly_loss import AFFECTED, EVENTS, HOUR, SUBJECT, Remainder, floor_hour
-from pipeline.objects.workloads import is_batch
+from featurestore.findings.impact import add_impact
+from featurestore.findings.loss_rows import NAMES, identify_loss, index_subjects, select_causes, select_loss
+from featurestore.records.causes import CAUSES, Cause
+from featurestore.records.finding_parts import Account, Harm, LostTime
+from featurestore.records.findings import Finding, Findings, NoisyNeighbour, Subject
+from featurestore.records.hourly_loss import AFFECTED, EVENTS, HOUR, SERVICES, SUBJECT, Remainder
 from pipeline.records import Period
 
-#: Harm is severe from this slowdown on, however few requests it affects. The alert has the same default.
-SEVERE_SLOWDOWN: Final = 0.25
-#: A finding is critical if it causes this share of its victim's latency, and a warning from the second share on.
-_CRITICAL_SHARE: Final = 0.5
-_WARNING_SHARE: Final = 0.05
-#: Below that share, a slowdown must add this much to a request to be a warning, however large its ratio is.
-_NOTICEABLE_DELAY_S: Final = 0.005
-
 _LOSSES: Final = ["request_s", "wait_s", *EVENTS]
-_NAMES: Final = [*SUBJECT, "resource"]
 _MEASURES: Final = [
     "hour",
     "last_seen",
@@ -41,22 +33,9 @@ _MEASURES: Final = [
     *_LOSSES,
     *AFFECTED,
 ]
-_CROWDING: Final = (Remainder.CROWDING, Cause.OVERCOMMITTED_NODE)
+_CROWDING: Final = (Cause.CROWDING, Cause.OVERCOMMITTED_NODE)
 _IS_NEIGHBOUR: Final = pc.field("cause") == Cause.NEIGHBOUR.value
 _TOTALS: Final = ["requests", "latency_s", "pod_s"]
-
-
-def select_loss(loss: pa.Table, period: Period) -> pa.Table:
-    """Return the rows of `HOURLY_LOSS` in the hours that a period touches."""
-    is_selected = pc.and_(
-        pc.greater_equal(loss["hour"], floor_hour(period.since)), pc.less(loss["hour"], period.until)
-    )
-    return filter_loss(loss, is_selected)
-
-
-def filter_loss(loss: pa.Table, is_selected: pa.ChunkedArray) -> pa.Table:
-    """Filter rows, without a copy if all remain. A month of a large cluster has hundreds of megabytes."""
-    return loss if pc.all(is_selected, skip_nulls=False).as_py() else loss.filter(is_selected)
 
 
 def summarize_harm(loss: pa.Table) -> dict[Subject, Harm]:
@@ -64,15 +43,11 @@ def summarize_harm(loss: pa.Table) -> dict[Subject, Harm]:
     traffic = to_frame(
         loss.select(["cause", "victim", *_TOTALS]).filter(pc.field("cause") == Remainder.TRAFFIC.value)
     )
-    loss = filter_loss(loss.select(["source", *_NAMES, *_MEASURES]), pc.is_in(loss["cause"], pa.array(list(Cause))))
+    loss = select_causes(loss.select(["source", *NAMES, *_MEASURES]), list(Cause))
     if not loss.num_rows:
         return {}
-    # A month has a million rows. Their names stay in Arrow, which does not hold the GIL and so delay the webhook.
-    names = _name_subjects(loss)
-    keys = pc.binary_join_element_wise(*names.columns, "\n")
-    subject = pd.Series(pc.index_in(keys, keys.unique()).to_numpy())
-    first_rows = names.take(subject.drop_duplicates().index.to_numpy()).to_pylist()
-    subjects = msgspec.convert([list(row.values()) for row in first_rows], list[Subject])
+    subjects, positions = index_subjects(loss)
+    subject = pd.Series(positions)
     rows = to_frame(loss.select(_MEASURES))
     # The hours before a relapse or after a fix must not dilute the harm.
     harmful_hours = rows["hour"].where(rows["last_seen"].notna()).groupby(subject)
@@ -86,8 +61,8 @@ def summarize_harm(loss: pa.Table) -> dict[Subject, Harm]:
     of_victims = traffic.groupby("victim")[_TOTALS].sum().reindex([each.victim for each in subjects])
     of_victims = of_victims.reset_index(drop=True)
     # Incidents and traffic are counted at each collection, but the totals in a model's rows only at each training.
-    incident_subjects = subject[pc.is_in(loss["source"], pa.array(["incidents"])).to_numpy()]
-    is_stale = totals.lt(of_victims.loc[incident_subjects.unique()])
+    current_subjects = subject[pc.is_in(loss["source"], pa.array(["incidents", SERVICES])).to_numpy()]
+    is_stale = totals.lt(of_victims.loc[current_subjects.unique()])
     totals = totals.where((totals > 0) & ~is_stale, of_victims)
     totals = totals.where(totals > 0)
 
@@ -96,7 +71,7 @@ def summarize_harm(loss: pa.Table) -> dict[Subject, Harm]:
     requests = affected["affected_requests"].where(harms["request_s"] > 0)
     harms["usual_latency_s"] = affected["usual_latency_s"] / requests
     harms["latency_s"] = affected["affected_latency_s"] / requests
-    harms["request_share"] = requests / totals["requests"]
+    harms["request_share"] = (requests / totals["requests"]).clip(upper=1.0)
     harms["latency_share"] = harms["request_s"] / totals["latency_s"]
     pod_s = affected["affected_pod_s"].where(harms["wait_s"] > 0)
     harms["usual_wait"] = affected["usual_wait_s"].fillna(0.0) / pod_s
@@ -119,68 +94,23 @@ def _sum_totals(rows: pd.DataFrame, subject: "pd.Series[int]") -> pd.DataFrame:
     return single.add(repeated.groupby(level=0).sum(), fill_value=0.0)
 
 
-def _name_subjects(loss: pa.Table) -> pa.Table:
-    """Return the fields of each row's `Subject`. The finding of a node stands for all its victims."""
-    names = {name: loss[name].cast(pa.string()).fill_null("") for name in _NAMES}
-    is_of_node = pc.is_in(
-        names["cause"], pa.array([cause for cause, row in CAUSES.items() if row.scope is Scope.RESOURCE])
-    )
-    names["victim"] = pc.if_else(is_of_node, "", names["victim"])
-    keys = pc.binary_join_element_wise(names["cause"], names.pop("resource"), " ")
-    kinds = pa.array([classify_finding(*key.split(" ")) for key in keys.unique().to_pylist()], pa.string())
-    return pa.table({**names, "kind": kinds.take(pc.index_in(keys, keys.unique()))})
-
-
-def rate_severity(finding: Finding) -> Severity:
-    """Return how much a finding's harm in the period matters. Nobody waits for batch work without requests."""
-    if CAUSES[finding.cause].is_always_info:
-        return Severity.INFO
-    harm = finding.harm
-    if finding.has_consent and not harm.is_disruptive:
-        return Severity.INFO
-    share = harm.latency_share or 0.0
-    rules = {
-        Severity.CRITICAL: harm.is_disruptive or share >= _CRITICAL_SHARE,
-        Severity.WARNING: share >= _WARNING_SHARE or (_is_severe_slowdown(finding) and not _is_slight(harm)),
-        Severity.INFO: True,
-    }
-    return next(severity for severity, applies in rules.items() if applies)
-
-
-def _is_slight(harm: Harm) -> bool:
-    if harm.latency_s is None or harm.usual_latency_s is None or harm.latency_share is None:
-        return False
-    return harm.latency_s - harm.usual_latency_s < _NOTICEABLE_DELAY_S
-
-
-def _is_awaited(finding: Finding) -> bool:
-    return bool(finding.harm.request_s) or not all(map(is_batch, finding.victims))
-
-
-def _is_severe_slowdown(finding: Finding) -> bool:
-    harm = finding.harm
-    added_wait = (harm.wait or 0.0) - (harm.usual_wait or 0.0)
-    is_unmeasured = harm.request_s is None and harm.wait_s is None
-    estimate = finding.slowdown if is_unmeasured or harm.has_loss else None
-    return _is_awaited(finding) and (harm.slowdown or added_wait or estimate or 0.0) >= SEVERE_SLOWDOWN
-
-
 def weigh_harm(finding: Finding) -> tuple[float, ...]:
     """Return the key by which harm is ranked. It is relative to the victim, so that a quiet service counts too."""
     harm = finding.harm
     lost_pods = (harm.kills or 0.0) + (harm.evictions or 0.0) + (harm.node_losses or 0.0)
     added_wait = (harm.wait or 0.0) - (harm.usual_wait or 0.0)
-    wait_share = added_wait * (harm.time_share or 0.0)
     key = (
+        lost_pods if CAUSES[finding.cause].alerts else 0.0,  # Kills by others come before a pod's own.
         lost_pods,
         harm.errors,
         harm.restarts,
-        harm.has_loss,
         finding.severity.level,
-        _is_severe_slowdown(finding),
-        _is_awaited(finding),
+        not finding.is_background,
+        harm.has_loss,
+        bool(harm.request_s),
+        finding.impact,
         harm.latency_share,
-        wait_share,
+        added_wait * (harm.time_share or 0.0),
         harm.request_s,
         harm.wait_s,
     )
@@ -190,6 +120,15 @@ def weigh_harm(finding: Finding) -> tuple[float, ...]:
 def rank_urgency(finding: Finding) -> tuple[float, ...]:
     """Return the key by which problems are ranked: the unsolved above the solved, and then by severity and harm."""
     return not finding.is_solved, finding.severity.level, *weigh_harm(finding)
+
+
+def find_main_origin(findings: Sequence[Finding]) -> str:
+    """Return the `origin` behind most of the harm of one problem's findings, the most urgent first."""
+    weights = defaultdict[str, float](float)
+    is_disruptive = findings[0].harm.is_disruptive
+    for finding in findings:
+        weights[finding.origin] += finding.disruptions if is_disruptive else finding.impact or 0.0
+    return max(weights, key=weights.__getitem__)
 
 
 def add_harm(findings: Findings, loss: pa.Table, period: Period) -> Findings:
@@ -204,16 +143,16 @@ def add_harm(findings: Findings, loss: pa.Table, period: Period) -> Findings:
 
     causes = []
     for finding in findings.all_causes:
-        harm = Harm() if finding.is_withdrawn else harms.get(finding.subject, Harm())
+        harm = Harm() if finding.is_withdrawn else harms.get(identify_loss(finding), Harm())
         finding = replace(
             finding, harm=harm, request_s=harm.request_s, latency_cost_s_per_day=per_day(harm.request_s)
         )
         if isinstance(finding, NoisyNeighbour):
             hours = None if finding.slowdown is None else measured_hours.get((finding.victim, finding.aggressor))
             finding = replace(finding, wait_s=harm.wait_s, wait_s_per_day=per_day(harm.wait_s), measured_hours=hours)
-        causes.append(replace(finding, severity=rate_severity(finding)))
+        causes.append(finding)
     return replace(
-        findings.with_causes(causes),
+        add_impact(findings.with_causes(causes), loss),
         lost_time=_build_account(loss, "request_s", findings.days),
         waiting=_build_account(loss, "wait_s", findings.days),
         gaps=_join_gaps(loss),

@@ -33,9 +33,7 @@ from featurestore.arrow_conversion import (
     unique_strings,
 )
 from featurestore.findings.fixes import MeasuredValue
-from featurestore.findings.harm import SEVERE_SLOWDOWN
 from featurestore.findings.ranking import RESOURCE_NAMES
-from featurestore.incidents.steps import find_runs
 from featurestore.numeric.quantiles import sample_quantiles
 from featurestore.records.finding_parts import (
     Circumstances,
@@ -54,7 +52,6 @@ from featurestore.records.findings import (
     OtherCause,
     OvercommittedNode,
     OwnLoad,
-    ServiceSlowdown,
 )
 from featurestore.records.hourly_loss import CLAIM_COLUMN, Claim
 from featurestore.records.incidents import Disruption, Incident, IncidentVictim, SharedResource
@@ -88,7 +85,6 @@ _USAGE_COLUMNS: Final = dict(zip(RESOURCE_NAMES, HEAVY_USAGE, strict=True))
 _RECENT: Final = timedelta(minutes=15)
 _MAX_UNDERREQUESTED: Final = 8
 _MAX_NODE_NAMES: Final = 5
-_MAX_PERIODS: Final = 100
 #: The memory before this many of the latest kills is examined, if it has enough windows.
 _MAX_KILLS: Final = 20
 _MIN_GROWTH_WINDOWS: Final = 8
@@ -516,10 +512,8 @@ def _measure_other_cause(finding: OtherCause, history: History, incidents: Seque
         return replace(finding, underrequested=history.find_underrequested(finding))
     if isinstance(finding, CpuLimit) and finding.reference is None:
         return replace(finding, reference=measure_reference(finding, history))
-    if isinstance(finding, ServiceSlowdown):
-        rows = add_logarithms(history.rows(finding.victim))
-        origin = _describe_imbalance(rows) if isinstance(finding, OwnLoad) else ""
-        return replace(finding, periods=_find_slow_periods(rows), origin=origin)
+    if isinstance(finding, OwnLoad):
+        return replace(finding, origin=_describe_imbalance(add_logarithms(history.rows(finding.victim))))
     return finding
 
 
@@ -542,18 +536,6 @@ def _grew_until_kill(rows: pd.DataFrame, kills: Sequence[Disruption]) -> bool:
         if (np.diff(quarters) > _MIN_GROWTH * quarters[-1]).all():
             return True
     return False
-
-
-def _find_slow_periods(rows: pd.DataFrame) -> list[tuple[datetime, datetime]]:
-    """Return the latest times in which even a service's fastest replica had half of its worst slowness."""
-    fastest = rows.groupby("time")["log_latency"].min()
-    slowness = fastest - float(fastest.quantile(0.25))
-    is_slow = slowness > max(slowness.quantile(0.99) / 2, math.log1p(SEVERE_SLOWDOWN))
-    periods = []
-    for run in find_runs(is_slow.to_numpy(), max_gap=1)[-_MAX_PERIODS:]:
-        first, last = (fastest.index[position].to_pydatetime() for position in (run.start, run.stop - 1))
-        periods.append((first, last + timedelta(seconds=rows["seconds"].max())))
-    return periods
 
 
 def _describe_imbalance(rows: pd.DataFrame) -> str:

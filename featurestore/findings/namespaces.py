@@ -24,7 +24,7 @@ from featurestore.findings.fixes import write_receipt
 from featurestore.findings.harm import add_harm
 from featurestore.findings.pair_plots import PairPlot, Series
 from featurestore.findings.problems.grouping import join_findings
-from featurestore.findings.ranking import count_disruptions, rank_findings
+from featurestore.findings.ranking import rank_findings
 from featurestore.records.causes import Cause
 from featurestore.records.finding_parts import (
     Acceptance,
@@ -97,7 +97,7 @@ def make_alias(snapshot: Snapshot, workload: str) -> str:
 
 def list_team_ids(snapshot: Snapshot, finding: Finding) -> list[str]:
     """Return the IDs that a finding and its problem can have for the teams that may see only a part of them."""
-    problem = replace(finding, origin="").problem_subject
+    problem = (replace(finding, origin="") if isinstance(finding, SlowReplica) else finding).problem_subject
     # `join_findings` tells two shared backends apart by a victim.
     subjects = [finding.subject, problem, problem._replace(victim=finding.subject.victim)]
     aliased = []
@@ -211,7 +211,7 @@ def restrict_snapshot(snapshot: Snapshot, namespace: Namespace, period: Period |
     cluster = namespace.cluster
     selected = select_namespace(snapshot, namespace)
     incidents = published.read_incidents(selected, cluster)
-    view = _TeamView(snapshot, namespace, incidents)
+    view = _TeamView(snapshot, namespace)
     tables = {
         "workload_summaries": _keep_columns(selected["workload_summaries"], visible_fields.WORKLOAD_COLUMNS),
         "functions": _keep_columns(selected["functions"], visible_fields.FUNCTION_COLUMNS),
@@ -234,7 +234,7 @@ def restrict_snapshot(snapshot: Snapshot, namespace: Namespace, period: Period |
 
 def _select_findings(findings: Findings, namespace: Namespace) -> Findings:
     pairs = [pair for pair in findings.findings if namespace.owns_any([pair.victim, pair.aggressor])]
-    other_causes = [finding for finding in findings.other_causes if namespace.owns_any(finding.victims)]
+    other_causes = [finding for finding in findings.other_causes if namespace.owns(finding.victim)]
     return Findings(
         findings=pairs,
         other_causes=other_causes,
@@ -278,8 +278,7 @@ def _select_plan(findings: Findings, namespace: Namespace, ranks: set[int]) -> l
 class _TeamView:
     """Builds the rows and records that a team sees from those that involve its namespace."""
 
-    def __init__(self, snapshot: Snapshot, namespace: Namespace, incidents: Iterable[Incident]) -> None:
-        self._incidents = {incident.id: incident for incident in incidents}
+    def __init__(self, snapshot: Snapshot, namespace: Namespace) -> None:
         self._snapshot = snapshot
         self._namespace = namespace
         self._owns = namespace.owns
@@ -311,9 +310,10 @@ class _TeamView:
         aggressors = rows["aggressor"].cast(pa.string())
         own = pa.array(filter(self._owns, aggressors.unique().to_pylist()), pa.string())
         is_named = pc.or_(pc.equal(rows["cause"], Cause.NEIGHBOUR.value), pc.is_in(aggressors, own))
-        rows = rows.set_column(
-            rows.column_names.index("aggressor"), "aggressor", pc.if_else(is_named, aggressors, "")
-        )
+        # The minutes of such a share would show when that workload was busy.
+        minutes = pc.if_else(pc.or_(is_named, pc.equal(aggressors, "")), rows["minutes"], None)
+        for name, column in {"aggressor": pc.if_else(is_named, aggressors, ""), "minutes": minutes}.items():
+            rows = rows.set_column(rows.column_names.index(name), name, column)
         return self.rename_rows(_keep_columns(rows, visible_fields.OWN_LOSS_COLUMNS))
 
     def show_plot(self, row: dict[str, Any]) -> dict[str, Any]:
@@ -380,12 +380,12 @@ class _TeamView:
         fields = _read_fields(finding, visible_fields.FINDING)
         own_roles = self._list_own_roles(finding)
         if "victim" not in own_roles:
-            fields = _round_ratios(fields)
+            fields = _round_ratios(fields) | {"impact": None}  # It would reveal the share of affected requests.
         for role, workload in _read_fields(finding, (*_ROLES, "related")).items():
             fields[role] = self._rename(workload)
-        for role, workloads in _read_fields(finding, ("victims", "underrequested", "suspects")).items():
+        for role, workloads in _read_fields(finding, ("underrequested", "suspects")).items():
             fields[role] = list(filter(self._owns, workloads))
-        if self._namespace.owns_any(finding.victims):
+        if "victim" in own_roles:
             fields |= _read_fields(finding, visible_fields.OWN_LOSS)
         else:
             harm = _round_ratios(_read_fields(finding.harm, visible_fields.FOREIGN_HARM))
@@ -396,11 +396,7 @@ class _TeamView:
             fields["detail"] = "the platform team can see what sets its node apart"
         elif isinstance(finding, NodeFinding):
             fields["detail"] = finding.detail
-        if isinstance(finding, NodeFinding) and "victim" not in own_roles:
             fields["slowdown"] = None  # It is a mean over foreign victims too.
-            fields["incidents"] = [name for name in finding.incidents if name in self._incidents]
-            injuries = [victim for name in fields["incidents"] for victim in self._incidents[name].victims]
-            fields["disruptions"] = count_disruptions(victim for victim in injuries if self._owns(victim.workload))
         if own_roles == _ROLES:
             fields["change"] = finding.change
         if finding.receipt:
@@ -410,7 +406,7 @@ class _TeamView:
     def _list_own_roles(self, finding: Finding) -> tuple[str, ...]:
         """Return the roles that no foreign workload has in a finding."""
         aggressors = [finding.aggressor] if isinstance(finding, NoisyNeighbour) else []
-        sides = {"victim": finding.victims, "aggressor": aggressors}
+        sides = {"victim": [finding.victim], "aggressor": aggressors}
         return tuple(role for role in _ROLES if all(map(self._owns, sides[role])))
 
     def _show_action(self, action: Action, new_ids: dict[str, str], *, is_own: bool) -> Action:

@@ -201,10 +201,10 @@ def locate_findings(findings: Findings, nodes_of: Mapping[str, Collection[str]])
     incident_nodes = {incident.id: incident.node for incident in findings.incidents}
     located = defaultdict[str, list[Finding]](list)
     for finding in sorted(findings.all_causes, key=rank_urgency, reverse=True):
-        if not finding.is_current:
+        if not finding.is_current or finding.is_background:
             continue
         nodes = {incident_nodes[name] for name in finding.incidents if name in incident_nodes}
-        nodes.update(filter(None, finding.subject.node.split(", ")))
+        nodes.update(filter(None, [finding.subject.node]))
         if isinstance(finding, NoisyNeighbour):
             nodes.update(finding.contention.nodes if finding.contention else ())
             sides = [name for name in (finding.victim, finding.aggressor) if not name.startswith(FOREIGN_WORKLOAD)]
@@ -220,6 +220,5 @@ def _assign_roles(findings: Sequence[Finding]) -> dict[str, Role]:
     for finding in findings:
         if isinstance(finding, NoisyNeighbour):
             roles.setdefault(finding.aggressor, "aggressor")
-        for victim in finding.victims:
-            roles.setdefault(victim, "victim")
+        roles.setdefault(finding.victim, "victim")
     return roles

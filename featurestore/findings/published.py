@@ -16,7 +16,8 @@ from msgspec.structs import replace
 
 from featurestore.arrow_conversion import to_frame
 from featurestore.findings.course import read_courses
-from featurestore.findings.harm import add_harm, filter_loss, select_loss
+from featurestore.findings.harm import add_harm
+from featurestore.findings.loss_rows import filter_loss, select_loss
 from featurestore.findings.pair_plots import PairPlot
 from featurestore.findings.problems.grouping import add_problems
 from featurestore.findings.ranking import Evidence, build_findings, group_neighbours

@@ -14,7 +14,8 @@ from msgspec.structs import replace
 
 from featurestore.arrow_conversion import to_frame, to_records
 from featurestore.findings.harm import add_harm, weigh_harm
-from featurestore.incidents.occurrences import drop_repeated_plots, select_victims
+from featurestore.findings.loss_rows import identify_loss, list_periods
+from featurestore.incidents.occurrences import drop_repeated_plots, select_period, select_victims
 from featurestore.records.causes import Cause
 from featurestore.records.finding_parts import SlowRevision, WorstOccurrence
 from featurestore.records.findings import (
@@ -32,6 +33,7 @@ from featurestore.records.findings import (
     OwnCause,
     OwnLoad,
     OwnMemory,
+    ServiceSlowdown,
     SharedBackend,
     SharedCause,
     SlowNode,
@@ -41,6 +43,7 @@ from featurestore.records.findings import (
 )
 from featurestore.records.hourly_loss import HOURLY_LOSS
 from featurestore.records.incidents import HarmKind, Incident, IncidentVictim, ResourceKind, rank_harm
+from featurestore.records.load_curves import follows_load, read_curves
 from featurestore.records.verdicts import PairStatus, Reason, Signal, Verdict
 from featurestore.schemas import (
     NODE_CAUSES,
@@ -50,7 +53,13 @@ from featurestore.schemas import (
     WINDOW_EXPLANATIONS,
     WORKLOAD_ASSESSMENTS,
 )
-from featurestore.verdict_rules import group_occurrences, has_returned, is_one_brief_incident, is_one_kill_at_limit
+from featurestore.verdict_rules import (
+    group_occurrences,
+    has_returned,
+    is_one_brief_incident,
+    is_one_kill_at_limit,
+    select_shared_causes,
+)
 from pipeline.latency_families import is_metrics_server
 from pipeline.objects.workloads import is_batch
 from pipeline.records import Period
@@ -132,11 +141,16 @@ def build_findings(
     incidents = select_victims(evidence.incidents, is_reported)
 
     saturated = _list_saturated(evidence.incidents)
+    since = evidence.period.since if evidence.period else None
+    victims = [name for name in evidence.loss["victim"].unique().to_pylist() if not name or is_reported(name)]
+    loss = evidence.loss.filter(pc.is_in(evidence.loss["victim"], pa.array(victims, pa.string())))
     estimated = [
-        *(_describe_neighbour(row, saturated[row["aggressor"]]) for row in to_records(pairs[_has_slowdown(pairs)])),
+        *(
+            _describe_neighbour(row, saturated.get(row["aggressor"], set()))
+            for row in to_records(pairs[_has_slowdown(pairs)])
+        ),
         *_list_node_causes(evidence.node_causes, is_reported),
-        *_list_own_causes(workloads, evidence.latency_metrics),
-        *_list_shared_causes(pairs),
+        *_list_service_slowdowns(workloads, pairs, loss, evidence.latency_metrics),
         *_list_rollouts([each for each in evidence.revisions if is_reported(each.workload)], evidence.loss),
     ]
     by_subject = {finding.subject: _add_suspects(finding, incidents) for finding in estimated}
@@ -147,9 +161,10 @@ def build_findings(
             continue
         if is_one_kill_at_limit(occurrences) and all(finding.subject != subject for finding in earlier):
             continue
-        by_subject[subject] = _add_occurrences(by_subject.get(subject), subject, occurrences)
+        by_subject[subject] = _add_occurrences(by_subject.get(subject), subject, occurrences, since)
+    by_subject = _mark_crowd(by_subject, evidence)
     for finding in earlier:
-        if any(map(is_reported, finding.victims)):
+        if is_reported(finding.victim):
             by_subject.setdefault(finding.subject, replace(finding, incidents=[]))
 
     notes = list(evidence.notes)
@@ -176,8 +191,6 @@ def build_findings(
         notes=notes,
     ).with_causes([by_subject[subject] for subject in sorted(by_subject)])
     if evidence.period is not None:
-        victims = [name for name in evidence.loss["victim"].unique().to_pylist() if not name or is_reported(name)]
-        loss = evidence.loss.filter(pc.is_in(evidence.loss["victim"], pa.array(victims, pa.string())))
         findings = add_harm(findings, loss, evidence.period)
     return rank_findings(findings)
 
@@ -193,20 +206,36 @@ def _add_suspects(finding: Finding, incidents: Sequence[Incident]) -> Finding:
     """Give a slow replica the suspects of the incidents that it suffered on its nodes."""
     if not isinstance(finding, SlowReplica):
         return finding
-    nodes = finding.node.split(", ")
-    suffered = [each for each in incidents if each.node in nodes and each.involves(finding.victim)]
+    suffered = [each for each in incidents if each.node == finding.node and each.involves(finding.victim)]
     suspects = Counter(suspect.workload for incident in suffered for suspect in incident.suspects)
     del suspects[finding.victim]
     return replace(finding, suspects=[name for name, _ in suspects.most_common(_MAX_NAMES)])
 
 
-def _add_occurrences(estimated: Finding | None, subject: Subject, incidents: Sequence[Incident]) -> Finding:
-    """Return the finding of some incidents, which a model may have `estimated` too."""
-    cases = [
-        (each, victim) for each in incidents for victim in each.victims if subject.victim in ("", victim.workload)
-    ]
-    worst, injury = min(reversed(cases), key=lambda case: rank_harm(case[1].harm[0]))
-    injuries = [victim for _, victim in cases]
+def _mark_crowd(findings: Mapping[Subject, Finding], evidence: Evidence) -> dict[Subject, Finding]:
+    """Flag the pairs whose aggressor only adds to the load of a busy cluster."""
+    curves = read_curves(to_records(evidence.workloads.filter(["workload", "load_curve", "cpu_inflation"])))
+    recent = select_period(evidence.incidents, evidence.period.since) if evidence.period else evidence.incidents
+    culprits = _list_saturated(recent)
+    marked = dict(findings)
+    for subject, pair in findings.items():
+        if not isinstance(pair, NoisyNeighbour) or pair.slowdown is None or pair.aggressor in culprits:
+            continue
+        if pair.reason == Reason.HEAVY_LOAD or follows_load(pair.victim, pair.signal, pair.resource, curves):
+            marked[subject] = replace(pair, is_in_crowd=True)
+    return marked
+
+
+def _add_occurrences(
+    estimated: Finding | None, subject: Subject, incidents: Sequence[Incident], since: datetime | None
+) -> Finding:
+    """Return the finding of some incidents, which a model may have `estimated` too.
+
+    It counts all of them, but describes those of the period from `since` on, if there are any.
+    """
+    cases = [(each, victim) for each in incidents for victim in each.victims if victim.workload == subject.victim]
+    recent = [case for case in cases if since is None or case[0].last_seen >= since] or cases
+    worst, injury = min(reversed(recent), key=lambda case: rank_harm(case[1].harm[0]))
     finding: Finding
     if subject.aggressor:
         [culprit] = [each for each in worst.culprits if each.workload == subject.aggressor]
@@ -231,32 +260,36 @@ def _add_occurrences(estimated: Finding | None, subject: Subject, incidents: Seq
     elif subject.cause is Cause.MEMORY_LIMIT:
         finding = MemoryLimit(victim=subject.victim, limit=injury.memory_limit, containers=injury.containers)
     else:
-        finding = _describe_node(estimated, subject, incidents, worst)
-    # The incidents of a node need not be related, so an old one must not name the resource of today's problem.
-    relevant = [max(incidents, key=lambda each: each.start)] if subject.node else incidents
-    resources = Counter(str(incident.resource) for incident in relevant if incident.resource)
+        finding = _describe_node(estimated, subject, incidents, [each for each, _ in recent], worst)
+    resources = Counter(str(incident.resource) for incident, _ in recent if incident.resource)
+    origins = defaultdict[str, float](float)
+    for incident, victim in reversed(recent):
+        if victim.harm[0] is injury.harm[0]:
+            origins[incident.origin] += len(victim.disruptions) or victim.request_s or victim.wait_s
     return replace(
         finding,
         resource=max(resources, key=resources.__getitem__, default=""),
         incidents=[incident.id for incident in incidents],
-        disruptions=count_disruptions(injuries),
-        origin=worst.origin,
+        disruptions=_count_disruptions(victim for _, victim in cases),
+        origin=max(origins, key=origins.__getitem__),
     )
 
 
 def _describe_node(
-    estimated: Finding | None, subject: Subject, incidents: Sequence[Incident], worst: Incident
+    estimated: Finding | None,
+    subject: Subject,
+    incidents: Sequence[Incident],
+    recent: Sequence[Incident],
+    worst: Incident,
 ) -> Finding:
-    """Add the victims, the periods and the suspects of some incidents to the finding of their node."""
+    """Add the periods of some incidents, and the suspects of the `recent` ones, to a finding of their node."""
     detail = worst.reason[:1].lower() + worst.reason[1:].removesuffix(".")
-    finding: Finding = estimated or RECORDS[subject.cause](node=subject.node, detail=detail)
+    finding: Finding = estimated or RECORDS[subject.cause](victim=subject.victim, node=subject.node, detail=detail)
     assert isinstance(finding, NodeFinding)
-    victims = {victim.workload for incident in incidents for victim in incident.victims}
     periods = [(incident.start, incident.last_seen) for incident in incidents]
-    suspects = Counter(suspect.workload for incident in incidents for suspect in incident.suspects)
+    suspects = Counter(suspect.workload for incident in recent for suspect in incident.suspects)
     finding = replace(
         finding,
-        victims=sorted(victims.union(finding.victims)),
         periods=sorted(finding.periods + periods),
         suspects=[name for name, _ in suspects.most_common(_MAX_NAMES)],
     )
@@ -267,7 +300,7 @@ def _describe_node(
     return finding
 
 
-def count_disruptions(injuries: Iterable[IncidentVictim]) -> int:
+def _count_disruptions(injuries: Iterable[IncidentVictim]) -> int:
     """Return the ``disruptions`` of a finding with these victims."""
     return sum(len(victim.disruptions) + (HarmKind.ERRORS in victim.harm) for victim in injuries)
 
@@ -283,7 +316,7 @@ def shorten_names(findings: Findings) -> dict[str, str]:
     for outcome in findings.baseline.outcomes if findings.baseline else ():
         names |= {outcome.victim, outcome.aggressor}
     for finding in findings.all_causes:
-        names |= {finding.subject.aggressor, *finding.victims}
+        names |= {finding.subject.aggressor, finding.victim}
         if isinstance(finding, SharedCause):
             names.add(finding.related)
         if isinstance(finding, NodeFinding):
@@ -356,13 +389,13 @@ def _has_slowdown(pairs: pd.DataFrame) -> "pd.Series[bool]":
     return pairs["verdict"].eq(Verdict.FOUND) & pairs["slowdown"].notna()
 
 
-def _list_saturated(incidents: Iterable[Incident]) -> defaultdict[str, set[str]]:
-    """Return whether each culprit has saturated CPUs, disks or both."""
+def _list_saturated(incidents: Iterable[Incident]) -> dict[str, set[str]]:
+    """Return whether each culprit of a shortage of CPUs or disks has saturated one or both."""
     resources = defaultdict(set)
     for incident in incidents:
         for culprit in incident.culprits if incident.kind is ResourceKind.COMPUTE else ():
             resources[culprit.workload].add(str(incident.resource))
-    return resources
+    return dict(resources)
 
 
 def _describe_neighbour(row: Mapping[str, Any], saturated: set[str]) -> NoisyNeighbour:
@@ -378,23 +411,31 @@ def _describe_neighbour(row: Mapping[str, Any], saturated: set[str]) -> NoisyNei
 
 def _list_node_causes(node_causes: pa.Table, is_reported: Callable[[str], bool]) -> Iterator[OtherCause]:
     for row in node_causes.select(NODE_CAUSES.names).to_pylist():
-        row["victims"] = list(filter(is_reported, row["victims"]))
-        if not row["victims"]:
-            continue
         row["periods"] = [(_to_time(start), _to_time(end)) for start, end in row["periods"]]
-        match row.pop("cause"):
-            case Cause.SLOW_REPLICA:
-                difference, _, _ = (row["detail"] or "").partition(";")
-                origin = difference if difference.startswith(NODE_TYPE_DETAIL) else ""
-                yield SlowReplica(victim=row["victims"][0], origin=origin, **row)
-            case Cause.SLOW_NODE:
-                yield SlowNode(**row)
-            case Cause.OVERCOMMITTED_NODE:
-                yield OvercommittedNode(**row)
+        record = RECORDS[Cause(row.pop("cause"))]
+        difference, _, _ = (row["detail"] or "").partition(";")
+        origin = difference if difference.startswith(NODE_TYPE_DETAIL) else ""
+        for victim in filter(is_reported, row.pop("victims")):
+            yield record(victim=victim, origin=origin, **row)
 
 
 def _to_time(epoch_s: float) -> datetime:
     return datetime.fromtimestamp(epoch_s, UTC)
+
+
+def _list_service_slowdowns(
+    workloads: pd.DataFrame, pairs: pd.DataFrame, loss: pa.Table, latency_metrics: Mapping[str, str]
+) -> Iterator[OtherCause]:
+    """Yield the causes that do not depend on a node, each with the periods of its loss."""
+    measured = [Cause.UNEXPLAINED, Cause.CROWDING]
+    periods = list_periods(loss, [*measured, Cause.OWN_LOAD, Cause.SHARED_BACKEND, Cause.SHARED_CAUSE])
+    findings = [*_list_own_causes(workloads, latency_metrics), *_list_shared_causes(pairs)]
+    findings += [RECORDS[subject.cause](victim=subject.victim) for subject in periods if subject.cause in measured]
+    for finding in findings:
+        if isinstance(finding, ServiceSlowdown):
+            yield replace(finding, periods=periods.get(identify_loss(finding), []))
+        else:
+            yield finding
 
 
 def _list_own_causes(workloads: pd.DataFrame, latency_metrics: Mapping[str, str]) -> Iterator[OtherCause]:
@@ -425,7 +466,7 @@ def _list_rollouts(revisions: Iterable[SlowRevision], loss: pa.Table) -> Iterato
 
 def _list_shared_causes(pairs: pd.DataFrame) -> Iterator[OtherCause]:
     """Yield the pairs whose latency and usage rise together whether or not they share a node."""
-    for row in to_records(pairs[pairs["status"].eq(PairStatus.SHARED_CAUSE)]):
+    for row in to_records(select_shared_causes(pairs)):
         yield SharedCause(
             victim=row["victim"],
             related=row["aggressor"],

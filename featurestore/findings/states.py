@@ -4,15 +4,18 @@ It weighs three kinds of evidence: the `Course` of the harm, a `KnownChange`, an
 New harm, which `fixes` tells from a residual, or a rollback undoes a proof. Only new harm restarts an alert.
 """
 
+from collections.abc import Collection
 from datetime import datetime, timedelta
 from typing import Final
 
+import pyarrow as pa
 from msgspec.structs import replace
 
 from featurestore.findings.course import Course
 from featurestore.findings.fixes import Retest
+from featurestore.findings.impact import list_felt
 from featurestore.records.finding_parts import FindingState, FixVerdict, Harm, KnownChange, Receipt, Severity
-from featurestore.records.findings import Finding, Findings, SomeFinding
+from featurestore.records.findings import Crowding, Finding, Findings, SomeFinding, Unexplained
 from featurestore.records.hourly_loss import RETENTION
 
 #: An unproven finding that has lost its evidence stays in the list for this long after its last change of state.
@@ -20,7 +23,6 @@ SHOWN_FOR: Final = timedelta(days=3)
 #: The fields that a withdrawn finding keeps: its workloads, place and times.
 _KEPT_FIELDS: Final = (
     "victim",
-    "victims",
     "aggressor",
     "related",
     "node",
@@ -30,6 +32,8 @@ _KEPT_FIELDS: Final = (
     "periods",
     "first_seen",
     "last_seen",
+    "part_of",
+    "is_in_crowd",
 )
 
 
@@ -109,6 +113,32 @@ def apply_consent(finding: SomeFinding) -> SomeFinding:
     )
 
 
+def keep_listed(findings: Findings, known: Collection[str], loss: pa.Table) -> Findings:
+    """Set `stays_listed`, because falling below a threshold is neither a proof nor a withdrawal.
+
+    A finding stays if users know it by one of the IDs in `known`, or have changed something against it. So does one
+    that is proven or had no loss in the period, if earlier rows of `HOURLY_LOSS` show more than background.
+    """
+    past = [each for each in findings.all_causes if each.state.is_proven or not each.harm.has_loss]
+    felt = list_felt(past, loss)
+    causes = []
+    for finding in findings.all_causes:
+        stays = finding.stays_listed or finding.change is not None or finding.id in known or finding.id in felt
+        causes.append(replace(finding, stays_listed=stays))
+    return findings.with_causes(causes)
+
+
+def excuse_background(findings: Findings) -> Findings:
+    """Take the findings that belong to no problem out of the plan. That must not complete the proof of any."""
+    ids = {finding.id for finding in findings.background if finding.needs_action and not finding.state.is_proven}
+    obstacle = "Its harm is too small to need a fix."
+    causes = [
+        replace(each, needs_action=False, obstacle=obstacle) if each.id in ids else each
+        for each in findings.all_causes
+    ]
+    return findings.with_causes(causes)
+
+
 def _has_been_silent(previous: Finding, course: Course) -> bool:
     """Return whether a finding's alert has ended, and it has done no harm since."""
     known_times = [at for at in (previous.last_seen, previous.since) if at]
@@ -133,8 +163,12 @@ def keep_unsupported(previous: Findings, findings: Findings) -> Findings:
         is_recent = now is not None and finding.since is not None and now - finding.since <= kept_for
         if finding.id in present or not (is_recent or finding.state.is_open):
             continue
+        # These were never shown, or accused nobody.
+        is_forgettable = finding.is_background or isinstance(finding, Unexplained | Crowding)
+        if is_forgettable and finding.id not in linked:
+            continue
         if finding.is_solved:
-            causes.append(replace(finding, incidents=[], harm=Harm(), severity=Severity.INFO))
+            causes.append(replace(finding, incidents=[], harm=Harm(), severity=Severity.INFO, stays_listed=True))
         else:
             causes.append(_withdraw(finding, reasons.get((finding.subject.victim, finding.subject.aggressor)), now))
     findings = findings.with_causes(causes)
@@ -147,6 +181,7 @@ def _withdraw(finding: Finding, reason: str | None, now: datetime | None) -> Fin
     return type(finding)(
         **{name: getattr(finding, name) for name in _KEPT_FIELDS if name in finding.__struct_fields__},
         state=FindingState.WITHDRAWN,
+        stays_listed=True,
         since=finding.since if finding.is_withdrawn else now,
         needs_action=False,
         obstacle=f"{obstacle}: {reason}." if reason else f"{obstacle}.",

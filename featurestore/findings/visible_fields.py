@@ -6,13 +6,19 @@ holds for waiting and for the shares of its requests or time, from which an aggr
 
 from typing import Final
 
+from featurestore.records.hourly_loss import AFFECTED
+
 #: The fields of any finding. Each kind of record has some of them.
 FINDING: Final = (
     "node",
     "resource",
     "signal",
     "reason",
+    "impact",
     "severity",
+    "is_background",
+    "stays_listed",
+    "is_in_crowd",
     "incidents",
     "disruptions",
     "periods",
@@ -149,6 +155,11 @@ OWN_LOSS_COLUMNS: Final = (
     "requests",
     "latency_s",
     "pod_s",
+    "running_s",
+    *AFFECTED,
+    "origin",
+    "minutes",
+    "hours",
     "is_measured",
 )
 POD_COLUMNS: Final = (

@@ -4,16 +4,20 @@ from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime
 from typing import Any, Final
 
+import numpy as np
 import pandas as pd
 import pyarrow as pa
 
+from featurestore.array_types import Floats
+from featurestore.numeric.minutes import MINUTES_PER_HOUR, encode_minutes
 from featurestore.records.hourly_loss import HOUR, HOURLY_LOSS, SUBJECT, floor_hour, to_loss_table
 from featurestore.records.incidents import HarmKind, Incident, IncidentVictim
 from featurestore.verdict_rules import share_blame
 
 SOURCE: Final = "incidents"
 _NEVER: Final = datetime.max.replace(tzinfo=UTC)
-_EVENT_COLUMNS: Final = {
+#: The column that counts each kind of exit.
+EVENT_COLUMNS: Final = {
     HarmKind.OOM_KILL: "kills",
     HarmKind.EVICTION: "evictions",
     HarmKind.UNAVAILABLE: "node_losses",
@@ -28,13 +32,16 @@ def tabulate_loss(incidents: Iterable[Incident], since: datetime, until: datetim
         for victim in incident.victims:
             for subject, share in share_blame(incident, victim.workload).items():
                 names = {"cause": subject.cause.value, "victim": victim.workload, "aggressor": subject.aggressor}
-                names |= {"node": subject.node, "resource": str(incident.resource or "")}
+                names |= {"node": subject.node, "resource": str(incident.resource or ""), "origin": incident.source}
                 rows += [names | row for row in _split_by_hour(incident, victim, share, since, until)]
     if not rows:
         return HOURLY_LOSS.empty_table()
-    groups = pd.DataFrame(rows).groupby(["hour", *SUBJECT, "resource"])
+    amounts = np.array([row.pop("amounts", np.zeros(MINUTES_PER_HOUR)) for row in rows])
+    groups = pd.DataFrame(rows).groupby(["hour", *SUBJECT, "resource", "origin"])
     sums = groups.sum(numeric_only=True, min_count=1).join(groups["last_seen"].max()).reset_index()
-    return to_loss_table(sums.assign(source=SOURCE))
+    by_minute = np.zeros((len(sums), MINUTES_PER_HOUR))
+    np.add.at(by_minute, groups.ngroup().to_numpy(), amounts)
+    return to_loss_table(sums.assign(source=SOURCE, minutes=encode_minutes(by_minute)))
 
 
 def _split_by_hour(
@@ -44,7 +51,7 @@ def _split_by_hour(
     for disruption in victim.disruptions:
         if not since <= disruption.at < end:
             continue
-        yield {"hour": floor_hour(disruption.at), "last_seen": disruption.at, _EVENT_COLUMNS[disruption.harm]: share}
+        yield {"hour": floor_hour(disruption.at), "last_seen": disruption.at, EVENT_COLUMNS[disruption.harm]: share}
     losses: dict[str, float] = {}
     if errors := victim.failed_requests + victim.failed_probes:
         losses["errors"] = errors
@@ -64,5 +71,18 @@ def _split_by_hour(
     while losses and since < end:
         until = min(floor_hour(since) + HOUR, end)
         part = share * ((until - since) / (incident.last_seen - incident.start))
-        yield {"hour": floor_hour(since), "last_seen": until, **{name: part * loss for name, loss in losses.items()}}
+        row: dict[str, Any] = {name: part * loss for name, loss in losses.items()}
+        main_loss = row.get("request_s") or row.get("wait_s") or row.get("errors", 0.0)
+        yield row | {
+            "hour": floor_hour(since),
+            "last_seen": until,
+            "amounts": main_loss * _share_minutes(since, until),
+        }
         since = until
+
+
+def _share_minutes(since: datetime, until: datetime) -> Floats:
+    """Return the share of a time within one hour that falls into each of its minutes."""
+    edges = floor_hour(since).timestamp() + 60.0 * np.arange(MINUTES_PER_HOUR + 1)
+    seconds = np.diff(edges.clip(since.timestamp(), until.timestamp()))
+    return np.asarray(seconds / seconds.sum())

@@ -22,6 +22,8 @@ from featurestore.loss.attribution import (
     split_loss,
     sum_hours,
 )
+from featurestore.numeric.minutes import encode_minutes
+from featurestore.records.hourly_loss import Remainder
 from featurestore.windows.panel.quiet_times import VictimRows
 from featurestore.windows.types import BUSY_ACTIVITY
 
@@ -80,7 +82,8 @@ def _measure_victim(
     stride = math.ceil(len(timed) / _MAX_ROWS)
     sample = timed.iloc[::stride]
     window, _ = pd.factorize(sample["start"] // _WINDOW_S)
-    rows = VictimRows(sample["node"].to_numpy(), window, sample["hour"].to_numpy(), len(hours))
+    minute = (sample["start"] % 3600 // 60).to_numpy(np.int64)
+    rows = VictimRows(sample["node"].to_numpy(), window, sample["hour"].to_numpy(), len(hours), minute)
     # A long run meets more neighbours, whatever made it long. So the activity is that during a run of usual length.
     length = max(float(sample["length"].median()), 1e-3)
     activity = np.column_stack([each.average(sample["position"].to_numpy(), length) for each in aggressors])
@@ -91,8 +94,10 @@ def _measure_victim(
     split = split_loss(rows, latency_s, requests, np.zeros((len(sample), 0)), activity, activity)
     totals = {"hour": hours, "requests": rows.sum_by_hour(requests), "latency_s": rows.sum_by_hour(latency_s)}
     places = rows.pod * len(hours) + rows.hour
+    usual_s = totals["latency_s"]
     for number, (cause, aggressor) in enumerate(zip(causes, aggressors, strict=True)):
         sums = sum_hours(rows, split, number, activity[:, number])
+        usual_s = usual_s - np.nan_to_num(sums.loss)
         is_affected = activity[:, number] >= BUSY_ACTIVITY
         node, hour = aggressor.rows[["node", "hour"]].to_numpy().T
         columns: dict[str, Any] = totals | describe_latency_loss(sums)
@@ -103,3 +108,7 @@ def _measure_victim(
         yield pd.DataFrame(
             columns | {"cause": cause.cause.value, "victim": cause.victim, "aggressor": cause.aggressor}
         )
+    traffic = pd.DataFrame(
+        totals | {"usual_latency_s": usual_s, "minutes": encode_minutes(rows.sum_by_minute(requests))}
+    )
+    yield traffic[traffic["requests"] > 0].assign(cause=Remainder.TRAFFIC.value, victim=causes[0].victim)

@@ -7,7 +7,7 @@ fitted to the same rows, so that an aggressor that has been fixed gets no part o
 
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 import pandas as pd
@@ -16,12 +16,13 @@ from scipy import optimize
 
 from featurestore.array_types import Floats, Mask
 from featurestore.arrow_conversion import to_records
+from featurestore.numeric.minutes import encode_minutes
 from featurestore.records.causes import Cause
 from featurestore.records.hourly_loss import HOURLY_LOSS, to_loss_table
 from featurestore.records.verdicts import Signal, Verdict
 from featurestore.schemas import WINDOW_MIN_EFFECT
 from featurestore.windows.least_squares import divide, summing
-from featurestore.windows.panel.quiet_times import VictimRows, expect_quiet, remove_noise
+from featurestore.windows.panel.quiet_times import Expectation, VictimRows, expect_quiet, remove_noise
 from featurestore.windows.pooling.evidence import RELATIVE_ERROR
 from featurestore.windows.types import BUSY_ACTIVITY
 
@@ -29,6 +30,8 @@ from featurestore.windows.types import BUSY_ACTIVITY
 _QUIET_ACTIVITY = 0.1
 #: The idle level is this quantile of the activity. At least this share of the rows is quiet, unless they are busy.
 _QUIET_SHARE = 0.1
+#: A replica without a cause shows a delay from this many standard deviations on.
+_COMMON_Z = 2.0
 
 
 class KnownCause(NamedTuple):
@@ -69,9 +72,13 @@ class LossSplit:
 
 
 class HourlySums(NamedTuple):
-    """One cause's part of a `LossSplit`, shape (n_hours,). All but `loss` refer to the affected rows."""
+    """One cause's part of a `LossSplit`, shape (n_hours,).
+
+    `by_minute` is the excess behind the `loss`, shape (n_hours, 60). All others refer to the affected rows.
+    """
 
     loss: Floats
+    by_minute: Floats
     work: Floats
     total: Floats
     usual: Floats
@@ -114,16 +121,43 @@ def split_loss(
     sizes, _ = optimize.nnls(exposed_work, excess, maxiter=1_000)
     predicted = exposed_work * (sizes + 1e-3 * sizes.max() + 1e-30)
     shares = divide(predicted, predicted.sum(axis=1, keepdims=True))
+    remainder = excess - _sum_typical(predicted, excess)
+    common = _measure_common_delay(
+        rows, work, expected, remainder, is_control=~is_exposed & (activity < BUSY_ACTIVITY)
+    )
+    common = np.minimum(common, np.maximum(excess, 0.0)[:, None]) * (shares > 0)
     # Next to another cause, the noise is as large as the row's, however small this cause's share is.
     variance = expected.variance[:, None] * (shares > 0)
     return LossSplit(
         work=work,
-        usual=expected.total[:, None].repeat(len(sizes), axis=1),
-        excess=np.where(varies, shares * excess[:, None], unknown),
+        usual=expected.total[:, None] + common,
+        excess=np.where(varies, shares * (excess[:, None] - common), unknown),
         variance=variance,
         split_variance=_estimate_split_variance(exposed_work, predicted, variance),
         added_activity=np.where(varies, (activity - reference) * is_exposed, activity),
     )
+
+
+def _sum_typical(predicted: Floats, excess: Floats) -> Floats:
+    """Sum the causes' predictions at their median size. A few rows with another cause inflate least squares."""
+    ratio = divide(excess, predicted.sum(axis=1))
+    scales = [np.median(ratio[column > 0]) if column.any() else 0.0 for column in predicted.T]
+    return np.asarray(predicted @ np.clip(scales, 0.0, 1.0))
+
+
+def _measure_common_delay(
+    rows: VictimRows, work: Floats, expected: Expectation, remainder: Floats, *, is_control: Mask
+) -> Floats:
+    """Return the delay that all replicas without each cause clearly had in each row's window, shape (n, C).
+
+    A lock in a database slows every replica, and the neighbour of one of them must not be charged with it.
+    """
+    is_clear = remainder > _COMMON_Z * np.sqrt(expected.variance)
+    delay = divide(remainder, work) * is_clear
+    least = np.full((rows.window.max() + 1, is_control.shape[1]), np.inf)
+    np.minimum.at(least, rows.window, np.where(is_control & (work > 0)[:, None], delay[:, None], np.inf))
+    least[np.isinf(least)] = 0.0
+    return np.asarray(least[rows.window] * work[:, None])
 
 
 def _measure_reference_activity(rows: VictimRows, activity: Floats, quiet_work: Floats) -> Floats:
@@ -169,6 +203,7 @@ def sum_hours(
     exposed[exposed == 0] = np.nan
     return HourlySums(
         loss=loss,
+        by_minute=rows.sum_by_minute(np.nan_to_num(excess)) * (loss > 0)[:, None],
         work=sum_affected(split.work),
         total=sum_affected(usual + excess),
         usual=sum_affected(usual),
@@ -177,10 +212,11 @@ def sum_hours(
     )
 
 
-def describe_latency_loss(sums: HourlySums) -> dict[str, Floats]:
+def describe_latency_loss(sums: HourlySums) -> dict[str, Any]:
     """Return the columns of `HOURLY_LOSS` on a cause's request time."""
     return {
         "request_s": sums.loss,
+        "minutes": encode_minutes(sums.by_minute),
         "affected_requests": sums.work,
         "affected_latency_s": sums.total,
         "usual_latency_s": sums.usual,

@@ -1,4 +1,4 @@
-"""Find the rollouts that made a service slower, and measure the loss that no other cause explains.
+"""Find the rollouts that made a service slower, and measure the delay that they can explain.
 
 Each window of the new revision is matched with the most similar windows of the old one (nearest-neighbour matching
 with calipers; Cochran and Rubin, Sankhya A 35 (1973) 417). Its *rise* is the difference of their log latencies.
@@ -17,15 +17,12 @@ from scipy.spatial import KDTree
 
 from featurestore.arrow_conversion import to_floats, to_frame, to_micros
 from featurestore.incidents.claims import ClaimedTime, mark_windows
-from featurestore.loss.attribution import join_rows
-from featurestore.records.causes import Cause
 from featurestore.records.finding_parts import SlowRevision
 from featurestore.records.hourly_loss import CLAIM_COLUMN, Claim
 from featurestore.windows.panel.panel import is_plausible_latency
 from pipeline.objects.revisions import Rollout, list_rollouts
 from pipeline.objects.workloads import is_batch, read_template_hash
 
-SOURCE: Final = "rollouts"
 #: A pod's first minutes are not compared.
 _WARM_UP_S: Final = 600
 #: Each revision needs comparable windows for this long.
@@ -245,41 +242,18 @@ def _find_end(rows: pd.DataFrame, rollout: Rollout, rollouts: Sequence[Rollout],
     return float(max(rows.loc[rows["revision"].isin(revisions), "end_s"], default=rollout.start_s))
 
 
-def measure_revisions(
-    windows: pa.Table, revisions: Sequence[SlowRevision], loss: pa.Table, since: datetime
-) -> pa.Table:
-    """Return the revisions' rows of `HOURLY_LOSS` from a time on. They get only what the rows in `loss` leave."""
-    parts = []
-    for revision in revisions:
-        if revision.end <= since:
-            continue
-        workload = revision.workload
-        rows = _read_latencies(windows.filter(pc.field("workload") == workload))
-        is_just_before = (revision.start.timestamp() - rows["end_s"]).between(0, _WARM_UP_S)
-        replaced = set(rows.loc[is_just_before, "revision"]) - {revision.revision}
-        rows = rows[rows["end_s"] > since.timestamp()]
-        rows = rows.assign(hour=rows["start_s"] // 3600 * 3600)
-        is_during = rows["start_s"].between(revision.start.timestamp(), revision.end.timestamp(), "left")
-        affected = rows[is_during & ~rows["revision"].isin(replaced)].groupby("hour")
-        requests = affected["requests"].sum()
-        usual_s = requests * revision.old_latency_s
+def measure_revision(windows: pa.Table, revision: SlowRevision) -> pd.DataFrame:
+    """Return a slow revision's part of its workload's windows, with two sums of request time.
 
-        others = loss.filter((pc.field("victim") == workload) & (pc.field("source") != SOURCE))
-        explained_s = pd.Series(to_floats(others["request_s"])).groupby(to_micros(others["hour"]) / 1e6).sum()
-        left_s = affected["latency_sum_s"].sum() - usual_s - explained_s.reindex(requests.index, fill_value=0.0)
-        lost_s = left_s.clip(upper=requests * revision.added_s)
-        hours = pd.DataFrame(
-            {
-                "last_seen": affected["end_s"].max(),
-                "request_s": lost_s,
-                "affected_requests": requests,
-                "affected_latency_s": usual_s + lost_s,
-                "usual_latency_s": usual_s,
-            }
-        )
-        is_clear = hours["request_s"] >= math.expm1(_CLEAR_RISE) * hours["usual_latency_s"]
-        # The other hours get a row too, so that the affected share refers to all requests of a period.
-        totals = rows.groupby("hour").agg(requests=("requests", "sum"), latency_s=("latency_sum_s", "sum"))
-        hours = totals.join(hours[is_clear]).fillna({"request_s": 0.0})
-        parts.append(hours.reset_index().assign(cause=Cause.ROLLOUT.value, victim=workload))
-    return join_rows(parts, SOURCE)
+    `excess_s` is the time above the latency of the old revision. `limit_s` is the most of it that the revision can
+    explain: its typical delay or, if that is larger, the delay from which the pod never recovered.
+    """
+    rows = _read_latencies(windows).sort_values("start_s")
+    is_just_before = (revision.start.timestamp() - rows["end_s"]).between(0, _WARM_UP_S)
+    replaced = set(rows.loc[is_just_before, "revision"]) - {revision.revision}
+    is_during = rows["start_s"].between(revision.start.timestamp(), revision.end.timestamp(), "left")
+    rows = rows[is_during & ~rows["revision"].isin(replaced)]
+    added_s = rows["latency_sum_s"] / rows["requests"] - revision.old_latency_s
+    lasting_s = added_s[::-1].groupby(rows["pod"]).cummin()
+    limit_s = lasting_s.clip(lower=revision.added_s)
+    return rows.assign(excess_s=rows["requests"] * added_s, limit_s=rows["requests"] * limit_s)

@@ -22,8 +22,9 @@ from featurestore.loss.attribution import (
     split_loss,
     sum_hours,
 )
+from featurestore.numeric.minutes import encode_minutes
 from featurestore.records.causes import Cause
-from featurestore.records.hourly_loss import SUBJECT, Claim, Remainder
+from featurestore.records.hourly_loss import SUBJECT, Claim
 from featurestore.records.verdicts import PRESSURES, Signal
 from featurestore.windows.least_squares import divide
 from featurestore.windows.panel.covariates import build_own_covariates
@@ -44,12 +45,13 @@ _BUSY_THROTTLING = 0.1
 _PROVISIONAL_CAUSES = {
     "request_s": (
         Cause.NEIGHBOUR,
-        Remainder.UNEXPLAINED,
+        Cause.UNEXPLAINED,
         Cause.SLOW_REPLICA,
-        Remainder.CROWDING,
+        Cause.CROWDING,
         Cause.OVERCOMMITTED_NODE,
+        Cause.SLOW_NODE,
     ),
-    "wait_s": (Remainder.CROWDING, Remainder.UNEXPLAINED, Cause.CPU_LIMIT),
+    "wait_s": (Cause.CROWDING, Cause.UNEXPLAINED, Cause.CPU_LIMIT),
 }
 
 
@@ -70,7 +72,11 @@ def measure_windows(windows: pa.Table, estimates: SliceEstimates, causes: Sequen
         named, rest = _take_load_shares(named, rest)
         beyond_load_s = named["request_s"] - named.pop("from_load_s")
         rest = subtract_named(rest, named.assign(request_s=beyond_load_s))
-    rest = rest.assign(cause=rest["cause"].mask(rest["cause"] == Cause.NEIGHBOUR, Remainder.UNEXPLAINED.value))
+    # `featurestore.loss.services` decides about the request time that has no cause yet.
+    rest = rest[rest["cause"] != Cause.NEIGHBOUR]
+    is_unexplained = rest["cause"] == Cause.UNEXPLAINED
+    rest = rest.assign(**{name: rest[name].mask(is_unexplained) for name in ("request_s", "last_seen", "minutes")})
+    rest = rest[~is_unexplained | (rest["wait_s"] > 0)]
     # A CPU limit has its request time in one table, and its waiting in the other.
     groups = pd.concat([named, rest]).groupby(["hour", *SUBJECT])
     merged = groups.first().assign(request_s=groups["request_s"].sum(min_count=1))
@@ -84,17 +90,19 @@ def _take_load_shares(named: pd.DataFrame, other_loss: pd.DataFrame) -> tuple[pd
     """
     pair = ["victim", "aggressor"]
     named_pairs = pd.MultiIndex.from_frame(named[pair])
-    is_share = other_loss["cause"].eq(Remainder.CROWDING) & other_loss["aggressor"].ne("")
+    is_share = other_loss["cause"].eq(Cause.CROWDING) & other_loss["aggressor"].ne("")
     is_taken = is_share & pd.MultiIndex.from_frame(other_loss[pair]).isin(named_pairs)
     key = [*pair, "hour"]
     shares = named[key].merge(other_loss[is_taken], "left", key)
     from_load_s = shares["request_s"].fillna(0.0)
     has_share = named_pairs.isin(pd.MultiIndex.from_frame(other_loss.loc[is_taken, pair]))
     request_s = from_load_s.where(named["resource"] == "cpu", from_load_s.clip(lower=named["request_s"]))
+    takes_share = has_share & (named["requests"] > 0)
     is_only_evidence = ~named["is_measured"] & (from_load_s > 0)
     named = named.assign(
         from_load_s=from_load_s,
-        request_s=named["request_s"].mask(has_share & (named["requests"] > 0), request_s),
+        request_s=named["request_s"].mask(takes_share, request_s),
+        minutes=named["minutes"].mask(takes_share & (request_s == from_load_s) & (request_s > 0), shares["minutes"]),
         is_measured=named["is_measured"] | is_only_evidence,
         last_seen=named["last_seen"].mask(is_only_evidence, shares["last_seen"]),
     )
@@ -111,11 +119,8 @@ def subtract_named(other_loss: pd.DataFrame, named: pd.DataFrame) -> pd.DataFram
         donors = rest.loc[position.dropna().sort_values().index]
         remaining = donors.groupby(key)[measure].cumsum() - owed.loc[donors.index, measure]
         rest.loc[donors.index, measure] = remaining.clip(0.0, donors[measure])
-    # Both tables have measured the loss next to the aggressors, so what they differ by is noise.
-    is_replaced = (rest["cause"] == Cause.NEIGHBOUR) & (owed["request_s"] > 0)
     has_loss = (rest["request_s"] > 0) | (rest["wait_s"] > 0)
-    is_weight = rest["cause"] == Remainder.NODE_LOAD
-    return rest[(has_loss | is_weight) & ~is_replaced]
+    return rest[has_loss | rest["slowdown_weight"].notna()]
 
 
 def _find_rows(panel: Panel, workload: str) -> Ints:
@@ -206,6 +211,7 @@ class _VictimLoss:
             is_affected = (self._activity[:, number] >= BUSY_ACTIVITY) & self._is_usable
             columns: dict[str, Any] = totals | describe_latency_loss(slower)
             columns |= {"wait_s": waits.loss, "affected_wait_s": waits.total, "usual_wait_s": waits.usual}
+            columns["minutes"] = np.where(slower.loss > 0, columns["minutes"], encode_minutes(waits.by_minute))
             columns |= describe_slowdown(index, decisive, is_affected, end_s)
             columns |= self._describe_circumstances(cause, is_affected)
             columns["affected_pod_s"] = index.sum_by_hour(self._seconds * is_affected * counts_waiting)
@@ -299,7 +305,7 @@ class _VictimLoss:
         added_wait = (evidence["stretch_rise"] * evidence["stretch"]).clip(lower=0.0)
         added_wait = added_wait.where(evidence["is_fitted"]).reindex([cause.aggressor for cause in self._causes])
         other = estimates.other_loss
-        from_pods = other[other["victim"].eq(victim) & other["cause"].eq(Remainder.CROWDING)]
+        from_pods = other[other["victim"].eq(victim) & other["cause"].eq(Cause.CROWDING)]
         hourly_s = from_pods.groupby("hour")["wait_s"].sum().reindex(self._panel.hours).fillna(0.0)
         return added_wait.to_numpy(np.float64), hourly_s.to_numpy(np.float64)
 

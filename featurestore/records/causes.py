@@ -26,6 +26,10 @@ class Cause(StrEnum):
     OWN_MEMORY = auto()
     MEMORY_LIMIT = auto()
     UNKNOWN = auto()
+    #: The load of all pods together, on any node.
+    CROWDING = auto()
+    #: A whole service was slow, and no other cause explains most of it.
+    UNEXPLAINED = auto()
     #: A pod crashed, or reached its own limit of storage.
     OWN_FAILURE = auto()
     #: Kubernetes ended a pod that had not failed, as in a drain or a preemption.
@@ -54,7 +58,7 @@ class Scope(Enum):
     #: The workload that took a kind of resource.
     CULPRIT = auto()
     VICTIM = auto()
-    #: The resource that any number of nodes lacked. Each node has one finding for all its victims.
+    #: The resource that any number of nodes lacked, and the source that took it, if that has a stable name.
     RESOURCE = auto()
     #: The node, or the node type, on which replicas are slow.
     PLACE = auto()
@@ -70,9 +74,9 @@ class CauseRow:
         name: Its name in a sentence.
         party: The ``cause`` of its incidents in JSON, or None if only the models find it.
         scope: Which findings are one problem, or None if the cause is not listed.
-        alerts: Whether its incidents raise an alert.
+        alerts: Whether its harm may raise an alert.
         sentence: The title of a problem without its figures. `featurestore.findings.problems.titles` fills it in.
-        is_always_info: Whether its severity is ``info`` whatever the harm.
+        is_internal: Whether it lies within the service or behind it. It then needs more harm to be listed.
     """
 
     name: str
@@ -80,7 +84,7 @@ class CauseRow:
     scope: Scope | None = None
     alerts: bool = False
     sentence: str = "{victims} {were} {harmed} by {cause}"
-    is_always_info: bool = False
+    is_internal: bool = False
 
     @property
     def is_listed(self) -> bool:
@@ -98,6 +102,7 @@ CAUSES: Final[Mapping[Cause, CauseRow]] = {
     Cause.OVERCOMMITTED_NODE: CauseRow(
         "an overcommitted node", IncidentCause.CROWDING, Scope.RESOURCE, alerts=True, sentence=_ON_NODES
     ),
+    Cause.CROWDING: CauseRow("a busy cluster", scope=Scope.RESOURCE, alerts=True),
     Cause.OUTSIDE_PODS: CauseRow(
         "work outside pods",
         IncidentCause.NODE,
@@ -129,11 +134,12 @@ CAUSES: Final[Mapping[Cause, CauseRow]] = {
         "a slow replica", scope=Scope.PLACE, sentence="{victims} {were} slower on {nodes}{origin} than elsewhere"
     ),
     Cause.CPU_LIMIT: CauseRow("its own CPU limit", scope=Scope.VICTIM),
-    Cause.OWN_LOAD: CauseRow("its own load", scope=Scope.VICTIM),
-    Cause.SHARED_BACKEND: CauseRow("a shared backend", scope=Scope.TIME),
-    Cause.SHARED_CAUSE: CauseRow("a shared cause", scope=Scope.TIME),
+    Cause.OWN_LOAD: CauseRow("its own load", scope=Scope.VICTIM, is_internal=True),
+    Cause.SHARED_BACKEND: CauseRow("a shared backend", scope=Scope.TIME, is_internal=True),
+    Cause.SHARED_CAUSE: CauseRow("a shared cause", scope=Scope.TIME, is_internal=True),
+    Cause.UNEXPLAINED: CauseRow("an unknown reason", scope=Scope.TIME, sentence="{victims} {were} slow for {cause}"),
     Cause.ROLLOUT: CauseRow(
-        "a rollout", scope=Scope.VICTIM, sentence="{victims} {were} slower since {cause}", is_always_info=True
+        "a rollout", scope=Scope.VICTIM, sentence="{victims} {were} slower since {cause}", is_internal=True
     ),
 }
 

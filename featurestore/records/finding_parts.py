@@ -9,7 +9,7 @@ import msgspec
 
 from featurestore.records.causes import Cause
 from featurestore.records.incidents import IncidentConsumer, IncidentVictim, ResourceKind
-from featurestore.records.verdicts import Signal, Verdict
+from featurestore.records.verdicts import Signal
 
 
 class ContentionKind(StrEnum):
@@ -51,7 +51,7 @@ class ActionKind(StrEnum):
 
 
 class Severity(StrEnum):
-    """How much a finding matters, the worst first. `featurestore.findings.harm.rate_severity` decides it."""
+    """How much a finding matters, the worst first. `featurestore.findings.impact` decides it."""
 
     CRITICAL = "critical"
     WARNING = "warning"
@@ -114,23 +114,10 @@ def has_idle_cpus(demand: float, capacity: float) -> bool:
 
 
 class Suspect(msgspec.Struct, frozen=True):
-    """A neighbour that was busier while the service was slow.
-
-    Attributes:
-        workload: Its name.
-        node: The shared node on which its usage rose most.
-        usage_rise: That rise, as a multiple of one busy pod's usage.
-        lost_s: The request seconds that the account gives to it, or 0 if it is no finding.
-        probability: Probability that it slows the service down, from all of the data. None if that is unknown.
-        verdict: The verdict on the pair, from all of the data.
-    """
+    """A `workload` that may be to blame for a `problem`, given by its ID, that harmed a service in a range."""
 
     workload: str
-    node: str
-    usage_rise: float
-    lost_s: float
-    probability: float | None
-    verdict: Verdict
+    problem: str
 
 
 class Breakdown(msgspec.Struct, frozen=True, kw_only=True):
@@ -138,7 +125,7 @@ class Breakdown(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         workload: The service.
-        summary: How slow it was against its usual latency, and the main cause, in one sentence.
+        summary: Its kills and failed requests, how slow it was, and the main cause, in one sentence.
         since: Start of the first window that was used or, without any, of the range.
         until: End of the last one.
         mean_latency_s: Its mean latency in that time, or None if it was not measured.
@@ -146,7 +133,7 @@ class Breakdown(msgspec.Struct, frozen=True, kw_only=True):
         main_cause: The key of the largest entry of `lost_s`, or None if nothing was lost.
         lost_s: Request seconds lost to ``neighbours``, ``slow_node``, ``overcommitted_node``, ``cpu_limit``,
             ``outside_pods``, ``rollout``, ``own_load`` and ``shared_backend``, and the ``unexplained`` rest.
-        suspects: The most likely culprits first. Only a scan has them.
+        suspects: Those of the problems that harmed it, the most urgent problem first.
         notes: Sentences on what limits the answer.
     """
 

@@ -1,6 +1,6 @@
 """The records of the findings: one for each cause of a slowdown, and `Findings`, which holds those of a cluster.
 
-A *finding* is one victim, one aggressor and one kind of resource, or one other cause. Its incidents are its
+A *finding* is one victim with one aggressor and kind of resource, or with one other cause. Its incidents are its
 *occurrences*. Slowdowns are fractions: 0.25 means 25 % more latency. In JSON, the field
 ``cause`` tells the records apart.
 """
@@ -49,7 +49,10 @@ from pipeline.inventory import Inventory
 
 
 class Subject(NamedTuple):
-    """What identifies a finding from one scan to the next. Names that do not apply to its cause are empty."""
+    """What identifies a finding from one scan to the next. Names that do not apply to its cause are empty.
+
+    `source` tells the shortages of one node apart; see `identify_node_finding`.
+    """
 
     cause: Cause
     victim: str = ""
@@ -57,11 +60,12 @@ class Subject(NamedTuple):
     node: str = ""
     kind: ResourceKind = ResourceKind.COMPUTE
     related: str = ""
+    source: str = ""
 
     @property
     def id(self) -> str:
         """The same identity as 16 hexadecimal digits. Findings of different clusters can share it."""
-        text = "\n".join(self)
+        text = "\n".join(self if self.source else self[:-1])  # Annotations of users contain such IDs.
         return hashlib.sha256(text.encode()).hexdigest()[:16]
 
 
@@ -72,11 +76,26 @@ def classify_finding(cause: str, resource: str) -> ResourceKind:
     return classify_resource(resource)
 
 
+def identify_node_finding(cause: Cause, victim: str, node: str, resource: str, origin: str) -> Subject:
+    """Return the subject of a `NodeFinding`. Only the `origin` of work outside pods is a stable name."""
+    parts = []
+    if resource == SharedResource.DISK:  # Its kind is that of the CPU.
+        parts.append(resource)
+    if cause is Cause.OUTSIDE_PODS:
+        parts.append(origin)
+    return Subject(cause, victim, node=node, kind=classify_finding(cause, resource), source=" ".join(parts))
+
+
+#: The problem of all harm that comes from the CPU load of many workloads together.
+BUSY_CLUSTER: Final = Subject(Cause.OVERCOMMITTED_NODE, related=SharedResource.CPU)
+
+
 class _Finding(msgspec.Struct, frozen=True, kw_only=True, tag_field="cause"):
     """What all causes have.
 
     Attributes:
         id: The ID of its `subject`.
+        victim: The workload that was harmed.
         resource: The resource that fits the slowdown best, or else that of the worst occurrence, or "".
         kind: The kind of that resource.
         slowdown: The estimated rise in the mean latency. Each record says under which conditions. None if only
@@ -84,7 +103,11 @@ class _Finding(msgspec.Struct, frozen=True, kw_only=True, tag_field="cause"):
         incidents: The IDs of its occurrences, in time order.
         disruptions: The kills, evictions and restarts in all of them, plus the number of those that had errors.
         harm: What was lost in the reported period. The slowdown covers the whole history.
+        impact: What its whole problem did to this victim in the worst hour of that period, if that was measured.
+            See `featurestore.records.impact`.
         severity: How much that matters.
+        is_background: Whether that is too little to be listed. A problem is left out if all its findings are.
+        stays_listed: Whether it is never background, because users have been shown it or have acted on it.
         latency_cost_s_per_day: `request_s` divided by the length of the period in days.
         request_s: Extra latency in the reported period, summed over the victims' requests, if it is known.
         settings: The requests and limits at its last clear harm, as in `Circumstances`.
@@ -101,17 +124,21 @@ class _Finding(msgspec.Struct, frozen=True, kw_only=True, tag_field="cause"):
         origin: A more exact name of its cause, such as "CPU steal of 40 %", or "". It names no workload.
         part_of: The ID of the problem that it has joined because of its times, or "".
         is_consequence: Whether it merely happened during that problem's shortages.
-        has_consent: Whether its victims have accepted this slowdown by joining the pool for batch work.
+        has_consent: Whether its victim has accepted this slowdown by joining the pool for batch work.
     """
 
     id: str = ""
+    victim: str
     resource: str = ""
     kind: ResourceKind = ResourceKind.COMPUTE
     slowdown: float | None = None
     incidents: list[str] = []
     disruptions: int = 0
     harm: Harm = Harm()
+    impact: float | None = None
     severity: Severity = Severity.INFO
+    is_background: bool = False
+    stays_listed: bool = False
     latency_cost_s_per_day: float | None = None
     request_s: float | None = None
     settings: dict[str, float] = {}
@@ -156,7 +183,7 @@ class _Finding(msgspec.Struct, frozen=True, kw_only=True, tag_field="cause"):
     @property
     def subject(self) -> Subject:
         """What identifies this finding."""
-        raise NotImplementedError
+        return Subject(self.cause, self.victim)
 
     @property
     def problem_subject(self) -> Subject:
@@ -167,7 +194,9 @@ class _Finding(msgspec.Struct, frozen=True, kw_only=True, tag_field="cause"):
                 return Subject(Cause.NEIGHBOUR, aggressor=subject.aggressor or subject.victim, kind=self.kind)
             case Scope.RESOURCE:
                 # The models find only shortages of CPU, and name no resource.
-                return Subject(self.cause, kind=self.kind, related=self.resource or SharedResource.CPU)
+                resource = self.resource or SharedResource.CPU
+                source = self.origin if self.cause is Cause.OUTSIDE_PODS else ""
+                return Subject(self.cause, kind=self.kind, related=resource, source=source)
             case Scope.PLACE:
                 return Subject(self.cause, node=self.origin or subject.node)
             case Scope.TIME:
@@ -180,23 +209,7 @@ class _Finding(msgspec.Struct, frozen=True, kw_only=True, tag_field="cause"):
         return self.part_of or self.problem_subject.id
 
 
-class WorkloadFinding(_Finding, frozen=True, kw_only=True):
-    """A slowdown of one workload, the `victim`."""
-
-    victim: str
-
-    @property
-    def victims(self) -> list[str]:
-        """The victim, in the form in which a `NodeFinding` has its victims."""
-        return [self.victim]
-
-    @property
-    def subject(self) -> Subject:
-        """What identifies this finding."""
-        return Subject(self.cause, self.victim)
-
-
-class NoisyNeighbour(WorkloadFinding, frozen=True, kw_only=True, tag=Cause.NEIGHBOUR.value):
+class NoisyNeighbour(_Finding, frozen=True, kw_only=True, tag=Cause.NEIGHBOUR.value):
     """An aggressor that harms a victim on a shared node, through one kind of resource.
 
     Attributes:
@@ -225,6 +238,7 @@ class NoisyNeighbour(WorkloadFinding, frozen=True, kw_only=True, tag=Cause.NEIGH
         reference: The measurements with which ``scan --baseline`` compares.
         worst: Its worst occurrence, if it has any.
         harmful_load: The aggressor's usage on the node at that time, as the windows measure it.
+        is_in_crowd: Whether the aggressor only adds its share of the load, and is the culprit of no incident.
     """
 
     rank: int = 0
@@ -249,11 +263,17 @@ class NoisyNeighbour(WorkloadFinding, frozen=True, kw_only=True, tag=Cause.NEIGH
     reference: Reference | None = None
     worst: WorstOccurrence | None = None
     harmful_load: float | None = None
+    is_in_crowd: bool = False
 
     @property
     def subject(self) -> Subject:
         """What identifies this finding."""
         return Subject(self.cause, self.victim, self.aggressor, kind=self.kind)
+
+    @property
+    def problem_subject(self) -> Subject:
+        """The subject that it shares with the other findings of the same problem."""
+        return BUSY_CLUSTER if self.is_in_crowd else super().problem_subject
 
     @property
     def is_from_pressure(self) -> bool:
@@ -267,7 +287,7 @@ class NoisyNeighbour(WorkloadFinding, frozen=True, kw_only=True, tag=Cause.NEIGH
         return adds_slow_requests and (self.slowdown or 0.0) < WINDOW_MIN_EFFECT
 
 
-class CpuLimit(WorkloadFinding, frozen=True, kw_only=True, tag=Cause.CPU_LIMIT.value):
+class CpuLimit(_Finding, frozen=True, kw_only=True, tag=Cause.CPU_LIMIT.value):
     """A workload that its own CPU limit throttles. The slowdown is that of its worst periods.
 
     Attributes:
@@ -277,11 +297,11 @@ class CpuLimit(WorkloadFinding, frozen=True, kw_only=True, tag=Cause.CPU_LIMIT.v
     reference: Reference | None = None
 
 
-class ServiceSlowdown(WorkloadFinding, frozen=True, kw_only=True):
+class ServiceSlowdown(_Finding, frozen=True, kw_only=True):
     """A slowdown that does not depend on the node.
 
     Attributes:
-        periods: Start and end of the times in which the service was clearly slow on all its nodes.
+        periods: Start and end of the times in which this cause clearly slowed the service down.
     """
 
     periods: list[tuple[datetime, datetime]] = []
@@ -291,7 +311,7 @@ class OwnLoad(ServiceSlowdown, frozen=True, kw_only=True, tag=Cause.OWN_LOAD.val
     """A workload whose latency rises with its request rate. The slowdown is that of its worst periods."""
 
 
-class OwnMemory(WorkloadFinding, frozen=True, kw_only=True, tag=Cause.OWN_MEMORY.value):
+class OwnMemory(_Finding, frozen=True, kw_only=True, tag=Cause.OWN_MEMORY.value):
     """A workload that grows beyond its memory request until its node is full, and is then killed or evicted.
 
     Attributes:
@@ -306,7 +326,7 @@ class OwnMemory(WorkloadFinding, frozen=True, kw_only=True, tag=Cause.OWN_MEMORY
         return Subject(self.cause, self.victim, kind=self.kind)
 
 
-class MemoryLimit(WorkloadFinding, frozen=True, kw_only=True, tag=Cause.MEMORY_LIMIT.value):
+class MemoryLimit(_Finding, frozen=True, kw_only=True, tag=Cause.MEMORY_LIMIT.value):
     """A workload whose containers were killed at their own memory limit at least twice.
 
     Attributes:
@@ -329,6 +349,19 @@ class SharedBackend(ServiceSlowdown, frozen=True, kw_only=True, tag=Cause.SHARED
     """A workload whose latency rises with that of other services. The slowdown is that of its worst periods."""
 
 
+class Unexplained(ServiceSlowdown, frozen=True, kw_only=True, tag=Cause.UNEXPLAINED.value):
+    """A service with a large slowdown, most of which no other cause explains."""
+
+
+class Crowding(ServiceSlowdown, frozen=True, kw_only=True, tag=Cause.CROWDING.value):
+    """A service that the CPU load of all its neighbours together slows down, besides those that have a finding."""
+
+    @property
+    def problem_subject(self) -> Subject:
+        """The subject that it shares with the other findings of the same problem."""
+        return BUSY_CLUSTER
+
+
 class SharedCause(ServiceSlowdown, frozen=True, kw_only=True, tag=Cause.SHARED_CAUSE.value):
     """A workload that is slow while another one is busy, whether or not they share a node.
 
@@ -346,7 +379,7 @@ class SharedCause(ServiceSlowdown, frozen=True, kw_only=True, tag=Cause.SHARED_C
         return Subject(self.cause, self.victim, related=self.related)
 
 
-class SlowRollout(WorkloadFinding, frozen=True, kw_only=True, tag=Cause.ROLLOUT.value):
+class SlowRollout(_Finding, frozen=True, kw_only=True, tag=Cause.ROLLOUT.value):
     """A workload that a rollout made slower. The slowdown is that of the last of its slow `revisions`."""
 
     revisions: list[SlowRevision] = []
@@ -358,18 +391,18 @@ class SlowRollout(WorkloadFinding, frozen=True, kw_only=True, tag=Cause.ROLLOUT.
 
 
 class NodeFinding(_Finding, frozen=True, kw_only=True):
-    """A slowdown on one node for which no single neighbour is to blame. It is the mean in the `periods`.
+    """Harm on one node for which no single neighbour is to blame.
+
+    The slowdown is the mean of all victims of the node in the `periods`.
 
     Attributes:
         node: The node's name.
-        victims: The workloads that were slow on it.
-        periods: Start and end of each time in which they were.
+        periods: Start and end of each time in which the victim was harmed on it.
         detail: What is different about the node, as a phrase.
         suspects: The workloads that may have a part in it, if incidents name any.
     """
 
     node: str
-    victims: list[str] = []
     periods: list[tuple[datetime, datetime]] = []
     detail: str = ""
     suspects: list[str] = []
@@ -377,7 +410,7 @@ class NodeFinding(_Finding, frozen=True, kw_only=True):
     @property
     def subject(self) -> Subject:
         """What identifies this finding."""
-        return Subject(self.cause, node=self.node, kind=self.kind)
+        return identify_node_finding(self.cause, self.victim, self.node, self.resource, self.origin)
 
 
 class SlowNode(NodeFinding, frozen=True, kw_only=True, tag=Cause.SLOW_NODE.value):
@@ -417,17 +450,7 @@ class OvercommittedNode(NodeFinding, frozen=True, kw_only=True, tag=Cause.OVERCO
 
 
 class SlowReplica(NodeFinding, frozen=True, kw_only=True, tag=Cause.SLOW_REPLICA.value):
-    """A replica of the `victim` that is always slower than the others.
-
-    If their node type explains several slow replicas, `node` has all their nodes, separated by commas.
-    """
-
-    victim: str
-
-    @property
-    def subject(self) -> Subject:
-        """What identifies this finding."""
-        return Subject(self.cause, self.victim, node=self.node)
+    """A replica that is always slower than the others."""
 
 
 #: A slowdown that a workload causes itself.
@@ -439,6 +462,8 @@ OtherCause = (
     | MemoryLimit
     | SlowRollout
     | SharedCause
+    | Unexplained
+    | Crowding
     | SlowNode
     | OvercommittedNode
     | SlowReplica
@@ -593,6 +618,12 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
     def current(self) -> list[NoisyNeighbour]:
         """The noisy neighbours that did harm in the period or are open."""
         return [finding for finding in self.findings if finding.is_current]
+
+    @property
+    def background(self) -> list[Finding]:
+        """The findings that belong to no problem."""
+        listed = {problem.id for problem in self.problems}
+        return [finding for finding in self.all_causes if finding.problem_id not in listed]
 
     def with_causes(self, causes: Sequence[Finding]) -> "Findings":
         """Return a copy whose `all_causes` are the given ones."""

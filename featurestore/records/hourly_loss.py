@@ -4,8 +4,8 @@ A pair says how much an aggressor *can* harm. This table says how much it *did*.
 alerts are all derived from it. A null loss is unknown, not zero. Request time and waiting overlap, so they must not
 be added. A request or a pod is *affected* while the cause is busy on its node.
 
-Each lost second is written once. The incident of a finding *claims* its victims' minutes, and the causes that the
-models find share the rest.
+Each lost second is written once. The incident of a finding *claims* its victims' minutes, the causes that the models
+find share what remains, and `featurestore.loss.services` gives away the rest.
 """
 
 from datetime import UTC, datetime, timedelta
@@ -24,6 +24,8 @@ HOUR: Final = timedelta(hours=1)
 DAY: Final = timedelta(days=1)
 #: How long the rows are stored.
 RETENTION: Final = 90 * DAY
+#: The ``source`` of the rows that `featurestore.loss.services` measures.
+SERVICES: Final = "services"
 
 #: The columns that identify a cause of loss. Those that do not apply are empty.
 SUBJECT: Final = ["cause", "victim", "aggressor", "node"]
@@ -45,18 +47,23 @@ SETTINGS: Final = ["victim_request", "victim_limit", "aggressor_request", "aggre
 class Remainder(StrEnum):
     """The values of ``cause`` that are no finding. A row of `NO_DATA` marks an hour without any window.
 
-    A row of `TRAFFIC` has no loss. It counts all requests of an incident's victim, which the incident does not know.
+    A row of `TRAFFIC` has no loss. It counts all requests of a victim, and their usual latency.
     Neither has a row of `NODE_LOAD`. The account divides a victim's loss on an overcommitted node among the
-    aggressors of those rows, by their ``slowdown_weight``. A row of `CROWDING` can name an aggressor too.
+    aggressors of those rows, by their ``slowdown_weight``. In a row of `OWN_LOAD_FIT` or `BACKEND_FIT`, that column
+    is the most request time that the fit allows for such a cause.
     """
 
-    CROWDING = "crowding"
-    UNEXPLAINED = "unexplained"
     OWN_THREADS = "own_threads"
     MEMORY = "memory"
     NO_DATA = "no_data"
     TRAFFIC = "traffic"
     NODE_LOAD = "node_load"
+    OWN_LOAD_FIT = "own_load_fit"
+    BACKEND_FIT = "backend_fit"
+
+
+#: The causes whose rows hold no loss.
+NO_LOSS: Final = (Remainder.TRAFFIC, Remainder.NODE_LOAD, Remainder.OWN_LOAD_FIT, Remainder.BACKEND_FIT)
 
 
 class Claim(IntFlag):
@@ -87,9 +94,12 @@ _NUMBER = pa.float64()
 #: A noisy neighbour or a CPU limit has a row for each hour of its victim. Other causes have one if there is a loss.
 HOURLY_LOSS: Final = make_schema(
     hour=TIME,
-    source=TEXT,  # windows, activations, incidents, rollouts, traffic or gaps
-    **dict.fromkeys(SUBJECT, TEXT),  # the cause is a `Cause` or a `Remainder`
+    source=TEXT,  # windows, activations, incidents, services or gaps
+    **dict.fromkeys(SUBJECT, TEXT),  # the cause is a `Cause` or a `Remainder`; crowding can name an aggressor
     resource=TEXT,
+    origin=TEXT,  # for work outside pods, the stable name of its source
+    minutes=pa.binary(),  # when in the hour; see `featurestore.numeric.minutes`
+    hours=_NUMBER,  # the hours that a sum of old rows spans, or null for one
     last_seen=TIME,  # the end of the last harm in this hour, or null
     request_s=_NUMBER,  # extra latency, summed over all requests
     wait_s=_NUMBER,  # waiting, summed over all pods
@@ -100,6 +110,7 @@ HOURLY_LOSS: Final = make_schema(
     affected_latency_s=_NUMBER,  # their total latency, without the parts of other causes
     usual_latency_s=_NUMBER,  # the same without this cause
     pod_s=_NUMBER,  # the time for which the victim's pods ran
+    running_s=_NUMBER,  # in a row of traffic, their CPU time and their usual waiting
     affected_pod_s=_NUMBER,
     affected_wait_s=_NUMBER,  # their waiting, without the parts of other causes
     usual_wait_s=_NUMBER,  # the same without this cause
@@ -117,7 +128,7 @@ HOURLY_LOSS: Final = make_schema(
 
 def to_loss_table(rows: "pd.DataFrame") -> pa.Table:
     """Convert rows to `HOURLY_LOSS`. Missing names become empty, and other missing values null."""
-    names = [*SUBJECT, "resource"]
+    names = [*SUBJECT, "resource", "origin"]
     rows = rows.reindex(columns=HOURLY_LOSS.names)
     rows[names] = rows[names].astype(object).fillna("")
     return from_frame(rows, HOURLY_LOSS)

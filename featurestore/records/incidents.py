@@ -266,6 +266,11 @@ class Incident(msgspec.Struct, frozen=True, kw_only=True):
         return self.specific_cause or find_general_cause(self.cause)
 
     @property
+    def source(self) -> str:
+        """The `origin` of work outside pods, which stays the same from one incident to the next, or ""."""
+        return self.origin if self.diagnosis is Cause.OUTSIDE_PODS else ""
+
+    @property
     def is_explained(self) -> bool:
         """Whether a shortage is known to have come from a neighbour, from crowding or from the node."""
         return self.resource is not None and self.cause not in (IncidentCause.OWN, IncidentCause.UNKNOWN)

@@ -22,8 +22,11 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
         nodes: The nodes on which harm was seen.
         culprits: The workload that is to blame, if any.
         suspects: The workloads that may be to blame.
-        victims: The workloads that were harmed, the worst first.
+        crowd: In a busy cluster, the workloads whose share of the load cost most, the largest first.
+        victims: The workloads that were harmed in the period, the worst first.
+        impact: That of its worst victim, or None without a measured slowdown. See `featurestore.records.impact`.
         severity: The highest severity of its unsolved findings or, if all are solved, of those.
+        is_background: Whether all its findings are. Only the answers about one workload or finding show it then.
         state: The state of its first finding.
         needs_action: Whether any of its own findings belongs in the plan.
         is_current: Whether the first screen shows it: it is open, did harm in the period, or was just withdrawn.
@@ -41,8 +44,11 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
     nodes: list[str]
     culprits: list[str]
     suspects: list[str]
+    crowd: list[str] = []
     victims: list[str]
+    impact: float | None = None
     severity: Severity
+    is_background: bool = False
     state: FindingState
     needs_action: bool
     is_current: bool
@@ -69,9 +75,10 @@ class Alert(msgspec.Struct, frozen=True, kw_only=True):
         aggressor: The problem's culprit, or "".
         kind: The problem's kind of resource.
         severity: The highest severity since it began to fire.
-        starts_at: When it begins to fire. It is pending until then.
+        starts_at: When it began to fire.
         ends_at: When it ends, or None if it lasts until an assessment ends it.
-        last_harm: The end of the last incident that it has covered, if any.
+        last_harm: The end of the last harm that it has covered, if that is known.
+        is_repeat: Whether its slowdown returned soon after an earlier alert, so that it lasts longer.
         summary: What happened to the namespace's worst victim. It names no other workload.
         cause: The cause in a sentence that names no workload.
         named_cause: The same with the names of the culprit or the suspects.
@@ -89,6 +96,7 @@ class Alert(msgspec.Struct, frozen=True, kw_only=True):
     starts_at: datetime
     ends_at: datetime | None
     last_harm: datetime | None
+    is_repeat: bool = False
     summary: str
     cause: str
     named_cause: str

@@ -15,7 +15,7 @@ from featurestore.store.database import Store
 from featurestore.store.queries import query_arrow
 
 _STATE_FIELDS = ("state", "since", "first_seen", "last_seen", "needs_action")
-_FIELDS = ("id", "resource", "severity", "slowdown", "incidents", *_STATE_FIELDS)
+_FIELDS = ("id", "resource", "severity", "impact", "is_background", "slowdown", "incidents", *_STATE_FIELDS)
 
 
 def replace_findings(con: DuckDBPyConnection, cluster: str, findings: Findings) -> None:

@@ -12,6 +12,7 @@ from typing import Final
 import pyarrow as pa
 from duckdb import DuckDBPyConnection
 
+from featurestore.records.hourly_loss import NO_LOSS
 from featurestore.store import queries, training_data
 from featurestore.store.database import Store
 from pipeline.records import Period
@@ -22,10 +23,10 @@ _OF_ACTIVE_MODEL: Final = "SEMI JOIN (FROM models WHERE active) AS m USING (mode
 VIEWS: Final[Mapping[str, str]] = {
     "problems": "FROM problems ORDER BY cluster, rank",
     "findings": "FROM findings ORDER BY cluster, rank NULLS LAST, id",
-    "hourly_loss": """
+    "hourly_loss": f"""
         SELECT cluster, hour, cause, victim, aggressor, node, resource,
             request_s, wait_s, errors, kills, evictions, restarts, node_losses
-        FROM hourly_loss WHERE cause NOT IN ('traffic', 'node_load')
+        FROM hourly_loss WHERE cause NOT IN {tuple(cause.value for cause in NO_LOSS)}
     """,
     "incidents": """
         SELECT cluster, id, document ->> 'node' AS node, document ->> 'resource' AS resource, start,

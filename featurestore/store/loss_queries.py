@@ -1,64 +1,66 @@
 """Write and read the table of `featurestore.records.hourly_loss`."""
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection
 from datetime import datetime
 from typing import Final
 
 import pyarrow as pa
 from duckdb import DuckDBPyConnection
 
-from featurestore.records.hourly_loss import AFFECTED, HOURLY_LOSS, RETENTION, Remainder, floor_hour, to_loss_table
-from featurestore.records.incidents import Incident
+from featurestore.records.hourly_loss import (
+    AFFECTED,
+    HOURLY_LOSS,
+    RETENTION,
+    SERVICES,
+    Remainder,
+    floor_hour,
+    to_loss_table,
+)
 from featurestore.store.queries import query_arrow
 from pipeline.records import Period
 
-_SUMMED: Final = ("request_s", "wait_s", "requests", "latency_s", "pod_s", "slowdown_weight", *AFFECTED)
+_SUMMED: Final = ("request_s", "wait_s", "requests", "latency_s", "pod_s", "running_s", "slowdown_weight", *AFFECTED)
 
-#: The table for the snapshot, where old rows are summed by day and dated to their first hour. Every workload
-#: can have rows that belong to no finding, so those are old after the last day. The others are after a month.
+_IS_FITTED: Final = "source IN ('windows', 'activations')"
+_IS_TRAFFIC: Final = f"cause = '{Remainder.TRAFFIC}'"
+
+#: The table for the snapshot, where old rows are summed by day and dated to their first hour. Every workload can
+#: have rows for crowding and for other waiting, so those are old after the last day. The others are after a month.
 PUBLISHED: Final = f"""
     WITH dated AS NOT MATERIALIZED (
-        SELECT *, source IN ('windows', 'activations', 'traffic')
-            AND epoch(coalesce(newest, hour)) - epoch(hour)
-                > 3600 * if(is_measured IS NULL AND node = '' AND source != 'traffic', 26, 31 * 24) AS is_old
+        SELECT *, ({_IS_FITTED} OR {_IS_TRAFFIC}) AND epoch(coalesce(newest, hour)) - epoch(hour)
+            > 3600 * if(is_measured IS NULL AND node = '' AND NOT {_IS_TRAFFIC}, 26, 31 * 24) AS is_old
         FROM hourly_loss LEFT JOIN (
-            SELECT cluster, max(hour) AS newest FROM hourly_loss WHERE source NOT IN ('incidents', 'traffic')
+            SELECT cluster, max(hour) AS newest FROM hourly_loss WHERE source NOT IN ('incidents', '{SERVICES}')
             GROUP BY cluster
         ) USING (cluster)
+        WHERE cause NOT IN ('{Remainder.OWN_LOAD_FIT}', '{Remainder.BACKEND_FIT}')
     )
     FROM (
         FROM dated WHERE NOT is_old UNION ALL BY NAME
-        SELECT cluster, source, cause, victim, aggressor, node, resource, floor(epoch(hour) / 86400) AS day,
-            min(hour) AS hour, max(last_seen) AS last_seen, avg(slowdown) AS slowdown,
+        SELECT cluster, source, cause, victim, aggressor, node, resource, origin, floor(epoch(hour) / 86400) AS day,
+            min(hour) AS hour, (epoch(max(hour)) - epoch(min(hour))) / 3600 + 1 AS hours,
+            max(last_seen) AS last_seen, avg(slowdown) AS slowdown,
             {", ".join(f"sum({name}) AS {name}" for name in _SUMMED)}
         FROM dated WHERE is_old GROUP BY ALL
-    ) ORDER BY cluster, hour, victim, cause, aggressor, node, source
+    ) ORDER BY cluster, hour, victim, cause, aggressor, node, source, resource, origin, errors
 """
 
 
 def read_loss(con: DuckDBPyConnection, cluster: str, since: datetime) -> pa.Table:
     """Return a cluster's rows from a time on, and the earlier ones from which the states of its findings follow."""
-    query = """
+    query = f"""
         FROM hourly_loss
-        WHERE cluster = ? AND (hour >= ? OR is_measured IS NOT NULL OR source IN ('incidents', 'rollouts', 'gaps'))
+        WHERE cluster = ? AND (hour >= ? OR is_measured IS NOT NULL OR NOT ({_IS_FITTED} OR {_IS_TRAFFIC}))
         ORDER BY ALL
     """
     return query_arrow(con, query, [cluster, floor_hour(since)]).select(HOURLY_LOSS.names).cast(HOURLY_LOSS)
 
 
-def measure_traffic(con: DuckDBPyConnection, cluster: str, period: Period, incidents: Iterable[Incident]) -> pa.Table:
-    """Return a row of `Remainder.TRAFFIC` for each hour of each victim of the explained incidents."""
-    victims = {victim.workload for incident in incidents if incident.is_occurrence for victim in incident.victims}
-    if not victims:
-        return HOURLY_LOSS.empty_table()
-    query = f"""
-        SELECT to_timestamp(3600 * floor(epoch("time") / 3600)) AS hour, 'traffic' AS source,
-            '{Remainder.TRAFFIC}' AS cause, workload AS victim,
-            sum(requests) AS requests, sum(latency_sum_s) AS latency_s, sum(seconds) AS pod_s
-        FROM windows WHERE cluster = ? AND "time" >= ? AND "time" < ? AND workload IN (SELECT unnest(?))
-        GROUP BY ALL
-    """
-    return to_loss_table(query_arrow(con, query, [cluster, period.since, period.until, list(victims)]).to_pandas())
+def has_loss_before(con: DuckDBPyConnection, cluster: str, source: str, at: datetime) -> bool:
+    """Return whether a source has rows in the hours before a time."""
+    query = "FROM hourly_loss WHERE cluster = ? AND source = ? AND hour < ? LIMIT 1"
+    return con.execute(query, [cluster, source, at]).fetchone() is not None
 
 
 def replace_loss(

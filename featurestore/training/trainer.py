@@ -17,6 +17,7 @@ from featurestore.profiles.interference_profiles import build_interference_profi
 from featurestore.registry import models
 from featurestore.registry.models import Model
 from featurestore.registry.snapshot_builder import publish_snapshot
+from featurestore.snapshot import Snapshot
 from featurestore.store import queries, training_data
 from featurestore.store.database import Store
 from featurestore.training import window_training
@@ -42,7 +43,7 @@ class Trainer:
         now: Returns the current time.
         engine: Computes the fits.
         progress: Called with the completed and total work of the fits.
-        before_publishing: Called with the time of the snapshot once the model is saved, to add its plan.
+        publish: Publishes the snapshot once the model is saved. By default, it has no findings and no plan.
     """
 
     store: Store
@@ -51,7 +52,7 @@ class Trainer:
     now: Callable[[], datetime]
     engine: Engine
     progress: Progress = no_progress
-    before_publishing: Callable[[datetime], None] = lambda at: None
+    publish: Callable[[], Snapshot] | None = None
 
     def train(self, *, full: bool = False) -> TrainingReport:
         """Train on the cluster's new data, save the model and publish the snapshot.
@@ -105,8 +106,9 @@ class Trainer:
         self._save(result, model, held_back, finished)
         if active := self.store.read(lambda con: models.get_active_model(con, self.cluster)):
             update_loss(self.store, active)
-        self.before_publishing(finished)
-        snapshot = publish_snapshot(self.store, self.config.snapshot_path, finished)
+        snapshot = (
+            self.publish() if self.publish else publish_snapshot(self.store, self.config.snapshot_path, finished)
+        )
         current_model = model if result.changed else previous or model
         return build_report(result, current_model, held_back, snapshot.version, duration)
 

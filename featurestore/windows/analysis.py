@@ -5,18 +5,17 @@
 """
 
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 import numpy as np
 import pandas as pd
 import pyarrow as pa
 
-from featurestore.arrow_conversion import from_frame, to_frame
+from featurestore.arrow_conversion import from_frame
 from featurestore.numeric.linalg import single_threaded_blas
 from featurestore.records.incidents import Incident
 from featurestore.records.verdicts import Verdict
 from featurestore.schemas import NODE_CAUSES, PARTLY_ASSESSED, WINDOW_ESTIMATES, WORKLOAD_ASSESSMENTS
-from featurestore.windows.breakdown import LatencyRise, Question, measure_rise
 from featurestore.windows.cluster_fit import fit_cluster
 from featurestore.windows.panel.panel import Panel, build_panel
 from featurestore.windows.pooling.latency_evidence import pool_latency
@@ -42,14 +41,12 @@ class WindowAnalysis:
         workload_assessments: One row per workload (`WORKLOAD_ASSESSMENTS`).
         node_causes: Slow nodes, overcommitted nodes and slow replicas (`NODE_CAUSES`).
         slices: The slices of the period, from which `featurestore.loss` measures the loss.
-        rise: The answer to the question, or None if there was none or its workload has no latency in the period.
     """
 
     pairs: pa.Table
     workload_assessments: pa.Table
     node_causes: pa.Table
     slices: Sequence[SliceEstimates] = ()
-    rise: LatencyRise | None = None
 
 
 def analyze_windows(
@@ -58,7 +55,6 @@ def analyze_windows(
     options: WindowOptions | None = None,
     *,
     incidents: Sequence[Incident] = (),
-    question: Question | None = None,
     progress: Callable[[int, int], None] = lambda done, total: None,
     map_victims: MapVictims = map_serially,
 ) -> WindowAnalysis:
@@ -69,7 +65,6 @@ def analyze_windows(
         calls: Names of workloads that call each other, as (caller, callee). Such pairs are never blamed.
         options: Hyperparameters.
         incidents: Further evidence for the verdicts. The windows must carry their claims.
-        question: Asks why one workload was slow. Only its pairs are then estimated.
         progress: Called with the number of regressions that are done, and their total.
         map_victims: Runs the regressions.
 
@@ -80,13 +75,9 @@ def analyze_windows(
     panel = build_panel(windows, options.window_s)
     if panel is None:
         return pool_slices([])
-    victim = question.workload if question else None
     with single_threaded_blas():
-        cluster = fit_cluster(panel, options, progress, victim, map_victims)
-    analysis = pool_slices([summarize_slice(cluster)], calls, options, incidents=incidents)
-    if question is None:
-        return analysis
-    return replace(analysis, rise=measure_rise(cluster, to_frame(analysis.pairs), question))
+        cluster = fit_cluster(panel, options, progress, map_victims)
+    return pool_slices([summarize_slice(cluster)], calls, options, incidents=incidents)
 
 
 def fit_slice(windows: pa.Table, options: WindowOptions | None = None) -> SliceEstimates | None:

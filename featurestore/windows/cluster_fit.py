@@ -34,9 +34,6 @@ from featurestore.windows.types import POD_SD, Part, WindowDesign, WindowFit, Wi
 from featurestore.windows.victim_tasks import MapVictims, map_serially
 from featurestore.windows.waiting.attribution import WaitFit, fit_waiting
 
-#: If only one victim is of interest, the others serve as controls, and are adjusted for this many neighbours.
-_CONTROL_NEIGHBOURS = 12
-
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClusterFit:
@@ -113,7 +110,6 @@ def fit_cluster(
     panel: Panel,
     options: WindowOptions,
     progress: Callable[[int, int], None] = lambda done, total: None,
-    victim: str | None = None,
     map_victims: MapVictims = map_serially,
 ) -> ClusterFit:
     """Fit each service twice, then its load curve, and the waiting of all workloads.
@@ -125,7 +121,6 @@ def fit_cluster(
         panel: The windows.
         options: Hyperparameters.
         progress: Called with the number of fits that are done, and their total.
-        victim: If given, only this workload gets a second fit.
         map_victims: Runs the first fits, and then all other fits.
     """
     activity = Activity(panel, estimate_cpu_inflation(panel))
@@ -133,12 +128,11 @@ def fit_cluster(
 
     peers = pd.DataFrame()
     crowding = node_causes.measure_crowding(panel, activity)
-    fitter = _VictimFitter(panel, activity, options, crowding, victim)
+    fitter = _VictimFitter(panel, activity, options, crowding)
     if services:
         peers = node_causes.compare_with_peers(panel, services.values())
         fitter.pod_sd = node_causes.estimate_pod_sd(peers)
     pressures = _read_signals(panel, read_pressure, options)
-    pressures = {code: signal for code, signal in pressures.items() if fitter.is_wanted(code)}
     codes = sorted(services.keys() | pressures.keys())
     n_fits = len(services) + len(codes)
     n_rows = len(panel.pod)
@@ -219,27 +213,19 @@ class _VictimFitter:
     activity: Activity
     options: WindowOptions
     crowding: Floats
-    only_victim: str | None
     pod_sd: float = POD_SD
-
-    def is_wanted(self, code: int) -> bool:
-        return self.only_victim in (None, self.panel.workloads[code])
 
     def fit_first(self, signal: SignalRows) -> tuple[WindowFit, Overlaps]:
         design, overlaps = self._build_design(signal)
-        return self._fit(design), overlaps
+        return fit_window_victim(design, may_be_quiet=True), overlaps
 
     def fit_final(self, shared: SharedSlowness, victim: _Victim) -> _FinalFits:
         fits = _FinalFits()
         latency, first_fit, pressure = victim
         if latency and first_fit:
-            # The services that are not wanted take part only in the cluster's test of the load.
-            is_exposed = np.ones(len(latency.rows), bool)
-            if self.is_wanted(first_fit.victim):
-                fits.mean, fits.overlaps = self._fit_second(latency, first_fit, shared)
-                fits.tail = self._fit_tail(latency, shared)
-                is_exposed = fits.mean.is_exposed
-            fits.load = fit_load(self.panel, self.activity, latency, self.options, is_exposed)
+            fits.mean, fits.overlaps = self._fit_second(latency, first_fit, shared)
+            fits.tail = self._fit_tail(latency, shared)
+            fits.load = fit_load(self.panel, self.activity, latency, self.options, fits.mean.is_exposed)
         if pressure:
             fits.waiting = fit_waiting(self.panel, self.activity, pressure, self.options)
         return fits
@@ -297,19 +283,12 @@ class _VictimFitter:
         if not slow_requests:
             return None
         design, _ = self._build_design(slow_requests, shared)
-        return self._fit(design)
-
-    def _fit(self, design: WindowDesign) -> WindowFit:
-        name = self.panel.workloads[design.victim]
-        return fit_window_victim(design, may_be_quiet=name != self.only_victim)
+        return fit_window_victim(design, may_be_quiet=True)
 
     def _build_design(
         self, signal: SignalRows, shared: SharedSlowness | None = None
     ) -> tuple[WindowDesign, Overlaps]:
-        options = self.options
-        if not self.is_wanted(self.panel.workload[signal.rows[0]]):
-            options = replace(options, max_neighbours=min(options.max_neighbours, _CONTROL_NEIGHBOURS))
-        design, overlaps = build_design(self.panel, self.activity, signal, self.crowding, options, shared)
+        design, overlaps = build_design(self.panel, self.activity, signal, self.crowding, self.options, shared)
         if signal.name == Signal.LATENCY:
             design = replace(design, pod_sd=self.pod_sd)
         return design, overlaps

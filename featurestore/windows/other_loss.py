@@ -6,58 +6,99 @@ name the workloads that caused the load.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
+from itertools import chain
 from typing import Any
 
 import numpy as np
 import pandas as pd
 
 from featurestore.array_types import Floats, Ints, Mask
+from featurestore.numeric.minutes import encode_minutes
 from featurestore.records.causes import Cause
 from featurestore.records.hourly_loss import SUBJECT, Claim, Remainder
 from featurestore.windows.cluster_fit import ClusterFit
-from featurestore.windows.least_squares import summing
+from featurestore.windows.least_squares import divide
 from featurestore.windows.panel.covariates import build_own_covariates
 from featurestore.windows.panel.panel import Panel
 from featurestore.windows.panel.quiet_times import expect_quiet, index_rows, remove_noise
-from featurestore.windows.types import QUIET_LOAD
+from featurestore.windows.types import QUIET_LOAD, Part
 
 #: Less waiting than this in an hour gets no row.
 _MIN_WAIT_S = 1.0
 #: A neighbour with a smaller share of a service's loss from load is not named, which bounds the number of rows.
 _MIN_LOAD_SHARE = 0.01
+#: Load slows down at most this multiple of a service's typical request time.
+_MAX_UNDISTURBED = 2.0
+_OWN_ESTIMATES = {Part.OWN_LOAD: Remainder.OWN_LOAD_FIT, Part.SHARED_BACKEND: Remainder.BACKEND_FIT}
+#: The causes whose request time is stored as a weight, and not as a loss.
+_WEIGHTS = [Remainder.NODE_LOAD, *_OWN_ESTIMATES.values()]
+_NUMBERS = ["request_s", "wait_s", "last_seen", "affected_requests", "affected_latency_s", "usual_latency_s"]
 
 _NodeCause = Mapping[str, Any]
+_Columns = dict[str, Any]
+#: A cause, an aggressor, a node, and the columns of each hour.
+_Loss = tuple[str, str, str, _Columns]
 
 
 def measure_other_loss(cluster: ClusterFit, node_causes: Sequence[_NodeCause]) -> pd.DataFrame:
-    """Return the `hour`, `SUBJECT`, `last_seen` and lost seconds of `HOURLY_LOSS`. Times are in epoch seconds."""
+    """Return the columns of `HOURLY_LOSS` that say what was lost, and when. Times are in epoch seconds."""
     panel = cluster.panel
-    rows = []
+    parts = []
     for code in cluster.fits:
         victim = panel.workloads[code]
         own_causes = [cause for cause in node_causes if victim in cause["victims"]]
-        for cause, aggressor, node, lost_s in _split_latency(cluster, code, own_causes):
-            subject = (str(cause), victim, aggressor, node)
-            rows += [(panel.hours[hour], *subject, lost_s[hour], np.nan) for hour in np.flatnonzero(lost_s)]
+        for cause, aggressor, node, columns in chain(
+            _split_latency(cluster, code, own_causes), _estimate_own(cluster, code)
+        ):
+            names = dict(zip(SUBJECT, (str(cause), victim, aggressor, node), strict=True))
+            parts.append(_select_hours(panel, names, columns, columns["request_s"] > 0))
     for code, fit in cluster.wait_fits.items():
         for cause, wait_s in fit.hourly_s.items():
-            subject = (str(cause), panel.workloads[code], "", "")
-            hours = np.flatnonzero(wait_s >= _MIN_WAIT_S)
-            rows += [(panel.hours[hour], *subject, np.nan, wait_s[hour]) for hour in hours]
-    loss = pd.DataFrame(rows, columns=["hour", *SUBJECT, "request_s", "wait_s"])
-    loss = loss.astype({"hour": float, "request_s": float, "wait_s": float})
+            names = dict(zip(SUBJECT, (str(cause), panel.workloads[code], "", ""), strict=True))
+            parts.append(_select_hours(panel, names, {"wait_s": wait_s}, wait_s >= _MIN_WAIT_S))
+    order = ["hour", *SUBJECT, "minutes", *_NUMBERS]
+    loss = pd.DataFrame(
+        {name: np.concatenate([part[name] for part in parts]) for name in order if parts}, columns=order
+    )
+    loss = loss.astype(dict.fromkeys(["hour", *_NUMBERS], float))
     loss = loss.groupby(["hour", *SUBJECT], as_index=False).first()
-    is_weight = loss["cause"] == Remainder.NODE_LOAD
+    is_weight = loss["cause"].isin(_WEIGHTS)
     loss["slowdown_weight"] = loss["request_s"].where(is_weight)
-    loss["request_s"] = loss["request_s"].mask(is_weight)
-    end = np.minimum(loss["hour"] + 3600, np.nanmax(panel.window_start) + panel.window_s)
-    return loss.assign(last_seen=np.where(loss["request_s"] > 0, end, np.nan))
+    return loss.assign(request_s=loss["request_s"].mask(is_weight), last_seen=loss["last_seen"].mask(is_weight))
 
 
-def _split_latency(
-    cluster: ClusterFit, code: int, node_causes: Sequence[_NodeCause]
-) -> Iterator[tuple[str, str, str, Floats]]:
-    """Yield each cause, aggressor, node and hourly loss, for a service whose latency depends on its node."""
+def _select_hours(panel: Panel, names: Mapping[str, str], columns: _Columns, is_selected: Mask) -> _Columns:
+    """Return all columns for some hours. The ``minutes`` that are passed in are amounts, shape (n_hours, 60)."""
+    hours = panel.hours[is_selected]
+    rows = {name: np.full(len(hours), value, object) for name, value in {**names, "minutes": None}.items()}
+    rows |= {name: np.full(len(hours), np.nan) for name in _NUMBERS}
+    rows |= {name: values[is_selected] for name, values in columns.items()}
+    if "minutes" in columns:
+        minutes_after = np.argmax(rows["minutes"][:, ::-1] > 0, axis=1)
+        end = np.nanmax(panel.window_start) + panel.window_s
+        rows["last_seen"] = np.minimum(hours + 3600 - 60 * minutes_after, end)
+        rows["minutes"] = encode_minutes(rows["minutes"])
+    return rows | {"hour": hours}
+
+
+def _describe_minutes(lost_s: Floats) -> _Columns:
+    return {"request_s": lost_s.sum(axis=1), "minutes": lost_s}
+
+
+def _estimate_own(cluster: ClusterFit, code: int) -> Iterator[_Loss]:
+    """Yield the request time that the fit gives to a service's load and to its backends, if these are clear."""
+    panel = cluster.panel
+    fit = cluster.fits[code]
+    rows = cluster.signals[code].rows
+    for part, estimate in _OWN_ESTIMATES.items():
+        if part in fit.other_slowdowns:
+            slowness = np.maximum(fit.parts[part] - np.median(fit.parts[part]), 0.0)
+            lost_s = panel.latency_sum[rows] * -np.expm1(-slowness) * panel.is_unclaimed(rows, Claim.REQUEST_TIME)
+            yield estimate, "", "", _describe_minutes(index_rows(panel, rows).sum_by_minute(lost_s))
+
+
+def _split_latency(cluster: ClusterFit, code: int, node_causes: Sequence[_NodeCause]) -> Iterator[_Loss]:
+    """Yield the loss of a service whose latency depends on its node."""
     panel = cluster.panel
     load_fit = cluster.load_fits.get(code)
     if not load_fit and not node_causes:
@@ -83,33 +124,47 @@ def _split_latency(
     expected = expect_quiet(index, latency, requests, np.hstack(list(own.values())), is_quiet, is_local=False)
     if expected is None:
         return
+    is_unclaimed = panel.is_unclaimed(rows, Claim.REQUEST_TIME)
 
-    def measure(is_selected: Mask) -> Floats:
-        is_counted = is_selected & panel.is_unclaimed(rows, Claim.REQUEST_TIME)
-        excess = index.sum_by_hour((latency - expected.total) * is_counted)
-        return remove_noise(excess, index.sum_by_hour(expected.variance * is_counted))
+    def measure(is_selected: Mask) -> _Columns:
+        is_counted = is_selected & is_unclaimed
+        excess = index.sum_by_minute((latency - expected.total) * is_counted)
+        lost_s = remove_noise(excess.sum(axis=1), index.sum_by_hour(expected.variance * is_counted))
+        return {"request_s": lost_s, "minutes": excess}
 
     for number, cause in enumerate(node_causes):
-        yield cause["cause"], "", cause["node"], measure(owner == number)
+        is_affected = (owner == number) & is_unclaimed
+        affected = {"affected_requests": requests, "affected_latency_s": latency, "usual_latency_s": expected.total}
+        sums = {name: index.sum_by_hour(values * is_affected) for name, values in affected.items()}
+        yield cause["cause"], "", cause["node"], measure(is_affected) | sums
     if code in cluster.load_victims:
-        is_shared = (owner < 0) & panel.is_unclaimed(rows, Claim.REQUEST_TIME)
         load_shares = _LoadShares(cluster, code)
-        shares = load_shares.sum_hours(is_shared[is_fitted])
+        shares = load_shares.sum_minutes(((owner < 0) & is_unclaimed)[is_fitted])
         for aggressor, lost_s in shares.items():
-            yield Remainder.CROWDING, aggressor, "", lost_s
-        yield Remainder.UNEXPLAINED, "", "", np.maximum(measure(owner < 0) - sum(shares.values()), 0.0)
+            yield Cause.CROWDING, aggressor, "", _describe_minutes(lost_s)
+        left_s = measure(owner < 0)["request_s"] - sum(lost_s.sum(axis=1) for lost_s in shares.values())
+        yield Cause.UNEXPLAINED, "", "", {"request_s": left_s}
         for node, is_overcommitted in _flag_overcommitted(panel, rows[is_fitted], node_causes).items():
-            for aggressor, weight in load_shares.sum_hours(is_overcommitted).items():
-                yield Remainder.NODE_LOAD, aggressor, node, weight
+            for aggressor, weight in load_shares.sum_minutes(is_overcommitted).items():
+                yield Remainder.NODE_LOAD, aggressor, node, {"request_s": weight.sum(axis=1)}
         return
     yield Cause.NEIGHBOUR, "", "", measure((owner < 0) & is_exposed)
     if load_fit:
-        crowded_share = np.zeros(len(rows))
-        crowded_share[is_fitted] = -np.expm1(-load_fit.crowding)
-        observed = measure(is_free)
-        crowding = np.minimum(index.sum_by_hour(latency * crowded_share * is_free), observed)
-        yield Remainder.CROWDING, "", "", crowding
-        yield Remainder.UNEXPLAINED, "", "", observed - crowding
+        crowded_s = np.zeros(len(rows))
+        crowded_s[is_fitted] = _convert_slowness(panel, rows[is_fitted], load_fit.crowding)
+        by_minute = index.sum_by_minute(crowded_s * is_free)
+        observed_s = measure(is_free)["request_s"]
+        crowding_s = np.minimum(by_minute.sum(axis=1), observed_s)
+        yield Cause.CROWDING, "", "", {"request_s": crowding_s, "minutes": by_minute}
+        yield Cause.UNEXPLAINED, "", "", {"request_s": observed_s - crowding_s}
+
+
+def _convert_slowness(panel: Panel, rows: Ints, slowness: Floats) -> Floats:
+    """Return the request time that load cost in each row. It does not multiply the wait for a stalled backend."""
+    requests = panel.requests[rows].astype(np.float64)
+    undisturbed_s = panel.latency_sum[rows].astype(np.float64) * np.exp(-slowness)
+    limit_s = _MAX_UNDISTURBED * requests * np.median(divide(undisturbed_s, requests))
+    return np.asarray(np.minimum(undisturbed_s, limit_s) * np.expm1(slowness))
 
 
 class _LoadShares:
@@ -124,18 +179,23 @@ class _LoadShares:
         self._names = np.array(panel.workloads, object)[nearby.workload]
         self._may_be_named = self._fit.has_settings & (nearby.workload != code)
         self._cores = nearby.sum_pods(cluster.activity.usage[:, 0])
-        lost_s = panel.latency_sum[rows] * -np.expm1(-self._fit.slowness)
+        lost_s = _convert_slowness(panel, rows, self._fit.slowness)
         self._lost_s_per_core = lost_s / np.maximum(self._cores @ self._fit.harmfulness, 1e-9)
 
-    def sum_hours(self, is_counted: Mask) -> dict[str, Floats]:
-        """Return each neighbour's part of the hourly loss in some fitted rows. The smallest ones are summed as ""."""
-        by_hour = summing(self._index.hour, self._lost_s_per_core * is_counted) @ self._cores
-        by_hour.resize(self._index.n_hours, len(self._names))
-        lost_s = (by_hour.toarray() * self._fit.harmfulness).T
-        is_notable = self._fit.is_heavy | (lost_s.sum(axis=1) > _MIN_LOAD_SHARE * lost_s.sum())
-        is_named = is_notable & self._may_be_named
-        named = dict(zip(self._names[is_named], lost_s[is_named], strict=True))
-        return named | {"": lost_s[~is_named].sum(axis=0)}
+    def sum_minutes(self, is_counted: Mask) -> dict[str, Floats]:
+        """Return each neighbour's part of the loss in some fitted rows, shape (n_hours, 60).
+
+        The smallest parts are summed under the name "".
+        """
+        index = self._index
+        weights = self._lost_s_per_core * is_counted
+        totals = (weights @ self._cores) * self._fit.harmfulness
+        is_named = (self._fit.is_heavy | (totals > _MIN_LOAD_SHARE * totals.sum())) & self._may_be_named
+        members = {self._names[number]: np.arange(len(totals)) == number for number in np.flatnonzero(is_named)}
+        return {
+            name: index.sum_by_minute(weights * (self._cores @ (self._fit.harmfulness * is_member)))
+            for name, is_member in (members | {"": ~is_named}).items()
+        }
 
 
 def _flag_overcommitted(panel: Panel, rows: Ints, node_causes: Sequence[_NodeCause]) -> dict[str, Mask]:
@@ -149,6 +209,6 @@ def _flag_overcommitted(panel: Panel, rows: Ints, node_causes: Sequence[_NodeCau
 
 
 def _is_within(panel: Panel, rows: Ints, cause: _NodeCause) -> Mask:
-    is_node = np.isin(panel.nodes, cause["node"].split(", "))
+    is_node = np.isin(panel.nodes, cause["node"])
     edges_passed = np.searchsorted(np.ravel(cause["periods"]), panel.window_start[panel.window[rows]], "right")
     return np.asarray(is_node[panel.node[rows]] & (edges_passed % 2 == 1))

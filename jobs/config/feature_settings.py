@@ -78,7 +78,7 @@ class AlertSettings(SettingsGroup):
     """When the service alerts."""
 
     slowdown_threshold: float = Field(
-        0.25, ge=0, description="slowdown above which a noisy neighbour alerts after 30 minutes; 0.25 is 25 % slower"
+        0.25, ge=0, description="impact over 60 minutes from which a slowdown alerts; 0.25 is 25 % more request time"
     )
 
 

@@ -21,13 +21,15 @@ from featurestore.findings import acceptance, baseline_check, retest
 from featurestore.findings.cluster_load import read_cluster_load
 from featurestore.findings.course import Course, read_courses, read_proof
 from featurestore.findings.fixes import Retest
+from featurestore.findings.impact import add_impact
 from featurestore.findings.improvement import measure_improvement
+from featurestore.findings.loss_rows import select_loss
 from featurestore.findings.measurements import History, add_measurements, read_history
 from featurestore.findings.memory_excess import MemoryExcess, find_memory_excess
 from featurestore.findings.problems.alerts import AlertOptions, update_alerts
 from featurestore.findings.problems.grouping import add_problems, join_findings, link_actions
 from featurestore.findings.ranking import Evidence, build_findings
-from featurestore.findings.states import apply_consent, judge_state, keep_unsupported
+from featurestore.findings.states import apply_consent, excuse_background, judge_state, keep_listed, keep_unsupported
 from featurestore.incidents.claims import list_claims, mark_windows
 from featurestore.records.finding_parts import KnownChange
 from featurestore.records.findings import CpuLimit, Finding, Findings, NoisyNeighbour
@@ -70,6 +72,7 @@ class AssessmentOptions:
         read_held_peak: Tells the risks how much of a pod's working set is not cache.
         read_allocatable: Reads each node's allocatable memory at the end of a period. Risks need it.
         is_reported: Selects the victims that are reported, if not all are. The plan still protects the others.
+        planned_for: The only workload whose problems need a plan, or "".
         baseline: The findings of an earlier scan, each of which gets an outcome.
         previous: The service's last findings, which remember the changes that the windows no longer show.
         alerting: How the service updates its alerts. A scan has none.
@@ -87,6 +90,7 @@ class AssessmentOptions:
     read_held_peak: ReadHeldPeak = lambda pod, period: None
     read_allocatable: Callable[[Period], Mapping[str, float]] = lambda period: {}
     is_reported: Callable[[str], bool] | None = None
+    planned_for: str = ""
     baseline: Findings | None = None
     previous: Findings | None = None
     alerting: AlertOptions | None = None
@@ -147,12 +151,17 @@ def complete_findings(
         findings = acceptance.keep_acceptances(findings, options.previous)
 
     # Problems and their alerts.
-    findings = add_problems(join_findings(findings, evidence.incidents))
+    earlier_alerts = options.previous.alerts if options.previous else []
+    known = {name for alert in earlier_alerts for name in alert.linked}
+    known.update(finding.id for finding in (baseline.all_causes if baseline else ()))
+    findings = keep_listed(join_findings(findings, evidence.incidents), known, evidence.loss)
+    loss = select_loss(evidence.loss, evidence.period or _ALL_TIME)
+    if evidence.period:
+        findings = add_impact(findings, loss)
+    findings = add_problems(excuse_background(add_problems(findings)))
     if options.alerting:
-        earlier_alerts = options.previous.alerts if options.previous else []
-        findings = replace(
-            findings, alerts=update_alerts(findings, evidence.incidents, earlier_alerts, options.alerting)
-        )
+        alerts = update_alerts(findings, evidence.incidents, loss, earlier_alerts, options.alerting)
+        findings = replace(findings, alerts=alerts)
     options.save_states(findings)
 
     # What to do.
@@ -275,6 +284,7 @@ def _plan_services(
         unreported,
         history.memory_peaks,
         load=load,
+        planned_for=options.planned_for,
         for_teams=options.for_teams,
         function_teams=options.function_teams,
         charts=options.charts,

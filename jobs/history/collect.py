@@ -97,8 +97,10 @@ def run(
     work = [
         (cluster, source)
         for cluster in selected
-        for list_sources in (configured_sources, configured_window_sources)
-        for source in list_sources(settings, cluster, store)
+        for source in (
+            *configured_sources(settings, cluster, store),
+            *configured_window_sources(settings, cluster, store, now),
+        )
         if not only or source.name in only
     ]
     if only and not work:

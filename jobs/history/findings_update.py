@@ -15,21 +15,22 @@ from urllib.parse import quote
 import pyarrow as pa
 import pyarrow.compute as pc
 import structlog
-from duckdb import DuckDBPyConnection
 from filelock import FileLock
 from msgspec.structs import replace
 
 from featurestore.findings import published
 from featurestore.findings.namespaces import map_function_teams
 from featurestore.findings.problems.alerts import AlertOptions
+from featurestore.findings.ranking import Evidence
 from featurestore.incidents.claims import list_claims
 from featurestore.loss import rollouts
+from featurestore.loss.services import measure_services
 from featurestore.records.finding_parts import SlowRevision
 from featurestore.records.findings import Findings, NoisyNeighbour, SlowRollout
-from featurestore.records.hourly_loss import DAY, HOUR, RETENTION, floor_hour
+from featurestore.records.hourly_loss import DAY, HOUR, RETENTION, SERVICES, floor_hour
 from featurestore.records.incidents import Incident
 from featurestore.registry import findings_table, models
-from featurestore.registry.snapshot_builder import build_snapshot
+from featurestore.registry.snapshot_builder import build_snapshot, publish_snapshot
 from featurestore.snapshot import Snapshot, iter_rows, map_function_namespaces
 from featurestore.store import collected_windows, incident_queries, loss_queries, queries, window_queries
 from featurestore.store.action_pods import read_function_index
@@ -57,9 +58,28 @@ _MIN_PERIOD: Final = 7 * DAY
 _log = structlog.get_logger(__name__)
 
 
-def update_findings(settings: Settings, store: Store, cluster: str, at: datetime) -> None:
+def assess_and_publish(
+    settings: Settings, store: Store, cluster: str, now: Callable[[], datetime], since: datetime | None = None
+) -> Snapshot:
+    """Apply `update_findings`, and publish the snapshot.
+
+    The lock, and the time that is read under it, keep a slow training from replacing the work of a newer collection.
+
+    Raises:
+        BadInput: If the snapshot cannot be written.
+    """
+    with FileLock(f"{store.path}.findings.lock"):
+        at = now()
+        update_findings(settings, store, cluster, at, since)
+        return publish_snapshot(store, settings.store.snapshot, at)
+
+
+def update_findings(
+    settings: Settings, store: Store, cluster: str, at: datetime, since: datetime | None = None
+) -> None:
     """Assess the cluster's active model, its incidents and its current objects. Save the findings and the plots.
 
+    If the stored data is known to have changed only `since` a time, the earlier loss is not measured again.
     The states are saved before the plan is made, so a failure in the planner changes no state and no alert.
 
     The assessment reads every tenant's manifests, and none of them may hold back the findings. A job that runs out of
@@ -83,33 +103,34 @@ def update_findings(settings: Settings, store: Store, cluster: str, at: datetime
         if findings.all_causes:
             save(replace(findings, notes=[published.NO_PLAN_NOTE, *findings.notes]))
 
-    # Without the lock, a slow training could replace the findings of a newer collection.
-    with FileLock(f"{store.path}.findings.lock"):
-        snapshot = store.read(lambda con: build_snapshot(con, at))
-        alerting = AlertOptions(at, settings.alerts.slowdown_threshold, map_function_namespaces(snapshot, cluster))
-        was_interrupted = unfinished.exists()
-        unfinished.touch()
-        try:
-            findings = assess_store(
-                store,
-                snapshot,
-                cluster,
-                api,
-                policy,
-                prometheus,
-                was_interrupted=was_interrupted,
-                alerting=alerting,
-                save=save_states,
-            )
-        except Exception:
-            _log.exception("failed to make the plan" if saved else "failed to update the findings", cluster=cluster)
-        else:
-            save(findings)
-        if not saved:  # The earlier findings remain, and the next attempt leaves the manifests out.
-            return
-        unfinished.unlink()
-        if cluster in snapshot.models:
-            save_plots(store, snapshot, cluster, saved[-1])
+    snapshot = store.read(lambda con: build_snapshot(con, at))
+    namespaces = map_function_namespaces(snapshot, cluster)
+    trained = published.find_data_end(snapshot, cluster)
+    alerting = AlertOptions(at, settings.alerts.slowdown_threshold, namespaces, trained)
+    was_interrupted = unfinished.exists()
+    unfinished.touch()
+    try:
+        findings = assess_store(
+            store,
+            snapshot,
+            cluster,
+            api,
+            policy,
+            prometheus,
+            since=since,
+            was_interrupted=was_interrupted,
+            alerting=alerting,
+            save=save_states,
+        )
+    except Exception:
+        _log.exception("failed to make the plan" if saved else "failed to update the findings", cluster=cluster)
+    else:
+        save(findings)
+    if not saved:  # The earlier findings remain, and the next attempt leaves the manifests out.
+        return
+    unfinished.unlink()
+    if cluster in snapshot.models:
+        save_plots(store, snapshot, cluster, saved[-1])
 
 
 def assess_store(
@@ -121,6 +142,7 @@ def assess_store(
     prometheus: PrometheusSettings | None = None,
     length: timedelta = DAY,
     *,
+    since: datetime | None = None,
     was_interrupted: bool = False,
     alerting: AlertOptions | None = None,
     save: Callable[[Findings], None] = lambda findings: None,
@@ -128,7 +150,7 @@ def assess_store(
     """Apply `assess` to a cluster's model in the snapshot and its history in the store.
 
     The findings report the last `length` of the data. If the last attempt `was_interrupted`, the `api` is not read.
-    `alerting` and `save` are passed on in the `AssessmentOptions`.
+    `since` is as in `update_findings`. `alerting` and `save` are passed on in the `AssessmentOptions`.
     """
     evidence = published.read_evidence(snapshot, cluster, length)
     newest, notes = _choose_windows(store, cluster, snapshot.created)
@@ -137,11 +159,10 @@ def assess_store(
     if period := evidence.period:
         # The snapshot has only the newest incidents, and single hours for only a month. A fix can be older.
         incidents = store.read(lambda con: incident_queries.read_incidents(con, cluster, period.until - RETENTION))
-        if newest and any(incident.is_occurrence for incident in incidents):
-            store.write(lambda con: _update_traffic(con, cluster, newest, incidents))
         if newest:
-            revisions = _update_rollouts(store, cluster, newest, windows, incidents, previous or Findings())
+            revisions = _find_revisions(store, cluster, newest, windows, incidents, previous or Findings())
             evidence = dataclasses.replace(evidence, revisions=revisions)
+            _update_services(store, cluster, newest, since, windows, evidence)
         loss = store.read(lambda con: loss_queries.read_loss(con, cluster, period.since))
         evidence = dataclasses.replace(evidence, incidents=incidents, loss=loss, notes=[*evidence.notes, *notes])
     options = AssessmentOptions(
@@ -170,33 +191,36 @@ def _choose_windows(store: Store, cluster: str, now: datetime) -> tuple[Period |
     return choose_windows(store, cluster, now, length)
 
 
-def _update_rollouts(
+def _find_revisions(
     store: Store, cluster: str, period: Period, windows: pa.Table, incidents: Sequence[Incident], previous: Findings
 ) -> list[SlowRevision]:
-    """Store the loss of the slow revisions in the windows of a period. Return them, and those found before it."""
+    """Return the slow revisions in the windows of a period, and those that were found before it."""
     calls = store.read(lambda con: queries.read_workload_calls(con, cluster))
     revisions = rollouts.find_slow_revisions(windows, list_claims(incidents, period), calls)
     current = {(each.workload, each.start) for each in revisions}
     earlier = [each for cause in previous.other_causes if isinstance(cause, SlowRollout) for each in cause.revisions]
-    since = period.since
     for revision in earlier:
         is_out_of_reach = revision.start < period.since + SlowRevision.COMPARED
         is_decided = revision.start < period.until - 2 * SlowRevision.COMPARED
         if is_out_of_reach and is_decided and (revision.workload, revision.start) not in current:
             revisions.append(revision)
-            since = floor_hour(period.since) + HOUR  # A part of the first hour must not replace the whole.
-    if revisions or earlier:
-        loss = store.read(lambda con: loss_queries.read_loss(con, cluster, since))
-        rows = rollouts.measure_revisions(windows, revisions, loss, since)
-        hours = Period(since, period.until)
-        store.write(lambda con: loss_queries.replace_loss(con, cluster, rollouts.SOURCE, hours, rows))
     return revisions
 
 
-def _update_traffic(con: DuckDBPyConnection, cluster: str, period: Period, incidents: Sequence[Incident]) -> None:
-    hours = Period(floor_hour(period.since), period.until)
-    rows = loss_queries.measure_traffic(con, cluster, hours, incidents)
-    loss_queries.replace_loss(con, cluster, "traffic", hours, rows)
+def _update_services(
+    store: Store, cluster: str, period: Period, since: datetime | None, windows: pa.Table, evidence: Evidence
+) -> None:
+    """Store the result of `measure_services` for the windows of a period, from a time on if one is given."""
+    first = period.since
+    if store.read(lambda con: loss_queries.has_loss_before(con, cluster, SERVICES, floor_hour(period.since))):
+        first = floor_hour(period.since) + HOUR  # A part of the first hour must not replace the whole.
+    if since:
+        # A slowdown shows only after an hour, and a revision after it has been compared.
+        first = max(first, since - SlowRevision.COMPARED)
+        windows = windows.filter(pc.field("time") >= floor_hour(first - DAY))
+    loss = store.read(lambda con: loss_queries.read_loss(con, cluster, first - DAY))
+    rows = measure_services(windows, loss, first, evidence.revisions, evidence.pairs)
+    store.write(lambda con: loss_queries.replace_loss(con, cluster, SERVICES, Period(first, period.until), rows))
 
 
 def _measure_reach(

@@ -20,7 +20,7 @@ from featurestore.training.report import TrainingReport
 from featurestore.training.spark.driver import SparkEngine
 from featurestore.training.trainer import Trainer
 from jobs.config import Settings
-from jobs.history.findings_update import update_findings
+from jobs.history.findings_update import assess_and_publish
 from jobs.history.sources import reconcile_action_pods
 from jobs.trial.trial_store import list_trials
 from pipeline.errors import ColocationError, PermanentError
@@ -51,7 +51,7 @@ def run_training(
 
     Raises:
         BadInput: If the store, the directory of the slices or the snapshot cannot be written.
-        PermanentError: If Spark fails. The active model stays, and the failed run is recorded.
+        PermanentError: If Spark fails. The failed run is recorded, and the active model is published again.
     """
     store = store or Store(settings.store.path, settings.store.deadline)
     with store.session() as session:
@@ -59,14 +59,15 @@ def run_training(
         config = training_config(settings)
         if step := session.read(lambda con: imported_pods.read_usage_step(con, cluster)):
             config = replace(config, usage_step=step)
-        plan = partial(update_findings, settings, session, cluster)
+        publish = partial(assess_and_publish, settings, session, cluster, now)
         engine = engine or choose_engine(settings.learn.spark_master)
         try:
-            report = Trainer(session, config, cluster, now, engine, progress, plan).train(full=full)
+            report = Trainer(session, config, cluster, now, engine, progress, publish).train(full=full)
         except PermanentError as error:
             at = now()
             run = queries.JobRun(cluster, "learn", at, at, outcome="failed", reason=error.reason, message=str(error))
             session.write(lambda con: queries.record_run(con, run))
+            publish()  # Servers drop the learned terms of a snapshot that has become stale.
             raise
         period = Period(report.period_start, report.period_end)
         report = report.with_unmatched_logs(session.read(lambda con: count_unmatched_pods(con, cluster, period)))

@@ -11,10 +11,9 @@ from duckdb import DuckDBPyConnection
 from featurestore.records.verdicts import PairStatus
 from featurestore.registry import models
 from featurestore.registry.models import Model
-from featurestore.registry.snapshot_builder import publish_snapshot
 from featurestore.store.database import Store
 from jobs.config import Settings
-from jobs.history.findings_update import update_findings
+from jobs.history.findings_update import assess_and_publish
 from pipeline.errors import BadInput
 
 #: Value of ``--use`` that selects the newest model and lets later ones replace it.
@@ -113,9 +112,7 @@ def select_model(
         return model
 
     model = store.write(select)
-    at = now()
-    update_findings(settings, store, cluster, at)
-    snapshot = publish_snapshot(store, settings.store.snapshot, at)
+    snapshot = assess_and_publish(settings, store, cluster, now)
     later = (
         "newer models will replace it" if unpin else f"it stays active until you run `colocate learn --use {NEWEST}`"
     )

@@ -1,6 +1,6 @@
 """The ``windows`` source of scheduled collection, and the parts of it that ``colocate scan`` shares."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -18,7 +18,7 @@ from featurestore.store import collected_windows, gaps, incident_queries, ingest
 from featurestore.store.database import Store
 from jobs.config import ClusterSettings, PrometheusSettings, Settings
 from jobs.config.client_factories import connect_kubernetes, connect_prometheus, expects_usage_of_all_pods
-from jobs.history.findings_update import update_findings
+from jobs.history.findings_update import assess_and_publish
 from jobs.history.incident_search import CONTEXT_S, IncidentSearch
 from jobs.history.sources import Collector, Source, read_functions
 from pipeline.collectors import missing_usage, workloads
@@ -55,6 +55,8 @@ _SLICE: Final = timedelta(hours=6)
 _LONGEST_WINDOW: Final = timedelta(seconds=WINDOW_LENGTHS_S[-1])
 _EMPTY: Final = "no CPU usage of any pod"
 
+_Clock = Callable[[], datetime]
+
 
 def build_query_options(settings: PrometheusSettings) -> QueryOptions:
     """Return what the settings say about the queries for windows."""
@@ -87,12 +89,14 @@ def read_known_cluster(
     )
 
 
-def configured_window_sources(settings: Settings, cluster: ClusterSettings, store: Store) -> Iterator[Source]:
+def configured_window_sources(
+    settings: Settings, cluster: ClusterSettings, store: Store, clock: _Clock
+) -> Iterator[Source]:
     """Yield the ``windows`` source, if the cluster has a Prometheus server and the source is enabled."""
     if cluster.prometheus is not None and cluster.prometheus.windows:
         arguments = (settings, cluster, cluster.prometheus, store)
         resume = partial(_resume_windows, *arguments)
-        yield Source("windows", "", _SLICE, partial(_open_collector, *arguments), resume_from=resume)
+        yield Source("windows", "", _SLICE, partial(_open_collector, *arguments, clock), resume_from=resume)
 
 
 def _resume_windows(
@@ -141,14 +145,14 @@ def read_current_objects(cluster: ClusterSettings, functions: FunctionIndex) -> 
 
 @contextmanager
 def _open_collector(
-    settings: Settings, cluster: ClusterSettings, prometheus: PrometheusSettings, store: Store
+    settings: Settings, cluster: ClusterSettings, prometheus: PrometheusSettings, store: Store, clock: _Clock
 ) -> Iterator[Collector]:
     functions = read_functions(store, cluster)
     objects = read_current_objects(cluster, functions)
     with closing(connect_prometheus(prometheus)) as source:
         collector = _ScheduledCollector(settings, cluster.name, prometheus, store, source, objects, functions)
         yield collector
-        collector.update_incidents()  # The windows are stored by now.
+        collector.update_incidents(clock)  # The windows are stored by now.
 
 
 def _list_ignored_exporters(survey: Survey) -> tuple[Rejection, ...]:
@@ -283,7 +287,7 @@ class _ScheduledCollector:
         if n_windows > self._store.read(lambda con: window_queries.count_windows(con, cluster, period)):
             self._store.write(lambda con: incident_queries.write_searched_until(con, cluster, period.since))
 
-    def update_incidents(self) -> None:
+    def update_incidents(self, clock: _Clock) -> None:
         """Search the time since the last search. Publish new incidents and fixes without waiting for a fit."""
         if not self._surveys:
             return
@@ -308,8 +312,9 @@ class _ScheduledCollector:
         has_news = any(incident.is_occurrence or not incident.concerns_one_pod for incident in recent)
         needs_assessment = has_news or store.read(lambda con: has_open_findings(con, cluster))
         if needs_assessment:
-            update_findings(self._settings, store, cluster, now)
-        if needs_assessment or recent:
+            changed = min([since, *(incident.start for incident in recent)])
+            assess_and_publish(self._settings, store, cluster, clock, changed)
+        elif recent:
             publish_snapshot(store, self._settings.store.snapshot, now)
 
     def _find_missing_usage(self, samples: pa.Table, period: Period) -> missing_usage.MissingUsage | None:

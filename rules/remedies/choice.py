@@ -16,7 +16,7 @@ from typing import Any, Final, Literal, NamedTuple
 from featurestore.records.causes import Cause
 from featurestore.records.finding_parts import ActionKind, Change
 from featurestore.records.findings import Finding
-from rules.remedies.comparison import compare_options
+from rules.remedies.comparison import compare_options, is_worthwhile
 from rules.remedies.model.errors import ErrorBoundary
 from rules.remedies.options import (
     advice,
@@ -30,6 +30,7 @@ from rules.remedies.options import (
     raise_limit,
     raise_memory_limit,
     raise_request,
+    rebalance,
     reserve,
     restrain,
 )
@@ -106,7 +107,7 @@ class _Candidate(NamedTuple):
 
 def choose_options(state: PlanState, group: Sequence[Finding]) -> list[Option]:
     """Return the best change for a problem's findings, or else advice. A restraint of the culprit may precede it."""
-    restraint, declined = try_remedy(_RESTRAINT, state, group)
+    restraint, declined = find_restraint(state, group)
     has_restraint = restraint is not None and restraint.removes_most(group)
     candidates, reasons = _list_candidates(state, group, has_restraint=has_restraint)
     rejected = [reason for remedy in reasons for reason in reasons[remedy]] + declined
@@ -134,6 +135,20 @@ def choose_options(state: PlanState, group: Sequence[Finding]) -> list[Option]:
     return options
 
 
+def find_restraint(state: PlanState, group: Sequence[Finding]) -> tuple[Option | None, list[str]]:
+    """Return the advice to restrain a problem's culprit if it is worthwhile, and a sentence for each obstacle."""
+    return _try_worthwhile(_RESTRAINT, state, group)
+
+
+def _try_worthwhile(remedy: Remedy, state: PlanState, group: Sequence[Finding]) -> tuple[Option | None, list[str]]:
+    option, reasons = try_remedy(remedy, state, group)
+    if option is None or option.sum_gain(group) <= 0:
+        return None, reasons
+    if not is_worthwhile(state, group, option):
+        return None, [*reasons, f"{remedy.rejection}: it would remove too little of the harm."]
+    return option, reasons
+
+
 def _prefers_restraint(state: PlanState, group: Sequence[Finding], restraint: Option, best: _Candidate) -> bool:
     if restrain.is_defect(state, group):
         return True
@@ -157,7 +172,10 @@ def _list_remedies(state: PlanState, group: Sequence[Finding]) -> list[Remedy]:
         out_of_reach.add("nodes")
     if state.is_foreign(worst.subject.aggressor):
         out_of_reach.add("aggressor")
-    return [remedy for remedy in REMEDIES.get(worst.cause, ()) if remedy.changes not in out_of_reach]
+    remedies = [remedy for remedy in REMEDIES.get(worst.cause, ()) if remedy.changes not in out_of_reach]
+    if rebalance.is_forecast(state, worst):  # The victim would only meet the load of other pods.
+        return [remedy for remedy in remedies if remedy.propose is not move_victims.propose]
+    return remedies
 
 
 def _list_candidates(
@@ -174,8 +192,8 @@ def _list_candidates(
         )
         if best_score >= remedy.discount * sum(map(importance, group)) and not awaits_favourite:
             continue
-        option, reasons[remedy] = try_remedy(remedy, state, group)
-        if option is None or option.sum_gain(group) <= 0:
+        option, reasons[remedy] = _try_worthwhile(remedy, state, group)
+        if option is None:
             continue
         candidate = _rate(state, group, remedy, option)
         if smaller := _try_worst_victims(state, group, remedy, option):
@@ -203,7 +221,7 @@ def _try_worst_victims(
     candidates = []
     while worst:
         option, _ = try_remedy(remedy, state, [finding for finding in group if finding in worst])
-        if option is None or not option.draft.changes:
+        if option is None or not option.draft.changes or not is_worthwhile(state, group, option):
             break
         candidates.append(_rate(state, group, remedy, option))
         if not option.draft.has_avoidable_stall:

@@ -3,8 +3,10 @@
 from collections.abc import Sequence
 from typing import Final
 
+from featurestore.findings.harm import rank_urgency
 from featurestore.records.finding_parts import ComparedOption
 from featurestore.records.findings import Finding, NoisyNeighbour
+from featurestore.records.impact import IMPACT
 from rules.remedies.state import (
     Option,
     PlanState,
@@ -19,12 +21,32 @@ DOING_NOTHING: Final = ComparedOption(title="Do nothing.", gain_share=0.0, loser
 
 def compare_options(state: PlanState, findings: Sequence[Finding], options: Sequence[Option]) -> list[ComparedOption]:
     """Describe some options for the findings of one problem. The chosen option comes first."""
-    problem_id = findings[0].problem_id
-    members = [each for each in state.findings.all_causes if each.problem_id == problem_id]
-    harms = [each for each in members if each.needs_action and not each.is_consequence]
-    if state.team:  # A share of the whole would reveal the losses of other teams.
-        harms = [each for each in harms if not any(map(state.is_foreign, each.victims))]
+    harms = _list_harms(state, findings[0].problem_id)
     return [*(_describe_option(state, option, harms) for option in options), DOING_NOTHING]
+
+
+def is_worthwhile(state: PlanState, findings: Sequence[Finding], option: Option) -> bool:
+    """Return whether an option for some findings prevents kills, or removes enough of their whole problem's harm."""
+    if any(map(is_disruptive, option.list_resolved(findings))):
+        return True
+    harms = _list_harms(state, findings[0].problem_id) or findings
+    worst_victim = max(harms, key=rank_urgency).victim
+    of_worst = [each for each in harms if each.victim == worst_victim]
+    helps_worst_victim = _measure_share(option, of_worst) >= IMPACT.fix_of_victim
+    return _measure_share(option, harms) >= (IMPACT.min_fix if helps_worst_victim else IMPACT.fix_of_problem)
+
+
+def _list_harms(state: PlanState, problem_id: str) -> list[Finding]:
+    """Return the findings of a problem that need an action. A team's share must not reveal the losses of others."""
+    members = [each for each in state.findings.all_causes if each.problem_id == problem_id]
+    return [
+        each for each in members if each.needs_action and not (each.is_consequence or state.is_foreign(each.victim))
+    ]
+
+
+def _measure_share(option: Option, harms: Sequence[Finding]) -> float:
+    removed = sum(option.shares[each.subject] * weigh_delay(each) for each in option.list_resolved(harms))
+    return removed / sum(map(weigh_delay, harms))
 
 
 def _describe_option(state: PlanState, option: Option, harms: Sequence[Finding]) -> ComparedOption:
@@ -35,8 +57,7 @@ def _describe_option(state: PlanState, option: Option, harms: Sequence[Finding])
     gains = []
     incidents = [each for each in resolved if isinstance(each, NoisyNeighbour) and each.slowdown is None]
     if option.is_predicted and harms and all(is_cpu_wait(each) and not is_disruptive(each) for each in incidents):
-        removed = sum(option.shares[each.subject] * weigh_delay(each) for each in option.list_resolved(harms))
-        share = removed / sum(map(weigh_delay, harms))
+        share = _measure_share(option, harms)
     if option.is_predicted and not incidents:  # How often an incident would recur is unknown.
         gains = [(option.shares[each.subject] * lost_seconds(each), *_read_interval(each)) for each in resolved]
     gain_s = sum(seconds for seconds, _, _ in gains)

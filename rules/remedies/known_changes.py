@@ -98,7 +98,7 @@ def _find_remedy(state: PlanState, finding: Finding, measured: KnownChange | Non
         )
 
     if isinstance(finding, SlowNode | SlowReplica) and _has_left_node(state, finding):
-        return separation("The victims have left the node, which takes no new pods.", None)
+        return separation("The victim has left the node, which takes no new pods.", None)
     if isinstance(finding, CpuLimit) and _has_higher_limit(state, finding):
         return new_settings("The CPU limit has been raised or removed.")
     if isinstance(finding, MemoryLimit) and has_been_raised(state, finding):
@@ -219,9 +219,8 @@ def _list_new_reservations(
 def _has_left_node(state: PlanState, finding: SlowNode | SlowReplica) -> bool:
     cluster = state.cluster
     in_use = {node.name for node in cluster.state.nodes if node.schedulable}
-    for victim in finding.victims:
-        in_use |= cluster.view.nodes.index.keys() & cluster.nodes_of(victim)
-    return cluster.is_known and in_use.isdisjoint(finding.node.split(", "))
+    in_use |= cluster.view.nodes.index.keys() & cluster.nodes_of(finding.victim)
+    return cluster.is_known and finding.node not in in_use
 
 
 def _has_higher_limit(state: PlanState, finding: CpuLimit) -> bool:

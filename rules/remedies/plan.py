@@ -5,7 +5,6 @@ any load hurts, a forecast first answers all findings that follow the load at on
 (`rules.remedies.options.rebalance`).
 """
 
-import heapq
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -14,15 +13,15 @@ from typing import Final
 from msgspec import structs
 
 from featurestore.findings.cluster_load import ClusterLoad
-from featurestore.findings.harm import SEVERE_SLOWDOWN, weigh_harm
+from featurestore.findings.harm import weigh_harm
 from featurestore.findings.ranking import shorten_names
 from featurestore.records.causes import Cause
 from featurestore.records.finding_parts import Action, ActionKind, Alternative, CpuUsage
-from featurestore.records.findings import Finding, Findings, NodeFinding, NoisyNeighbour
+from featurestore.records.findings import BUSY_CLUSTER, Finding, Findings, NoisyNeighbour
 from pipeline.objects.cluster_state import ClusterState
 from pipeline.workload_names import WorkloadName
 from rules.remedies.actions import build_action, identify_action
-from rules.remedies.choice import PROTECTION, Remedy, choose_options, includes_changes, try_remedy
+from rules.remedies.choice import PROTECTION, Remedy, choose_options, find_restraint, includes_changes, try_remedy
 from rules.remedies.comparison import compare_options
 from rules.remedies.cpu_weights import with_true_requests
 from rules.remedies.delivery.helm_values import ValuesFinder
@@ -44,6 +43,7 @@ from rules.remedies.state import (
     join_names,
     list_exposed,
     list_victims,
+    warrants_nodes,
 )
 
 #: The cluster's plan may play this many rollouts. The plans of the teams share as many, but each gets the minimum.
@@ -61,6 +61,7 @@ def add_plan(
     memory_peaks: Mapping[str, float] | None = None,
     *,
     load: ClusterLoad | None = None,
+    planned_for: str = "",
     for_teams: bool = False,
     function_teams: Mapping[str, str] | None = None,
     charts: Mapping[str, ValuesFinder] | None = None,
@@ -69,11 +70,15 @@ def add_plan(
     """Add the plan to the findings. Without the `cluster`, nothing can be checked, so the plan has no commands.
 
     The `unreported` findings, which a filter has left out, get no action. Their victims are still protected.
+    Neither do the problems of others, if the plan is made only for one victim, `planned_for`.
     See `PlanState` for the mappings and the `load`. With `for_teams`, each harmed namespace gets its own plan.
     A problem keeps its fix from the `previous` findings while that is safe and nearly the best.
     """
     previous = previous or Findings()
     state = build_state(findings, cluster, memory_peaks)
+    if planned_for:
+        wanted = {finding.problem_id for finding in findings.all_causes if finding.victim == planned_for}
+        state = replace(state, unresolved=[finding for finding in state.unresolved if finding.problem_id in wanted])
     if unreported:
         state = replace(state, findings=_merge(findings, unreported))
     usage = [_with_current_settings(state, each) for each in findings.cpu_usage]
@@ -161,42 +166,28 @@ def build_state(
 
 
 def _sort_by_harm(causes: Sequence[Finding]) -> list[Finding]:
-    """Keep the noisy neighbours in the order of the report, and insert the other causes, which have no rank."""
+    """Put the findings in the order of the report. Those that lost nothing in its period follow their estimates."""
 
-    def rank_pair(pair: NoisyNeighbour) -> tuple[object, ...]:
-        return is_disruptive(pair), weigh_harm(pair) if pair.harm.has_loss else (), importance(pair)
+    def rank(finding: Finding) -> tuple[object, ...]:
+        harm = weigh_harm(finding) if finding.harm.has_loss else ()
+        return is_disruptive(finding), finding.severity.level, harm, importance(finding)
 
-    def rank_cause(cause: Finding) -> tuple[bool, bool, float]:
-        is_severe = (cause.slowdown or cause.harm.slowdown or 0.0) >= SEVERE_SLOWDOWN
-        return is_disruptive(cause), is_severe, importance(cause)
-
-    pairs = [cause for cause in causes if isinstance(cause, NoisyNeighbour)]
-    others = [cause for cause in causes if not isinstance(cause, NoisyNeighbour)]
-    pairs.sort(key=rank_pair, reverse=True)
-    others.sort(key=rank_cause, reverse=True)
-    return list(heapq.merge(pairs, others, key=rank_cause, reverse=True))
+    return sorted(causes, key=rank, reverse=True)
 
 
 def _restrict_to_team(state: PlanState, team: str) -> PlanState:
     state = replace(state, team=team)
-    unresolved: list[Finding] = []
-    for finding in state.unresolved:
-        if victims := [victim for victim in finding.victims if not state.is_foreign(victim)]:
-            if isinstance(finding, NodeFinding) and victims != finding.victims:
-                # The cost includes that of foreign victims, and would be shown as the action's gain.
-                finding = structs.replace(finding, victims=victims, latency_cost_s_per_day=None)
-            unresolved.append(finding)
-    return replace(state, unresolved=_sort_by_harm(unresolved))
+    return replace(state, unresolved=[each for each in state.unresolved if not state.is_foreign(each.victim)])
 
 
 def _make_plan(initial: PlanState) -> list[Action]:
     """Give every problem an action, or say which ones are left when the rollouts run out."""
     plan = _Plan(initial)
     rollouts = initial.cluster.budget.remaining
-    needs_forecast = initial.load is not None
+    needs_forecast = True
     try:
         while plan.state.unresolved:
-            if needs_forecast and not is_disruptive(plan.state.unresolved[0]):
+            if needs_forecast and rebalance.is_forecast(plan.state, plan.state.unresolved[0]):
                 needs_forecast = False
                 _resolve_load(plan)
             else:
@@ -241,9 +232,11 @@ class _Plan:
         if self.state.cluster is not state.cluster:
             self._steps.append(Step(option.draft, len(self._actions), required))
 
-    def close(self, cause: str) -> None:
-        """Leave the rest of a problem to the next plan, which sees what its fix has achieved."""
-        others = [finding for finding in self.state.unresolved if _identify_group(finding) != cause]
+    def close(self, cause: str, keep: Sequence[Finding] = ()) -> None:
+        """Leave the rest of a problem, except `keep`, to the next plan, which sees what its fix has achieved."""
+        others = [
+            finding for finding in self.state.unresolved if _identify_group(finding) != cause or finding in keep
+        ]
         self.state = replace(self.state, unresolved=others)
 
     def list_actions(self) -> list[Action]:
@@ -252,33 +245,49 @@ class _Plan:
 
 
 def _resolve_load(plan: _Plan) -> None:
-    """Add the forecast's action. A culprit that filled its nodes and did most of the harm gets its fix first."""
+    """Add the forecast's action, and a restraint for each culprit that has filled a node.
+
+    A culprit that did most of the harm gets its whole fix first.
+    """
+    groups = defaultdict[str, list[Finding]](list)
+    for finding in plan.state.unresolved:
+        if rebalance.is_forecast(plan.state, finding):
+            groups[_identify_group(finding)].append(finding)
+    culprits = {cause: group for cause, group in groups.items() if cause != BUSY_CLUSTER.id}
+    culprits = {cause: group for cause, group in culprits.items() if any(each.incidents for each in group)}
     option, _ = try_remedy(_FORECAST, plan.state, ())
     if option is None:
         return
-    groups = defaultdict[str, list[Finding]](list)
-    for finding in plan.state.unresolved:
-        groups[_identify_group(finding)].append(finding)
-    cause, group = max(groups.items(), key=lambda entry: sum(map(importance, entry[1])))
-    has_most_harm = sum(map(importance, group)) > sum(map(importance, plan.state.unresolved)) / 2
-    has_filled_node = group[0].cause is Cause.NEIGHBOUR and any(finding.incidents for finding in group)
-    if has_most_harm and has_filled_node and not option.draft.transitions:
-        fix = choose_options(plan.state, group)[0]
-        if fix.kind is not ActionKind.REDUCE_USAGE and not fix.nodes and fix.removes_most(group):
-            _resolve_problem(plan, cause)
-            option, _ = try_remedy(_FORECAST, plan.state, ())
-    if option:
-        plan.add(Cause.NEIGHBOUR, option)
-        for cause, group in groups.items():
-            if sum(map(importance, group)) < 2 * option.sum_gain(group):
-                plan.close(cause)
+    total = sum(map(importance, plan.state.unresolved))
+    for cause, group in culprits.items():
+        if 2 * sum(map(importance, group)) > total and not option.draft.transitions:
+            fix = choose_options(plan.state, group)[0]
+            if fix.kind is not ActionKind.REDUCE_USAGE and not fix.nodes and fix.removes_most(group):
+                _resolve_problem(plan, cause)
+                option, _ = try_remedy(_FORECAST, plan.state, ())
+                break
+    if option is None:
+        return
+    covered = option.list_resolved(plan.state.unresolved)
+    for cause, group in culprits.items():
+        if group[0] in covered and (restraint := find_restraint(plan.state, group)[0]):
+            plan.add(cause, replace(restraint, compared=compare_options(plan.state, group, [restraint])), group)
+            covered = covered if option.draft.changes else [each for each in covered if each not in group]
+    if covered and (option.draft.changes or warrants_nodes(covered)):  # Mere information needs no advice.
+        plan.add(Cause.NEIGHBOUR, option, covered)
+    for cause in groups:
+        members = [finding for finding in plan.state.unresolved if _identify_group(finding) == cause]
+        others = [finding for finding in members if not rebalance.is_forecast(plan.state, finding)]
+        plan.close(cause, keep=others if sum(map(importance, others)) > sum(map(importance, groups[cause])) else ())
 
 
 def _resolve_problem(plan: _Plan, cause: str) -> None:
     """Add the fix for a problem, and an action for the memory requests that its victims still lack."""
     members = [finding for finding in plan.state.unresolved if _identify_group(finding) == cause]
     # A culprit that also slows itself down needs no fix of its own.
-    group = [finding for finding in members if finding.victims != [finding.subject.aggressor]] or members
+    group = [finding for finding in members if finding.victim != finding.subject.aggressor] or members
+    if cause == BUSY_CLUSTER.id:
+        group = _select_largest_part(group)
     *first_options, last = options = _list_options(plan.state, group)
     protection, reasons = try_remedy(PROTECTION, replace(_advance(plan.state, last), unresolved=group), group)
     exposed = list_exposed(group, [each for each in (*options, protection) if each and each.draft.changes])
@@ -290,8 +299,16 @@ def _resolve_problem(plan: _Plan, cause: str) -> None:
     if protection:
         compared = compare_options(replace(plan.state, unresolved=group), group, [protection])
         plan.add(cause, replace(protection, compared=compared), group)
-    if group[0].cause is Cause.NEIGHBOUR:
+    if group[0].cause is Cause.NEIGHBOUR or cause == BUSY_CLUSTER.id:
         plan.close(cause)
+
+
+def _select_largest_part(findings: Sequence[Finding]) -> list[Finding]:
+    """Without a forecast, a busy cluster gets the fix for its full nodes or for one member of its crowd."""
+    parts = defaultdict[str, list[Finding]](list)
+    for finding in findings:
+        parts[finding.subject.aggressor or finding.cause].append(finding)
+    return max(parts.values(), key=lambda part: (part[0].cause is not Cause.CROWDING, sum(map(importance, part))))
 
 
 def _list_options(state: PlanState, group: Sequence[Finding]) -> list[Option]:
@@ -352,7 +369,7 @@ def _advance(state: PlanState, option: Option) -> PlanState:
 
 def _identify_group(finding: Finding) -> str:
     """Return what the findings have in common that one action can resolve."""
-    # Each node is drained by itself, and a culprit's own kills have another remedy than those of its neighbours.
-    if finding.cause in (Cause.SLOW_NODE, Cause.OWN_MEMORY):
+    # A culprit's own kills have another remedy than those of its neighbours.
+    if finding.cause is Cause.OWN_MEMORY:
         return finding.id
     return finding.problem_id

@@ -314,7 +314,7 @@ def share_on_node(findings: Iterable[NoisyNeighbour]) -> dict[Subject, float]:
 
 def list_victims(findings: Iterable[Finding]) -> list[str]:
     """Return the distinct victims of the findings."""
-    return list(dict.fromkeys(name for finding in findings for name in finding.victims))
+    return list(dict.fromkeys(finding.victim for finding in findings))
 
 
 def list_exposed(findings: Iterable[Finding], options: Sequence[Option]) -> list[str]:

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 import msgspec
 import pyarrow as pa
 
-from featurestore.records.causes import Cause
+from featurestore.records.causes import CAUSES, Cause, Scope
 from featurestore.records.finding_parts import Action, FindingState, Harm, Severity
 from featurestore.records.risks import Risk
 from featurestore.snapshot import iter_rows
@@ -94,7 +94,11 @@ def read_open_findings(tables: Mapping[str, pa.Table]) -> OpenFindings:
         if (workload := pod["function"] or pod["workload"]) in nodes_of:
             nodes_of[workload].add(pod["node"])
 
-    shared = [(finding.node, finding) for finding in findings if finding.node and not finding.victim]
+    shared = [
+        (finding.node, finding)
+        for finding in findings
+        if CAUSES[finding.cause].scope is Scope.RESOURCE and finding.node
+    ]
     for pair in pairs:
         if pair.severity == Severity.CRITICAL:
             shared += [(node, pair) for node in nodes_of[pair.victim] & nodes_of[pair.aggressor]]

@@ -3,12 +3,13 @@
 import json
 import re
 from collections.abc import Iterator
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
 import httpx
 import numpy as np
+import pandas as pd
 import pytest
 from typer.testing import CliRunner
 
@@ -48,6 +49,19 @@ def colocate(*arguments: object) -> str:
     return result.stdout
 
 
+def train(windows: pd.DataFrame, cluster: ScanOptions, home: Path) -> Path:
+    """Import windows into a new installation, train it, and return its configuration file."""
+    config = home / "colocate.toml"
+    config.write_text(
+        f'store.path = "{home}/history.duckdb"\n'
+        f'[[clusters]]\nname = "c1"\nkubernetes.kubeconfig = "{cluster.kubeconfig}"\n'
+    )
+    windows.to_parquet(home / "windows.parquet")
+    colocate("-c", config, "import", "windows", home / "windows.parquet", "--cluster", "c1")
+    colocate("-c", config, "learn")
+    return config
+
+
 def select_answer(document: dict[str, Any]) -> dict[str, Any]:
     """Return the verdicts, sizes and plan. Numbers are rounded, because the order of a sum can differ."""
     answer = {key: document[key] for key in ("findings", "other_causes", "neighbours", "cpu_usage", "plan")}
@@ -79,14 +93,7 @@ def test_scan_findings_http_and_python_agree(cluster: ScanOptions, tmp_path: Pat
     assert select_answer(result.to_dict()) == expected
     assert select_answer(analyze(result.windows, kubeconfig=cluster.kubeconfig).to_dict()) == expected
 
-    config = tmp_path / "colocate.toml"
-    config.write_text(
-        f'store.path = "{tmp_path}/history.duckdb"\n'
-        f'[[clusters]]\nname = "c1"\nkubernetes.kubeconfig = "{cluster.kubeconfig}"\n'
-    )
-    result.windows.to_parquet(tmp_path / "windows.parquet")
-    colocate("-c", config, "import", "windows", tmp_path / "windows.parquet", "--cluster", "c1")
-    colocate("-c", config, "learn")
+    config = train(result.windows, cluster, tmp_path)
     assert select_answer(json.loads(colocate("-c", config, "findings", "-o", "json"))) == expected
 
     snapshot = load_snapshot(load_settings(config).store.snapshot)
@@ -102,6 +109,27 @@ def test_scan_findings_http_and_python_agree(cluster: ScanOptions, tmp_path: Pat
     output = colocate("-c", config, "interference", pair["victim"], pair["aggressor"], "-o", "json")
     [explanation] = json.loads(output)
     assert (explanation["verdict"], explanation["plan"][0]["changes"]) == ("found", action["changes"])
+
+
+@pytest.mark.usefixtures("incidents_from_windows")
+def test_scan_and_service_agree_on_why_a_service_was_slow(cluster: ScanOptions, tmp_path: Path) -> None:
+    options = {"days": cluster.days, "until": cluster.until, "kubeconfig": cluster.kubeconfig}
+    result = scan(cluster.url, cache_directory=cluster.cache_directory, **options)
+    config = train(result.windows, cluster, tmp_path)
+    worst = result.to_dict()["findings"][0]
+    [problem] = [each for each in result.to_dict()["problems"] if worst["id"] in each["findings"]]
+
+    since = cluster.until - timedelta(minutes=30)
+    question = ["--workload", worst["victim"], "--since", since.isoformat(), "--until", cluster.until.isoformat()]
+    connection = ["--prometheus", cluster.url, "--cache-dir", cluster.cache_directory]
+    scanned = json.loads(colocate("scan", *connection, "--kubeconfig", cluster.kubeconfig, *question, "-o", "json"))
+    served = json.loads(colocate("-c", config, "findings", *question, "-o", "json"))
+    assert scanned["breakdown"]["summary"] == served["breakdown"]["summary"]
+    assert scanned["breakdown"]["lost_s"] == pytest.approx(served["breakdown"]["lost_s"], rel=1e-4)
+    fix = result.to_dict()["plan"][problem["action"]]["title"]
+    for answer in (scanned, served):
+        [same] = [each for each in answer["problems"] if each["id"] == problem["id"]]
+        assert answer["plan"][same["action"]]["title"] == fix
 
 
 @needs_prometheus

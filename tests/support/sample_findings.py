@@ -96,7 +96,7 @@ def build_snapshot(web: str = WEB, encode: str = ENCODE) -> Snapshot:
     plots = [{"cluster": "c1", "victim": web, "aggressor": encode, "document": msgspec.json.encode(plot).decode()}]
     tables = {"pairs": pairs, "window_pairs": pairs, "workload_assessments": assessments, "pair_plots": plots}
     tables["hourly_loss"] = [
-        loss_row(CART, BACKUP, 90.0, 0.1, 0.8, 0.02),
+        loss_row(CART, BACKUP, 90.0, 0.1, 0.8, 0.02, minutes=bytes(45 * [0] + 15 * [255])),
         loss_row(web, encode, 7560.0, 0.02, 0.3, 0.34),
         wait_row(CACHE, LOGS, 86_400.0),
     ]

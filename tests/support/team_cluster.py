@@ -96,13 +96,16 @@ def build_snapshot(accepted: str = "", uid: str = "secret-uid", release: str = "
     first = msgspec.structs.replace(findings.findings[0], contention=measured.findings[0].contention)
     other_causes = [
         SharedCause(victim=WEB, related=VICTIM, slowdown=0.1),
-        SlowReplica(victim=WEB, victims=[WEB], node="n1", slowdown=0.1, detail=f"it runs next to {HOG}, {FUNCTION}"),
-        OvercommittedNode(
-            node="n2",
-            victims=[WEB, VICTIM],
-            slowdown=0.1,
-            underrequested=[HOG],
-            periods=[(UNTIL - timedelta(hours=1), UNTIL)],
+        SlowReplica(victim=WEB, node="n1", slowdown=0.1, detail=f"it runs next to {HOG}, {FUNCTION}"),
+        *(
+            OvercommittedNode(
+                node="n2",
+                victim=victim,
+                slowdown=0.1,
+                underrequested=[HOG],
+                periods=[(UNTIL - timedelta(hours=1), UNTIL)],
+            )
+            for victim in (WEB, VICTIM)
         ),
     ]
     findings = msgspec.structs.replace(

@@ -23,7 +23,7 @@ from colocation_advisor.server.selection import (
     select_snapshot,
 )
 from featurestore.arrow_conversion import decode_dictionaries
-from featurestore.findings.harm import select_loss
+from featurestore.findings.loss_rows import select_loss
 from featurestore.snapshot import Snapshot
 from jobs.config import Settings
 from jobs.config.cluster_names import require_known_cluster

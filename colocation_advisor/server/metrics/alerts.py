@@ -19,7 +19,7 @@ _LABELS: Final = ("cluster", "victim_namespace", "aggressor_namespace", "finding
 
 
 class AlertSeries:
-    """The alerts of one snapshot. They begin and end at their stored times, also between two snapshots."""
+    """The alerts of one snapshot. They end at their stored times, also between two snapshots."""
 
     def __init__(self, snapshot: Snapshot, limit: int) -> None:
         self._clusters = snapshot.clusters
@@ -27,16 +27,15 @@ class AlertSeries:
         self._alerts = dict(entry for cluster in snapshot.clusters for entry in _label_alerts(snapshot, cluster))
 
     def collect(self, now: datetime) -> Iterator[Metric]:
-        """Yield the alerts that have not ended: for each namespace at most `limit`, the most urgent first."""
+        """Yield the alerts that fire: for each namespace at most `limit`, the most urgent first."""
         urgency: dict[tuple[str, ...], tuple[float, ...]] = {}
         counts: dict[tuple[str, ...], float] = {(cluster,): 0 for cluster in self._clusters}
         for labels, alert in self._alerts.items():
-            if not alert.has_ended(now):
-                urgency[labels] = (alert.is_firing(now), alert.severity.level)
-                counts[labels[:1]] += alert.is_firing(now)
-        exported = limit_by_namespace(urgency, _LABELS, self._limit)
-        states = {labels: float(self._alerts[labels].is_firing(now)) for labels in exported}
-        description = "The alert of one namespace about a problem: 1 while it fires, 0 while it is pending"
+            if alert.is_firing(now):
+                urgency[labels] = (alert.severity.level,)
+                counts[labels[:1]] += 1
+        states = dict.fromkeys(limit_by_namespace(urgency, _LABELS, self._limit), 1.0)
+        description = "1 while the alert of one namespace about a problem fires"
         yield gauge_from_counts("colocation_alert", description, _LABELS, states)
         yield gauge_from_counts("colocation_alerts", "Number of firing alerts about problems", ("cluster",), counts)
 

@@ -188,7 +188,7 @@ class Context:
         names = set(self.table("workload_summaries")["workload"].to_pylist())
         names.update(filter(None, self.table("placements")["workload"].unique().to_pylist()))
         for finding in self.findings.all_causes:
-            names.update(finding.victims, [finding.subject.aggressor, getattr(finding, "related", "")])
+            names.update([finding.victim, finding.subject.aggressor, finding.subject.related])
         for incident in self.incidents:
             names |= incident.workloads
         return omit_kinds(names - {""})

@@ -70,7 +70,7 @@ def render_node(context: Context) -> Content:
     pods = _group_pods(context)
     findings = _locate(context, pods)[name]
     pairs = [finding for finding in findings if isinstance(finding, NoisyNeighbour)]
-    causes = [finding for finding in context.findings.other_causes if name in finding.subject.node.split(", ")]
+    causes = [finding for finding in context.findings.other_causes if name == finding.subject.node]
     node = next(iter(context.rows("nodes", node=name)), {})
     incidents = [incident for incident in context.incidents if incident.node == name]
     usages = read_stored(context, read_usage, node=name)
@@ -155,7 +155,7 @@ def _describe_node(name: str, node: Row, pods: Sequence[Row], findings: Sequence
         node_cell(name),
         _describe_state(node),
         Cell(node.get("node_type") or "-"),
-        count_cell(len({victim for finding in findings for victim in finding.victims})),
+        count_cell(len({finding.victim for finding in findings})),
         count_cell(len(pods) if node else None),
         Cell(format_number(cores), cores) if cores else MISSING,
         _share_cell(requested, cores),

@@ -27,7 +27,8 @@ from colocation_advisor.server.ui.parts import (
     render_risks,
 )
 from featurestore.findings.acceptance import list_annotation_errors
-from featurestore.findings.harm import rank_urgency, select_loss, sum_by_hour
+from featurestore.findings.harm import rank_urgency, sum_by_hour
+from featurestore.findings.loss_rows import select_loss
 from featurestore.findings.node_map import find_worst_incident
 from featurestore.findings.published import read_loss
 from featurestore.findings.ranking import shorten_names

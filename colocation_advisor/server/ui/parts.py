@@ -17,7 +17,6 @@ from colocation_advisor.server.ui.listing import (
     SHORT_PAGE,
     Cell,
     Listing,
-    join_cells,
     time_cell,
     workload_cell,
 )
@@ -135,12 +134,11 @@ def list_findings(context: Context, title: str, findings: Sequence[Finding]) -> 
     rows = []
     for position, finding in enumerate(findings):
         subject = finding.subject
-        victims = join_cells([workload_cell(context, victim) for victim in finding.victims])
         cause = Cell(name_cause(finding, context.names))
         if subject.aggressor:
             cause = workload_cell(context, subject.aggressor)
         harm = Cell(describe_effect(finding), position, ("problem", {"name": finding.id}))
-        rows.append([victims, cause, harm, *_describe_state(context, finding)])
+        rows.append([workload_cell(context, finding.victim), cause, harm, *_describe_state(context, finding)])
     headers = ("Victim", "Cause", "Harm", "#Total delay", "#Last seen", "Severity", "State")
     return Listing(title, headers, rows, page_size=SHORT_PAGE)
 

@@ -25,15 +25,15 @@ from colocation_advisor.server.ui.listing import render_details
 from colocation_advisor.server.ui.parts import list_findings, note, panel, render_history, render_workload_usage
 from featurestore.findings.acceptance import identify_acceptance, index_acceptances, list_annotation_errors
 from featurestore.findings.namespaces import disguise, list_team_ids
+from featurestore.findings.problems.grouping import list_problems
 from featurestore.findings.problems.titles import name_cause
 from featurestore.findings.published import read_incidents, read_plan, read_plots
 from featurestore.incidents.occurrences import group_repeats
-from featurestore.records.causes import Cause
+from featurestore.records.causes import CAUSES, Cause
 from featurestore.records.finding_parts import Action
 from featurestore.records.findings import Finding, Findings, NodeFinding, NoisyNeighbour, Subject
 from featurestore.records.incidents import Incident, ResourceKind
 from featurestore.records.problems import Problem
-from pipeline.formats import join_workloads
 
 _MAX_PLOTTED_CHANGES: Final = 6
 _MAX_ACCEPTANCES: Final = 20
@@ -74,6 +74,7 @@ def _locate_action(context: Context, name: str) -> tuple[Context, str]:
 def _find_finding(context: Context, ids: set[str]) -> Finding | None:
     """Return the most urgent finding to which one of the IDs refers."""
     findings = [finding for problem in context.findings.problems for finding in context.list_members(problem)]
+    findings += context.findings.background
     for finding in findings:
         if ids.intersection([finding.id, finding.problem_id, *finding.incidents]):
             return finding
@@ -90,13 +91,14 @@ def _find_finding(context: Context, ids: set[str]) -> Finding | None:
 
 
 def _list_acceptable(finding: Finding) -> list[Subject]:
-    victims = finding.victims if finding.subject.aggressor or finding.incidents else []
-    return [identify_acceptance(finding, victim) for victim in victims]
+    return [identify_acceptance(finding)] if CAUSES[finding.cause].alerts else []
 
 
 def _render_problem(context: Context, finding: Finding, incident: Incident | None, action: Action | None) -> Content:
     """Show the problem of a finding, with the charts of that finding."""
-    problem = next(each for each in context.findings.problems if each.id == finding.problem_id)
+    related = [each for each in context.findings.all_causes if each.problem_id == finding.problem_id]
+    listed = [each for each in context.findings.problems if each.id == finding.problem_id]
+    [problem] = listed or list_problems(context.findings, related)
     members = context.list_members(problem)
     steps = [each for each in context.findings.plan if set(each.finding_ids).intersection(problem.findings)]
     if action is None and problem.action is not None:
@@ -105,8 +107,7 @@ def _render_problem(context: Context, finding: Finding, incident: Incident | Non
     [card] = outline_problems(context.findings, context.names, [replace(problem, action=position)])
     yield fold_problems([render_problem(card, "#fix" if action else "", title_tag="h1")])
     if finding.is_withdrawn:
-        victims = join_workloads(finding.victims, context.names, 3)
-        claim = f"The finding that {name_cause(finding, context.names)} harmed {victims}"
+        claim = f"The finding that {name_cause(finding, context.names)} harmed {context.shorten(finding.victim)}"
         yield element("p", "warning", f"{claim} is no longer supported by the data.")
     elif isinstance(finding, NodeFinding):
         yield note(f"{wording.describe_other_cause(finding, context.names)}.")
@@ -132,7 +133,8 @@ def _draw_charts(context: Context, finding: Finding, incident: Incident | None) 
         if occurrences and incident is None:
             evidence.append(render_story(context, occurrences[0][0]))
     history = []
-    if victim := next(filter(context.owns, finding.victims), None):
+    victim = finding.victim
+    if context.owns(victim):
         if finding.kind is ResourceKind.COMPUTE:
             is_throttled = finding.cause is Cause.CPU_LIMIT
             history.append(render_history(context, victim, [finding.subject.aggressor], is_throttled=is_throttled))

@@ -122,7 +122,7 @@ def render_workload(context: Context) -> Content:
     suffered = [pair for pair in as_victim.findings.findings if pair.victim == name]
     caused = [pair for pair in context.findings.findings if pair.aggressor == name]
     involved = [pair for pair in as_victim.findings.findings if name in (pair.victim, pair.aggressor)]
-    other_causes = [finding for finding in as_victim.findings.other_causes if name in finding.victims]
+    other_causes = [finding for finding in as_victim.findings.other_causes if name == finding.victim]
     if not pods and context.table("placements").num_rows:
         yield element("p", "warning", "No pod of this workload is running. This page shows what was learned earlier.")
     yield from (element("p", "", line) for line in list_own_exits(context.incidents, name, context.names))

@@ -1,8 +1,9 @@
 """Decide what alerts. Prometheus only delivers the `Alert` records that this module returns.
 
-There is one alert for each problem and harmed namespace. It fires at once for an incident, or after a delay for a
-lasting slowdown, and goes on while either holds. Alertmanager notifies again whenever a label changes, so a firing
-alert keeps its name, and its severity only rises. After it has ended, only newer harm starts it again.
+There is one alert for each problem and harmed namespace. Lost pods and failed requests start it at once. A slowdown
+starts it when it was felt, by the thresholds in `featurestore.records.impact`. Alertmanager notifies again whenever a
+label changes, so a firing alert keeps its name, and its severity only rises. After it has ended, only newer harm
+starts it again.
 """
 
 from collections import defaultdict
@@ -11,26 +12,25 @@ from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import Final, NamedTuple
 
+import pyarrow as pa
 from msgspec.structs import replace
 
 from featurestore.findings.acceptance import identify_acceptance, list_accepted
-from featurestore.findings.harm import SEVERE_SLOWDOWN
+from featurestore.findings.impact import Delay, Group, identify_group, measure_delays
 from featurestore.findings.problems.grouping import list_suspects
 from featurestore.records.causes import CAUSES, Cause
 from featurestore.records.finding_parts import Severity
-from featurestore.records.findings import Finding, Findings, NoisyNeighbour
+from featurestore.records.findings import Finding, Findings
+from featurestore.records.impact import IMPACT
 from featurestore.records.incidents import HarmKind, Incident, rank_harm
 from featurestore.records.problems import Alert, AlertName, Problem
 from featurestore.records.shortage_wording import SHORTAGE_WORDING
 from pipeline.formats import format_share, join_names
-from pipeline.objects.workloads import is_batch
 from pipeline.workload_names import WorkloadName
 
-#: An incident alerts until this long after its harm.
-INCIDENT_DURATION: Final = timedelta(minutes=30)
-#: A slowdown alerts after it has exceeded the threshold for this long.
-SLOWDOWN_DELAY: Final = timedelta(minutes=30)
-
+#: The loss is dated by the minute, so an incident can appear to end this much before its harm.
+_ROUNDING: Final = timedelta(minutes=1)
+_DELAYS: Final = (HarmKind.LATENCY, HarmKind.WAITING)
 _HARM_VERBS: Final = {
     HarmKind.OOM_KILL: "was OOM-killed",
     HarmKind.EVICTION: "was evicted",
@@ -48,13 +48,15 @@ class AlertOptions:
 
     Attributes:
         now: Its time.
-        threshold: The slowdown above which a noisy neighbour alerts. A firing alert lasts down to half of it.
+        threshold: The impact over 60 minutes from which a slowdown alerts. A firing alert lasts down to half of it.
         function_namespaces: The Kubernetes namespace of each function.
+        trained: The end of the model's data. Only incidents are known after it.
     """
 
     now: datetime
-    threshold: float = SEVERE_SLOWDOWN
+    threshold: float = IMPACT.alert
     function_namespaces: Mapping[str, str] = field(default_factory=dict)
+    trained: datetime | None = None
 
     def find_namespace(self, workload: str) -> str:
         """Return the namespace that is notified of harm to a workload."""
@@ -62,115 +64,171 @@ class AlertOptions:
 
 
 class _Trigger(NamedTuple):
-    """A reason to alert: a victim's part in a recent `incident` or, without one, its lasting `slowdown`."""
+    """A reason to alert.
+
+    Attributes:
+        finding: The harmed finding.
+        harm: What happened to its victim.
+        last_harm: When that ended.
+        ends_at: When it no longer alerts, or None if only a later training can tell.
+        incident: The incident in which it happened, if any.
+        impact: For a slowdown, the impact of its last hour.
+    """
 
     finding: Finding
-    victim: str
     harm: HarmKind
-    severity: Severity
+    last_harm: datetime
+    ends_at: datetime | None
     incident: Incident | None = None
-    slowdown: float = 0.0
+    impact: float = 0.0
+
+    @property
+    def severity(self) -> Severity:
+        # Nobody could act at once on harm without a known cause.
+        if self.finding.severity is Severity.CRITICAL and self.finding.cause is Cause.UNKNOWN:
+            return Severity.WARNING
+        return self.finding.severity
 
 
 def update_alerts(
-    findings: Findings, incidents: Iterable[Incident], previous: Sequence[Alert], options: AlertOptions
+    findings: Findings,
+    incidents: Iterable[Incident],
+    loss: pa.Table,
+    previous: Sequence[Alert],
+    options: AlertOptions,
 ) -> list[Alert]:
-    """Return the alerts of `Findings.problems`, given those of the last update."""
+    """Return the alerts of `Findings.problems`, given their rows of `HOURLY_LOSS` and the last update's alerts."""
     now = options.now
-    recent = {
-        each.id: each for each in incidents if now < each.last_seen + INCIDENT_DURATION and not each.is_provisional
-    }
+    occurrences = {incident.id: incident for incident in incidents if not incident.is_provisional}
     accepted = list_accepted(findings)
-    by_id = {finding.id: finding for finding in findings.all_causes}
+    silenced = {finding.id for finding in findings.all_causes if identify_acceptance(finding) in accepted}
+    audible = {each.id: each for each in findings.all_causes if _can_alert(each) and each.id not in silenced}
+    delays = dict(measure_delays((each for each in audible.values() if each.severity is not Severity.INFO), loss))
     earlier = {(alert.problem, alert.namespace): alert for alert in previous}
     alerts = []
     for problem in findings.problems:
-        triggers = defaultdict(list)
-        silenced = defaultdict[str, set[str]](set)
-        for finding in (by_id[name] for name in problem.findings):
-            silent = {victim for victim in finding.victims if identify_acceptance(finding, victim) in accepted}
-            for victim in silent:
-                silenced[options.find_namespace(victim)].add(finding.id)
-            for trigger in _list_triggers(finding, recent):
-                if trigger.victim not in silent:
-                    triggers[options.find_namespace(trigger.victim)].append(trigger)
-        for namespace, of_namespace in triggers.items():
+        by_namespace = defaultdict(list)
+        for finding in (audible[name] for name in problem.findings if name in audible):
+            by_namespace[options.find_namespace(finding.victim)].append(finding)
+        for namespace, own in by_namespace.items():
             old = earlier.get((problem.id, namespace))
-            valid = [trigger for trigger in of_namespace if _counts(trigger, old, options)]
-            if not (old and old.is_firing(now)):
-                valid = [trigger for trigger in valid if not _has_alerted(trigger, namespace, previous)]
-            if valid:
-                alert = _open_alert(problem, namespace, valid, now)
-                alerts.append(_continue_alert(old, alert, silenced[namespace], now) if old else alert)
+            watch = _Watch(old, [alert for alert in previous if alert.namespace == namespace], occurrences, options)
+            if triggers := list(watch.list_triggers(own, delays)):
+                alert = _open_alert(problem, namespace, triggers, options)
+                alert = replace(alert, is_repeat=any(map(watch.is_repeat, triggers)))
+                alerts.append(_continue_alert(old, alert, silenced, now) if old else alert)
                 earlier.pop((problem.id, namespace), None)
-    remembered = [alert for alert in earlier.values() if not by_id.keys().isdisjoint(alert.linked)]
+    present = {finding.id for finding in findings.all_causes}
+    remembered = [alert for alert in earlier.values() if not present.isdisjoint(alert.linked)]
     return alerts + [alert if alert.has_ended(now) else replace(alert, ends_at=now) for alert in remembered]
 
 
-def _list_triggers(finding: Finding, recent: Mapping[str, Incident]) -> Iterator[_Trigger]:
-    if not CAUSES[finding.cause].alerts or finding.state.is_proven or finding.has_consent:
-        return
-    for incident in (recent[name] for name in finding.incidents if name in recent):
-        for victim in incident.victims:
-            if victim.workload in finding.victims:
-                harm = victim.harm[0]
-                yield _Trigger(finding, victim.workload, harm, _rate_incident(finding, harm), incident)
-    if not isinstance(finding, NoisyNeighbour) or finding.slowdown is None or not finding.may_alert:
-        return
-    slowdown = finding.slowdown
-    is_waiting = finding.is_from_pressure
-    if finding.harm.slowdown is not None:
-        slowdown = finding.harm.slowdown
-        is_waiting = finding.harm.latency_s is None
-    if not (is_waiting and is_batch(finding.victim)):  # Batch work is expected to wait.
-        harm = HarmKind.WAITING if is_waiting else HarmKind.LATENCY
-        yield _Trigger(finding, finding.victim, harm, finding.severity, slowdown=slowdown)
+def _can_alert(finding: Finding) -> bool:
+    return CAUSES[finding.cause].alerts and not finding.state.is_proven and not finding.has_consent
 
 
-def _rate_incident(finding: Finding, harm: HarmKind) -> Severity:
-    # The finding of a node has all its victims, so another namespace's kill may have made it critical.
-    is_shared_delay = len(finding.victims) > 1 and harm in (HarmKind.LATENCY, HarmKind.WAITING)
-    # Nobody could act at once on harm without a known cause.
-    if finding.severity is Severity.CRITICAL and (is_shared_delay or finding.cause is Cause.UNKNOWN):
-        return Severity.WARNING
-    return finding.severity
+@dataclass(frozen=True)
+class _Watch:
+    """Decides what starts or prolongs the alert of one problem and namespace.
+
+    Attributes:
+        old: That alert after the last update, if there has been one.
+        of_namespace: All alerts of the namespace at that time.
+        incidents: The incidents by ID.
+        options: The circumstances.
+    """
+
+    old: Alert | None
+    of_namespace: Sequence[Alert]
+    incidents: Mapping[str, Incident]
+    options: AlertOptions
+
+    @property
+    def is_firing(self) -> bool:
+        return self.old is not None and not self.old.has_ended(self.options.now)
+
+    def list_triggers(self, findings: Sequence[Finding], delays: Mapping[Group, Delay]) -> Iterator[_Trigger]:
+        """Yield the triggers among some findings, of which the most urgent comes first."""
+        by_group = defaultdict(list)
+        for finding in findings:
+            if self.is_firing or finding.may_alert:  # The mild incidents that a fix leaves start no alert.
+                by_group[identify_group(finding)].append(finding)
+                yield from self._list_disruptions(finding)
+        for group, own in by_group.items():
+            if group in delays and (trigger := self._check_slowdown(own, delays[group])):
+                yield trigger
+
+    def is_repeat(self, trigger: _Trigger) -> bool:
+        """Return whether a slowdown has returned soon after the old alert, or the firing alert was such a repeat."""
+        if self.old is None or self.is_firing:
+            return self.old is not None and self.old.is_repeat
+        return trigger.harm in _DELAYS and self._returns_soon(trigger.last_harm)
+
+    def _returns_soon(self, at: datetime) -> bool:
+        last_harm = self.old.last_harm if self.old else None
+        return last_harm is not None and at - last_harm <= IMPACT.repeat_duration
+
+    def _find_covered_time(self, findings: Sequence[Finding]) -> datetime | None:
+        """Return until when harm cannot start an alert, perhaps because it alerted as a part of another problem."""
+        if self.is_firing:
+            return None
+        ids = {finding.id for finding in findings}
+        alerts = [alert for alert in self.of_namespace if alert is self.old or not ids.isdisjoint(alert.linked)]
+        return max((alert.last_harm for alert in alerts if alert.last_harm), default=None)
+
+    def _list_disruptions(self, finding: Finding) -> Iterator[_Trigger]:
+        covered = self._find_covered_time([finding])
+        for incident in (self.incidents[name] for name in finding.incidents if name in self.incidents):
+            ends_at = incident.last_seen + IMPACT.alert_duration
+            if ends_at <= self.options.now or (covered and incident.last_seen <= covered):
+                continue
+            for victim in incident.victims:
+                if victim.workload == finding.victim and victim.harm[0] not in _DELAYS:
+                    yield _Trigger(finding, victim.harm[0], incident.last_seen, ends_at, incident)
+
+    def _check_slowdown(self, findings: Sequence[Finding], delay: Delay) -> _Trigger | None:
+        options = self.options
+        felt = delay.find_last_harm(options.threshold, self._find_covered_time(findings), is_firing=self.is_firing)
+        if felt is None:
+            return None
+        last_harm, impact = felt
+        finding, incident = self._find_occurrence(findings, last_harm)
+        # A fit knows nothing about the time after its data, so that time is not calm yet.
+        known_until = options.now if incident else min(options.trained or options.now, options.now)
+        is_lasting = self.is_firing and self.old is not None and self.old.is_repeat
+        if known_until - last_harm >= (IMPACT.repeat_duration if is_lasting else IMPACT.alert_duration):
+            return None
+        is_lasting |= not self.is_firing and self._returns_soon(last_harm)
+        ends_at = last_harm + (IMPACT.repeat_duration if is_lasting else IMPACT.alert_duration)
+        harm = HarmKind.WAITING if delay.is_waiting else HarmKind.LATENCY
+        return _Trigger(finding, harm, last_harm, ends_at if incident else None, incident, impact)
+
+    def _find_occurrence(self, findings: Sequence[Finding], at: datetime) -> tuple[Finding, Incident | None]:
+        """Return the finding that had an incident at a time, or else the most urgent one."""
+        for finding in findings:
+            for incident in (self.incidents[name] for name in finding.incidents if name in self.incidents):
+                if incident.start < at <= incident.last_seen + _ROUNDING:
+                    return finding, incident
+        return findings[0], None
 
 
-def _counts(trigger: _Trigger, old: Alert | None, options: AlertOptions) -> bool:
-    """Return whether a trigger is large enough, and newer than an alert that has ended."""
-    if old and old.is_firing(options.now):
-        return trigger.incident is not None or trigger.slowdown > options.threshold / 2
-    if trigger.incident:
-        is_new = old is None or old.last_harm is None or trigger.incident.last_seen > old.last_harm
-        return is_new and trigger.finding.may_alert  # The mild incidents that a fix leaves start no alert.
-    last_seen = trigger.finding.last_seen
-    was_covered = old and old.ends_at and old.starts_at < old.ends_at and last_seen and last_seen <= old.ends_at
-    return trigger.slowdown > options.threshold and not was_covered
-
-
-def _has_alerted(trigger: _Trigger, namespace: str, previous: Sequence[Alert]) -> bool:
-    """Return whether an incident has already alerted, perhaps while its finding belonged to another problem."""
-    ends = (each.last_harm for each in previous if each.namespace == namespace and trigger.finding.id in each.linked)
-    return trigger.incident is not None and any(trigger.incident.last_seen <= until for until in ends if until)
-
-
-def _open_alert(problem: Problem, namespace: str, triggers: Sequence[_Trigger], now: datetime) -> Alert:
+def _open_alert(problem: Problem, namespace: str, triggers: Sequence[_Trigger], options: AlertOptions) -> Alert:
     """Return the alert that the triggers would start if there were none yet."""
     worst = max(triggers, key=_rank_trigger)
-    last_harm = max((each.incident.last_seen for each in triggers if each.incident), default=None)
-    is_lasting = any(each.incident is None for each in triggers)
+    ends = [trigger.ends_at for trigger in triggers if trigger.ends_at]
     cause, named_cause = _describe_cause(problem, worst.finding)
+    is_consequence = all(trigger.finding.is_consequence for trigger in triggers)
     return Alert(
         problem=problem.id,
         namespace=namespace,
-        name=AlertName.INCIDENT if last_harm else AlertName.NOISY_NEIGHBOUR,
-        aggressor=next(iter(problem.culprits), ""),
+        name=AlertName.INCIDENT if any(trigger.incident for trigger in triggers) else AlertName.NOISY_NEIGHBOUR,
+        aggressor="" if is_consequence else next(iter(problem.culprits), ""),
         kind=problem.kind,
         severity=worst.severity,
-        starts_at=now if last_harm else now + SLOWDOWN_DELAY,
-        ends_at=last_harm + INCIDENT_DURATION if last_harm and not is_lasting else None,
-        last_harm=last_harm,
-        summary=_describe_harm(worst),
+        starts_at=options.now,
+        ends_at=max(ends) if len(ends) == len(triggers) else None,
+        last_harm=max(trigger.last_harm for trigger in triggers),
+        summary=_describe_harm(worst, options.threshold),
         cause=cause,
         named_cause=named_cause,
         finding=worst.finding.id,
@@ -181,42 +239,43 @@ def _open_alert(problem: Problem, namespace: str, triggers: Sequence[_Trigger], 
 
 def _continue_alert(old: Alert, new: Alert, accepted: set[str], now: datetime) -> Alert:
     """Keep what must not change from one update to the next."""
-    new = replace(new, linked=sorted({*old.linked, *new.linked}), last_harm=new.last_harm or old.last_harm)
+    last_harm = max(filter(None, (old.last_harm, new.last_harm)))
+    new = replace(new, linked=sorted({*old.linked, *new.linked}), last_harm=last_harm)
     if old.has_ended(now):
         return new
-    new = replace(new, starts_at=min(old.starts_at, new.starts_at))
-    if not old.is_firing(now):
-        return new
-    new = replace(new, name=old.name, aggressor=old.aggressor)
+    new = replace(new, starts_at=min(old.starts_at, new.starts_at), name=old.name, aggressor=old.aggressor)
     if old.severity.level > new.severity.level and old.rated_by not in accepted:
         return replace(new, severity=old.severity, rated_by=old.rated_by)
     return new
 
 
 def _rank_trigger(trigger: _Trigger) -> tuple[float, ...]:
-    seen_at = trigger.incident.last_seen.timestamp() if trigger.incident else 0.0
-    return trigger.severity.level, -rank_harm(trigger.harm), trigger.slowdown, seen_at
+    return trigger.severity.level, -rank_harm(trigger.harm), trigger.impact, trigger.last_harm.timestamp()
 
 
-def _describe_harm(trigger: _Trigger) -> str:
+def _describe_harm(trigger: _Trigger, threshold: float) -> str:
     incident = trigger.incident
+    victim = trigger.finding.victim
     if incident is None:
+        if trigger.impact < threshold / 2:
+            return f"a replica of {victim} took several times as long as usual"
         subject = "pods" if trigger.harm is HarmKind.WAITING else "requests"
         # The text is a label of a series, so it should not change with each estimate.
-        rounded = format_share(float(f"{trigger.slowdown:.2g}"))
-        return f"the {subject} of {trigger.victim} take {rounded} longer next to a busy neighbour"
-    text = f"{trigger.victim} {_HARM_VERBS[trigger.harm]} on {incident.node}"
+        rounded = format_share(float(f"{trigger.impact:.2g}"))
+        return f"the {subject} of {victim} took {rounded} longer than usual over an hour"
+    text = f"{victim} {_HARM_VERBS[trigger.harm]} on {incident.node}"
     return f"{text}, which {SHORTAGE_WORDING[incident.resource].shortage}" if incident.resource else text
 
 
 def _describe_cause(problem: Problem, finding: Finding) -> tuple[str, str]:
     """Return `Alert.cause` and `Alert.named_cause`."""
-    opening = "This may be a consequence of a shortage caused by" if finding.is_consequence else "The cause is"
-    if problem.culprits == finding.victims:
+    if finding.is_consequence:
+        return ("The cause is unknown. It may be a consequence of a shortage at the same time.",) * 2
+    if problem.culprits == [finding.victim]:
         return ("Its own replicas compete with each other.",) * 2
     if problem.culprits:
-        return f"{opening} a noisy neighbour.", f"{opening} {problem.culprits[0]}."
-    text = f"{opening} {finding.origin or CAUSES[problem.cause].name}."
+        return "The cause is a noisy neighbour.", f"The cause is {problem.culprits[0]}."
+    text = f"The cause is {finding.origin or CAUSES[problem.cause].name}."
     if problem.cause is Cause.UNKNOWN:
         text = "The cause is unknown."
     suspects = list_suspects(finding)

@@ -12,16 +12,19 @@ from datetime import datetime, timedelta
 from typing import Final
 
 import numpy as np
+import numpy.typing as npt
 from msgspec.structs import replace
 
 from featurestore.array_types import Floats
 from featurestore.findings.harm import rank_urgency
+from featurestore.findings.impact import is_only_estimated
 from featurestore.findings.problems.titles import write_title
 from featurestore.findings.ranking import shorten_names
 from featurestore.findings.states import SHOWN_FOR
 from featurestore.records.causes import CAUSES, Cause, Scope
 from featurestore.records.finding_parts import ActionKind
 from featurestore.records.findings import (
+    BUSY_CLUSTER,
     Finding,
     Findings,
     NodeFinding,
@@ -29,7 +32,7 @@ from featurestore.records.findings import (
     ServiceSlowdown,
     UnknownCause,
 )
-from featurestore.records.incidents import LASTING, HarmKind, Incident
+from featurestore.records.incidents import LASTING, HarmKind, Incident, SharedResource
 from featurestore.records.problems import Problem
 from pipeline.formats import Names
 
@@ -37,8 +40,13 @@ _Periods = Sequence[tuple[datetime, datetime]]
 
 #: Windows are up to this long, so harm can appear to begin this much before its shortage, or to end after it.
 _MARGIN: Final = timedelta(minutes=5)
+#: The margin covers at most this share of the pause between two shortages.
+_MARGIN_OF_PAUSE: Final = 1 / 8
 #: Harm happens only during some shortages if they cover this share of its time. The rest allows for noise.
 _ONLY: Final = 0.9
+#: That is no coincidence if it would hold for at most this share of the following shifts of the harm, in seconds.
+_MAX_CHANCE: Final = 0.15
+_SHIFTS_S: Final = np.arange(-3 * 3600, 3 * 3600, 7 * 60)
 #: Two services slow down together if each is slow for this share of the other's slow time.
 _TOGETHER: Final = 0.5
 
@@ -48,75 +56,100 @@ def join_findings(findings: Findings, incidents: Iterable[Incident]) -> Findings
     by_id = {incident.id: incident for incident in incidents}
     shortages = defaultdict[str, dict[str, Incident]](dict)
     for finding in sorted(findings.all_causes, key=rank_urgency, reverse=True):
-        if finding.cause is not Cause.UNKNOWN and CAUSES[finding.cause].alerts:
+        if finding.cause is not Cause.UNKNOWN and CAUSES[finding.cause].alerts and not finding.is_background:
             shortages[finding.problem_subject.id].update(
                 {name: by_id[name] for name in finding.incidents if name in by_id}
             )
 
+    periods = {}
     joined = []
     for finding in findings.other_causes:
-        owners = (name for name, own in shortages.items() if _is_consequence(finding, list(own.values())))
+        periods[finding.id] = _list_periods(finding, findings.since)
+        owners = (
+            name
+            for name, own in shortages.items()
+            if _is_consequence(finding, periods[finding.id], list(own.values()))
+        )
         owner = next(owners, "")
         joined.append(replace(finding, part_of=owner, is_consequence=bool(owner)))
-    slowdowns = [each for each in joined if isinstance(each, ServiceSlowdown) and not each.is_consequence]
-    problem_ids = _group_by_time([each for each in slowdowns if CAUSES[each.cause].scope is Scope.TIME])
+    slowdowns = [each for each in joined if CAUSES[each.cause].scope is Scope.TIME and not each.is_consequence]
+    problem_ids = _group_by_time(slowdowns, periods)
     joined = [replace(finding, part_of=problem_ids.get(finding.id, finding.part_of)) for finding in joined]
     return replace(findings, other_causes=joined)
 
 
-def _is_consequence(finding: Finding, shortages: Sequence[Incident]) -> bool:
-    """Return whether harm without a cause on its own node happened only during some shortages that can explain it."""
-    if not isinstance(finding, ServiceSlowdown | UnknownCause) or not finding.periods or finding.is_withdrawn:
+def _list_periods(finding: Finding, since: datetime | None) -> _Periods:
+    """Return the times of harm that has no cause on its own node: those in the reported period, if there are any."""
+    if not isinstance(finding, ServiceSlowdown | UnknownCause) or finding.cause is Cause.CROWDING:
+        return []
+    return [(start, end) for start, end in finding.periods if since is None or end >= since] or finding.periods
+
+
+def _is_consequence(finding: Finding, periods: _Periods, shortages: Sequence[Incident]) -> bool:
+    """Return whether harm happened only during some shortages that can explain it, and not by chance."""
+    if not periods or finding.is_withdrawn:
         return False
     if finding.cause is Cause.OWN_LOAD:
         # A culprit's load is what filled the node, so its own slowdown is the same problem.
         relevant = [
-            each for each in shortages if any(culprit.workload == finding.subject.victim for culprit in each.culprits)
+            each for each in shortages if any(culprit.workload == finding.victim for culprit in each.culprits)
         ]
-    elif finding.resource:
+        return bool(_measure_coverage(periods, _add_margins(relevant))[0] >= _ONLY)
+    if finding.resource:
         relevant = [
             each for each in shortages if (each.node, each.resource) == (finding.subject.node, finding.resource)
         ]
-    else:
-        # Everything happens during a shortage that lasts all day, so its length must fit that of the harm.
-        longest = max(LASTING, 2 * max(end - start for start, end in finding.periods))
-        relevant = [each for each in shortages if _has_starved(each) and each.last_seen - each.start <= longest]
-    covered = [(each.start - _MARGIN, each.last_seen + _MARGIN) for each in relevant]
-    return _measure_coverage(finding.periods, covered) >= _ONLY
+        return bool(_measure_coverage(periods, _add_margins(relevant))[0] >= _ONLY)
+    # Everything happens during a shortage that lasts all day, so its length must fit that of the harm.
+    longest = max(LASTING, 2 * max(end - start for start, end in periods))
+    covered = _add_margins(
+        [each for each in shortages if _has_starved(each) and each.last_seen - each.start <= longest]
+    )
+    if _measure_coverage(periods, covered)[0] < _ONLY:
+        return False
+    return bool(np.mean(_measure_coverage(periods, covered, _SHIFTS_S) >= _ONLY) <= _MAX_CHANCE)
 
 
 def _has_starved(incident: Incident) -> bool:
     return any(victim.harm != [HarmKind.LATENCY] for victim in incident.victims)
 
 
-def _measure_coverage(periods: _Periods, others: _Periods) -> float:
-    """Return the share of the time of some periods that lies within others. An instant counts as one second."""
-    if not periods or not others:
-        return 0.0
+def _add_margins(shortages: Sequence[Incident]) -> Floats:
+    """Return the starts and the ends of the times that some shortages cover, in epoch seconds, shape (2, n)."""
+    if not shortages:
+        return np.zeros((2, 0))
+    starts, ends = _to_seconds(sorted((each.start, each.last_seen) for each in shortages))
+    ends = np.maximum.accumulate(ends)
+    starts[1:] = np.maximum(starts[1:], ends[:-1])  # Overlaps count once.
+    pauses = np.concatenate([[np.inf], starts[1:] - ends[:-1], [np.inf]])
+    margins = np.minimum(_MARGIN_OF_PAUSE * pauses, _MARGIN.total_seconds())
+    return np.array([starts - margins[:-1], ends + margins[1:]])
+
+
+def _measure_coverage(periods: _Periods, covered: Floats, shifts_s: npt.ArrayLike = (0,)) -> Floats:
+    """Return the share of some periods that is `covered`, after each shift. An instant counts as one second."""
     starts, ends = _to_seconds(periods)
     ends = np.maximum(ends, starts + 1)
-    other_starts, other_ends = _to_seconds(sorted(others))
-    other_ends = np.maximum.accumulate(other_ends)
-    other_starts[1:] = np.maximum(other_starts[1:], other_ends[:-1])  # Overlaps count once.
-    shared = np.minimum(ends[:, None], other_ends) - np.maximum(starts[:, None], other_starts)
-    return float(shared.clip(min=0).sum() / (ends - starts).sum())
+    shifts = np.reshape(shifts_s, (-1, 1, 1))
+    shared = np.minimum(ends[:, None] + shifts, covered[1]) - np.maximum(starts[:, None] + shifts, covered[0])
+    return np.asarray(shared.clip(min=0).sum(axis=(1, 2)) / (ends - starts).sum())
 
 
 def _to_seconds(periods: _Periods) -> Floats:
     return np.array([(start.timestamp(), end.timestamp()) for start, end in periods]).T
 
 
-def _group_by_time(slowdowns: Sequence[ServiceSlowdown]) -> dict[str, str]:
+def _group_by_time(slowdowns: Sequence[Finding], periods: Mapping[str, _Periods]) -> dict[str, str]:
     """Return the ID of each finding's problem, which has all services that slow down together."""
-    minutes = {each.id: _list_minutes(each.periods) for each in slowdowns}
-    groups: list[list[ServiceSlowdown]] = []
+    minutes = {each.id: _list_minutes(periods[each.id]) for each in slowdowns}
+    groups: list[list[Finding]] = []
     for finding in slowdowns:
         related = [group for group in groups if any(_slow_down_together(finding, other, minutes) for other in group)]
         groups = [group for group in groups if group not in related]
         groups.append([finding, *(other for group in related for other in group)])
     problem_ids: dict[str, str] = {}
     # The oldest group comes first, so that a new one cannot take its ID.
-    groups.sort(key=lambda group: min((min(minutes[each.id], default=0), each.victim) for each in group))
+    groups.sort(key=lambda group: min((min(minutes[each.id], default=math.inf), each.victim) for each in group))
     for group in groups:
         suspects = Counter(sorted(each.subject.related for each in group if each.subject.related))
         subject = group[0].problem_subject._replace(related=max(suspects, key=suspects.__getitem__, default=""))
@@ -132,30 +165,33 @@ def _list_minutes(periods: _Periods) -> set[int]:
     return {minute for first, stop in bounds for minute in range(first, stop)}
 
 
-def _slow_down_together(one: ServiceSlowdown, other: ServiceSlowdown, minutes: Mapping[str, set[int]]) -> bool:
-    has_same_suspect = one.subject.related == other.subject.related
-    if one.victim == other.victim or (has_same_suspect and one.subject.related):
+def _slow_down_together(one: Finding, other: Finding, minutes: Mapping[str, set[int]]) -> bool:
+    if one.subject.related and one.subject.related == other.subject.related:
         return True
-    if not one.periods or not other.periods:  # The model has found that they follow other services.
-        return has_same_suspect
-    longest = max(len(minutes[one.id]), len(minutes[other.id]))
-    return len(minutes[one.id] & minutes[other.id]) >= _TOGETHER * longest
+    own = minutes[one.id]
+    others = minutes[other.id]
+    if not own or not others:  # The model has found that they follow other services, but never by much.
+        return own == others and one.subject.related == other.subject.related
+    # Two causes of one victim divide its slow minutes between them.
+    compared = min if one.victim == other.victim else max
+    return len(own & others) >= _TOGETHER * compared(len(own), len(others))
 
 
 def add_problems(findings: Findings) -> Findings:
-    """Fill in `Findings.problems` for the period that the findings report."""
-    return replace(findings, problems=list_problems(findings, findings.all_causes))
+    """Fill in `Findings.problems` for the period that the findings report. Background makes no problem."""
+    problems = list_problems(findings, findings.all_causes)
+    return replace(findings, problems=[problem for problem in problems if not problem.is_background])
 
 
 def list_problems(findings: Findings, selected: Iterable[Finding]) -> list[Problem]:
-    """Return the problems of some of the findings, the most urgent first. They describe only those findings."""
+    """Return the problems of some findings, with background, the most urgent first. They describe only those."""
     groups = defaultdict[str, list[Finding]](list)
     for finding in sorted(selected, key=_rank_finding, reverse=True):
         groups[finding.problem_id].append(finding)
     names = shorten_names(findings)
     incidents = {incident.id: incident for incident in findings.incidents}
     problems = [_sum_up(group, incidents, names, findings.until) for group in groups.values()]
-    problems.sort(key=lambda problem: (*_rank_state(groups[problem.id][0]), problem.severity.level), reverse=True)
+    problems.sort(key=lambda problem: _rank_problem(groups[problem.id][0]), reverse=True)
     return link_actions(replace(findings, problems=problems)).problems
 
 
@@ -181,13 +217,18 @@ def _rank_state(finding: Finding) -> tuple[bool, ...]:
     return not finding.is_withdrawn, finding.is_current, not finding.is_solved
 
 
+def _rank_problem(worst: Finding) -> tuple[float, ...]:
+    return *_rank_state(worst), *rank_urgency(worst)
+
+
 def _rank_finding(finding: Finding) -> tuple[float, ...]:
     """Rank the harm of a culprit to others above equally severe harm to itself."""
-    harms_others = finding.problem_subject.aggressor not in finding.victims
+    harms_others = finding.problem_subject.aggressor != finding.victim
     return (
         not finding.is_consequence,
         *_rank_state(finding),
         finding.severity.level,
+        not finding.is_background,
         harms_others,
         *rank_urgency(finding),
     )
@@ -205,20 +246,25 @@ def _sum_up(
         for each in group
         if (each.is_consequence, each.is_withdrawn) == (worst.is_consequence, worst.is_withdrawn)
     ]
-    culprits = _unique(each.subject.aggressor for each in own)
-    suspects = _unique(name for each in own for name in list_suspects(each))
+    harmed = [each for each in own if each.harm.has_loss or is_only_estimated(each)] or own
+    crowd = _list_crowd(harmed)
+    culprits = [] if worst.problem_subject == BUSY_CLUSTER else _unique(each.subject.aggressor for each in own)
+    suspects = _unique(name for each in harmed for name in list_suspects(each))
     was_just_withdrawn = worst.is_withdrawn and not (until and worst.since and until - worst.since > SHOWN_FOR)
     problem = Problem(
         id=worst.problem_id,
         title="",
-        cause=Cause.NEIGHBOUR if culprits else worst.cause,
-        resource=worst.resource,
+        cause=Cause.NEIGHBOUR if culprits else _find_cause(harmed),
+        resource=SharedResource.CPU.value if worst.problem_subject == BUSY_CLUSTER else worst.resource,
         kind=worst.kind,
-        nodes=sorted({node for each in own for node in _list_nodes(each, incidents)}),
+        nodes=sorted({node for each in harmed for node in _list_nodes(each, incidents)}),
         culprits=[] if worst.is_withdrawn else culprits,
         suspects=suspects,
-        victims=_unique(name for each in own for name in each.victims),
-        severity=max((each.severity for each in (worst, *consequences)), key=lambda severity: severity.level),
+        crowd=crowd,
+        victims=_unique(each.victim for each in harmed),
+        impact=worst.impact,
+        severity=worst.severity,
+        is_background=all(each.is_background for each in group),
         state=worst.state,
         needs_action=any(each.needs_action for each in own),
         is_current=worst.is_current or was_just_withdrawn,
@@ -226,7 +272,23 @@ def _sum_up(
         consequences=[each.id for each in consequences],
         incidents=_unique(name for each in group for name in each.incidents),
     )
-    return replace(problem, title=write_title(problem, own, names))
+    return replace(problem, title=write_title(problem, harmed, names))
+
+
+def _find_cause(findings: Sequence[Finding]) -> Cause:
+    """Return the cause of a problem without a culprit. Any known one says more than an unexplained slowdown."""
+    if findings[0].problem_subject == BUSY_CLUSTER:
+        return BUSY_CLUSTER.cause
+    known = (each.cause for each in findings if each.cause is not Cause.UNEXPLAINED and not each.is_background)
+    return next(known, findings[0].cause)
+
+
+def _list_crowd(findings: Sequence[Finding]) -> list[str]:
+    costs = defaultdict[str, float](float)
+    for finding in findings:
+        if isinstance(finding, NoisyNeighbour) and finding.is_in_crowd:
+            costs[finding.aggressor] += finding.request_s or 0.0
+    return sorted(costs, key=lambda name: (-costs[name], name))
 
 
 def list_suspects(finding: Finding) -> list[str]:
@@ -236,7 +298,7 @@ def list_suspects(finding: Finding) -> list[str]:
 
 def _list_nodes(finding: Finding, incidents: Mapping[str, Incident]) -> list[str]:
     if isinstance(finding, NodeFinding):
-        return finding.node.split(", ")
+        return [finding.node]
     nodes = [incidents[name].node for name in finding.incidents if name in incidents]
     if not nodes and isinstance(finding, NoisyNeighbour) and finding.contention:
         return finding.contention.nodes

@@ -5,12 +5,13 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from featurestore.findings.harm import SEVERE_SLOWDOWN
+from featurestore.findings.harm import find_main_origin
 from featurestore.findings.ranking import RESOURCE_NAMES
-from featurestore.records.causes import CAUSES
+from featurestore.records.causes import CAUSES, Cause
 from featurestore.records.finding_parts import ContentionKind, Harm
-from featurestore.records.findings import Finding, NoisyNeighbour, OwnCause, SlowRollout
+from featurestore.records.findings import BUSY_CLUSTER, Finding, NodeFinding, NoisyNeighbour, OwnCause, SlowRollout
 from featurestore.records.hourly_loss import EVENTS
+from featurestore.records.impact import IMPACT
 from featurestore.records.incidents import SharedResource
 from featurestore.records.problems import Problem
 from featurestore.records.shortage_wording import SHORTAGE_WORDING
@@ -41,16 +42,36 @@ def write_title(problem: Problem, findings: Sequence[Finding], names: Names) -> 
     if worst.is_withdrawn:
         victims = join_workloads(problem.victims, names, 1)
         return f"The data no longer shows that {name_cause(worst, names)} harmed {victims}."
+    worst = replace(worst, origin=find_main_origin(findings))
+    is_on_single_nodes = all(isinstance(finding, NodeFinding) for finding in findings)
+    if worst.problem_subject == BUSY_CLUSTER and not (is_on_single_nodes or worst.harm.is_disruptive):
+        return _describe_busy_cluster(problem, worst, names)
     if isinstance(worst, NoisyNeighbour):
         n_others = len(problem.victims) - 1
         more = f"; {count_noun(n_others, 'more victim')}" if n_others else ""
         return f"{_describe_pair(worst, problem.nodes, names)}{more}."
     counts = {name: sum(getattr(finding.harm, name) or 0.0 for finding in findings) for name in EVENTS}
     whole = replace(worst, harm=replace(worst.harm, **counts))
-    sentence = _fill_sentence(whole, problem.victims, problem.nodes, _name_origin(worst), names)
+    origin = _name_origin(worst) if worst.cause is problem.cause else CAUSES[problem.cause].name
+    sentence = _fill_sentence(whole, problem.cause, problem.victims, problem.nodes, origin, names)
     if problem.suspects:
         sentence += f" (suspect: {join_workloads(problem.suspects, names, 2)})"
     return f"{sentence}: {describe_effect(whole)}."
+
+
+def _describe_busy_cluster(problem: Problem, worst: Finding, names: Names) -> str:
+    sentence = _fill_sentence(worst, Cause.CROWDING, problem.victims, [], CAUSES[Cause.CROWDING].name, names)
+    if problem.crowd:
+        sentence += f" (most load: {join_workloads(problem.crowd, names, 2)})"
+    return f"{sentence}: {describe_impact(worst) or describe_effect(worst)}."
+
+
+def describe_impact(finding: Finding) -> str:
+    """Say what a finding's problem did to its victim in the worst hour, or return "" if that is unknown."""
+    if not finding.impact:
+        return ""
+    measure = "latency" if finding.harm.request_s else "time running or waiting"
+    return f"{format_change(finding.impact)} {measure} in the worst hour"
 
 
 def _name_origin(finding: Finding) -> str:
@@ -63,12 +84,12 @@ def _name_origin(finding: Finding) -> str:
 
 def describe_consequences(problem: Problem, findings: Sequence[Finding], names: Names) -> str:
     """Say what else happened only while a problem's cause was active, given all its findings, or return ""."""
-    consequences = [each for each in findings if each.id in problem.consequences]
+    consequences = [each for each in findings if each.id in problem.consequences and not each.is_background]
     pairs = [each for each in findings if isinstance(each, NoisyNeighbour) and each.incidents and not each.is_solved]
     slowed = [each for each in consequences if not each.incidents]
-    slowed += [pair for pair in pairs if (pair.remote_slowdown or 0.0) >= SEVERE_SLOWDOWN]
-    hurt = {name for each in consequences if each.incidents for name in each.victims}.difference(problem.victims)
-    groups = {"suffered": hurt, "slowed down on all nodes": {name for each in slowed for name in each.victims}}
+    slowed += [pair for pair in pairs if (pair.remote_slowdown or 0.0) >= IMPACT.own_cause]
+    hurt = {each.victim for each in consequences if each.incidents}.difference(problem.victims)
+    groups = {"suffered": hurt, "slowed down on all nodes": {each.victim for each in slowed}}
     clauses = []
     for verb, group in groups.items():
         if victims := sorted(group.difference(problem.culprits)):
@@ -76,14 +97,16 @@ def describe_consequences(problem: Problem, findings: Sequence[Finding], names: 
     return f"Possible consequence: at the same times, {', and '.join(clauses)}." if clauses else ""
 
 
-def _fill_sentence(finding: Finding, victims: Sequence[str], nodes: Sequence[str], cause: str, names: Names) -> str:
+def _fill_sentence(
+    finding: Finding, cause: Cause, victims: Sequence[str], nodes: Sequence[str], origin: str, names: Names
+) -> str:
     place = join_names(nodes, 3)
     wording = SHORTAGE_WORDING.get(finding.resource)
-    return CAUSES[finding.cause].sentence.format(
+    return CAUSES[cause].sentence.format(
         victims=join_workloads(victims, names, 1),
         were="was" if len(victims) == 1 else "were",
         harmed=_choose_verb(finding),
-        cause=cause,
+        cause=origin,
         origin=f" ({finding.origin})" if finding.origin else "",
         nodes=place,
         resource=_name_resource(finding),
@@ -91,8 +114,12 @@ def _fill_sentence(finding: Finding, victims: Sequence[str], nodes: Sequence[str
     )
 
 
+def _is_disruptive(finding: Finding) -> bool:
+    return finding.harm.is_disruptive if finding.harm.has_loss else finding.disruptions > 0
+
+
 def _choose_verb(finding: Finding) -> str:
-    if finding.harm.is_disruptive or finding.disruptions:
+    if _is_disruptive(finding):
         return "harmed"
     is_only_estimated = finding.slowdown is not None and not (finding.harm.has_loss or finding.is_solved)
     return "can slow down" if is_only_estimated and finding.subject.aggressor else "slowed down"
@@ -114,9 +141,9 @@ def _describe_pair(pair: NoisyNeighbour, nodes: Sequence[str], names: Names) -> 
     if pair.origin:
         means += f" ({pair.origin})"
     if is_own:
-        action = "harmed each other" if harm.is_disruptive or pair.disruptions else "slowed each other down"
+        action = "harmed each other" if _is_disruptive(pair) else "slowed each other down"
         return f"The replicas of {victim} {action}{means}: {effect}"
-    sentence = _fill_sentence(pair, [pair.victim], nodes, aggressor, names) + means
+    sentence = _fill_sentence(pair, pair.cause, [pair.victim], nodes, aggressor, names) + means
     # The proof of a solved problem follows its title, and has the figures.
     return sentence if pair.is_solved else f"{sentence}: {effect}"
 

@@ -259,7 +259,11 @@ def _build_fit(design: WindowDesign, effects: _Effects) -> WindowFit:
 
 def add_other_slowdowns(fit: WindowFit, design: WindowDesign) -> WindowFit:
     """Complete a quiet victim's fit, given a design that needs the peers but no neighbours."""
-    return replace(fit, other_slowdowns=_find_other_slowdowns(design, _fit_common(design)))
+    over_time = _fit_common(design)
+    first_peer = design.stack_covariates().shape[1]
+    shared = design.peers @ over_time.effects[first_peer : first_peer + design.peers.shape[1]]
+    parts = {**fit.parts, Part.SHARED_BACKEND: shared[design.window_index].astype(np.float32)}
+    return replace(fit, parts=parts, other_slowdowns=_find_other_slowdowns(design, over_time))
 
 
 def _fit_common(design: WindowDesign) -> ComparisonResult:

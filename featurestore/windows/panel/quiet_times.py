@@ -16,6 +16,7 @@ import numpy as np
 from scipy import optimize
 
 from featurestore.array_types import Floats, Ints, Mask, Singles
+from featurestore.numeric.minutes import MINUTES_PER_HOUR
 from featurestore.windows.least_squares import MAX_PERSISTENCE, MIN_NOISE_SD, averaging, divide
 from featurestore.windows.panel.panel import Panel
 
@@ -31,12 +32,25 @@ _JOINT_Z = 2.5
 
 @dataclass(frozen=True, slots=True)
 class VictimRows:
-    """Where and when each row was measured, as codes from 0. Rows are sorted by pod and time."""
+    """Where and when each row was measured, as codes from 0. Rows are sorted by pod and time.
+
+    A row begins in the `minute` of its hour, and lasts for `window_minutes`.
+    """
 
     pod: Ints
     window: Ints
     hour: Ints
     n_hours: int
+    minute: Ints
+    window_minutes: int = 1
+
+    def sum_by_minute(self, values: Floats | Singles | Mask) -> Floats:
+        """Return the sum of each minute, shape (n_hours, 60)."""
+        sums = np.zeros(self.n_hours * MINUTES_PER_HOUR)
+        for offset in range(self.window_minutes):
+            minute = np.minimum(self.minute + offset, MINUTES_PER_HOUR - 1)
+            sums += np.bincount(self.hour * MINUTES_PER_HOUR + minute, values, len(sums))
+        return sums.reshape(self.n_hours, MINUTES_PER_HOUR) / self.window_minutes
 
     def sum_by_hour(self, values: Floats | Singles | Mask) -> Floats:
         """Return the sum of each hour, shape (n_hours,)."""
@@ -136,4 +150,5 @@ def index_rows(panel: Panel, rows: Ints) -> VictimRows:
     pod = np.unique(panel.pod[rows], return_inverse=True)[1]
     window = panel.window[rows].astype(np.int64)
     hour = np.searchsorted(panel.hours, panel.window_start[window], "right") - 1
-    return VictimRows(pod, window, hour, len(panel.hours))
+    minute = (panel.window_start[window] % 3600 // 60).astype(np.int64)
+    return VictimRows(pod, window, hour, len(panel.hours), minute, max(round(panel.window_s / 60), 1))

@@ -189,8 +189,8 @@ class _Victim:
             wait = wait - from_limit
             from_pods = explained + shared
         from_pods = from_pods * ~(is_idle | is_pinned)
-        self.charge(Remainder.CROWDING, from_pods)
-        self.charge(Remainder.UNEXPLAINED, wait - from_pods)
+        self.charge(Cause.CROWDING, from_pods)
+        self.charge(Cause.UNEXPLAINED, wait - from_pods)
         exposed_wait = exposure**2 * wait[:, None]
 
         # blocks = sum(x) ** 2 / sum(x ** 2), where x is a block's squared exposure (Kish's effective sample size)

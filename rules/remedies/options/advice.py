@@ -42,6 +42,16 @@ _ADVICE: Final = {
         "Move pods off {nodes}, or add nodes.",
         "Latency rises with the load that many pods cause together.",
     ),
+    Cause.CROWDING: (
+        ActionKind.REDUCE_USAGE,
+        "Lower the CPU load of the nodes: run less batch work at once, or try more nodes and measure again.",
+        "Latency rises with the load that many pods cause together.",
+    ),
+    Cause.UNEXPLAINED: (
+        ActionKind.CHECK_BACKEND,
+        "Check the databases and services behind {victims}, and what changed at those times.",
+        "No neighbour, node, limit, rollout or load explains the slowdown.",
+    ),
     Cause.SLOW_REPLICA: (
         ActionKind.MOVE_REPLICA,
         "Move the slow replicas of {victims} to other nodes.",
@@ -73,6 +83,7 @@ _ADVICE: Final = {
 def propose(state: PlanState, findings: Sequence[Finding]) -> Option:
     """Return an option without changes, which is always possible."""
     worst = findings[0]
+    subjects = [finding.subject for finding in findings]
     if isinstance(worst, WorkOutsidePods | UnknownCause):
         return _advise_examination(state, worst, [each for each in findings if isinstance(each, NodeFinding)])
     if isinstance(worst, OwnLoad) and worst.origin:
@@ -88,8 +99,9 @@ def propose(state: PlanState, findings: Sequence[Finding]) -> Option:
         if starters:
             title = f"Stagger the starts of {join_names(starters)}, or raise their requests so that they spread out."
             reason = f"{worst.node} ran short of {SharedResource(worst.resource).label}: {worst.detail}."
-            return Option(ActionKind.REDUCE_USAGE, title, Draft(state), {worst.subject: 1.0}, False, reason=reason)
-    subjects = [finding.subject for finding in findings]
+            return Option(
+                ActionKind.REDUCE_USAGE, title, Draft(state), dict.fromkeys(subjects, 1.0), False, reason=reason
+            )
     kind, title, reason = _ADVICE[subjects[0].cause]
     suspects = (
         [name for name in worst.suspects if not state.is_foreign(name)] if isinstance(worst, SlowReplica) else []
@@ -108,12 +120,12 @@ def propose(state: PlanState, findings: Sequence[Finding]) -> Option:
         title = "Ask the platform team to protect {victims}; no safe change was found in this namespace."
     elif state.team and kind in (ActionKind.DRAIN_NODE, ActionKind.CORRECT_REQUESTS):
         title = "Ask the platform team to examine {nodes}."
-    if isinstance(findings[0], NodeFinding) and findings[0].slowdown is None:
+    if isinstance(findings[0], NodeFinding) and findings[0].slowdown is None and findings[0].resource:
         reason = (
             f"{findings[0].node} ran short of {SharedResource(findings[0].resource).label}: {findings[0].detail}."
         )
-    others = set(list_victims(findings)) - {subjects[0].aggressor}
-    victims = join_names(sorted(others or list_victims(findings)))
+    others = [name for name in list_victims(findings) if name != subjects[0].aggressor]
+    victims = join_names(others or list_victims(findings))
     nodes = join_names(subject.node for subject in subjects)
     title = title.format(victims=victims, nodes=nodes, aggressor=subjects[0].aggressor)
     return Option(kind, title, Draft(state), dict.fromkeys(subjects, 1.0), is_predicted=False, reason=reason)
@@ -154,7 +166,7 @@ def _advise_examination(
     elif wording:
         title = f"Find what takes the {SharedResource(worst.resource).label} on {nodes}. {wording.next_step}"
     else:
-        victims = sorted({name for finding in findings for name in finding.victims})
+        victims = sorted({finding.victim for finding in findings})
         title = f"Compare the logs of {join_names(victims)} from just before they exited."
     shares = {finding.subject: 1.0 for finding in findings}
     return Option(ActionKind.EXAMINE_NODE, title, Draft(state), shares, is_predicted=False, reason=reason)

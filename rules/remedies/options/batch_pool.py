@@ -119,12 +119,12 @@ def move_members(state: PlanState, new_nodes: Sequence[Node], members: Sequence[
 def is_accepted_harm(state: PlanState, finding: Finding) -> bool:
     """Return whether a finding only slows down consenting members of the pool, and the pool is its cause."""
     pool = {node.name for node in state.cluster.state.nodes if is_in_pool(node)}
-    if not pool or not finding.victims or is_disruptive(finding) or finding.harm.is_disruptive:
+    if not pool or is_disruptive(finding) or finding.harm.is_disruptive:
         return False
     if isinstance(finding, NoisyNeighbour):
         involved = [finding.victim, finding.aggressor]
     elif isinstance(finding, OvercommittedNode) and finding.node in pool:
-        involved = finding.victims
+        involved = [finding.victim]
     else:
         return False
     with ErrorBoundary():

@@ -1,6 +1,6 @@
 """Drain a slow node or, if some of its pods must stay, move only its victims."""
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 from datetime import timedelta
@@ -17,36 +17,70 @@ from rules.remedies.delivery.commands import kubectl
 from rules.remedies.edits import replace_pods
 from rules.remedies.model.cluster import Cluster, kind_of
 from rules.remedies.model.patches import read_mapping
-from rules.remedies.state import Blocked, Draft, Option, PlanState, join_names
+from rules.remedies.state import Blocked, Draft, Option, PlanState, count_nodes, join_names
 from rules.view.workloads import LabelSelector
 
 REASON: Final = "No pod explains its slowness. Look for CPU steal or a process outside pods."
+_DRAIN_TITLE: Final = "Drain or replace {}."
 _COST: Final = "The node takes no new pods, so a node autoscaler may add 1 node."
 #: Incidents alone justify a drain if they add up to this.
 _MIN_SHORTAGE: Final = timedelta(minutes=10)
 
 
 def propose(state: PlanState, findings: Sequence[SlowNode]) -> Option:
-    """Evict as much as the safety rules allow."""
-    [finding] = findings
-    node = finding.node
-    short_for = sum((end - start for start, end in finding.periods), timedelta(0))
-    if finding.slowdown is None and short_for < _MIN_SHORTAGE:
+    """Empty each slow node as far as the safety rules allow, the worst first."""
+    by_node = defaultdict[str, list[SlowNode]](list)
+    for finding in findings:
+        by_node[finding.node].append(finding)
+    draft = Draft(state)
+    options = {}
+    obstacles = []
+    for node, own in by_node.items():
+        try:
+            options[node] = _empty_node(draft, own)
+        except Blocked as reason:
+            obstacles.append(reason)
+        else:
+            draft = options[node].draft
+    if not options:
+        raise obstacles[0]
+    if len(options) == 1:
+        [option] = options.values()
+        return option
+    parts = list(options.values())
+    nodes = join_names(sorted(options))
+    is_drain = all(part.title == _DRAIN_TITLE.format(node) for node, part in options.items())
+    return replace(
+        parts[-1],
+        title=_DRAIN_TITLE.format(nodes) if is_drain else f"Cordon {nodes}, and move their slow pods off them.",
+        shares={subject: share for part in parts for subject, share in part.shares.items()},
+        is_predicted=all(part.is_predicted for part in parts),
+        cost=f"The nodes take no new pods, so a node autoscaler may add {count_nodes(len(parts))}.",
+        rejected=[reason for part in parts for reason in part.rejected],
+    )
+
+
+def _empty_node(earlier: Draft, findings: Sequence[SlowNode]) -> Option:
+    """Add the changes for the findings of one node to the `earlier` ones."""
+    state = earlier.state
+    node = findings[0].node
+    short_for = max(sum((end - start for start, end in each.periods), timedelta(0)) for each in findings)
+    if all(finding.slowdown is None for finding in findings) and short_for < _MIN_SHORTAGE:
         raise Blocked("the node ran short only briefly")
-    if finding.suspects:
+    if any(finding.suspects for finding in findings):
         raise Blocked("its pods may exhaust the burst credits of the next node too")
     if not state.cluster.is_known:
         raise Blocked("the Kubernetes API was not read, so disruption budgets and free room are unknown")
-    draft = Draft(replace(state, cluster=cordon(state.cluster, [node])))
+    draft = replace(earlier, state=replace(state, cluster=cordon(state.cluster, [node])))
     _check_peak(draft.state)
     try:
         draft = _drain(draft, node, LabelSelector())
     except Blocked as reason:
-        option = _move_victims(draft, finding, str(reason))
+        option = _move_victims(draft, findings, str(reason))
     else:
-        title = f"Drain or replace {node}."
-        option = Option(ActionKind.DRAIN_NODE, title, draft, {finding.subject: 1.0}, cost=_COST, reason=REASON)
-    _check_destinations(state, option.draft.state.cluster, finding)
+        shares = {finding.subject: 1.0 for finding in findings}
+        option = Option(ActionKind.DRAIN_NODE, _DRAIN_TITLE.format(node), draft, shares, cost=_COST, reason=REASON)
+    _check_destinations(state, option.draft.state.cluster, findings[0])
     return option
 
 
@@ -72,10 +106,11 @@ def _check_destinations(state: PlanState, after: Cluster, finding: SlowNode) -> 
         raise Blocked("the nodes that would take its pods are as slow")
 
 
-def _move_victims(draft: Draft, finding: SlowNode, obstacle: str) -> Option:
+def _move_victims(draft: Draft, findings: Sequence[SlowNode], obstacle: str) -> Option:
     """Move each victim that may leave. `obstacle` says why the other pods stay."""
     cluster = draft.state.cluster
-    present = [victim for victim in finding.victims if finding.node in cluster.nodes_of(victim)]
+    node = findings[0].node
+    present = [finding.victim for finding in findings if node in cluster.nodes_of(finding.victim)]
     moved = []
     rejected = []
     for victim in present:
@@ -83,7 +118,7 @@ def _move_victims(draft: Draft, finding: SlowNode, obstacle: str) -> Option:
         if selector is None or not selector.labels or kind_of(victim) == "DaemonSet":
             continue
         try:
-            draft = _evict_or_restart(draft, finding.node, victim, LabelSelector(selector.labels))
+            draft = _evict_or_restart(draft, node, victim, LabelSelector(selector.labels))
         except Blocked as reason:
             rejected.append(str(reason))
         else:
@@ -92,9 +127,9 @@ def _move_victims(draft: Draft, finding: SlowNode, obstacle: str) -> Option:
         raise Blocked(obstacle)
     return Option(
         ActionKind.DRAIN_NODE,
-        f"Cordon {finding.node}, and move {join_names(moved)} off it.",
-        replace(draft, notes=(f"The node is not drained, because {obstacle}.",)),
-        {finding.subject: len(moved) / len(present)},
+        f"Cordon {node}, and move {join_names(moved)} off it.",
+        replace(draft, notes=(*draft.notes, f"{node} is not drained, because {obstacle}.")),
+        {each.subject: 1.0 for each in findings if each.victim in moved or each.victim not in present},
         is_predicted=moved == present,
         cost=_COST,
         reason=REASON,
@@ -112,8 +147,9 @@ def _evict_or_restart(draft: Draft, node: str, workload: str, selector: LabelSel
         if not _can_restart(cluster, workload):
             raise
     undo = kubectl(cluster, "uncordon", node)
-    if not draft.changes:
-        draft = replace(draft, changes=(Change(node, "cordon", kubectl(cluster, "cordon", node), undo=undo),))
+    if all(change.target != node for change in draft.changes):
+        change = Change(node, "cordon", kubectl(cluster, "cordon", node), undo=undo)
+        draft = replace(draft, changes=(*draft.changes, change))
     return restart_pods(draft, workload, undo)
 
 

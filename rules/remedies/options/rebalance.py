@@ -8,6 +8,7 @@ import math
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
+from statistics import median_high
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -15,7 +16,7 @@ from msgspec import structs
 
 from featurestore.findings.cluster_load import ClusterLoad
 from featurestore.records.finding_parts import ActionKind, Change, ComparedOption
-from featurestore.records.findings import Finding, NoisyNeighbour, OvercommittedNode
+from featurestore.records.findings import Crowding, Finding, NoisyNeighbour, OvercommittedNode
 from featurestore.records.incidents import ResourceKind
 from featurestore.records.load_curves import follows_load
 from pipeline.formats import format_number, format_share
@@ -97,12 +98,10 @@ _FORECAST_NOTE: Final = "The gain is a forecast, whose accuracy has been tested 
 def propose(state: PlanState) -> Option | None:
     """Answer the findings that follow the load, or return None if the remedies for single pairs should."""
     load = state.load
-    if load is None or all(map(runs_on_every_node, load.curves)):
+    covered = [finding for finding in state.unresolved if is_forecast(state, finding)]
+    if load is None or not covered:
         return None
-    covered = [finding for finding in state.unresolved if _follows_load(finding, load)]
     nodes = _Nodes(state, load)
-    if not covered or nodes.new_cores < _MIN_NODE_CORES:
-        return None
     ranking = _Ranking(state, load, nodes, may_add_nodes=warrants_nodes(covered))
     if ranking.holds:
         return _Proposal(state, ranking, covered).build()
@@ -110,10 +109,10 @@ def propose(state: PlanState) -> Option | None:
 
 
 def _has_many_causes(findings: Sequence[Finding]) -> bool:
-    """Return whether there are more than a few problems, none of which does most of the harm."""
+    """Return whether there are more than a few causes, none of which does most of the harm."""
     harm = defaultdict[str, float](float)
     for finding in findings:
-        harm[finding.problem_id] += importance(finding)
+        harm[finding.subject.aggressor or finding.cause] += importance(finding)
     return len(harm) > MAX_CHANGED and max(harm.values()) < sum(harm.values()) / 2
 
 
@@ -131,14 +130,18 @@ def _advise_without_forecast(state: PlanState, covered: Sequence[Finding]) -> Op
     )
 
 
-def _follows_load(finding: Finding, load: ClusterLoad) -> bool:
-    if is_disruptive(finding) or finding.kind is not ResourceKind.COMPUTE:
+def is_forecast(state: PlanState, finding: Finding) -> bool:
+    """Return whether a finding follows the load in a cluster in which any load hurts."""
+    load = state.load
+    if load is None or is_disruptive(finding) or finding.kind is not ResourceKind.COMPUTE:
+        return False
+    if all(map(runs_on_every_node, load.curves)) or median_high(load.nodes.values() or [0]) < _MIN_NODE_CORES:
         return False
     if isinstance(finding, OvercommittedNode):
         return not finding.is_joint_start
     if isinstance(finding, NoisyNeighbour):
         return follows_load(finding.victim, finding.signal, finding.resource, load.curves)
-    return False
+    return isinstance(finding, Crowding)
 
 
 class _Nodes:
@@ -671,13 +674,19 @@ class _Proposal:
         return " ".join(sentences)
 
     def _advise(self, option: Option) -> Option:
-        """Word the choice to do nothing."""
-        title = "Leave the nodes as they are; neither new nodes nor a new pool for batch work are worth their cost."
-        reason = (
-            f"each further tenth of the CPUs must win back {format_share(_PRICE_OF_A_TENTH)} of the time that"
-            " requests would take without interference"
+        """Show the best number of plain nodes as advice, because no layout is worth its price."""
+        ranking = self._ranking
+        layout = max(map(ranking.grow, self._nodes.counts), key=ranking.subtract_price)
+        added = node_groups.describe_nodes(self._list_plain_nodes(layout))
+        note = (
+            f"The plan adds nodes only if each further tenth of the CPUs wins back {format_share(_PRICE_OF_A_TENTH)}"
+            " of the time that requests would take without interference. These win back less."
         )
-        if not self._ranking.may_add_nodes:
-            reason = "all of these findings have the severity info"
-        rejected = [f"No new nodes: {reason}.", *option.rejected]
-        return replace(option, kind=ActionKind.REDUCE_USAGE, title=title, rejected=rejected)
+        return replace(
+            option,
+            kind=ActionKind.REDUCE_USAGE,
+            title=f"Consider adding {added}, if the gain is worth their cost to you.",
+            draft=replace(option.draft, notes=(note, *option.draft.notes, _FORECAST_NOTE)),
+            cost=self._describe_cost(layout),
+            compared=[self._compare(self._add_plain_nodes(layout)), DOING_NOTHING],
+        )

@@ -220,7 +220,7 @@ def protect_victims(state: PlanState, findings: Sequence[Finding]) -> Option | N
     requests = {name: loss.request for name, loss in losses.items()}
     option = _raise_requests(state, (), requests, needs, MEMORY, optional=losses)
     raised = option.draft.changed_workloads
-    shares = {finding.subject: 1.0 for finding in findings if not raised.isdisjoint(finding.victims)}
+    shares = {finding.subject: 1.0 for finding in findings if finding.victim in raised}
     reason = f"A node ran out of memory, and {join_names(losses)} used more than requested."
     risk = "A node can still run out of memory, and then loses another pod that exceeds its request."
     if isinstance(findings[0], OwnMemory):

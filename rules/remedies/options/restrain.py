@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Final, NamedTuple
 
+from featurestore.findings.harm import find_main_origin
 from featurestore.records.finding_parts import ActionKind, WorstOccurrence, count_spare_cpus
 from featurestore.records.findings import Finding, NoisyNeighbour, Subject
 from featurestore.records.incidents import REREADING, ResourceKind, SharedResource
@@ -67,7 +68,7 @@ def propose(state: PlanState, findings: Sequence[Finding]) -> Option | None:
     option = None
     if _is_advisor(state, worst):
         option = _name_own_settings(state, worst.aggressor, {each.subject: 1.0 for each in findings})
-    elif occurrence and worst.origin == REREADING:
+    elif occurrence and find_main_origin(findings) == REREADING:
         option = _end_rereading(state, occurrence, shares)
     elif occurrence and worst.resource == SharedResource.MEMORY:
         option = _limit_memory(state, occurrence, shares, leaks=is_leak(worst))
@@ -89,7 +90,7 @@ def is_defect(state: PlanState, findings: Sequence[Finding]) -> bool:
     worst = findings[0]
     if state.is_foreign(worst.subject.aggressor):
         return False
-    return is_leak(worst) or worst.origin == REREADING or _is_advisor(state, worst)
+    return is_leak(worst) or find_main_origin(findings) == REREADING or _is_advisor(state, worst)
 
 
 def _is_advisor(state: PlanState, finding: Finding) -> bool:

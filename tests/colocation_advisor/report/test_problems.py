@@ -20,7 +20,6 @@ from featurestore.findings.ranking import Evidence, build_findings
 from featurestore.incidents.loss import tabulate_loss
 from featurestore.records.causes import IncidentCause
 from featurestore.records.finding_parts import (
-    Account,
     Action,
     Change,
     Circumstances,
@@ -28,7 +27,6 @@ from featurestore.records.finding_parts import (
     ContentionKind,
     FindingState,
     Harm,
-    LostTime,
     Receipt,
     Severity,
 )
@@ -93,14 +91,14 @@ def test_a_hot_cluster_has_its_worst_problem_in_the_first_24_lines(monkeypatch: 
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
     monkeypatch.setenv("COLUMNS", "80")
     pairs = [replace(SLOW, victim=f"web-{number}", aggressor=f"hog-{number % 60}") for number in range(300)]
-    lost = LostTime(10.0, {"hog-50": 4.0, "hog-51": 3.0, "hog-52": 2.0, "hog-53": 1.0}, 0.0, 0.0)
-    findings = report(findings=[*pairs, KILL], plan=[FIX], lost_time=Account(lost, {}))
+    small = [replace(SLOW, aggressor=f"hog-{7 + cost}0", request_s=9 - cost, is_background=True) for cost in range(4)]
+    findings = report(findings=[*pairs, KILL, *small], plan=[FIX])
     lines = Text.from_ansi(render_summary(findings)).plain.splitlines()
     assert len(lines) <= 47
     assert re.search(
         "CRITICAL leak .* Fix: Request memory.*share of the load", " ".join(" ".join(lines[:24]).split())
     )
-    assert re.findall(r"hog-5\d", " ".join(lines)) == ["hog-50", "hog-51", "hog-52"]
+    assert re.findall(r"(hog-\d+) \(", " ".join(" ".join(lines).split())) == ["hog-70", "hog-80", "hog-90"]
 
 
 def test_seven_culprits_are_named_with_their_resource_and_victim() -> None:
@@ -144,8 +142,8 @@ def test_only_harm_in_the_newest_sample_is_still_going_on(calm_s: int, status: s
 
 def test_one_cause_on_several_nodes_is_one_problem() -> None:
     harm = Harm(restarts=2)
-    causes = [WorkOutsidePods(node=node, resource="cpu", victims=[f"web-{node}"], harm=harm) for node in ("n1", "n2")]
-    causes.append(WorkOutsidePods(node="n3", resource="memory", victims=["db"], harm=Harm(restarts=1)))
+    causes = [WorkOutsidePods(node=node, resource="cpu", victim=f"web-{node}", harm=harm) for node in ("n1", "n2")]
+    causes.append(WorkOutsidePods(node="n3", resource="memory", victim="db", harm=Harm(restarts=1)))
     findings = report(other_causes=causes)
     of_cpu, of_memory = add_problems(findings).problems
     assert all(part in of_cpu.title for part in ("CPU", "n1", "n2", "restarted 4 times"))

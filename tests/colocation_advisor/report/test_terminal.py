@@ -86,14 +86,12 @@ def test_summary_names_a_workload_that_mainly_waits_for_its_own_limit() -> None:
     assert "worker waited up to 3 h" in render_summary(Findings(waiting=waiting))
 
 
-def test_a_busy_cluster_has_one_row_for_each_aggressor_and_names_the_costliest() -> None:
+def test_a_busy_cluster_has_one_row_for_each_aggressor() -> None:
     pairs = [("a", "hog"), ("b", "hog"), ("c", "hog"), ("d", "job")]
     harms = [NoisyNeighbour(victim=victim, aggressor=name, harm=Harm(kills=1)) for victim, name in pairs]
-    lost = LostTime(10.0, {"api": 4.0, "hog": 3.0, "cache": 2.0, "tiny": 1.0}, 0.0, 0.0)
-    text = render_summary(add_problems(Findings(findings=harms, lost_time=Account(lost, {"a": lost}))), limit=1)
+    text = render_summary(add_problems(Findings(findings=harms)), limit=1)
     assert "hog harmed a: OOM-killed once; 2 more victims." in text
     assert "... and 1 more" in text
-    assert [name for name in lost.aggressors if f"{name} (" in text] == ["api", "hog", "cache"]
 
 
 @pytest.mark.parametrize("length", [30, 45, 70])

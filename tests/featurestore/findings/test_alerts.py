@@ -5,6 +5,7 @@ from datetime import date, datetime, timedelta
 import pytest
 from msgspec.structs import replace
 
+from featurestore.findings.loss_rows import cut_loss
 from featurestore.findings.problems.alerts import AlertOptions, update_alerts
 from featurestore.findings.problems.grouping import add_problems
 from featurestore.findings.published import encode_plan
@@ -13,9 +14,12 @@ from featurestore.findings.states import keep_unsupported
 from featurestore.records.causes import IncidentCause
 from featurestore.records.finding_parts import Acceptance, FindingState, Severity
 from featurestore.records.findings import Findings, NoisyNeighbour
+from featurestore.records.hourly_loss import to_loss_table
 from featurestore.records.incidents import HarmKind, IncidentConsumer, IncidentVictim, SharedResource
 from featurestore.records.problems import Alert
+from pipeline.records import Period
 from tests.support.metrics import list_alert_labels
+from tests.support.minute_loss import MinuteLoss
 from tests.support.plan_clusters import HOG, WEB
 from tests.support.sample_findings import UNTIL
 from tests.support.sample_incidents import build_kill
@@ -24,7 +28,8 @@ from tests.support.snapshots import snapshot
 CART = "shop/deployment/cart"
 SLOW = NoisyNeighbour(victim=WEB, aggressor=HOG, slowdown=0.4, severity=Severity.WARNING, last_seen=UNTIL)
 WORSE = replace(SLOW, victim=CART, slowdown=2.0, severity=Severity.CRITICAL)
-BURST = build_kill(0, resource=SharedResource.CPU, victims=[IncidentVictim(workload=WEB, harm=[HarmKind.LATENCY])])
+HURT = IncidentVictim(workload=WEB, harm=[HarmKind.LATENCY])
+BURST = build_kill(5, resource=SharedResource.CPU, victims=[HURT], last_seen=UNTIL)
 IN_BURST = replace(SLOW, slowdown=None, incidents=[BURST.id])
 
 
@@ -32,51 +37,98 @@ def at(minutes: float) -> datetime:
     return UNTIL + timedelta(minutes=minutes)
 
 
-def update(minutes: float, previous: list[Alert], *causes, incidents=(BURST,), **fields) -> list[Alert]:
+def plant(*spells: tuple[range, float], victims=(SLOW,), share: float = 1.0) -> MinuteLoss:
+    """Return a loss in which some minutes took a multiple of the usual time."""
+    loss = MinuteLoss(range(-120, 900))
+    for finding in victims:
+        for minutes, factor in spells:
+            loss.slow_down(finding, minutes, factor, share)
+    return loss
+
+
+#: For the hour up to `UNTIL`, all requests take 40 % longer.
+HOUR_OF_DELAY = plant((range(-60, 0), 1.4), victims=(SLOW, WORSE))
+#: In `BURST`, one replica of ten takes four times as long.
+SHORT_DELAY = plant((range(-5, 0), 4), share=0.1)
+
+
+def update(
+    minutes: float, previous: list[Alert], *causes, loss=HOUR_OF_DELAY, incidents=(BURST,), trained=None, **fields
+) -> list[Alert]:
     findings = add_problems(Findings(**fields).with_causes(causes))
-    return update_alerts(findings, incidents, previous, AlertOptions(at(minutes)))
+    known = to_loss_table(cut_loss(loss.build(), Period(at(-120), at(minutes))))
+    return update_alerts(findings, incidents, known, previous, AlertOptions(at(minutes), trained=trained))
 
 
-def test_a_slowdown_fires_after_30_minutes_and_lasts_down_to_half_the_threshold() -> None:
-    assert update(0, [], replace(SLOW, slowdown=0.24)) == []
-    [alert] = update(20, update(0, [], SLOW), SLOW)
-    assert (alert.name, alert.starts_at) == ("ColocationNoisyNeighbour", at(30))
-    assert update(40, [alert], replace(SLOW, slowdown=0.13))[0].is_firing(at(40))
-    assert update(40, [alert], replace(SLOW, slowdown=0.12))[0].ends_at == at(40)
+def list_firing(loss: MinuteLoss, until: int) -> list[int]:
+    """Return the updates, one every ten minutes, after which an alert fires."""
+    alerts: list[Alert] = []
+    firing = []
+    for minutes in range(0, until, 10):
+        alerts = update(minutes, alerts, SLOW, loss=loss)
+        firing += [minutes for alert in alerts if alert.is_firing(at(minutes))]
+    return firing
 
 
-def test_a_slowdown_that_is_fixed_while_pending_never_fires() -> None:
-    [alert] = update(20, update(0, [], SLOW), replace(SLOW, state=FindingState.FIXED))
-    assert not any(alert.is_firing(at(minutes)) for minutes in range(60))
+def test_a_slowdown_fires_once_its_hour_reaches_the_threshold_and_ends_30_minutes_after_the_harm() -> None:
+    """With 60 % more latency, the last hour reaches 25 % after 25 minutes."""
+    assert list_firing(plant((range(50), 1.6)), 120) == list(range(30, 80, 10))
+    assert list_firing(plant((range(120), 1.24)), 120) == []
+
+
+def test_a_firing_alert_lasts_down_to_half_the_threshold() -> None:
+    assert list_firing(plant((range(-60, 0), 1.4), (range(120), 1.13)), 120)[-1] == 110
+    assert list_firing(plant((range(-60, 0), 1.4), (range(120), 1.12)), 120)[-1] == 20
+
+
+@pytest.mark.parametrize(("minutes", "factor", "count"), [(3, 3.1, 1), (2, 3.1, 0), (10, 2.9, 0)])
+def test_one_replica_alerts_if_it_took_three_times_as_long_for_three_minutes(minutes, factor, count) -> None:
+    assert len(update(0, [], SLOW, loss=plant((range(-minutes, 0), factor), share=0.1))) == count
+
+
+def test_information_does_not_alert() -> None:
+    assert update(0, [], replace(SLOW, severity=Severity.INFO)) == []
+
+
+@pytest.mark.slow
+def test_harm_that_returns_within_six_hours_keeps_its_alert_for_six_calm_hours() -> None:
+    loss = plant((range(-10, 0), 4), (range(110, 120), 4), (range(230, 240), 4))
+    assert list_firing(loss, 700) == [0, 10, 20, *range(120, 240 + 360, 10)]
+
+
+def test_the_time_after_the_last_training_is_not_calm() -> None:
+    [alert] = update(50, update(0, [], SLOW), SLOW, trained=UNTIL)
+    assert (alert.name, alert.starts_at, alert.ends_at) == ("ColocationNoisyNeighbour", at(0), None)
 
 
 def test_an_incident_fires_at_once_and_for_30_minutes() -> None:
-    [alert] = update(2, [], IN_BURST)
+    [alert] = update(2, [], IN_BURST, loss=SHORT_DELAY)
     assert (alert.name, alert.starts_at, alert.ends_at) == ("ColocationIncident", at(2), at(30))
+
+
+def test_an_update_with_an_earlier_time_does_not_end_a_new_alert() -> None:
+    [alert] = update(1, update(2, [], IN_BURST, loss=SHORT_DELAY), IN_BURST, loss=SHORT_DELAY)
+    assert alert.is_firing(at(5))
 
 
 def test_a_firing_alert_keeps_its_name_and_its_highest_severity() -> None:
     alerts = update(10, update(2, [], IN_BURST), IN_BURST, WORSE)
-    [alert] = update(60, alerts, SLOW)
-    assert (alert.name, alert.severity, alert.starts_at, alert.ends_at) == (
-        "ColocationIncident",
-        "critical",
-        at(2),
-        None,
-    )
+    [alert] = update(20, alerts, SLOW)
+    assert (alert.name, alert.severity, alert.starts_at) == ("ColocationIncident", "critical", at(2))
 
 
-def test_an_alert_that_has_ended_returns_only_for_new_harm() -> None:
-    ended = update(10, update(2, [], IN_BURST), replace(IN_BURST, state=FindingState.FIXED))
-    assert update(15, ended, replace(IN_BURST, slowdown=3.0)) == ended
-    later = replace(BURST, last_seen=at(14))
-    assert update(15, ended, IN_BURST, incidents=[later])[0].is_firing(at(15))
+def test_a_proven_fix_ends_the_alert_and_only_newer_harm_opens_another() -> None:
+    ended = update(10, update(2, [], SLOW), replace(SLOW, state=FindingState.FIXED))
+    assert ended[0].ends_at == at(10)
+    assert update(20, ended, SLOW, loss=plant((range(-60, 0), 1.4), (range(20), 1.2))) == ended
+    assert update(20, ended, SLOW, loss=plant((range(15, 20), 4)))[0].is_firing(at(20))
 
 
 def test_each_namespace_hears_only_of_its_own_findings_that_are_not_accepted() -> None:
     foreign = replace(WORSE, victim="bank/deployment/ledger")
     accepted = [Acceptance("", CART, HOG, WORSE.kind, date.max)]
-    alerts = update(40, update(0, [], SLOW, WORSE, foreign), SLOW, WORSE, foreign, acceptances=accepted)
+    loss = plant((range(-60, 0), 1.4), victims=(SLOW, WORSE, foreign))
+    alerts = update(0, [], SLOW, WORSE, foreign, loss=loss, acceptances=accepted)
     sent = {each.namespace: (each.severity, each.finding) for each in alerts}
     assert sent == {"bank": ("critical", foreign.id), "shop": ("warning", SLOW.id)}
 
@@ -97,11 +149,6 @@ def test_old_provisional_and_own_kills_do_not_alert(incident) -> None:
     assert update(0, [], *build_findings(Evidence(incidents=[incident])).all_causes, incidents=[incident]) == []
 
 
-@pytest.mark.parametrize(("victim", "count"), [(WEB, 1), ("shop/job/report", 0)])
-def test_the_waiting_of_batch_work_does_not_alert(victim: str, count: int) -> None:
-    assert len(update(0, [], replace(SLOW, victim=victim, signal="cpu_pressure"))) == count
-
-
 def test_a_withdrawn_finding_stays_for_90_days_if_an_alert_has_linked_to_it() -> None:
     kill = build_kill(0, cause=IncidentCause.NODE, culprits=[])
     [finding] = build_findings(Evidence(incidents=[kill])).all_causes
@@ -118,7 +165,9 @@ def test_the_limit_on_series_keeps_the_worst_alert_of_every_namespace() -> None:
         for team in "ab"
         for pair in (SLOW, WORSE)
     ]
-    document = encode_plan(Findings(findings=pairs, alerts=update(0, [], *pairs)))
+    document = encode_plan(
+        Findings(findings=pairs, alerts=update(0, [], *pairs, loss=plant((range(-60, 0), 1.4), victims=pairs)))
+    )
     exported = list_alert_labels(snapshot(UNTIL, {"plans": [{"cluster": "c1", "document": document}]}), limit=1)
     assert [(each["victim_namespace"], each["severity"]) for each in exported] == [
         ("a", "critical"),

@@ -5,7 +5,7 @@ from msgspec.structs import asdict
 
 from featurestore.findings.harm import add_harm, summarize_harm, weigh_harm
 from featurestore.records.finding_parts import LostTime
-from featurestore.records.findings import Findings, NoisyNeighbour
+from featurestore.records.findings import Findings, NoisyNeighbour, OwnMemory
 from featurestore.records.hourly_loss import DAY, HOUR
 from pipeline.records import Period
 from tests.support.sample_findings import UNTIL, hour_row, loss_row, wait_row
@@ -27,21 +27,17 @@ def test_the_hours_after_a_fix_do_not_dilute_the_harm():
     assert {name: asdict(harm)[name] for name in expected} == pytest.approx(expected)
 
 
-def test_kills_and_errors_come_first_and_a_quiet_login_before_a_busy_cache():
-    rows = [
-        hour_row("killed", "hog", kills=1),
-        hour_row("failing", "hog", errors=50),
-        loss_row("web", "hog", 1, slowdown=0.3),
-        loss_row("login", "hog", 2, usual_s=0.05, slowdown=3, share=0.01),
-        wait_row("dns", "hog", 10),
-        loss_row("cache", "hog", 9000, usual_s=0.001, slowdown=0.1, share=1),
-        wait_row("ci/job/build", "hog", 9000),
-    ]
-    pairs = [NoisyNeighbour(victim=row["victim"], aggressor="hog") for row in reversed(rows)]
-    findings = add_harm(Findings(findings=pairs), to_loss(*rows), Period(UNTIL - DAY, UNTIL)).findings
-    findings.sort(key=weigh_harm, reverse=True)
-    assert [finding.victim for finding in findings] == [row["victim"] for row in rows]
-    assert [finding.severity for finding in findings] == 2 * ["critical"] + 4 * ["warning"] + ["info"]
+def test_kills_by_others_come_first_then_own_kills_then_errors_then_delay():
+    causes = {
+        "killed": (NoisyNeighbour(victim="killed", aggressor="hog"), hour_row("killed", "hog", kills=1)),
+        "own": (OwnMemory(victim="own"), hour_row("own", "", cause="own_memory", kills=5)),
+        "failing": (NoisyNeighbour(victim="failing", aggressor="hog"), hour_row("failing", "hog", errors=50)),
+        "slow": (NoisyNeighbour(victim="slow", aggressor="hog"), loss_row("slow", "hog", 9000, slowdown=5)),
+    }
+    findings, rows = zip(*reversed(causes.values()), strict=True)
+    rated = add_harm(Findings().with_causes(findings), to_loss(*rows), Period(UNTIL - DAY, UNTIL)).all_causes
+    assert [finding.victim for finding in sorted(rated, key=weigh_harm, reverse=True)] == list(causes)
+    assert {finding.severity for finding in rated} == {"critical"}
 
 
 def test_a_period_has_its_own_costs_accounts_and_gaps():
@@ -84,20 +80,4 @@ def test_the_account_divides_an_overcommitted_node_but_its_finding_keeps_the_los
     rows.append(hour_row("web", "api", cause="crowding", request_s=5))
     findings = add_harm(Findings(), to_loss(*rows), Period(UNTIL - DAY, UNTIL))
     assert findings.lost_time.cluster == LostTime(205, {"api": 80}, 125, 0)
-    assert [harm.request_s for harm in summarize_harm(to_loss(*rows)).values()] == [100, 100]
-
-
-@pytest.mark.parametrize(
-    ("usual_s", "slowdown", "share", "severity"),
-    [
-        (0.0015, 0.87, 0.01, "info"),  # 1.3 ms more, which is 0.9 % of the request time
-        (0.0015, 0.87, 0.1, "warning"),  # The same 1.3 ms are 8 % of it.
-        (0.004, 1.2, 0.01, "info"),  # 4.8 ms
-        (0.004, 1.3, 0.01, "warning"),  # 5.2 ms
-    ],
-)
-def test_a_slowdown_under_5_ms_and_5_percent_is_info(usual_s, slowdown, share, severity):
-    loss = to_loss(loss_row("web", "hog", 1, usual_s=usual_s, slowdown=slowdown, share=share))
-    findings = Findings(findings=[NoisyNeighbour(victim="web", aggressor="hog")])
-    [finding] = add_harm(findings, loss, Period(UNTIL - DAY, UNTIL)).findings
-    assert finding.severity == severity
+    assert [harm.request_s for harm in summarize_harm(to_loss(*rows)).values()] == [5, 100, 100]

@@ -141,7 +141,7 @@ def test_times_next_to_another_aggressor_are_not_quiet() -> None:
 
 @pytest.mark.parametrize(("node_cores", "names"), [(16.0, [HOG]), (32.0, [])])
 def test_requests_are_too_low_only_on_a_full_node(node_cores: float, names: list[str]) -> None:
-    findings = Findings(other_causes=[OvercommittedNode(node="n1", slowdown=1.0, periods=[(BEGIN, END)])])
+    findings = Findings(other_causes=[OvercommittedNode(victim=WEB, node="n1", slowdown=1.0, periods=[(BEGIN, END)])])
     assert (
         assessments.measure(findings, table(web(), hog(), node_cores=node_cores)).other_causes[0].underrequested
         == names
@@ -193,7 +193,7 @@ def test_aggressor_of_an_unknown_kind_is_followed(kind: str, verdict: str) -> No
     assert compare(web(0), hog(name=f"batch/{kind}/hog"), before=before).outcomes[0].verdict == verdict
 
 
-SLOW = SlowNode(node="n1", slowdown=1.0, periods=[(BEGIN, END)])
+SLOW = SlowNode(victim=WEB, node="n1", slowdown=1.0, periods=[(BEGIN, END)])
 
 
 @pytest.mark.parametrize(

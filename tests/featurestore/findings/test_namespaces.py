@@ -58,13 +58,14 @@ def view_victim(scale: int, namespace: str) -> dict[str, list]:
         change=KnownChange(kind=ChangeKind.SETTINGS, at=UNTIL, description=f"{scale} CPU", settings=settings),
         worst=WorstOccurrence(node="n1", culprit=IncidentConsumer(WEB, 1.0), injury=injury),
     )
-    slow_node = SlowNode(node="n1", victims=[WEB, VICTIM], request_s=scale, slowdown=ratio, receipt=receipt)
+    slow_node = SlowNode(node="n1", victim=VICTIM, request_s=scale, slowdown=ratio, receipt=receipt)
+    own_node = SlowNode(node="n1", victim=WEB, slowdown=ratio)
     action = Action(
         kind=ActionKind.SEPARATE, title="", reason="", victims=[VICTIM], findings=[1], gain_s_per_day=scale
     )
     plot = PairPlot("latency", "cpu", [], Series([0], [2 * scale], [scale], [1], 60))
     restricted = restrict(
-        Findings(findings=[finding], other_causes=[slow_node], plan=[action]),
+        Findings(findings=[finding], other_causes=[slow_node, own_node], plan=[action]),
         namespace,
         pairs=[pair(VICTIM, WEB, 1.0, 0.99, activations=scale, effective_overlaps=scale)],
         pair_plots=[{"cluster": "c1", "victim": VICTIM, "aggressor": WEB, "document": msgspec.json.encode(plot)}],
@@ -164,9 +165,12 @@ def test_a_profile_is_not_compared_with_those_of_other_teams(table: str, column:
 def test_finding_of_a_node_counts_only_the_teams_harm() -> None:
     own = build_kill(60)
     foreign = build_kill(30, victims=[msgspec.structs.replace(own.victims[0], workload=VICTIM)])
-    node = SlowNode(node="n1", victims=[WEB, VICTIM], incidents=[own.id, foreign.id], disruptions=2, slowdown=0.4)
+    causes = [
+        SlowNode(node="n1", victim=each.victims[0].workload, incidents=[each.id], disruptions=1, slowdown=0.4)
+        for each in (own, foreign)
+    ]
     rows = [incident_row(own), incident_row(foreign)]
-    [shown] = read_plan(restrict(Findings(other_causes=[node]), incidents=rows), "c1").other_causes
+    [shown] = read_plan(restrict(Findings(other_causes=causes), incidents=rows), "c1").other_causes
     assert (shown.incidents, shown.disruptions, shown.slowdown) == ([own.id], 1, None)
 
 

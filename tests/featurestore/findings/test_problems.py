@@ -6,6 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from featurestore.findings.problems.grouping import add_problems, join_findings
+from featurestore.records.finding_parts import Severity
 from featurestore.records.findings import (
     Findings,
     NoisyNeighbour,
@@ -64,8 +65,8 @@ def test_services_that_slow_down_together_are_one_problem_with_their_suspect() -
     [
         (SharedBackend(victim="caller", periods=during(0)), True),
         (SharedBackend(victim="caller", periods=during(0, 3)), False),
-        (UnknownCause(node="n2", victims=["controller"], periods=[(UNTIL, UNTIL)]), True),
-        (UnknownCause(node="n2", resource="disk", victims=["db"], periods=during(0)), False),
+        (UnknownCause(node="n2", victim="controller", periods=[(UNTIL, UNTIL)]), True),
+        (UnknownCause(node="n2", resource="disk", victim="db", periods=during(0)), False),
         (OwnLoad(victim=HOG, periods=during(0)), True),
         (OwnLoad(victim=WEB, periods=during(0)), False),
     ],
@@ -85,8 +86,24 @@ def test_a_shortage_that_lasts_all_day_does_not_explain_ten_slow_minutes() -> No
 
 
 def test_titles_keep_the_system_service_and_the_node_type() -> None:
-    service = WorkOutsidePods(node="n1", resource="cpu", victims=[WEB], origin="the system service backup")
-    replicas = [SlowReplica(victim=name, victims=[name], node=name, origin="the node type is m4") for name in "ab"]
+    service = WorkOutsidePods(node="n1", resource="cpu", victim=WEB, origin="the system service backup")
+    replicas = [SlowReplica(victim=name, node=name, origin="the node type is m4") for name in "ab"]
     first, second = group(service, *replicas)
     assert "backup" in first.title
     assert "m4" in second.title
+
+
+def test_harm_between_or_within_frequent_bursts_is_no_consequence() -> None:
+    starts = [UNTIL + timedelta(minutes=minutes) for minutes in range(-180, 1, 10)]
+    bursts = [replace(SHORTAGE, start=at, last_seen=at + timedelta(minutes=2)) for at in starts]
+    crashes = [UNTIL - timedelta(minutes=minutes) for minutes in (4, 9)]
+    causes = [UnknownCause(node=f"n{at.minute}", victim="db", periods=[(at, at)]) for at in crashes]
+    pair = replace(PAIR, incidents=[burst.id for burst in bursts])
+    joined = join_findings(Findings().with_causes([pair, *causes]), bursts)
+    assert [each.is_consequence for each in joined.other_causes] == [False, False]
+
+
+def test_a_consequence_does_not_raise_the_severity() -> None:
+    crash = UnknownCause(node="n2", victim="db", periods=[(UNTIL, UNTIL)], severity=Severity.CRITICAL)
+    [problem] = group(replace(PAIR, severity=Severity.WARNING), crash)
+    assert (problem.severity, problem.consequences) == ("warning", [crash.id])

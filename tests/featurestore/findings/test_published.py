@@ -67,8 +67,8 @@ def test_causes_of_nodes_get_their_own_records_by_cost() -> None:
     ).other_causes
     assert [each.subject[:4] for each in causes] == [
         ("slow_replica", WEB, "", "n1"),
-        ("overcommitted_node", "", "", "n1"),
-        ("slow_node", "", "", "n1"),
+        ("overcommitted_node", WEB, "", "n1"),
+        ("slow_node", WEB, "", "n1"),
         ("own_load", CART, "", ""),
     ]
     assert causes[0].periods == [(UNTIL - timedelta(minutes=1), UNTIL)]

@@ -149,5 +149,5 @@ def test_a_limit_is_fixed_after_a_whole_hour_with_new_settings(story, state):
 )
 def test_a_node_is_tracked_by_its_last_period(hours, gap, expected):
     periods = [(UNTIL - (ago + 1) * HOUR, UNTIL - ago * HOUR) for ago in (200, hours)]
-    record = track(" " * gap, SlowNode(node="a", slowdown=1.0, periods=periods))
+    record = track(" " * gap, SlowNode(victim="web", node="a", slowdown=1.0, periods=periods))
     assert (record.state, record.needs_action) == expected

@@ -116,15 +116,18 @@ def test_a_limit_costs_what_the_throttled_windows_lose():
 
 
 @pytest.mark.slow
-def test_the_loss_to_a_pair_that_is_not_found_is_unexplained():
-    loss = measure(web(1 + BUSY), web(ALWAYS, "b"), causes=[])
-    assert loss.groupby("cause")["request_s"].sum().to_dict() == pytest.approx({"unexplained": 180})
+def test_a_neighbour_is_not_charged_with_the_delay_of_replicas_without_it():
+    """In the last hour, a lock adds 5 s to each request. The other replica has a neighbour of its own."""
+    lock = 5 * by_hour(0, 0, 1) * BUSY
+    replicas = web(1 + BUSY + lock), web(1 + 0.2 * BUSY + lock, "b"), pod("other", "b", cpu_cores=2 * BUSY)
+    loss = measure(*replicas, causes=[HOG, HOG._replace(aggressor="other")])
+    assert loss.query("aggressor == 'hog'")["request_s"].tolist() == pytest.approx([60] * 3, rel=0.2)
 
 
 def test_the_named_loss_is_taken_from_the_unexplained_first():
     other = pd.DataFrame({"victim": "web", "hour": 0, "cause": ["crowding", "unexplained", "slow_node"]})
     named = other.head(1).assign(request_s=7.0, wait_s=np.nan)
-    rest = subtract_named(other.assign(request_s=5.0, wait_s=np.nan), named)
+    rest = subtract_named(other.assign(request_s=5.0, wait_s=np.nan, slowdown_weight=np.nan), named)
     assert rest[["cause", "request_s"]].to_numpy().tolist() == [["crowding", 3], ["slow_node", 5]]
 
 
@@ -135,7 +138,7 @@ def test_noise_is_no_loss(excess, loss):
 
 def test_the_reference_follows_the_load_but_is_not_extrapolated():
     load = np.append(np.tile([0.0, 1], 30), 5)
-    rows = VictimRows(np.zeros(61, int), np.arange(61), np.zeros(61, int), 1)
+    rows = VictimRows(np.zeros(61, int), np.arange(61), np.zeros(61, int), 1, np.zeros(61, int))
     expected = expect_quiet(rows, 2**load, np.ones(61), load[:, None], load < 5, is_local=True)
     assert expected.total[-3:] == pytest.approx([1, 2, 2], rel=0.01)
     assert expected.variance[-1] == pytest.approx(0.04**2, rel=0.01)
@@ -149,7 +152,9 @@ def test_a_function_loses_what_its_overlapped_activations_take_longer():
     )
     hog = pd.DataFrame({"workload": "hog", "node": np.where(BUSY, "a", "b"), "start": start, "end": start + 9})
     loss = measure_activations(pd.concat([victim, hog], ignore_index=True).assign(level=1.0), [HOG])
-    assert loss["request_s"].to_pylist() == pytest.approx([3, 0, 12])
+    by_cause = to_frame(loss).groupby("cause")
+    assert by_cause.get_group("neighbour")["request_s"].tolist() == pytest.approx([3, 0, 12])
+    assert by_cause.get_group("traffic")["usual_latency_s"].tolist() == pytest.approx([12] * 3)
 
 
 def test_many_small_pods_are_busy_together():

@@ -1,10 +1,12 @@
 """Test the detection of slow revisions, and their loss."""
 
 import pandas as pd
+import pyarrow.compute as pc
 import pytest
 
 from benchmarks.accuracy.rollouts import HARMLESS, simulate_rollout
-from featurestore.loss.rollouts import find_slow_revisions, measure_revisions
+from featurestore.loss.rollouts import find_slow_revisions
+from featurestore.loss.services import measure_services
 from featurestore.records.hourly_loss import DAY, HOUR, to_loss_table
 from pipeline.importers.frames import convert_windows
 from pipeline.objects.revisions import list_rollouts
@@ -24,7 +26,9 @@ def test_a_rollout_takes_what_other_causes_leave_for_one_day() -> None:
     last = rows[rows["time"] == rows["time"].max()]
     windows, _ = convert_windows(pd.concat([rows, last.assign(time=last["time"] + DAY)], ignore_index=True))
     other = {"hour": START + 5 * HOUR, "source": "windows", "cause": "cpu_limit", "victim": CART, "request_s": 392.0}
-    loss = measure_revisions(windows, find_slow_revisions(windows), to_loss_table(pd.DataFrame([other])), START)
+    other["minutes"] = bytes(2 * [0] + 58 * [255])
+    loss = measure_services(windows, to_loss_table(pd.DataFrame([other])), START, find_slow_revisions(windows))
+    loss = loss.filter(pc.field("cause") == "rollout")
     # For 58 minutes, 1,200 requests a minute took 20 ms longer, which makes 1,392 s.
     assert sum(loss["request_s"].to_pylist()) == pytest.approx(1000)
 

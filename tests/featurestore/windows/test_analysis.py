@@ -1,6 +1,5 @@
 """Tests of the window model on small clusters whose latency is computed from known causes."""
 
-from datetime import UTC, datetime
 from typing import Any
 
 import numpy as np
@@ -11,7 +10,6 @@ import pytest
 from featurestore.array_types import Floats
 from featurestore.schemas import WINDOW_EXPLANATIONS
 from featurestore.windows.analysis import analyze_windows
-from featurestore.windows.breakdown import Question
 from featurestore.windows.latency.noise import NoiseModel, Whitener, find_gaps
 from featurestore.windows.panel.panel import build_panel
 
@@ -223,17 +221,13 @@ def test_finds_an_aggressor_that_only_adds_slow_requests() -> None:
     assert pairs["hog"]["slow_request_increase"] == pytest.approx(1.0, abs=0.3)
 
 
-def test_a_single_incident_with_noisy_usage_is_not_cleared_and_its_culprit_is_the_first_suspect() -> None:
+def test_a_single_incident_with_noisy_usage_is_not_cleared() -> None:
     """Only in the second half hour, 12,000 requests take 30 ms instead of 20 ms."""
     incident = (np.arange(WINDOW_COUNT) >= 120).astype(float)
     drift = np.exp(np.random.default_rng(3).normal(0, 0.01, WINDOW_COUNT).cumsum())
     pods = [service("web", "a", (1 + 0.5 * incident) * drift), pod("job", "a", cpu_cores=incident * noise(8, 0.4))]
-    question = Question("web", datetime(2026, 1, 1, 0, 30, tzinfo=UTC))
-    result = analyze_windows(to_table(*pods, *neighbours()), question=question)
-    assert result.rise is not None
-    assert result.rise.suspects[0].workload == "job"
-    assert result.rise.suspects[0].probability >= 0.5
-    assert result.rise.suspects[0].lost_s == pytest.approx(120, rel=0.35)
+    pairs, _ = analyze(*pods, *neighbours())
+    assert pairs["job"]["probability"] >= 0.5
 
 
 @pytest.mark.slow
@@ -443,14 +437,12 @@ def test_one_short_burst_in_noisy_latency_is_too_little_to_clear_a_neighbour() -
 
 
 @pytest.mark.slow
-def test_an_aggressor_that_stopped_does_not_hide_the_loss_to_one_that_started() -> None:
+def test_an_aggressor_that_stopped_does_not_hide_one_that_started() -> None:
     is_late = np.arange(WINDOW_COUNT) >= 120
     old, new = (1 - INNOCENT) * ~is_late, HOG * is_late
     pods = [service("web", "a", 1 + old + 0.5 * new), pod("old", "a", cpu_cores=old), pod("new", "a", cpu_cores=new)]
-    result = analyze_windows(to_table(*pods), question=Question("web", datetime(2026, 1, 1, 0, 30, tzinfo=UTC)))
-    assert result.rise is not None
-    # In each busy window, 100 requests lose 10 ms each.
-    assert result.rise.suspects[0].lost_s == pytest.approx(new.sum(), rel=0.15)
+    pairs, _ = analyze(*pods)
+    assert pairs["new"]["slowdown"] == pytest.approx(0.5, rel=0.15)
 
 
 @pytest.mark.slow

@@ -53,7 +53,7 @@ def advise(workload: str, finding: Finding, nodes: dict[str, str]) -> Recommenda
         (SESSIONS, kill(), {IMPORTER: "A"}, f"got {SESSIONS} killed, and {IMPORTER} runs here"),
         (IMPORTER, kill(Severity.WARNING), {SESSIONS: "A"}, f"{SESSIONS} runs here"),
         (OTHER, kill(), {IMPORTER: "A", SESSIONS: "A"}, "both run here"),
-        (OTHER, SlowNode(node="A"), {}, "pods are slow on this node"),
+        (OTHER, SlowNode(victim="shop/deployment/slow", node="A"), {}, "pods are slow on this node"),
     ],
 )
 def test_a_node_with_an_open_finding_loses_the_tie(

@@ -29,7 +29,7 @@ def check_team_plans(monkeypatch: pytest.MonkeyPatch) -> None:
     def make_checked_plan(state: PlanState) -> list[Action]:
         if state.unresolved and not state.team and not state.charts:
             worst = state.unresolved[0]
-            victim = set(worst.victims[:1])
+            victim = {worst.victim}
             check_team_plan(state, victim)
             if worst.subject.aggressor:
                 check_team_plan(state, victim | {worst.subject.aggressor})

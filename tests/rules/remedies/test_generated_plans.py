@@ -37,7 +37,7 @@ def make_plan(scenario: Scenario, objects: Sequence[Json]) -> list[Action]:
     if scenario.throttled_container:
         findings = Findings(other_causes=[CpuLimit(victim=victims[0], **loss)])
     elif scenario.cause == "slow-node":
-        findings = Findings(other_causes=[SlowNode(node="n0", victims=victims, **loss)])
+        findings = Findings(other_causes=[SlowNode(node="n0", victim=victim, **loss) for victim in victims])
     else:
         loss |= {"aggressor": scenario.aggressor.key, "resource": "disk" if scenario.cause == "disk" else "cpu"}
         pairs = [NoisyNeighbour(rank=rank, victim=victim, **loss) for rank, victim in enumerate(victims, 1)]

@@ -16,7 +16,6 @@ import pytest
 from msgspec.structs import replace
 
 from featurestore.findings.cluster_load import ClusterLoad, read_cluster_load
-from featurestore.findings.harm import rate_severity
 from featurestore.records.finding_parts import Action, Harm, Severity
 from featurestore.records.findings import Findings, SlowNode
 from featurestore.records.load_curves import LoadCurve
@@ -175,7 +174,7 @@ def test_many_small_problems_get_one_piece_of_advice_if_the_forecast_does_not_ho
 def test_a_drain_keeps_room_for_the_recorded_requests(peak_request, is_drained):
     """The eighteen pods requested 72 or 90 cores, and five nodes have 80."""
     load = dataclasses.replace(record(), requests=np.full(3, peak_request))
-    findings = Findings(other_causes=[SlowNode(node="n0", slowdown=1.0, victims=[WEB])])
+    findings = Findings(other_causes=[SlowNode(node="n0", slowdown=1.0, victim=WEB)])
     assert bool(plan(build(hog()), findings, load).changes) == is_drained
 
 
@@ -192,18 +191,21 @@ def test_no_node_is_bought_for_a_large_share_of_a_small_loss():
     nodes = [f"n{number}" for number in range(10)]
     load = dataclasses.replace(record(nodes), curves=dict.fromkeys((WEB, API), LoadCurve((0.0, 0.3), 0.4)))
     service = workload(HOG, nodes, container(request="4", ports=[{"containerPort": 80}]))
-    assert plan(build(service, nodes=nodes), load=load).title.startswith("Leave the nodes")
+    advice = plan(build(service, nodes=nodes), load=load)
+    assert (advice.kind, advice.changes, advice.options[0].nodes) == ("reduce_usage", [], 1)
+    assert advice.gain_share > 0
+    assert "10 % more CPUs" in advice.cost
 
 
-@pytest.mark.parametrize(("severity", "kind"), [(Severity.WARNING, "add_nodes"), (Severity.INFO, "reduce_usage")])
-def test_nodes_need_a_finding_above_info(severity, kind):
+@pytest.mark.parametrize(("severity", "kinds"), [(Severity.WARNING, ["add_nodes"]), (Severity.INFO, [])])
+def test_nodes_need_a_finding_above_info(severity, kinds):
     nodes = [f"n{number}" for number in range(10)]
     load = dataclasses.replace(record(nodes), curves=dict.fromkeys((WEB, API, HOG), LoadCurve((0.0, 4.0), 0.4)))
     findings = FINDINGS.with_causes([replace(each, severity=severity) for each in FINDINGS.findings])
     service = workload(HOG, nodes, container(request="4", ports=[{"containerPort": 80}]))
-    action = plan(build(service, nodes=nodes), findings, load)
-    assert action.kind == kind
-    assert any("no Job, CI runner" in reason for reason in action.rejected)
+    actions = add_plan(findings, build(service, nodes=nodes), load=load).plan
+    assert [action.kind for action in actions] == kinds
+    assert all("no Job, CI runner" in " ".join(action.rejected) for action in actions)
 
 
 @pytest.mark.parametrize(
@@ -356,4 +358,3 @@ def test_a_pool_that_was_formed_is_recognised_and_not_proposed_again():
 def test_members_accept_only_slowdowns_among_themselves(victim, harm, is_accepted):
     finding = replace(FINDINGS.findings[0], victim=victim, harm=harm)
     assert batch_pool.is_accepted_harm(form_pool(), finding) == is_accepted
-    assert (rate_severity(replace(finding, has_consent=is_accepted)) is Severity.INFO) == is_accepted

@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from featurestore.records.finding_parts import Severity
-from featurestore.records.findings import CpuLimit, Findings, Neighbours, OvercommittedNode, SlowNode
+from featurestore.records.findings import CpuLimit, Findings, Neighbours, OvercommittedNode, OwnLoad, SlowNode
 from featurestore.records.verdicts import Reason, Verdict
 from pipeline.records import Taint
 from rules.remedies.cpu_weights import Demand, predict_wait
@@ -221,7 +221,7 @@ def test_limit_triples_the_usage_or_is_the_highest_allowed(highest: str, limit: 
 
 
 def test_batch_work_gets_no_weight_against_a_service_that_keeps_its_request() -> None:
-    cause = OvercommittedNode(node="n1", slowdown=1.0, underrequested=[HOG, WEB, CART])
+    cause = OvercommittedNode(victim=WEB, node="n1", slowdown=1.0, underrequested=[HOG, WEB, CART])
     findings = replace(build_findings([WEB, CART]), findings=[], other_causes=[cause])
     cart = edited(workload(CART, TWO), strategy={"type": "Recreate"})
     option = propose(correct_requests, findings, SPREAD_WEB, cart, ONE_HOG)
@@ -229,12 +229,12 @@ def test_batch_work_gets_no_weight_against_a_service_that_keeps_its_request() ->
 
 
 def test_drain_skips_daemon_sets_and_counts_the_victims_that_leave() -> None:
-    findings = Findings(other_causes=[SlowNode(node="n1", slowdown=1.0, victims=[WEB, CART])])
+    findings = Findings(other_causes=[SlowNode(node="n1", slowdown=1.0, victim=name) for name in (WEB, CART)])
     groups = SPREAD_WEB, workload(CART, [*TWO, *TWO]), workload("ops/daemonset/agent", TWO)
     option = propose(drain_node, findings, *groups)
-    assert (option.draft.restarts, shares(option), len(option.draft.changes)) == ((WEB, CART), [1], 1)
+    assert (option.draft.restarts, shares(option), len(option.draft.changes)) == ((WEB, CART), [1, 1], 1)
     option = propose(drain_node, findings, *groups, budget(CART, maxUnavailable=0))
-    assert (option.draft.restarts, shares(option), option.is_predicted) == ((WEB,), [0.5], False)
+    assert (option.draft.restarts, shares(option), option.is_predicted) == ((WEB,), [1], False)
 
 
 @pytest.mark.parametrize(
@@ -252,25 +252,31 @@ def test_drain_skips_no_pod_for_a_claimed_owner(
     _, pod = workload("other/deployment/idle", ["n1"])
     pod["metadata"]["ownerReferences"] = [{"kind": kind, "name": "n1", "controller": is_controller}]
     pod["metadata"]["annotations"] = annotations
-    findings = Findings(other_causes=[SlowNode(node="n1", slowdown=1.0, victims=[WEB])])
+    findings = Findings(other_causes=[SlowNode(node="n1", slowdown=1.0, victim=WEB)])
     [change] = propose(drain_node, findings, SPREAD_WEB, [pod]).draft.changes
     assert (change.summary == "drain") == is_drained
 
 
 def test_a_victims_selector_evicts_no_pod_of_another_namespace() -> None:
-    findings = Findings(other_causes=[SlowNode(node="n1", slowdown=1.0, victims=[WEB])])
+    findings = Findings(other_causes=[SlowNode(node="n1", slowdown=1.0, victim=WEB)])
     groups = SPREAD_WEB, workload("other/deployment/web", ["n2"]), workload(CART, TWO), budget(CART, maxUnavailable=0)
     draft = propose(drain_node, findings, *groups).draft
     assert (draft.restarts, [change.summary for change in draft.changes]) == ((WEB,), ["cordon", "rolling restart"])
 
 
-def test_plan_has_an_action_for_every_cause() -> None:
-    causes = [
-        SlowNode(node=f"n{cost}", victims=[str(cost)], slowdown=1.0, latency_cost_s_per_day=cost)
-        for cost in range(11)
-    ]
+def test_plan_has_an_action_for_every_problem() -> None:
+    causes = [OwnLoad(victim=str(cost), slowdown=1.0, latency_cost_s_per_day=cost) for cost in range(11)]
     planned = add_plan(Findings(other_causes=causes))
     assert [int(action.victims[0]) for action in planned.plan] == list(range(10, -1, -1))
+
+
+def test_one_action_drains_all_slow_nodes() -> None:
+    nodes = dict.fromkeys(["n1", "n2", "n3", "n4", "n5"], "4")
+    causes = [SlowNode(node=node, victim=WEB, slowdown=1.0) for node in ("n1", "n2")]
+    cluster = build_cluster(nodes, workload(WEB, ["n1", "n2", "n3"]))
+    [action] = add_plan(Findings(other_causes=causes), cluster).plan
+    assert action.title == "Drain or replace n1 and n2."
+    assert [(change.target, change.summary) for change in action.changes] == [("n1", "drain"), ("n2", "drain")]
 
 
 def test_usage_shows_the_settings_of_the_manifests() -> None:
@@ -284,13 +290,15 @@ def test_usage_shows_the_settings_of_the_manifests() -> None:
 @pytest.mark.parametrize(("elsewhere", "is_drained"), [(0.2, True), (0.9, False)])
 def test_a_node_is_drained_only_onto_nodes_that_are_less_slow(elsewhere: float, is_drained: bool) -> None:
     slowdowns = dict.fromkeys(TWO, elsewhere) | {"n1": 1.0}
-    causes = [SlowNode(node=node, slowdown=slowdown, victims=[WEB]) for node, slowdown in slowdowns.items()]
+    causes = [SlowNode(node=node, slowdown=slowdown, victim=WEB) for node, slowdown in slowdowns.items()]
     first, *_ = add_plan(Findings(other_causes=causes), build_cluster(TWO, SPREAD_WEB)).plan
     assert bool(first.changes) == is_drained
 
 
 def test_nodes_are_added_if_the_raised_requests_cannot_all_fit() -> None:
-    cause = OvercommittedNode(node="n1", slowdown=1.0, underrequested=[WEB, CART], severity=Severity.WARNING)
+    cause = OvercommittedNode(
+        victim=WEB, node="n1", slowdown=1.0, underrequested=[WEB, CART], severity=Severity.WARNING
+    )
     findings = Findings(other_causes=[cause], cpu_usage=[usage(WEB, 3.0), usage(CART, 3.0)])
     option = propose(correct_requests, findings, SPREAD_WEB, workload(CART, TWO))
     # Four pods need 12 CPUs, and the two nodes have 8.

@@ -152,7 +152,7 @@ def test_own_limit_is_raised_without_raising_the_implicit_request() -> None:
 
 
 def test_requests_on_an_overcommitted_node_are_raised_for_services_first() -> None:
-    finding = OvercommittedNode(slowdown=0.3, node="n1", underrequested=[HOG, WEB])
+    finding = OvercommittedNode(victim=WEB, slowdown=0.3, node="n1", underrequested=[HOG, WEB])
     findings = replace(build_findings(), findings=[], other_causes=[finding])
     action = first_action(findings, build_cluster(TWO, SPREAD_WEB, SERVER))
     assert [(change.target, change.command.rpartition("=")[2]) for change in action.changes] == [
@@ -165,7 +165,7 @@ def test_requests_on_an_overcommitted_node_are_raised_for_services_first() -> No
     ("other", "command"), [("4", "kubectl --context prod drain n1 --ignore-daemonsets --timeout=10m"), ("150m", "")]
 )
 def test_slow_node_is_drained_only_if_its_pods_fit_elsewhere(other: str, command: str) -> None:
-    findings = Findings(other_causes=[SlowNode(slowdown=0.3, node="n1", victims=[WEB])])
+    findings = Findings(other_causes=[SlowNode(slowdown=0.3, node="n1", victim=WEB)])
     assert (
         commands(first_action(findings, build_cluster({"n1": "4", "n2": other}, SPREAD_WEB))) == command.splitlines()
     )
@@ -218,8 +218,8 @@ def test_invalid_selector_is_not_copied_into_the_victim() -> None:
 
 def node_finding(cause: str, node: str, *underrequested: str) -> Finding:
     if cause == "slow_node":
-        return SlowNode(victims=[WEB], slowdown=0.3, node=node)
-    return OvercommittedNode(victims=[WEB], slowdown=0.3, node=node, underrequested=[*underrequested])
+        return SlowNode(victim=WEB, slowdown=0.3, node=node)
+    return OvercommittedNode(victim=WEB, slowdown=0.3, node=node, underrequested=[*underrequested])
 
 
 def test_autoscaler_target_counts_native_sidecars() -> None:
@@ -271,7 +271,7 @@ def test_only_a_node_that_is_worse_than_the_next_one_is_drained(other_slowdown: 
     causes = [node_finding("slow_node", "n1"), replace(node_finding("slow_node", "n2"), slowdown=other_slowdown)]
     plan = judge_and_plan(Findings(other_causes=causes), build_cluster(TWO, SPREAD_WEB)).plan
     drain = "kubectl --context prod drain n1 --ignore-daemonsets --timeout=10m"
-    assert [commands(action) for action in plan] == [[drain] * is_drained, []]
+    assert [commands(action) for action in plan] == [[drain]] * is_drained + [[]]
 
 
 def test_deleted_workloads_and_nodes_get_no_action() -> None:

@@ -50,10 +50,10 @@ def test_the_plan_for_an_incident_names_no_foreign_culprit(resource: SharedResou
 
 
 def test_the_fix_for_a_shared_node_has_no_foreign_gain_and_is_not_its_own_alternative() -> None:
-    crowding = OvercommittedNode(
-        node="n1", victims=[WEB, HOG], underrequested=[WEB], slowdown=0.5, latency_cost_s_per_day=1000.0
+    own = OvercommittedNode(node="n1", victim=WEB, underrequested=[WEB], slowdown=0.5)
+    findings = Findings(
+        other_causes=[own, replace(own, victim=HOG, latency_cost_s_per_day=1000.0)], cpu_usage=[usage(WEB, 1.0)]
     )
-    findings = Findings(other_causes=[crowding], cpu_usage=[usage(WEB, 1.0)])
     planned = add_plan(findings, build_cluster(NODES, workload(WEB, ["n1"])), for_teams=True)
     [action] = planned.team_plans["shop"]
     assert action.gain_s_per_day is None
@@ -97,9 +97,9 @@ def test_a_service_on_the_next_node_of_an_own_aggressor_is_not_named() -> None:
 
 def test_the_plan_does_not_show_the_loss_of_foreign_victims() -> None:
     def plan(shared_cost: float) -> str:
-        victims = [WEB, "bank/deployment/ledger"]
-        shared = SlowNode(node="n2", victims=victims, slowdown=0.2, latency_cost_s_per_day=shared_cost)
-        [action] = add_plan(Findings(other_causes=[shared]), for_teams=True).team_plans["shop"]
+        own = SlowNode(node="n2", victim=WEB, slowdown=0.2, latency_cost_s_per_day=100)
+        foreign = replace(own, victim="bank/deployment/ledger", latency_cost_s_per_day=shared_cost)
+        [action] = add_plan(Findings(other_causes=[own, foreign]), for_teams=True).team_plans["shop"]
         return repr(action)
 
     assert plan(10) == plan(1000)

@@ -85,9 +85,9 @@ def test_slow_replicas_are_grouped_by_what_explains_them():
         for name, cores in {"h1": [1] * 8, "h2": [2] * 8, "idle": [0] * 8, "job": [1] * 4}.items()
     ]
     panel, peers = compare(*usual, *slow, *old, *others)
-    api, by_type, web = node_causes.describe_slow_replicas(panel, activity_of(panel), peers)
+    api, *by_type, web = node_causes.describe_slow_replicas(panel, activity_of(panel), peers)
     assert api["detail"] == "1 more of the node's services is slow too; unlike most replicas, it runs next to h2, h1"
-    assert (by_type["node"], by_type["detail"]) == ("b, c", "the node type is old")
+    assert [(each["node"], each["detail"]) for each in by_type] == [(node, "the node type is old") for node in "bc"]
     assert (web["node"], web["periods"], web["slowdown"]) == ("a", [(0, 2400)], pytest.approx(np.expm1(0.4)))
 
 

@@ -1,0 +1,348 @@
+"""Judge each problem by what its victims felt. `featurestore.records.impact` has the terms and the thresholds.
+
+Findings are grouped first: all delay of one problem to one victim is one `Delay`. Its impact and its severity then
+apply to each of those findings.
+"""
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from typing import Final, NamedTuple
+
+import numpy as np
+import pandas as pd
+import pyarrow as pa
+import pyarrow.compute as pc
+from msgspec.structs import replace
+
+from featurestore.array_types import Floats, Ints, Mask
+from featurestore.arrow_conversion import to_codes, to_floats, to_mask
+from featurestore.findings.loss_rows import identify_loss, index_subjects, select_causes
+from featurestore.numeric.minutes import MINUTES_PER_HOUR, MinuteIndex, flag_lasting
+from featurestore.records.causes import CAUSES, Cause
+from featurestore.records.finding_parts import Severity
+from featurestore.records.findings import CpuLimit, Finding, Findings, NoisyNeighbour, OwnLoad, SharedCause
+from featurestore.records.hourly_loss import Remainder
+from featurestore.records.impact import IMPACT, Spell
+from featurestore.records.verdicts import PRESSURES
+from pipeline.objects.workloads import is_batch
+from pipeline.workload_names import WorkloadName
+
+#: A minute of a row belongs to a spell if it has this share of the loss of the row's average minute.
+_MIN_WEIGHT: Final = 0.5
+
+
+class Group(NamedTuple):
+    """The findings that are judged together. A consequence, and harm with consent, add nothing to their problem."""
+
+    problem: str
+    victim: str
+    has_consent: bool
+
+
+def identify_group(finding: Finding) -> Group:
+    """Return the group of a finding."""
+    problem = finding.problem_subject.id if finding.is_consequence else finding.problem_id
+    return Group(problem, finding.victim, finding.has_consent)
+
+
+class _UsualTime:
+    """The time that a victim's requests, or its pods, take without any problem.
+
+    Args:
+        first: The first minute since the epoch.
+        seconds: That time in each minute from then on.
+        requests: The requests in each minute, or None if the time is that of running and waiting.
+    """
+
+    def __init__(self, first: int, seconds: Floats, requests: Floats | None = None) -> None:
+        self._first = first
+        self._seconds = seconds
+        self._total_s = np.append(0.0, np.cumsum(seconds))
+        self._requests = None if requests is None else np.append(0.0, np.cumsum(requests))
+
+    @property
+    def is_known(self) -> bool:
+        return bool(self._total_s[-1] > 0)
+
+    @property
+    def has_enough_requests(self) -> bool:
+        return self._requests is not None and bool(self._requests[-1] >= IMPACT.min_requests)
+
+    @property
+    def per_request_s(self) -> float:
+        return 0.0 if self._requests is None else float(self._total_s[-1] / max(self._requests[-1], 1.0))
+
+    def look_up(self, minutes: Ints) -> Floats:
+        return self._seconds[minutes - self._first]
+
+    def find_hours(self, minutes: Ints) -> tuple[Ints, Ints, Floats]:
+        """Return the start, the end and the usual time of the hour that ends with each minute.
+
+        It reaches further back until it has enough requests. At the start of the history, it reaches forward instead.
+        """
+        first_stop = int(np.argmax(self._seconds > 0)) + MINUTES_PER_HOUR
+        if self._requests is not None:
+            first_stop = max(first_stop, int(np.searchsorted(self._requests, IMPACT.min_requests)))
+        stop = np.maximum(minutes - self._first + 1, first_stop).clip(max=len(self._seconds))
+        start = stop - MINUTES_PER_HOUR
+        if self._requests is not None:
+            enough = np.searchsorted(self._requests, self._requests[stop] - IMPACT.min_requests, "right") - 1
+            start = np.minimum(start, enough)
+        start = start.clip(min=0)
+        return self._first + start, self._first + stop, self._total_s[stop] - self._total_s[start]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Delay:
+    """What one problem added to one victim's time. Arrays have one entry for each minute with a loss.
+
+    Attributes:
+        minutes: Those minutes since the epoch, in order.
+        lost_s: The request time that was lost or, if it `is_waiting`, the waiting.
+        is_waiting: Whether no latency was measured.
+        replica_factor: The latency of the affected replicas over their usual one, or 0 if it rose too little.
+        per_request_s: The most that it added to an affected request, on average over an hour.
+        usual: The victim's usual time.
+    """
+
+    minutes: Ints
+    lost_s: Floats
+    is_waiting: bool
+    replica_factor: Floats
+    per_request_s: float
+    usual: _UsualTime
+
+    def measure_impacts(self, is_counted: Mask | bool = True) -> Floats:
+        """Return the impact of the hour that ends with each minute."""
+        start, stop, usual_s = self.usual.find_hours(self.minutes)
+        total_s = np.append(0.0, np.cumsum(self.lost_s * is_counted))
+        lost_s = total_s[np.searchsorted(self.minutes, stop)] - total_s[np.searchsorted(self.minutes, start)]
+        return np.asarray(lost_s / np.where(usual_s > 0, usual_s, np.inf))
+
+    @property
+    def service_factor(self) -> Floats:
+        """The time of all requests over their usual time."""
+        usual_s = self.usual.look_up(self.minutes)
+        return 1 + self.lost_s / np.where(usual_s > 0, usual_s, np.inf)
+
+    def flag_spells(self, factor: Floats, spells: Iterable[Spell]) -> Mask:
+        """Flag the minutes in which `replica_factor` or `service_factor` had any of some spells."""
+        is_flagged = np.zeros(len(factor), bool)
+        for spell in spells:
+            is_slow = factor >= spell.factor
+            is_flagged[is_slow] |= flag_lasting(self.minutes[is_slow], spell.minutes)
+        return is_flagged
+
+    def find_last_harm(
+        self, threshold: float, after: datetime | None, *, is_firing: bool
+    ) -> tuple[datetime, float] | None:
+        """Return the end of the last harm that is worth an alert, and the impact of its hour.
+
+        Its hour must reach the threshold, or half of it if the alert `is_firing`. Harm before the time `after` is
+        ignored. So are the mild minutes that follow a large delay.
+        """
+        is_counted = 60 * self.minutes >= (after.timestamp() if after else 0)
+        impacts = self.measure_impacts(is_counted)
+        is_felt = (impacts >= (threshold / 2 if is_firing else threshold)) & (
+            self.service_factor >= 1 + threshold / 2
+        )
+        is_felt |= self.flag_spells(self.replica_factor, IMPACT.alerting_replica)
+        felt = np.flatnonzero(is_felt & is_counted)
+        if not len(felt):
+            return None
+        return datetime.fromtimestamp(60 * int(self.minutes[felt[-1]] + 1), UTC), float(impacts[felt[-1]])
+
+
+class _LossColumns:
+    """The columns of some rows of the hourly loss, as arrays."""
+
+    def __init__(self, loss: pa.Table) -> None:
+        def read(name: str) -> Floats:
+            return np.nan_to_num(to_floats(loss[name]))
+
+        self.index = MinuteIndex(loss)
+        self.is_traffic = to_mask(pc.is_in(loss["cause"], pa.array([Remainder.TRAFFIC.value])))
+        self.request_s = read("request_s")
+        self.wait_s = read("wait_s")
+        self.requests = read("requests")
+        self.latency_s = read("latency_s")
+        self.usual_s = read("usual_latency_s")
+        self.affected_requests = read("affected_requests")
+        self.running_s = np.maximum(read("running_s"), IMPACT.min_running_share * read("pod_s"))
+        self.pod_s = read("pod_s")
+        self.affected_pod_s = read("affected_pod_s")
+        added_s = read("affected_latency_s") - self.usual_s
+        self.per_request_s = added_s / np.where(self.affected_requests > 0, self.affected_requests, np.inf)
+        factor = 1 + added_s / np.where(self.usual_s > 0, self.usual_s, np.inf)
+        is_noticeable = (self.per_request_s >= IMPACT.min_replica_delay_s) & self.index.is_exact
+        self.replica_factor = factor * is_noticeable
+
+    def read_usual(self, rows: Ints, *, is_waiting: bool) -> _UsualTime:
+        """Return a victim's usual time, given all its rows."""
+        start = self.index.start[rows]
+        first = int(start.min())
+        count = MINUTES_PER_HOUR * int(np.ceil((start + self.index.length[rows] - first).max() / MINUTES_PER_HOUR))
+        traffic = rows[self.is_traffic[rows]]
+        others = rows[~self.is_traffic[rows]]
+        shares = self.index.spread(traffic)
+
+        def sum_minutes(of_traffic: Floats, totals: Floats, affected: Floats) -> Floats:
+            """In hours without a row of traffic, use the totals of the other rows, or extend their affected part."""
+            by_minute = shares.sum_by_minute(of_traffic, first, count).reshape(-1, MINUTES_PER_HOUR)
+            extended = affected[others] / self.index.count_minutes(others)
+            estimates = np.where(totals[others] > 0, totals[others] / self.index.length[others], extended)
+            by_hour = np.zeros(len(by_minute))
+            np.maximum.at(by_hour, (self.index.start[others] - first) // MINUTES_PER_HOUR, estimates)
+            return np.where(by_minute.any(axis=1, keepdims=True), by_minute, by_hour[:, None]).ravel()
+
+        if is_waiting:
+            return _UsualTime(first, sum_minutes(self.running_s, self.pod_s, self.affected_pod_s))
+        seconds = sum_minutes(self.usual_s, self.latency_s - self.request_s, self.usual_s)
+        return _UsualTime(first, seconds, sum_minutes(self.requests, self.requests, self.affected_requests))
+
+    def sum_delay(self, rows: Ints, usual: _UsualTime, *, is_waiting: bool) -> Delay:
+        """Return the delay in some rows of one victim, each of which has a loss."""
+        shares = self.index.spread(rows)
+        minutes, position = np.unique(shares.minute, return_inverse=True)
+        lost_s = self.wait_s if is_waiting else self.request_s
+        is_typical = shares.share * self.index.count_minutes(shares.row) >= _MIN_WEIGHT
+        replica_factor = np.zeros(len(minutes))
+        np.maximum.at(replica_factor, position, self.replica_factor[shares.row] * is_typical)
+        return Delay(
+            minutes=minutes,
+            lost_s=np.bincount(position, lost_s[shares.row] * shares.share).astype(np.float64),
+            is_waiting=is_waiting,
+            replica_factor=replica_factor,
+            per_request_s=float(self.per_request_s[rows].max()),
+            usual=usual,
+        )
+
+
+def measure_delays(findings: Iterable[Finding], loss: pa.Table) -> Iterator[tuple[Group, Delay]]:
+    """Yield the delay of each group of some findings that has any in rows of `HOURLY_LOSS`."""
+    group_of = {identify_loss(finding): identify_group(finding) for finding in findings if not finding.is_withdrawn}
+    victims = pa.array({group.victim for group in group_of.values()}, pa.string())
+    loss = select_causes(loss.filter(pc.is_in(loss["victim"], victims)), [*Cause, Remainder.TRAFFIC])
+    if not len(loss):
+        return
+    columns = _LossColumns(loss)
+    groups = list(dict.fromkeys(group_of.values()))
+    position_of = {group: position for position, group in enumerate(groups)}
+    subjects, subject = index_subjects(select_causes(loss, list(Cause)))
+    positions = [position_of[group_of[each]] if each in group_of else -1 for each in subjects]
+    group = np.full(len(loss), -1)
+    group[~columns.is_traffic] = np.array(positions, np.int64)[subject]
+    group[(columns.request_s <= 0) & (columns.wait_s <= 0)] = -1
+
+    for rows in pd.Series(group).groupby(to_codes(loss["victim"], victims)).indices.values():
+        rows = np.asarray(rows)
+        usual: dict[bool, _UsualTime] = {}
+        for position in np.unique(group[rows][group[rows] >= 0]):
+            own = rows[group[rows] == position]
+            with_latency = own[columns.request_s[own] > 0]
+            is_waiting = not len(with_latency)
+            if is_waiting not in usual:
+                usual[is_waiting] = columns.read_usual(rows, is_waiting=is_waiting)
+            if usual[is_waiting].is_known:
+                counted = own if is_waiting else with_latency
+                yield groups[position], columns.sum_delay(counted, usual[is_waiting], is_waiting=is_waiting)
+
+
+def add_impact(findings: Findings, loss: pa.Table) -> Findings:
+    """Set `impact`, `severity` and `is_background`, given the findings' harm and the rows from which it is summed."""
+    members = defaultdict[Group, list[Finding]](list)
+    for finding in findings.all_causes:
+        if not finding.is_withdrawn:
+            members[identify_group(finding)].append(finding)
+    impacts = {}
+    levels = {group: _rate_without_delay(own) for group, own in members.items()}
+    for group, delay in measure_delays(findings.all_causes, loss):
+        impacts[group] = float(delay.measure_impacts().max())
+        levels[group] = _pick_worst([levels[group], rate_delay(members[group], delay)])
+
+    def rate(finding: Finding) -> Finding:
+        if finding.is_withdrawn:
+            return finding
+        group = identify_group(finding)
+        severity = levels[group]
+        has_old_disruptions = finding.disruptions > 0 and not finding.harm.has_loss
+        is_background = severity is None and not (finding.stays_listed or has_old_disruptions)
+        if severity is None or (finding.has_consent and not finding.harm.is_disruptive):
+            severity = Severity.INFO
+        return replace(finding, impact=impacts.get(group), severity=severity, is_background=is_background)
+
+    return findings.with_causes(list(map(rate, findings.all_causes)))
+
+
+def rate_delay(findings: Sequence[Finding], delay: Delay) -> Severity | None:
+    """Return the severity of the delay of one group of findings, or None for background."""
+    impact = float(delay.measure_impacts().max())
+    is_internal = all(CAUSES[finding.cause].is_internal for finding in findings)
+    has_spell = delay.flag_spells(delay.service_factor, IMPACT.own_cause_spells).any()
+    if is_internal and impact < IMPACT.own_cause and not has_spell:
+        return None
+    has_slow_replica = delay.flag_spells(delay.replica_factor, IMPACT.slow_replica).any()
+    rules = {
+        Severity.CRITICAL: impact >= IMPACT.critical and delay.usual.has_enough_requests,
+        Severity.WARNING: impact >= IMPACT.warning or has_slow_replica,
+        Severity.INFO: impact >= IMPACT.info,
+    }
+    severity = next((severity for severity, applies in rules.items() if applies), None)
+
+    per_request_s = max(delay.per_request_s, impact * delay.usual.per_request_s)
+    is_even_load = all(isinstance(finding, OwnLoad) and not finding.origin for finding in findings)
+    only_informs = (
+        not delay.is_waiting and per_request_s < IMPACT.min_delay_s,
+        delay.is_waiting and _is_expected_to_wait(findings[0].victim),
+        is_even_load and impact < IMPACT.critical,
+    )
+    return Severity.INFO if severity and any(only_informs) else severity
+
+
+def _rate_without_delay(findings: Sequence[Finding]) -> Severity | None:
+    """Rate the harm that is no measured delay: lost pods and requests, slow requests, and mere estimates."""
+    if any(finding.harm.is_disruptive for finding in findings):
+        return Severity.CRITICAL
+    if any(map(_has_slow_tail, findings)):
+        return Severity.WARNING
+    return _pick_worst(map(_rate_estimate, filter(is_only_estimated, findings)))
+
+
+def is_only_estimated(finding: Finding) -> bool:
+    """Return whether a model shows a large slowdown whose loss cannot be measured, as next to a steady neighbour."""
+    is_shared_waiting = isinstance(finding, SharedCause) and finding.signal in PRESSURES
+    if not (isinstance(finding, NoisyNeighbour | CpuLimit) or is_shared_waiting):
+        return False
+    is_measured = finding.harm.request_s is not None or finding.harm.wait_s is not None
+    return not is_measured and (finding.slowdown or 0.0) >= IMPACT.estimate
+
+
+def _rate_estimate(finding: Finding) -> Severity:
+    is_waiting = isinstance(finding, NoisyNeighbour | SharedCause) and finding.signal in PRESSURES
+    return Severity.INFO if is_waiting and _is_expected_to_wait(finding.victim) else Severity.WARNING
+
+
+def _has_slow_tail(finding: Finding) -> bool:
+    if not isinstance(finding, NoisyNeighbour) or not finding.slow_request_shares or not finding.harm.has_loss:
+        return False
+    usual, exposed = finding.slow_request_shares
+    return exposed >= max(IMPACT.tail_factor * usual, usual + IMPACT.tail_rise)
+
+
+def _is_expected_to_wait(workload: str) -> bool:
+    return is_batch(workload) or WorkloadName.parse(workload).kind == "daemonset"
+
+
+def _pick_worst(levels: Iterable[Severity | None]) -> Severity | None:
+    return max(filter(None, levels), key=lambda severity: severity.level, default=None)
+
+
+def list_felt(findings: Sequence[Finding], loss: pa.Table) -> set[str]:
+    """Return the IDs of the findings that were above background at any time in rows of `HOURLY_LOSS`."""
+    members = defaultdict[Group, list[Finding]](list)
+    for finding in findings:
+        members[identify_group(finding)].append(finding)
+    felt = [members[group] for group, delay in measure_delays(findings, loss) if rate_delay(members[group], delay)]
+    return {finding.id for own in felt for finding in own}
