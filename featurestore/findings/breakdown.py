@@ -209,7 +209,8 @@ def explain_range(findings: Findings, latency: RangeLatency, loss: pa.Table, tra
     own = [each for each in findings.all_causes if each.victim == workload and not each.is_withdrawn]
     hours = Period(min(period.since, latency.measured.since), period.until)
     rated = add_harm(findings.with_causes(own), to_loss_table(rows), hours)
-    harmful = [each for each in rated.all_causes if each.harm.has_loss or is_only_estimated(each)]
+    steady = {each.id for each in own if is_only_estimated(each)}
+    harmful = [each for each in rated.all_causes if each.harm.has_loss or each.id in steady]
     listed = [each for each in findings.problems if each.id in {finding.problem_id for finding in harmful}]
     answer = replace(
         rated.with_causes([_rewind_state(each, period.until) for each in harmful]),
@@ -246,13 +247,23 @@ def _cut_loss(loss: pa.Table, incidents: Sequence[Incident], latency: RangeLaten
         return rows
     # The totals of a cause's rows have been cut by the times of its loss, and not by those of the requests.
     rows.loc[rows["cause"] != Remainder.TRAFFIC, ["requests", "latency_s", "pod_s"]] = None
+    # Loss whose minutes are not known can explain only delay that the range really had.
+    is_coarse = _flag_coarse(rows, latency.measured)
+    if is_coarse.any():
+        left_s = latency.excess_s - rows.loc[~is_coarse, "request_s"].sum()
+        rows.loc[is_coarse, "request_s"] *= min(max(left_s, 0.0) / rows.loc[is_coarse, "request_s"].sum(), 1.0)
     return rows
+
+
+def _flag_coarse(rows: pd.DataFrame, period: Period) -> "pd.Series[bool]":
+    """Flag the delay that is known only for an hour or a day which a period covers in part."""
+    is_whole = (rows["hour"] >= period.since) & (rows["hour"] + HOUR <= period.until)
+    return (rows["request_s"] > 0) & rows["minutes"].isna() & ~is_whole
 
 
 def _list_limits(rows: pd.DataFrame, latency: RangeLatency, trained: datetime | None) -> Iterator[str]:
     period = latency.measured
-    is_whole = (rows["hour"] >= period.since) & (rows["hour"] + HOUR <= period.until)
-    if ((rows["request_s"] > 0) & rows["minutes"].isna() & ~is_whole).any():
+    if _flag_coarse(rows, period).any():
         yield "Some loss is known only by the hour or the day, so its cause may have acted at another time."
     if trained is None or trained < period.until:
         after = f"after {format_time(trained)}" if trained else "yet"

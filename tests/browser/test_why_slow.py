@@ -47,7 +47,7 @@ def ask(since: str, until: str, workload: str = "shop/cart") -> dict[str, str]:
     [
         ("12:00", "12:10", 0.06, "neighbours", 6000 * 0.08, ["critical"]),
         ("12:30", "12:50", 0.02, None, 0, []),
-        ("15:30", "15:40", 0.04, "rollout", 12_000 * 0.02, ["info"]),
+        ("15:30", "15:40", 0.04, "rollout", 12_000 * 0.02, ["critical"]),
         ("18:00", "18:10", None, None, 0, []),
     ],
 )
@@ -67,9 +67,9 @@ def test_the_command_and_the_api_count_only_the_range(store, url, since, until, 
 
 
 @pytest.mark.parametrize(
-    ("offset_h", "hourly_s", "expected_s"), [(0, 576, (480, 0)), (0, 60, (60, 420)), (0.5, 576, (0, 0))]
+    ("offset_h", "hourly_s", "expected_s"), [(0, 576, (96, 384)), (0, 6000, (480, 0)), (0.5, 576, (0, 0))]
 )
-def test_hourly_loss_is_marked_and_limited_to_the_excess_of_the_range(store, offset_h, hourly_s, expected_s):
+def test_loss_without_minutes_is_prorated_up_to_the_excess_of_the_range(store, offset_h, hourly_s, expected_s):
     noon = START.to_pydatetime() + 2 * HOUR
     since = noon + offset_h * HOUR
     findings = Findings(other_causes=[CpuLimit(victim=CART)])
@@ -80,7 +80,7 @@ def test_hourly_loss_is_marked_and_limited_to_the_excess_of_the_range(store, off
     loss = to_loss_table(pd.DataFrame([row]).assign(request_s=hourly_s))
     breakdown = explain_range(findings, latency, loss, noon + HOUR).breakdown
     assert (breakdown.lost_s["cpu_limit"], breakdown.lost_s["unexplained"]) == pytest.approx(expected_s)
-    assert any("hourly" in note for note in breakdown.notes) == any(expected_s)
+    assert any("by the hour" in note for note in breakdown.notes) == any(expected_s)
 
 
 def test_without_earlier_data_the_fastest_quarter_gives_the_usual_latency(store):

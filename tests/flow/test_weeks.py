@@ -51,8 +51,8 @@ def test_four_days_after_the_fixes(weeks):
         "raised": "fixed",
         "calmed": "quiet",
         "deleted": "quiet",
-        "nightly": "active alert plan",
-        "blind": "not_measured alert plan",
+        "nightly": "active plan",
+        "blind": "not_measured plan",
     }
     assert reports["request_s"].drop("blind").tolist() == pytest.approx(
         reports["true_s"].drop("blind").tolist(), rel=0.3
@@ -61,12 +61,14 @@ def test_four_days_after_the_fixes(weeks):
     assert reports["crowding_s_per_day"].sum() == 0
 
 
-def test_new_aggressors_and_a_relapse_at_half_the_traffic_alert_but_a_busy_cache_does_not(weeks):
+def test_new_aggressors_and_a_relapse_at_half_the_traffic_are_warnings_but_a_busy_cache_is_not(weeks):
     relapse = weeks.query("story == 'relapse' and hour >= @FIX - 34").copy()
     relapse.loc[relapse["hour"] >= ARRIVAL, ["requests", "latency_sum_s", "lost_s"]] /= 2
     windows = pd.concat([weeks.query("story in ('arrived', 'released', 'login', 'cache')"), relapse])
     reports = follow_installation(windows, (THIRD_BURST + 1,)).set_index("story").sort_values("rank")
-    assert reports["alerts"].tolist() == [True] * 4 + [False]
+    assert reports["severity"].ne("info").tolist() == [True] * 4 + [False]
+    # One of three replicas is slow for about half of the time, so twice the latency is an impact below 25 %.
+    assert reports["alerts"].tolist() == [True] + [False] * 4
     assert (reports.index[0], reports.index[-1]) == ("login", "cache")
     assert reports["request_s"].tolist() == pytest.approx(reports["true_s"].tolist(), rel=0.3)
 

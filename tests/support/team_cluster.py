@@ -64,7 +64,7 @@ def build_snapshot(accepted: str = "", uid: str = "secret-uid", release: str = "
     `CULPRIT` got it killed yesterday, and `HOG` five days ago.
     """
     release_namespace, _, release_name = release.rpartition("/")
-    found = [(WEB, HOG, 600), (WEB, FUNCTION, 60), (VICTIM, CRON, 30), (VICTIM, HOG, 20)]
+    found = [(WEB, HOG, 600), (WEB, FUNCTION, 60), (VICTIM, CRON, 150), (VICTIM, HOG, 20)]
     pairs = [pair(victim, aggressor, lost_s / 600, 0.99) for victim, aggressor, lost_s in found]
     pairs.append(pair(WEB, VICTIM, 0.0, 0.01))
     workloads = [assessment(name) for name in (WEB, CRON, HOG, VICTIM, FUNCTION)]
@@ -95,7 +95,7 @@ def build_snapshot(accepted: str = "", uid: str = "secret-uid", release: str = "
     measured = plan_clusters.build_findings(aggressor=HOG)
     first = msgspec.structs.replace(findings.findings[0], contention=measured.findings[0].contention)
     other_causes = [
-        SharedCause(victim=WEB, related=VICTIM, slowdown=0.1),
+        SharedCause(victim=WEB, related=VICTIM, slowdown=0.1, stays_listed=True),
         SlowReplica(victim=WEB, node="n1", slowdown=0.1, detail=f"it runs next to {HOG}, {FUNCTION}"),
         *(
             OvercommittedNode(

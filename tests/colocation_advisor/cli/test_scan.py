@@ -150,13 +150,14 @@ def test_names_the_aggressor_and_clears_the_innocent_neighbour(scan: Scan, tmp_p
 
 
 def test_explains_why_one_service_was_slow(scan: Scan) -> None:
-    breakdown = scan_json(scan, "complete", "--workload", "shop/web")["breakdown"]
+    report = scan_json(scan, "complete", "--workload", "shop/web")
+    breakdown = report["breakdown"]
     assert breakdown["usual_latency_s"] == pytest.approx(0.02, rel=0.05)
-    assert breakdown["suspects"][0]["workload"] == HOG
+    assert (report["problems"][0]["culprits"], breakdown["suspects"]) == ([HOG], [])
     assert breakdown["lost_s"]["neighbours"] > 0.7 * sum(breakdown["lost_s"].values())
     result = scan("complete", "--workload", "shop/web", "--since", (END - timedelta(minutes=10)).isoformat())
     assert (result.code, result.out.startswith("From 2026-03-02 11:45 to 11:55 UTC")) == (0, True)
-    assert "**Suspect 1:** batch/hog" in scan("complete", "--workload", "shop/web", "-o", "markdown").out
+    assert "because of batch/hog" in scan("complete", "--workload", "shop/web", "-o", "markdown").out
     assert scan("complete", "--since", END.isoformat()).code == 2
 
 

@@ -47,7 +47,8 @@ def test_alerts_return_after_the_date(ids: dict, monkeypatch: pytest.MonkeyPatch
 
 def test_a_foreign_aggressor_has_no_id_that_names_alone_give(ids: dict) -> None:
     assert ids[SLOWDOWN] != ids[Subject(Cause.NEIGHBOUR, WEB, HOG, kind="memory")]
-    assert set(read_ids(uid="another").values()).isdisjoint(ids.values())
+    foreign = {name for subject, name in ids.items() if subject.aggressor}
+    assert foreign.isdisjoint(read_ids(uid="another").values())
     findings = read_findings(build_snapshot(accepted=f"{ids[SLOWDOWN]}=2026-03-01", uid=""), "c1")
     assert findings.acceptances == []
     assert "permission to list namespaces" in acceptance.list_annotation_errors(findings)[WEB]

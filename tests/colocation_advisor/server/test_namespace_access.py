@@ -133,8 +133,8 @@ def test_foreign_usage_has_no_effect_on_a_teams_map_and_usage_plots(client: http
 def test_a_team_sees_only_relative_harm_to_a_foreign_victim(client: httpx.Client) -> None:
     [finding] = [each for each in client.get("/v1/findings").json()["findings"] if each["aggressor"] == CRON]
     figures = {name: value for name, value in finding["harm"].items() if isinstance(value, float)}
-    assert figures == pytest.approx({"slowdown": 0.05})
-    assert "5 % slower" in client.get("/v1/pages/overview").text
+    assert figures == pytest.approx({"slowdown": 0.25})
+    assert "25 % slower" in client.get("/v1/pages/overview").text
     [row] = client.get(f"/v1/interference?aggressor={CRON}&since=2026-02-28").json()["items"]
     assert row["request_s"] is None
 
@@ -189,7 +189,7 @@ def test_a_teams_id_opens_the_same_problem_for_both(client: httpx.Client) -> Non
         report = client.get("/v1/findings", headers=headers).json()
         problems = {name: problem for problem in report["problems"] for name in problem["findings"]}
         findings = report["findings"] + report["other_causes"]
-        return {identify(each): (each["id"], problems[each["id"]]) for each in findings}
+        return {identify(each): (each["id"], problems[each["id"]]) for each in findings if not each["is_background"]}
 
     def read(name: str, headers: dict) -> str:
         return html.unescape(client.get(f"/v1/pages/problem?name={name}", headers=headers).text)

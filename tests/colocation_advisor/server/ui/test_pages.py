@@ -9,6 +9,7 @@ import httpx
 import msgspec
 import pytest
 
+from colocation_advisor.server.ui import overview
 from featurestore.findings.published import encode_plan, rank_model
 from featurestore.records.causes import Cause
 from featurestore.records.finding_parts import Action, ActionKind, FindingState
@@ -87,7 +88,10 @@ def test_a_finding_that_is_back_is_news(client: httpx.Client, monkeypatch: pytes
         ("search=BATCH/enc", ["web"]),
     ],
 )
-def test_list_is_sorted_and_filtered(client: httpx.Client, query: str, victims: list[str]) -> None:
+def test_list_is_sorted_and_filtered(
+    client: httpx.Client, monkeypatch: pytest.MonkeyPatch, query: str, victims: list[str]
+) -> None:
+    monkeypatch.setattr(overview, "TOP_PROBLEMS", 1)
     text = read_text(client, f"overview?table=All+problems&{query}").partition("All problems")[2]
     assert re.findall(r"slowed down shop/(\w+)", text) == victims
 
