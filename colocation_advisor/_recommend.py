@@ -7,13 +7,13 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
-from colocation_advisor.manifest_evaluation import evaluate_pods, recommend_pods
+from colocation_advisor.manifest_evaluation import load_cluster, recommend_release
 from featurestore.registry.snapshot_builder import load_or_upgrade_snapshot
 from featurestore.store.database import Store
 from jobs.config import load_settings
 from jobs.config.client_factories import ServedCluster
 from jobs.config.cluster_names import configured_clusters, require_known_cluster
-from jobs.disks.inputs import read_pods
+from jobs.release_input import parse_release, read_release
 from jobs.runtime import logs
 from pipeline.errors import BadInput
 from rules.recommend import Recommendation
@@ -40,7 +40,7 @@ def recommend(
         mode: ``observe``, ``prefer`` or ``require``. The pod's annotation takes precedence.
 
     Raises:
-        BadInput: If an argument or the settings are invalid, or no model has been published.
+        BadInput: If an argument or the settings are invalid, no model has been published, or no node is known.
 
     Examples:
         >>> from colocation_advisor import datasets, recommend
@@ -53,11 +53,12 @@ def recommend(
     if mode not in MODES:
         raise BadInput(f"mode: must be one of {', '.join(MODES)}")
     if isinstance(manifest, Mapping):
-        pods = read_pods(Path("manifest"), json.dumps(dict(manifest), default=str), namespace=namespace)
+        document = json.loads(json.dumps(dict(manifest), default=str))
+        release = parse_release([(Path("manifest"), document)], namespace)
     else:
-        pods = read_pods(Path(manifest), namespace=namespace)
-    if len(pods) > 1:
-        raise BadInput(f"manifest: has {len(pods):,} workloads; pass one at a time")
+        release = read_release([Path(manifest)], namespace)
+    if len(release.workloads) != 1:
+        raise BadInput(f"manifest: has {len(release.workloads):,} workloads; pass one at a time")
     settings = load_settings(Path(config) if config else None)
     if not settings.store.snapshot.exists():
         raise BadInput(f"{settings.store.snapshot}: no model has been published; run colocate learn")
@@ -68,14 +69,8 @@ def recommend(
     if cluster is None:
         raise BadInput(f"cluster: specify one of {', '.join(snapshot.clusters)}")
     require_known_cluster(cluster, configured_clusters(settings), snapshot.clusters)
-    evaluations = evaluate_pods(
-        pods,
-        settings,
-        snapshot,
-        cluster=cluster,
-        namespace=namespace,
-        mode=mode,
-        at=now,
-        warn=warnings.warn,
+    known = load_cluster(settings, snapshot, cluster)
+    [(_, recommendation)] = recommend_release(
+        release, known, settings, namespace=namespace, mode=mode, at=now, warn=warnings.warn
     )
-    return recommend_pods(pods, evaluations, settings, cluster, now)[0]
+    return recommendation

@@ -1,68 +1,123 @@
-"""Evaluate manifests against the published model, for ``colocate recommend`` and the Python API."""
+"""Check a release against what is known about a cluster, for ``colocate recommend`` and the Python API."""
 
-from collections.abc import Callable, Sequence
-from datetime import datetime
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from datetime import datetime, timedelta
+from functools import lru_cache
+from typing import Final
+
+import pyarrow.compute as pc
 
 from colocation_advisor.report.recommendation import evaluate_manifest, is_always_patched
 from featurestore.snapshot import Snapshot
 from featurestore.store.control_store import ControlStore
 from jobs.config import Settings, client_factories
-from jobs.disks.inputs import PodInput
+from jobs.release_input import ReleaseInput
 from jobs.streams.hosts.job_service import load_host_rules
 from jobs.trial.assignment import TrialIndex
 from jobs.trial.lifecycle import describe_halt
 from jobs.trial.trial_store import list_trials
-from rules.outlook.answer import recommend_with_outlook
+from pipeline.clients.kubernetes import KubernetesClient
+from pipeline.collectors import workloads
+from pipeline.collectors.cluster_state import read_release_state
+from pipeline.errors import BadInput, ColocationError
+from pipeline.objects.cluster_state import ClusterState
+from pipeline.records import KubeContext
+from rules.outlook.cluster import refresh_snapshot
+from rules.outlook.release import Release, check_release
+from rules.outlook.turn import Member
 from rules.recommend import Evaluation, Recommendation
-from rules.view.policy_settings import Mode
+from rules.view.policy_settings import Mode, Policy
+
+#: The snapshot can take the API's place, so an API that does not respond must not hold up the answer for long.
+_MAX_TIMEOUT: Final = timedelta(seconds=15)
 
 
-def evaluate_pods(
-    pods: Sequence[PodInput],
-    settings: Settings,
-    snapshot: Snapshot,
+@dataclass(frozen=True)
+class KnownCluster:
+    """The cluster that a release is checked against. `Release` describes the last three attributes."""
+
+    name: str
+    snapshot: Snapshot
+    state: ClusterState = field(default_factory=ClusterState)
+    missing_state: str = ""
+    missing_history: str = ""
+
+
+def load_cluster(settings: Settings, snapshot: Snapshot, name: str) -> KnownCluster:
+    """Combine the published snapshot with the cluster's current objects, if its API is configured and responds.
+
+    Raises:
+        BadInput: If neither has a node.
+    """
+    api = next((entry.kubernetes for entry in settings.clusters if entry.name == name), None)
+    missing_state = "no connection to the Kubernetes API is configured"
+    if api is not None:
+        try:
+            timeout = min(api.timeout, _MAX_TIMEOUT)
+            client = KubernetesClient(kubeconfig=api.kubeconfig, context=api.context, timeout=timeout, attempts=2)
+            list_objects = lru_cache(client.list)
+            objects = workloads.read_objects(list_objects, function_labels=api.function_labels)
+            state = read_release_state(list_objects, objects, KubeContext())
+        except ColocationError as error:
+            missing_state = f"the Kubernetes API could not be read ({error})"
+        else:
+            if state.nodes:
+                return KnownCluster(name, refresh_snapshot(snapshot, name, state), state)
+            missing_state = "the Kubernetes API lists no node"
+    if not len(snapshot["nodes"].filter(pc.field("cluster") == name)):
+        raise BadInput(
+            f"no node of the cluster {name} is known, and {missing_state}; pass --context, or collect or import the"
+            " nodes and run colocate learn"
+        )
+    return KnownCluster(name, snapshot, missing_state=missing_state)
+
+
+def recommend_release(
+    release: ReleaseInput,
+    cluster: KnownCluster,
+    settings: Settings | None,
     *,
-    cluster: str,
     namespace: str | None,
     mode: Mode,
     at: datetime,
     warn: Callable[[str], None],
     static: bool = False,
-) -> list[Evaluation]:
-    """Apply `evaluate_manifest` to each pod, and `warn` if a trial has shown that such advice does harm."""
-    policy = client_factories.build_policy(settings, cluster, mode=mode)
-    control = ControlStore(settings.store.control, settings.store.deadline)
-    hosts = load_host_rules(control, cluster)
-    evaluations = [
-        evaluate_manifest(
-            pod,
-            snapshot,
+) -> list[tuple[Evaluation, Recommendation]]:
+    """Apply `evaluate_manifest` to each workload, and add the outlooks under the webhook's configured mode.
+
+    Without `settings`, no webhook, trial or stream job is assumed. `warn` is called if a trial has shown that such
+    advice does harm.
+    """
+    policy = Policy(mode=mode)
+    webhook_policy = Policy(mode="observe")
+    hosts = None
+    trials = TrialIndex([])
+    if settings is not None:
+        policy = client_factories.build_policy(settings, cluster.name, mode=mode)
+        webhook_policy = client_factories.build_policy(settings, cluster.name)
+        control = ControlStore(settings.store.control, settings.store.deadline)
+        hosts = load_host_rules(control, cluster.name)
+        trials = TrialIndex(list_trials(control))
+
+    members = []
+    for source, is_hook in release.workloads:
+        evaluation = evaluate_manifest(
+            source,
+            cluster.snapshot,
             policy,
-            cluster=cluster,
+            cluster=cluster.name,
             namespace=namespace,
             at=at,
             hosts=hosts,
-            symmetric=settings.disks.symmetric,
+            symmetric=settings is not None and settings.disks.symmetric,
             static=static,
         )
-        for pod in pods
-    ]
-    trials = TrialIndex(list_trials(control))
-    for halted in dict.fromkeys(trials.halted(cluster, result.request.pod.namespace) for result in evaluations):
+        is_patched = settings is not None and is_always_patched(evaluation.request, webhook_policy, trials)
+        members.append(Member(evaluation, source.manifest.target, source.manifest.owner_spec, is_hook, is_patched))
+    evaluations = [member.evaluation for member in members]
+    for halted in dict.fromkeys(trials.halted(cluster.name, each.request.pod.namespace) for each in evaluations):
         if halted is not None:
             warn(f"this recommendation may do harm, because {describe_halt(halted)}")
-    return evaluations
-
-
-def recommend_pods(
-    pods: Sequence[PodInput], evaluations: Sequence[Evaluation], settings: Settings, cluster: str, at: datetime
-) -> list[Recommendation]:
-    """Render the results of `evaluate_pods`, each with the outlook under the webhook's configured mode."""
-    policy = client_factories.build_policy(settings, cluster)
-    trials = TrialIndex(list_trials(ControlStore(settings.store.control, settings.store.deadline)))
-    return [
-        recommend_with_outlook(
-            evaluation, pod.manifest.owner_spec, at, is_patched=is_always_patched(evaluation.request, policy, trials)
-        )
-        for pod, evaluation in zip(pods, evaluations, strict=True)
-    ]
+    checked = Release(members, release.objects, cluster.state, cluster.missing_state, cluster.missing_history)
+    return list(zip(evaluations, check_release(checked, at), strict=True))

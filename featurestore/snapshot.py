@@ -12,7 +12,9 @@ import pyarrow as pa
 
 from featurestore.records.hourly_loss import HOURLY_LOSS
 from featurestore.schemas import NODE_CAUSES
+from pipeline.objects.workloads import is_batch
 from pipeline.schemas import TIME, make_schema
+from pipeline.workload_names import WorkloadName
 
 #: Rows that are converted to Python values at once. This holds the GIL for a millisecond or two.
 _ROWS_PER_BATCH: Final = 250
@@ -181,7 +183,18 @@ TABLES: Mapping[str, pa.Schema] = {
         labels=pa.string(),
         workload=_TEXT,  # The pod's top owner. Null if unknown.
         priority=pa.int64(),
-        memory_peak_bytes=pa.float64(),  # The largest working set of the last day. Null without recent usage.
+    ),
+    "peaks": make_schema(  # One row for each workload and each node on which its memory was measured.
+        cluster=_TEXT,
+        workload=pa.string(),
+        node=pa.string(),
+        pod=pa.string(),  # The pod that had the peak on this node.
+        last_seen=TIME,
+        memory_peak_bytes=pa.float64(),  # The workload's peak is the largest of its rows.
+        memory_request_bytes=pa.float64(),  # That pod's request, or the workload's newest one if that is higher.
+        cpu_usual_cores=pa.float64(),  # The median of one pod. This and the next columns are the same on all nodes.
+        cpu_peak_cores=pa.float64(),
+        has_restarted=pa.bool_(),  # Whether a pod began after another one had ended.
     ),
     "concurrency": make_schema(  # Mean running activations and pods by function and node in the last hour.
         cluster=_TEXT,
@@ -299,6 +312,18 @@ def iter_rows(table: pa.Table, columns: Sequence[str] | None = None) -> Iterator
     ]
     for batch in selected.cast(pa.schema(fields)).to_batches(max_chunksize=_ROWS_PER_BATCH):
         yield from batch.to_pylist()
+
+
+def index_memory_peaks(peaks: pa.Table) -> dict[str, float]:
+    """Return the most memory that one pod of each workload used, given one cluster's rows of ``peaks``."""
+    rows = peaks.group_by("workload", use_threads=False).aggregate([("memory_peak_bytes", "max")]).to_pydict()
+    return dict(zip(rows["workload"], rows["memory_peak_bytes_max"], strict=True))
+
+
+def will_run_again(peak: Mapping[str, Any]) -> bool:
+    """Return whether a row of ``peaks`` belongs to a CronJob, or to other batch work that has run repeatedly."""
+    workload = peak["workload"]
+    return WorkloadName.parse(workload).kind == "cronjob" or (peak["has_restarted"] and is_batch(workload))
 
 
 def map_function_namespaces(snapshot: Snapshot, cluster: str) -> dict[str, str]:

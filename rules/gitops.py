@@ -9,7 +9,9 @@ from rules.framework.advice import Json
 from rules.recommend import Evaluation
 
 
-def build_manifest_patch(target: Mapping[str, Any], evaluation: Evaluation) -> Json | None:
+def build_manifest_patch(
+    target: Mapping[str, Any], evaluation: Evaluation, affinity: Json | None = None
+) -> Json | None:
     """Build the patch for a manifest from the result of the rules, or return None if they add no term.
 
     Kubernetes replaces lists of affinity terms and tolerations as a whole, so the patch repeats the manifest's own.
@@ -17,11 +19,14 @@ def build_manifest_patch(target: Mapping[str, Any], evaluation: Evaluation) -> J
     Args:
         target: The manifest's ``apiVersion``, ``kind``, and the name and namespace in its ``metadata``.
         evaluation: The result of the rules for the manifest's pod, requested with `Request.static`.
+        affinity: Takes the place of the manifest's own affinity.
     """
     if not evaluation.terms:
         return None
     request = evaluation.request
     own = {name: value for name in ("affinity", "tolerations") if (value := request.pod.spec.get(name))}
+    if affinity:
+        own["affinity"] = affinity
     labels = {key: value for key, value in request.advisor_labels(evaluation.policy).items() if value}
     template = merge_into_pod({"spec": own}, collect_additions(evaluation.terms, {**labels}), prefix=None)
     if template["spec"].get("tolerations") == own.get("tolerations"):

@@ -1,5 +1,8 @@
 """The ``recommend`` command."""
 
+import os
+from collections.abc import Sequence
+from dataclasses import replace
 from enum import StrEnum
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -10,25 +13,42 @@ from colocation_advisor.cli.common import (
     EXIT_NEGATIVE,
     EXIT_OK,
     Cluster,
+    progress_bar,
     read_settings,
     read_snapshot,
     select_cluster,
+    track_progress,
     utc_now,
     warn,
 )
+from colocation_advisor.cli.connection_options import with_connection_options
 from colocation_advisor.cli.output import Format, render_document, render_rows
-from pipeline.file_io import read_stdin
+from pipeline.errors import BadInput
 from rules.view.policy_settings import Mode
 
 if TYPE_CHECKING:
-    from jobs.runtime.manifest_pods import Manifest
+    from colocation_advisor.manifest_evaluation import KnownCluster
+    from colocation_advisor.scanner.options import ScanOptions
+    from colocation_advisor.scanner.result import ScanResult
+    from featurestore.records.risks import Outlook
+    from jobs.config import Settings
+    from jobs.release_input import ReleaseInput
     from rules.recommend import Evaluation, Recommendation
+
+
+class FailOn(StrEnum):
+    """The values of ``--fail-on``."""
+
+    no = "no"
+    risky = "risky"
+    unknown = "unknown"
 
 
 class RecommendationFormat(StrEnum):
     """The values of ``--output``: the usual formats, the JSON patch and the Kustomize patch."""
 
     table = "table"
+    markdown = "markdown"
     json = "json"
     yaml = "yaml"
     csv = "csv"
@@ -41,97 +61,170 @@ def register(app: typer.Typer) -> None:
     app.command()(recommend)
 
 
+@with_connection_options
 def recommend(
-    context: typer.Context,
-    file: Annotated[
-        Path, typer.Option("--file", "-f", help="Pod or workload, YAML or JSON; use - for standard input")
+    command: typer.Context,
+    connection: "ScanOptions",
+    files: Annotated[
+        list[Path],
+        typer.Option("--file", "-f", help="YAML or JSON file, directory, or - for standard input; may be repeated"),
     ],
+    fail_on: Annotated[
+        FailOn, typer.Option("--fail-on", help="exit with 1 for this verdict or a worse one")
+    ] = FailOn.no,
     mode: Annotated[
         Mode | None, typer.Option("--mode", help="recommendation mode; default: the pod's annotation, or prefer")
     ] = None,
     cluster: Cluster = None,
     namespace: Annotated[
-        str | None, typer.Option("--namespace", "-n", help="namespace of the pod; default: the one in the manifest")
+        str | None, typer.Option("--namespace", "-n", help="namespace of all objects; default: their own")
     ] = None,
     output: Annotated[
         RecommendationFormat,
         typer.Option("--output", "-o", help="output format; csv lists the nodes, patch and kustomize print a patch"),
     ] = RecommendationFormat.table,
-    verbose: Annotated[bool, typer.Option("--verbose", "-v", help="print all risks, nodes and reasons")] = False,
+    verbose: Annotated[
+        bool, typer.Option("--verbose", "-v", help="add each workload's best nodes, and the webhook's reasons")
+    ] = False,
+    days: Annotated[
+        float | None, typer.Option("--days", help="history to scan; default: 1", rich_help_panel="Connection")
+    ] = None,
+    cache_dir: Annotated[
+        Path | None,
+        typer.Option(
+            "--cache-dir", metavar="DIR", help="default: ~/.cache/colocate/scan", rich_help_panel="Connection"
+        ),
+    ] = None,
 ) -> None:
-    """Say whether a workload would fit and be safe, and where.
+    """Say whether a release would fit and be safe.
 
-    The answer is yes, risky, no or unknown. It covers all replicas.
+    The workloads of all files are placed together. The verdict is the worst of their answers: no, risky, unknown or
+    yes. Use -o kustomize to get the fixes as a patch, or -o patch for the JSON patch that the webhook would apply.
 
-    Use -o yaml to see the recommended affinity, or -o patch to see the JSON patch that the webhook would apply. Use
-    -o kustomize to get a patch for the manifest itself, which needs no webhook.
+    With a settings file or a store, the command uses the collected history. Without them, or with an option for the
+    connection, it reads the cluster as colocate scan does. It changes nothing there.
 
-    Exits with code 1 if the answer is no, which means that some pods would stay Pending.
+    Exits with code 1 if the verdict is no, which means that some pods would not start; see --fail-on.
     """
-    from colocation_advisor.manifest_evaluation import evaluate_pods, recommend_pods
-    from jobs.disks.inputs import read_pods
+    from colocation_advisor.manifest_evaluation import recommend_release
+    from colocation_advisor.report.release import find_verdict
+    from featurestore.records.risks import Answer
+    from jobs.release_input import read_release
 
-    settings = read_settings(context)
-    pods = read_pods(file, read_stdin() if str(file) == "-" else None, namespace=namespace, note=warn)
-    snapshot = read_snapshot(settings)
-    cluster = select_cluster(cluster, settings, snapshot)
-    static = output is RecommendationFormat.kustomize
-    now = utc_now()
-    evaluations = evaluate_pods(
-        pods,
-        settings,
-        snapshot,
-        cluster=cluster,
-        namespace=namespace,
-        mode=mode or "prefer",
-        at=now,
-        warn=warn,
-        static=static,
-    )
-    recommendations = recommend_pods(pods, evaluations, settings, cluster, now)
+    release = read_release(files, namespace)
+    results = []
+    if release.workloads:
+        options = replace(connection, cache_directory=cache_dir)
+        known, settings = _read_cluster(command, options, days, cluster)
+        results = recommend_release(
+            release,
+            known,
+            settings,
+            namespace=namespace,
+            mode=mode or "prefer",
+            at=utc_now(),
+            warn=warn,
+            static=output is RecommendationFormat.kustomize,
+        )
+    recommendations = [recommendation for _, recommendation in results]
+    outlooks = [each.outlook for each in recommendations if each.outlook]
     if output is RecommendationFormat.kustomize:
-        _print_kustomize([pod.manifest for pod in pods], evaluations)
+        _print_kustomize(release, [evaluation for evaluation, _ in results], outlooks)
     else:
-        typer.echo(_render([pod.manifest.name for pod in pods], recommendations, output, verbose), nl=False)
-    code = EXIT_OK
-    for result in recommendations:
-        if result.outlook and result.outlook.answer == "no":
-            code = EXIT_NEGATIVE
-            if output in ("csv", "patch", "kustomize"):  # These formats have no place for the answer.
-                warn(f"{result.namespace}/{result.pod}: {result.outlook.reason}")
-    raise typer.Exit(code)
+        typer.echo(_render(release, recommendations, outlooks, output, verbose), nl=False)
+    if output in ("csv", "patch", "kustomize"):  # These formats have no place for the answers.
+        for outlook in outlooks:
+            if outlook.answer.rank <= Answer(fail_on).rank:
+                warn(f"{outlook.workload}: {outlook.answer}: {outlook.reason}")
+    raise typer.Exit(EXIT_NEGATIVE if find_verdict(outlooks).rank <= Answer(fail_on).rank else EXIT_OK)
 
 
-def _print_kustomize(manifests: list["Manifest"], evaluations: list["Evaluation"]) -> None:
-    """Print one YAML document per manifest that gets a patch. Explanations go to standard error."""
+def _read_cluster(
+    command: typer.Context, options: "ScanOptions", days: float | None, cluster: str | None
+) -> tuple["KnownCluster", "Settings | None"]:
+    """Use the installation's history if there is one and no option asks for a scan."""
+    from colocation_advisor.manifest_evaluation import load_cluster
+    from colocation_advisor.scanner.options import ScanOptions
+
+    if options == ScanOptions() and days is None:
+        settings = read_settings(command)
+        has_file = isinstance(command.find_root().obj, Path) or "COLOCATE_CONFIG" in os.environ
+        if has_file or cluster or settings.clusters or settings.store.snapshot.exists():
+            snapshot = read_snapshot(settings)
+            return load_cluster(settings, snapshot, select_cluster(cluster, settings, snapshot)), settings
+    if cluster:
+        raise BadInput(
+            "--cluster: names a cluster of the settings, so it excludes the options of a scan; use --context"
+        )
+
+    from colocation_advisor.scanner.release_cluster import scan_cluster
+    from jobs.runtime import logs
+
+    if not command.find_root().params.get("verbose"):
+        logs.configure(logs.LEVELS["error"])  # Retries and slow transactions in the private cache need no action.
+    options = replace(options, days=1.0 if days is None else days, processes=True)
+    return scan_cluster(options, utc_now(), _scan), None
+
+
+def _scan(options: "ScanOptions") -> "ScanResult":
+    from colocation_advisor.scanner.analysis import run_scan
+
+    with progress_bar() as bar:
+        return run_scan(options, lambda task, unit: track_progress(bar, task, unit), warn)
+
+
+def _print_kustomize(
+    release: "ReleaseInput", evaluations: Sequence["Evaluation"], outlooks: Sequence["Outlook"]
+) -> None:
+    """Print one YAML document per manifest with a fix or learned terms. Explanations go to standard error."""
     from colocation_advisor.report.recommendation import explain_patch
     from jobs.runtime.json_conversion import escape_unprintable
     from rules.gitops import build_manifest_patch
+    from rules.remedies.model.patches import apply_patch
 
     documents = []
-    for manifest, evaluation in zip(manifests, evaluations, strict=True):
-        if patch := build_manifest_patch(manifest.target, evaluation):
+    for (source, _), evaluation, outlook in zip(release.workloads, evaluations, outlooks, strict=True):
+        manifest = source.manifest
+        learned = build_manifest_patch(manifest.target, evaluation, outlook.affinity)
+        if patch := apply_patch(outlook.patch or {}, learned or {}):
             documents.append(render_document(patch, Format.yaml))
-        for note in explain_patch(evaluation):
+        notes = [outlook.advice] if outlook.advice else []
+        if learned or not notes:
+            notes += explain_patch(evaluation)
+        for note in notes:
             typer.echo(escape_unprintable(f"{manifest.kind} {manifest.target['metadata']['name']}: {note}"), err=True)
     typer.echo("---\n".join(documents), nl=False)
 
 
 def _render(
-    names: list[str], recommendations: list["Recommendation"], output: RecommendationFormat, verbose: bool
+    release: "ReleaseInput",
+    recommendations: Sequence["Recommendation"],
+    outlooks: Sequence["Outlook"],
+    output: RecommendationFormat,
+    verbose: bool,
 ) -> str:
+    from colocation_advisor.report.markdown import render_markdown_outline
     from colocation_advisor.report.recommendation import describe_node, format_recommendation
+    from colocation_advisor.report.release import outline_release
+    from colocation_advisor.report.terminal import render_outline
+    from jobs.runtime.json_conversion import escape_unprintable
 
+    if output is RecommendationFormat.markdown:
+        return render_markdown_outline(outline_release(outlooks, release.unchecked))
     if output is RecommendationFormat.table:
-        return "\n".join(f"{format_recommendation(result, verbose=verbose)}\n" for result in recommendations)
+        text = render_outline(outline_release(outlooks, release.unchecked))
+        if verbose:
+            for outlook, recommendation in zip(outlooks, recommendations, strict=True):
+                text += f"\n{escape_unprintable(outlook.workload)}\n{format_recommendation(recommendation)}\n"
+        return text
     if output is RecommendationFormat.csv:
         rows = (
-            {"pod": name, "node": node.name, "score": node.score, "reasons": describe_node(node)}
-            for name, result in zip(names, recommendations, strict=True)
+            {"pod": source.manifest.name, "node": node.name, "score": node.score, "reasons": describe_node(node)}
+            for (source, _), result in zip(release.workloads, recommendations, strict=True)
             for node in result.nodes
         )
         return render_rows(("pod", "node", "score", "reasons"), rows, Format.csv)
     if output is RecommendationFormat.patch:
         patches = [result.patch for result in recommendations]
         return render_document(patches[0] if len(patches) == 1 else patches, Format.json)
-    return render_document(recommendations[0] if len(recommendations) == 1 else recommendations, Format(output.value))
+    return render_document([*recommendations, *release.unchecked], Format(output.value))

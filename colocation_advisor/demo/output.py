@@ -129,7 +129,7 @@ def print_recommendation(result: DemoResult, *, verbose: bool) -> None:
 
         patch = dump_yaml(to_jsonable(recommendation.patch), default_flow_style=None, width=96)
         _write(f"\nJSON patch for the new pod, shown as YAML:\n{patch}")
-        _write(format_recommendation(recommendation, verbose=True))
+        _write(format_recommendation(recommendation))
     print_line()
     print_line(f"4. Affinity for a new pod of {recommendation.function} (recorded: {recommendation.pod})")
     if not recommendation.nodes:

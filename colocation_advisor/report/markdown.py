@@ -3,7 +3,7 @@
 import re
 from collections.abc import Iterable, Iterator, Sequence
 
-from colocation_advisor.report.blocks import Block, Command, Item, Paragraph, Patch, ProblemCard, Step, Table
+from colocation_advisor.report.blocks import Block, Command, Item, Outline, Paragraph, Patch, ProblemCard, Step, Table
 from colocation_advisor.report.outline import outline_report
 from featurestore.records.findings import Findings
 from jobs.runtime.json_conversion import escape_unprintable
@@ -11,7 +11,11 @@ from jobs.runtime.json_conversion import escape_unprintable
 
 def render_markdown(findings: Findings, limit: int) -> str:
     """Render the whole report, with at most `limit` rows in a table."""
-    outline = outline_report(findings, limit, limit)
+    return render_markdown_outline(outline_report(findings, limit, limit))
+
+
+def render_markdown_outline(outline: Outline) -> str:
+    """Render any outline."""
     parts = [f"## {_escape(outline.headline)}"]
     for section in outline.sections:
         if section.title:

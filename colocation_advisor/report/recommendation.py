@@ -1,7 +1,6 @@
 """Compute and format the recommendation for one manifest, for ``colocate recommend`` and the demo."""
 
-import json
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime
 from typing import Final
@@ -19,7 +18,6 @@ from jobs.trial.assignment import TrialIndex
 from pipeline import objects
 from pipeline.formats import format_bytes, format_number, join_names
 from rules.disks.volume_requests import PodVolumes
-from rules.framework.message_formatting import summarize_evidence
 from rules.framework.request import Request
 from rules.framework.score_scaling import format_score
 from rules.hosts.pod_rules import HostRules, StreamJobRules
@@ -28,12 +26,7 @@ from rules.request_builder import build_request
 from rules.view.policy_settings import Policy
 from rules.view.view import load_view
 
-_MAX_LINES: Final = 15
-_MAX_NODES: Final = 4
 _MAX_NAMES: Final = 3
-#: The reasons of these rules say why the webhook does less than usual.
-_LIMITS: Final = ("trial", "skipped", "hpa", "stale", "unknown_value", "skipped_rule")
-_HINT: Final = "Use -v for all nodes and reasons, or -o yaml for the terms."
 
 
 def evaluate_manifest(
@@ -110,39 +103,15 @@ def explain_patch(evaluation: Evaluation) -> list[str]:
     return [f"no patch: {note}" for note in notes or ["no other workload is known to interfere with it"]]
 
 
-def format_recommendation(recommendation: Recommendation, *, verbose: bool = False) -> str:
-    """Format the answer, the best nodes, the webhook's terms and why. Only `verbose` has all of them."""
-    outlook = recommendation.outlook
-    answer = list(_format_answer(recommendation, outlook)) if outlook else []
-    notes = [wrap_text(note, "Also: ") for note in list_further_notes(outlook)] if outlook else []
+def format_recommendation(recommendation: Recommendation) -> str:
+    """Format the ranked nodes, the webhook's terms, and the reasons for both."""
+    nodes = format_list(f"{node.name}: {describe_node(node)}" for node in recommendation.nodes)
+    reasons = format_list(
+        f"{reason.rule}: {reason.sentence.removeprefix('skipped: ')}" for reason in recommendation.reasons
+    )
     webhook = wrap_text(describe_webhook(recommendation))
-    if verbose:
-        nodes = format_list(f"{node.name}: {describe_node(node)}" for node in recommendation.nodes)
-        reasons = format_list(
-            f"{reason.rule}: {reason.sentence.removeprefix('skipped: ')}" for reason in recommendation.reasons
-        )
-        sections = ["\n".join([*answer, *notes]), "\n".join(_format_nodes(recommendation.nodes)), nodes]
-        return "\n\n".join(filter(None, [*sections, f"{webhook} Reasons:\n{reasons}"]))
-
-    rows = _format_nodes(recommendation.nodes[:_MAX_NODES])
-    why = [wrap_text(sentence, "Why: ") for sentence in _list_main_reasons(recommendation)]
-    parts = [*answer, *notes, *rows, webhook, *why, _HINT]
-    # The last of these is the first to be left out.
-    optional = [*why[:1], *rows[2:3], *why[1:2], *notes[:1], *rows[3:], *why[2:], *notes[1:]]
-    while optional and len("\n".join(parts).splitlines()) > _MAX_LINES:
-        parts.remove(optional.pop())
-    return "\n".join(parts)
-
-
-def _format_answer(recommendation: Recommendation, outlook: Outlook) -> Iterator[str]:
-    yield wrap_text(describe_answer(recommendation, outlook))
-    if outlook.advice:
-        yield wrap_text(outlook.advice, "Fix: ")
-    # These lines are pasted, so they are not wrapped.
-    if outlook.affinity:
-        yield f"     affinity: {json.dumps(outlook.affinity)}"
-    elif action := outlook.action:
-        yield from (escape_unprintable(f"     {change.command or change.summary}") for change in action.changes)
+    sections = ["\n".join(_format_nodes(recommendation.nodes)), nodes, f"{webhook} Reasons:\n{reasons}"]
+    return "\n\n".join(filter(None, sections))
 
 
 def describe_answer(recommendation: Recommendation, outlook: Outlook) -> str:
@@ -152,7 +121,7 @@ def describe_answer(recommendation: Recommendation, outlook: Outlook) -> str:
 
 def list_further_notes(outlook: Outlook) -> list[str]:
     """Return the risks and the unchecked matters that are not the reason for the answer."""
-    notes = [*(risk.text for risk in outlook.risks), *outlook.unchecked]
+    notes = [*(risk.text for risk in outlook.risks), *outlook.unchecked, *outlook.notes]
     return [note for note in notes if note not in outlook.reason]
 
 
@@ -197,14 +166,3 @@ def describe_webhook(recommendation: Recommendation) -> str:
         return f"{subject} ask the scheduler to avoid {join_names(recommendation.avoided, _MAX_NAMES)}."
     changed = [kind for kind in recommendation.affinity if kind in str(recommendation.patch)]
     return f"{subject} patch the pod's {' and '.join(changed)}." if changed else f"{subject} patch the pod."
-
-
-def _list_main_reasons(recommendation: Recommendation) -> Iterator[str]:
-    reasons = recommendation.reasons
-    yield from (f"{reason.sentence}." for reason in reasons if reason.rule in _LIMITS)
-    pairs = [reason.evidence for reason in reasons if reason.evidence]
-    avoided = [pair for pair in pairs if {pair.victim, pair.aggressor} & set(recommendation.avoided)]
-    if avoided:
-        yield f"{summarize_evidence(avoided[0])}."
-    for rule in ("best_node", "no_term", "patch", "hardware", "hosts", "workflow", "disks", "unknown"):
-        yield from (f"{reason.sentence}." for reason in reasons if reason.rule == rule)

@@ -55,12 +55,12 @@ from featurestore.records.trials import TrialStatus
 from featurestore.snapshot import Snapshot
 from featurestore.store.control_store import ControlStore
 from jobs.config import DiskSettings, KubernetesSettings, Settings, client_factories, cluster_names, load_settings
-from jobs.disks.inputs import PodInput
 from jobs.disks.inventory_cache import DiskCache
 from jobs.disks.planning_service import DiskPlanner
 from jobs.disks.reservation_controller import ControllerRunner, ReservationController
 from jobs.disks.scheduler_extender import ReservingPlanner
 from jobs.hpa.intent_store import IntentStore, IntentWatcher
+from jobs.release_input import ReleaseInput
 from jobs.runtime import logs
 from jobs.runtime.http_limits import ServerProtocol, uvicorn_config
 from jobs.runtime.periodic import PeriodicTask
@@ -266,11 +266,13 @@ class Worker:
             hpa_api.create_router(intents, self._snapshot, counters.record_feature_rejection),
         ]
 
-    def _recommend(self, advisor: Advisor, request: RecommendationRequest, source: PodInput | None) -> Recommendation:
-        if source is None:
-            return advisor.recommend(request)
-        volumes = self._disk_planner.volumes_of_manifest(source, request.cluster)
-        return advisor.recommend(request, volumes, source.manifest.owner_spec)
+    def _recommend(
+        self, advisor: Advisor, request: RecommendationRequest, release: ReleaseInput | None
+    ) -> list[Recommendation]:
+        if release is None:
+            return [advisor.recommend(request)]
+        find_volumes = partial(self._disk_planner.volumes_of_manifest, cluster=request.cluster)
+        return advisor.recommend_release(request, release, find_volumes)
 
     def _snapshot(self) -> Snapshot:
         return self.state.current.snapshot

@@ -59,6 +59,8 @@ from featurestore.records.hourly_loss import CLAIM_COLUMN, Claim
 from featurestore.records.incidents import Incident, IncidentVictim, SharedResource
 from featurestore.records.verdicts import Signal
 from featurestore.schemas import WINDOW_MIN_EFFECT
+from featurestore.snapshot import index_memory_peaks
+from featurestore.store.workload_peaks import measure_peaks
 from featurestore.windows.panel.panel import HEAVY_USAGE, is_plausible_latency
 from featurestore.windows.panel.signals import MIN_CPU_CORES
 from pipeline.formats import format_change, format_share
@@ -139,9 +141,7 @@ class History:
     @cached_property
     def memory_peaks(self) -> dict[str, float]:
         """The most memory that one pod of each workload used, including the workloads that were not selected."""
-        rows = self.windows.select(["workload", "memory_bytes"]).drop_null().unify_dictionaries()
-        peaks = rows.group_by("workload").aggregate([("memory_bytes", "max")]).to_pydict()
-        return dict(zip(peaks["workload"], peaks["memory_bytes_max"], strict=True))
+        return index_memory_peaks(measure_peaks(self.windows))
 
     def measure_exposure(self, finding: NoisyNeighbour | CpuLimit, busy_level: float) -> pd.DataFrame:
         """Return the victim's windows that are evidence, with their `exposure` as a multiple of the busy level.

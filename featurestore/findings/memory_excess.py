@@ -7,14 +7,15 @@ from typing import Final, NamedTuple
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from featurestore.snapshot import iter_rows, will_run_again
+from featurestore.store.workload_peaks import measure_peaks
 from pipeline.records import Period
-from pipeline.workload_names import WorkloadName
 
 #: A pod is a risk if its peak exceeds its request by this share of its node's allocatable memory.
 MIN_SHARE: Final = 0.25
 #: Each pod costs a query, so only this many pods of a workload are examined, those with the largest excess.
 _MAX_PODS: Final = 5
-#: A pod still runs if its last window is this close to the end of the data.
+#: A workload still runs if its last window is this close to the end of the data.
 _RECENT: Final = timedelta(minutes=5)
 
 
@@ -47,7 +48,7 @@ def find_memory_excess(
     smallest = min(filter(None, allocatable.values()), default=0.0)
     if not smallest:
         return risks
-    for workload, pods in _list_large_pods(windows, period, MIN_SHARE * smallest).items():
+    for workload, pods in _list_large_pods(measure_peaks(windows, period.since), MIN_SHARE * smallest).items():
         for pod in sorted(filter(is_risk, pods), key=_rank)[:_MAX_PODS]:
             peak = read_held_peak(pod.pod)
             measured = pod if peak is None else pod._replace(peak=min(peak, pod.peak), may_include_cache=False)
@@ -62,17 +63,16 @@ def _rank(pod: MemoryExcess) -> tuple[float, str]:
     return pod.request - pod.peak, pod.pod
 
 
-def _list_large_pods(windows: pa.Table, period: Period, min_excess: float) -> dict[str, list[MemoryExcess]]:
-    """Return the pods whose working set ever had that excess, and that still run or will run again."""
-    rows = windows.select(["time", "workload", "pod", "node", "memory_bytes", "memory_request_bytes"])
-    is_large = pc.field("memory_bytes") - pc.field("memory_request_bytes") >= min_excess
-    large = rows.filter(is_large)["pod"].cast(pa.string()).unique()
-    in_period = (pc.field("time") >= period.since) & pc.is_finite(pc.field("memory_bytes"))
-    frame = rows.filter(pc.field("pod").isin(large) & in_period).to_pandas().sort_values("time")
-    end = pc.max(rows["time"]).as_py()
+def _list_large_pods(peaks: pa.Table, min_excess: float) -> dict[str, list[MemoryExcess]]:
+    """Return the peaks with that excess of the workloads that still run or will run again."""
+    if not len(peaks):
+        return {}
+    end = pc.max(peaks["last_seen"]).as_py()
+    running = set(peaks.filter(pc.field("last_seen") >= end - _RECENT)["workload"].to_pylist())
+    is_large = pc.field("memory_peak_bytes") - pc.field("memory_request_bytes") >= min_excess
     pods: dict[str, list[MemoryExcess]] = {}
-    for (workload, pod, node), own in frame.groupby(["workload", "pod", "node"], observed=True):
-        if WorkloadName.parse(workload).kind == "cronjob" or own["time"].iloc[-1] >= end - _RECENT:
-            request = float(own["memory_request_bytes"].ffill().iloc[-1])
-            pods.setdefault(workload, []).append(MemoryExcess(pod, node, float(own["memory_bytes"].max()), request))
+    for row in iter_rows(peaks.filter(is_large)):
+        if row["workload"] in running or will_run_again(row):
+            pod = MemoryExcess(row["pod"], row["node"], row["memory_peak_bytes"], row["memory_request_bytes"])
+            pods.setdefault(row["workload"], []).append(pod)
     return pods

@@ -15,6 +15,14 @@ class RiskKind(StrEnum):
     MEMORY = "memory"
     #: The culprit of an open problem runs on the node.
     CULPRIT = "culprit"
+    #: The node is slow, or work outside pods fills it, in an open problem.
+    NODE = "node"
+    #: A limit is below the workload's peak of memory or its usual CPU usage.
+    LIMIT = "limit"
+    #: A rolling update has no room for its additional pod.
+    ROLLOUT = "rollout"
+    #: A CronJob or a hook does not fit beside the rest of its release.
+    CAPACITY = "capacity"
 
 
 class Risk(msgspec.Struct, frozen=True):
@@ -24,6 +32,7 @@ class Risk(msgspec.Struct, frozen=True):
         workload: The workload that causes the risk, or "" if no single one does.
         text: The risk in words.
         action: The memory request that removes the risk, or advice without changes if that request is not safe.
+            For a culprit or a node, it is the plan's action.
     """
 
     kind: RiskKind
@@ -34,39 +43,53 @@ class Risk(msgspec.Struct, frozen=True):
 
 
 class Answer(StrEnum):
-    """Whether it is safe to apply a manifest."""
+    """Whether it is safe to apply a manifest. The answers are listed from the worst to the best."""
 
-    YES = "yes"
-    RISKY = "risky"
     NO = "no"
+    RISKY = "risky"
     UNKNOWN = "unknown"
+    YES = "yes"
+
+    @property
+    def rank(self) -> int:
+        """The position in that order, so that the worst answer is the minimum."""
+        return list(Answer).index(self)
 
 
 class Outlook(msgspec.Struct, frozen=True, kw_only=True):
-    """The predicted result of applying a manifest.
+    """The predicted result of applying one workload of a release.
 
     Attributes:
-        reason: The reason for the answer, in one sentence.
+        workload: The workload, as ``namespace/kind/name``.
+        reason: The reason for the answer.
+        fits: Whether all pods would start, or None if that is unknown.
+        is_safe: False if a risk is known, and None if none is known but one could be hidden.
         replicas: The number of pods that would run at the same time.
         placed: How many of them fit on the present nodes.
+        nodes: The predicted nodes of those pods. The scheduler breaks ties at random, so it may choose others.
         new_nodes: About how many nodes a node autoscaler would add for the others.
-        risks: The risks on the nodes that the scheduler may choose.
-        advice: What to do about the risks, or "".
+        risks: The risks of the workload, and those on the nodes that the scheduler may choose.
+        advice: What to do about the risks of the release, or "".
         affinity: A replacement for the pod's ``spec.affinity`` that avoids the risks, if there is a safe one.
+        patch: All changes to this workload that `advice` proposes, as a strategic merge patch for Kustomize.
+        action: The change to another workload or a node that `advice` proposes.
         unchecked: What could not be checked, in sentences.
+        notes: Other things to know, which do not change the answer.
     """
 
+    workload: str
     answer: Answer
     reason: str
+    fits: bool | None = None
+    is_safe: bool | None = None
     replicas: int
     placed: int
+    nodes: list[str] = []
     new_nodes: int = 0
     risks: list[Risk] = []
     advice: str = ""
     affinity: dict[str, Any] | None = None
+    patch: dict[str, Any] | None = None
+    action: Action | None = None
     unchecked: list[str] = []
-
-    @property
-    def action(self) -> Action | None:
-        """The first higher request that removes one of the risks."""
-        return next((risk.action for risk in self.risks if risk.action and risk.action.changes), None)
+    notes: list[str] = []

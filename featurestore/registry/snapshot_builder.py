@@ -20,6 +20,7 @@ from featurestore.registry.snapshot_file import OutdatedSnapshot, is_damaged, lo
 from featurestore.snapshot import TABLES, Snapshot
 from featurestore.store import damaged_files, incident_queries, loss_queries, queries, regions
 from featurestore.store.database import Store
+from featurestore.store.workload_peaks import read_peaks
 from pipeline.errors import BadInput
 from pipeline.function_names import name_unidentified
 from pipeline.workload_names import REGION_PREFIX
@@ -43,19 +44,10 @@ FROM node_specs AS s LEFT JOIN latest ON latest.cluster = s.cluster AND latest.n
 WHERE valid_to IS NULL ORDER BY s.cluster, s.node
 """
 
-# A collected window names its pod as namespace/name. An imported one may have only the name.
 _PLACEMENTS = """
-WITH peaks AS (
-    SELECT cluster, if(contains(pod, '/'), pod, split_part(any_value(workload), '/', 1) || '/' || pod) AS name,
-        max(memory_bytes) AS peak
-    FROM windows WHERE "time" > $day_before AND "time" <= $at AND isfinite(memory_bytes)
-    GROUP BY cluster, pod HAVING max("time") > $since
-)
 SELECT cluster, uid, namespace, pod, node, function, phase, started, cpu_request_cores, memory_request_bytes,
-    other_requests, anti_affinity, labels, coalesce(function, workload) AS workload, priority, memory_peak_bytes
-FROM (SELECT *, namespace || '/' || pod AS name FROM placements)
-LEFT JOIN (SELECT cluster, name, max(peak) AS memory_peak_bytes FROM peaks GROUP BY ALL) USING (cluster, name)
-WHERE ended IS NULL AND phase NOT IN ('Succeeded', 'Failed') ORDER BY cluster, node, namespace, pod
+    other_requests, anti_affinity, labels, coalesce(function, workload) AS workload, priority
+FROM placements WHERE ended IS NULL AND phase NOT IN ('Succeeded', 'Failed') ORDER BY cluster, node, namespace, pod
 """
 
 # A function that has activations is assessed by the activation model, even if its pods also have windows.
@@ -168,14 +160,16 @@ def write_snapshot_file(snapshot: Snapshot, path: Path) -> None:
 def build_snapshot(con: DuckDBPyConnection, at: datetime) -> Snapshot:
     """Build the snapshot of all clusters at the given time.
 
-    It holds the current nodes with their recent usage, running pods, workflows, disks, regions, the active models and
-    the health of each source. The version consists of the time and a hash of the content.
+    It holds the current nodes with their recent usage, running pods, the peaks of the last day, workflows, disks,
+    regions, the active models and the health of each source. The version consists of the time and a hash of the
+    content.
     """
     models = con.execute("SELECT cluster, model, metrics FROM models WHERE active ORDER BY cluster").fetchall()
     recent = {"since": at - MAX_USAGE_AGE, "at": at}
     raw_tables = {
         "nodes": queries.query_arrow(con, _NODES, recent),
-        "placements": queries.query_arrow(con, _PLACEMENTS, recent | {"day_before": at - timedelta(days=1)}),
+        "placements": queries.query_arrow(con, _PLACEMENTS),
+        "peaks": read_peaks(con, at - timedelta(days=1), at),
         "selectors": queries.query_arrow(con, _SELECTORS),
         "function_origins": queries.query_arrow(con, _FUNCTION_ORIGINS),
         "workflows": queries.query_arrow(con, _WORKFLOWS),
@@ -190,7 +184,7 @@ def build_snapshot(con: DuckDBPyConnection, at: datetime) -> Snapshot:
         **{name: _read_model_table(con, name, store_table) for name, store_table in PUBLISHED_TABLES.items()},
     }
     tables = {name: raw_tables[name].select(schema.names).cast(schema) for name, schema in TABLES.items()}
-    for name in ("nodes", "placements"):
+    for name in ("nodes", "placements", "peaks"):
         # An outer join leaves arbitrary bytes under its nulls, which would change the version. A copy has zeros.
         tables[name] = tables[name].take(np.arange(len(tables[name])))
     [(alias_key,)] = con.execute("SELECT coalesce(min(secret), '') FROM alias_key").fetchall()

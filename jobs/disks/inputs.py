@@ -94,31 +94,49 @@ def read_pods(
     Raises:
         BadInput: If the file is invalid or contains no pod.
     """
-    parsed = read_documents(file, text)
-    objects = list(_iter_objects(file, parsed))
-    companions = [_in_namespace(entry, namespace) for entry in objects if _is_companion(entry)]
-    for entry in companions:
-        _parse_object(file, entry)
+    objects = list(iter_objects(file, read_documents(file, text)))
+    companions = list_companions(file, objects, namespace)
     inputs: list[PodInput] = []
     for entry in objects:
-        if is_other_kind(entry):
-            continue
-        for manifest in read_manifests(file, msgspec.json.encode(entry).decode()):
-            pod = dict(_in_namespace({**manifest.pod, "kind": "Pod"}, namespace))
-            replicas: list[tuple[dict[str, Any], list[dict[str, Any]]]] = [(pod, [])]
-            if manifest.kind == "StatefulSet":
-                ordinals = _ordinals(file, entry) if all_replicas else [0]
-                replicas = [_replica(file, pod, entry, ordinal) for ordinal in ordinals]
-            records = [record for item, _ in replicas if isinstance(record := _parse_object(file, item), DiskPod)]
-            claims = [claim for _, replica_claims in replicas for claim in replica_claims]
-            if records:
-                inputs.append(PodInput(manifest, records[0], (*companions, *claims), tuple(records[1:])))
+        if not is_other_kind(entry):
+            inputs += parse_pods(file, entry, companions, namespace, all_replicas=all_replicas)
     others = [entry for entry in objects if is_other_kind(entry)]
     if not inputs:
         raise BadInput(f"{file}: no pod or workload in it" + (f", only {describe_kinds(others)}" if others else ""))
     if skipped := [entry for entry in others if not _is_companion(entry)]:
         note(f"{file}: skipped objects that are not pods or supported workloads: {describe_kinds(skipped)}")
     return inputs
+
+
+def list_companions(
+    file: Path, objects: Iterable[Mapping[str, Any]], namespace: str | None
+) -> list[Mapping[str, Any]]:
+    """Return the objects that a pod's volumes may depend on. Raises `BadInput` if one is invalid."""
+    companions = [_in_namespace(entry, namespace) for entry in objects if _is_companion(entry)]
+    for entry in companions:
+        _parse_object(file, entry)
+    return companions
+
+
+def parse_pods(
+    file: Path,
+    workload: Mapping[str, Any],
+    companions: Sequence[Mapping[str, Any]],
+    namespace: str | None,
+    *,
+    all_replicas: bool = False,
+) -> Iterator[PodInput]:
+    """Yield the pod of one decoded workload. See `read_pods`."""
+    for manifest in read_manifests(file, msgspec.json.encode(workload).decode()):
+        pod = dict(_in_namespace({**manifest.pod, "kind": "Pod"}, namespace))
+        replicas: list[tuple[dict[str, Any], list[dict[str, Any]]]] = [(pod, [])]
+        if manifest.kind == "StatefulSet":
+            ordinals = _ordinals(file, workload) if all_replicas else [0]
+            replicas = [_replica(file, pod, workload, ordinal) for ordinal in ordinals]
+        records = [record for item, _ in replicas if isinstance(record := _parse_object(file, item), DiskPod)]
+        claims = [claim for _, replica_claims in replicas for claim in replica_claims]
+        if records:
+            yield PodInput(manifest, records[0], (*companions, *claims), tuple(records[1:]))
 
 
 def read_state_directory(directory: Path) -> list[Mapping[str, Any]]:
@@ -148,12 +166,13 @@ def _in_namespace(manifest: Mapping[str, Any], namespace: str | None) -> Mapping
 
 
 def _read_objects(file: Path) -> Iterator[Mapping[str, Any]]:
-    for manifest in _iter_objects(file, read_documents(file)):
+    for manifest in iter_objects(file, read_documents(file)):
         _parse_object(file, manifest)
         yield manifest
 
 
-def _iter_objects(file: Path, values: list[Any]) -> Iterator[Mapping[str, Any]]:
+def iter_objects(file: Path, values: list[Any]) -> Iterator[Mapping[str, Any]]:
+    """Yield the objects among decoded documents, including the items of lists. Raises `BadInput` for other values."""
     for value in values:
         if not isinstance(value, Mapping):
             raise BadInput(f"{file}: expected a Kubernetes object, found {type(value).__name__}")
@@ -161,7 +180,7 @@ def _iter_objects(file: Path, values: list[Any]) -> Iterator[Mapping[str, Any]]:
         if isinstance(items, list) and str(value.get("kind") or "List").endswith("List"):
             kind = str(value.get("kind") or "List").removesuffix("List")
             # The API server omits `kind` on the items of a list.
-            yield from _iter_objects(
+            yield from iter_objects(
                 file, [{"kind": kind, **i} if kind and isinstance(i, Mapping) else i for i in items]
             )
         else:

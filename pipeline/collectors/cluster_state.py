@@ -3,6 +3,7 @@
 import re
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Any, Final
 
 import msgspec
@@ -98,6 +99,33 @@ def read_cluster_state(list_objects: ListObjects, objects: ClusterObjects, conte
         context=context,
         volumes=volumes,
         priorities=priorities,
+    )
+
+
+def read_release_state(list_objects: ListObjects, objects: ClusterObjects, context: KubeContext) -> ClusterState:
+    """Like `read_cluster_state`, with the further objects that decide whether new workloads can start."""
+    state = read_cluster_state(list_objects, objects, context)
+    optional = _OptionalLists(list_objects)
+    claims = {
+        (meta.namespace or "", meta.name or ""): msgspec.json.decode(raw).get("spec") or {}
+        for meta, raw in optional.read(api_paths.CLAIMS.path())
+    }
+    classes = optional.read(api_paths.STORAGE_CLASSES.path())
+    volumes = state.volumes or _read_volumes(optional)
+    priorities = state.priorities or _read_priorities(optional)
+    raw_pods = list_objects(placements.PATH, field_selector="spec.nodeName=").items
+    pending_pods = defaultdict[str, list[ScheduledPod]](list)
+    for pod in parse_items("pods", raw_pods, ScheduledPod.parse)[0]:
+        if not pod.record.node and not pod.record.terminal:
+            pending_pods[workload_of_pod(pod.record, objects.owners).key].append(pod)
+    return replace(
+        state,
+        unreadable=sorted({*state.unreadable, *optional.unreadable}),
+        volumes=volumes,
+        priorities=priorities,
+        claims=claims,
+        storage_classes={meta.name or "": msgspec.json.decode(raw) for meta, raw in classes},
+        pending_pods=dict(pending_pods),
     )
 
 

@@ -74,6 +74,10 @@ class ClusterState:
         context: How commands reach this cluster.
         volumes: The spec of each PersistentVolume, by the namespace and the name of its claim.
         priorities: The value of each PriorityClass. It is read only if a workload without pods names a class.
+        claims: The spec of each PersistentVolumeClaim, by namespace and name. Only the check of a release reads this
+            and the remaining attributes.
+        storage_classes: The StorageClasses, by name.
+        pending_pods: The pods that wait for a node, by workload.
     """
 
     nodes: Sequence[Node] = ()
@@ -88,3 +92,6 @@ class ClusterState:
     context: KubeContext = field(default_factory=KubeContext)
     volumes: Mapping[tuple[str, str], dict[str, Any]] = field(default_factory=dict)
     priorities: Mapping[str, int] = field(default_factory=dict)
+    claims: Mapping[tuple[str, str], dict[str, Any]] = field(default_factory=dict)
+    storage_classes: Mapping[str, dict[str, Any]] = field(default_factory=dict)
+    pending_pods: Mapping[str, Sequence[ScheduledPod]] = field(default_factory=dict)

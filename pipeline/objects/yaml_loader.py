@@ -95,7 +95,14 @@ class StrictLoader(yaml.CSafeLoader):
         """Build a document. As in kubectl, keys such as port numbers become strings in kinds with free-form data."""
         pairs = node.value if isinstance(node, yaml.MappingNode) else ()
         self._convert_keys = any(key.value == "kind" and kind.value in _FREE_FORM_KINDS for key, kind in pairs)
-        return super().construct_document(node)
+        try:
+            return super().construct_document(node)
+        except yaml.constructor.ConstructorError as error:
+            if any(
+                key.value == "kind" and kind.value == "Secret" for key, kind in pairs
+            ):  # The problem may quote it.
+                error.problem = "a Secret has an invalid value or a repeated key; put its values in quotes"
+            raise
 
     def _check_keys(self, node: yaml.MappingNode) -> None:
         seen: set[str] = set()
@@ -127,7 +134,7 @@ def check_directives(text: str | bytes) -> None:
         raise yaml.YAMLError(f"more than {_MAX_TAG_DIRECTIVES} %TAG directives")
 
 
-def parse_documents(file: Path, text: str) -> list[Any]:
+def parse_documents(file: Path, text: str, *, may_be_empty: bool = False) -> list[Any]:
     """Parse the documents in a JSON or YAML text. JSON is tried first because it is much faster.
 
     Raises:
@@ -147,7 +154,7 @@ def parse_documents(file: Path, text: str) -> list[Any]:
     except (yaml.YAMLError, RecursionError, ValueError) as error:
         raise BadInput(f"{file}: not YAML or JSON: {str(error).splitlines()[0]}") from None
     documents = [document for document in documents if document is not None]
-    if not documents:
+    if not documents and not may_be_empty:
         raise BadInput(f"{file}: empty")
     return documents
 

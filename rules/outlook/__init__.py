@@ -1,1 +1,4 @@
-"""Say whether all pods of a manifest would fit, and whether they would be safe on their nodes."""
+"""Say whether the pods of a release would fit, and whether they would be safe on their nodes.
+
+A *release* is a set of manifests that are applied together. `rules.outlook.release.check_release` is the entry point.
+"""

@@ -29,6 +29,7 @@ from rules.remedies.model.cluster import (
     kind_of,
     resolve_percentage,
 )
+from rules.remedies.model.limit_ranges import find_broken_bound, list_limit_ranges
 from rules.remedies.model.patches import read_mapping
 from rules.remedies.model.pod_cpu import (
     WHOLE_POD,
@@ -312,13 +313,10 @@ def limit_ranges_allow(change: Transition) -> None:
         changed = [each for each in change.new_spec["containers"] if each["name"] == change.request.container]
         containers = [read_amounts(container, resource) for container in changed]
     values = {"Container": containers, "Pod": [read_total(change.new_spec, resource)]}
-    for name, bounds in _list_limit_ranges(change):
-        lowest = read_amount(bounds.get("min"), resource)
-        highest = read_amount(bounds.get("max"), resource) or math.inf
-        ratio = read_amount(bounds.get("maxLimitRequestRatio"), resource) or math.inf
+    for name, bounds in list_limit_ranges(change.cluster, change.workload):
         for request, limit in values.get(bounds["type"], ()):
             limit = limit or read_amount(bounds.get("default"), resource) or request
-            if not lowest <= request <= limit <= highest or limit > ratio * request:
+            if request > limit or find_broken_bound(bounds, resource, request, limit):
                 raise Blocked(f"the LimitRange {name} forbids the new value for {change.workload}")
 
 
@@ -526,15 +524,9 @@ def _list_rivals(change: Transition) -> list[str]:
     return sorted(names - {change.workload})
 
 
-def _list_limit_ranges(change: Transition) -> Iterator[tuple[str, Json]]:
-    for policy in change.cluster.list_policies("limitranges", change.workload):
-        for bounds in policy["spec"].get("limits") or ():
-            yield policy["metadata"]["name"], bounds
-
-
 def _add_defaults(change: Transition, cpu: Amounts) -> Amounts:
     request, limit = cpu
-    for _, bounds in _list_limit_ranges(change):
+    for _, bounds in list_limit_ranges(change.cluster, change.workload):
         limit = limit or read_amount(bounds.get("default"))
         request = request or read_amount(bounds.get("defaultRequest"))
     return Amounts(request or limit, limit)

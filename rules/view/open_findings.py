@@ -25,15 +25,22 @@ class OpenFinding(msgspec.Struct, frozen=True):
     node: str = ""
 
 
-class _Problem(msgspec.Struct):
+class OpenProblem(msgspec.Struct, frozen=True):
+    """The fields of a `featurestore.records.problems.Problem` that the outlook needs."""
+
     severity: Severity
     state: FindingState
+    cause: Cause = Cause.NEIGHBOUR
+    resource: str = ""
+    nodes: list[str] = []
     culprits: list[str] = []
     victims: list[str] = []
+    action: int | None = None
 
 
 class _Document(msgspec.Struct):
-    problems: list[_Problem] = []
+    problems: list[OpenProblem] = []
+    plan: list[Action] = []
     risks: list[Risk] = []
     findings: list[OpenFinding] = []
     other_causes: list[OpenFinding] = []
@@ -48,14 +55,16 @@ class OpenFindings:
         shared: With their nodes, the findings that concern every pod there: those about the node itself, and the
             critical ones whose victim and aggressor both run on it.
         nodes_of: The nodes on which each victim and aggressor ran when the snapshot was published.
-        culprits: The victims of each culprit of an open problem above ``info``, the worst problem first.
+        problems: The open problems above ``info``, the worst first.
+        plan: The actions to which the problems refer.
         risk_actions: The action for each workload that has a listed risk.
     """
 
     by_workload: Mapping[str, Sequence[OpenFinding]] = field(default_factory=dict)
     shared: Sequence[tuple[str, OpenFinding]] = ()
     nodes_of: Mapping[str, set[str]] = field(default_factory=dict)
-    culprits: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    problems: Sequence[OpenProblem] = ()
+    plan: Sequence[Action] = ()
     risk_actions: Mapping[str, Action | None] = field(default_factory=dict)
 
     def locate(self, workload: str) -> Iterator[tuple[str, OpenFinding]]:
@@ -76,13 +85,11 @@ def read_open_findings(tables: Mapping[str, pa.Table]) -> OpenFindings:
     findings = [finding for document in documents for finding in (*document.findings, *document.other_causes)]
     findings = [finding for finding in findings if finding.state.is_open]
     risk_actions = {risk.workload: risk.action for document in documents for risk in document.risks}
-    culprits: dict[str, list[str]] = {}
-    for problem in (problem for document in documents for problem in document.problems):
-        if problem.state.is_open and problem.severity != Severity.INFO:
-            for culprit in problem.culprits:
-                culprits.setdefault(culprit, []).extend(problem.victims)
+    problems = [problem for document in documents for problem in document.problems]
+    problems = [problem for problem in problems if problem.state.is_open and problem.severity != Severity.INFO]
+    plan = [action for document in documents for action in document.plan]
     if not findings:
-        return OpenFindings(culprits=culprits, risk_actions=risk_actions)
+        return OpenFindings(problems=problems, plan=plan, risk_actions=risk_actions)
 
     pairs = [finding for finding in findings if finding.cause == Cause.NEIGHBOUR]
     by_workload = defaultdict(list)
@@ -98,4 +105,4 @@ def read_open_findings(tables: Mapping[str, pa.Table]) -> OpenFindings:
     for pair in pairs:
         if pair.severity == Severity.CRITICAL:
             shared += [(node, pair) for node in nodes_of[pair.victim] & nodes_of[pair.aggressor]]
-    return OpenFindings(dict(by_workload), shared, nodes_of, culprits, risk_actions)
+    return OpenFindings(dict(by_workload), shared, nodes_of, problems, plan, risk_actions)

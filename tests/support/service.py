@@ -46,6 +46,7 @@ from jobs.config import DiskSettings, Settings, StoreSettings
 from jobs.config.client_factories import ServedCluster
 from jobs.disks.planning_service import DiskPlanner
 from jobs.hpa.intent_store import IntentStore
+from jobs.release_input import ReleaseInput
 from jobs.runtime.http_errors import ASGIApp
 from jobs.runtime.http_limits import ServerProtocol, uvicorn_config
 from jobs.streams.hosts.job_service import HostJobs
@@ -176,6 +177,11 @@ class FakeBackend:
             advice={"stale_after": stale_after},
             serve={"cluster": served},
         )
+
+        def recommend_each(request: RecommendationRequest, release: ReleaseInput | None) -> list[object]:
+            pods = [dict(each.source.manifest.pod) for each in release.workloads] if release else [request.pod]
+            return [recommend(msgspec.structs.replace(request, pod=pod)) for pod in pods]
+
         backend = Backend(
             settings=settings,
             directory=self._directory,
@@ -184,7 +190,7 @@ class FakeBackend:
             get_trials=lambda: self.trials,
             decisions=decisions.DecisionReader(decision_log, self),
             explain=explain,
-            recommend=lambda request, source: recommend(request),
+            recommend=recommend_each,
         )
         routers = [
             recommendations.create_router(backend.recommend),

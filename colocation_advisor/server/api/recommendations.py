@@ -9,7 +9,7 @@ from litestar import Router, post
 from litestar.params import RawBody
 
 from colocation_advisor.server.schemas import RecommendationRequest
-from jobs.disks.inputs import PodInput, read_pods
+from jobs.release_input import ReleaseInput, parse_release
 from jobs.runtime.filter_validation import check_parameters
 from jobs.runtime.litestar_setup import HttpRequest, parse_object, read_query, with_query
 from pipeline.errors import BadInput
@@ -22,8 +22,8 @@ PARAMETERS: Final = {
 _FIELDS: Final = RecommendationRequest.__struct_fields__
 _MAX_WORKLOADS: Final = 100
 
-#: Takes a request for one Pod, and the manifest with its claims if the body held more than that Pod.
-Recommend = Callable[[RecommendationRequest, PodInput | None], Recommendation]
+#: Takes a request, and its release if the body held more than one Pod. Returns a result for each workload.
+Recommend = Callable[[RecommendationRequest, ReleaseInput | None], list[Recommendation]]
 
 
 def create_router(recommend: Recommend) -> Router:
@@ -48,7 +48,7 @@ def create_router(recommend: Recommend) -> Router:
 
 
 def recommend_all(recommend: Recommend, body: bytes, query: Mapping[str, str]) -> list[Recommendation]:
-    """Evaluate each pod or workload in a body, which ``colocate recommend`` would accept as a file.
+    """Evaluate the pods and workloads in a body together, as ``colocate recommend`` does for a file.
 
     Raises:
         BadInput: If the body is invalid, or holds no pod or too many.
@@ -57,11 +57,14 @@ def recommend_all(recommend: Recommend, body: bytes, query: Mapping[str, str]) -
     if request.pod.get("kind", "Pod") == "Pod" and "items" not in request.pod:
         if not isinstance(request.pod.get("spec"), Mapping):
             raise BadInput("body: expected a Pod, but spec is missing or not an object")
-        return [recommend(request, None)]
-    sources = read_pods(Path("body"), msgspec.json.encode(request.pod).decode())
-    if len(sources) > _MAX_WORKLOADS:
-        raise BadInput(f"body: {len(sources):,} pods and workloads; send at most {_MAX_WORKLOADS} at a time")
-    return [recommend(msgspec.structs.replace(request, pod=dict(source.manifest.pod)), source) for source in sources]
+        return recommend(request, None)
+    release = parse_release([(Path("body"), request.pod)])
+    count = len(release.workloads)
+    if not count:
+        raise BadInput("body: no pod or workload in it")
+    if count > _MAX_WORKLOADS:
+        raise BadInput(f"body: {count:,} pods and workloads; send at most {_MAX_WORKLOADS} at a time")
+    return recommend(request, release)
 
 
 def parse_recommendation_request(body: bytes, query: Mapping[str, str]) -> RecommendationRequest:

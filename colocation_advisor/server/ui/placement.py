@@ -124,10 +124,10 @@ def _render_advice(outlook: Outlook) -> Content:
     if outlook.advice:
         yield element("p", "", element("strong", "", "Fix: "), outlook.advice)
     lines = []
-    if outlook.affinity:
-        lines = dump_yaml({"affinity": outlook.affinity}).splitlines()
-    elif action := outlook.action:
-        lines = [change.command or change.summary for change in action.changes]
+    if outlook.patch:
+        lines = dump_yaml({"spec": outlook.patch["spec"]}).splitlines()
+    if action := outlook.action:
+        lines += [change.command or change.summary for change in action.changes]
     if lines:
         yield element("div", "plan", render_block(Patch(lines)))
 

@@ -11,6 +11,8 @@ from colocation_advisor.server.schemas import RecommendationRequest
 from colocation_advisor.server.state.snapshot_loader import StateLoader
 from featurestore.records.trials import ARM_LABEL
 from jobs.config.client_factories import ServedCluster
+from jobs.disks.inputs import PodInput
+from jobs.release_input import ReleaseInput
 from jobs.runtime.rule_runners import ADMISSION_DEADLINE_S, OnRuleSkipped, SequentialRunner, ThreadedRunner
 from jobs.trial.assignment import TrialIndex
 from jobs.trial.lifecycle import describe_halt
@@ -22,11 +24,12 @@ from rules.framework.request import Request
 from rules.framework.result_combination import SparseScores
 from rules.framework.score_scaling import to_display_score
 from rules.hpa.plugin import ConsumerIndex
-from rules.outlook.answer import recommend_with_outlook
+from rules.outlook.release import Release, check_release
+from rules.outlook.turn import Member
 from rules.plugins.interference import score_interference
 from rules.recommend import Evaluation, Recommendation, evaluate, is_stale
 from rules.request_builder import build_request
-from rules.view.policy_settings import Policy
+from rules.view.policy_settings import Mode, Policy
 from rules.view.view import View
 
 #: Timeout of an API request for volume claims that are still being created. Admission never waits.
@@ -94,38 +97,58 @@ class Advisor:
         """Run the rules within the webhook's deadline."""
         return evaluate(request, view, self.policy, decision=decision, at=at, runner=self._admission_runner)
 
-    def recommend(
-        self,
-        body: RecommendationRequest,
-        volumes: PodVolumes | None = None,
-        owner_spec: Mapping[str, Any] | None = None,
-    ) -> Recommendation:
+    def recommend(self, body: RecommendationRequest) -> Recommendation:
         """Recommend nodes for the pod in a ``POST /v1/recommendations`` request.
 
         Mode ``observe`` never changes a pod. Unless the request names a mode, such a pod is evaluated in mode
         ``prefer`` (preferred affinity), so that the caller sees the patch. If a trial has switched off learned
-        terms in the pod's namespace, the first reason warns of that. `volumes` includes claims that do not exist yet.
-        `owner_spec` is the ``spec`` of the pod's workload, if the request has one.
+        terms in the pod's namespace, the first reason warns of that.
 
         Raises:
             BadInput: If the pod is malformed, or the cluster is unknown or ambiguous.
         """
         view = self.state.view_of(self.select_cluster(body.cluster))
-        metadata = body.pod.get("metadata") or {}
+        member = self._evaluate_member(body.pod, body.mode, view, None)
+        return self._check_release(Release([member]))[0]
+
+    def recommend_release(
+        self,
+        body: RecommendationRequest,
+        release: ReleaseInput,
+        find_volumes: Callable[[PodInput], PodVolumes | None],
+    ) -> list[Recommendation]:
+        """Like `recommend`, for the workloads of a body. `find_volumes` includes claims that do not exist yet."""
+        view = self.state.view_of(self.select_cluster(body.cluster))
+        members = []
+        for source, is_hook in release.workloads:
+            manifest = source.manifest
+            member = self._evaluate_member(dict(manifest.pod), body.mode, view, find_volumes(source))
+            members.append(replace(member, target=manifest.target, owner_spec=manifest.owner_spec, is_hook=is_hook))
+        return self._check_release(Release(members, release.objects))
+
+    def _evaluate_member(
+        self, pod: dict[str, Any], mode: Mode | None, view: View, volumes: PodVolumes | None
+    ) -> Member:
+        metadata = pod.get("metadata") or {}
         namespace = metadata.get("namespace") if isinstance(metadata, dict) else None
         if volumes is None:
-            request = self.build_request(body.pod, namespace or "default", view, _CLAIM_TIMEOUT_S)
+            request = self.build_request(pod, namespace or "default", view, _CLAIM_TIMEOUT_S)
         else:
-            request = self._parse_request(body.pod, namespace or "default", view).with_input(volumes)
-        request = replace(request, mode=body.mode or ("prefer" if request.mode == "observe" else request.mode))
+            request = self._parse_request(pod, namespace or "default", view).with_input(volumes)
+        request = replace(request, mode=mode or ("prefer" if request.mode == "observe" else request.mode))
         decision = str(uuid.uuid4())
-        now = self._now()
-        evaluation = evaluate(request, view, self.policy, decision=decision, at=now, runner=self._api_runner)
+        evaluation = evaluate(request, view, self.policy, decision=decision, at=self._now(), runner=self._api_runner)
         is_patched = view.cluster == self.state.cluster and is_always_patched(request, self.policy, self.trials())
-        result = recommend_with_outlook(evaluation, owner_spec or {}, now, is_patched=is_patched)
-        if (halted := self.trials().halted(view.cluster, request.pod.namespace)) is None:
-            return result
-        return replace(result, reasons=(Reason("trial", describe_halt(halted)), *result.reasons))
+        target = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": request.pod.name}}
+        return Member(evaluation, target, {}, is_patched=is_patched)
+
+    def _check_release(self, release: Release) -> list[Recommendation]:
+        cluster = release.members[0].evaluation.view.cluster
+        results = check_release(release, self._now())
+        for position, result in enumerate(results):
+            if (halted := self.trials().halted(cluster, result.namespace)) is not None:
+                results[position] = replace(result, reasons=(Reason("trial", describe_halt(halted)), *result.reasons))
+        return results
 
     def interference_scores(self, pod: dict[str, Any]) -> Mapping[str, float]:
         """Score each node for a pod by the expected interference there, from 0 (worst) to 1 (none).

@@ -8,7 +8,7 @@ with three speeds of termination, and in two orders. A near tie goes to the wors
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from dataclasses import replace
 from enum import Enum, auto
 from functools import cached_property
@@ -105,13 +105,15 @@ def evict(cluster: Cluster, workload: str, pod: Json, *nodes: str) -> list[Clust
     return [rollout.finish()]
 
 
-def add_pods(cluster: Cluster, workload: str, pod: Json, count: int, allowed: Mask) -> tuple[Ints, Ints]:
-    """Start up to `count` further pods on the allowed nodes.
+def add_pods(
+    cluster: Cluster, workload: str, pod: Json, count: int, find_allowed: Callable[[Ints], Mask]
+) -> tuple[Ints, Ints]:
+    """Start up to `count` further pods. `find_allowed` returns the next pod's nodes, given the new pods on each node.
 
     Returns:
         The number of new pods on each node, and that number if a near tie goes to the node. Shape (n_nodes,).
     """
-    return _Rollout(cluster, workload, pod, (), _Variant()).add(count, allowed)
+    return _Rollout(cluster, workload, pod, (), _Variant()).add(count, find_allowed)
 
 
 def stalls_rollout(before: Cluster, after: Cluster, workload: str) -> bool:
@@ -205,12 +207,12 @@ class _Rollout:
         self._stop_now(evicted)
         return all(self._start() for _ in evicted)
 
-    def add(self, count: int, allowed: Mask) -> tuple[Ints, Ints]:
+    def add(self, count: int, find_allowed: Callable[[Ints], Mask]) -> tuple[Ints, Ints]:
         """See `add_pods`."""
-        counts = np.zeros(len(allowed), np.int64)
+        counts = np.zeros(len(self.view.nodes), np.int64)
         most = counts.copy()
         for _ in range(count):
-            feasible = allowed & find_feasible_nodes(self.view, self.pod)
+            feasible = find_allowed(counts) & find_feasible_nodes(self.view, self.pod)
             if not feasible.any():
                 break
             total = self._score(feasible)

@@ -1,0 +1,103 @@
+"""Outline the check of a release: one verdict, a row for each workload, and details for those that need them."""
+
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from colocation_advisor.report.blocks import Block, Command, Item, Outline, Paragraph, Patch, Section, Table
+from featurestore.records.risks import Answer, Outlook
+from jobs.release_input import UncheckedObject
+from pipeline.formats import count_noun, join_names
+from pipeline.yaml_output import dump_yaml
+
+_MAX_NODES: Final = 3
+_MAX_NAMES: Final = 5
+_WORDS: Final = {True: "yes", False: "no", None: "unknown"}
+#: What each answer says about one workload, and about several.
+_PREDICATES: Final = {
+    Answer.NO: ("does not fit", "do not fit"),
+    Answer.RISKY: ("has a risk", "have a risk"),
+    Answer.UNKNOWN: ("could not be fully checked",) * 2,
+}
+
+
+def find_verdict(outlooks: Sequence[Outlook]) -> Answer:
+    """Return the worst answer, or yes if there is none."""
+    return min((outlook.answer for outlook in outlooks), key=lambda answer: answer.rank, default=Answer.YES)
+
+
+def outline_release(outlooks: Sequence[Outlook], unchecked: Sequence[UncheckedObject]) -> Outline:
+    """Outline the report. Workloads with the same details share them, and each note appears once."""
+    outlooks = sorted(outlooks, key=lambda outlook: outlook.answer.rank)
+    rows = [_build_row(outlook) for outlook in outlooks]
+    rows += [[f"{each.namespace}/{each.kind.lower()}/{each.name}", "not checked", *"----"] for each in unchecked]
+    headers = ("Workload", "Answer", "Fits", "Safe", "Pods", "Likely nodes")
+    sections = [Section("", [Table("Workloads", headers, rows, len(rows))])] if rows else []
+
+    groups = defaultdict(list)
+    for outlook in outlooks:
+        if outlook.answer is not Answer.YES or outlook.advice:
+            groups[outlook.answer, tuple(_outline_details(outlook))].append(outlook.workload)
+    for (answer, blocks), workloads in groups.items():
+        label = "Change too" if answer is Answer.YES else answer.capitalize()
+        sections.append(Section(f"{label}: {_name_workloads(workloads, outlooks)}", blocks))
+    if notes := list(_outline_notes(outlooks, unchecked)):
+        sections.append(Section("Notes", notes))
+    return Outline(_write_headline(outlooks, unchecked), sections)
+
+
+def _write_headline(outlooks: Sequence[Outlook], unchecked: Sequence[UncheckedObject]) -> str:
+    verdict = find_verdict(outlooks)
+    count = Counter(outlook.answer for outlook in outlooks)[verdict]
+    if not outlooks:
+        headline = "The input has no workload to check."
+    elif verdict is Answer.YES:
+        headline = "Yes: the release fits, and no risk is known."
+    elif verdict is Answer.UNKNOWN and all(outlook.fits for outlook in outlooks):
+        headline = "Unknown: the release fits, but its safety was not checked."
+    else:
+        subject = f"{count:,} of {len(outlooks):,} workloads" if len(outlooks) > 1 else outlooks[0].workload
+        headline = f"{verdict.capitalize()}: {subject} {_PREDICATES[verdict][count > 1]}."
+    if unchecked:
+        headline += f" Not checked: {count_noun(len(unchecked), 'custom resource')}."
+    return headline
+
+
+def _build_row(outlook: Outlook) -> list[str]:
+    pods = f"{outlook.placed:,} of {outlook.replicas:,}"
+    nodes = join_names(outlook.nodes, _MAX_NODES) if outlook.nodes else "-"
+    return [outlook.workload, outlook.answer, _WORDS[outlook.fits], _WORDS[outlook.is_safe], pods, nodes]
+
+
+def _outline_details(outlook: Outlook) -> Iterator[Block]:
+    if outlook.answer is not Answer.YES:
+        yield Item("Why", outlook.reason)
+    yield from (Item("Risk", risk.text) for risk in outlook.risks if risk.text != outlook.reason)
+    if outlook.advice:
+        yield Item("Fix", outlook.advice)
+    if outlook.patch:
+        yield Patch(tuple(dump_yaml({"spec": outlook.patch["spec"]}).splitlines()))
+    for change in outlook.action.changes if outlook.action else ():
+        yield Command(change.command) if change.command else Item("Change", change.summary)
+
+
+def _outline_notes(outlooks: Sequence[Outlook], unchecked: Sequence[UncheckedObject]) -> Iterator[Block]:
+    reasons = {outlook.reason for outlook in outlooks}
+    subjects = defaultdict(list)
+    for outlook in outlooks:
+        for note in (*outlook.unchecked, *outlook.notes):
+            subjects[note].append(outlook.workload)
+    for note, workloads in subjects.items():
+        if len(workloads) == len(outlooks):
+            if note not in reasons:
+                yield Item("", note)
+        elif others := [each.workload for each in outlooks if each.workload in workloads and each.reason != note]:
+            yield Item("", f"{_name_workloads(others, outlooks)}: {note}")
+    if unchecked:
+        yield Item("", "An operator may make pods from a custom resource. Those pods were not counted.")
+    if any(outlook.patch for outlook in outlooks):
+        yield Paragraph("Add -o kustomize to get the changes to the release as a patch.", is_quiet=True)
+
+
+def _name_workloads(workloads: Sequence[str], outlooks: Sequence[Outlook]) -> str:
+    return "all workloads" if len(workloads) == len(outlooks) > 1 else join_names(workloads, _MAX_NAMES)

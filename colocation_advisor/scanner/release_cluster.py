@@ -1,0 +1,61 @@
+"""Read the cluster for ``colocate recommend`` without a settings file: its objects, and a scan of its history."""
+
+from collections.abc import Callable
+from dataclasses import replace
+from datetime import datetime
+
+import pyarrow as pa
+
+from colocation_advisor.manifest_evaluation import KnownCluster
+from colocation_advisor.scanner.cache import CLUSTER
+from colocation_advisor.scanner.connection import read_cluster
+from colocation_advisor.scanner.options import ScanOptions, validate_options
+from colocation_advisor.scanner.result import ScanResult
+from featurestore.findings.published import encode_plan
+from featurestore.snapshot import TABLES, empty_snapshot
+from featurestore.store.workload_peaks import measure_peaks
+from pipeline.collectors.cluster_state import read_release_state
+from pipeline.errors import BadInput, ColocationError
+from pipeline.objects.cluster_state import ClusterState
+from rules.outlook.cluster import refresh_snapshot
+
+
+def scan_cluster(options: ScanOptions, now: datetime, scan: Callable[[ScanOptions], ScanResult]) -> KnownCluster:
+    """Read the cluster's objects, and call `scan` for its usage and its problems. A failed scan is only noted.
+
+    Raises:
+        BadInput: If an option is invalid, or the nodes and pods cannot be listed.
+    """
+    validate_options(options)
+    state = _read_state(options, now)
+    snapshot = refresh_snapshot(replace(empty_snapshot(now, "scan"), clusters=(CLUSTER,)), CLUSTER, state)
+    try:
+        result = scan(options)
+    except ColocationError as error:
+        return KnownCluster(CLUSTER, snapshot, state, missing_history=f"Prometheus could not be read ({error})")
+    if not len(result.windows):
+        missing_history = "Prometheus has no usage of pods in this period; run colocate doctor"
+        return KnownCluster(CLUSTER, snapshot, state, missing_history=missing_history)
+    tables = {
+        "peaks": measure_peaks(result.windows, cluster=CLUSTER),
+        "plans": pa.table({"cluster": [CLUSTER], "document": [encode_plan(result.findings)]}),
+    }
+    tables = {name: table.select(TABLES[name].names).cast(TABLES[name]) for name, table in tables.items()}
+    return KnownCluster(CLUSTER, replace(snapshot, tables={**snapshot.tables, **tables}), state)
+
+
+def _read_state(options: ScanOptions, now: datetime) -> ClusterState:
+    view = read_cluster(options, now)
+    problem = view.problem
+    if view.list_objects is not None:
+        try:
+            state = read_release_state(view.list_objects, view.objects, view.context)
+        except ColocationError as error:
+            problem = str(error)
+        else:
+            if state.nodes:
+                return state
+            problem = "it has no node"
+    raise BadInput(
+        f"cannot read the cluster: {problem}; pass --kubeconfig or --context, which must list nodes and pods"
+    )

@@ -1,0 +1,280 @@
+"""Read a release: the manifests that are applied together, from files, directories or standard input.
+
+Only workloads and the objects that decide whether their pods can start are kept. Secrets are dropped with the rest.
+"""
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Annotated, Any, Final, Literal, NamedTuple
+
+import msgspec
+
+from jobs.disks import inputs
+from jobs.disks.inputs import PodInput
+from jobs.runtime.manifest_pods import is_other_kind
+from pipeline.errors import BadInput
+from pipeline.file_io import read_stdin, read_text
+from pipeline.objects.quantity import parse_amount
+from pipeline.objects.yaml_loader import parse_documents
+from rules.framework.advice import Json
+from rules.remedies.model.patches import read_mapping
+
+_SUFFIXES: Final = (".json", ".yaml", ".yml")
+_HOOK_ANNOTATIONS: Final = ("helm.sh/hook", "argocd.argoproj.io/hook")
+#: An installation does not create an object that has only these hooks.
+_UNDEPLOYED_HOOKS: Final = frozenset({"test", "test-success", "test-failure", "Skip"})
+#: Widely used custom resources that only configure something. Any other may make pods.
+_PODLESS_GROUPS: Final = frozenset(
+    {
+        "bitnami.com",
+        "cert-manager.io",
+        "cilium.io",
+        "external-secrets.io",
+        "networking.istio.io",
+        "route.openshift.io",
+        "secrets-store.csi.x-k8s.io",
+        "security.istio.io",
+        "security.openshift.io",
+        "traefik.io",
+    }
+)
+_PODLESS_KINDS: Final = frozenset({"AlertmanagerConfig", "PodMonitor", "Probe", "PrometheusRule", "ServiceMonitor"})
+
+_Count = Annotated[int, msgspec.Meta(ge=0, lt=2**31)]
+
+
+class _Quantity:
+    """Marks a field that must be a quantity, such as 500m."""
+
+
+_Amounts = dict[str, _Quantity] | None
+
+
+class _Schema(msgspec.Struct, rename="camel"):
+    """Base of the partial schemas below. Fields that they do not list are not checked."""
+
+
+class _Scope(_Schema):
+    scope_name: str
+    operator: Literal["In", "NotIn", "Exists", "DoesNotExist"]
+    values: list[str] | None = None
+
+
+class _ScopeSelector(_Schema):
+    match_expressions: list[_Scope] | None = None
+
+
+class _QuotaSpec(_Schema):
+    hard: _Amounts = None
+    scopes: list[str] | None = None
+    scope_selector: _ScopeSelector | None = None
+
+
+class _Bounds(_Schema):
+    type: str
+    min: _Amounts = None
+    max: _Amounts = None
+    default: _Amounts = None
+    default_request: _Amounts = None
+    max_limit_request_ratio: _Amounts = None
+
+
+class _LimitRangeSpec(_Schema):
+    limits: list[_Bounds] | None = None
+
+
+class _Reference(_Schema):
+    kind: str
+    name: str
+
+
+class _AutoscalerSpec(_Schema):
+    scale_target_ref: _Reference
+    min_replicas: _Count | None = None
+    max_replicas: _Count | None = None
+
+
+class _ClaimSpec(_Schema):
+    access_modes: list[str] | None = None
+
+
+class _LabelValues(_Schema):
+    key: str
+    values: list[str]
+
+
+class _Topology(_Schema):
+    match_label_expressions: list[_LabelValues] | None = None
+
+
+class _StorageClass(_Schema):
+    allowed_topologies: list[_Topology] | None = None
+
+
+class _PriorityClass(_Schema):
+    value: Annotated[int, msgspec.Meta(ge=-(2**31), lt=2**31)]
+
+
+class _Ordinals(_Schema):
+    start: _Count = 0
+
+
+class _ClaimTemplate(_Schema):
+    spec: _ClaimSpec | None = None
+
+
+class _WorkloadSpec(_Schema):
+    ordinals: _Ordinals | None = None
+    volume_claim_templates: list[_ClaimTemplate] | None = None
+
+
+def _with_spec(spec: Any) -> type:
+    return msgspec.defstruct("_Object", [("spec", spec)])
+
+
+#: The kinds that decide whether pods can start, with the fields that are read.
+_SCHEMAS: Final = {
+    "ResourceQuota": _with_spec(_QuotaSpec),
+    "LimitRange": _with_spec(_LimitRangeSpec),
+    "HorizontalPodAutoscaler": _with_spec(_AutoscalerSpec),
+    "PersistentVolumeClaim": _with_spec(_ClaimSpec),
+    "StorageClass": _StorageClass,
+    "PriorityClass": _PriorityClass,
+}
+
+
+class Workload(NamedTuple):
+    """A workload's pod, and whether it runs only while the release is being deployed."""
+
+    source: PodInput
+    is_hook: bool = False
+
+
+class UncheckedObject(msgspec.Struct, frozen=True):
+    """A custom resource from which an operator may make pods."""
+
+    kind: str
+    namespace: str
+    name: str
+    reason: str = "not checked: an operator may make pods from this custom resource"
+
+
+@dataclass(frozen=True)
+class ReleaseInput:
+    """The content of a release, in the order of the input.
+
+    Attributes:
+        workloads: The workloads, without test hooks.
+        objects: The quotas, LimitRanges, autoscalers, claims and classes. Each has a name and a namespace.
+        unchecked: The custom resources that may make pods.
+    """
+
+    workloads: list[Workload] = field(default_factory=list)
+    objects: list[Json] = field(default_factory=list)
+    unchecked: list[UncheckedObject] = field(default_factory=list)
+
+
+def read_release(paths: Sequence[Path], namespace: str | None = None) -> ReleaseInput:
+    """Read files, the JSON and YAML files below directories, and standard input for ``-``.
+
+    Raises:
+        BadInput: If a path holds no object, or for the reasons of `parse_release`.
+    """
+    if sum(str(path) == "-" for path in paths) > 1:
+        raise BadInput("--file: standard input can be read only once")
+    return parse_release((entry for path in paths for entry in _read_documents(path)), namespace)
+
+
+def _read_documents(path: Path) -> list[tuple[Path, Any]]:
+    if str(path) == "-":
+        name = Path("standard input")
+        documents = parse_documents(name, read_stdin(), may_be_empty=True)
+        if not documents:
+            raise BadInput(f"{name}: empty; check that the command before the pipe succeeded")
+        return [(name, document) for document in documents]
+    if not path.is_dir():
+        return [(path, document) for document in parse_documents(path, read_text(path))]
+    entries = []
+    for file in sorted(path.rglob("*")):
+        is_hidden = any(part.startswith(".") for part in file.relative_to(path).parts)
+        if file.suffix in _SUFFIXES and not is_hidden and not file.is_dir():
+            entries += [(file, document) for document in parse_documents(file, read_text(file), may_be_empty=True)]
+    if not entries:
+        raise BadInput(f"{path}: contains no object in a {', '.join(_SUFFIXES)} file")
+    return entries
+
+
+def parse_release(documents: Iterable[tuple[Path, Any]], namespace: str | None = None) -> ReleaseInput:
+    """Sort decoded documents, each with its file. A `namespace` overrides those in the documents.
+
+    Raises:
+        BadInput: If an object is invalid, or a workload occurs twice.
+    """
+    entries = [(file, each) for file, document in documents for each in inputs.iter_objects(file, [document])]
+    entries = [(file, each) for file, each in entries if _is_deployed(each)]
+    companions = [
+        companion for file, each in entries for companion in inputs.list_companions(file, [each], namespace)
+    ]
+    release = ReleaseInput()
+    files: dict[tuple[object, ...], Path] = {}
+    for file, manifest in entries:
+        metadata = read_mapping(manifest, "metadata")
+        name = str(metadata.get("name") or "")
+        own_namespace = namespace or str(metadata.get("namespace") or "default")
+        kind = str(manifest.get("kind") or "Pod")
+        if not is_other_kind(manifest):
+            hooks = _list_hooks(manifest)
+            # A chart may run a Job of the same name before and after an upgrade.
+            key = (kind, own_namespace, name, hooks)
+            if name and key in files:
+                raise BadInput(
+                    f"{kind} {own_namespace}/{name} is in both {files[key]} and {file}; remove one of them"
+                )
+            files[key] = file
+            _validate(file, manifest, _with_spec(_WorkloadSpec) if "spec" in manifest else dict)
+            sources = inputs.parse_pods(file, manifest, companions, namespace)
+            release.workloads.extend(Workload(source, bool(hooks)) for source in sources)
+        elif _is_custom(manifest):
+            if kind not in _PODLESS_KINDS and _read_group(manifest) not in _PODLESS_GROUPS:
+                release.unchecked.append(UncheckedObject(kind, own_namespace, name))
+        elif kind in _SCHEMAS:
+            completed = {**manifest, "spec": manifest.get("spec") or {}}
+            _validate(file, completed, _SCHEMAS[kind])
+            release.objects.append(completed | {"metadata": metadata | {"name": name, "namespace": own_namespace}})
+    return release
+
+
+def _list_hooks(manifest: Mapping[str, Any]) -> frozenset[str]:
+    annotations = read_mapping(manifest, "metadata", "annotations")
+    values = [str(annotations[key]) for key in _HOOK_ANNOTATIONS if annotations.get(key)]
+    return frozenset(hook.strip() for value in values for hook in value.split(","))
+
+
+def _is_deployed(manifest: Mapping[str, Any]) -> bool:
+    hooks = _list_hooks(manifest)
+    return not hooks or not hooks <= _UNDEPLOYED_HOOKS
+
+
+def _read_group(manifest: Mapping[str, Any]) -> str:
+    return str(manifest.get("apiVersion")).rpartition("/")[0]
+
+
+def _is_custom(manifest: Mapping[str, Any]) -> bool:
+    group = _read_group(manifest)
+    return "." in group and not group.endswith(".k8s.io")
+
+
+def _validate(file: Path, manifest: Mapping[str, Any], schema: type) -> None:
+    def check_quantity(_: type, value: object) -> _Quantity:
+        try:
+            parse_amount("value", value)
+        except BadInput:
+            raise ValueError("Expected a quantity such as 500m, 2 or 1.5Gi") from None
+        return _Quantity()
+
+    try:
+        msgspec.convert(manifest, schema, dec_hook=check_quantity)
+    except msgspec.ValidationError as error:
+        subject = f"{manifest.get('kind')} {read_mapping(manifest, 'metadata').get('name')}"
+        raise BadInput(f"{file}: {subject}: {str(error).replace('`$.', '`')}") from None
