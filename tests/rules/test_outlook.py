@@ -9,7 +9,8 @@ import pytest
 from colocation_advisor.report.recommendation import format_recommendation
 from pipeline.errors import BadInput
 from pipeline.records import Taint
-from rules.outlook.answer import recommend_with_outlook
+from rules.outlook.release import Release, check_release
+from rules.outlook.turn import Member
 from rules.recommend import evaluate
 from rules.view.policy_settings import Policy
 from rules.view.view import load_view
@@ -36,7 +37,8 @@ def resident(workload, where, *, cpu=0.0, request=0.0, peak=0.0, **columns):
 def cluster(*pods, nodes=(), **document):
     nodes = list(nodes or map(node, "AB"))
     pods = [*pods, *(resident("shop/daemonset/agent", each.name, cpu=1) for each in nodes)]
-    tables = {"placements": pods, "plans": [{"document": json.dumps(document)}]}
+    peaks = [pod | {"last_seen": NOW} for pod in pods if pod["memory_peak_bytes"] is not None]
+    tables = {"placements": pods, "peaks": peaks, "plans": [{"document": json.dumps(document)}]}
     return Scenario(nodes, tables=tables, selectors={HOG: {"matchLabels": {"app": "hog"}}})
 
 
@@ -48,7 +50,9 @@ def recommend(scenario, cpu=1, memory=1, *, kind="Deployment", spec=None, is_pat
     policy = Policy(mode="prefer")
     view = load_view(scenario.snapshot(), "c1", NOW)
     evaluation = evaluate(scenario.request(manifest, policy, view), view, policy, decision="d")
-    return recommend_with_outlook(evaluation, {"template": manifest, **owner_spec}, NOW, is_patched=is_patched)
+    target = {"apiVersion": "apps/v1", "kind": kind, "metadata": {"name": "web"}}
+    member = Member(evaluation, target, {"template": manifest, **owner_spec}, is_patched=is_patched)
+    return check_release(Release([member]), NOW)[0]
 
 
 def ask(*arguments, **options):
@@ -68,10 +72,11 @@ def problem(severity="warning", state="active"):
         ({"replicas": 3, "spec": {"affinity": APART}}, ("no", 3, 2), "anti-affinity"),
         ({"spec": {"nodeSelector": {"gpu": "yes"}}}, ("no", 1, 0), "node selector"),
         ({"cpu": 4, "replicas": 2, "spec": {"nodeName": "A"}}, ("no", 2, 1), "required node"),
-        ({"replicas": 0}, ("unknown", 0, 0), "no pod"),
-        ({"cpu": 0, "memory": 0}, ("unknown", 1, 1), "no requests"),
+        ({"replicas": 0}, ("yes", 0, 0), "no pod"),
+        ({"cpu": 0, "memory": 0}, ("yes", 1, 1), "fits"),
         ({"kind": "Job", "parallelism": 50, "completions": 3}, ("yes", 3, 3), "All 3"),
-        ({"kind": "CronJob", "jobTemplate": {"spec": {"parallelism": 15}}}, ("no", 15, 14), "CPU"),
+        ({"kind": "CronJob", "jobTemplate": {"spec": {"parallelism": 15}}}, ("risky", 15, 14), "CPU"),
+        ({"kind": "CronJob", "jobTemplate": {"spec": {"parallelism": 17}}}, ("no", 17, 14), "CPU"),
         ({"kind": "StatefulSet", "volumeClaimTemplates": [{}]}, ("unknown", 1, 1), "volume"),
         ({"kind": "StatefulSet", "volumeClaimTemplates": [{}], "cpu": 9}, ("no", 1, 0), "CPU"),
         ({"cpu": 9, "spec": {"schedulerName": "other"}}, ("unknown", 1, 0), "another scheduler"),
@@ -108,7 +113,7 @@ def test_running_workload_replaces_its_pods_if_its_rollout_can_start():
     scenario = cluster(resident(WEB, "A", cpu=6), resident(WEB, "B", cpu=6))
     assert ask(scenario, 7, replicas=2, strategy={"type": "Recreate"}).answer == "yes"
     rolling = ask(scenario, 7, replicas=2)
-    assert (rolling.answer, rolling.placed) == ("unknown", 2)
+    assert (rolling.answer, rolling.placed) == ("risky", 2)
 
 
 def test_manifest_without_replicas_keeps_the_number_that_runs():
@@ -125,7 +130,7 @@ def test_null_surge_means_the_default():
 def test_surge_of_a_daemon_set_needs_room_on_each_node():
     scenario = cluster(resident(DAEMON, "A", cpu=1), resident(DAEMON, "B", cpu=1), resident(HOG, "B", cpu=5))
     surge = {"rollingUpdate": {"maxSurge": 1, "maxUnavailable": 0}}
-    assert [ask(scenario, cpu, kind="DaemonSet", updateStrategy=surge).answer for cpu in (1, 2)] == ["yes", "unknown"]
+    assert [ask(scenario, cpu, kind="DaemonSet", updateStrategy=surge).answer for cpu in (1, 2)] == ["yes", "risky"]
 
 
 @pytest.mark.parametrize(("where", "answer"), [("A", "risky"), ("B", "yes")])
@@ -137,13 +142,7 @@ def test_daemon_set_needs_the_peak_of_its_pod_on_the_same_node(where, answer):
 def test_no_term_is_proposed_for_a_pod_that_its_volume_may_tie_to_the_node():
     scenario = cluster(resident("shop/statefulset/web", "A"), resident(HOG, "A", peak=12))
     outlook = ask(scenario, memory=7, kind="StatefulSet", volumeClaimTemplates=[{}])
-    assert (outlook.answer, len(outlook.risks), outlook.affinity) == ("unknown", 1, None)
-
-
-def test_limit_below_the_peak_of_a_running_pod_is_mentioned():
-    spec = {"containers": [{"name": "main", "resources": {"limits": {"memory": "1Gi"}}}]}
-    [note] = ask(cluster(resident(WEB, "A", peak=4)), spec=spec).unchecked
-    assert "4 GiB" in note
+    assert (outlook.answer, len(outlook.risks), outlook.affinity) == ("risky", 1, None)
 
 
 def test_ordinary_pod_may_preempt_a_placeholder():
@@ -208,11 +207,8 @@ def test_only_an_enabled_webhook_protects_the_pod():
     assert [ask(scenario, is_patched=enabled).answer for enabled in (False, True)] == ["risky", "yes"]
 
 
-def test_text_begins_with_the_answer_and_hides_equal_scores(monkeypatch):
-    monkeypatch.setenv("COLUMNS", "80")
+def test_ranking_shows_the_unused_capacity_and_hides_equal_scores():
     scenario = cluster(resident(HOG, "A", peak=16), nodes=map(node, "ABCDEFGH"), problems=[problem()])
     text = format_recommendation(recommend(replace(scenario, load={"B": 0.25})))
-    assert text.startswith("Risky")
-    assert len(text.splitlines()) <= 15
     assert "Score" not in text
-    assert "Unrequested Unused B 7 CPU, 16 GiB 6 CPU, 16 GiB" in " ".join(text.split())
+    assert "Unrequested Unused Risks B 7 CPU, 16 GiB 6 CPU, 16 GiB" in " ".join(text.split())

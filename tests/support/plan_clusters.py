@@ -1,7 +1,7 @@
 """Small clusters and findings for the tests of the plan."""
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -13,16 +13,18 @@ from featurestore.records.findings import (
     NoisyNeighbour,
 )
 from pipeline.collectors.cluster_state import read_cluster_state
-from pipeline.collectors.workloads import read_objects
+from pipeline.collectors.workloads import ClusterObjects, read_objects
 from pipeline.errors import SourceError
 from pipeline.objects.cluster_state import ClusterState
 from pipeline.records import KubeContext, Listing
+from pipeline.source_interfaces import ListObjects
 from rules.remedies.model.cluster import Cluster
 
 WEB, HOG = "shop/deployment/web", "batch/deployment/hog"
 HOSTNAME = "kubernetes.io/hostname"
 ZONE = "topology.kubernetes.io/zone"
 Json = dict[str, Any]
+ReadState = Callable[[ListObjects, ClusterObjects, KubeContext], ClusterState]
 
 
 def container(name: str = "app", request: str | None = "100m", limit: str | None = None, **more: Any) -> Json:
@@ -88,16 +90,20 @@ def build_nodes(nodes: Mapping[str, str], zones: Mapping[str, str] = {}, max_pod
     ]
 
 
-def read_state(objects: Sequence[Json], context: KubeContext, forbidden: str = "") -> ClusterState:
+def read_state(
+    objects: Sequence[Json], context: KubeContext, forbidden: str = "", read: ReadState = read_cluster_state
+) -> ClusterState:
     """Read the objects as a scan would that may not list the type with the plural name `forbidden`."""
 
     def list_objects(path: str, *, label_selector: str = "", field_selector: str = "") -> Listing:
         if path.endswith(f"/{forbidden}"):
             raise SourceError("kubernetes", "status_403", "forbidden")
         selected = (item for item in objects if re.search(f"/{item['kind'].lower()}e?s$", path))
+        if field_selector.startswith("spec.nodeName"):
+            selected = (item for item in selected if ("nodeName" in item["spec"]) == ("!" in field_selector))
         return Listing(tuple(msgspec.Raw(msgspec.json.encode(item)) for item in selected), "1")
 
-    return read_cluster_state(list_objects, read_objects(list_objects), context)
+    return read(list_objects, read_objects(list_objects), context)
 
 
 def with_state(cluster: Cluster, **fields: Any) -> Cluster:

@@ -9,9 +9,11 @@ from litestar import Router, post
 from litestar.params import RawBody
 
 from colocation_advisor.server.schemas import RecommendationRequest
+from jobs.disks.inputs import iter_objects
 from jobs.release_input import ReleaseInput, parse_release
 from jobs.runtime.filter_validation import check_parameters
 from jobs.runtime.litestar_setup import HttpRequest, parse_object, read_query, with_query
+from jobs.runtime.manifest_pods import describe_kinds
 from pipeline.errors import BadInput
 from rules.recommend import Recommendation
 
@@ -61,7 +63,8 @@ def recommend_all(recommend: Recommend, body: bytes, query: Mapping[str, str]) -
     release = parse_release([(Path("body"), request.pod)])
     count = len(release.workloads)
     if not count:
-        raise BadInput("body: no pod or workload in it")
+        kinds = describe_kinds(iter_objects(Path("body"), [request.pod]))
+        raise BadInput("body: no pod or workload in it" + (f", only {kinds}" if kinds else ""))
     if count > _MAX_WORKLOADS:
         raise BadInput(f"body: {count:,} pods and workloads; send at most {_MAX_WORKLOADS} at a time")
     return recommend(request, release)

@@ -8,6 +8,7 @@ import pytest
 from colocation_advisor.cli.main import main
 from featurestore.store.database import Store
 from jobs.config import load_settings
+from jobs.release_input import read_release
 from pipeline.errors import BadInput
 
 RELEASE = """
@@ -71,19 +72,16 @@ def test_imports_reported_records(own_inputs, name, status):
     assert import_statuses(own_inputs / "reported" / name) == [status]
 
 
-def test_recommend_skips_other_kinds_with_a_note(capsys):
+def test_release_keeps_its_pod_and_names_its_custom_resource():
     Path("release.yaml").write_text(RELEASE)
-    assert main(["recommend", "-f", "release.yaml", "-o", "json"]) == 0
-    output = capsys.readouterr()
-    assert json.loads(output.out)["pod"] == "web"
-    assert "ConfigMap, CustomResourceDefinition, Job" in output.err
+    release = read_release([Path("release.yaml")])
+    assert [each.source.manifest.name for each in release.workloads] == ["web"]
+    assert [each.kind for each in release.unchecked] == ["Job"]
 
 
-def test_recommends_for_the_reported_manifest(own_inputs, capsys):
-    file = own_inputs / "reported" / "manifest-with-other-kinds.yaml"
-    assert main(["recommend", "-f", str(file), "-o", "json"]) == 0
-    output = capsys.readouterr()
-    assert json.loads(output.out)["pod"] == "db" and "PodDisruptionBudget" in output.err
+def test_reads_the_reported_manifest(own_inputs):
+    release = read_release([own_inputs / "reported" / "manifest-with-other-kinds.yaml"])
+    assert [each.source.manifest.name for each in release.workloads] == ["db"]
 
 
 @pytest.mark.parametrize("service", ["COLOCATE", "COLOCATE_SERVE", "COLOCATE_WEBHOOK_2"])

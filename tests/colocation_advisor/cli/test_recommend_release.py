@@ -1,0 +1,118 @@
+"""``colocate recommend`` reads a whole release, and needs no settings file."""
+
+import json
+import threading
+from pathlib import Path
+
+import pytest
+import yaml
+
+from colocation_advisor.cli import main
+from colocation_advisor.demo.fake_servers import list_handler, serve_json, write_kubeconfig
+from colocation_advisor.demo.fix_story import load_fix_story
+from colocation_advisor.demo.service_scan import scan_recording, serve_recording
+from colocation_advisor.manifest_evaluation import recommend_release
+from colocation_advisor.scanner.release_cluster import scan_cluster
+from jobs.release_input import parse_release, read_release
+from pipeline.errors import BadInput
+from tests.support.plan_clusters import WEB, build_nodes, container, list_by_path, workload
+
+SECRET = "apiVersion: v1\nkind: Secret\nmetadata: {name: login}\nstringData: {password: hunter2}\n"
+
+
+@pytest.fixture(autouse=True)
+def _work_without_settings(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("KUBECONFIG", str(tmp_path / "absent"))
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+
+
+def write(name, key=WEB, cores="1"):
+    Path(name).parent.mkdir(parents=True, exist_ok=True)
+    Path(name).write_text(yaml.safe_dump(workload(key, [], container(request=cores))[0]))
+    return name
+
+
+@pytest.fixture
+def connection(tmp_path):
+    """The options for a cluster with one node of four cores, and without Prometheus."""
+    lists = {path: ("", items) for path, items in list_by_path(build_nodes({"n1": "4"})).items()}
+    with serve_json(list_handler(lists, threading.Event())) as url:
+        yield ["--kubeconfig", str(write_kubeconfig(tmp_path, url))]
+
+
+def test_reads_files_and_nested_directories():
+    write("chart/templates/db.yml", "shop/statefulset/db")
+    write("chart/.git/old.yaml", "shop/deployment/old")
+    Path("chart/templates/disabled.yaml").write_text("# Nothing was rendered.\n")
+    release = read_release([Path(write("web.yaml")), Path("chart")])
+    assert [each.source.manifest.name for each in release.workloads] == ["web", "db"]
+
+
+def test_same_workload_twice_names_both_files():
+    with pytest.raises(BadInput, match=r"shop/web .* a\.yaml and b\.yaml"):
+        read_release([Path(write("a.yaml")), Path(write("b.yaml"))])
+
+
+@pytest.mark.parametrize(
+    ("document", "field"),
+    [
+        ("{kind: ResourceQuota, spec: {hard: {memory: lots}}}", "spec.hard"),
+        ("{kind: LimitRange, spec: {limits: [{max: {cpu: 1}}]}}", "type"),
+        (
+            "{kind: HorizontalPodAutoscaler, spec: {scaleTargetRef: {kind: A, name: b}, minReplicas: x}}",
+            "minReplicas",
+        ),
+        ("{kind: PriorityClass}", "value"),
+        ("{kind: Secret, stringData: {password: !hunter2 }}", "line 1"),
+    ],
+)
+def test_invalid_object_names_its_file_and_field(document, field, capsys):
+    Path("bad.yaml").write_text(document)
+    assert main(["recommend", "-f", "bad.yaml"]) == 2
+    [line] = capsys.readouterr().err.splitlines()
+    assert "bad.yaml" in line and field in line and "hunter2" not in line
+
+
+def test_only_a_workload_needs_a_cluster(capsys):
+    Path("secret.yaml").write_text(SECRET)
+    Path("empty.yaml").write_text("---\n# Error\n")
+    assert main(["recommend", "-f", "secret.yaml", "--fail-on", "unknown"]) == 0
+    assert main(["recommend", "-f", "empty.yaml"]) == 2
+    assert main(["recommend", "-f", write("web.yaml")]) == 2
+    assert "cannot read the cluster" in capsys.readouterr().err
+
+
+@pytest.mark.slow
+def test_without_prometheus_only_the_fit_is_known(connection, tmp_path, capsys):
+    Path("others.yaml").write_text(
+        f"{SECRET}---\n{{apiVersion: db.example/v1, kind: Store, metadata: {{name: big}}}}"
+    )
+    command = ["recommend", "-f", write("web.yaml", cores="3"), "-f", "others.yaml", *connection]
+    assert main([*command, "-o", "json"]) == 0
+    web, store = json.loads(capsys.readouterr().out)
+    assert [web["outlook"][field] for field in ("answer", "fits", "is_safe")] == ["unknown", True, None]
+    assert (store["name"], "outlook" in store) == ("big", False)
+
+    assert [main([*command, "-v", "--fail-on", answer]) for answer in ("risky", "unknown")] == [0, 1]
+    assert "hunter2" not in str(capsys.readouterr())
+    assert main([*command, "-f", write("db.yaml", "shop/statefulset/db", "2"), "-o", "markdown"]) == 1
+    assert "| shop/statefulset/db | no | no |" in capsys.readouterr().out
+    assert not list(tmp_path.glob("*.duckdb"))
+
+
+@pytest.mark.slow
+def test_scan_of_a_recording_supplies_the_peaks_and_the_culprits():
+    recording = load_fix_story().before
+    result = scan_recording(recording)
+    with serve_recording(recording) as options:
+        cluster = scan_cluster(options, recording.until, lambda _: result)
+    requests = {"requests": {"memory": "3Gi"}}
+    pod = {"kind": "Pod", "spec": {"containers": [{"name": "cache", "resources": requests}], "nodeName": "node-1"}}
+    release = parse_release([(Path("pod.yaml"), pod | {"metadata": {"name": "cache"}})])
+    [(_, recommendation)] = recommend_release(
+        release, cluster, None, namespace=None, mode="prefer", at=recording.until, warn=pytest.fail
+    )
+    risks = {risk.kind: risk.workload for risk in recommendation.outlook.risks}
+    assert risks.keys() == {"memory", "culprit"}
+    assert risks["culprit"] == "batch/deployment/importer"

@@ -1,0 +1,335 @@
+"""The outlooks of whole releases. The nodes a1, a2 and b1 are in the zones a and b. Each has 8 cores and 8 GiB."""
+
+import json
+from dataclasses import replace
+from pathlib import Path
+
+import pyarrow as pa
+import pytest
+
+from colocation_advisor.manifest_evaluation import KnownCluster, recommend_release
+from colocation_advisor.report.markdown import render_markdown_outline
+from colocation_advisor.report.release import outline_release
+from featurestore.snapshot import TABLES, empty_snapshot
+from jobs.release_input import parse_release
+from pipeline.collectors.cluster_state import read_release_state
+from pipeline.records import KubeContext
+from rules.outlook.cluster import refresh_snapshot
+from rules.remedies.model.patches import apply_patch
+from tests.support.plan_clusters import HOG, HOSTNAME, WEB, ZONE, build_nodes, edited, policy, read_state, workload
+from tests.support.scenarios import GIB, NOW
+from tests.support.scheduler_oracle import REQUIRED
+
+ZONES = {"a1": "a", "a2": "a", "b1": "b"}
+DB = "shop/statefulset/db"
+REPORT = "batch/cronjob/report"
+DEFAULT = {"storageclass.kubernetes.io/is-default-class": "true"}
+
+
+def app(memory=1, limit=None, cpu="100m", **fields):
+    resources = {
+        "requests": {"cpu": cpu, "memory": f"{memory}Gi"},
+        "limits": {"memory": f"{limit}Gi"} if limit else {},
+    }
+    return {"name": "app", "resources": resources, **fields}
+
+
+def manifest(key=WEB, container=None, replicas=1, pod=None, hook="", **spec):
+    objects = workload(key, [], container or app(), **(pod or {}))
+    metadata = {"annotations": {"helm.sh/hook": hook}} if hook else {}
+    return edited(objects, metadata, replicas=replicas, **spec)
+
+
+def peak(name, node, gibibytes, request=0.0, **columns):
+    amounts = {"memory_peak_bytes": gibibytes * GIB, "memory_request_bytes": request * GIB}
+    return {"cluster": "c", "workload": name, "node": node, "last_seen": NOW, **amounts, **columns}
+
+
+def problem(cause="neighbour", culprit=HOG, nodes=("a1",), **fields):
+    culprits = [culprit] if cause == "neighbour" else []
+    common = {"severity": "warning", "state": "active", "victims": ["shop/deployment/cart"]}
+    return {"cause": cause, "culprits": culprits, "nodes": list(nodes), **common, **fields}
+
+
+def check(release, running=(), *, peaks=(), forbidden="", **document):
+    """Return the outlooks. Each running workload without `peaks` has used almost no memory."""
+    state = read_state(
+        [*build_nodes(dict.fromkeys(ZONES, "8"), ZONES), *running], KubeContext(), forbidden, read_release_state
+    )
+    rows = [peak("ops/deployment/gone", "a1", 0), *(peak(name, "a1", 0) for name in state.pods), *peaks]
+    tables = {"peaks": rows, "plans": [{"cluster": "c", "document": json.dumps(document)}]}
+    snapshot = refresh_snapshot(empty_snapshot(NOW), "c", state)
+    history = {name: pa.Table.from_pylist(rows, TABLES[name]) for name, rows in tables.items()}
+    cluster = KnownCluster("c", replace(snapshot, tables={**snapshot.tables, **history}), state)
+    parsed = parse_release((Path("release.yaml"), each) for each in release)
+    results = recommend_release(parsed, cluster, None, namespace=None, mode="prefer", at=NOW, warn=pytest.fail)
+    return [recommendation.outlook for _, recommendation in results]
+
+
+def summarise(*arguments, **options):
+    return [(outlook.answer, outlook.placed) for outlook in check(*arguments, **options)]
+
+
+def apply_fixes(release, outlooks):
+    return [apply_patch(each, outlook.patch or {}) for each, outlook in zip(release, outlooks, strict=True)]
+
+
+def storage_class(mode="WaitForFirstConsumer", **fields):
+    metadata = {"name": "disks", "annotations": DEFAULT}
+    return [
+        {"kind": "StorageClass", "metadata": metadata, "provisioner": "x.io", "volumeBindingMode": mode, **fields}
+    ]
+
+
+def claim_spec(**fields):
+    return {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "5Gi"}}, **fields}
+
+
+def database(memory=1, replicas=2, **claim):
+    templates = [{"metadata": {"name": "data"}, "spec": claim_spec(**claim)}]
+    return manifest(DB, app(memory), replicas, volumeClaimTemplates=templates)
+
+
+def bound_volume(claim, zone):
+    term = {"matchExpressions": [{"key": ZONE, "operator": "In", "values": [zone]}]}
+    spec = {
+        "claimRef": {"namespace": "shop", "name": claim},
+        "nodeAffinity": {"required": {"nodeSelectorTerms": [term]}},
+    }
+    return [{"kind": "PersistentVolume", "metadata": {"name": claim}, "spec": spec, "status": {"phase": "Bound"}}]
+
+
+def test_daemon_sets_come_first_and_then_the_largest_pods():
+    small = manifest(WEB, app(3), 3)
+    large = manifest("shop/deployment/large", app(5), 2)
+    agent = manifest("shop/daemonset/agent", app(1))
+    # Beside the agent, a node holds one large pod or two small ones.
+    assert summarise(small + large + agent) == [("no", 2), ("yes", 2), ("yes", 3)]
+
+
+def test_workload_waits_for_the_room_or_the_pods_of_a_later_one():
+    shrinking = manifest(HOG, app(1), 3, strategy={"type": "Recreate"})
+    assert summarise(manifest(WEB, app(6), 3) + shrinking, workload(HOG, ZONES, app(4))) == [("yes", 3)] * 2
+    term = {"labelSelector": {"matchLabels": {"app": "db"}}, "topologyKey": HOSTNAME}
+    follower = manifest(WEB, app(2), pod={"affinity": {"podAffinity": {REQUIRED: [term]}}})
+    assert summarise(follower + manifest(DB)) == [("yes", 1)] * 2
+
+
+@pytest.mark.parametrize(
+    ("key", "hook", "memory", "answers"),
+    [
+        ("shop/cronjob/backup", "", 5, ["yes", "risky"]),
+        ("shop/cronjob/backup", "", 9, ["yes", "no"]),
+        ("shop/job/migrate", "pre-upgrade", 5, ["yes", "risky"]),
+        ("shop/job/migrate", "", 5, ["no", "yes"]),
+        ("shop/job/smoke", "test", 9, ["yes"]),
+    ],
+)
+def test_cron_job_or_hook_that_is_crowded_out_is_a_risk(key, hook, memory, answers):
+    release = manifest(WEB, app(4), 6) + manifest(key, app(memory), hook=hook)
+    assert [outlook.answer for outlook in check(release)] == answers
+
+
+def test_autoscaler_of_the_release_replaces_that_of_the_cluster():
+    def scaler(minimum):
+        target = {"kind": "Deployment", "name": "web"}
+        return policy("HorizontalPodAutoscaler", "shop", scaleTargetRef=target, minReplicas=minimum, maxReplicas=9)
+
+    web = manifest(WEB, app(5), None)
+    assert summarise(web, scaler(4)) == [("no", 3)]
+    assert summarise(web + scaler(2), scaler(4)) == [("yes", 2)]
+
+
+def test_quota_is_shared_by_the_release_and_freed_by_replaced_pods():
+    quota = policy("ResourceQuota", "shop", hard={"requests.memory": "6Gi"})
+    assert summarise(manifest(WEB, app(2), 2) + manifest(DB, app(1), 3) + quota) == [("yes", 2), ("no", 2)]
+    # Two pods run and one is Pending. The status counts 1 GiB more than these.
+    controller, *pods = workload(DB, ZONES, app(1))
+    del pods[0]["spec"]["nodeName"]
+    running = [controller, *pods, quota[0] | {"status": {"used": {"requests.memory": "4Gi"}}}]
+    assert summarise(manifest(DB, app(1), 6), running) == [("no", 5)]
+
+
+@pytest.mark.parametrize(
+    ("policies", "container", "expected", "words"),
+    [
+        ([{"hard": {"pods": "1"}}], app(), ("no", 1), "pods"),
+        ([{"hard": {"pods": "1"}, "scopes": ["BestEffort"]}], app(), ("yes", 2), "fit"),
+        ([{"hard": {"limits.memory": "9Gi"}}], app(), ("no", 0), "requires limits.memory"),
+        ([{"hard": {"limits.memory": "9Gi"}}, {"default": {"memory": "5Gi"}}], app(), ("no", 1), "5 GiB"),
+        ([{"max": {"memory": "2Gi"}}], app(1, 3), ("no", 0), "max.memory"),
+        ([{"min": {"memory": "2Gi"}}], app(1), ("no", 0), "min.memory"),
+        ([{"maxLimitRequestRatio": {"memory": 2}}], app(1, 3), ("no", 0), "Ratio"),
+        ([{"default": {"memory": "2Gi"}}], app(3), ("no", 0), "exceeds its limit"),
+        ([{"max": {"memory": "9Gi"}}], {"name": "app"}, ("no", 0), "each pod requests 9 GiB"),
+        ([{"type": "Pod", "max": {"memory": "2Gi"}}], app(1), ("no", 0), "requires a memory limit"),
+    ],
+)
+def test_quotas_and_limit_ranges_follow_the_api_server(policies, container, expected, words):
+    objects = []
+    for spec in policies:
+        if "hard" in spec:
+            objects += policy("ResourceQuota", "shop", **spec)
+        else:
+            objects += policy("LimitRange", "shop", limits=[{"type": "Container", **spec}])
+    [outlook] = check(manifest(WEB, container, 2), objects)
+    assert (outlook.answer, outlook.placed) == expected
+    assert words in outlook.reason
+
+
+def test_missing_permission_leaves_out_only_its_check():
+    quota = policy("ResourceQuota", "shop", hard={"pods": "0"})
+    [outlook] = check(manifest(), quota, forbidden="resourcequotas")
+    assert outlook.answer == "yes"
+    assert "list resourcequotas" in outlook.unchecked[0]
+    db, web = check(database() + manifest(), storage_class(), forbidden="storageclasses")
+    assert (db.answer, web.answer) == ("unknown", "yes")
+    assert "storageclasses" in db.reason
+
+
+def test_priority_class_decides_on_preemption():
+    def priority(name, value):
+        return [{"kind": "PriorityClass", "metadata": {"name": name}, "value": value}]
+
+    running = [*workload(HOG, ZONES, app(8), priority=10), *priority("low", 5), *priority("high", 20)]
+    running += priority("system-node-critical", 2_000_001_000) + priority("system-cluster-critical", 2_000_000_000)
+    outlooks = [check(manifest(pod={"priorityClassName": name}), running)[0] for name in ("low", "high", "absent")]
+    assert [outlook.answer for outlook in outlooks] == ["no", "unknown", "no"]
+    assert "does not exist" in outlooks[-1].reason
+
+
+def test_injected_sidecar_counts():
+    controller, pod = workload(WEB, ["a1"], app(1))
+    pod["spec"]["containers"] = [app(1), app(2, name="proxy")]
+    assert summarise(manifest(WEB, app(3), 4), [controller, pod]) == [("no", 3)]
+
+
+@pytest.mark.parametrize(
+    ("port", "placed"),
+    [
+        ({"hostPort": 80}, 2),
+        ({"hostPort": 81}, 3),
+        ({"hostPort": 80, "protocol": "UDP"}, 3),
+        ({"containerPort": 80}, 4),
+    ],
+)
+def test_host_port_is_taken_once_on_each_node(port, placed):
+    running = workload(HOG, ["a1"], app(ports=[{"containerPort": 80}]), hostNetwork=True)
+    assert check(manifest(WEB, app(ports=[port]), 4), running)[0].placed == placed
+
+
+def test_workloads_of_a_release_compete_for_a_host_port():
+    container = app(ports=[{"hostPort": 80}])
+    assert summarise(manifest(WEB, container, 2) + manifest(DB, container, 2)) == [("yes", 2), ("no", 1)]
+
+
+ONLY_B = [{"matchLabelExpressions": [{"key": ZONE, "values": ["b"]}]}]
+
+
+@pytest.mark.parametrize(
+    ("release", "running", "expected"),
+    [
+        (database(), storage_class(), ("yes", 2)),
+        (database() + storage_class(), [], ("yes", 2)),
+        (database(5), storage_class(allowedTopologies=ONLY_B), ("no", 1)),
+        (database(5), storage_class("Immediate"), ("yes", 2)),
+        (database(5), storage_class("Immediate") + workload(HOG, ["b1"], app(4)), ("unknown", 2)),
+        (database(5), bound_volume("data-db-0", "a") + bound_volume("data-db-1", "b"), ("yes", 2)),
+        (database(5), bound_volume("data-db-0", "b") + bound_volume("data-db-1", "b"), ("no", 1)),
+        (database(storageClassName="absent"), storage_class(), ("unknown", 2)),
+        (database(volumeName="old"), storage_class(), ("unknown", 2)),
+        (database(), storage_class(provisioner="kubernetes.io/no-provisioner"), ("unknown", 2)),
+        (database(), storage_class() + policy("ResourceQuota", "shop", hard={"requests.storage": "9Gi"}), ("no", 1)),
+    ],
+)
+def test_volumes_of_a_stateful_set(release, running, expected):
+    assert summarise(release, running) == [expected]
+
+
+@pytest.mark.parametrize(
+    ("mode", "replicas", "answer"),
+    [("ReadWriteOnce", 1, "yes"), ("ReadWriteOnce", 2, "unknown"), ("ReadWriteMany", 2, "yes"), (None, 1, "unknown")],
+)
+def test_claim_of_a_deployment(mode, replicas, answer):
+    claim = policy("PersistentVolumeClaim", "shop", **claim_spec(accessModes=[mode])) if mode else []
+    volumes = [{"name": "data", "persistentVolumeClaim": {"claimName": "policy"}}]
+    assert check(manifest(replicas=replicas, pod={"volumes": volumes}) + claim, storage_class())[0].answer == answer
+
+
+def test_known_risk_outranks_an_unknown_fit():
+    [outlook] = check(database(replicas=3), workload(HOG, ["a1"], app(0)), problems=[problem()])
+    assert (outlook.answer, outlook.fits, outlook.is_safe, outlook.patch) == ("risky", None, False, None)
+
+
+def test_low_limits_are_risks_and_the_patch_raises_them():
+    resources = {"requests": {"cpu": "100m", "memory": "1Gi"}, "limits": {"cpu": "200m", "memory": "1Gi"}}
+    release = manifest(WEB, {"name": "app", "resources": resources})
+    peaks = [peak(WEB, "a1", 2, cpu_usual_cores=0.3, cpu_peak_cores=0.7)]
+    [outlook] = check(release, peaks=peaks)
+    assert [risk.kind for risk in outlook.risks] == ["limit", "limit"]
+    [container] = outlook.patch["spec"]["template"]["spec"]["containers"]
+    # 1.1 times 2 GiB, in steps of 256 MiB. Only the request that equalled its limit follows it.
+    assert container["resources"] == {"limits": {"memory": "2304Mi", "cpu": "800m"}, "requests": {"memory": "2304Mi"}}
+    assert summarise(apply_fixes(release, [outlook]), peaks=peaks) == [("yes", 1)]
+
+    [bounded] = check(release, policy("ResourceQuota", "shop", hard={"limits.memory": "2Gi"}), peaks=peaks)
+    assert (bounded.answer, bounded.patch) == ("risky", None)
+    assert "ResourceQuota" in bounded.advice
+
+
+@pytest.mark.parametrize(("hard", "answer"), [("5Gi", "yes"), ("4Gi", "risky")])
+def test_last_step_of_a_rolling_update_needs_quota_for_one_old_pod(hard, answer):
+    running = workload(WEB, ["a1", "b1"], app(1)) + policy("ResourceQuota", "shop", hard={"memory": hard})
+    release = manifest(WEB, app(2), 2)
+    outlooks = check(release, running)
+    assert outlooks[0].answer == answer
+    assert summarise(apply_fixes(release, outlooks), running) == [("yes", 2)]
+
+
+@pytest.mark.parametrize(
+    ("fields", "running", "risky_nodes"),
+    [
+        (problem(), workload(HOG, ["b1"]), ["b1"]),
+        (problem(culprit="ops/daemonset/agent"), workload("ops/daemonset/agent", ZONES), ["a1"]),
+        (problem(culprit=REPORT), [], ["a2"]),
+        (problem("slow_node"), [], ["a1"]),
+        (problem("outside_pods"), [], ["a1"]),
+        (problem("outside_pods", severity="info"), [], []),
+        (problem("overcommitted_node"), [], []),
+    ],
+)
+def test_open_problem_makes_nodes_risky(fields, running, risky_nodes):
+    [outlook] = check(manifest("shop/daemonset/web"), running, peaks=[peak(REPORT, "a2", 0)], problems=[fields])
+    assert [node for risk in outlook.risks for node in risk.nodes] == risky_nodes
+
+
+def test_busy_cluster_is_one_note():
+    outlooks = check(manifest() + manifest(DB), problems=[problem("overcommitted_node")])
+    text = render_markdown_outline(outline_release(outlooks, []))
+    assert text.startswith("## Yes")
+    assert text.count("is busy") == 1
+
+
+@pytest.mark.parametrize(("request_gib", "answer"), [(1, "risky"), (5, "yes")])
+def test_absent_run_counts_only_if_the_scheduler_could_add_it(request_gib, answer):
+    release = manifest(WEB, app(4), pod={"nodeName": "a1"})
+    assert check(release, peaks=[peak(REPORT, "a1", 6, request_gib)])[0].answer == answer
+
+
+def test_fixes_keep_the_whole_release_from_the_culprit():
+    release = [manifest(f"shop/deployment/part-{letter}")[0] for letter in "abcde"]
+    running = workload(HOG, ["a1"], app(2))
+    outlooks = check(release, running, problems=[problem()])
+    assert {outlook.answer for outlook in outlooks} == {"yes", "risky"}
+    assert summarise(apply_fixes(release, outlooks), running, problems=[problem()]) == [("yes", 1)] * 5
+
+
+def test_pod_without_a_safe_change_gets_the_fix_of_the_culprit():
+    def action(target):
+        change = {"target": target, "summary": "", "command": f"change {target}"}
+        return {"kind": "restrain", "title": f"Change {target}.", "reason": "", "victims": [], "changes": [change]}
+
+    plan = [action("shop/deployment/cart"), action(HOG)]
+    [outlook] = check(manifest(replicas=2), workload(HOG, ["b1"]), problems=[problem(action=0)], plan=plan)
+    assert (outlook.answer, outlook.patch, outlook.action.title) == ("risky", None, f"Change {HOG}.")
+    assert "fewer zones" in outlook.advice
