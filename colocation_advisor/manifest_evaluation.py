@@ -1,7 +1,7 @@
 """Check a release against what is known about a cluster, for ``colocate recommend`` and the Python API."""
 
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from functools import lru_cache
 from typing import Final
@@ -120,4 +120,12 @@ def recommend_release(
         if halted is not None:
             warn(f"this recommendation may do harm, because {describe_halt(halted)}")
     checked = Release(members, release.objects, cluster.state, cluster.missing_state, cluster.missing_history)
-    return list(zip(evaluations, check_release(checked, at), strict=True))
+    recommendations = check_release(checked, at)
+    if settings is None:
+        recommendations = list(map(_drop_identity, recommendations))
+    return list(zip(evaluations, recommendations, strict=True))
+
+
+def _drop_identity(recommendation: Recommendation) -> Recommendation:
+    """Without a published model, the rules would wrongly call every workload harmless."""
+    return replace(recommendation, reasons=tuple(each for each in recommendation.reasons if each.rule != "identity"))

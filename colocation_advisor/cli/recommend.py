@@ -189,8 +189,11 @@ def _print_kustomize(
         if patch := apply_patch(outlook.patch or {}, learned or {}):
             documents.append(render_document(patch, Format.yaml))
         notes = [outlook.advice] if outlook.advice else []
-        if learned or not notes:
+        has_model = len(evaluation.view.snapshot.tables["pairs"]) > 0
+        if learned or (has_model and not notes):
             notes += explain_patch(evaluation)
+        elif not notes:
+            notes.append(f"no patch: {outlook.reason}")
         for note in notes:
             typer.echo(escape_unprintable(f"{manifest.kind} {manifest.target['metadata']['name']}: {note}"), err=True)
     typer.echo("---\n".join(documents), nl=False)

@@ -3,5 +3,5 @@
 . "$(dirname "$0")/../setup.sh"
 
 learn_from_recording
-colocate recommend -f pod.yaml
+colocate recommend -f pod.yaml -v
 colocate recommend -f deployment.yaml -o kustomize

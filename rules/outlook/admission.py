@@ -4,6 +4,7 @@ The rules are those of the admission plugins LimitRanger, Priority and ResourceQ
 """
 
 import math
+import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
@@ -30,6 +31,9 @@ _MANDATORY_SETTINGS: Final = {
     "limits.cpu": ("limits", "cpu"),
     "limits.memory": ("limits", "memory"),
 }
+_CHECKED_KEY: Final = re.compile(
+    r"(.*/)?(pods|persistentvolumeclaims|(requests|limits)\..*)|cpu|memory|ephemeral-storage|hugepages-.*"
+)
 _BOUNDS: Final = ("min", "max", "maxLimitRequestRatio")
 #: Tolerance for rounding errors in sums of fractional cores.
 _EPSILON: Final = 1e-6
@@ -80,7 +84,7 @@ def add_defaults(replicas: Replicas, cluster: Cluster) -> Replicas:
     spec = replicas.spec
     fields: Json = {key: list(map(complete, spec[key])) for key in CONTAINER_LISTS if spec.get(key)}
     priorities = {**_SYSTEM_PRIORITIES, **cluster.state.priorities}
-    if (name := spec.get("priorityClassName")) in priorities:
+    if (name := str(spec.get("priorityClassName"))) in priorities:
         fields["priority"] = priorities[name]
     return replicas.with_spec(**fields)
 
@@ -176,6 +180,13 @@ def _find_container_without(spec: Json, quota_key: str) -> str:
     part, resource = _MANDATORY_SETTINGS[quota_key]
     lacking = (each for each in list_containers(spec) if resource not in read_mapping(each, "resources", part))
     return next((str(container.get("name")) for container in lacking), "")
+
+
+def list_unchecked_keys(replicas: Replicas, cluster: Cluster) -> list[str]:
+    """Return the keys of the namespace's quotas that count other objects than pods and claims, such as Services."""
+    quotas = cluster.list_policies(_QUOTAS, replicas.workload)
+    keys = {key for quota in quotas for key in read_mapping(quota, "spec", "hard")}
+    return sorted(key for key in keys if not _CHECKED_KEY.fullmatch(key))
 
 
 def add_unlisted_usage(cluster: Cluster, namespaces: Iterable[str]) -> Cluster:

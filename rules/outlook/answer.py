@@ -10,6 +10,7 @@ from msgspec import structs
 from featurestore.records.risks import Answer, Outlook, Risk, RiskKind
 from pipeline.formats import format_bytes
 from rules.affinity.recommendation_warnings import list_autoscalers
+from rules.outlook.admission import list_unchecked_keys
 from rules.outlook.cluster import read_table, with_state, with_tables
 from rules.outlook.replicas import Placement, count_new_nodes, list_obstacles, may_preempt
 from rules.outlook.turn import Turn
@@ -53,6 +54,8 @@ def judge_turn(turn: Turn, missing_history: str) -> Outlook:
     else:
         answer = Answer.YES
         reason = f"{fit.reason} No risk is known on the nodes that the scheduler would choose."
+    if keys := list_unchecked_keys(turn.replicas, turn.cluster):
+        unchecked.append(f"The namespace's quota on {join_names(keys)} was not checked.")
     if answer is Answer.RISKY and fit.fits is None and fit.reason not in unchecked:
         unchecked.insert(0, fit.reason)
 

@@ -16,6 +16,7 @@ from rules.affinity.replica_spreading import ZONE
 from rules.framework.advice import Expression, Json, PodTerm, PreferredNodeTerm, ResolvedTerm
 from rules.gitops import wrap_template
 from rules.outlook.cluster import read_table
+from rules.outlook.replicas import list_sidecars
 from rules.outlook.turn import Turn, add_terms
 from rules.remedies.model.cluster import Cluster, kind_of
 from rules.remedies.model.patches import apply_patch
@@ -87,7 +88,9 @@ def _fix_workload(original: Turn, cluster: Cluster, obstacle: str = "") -> tuple
     if any(risk.kind is RiskKind.ROLLOUT for risk in original.risks):
         _unblock_rollout(turn, fix)
     original_risks = _select_node_risks(original)
-    if risks := [*original_risks, *_select_node_risks(turn)]:
+    # The earlier fixes can free a node's memory. A culprit stays, and the pods may arrive in another order.
+    lasting_risks = [risk for risk in original_risks if risk.kind is not RiskKind.MEMORY]
+    if risks := [*lasting_risks, *_select_node_risks(turn)]:
         nodes = join_names(node for risk in risks for node in risk.nodes)
         if not obstacle:
             turn, obstacle = _avoid_nodes(turn, risks)
@@ -99,7 +102,9 @@ def _fix_workload(original: Turn, cluster: Cluster, obstacle: str = "") -> tuple
             fix.sentences.append(sentence)
         elif original_risks:
             fix.sentences.append(f"The pod cannot safely avoid {nodes}, because {obstacle}.")
-            _fix_cause(original_risks, fix)
+            _fix_cause(risks, fix)
+    elif original_risks:
+        fix.sentences.append("With the fixes of the other workloads, its nodes have enough memory.")
     return fix, turn
 
 
@@ -118,10 +123,10 @@ def _raise_limits(turn: Turn, fix: Fix, obstacle: str) -> Turn:
     change = " and ".join(f"the {name.replace('cpu', 'CPU')} limit to {amount}" for name, amount in limits.items())
     spec = turn.declared.spec
     containers = spec.get("containers") or []
-    sidecars = [each for each in spec.get("initContainers") or () if each.get("restartPolicy") == "Always"]
+    is_single = len(containers) == 1 and not list_sidecars(spec) and not spec.get("resources")
     # The usage is known only for the whole pod. In a custom resource, a merge patch would replace all containers.
     is_built_in = turn.member.target["kind"] in ("Pod", *POD_TEMPLATE_PATHS)
-    if len(containers) != 1 or "name" not in containers[0] or sidecars or spec.get("resources") or not is_built_in:
+    if not is_single or not is_built_in or "name" not in containers[0]:
         fix.sentences.append(f"Raise {change}, for all containers of the pod together.")
         return turn
 

@@ -72,8 +72,8 @@ class Usage:
         self.placements = pods.append_column(DEMAND, pa.array(demand, pa.float64()))
 
         nodes = read_table(cluster, "nodes").sort_by("node")
-        self._index = cluster.view.nodes.index
-        names = cluster.view.nodes.names
+        names = nodes["node"].to_pylist()
+        self._index = {name: node for node, name in enumerate(names)}
         node_demand = _sum_by_node(names, pods, np.array(demand, float))
         # The system, or a pod without usage, may hold more memory than is reserved for it.
         available = to_floats(nodes["memory_capacity_bytes"]) - to_floats(nodes["memory_used_bytes"])

@@ -94,7 +94,7 @@ def _prepare_turns(release: Release) -> list[Turn]:
     state = apply_objects(release.state, release.objects)
     # A quota also counts the pods that have no node.
     pods = {name: [*state.pods.get(name, ()), *pending] for name, pending in state.pending_pods.items()}
-    cluster = with_tables(Cluster(replace(state, pods={**state.pods, **pods}), release.members[0].evaluation.view))
+    cluster = Cluster(replace(state, pods={**state.pods, **pods}), release.members[0].evaluation.view)
     workloads = [read_replicas(member.evaluation, member.owner_spec, cluster) for member in release.members]
     workloads = [add_sidecars(replicas, cluster) for replicas in workloads]
     usage = Usage(cluster, {each.workload: each.pod.record.requests.get("memory", 0.0) for each in workloads})

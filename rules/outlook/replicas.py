@@ -248,10 +248,11 @@ def place_in_each_zone(replicas: Replicas, cluster: Cluster) -> dict[str, Placem
     zone_of = {name: nodes.label(ZONE, node) or "" for node, name in enumerate(nodes.names)}
     is_possible = _find_volume_nodes(replicas, cluster.view, 0)
     zones = {zone_of[nodes.names[node]] for node in np.flatnonzero(is_possible).tolist()}
+    zones = zones - {""} or zones  # Nodes without a zone count only if none has one.
     placements = {}
-    for zone in sorted(zones - {""} or zones):
+    for zone in sorted(zones):
         others = [name for name in nodes.names if zone_of[name] != zone]
-        share = math.ceil((replicas.count or 1) / len(zones - {""} or zones))
+        share = math.ceil((replicas.count or 1) / len(zones))
         placements[zone] = place(replace(replicas, count=share, excluded={*replicas.excluded, *others}), cluster)
     return placements
 
@@ -269,10 +270,15 @@ def _find_volume_nodes(replicas: Replicas, view: View, replica: int) -> Mask:
     return is_attachable
 
 
+def list_sidecars(spec: Json) -> list[Json]:
+    """Return the init containers that keep running."""
+    return [each for each in spec.get("initContainers") or () if each.get("restartPolicy") == "Always"]
+
+
 def list_host_ports(spec: Json) -> list[HostPort]:
     """Return the host ports of a pod's containers and sidecars. On the host's network, every port is one."""
-    sidecars = [each for each in spec.get("initContainers") or () if each.get("restartPolicy") == "Always"]
-    ports = [port for each in (*(spec.get("containers") or ()), *sidecars) for port in each.get("ports") or ()]
+    containers = [*(spec.get("containers") or ()), *list_sidecars(spec)]
+    ports = [port for container in containers for port in container.get("ports") or ()]
     field = "containerPort" if spec.get("hostNetwork") else "hostPort"
     return [
         HostPort(port.get("hostIP") or _ALL_ADDRESSES, port.get("protocol") or "TCP", str(port[field]))

@@ -24,6 +24,7 @@ from rules.outlook.replicas import (
     count_wanted,
     list_host_ports,
     list_replaced,
+    list_sidecars,
     place,
     place_in_each_zone,
     remove_replaced,
@@ -175,10 +176,15 @@ class Turn:
         if has_rules and self.replicas.count and self.placement.placed > MAX_PLAYED:
             yield f"Volumes and the rules between pods were checked only for the first {MAX_PLAYED} replicas."
 
+    @cached_property
+    def _running_limits(self) -> Mapping[str, float]:
+        """The limits of the pod once its init containers have ended."""
+        return self.replicas.with_spec(initContainers=list_sidecars(self.replicas.spec)).pod.record.limits
+
     def list_low_limits(self) -> list[str]:
         """Return the resources whose limit is below the peak of memory or the usual CPU usage."""
         workload = self.replicas.workload
-        limits = self.replicas.pod.record.limits
+        limits = self._running_limits
         usual_cores, _ = self.usage.cpu.get(workload, (0.0, 0.0))
         used = {"memory": self.usage.memory_peaks.get(workload, 0.0), "cpu": round(usual_cores, 3)}
         return [resource for resource, amount in used.items() if 0 < limits.get(resource, 0.0) < amount]
@@ -186,7 +192,7 @@ class Turn:
     def _find_low_limits(self) -> Iterator[Risk]:
         workload = self.replicas.workload
         for resource in self.list_low_limits():
-            limit = self.replicas.pod.record.limits[resource]
+            limit = self._running_limits[resource]
             if resource == "memory":
                 peak = format_bytes(self.usage.memory_peaks[workload])
                 text = f"A pod used up to {peak} of memory, so the limit of {format_bytes(limit)} may get it killed."

@@ -88,13 +88,13 @@ def _list_claims(replicas: Replicas, replica: int) -> Iterator[tuple[str, Json |
     """Yield the names of one replica's claims, with the spec of each that is made from a template."""
     ordinal = read_mapping(replicas.owner_spec, "ordinals").get("start", 0) + replica
     templates = {
-        read_mapping(template, "metadata").get("name"): read_mapping(template, "spec")
+        str(read_mapping(template, "metadata").get("name")): read_mapping(template, "spec")
         for template in replicas.owner_spec.get("volumeClaimTemplates") or ()
     }
     for name, spec in templates.items():
         yield f"{name}-{replicas.name}-{ordinal}", spec
     for volume in replicas.spec.get("volumes") or ():
-        if volume.get("name") in templates:  # The template takes its place.
+        if str(volume.get("name")) in templates:  # The template takes its place.
             continue
         if claim := read_mapping(volume, "persistentVolumeClaim"):
             yield str(claim.get("claimName")), None

@@ -103,14 +103,15 @@ def test_answer_agrees_with_the_scheduler(
     Path("colocate.toml").write_text(f'[[clusters]]\nname = "c"\nkubernetes.kubeconfig = "{cluster.kubeconfig}"\n')
     Path("usage.csv").write_text(fill_cluster(cluster, rng))
     deployments = [generate_deployment(f"app{number}", cluster.prefix, rng) for number in range(40)]
-    Path("all.json").write_text(json.dumps({"kind": "List", "items": deployments}))
     for command in ("collect nodes placements", "import windows usage.csv --cluster c", "learn"):
         assert main(command.split()) == 0
     capsys.readouterr()
 
-    assert main(["recommend", "-f", "all.json", "-o", "json"]) == 1
     counts = dict.fromkeys(("fit", "same answer", "same count"), 0)
-    for deployment, result in zip(deployments, json.loads(capsys.readouterr().out), strict=True):
+    for deployment in deployments:
+        Path("deployment.json").write_text(json.dumps(deployment))
+        assert main(["recommend", "-f", "deployment.json", "-o", "json"]) in (0, 1)
+        [result] = json.loads(capsys.readouterr().out)
         bound = count_bound(cluster, deployment)
         fits = bound == deployment["spec"]["replicas"]
         counts["fit"] += fits

@@ -134,7 +134,7 @@ def _run(directory: Path, arguments: str) -> "subprocess.CompletedProcess[str]":
         ("recommend -f - <&-", 2, "colocate: standard input: cannot be read: Bad file descriptor"),
         ("recommend -f - <&- >&- 2>&-", 2, ""),
         ("recommend -f <(true)", 2, ": empty"),
-        (f"recommend -f <(cat {POD}) -o patch >/dev/null", 0, "then colocate learn"),
+        (f"recommend -f <(cat {POD}) -o patch >/dev/null", 2, "must list nodes and pods"),
     ],
 )
 @pytest.mark.slow

@@ -86,7 +86,11 @@ OUTPUT_FIELDS: Mapping[str, Mapping[str, tuple[str, ...] | str]] = {
     "import": {"": _field_names(importing.ImportResult)},
     "store purge": {"": _field_names(importing.PurgedTable)},
     "doctor": {"": _field_names(Finding)},
-    "recommend": {"": _field_names(Recommendation), "-o patch": "`-o patch` prints a JSON Patch (RFC 6902)."},
+    "recommend": {
+        "": _field_names(Recommendation),
+        "-o json": "A custom resource that was not checked has only `kind`, `namespace`, `name` and `reason`.",
+        "-o patch": "`-o patch` prints a JSON Patch (RFC 6902).",
+    },
     "interference": {
         "": TABLE_SPECS["interference"].columns,
         "VICTIM AGGRESSOR": "For one pair, the fields are those of `GET /v1/evidence`; see [HTTP](http.md).",

@@ -152,10 +152,10 @@ def test_only_tables_show_slowdowns_as_percentages() -> None:
 @pytest.mark.slow
 def test_write_error_prints_one_line(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "colocation_advisor.cli", "recommend", "-f", "-"]
-    pod = "kind: Pod\nmetadata: {name: p}\nspec: {containers: [{name: c}]}\n"
+    manifest = "kind: ConfigMap\n"
     with Path("/dev/full").open("w") as full:
         result = subprocess.run(
-            command, cwd=tmp_path, input=pod, stdout=full, stderr=subprocess.PIPE, text=True, check=False
+            command, cwd=tmp_path, input=manifest, stdout=full, stderr=subprocess.PIPE, text=True, check=False
         )
     assert result.returncode == 2
     assert result.stderr.splitlines()[-1] == "colocate: output: No space left on device"
