@@ -187,19 +187,18 @@ def read_release(paths: Sequence[Path], namespace: str | None = None) -> Release
 
 
 def _read_documents(path: Path) -> list[tuple[Path, Any]]:
-    if str(path) == "-":
-        name = Path("standard input")
-        documents = parse_documents(name, read_stdin(), may_be_empty=True)
+    is_stdin = str(path) == "-"
+    if is_stdin or not path.is_dir():
+        name = Path("standard input") if is_stdin else path
+        documents = parse_documents(name, read_stdin() if is_stdin else read_text(path), lenient=True)
         if not documents:
-            raise BadInput(f"{name}: empty; check that the command before the pipe succeeded")
+            raise BadInput(f"{name}: empty; check that the command that wrote it succeeded")
         return [(name, document) for document in documents]
-    if not path.is_dir():
-        return [(path, document) for document in parse_documents(path, read_text(path))]
     entries = []
     for file in sorted(path.rglob("*")):
         is_hidden = any(part.startswith(".") for part in file.relative_to(path).parts)
         if file.suffix in _SUFFIXES and not is_hidden and not file.is_dir():
-            entries += [(file, document) for document in parse_documents(file, read_text(file), may_be_empty=True)]
+            entries += [(file, document) for document in parse_documents(file, read_text(file), lenient=True)]
     if not entries:
         raise BadInput(f"{path}: contains no object in a {', '.join(_SUFFIXES)} file")
     return entries
@@ -228,9 +227,8 @@ def parse_release(documents: Iterable[tuple[Path, Any]], namespace: str | None =
             # A chart may run a Job of the same name before and after an upgrade.
             key = (kind, own_namespace, name, hooks)
             if name and key in files:
-                raise BadInput(
-                    f"{kind} {own_namespace}/{name} is in both {files[key]} and {file}; remove one of them"
-                )
+                places = f"twice in {file}" if files[key] == file else f"in both {files[key]} and {file}"
+                raise BadInput(f"{kind} {own_namespace}/{name} is {places}; remove one of them")
             files[key] = file
             _validate(file, manifest, _with_spec(_WorkloadSpec) if "spec" in manifest else dict)
             sources = inputs.parse_pods(file, manifest, companions, namespace)

@@ -10,7 +10,6 @@ from jobs.release_input import UncheckedObject
 from pipeline.formats import count_noun, join_names
 from pipeline.yaml_output import dump_yaml
 
-_MAX_NODES: Final = 3
 _MAX_NAMES: Final = 5
 _WORDS: Final = {True: "yes", False: "no", None: "unknown"}
 #: What each answer says about one workload, and about several.
@@ -30,8 +29,10 @@ def outline_release(outlooks: Sequence[Outlook], unchecked: Sequence[UncheckedOb
     """Outline the report. Workloads with the same details share them, and each note appears once."""
     outlooks = sorted(outlooks, key=lambda outlook: outlook.answer.rank)
     rows = [_build_row(outlook) for outlook in outlooks]
-    rows += [[f"{each.namespace}/{each.kind.lower()}/{each.name}", "not checked", *"----"] for each in unchecked]
-    headers = ("Workload", "Answer", "Fits", "Safe", "Pods", "Likely nodes")
+    rows += [
+        [f"{each.namespace}/{each.kind.lower()}/{each.name}", "not checked", "-", "-", "-"] for each in unchecked
+    ]
+    headers = ("Workload", "Answer", "Fits", "Safe", "Pods")
     sections = [Section("", [Table("Workloads", headers, rows, len(rows))])] if rows else []
 
     groups = defaultdict(list)
@@ -65,8 +66,7 @@ def _write_headline(outlooks: Sequence[Outlook], unchecked: Sequence[UncheckedOb
 
 def _build_row(outlook: Outlook) -> list[str]:
     pods = f"{outlook.placed:,} of {outlook.replicas:,}"
-    nodes = join_names(outlook.nodes, _MAX_NODES) if outlook.nodes else "-"
-    return [outlook.workload, outlook.answer, _WORDS[outlook.fits], _WORDS[outlook.is_safe], pods, nodes]
+    return [outlook.workload, outlook.answer, _WORDS[outlook.fits], _WORDS[outlook.is_safe], pods]
 
 
 def _outline_details(outlook: Outlook) -> Iterator[Block]:

@@ -127,6 +127,25 @@ use_kubernetes_scalars(StrictLoader)
 StrictLoader.add_constructor("tag:yaml.org,2002:value", lambda _, node: node.value)
 
 
+class LenientLoader(StrictLoader):
+    """Accepts what Helm does: any scalar is a key, and the last of a repeated key counts.
+
+    A key may not repeat at the top of a document. That means a missing ``---``, and would drop a whole object.
+    """
+
+    def construct_document(self, node: yaml.Node) -> Any:
+        """Build a document."""
+        self._root = node
+        return super().construct_document(node)
+
+    def _check_keys(self, node: yaml.MappingNode) -> None:
+        if node is self._root:
+            super()._check_keys(node)
+        for key, _ in node.value:
+            if isinstance(key, yaml.ScalarNode) and key.tag != f"{_TAG}merge":
+                key.tag = f"{_TAG}str"
+
+
 def check_directives(text: str | bytes) -> None:
     """Raise `YAMLError` if the text has enough %TAG directives to make parsing slow."""
     count = text.count("%TAG") if isinstance(text, str) else text.replace(b"\0", b"").count(b"%TAG")
@@ -134,8 +153,10 @@ def check_directives(text: str | bytes) -> None:
         raise yaml.YAMLError(f"more than {_MAX_TAG_DIRECTIVES} %TAG directives")
 
 
-def parse_documents(file: Path, text: str, *, may_be_empty: bool = False) -> list[Any]:
+def parse_documents(file: Path, text: str, *, lenient: bool = False) -> list[Any]:
     """Parse the documents in a JSON or YAML text. JSON is tried first because it is much faster.
+
+    With `lenient`, the text may be empty, and is read with `LenientLoader`.
 
     Raises:
         BadInput: If the text is invalid or empty. The message names `file`.
@@ -145,7 +166,7 @@ def parse_documents(file: Path, text: str, *, may_be_empty: bool = False) -> lis
             documents = [msgspec.json.decode(text)]
         except (msgspec.MsgspecError, RecursionError):  # YAML, or neither
             check_directives(text)
-            documents = list(yaml.load_all(text, StrictLoader))
+            documents = list(yaml.load_all(text, LenientLoader if lenient else StrictLoader))
             if "*" in text:  # aliases
                 _count_expanded_values(documents, {})
     except yaml.MarkedYAMLError as error:
@@ -154,7 +175,7 @@ def parse_documents(file: Path, text: str, *, may_be_empty: bool = False) -> lis
     except (yaml.YAMLError, RecursionError, ValueError) as error:
         raise BadInput(f"{file}: not YAML or JSON: {str(error).splitlines()[0]}") from None
     documents = [document for document in documents if document is not None]
-    if not documents and not may_be_empty:
+    if not documents and not lenient:
         raise BadInput(f"{file}: empty")
     return documents
 

@@ -13,6 +13,7 @@ from rules.framework.advice import Json
 from rules.outlook.replicas import MAX_PLAYED, NodeTerms, Replicas
 from rules.remedies.model.cluster import Cluster
 from rules.remedies.model.patches import read_mapping
+from rules.remedies.state import join_names
 
 #: The namespace and the name of a PersistentVolumeClaim.
 ClaimName = tuple[str, str]
@@ -114,7 +115,7 @@ def _find_doubt(cluster: Cluster, name: str, spec: Json | None) -> str:
     storage_class = cluster.state.storage_classes.get(class_name)
     has_source = any((spec or {}).get(key) for key in _SOURCE_FIELDS)
     if may_be_bound or (unreadable and (spec is None or has_source or storage_class is None)):
-        return f"{subject} {' and '.join(unreadable)} cannot be listed; grant that permission."
+        return f"{subject} {join_names(unreadable)} cannot be listed; grant that permission."
     if spec is None:
         return f"{subject} the claim is neither in the input nor in the cluster; its pods would wait for it."
     if has_source:

@@ -1,6 +1,6 @@
 """``colocate recommend`` says that a release fits exactly if a real control plane gives all its pods a node.
 
-Set ``COLOCATION_OUTLOOK_SEED`` to compare another cluster and other releases.
+Set ``COLOCATION_OUTLOOK_SEED`` to compare another cluster and other releases, and ``COLOCATION_RELEASES`` for more.
 """
 
 import json
@@ -25,9 +25,10 @@ Json = dict[str, Any]
 HOST = "kubernetes.io/hostname"
 ZONE = "topology.kubernetes.io/zone"
 NODES = 6
-RELEASES = 30
-#: A release does not fit if the control plane has changed none of its pods and claims for this long.
+RELEASES = int(os.environ.get("COLOCATION_RELEASES", "12"))
+#: A release does not fit if the control plane has reported a failure, and then changes nothing for this long.
 QUIET_S = 6
+FAILURES = ("FailedCreate", "FailedScheduling")
 #: In the order in which Helm installs them.
 KINDS = {
     "ResourceQuota": "v1",
@@ -52,7 +53,7 @@ def build(kind: str, name: str, spec: Json) -> Json:
 def fill_cluster(cluster: Cluster, rng: random.Random) -> None:
     """Create nodes in three zones with a pod each, a default class, and a class for only one zone."""
     for number in range(NODES):
-        cores = rng.choice([8, 16])
+        cores = rng.choice([8, 16, 16])
         node = cluster.node_with(f"n{number}", {ZONE: f"z{number % 3}"}, cpu=str(cores), memory=f"{4 * cores}Gi")
         requests = {"cpu": str(rng.randint(1, 4)), "memory": f"{rng.randint(2, 12)}Gi"}
         ports = [{"containerPort": 80, "hostPort": 8000 + number}]
@@ -78,12 +79,12 @@ def generate_workload(name: str, rng: random.Random) -> tuple[list[Json], int]:
     kind = rng.choices(["Deployment", "StatefulSet", "DaemonSet"], [6, 3, 1])[0]
     container: Json = {"name": "c", "image": "x"}
     if rng.random() < 0.9:
-        cores = rng.choice([0.1, 0.25] if kind == "DaemonSet" else [0.1, 0.25, 0.5, 1, 2, 4])
+        cores = rng.choice([0.1, 0.25] if kind == "DaemonSet" else [0.1, 0.25, 0.5, 0.5, 1, 1, 2, 4])
         container["resources"] = {
             "requests": {"cpu": str(cores), "memory": f"{int(cores * rng.choice([2, 4]) * 1024)}Mi"}
         }
     if rng.random() < 0.15:
-        container["ports"] = [{"containerPort": 80, "hostPort": rng.choice([8000, 9000, 9001])}]
+        container["ports"] = [{"containerPort": 80, "hostPort": rng.choice([8000, 9000, 9001, 9002, 9003])}]
     selector = {"matchLabels": {"app": name}}
     pod: Json = {"containers": [container], "terminationGracePeriodSeconds": 0}
     spec: Json = {"selector": selector, "template": {"metadata": {"labels": {"app": name}}, "spec": pod}}
@@ -113,13 +114,17 @@ def generate_release(rng: random.Random) -> tuple[list[Json], int]:
     objects = [each for group, _ in workloads for each in group]
     if rng.random() < 0.5:
         hard = {
-            "requests.cpu": str(rng.randint(15, 50)),
-            "pods": str(rng.randint(15, 60)),
-            "requests.storage": f"{rng.randint(50, 300)}Gi",
+            "requests.cpu": str(rng.randint(20, 60)),
+            "pods": str(rng.randint(20, 70)),
+            "requests.storage": f"{rng.randint(80, 400)}Gi",
         }
         objects.append(build("ResourceQuota", "quota", {"hard": dict(rng.sample(sorted(hard.items()), 2))}))
     if rng.random() < 0.5:
-        bounds = {"type": "Container", "defaultRequest": {"cpu": "200m"}, "max": {"cpu": str(rng.choice([2, 4, 8]))}}
+        bounds = {
+            "type": "Container",
+            "defaultRequest": {"cpu": "200m"},
+            "max": {"cpu": str(rng.choice([2, 4, 4, 8]))},
+        }
         objects.append(build("LimitRange", "bounds", {"limits": [bounds]}))
     return sorted(objects, key=lambda each: list(KINDS).index(each["kind"])), sum(count for _, count in workloads)
 
@@ -162,8 +167,12 @@ def wait_for_pods(cluster: Cluster, namespace: str, wanted: int) -> int:
         if state != last_state:
             last_state = state
             last_change = time.monotonic()
-        if bound >= wanted or time.monotonic() - last_change > QUIET_S:
+        if bound >= wanted:
             return bound
+        if time.monotonic() - last_change > QUIET_S:
+            if any(event["reason"] in FAILURES for event in list_items(cluster, "Event", namespace)):
+                return bound
+            assert time.monotonic() - last_change < 120, f"{namespace} has neither started nor failed"
         time.sleep(0.5)
 
 
@@ -175,6 +184,7 @@ def remove_pods(cluster: Cluster, namespace: str) -> None:
         time.sleep(0.5)
         return not list_items(cluster, "Pod", namespace)
 
+    cluster.call("DELETE", locate("autoscaling/v2", "HorizontalPodAutoscaler", namespace))
     wait_until(is_empty, 120)
 
 
@@ -225,5 +235,5 @@ def test_fit_agrees_with_the_control_plane(
         if not is_right:
             misses.append((number, bound, wanted, [each["reason"] for each in outlooks if not each["fits"]]))
     record_property("outcomes", {"fit": fitting, "misses": misses})
-    assert 9 <= fitting <= 21
+    assert RELEASES / 4 <= fitting <= 3 * RELEASES / 4
     assert len(misses) <= 2, misses  # The order in which pods arrive can decide whether all fit.

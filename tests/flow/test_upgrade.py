@@ -64,7 +64,7 @@ def test_sql_has_the_problems_that_the_old_build_did_not_store(upgraded: Product
         ("interference -o csv", HOG),
         ("workloads -o csv", WEB),
         ("nodes", "n2"),
-        ("recommend -f pod.json", "n1"),
+        ("recommend -f pod.json -v", "n1"),
         ("trial status", "20 %"),
     ],
 )

@@ -133,7 +133,7 @@ def _run(directory: Path, arguments: str) -> "subprocess.CompletedProcess[str]":
         ("--version >&-", 2, "colocate: output: Bad file descriptor"),
         ("recommend -f - <&-", 2, "colocate: standard input: cannot be read: Bad file descriptor"),
         ("recommend -f - <&- >&- 2>&-", 2, ""),
-        ("recommend -f <(true)", 2, ": empty"),
+        ("recommend -f <(true)", 2, "that wrote it succeeded"),
         (f"recommend -f <(cat {POD}) -o patch >/dev/null", 2, "must list nodes and pods"),
     ],
 )

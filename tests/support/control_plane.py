@@ -142,6 +142,7 @@ class ControlPlane:
             "--leader-elect=false",
             "--kube-api-qps=200",
             "--kube-api-burst=400",
+            "--horizontal-pod-autoscaler-sync-period=1s",
             "--pvclaimbinder-sync-period=1s",
             f"--flex-volume-plugin-dir={self._home / 'volume-plugins'}",  # The default is in /usr.
         ]

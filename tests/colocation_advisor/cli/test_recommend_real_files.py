@@ -50,6 +50,11 @@ def config(tmp_path: Path) -> Path:
 def manifest_path(real: Path, name: str, directory: Path) -> Path:
     """Return the path of a manifest. A bare affinity is first wrapped in a pod."""
     text = (real / name).read_text(encoding="utf-8")
+    if name.startswith("ow_action"):  # It shows one pod at two times, and a release cannot have a name twice.
+        pods = list(yaml.safe_load_all(text))
+        pods[-1]["metadata"]["name"] += "-later"
+        (directory / name).write_text(yaml.safe_dump_all(pods), encoding="utf-8")
+        return directory / name
     if not name.startswith("affinity"):
         return real / name
     pod = {
@@ -81,8 +86,7 @@ def test_real_manifest_is_patched_or_skipped_with_reason(
 ) -> None:
     file = manifest_path(real, name, tmp_path)
     assert main(["--config", str(config), "recommend", "-f", str(file), "-o", "json"]) in (0, 1)
-    printed = json.loads(capsys.readouterr().out)
-    recommendations = printed if isinstance(printed, list) else [printed]
+    recommendations = json.loads(capsys.readouterr().out)
     documents = list(yaml.safe_load_all(file.read_text(encoding="utf-8")))
     assert [
         recommendation["cause"] if recommendation["outcome"] == "skipped" else ""
@@ -112,7 +116,7 @@ def test_real_manifest_is_patched_or_skipped_with_reason(
 
 
 def test_real_action_prefers_faster_node(real: Path, config: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    file = real / "ow_action_pod_reconstructed.yaml"
+    file = manifest_path(real, "ow_action_pod_reconstructed.yaml", config.parent)
     main(["--config", str(config), "recommend", "-f", str(file), "-o", "json"])
     first, *_ = json.loads(capsys.readouterr().out)
     assert first["function"] == "guest/video-processing"

@@ -49,6 +49,12 @@ def test_reads_files_and_nested_directories():
     assert [each.source.manifest.name for each in release.workloads] == ["web", "db"]
 
 
+def test_last_of_a_repeated_key_counts_as_in_helm():
+    Path("pod.yaml").write_text("{kind: Pod, metadata: {name: p, labels: {a: x, a: z, 80: web}}, spec: {}}")
+    [(source, _)] = read_release([Path("pod.yaml")]).workloads
+    assert source.manifest.pod["metadata"]["labels"] == {"a": "z", "80": "web"}
+
+
 def test_same_workload_twice_names_both_files():
     with pytest.raises(BadInput, match=r"shop/web .* a\.yaml and b\.yaml"):
         read_release([Path(write("a.yaml")), Path(write("b.yaml"))])
@@ -64,6 +70,7 @@ def test_same_workload_twice_names_both_files():
             "minReplicas",
         ),
         ("{kind: PriorityClass}", "value"),
+        ("kind: Deployment\nkind: Service", "duplicate key 'kind'"),
         ("{kind: Secret, stringData: {password: !hunter2 }}", "line 1"),
     ],
 )

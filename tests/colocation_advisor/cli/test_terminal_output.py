@@ -37,11 +37,11 @@ def test_invalid_manifest_prints_one_line_without_snapshot(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    Path("a\nb.yaml").write_text("kind: Node\n")
+    Path("a\nb.yaml").write_text("\n")
     assert main(["recommend", "-f", "a\nb.yaml"]) == 2
     captured = capsys.readouterr()
     assert captured.out == ""
-    assert captured.err == "colocate: a\\nb.yaml: no pod or workload in it, only Node\n"
+    assert captured.err == "colocate: a\\nb.yaml: empty; check that the command that wrote it succeeded\n"
 
 
 def test_times_are_utc_with_seconds() -> None:

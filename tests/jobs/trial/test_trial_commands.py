@@ -16,6 +16,7 @@ from colocation_advisor.server.auth import Token
 from colocation_advisor.server.main import Worker
 from featurestore.records.trials import Trial, TrialResult
 from featurestore.registry import snapshot_file
+from featurestore.registry.snapshot_builder import publish_snapshot
 from featurestore.store.control_store import ControlStore, dump_control_store, restore_control_store
 from featurestore.store.database import Store
 from jobs.config import Settings, load_settings
@@ -24,6 +25,7 @@ from jobs.trial.assignment import draw_enrolment
 from jobs.trial.lifecycle import TrialOptions, start_trial
 from jobs.trial.trial_store import list_trials
 from tests.support.kube_api import KubeApi
+from tests.support.plan_clusters import build_nodes
 from tests.support.sample_snapshot import LABELS, make_sample_snapshot, node_row
 from tests.support.service import FakeBackend, review, serve_app
 from tests.support.stores import select
@@ -175,6 +177,9 @@ def test_harm_halts_the_scope_until_it_is_reset(colocate: Colocate, capsys: pyte
     findings = storage.check_files(settings, datetime.now(UTC))
     assert [finding.said for finding in findings if finding.source == "trial"] == [event["message"]]
     Path("pod.json").write_text(json.dumps(POD))
+    Path("nodes.json").write_text(json.dumps(build_nodes({"n1": "4"})[0]))
+    assert main(["import", "nodes", "nodes.json", "--cluster", "c1"]) == 0
+    publish_snapshot(Store(settings.store.path), settings.store.snapshot, datetime.now(UTC))
     main(["recommend", "-f", "pod.json", "-o", "kustomize"])
     assert event["message"] in capsys.readouterr().err
 

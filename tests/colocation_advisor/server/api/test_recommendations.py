@@ -44,7 +44,8 @@ def test_several_manifests_give_a_list_of_bounded_length(client: httpx.Client) -
     review = "kind: AdmissionReview\nrequest: {object: {kind: Pod, metadata: {name: q}, spec: {}}}"
     results = client.post("/v1/recommendations", content=f"{YAML_POD}---\nkind: ConfigMap\n---\n{review}").json()
     assert [result["pod"]["metadata"]["name"] for result in results] == ["p", "q"]
-    assert "at most 100" in client.post("/v1/recommendations", json={"items": [POD] * 101}).json()["detail"]
+    pods = [POD | {"metadata": {"name": f"p{number}"}} for number in range(101)]
+    assert "at most 100" in client.post("/v1/recommendations", json={"items": pods}).json()["detail"]
 
 
 def test_a_bare_pod_may_have_any_fields(client: httpx.Client) -> None:
