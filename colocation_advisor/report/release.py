@@ -44,6 +44,9 @@ def outline_release(outlooks: Sequence[Outlook], unchecked: Sequence[UncheckedOb
         sections.append(Section(f"{label}: {_name_workloads(workloads, outlooks)}", blocks))
     if notes := list(_outline_notes(outlooks, unchecked)):
         sections.append(Section("Notes", notes))
+    if any(outlook.patch for outlook in outlooks):
+        hint = Paragraph("Add -o kustomize to get the changes to the release as a patch.", is_quiet=True)
+        sections.append(Section("", [hint]))
     return Outline(_write_headline(outlooks, unchecked), sections)
 
 
@@ -95,8 +98,6 @@ def _outline_notes(outlooks: Sequence[Outlook], unchecked: Sequence[UncheckedObj
             yield Item("", f"{_name_workloads(others, outlooks)}: {note}")
     if unchecked:
         yield Item("", "An operator may make pods from a custom resource. Those pods were not counted.")
-    if any(outlook.patch for outlook in outlooks):
-        yield Paragraph("Add -o kustomize to get the changes to the release as a patch.", is_quiet=True)
 
 
 def _name_workloads(workloads: Sequence[str], outlooks: Sequence[Outlook]) -> str:

@@ -8,8 +8,6 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from featurestore.snapshot import iter_rows, will_run_again
-from featurestore.store.workload_peaks import measure_peaks
-from pipeline.records import Period
 
 #: A pod is a risk if its peak exceeds its request by this share of its node's allocatable memory.
 MIN_SHARE: Final = 0.25
@@ -30,13 +28,12 @@ class MemoryExcess(NamedTuple):
 
 
 def find_memory_excess(
-    windows: pa.Table, period: Period, allocatable: Mapping[str, float], read_held_peak: Callable[[str], float | None]
+    peaks: pa.Table, allocatable: Mapping[str, float], read_held_peak: Callable[[str], float | None]
 ) -> dict[str, list[MemoryExcess]]:
     """Return the pods that are a risk, by workload. The largest excess comes first.
 
     Args:
-        windows: Rows of `pipeline.schemas.WINDOWS`.
-        period: The time in which the peaks count.
+        peaks: One cluster's rows of the table ``peaks`` in `featurestore.snapshot`.
         allocatable: The memory of each node. Pods on other nodes are ignored.
         read_held_peak: Returns a pod's peak without reclaimable cache, or None if that is unknown.
     """
@@ -48,7 +45,7 @@ def find_memory_excess(
     smallest = min(filter(None, allocatable.values()), default=0.0)
     if not smallest:
         return risks
-    for workload, pods in _list_large_pods(measure_peaks(windows, period.since), MIN_SHARE * smallest).items():
+    for workload, pods in _list_large_pods(peaks, MIN_SHARE * smallest).items():
         for pod in sorted(filter(is_risk, pods), key=_rank)[:_MAX_PODS]:
             peak = read_held_peak(pod.pod)
             measured = pod if peak is None else pod._replace(peak=min(peak, pod.peak), may_include_cache=False)

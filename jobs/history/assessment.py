@@ -34,6 +34,7 @@ from featurestore.records.findings import CpuLimit, Finding, Findings, NoisyNeig
 from featurestore.records.load_curves import LoadCurve, read_curves
 from featurestore.store import window_queries
 from featurestore.store.database import Store
+from featurestore.store.workload_peaks import measure_peaks
 from pipeline.errors import ColocationError
 from pipeline.objects.cluster_state import ClusterState, Throttling
 from pipeline.records import Period
@@ -182,7 +183,7 @@ def _find_excess(
         allocatable = options.read_allocatable(searched)
     except ColocationError:
         return {}
-    excess = find_memory_excess(history.windows, searched, allocatable, read_held_peak)
+    excess = find_memory_excess(measure_peaks(history.windows, searched.since), allocatable, read_held_peak)
     return {name: pods for name, pods in excess.items() if options.is_reported is None or options.is_reported(name)}
 
 

@@ -85,7 +85,7 @@ def _fix_workload(original: Turn, cluster: Cluster, obstacle: str = "") -> tuple
         return fix, turn
     if turn.list_low_limits():
         turn = _raise_limits(turn, fix, obstacle)
-    if any(risk.kind is RiskKind.ROLLOUT for risk in original.risks):
+    if any(risk.kind is RiskKind.ROLLOUT for risk in (*original.risks, *turn.risks)):
         _unblock_rollout(turn, fix)
     original_risks = _select_node_risks(original)
     # The earlier fixes can free a node's memory. A culprit stays, and the pods may arrive in another order.
@@ -102,7 +102,7 @@ def _fix_workload(original: Turn, cluster: Cluster, obstacle: str = "") -> tuple
             fix.sentences.append(sentence)
         elif original_risks:
             fix.sentences.append(f"The pod cannot safely avoid {nodes}, because {obstacle}.")
-            _fix_cause(risks, fix)
+            _fix_cause(risks, fix, turn.replicas.workload)
     elif original_risks:
         fix.sentences.append("With the fixes of the other workloads, its nodes have enough memory.")
     return fix, turn
@@ -218,19 +218,21 @@ def _find_drawback(turn: Turn, moved: Turn) -> str:
     return ""
 
 
-def _fix_cause(risks: Sequence[Risk], fix: Fix) -> None:
+def _fix_cause(risks: Sequence[Risk], fix: Fix, workload: str) -> None:
     actions = [risk.action for risk in risks if risk.action and (risk.action.changes or risk.kind != RiskKind.MEMORY)]
+    if fix.pod_spec:  # An action was planned for the running template, and could contradict the patch.
+        actions = [action for action in actions if all(change.target != workload for change in action.changes)]
     if actions:
         fix.action = actions[0]
         restart = [f"That restarts the pods of {join_names(fix.action.restarts)}."] if fix.action.restarts else []
         fix.sentences += [
-            f"Fix the cause first: {fix.action.title}",
+            f"First fix that problem: {fix.action.title}",
             *restart,
             *fix.action.notes,
             "Then check again.",
         ]
     elif risks[0].kind is not RiskKind.MEMORY:
-        fix.sentences.append("Fix the cause first; colocate scan shows the problem.")
+        fix.sentences.append("First fix that problem; colocate scan shows how.")
     elif risks[0].workload:
         fix.sentences.append(f"Raise the memory request of {risks[0].workload} to its peak, or add a node.")
     else:
