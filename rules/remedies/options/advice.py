@@ -7,6 +7,7 @@ from featurestore.records.causes import Cause
 from featurestore.records.finding_parts import ActionKind
 from featurestore.records.findings import (
     Finding,
+    MemoryLimit,
     NodeFinding,
     OvercommittedNode,
     OwnLoad,
@@ -18,7 +19,7 @@ from featurestore.records.findings import (
 from featurestore.records.incidents import ResourceKind, SharedResource
 from featurestore.records.shortage_wording import SHORTAGE_WORDING
 from pipeline.formats import format_bytes
-from rules.remedies.options import drain_node
+from rules.remedies.options import drain_node, raise_memory_limit
 from rules.remedies.state import Draft, Option, PlanState, join_names, list_victims
 
 #: The words in the title of advice whose remedies were all blocked.
@@ -40,6 +41,16 @@ _ADVICE: Final = {
         ActionKind.CORRECT_REQUESTS,
         "Move pods off {nodes}, or add nodes.",
         "Latency rises with the load that many pods cause together.",
+    ),
+    Cause.CROWDING: (
+        ActionKind.REDUCE_USAGE,
+        "Lower the CPU load of the nodes: run less batch work at once, or try more nodes and measure again.",
+        "Latency rises with the load that many pods cause together.",
+    ),
+    Cause.UNEXPLAINED: (
+        ActionKind.CHECK_BACKEND,
+        "Check the databases and services behind {victims}, and what changed at those times.",
+        "No neighbour, node, limit, rollout or load explains the slowdown.",
     ),
     Cause.SLOW_REPLICA: (
         ActionKind.MOVE_REPLICA,
@@ -72,19 +83,25 @@ _ADVICE: Final = {
 def propose(state: PlanState, findings: Sequence[Finding]) -> Option:
     """Return an option without changes, which is always possible."""
     worst = findings[0]
+    subjects = [finding.subject for finding in findings]
     if isinstance(worst, WorkOutsidePods | UnknownCause):
         return _advise_examination(state, worst, [each for each in findings if isinstance(each, NodeFinding)])
     if isinstance(worst, OwnLoad) and worst.origin:
         return _advise_balancing(state, worst)
     if isinstance(worst, OwnMemory):
         return _advise_memory_request(state, worst)
+    if isinstance(worst, MemoryLimit):
+        title = f"Raise the memory limit and the request of {worst.victim}, or find out why it needs more."
+        reason = raise_memory_limit.explain(worst)
+        return Option(ActionKind.RAISE_LIMIT, title, Draft(state), {worst.subject: 1.0}, False, reason=reason)
     if isinstance(worst, OvercommittedNode) and worst.is_joint_start and worst.kind is ResourceKind.COMPUTE:
         starters = [member.workload for member in worst.crowd if not state.is_foreign(member.workload)]
         if starters:
             title = f"Stagger the starts of {join_names(starters)}, or raise their requests so that they spread out."
             reason = f"{worst.node} ran short of {SharedResource(worst.resource).label}: {worst.detail}."
-            return Option(ActionKind.REDUCE_USAGE, title, Draft(state), {worst.subject: 1.0}, False, reason=reason)
-    subjects = [finding.subject for finding in findings]
+            return Option(
+                ActionKind.REDUCE_USAGE, title, Draft(state), dict.fromkeys(subjects, 1.0), False, reason=reason
+            )
     kind, title, reason = _ADVICE[subjects[0].cause]
     suspects = (
         [name for name in worst.suspects if not state.is_foreign(name)] if isinstance(worst, SlowReplica) else []
@@ -103,12 +120,12 @@ def propose(state: PlanState, findings: Sequence[Finding]) -> Option:
         title = "Ask the platform team to protect {victims}; no safe change was found in this namespace."
     elif state.team and kind in (ActionKind.DRAIN_NODE, ActionKind.CORRECT_REQUESTS):
         title = "Ask the platform team to examine {nodes}."
-    if isinstance(findings[0], NodeFinding) and findings[0].slowdown is None:
+    if isinstance(findings[0], NodeFinding) and findings[0].slowdown is None and findings[0].resource:
         reason = (
             f"{findings[0].node} ran short of {SharedResource(findings[0].resource).label}: {findings[0].detail}."
         )
-    others = set(list_victims(findings)) - {subjects[0].aggressor}
-    victims = join_names(sorted(others or list_victims(findings)))
+    others = [name for name in list_victims(findings) if name != subjects[0].aggressor]
+    victims = join_names(others or list_victims(findings))
     nodes = join_names(subject.node for subject in subjects)
     title = title.format(victims=victims, nodes=nodes, aggressor=subjects[0].aggressor)
     return Option(kind, title, Draft(state), dict.fromkeys(subjects, 1.0), is_predicted=False, reason=reason)
@@ -149,7 +166,7 @@ def _advise_examination(
     elif wording:
         title = f"Find what takes the {SharedResource(worst.resource).label} on {nodes}. {wording.next_step}"
     else:
-        victims = sorted({name for finding in findings for name in finding.victims})
+        victims = sorted({finding.victim for finding in findings})
         title = f"Compare the logs of {join_names(victims)} from just before they exited."
     shares = {finding.subject: 1.0 for finding in findings}
     return Option(ActionKind.EXAMINE_NODE, title, Draft(state), shares, is_predicted=False, reason=reason)

@@ -75,7 +75,7 @@ def test_a_kill_on_a_node_with_free_memory_is_the_pods_own_if_its_limit_is_known
     node, web, _ = sketch(limit)
     node.end(web, 82)
     incident = explain(node)
-    assert (incident.cause, incident.is_occurrence) == (cause, False)
+    assert (incident.cause, incident.diagnosis) == (cause, "memory_limit" if cause == "own" else "lone_exit")
 
 
 @pytest.mark.parametrize(
@@ -105,6 +105,48 @@ def test_a_probe_kill_belongs_to_the_shortage_in_which_the_pod_waited() -> None:
     node.end(web, 87, ReportedStatus.RESTARTED, 143)
     incident = explain(node)
     assert (incident.cause, incident.victims[0].count(HarmKind.RESTART)) == ("neighbour", 1)
+
+
+def pack_replicas(workload: str, count: int, steps: slice = BURST) -> SketchedNode:
+    """Return a node that the replicas of one workload fill, which makes them three times as slow."""
+    node = SketchedNode()
+    for _ in range(count):
+        pod = node.add(workload)
+        pod[P.CPU][:] = 4.5 / count
+        pod[P.CPU][steps] = 7.8 / count
+        pod[P.REQUEST_TIME][steps] *= 3
+        pod[P.CPU_WAIT][steps] = 0.6
+    return node
+
+
+def test_replicas_that_fill_their_node_slow_each_other_down() -> None:
+    incident = explain(pack_replicas(WEB, 4))
+    assert (incident.cause, [each.workload for each in incident.culprits]) == ("neighbour", [WEB])
+    [victim] = incident.victims
+    assert (victim.workload, victim.latency_s) == (WEB, pytest.approx((0.04, 0.12)))
+
+
+def test_replicas_that_have_always_filled_their_node_wait_for_each_other() -> None:
+    incident = explain(pack_replicas(WEB, 4, slice(None)))
+    assert (incident.culprits[0].workload, incident.worst_harm) == (WEB, "waiting")
+
+
+@pytest.mark.parametrize(
+    ("workload", "count", "without"), [(WEB, 1, ()), ("batch/job/render", 4, ()), (WEB, 4, (P.CPU_WAIT,))]
+)
+def test_a_full_node_is_no_incident_for_one_pod_a_batch_job_or_mere_load(workload: str, count: int, without) -> None:
+    assert find_incidents(pack_replicas(workload, count).build(without)) == []
+
+
+@pytest.mark.parametrize(("steps", "limits"), [([40], []), ([40, 100], [2 * GIB])])
+def test_the_second_kill_at_a_pods_own_limit_is_a_finding(steps: list[int], limits: list[float]) -> None:
+    node, web, _ = sketch(limit=2 * GIB)
+    for step in steps:
+        web[P.RSS][step - 3 : step] = 1.98 * GIB
+        node.end(web, step)
+    findings = build_findings(Evidence(incidents=find_incidents(node.build())))
+    assert [finding.limit for finding in findings.other_causes] == limits
+    assert [problem.cause for problem in add_problems(findings).problems] == ["memory_limit"] * len(limits)
 
 
 def test_a_pod_that_fills_the_node_above_its_request_is_a_problem() -> None:

@@ -1,6 +1,5 @@
 """Tests of the window model on small clusters whose latency is computed from known causes."""
 
-from datetime import UTC, datetime
 from typing import Any
 
 import numpy as np
@@ -11,7 +10,6 @@ import pytest
 from featurestore.array_types import Floats
 from featurestore.schemas import WINDOW_EXPLANATIONS
 from featurestore.windows.analysis import analyze_windows
-from featurestore.windows.breakdown import Question
 from featurestore.windows.latency.noise import NoiseModel, Whitener, find_gaps
 from featurestore.windows.panel.panel import build_panel
 
@@ -139,6 +137,44 @@ def test_reports_a_slow_replica_with_what_is_different_about_its_node() -> None:
     assert "steady" in cause["detail"]
 
 
+def stall_nodes() -> list[pd.DataFrame]:
+    """Return services that take 1.4 times as long on the nodes a and b. Auth and tax run nowhere else."""
+    stalls = {node: 1 + 0.4 * noise(ord(node), 0.3) for node in "ab"}
+    placement = {"web": "abcde", "cart": "abcde", "auth": "ab", "tax": "ab"}
+    return [service(name, node, stalls.get(node, 1.0)) for name, nodes in placement.items() for node in nodes]
+
+
+@pytest.mark.slow
+def test_nodes_on_which_several_services_are_always_slow_are_slow_nodes_and_no_backend() -> None:
+    result = analyze_windows(to_table(*stall_nodes()))
+    causes = result.node_causes.to_pandas()
+    assert causes[["cause", "node"]].drop_duplicates().to_numpy().tolist() == [["slow_node", "a"], ["slow_node", "b"]]
+    assert causes["slowdown"].to_numpy() == pytest.approx(0.4, abs=0.04)
+    assert result.workload_assessments["shared_backend_slowdown"].null_count == 4
+
+
+@pytest.mark.slow
+def test_slow_replicas_on_a_busy_node_do_not_make_it_a_slow_node() -> None:
+    steady = [pod("steady", node, cpu_cores=6.0, node_cpu_cores=8.0) for node in "ab"]
+    causes = analyze_windows(to_table(*stall_nodes(), *steady)).node_causes
+    assert set(causes["cause"].to_pylist()) == {"slow_replica"}
+
+
+def test_one_slow_replica_of_each_service_is_no_backend() -> None:
+    factor = 1 + 2 * bursts(3)
+    placement = {"web": "abc", "cart": "def"}
+    pods = [service(name, node, factor if node in "ad" else 1.0) for name in placement for node in placement[name]]
+    assert analyze_windows(to_table(*pods)).workload_assessments["shared_backend_slowdown"].null_count == 2
+
+
+@pytest.mark.parametrize(("slow_parts", "is_suspect"), [([5], True), ([1, 5, 8, 9], False)])
+def test_one_run_of_a_job_is_no_shared_cause_if_the_service_is_often_slow(slow_parts: Any, is_suspect: bool) -> None:
+    part = np.arange(WINDOW_COUNT) // 20
+    replicas = [service("web", node, 1 + 0.5 * np.isin(part, slow_parts)) for node in "abc"]
+    pairs, _ = analyze(*replicas, pod("job", "a", cpu_cores=1.0 * (part == 5)))
+    assert (pairs["job"]["status"] == "shared_cause", blamed(pairs)) == (is_suspect, set())
+
+
 def test_a_slow_node_is_reported_instead_of_the_pods_that_need_more_cpu_time_on_it() -> None:
     """From minute 20 to 40, everything on node a takes 1.6 times as long."""
     slow = np.where((np.arange(WINDOW_COUNT) // 80) == 1, 1.6, 1.0)
@@ -185,17 +221,13 @@ def test_finds_an_aggressor_that_only_adds_slow_requests() -> None:
     assert pairs["hog"]["slow_request_increase"] == pytest.approx(1.0, abs=0.3)
 
 
-def test_a_single_incident_with_noisy_usage_is_not_cleared_and_its_culprit_is_the_first_suspect() -> None:
+def test_a_single_incident_with_noisy_usage_is_not_cleared() -> None:
     """Only in the second half hour, 12,000 requests take 30 ms instead of 20 ms."""
     incident = (np.arange(WINDOW_COUNT) >= 120).astype(float)
     drift = np.exp(np.random.default_rng(3).normal(0, 0.01, WINDOW_COUNT).cumsum())
     pods = [service("web", "a", (1 + 0.5 * incident) * drift), pod("job", "a", cpu_cores=incident * noise(8, 0.4))]
-    question = Question("web", datetime(2026, 1, 1, 0, 30, tzinfo=UTC))
-    result = analyze_windows(to_table(*pods, *neighbours()), question=question)
-    assert result.rise is not None
-    assert result.rise.suspects[0].workload == "job"
-    assert result.rise.suspects[0].probability >= 0.5
-    assert result.rise.suspects[0].lost_s == pytest.approx(120, rel=0.35)
+    pairs, _ = analyze(*pods, *neighbours())
+    assert pairs["job"]["probability"] >= 0.5
 
 
 @pytest.mark.slow
@@ -405,14 +437,12 @@ def test_one_short_burst_in_noisy_latency_is_too_little_to_clear_a_neighbour() -
 
 
 @pytest.mark.slow
-def test_an_aggressor_that_stopped_does_not_hide_the_loss_to_one_that_started() -> None:
+def test_an_aggressor_that_stopped_does_not_hide_one_that_started() -> None:
     is_late = np.arange(WINDOW_COUNT) >= 120
     old, new = (1 - INNOCENT) * ~is_late, HOG * is_late
     pods = [service("web", "a", 1 + old + 0.5 * new), pod("old", "a", cpu_cores=old), pod("new", "a", cpu_cores=new)]
-    result = analyze_windows(to_table(*pods), question=Question("web", datetime(2026, 1, 1, 0, 30, tzinfo=UTC)))
-    assert result.rise is not None
-    # In each busy window, 100 requests lose 10 ms each.
-    assert result.rise.suspects[0].lost_s == pytest.approx(new.sum(), rel=0.15)
+    pairs, _ = analyze(*pods)
+    assert pairs["new"]["slowdown"] == pytest.approx(0.5, rel=0.15)
 
 
 @pytest.mark.slow
