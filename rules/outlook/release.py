@@ -24,6 +24,8 @@ from rules.remedies.state import join_names
 
 #: How often the workloads that may only be waiting for a later one are moved to the end.
 _MAX_REORDERINGS: Final = 3
+#: The causes of harm that come from the load of many workloads together.
+_CROWDED: Final = (Cause.CROWDING, Cause.OVERCOMMITTED_NODE)
 #: The lists without which a workload can get a yes, and the check that each allows.
 _OPTIONAL_LISTS: Final = {
     "resourcequotas": "ResourceQuotas",
@@ -179,7 +181,7 @@ def _list_unread(release: Release) -> Iterator[str]:
 
 
 def _describe_load(cluster: Cluster) -> Iterator[str]:
-    crowded = [each for each in cluster.view.snapshot.findings.problems if each.cause is Cause.OVERCOMMITTED_NODE]
+    crowded = [each for each in cluster.view.snapshot.findings.problems if each.cause in _CROWDED]
     if crowded:
         victims = join_names(victim for problem in crowded for victim in problem.victims)
         yield f"The cluster is busy: its load as a whole harms {victims}, and new pods add to that load."

@@ -296,6 +296,7 @@ def test_last_step_of_a_rolling_update_needs_quota_for_one_old_pod(hard, answer)
         (problem("outside_pods"), [], ["a1"]),
         (problem("outside_pods", severity="info"), [], []),
         (problem("overcommitted_node"), [], []),
+        (problem("crowding"), [], []),
     ],
 )
 def test_open_problem_makes_nodes_risky(fields, running, risky_nodes):
@@ -304,7 +305,7 @@ def test_open_problem_makes_nodes_risky(fields, running, risky_nodes):
 
 
 def test_busy_cluster_is_one_note():
-    outlooks = check(manifest() + manifest(DB), problems=[problem("overcommitted_node")])
+    outlooks = check(manifest() + manifest(DB), problems=[problem("crowding")])
     text = render_markdown_outline(outline_release(outlooks, []))
     assert text.startswith("## Yes")
     assert text.count("is busy") == 1
