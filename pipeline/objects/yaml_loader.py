@@ -95,7 +95,14 @@ class StrictLoader(yaml.CSafeLoader):
         """Build a document. As in kubectl, keys such as port numbers become strings in kinds with free-form data."""
         pairs = node.value if isinstance(node, yaml.MappingNode) else ()
         self._convert_keys = any(key.value == "kind" and kind.value in _FREE_FORM_KINDS for key, kind in pairs)
-        return super().construct_document(node)
+        try:
+            return super().construct_document(node)
+        except yaml.constructor.ConstructorError as error:
+            if any(
+                key.value == "kind" and kind.value == "Secret" for key, kind in pairs
+            ):  # The problem may quote it.
+                error.problem = "a Secret has an invalid value or a repeated key; put its values in quotes"
+            raise
 
     def _check_keys(self, node: yaml.MappingNode) -> None:
         seen: set[str] = set()
@@ -120,6 +127,25 @@ use_kubernetes_scalars(StrictLoader)
 StrictLoader.add_constructor("tag:yaml.org,2002:value", lambda _, node: node.value)
 
 
+class LenientLoader(StrictLoader):
+    """Accepts what Helm does: any scalar is a key, and the last of a repeated key counts.
+
+    A key may not repeat at the top of a document. That means a missing ``---``, and would drop a whole object.
+    """
+
+    def construct_document(self, node: yaml.Node) -> Any:
+        """Build a document."""
+        self._root = node
+        return super().construct_document(node)
+
+    def _check_keys(self, node: yaml.MappingNode) -> None:
+        if node is self._root:
+            super()._check_keys(node)
+        for key, _ in node.value:
+            if isinstance(key, yaml.ScalarNode) and key.tag != f"{_TAG}merge":
+                key.tag = f"{_TAG}str"
+
+
 def check_directives(text: str | bytes) -> None:
     """Raise `YAMLError` if the text has enough %TAG directives to make parsing slow."""
     count = text.count("%TAG") if isinstance(text, str) else text.replace(b"\0", b"").count(b"%TAG")
@@ -127,8 +153,10 @@ def check_directives(text: str | bytes) -> None:
         raise yaml.YAMLError(f"more than {_MAX_TAG_DIRECTIVES} %TAG directives")
 
 
-def parse_documents(file: Path, text: str) -> list[Any]:
+def parse_documents(file: Path, text: str, *, lenient: bool = False) -> list[Any]:
     """Parse the documents in a JSON or YAML text. JSON is tried first because it is much faster.
+
+    With `lenient`, the text may be empty, and is read with `LenientLoader`.
 
     Raises:
         BadInput: If the text is invalid or empty. The message names `file`.
@@ -138,7 +166,7 @@ def parse_documents(file: Path, text: str) -> list[Any]:
             documents = [msgspec.json.decode(text)]
         except (msgspec.MsgspecError, RecursionError):  # YAML, or neither
             check_directives(text)
-            documents = list(yaml.load_all(text, StrictLoader))
+            documents = list(yaml.load_all(text, LenientLoader if lenient else StrictLoader))
             if "*" in text:  # aliases
                 _count_expanded_values(documents, {})
     except yaml.MarkedYAMLError as error:
@@ -147,7 +175,7 @@ def parse_documents(file: Path, text: str) -> list[Any]:
     except (yaml.YAMLError, RecursionError, ValueError) as error:
         raise BadInput(f"{file}: not YAML or JSON: {str(error).splitlines()[0]}") from None
     documents = [document for document in documents if document is not None]
-    if not documents:
+    if not documents and not lenient:
         raise BadInput(f"{file}: empty")
     return documents
 

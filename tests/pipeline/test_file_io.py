@@ -133,8 +133,8 @@ def _run(directory: Path, arguments: str) -> "subprocess.CompletedProcess[str]":
         ("--version >&-", 2, "colocate: output: Bad file descriptor"),
         ("recommend -f - <&-", 2, "colocate: standard input: cannot be read: Bad file descriptor"),
         ("recommend -f - <&- >&- 2>&-", 2, ""),
-        ("recommend -f <(true)", 2, ": empty"),
-        (f"recommend -f <(cat {POD}) -o patch >/dev/null", 0, "then colocate learn"),
+        ("recommend -f <(true)", 2, "that wrote it succeeded"),
+        (f"recommend -f <(cat {POD}) -o patch >/dev/null", 2, "must list nodes and pods"),
     ],
 )
 @pytest.mark.slow

@@ -37,11 +37,11 @@ def test_invalid_manifest_prints_one_line_without_snapshot(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    Path("a\nb.yaml").write_text("kind: Node\n")
+    Path("a\nb.yaml").write_text("\n")
     assert main(["recommend", "-f", "a\nb.yaml"]) == 2
     captured = capsys.readouterr()
     assert captured.out == ""
-    assert captured.err == "colocate: a\\nb.yaml: no pod or workload in it, only Node\n"
+    assert captured.err == "colocate: a\\nb.yaml: empty; check that the command that wrote it succeeded\n"
 
 
 def test_times_are_utc_with_seconds() -> None:
@@ -152,10 +152,10 @@ def test_only_tables_show_slowdowns_as_percentages() -> None:
 @pytest.mark.slow
 def test_write_error_prints_one_line(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "colocation_advisor.cli", "recommend", "-f", "-"]
-    pod = "kind: Pod\nmetadata: {name: p}\nspec: {containers: [{name: c}]}\n"
+    manifest = "kind: ConfigMap\n"
     with Path("/dev/full").open("w") as full:
         result = subprocess.run(
-            command, cwd=tmp_path, input=pod, stdout=full, stderr=subprocess.PIPE, text=True, check=False
+            command, cwd=tmp_path, input=manifest, stdout=full, stderr=subprocess.PIPE, text=True, check=False
         )
     assert result.returncode == 2
     assert result.stderr.splitlines()[-1] == "colocate: output: No space left on device"
