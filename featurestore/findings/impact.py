@@ -316,7 +316,7 @@ def is_only_estimated(finding: Finding) -> bool:
     if not (isinstance(finding, NoisyNeighbour | CpuLimit) or is_shared_waiting):
         return False
     is_measured = finding.harm.request_s is not None or finding.harm.wait_s is not None
-    return not is_measured and (finding.slowdown or 0.0) >= IMPACT.estimate
+    return not is_measured and not finding.incidents and (finding.slowdown or 0.0) >= IMPACT.estimate
 
 
 def _rate_estimate(finding: Finding) -> Severity:

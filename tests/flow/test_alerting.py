@@ -104,7 +104,7 @@ def test_a_new_aggressor_alerts_once_and_resolves_after_the_fix(exporter, receiv
     fit(0, has_aggressor=False, slowdown=0.0)
     assert received == []
     for number in (1, 2, 3):
-        fit(number)
+        fit(number, slowdown=3.0)
     wait_until(lambda: received, 60)
     [alert] = received
     assert (alert["labels"]["aggressor"], alert["labels"]["aggressor_namespace"]) == (REPORT, "batch")
@@ -124,6 +124,6 @@ def test_a_new_aggressor_alerts_once_and_resolves_after_the_fix(exporter, receiv
     snapshot = load_snapshot(settings.store.snapshot)
     [record] = read_findings(snapshot, "c1").findings
     assert (record.state, record.since - BEGIN) == ("fixed", timedelta(hours=12))
-    # For a third of nine hours, ten requests a second lose 10 ms each.
+    # For a third of nine hours, ten requests a second lose 60 ms each.
     [finding] = read_findings(snapshot, "c1", Period(BEGIN, BEGIN + timedelta(days=2))).findings
-    assert finding.request_s == pytest.approx(3 * 3600 * 10 * 0.01, rel=0.3)
+    assert finding.request_s == pytest.approx(3 * 3600 * 10 * 0.06, rel=0.3)

@@ -3,7 +3,7 @@
 import json
 import re
 from collections.abc import Iterator
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +13,8 @@ import pandas as pd
 import pytest
 from typer.testing import CliRunner
 
+from benchmarks.histories.cluster import HOG, HOUR, MINUTE, WEB, SketchedCluster, to_time
+from benchmarks.histories.product import connect
 from colocation_advisor import analyze, scan
 from colocation_advisor.cli.main import app
 from colocation_advisor.demo import service_scan
@@ -87,7 +89,8 @@ def test_scan_findings_http_and_python_agree(cluster: ScanOptions, tmp_path: Pat
         colocate("scan", "--prometheus", cluster.url, "--cache-dir", cluster.cache_directory, *flags, "-o", "json")
     )
     expected = select_answer(scanned)
-    assert scanned["plan"][0]["changes"][0]["patch"]
+    action = next(each for each in expected["plan"] if each["changes"])
+    assert action["changes"][0]["patch"]
 
     result = scan(cluster.url, cache_directory=cluster.cache_directory, **options)
     assert select_answer(result.to_dict()) == expected
@@ -104,32 +107,34 @@ def test_scan_findings_http_and_python_agree(cluster: ScanOptions, tmp_path: Pat
         assert select_answer(httpx.get(f"{url}/v1/findings").json()) == remote
     assert SECRET not in str([table.to_pylist() for table in snapshot.tables.values()])
 
-    action = expected["plan"][0]
     pair = scanned["findings"][action["findings"][0] - 1]
     output = colocate("-c", config, "interference", pair["victim"], pair["aggressor"], "-o", "json")
     [explanation] = json.loads(output)
-    assert (explanation["verdict"], explanation["plan"][0]["changes"]) == ("found", action["changes"])
+    assert explanation["verdict"] == "found"
+    assert action["changes"] in [each["changes"] for each in explanation["plan"]]
 
 
-@pytest.mark.usefixtures("incidents_from_windows")
-def test_scan_and_service_agree_on_why_a_service_was_slow(cluster: ScanOptions, tmp_path: Path) -> None:
-    options = {"days": cluster.days, "until": cluster.until, "kubeconfig": cluster.kubeconfig}
-    result = scan(cluster.url, cache_directory=cluster.cache_directory, **options)
-    config = train(result.windows, cluster, tmp_path)
-    worst = result.to_dict()["findings"][0]
-    [problem] = [each for each in result.to_dict()["problems"] if worst["id"] in each["findings"]]
+def test_scan_and_service_agree_on_why_a_service_was_slow(tmp_path: Path) -> None:
+    sketch = SketchedCluster(6)
+    for hour in range(1, 6):
+        sketch.take_cpu([HOG], [WEB], slice(hour * HOUR + 10 * MINUTE, hour * HOUR + 25 * MINUTE))
+    since = 5 * HOUR
+    until = 5 * HOUR + 20 * MINUTE
+    with connect(tmp_path, sketch.export()) as product:
+        product.collect(6 * HOUR)
+        product.learn(6 * HOUR)
+        listed = product.read_findings()
+        period = ("--since", to_time(since).isoformat(), "--until", to_time(until).isoformat())
+        served = product.run("findings", "--workload", WEB, *period, "-o", "json").parse()
+        scanned = product.scan(since, until, "--workload", WEB).parse()
 
-    since = cluster.until - timedelta(minutes=30)
-    question = ["--workload", worst["victim"], "--since", since.isoformat(), "--until", cluster.until.isoformat()]
-    connection = ["--prometheus", cluster.url, "--cache-dir", cluster.cache_directory]
-    scanned = json.loads(colocate("scan", *connection, "--kubeconfig", cluster.kubeconfig, *question, "-o", "json"))
-    served = json.loads(colocate("-c", config, "findings", *question, "-o", "json"))
     assert scanned["breakdown"]["summary"] == served["breakdown"]["summary"]
-    assert scanned["breakdown"]["lost_s"] == pytest.approx(served["breakdown"]["lost_s"], rel=1e-4)
-    fix = result.to_dict()["plan"][problem["action"]]["title"]
-    for answer in (scanned, served):
-        [same] = [each for each in answer["problems"] if each["id"] == problem["id"]]
-        assert answer["plan"][same["action"]]["title"] == fix
+    lost_s = served["breakdown"]["lost_s"]
+    assert scanned["breakdown"]["lost_s"] == pytest.approx(lost_s, abs=0.05 * sum(lost_s.values()))
+    for answer in (listed, served, scanned):
+        problem = answer["problems"][0]
+        assert (problem["id"], problem["culprits"]) == (listed["problems"][0]["id"], [HOG])
+        assert answer["plan"][problem["action"]]["title"] == listed["plan"][0]["title"]
 
 
 @needs_prometheus

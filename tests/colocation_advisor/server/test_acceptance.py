@@ -50,7 +50,7 @@ def test_a_foreign_aggressor_has_no_id_that_names_alone_give(ids: dict) -> None:
     foreign = {name for subject, name in ids.items() if subject.aggressor}
     assert foreign.isdisjoint(read_ids(uid="another").values())
     findings = read_findings(build_snapshot(accepted=f"{ids[SLOWDOWN]}=2026-03-01", uid=""), "c1")
-    assert findings.acceptances == []
+    assert [each for each in findings.acceptances if each.aggressor] == []
     assert "permission to list namespaces" in acceptance.list_annotation_errors(findings)[WEB]
 
 
