@@ -70,12 +70,29 @@ def join_findings(findings: Findings, incidents: Iterable[Incident]) -> Findings
             for name, own in shortages.items()
             if _is_consequence(finding, periods[finding.id], list(own.values()))
         )
-        owner = next(owners, "")
+        owner = next(owners, "") or _find_continuation(finding, findings)
         joined.append(replace(finding, part_of=owner, is_consequence=bool(owner)))
     slowdowns = [each for each in joined if CAUSES[each.cause].scope is Scope.TIME and not each.is_consequence]
     problem_ids = _group_by_time(slowdowns, periods)
     joined = [replace(finding, part_of=problem_ids.get(finding.id, finding.part_of)) for finding in joined]
     return replace(findings, other_causes=joined)
+
+
+def _find_continuation(finding: Finding, findings: Findings) -> str:
+    """Return the problem of the victim's own load if each unexplained spell runs into it, or else "".
+
+    No model measures the first minutes of new pods, so an overload that begins with a rollout begins unexplained.
+    """
+    if finding.cause is not Cause.UNEXPLAINED:
+        return ""
+    spells = _list_periods(finding, findings.since)
+    for other in findings.other_causes:
+        if other.cause is Cause.OWN_LOAD and other.victim == finding.victim and not other.is_background:
+            starts = [start for start, _ in _list_periods(other, findings.since)]
+            is_larger = (other.request_s or 0.0) > (finding.request_s or 0.0)
+            if is_larger and all(any(abs(start - end) <= _MARGIN for start in starts) for _, end in spells):
+                return other.problem_subject.id
+    return ""
 
 
 def _list_periods(finding: Finding, since: datetime | None) -> _Periods:
