@@ -123,6 +123,8 @@ INTERFERENCE_PROFILES = make_schema(
     suffered_through=_STRING,
     class_source=_STRING,
     class_reason=_STRING,
+    noisy_probability=_NUMBER,  # null if the side was measured, or if the classifier abstains
+    sensitive_probability=_NUMBER,
 )
 
 #: The only `reason` that an assessed workload can have.

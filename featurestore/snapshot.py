@@ -19,6 +19,8 @@ _ROWS_PER_BATCH: Final = 250
 
 #: Creation time of a snapshot that could not be read. It is old enough to count as stale.
 NEVER: Final = datetime.fromtimestamp(0, UTC)
+#: The reason, in the table ``health``, of a training that left fits for the next one.
+OUT_OF_TIME = "out_of_time"
 _TEXT = pa.dictionary(pa.int32(), pa.string())
 
 #: The tables of a snapshot. Amounts are in base units, and ratios are fractions.
@@ -86,6 +88,8 @@ TABLES: Mapping[str, pa.Schema] = {
         slowdown_caused=pa.float64(),
         slowdown_suffered=pa.float64(),
         **dict.fromkeys(("caused_through", "suffered_through", "class_source", "class_reason"), _TEXT),
+        noisy_probability=pa.float64(),
+        sensitive_probability=pa.float64(),
     ),
     "latencies": make_schema(
         cluster=_TEXT,

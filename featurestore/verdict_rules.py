@@ -36,6 +36,7 @@ class PairChecks:
         is_implausible_speedup: The victim appears much faster next to the aggressor.
         has_few_overlaps: Two functions ran together too rarely for an estimate.
         has_prediction: Similar functions predict the slowdown.
+        may_be_full: The nodes may have been full, but their capacity could not be fitted.
         is_everywhere: The aggressor ran next to all replicas of the victim at once.
         has_low_usage: The aggressor uses hardly any resource.
         is_left_out: The aggressor was not part of the victim's regression.
@@ -81,6 +82,7 @@ class PairChecks:
     is_implausible_speedup: Flags = np.False_
     has_few_overlaps: Flags = np.False_
     has_prediction: Flags = np.False_
+    may_be_full: Flags = np.False_
     # The window model
     is_everywhere: Flags = np.False_
     has_low_usage: Flags = np.False_
@@ -174,6 +176,7 @@ def decide(pairs: PairChecks) -> list[Reason]:
         Reason.BYSTANDER: pairs.is_bystander & (is_likely | pairs.adds_heavy_load),
         Reason.USAGE_TOO_SMALL: is_likely & pairs.exceeds_usage,
         Reason.LIGHT_USER: is_convincing & pairs.is_light_user,
+        Reason.MAY_BE_FULL: is_convincing & pairs.may_be_full,
         Reason.IDLE_CPUS: is_likely & pairs.had_idle_cpus,
         Reason.EXCLUSIVE_CPUS: adds_waiting & pairs.may_be_pinned,
     }

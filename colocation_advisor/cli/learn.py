@@ -1,5 +1,6 @@
 """The ``learn``, ``import``, ``store purge`` and ``doctor`` commands."""
 
+import time
 from collections.abc import Sequence
 from datetime import datetime, timedelta
 from enum import StrEnum
@@ -83,6 +84,10 @@ def learn(
         str | None,
         typer.Option("--master", metavar="URL", help=f"Spark master; default: the setting, or {_DEFAULT_MASTER}"),
     ] = None,
+    time_limit: Annotated[
+        float | None,
+        typer.Option("--time-limit", min=0, help="seconds within which to publish; the next run continues the fits"),
+    ] = None,
     output: Output = Format.table,
 ) -> None:
     """Train a model on the history and publish a snapshot.
@@ -93,7 +98,11 @@ def learn(
     If the new model has no pairs although the active one has some, it is saved but not selected, and the exit code
     is 3. A model selected with --use stays active until you run --use newest. With --engine spark, the fits
     run on Spark's workers, and the results are saved locally.
+
+    The exit code is also 3 if --time-limit left fits of activations for the next run.
     """
+    deadline = None if time_limit is None else time.monotonic() + time_limit
+
     from featurestore.store.database import Store
     from jobs.config import cluster_names
     from jobs.history import learn as learn_job
@@ -125,7 +134,8 @@ def learn(
     outcomes = []
     has_failed = False
     with progress_bar() as bar:
-        for name in cluster or available:
+        names = cluster or available
+        for index, name in enumerate(names):
             try:
                 outcome = learn_job.run_training(
                     settings,
@@ -135,6 +145,7 @@ def learn(
                     store=store,
                     progress=track_progress(bar, f"learning {name}", "fits"),
                     engine=learn_job.choose_engine(master),
+                    deadline=_share_time(deadline, len(names) - index),
                 )
             except PermanentError as error:  # While Spark is down, expired data must still be deleted.
                 warn(f"{name}: {error}")
@@ -146,13 +157,20 @@ def learn(
     learn_job.apply_retention(settings, store, utc_now())
     for outcome in outcomes:
         if outcome.message:
-            unchanged = not outcome.changed and not outcome.held_back
+            unchanged = not outcome.changed and not outcome.held_back and not outcome.behind
             (report if unchanged else warn)(f"{outcome.cluster}: {outcome.message}")
     if outcomes:
         _print_reports(outcomes, output)
     if has_failed:
         raise typer.Exit(EXIT_BAD_INPUT)
-    raise typer.Exit(EXIT_PARTIAL if any(outcome.held_back == "empty" for outcome in outcomes) else EXIT_OK)
+    is_partial = any(outcome.held_back == "empty" or outcome.behind for outcome in outcomes)
+    raise typer.Exit(EXIT_PARTIAL if is_partial else EXIT_OK)
+
+
+def _share_time(deadline: float | None, n_clusters: int) -> float | None:
+    """Return the deadline of the next cluster, which gets an equal share of the time that is left."""
+    now = time.monotonic()
+    return None if deadline is None else now + (deadline - now) / n_clusters
 
 
 def _read_training_clock(settings: "Settings") -> datetime:
@@ -213,6 +231,9 @@ def _print_reports(outcomes: "list[TrainingReport]", output: Format) -> None:
     thousands = "," if output is Format.table else ""
     rows = ({name: _format_counts(getattr(outcome, name), thousands) for name in columns} for outcome in outcomes)
     typer.echo(render_rows(columns, rows, output), nl=False)
+    for outcome in outcomes:
+        if outcome.classifier and output is Format.table:
+            typer.echo(outcome.classifier if len(outcomes) == 1 else f"{outcome.cluster}: {outcome.classifier}")
 
 
 def import_(

@@ -93,6 +93,8 @@ WORKLOAD_COLUMNS: Final = (
     "interference_class",
     "class_source",
     "class_reason",
+    "noisy_probability",
+    "sensitive_probability",
 )
 FUNCTION_COLUMNS: Final = (
     *_PROFILE_COLUMNS,

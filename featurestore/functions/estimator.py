@@ -39,15 +39,23 @@ class InterferenceModel:
     Attributes:
         options: Hyperparameters of the regression and of the classification of pairs.
         related: The functions that work on the same requests.
+        may_be_full: Whether the fits may include the effect of full nodes. No pair is then more than suspected.
         fits_: The regression result of each function.
         prior_: Predicted probabilities of interfering, or None if too few pairs have data.
         calibration_: Calibration curves by pair status, as JSON values.
     """
 
-    def __init__(self, options: EstimatorOptions | None = None, related: RelatedPairs = NO_RELATED_PAIRS) -> None:
+    def __init__(
+        self,
+        options: EstimatorOptions | None = None,
+        related: RelatedPairs = NO_RELATED_PAIRS,
+        *,
+        may_be_full: bool = False,
+    ) -> None:
         """Create an unfitted model."""
         self.options = options or EstimatorOptions()
         self.related = related
+        self.may_be_full = may_be_full
 
     def fit(self, designs: Iterable[VictimDesign], /) -> Self:
         """Fit one design matrix per function, in order of function code."""
@@ -78,4 +86,6 @@ class InterferenceModel:
         """Return the estimated slowdown, interval, probability and status of each (victim, aggressor) pair."""
         correction = parse_calibration(self.calibration_.get(PairStatus.OBSERVED))
         posterior = self._posterior
-        return classify_pairs(posterior.fits, self.options, self.prior_, correction, posterior, self.related)
+        return classify_pairs(
+            posterior.fits, self.options, self.prior_, correction, posterior, self.related, self.may_be_full
+        )

@@ -9,6 +9,8 @@ if it had at least a certain standard error (the floor):
 * when the new evidence contradicts it. The floor is then the difference, so that the new estimate prevails.
 
 A floor has no further effect when it is applied twice, so any number of deployments cannot erase a clear slowdown.
+
+A victim keeps at most `EstimatorOptions.max_columns` aggressors: its clear slowdowns, and then those that it met most.
 """
 
 from collections.abc import Mapping, Sequence
@@ -35,6 +37,8 @@ _CONTRADICTION_SE = 3.0
 _CONTRADICTION_OVERLAPS = 10.0
 #: In a victim's baselines and noise, the older slices together count as at most this many activations.
 _MAX_OLD_ROWS = 1_000
+#: A slowdown is clear if it exceeds the minimum effect and this many standard errors.
+_CLEAR_SE = 3.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -79,6 +83,7 @@ def pool_evidence(old: FunctionEvidence, new: FunctionEvidence, options: Estimat
         before, old_period = older.get(victim) or _without_data(newer[victim][0])
         after, new_period = newer.get(victim) or _without_data(before)
         fit = _pool_fits(before, after, is_changed[before.columns] | is_changed[victim], options)
+        fit = _limit_columns(fit, options)
         fits.append(replace(fit, victim=victim, functions=len(functions)))
         periods.append(_pool_periods(fit, before, old_period, after, new_period))
     return FunctionEvidence(
@@ -201,6 +206,34 @@ def _pool_fits(old: SparseFit, new: SparseFit, is_changed: Mask, options: Estima
         covariate_effects=_blend(old.covariate_effects, new.covariate_effects, share),
         drift=new.drift,
         tail=pool_tail_effects(old.tail, new.tail),
+    )
+
+
+def _limit_columns(fit: SparseFit, options: EstimatorOptions) -> SparseFit:
+    """Marginalise the least important aggressors, which leaves the estimates and errors of the others unchanged."""
+    if len(fit.columns) <= options.max_columns:
+        return fit
+    at = np.searchsorted(fit.co_runners, fit.columns)
+    log_error = fit.se[at] / (1.0 + fit.slowdown[at])
+    is_clear = fit.log_slowdown > np.maximum(_CLEAR_SE * log_error, np.log1p(options.min_effect))
+    by_importance = np.lexsort((fit.effective_overlaps[at], is_clear))
+    dropped = by_importance[: -options.max_columns]
+    kept = np.sort(by_importance[-options.max_columns :])
+    order = np.append(dropped, kept)
+
+    def marginalize(precision: Floats) -> Floats:
+        return Cholesky(precision[np.ix_(order, order)]).marginal_precision(len(dropped))
+
+    is_dropped = np.isin(fit.co_runners, fit.columns[dropped])
+    return replace(
+        fit,
+        slowdown=np.where(is_dropped, np.nan, fit.slowdown),
+        se=np.where(is_dropped, np.nan, fit.se),
+        columns=fit.columns[kept],
+        log_slowdown=fit.log_slowdown[kept],
+        precision=marginalize(fit.precision),
+        prior_precision=fit.prior_precision[kept],
+        halves=tuple((half[kept], marginalize(precision)) for half, precision in fit.halves),
     )
 
 

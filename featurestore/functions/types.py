@@ -65,10 +65,10 @@ class EstimatorOptions:
     pseudo: float = 4.0
     common_sd: float = 0.015
     blocks: int = 24
-    iterations: int = 25
+    iterations: int = 10
     pooled: bool = False
     valley_se: float = 2.5
-    tolerance: float = 0.02
+    tolerance: float = 0.25
 
     def for_pooling(self) -> "EstimatorOptions":
         """Return the options for one of several slices.

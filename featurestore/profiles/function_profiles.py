@@ -41,7 +41,7 @@ _METRIC_NAMES = pa.array([metric for metrics in AMOUNT_METRICS.values() for metr
 #: Steps in which a function ran for a smaller share of the time are ignored, because they mostly measure idling.
 _MIN_BUSY_SHARE = 0.02
 #: Smaller `AMOUNTS` are low on any node: a tenth of a core, OpenWhisk's smallest memory size, and 1 MB/s.
-_SMALL_AMOUNTS = np.array([0.1, 128 * 2**20, 1e6, 1e6])
+SMALL_AMOUNTS = np.array([0.1, 128 * 2**20, 1e6, 1e6])
 #: Starting a runtime takes up to about a CPU second. In a step with this much running time for each cold start, that
 #: adds at most half of a small amount. A shorter step counts only if it used twice what its starts can explain, or
 #: little even with them.
@@ -83,7 +83,7 @@ class Profiles:
 
 def drop_small_amounts(share: Floats, amounts: Floats) -> Floats:
     """Set the share of each small amount to zero, so that it is neither dominant nor high among smaller ones."""
-    return np.where(amounts < _SMALL_AMOUNTS, 0.0, share)
+    return np.where(amounts < SMALL_AMOUNTS, 0.0, share)
 
 
 def empty_profiles() -> Profiles:
@@ -270,7 +270,7 @@ def _usage_by_step(
         else:
             value = total * (step_us / 1e6) / np.maximum(seconds, 1e-9)
             starts = _count_cold_starts(activations, function, node, time - step_us, time)
-            small = _SMALL_AMOUNTS[AMOUNTS.index(amount)]
+            small = SMALL_AMOUNTS[AMOUNTS.index(amount)]
             runs_long = seconds >= MIN_BUSY_S_PER_START * starts
             exceeds_starts = value * seconds >= small * MIN_BUSY_S_PER_START * starts
             busy &= runs_long | exceeds_starts | (value < small)

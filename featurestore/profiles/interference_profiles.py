@@ -9,7 +9,9 @@ References:
     Mars et al., Bubble-Up, MICRO (2011) 248. Delimitrou and Kozyrakis, Paragon, ASPLOS (2013) 77.
 """
 
-from dataclasses import dataclass
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
@@ -19,7 +21,8 @@ import pyarrow as pa
 from featurestore.array_types import Floats
 from featurestore.arrow_conversion import to_frame
 from featurestore.profiles.function_profiles import AMOUNTS, RESOURCES
-from featurestore.records.interference_classes import ClassReason, ClassSource, InterferenceClass
+from featurestore.profiles.side_classifier import SidePredictions, predict_side
+from featurestore.records.interference_classes import SIDES, ClassReason, ClassSource, InterferenceClass
 from featurestore.records.verdicts import PairStatus, Verdict
 from featurestore.schemas import INTERFERENCE_PROFILES
 
@@ -29,13 +32,11 @@ MIN_SCORE = 0.05
 _MIN_DECIDED_PAIRS = 3
 #: A function's slowdowns are compared with the usage of at least this many neighbours.
 _MIN_NEIGHBOURS_FOR_RESOURCE = 5
-#: Classes are predicted from at least this many functions.
-_MIN_EXAMPLES = 15
-_FOLDS = 10
-#: Level of the one-sided tests for a resource and for the skill of the predictions.
+#: Level of the one-sided test for a resource.
 _SIGNIFICANCE = 0.05
+#: A side is predicted only if it is high, or low, with at least this probability.
+_MIN_CONFIDENCE = 0.8
 
-_LEVELS = {"low": 0.0, "medium": 1.0, "high": 2.0}
 #: The class by whether the caused and the suffered side are high.
 _CLASSES = {
     (False, False): InterferenceClass.NEUTRAL,
@@ -54,6 +55,7 @@ class _Side:
     score: float | None = None
     resource: str = ""
     has_found_pair: bool = False
+    has_harmful_pair: bool = False  # found or suspected
     is_high: bool = False
     is_low: bool = False
 
@@ -62,13 +64,16 @@ class _Side:
         return self.is_high or self.is_low
 
 
-def build_interference_profiles(pairs: pa.Table, window_pairs: pa.Table, functions: pa.Table) -> pa.Table:
-    """Profile the workloads that have a measured pair, and predict the class of the other functions.
+def build_interference_profiles(
+    pairs: pa.Table, window_pairs: pa.Table, functions: pa.Table
+) -> tuple[pa.Table, dict[str, float]]:
+    """Profile the workloads that have a measured pair, and predict the functions' sides that are not measured.
 
     The arguments are the model's tables of the same names.
 
     Returns:
-        An `INTERFERENCE_PROFILES` table. It omits the workloads that are no functions and have no measured pair.
+        An `INTERFERENCE_PROFILES` table, which omits the workloads that are no functions and have no measured pair,
+        and the classifier's accuracy for `describe_classifier`.
     """
     usage = to_frame(functions)
     usage = usage[usage["node_type"] == ""].set_index("function")
@@ -81,18 +86,21 @@ def build_interference_profiles(pairs: pa.Table, window_pairs: pa.Table, functio
 
     caused = _summarize_sides(measured, all_pairs, "aggressor")
     suffered = _summarize_sides(measured, all_pairs, "victim")
-    profiles = {}
-    for name in caused.keys() | suffered.keys():
-        profiles[name] = _combine_sides(caused.get(name, _Side()), suffered.get(name, _Side()))
-    profiles |= _predict_profiles(profiles, usage)
-    rows = [{"workload": name, **profiles[name]} for name in sorted(profiles)]
-    return pa.Table.from_pylist(rows, INTERFERENCE_PROFILES)
+    predictions = []
+    for role, sides in (("aggressor", caused), ("victim", suffered)):
+        labels = {name: side.is_high for name, side in sides.items() if side.is_known}
+        predictions.append(predict_side(usage, measured.set_index(role), labels))
+    rows = []
+    for name in sorted({*caused, *suffered, *usage.index}):
+        profile = _complete_profile(name, caused.get(name, _Side()), suffered.get(name, _Side()), predictions)
+        rows.append({"workload": name, **profile})
+    return pa.Table.from_pylist(rows, INTERFERENCE_PROFILES), _describe_skill(predictions)
 
 
 def _select_estimates(pairs: pa.Table, window_pairs: pa.Table) -> pd.DataFrame:
     """Return the estimates for two different workloads, with the resource that the window model names."""
     keys = ["victim", "aggressor"]
-    rows = to_frame(pairs.select([*keys, "status", "verdict", "slowdown", "probability", "signal"]))
+    rows = to_frame(pairs.select([*keys, "status", "verdict", "slowdown", "probability", "effective_overlaps", "signal"]))
     rows = rows[rows["victim"] != rows["aggressor"]]
     resources = to_frame(window_pairs.select([*keys, "resource"]))
     return rows.dropna(subset="slowdown").merge(resources, how="left", on=keys)
@@ -147,18 +155,21 @@ def _rises_with(slowdown: Floats, amount: Floats) -> bool:
 
 def _summarize_sides(measured: pd.DataFrame, all_pairs: pd.DataFrame, role: str) -> dict[str, _Side]:
     scores = all_pairs.groupby(role)["slowdown"].mean().to_dict()
+    found = measured[measured["verdict"] == Verdict.FOUND]
+    resources = {name: _find_main_resource(own_pairs) for name, own_pairs in found.groupby(role)}
+    counts = Counter(zip(measured[role], measured["verdict"], strict=True))
     sides = {}
-    for name, own_pairs in measured[["verdict", "resource", "slowdown"]].groupby(measured[role]):
+    for name, n_pairs in Counter(measured[role]).items():
         score = max(scores[name], 0.0)
-        found = own_pairs[own_pairs["verdict"] == Verdict.FOUND]
-        n_cleared = int(own_pairs["verdict"].eq(Verdict.CLEARED).sum())
-        n_required = max(_MIN_DECIDED_PAIRS, len(own_pairs) / 2)
-        sides[str(name)] = _Side(
+        n_found = counts[name, Verdict.FOUND]
+        n_required = max(_MIN_DECIDED_PAIRS, n_pairs / 2)
+        sides[name] = _Side(
             score=score,
-            resource=_find_main_resource(found),
-            has_found_pair=not found.empty,
-            is_high=score >= MIN_SCORE and not found.empty,
-            is_low=score < MIN_SCORE and len(found) + n_cleared >= n_required,
+            resource=resources.get(name, ""),
+            has_found_pair=n_found > 0,
+            has_harmful_pair=n_found + counts[name, Verdict.SUSPECTED] > 0,
+            is_high=score >= MIN_SCORE and n_found > 0,
+            is_low=score < MIN_SCORE and n_found + counts[name, Verdict.CLEARED] >= n_required,
         )
     return sides
 
@@ -199,72 +210,33 @@ def _choose_reason(caused: _Side, suffered: _Side) -> str:
     return ""
 
 
-def _predict_profiles(measured: dict[str, _Profile], usage: pd.DataFrame) -> dict[str, _Profile]:
-    """Predict the class of the functions without a measured pair, by ridge regression of both scores on usage."""
-    profiles = {name: _unknown(ClassReason.NO_USAGE) for name in usage.index if name not in measured}
-    features = _build_features(usage)
-    new = features[features.index.isin(profiles)]
-    if new.empty:
-        return profiles
-    scores = pd.DataFrame(list(measured.values()), list(measured), ["slowdown_caused", "slowdown_suffered"])
-    scores = scores.reindex(features.index).dropna()
-    # The skill is tested only with the kinds of data that the new functions have.
-    for _, alike in new.groupby([new[column].isna() for column in new]):
-        known = alike.dropna(axis="columns")
-        examples = features.loc[scores.index, known.columns].dropna(how="all")
-        predicted = _fit_predict(examples, scores.loc[examples.index].to_numpy(float), known)
-        profiles.update(zip(known.index, predicted, strict=True))
-    return profiles
+def _complete_profile(name: str, caused: _Side, suffered: _Side, predictions: Sequence[SidePredictions]) -> _Profile:
+    """Return a function's profile, with the classifier's decision on each side that was not measured."""
+    measured = _combine_sides(caused, suffered)
+    noisy, sensitive = (side.probability.get(name) for side in predictions)
+    probabilities = {"noisy_probability": noisy, "sensitive_probability": sensitive}
+    completed = _combine_sides(_complete_side(caused, noisy), _complete_side(suffered, sensitive))
+    if completed["interference_class"] != measured["interference_class"]:
+        return completed | probabilities | {"class_source": ClassSource.PREDICTED}
+    if caused.score is None and suffered.score is None:
+        reasons = [side.abstentions[name] for side in predictions if name in side.abstentions]
+        measured["class_reason"] = reasons[0] if reasons else ClassReason.IN_DOUBT
+    return measured | probabilities
 
 
-def _build_features(usage: pd.DataFrame) -> pd.DataFrame:
-    """Return the amounts and levels that were measured or declared, for the functions that have any."""
-    usage = usage[usage["source"] != "predicted"]
-    features = usage[list(AMOUNTS)].astype(float)
-    for resource in RESOURCES:
-        features[resource] = usage[resource].map(_LEVELS).astype(float)
-    return features.dropna(how="all")
+def _complete_side(side: _Side, probability: float | None) -> _Side:
+    if probability is None:
+        return side
+    is_low = probability <= 1.0 - _MIN_CONFIDENCE and not side.has_harmful_pair
+    return replace(side, is_high=probability >= _MIN_CONFIDENCE, is_low=is_low)
 
 
-def _fit_predict(examples: pd.DataFrame, scores: Floats, new: pd.DataFrame) -> list[_Profile]:
-    if len(examples) < _MIN_EXAMPLES:
-        return [_unknown(ClassReason.TOO_FEW_EXAMPLES)] * len(new)
-    # scikit-learn takes seconds to import, and only clusters with many functions need it.
-    from sklearn.impute import SimpleImputer
-    from sklearn.linear_model import RidgeCV
-    from sklearn.model_selection import KFold, cross_val_predict
-    from sklearn.pipeline import make_pipeline
-    from sklearn.preprocessing import StandardScaler
-
-    model = make_pipeline(
-        SimpleImputer(strategy="median", keep_empty_features=True), StandardScaler(), RidgeCV(alpha_per_target=True)
-    )
-    # The root keeps a few large scores from dominating the fit.
-    roots = np.sqrt(scores)
-    folds = KFold(_FOLDS, shuffle=True, random_state=0)
-    out_of_fold = cross_val_predict(model, examples.to_numpy(), roots, cv=folds)
-    if not _has_skill(_classify(roots), _classify(out_of_fold)):
-        return [_unknown(ClassReason.NO_SKILL)] * len(new)
-    model.fit(examples.to_numpy(), roots)
-    classes = _classify(model.predict(new.to_numpy()))
-    return [{"interference_class": name, "class_source": ClassSource.PREDICTED} for name in classes]
-
-
-def _classify(roots: Floats) -> list[InterferenceClass]:
-    """Return the classes for the square roots of both scores, shape (n_functions, 2)."""
-    is_high = roots >= np.sqrt(MIN_SCORE)
-    return [_CLASSES[is_noisy, is_sensitive] for is_noisy, is_sensitive in is_high.tolist()]
-
-
-def _has_skill(actual: list[InterferenceClass], predicted: list[InterferenceClass]) -> bool:
-    """Return whether the predictions are right significantly more often than the most frequent class would be."""
-    n_right = int(np.sum(np.array(actual) == np.array(predicted)))
-    majority_share = max(map(actual.count, InterferenceClass)) / len(actual)
-    from scipy import stats
-
-    test = stats.binomtest(n_right, len(actual), majority_share, alternative="greater")
-    return bool(test.pvalue < _SIGNIFICANCE)
-
-
-def _unknown(reason: ClassReason) -> _Profile:
-    return {"interference_class": InterferenceClass.UNKNOWN, "class_reason": reason}
+def _describe_skill(predictions: Sequence[SidePredictions]) -> dict[str, float]:
+    """Return the figures that `describe_classifier` reads."""
+    figures: dict[str, float] = {}
+    for name, side in zip(SIDES, predictions, strict=True):
+        if side.accuracy is not None:
+            figures[f"{name}/accuracy"] = side.accuracy
+            figures[f"{name}/examples"] = side.n_examples
+            figures[f"{name}/has_skill"] = int(side.has_skill)
+    return figures

@@ -4,7 +4,8 @@
 must not import scikit-learn.
 """
 
-from collections.abc import Mapping
+from collections import Counter
+from collections.abc import Iterable, Mapping
 from enum import StrEnum
 from typing import Any, Final
 
@@ -19,8 +20,14 @@ class InterferenceClass(StrEnum):
     UNKNOWN = "unknown"
 
 
+#: The two questions that the classifier answers.
+SIDES: Final = (InterferenceClass.NOISY, InterferenceClass.SENSITIVE)
+#: The order in which tables list the classes.
+CLASS_ORDER: Final = (InterferenceClass.BOTH, *SIDES, InterferenceClass.NEUTRAL, InterferenceClass.UNKNOWN)
+
+
 class ClassSource(StrEnum):
-    """Whether a class comes from the workload's own pairs, or from functions with similar usage."""
+    """Whether a class comes from the workload's own pairs alone, or needs the classifier."""
 
     MEASURED = "measured"
     PREDICTED = "predicted"
@@ -33,6 +40,7 @@ class ClassReason(StrEnum):
     NO_USAGE = "no_usage"
     TOO_FEW_EXAMPLES = "too_few_examples"
     NO_SKILL = "no_skill"
+    IN_DOUBT = "in_doubt"
     INCONCLUSIVE = "inconclusive"
     MAY_BE_NOISY = "may_be_noisy"
     MAY_BE_SENSITIVE = "may_be_sensitive"
@@ -43,8 +51,9 @@ _NO_PAIRS: Final = "no slowdown of any of its pairs could be estimated yet"
 _EXPLANATIONS: Final[Mapping[str, str]] = {
     ClassReason.NO_PAIRS: _NO_PAIRS,
     ClassReason.NO_USAGE: f"{_NO_PAIRS}, and a prediction needs its usage (colocate import profiles)",
-    ClassReason.TOO_FEW_EXAMPLES: f"{_NO_PAIRS}, and too few functions have a class to predict from",
+    ClassReason.TOO_FEW_EXAMPLES: f"{_NO_PAIRS}, and too few functions of each class are known to predict from",
     ClassReason.NO_SKILL: f"{_NO_PAIRS}, and usage does not predict the class in this cluster",
+    ClassReason.IN_DOUBT: f"{_NO_PAIRS}, and its usage fits more than one class",
     ClassReason.INCONCLUSIVE: "too few of its pairs have a verdict",
     ClassReason.MAY_BE_NOISY: "too few pairs have a verdict to tell whether it is noisy",
     ClassReason.MAY_BE_SENSITIVE: "too few pairs have a verdict to tell whether it is sensitive",
@@ -57,9 +66,9 @@ def describe_profile(profile: Mapping[str, Any]) -> str:
     name = profile["interference_class"] or InterferenceClass.UNKNOWN
     if name == InterferenceClass.BOTH:
         name = "noisy and sensitive"
-    if profile["class_source"] == ClassSource.PREDICTED:
-        return f"{name}: predicted from functions with similar usage"
     clauses = []
+    if profile["class_source"] == ClassSource.PREDICTED:
+        clauses.append("predicted from functions with similar usage")
     if profile["class_source"] == ClassSource.MEASURED:
         if profile["slowdown_caused"] is not None:
             size = _describe_size(profile["slowdown_caused"], profile["caused_through"])
@@ -72,6 +81,44 @@ def describe_profile(profile: Mapping[str, Any]) -> str:
     if not clauses:
         return str(name)
     return f"{name}: {'; '.join(clauses)}"
+
+
+def label_class(profile: Mapping[str, Any]) -> str:
+    """Return the class of a profile for a table, such as "noisy" or "noisy (predicted)"."""
+    name = profile["interference_class"] or InterferenceClass.UNKNOWN
+    return f"{name} (predicted)" if profile["class_source"] == ClassSource.PREDICTED else str(name)
+
+
+def count_classes(profiles: Iterable[Mapping[str, Any]]) -> dict[str, str]:
+    """Return the size of each class that occurs, such as "12 (3 predicted)", in `CLASS_ORDER`."""
+    totals = Counter[str]()
+    predicted = Counter[str]()
+    for profile in profiles:
+        name = profile["interference_class"] or InterferenceClass.UNKNOWN
+        totals[name] += 1
+        predicted[name] += profile["class_source"] == ClassSource.PREDICTED
+    counts = {}
+    for name in CLASS_ORDER:
+        if predicted[name]:
+            counts[name.value] = f"{totals[name]:,} ({predicted[name]:,} predicted)"
+        elif totals[name]:
+            counts[name.value] = f"{totals[name]:,}"
+    return counts
+
+
+def describe_classifier(figures: Mapping[str, float]) -> str:
+    """Describe the classifier's accuracy in one line, or return "" if it was not tested.
+
+    `figures` has the keys ``noisy/accuracy``, ``noisy/examples`` and ``noisy/has_skill``, and those of ``sensitive``.
+    """
+    clauses = []
+    for side in SIDES:
+        if f"{side}/accuracy" in figures:
+            clause = f"{side} {100 * figures[f'{side}/accuracy']:.0f} % of {figures[f'{side}/examples']:,.0f}"
+            clauses.append(clause if figures[f"{side}/has_skill"] else f"{clause} (no skill, so not used)")
+    if not clauses:
+        return ""
+    return f"Classifier, cross-validated accuracy on measured functions: {', '.join(clauses)}."
 
 
 def _describe_size(slowdown: float, resource: str) -> str:

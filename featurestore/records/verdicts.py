@@ -92,6 +92,7 @@ class Reason(StrEnum):
     BYSTANDER = "bystander"
     USAGE_TOO_SMALL = "usage_too_small"
     LIGHT_USER = "light_user"
+    MAY_BE_FULL = "may_be_full"
     UNIDENTIFIED_PODS = "unidentified_pods"
     CLEAR_EFFECT = "clear_effect"
     LEVELS_AGREE = "levels_agree"
@@ -211,6 +212,10 @@ _MEANINGS: Final = {
     Reason.LIGHT_USER: _Meaning(
         Verdict.SUSPECTED,
         "a much busier neighbour does no harm, so this one may only get busy when the victim is slow",
+    ),
+    Reason.MAY_BE_FULL: _Meaning(
+        Verdict.SUSPECTED,
+        "the nodes may be full, which would slow the victim next to any neighbour; check their CPU usage",
     ),
     Reason.UNIDENTIFIED_PODS: _Meaning(
         Verdict.SUSPECTED,

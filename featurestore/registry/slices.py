@@ -102,10 +102,20 @@ def save_slice(store: Store, cluster: str, part: Slice, summary: object, replace
                 con.execute("DELETE FROM slices WHERE fingerprint = ?", [old.fingerprint])
             con.execute("INSERT INTO slices VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)", [cluster, *astuple(part)])
 
-    content = msgspec.msgpack.encode(summary, enc_hook=_encode)
-    with atomic_write(_path(store, part.fingerprint), sync=True) as file:
-        file.writelines([zlib.crc32(content).to_bytes(4), content])
+    write_summary(_path(store, part.fingerprint), summary, sync=True)
     store.write(insert)
+
+
+def write_summary(path: Path, summary: object, *, sync: bool) -> None:
+    """Write a file in the format of the slices, as `atomic_write` does."""
+    content = msgspec.msgpack.encode(summary, enc_hook=_encode)
+    with atomic_write(path, sync=sync) as file:
+        file.writelines([zlib.crc32(content).to_bytes(4), content])
+
+
+def read_summary(path: Path, kind: type[Summary]) -> Summary:
+    """Read the file of `write_summary`. It raises `DamagedSlice` or `msgspec.DecodeError` if that is impossible."""
+    return msgspec.msgpack.decode(_read_verified(path), type=kind, ext_hook=_decode, dec_hook=lambda _, value: value)
 
 
 def delete_slices(store: Store, parts: Sequence[Slice]) -> None:
@@ -122,8 +132,7 @@ def load_slice(store: Store, part: Slice, kind: type[Summary]) -> Summary:
     """
     path = _path(store, part.fingerprint)
     try:
-        content = _read_verified(path)
-        return msgspec.msgpack.decode(content, type=kind, ext_hook=_decode, dec_hook=lambda _, value: value)
+        return read_summary(path, kind)
     except (DamagedSlice, msgspec.DecodeError) as error:
         problem = f"{path}: is missing or damaged; the slice is fitted again if its {part.source} are still stored"
         with suppress(OSError):

@@ -74,6 +74,7 @@ WITH functions AS (
 )
 SELECT s.* REPLACE (coalesce(assessed, false) AS assessed), coalesce(w.latency_source, '') AS latency_source,
     coalesce(interference_class, '{InterferenceClass.UNKNOWN}') AS interference_class,
+    noisy_probability, sensitive_probability,
     slowdown_caused, slowdown_suffered, coalesce(caused_through, '') AS caused_through,
     coalesce(suffered_through, '') AS suffered_through, coalesce(class_source, '') AS class_source,
     if(p.interference_class IS NULL, '{ClassReason.NO_PAIRS}', coalesce(class_reason, '')) AS class_reason
@@ -241,9 +242,12 @@ def _training_metrics(metrics: Mapping[str, Any]) -> dict[str, dict[str, float]]
     ``drift`` measures how far recent durations deviate from the model.
     The bins of the calibration curve are keyed ``status/number``: ``stated`` is a bin's predicted
     probability, and ``found`` its observed frequency. ``full_nodes`` holds, by node, the slowdown that a new
-    activation can expect because the node is full.
+    activation can expect because the node is full. ``fitted_until`` is the end of the newest fitted activation, in
+    epoch seconds.
     """
-    flat = {name: dict(metrics[name]) for name in ("drift", "full_nodes") if metrics.get(name)}
+    flat = {name: dict(metrics[name]) for name in ("drift", "full_nodes", "classifier") if metrics.get(name)}
+    if fitted_until := metrics.get("fitted_until"):
+        flat["activations"] = {"fitted_until": fitted_until / 1e6}
     if calls := metrics.get("windows", {}).get("calls"):  # the number of known calls between workloads
         flat["windows"] = {"calls": calls}
     for status, status_metrics in metrics.get("calibration", {}).items():

@@ -6,6 +6,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from featurestore.findings.service_explanation import explain_code
+from featurestore.records.interference_classes import describe_classifier
 from featurestore.records.verdicts import PairStatus
 from featurestore.registry.models import Model
 from featurestore.schemas import describe_usable_share
@@ -16,6 +17,10 @@ from pipeline.formats import format_minute
 
 #: The usable share of the activations is mentioned if it is lower than this.
 _REPORTED_BELOW = 0.99
+OUT_OF_TIME_MESSAGE = (
+    "the training ran out of time, and the next one continues its fits; if this recurs, raise schedule.job_limit or"
+    " the CPU request"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,6 +45,8 @@ class TrainingReport:
         windows: Number of latency and usage windows that the model is based on.
         workloads: Number of workloads in those windows.
         assessed: How many of those workloads were assessed as victims.
+        classifier: The cross-validated accuracy of the predicted classes, or "" if it was not tested.
+        behind: Whether the run ran out of time, and left fits for the next one.
     """
 
     cluster: str
@@ -59,6 +66,8 @@ class TrainingReport:
     windows: int = 0
     workloads: int = 0
     assessed: int = 0
+    classifier: str = ""
+    behind: bool = False
 
     def with_unmatched_logs(self, count: int) -> "TrainingReport":
         """Return the report with a note on the logged pods that could not be used, if there are any."""
@@ -78,13 +87,10 @@ def build_report(
     result: TrainingResult, model: Model, held_back: HeldBack, snapshot_version: str, duration: timedelta
 ) -> TrainingReport:
     """Summarize a training run for the user. `model` is the new model, or the previous one if nothing changed."""
-    unchanged = ""
-    if not result.changed:
-        unchanged = (
-            f"nothing new since model {model.number} was learned, {format_minute(model.created.astimezone(UTC))} UTC"
-        )
     windows = result.metrics.get(WINDOWS_METRIC, {})
     problems = [_describe_data_problem(result)] if result.metrics["activations"] or not windows else []
+    if result.is_behind:  # The data that was not fitted yet may have none of these problems.
+        problems = []
     problems.append(": ".join(filter(None, describe_usable_share(result.metrics["attribution"], _REPORTED_BELOW))))
     problems += _describe_window_problems(windows, result.metrics["pairs"])
     return TrainingReport(
@@ -98,14 +104,31 @@ def build_report(
         functions=result.metrics["functions"],
         pairs=result.metrics["pairs"],
         attribution=result.metrics["attribution"],
-        message=_join(unchanged, *result.metrics.get("damage", ()), *problems, held_back.message),
+        message=_join(_describe_progress(result, model), *result.metrics.get("damage", ()), *problems, held_back.message),
         seconds=duration.total_seconds(),
         held_back=held_back.reason,
         changed=result.changed,
         windows=windows.get("rows", 0),
         workloads=windows.get("workloads", 0),
         assessed=windows.get("assessed", 0),
+        classifier=describe_classifier(result.metrics.get("classifier", {})),
+        behind=result.is_behind,
     )
+
+
+def _describe_progress(result: TrainingResult, model: Model) -> str:
+    """Say why the run fitted nothing, or not everything."""
+    if result.is_behind:
+        return OUT_OF_TIME_MESSAGE
+    if postponed := result.metrics.get("postponed"):
+        return (
+            f"{postponed:,} new activations are fitted when their slice has grown by a tenth, or within an hour;"
+            " colocate learn --full fits them now"
+        )
+    if not result.changed:
+        learned = format_minute(model.created.astimezone(UTC))
+        return f"nothing new since model {model.number} was learned, {learned} UTC"
+    return ""
 
 
 def _join(*messages: str) -> str:

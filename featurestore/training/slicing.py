@@ -5,6 +5,8 @@ data, an interrupted run and a clock that jumps therefore give the same slices a
 
 A stored slice is final if retention has deleted some of its activations, or if it was merged with others. It is never
 fitted again, and activations that arrive for its period are not used.
+
+A slice is *open* while newer activations would still change its fit. Its fit may be postponed until it has grown.
 """
 
 from collections.abc import Iterator, Sequence
@@ -32,6 +34,8 @@ _MAX_LENGTH = 14 * _DAY
 #: A fit reads at least the hour before its slice, for attribution and concurrency. It reads up to `_LENGTH` to have
 #: this many activations, because a slice that has just begun is too small to reveal workflows and full nodes.
 _MIN_READ_ROWS = 30_000
+#: The fit of an open slice is postponed only while it has grown by less than this factor.
+_REFIT_GROWTH = 1.1
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,35 +47,89 @@ class SlicePlan:
         obsolete: The stored slices that they replace.
         final: The stored slices that cannot be fitted again.
         options: The options of the fits.
+        postponed: The number of new activations in the open slices that stay as they are.
+        newest_bucket: Start of the last bucket of the histogram before now. Slices that read beyond it are open.
     """
 
     to_fit: list[Slice]
     obsolete: list[Slice]
     final: list[Slice]
     options: TrainingOptions
+    postponed: int
+    newest_bucket: int
 
 
-def plan_slices(store: Store, cluster: str, now: datetime, config: TrainingConfig, *, full: bool) -> SlicePlan:
-    """Decide which slices to fit: those whose inputs changed, or with `full` all that are not final."""
+def plan_slices(
+    store: Store,
+    cluster: str,
+    now: datetime,
+    config: TrainingConfig,
+    *,
+    full: bool,
+    may_postpone: bool = False,
+    unfinished: Slice | None = None,
+) -> SlicePlan:
+    """Decide which slices to fit.
+
+    Args:
+        store: The store that holds the history and the slices.
+        cluster: The cluster to train.
+        now: The current time.
+        config: Training settings.
+        full: Fit all slices that are not final, and not only those whose inputs changed.
+        may_postpone: Keep an open slice that has grown by less than a tenth.
+        unfinished: The result of `freeze_slice` for a fit that an earlier run began. If that slice is open and has
+            changed, it is fitted only up to there, because a fit that starts again with every new activation
+            might never end.
+    """
     stored, histogram = store.read(
         lambda con: (list_slices(con, cluster), training_data.read_histogram(con, cluster))
     )
     final = [part for part in stored if part.merged or histogram.count(part.read_since, part.read_until) < part.rows]
     cuts = list(cut_slices(histogram, final, to_micros(now), config.max_activations))
-    wanted = []
+    newest_bucket = int(histogram.start.max(where=histogram.start < to_micros(now), initial=0))
     options = config.engine_options()
     if len(cuts) + len(final) > 1:
         options = replace(options, estimation=options.estimation.for_pooling())
-    for part in cuts:
+
+    def add_fingerprint(part: Slice) -> Slice:
         digest = store.read(partial(training_data.digest_period, cluster=cluster, span=read_range(part)))
-        inputs = (cluster, part, digest, digest_code(), options)
-        wanted.append(replace(part, fingerprint=compute_fingerprint(inputs)))
+        return replace(part, fingerprint=compute_fingerprint((cluster, part, digest, digest_code(), options)))
+
+    stored_by_start = {part.since: part for part in stored}
+    wanted = []
+    postponed = 0
+    for part in map(add_fingerprint, cuts):
+        old = stored_by_start.get(part.since)
+        if part.read_until <= newest_bucket or part == old:
+            wanted.append(part)
+        elif may_postpone and old and old.rows < part.rows < _REFIT_GROWTH * old.rows:
+            wanted.append(old)
+            postponed = max(postponed, part.rows - old.rows)
+        elif unfinished and _can_resume(unfinished, part):
+            rows = histogram.count(unfinished.read_since, unfinished.read_until)
+            wanted.append(add_fingerprint(replace(unfinished, rows=rows, fingerprint="")))
+        else:
+            wanted.append(part)
     return SlicePlan(
         to_fit=[part for part in wanted if full or part not in stored],
         obsolete=[part for part in stored if part not in wanted and part not in final],
         final=final,
         options=options,
+        postponed=postponed,
+        newest_bucket=newest_bucket,
     )
+
+
+def freeze_slice(part: Slice, plan: SlicePlan) -> Slice:
+    """Return a slice that ends before the time for which activations are still arriving. The fingerprint stays."""
+    return replace(part, read_until=min(part.read_until, plan.newest_bucket))
+
+
+def _can_resume(unfinished: Slice, part: Slice) -> bool:
+    is_same_slice = unfinished.since == part.since and unfinished.until <= part.until
+    has_activations = unfinished.read_until > unfinished.since
+    return is_same_slice and has_activations and unfinished.fingerprint != part.fingerprint
 
 
 def cut_slices(histogram: Histogram, final: Sequence[Slice], now: int, max_rows: int) -> Iterator[Slice]:

@@ -17,6 +17,7 @@ from featurestore.profiles.interference_profiles import build_interference_profi
 from featurestore.registry import models
 from featurestore.registry.models import Model
 from featurestore.registry.snapshot_builder import publish_snapshot
+from featurestore.snapshot import OUT_OF_TIME
 from featurestore.store import queries, training_data
 from featurestore.store.database import Store
 from featurestore.training import window_training
@@ -26,7 +27,7 @@ from featurestore.training.engines.base import Engine, Progress, SliceSummary, T
 from featurestore.training.engines.slice_pooling import Declarations, build_model
 from featurestore.training.function_training import train_functions
 from featurestore.training.loss_update import update_loss
-from featurestore.training.report import TrainingReport, build_report
+from featurestore.training.report import OUT_OF_TIME_MESSAGE, TrainingReport, build_report
 from featurestore.training.window_training import WINDOWS_METRIC
 from pipeline.records import Period
 
@@ -53,13 +54,15 @@ class Trainer:
     progress: Progress = no_progress
     before_publishing: Callable[[datetime], None] = lambda at: None
 
-    def train(self, *, full: bool = False) -> TrainingReport:
+    def train(self, *, full: bool = False, deadline: float | None = None) -> TrainingReport:
         """Train on the cluster's new data, save the model and publish the snapshot.
 
         No model is saved if nothing changed.
 
         Args:
             full: Fit all stored data again, even if it has not changed.
+            deadline: When the run should be over, on the clock of `time.monotonic`. The fits of activations stop
+                early enough to publish, and the next run continues them.
 
         Raises:
             BadInput: If the store, the directory of the slices or the snapshot cannot be written.
@@ -77,7 +80,15 @@ class Trainer:
             reason = ""
         else:
             result, reason = train_functions(
-                self.store, self.cluster, started, self.config, self.engine, self.progress, previous, full=full
+                self.store,
+                self.cluster,
+                started,
+                self.config,
+                self.engine,
+                self.progress,
+                previous,
+                full=full,
+                deadline=deadline,
             )
             periods.append(
                 self.store.read(
@@ -85,7 +96,7 @@ class Trainer:
                 )
             )
         result = window_training.combine_results(result, windows)
-        if result.changed:
+        if windows.reason or (result.changed and "interference_profiles" not in result.details):
             result = _add_interference_profiles(result)
         finished = self.now()
         duration = timedelta(seconds=monotonic() - started_s)
@@ -128,6 +139,8 @@ class Trainer:
             reason=held_back.reason,
             message=held_back.message,
         )
+        if result.is_behind:
+            job_run = replace(job_run, outcome="partial", reason=OUT_OF_TIME, message=OUT_OF_TIME_MESSAGE)
 
         def commit(con: DuckDBPyConnection) -> None:
             if result.changed:
@@ -139,5 +152,6 @@ class Trainer:
 
 def _add_interference_profiles(result: TrainingResult) -> TrainingResult:
     tables = result.tables
-    profiles = build_interference_profiles(tables["pairs"], result.details["window_pairs"], tables["functions"])
-    return replace(result, details={**result.details, "interference_profiles": profiles})
+    profiles, skill = build_interference_profiles(tables["pairs"], result.details["window_pairs"], tables["functions"])
+    details = {**result.details, "interference_profiles": profiles}
+    return replace(result, details=details, metrics={**result.metrics, "classifier": skill})

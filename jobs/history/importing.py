@@ -19,6 +19,7 @@ import pyarrow.compute as pc
 from duckdb import DuckDBPyConnection
 
 from featurestore.registry import slices
+from featurestore.registry.checkpoints import Checkpoints
 from featurestore.registry.snapshot_builder import publish_snapshot
 from featurestore.store import activation_staging, imported_pods, queries
 from featurestore.store.control_store import ControlStore
@@ -385,5 +386,6 @@ def purge_cluster(
     with store.session() as session:
         with slices.write_lock(session):
             deleted = queries.purge_cluster(session, cluster, progress)
+        Checkpoints(session, cluster).delete()
         publish_snapshot(session, settings.store.snapshot, now())
     return [PurgedTable(table, rows, cluster) for table, rows in deleted.items()]

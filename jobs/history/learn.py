@@ -37,6 +37,7 @@ def run_training(
     store: Store | None = None,
     progress: Progress = no_progress,
     engine: Engine | None = None,
+    deadline: float | None = None,
 ) -> TrainingReport:
     """Train on a cluster's new data, save the model with its plan, and publish the snapshot.
 
@@ -48,6 +49,7 @@ def run_training(
         store: The store to use. Defaults to the configured one.
         progress: Called with the completed and total work of the fits.
         engine: Computes the fits. By default, ``learn.spark_master`` decides.
+        deadline: See `Trainer.train`.
 
     Raises:
         BadInput: If the store, the directory of the slices or the snapshot cannot be written.
@@ -62,7 +64,7 @@ def run_training(
         plan = partial(update_findings, settings, session, cluster)
         engine = engine or choose_engine(settings.learn.spark_master)
         try:
-            report = Trainer(session, config, cluster, now, engine, progress, plan).train(full=full)
+            report = Trainer(session, config, cluster, now, engine, progress, plan).train(full=full, deadline=deadline)
         except PermanentError as error:
             at = now()
             run = queries.JobRun(cluster, "learn", at, at, outcome="failed", reason=error.reason, message=str(error))

@@ -172,7 +172,8 @@ def plan_jobs(settings: Settings, config_path: Path | None) -> list[ScheduledJob
     ]
     if "nodes" in intervals and settings.streams.namespaces:
         jobs.append(_cli_job("streams", (*config, "streams", "reconcile"), timedelta(minutes=1), schedule.job_limit))
-    return [*jobs, _cli_job("learn", (*config, "learn"), schedule.learn, schedule.job_limit, after_first=True)]
+    learn = (*config, "learn", "--time-limit", f"{schedule.job_limit.total_seconds():g}")
+    return [*jobs, _cli_job("learn", learn, schedule.learn, schedule.job_limit, after_first=True)]
 
 
 def _cli_job(

@@ -40,11 +40,11 @@ class ClusterActivity:
     def measure(self, start: Ints, end: Ints, columns: Ints) -> ClusterConcurrency:
         """Return the mean concurrency during each interval, of all functions together and of those in `columns`."""
         end = np.maximum(end, start + MIN_DURATION_US)
-        per_function = np.zeros((len(start), len(columns)), np.float32)
+        per_function = np.zeros((len(columns), len(start)), np.float32)  # Filling rows is faster than filling columns.
         for index, code in enumerate(columns.tolist()):
             if code in self._by_function:
-                per_function[:, index] = self._by_function[code].mean(start, end)
-        return ClusterConcurrency(self._total.mean(start, end), columns, per_function)
+                per_function[index] = self._by_function[code].mean(start, end)
+        return ClusterConcurrency(self._total.mean(start, end), columns, np.ascontiguousarray(per_function.T))
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,6 +1,6 @@
 """Build each victim's design matrix from its activations and their exposure (see `exposure`) to co-runners."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 
@@ -143,17 +143,20 @@ def add_pressure_covariates(activations: Activations, usage: pa.Table, step: int
     )
 
 
-def iter_designs(activations: Activations, exposure: Exposure, min_overlaps: float) -> Iterator[VictimDesign]:
-    """Yield the design matrix of each function, in order of function code.
+def iter_designs(
+    activations: Activations, exposure: Exposure, min_overlaps: float, victims: Sequence[int] | None = None
+) -> Iterator[VictimDesign]:
+    """Yield the design matrix of each victim.
 
     Args:
         activations: The activations. Only those with `is_training_row` set become rows.
         exposure: The result of `compute_exposure`.
         min_overlaps: Effective overlaps from which a co-runner gets a cluster-wide concurrency column.
+        victims: Function codes. Defaults to all, in ascending order.
     """
     activity = _measure_activity(activations, activations.start, activations.end)
     pod_usage = {} if activations.other_pods is None else activations.other_pods.in_cluster
-    for design, rows in _iter_local_designs(activations, exposure):
+    for design, rows in _iter_local_designs(activations, exposure, victims):
         start = activations.start[rows]
         end = activations.end[rows]
         overlaps = np.bincount(design.indices, design.values)
@@ -166,7 +169,12 @@ def iter_designs(activations: Activations, exposure: Exposure, min_overlaps: flo
 
 
 def iter_work_designs(
-    activations: Activations, exposure: Exposure, min_overlaps: float, lineage: Lineage, input_size: Floats
+    activations: Activations,
+    exposure: Exposure,
+    min_overlaps: float,
+    lineage: Lineage,
+    input_size: Floats,
+    victims: Sequence[int] | None = None,
 ) -> Iterator[VictimDesign]:
     """Like `iter_designs`, for the result of `compute_work_exposure`.
 
@@ -178,7 +186,7 @@ def iter_work_designs(
     end = activations.end + lineage.shift
     within_request = _measure_activity(activations, start, end)
     work_share = _measure_work_shares(activations, lineage)
-    for design in iter_designs(working, exposure, min_overlaps):
+    for design in iter_designs(working, exposure, min_overlaps, victims):
         rows = activations.training_rows_of(design.victim)
         # The concurrency of its own request depends on the activation's duration, so it must not be a regressor.
         assert design.concurrency is not None
@@ -233,7 +241,9 @@ def build_design(victim: int, activations: Activations, exposure: Exposure, rows
     )
 
 
-def _iter_local_designs(activations: Activations, exposure: Exposure) -> Iterator[tuple[VictimDesign, Ints]]:
+def _iter_local_designs(
+    activations: Activations, exposure: Exposure, victims: Sequence[int] | None
+) -> Iterator[tuple[VictimDesign, Ints]]:
     """Yield each design matrix without the cluster-wide concurrency, and its rows' positions in `activations`."""
     exposure_row = np.full(len(activations), -1, np.int32)
     exposure_row[exposure.rows] = np.arange(len(exposure.rows), dtype=np.int32)
@@ -242,7 +252,7 @@ def _iter_local_designs(activations: Activations, exposure: Exposure) -> Iterato
     order, offsets = group_by_code(
         np.where(activations.is_training_row & (exposure_row >= 0), activations.function, n_functions)
     )
-    for victim in range(n_functions):
+    for victim in range(n_functions) if victims is None else victims:
         rows = order[offsets[victim] : offsets[victim + 1]] if victim + 1 < len(offsets) else order[:0]
         yield build_design(victim, activations, exposure, exposure_row[rows]), rows.astype(np.int64)
 

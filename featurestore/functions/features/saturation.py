@@ -41,12 +41,15 @@ _MIN_VICTIM_ROWS = 50
 _HOUR_US = 3_600_000_000
 #: Starting values for the capacity, in typical activations.
 _CAPACITIES = np.geomspace(2.0, 256.0, 22)
-#: A starting value is refined if the durations follow this share of the predicted log factor, by this many standard
-#: errors.
-_MIN_START_RESPONSE = 0.3
+#: The best starting value is refined if the durations follow its predicted log factor by this many standard errors.
+#: The size of that response says little: on overloaded nodes, the slowdowns absorb most of it until they are refined.
 _MIN_RESPONSE_SE = 5.0
-#: The refined fit needs this response. Strong interference between most pairs can mimic a weaker one.
-_MIN_RESPONSE = 0.9
+#: The refinement keeps the response above this value, because at zero the capacity has no effect.
+_RESPONSE_FLOOR = 0.3
+#: A refined fit with this response is used. Strong interference between most pairs can mimic a weaker one.
+MIN_RESPONSE = 0.9
+#: From this response on, the nodes may be full although the fit cannot be used.
+MIN_DOUBTFUL_RESPONSE = 0.6
 #: Prior standard deviations of a slowdown, and of the log of a demand or capacity.
 _SLOWDOWN_SD = 0.2
 _LOG_SIZE_SD = 0.4
@@ -137,7 +140,10 @@ def _iter_loads(node: Ids, start: Ints, end: Ints, share: Floats) -> Iterator[tu
 
 
 def fit_capacity(executions: Executions, n_functions: int, n_types: int) -> NodeCapacity | None:
-    """Fit the demands and capacities, or return None if the durations show no sign of full nodes."""
+    """Fit the demands and capacities, or return None if the durations show no sign of full nodes.
+
+    The result describes full nodes only if its response reaches `MIN_RESPONSE`.
+    """
     sample = _sample_node_hours(executions)
     exposure = sweep_exposure(sample.node, sample.start, sample.end, sample.function, functions=n_functions)
     matrix = to_matrix(exposure, (len(sample.node), n_functions))
@@ -151,13 +157,10 @@ def fit_capacity(executions: Executions, n_functions: int, n_types: int) -> Node
     for capacity in _CAPACITIES[peak > _CAPACITIES]:
         candidate = NodeCapacity(np.ones(n_functions), np.full(n_types + 1, capacity))
         [[information]], [score] = _pool(regressions, *_measure(sample, candidate).T[:, :, None])
-        if score > max(_MIN_START_RESPONSE * information, best_score * np.sqrt(information)):
+        if information > 0 and score > best_score * np.sqrt(information):
             best = replace(candidate, response=1.0, dilution=_DILUTION_MEAN)
             best_score = score / np.sqrt(information)
-    if best is None:
-        return None
-    fit = _refine(best, sample, victims)
-    return fit if fit.response >= _MIN_RESPONSE else None
+    return None if best is None else _refine(best, sample, victims)
 
 
 def _measure(sample: Executions, fit: NodeCapacity) -> Floats:
@@ -330,7 +333,7 @@ def _refine(fit: NodeCapacity, sample: Executions, victims: list[_Victim]) -> No
         fit = NodeCapacity(
             demand=demand,
             capacity=fit.capacity * np.exp(step[-n_types:]),
-            response=max(fit.response + step[0], _MIN_START_RESPONSE),
+            response=max(fit.response + step[0], _RESPONSE_FLOOR),
             dilution=fit.dilution + step[1],
         )
     return replace(fit, dilution=float(np.clip(fit.dilution, 0.0, 1.0)))

@@ -157,6 +157,7 @@ def classify_pairs(
     calibration: Calibration | None = None,
     cached: Posterior | None = None,
     related: RelatedPairs = NO_RELATED_PAIRS,
+    may_be_full: bool = False,
 ) -> PairTable:
     """Compute the slowdown, probability and verdict of each pair that ran together or has a prediction.
 
@@ -167,6 +168,7 @@ def classify_pairs(
         calibration: Correction for the probabilities of observed pairs.
         cached: An earlier result of `fit_posterior` for the same options and prior.
         related: The functions that belong to one workflow. See `exclude_aggressors` for their fits.
+        may_be_full: Whether the fits may include the effect of full nodes.
     """
     options = options or EstimatorOptions()
     posterior = fit_posterior(fits, options, prior, cached)
@@ -217,15 +219,18 @@ def classify_pairs(
     is_observed = has_enough_data & np.isfinite(pairs.estimate)
     has_local_effect = discovered | (probability >= THRESHOLDS.likely)
     is_victim_fitted = np.isin(pairs.victim, [fit.victim for fit in fits if not fit.reason])
+    is_left_out = has_enough_data & _find_left_out(fits, pairs, options)
     is_linked = np.isin(_pair_keys(pairs.victim, pairs.aggressor), [_pair_keys(*pair) for pair in related.linked])
     checks = PairChecks(
         probability=probability,
         is_related=_find_related(pairs, related, probability, slowdown) | (is_linked & ~has_enough_data),
         has_shared_cause=is_observed & has_placebo_effect & ~has_local_effect,
-        is_inseparable=has_enough_data & is_victim_fitted & ~is_observed,
+        is_inseparable=has_enough_data & is_victim_fitted & ~is_observed & ~is_left_out,
         is_implausible_speedup=has_enough_data & is_implausible_speedup(pairs.estimate, pairs.error),
-        has_few_overlaps=~is_observed,
+        has_few_overlaps=~is_observed & ~is_left_out,
         has_prediction=np.isfinite(predicted_probabilities(pairs, prior)),
+        may_be_full=np.bool_(may_be_full),
+        is_left_out=is_left_out,
     )
     reasons = decide(checks)
     is_withheld = np.array([reason.status in (PairStatus.UNKNOWN, PairStatus.RELATED) for reason in reasons], bool)
@@ -251,6 +256,14 @@ def classify_pairs(
 def _pair_keys(victim: Ints | int, aggressor: Ints | int) -> Ints:
     """Return integers that sort like the (victim, aggressor) pairs."""
     return np.asarray(victim, np.int64) << 32 | aggressor
+
+
+def _find_left_out(fits: Sequence[VictimFit | SparseFit], pairs: PairEstimates, options: EstimatorOptions) -> Mask:
+    """Return a mask of the pairs that have no column because their victim has too many."""
+    crowded = [fit for fit in fits if len(fit.columns) >= options.max_columns]
+    included = [key for fit in crowded for key in _pair_keys(fit.victim, fit.columns)]
+    is_crowded = np.isin(pairs.victim, [fit.victim for fit in crowded])
+    return is_crowded & ~np.isin(_pair_keys(pairs.victim, pairs.aggressor), included)
 
 
 def _find_related(pairs: PairEstimates, related: RelatedPairs, probability: Floats, slowdown: Floats) -> Mask:

@@ -12,6 +12,7 @@ The trees are seeded, so predictions are deterministic.
 """
 
 from dataclasses import dataclass
+from typing import Any
 
 import numpy as np
 from scipy import sparse, special
@@ -165,11 +166,18 @@ def _predict_probit(likelihoods: Floats, weight: Floats, observed: Mask, resourc
 
 def _blend_with_trees(probit: Floats, log_odds: Floats, weight: Floats, observed: Mask, resources: Floats) -> Floats:
     """Average the log odds of both models, with the weight that has the best Bayesian information criterion."""
+    # With `n_jobs`, scikit-learn's threads race on the warning filters, and can then print a warning for every tree.
+    from sklearn.ensemble import ExtraTreesRegressor  # Slow to import, and needed only for functions.
+
     probit_score = special.logit(np.clip(probit, 1e-4, 1 - 1e-4))
-    trees = _predict_trees(special.expit(probit_score + log_odds), weight, observed, resources, probit_score)
-    tree_score = special.logit(np.clip(trees, 0.003, 0.997))
+    features = _build_tree_features(observed, resources, probit_score)
+    forest = ExtraTreesRegressor(100, min_samples_leaf=8, max_features=0.5, bootstrap=True, random_state=0)
+    forest.fit(features, special.expit(probit_score + log_odds)[observed], sample_weight=weight[observed])
+    trees = special.expit(probit_score)
+    trees[observed] = _predict_out_of_bag(forest, features, trees[observed])
 
     def blend(tree_weight: float) -> Floats:
+        tree_score = special.logit(np.clip(trees, 0.003, 0.997))
         probability: Floats = special.expit((1 - tree_weight) * probit_score + tree_weight * tree_score)
         return probability
 
@@ -177,28 +185,27 @@ def _blend_with_trees(probit: Floats, log_odds: Floats, weight: Floats, observed
         log_likelihood = np.sum(np.log1p(blend(tree_weight)[observed] * np.expm1(log_odds[observed])))
         return float(log_likelihood - (tree_weight > 0) * np.log(observed.sum()) / 2)
 
-    return blend(max(_TREE_WEIGHTS, key=criterion))
+    best_weight = max(_TREE_WEIGHTS, key=criterion)
+    if best_weight > 0 and not observed.all():
+        trees[~observed] = forest.predict(_build_tree_features(~observed, resources, probit_score))
+    return blend(best_weight)
 
 
-def _predict_trees(label: Floats, weight: Floats, observed: Mask, resources: Floats, score: Floats) -> Floats:
-    """Return each pair's out-of-bag probability. A pair that is in every tree keeps the probit log odds `score`."""
-    n_functions = len(label)
-    victim, aggressor = np.divmod(np.arange(n_functions**2), n_functions)
+def _build_tree_features(selected: Mask, resources: Floats, score: Floats) -> Floats:
+    victim, aggressor = np.nonzero(selected)
     own = resources[victim]
     other = resources[aggressor]
-    features = np.concatenate([own, other, own * other, score.reshape(-1, 1)], axis=1).astype(np.float32)
-    rows = np.flatnonzero(observed.ravel())
-    # With `n_jobs`, scikit-learn's threads race on the warning filters, and can then print a warning for every tree.
-    from sklearn.ensemble import ExtraTreesRegressor  # Slow to import, and needed only for functions.
+    return np.column_stack([own, other, own * other, score[selected]])
 
-    forest = ExtraTreesRegressor(100, min_samples_leaf=8, max_features=0.5, bootstrap=True, random_state=0)
-    forest.fit(features[rows], label.ravel()[rows], sample_weight=weight.ravel()[rows])
+
+def _predict_out_of_bag(forest: Any, features: Floats, default: Floats) -> Floats:
+    """Return each training pair's out-of-bag probability. A pair that is in every tree gets its `default`."""
     total = np.zeros(len(features))
     n_trees = np.zeros(len(features))
+    single_precision = features.astype(np.float32)
     for tree, bag in zip(forest.estimators_, forest.estimators_samples_, strict=True):
         out_of_bag = np.ones(len(features), bool)
-        out_of_bag[rows[bag]] = False
-        total += tree.predict(features, check_input=False) * out_of_bag
+        out_of_bag[bag] = False
+        total += tree.predict(single_precision, check_input=False) * out_of_bag
         n_trees += out_of_bag
-    prediction: Floats = np.where(n_trees > 0, total / np.maximum(n_trees, 1), special.expit(score.ravel()))
-    return prediction.reshape(label.shape)
+    return np.where(n_trees > 0, total / np.maximum(n_trees, 1), default)

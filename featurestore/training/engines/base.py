@@ -102,21 +102,26 @@ class TrainingResult:
         metrics: JSON values to store with the model.
         changed: Whether the model differs from the previous one.
         details: The diagnostic tables (`DETAIL_TABLES`).
+        is_behind: Whether the run ran out of time before it had fitted all slices.
     """
 
     tables: Mapping[str, pa.Table]
     metrics: Mapping[str, Any]
     changed: bool = True
     details: Mapping[str, pa.Table] = field(default_factory=dict)
+    is_behind: bool = False
 
 
 class Engine(Protocol):
-    """A backend that runs independent fits, in this process or on Spark. It writes nothing."""
+    """A backend that runs independent fits, in this process or on Spark. It writes only checkpoints."""
 
     def fit_slices(
         self, store: Store, cluster: str, slices: Sequence[Slice], options: TrainingOptions, progress: Progress
     ) -> Iterator[SliceFit]:
-        """Read each slice of a cluster's activations, apply `fit_slice` to it, and yield the results in order."""
+        """Read each slice of a cluster's activations, apply `fit_slice` to it, and yield the results in order.
+
+        `progress` may raise an exception to end the fits. It is called only when that loses no finished work.
+        """
 
     def fit_windows(self, store: Store, cluster: str, slices: Sequence[Slice]) -> Iterator[SliceEstimates | None]:
         """Read each slice of a cluster's windows, apply `fit_panel` to it, and yield the results in order."""

@@ -14,7 +14,13 @@ from featurestore.functions.features.activation_arrays import Activations, exten
 from featurestore.functions.features.lineage import Lineage
 from featurestore.functions.features.other_pods import build_other_pods, measure_busy_usage
 from featurestore.functions.features.related_pairs import find_related_by_timing
-from featurestore.functions.features.saturation import Executions, NodeCapacity, fit_capacity
+from featurestore.functions.features.saturation import (
+    MIN_DOUBTFUL_RESPONSE,
+    MIN_RESPONSE,
+    Executions,
+    NodeCapacity,
+    fit_capacity,
+)
 from featurestore.functions.types import RelatedPairs
 from pipeline.workload_names import REGION_PREFIX
 
@@ -35,6 +41,7 @@ class ClusterTraits:
         capacity: Capacity of each node type in the same unit, and under "" that of any other. Empty if never full.
         full_node_response: The share of the predicted log slowdown on a full node that actually occurs.
         dilution: See `NodeCapacity`.
+        unexplained_rows: The number of training rows in slices whose nodes may be full, but have no fitted capacity.
     """
 
     related: frozenset[tuple[str, str]] = frozenset()
@@ -45,6 +52,7 @@ class ClusterTraits:
     capacity: Mapping[str, float] = field(default_factory=dict)
     full_node_response: float = 0.0
     dilution: float = 0.0
+    unexplained_rows: int = 0
 
 
 def find_traits(activations: Activations, other_pods: pa.Table, lineage: Lineage | None) -> ClusterTraits:
@@ -71,8 +79,11 @@ def find_traits(activations: Activations, other_pods: pa.Table, lineage: Lineage
     )
     rows = periods.is_co_runner
     executions = Executions(*(getattr(periods, name)[rows] for name in Executions.__dataclass_fields__))
-    if (fit := fit_capacity(executions, len(names), len(node_types))) is None:
+    fit = fit_capacity(executions, len(names), len(node_types))
+    if fit is None or fit.response < MIN_DOUBTFUL_RESPONSE:
         return traits
+    if fit.response < MIN_RESPONSE:
+        return replace(traits, unexplained_rows=int(activations.is_training_row.sum()))
     return replace(
         traits,
         demand={name: demand for name, demand in zip(names, fit.demand.tolist(), strict=True) if demand != 1.0},
@@ -83,9 +94,13 @@ def find_traits(activations: Activations, other_pods: pa.Table, lineage: Lineage
 
 
 def pool_traits(old: ClusterTraits, new: ClusterTraits) -> ClusterTraits:
-    """Return the newer traits, with the related pairs of both, because the older evidence is kept too."""
+    """Return the newer traits, with the related pairs and rows of both, because the older evidence is kept too."""
     return replace(
-        new, related=old.related | new.related, calls=old.calls | new.calls, linked=old.linked | new.linked
+        new,
+        related=old.related | new.related,
+        calls=old.calls | new.calls,
+        linked=old.linked | new.linked,
+        unexplained_rows=old.unexplained_rows + new.unexplained_rows,
     )
 
 

@@ -6,10 +6,12 @@ from dataclasses import dataclass
 from functools import partial
 
 from featurestore.numeric.parallel_map import create_pool
+from featurestore.registry.checkpoints import Checkpoints
 from featurestore.registry.slices import Slice, read_range
 from featurestore.store import training_data
 from featurestore.store.database import Store
 from featurestore.training.engines.base import Progress, SliceFit, TrainingData, TrainingOptions
+from featurestore.training.engines.resumable_fits import ResumableFits
 from featurestore.training.engines.slice_fit import fit_slice
 from featurestore.training.window_slices import fit_locally
 from featurestore.windows.pooling.slices import SliceEstimates
@@ -32,7 +34,8 @@ class LocalEngine:
         uses_processes = self.processes and len(slices) > 1
         with create_pool(options.threads, processes=True) if uses_processes else nullcontext() as processes:
             for index, part in enumerate(slices):
-                yield fit_slice(read_slice(store, cluster, part), options, partial(report, index), processes)
+                saved = ResumableFits(Checkpoints(store, cluster), part.fingerprint)
+                yield fit_slice(read_slice(store, cluster, part), options, partial(report, index), processes, saved)
 
     def fit_windows(self, store: Store, cluster: str, slices: Sequence[Slice]) -> Iterator[SliceEstimates | None]:
         """Fit the slices one after another."""

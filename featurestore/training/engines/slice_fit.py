@@ -43,6 +43,7 @@ from featurestore.training.engines.base import (
     no_progress,
 )
 from featurestore.training.engines.cluster_traits import apply_traits, find_traits
+from featurestore.training.engines.resumable_fits import NOT_SAVED, ResumableFits
 
 Result = TypeVar("Result")
 
@@ -70,7 +71,11 @@ class PreparedData(NamedTuple):
 
 
 def fit_slice(
-    data: TrainingData, options: TrainingOptions, progress: Progress = no_progress, processes: Executor | None = None
+    data: TrainingData,
+    options: TrainingOptions,
+    progress: Progress = no_progress,
+    processes: Executor | None = None,
+    saved: ResumableFits = NOT_SAVED,
 ) -> SliceFit:
     """Fit and describe one slice. Insufficient data gives empty tables or unfitted victims, not an error.
 
@@ -80,6 +85,7 @@ def fit_slice(
         options: Training options.
         progress: Called after each victim with the number of fitted victims and their total.
         processes: Worker processes that several slices share, because starting them takes seconds.
+        saved: Saves the fits of the victims, and supplies those of an interrupted run.
     """
     activations, trimmed, usage, resource_usage, attribution, n_records, lineage = prepare_data(data, options)
     with single_threaded_blas(), ThreadPoolExecutor(1) as pool:  # The descriptive tables do not need the fits.
@@ -91,7 +97,6 @@ def fit_slice(
 
         in_slice = _started_in(activations.start, data)
         activations = replace(activations, is_training_row=activations.is_training_row & in_slice)
-        last_start = int(activations.start.max(where=in_slice, initial=data.since))
         is_fitted = trimmed.is_training_row & in_slice
         trimmed = replace(activations, is_stalled=trimmed.is_stalled, end=trimmed.end, is_training_row=is_fitted)
         exposure = compute_exposure(trimmed)
@@ -99,11 +104,9 @@ def fit_slice(
             "function_stats": pool.submit(output_tables.build_function_stats, activations, in_slice),
             "latencies": pool.submit(output_tables.build_latency_table, activations),
             "co_runner_sets": pool.submit(output_tables.build_co_runner_table, activations, exposure),
-            "concurrency": pool.submit(
-                output_tables.build_concurrency_table, activations, last_start + 1_000_000, data.placements
-            ),
+            "concurrency": pool.submit(_build_concurrency_table, activations, data),
         }
-        fits = _fit_victims(trimmed, exposure, lineage, options, progress, processes)
+        fits = _fit_victims(trimmed, exposure, lineage, options, progress, processes, saved)
         tables = {name: table.result() for name, table in pending.items()}
 
     weight = np.bincount(activations.function, minlength=len(activations.functions))
@@ -113,6 +116,8 @@ def fit_slice(
     )
     rows = activations.is_training_row
     span = [int(activations.start[rows].min()), int(activations.end[rows].max())] if rows.any() else None
+    if traits.unexplained_rows:  # The context belongs to other slices.
+        traits = replace(traits, unexplained_rows=int(rows.sum()))
     summary = SliceSummary(
         evidence=_collect_evidence(activations, fits, span or [data.since, data.until], data),
         traits=traits,
@@ -129,6 +134,16 @@ def fit_slice(
         tables=tables,
     )
     return summary, resource_usage
+
+
+def measure_concurrency(data: TrainingData, options: TrainingOptions) -> pa.Table:
+    """Return only the table ``concurrency`` of `fit_slice`, which needs no regression."""
+    return _build_concurrency_table(prepare_data(data, options).activations, data)
+
+
+def _build_concurrency_table(activations: Activations, data: TrainingData) -> pa.Table:
+    last_start = int(activations.start.max(where=_started_in(activations.start, data), initial=data.since))
+    return output_tables.build_concurrency_table(activations, last_start + 1_000_000, data.placements)
 
 
 def prepare_data(data: TrainingData, options: TrainingOptions) -> PreparedData:
@@ -168,34 +183,42 @@ def _fit_victims(
     options: TrainingOptions,
     progress: Progress,
     processes: Executor | None,
+    saved: ResumableFits,
 ) -> list[SparseFit]:
     size = len(activations) + _ACTIVATIONS_PER_VICTIM * len(activations.functions)
     uses_processes = size >= _MIN_ACTIVATIONS_FOR_PROCESSES
 
-    def map_victims(fit: Callable[..., Result], designs: Iterable[VictimDesign]) -> Iterator[Result]:
+    def fit_victims(
+        stage: str,
+        kind: type[Result],
+        fit: Callable[..., Result],
+        build_designs: Callable[[Sequence[int]], Iterable[VictimDesign]],
+        victims: Sequence[int],
+    ) -> list[Result]:
         task = partial(fit, options=options.estimation)
         pool = processes if uses_processes else None
-        return map_ordered(task, designs, options.threads, _PREFETCH_VICTIMS, processes=uses_processes, pool=pool)
+
+        def fit_each(codes: Sequence[int]) -> Iterator[Result]:
+            designs = build_designs(codes)
+            return map_ordered(task, designs, options.threads, _PREFETCH_VICTIMS, processes=uses_processes, pool=pool)
+
+        return saved.run(stage, kind, fit_each, victims, lambda done: progress(done, len(victims)))
 
     min_overlaps = options.estimation.column_overlaps
     if lineage is None:
-        designs = iter_designs(activations, exposure, min_overlaps)
+        build_designs = partial(iter_designs, activations, exposure, min_overlaps)
     else:
         # The functions of a workflow are fitted twice. The first fit estimates the size of each request's input.
         exposure = compute_work_exposure(activations, lineage)
-        build_designs = partial(iter_work_designs, activations, exposure, min_overlaps, lineage)
-        linked = {first for first, second in lineage.linked_functions(activations.function) if first != second}
+        build_work_designs = partial(iter_work_designs, activations, exposure, min_overlaps, lineage)
+        pairs = lineage.linked_functions(activations.function)
+        linked = sorted({first for first, second in pairs if first != second})
         sizes = np.full(len(activations), np.nan)
-        first_designs = (design for design in build_designs(sizes.copy()) if design.victim in linked)
-        for victim, own_sizes in zip(sorted(linked), map_victims(estimate_input_sizes, first_designs), strict=True):
+        estimates = fit_victims("sizes", np.ndarray, estimate_input_sizes, partial(build_work_designs, sizes), linked)
+        for victim, own_sizes in zip(linked, estimates, strict=True):
             sizes[activations.training_rows_of(victim)] = own_sizes
-        designs = build_designs(lineage.mean_of_relatives(activations.function, sizes))
-
-    fits = []
-    for fit in map_victims(fit_sparse, designs):
-        fits.append(fit)
-        progress(len(fits), len(activations.functions))
-    return fits
+        build_designs = partial(build_work_designs, lineage.mean_of_relatives(activations.function, sizes))
+    return fit_victims("slowdowns", SparseFit, fit_sparse, build_designs, range(len(activations.functions)))
 
 
 def _collect_evidence(

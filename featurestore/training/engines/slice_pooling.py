@@ -34,6 +34,8 @@ TABLE_KEYS: Mapping[str, tuple[str, ...]] = {
 }
 #: The entries of the attribution of which the largest value counts. All others are added up.
 _MAXIMA = ("skew_max_ms", "skew_median_ms")
+#: Pairs are only suspected if more than this share of the evidence may come from full nodes of unknown capacity.
+_MAX_UNEXPLAINED_SHARE = 0.25
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,6 +56,11 @@ class Declarations:
 def keep_evidence(summary: SliceSummary) -> SliceSummary:
     """Return a summary without the descriptive tables and counts, which only recent slices contribute."""
     return replace(summary, counts={}, attribution={}, peak_usage=SliceSummary().peak_usage, tables={})
+
+
+def keep_description(summary: SliceSummary) -> SliceSummary:
+    """Return a summary without the regressions."""
+    return replace(summary, evidence=SliceSummary().evidence)
 
 
 def pool_slices(old: SliceSummary, new: SliceSummary, options: EstimatorOptions) -> SliceSummary:
@@ -119,7 +126,9 @@ def build_model(summary: SliceSummary, declarations: Declarations, options: Esti
     profile = _profile_matrix(functions, measured, declarations.declared)
     n_activations = np.array([max(stats.get((names[fit.victim], ""), [0])[0], fit.rows) for fit in fits], np.int64)
     predictable = np.isfinite(profile).any(axis=1) | (n_activations >= options.min_rows)
-    model = InterferenceModel(options, related_codes(traits, functions)).combine(fits, profile, predictable)
+    may_be_full = traits.unexplained_rows > _MAX_UNEXPLAINED_SHARE * sum(fit.rows for fit in fits)
+    model = InterferenceModel(options, related_codes(traits, functions), may_be_full=may_be_full)
+    model.combine(fits, profile, predictable)
     pair_table = model.predict()
     pairs = output_tables.build_pair_table(pair_table, evidence, summary.first_start, summary.last_end)
 

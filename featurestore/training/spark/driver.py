@@ -45,8 +45,8 @@ class SparkEngine:
         fit_on_one_core = partial(fit_slice, options=replace(options, threads=1))
         with open_context(self.master) as context:
             for done, fit in enumerate(map_tasks(context, fit_on_one_core, inputs), 1):
-                progress(done, len(slices))
                 yield fit
+                progress(done, len(slices))
 
     def fit_windows(self, store: Store, cluster: str, slices: Sequence[Slice]) -> Iterator[SliceEstimates | None]:
         """Fit the slices one after another, with a group of victims for each core of the cluster."""
