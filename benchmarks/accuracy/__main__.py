@@ -49,6 +49,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
     current, left_out = _measure_rows(rows, args.jobs, destination)
     print(format_table(current, committed))
+    print("The worst seed is in brackets.")
     if committed:
         print("The committed figures are in parentheses. The naive baseline blames each node's heaviest pod.")
     for line in left_out:

@@ -3,6 +3,7 @@
 import math
 import statistics
 from collections.abc import Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -23,12 +24,13 @@ _MAX_RELATIVE_LOSS: Final = 0.25
 _TABLE_MARKER: Final = "<!-- make accuracy ARGS=--publish writes the rest of this page. -->\n"
 
 
-class Summary(msgspec.Struct, frozen=True):
-    """A figure, where it is best, and by how much a later run may be worse."""
+class Summary(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A figure, where it is best, by how much a later run may be worse, and the value of the worst seed."""
 
     value: float
     best: Best
     tolerance: float
+    worst: float | None = None
 
 
 Summaries = Mapping[str, Summary]
@@ -61,7 +63,10 @@ def summarize(runs: Sequence[Scores]) -> dict[str, Summary]:
         best = scores[0].best
         if best is Best.HIGH:
             tolerance = min(tolerance, _MAX_RELATIVE_LOSS * mean)
-        summaries[name] = Summary(round(mean, _DECIMALS), best, round(tolerance, _DECIMALS))
+        worst = None
+        if len(values) > 1 and best is not Best.UNCHECKED:
+            worst = round(max(values, key=partial(_measure_error, best)), _DECIMALS)
+        summaries[name] = Summary(round(mean, _DECIMALS), best, round(tolerance, _DECIMALS), worst)
     return summaries
 
 
@@ -75,22 +80,30 @@ def find_regressions(current: Summaries, committed: Summaries) -> list[str]:
         now = current.get(name)
         if now is None:
             regressions.append(f"{name} was {before.value:g}, and now has no case")
-        elif _measure_error(now) - _measure_error(before) > before.tolerance + rounding_error:
+            continue
+        loss = _measure_error(now.best, now.value) - _measure_error(before.best, before.value)
+        if loss > before.tolerance + rounding_error:
             regressions.append(f"{name} went from {before.value:g} to {now.value:g} (tolerance {before.tolerance:g})")
     return regressions
 
 
-def _measure_error(summary: Summary) -> float:
-    if summary.best is Best.ONE:
-        return abs(summary.value - 1)
-    return -summary.value if summary.best is Best.HIGH else summary.value
+def _measure_error(best: Best, value: float) -> float:
+    if best is Best.ONE:
+        return abs(value - 1)
+    return -value if best is Best.HIGH else value
+
+
+def _format_figure(summary: Summary) -> str:
+    if summary.worst is None:
+        return f"{summary.value:.2f}"
+    return f"{summary.value:.2f} [{summary.worst:.2f}]"
 
 
 def format_table(current: Mapping[str, RowResult], committed: Mapping[str, Summaries]) -> str:
-    """Format a Markdown table in which each committed figure follows the current one in parentheses."""
+    """Format a Markdown table. The worst seed follows a mean in brackets, and the committed figure in parentheses."""
     lines = [["Data", *map(str.capitalize, _COLUMNS), "Commit", "Seeds", "Other figures"]]
     for row, result in sorted(current.items()):
-        cells = {name: f"{summary.value:.2f}" for name, summary in result.figures.items()}
+        cells = {name: _format_figure(summary) for name, summary in result.figures.items()}
         for name, before in committed.get(row, {}).items():
             if before.best is not Best.UNCHECKED:
                 cells[name] = f"{cells.get(name, '-')} ({before.value:.2f})"

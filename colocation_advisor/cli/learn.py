@@ -27,6 +27,7 @@ from colocation_advisor.cli.common import (
 from colocation_advisor.cli.connection_options import with_connection_options
 from colocation_advisor.cli.output import Format, render_document, render_rows
 from colocation_advisor.cli.trial import update_trials
+from jobs.runtime.heap import collect_garbage_rarely, limit_heap_growth
 from jobs.runtime.json_conversion import escape_unprintable
 from pipeline.errors import BadInput, PermanentError
 
@@ -102,11 +103,11 @@ def learn(
     The exit code is also 3 if --time-limit left fits of activations for the next run.
     """
     deadline = None if time_limit is None else time.monotonic() + time_limit
+    collect_garbage_rarely()
 
     from featurestore.store.database import Store
     from jobs.config import cluster_names
     from jobs.history import learn as learn_job
-    from jobs.runtime.heap import limit_heap_growth
 
     modes = (("--full", full), ("--list", list_models), ("--use", use is not None))
     if conflicts := [name for name, enabled in modes if enabled][1:]:

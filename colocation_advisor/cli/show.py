@@ -29,7 +29,7 @@ from colocation_advisor.cli.findings_output import (
     write_result,
 )
 from colocation_advisor.cli.output import Format, render_document, render_rows, render_table
-from featurestore.records.interference_classes import describe_profile
+from featurestore.records.interference_classes import InterferenceClass, count_classes, describe_profile, label_class
 from featurestore.records.verdicts import PRESSURES, PairStatus, Signal, Verdict
 from jobs.runtime.filter_validation import Dominant
 from jobs.runtime.text_wrapping import wrap_text
@@ -167,7 +167,8 @@ def interference(
 ) -> None:
     """List which workloads slow each other down.
 
-    The table shows the pairs with the verdict "found", strongest first. JSON, YAML and CSV have all pairs.
+    The table shows the pairs with the verdict "found", strongest first. JSON, YAML and CSV have all pairs,
+    beginning with the observed ones.
 
     A slowdown of +25 % (0.25 in JSON, YAML and CSV) means that the victim takes 25 % longer while one activation of
     the aggressor runs on the same node. If the aggressor is not a function, it refers to one pod at the 90th
@@ -268,6 +269,9 @@ def workloads(
     context: typer.Context,
     workload: Annotated[str | None, typer.Argument(help="only this workload")] = None,
     dominant: Annotated[Dominant | None, typer.Option(help="only workloads that mainly use this resource")] = None,
+    interference_class: Annotated[
+        InterferenceClass | None, typer.Option("--class", help="only workloads of this class")
+    ] = None,
     functions: Annotated[bool, typer.Option("--functions", help="list only functions, with their latency")] = False,
     node_type: Annotated[str | None, typer.Option(help="with --functions, the profiles on this node type")] = None,
     cluster: Cluster = None,
@@ -279,29 +283,43 @@ def workloads(
     """List each workload's interference and resource classes.
 
     A workload is a function or the top owner of a pod, such as a Deployment. Its class is noisy if it slows down a
-    typical neighbour by 5 % or more, and sensitive if a typical neighbour slows it down by as much. The levels of
-    usage are those of one pod at the 90th percentile. Notes below the table say why a workload could not be checked,
-    and whether its own CPU limit, its own load or a shared backend slows it down.
+    typical neighbour by 5 % or more, and sensitive if a typical neighbour slows it down by as much. These come
+    first. A class is marked as predicted if it rests on the usage of similar functions.
+
+    The levels of usage are those of one pod at the 90th percentile. Notes below the table say why a workload could
+    not be checked, and whether its own CPU limit, its own load or a shared backend slows it down.
 
     With --functions, it also shows where the measured usage differs from the profile that a workflow declares.
     """
+    filters = {"dominant": dominant, "class": interference_class, "cluster": cluster}
     if functions:
-        filters = {"function": workload, "dominant": dominant, "node_type": node_type, "cluster": cluster}
+        filters |= {"function": workload, "node_type": node_type}
         _print_function_profiles(context, filters, namespace, limit, wide, output)
         return
     if node_type is not None:
         raise BadInput("--node-type: only functions have a profile per node type; add --functions")
-    filters = {"workload": workload, "dominant": dominant, "cluster": cluster}
+    filters["workload"] = workload
     table, snapshot = _query(context, "workloads", filters, namespace, required_names=(workload,))
+    _print_class_counts(table, output)
     rows = [{**row, "detail": _describe_workload(row)} for row in _limit_rows(table, limit).to_pylist()]
     if output is not Format.table or wide:
         columns = (*table.column_names[:-1], "detail", "cluster")
         typer.echo(render_rows(columns, rows, output, title="workloads"), nl=False)
         return
     rows = _shorten(rows, snapshot, "workload")
-    _print_compact(_WORKLOAD_COLUMNS, rows, "workloads", snapshot.clusters)
+    _print_compact(_WORKLOAD_COLUMNS, _mark_predictions(rows), "workloads", snapshot.clusters)
     for note in _list_workload_notes(rows):
         typer.echo(wrap_text(note, "- "))
+
+
+def _print_class_counts(profiles: "pa.Table", output: Format) -> None:
+    if output is Format.table and len(profiles) > 1:
+        counts = count_classes(profiles.select(["interference_class", "class_source"]).to_pylist())
+        typer.echo(wrap_text("Classes: " + ", ".join(f"{name} {count}" for name, count in counts.items())) + "\n")
+
+
+def _mark_predictions(rows: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
+    return [{**row, "interference_class": label_class(row)} for row in rows]
 
 
 def _list_workload_notes(rows: Sequence[Mapping[str, Any]]) -> Iterator[str]:
@@ -336,17 +354,19 @@ def _print_function_profiles(
     profiles, snapshot = _query(
         context, "functions", filters, namespace, required_names=(filters["function"],), wide=wide
     )
+    _print_class_counts(profiles, output)
     profiles = _limit_rows(profiles, limit)
     mismatches = describe_declared_mismatches(profiles, snapshot["workflows"])
     # The cluster stays the last column.
     profiles = profiles.add_column(profiles.num_columns - 1, "declared_otherwise", mismatches)
     if output is Format.table and not wide:
-        _print_compact(_FUNCTION_COLUMNS, profiles.to_pylist(), "functions", snapshot.clusters)
+        _print_compact(_FUNCTION_COLUMNS, _mark_predictions(profiles.to_pylist()), "functions", snapshot.clusters)
     else:
         _print_table(profiles, output, "functions")
     for note in _explain_missing_percentiles(profiles.to_pylist(), snapshot):
         _print_note(note, output)
-    if not len(profiles) and snapshot.models and filters["dominant"] is None and filters["node_type"] is None:
+    is_filtered = any(filters[name] is not None for name in ("dominant", "class", "node_type"))
+    if not len(profiles) and snapshot.models and not is_filtered:
         warn("no OpenWhisk function to list; omit --functions to list Deployments, Jobs and other workloads")
 
 

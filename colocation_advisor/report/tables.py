@@ -8,7 +8,8 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from featurestore.arrow_conversion import decode_dictionaries
-from featurestore.records.interference_classes import InterferenceClass
+from featurestore.records.interference_classes import CLASS_ORDER, InterferenceClass
+from featurestore.records.verdicts import PairStatus
 from featurestore.snapshot import Snapshot, iter_rows
 from jobs.runtime.filter_validation import check_parameters, parse_minimum
 
@@ -22,10 +23,11 @@ class TableSpec:
         summary: One-line description for the API reference.
         columns: Output columns in order. The last one is the cluster.
         filters: Maps a parameter to the column that must equal its value.
-        order: Sort keys, as pairs of column and direction.
+        order: Sort keys, as pairs of column and direction. The first one is the cluster.
         default_filters: Filter values that apply unless the caller overrides them.
         wide_columns: Additional columns for wide output.
         minimum_filters: Maps a parameter to the column that must be at least its value.
+        first: Maps a column to the values that come first within a cluster, in their order.
     """
 
     table: str
@@ -36,6 +38,7 @@ class TableSpec:
     default_filters: Mapping[str, str] = field(default_factory=dict)
     wide_columns: tuple[str, ...] = ()
     minimum_filters: Mapping[str, str] = field(default_factory=dict)
+    first: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
 
 
 #: Keyed by the table's name in the URL path.
@@ -45,15 +48,22 @@ TABLE_SPECS: Mapping[str, TableSpec] = {
         "List function profiles: interference class, resource usage classes and latency",
         (
             *("function", "dominant", "cpu", "memory", "network", "disk", "source"),
-            *("activations", "p50_ms", "p95_ms", "interference_class", "cluster"),
+            *("activations", "p50_ms", "p95_ms", "interference_class", "class_source", "cluster"),
         ),
-        {"cluster": "cluster", "function": "function", "node_type": "node_type", "dominant": "dominant"},
+        {
+            "cluster": "cluster",
+            "function": "function",
+            "node_type": "node_type",
+            "dominant": "dominant",
+            "class": "interference_class",
+        },
         (("cluster", "ascending"), ("function", "ascending")),
         {"node_type": ""},
         (
             *("node_type", "cpu_cores", "memory_bytes", "network_bytes_per_s", "disk_bytes_per_s"),
             *("cpu_seconds_per_run", "memory_bytes_p95", "network_bytes_per_run", "disk_bytes_per_run"),
         ),
+        first={"interference_class": CLASS_ORDER},
     ),
     "workloads": TableSpec(
         "workload_summaries",
@@ -61,13 +71,14 @@ TABLE_SPECS: Mapping[str, TableSpec] = {
         (
             *("workload", "dominant", "cpu", "memory", "network", "disk", "signal", "assessed", "reason"),
             *("interference_class", "slowdown_caused", "slowdown_suffered", "caused_through", "suffered_through"),
-            *("class_source", "class_reason"),
+            *("class_source", "class_reason", "noisy_probability", "sensitive_probability"),
             *("replicas", "requests", "mean_latency_s", "window_s", "latency_source"),
             *("cpu_limit_slowdown", "own_load_slowdown", "shared_backend_slowdown"),
             *("cpu_cores", "memory_bytes", "network_bytes_per_s", "disk_bytes_per_s", "cluster"),
         ),
-        {"cluster": "cluster", "workload": "workload", "dominant": "dominant"},
+        {"cluster": "cluster", "workload": "workload", "dominant": "dominant", "class": "interference_class"},
         (("cluster", "ascending"), ("workload", "ascending")),
+        first={"interference_class": CLASS_ORDER},
     ),
     "interference": TableSpec(
         "pairs",
@@ -87,6 +98,7 @@ TABLE_SPECS: Mapping[str, TableSpec] = {
         },
         (("cluster", "ascending"), ("slowdown", "descending"), ("victim", "ascending"), ("aggressor", "ascending")),
         minimum_filters={"min_slowdown": "slowdown", "min_probability": "probability"},
+        first={"status": (PairStatus.OBSERVED,)},
     ),
     "regions": TableSpec(
         "regions",
@@ -143,15 +155,19 @@ DECISION_SCHEMA = pa.schema(
 
 
 def read_function_profiles(snapshot: Snapshot) -> pa.Table:
-    """Return the snapshot's table of functions with the column ``interference_class``."""
-    summaries = iter_rows(snapshot["workload_summaries"], ("cluster", "workload", "interference_class"))
-    by_workload = {(row["cluster"], row["workload"]): row["interference_class"] for row in summaries}
+    """Return the snapshot's table of functions with the columns ``interference_class`` and ``class_source``."""
+    defaults = {"interference_class": InterferenceClass.UNKNOWN.value, "class_source": ""}
+    summaries = iter_rows(snapshot["workload_summaries"], ("cluster", "workload", *defaults))
+    by_workload = {(row["cluster"], row["workload"]): row for row in summaries}
     functions = snapshot["functions"]
-    classes = [
-        by_workload.get((row["cluster"], row["function"])) or InterferenceClass.UNKNOWN.value
+    profiles = [
+        by_workload.get((row["cluster"], row["function"]), defaults)
         for row in iter_rows(functions, ("cluster", "function"))
     ]
-    return functions.append_column("interference_class", pa.array(classes, pa.string()))
+    for column, default in defaults.items():
+        values = [profile[column] or default for profile in profiles]
+        functions = functions.append_column(column, pa.array(values, pa.string()))
+    return functions
 
 
 def select_rows(spec: TableSpec, snapshot: Snapshot, filters: Mapping[str, str], *, wide: bool = False) -> pa.Table:
@@ -180,4 +196,16 @@ def select_rows(spec: TableSpec, snapshot: Snapshot, filters: Mapping[str, str],
         table = table.filter(reduce(pc.and_, map(matches, filters)))
     *leading, cluster = spec.columns
     table = table.select([*leading, *(spec.wide_columns if wide else ()), cluster])
-    return decode_dictionaries(table).sort_by(list(spec.order))
+    return _sort_rows(decode_dictionaries(table), spec)
+
+
+def _sort_rows(table: pa.Table, spec: TableSpec) -> pa.Table:
+    columns = table.column_names
+    by_cluster, *by_content = spec.order
+    by_rank = []
+    for column, values in spec.first.items():
+        # All other values get a null, which is sorted last.
+        rank = pc.index_in(table[column], pa.array(values, pa.string()))
+        table = table.append_column(f"{column} rank", rank)
+        by_rank.append((f"{column} rank", "ascending"))
+    return table.sort_by([by_cluster, *by_rank, *by_content]).select(columns)

@@ -10,7 +10,7 @@ if it had at least a certain standard error (the floor):
 
 A floor has no further effect when it is applied twice, so any number of deployments cannot erase a clear slowdown.
 
-A victim keeps at most `EstimatorOptions.max_columns` aggressors: its clear slowdowns, and then those that it met most.
+A victim keeps at most `EstimatorOptions.max_columns` aggressors: first clear slowdowns, then those that it met most.
 """
 
 from collections.abc import Mapping, Sequence

@@ -29,7 +29,11 @@ class StepFunction:
     @classmethod
     def from_intervals(cls, start: Ints, end: Ints, value: Floats) -> "StepFunction":
         """Return the sum of the values of all intervals that contain each time. There must be at least one."""
-        units = np.rint(value * _RESOLUTION).astype(np.int64)
+        return cls.from_units(start, end, np.rint(value * _RESOLUTION).astype(np.int64))
+
+    @classmethod
+    def from_units(cls, start: Ints, end: Ints, units: Ints) -> "StepFunction":
+        """Like `from_intervals`, for integer values. `integral` and `units_before` then have their scale."""
         times = np.concatenate([start, end])
         order = np.argsort(times, kind="stable")
         return cls(times[order], np.cumsum(np.concatenate([units, -units])[order]))
@@ -45,7 +49,11 @@ class StepFunction:
 
     def before(self, time: Ints) -> Floats:
         """Return the value just before each time."""
-        return self.units[np.searchsorted(self.times, time) - 1] / _RESOLUTION  # Index -1 gives the final zero.
+        return self.units_before(time) / _RESOLUTION
+
+    def units_before(self, time: Ints) -> Ints:
+        """Return the `units` just before each time."""
+        return self.units[np.searchsorted(self.times, time) - 1]  # Index -1 gives the final zero.
 
     def integral(self, time: Ints) -> Ints:
         """Return the integral up to each time, in microseconds times an arbitrary constant."""

@@ -100,7 +100,9 @@ def build_interference_profiles(
 def _select_estimates(pairs: pa.Table, window_pairs: pa.Table) -> pd.DataFrame:
     """Return the estimates for two different workloads, with the resource that the window model names."""
     keys = ["victim", "aggressor"]
-    rows = to_frame(pairs.select([*keys, "status", "verdict", "slowdown", "probability", "effective_overlaps", "signal"]))
+    rows = to_frame(
+        pairs.select([*keys, "status", "verdict", "slowdown", "probability", "effective_overlaps", "signal"])
+    )
     rows = rows[rows["victim"] != rows["aggressor"]]
     resources = to_frame(window_pairs.select([*keys, "resource"]))
     return rows.dropna(subset="slowdown").merge(resources, how="left", on=keys)

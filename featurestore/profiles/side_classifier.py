@@ -24,7 +24,7 @@ _SIGNIFICANCE: Final = 0.01
 #: A function whose side is undecided rarely has more observed pairs, so the examples are limited to as many.
 _MAX_PAIRS: Final = 2
 #: Inverse strength of the penalty on the standardised features.
-_INVERSE_PENALTY: Final = 2.0
+_INVERSE_PENALTY: Final = 5.0
 _LEVELS: Final = {"low": 0.0, "medium": 1.0, "high": 2.0}
 
 
@@ -53,8 +53,8 @@ def predict_side(usage: pd.DataFrame, pairs: pd.DataFrame, labels: dict[str, boo
 
     Args:
         usage: The model's table of functions for all node types, indexed by name.
-        pairs: The observed pairs, with the columns ``probability`` and ``effective_overlaps``, indexed by the function
-            whose side is predicted.
+        pairs: The observed pairs, with the columns ``probability`` and ``effective_overlaps``, indexed by the
+            function whose side is predicted.
         labels: Whether the side is high, for the workloads in which it was measured.
     """
     features = _build_usage_features(usage)
@@ -68,7 +68,9 @@ def predict_side(usage: pd.DataFrame, pairs: pd.DataFrame, labels: dict[str, boo
     had_skill = False
 
     # The skill is tested only with the kinds of data that the targets have.
-    groups = [group.dropna(axis="columns") for _, group in targets.groupby([targets[name].isna() for name in targets])]
+    groups = [
+        group.dropna(axis="columns") for _, group in targets.groupby([targets[name].isna() for name in targets])
+    ]
     for group in sorted(groups, key=len):
         examples = features.loc[is_example, group.columns].dropna(how="all")
         is_high = np.array([labels[name] for name in examples.index], bool)

@@ -48,7 +48,8 @@ VIEWS: Final[Mapping[str, str]] = {
         )
         SELECT cluster, workload, is_function, dominant, cpu, memory, network, disk,
             cpu_cores, memory_bytes, network_bytes_per_s, disk_bytes_per_s,
-            interference_class, class_source, slowdown_caused, slowdown_suffered
+            interference_class, class_source, slowdown_caused, slowdown_suffered,
+            noisy_probability, sensitive_probability
         FROM (FROM functions UNION ALL BY NAME FROM others) AS p {_OF_ACTIVE_MODEL}
         LEFT JOIN interference_profiles USING (model, cluster, workload)
     """,

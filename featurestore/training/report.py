@@ -104,7 +104,9 @@ def build_report(
         functions=result.metrics["functions"],
         pairs=result.metrics["pairs"],
         attribution=result.metrics["attribution"],
-        message=_join(_describe_progress(result, model), *result.metrics.get("damage", ()), *problems, held_back.message),
+        message=_join(
+            _describe_progress(result, model), *result.metrics.get("damage", ()), *problems, held_back.message
+        ),
         seconds=duration.total_seconds(),
         held_back=held_back.reason,
         changed=result.changed,

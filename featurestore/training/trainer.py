@@ -152,6 +152,8 @@ class Trainer:
 
 def _add_interference_profiles(result: TrainingResult) -> TrainingResult:
     tables = result.tables
-    profiles, skill = build_interference_profiles(tables["pairs"], result.details["window_pairs"], tables["functions"])
+    profiles, skill = build_interference_profiles(
+        tables["pairs"], result.details["window_pairs"], tables["functions"]
+    )
     details = {**result.details, "interference_profiles": profiles}
     return replace(result, details=details, metrics={**result.metrics, "classifier": skill})

@@ -64,7 +64,9 @@ def run_training(
         plan = partial(update_findings, settings, session, cluster)
         engine = engine or choose_engine(settings.learn.spark_master)
         try:
-            report = Trainer(session, config, cluster, now, engine, progress, plan).train(full=full, deadline=deadline)
+            report = Trainer(session, config, cluster, now, engine, progress, plan).train(
+                full=full, deadline=deadline
+            )
         except PermanentError as error:
             at = now()
             run = queries.JobRun(cluster, "learn", at, at, outcome="failed", reason=error.reason, message=str(error))

@@ -4,6 +4,7 @@ import math
 from collections.abc import Collection, Mapping
 from typing import Final, Literal, get_args
 
+from featurestore.records.interference_classes import InterferenceClass
 from featurestore.records.verdicts import PairStatus, Verdict
 from pipeline.errors import BadInput
 from rules.regions.model import State
@@ -17,6 +18,7 @@ ENUM_PARAMETERS: Final[Mapping[str, tuple[str, ...]]] = {
     "status": tuple(status.value for status in PairStatus),
     "verdict": tuple(verdict.value for verdict in Verdict),
     "dominant": get_args(Dominant),
+    "class": tuple(name.value for name in InterferenceClass),
     "mode": MODES,
     "outcome": get_args(Outcome),
     "state": tuple(state.value for state in State),

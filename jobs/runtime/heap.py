@@ -1,6 +1,8 @@
-"""A setting of the memory allocator. It affects the whole process, so only entry points apply it."""
+"""Settings of the memory management. They affect the whole process, so only entry points apply them."""
 
+import atexit
 import ctypes
+import gc
 import platform
 
 
@@ -9,3 +11,9 @@ def limit_heap_growth() -> None:
     if platform.libc_ver()[0] == "glibc":
         ctypes.CDLL(None).mallopt(-3, 4 << 20)  # M_MMAP_THRESHOLD
         ctypes.CDLL(None).mallopt(-1, 8 << 20)  # M_TRIM_THRESHOLD
+
+
+def collect_garbage_rarely() -> None:
+    """Keep the cycle collector from scanning the many objects of the imported libraries again and again."""
+    gc.set_threshold(50_000, 20, 20)
+    atexit.register(gc.freeze)  # The interpreter would scan them several times more as it exits.

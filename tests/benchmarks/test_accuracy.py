@@ -77,7 +77,13 @@ def test_an_uncertain_measurement_is_no_target() -> None:
 
 def test_the_tolerance_of_a_simulation_is_two_standard_errors() -> None:
     runs = [{"recall": Score(value, Best.HIGH)} for value in (0.75, 0.85, np.nan)]
-    assert summarize(runs) == {"recall": Summary(0.8, Best.HIGH, 0.1)}
+    assert summarize(runs) == {"recall": Summary(0.8, Best.HIGH, 0.1, worst=0.75)}
+
+
+@pytest.mark.parametrize(("best", "cell"), [(Best.HIGH, "[0.70]"), (Best.LOW, "[1.50]"), (Best.ONE, "[1.50]")])
+def test_the_worst_seed_follows_the_mean(best: Best, cell: str) -> None:
+    figures = summarize([{"size": Score(value, best)} for value in (0.8, 1.5, 0.7)])
+    assert f"| 1.00 {cell} |" in results.format_table({"row": results.RowResult("c", [1, 2, 3], figures)}, {})
 
 
 @pytest.mark.parametrize(("values", "one_case", "tolerance"), [([1], 0.1, 0.1), ([1], 0.5, 0.25), ([0, 0.8], 0, 0.1)])

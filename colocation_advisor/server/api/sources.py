@@ -8,7 +8,7 @@ from typing import Final
 import msgspec
 from litestar import Router, get
 
-from featurestore.snapshot import NEVER, Snapshot
+from featurestore.snapshot import NEVER, OUT_OF_TIME, Snapshot
 from jobs.config import Settings
 from jobs.runtime.litestar_setup import HttpRequest, read_query
 from jobs.runtime.status_files import SourceHealth, latest_health, read_shared_status
@@ -42,6 +42,8 @@ class Sources(msgspec.Struct, frozen=True):
     """The current snapshot and the health of all sources.
 
     `created` and `age_s` are null if the snapshot is unreadable. `models` maps each cluster to its active model.
+    `training_behind_s` has the clusters whose last training ran out of time, with the age in seconds of the newest
+    data in their model, or null without a model.
     """
 
     snapshot: str
@@ -53,6 +55,7 @@ class Sources(msgspec.Struct, frozen=True):
     models: dict[str, str]
     total: int
     items: list[Source]
+    training_behind_s: dict[str, float | None] = msgspec.field(default_factory=dict)
 
 
 def create_router(get_sources: Callable[[], Sources]) -> Router:
@@ -74,9 +77,23 @@ def create_router(get_sources: Callable[[], Sources]) -> Router:
 def read_sources(get_snapshot: Callable[[], Snapshot], settings: Settings, directory: Path | None) -> Sources:
     """Report the present health. The supervisor's shared `directory` is fresher than the snapshot."""
     snapshot = get_snapshot()
-    health = latest_health(snapshot, read_shared_status(directory))
+    status = read_shared_status(directory)
+    health = latest_health(snapshot, status)
+    training = status.jobs.get("learn") if status else None
+    was_killed = training is not None and training.last_seconds >= settings.schedule.job_limit.total_seconds()
     intervals = {name: value for name, value in settings.schedule if isinstance(value, timedelta)}
-    return build_sources_report(snapshot, health, settings.advice.stale_after, datetime.now(UTC), intervals)
+    now = datetime.now(UTC)
+    report = build_sources_report(snapshot, health, settings.advice.stale_after, now, intervals)
+    late = {entry.cluster for entry in health if was_killed or entry.reason == OUT_OF_TIME}
+    behind = {cluster: _measure_model_age(snapshot, cluster, now) for cluster in sorted(late)}
+    return msgspec.structs.replace(report, training_behind_s=behind)
+
+
+def _measure_model_age(snapshot: Snapshot, cluster: str, now: datetime) -> float | None:
+    if fitted_until := snapshot.learning.get(cluster, {}).get("activations", {}).get("fitted_until"):
+        return max(0.0, now.timestamp() - fitted_until)
+    has_windows = cluster in snapshot.models and len(snapshot["workload_assessments"]) > 0
+    return max(0.0, (now - snapshot.created).total_seconds()) if has_windows else None
 
 
 def build_sources_report(

@@ -23,6 +23,8 @@ def render_health(context: Context) -> Content:
             "warning",
             "The results are stale, so the webhook no longer separates noisy neighbours.",
         )
+    if context.cluster in report.training_behind_s:
+        yield element("p", "warning", _describe_backlog(report.training_behind_s[context.cluster]))
     yield tiles(
         {
             "Sources that work": f"{working} of {len(sources)}",
@@ -67,6 +69,16 @@ def render_warnings(context: Context) -> Content:
             yield element(
                 "p", "problem", f"{describe_halt(trial)} ", element("code", "", format_reset_command(trial))
             )
+
+
+def _describe_backlog(behind_s: float | None) -> str:
+    state = "nothing has been fitted yet"
+    if behind_s is not None:
+        state = f"the model in use is {format_duration(behind_s)} behind"
+    return (
+        f"The last training ran out of time, and {state}. The next training continues its work."
+        " If this recurs, raise schedule.job_limit or the CPU request."
+    )
 
 
 def _age_cell(age_s: float | None) -> Cell:

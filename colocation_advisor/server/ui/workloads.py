@@ -47,7 +47,14 @@ from colocation_advisor.server.ui.placement import list_decisions
 from featurestore.findings.ranking import suggest_workloads
 from featurestore.findings.service_explanation import describe_workload
 from featurestore.records.findings import NoisyNeighbour
-from featurestore.records.interference_classes import InterferenceClass, describe_profile
+from featurestore.records.interference_classes import (
+    CLASS_ORDER,
+    InterferenceClass,
+    count_classes,
+    describe_classifier,
+    describe_profile,
+    label_class,
+)
 from featurestore.records.verdicts import Reason, Verdict
 from pipeline.errors import ColocationError
 from pipeline.formats import capitalize, format_cores, format_lost
@@ -57,7 +64,7 @@ _VERDICT_ORDER: Final = (Verdict.SUSPECTED, Verdict.UNKNOWN, Verdict.CLEARED)
 
 
 def render_workloads(context: Context) -> Content:
-    """List the profiles, beginning with the workloads that lose or cost the most time."""
+    """List the profiles, beginning with the noisy and sensitive workloads that lose or cost the most time."""
     suffered = group_pairs("victim", context.findings.supported)
     caused = group_pairs("aggressor", context.findings.supported)
     roles = {"aggressor": caused, "victim": suffered}
@@ -66,12 +73,21 @@ def render_workloads(context: Context) -> Content:
     has_classes = any(row["interference_class"] != InterferenceClass.UNKNOWN for row in profiles.values())
     headers = []
     rows = []
-    for name in sorted(profiles, key=lambda name: -measure_loss(suffered[name] + caused[name])):
+
+    def rank(name: str) -> tuple[bool, float, int]:
+        own_class = profiles[name]["interference_class"] or InterferenceClass.UNKNOWN
+        is_ordinary = own_class in (InterferenceClass.NEUTRAL, InterferenceClass.UNKNOWN)
+        return is_ordinary, -measure_loss(suffered[name] + caused[name]), CLASS_ORDER.index(own_class)
+
+    selected_class = context.query.get("class")
+    for name in sorted(profiles, key=rank):
         profile = profiles[name]
+        if selected_class and profile["interference_class"] != selected_class:
+            continue
         cells = {
             "Workload": workload_cell(context, name),
             "Found as": Cell(" and ".join(role for role, pairs in roles.items() if pairs[name]) or "-"),
-            "Class": Cell(profile["interference_class"] or "unknown"),
+            "Class": Cell(label_class(profile)),
             "#Delay from neighbours": _loss_cell(suffered[name], largest_s),
             "#Delay caused": _loss_cell(caused[name], largest_s),
             "Main resource": Cell(profile["dominant"] or "-"),
@@ -86,10 +102,12 @@ def render_workloads(context: Context) -> Content:
         headers = list(cells)
         rows.append(list(cells.values()))
     yield element("h1", "", "Workloads")
+    if has_classes:
+        yield from _render_classes(context, list(profiles.values()))
     yield note(
         "A noisy workload slows its neighbours down by 5 % or more on average. A sensitive workload is slowed down"
         " that much by its neighbours. The class is unknown until the advisor has seen the workload next to busy"
-        " neighbours several times."
+        " neighbours several times, or can predict a function's class from its usage."
     )
     yield note(
         "Delays add up the extra time of all requests. CPU and memory are what a busy pod uses (its 90th percentile),"
@@ -97,9 +115,21 @@ def render_workloads(context: Context) -> Content:
     )
     if profiles and not has_classes:
         yield from link_served_cluster(context, "No workload here has a class yet. See also the cluster ")
-    yield from render_listings(
-        context, Listing("Profiles", headers, rows, "Profiles appear after the first training.")
-    )
+    empty = "No workload has this class." if profiles else "Profiles appear after the first training."
+    yield from render_listings(context, Listing("Profiles", headers, rows, empty))
+
+
+def _render_classes(context: Context, profiles: Sequence[Row]) -> Content:
+    """Show the size of each class, links that filter by class, and the accuracy of the predictions."""
+    counts = count_classes(profiles)
+    yield tiles({capitalize(name): count for name, count in counts.items()})
+    links: list[Element | str] = ["Show: "]
+    for name in counts:
+        links += [context.link(name, "workloads", **{"class": name}), ", "]
+    yield element("p", "", *links, context.link("all", "workloads"))
+    figures = context.snapshot.learning.get(context.cluster, {}).get("classifier", {})
+    if figures and not context.selection.is_restricted:
+        yield note(describe_classifier(figures))
 
 
 def render_workload(context: Context) -> Content:

@@ -40,7 +40,9 @@ class ClusterActivity:
     def measure(self, start: Ints, end: Ints, columns: Ints) -> ClusterConcurrency:
         """Return the mean concurrency during each interval, of all functions together and of those in `columns`."""
         end = np.maximum(end, start + MIN_DURATION_US)
-        per_function = np.zeros((len(columns), len(start)), np.float32)  # Filling rows is faster than filling columns.
+        per_function = np.zeros(
+            (len(columns), len(start)), np.float32
+        )  # Filling rows is faster than filling columns.
         for index, code in enumerate(columns.tolist()):
             if code in self._by_function:
                 per_function[index] = self._by_function[code].mean(start, end)

@@ -23,6 +23,7 @@ from scipy import sparse
 
 from featurestore.array_types import OPEN_END, Counts, Floats, Ids, Ints, Mask
 from featurestore.numeric.grouping import expand_ranges, group_by_code
+from featurestore.numeric.step_function import StepFunction
 
 #: Longest supported time span in microseconds (36,000 years). Longer spans could overflow.
 _MAX_SPAN_US = 1 << 60
@@ -147,26 +148,29 @@ def _index_type(functions: int) -> type[Any]:
 
 
 def _sweep_node(members: Ids, start: Ints, end: Ints, function: Ids, weight: Ints, functions: int) -> Exposure:
-    """Compute the overlaps between the activations of one node. All arrays contain only that node's activations."""
+    """Compute the overlaps between the activations of one node. The arrays hold only those, sorted by their end."""
     is_instant = end == start
     weight = np.where(is_instant, 0, weight)
     end = end + is_instant  # Nothing changes within a microsecond, so its mean is the count at that instant.
     length = end - start
-    times, rank = np.unique(np.concatenate([start, end]), return_inverse=True)
-    start_rank, end_rank = np.split(rank, 2)
-    elapsed = np.diff(times, prepend=times[0])
+    # The ends ascend, and so does the earliest start of all later activations. They bound the range of activations
+    # that can overlap a given one, so that a rare function costs little on a busy node.
+    earliest_start = np.minimum.accumulate(start[::-1])[::-1]
+    first = np.searchsorted(end - is_instant, start)
+    stop = np.maximum.accumulate(np.searchsorted(earliest_start, end))
 
     columns = []
-    for code in np.unique(function):
-        own = np.flatnonzero(function == code)
-        running = _count_running(start_rank[own], end_rank[own], weight[own], len(times))
-        integral = np.cumsum(running * elapsed)
-        overlap = integral[end_rank] - integral[start_rank]
-        overlap[own] -= weight[own] * length[own]
-        exposed = np.flatnonzero(overlap > 0)
-        own_weight = np.where(function[exposed] == code, weight[exposed], 0)
-        others_at_end = running[end_rank[exposed]] - own_weight
-        columns.append((exposed, np.full(len(exposed), code), overlap[exposed] / length[exposed], others_at_end))
+    by_function, offsets = group_by_code(function)
+    for code in np.flatnonzero(np.diff(offsets)).tolist():
+        own = by_function[offsets[code] : offsets[code + 1]]
+        nearby = _unite_ranges(first[own], stop[own])
+        running = StepFunction.from_units(start[own], end[own], weight[own])
+        own_weight = np.where(function[nearby] == code, weight[nearby], 0)
+        overlap = running.integral(end[nearby]) - running.integral(start[nearby]) - own_weight * length[nearby]
+        is_exposed = overlap > 0
+        exposed = nearby[is_exposed]
+        others_at_end = running.units_before(end[exposed]) - own_weight[is_exposed]
+        columns.append((exposed, np.full(len(exposed), code), overlap[is_exposed] / length[exposed], others_at_end))
 
     row, column, values, end_counts = map(np.concatenate, zip(*columns, strict=True))
     by_row = np.argsort(row, kind="stable")
@@ -179,12 +183,11 @@ def _sweep_node(members: Ids, start: Ints, end: Ints, function: Ids, weight: Int
     )
 
 
-def _count_running(start_rank: Ints, end_rank: Ints, weight: Ints, n_times: int) -> Ints:
-    """Return the weight of the activations that run just before each of a node's distinct times."""
-    change = np.zeros(n_times + 1, np.int64)
-    np.add.at(change, start_rank + 1, weight)
-    np.subtract.at(change, end_rank + 1, weight)
-    return np.cumsum(change[:-1])
+def _unite_ranges(first: Ints, stop: Ints) -> Ints:
+    """Return the ascending integers that lie in any of the ranges. `stop` must ascend."""
+    first = np.minimum.accumulate(first[::-1])[::-1]
+    first = np.maximum(first, np.append(0, stop[:-1]))
+    return expand_ranges(first, np.maximum(stop - first, 0))
 
 
 def _concatenate(parts: deque[Exposure], functions: int) -> Exposure:

@@ -38,9 +38,6 @@ from featurestore.functions.types import (
 from featurestore.records.verdicts import THRESHOLDS, PairStatus, Reason, Verdict
 from featurestore.verdict_rules import PairChecks, decide
 
-#: Evidence and predictions improve each other, and have converged after this many rounds.
-PREDICTION_ROUNDS = 2
-
 #: Added to the log odds of pairs with too little data. Weak effects look harmless in the evidence, so the estimated
 #: share of interfering pairs is too low. The value was tuned on simulated clusters.
 _UNSEEN_LOG_ODDS_BIAS = 0.2
@@ -49,6 +46,8 @@ _UNSEEN_LOG_ODDS_BIAS = 0.2
 #: needs a Bayes factor of 3, the least that counts as positive evidence.
 #: See Kass and Raftery, J. Am. Statist. Assoc. 90 (1995) 773.
 _MAX_OBSERVED_PRIOR = 0.75
+
+_PRIOR_GRID = np.linspace(0.0, 1.0, 2001)
 
 #: A caller's slowdown is attributed to its callee if it is below this fraction of the callee's.
 _MAX_PASSED_ON = 0.8
@@ -123,14 +122,12 @@ def fit_pair_prior(
     The probabilities are calibrated and out-of-fold, so they can serve as priors. The result is None if too few pairs
     have data.
     """
-    prior: PairPredictions | None = None
-    for round_number in range(PREDICTION_ROUNDS):
-        evidence, share = compute_evidence(fits, options, prior)
-        prior = predict_pairs(evidence, profiles, share, trees=round_number == PREDICTION_ROUNDS - 1)
-        if prior is not None:
-            calibration = calibrate(prior.lookup(evidence.victim, evidence.aggressor), evidence.log_odds)
-            prior = replace(prior, probability=calibration.apply(prior.probability))
-    return prior
+    evidence, share = compute_evidence(fits, options)
+    prior = predict_pairs(evidence, profiles, share)
+    if prior is None:
+        return None
+    calibration = calibrate(prior.lookup(evidence.victim, evidence.aggressor), evidence.log_odds)
+    return replace(prior, probability=calibration.apply(prior.probability))
 
 
 def measure_calibration(
@@ -192,7 +189,7 @@ def classify_pairs(
     unseen_prior = special.expit(special.logit(pair_prior) + _UNSEEN_LOG_ODDS_BIAS)
     pair_prior = np.where(has_enough_data, np.minimum(pair_prior, _MAX_OBSERVED_PRIOR), unseen_prior)
     tail, cautious_tail = _weigh_tail_effects(posterior.corrected_fits, pairs)
-    summary = np.array(summarize_posterior(mixture, estimate, error, pair_prior, options.interval, tail[:, :3]))
+    summary = _summarize_pairs(mixture, estimate, error, pair_prior, options.interval, tail[:, :3])
     # The error scale is fitted mostly to harmless pairs, whose errors are smaller than those of interfering ones.
     rows = np.flatnonzero(np.isfinite(estimate) & (np.maximum(summary[0], cautious_tail[:, 0]) > 0.01))
     unscaled = replace(mixture, error_scale=max(mixture.error_scale, 1.0))
@@ -233,7 +230,8 @@ def classify_pairs(
         is_left_out=is_left_out,
     )
     reasons = decide(checks)
-    is_withheld = np.array([reason.status in (PairStatus.UNKNOWN, PairStatus.RELATED) for reason in reasons], bool)
+    withheld = {reason for reason in Reason if reason.status in (PairStatus.UNKNOWN, PairStatus.RELATED)}
+    is_withheld = np.array([reason in withheld for reason in reasons], bool)
     for values in (probability, slowdown, low, high, slowdown_p95):
         values[is_withheld] = np.nan
     return PairTable(
@@ -251,6 +249,18 @@ def classify_pairs(
         placebo_se=pairs.placebo_se,
         slowdown_p95=slowdown_p95,
     )
+
+
+def _summarize_pairs(
+    mixture: Mixture, estimate: Floats, error: Floats, prior: Floats, interval: float, tail: Floats
+) -> Floats:
+    """Apply `summarize_posterior`. Most pairs have only a prior, so their results are interpolated in a table."""
+    no_data = np.full(len(_PRIOR_GRID), np.nan)
+    table = summarize_posterior(mixture, no_data, no_data, _PRIOR_GRID, interval)
+    summary = np.array([np.interp(prior, _PRIOR_GRID, values) for values in table])
+    rows = np.flatnonzero(np.isfinite(estimate) | (tail[:, 0] > 0))
+    summary[:, rows] = summarize_posterior(mixture, estimate[rows], error[rows], prior[rows], interval, tail[rows])
+    return summary
 
 
 def _pair_keys(victim: Ints | int, aggressor: Ints | int) -> Ints:

@@ -83,6 +83,10 @@ def fit_victim(design: VictimDesign, options: EstimatorOptions | None = None) ->
         return replace(fit, reason="constant duration")
     if len(aggressors) == 0:
         return replace(fit, reason="no neighbours")
+    # None of its pairs could get a verdict. The only slice of a history is fitted again when it grows or ends, so
+    # these activations still count then. In one of several slices, they would be lost.
+    if not options.pooled and np.max(fit.effective_overlaps / design.work_share) < options.min_overlaps:
+        return replace(fit, reason="too few activations")
 
     exposures = select_exposures(design, rows, aggressors, pool_others=True)
     estimate, covariates = _regress(design, rows, aggressors, exposures, options)
