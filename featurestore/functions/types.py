@@ -47,7 +47,8 @@ class EstimatorOptions:
         iterations: Maximum number of IRLS iterations.
         pooled: Whether the fit will be pooled with those of other slices of time. See `coefficient_estimation`.
         valley_se: Standard errors by which the density between two modes of the duration must fall.
-        tolerance: The iterations stop when every step is below this fraction of its standard error.
+        tolerance: The iterations stop when every step is below this fraction of its standard error. Coefficients
+            that decide no verdict need less precision; see `regression.irls`.
     """
 
     min_rows: int = 20
@@ -65,10 +66,10 @@ class EstimatorOptions:
     pseudo: float = 4.0
     common_sd: float = 0.015
     blocks: int = 24
-    iterations: int = 10
+    iterations: int = 25
     pooled: bool = False
     valley_se: float = 2.5
-    tolerance: float = 0.25
+    tolerance: float = 0.02
 
     def for_pooling(self) -> "EstimatorOptions":
         """Return the options for one of several slices.

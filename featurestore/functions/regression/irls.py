@@ -34,6 +34,9 @@ _NULL_SCALE_ROWS = 10.0
 _MIN_CLASS_ROWS = 20
 #: The separate noise levels are estimated once, after this many iterations. Convergence is tested only afterwards.
 _WARM_UP_ITERATIONS = 2
+#: A slowdown needs `EstimatorOptions.tolerance` if it can get a verdict, and exceeds both its standard error and the
+#: minimum effect. For all other coefficients, this tolerance is enough.
+_ROUGH_TOLERANCE = 0.5
 #: Prior precision of a fixed effect.
 _FIXED_PRECISION = 1e-9
 #: Fractions of a step that the line search tries, in order.
@@ -130,6 +133,9 @@ def run_irls(problem: RegressionProblem, options: EstimatorOptions) -> SolverRes
         prior_precision[effect.columns] = effect.prior_sd**-2.0
         is_fixed[effect.columns] = False
 
+    overlaps = problem.exposures.matrix.sum(axis=0)
+    can_get_verdict = np.append(np.zeros(q, np.bool_), overlaps >= options.min_overlaps)
+
     current = _evaluate(problem, _fit_fixed_effects(problem, is_fixed), options)
     residual = current.residual
     relative_noise = np.ones(n)
@@ -171,10 +177,12 @@ def run_irls(problem: RegressionProblem, options: EstimatorOptions) -> SolverRes
                 relative_noise *= _relative_noise(residual / relative_noise, problem.has_input_size)
             residual = current.residual / relative_noise
             scale = _robust_scale(residual)
-        elif iteration > _WARM_UP_ITERATIONS and np.all(
-            np.abs(step) < options.tolerance * scale * np.sqrt(unit_variance)
-        ):
-            break
+        elif iteration > _WARM_UP_ITERATIONS:
+            error = scale * np.sqrt(unit_variance)
+            may_harm = can_get_verdict & (current.coefficients > np.maximum(error, options.min_effect))
+            tolerance = np.where(may_harm, options.tolerance, max(options.tolerance, _ROUGH_TOLERANCE))
+            if np.all(np.abs(step) < tolerance * error):
+                break
 
     return SolverResult(
         coefficients=current.coefficients,

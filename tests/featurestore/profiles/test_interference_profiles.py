@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from featurestore.profiles.interference_profiles import build_interference_profiles
-from featurestore.records.interference_classes import describe_profile
+from featurestore.records.interference_classes import describe_classifier, describe_profile
 from tests.support.snapshots import table
 
 
@@ -20,7 +20,7 @@ def all_pairs(names, **slowdowns):
 
 def build(pairs, usage=None, window_pairs=()):
     functions = [{"function": name, "node_type": "", **amounts} for name, amounts in (usage or {}).items()]
-    profiles = build_interference_profiles(
+    profiles, _ = build_interference_profiles(
         table("pairs", pairs), table("window_pairs", window_pairs), table("functions", functions)
     )
     return {row["workload"]: row for row in profiles.to_pylist()}
@@ -78,24 +78,74 @@ def test_a_resource_is_named_only_if_no_other_explains_the_slowdowns(cores, reso
     assert profiles["a"]["suffered_through"] == profiles["g"]["caused_through"] == resource
 
 
-def predict(cores):
-    """Profile a ring of functions in which every second one slows down the next, and three new functions."""
+def build_cluster(cores, pairs=(), usage=None):
+    """Every second function slows down all the others, which are the sensitive ones. Some functions are new."""
     names = [f"f{index}" for index in range(len(cores))]
-    pairs = [pair(names[index - 1], name, 0.25 * (index % 2)) for index, name in enumerate(names)]
-    usage = {name: {"cpu_cores": amount} for name, amount in zip(names, cores, strict=True)}
-    return build(pairs, usage | {"light": {"cpu_cores": 1}, "heavy": {"cpu_cores": 2}, "blank": {}})
+    measured = [
+        pair(victim, aggressor, 0.5 * (column % 2 > row % 2))
+        for row, victim in enumerate(names)
+        for column, aggressor in enumerate(names)
+    ]
+    usage = {name: {"cpu_cores": amount} for name, amount in zip(names, cores, strict=True)} | (usage or {})
+    usage |= {"light": {"cpu_cores": 1}, "heavy": {"cpu_cores": 4}, "between": {"cpu_cores": 2}, "blank": {}}
+    return [*measured, *pairs], usage
+
+
+def predict(cores, pairs=(), usage=None):
+    return build(*build_cluster(cores, pairs, usage))
 
 
 @pytest.mark.slow
 def test_a_new_function_gets_the_class_of_those_with_similar_usage():
-    profiles = predict(np.tile([1, 2], 10))
+    profiles = predict(np.tile([1, 4], 10))
     assert describe_profile(profiles["heavy"]) == "noisy: predicted from functions with similar usage"
     assert profiles["light"]["interference_class"] == "sensitive"
     assert outcome(profiles["blank"]) == ("unknown", "no_usage")
+    # Two cores are halfway between both classes on the log scale.
+    assert outcome(profiles["between"]) == ("unknown", "in_doubt")
+    assert profiles["between"]["noisy_probability"] == pytest.approx(0.5, abs=0.15)
+
+
+@pytest.mark.slow
+def test_a_measured_side_is_kept_and_the_other_is_completed():
+    harmless = [pair(victim, "heavy", 0.0) for victim in ("f0", "f2", "f4")]
+    profile = predict(np.tile([1, 4], 10), harmless)["heavy"]
+    assert (profile["interference_class"], profile["class_source"]) == ("neutral", "predicted")
+    assert profile["noisy_probability"] is None and profile["sensitive_probability"] < 0.2
+
+
+@pytest.mark.slow
+def test_a_suspected_pair_raises_the_probability_and_rules_out_neutral():
+    profiles = predict(
+        np.tile([1, 4], 10), [pair("f0", "suspect", 0.4, probability=0.8)], {"suspect": {"cpu_cores": 1}}
+    )
+    assert profiles["suspect"]["noisy_probability"] > profiles["light"]["noisy_probability"]
+    assert outcome(profiles["suspect"]) == ("sensitive", "may_be_noisy")
+
+
+@pytest.mark.slow
+def test_declared_levels_predict_a_function_without_amounts():
+    levels = {f"f{index}": {"cpu": "high" if index % 2 else "low"} for index in range(20)}
+    assert predict([1] * 20, usage=levels | {"new": {"cpu": "high"}})["new"]["interference_class"] == "noisy"
 
 
 @pytest.mark.slow
 def test_nothing_is_predicted_without_skill_or_examples():
-    assert outcome(predict(np.repeat([1, 2], 10))["heavy"]) == ("unknown", "no_skill")
-    assert outcome(predict([1, 2])["heavy"]) == ("unknown", "too_few_examples")
+    assert outcome(predict(np.repeat([1, 4], 10))["heavy"]) == ("unknown", "no_skill")
+    assert outcome(predict([1, 4, 1, 4, 1])["heavy"]) == ("unknown", "too_few_examples")
     assert outcome(predict([])["heavy"]) == ("unknown", "too_few_examples")
+    all_neutral = build(
+        all_pairs("abcdefghijklmnop"), {name: {"cpu_cores": ord(name)} for name in "abcdefghijklmnopq"}
+    )
+    assert outcome(all_neutral["q"]) == ("unknown", "too_few_examples")
+
+
+@pytest.mark.slow
+def test_reports_the_cross_validated_accuracy():
+    """Two of 40 functions use as much CPU as the other class."""
+    pairs, usage = build_cluster([4, 1, *np.tile([1, 4], 19)])
+    functions = [{"function": name, "node_type": "", **amounts} for name, amounts in usage.items()]
+    _, skill = build_interference_profiles(
+        table("pairs", pairs), table("window_pairs", ()), table("functions", functions)
+    )
+    assert describe_classifier(skill).endswith("noisy 95 % of 40, sensitive 95 % of 40.")

@@ -1,16 +1,19 @@
 """Training in slices on a real store: what is fitted again, and what is remembered."""
 
 import datetime as dt
+import time
 from dataclasses import dataclass, field
 
 import numpy as np
 import pyarrow as pa
+import pyarrow.compute as pc
 import pytest
 
 from featurestore.registry import slices
 from featurestore.registry.snapshot_file import load_snapshot
 from featurestore.store.database import Store
 from featurestore.training import function_training
+from featurestore.training.engines import slice_fit
 from featurestore.training.engines.local import LocalEngine
 from jobs.config import LearnSettings, Settings, StoreSettings
 from jobs.history import importing, learn
@@ -93,9 +96,24 @@ def fresh(tmp_path_factory):
     return pairs
 
 
-def test_new_data_refits_only_the_open_slice(installation, fresh):
+def record_calls(monkeypatch, module, name):
+    """Return a list that receives the positional arguments of each call of a function."""
+    calls = []
+    function = getattr(module, name)
+
+    def record(*args, **keywords):
+        calls.append(args)
+        return function(*args, **keywords)
+
+    monkeypatch.setattr(module, name, record)
+    return calls
+
+
+def test_new_data_refits_and_pools_only_the_open_slice(installation, fresh, monkeypatch):
     installation.learn(10, simulate(range(10)))
+    loaded = record_calls(monkeypatch, slices, "load_slice")
     assert installation.learn(11, simulate([10])) == fresh
+    assert {part.since for _, part, _ in loaded} == {BEGIN_US + 9 * DAY // dt.timedelta(microseconds=1)}
     assert installation.fitted == [9] and installation.count_slices() == 4
     installation.learn(11.001)
     assert not installation.fitted and not installation.report.changed
@@ -171,6 +189,73 @@ def test_an_aggressor_that_has_become_harmless_is_cleared_within_three_days(inst
 
 
 def test_purge_deletes_the_slices(installation):
-    installation.learn(1, simulate([0]))
+    installation.learn(1, simulate([0]), deadline=time.monotonic())
+    installation.learn(1, deadline=time.monotonic())
+    installation.learn(2, simulate([1]), deadline=time.monotonic())
+    assert installation.count_slices() == 1 and list(installation.store.slice_directory.glob("*.checkpoint"))
     importing.purge_cluster(installation.settings, "c1", now=lambda: BEGIN + DAY)
     assert installation.count_slices() == 0
+    assert not list(installation.store.slice_directory.glob("*.checkpoint"))
+
+
+def between(rows, first_hour, last_hour):
+    hour = (rows["start"].cast(pa.int64()).to_numpy() - BEGIN_US) / 3.6e9
+    return rows.filter((hour >= first_hour) & (hour < last_hour))
+
+
+def test_a_small_addition_waits_for_an_hour_but_refreshes_the_concurrency(installation):
+    rows = simulate([0])
+    before = installation.learn(20 / 24, between(rows, 0, 20))
+    added = between(rows, 20, 20.5)
+    added = added.set_column(added.schema.get_field_index("node"), "node", pa.array(["new"] * len(added)))
+    assert installation.learn(20.5 / 24, added.cast(rows.schema)) == before
+    snapshot = load_snapshot(installation.settings.store.snapshot)
+    assert not installation.fitted and f"{len(added)} new activations" in installation.report.message
+    assert snapshot.created == BEGIN + 20.5 / 24 * DAY
+    assert "new" in snapshot["concurrency"]["node"].to_pylist()
+
+    installation.learn(21.1 / 24)
+    assert installation.fitted == [0] and installation.report.activations == len(between(rows, 0, 20.5))
+
+
+@pytest.mark.parametrize(("first_hours", "limit"), [(4, 1_000_000), (20, 900_000)])
+def test_growth_by_a_tenth_or_a_new_setting_is_not_postponed(installation, first_hours, limit):
+    rows = simulate([0])
+    installation.learn(first_hours / 24, between(rows, 0, first_hours))
+    installation.settings = Settings(store=installation.settings.store, learn=LearnSettings(activations=limit))
+    installation.learn((first_hours + 0.8) / 24, between(rows, first_hours, first_hours + 0.8))
+    assert installation.fitted == [0]
+
+
+def test_runs_that_are_out_of_time_fit_each_victim_once_and_keep_the_last_model(installation, fresh, monkeypatch):
+    before = installation.learn(6, simulate(range(6)))
+    fits = record_calls(monkeypatch, slice_fit, "fit_sparse")
+    monkeypatch.setattr(slice_fit, "map_ordered", lambda task, designs, *args, **keywords: map(task, designs))
+    assert installation.learn(11, simulate(range(6, 11)), deadline=time.monotonic()) == before
+    [health] = (
+        load_snapshot(installation.settings.store.snapshot)["health"]
+        .filter(pc.field("source") == "learn")
+        .to_pylist()
+    )
+    assert installation.report.behind and health["reason"] == "out_of_time"
+    for _ in range(6):
+        pairs = installation.learn(11, deadline=time.monotonic())
+    assert pairs == fresh and not installation.report.behind
+    assert len(fits) == 3 * 2  # The second slice has new context, and two slices are new.
+
+
+def test_a_slice_that_grows_between_runs_is_finished(installation):
+    rows = simulate([0])
+    installation.learn(10 / 24, between(rows, 0, 10), deadline=time.monotonic())
+    assert installation.report.behind and "ran out of time" in installation.report.message
+    for hour in (11, 12):
+        installation.learn(hour / 24, between(rows, hour - 1, hour), deadline=time.monotonic())
+    assert not installation.report.behind
+    assert installation.report.activations == len(between(rows, 0, 10 - 5 / 60))
+
+
+def test_a_damaged_checkpoint_is_computed_again(installation, fresh):
+    installation.learn(10, simulate(range(10)))
+    for path in installation.store.slice_directory.glob("*.checkpoint"):
+        path.write_bytes(path.read_bytes()[:-9])
+    assert installation.learn(11, simulate([10])) == fresh
