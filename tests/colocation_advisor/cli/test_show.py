@@ -279,7 +279,7 @@ def test_wide_inserts_columns_before_the_last_two(config, capsys):
     usual = next(csv.reader(io.StringIO(run_command(capsys, file, "workloads", "--functions", "-o", "csv"))))
     assert usual == [
         "function", "dominant", "cpu", "memory", "network", "disk", "source", "activations", "p50_ms", "p95_ms",
-        "interference_class", "declared_otherwise", "cluster",
+        "interference_class", "class_source", "declared_otherwise", "cluster",
     ]  # fmt: skip
     wide = next(csv.reader(io.StringIO(run_command(capsys, file, "workloads", "--functions", "--wide", "-o", "csv"))))
     classes = {

@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 from scipy.sparse import csr_array
 
+from featurestore.functions.estimator import InterferenceModel
 from featurestore.functions.pooling import FunctionEvidence, pool_evidence
 from featurestore.functions.regression.slowdown_model import Exposures
 from featurestore.functions.regression.tail_effects import find_tail_effects, pool_tail_effects
@@ -143,3 +144,13 @@ def test_old_evidence_of_a_tail_effect_is_limited_only_if_the_pair_is_examined_a
 
     pooled = pool_tail_effects(effects([1, 2], 50.0), effects([2, 3], -6.0))
     np.testing.assert_allclose(pooled.values[:, 0], [50.0, 15.0 - 6.0, -6.0])
+
+
+def test_a_victim_keeps_its_clear_slowdowns_and_then_the_neighbours_that_it_met_most():
+    options = replace(OPTIONS, max_columns=2)
+    old = make_slice(0, {"harmful": (0.4, 0.05), "rare": (0.0, 0.05)}, overlaps=40.0)
+    pooled = pool_evidence(old, make_slice(1, {"frequent": (0.01, 0.02)}), options)
+    assert [pooled.functions[code] for code in pooled.fits[0].columns] == ["harmful", "frequent"]
+    assert pooled.fits[0].precision == pytest.approx(np.diag([0.05**-2, 0.02**-2]))
+    table = InterferenceModel(options).combine(pooled.fits).predict()
+    assert table.reason[pooled.functions.index("rare") - 1] == "too_many_neighbours"

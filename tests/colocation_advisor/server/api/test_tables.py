@@ -104,7 +104,8 @@ def test_minimum_filters(client: httpx.Client, query: str, aggressors: list[str]
 def test_functions_default_to_all_node_types(client: httpx.Client) -> None:
     response = client.get("/v1/functions?format=csv")
     assert response.text.splitlines()[0] == (
-        "function,dominant,cpu,memory,network,disk,source,activations,p50_ms,p95_ms,interference_class,cluster"
+        "function,dominant,cpu,memory,network,disk,source,activations,p50_ms,p95_ms,interference_class,class_source,"
+        "cluster"
     )
     assert [row["activations"] for row in _rows(response)] == ["10"]
     assert [row["p50_ms"] for row in client.get("/v1/functions?node_type=t1").json()["items"]] == [11.0]

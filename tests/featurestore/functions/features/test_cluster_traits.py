@@ -1,12 +1,14 @@
 """Test related pairs, full nodes and the exposure to other pods against worked cases."""
 
 import numpy as np
+import pandas as pd
 import pyarrow as pa
 import pytest
 
+from benchmarks.simulation.independent import functionsim
 from featurestore.functions.features.other_pods import build_other_pods, measure_busy_usage
 from featurestore.functions.features.related_pairs import find_related_by_timing
-from featurestore.functions.features.saturation import measure_saturation
+from featurestore.functions.features.saturation import Executions, fit_capacity, measure_saturation
 from featurestore.schemas import OTHER_PODS
 
 SECOND = 1_000_000
@@ -77,3 +79,15 @@ def test_burst_begins_inside_the_window_that_is_partly_busy():
 def test_the_200_heaviest_workloads_are_tested():
     heavy = {f"shop/pod/d{number}": [0.0, 0.0, 8.0, 8.0] for number in range(200)}
     assert measure_busy_usage(windows(**heavy, light=[0.0, 0.0, 1.0, 1.0]), ()).keys() == heavy.keys()
+
+
+@pytest.mark.slow
+def test_finds_the_capacity_of_nodes_that_are_far_overloaded():
+    """In this cluster, up to 70 activations share four cores. A typical activation needs one."""
+    runs = functionsim.simulate(29101, 20_000, full_nodes=True).activations
+    codes = (pd.factorize(runs[name])[0].astype(np.int32) for name in ("function", "node", "node_type"))
+    start = 1000 * (runs["start"] + runs["init_ms"].fillna(0)).to_numpy(np.int64)
+    end = 1000 * runs["end"].to_numpy()
+    fit = fit_capacity(Executions(*codes, start, end, (end - start) / SECOND, np.ones(len(runs), bool)), 20, 2)
+    assert fit.response == pytest.approx(1.0, abs=0.1)
+    assert fit.capacity[:2] == pytest.approx(4.0, rel=0.25)
