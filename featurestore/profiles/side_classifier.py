@@ -3,6 +3,9 @@
 A logistic regression learns from the *examples*, which are the functions whose side was measured. Its features are a
 function's usage and its first few observed pairs. It abstains unless cross-validation shows that usage alone predicts
 the side, because an example's own pairs always agree with its label.
+
+High and low examples get equal total weight. Their numbers say little about the other functions, because one found
+pair can show that a side is high, whereas a low side needs several cleared pairs.
 """
 
 from dataclasses import dataclass
@@ -24,7 +27,7 @@ _SIGNIFICANCE: Final = 0.01
 #: A function whose side is undecided rarely has more observed pairs, so the examples are limited to as many.
 _MAX_PAIRS: Final = 2
 #: Inverse strength of the penalty on the standardised features.
-_INVERSE_PENALTY: Final = 5.0
+_INVERSE_PENALTY: Final = 2.0
 _LEVELS: Final = {"low": 0.0, "medium": 1.0, "high": 2.0}
 
 
@@ -117,7 +120,7 @@ def _make_model() -> Any:
     return make_pipeline(
         SimpleImputer(strategy="median", keep_empty_features=True),
         StandardScaler(),
-        LogisticRegression(C=_INVERSE_PENALTY),
+        LogisticRegression(C=_INVERSE_PENALTY, class_weight="balanced"),
     )
 
 
